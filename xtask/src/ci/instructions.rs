@@ -8,8 +8,7 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
     if let Some(why) = no_valgrind()? {
         return Ok(Done::Skipped(why));
     }
-    let mut arguments =
-        vec!["bench", "--package", "benches", "--bench", "instructions", "--locked"];
+    let mut arguments = vec!["bench", "--package", "instructions", "--locked"];
     if depth == Depth::Deep {
         arguments.extend(["--", "--deep"]);
     }
