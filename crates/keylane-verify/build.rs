@@ -44,9 +44,13 @@ fn main() {
         edits.iter().for_each(|edit| apply(edit, &engine));
     }
     let (faults, edits) = read_edits(&here.join("faults.txt"));
-    if has("faults") {
-        edits.iter().for_each(|edit| apply(edit, &engine));
+    // Without the feature the patches go to a scratch copy, so that a stale one fails every build.
+    let patched = if has("faults") { engine.clone() } else { out.join("scratch") };
+    if patched != engine {
+        drop(fs::remove_dir_all(&patched));
+        copy(&engine, &patched, &str::to_owned);
     }
+    edits.iter().for_each(|edit| apply(edit, &patched));
     write(&out.join("faults.rs"), &list(&faults));
     let root = engine.join("lib.rs");
     // What is included cannot speak of the file that includes it.
