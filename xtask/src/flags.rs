@@ -125,7 +125,7 @@ pub(crate) enum BrokersAction {
 }
 
 /// Runs every check that a change must pass, and stops at the first that fails
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(after_help = EXIT_STATUS)]
 pub(crate) struct CiFlags {
     /// Runs the long forms, too: more seeds, more rounds, fuzzing, licences
@@ -134,6 +134,15 @@ pub(crate) struct CiFlags {
     /// Runs only the stages whose names contain this, or one of these, separated by commas
     #[arg(long, value_name = "NAMES")]
     pub(crate) only: Option<String>,
+    /// Runs only the stages that need neither a broker nor an optimized build
+    #[arg(long, conflicts_with_all = ["deep", "only"])]
+    pub(crate) quick: bool,
+    /// Resumes at this stage
+    #[arg(long, value_name = "STAGE")]
+    pub(crate) from: Option<String>,
+    /// Runs this one stage on behalf of another `xtask ci`
+    #[arg(long, hide = true)]
+    pub(crate) child: Option<String>,
     /// Prints the names of the stages
     #[arg(long)]
     pub(crate) list: bool,

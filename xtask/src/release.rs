@@ -48,7 +48,7 @@ pub(crate) fn run() -> Ended {
         missing.iter().for_each(|what| say(&format!("- {what}")));
         return Err(Failure::Broken(format!("{} things stand in the way", missing.len())));
     }
-    ci::run(&CiFlags { deep: true, only: None, list: false })?;
+    ci::run(&CiFlags { deep: true, ..CiFlags::default() })?;
     let version = metadata.packages.first().map_or("", |package| package.version.as_str());
     say(&format!(
         "Everything is ready. What is left is yours:\n\n  git tag v{version}\n  git push --tags\n  \

@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 
-use crate::folders::root;
+use crate::ci::shell::cargo;
 use crate::outcome::{EXIT_STATUS, Ended, Failure};
 
 /// What status 1 of the simulator means.
@@ -59,10 +59,8 @@ pub(crate) fn run(flags: &SimFlags) -> Ended {
 
 /// A program of the simulator's, by way of cargo: what follows are its own options.
 pub(crate) fn program(name: &str, features: &[&str]) -> Command {
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut command = Command::new(cargo);
-    command.current_dir(root());
-    command.args(["run", "--quiet", "-p", "keylane-verify", "--bin", name, "--profile", "sim"]);
+    let mut command =
+        cargo(&["run", "--quiet", "-p", "keylane-verify", "--bin", name, "--profile", "sim"]);
     command.args(features).arg("--");
     command
 }

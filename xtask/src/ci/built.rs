@@ -36,6 +36,13 @@ struct Line {
     manifest_path: Option<PathBuf>,
     target: Option<Target>,
     executable: Option<PathBuf>,
+    profile: Option<Profile>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Profile {
+    /// Built with a test harness.
+    test: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -47,23 +54,27 @@ struct Target {
 impl Built {
     /// All programs of a kind, in the order of their packages.
     pub(crate) fn all(kind: Kind) -> Ended<Vec<Self>> {
+        // The default targets include the examples as programs; `--examples` would replace each
+        // `main` with a test harness.
         let which: &[&str] = match kind {
-            // The tests of a program have it built, too.
-            Kind::Test | Kind::Program => &["--test", "*"],
-            Kind::UnitTest => &["--lib"],
-            Kind::Example => &["--examples"],
-            Kind::Bench => &["--benches", "--features", "benches/kafka,benches/metrics"],
+            Kind::Bench => &["--bench", "*", "--features", "benches/kafka,benches/metrics"],
+            _ => &[],
         };
         let build = ["test", "--workspace", "--no-run", "--locked", "--quiet"];
         let format = ["--message-format", "json-render-diagnostics"];
         listed(&output(cargo(&[&build[..], &format, which].concat()))?, kind)
     }
 
-    /// The integration tests of a package.
+    /// The main integration tests of a package.
     pub(crate) fn tests_of(package: &str) -> Ended<Self> {
+        Self::test(package, "it")
+    }
+
+    /// The integration test program of a package with this name.
+    pub(crate) fn test(package: &str, name: &str) -> Ended<Self> {
         let mut all = Self::all(Kind::Test)?.into_iter();
-        let found = all.find(|built| built.folder.ends_with(package));
-        found.ok_or_else(|| Failure::Broken(format!("{package} has no integration tests")))
+        let found = all.find(|built| built.folder.ends_with(package) && built.name == name);
+        found.ok_or_else(|| Failure::Broken(format!("{package} has no test program {name}")))
     }
 
     /// The program of the tasks that run the engine.
@@ -89,6 +100,7 @@ impl Built {
 }
 
 fn listed(lines: &str, kind: Kind) -> Ended<Vec<Built>> {
+    let needs_main = matches!(kind, Kind::Example | Kind::Program);
     let kind = match kind {
         Kind::Test => "test",
         Kind::UnitTest => "lib",
@@ -105,7 +117,8 @@ fn listed(lines: &str, kind: Kind) -> Ended<Vec<Built>> {
         else {
             continue;
         };
-        if target.kind.iter().any(|one| one == kind) {
+        let is_harness = line.profile.is_some_and(|profile| profile.test);
+        if target.kind.iter().any(|one| one == kind) && !(needs_main && is_harness) {
             let folder = manifest.parent().map(PathBuf::from).unwrap_or_default();
             all.push(Built { folder, name: target.name, program });
         }
@@ -129,6 +142,9 @@ mod tests {
             "\n",
             r#"{"reason":"compiler-artifact","manifest_path":"/a/Cargo.toml","executable":"/t/it-2","#,
             r#""target":{"name":"it","kind":["test"]}}"#,
+            "\n",
+            r#"{"manifest_path":"/b/Cargo.toml","executable":"/t/x-2","profile":{"test":true},"#,
+            r#""target":{"name":"x","kind":["example"]}}"#,
             "\n",
             r#"{"reason":"build-finished","success":true}"#,
         );

@@ -1,28 +1,88 @@
-//! Every example of every crate, run to its end.
+//! Runs the examples and checks their output.
 
+use std::process::Command;
 use std::time::Duration;
 
+use tempfile::TempDir;
+use xtask::brokers::{Broker, Running};
+
 use super::built::{Built, Kind};
-use super::shell::must_pass_within;
+use super::shell::output_within;
 use super::{Depth, Done};
 use crate::outcome::{Ended, Failure, say};
 
-/// No example has more to show than this.
-const LIMIT: Duration = Duration::from_secs(120);
-/// The packages whose examples talk to a broker: the stages of the brokers run what they have.
-const NEED_A_BROKER: [&str; 2] = ["keylane-kafka", "keylane-rocketmq"];
+const LIMIT: Duration = Duration::from_secs(300);
 
+/// How an example is checked.
+enum Check {
+    /// It prints this text.
+    Prints(&'static str),
+    /// Given a broker's address and these arguments, it prints this text.
+    Against(Broker, &'static [&'static str], &'static str),
+    /// It is only compiled, for this reason.
+    Compiled(&'static str),
+}
+
+/// An example that is missing here fails the stage.
+fn check_of(name: &str) -> Ended<Check> {
+    Ok(match name {
+        "batch" => Check::Prints("calls, the largest of Some("),
+        "dead_letter" => Check::Prints("[5, -3, 1]"),
+        "futures" => Check::Prints("10,000 messages of 50 ms each in"),
+        "graceful_stop" => Check::Prints(" committed, "),
+        "hello" => Check::Prints("account-4: change 3"),
+        "metrics" => Check::Prints(" 90\n"),
+        "orderly" => Check::Prints(r#"[("a", 8, 0), ("b", 15, 1)]"#),
+        "stateful" => Check::Prints("minutes behind, by shard: ["),
+        "throughput" => Check::Prints("M records/s"),
+        "orders" => Check::Against(Broker::Kafka, &[], "account-4, change 3"),
+        "read_path" => Check::Against(Broker::Kafka, &["2000", "2", "100"], "M messages/s"),
+        "drain" => Check::Against(Broker::Rocketmq, &["drain", "2", "1000"], "000 messages, "),
+        "locks" => Check::Against(Broker::Rocketmq, &[], "    256 "),
+        "own_token" => Check::Compiled("it needs a token provider"),
+        "service" => Check::Compiled("it has a fixed broker address and runs until a signal"),
+        _ => return Err(Failure::Broken(format!("example {name} has no check in {}", file!()))),
+    })
+}
+
+/// Runs the examples that need no broker.
 pub(super) fn run(_: Depth) -> Ended<Done> {
-    let examples = Built::all(Kind::Example)?;
     let mut ran = 0;
-    for example in &examples {
-        if NEED_A_BROKER.iter().any(|package| example.folder.ends_with(package)) {
-            say(&format!("skipped: {} needs a broker", example.name));
-            continue;
+    for example in Built::all(Kind::Example)? {
+        let name = &example.name;
+        match check_of(name)? {
+            Check::Prints(text) => {
+                must_print(name, example.command(), text)?;
+                ran += 1;
+            }
+            Check::Against(broker, ..) => say(&format!("{name} runs in stage {}", broker.name())),
+            Check::Compiled(why) => say(&format!("{name} is only compiled: {why}")),
         }
-        must_pass_within(example.command(), LIMIT)?;
-        ran += 1;
     }
-    say(&format!("{ran} of {} examples ran", examples.len()));
     if ran == 0 { Err(Failure::Broken("no example ran".to_owned())) } else { Ok(Done::Passed) }
+}
+
+/// Runs the examples that need this broker.
+pub(crate) fn run_against(running: &Running) -> Ended {
+    for example in Built::all(Kind::Example)? {
+        if let Check::Against(broker, arguments, text) = check_of(&example.name)?
+            && broker == running.broker
+        {
+            let mut command = example.command();
+            command.arg(&running.address).args(arguments);
+            must_print(&example.name, command, text)?;
+        }
+    }
+    Ok(())
+}
+
+fn must_print(name: &str, mut command: Command, text: &str) -> Ended {
+    // Some examples keep a log in the temporary folder.
+    let folder = TempDir::new().map_err(|error| Failure::other("create a folder", error))?;
+    command.env("TMPDIR", folder.path());
+    let printed = output_within(command, LIMIT)?;
+    if printed.contains(text) {
+        return Ok(());
+    }
+    Err(Failure::Broken(format!("example {name} did not print {text:?}, but:\n{printed}")))
 }

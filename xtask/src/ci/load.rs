@@ -4,7 +4,7 @@ use serde_json::{Map, Value};
 use xtask::LOAD_FIELDS;
 
 use super::built::Built;
-use super::shell::output;
+use super::shell::{cargo, must_pass, output};
 use super::{Depth, Done};
 use crate::outcome::{Ended, Failure};
 
@@ -21,6 +21,13 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
     check(&engine, &[&rough[..], &["--keys", "500", "--skew", "1", "--batch", "8"]].concat())?;
     check(&engine, &["load", "--json", "--quick", "--source", "memory", "--rate", "5000"])?;
     Ok(Done::Passed)
+}
+
+/// The README's first command, in the optimized build that users get.
+pub(super) fn readme(depth: Depth) -> Ended<Done> {
+    let mut load = cargo(&["xtask", "load"]);
+    load.args((depth == Depth::Short).then_some("--quick"));
+    must_pass(load).map(|()| Done::Passed)
 }
 
 fn check(engine: &Built, arguments: &[&str]) -> Ended {

@@ -1,4 +1,4 @@
-//! Every crate as it would be published: packed, and compiled from its package. Uploads nothing.
+//! Packages every crate for publishing; with `--deep`, compiles each from its package. Uploads nothing.
 
 use super::shell::{cargo, must_pass};
 use super::{Depth, Done, is_gate};
@@ -7,16 +7,16 @@ use crate::outcome::Ended;
 
 /// A package has no workspace, and so not its profile. With the same settings it finds its dependencies
 /// compiled.
-const PROFILE: [&str; 3] = [
-    r#"profile.dev.debug="line-tables-only""#,
-    r#"profile.dev.package."*".opt-level=1"#,
-    r#"profile.dev.package."*".debug=false"#,
-];
+const PROFILE: [&str; 2] =
+    [r#"profile.dev.debug="line-tables-only""#, r#"profile.dev.package."*".debug=false"#];
 
-pub(super) fn run(_: Depth) -> Ended<Done> {
+pub(super) fn run(depth: Depth) -> Ended<Done> {
     let mut publish = cargo(&["publish", "--workspace", "--dry-run", "--locked"]);
     publish.args(PROFILE.iter().flat_map(|setting| ["--config", setting]));
     publish.env("CARGO_TARGET_DIR", target_folder());
+    if depth == Depth::Short {
+        publish.arg("--no-verify");
+    }
     if !is_gate() {
         publish.arg("--allow-dirty");
     }

@@ -1,5 +1,7 @@
 //! Running other programs, with their names in what goes wrong.
 
+use std::fs;
+use std::io::{Read, Seek};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread;
@@ -16,7 +18,7 @@ pub(crate) fn cargo(arguments: &[&str]) -> Command {
 
 /// Any program, at the repository's root, without standard input.
 pub(crate) fn program(program: &Path, arguments: &[&str]) -> Command {
-    let mut command = Command::new(program);
+    let mut command = xtask::engine::command(program);
     command.args(arguments).current_dir(root()).stdin(Stdio::null());
     command
 }
@@ -47,6 +49,17 @@ pub(crate) fn must_pass_within(mut command: Command, limit: Duration) -> Ended {
             None => thread::sleep(Duration::from_millis(50)),
         }
     }
+}
+
+/// Like [`must_pass_within`], and returns the standard output.
+pub(crate) fn output_within(mut command: Command, limit: Duration) -> Ended<String> {
+    let failed = |error| Failure::other("capture the output", error);
+    let mut file = tempfile::tempfile().map_err(failed)?;
+    command.stdout(file.try_clone().map_err(failed)?);
+    must_pass_within(command, limit)?;
+    let mut printed = String::new();
+    file.rewind().and_then(|()| file.read_to_string(&mut printed)).map_err(failed)?;
+    Ok(printed)
 }
 
 /// Runs it and gives what it printed on standard output.
@@ -81,4 +94,12 @@ pub(crate) fn no_valgrind() -> Ended<Option<String>> {
         Some(why) if super::is_gate() => Err(Failure::Other(why)),
         why => Ok(why),
     }
+}
+
+/// This very program, under a name that it keeps: a build meanwhile replaces the one that runs, which
+/// is still to be had under the first of these names.
+pub(crate) fn copy_this_program(to: &Path) -> Ended {
+    let copied = fs::copy("/proc/self/exe", to);
+    let copied = copied.or_else(|_| fs::copy(std::env::current_exe()?, to));
+    copied.map(drop).map_err(|error| Failure::other(format!("copy it to {}", to.display()), error))
 }

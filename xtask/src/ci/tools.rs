@@ -30,7 +30,9 @@ impl Tool {
         // It runs for seconds; to compile it with optimizations would take minutes more.
         let install =
             ["install", name, "--locked", "--version", version, "--root", &root, "--debug"];
-        must_pass(cargo(&[&install[..], options].concat()))?;
+        let mut install = cargo(&[&install[..], options].concat());
+        install.env("CARGO_PROFILE_DEV_DEBUG", "false");
+        must_pass(install)?;
         if program.exists() {
             return Ok(program);
         }

@@ -1,0 +1,140 @@
+//! The suites that need a real Kafka broker.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use super::{DEEP_LIMIT, LIMIT, tests, variable};
+use crate::ci::shell::{cargo, copy_this_program, must_pass, must_pass_within};
+use crate::ci::{Depth, examples};
+use crate::folders::target_folder;
+use crate::outcome::{Ended, Failure, say};
+use xtask::brokers::{Broker, Place, Running};
+
+/// How often members that produce, and their broker, are killed where there is time.
+const DEEP_KILLS: &str = "200";
+
+/// The suites that share the usual broker.
+pub(super) fn test_at(running: &Running, depth: Depth) -> Ended {
+    // Those that have a broker of librdkafka's own run in plain `cargo test`. Most of the
+    // time is waiting for sessions to end: more at a time than there are cores.
+    let which = ["conformance::", "real_broker::", "engine::", "--skip", "restart::"];
+    let mut tests = tests("keylane-kafka", running)?;
+    tests.args(which).arg("--test-threads=4").env("KEYLANE_KAFKA_JARS", Place::kafka_jars());
+    pass_kills(tests, depth)?;
+    examples::run_against(running)
+}
+
+/// The suites with a broker of their own.
+pub(super) fn test_apart(depth: Depth) -> Ended {
+    let folder = target_folder().join("brokers").join("kafka-apart");
+    // As short as it can be: what is not repeated is gone while a test looks.
+    let place = Place { folder, retention: 1, ..Place::usual(Broker::Kafka) };
+    place.down()?;
+    if place.folder.exists() {
+        let removed = fs::remove_dir_all(&place.folder);
+        removed.map_err(|error| Failure::other(place.folder.display(), error))?;
+    }
+    let running = place.up()?;
+    say(&running.to_string());
+    let tested = test_tls(&running, depth)
+        .and_then(|()| test_expiry(&running))
+        .and_then(|()| test_kills(&running, &place, depth));
+    let stopped = place.down();
+    tested?;
+    stopped?;
+    place.empty()
+}
+
+fn test_tls(running: &Running, depth: Depth) -> Ended {
+    let (Some(at), Some(features)) = (&running.tls, tls_features(depth)) else {
+        say("skipped: TLS; this system has no development files of OpenSSL");
+        return Ok(());
+    };
+    let of_package = ["test", "-p", "keylane-kafka", "--test", "it", "--features", features];
+    must_pass(cargo(&[&of_package[..], &["--locked", "--no-run"]].concat()))?;
+    let mut tests = cargo(&[&of_package[..], &["--locked", "--"]].concat());
+    tests.env(variable(running), &running.address);
+    tests.env("KEYLANE_KAFKA_TLS", &at.servers).env("KEYLANE_KAFKA_CA", &at.certificate);
+    tests.env("KEYLANE_KAFKA_LOGIN", &at.login).env("KEYLANE_KAFKA_MUTUAL", &at.mutual);
+    tests.env("KEYLANE_KAFKA_KEYSTORE", &at.keystore);
+    // For Kerberos: a file where the test puts the key of its choice, and nothing that outlives it.
+    tests.env("KEYLANE_KAFKA_KEYTABS", &at.keytabs).env("KRB5_CONFIG", &at.kerberos);
+    tests.env("KRB5_CLIENT_KTNAME", at.keytabs.join("used")).env("KRB5CCNAME", "MEMORY:tests");
+    tests.args(["tls::", "login::"]);
+    must_pass_within(tests, LIMIT)
+}
+
+/// The features that TLS and logins are built with here; none where they are not to be built: to
+/// compile OpenSSL takes as long as all the rest, and to compile Kerberos half of that.
+fn tls_features(depth: Depth) -> Option<&'static str> {
+    let found = Command::new("pkg-config").args(["--exists", "openssl"]).status();
+    let found = found.is_ok_and(|status| status.success());
+    match (found || std::env::var_os("OPENSSL_DIR").is_some(), depth) {
+        (true, Depth::Short) => Some("tls"),
+        (true, Depth::Deep) => Some("oidc-vendored,kerberos-vendored"),
+        (false, Depth::Deep) => Some("tls-vendored,oidc-vendored,kerberos-vendored"),
+        (false, Depth::Short) => None,
+    }
+}
+
+/// Waits for more than a minute until the broker forgets a commit.
+fn test_expiry(running: &Running) -> Ended {
+    let mut tests = tests("keylane-kafka", running)?;
+    tests.env("KEYLANE_KAFKA_EXPIRY", "1").arg("expiry::");
+    must_pass_within(tests, LIMIT)
+}
+
+/// One at a time: each kills the broker.
+fn test_kills(running: &Running, place: &Place, depth: Depth) -> Ended {
+    let mut tests = tests("keylane-kafka", running)?;
+    tests.args(["restart::", "--test-threads=1"]);
+    let program = place.folder.join("xtask");
+    copy_this_program(&program)?;
+    tests.env("KEYLANE_KAFKA_RESTART", restart_command(&program, place));
+    tests.env("KEYLANE_KAFKA_DATA", place.kafka_data());
+    let tested = pass_kills(tests, depth);
+    let removed = fs::remove_file(&program);
+    tested?;
+    removed.map_err(|error| Failure::other(program.display(), error))
+}
+
+/// Runs tests that kill something again and again.
+fn pass_kills(mut tests: Command, depth: Depth) -> Ended {
+    match depth {
+        Depth::Short => must_pass_within(tests, LIMIT),
+        Depth::Deep => {
+            tests.env("KEYLANE_KAFKA_KILLS", DEEP_KILLS);
+            must_pass_within(tests, DEEP_LIMIT)
+        }
+    }
+}
+
+/// What kills and restarts the broker, for `sh -c`.
+fn restart_command(program: &Path, place: &Place) -> String {
+    let quoted = |path: &Path| format!("'{}'", path.display().to_string().replace('\'', r"'\''"));
+    let (program, folder) = (quoted(program), quoted(&place.folder));
+    format!("{program} brokers restart {} --folder {folder}", place.broker.name())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_broker_is_restarted_by_a_copy_that_runs() {
+        let folder = tempfile::tempdir().unwrap();
+        let program = folder.path().join("it's");
+        copy_this_program(&program).unwrap();
+        let place = Place { folder: folder.path().to_owned(), ..Place::usual(Broker::Kafka) };
+        let command = restart_command(&program, &place);
+        let quoted = format!("'{}/it'\\''s'", folder.path().display());
+        let expected =
+            format!("{quoted} brokers restart kafka --folder '{}'", folder.path().display());
+        assert_eq!(command, expected);
+        // Here it is the test program, which lists its tests.
+        let listed = Command::new("sh").args(["-c", &format!("{quoted} --list")]).output().unwrap();
+        let listed = String::from_utf8(listed.stdout).unwrap();
+        assert!(listed.contains("a_broker_is_restarted_by_a_copy_that_runs"), "{listed}");
+    }
+}
