@@ -8,13 +8,14 @@ use keylane_source::{CommitTag, Offset, Position, QueueId, Source, SourceEvent, 
 
 use crate::config::Config;
 use crate::listener::IntoListener;
-use crate::pipeline::queue::Committer;
-use crate::pipeline::retry::Random;
-use crate::pipeline::shard_thread::ShardThread;
-use crate::pipeline::source_loop::SourceLoop;
+use crate::pipeline::execute::shard_thread::ShardThread;
+use crate::pipeline::execute::worker::Look;
+use crate::pipeline::pull::queue::Committer;
+use crate::pipeline::pull::source_loop::SourceLoop;
+use crate::pipeline::pull::tracker::Tracker;
+use crate::pipeline::shard::retry::Random;
+use crate::pipeline::shared::page::Finished;
 use crate::pipeline::threads::Parts;
-use crate::pipeline::tracker::{Finished, Tracker};
-use crate::pipeline::worker::Look;
 use crate::time::Clock;
 
 /// How many messages come together.

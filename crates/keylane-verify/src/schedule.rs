@@ -16,10 +16,10 @@ use keylane_testkit::arrivals::{Arrival, Arrivals};
 use crate::config::Config;
 use crate::listener::{IntoListener, listen};
 use crate::outcome::Outcome;
-use crate::pipeline::shard_thread::ShardThread;
-use crate::pipeline::source_loop::{SourceLoop, Step};
+use crate::pipeline::execute::shard_thread::ShardThread;
+use crate::pipeline::execute::worker::Look;
+use crate::pipeline::pull::source_loop::{SourceLoop, Step};
 use crate::pipeline::threads::Parts;
-use crate::pipeline::worker::Look;
 use crate::time::Clock;
 
 /// To settle a call and to begin the next one.

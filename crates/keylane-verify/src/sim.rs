@@ -54,8 +54,8 @@ use self::random::Random;
 use self::surroundings::Agenda;
 use self::worker::Ready;
 use self::world::{SharedWorld, World};
-use crate::pipeline::cell::ShardCell;
-use crate::pipeline::user_code::panic_text;
+use crate::pipeline::execute::cell::ShardCell;
+use crate::pipeline::shared::user_code::panic_text;
 
 /// How long nothing may happen once there are no faults, in the simulation's time and in steps.
 const STANDSTILL: (Duration, u64) = (Duration::from_secs(600), 2_000_000);

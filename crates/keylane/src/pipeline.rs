@@ -7,47 +7,25 @@
 //!              └────── tracker ◄───────────────────┘ ─► committer ─► source
 //! ```
 
-// The source thread.
-mod budget;
-mod order;
-mod queue;
-mod queues;
-mod router;
-mod source_loop;
-mod tracker;
-// The shards.
-mod cell;
-mod help;
-mod mailbox;
-mod open_call;
-mod pool;
-mod retry;
+mod execute;
+mod pull;
+mod route;
 mod shard;
-mod shard_thread;
-mod shards;
-mod worker;
-// What both share, and what is beside them.
-mod chunk;
-mod epoch;
-mod listed;
-mod outputs;
 mod shared;
-mod thread_state;
 mod threads;
-mod user_code;
 
-pub(crate) use cell::ShardCell;
-pub(crate) use chunk::Run;
-pub(crate) use epoch::Epoch;
-pub(crate) use open_call::{OpenCall, Permits};
-pub(crate) use pool::SLICE;
+pub(crate) use execute::cell::ShardCell;
+pub(crate) use execute::open_call::{OpenCall, Permits};
+pub(crate) use execute::pool::SLICE;
+pub(crate) use pull::source_loop::SourceLoop;
 pub(crate) use shard::{Call, Verdict, Verdicts};
 pub(crate) use shared::Shared;
-pub(crate) use source_loop::SourceLoop;
+pub(crate) use shared::chunk::Run;
+pub(crate) use shared::epoch::Epoch;
+pub(crate) use shared::user_code::{in_listener, is_waited_for_by, panic_text};
 pub(crate) use threads::Threads;
 #[cfg(feature = "tokio")]
 pub(crate) use threads::apart;
-pub(crate) use user_code::{in_listener, is_waited_for_by, panic_text};
 
 /// The number of things that are in memory.
 fn in_memory(count: u64) -> usize {

@@ -29,8 +29,8 @@ const THREADS: &str = "crates/keylane/src/pipeline/threads.rs";
 /// The files of the engine that may tell modes apart: the option and the switch.
 const MODES: [&str; 3] = [
     "crates/keylane/src/config.rs",
-    "crates/keylane/src/pipeline/order.rs",
-    "crates/keylane/src/pipeline/order/",
+    "crates/keylane/src/pipeline/route/order.rs",
+    "crates/keylane/src/pipeline/route/order/",
 ];
 
 /// Everything that is wrong with this file.
@@ -207,21 +207,21 @@ mod tests {
     #[test]
     fn one_file_reads_the_clock_and_one_makes_threads() {
         let (now, thread) = ("let now = Instant::now();", "thread::Builder::new()");
-        let elsewhere = "crates/keylane/src/pipeline/router.rs";
+        let elsewhere = "crates/keylane/src/pipeline/route/router.rs";
         assert!(objects_to(elsewhere, now) && objects_to(elsewhere, thread));
         assert!(!objects_to(CLOCK, now) && objects_to(CLOCK, thread));
         assert!(!objects_to(THREADS, thread) && objects_to(THREADS, now));
         assert!(!objects_to("crates/keylane-log/src/log.rs", now));
         assert!(!objects_to(elsewhere, "// Instant::now() is elsewhere"));
         assert!(!objects_to(elsewhere, &format!("#[cfg(test)]\nmod tests {{ {now} }}")));
-        assert!(!objects_to("crates/keylane/src/pipeline/router/tests.rs", now));
+        assert!(!objects_to("crates/keylane/src/pipeline/route/router/tests.rs", now));
     }
 
     #[test]
     fn one_place_tells_modes_apart() {
         let line = "match mode { Mode::QueueLocked => {} }";
-        assert!(objects_to("crates/keylane/src/pipeline/router.rs", line));
-        assert!(!objects_to("crates/keylane/src/pipeline/order/keys.rs", line));
-        assert!(!objects_to("crates/keylane/src/pipeline/order.rs", line));
+        assert!(objects_to("crates/keylane/src/pipeline/route/router.rs", line));
+        assert!(!objects_to("crates/keylane/src/pipeline/route/order/keys.rs", line));
+        assert!(!objects_to("crates/keylane/src/pipeline/route/order.rs", line));
     }
 }

@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 use keylane_source::{Message, Offset, Position, QueueId, SourceWaker};
 use loom::thread;
 
-use crate::pipeline::chunk::{Collected, Route, Tag};
-use crate::pipeline::epoch::Epoch;
-use crate::pipeline::mailbox::Mailbox;
+use crate::pipeline::pull::tracker::Tracker;
 use crate::pipeline::shared::Shared;
+use crate::pipeline::shared::chunk::{Collected, Route, Tag};
+use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::gate::GateState;
-use crate::pipeline::tracker::{Finished, Tracker};
+use crate::pipeline::shared::mailbox::Mailbox;
+use crate::pipeline::shared::page::Finished;
 use crate::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::time::Clock;
 

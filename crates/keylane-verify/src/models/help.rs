@@ -14,16 +14,16 @@ use super::counts::{now, offset, queue};
 use crate::config::Config;
 use crate::listener::{Factory, IntoListener, listen};
 use crate::outcome::Outcome;
-use crate::pipeline::cell::ShardCell;
-use crate::pipeline::chunk::{Collected, Route, Tag};
-use crate::pipeline::epoch::Epoch;
+use crate::pipeline::execute::cell::ShardCell;
+use crate::pipeline::execute::shard_thread::ShardThread;
+use crate::pipeline::execute::worker::Look;
+use crate::pipeline::pull::tracker::Tracker;
 use crate::pipeline::shard::Effects;
-use crate::pipeline::shard_thread::ShardThread;
 use crate::pipeline::shared::Shared;
+use crate::pipeline::shared::chunk::{Collected, Route, Tag};
+use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::gate::GateState;
 use crate::pipeline::threads::Parts;
-use crate::pipeline::tracker::Tracker;
-use crate::pipeline::worker::Look;
 use crate::sync::{AtomicU64, Ordering};
 
 /// What a listener needs to end its consumer.

@@ -15,12 +15,12 @@ use super::source::{ModelSource, Work};
 use crate::config::Config;
 use crate::listener::{Factory, IntoListener, listen};
 use crate::outcome::{BatchOutcome, Outcome};
-use crate::pipeline::shard_thread::ShardThread;
+use crate::pipeline::execute::shard_thread::ShardThread;
+use crate::pipeline::execute::worker::Look;
+use crate::pipeline::pull::source_loop::{SourceLoop, Step};
 use crate::pipeline::shared::Shared;
 use crate::pipeline::shared::gate::GateState;
-use crate::pipeline::source_loop::{SourceLoop, Step};
 use crate::pipeline::threads::Parts;
-use crate::pipeline::worker::Look;
 use crate::sync::{AtomicBool, Ordering};
 
 /// The source's thread, whose steps the model asks for.

@@ -9,7 +9,7 @@ use keylane_testkit::guarantee::MemberId;
 use super::broker::SentCommit;
 use super::world::{Item, World};
 use crate::outcome::{BatchHandled, BatchOutcome, Handled, Outcome};
-use crate::pipeline::queue::ahead::Ahead;
+use crate::pipeline::pull::queue::ahead::Ahead;
 
 /// The size of the largest output that the broker stores.
 pub(super) const OUTPUT_MAX: usize = 1_000;

@@ -15,7 +15,7 @@ use crate::config::{
     Config, Exhausted, FailurePolicy, Mode, NoKey, OutOfRange, Refused, StartFrom,
 };
 use crate::observer::Observer;
-use crate::pipeline::pool::SLICE;
+use crate::pipeline::execute::pool::SLICE;
 
 pub(super) const MS: Duration = Duration::from_millis(1);
 pub(super) const SECOND: Duration = Duration::from_secs(1);

@@ -9,9 +9,9 @@ use keylane_testkit::guarantee::MemberId;
 
 use super::listener::policy_skips;
 use super::world::{SharedWorld, World};
-use crate::pipeline::cell::ShardCell;
-use crate::pipeline::shard_thread::ShardThread;
-use crate::pipeline::worker::{Look, Worker};
+use crate::pipeline::execute::cell::ShardCell;
+use crate::pipeline::execute::shard_thread::ShardThread;
+use crate::pipeline::execute::worker::{Look, Worker};
 use crate::time::Clock;
 
 /// See the module's description.

@@ -44,6 +44,7 @@ mod lane;
 mod no_listener;
 mod pace;
 mod progress;
+pub(crate) mod retry;
 mod settle;
 mod stats;
 
@@ -55,8 +56,8 @@ pub(crate) use stats::{ShardStats, latencies, micros};
 use self::lane::{Held, Lanes, Letter};
 use self::no_listener::NoListener;
 use self::pace::Pace;
-use super::chunk::{Chunk, LaneId};
-use super::retry::Random;
+use self::retry::Random;
+use super::shared::chunk::{Chunk, LaneId};
 use crate::config::{Config, FailurePolicy, Refused};
 use crate::listener::Factory;
 use crate::outcome::Handled;
@@ -391,9 +392,3 @@ impl Shard {
 
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod tests_calls;
-#[cfg(test)]
-mod tests_model;
-#[cfg(test)]
-mod tests_orderly;

@@ -8,20 +8,26 @@ use crossbeam_channel::Sender;
 use keylane_source::{DeadLetter, SourceWaker};
 use parking_lot::Mutex as Plain;
 
+pub(crate) mod chunk;
 pub(crate) mod ending;
+pub(crate) mod epoch;
 pub(crate) mod gate;
+pub(crate) mod mailbox;
+pub(crate) mod outputs;
+pub(crate) mod page;
 pub(crate) mod reports;
 pub(crate) mod signals;
 pub(crate) mod timers;
+pub(crate) mod user_code;
 
 use self::ending::Ending;
 use self::gate::{Gate, GateState};
 use self::reports::Reports;
 use self::signals::Signals;
 use self::timers::Timers;
-use super::cell::ShardCell;
+use self::user_code::ConsumerId;
+use super::execute::cell::ShardCell;
 use super::shard::{Effects, LetterId};
-use super::user_code::ConsumerId;
 use crate::observer::Observer;
 use crate::sync::Mutex;
 use crate::time::Clock;

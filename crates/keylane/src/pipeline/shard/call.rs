@@ -11,10 +11,10 @@ use super::lane::Held;
 use super::progress::Progress;
 use crate::outcome::TicketId;
 use crate::outcome::{BatchOutcome, Handled, Outcome};
-use crate::pipeline::chunk::{Entry, LaneId, LaneName, Run, Tag};
-use crate::pipeline::epoch::Epoch;
+use crate::pipeline::execute::open_call::Cancel;
 use crate::pipeline::in_memory;
-use crate::pipeline::open_call::Cancel;
+use crate::pipeline::shared::chunk::{Entry, LaneId, LaneName, Run, Tag};
+use crate::pipeline::shared::epoch::Epoch;
 
 /// Messages that are handed to a listener together, in order.
 ///

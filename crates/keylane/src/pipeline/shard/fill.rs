@@ -7,7 +7,7 @@ use super::call::Call;
 use super::effects::Effects;
 use super::lane::{Held, Lane, LaneState};
 use super::settle::Failure;
-use crate::pipeline::chunk::{Chunk, Entry, LaneId, Route, Run};
+use crate::pipeline::shared::chunk::{Chunk, Entry, LaneId, Route, Run};
 
 /// Of so many calls, one is for what is pending and one for the lane that is ready for longest, whatever
 /// else there is. The others go where most waits: no schedule is over before the busiest key is.

@@ -9,7 +9,7 @@ use keylane_source::{Message, Offset, QueueId};
 use super::call::Call;
 use super::lane::{Held, Lane, LaneState};
 use super::{Awaited, Running, Shard, ShardStats};
-use crate::pipeline::epoch::Phase;
+use crate::pipeline::shared::epoch::Phase;
 use crate::report::{Abandoned, HoldingState, ShownKey};
 
 /// An unfinished message, as a report describes it.

@@ -7,9 +7,9 @@ use std::time::Instant;
 use ahash::RandomState;
 use keylane_source::{DeadLetterReason, Message};
 
-use crate::pipeline::chunk::{LaneId, LaneName, Run, Tag};
-use crate::pipeline::epoch::{Epoch, Phase};
-use crate::pipeline::tracker::Page;
+use crate::pipeline::shared::chunk::{LaneId, LaneName, Run, Tag};
+use crate::pipeline::shared::epoch::{Epoch, Phase};
+use crate::pipeline::shared::page::Page;
 
 /// A message that is kept for longer than a call: detached, so that it does not keep its fetch's
 /// buffer alive.

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::{Effects, Shard};
 use crate::observer::Event;
-use crate::pipeline::retry::OWN;
+use crate::pipeline::shard::retry::OWN;
 
 /// See the module's description.
 #[derive(Debug)]

@@ -13,10 +13,10 @@ use crate::config::{Exhausted, Refused};
 use crate::observer::Event;
 use crate::outcome::Handled;
 use crate::outcome::TicketId;
-use crate::pipeline::chunk::{LaneId, Run};
-use crate::pipeline::epoch::{Epoch, Phase};
-use crate::pipeline::retry::Retry;
-use crate::pipeline::tracker::Finished;
+use crate::pipeline::shard::retry::Retry;
+use crate::pipeline::shared::chunk::{LaneId, Run};
+use crate::pipeline::shared::epoch::{Epoch, Phase};
+use crate::pipeline::shared::page::Finished;
 use crate::report::ShownKey;
 
 /// A failed attempt.

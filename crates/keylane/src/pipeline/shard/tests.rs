@@ -7,9 +7,13 @@ use super::*;
 use crate::config::Exhausted;
 use crate::observer::Event;
 use crate::outcome::{BatchOutcome, Outcome};
-use crate::pipeline::chunk::{Collected, Route, Tag};
-use crate::pipeline::epoch::{Epoch, Phase};
-use crate::pipeline::tracker::Tracker;
+use crate::pipeline::pull::tracker::Tracker;
+use crate::pipeline::shared::chunk::{Collected, Route, Tag};
+use crate::pipeline::shared::epoch::{Epoch, Phase};
+
+mod calls;
+mod model;
+mod orderly;
 
 pub(super) const MS: Duration = Duration::from_millis(1);
 

@@ -8,7 +8,7 @@ use keylane_source::QueueId;
 use parking_lot::Mutex as Plain;
 
 use crate::observer::{Event, Observer};
-use crate::pipeline::user_code::panic_text;
+use crate::pipeline::shared::user_code::panic_text;
 use crate::sync::{AtomicBool, Mutex, Ordering};
 
 /// See the module's description.

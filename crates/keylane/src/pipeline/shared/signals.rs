@@ -7,10 +7,10 @@
 //! | thread | says that it waits in | for |
 //! | --- | --- | --- |
 //! | source thread | [`Signals::wait_for_budget`] | enough free budget |
-//! | source thread | [`Mailbox::wait_for_room`](crate::pipeline::mailbox::Mailbox::wait_for_room) | room in a full channel |
+//! | source thread | [`Mailbox::wait_for_room`](crate::pipeline::shared::mailbox::Mailbox::wait_for_room) | room in a full channel |
 //! | source thread | [`Signals::wait_for_calls`] | the end of calls, while a queue or the consumer ends |
 //! | a shard's | its channel and its bell | messages; the bell says "look again" |
-//! | any shard's | the channel of the shards that [need help](crate::pipeline::help) | a shard whose thread is held up in a call |
+//! | any shard's | the channel of the shards that [need help](crate::pipeline::execute::help) | a shard whose thread is held up in a call |
 
 use std::sync::OnceLock;
 use std::thread::Thread;
@@ -57,7 +57,7 @@ impl Signals {
 
     /// The source thread is to be woken once `enough` messages have been finished: a wake-up for each
     /// would cost more than the message. It waits no longer than
-    /// [`SCARCE`](crate::pipeline::source_loop::SCARCE), so that fewer are used as well. `None`: it
+    /// [`SCARCE`](crate::pipeline::pull::source_loop::SCARCE), so that fewer are used as well. `None`: it
     /// needs no budget.
     pub(crate) fn wait_for_budget(&self, enough: Option<u64>) {
         let Some(enough) = enough else {

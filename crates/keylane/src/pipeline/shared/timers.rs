@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::pipeline::cell::ShardCell;
+use crate::pipeline::execute::cell::ShardCell;
 use crate::sync::Mutex;
 
 /// See the module's description.

@@ -1,0 +1,58 @@
+//! What holds for one queue.
+
+use keylane_source::Watermark;
+
+use super::{Queue, Reading, State};
+use crate::config::Config;
+use crate::pipeline::audit::{Audited, ensure};
+use crate::pipeline::shared::epoch::Phase;
+
+impl Queue {
+    /// Its backlog, its part of the budget and its span are what they should be.
+    pub(crate) fn audit(&self, config: &Config) -> Audited {
+        let Self { id, state: State::Reading(reading), .. } = self else { return Ok(()) };
+        let waits = reading.backlog.len() > 0;
+        ensure!(waits == reading.paused, "{id}: backlog {waits}, paused {}", reading.paused);
+        let most = config.queue_max();
+        let used = reading.used.messages;
+        ensure!(used <= most, "{id}: {used} messages in flight, {most} allowed");
+        let Some(tracker) = &reading.tracker else { return Ok(()) };
+        let (messages, _) = reading.epoch.finished();
+        let unseen = messages - reading.seen.0;
+        let unfinished = tracker.unfinished();
+        ensure!(
+            used as u64 == unfinished + unseen,
+            "{id}: the budget has {used} messages, but {unfinished} are unfinished and {unseen} \
+             were finished since"
+        );
+        let (span, most) = (tracker.span(), config.span_max);
+        ensure!(span <= most, "{id}: a span of {span}, {most} allowed");
+        Ok(())
+    }
+
+    /// Messages in flight in an epoch that has not ended: of one that has, they may have been dropped.
+    pub(crate) fn open_messages(&self) -> u64 {
+        let open = |reading: &&Reading| reading.epoch.phase() == Phase::Open;
+        let tracker = self.reading().filter(open).and_then(|reading| reading.tracker.as_ref());
+        tracker.map_or(0, |tracker| tracker.unfinished())
+    }
+
+    /// The watermark that the broker has acknowledged, while the queue is read and there is no doubt.
+    pub(crate) fn acknowledged(&self) -> Option<Watermark> {
+        let is_sure = matches!(self.state, State::Reading(_)) && !self.committer.is_in_doubt();
+        is_sure.then(|| self.committer.acknowledged())?
+    }
+
+    /// Whether it is read, and has brought nothing so far.
+    pub(crate) fn has_read_nothing(&self) -> bool {
+        self.reading().is_some_and(|reading| reading.tracker.is_none())
+    }
+
+    /// The shards whose calls it waits for at its end. `None`: it waits for none.
+    pub(crate) fn waits_for_shards(&self) -> Option<&[usize]> {
+        match &self.state {
+            State::Closing(closing) if !closing.fenced => Some(&closing.busy),
+            _ => None,
+        }
+    }
+}

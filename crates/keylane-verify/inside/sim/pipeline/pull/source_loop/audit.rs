@@ -1,0 +1,135 @@
+//! What holds for the source thread, and for all shards together.
+
+use std::time::Instant;
+
+use keylane_source::{QueueId, Watermark};
+
+use super::{SCARCE, SourceLoop};
+use crate::pipeline::audit::{Audited, ensure};
+use crate::pipeline::execute::cell::ShardCell;
+use crate::pipeline::pull::budget::Used;
+use crate::pipeline::pull::queue::Queue;
+use crate::pipeline::shared::gate::GateState;
+
+impl SourceLoop {
+    /// The invariants; `deep` asks also for those that cost more than a step.
+    pub(crate) fn audit(&self, deep: bool) -> Audited {
+        self.audit_budget()?;
+        if self.stopping.is_none() {
+            // Later, what waited was dropped.
+            self.queues.iter().try_for_each(|queue| queue.audit(&self.config))?;
+        }
+        let counters = &self.counters;
+        let taken = counters.admitted + counters.repeated;
+        ensure!(counters.pulled >= taken, "{taken} were taken of {} pulled", counters.pulled);
+        self.router.audit()?;
+        if deep {
+            self.audit_shards()?;
+        }
+        Ok(())
+    }
+
+    /// G5: what is in flight is what the budget says, and within it.
+    fn audit_budget(&self) -> Audited {
+        let all = self.queues.iter().filter_map(|queue| Some(queue.reading()?.used));
+        let add = |sum: Used, used: Used| Used {
+            messages: sum.messages + used.messages,
+            bytes: sum.bytes + used.bytes,
+        };
+        let (total, sum) = (self.budget.total(), all.fold(Used::default(), add));
+        ensure!(total == sum, "the budget says {total:?}, its queues use {sum:?}");
+        let queues = self.queues.iter().filter(|queue| queue.is_assigned()).count();
+        let most = self.config.in_flight_max + queues.saturating_sub(1);
+        ensure!(total.messages <= most, "{} messages in flight, {most} allowed", total.messages);
+        Ok(())
+    }
+
+    /// G3: whatever is in flight is somewhere.
+    fn audit_shards(&self) -> Audited {
+        let mut there = self.router.in_hand() as u64;
+        let mut stops = self.shared.ending.asked().is_some();
+        for cell in self.shards.iter() {
+            let shard = cell.shard.lock();
+            let index = cell.index;
+            shard.audit().map_err(|wrong| format!("shard {index}: {wrong}"))?;
+            there += shard.messages() as u64;
+            stops |= shard.has_stopped();
+        }
+        let unfinished: u64 = self.queues.iter().map(Queue::open_messages).sum();
+        ensure!(
+            stops || there >= unfinished,
+            "{unfinished} messages are unfinished, but only {there} can be found"
+        );
+        Ok(())
+    }
+
+    /// The watermark of each queue that is read, with its epoch.
+    pub(crate) fn watermarks(&mut self) -> impl Iterator<Item = (QueueId, u64, Watermark)> {
+        self.queues.iter_mut().filter_map(|queue| {
+            let epoch = queue.reading()?.epoch.number;
+            Some((queue.id, epoch, queue.watermark()?))
+        })
+    }
+
+    /// What the broker has acknowledged of each queue that is read.
+    pub(crate) fn acknowledged(&self) -> impl Iterator<Item = (QueueId, Watermark)> {
+        self.queues.iter().filter_map(|queue| Some((queue.id, queue.acknowledged()?)))
+    }
+
+    /// Whether the queue is read, and has brought nothing so far.
+    pub(crate) fn has_read_nothing(&self, id: QueueId) -> bool {
+        self.queues.iter().any(|queue| queue.id == id && queue.has_read_nothing())
+    }
+
+    /// When the source thread waits for the source and all shards for messages or for time, nothing
+    /// may be left that could go on: a wake-up was lost. `waits` says which shards wait; the source
+    /// thread does `until` then.
+    pub(crate) fn audit_rest(
+        &self,
+        now: Instant,
+        until: Instant,
+        waits: impl Fn(&ShardCell) -> bool,
+    ) -> Audited {
+        self.router.audit_rest()?;
+        let admits = self.shared.gate.admits();
+        for cell in self.shards.iter().filter(|cell| admits && waits(cell)) {
+            let (shard, index) = (cell.shard.lock(), cell.index);
+            let forgotten = shard.is_forgotten(now);
+            ensure!(!forgotten, "shard {index} waits, though it has something to call");
+        }
+        let over = self.shared.gate.state() == GateState::Closed;
+        let late = self.shards.iter().find(|cell| over && waits(cell));
+        if let Some(cell) = late {
+            return Err(format!("shard {} waits, though nothing will come", cell.index));
+        }
+        for queue in self.queues.iter() {
+            let Some(shards) = queue.waits_for_shards() else { continue };
+            let is_busy = |&shard: &usize| self.shards.busy_with(shard, queue.id).is_some();
+            ensure!(shards.iter().any(is_busy), "{} ends, and waits for no call", queue.id);
+        }
+        let all_wait = self.shards.iter().all(|cell| waits(cell));
+        let freed = all_wait && self.shared.has_progress() && self.queues.have_backlogs();
+        let soon = until <= now + SCARCE;
+        ensure!(!freed || soon, "budget is free, messages wait for it, and no thread was woken");
+        Ok(())
+    }
+
+    /// After everything was handled: nothing is left.
+    pub(crate) fn audit_end(&self) -> Audited {
+        self.audit(true)?;
+        let total = self.budget.total();
+        ensure!(total == Used::default(), "{total:?} in flight, though everything is finished");
+        ensure!(self.router.in_hand() == 0, "{} messages wait to be sent", self.router.in_hand());
+        for cell in self.shards.iter() {
+            let (shard, index) = (cell.shard.lock(), cell.index);
+            let (lanes, messages) = (shard.lanes_held(), shard.messages());
+            ensure!(
+                lanes == 0,
+                "shard {index} holds {lanes} lanes back: {:?}",
+                shard.backing_off()
+            );
+            ensure!(messages == 0, "shard {index} has {messages} messages");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,270 @@
+//! A shard with its mutex, and what runs it: [a thread of its own](RunsOn::Thread) behind a
+//! [mailbox](crate::pipeline::shared::mailbox), or [a task on a thread pool](RunsOn::Pool).
+
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::{Duration, Instant};
+
+use keylane_source::SourceError;
+use parking_lot::Mutex as Plain;
+
+use super::pool::Task;
+use super::thread_state::ThreadState;
+use crate::observer::Event;
+use crate::outcome::Handled;
+use crate::outcome::TicketId;
+use crate::pipeline::shard::{Call, Effects, LetterId, Shard, Verdicts};
+use crate::pipeline::shared::Shared;
+use crate::pipeline::shared::mailbox::Mailbox;
+use crate::pipeline::shared::signals::Signals;
+use crate::pipeline::shared::user_code::panic_text;
+use crate::sync::{AtomicBool, AtomicU64, Mutex, Ordering, Sender};
+
+/// See the module's description.
+pub(crate) struct ShardCell {
+    pub(crate) index: usize,
+    pub(crate) shard: Mutex<Shard>,
+    pub(crate) runs_on: RunsOn,
+    exited: AtomicBool,
+    tickets: AtomicU64,
+    hook: Plain<Option<Hook>>,
+}
+
+/// A hook or a factory of the listener that runs for a shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Hook {
+    /// Its name, in words.
+    pub(crate) what: &'static str,
+    pub(crate) since: Instant,
+}
+
+/// The thread or the task that runs a shard.
+pub(crate) enum RunsOn {
+    Thread {
+        mailbox: Arc<Mailbox>,
+        ring: Sender<()>,
+        /// Absent where threads share a channel.
+        thread: Option<ThreadState>,
+    },
+    Pool(Box<Task>),
+}
+
+impl ShardCell {
+    pub(crate) fn new(index: usize, shard: Shard, runs_on: RunsOn) -> Self {
+        Self {
+            index,
+            shard: Mutex::new(shard),
+            runs_on,
+            exited: AtomicBool::new(false),
+            tickets: AtomicU64::new(0),
+            hook: Plain::new(None),
+        }
+    }
+
+    /// Notes that a hook of the listener runs, or that it has returned.
+    pub(crate) fn set_hook(&self, hook: Option<Hook>) {
+        *self.hook.lock() = hook;
+    }
+
+    /// The hook that runs.
+    pub(crate) fn hook(&self) -> Option<Hook> {
+        *self.hook.lock()
+    }
+
+    /// Messages in front of the shard, in its channel.
+    pub(crate) fn waiting(&self) -> usize {
+        match &self.runs_on {
+            RunsOn::Thread { mailbox, .. } => mailbox.waiting(),
+            RunsOn::Pool(_) => 0,
+        }
+    }
+
+    /// Asks others for help after something was sent to the shard, if its thread is held up.
+    /// Returns whether the shard has to be looked at again: its thread may be in a call that turns
+    /// out to be long.
+    pub(crate) fn sent(&self, now: Instant) -> bool {
+        let Some(thread) = self.thread().filter(|thread| thread.may_ask()) else { return false };
+        // The thread that takes a message says first that it does not wait any more.
+        let is_alone = self.waiting() <= 1;
+        if thread.is_held_up(now) {
+            thread.ask();
+            return false;
+        }
+        !is_alone || !thread.is_waiting()
+    }
+
+    /// Returns whether the shard's thread is in a call that takes long.
+    pub(crate) fn is_held_up(&self, now: Instant) -> bool {
+        self.thread().is_some_and(|thread| thread.is_held_up(now))
+    }
+
+    /// Takes chunks as long as a call has room for them; returns whether the channel is empty.
+    pub(crate) fn take_in(&self, shard: &mut Shard, signals: &Signals) -> bool {
+        let RunsOn::Thread { mailbox, .. } = &self.runs_on else { return true };
+        while shard.room() > 0 {
+            let Some(chunk) = mailbox.take(signals) else { return true };
+            shard.offer(chunk);
+        }
+        false
+    }
+
+    /// [Cuts](Shard::cut_calls) the calls that have run for so long. Returns whether there is one that
+    /// may have to be cut later.
+    pub(crate) fn cut_calls(
+        self: &Arc<Self>,
+        after: Duration,
+        now: Instant,
+        shared: &Shared,
+    ) -> bool {
+        let mut out = Effects::default();
+        let mut shard = self.shard.lock();
+        let has_cut = shard.cut_calls(after, now, &mut out);
+        let may_have_to = shard.may_have_to_cut();
+        drop(shard);
+        if has_cut {
+            // Its thread may be waiting: a helper's call was cut.
+            shared.carry_out(self, &mut out);
+            self.nudge();
+        }
+        may_have_to
+    }
+
+    /// Returns whether the shard's thread is in a call.
+    pub(crate) fn is_in_call(&self) -> bool {
+        self.thread().is_some_and(ThreadState::is_in_call)
+    }
+
+    /// Detaches what waits for a thread that is held up. The messages of a fetch share its buffer, and
+    /// a few that wait would keep all of them in memory.
+    pub(crate) fn detach_waiting(&self, signals: &Signals) {
+        let RunsOn::Thread { mailbox, thread: Some(thread), .. } = &self.runs_on else { return };
+        let mut shard = self.shard.lock();
+        // Under the mutex, as a helper: see `help.rs`.
+        while let Some(chunk) = thread.is_in_call().then(|| mailbox.take(signals)).flatten() {
+            shard.offer(chunk);
+        }
+        shard.detach_pending();
+    }
+
+    /// The state of the shard's thread. `None`: threads share a channel, or the shard runs on a
+    /// pool.
+    pub(crate) fn thread(&self) -> Option<&ThreadState> {
+        match &self.runs_on {
+            RunsOn::Thread { thread, .. } => thread.as_ref(),
+            RunsOn::Pool(_) => None,
+        }
+    }
+
+    /// Has the shard looked at again, by its thread or its task.
+    pub(crate) fn nudge(self: &Arc<Self>) {
+        match &self.runs_on {
+            // It looks when its call is over; until then, another one may.
+            RunsOn::Thread { thread: Some(thread), .. }
+                if thread.may_ask() && thread.is_in_call() =>
+            {
+                thread.ask();
+            }
+            // A bell that is ringing already will be heard.
+            RunsOn::Thread { ring, .. } => drop(ring.try_send(())),
+            RunsOn::Pool(task) => task.schedule(self),
+        }
+    }
+
+    /// Submits the shard's task again, where it runs on a pool.
+    pub(crate) fn submit(self: &Arc<Self>) {
+        if let RunsOn::Pool(task) = &self.runs_on {
+            task.submit(self);
+        }
+    }
+
+    pub(crate) fn new_ticket(&self, call: u64) -> TicketId {
+        TicketId { call, number: self.tickets.fetch_add(1, Ordering::Relaxed) }
+    }
+
+    pub(crate) fn settle_ticket(self: &Arc<Self>, shared: &Shared, id: TicketId, handled: Handled) {
+        self.change(shared, |shard, out| shard.settle_ticket(id, handled, shared.clock.now(), out));
+    }
+
+    pub(crate) fn settle_letter(
+        self: &Arc<Self>,
+        shared: &Shared,
+        id: LetterId,
+        result: Result<(), SourceError>,
+    ) {
+        self.change(shared, |shard, out| shard.settle_letter(id, result, shared.clock.now(), out));
+    }
+
+    /// Drops the futures of calls that do not count any more.
+    pub(crate) fn cancel_fenced(&self) {
+        let wakers = self.shard.lock().cancel_fenced();
+        wakers.into_iter().for_each(Waker::wake);
+    }
+
+    /// A future is not ready, and its shard has waited for it: other calls may begin.
+    pub(crate) fn begin_others(self: &Arc<Self>, now: Instant) {
+        let mut shard = self.shard.lock();
+        shard.hold_running();
+        let has_work = shard.has_work(now, None);
+        drop(shard);
+        if has_work {
+            self.nudge();
+        }
+    }
+
+    /// A future has ended its call, or all of it but the message that it goes on with, which is returned
+    /// then.
+    pub(crate) fn end_call(
+        self: &Arc<Self>,
+        shared: &Shared,
+        mut call: Arc<Call>,
+        verdicts: &mut Verdicts,
+    ) -> Option<Arc<Call>> {
+        let (now, mut out) = (shared.clock.now(), Effects::default());
+        let mut shard = self.shard.lock();
+        shard.settle(&mut call, verdicts, now, &mut out);
+        let going_on = shard.take_going_on();
+        let goes_on = shard.is_draining() || shard.has_work(now, None);
+        drop(shard);
+        shared.carry_out(self, &mut out);
+        if goes_on {
+            self.nudge();
+        }
+        shared.signals.settled();
+        going_on
+    }
+
+    /// Changes the shard from another thread, and has it looked at.
+    fn change(self: &Arc<Self>, shared: &Shared, change: impl FnOnce(&mut Shard, &mut Effects)) {
+        let mut out = Effects::default();
+        change(&mut self.shard.lock(), &mut out);
+        shared.carry_out(self, &mut out);
+        self.nudge();
+        shared.signals.settled();
+    }
+
+    /// Nothing of this shard will be called any more.
+    pub(crate) fn exit(&self) {
+        self.exited.store(true, Ordering::Release);
+    }
+
+    /// Ends the shard after a panic of the engine's own code: a listener's panics are caught
+    /// before.
+    pub(crate) fn panicked(&self, shared: &Shared, panic: Box<dyn std::any::Any + Send>) {
+        let error = panic_text(panic);
+        if self.has_exited() {
+            // All that was left to do was to drop the listener.
+            return shared
+                .reports
+                .now(&Event::HookPanicked { what: "dropping the listener", error });
+        }
+        // Our own fault: better stop than stall.
+        let what = format!("shard {} panicked: {error}", self.index);
+        log::error!(target: "keylane", "{what}");
+        self.exit();
+        shared.fail(&what);
+    }
+
+    pub(crate) fn has_exited(&self) -> bool {
+        self.exited.load(Ordering::Acquire)
+    }
+}

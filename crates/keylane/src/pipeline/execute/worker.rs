@@ -1,0 +1,271 @@
+//! Calls the listener for a shard: takes messages in, begins the next call, runs it, settles it.
+//!
+//! The one loop of the engine. A shard's thread, a thread of the pool, the simulator, the models and the
+//! benchmarks all go through [`Worker::look`] and [`Worker::call`]; a listener's panic ends here.
+//! To follow a message to a plain closure, skip [`OpenCall`], [`Permit`] and [`Permits`]: they are for
+//! futures.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::cell::{Hook, ShardCell};
+use super::open_call::{OpenCall, Permit, Permits};
+use crate::listener::{Env, Factory, Work};
+use crate::observer::Event;
+use crate::pipeline::shard::{Call, Effects, Next, Shard, Verdicts};
+use crate::pipeline::shared::Shared;
+use crate::pipeline::shared::gate::GateState;
+use crate::pipeline::shared::user_code::{in_listener, panic_text};
+use crate::sync::MutexGuard;
+
+/// What a worker has found at a shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Look {
+    /// A call has begun: it has to be [run](Worker::call).
+    Call,
+    /// There is nothing to call until then, or until something comes.
+    Wait(Option<Instant>),
+    /// Nothing of the shard will be called any more.
+    Over,
+}
+
+/// See the module's description.
+pub(crate) struct Worker {
+    pub(crate) shared: Arc<Shared>,
+    factory: Factory,
+    /// The listener's instance. Absent after a panic, until it is made anew.
+    listener: Option<Box<dyn Work>>,
+    /// The factory has panicked when it was asked last.
+    lacks_listener: bool,
+    pub(crate) call: Arc<Call>,
+    verdicts: Verdicts,
+    out: Effects,
+    /// For the next call, where futures handle them.
+    permit: Option<Permit>,
+}
+
+impl Worker {
+    pub(crate) fn new(shared: Arc<Shared>, factory: Factory) -> Self {
+        Self {
+            shared,
+            factory,
+            listener: None,
+            lacks_listener: false,
+            call: Arc::default(),
+            verdicts: Verdicts::default(),
+            out: Effects::default(),
+            permit: None,
+        }
+    }
+
+    /// Takes in what has been sent to a shard, and begins its next call. `home` is the shard that
+    /// this worker belongs to. `begun` looks at the shard once a call has begun, before it is
+    /// unlocked.
+    pub(crate) fn look<T>(
+        &mut self,
+        cell: &Arc<ShardCell>,
+        home: &Arc<ShardCell>,
+        begun: impl FnOnce(&Shard, Instant) -> T,
+    ) -> (Look, Option<T>) {
+        let is_home = Arc::ptr_eq(cell, home);
+        if is_home {
+            self.make_listener(home);
+        }
+        let mut shard = self.lock(cell, home);
+        // Under the mutex: after the gate was closed, a look at the shard shows each call that has
+        // begun. And before the channel: what was sent before the gate moved is seen below.
+        let gate = self.shared.gate.state();
+        let may_take = is_home || cell.is_in_call();
+        let now = self.shared.clock.now();
+        let look = loop {
+            let is_empty = !may_take || cell.take_in(&mut shard, &self.shared.signals);
+            match gate {
+                GateState::Closed => break Look::Over,
+                GateState::Paused => break Look::Wait(None),
+                GateState::Open | GateState::Draining => {}
+            }
+            let next = self.begin(cell, &mut shard, now);
+            match next {
+                Next::Call => break Look::Call,
+                Next::Wait(_) if gate == GateState::Draining && is_empty && shard.is_drained() => {
+                    break Look::Over;
+                }
+                // All that was taken in may stand behind something that runs.
+                Next::Wait(until) if is_empty || shard.room() == 0 => break Look::Wait(until),
+                Next::Wait(_) => {}
+            }
+        };
+        let seen = (look == Look::Call).then(|| begun(&shard, now));
+        drop(shard);
+        self.carry_out(cell);
+        (look, seen)
+    }
+
+    /// Runs the call that [`look`](Self::look) has begun, and settles it.
+    pub(crate) fn call(&mut self, cell: &Arc<ShardCell>) {
+        if !self.begin_future(cell) {
+            self.call_listener_for(cell, 0..self.call.len());
+            self.settle(cell);
+        }
+        self.follow_up(cell);
+    }
+
+    /// Begins the next call of the shard, if there is one.
+    fn begin(&mut self, cell: &Arc<ShardCell>, shard: &mut Shard, now: Instant) -> Next {
+        let permit = match &self.factory.futures {
+            None => None,
+            Some(futures) => match futures.permits.take(cell) {
+                None => {
+                    // The end of a future gives one; until then, only time gives more to call.
+                    return Next::Wait(shard.next_due().filter(|due| *due > now));
+                }
+                permit => permit,
+            },
+        };
+        let next = shard.next_call(now, &mut self.call, &mut self.out);
+        self.permit = permit.filter(|_| next == Next::Call);
+        next
+    }
+
+    /// Hands the call to the async runtime, where futures handle them; returns whether they do.
+    pub(crate) fn begin_future(&mut self, cell: &Arc<ShardCell>) -> bool {
+        let Some(futures) = &self.factory.futures else { return false };
+        let permit = self.permit.take().expect("a call that a future handles has a permit");
+        let call = std::mem::take(&mut self.call);
+        (futures.begin)(OpenCall::new(cell, &self.shared, call, permit));
+        true
+    }
+
+    /// Calls the listener for some of the call's messages: all of them, where it takes batches.
+    pub(crate) fn call_listener_for(&mut self, cell: &Arc<ShardCell>, messages: Range<usize>) {
+        let Range { start: mut from, end } = messages;
+        while from < end {
+            // A call is announced before its listener runs. In between, the consumer may have been
+            // stopped, and even have ended: the caller of `stop` must not see a call begin.
+            let is_over = self.shared.gate.state() == GateState::Closed;
+            self.make_listener(cell);
+            let Some(listener) = self.listener.as_mut().filter(|_| !is_over) else {
+                // The factory has failed, or it is over. No listener has seen the rest: no attempt
+                // counts.
+                return self.verdicts.return_from(&self.call, from);
+            };
+            let env = Env { cell, shared: &self.shared };
+            let (call, verdicts) = (&self.call, &mut self.verdicts);
+            let run = || listener.run(call, from..end, env, verdicts);
+            let Err(panic) = in_listener(self.shared.id, run) else { return };
+            let error = panic_text(panic);
+            let again_from = listener.blame(call, &error, verdicts);
+            self.drop_listener(cell);
+            let Some(index) = again_from else { return };
+            from = index;
+        }
+    }
+
+    /// Settles the call.
+    pub(crate) fn settle(&mut self, cell: &Arc<ShardCell>) {
+        if self.call.is_empty() {
+            return; // A future has it.
+        }
+        let now = self.shared.clock.now();
+        let mut shard = cell.shard.lock();
+        shard.settle(&mut self.call, &mut self.verdicts, now, &mut self.out);
+    }
+
+    /// Does what follows from a call's end.
+    pub(crate) fn follow_up(&mut self, cell: &Arc<ShardCell>) {
+        self.carry_out(cell);
+        self.shared.signals.settled();
+    }
+
+    /// Does what a step of the shard asks for. Not to be called under the shard's mutex.
+    fn carry_out(&mut self, cell: &Arc<ShardCell>) {
+        self.shared.carry_out(cell, &mut self.out);
+    }
+
+    /// What bounds the open futures, where futures handle the calls.
+    pub(super) fn permits(&self) -> Option<Arc<Permits>> {
+        self.factory.futures.as_ref().map(|futures| Arc::clone(&futures.permits))
+    }
+
+    /// Whether there is a listener that can be called.
+    pub(crate) fn has_listener(&self) -> bool {
+        self.listener.is_some() || self.factory.futures.is_some()
+    }
+
+    /// Makes the listener's instance of the shard `home`, if there is none. Where the factory panics,
+    /// the shard begins no call before it is asked again, after a back-off.
+    fn make_listener(&mut self, home: &Arc<ShardCell>) {
+        if self.has_listener() {
+            return;
+        }
+        let now = self.shared.clock.now();
+        let waits = self.lacks_listener && home.shard.lock().awaits_listener(now);
+        if waits || self.shared.gate.state() == GateState::Closed {
+            return;
+        }
+        let made = self.run_hook(home, "the factory", || (self.factory.make)(home.index));
+        let made = made.map_err(panic_text);
+        if made.is_err() || self.lacks_listener {
+            home.shard.lock().listener_made(made.as_ref().err(), now, &mut self.out);
+        }
+        self.lacks_listener = made.is_err();
+        self.listener = made.ok();
+        self.carry_out(home);
+    }
+
+    /// Drops an instance whose state a panic may have torn.
+    fn drop_listener(&mut self, cell: &ShardCell) {
+        let (what, listener) = ("dropping the listener", self.listener.take());
+        if let Err(panic) = self.run_hook(cell, what, || drop(listener)) {
+            self.report_panic(what, panic);
+        }
+    }
+
+    /// Locks the shard, once the listener was told of all epochs that have ended: first that, then
+    /// what came after.
+    fn lock<'a>(&mut self, cell: &'a ShardCell, home: &ShardCell) -> MutexGuard<'a, Shard> {
+        loop {
+            let mut shard = cell.shard.lock();
+            let Some(queue) = shard.next_revoked() else { return shard };
+            drop(shard);
+            self.hook(home, "on_revoked", |listener| listener.on_revoked(queue));
+        }
+    }
+
+    /// Tells the listener that this was all.
+    pub(crate) fn tell_stop(&mut self, home: &ShardCell) {
+        self.hook(home, "on_stop", |listener| listener.on_stop());
+    }
+
+    fn hook(&mut self, home: &ShardCell, what: &'static str, hook: impl FnOnce(&mut dyn Work)) {
+        let Some(mut listener) = self.listener.take() else { return };
+        let ran = self.run_hook(home, what, || hook(listener.as_mut()));
+        self.listener = Some(listener);
+        if let Err(panic) = ran {
+            self.drop_listener(home);
+            self.report_panic(what, panic);
+        }
+    }
+
+    /// Runs code of the listener outside of a call. As long as it runs, it can be seen to.
+    fn run_hook<T>(
+        &self,
+        home: &ShardCell,
+        what: &'static str,
+        run: impl FnOnce() -> T,
+    ) -> std::thread::Result<T> {
+        home.set_hook(Some(Hook { what, since: self.shared.clock.now() }));
+        let ran = in_listener(self.shared.id, run);
+        home.set_hook(None);
+        ran
+    }
+
+    fn report_panic(&self, what: &'static str, panic: Box<dyn std::any::Any + Send>) {
+        let error = panic_text(panic);
+        self.shared.reports.now(&Event::HookPanicked { what, error });
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,78 @@
+//! What happens between the steps of a call.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use keylane_source::{Message, Offset, Position, QueueId, SourceWaker};
+
+use super::*;
+use crate::config::{Config, Mode};
+use crate::listener::{IntoListener, listen};
+use crate::outcome::BatchOutcome;
+use crate::pipeline::execute::shards::Shards;
+use crate::pipeline::pull::source_loop::stalls::Stalls;
+use crate::pipeline::pull::tracker::Tracker;
+use crate::pipeline::route::order::lay_out;
+use crate::pipeline::shared::Shared;
+use crate::pipeline::shared::chunk::{Collected, Route, Tag};
+use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::gate::GateState;
+use crate::time::Clock;
+
+/// A shard with so many messages, and a worker for it.
+fn worker(messages: u64, listener: impl IntoListener) -> (Arc<ShardCell>, Worker) {
+    let shared = Shared::new(Clock, SourceWaker::noop(), None, None, Duration::ZERO);
+    let config = Config { mode: Mode::KeySharded, shards: 1, ..Config::default() };
+    let factory = listener.into_factory().expect("no executor is needed");
+    let (cell, _) = lay_out(&config, false, &factory).threads.swap_remove(0);
+    let queue = QueueId::new("runner", 0);
+    let epoch = Arc::new(Epoch::new(queue, 1, 0, None));
+    let (mut tracker, mut chunk) = (Tracker::new(Position::ZERO), Collected::default());
+    for offset in 0..messages {
+        let offset = Offset::new(offset).unwrap();
+        let tag = Tag::new(Route::NoKeyOfQueue, tracker.register(offset, 0, Clock.now()), None);
+        chunk.push(Message::new(queue, offset), tag, &epoch, tracker.page());
+    }
+    cell.shard.lock().offer(chunk.take(Clock.now()).unwrap());
+    (cell, Worker::new(Arc::new(shared), factory))
+}
+
+#[test]
+fn a_call_that_was_announced_is_not_begun_once_the_consumer_has_stopped() {
+    let calls = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&calls);
+    let (cell, mut worker) = worker(
+        2,
+        listen::batches(move |_| {
+            counted.fetch_add(1, Ordering::Relaxed);
+            Ok(BatchOutcome::Done)
+        }),
+    );
+    assert_eq!(worker.look(&cell, &cell, |_, _| ()).0, Look::Call);
+    worker.shared.gate.move_to(GateState::Closed);
+    worker.call(&cell);
+    assert_eq!(calls.load(Ordering::Relaxed), 0, "it was called after the end");
+    assert!(!worker.shared.has_progress(), "it counts as finished");
+}
+
+#[test]
+fn a_call_is_a_stall_from_the_moment_on_that_the_option_names() {
+    let (tick, after) = (Duration::from_millis(300), Duration::from_millis(600));
+    let (cell, mut worker) = worker(1, listen::batches(|_| Ok(BatchOutcome::Done)));
+    let shards = Shards::new(std::iter::once(Arc::clone(&cell)));
+    let before = Clock.now();
+    assert_eq!(worker.look(&cell, &cell, |_, _| ()).0, Look::Call);
+    let begun_by = Clock.now();
+
+    let mut stalls = Stalls::new(before);
+    let mut told = Vec::new();
+    // Seen late: the next look after a tick would come too late for a short stall.
+    stalls.look(&shards, (tick, after), before + after - tick / 2, |event| told.push(event));
+    assert!(told.is_empty(), "{told:?}");
+    let at = stalls.next_at();
+    assert!((before + after..=begun_by + after).contains(&at));
+    stalls.look(&shards, (tick, after), at, |event| told.push(event));
+    let [Event::Stalled { running_for, .. }] = &told[..] else { panic!("{told:?}") };
+    assert_eq!(*running_for, after);
+    worker.call(&cell);
+}

@@ -1,0 +1,454 @@
+//! One queue, from its assignment to its release.
+//!
+//! ```text
+//! assigned ─► Starting ─► Reading ─► Closing ─► Gone
+//!                ▲           │
+//!                └───────────┘ lock lost, unknown reset
+//! ```
+//!
+//! A revocation leads from `Starting` to `Closing`, too. A fatal error leads from `Starting` or
+//! `Reading` to `Failed`. A queue that is lost is `Gone`, whatever its state was.
+//!
+//! A state machine: it is told what the source reports and what time it is, and acts through [`Turn`].
+//! It never waits. One test drives one queue, with a source that writes down what it is asked.
+//!
+//! A queue with a lock is looked up only after the lock is held: the lock's last owner could still move
+//! what was committed before.
+
+use std::time::Instant;
+
+use keylane_source::{
+    Committed, EndOffset, QueueId, ResetCause, SeekTo, SourceError, SourceEvent, Watermark,
+};
+
+mod admission;
+mod ahead;
+mod closing;
+mod commits;
+mod committer;
+mod inspect;
+mod lock;
+mod reading;
+mod standstill;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use admission::Admission;
+pub(crate) use closing::Closing;
+pub(crate) use committer::Committer;
+pub(crate) use reading::Reading;
+
+use self::ahead::Ahead;
+use self::lock::QueueLock;
+use super::turn::Turn;
+use crate::config::{OutOfRange, StartFrom};
+use crate::observer::Event;
+use crate::pipeline::shard::retry::OWN;
+use crate::pipeline::shared::epoch::{Epoch, Phase};
+
+/// See the module's description.
+#[derive(Debug)]
+pub(crate) struct Queue {
+    pub(crate) id: QueueId,
+    /// Its number among the queues of this consumer, for the consumer's whole life.
+    pub(crate) slot: usize,
+    pub(super) state: State,
+    /// The progress of its last reading, once that is over.
+    left: Left,
+    committer: Committer,
+    end: EndOffset,
+    lock: QueueLock,
+    /// It may have something to commit.
+    has_news: bool,
+    /// Messages finished since its last commit.
+    finished: u64,
+}
+
+/// The stage of a queue's life.
+///
+/// The compiler asks for most of what a new variant needs, but not for all of it. Answer for it:
+///
+/// - in this file: which events move it on (`handle`), what a reset and an error do to it, and what
+///   it waits for (`is_assigned`, `has_timers`, `tick`);
+/// - in `lock.rs`: what a lost lock does to it (`lock_lost` starts the queue anew, unless it is
+///   `Closing`);
+/// - in `inspect.rs`: what is wrong with it, and how the last report describes it;
+/// - in `shared/`, if the handle asks for it: a request that the next step takes.
+#[derive(Debug)]
+pub(crate) enum State {
+    /// Not assigned to this consumer.
+    Gone,
+    /// Assigned, and not read: not yet, or not any more since its lock was lost.
+    Starting(Starting),
+    /// Its messages come.
+    Reading(Reading),
+    /// Being given back.
+    Closing(Closing),
+    /// Ended by an error. Its commit stays where it is.
+    Failed(SourceError),
+}
+
+/// A queue that waits for an answer before it can be read.
+#[derive(Debug)]
+pub(crate) struct Starting {
+    waits_for: WaitsFor,
+    /// The time to ask again. `None`: the answer is on its way.
+    again_at: Option<Instant>,
+    failures: u32,
+    since: Instant,
+    /// The number of events that have said that it waits.
+    told: u32,
+}
+
+/// The answer that a starting queue waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum WaitsFor {
+    Lock,
+    CommittedOffset,
+    /// Nothing is committed: the source settles where the group begins.
+    Start,
+}
+
+/// The progress of a reading.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Left {
+    /// Everything below is finished. `None`: nothing was read.
+    pub(crate) watermark: Option<Watermark>,
+    /// Messages pulled and not finished.
+    pub(crate) unfinished: u64,
+    /// Messages finished above the watermark.
+    pub(crate) finished_above: u64,
+}
+
+impl Queue {
+    pub(crate) fn new(id: QueueId, slot: usize) -> Self {
+        Self {
+            id,
+            slot,
+            state: State::Gone,
+            left: Left::default(),
+            committer: Committer::new(id, None),
+            end: EndOffset::Unknown,
+            lock: QueueLock::default(),
+            has_news: false,
+            finished: 0,
+        }
+    }
+
+    /// Returns whether it is this consumer's, and takes a share of the budget.
+    pub(crate) fn is_assigned(&self) -> bool {
+        !matches!(self.state, State::Gone | State::Failed(_))
+    }
+
+    /// Returns whether it is not this consumer's, and has not failed as one.
+    pub(super) fn is_gone(&self) -> bool {
+        matches!(self.state, State::Gone)
+    }
+
+    /// Returns whether an epoch of it is read or being given back.
+    pub(super) fn has_epoch(&self) -> bool {
+        self.reading().is_some()
+    }
+
+    /// Returns whether its timers have to be looked at in each step.
+    pub(super) fn has_timers(&self) -> bool {
+        matches!(self.state, State::Starting(_) | State::Closing(_)) || self.lock.is_wanted()
+    }
+
+    /// Takes what the source reports of the queue while it is assigned.
+    pub(super) fn handle(&mut self, event: SourceEvent, turn: &mut Turn<'_>) {
+        match event {
+            SourceEvent::LookedUp { committed, .. } => self.looked_up(committed, turn),
+            SourceEvent::Fetched(fetch) => self.fetched(fetch, turn),
+            SourceEvent::End { end, .. } => self.end = end,
+            SourceEvent::Revoking { .. } => self.revoke(turn),
+            SourceEvent::Lost { .. } => self.lost(turn),
+            SourceEvent::Reset { cause, .. } => self.reset(cause, turn),
+            SourceEvent::Lock { tag, reply, .. } => self.lock_reply(tag, reply, turn),
+            SourceEvent::QueueError { error, .. } => self.trouble(error, turn),
+            other => {
+                log::warn!(target: "keylane", "the source reported {other:?}, which is unknown here");
+            }
+        }
+    }
+
+    /// The group gives the queue to this consumer.
+    pub(super) fn assigned(&mut self, committed: Committed, turn: &mut Turn<'_>) {
+        let fresh = Self::new(self.id, self.slot);
+        let Self { mut committer, has_news, .. } = std::mem::replace(self, fresh);
+        committer.begin_epoch(None);
+        (self.committer, self.has_news) = (committer, has_news);
+        if turn.config.queue_locks && turn.source.locks().is_some() {
+            self.start(WaitsFor::Lock, Some(turn.now), turn.now);
+        } else {
+            self.start(WaitsFor::CommittedOffset, None, turn.now);
+            self.looked_up(committed, turn);
+        }
+    }
+
+    fn start(&mut self, waits_for: WaitsFor, again_at: Option<Instant>, now: Instant) {
+        let (since, told) = match &self.state {
+            State::Starting(starting) => (starting.since, starting.told),
+            _ => (now, 0),
+        };
+        self.state = State::Starting(Starting { waits_for, again_at, failures: 0, since, told });
+    }
+
+    /// The source answers what the group has committed.
+    fn looked_up(&mut self, committed: Committed, turn: &mut Turn<'_>) {
+        let State::Starting(starting) = &mut self.state else { return };
+        if starting.waits_for == WaitsFor::Lock {
+            return;
+        }
+        match committed {
+            Committed::At { watermark, metadata } => {
+                let ahead = Ahead::decode(&metadata, watermark).unwrap_or_default();
+                self.begin_with(SeekTo::Position(watermark.into()), Some(watermark), ahead, turn);
+                self.committer.set_metadata(metadata);
+            }
+            Committed::None if turn.config.start_from == StartFrom::Earliest => {
+                self.begin(SeekTo::Earliest, None, turn);
+            }
+            Committed::None if starting.waits_for == WaitsFor::Start => {
+                let error = SourceError::retryable("where the group begins was not settled");
+                self.look_up_failed(error, turn);
+            }
+            Committed::None => {
+                // One queue alone cannot decide it: one that was added to a topic that the group reads
+                // begins at its first message.
+                (starting.waits_for, starting.again_at) = (WaitsFor::Start, None);
+                turn.source.settle_start(self.id, turn.config.start_from.into());
+            }
+            Committed::Failed(error) => self.look_up_failed(error, turn),
+            other => {
+                let error = SourceError::retryable(format!("unknown answer {other:?}"));
+                self.look_up_failed(error, turn);
+            }
+        }
+    }
+
+    fn look_up_failed(&mut self, error: SourceError, turn: &mut Turn<'_>) {
+        let State::Starting(starting) = &mut self.state else { return };
+        let failures = starting.failures.saturating_add(1);
+        let again_in = OWN.delay(failures, &mut turn.numbers.random);
+        (starting.waits_for, starting.failures) = (WaitsFor::CommittedOffset, failures);
+        starting.again_at = Some(turn.now + again_in);
+        turn.report(Event::LookUpFailed { queue: self.id, error, failures, again_in });
+    }
+
+    /// Begins an epoch at this place; `acknowledged` is committed already.
+    fn begin(&mut self, from: SeekTo, acknowledged: Option<Watermark>, turn: &mut Turn<'_>) {
+        self.begin_with(from, acknowledged, Ahead::default(), turn);
+    }
+
+    /// The same, where an earlier owner has finished more than the committed offset says.
+    fn begin_with(
+        &mut self,
+        from: SeekTo,
+        acknowledged: Option<Watermark>,
+        finished_before: Ahead,
+        turn: &mut Turn<'_>,
+    ) {
+        let number = turn.numbers.next_epoch();
+        let output_max = turn.source.transactions().map(|transactions| transactions.output_max());
+        let epoch =
+            Epoch::new(self.id, number, self.slot, self.lock.held_until()).with_outputs(output_max);
+        let reading = Reading::new(epoch, from, finished_before, turn.numbers.step);
+        self.state = State::Reading(reading);
+        self.committer.begin_epoch(acknowledged);
+        let position = match from {
+            SeekTo::Position(position) => Some(position),
+            _ => None,
+        };
+        turn.report(Event::Started { queue: self.id, epoch: number, position });
+        // The place where it begins is committed too, unless the group was there already.
+        self.has_news = true;
+        turn.source.seek(self.id, from);
+        turn.pause_or_resume(self.id); // A source may have kept the queue paused from before.
+    }
+
+    /// Ends the epoch: no call of it begins from now on. Returns the shards where something of the
+    /// queue is under way, of an earlier epoch too: it would reach into the next owner's time.
+    fn end_epoch(&mut self, phase: Phase, turn: &mut Turn<'_>) -> Vec<usize> {
+        let epoch = self.reading_mut().map(|reading| {
+            reading.epoch.move_to(phase);
+            turn.budget.count_outputs(&mut reading.used, &mut reading.output_bytes, 0);
+            let used = reading.used;
+            turn.budget.release(&mut reading.used, used.messages, used.bytes);
+            reading.drop_backlog();
+            turn.budget.count_oversize(&mut reading.oversize, 0);
+            reading.epoch.number
+        });
+        turn.router.drop_ended(|ended| Some(ended.number) == epoch);
+        turn.shards.end_epoch(self.id, epoch, phase)
+    }
+
+    /// The queue is gone. Another member may have it.
+    fn lost(&mut self, turn: &mut Turn<'_>) {
+        self.end_epoch(Phase::Fenced, turn);
+        let unfinished = self.progress().unfinished;
+        self.gone();
+        turn.report(Event::Lost { queue: self.id, unfinished });
+    }
+
+    /// The queue is not this consumer's any more, nor is its trouble.
+    pub(super) fn gone(&mut self) {
+        self.state = State::Gone;
+        self.lock = QueueLock::default();
+    }
+
+    /// The messages to come do not continue those read before.
+    fn reset(&mut self, cause: ResetCause, turn: &mut Turn<'_>) {
+        match &self.state {
+            // Reported before the seek, about the place where the last epoch has read. Whether the new
+            // start exists, its own first fetch will say.
+            State::Reading(reading)
+                if is_of_position(&cause) && reading.begun_in == turn.numbers.step =>
+            {
+                return;
+            }
+            State::Reading(_) => {}
+            State::Closing(_) => return self.reset_closing(cause, turn),
+            State::Gone | State::Starting(_) | State::Failed(_) => return,
+        }
+        turn.report(Event::Reset { queue: self.id, cause: cause.clone() });
+        let watermark = self.watermark();
+        let ahead = self.reading().map(|reading| reading.ahead(usize::MAX)).unwrap_or_default();
+        let busy = self.end_epoch(Phase::Fenced, turn);
+        match cause {
+            ResetCause::OutOfRange { asked, begin, end } => match turn.config.out_of_range {
+                // The broker has removed messages; what is finished behind them is not handled again.
+                OutOfRange::Earliest if asked < begin => {
+                    self.begin_with(SeekTo::Position(begin), None, ahead, turn);
+                }
+                OutOfRange::Earliest => self.begin(SeekTo::Position(begin), None, turn),
+                OutOfRange::Latest => self.begin(SeekTo::Position(end), None, turn),
+                OutOfRange::Fail => {
+                    let error = SourceError::fatal(format!(
+                        "{}: position {asked} is out of range, the broker has {begin} to {end}",
+                        self.id
+                    ));
+                    self.fail(error, &busy, turn);
+                }
+            },
+            ResetCause::Moved { to } => self.begin(SeekTo::Position(to), Some(to.into()), turn),
+            ResetCause::Truncated { to } => {
+                // Messages below that were not finished come again.
+                let from = watermark.map_or(to, |watermark| to.min(watermark.into()));
+                self.begin_with(SeekTo::Position(from), None, ahead.below(to), turn);
+            }
+            ResetCause::Recreated { begin } => {
+                self.begin(SeekTo::Position(begin.into()), None, turn);
+            }
+            other => {
+                // Unknown here: only the committed offset is left to go by.
+                log::warn!(target: "keylane", "{}: unknown reset {other:?}", self.id);
+                self.end_reading_at_reset();
+                self.start(WaitsFor::CommittedOffset, Some(turn.now), turn.now);
+                turn.source.pause(self.id);
+            }
+        }
+    }
+
+    /// The source has trouble with this queue alone.
+    fn trouble(&mut self, error: SourceError, turn: &mut Turn<'_>) {
+        let queue = self.id;
+        if error.is_retryable() {
+            self.doubt_commit(); // Its broker may have been away.
+            return turn.report(Event::QueueTrouble { queue, error });
+        }
+        if let State::Closing(closing) = &mut self.state {
+            // It is given back all the same, once its calls have returned: the group waits for that.
+            self.left = closing.end_reading(self.left);
+            return turn.report(Event::QueueFailed { queue, error });
+        }
+        let busy = self.end_epoch(Phase::Fenced, turn);
+        self.fail(error, &busy, turn);
+    }
+
+    /// Ends the queue for good. `busy`: the shards in which something of it is still under way.
+    fn fail(&mut self, error: SourceError, busy: &[usize], turn: &mut Turn<'_>) {
+        self.left = self.progress();
+        self.state = State::Failed(error.clone());
+        // Another member may do better. Where something is still under way, the lock expires.
+        let is_free = busy.is_empty() && !self.committer.is_under_way();
+        self.release_lock(is_free, turn);
+        turn.source.pause(self.id);
+        turn.report(Event::QueueFailed { queue: self.id, error });
+    }
+
+    /// Does what is due by time alone. Returns whether its lock has to be asked for.
+    pub(super) fn tick(&mut self, turn: &mut Turn<'_>) -> bool {
+        let renews = self.look_after_lock(turn);
+        match &mut self.state {
+            State::Starting(starting) if starting.again_at.is_some_and(|at| at <= turn.now) => {
+                starting.again_at = None;
+                if starting.waits_for == WaitsFor::Lock {
+                    return true;
+                }
+                turn.source.look_up_committed(self.id);
+            }
+            State::Closing(_) => self.close(turn),
+            _ => {}
+        }
+        renews && self.is_assigned() // It may have been released just now.
+    }
+
+    /// The time at which [`tick`](Self::tick) has something to do.
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        let state = match &self.state {
+            State::Starting(starting) => starting.again_at,
+            State::Closing(closing) => Some(closing.next_due(&self.committer)),
+            State::Gone | State::Reading(_) | State::Failed(_) => None,
+        };
+        state.into_iter().chain(self.lock_due()).min()
+    }
+
+    /// The epoch that is read, or being given back.
+    pub(super) fn reading(&self) -> Option<&Reading> {
+        match &self.state {
+            State::Reading(reading) => Some(reading),
+            State::Closing(closing) => closing.reading.as_ref(),
+            State::Gone | State::Starting(_) | State::Failed(_) => None,
+        }
+    }
+
+    pub(super) fn reading_mut(&mut self) -> Option<&mut Reading> {
+        match &mut self.state {
+            State::Reading(reading) => Some(reading),
+            State::Closing(closing) => closing.reading.as_mut(),
+            State::Gone | State::Starting(_) | State::Failed(_) => None,
+        }
+    }
+
+    /// Everything below is finished. `None`: nothing was read yet.
+    pub(crate) fn watermark(&mut self) -> Option<Watermark> {
+        self.reading_mut()?.watermark()
+    }
+
+    /// The progress of its reading, or of its last one.
+    pub(super) fn progress(&mut self) -> Left {
+        let left = self.left;
+        self.reading_mut().map_or(left, Reading::progress)
+    }
+
+    /// Remembers how far a reading came whose offsets mean something else by now.
+    fn end_reading_at_reset(&mut self) {
+        self.left = Left { watermark: None, ..self.progress() };
+    }
+}
+
+impl WaitsFor {
+    fn in_words(self) -> &'static str {
+        match self {
+            Self::Lock => "its lock",
+            Self::CommittedOffset => "its committed offset",
+            Self::Start => "where its group begins",
+        }
+    }
+}
+
+/// Returns whether a reset is about the position that was read from, and not about the whole queue.
+fn is_of_position(cause: &ResetCause) -> bool {
+    matches!(cause, ResetCause::OutOfRange { .. } | ResetCause::Truncated { .. })
+}

@@ -1,0 +1,184 @@
+//! Admits fetched messages: into the budget, the tracker and the router.
+
+use std::sync::Arc;
+use std::time::Instant;
+use std::vec::IntoIter;
+
+use keylane_source::{Fetch, Message, Position, QueueId};
+
+use super::ahead::Ahead;
+use super::{Queue, Reading, State};
+use crate::pipeline::pull::budget::{Budget, Used};
+use crate::pipeline::pull::numbers::Counters;
+use crate::pipeline::pull::tracker::Tracker;
+use crate::pipeline::pull::turn::Turn;
+use crate::pipeline::route::router::Router;
+use crate::pipeline::shared::chunk::Target;
+use crate::pipeline::shared::epoch::Epoch;
+
+impl Queue {
+    /// Takes a fetch. Nothing is refused: messages without budget wait in the backlog, and the queue is
+    /// paused at the source until they have gone.
+    pub(super) fn fetched(&mut self, fetch: Fetch, turn: &mut Turn<'_>) {
+        let State::Reading(reading) = &mut self.state else { return };
+        if turn.is_stopping {
+            return; // Not registered, so not lost: it comes again.
+        }
+        if reading.begun_in == turn.numbers.step {
+            return; // Fetched before the seek: it does not follow from there.
+        }
+        self.end = fetch.end;
+        turn.counters.pulled += fetch.messages.len() as u64;
+        let first = fetch.messages.first().map_or(fetch.position, |first| first.offset().into());
+        reading.tracker.get_or_insert_with(|| Tracker::new(first));
+        if reading.backlog.len() == 0 {
+            reading.backlog = fetch.messages.into_iter();
+        } else {
+            let all: Vec<_> = reading.backlog.by_ref().chain(fetch.messages).collect();
+            reading.backlog = all.into_iter();
+        }
+        reading.is_detached = false;
+        reading.backlog_end = reading.backlog_end.max(fetch.position);
+        self.has_news = true;
+        self.admit(turn);
+    }
+
+    /// Returns whether fetched messages wait for budget.
+    pub(in crate::pipeline) fn has_backlog(&self) -> bool {
+        self.reading().is_some_and(|reading| reading.backlog.len() > 0)
+    }
+
+    /// Pauses the queue at the source if nothing is to be fetched, or lets it go on. One that has a
+    /// backlog is paused in any case.
+    pub(in crate::pipeline) fn hold_fetches(&self, turn: &mut Turn<'_>) {
+        match &self.state {
+            State::Reading(reading) if !reading.paused => turn.pause_or_resume(self.id),
+            _ => {}
+        }
+    }
+
+    /// Admits messages from the front of the backlog as long as they fit, then pauses or resumes the
+    /// queue at the source. An emptied vector goes back to the source.
+    pub(in crate::pipeline) fn admit(&mut self, turn: &mut Turn<'_>) {
+        let (id, slot) = (self.id, self.slot);
+        let Some(reading) = self.reading_mut() else { return };
+        let Some(tracker) = &mut reading.tracker else { return };
+        let mut admission = Admission {
+            epoch: &reading.epoch,
+            finished_before: &mut reading.finished_before,
+            backlog: &mut reading.backlog,
+            used: &mut reading.used,
+            tracker,
+            budget: turn.budget,
+            router: turn.router,
+            counters: turn.counters,
+            span_max: turn.config.span_max,
+            now: turn.now,
+            emptied: Vec::new(),
+        };
+        turn.order.admit(slot, &mut admission);
+        if admission.emptied.capacity() > 0 {
+            turn.source.recycle(admission.emptied);
+        }
+        if reading.backlog.len() == 0 {
+            tracker.skip_to(reading.backlog_end);
+        }
+        turn.counters.in_flight(turn.budget.total());
+        reading.pause_or_resume(id, turn);
+    }
+}
+
+impl Reading {
+    fn pause_or_resume(&mut self, queue: QueueId, turn: &mut Turn<'_>) {
+        let last = self.backlog.as_slice().last().map_or(0, Message::size);
+        let oversize =
+            if last > turn.budget.fetch_bytes(turn.config.fetch_bytes_max) { last } else { 0 };
+        turn.budget.count_oversize(&mut self.oversize, oversize);
+        let waits = self.backlog.len() > 0;
+        if waits == self.paused {
+            return;
+        }
+        self.paused = waits;
+        if waits {
+            turn.source.pause(queue);
+        } else {
+            turn.pause_or_resume(queue);
+            self.standstill = None;
+        }
+    }
+}
+
+/// The parts that admit the messages of one queue.
+pub(crate) struct Admission<'a> {
+    epoch: &'a Arc<Epoch>,
+    finished_before: &'a mut Ahead,
+    backlog: &'a mut IntoIter<Message>,
+    used: &'a mut Used,
+    tracker: &'a mut Tracker,
+    budget: &'a mut Budget,
+    router: &'a mut Router,
+    counters: &'a mut Counters,
+    span_max: u64,
+    now: Instant,
+    /// The backlog's vector, once all its messages are admitted.
+    emptied: Vec<Message>,
+}
+
+impl Admission<'_> {
+    /// Admits messages from the front of the backlog, as long as budget and span allow. `target` says
+    /// where a message goes.
+    pub(in crate::pipeline) fn run(&mut self, mut target: impl FnMut(&Message) -> Target) {
+        loop {
+            let placed = self.place(&mut target);
+            self.counters.admitted += placed as u64;
+            if placed == 0 {
+                return;
+            }
+            let (epoch, page, now) = (self.epoch, self.tracker.page(), self.now);
+            if placed < self.backlog.len() {
+                self.router.collect(self.backlog.by_ref().take(placed), epoch, page, now);
+            } else {
+                let all = std::mem::take(self.backlog);
+                self.emptied = self.router.collect(all, epoch, page, now);
+            }
+        }
+    }
+
+    /// Gives messages at the front of the backlog their places in the tracker and their outboxes;
+    /// returns how many. They are moved afterwards, all at once: two loops, one that looks and one
+    /// that moves, cost less than a loop that does both.
+    fn place(&mut self, target: &mut impl FnMut(&Message) -> Target) -> usize {
+        while let Some(message) = self.backlog.as_slice().first() {
+            if is_behind(self.tracker, message) {
+                self.counters.repeated += 1;
+            } else if self.finished_before.has(message.offset()) {
+                self.counters.finished_before += 1;
+            } else {
+                break;
+            }
+            self.backlog.next();
+        }
+        let finished_from = self.finished_before.next();
+        let mut granting = self.budget.granting(self.used);
+        let mut placed = 0;
+        for message in self.backlog.as_slice().iter().take(self.tracker.left_in_page()) {
+            if is_behind(self.tracker, message)
+                || message.offset().get() >= finished_from
+                || !self.tracker.has_room(self.span_max)
+                || !granting.admit(message.size())
+            {
+                break;
+            }
+            let target = target(message);
+            let bit = self.tracker.register(message.offset(), target.outbox, self.now);
+            self.router.place(target, bit);
+            placed += 1;
+        }
+        placed
+    }
+}
+
+/// Returns whether the message was registered before, or lies where the queue is not read any more.
+fn is_behind(tracker: &Tracker, message: &Message) -> bool {
+    Position::from(message.offset()) < tracker.position()
+}

@@ -1,0 +1,174 @@
+//! Commits a queue's watermark.
+
+use keylane_source::{Commit, Offset, SourceError, Watermark};
+
+use super::ahead::Ahead;
+use super::committer::Answer;
+use super::{Queue, State};
+use crate::observer::Event;
+use crate::pipeline::in_memory;
+use crate::pipeline::pull::turn::Turn;
+use crate::pipeline::shard::micros;
+use crate::pipeline::shared::epoch::Phase;
+
+impl Queue {
+    /// Takes back what the shards have finished since the last look. Commits at once where the option
+    /// `commit_count` asks for it.
+    pub(in crate::pipeline) fn take_finished(&mut self, turn: &mut Turn<'_>) {
+        let is_read = matches!(self.state, State::Reading(_));
+        let Some(reading) = self.reading_mut() else { return };
+        let (messages, bytes) = reading.epoch.looked();
+        let finished = messages - reading.seen.0;
+        if is_read {
+            let bytes = in_memory(bytes - reading.seen.1);
+            turn.budget.release(&mut reading.used, in_memory(finished), bytes);
+        }
+        reading.seen = (messages, bytes);
+        self.finished += finished;
+        self.has_news = true;
+        self.count_outputs(turn);
+        if turn.config.commit_count.is_some_and(|count| self.finished >= count) {
+            self.commit(turn);
+        }
+    }
+
+    /// Counts the outputs that wait for their commit.
+    fn count_outputs(&mut self, turn: &mut Turn<'_>) {
+        let State::Reading(reading) = &mut self.state else { return };
+        let bytes = reading.epoch.outputs.bytes();
+        if bytes != reading.output_bytes {
+            turn.budget.count_outputs(&mut reading.used, &mut reading.output_bytes, bytes);
+        }
+    }
+
+    /// Returns whether it may have something to commit since the last call.
+    pub(in crate::pipeline) fn take_news(&mut self) -> bool {
+        std::mem::take(&mut self.has_news)
+    }
+
+    /// Returns whether a commit is under way or backs off: it may fail, or be outdated.
+    pub(in crate::pipeline) fn has_open_commit(&self) -> bool {
+        self.committer.is_under_way() || self.committer.next_due().is_some()
+    }
+
+    /// Commits the watermark, if it is new and no commit is under way.
+    pub(in crate::pipeline) fn commit(&mut self, turn: &mut Turn<'_>) {
+        if let Some(commit) = self.committer.unanswered(turn.now) {
+            let error = SourceError::retryable("no answer for half a minute");
+            self.committed(&commit, Err(error), turn);
+        }
+        if turn.is_stopping || matches!(self.state, State::Closing(_)) {
+            self.committer.insist(turn.now);
+        }
+        if self.committer.is_under_way() {
+            return;
+        }
+        let Some(watermark) = self.watermark() else { return };
+        let Some(metadata) = self.metadata(watermark, turn) else { return };
+        let tag = turn.numbers.next_commit();
+        if let Some(commit) = self.committer.next(watermark, metadata, tag, turn.now) {
+            self.finished = 0;
+            turn.counters.commits += 1;
+            self.send(commit, turn);
+        }
+    }
+
+    /// Sends a commit, with the outputs of the messages that it covers.
+    fn send(&mut self, commit: Commit, turn: &mut Turn<'_>) {
+        let outputs = self.reading().map(|reading| &reading.epoch.outputs);
+        let outputs = outputs.filter(|outputs| outputs.bytes() > 0).map_or_else(Vec::new, |all| {
+            // As the queue's next owner will read it: a long text has lost its far end.
+            let mut ahead = Ahead::decode(&commit.metadata, commit.watermark).unwrap_or_default();
+            all.send(|at: Offset| at.get() < commit.watermark.get() || ahead.has(at))
+        });
+        match turn.source.transactions() {
+            Some(transactions) if !outputs.is_empty() => {
+                self.committer.await_answer();
+                transactions.commit(commit, outputs);
+            }
+            _ => turn.source.commit(commit),
+        }
+    }
+
+    /// The broker has answered a commit.
+    pub(in crate::pipeline) fn committed(
+        &mut self,
+        commit: &Commit,
+        result: Result<(), SourceError>,
+        turn: &mut Turn<'_>,
+    ) {
+        let error = result.as_ref().err().cloned();
+        let (queue, watermark) = (commit.queue, commit.watermark);
+        if let (Ok(()), Some(sent_at)) = (&result, self.committer.sent_at(commit)) {
+            let took = turn.now.saturating_duration_since(sent_at);
+            turn.commit_us.saturating_record(micros(took));
+        }
+        let answer = self.committer.answer(commit, result, turn.now, &mut turn.numbers.random);
+        if let (Some(reading), false) = (self.reading(), answer == Answer::Late) {
+            reading.epoch.outputs.answered(error.is_none());
+            self.count_outputs(turn);
+        }
+        match answer {
+            Answer::Late | Answer::Stored => {}
+            Answer::Recovered => turn.report(Event::CommitRecovered { queue, watermark }),
+            Answer::Failed(failures) => {
+                turn.counters.commit_failures += 1;
+                let error = error.expect("it failed");
+                turn.report(Event::CommitFailed { queue, watermark, error, failures });
+                self.has_news = true;
+            }
+        }
+    }
+
+    /// The broker may have forgotten what it has acknowledged.
+    pub(in crate::pipeline) fn doubt_commit(&mut self) {
+        if matches!(self.state, State::Reading(_)) {
+            self.committer.doubt();
+            self.has_news = true;
+        }
+    }
+
+    /// Stores the acknowledged watermark again now and then: a broker may forget it, let it expire, or
+    /// have stored an older one since. Only while the queue is known to be this consumer's.
+    pub(in crate::pipeline) fn repeat_commit(&mut self, turn: &Turn<'_>) {
+        if matches!(self.state, State::Reading(_)) && self.committer.repeats(turn.now) {
+            self.has_news = true;
+        }
+    }
+
+    /// The metadata of a commit: the offsets that are finished ahead of the watermark, as many as the
+    /// source can store. `None`: no commit would do now.
+    fn metadata(&self, watermark: Watermark, turn: &Turn<'_>) -> Option<String> {
+        let most = turn.source.metadata_max();
+        // Each run takes a character at least.
+        let ahead = self.reading().map(|reading| reading.ahead(most)).unwrap_or_default();
+        // What is finished and left out comes again, and so would its outputs.
+        match ahead.encode(watermark, most, &self.committer.ahead()) {
+            None if !self.reading().is_some_and(|it| it.epoch.outputs.are_possible()) => {
+                ahead.encode(watermark, most, &Ahead::default())
+            }
+            metadata => metadata,
+        }
+    }
+
+    /// Returns whether everything that is finished is stored.
+    pub(in crate::pipeline) fn is_stored(&mut self, turn: &Turn<'_>) -> bool {
+        let Some(watermark) = self.watermark() else { return true };
+        let metadata = self.metadata(watermark, turn);
+        !self.committer.lags(watermark)
+            && metadata.is_some_and(|metadata| self.committer.has_metadata(&metadata))
+    }
+
+    /// Ends the epoch at the end of the consumer: nothing counts any more, and a watermark that is not
+    /// stored is sent a last time.
+    pub(in crate::pipeline) fn commit_last(&mut self, turn: &mut Turn<'_>) {
+        if let Some(reading) = self.reading() {
+            reading.epoch.move_to(Phase::Fenced);
+        }
+        let watermark = self.watermark();
+        if let Some(watermark) = watermark.filter(|mark| self.committer.lags(*mark)) {
+            self.committer.hurry(watermark);
+            self.commit(turn);
+        }
+    }
+}

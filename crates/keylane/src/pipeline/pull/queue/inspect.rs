@@ -1,0 +1,131 @@
+//! Describes one queue: its numbers, its trouble, how it ended.
+
+use std::time::{Duration, Instant};
+
+use keylane_source::EndOffset;
+
+use super::{Left, Queue, State, WaitsFor};
+use crate::health::{Problem, ProblemKind};
+use crate::metrics::QueueMetrics;
+use crate::pipeline::pull::tracker::Unfinished;
+use crate::report::QueueReport;
+
+/// The message that holds a queue's watermark back.
+pub(in crate::pipeline) struct First {
+    pub(in crate::pipeline) message: Unfinished,
+    pub(in crate::pipeline) epoch: u64,
+    /// Registered messages from it on.
+    pub(in crate::pipeline) span: u64,
+}
+
+impl Queue {
+    pub(in crate::pipeline) fn metrics(&mut self, now: Instant) -> QueueMetrics {
+        let watermark = self.watermark();
+        let reading = self.reading();
+        let tracker = reading.and_then(|reading| reading.tracker.as_ref());
+        let waiting = match &self.state {
+            State::Starting(starting) => Some(now.saturating_duration_since(starting.since)),
+            _ => None,
+        };
+        QueueMetrics {
+            queue: self.id,
+            epoch: reading.map(|reading| reading.epoch.number),
+            watermark,
+            committed: self.committer.acknowledged(),
+            end: match self.end {
+                EndOffset::At(end) => Some(end),
+                EndOffset::Unknown => None,
+            },
+            lag: watermark.and_then(|watermark| self.end.lag(watermark.into())),
+            in_flight: tracker.map_or(0, |tracker| tracker.unfinished()),
+            backlog: reading.map_or(0, |reading| reading.backlog.len() as u64),
+            span: tracker.map_or(0, |tracker| tracker.span()),
+            oldest: tracker.and_then(|tracker| {
+                let first = tracker.first_unfinished()?;
+                Some(now.saturating_duration_since(first.registered_at))
+            }),
+            paused: reading.is_some_and(|reading| reading.paused),
+            waiting,
+        }
+    }
+
+    /// The first unfinished message, if there is one.
+    pub(in crate::pipeline) fn first_unfinished(&mut self) -> Option<First> {
+        let reading = self.reading_mut()?;
+        reading.watermark();
+        let tracker = reading.tracker.as_ref()?;
+        let (epoch, span) = (reading.epoch.number, tracker.span());
+        Some(First { message: tracker.first_unfinished()?, epoch, span })
+    }
+
+    /// Adds what is wrong with the queue. After the time `after` a queue that waits is in trouble.
+    pub(in crate::pipeline) fn problems(
+        &self,
+        now: Instant,
+        after: Duration,
+        problems: &mut Vec<Problem>,
+    ) {
+        let id = self.id;
+        let problem = |kind, what| Problem::new(kind, Some(id), what);
+        match &self.state {
+            State::Starting(starting) => {
+                if starting.failures > 0 {
+                    let failures = starting.failures;
+                    let what =
+                        format!("{id}: its committed offset could not be read, {failures} times");
+                    problems.push(problem(ProblemKind::Queue, what));
+                }
+                let waited = now.saturating_duration_since(starting.since);
+                let is_refused =
+                    starting.waits_for == WaitsFor::Lock && starting.again_at.is_some();
+                if is_refused || waited >= after {
+                    let what = format!("{id}: has waited for {}", starting.waits_for.in_words());
+                    problems.push(problem(ProblemKind::Queue, what).lasting(waited));
+                }
+            }
+            State::Failed(error) => {
+                problems.push(problem(ProblemKind::Queue, format!("{id}: ended: {error}")));
+            }
+            State::Gone | State::Reading(_) | State::Closing(_) => {}
+        }
+        let standstill = self.reading().and_then(|reading| reading.standstill.as_ref());
+        if let Some((what, lasting)) = standstill.and_then(|it| it.problem(now, after)) {
+            problems.push(problem(ProblemKind::Standstill, what.to_owned()).lasting(lasting));
+        }
+        if let (failures @ 1.., Some(error)) =
+            (self.committer.failures(), self.committer.last_error())
+        {
+            let what = format!("{id}: commits have failed {failures} times: {error}");
+            problems.push(problem(ProblemKind::Commits, what));
+        }
+    }
+
+    /// Reports how a queue of this consumer ended. `None`: it is not this consumer's.
+    pub(in crate::pipeline) fn report(&mut self) -> Option<QueueReport> {
+        let (not_read, is_started) = match &self.state {
+            State::Gone => return None,
+            State::Reading(_) | State::Closing(_) => (None, true),
+            State::Starting(starting) => {
+                (Some(format!("it waited for {}", starting.waits_for.in_words())), false)
+            }
+            State::Failed(error) => (Some(format!("it had ended: {error}")), true),
+        };
+        let Left { watermark, unfinished, finished_above } = self.progress();
+        // What a queue has finished that waits to be read again is not ours to commit.
+        let lags = is_started && watermark.is_some_and(|watermark| self.committer.lags(watermark));
+        let commit_error = lags.then(|| match (self.committer.last_error(), &self.state) {
+            (Some(error), _) => error.to_string(),
+            (None, State::Failed(_)) => "the queue ended before".to_owned(),
+            (None, _) => "not answered before the source was closed".to_owned(),
+        });
+        Some(QueueReport {
+            queue: self.id,
+            watermark,
+            committed: self.committer.acknowledged(),
+            unfinished,
+            finished_above,
+            commit_error,
+            not_read,
+        })
+    }
+}

@@ -1,0 +1,112 @@
+//! One epoch of a queue, as the source thread sees it.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::vec::IntoIter;
+
+use keylane_source::{Message, Position, SeekTo, Watermark};
+
+use super::Left;
+use super::ahead::Ahead;
+use super::standstill::Standstill;
+use crate::pipeline::pull::budget::Used;
+use crate::pipeline::pull::tracker::Tracker;
+use crate::pipeline::shared::epoch::Epoch;
+
+/// See the module's description.
+#[derive(Debug)]
+pub(crate) struct Reading {
+    /// Shared with the shards.
+    pub(crate) epoch: Arc<Epoch>,
+    /// The step of the source thread in which it began.
+    pub(super) begun_in: u64,
+    /// Offsets that an earlier owner has finished: their messages are not called again.
+    pub(super) finished_before: Ahead,
+    /// `None` until the first fetch, where the start was not a number.
+    pub(crate) tracker: Option<Tracker>,
+    /// Its part of the budget.
+    pub(crate) used: Used,
+    /// Finished messages and bytes as of the last look.
+    pub(super) seen: (u64, u64),
+    /// The bytes of outputs that its part of the budget includes.
+    pub(super) output_bytes: usize,
+    /// Fetched messages that wait for budget.
+    pub(crate) backlog: IntoIter<Message>,
+    /// The size of its last message, if that is larger than a fetch should be.
+    pub(super) oversize: usize,
+    /// These messages have memory of their own.
+    pub(super) is_detached: bool,
+    /// The position behind the backlog.
+    pub(super) backlog_end: Position,
+    /// Messages of the backlog that were dropped at the end.
+    dropped: u64,
+    /// The source was told to pause the queue.
+    pub(crate) paused: bool,
+    pub(super) standstill: Option<Standstill>,
+}
+
+impl Reading {
+    pub(super) fn new(epoch: Epoch, from: SeekTo, finished_before: Ahead, step: u64) -> Self {
+        let tracker = match from {
+            SeekTo::Position(position) => Some(Tracker::new(position)),
+            _ => None,
+        };
+        Self {
+            epoch: Arc::new(epoch),
+            begun_in: step,
+            finished_before,
+            tracker,
+            used: Used::default(),
+            seen: (0, 0),
+            output_bytes: 0,
+            backlog: IntoIter::default(),
+            oversize: 0,
+            is_detached: false,
+            backlog_end: Position::ZERO,
+            dropped: 0,
+            paused: false,
+            standstill: None,
+        }
+    }
+
+    /// Everything below is finished. `None`: nothing was fetched yet.
+    pub(super) fn watermark(&mut self) -> Option<Watermark> {
+        Some(self.tracker.as_mut()?.watermark())
+    }
+
+    /// The offsets that are finished above the watermark, in this epoch or before it. Of this epoch at
+    /// most so many runs, the lowest.
+    pub(super) fn ahead(&self, most: usize) -> Ahead {
+        let above = |tracker: &Tracker| tracker.finished_above(most);
+        let above = self.tracker.as_ref().map_or_else(VecDeque::new, above);
+        Ahead::of(self.finished_before.runs().chain(above))
+    }
+
+    /// Messages pulled and not finished, with or without budget.
+    pub(super) fn unfinished(&self) -> u64 {
+        let registered = self.tracker.as_ref().map_or(0, Tracker::unfinished);
+        registered + self.backlog.len() as u64 + self.dropped
+    }
+
+    pub(super) fn progress(&mut self) -> Left {
+        let watermark = self.watermark();
+        let above = |tracker: &Tracker| tracker.span() - tracker.unfinished();
+        let finished_above = self.tracker.as_ref().map_or(0, above);
+        Left { watermark, unfinished: self.unfinished(), finished_above }
+    }
+
+    /// Gives messages that wait for budget memory of their own. A few would keep their whole fetch.
+    pub(super) fn detach_backlog(&mut self) {
+        if !std::mem::replace(&mut self.is_detached, true) {
+            for message in self.backlog.as_mut_slice() {
+                *message = message.detach();
+            }
+        }
+    }
+
+    /// Drops what waits for budget. It comes again, elsewhere or later.
+    pub(crate) fn drop_backlog(&mut self) {
+        self.dropped += self.backlog.len() as u64;
+        self.backlog = IntoIter::default();
+    }
+}

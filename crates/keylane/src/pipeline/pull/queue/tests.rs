@@ -1,0 +1,357 @@
+//! One queue by itself: events and a time go in, requests to the source and events come out.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use keylane_source::{
+    Commit, CommitTag, EndOffset, Fetch, FetchLimits, LockReply, LockTag, Message, Offset, Output,
+    Position, QueueLocks, Source, SourceWaker, Transactions,
+};
+
+use super::*;
+use crate::config::Config;
+use crate::listener::{IntoListener, listen};
+use crate::outcome::Outcome;
+use crate::pipeline::execute::shards::Shards;
+use crate::pipeline::pull::budget::Budget;
+use crate::pipeline::pull::numbers::{Counters, Numbers};
+use crate::pipeline::route::order::Order;
+use crate::pipeline::route::router::Router;
+use crate::pipeline::shard::latencies;
+use crate::pipeline::shared::Shared;
+use crate::time::Clock;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A source that writes down what it is asked.
+#[derive(Default)]
+struct Asked {
+    said: Vec<String>,
+    has_locks: bool,
+    has_transactions: bool,
+    last_commit: Option<Commit>,
+    last_lock: Option<LockTag>,
+}
+
+impl Source for Asked {
+    fn poll(
+        &mut self,
+        _: FetchLimits,
+        _: Duration,
+        _: &mut Vec<SourceEvent>,
+    ) -> Result<(), SourceError> {
+        Ok(())
+    }
+
+    fn seek(&mut self, _: QueueId, to: SeekTo) {
+        self.said.push(format!("seek {to:?}"));
+    }
+
+    fn pause(&mut self, _: QueueId) {
+        self.said.push("pause".to_owned());
+    }
+
+    fn resume(&mut self, _: QueueId) {
+        self.said.push("resume".to_owned());
+    }
+
+    fn commit(&mut self, commit: Commit) {
+        self.said.push(format!("commit {}", commit.watermark));
+        self.last_commit = Some(commit);
+    }
+
+    fn look_up_committed(&mut self, _: QueueId) {
+        self.said.push("look up".to_owned());
+    }
+
+    fn settle_start(&mut self, _: QueueId, start: SeekTo) {
+        self.said.push(format!("settle {start:?}"));
+    }
+
+    fn release(&mut self, _: QueueId) {
+        self.said.push("release".to_owned());
+    }
+
+    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
+        self.has_locks.then_some(self as &mut dyn QueueLocks)
+    }
+
+    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
+        self.has_transactions.then_some(self as &mut dyn Transactions)
+    }
+
+    fn waker(&self) -> SourceWaker {
+        SourceWaker::noop()
+    }
+
+    fn close(&mut self, _: Duration, _: &mut Vec<SourceEvent>) -> Result<(), SourceError> {
+        Ok(())
+    }
+}
+
+impl QueueLocks for Asked {
+    fn lease(&self) -> Duration {
+        30 * SECOND
+    }
+
+    fn acquire(&mut self, _: &[QueueId], tag: LockTag) {
+        self.last_lock = Some(tag);
+    }
+
+    fn release(&mut self, _: &[QueueId]) {
+        self.said.push("unlock".to_owned());
+    }
+}
+
+impl Transactions for Asked {
+    fn output_max(&self) -> usize {
+        1 << 20
+    }
+
+    fn commit(&mut self, commit: Commit, outputs: Vec<Output>) {
+        let keys = outputs.iter().filter_map(Output::key).map(String::from_utf8_lossy);
+        let keys = keys.collect::<Vec<_>>().join(" ");
+        self.said.push(format!("commit {} with {keys}", commit.watermark));
+        self.last_commit = Some(commit);
+    }
+}
+
+/// One queue, and what surrounds it.
+struct Rig {
+    queue: Queue,
+    source: Asked,
+    config: Config,
+    shared: Arc<Shared>,
+    budget: Budget,
+    order: Order,
+    router: Router,
+    shards: Shards,
+    numbers: Numbers,
+    counters: Counters,
+    now: Instant,
+}
+
+impl Rig {
+    fn new(config: Config, has_locks: bool) -> Self {
+        let config = Config { shards: 1, ..config };
+        let listener = listen::each(|_: &Message, _| Ok(Outcome::Done));
+        let factory = listener.into_factory().expect("no executor is needed");
+        let max = crate::pipeline::pull::budget::Used { messages: 100, bytes: 1 << 20 };
+        let mut budget = Budget::new(max, 100);
+        budget.divide(std::iter::once(crate::pipeline::pull::budget::Used::default()));
+        Self {
+            queue: Queue::new(QueueId::new("queue", 0), 0),
+            source: Asked { has_locks, ..Asked::default() },
+            shared: Arc::new(Shared::new(Clock, SourceWaker::noop(), None, None, SECOND)),
+            budget,
+            order: Order::new(&Arc::new(config.clone()), None, false, &factory),
+            router: Router::new([], 1),
+            shards: Shards::new(std::iter::empty()),
+            numbers: Numbers::new(1),
+            counters: Counters::default(),
+            now: Clock.now(),
+            config,
+        }
+    }
+
+    /// One step of the source thread; returns what the source was asked meanwhile.
+    fn step(&mut self, change: impl FnOnce(&mut Queue, &mut Turn<'_>)) -> Vec<String> {
+        self.numbers.step += 1;
+        let mut turn = Turn {
+            source: &mut self.source,
+            now: self.now,
+            config: &self.config,
+            shared: &self.shared,
+            budget: &mut self.budget,
+            order: &mut self.order,
+            router: &mut self.router,
+            shards: &mut self.shards,
+            numbers: &mut self.numbers,
+            counters: &mut self.counters,
+            commit_us: &mut latencies(),
+            is_stopping: false,
+        };
+        change(&mut self.queue, &mut turn);
+        std::mem::take(&mut self.source.said)
+    }
+
+    fn handle(&mut self, event: SourceEvent) -> Vec<String> {
+        self.step(|queue, turn| queue.handle(event, turn))
+    }
+
+    /// Lets time pass, and the queue do what is due.
+    fn tick(&mut self, time: Duration) -> Vec<String> {
+        self.now += time;
+        self.step(|queue, turn| {
+            if queue.tick(turn) {
+                queue.lock_asked(LockTag(7), 30 * SECOND, turn.now);
+            }
+        })
+    }
+
+    fn assign(&mut self, committed: Committed) -> Vec<String> {
+        self.step(|queue, turn| queue.assigned(committed, turn))
+    }
+
+    /// A listener has produced a message of this size, for the message at this offset.
+    fn produce(&self, offset: u64, bytes: usize) {
+        let output = Output::to("out").with_key(offset.to_string()).with_payload(vec![0; bytes]);
+        let offset = Offset::new(offset).expect("it is small");
+        let reading = self.queue.reading().expect("it is read");
+        reading.epoch.outputs.keep(offset, vec![output]).expect("it is small enough");
+    }
+
+    /// A fetch without messages: the position passes a hole.
+    fn fetch(&mut self, position: u64) -> Vec<String> {
+        let position = Position::new(position).expect("it is small");
+        let (queue, messages, end) = (self.queue.id, Vec::new(), EndOffset::At(position));
+        self.handle(SourceEvent::Fetched(Fetch { queue, messages, position, end }))
+    }
+}
+
+fn watermark(n: u64) -> Watermark {
+    Watermark::new(n).expect("it is small")
+}
+
+fn lock(queue: QueueId, tag: Option<LockTag>, reply: LockReply) -> SourceEvent {
+    SourceEvent::Lock { queue, tag, reply }
+}
+
+#[test]
+fn a_queue_is_read_from_its_committed_offset_and_released_once_its_commit_is_stored() {
+    let mut rig = Rig::new(Config::default(), false);
+    assert_eq!(
+        rig.assign(Committed::at(watermark(7))),
+        ["seek Position(Position(7))", "resume"],
+        "it begins at once"
+    );
+    assert!(rig.fetch(9).is_empty());
+    let queue = rig.queue.id;
+    assert_eq!(rig.handle(SourceEvent::Revoking { queue }), ["pause"]);
+    assert_eq!(rig.tick(Duration::ZERO), ["commit 9"], "nothing runs");
+    assert!(rig.tick(SECOND).is_empty(), "the commit is not answered");
+    let commit = rig.source.last_commit.take().expect("it was sent");
+    assert_eq!(commit.tag, CommitTag(1));
+    rig.step(|queue, turn| queue.committed(&commit, Ok(()), turn));
+    assert_eq!(rig.tick(Duration::ZERO), ["release"]);
+    assert!(rig.queue.is_gone());
+}
+
+#[test]
+fn a_failed_look_up_is_repeated_and_never_taken_for_none() {
+    let mut rig = Rig::new(Config::default(), false);
+    let failed = || Committed::Failed(SourceError::retryable("away"));
+    assert!(rig.assign(failed()).is_empty());
+    assert!(rig.tick(Duration::ZERO).is_empty(), "after a back-off");
+    let due = rig.queue.next_due().expect("it asks again");
+    assert_eq!(rig.tick(due - rig.now), ["look up"]);
+    let queue = rig.queue.id;
+    let asked = rig.handle(SourceEvent::LookedUp { queue, committed: Committed::None });
+    assert_eq!(asked, ["seek Earliest", "resume"]);
+}
+
+#[test]
+fn where_nothing_is_committed_the_source_settles_where_the_group_begins() {
+    let config = Config { start_from: StartFrom::Latest, ..Config::default() };
+    let mut rig = Rig::new(config, false);
+    assert_eq!(rig.assign(Committed::None), ["settle Latest"]);
+    let queue = rig.queue.id;
+    let looked_up = |committed| SourceEvent::LookedUp { queue, committed };
+    assert!(rig.handle(looked_up(Committed::None)).is_empty(), "it was not settled");
+    let due = rig.queue.next_due().expect("it asks again");
+    assert_eq!(rig.tick(due - rig.now), ["look up"]);
+    let asked = rig.handle(looked_up(Committed::at(watermark(40))));
+    assert_eq!(asked, ["seek Position(Position(40))", "resume"]);
+}
+
+#[test]
+fn a_queue_is_looked_up_under_its_lock_and_starts_again_when_that_is_lost() {
+    let mut rig = Rig::new(Config::default(), true);
+    let queue = rig.queue.id;
+    assert!(rig.assign(Committed::at(watermark(7))).is_empty(), "it may be moved before");
+    rig.tick(Duration::ZERO);
+    let held = || lock(queue, Some(LockTag(7)), LockReply::Held);
+    assert_eq!(rig.handle(held()), ["look up"]);
+    let committed = Committed::at(watermark(8));
+    let asked = rig.handle(SourceEvent::LookedUp { queue, committed });
+    assert_eq!(asked, ["seek Position(Position(8))", "resume"]);
+    assert_eq!(rig.handle(lock(queue, None, LockReply::Lost)), ["pause"]);
+    assert!(rig.fetch(20).is_empty(), "what comes now is not read");
+    rig.tick(Duration::ZERO);
+    assert_eq!(rig.handle(held()), ["look up"]);
+}
+
+#[test]
+fn a_lock_that_is_not_renewed_in_time_is_lost() {
+    let mut rig = Rig::new(Config::default(), true);
+    let queue = rig.queue.id;
+    rig.assign(Committed::None);
+    rig.tick(Duration::ZERO);
+    rig.handle(lock(queue, Some(LockTag(7)), LockReply::Held));
+    rig.handle(SourceEvent::LookedUp { queue, committed: Committed::None });
+    assert!(rig.tick(29 * SECOND).is_empty(), "it is renewed, and held");
+    assert_eq!(rig.tick(SECOND), ["pause"], "nothing has answered");
+}
+
+#[test]
+fn what_was_reported_before_a_seek_does_not_belong_to_the_new_epoch() {
+    let mut rig = Rig::new(Config::default(), false);
+    let queue = rig.queue.id;
+    let at = |n| Position::new(n).expect("it is small");
+    let messages = vec![Message::new(queue, Offset::new(3).expect("it is small"))];
+    let fetch = Fetch { queue, messages, position: at(4), end: EndOffset::Unknown };
+    let out_of_range = ResetCause::OutOfRange { asked: at(3), begin: at(50), end: at(60) };
+    rig.assign(Committed::at(watermark(3)));
+    let asked = rig.step(|queue, turn| {
+        queue.assigned(Committed::at(watermark(7)), turn);
+        queue.handle(SourceEvent::Fetched(fetch), turn);
+        queue.handle(SourceEvent::Reset { queue: queue.id, cause: out_of_range }, turn);
+    });
+    assert_eq!(asked, ["seek Position(Position(7))", "resume"]);
+    assert_eq!((rig.counters.pulled, rig.queue.watermark()), (0, Some(watermark(7))));
+}
+
+/// A queue that has read up to 9, and whose messages 7 and 8 have produced something.
+fn with_outputs() -> Rig {
+    let mut rig = Rig::new(Config::default(), false);
+    rig.source.has_transactions = true;
+    rig.assign(Committed::at(watermark(7)));
+    rig.fetch(9);
+    rig.produce(7, 10);
+    rig.produce(8, 10);
+    rig
+}
+
+#[test]
+fn outputs_go_with_the_commit_that_covers_them_until_one_is_stored() {
+    let mut rig = with_outputs();
+    rig.produce(9, 10);
+    let commit = |rig: &mut Rig| rig.step(|queue, turn| queue.commit(turn));
+    let answer = |rig: &mut Rig, result| {
+        let commit = rig.source.last_commit.take().expect("it was sent");
+        rig.step(|queue, turn| queue.committed(&commit, result, turn))
+    };
+    assert_eq!(commit(&mut rig), ["commit 9 with 7 8"]);
+    rig.now += 600 * SECOND;
+    assert!(commit(&mut rig).is_empty(), "a second one could store them twice");
+    answer(&mut rig, Err(SourceError::retryable("aborted")));
+    rig.now += SECOND;
+    assert_eq!(commit(&mut rig), ["commit 9 with 7 8"]);
+    answer(&mut rig, Ok(()));
+    rig.fetch(10);
+    assert_eq!(commit(&mut rig), ["commit 10 with 9"]);
+}
+
+#[test]
+fn outputs_take_their_part_of_the_budget_until_they_are_stored() {
+    let mut rig = with_outputs();
+    rig.step(|queue, turn| queue.take_finished(turn));
+    assert!(!rig.budget.is_full_of_outputs());
+    rig.produce(8, 600 << 10);
+    rig.step(|queue, turn| queue.take_finished(turn));
+    assert!(rig.budget.is_full_of_outputs());
+    rig.step(|queue, turn| queue.commit(turn));
+    let commit = rig.source.last_commit.take().expect("it was sent");
+    rig.step(|queue, turn| queue.committed(&commit, Ok(()), turn));
+    assert_eq!((rig.budget.is_full_of_outputs(), rig.budget.total().bytes), (false, 0));
+}

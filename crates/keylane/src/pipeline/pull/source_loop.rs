@@ -1,0 +1,339 @@
+//! The work of the source thread: takes what the source reports, admits messages, sends them to the
+//! shards, and commits what these have finished.
+//!
+//! A state machine: it is given the source, the time and the source's events, does a bounded amount of
+//! work without waiting, and says how long it has nothing to do. `threads.rs` drives it in production, a
+//! simulator on a thread and in an order of its own.
+//!
+//! Invariants:
+//!
+//! 1. *Nothing here waits*, neither for a shard nor for the source (G6).
+//! 2. *Only this thread registers, admits and commits*; shards only set bits and count what they have
+//!    finished ([`Epoch`](crate::pipeline::shared::epoch::Epoch)).
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hdrhistogram::Histogram;
+use keylane_source::{FetchLimits, Source, SourceError, SourceEvent, SourceStatus};
+
+use self::slow_calls::SlowCalls;
+use self::source_health::SourceHealth;
+use self::stalls::Stalls;
+use super::budget::{Budget, Used};
+use super::numbers::{Counters, Numbers};
+use super::queues::Queues;
+use super::turn::Turn;
+use crate::config::Config;
+use crate::observer::Event;
+use crate::pipeline::execute::shards::Shards;
+use crate::pipeline::route::order::{Layout, Order};
+use crate::pipeline::route::router::Router;
+use crate::pipeline::shard::latencies;
+use crate::pipeline::shared::Shared;
+
+mod inspect;
+mod shutdown;
+mod slow_calls;
+mod source_health;
+pub(crate) mod stalls;
+
+use self::shutdown::Stopping;
+
+/// The longest wait for the source, and how often shards are looked at for calls that do not return.
+const TICK: Duration = Duration::from_secs(1);
+
+/// The longest wait for the source while messages wait for budget: slow calls give it back one by one.
+pub(crate) const SCARCE: Duration = Duration::from_millis(5);
+
+/// After this long a source is polled again whose last poll has failed and brought nothing. It does not
+/// grow: group membership, heartbeats and healthy queues depend on the next poll.
+const POLL_AGAIN: Duration = Duration::from_millis(100);
+
+/// The number of messages for each shard that are collected over several fetches, if the source has
+/// them at once: a chunk of one message costs nearly as much as one of many, and a thread that is
+/// woken for it costs as much as some dozens.
+const COLLECTED: usize = 64;
+
+/// See the module's description.
+pub(crate) struct SourceLoop {
+    pub(crate) config: Arc<Config>,
+    shared: Arc<Shared>,
+    pub(super) queues: Queues,
+    pub(super) budget: Budget,
+    order: Order,
+    pub(super) router: Router,
+    pub(super) shards: Shards,
+    numbers: Numbers,
+    pub(super) counters: Counters,
+    /// From sending a commit to its acknowledgement.
+    commit_us: Histogram<u64>,
+    commit_at: Instant,
+    slow_calls: SlowCalls,
+    stalls: Stalls,
+    health: SourceHealth,
+    /// As it was told last.
+    is_ready: bool,
+    pub(super) stopping: Option<Stopping>,
+    /// The source failed for good.
+    fatal: Option<SourceError>,
+}
+
+/// The next thing that the source thread has to do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Poll the source, and wait for at most this long.
+    Poll(Duration),
+    /// The last poll failed and brought nothing: wait for this long, then poll without a wait.
+    BackOff(Duration),
+    /// Close the source, within this time: everything is over.
+    Close(Duration),
+}
+
+impl SourceLoop {
+    pub(crate) fn new(
+        config: Arc<Config>,
+        shared: Arc<Shared>,
+        order: Order,
+        layout: Layout,
+        now: Instant,
+    ) -> Self {
+        let max = Used { messages: config.in_flight_max, bytes: config.in_flight_bytes_max };
+        Self {
+            queues: Queues::default(),
+            budget: Budget::new(max, config.queue_max()),
+            order,
+            router: Router::new(layout.recipients, layout.chunk_max),
+            shards: Shards::new(layout.threads.into_iter().map(|(cell, _)| cell)),
+            numbers: Numbers::new(config.seed),
+            counters: Counters::default(),
+            commit_us: latencies(),
+            commit_at: now + config.commit_interval,
+            slow_calls: SlowCalls::default(),
+            stalls: Stalls::new(now + TICK),
+            health: SourceHealth::new(now),
+            is_ready: false,
+            stopping: None,
+            fatal: None,
+            config,
+            shared,
+        }
+    }
+
+    pub(crate) fn shards(&self) -> &Shards {
+        &self.shards
+    }
+
+    /// Returns whether a shard's thread was behind since the last call.
+    pub(crate) fn take_crowded(&mut self) -> bool {
+        self.router.take_crowded()
+    }
+
+    /// The limits of the next fetch.
+    pub(crate) fn limits(&self) -> FetchLimits {
+        let bytes = self.budget.fetch_bytes(self.config.fetch_bytes_max);
+        FetchLimits { messages: self.config.fetch_max, bytes }
+    }
+
+    /// The queues, and what they may use in this step.
+    fn turn<'a>(
+        &'a mut self,
+        source: &'a mut dyn Source,
+        now: Instant,
+    ) -> (&'a mut Queues, Turn<'a>) {
+        let turn = Turn {
+            source,
+            now,
+            config: &self.config,
+            shared: &self.shared,
+            budget: &mut self.budget,
+            order: &mut self.order,
+            router: &mut self.router,
+            shards: &mut self.shards,
+            numbers: &mut self.numbers,
+            counters: &mut self.counters,
+            commit_us: &mut self.commit_us,
+            is_stopping: self.stopping.is_some(),
+        };
+        (&mut self.queues, turn)
+    }
+
+    /// Takes what the source has reported, and does what is due.
+    pub(crate) fn step(
+        &mut self,
+        source: &mut dyn Source,
+        events: &mut Vec<SourceEvent>,
+        polled: Result<(), SourceError>,
+        now: Instant,
+    ) -> Step {
+        self.numbers.step += 1;
+        let backs_off = self.polled(source, polled, now).filter(|_| events.is_empty());
+        let is_full = self.is_full(events);
+        let (queues, mut turn) = self.turn(source, now);
+        for event in events.drain(..) {
+            queues.handle(event, &mut turn);
+        }
+        queues.divide_budget(&mut turn);
+        turn.shared.timers.fire(now);
+        queues.take_finished(&mut turn);
+        turn.router.flush_overflow();
+        queues.admit_backlogs(&mut turn);
+        queues.hold_fetches(&mut turn);
+        if is_full && self.collects_on() {
+            return Step::Poll(Duration::ZERO);
+        }
+        self.router.flush();
+        self.slow_calls.look(&mut self.router, &self.shards, &self.shared, now);
+        let (queues, mut turn) = self.turn(source, now);
+        queues.tick(&mut turn);
+        self.commit_due(source, now);
+        self.watch(source, now);
+        let step =
+            self.step_stopping(source, now).unwrap_or_else(|| Step::Poll(self.next_wait(now)));
+        self.tell_readiness();
+        match (step, backs_off) {
+            // It would answer at once, and fail again.
+            (Step::Poll(wait), Some(delay)) => Step::BackOff(wait.min(delay)),
+            (step, _) => step,
+        }
+    }
+
+    /// Says so when the consumer begins to do its work, and when it does no more.
+    fn tell_readiness(&mut self) {
+        let why = self.why_not_ready();
+        if why.is_none() == self.is_ready {
+            return;
+        }
+        self.is_ready = why.is_none();
+        let event = why.map_or(Event::Ready, |why| Event::NotReady { why });
+        self.shared.reports.later(event);
+    }
+
+    /// The reason why the consumer is not ready. `None`: it is.
+    fn why_not_ready(&self) -> Option<&'static str> {
+        match self.health.status().0 {
+            _ if self.stopping.is_some() => Some("it stops"),
+            SourceStatus::Trouble(_) => Some("the source has trouble"),
+            SourceStatus::Joining => Some("it waits for its group"),
+            _ if self.numbers.step < 2 => Some("it has not heard of its source"),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the source has brought as much of a queue as it was asked for: it probably
+    /// has more.
+    fn is_full(&self, events: &[SourceEvent]) -> bool {
+        let fetch_max = self.config.fetch_max;
+        let is_full = |event: &SourceEvent| match event {
+            SourceEvent::Fetched(fetch) => fetch.messages.len() >= fetch_max,
+            _ => false,
+        };
+        events.iter().any(is_full)
+    }
+
+    /// Returns whether the collected messages go together with the next fetch, which is not waited
+    /// for. They become more each time, so this ends.
+    fn collects_on(&self) -> bool {
+        let collected = self.router.collected();
+        let are_few = collected > 0 && collected < COLLECTED * self.router.outboxes();
+        are_few && !self.queues.have_backlogs() && self.stopping.is_none()
+    }
+
+    /// Notes how the source stands after a poll. Where the poll has failed: how soon it is repeated.
+    fn polled(
+        &mut self,
+        source: &mut dyn Source,
+        polled: Result<(), SourceError>,
+        now: Instant,
+    ) -> Option<Duration> {
+        let (status, again_in) = match polled {
+            Ok(()) => (source.status(), None),
+            Err(error) if error.is_retryable() => (SourceStatus::Trouble(error), Some(POLL_AGAIN)),
+            Err(error) => {
+                if self.fatal.is_none() {
+                    self.shared.request_stop(&format!("the source failed: {error}"));
+                    self.fatal = Some(error);
+                }
+                return Some(Duration::from_millis(10));
+            }
+        };
+        let mut has_recovered = false;
+        self.health.look(status, now, |event| {
+            has_recovered |= matches!(event, Event::SourceRecovered { .. });
+            self.shared.reports.later(event);
+        });
+        if has_recovered {
+            let (queues, mut turn) = self.turn(source, now);
+            queues.doubt_commits(&mut turn);
+        }
+        again_in
+    }
+
+    /// Commits all queues that have something new, when the interval is over, or when new messages wait
+    /// for it.
+    fn commit_due(&mut self, source: &mut dyn Source, now: Instant) {
+        if now < self.commit_at && !self.budget.is_full_of_outputs() {
+            return;
+        }
+        self.commit_at = now + self.config.commit_interval;
+        let (queues, mut turn) = self.turn(source, now);
+        queues.commit(&mut turn);
+    }
+
+    /// Looks now and then for what does not move, and says so.
+    fn watch(&mut self, source: &mut dyn Source, now: Instant) {
+        if now < self.stalls.next_at() {
+            return;
+        }
+        let (after, shared) = (self.config.stall_after, &self.shared);
+        self.slow_calls.look_at_all(&mut self.router, &self.shards, shared, now);
+        // A call is seen at most a tick after it began, and then again when it has become a stall.
+        let tick = TICK.min(after / 2).max(Duration::from_millis(1));
+        self.stalls.look(&self.shards, (tick, after), now, |event| shared.reports.later(event));
+        shared.reports.stale();
+        let is_working = matches!(self.health.status().0, SourceStatus::Working);
+        let (queues, mut turn) = self.turn(source, now);
+        queues.watch(TICK.min(after), &turn);
+        if is_working {
+            queues.repeat_commits(&mut turn);
+        }
+        let has_queues = queues.iter().any(|queue| !queue.is_gone());
+        if let Some(idle) = self.health.look_at_queues(has_queues, now) {
+            self.shared.reports.later(idle);
+        }
+    }
+
+    /// The longest wait for the source. If a shard has something to do for this thread, it ends the
+    /// wait.
+    fn next_wait(&mut self, now: Instant) -> Duration {
+        let has_commits = self.queues.have_uncommitted() || self.budget.total().messages > 0;
+        let commit_at = has_commits.then_some(self.commit_at);
+        let due = [commit_at, self.next_timer(), self.queues.next_due()];
+        let until = due.into_iter().flatten().fold(self.stalls.next_at(), Instant::min);
+        let wait = until.saturating_duration_since(now);
+        let Some(enough) = self.enough() else {
+            self.shared.signals.wait_for_budget(None);
+            return wait;
+        };
+        // What has been finished up to here was noted; what comes later wakes this thread.
+        self.shared.signals.wait_for_budget(Some(enough));
+        match () {
+            () if self.shared.has_progress() => Duration::ZERO,
+            () if self.queues.have_backlogs() => wait.min(SCARCE),
+            () => wait,
+        }
+    }
+
+    /// The time at which a shard has to be looked at.
+    fn next_timer(&self) -> Option<Instant> {
+        [self.shared.timers.next_due(), self.slow_calls.next_at()].into_iter().flatten().min()
+    }
+
+    /// After how many finished messages there is something to do: budget is short, or the option
+    /// `commit_count` asks for a commit.
+    fn enough(&self) -> Option<u64> {
+        let budget = || (self.config.in_flight_max / 8).clamp(1, self.config.fetch_max) as u64;
+        let budget = self.queues.have_backlogs().then(budget);
+        budget.into_iter().chain(self.config.commit_count).min()
+    }
+}

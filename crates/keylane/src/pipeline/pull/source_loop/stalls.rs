@@ -1,0 +1,131 @@
+//! Looks for calls, tickets and hooks of listeners that do not end. Nothing is interrupted: an event
+//! says so, once for each.
+
+use std::time::{Duration, Instant};
+
+use crate::observer::Event;
+use crate::pipeline::execute::cell::Hook;
+use crate::pipeline::execute::shards::Shards;
+use crate::pipeline::shard::Watched;
+
+/// The calls, tickets and hooks of each shard, as of the last look.
+#[derive(Debug)]
+pub(crate) struct Stalls {
+    next_at: Instant,
+    shards: Vec<Seen>,
+}
+
+#[derive(Debug, Default)]
+struct Seen {
+    calls: Vec<SeenCall>,
+    /// The oldest ticket that has been open for too long, in words.
+    ticket: Option<String>,
+    tickets_reported_at: Option<Instant>,
+    /// A hook that does not return.
+    hook: Option<Hook>,
+}
+
+/// A call that runs.
+#[derive(Debug)]
+struct SeenCall {
+    /// The message that the listener looks at, and since when.
+    watched: Watched,
+    since: Instant,
+    reported: bool,
+}
+
+impl Stalls {
+    pub(crate) fn new(next_at: Instant) -> Self {
+        Self { next_at, shards: Vec::new() }
+    }
+
+    /// The time of the next look.
+    pub(crate) fn next_at(&self) -> Instant {
+        self.next_at
+    }
+
+    /// Looks at every shard, and reports what has not ended for `after`. It looks again after `tick`, or
+    /// when a call or a hook that runs now will have lasted for `after`: so it misses none.
+    pub(crate) fn look(
+        &mut self,
+        shards: &Shards,
+        (tick, after): (Duration, Duration),
+        now: Instant,
+        mut report: impl FnMut(Event),
+    ) {
+        self.next_at = now + tick;
+        self.shards.resize_with(shards.len(), Seen::default);
+        for (seen, cell) in self.shards.iter_mut().zip(shards.iter()) {
+            let shard = cell.shard.lock();
+            seen.look(shard.watched(), now);
+            let ticket = shard.old_tickets(now, after).max_by_key(|old| old.3);
+            drop(shard);
+            let shard = cell.index;
+            seen.ticket = ticket.as_ref().map(|(queue, offset, key, _)| {
+                format!("the ticket for {queue} offset {offset}, key {key}, is not settled")
+            });
+            let is_due = seen.tickets_reported_at.is_none_or(|at| now >= at + after);
+            for call in seen.calls.iter_mut().filter(|call| !call.reported) {
+                let running_for = now.saturating_duration_since(call.since);
+                call.reported = running_for >= after;
+                if call.reported {
+                    let Watched { queue, offset, key, .. } = call.watched.clone();
+                    report(Event::Stalled { queue, offset, key, shard, running_for });
+                } else {
+                    self.next_at = self.next_at.min(call.since + after);
+                }
+            }
+            if let Some((queue, offset, key, running_for)) = ticket.filter(|_| is_due) {
+                seen.tickets_reported_at = Some(now);
+                report(Event::Stalled { queue, offset, key, shard, running_for });
+            }
+            let hook = cell.hook();
+            if let Some(hook) = hook.as_ref().filter(|hook| now < hook.since + after) {
+                self.next_at = self.next_at.min(hook.since + after);
+            }
+            let hook = hook.filter(|hook| now >= hook.since + after);
+            if let Some(hook) = hook.filter(|hook| seen.hook.as_ref() != Some(hook)) {
+                let running_for = now.saturating_duration_since(hook.since);
+                report(Event::HookStalled { what: hook.what, shard, running_for });
+            }
+            seen.hook = hook;
+        }
+    }
+
+    /// Names the calls, tickets and hooks that do not end.
+    pub(crate) fn in_words(&self) -> impl Iterator<Item = String> {
+        let tickets = self.shards.iter().filter_map(|seen| seen.ticket.clone());
+        let calls = self.shards.iter().enumerate().flat_map(|(shard, seen)| {
+            seen.calls.iter().filter(|call| call.reported).map(move |call| {
+                let Watched { queue, offset, key, .. } = &call.watched;
+                format!(
+                    "the call for {queue} offset {offset}, key {key}, on shard {shard} does not \
+                     return"
+                )
+            })
+        });
+        let hooks = self.shards.iter().enumerate().filter_map(|(shard, seen)| {
+            let Hook { what, .. } = seen.hook.as_ref()?;
+            Some(format!("{what} of shard {shard} does not return"))
+        });
+        calls.chain(tickets).chain(hooks)
+    }
+}
+
+impl Seen {
+    /// Compares the calls that run with those that ran the last time.
+    fn look(&mut self, watched: impl Iterator<Item = Watched>, now: Instant) {
+        let mut before = std::mem::take(&mut self.calls);
+        self.calls.extend(watched.map(|watched| {
+            match before.iter().position(|seen| seen.watched == watched) {
+                Some(place) => before.swap_remove(place),
+                None => {
+                    // The listener has looked at a call's first message since the call began. At which
+                    // time it moved on to a later one is not known.
+                    let since = if watched.cursor == 0 { watched.since } else { now };
+                    SeenCall { watched, since, reported: false }
+                }
+            }
+        }));
+    }
+}

@@ -1,0 +1,161 @@
+//! Decides the shard and the lane of each message: the only place that acts on the mode.
+//!
+//! | | key-sharded | queue-locked | concurrent |
+//! | --- | --- | --- | --- |
+//! | shards | N, for the life of the consumer | one per queue | N, for the life of the consumer |
+//! | run by | a thread each | tasks on a pool of N threads | a thread each |
+//! | a message goes to | its key's shard | its queue's shard | the channel that all share |
+//! | its lane | its routing key | its queue | itself |
+//!
+//! The [`Route`] that is given here decides a message's lane. All code behind (shard, tracker,
+//! retries, commits, shutdown) is the same in each mode.
+
+use std::sync::Arc;
+
+use keylane_source::Message;
+
+use super::router::Recipient;
+use crate::config::{Config, Mode};
+use crate::listener::Factory;
+use crate::pipeline::execute::cell::{RunsOn, ShardCell};
+use crate::pipeline::execute::pool::{Submit, Task};
+use crate::pipeline::execute::thread_state::ThreadState;
+use crate::pipeline::execute::worker::Worker;
+use crate::pipeline::pull::queue::Admission;
+use crate::pipeline::shard::{Shard, ShardSettings};
+use crate::pipeline::shared::Shared;
+use crate::pipeline::shared::chunk::{Route, Target};
+use crate::pipeline::shared::mailbox::Mailbox;
+use crate::sync::{Receiver, bounded};
+use crate::time::Clock;
+
+mod keys;
+
+use keys::Keys;
+
+/// See the module's description.
+pub(crate) enum Order {
+    KeySharded(Keys),
+    QueueLocked(QueueShards),
+    Concurrent,
+}
+
+/// Makes the shards of queue-locked mode.
+pub(crate) struct QueueShards {
+    pub(crate) pool: Submit,
+    pub(crate) config: Arc<Config>,
+    pub(crate) has_sink: bool,
+    pub(crate) factory: Factory,
+}
+
+/// The shards and channels that a consumer starts with.
+pub(crate) struct Layout {
+    /// The shards that have a thread of their own, and the bell that each hears.
+    pub(crate) threads: Vec<(Arc<ShardCell>, Receiver<()>)>,
+    /// The shards that ask other threads for help, where those may.
+    pub(crate) asked: Option<Receiver<usize>>,
+    pub(crate) recipients: Vec<Recipient>,
+    pub(crate) chunk_max: usize,
+}
+
+impl Order {
+    /// `pool` is there if [`needs_pool`].
+    pub(crate) fn new(
+        config: &Arc<Config>,
+        pool: Option<Submit>,
+        has_sink: bool,
+        factory: &Factory,
+    ) -> Self {
+        match (config.mode, pool) {
+            (Mode::QueueLocked, Some(pool)) => {
+                let (config, factory) = (Arc::clone(config), factory.clone());
+                Self::QueueLocked(QueueShards { pool, config, has_sink, factory })
+            }
+            (Mode::Concurrent, _) => Self::Concurrent,
+            (Mode::KeySharded | Mode::QueueLocked, _) => Self::KeySharded(Keys::new(config)),
+        }
+    }
+
+    /// Admits messages as long as they fit. The mode is looked at once; the loop inside is its own.
+    pub(crate) fn admit(&mut self, slot: usize, admission: &mut Admission<'_>) {
+        match self {
+            Self::KeySharded(keys) => admission.run(|message| keys.target(message)),
+            Self::QueueLocked(_) => {
+                admission.run(|_: &Message| Target::new(slot, Route::NoKeyOfQueue))
+            }
+            Self::Concurrent => admission.run(|_: &Message| Target::new(0, Route::Spread)),
+        }
+    }
+
+    /// A queue was assigned to this slot for the first time: the shard that it needs, if any.
+    pub(crate) fn make_shard(&self, slot: usize, shared: &Arc<Shared>) -> Option<Arc<ShardCell>> {
+        match self {
+            Self::QueueLocked(queues) => Some(queues.make_shard(slot, shared)),
+            Self::KeySharded(_) | Self::Concurrent => None,
+        }
+    }
+
+    /// The shard of a message, from the outbox that the tracker has noted. `None`: any may have it.
+    pub(crate) fn shard_of(&self, slot: usize, noted: u16) -> Option<usize> {
+        match self {
+            Self::KeySharded(_) => Some(usize::from(noted)),
+            Self::QueueLocked(_) => Some(slot),
+            Self::Concurrent => None,
+        }
+    }
+}
+
+impl QueueShards {
+    fn make_shard(&self, slot: usize, shared: &Arc<Shared>) -> Arc<ShardCell> {
+        let worker = Worker::new(Arc::clone(shared), self.factory.clone());
+        let task = Task::new(Arc::clone(&self.pool), worker, self.config.slice);
+        let settings = ShardSettings::new(&self.config, slot, self.has_sink, &self.factory);
+        Arc::new(ShardCell::new(slot, Shard::new(settings), RunsOn::Pool(Box::new(task))))
+    }
+}
+
+/// Returns whether the mode runs its shards on a thread pool.
+pub(crate) fn needs_pool(mode: Mode) -> bool {
+    mode == Mode::QueueLocked
+}
+
+/// The shards and channels that are there from the start.
+pub(crate) fn lay_out(config: &Config, has_sink: bool, factory: &Factory) -> Layout {
+    let threaded = |index, settings, mailbox: &Arc<Mailbox>, thread| {
+        let (ring, bell) = bounded(1);
+        let runs_on = RunsOn::Thread { mailbox: Arc::clone(mailbox), ring, thread };
+        (Arc::new(ShardCell::new(index, Shard::new(settings), runs_on)), bell)
+    };
+    let (threads, recipients) = (Vec::new(), Vec::new());
+    let mut layout = Layout { threads, asked: None, recipients, chunk_max: usize::MAX };
+    match config.mode {
+        Mode::KeySharded => {
+            let helps = factory.is_shared && !config.pin_shards && config.shards > 1;
+            let (asks, asked) = helps.then(|| bounded(config.shards)).unzip();
+            layout.asked = asked;
+            let now = Clock.now();
+            for index in 0..config.shards {
+                let mailbox = Mailbox::new(config.channel_capacity);
+                let settings = ShardSettings::new(config, index, has_sink, factory);
+                let thread = ThreadState::new(index, asks.clone(), now);
+                let (cell, bell) = threaded(index, settings, &mailbox, Some(thread));
+                layout.threads.push((Arc::clone(&cell), bell));
+                layout.recipients.push(Recipient::Mailbox(mailbox, Some(cell)));
+            }
+        }
+        Mode::QueueLocked => {}
+        Mode::Concurrent => {
+            // One channel, as long as all of them would be; and from it, no thread takes more than
+            // it is about to handle.
+            let mailbox = Mailbox::new(config.channel_capacity * config.shards);
+            layout.chunk_max = if factory.per_message { 1 } else { config.batch_max };
+            for index in 0..config.shards {
+                let mut settings = ShardSettings::new(config, index, has_sink, factory);
+                settings.batch_max = layout.chunk_max;
+                layout.threads.push(threaded(index, settings, &mailbox, None));
+            }
+            layout.recipients.push(Recipient::Mailbox(mailbox, None));
+        }
+    }
+    layout
+}

@@ -1,0 +1,224 @@
+//! Several calls of one shard at a time: each holds its keys, and nothing else.
+
+use keylane_source::QueueId;
+
+use super::*;
+use super::{MS, Rig, ticket};
+use crate::outcome::Outcome;
+
+/// A thread beside the rig's own.
+#[derive(Default)]
+struct Other(Arc<Call>, Verdicts);
+
+impl Other {
+    fn next(&mut self, rig: &mut Rig) -> Vec<(u32, u64)> {
+        self.swapped(rig, Rig::next)
+    }
+
+    fn answer(&mut self, rig: &mut Rig, answer: impl FnMut(u64) -> Verdict) -> Vec<u64> {
+        self.swapped(rig, |rig| rig.answer(answer))
+    }
+
+    fn swapped<T>(&mut self, rig: &mut Rig, run: impl FnOnce(&mut Rig) -> T) -> T {
+        let mut swap = |rig: &mut Rig| {
+            std::mem::swap(&mut self.0, &mut rig.call);
+            std::mem::swap(&mut self.1, &mut rig.verdicts);
+        };
+        swap(rig);
+        let ran = run(rig);
+        swap(rig);
+        ran
+    }
+}
+
+fn done(_: u64) -> Verdict {
+    Verdict::Done
+}
+
+/// Two messages of `k` in queue 0, one in queue 1, and one of `x`: the first is in a call, and another
+/// thread has looked for what else there is.
+fn beside() -> (Rig, Other) {
+    let (mut rig, mut other) = (Rig::new(1), Other::default());
+    rig.offer(0, &["k", "k"]);
+    rig.offer(1, &["k", "x"]);
+    assert_eq!(rig.next(), [(0, 0)]);
+    assert_eq!(other.next(&mut rig), [(1, 1)], "the only other key");
+    assert_eq!((rig.shard.running(), rig.shard.is_drained()), (2, false));
+    (rig, other)
+}
+
+#[test]
+fn a_second_call_passes_the_keys_of_the_first() {
+    let (mut rig, mut other) = beside();
+    other.answer(&mut rig, done);
+    assert_eq!(other.next(&mut rig), [], "everything else waits for the first");
+    assert_eq!((rig.watermark(0), rig.finished(1)), (0, 1));
+    rig.answer(done);
+    assert_eq!((rig.next(), other.next(&mut rig)), (vec![(0, 1)], vec![]));
+    rig.answer(done);
+    assert_eq!(rig.next(), [(1, 0)]);
+    rig.answer(done);
+    assert_eq!((rig.watermark(0), rig.watermark(1)), (2, 2));
+    assert!(rig.shard.is_drained());
+    assert_eq!(rig.shard.lanes_held(), 0);
+}
+
+#[test]
+fn what_failed_beside_another_call_comes_before_what_waited_for_it() {
+    let (mut rig, mut other) = beside();
+    rig.answer(|_| Verdict::failed("no", None));
+    assert_eq!(rig.next(), [(1, 0)], "the same key of another queue is another lane");
+    assert_eq!(rig.answer(done), [0]);
+    other.answer(&mut rig, done);
+    assert_eq!(other.next(&mut rig), []);
+    rig.now += 100 * MS;
+    assert_eq!(other.next(&mut rig), [(0, 0)]);
+    other.answer(&mut rig, done);
+    assert_eq!(rig.next(), [(0, 1)]);
+}
+
+#[test]
+fn what_a_call_gives_back_comes_before_what_waited_for_it() {
+    let (mut rig, mut other) = beside();
+    rig.answer(|_| Verdict::Returned { alone: false });
+    assert_eq!((rig.next(), other.answer(&mut rig, done)), (vec![(0, 0)], vec![1]));
+    assert_eq!(other.next(&mut rig), []);
+    rig.answer(done);
+    assert_eq!(rig.next(), [(1, 0)]);
+    rig.answer(done);
+    assert_eq!(rig.next(), [(0, 1)]);
+}
+
+#[test]
+fn a_ticket_holds_its_key_on_after_its_call() {
+    let (mut rig, mut other) = beside();
+    rig.answer(|_| Verdict::Deferred(ticket(1)));
+    assert_eq!((rig.next(), other.answer(&mut rig, done)), (vec![], vec![1]));
+    assert_eq!(other.next(&mut rig), []);
+    rig.settle_ticket(1, Ok(Outcome::Done));
+    assert_eq!(rig.next(), [(1, 0)]);
+    rig.answer(done);
+    assert_eq!(rig.next(), [(0, 1)]);
+}
+
+#[test]
+fn a_ticket_settled_early_waits_for_its_own_call() {
+    let (mut rig, mut other) = beside();
+    rig.settle_ticket(1, Ok(Outcome::Done));
+    // The other call ends first, and knows nothing of that ticket.
+    other.answer(&mut rig, done);
+    rig.answer(|_| Verdict::Deferred(ticket(1)));
+    assert_eq!((rig.watermark(0), rig.shard.stats().stale), (1, 0));
+}
+
+#[test]
+fn each_call_can_be_seen_from_outside() {
+    let (mut rig, mut other) = beside();
+    let queue = |index| QueueId::new("shard", index);
+    let seen = |rig: &Rig| {
+        let place = |watched: Watched| (watched.call, watched.queue, watched.offset.get());
+        rig.shard.watched().map(place).collect::<Vec<_>>()
+    };
+    assert_eq!(seen(&rig), [(1, queue(0), 0), (2, queue(1), 1)]);
+    rig.now += 7 * MS;
+    let left = rig.shard.abandoned(rig.now);
+    assert_eq!(left.iter().map(|left| left.running_for).collect::<Vec<_>>(), [7 * MS; 2]);
+    assert!(rig.shard.busy_with(queue(1)).is_some());
+    other.answer(&mut rig, done);
+    assert!(rig.shard.busy_with(queue(1)).is_none());
+    assert!(rig.shard.busy_with(queue(0)).is_some());
+}
+
+/// A call of messages of these keys, whose listener hangs in the one at `stuck`; it is cut after 10 ms.
+fn cut(keys: &[&str], stuck: usize) -> Rig {
+    let mut rig = Rig::new(keys.len());
+    rig.shard.settings.per_message = true;
+    rig.offer(0, keys);
+    assert_eq!(rig.next().len(), keys.len());
+    assert!((1..=stuck).all(|index| rig.call.goes_on_to(index)));
+    rig.now += 9 * MS;
+    rig.cut(10 * MS);
+    assert_eq!(rig.finished(0), 0, "it is not long yet");
+    rig.now += MS;
+    rig.cut(10 * MS);
+    rig
+}
+
+#[test]
+fn a_call_that_hangs_keeps_one_message() {
+    let mut rig = cut(&["a", "b", "c", "b", "d"], 1);
+    assert_eq!((rig.finished(0), rig.watermark(0)), (1, 1));
+    let left = |rig: &Rig| {
+        let left = rig.shard.abandoned(rig.now);
+        left.iter().map(|left| left.offset.get()).collect::<Vec<_>>()
+    };
+    assert_eq!(left(&rig), [1]);
+    let mut other = Other::default();
+    assert_eq!(other.next(&mut rig), [(0, 2), (0, 4)], "the key of the one that hangs waits");
+    other.answer(&mut rig, done);
+    assert_eq!((rig.watermark(0), other.next(&mut rig)), (1, vec![]));
+    assert!(!rig.call.goes_on_to(2), "others have handled it");
+    rig.settle();
+    assert_eq!((rig.watermark(0), rig.next()), (3, vec![(0, 3)]));
+    rig.answer(done);
+    assert_eq!((rig.watermark(0), rig.shard.is_drained()), (5, true));
+}
+
+#[test]
+fn what_is_said_of_a_message_after_the_cut_counts() {
+    let mut rig = cut(&["a", "b", "b"], 1);
+    rig.settle_ticket(7, Ok(Outcome::Done));
+    rig.verdicts.decide(&rig.call, 1, Verdict::Deferred(ticket(7)));
+    assert!(!rig.call.goes_on_to(2));
+    rig.settle();
+    assert_eq!((rig.watermark(0), rig.next()), (2, vec![(0, 2)]));
+}
+
+#[test]
+fn a_call_stays_whole_where_a_message_was_not_simply_done() {
+    let mut rig = Rig::new(3);
+    rig.shard.settings.per_message = true;
+    rig.offer(0, &["a", "b", "c"]);
+    assert_eq!(rig.next().len(), 3);
+    rig.verdicts.decide(&rig.call, 0, Verdict::Skip("no".to_owned()));
+    assert!(rig.call.goes_on_to(1));
+    rig.now += 10 * MS;
+    rig.cut(10 * MS);
+    assert_eq!((rig.finished(0), rig.call.goes_on_to(2)), (0, true));
+}
+
+/// The calls of a thread, each done, while another one is gone: 150 of a key, and what else comes when.
+fn beside_a_busy_key(others: &[&str], has_gone: impl FnOnce(&mut Rig)) -> Vec<u64> {
+    let mut rig = Rig::new(1);
+    rig.offer(0, &[&["k"; 150], others].concat());
+    assert_eq!(rig.next(), [(0, 0)]);
+    has_gone(&mut rig);
+    let mut calls = Vec::new();
+    while rig.watermark(0) < 150 + others.len() as u64 {
+        rig.answer(done);
+        calls.extend(rig.next_offsets());
+    }
+    calls
+}
+
+#[test]
+fn a_busy_key_goes_on_and_leaves_every_128th_call_to_what_is_pending() {
+    let calls = beside_a_busy_key(&["a", "b", "c"], |rig| {
+        let mut other = Other::default();
+        assert_eq!(other.next(rig), [(0, 150)], "the rest of the key waits behind its call");
+        other.answer(rig, done);
+    });
+    let expected: Vec<_> = (1..127).chain([151]).chain(127..150).chain([152]).collect();
+    assert_eq!(calls, expected);
+}
+
+#[test]
+fn of_two_keys_the_one_that_waits_for_longest_gets_every_128th_call() {
+    let calls = beside_a_busy_key(&["a", "a"], |rig| {
+        let (mut other, mut third) = (Other::default(), Other::default());
+        assert_eq!((other.next(rig), third.next(rig)), (vec![(0, 150)], vec![]));
+        other.answer(rig, done);
+    });
+    let expected: Vec<_> = (1..63).chain([151]).chain(63..150).collect();
+    assert_eq!(calls, expected);
+}

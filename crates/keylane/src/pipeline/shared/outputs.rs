@@ -1,0 +1,133 @@
+//! Messages that listeners have produced, until the source has stored them together with the offsets
+//! of the messages that caused them.
+//!
+//! Each epoch has its own, so outputs of a queue that was taken away are dropped with it. A shard
+//! keeps a message's outputs before it marks the message as finished: a commit that covers the message
+//! finds them here.
+
+use std::collections::BTreeMap;
+
+use keylane_source::{Offset, Output};
+
+use crate::sync::Mutex;
+
+/// See the module's description.
+#[derive(Debug)]
+pub(crate) struct Outputs {
+    /// The size of the largest one that the source can store. `None`: it stores none.
+    largest: Option<usize>,
+    kept: Mutex<Kept>,
+}
+
+/// By the offset of the message that caused them.
+#[derive(Debug, Default)]
+struct Kept {
+    waiting: BTreeMap<Offset, Vec<Output>>,
+    /// Those of the commit under way.
+    sent: BTreeMap<Offset, Vec<Output>>,
+    /// The memory that all of them take.
+    bytes: usize,
+}
+
+impl Outputs {
+    pub(crate) fn new(largest: Option<usize>) -> Self {
+        Self { largest, kept: Mutex::default() }
+    }
+
+    /// Whether the source can store any.
+    pub(crate) fn are_possible(&self) -> bool {
+        self.largest.is_some()
+    }
+
+    /// Keeps what a message has produced. To be called before the message counts as finished.
+    ///
+    /// # Errors
+    ///
+    /// The source could never store it.
+    pub(crate) fn keep(&self, offset: Offset, outputs: Vec<Output>) -> Result<(), String> {
+        let Some(largest) = self.largest else {
+            return Err("the source cannot store outputs together with an offset".to_owned());
+        };
+        if let Some(output) = outputs.iter().find(|output| output.size() > largest) {
+            let (topic, size) = (output.topic(), output.size());
+            return Err(format!("an output for {topic} has {size} bytes: at most {largest} fit"));
+        }
+        let mut kept = self.kept.lock();
+        kept.bytes += memory(&outputs);
+        if let Some(before) = kept.waiting.insert(offset, outputs) {
+            kept.bytes -= memory(&before);
+        }
+        Ok(())
+    }
+
+    /// The memory that they take, those that are being stored included.
+    pub(crate) fn bytes(&self) -> usize {
+        self.largest.map_or(0, |_| self.kept.lock().bytes)
+    }
+
+    /// The outputs of a commit that covers these offsets, which are asked for in ascending order.
+    pub(crate) fn send(&self, mut covers: impl FnMut(Offset) -> bool) -> Vec<Output> {
+        let mut kept = self.kept.lock();
+        let (sent, waiting) =
+            std::mem::take(&mut kept.waiting).into_iter().partition(|(at, _)| covers(*at));
+        (kept.sent, kept.waiting) = (sent, waiting);
+        kept.sent.values().flatten().cloned().collect()
+    }
+
+    /// The commit was answered. Outputs that were not stored go with the next one.
+    pub(crate) fn answered(&self, stored: bool) {
+        let mut kept = self.kept.lock();
+        let mut sent = std::mem::take(&mut kept.sent);
+        if stored {
+            kept.bytes -= sent.values().map(|outputs| memory(outputs)).sum::<usize>();
+        } else {
+            kept.waiting.append(&mut sent);
+        }
+    }
+}
+
+fn memory(outputs: &[Output]) -> usize {
+    outputs.iter().map(|output| output.size() + size_of::<Output>()).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(offset: u64) -> Offset {
+        Offset::new(offset).expect("it is small")
+    }
+
+    fn outputs(names: &[&str]) -> Vec<Output> {
+        names.iter().map(|name| Output::to("out").with_key((*name).to_owned())).collect()
+    }
+
+    fn keys(outputs: &[Output]) -> Vec<&str> {
+        outputs.iter().map(|output| str::from_utf8(output.key().unwrap()).unwrap()).collect()
+    }
+
+    #[test]
+    fn a_commit_takes_what_it_covers_and_gives_it_back_if_it_fails() {
+        let all = Outputs::new(Some(10));
+        for (offset, names) in [(7, &["7a", "7b"][..]), (3, &["3"]), (9, &["9"])] {
+            all.keep(at(offset), outputs(names)).unwrap();
+        }
+        let full = all.bytes();
+        assert_eq!(keys(&all.send(|offset| offset < at(8))), ["3", "7a", "7b"]);
+        all.answered(false);
+        assert_eq!(all.bytes(), full);
+        assert_eq!(keys(&all.send(|offset| offset != at(7))), ["3", "9"]);
+        all.answered(true);
+        assert_eq!(keys(&all.send(|_| true)), ["7a", "7b"]);
+        all.answered(true);
+        assert_eq!((all.bytes(), all.send(|_| true).len()), (0, 0));
+    }
+
+    #[test]
+    fn what_can_never_be_stored_is_refused() {
+        let error = Outputs::new(None).keep(at(1), outputs(&["a"])).unwrap_err();
+        assert_eq!(error, "the source cannot store outputs together with an offset");
+        let error = Outputs::new(Some(2)).keep(at(1), outputs(&["ab", "abc"])).unwrap_err();
+        assert_eq!(error, "an output for out has 3 bytes: at most 2 fit");
+    }
+}
