@@ -33,7 +33,6 @@ mod standstill;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use admission::Admission;
 pub(crate) use closing::Closing;
 pub(crate) use committer::Committer;
 pub(crate) use reading::Reading;

@@ -21,7 +21,6 @@ use crate::pipeline::execute::cell::{RunsOn, ShardCell};
 use crate::pipeline::execute::pool::{Submit, Task};
 use crate::pipeline::execute::thread_state::ThreadState;
 use crate::pipeline::execute::worker::Worker;
-use crate::pipeline::pull::queue::Admission;
 use crate::pipeline::shard::{Shard, ShardSettings};
 use crate::pipeline::shared::Shared;
 use crate::pipeline::shared::chunk::{Route, Target};
@@ -38,6 +37,12 @@ pub(crate) enum Order {
     KeySharded(Keys),
     QueueLocked(QueueShards),
     Concurrent,
+}
+
+/// Messages of one queue that are waiting to be routed.
+pub(crate) trait Admit {
+    /// Admits as many as fit, and routes each to its `target`.
+    fn run(&mut self, target: impl FnMut(&Message) -> Target);
 }
 
 /// Makes the shards of queue-locked mode.
@@ -77,7 +82,7 @@ impl Order {
     }
 
     /// Admits messages as long as they fit. The mode is looked at once; the loop inside is its own.
-    pub(crate) fn admit(&mut self, slot: usize, admission: &mut Admission<'_>) {
+    pub(crate) fn admit(&mut self, slot: usize, admission: &mut impl Admit) {
         match self {
             Self::KeySharded(keys) => admission.run(|message| keys.target(message)),
             Self::QueueLocked(_) => {

@@ -12,6 +12,7 @@ use crate::pipeline::pull::budget::{Budget, Used};
 use crate::pipeline::pull::numbers::Counters;
 use crate::pipeline::pull::tracker::Tracker;
 use crate::pipeline::pull::turn::Turn;
+use crate::pipeline::route::order::Admit;
 use crate::pipeline::route::router::Router;
 use crate::pipeline::shared::chunk::Target;
 use crate::pipeline::shared::epoch::Epoch;
@@ -109,7 +110,7 @@ impl Reading {
 }
 
 /// The parts that admit the messages of one queue.
-pub(crate) struct Admission<'a> {
+struct Admission<'a> {
     epoch: &'a Arc<Epoch>,
     finished_before: &'a mut Ahead,
     backlog: &'a mut IntoIter<Message>,
@@ -124,10 +125,10 @@ pub(crate) struct Admission<'a> {
     emptied: Vec<Message>,
 }
 
-impl Admission<'_> {
+impl Admit for Admission<'_> {
     /// Admits messages from the front of the backlog, as long as budget and span allow. `target` says
     /// where a message goes.
-    pub(in crate::pipeline) fn run(&mut self, mut target: impl FnMut(&Message) -> Target) {
+    fn run(&mut self, mut target: impl FnMut(&Message) -> Target) {
         loop {
             let placed = self.place(&mut target);
             self.counters.admitted += placed as u64;
@@ -143,7 +144,9 @@ impl Admission<'_> {
             }
         }
     }
+}
 
+impl Admission<'_> {
     /// Gives messages at the front of the backlog their places in the tracker and their outboxes;
     /// returns how many. They are moved afterwards, all at once: two loops, one that looks and one
     /// that moves, cost less than a loop that does both.
