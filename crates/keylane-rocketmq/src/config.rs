@@ -266,6 +266,12 @@ impl Config {
                 let error = format!("subscribe: topic {topic:?} is there twice");
                 return Err(Error::configuration(error));
             }
+            if tags(expression).iter().any(|tag| crate::filter::looks_like_sql(tag)) {
+                return Err(Error::configuration(format!(
+                    "subscribe: {expression:?} for topic {topic:?} looks like SQL92, not tags; \
+                     use Config::subscribe_sql"
+                )));
+            }
             if expression.trim() != "*" && tags(expression).is_empty() {
                 return Err(Error::configuration(format!(
                     "subscribe: {expression:?} for topic {topic:?} is neither \"*\" nor tags as in \

@@ -49,6 +49,7 @@ mod client;
 mod config;
 mod dead_letter;
 mod error;
+mod filter;
 #[doc(hidden)]
 pub mod fuzz;
 mod key;

@@ -9,6 +9,7 @@ mod client;
 mod conformance;
 mod engine;
 mod faults;
+mod filters;
 mod group;
 mod locks;
 mod member;
