@@ -249,6 +249,10 @@ impl Raw {
             // SAFETY: as above.
             all.extend(unsafe { partition_at(partition) });
         }
+        // A partition whose leader did not respond has an invalid offset and no error.
+        for partition in all.iter_mut().filter(|one| one.offset < -1 && one.accepted().is_ok()) {
+            partition.code = Code::TRANSPORT;
+        }
         Ok(all)
     }
 

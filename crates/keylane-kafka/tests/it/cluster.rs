@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use keylane_kafka::{KafkaProducer, KafkaSource, KafkaSourceBuilder, Record};
 use rdkafka::ClientConfig;
-use rdkafka::mocking::MockCluster;
+use rdkafka::mocking::{MockCluster, MockCoordinator};
 use rdkafka::producer::{BaseProducer, DefaultProducerContext, Producer};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
@@ -16,8 +16,22 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// One broker with one topic `t` of this many partitions.
     pub(crate) fn new(partitions: i32) -> Self {
+        Self::start(1, partitions)
+    }
+
+    /// Broker `n + 1` leads partition `n` of `t`, and broker 1 coordinates group `g`.
+    pub(crate) fn with_brokers(brokers: i32) -> Self {
+        let cluster = Self::start(brokers, brokers);
+        for partition in 0..brokers {
+            cluster.mock().partition_leader("t", partition, Some(partition + 1)).unwrap();
+        }
+        cluster.mock().coordinator(MockCoordinator::Group("g".to_owned()), 1).unwrap();
+        cluster
+    }
+
+    fn start(brokers: i32, partitions: i32) -> Self {
         let owner: BaseProducer =
-            ClientConfig::new().set("test.mock.num.brokers", "1").create().unwrap();
+            ClientConfig::new().set("test.mock.num.brokers", brokers.to_string()).create().unwrap();
         let cluster = Self { owner };
         // SAFETY: the client lives as long as the pointer is used, and has a mock cluster.
         let raw = unsafe {
@@ -49,6 +63,13 @@ impl Cluster {
             .set("session.timeout.ms", "4000")
             .set("heartbeat.interval.ms", "100")
             .set("fetch.wait.max.ms", "20")
+    }
+
+    /// A source of the first partitions of `t`, without group membership.
+    pub(crate) fn assigned(&self, partitions: u32) -> KafkaSourceBuilder {
+        KafkaSource::builder(self.servers(), "g")
+            .assign((0..partitions).map(|partition| ("t", partition)))
+            .set("reconnect.backoff.max.ms", "500")
     }
 
     pub(crate) fn producer(&self) -> KafkaProducer {

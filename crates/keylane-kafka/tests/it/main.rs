@@ -18,6 +18,7 @@ mod fetch;
 mod groups;
 #[cfg(feature = "tls")]
 mod login;
+mod lookups;
 mod member;
 #[cfg(target_os = "linux")]
 mod memory;
