@@ -101,6 +101,7 @@ pub(crate) struct Options {
     pub(crate) new_protocol: bool,
     /// How many bytes of queues that are paused may wait in the source.
     pub(crate) kept_max: usize,
+    pub(crate) properties: Properties,
 }
 
 impl KafkaSourceBuilder {
@@ -295,6 +296,7 @@ impl KafkaSourceBuilder {
             servers: self.servers.clone(),
             new_protocol: self.has("group.protocol", "consumer"),
             kept_max: self.kept_max(),
+            properties: self.properties.clone(),
         })
     }
 

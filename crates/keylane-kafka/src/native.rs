@@ -32,6 +32,7 @@ use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use rdkafka_sys as sys;
 
 use crate::Error;
+use crate::properties::config_error;
 use crate::signal::Signal;
 use crate::token::Tokens;
 
@@ -149,7 +150,7 @@ impl Client {
         signal: Arc<Signal>,
         tokens: Option<Tokens>,
     ) -> Result<Self, Error> {
-        let native = config.create_native_config().map_err(|e| Error::new(e.to_string()))?;
+        let native = config.create_native_config().map_err(|e| Error::new(config_error(&e)))?;
         // Asked for without need, it would keep librdkafka from fetching tokens itself.
         let token_wanted = sys::RD_KAFKA_EVENT_OAUTHBEARER_TOKEN_REFRESH;
         let events = if tokens.is_some() { token_wanted } else { 0 }

@@ -18,7 +18,7 @@ use rdkafka::{ClientConfig, Message as _};
 use crate::Error;
 use crate::config::check_servers;
 use crate::native::{self, Code};
-use crate::properties::{Properties, check_no_nul};
+use crate::properties::{Properties, check_no_nul, config_error};
 use crate::token::{OauthToken, TokenResult, Tokens};
 use crate::transactions::{Failure, STEP_TIMEOUT, Step};
 
@@ -87,11 +87,11 @@ impl KafkaProducerBuilder {
     fn start(&self, config: &ClientConfig) -> Result<KafkaProducer, Error> {
         let failures = Arc::new(Mutex::new(Failures::default()));
         let inner = match self.properties.tokens() {
-            None => start::<false>(config, Deliveries::new(&failures, None)),
-            tokens => start::<true>(config, Deliveries::new(&failures, tokens)),
+            None => start::<false>(config, Deliveries::new(&failures, &self.properties)),
+            Some(_) => start::<true>(config, Deliveries::new(&failures, &self.properties)),
         };
         let inner = inner.map_err(|error| {
-            let error = Error::new(format!("create the Kafka producer: {error}"));
+            let error = Error::new(format!("create the Kafka producer: {}", config_error(&error)));
             self.properties.name_files(error)
         })?;
         Ok(KafkaProducer { inner, failures })
@@ -120,7 +120,7 @@ impl KafkaProducerBuilder {
     pub(crate) fn output_max(&self) -> Result<usize, Error> {
         let native = self.transactional_config()?.create_native_config();
         let most = native.and_then(|config| config.get("message.max.bytes"));
-        let most = most.map_err(|error| Error::new(error.to_string()))?;
+        let most = most.map_err(|error| Error::new(config_error(&error)))?;
         Ok(most.parse::<usize>().unwrap_or(usize::MAX).saturating_sub(OVERHEAD))
     }
 
@@ -395,12 +395,12 @@ struct Failures {
 /// asked is part of the type.
 struct Deliveries<const TOKENS: bool> {
     failures: Arc<Mutex<Failures>>,
-    tokens: Option<Tokens>,
+    properties: Properties,
 }
 
 impl<const TOKENS: bool> Deliveries<TOKENS> {
-    fn new(failures: &Arc<Mutex<Failures>>, tokens: Option<Tokens>) -> Self {
-        Self { failures: Arc::clone(failures), tokens }
+    fn new(failures: &Arc<Mutex<Failures>>, properties: &Properties) -> Self {
+        Self { failures: Arc::clone(failures), properties: properties.clone() }
     }
 }
 
@@ -458,7 +458,7 @@ impl<const TOKENS: bool> ClientContext for Deliveries<TOKENS> {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = TOKENS;
 
     fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn StdError>> {
-        let tokens = self.tokens.as_ref().ok_or("there is no function for tokens")?;
+        let tokens = self.properties.tokens().ok_or("there is no function for tokens")?;
         let OauthToken { value, expires_at, principal } =
             tokens.next().map_err(|reason| reason.replace('\0', " "))?;
         let until = expires_at.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -471,7 +471,7 @@ impl<const TOKENS: bool> ClientContext for Deliveries<TOKENS> {
         let code = error.rdkafka_error_code().map(Code::of);
         let is_known = code.is_some_and(|it| it.is_of_a_connection() || it == Code::ALL_DOWN);
         let level = if is_known { log::Level::Debug } else { log::Level::Error };
-        log::log!(target: "librdkafka", level, "{error}: {reason}");
+        log::log!(target: "librdkafka", level, "{error}: {}", self.properties.redact(reason));
     }
 
     fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
@@ -484,7 +484,7 @@ impl<const TOKENS: bool> ClientContext for Deliveries<TOKENS> {
             RDKafkaLogLevel::Notice | RDKafkaLogLevel::Info => log::Level::Info,
             RDKafkaLogLevel::Debug => log::Level::Debug,
         };
-        log::log!(target: "librdkafka", level, "{facility}: {text}");
+        log::log!(target: "librdkafka", level, "{facility}: {}", self.properties.redact(text));
     }
 }
 

@@ -13,6 +13,11 @@ use rdkafka::ClientConfig;
 use crate::Error;
 use crate::token::Tokens;
 
+mod redaction;
+
+pub(crate) use redaction::config_error;
+use redaction::{is_printable, shown};
+
 /// Other names of properties, as librdkafka's manual lists them, without those of tokens.
 const ALIASES: &[(&str, &str)] = &[
     ("acks", "request.required.acks"),
@@ -25,9 +30,6 @@ const ALIASES: &[(&str, &str)] = &[
     ("retries", "message.send.max.retries"),
     ("sasl.mechanism", "sasl.mechanisms"),
 ];
-
-/// What only its owner may read is part of these names.
-const SECRET: [&str; 5] = ["password", "secret", "key.pem", "private.key", "oauthbearer.config"];
 
 /// What the user sets, by name; the last value of a name wins.
 #[derive(Clone, Default)]
@@ -136,9 +138,9 @@ impl Properties {
 
     /// librdkafka names the property whose file it could not use, not the file.
     pub(crate) fn name_files(&self, error: Error) -> Error {
-        let mut text = error.to_string();
+        let mut text = self.redact(&error.to_string());
         let about = |name: &String| name.ends_with(".location") && error.to_string().contains(name);
-        for (name, value) in self.set.iter().filter(|(name, _)| about(name)) {
+        for (name, value) in self.set.iter().filter(|(name, _)| about(name) && is_printable(name)) {
             text += &format!("; {name} is {value:?}");
             if let Err(reason) = std::fs::metadata(value) {
                 text += &format!(": {reason}");
@@ -168,14 +170,6 @@ fn property(name: &str) -> String {
 
 fn plain(text: &str) -> String {
     text.trim().to_ascii_lowercase()
-}
-
-fn shown(name: &str, value: &str) -> String {
-    let name = property(name);
-    match SECRET.iter().any(|part| name.contains(part)) {
-        true => "a secret".to_owned(),
-        false => format!("{value:?}"),
-    }
 }
 
 /// What a setting needs and this build's librdkafka does not have, and the feature that brings it.

@@ -180,13 +180,16 @@ impl KafkaSource {
                 Event::Revoke(partitions) => self.on_revoke(&partitions, now),
                 Event::Trouble { code, fatal, text } => self.on_trouble(code, fatal, &text),
                 Event::TokenWanted => self.client.refresh_token(),
-                Event::Log { level, facility, text } => log_line(level, &facility, &text),
+                Event::Log { level, facility, text } => {
+                    log_line(level, &facility, &self.options.properties.redact(&text))
+                }
                 _ => {}
             }
         }
     }
 
     fn on_trouble(&mut self, code: Code, fatal: bool, text: &str) {
+        let text = &self.options.properties.redact(text);
         self.reach.on_trouble(code, text);
         let text = match self.reach.status() {
             // "1/1 brokers are down" says neither which one nor why.

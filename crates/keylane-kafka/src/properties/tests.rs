@@ -57,10 +57,7 @@ fn every_tls_setting_is_rejected_by_a_sentence_that_names_the_feature() {
         "ssl_key",
     ];
     for (name, value) in by_value.into_iter().chain(by_name.map(|name| (name, "none"))) {
-        let shown = match name {
-            "ssl.key.password" | "ssl.keystore.password" | "ssl.key.pem" => "a secret".to_owned(),
-            _ => format!("{value:?}"),
-        };
+        let shown = shown(name, value);
         let sentence = format!(
             "{name} is {shown}: this build has no TLS; switch on the feature `tls` of \
              keylane-kafka"
@@ -173,9 +170,9 @@ fn tokens_come_from_one_place() {
 #[test]
 fn secrets_are_not_shown() {
     let text = rejected(builder().set("sasl.password", "hunter\0"));
-    assert_eq!(text, "sasl.password holds a zero byte: a secret");
+    assert_eq!(text, "sasl.password holds a zero byte: <redacted>");
     let shown = format!("{:?}", properties(&[("client.id", "me"), ("sasl.password", "hunter")]));
-    assert_eq!(shown, r#"{"client.id": "me", "sasl.password": a secret}"#);
+    assert_eq!(shown, r#"{"client.id": "me", "sasl.password": <redacted>}"#);
 }
 
 #[test]
@@ -188,4 +185,18 @@ fn what_librdkafka_would_read_otherwise_is_rejected() {
     let options = builder().set("isolation.level", "READ_UNCOMMITTED").options().unwrap();
     assert!(!options.read_committed);
     assert!(builder().options().unwrap().read_committed);
+}
+
+#[test]
+fn values_are_removed_from_the_text_of_librdkafka() {
+    let url = ("sasl.oauthbearer.token.endpoint.url", "https://me:hunter@idp");
+    let set = properties(&[url, ("sasl.oauthbearer.scope", "all"), ("client.id", "billing-7")]);
+    for (text, redacted) in [
+        ("billing-7: https://me:hunter@idp failed", "billing-7: <redacted> failed"),
+        ("  sasl.oauthbearer.scope = all", "  sasl.oauthbearer.scope = <redacted>"),
+        ("all brokers are down", "all brokers are down"),
+        ("Bad sasl.oauthbearer.config at: key=1", "Bad sasl.oauthbearer.config <redacted>"),
+    ] {
+        assert_eq!(set.redact(text), redacted);
+    }
 }

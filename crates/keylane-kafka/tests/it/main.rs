@@ -23,6 +23,7 @@ mod member;
 #[cfg(target_os = "linux")]
 mod memory;
 mod real_broker;
+mod secrets;
 mod starts;
 mod status;
 #[cfg(feature = "tls")]
