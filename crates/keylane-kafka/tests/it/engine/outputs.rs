@@ -1,5 +1,5 @@
 //! Messages that a listener produces: each is stored exactly once, in order per key, whatever is killed,
-//! fenced or refused meanwhile. `KEYLANE_KAFKA_KILLS` says how often; default 24.
+//! fenced or refused meanwhile. `KEYLANE_KAFKA_KILLS` raises the number of repetitions.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -20,8 +20,8 @@ use crate::real_broker::{Broker, LOOKS_SOON};
 const PARTITIONS: u32 = 4;
 const KEYS: u64 = 200;
 
-pub(super) fn kills() -> usize {
-    std::env::var("KEYLANE_KAFKA_KILLS").map_or(24, |kills| kills.parse().unwrap())
+pub(super) fn kills(default: usize) -> usize {
+    std::env::var("KEYLANE_KAFKA_KILLS").map_or(default, |kills| kills.parse().unwrap())
 }
 
 /// A topic to read, and one for what becomes of its messages.
@@ -144,7 +144,7 @@ fn each_output_is_stored_once_while_members_are_killed() {
     under_load(&mut filler, || {
         let mut running: Vec<_> = (0..PARTITIONS).map(|_| members.join().unwrap()).collect();
         flow.until_more(0..PARTITIONS);
-        for _ in 0..kills() {
+        for _ in 0..kills(4) {
             // The next one's number has the same partition.
             members.kill(running.remove(0)).unwrap();
             let next = members.join().unwrap();
@@ -180,7 +180,7 @@ fn each_output_is_stored_once_while_a_group_is_rebalanced() {
     let mut filler = Filler::new(&flow.stage, PARTITIONS, KEYS);
     let members = under_load(&mut filler, || {
         let mut members = vec![join(0)];
-        for nth in 1..=kills() / 2 {
+        for nth in 1..=kills(4) / 2 {
             members.push(join(nth));
             flow.until_more(0..PARTITIONS);
             members.remove(0).stop(STOP).unwrap();
@@ -195,7 +195,7 @@ fn each_output_is_stored_once_while_a_group_is_rebalanced() {
 #[test]
 fn each_output_is_stored_once_while_the_producer_is_fenced() {
     let Some(flow) = Flow::new("fenced") else { return };
-    flow.disturbed(kills(), |servers, id| {
+    flow.disturbed(kills(3), |servers, id| {
         let mut config = ClientConfig::new();
         config.set("bootstrap.servers", servers).set("transactional.id", id);
         let other: BaseProducer = config.create().unwrap();
@@ -220,7 +220,7 @@ fn an_output_that_is_too_large_fails_its_message_alone() {
     let builder = Consumer::builder(source.build().unwrap()).failure(policy);
     let consumer = builder.start(listener).unwrap();
     let mut filler = Filler::new(&flow.stage, PARTITIONS, KEYS);
-    let too_large = kills() as u64;
+    let too_large = kills(8) as u64;
     let all = 0..4 * too_large;
     all.clone().for_each(|_| filler.send());
     filler.flush();

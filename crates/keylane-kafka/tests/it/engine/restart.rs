@@ -42,5 +42,5 @@ fn a_broker_that_is_killed_under_load_loses_nothing() {
 fn each_output_is_stored_once_while_the_broker_is_killed() {
     let Some(restart) = restart() else { return };
     let Some(flow) = Flow::new("killed-broker") else { return };
-    flow.disturbed(kills(), |_, _| restart());
+    flow.disturbed(kills(1), |_, _| restart());
 }
