@@ -117,6 +117,7 @@ pub use listener::{
 pub use metrics::{Latency, Metrics, QueueMetrics, ShardMetrics};
 pub use observer::{Event, HeldBy, Observer};
 pub use outcome::{BatchHandled, BatchOutcome, BoxError, Deferred, Handled, Outcome};
+pub use pipeline::CancelReason;
 pub use report::{Abandoned, Holding, HoldingState, QueueReport, ShownKey, StopReport};
 #[cfg(feature = "metrics")]
 pub use telemetry::BUCKETS;

@@ -11,7 +11,9 @@ use keylane_source::{Message, QueueId};
 
 use crate::error::Error;
 use crate::outcome::{BatchHandled, Deferred, Handled, Outcome};
-use crate::pipeline::{Call, OpenCall, Permits, Run, ShardCell, Shared, Verdict, Verdicts};
+use crate::pipeline::{
+    Call, CancelReason, CancelSignal, OpenCall, Permits, Run, ShardCell, Shared, Verdict, Verdicts,
+};
 use crate::ticket::Ticket;
 
 mod future;
@@ -101,10 +103,15 @@ impl Context<'_> {
         self.call.run(self.index).epoch.number
     }
 
-    /// Whether the message's queue is being taken away, or the consumer stops: a long call may as
-    /// well end early, with an error. Until the bound is reached, finishing still counts.
+    /// Returns whether the consumer is stopping, or the message's queue was revoked or lost. A long call
+    /// should then return an error, which uses up no attempt. A drain does not cancel calls.
     pub fn is_cancelled(&self) -> bool {
-        self.env.shared.gate.is_stopping() || !self.call.run(self.index).epoch.is_open()
+        self.cancel_reason().is_some()
+    }
+
+    /// Returns why the call [is cancelled](Self::is_cancelled), if it is.
+    pub fn cancel_reason(&self) -> Option<CancelReason> {
+        CancelReason::of(&self.env.shared.gate, &self.call.run(self.index).epoch)
     }
 
     /// Finishes the message later, from any thread: keep the ticket, return the outcome.
@@ -120,10 +127,11 @@ impl Context<'_> {
     /// # drop((listener, receiver));
     /// ```
     pub fn defer(&mut self) -> (Ticket, Outcome) {
-        let (cell, shared) = (Arc::clone(self.env.cell), Arc::clone(self.env.shared));
+        let cell = Arc::clone(self.env.cell);
+        let signal = CancelSignal::new(self.env.shared, &self.call.run(self.index).epoch);
         let id = cell.new_ticket(self.call.number);
-        let settle = move |handled| cell.settle_ticket(&shared, id, handled);
-        (Ticket::new(settle), Outcome::Deferred(Deferred(id)))
+        let settle = move |signal: &CancelSignal, handled| cell.settle_ticket(signal, id, handled);
+        (Ticket::new(signal, settle), Outcome::Deferred(Deferred(id)))
     }
 
     /// Asks the consumer to stop, with the option `stop_timeout` as its deadline. Returns at once.
@@ -171,9 +179,15 @@ impl Batch<'_> {
         self.env.cell.index
     }
 
-    /// Whether the consumer stops, or the queue of any of the messages is being taken away.
+    /// Returns whether the consumer is stopping, or the queue of any message was revoked or lost. An
+    /// error then uses up no attempt of any message in the batch.
     pub fn is_cancelled(&self) -> bool {
-        self.env.shared.gate.is_stopping() || self.call.runs.iter().any(|run| !run.epoch.is_open())
+        self.cancel_reason().is_some()
+    }
+
+    /// Returns why the call [is cancelled](Self::is_cancelled), if it is.
+    pub fn cancel_reason(&self) -> Option<CancelReason> {
+        self.call.cancel_reason(&self.env.shared.gate)
     }
 
     /// Asks the consumer to stop, with the option `stop_timeout` as its deadline. Returns at once.

@@ -131,7 +131,7 @@ pub enum Event {
     /// A shard has no listener, for its factory panicked. Its messages wait until the factory, asked
     /// again after a back-off, makes one.
     NoListener { shard: usize, error: String, failures: u32, again_in: Duration },
-    /// A hook or the drop of a listener panicked. (An observer's panic is logged only.)
+    /// A listener's hook, destructor or cancelled call panicked. An observer's panic is only logged.
     HookPanicked { what: &'static str, error: String },
     /// The consumer stops, for this reason.
     Stopping { reason: String },

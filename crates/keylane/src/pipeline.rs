@@ -8,6 +8,7 @@
 //! ```
 
 mod execute;
+mod flow;
 mod pull;
 mod route;
 mod shard;
@@ -17,6 +18,8 @@ mod threads;
 pub(crate) use execute::cell::ShardCell;
 pub(crate) use execute::open_call::{OpenCall, Permits};
 pub(crate) use execute::pool::SLICE;
+pub use flow::cancel::CancelReason;
+pub(crate) use flow::cancel::CancelSignal;
 pub(crate) use pull::source_loop::SourceLoop;
 pub(crate) use shard::{Call, Verdict, Verdicts};
 pub(crate) use shared::Shared;

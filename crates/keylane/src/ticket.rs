@@ -3,6 +3,7 @@
 use std::fmt;
 
 use crate::outcome::{BoxError, Handled, Outcome};
+use crate::pipeline::{CancelReason, CancelSignal};
 
 /// Says what becomes of a deferred message, once.
 ///
@@ -13,11 +14,30 @@ use crate::outcome::{BoxError, Handled, Outcome};
 ///
 /// A ticket answered after its queue was taken away changes nothing; it is counted
 /// ([`Metrics::stale_completions`](crate::Metrics::stale_completions)).
-pub struct Ticket(Option<Box<dyn FnOnce(Handled) + Send + Sync>>);
+pub struct Ticket {
+    signal: CancelSignal,
+    settle: Option<Settle>,
+}
+
+type Settle = Box<dyn FnOnce(&CancelSignal, Handled) + Send + Sync>;
 
 impl Ticket {
-    pub(crate) fn new(settle: impl FnOnce(Handled) + Send + Sync + 'static) -> Self {
-        Self(Some(Box::new(settle)))
+    pub(crate) fn new(
+        signal: CancelSignal,
+        settle: impl FnOnce(&CancelSignal, Handled) + Send + Sync + 'static,
+    ) -> Self {
+        Self { signal, settle: Some(Box::new(settle)) }
+    }
+
+    /// Returns whether the consumer is stopping, or the message's queue was revoked or lost. Failing or
+    /// dropping the ticket then uses up no attempt.
+    pub fn is_cancelled(&self) -> bool {
+        self.cancel_reason().is_some()
+    }
+
+    /// Returns why the call [is cancelled](Self::is_cancelled), if it is.
+    pub fn cancel_reason(&self) -> Option<CancelReason> {
+        self.signal.reason()
     }
 
     /// The message is finished.
@@ -33,16 +53,16 @@ impl Ticket {
     /// Whatever a listener could have returned. [`Outcome::Deferred`] a second time is a failed
     /// attempt.
     pub fn settle(mut self, handled: Handled) {
-        if let Some(settle) = self.0.take() {
-            settle(handled);
+        if let Some(settle) = self.settle.take() {
+            settle(&self.signal, handled);
         }
     }
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        if let Some(settle) = self.0.take() {
-            settle(Err("the ticket was dropped without an answer".into()));
+        if let Some(settle) = self.settle.take() {
+            settle(&self.signal, Err("the ticket was dropped without an answer".into()));
         }
     }
 }

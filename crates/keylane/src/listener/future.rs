@@ -13,7 +13,7 @@ use super::{Factory, IntoListener};
 use crate::error::Error;
 use crate::outcome::{BatchHandled, Handled};
 use crate::pipeline::{
-    Epoch, OpenCall, Permits, Shared, Verdict, Verdicts, in_listener, panic_text,
+    CancelReason, Epoch, OpenCall, Permits, Shared, Verdict, Verdicts, in_listener, panic_text,
 };
 
 /// How many futures are open at a time, where the listener does not say.
@@ -104,10 +104,15 @@ impl AsyncContext {
         self.epoch.number
     }
 
-    /// Whether the message's queue is being taken away, or the consumer stops. The future has until
-    /// the option `revoke_timeout` or the stop's deadline; then it is dropped.
+    /// Returns whether the consumer is stopping, or the message's queue was revoked or lost. An error
+    /// then uses up no attempt. The future is dropped after `revoke_timeout`, or at the stop's deadline.
     pub fn is_cancelled(&self) -> bool {
-        self.shared.gate.is_stopping() || !self.epoch.is_open()
+        self.cancel_reason().is_some()
+    }
+
+    /// Returns why the call [is cancelled](Self::is_cancelled), if it is.
+    pub fn cancel_reason(&self) -> Option<CancelReason> {
+        CancelReason::of(&self.shared.gate, &self.epoch)
     }
 
     /// Asks the consumer to stop, with the option `stop_timeout` as its deadline. Returns at once.
@@ -245,6 +250,7 @@ where
                     // Its queue is gone: the next owner gets the messages again.
                     Ended::Cancelled => verdicts.return_from(open.call(), 0),
                 }
+                verdicts.excuse_cancelled(open.call(), &open.shared().gate, false);
                 open.settle(verdicts);
             });
         }))

@@ -60,7 +60,6 @@ use self::retry::Random;
 use super::shared::chunk::{Chunk, LaneId};
 use crate::config::{Config, FailurePolicy, Refused};
 use crate::listener::Factory;
-use crate::outcome::Handled;
 use crate::outcome::TicketId;
 use crate::telemetry::HotKeys;
 
@@ -129,7 +128,7 @@ pub(crate) struct Shard {
     /// Messages that wait for an answer from outside.
     awaited: HashMap<AwaitedId, Awaited>,
     /// Tickets settled before their call has returned.
-    early: HashMap<TicketId, Handled>,
+    early: HashMap<TicketId, Verdict>,
     letters_made: u64,
     /// Queues whose end the listener has not been told of.
     revoked: VecDeque<QueueId>,

@@ -9,6 +9,7 @@
 mod support;
 
 mod assignment;
+mod behaviour;
 mod budget;
 mod commits;
 mod concurrent;

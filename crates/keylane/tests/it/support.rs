@@ -7,11 +7,13 @@ use std::time::{Duration, Instant};
 use keylane::source::{Offset, Position, QueueId, Watermark};
 
 mod kept;
+mod kinds;
 mod latch;
 mod letters;
 mod log;
 mod rig;
 
+pub(crate) use kinds::{Delivery, Kind, Step};
 pub(crate) use latch::Latch;
 pub(crate) use letters::{Letters, Plan};
 pub(crate) use log::{Events, Log};

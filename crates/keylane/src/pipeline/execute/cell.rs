@@ -13,7 +13,8 @@ use super::thread_state::ThreadState;
 use crate::observer::Event;
 use crate::outcome::Handled;
 use crate::outcome::TicketId;
-use crate::pipeline::shard::{Call, Effects, LetterId, Shard, Verdicts};
+use crate::pipeline::flow::cancel::CancelSignal;
+use crate::pipeline::shard::{Call, Effects, LetterId, Shard, Verdict, Verdicts};
 use crate::pipeline::shared::Shared;
 use crate::pipeline::shared::mailbox::Mailbox;
 use crate::pipeline::shared::signals::Signals;
@@ -181,8 +182,17 @@ impl ShardCell {
         TicketId { call, number: self.tickets.fetch_add(1, Ordering::Relaxed) }
     }
 
-    pub(crate) fn settle_ticket(self: &Arc<Self>, shared: &Shared, id: TicketId, handled: Handled) {
-        self.change(shared, |shard, out| shard.settle_ticket(id, handled, shared.clock.now(), out));
+    pub(crate) fn settle_ticket(
+        self: &Arc<Self>,
+        signal: &CancelSignal,
+        id: TicketId,
+        handled: Handled,
+    ) {
+        let (shared, mut verdict) = (&signal.shared, Verdict::of_end(handled));
+        if signal.reason().is_some() {
+            verdict.excuse();
+        }
+        self.change(shared, |shard, out| shard.settle_ticket(id, verdict, shared.clock.now(), out));
     }
 
     pub(crate) fn settle_letter(
@@ -219,6 +229,7 @@ impl ShardCell {
         mut call: Arc<Call>,
         verdicts: &mut Verdicts,
     ) -> Option<Arc<Call>> {
+        verdicts.excuse_cancelled(&call, &shared.gate, true);
         let (now, mut out) = (shared.clock.now(), Effects::default());
         let mut shard = self.shard.lock();
         shard.settle(&mut call, verdicts, now, &mut out);

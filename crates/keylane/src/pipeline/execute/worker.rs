@@ -167,6 +167,7 @@ impl Worker {
         if self.call.is_empty() {
             return; // A future has it.
         }
+        self.verdicts.excuse_cancelled(&self.call, &self.shared.gate, self.factory.per_message);
         let now = self.shared.clock.now();
         let mut shard = cell.shard.lock();
         shard.settle(&mut self.call, &mut self.verdicts, now, &mut self.out);

@@ -12,9 +12,11 @@ use super::progress::Progress;
 use crate::outcome::TicketId;
 use crate::outcome::{BatchOutcome, Handled, Outcome};
 use crate::pipeline::execute::open_call::Cancel;
+use crate::pipeline::flow::cancel::CancelReason;
 use crate::pipeline::in_memory;
 use crate::pipeline::shared::chunk::{Entry, LaneId, LaneName, Run, Tag};
 use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::gate::Gate;
 
 /// Messages that are handed to a listener together, in order.
 ///
@@ -105,6 +107,11 @@ impl Call {
         self.tags[index].lane(&self.messages[index], &self.run(index).epoch)
     }
 
+    /// The reason for which any of its messages is cancelled.
+    pub(crate) fn cancel_reason(&self, gate: &Gate) -> Option<CancelReason> {
+        self.runs.iter().find_map(|run| CancelReason::of(gate, &run.epoch))
+    }
+
     /// The key of one of its messages: of several, another one each time.
     pub(super) fn any_key(&self) -> Option<&Bytes> {
         // Numbers of calls, spread out: messages often have a pattern.
@@ -168,6 +175,10 @@ pub(crate) enum Verdict {
         asked: Option<Duration>,
         panicked: bool,
     },
+    /// Failed after its call was cancelled: it is redelivered, and no attempt is counted.
+    Cancelled {
+        panic: Option<Arc<str>>,
+    },
     DeadLetter(DeadLetterReason),
     /// Unfinished; the consumer stops.
     Stop(String),
@@ -225,6 +236,17 @@ impl Verdict {
         Self::Failed { error: error.into(), asked: None, panicked: true }
     }
 
+    /// Turns a failure into a redelivery that uses up no attempt.
+    pub(crate) fn excuse(&mut self) {
+        match self {
+            Self::Failed { error, panicked, .. } => {
+                *self = Self::Cancelled { panic: panicked.then(|| Arc::clone(error)) };
+            }
+            Self::FailedToo | Self::Returned { .. } => *self = Self::Returned { alone: false },
+            _ => {}
+        }
+    }
+
     /// Keeps what the message has produced until its offset is committed.
     pub(super) fn keep_outputs(self, message: &Message, epoch: &Epoch) -> Self {
         let Self::DoneWith(outputs) = self else { return self };
@@ -239,6 +261,7 @@ impl Verdict {
         match self {
             Self::Done | Self::DoneWith(_) | Self::Skip(_) | Self::Keep | Self::Commit => false,
             Self::Failed { .. }
+            | Self::Cancelled { .. }
             | Self::DeadLetter(_)
             | Self::Stop(_)
             | Self::Deferred(_)
@@ -324,6 +347,19 @@ impl Verdicts {
             self.held.insert(lane);
         }
         self.all[index] = verdict;
+    }
+
+    /// [Excuses](Verdict::excuse) the failures of cancelled messages. A batch is cancelled as a whole.
+    pub(crate) fn excuse_cancelled(&mut self, call: &Call, gate: &Gate, per_message: bool) {
+        if self.all_done() || call.cancel_reason(gate).is_none() {
+            return;
+        }
+        self.whole.take_if(|(_, panicked)| !*panicked);
+        for (index, verdict) in self.all.iter_mut().enumerate() {
+            if !per_message || CancelReason::of(gate, &call.run(index).epoch).is_some() {
+                verdict.excuse();
+            }
+        }
     }
 
     /// Everything from `from` on was not looked at.

@@ -11,7 +11,6 @@ use super::lane::{Held, LaneState, Letter};
 use super::{Awaited, AwaitedId, Running, Shard};
 use crate::config::{Exhausted, Refused};
 use crate::observer::Event;
-use crate::outcome::Handled;
 use crate::outcome::TicketId;
 use crate::pipeline::shard::retry::Retry;
 use crate::pipeline::shared::chunk::{LaneId, Run};
@@ -257,6 +256,7 @@ impl Shard {
                 kept.into_iter().chain([held]).for_each(|held| self.finish_one(&held, out));
                 mark(in_call, &id);
             }
+            Verdict::Cancelled { panic } => self.redeliver(&id, held, panic, out),
             // Its queue has ended: it stays unfinished, and comes again elsewhere.
             _ if phase != Phase::Open => {}
             Verdict::Rollback(_) if self.draining => self.stop_lane(&id),
@@ -276,7 +276,7 @@ impl Shard {
             self.lanes.entry(&id).state = LaneState::Outside;
         }
         match self.early.remove(&ticket) {
-            Some(handled) => self.settle_outside(id, held, handled, now, out),
+            Some(verdict) => self.settle_outside(id, held, verdict, now, out),
             None => {
                 self.lanes.hold_key(&id.name);
                 let awaited = Awaited { lane: id, held, since: now, letter: None };
@@ -289,7 +289,7 @@ impl Shard {
     pub(crate) fn settle_ticket(
         &mut self,
         ticket: TicketId,
-        handled: Handled,
+        verdict: Verdict,
         now: Instant,
         out: &mut Effects,
     ) {
@@ -299,9 +299,9 @@ impl Shard {
             self.lanes.free_key(&lane.name);
             let took = now.saturating_duration_since(since);
             self.hot_keys.ended(took, now, || held.message.key_bytes());
-            self.settle_outside(lane, held, handled, now, out);
+            self.settle_outside(lane, held, verdict, now, out);
         } else if self.running.iter().any(|(_, running)| running.call.number == ticket.call) {
-            self.early.insert(ticket, handled);
+            self.early.insert(ticket, verdict);
         } else {
             self.stats.stale += 1;
         }
@@ -311,11 +311,11 @@ impl Shard {
         &mut self,
         lane: LaneId,
         held: Held,
-        handled: Handled,
+        verdict: Verdict,
         now: Instant,
         out: &mut Effects,
     ) {
-        let verdict = Verdict::of_end(handled).keep_outputs(&held.message, &held.epoch);
+        let verdict = verdict.keep_outputs(&held.message, &held.epoch);
         self.resolve(lane, held, verdict, now, out);
     }
 
@@ -405,6 +405,7 @@ impl Shard {
             Verdict::Failed { error, asked, panicked } => {
                 self.fail(id, held, Failure { error, asked, panicked }, now, out);
             }
+            Verdict::Cancelled { panic } => self.redeliver(&id, held, panic, out),
             Verdict::DeadLetter(reason) => {
                 if self.settings.has_sink {
                     held.tag.count_attempt(); // The one that said so.
@@ -420,6 +421,18 @@ impl Shard {
             | Verdict::Keep
             | Verdict::Commit
             | Verdict::Rollback(_) => unreachable!("only of messages in a call"),
+        }
+    }
+
+    /// Returns a cancelled message to its lane. Only a panic is reported.
+    fn redeliver(&mut self, id: &LaneId, held: Held, panic: Option<Arc<str>>, out: &mut Effects) {
+        if let Some(error) = panic {
+            out.events
+                .push(Event::HookPanicked { what: "a cancelled call", error: error.to_string() });
+        }
+        if held.epoch.phase() == Phase::Open {
+            self.lanes.entry(id).head = Some(held);
+            self.lanes.make_ready(id);
         }
     }
 

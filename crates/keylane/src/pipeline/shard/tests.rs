@@ -6,7 +6,7 @@ use keylane_source::{DeadLetterReason, Message, Offset, Position, SourceError};
 use super::*;
 use crate::config::Exhausted;
 use crate::observer::Event;
-use crate::outcome::{BatchOutcome, Outcome};
+use crate::outcome::{BatchOutcome, Handled, Outcome};
 use crate::pipeline::pull::tracker::Tracker;
 use crate::pipeline::shared::chunk::{Collected, Route, Tag};
 use crate::pipeline::shared::epoch::{Epoch, Phase};
@@ -153,7 +153,7 @@ impl Rig {
     }
 
     pub(super) fn settle_ticket(&mut self, id: u64, handled: Handled) {
-        self.shard.settle_ticket(ticket(id), handled, self.now, &mut self.out);
+        self.shard.settle_ticket(ticket(id), Verdict::of_end(handled), self.now, &mut self.out);
     }
 
     /// Ends the queue's epoch, as the source thread does.
@@ -462,7 +462,7 @@ fn a_failed_ticket_is_a_failed_attempt() {
     rig.offer(0, &["k", "k"]);
     rig.next();
     rig.answer(|_| Verdict::Deferred(ticket(7)));
-    rig.shard.settle_ticket(ticket(7), Err("no".into()), rig.now, &mut rig.out);
+    rig.settle_ticket(7, Err("no".into()));
     assert_eq!(rig.next(), []);
     rig.now += 100 * MS;
     assert_eq!(rig.next(), [(0, 0)]);

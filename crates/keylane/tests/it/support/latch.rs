@@ -27,6 +27,10 @@ impl Latch {
         self.0.1.notify_all();
     }
 
+    pub(crate) fn is_open(&self) -> bool {
+        self.0.0.lock().is_open
+    }
+
     /// Waits until it is open. As long as the test lives, that may take for ever: a listener that
     /// never returns is made of this.
     pub(crate) fn pass(&self) {

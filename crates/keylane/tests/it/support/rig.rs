@@ -360,7 +360,7 @@ pub(crate) fn quick() -> FailurePolicy {
     FailurePolicy::default().backoff(MS, 5 * MS)
 }
 
-fn seen(message: &Message) -> Seen {
+pub(super) fn seen(message: &Message) -> Seen {
     let thread = std::thread::current().name().unwrap_or_default().to_owned();
     let (queue, offset) = (message.queue(), message.offset().get());
     let key = message.key_bytes().cloned();
@@ -369,7 +369,7 @@ fn seen(message: &Message) -> Seen {
 
 /// What a batch's answer says of each message; results behind a failure of their key are the
 /// recorder's business.
-fn outcomes(handled: &BatchHandled, messages: usize) -> Vec<guarantee::Outcome> {
+pub(super) fn outcomes(handled: &BatchHandled, messages: usize) -> Vec<guarantee::Outcome> {
     use guarantee::Outcome::{Done, Failed, Skipped};
     let through = |done: usize| (0..messages).map(move |i| if i < done { Done } else { Failed });
     match handled {

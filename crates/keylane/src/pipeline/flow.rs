@@ -1,0 +1,3 @@
+//! Flow control: when a call may start, and when a running one should end early.
+
+pub(crate) mod cancel;

@@ -1,0 +1,54 @@
+//! The cancellation signal of blocking calls, futures and tickets.
+//!
+//! It is derived from the gate and the epoch, which only move forward. So a cancellation that a
+//! listener has seen is still visible when its call is settled, and the failure uses no attempt.
+
+use std::sync::Arc;
+
+use crate::pipeline::shared::Shared;
+use crate::pipeline::shared::epoch::{Epoch, Phase};
+use crate::pipeline::shared::gate::{Gate, GateState};
+
+/// Why a running call should end early.
+///
+/// A cancelled call that fails uses up no attempt, and its messages are redelivered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CancelReason {
+    /// The consumer is stopping. A success before the deadline is still committed. A drain cancels
+    /// calls only when it runs out of time.
+    Stopping,
+    /// The queue is being revoked. A success within `revoke_timeout` is still committed.
+    Revoked,
+    /// The queue or its lock was lost, the queue was reset, or `revoke_timeout` has passed.
+    Lost,
+}
+
+impl CancelReason {
+    /// The reason that applies to a message of `epoch`, if any.
+    pub(crate) fn of(gate: &Gate, epoch: &Epoch) -> Option<Self> {
+        match epoch.phase() {
+            _ if gate.state() == GateState::Closed => Some(Self::Stopping),
+            Phase::Open => None,
+            Phase::Closing => Some(Self::Revoked),
+            Phase::Expired | Phase::Fenced => Some(Self::Lost),
+        }
+    }
+}
+
+/// An owned signal, for tickets and async contexts, which can outlive their call.
+#[derive(Clone)]
+pub(crate) struct CancelSignal {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) epoch: Arc<Epoch>,
+}
+
+impl CancelSignal {
+    pub(crate) fn new(shared: &Arc<Shared>, epoch: &Arc<Epoch>) -> Self {
+        Self { shared: Arc::clone(shared), epoch: Arc::clone(epoch) }
+    }
+
+    pub(crate) fn reason(&self) -> Option<CancelReason> {
+        CancelReason::of(&self.shared.gate, &self.epoch)
+    }
+}
