@@ -1,0 +1,198 @@
+//! **Is `listen::async_each` as fast as a hand-written task per key?**
+//!
+//! The baseline gives each key a tokio task behind an unbounded channel. It has no backpressure,
+//! retries or commits. Both read eight in-memory queues and run on two tokio workers.
+//!
+//! With 100,000 keys, Keylane is limited by `open_max` (1,000). That row's baseline is what the limit
+//! allows: 1,000 tasks that only sleep in a loop.
+//!
+//! The last table adds one busy key to 1,000 others, and shows its throughput by number of shards.
+//!
+//! Arguments select rows: `sleep`, `yield`, `ready`, `many`, `busy`.
+#![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use benches::{cpu_time, median};
+use bytes::Bytes;
+use keylane::{Consumer, Outcome, listen};
+use keylane_source::{FetchLimits, Message, Position, SeekTo, Source, SourceEvent};
+use keylane_testkit::memory::MemoryTopic;
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::task::JoinSet;
+
+const QUEUES: u32 = 8;
+const OPEN_MAX: u64 = 1_000;
+const KEY: usize = "key-01234567".len();
+const RECORD: usize = KEY + 100;
+
+#[derive(Clone, Copy)]
+enum Handler {
+    Sleep,
+    Yield,
+    Ready,
+}
+
+impl Handler {
+    async fn handle<T>(self, message: T) {
+        match self {
+            Self::Sleep => tokio::time::sleep(Duration::from_millis(1)).await,
+            Self::Yield => tokio::task::yield_now().await,
+            Self::Ready => {}
+        }
+        std::hint::black_box(&message);
+    }
+}
+
+fn main() {
+    let arguments: Vec<_> = std::env::args().skip(1).collect();
+    // `cargo test` runs each benchmark once, as a smoke test.
+    let (scale, rounds) =
+        if arguments.iter().any(|it| it == "--bench") { (100, 5) } else { (1, 1) };
+    let runs_all = arguments.iter().all(|it| it.starts_with('-'));
+    let is_selected = |row: &str| runs_all || arguments.iter().any(|it| it == row);
+    let runtime = Builder::new_multi_thread().worker_threads(2).enable_time().build();
+    let runtime = runtime.expect("threads for the runtime");
+    println!("medians of {rounds} interleaved runs");
+    println!("         keys | msg/s: baseline   keylane  ratio | CPU µs: baseline keylane  ratio");
+    let rows = [
+        ("sleep", Handler::Sleep, 1_000, 4_000 * scale),
+        ("yield", Handler::Yield, 1_000, 8_000 * scale),
+        ("ready", Handler::Ready, 1_000, 16_000 * scale),
+        ("many", Handler::Sleep, 100_000, 4_000 * scale),
+    ];
+    for (name, handler, keys, messages) in rows.into_iter().filter(|row| is_selected(row.0)) {
+        let mut columns = [const { Vec::new() }; 6];
+        for _ in 0..rounds {
+            let topic = topic(messages, keys, false);
+            let base = measure(messages, || match keys > OPEN_MAX {
+                true => bare_tasks(&runtime, messages, handler),
+                false => task_per_key(&runtime, &topic, messages, handler),
+            });
+            let ours = measure(messages, || keylane(&runtime, &topic, handler));
+            let values = [base.0, ours.0, ours.0 / base.0, base.1, ours.1, ours.1 / base.1];
+            columns.iter_mut().zip(values).for_each(|(column, value)| column.push(value));
+        }
+        let [base, ours, ratio, base_cpu, cpu, cpu_ratio] = columns.map(|mut it| median(&mut it));
+        print!("{name:5} {keys:7} | {base:15.0} {ours:9.0} {ratio:6.2} | ");
+        println!("{base_cpu:16.2} {cpu:7.2} {cpu_ratio:6.2}");
+    }
+    if is_selected("busy") {
+        println!("shards | msg/s: busy key  other keys");
+        for shards in [1, 2, 8, 32] {
+            let [others, busy] = busy_key(&runtime, shards, Duration::from_millis(10 * scale));
+            println!("{shards:6} | {busy:15.0} {others:11.0}");
+        }
+    }
+}
+
+/// Each key belongs to one queue, as a producer's partitioner has it. With `has_busy_key`, the first
+/// queue has a single key.
+fn topic(messages: u64, keys: u64, has_busy_key: bool) -> MemoryTopic {
+    let queues = u64::from(QUEUES);
+    let records = |queue| -> Bytes {
+        let keys = if has_busy_key && queue == 0 { 1 } else { keys / queues };
+        let record = |key| format!("key-{:08}{:100}", key * queues + queue, "").into_bytes();
+        (0..keys).flat_map(record).collect()
+    };
+    let buffers: Vec<_> = (0..queues).map(records).collect();
+    MemoryTopic::generate("bench", QUEUES, messages / queues, move |queue, offset| {
+        let buffer = &buffers[queue.index() as usize];
+        let at = usize::try_from(offset.get()).unwrap_or_default() * RECORD % buffer.len();
+        let message = Message::new(queue, offset).with_key(buffer.slice(at..at + KEY));
+        message.with_payload(buffer.slice(at + KEY..at + RECORD))
+    })
+}
+
+/// Returns the throughput, and the CPU time per message in microseconds.
+fn measure(messages: u64, run: impl FnOnce()) -> (f64, f64) {
+    let (started, before) = (Instant::now(), cpu_time().unwrap_or_default());
+    run();
+    let (took, cpu) = (started.elapsed(), cpu_time().unwrap_or_default() - before);
+    (messages as f64 / took.as_secs_f64(), cpu.as_micros() as f64 / messages as f64)
+}
+
+fn task_per_key(runtime: &Runtime, topic: &MemoryTopic, messages: u64, handler: Handler) {
+    let _entered = runtime.enter();
+    let mut keys: HashMap<Vec<u8>, UnboundedSender<Message>> = HashMap::new();
+    let mut tasks = JoinSet::new();
+    let mut route = |message: Message| {
+        let key = message.key().unwrap_or_default();
+        if let Some(sender) = keys.get(key) {
+            return sender.send(message).expect("the task is running");
+        }
+        let (sender, mut receiver) = unbounded_channel();
+        keys.insert(key.to_vec(), sender);
+        tasks.spawn(async move {
+            handler.handle(message).await;
+            while let Some(message) = receiver.recv().await {
+                handler.handle(message).await;
+            }
+        });
+    };
+    let (mut source, mut events, mut left) = (topic.source(), Vec::new(), messages);
+    while left > 0 {
+        let limits = FetchLimits { messages: 512, bytes: usize::MAX };
+        source.poll(limits, Duration::from_secs(1), &mut events).expect("it is in memory");
+        for event in events.drain(..) {
+            match event {
+                SourceEvent::Assigned { queue, .. } => {
+                    source.seek(queue, SeekTo::Position(Position::ZERO));
+                }
+                SourceEvent::Fetched(fetch) => {
+                    left -= fetch.messages.len() as u64;
+                    fetch.messages.into_iter().for_each(&mut route);
+                }
+                _ => {}
+            }
+        }
+    }
+    drop(keys);
+    runtime.block_on(tasks.join_all());
+}
+
+fn bare_tasks(runtime: &Runtime, messages: u64, handler: Handler) {
+    let task = |_| async move {
+        for call in 0..messages / OPEN_MAX {
+            handler.handle(call).await;
+        }
+    };
+    runtime.block_on(async { (0..OPEN_MAX).map(task).collect::<JoinSet<_>>().join_all().await });
+}
+
+fn keylane(runtime: &Runtime, topic: &MemoryTopic, handler: Handler) {
+    let listener = listen::async_each_on(runtime.handle().clone(), move |message, _| async move {
+        handler.handle(message).await;
+        Ok(Outcome::Done)
+    });
+    // The run ends with its last commit, so the interval counts against it.
+    let builder = Consumer::builder(topic.source()).commit_interval(Duration::from_millis(10));
+    let consumer = builder.start(listener).expect("the options are valid");
+    while !topic.is_committed() {
+        std::thread::park_timeout(Duration::from_millis(5));
+    }
+    let report = consumer.stop(Duration::from_secs(10)).expect("it stops");
+    assert_eq!((report.unfinished, report.all_committed()), (0, true));
+}
+
+/// Returns the throughput of the other keys and of the busy one, which compete for 64 permits.
+fn busy_key(runtime: &Runtime, shards: usize, duration: Duration) -> [f64; 2] {
+    let handled = Arc::<[AtomicU64; 2]>::default();
+    let counts = Arc::clone(&handled);
+    let listener = listen::async_each_on(runtime.handle().clone(), move |message: Message, _| {
+        counts[usize::from(message.queue().index() == 0)].fetch_add(1, Ordering::Relaxed);
+        async move {
+            Handler::Sleep.handle(message).await;
+            Ok(Outcome::Done)
+        }
+    });
+    let builder = Consumer::builder(topic(8_000_000, 1_000, true).source()).shards(shards);
+    let consumer = builder.start(listener.open_max(64)).expect("the options are valid");
+    std::thread::sleep(duration);
+    consumer.stop(Duration::from_secs(10)).expect("it stops");
+    handled.each_ref().map(|count| count.load(Ordering::Relaxed) as f64 / duration.as_secs_f64())
+}
