@@ -13,6 +13,7 @@
 //! | [`memory`] | a fast source over messages in memory | measure |
 //! | [`arrivals`] | a source whose messages come at their time | measure how long they wait |
 //! | [`conformance`] | the rules for every source, as tests | write an adaptor |
+//! | [`faults`] | a fault-injecting proxy, a fault matrix, a health property | test an adaptor under network and broker faults |
 //!
 //! # A test with it
 //!
@@ -92,6 +93,7 @@
 
 pub mod arrivals;
 pub mod conformance;
+pub mod faults;
 pub mod guarantee;
 pub mod journal;
 pub mod members;

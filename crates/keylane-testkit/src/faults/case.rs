@@ -1,0 +1,97 @@
+//! The dimensions of the fault matrix.
+
+use std::fmt;
+
+/// What happens to a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Fault {
+    /// The connection drops before the broker receives the request.
+    Disconnect,
+    /// The broker executes the request, and the connection drops before the response.
+    LostResponse,
+    /// The broker executes the request, and the response is held for [`super::Proxy::DELAY`].
+    Delay,
+    /// The request is not executed, and fails with a retriable error.
+    Error,
+}
+
+/// Which requests a fault affects.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Target {
+    /// The next request of this type.
+    Next(String),
+    /// Every request of this type, until the fault ends.
+    Every(String),
+    /// Every request to the proxy's last server, until the fault ends.
+    Broker,
+    /// Every request, until the fault ends.
+    Cluster,
+}
+
+/// Where a new group starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Start {
+    /// At the first message.
+    Earliest,
+    /// After the last message.
+    Latest,
+    /// At a timestamp.
+    Timestamp,
+}
+
+/// What the consumer is doing when the fault occurs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Phase {
+    /// Starting as the first member of a new group.
+    Start(Start),
+    /// Consuming and committing.
+    Steady,
+    /// Recovering from the loss of all connections, and from [`super::Fixture::move_leaders`].
+    Reconnect,
+    /// Handing queues to a new member.
+    Rebalance,
+    /// Stopping. A successor then has to continue.
+    Stop,
+}
+
+/// One cell of the matrix.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Case<S> {
+    /// How the consumer is configured.
+    pub setup: S,
+    /// When the fault occurs.
+    pub phase: Phase,
+    /// Which requests fail.
+    pub target: Target,
+    /// How they fail.
+    pub fault: Fault,
+}
+
+impl<S> Case<S> {
+    /// Creates a case.
+    pub fn new(setup: S, phase: Phase, target: Target, fault: Fault) -> Self {
+        Self { setup, phase, target, fault }
+    }
+}
+
+impl<S: fmt::Debug> fmt::Display for Case<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}/{:?}/{}/{:?}", self.setup, self.phase, self.target, self.fault)
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Next(request) => write!(f, "next-{request}"),
+            Self::Every(request) => write!(f, "every-{request}"),
+            Self::Broker => f.write_str("broker"),
+            Self::Cluster => f.write_str("cluster"),
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! The health property, as a state machine without a clock.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use keylane_source::QueueId;
+
+/// How long a stall may go unreported: the target of 15 s, plus slack for a loaded machine.
+const REPORT_WITHIN: Duration = Duration::from_secs(20);
+/// How long a problem may outlive the assignment of its queue.
+const CLEAR_WITHIN: Duration = Duration::from_secs(8);
+/// A shorter pause is not a stall.
+const STALL_MIN: Duration = Duration::from_secs(3);
+/// The most that one observation counts for. If the test was starved of CPU, so was the consumer.
+const STEP_MAX: Duration = Duration::from_secs(1);
+
+/// One member's health at one moment.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HealthSample {
+    /// Whether it is live and ready.
+    pub ready: bool,
+    /// Its queues.
+    pub assigned: Vec<QueueId>,
+    /// Each problem's queue, if it has one, and text.
+    pub problems: Vec<(Option<QueueId>, String)>,
+}
+
+impl HealthSample {
+    /// Creates a sample.
+    pub fn new(
+        ready: bool,
+        assigned: impl IntoIterator<Item = QueueId>,
+        problems: impl IntoIterator<Item = (Option<QueueId>, String)>,
+    ) -> Self {
+        Self { ready, assigned: Vec::from_iter(assigned), problems: Vec::from_iter(problems) }
+    }
+
+    /// Whether it is ready and has no problem: required of every member after a recovery.
+    pub fn is_healthy(&self) -> bool {
+        self.ready && self.problems.is_empty()
+    }
+}
+
+/// What a problem's text must mention, ignoring case. The default accepts any text.
+#[derive(Debug, Clone, Default)]
+pub struct Diagnosis(Vec<Vec<String>>);
+
+impl Diagnosis {
+    /// Also requires one of these phrases: wordings of the root cause, or names of the object.
+    #[must_use]
+    pub fn mentions_any<T: AsRef<str>>(mut self, phrases: impl IntoIterator<Item = T>) -> Self {
+        self.0.push(phrases.into_iter().map(|phrase| phrase.as_ref().to_lowercase()).collect());
+        self
+    }
+
+    fn matches(&self, text: &str) -> bool {
+        let text = text.to_lowercase();
+        self.0.iter().all(|phrases| phrases.iter().any(|phrase| text.contains(phrase)))
+    }
+}
+
+/// Checks that a group's health explains its stalls.
+///
+/// - A queue that has messages and makes no progress needs a problem that matches the [`Diagnosis`],
+///   from its owner, or from any member if it has no owner. The time without one adds up and may not
+///   exceed 20 s, so a problem that flaps or loses its cause fails too.
+/// - A member's problem with a queue clears once the queue is revoked.
+///
+/// Start a new check whenever a fault starts or ends.
+#[derive(Debug, Default)]
+pub struct HealthCheck {
+    diagnosis: Diagnosis,
+    stalls: BTreeMap<QueueId, Stall>,
+    /// How long each queue has had a problem in a member that does not own it.
+    stale: BTreeMap<QueueId, Duration>,
+}
+
+#[derive(Debug, Default)]
+struct Stall {
+    position: u64,
+    duration: Duration,
+    unexplained: Duration,
+    is_explained: bool,
+}
+
+impl HealthCheck {
+    /// Creates a check that accepts only problems which match `diagnosis`.
+    pub fn new(diagnosis: Diagnosis) -> Self {
+        Self { diagnosis, ..Self::default() }
+    }
+
+    /// Takes an observation, `elapsed` after the previous one. `backlog` has the position of each
+    /// queue with unprocessed messages; omit queues that are paused, delayed or throttled on purpose.
+    ///
+    /// # Errors
+    ///
+    /// Describes the violation.
+    pub fn observe(
+        &mut self,
+        elapsed: Duration,
+        backlog: &BTreeMap<QueueId, u64>,
+        members: &[HealthSample],
+    ) -> Result<(), String> {
+        let elapsed = elapsed.min(STEP_MAX);
+        self.stalls.retain(|queue, stall| backlog.get(queue) == Some(&stall.position));
+        for (&queue, &position) in backlog {
+            let stall = self.stalls.entry(queue).or_insert(Stall { position, ..Stall::default() });
+            let problems = problems_of(queue, members);
+            stall.duration += elapsed;
+            stall.is_explained = problems.iter().any(|text| self.diagnosis.matches(text));
+            if !stall.is_explained {
+                stall.unexplained += elapsed;
+            }
+            if stall.unexplained > REPORT_WITHIN {
+                let stalled =
+                    format!("{queue} is stalled at {position} for {:.0?}", stall.duration);
+                return Err(match problems[..] {
+                    [] => format!("silent stall: {stalled}"),
+                    _ => format!("no root cause: {stalled}, expected {:?}", self.diagnosis.0),
+                });
+            }
+        }
+        self.check_revoked(elapsed, members)
+    }
+
+    /// Whether every stalled queue had a matching problem at the last observation.
+    pub fn explains_all_stalls(&self) -> bool {
+        self.stalls.values().all(|stall| stall.is_explained || stall.duration < STALL_MIN)
+    }
+
+    fn check_revoked(&mut self, elapsed: Duration, members: &[HealthSample]) -> Result<(), String> {
+        let before = std::mem::take(&mut self.stale);
+        for member in members {
+            let queues = member.problems.iter().filter_map(|(queue, _)| *queue);
+            for queue in queues.filter(|queue| !member.assigned.contains(queue)) {
+                let duration = before.get(&queue).copied().unwrap_or_default() + elapsed;
+                if duration > CLEAR_WITHIN {
+                    return Err(format!("stale problem: {queue} was revoked {duration:.0?} ago"));
+                }
+                self.stale.insert(queue, duration);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn problems_of(queue: QueueId, members: &[HealthSample]) -> Vec<&str> {
+    let has_owner = members.iter().any(|member| member.assigned.contains(&queue));
+    members
+        .iter()
+        .filter(|member| !has_owner || member.assigned.contains(&queue))
+        .flat_map(|member| &member.problems)
+        .filter(|(about, _)| about.is_none_or(|about| about == queue))
+        .map(|(_, text)| text.as_str())
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CAUSE: &str = "Broker 3: connection refused";
+
+    fn member(owns: u32, problem: Option<(Option<u32>, &str)>) -> HealthSample {
+        let queue = |index| QueueId::new("t", index);
+        let problem = problem.map(|(about, text)| (about.map(queue), text.to_owned()));
+        HealthSample::new(true, [queue(owns)], problem)
+    }
+
+    /// Observes queue 0 once a second for a minute, and returns the kind of violation.
+    fn violation(at: impl Fn(u64) -> (u64, Vec<HealthSample>)) -> Option<String> {
+        let diagnosis = Diagnosis::default().mentions_any(["refused", "reset"]);
+        let mut check = HealthCheck::new(diagnosis.mentions_any(["broker 3"]));
+        let result = (0..60).map(at).try_for_each(|(position, members)| {
+            check.observe(STEP_MAX, &BTreeMap::from([(QueueId::new("t", 0), position)]), &members)
+        });
+        result.err().map(|error| error.split(':').next().unwrap().to_owned())
+    }
+
+    #[test]
+    fn accepts_slow_progress_and_reported_stalls() {
+        assert_eq!(violation(|second| (second / 10, vec![member(0, None)])), None);
+        for (owns, about) in [(0, Some(0)), (0, None), (1, None)] {
+            let late = |second| (0, vec![member(owns, (second > 15).then_some((about, CAUSE)))]);
+            assert_eq!(violation(late), None);
+        }
+    }
+
+    #[test]
+    fn rejects_missing_flapping_and_unrelated_problems() {
+        let flapping = |second| (0, vec![member(0, (second % 2 == 0).then_some((None, CAUSE)))]);
+        let unrelated = |_| (0, vec![member(0, None), member(1, Some((None, CAUSE)))]);
+        assert_eq!(violation(|_| (0, vec![member(0, None)])).unwrap(), "silent stall");
+        assert_eq!(violation(flapping).unwrap(), "silent stall");
+        assert_eq!(violation(unrelated).unwrap(), "silent stall");
+    }
+
+    #[test]
+    fn rejects_a_problem_that_loses_its_cause_or_object() {
+        for later in ["broker 3 failed", "connection refused"] {
+            let text = |second| if second < 10 { CAUSE } else { later };
+            let found = violation(|second| (0, vec![member(0, Some((None, text(second))))]));
+            assert_eq!(found.unwrap(), "no root cause");
+        }
+    }
+
+    #[test]
+    fn rejects_a_problem_of_a_revoked_queue() {
+        let found = violation(|second| (second, vec![member(0, Some((Some(1), CAUSE)))]));
+        assert_eq!(found.unwrap(), "stale problem");
+    }
+}

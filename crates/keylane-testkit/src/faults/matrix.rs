@@ -1,0 +1,141 @@
+//! Enumerates the cases, and runs them in parallel.
+#![expect(clippy::print_stdout, reason = "progress of a long test")]
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::thread;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+
+use super::scenario::{self, Coverage};
+use super::{Case, Fault, Fixture, Phase, Start, Target};
+
+const PHASES: [Phase; 7] = [
+    Phase::Start(Start::Earliest),
+    Phase::Start(Start::Latest),
+    Phase::Start(Start::Timestamp),
+    Phase::Steady,
+    Phase::Reconnect,
+    Phase::Rebalance,
+    Phase::Stop,
+];
+/// Whether a request falls into a phase can depend on timing, so a case that misses is repeated.
+const ATTEMPTS: usize = 3;
+
+/// Runs cases, each on a new [`Fixture`] for its setup `S`.
+#[derive(Debug)]
+pub struct Matrix<S, F> {
+    fixture: fn(S) -> F,
+    concurrency: usize,
+}
+
+impl<S: Copy + Debug + Send + Sync, F: Fixture> Matrix<S, F> {
+    /// Creates a matrix that runs `concurrency` cases at a time. Cases mostly wait for timeouts, so
+    /// it can be far above the number of cores.
+    pub fn new(fixture: fn(S) -> F, concurrency: usize) -> Self {
+        Self { fixture, concurrency: concurrency.max(1) }
+    }
+
+    /// Lists every case, from the requests that each setup sends in each phase without faults.
+    ///
+    /// The variable `KEYLANE_FAULT_CASES` narrows the list to names that contain one of its
+    /// comma-separated patterns, such as `Steady/every-Fetch,/broker/`.
+    ///
+    /// # Panics
+    ///
+    /// If a fault-free run fails.
+    pub fn discover(&self, setups: &[S]) -> Vec<Case<S>> {
+        let runs: Vec<_> = setups.iter().flat_map(|s| PHASES.map(|phase| (*s, phase))).collect();
+        let cases = self.in_parallel(&runs, |&(setup, phase)| {
+            let fixture = (self.fixture)(setup);
+            if phase == Phase::Rebalance && !fixture.rebalances() {
+                return Vec::new();
+            }
+            let Coverage { request_types, .. } = scenario::run(&fixture, phase, None)
+                .unwrap_or_else(|error| panic!("{setup:?}/{phase:?} without faults: {error}"));
+            println!("{setup:?}/{phase:?} sends {request_types:?}");
+            cases_of(setup, phase, request_types)
+        });
+        let patterns = std::env::var("KEYLANE_FAULT_CASES").unwrap_or_default();
+        let is_selected =
+            |case: &Case<S>| patterns.split(',').any(|pattern| case.to_string().contains(pattern));
+        cases.into_iter().flatten().filter(is_selected).collect()
+    }
+
+    /// Runs the cases, and prints a line for each.
+    ///
+    /// # Panics
+    ///
+    /// If there is no case, a case fails, or a pair of target and fault was injected in no case.
+    pub fn run(&self, cases: &[Case<S>]) {
+        assert!(!cases.is_empty(), "no case is selected");
+        println!("running {} cases", cases.len());
+        let results = self.in_parallel(cases, |case| {
+            let started = Instant::now();
+            let result = catch_unwind(AssertUnwindSafe(|| self.run_case(case)));
+            let result = result.unwrap_or_else(|_| Err("panicked".to_owned()));
+            match &result {
+                Ok(true) => println!("ok {case} ({:.0?})", started.elapsed()),
+                Ok(false) => println!("missed {case}: no such request in this phase"),
+                Err(error) => println!("FAILED {case}: {error}"),
+            }
+            result
+        });
+        let mut untested: BTreeSet<_> = cases.iter().map(|it| (&it.target, it.fault)).collect();
+        let mut failed = Vec::new();
+        for (case, result) in cases.iter().zip(results) {
+            match result {
+                Ok(true) => _ = untested.remove(&(&case.target, case.fault)),
+                Ok(false) => {}
+                Err(_) => failed.push(case.to_string()),
+            }
+        }
+        assert!(failed.is_empty(), "{} cases failed: {}", failed.len(), failed.join(","));
+        assert!(untested.is_empty(), "never injected: {untested:?}");
+    }
+
+    /// Returns whether the fault was injected.
+    fn run_case(&self, case: &Case<S>) -> Result<bool, String> {
+        for _ in 0..ATTEMPTS {
+            let fixture = (self.fixture)(case.setup);
+            if scenario::run(&fixture, case.phase, Some((&case.target, case.fault)))?.was_injected {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns the results in the order of the jobs.
+    fn in_parallel<J: Sync, R: Send>(&self, jobs: &[J], run: impl Fn(&J) -> R + Sync) -> Vec<R> {
+        let mut results: Vec<_> = jobs.iter().map(|_| None).collect();
+        let remaining = Mutex::new(jobs.iter().zip(&mut results));
+        let next = || remaining.lock().next();
+        thread::scope(|scope| {
+            for _ in 0..self.concurrency.min(jobs.len()) {
+                scope.spawn(|| {
+                    while let Some((job, result)) = next() {
+                        *result = Some(run(job));
+                    }
+                });
+            }
+        });
+        results.into_iter().flatten().collect()
+    }
+}
+
+fn cases_of<S: Copy>(setup: S, phase: Phase, request_types: BTreeSet<String>) -> Vec<Case<S>> {
+    use Fault::{Delay, Disconnect, Error, LostResponse};
+    let mut cases = Vec::new();
+    let mut add = |target: Target, faults: &[Fault]| {
+        cases.extend(faults.iter().map(|fault| Case::new(setup, phase, target.clone(), *fault)));
+    };
+    add(Target::Broker, &[Disconnect, Delay]);
+    add(Target::Cluster, &[Disconnect, Delay]);
+    for request in request_types {
+        add(Target::Next(request.clone()), &[Disconnect, LostResponse, Delay, Error]);
+        add(Target::Every(request), &[Disconnect, Delay, Error]);
+    }
+    cases
+}
