@@ -2,13 +2,16 @@
 
 use std::io::Write;
 
-use xtask::brokers::{Broker, Place, Running};
+use xtask::brokers::{Broker, KafkaCluster, Place, Running};
 use xtask::outcome::{Ended, Failure, say};
 
 use crate::flags::{BrokersAction, BrokersFlags};
 
 /// The task.
 pub(crate) fn run(flags: &BrokersFlags) -> Ended {
+    if let Some(size) = flags.nodes {
+        return run_on_cluster(flags, size);
+    }
     let all = || vec![Broker::Kafka, Broker::Rocketmq];
     let brokers = flags.broker.map_or_else(all, |broker| vec![broker]);
     brokers.into_iter().try_for_each(|broker| {
@@ -34,9 +37,36 @@ pub(crate) fn run(flags: &BrokersFlags) -> Ended {
     })
 }
 
+fn run_on_cluster(flags: &BrokersFlags, size: u8) -> Ended {
+    if flags.broker != Some(Broker::Kafka) {
+        return Err(Failure::usage(format!("--nodes {size}: only kafka supports it")));
+    }
+    let mut cluster = KafkaCluster::new(size, flags.folder.as_deref())?;
+    if let Some(node) = flags.node {
+        cluster = cluster.only(node)?;
+    }
+    let nodes = match flags.action {
+        BrokersAction::Up => cluster.up()?,
+        BrokersAction::Down => cluster.down().map(|()| Vec::new())?,
+        BrokersAction::Restart => cluster.kill().and_then(|()| cluster.up())?,
+        BrokersAction::Status => cluster.status()?,
+    };
+    for id in flags.node.map_or(1..=size, |id| id..=id) {
+        say(&match nodes.iter().find(|node| node.id == id) {
+            Some(node) => format!("kafka node {id} is at {}, process {}", node.address, node.pid),
+            None => format!("kafka node {id} is down"),
+        });
+    }
+    if nodes.is_empty() { Ok(()) } else { print_address(&KafkaCluster::bootstrap_servers(&nodes)) }
+}
+
 /// In words for people; on standard output the address alone, for a command that wants it.
 fn show(running: &Running) -> Ended {
     say(&running.to_string());
-    let written = writeln!(std::io::stdout(), "{}", running.address);
+    print_address(&running.address)
+}
+
+fn print_address(address: &str) -> Ended {
+    let written = writeln!(std::io::stdout(), "{address}");
     written.map_err(|error| Failure::other("write the address", error))
 }

@@ -16,6 +16,7 @@ use crate::folders::target_folder;
 use crate::outcome::{Ended, Failure, say};
 
 pub use kafka::Tls;
+pub use kafka::cluster::{KafkaCluster, KafkaNode};
 pub use rocketmq::Secure;
 
 /// Whose broker it is.

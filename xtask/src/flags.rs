@@ -76,6 +76,14 @@ pub(crate) struct BrokersFlags {
     /// Starts a RocketMQ broker with a proxy before it, as clouds have it
     #[arg(long, requires = "broker", conflicts_with_all = ["secure", "version"])]
     proxy: bool,
+    /// Uses a replicated Kafka cluster of 3 to 9 nodes, in brokers/kafka-COUNT-nodes, instead of the
+    /// single broker. Pass it to `down`, `status` and `restart` too
+    #[arg(long, value_name = "COUNT", requires = "broker")]
+    #[arg(conflicts_with_all = ["secure", "proxy", "version"])]
+    pub(crate) nodes: Option<u8>,
+    /// Acts on one node of the cluster, numbered from 1 [default: all]
+    #[arg(long, value_name = "ID", requires = "nodes")]
+    pub(crate) node: Option<u8>,
     #[command(flatten)]
     pub(crate) version: VersionFlag,
 }

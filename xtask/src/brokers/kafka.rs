@@ -21,6 +21,8 @@ use std::time::{Duration, Instant};
 
 use super::{maven, remove};
 
+pub(super) mod cluster;
+
 const POM: &str = include_str!("kafka/pom.xml");
 const PROPERTIES: &str = include_str!("kafka/server.properties");
 const KERBEROS: &str = include_str!("kafka/krb5.conf");

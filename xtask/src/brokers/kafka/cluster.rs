@@ -1,0 +1,273 @@
+//! A replicated Kafka cluster on loopback: KRaft nodes that are both broker and controller.
+//!
+//! Node N keeps its configuration, data, log and `broker.pid` in the subfolder `node-N`. Ports are
+//! chosen once, so a restarted node has its old address. Listeners are plaintext only.
+
+use std::fs::{self, File};
+use std::ops::RangeInclusive;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::{
+    CLUSTER_ID, Folder, Jars, LOOK_AGAIN, START_TIMEOUT, STOP_TIMEOUT, answers, check_java,
+    command_line, free_ports, run, signal,
+};
+use crate::brokers::{Place, remove};
+use crate::folders::target_folder;
+use crate::outcome::{Ended, Failure};
+
+const PROPERTIES: &str = include_str!("node.properties");
+const HEAP_MEGABYTES: u32 = 400;
+const NODES_MAX: u8 = 9;
+/// Holds the number of nodes. Written last, so it also marks the cluster as formatted.
+const SIZE_FILE: &str = "nodes";
+
+/// A cluster's folder, and the nodes that its methods act on: all, unless [`Self::only`] picks one.
+#[derive(Debug, Clone)]
+pub struct KafkaCluster {
+    folder: PathBuf,
+    size: u8,
+    selected: RangeInclusive<u8>,
+}
+
+/// A running node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KafkaNode {
+    /// Its `node.id`, from 1.
+    pub id: u8,
+    /// Its `host:port`.
+    pub address: String,
+    /// Its process.
+    pub pid: u32,
+}
+
+impl KafkaCluster {
+    /// The cluster of `size` nodes in `folder`, by default below the target folder.
+    pub fn new(size: u8, folder: Option<&Path>) -> Ended<Self> {
+        if !(3..=NODES_MAX).contains(&size) {
+            return Err(Failure::usage(format!(
+                "--nodes {size}: a cluster has 3 to {NODES_MAX} nodes; omit it for one broker"
+            )));
+        }
+        let default = || target_folder().join("brokers").join(format!("kafka-{size}-nodes"));
+        let folder = folder.map_or_else(default, Path::to_owned);
+        if let Ok(existing) = fs::read_to_string(folder.join(SIZE_FILE))
+            && existing != size.to_string()
+        {
+            let folder = folder.display();
+            return Err(Failure::usage(format!("--nodes {size}: {folder} has {existing} nodes")));
+        }
+        Ok(Self { folder, size, selected: 1..=size })
+    }
+
+    /// Restricts the other methods to one node.
+    pub fn only(self, node: u8) -> Ended<Self> {
+        if !self.selected.contains(&node) {
+            return Err(Failure::usage(format!("--node {node}: nodes are 1 to {}", self.size)));
+        }
+        Ok(Self { selected: node..=node, ..self })
+    }
+
+    /// Starts the nodes that are not running, and waits until they serve requests.
+    pub fn up(&self) -> Ended<Vec<KafkaNode>> {
+        self.start().map_err(|error| Failure::other("start the Kafka cluster", error))?;
+        self.status()
+    }
+
+    /// Stops the nodes and keeps their data. A single node gets a controlled shutdown. That needs a
+    /// controller quorum, so a whole cluster is killed instead.
+    pub fn down(&self) -> Ended {
+        if self.selected.len() == 1 && self.signal_and_wait("-TERM", STOP_TIMEOUT)? {
+            return Ok(());
+        }
+        self.kill()
+    }
+
+    /// Kills the nodes, as a crash would.
+    pub fn kill(&self) -> Ended {
+        if self.signal_and_wait("-KILL", STOP_TIMEOUT)? {
+            return Ok(());
+        }
+        Err(Failure::other("kill the Kafka cluster", "a node is still running"))
+    }
+
+    /// Deletes the folder of a stopped cluster.
+    pub fn delete(&self) -> Ended {
+        remove(&self.folder).map_err(|error| Failure::other("delete the Kafka cluster", error))
+    }
+
+    /// The nodes that are running.
+    pub fn status(&self) -> Ended<Vec<KafkaNode>> {
+        let nodes = self.selected.clone().filter_map(|id| self.running(id).transpose());
+        let nodes: Result<_, _> = nodes.collect();
+        nodes.map_err(|error| Failure::other("inspect the Kafka cluster", error))
+    }
+
+    /// The `bootstrap.servers` of these nodes.
+    pub fn bootstrap_servers(nodes: &[KafkaNode]) -> String {
+        nodes.iter().map(|node| &*node.address).collect::<Vec<_>>().join(",")
+    }
+
+    fn node(&self, id: u8) -> Folder {
+        let folder = fs::canonicalize(&self.folder).unwrap_or_else(|_| self.folder.clone());
+        Folder(folder.join(format!("node-{id}")))
+    }
+
+    fn running(&self, id: u8) -> Result<Option<KafkaNode>, String> {
+        let node = self.node(id);
+        let pid = fs::read_to_string(node.pid_file()).ok().and_then(|pid| pid.parse().ok());
+        let Some(pid) = pid else { return Ok(None) };
+        // The process id may have been reused.
+        let properties = node.properties().display().to_string();
+        if !command_line(pid)?.is_some_and(|line| line.ends_with(&properties)) {
+            return Ok(None);
+        }
+        Ok(Some(KafkaNode { id, address: node.running(pid)?.servers, pid }))
+    }
+
+    /// Returns whether the nodes exited in time.
+    fn signal_and_wait(&self, which: &str, timeout: Duration) -> Ended<bool> {
+        for node in self.status()? {
+            // Fails if the node has just exited; the loop below notices every other failure.
+            let _ = signal(node.pid, which);
+        }
+        let deadline = Instant::now() + timeout;
+        while !self.status()?.is_empty() {
+            if Instant::now() >= deadline {
+                return Ok(false);
+            }
+            thread::sleep(LOOK_AGAIN);
+        }
+        Ok(true)
+    }
+
+    fn start(&self) -> Result<(), String> {
+        let mut quorum = 0;
+        for id in 1..=self.size {
+            quorum += u8::from(self.selected.contains(&id) || self.running(id)?.is_some());
+        }
+        if quorum <= self.size / 2 {
+            return Err("a node cannot start while most others are down; omit --node".to_owned());
+        }
+        check_java()?;
+        let jars = Jars(Place::kafka_folder());
+        create_folder(&jars.0)?;
+        jars.fetch()?;
+        if !self.folder.join(SIZE_FILE).exists() {
+            self.format(&jars)?;
+        }
+        // No node serves requests without a quorum, so spawn all before waiting for any.
+        let mut spawned = Vec::new();
+        for id in self.selected.clone() {
+            if self.running(id)?.is_none() {
+                spawned.push((self.node(id), spawn(&self.node(id), &jars)?));
+            }
+        }
+        let ready = spawned.iter_mut().try_for_each(|(node, child)| wait_until_ready(node, child));
+        if ready.is_err() {
+            spawned.iter_mut().for_each(|(_, child)| drop(child.kill()));
+        }
+        ready
+    }
+
+    fn format(&self, jars: &Jars) -> Result<(), String> {
+        create_folder(&self.folder)?;
+        let ports = free_ports::<{ 2 * NODES_MAX as usize }>()?;
+        let nodes = || (1..=self.size).zip(ports.as_chunks::<2>().0);
+        let voters: Vec<_> =
+            nodes().map(|(id, [_, controller])| format!("{id}@127.0.0.1:{controller}")).collect();
+        for (id, [port, controller]) in nodes() {
+            let node = self.node(id);
+            create_folder(&node.0)?;
+            let properties = PROPERTIES
+                .replace("{id}", &id.to_string())
+                .replace("{voters}", &voters.join(","))
+                .replace("{port}", &port.to_string())
+                .replace("{controller}", &controller.to_string())
+                .replace("{data}", &node.data().display().to_string());
+            write(&node.properties(), &properties)?;
+            let mut format = java(jars);
+            format.args(["kafka.tools.StorageTool", "format", "--ignore-formatted"]);
+            format.args(["-t", CLUSTER_ID, "-c"]).arg(node.properties()).current_dir(&node.0);
+            run(&mut format, "format the node's storage")?;
+        }
+        write(&self.folder.join(SIZE_FILE), &self.size.to_string())
+    }
+}
+
+/// Tuned for startup time: tests restart nodes often and send little traffic.
+fn java(jars: &Jars) -> Command {
+    let mut java = jars.java(HEAP_MEGABYTES);
+    java.arg("-XX:TieredStopAtLevel=1");
+    if jars.classes().exists() {
+        java.arg(format!("-XX:SharedArchiveFile={}", jars.classes().display()));
+    }
+    java
+}
+
+fn spawn(node: &Folder, jars: &Jars) -> Result<Child, String> {
+    let log = || {
+        let file = File::options().create(true).append(true).open(node.log());
+        file.map_err(|error| format!("open {}: {error}", node.log().display()))
+    };
+    let mut broker = java(jars);
+    broker.arg("kafka.Kafka").arg(node.properties()).current_dir(&node.0);
+    // In its own process group, so that Ctrl-C at the terminal does not reach it.
+    broker.stdin(Stdio::null()).stdout(log()?).stderr(log()?).process_group(0);
+    let child = broker.spawn().map_err(|error| format!("start java: {error}"))?;
+    write(&node.pid_file(), &child.id().to_string())?;
+    Ok(child)
+}
+
+fn wait_until_ready(node: &Folder, child: &mut Child) -> Result<(), String> {
+    let (address, log) = (node.running(child.id())?.servers, node.log());
+    let deadline = Instant::now() + START_TIMEOUT;
+    while !answers(&address) {
+        if let Ok(Some(status)) = child.try_wait() {
+            return Err(format!("a node exited with {status}; see {}", log.display()));
+        }
+        if Instant::now() >= deadline {
+            return Err(format!("startup timed out; see {}", log.display()));
+        }
+        thread::sleep(LOOK_AGAIN);
+    }
+    Ok(())
+}
+
+fn create_folder(path: &Path) -> Result<(), String> {
+    fs::create_dir_all(path).map_err(|error| format!("create {}: {error}", path.display()))
+}
+
+fn write(path: &Path, text: &str) -> Result<(), String> {
+    fs::write(path, text).map_err(|error| format!("write {}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn impossible_sizes_and_nodes_are_rejected() {
+        let folder = tempfile::tempdir().unwrap();
+        let cluster = |size| KafkaCluster::new(size, Some(folder.path()));
+        let error = |result: Ended<KafkaCluster>| result.unwrap_err().to_string();
+        assert!(error(cluster(2)).contains("3 to 9 nodes"));
+        assert!(error(cluster(3).unwrap().only(4)).contains("nodes are 1 to 3"));
+        let alone = cluster(3).unwrap().only(1).unwrap().up();
+        assert!(alone.unwrap_err().to_string().contains("most others are down"));
+        fs::write(folder.path().join(SIZE_FILE), "3").unwrap();
+        assert!(error(cluster(5)).contains("has 3 nodes"));
+    }
+
+    #[test]
+    fn a_reused_process_id_is_not_a_node() {
+        let folder = tempfile::tempdir().unwrap();
+        let cluster = KafkaCluster::new(3, Some(folder.path())).unwrap();
+        create_folder(&cluster.node(1).0).unwrap();
+        write(&cluster.node(1).pid_file(), &std::process::id().to_string()).unwrap();
+        assert_eq!(cluster.status().unwrap(), []);
+    }
+}
