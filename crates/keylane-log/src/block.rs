@@ -11,7 +11,8 @@
 //! 32  count       u32, at least 1
 //! 36  zero        u32
 //! 40  timestamp   i64, the highest one in the queue up to this block's end
-//! 48  appended    i64, when it was appended: the timestamp of its records that bring none
+//! 48  appended    i64, when it was appended: the timestamp of its records that bring none;
+//!                 i64::MIN in a block migrated from format 1
 //! 56  body        the records, one after the other
 //! ```
 //!

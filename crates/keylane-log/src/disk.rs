@@ -7,7 +7,7 @@
 use std::fmt;
 use std::fs::{self, File};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 #[cfg(test)]
@@ -43,12 +43,51 @@ pub(crate) trait DiskFile: Send + Sync + fmt::Debug {
     fn is_named(&self) -> bool;
 }
 
+/// Opens a file if it exists.
+pub(crate) fn open(disk: &dyn Disk, name: &str) -> io::Result<Option<Arc<dyn DiskFile>>> {
+    if_found(disk.open(name))
+}
+
+/// Removes a file if it exists.
+pub(crate) fn remove(disk: &dyn Disk, name: &str) -> io::Result<()> {
+    if_found(disk.remove(name)).map(drop)
+}
+
+/// Turns "not found" into `None`.
+pub(crate) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Creates, fills and syncs a temporary file. Removes it if that fails.
+pub(crate) fn write_new(
+    disk: &dyn Disk,
+    name: &str,
+    fill: impl FnOnce(&dyn DiskFile) -> io::Result<()>,
+) -> io::Result<()> {
+    let written = disk.create(name).and_then(|file| fill(&*file).and_then(|()| file.sync()));
+    written.inspect_err(|_| drop(disk.remove(name)))
+}
+
+/// Syncs the folders above a new log, any of which may be new too.
+pub(crate) fn sync_ancestors(folder: &Path) -> io::Result<()> {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem, Unsupported};
+    // These come from folders that this process cannot have created.
+    let foreign = [InvalidInput, PermissionDenied, ReadOnlyFilesystem, Unsupported];
+    for parent in fs::canonicalize(folder)?.ancestors().skip(1) {
+        match Folder(parent.to_owned()).sync_names() {
+            Err(error) if foreign.contains(&error.kind()) => break,
+            synced => synced?,
+        }
+    }
+    Ok(())
+}
+
 /// Reads a whole file; `None` where there is none.
 pub(crate) fn read(disk: &dyn Disk, name: &str) -> io::Result<Option<Vec<u8>>> {
-    let file = match disk.open(name) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        opened => opened?,
-    };
+    let Some(file) = open(disk, name)? else { return Ok(None) };
     let length = usize::try_from(file.length()?).map_err(io::Error::other)?;
     let mut bytes = vec![0; length];
     file.read_at(&mut bytes, 0)?;
@@ -58,9 +97,7 @@ pub(crate) fn read(disk: &dyn Disk, name: &str) -> io::Result<Option<Vec<u8>>> {
 /// Replaces a file as a whole, through a temporary one, and forces that to the disk.
 pub(crate) fn replace(disk: &dyn Disk, name: &str, content: &[u8]) -> io::Result<()> {
     let new = format!("{name}.new");
-    let file = disk.create(&new)?;
-    file.write_at(content, 0)?;
-    file.sync()?;
+    write_new(disk, &new, |file| file.write_at(content, 0))?;
     disk.rename(&new, name)?;
     disk.sync_names()
 }

@@ -71,6 +71,11 @@ impl Kind {
     }
 }
 
+/// Wraps an I/O error with the operation that failed.
+pub(crate) fn failed(doing: impl Into<String>) -> impl FnOnce(io::Error) -> Error {
+    move |error| Error::foreign(Kind::of(&error), doing, error)
+}
+
 impl Error {
     #[cold]
     pub(crate) fn new(kind: Kind, message: impl Into<String>) -> Self {

@@ -1,64 +1,85 @@
-//! The version of the format, in a file that every version has had: it is looked at before anything
-//! else, and a folder of another version is left as it is.
+//! The format version, which is in a file that every format has and is checked first.
 
-use std::io;
+use std::path::Path;
 
-use crate::disk::{self, Disk};
-use crate::error::Kind;
+use crate::disk::{self, Disk, Folder};
+use crate::error::{Kind, failed};
+use crate::report::Report;
 use crate::{Error, Options, store};
 
 pub(crate) const FILE: &str = "manifest";
+pub(crate) const CONTENT: &[u8] = b"keylane-log 2\n";
+/// The subfolder in which an upgrade builds the new log.
+pub(crate) const STAGING: &str = "upgrade.new";
 const VERSION: u32 = 2;
 
-fn content() -> String {
-    format!("keylane-log {VERSION}\n")
+/// What a folder's manifest says.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Format {
+    NoLog,
+    Current,
+    /// Format 1, possibly with an unfinished upgrade.
+    First,
+    Later(u32),
+    /// The manifest is unreadable, or missing beside a log's files.
+    Damaged,
 }
 
-/// Whether there is a log of this version; false: there is none.
-///
-/// # Errors
-///
-/// Other format; damaged: the file is not one, or is missing beside a log's files.
-pub(crate) fn is_there(disk: &dyn Disk, repair: bool) -> Result<bool, Error> {
-    let bytes = disk::read(disk, FILE).map_err(failed("read the manifest"))?;
-    let Some(bytes) = bytes else {
-        let names = disk.list().map_err(failed("list the folder"))?;
-        if !repair && let Some(name) = names.iter().find(|name| store::is_store_file(name)) {
-            return Err(Error::damaged(format!("there is {name}, and no manifest: it is lost")));
+impl Format {
+    pub(crate) fn read(disk: &dyn Disk) -> Result<Self, Error> {
+        let bytes = disk::read(disk, FILE).map_err(failed("read the manifest"))?;
+        if bytes.as_deref() == Some(CONTENT) {
+            return Ok(Self::Current);
         }
-        return Ok(false);
-    };
-    if bytes == content().as_bytes() {
-        return Ok(true);
+        let line = bytes.as_deref().and_then(|bytes| str::from_utf8(bytes).ok()?.lines().next());
+        let version = line.and_then(|line| line.strip_prefix("keylane-log ")?.parse().ok());
+        let names = disk.list().map_err(failed("list the folder"))?;
+        let has = |wanted: &str| names.iter().any(|name| name == wanted);
+        Ok(match version {
+            Some(1) => Self::First,
+            Some(version) if version > VERSION => Self::Later(version),
+            // Format 1 falls back to a second copy of its manifest.
+            _ if has("store") && has("marks") => Self::First,
+            _ if has(STAGING) && disk.open(&format!("{STAGING}/{FILE}")).is_ok() => Self::First,
+            _ if has(FILE) || names.iter().any(|name| store::is_store_file(name)) => Self::Damaged,
+            _ => Self::NoLog,
+        })
     }
-    let first = str::from_utf8(&bytes).ok().and_then(|text| text.lines().next());
-    let version = first.and_then(|line| line.strip_prefix("keylane-log ")?.parse::<u32>().ok());
-    let other = |what: String| Err(Error::new(Kind::OtherFormat, what));
-    match version {
-        Some(1) => other(format!(
-            "it has format 1, of an earlier keylane-log, and this one reads format {VERSION}: \
-             consume it with that release, or begin anew in another folder"
-        )),
-        Some(version) if version > VERSION => other(format!(
-            "it has format {version}, of a later keylane-log, and this one reads format {VERSION}: \
-             open it with that release"
-        )),
-        _ if repair => Ok(false),
-        _ => Err(Error::damaged("the manifest is damaged")),
+
+    /// Fails for another format, and for a damaged manifest unless it will be repaired.
+    pub(crate) fn accept(self, repair: bool) -> Result<Self, Error> {
+        let other = |what: String| Err(Error::new(Kind::OtherFormat, what));
+        match self {
+            Self::First => other(format!(
+                "it has format 1, of an earlier keylane-log, and this one reads format {VERSION}: \
+                 open it with the Cargo feature `upgrade`, or run `cargo xtask log upgrade FOLDER`"
+            )),
+            Self::Later(version) => other(format!(
+                "it has format {version}, of a later keylane-log, and this one reads format \
+                 {VERSION}: open it with that release"
+            )),
+            Self::Damaged if !repair => Err(Error::damaged("the manifest is missing or damaged")),
+            _ => Ok(self),
+        }
     }
 }
 
-/// Looks at the version, and writes it where there is no log yet.
+/// Migrates a log of an earlier format, if this build can. The caller holds the folder's lock.
+pub(crate) fn upgrade(folder: &Path, options: &Options) -> Result<Report, Error> {
+    let format = Format::read(&Folder(folder.to_owned()))?;
+    #[cfg(feature = "upgrade")]
+    if format == Format::First {
+        return crate::upgrade::run(folder, options);
+    }
+    format.accept(options.repair).map(|_| Report::default())
+}
+
+/// Checks the version, and writes it if there is no log yet.
 pub(crate) fn check(disk: &dyn Disk, options: &Options) -> Result<(), Error> {
-    if is_there(disk, options.repair)? {
+    if Format::read(disk)?.accept(false)? == Format::Current {
         return Ok(());
     }
     store::reserve(disk, options.segment_bytes / 16)
-        .map_err(failed("a log needs 4 MiB of room to begin with"))?;
-    let written = disk::replace(disk, FILE, content().as_bytes());
-    written.map_err(failed("write the manifest"))
-}
-
-fn failed(doing: &'static str) -> impl FnOnce(io::Error) -> Error {
-    move |error| Error::foreign(Kind::of(&error), doing, error)
+        .map_err(failed("a new log needs more than 4 MiB of free space"))?;
+    disk::replace(disk, FILE, CONTENT).map_err(failed("write the manifest"))
 }

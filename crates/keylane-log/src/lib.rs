@@ -1,7 +1,7 @@
 //! A durable, ordered log in a folder: a source for [keylane] that needs no broker.
 //!
 //! A [`Log`] has topics with a fixed number of queues. Producers append records, groups consume
-//! them and commit how far they came. One process opens a folder at a time; inside it, any number
+//! them and commit their offsets. One process opens a folder at a time; inside it, any number
 //! of threads share the [`Log`].
 //!
 //! ```
@@ -37,24 +37,24 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! [`LogDeadLetters`] stores messages that a consumer gives up, in a topic of their own.
+//! [`LogDeadLetters`] writes dead letters to a topic. [`admin`] checks, repairs and upgrades a log.
+//! With the Cargo feature `upgrade`, [`Log::open`] migrates a log of format 1.
 //!
-//! # What it promises
+//! # Guarantees
 //!
 //! - **Acknowledged records and commits survive `kill -9`** at any moment, under every [`Fsync`]
 //!   policy. The policy decides what a power failure may take.
 //! - **A batch is stored whole**, in all of its queues, or not at all.
-//! - **An offset is given to one record only**, also if a power failure takes that record: the queue
-//!   then goes on behind a gap of 2^32 offsets. There are no other gaps, except where damaged records
-//!   were given up. A queue's first record has offset 0.
-//! - **Trouble passes.** If the disk is full or refuses, appends and commits return errors, nothing
-//!   acknowledged is lost, and the log continues once it can. [`Log::health`] says how it is.
+//! - **Offsets are never reused.** After a power failure that may have lost records, each queue
+//!   continues after a gap of 2^32 offsets. Only damage causes other gaps. Offsets start at 0.
+//! - **It recovers from I/O errors.** While the disk is full or failing, appends and commits return
+//!   errors and nothing acknowledged is lost. [`Log::health`] reports the state.
 //! - **Damage costs only what is damaged.** It is always an error, [`Error::is_damaged`], never an
 //!   empty topic or other bytes. A consumer stops in front of records that cannot be read, and
 //!   other queues continue. [`Log::check`] lists such records, [`Log::skip_damage`] passes them.
 //!
 //! The log does not notice when a whole folder is put back to an earlier state, as from a backup: it
-//! then gives the offsets behind that state a second time.
+//! then reuses the offsets after that state.
 //!
 //! Reading copies nothing: a message is a slice of the block in memory that was read, and keeps
 //! that block alive (16 KiB to about 256 KiB, or one large record).
@@ -63,7 +63,7 @@
 //! # Limits
 //!
 //! A record has at most 64 MiB, a batch 256 MiB, a topic 65,536 queues. A group has one live
-//! consumer a topic.
+//! consumer per topic.
 //!
 //! [keylane]: https://docs.rs/keylane
 #![forbid(unsafe_code)]
@@ -90,12 +90,16 @@ mod disk;
 mod format;
 mod state;
 mod store;
+#[cfg(feature = "upgrade")]
+mod upgrade;
 
 // Beside it.
+pub mod admin;
 mod background;
 mod error;
 mod groups;
 mod inspect;
+mod report;
 mod retention;
 
 #[cfg(test)]
@@ -112,3 +116,5 @@ pub use producer::{Appended, Batch, Producer};
 pub use record::Record;
 pub use retention::Trimmed;
 pub use source::LogSource;
+#[doc(hidden)]
+pub use store::fuzz::{fuzz_frames, fuzz_index};

@@ -8,6 +8,7 @@ use keylane_source::{Position, QueueId};
 use crate::error::Kind;
 use crate::inspect::{Damage, GroupInfo, Health, PowerLoss, TopicInfo};
 use crate::producer::Producer;
+use crate::report::Report;
 use crate::retention::{self, Trimmed};
 use crate::shared::{Core, Shared};
 use crate::source::LogSource;
@@ -17,7 +18,7 @@ use crate::{Error, Options, groups, inspect, open};
 /// A log: topics with queues, and what groups have committed, in one folder.
 ///
 /// A handle is cheap to clone; producers and sources keep the log open as well. When the last of
-/// them is dropped, what was written is forced to the disk and the folder is free for another
+/// them is dropped, what was written is synced and the folder is free for another
 /// process. See the [crate] for an example.
 #[derive(Debug, Clone)]
 pub struct Log {
@@ -59,7 +60,7 @@ impl Log {
         &self.core().folder
     }
 
-    /// Creates a topic with this many queues, 1 to 65,536, and forces that to the disk. The number
+    /// Creates a topic with this many queues, 1 to 65,536, and syncs that to disk. The number
     /// never changes: keys would go to other queues than before.
     ///
     /// # Errors
@@ -113,7 +114,7 @@ impl Log {
         Ok(Producer::new(Arc::clone(&self.shared), self.core().topic(topic)?))
     }
 
-    /// The group's consumer of a topic: all its queues. A group has one live consumer a topic.
+    /// The group's consumer of a topic: all its queues. A group has one live consumer per topic.
     ///
     /// The group is remembered from here on: what it has not committed is not removed by retention
     /// until [`forget_group`](Self::forget_group). May wait for commits of an earlier consumer to
@@ -127,7 +128,7 @@ impl Log {
         LogSource::open(&self.shared, topic, group)
     }
 
-    /// Forces everything that was acknowledged to the disk, whatever the policy.
+    /// Syncs all acknowledged writes to disk, whatever the policy.
     ///
     /// # Errors
     ///
@@ -141,9 +142,8 @@ impl Log {
     /// that has not committed a queue holds all of it.
     ///
     /// A group that seeks below what is left is told
-    /// [`OutOfRange`](keylane_source::ResetCause::OutOfRange). Space is given back in whole files of
-    /// about 64 MiB, at once, also on a full disk; a file is kept for as long as any topic needs
-    /// records in it.
+    /// [`OutOfRange`](keylane_source::ResetCause::OutOfRange). Space is freed at once, also on a full
+    /// disk: segment files of about 64 MiB are deleted, or rewritten if few of their records are live.
     ///
     /// # Errors
     ///
@@ -199,7 +199,7 @@ impl Log {
         Ok(inspect::topic(&*self.core().topic(name)?))
     }
 
-    /// The groups of a topic, by name, with what each has committed and how far it is behind.
+    /// The groups of a topic, by name, with their committed offsets and lag.
     ///
     /// # Errors
     ///
@@ -228,7 +228,7 @@ impl Log {
     /// Reads every record of every topic, and returns all that cannot be read. A consumer stops in
     /// front of damage with an error of that queue, and every other queue goes on.
     ///
-    /// [`skip_damage`](Self::skip_damage) lets it go on behind; [`delete_topic`](Self::delete_topic)
+    /// [`skip_damage`](Self::skip_damage) lets it continue; [`delete_topic`](Self::delete_topic)
     /// and [`move_offset`](Self::move_offset) are other ways. `cargo xtask log check FOLDER` and
     /// `cargo xtask log repair FOLDER` do the same from a command line.
     ///
@@ -241,7 +241,7 @@ impl Log {
         Ok(checked.collect::<Result<Vec<_>, Error>>()?.concat())
     }
 
-    /// Gives up the records of a topic that cannot be read, and returns which: consumers pass them as
+    /// Skips the records of a topic that cannot be read, and returns which: consumers pass them as
     /// holes in the offsets.
     ///
     /// # Errors
@@ -255,7 +255,7 @@ impl Log {
         self.core().topics.read().values().cloned().collect()
     }
 
-    /// Whether the log works. Cheap: it looks at nothing but memory.
+    /// Whether the log can write. Does no I/O.
     pub fn health(&self) -> Health {
         let Core { store, background, .. } = self.core();
         match store.trouble().or_else(|| background.trouble()) {
@@ -265,9 +265,15 @@ impl Log {
         }
     }
 
+    /// What opening the log quarantined, repaired, upgraded or found lost, if anything. The report is
+    /// also logged as a warning.
+    pub fn recovery(&self) -> Option<&Report> {
+        Some(&self.core().recovery).filter(|report| !report.is_clean())
+    }
+
     /// Whether the machine went down while the log was open, so that acknowledged writes may be
     /// missing: those that [`Fsync`](crate::Fsync) had not promised to survive it. Their offsets are
-    /// never given to other records: each queue goes on behind a gap of 2^32 offsets.
+    /// never reused: each queue continues after a gap of 2^32 offsets.
     pub fn power_loss(&self) -> Option<PowerLoss> {
         self.core().power_loss
     }

@@ -10,12 +10,14 @@ use std::sync::Arc;
 use keylane_source::QueueId;
 
 use crate::background::Background;
-use crate::disk::{Disk, Folder};
+use crate::disk::{self, Disk, Folder};
 use crate::error::Kind;
+use crate::format::Format;
 use crate::inspect::PowerLoss;
+use crate::report::Report;
 use crate::shared::Core;
 use crate::state::{self, Registered};
-use crate::store::{self, Life, Store};
+use crate::store::{self, Life, Losses, Plan, Store};
 use crate::topic::{Queue, Topic};
 use crate::{Error, Options, format};
 
@@ -29,8 +31,13 @@ pub(crate) fn open(folder: &Path, options: &Options) -> Result<Core, Error> {
     let doing = || format!("open the log in {}", folder.display());
     let lock = own(folder, options)?;
     let disk = Arc::new(Folder(folder.to_owned()));
+    let mut recovery = format::upgrade(folder, options).map_err(|error| error.context(doing()))?;
     let core = open_on(disk, boot_id(), folder, options).map_err(|error| error.context(doing()))?;
-    Ok(Core { _lock: Some(lock), ..core })
+    recovery.append(core.recovery);
+    if !recovery.is_clean() {
+        ::log::warn!("opened the log in {folder:?}:\n{recovery}");
+    }
+    Ok(Core { _lock: Some(lock), recovery, ..core })
 }
 
 /// Opens the log on a disk that no other log uses.
@@ -40,12 +47,31 @@ pub(crate) fn open_on(
     folder: &Path,
     options: &Options,
 ) -> Result<Core, Error> {
-    format::check(&*disk, options)?;
-    let Options { fsync, repair, segment_bytes, .. } = *options;
-    let life = Life { fsync, boot, repair, segment_bytes };
-    let (store, power_loss) = Store::open(disk, &life)?;
+    let life = Life { fsync: options.fsync, boot, segment_bytes: options.segment_bytes };
+    let open = |report: &mut Report| {
+        format::check(&*disk, options)?;
+        Store::open(Arc::clone(&disk), &life, report)
+    };
+    let mut recovery = Report::default();
+    let (store, power_loss) = match open(&mut recovery) {
+        Err(error) if error.is_damaged() && options.repair => {
+            let plan = Plan::new(&*disk, boot, Losses::Stop)?;
+            let power_loss = plan.power_loss;
+            recovery = plan.apply(&*disk)?;
+            (open(&mut recovery)?.0, power_loss)
+        }
+        Err(error) if error.is_damaged() => {
+            return Err(Error::damaged(format!(
+                "{error}; `Options::repair` recovers what is intact"
+            )));
+        }
+        opened => opened?,
+    };
     let topics = topics(&store)?;
-    store.clean()?;
+    // The log is readable without it, and the next trim tries again.
+    if let Err(error) = store.clean() {
+        ::log::warn!("could not free disk space in {folder:?}: {error}");
+    }
     Ok(Core {
         folder: folder.to_owned(),
         store,
@@ -55,6 +81,7 @@ pub(crate) fn open_on(
         background: Background::new(options.fsync, options.retention),
         fsync: options.fsync,
         power_loss: power_loss.map(|fsync| PowerLoss { fsync }),
+        recovery,
         _lock: None,
     })
 }
@@ -88,10 +115,13 @@ impl Drop for Lock {
 }
 
 /// Takes the lock, and creates the folder if it may. Leaves a folder alone that is not a log.
-fn own(folder: &Path, options: &Options) -> Result<Lock, Error> {
+pub(crate) fn own(folder: &Path, options: &Options) -> Result<Lock, Error> {
     let path = folder.join(LOCK);
     let names = entries(folder)?;
-    let is_log = |name: &String| name == format::FILE || store::is_store_file(name);
+    let is_log = |name: &String| {
+        [format::FILE, "manifest.previous", format::STAGING].contains(&&**name)
+            || store::is_store_file(name)
+    };
     if !names.iter().any(is_log) && options.existing_only {
         let missing = format!("there is no log in {}", folder.display());
         return Err(Error::new(Kind::NotFound, missing));
@@ -106,11 +136,17 @@ fn own(folder: &Path, options: &Options) -> Result<Lock, Error> {
         )));
     }
     if names.iter().any(|name| name == format::FILE) {
-        let is_ours = format::is_there(&Folder(folder.to_owned()), options.repair);
-        is_ours.map_err(|e| e.context(format!("open the log in {}", folder.display())))?;
+        let format = Format::read(&Folder(folder.to_owned())).and_then(|format| match format {
+            Format::First if cfg!(feature = "upgrade") => Ok(format),
+            format => format.accept(options.repair),
+        });
+        format.map_err(|e| e.context(format!("open the log in {}", folder.display())))?;
     }
     check_descriptors(folder)?;
     fs::create_dir_all(folder).map_err(|error| Error::io("create the folder", folder, error))?;
+    if !names.iter().any(is_log) {
+        disk::sync_ancestors(folder).map_err(|e| Error::io("sync the parents of", folder, e))?;
+    }
     let lock = File::options().create(true).truncate(false).write(true).open(&path);
     let lock = lock.map_err(|error| Error::io("open", &path, error))?;
     match lock.try_lock() {
@@ -156,7 +192,7 @@ fn entries(folder: &Path) -> Result<Vec<String>, Error> {
 }
 
 /// This start of the machine; zeros where the system does not say.
-fn boot_id() -> [u8; 16] {
+pub(crate) fn boot_id() -> [u8; 16] {
     let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     u128::from_str_radix(&text.trim().replace('-', ""), 16).unwrap_or(0).to_be_bytes()
 }

@@ -10,7 +10,7 @@ pub(crate) const FSYNC_INTERVAL: Duration = Duration::from_millis(100);
 const FSYNC_INTERVAL_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_millis(1)..=Duration::from_secs(3600);
 
-/// When what was appended and committed is forced to the disk.
+/// When appends and commits are synced to disk.
 ///
 /// Under every policy an acknowledged record or commit has been handed to the operating system: it
 /// survives the death of the process (`kill -9`, a panic, an abort) at any instant. The policies
@@ -19,19 +19,19 @@ const FSYNC_INTERVAL_RANGE: std::ops::RangeInclusive<Duration> =
 /// | policy | acknowledged after | a power failure may take |
 /// | --- | --- | --- |
 /// | `EveryBatch` | `fsync` | nothing that was acknowledged |
-/// | `Interval(d)` | `write` | what the last `d` brought, and the duration of one `fsync` |
+/// | `Interval(d)` | `write` | the writes of the last `d`, plus the duration of one `fsync` |
 /// | `Never` | `write` | what the operating system had not written by itself |
 ///
 /// What is left is a prefix of everything that was written, over all topics; that it may be shorter
 /// than it was is reported by [`Log::power_loss`]. A topic's creation and deletion, and what ends a
-/// file of 64 MiB, are forced to the disk under every policy.
+/// file of 64 MiB, are synced under every policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Fsync {
     /// Before each append and each group of commits is acknowledged. Those that wait at the same time
-    /// share one `fsync`: more producers append more.
+    /// share one `fsync`: throughput grows with the number of producers.
     EveryBatch,
-    /// In the background, this long after the first write that is not yet forced. 1 ms to 1 h.
+    /// In the background, this long after the first write that is not yet synced. 1 ms to 1 h.
     Interval(Duration),
     /// Left to the operating system, but for one at the end when the log is closed.
     Never,
@@ -94,7 +94,7 @@ impl Options {
         Self::default()
     }
 
-    /// When writes are forced to the disk. Default: every 100 ms.
+    /// When writes are synced to disk. Default: every 100 ms.
     #[must_use]
     pub fn fsync(mut self, fsync: Fsync) -> Self {
         self.fsync = fsync;
@@ -116,11 +116,11 @@ impl Options {
         self
     }
 
-    /// Opens a log also where its newest file or its manifest is damaged so that it would be refused,
-    /// and leaves out what cannot be read there: records, and commits, so that groups may get some
-    /// records again. Copy the folder first. Default: false.
+    /// Repairs a log that would otherwise be refused as damaged. Default: false.
     ///
-    /// Other damage does not keep a log from opening: see [`Log::check`].
+    /// Intact records stay readable, unusable bytes are quarantined, and [`Log::recovery`] reports
+    /// what is lost. Lost commits cause redelivery. Unlike after [`admin::repair`](crate::admin::repair),
+    /// consumers stop at losses in the middle of a queue until you call [`Log::skip_damage`].
     #[must_use]
     pub fn repair(mut self, repair: bool) -> Self {
         self.repair = repair;
@@ -133,9 +133,10 @@ impl Options {
     ///
     /// Locked: another process, or another handle of this one, owns the folder. Damaged: the newest
     /// file or the manifest is missing, short or changed, or the folder holds something else; nothing
-    /// is changed, and [`repair`](Self::repair) goes on without what is damaged. Other format: another
-    /// release wrote it. Invalid: an option is out of range. I/O: also where the process may open
-    /// fewer than 16 files, or a new log finds less than 4 MiB of room.
+    /// is changed, and [`repair`](Self::repair) recovers what is intact. Other format: a later
+    /// release wrote it, or an earlier one and the Cargo feature `upgrade` is off. Invalid: an option
+    /// is out of range. I/O: also if the process may open fewer than 16 files, or there is no room for
+    /// a new log (just over 4 MiB) or for crash recovery.
     pub fn open(&self, folder: impl AsRef<Path>) -> Result<Log, Error> {
         if let Fsync::Interval(interval) = self.fsync
             && !FSYNC_INTERVAL_RANGE.contains(&interval)

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use keylane_source::QueueId;
 
 use crate::Error;
-use crate::block::{Block, Malformed};
+use crate::block::{Block, Malformed, NO_TIMESTAMP};
 use crate::record::Stored;
 use crate::shared::Core;
 use crate::store::StoredBlock;
@@ -147,6 +147,9 @@ pub(crate) fn record(block: &mut Block, queue: QueueId) -> Result<Option<(u64, S
     let at = block.next_offset();
     let wrong = |error: Malformed| Error::damaged(format!("read {queue} at offset {at}: {error}"));
     let Some((offset, mut record)) = block.next_record().map_err(wrong)? else { return Ok(None) };
-    record.timestamp_ms.get_or_insert(block.header.appended_ms);
+    // Blocks migrated from format 1 have no append time.
+    if block.header.appended_ms != NO_TIMESTAMP {
+        record.timestamp_ms.get_or_insert(block.header.appended_ms);
+    }
     Ok(Some((offset, record)))
 }

@@ -75,7 +75,8 @@ impl<'a> Record<'a> {
         self
     }
 
-    /// Sets the timestamp, in milliseconds since 1970 (UTC). Default: none. `i64::MIN` is none.
+    /// Sets the timestamp, in milliseconds since 1970 (UTC). Without one, or with `i64::MIN`, the
+    /// record gets the time of its append.
     #[must_use]
     pub fn with_timestamp_ms(mut self, timestamp_ms: i64) -> Self {
         self.timestamp_ms = (timestamp_ms != i64::MIN).then_some(timestamp_ms);

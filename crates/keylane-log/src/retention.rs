@@ -46,7 +46,7 @@ pub(crate) fn trim(core: &Core, topic: &Topic) -> Result<Vec<Trimmed>, Error> {
             topic.queues[one.queue.index() as usize].set_begin(one.begin.get());
         }
         core.acknowledge(written)?;
-        core.heed(core.store.clean())
+        core.clean()
     });
     cleaned.map_err(|error| error.context(format!("trim topic {:?}", topic.name)))?;
     Ok(trimmed)
@@ -83,7 +83,9 @@ pub(crate) fn delete_topic(core: &Core, name: &str) -> Result<(), Error> {
     let written = written.inspect_err(|_| topic.deleted.store(false, Ordering::Release));
     let written = written.map_err(doing)?;
     core.topics.write().remove(name);
-    core.heed(core.store.force(written).and_then(|()| core.store.clean())).map_err(doing)
+    core.heed(core.store.force(written)).map_err(doing)?;
+    core.store.checkpoint();
+    core.clean().map_err(doing)
 }
 
 /// Removes all that the state has of a topic. No group needs its blocks then.

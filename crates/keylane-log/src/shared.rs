@@ -12,6 +12,7 @@ use crate::background::Background;
 use crate::error::Kind;
 use crate::inspect::PowerLoss;
 use crate::open::Lock;
+use crate::report::Report;
 use crate::retention::remove_topic;
 use crate::state::{self, Registered, Stored};
 use crate::store::{Change, Store};
@@ -41,6 +42,7 @@ pub(crate) struct Core {
     pub(crate) background: Background,
     pub(crate) fsync: Fsync,
     pub(crate) power_loss: Option<PowerLoss>,
+    pub(crate) recovery: Report,
     /// Dropped last: the folder is ours until the store is closed.
     pub(crate) _lock: Option<Lock>,
 }
@@ -72,6 +74,15 @@ impl Core {
         result.inspect_err(|_| self.background.look())
     }
 
+    /// Frees disk space. Even a success may find the disk full, which the log's thread must retry.
+    pub(crate) fn clean(&self) -> Result<(), Error> {
+        let cleaned = self.store.clean();
+        if self.store.is_in_trouble() {
+            self.background.look();
+        }
+        cleaned
+    }
+
     /// Waits until what was written so far may be acknowledged.
     pub(crate) fn acknowledge(&self, written: u64) -> Result<(), Error> {
         if self.fsync == Fsync::EveryBatch {
@@ -100,6 +111,7 @@ impl Core {
             Ok(change.put(&state::topic_key(number), &entry.encode()))
         }))?;
         self.heed(self.store.force(written))?;
+        self.store.checkpoint_topic(&state::topic_key(number));
         let queues = (0..queues).map(|index| Queue::new(QueueId::new(name, index), 0, 0));
         Ok(Topic::new(number, name, queues.collect()))
     }

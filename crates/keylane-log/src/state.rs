@@ -9,6 +9,7 @@
 //! | `h` topic queue offset | u64 where a hole ends that begins there: no record has its offsets |
 //! | `g` topic group | nothing: the group has had a consumer on this topic |
 //! | `o` topic length group queue | u64 watermark, metadata |
+//! | `q` segment position | u64 end of unreadable bytes that a repair has quarantined |
 //!
 //! Numbers in keys are big-endian, so that they sort; in values little-endian.
 
@@ -22,6 +23,26 @@ use crate::Error;
 pub(crate) const NEXT_TOPIC: &[u8] = b"n";
 
 pub(crate) const TOPICS: &[u8] = b"t";
+
+pub(crate) const COMMITS: &[u8] = b"o";
+
+pub(crate) const QUARANTINED: &[u8] = b"q";
+
+pub(crate) fn quarantined_key(segment: u64, position: u64) -> Vec<u8> {
+    [QUARANTINED, &segment.to_be_bytes(), &position.to_be_bytes()].concat()
+}
+
+/// The topic that a key belongs to, if any.
+pub(crate) fn topic_of(key: &[u8]) -> Option<u32> {
+    let (_, rest) = key.split_first().filter(|(tag, _)| b"tbhgo".contains(tag))?;
+    rest.first_chunk().copied().map(u32::from_be_bytes)
+}
+
+/// The topic, group and queue of a commit's key.
+pub(crate) fn commit_of(key: &[u8]) -> Option<(u32, &str, u32)> {
+    let (group, queue) = key.get(6..)?.split_last_chunk()?;
+    Some((topic_of(key)?, str::from_utf8(group).ok()?, u32::from_be_bytes(*queue)))
+}
 
 fn key(tag: u8, topic: u32) -> Vec<u8> {
     let mut key = vec![tag];
@@ -145,6 +166,7 @@ impl Registered {
     pub(crate) fn decode(mut value: Bytes) -> Result<Self, Error> {
         let damaged = || Error::damaged("a topic's entry is not one");
         let queues = value.try_get_u32_le().map_err(|_| damaged())?;
+        crate::topic::check_queues(queues).map_err(|_| damaged())?;
         let name = String::from_utf8(value.to_vec()).map_err(|_| damaged())?;
         Ok(Self { queues, name })
     }

@@ -5,6 +5,9 @@
 //! | `segment-N` | frames, each of which is one write ([`frame`]); the first one holds the state |
 //! | `index-N` | where the blocks of a segment lie that is sealed ([`index_file`]) |
 //! | `mark` | how far the stream had been forced to the disk ([`mark`]) |
+//! | `checkpoint` | a second copy of the state, for repairs ([`checkpoint`]) |
+//! | `compacting-N` | marks a segment that is being compacted in place ([`compact`]) |
+//! | `quarantine-*`, `repair-N.txt` | unusable bytes and repair reports; never read or deleted |
 //! | `reserve` | room for commits and removals on a full disk |
 //!
 //! All topics share the stream, so that one `fsync` serves every producer and every commit
@@ -20,16 +23,28 @@
 //! 3. Files are deleted only after the state that says that no group needs them is on the disk.
 //! 4. Blocks are found in the index once they are written. Readers ask for what lies before a
 //!    queue's end, which is published later.
+//! 5. Open and repair discard only bytes that are provably dead. They quarantine the rest.
 
+mod cache;
+mod checkpoint;
 mod clean;
+mod compact;
 mod frame;
+pub(crate) mod fuzz;
+#[cfg(feature = "upgrade")]
+mod import;
 mod index;
 mod index_file;
+mod inventory;
+mod load;
 mod mark;
 mod open;
+mod quarantine;
 mod read;
+mod repair;
 mod rewrite;
 mod segment;
+mod survey;
 mod sync;
 mod tables;
 mod write;
@@ -47,15 +62,20 @@ use crate::error::Kind;
 use index::Index;
 use tables::Tables;
 
+#[cfg(feature = "upgrade")]
+pub(crate) use import::Import;
 pub(crate) use open::{Life, is_store_file};
 pub(crate) use read::StoredBlock;
+pub(crate) use repair::{Losses, Plan};
 pub(crate) use segment::reserve;
 pub(crate) use tables::Change;
 
-/// Lock order: `cleaning`, `writer`, `rewriting`, `tables`, `index`; the others come last, alone.
+/// Lock order: `cleaning`, `checkpointing`, `writer`, `rewriting`, `tables`, `index`; the others
+/// come last, alone.
 #[derive(Debug)]
 pub(crate) struct Store {
     disk: Arc<dyn Disk>,
+    identity: u128,
     writer: Mutex<write::Writer>,
     tables: RwLock<Tables>,
     index: RwLock<Index>,
@@ -68,6 +88,7 @@ pub(crate) struct Store {
     pub(crate) rewriting: RwLock<()>,
     /// One at a time gives disk space back.
     cleaning: Mutex<()>,
+    checkpointing: Mutex<()>,
     /// Something failed that has to be put right before the next write.
     is_unwell: AtomicBool,
     /// What failed last, for as long as it is not put right.
@@ -77,6 +98,10 @@ pub(crate) struct Store {
 }
 
 impl Store {
+    fn segment(&self, number: u64) -> frame::Segment {
+        frame::Segment { identity: self.identity, number }
+    }
+
     /// The value that was stored under this key; `None` where there is none.
     pub(crate) fn state(&self, key: &[u8]) -> Option<Bytes> {
         self.tables.read().get(key)

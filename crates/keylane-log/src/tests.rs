@@ -3,6 +3,8 @@
 mod damage;
 mod faults;
 mod model;
+mod recovery;
+mod repair;
 mod threads;
 
 use std::collections::BTreeMap;

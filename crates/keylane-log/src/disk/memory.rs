@@ -117,6 +117,12 @@ impl Memory {
         Self::with(BTreeMap::new(), Vec::new())
     }
 
+    pub(crate) fn from_files(files: &BTreeMap<String, Vec<u8>>) -> Self {
+        let content =
+            |it: &Vec<u8>| Content { bytes: it.clone(), forced: it.clone(), since: vec![] };
+        Self::with(files.keys().cloned().zip(0..).collect(), files.values().map(content).collect())
+    }
+
     fn with(names: BTreeMap<String, usize>, files: Vec<Content>) -> Self {
         let state = State {
             names_since: vec![names.clone()],
@@ -135,6 +141,12 @@ impl Memory {
 
     pub(crate) fn fail_when(&self, fails: impl FnMut(Call, &str) -> bool + Send + 'static) {
         self.0.lock().fails = Box::new(fails);
+    }
+
+    /// Lets this many calls change the disk and fails all later ones, as if the process had died.
+    pub(crate) fn fail_after_changes(&self, calls: usize) {
+        let mut left = 0..calls;
+        self.fail_when(move |call, _| call != Call::Open && left.next().is_none());
     }
 
     /// From now on every `fsync` waits; or those that wait go on.
@@ -165,6 +177,13 @@ impl Memory {
     /// The bytes that all files have.
     pub(crate) fn used(&self) -> usize {
         self.0.lock().used()
+    }
+
+    /// Every file and its content.
+    pub(crate) fn files(&self) -> BTreeMap<String, Vec<u8>> {
+        let state = self.0.lock();
+        let names = state.names.iter();
+        names.map(|(name, file)| (name.clone(), state.files[*file].bytes.clone())).collect()
     }
 
     /// How many files are open.

@@ -1,14 +1,12 @@
 //! Giving disk space back: segments that hold nothing that is needed are deleted as files, and those
 //! that hold little of it are written anew (`rewrite.rs`).
 
-use std::io::ErrorKind;
-
 use super::Store;
 use super::index::Key;
-use super::segment::{index_name, segment_name};
+use super::segment::{compacting_name, index_name, segment_name};
 use super::tables::Tables;
-use crate::Error;
-use crate::error::Kind;
+use crate::error::failed;
+use crate::{Error, disk};
 
 /// Where a queue begins; `None` for one that there is not any more.
 fn begin(tables: &Tables, (topic, queue): Key) -> Option<u64> {
@@ -19,21 +17,59 @@ impl Store {
     /// Deletes the segments that no group needs, and writes those anew of which little is needed.
     pub(crate) fn clean(&self) -> Result<(), Error> {
         let _one_at_a_time = self.cleaning.lock();
+        let before = self.index.read().shrinks();
+        let freed = self.free_space();
+        let has_shrunk = self.index.read().shrinks() != before;
+        if has_shrunk {
+            // The snapshots in those segments are gone.
+            self.checkpoint();
+        }
+        if self.is_full() {
+            self.resume();
+        }
+        freed
+    }
+
+    /// Tries to make the store writable again after a failure.
+    pub(crate) fn recover(&self) {
+        if self.is_full() {
+            // If this fails, the full disk remains the error to report.
+            drop(self.clean());
+        } else {
+            self.resume();
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.writer.lock().full.is_some()
+    }
+
+    fn free_space(&self) -> Result<(), Error> {
         // First what needs no room: the disk may be full.
         self.delete_unneeded()?;
-        if self.seal_unneeded()? {
+        let sealed = self.seal_unneeded();
+        if matches!(sealed, Ok(true)) {
             self.delete_unneeded()?;
         }
-        let sparse = self.index.read().sparse();
+        let is_full = self.is_full();
+        let sparse = self.index.read().sparse(is_full);
         if !sparse.is_empty() {
+            // A failed append may still occupy the last free bytes.
+            self.put_right(&mut self.writer.lock())?;
             self.force_all()?;
         }
-        sparse.into_iter().try_for_each(|segment| self.rewrite(segment))?;
-        let is_full = self.writer.lock().full.is_some();
-        if is_full {
-            self.recover();
+        // One segment's failure does not keep the others from freeing space.
+        let mut result = sealed.map(drop);
+        for segment in sparse {
+            result = result.and(match self.rewrite(segment) {
+                Err(error) if error.is_full() && !self.is_full() => {
+                    self.give_up_reserve(&mut self.writer.lock(), error);
+                    self.rewrite(segment)
+                }
+                rewritten => rewritten,
+            });
         }
-        Ok(())
+        result
     }
 
     fn delete_unneeded(&self) -> Result<(), Error> {
@@ -48,29 +84,28 @@ impl Store {
         self.force_all()?;
         for segment in unneeded {
             self.cache.lock().forget(segment);
-            for name in [index_name(segment), segment_name(segment)] {
-                match self.disk.remove(&name) {
-                    Err(error) if error.kind() != ErrorKind::NotFound => {
-                        let doing = format!("delete {name}");
-                        return Err(Error::foreign(Kind::of(&error), doing, error));
-                    }
-                    _ => {}
-                }
+            for name in [index_name(segment), segment_name(segment), compacting_name(segment)] {
+                disk::remove(&*self.disk, &name).map_err(failed(format!("delete {name}")))?;
             }
             self.index.write().remove(segment);
         }
         Ok(())
     }
 
-    /// Seals the segment that is written, if all in it can go and it is worth it.
+    /// Seals the segment that is written, if all in it can go and it is worth it. On a full disk a
+    /// quarter is enough.
     fn seal_unneeded(&self) -> Result<bool, Error> {
         let mut writer = self.writer.lock();
-        if writer.tip.position < writer.part_bytes.into() {
+        // A large snapshot alone is no reason: the next segment would start with the same.
+        let is_fresh = writer.tip.position + u64::from(writer.segment_bytes) == writer.seal_at;
+        if is_fresh || writer.tip.position < writer.part_bytes.into() {
             return Ok(false);
         }
         let tables = self.tables.read();
-        let is_unneeded = self.index.read().is_active_unneeded(|key| begin(&tables, key));
-        drop(tables);
+        let (index, begin) = (self.index.read(), |key| begin(&tables, key));
+        let is_unneeded = index.is_active_unneeded(begin)
+            || (writer.full.is_some() && index.active_dead_bytes(begin) * 4 > writer.tip.position);
+        drop((index, tables));
         if !is_unneeded {
             return Ok(false);
         }

@@ -17,6 +17,7 @@
 //! the back says which blocks the frame holds, and what it changed.
 
 use std::io;
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -70,11 +71,20 @@ impl Segment {
         headers().for_each(|header| back.extend_from_slice(header));
         (front, back)
     }
+
+    /// The whole frame in one buffer.
+    pub(super) fn encode(self, at: u64, state: &[u8], blocks: &[Bytes]) -> Vec<u8> {
+        let (mut frame, back) = self.frame(at, state, blocks);
+        blocks.iter().for_each(|block| frame.extend_from_slice(block));
+        frame.extend(back);
+        frame
+    }
 }
 
 /// A frame that was found.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Frame {
+    pub(super) start: u64,
     /// Behind its last byte.
     pub(super) end: u64,
     pub(super) state: Vec<u8>,
@@ -124,8 +134,10 @@ impl<'a> Scanner<'a> {
     /// The frame at this position; `None`: there is no such one.
     pub(super) fn frame(&mut self, at: u64, check: Check) -> io::Result<Option<Frame>> {
         let front = self.front(at)?;
-        if check == Check::Heads {
-            return if front.is_some() { Ok(front) } else { self.find_back(at) };
+        match check {
+            Check::Heads if front.is_some() => return Ok(front),
+            Check::Heads => return Ok(self.next_frame(at)?.filter(|frame| frame.start == at)),
+            Check::Everything => {}
         }
         let Some(frame) = front else { return Ok(None) };
         for (header, block_at) in &frame.blocks {
@@ -160,7 +172,7 @@ impl<'a> Scanner<'a> {
     /// The frame that begins at `at`, by its back, which would stand here.
     fn back(&mut self, at: u64, back_at: u64) -> io::Result<Option<Frame>> {
         let Some(head) = self.head(back_at, BACK)? else { return Ok(None) };
-        if back_at != at + (HEAD_BYTES + head.state() + head.blocks()) as u64 {
+        if back_at != at + head.back_offset() {
             return Ok(None);
         }
         let rest = head.state() + head.count() * HEADER_BYTES;
@@ -170,35 +182,72 @@ impl<'a> Scanner<'a> {
         Ok(self.checked(at, &head, state, &headers))
     }
 
-    /// Looks for the back of the frame that begins here.
-    fn find_back(&mut self, at: u64) -> io::Result<Option<Frame>> {
-        let mut from = at;
-        while let Some(back_at) = self.find(from, BACK)? {
-            if let Some(frame) = self.back(at, back_at)? {
-                return Ok(Some(frame));
+    /// The first frame that starts at or after `from`, found by its front or its back.
+    pub(super) fn next_frame(&mut self, from: u64) -> io::Result<Option<Frame>> {
+        let mut next = Some(from);
+        while let Some(at) = next {
+            let frame = match self.head(at, BACK)? {
+                None => self.front(at)?,
+                Some(head) => match at.checked_sub(head.back_offset()) {
+                    Some(start) if start >= from => self.back(start, at)?,
+                    _ => None,
+                },
+            };
+            if frame.is_some() {
+                return Ok(frame);
             }
-            from = back_at + 1;
+            next = self.find_magic(at + 1)?;
         }
         Ok(None)
     }
 
-    /// The next frame behind a place where there is none.
-    pub(super) fn next_frame(&mut self, mut from: u64) -> io::Result<Option<u64>> {
-        while let Some(at) = self.find(from, FRONT)? {
-            if self.front(at)?.is_some() {
-                return Ok(Some(at));
-            }
-            from = at + 1;
-        }
-        Ok(None)
+    /// Whether the rest of the file is the start of a frame that would end after it.
+    pub(super) fn is_incomplete(&mut self, at: u64) -> io::Result<bool> {
+        let left = self.length - at;
+        let count = usize::try_from(left).unwrap_or(usize::MAX).min(HEAD_BYTES);
+        let bytes = self.bytes(at, count)?.unwrap_or_default();
+        let is_front = bytes.iter().zip(FRONT).all(|(byte, magic)| *byte == magic);
+        let is_short = bytes.first_chunk().is_none_or(|head| Head(*head).frame_bytes() > left);
+        // A corrupt length looks the same, but then the frame's back or a later frame is there.
+        Ok(is_front && is_short && self.next_frame(at)?.is_none())
     }
 
-    /// The next place at or behind `from` where these four bytes stand.
-    fn find(&mut self, mut from: u64, magic: [u8; 4]) -> io::Result<Option<u64>> {
+    /// The blocks at the start of a frame whose end is destroyed. They are reached by following
+    /// lengths from its front: a search could mistake a record's payload for a block.
+    pub(super) fn leading_blocks(&mut self, bytes: &Range<u64>) -> io::Result<Vec<(Header, u64)>> {
+        let mut blocks = Vec::new();
+        let head = self.bytes(bytes.start, HEAD_BYTES)?.and_then(<[u8]>::first_chunk);
+        let Some(head) = head.map(|head| Head(*head)) else { return Ok(blocks) };
+        let mut at = bytes.start + HEAD_BYTES as u64;
+        while head.0[..4] == FRONT
+            && blocks.len() < head.count()
+            && let Some(header) = self.header(at)?
+            && at + header.bytes() <= bytes.end
+        {
+            blocks.push((header, at));
+            at += header.bytes();
+        }
+        Ok(blocks)
+    }
+
+    /// The header of the block at this position, if both of its checksums match.
+    pub(super) fn block(&mut self, at: u64) -> io::Result<Option<Header>> {
+        let Some(header) = self.header(at)? else { return Ok(None) };
+        let body = self.bytes(at + HEADER_BYTES as u64, header.body_bytes as usize)?;
+        Ok(body.filter(|body| crc32fast::hash(body) == header.body_crc).map(|_| header))
+    }
+
+    fn header(&mut self, at: u64) -> io::Result<Option<Header>> {
+        let bytes = self.bytes(at, HEADER_BYTES)?.and_then(<[u8]>::first_chunk);
+        Ok(bytes.and_then(|bytes| Header::decode(bytes).ok()))
+    }
+
+    /// The next position at or after `from` with the magic of a front or a back.
+    fn find_magic(&mut self, mut from: u64) -> io::Result<Option<u64>> {
         while from + 4 <= self.length {
             let left = usize::try_from(self.length - from).unwrap_or(usize::MAX);
             let bytes = self.bytes(from, left.min(SEARCH_BYTES))?.unwrap_or_default();
-            if let Some(found) = bytes.windows(4).position(|four| four == magic) {
+            if let Some(found) = bytes.windows(4).position(|four| four == FRONT || four == BACK) {
                 return Ok(Some(from + found as u64));
             }
             // The four may lie across the end of what was looked at.
@@ -230,7 +279,12 @@ impl<'a> Scanner<'a> {
         });
         let blocks = blocks.collect::<Option<Vec<_>>>()?;
         let end = next + (HEAD_BYTES + state.len() + headers.len()) as u64;
-        (crc == head.0[4..8] && end <= self.length).then_some(Frame { end, state, blocks })
+        (crc == head.0[4..8] && end <= self.length).then_some(Frame {
+            start: at,
+            end,
+            state,
+            blocks,
+        })
     }
 }
 
@@ -240,6 +294,16 @@ struct Head([u8; HEAD_BYTES]);
 impl Head {
     fn number(&self, at: usize) -> usize {
         self.0[at..].first_chunk().map_or(0, |four| u32::from_le_bytes(*four) as usize)
+    }
+
+    /// The distance from the frame's start to its back.
+    fn back_offset(&self) -> u64 {
+        HEAD_BYTES as u64 + self.state() as u64 + self.blocks() as u64
+    }
+
+    fn frame_bytes(&self) -> u64 {
+        let headers = self.count() as u64 * HEADER_BYTES as u64;
+        self.back_offset() + HEAD_BYTES as u64 + self.state() as u64 + headers
     }
 
     fn state(&self) -> usize {

@@ -64,10 +64,23 @@ pub(super) type Key = (u32, u32);
 /// The runs of a segment, by queue.
 pub(super) type Runs = Vec<(Key, Run)>;
 
+/// The blocks of a segment, by queue and in offset order.
+pub(super) type Lists = BTreeMap<Key, Vec<Entry>>;
+
+pub(super) fn borrow(lists: &Lists) -> Vec<(Key, &[Entry])> {
+    lists.iter().map(|(key, entries)| (*key, &entries[..])).collect()
+}
+
 #[derive(Debug, Default)]
 struct Places {
     sealed: VecDeque<Run>,
     active: Vec<Entry>,
+}
+
+impl Places {
+    fn is_active_dead(&self, begin: Option<u64>) -> bool {
+        self.active.last().zip(begin).is_none_or(|(last, begin)| last.end <= begin)
+    }
 }
 
 #[derive(Debug)]
@@ -76,6 +89,7 @@ pub(super) struct Index {
     /// The segment that is written.
     number: u64,
     segments: BTreeMap<u64, Sealed>,
+    shrinks: u64,
 }
 
 /// A sealed segment.
@@ -85,6 +99,12 @@ struct Sealed {
     /// How many queues have records there that are needed, and how long their blocks are.
     runs: usize,
     bytes: u64,
+    /// The length of the blocks that are no longer needed.
+    dead_bytes: u64,
+    /// The free space that the last attempt to compact it would have needed.
+    room_needed: u64,
+    /// It has unreadable bytes that may be live, so it is neither deleted nor rewritten.
+    is_pinned: bool,
 }
 
 /// Where a position was found.
@@ -98,7 +118,7 @@ pub(super) enum Place {
 impl Index {
     /// An index in which this segment is written.
     pub(super) fn new(number: u64) -> Self {
-        Self { queues: HashMap::new(), number, segments: BTreeMap::new() }
+        Self { queues: HashMap::new(), number, segments: BTreeMap::new(), shrinks: 0 }
     }
 
     /// A block was written to the active segment.
@@ -135,15 +155,20 @@ impl Index {
     /// Adds a sealed segment behind those that are there.
     pub(super) fn add(&mut self, segment: u64, length: u64, runs: Runs) {
         let bytes = runs.iter().map(|(_, run)| u64::from(run.bytes)).sum();
-        self.segments.insert(segment, Sealed { length, runs: runs.len(), bytes });
+        self.segments
+            .insert(segment, Sealed { length, runs: runs.len(), bytes, ..Sealed::default() });
         for (key, run) in runs {
             self.queues.entry(key).or_default().sealed.push_back(run);
         }
     }
 
-    /// The sealed segments of which less than a quarter is needed.
-    pub(super) fn sparse(&self) -> Vec<u64> {
-        let is_sparse = |sealed: &Sealed| sealed.bytes * 4 + HEADS_BYTES < sealed.length;
+    /// The sealed segments of which less than a quarter is needed; on a full disk, also those of which a
+    /// quarter is dead.
+    pub(super) fn sparse(&self, is_full: bool) -> Vec<u64> {
+        let is_sparse = |sealed: &Sealed| {
+            sealed.bytes * 4 + HEADS_BYTES < sealed.length
+                || (is_full && sealed.length > 0 && sealed.dead_bytes * 4 > sealed.length)
+        };
         let sparse = self.segments.iter().filter(|(_, sealed)| is_sparse(sealed));
         sparse.map(|(segment, _)| *segment).collect()
     }
@@ -161,6 +186,15 @@ impl Index {
 
     /// A sealed segment was written anew, with these runs in place of those it had.
     pub(super) fn replace(&mut self, segment: u64, length: u64, runs: Runs) {
+        self.relocate(segment, runs);
+        self.shrinks += 1;
+        if let Some(sealed) = self.segments.get_mut(&segment) {
+            (sealed.length, sealed.dead_bytes) = (length, 0);
+        }
+    }
+
+    /// A sealed segment's blocks have moved.
+    pub(super) fn relocate(&mut self, segment: u64, runs: Runs) {
         let mut bytes = 0;
         for (key, run) in runs {
             let sealed = self.queues.get_mut(&key).into_iter().flat_map(|it| &mut it.sealed);
@@ -170,7 +204,7 @@ impl Index {
             }
         }
         if let Some(sealed) = self.segments.get_mut(&segment) {
-            (sealed.length, sealed.bytes) = (length, bytes);
+            sealed.bytes = bytes;
         }
     }
 
@@ -181,15 +215,37 @@ impl Index {
         }
     }
 
+    /// Keeps a sealed segment even when none of its known blocks is needed.
+    pub(super) fn pin(&mut self, segment: u64) {
+        self.leave(segment);
+        self.segments.entry(segment).and_modify(|sealed| sealed.is_pinned = true);
+    }
+
+    pub(super) fn room_needed(&self, segment: u64) -> u64 {
+        self.segments.get(&segment).map_or(0, |sealed| sealed.room_needed)
+    }
+
+    pub(super) fn set_room_needed(&mut self, segment: u64, bytes: u64) {
+        self.segments.entry(segment).and_modify(|sealed| sealed.room_needed = bytes);
+    }
+
+    /// How many times a segment was deleted or rewritten.
+    pub(super) fn shrinks(&self) -> u64 {
+        self.shrinks
+    }
+
+    /// The bytes of blocks that sealing and rewriting the active segment would drop.
+    pub(super) fn active_dead_bytes(&self, begin: impl Fn(Key) -> Option<u64>) -> u64 {
+        let dead = self.queues.iter().filter(|(key, places)| places.is_active_dead(begin(**key)));
+        dead.flat_map(|(_, places)| &places.active).map(|entry| u64::from(entry.bytes)).sum()
+    }
+
     /// Whether nothing that is needed lies in the active segment. `begin` says where a queue
     /// begins; a queue that there is not any more needs nothing.
     pub(super) fn is_active_unneeded(&self, begin: impl Fn(Key) -> Option<u64>) -> bool {
-        self.queues.iter().all(|(key, places)| {
-            places
-                .active
-                .last()
-                .is_none_or(|last| begin(*key).is_none_or(|begin| last.end <= begin))
-        })
+        self.queues
+            .iter()
+            .all(|(key, places)| places.active.is_empty() || places.is_active_dead(begin(*key)))
     }
 
     /// Forgets the runs that no group needs; returns the segments that hold nothing else.
@@ -202,18 +258,22 @@ impl Index {
                 if let Some(sealed) = self.segments.get_mut(&run.segment) {
                     sealed.runs -= 1;
                     sealed.bytes -= u64::from(run.bytes);
+                    sealed.dead_bytes += u64::from(run.bytes);
+                    sealed.room_needed = 0;
                 }
                 places.sealed.pop_front();
             }
             begin.is_some() || !places.active.is_empty()
         });
-        let unneeded = self.segments.iter().filter(|(_, sealed)| sealed.runs == 0);
+        let unneeded =
+            self.segments.iter().filter(|(_, sealed)| sealed.runs == 0 && !sealed.is_pinned);
         unneeded.map(|(segment, _)| *segment).collect()
     }
 
     /// A segment's files are gone.
     pub(super) fn remove(&mut self, segment: u64) {
         self.segments.remove(&segment);
+        self.shrinks += 1;
     }
 }
 
@@ -225,8 +285,9 @@ pub(super) fn select(entries: &[Entry], from: u64, end: u64) -> &[Entry] {
     let Some(one) = entries.first().filter(|one| one.end <= end) else { return &[] };
     let follows = |pair: &&[Entry]| {
         let (last, next) = (&pair[0], &pair[1]);
+        // After an interrupted compaction, positions may be out of order.
         next.end <= end
-            && next.at - (last.at + last.bytes) <= GAP_BYTES
+            && next.at.checked_sub(last.at + last.bytes).is_some_and(|gap| gap <= GAP_BYTES)
             && next.at + next.bytes - one.at <= READ_BYTES
     };
     &entries[..1 + entries.windows(2).take_while(follows).count()]

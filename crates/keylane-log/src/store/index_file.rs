@@ -18,15 +18,15 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut};
 
 use super::frame::Segment;
-use super::index::{Entries, Entry, Key, Run, Runs};
+use super::index::{Entries, Entry, Key, Lists, Run, Runs};
 use super::segment::index_name;
-use crate::disk::{Disk, DiskFile};
+use crate::disk::{self, Disk, DiskFile};
 
 const MAGIC: &[u8; 4] = b"KLI2";
 const RUN_BYTES: usize = 28;
 const ENTRY_BYTES: usize = 16;
 
-fn crc(segment: Segment, length: u64, runs: &[u8]) -> u32 {
+pub(super) fn crc(segment: Segment, length: u64, runs: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     crc.update(&segment.identity.to_le_bytes());
     crc.update(&segment.number.to_le_bytes());
@@ -48,14 +48,40 @@ pub(super) fn write(
     if file.and_then(|file| file.write_at(&bytes, 0)).is_ok() {
         return runs;
     }
-    let kept = runs.into_iter().zip(queues).map(|((key, run), (_, entries))| {
-        (key, Run { entries: Entries::Kept(Arc::from(*entries)), ..run })
-    });
-    kept.collect()
+    drop(disk.remove(&index_name(segment.number)));
+    in_memory(segment.number, queues)
+}
+
+/// Runs that need no index file.
+pub(super) fn in_memory(segment: u64, queues: &[(Key, &[Entry])]) -> Runs {
+    let run = |&(key, entries): &(Key, &[Entry])| {
+        let end = entries.last().map_or(0, |last| last.end);
+        let bytes = entries.iter().map(|entry| entry.bytes).sum();
+        (key, Run { segment, end, bytes, entries: Entries::Kept(entries.into()) })
+    };
+    queues.iter().map(run).collect()
+}
+
+/// The runs of a segment of this length; `None`: its index file is missing or damaged.
+pub(super) fn read(disk: &dyn Disk, segment: Segment, length: u64) -> io::Result<Option<Runs>> {
+    let file = disk::open(disk, &index_name(segment.number))?;
+    file.map_or(Ok(None), |file| runs(segment, length, &*file))
+}
+
+/// All intact entries of a segment's index file.
+pub(super) fn read_lists(disk: &dyn Disk, segment: Segment, length: u64) -> io::Result<Lists> {
+    let mut lists = Lists::new();
+    let Some(file) = disk::open(disk, &index_name(segment.number))? else { return Ok(lists) };
+    for (key, run) in runs(segment, length, &*file)?.unwrap_or_default() {
+        if let Entries::Stored { at, count, crc } = run.entries {
+            lists.extend(entries(&*file, (at, count, crc))?.map(|found| (key, found.to_vec())));
+        }
+    }
+    Ok(lists)
 }
 
 /// The file's content, and the runs that it holds.
-fn encode(segment: Segment, length: u64, queues: &[(Key, &[Entry])]) -> (Vec<u8>, Runs) {
+pub(super) fn encode(segment: Segment, length: u64, queues: &[(Key, &[Entry])]) -> (Vec<u8>, Runs) {
     let count = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
     let (mut head, mut all, mut runs) = (Vec::new(), Vec::new(), Vec::new());
     head.put_u32_le(count(queues.len()));
@@ -124,10 +150,10 @@ pub(super) fn entries(
     file: &dyn DiskFile,
     (at, count, crc): (u64, u32, u32),
 ) -> io::Result<Option<Arc<[Entry]>>> {
-    let mut bytes = vec![0; count as usize * ENTRY_BYTES];
-    if at + bytes.len() as u64 > file.length()? {
+    if at + u64::from(count) * ENTRY_BYTES as u64 > file.length()? {
         return Ok(None);
     }
+    let mut bytes = vec![0; count as usize * ENTRY_BYTES];
     file.read_at(&mut bytes, at)?;
     if crc32fast::hash(&bytes) != crc {
         return Ok(None);
@@ -137,5 +163,7 @@ pub(super) fn entries(
         at: entry.get_u32_le(),
         bytes: entry.get_u32_le(),
     };
-    Ok(Some(bytes.chunks(ENTRY_BYTES).map(entry).collect()))
+    let entries: Arc<[Entry]> = bytes.chunks(ENTRY_BYTES).map(entry).collect();
+    let fits = entries.iter().all(|entry| entry.at.checked_add(entry.bytes).is_some());
+    Ok((fits && entries.is_sorted_by_key(|entry| entry.end)).then_some(entries))
 }

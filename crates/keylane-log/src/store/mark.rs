@@ -32,6 +32,20 @@ pub(super) struct Mark {
 }
 
 impl Mark {
+    pub(super) fn is_of_boot(&self, boot: [u8; 16]) -> bool {
+        self.boot == boot && boot != [0; 16]
+    }
+
+    /// Whether a reboot since this mark may have taken acknowledged writes.
+    pub(super) fn may_have_lost_writes(&self, boot: [u8; 16]) -> bool {
+        !self.is_closed && !self.is_of_boot(boot) && self.fsync != Fsync::EveryBatch
+    }
+
+    /// A new file with this mark.
+    pub(super) fn file_content(&self, identity: u128) -> Vec<u8> {
+        [self.encode(identity, 1), self.encode(identity, 0)].concat()
+    }
+
     fn encode(&self, identity: u128, turn: u64) -> Vec<u8> {
         let mut copy = Vec::with_capacity(COPY_BYTES);
         copy.put_slice(MAGIC);
@@ -88,6 +102,25 @@ pub(super) fn read(disk: &dyn Disk, identity: u128) -> io::Result<Option<Mark>> 
     Ok(copies.max_by_key(|(turn, _)| *turn).map(|(_, mark)| mark))
 }
 
+/// Finds an identity that gives the same checksums as the log's, when no file head is left to name it.
+///
+/// Every checksum starts with the identity, so only the 32-bit CRC state after it matters. A CRC is
+/// linear: Gaussian elimination solves for 32 bits with one copy of the mark, and the other confirms.
+pub(super) fn derive_identity(disk: &dyn Disk) -> io::Result<Option<u128>> {
+    let bytes = disk::read(disk, FILE)?.unwrap_or_default();
+    let Some((first, second)) = bytes.split_at_checked(COPY_BYTES) else { return Ok(None) };
+    let mut fields = &first[4..];
+    let (stored, zero) = (fields.get_u32_le(), crc(0, fields));
+    // A row is a change of the checksum, and the identity bits that cause it.
+    let reduce = |row: (u32, u128), by: &(u32, u128)| row.min((row.0 ^ by.0, row.1 ^ by.1));
+    let mut basis = Vec::new();
+    for bit in 0..32 {
+        basis.push(basis.iter().fold((crc(1 << bit, fields) ^ zero, 1 << bit), reduce));
+    }
+    let (_, identity) = basis.iter().fold((stored ^ zero, 0), reduce);
+    Ok(Mark::decode(identity, second).map(|_| identity))
+}
+
 /// The file, open to be written.
 #[derive(Debug)]
 pub(super) struct MarkFile {
@@ -102,8 +135,7 @@ impl MarkFile {
     pub(super) fn begin(disk: &dyn Disk, identity: u128, mark: Mark) -> io::Result<Self> {
         let bytes = disk::read(disk, FILE)?.unwrap_or_default();
         if bytes.len() != 2 * COPY_BYTES {
-            let copies = [mark.encode(identity, 1), mark.encode(identity, 0)].concat();
-            disk::replace(disk, FILE, &copies)?;
+            disk::replace(disk, FILE, &mark.file_content(identity))?;
         }
         let copies = bytes.chunks(COPY_BYTES).filter_map(|copy| Mark::decode(identity, copy));
         let turn = copies.map(|(turn, _)| turn).max().unwrap_or(1);

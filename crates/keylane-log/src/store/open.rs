@@ -1,36 +1,35 @@
-//! Opening: the newest segment is read from its beginning, which has the state; of the others, their
-//! index files.
+//! The writing half of opening, after `load.rs` has accepted the files: crash recovery.
 //!
-//! What lies before the mark was on the disk: where it cannot be read, that is damage. Behind it the
-//! first frame that is not whole is where a crash tore the stream; it is cut off there.
-//!
-//! Where records may be missing that were acknowledged, every queue goes on behind a gap ([`GAP`]), so
-//! that no offset is given to two records: programs compare offsets to know a repetition.
+//! A torn tail is quarantined before it is cut off. If acknowledged records may be missing, every queue
+//! continues after a gap ([`GAP`]), so that no offset is reused: programs deduplicate by offset.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use keylane_source::QueueId;
 use parking_lot::Condvar;
 
-use super::frame::{Check, Frame, Scanner, Segment};
-use super::index::{Entry, Index, Key, Runs};
+use super::frame::Segment;
+use super::index::borrow;
+use super::inventory::Inventory;
+use super::load::{Loaded, Sealed, Tail};
 use super::mark::{self, Mark, MarkFile};
+use super::quarantine::{self, Extent};
 use super::read::Cache;
-use super::segment::{
-    FRAMES_AT, NEW, RESERVE, begin, frames, index_name, reserve, segment_name, segment_of,
-};
+use super::segment::{NEW, RESERVE, REWRITTEN, begin, frames, reserve, segment_name, segment_of};
 use super::sync::{Synced, Tip, write_again};
-use super::tables::{Change, Tables};
+use super::tables::Change;
 use super::write::Writer;
-use super::{Store, index_file};
-use crate::disk::Disk;
-use crate::error::Kind;
+use super::{Store, checkpoint, index_file, repair};
+use crate::disk::{self, Disk};
+use crate::error::{Kind, failed};
+use crate::report::{Finding, Report};
 use crate::{Error, Fsync};
 
 /// More records than can be missing of a queue. They were all in the newest segment: it is shorter than
 /// 4 GiB, and a record takes a byte at least.
-const GAP: u64 = 1 << 32;
+pub(super) const GAP: u64 = 1 << 32;
 
 /// What a store is told about the process that opens it.
 #[derive(Debug, Clone, Copy)]
@@ -38,8 +37,6 @@ pub(crate) struct Life {
     pub(crate) fsync: Fsync,
     /// This start of the machine; zeros where that is not known.
     pub(crate) boot: [u8; 16],
-    /// Leaves out what is damaged, where the log would not open otherwise.
-    pub(crate) repair: bool,
     pub(crate) segment_bytes: u32,
 }
 
@@ -48,59 +45,42 @@ pub(crate) fn is_store_file(name: &str) -> bool {
     name.starts_with("segment") || name.starts_with("index-") || name == mark::FILE
 }
 
-fn failed(doing: impl Into<String>) -> impl FnOnce(io::Error) -> Error {
-    move |error| Error::foreign(Kind::of(&error), doing, error)
-}
-
-/// The newest segment, as it is read.
-struct Newest {
-    /// How far it was read.
-    tip: Tip,
-    tables: Tables,
-    index: Index,
-    power_loss: Option<Fsync>,
-    /// Something that had been on the disk was left out.
-    is_repaired: bool,
-}
-
 impl Store {
     /// Opens the store, or creates one where there are no files of one. With it comes the policy
     /// under which it was written when the machine went down, if that may have taken something.
-    pub(crate) fn open(disk: Arc<dyn Disk>, life: &Life) -> Result<(Self, Option<Fsync>), Error> {
-        let names = disk.list().map_err(failed("list the folder"))?;
-        let number = |name: &String| name.strip_prefix("segment-")?.parse().ok();
-        let mut numbers: Vec<u64> = names.iter().filter_map(number).collect();
-        numbers.sort_unstable();
-        let newest = match numbers.pop() {
-            Some(newest) => newest,
-            None if names.iter().any(|name| name == mark::FILE) => {
-                return Err(Error::damaged("every segment is missing"));
-            }
-            None => create(&*disk).map_err(failed("create the first segment"))?,
-        };
-        let Newest { tip, tables, mut index, power_loss, is_repaired } =
-            Newest::read(&*disk, newest, life)?;
-        let identity = tip.segment.identity;
-        for number in numbers {
-            let segment = Segment { identity, number };
-            let runs = read_sealed(&*disk, segment)
-                .map_err(failed(format!("read {}", segment_name(number))))?;
-            // One in which nothing can be read is kept, for a repair by hand.
-            if let Some((length, runs)) = runs {
-                index.add(number, length, runs);
-            }
+    pub(crate) fn open(
+        disk: Arc<dyn Disk>,
+        life: &Life,
+        report: &mut Report,
+    ) -> Result<(Self, Option<Fsync>), Error> {
+        let list = || Inventory::read(&*disk).map_err(failed("read the log's files"));
+        let mut files = list()?;
+        if files.is_new() {
+            create(&*disk, files.segment(1)).map_err(failed("create the first segment"))?;
+            files = list()?;
         }
-        let mark = Mark {
-            segment: newest,
-            position: tip.position,
-            boot: life.boot,
-            fsync: life.fsync,
-            is_closed: false,
-        };
-        let part_bytes = life.segment_bytes / 16;
-        let full = reserve(&*disk, part_bytes).err();
-        let full = full.map(failed("keep room for commits"));
-        let mark = MarkFile::begin(&*disk, identity, mark).map_err(failed("write the mark"))?;
+        let mut loaded = Loaded::read(&*disk, &files, life.boot)?;
+        loaded.remove_leftovers(&*disk, report).map_err(failed("remove temporary files"))?;
+        loaded.recover_tail(&*disk, report)?;
+        let (segment, position) = (loaded.tip.segment.number, loaded.tip.position);
+        let mark = Mark { segment, position, boot: life.boot, fsync: life.fsync, is_closed: false };
+        let mark = with_reserve(&*disk, || MarkFile::begin(&*disk, files.identity, mark))
+            .map_err(failed("write the mark"))?;
+        loaded.index_sealed(&*disk, &files, report);
+        let power_loss = loaded.power_loss;
+        let store = Self::new(disk, loaded, mark, life.segment_bytes);
+        if files.checkpoint.position != (segment, position) {
+            store.checkpoint();
+        }
+        if let Err(error) = reserve(&*store.disk, life.segment_bytes / 16) {
+            let error = failed("reserve space for commits")(error);
+            store.give_up_reserve(&mut store.writer.lock(), error);
+        }
+        Ok((store, power_loss))
+    }
+
+    fn new(disk: Arc<dyn Disk>, loaded: Loaded, mark: MarkFile, segment_bytes: u32) -> Self {
+        let Loaded { tip, tables, index, .. } = loaded;
         let synced = Synced {
             tip: tip.clone(),
             position: tip.position,
@@ -109,17 +89,18 @@ impl Store {
             has_failed: false,
         };
         let writer = Writer {
-            seal_at: tip.position.max(life.segment_bytes.into()),
-            segment_bytes: life.segment_bytes,
-            part_bytes,
+            seal_at: tip.position.max(segment_bytes.into()),
+            segment_bytes,
+            part_bytes: segment_bytes / 16,
             tip,
             is_torn: false,
             has_new_name: false,
-            full: full.clone(),
+            full: None,
             buffer: Vec::new(),
         };
-        let store = Self {
+        Self {
             disk,
+            identity: writer.tip.segment.identity,
             writer: writer.into(),
             tables: tables.into(),
             index: index.into(),
@@ -129,186 +110,134 @@ impl Store {
             cache: Cache::default().into(),
             rewriting: Default::default(),
             cleaning: Default::default(),
+            checkpointing: Default::default(),
             is_unwell: false.into(),
-            trouble: full.into(),
+            trouble: None.into(),
             stopped: Default::default(),
-        };
-        if is_repaired {
-            // Sealed, it may have damage; the next one begins with the whole state.
-            store.seal(&mut store.writer.lock())?;
         }
-        Ok((store, power_loss))
     }
 
     /// Forces everything to the disk, and says there that this was the end.
     pub(crate) fn close(&self) {
         if self.force_all().is_ok() {
             self.mark.lock().close();
+            self.checkpoint();
         }
     }
 }
 
 /// The first segment of a new log.
-fn create(disk: &dyn Disk) -> io::Result<u64> {
-    let file = disk.create(NEW)?;
-    let segment = Segment { identity: new_identity(), number: 1 };
-    begin(&*file, segment, &Change::default())?;
-    file.sync()?;
-    disk.rename(NEW, &segment_name(1))?;
-    disk.sync_names()?;
-    Ok(1)
+fn create(disk: &dyn Disk, segment: Segment) -> io::Result<()> {
+    disk::write_new(disk, NEW, |file| begin(file, segment, &Change::default()).map(drop))?;
+    disk.rename(NEW, &segment_name(segment.number))?;
+    disk.sync_names()
 }
 
-/// 128 bits from the keys that the standard library draws for its hash maps.
-fn new_identity() -> u128 {
-    use std::hash::{BuildHasher, RandomState};
-    let half = |n: u8| u128::from(RandomState::new().hash_one(n));
-    half(0) << 64 | half(1)
+/// Runs `write`, and once more without the reserve if the disk is full.
+fn with_reserve<T>(disk: &dyn Disk, write: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    match write() {
+        Err(error) if Kind::of(&error) == Kind::Full && disk.remove(RESERVE).is_ok() => write(),
+        written => written,
+    }
 }
 
-impl Newest {
-    fn read(disk: &dyn Disk, number: u64, life: &Life) -> Result<Self, Error> {
-        let name = segment_name(number);
-        let doing = || failed(format!("read {name}"));
-        let damaged = |what: String| Error::damaged(format!("{name}: {what}"));
-        let file = disk.open(&name).map_err(doing())?;
-        let segment = segment_of(&*file).map_err(doing())?.filter(|it| it.number == number);
-        let segment =
-            segment.ok_or_else(|| damaged("its head is damaged, or it is another file".into()))?;
-        let mark = mark::read(disk, segment.identity).map_err(failed("read the mark"))?;
-        if let Some(mark) = mark.filter(|mark| mark.segment > number && !life.repair) {
-            let missing = segment_name(mark.segment);
-            return Err(Error::damaged(format!("{missing} is missing, the newest one")));
+impl Loaded {
+    /// Removes the temporary files of an earlier process, which may be what fills the disk.
+    fn remove_leftovers(&self, disk: &dyn Disk, report: &mut Report) -> io::Result<()> {
+        // An unfinished rewrite is redundant only while its original is there.
+        if let Some(file) = disk::open(disk, REWRITTEN)?
+            && let Some(copy) = segment_of(&*file)?
+            && !self.sealed.iter().any(|(number, _, sealed)| {
+                *number == copy.number && !matches!(sealed, Sealed::Damaged(_))
+            })
+        {
+            let extent = Extent::whole(disk, REWRITTEN)?;
+            extent.move_file(disk)?;
+            report.findings.push(extent.finding());
+            report.is_applied = true;
         }
-        let forced = mark.filter(|mark| mark.segment == number).map_or(0, |mark| mark.position);
-        let same_boot = mark.is_some_and(|mark| mark.boot == life.boot && life.boot != [0; 16]);
+        let temporary = [NEW, REWRITTEN, quarantine::NEW, &format!("{}.new", checkpoint::FILE)];
+        let is_temporary =
+            |name: &&String| temporary.contains(&&***name) || repair::is_staged(name);
+        disk.list()?.iter().filter(is_temporary).try_for_each(|name| disk.remove(name))
+    }
 
-        let mut scanner = Scanner::new(&*file, segment).map_err(doing())?;
-        let first = scanner.frame(FRAMES_AT, Check::Heads).map_err(doing())?;
-        let first = first.ok_or_else(|| damaged("the state at its beginning is damaged".into()))?;
-        let begin = first.end;
-        let mut newest = Self {
-            tip: Tip { file: Arc::clone(&file), segment, position: begin, written: 0 },
-            tables: Tables::default(),
-            index: Index::new(number),
-            power_loss: None,
-            is_repaired: false,
-        };
-        newest.take(first)?;
-        let is_cut = newest.scan(&mut scanner, forced, same_boot, life.repair)?;
-        let position = newest.tip.position;
-        if position < forced && !life.repair {
-            return Err(damaged(format!(
-                "it is damaged at position {position}, and had come to {forced}; \
-                 `Options::repair` leaves out what cannot be read"
-            )));
+    /// Removes the tail, writes a gap if one is needed, and syncs the newest segment.
+    fn recover_tail(&mut self, disk: &dyn Disk, report: &mut Report) -> Result<(), Error> {
+        let Tip { file, segment, position, .. } = self.tip.clone();
+        let name = segment_name(segment.number);
+        let doing = || failed(format!("recover the end of {name}"));
+        // An earlier process may have failed to sync, and the system forgotten it: so the cut and the
+        // unsynced writes are repeated.
+        if matches!(self.tail, Tail::Torn { .. }) {
+            self.quarantine_tail(disk, report).map_err(doing())?;
+        } else {
+            file.cut(position).map_err(doing())?;
         }
-        let may_lack =
-            |mark: &Mark| !mark.is_closed && !same_boot && mark.fsync != Fsync::EveryBatch;
-        newest.power_loss = mark.filter(|mark| is_cut || may_lack(mark)).map(|mark| mark.fsync);
-        // Segments that a repair goes on without count, too.
-        let missing = mark.map_or(0, |mark| mark.segment.saturating_sub(number));
-        let is_damaged = is_cut || newest.is_repaired || position < forced || missing > 0;
-        // An earlier process may have failed to force it to the disk, and the system forgotten it: so
-        // all of it is done again, the cut too.
-        file.cut(position).map_err(doing())?;
-        if is_damaged || mark.is_none_or(|mark| may_lack(&mark)) {
-            newest.leave_gaps(disk, GAP.saturating_mul(1 + missing))?;
+        if self.needs_gap && !self.tables.ends.is_empty() {
+            // The mark is written later: a crash in between leaves another gap.
+            let change = self.tables.skip(GAP);
+            let frame = segment.encode(position, change.bytes(), &[]);
+            with_reserve(disk, || file.write_at(&frame, position)).map_err(doing())?;
+            self.tip.position += frame.len() as u64;
+            self.tables.apply(change.bytes())?;
+            report.findings.push(Finding::OffsetGap { width: GAP });
+            report.is_applied = true;
         }
-        write_again(&newest.tip, forced.clamp(begin, position))
+        file.cut(self.tip.position)
+            .and_then(|()| write_again(&self.tip, self.synced))
             .and_then(|_| file.sync())
             .and_then(|()| disk.sync_names())
-            .map_err(failed(format!("force {name} to the disk")))?;
-        Ok(newest)
+            .map_err(doing())
     }
 
-    /// Takes frame after frame, up to the first one that is not there. True: others follow behind it.
-    fn scan(
-        &mut self,
-        scanner: &mut Scanner<'_>,
-        forced: u64,
-        same_boot: bool,
-        repair: bool,
-    ) -> Result<bool, Error> {
-        let doing = format!("read {}", segment_name(self.tip.segment.number));
-        let wrong = |error: io::Error| Error::foreign(Kind::of(&error), doing.clone(), error);
-        while self.tip.position < scanner.length {
-            let at = self.tip.position;
-            let was_forced = at < forced;
-            let check = if was_forced { Check::Heads } else { Check::Everything };
-            if let Some(frame) = scanner.frame(at, check).map_err(wrong)? {
-                self.take(frame)?;
-                continue;
-            }
-            let Some(next) = scanner.next_frame(at + 1).map_err(wrong)? else { return Ok(false) };
-            // What a dead process has written is there: with others behind it this is a damaged frame,
-            // and no torn end.
-            let damaged = same_boot.then(|| scanner.frame(at, Check::Heads));
-            match damaged.transpose().map_err(wrong)?.flatten() {
-                Some(frame) => self.take(frame)?,
-                None if was_forced && repair => {
-                    (self.tip.position, self.is_repaired) = (next, true);
-                }
-                None => return Ok(true),
-            }
-        }
-        Ok(false)
-    }
-
-    /// Writes that every queue goes on behind a gap. The mark is written later: a crash in between
-    /// leaves another gap.
-    fn leave_gaps(&mut self, disk: &dyn Disk, width: u64) -> Result<(), Error> {
-        let change = self.tables.skip(width);
-        if change.bytes().is_empty() {
-            return Ok(());
-        }
+    /// Preserves and reports the tail, and replaces it with a stub that still counts as torn. So a
+    /// crash before the gap is written neither forgets the gap nor revives a frame.
+    fn quarantine_tail(&self, disk: &dyn Disk, report: &mut Report) -> io::Result<()> {
         let Tip { file, segment, position, .. } = &self.tip;
-        let (front, back) = segment.frame(*position, change.bytes(), &[]);
-        let frame = [front, back].concat();
-        let mut written = file.write_at(&frame, *position);
-        if written.as_ref().is_err_and(|error| Kind::of(error) == Kind::Full) {
-            drop(disk.remove(RESERVE));
-            written = file.write_at(&frame, *position);
-        }
-        written.map_err(failed("write where the queues go on after a power failure"))?;
-        self.tip.position += frame.len() as u64;
-        self.tables.apply(change.bytes())
-    }
-
-    fn take(&mut self, frame: Frame) -> Result<(), Error> {
-        for (header, at) in &frame.blocks {
-            let queues = self.tables.ends.get_mut(&header.topic);
-            // Of a deleted topic there may be blocks, and no queues.
-            if let Some(end) = queues.and_then(|queues| queues.get_mut(header.queue as usize)) {
-                (end.offset, end.timestamp_max) = (header.end(), header.timestamp_max);
-                self.index.push((header.topic, header.queue), Entry::new(header, *at));
+        let extent = Extent::new(disk, &segment_name(segment.number), *position..file.length()?)?;
+        with_reserve(disk, || extent.preserve(disk))?;
+        report.findings.push(extent.finding());
+        report.is_applied = true;
+        let mut ends = BTreeMap::new();
+        frames(&**file, *segment, |frame| {
+            let blocks = frame.blocks.iter().filter(|(_, at)| at > position);
+            ends.extend(blocks.map(|(header, _)| ((header.topic, header.queue), header.end())));
+        })?;
+        for ((topic, queue), end) in ends {
+            let kept = self.tables.ends.get(&topic).and_then(|ends| ends.get(queue as usize));
+            if let Some((kept, topic)) = kept.zip(self.tables.topic(topic)) {
+                let reason = "they follow a torn write and are quarantined";
+                report.add_lost(QueueId::new(&topic.name, queue), kept.offset..end, reason);
             }
         }
-        self.tip.position = frame.end;
-        self.tables.apply(&frame.state)
+        file.write_at(&[0], *position)?;
+        file.sync()?;
+        file.cut(position + 1)?;
+        file.sync()
     }
-}
 
-/// Where the blocks of a sealed segment lie; `None`: nothing in it can be read.
-fn read_sealed(disk: &dyn Disk, segment: Segment) -> io::Result<Option<(u64, Runs)>> {
-    let file = disk.open(&segment_name(segment.number))?;
-    let length = file.length()?;
-    let stored = match disk.open(&index_name(segment.number)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        opened => index_file::runs(segment, length, &*opened?)?,
-    };
-    if let Some(runs) = stored {
-        return Ok(Some((length, runs)));
-    }
-    let mut queues: BTreeMap<Key, Vec<Entry>> = BTreeMap::new();
-    let mut is_readable = false;
-    frames(&*file, segment, |frame| {
-        is_readable = true;
-        for (header, at) in &frame.blocks {
-            let entries = queues.entry((header.topic, header.queue)).or_default();
-            entries.push(Entry::new(header, *at));
+    /// Adds the sealed segments to the index, and rebuilds missing index files.
+    fn index_sealed(&mut self, disk: &dyn Disk, files: &Inventory, report: &mut Report) {
+        for (number, length, sealed) in self.sealed.drain(..) {
+            let (segment, is_damaged) =
+                (files.segment(number), matches!(sealed, Sealed::Damaged(_)));
+            let runs = match sealed {
+                Sealed::Indexed(runs) => runs,
+                Sealed::Scanned(lists) if !files.is_compacting(number) => {
+                    index_file::write(disk, segment, length, &borrow(&lists))
+                }
+                // An index file would hide from the next open that the scan was incomplete.
+                Sealed::Scanned(lists) | Sealed::Damaged(lists) => {
+                    index_file::in_memory(number, &borrow(&lists))
+                }
+            };
+            self.index.add(number, length, runs);
+            if is_damaged {
+                self.index.pin(number);
+                let name = segment_name(number);
+                report.add_damaged(format!("{name} is damaged; it is kept until a repair"));
+            }
         }
-    })?;
-    let lists: Vec<_> = queues.iter().map(|(key, entries)| (*key, &entries[..])).collect();
-    Ok(is_readable.then(|| (length, index_file::write(disk, segment, length, &lists))))
+    }
 }

@@ -1,14 +1,15 @@
 //! Reading blocks: found in the index, read from their segment, several at a time where they lie
 //! close together. Few files are open at a time, and few of the indexes on the disk in memory.
 
-use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
+use super::cache::Clock;
 use super::index::{Entries, Entry, Key, Place, Run, select};
-use super::segment::{frames, index_name, segment_name, segment_of};
+use super::segment::{index_name, segment_name};
+use super::survey::Survey;
 use super::{Store, index_file};
 use crate::Error;
 use crate::disk::DiskFile;
@@ -16,6 +17,8 @@ use crate::disk::DiskFile;
 const FILES_MAX: usize = 8;
 /// Entries of sealed segments in memory: 16 MiB, and one run.
 const ENTRIES_MAX: usize = 1 << 20;
+/// The memory that a cached run takes beside its entries, counted in entries.
+const RUN_WEIGHT: usize = 6;
 
 /// A block as it was read, not yet checked.
 #[derive(Debug)]
@@ -25,29 +28,18 @@ pub(crate) struct StoredBlock {
     pub(crate) bytes: Bytes,
 }
 
-/// Segments that are open, and entries that were read. The newest ones stand at the end.
+/// Segments that are open, and entries that were read.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
-    files: VecDeque<(u64, Arc<dyn DiskFile>)>,
-    entries: VecDeque<Read>,
-}
-
-/// The entries of one queue in one segment.
-type Read = ((u64, Key), Arc<[Entry]>);
-
-/// Finds an element and makes it the newest one.
-fn take<K: PartialEq, V: Clone>(cached: &mut VecDeque<(K, V)>, key: &K) -> Option<V> {
-    let at = cached.iter().rposition(|(of, _)| of == key)?;
-    let found = cached.remove(at)?;
-    let value = found.1.clone();
-    cached.push_back(found);
-    Some(value)
+    files: Clock<u64, Arc<dyn DiskFile>, FILES_MAX>,
+    /// By segment and queue.
+    entries: Clock<(u64, Key), Arc<[Entry]>, ENTRIES_MAX>,
 }
 
 impl Cache {
     pub(super) fn forget(&mut self, segment: u64) {
-        self.files.retain(|(of, _)| *of != segment);
-        self.entries.retain(|((of, _), _)| *of != segment);
+        self.files.retain(|of| *of != segment);
+        self.entries.retain(|(of, _)| *of != segment);
     }
 }
 
@@ -102,16 +94,12 @@ impl Store {
     }
 
     pub(super) fn file(&self, segment: u64) -> Result<Arc<dyn DiskFile>, Error> {
-        if let Some(file) = take(&mut self.cache.lock().files, &segment) {
+        if let Some(file) = self.cache.lock().files.get(&segment) {
             return Ok(file);
         }
         let file = self.disk.open(&segment_name(segment));
         let file = file.map_err(|error| reading(segment, error))?;
-        let mut cache = self.cache.lock();
-        cache.files.push_back((segment, Arc::clone(&file)));
-        if cache.files.len() > FILES_MAX {
-            cache.files.pop_front();
-        }
+        self.cache.lock().files.insert(segment, Arc::clone(&file), 1);
         Ok(file)
     }
 
@@ -121,7 +109,7 @@ impl Store {
             Entries::Kept(entries) => return Ok(Arc::clone(entries)),
             Entries::Stored { at, count, crc } => (*at, *count, *crc),
         };
-        if let Some(entries) = take(&mut self.cache.lock().entries, &(run.segment, key)) {
+        if let Some(entries) = self.cache.lock().entries.get(&(run.segment, key)) {
             return Ok(entries);
         }
         let stored = match self.disk.open(&index_name(run.segment)) {
@@ -130,32 +118,29 @@ impl Store {
                 .and_then(|file| index_file::entries(&*file, (at, count, crc)))
                 .map_err(|error| reading(run.segment, error))?,
         };
-        let entries = match stored {
-            Some(entries) => entries,
-            None => self.find_entries(key, run.segment)?,
-        };
-        let mut cache = self.cache.lock();
-        cache.entries.push_back(((run.segment, key), Arc::clone(&entries)));
-        let mut count: usize = cache.entries.iter().map(|(_, entries)| entries.len()).sum();
-        while count > ENTRIES_MAX && cache.entries.len() > 1 {
-            count -= cache.entries.pop_front().map_or(0, |(_, entries)| entries.len());
+        match stored {
+            Some(entries) => Ok(self.cache_entries(run.segment, key, entries)),
+            None => self.find_entries(key, run.segment),
         }
-        Ok(entries)
+    }
+
+    fn cache_entries(&self, segment: u64, key: Key, entries: Arc<[Entry]>) -> Arc<[Entry]> {
+        let weight = RUN_WEIGHT + entries.len();
+        self.cache.lock().entries.insert((segment, key), Arc::clone(&entries), weight);
+        entries
     }
 
     /// The same from the segment itself, where the index file is damaged.
     fn find_entries(&self, key: Key, segment: u64) -> Result<Arc<[Entry]>, Error> {
-        let file = self.file(segment)?;
-        let mut entries = Vec::new();
-        let read = segment_of(&*file).and_then(|found| match found {
-            None => Ok(()),
-            Some(found) => frames(&*file, found, |frame| {
-                let blocks = frame.blocks.iter().filter(|(of, _)| (of.topic, of.queue) == key);
-                entries.extend(blocks.map(|(header, at)| Entry::new(header, *at)));
-            }),
-        });
-        read.map_err(|error| reading(segment, error))?;
-        Ok(entries.into())
+        let survey = Survey::read(&*self.file(segment)?, self.segment(segment), |_| {});
+        let survey = survey.map_err(|error| reading(segment, error))?;
+        let mut lists = survey.lists(true);
+        let wanted = lists.remove(&key).unwrap_or_default();
+        // A complete scan serves the other queues too, instead of one scan for each.
+        for (key, entries) in lists.into_iter().filter(|_| survey.unframed.is_empty()) {
+            self.cache_entries(segment, key, entries.into());
+        }
+        Ok(self.cache_entries(segment, key, wanted.into()))
     }
 }
 

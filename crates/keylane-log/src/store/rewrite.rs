@@ -11,16 +11,15 @@ use bytes::Bytes;
 
 use super::Store;
 use super::frame::{HEAD_BYTES, Segment};
-use super::index::Entry;
+use super::index::{Entry, Lists, borrow};
 use super::index_file;
-use super::segment::{begin, segment_name};
+use super::segment::{REWRITTEN, begin, compacting_name, segment_name};
 use super::tables::Change;
 use crate::Error;
 use crate::block::Block;
-use crate::disk::DiskFile;
-use crate::error::Kind;
+use crate::disk::{self, DiskFile};
+use crate::error::{Kind, failed};
 
-const REWRITTEN: &str = "segment.rewritten";
 /// How long a frame becomes, but for one block more.
 const FRAME_BYTES: usize = 256 << 10;
 
@@ -47,8 +46,7 @@ impl Copy {
     }
 
     fn write(&mut self) -> io::Result<()> {
-        let (front, back) = self.segment.frame(self.position, &[], &self.blocks);
-        let frame = [&front[..], &self.blocks.concat(), &back].concat();
+        let frame = self.segment.encode(self.position, &[], &self.blocks);
         self.file.write_at(&frame, self.position)?;
         self.position += frame.len() as u64;
         self.blocks.clear();
@@ -58,41 +56,58 @@ impl Copy {
 }
 
 impl Store {
-    /// Writes a segment anew. One with damage stays as it is.
+    /// Shrinks a segment to its live blocks, in place if a copy does not fit. One with damage stays as
+    /// it is.
     pub(super) fn rewrite(&self, number: u64) -> Result<(), Error> {
-        let failed = |error: io::Error| {
-            let doing = format!("write {} anew", segment_name(number));
-            Error::foreign(Kind::of(&error), doing, error)
-        };
-        let identity = self.writer.lock().tip.segment.identity;
-        let segment = Segment { identity, number };
-        let file = self.disk.create(REWRITTEN).map_err(failed)?;
-        let position = begin(&*file, segment, &Change::default()).map_err(failed)?;
-        let mut copy = Copy { file, segment, position, blocks: Vec::new(), bytes: 0 };
-        let mut queues = Vec::new();
+        let mut live = Lists::new();
         let runs = self.index.read().runs_of(number);
         for (key, run) in runs {
-            let mut entries = Vec::new();
-            for entry in &*self.entries(key, &run)? {
-                let mut bytes = vec![0; entry.bytes as usize];
-                let read = self.file(number)?.read_at(&mut bytes, entry.at.into());
-                let block = Bytes::from(bytes);
-                if read.is_err() || Block::decode(block.clone()).is_err() {
-                    self.index.write().leave(number);
-                    return Ok(());
-                }
-                let at = copy.add(block).map_err(failed)?;
-                entries.push(Entry { at: u32::try_from(at).unwrap_or(u32::MAX), ..*entry });
+            let entries = self.entries(key, &run)?;
+            if entries.iter().map(|entry| u64::from(entry.bytes)).sum::<u64>() < run.bytes.into() {
+                self.index.write().leave(number);
+                return Ok(());
             }
-            queues.push((key, entries));
+            live.insert(key, entries.to_vec());
         }
-        copy.write().and_then(|()| copy.file.sync()).map_err(failed)?;
-        let lists: Vec<_> = queues.iter().map(|(key, entries)| (*key, &entries[..])).collect();
+        let file = self.file(number)?;
+        let copied = self.copy(&*file, number, &live);
+        let room = self.disk.open(REWRITTEN).and_then(|copy| copy.length()).unwrap_or(0);
+        drop(self.disk.remove(REWRITTEN));
+        match copied {
+            Err(error) if Kind::of(&error) == Kind::Full => {
+                self.compact(&*file, number, &live, room)
+            }
+            copied => copied,
+        }
+        .map_err(failed(format!("rewrite {}", segment_name(number))))
+    }
+
+    fn copy(&self, source: &dyn DiskFile, number: u64, live: &Lists) -> io::Result<()> {
+        let (file, segment) = (self.disk.create(REWRITTEN)?, self.segment(number));
+        let position = begin(&*file, segment, &Change::default())?;
+        let mut copy = Copy { file, segment, position, blocks: Vec::new(), bytes: 0 };
+        let mut moved = live.clone();
+        for entry in moved.values_mut().flatten() {
+            let mut bytes = vec![0; entry.bytes as usize];
+            let read = source.read_at(&mut bytes, entry.at.into());
+            let block = Bytes::from(bytes);
+            if read.is_err() || Block::decode(block.clone()).is_err() {
+                self.index.write().leave(number);
+                return Ok(());
+            }
+            *entry = Entry::at(entry.end, copy.add(block)?, entry.bytes.into());
+        }
+        copy.write().and_then(|()| copy.file.sync())?;
         let _nobody_reads = self.rewriting.write();
-        self.disk.rename(REWRITTEN, &segment_name(number)).map_err(failed)?;
-        let runs = index_file::write(&*self.disk, segment, copy.position, &lists);
-        self.index.write().replace(number, copy.position, runs);
+        self.disk.rename(REWRITTEN, &segment_name(number))?;
+        self.reindex(number, copy.position, &moved)
+    }
+
+    /// Records where a shrunk segment's blocks are. The caller excludes readers.
+    pub(super) fn reindex(&self, number: u64, length: u64, lists: &Lists) -> io::Result<()> {
+        let runs = index_file::write(&*self.disk, self.segment(number), length, &borrow(lists));
+        self.index.write().replace(number, length, runs);
         self.cache.lock().forget(number);
-        Ok(())
+        disk::remove(&*self.disk, &compacting_name(number))
     }
 }

@@ -7,14 +7,19 @@
 //! ```
 
 use std::io;
+use std::ops::Range;
 
-use super::frame::{Check, Frame, Scanner, Segment};
+use super::frame::{Frame, Scanner, Segment};
 use super::tables::Change;
-use crate::disk::{Disk, DiskFile};
+use crate::disk::{self, Disk, DiskFile};
 
 /// A segment in the making, which gets its name once it is on the disk.
 pub(super) const NEW: &str = "segment.new";
 pub(super) const RESERVE: &str = "reserve";
+/// A copy of a sealed segment in the making.
+pub(super) const REWRITTEN: &str = "segment.rewritten";
+/// The free space beside the reserve below which the disk counts as full.
+const HEADROOM_BYTES: u32 = 64 << 10;
 const FILE_MAGIC: &[u8; 4] = b"KLS2";
 const FILE_HEAD: usize = 32;
 /// Where the first frame begins.
@@ -28,13 +33,35 @@ pub(super) fn index_name(number: u64) -> String {
     format!("index-{number:08}")
 }
 
+/// The marker of an unfinished in-place compaction.
+pub(super) fn compacting_name(number: u64) -> String {
+    format!("compacting-{number:08}")
+}
+
+/// The inverse of [`segment_name`], for the numbers that a log can reach.
+pub(super) fn segment_number(name: &str) -> Option<u64> {
+    let number = name.strip_prefix("segment-")?.parse().ok()?;
+    ((1..1 << 63).contains(&number) && segment_name(number) == name).then_some(number)
+}
+
+/// 128 bits from the keys that the standard library draws for its hash maps.
+pub(super) fn new_identity() -> u128 {
+    use std::hash::{BuildHasher, RandomState};
+    let half = |n: u8| u128::from(RandomState::new().hash_one(n));
+    half(0) << 64 | half(1)
+}
+
 /// What a segment begins with: its head, and the state.
-pub(super) fn begin(file: &dyn DiskFile, segment: Segment, state: &Change) -> io::Result<u64> {
+pub(super) fn first_bytes(segment: Segment, state: &Change) -> Vec<u8> {
     let mut head = [&segment.number.to_le_bytes()[..], &segment.identity.to_le_bytes()].concat();
     let crc = crc32fast::hash(&head).to_le_bytes();
     head.splice(..0, [*FILE_MAGIC, crc].concat());
-    let (front, back) = segment.frame(FRAMES_AT, state.bytes(), &[]);
-    let bytes = [&head[..], &head, &front, &back].concat();
+    [&head[..], &head, &segment.encode(FRAMES_AT, state.bytes(), &[])].concat()
+}
+
+/// Writes the [`first_bytes`], and returns their length.
+pub(super) fn begin(file: &dyn DiskFile, segment: Segment, state: &Change) -> io::Result<u64> {
+    let bytes = first_bytes(segment, state);
     file.write_at(&bytes, 0)?;
     Ok(bytes.len() as u64)
 }
@@ -56,35 +83,29 @@ pub(super) fn segment_of(file: &dyn DiskFile) -> io::Result<Option<Segment>> {
     }))
 }
 
-/// Every frame of a segment whose head can be read, with what is damaged between them left out.
+/// Visits every frame whose front or back is readable. Returns the ranges that are in no such frame.
 pub(super) fn frames(
     file: &dyn DiskFile,
     segment: Segment,
     mut each: impl FnMut(Frame),
-) -> io::Result<()> {
+) -> io::Result<Vec<Range<u64>>> {
     let mut scanner = Scanner::new(file, segment)?;
-    let mut next = Some(FRAMES_AT);
-    while let Some(at) = next.filter(|at| *at < scanner.length) {
-        next = match scanner.frame(at, Check::Heads)? {
-            Some(frame) => {
-                let end = frame.end;
-                each(frame);
-                Some(end)
-            }
-            None => scanner.next_frame(at + 1)?,
-        };
+    let (mut at, mut unframed) = (FRAMES_AT, Vec::new());
+    while let Some(frame) = scanner.next_frame(at)? {
+        unframed.extend((at < frame.start).then_some(at..frame.start));
+        at = frame.end;
+        each(frame);
     }
-    Ok(())
+    unframed.extend((at < scanner.length).then_some(at..scanner.length));
+    Ok(unframed)
 }
 
-/// Takes the room that commits and removals will have on a full disk.
+/// Takes the room that commits and removals will have on a full disk, and checks that some is left
+/// for appends.
 pub(crate) fn reserve(disk: &dyn Disk, bytes: u32) -> io::Result<()> {
-    match disk.open(RESERVE).and_then(|file| file.length()) {
-        Ok(length) if length == u64::from(bytes) => return Ok(()),
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let content = vec![0x5a; bytes as usize];
-    let written = disk.create(RESERVE).and_then(|file| file.write_at(&content, 0));
+    let file = disk::open(disk, RESERVE)?.map_or_else(|| disk.create(RESERVE), Ok)?;
+    let taken = u32::try_from(file.length()?).unwrap_or(bytes).min(bytes);
+    let content = vec![0x5a; (bytes - taken + HEADROOM_BYTES.min(bytes)) as usize];
+    let written = file.write_at(&content, taken.into()).and_then(|()| file.cut(bytes.into()));
     written.inspect_err(|_| drop(disk.remove(RESERVE)))
 }

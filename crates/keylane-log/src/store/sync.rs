@@ -88,7 +88,7 @@ impl Store {
                 synced.has_failed = true;
                 Err(self.fail(Error::foreign(
                     Kind::of(&error),
-                    format!("force segment {} to the disk", tip.segment.number),
+                    format!("sync segment {}", tip.segment.number),
                     error,
                 )))
             }
@@ -131,12 +131,12 @@ impl Store {
                 Ok(true) => {}
                 Ok(false) => {
                     return Err(self.stop(Error::damaged(format!(
-                        "the disk has lost what was written to segment {} behind position {}",
+                        "the disk lost writes to segment {} after position {}",
                         tip.segment.number, synced.position
                     ))));
                 }
                 Err(error) => {
-                    let doing = format!("put segment {} right", tip.segment.number);
+                    let doing = format!("recover segment {}", tip.segment.number);
                     return Err(self.fail(Error::foreign(Kind::of(&error), doing, error)));
                 }
             }

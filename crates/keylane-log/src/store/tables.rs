@@ -39,7 +39,7 @@ impl Change {
         self.push(REMOVE_ALL, prefix, &[])
     }
 
-    fn put_ends(self, topic: u32, ends: &[End]) -> Self {
+    pub(super) fn put_ends(self, topic: u32, ends: &[End]) -> Self {
         let mut value = Vec::with_capacity(16 * ends.len());
         for end in ends {
             value.put_u64_le(end.offset);
@@ -71,7 +71,14 @@ pub(super) struct End {
     pub(super) timestamp_max: i64,
 }
 
-const EMPTY: End = End { offset: 0, timestamp_max: NO_TIMESTAMP };
+impl End {
+    pub(super) fn raise(&mut self, to: Self) {
+        self.offset = self.offset.max(to.offset);
+        self.timestamp_max = self.timestamp_max.max(to.timestamp_max);
+    }
+}
+
+pub(super) const EMPTY: End = End { offset: 0, timestamp_max: NO_TIMESTAMP };
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Tables {
@@ -91,6 +98,26 @@ impl Tables {
         prefix: &'a [u8],
     ) -> impl Iterator<Item = (&'a Vec<u8>, &'a Bytes)> {
         self.entries.range(prefix.to_vec()..).take_while(move |(key, _)| key.starts_with(prefix))
+    }
+
+    pub(super) fn topic(&self, topic: u32) -> Option<Registered> {
+        Registered::decode(self.get(&state::topic_key(topic))?).ok()
+    }
+
+    /// The number that the next topic gets.
+    pub(super) fn next_topic(&self) -> u32 {
+        self.get(state::NEXT_TOPIC).and_then(|next| state::number_of(&next).ok()).unwrap_or(1)
+    }
+
+    /// The highest topic number in any key, registered or not.
+    pub(super) fn highest_topic(&self) -> Option<u32> {
+        self.entries.keys().filter_map(|key| state::topic_of(key)).max()
+    }
+
+    /// Whether a repair has dealt with these unreadable bytes of a segment.
+    pub(super) fn is_quarantined(&self, segment: u64, bytes: &Range<u64>) -> bool {
+        let end = self.get(&state::quarantined_key(segment, bytes.start));
+        end.is_some_and(|end| *end == bytes.end.to_le_bytes())
     }
 
     /// Where retention has cut a queue.
@@ -129,7 +156,9 @@ impl Tables {
         change
     }
 
-    pub(super) fn apply(&mut self, change: &[u8]) -> Result<(), Error> {
+    /// Applies a change, and returns the topics that it removes.
+    pub(super) fn apply(&mut self, change: &[u8]) -> Result<Vec<u32>, Error> {
+        let mut removed = Vec::new();
         let mut rest = Bytes::copy_from_slice(change);
         while !rest.is_empty() {
             let damaged = || Error::damaged("a change of the log's state is not one");
@@ -142,15 +171,15 @@ impl Tables {
             let (key, value) = (rest.split_to(key.into()), rest.split_to(value));
             match operation {
                 PUT => self.put(&key, value)?,
-                REMOVE => self.remove(&key)?,
+                REMOVE => removed.extend(self.remove(&key)?),
                 REMOVE_ALL => {
                     let keys: Vec<_> = self.all(&key).map(|(key, _)| key.clone()).collect();
-                    keys.iter().try_for_each(|key| self.remove(key))?;
+                    keys.iter().try_for_each(|key| self.remove(key).map(drop))?;
                 }
                 _ => return Err(damaged()),
             }
         }
-        Ok(())
+        Ok(removed)
     }
 
     fn put(&mut self, key: &[u8], value: Bytes) -> Result<(), Error> {
@@ -174,12 +203,14 @@ impl Tables {
         Ok(())
     }
 
-    fn remove(&mut self, key: &[u8]) -> Result<(), Error> {
-        if key.first() == Some(&b't') {
-            self.ends.remove(&state::number_of(key)?);
-        }
+    fn remove(&mut self, key: &[u8]) -> Result<Option<u32>, Error> {
         self.entries.remove(key);
-        Ok(())
+        if !key.starts_with(state::TOPICS) {
+            return Ok(None);
+        }
+        let topic = state::number_of(key)?;
+        self.ends.remove(&topic);
+        Ok(Some(topic))
     }
 
     /// The change that makes these tables from empty ones.

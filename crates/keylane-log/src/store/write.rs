@@ -163,11 +163,12 @@ impl Store {
     pub(super) fn give_up_reserve(&self, writer: &mut Writer, error: Error) -> Error {
         drop(self.disk.remove(RESERVE));
         writer.full = Some(error.clone());
+        *self.trouble.lock() = Some(error.clone());
         error
     }
 
     /// Puts right what has failed, as far as it can be, so that writing goes on.
-    pub(crate) fn recover(&self) {
+    pub(super) fn resume(&self) {
         let mut writer = self.writer.lock();
         if writer.full.is_some() && reserve(&*self.disk, writer.part_bytes).is_ok() {
             writer.full = None;
@@ -194,7 +195,7 @@ impl Store {
         let blocks_bytes: usize = blocks.iter().map(Bytes::len).sum();
         let end = at + (front.len() + blocks_bytes + back.len()) as u64;
         if end > u32::MAX.into() {
-            return Err(Error::new(Kind::Io, "the segment is full, and no new one can be made"));
+            return Err(Error::new(Kind::Io, "the segment is full and cannot be rolled"));
         }
         if let Err(error) = writer.put(&front, blocks, &back) {
             writer.is_torn = true;
@@ -217,15 +218,24 @@ impl Store {
         let next = Segment { number: sealed.number + 1, ..sealed };
         let begun = self.alone(|synced| self.begin_next(writer, synced, next));
         begun.map_err(|error| {
+            drop(self.disk.remove(NEW));
             let doing = format!("begin segment {}", next.number);
             Error::foreign(Kind::of(&error), doing, error)
         })?;
-        let runs = index_file::write(&*self.disk, sealed, length, &self.index.read().active());
+        // The mark and the index file both tell the next open that the new segment exists, so its name
+        // must be durable first.
+        let runs = match self.disk.sync_names() {
+            Ok(()) => {
+                self.mark.lock().set(next.number, writer.tip.position);
+                index_file::write(&*self.disk, sealed, length, &self.index.read().active())
+            }
+            Err(error) => {
+                writer.has_new_name = true;
+                self.fail(Error::foreign(Kind::of(&error), "sync the folder", error));
+                index_file::in_memory(sealed.number, &self.index.read().active())
+            }
+        };
         self.index.write().seal(sealed.number, length, runs);
-        if let Err(error) = self.disk.sync_names() {
-            writer.has_new_name = true;
-            self.fail(Error::foreign(Kind::of(&error), "sync the folder", error));
-        }
         Ok(())
     }
 

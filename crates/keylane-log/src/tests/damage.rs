@@ -173,12 +173,14 @@ fn a_log_that_is_refused_opens_without_what_is_damaged() {
     let error = open_on(&disk, BOOT, &options(RARELY)).unwrap_err();
     assert!(error.is_damaged() && error.to_string().contains("Options::repair"), "{error}");
     let log = open_on(&disk, BOOT, &options(RARELY).repair(true)).unwrap();
-    let damages: Vec<_> = TOPICS.iter().flat_map(|(t, _)| log.skip_damage(t).unwrap()).collect();
-    assert!(!damages.is_empty());
-    for (queue, records) in content(&log).records {
-        let left = whole.records[&queue].iter().filter(|(at, _)| records.contains_key(at));
-        assert!(left.eq(&records), "{queue}: other records");
+    TOPICS.iter().for_each(|(topic, _)| drop(log.skip_damage(topic).unwrap()));
+    let (lost, mut left) = (&log.recovery().unwrap().lost, whole.records);
+    assert!(!lost.is_empty());
+    for lost in lost {
+        let offsets = lost.from.get()..lost.to.get();
+        left.get_mut(&lost.queue).unwrap().retain(|at, _| !offsets.contains(at));
     }
+    assert_eq!(content(&log).records, left);
     drop(log);
     open_on(&disk, BOOT, &options(RARELY)).unwrap().verify().unwrap();
 }

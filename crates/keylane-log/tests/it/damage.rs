@@ -10,7 +10,7 @@ use keylane_source::{QueueId, Source, SourceStatus};
 
 use crate::support::{assigned, commit, read_all};
 
-fn copy(from: &Path, to: &Path) {
+pub(crate) fn copy(from: &Path, to: &Path) {
     for entry in fs::read_dir(from).unwrap() {
         let path = entry.unwrap().path();
         let to = to.join(path.file_name().unwrap());
@@ -141,7 +141,7 @@ fn files_that_are_deleted_under_the_log_stop_it() {
 }
 
 /// Every file and its content.
-fn files(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+pub(crate) fn files(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let mut files = Vec::new();
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
@@ -154,27 +154,21 @@ fn files(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     files
 }
 
-fn sample(name: &str) -> PathBuf {
+pub(crate) fn sample(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/samples").join(name)
 }
 
 #[test]
-fn a_log_of_another_format_is_refused_as_it_is_with_a_sentence_that_says_what_to_do() {
-    let [earlier, later] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    copy(&sample("format-1"), earlier.path());
-    fs::write(later.path().join("manifest"), "keylane-log 3\nanything\n").unwrap();
-    for (folder, sentence) in [
-        (&earlier, "it has format 1, of an earlier keylane-log, and this one reads"),
-        (&later, "open it with that release"),
-    ] {
-        let folder = folder.path();
-        let before = files(folder);
-        for options in [Options::new(), Options::new().repair(true)] {
-            let error = options.open(folder).unwrap_err();
-            assert!(error.is_other_format() && error.to_string().contains(sentence), "{error}");
-        }
-        assert_eq!(files(folder), before, "something was changed");
+fn a_log_of_a_later_format_is_refused_unchanged() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("manifest"), "keylane-log 3\nanything\n").unwrap();
+    let before = files(folder.path());
+    for options in [Options::new(), Options::new().repair(true)] {
+        let error = options.open(&folder).unwrap_err();
+        let sentence = "open it with that release";
+        assert!(error.is_other_format() && error.to_string().contains(sentence), "{error}");
     }
+    assert_eq!(files(folder.path()), before, "something was changed");
 }
 
 /// Written by the first release of format 2. When this fails, the format has changed: give it a new

@@ -5,6 +5,7 @@ mod conformance;
 mod crash;
 mod damage;
 mod dead_letters;
+mod formats;
 mod lifecycle;
 mod retention;
 mod source;

@@ -1,0 +1,84 @@
+//! Checks, repairs and upgrades a log that no process has open.
+//!
+//! ```
+//! use keylane_log::admin::{self, RepairMode};
+//!
+//! # let folder = tempfile::tempdir()?;
+//! # drop(keylane_log::Log::open(&folder)?);
+//! let report = admin::check(&folder)?;
+//! if !report.is_clean() {
+//!     println!("{}", admin::repair(&folder, RepairMode::Apply)?);
+//! }
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+use std::path::Path;
+
+use crate::disk::{Disk, Folder};
+pub use crate::report::{Finding, Report, Totals};
+use crate::store::{Losses, Plan};
+use crate::{Error, Options, format, open};
+
+/// Whether [`repair`] changes the folder.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RepairMode {
+    /// Only reports what a repair would do.
+    DryRun,
+    /// Repairs the log.
+    Apply,
+}
+
+/// Verifies every checksum without changing the log. The same as a dry run of [`repair`].
+///
+/// # Errors
+///
+/// NotFound; locked; other format; I/O. Damage to a log is part of the report, not an error.
+pub fn check(folder: impl AsRef<Path>) -> Result<Report, Error> {
+    repair(folder, RepairMode::DryRun)
+}
+
+/// Makes a damaged log open again, and lets consumers skip the records that are lost.
+///
+/// Unusable bytes go to `quarantine-*` files in the folder, and the report to `repair-N.txt`. A
+/// second repair changes nothing. If a repair is interrupted, run it again.
+///
+/// # Errors
+///
+/// Full: there is no room for the new files, and nothing was changed. Otherwise as [`check`].
+pub fn repair(folder: impl AsRef<Path>, mode: RepairMode) -> Result<Report, Error> {
+    let folder = folder.as_ref();
+    let _lock = open::own(folder, &Options::new().existing_only(true).repair(true))?;
+    let verb = if mode == RepairMode::Apply { "repair" } else { "check" };
+    repair_on(&Folder(folder.to_owned()), open::boot_id(), mode)
+        .map_err(|error| error.context(format!("{verb} the log in {}", folder.display())))
+}
+
+pub(crate) fn repair_on(
+    disk: &dyn Disk,
+    boot: [u8; 16],
+    mode: RepairMode,
+) -> Result<Report, Error> {
+    let plan = Plan::new(disk, boot, Losses::Skip)?;
+    match mode {
+        RepairMode::DryRun => Ok(plan.report),
+        RepairMode::Apply => plan.apply(disk),
+    }
+}
+
+/// Migrates a log to the current format, as [`Log::open`](crate::Log::open) does. A log in the current
+/// format is left unchanged.
+///
+/// It needs room for a second copy of the records; the old files move to the subfolder `format-1`. If
+/// an upgrade is interrupted, run it again.
+///
+/// # Errors
+///
+/// Other format: the Cargo feature `upgrade` is off, or a later release wrote the log. Damaged:
+/// nothing was changed, and [`Options::repair`] migrates what is readable. NotFound; locked; I/O.
+pub fn upgrade(folder: impl AsRef<Path>) -> Result<Report, Error> {
+    let (folder, options) = (folder.as_ref(), Options::new().existing_only(true));
+    let _lock = open::own(folder, &options)?;
+    format::upgrade(folder, &options)
+        .map_err(|error| error.context(format!("upgrade the log in {}", folder.display())))
+}

@@ -1,0 +1,187 @@
+//! The read-only half of opening: replays the newest segment, reads the indexes of the others, and
+//! refuses a log whose files contradict each other.
+//!
+//! An unreadable frame before the mark is damage. After the mark, the first frame that is not whole
+//! starts the tail that a crash tore. Without a mark the two cannot be told apart, so it is damage.
+
+use std::io;
+use std::sync::Arc;
+
+use super::frame::{Check, Frame, Scanner};
+use super::index::{Entry, Index, Lists, Runs};
+use super::index_file;
+use super::inventory::Inventory;
+use super::segment::{FRAMES_AT, segment_name};
+use super::survey::Survey;
+use super::sync::Tip;
+use super::tables::Tables;
+use crate::disk::Disk;
+use crate::error::failed;
+use crate::{Error, Fsync};
+
+/// What follows the last usable frame of the newest segment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tail {
+    None,
+    /// The file ends inside a frame: the write never completed, or was never synced.
+    Incomplete,
+    /// Anything else. It may hold acknowledged records.
+    Torn {
+        has_frames: bool,
+    },
+}
+
+/// How a sealed segment's blocks were found.
+pub(super) enum Sealed {
+    Indexed(Runs),
+    /// By reading the segment, which has no usable index file.
+    Scanned(Lists),
+    /// The same, and it has bytes that no repair has preserved yet.
+    Damaged(Lists),
+}
+
+pub(super) struct Loaded {
+    pub(super) tip: Tip,
+    pub(super) tables: Tables,
+    /// The blocks of the newest segment.
+    pub(super) index: Index,
+    /// The number, length and blocks of each other segment.
+    pub(super) sealed: Vec<(u64, u64, Sealed)>,
+    /// How much of the newest segment is known to be synced.
+    pub(super) synced: u64,
+    pub(super) tail: Tail,
+    /// Whether acknowledged records may be missing.
+    pub(super) needs_gap: bool,
+    pub(super) power_loss: Option<Fsync>,
+}
+
+impl Loaded {
+    pub(super) fn read(disk: &dyn Disk, files: &Inventory, boot: [u8; 16]) -> Result<Self, Error> {
+        let mut numbers = files.heads.keys().copied();
+        let newest = numbers.next_back();
+        let newest = newest.ok_or_else(|| Error::damaged("every segment is missing"))?;
+        if files.synced.0 > newest {
+            let missing = segment_name(files.synced.0);
+            return Err(Error::damaged(format!("{missing} is missing, the newest one")));
+        }
+        let mut loaded = Self::read_newest(disk, files, newest, boot)?;
+        for number in numbers {
+            let name = segment_name(number);
+            let (length, sealed) = read_sealed(disk, files, number, &loaded.tables)
+                .map_err(failed(format!("read {name}")))?;
+            if !loaded.accounts_for(&sealed) {
+                let newest = segment_name(newest);
+                return Err(Error::damaged(format!("{name} has records unknown to {newest}")));
+            }
+            loaded.sealed.push((number, length, sealed));
+        }
+        Ok(loaded)
+    }
+
+    fn read_newest(
+        disk: &dyn Disk,
+        files: &Inventory,
+        number: u64,
+        boot: [u8; 16],
+    ) -> Result<Self, Error> {
+        let (name, segment, mark) = (segment_name(number), files.segment(number), files.mark);
+        let doing = || failed(format!("read {name}"));
+        let damaged = |what: &str| Error::damaged(format!("{name}: {what}"));
+        if files.heads[&number] != Some(segment) {
+            return Err(damaged("its head is damaged, or it is another file"));
+        }
+        let file = disk.open(&name).map_err(doing())?;
+        let mut scanner = Scanner::new(&*file, segment).map_err(doing())?;
+        let mut loaded = Self {
+            tip: Tip { file: Arc::clone(&file), segment, position: FRAMES_AT, written: 0 },
+            tables: Tables::default(),
+            index: Index::new(number),
+            sealed: Vec::new(),
+            synced: if files.synced.0 == number { files.synced.1 } else { 0 },
+            tail: Tail::None,
+            needs_gap: false,
+            power_loss: None,
+        };
+        let first = scanner.frame(FRAMES_AT, Check::Heads).map_err(doing())?;
+        if !first.is_some_and(|first| loaded.take(&first)) {
+            return Err(damaged("the state at its beginning is damaged"));
+        }
+        loaded.synced = loaded.synced.max(loaded.tip.position);
+        let same_boot = mark.is_some_and(|mark| mark.is_of_boot(boot));
+        let tail = loaded.replay(&mut scanner, same_boot).map_err(doing())?;
+        let is_cut = tail == Some(Tail::Torn { has_frames: true });
+        // Frames after a clean close show that the mark is stale.
+        let has_mark = mark.is_some_and(|mark| !(mark.is_closed && is_cut));
+        let (at, length) = (loaded.tip.position, scanner.length.max(loaded.synced));
+        loaded.tail = tail
+            .filter(|tail| at >= loaded.synced && (has_mark || *tail == Tail::None))
+            .ok_or_else(|| damaged(&format!("it is damaged at position {at} of {length}")))?;
+        let power_loss = mark.filter(|mark| is_cut || mark.may_have_lost_writes(boot));
+        loaded.power_loss = power_loss.map(|mark| mark.fsync);
+        loaded.needs_gap =
+            mark.is_none() || power_loss.is_some() || matches!(loaded.tail, Tail::Torn { .. });
+        Ok(loaded)
+    }
+
+    /// Applies frames up to the tail. `None`: a whole frame does not fit the state.
+    fn replay(&mut self, scanner: &mut Scanner<'_>, same_boot: bool) -> io::Result<Option<Tail>> {
+        while self.tip.position < scanner.length {
+            let at = self.tip.position;
+            let check = if at < self.synced { Check::Heads } else { Check::Everything };
+            let mut frame = scanner.frame(at, check)?;
+            let has_frames = frame.is_some() || scanner.next_frame(at + 1)?.is_some();
+            // Without a reboot, a frame that others follow was written whole: it is damaged, not torn.
+            if frame.is_none() && same_boot && has_frames {
+                frame = scanner.frame(at, Check::Heads)?;
+            }
+            match frame {
+                Some(frame) if self.take(&frame) => {}
+                Some(_) => return Ok(None),
+                None if scanner.is_incomplete(at)? => return Ok(Some(Tail::Incomplete)),
+                None => return Ok(Some(Tail::Torn { has_frames })),
+            }
+        }
+        Ok(Some(Tail::None))
+    }
+
+    /// Applies a frame, and returns whether it fits the state.
+    fn take(&mut self, frame: &Frame) -> bool {
+        for (header, at) in &frame.blocks {
+            let queues = self.tables.ends.get_mut(&header.topic);
+            let end = queues.and_then(|queues| queues.get_mut(header.queue as usize));
+            let Some(end) = end.filter(|end| end.offset <= header.base) else { return false };
+            (end.offset, end.timestamp_max) = (header.end(), header.timestamp_max);
+            self.index.push((header.topic, header.queue), Entry::new(header, *at));
+        }
+        self.tip.position = frame.end;
+        self.tables.apply(&frame.state).is_ok()
+    }
+
+    /// Whether the state knows every topic of a sealed segment. Topic numbers only grow, so a lower
+    /// number that is absent was deleted, and a higher one shows that the state is incomplete.
+    fn accounts_for(&self, sealed: &Sealed) -> bool {
+        let highest = match sealed {
+            Sealed::Indexed(runs) => runs.iter().map(|(key, _)| key).max(),
+            Sealed::Scanned(lists) | Sealed::Damaged(lists) => lists.keys().next_back(),
+        };
+        highest.is_none_or(|(topic, _)| *topic < self.tables.next_topic())
+    }
+}
+
+fn read_sealed(
+    disk: &dyn Disk,
+    files: &Inventory,
+    number: u64,
+    tables: &Tables,
+) -> io::Result<(u64, Sealed)> {
+    let (file, segment) = (disk.open(&segment_name(number))?, files.segment(number));
+    let (length, is_compacting) = (file.length()?, files.is_compacting(number));
+    if !is_compacting && let Some(runs) = index_file::read(disk, segment, length)? {
+        return Ok((length, Sealed::Indexed(runs)));
+    }
+    let survey = Survey::read(&*file, segment, |_| {})?;
+    let is_known = |bytes| is_compacting || tables.is_quarantined(number, bytes);
+    let is_whole = survey.has_frames && survey.unframed.iter().all(is_known);
+    let lists = survey.lists(true);
+    Ok((length, if is_whole { Sealed::Scanned(lists) } else { Sealed::Damaged(lists) }))
+}

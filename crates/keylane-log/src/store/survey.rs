@@ -1,0 +1,70 @@
+//! Reading a whole segment that may be damaged: its blocks, and the bytes that belong to no frame.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+
+use super::frame::{Frame, Scanner, Segment};
+use super::index::{Entry, Key, Lists};
+use super::segment::frames;
+use crate::block::Header;
+use crate::disk::DiskFile;
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Found {
+    pub(super) header: Header,
+    pub(super) at: u64,
+    pub(super) is_intact: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    /// By queue and end offset. Of the copies that an interrupted compaction leaves, the first intact
+    /// one counts.
+    pub(super) blocks: BTreeMap<(Key, u64), Found>,
+    pub(super) unframed: Vec<Range<u64>>,
+    pub(super) has_frames: bool,
+}
+
+impl Survey {
+    pub(super) fn read(
+        file: &dyn DiskFile,
+        segment: Segment,
+        mut each: impl FnMut(&Frame),
+    ) -> io::Result<Self> {
+        let (mut survey, mut blocks) = (Self::default(), Vec::new());
+        survey.unframed = frames(file, segment, |frame| {
+            survey.has_frames = true;
+            each(&frame);
+            blocks.extend(frame.blocks);
+        })?;
+        let mut scanner = Scanner::new(file, segment)?;
+        // Block checksums do not cover the log's identity: only frames show whose file this is.
+        for bytes in survey.unframed.iter().filter(|_| survey.has_frames) {
+            blocks.extend(scanner.leading_blocks(bytes)?);
+        }
+        for (header, at) in blocks {
+            survey.add(Found { header, at, is_intact: scanner.block(at)? == Some(header) });
+        }
+        Ok(survey)
+    }
+
+    pub(super) fn add(&mut self, found: Found) {
+        let Header { topic, queue, .. } = found.header;
+        let known = self.blocks.entry(((topic, queue), found.header.end())).or_insert(found);
+        if !known.is_intact {
+            *known = found;
+        }
+    }
+
+    /// The index entries of the intact blocks, and of the damaged ones if `with_damaged`.
+    pub(super) fn lists(&self, with_damaged: bool) -> Lists {
+        let mut lists = Lists::new();
+        for ((key, _), found) in &self.blocks {
+            if found.is_intact || with_damaged {
+                lists.entry(*key).or_default().push(Entry::new(&found.header, found.at));
+            }
+        }
+        lists
+    }
+}
