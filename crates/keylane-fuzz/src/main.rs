@@ -19,6 +19,7 @@ mod flags;
 #[path = "../../../xtask/engine/src/load/input.rs"]
 #[expect(dead_code, reason = "what the program needs beside reading rows")]
 mod input;
+mod metadata;
 mod targets;
 #[path = "../../../xtask/engine/src/flags/value.rs"]
 mod value;

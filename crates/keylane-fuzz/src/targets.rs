@@ -15,9 +15,12 @@ use crate::value;
 pub(crate) type Target = fn(&[u8]);
 
 /// All of them.
-pub(crate) const TARGETS: [(&str, Target); 12] = [
+pub(crate) const TARGETS: [(&str, Target); 15] = [
     ("log-block", keylane_log::fuzz_block),
     ("log-records", keylane_log::fuzz_records),
+    ("log-frames", keylane_log::fuzz_frames),
+    ("log-index", keylane_log::fuzz_index),
+    ("commit-metadata", crate::metadata::commit_metadata),
     ("rocketmq-frames", keylane_rocketmq::fuzz::frames),
     ("rocketmq-messages", keylane_rocketmq::fuzz::messages),
     ("rocketmq-pull", keylane_rocketmq::fuzz::pull),

@@ -15,9 +15,12 @@ use crate::folders::{root, target_folder};
 use crate::outcome::{Ended, Failure, say};
 
 /// As `crates/keylane-fuzz/src/targets.rs` names them.
-const TARGETS: [&str; 12] = [
+const TARGETS: [&str; 15] = [
     "log-block",
     "log-records",
+    "log-frames",
+    "log-index",
+    "commit-metadata",
     "rocketmq-frames",
     "rocketmq-messages",
     "rocketmq-pull",

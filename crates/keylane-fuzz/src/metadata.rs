@@ -1,0 +1,33 @@
+//! Commit metadata, which any client of a consumer group can write.
+
+// A private module of the engine.
+#[path = "../../keylane/src/pipeline/pull/queue/ahead.rs"]
+#[expect(dead_code, reason = "the engine needs more than the codec")]
+mod ahead;
+
+use ahead::Ahead;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use keylane_source::Watermark;
+
+/// Decodes the input as text, and as a body with a valid checksum whose first byte is the watermark.
+/// What is accepted round-trips, and shortening it never marks another offset as finished.
+pub(crate) fn commit_metadata(bytes: &[u8]) {
+    let Some(watermark) = bytes.first().and_then(|at| Watermark::new((at & 0x7f).into())) else {
+        return;
+    };
+    let sealed = BASE64.encode([&crc32fast::hash(bytes).to_le_bytes(), bytes].concat());
+    for text in [String::from_utf8_lossy(bytes).into_owned(), format!("keylane1:{sealed}")] {
+        let Some(ahead) = Ahead::decode(&text, watermark) else { continue };
+        assert!(ahead.runs().all(|run| watermark.get() <= run.start && run.start < run.end));
+        let reencode = |limit| {
+            let text =
+                ahead.encode(watermark, limit, &Ahead::default()).expect("no run is required");
+            assert!(text.len() <= limit, "{text}");
+            Ahead::decode(&text, watermark).unwrap_or_default()
+        };
+        assert_eq!(reencode(usize::MAX), ahead);
+        let short = reencode(text.len() / 2);
+        assert!(short.runs().eq(ahead.runs().take(short.runs().count())), "{text}");
+    }
+}
