@@ -11,6 +11,7 @@ pub(crate) fn with(feature: &str) -> Failure {
         ("kafka", cfg!(feature = "kafka")),
         ("kafka-tls", cfg!(feature = "kafka-tls")),
         ("rocketmq", cfg!(feature = "rocketmq")),
+        ("upgrade", cfg!(feature = "upgrade")),
         ("watch", cfg!(feature = "watch")),
     ];
     let known = known.iter().filter(|(_, is_here)| *is_here).map(|(name, _)| *name);

@@ -1,58 +1,70 @@
-//! `cargo xtask log check|repair FOLDER`: what of an embedded log cannot be read, and how it goes on
-//! without that.
+//! `cargo xtask log check|repair|upgrade FOLDER`: the command line of [`keylane_log::admin`].
 
 use std::path::PathBuf;
 
-use clap::{Args, ValueEnum};
-use keylane_log::{Damage, Error, Log, Options};
+use clap::{Args, Subcommand};
+use keylane_log::admin::{self, RepairMode};
 
 use crate::outcome::{EXIT_STATUS, Ended, Failure, say};
 
-/// Finds damaged records in an embedded log that no process has open, or gives them up
+/// Checks, repairs or upgrades an embedded log that no process has open
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_STATUS)]
 pub(crate) struct LogFlags {
-    /// What to do
+    #[command(subcommand)]
     action: Action,
-    /// The log's folder
-    folder: PathBuf,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Subcommand)]
 enum Action {
-    /// Lists each queue and offset that cannot be read; exit status 1 if there is one
-    Check,
-    /// Gives up what cannot be read, for good, so that consumers pass it. Copy the folder first
-    Repair,
+    /// Lists damaged files and unreadable offsets; exit status 1 if there are any
+    Check {
+        /// The log's folder
+        folder: PathBuf,
+    },
+    /// Quarantines unusable bytes, and lets consumers skip lost records
+    Repair {
+        /// The log's folder
+        folder: PathBuf,
+        /// Prints what a repair would do, and changes nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Migrates a log to the current format, and keeps the old files in a subfolder
+    Upgrade {
+        /// The log's folder
+        folder: PathBuf,
+    },
 }
 
 /// The task.
-pub(crate) fn run(flags: &LogFlags) -> Ended {
-    let LogFlags { action, folder } = flags;
-    let options = Options::new().existing_only(true).repair(*action == Action::Repair);
-    let repair = format!("`cargo xtask log repair {}` goes on without it", folder.display());
-    let log = options.open(folder).map_err(|error| match error.is_damaged() {
-        true => Failure::Broken(format!("{error}\n{repair}")),
-        false => Failure::other("look at the log", error),
-    })?;
-    let damages = match action {
-        Action::Check => log.check(),
-        Action::Repair => give_up(&log),
+pub(crate) fn run(LogFlags { action }: &LogFlags) -> Ended {
+    let report = match action {
+        Action::Check { folder } => admin::check(folder),
+        Action::Repair { folder, dry_run: true } => admin::repair(folder, RepairMode::DryRun),
+        Action::Repair { folder, dry_run: false } => admin::repair(folder, RepairMode::Apply),
+        Action::Upgrade { folder } => admin::upgrade(folder),
     };
-    let damages = damages.map_err(|error| Failure::other("read the log", error))?;
-    for Damage { queue, from, to, error, .. } in &damages {
-        say(&format!("{queue}: offsets {from} to below {to} cannot be read: {error}"));
+    let report = report.map_err(|error| {
+        #[cfg(not(feature = "upgrade"))]
+        if error.is_other_format() && matches!(action, Action::Upgrade { .. }) {
+            return crate::again::with("upgrade");
+        }
+        match error.is_damaged() {
+            true => Failure::Broken(error.to_string()),
+            false => Failure::Other(error.to_string()),
+        }
+    })?;
+    if matches!(action, Action::Upgrade { .. }) && report.is_clean() {
+        say("the log already has the current format");
+        return Ok(());
     }
-    let topics = log.topics();
-    let queues: usize = topics.iter().map(|topic| topic.queues.len()).sum();
-    say(&format!("{} topics with {queues} queues, {} damaged places", topics.len(), damages.len()));
+    say(&report.to_string());
     match action {
-        Action::Check if !damages.is_empty() => Err(Failure::Broken(repair)),
+        Action::Check { folder } if !report.is_clean() => Err(Failure::Broken(format!(
+            "`cargo xtask log repair {}` recovers what is intact",
+            folder.display()
+        ))),
         _ => Ok(()),
     }
-}
-
-fn give_up(log: &Log) -> Result<Vec<Damage>, Error> {
-    let given_up = log.topics().into_iter().map(|topic| log.skip_damage(&topic.name));
-    Ok(given_up.collect::<Result<Vec<_>, _>>()?.concat())
 }

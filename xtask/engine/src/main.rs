@@ -12,7 +12,12 @@ mod crash;
 mod peers;
 
 // What they share.
-#[cfg(not(all(feature = "kafka-tls", feature = "rocketmq", feature = "watch")))]
+#[cfg(not(all(
+    feature = "kafka-tls",
+    feature = "rocketmq",
+    feature = "upgrade",
+    feature = "watch"
+)))]
 mod again;
 mod flags;
 mod page;

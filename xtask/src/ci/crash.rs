@@ -12,10 +12,18 @@ use crate::outcome::{Ended, Failure, say};
 /// Each a log with some ten kills and power cuts.
 const LIVES: &str = "20000";
 
+/// Each a log with one or two faults in its files.
+const REPAIRS: &str = "10000";
+
 pub(super) fn run(depth: Depth) -> Ended<Done> {
+    // No other stage runs the tests that need this feature.
+    let mut upgrade = cargo(&["test", "--locked", "-p", "keylane-log", "--features", "upgrade"]);
+    upgrade.args(["--lib", "--test", "it", "--", "upgrade::", "formats::"]);
+    must_pass(upgrade)?;
     if depth == Depth::Deep {
-        let mut lives = cargo(&["test", "-p", "keylane-log", "--lib", "tests::model"]);
-        lives.env("KEYLANE_LOG_LIVES", LIVES);
+        let mut lives = cargo(&["test", "-p", "keylane-log", "--lib", "--"]);
+        lives.args(["tests::model", "tests::repair"]);
+        lives.env("KEYLANE_LOG_LIVES", LIVES).env("KEYLANE_LOG_REPAIRS", REPAIRS);
         must_pass(lives)?;
     }
     let rounds = if depth == Depth::Deep { "500" } else { "50" };

@@ -24,11 +24,12 @@ fn damage_is_named_given_up_and_gone() {
     bytes[at] ^= 1;
     std::fs::write(&segment, bytes).unwrap();
     let named = "t/0: offsets 4 to below 5 cannot be read";
-    for (action, status) in [("check", 1), ("repair", 0)] {
+    for (action, status) in [("repair --dry-run", 0), ("check", 1), ("repair", 0)] {
         let run = run(action);
         assert!(run.errors().contains(named), "{}", run.errors());
         assert_eq!(run.status(), status, "{action}");
     }
     assert_eq!(run("check").status(), 0);
+    assert!(run("upgrade").errors().contains("already has the current format"));
     assert_eq!(Log::open(path).unwrap().verify().unwrap(), 9);
 }
