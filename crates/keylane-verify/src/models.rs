@@ -32,7 +32,7 @@ pub struct Model {
 }
 
 /// All of them.
-pub const MODELS: [Model; 17] = [
+pub const MODELS: [Model; 18] = [
     Model {
         name: "tracker",
         what: "the watermark passes no message whose listener's work is not seen",
@@ -123,6 +123,13 @@ pub const MODELS: [Model; 17] = [
         faults: &["no_word_of_ended_future"],
         preemptions: None,
         run: futures::future,
+    },
+    Model {
+        name: "permit",
+        what: "a shard that waits for a permit hears of its release, even while its pool task ends",
+        faults: &["skip_second_look_for_grant"],
+        preemptions: None,
+        run: futures::permit,
     },
     Model {
         name: "help",

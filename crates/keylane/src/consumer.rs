@@ -36,9 +36,9 @@ pub struct Consumer {
     threads: Arc<Threads>,
     /// The option of this name.
     stall_after: Duration,
-    /// The listener is async.
+    /// The listener, if it is async. Weak, so that it is dropped when the consumer stops.
     #[cfg(feature = "tokio")]
-    has_futures: bool,
+    futures: Option<std::sync::Weak<dyn crate::listener::Futures>>,
     #[cfg(feature = "tokio")]
     ended: Mutex<Option<awaited::Ended>>,
 }
@@ -102,7 +102,7 @@ impl Consumer {
             threads,
             stall_after,
             #[cfg(feature = "tokio")]
-            has_futures: factory.futures.is_some(),
+            futures: factory.futures.as_ref().map(Arc::downgrade),
             #[cfg(feature = "tokio")]
             ended: Mutex::default(),
         })
@@ -192,7 +192,7 @@ impl Consumer {
 
     /// Stops: begins no other listener call, lets those that run return, commits what is finished,
     /// closes the source, and returns. With short calls that takes a fraction of a second, however
-    /// much was pulled; what no listener has seen comes again after a restart.
+    /// much was pulled; what no listener has seen is redelivered after a restart.
     ///
     /// Open tickets and dead letters on their way are awaited, as calls are. Whatever listeners and
     /// broker do, it returns within `deadline` plus half a second: choose it shorter than what your
@@ -219,10 +219,10 @@ impl Consumer {
 
     /// Stops as [`stop`](Self::stop) does, but first handles everything that was pulled: up to
     /// `in_flight_max` messages, and what fetches brought beyond them. For an end after which nothing
-    /// is to come again; whether all of it was handled is in [`StopReport::unfinished`].
+    /// is redelivered; whether all of it was handled is in [`StopReport::unfinished`].
     ///
-    /// What is not handled shortly before the deadline is dropped, and comes again after a restart, as
-    /// do messages that fail. A [`stop`](Self::stop) meanwhile ends the drain.
+    /// What is not handled shortly before the deadline is redelivered after a restart, as are
+    /// messages that fail. A [`stop`](Self::stop) meanwhile ends the drain.
     ///
     /// # Errors
     ///

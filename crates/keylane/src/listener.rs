@@ -12,7 +12,8 @@ use keylane_source::{Message, QueueId};
 use crate::error::Error;
 use crate::outcome::{BatchHandled, Deferred, Handled, Outcome};
 use crate::pipeline::{
-    Call, CancelReason, CancelSignal, OpenCall, Permits, Run, ShardCell, Shared, Verdict, Verdicts,
+    AsyncTask, Call, CancelReason, CancelSignal, Permit, Permits, Run, ShardCell, Shared, Verdict,
+    Verdicts,
 };
 use crate::ticket::Ticket;
 
@@ -64,7 +65,7 @@ pub trait BatchListener: Send + 'static {
     /// # Errors
     ///
     /// Whatever went wrong. Since it does not say where, a batch that fails this way (or panics)
-    /// costs its messages no attempt: they come again one by one, and those calls count.
+    /// costs its messages no attempt: they are redelivered one by one, and those calls count.
     fn on_batch(&mut self, batch: &Batch<'_>) -> BatchHandled;
 
     /// See [`Listener::on_revoked`].
@@ -130,7 +131,11 @@ impl Context<'_> {
         let cell = Arc::clone(self.env.cell);
         let signal = CancelSignal::new(self.env.shared, &self.call.run(self.index).epoch);
         let id = cell.new_ticket(self.call.number);
-        let settle = move |signal: &CancelSignal, handled| cell.settle_ticket(signal, id, handled);
+        let permit = self.env.permit.cloned();
+        let settle = move |signal: &CancelSignal, handled| {
+            cell.settle_ticket(signal, id, handled);
+            drop(permit);
+        };
         (Ticket::new(signal, settle), Outcome::Deferred(Deferred(id)))
     }
 
@@ -229,14 +234,18 @@ pub struct Factory {
     /// All threads call the same closure: any of them may handle any message.
     pub(crate) is_shared: bool,
     /// Futures handle the calls, and no instance is made.
-    pub(crate) futures: Option<Arc<Futures>>,
+    pub(crate) futures: Option<Arc<dyn Futures>>,
+    /// Limits concurrent calls and open tickets. Async listeners always have a limit.
+    pub(crate) permits: Option<Arc<Permits>>,
 }
 
-/// How calls are begun that a future handles.
-pub(crate) struct Futures {
-    pub(crate) permits: Arc<Permits>,
-    /// Hands the call to an executor.
-    pub(crate) begin: Box<dyn Fn(OpenCall) + Send + Sync>,
+/// An async listener and its executor.
+pub(crate) trait Futures: Send + Sync {
+    fn spawn(&self, task: AsyncTask);
+
+    /// Returns whether the executor runs a new task while the calling thread blocks.
+    #[cfg(feature = "tokio")]
+    fn responds_within(&self, timeout: std::time::Duration) -> bool;
 }
 
 impl Factory {
@@ -247,41 +256,30 @@ impl Factory {
             one_lane: false,
             is_shared: false,
             futures: None,
+            permits: None,
         }
     }
 
     fn per_batch(make: impl Fn(usize) -> Box<dyn Work> + Send + Sync + 'static) -> Self {
-        Self {
-            make: Arc::new(make),
-            per_message: false,
-            one_lane: false,
-            is_shared: false,
-            futures: None,
-        }
+        Self { per_message: false, ..Self::per_message(make) }
     }
 
     fn orderly(make: impl Fn(usize) -> Box<dyn Work> + Send + Sync + 'static) -> Self {
-        Self {
-            make: Arc::new(make),
-            per_message: false,
-            one_lane: true,
-            is_shared: false,
-            futures: None,
-        }
+        Self { one_lane: true, ..Self::per_batch(make) }
     }
 
     fn shared(self) -> Self {
         Self { is_shared: true, ..self }
     }
 
-    fn futures(
-        per_message: bool,
-        permits: Arc<Permits>,
-        begin: impl Fn(OpenCall) + Send + Sync + 'static,
-    ) -> Self {
+    fn futures(per_message: bool, permits: Arc<Permits>, futures: impl Futures + 'static) -> Self {
         let make = |_| -> Box<dyn Work> { unreachable!("futures handle the calls") };
-        let futures = Some(Arc::new(Futures { permits, begin: Box::new(begin) }));
-        Self { make: Arc::new(make), per_message, one_lane: false, is_shared: false, futures }
+        Self {
+            per_message,
+            futures: Some(Arc::new(futures)),
+            permits: Some(permits),
+            ..Self::per_message(make)
+        }
     }
 }
 
@@ -296,6 +294,7 @@ impl fmt::Debug for Factory {
 pub(crate) struct Env<'a> {
     pub(crate) cell: &'a Arc<ShardCell>,
     pub(crate) shared: &'a Arc<Shared>,
+    pub(crate) permit: Option<&'a Arc<Permit>>,
 }
 
 /// The one interface behind all listeners.
@@ -322,15 +321,15 @@ struct Covered {
 
 impl Covered {
     /// The run of the message at `index`; to be asked in ascending order.
-    fn at<'a>(&mut self, call: &'a Call, index: usize) -> &'a Run {
+    fn at<'a>(&mut self, runs: &'a [Run], index: usize) -> &'a Run {
         if self.end == 0 {
-            self.end = call.runs[0].len;
+            self.end = runs[0].len;
         }
         while index >= self.end {
             self.run += 1;
-            self.end += call.runs[self.run].len;
+            self.end += runs[self.run].len;
         }
-        &call.runs[self.run]
+        &runs[self.run]
     }
 }
 
@@ -339,6 +338,7 @@ pub(crate) struct PerMessage<L>(pub(crate) L);
 impl<L: Listener> Work for PerMessage<L> {
     fn run(&mut self, call: &Call, messages: Range<usize>, env: Env<'_>, verdicts: &mut Verdicts) {
         let mut run = Covered::default();
+        let (all, runs) = (&call.messages[..], &call.runs[..]);
         for index in messages {
             if !call.goes_on_to(index) {
                 return;
@@ -351,12 +351,13 @@ impl<L: Listener> Work for PerMessage<L> {
             if !env.shared.gate.admits() {
                 return verdicts.return_from(call, index);
             }
-            if !run.at(call, index).epoch.is_open() {
+            if !run.at(runs, index).epoch.is_open() {
                 verdicts.decide(call, index, Verdict::Returned { alone: false });
                 continue;
             }
+            call.count_delivered(1);
             let mut context = Context { call, index, env };
-            match self.0.on_message(&call.messages[index], &mut context) {
+            match self.0.on_message(&all[index], &mut context) {
                 Ok(Outcome::Done) => {}
                 handled => {
                     let verdict = Verdict::of(handled);
@@ -389,6 +390,7 @@ pub(crate) struct PerBatch<L>(pub(crate) L);
 
 impl<L: BatchListener> Work for PerBatch<L> {
     fn run(&mut self, call: &Call, _all: Range<usize>, env: Env<'_>, verdicts: &mut Verdicts) {
+        call.count_delivered(call.len());
         match self.0.on_batch(&Batch { call, env }) {
             Ok(outcome) => verdicts.batch(call, outcome),
             Err(error) => verdicts.failed_whole(call, &error.to_string(), false),

@@ -131,12 +131,15 @@ pub enum Event {
     /// A shard has no listener, for its factory panicked. Its messages wait until the factory, asked
     /// again after a back-off, makes one.
     NoListener { shard: usize, error: String, failures: u32, again_in: Duration },
-    /// A listener's hook, destructor or cancelled call panicked. An observer's panic is only logged.
+    /// A listener's hook or destructor panicked. An observer's panic is only logged.
     HookPanicked { what: &'static str, error: String },
     /// The consumer stops, for this reason.
     Stopping { reason: String },
     /// The consumer has stopped.
     Stopped { summary: String },
+    /// A cancelled call failed. No attempt is used up, and the message is redelivered.
+    #[non_exhaustive]
+    Cancelled { queue: QueueId, offset: Offset, key: ShownKey, error: String, panicked: bool },
 }
 
 /// What a queue waits for.
@@ -184,6 +187,7 @@ impl Event {
             | Self::NoListener { .. }
             | Self::HookPanicked { .. }
             | Self::DeadLetterFailed { again_in: None, .. } => log::Level::Error,
+            Self::Cancelled { panicked: false, .. } => log::Level::Debug,
             _ => log::Level::Warn,
         }
     }
@@ -314,6 +318,10 @@ impl fmt::Display for Event {
             Self::NoListener { shard, error, failures, again_in } => write!(
                 f,
                 "shard {shard}: the listener's factory panicked: {error} (failure {failures}, again in {again_in:?}); its messages wait"
+            ),
+            Self::Cancelled { queue, offset, key, error, .. } => write!(
+                f,
+                "{queue} offset {offset}, key {key}: cancelled, will be redelivered: {error:?}"
             ),
             Self::HookPanicked { what, error } => write!(f, "{what} panicked: {error}"),
             Self::Stopping { reason } => write!(f, "stopping: {reason}"),

@@ -23,15 +23,15 @@ pub enum Outcome {
     /// The message is finished.
     Done,
     /// The message is finished and has produced these messages. The source stores them together with
-    /// its offset: exactly once, or not at all if the message comes again.
+    /// its offset: exactly once, or not at all if the message is redelivered.
     ///
     /// Needs a source with transactions, such as Kafka's with outputs switched on. With another one,
     /// the attempt failed.
     DoneWith(Vec<Output>),
-    /// The attempt failed. The message comes again after the delay of the failure policy, and later
+    /// The attempt failed. The message is redelivered after the delay of the failure policy, and later
     /// messages of its key wait.
     Retry,
-    /// The attempt failed. The message comes again after this delay.
+    /// The attempt failed. The message is redelivered after this delay.
     RetryAfter(Duration),
     /// The dead-letter sink gets the message, with this reason. It is finished once the sink has
     /// stored it. Without a sink, the attempt failed.
@@ -61,8 +61,8 @@ pub struct Deferred(pub(crate) TicketId);
 pub enum BatchOutcome {
     /// All finished.
     Done,
-    /// So many messages are finished, from the first on: at least one. The others come again at once,
-    /// which costs no attempt.
+    /// This many messages are finished, from the first on: at least one. The others are redelivered
+    /// at once, which uses up no attempt.
     DoneFirst(usize),
     /// The messages before `index` are finished, and the one at `index` failed. The others come
     /// again.

@@ -15,17 +15,17 @@ mod shard;
 mod shared;
 mod threads;
 
+pub(crate) use execute::async_task::AsyncTask;
 pub(crate) use execute::cell::ShardCell;
-pub(crate) use execute::open_call::{OpenCall, Permits};
 pub(crate) use execute::pool::SLICE;
 pub use flow::cancel::CancelReason;
 pub(crate) use flow::cancel::CancelSignal;
+pub(crate) use flow::permits::{Permit, Permits};
 pub(crate) use pull::source_loop::SourceLoop;
 pub(crate) use shard::{Call, Verdict, Verdicts};
 pub(crate) use shared::Shared;
 pub(crate) use shared::chunk::Run;
-pub(crate) use shared::epoch::Epoch;
-pub(crate) use shared::user_code::{in_listener, is_waited_for_by, panic_text};
+pub(crate) use shared::user_code::is_waited_for_by;
 pub(crate) use threads::Threads;
 #[cfg(feature = "tokio")]
 pub(crate) use threads::apart;

@@ -12,7 +12,7 @@ use crate::pipeline::{CancelReason, CancelSignal};
 /// bounds). Dropped without an answer, it counts as a failed attempt, so that nothing is ever held
 /// back by a ticket that nobody has.
 ///
-/// A ticket answered after its queue was taken away changes nothing; it is counted
+/// A ticket answered after its queue was revoked changes nothing; it is counted
 /// ([`Metrics::stale_completions`](crate::Metrics::stale_completions)).
 pub struct Ticket {
     signal: CancelSignal,

@@ -4,14 +4,24 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 
-use keylane_source::Message;
+use keylane_source::{Message, Offset, QueueId, SourceWaker};
 use loom::thread;
 
+use super::counts::now;
 use super::revoke::{begin_call, end_call, look_twice, ready};
 use super::source::Work;
+use crate::config::{Config, Mode};
+use crate::listener::Factory;
 use crate::listener::{AsyncContext, Executor, IntoListener, listen};
 use crate::outcome::Outcome;
+use crate::pipeline::Permits;
+use crate::pipeline::execute::pool::{self, Submit};
+use crate::pipeline::route::order::Order;
+use crate::pipeline::shared::Shared;
+use crate::pipeline::shared::chunk::{Collected, Route, Tag};
+use crate::pipeline::shared::epoch::Epoch;
 use crate::sync::Ordering;
+use crate::time::Clock;
 
 /// Runs each future on a thread of its own. Those of the models wait for nothing.
 struct Threads;
@@ -46,4 +56,31 @@ pub(super) fn future() {
     let committed = source.revoke(&work);
     assert!(!work.is_late.load(Ordering::Relaxed), "a call after the release");
     assert_eq!(committed, work.done.load(Ordering::Relaxed), "what was handled counts");
+}
+
+/// Another shard releases the only permit before, while or after a pool task requests it.
+pub(super) fn permit() {
+    let (now, permits) = (now(), Permits::new(1));
+    let factory = listen::each(|_, _| Ok(Outcome::Done)).into_factory().expect("it is valid");
+    let factory = Factory { permits: Some(Arc::clone(&permits)), ..factory };
+    let config = Arc::new(Config { mode: Mode::QueueLocked, ..Config::default() });
+    let shared = Arc::new(Shared::new(Clock, SourceWaker::noop(), None, None, config.stop_timeout));
+    let (sender, submitted) = crossbeam_channel::unbounded();
+    let submit: Submit = Arc::new(move |cell| drop(sender.send(cell)));
+    let order = Order::new(&config, Some(submit), false, &factory);
+    let cell = order.make_shard(0, &shared).expect("each queue has a shard");
+
+    let (queue, mut chunk) = (QueueId::new("model", 0), Collected::default());
+    let epoch = Arc::new(Epoch::new(queue, 1, 0, None));
+    let message = Message::new(queue, Offset::new(0).expect("it is valid"));
+    chunk.push(message, Tag::new(Route::NoKeyOfQueue, 0, None), &epoch, &Arc::default());
+    cell.shard.lock().offer(chunk.take(now).expect("it has a message"));
+    cell.nudge();
+
+    let permit = permits.acquire(1, 1, &cell);
+    let other = thread::spawn(move || drop(permit));
+    submitted.try_iter().for_each(|cell| pool::run(&cell));
+    other.join().expect("it ends");
+    submitted.try_iter().for_each(|cell| pool::run(&cell));
+    assert_eq!(epoch.looked().0, 1, "the message is handled");
 }

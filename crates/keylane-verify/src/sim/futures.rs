@@ -52,11 +52,12 @@ impl Runtime {
         self.0.lock().len()
     }
 
-    /// Polls the future that has been able to go on for longest.
-    pub(super) fn step(&self) {
+    /// Polls a woken task, after skipping up to `skipped` that have waited longer.
+    pub(super) fn step(&self, skipped: usize) {
         let mut tasks = self.0.lock();
-        let woken = tasks.iter().position(|task| task.woken.0.swap(false, Ordering::Relaxed));
-        let Some(index) = woken else { return };
+        let woken = (0..tasks.len()).filter(|&index| tasks[index].woken.0.load(Ordering::Relaxed));
+        let Some(index) = woken.take(skipped + 1).last() else { return };
+        tasks[index].woken.0.store(false, Ordering::Relaxed);
         let mut task = tasks.remove(index);
         drop(tasks); // What it does may begin another one.
         let waker = Waker::from(Arc::clone(&task.woken));
@@ -140,7 +141,7 @@ fn begin(
     items: Vec<Item>,
     says: Vec<Said>,
 ) -> usize {
-    let is_ready = world.plan.ready_futures && world.random.chance(0.9);
+    let is_ready = world.random.chance(world.plan.ready_futures);
     let until = if is_ready { Some(world.now) } else { returns_at(world) };
     let says = says.into_iter().map(Some).collect();
     let place = usize::MAX - usize::try_from(id.0).expect("there are few calls");

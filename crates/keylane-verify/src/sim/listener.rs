@@ -13,6 +13,7 @@ use super::world::{Item, OpenTicket, RunningCall, SharedWorld, World};
 use crate::config::Exhausted;
 use crate::listener::{Batch, BatchListener, Context, Factory, IntoListener, Listener, listen};
 use crate::outcome::{BatchHandled, BatchOutcome, Handled, Outcome};
+use crate::pipeline::Permits;
 
 /// The reason that skipped messages have.
 pub(super) const SKIPPED: &str = "the simulation skips it";
@@ -26,6 +27,7 @@ pub(super) fn factory(world: &SharedWorld, member: MemberId, runtime: &Runtime) 
     if is_async {
         return futures::factory(world, member, runtime);
     }
+    let permits = world.lock().plan.calls_max.map(Permits::new);
     let world = world.clone();
     let make = move |shard| SimListener { world: world.clone(), member, shard };
     let factory = if orderly {
@@ -37,7 +39,7 @@ pub(super) fn factory(world: &SharedWorld, member: MemberId, runtime: &Runtime) 
     };
     let factory = factory.expect("no executor is needed");
     // As a closure that all threads call: this one keeps no state of its own.
-    Factory { is_shared, ..factory }
+    Factory { is_shared, permits, ..factory }
 }
 
 /// One instance per shard.

@@ -57,8 +57,10 @@ pub(super) struct Plan {
     pub(super) faults: Faults,
     /// The listener is async, and so many futures may be open.
     pub(super) open_max: Option<usize>,
-    /// Most futures are ready when they are first looked at.
-    pub(super) ready_futures: bool,
+    /// The limit of concurrent calls and tickets, if the listener is not async.
+    pub(super) calls_max: Option<usize>,
+    /// The share of futures that are ready at their first poll.
+    pub(super) ready_futures: f64,
     /// How many characters the broker keeps beside a committed offset.
     pub(super) metadata_max: usize,
     /// The broker stores outputs together with an offset.
@@ -123,7 +125,9 @@ impl Plan {
             patience: (options.revoke_timeout, options.revoke_timeout * 3 + SECOND),
             faults: Faults::draw(random),
             open_max: draw_open_max(seed).filter(|_| orderly.is_none()),
-            ready_futures: Random::new(seed.rotate_left(37)).chance(0.5),
+            ready_futures: Random::new(seed.rotate_left(37)).pick(&[0.0, 0.0, 0.9, 0.99]),
+            calls_max: Some(1 + Random::new(seed.rotate_left(43)).index(24))
+                .filter(|&limit| limit <= 3),
             // Of a stream of its own, as above.
             metadata_max: Random::new(seed.rotate_left(7)).pick(&[0, 60, 4_096, 4_096]),
             has_transactions: Random::new(seed.rotate_left(29)).chance(0.4)
@@ -155,9 +159,10 @@ impl Plan {
              fetch {fetch_max}, in flight {in_flight_max} ({in_flight_bytes_max} bytes, queue \
              {queue_in_flight_max:?}), span {span_max}, commit {commit_interval:?} \
              {commit_count:?}, start {start_from:?}, out of range {out_of_range:?}, no key \
-             {no_key:?}, futures {:?} (ready {}), metadata {}, transactions {}, outages {}, revoke {revoke_timeout:?}, stop {stop_timeout:?}, {failure:?}\n{faults:?}",
+             {no_key:?}, futures {:?} (ready {}), calls {:?}, metadata {}, transactions {}, outages {}, revoke {revoke_timeout:?}, stop {stop_timeout:?}, {failure:?}\n{faults:?}",
             self.open_max,
             self.ready_futures,
+            self.calls_max,
             self.metadata_max,
             self.has_transactions,
             self.outages

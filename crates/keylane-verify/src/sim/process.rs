@@ -17,8 +17,8 @@ use crate::config::{Config, Exhausted, Refused};
 use crate::error::Error;
 use crate::observer::Event;
 use crate::pipeline::execute::cell::ShardCell;
-use crate::pipeline::execute::open_call::Permits;
 use crate::pipeline::execute::pool::{Submit, Task};
+use crate::pipeline::flow::permits::Permits;
 use crate::pipeline::pull::source_loop::{SourceLoop, Step};
 use crate::pipeline::route::order::needs_pool;
 use crate::pipeline::shared::{Posted, Shared};
@@ -110,7 +110,7 @@ impl Process {
             posted,
             sink: SimSink { world: world.clone(), member, epoch: None, pending: Vec::new() },
             runtime,
-            permits: factory.futures.as_ref().map(|futures| Arc::clone(&futures.permits)),
+            permits: factory.permits.clone(),
             world: world.clone(),
             events: Vec::new(),
             polled: Ok(()),
@@ -213,19 +213,49 @@ impl Process {
             Actor::Source => self.step_source(),
             Actor::Worker(index) => self.workers[index].step(),
             Actor::Sink => self.step_sink(),
-            Actor::Runtime => self.runtime.step(),
+            Actor::Runtime => self.step_runtime(),
             Actor::Ack => {
                 let now = self.world.lock().now;
                 self.sink.acknowledge(now);
             }
         }
+        self.check_limit();
+    }
+
+    /// Polls a task. No future may start while the consumer is paused or stopped.
+    fn step_runtime(&mut self) {
+        let (admits, before) = (self.shared.gate.admits(), self.world.lock().delivered);
+        let pick = self.world.lock().random.index(4);
+        self.runtime.step(pick);
+        let world = &mut *self.world.lock();
+        if !admits && world.delivered > before {
+            world.wrong(format!("{:?} starts a future while paused or stopped", self.member));
+        }
+    }
+
+    /// Calls and tickets stay within the limit, which is lowered and raised while there are faults.
+    fn check_limit(&self) {
+        let Some(permits) = &self.permits else { return };
+        let mut world = self.world.lock();
+        let limit = world.plan.open_max.or(world.plan.calls_max).expect("it has permits");
+        let calls = &world.desks[self.member.0 as usize].calls;
+        let tickets = world.tickets.iter().filter(|ticket| {
+            ticket.member == self.member && calls.values().all(|call| call.id != ticket.call)
+        });
+        let open = calls.len() + tickets.count();
+        if open > limit {
+            world.wrong(format!("{:?} has {open} calls and tickets, limit {limit}", self.member));
+        }
+        let changed = world.fault(0.002).then(|| 1 + world.random.index(limit));
+        drop(world);
+        changed.into_iter().for_each(|limit| permits.set_limit(limit));
     }
 
     fn step_sink(&mut self) {
         let Some(posted) = self.posted.as_ref().and_then(|posted| posted.try_recv().ok()) else {
             return;
         };
-        self.sink.epoch = posted.epoch();
+        self.sink.epoch = posted.epoch(self.source_loop.shards());
         send_letter(&mut self.sink, posted, &self.shared);
     }
 

@@ -2,15 +2,20 @@
 //! runtime.
 
 use std::sync::Arc;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{oneshot, watch};
+use tokio::task::coop;
 
 use super::Consumer;
 use crate::error::Error;
 use crate::pipeline::{apart, is_waited_for_by};
 use crate::report::StopReport;
+
+/// How long the listener's runtime has to show that it makes progress without the calling thread.
+const PROBE: Duration = Duration::from_millis(250);
 
 /// How the consumer ended, once it has.
 pub(super) type Ended = watch::Receiver<Option<Result<StopReport, Error>>>;
@@ -52,9 +57,15 @@ impl Consumer {
 
     /// Refuses to block the only thread of a runtime: the listener's futures would never end.
     pub(super) fn may_block_runtime(&self) -> Result<(), Error> {
-        let runtime = Handle::try_current().ok().filter(|_| self.has_futures);
-        let is_alone = |runtime: Handle| runtime.runtime_flavor() == RuntimeFlavor::CurrentThread;
-        if runtime.is_some_and(is_alone) { Err(Error::inside_runtime()) } else { Ok(()) }
+        let (Some(futures), Ok(runtime)) = (&self.futures, Handle::try_current()) else {
+            return Ok(());
+        };
+        // The listener may be on another runtime, and only a probe can tell.
+        let is_blocked =
+            || futures.upgrade().is_some_and(|futures| !futures.responds_within(PROBE));
+        let is_alone = runtime.runtime_flavor() == RuntimeFlavor::CurrentThread
+            || (runtime.metrics().num_workers() == 1 && is_in_async_task() && is_blocked());
+        if is_alone { Err(Error::inside_runtime()) } else { Ok(()) }
     }
 
     /// The one thread that waits for the end on behalf of all futures.
@@ -68,4 +79,16 @@ impl Consumer {
         apart("keylane-wait", move || drop(sender.send(Some(threads.wait()))))?;
         Ok(ended.insert(receiver).clone())
     }
+}
+
+/// Returns whether tokio is polling a task on this thread. `spawn_blocking` and `block_in_place` have a
+/// task id too, but an unlimited cooperative budget, where a task has 128 units.
+fn is_in_async_task() -> bool {
+    let mut context = Context::from_waker(Waker::noop());
+    let spend = |_| coop::has_budget_remaining().then(|| coop::poll_proceed(&mut context));
+    let spent: Vec<_> = (0..=u8::MAX).map_while(spend).collect();
+    let is_limited = !coop::has_budget_remaining();
+    // Each guard restores the budget from before it was taken.
+    spent.into_iter().rev().for_each(drop);
+    is_limited && tokio::task::try_id().is_some()
 }

@@ -1,20 +1,15 @@
 //! Async listeners: closures that return a future for each message or each batch.
 
 use std::fmt;
-use std::future::{Future, poll_fn};
 use std::ops::Deref;
-use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 
 use keylane_source::Message;
 
-use super::{Factory, IntoListener};
+use super::{Factory, Futures, IntoListener};
 use crate::error::Error;
 use crate::outcome::{BatchHandled, Handled};
-use crate::pipeline::{
-    CancelReason, Epoch, OpenCall, Permits, Shared, Verdict, Verdicts, in_listener, panic_text,
-};
+use crate::pipeline::{AsyncTask, CancelReason, CancelSignal, Permits};
 
 /// How many futures are open at a time, where the listener does not say.
 const OPEN_MAX: usize = 1_000;
@@ -71,20 +66,24 @@ impl Executor for tokio::runtime::Handle {
 /// It may outlive its call.
 #[derive(Clone)]
 pub struct AsyncContext {
-    shared: Arc<Shared>,
-    epoch: Arc<Epoch>,
+    signal: Arc<CancelSignal>,
     shard: usize,
     attempt: u32,
 }
 
 impl AsyncContext {
-    fn new(open: &OpenCall, index: usize) -> Self {
-        let call = open.call();
+    /// A task reuses its `cached` signal, to avoid reference counts that all threads share.
+    fn new(task: &AsyncTask, index: usize, cached: &mut Option<Arc<CancelSignal>>) -> Self {
+        let epoch = &task.call().run(index).epoch;
+        let signal =
+            cached.get_or_insert_with(|| Arc::new(CancelSignal::new(task.shared(), epoch)));
+        if !Arc::ptr_eq(&signal.epoch, epoch) {
+            Arc::make_mut(signal).epoch = Arc::clone(epoch);
+        }
         Self {
-            shared: Arc::clone(open.shared()),
-            epoch: Arc::clone(&call.run(index).epoch),
-            shard: open.shard(),
-            attempt: call.attempt(index),
+            signal: Arc::clone(signal),
+            shard: task.shard(),
+            attempt: task.call().attempt(index),
         }
     }
 
@@ -101,7 +100,7 @@ impl AsyncContext {
 
     /// The epoch that the message belongs to: larger each time a queue is assigned or reset.
     pub fn epoch(&self) -> u64 {
-        self.epoch.number
+        self.signal.epoch.number
     }
 
     /// Returns whether the consumer is stopping, or the message's queue was revoked or lost. An error
@@ -112,12 +111,12 @@ impl AsyncContext {
 
     /// Returns why the call [is cancelled](Self::is_cancelled), if it is.
     pub fn cancel_reason(&self) -> Option<CancelReason> {
-        CancelReason::of(&self.shared.gate, &self.epoch)
+        self.signal.reason()
     }
 
     /// Asks the consumer to stop, with the option `stop_timeout` as its deadline. Returns at once.
     pub fn request_stop(&self) {
-        self.shared.request_stop("a listener asked for it");
+        self.signal.shared.request_stop("a listener asked for it");
     }
 }
 
@@ -145,6 +144,17 @@ impl AsyncBatch {
     /// When `index` is not in the batch.
     pub fn context(&self, index: usize) -> &AsyncContext {
         &self.contexts[index]
+    }
+
+    /// Returns whether the consumer is stopping, or the queue of any message was revoked or lost. An
+    /// error then uses up no attempt of any message in the batch.
+    pub fn is_cancelled(&self) -> bool {
+        self.cancel_reason().is_some()
+    }
+
+    /// Returns why the call [is cancelled](Self::is_cancelled), if it is.
+    pub fn cancel_reason(&self) -> Option<CancelReason> {
+        self.contexts.iter().find_map(AsyncContext::cancel_reason)
     }
 }
 
@@ -216,10 +226,8 @@ where
     fn into_factory(self) -> Result<Factory, Error> {
         let permits = self.permits()?;
         let (executor, handle) = (self.executor?, Arc::new(self.handle));
-        Ok(Factory::futures(true, permits, move |open| {
-            let handle = Arc::clone(&handle);
-            executor.spawn(each(open, move |message, context| (handle)(message, context)));
-        }))
+        let run = move |task| run_messages(task, Arc::clone(&handle));
+        Ok(Factory::futures(true, permits, Spawner { executor, run }))
     }
 }
 
@@ -232,131 +240,62 @@ where
     fn into_factory(self) -> Result<Factory, Error> {
         let permits = self.permits()?;
         let (executor, handle) = (self.executor?, Arc::new(self.handle));
-        Ok(Factory::futures(false, permits, move |open| {
-            let handle = Arc::clone(&handle);
-            executor.spawn(async move {
-                let messages = open.call().messages.iter().map(Message::detach).collect();
-                let contexts = (0..open.call().len()).map(|index| AsyncContext::new(&open, index));
-                let batch = AsyncBatch { messages, contexts: contexts.collect() };
-                let mut open = open;
-                let ended = run(&mut open, || (handle)(batch), |_| ()).await;
-                let mut verdicts = Verdicts::default();
-                match ended {
-                    Ended::Returned(Ok(outcome)) => verdicts.batch(open.call(), outcome),
-                    Ended::Returned(Err(error)) => {
-                        verdicts.failed_whole(open.call(), &error.to_string(), false);
-                    }
-                    Ended::Panicked(error) => verdicts.failed_whole(open.call(), &error, true),
-                    // Its queue is gone: the next owner gets the messages again.
-                    Ended::Cancelled => verdicts.return_from(open.call(), 0),
-                }
-                verdicts.excuse_cancelled(open.call(), &open.shared().gate, false);
-                open.settle(verdicts);
-            });
-        }))
+        let run = move |task| run_batches(task, Arc::clone(&handle));
+        Ok(Factory::futures(false, permits, Spawner { executor, run }))
     }
 }
 
-/// Handles the messages of a call one after the other, as long as each future is ready at once. One that
-/// is not has the rest of the call to itself: the others are settled, and go on elsewhere.
-async fn each<Fut>(mut open: OpenCall, handle: impl Fn(Message, AsyncContext) -> Fut)
+/// Spawns `run` for each task.
+struct Spawner<E, R> {
+    executor: E,
+    run: R,
+}
+
+impl<E, R, Fut> Futures for Spawner<E, R>
+where
+    E: Executor,
+    R: Fn(AsyncTask) -> Fut + Send + Sync,
+    Fut: Future<Output = ()> + Send + 'static,
+{
+    fn spawn(&self, task: AsyncTask) {
+        self.executor.spawn((self.run)(task));
+    }
+
+    #[cfg(feature = "tokio")]
+    fn responds_within(&self, timeout: std::time::Duration) -> bool {
+        let (sender, receiver) = crossbeam_channel::bounded::<()>(0);
+        self.executor.spawn(async move { drop(sender) });
+        receiver.recv_timeout(timeout).is_err_and(|error| error.is_disconnected())
+    }
+}
+
+async fn run_messages<Fut>(mut task: AsyncTask, handle: Arc<impl Fn(Message, AsyncContext) -> Fut>)
 where
     Fut: Future<Output = Handled>,
 {
-    let (mut verdicts, mut index) = (Verdicts::default(), 0);
-    verdicts.begun_at = Some(open.shared().clock.now());
-    while index < open.call().len() {
-        let call = open.call();
-        call.move_cursor(index);
-        // As for a blocking listener: the queue or the consumer may have come to its end since.
-        if !open.shared().gate.admits() {
-            verdicts.return_from(call, index);
-            break;
-        }
-        if !verdicts.admits(call, index) {
-            index += 1;
-            continue;
-        }
-        if !call.run(index).epoch.is_open() {
-            verdicts.decide(call, index, Verdict::Returned { alone: false });
-            index += 1;
-            continue;
-        }
-        // A future that waits should not keep its whole fetch in memory. Those of larger calls do not.
-        let message = &call.messages[index];
-        let message = if call.len() == 1 { message.detach() } else { message.clone() };
-        let context = AsyncContext::new(&open, index);
-        let ended = run(
-            &mut open,
-            || handle(message, context),
-            |open| {
-                open.waits(index, &mut verdicts);
-                index = 0; // It has the call to itself.
-            },
-        );
-        let verdict = match ended.await {
-            Ended::Returned(handled) => Verdict::of_end(handled),
-            Ended::Panicked(error) => Verdict::panicked(&error),
-            // Its queue is gone: the next owner gets the message again.
-            Ended::Cancelled => Verdict::Returned { alone: false },
-        };
-        let stops = matches!(verdict, Verdict::Stop(_));
-        verdicts.decide(open.call(), index, verdict);
-        index += 1;
-        if stops {
-            verdicts.return_from(open.call(), index);
-            break;
+    let mut signal = None;
+    while task.next_call().await {
+        while let Some(index) = task.start_message() {
+            let context = AsyncContext::new(&task, index, &mut signal);
+            let ended = task.run(|task| handle(task.call().messages[index].clone(), context)).await;
+            task.end_message(ended);
         }
     }
-    open.settle(verdicts);
 }
 
-/// How a future ended.
-enum Ended<T> {
-    Returned(T),
-    Panicked(String),
-    /// The call does not count any more, and the future was dropped.
-    Cancelled,
-}
-
-/// Makes the future and runs it to its end, or until the call is cancelled. `waits` is called if it is
-/// not ready at once. It is dropped before this returns, so nothing of it runs once the call is
-/// settled. Its panics end here.
-async fn run<Fut: Future>(
-    open: &mut OpenCall,
-    make: impl FnOnce() -> Fut,
-    mut waits: impl FnMut(&mut OpenCall),
-) -> Ended<Fut::Output> {
-    let id = open.shared().id;
-    let future = match in_listener(id, make) {
-        Ok(future) => future,
-        Err(panic) => return Ended::Panicked(panic_text(panic)),
-    };
-    let mut future = pin!(Some(future));
-    let mut has_waited = false;
-    let ended = poll_fn(|context| {
-        if has_waited && open.call().cancel.is_cancelled_or_wakes(context.waker()) {
-            return Poll::Ready(Ended::Cancelled);
+async fn run_batches<Fut>(mut task: AsyncTask, handle: Arc<impl Fn(AsyncBatch) -> Fut>)
+where
+    Fut: Future<Output = BatchHandled>,
+{
+    let mut signal = None;
+    while task.next_call().await {
+        if task.start_batch() {
+            let messages: Vec<_> = task.call().messages.iter().map(Message::detach).collect();
+            let contexts = (0..messages.len())
+                .map(|index| AsyncContext::new(&task, index, &mut signal))
+                .collect();
+            let ended = task.run(|_| handle(AsyncBatch { messages, contexts })).await;
+            task.end_batch(ended);
         }
-        let Some(future) = future.as_mut().as_pin_mut() else {
-            unreachable!("it is dropped after its last poll")
-        };
-        match in_listener(id, || future.poll(context)) {
-            Ok(Poll::Ready(output)) => return Poll::Ready(Ended::Returned(output)),
-            Err(panic) => return Poll::Ready(Ended::Panicked(panic_text(panic))),
-            Ok(Poll::Pending) => {}
-        }
-        if !std::mem::replace(&mut has_waited, true) {
-            waits(open);
-            if open.call().cancel.is_cancelled_or_wakes(context.waker()) {
-                return Poll::Ready(Ended::Cancelled);
-            }
-        }
-        Poll::Pending
-    })
-    .await;
-    match in_listener(id, || future.set(None)) {
-        Ok(()) => ended,
-        Err(panic) => Ended::Panicked(panic_text(panic)),
     }
 }

@@ -140,8 +140,8 @@ where
 /// The next message of a key waits until the future of the one before has ended. Other keys do not.
 /// A future must not block its thread.
 ///
-/// When its queue is taken away, a future has until `revoke_timeout`; at a stop, until the
-/// deadline. Then it is dropped, and its message comes again.
+/// When its queue is revoked, a future has until `revoke_timeout`; at a stop, until the
+/// deadline. Then it is dropped, and its message is redelivered.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]

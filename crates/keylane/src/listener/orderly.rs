@@ -4,21 +4,22 @@
 //! | --- | --- | --- |
 //! | `Success` | finished, with all that was kept | kept: handled, and finished by a later `Commit` |
 //! | `Commit` | as `Success` | finished, with all that was kept |
-//! | `Rollback` | this batch comes again | this batch and all that was kept come again |
-//! | `SuspendCurrentQueueAMoment`, panic | this batch comes again, and it counts | the same; what was kept stays |
+//! | `Rollback` | this batch is redelivered | this batch and all that was kept are redelivered |
+//! | `SuspendCurrentQueueAMoment`, panic | this batch is redelivered, and it counts | the same; what was kept stays |
 //!
-//! Whatever comes again does so after the suspend time; until then its lane is held back: the key in
+//! Whatever is redelivered does so after the suspend time; until then its lane is held back: the key in
 //! key-sharded mode, the queue in queue-locked mode. Where this differs from the Java client, and
 //! why, is in `docs/rocketmq-differences.md`.
 
 use std::fmt;
 use std::ops::Range;
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use keylane_source::{Message, QueueId};
 
 use super::{Env, Work};
-use crate::pipeline::{Call, Verdict, Verdicts};
+use crate::pipeline::{Call, CancelReason, CancelSignal, Verdict, Verdicts};
 
 /// The shortest and the longest suspend time, as RocketMQ has them.
 const SUSPEND_MIN: Duration = Duration::from_millis(10);
@@ -35,9 +36,9 @@ pub enum OrderlyStatus {
     Success,
     /// Handled, and all that was kept is committed with them.
     Commit,
-    /// All that was not committed comes again, in order; no attempt is counted.
+    /// All that was not committed is redelivered, in order; no attempt is counted.
     Rollback,
-    /// These messages come again, and it counts as an attempt.
+    /// These messages are redelivered, and it counts as an attempt.
     SuspendCurrentQueueAMoment,
 }
 
@@ -66,6 +67,8 @@ pub struct OrderlyContext {
     suspend: Duration,
     queue: QueueId,
     attempt: u32,
+    /// Only reads atomics, so the context stays unwind-safe. `None` in unit tests.
+    signal: Option<AssertUnwindSafe<CancelSignal>>,
 }
 
 impl OrderlyContext {
@@ -99,6 +102,17 @@ impl OrderlyContext {
     pub fn attempt(&self) -> u32 {
         self.attempt
     }
+
+    /// Returns whether the consumer is stopping, or the queue was revoked or lost. Suspending then uses
+    /// up no attempt.
+    pub fn is_cancelled(&self) -> bool {
+        self.cancel_reason().is_some()
+    }
+
+    /// Returns why the call [is cancelled](Self::is_cancelled), if it is.
+    pub fn cancel_reason(&self) -> Option<CancelReason> {
+        self.signal.as_ref()?.reason()
+    }
 }
 
 impl fmt::Debug for OrderlyContext {
@@ -123,19 +137,15 @@ impl<L> PerOrderly<L> {
 }
 
 impl<L: OrderlyListener> Work for PerOrderly<L> {
-    fn run(
-        &mut self,
-        call: &Call,
-        _messages: Range<usize>,
-        _env: Env<'_>,
-        verdicts: &mut Verdicts,
-    ) {
+    fn run(&mut self, call: &Call, _messages: Range<usize>, env: Env<'_>, verdicts: &mut Verdicts) {
         let mut context = OrderlyContext {
             auto_commit: true,
             suspend: self.suspend,
             queue: call.messages[0].queue(),
             attempt: call.attempt(0),
+            signal: Some(AssertUnwindSafe(CancelSignal::new(env.shared, &call.runs[0].epoch))),
         };
+        call.count_delivered(call.len());
         let status = self.listener.consume(&call.messages, &mut context);
         settle(call, status, &context, verdicts);
     }
@@ -184,7 +194,7 @@ pub(crate) fn settle(
 impl OrderlyContext {
     /// As a call would get it.
     pub(crate) fn for_test(queue: QueueId, auto_commit: bool) -> Self {
-        Self { auto_commit, suspend: SUSPEND_DEFAULT, queue, attempt: 1 }
+        Self { auto_commit, suspend: SUSPEND_DEFAULT, queue, attempt: 1, signal: None }
     }
 }
 

@@ -1,8 +1,8 @@
 //! Runs listener calls on shard threads, a thread pool or an async runtime.
 
+pub(crate) mod async_task;
 pub(crate) mod cell;
 pub(crate) mod help;
-pub(crate) mod open_call;
 pub(crate) mod pool;
 pub(crate) mod shard_thread;
 pub(crate) mod shards;

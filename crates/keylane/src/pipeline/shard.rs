@@ -14,7 +14,7 @@
 //! letter*, then in *front*, then in *the lane*, then in *pending*; each step takes the oldest of
 //! the earlier place first:
 //!
-//! 1. A message enters a call only when nothing of its lane is held back ([`Lanes::holds`]), or as
+//! 1. A message enters a call only when nothing of its lane is held back ([`Lanes::blocking`]), or as
 //!    the first of its lane. While a lane exists, messages from `front` and `pending` are parked at
 //!    its end.
 //! 2. `front` is empty before `pending` is looked at, and is filled only when a call returns
@@ -35,33 +35,47 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{DeadLetter, QueueId};
 use slab::Slab;
+use smallvec::SmallVec;
 
 mod call;
-mod effects;
+mod cut;
 mod fill;
+mod held;
 mod inspect;
+mod keys;
 mod lane;
 mod no_listener;
 mod pace;
 mod progress;
 pub(crate) mod retry;
+mod schedule;
 mod settle;
 mod stats;
+mod verdict;
 
-pub(crate) use call::{Call, Verdict, Verdicts};
-pub(crate) use effects::{Effects, LetterId};
+pub(crate) use call::Call;
+pub(crate) use cut::HANGS;
 pub(crate) use inspect::{Found, Watched};
+pub(crate) use schedule::{Driver, Next};
 pub(crate) use stats::{ShardStats, latencies, micros};
+pub(crate) use verdict::{Verdict, Verdicts};
 
-use self::lane::{Held, Lanes, Letter};
+use self::cut::Cut;
+use self::held::Held;
+use self::keys::KeyRef;
+use self::lane::{Lanes, Letter};
 use self::no_listener::NoListener;
 use self::pace::Pace;
 use self::retry::Random;
 use super::shared::chunk::{Chunk, LaneId};
+use super::shared::effects::{Effects, LetterId};
 use crate::config::{Config, FailurePolicy, Refused};
 use crate::listener::Factory;
 use crate::outcome::TicketId;
 use crate::telemetry::HotKeys;
+
+/// How long a message of an async listener may wait before it is copied out of its fetch buffer.
+const DETACH_AFTER: Duration = Duration::from_millis(50);
 
 /// The options that a shard needs.
 #[derive(Debug, Clone)]
@@ -70,7 +84,7 @@ pub(crate) struct ShardSettings {
     pub(crate) batch_max: usize,
     /// The listener handles one message at a time: how many a call gets is ours to decide.
     pub(crate) per_message: bool,
-    /// Futures handle the messages, and one that is not ready at once [goes on alone](Verdict::GoesOn).
+    /// The listener is async.
     pub(crate) has_futures: bool,
     pub(crate) linger: Duration,
     pub(crate) failure: FailurePolicy,
@@ -85,11 +99,14 @@ pub(crate) struct ShardSettings {
 
 impl ShardSettings {
     pub(crate) fn new(config: &Config, index: usize, has_sink: bool, factory: &Factory) -> Self {
+        // Each message may leave a ticket, and each ticket needs a permit of its own.
+        let is_single =
+            factory.per_message && factory.permits.is_some() && factory.futures.is_none();
         Self {
             index,
-            batch_max: config.batch_max,
+            batch_max: if is_single { 1 } else { config.batch_max },
             per_message: factory.per_message,
-            has_futures: factory.per_message && factory.futures.is_some(),
+            has_futures: factory.futures.is_some(),
             linger: config.linger,
             failure: config.failure,
             refused: config.refused,
@@ -117,11 +134,15 @@ pub(crate) struct Shard {
     running: Slab<Running>,
     /// The place in `running` of the call that began last, while its keys are not held.
     latest: Option<usize>,
-    /// What a future goes on with, once the other messages of its call are settled.
+    /// The remainder of the call that is being cut.
     going_on: Option<Arc<Call>>,
-    /// What a listener goes on with whose call was cut: by the number of that call, the place that the
-    /// message had in it, and a call of its own.
-    cut: HashMap<u64, (usize, Arc<Call>)>,
+    /// Calls that were cut and whose runner has not noticed yet, by number.
+    cut: HashMap<u64, Cut>,
+    /// Consecutive async calls that were chosen while a busy key was ready.
+    busy_calls: u64,
+    /// When waiting messages are next checked for their age.
+    detach_at: Option<Instant>,
+    pub(crate) driver: Driver,
     pace: Pace,
     hot_keys: HotKeys,
     calls: u64,
@@ -144,6 +165,8 @@ pub(crate) struct Shard {
 struct Running {
     call: Arc<Call>,
     since: Instant,
+    /// The keys that it holds.
+    keys: SmallVec<[KeyRef; 2]>,
 }
 
 /// The name of an answer that comes from outside of the shard.
@@ -160,17 +183,10 @@ struct Awaited {
     lane: LaneId,
     held: Held,
     since: Instant,
+    /// The key that a ticket holds.
+    key: Option<KeyRef>,
     /// Why it is given up, where the answer is the dead-letter sink's.
     letter: Option<Letter>,
-}
-
-/// The next thing to do for the shard.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Next {
-    /// Run the call.
-    Call,
-    /// Nothing, until something is offered or this time comes.
-    Wait(Option<Instant>),
 }
 
 impl Shard {
@@ -190,6 +206,9 @@ impl Shard {
             latest: None,
             going_on: None,
             cut: HashMap::new(),
+            busy_calls: 0,
+            detach_at: None,
+            driver: Driver::default(),
             calls: 0,
             awaited: HashMap::new(),
             early: HashMap::new(),
@@ -212,6 +231,19 @@ impl Shard {
         self.pending.iter_mut().for_each(Chunk::detach);
     }
 
+    /// Copies messages that have waited for a while out of their fetch buffers. With an async listener
+    /// nearly every message waits briefly, so they are not copied on arrival.
+    pub(crate) fn detach_aged(&mut self, now: Instant) {
+        if !self.settings.has_futures || self.detach_at.is_some_and(|at| now < at) {
+            return;
+        }
+        self.detach_at = Some(now + DETACH_AFTER);
+        self.lanes.age();
+        let aged =
+            self.pending.iter_mut().take_while(|chunk| chunk.pulled_at + DETACH_AFTER <= now);
+        aged.for_each(Chunk::detach);
+    }
+
     /// The number of messages that the next call still has room for.
     pub(crate) fn room(&self) -> usize {
         self.pace.messages().saturating_sub(self.pending_messages)
@@ -220,91 +252,6 @@ impl Shard {
     /// Returns whether its calls take so long, on average, that others should take over meanwhile.
     pub(crate) fn is_slow(&self) -> bool {
         self.pace.is_slow()
-    }
-
-    /// Puts the messages of the next call into `call` and notes that it begins; nobody else may hold
-    /// `call`.
-    pub(crate) fn next_call(
-        &mut self,
-        now: Instant,
-        call: &mut Arc<Call>,
-        out: &mut Effects,
-    ) -> Next {
-        if let Some(none) = &self.no_listener {
-            return Next::Wait(Some(none.until));
-        }
-        if self.latest.is_some_and(|latest| self.running[latest].call.is_awaited) {
-            self.wake_lanes(now, out);
-            return Next::Wait(self.lanes.next_due());
-        }
-        self.hold_running();
-        self.wake_lanes(now, out);
-        if let Some(until) = self.lingers(now) {
-            // A lane's time may come before.
-            return Next::Wait(Some(self.lanes.next_due().map_or(until, |due| due.min(until))));
-        }
-        let filled = Arc::get_mut(call).expect("the last call was settled");
-        filled.clear();
-        self.fill(now, filled, out);
-        while filled.is_empty() && self.lanes.has_ready() {
-            // What was pending went to lanes that had nothing to do.
-            self.fill(now, filled, out);
-        }
-        if filled.is_empty() {
-            return Next::Wait(self.lanes.next_due());
-        }
-        self.lingering_since = None;
-        self.calls += 1;
-        filled.number = self.calls;
-        self.stats.began(filled.len());
-        filled.place = self.running.vacant_key();
-        // To hold the keys of all its messages would cost more than to wait for futures that are ready.
-        filled.is_awaited = self.settings.has_futures && !self.is_slow();
-        self.latest = Some(filled.place);
-        self.running.insert(Running { call: Arc::clone(call), since: now });
-        Next::Call
-    }
-
-    /// Holds the keys of the call that began last, if it runs: another one may begin. Where one call
-    /// at a time runs, this does nothing.
-    pub(crate) fn hold_running(&mut self) {
-        let Some(latest) = self.latest.take() else { return };
-        let call = &self.running[latest].call;
-        for index in 0..call.len() {
-            self.lanes.hold_key(&call.lane(index).name);
-        }
-    }
-
-    /// Lanes whose time has come: they may be called, or their letter is sent again.
-    fn wake_lanes(&mut self, now: Instant, out: &mut Effects) {
-        while let Some(id) = self.lanes.pop_due(now) {
-            let Some(lane) = self.lanes.get_mut(&id) else { continue };
-            let resending = matches!(lane.state, lane::LaneState::Resending(..));
-            if !resending {
-                self.lanes.make_ready(&id);
-                continue;
-            }
-            let state = std::mem::replace(&mut lane.state, lane::LaneState::Outside);
-            if let (lane::LaneState::Resending(_, letter), Some(held)) = (state, lane.head.take()) {
-                self.send_letter(id, held, letter, now, out);
-            }
-        }
-    }
-
-    /// The time until which a batch that is not full waits for more. `None`: it does not wait.
-    fn lingers(&mut self, now: Instant) -> Option<Instant> {
-        if !self.may_linger() {
-            return None;
-        }
-        let until = *self.lingering_since.get_or_insert(now) + self.settings.linger;
-        (now < until).then_some(until)
-    }
-
-    fn may_linger(&self) -> bool {
-        let full = self.room() == 0;
-        let others = !self.front.is_empty() || self.lanes.has_ready();
-        let some = self.pending_messages > 0 && !full;
-        some && !others && !self.settings.linger.is_zero() && !self.draining
     }
 
     /// Hands a message to the sink; its lane waits.
@@ -321,14 +268,14 @@ impl Shard {
         let dead = DeadLetter::new(held.message.clone(), held.attempts(), letter.reason.clone());
         out.letters.push((id, dead));
         self.lanes.entry(&lane).state = lane::LaneState::Outside;
-        let awaited = Awaited { lane, held, since: now, letter: Some(letter) };
+        let awaited = Awaited { lane, held, since: now, key: None, letter: Some(letter) };
         self.awaited.insert(AwaitedId::Letter(id), awaited);
     }
 
     /// Drops what an epoch that has ended holds back here, and has the listener told. (Its pending
     /// messages are dropped when their turn comes.)
     pub(crate) fn end_epoch(&mut self, epoch: u64, queue: QueueId) {
-        self.lanes.drop_where(|id| id.epoch == epoch);
+        self.lanes.drop_epoch(epoch);
         self.front.retain(|held| held.epoch.number != epoch);
         self.revoked.push_back(queue);
     }
@@ -342,36 +289,6 @@ impl Shard {
     pub(crate) fn drain(&mut self) {
         self.draining = true;
         self.lanes.stop_waiting();
-    }
-
-    /// The time at which the shard has something to call, even if nothing more is offered.
-    pub(crate) fn next_due(&self) -> Option<Instant> {
-        let since = self.lingering_since.filter(|_| self.may_linger());
-        let full = since.map(|since| since + self.settings.linger);
-        full.into_iter().chain(self.lanes.next_due()).min()
-    }
-
-    /// Returns whether the shard has to be looked at now: it has something to call, or to tell its
-    /// listener. `until` is the time until which the last look found nothing to do.
-    pub(crate) fn has_work(&self, now: Instant, until: Option<Instant>) -> bool {
-        let sooner = |due| until.is_none_or(|until| due < until);
-        if let Some(none) = &self.no_listener {
-            return sooner(none.until);
-        }
-        if self.lanes.next_due().is_some_and(sooner) {
-            return true;
-        }
-        let since = self.lingering_since.filter(|_| self.may_linger());
-        let lingers = since.is_some_and(|since| now < since + self.settings.linger);
-        (!self.pending.is_empty() && !lingers)
-            || !self.front.is_empty()
-            || self.lanes.has_ready()
-            || !self.revoked.is_empty()
-    }
-
-    /// The call that a future goes on with, after [`Verdict::GoesOn`].
-    pub(crate) fn take_going_on(&mut self) -> Option<Arc<Call>> {
-        self.going_on.take()
     }
 
     /// Returns whether the consumer stops.

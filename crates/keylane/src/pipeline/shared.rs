@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
-use keylane_source::{DeadLetter, SourceWaker};
+use keylane_source::{DeadLetter, SourceError, SourceWaker};
 use parking_lot::Mutex as Plain;
 
 pub(crate) mod chunk;
+pub(crate) mod effects;
 pub(crate) mod ending;
 pub(crate) mod epoch;
 pub(crate) mod gate;
@@ -20,14 +21,13 @@ pub(crate) mod signals;
 pub(crate) mod timers;
 pub(crate) mod user_code;
 
+use self::effects::{Effects, LetterId};
 use self::ending::Ending;
 use self::gate::{Gate, GateState};
 use self::reports::Reports;
 use self::signals::Signals;
 use self::timers::Timers;
 use self::user_code::ConsumerId;
-use super::execute::cell::ShardCell;
-use super::shard::{Effects, LetterId};
 use crate::observer::Observer;
 use crate::sync::Mutex;
 use crate::time::Clock;
@@ -49,9 +49,25 @@ pub(crate) struct Shared {
     back_at: Plain<Instant>,
 }
 
+/// A shard, as timers and dead letters refer to it.
+pub(crate) trait ShardHandle: Send + Sync + 'static {
+    fn index(&self) -> usize;
+
+    /// `is_submitted`: its pool task yielded its thread, and has to be resubmitted.
+    fn timer_fired(self: Arc<Self>, is_submitted: bool);
+
+    /// Takes the dead-letter sink's result.
+    fn settle_letter(
+        self: Arc<Self>,
+        shared: &Shared,
+        id: LetterId,
+        result: Result<(), SourceError>,
+    );
+}
+
 /// A dead letter on its way to the sink.
 pub(crate) struct Posted {
-    pub(crate) cell: Arc<ShardCell>,
+    pub(crate) cell: Arc<dyn ShardHandle>,
     pub(crate) id: LetterId,
     pub(crate) letter: DeadLetter,
 }
@@ -80,7 +96,7 @@ impl Shared {
     }
 
     /// Does what a step of a shard asks for. Not to be called under a shard's mutex.
-    pub(crate) fn carry_out(&self, cell: &Arc<ShardCell>, out: &mut Effects) {
+    pub(crate) fn carry_out(&self, cell: &Arc<impl ShardHandle>, out: &mut Effects) {
         if !out.progressed.is_empty() {
             self.progressed.lock().append(&mut out.progressed);
         }
@@ -89,7 +105,7 @@ impl Shared {
             out.finished = 0;
         }
         for (id, letter) in out.letters.drain(..) {
-            self.post(Posted { cell: Arc::clone(cell), id, letter });
+            self.post(Posted { cell: Arc::clone(cell) as _, id, letter });
         }
         if !out.stale.is_empty() {
             self.reports.add_stale(out.stale.drain(..));
@@ -127,7 +143,12 @@ impl Shared {
     /// Has the shard looked at again at this time; `submitted` says that its task counts as submitted
     /// all the while. False when the consumer has ended: then nothing looks at it.
     #[must_use]
-    pub(super) fn wait_until(&self, at: Instant, cell: &Arc<ShardCell>, submitted: bool) -> bool {
+    pub(super) fn wait_until(
+        &self,
+        at: Instant,
+        cell: &Arc<impl ShardHandle>,
+        submitted: bool,
+    ) -> bool {
         let wakes = self.timers.add(at, cell, submitted);
         if wakes == Some(true) {
             self.signals.wake();
@@ -136,7 +157,7 @@ impl Shared {
     }
 
     /// Has a shard whose thread is in a call looked at again at this time.
-    pub(super) fn look_again_at(&self, at: Instant, cell: &Arc<ShardCell>) {
+    pub(super) fn look_again_at(&self, at: Instant, cell: &Arc<impl ShardHandle>) {
         // When the consumer has ended, nothing is due any more.
         let _ = self.wait_until(at, cell, false);
     }

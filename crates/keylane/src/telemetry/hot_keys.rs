@@ -5,10 +5,10 @@
 //! sampled: most messages pay for an addition. How much time it has to be is drawn, since messages often
 //! have a pattern.
 //!
-//! A shard keeps [`KEPT`] keys a minute. When another one comes, it replaces the key with the least
-//! time, and inherits that time as its possible error (the algorithm is known as Space-Saving). What is
-//! reported is the time without the error: a key that took more than a 32nd of its shard's time is
-//! always found, and none is blamed for another's.
+//! A shard keeps a bounded number of keys a minute (the Misra-Gries algorithm). If the table is full,
+//! the median weight is subtracted from all keys, and those left without weight are dropped. The bound
+//! grows with the number of concurrent calls, because a key that is never idle has only one of them.
+//! A key is reported with the time charged since it entered the table, so none is blamed for another's.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -24,8 +24,11 @@ const CHARGE: Duration = Duration::from_millis(5);
 const WINDOW: Duration = Duration::from_secs(60);
 /// From this much of the last minute on, a key is worth a word in a report.
 pub(crate) const HOT: Duration = Duration::from_secs(6);
-/// How many keys a shard keeps for each window.
-const KEPT: usize = 32;
+/// The bounds of the number of keys that a shard keeps for each window.
+const KEPT: usize = 64;
+const KEPT_MAX: usize = 32_768;
+/// Keys kept for each concurrent call. This finds every key that is busy for over half of the time.
+const KEPT_PER_CALL: usize = 4;
 /// How many bytes of a key are kept: keys may be large, and these stay in memory.
 const KEY_MAX: usize = 256;
 /// How many keys are reported.
@@ -70,17 +73,27 @@ pub(crate) struct HotKeys {
 
 /// The keys of one minute.
 #[derive(Debug, Default)]
-struct Window(Vec<Charged>);
+struct Window {
+    keys: HashMap<Bytes, Charged, ahash::RandomState>,
+    keyless: Duration,
+    /// The most calls and tickets that were open at once.
+    concurrency: usize,
+}
 
 #[derive(Debug)]
 struct Charged {
-    key: Option<Bytes>,
     time: Duration,
-    /// So much of the time may be of other keys.
-    error: Duration,
+    /// The time, less what evictions have subtracted.
+    weight: Duration,
 }
 
 impl HotKeys {
+    pub(crate) fn note_concurrency(&mut self, calls: usize) {
+        if calls > self.current.concurrency {
+            self.current.concurrency = calls;
+        }
+    }
+
     /// A call for this key has ended. The key is asked for only if it is charged.
     pub(crate) fn ended<'a>(
         &mut self,
@@ -102,7 +115,7 @@ impl HotKeys {
         if passed >= WINDOW {
             self.before = std::mem::take(&mut self.current);
             if passed >= 2 * WINDOW {
-                self.before.0.clear();
+                self.before = Window::default();
             }
             self.since = Some(now);
         }
@@ -119,36 +132,43 @@ impl HotKeys {
         // Of the window before, so much is still in the last minute; of this one, all or nothing.
         let rest = WINDOW.saturating_sub(passed).as_secs_f64() / WINDOW.as_secs_f64();
         let is_recent = passed < 2 * WINDOW;
-        let current = self.current.0.iter().filter(move |_| is_recent);
-        let current = current.map(|charged| (charged.key.as_ref(), charged.certain()));
-        let before = self.before.0.iter().filter(move |_| rest > 0.0);
-        current.chain(
-            before.map(move |charged| (charged.key.as_ref(), charged.certain().mul_f64(rest))),
-        )
+        let current = self.current.iter().filter(move |_| is_recent);
+        let before = self.before.iter().filter(move |_| rest > 0.0);
+        current.chain(before.map(move |(key, time)| (key, time.mul_f64(rest))))
     }
 }
 
 impl Window {
     fn charge(&mut self, key: Option<&Bytes>, time: Duration) {
-        if let Some(charged) = self.0.iter_mut().find(|charged| is_same(charged.key.as_ref(), key))
-        {
-            charged.time += time;
+        let Some(key) = key.map(start) else {
+            self.keyless += time;
             return;
+        };
+        if let Some(charged) = self.keys.get_mut(key) {
+            charged.time += time;
+            charged.weight += time;
+            return;
+        }
+        if self.keys.len() >= (KEPT_PER_CALL * self.concurrency).clamp(KEPT, KEPT_MAX) {
+            self.evict();
         }
         // A copy: the key is part of a broker's buffer.
-        let key = key.map(|key| Bytes::copy_from_slice(start(key)));
-        if self.0.len() < KEPT {
-            self.0.push(Charged { key, time, error: Duration::ZERO });
-            return;
-        }
-        let least = self.0.iter_mut().min_by_key(|charged| charged.time).expect("it is full");
-        *least = Charged { key, time: least.time + time, error: least.time };
+        self.keys.insert(Bytes::copy_from_slice(key), Charged { time, weight: time });
     }
-}
 
-impl Charged {
-    fn certain(&self) -> Duration {
-        self.time - self.error
+    /// Drops the lighter half of the keys.
+    fn evict(&mut self) {
+        let mut weights: Vec<_> = self.keys.values().map(|charged| charged.weight).collect();
+        let median = *weights.select_nth_unstable(self.keys.len() / 2).1;
+        self.keys.retain(|_, charged| {
+            charged.weight = charged.weight.saturating_sub(median);
+            !charged.weight.is_zero()
+        });
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (Option<&Bytes>, Duration)> {
+        let keys = self.keys.iter().map(|(key, charged)| (Some(key), charged.time));
+        keys.chain([(None, self.keyless)])
     }
 }
 
@@ -254,7 +274,22 @@ mod tests {
         assert_eq!(found[0].0, "\"hot\"");
         assert!((900..=1_100).contains(&found[0].1), "{found:?}");
         assert!(found[1..].iter().all(|(_, time)| *time <= 15), "{found:?}");
-        assert!(keys.current.0.len() == KEPT);
+        assert!(keys.current.keys.len() <= KEPT);
+    }
+
+    #[test]
+    fn a_key_that_is_never_idle_is_found_among_a_thousand_concurrent_calls() {
+        let find = |concurrency| {
+            let (mut keys, now) = (HotKeys::default(), crate::time::Clock.now());
+            keys.note_concurrency(concurrency);
+            for call in 0..20_000 {
+                let key = if call % 1_000 == 0 { key("hot") } else { key(&call.to_string()) };
+                keys.ended(20 * MS, now, || Some(&key));
+            }
+            time_of(Some(&key("hot")), keys.last_minute(now))
+        };
+        assert_eq!(find(1), Duration::ZERO, "a small table misses it");
+        assert_eq!(find(1_000), 400 * MS);
     }
 
     #[test]
@@ -277,7 +312,7 @@ mod tests {
         let large = Bytes::from(vec![b'x'; 1 << 20]);
         keys.ended(SECOND, now, || Some(&large));
         keys.ended(SECOND, now, || Some(&large));
-        assert_eq!(keys.current.0[0].key.as_ref().map(Bytes::len), Some(KEY_MAX));
+        assert_eq!(keys.current.keys.keys().next().map(Bytes::len), Some(KEY_MAX));
         assert_eq!(time_of(Some(&large), keys.last_minute(now)), 2 * SECOND);
         let hidden = hottest(keys.last_minute(now), true);
         assert_eq!(hidden[0].to_string(), "key (hidden) took 2.0s of the last minute");

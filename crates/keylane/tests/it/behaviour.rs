@@ -1,12 +1,13 @@
 //! Behaviour that holds for every listener kind in every mode.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use keylane::{Consumer, Event, Exhausted, FailurePolicy, Mode};
+use keylane_testkit::recorder::RecordedSink;
 use keylane_testkit::script::Script;
 
-use crate::support::{Delivery, Kind, Latch, MS, PATIENCE, Rig, Step, eventually, q};
+use crate::support::{Delivery, Kind, Latch, Letters, MS, PATIENCE, Rig, Step, eventually, q};
 
 /// Declares the tests `scenario::mode::kind`. Concurrent mode rejects orderly listeners.
 macro_rules! suite {
@@ -35,8 +36,12 @@ suite! {
     revoke_commits_the_running_call_and_starts_no_other,
     revoke_cancels_without_using_an_attempt,
     revoke_times_out_and_the_message_is_redelivered,
+    a_lost_queue_lets_its_call_finish_and_commits_nothing,
     retries_proceed_beside_a_hung_call,
     pause_starts_no_call_until_resume,
+    panics_use_attempts_and_end_in_a_dead_letter,
+    counters_are_exact,
+    cancelling_a_call_of_several_messages_loses_none,
 }
 
 fn rig(mode: Mode) -> Rig {
@@ -106,7 +111,7 @@ fn start_revoke(rig: &Rig) {
 }
 
 fn fail_if_cancelled(delivery: &Delivery) -> Step {
-    if delivery.is_cancelled == Some(false) { Step::Done } else { Step::Fail }
+    if delivery.is_cancelled { Step::Fail } else { Step::Done }
 }
 
 fn stop_commits_the_running_call_and_starts_no_other(kind: Kind, mode: Mode) {
@@ -142,8 +147,7 @@ fn stop_abandons_a_hung_call_at_the_deadline(kind: Kind, mode: Mode) {
 }
 
 fn drain_handles_everything_and_cancels_nothing(kind: Kind, mode: Mode) {
-    let then = |it: &Delivery| if it.is_cancelled == Some(true) { Step::Fail } else { Step::Done };
-    let Hung { rig, consumer, latch } = Hung::patient(kind, mode, then);
+    let Hung { rig, consumer, latch } = Hung::patient(kind, mode, fail_if_cancelled);
     rig.produce_all(q(0), ["K"; 49]);
     eventually("all are admitted", || consumer.metrics().admitted == 50);
     std::thread::scope(|scope| {
@@ -199,6 +203,20 @@ fn revoke_times_out_and_the_message_is_redelivered(kind: Kind, mode: Mode) {
     assert_eq!(rig.offsets(q(0)), [0, 0]);
 }
 
+fn a_lost_queue_lets_its_call_finish_and_commits_nothing(kind: Kind, mode: Mode) {
+    let Hung { rig, consumer, latch } = Hung::patient(kind, mode, |_| Step::Done);
+    let waiting = queue_successor(&rig, &consumer, mode);
+    rig.script.lose(q(0));
+    rig.events.wait_for("the loss", |event| matches!(event, Event::Lost { .. }));
+    rig.commit_round(q(1), "other");
+    latch.open();
+    eventually("the late result", || consumer.metrics().stale_completions == 1);
+    assert_eq!((rig.script.committed(q(0)), rig.offsets(q(0))), (Some(0), vec![0]));
+    rig.script.assign(q(0));
+    rig.wait_for_commit(q(0), 1 + waiting);
+    rig.stop(&consumer);
+}
+
 fn retries_proceed_beside_a_hung_call(kind: Kind, mode: Mode) {
     let then =
         |it: &Delivery| if it.queue == 1 && it.attempt < 3 { Step::Fail } else { Step::Done };
@@ -223,4 +241,71 @@ fn pause_starts_no_call_until_resume(kind: Kind, mode: Mode) {
     consumer.resume();
     rig.wait_for_commit(q(0), 3);
     rig.stop(&consumer);
+}
+
+fn panics_use_attempts_and_end_in_a_dead_letter(kind: Kind, mode: Mode) {
+    let (rig, letters) = (rig(mode), Letters::default());
+    rig.produce_all(q(0), (0..20).map(|key| key.to_string()));
+    let policy = FailurePolicy::default().backoff(MS, MS).attempts_max(3);
+    let sink = RecordedSink::new(letters.clone(), &rig.recorder);
+    let builder = rig.mode_builder().failure(policy).dead_letters(sink);
+    let builder = builder.batch_max(if kind.takes_batches() { 1 } else { 32 });
+    let consumer =
+        kind.start(&rig, builder, |it| if it.offset == 7 { Step::Panic } else { Step::Done });
+    rig.wait_for_commit(q(0), 20);
+    rig.stop(&consumer);
+    let metrics = consumer.metrics();
+    assert_eq!((metrics.succeeded, metrics.dead_lettered), (19, 1));
+    assert_eq!((metrics.delivered, metrics.failed, metrics.panicked), (22, 3, 3));
+    let reason = "attempts exhausted, last error: scripted panic".to_owned();
+    assert_eq!(letters.sent.all(), [(7, 3, reason)]);
+}
+
+fn counters_are_exact(kind: Kind, mode: Mode) {
+    let rig = rig(mode);
+    for queue in 0..2 {
+        rig.produce_all(q(queue), (0..200).map(|n| (n % 7).to_string()));
+    }
+    let polls = AtomicU64::new(0);
+    let consumer = kind.start(&rig, rig.mode_builder(), move |delivery| {
+        match (polls.fetch_add(1, Ordering::Relaxed) % 50, delivery.offset % 40, delivery.attempt) {
+            (49, ..) => Step::Wait,
+            (_, 39, 1) => Step::Fail,
+            _ => Step::Done,
+        }
+    });
+    (0..2).for_each(|queue| rig.wait_for_commit(q(queue), 200));
+    rig.stop(&consumer);
+    let metrics = consumer.metrics();
+    assert_eq!((metrics.delivered, metrics.succeeded), (rig.calls.len() as u64, 400));
+    assert_eq!((metrics.in_flight, metrics.lanes_held, metrics.stale_completions), (0, 0, 0));
+    // An orderly listener fails all messages of its call.
+    assert_eq!(metrics.failed, if kind == Kind::Orderly { metrics.delivered - 400 } else { 10 });
+}
+
+fn cancelling_a_call_of_several_messages_loses_none(kind: Kind, mode: Mode) {
+    for interruption in [None, Some(Script::begin_revoke as fn(&Script, _)), Some(Script::lose)] {
+        let (rig, hanging) = (rig(mode), Latch::new());
+        rig.produce_all(q(0), ["K"; 60]);
+        let builder = rig.mode_builder().shards(1).failure(skip_at_once()).revoke_timeout(PATIENCE);
+        let arrived = hanging.clone();
+        let consumer = kind.start(&rig, builder, move |delivery| {
+            if delivery.offset != 40 {
+                return Step::Done;
+            }
+            arrived.open();
+            if delivery.is_cancelled { Step::Fail } else { Step::Wait }
+        });
+        eventually("a call hangs", || hanging.is_open());
+        let cancellation = || rig.events.wait_for("it", |it| matches!(it, Event::Cancelled { .. }));
+        if let Some(interrupt) = interruption {
+            interrupt(&rig.script, q(0));
+            cancellation();
+        }
+        rig.stop_early(&consumer);
+        let metrics = consumer.metrics();
+        assert_eq!((metrics.failed, metrics.skipped), (0, 0));
+        assert_eq!(metrics.delivered, rig.calls.len() as u64);
+        assert!(rig.script.committed(q(0)) <= Some(40));
+    }
 }

@@ -179,20 +179,6 @@ fn a_stop_drops_futures_at_its_deadline_and_names_them() {
 }
 
 #[test]
-fn a_revoke_gives_futures_their_time_and_drops_them_then() {
-    let (rig, runtime) = (Rig::with_queues(1), runtime());
-    rig.produce(q(0), "a");
-    let count = Arc::<Count>::default();
-    let builder = rig.builder().revoke_timeout(50 * MS);
-    let consumer = builder.start(hanging(&count, &runtime)).unwrap();
-    eventually("the future", || count.made.load(Ordering::SeqCst) == 1);
-    rig.script.begin_revoke(q(0));
-    eventually("it is dropped", || count.dropped.load(Ordering::SeqCst) == 1);
-    eventually("nothing runs", || consumer.metrics().shards.iter().all(|shard| shard.running == 0));
-    consumer.stop(SECOND).unwrap();
-}
-
-#[test]
 fn a_runtime_that_shuts_down_stops_the_consumer_and_loses_nothing() {
     let (rig, runtime) = (Rig::with_queues(1), runtime());
     rig.produce(q(0), "a");

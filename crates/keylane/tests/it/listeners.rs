@@ -242,7 +242,9 @@ fn a_factory_or_a_hook_that_does_not_return_is_an_event_and_a_state_of_health() 
         let is_it = |event: &Event| matches!(event, Event::HookStalled { .. });
         let event = rig.events.wait_for("the stall", is_it).to_string();
         assert!(event.starts_with(&format!("shard 0: {place} has been running for ")), "{event}");
-        assert_eq!(problems(&consumer), [format!("{place} of shard 0 does not return")]);
+        // On a busy machine, the source thread itself can be late by more than `stall_after`.
+        let expected = [format!("{place} of shard 0 does not return")];
+        eventually("health reports it", || problems(&consumer) == expected);
         latch.open();
         eventually("it is well again", || consumer.health().is_well());
         consumer.stop(10 * SECOND).unwrap();

@@ -36,6 +36,7 @@ mod source;
 mod starts;
 mod stop;
 mod stoppers;
+mod tasks;
 #[cfg(feature = "metrics")]
 mod telemetry;
 mod tickets;

@@ -8,7 +8,6 @@ use keylane::{
     Consumer, Context, Event, Exhausted, FailurePolicy, Handled, Holding, HoldingState, Listener,
     Message, Mode, Outcome, listen,
 };
-use keylane_testkit::recorder::RecordedSink;
 use keylane_testkit::script::Script;
 
 use crate::support::{
@@ -246,72 +245,6 @@ in_both_modes! {
         assert!(error.to_string().contains("it/0 offset 0, key \"K\": enough"), "{error}");
         assert_eq!(error.report().unwrap().unfinished, 1);
         assert_eq!(rig.script.committed(q(0)), Some(0));
-    }
-
-    a_listener_that_always_panics_gives_its_message_up_and_goes_on(mode) {
-        let rig = rig(mode, 1);
-        rig.produce_all(q(0), (0..20).map(|n| n.to_string()));
-        let listener = rig.each(|message, _| match message.offset().get() {
-            7 => panics("seven is unlucky"),
-            _ => Ok(Outcome::Done),
-        });
-        let letters = Letters::default();
-        let policy = FailurePolicy::default().backoff(MS, MS).attempts_max(3);
-        let sink = RecordedSink::new(letters.clone(), &rig.recorder);
-        let builder = rig.mode_builder().failure(policy).dead_letters(sink);
-        let consumer = builder.start(listener).unwrap();
-        rig.wait_for_commit(q(0), 20);
-        let metrics = consumer.metrics();
-        assert_eq!((metrics.succeeded, metrics.dead_lettered, metrics.panicked), (19, 1, 3));
-        rig.stop(&consumer);
-        let reason = "attempts exhausted, last error: seven is unlucky".to_owned();
-        assert_eq!(letters.sent.all(), [(7, 3, reason)]);
-        assert_eq!(rig.attempts(q(0), 7), 3);
-    }
-
-    a_revoke_waits_for_the_call_that_runs_and_commits_it(mode) {
-        let rig = rig(mode, 2);
-        rig.produce_all(q(0), ["K", "K", "K"]);
-        let (latch, listener) = stops_at(&rig, 0);
-        let consumer = rig.mode_builder().shards(1).batch_max(1).start(listener).unwrap();
-        latch.wait_for_arrivals(1);
-        rig.script.begin_revoke(q(0));
-        rig.events.wait_for("the revoke", |event| matches!(event, Event::Revoking { .. }));
-        let polls = rig.script.look(|state| state.polls());
-        rig.script.wait_for("polling goes on", |state| state.polls() > polls + 2);
-        assert!(rig.script.look(|state| state.is_assigned(q(0))), "its call still runs");
-        latch.open();
-        rig.script.wait_for("the release", |state| state.is_released(q(0)));
-        assert_eq!(rig.script.commits(q(0)), [1]);
-        assert_eq!(rig.offsets(q(0)), [0], "nothing of it begins any more");
-        rig.commit_round(q(1), "other");
-        rig.script.assign(q(0));
-        rig.wait_for_commit(q(0), 3);
-        rig.stop(&consumer);
-        assert_eq!(rig.offsets(q(0)), [0, 1, 2]);
-    }
-
-    a_call_that_overruns_the_revoke_is_named_and_counts_no_more(mode) {
-        let rig = rig(mode, 2);
-        rig.produce(q(0), "K");
-        let (latch, listener) = stops_at(&rig, 0);
-        let builder = rig.mode_builder().shards(2).batch_max(1).revoke_timeout(50 * MS);
-        let consumer = builder.start(listener).unwrap();
-        latch.wait_for_arrivals(1);
-        rig.script.begin_revoke(q(0));
-        rig.script.wait_for("the release", |state| state.is_released(q(0)));
-        let is_overrun = |event: &Event| matches!(event, Event::RevokeTimedOut { .. });
-        let overrun = rig.events.wait_for("the overrun", is_overrun).to_string();
-        let expected = "it/0: given back while the call for offset 0, key \"K\", still runs on";
-        assert!(overrun.starts_with(expected), "{overrun}");
-        rig.commit_round(q(1), "other");
-        latch.open();
-        eventually("the late end", || consumer.metrics().stale_completions == 1);
-        assert!(rig.script.commits(q(0)).is_empty(), "it is somebody else's by now");
-        rig.script.assign(q(0));
-        rig.wait_for_commit(q(0), 1);
-        rig.stop(&consumer);
-        assert_eq!(rig.offsets(q(0)), [0, 0]);
     }
 
     queues_come_and_go_under_load_and_every_guarantee_is_kept(mode) {

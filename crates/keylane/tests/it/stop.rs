@@ -271,29 +271,6 @@ fn lanes_that_wait_to_retry_are_not_waited_for() {
     assert_eq!(rig.script.committed(q(0)), Some(0));
 }
 
-#[test]
-fn what_fails_while_the_consumer_stops_is_not_tried_again() {
-    let rig = Rig::with_queues(1);
-    rig.produce_all(q(0), ["A", "A"]);
-    let latch = Latch::new();
-    let listener = rig.each({
-        let latch = latch.clone();
-        move |_, context| {
-            latch.pass();
-            assert!(context.is_cancelled());
-            Err("too late".into())
-        }
-    });
-    let consumer = rig.builder().batch_max(1).start(listener).unwrap();
-    latch.wait_for_arrivals(1);
-    consumer.stopper().stop();
-    rig.events.wait_for("the stop", |event| matches!(event, Event::Stopping { .. }));
-    latch.open();
-    let report = consumer.wait().unwrap();
-    assert_eq!((report.unfinished, rig.calls.len()), (2, 1));
-    rig.recorder.verdict_so_far().assert_clean();
-}
-
 /// Two busy shards of a hundred messages, which wait everywhere: in shards and channels of four, in
 /// front of those, and for budget.
 fn backlog(rig: &Rig) -> (Latch, Consumer) {

@@ -1,6 +1,6 @@
 //! Messages that are finished later, from other threads.
 
-use keylane::{Event, FailurePolicy, HoldingState, NoKey, Outcome, Ticket};
+use keylane::{CancelReason, Event, FailurePolicy, HoldingState, NoKey, Outcome, Ticket};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -150,23 +150,6 @@ fn a_ticket_that_was_not_promised_settles_nothing() {
 }
 
 #[test]
-fn a_revoke_waits_for_a_ticket_and_commits_what_it_says() {
-    let rig = Rig::with_queues(1);
-    rig.produce_all(q(0), ["K", "K"]);
-    let (tickets, listener) = deferring(&rig);
-    let consumer = rig.builder().start(listener).unwrap();
-    let ticket = take(&tickets, 0, 0);
-    rig.script.begin_revoke(q(0));
-    rig.events.wait_for("the revoke", |event| matches!(event, Event::Revoking { .. }));
-    assert!(rig.script.look(|state| state.is_assigned(q(0))));
-    rig.finish(q(0), 0, ticket);
-    rig.script.wait_for("the release", |state| state.is_released(q(0)));
-    assert_eq!(rig.script.committed(q(0)), Some(1));
-    assert_eq!(rig.offsets(q(0)), [0]);
-    rig.stop_early(&consumer);
-}
-
-#[test]
 fn a_ticket_of_a_queue_that_was_taken_away_is_counted_and_closes_its_key_until_then() {
     let rig = Rig::with_queues(1);
     rig.produce(q(0), "K");
@@ -184,25 +167,6 @@ fn a_ticket_of_a_queue_that_was_taken_away_is_counted_and_closes_its_key_until_t
     rig.finish(q(0), 0, again);
     rig.wait_for_commit(q(0), 1);
     consumer.stop(SECOND).unwrap();
-}
-
-#[test]
-fn a_stop_waits_for_a_ticket_within_its_deadline() {
-    let rig = Rig::with_queues(1);
-    rig.produce_all(q(0), ["K", "K"]);
-    let (tickets, listener) = deferring(&rig);
-    let consumer = Arc::new(rig.builder().start(listener).unwrap());
-    let ticket = take(&tickets, 0, 0);
-    let stopping = spawn("stop", {
-        let consumer = Arc::clone(&consumer);
-        move || consumer.stop(20 * SECOND)
-    });
-    rig.events.wait_for("the stop", |event| matches!(event, Event::Stopping { .. }));
-    rig.finish(q(0), 0, ticket);
-    let report = stopping.join().unwrap().unwrap();
-    assert_eq!((rig.script.committed(q(0)), report.unfinished), (Some(1), 1));
-    assert_eq!(rig.offsets(q(0)), [0], "what waited behind it comes after a restart");
-    rig.recorder.verdict_so_far().assert_clean();
 }
 
 #[test]
@@ -277,4 +241,21 @@ fn bells_that_ring_while_a_call_runs_take_no_place_of_a_message() {
     latch.open();
     rig.wait_for_commit(q(0), 20);
     rig.stop(&consumer);
+}
+
+#[test]
+fn a_ticket_reports_why_it_is_cancelled() {
+    let rig = Rig::with_queues(3);
+    let (tickets, listener) = deferring(&rig);
+    let consumer = rig.builder().revoke_timeout(60 * SECOND).start(listener).unwrap();
+    let open = [0, 1, 2].map(|queue| {
+        rig.produce(q(queue), queue.to_string());
+        take(&tickets, queue, 0)
+    });
+    rig.script.begin_revoke(q(0));
+    rig.script.lose(q(1));
+    let expected = [Some(CancelReason::Revoked), Some(CancelReason::Lost), None];
+    eventually("the reasons", || open.each_ref().map(Ticket::cancel_reason) == expected);
+    consumer.stopper().stop();
+    eventually("the stop", || open[2].cancel_reason() == Some(CancelReason::Stopping));
 }

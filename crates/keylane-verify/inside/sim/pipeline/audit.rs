@@ -1,6 +1,7 @@
 //! What holds between any two steps, and what must not hold when everything waits: the simulator asks
 //! after each step. The questions stand beside the parts that they are about; none changes anything.
 
+use super::execute::shards::Shards;
 use super::shared::Posted;
 
 /// The first thing that is wrong, in words.
@@ -18,7 +19,7 @@ pub(crate) use ensure;
 
 impl Posted {
     /// The epoch of the letter's message. `None`: it does not count any more.
-    pub(crate) fn epoch(&self) -> Option<u64> {
-        self.cell.shard.lock().epoch_of_letter(self.id)
+    pub(crate) fn epoch(&self, shards: &Shards) -> Option<u64> {
+        shards.get(self.cell.index())?.shard.lock().epoch_of_letter(self.id)
     }
 }

@@ -8,17 +8,19 @@ use std::time::{Duration, Instant};
 use keylane_source::SourceError;
 use parking_lot::Mutex as Plain;
 
-use super::pool::Task;
 use super::thread_state::ThreadState;
 use crate::observer::Event;
 use crate::outcome::Handled;
 use crate::outcome::TicketId;
 use crate::pipeline::flow::cancel::CancelSignal;
-use crate::pipeline::shard::{Call, Effects, LetterId, Shard, Verdict, Verdicts};
-use crate::pipeline::shared::Shared;
+use crate::pipeline::flow::permits::Waiter;
+use crate::pipeline::shard::{Shard, Verdict};
+use crate::pipeline::shared::effects::{Effects, LetterId};
+use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::mailbox::Mailbox;
 use crate::pipeline::shared::signals::Signals;
 use crate::pipeline::shared::user_code::panic_text;
+use crate::pipeline::shared::{ShardHandle, Shared};
 use crate::sync::{AtomicBool, AtomicU64, Mutex, Ordering, Sender};
 
 /// See the module's description.
@@ -44,10 +46,19 @@ pub(crate) enum RunsOn {
     Thread {
         mailbox: Arc<Mailbox>,
         ring: Sender<()>,
-        /// Absent where threads share a channel.
+        /// Absent where threads share a channel, or only spawn async tasks.
         thread: Option<ThreadState>,
     },
-    Pool(Box<Task>),
+    Pool(Box<dyn PoolTask>),
+}
+
+/// The task that runs a shard on a thread pool.
+pub(crate) trait PoolTask: std::any::Any + Send + Sync {
+    /// Submits the task, unless it is submitted or running.
+    fn schedule(&self, cell: &Arc<ShardCell>);
+
+    /// Resubmits a task that yielded its thread.
+    fn submit(&self, cell: &Arc<ShardCell>);
 }
 
 impl ShardCell {
@@ -195,53 +206,10 @@ impl ShardCell {
         self.change(shared, |shard, out| shard.settle_ticket(id, verdict, shared.clock.now(), out));
     }
 
-    pub(crate) fn settle_letter(
-        self: &Arc<Self>,
-        shared: &Shared,
-        id: LetterId,
-        result: Result<(), SourceError>,
-    ) {
-        self.change(shared, |shard, out| shard.settle_letter(id, result, shared.clock.now(), out));
-    }
-
-    /// Drops the futures of calls that do not count any more.
-    pub(crate) fn cancel_fenced(&self) {
-        let wakers = self.shard.lock().cancel_fenced();
+    /// Drops the futures of calls that have a message of such an epoch.
+    pub(crate) fn abort_futures(&self, is_over: impl Fn(&Epoch) -> bool) {
+        let wakers = self.shard.lock().abort_futures(is_over);
         wakers.into_iter().for_each(Waker::wake);
-    }
-
-    /// A future is not ready, and its shard has waited for it: other calls may begin.
-    pub(crate) fn begin_others(self: &Arc<Self>, now: Instant) {
-        let mut shard = self.shard.lock();
-        shard.hold_running();
-        let has_work = shard.has_work(now, None);
-        drop(shard);
-        if has_work {
-            self.nudge();
-        }
-    }
-
-    /// A future has ended its call, or all of it but the message that it goes on with, which is returned
-    /// then.
-    pub(crate) fn end_call(
-        self: &Arc<Self>,
-        shared: &Shared,
-        mut call: Arc<Call>,
-        verdicts: &mut Verdicts,
-    ) -> Option<Arc<Call>> {
-        verdicts.excuse_cancelled(&call, &shared.gate, true);
-        let (now, mut out) = (shared.clock.now(), Effects::default());
-        let mut shard = self.shard.lock();
-        shard.settle(&mut call, verdicts, now, &mut out);
-        let going_on = shard.take_going_on();
-        let goes_on = shard.is_draining() || shard.has_work(now, None);
-        drop(shard);
-        shared.carry_out(self, &mut out);
-        if goes_on {
-            self.nudge();
-        }
-        shared.signals.settled();
-        going_on
     }
 
     /// Changes the shard from another thread, and has it looked at.
@@ -277,5 +245,30 @@ impl ShardCell {
 
     pub(crate) fn has_exited(&self) -> bool {
         self.exited.load(Ordering::Acquire)
+    }
+}
+
+impl ShardHandle for ShardCell {
+    fn index(&self) -> usize {
+        self.index
+    }
+
+    fn timer_fired(self: Arc<Self>, is_submitted: bool) {
+        if is_submitted { self.submit() } else { self.nudge() }
+    }
+
+    fn settle_letter(
+        self: Arc<Self>,
+        shared: &Shared,
+        id: LetterId,
+        result: Result<(), SourceError>,
+    ) {
+        self.change(shared, |shard, out| shard.settle_letter(id, result, shared.clock.now(), out));
+    }
+}
+
+impl Waiter for ShardCell {
+    fn permit_granted(self: Arc<Self>) {
+        self.nudge();
     }
 }

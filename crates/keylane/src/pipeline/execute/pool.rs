@@ -11,15 +11,16 @@
 //! and not by itself: a task submitted from inside the pool goes to the front of that thread's own
 //! queue, and would be next.
 
+use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rayon::ThreadPool;
 
-use super::cell::{RunsOn, ShardCell};
-use super::open_call::Permits;
+use super::cell::{PoolTask, RunsOn, ShardCell};
 use super::worker::{Look, Worker};
+use crate::pipeline::flow::permits::Permits;
 use crate::pipeline::shared::Shared;
 use crate::pipeline::shared::gate::GateState;
 use crate::sync::{AtomicBool, Mutex, Ordering};
@@ -52,7 +53,6 @@ pub(crate) struct Task {
     consuming: AtomicBool,
     /// Absent after the end.
     worker: Mutex<Option<Worker>>,
-    /// Bounds the open futures, if futures handle the calls.
     permits: Option<Arc<Permits>>,
     slice: Duration,
 }
@@ -60,20 +60,14 @@ pub(crate) struct Task {
 impl Task {
     pub(crate) fn new(submit: Submit, worker: Worker, slice: Duration) -> Self {
         let (shared, consuming) = (Arc::clone(&worker.shared), AtomicBool::new(false));
-        let (permits, worker) = (worker.permits(), Mutex::new(Some(worker)));
+        let (permits, worker) = (worker.permits().cloned(), Mutex::new(Some(worker)));
         Self { submit, shared, consuming, worker, permits, slice }
     }
 
-    /// Submits the shard's task, unless there is one.
-    pub(crate) fn schedule(&self, cell: &Arc<ShardCell>) {
-        if !self.consuming.swap(true, Ordering::AcqRel) {
-            (self.submit)(Arc::clone(cell));
-        }
-    }
-
-    /// Hands the shard's task to the pool again: it counts as submitted.
-    pub(super) fn submit(&self, cell: &Arc<ShardCell>) {
-        (self.submit)(Arc::clone(cell));
+    /// The task of a shard that runs on a pool.
+    pub(crate) fn of(cell: &ShardCell) -> Option<&Self> {
+        let RunsOn::Pool(task) = &cell.runs_on else { return None };
+        (task.as_ref() as &dyn Any).downcast_ref()
     }
 
     /// Runs the shard until it has nothing to do, or its slice is over.
@@ -122,31 +116,40 @@ impl Task {
         }
         // What came before the flag was cleared did not submit a task.
         let came = self.has_work(cell, until);
-        if let Some(permits) = self.permits.as_ref().filter(|_| !came) {
-            permits.pass_on();
-        }
         !came || self.consuming.swap(true, Ordering::AcqRel)
     }
 
     fn has_work(&self, cell: &Arc<ShardCell>, until: Option<Instant>) -> bool {
         let (gate, now) = (self.shared.gate.state(), self.shared.clock.now());
-        let may_begin = || self.permits.as_ref().is_none_or(|permits| permits.are_left(cell));
         match gate {
             _ if cell.has_exited() => false,
+            _ if self.permits.as_ref().is_some_and(|permits| permits.has_grant(cell.index)) => true,
             GateState::Paused => false,
             GateState::Closed => true,
-            GateState::Open => cell.shard.lock().has_work(now, until) && may_begin(),
+            GateState::Open => cell.shard.lock().has_work(now, until),
             GateState::Draining => {
                 let shard = cell.shard.lock();
-                (shard.has_work(now, until) && may_begin()) || shard.is_drained()
+                shard.has_work(now, until) || shard.is_drained()
             }
         }
     }
 }
 
+impl PoolTask for Task {
+    fn schedule(&self, cell: &Arc<ShardCell>) {
+        if !self.consuming.swap(true, Ordering::AcqRel) {
+            self.submit(cell);
+        }
+    }
+
+    fn submit(&self, cell: &Arc<ShardCell>) {
+        (self.submit)(Arc::clone(cell));
+    }
+}
+
 /// Runs a shard's task, on whichever thread.
 pub(crate) fn run(cell: &Arc<ShardCell>) {
-    let RunsOn::Pool(task) = &cell.runs_on else { return };
+    let Some(task) = Task::of(cell) else { return };
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| task.run(cell))) {
         cell.panicked(&task.shared, panic);
     }

@@ -146,7 +146,8 @@ impl ShardThread {
         }
         let clock = self.worker.shared.clock;
         let began = clock.now();
-        let yields = if self.short_waits < DENSE.0 { 0 } else { YIELDS };
+        // A yield beside an async runtime's busy workers would cost a whole time slice.
+        let yields = if self.short_waits < DENSE.0 || self.worker.is_async() { 0 } else { YIELDS };
         for _ in 0..yields {
             if self.is_woken() {
                 break;

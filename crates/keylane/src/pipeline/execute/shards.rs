@@ -1,5 +1,6 @@
 //! Every shard of a consumer, for the questions that concern more than one.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,36 +15,46 @@ use crate::telemetry::time_of;
 
 /// The shards, by index.
 #[derive(Default)]
-pub(crate) struct Shards(Vec<Arc<ShardCell>>);
+pub(crate) struct Shards {
+    cells: Vec<Arc<ShardCell>>,
+    /// Epochs that ended while calls ran, with the time at which their futures are dropped. `None`
+    /// until the end of the step.
+    grace: BTreeMap<u64, Option<Instant>>,
+}
 
 impl Shards {
     pub(crate) fn new(cells: impl Iterator<Item = Arc<ShardCell>>) -> Self {
-        Self(cells.collect())
+        Self { cells: cells.collect(), grace: BTreeMap::new() }
     }
 
     /// Adds a shard. Its index is the number of those before it.
     pub(crate) fn add(&mut self, cell: Arc<ShardCell>) {
-        debug_assert_eq!(cell.index, self.0.len(), "slots and shards are made together");
-        self.0.push(cell);
+        debug_assert_eq!(cell.index, self.cells.len(), "slots and shards are made together");
+        self.cells.push(cell);
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.0.len()
+        self.cells.len()
     }
 
     pub(crate) fn get(&self, shard: usize) -> Option<&Arc<ShardCell>> {
-        self.0.get(shard)
+        self.cells.get(shard)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<ShardCell>> + Clone {
-        self.0.iter()
+        self.cells.iter()
     }
 
     /// Tells every shard that an epoch has ended; `epoch` is `None` where the queue was not read.
     /// Returns those in which a call, a ticket or a dead letter of the queue is under way.
-    pub(crate) fn end_epoch(&self, queue: QueueId, epoch: Option<u64>, phase: Phase) -> Vec<usize> {
+    pub(crate) fn end_epoch(
+        &mut self,
+        queue: QueueId,
+        epoch: Option<u64>,
+        phase: Phase,
+    ) -> Vec<usize> {
         let mut busy = Vec::new();
-        for cell in &self.0 {
+        for cell in &self.cells {
             let mut shard = cell.shard.lock();
             if let Some(epoch) = epoch {
                 shard.end_epoch(epoch, queue);
@@ -52,22 +63,39 @@ impl Shards {
                 busy.push(cell.index);
             }
             drop(shard);
-            if phase == Phase::Fenced {
-                cell.cancel_fenced();
-            }
             cell.nudge();
+        }
+        if let Some(epoch) = epoch.filter(|_| phase >= Phase::Closing && !busy.is_empty()) {
+            // A loss during a revoke does not extend the period.
+            self.grace.entry(epoch).or_default();
         }
         busy
     }
 
     /// A message of this queue that is under way in the shard.
     pub(crate) fn busy_with(&self, shard: usize, queue: QueueId) -> Option<(Offset, ShownKey)> {
-        self.0[shard].shard.lock().busy_with(queue)
+        self.cells[shard].shard.lock().busy_with(queue)
     }
 
-    /// Drops the futures of the shard's calls that do not count any more.
+    /// Drops the shard's futures of fenced epochs, except those in their grace period.
     pub(crate) fn cancel_fenced(&self, shard: usize) {
-        self.0[shard].cancel_fenced();
+        self.cells[shard].abort_futures(|epoch| {
+            epoch.phase() == Phase::Fenced && !self.grace.contains_key(&epoch.number)
+        });
+    }
+
+    /// Starts new grace periods, and drops the futures of those that are over.
+    pub(crate) fn expire_grace(&mut self, period: Duration, now: Instant) {
+        let before = self.grace.len();
+        self.grace.retain(|_, until| now < *until.get_or_insert(now + period));
+        if self.grace.len() < before {
+            (0..self.len()).for_each(|shard| self.cancel_fenced(shard));
+        }
+    }
+
+    /// The end of the next grace period.
+    pub(crate) fn next_due(&self) -> Option<Instant> {
+        self.grace.values().flatten().copied().min()
     }
 
     /// Finds a message that is called or held back, and its shard; `shard` names that, if it is
@@ -83,18 +111,18 @@ impl Shards {
             Some((cell.index, found))
         };
         match shard {
-            Some(shard) => find(&self.0[shard]),
-            None => self.0.iter().find_map(find),
+            Some(shard) => find(&self.cells[shard]),
+            None => self.cells.iter().find_map(find),
         }
     }
 
     /// The listener time that a key took in the last minute, in this shard.
     pub(crate) fn key_busy(&self, shard: usize, key: Option<&Bytes>, now: Instant) -> Duration {
-        time_of(key, self.0[shard].shard.lock().hot_keys(now))
+        time_of(key, self.cells[shard].shard.lock().hot_keys(now))
     }
 
     /// Wakes every shard.
     pub(crate) fn nudge(&self) {
-        self.0.iter().for_each(ShardCell::nudge);
+        self.cells.iter().for_each(ShardCell::nudge);
     }
 }

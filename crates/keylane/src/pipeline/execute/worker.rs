@@ -2,19 +2,20 @@
 //!
 //! The one loop of the engine. A shard's thread, a thread of the pool, the simulator, the models and the
 //! benchmarks all go through [`Worker::look`] and [`Worker::call`]; a listener's panic ends here.
-//! To follow a message to a plain closure, skip [`OpenCall`], [`Permit`] and [`Permits`]: they are for
-//! futures.
+//! For an async listener, it only starts the first call of each [`AsyncTask`].
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::async_task::AsyncTask;
 use super::cell::{Hook, ShardCell};
-use super::open_call::{OpenCall, Permit, Permits};
 use crate::listener::{Env, Factory, Work};
 use crate::observer::Event;
-use crate::pipeline::shard::{Call, Effects, Next, Shard, Verdicts};
+use crate::pipeline::flow::permits::{Permit, Permits};
+use crate::pipeline::shard::{Call, Driver, Next, Shard, Verdicts};
 use crate::pipeline::shared::Shared;
+use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::gate::GateState;
 use crate::pipeline::shared::user_code::{in_listener, panic_text};
 use crate::sync::MutexGuard;
@@ -30,6 +31,9 @@ pub(crate) enum Look {
     Over,
 }
 
+/// The most permits that a shard queues for at once. Its demand is only an estimate.
+const WANTED_MAX: usize = 32;
+
 /// See the module's description.
 pub(crate) struct Worker {
     pub(crate) shared: Arc<Shared>,
@@ -41,8 +45,8 @@ pub(crate) struct Worker {
     pub(crate) call: Arc<Call>,
     verdicts: Verdicts,
     out: Effects,
-    /// For the next call, where futures handle them.
-    permit: Option<Permit>,
+    /// The permit of the current call, if calls are limited.
+    permit: Option<Arc<Permit>>,
 }
 
 impl Worker {
@@ -78,6 +82,7 @@ impl Worker {
         let gate = self.shared.gate.state();
         let may_take = is_home || cell.is_in_call();
         let now = self.shared.clock.now();
+        shard.driver = Driver::default();
         let look = loop {
             let is_empty = !may_take || cell.take_in(&mut shard, &self.shared.signals);
             match gate {
@@ -96,10 +101,33 @@ impl Worker {
                 Next::Wait(_) => {}
             }
         };
+        if let Some(permits) = self.factory.permits.as_ref().filter(|_| look != Look::Call) {
+            self.rest(permits, cell, &mut shard, look, now);
+        }
         let seen = (look == Look::Call).then(|| begun(&shard, now));
         drop(shard);
         self.carry_out(cell);
         (look, seen)
+    }
+
+    /// Records what the shard waits for, and passes on the permits that it cannot use.
+    fn rest(
+        &self,
+        permits: &Permits,
+        cell: &ShardCell,
+        shard: &mut Shard,
+        look: Look,
+        now: Instant,
+    ) {
+        if !shard.driver.needs_permit {
+            permits.withdraw(cell.index);
+        }
+        if let Look::Wait(until) = look {
+            shard.driver.wakes_at = until;
+        }
+        shard.detach_aged(now);
+        // A revoke may have been waiting for a call that this look has cut.
+        self.shared.signals.settled();
     }
 
     /// Runs the call that [`look`](Self::look) has begun, and settles it.
@@ -113,27 +141,27 @@ impl Worker {
 
     /// Begins the next call of the shard, if there is one.
     fn begin(&mut self, cell: &Arc<ShardCell>, shard: &mut Shard, now: Instant) -> Next {
-        let permit = match &self.factory.futures {
-            None => None,
-            Some(futures) => match futures.permits.take(cell) {
-                None => {
-                    // The end of a future gives one; until then, only time gives more to call.
-                    return Next::Wait(shard.next_due().filter(|due| *due > now));
-                }
-                permit => permit,
-            },
+        let Some(permits) = &self.factory.permits else {
+            return shard.next_call(now, &mut self.call, &mut self.out);
         };
-        let next = shard.next_call(now, &mut self.call, &mut self.out);
-        self.permit = permit.filter(|_| next == Next::Call);
+        let wanted_max = if self.factory.futures.is_some() { WANTED_MAX } else { 1 };
+        let (mut permit, mut is_denied) = (None, false);
+        let next = shard.next_call_if(now, &mut self.call, &mut self.out, |demand| {
+            permit = permits.acquire(cell.index, demand.min(wanted_max), cell);
+            is_denied = permit.is_none();
+            !is_denied
+        });
+        shard.driver.needs_permit = is_denied;
+        self.permit = permit.filter(|_| next == Next::Call).map(Arc::new);
         next
     }
 
     /// Hands the call to the async runtime, where futures handle them; returns whether they do.
     pub(crate) fn begin_future(&mut self, cell: &Arc<ShardCell>) -> bool {
         let Some(futures) = &self.factory.futures else { return false };
-        let permit = self.permit.take().expect("a call that a future handles has a permit");
+        let permit = self.permit.take().and_then(Arc::into_inner).expect("the call has a permit");
         let call = std::mem::take(&mut self.call);
-        (futures.begin)(OpenCall::new(cell, &self.shared, call, permit));
+        futures.spawn(AsyncTask::new(cell, &self.shared, call, permit, self.factory.per_message));
         true
     }
 
@@ -150,7 +178,7 @@ impl Worker {
                 // counts.
                 return self.verdicts.return_from(&self.call, from);
             };
-            let env = Env { cell, shared: &self.shared };
+            let env = Env { cell, shared: &self.shared, permit: self.permit.as_ref() };
             let (call, verdicts) = (&self.call, &mut self.verdicts);
             let run = || listener.run(call, from..end, env, verdicts);
             let Err(panic) = in_listener(self.shared.id, run) else { return };
@@ -176,6 +204,7 @@ impl Worker {
     /// Does what follows from a call's end.
     pub(crate) fn follow_up(&mut self, cell: &Arc<ShardCell>) {
         self.carry_out(cell);
+        self.permit = None;
         self.shared.signals.settled();
     }
 
@@ -184,9 +213,13 @@ impl Worker {
         self.shared.carry_out(cell, &mut self.out);
     }
 
-    /// What bounds the open futures, where futures handle the calls.
-    pub(super) fn permits(&self) -> Option<Arc<Permits>> {
-        self.factory.futures.as_ref().map(|futures| Arc::clone(&futures.permits))
+    pub(super) fn permits(&self) -> Option<&Arc<Permits>> {
+        self.factory.permits.as_ref()
+    }
+
+    /// Returns whether it only spawns async tasks.
+    pub(super) fn is_async(&self) -> bool {
+        self.factory.futures.is_some()
     }
 
     /// Whether there is a listener that can be called.

@@ -4,6 +4,10 @@
 //! listener has seen is still visible when its call is settled, and the failure uses no attempt.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Waker;
+
+use parking_lot::Mutex;
 
 use crate::pipeline::shared::Shared;
 use crate::pipeline::shared::epoch::{Epoch, Phase};
@@ -50,5 +54,36 @@ impl CancelSignal {
 
     pub(crate) fn reason(&self) -> Option<CancelReason> {
         CancelReason::of(&self.shared.gate, &self.epoch)
+    }
+}
+
+/// Drops the future of a cancelled call whose grace period is over.
+#[derive(Debug, Default)]
+pub(crate) struct Abort {
+    is_set: AtomicBool,
+    /// Orders `set` and `register`: whichever locks it second sees the other.
+    waker: Mutex<Option<Waker>>,
+}
+
+impl Abort {
+    #[inline]
+    pub(crate) fn is_set(&self) -> bool {
+        self.is_set.load(Ordering::Relaxed)
+    }
+
+    /// Returns the waker of the future, to be woken outside of the shard's mutex.
+    pub(crate) fn set(&self) -> Option<Waker> {
+        self.is_set.store(true, Ordering::Relaxed);
+        self.waker.lock().take()
+    }
+
+    /// Stores the waker for [`set`](Self::set). Check [`is_set`](Self::is_set) afterwards.
+    pub(crate) fn register(&self, waker: &Waker) {
+        self.waker.lock().get_or_insert_with(|| waker.clone()).clone_from(waker);
+    }
+
+    /// Keeps the waker, because the same task runs the next call.
+    pub(crate) fn reset(&mut self) {
+        *self.is_set.get_mut() = false;
     }
 }

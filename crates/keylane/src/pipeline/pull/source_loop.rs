@@ -186,6 +186,7 @@ impl SourceLoop {
         self.slow_calls.look(&mut self.router, &self.shards, &self.shared, now);
         let (queues, mut turn) = self.turn(source, now);
         queues.tick(&mut turn);
+        self.shards.expire_grace(self.config.revoke_timeout, now);
         self.commit_due(source, now);
         self.watch(source, now);
         let step =
@@ -326,7 +327,9 @@ impl SourceLoop {
 
     /// The time at which a shard has to be looked at.
     fn next_timer(&self) -> Option<Instant> {
-        [self.shared.timers.next_due(), self.slow_calls.next_at()].into_iter().flatten().min()
+        let due =
+            [self.shared.timers.next_due(), self.slow_calls.next_at(), self.shards.next_due()];
+        due.into_iter().flatten().min()
     }
 
     /// After how many finished messages there is something to do: budget is short, or the option

@@ -142,8 +142,9 @@ pub(crate) fn lay_out(config: &Config, has_sink: bool, factory: &Factory) -> Lay
             for index in 0..config.shards {
                 let mailbox = Mailbox::new(config.channel_capacity);
                 let settings = ShardSettings::new(config, index, has_sink, factory);
-                let thread = ThreadState::new(index, asks.clone(), now);
-                let (cell, bell) = threaded(index, settings, &mailbox, Some(thread));
+                let thread =
+                    factory.futures.is_none().then(|| ThreadState::new(index, asks.clone(), now));
+                let (cell, bell) = threaded(index, settings, &mailbox, thread);
                 layout.threads.push((Arc::clone(&cell), bell));
                 layout.recipients.push(Recipient::Mailbox(mailbox, Some(cell)));
             }

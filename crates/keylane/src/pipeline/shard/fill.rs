@@ -4,21 +4,26 @@ use std::time::Instant;
 
 use super::Shard;
 use super::call::Call;
-use super::effects::Effects;
-use super::lane::{Held, Lane, LaneState};
+use super::held::Held;
+use super::keys::LaneRef;
+use super::lane::LaneState;
 use super::settle::Failure;
 use crate::pipeline::shared::chunk::{Chunk, Entry, LaneId, Route, Run};
+use crate::pipeline::shared::effects::Effects;
 
 /// Of so many calls, one is for what is pending and one for the lane that is ready for longest, whatever
 /// else there is. The others go where most waits: no schedule is over before the busiest key is.
 const ROUND: u64 = 128;
 
+/// While busy keys would get all async calls of a shard, one call in this many goes to other keys.
+const BUSY_ROUND: u64 = 8;
+
 impl Shard {
     pub(super) fn fill(&mut self, now: Instant, call: &mut Call, out: &mut Effects) {
+        let (pending_turn, oldest_first) = self.fair_turn();
         // Lanes that are due at once, again and again, would otherwise keep the others waiting for
         // ever.
-        let pending_first =
-            std::mem::take(&mut self.pending_first) || self.calls.is_multiple_of(ROUND);
+        let pending_first = std::mem::take(&mut self.pending_first) || pending_turn;
         if self.fill_from_front(now, call, out) {
             return;
         }
@@ -29,13 +34,24 @@ impl Shard {
             }
         }
         let joins_nothing = self.settings.one_lane && !call.is_empty();
-        if !joins_nothing && self.fill_from_lanes(now, call, out) {
+        if !joins_nothing && self.fill_from_lanes(oldest_first, now, call, out) {
             self.pending_first = call.tags.iter().any(|tag| tag.tried() > 0);
             return;
         }
         if !pending_first {
             self.fill_from_pending(now, call, out);
         }
+    }
+
+    /// Returns whether this call is reserved for pending messages, and for the oldest ready lane.
+    fn fair_turn(&mut self) -> (bool, bool) {
+        let is_busy = self.settings.has_futures && self.lanes.has_busy();
+        self.busy_calls = if is_busy { self.busy_calls + 1 } else { 0 };
+        if is_busy && self.busy_calls.is_multiple_of(BUSY_ROUND) {
+            let alternates = self.busy_calls.is_multiple_of(2 * BUSY_ROUND);
+            return (alternates || self.lanes.ready_lanes() == 1, true);
+        }
+        (self.calls.is_multiple_of(ROUND), self.calls % ROUND == ROUND / 2)
     }
 
     /// Returns whether the call is complete.
@@ -57,11 +73,16 @@ impl Shard {
     }
 
     /// Returns whether the call is complete.
-    fn fill_from_lanes(&mut self, now: Instant, call: &mut Call, out: &mut Effects) -> bool {
+    fn fill_from_lanes(
+        &mut self,
+        oldest_first: bool,
+        now: Instant,
+        call: &mut Call,
+        out: &mut Effects,
+    ) -> bool {
         while call.len() < self.pace.messages() {
-            let oldest_first = self.calls % ROUND == ROUND / 2;
             let Some(id) = self.lanes.pop_ready(oldest_first) else { return false };
-            if self.fill_from_lane(&id, now, call, out) {
+            if self.fill_from_lane(id, now, call, out) {
                 return true;
             }
         }
@@ -70,7 +91,7 @@ impl Shard {
 
     fn fill_from_lane(
         &mut self,
-        id: &LaneId,
+        id: LaneRef,
         now: Instant,
         call: &mut Call,
         out: &mut Effects,
@@ -79,7 +100,10 @@ impl Shard {
         while call.len() < self.pace.messages() {
             let Some(lane) = self.lanes.get_mut(id) else { break };
             lane.state = LaneState::Running;
-            let Some(held) = lane.head.take().or_else(|| lane.rest.pop_front()) else { break };
+            let Some(held) = lane.head.take().map(|head| *head).or_else(|| lane.rest.pop_front())
+            else {
+                break;
+            };
             if !held.epoch.admits(now) {
                 continue;
             }
@@ -90,7 +114,7 @@ impl Shard {
                 break;
             }
             if uncallable {
-                self.fail_uncalled(id, held, now, out);
+                self.fail_uncalled(&held.tag.lane(&held.message, &held.epoch), held, now, out);
                 return false;
             }
             // What has failed before goes without those behind it: should it fail again, they would
@@ -104,7 +128,7 @@ impl Shard {
             }
         }
         if began {
-            call.lanes.push(id.clone());
+            call.lanes.push(id);
             complete |= self.settings.one_lane;
         } else {
             self.lanes.settled(id);
@@ -190,11 +214,13 @@ impl Shard {
         if plain && self.lanes.is_empty() {
             return call.push(Entry { message, tag }, run);
         }
-        let id = tag.lane(&message, &run.epoch);
-        if self.lanes.holds(&id) {
-            return self.park(&id, Held::new(&message, tag, run));
+        if let Some(lane) =
+            self.lanes.blocking(tag.lane_name(&message, &run.epoch), run.epoch.number)
+        {
+            return self.park(lane, Entry { message, tag }, run);
         }
         if !plain {
+            let id = tag.lane(&message, &run.epoch);
             return self.admit_uncallable(id, Held::new(&message, tag, run), now, call, out);
         }
         call.push(Entry { message, tag }, run);
@@ -211,7 +237,7 @@ impl Shard {
     ) {
         if (0..call.len()).any(|index| call.lane(index) == id) {
             self.lanes.entry(&id).rest.push_back(held);
-            call.lanes.push(id);
+            call.lanes.push(self.lanes.open(&id));
         } else {
             self.fail_uncalled(&id, held, now, out);
         }
@@ -222,8 +248,8 @@ impl Shard {
             return;
         }
         let id = held.tag.lane(&held.message, &held.epoch);
-        if self.lanes.holds(&id) {
-            self.park(&id, held);
+        if let Some(lane) = self.lanes.blocking(id.name.borrowed(), id.epoch) {
+            self.lanes.park(lane, held);
         } else if self.is_uncallable(&held) {
             self.admit_uncallable(id, held, now, call, out);
         } else {
@@ -231,11 +257,53 @@ impl Shard {
         }
     }
 
-    pub(super) fn park(&mut self, id: &LaneId, held: Held) {
-        let stopped = |lane: &mut Lane| matches!(lane.state, LaneState::Stopped);
-        // Behind something that will not be tried again before the end: neither will it.
-        if !self.lanes.get_mut(id).is_some_and(stopped) {
-            self.lanes.park(id, held);
+    fn park(&mut self, lane: LaneRef, entry: Entry, run: &Run) {
+        let held = match self.settings.has_futures {
+            true => Held::shared(entry, run),
+            false => Held::new(&entry.message, entry.tag, run),
+        };
+        self.lanes.park(lane, held);
+    }
+
+    /// Moves pending messages to their lanes, in order, with at most `callable` among them that could
+    /// start now. `front` must be empty.
+    pub(super) fn sort_pending(&mut self, mut callable: usize, now: Instant) {
+        while let Some(mut chunk) = self.pending.pop_front() {
+            let before = chunk.len();
+            self.sort_chunk(&mut chunk, &mut callable, now);
+            let moved = before - chunk.len();
+            self.pending_messages -= moved;
+            if moved > 0 {
+                self.stats.handed_off(now.saturating_duration_since(chunk.pulled_at), moved);
+            }
+            if chunk.len() > 0 {
+                return self.pending.push_front(chunk);
+            }
+        }
+    }
+
+    fn sort_chunk(&mut self, chunk: &mut Chunk, callable: &mut usize, now: Instant) {
+        while let Some(mut run) = chunk.take_run() {
+            if !run.epoch.admits(now) {
+                chunk.take(run.len).for_each(drop);
+                continue;
+            }
+            while let Some(Entry { message, tag }) = chunk.first().filter(|_| run.len > 0) {
+                let lane =
+                    self.lanes.blocking(tag.lane_name(message, &run.epoch), run.epoch.number);
+                if lane.is_none_or(|lane| self.lanes.is_callable(lane)) {
+                    let Some(left) = callable.checked_sub(1) else { return chunk.return_run(run) };
+                    *callable = left;
+                }
+                let lane = lane.unwrap_or_else(|| {
+                    let lane = self.lanes.open(&tag.lane(message, &run.epoch));
+                    self.lanes.make_ready(lane);
+                    lane
+                });
+                let Some(entry) = chunk.take(1).next() else { return };
+                run.len -= 1;
+                self.park(lane, entry, &run);
+            }
         }
     }
 

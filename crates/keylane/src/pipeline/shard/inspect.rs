@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use keylane_source::{Message, Offset, QueueId};
 
-use super::call::Call;
-use super::lane::{Held, Lane, LaneState};
+use super::held::Held;
+use super::lane::{Lane, LaneState};
 use super::{Awaited, Running, Shard, ShardStats};
-use crate::pipeline::shared::epoch::Phase;
+use crate::pipeline::shared::epoch::Epoch;
 use crate::report::{Abandoned, HoldingState, ShownKey};
 
 /// An unfinished message, as a report describes it.
@@ -53,28 +53,17 @@ impl Shard {
         Some((outside.message.offset(), self.shown_key(outside)))
     }
 
-    /// The calls that could be [cut](Self::cut_calls), and their places.
-    pub(super) fn calls_to_cut(&self) -> impl Iterator<Item = (usize, &Running)> {
-        let may_cut = self.settings.per_message && !self.settings.has_futures;
-        self.running.iter().filter(move |(_, running)| may_cut && running.call.len() > 1)
-    }
-
-    /// Returns whether a call is under way that is to be cut if it does not end.
-    pub(crate) fn may_have_to_cut(&self) -> bool {
-        self.calls_to_cut().next().is_some()
-    }
-
     /// Returns whether a call, a ticket or a dead letter is under way.
     pub(crate) fn is_busy(&self) -> bool {
         !self.running.is_empty() || !self.awaited.is_empty()
     }
 
-    /// Cancels the futures of calls that do not count any more. Each waker is to be woken outside of
-    /// the shard's mutex.
-    pub(crate) fn cancel_fenced(&self) -> Vec<Waker> {
-        let fenced = |call: &Call| call.runs.iter().any(|run| run.epoch.phase() == Phase::Fenced);
-        let fenced = self.running.iter().filter(|(_, running)| fenced(&running.call));
-        fenced.filter_map(|(_, running)| running.call.cancel.cancel()).collect()
+    /// Aborts the futures of calls that have a message of such an epoch. The caller wakes them after
+    /// unlocking the shard.
+    pub(crate) fn abort_futures(&self, is_over: impl Fn(&Epoch) -> bool) -> Vec<Waker> {
+        let calls = self.running.iter().map(|(_, running)| &running.call);
+        let over = calls.filter(|call| call.runs.iter().any(|run| is_over(&run.epoch)));
+        over.filter_map(|call| call.abort.set()).collect()
     }
 
     fn outside(&self) -> impl Iterator<Item = &Held> {
@@ -90,7 +79,7 @@ impl Shard {
         &self,
         now: Instant,
     ) -> impl Iterator<Item = (Option<&Bytes>, Duration)> {
-        let running = self.running.iter().map(move |(_, Running { call, since })| {
+        let running = self.running.iter().map(move |(_, Running { call, since, .. })| {
             (call.messages[call.cursor()].key_bytes(), now.saturating_duration_since(*since))
         });
         let tickets = self.awaited.values().filter(|awaited| awaited.letter.is_none());
@@ -136,11 +125,11 @@ impl Shard {
 
     fn find_in_lanes(&self, epoch: u64, offset: Offset) -> Option<Found> {
         let is_it = |held: &&Held| held.message.offset() == offset;
-        self.lanes.iter().filter(|(id, _)| id.epoch == epoch).find_map(|(_, lane)| {
+        self.lanes.iter().filter(|lane| lane.epoch == epoch).find_map(|lane| {
             if let Some(kept) = lane.kept.iter().find(is_it) {
                 return Some(self.describe(kept, HoldingState::Uncommitted));
             }
-            if let Some(head) = lane.head.as_ref().filter(is_it) {
+            if let Some(head) = lane.head.as_deref().filter(is_it) {
                 return Some(self.describe(head, head_state(lane)));
             }
             let rest = lane.rest.iter().find(is_it)?;
@@ -160,7 +149,7 @@ impl Shard {
 
     /// For each call that runs, the message that the listener is looking at now.
     pub(crate) fn watched(&self) -> impl Iterator<Item = Watched> {
-        self.running.iter().map(|(_, Running { call, since })| {
+        self.running.iter().map(|(_, Running { call, since, .. })| {
             let cursor = call.cursor();
             let message = &call.messages[cursor];
             let (queue, offset) = (message.queue(), message.offset());
@@ -217,14 +206,21 @@ impl Shard {
         self.running.len()
     }
 
+    /// The number of messages handed to the listener, running calls included.
+    pub(crate) fn delivered(&self) -> u64 {
+        let running = self.running.iter().map(|(_, running)| &running.call);
+        let calls = running.chain(self.cut.values().map(|cut| &cut.original));
+        self.stats.delivered + calls.map(|call| call.delivered()).sum::<u64>()
+    }
+
     pub(crate) fn stats(&self) -> &ShardStats {
         &self.stats
     }
 
     /// A message whose dead letter the sink has refused for good, in words, and how many more there are.
     pub(crate) fn refused_letters(&self) -> Option<String> {
-        let heads = self.lanes.iter().filter_map(|(_, lane)| {
-            lane.head.as_ref().filter(|_| matches!(lane.state, LaneState::Refused))
+        let heads = self.lanes.iter().filter_map(|lane| {
+            lane.head.as_deref().filter(|_| matches!(lane.state, LaneState::Refused))
         });
         let others = heads.clone().count().saturating_sub(1);
         let head = heads.min_by_key(|head| (head.epoch.queue, head.message.offset()))?;
@@ -240,7 +236,7 @@ impl Shard {
     pub(crate) fn backing_off(&self) -> (usize, Option<String>) {
         let mut waiting = 0;
         let mut example = None;
-        for (_, lane) in self.lanes.iter() {
+        for lane in self.lanes.iter() {
             let backs_off =
                 matches!(lane.state, LaneState::BackingOff(_) | LaneState::Resending(..));
             if let (true, Some(head)) = (backs_off, &lane.head) {

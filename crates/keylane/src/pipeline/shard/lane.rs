@@ -1,55 +1,33 @@
 //! The lanes of a shard that hold messages back. Nothing here exists while nothing is held back.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::Arc;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
-use ahash::RandomState;
-use keylane_source::{DeadLetterReason, Message};
+use keylane_source::DeadLetterReason;
+use slab::Slab;
 
-use crate::pipeline::shared::chunk::{LaneId, LaneName, Run, Tag};
-use crate::pipeline::shared::epoch::{Epoch, Phase};
-use crate::pipeline::shared::page::Page;
+use super::held::Held;
+use super::keys::{KeyRef, KeyTable, LaneRef};
+use crate::pipeline::shared::chunk::{LaneId, LaneName};
+use crate::pipeline::shared::epoch::Phase;
 
-/// A message that is kept for longer than a call: detached, so that it does not keep its fetch's
-/// buffer alive.
-#[derive(Debug)]
-pub(crate) struct Held {
-    pub(crate) message: Message,
-    pub(crate) tag: Tag,
-    pub(crate) epoch: Arc<Epoch>,
-    pub(crate) page: Arc<Page>,
-    /// Comes in a call of its own: its last call failed without saying where.
-    pub(super) alone: bool,
-}
+/// A lane with this many waiting messages belongs to a busy key.
+const BUSY: usize = 32;
 
-impl Held {
-    pub(super) fn new(message: &Message, mut tag: Tag, run: &Run) -> Self {
-        tag.detach();
-        let (epoch, page) = (Arc::clone(&run.epoch), Arc::clone(&run.page));
-        Self { message: message.detach(), tag, epoch, page, alone: false }
-    }
-
-    /// For a message that is finished, and only has to be named.
-    pub(super) fn peek(message: &Message, tag: &Tag, run: &Run) -> Self {
-        let (epoch, page) = (Arc::clone(&run.epoch), Arc::clone(&run.page));
-        Self { message: message.clone(), tag: tag.without_extra(), epoch, page, alone: false }
-    }
-
-    /// Attempts that have failed, earlier processes included.
-    pub(crate) fn attempts(&self) -> u32 {
-        self.message.attempts().saturating_add(self.tag.tried())
-    }
-}
+/// How many emptied queues a shard keeps, and their largest capacity.
+const SPARE_MAX: usize = 256;
+const SPARE_CAPACITY: usize = 16;
 
 /// The messages of a lane, in order: kept, head, rest.
 #[derive(Debug)]
 pub(super) struct Lane {
+    key: KeyRef,
+    pub(super) epoch: u64,
     /// Succeeded, and waiting for the listener's commit.
     pub(super) kept: Vec<Held>,
     /// The message that has to be finished before the rest; absent while it is in a call, a ticket
     /// or a letter.
-    pub(super) head: Option<Held>,
+    pub(super) head: Option<Box<Held>>,
     pub(super) rest: VecDeque<Held>,
     pub(super) state: LaneState,
 }
@@ -63,7 +41,7 @@ pub(super) enum LaneState {
     /// Its head waits for this time.
     BackingOff(Instant),
     /// Its head waits for this time to be sent to the sink again.
-    Resending(Instant, Letter),
+    Resending(Instant, Box<Letter>),
     /// Its head is a ticket's or the sink's.
     Outside,
     /// The sink will never take its head.
@@ -87,108 +65,140 @@ pub(super) struct Letter {
 /// All lanes of a shard that hold something back.
 #[derive(Debug, Default)]
 pub(super) struct Lanes {
-    lanes: HashMap<LaneId, Lane, RandomState>,
-    /// Lanes in [`LaneState::Ready`], in the order in which they became so.
-    ready: VecDeque<LaneId>,
+    keys: KeyTable,
+    lanes: Slab<Lane>,
+    /// Lanes in [`LaneState::Ready`], oldest first. A busy one stays last.
+    ready: VecDeque<LaneRef>,
     /// Lanes that wait for a time; the number makes equal times different.
-    timers: BTreeMap<(Instant, u64), LaneId>,
+    timers: BTreeMap<(Instant, u64), LaneRef>,
     timers_made: u64,
-    /// Keys that a call or a ticket holds, each with the lanes that wait for it to be free.
-    held_keys: HashMap<LaneName, Vec<LaneId>, RandomState>,
+    /// The emptied queues of removed lanes, for reuse.
+    spare: Vec<VecDeque<Held>>,
 }
 
 impl Lanes {
     /// Returns whether nothing at all is held back.
     pub(super) fn is_empty(&self) -> bool {
-        self.lanes.is_empty() && self.held_keys.is_empty()
+        self.keys.is_empty()
     }
 
     pub(super) fn len(&self) -> usize {
         self.lanes.len()
     }
 
-    pub(super) fn get_mut(&mut self, id: &LaneId) -> Option<&mut Lane> {
-        self.lanes.get_mut(id)
+    fn get(&self, at: LaneRef) -> Option<&Lane> {
+        self.lanes.get(at.slot).filter(|lane| lane.epoch == at.epoch)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&LaneId, &Lane)> + Clone {
-        self.lanes.iter()
+    pub(super) fn get_mut(&mut self, at: LaneRef) -> Option<&mut Lane> {
+        self.lanes.get_mut(at.slot).filter(|lane| lane.epoch == at.epoch)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Lane> + Clone {
+        self.lanes.iter().map(|(_, lane)| lane)
+    }
+
+    pub(super) fn find(&self, id: &LaneId) -> Option<LaneRef> {
+        self.keys[self.keys.find(id.name.borrowed())?].lane(id.epoch)
+    }
+
+    /// Finds the lane, or creates it in [`LaneState::Running`].
+    pub(super) fn open(&mut self, id: &LaneId) -> LaneRef {
+        let key = self.keys.find_or_insert(id.name.borrowed());
+        self.open_for(key, id.epoch)
+    }
+
+    fn open_for(&mut self, key: KeyRef, epoch: u64) -> LaneRef {
+        let index = self.keys[key].position(epoch).unwrap_or_else(|index| {
+            let rest = self.spare.pop().unwrap_or_default();
+            let (kept, state) = (Vec::new(), LaneState::Running);
+            let slot = self.lanes.insert(Lane { key, epoch, kept, head: None, rest, state });
+            self.keys[key].lanes.insert(index, LaneRef { epoch, slot });
+            index
+        });
+        self.keys[key].lanes[index]
     }
 
     /// The lane, made if there is none.
     pub(super) fn entry(&mut self, id: &LaneId) -> &mut Lane {
-        if !self.lanes.contains_key(id) {
-            let id = LaneId { name: id.name.detach(), ..*id };
-            let (rest, state) = (VecDeque::new(), LaneState::Running);
-            self.lanes.insert(id, Lane { kept: Vec::new(), head: None, rest, state });
+        let at = self.open(id);
+        &mut self.lanes[at.slot]
+    }
+
+    fn remove(&mut self, at: LaneRef) {
+        let Lane { key, rest, .. } = self.lanes.remove(at.slot);
+        debug_assert!(rest.is_empty(), "its messages would move to another lane");
+        if self.spare.len() < SPARE_MAX && (1..=SPARE_CAPACITY).contains(&rest.capacity()) {
+            self.spare.push(rest);
         }
-        self.lanes.get_mut(id).expect("it was just put there")
+        let index = self.keys[key].position(at.epoch).expect("a key lists its lanes");
+        self.keys[key].lanes.remove(index);
+        self.keys.remove_if_unused(key);
     }
 
-    /// Returns whether a message of this lane has to wait, and cannot join a call.
-    pub(super) fn holds(&self, id: &LaneId) -> bool {
-        self.lanes.contains_key(id) || self.held_keys.contains_key(&id.name)
-    }
-
-    /// Puts a message behind the others of its lane. The lane must [hold](Self::holds).
-    pub(super) fn park(&mut self, id: &LaneId, held: Held) {
-        match self.lanes.get_mut(id) {
-            Some(lane) => {
-                lane.rest.push_back(held);
-                if matches!(lane.state, LaneState::Idle) {
-                    self.make_ready(id);
-                }
-            }
-            None => {
-                debug_assert!(self.held_keys.contains_key(&id.name), "nothing holds {id:?}");
-                let lane = self.entry(id);
-                lane.rest.push_back(held);
-                self.wait_for_key(id);
-            }
+    /// The lane in which a message must be [parked](Self::park). `None`: it may join a call.
+    pub(super) fn blocking(&mut self, name: LaneName<&[u8]>, epoch: u64) -> Option<LaneRef> {
+        let key = self.keys.find(name)?;
+        let existing = self.keys[key].lane(epoch);
+        if existing.is_some() || !self.keys[key].is_held {
+            return existing;
         }
+        let at = self.open_for(key, epoch);
+        self.wait_for_key(at);
+        Some(at)
     }
 
-    /// Puts a message that a call gave back in front of the others of its lane, if there is one.
-    pub(super) fn unpark(&mut self, id: &LaneId, held: Held) -> Option<Held> {
-        match self.lanes.get_mut(id) {
-            Some(Lane { state: LaneState::Stopped, .. }) => None,
-            Some(lane) => {
-                lane.rest.push_front(held);
-                // What stood before it in its call may have been given up meanwhile.
-                if matches!(lane.state, LaneState::Idle) {
-                    self.make_ready(id);
-                }
-                None
-            }
-            None if self.held_keys.contains_key(&id.name) => {
-                self.park(id, held);
-                None
-            }
-            None => Some(held),
+    /// Puts a message behind the others of its lane.
+    pub(super) fn park(&mut self, at: LaneRef, held: Held) {
+        if let Some(rest) = self.accept(at) {
+            rest.push_back(held);
         }
     }
 
-    pub(super) fn make_ready(&mut self, id: &LaneId) {
-        let Some(id) = self.known(id) else { return };
-        if let Some(lane) = self.lanes.get_mut(&id) {
-            lane.state = LaneState::Ready;
-            self.ready.push_back(id);
+    /// Puts a message that a call gave back in front of the others of its lane.
+    pub(super) fn unpark(&mut self, at: LaneRef, held: Held) {
+        if let Some(rest) = self.accept(at) {
+            rest.push_front(held);
         }
     }
 
-    /// The lane's name as it is kept: one that was just read off a message may keep the buffer of that
-    /// message's fetch alive.
-    fn known(&self, id: &LaneId) -> Option<LaneId> {
-        self.lanes.get_key_value(id).map(|(known, _)| known.clone())
+    /// Prepares a lane for one more message. `None`: the lane has stopped, and drops it.
+    fn accept(&mut self, at: LaneRef) -> Option<&mut VecDeque<Held>> {
+        match self.lanes[at.slot].state {
+            LaneState::Stopped => return None,
+            LaneState::Idle => self.make_ready(at),
+            _ => {}
+        }
+        Some(&mut self.lanes[at.slot].rest)
     }
 
-    fn wait_for_key(&mut self, id: &LaneId) {
-        let Some(id) = self.known(id) else { return };
-        let waiting = self.held_keys.get_mut(&id.name);
-        if let (Some(waiting), Some(lane)) = (waiting, self.lanes.get_mut(&id)) {
-            lane.state = LaneState::Behind;
-            waiting.push(id);
+    /// [Ages](Held::age) the parked messages that still share a fetch buffer.
+    pub(super) fn age(&mut self) {
+        for (_, lane) in &mut self.lanes {
+            lane.rest.iter_mut().rev().take_while(|held| !held.is_detached()).for_each(Held::age);
         }
+    }
+
+    pub(super) fn make_ready(&mut self, at: LaneRef) {
+        let Some(lane) = self.get_mut(at) else { return };
+        lane.state = LaneState::Ready;
+        let much_longer = BUSY.max(2 * lane.rest.len());
+        // A busy key that skipped a turn gets the next one.
+        if self.ready.back().is_some_and(|&last| self.length(last) >= much_longer) {
+            self.ready.insert(self.ready.len() - 1, at);
+        } else {
+            self.ready.push_back(at);
+        }
+    }
+
+    fn length(&self, at: LaneRef) -> usize {
+        self.get(at).map_or(0, |lane| lane.rest.len())
+    }
+
+    fn wait_for_key(&mut self, at: LaneRef) {
+        let lane = &mut self.lanes[at.slot];
+        lane.state = LaneState::Behind;
+        self.keys[lane.key].waiting.push(at);
     }
 
     /// Sets the lane's head, and lets it wait until `due`.
@@ -200,31 +210,28 @@ impl Lanes {
         letter: Option<Letter>,
     ) {
         self.timers_made += 1;
-        let lane = self.entry(id);
+        let at = self.open(id);
+        let lane = &mut self.lanes[at.slot];
         debug_assert!(lane.head.is_none(), "the head of {id:?} would be forgotten");
-        lane.head = Some(head);
+        lane.head = Some(Box::new(head));
         lane.state = match letter {
             None => LaneState::BackingOff(due),
-            Some(letter) => LaneState::Resending(due, letter),
+            Some(letter) => LaneState::Resending(due, Box::new(letter)),
         };
-        self.timers.insert((due, self.timers_made), id.clone());
+        self.timers.insert((due, self.timers_made), at);
     }
 
     /// The next lane whose time has come. Lanes that were dropped since are passed over.
-    pub(super) fn pop_due(&mut self, now: Instant) -> Option<LaneId> {
+    pub(super) fn pop_due(&mut self, now: Instant) -> Option<LaneRef> {
         loop {
-            let first = self.timers.first_entry()?;
-            if first.key().0 > now {
-                return None;
-            }
-            let (due, _) = *first.key();
-            let id = first.remove();
-            let waits = self.lanes.get(&id).is_some_and(|lane| match &lane.state {
-                LaneState::BackingOff(at) | LaneState::Resending(at, _) => *at == due,
+            let first = self.timers.first_entry().filter(|first| first.key().0 <= now)?;
+            let ((due, _), at) = first.remove_entry();
+            let waits = self.get(at).is_some_and(|lane| match &lane.state {
+                LaneState::BackingOff(until) | LaneState::Resending(until, _) => *until == due,
                 _ => false,
             });
             if waits {
-                return Some(id);
+                return Some(at);
             }
         }
     }
@@ -238,63 +245,106 @@ impl Lanes {
         !self.ready.is_empty()
     }
 
+    pub(super) fn ready_lanes(&self) -> usize {
+        self.ready.len()
+    }
+
+    /// Returns whether a busy key is ready.
+    pub(super) fn has_busy(&self) -> bool {
+        self.ready.back().is_some_and(|&last| self.length(last) >= BUSY)
+    }
+
+    /// Returns whether the lane is ready and its key is free.
+    pub(super) fn is_callable(&self, at: LaneRef) -> bool {
+        self.get(at).is_some_and(|lane| {
+            matches!(lane.state, LaneState::Ready) && !self.keys[lane.key].is_held
+        })
+    }
+
+    /// Counts the messages of callable lanes, up to `most`. A retry does not wait for a batch to
+    /// fill, so it counts as `most`.
+    pub(super) fn callable_messages(&self, most: usize) -> usize {
+        let mut count = 0;
+        for at in self.ready.iter().filter(|&&at| self.is_callable(at)) {
+            let lane = &self.lanes[at.slot];
+            count += lane.rest.len();
+            if count >= most || lane.head.is_some() || lane.rest.front().is_some_and(|it| it.alone)
+            {
+                return most;
+            }
+        }
+        count
+    }
+
     /// The next lane whose first message may be called: the one that is ready for longest, or the
     /// latest one where more waits in that. So a busy key, ready again as its call ends, goes on.
-    pub(super) fn pop_ready(&mut self, oldest_first: bool) -> Option<LaneId> {
-        while let Some(first) = self.ready.front() {
-            let length = |id| self.lanes.get(id).map_or(0, |lane| lane.rest.len());
-            let goes_on = self.ready.back().is_some_and(|last| length(last) > length(first));
-            let latest = goes_on && !oldest_first;
-            let id = if latest { self.ready.pop_back() } else { self.ready.pop_front() }?;
-            if !self.lanes.get(&id).is_some_and(|lane| matches!(lane.state, LaneState::Ready)) {
-                continue;
+    pub(super) fn pop_ready(&mut self, oldest_first: bool) -> Option<LaneRef> {
+        loop {
+            let (first, last) = (*self.ready.front()?, *self.ready.back()?);
+            let latest = !oldest_first && self.length(last) > self.length(first);
+            let at = if latest { self.ready.pop_back() } else { self.ready.pop_front() }?;
+            if self.is_callable(at) {
+                return Some(at);
             }
-            if self.held_keys.contains_key(&id.name) {
-                self.wait_for_key(&id);
-                continue;
+            if self.get(at).is_some_and(|lane| matches!(lane.state, LaneState::Ready)) {
+                self.wait_for_key(at);
             }
-            return Some(id);
         }
-        None
+    }
+
+    /// Takes the next message of a running lane if it is `wanted`, and no other lane waits for the key.
+    pub(super) fn pop_successor(
+        &mut self,
+        at: LaneRef,
+        wanted: impl FnOnce(&Held) -> bool,
+    ) -> Option<Held> {
+        let lane = self.get(at)?;
+        if !self.keys[lane.key].waiting.is_empty() || !wanted(lane.rest.front()?) {
+            return None;
+        }
+        self.lanes[at.slot].rest.pop_front()
     }
 
     /// The messages of the lane that were in a call are finished: the rest may follow.
-    pub(super) fn settled(&mut self, id: &LaneId) {
-        let Some(lane) = self.lanes.get(id) else { return };
-        if !matches!(lane.state, LaneState::Running) {
-            return;
-        }
+    pub(super) fn settled(&mut self, at: LaneRef) {
+        let Some(lane @ Lane { state: LaneState::Running, .. }) = self.get_mut(at) else { return };
         if lane.head.is_some() || !lane.rest.is_empty() {
-            self.make_ready(id);
+            self.make_ready(at);
         } else if lane.kept.first().is_none_or(|held| held.epoch.phase() != Phase::Open) {
-            self.lanes.remove(id);
-        } else if let Some(lane) = self.lanes.get_mut(id) {
+            self.remove(at);
+        } else {
             lane.state = LaneState::Idle;
         }
     }
 
-    /// Nothing of this key is called before it is [free](Self::free_key), whichever queue it is of.
-    pub(super) fn hold_key(&mut self, name: &LaneName) {
-        if !self.held_keys.contains_key(name) {
-            self.held_keys.insert(name.detach(), Vec::new());
-        }
+    /// Blocks the key in all queues until it is [freed](Self::free_key). `None`: it was held already.
+    /// Passing one of its lanes saves the lookup.
+    pub(super) fn hold_key(
+        &mut self,
+        name: LaneName<&[u8]>,
+        lane: Option<LaneRef>,
+    ) -> Option<KeyRef> {
+        let known = lane.and_then(|at| self.get(at)).map(|lane| lane.key);
+        let key = known.unwrap_or_else(|| self.keys.find_or_insert(name));
+        (!std::mem::replace(&mut self.keys[key].is_held, true)).then_some(key)
     }
 
     /// The call or ticket that held this key is over: the lanes that waited for it may go on.
-    pub(super) fn free_key(&mut self, name: &LaneName) {
-        for id in self.held_keys.remove(name).unwrap_or_default() {
-            let waits = |lane: &Lane| matches!(lane.state, LaneState::Behind);
-            if self.lanes.get(&id).is_some_and(waits) {
-                self.make_ready(&id);
+    pub(super) fn free_key(&mut self, key: KeyRef) {
+        self.keys[key].is_held = false;
+        for at in std::mem::take(&mut self.keys[key].waiting) {
+            if self.get(at).is_some_and(|lane| matches!(lane.state, LaneState::Behind)) {
+                self.make_ready(at);
             }
         }
+        self.keys.remove_if_unused(key);
     }
 
     /// Nothing waits for a time any more, nor does anything come after what did: each such lane
     /// drops its messages and closes.
     pub(super) fn stop_waiting(&mut self) {
         self.timers.clear();
-        for lane in self.lanes.values_mut() {
+        for (_, lane) in &mut self.lanes {
             let waits = matches!(
                 lane.state,
                 LaneState::BackingOff(_) | LaneState::Resending(..) | LaneState::Refused
@@ -306,18 +356,19 @@ impl Lanes {
         }
     }
 
-    /// Drops the lanes that `ended` names: their messages stay unfinished. What a lane has kept
-    /// stays until its call has returned, which may commit it.
-    pub(super) fn drop_where(&mut self, ended: impl Fn(&LaneId) -> bool) {
-        self.lanes.retain(|id, lane| {
-            if !ended(id) {
-                return true;
-            }
+    /// Drops the lanes of an epoch: their messages stay unfinished. What a lane has kept stays until
+    /// its call has returned, which may commit it.
+    pub(super) fn drop_epoch(&mut self, epoch: u64) {
+        let ended = self.lanes.iter().filter(|(_, lane)| lane.epoch == epoch);
+        for slot in ended.map(|(slot, _)| slot).collect::<Vec<_>>() {
+            let lane = &mut self.lanes[slot];
             (lane.head, lane.rest) = (None, VecDeque::new());
-            matches!(lane.state, LaneState::Running) && !lane.kept.is_empty()
-        });
-        self.ready.retain(|id| !ended(id));
-        self.timers.retain(|_, id| !ended(id));
-        self.held_keys.values_mut().for_each(|waiting| waiting.retain(|id| !ended(id)));
+            self.keys[lane.key].waiting.retain(|at| at.epoch != epoch);
+            if !matches!(lane.state, LaneState::Running) || lane.kept.is_empty() {
+                self.remove(LaneRef { epoch, slot });
+            }
+        }
+        self.ready.retain(|at| at.epoch != epoch);
+        self.timers.retain(|_, at| at.epoch != epoch);
     }
 }

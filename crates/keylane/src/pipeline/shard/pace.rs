@@ -15,6 +15,11 @@ const SLOW: Duration = Duration::from_micros(250);
 /// call.
 const MEMORY: f64 = 500.0;
 
+/// Futures share a call while nearly all of them succeed without waiting. Each one that does adds a
+/// point to a score, each other one costs the penalty, and sharing needs half of the maximum.
+const SCORE_MAX: usize = 512;
+const PENALTY: usize = 64;
+
 /// See the module's description.
 #[derive(Debug)]
 pub(super) struct Pace {
@@ -25,13 +30,14 @@ pub(super) struct Pace {
     seen: f64,
     /// In seconds.
     mean: f64,
+    score: usize,
     messages: usize,
 }
 
 impl Pace {
     pub(super) fn new(per_message: bool, batch_max: usize) -> Self {
         let messages = if per_message { 1 } else { batch_max };
-        Self { per_message, batch_max, seen: 0.0, mean: 0.0, messages }
+        Self { per_message, batch_max, seen: 0.0, mean: 0.0, score: SCORE_MAX, messages }
     }
 
     /// The largest number of messages for the next call.
@@ -41,6 +47,17 @@ impl Pace {
 
     pub(super) fn is_slow(&self) -> bool {
         self.mean >= SLOW.as_secs_f64()
+    }
+
+    /// A future waited or failed, which ends a shared call early.
+    pub(super) fn note_interruption(&mut self) {
+        if self.score == 0 {
+            return; // The usual case writes nothing that other cores read.
+        }
+        self.score = self.score.saturating_sub(PENALTY);
+        if self.score < SCORE_MAX / 2 {
+            self.messages = 1;
+        }
     }
 
     /// A call of so many messages took so long.
@@ -54,6 +71,10 @@ impl Pace {
         self.seen = (self.seen + count).min(MEMORY.max(count));
         self.mean += (took - self.mean * count) / self.seen;
         if !self.per_message {
+            return;
+        }
+        self.score = (self.score + messages).min(SCORE_MAX);
+        if self.score < SCORE_MAX / 2 {
             return;
         }
         let fitting = CALL_TARGET.as_secs_f64() / self.mean;
@@ -105,6 +126,20 @@ mod tests {
             |nth: usize| if nth.is_multiple_of(100) { 100_000 * MICRO } else { 5 * MICRO };
         let pace = paced((1..=400).map(one_slow));
         assert_eq!((pace.messages(), pace.is_slow()), (1, true));
+    }
+
+    #[test]
+    fn futures_share_calls_only_while_few_of_them_wait() {
+        let mut pace = paced([MICRO; 8]);
+        pace.note_interruption();
+        assert_eq!(pace.messages(), 32);
+        for _ in 0..10 {
+            pace.note_interruption();
+            pace.note(1, MICRO);
+        }
+        assert_eq!(pace.messages(), 1);
+        (0..300).for_each(|_| pace.note(1, MICRO));
+        assert_eq!(pace.messages(), 32);
     }
 
     #[test]

@@ -22,13 +22,8 @@ impl Progress {
         self.0.load(Ordering::Relaxed) & !(CUT | MIXED)
     }
 
-    /// Notes the place, where no other thread cuts.
-    pub(super) fn note(&self, place: usize) {
-        // Relaxed: only read to report, and after the call by its own thread.
-        self.0.store(place, Ordering::Relaxed);
-    }
-
     /// Goes on to the next message. False: it is not the thread's any more.
+    #[inline]
     pub(super) fn next(&self) -> bool {
         // Release: whoever cuts settles what was handled so far.
         self.0.fetch_add(1, Ordering::AcqRel) & CUT == 0

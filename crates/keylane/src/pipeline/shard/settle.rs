@@ -4,16 +4,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keylane_source::{DeadLetterReason, SourceError};
+use smallvec::SmallVec;
 
-use super::call::{Call, Verdict, Verdicts};
-use super::effects::{Effects, LetterId};
-use super::lane::{Held, LaneState, Letter};
+use super::call::Call;
+use super::held::Held;
+use super::keys::LaneRef;
+use super::lane::{LaneState, Letter};
+use super::verdict::{Verdict, Verdicts};
 use super::{Awaited, AwaitedId, Running, Shard};
 use crate::config::{Exhausted, Refused};
 use crate::observer::Event;
 use crate::outcome::TicketId;
 use crate::pipeline::shard::retry::Retry;
 use crate::pipeline::shared::chunk::{LaneId, Run};
+use crate::pipeline::shared::effects::{Effects, LetterId};
 use crate::pipeline::shared::epoch::{Epoch, Phase};
 use crate::pipeline::shared::page::Finished;
 use crate::report::ShownKey;
@@ -35,22 +39,14 @@ impl Shard {
         out: &mut Effects,
     ) {
         if call.is_cut() {
-            let (place, alone) = self.cut.remove(&call.number).expect("its message goes on");
-            verdicts.keep_only(place);
-            *call = alone;
+            verdicts.keep_only(self.take_remainder(call));
         }
-        let holds_keys = self.latest.take_if(|latest| *latest == call.place).is_none();
-        let Running { since, .. } = self.running.remove(call.place);
-        let took = now.saturating_duration_since(since);
+        self.latest.take_if(|latest| *latest == call.place);
+        let Running { since, keys, .. } = self.running.remove(call.place);
         let call = Arc::get_mut(call).expect("the shard has given its share back");
-        if holds_keys {
-            // Before the verdicts, which may hold a key again.
-            (0..call.len()).for_each(|index| self.lanes.free_key(&call.lane(index).name));
-        }
-        self.stats.ended(took);
-        let worked = verdicts.begun_at.map_or(took, |begun| now.saturating_duration_since(begun));
-        self.pace.note(call.len(), worked);
-        self.hot_keys.ended(took, now, || call.any_key());
+        // Before the verdicts, which may hold a key again.
+        keys.iter().for_each(|&key| self.lanes.free_key(key));
+        self.measure(call, verdicts, since, now);
         if let Some((error, panicked)) = verdicts.whole.take() {
             let (shard, messages) = (self.settings.index, call.len());
             self.stats.panicked(panicked);
@@ -66,8 +62,8 @@ impl Shard {
         } else {
             self.settle_each(call, verdicts, now, out);
         }
-        for lane in call.lanes.drain(..) {
-            self.lanes.settled(&lane);
+        for &lane in &call.lanes {
+            self.lanes.settled(lane);
         }
         if !self.early.is_empty() && self.going_on.is_none() {
             // A ticket of this call that was settled, and that the call did not return.
@@ -79,14 +75,37 @@ impl Shard {
         verdicts.clear();
     }
 
-    fn finish_all(&mut self, call: &Call, out: &mut Effects) {
+    /// Records a call that has left `running`.
+    pub(super) fn measure(
+        &mut self,
+        call: &Call,
+        verdicts: &Verdicts,
+        since: Instant,
+        now: Instant,
+    ) {
+        let took =
+            now.saturating_duration_since(verdicts.begun_at.map_or(since, |at| at.max(since)));
+        self.stats.delivered += call.delivered();
+        self.stats.ended(took);
+        let shares_calls = self.settings.has_futures && self.settings.per_message;
+        if shares_calls && (verdicts.has_waited || !verdicts.all_done()) {
+            self.pace.note_interruption();
+        } else {
+            self.pace.note(call.len(), took);
+        }
+        self.hot_keys.note_concurrency(self.running.len() + self.awaited.len() + 1);
+        self.hot_keys.ended(took, now, || call.any_key());
+    }
+
+    pub(super) fn finish_all(&mut self, call: &Call, out: &mut Effects) {
+        let (messages, tags) = (&call.messages[..], &call.tags[..]);
         let mut index = 0;
         for run in &call.runs {
             let mut finished = Finished::default();
             let (n, mut bytes) = (run.len as u64, 0);
             for _ in 0..run.len {
-                finished.add(&run.page, call.tags[index].bit());
-                bytes += call.messages[index].size() as u64;
+                finished.add(&run.page, tags[index].bit());
+                bytes += messages[index].size() as u64;
                 index += 1;
             }
             self.finish_run(run, finished, n, bytes, out);
@@ -177,50 +196,14 @@ impl Shard {
         }
     }
 
-    /// Takes out of calls that have run for so long all messages but the one that the listener looks at:
-    /// those before it are finished, and those behind it may be called. Only its own key waits for a
-    /// listener that hangs. Returns whether there was such a call.
-    pub(crate) fn cut_calls(&mut self, after: Duration, now: Instant, out: &mut Effects) -> bool {
-        let mut has_cut = false;
-        let is_long = |since| now.saturating_duration_since(since) >= after;
-        let long = self.calls_to_cut().filter(|(_, running)| is_long(running.since));
-        for place in long.map(|(place, _)| place).collect::<Vec<_>>() {
-            let Some((looked_at, all)) = self.running[place].call.cut() else { continue };
-            let (number, mut all, mut verdicts) = (all.number, Arc::new(all), Verdicts::default());
-            self.running[place].call = Arc::clone(&all);
-            verdicts.decide(&all, looked_at, Verdict::GoesOn);
-            verdicts.return_from(&all, looked_at + 1);
-            self.settle(&mut all, &mut verdicts, now, out);
-            let alone = self.going_on.take().expect("one message goes on");
-            self.cut.insert(number, (looked_at, alone));
-            has_cut = true;
-        }
-        has_cut
-    }
-
-    /// A future or a listener has its message to itself, and holds its key until it ends.
-    fn go_on(&mut self, held: Held, call_number: u64, now: Instant) {
-        self.lanes.hold_key(&held.tag.lane(&held.message, &held.epoch).name);
-        let is_over = held.epoch.phase() == Phase::Fenced;
-        let mut call = Call::default();
-        call.push_held(held);
-        // The same number: a ticket may have been taken.
-        (call.number, call.place) = (call_number, self.running.vacant_key());
-        if is_over {
-            call.cancel.cancel(); // Nobody waits for that yet.
-        }
-        let call = Arc::new(call);
-        self.running.insert(Running { call: Arc::clone(&call), since: now });
-        self.going_on = Some(call);
-    }
-
     fn take_back(&mut self, held: Held) {
         if held.epoch.phase() != Phase::Open {
             return;
         }
-        let id = held.tag.lane(&held.message, &held.epoch);
-        if let Some(held) = self.lanes.unpark(&id, held) {
-            self.front.push_front(held);
+        match self.lanes.blocking(held.tag.lane_name(&held.message, &held.epoch), held.epoch.number)
+        {
+            Some(lane) => self.lanes.unpark(lane, held),
+            None => self.front.push_front(held),
         }
     }
 
@@ -229,7 +212,7 @@ impl Shard {
         &mut self,
         held: Held,
         verdict: Verdict,
-        in_call: &mut Vec<LaneId>,
+        in_call: &mut SmallVec<[LaneRef; 1]>,
         now: Instant,
         out: &mut Effects,
     ) {
@@ -248,15 +231,17 @@ impl Shard {
             // A queue that is being taken away waits for its call, and what that commits counts.
             Verdict::Keep => {
                 self.lanes.entry(&id).kept.push(held);
-                mark(in_call, &id);
+                mark(in_call, self.lanes.open(&id));
             }
             Verdict::Commit => {
                 let kept = std::mem::take(&mut self.lanes.entry(&id).kept);
                 self.stats.succeeded += kept.len() as u64 + 1;
                 kept.into_iter().chain([held]).for_each(|held| self.finish_one(&held, out));
-                mark(in_call, &id);
+                mark(in_call, self.lanes.open(&id));
             }
-            Verdict::Cancelled { panic } => self.redeliver(&id, held, panic, out),
+            Verdict::Cancelled { error, panicked } => {
+                self.redeliver(&id, held, &error, panicked, out)
+            }
             // Its queue has ended: it stays unfinished, and comes again elsewhere.
             _ if phase != Phase::Open => {}
             Verdict::Rollback(_) if self.draining => self.stop_lane(&id),
@@ -278,8 +263,8 @@ impl Shard {
         match self.early.remove(&ticket) {
             Some(verdict) => self.settle_outside(id, held, verdict, now, out),
             None => {
-                self.lanes.hold_key(&id.name);
-                let awaited = Awaited { lane: id, held, since: now, letter: None };
+                let key = self.lanes.hold_key(id.name.borrowed(), None);
+                let awaited = Awaited { lane: id, held, since: now, key, letter: None };
                 self.awaited.insert(AwaitedId::Ticket(ticket), awaited);
             }
         }
@@ -293,10 +278,10 @@ impl Shard {
         now: Instant,
         out: &mut Effects,
     ) {
-        if let Some(Awaited { lane, held, since, .. }) =
+        if let Some(Awaited { lane, held, since, key, .. }) =
             self.awaited.remove(&AwaitedId::Ticket(ticket))
         {
-            self.lanes.free_key(&lane.name);
+            key.into_iter().for_each(|key| self.lanes.free_key(key));
             let took = now.saturating_duration_since(since);
             self.hot_keys.ended(took, now, || held.message.key_bytes());
             self.settle_outside(lane, held, verdict, now, out);
@@ -376,7 +361,7 @@ impl Shard {
             Refused::Hold => {
                 held.tag.note_error(reason.into());
                 let lane = self.lanes.entry(&id);
-                (lane.head, lane.state) = (Some(held), LaneState::Refused);
+                (lane.head, lane.state) = (Some(Box::new(held)), LaneState::Refused);
             }
         }
     }
@@ -405,7 +390,9 @@ impl Shard {
             Verdict::Failed { error, asked, panicked } => {
                 self.fail(id, held, Failure { error, asked, panicked }, now, out);
             }
-            Verdict::Cancelled { panic } => self.redeliver(&id, held, panic, out),
+            Verdict::Cancelled { error, panicked } => {
+                self.redeliver(&id, held, &error, panicked, out)
+            }
             Verdict::DeadLetter(reason) => {
                 if self.settings.has_sink {
                     held.tag.count_attempt(); // The one that said so.
@@ -424,15 +411,21 @@ impl Shard {
         }
     }
 
-    /// Returns a cancelled message to its lane. Only a panic is reported.
-    fn redeliver(&mut self, id: &LaneId, held: Held, panic: Option<Arc<str>>, out: &mut Effects) {
-        if let Some(error) = panic {
-            out.events
-                .push(Event::HookPanicked { what: "a cancelled call", error: error.to_string() });
-        }
+    /// Returns a cancelled message to its lane.
+    fn redeliver(
+        &mut self,
+        id: &LaneId,
+        held: Held,
+        error: &str,
+        panicked: bool,
+        out: &mut Effects,
+    ) {
+        self.stats.panicked(panicked);
+        let (queue, offset, key) = (held.epoch.queue, held.message.offset(), self.shown_key(&held));
+        out.events.push(Event::Cancelled { queue, offset, key, error: error.to_owned(), panicked });
         if held.epoch.phase() == Phase::Open {
-            self.lanes.entry(id).head = Some(held);
-            self.lanes.make_ready(id);
+            self.lanes.entry(id).head = Some(Box::new(held));
+            self.release(id);
         }
     }
 
@@ -528,7 +521,7 @@ impl Shard {
             return;
         }
         let lane = self.lanes.entry(&id);
-        lane.head = Some(held);
+        lane.head = Some(Box::new(held));
         lane.state = LaneState::Stopped;
     }
 
@@ -541,9 +534,10 @@ impl Shard {
 
     /// The lane's head is finished: the others may follow.
     pub(super) fn release(&mut self, id: &LaneId) {
-        if let Some(lane) = self.lanes.get_mut(id) {
+        let Some(at) = self.lanes.find(id) else { return };
+        if let Some(lane) = self.lanes.get_mut(at) {
             lane.state = LaneState::Running;
-            self.lanes.settled(id);
+            self.lanes.settled(at);
         }
     }
 
@@ -571,8 +565,8 @@ impl Shard {
 }
 
 /// Adds a lane to those that have messages in a call.
-fn mark(in_call: &mut Vec<LaneId>, id: &LaneId) {
-    if !in_call.contains(id) {
-        in_call.push(id.clone());
+fn mark(in_call: &mut SmallVec<[LaneRef; 1]>, lane: LaneRef) {
+    if !in_call.contains(&lane) {
+        in_call.push(lane);
     }
 }

@@ -10,9 +10,8 @@ const LATENCY_MAX_US: u64 = 3_600_000_000;
 /// See the module's description.
 #[derive(Debug, Clone)]
 pub(crate) struct ShardStats {
-    /// Handed to the listener, each attempt counted.
+    /// Handed to the listener in calls that have ended, each attempt counted.
     pub(crate) delivered: u64,
-    pub(crate) calls: u64,
     pub(crate) succeeded: u64,
     pub(crate) failed: u64,
     pub(crate) panicked: u64,
@@ -31,7 +30,6 @@ impl Default for ShardStats {
         let histogram = latencies();
         Self {
             delivered: 0,
-            calls: 0,
             succeeded: 0,
             failed: 0,
             panicked: 0,
@@ -49,7 +47,6 @@ impl ShardStats {
     /// Adds another shard's.
     pub(crate) fn add(&mut self, other: &Self) {
         self.delivered += other.delivered;
-        self.calls += other.calls;
         self.succeeded += other.succeeded;
         self.failed += other.failed;
         self.panicked += other.panicked;
@@ -60,11 +57,6 @@ impl ShardStats {
         // The bounds are the same, so nothing can be outside of them.
         let _ = self.hand_off_us.add(&other.hand_off_us);
         let _ = self.call_us.add(&other.call_us);
-    }
-
-    pub(super) fn began(&mut self, messages: usize) {
-        self.calls += 1;
-        self.delivered += messages as u64;
     }
 
     pub(super) fn ended(&mut self, took: Duration) {

@@ -108,9 +108,9 @@ pub(crate) struct Extra {
 }
 
 /// The name of a lane inside its epoch. Messages of the same lane wait for each other.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum LaneName {
-    Key(Bytes),
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum LaneName<K = Bytes> {
+    Key(K),
     NoKeyOf(QueueId),
     Alone(QueueId, Offset),
 }
@@ -296,28 +296,45 @@ impl Tag {
 
     /// The lane of this message.
     pub(crate) fn lane(&self, message: &Message, epoch: &Epoch) -> LaneId {
-        let no_key = || LaneName::Key(Bytes::from_static(NO_KEY));
-        let name = match self.route() {
-            Route::Key => message.key_bytes().cloned().map_or_else(no_key, LaneName::Key),
-            Route::NoKey | Route::Unroutable => no_key(),
-            Route::NoKeyOfQueue => LaneName::NoKeyOf(epoch.queue),
-            Route::Spread => LaneName::Alone(epoch.queue, message.offset()),
-            Route::Custom => self
-                .extra
-                .as_ref()
-                .and_then(|extra| extra.key.clone())
-                .map_or_else(no_key, LaneName::Key),
+        LaneId { epoch: epoch.number, name: self.name(message, epoch).map(Bytes::clone) }
+    }
+
+    /// The name of this message's lane, borrowed for a lookup.
+    pub(crate) fn lane_name<'a>(
+        &'a self,
+        message: &'a Message,
+        epoch: &Epoch,
+    ) -> LaneName<&'a [u8]> {
+        self.name(message, epoch).map(AsRef::as_ref)
+    }
+
+    fn name<'a>(&'a self, message: &'a Message, epoch: &Epoch) -> LaneName<&'a Bytes> {
+        static KEYLESS: Bytes = Bytes::from_static(NO_KEY);
+        let key = match self.route() {
+            Route::Key => message.key_bytes(),
+            Route::NoKey | Route::Unroutable => None,
+            Route::NoKeyOfQueue => return LaneName::NoKeyOf(epoch.queue),
+            Route::Spread => return LaneName::Alone(epoch.queue, message.offset()),
+            Route::Custom => self.extra.as_ref().and_then(|extra| extra.key.as_ref()),
         };
-        LaneId { epoch: epoch.number, name }
+        LaneName::Key(key.unwrap_or(&KEYLESS))
     }
 }
 
-impl LaneName {
-    /// The same name in memory of its own, to be kept.
-    pub(crate) fn detach(&self) -> Self {
+impl<K: AsRef<[u8]>> LaneName<K> {
+    pub(crate) fn map<T>(self, convert: impl FnOnce(K) -> T) -> LaneName<T> {
         match self {
-            Self::Key(key) => Self::Key(Bytes::copy_from_slice(key)),
-            other => other.clone(),
+            Self::Key(key) => LaneName::Key(convert(key)),
+            Self::NoKeyOf(queue) => LaneName::NoKeyOf(queue),
+            Self::Alone(queue, offset) => LaneName::Alone(queue, offset),
+        }
+    }
+
+    pub(crate) fn borrowed(&self) -> LaneName<&[u8]> {
+        match self {
+            Self::Key(key) => LaneName::Key(key.as_ref()),
+            Self::NoKeyOf(queue) => LaneName::NoKeyOf(*queue),
+            Self::Alone(queue, offset) => LaneName::Alone(*queue, *offset),
         }
     }
 }

@@ -26,9 +26,13 @@ pub(crate) struct Signals {
     waits_for_budget: AtomicBool,
     /// After how many finished messages it has waited long enough.
     enough: AtomicU64,
-    finished: AtomicU64,
+    finished: Padded,
     waits_for_calls: AtomicBool,
 }
+
+/// A counter that all shards write, kept off the cache lines that they read.
+#[repr(align(128))]
+struct Padded(AtomicU64);
 
 impl Signals {
     pub(crate) fn new(waker: SourceWaker) -> Self {
@@ -37,7 +41,7 @@ impl Signals {
             source_thread: OnceLock::new(),
             waits_for_budget: AtomicBool::new(false),
             enough: AtomicU64::new(0),
-            finished: AtomicU64::new(0),
+            finished: Padded(AtomicU64::new(0)),
             waits_for_calls: AtomicBool::new(false),
         }
     }
@@ -57,13 +61,13 @@ impl Signals {
 
     /// The source thread is to be woken once `enough` messages have been finished: a wake-up for each
     /// would cost more than the message. It waits no longer than
-    /// [`SCARCE`](crate::pipeline::pull::source_loop::SCARCE), so that fewer are used as well. `None`: it
-    /// needs no budget.
+    /// [`SCARCE`](crate::pipeline::pull::source_loop::SCARCE), so that fewer are used as well.
+    /// `None`: it needs no budget.
     pub(crate) fn wait_for_budget(&self, enough: Option<u64>) {
         let Some(enough) = enough else {
             return self.waits_for_budget.store(false, Ordering::Relaxed);
         };
-        self.finished.store(0, Ordering::Relaxed);
+        self.finished.0.store(0, Ordering::Relaxed);
         self.enough.store(enough, Ordering::Relaxed);
         self.waits_for_budget.store(true, Ordering::SeqCst);
     }
@@ -71,7 +75,7 @@ impl Signals {
     /// Messages were finished.
     pub(super) fn finished(&self, messages: u64) {
         if self.waits_for_budget.load(Ordering::SeqCst) {
-            let finished = self.finished.fetch_add(messages, Ordering::Relaxed) + messages;
+            let finished = self.finished.0.fetch_add(messages, Ordering::Relaxed) + messages;
             let is_enough = finished >= self.enough.load(Ordering::Relaxed);
             if is_enough && self.waits_for_budget.swap(false, Ordering::SeqCst) {
                 self.wake();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::pipeline::execute::cell::ShardCell;
+use super::ShardHandle;
 use crate::sync::Mutex;
 
 /// See the module's description.
@@ -17,20 +17,25 @@ struct Waiting {
     /// The source thread has ended: nothing looks after them any more.
     closed: bool,
     /// By time and shard. `true`: the shard's task counts as submitted all the while.
-    by_time: BTreeMap<(Instant, usize), (Arc<ShardCell>, bool)>,
+    by_time: BTreeMap<(Instant, usize), (Arc<dyn ShardHandle>, bool)>,
 }
 
 impl Timers {
     /// Adds a shard. Returns whether the source thread has to wake earlier for it; `None`: the
     /// consumer has ended.
-    pub(super) fn add(&self, at: Instant, cell: &Arc<ShardCell>, submitted: bool) -> Option<bool> {
+    pub(super) fn add(
+        &self,
+        at: Instant,
+        cell: &Arc<impl ShardHandle>,
+        submitted: bool,
+    ) -> Option<bool> {
         let mut waiting = self.0.lock();
         if waiting.closed {
             return None;
         }
-        let key = (at, cell.index);
+        let key = (at, cell.index());
         let is_first = waiting.by_time.first_key_value().is_none_or(|(first, _)| key < *first);
-        let entry = waiting.by_time.entry(key).or_insert_with(|| (Arc::clone(cell), false));
+        let entry = waiting.by_time.entry(key).or_insert_with(|| (Arc::clone(cell) as _, false));
         entry.1 |= submitted;
         Some(is_first)
     }
@@ -50,7 +55,7 @@ impl Timers {
             };
             let (cell, submitted) = first.remove();
             drop(waiting);
-            if submitted { cell.submit() } else { cell.nudge() }
+            cell.timer_fired(submitted);
         }
     }
 
@@ -63,6 +68,6 @@ impl Timers {
             std::mem::take(&mut waiting.by_time)
         };
         let submitted = waiting.into_values().filter(|(_, submitted)| *submitted);
-        submitted.for_each(|(cell, _)| cell.submit());
+        submitted.for_each(|(cell, _)| cell.timer_fired(true));
     }
 }

@@ -35,6 +35,7 @@ pub(crate) fn mark_own_thread(of: ConsumerId) {
 }
 
 /// Lets code of this consumer's listener run, and catches its panic.
+#[inline]
 pub(crate) fn in_listener<T>(of: ConsumerId, run: impl FnOnce() -> T) -> std::thread::Result<T> {
     let before = WAITED_FOR_BY.replace(Some(of));
     let ran = catch_unwind(AssertUnwindSafe(run));

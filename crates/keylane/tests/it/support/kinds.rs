@@ -4,15 +4,15 @@ use std::sync::{Arc, LazyLock};
 
 use keylane::source::Source;
 use keylane::{
-    AsyncContext, BatchHandled, BatchOutcome, Consumer, ConsumerBuilder, Handled, Message, Mode,
-    OrderlyStatus, Outcome, listen,
+    BatchHandled, BatchOutcome, Consumer, ConsumerBuilder, Handled, Message, Mode, OrderlyStatus,
+    Outcome, listen,
 };
 use keylane_testkit::guarantee;
 use keylane_testkit::recorder::Call;
 use tokio::runtime::{Builder, Runtime};
 
 use super::rig::{Seen, seen};
-use super::{MS, Rig, spawn};
+use super::{MS, Rig, panics, spawn};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -29,8 +29,7 @@ pub(crate) struct Delivery {
     pub(crate) queue: u32,
     pub(crate) offset: u64,
     pub(crate) attempt: u32,
-    /// `None` for orderly listeners, whose context does not report it.
-    pub(crate) is_cancelled: Option<bool>,
+    pub(crate) is_cancelled: bool,
 }
 
 /// What the listener does with a message.
@@ -38,6 +37,7 @@ pub(crate) struct Delivery {
 pub(crate) enum Step {
     Done,
     Fail,
+    Panic,
     /// Keeps the call running. The behaviour is polled again after a millisecond.
     Wait,
 }
@@ -53,6 +53,10 @@ impl Kind {
         matches!(self, Self::AsyncEach | Self::AsyncBatches)
     }
 
+    pub(crate) fn takes_batches(self) -> bool {
+        matches!(self, Self::Batches | Self::AsyncBatches | Self::Orderly)
+    }
+
     /// Starts a consumer whose calls are recorded in `rig`.
     pub(crate) fn start(
         self,
@@ -64,10 +68,10 @@ impl Kind {
         let runtime = RUNTIME.handle().clone();
         let started = match self {
             Self::Each => builder.start(rig.each(move |message, context| {
-                behaviour.block(message, context.attempt(), || Some(context.is_cancelled()))
+                behaviour.block(message, context.attempt(), || context.is_cancelled())
             })),
             Self::Batches => builder.start(rig.batches(move |batch| {
-                let is_cancelled = || Some(batch.is_cancelled());
+                let is_cancelled = || batch.is_cancelled();
                 for (index, message) in batch.iter().enumerate() {
                     if let Err(error) = behaviour.block(message, batch.attempt(index), is_cancelled)
                     {
@@ -77,8 +81,9 @@ impl Kind {
                 Ok(BatchOutcome::Done)
             })),
             Self::Orderly => builder.start(rig.orderly(move |messages, context| {
-                let is_done =
-                    |message| behaviour.block(message, context.attempt(), || None).is_ok();
+                let is_done = |message| {
+                    behaviour.block(message, context.attempt(), || context.is_cancelled()).is_ok()
+                };
                 match messages.iter().all(is_done) {
                     true => OrderlyStatus::Success,
                     false => OrderlyStatus::SuspendCurrentQueueAMoment,
@@ -91,7 +96,14 @@ impl Kind {
                 builder.start(listen::async_each_on(runtime, move |message, context| {
                     let call = record(&own, &message, context.shard(), context.attempt());
                     let behaviour = behaviour.clone();
-                    async move { settle(call, behaviour.wait(&message, &context).await) }
+                    async move {
+                        settle(
+                            call,
+                            behaviour
+                                .wait(&message, context.attempt(), || context.is_cancelled())
+                                .await,
+                        )
+                    }
                 }))
             }
             Self::AsyncBatches => builder.start(listen::async_batches_on(runtime, move |batch| {
@@ -103,21 +115,17 @@ impl Kind {
 }
 
 impl Behaviour {
-    fn poll(&self, message: &Message, attempt: u32, is_cancelled: Option<bool>) -> Option<Handled> {
+    fn poll(&self, message: &Message, attempt: u32, is_cancelled: bool) -> Option<Handled> {
         let (queue, offset) = (message.queue().index(), message.offset().get());
         match self.0(&Delivery { queue, offset, attempt, is_cancelled }) {
             Step::Done => Some(Ok(Outcome::Done)),
             Step::Fail => Some(Err("scripted failure".into())),
+            Step::Panic => panics("scripted panic"),
             Step::Wait => None,
         }
     }
 
-    fn block(
-        &self,
-        message: &Message,
-        attempt: u32,
-        is_cancelled: impl Fn() -> Option<bool>,
-    ) -> Handled {
+    fn block(&self, message: &Message, attempt: u32, is_cancelled: impl Fn() -> bool) -> Handled {
         loop {
             match self.poll(message, attempt, is_cancelled()) {
                 Some(handled) => return handled,
@@ -129,19 +137,24 @@ impl Behaviour {
     fn defer(&self, rig: &Rig, message: &Message, context: &mut keylane::Context<'_>) -> Outcome {
         let (attempt, behaviour, message) = (context.attempt(), self.clone(), message.clone());
         let call = record(rig, &message, context.shard(), attempt);
-        let first = self.poll(&message, attempt, Some(context.is_cancelled()));
+        let first = self.poll(&message, attempt, context.is_cancelled());
         let (ticket, deferred) = context.defer();
         spawn("ticket", move || {
-            let is_cancelled = || Some(ticket.is_cancelled());
+            let is_cancelled = || ticket.is_cancelled();
             let handled = first.unwrap_or_else(|| behaviour.block(&message, attempt, is_cancelled));
             ticket.settle(settle(call, handled));
         });
         deferred
     }
 
-    async fn wait(&self, message: &Message, context: &AsyncContext) -> Handled {
+    async fn wait(
+        &self,
+        message: &Message,
+        attempt: u32,
+        is_cancelled: impl Fn() -> bool,
+    ) -> Handled {
         loop {
-            match self.poll(message, context.attempt(), Some(context.is_cancelled())) {
+            match self.poll(message, attempt, is_cancelled()) {
                 Some(handled) => return handled,
                 None => tokio::time::sleep(MS).await,
             }
@@ -155,7 +168,9 @@ impl Behaviour {
         }
         let mut handled = Ok(BatchOutcome::Done);
         for (index, message) in batch.iter().enumerate() {
-            if let Err(error) = self.wait(message, batch.context(index)).await {
+            if let Err(error) =
+                self.wait(message, batch.context(index).attempt(), || batch.is_cancelled()).await
+            {
                 handled = Ok(BatchOutcome::FailedAt { index, error });
                 break;
             }

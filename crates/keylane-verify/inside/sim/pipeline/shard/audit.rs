@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
-use super::effects::LetterId;
 use super::{Awaited, AwaitedId, Shard};
 use crate::pipeline::audit::{Audited, ensure};
+use crate::pipeline::shared::effects::LetterId;
 
 impl Shard {
     pub(crate) fn audit(&self) -> Audited {
@@ -12,8 +12,8 @@ impl Shard {
         let noted = self.pending_messages;
         ensure!(pending == noted, "{pending} messages are pending, {noted} are noted");
         self.lanes.audit(
-            |id| self.running.iter().any(|(_, running)| running.call.lanes.contains(id)),
-            |id| self.awaited.values().any(|awaited| awaited.lane == *id),
+            |id| self.running.iter().any(|(_, running)| running.call.lanes.contains(&id)),
+            |id| self.awaited.values().any(|awaited| self.lanes.find(&awaited.lane) == Some(id)),
         )?;
         for Awaited { lane, .. } in self.awaited.values().filter(|it| it.letter.is_none()) {
             ensure!(
@@ -45,7 +45,7 @@ impl Shard {
         let lingers = !self.settings.linger.is_zero();
         let due = self.lanes.next_due().is_some_and(|due| due <= now);
         due || !self.front.is_empty()
-            || self.lanes.has_ready()
+            || (self.lanes.has_ready() && self.delayed_until().is_none_or(|until| until <= now))
             || (!lingers && !self.pending.is_empty())
     }
 

@@ -229,10 +229,7 @@ fn a_shard_without_work_passes_its_permit_on() {
     let (opens, opened) = mpsc::channel();
     let listener = listen::async_each_on(Later(opens), |_, _| async { Ok(Outcome::Done) });
     let rig = Rig::new(1, 3, SLICE, listener.open_max(1));
-    let task = |slot: usize| match &rig.cells[slot].runs_on {
-        RunsOn::Pool(task) => task,
-        RunsOn::Thread { .. } => panic!("it has a thread"),
-    };
+    let task = |slot: usize| Task::of(&rig.cells[slot]).unwrap();
     rig.offer(0, 1);
     rig.offer(2, 1);
     for slot in 0..3 {

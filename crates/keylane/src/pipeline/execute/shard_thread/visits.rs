@@ -96,7 +96,9 @@ impl ShardThread {
         let shared = &self.worker.shared;
         let now = shared.clock.now();
         let left = cell.waiting() > 0 || cell.shard.lock().has_work(now, None);
-        if left || shared.gate.is_stopping() {
+        let has_grant =
+            || self.worker.permits().is_some_and(|permits| permits.has_grant(cell.index));
+        if left || has_grant() || shared.gate.is_stopping() {
             cell.nudge();
         }
     }

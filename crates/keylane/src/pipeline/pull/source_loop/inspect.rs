@@ -29,7 +29,7 @@ impl SourceLoop {
             all.add(shard.stats());
             shards.push(ShardMetrics {
                 shard: cell.index,
-                delivered: shard.stats().delivered,
+                delivered: shard.delivered(),
                 waiting: (cell.waiting() + shard.waiting()) as u64,
                 overflow: self.router.overflow_of(cell.index) as u64,
                 running: shard.running() as u64,
@@ -45,7 +45,7 @@ impl SourceLoop {
             repeated: self.counters.repeated,
             finished_before: self.counters.finished_before,
             admitted: self.counters.admitted,
-            delivered: all.delivered,
+            delivered: shards.iter().map(|shard| shard.delivered).sum(),
             succeeded: all.succeeded,
             failed: all.failed,
             panicked: all.panicked,

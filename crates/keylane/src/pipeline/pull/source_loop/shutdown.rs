@@ -132,7 +132,7 @@ impl SourceLoop {
         if let Some(stopping) = &mut self.stopping {
             stopping.abandoned = abandoned;
         }
-        self.shards.iter().for_each(|cell| cell.cancel_fenced());
+        self.shards.iter().for_each(|cell| cell.abort_futures(|_| true));
         self.shared.close_letters();
     }
 

@@ -10,14 +10,11 @@ use std::time::{Duration, Instant};
 use crate::pipeline::execute::shards::Shards;
 use crate::pipeline::pull::listed::Listed;
 use crate::pipeline::route::router::Router;
+use crate::pipeline::shard::HANGS;
 use crate::pipeline::shared::Shared;
 
 /// The time between two looks.
 const EVERY: Duration = Duration::from_millis(1);
-
-/// A call of several messages should take a twentieth of this. If it takes so long, one of them hangs,
-/// or the thread waits for a processor.
-const HANGS: Duration = Duration::from_millis(10);
 
 /// The shards that were sent something that may have to wait.
 #[derive(Debug, Default)]
@@ -100,6 +97,7 @@ impl SlowCalls {
     ) {
         for cell in shards.iter() {
             cell.cut_calls(HANGS, now, shared);
+            cell.shard.lock().detach_aged(now);
         }
         for cell in shards.iter().filter(|cell| cell.is_held_up(now)) {
             self.add(cell.index, now);

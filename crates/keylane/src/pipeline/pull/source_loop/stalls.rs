@@ -1,6 +1,7 @@
 //! Looks for calls, tickets and hooks of listeners that do not end. Nothing is interrupted: an event
 //! says so, once for each.
 
+use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use crate::observer::Event;
@@ -57,9 +58,10 @@ impl Stalls {
         self.shards.resize_with(shards.len(), Seen::default);
         for (seen, cell) in self.shards.iter_mut().zip(shards.iter()) {
             let shard = cell.shard.lock();
-            seen.look(shard.watched(), now);
+            let watched: Vec<_> = shard.watched().collect();
             let ticket = shard.old_tickets(now, after).max_by_key(|old| old.3);
             drop(shard);
+            seen.look(watched.into_iter(), now);
             let shard = cell.index;
             seen.ticket = ticket.as_ref().map(|(queue, offset, key, _)| {
                 format!("the ticket for {queue} offset {offset}, key {key}, is not settled")
@@ -115,10 +117,11 @@ impl Stalls {
 impl Seen {
     /// Compares the calls that run with those that ran the last time.
     fn look(&mut self, watched: impl Iterator<Item = Watched>, now: Instant) {
-        let mut before = std::mem::take(&mut self.calls);
+        let mut before: HashMap<_, _> =
+            self.calls.drain(..).map(|seen| (seen.watched.call, seen)).collect();
         self.calls.extend(watched.map(|watched| {
-            match before.iter().position(|seen| seen.watched == watched) {
-                Some(place) => before.swap_remove(place),
+            match before.remove(&watched.call).filter(|seen| seen.watched == watched) {
+                Some(seen) => seen,
                 None => {
                     // The listener has looked at a call's first message since the call began. At which
                     // time it moved on to a later one is not known.

@@ -222,3 +222,57 @@ fn of_two_keys_the_one_that_waits_for_longest_gets_every_128th_call() {
     let expected: Vec<_> = (1..63).chain([151]).chain(63..150).collect();
     assert_eq!(calls, expected);
 }
+
+#[test]
+fn batches_linger_although_their_calls_take_longer() {
+    // A message every millisecond, 50 keys, calls of 55 ms: most messages wait for their key.
+    let mut rig = Rig::new(100);
+    (rig.shard.settings.linger, rig.shard.settings.has_futures) = (10 * MS, true);
+    let (mut running, mut starts) = (VecDeque::<(u32, Other)>::new(), Vec::new());
+    for tick in 0..2_000 {
+        rig.now += MS;
+        rig.offer(0, &[&(tick * tick / 7 % 50).to_string()]);
+        if running.front().is_some_and(|(started, _)| started + 55 == tick) {
+            running.pop_front().unwrap().1.answer(&mut rig, done);
+        }
+        let mut task = Other::default();
+        if !task.next(&mut rig).is_empty() {
+            running.push_back((tick, task));
+            starts.push(tick);
+        }
+    }
+    assert!(starts.windows(2).all(|pair| pair[1] - pair[0] >= 10), "{starts:?}");
+    assert!(rig.finished(0) > 1_850);
+}
+
+#[test]
+fn a_message_behind_a_slow_future_releases_its_fetch_buffer() {
+    let (mut rig, buffer) = (Rig::new(1), Bytes::from(vec![b'k'; 64]));
+    rig.shard.settings.has_futures = true;
+    rig.offer(0, &["k"]);
+    let (epoch, tracker) = &rig.queues[0];
+    let message = Message::new(epoch.queue, Offset::new(1).unwrap()).with_key(buffer.slice(..1));
+    let mut chunk = Collected::default();
+    chunk.push(message, Tag::new(Route::Key, 1, None), epoch, tracker.page());
+    rig.shard.offer(chunk.take(rig.now).unwrap());
+    assert_eq!((rig.next(), Other::default().next(&mut rig)), (vec![(0, 0)], vec![]));
+    rig.shard.detach_aged(rig.now);
+    assert!(!buffer.is_unique(), "a short wait costs no copy");
+    rig.shard.detach_aged(rig.now + DETACH_AFTER);
+    assert!(buffer.is_unique());
+}
+
+#[test]
+fn a_batch_that_is_cancelled_by_one_queue_uses_no_attempt_in_the_other() {
+    let mut rig = Rig::with(4, policy().attempts_max(1).then(Exhausted::Skip));
+    let waker = keylane_source::SourceWaker::noop();
+    let shared = crate::pipeline::Shared::new(crate::time::Clock, waker, None, None, MS);
+    rig.offer(0, &["a", "a"]);
+    rig.offer(1, &["b"]);
+    assert_eq!(rig.next().len(), 3);
+    rig.end(1, Phase::Closing);
+    rig.verdicts.batch(&rig.call, BatchOutcome::FailedAt { index: 0, error: "cancelled".into() });
+    rig.verdicts.excuse_cancelled(&rig.call, &shared.gate, false);
+    rig.settle();
+    assert_eq!((rig.next(), rig.call.attempt(0)), (vec![(0, 0), (0, 1)], 1));
+}

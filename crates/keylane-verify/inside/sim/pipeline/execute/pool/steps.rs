@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::Task;
-use crate::pipeline::execute::cell::{RunsOn, ShardCell};
+use crate::pipeline::execute::cell::ShardCell;
 use crate::pipeline::execute::worker::Worker;
 use crate::sync::Ordering;
 
@@ -57,9 +57,6 @@ impl Task {
 impl ShardCell {
     /// The shard's task, where it runs on a pool.
     pub(crate) fn task(&self) -> Option<&Task> {
-        match &self.runs_on {
-            RunsOn::Pool(task) => Some(task),
-            RunsOn::Thread { .. } => None,
-        }
+        Task::of(self)
     }
 }

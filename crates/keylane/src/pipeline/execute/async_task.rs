@@ -1,0 +1,304 @@
+//! A task on the listener's async runtime, which runs calls of one shard one after another.
+//!
+//! The shard's thread spawns a task with its first call and a permit. The task then settles each call
+//! and starts the next one under a single lock of the shard. It ends when nothing is ready, or when its
+//! permit is needed elsewhere.
+//!
+//! Invariants:
+//!
+//! 1. *A task always has a running call*, so a revoke and a stop wait for it as for a thread.
+//! 2. *The gate and the epoch are checked right before the listener is called*: a call may have waited
+//!    for the runtime for any length of time.
+//! 3. *A future is dropped before its call is settled.*
+//! 4. *Tasks spawn no tasks and have no timers.* They wake the shard's thread for both. A task that is
+//!    spawned from a tokio worker may be tied to that worker, behind a future that computes.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+use std::time::{Duration, Instant};
+
+use super::cell::ShardCell;
+use crate::outcome::{BatchHandled, Handled, Outcome};
+use crate::pipeline::flow::permits::Permit;
+use crate::pipeline::shard::{Call, Next, Shard, Verdict, Verdicts};
+use crate::pipeline::shared::Shared;
+use crate::pipeline::shared::effects::Effects;
+use crate::pipeline::shared::user_code::{in_listener, panic_text};
+use crate::sync::MutexGuard;
+
+/// How long a task keeps a permit that another shard is waiting for.
+const QUANTUM: Duration = Duration::from_millis(1);
+/// The same while it serves a busy key, whose backlog no other task can shorten.
+const BUSY_QUANTUM: Duration = Duration::from_millis(100);
+
+/// A task whose futures never wait yields to the runtime after this many messages, or this much time.
+const YIELD_MESSAGES: usize = 32;
+const YIELD_AFTER: Duration = Duration::from_micros(100);
+
+/// The engine's side of one task.
+pub(crate) struct AsyncTask {
+    cell: Arc<ShardCell>,
+    shared: Arc<Shared>,
+    /// `None` once the task has no call.
+    permit: Option<Permit>,
+    per_message: bool,
+    call: Arc<Call>,
+    /// The current message of the call.
+    index: usize,
+    verdicts: Verdicts,
+    started_at: Instant,
+    /// When the runtime last had control, and the number of messages handled since.
+    resumed_at: Instant,
+    handled: usize,
+}
+
+/// How a future ended.
+pub(crate) enum Ended<T> {
+    Returned(T),
+    Panicked(String),
+    Aborted,
+}
+
+impl AsyncTask {
+    pub(super) fn new(
+        cell: &Arc<ShardCell>,
+        shared: &Arc<Shared>,
+        call: Arc<Call>,
+        permit: Permit,
+        per_message: bool,
+    ) -> Self {
+        let now = shared.clock.now();
+        Self {
+            cell: Arc::clone(cell),
+            shared: Arc::clone(shared),
+            permit: Some(permit),
+            per_message,
+            call,
+            index: 0,
+            verdicts: Verdicts::default(),
+            started_at: now,
+            resumed_at: now,
+            handled: 0,
+        }
+    }
+
+    pub(crate) fn call(&self) -> &Call {
+        &self.call
+    }
+
+    pub(crate) fn shard(&self) -> usize {
+        self.cell.index
+    }
+
+    pub(crate) fn shared(&self) -> &Arc<Shared> {
+        &self.shared
+    }
+
+    /// Settles the previous call, if there was one. Returns whether there is a call to run.
+    pub(crate) async fn next_call(&mut self) -> bool {
+        if self.verdicts.begun_at.is_some() {
+            let now = self.advance();
+            if self.permit.is_none() {
+                return false;
+            }
+            if self.handled == 0
+                || (self.handled < YIELD_MESSAGES && now < self.resumed_at + YIELD_AFTER)
+            {
+                self.verdicts.begun_at = Some(now);
+                return true;
+            }
+            yield_now().await;
+        }
+        let now = self.shared.clock.now();
+        (self.resumed_at, self.handled, self.verdicts.begun_at) = (now, 0, Some(now));
+        for run in &self.call.runs {
+            run.epoch.admits(now); // Closes the epoch if its lock expired during the wait.
+        }
+        true
+    }
+
+    /// Returns the index of the call's next message, if the listener may have it.
+    #[inline]
+    pub(crate) fn start_message(&mut self) -> Option<usize> {
+        let (call, index) = (&*self.call, self.index);
+        if index == call.len() || !self.verdicts.all_done() || !call.goes_on_to(index) {
+            return None;
+        }
+        if !self.shared.gate.admits() || !call.run(index).epoch.is_open() {
+            self.verdicts.return_from(call, index);
+            return None;
+        }
+        call.count_delivered(1);
+        Some(index)
+    }
+
+    /// Anything but success ends the call, so that a running call can always be cut.
+    #[inline]
+    pub(crate) fn end_message(&mut self, ended: Ended<Handled>) {
+        let index = self.index;
+        self.index += 1;
+        let verdict = match ended {
+            Ended::Returned(Ok(Outcome::Done)) => return,
+            Ended::Returned(handled) => self
+                .guarded(|_| Verdict::of_end(handled))
+                .unwrap_or_else(|error| Verdict::panicked(&error)),
+            Ended::Panicked(error) => Verdict::panicked(&error),
+            Ended::Aborted => Verdict::Returned { alone: false },
+        };
+        self.verdicts.decide(&self.call, index, verdict);
+        if !self.verdicts.all_done() {
+            self.verdicts.return_from(&self.call, index + 1);
+        }
+    }
+
+    /// Returns whether the listener may have the call as a batch.
+    pub(crate) fn start_batch(&mut self) -> bool {
+        let is_open = self.call.runs.iter().all(|run| run.epoch.is_open());
+        if !is_open || !self.shared.gate.admits() {
+            self.verdicts.return_from(&self.call, 0);
+            return false;
+        }
+        self.call.count_delivered(self.call.len());
+        true
+    }
+
+    pub(crate) fn end_batch(&mut self, ended: Ended<BatchHandled>) {
+        let decided = self.guarded(|Self { call, verdicts, .. }| match ended {
+            Ended::Returned(Ok(outcome)) => verdicts.batch(call, outcome),
+            Ended::Returned(Err(error)) => verdicts.failed_whole(call, &error.to_string(), false),
+            Ended::Panicked(error) => verdicts.failed_whole(call, &error, true),
+            Ended::Aborted => verdicts.return_from(call, 0),
+        });
+        if let Err(error) = decided {
+            self.verdicts.failed_whole(&self.call, &error, true);
+        }
+    }
+
+    /// Catches the panics of user code, which includes formatting and dropping its errors.
+    fn guarded<T>(&mut self, run: impl FnOnce(&mut Self) -> T) -> Result<T, String> {
+        in_listener(self.shared.id, || run(self)).map_err(panic_text)
+    }
+
+    /// Creates the listener's future, polls it until it ends or is aborted, and drops it.
+    pub(crate) async fn run<F: Future>(
+        &mut self,
+        create: impl FnOnce(&Self) -> F,
+    ) -> Ended<F::Output> {
+        let mut future = pin!(None);
+        if let Err(error) = self.guarded(|task| future.set(Some(create(task)))) {
+            return Ended::Panicked(error);
+        }
+        let ended = poll_fn(|context| {
+            if self.verdicts.has_waited && self.call.abort.is_set() {
+                return Poll::Ready(Ended::Aborted);
+            }
+            let future = future.as_mut().as_pin_mut().expect("it is dropped after its last poll");
+            match self.guarded(|_| future.poll(context)) {
+                Ok(Poll::Ready(output)) => Poll::Ready(Ended::Returned(output)),
+                Ok(Poll::Pending) if self.suspend(context.waker()) => Poll::Pending,
+                Ok(Poll::Pending) => Poll::Ready(Ended::Aborted),
+                Err(error) => Poll::Ready(Ended::Panicked(error)),
+            }
+        })
+        .await;
+        self.guarded(|_| future.set(None)).map_or_else(Ended::Panicked, |()| ended)
+    }
+
+    /// Prepares to wait for a pending future. Returns false if it was aborted.
+    fn suspend(&mut self, waker: &Waker) -> bool {
+        self.verdicts.has_waited = true;
+        if self.per_message && self.call.len() > 1 {
+            let (mut shard, mut out) = (self.cell.shard.lock(), Effects::default());
+            let now = self.shared.clock.now();
+            shard.split(&mut self.call, now, &mut out);
+            self.index = 0;
+            let needs_driver = unlock(shard, now);
+            self.publish(&mut out, needs_driver);
+        }
+        self.call.abort.register(waker);
+        !self.call.abort.is_set()
+    }
+
+    /// Settles the call, then starts the next one or releases the permit. Returns the time.
+    fn advance(&mut self) -> Instant {
+        let permit = self.permit.take();
+        self.verdicts.excuse_cancelled(&self.call, &self.shared.gate, self.per_message);
+        let (mut shard, mut out) = (self.cell.shard.lock(), Effects::default());
+        let now = self.shared.clock.now();
+        self.handled += self.call.len();
+        if self.verdicts.has_waited {
+            (self.resumed_at, self.handled) = (now, 0);
+        }
+        self.index = 0;
+        // The gate is read under the mutex, as in `Worker::look`.
+        let admits = self.shared.gate.admits();
+        let is_uncontested =
+            |permit: &Permit| !permit.is_contested(shard.running()) && !permit.is_over_limit();
+        if admits
+            && permit.as_ref().is_some_and(is_uncontested)
+            && shard.continue_key(&mut self.call, &mut self.verdicts, now, &mut out)
+        {
+            drop(shard);
+            self.permit = permit;
+            self.publish(&mut out, false);
+            return now;
+        }
+        shard.settle(&mut self.call, &mut self.verdicts, now, &mut out);
+        let continues = admits
+            && out.stop.is_none()
+            && permit.as_ref().is_some_and(|permit| self.may_keep(permit, &shard, now))
+            && shard.next_call(now, &mut self.call, &mut out) == Next::Call;
+        let needs_driver = unlock(shard, now);
+        self.publish(&mut out, needs_driver);
+        // Only now, so that a stop closes the gate before another shard gets the permit.
+        self.permit = permit.filter(|_| continues);
+        now
+    }
+
+    fn may_keep(&self, permit: &Permit, shard: &Shard, now: Instant) -> bool {
+        let quantum = || if shard.has_busy_key() { BUSY_QUANTUM } else { QUANTUM };
+        let is_due = permit.is_contested(shard.running() + 1) && now >= self.started_at + quantum();
+        !is_due && !permit.is_over_limit()
+    }
+
+    fn publish(&self, out: &mut Effects, needs_driver: bool) {
+        self.shared.carry_out(&self.cell, out);
+        if needs_driver {
+            self.cell.nudge();
+        }
+        self.shared.signals.settled();
+    }
+}
+
+/// Unlocks the shard. Returns whether its thread has to spawn a task, set a timer, or exit.
+fn unlock(shard: MutexGuard<'_, Shard>, now: Instant) -> bool {
+    shard.has_work(now, shard.driver.wakes_at) || (shard.is_draining() && shard.is_drained())
+}
+
+async fn yield_now() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+impl Drop for AsyncTask {
+    fn drop(&mut self) {
+        if self.permit.is_some() {
+            // A runtime drops an unfinished task only when it shuts down.
+            let reason = "the async runtime of the listener has shut down before the consumer";
+            self.verdicts.return_from(&self.call, 0);
+            self.verdicts.decide(&self.call, self.call.cursor(), Verdict::Stop(reason.to_owned()));
+            self.advance();
+        } else if std::thread::panicking() {
+            self.shared.fail(&format!("a task of shard {} panicked", self.cell.index));
+        }
+    }
+}

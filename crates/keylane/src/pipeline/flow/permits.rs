@@ -1,0 +1,259 @@
+//! Limits the number of concurrent calls across all shards.
+//!
+//! A thread holds a permit for one call, a ticket until it is settled, and an async task for as many
+//! calls as it runs in a row. Shards that want more than there is converge on equal shares.
+//!
+//! Invariants:
+//!
+//! 1. *No permit is free while a shard waits.* A released permit is granted to the waiting shard that
+//!    holds the fewest, and that shard is woken.
+//! 2. *A woken shard acquires its grants or withdraws*, which passes them on.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+
+use smallvec::SmallVec;
+
+use crate::sync::Mutex;
+
+/// A shard that can wait for permits.
+pub(crate) trait Waiter: Send + Sync + 'static {
+    fn permit_granted(self: Arc<Self>);
+}
+
+/// A fair semaphore whose waiters are shards.
+pub(crate) struct Permits {
+    state: Mutex<State>,
+    /// A shard with more permits than this should release one. Like the next field, it is a hint that
+    /// tasks read without the lock.
+    fair_share: AtomicUsize,
+    is_over_limit: AtomicBool,
+}
+
+#[derive(Default)]
+struct State {
+    limit: usize,
+    /// Permits in use or granted.
+    taken: usize,
+    accounts: Vec<Account>,
+    /// Waiting shards by [rank](Account::rank).
+    queue: BTreeMap<(usize, u64), Request>,
+    requests: u64,
+}
+
+/// The permits of one shard.
+#[derive(Default)]
+struct Account {
+    /// In use or granted.
+    held: usize,
+    granted: usize,
+    /// The number of its latest request.
+    request: u64,
+}
+
+struct Request {
+    shard: usize,
+    wanted: usize,
+    waiter: Weak<dyn Waiter>,
+}
+
+/// The right to run one call at a time. Dropping it releases it.
+pub(crate) struct Permit {
+    permits: Arc<Permits>,
+    shard: usize,
+}
+
+impl Permits {
+    pub(crate) fn new(limit: usize) -> Arc<Self> {
+        let (fair_share, is_over_limit) = Default::default();
+        let permits = Self { state: Mutex::default(), fair_share, is_over_limit };
+        permits.set_limit(limit);
+        Arc::new(permits)
+    }
+
+    /// Changes the limit. A lower one takes effect as running calls end.
+    pub(crate) fn set_limit(&self, limit: usize) {
+        self.update(|state| state.limit = limit);
+    }
+
+    /// Takes a permit. If there is none, the shard queues for `wanted` of them.
+    pub(crate) fn acquire(
+        self: &Arc<Self>,
+        shard: usize,
+        wanted: usize,
+        waiter: &Arc<impl Waiter>,
+    ) -> Option<Permit> {
+        let is_acquired = self.update(|state| {
+            let is_acquired = state.take(shard);
+            if !is_acquired {
+                let waiter = Arc::downgrade(waiter);
+                state.enqueue(Request { shard, wanted, waiter });
+            }
+            is_acquired
+        });
+        is_acquired.then(|| Permit { permits: Arc::clone(self), shard })
+    }
+
+    /// Removes the shard from the queue, and passes its grants on.
+    pub(crate) fn withdraw(&self, shard: usize) {
+        self.update(|state| {
+            let account = state.account(shard);
+            let (rank, granted) = (account.rank(), std::mem::take(&mut account.granted));
+            state.queue.remove(&rank);
+            state.release(shard, granted);
+        });
+    }
+
+    pub(crate) fn has_grant(&self, shard: usize) -> bool {
+        self.state.lock().account(shard).granted > 0
+    }
+
+    /// Applies a change, then grants the permits that are free.
+    fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        let result = change(&mut state);
+        let woken: SmallVec<[_; 2]> = std::iter::from_fn(|| state.grant()).collect();
+        self.fair_share.store(state.fair_share(), Ordering::Relaxed);
+        self.is_over_limit.store(state.taken > state.limit, Ordering::Relaxed);
+        drop(state);
+        woken.iter().filter_map(Weak::upgrade).for_each(Waiter::permit_granted);
+        result
+    }
+}
+
+impl Account {
+    /// Fewest permits first, then oldest request first.
+    fn rank(&self) -> (usize, u64) {
+        (self.held, self.request)
+    }
+}
+
+impl State {
+    fn account(&mut self, shard: usize) -> &mut Account {
+        if shard >= self.accounts.len() {
+            self.accounts.resize_with(shard + 1, Account::default);
+        }
+        &mut self.accounts[shard]
+    }
+
+    fn take(&mut self, shard: usize) -> bool {
+        if self.account(shard).granted > 0 {
+            self.accounts[shard].granted -= 1;
+        } else if self.taken < self.limit {
+            self.accounts[shard].held += 1;
+            self.taken += 1;
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// A shard that is queued already keeps its place.
+    fn enqueue(&mut self, request: Request) {
+        let account = &mut self.accounts[request.shard];
+        if !self.queue.contains_key(&account.rank()) {
+            self.requests += 1;
+            account.request = self.requests;
+        }
+        self.queue.insert(account.rank(), request);
+    }
+
+    fn release(&mut self, shard: usize, permits: usize) {
+        let account = &mut self.accounts[shard];
+        let request = self.queue.remove(&account.rank());
+        account.held -= permits;
+        self.taken -= permits;
+        request.into_iter().for_each(|request| self.enqueue(request));
+    }
+
+    fn grant(&mut self) -> Option<Weak<dyn Waiter>> {
+        let request = self.queue.first_entry().filter(|_| self.taken < self.limit)?.remove();
+        let (account, waiter) = (&mut self.accounts[request.shard], Weak::clone(&request.waiter));
+        account.held += 1;
+        account.granted += 1;
+        self.taken += 1;
+        if request.wanted > 1 {
+            self.enqueue(Request { wanted: request.wanted - 1, ..request });
+        }
+        Some(waiter)
+    }
+
+    fn fair_share(&self) -> usize {
+        match self.queue.keys().next() {
+            None => usize::MAX,
+            Some((0, _)) => 0,
+            // Moving a permit would only swap the roles of two shards that differ by one.
+            Some((held, _)) => held + 1,
+        }
+    }
+}
+
+impl Permit {
+    /// Returns whether another shard has a better claim, given that this one holds `held` permits.
+    pub(crate) fn is_contested(&self, held: usize) -> bool {
+        held > self.permits.fair_share.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the limit was lowered below the number of permits in use.
+    pub(crate) fn is_over_limit(&self) -> bool {
+        self.permits.is_over_limit.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.permits.update(|state| state.release(self.shard, 1));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Waiter for AtomicUsize {
+        fn permit_granted(self: Arc<Self>) {
+            self.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Acquires all that the shard can get, and leaves it queued for ten more.
+    fn acquire_all(permits: &Arc<Permits>, shard: usize) -> Vec<Permit> {
+        std::iter::from_fn(|| permits.acquire(shard, 10, &Arc::new(AtomicUsize::new(0)))).collect()
+    }
+
+    #[test]
+    fn a_withdrawn_grant_goes_to_the_next_shard() {
+        let (permits, wakes) = (Permits::new(1), Arc::new(AtomicUsize::new(0)));
+        let [first, ..] = [0, 1, 2].map(|shard| permits.acquire(shard, 1, &wakes));
+        drop(first);
+        assert!(permits.acquire(0, 1, &wakes).is_none(), "it is reserved for shard 1");
+        permits.withdraw(1);
+        assert_eq!([0, 1, 2].map(|shard| permits.has_grant(shard)), [false, false, true]);
+        assert_eq!(wakes.load(Ordering::Relaxed), 2);
+    }
+
+    #[test]
+    fn shards_converge_on_equal_shares() {
+        let permits = Permits::new(9);
+        let mut first = acquire_all(&permits, 0);
+        assert_eq!(acquire_all(&permits, 1).len(), 0);
+        while first[0].is_contested(first.len()) {
+            first.pop();
+        }
+        assert_eq!((first.len(), acquire_all(&permits, 1).len()), (5, 4));
+    }
+
+    #[test]
+    fn the_limit_can_shrink_and_grow() {
+        let permits = Permits::new(4);
+        let mut held = acquire_all(&permits, 0);
+        permits.set_limit(1);
+        while held[0].is_over_limit() {
+            held.pop();
+        }
+        assert_eq!((held.len(), permits.has_grant(0)), (1, false));
+        permits.set_limit(3);
+        assert_eq!(acquire_all(&permits, 0).len(), 2);
+    }
+}

@@ -1,0 +1,68 @@
+//! A message that waits in its shard, outside of a chunk or a call.
+
+use std::sync::Arc;
+
+use keylane_source::Message;
+
+use crate::pipeline::shared::chunk::{Entry, Run, Tag};
+use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::page::Page;
+
+/// A waiting message, with its place in the tracker.
+#[derive(Debug)]
+pub(crate) struct Held {
+    pub(crate) message: Message,
+    pub(crate) tag: Tag,
+    pub(crate) epoch: Arc<Epoch>,
+    pub(crate) page: Arc<Page>,
+    /// Comes in a call of its own: its last call failed without saying where.
+    pub(super) alone: bool,
+    memory: Memory,
+}
+
+/// Whether a message keeps the buffer of its fetch alive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Memory {
+    Shared,
+    /// Shared, and has survived one sweep.
+    Aged,
+    Own,
+}
+
+impl Held {
+    /// Copies the message out of its fetch buffer.
+    pub(super) fn new(message: &Message, mut tag: Tag, run: &Run) -> Self {
+        tag.detach();
+        Self { memory: Memory::Own, ..Self::shared(Entry { message: message.detach(), tag }, run) }
+    }
+
+    /// Leaves the message in its fetch buffer, until it has [aged](Self::age).
+    pub(super) fn shared(Entry { message, tag }: Entry, run: &Run) -> Self {
+        let (epoch, page) = (Arc::clone(&run.epoch), Arc::clone(&run.page));
+        Self { message, tag, epoch, page, alone: false, memory: Memory::Shared }
+    }
+
+    /// For a message that is finished, and only has to be named.
+    pub(super) fn peek(message: &Message, tag: &Tag, run: &Run) -> Self {
+        Self::shared(Entry { message: message.clone(), tag: tag.without_extra() }, run)
+    }
+
+    pub(super) fn is_detached(&self) -> bool {
+        self.memory == Memory::Own
+    }
+
+    /// Counts a sweep. The second one copies the message out of its fetch buffer.
+    pub(super) fn age(&mut self) {
+        if self.memory == Memory::Shared {
+            self.memory = Memory::Aged;
+        } else {
+            self.tag.detach();
+            (self.message, self.memory) = (self.message.detach(), Memory::Own);
+        }
+    }
+
+    /// Attempts that have failed, earlier processes included.
+    pub(crate) fn attempts(&self) -> u32 {
+        self.message.attempts().saturating_add(self.tag.tried())
+    }
+}

@@ -1,0 +1,102 @@
+//! The keys of a shard that are held or have a lane.
+//!
+//! A key is hashed once, when its message arrives. Calls and lanes then refer to it by slot.
+
+use std::ops::{Index, IndexMut};
+
+use ahash::RandomState;
+use hashbrown::HashTable;
+use slab::Slab;
+use smallvec::SmallVec;
+
+use crate::pipeline::shared::chunk::LaneName;
+
+/// Refers to a key. Valid while the key is held or has a lane.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct KeyRef(usize);
+
+/// Refers to a lane. Once its epoch has ended, it resolves to no other lane.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct LaneRef {
+    pub(super) epoch: u64,
+    pub(super) slot: usize,
+}
+
+#[derive(Debug)]
+pub(super) struct Key {
+    /// A copy, so that it does not keep a fetch buffer alive. A UUID in text form fits inline.
+    name: LaneName<SmallVec<[u8; 36]>>,
+    hash: u64,
+    /// A call or a ticket holds the key, for all queues.
+    pub(super) is_held: bool,
+    /// Its lanes, sorted by epoch.
+    pub(super) lanes: SmallVec<[LaneRef; 1]>,
+    /// The lanes that wait for it to be freed.
+    pub(super) waiting: SmallVec<[LaneRef; 1]>,
+}
+
+impl Key {
+    /// The index of this epoch's lane in `lanes`, or where to insert it.
+    pub(super) fn position(&self, epoch: u64) -> Result<usize, usize> {
+        self.lanes.binary_search_by_key(&epoch, |lane| lane.epoch)
+    }
+
+    pub(super) fn lane(&self, epoch: u64) -> Option<LaneRef> {
+        self.position(epoch).ok().map(|index| self.lanes[index])
+    }
+}
+
+/// Keys by name and by slot.
+#[derive(Debug, Default)]
+pub(super) struct KeyTable {
+    keys: Slab<Key>,
+    index: HashTable<KeyRef>,
+    hasher: RandomState,
+}
+
+impl KeyTable {
+    pub(super) fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    pub(super) fn find(&self, name: LaneName<&[u8]>) -> Option<KeyRef> {
+        self.find_hashed(name, self.hasher.hash_one(name))
+    }
+
+    fn find_hashed(&self, name: LaneName<&[u8]>, hash: u64) -> Option<KeyRef> {
+        self.index.find(hash, |&key| self[key].name.borrowed() == name).copied()
+    }
+
+    pub(super) fn find_or_insert(&mut self, name: LaneName<&[u8]>) -> KeyRef {
+        let hash = self.hasher.hash_one(name);
+        self.find_hashed(name, hash).unwrap_or_else(|| {
+            let (name, lanes, waiting) =
+                (name.map(SmallVec::from_slice), SmallVec::new(), SmallVec::new());
+            let key = KeyRef(self.keys.insert(Key { name, hash, is_held: false, lanes, waiting }));
+            self.index.insert_unique(hash, key, |key| self.keys[key.0].hash);
+            key
+        })
+    }
+
+    pub(super) fn remove_if_unused(&mut self, key: KeyRef) {
+        if self[key].is_held || !self[key].lanes.is_empty() {
+            return;
+        }
+        let hash = self.keys.remove(key.0).hash;
+        self.index.find_entry(hash, |other| *other == key).expect("it is indexed").remove();
+    }
+}
+
+impl Index<KeyRef> for KeyTable {
+    type Output = Key;
+
+    fn index(&self, key: KeyRef) -> &Key {
+        &self.keys[key.0]
+    }
+}
+
+impl IndexMut<KeyRef> for KeyTable {
+    fn index_mut(&mut self, key: KeyRef) -> &mut Key {
+        &mut self.keys[key.0]
+    }
+}

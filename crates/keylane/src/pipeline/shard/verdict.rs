@@ -1,0 +1,295 @@
+//! The results of a call's messages.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use keylane_source::{DeadLetterReason, Message, Output};
+
+use super::call::Call;
+use crate::outcome::{BatchOutcome, Handled, Outcome, TicketId};
+use crate::pipeline::flow::cancel::CancelReason;
+use crate::pipeline::shared::chunk::{LaneId, LaneName};
+use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::gate::Gate;
+
+/// What became of one message of a call.
+#[derive(Debug)]
+pub(crate) enum Verdict {
+    /// Finished.
+    Done,
+    /// Finished, and has produced these.
+    DoneWith(Vec<Output>),
+    /// Given up; counts as finished.
+    Skip(String),
+    Failed {
+        error: Arc<str>,
+        asked: Option<Duration>,
+        panicked: bool,
+    },
+    /// Failed after its call was cancelled: it is redelivered, and no attempt is counted.
+    Cancelled {
+        error: Arc<str>,
+        panicked: bool,
+    },
+    DeadLetter(DeadLetterReason),
+    /// Unfinished; the consumer stops.
+    Stop(String),
+    Deferred(TicketId),
+    /// Its future is not ready, or its listener hangs: it goes on in a call of its own.
+    GoesOn,
+    /// Not looked at, or its answer does not count: it is delivered again, with no attempt counted.
+    Returned {
+        /// In a call of its own.
+        alone: bool,
+    },
+    /// Comes again behind the failed message before it, which failed together with it.
+    FailedToo,
+    /// Succeeded; finished once the lane is committed.
+    Keep,
+    /// Succeeded, and commits what the lane has kept.
+    Commit,
+    /// It and all that the lane has kept come again, after the delay; no attempt is counted.
+    Rollback(Duration),
+}
+
+impl Verdict {
+    /// From what a listener returned for one message.
+    pub(crate) fn of(handled: Handled) -> Self {
+        match handled {
+            Ok(Outcome::Done) => Self::Done,
+            Ok(Outcome::DoneWith(outputs)) => Self::DoneWith(outputs),
+            Ok(Outcome::Retry) => Self::failed("the listener asked for a retry", None),
+            Ok(Outcome::RetryAfter(delay)) => {
+                Self::failed("the listener asked for a retry", Some(delay))
+            }
+            Ok(Outcome::DeadLetter(reason)) => {
+                Self::DeadLetter(DeadLetterReason::Listener(reason.into()))
+            }
+            Ok(Outcome::Skip(reason)) => Self::Skip(reason),
+            Ok(Outcome::Stop(reason)) => Self::Stop(reason),
+            Ok(Outcome::Deferred(deferred)) => Self::Deferred(deferred.0),
+            Err(error) => Self::failed(&error.to_string(), None),
+        }
+    }
+
+    /// From what ended a call or a ticket elsewhere, which cannot defer it once more.
+    pub(crate) fn of_end(handled: Handled) -> Self {
+        match Self::of(handled) {
+            Self::Deferred(_) => Self::failed("it cannot be deferred once more", None),
+            verdict => verdict,
+        }
+    }
+
+    pub(crate) fn failed(error: &str, asked: Option<Duration>) -> Self {
+        Self::Failed { error: error.into(), asked, panicked: false }
+    }
+
+    pub(crate) fn panicked(error: &str) -> Self {
+        Self::Failed { error: error.into(), asked: None, panicked: true }
+    }
+
+    /// Turns a failure into a redelivery that uses up no attempt.
+    pub(crate) fn excuse(&mut self) {
+        match self {
+            Self::Failed { error, panicked, .. } => {
+                *self = Self::Cancelled { error: Arc::clone(error), panicked: *panicked };
+            }
+            Self::FailedToo | Self::Returned { .. } => *self = Self::Returned { alone: false },
+            _ => {}
+        }
+    }
+
+    /// Keeps what the message has produced until its offset is committed.
+    pub(super) fn keep_outputs(self, message: &Message, epoch: &Epoch) -> Self {
+        let Self::DoneWith(outputs) = self else { return self };
+        match epoch.outputs.keep(message.offset(), outputs) {
+            Ok(()) => Self::Done,
+            Err(error) => Self::failed(&error, None),
+        }
+    }
+
+    /// Whether later messages of the lane have to wait.
+    fn holds(&self) -> bool {
+        match self {
+            Self::Done | Self::DoneWith(_) | Self::Skip(_) | Self::Keep | Self::Commit => false,
+            Self::Failed { .. }
+            | Self::Cancelled { .. }
+            | Self::DeadLetter(_)
+            | Self::Stop(_)
+            | Self::Deferred(_)
+            | Self::GoesOn
+            | Self::Returned { .. }
+            | Self::FailedToo
+            | Self::Rollback(_) => true,
+        }
+    }
+}
+
+/// The verdicts over a call's messages, in order. As long as nothing but "done" was said, nothing
+/// is stored: that is the path of nearly every call.
+#[derive(Debug, Default)]
+pub(crate) struct Verdicts {
+    all: Vec<Verdict>,
+    blocked: Option<Box<Blocked>>,
+    /// A call that failed as a whole: why, and whether it panicked.
+    pub(super) whole: Option<(Arc<str>, bool)>,
+    /// When a runtime has begun the call, which may have waited for that.
+    pub(crate) begun_at: Option<Instant>,
+    /// The call's future was pending at least once.
+    pub(crate) has_waited: bool,
+}
+
+/// What the verdicts so far hold back.
+#[derive(Debug, Default)]
+struct Blocked {
+    lanes: HashSet<LaneId>,
+    /// Keys with a ticket or a future open: they hold back other queues' messages of that key too.
+    keys: HashSet<LaneName>,
+}
+
+impl Verdicts {
+    pub(crate) fn all_done(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.all.clear();
+        self.blocked = None;
+        (self.whole, self.begun_at, self.has_waited) = (None, None, false);
+    }
+
+    pub(super) fn take(&mut self, index: usize) -> Verdict {
+        std::mem::replace(&mut self.all[index], Verdict::Done)
+    }
+
+    /// Keeps what was said of one message, the only one that its call has left.
+    pub(super) fn keep_only(&mut self, index: usize) {
+        if !self.all.is_empty() {
+            self.all.swap(0, index);
+            self.all.truncate(1);
+        }
+    }
+
+    /// Whether the message may be looked at, or was held back by an earlier one of its lane. To be
+    /// asked in order.
+    pub(crate) fn admits(&mut self, call: &Call, index: usize) -> bool {
+        let Some(blocked) = &self.blocked else { return true };
+        let lane = call.lane(index);
+        if !blocked.lanes.contains(&lane) && !blocked.keys.contains(&lane.name) {
+            return true;
+        }
+        self.all[index] = Verdict::Returned { alone: false };
+        false
+    }
+
+    /// Says what became of a message; in order, and only of admitted ones.
+    pub(crate) fn decide(&mut self, call: &Call, index: usize, mut verdict: Verdict) {
+        if matches!(verdict, Verdict::DoneWith(_)) {
+            let epoch = &call.run(index).epoch;
+            verdict = verdict.keep_outputs(&call.messages[index], epoch);
+        }
+        if matches!(verdict, Verdict::Done) {
+            return;
+        }
+        if self.all.is_empty() {
+            self.all.resize_with(call.len(), || Verdict::Done);
+            call.progress.mix();
+        }
+        if verdict.holds() && index + 1 < call.len() {
+            let blocked = self.blocked.get_or_insert_default();
+            let lane = call.lane(index);
+            // A message that waits for nobody has a lane of its own, which no other shares.
+            if matches!(verdict, Verdict::Deferred(_) | Verdict::GoesOn) {
+                blocked.keys.insert(lane.name.clone());
+            }
+            blocked.lanes.insert(lane);
+        }
+        self.all[index] = verdict;
+    }
+
+    /// [Excuses](Verdict::excuse) the failures of cancelled messages. A batch is cancelled as a whole.
+    pub(crate) fn excuse_cancelled(&mut self, call: &Call, gate: &Gate, per_message: bool) {
+        if self.all_done() || call.cancel_reason(gate).is_none() {
+            return;
+        }
+        self.whole.take_if(|(_, panicked)| !*panicked);
+        for (index, verdict) in self.all.iter_mut().enumerate() {
+            if !per_message || CancelReason::of(gate, &call.run(index).epoch).is_some() {
+                verdict.excuse();
+            }
+        }
+    }
+
+    /// Everything from `from` on was not looked at.
+    pub(crate) fn return_from(&mut self, call: &Call, from: usize) {
+        for index in from..call.len() {
+            self.decide(call, index, Verdict::Returned { alone: false });
+        }
+    }
+
+    /// The call failed without saying where. A single message has failed; several come again one by
+    /// one.
+    pub(crate) fn failed_whole(&mut self, call: &Call, error: &str, panicked: bool) {
+        if call.len() == 1 {
+            let error = error.into();
+            return self.decide(call, 0, Verdict::Failed { error, asked: None, panicked });
+        }
+        self.whole = Some((error.into(), panicked));
+        for index in 0..call.len() {
+            self.decide(call, index, Verdict::Returned { alone: true });
+        }
+    }
+
+    /// The call's messages, all of one lane, come again after the delay, and it counts.
+    pub(crate) fn suspend(&mut self, call: &Call, error: &str, delay: Duration, panicked: bool) {
+        let failed = Verdict::Failed { error: error.into(), asked: Some(delay), panicked };
+        self.decide(call, 0, failed);
+        for index in 1..call.len() {
+            self.decide(call, index, Verdict::FailedToo);
+        }
+    }
+
+    /// Says the same of all messages, and `last` of the last one.
+    pub(crate) fn all_but_last(&mut self, call: &Call, all: impl Fn() -> Verdict, last: Verdict) {
+        for index in 0..call.len() - 1 {
+            self.decide(call, index, all());
+        }
+        self.decide(call, call.len() - 1, last);
+    }
+
+    /// What a batch listener returned.
+    pub(crate) fn batch(&mut self, call: &Call, outcome: BatchOutcome) {
+        let messages = call.len();
+        match outcome {
+            BatchOutcome::Done => {}
+            BatchOutcome::DoneFirst(done) if (1..=messages).contains(&done) => {
+                self.return_from(call, done);
+            }
+            BatchOutcome::FailedAt { index, error } if index < messages => {
+                self.decide(call, index, Verdict::failed(&error.to_string(), None));
+                self.return_from(call, index + 1);
+            }
+            BatchOutcome::DoneFirst(done) => {
+                let error = format!("the listener finished {done} of {messages} messages");
+                self.failed_whole(call, &error, false);
+            }
+            BatchOutcome::FailedAt { index, .. } => {
+                let error = format!("the listener named index {index} of {messages} messages");
+                self.failed_whole(call, &error, false);
+            }
+            BatchOutcome::Each(each) if each.len() == messages => {
+                for (index, handled) in each.into_iter().enumerate() {
+                    if self.admits(call, index) {
+                        self.decide(call, index, Verdict::of(handled));
+                    }
+                }
+            }
+            BatchOutcome::Each(each) => {
+                let answers = each.len();
+                let error = format!("the listener gave {answers} answers for {messages} messages");
+                self.failed_whole(call, &error, false);
+            }
+        }
+    }
+}
