@@ -50,7 +50,8 @@ pub enum SourceEvent {
         queue: QueueId,
     },
     /// What was read so far is no longer the continuation of what comes: the engine ends the
-    /// queue's epoch, and starts a new one where `cause` and its own policy say.
+    /// queue's epoch, and starts a new one where `cause` and its own policy say. If records were
+    /// deleted ahead of fetched messages, it keeps the epoch and seeks past the gap.
     Reset {
         /// The queue.
         queue: QueueId,
@@ -80,9 +81,23 @@ pub enum SourceEvent {
         /// What happened.
         error: SourceError,
     },
+    /// The queue cannot be fetched, or can be again. The consumer's health shows the problem until it
+    /// is cleared or the queue is gone. Created by [`queue_status`](Self::queue_status).
+    #[non_exhaustive]
+    QueueStatus {
+        /// The queue.
+        queue: QueueId,
+        /// Why it is stalled; `None` clears the problem.
+        problem: Option<SourceError>,
+    },
 }
 
 impl SourceEvent {
+    /// Creates a [`QueueStatus`](Self::QueueStatus) event.
+    pub fn queue_status(queue: QueueId, problem: Option<SourceError>) -> Self {
+        Self::QueueStatus { queue, problem }
+    }
+
     /// The queue that it is about.
     pub fn queue(&self) -> QueueId {
         match self {
@@ -93,6 +108,7 @@ impl SourceEvent {
             | Self::Lost { queue }
             | Self::Reset { queue, .. }
             | Self::Lock { queue, .. }
+            | Self::QueueStatus { queue, .. }
             | Self::QueueError { queue, .. } => *queue,
             Self::Fetched(fetch) => fetch.queue,
             Self::CommitResult { commit, .. } => commit.queue,
@@ -184,6 +200,19 @@ pub enum ResetCause {
         begin: Position,
         /// The offset that the next message will get.
         end: Position,
+    },
+    /// The position is past the end, and the source has evidence that the queue was not recreated. The
+    /// engine treats it as [`OutOfRange`](Self::OutOfRange) if the user has chosen a policy for that,
+    /// and otherwise as [`Truncated`](Self::Truncated) at `resume`.
+    PastEnd {
+        /// The requested position.
+        asked: Position,
+        /// The first offset that the broker has.
+        begin: Position,
+        /// The offset that the next message will get.
+        end: Position,
+        /// Everything below is unchanged. At most `end`.
+        resume: Position,
     },
     /// Somebody moved the group's offset; reading goes on there.
     Moved {

@@ -90,7 +90,7 @@ pub use error::SourceError;
 pub use event::{Committed, EndOffset, Fetch, ResetCause, SourceEvent};
 pub use lock::{LockReply, LockTag, QueueLocks};
 pub use message::{Headers, HeadersIter, Message, MessageParts};
-pub use output::{Output, Transactions};
+pub use output::{Output, OutputCheck, Transactions};
 pub use position::{Offset, Position, Watermark};
 pub use queue::QueueId;
 pub use source::{Commit, CommitTag, FetchLimits, SeekTo, Source, SourceStatus, SourceWaker};

@@ -111,10 +111,34 @@ pub trait Transactions {
     /// is larger is a failed attempt of the message that caused it.
     fn output_max(&self) -> usize;
 
+    /// The number of output bytes that one commit should carry at most. The engine splits larger
+    /// commits, but never the outputs of one message. It asks before each commit. Default: no limit.
+    fn commit_bytes_max(&mut self) -> usize {
+        usize::MAX
+    }
+
+    /// A check that fails the attempt of a message whose output cannot be stored. Default: none.
+    ///
+    /// If a commit fails and the check now rejects one of its outputs, the engine redelivers the
+    /// queue's uncommitted messages, so that only the message with that output fails.
+    fn output_check(&mut self) -> Option<Arc<dyn OutputCheck>> {
+        None
+    }
+
     /// As [`Source::commit`](crate::Source::commit), together with these outputs. They are in the
     /// order of the messages that caused them.
     ///
     /// The result is an error only if nothing was stored, the offset included. Then the outputs come
     /// again, with a later commit.
     fn commit(&mut self, commit: Commit, outputs: Vec<Output>);
+}
+
+/// Rejects outputs that the source is known to be unable to store, such as those for a missing topic.
+pub trait OutputCheck: fmt::Debug + Send + Sync {
+    /// Checks one output. It is called on any thread and must not block.
+    ///
+    /// # Errors
+    ///
+    /// The reason why the output cannot be stored now.
+    fn check(&self, output: &Output) -> Result<(), String>;
 }

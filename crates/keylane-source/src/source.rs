@@ -80,6 +80,13 @@ pub trait Source: Send {
         SourceStatus::Working
     }
 
+    /// Requests `wanted` for the handover of a queue, and returns how much of it the source grants
+    /// before it reports the queue as lost. The engine calls it for each [`SourceEvent::Revoking`].
+    /// Default: all of it.
+    fn revoke_time(&mut self, wanted: Duration) -> Duration {
+        wanted
+    }
+
     /// Answers [`SourceEvent::Revoking`]: the queue is drained, its last commit has been answered,
     /// it may go to somebody else. Also ends a queue that the engine gives up on its own.
     fn release(&mut self, queue: QueueId);
@@ -159,6 +166,9 @@ impl<S: Source + ?Sized> Source for Box<S> {
     }
     fn status(&self) -> SourceStatus {
         (**self).status()
+    }
+    fn revoke_time(&mut self, wanted: Duration) -> Duration {
+        (**self).revoke_time(wanted)
     }
     fn release(&mut self, queue: QueueId) {
         (**self).release(queue);

@@ -42,11 +42,12 @@
 //! # Ok::<(), keylane_source::SourceError>(())
 //! ```
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use keylane_source::{
-    Commit, FetchLimits, LockTag, Message, Output, QueueId, QueueLocks, SeekTo, Source,
-    SourceError, SourceEvent, SourceStatus, SourceWaker, Transactions,
+    Commit, FetchLimits, LockTag, Message, Output, OutputCheck, QueueId, QueueLocks, SeekTo,
+    Source, SourceError, SourceEvent, SourceStatus, SourceWaker, Transactions,
 };
 
 #[cfg(test)]
@@ -230,6 +231,10 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
         self.0.source.status()
     }
 
+    fn revoke_time(&mut self, wanted: Duration) -> Duration {
+        self.0.source.revoke_time(wanted)
+    }
+
     fn release(&mut self, queue: QueueId) {
         self.0.tap.release(&mut self.0.source, queue);
     }
@@ -292,6 +297,14 @@ impl<S: Source, T: Tap> QueueLocks for Pair<S, T> {
 impl<S: Source, T: Tap> Transactions for Pair<S, T> {
     fn output_max(&self) -> usize {
         self.output_max
+    }
+
+    fn commit_bytes_max(&mut self) -> usize {
+        self.source.transactions().map_or(usize::MAX, Transactions::commit_bytes_max)
+    }
+
+    fn output_check(&mut self) -> Option<Arc<dyn OutputCheck>> {
+        self.source.transactions()?.output_check()
     }
 
     fn commit(&mut self, commit: Commit, outputs: Vec<Output>) {

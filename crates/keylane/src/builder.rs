@@ -213,6 +213,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// [`OutOfRange::Earliest`].
     pub fn out_of_range(mut self, policy: OutOfRange) -> Self {
         self.config.out_of_range = policy;
+        self.config.out_of_range_is_explicit = true;
         self
     }
 

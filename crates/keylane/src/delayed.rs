@@ -209,6 +209,10 @@ impl<S: Source> Source for Delayed<S> {
         self.source.status()
     }
 
+    fn revoke_time(&mut self, wanted: Duration) -> Duration {
+        self.source.revoke_time(wanted)
+    }
+
     fn release(&mut self, queue: QueueId) {
         self.queues.remove(&queue);
         self.source.release(queue);

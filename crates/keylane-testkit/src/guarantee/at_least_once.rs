@@ -87,6 +87,9 @@ impl Guarantee for AtLeastOnce {
                     // Other messages under the same offsets: nothing of the old ones is owed.
                     ResetCause::Recreated { .. } => *state = State::default(),
                     ResetCause::Truncated { to } => state.forget_from(to.get()),
+                    ResetCause::OutOfRange { asked, begin, .. } if asked < begin => {
+                        state.waived.insert_range(asked.get()..begin.get());
+                    }
                     _ => {}
                 }
                 state.reset_declared = true;

@@ -116,6 +116,11 @@ impl Guarantee for Bounded {
                 }
             }
             Event::Settled(settled) => self.settle(settled),
+            Event::Reset { queue, .. }
+                if self
+                    .queues
+                    .get(queue)
+                    .is_some_and(|known| known.epoch.0 > 0 && known.ended().is_none()) => {}
             // An epoch that is over or begins has nothing in flight.
             Event::Assigned { queue, .. }
             | Event::Revoked { queue, .. }

@@ -98,7 +98,7 @@ pub enum Event<'a> {
     Reset {
         /// The queue.
         queue: QueueId,
-        /// The epoch that ends.
+        /// The epoch that ends. Epoch 0 if none does: the running one continues past deleted records.
         epoch: Epoch,
         /// Why.
         cause: &'a ResetCause,

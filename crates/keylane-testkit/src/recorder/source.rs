@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use keylane_source::{
-    Commit, CommitTag, LockReply, Output, QueueId, ResetCause, SeekTo, Source, SourceError,
-    SourceEvent, Transactions,
+    Commit, CommitTag, LockReply, Output, Position, QueueId, ResetCause, SeekTo, Source,
+    SourceError, SourceEvent, Transactions,
 };
 
 use super::Recorder;
@@ -13,7 +13,8 @@ use crate::guarantee::{CommitStep, Epoch, Event, Found};
 use crate::tap::{Tap, Tapped};
 
 /// Wraps a source. An epoch begins with the first `seek` after an assignment, a reset or a look-up,
-/// and ends with the release, the loss (of the queue or of its lock), the reset, or the close.
+/// and ends with the release, the loss (of the queue or of its lock), the reset, or the close. An epoch
+/// that has fetched messages continues past records that were deleted ahead of it.
 ///
 /// No source says that a lock has run out: the engine knows by the clock. That the epoch is over is
 /// seen when it holds the lock again and asks what is committed, which it does between epochs only.
@@ -37,6 +38,10 @@ struct View {
     /// The epoch that runs, or the last one.
     epoch: Epoch,
     runs: bool,
+    /// The running epoch has fetched a message.
+    has_fetched: bool,
+    /// The start of deleted records that the next seek skips, and the queue's end.
+    gap: Option<(Position, Position)>,
 }
 
 impl<S: Source> Recorded<S> {
@@ -52,7 +57,16 @@ impl Tap for Recording {
         match event {
             SourceEvent::Assigned { queue, committed } => {
                 let epoch = self.recorder.epoch(*queue);
-                self.queues.insert(*queue, View { found: committed.into(), epoch, runs: false });
+                self.queues.insert(
+                    *queue,
+                    View {
+                        found: committed.into(),
+                        epoch,
+                        runs: false,
+                        has_fetched: false,
+                        gap: None,
+                    },
+                );
             }
             SourceEvent::LookedUp { queue, committed } => {
                 if let Some(view) = self.queues.get_mut(queue) {
@@ -61,7 +75,8 @@ impl Tap for Recording {
             }
             SourceEvent::Fetched(fetch) => {
                 let queue = fetch.queue;
-                let Some(view) = self.queues.get(&queue) else { return };
+                let Some(view) = self.queues.get_mut(&queue) else { return };
+                view.has_fetched |= !fetch.messages.is_empty();
                 self.recorder.note(&Event::Fetched {
                     queue,
                     epoch: view.epoch,
@@ -94,7 +109,13 @@ impl Tap for Recording {
                 _ => None,
             };
             view.epoch = self.recorder.begin_epoch(queue, view.found, start);
-            view.runs = true;
+            (view.runs, view.has_fetched, view.gap) = (true, false, None);
+        } else if let (Some(view), SeekTo::Position(begin)) = (self.queues.get_mut(&queue), to)
+            && let Some((asked, end)) = view.gap.take()
+        {
+            let (epoch, cause) = (view.epoch, &ResetCause::OutOfRange { asked, begin, end });
+            self.recorder.note(&Event::Reset { queue, epoch: Epoch(0), cause });
+            self.recorder.note(&Event::Fetched { queue, epoch, messages: &[], position: begin });
         }
         source.seek(queue, to);
     }
@@ -158,12 +179,21 @@ impl Recording {
 
     fn reset(&mut self, queue: QueueId, cause: &ResetCause) {
         let Some(view) = self.queues.get_mut(&queue) else { return };
-        view.runs = false;
-        match cause {
-            ResetCause::Moved { to } => view.found = Found::At((*to).into()),
+        match *cause {
+            ResetCause::OutOfRange { asked, begin, end }
+                if asked < begin && view.runs && view.has_fetched =>
+            {
+                view.gap = Some((asked, end));
+                return;
+            }
+            ResetCause::PastEnd { resume, .. } => {
+                return self.reset(queue, &ResetCause::Truncated { to: resume });
+            }
+            ResetCause::Moved { to } => view.found = Found::At(to.into()),
             ResetCause::Recreated { .. } => view.found = Found::Nothing,
             _ => {}
         }
+        view.runs = false;
         self.recorder.note(&Event::Reset { queue, epoch: view.epoch, cause });
     }
 

@@ -46,6 +46,7 @@ struct Reading {
     /// Where reading began: nothing before comes.
     from: u64,
     next: Option<u64>,
+    run: Run,
     paused: bool,
     /// A fetch was under way when the queue was paused: it may still come.
     under_way: bool,
@@ -53,6 +54,16 @@ struct Reading {
     held: bool,
     /// When the next fetch may come.
     fetch_at: Instant,
+}
+
+/// The state of the engine's epoch, which decides whether a seek starts a new one.
+#[derive(Clone, Copy, PartialEq)]
+enum Run {
+    Ended,
+    Empty,
+    Fetched,
+    /// Records were deleted from here on. The next seek skips them within the epoch.
+    Gap(u64),
 }
 
 /// Something that the member will hear of.
@@ -149,7 +160,7 @@ impl SimSource {
                 let is_owner = known.generation == reading.generation;
                 let cause = known.untold.clone().filter(|_| is_owner)?;
                 (reading.fence, reading.incarnation) = (known.fence, known.incarnation);
-                (reading.next, reading.stores) = (None, known.stores);
+                (reading.next, reading.stores, reading.run) = (None, known.stores, Run::Ended);
                 reading.found = match &cause {
                     ResetCause::Moved { to } => Found::At((*to).into()),
                     _ => Found::Nothing,
@@ -196,6 +207,7 @@ impl SimSource {
             stores: 0,
             from: 0,
             next: None,
+            run: Run::Ended,
             paused: false,
             under_way: false,
             held: false,
@@ -249,6 +261,11 @@ impl SimSource {
                 begin: position(known.begin),
                 end: position(known.end),
             };
+            let continues = plan.options.out_of_range != crate::config::OutOfRange::Fail;
+            if next < known.begin && reading.run == Run::Fetched && continues {
+                reading.run = Run::Gap(next);
+                return Some(SourceEvent::Reset { queue, cause });
+            }
             let epoch = world.current(self.member, queue);
             if let Some(assignment) =
                 epoch.filter(|assignment| !world.is_outsider(queue, *assignment))
@@ -280,6 +297,9 @@ impl SimSource {
             at = at.max(behind);
         }
         reading.next = Some(at);
+        if reading.run == Run::Empty && !messages.is_empty() {
+            reading.run = Run::Fetched;
+        }
         let fetch = Fetch { queue, messages, position: position(at), end };
         self.note_fetch(world, &fetch);
         Some(SourceEvent::Fetched(fetch))
@@ -439,6 +459,15 @@ impl Source for SimSource {
         reading.next = Some(known.locate(to));
         reading.from = reading.next.unwrap_or_default();
         (reading.under_way, reading.held) = (false, false);
+        if let (Run::Gap(asked), Some(begin)) = (reading.run, start) {
+            reading.run = Run::Fetched;
+            let (asked, end) = (position(asked), position(known.end));
+            let cause = &ResetCause::OutOfRange { asked, begin, end };
+            world.watch.observe(&Event::Reset { queue, epoch: Epoch(0), cause });
+            let (messages, end) = (Vec::new(), EndOffset::Unknown);
+            return self.note_fetch(world, &Fetch { queue, messages, position: begin, end });
+        }
+        reading.run = Run::Empty;
         let (generation, incarnation) = (reading.generation, reading.incarnation);
         let is_owner = known.generation == generation;
         // A commit of the epoch before may have been stored since the look-up.
@@ -482,6 +511,7 @@ impl Source for SimSource {
     }
 
     fn look_up_committed(&mut self, queue: QueueId) {
+        self.readings.entry(queue).and_modify(|reading| reading.run = Run::Ended);
         let at = {
             let mut world = self.world.lock();
             world.now + world.latency()

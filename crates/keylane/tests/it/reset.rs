@@ -255,3 +255,24 @@ fn a_log_that_has_lost_its_end_is_read_on_from_what_is_left() {
     assert_eq!(Vec::from_iter(again), [1, 3, 4, 5]);
     rig.stop(&consumer);
 }
+
+#[test]
+fn messages_fetched_before_records_are_deleted_are_still_handled() {
+    let rig = Rig::with_queues(1);
+    rig.produce_all(q(0), (0..100).map(|_| "K"));
+    let latch = Latch::new();
+    let listener = rig.passing(&latch, |message| message.offset().get() == 0);
+    let consumer = rig.builder().in_flight_max(20).fetch_max(5).start(listener).unwrap();
+    eventually("backpressure", || consumer.metrics().queues.iter().any(|queue| queue.paused));
+    rig.script.trim(q(0), position(90));
+    rig.script.ignore_pause(q(0), true);
+    let reset = rig.events.wait_for("the reset", |event| matches!(event, Event::Reset { .. }));
+    let Event::Reset { cause: ResetCause::OutOfRange { asked, .. }, .. } = reset else {
+        panic!("{reset}")
+    };
+    latch.open();
+    rig.wait_for_commit(q(0), 100);
+    assert!(asked.get() >= 5, "{asked}");
+    assert_eq!(rig.offsets(q(0)), Vec::from_iter((0..asked.get()).chain(90..100)));
+    rig.stop(&consumer);
+}

@@ -58,6 +58,10 @@ impl Transactions for SimSource {
         OUTPUT_MAX
     }
 
+    fn commit_bytes_max(&mut self) -> usize {
+        if self.member.0.is_multiple_of(2) { usize::MAX } else { 4 * OUTPUT_MAX }
+    }
+
     fn commit(&mut self, commit: Commit, outputs: Vec<Output>) {
         self.send(commit, outputs);
     }

@@ -3,7 +3,7 @@
 //! ```text
 //! assigned ─► Starting ─► Reading ─► Closing ─► Gone
 //!                ▲           │
-//!                └───────────┘ lock lost, unknown reset
+//!                └───────────┘ lock lost, unknown reset, rejected output
 //! ```
 //!
 //! A revocation leads from `Starting` to `Closing`, too. A fatal error leads from `Starting` or
@@ -17,9 +17,7 @@
 
 use std::time::Instant;
 
-use keylane_source::{
-    Committed, EndOffset, QueueId, ResetCause, SeekTo, SourceError, SourceEvent, Watermark,
-};
+use keylane_source::{Committed, EndOffset, QueueId, SeekTo, SourceError, SourceEvent, Watermark};
 
 mod admission;
 mod ahead;
@@ -29,6 +27,7 @@ mod committer;
 mod inspect;
 mod lock;
 mod reading;
+mod reset;
 mod standstill;
 #[cfg(test)]
 mod tests;
@@ -40,7 +39,7 @@ pub(crate) use reading::Reading;
 use self::ahead::Ahead;
 use self::lock::QueueLock;
 use super::turn::Turn;
-use crate::config::{OutOfRange, StartFrom};
+use crate::config::StartFrom;
 use crate::observer::Event;
 use crate::pipeline::shard::retry::OWN;
 use crate::pipeline::shared::epoch::{Epoch, Phase};
@@ -61,6 +60,10 @@ pub(crate) struct Queue {
     has_news: bool,
     /// Messages finished since its last commit.
     finished: u64,
+    /// Its last commit left outputs for the next one.
+    is_split: bool,
+    /// Why the source cannot fetch it, and since when.
+    stalled: Option<(SourceError, Instant)>,
 }
 
 /// The stage of a queue's life.
@@ -94,6 +97,7 @@ pub(crate) struct Starting {
     /// The time to ask again. `None`: the answer is on its way.
     again_at: Option<Instant>,
     failures: u32,
+    last_error: Option<SourceError>,
     since: Instant,
     /// The number of events that have said that it waits.
     told: u32,
@@ -131,6 +135,8 @@ impl Queue {
             lock: QueueLock::default(),
             has_news: false,
             finished: 0,
+            is_split: false,
+            stalled: None,
         }
     }
 
@@ -165,6 +171,7 @@ impl Queue {
             SourceEvent::Reset { cause, .. } => self.reset(cause, turn),
             SourceEvent::Lock { tag, reply, .. } => self.lock_reply(tag, reply, turn),
             SourceEvent::QueueError { error, .. } => self.trouble(error, turn),
+            SourceEvent::QueueStatus { problem, .. } => self.set_stalled(problem, turn),
             other => {
                 log::warn!(target: "keylane", "the source reported {other:?}, which is unknown here");
             }
@@ -190,7 +197,14 @@ impl Queue {
             State::Starting(starting) => (starting.since, starting.told),
             _ => (now, 0),
         };
-        self.state = State::Starting(Starting { waits_for, again_at, failures: 0, since, told });
+        self.state = State::Starting(Starting {
+            waits_for,
+            again_at,
+            failures: 0,
+            last_error: None,
+            since,
+            told,
+        });
     }
 
     /// The source answers what the group has committed.
@@ -232,6 +246,7 @@ impl Queue {
         let again_in = OWN.delay(failures, &mut turn.numbers.random);
         (starting.waits_for, starting.failures) = (WaitsFor::CommittedOffset, failures);
         starting.again_at = Some(turn.now + again_in);
+        starting.last_error = Some(error.clone());
         turn.report(Event::LookUpFailed { queue: self.id, error, failures, again_in });
     }
 
@@ -250,8 +265,9 @@ impl Queue {
     ) {
         let number = turn.numbers.next_epoch();
         let output_max = turn.source.transactions().map(|transactions| transactions.output_max());
-        let epoch =
+        let mut epoch =
             Epoch::new(self.id, number, self.slot, self.lock.held_until()).with_outputs(output_max);
+        epoch.outputs.set_check(turn.source.transactions().and_then(|it| it.output_check()));
         let reading = Reading::new(epoch, from, finished_before, turn.numbers.step);
         self.state = State::Reading(reading);
         self.committer.begin_epoch(acknowledged);
@@ -296,57 +312,13 @@ impl Queue {
         self.lock = QueueLock::default();
     }
 
-    /// The messages to come do not continue those read before.
-    fn reset(&mut self, cause: ResetCause, turn: &mut Turn<'_>) {
-        match &self.state {
-            // Reported before the seek, about the place where the last epoch has read. Whether the new
-            // start exists, its own first fetch will say.
-            State::Reading(reading)
-                if is_of_position(&cause) && reading.begun_in == turn.numbers.step =>
-            {
-                return;
-            }
-            State::Reading(_) => {}
-            State::Closing(_) => return self.reset_closing(cause, turn),
-            State::Gone | State::Starting(_) | State::Failed(_) => return,
+    /// The source reports that it cannot fetch the queue, or that it can again.
+    fn set_stalled(&mut self, problem: Option<SourceError>, turn: &mut Turn<'_>) {
+        if let Some(error) = problem.clone() {
+            turn.report(Event::QueueTrouble { queue: self.id, error });
         }
-        turn.report(Event::Reset { queue: self.id, cause: cause.clone() });
-        let watermark = self.watermark();
-        let ahead = self.reading().map(|reading| reading.ahead(usize::MAX)).unwrap_or_default();
-        let busy = self.end_epoch(Phase::Fenced, turn);
-        match cause {
-            ResetCause::OutOfRange { asked, begin, end } => match turn.config.out_of_range {
-                // The broker has removed messages; what is finished behind them is not handled again.
-                OutOfRange::Earliest if asked < begin => {
-                    self.begin_with(SeekTo::Position(begin), None, ahead, turn);
-                }
-                OutOfRange::Earliest => self.begin(SeekTo::Position(begin), None, turn),
-                OutOfRange::Latest => self.begin(SeekTo::Position(end), None, turn),
-                OutOfRange::Fail => {
-                    let error = SourceError::fatal(format!(
-                        "{}: position {asked} is out of range, the broker has {begin} to {end}",
-                        self.id
-                    ));
-                    self.fail(error, &busy, turn);
-                }
-            },
-            ResetCause::Moved { to } => self.begin(SeekTo::Position(to), Some(to.into()), turn),
-            ResetCause::Truncated { to } => {
-                // Messages below that were not finished come again.
-                let from = watermark.map_or(to, |watermark| to.min(watermark.into()));
-                self.begin_with(SeekTo::Position(from), None, ahead.below(to), turn);
-            }
-            ResetCause::Recreated { begin } => {
-                self.begin(SeekTo::Position(begin.into()), None, turn);
-            }
-            other => {
-                // Unknown here: only the committed offset is left to go by.
-                log::warn!(target: "keylane", "{}: unknown reset {other:?}", self.id);
-                self.end_reading_at_reset();
-                self.start(WaitsFor::CommittedOffset, Some(turn.now), turn.now);
-                turn.source.pause(self.id);
-            }
-        }
+        let since = self.stalled.take().map_or(turn.now, |(_, since)| since);
+        self.stalled = problem.map(|error| (error, since));
     }
 
     /// The source has trouble with this queue alone.
@@ -430,11 +402,6 @@ impl Queue {
         let left = self.left;
         self.reading_mut().map_or(left, Reading::progress)
     }
-
-    /// Remembers how far a reading came whose offsets mean something else by now.
-    fn end_reading_at_reset(&mut self) {
-        self.left = Left { watermark: None, ..self.progress() };
-    }
 }
 
 impl WaitsFor {
@@ -445,9 +412,4 @@ impl WaitsFor {
             Self::Start => "where its group begins",
         }
     }
-}
-
-/// Returns whether a reset is about the position that was read from, and not about the whole queue.
-fn is_of_position(cause: &ResetCause) -> bool {
-    matches!(cause, ResetCause::OutOfRange { .. } | ResetCause::Truncated { .. })
 }

@@ -6,8 +6,9 @@
 //! finds them here.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use keylane_source::{Offset, Output};
+use keylane_source::{Offset, Output, OutputCheck};
 
 use crate::sync::Mutex;
 
@@ -16,6 +17,7 @@ use crate::sync::Mutex;
 pub(crate) struct Outputs {
     /// The size of the largest one that the source can store. `None`: it stores none.
     largest: Option<usize>,
+    check: Option<Arc<dyn OutputCheck>>,
     kept: Mutex<Kept>,
 }
 
@@ -31,7 +33,11 @@ struct Kept {
 
 impl Outputs {
     pub(crate) fn new(largest: Option<usize>) -> Self {
-        Self { largest, kept: Mutex::default() }
+        Self { largest, check: None, kept: Mutex::default() }
+    }
+
+    pub(crate) fn set_check(&mut self, check: Option<Arc<dyn OutputCheck>>) {
+        self.check = check;
     }
 
     /// Whether the source can store any.
@@ -43,7 +49,7 @@ impl Outputs {
     ///
     /// # Errors
     ///
-    /// The source could never store it.
+    /// The source cannot store it.
     pub(crate) fn keep(&self, offset: Offset, outputs: Vec<Output>) -> Result<(), String> {
         let Some(largest) = self.largest else {
             return Err("the source cannot store outputs together with an offset".to_owned());
@@ -51,6 +57,9 @@ impl Outputs {
         if let Some(output) = outputs.iter().find(|output| output.size() > largest) {
             let (topic, size) = (output.topic(), output.size());
             return Err(format!("an output for {topic} has {size} bytes: at most {largest} fit"));
+        }
+        if let Some(check) = &self.check {
+            outputs.iter().try_for_each(|output| check.check(output))?;
         }
         let mut kept = self.kept.lock();
         kept.bytes += memory(&outputs);
@@ -63,6 +72,37 @@ impl Outputs {
     /// The memory that they take, those that are being stored included.
     pub(crate) fn bytes(&self) -> usize {
         self.largest.map_or(0, |_| self.kept.lock().bytes)
+    }
+
+    /// Returns whether the source now rejects an output that waits.
+    pub(crate) fn has_rejected(&self) -> bool {
+        let Some(check) = &self.check else { return false };
+        self.kept.lock().waiting.values().flatten().any(|output| check.check(output).is_err())
+    }
+
+    /// Returns the first message whose outputs do not fit into a commit of `bytes_max`. Those of the
+    /// first message always fit.
+    pub(crate) fn first_beyond(&self, bytes_max: usize) -> Option<Offset> {
+        let (kept, mut bytes) = (self.kept.lock(), 0);
+        let totals = kept.waiting.iter().map(|(offset, outputs)| {
+            bytes += outputs.iter().map(Output::size).sum::<usize>();
+            (*offset, bytes)
+        });
+        totals.skip(1).find(|(_, total)| *total > bytes_max).map(|(offset, _)| offset)
+    }
+
+    /// Takes over outputs of an epoch that has ended, including those of its commit in flight.
+    /// `is_owed` is called in ascending order.
+    pub(crate) fn inherit(&self, ended: &Self, mut is_owed: impl FnMut(Offset) -> bool) {
+        let Kept { mut waiting, mut sent, .. } = std::mem::take(&mut *ended.kept.lock());
+        let mut offsets: Vec<_> = waiting.keys().chain(sent.keys()).copied().collect();
+        offsets.sort_unstable();
+        for offset in offsets.into_iter().filter(|offset| !is_owed(*offset)) {
+            waiting.remove(&offset);
+            sent.remove(&offset);
+        }
+        let bytes = waiting.values().chain(sent.values()).map(|outputs| memory(outputs)).sum();
+        *self.kept.lock() = Kept { waiting, sent, bytes };
     }
 
     /// The outputs of a commit that covers these offsets, which are asked for in ascending order.

@@ -22,11 +22,12 @@ impl Queue {
     /// paused at the source until they have gone.
     pub(super) fn fetched(&mut self, fetch: Fetch, turn: &mut Turn<'_>) {
         let State::Reading(reading) = &mut self.state else { return };
-        if turn.is_stopping {
-            return; // Not registered, so not lost: it comes again.
-        }
         if reading.begun_in == turn.numbers.step {
             return; // Fetched before the seek: it does not follow from there.
+        }
+        reading.has_fetched |= !fetch.messages.is_empty();
+        if turn.is_stopping {
+            return; // Not registered, so not lost: it comes again.
         }
         self.end = fetch.end;
         turn.counters.pulled += fetch.messages.len() as u64;

@@ -1,7 +1,7 @@
 //! The end of a queue that the group takes away: its calls end, the last commit is stored, and the queue
-//! is released. All of it within the option `revoke_timeout`.
+//! is released. Calls have `revoke_timeout` and the commit a quarter more, unless the source grants less.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use keylane_source::{QueueId, ResetCause};
 
@@ -17,6 +17,8 @@ pub(crate) struct Closing {
     pub(super) reading: Option<Reading>,
     /// The bound.
     until: Instant,
+    /// Additional time for the last commit.
+    commit_time: Duration,
     /// Shards in which something of the queue was under way when last looked at.
     pub(in crate::pipeline) busy: Vec<usize>,
     /// Nothing counts any more; the last commit is awaited.
@@ -48,12 +50,16 @@ impl Queue {
         turn.report(Event::Revoking { queue: self.id });
         turn.source.pause(self.id); // Fetches would be thrown away.
         let busy = self.end_epoch(Phase::Closing, turn);
-        let until = turn.now + turn.config.revoke_timeout;
+        let wanted = turn.config.revoke_timeout + turn.config.revoke_timeout / 4;
+        let granted = turn.source.revoke_time(wanted).min(wanted);
+        let commit_time = granted / 5;
+        let until = turn.now + (granted - commit_time);
         let reading = match std::mem::replace(&mut self.state, State::Gone) {
             State::Reading(reading) => Some(reading),
             _ => None,
         };
-        let closing = Closing { reading, until, busy, fenced: false, timed_out: false };
+        let closing =
+            Closing { reading, until, commit_time, busy, fenced: false, timed_out: false };
         self.state = State::Closing(closing);
     }
 
@@ -100,7 +106,7 @@ impl Closing {
         self.fenced = true;
         self.timed_out = !self.busy.is_empty();
         // The last commit has as long again as a short drain would have had.
-        self.until = self.until.max(turn.now) + turn.config.revoke_timeout / 4;
+        self.until = self.until.max(turn.now) + self.commit_time;
         if let Some(reading) = &self.reading {
             reading.epoch.move_to(Phase::Fenced);
         }

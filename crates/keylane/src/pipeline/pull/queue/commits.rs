@@ -1,6 +1,6 @@
 //! Commits a queue's watermark.
 
-use keylane_source::{Commit, Offset, SourceError, Watermark};
+use keylane_source::{Commit, Offset, Position, SourceError, Watermark};
 
 use super::ahead::Ahead;
 use super::committer::Answer;
@@ -54,7 +54,7 @@ impl Queue {
     /// Commits the watermark, if it is new and no commit is under way.
     pub(in crate::pipeline) fn commit(&mut self, turn: &mut Turn<'_>) {
         if let Some(commit) = self.committer.unanswered(turn.now) {
-            let error = SourceError::retryable("no answer for half a minute");
+            let error = SourceError::retryable("commit timed out after 30s");
             self.committed(&commit, Err(error), turn);
         }
         if turn.is_stopping || matches!(self.state, State::Closing(_)) {
@@ -64,13 +64,23 @@ impl Queue {
             return;
         }
         let Some(watermark) = self.watermark() else { return };
-        let Some(metadata) = self.metadata(watermark, turn) else { return };
+        let split = self.split_point(turn);
+        let watermark = split.map_or(watermark, |at| watermark.min(at.into()));
+        let Some(metadata) = self.metadata(watermark, split, turn) else { return };
         let tag = turn.numbers.next_commit();
         if let Some(commit) = self.committer.next(watermark, metadata, tag, turn.now) {
-            self.finished = 0;
+            (self.finished, self.is_split) = (0, split.is_some());
             turn.counters.commits += 1;
             self.send(commit, turn);
         }
+    }
+
+    /// Where a commit has to end so that its outputs fit into one transaction.
+    fn split_point(&self, turn: &mut Turn<'_>) -> Option<Position> {
+        let bytes_max = turn.source.transactions()?.commit_bytes_max();
+        let reading = self.reading()?;
+        // Inherited outputs lie below the start, among messages whose outputs are stored already.
+        Some(reading.start.max(reading.epoch.outputs.first_beyond(bytes_max)?.into()))
     }
 
     /// Sends a commit, with the outputs of the messages that it covers.
@@ -99,12 +109,14 @@ impl Queue {
     ) {
         let error = result.as_ref().err().cloned();
         let (queue, watermark) = (commit.queue, commit.watermark);
-        if let (Ok(()), Some(sent_at)) = (&result, self.committer.sent_at(commit)) {
+        let sent_at = self.committer.sent_at(commit);
+        if let (Ok(()), Some(sent_at)) = (&result, sent_at) {
             let took = turn.now.saturating_duration_since(sent_at);
             turn.commit_us.saturating_record(micros(took));
         }
         let answer = self.committer.answer(commit, result, turn.now, &mut turn.numbers.random);
-        if let (Some(reading), false) = (self.reading(), answer == Answer::Late) {
+        // Also for a commit of the previous epoch, whose outputs this one may have inherited.
+        if let (Some(reading), Some(_)) = (self.reading(), sent_at) {
             reading.epoch.outputs.answered(error.is_none());
             self.count_outputs(turn);
         }
@@ -117,6 +129,19 @@ impl Queue {
                 turn.report(Event::CommitFailed { queue, watermark, error, failures });
                 self.has_news = true;
             }
+        }
+        let (State::Reading(reading), false) = (&self.state, turn.is_stopping) else { return };
+        match answer {
+            Answer::Stored | Answer::Recovered if self.is_split => {
+                self.has_news = true;
+                self.commit(turn);
+            }
+            // The output's message counts as finished. Only a redelivery can fail it.
+            Answer::Failed(_) if reading.epoch.outputs.has_rejected() => {
+                self.end_epoch(Phase::Fenced, turn);
+                self.restart_from_commit(turn);
+            }
+            _ => {}
         }
     }
 
@@ -138,10 +163,21 @@ impl Queue {
 
     /// The metadata of a commit: the offsets that are finished ahead of the watermark, as many as the
     /// source can store. `None`: no commit would do now.
-    fn metadata(&self, watermark: Watermark, turn: &Turn<'_>) -> Option<String> {
+    fn metadata(
+        &self,
+        watermark: Watermark,
+        split: Option<Position>,
+        turn: &Turn<'_>,
+    ) -> Option<String> {
         let most = turn.source.metadata_max();
         // Each run takes a character at least.
-        let ahead = self.reading().map(|reading| reading.ahead(most)).unwrap_or_default();
+        let mut ahead = self.reading().map(|reading| reading.ahead(most)).unwrap_or_default();
+        if let (Some(split), Some(reading)) = (split, self.reading()) {
+            // What earlier commits cover stays covered.
+            let (new, stored) = (ahead.below(split), self.committer.ahead());
+            ahead =
+                Ahead::of(new.runs().chain(stored.runs()).chain(reading.finished_before.runs()));
+        }
         // What is finished and left out comes again, and so would its outputs.
         match ahead.encode(watermark, most, &self.committer.ahead()) {
             None if !self.reading().is_some_and(|it| it.epoch.outputs.are_possible()) => {
@@ -154,7 +190,7 @@ impl Queue {
     /// Returns whether everything that is finished is stored.
     pub(in crate::pipeline) fn is_stored(&mut self, turn: &Turn<'_>) -> bool {
         let Some(watermark) = self.watermark() else { return true };
-        let metadata = self.metadata(watermark, turn);
+        let metadata = self.metadata(watermark, None, turn);
         !self.committer.lags(watermark)
             && metadata.is_some_and(|metadata| self.committer.has_metadata(&metadata))
     }

@@ -185,6 +185,11 @@ impl Committer {
         (sent.tag == commit.tag).then_some(*sent_at)
     }
 
+    /// The time at which the commit in flight was sent.
+    pub(super) fn pending_since(&self) -> Option<Instant> {
+        self.under_way.as_ref().map(|(_, sent_at)| *sent_at)
+    }
+
     /// Returns whether a commit is unanswered: the broker may store it at any moment.
     pub(crate) fn is_under_way(&self) -> bool {
         self.under_way.is_some()

@@ -10,6 +10,9 @@ use crate::metrics::QueueMetrics;
 use crate::pipeline::pull::tracker::Unfinished;
 use crate::report::QueueReport;
 
+/// A commit without a response for this long is a problem.
+const SLOW_COMMIT: Duration = Duration::from_secs(10);
+
 /// The message that holds a queue's watermark back.
 pub(in crate::pipeline) struct First {
     pub(in crate::pipeline) message: Unfinished,
@@ -69,24 +72,39 @@ impl Queue {
         let problem = |kind, what| Problem::new(kind, Some(id), what);
         match &self.state {
             State::Starting(starting) => {
-                if starting.failures > 0 {
-                    let failures = starting.failures;
-                    let what =
-                        format!("{id}: its committed offset could not be read, {failures} times");
+                if let (failures @ 1.., Some(error)) = (starting.failures, &starting.last_error) {
+                    let what = format!(
+                        "{id}: its committed offset could not be read, {failures} times: {error}"
+                    );
                     problems.push(problem(ProblemKind::Queue, what));
                 }
                 let waited = now.saturating_duration_since(starting.since);
-                let is_refused =
-                    starting.waits_for == WaitsFor::Lock && starting.again_at.is_some();
-                if is_refused || waited >= after {
-                    let what = format!("{id}: has waited for {}", starting.waits_for.in_words());
+                let needs_lock = starting.waits_for == WaitsFor::Lock;
+                let refusal = starting.last_error.as_ref().filter(|_| needs_lock);
+                let is_retried = needs_lock && starting.again_at.is_some();
+                if refusal.is_some() || is_retried || waited >= after {
+                    let cause = refusal.map(|error| format!(": {error}")).unwrap_or_default();
+                    let what =
+                        format!("{id}: has waited for {}{cause}", starting.waits_for.in_words());
                     problems.push(problem(ProblemKind::Queue, what).lasting(waited));
                 }
             }
             State::Failed(error) => {
                 problems.push(problem(ProblemKind::Queue, format!("{id}: ended: {error}")));
             }
-            State::Gone | State::Reading(_) | State::Closing(_) => {}
+            State::Reading(_) => {
+                if let Some((error, since)) = &self.stalled {
+                    let stalled = problem(ProblemKind::Queue, format!("{id}: {error}"));
+                    problems.push(stalled.lasting(now.saturating_duration_since(*since)));
+                }
+            }
+            State::Closing(_) => {}
+            State::Gone => return,
+        }
+        let pending = self.committer.pending_since().map(|at| now.saturating_duration_since(at));
+        if let Some(waited) = pending.filter(|waited| *waited >= SLOW_COMMIT) {
+            let what = format!("{id}: no response to its commit");
+            problems.push(problem(ProblemKind::Commits, what).lasting(waited));
         }
         let standstill = self.reading().and_then(|reading| reading.standstill.as_ref());
         if let Some((what, lasting)) = standstill.and_then(|it| it.problem(now, after)) {

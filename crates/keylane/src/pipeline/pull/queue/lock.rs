@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use keylane_source::{LockReply, LockTag};
+use keylane_source::{LockReply, LockTag, SourceError};
 
 use super::{Queue, State, WaitsFor};
 use crate::observer::Event;
@@ -90,17 +90,24 @@ impl Queue {
         match reply {
             LockReply::Held => self.lock_held(asked_at, turn),
             LockReply::Refused if waits => {
-                self.start(WaitsFor::Lock, Some(turn.now + AGAIN), turn.now);
+                self.retry_lock(SourceError::retryable("another member holds it"), turn.now);
                 turn.report(Event::LockRefused { queue, error: None });
             }
             LockReply::Failed(error) => {
                 if waits {
-                    self.start(WaitsFor::Lock, Some(turn.now + AGAIN), turn.now);
+                    self.retry_lock(error.clone(), turn.now);
                 }
                 turn.report(Event::LockRefused { queue, error: Some(error) });
             }
             LockReply::Refused | LockReply::Lost => self.lock_lost(turn),
             other => log::warn!(target: "keylane", "{queue}: unknown lock reply {other:?}"),
+        }
+    }
+
+    fn retry_lock(&mut self, error: SourceError, now: Instant) {
+        self.start(WaitsFor::Lock, Some(now + AGAIN), now);
+        if let State::Starting(starting) = &mut self.state {
+            starting.last_error = Some(error);
         }
     }
 

@@ -18,8 +18,12 @@ use crate::pipeline::shared::epoch::Epoch;
 pub(crate) struct Reading {
     /// Shared with the shards.
     pub(crate) epoch: Arc<Epoch>,
-    /// The step of the source thread in which it began.
+    /// The step of the source thread in which it last sought.
     pub(super) begun_in: u64,
+    /// Where it started; zero if that was not a number.
+    pub(super) start: Position,
+    /// The source has delivered a message in this epoch.
+    pub(super) has_fetched: bool,
     /// Offsets that an earlier owner has finished: their messages are not called again.
     pub(super) finished_before: Ahead,
     /// `None` until the first fetch, where the start was not a number.
@@ -54,6 +58,8 @@ impl Reading {
         Self {
             epoch: Arc::new(epoch),
             begun_in: step,
+            start: tracker.as_ref().map_or(Position::ZERO, Tracker::position),
+            has_fetched: false,
             finished_before,
             tracker,
             used: Used::default(),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{
     Commit, CommitTag, EndOffset, Fetch, FetchLimits, LockReply, LockTag, Message, Offset, Output,
-    Position, QueueLocks, Source, SourceWaker, Transactions,
+    Position, QueueLocks, ResetCause, Source, SourceWaker, Transactions,
 };
 
 use super::*;
@@ -29,6 +29,7 @@ struct Asked {
     said: Vec<String>,
     has_locks: bool,
     has_transactions: bool,
+    commit_bytes_max: Option<usize>,
     last_commit: Option<Commit>,
     last_lock: Option<LockTag>,
 }
@@ -106,6 +107,10 @@ impl QueueLocks for Asked {
 impl Transactions for Asked {
     fn output_max(&self) -> usize {
         1 << 20
+    }
+
+    fn commit_bytes_max(&mut self) -> usize {
+        self.commit_bytes_max.unwrap_or(usize::MAX)
     }
 
     fn commit(&mut self, commit: Commit, outputs: Vec<Output>) {
@@ -354,4 +359,41 @@ fn outputs_take_their_part_of_the_budget_until_they_are_stored() {
     let commit = rig.source.last_commit.take().expect("it was sent");
     rig.step(|queue, turn| queue.committed(&commit, Ok(()), turn));
     assert_eq!((rig.budget.is_full_of_outputs(), rig.budget.total().bytes), (false, 0));
+}
+
+#[test]
+fn a_commit_with_too_many_output_bytes_is_split_and_continues_at_once() {
+    let mut rig = with_outputs();
+    rig.source.commit_bytes_max = Some(5);
+    assert_eq!(rig.step(|queue, turn| queue.commit(turn)), ["commit 8 with 7"]);
+    let commit = rig.source.last_commit.take().expect("it was sent");
+    assert_eq!(rig.step(|queue, turn| queue.committed(&commit, Ok(()), turn)), ["commit 9 with 8"]);
+}
+
+#[test]
+fn outputs_below_a_truncation_are_stored_exactly_once() {
+    let aborted = Err(SourceError::retryable("aborted"));
+    for (result, expected) in [(Ok(()), "commit 10 with 9"), (aborted, "commit 10 with 7 8 9")] {
+        let mut rig = with_outputs();
+        rig.step(|queue, turn| queue.commit(turn));
+        let in_flight = rig.source.last_commit.take().expect("it was sent");
+        rig.fetch(11);
+        (9..11).for_each(|offset| rig.produce(offset, 10));
+        let cause = ResetCause::Truncated { to: watermark(10).into() };
+        rig.handle(SourceEvent::Reset { queue: rig.queue.id, cause });
+        rig.step(|queue, turn| queue.committed(&in_flight, result, turn));
+        assert_eq!(rig.step(|queue, turn| queue.commit(turn)), [expected]);
+    }
+}
+
+#[test]
+fn a_position_past_the_end_follows_the_policy_only_if_the_user_chose_one() {
+    for (out_of_range_is_explicit, to) in [(false, 4), (true, 0)] {
+        let mut rig = Rig::new(Config { out_of_range_is_explicit, ..Config::default() }, false);
+        rig.assign(Committed::at(watermark(7)));
+        let [asked, begin, end, resume] = [7, 0, 5, 4].map(|n| Position::from(watermark(n)));
+        let cause = ResetCause::PastEnd { asked, begin, end, resume };
+        let requests = rig.handle(SourceEvent::Reset { queue: rig.queue.id, cause });
+        assert_eq!(requests[0], format!("seek Position(Position({to}))"));
+    }
 }

@@ -1,0 +1,117 @@
+//! Handles a discontinuity that the source reports: deleted records, truncation, a moved offset or a
+//! recreated topic.
+//!
+//! Deleted records leave the offsets before them valid, so an epoch that has fetched messages continues
+//! behind the gap: those messages cannot be fetched again. Every other reset ends the epoch.
+
+use std::sync::Arc;
+
+use keylane_source::{Offset, Position, ResetCause, SeekTo, SourceError};
+
+use super::{Left, Queue, State, WaitsFor};
+use crate::config::OutOfRange;
+use crate::observer::Event;
+use crate::pipeline::pull::turn::Turn;
+use crate::pipeline::shared::epoch::Phase;
+
+impl Queue {
+    pub(super) fn reset(&mut self, cause: ResetCause, turn: &mut Turn<'_>) {
+        let Some(reading) = self.reading() else { return };
+        let is_closing = matches!(self.state, State::Closing(_));
+        let cause = match cause {
+            ResetCause::PastEnd { asked, begin, end, .. }
+                if turn.config.out_of_range_is_explicit =>
+            {
+                ResetCause::OutOfRange { asked, begin, end }
+            }
+            ResetCause::PastEnd { resume, .. } => ResetCause::Truncated { to: resume },
+            other => other,
+        };
+        let continues = reading.has_fetched && turn.config.out_of_range != OutOfRange::Fail;
+        match cause {
+            // Reported before the seek, about the previous position. The next fetch checks the new one.
+            ResetCause::OutOfRange { .. } | ResetCause::Truncated { .. }
+                if !is_closing && reading.begun_in == turn.numbers.step => {}
+            ResetCause::OutOfRange { asked, begin, end } if asked < begin && continues => {
+                // A source may have dropped messages that it had buffered: they belong to the gap.
+                let tracked = reading.tracker.as_ref().map_or(asked, |tracker| tracker.position());
+                let asked = asked.min(reading.backlog_end.max(tracked));
+                let cause = ResetCause::OutOfRange { asked, begin, end };
+                turn.report(Event::Reset { queue: self.id, cause });
+                let to = if turn.config.out_of_range == OutOfRange::Latest { end } else { begin };
+                self.skip_gap(to, turn);
+            }
+            cause if is_closing => self.reset_closing(cause, turn),
+            cause => self.restart(cause, turn),
+        }
+    }
+
+    /// Continues the epoch at `to`. The watermark passes the gap once everything before it is finished.
+    fn skip_gap(&mut self, to: Position, turn: &mut Turn<'_>) {
+        let State::Reading(reading) = &mut self.state else { return };
+        reading.begun_in = turn.numbers.step;
+        turn.source.seek(self.id, SeekTo::Position(to));
+        if !turn.is_stopping {
+            // A stop drops the backlog, and the watermark must not pass that.
+            reading.backlog_end = reading.backlog_end.max(to);
+            self.has_news = true;
+            self.admit(turn);
+        }
+    }
+
+    fn restart(&mut self, cause: ResetCause, turn: &mut Turn<'_>) {
+        turn.report(Event::Reset { queue: self.id, cause: cause.clone() });
+        let watermark = self.watermark().map(Position::from);
+        let Some(reading) = self.reading() else { return };
+        let (mut ahead, ended) = (reading.ahead(usize::MAX), Arc::clone(&reading.epoch));
+        let busy = self.end_epoch(Phase::Fenced, turn);
+        // Finished messages below this position are not redelivered, so their outputs are still owed.
+        let mut kept_below = Position::ZERO;
+        match cause {
+            ResetCause::OutOfRange { asked, begin, end } => match turn.config.out_of_range {
+                OutOfRange::Earliest if asked < begin => {
+                    self.begin_with(SeekTo::Position(begin), None, ahead.clone(), turn);
+                    kept_below = end;
+                }
+                OutOfRange::Earliest => self.begin(SeekTo::Position(begin), None, turn),
+                OutOfRange::Latest => {
+                    self.begin(SeekTo::Position(end), None, turn);
+                    kept_below = end;
+                }
+                OutOfRange::Fail => {
+                    let error = SourceError::fatal(format!(
+                        "{}: position {asked} is out of range, the broker has {begin} to {end}",
+                        self.id
+                    ));
+                    self.fail(error, &busy, turn);
+                }
+            },
+            ResetCause::Moved { to } => self.begin(SeekTo::Position(to), Some(to.into()), turn),
+            ResetCause::Truncated { to } => {
+                let from = watermark.map_or(to, |watermark| to.min(watermark));
+                self.begin_with(SeekTo::Position(from), None, ahead.below(to), turn);
+                kept_below = to;
+            }
+            ResetCause::Recreated { begin } => {
+                self.begin(SeekTo::Position(begin.into()), None, turn);
+            }
+            other => {
+                log::warn!(target: "keylane", "{}: unknown reset {other:?}", self.id);
+                self.restart_from_commit(turn);
+            }
+        }
+        if let Some(reading) = self.reading() {
+            reading.epoch.outputs.inherit(&ended.outputs, |offset: Offset| {
+                let at = Position::from(offset);
+                at < kept_below && (Some(at) < watermark || ahead.has(offset))
+            });
+        }
+    }
+
+    /// Starts again at the group's committed offset. The epoch must have ended.
+    pub(super) fn restart_from_commit(&mut self, turn: &mut Turn<'_>) {
+        self.left = Left { watermark: None, ..self.progress() };
+        self.start(WaitsFor::CommittedOffset, Some(turn.now), turn.now);
+        turn.source.pause(self.id);
+    }
+}
