@@ -27,7 +27,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         Consumer::builder(KafkaSource::builder(&servers, "billing").subscribe(["orders"]).build()?)
             .shards(8)
             .failure(FailurePolicy::default().attempts_max(3))
-            .dead_letters(KafkaDeadLetters::new(producer, "orders-dead"))
+            .dead_letters(KafkaDeadLetters::new(producer, "orders-dead").fresh_timestamp(true))
             .start(listen::each(move |message, context| {
                 let account = str::from_utf8(message.key().unwrap_or_default())?;
                 let change = str::from_utf8(message.payload().unwrap_or_default())?;

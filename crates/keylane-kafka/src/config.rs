@@ -92,7 +92,13 @@ pub(crate) struct Options {
     pub(crate) topics: Topics,
     pub(crate) headers: bool,
     pub(crate) metadata_max: usize,
+    /// How long a revoke waits unless the engine requests more, and how long at most.
     pub(crate) revoke_bound: Duration,
+    pub(crate) revoke_max: Duration,
+    pub(crate) fetch_wait: Duration,
+    pub(crate) socket_timeout: Duration,
+    /// The highest syslog level that is passed on to the `log` crate.
+    pub(crate) log_level: i32,
     /// How long `poll` may sleep without telling librdkafka that it is alive.
     pub(crate) park_max: Duration,
     pub(crate) read_committed: bool,
@@ -129,8 +135,10 @@ impl KafkaSourceBuilder {
         self
     }
 
-    /// As [`subscribe`](Self::subscribe), with every topic whose whole name matches the regular
-    /// expression. It must begin with `^`, which is how librdkafka tells a pattern from a name.
+    /// Subscribes to every topic that matches a regular expression, which must start with `^`.
+    ///
+    /// The classic protocol matches a prefix of the name, and KIP-848 the whole name: `^orders` includes
+    /// `orders-dead` only in the former. End the pattern with `$` or `.*` to get the same topics in both.
     #[must_use]
     pub fn subscribe_pattern(mut self, pattern: impl Into<String>) -> Self {
         self.topics.push(Topics::Subscribe(vec![pattern.into()]));
@@ -197,12 +205,12 @@ impl KafkaSourceBuilder {
         self
     }
 
-    /// How long a revoke waits for the engine to finish and commit what runs, before the queue is
-    /// given up as lost. It must lie below `max.poll.interval.ms` and (classic protocol) below
-    /// `session.timeout.ms`. Default: half of the smaller of them, at most 10 s.
+    /// Limits how long a rebalance waits for running calls and the last commit, before the partition
+    /// is reported as lost. It must be below `max.poll.interval.ms` and, in the classic protocol, below
+    /// `session.timeout.ms`.
     ///
-    /// Meanwhile librdkafka fetches nothing, for queues that stay either: the engine goes on with
-    /// what it has of them, and gets more when the last taken queue has been released.
+    /// Default: the consumer's `revoke_timeout` plus time for the commit, up to 90 % of the smaller of
+    /// those two properties. librdkafka fetches no partition while it waits.
     #[must_use]
     pub fn revoke_bound(mut self, bound: Duration) -> Self {
         self.revoke_bound = Some(bound);
@@ -269,7 +277,7 @@ impl KafkaSourceBuilder {
     ///
     /// # Errors
     ///
-    /// Names the property or argument, its value and what is allowed.
+    /// Names the property or argument and what is allowed. A value that may be secret is never shown.
     pub fn build(self) -> Result<KafkaSource, Error> {
         let options = self.options()?;
         let (tokens, outputs) = (self.properties.tokens(), self.outputs.clone());
@@ -284,12 +292,20 @@ impl KafkaSourceBuilder {
         }
         check_no_nul("the group", &self.group)?;
         self.properties.check(OWNED)?;
+        let (revoke_bound, revoke_max) = self.checked_revoke_bounds()?;
+        let log_level = self.number("log_level").unwrap_or(6);
+        let millis =
+            |name, default: u32| Duration::from_millis(self.number(name).unwrap_or(default).into());
         Ok(Options {
             group: self.group.clone(),
             topics: self.topics()?,
             headers: self.headers,
             metadata_max: self.metadata_max,
-            revoke_bound: self.checked_revoke_bound()?,
+            revoke_bound,
+            revoke_max,
+            fetch_wait: millis("fetch.wait.max.ms", 100),
+            socket_timeout: millis("socket.timeout.ms", 60_000),
+            log_level: if self.properties.get("debug").is_some() { 7 } else { log_level },
             park_max: (self.limit("max.poll.interval.ms", 300_000)? / 4)
                 .min(Duration::from_secs(1)),
             read_committed: !self.has("isolation.level", "read_uncommitted"),
@@ -325,7 +341,7 @@ impl KafkaSourceBuilder {
         Ok(topics)
     }
 
-    fn checked_revoke_bound(&self) -> Result<Duration, Error> {
+    fn checked_revoke_bounds(&self) -> Result<(Duration, Duration), Error> {
         let mut limit = ("max.poll.interval.ms", self.limit("max.poll.interval.ms", 300_000)?);
         if !self.has("group.protocol", "consumer") {
             let session = self.limit("session.timeout.ms", 45_000)?;
@@ -334,8 +350,8 @@ impl KafkaSourceBuilder {
             }
         }
         match self.revoke_bound {
-            None => Ok((limit.1 / 2).min(Duration::from_secs(10))),
-            Some(bound) if bound < limit.1 => Ok(bound),
+            None => Ok(((limit.1 / 2).min(Duration::from_secs(10)), limit.1 / 10 * 9)),
+            Some(bound) if bound < limit.1 => Ok((bound, bound)),
             Some(bound) => Err(Error::new(format!(
                 "revoke_bound is {bound:?}: it must lie below {}, which is {:?}",
                 limit.0, limit.1
@@ -366,9 +382,11 @@ impl KafkaSourceBuilder {
 
     /// As much as librdkafka keeps; what is no number librdkafka rejects.
     fn kept_max(&self) -> usize {
-        let kbytes = self.properties.get("queued.max.messages.kbytes");
-        let kbytes = kbytes.and_then(|kbytes| kbytes.parse().ok()).unwrap_or(QUEUED_KBYTES);
-        kbytes.saturating_mul(1024)
+        self.number("queued.max.messages.kbytes").unwrap_or(QUEUED_KBYTES).saturating_mul(1024)
+    }
+
+    fn number<T: std::str::FromStr>(&self, name: &str) -> Option<T> {
+        self.properties.get(name)?.parse().ok()
     }
 
     pub(crate) fn client_config(&self) -> ClientConfig {

@@ -4,10 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::sync_channel;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use keylane_source::{Ack, DeadLetter, DeadLetterSink, Headers, SourceError};
+use keylane_source::{Ack, DeadLetter, DeadLetterSink, Headers, Message, SourceError};
 
 use crate::producer::{KafkaProducer, NotStored, Record};
 
@@ -15,6 +15,7 @@ use crate::producer::{KafkaProducer, NotStored, Record};
 const TOPIC: &str = "keylane-origin-topic";
 const PARTITION: &str = "keylane-origin-partition";
 const OFFSET: &str = "keylane-origin-offset";
+const TIMESTAMP: &str = "keylane-origin-timestamp";
 const ATTEMPTS: &str = "keylane-attempts";
 const REASON: &str = "keylane-reason";
 const LEFT_OUT: &str = "keylane-payload-left-out";
@@ -22,21 +23,28 @@ const LEFT_OUT: &str = "keylane-payload-left-out";
 /// From this size on a letter goes by itself: what a topic refuses is a whole batch.
 const LARGE: usize = 64 * 1024;
 
+/// A message of this age has used up a noticeable part of Kafka's default retention of seven days.
+const OLD: Duration = Duration::from_secs(24 * 3_600);
+const WARN_EVERY: Duration = Duration::from_secs(60);
+
 /// Writes dead letters to a topic: key, payload, timestamp and headers unchanged, and beside them the
 /// headers `keylane-origin-topic`, `keylane-origin-partition`, `keylane-origin-offset`,
 /// `keylane-attempts`, `keylane-given-up-at` (all as text) and `keylane-reason`. Headers of these
 /// names that the message has already (it was a dead letter before) stay in front of them.
 ///
 /// A letter is acknowledged when the broker has stored it; the message settles only then.
+/// Retention counts from its timestamp: see [`fresh_timestamp`](Self::fresh_timestamp).
 ///
 /// A letter that is larger than the topic allows (`max.message.bytes`) goes without its payload. The
 /// header `keylane-payload-left-out` says how many bytes that was; the origin's headers say where
-/// they still are. See [`whole_only`](Self::whole_only).
+/// they still are, and a warning is logged. See [`whole_only`](Self::whole_only).
 pub struct KafkaDeadLetters {
     producer: KafkaProducer,
     topic: String,
     close_timeout: Duration,
     whole_only: bool,
+    fresh_timestamp: bool,
+    warned_at: Option<Instant>,
     /// The topic has refused a batch of small letters: from then on each goes by itself.
     one_by_one: Arc<AtomicBool>,
 }
@@ -46,11 +54,32 @@ impl KafkaDeadLetters {
     pub fn new(producer: KafkaProducer, topic: impl Into<String>) -> Self {
         let close_timeout = Duration::from_secs(5);
         let one_by_one = Arc::new(AtomicBool::new(false));
-        Self { producer, topic: topic.into(), close_timeout, whole_only: false, one_by_one }
+        Self {
+            producer,
+            topic: topic.into(),
+            close_timeout,
+            whole_only: false,
+            fresh_timestamp: false,
+            warned_at: None,
+            one_by_one,
+        }
+    }
+
+    /// Stamps each dead letter with the current time, and keeps the message's own timestamp in the header
+    /// `keylane-origin-timestamp`. Recommended: otherwise retention may delete the dead letter of an old
+    /// message immediately.
+    ///
+    /// Default `false`, with a warning for messages that are older than a day.
+    #[must_use]
+    pub fn fresh_timestamp(mut self, fresh: bool) -> Self {
+        self.fresh_timestamp = fresh;
+        self
     }
 
     /// Refuses a letter that is too large for the topic for good, in place of leaving its payload
     /// out. What follows is the engine's option for letters that cannot be stored.
+    ///
+    /// Use it for a retry topic, whose consumer needs the payload.
     #[must_use]
     pub fn whole_only(mut self, whole_only: bool) -> Self {
         self.whole_only = whole_only;
@@ -66,6 +95,23 @@ impl KafkaDeadLetters {
 }
 
 impl KafkaDeadLetters {
+    fn warn_if_old(&mut self, message: &Message) {
+        let timestamp = message.timestamp_ms().and_then(|ms| u64::try_from(ms).ok());
+        let Some(timestamp) = timestamp.filter(|_| !self.fresh_timestamp) else { return };
+        let age = unix_time().saturating_sub(Duration::from_millis(timestamp));
+        if age >= OLD && self.warned_at.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
+            self.warned_at = Some(Instant::now());
+            log::warn!(
+                "{} offset {}: the dead letter keeps a timestamp that is {} hours old, so the retention \
+                 of {} may delete it early; use KafkaDeadLetters::fresh_timestamp",
+                message.queue(),
+                message.offset(),
+                age.as_secs() / 3_600,
+                self.topic
+            );
+        }
+    }
+
     /// Sends the letter, with its payload or without.
     fn hand_over(
         &self,
@@ -75,7 +121,8 @@ impl KafkaDeadLetters {
     ) {
         let message = &letter.message;
         let left_out = message.payload().filter(|_| !whole).map(<[u8]>::len);
-        let headers = headers_of(letter, left_out);
+        let replaced = message.timestamp_ms().filter(|_| self.fresh_timestamp);
+        let headers = headers_of(letter, left_out, replaced);
         let mut record = Record::to(&self.topic).headers(&headers);
         if let Some(key) = message.key() {
             record = record.key(key);
@@ -84,7 +131,7 @@ impl KafkaDeadLetters {
             // Empty and not absent: that would delete the key's other letters in a compacted topic.
             record = record.payload(if whole { payload } else { &[] });
         }
-        if let Some(timestamp_ms) = message.timestamp_ms() {
+        if let Some(timestamp_ms) = message.timestamp_ms().filter(|_| !self.fresh_timestamp) {
             record = record.timestamp_ms(timestamp_ms);
         }
         self.producer.send_and_tell(record, told);
@@ -99,6 +146,15 @@ impl KafkaDeadLetters {
         self.hand_over(letter, true, move |result| _ = tell.send(result));
         match told.recv_timeout(self.close_timeout) {
             Ok(Err(refusal)) if refusal.too_large && !self.whole_only => {
+                let message = &letter.message;
+                log::warn!(
+                    "{} offset {}: the dead letter of {} bytes is too large and goes to {} without its \
+                     payload; set compression.type on the producer, or use KafkaDeadLetters::whole_only",
+                    message.queue(),
+                    message.offset(),
+                    message.size(),
+                    self.topic
+                );
                 self.hand_over(letter, false, |result| answer(ack, result));
             }
             Ok(result) => answer(ack, result),
@@ -119,6 +175,7 @@ fn answer(ack: Ack, result: Result<(), NotStored>) {
 
 impl DeadLetterSink for KafkaDeadLetters {
     fn send(&mut self, letter: DeadLetter, ack: Ack) {
+        self.warn_if_old(&letter.message);
         if letter.message.size() >= LARGE || self.one_by_one.load(Ordering::Relaxed) {
             return self.send_alone(&letter, ack);
         }
@@ -142,7 +199,11 @@ impl DeadLetterSink for KafkaDeadLetters {
 }
 
 /// The letter's headers; `left_out`: the size of a payload that does not come along.
-fn headers_of(letter: &DeadLetter, left_out: Option<usize>) -> Headers {
+fn headers_of(
+    letter: &DeadLetter,
+    left_out: Option<usize>,
+    replaced_timestamp: Option<i64>,
+) -> Headers {
     let message = &letter.message;
     let queue = message.queue();
     let own = [
@@ -151,10 +212,11 @@ fn headers_of(letter: &DeadLetter, left_out: Option<usize>) -> Headers {
         (OFFSET, message.offset().to_string()),
         (ATTEMPTS, letter.attempts.to_string()),
         (REASON, letter.reason.to_string()),
-        (DeadLetter::GIVEN_UP_AT, now_ms()),
+        (DeadLetter::GIVEN_UP_AT, unix_time().as_millis().to_string()),
     ];
     let own = own
         .into_iter()
+        .chain(replaced_timestamp.map(|ms| (TIMESTAMP, ms.to_string())))
         .chain(left_out.map(|size| (LEFT_OUT, size.to_string())))
         .map(|(name, value)| (Bytes::from_static(name.as_bytes()), Some(Bytes::from(value))));
     let kept = message
@@ -164,9 +226,8 @@ fn headers_of(letter: &DeadLetter, left_out: Option<usize>) -> Headers {
     kept.chain(own).collect()
 }
 
-/// Milliseconds since 1970 (UTC), as text.
-fn now_ms() -> String {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis().to_string()
+fn unix_time() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 impl fmt::Debug for KafkaDeadLetters {

@@ -3,7 +3,7 @@
 //! | type | does |
 //! | --- | --- |
 //! | [`KafkaSource`] | consumes as a member of a group, with the classic protocol or KIP-848 |
-//! | [`KafkaDeadLetters`] | writes messages that were given up to a topic |
+//! | [`KafkaDeadLetters`] | writes dead letters to a topic |
 //! | [`KafkaProducer`] | writes messages, and chooses the same partition for a key as the Java client |
 //!
 //! ```no_run
@@ -16,7 +16,7 @@
 //! # Ok::<(), keylane_kafka::Error>(())
 //! ```
 //!
-//! # Logging in
+//! # Authentication
 //!
 //! [`KafkaSourceBuilder::set`] takes any property of librdkafka, also those for certificates,
 //! SCRAM, OAuth and Kerberos. [`KafkaSourceBuilder::oauth_token`] takes tokens of your own, for AWS
@@ -25,7 +25,7 @@
 //!
 //! # Memory
 //!
-//! Small messages are copied out of librdkafka's buffer, large payloads are shared without a copy.
+//! Messages are copied out of librdkafka's buffers, so a message never retains a fetch response.
 //! `docs/decisions/0004-kafka-read-path.md` has the measurements.
 //!
 //! # Features

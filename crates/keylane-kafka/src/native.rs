@@ -1,12 +1,12 @@
 //! The only module that calls librdkafka's C interface directly; its own interface is safe.
 //!
 //! What the safe wrappers of `rdkafka` do not offer, and this module does: partition queues
-//! forwarded into one application queue, the batched read ([`batch`]), commits and look-ups whose
+//! forwarded into one application queue, the batched read ([`batch`]), lookups ([`lookup`]), commits whose
 //! results arrive on a queue ([`event`]), and a client that outlives its source.
 //!
 //! # Invariants
 //!
-//! 1. **The handle outlives everything made from it.** Queues, topic lists in flight and messages
+//! 1. **The handle outlives everything made from it.** Queues, lookups in flight and messages
 //!    hold an `Arc` of [`Handle`]; `rd_kafka_destroy` waits for ever for a message that is still
 //!    alive, so it is called by whoever drops the last of them, on a thread of its own: neither a
 //!    stop nor a shard thread waits for it.
@@ -26,9 +26,9 @@ use std::sync::Arc;
 use std::thread::Builder;
 use std::time::Duration;
 
-use keylane_source::{Commit, QueueId};
+use keylane_source::QueueId;
 use rdkafka::types::RDKafkaRespErr;
-use rdkafka::{ClientConfig, Offset, TopicPartitionList};
+use rdkafka::{ClientConfig, TopicPartitionList};
 use rdkafka_sys as sys;
 
 use crate::Error;
@@ -41,15 +41,20 @@ mod create;
 mod destroyer;
 pub(crate) mod event;
 mod group;
+mod list;
+mod lookup;
 pub(crate) mod token;
 mod topics;
 
 pub(crate) use batch::{Reader, Run, Tail, Trouble};
 pub(crate) use create::create_topic;
 pub(crate) use event::{Code, Event, Partition};
-pub(crate) use group::Group;
+pub(crate) use group::{Group, commit_transaction};
+pub(crate) use list::{list_at, list_committing};
+use list::{list_of, partition_of, set_leader_epochs};
+use lookup::Lookups;
+pub(crate) use lookup::Reply;
 pub(crate) use topics::Topic;
-use topics::Topics;
 
 /// Finds a reply's request again: librdkafka carries it as an opaque pointer.
 pub(crate) type Tag = usize;
@@ -136,11 +141,11 @@ pub(crate) struct Client {
     handle: Arc<Handle>,
     /// Rebalances, errors and log lines.
     pub(crate) events: Queue,
-    /// Results of commits and look-ups.
+    /// Results of commits.
     pub(crate) replies: Queue,
     /// Messages of all partitions that are forwarded.
     messages: Arc<Queue>,
-    topics: Topics,
+    lookups: Lookups,
     tokens: Option<Tokens>,
 }
 
@@ -191,7 +196,7 @@ impl Client {
         let replies = queue(unsafe { sys::rd_kafka_queue_new(rk) })?;
         // SAFETY: makes a queue.
         let messages = Arc::new(queue(unsafe { sys::rd_kafka_queue_new(rk) })?);
-        Ok(Self { handle, events, replies, messages, topics: Topics::default(), tokens })
+        Ok(Self { handle, events, replies, messages, lookups: Lookups::default(), tokens })
     }
 
     fn rk(&self) -> *mut sys::rd_kafka_t {
@@ -286,9 +291,11 @@ impl Client {
     pub(crate) fn seek(
         &self,
         partitions: &[(QueueId, i64)],
+        leader_epochs: impl Iterator<Item = Option<i32>>,
         timeout: Duration,
     ) -> Result<Vec<Result<(), Code>>, Code> {
-        let list = list_at(partitions)?;
+        let mut list = list_at(partitions)?;
+        set_leader_epochs(&mut list, leader_epochs);
         // SAFETY: the list is alive for the call; the error, if any, is ours.
         taken(unsafe { sys::rd_kafka_seek_partitions(self.rk(), list.ptr(), millis(timeout)) })?;
         // SAFETY: the list is alive and nobody else holds it.
@@ -306,58 +313,6 @@ impl Client {
         let (rk, list, tag) = (self.rk(), offsets.ptr(), opaque(tag));
         // SAFETY: the list is copied; the tag comes back as it is and is never dereferenced.
         accepted(unsafe { sys::rd_kafka_commit_queue(rk, list, replies, None, tag) })
-    }
-
-    /// Asks what the group has committed; [`Event::Committed`] answers.
-    pub(crate) fn look_up_committed(
-        &self,
-        group: &str,
-        queues: &[QueueId],
-        timeout: Duration,
-        tag: Tag,
-    ) {
-        let Ok(group) = CString::new(group) else { return };
-        let api = sys::rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_LISTCONSUMERGROUPOFFSETS;
-        let options = AdminOptions::new(self, api, timeout, tag);
-        options.require_stable_offsets();
-        let list = list_of(queues);
-        // SAFETY: group and list are copied.
-        let mut request =
-            unsafe { sys::rd_kafka_ListConsumerGroupOffsets_new(group.as_ptr(), list.ptr()) };
-        let (rk, to) = (self.rk(), self.replies.raw.as_ptr());
-        let (of, options) = (&raw mut request, options.0.as_ptr());
-        // SAFETY: request and options are alive for the call, which copies them.
-        unsafe { sys::rd_kafka_ListConsumerGroupOffsets(rk, of, 1, options, to) }
-        // SAFETY: ours, and not used any more.
-        unsafe { sys::rd_kafka_ListConsumerGroupOffsets_destroy(request) }
-    }
-
-    /// Asks where these partitions begin (-2) or end (-1), or from which offset on they are not
-    /// older than a timestamp (milliseconds); [`Event::Offsets`] answers.
-    pub(crate) fn look_up_offsets(
-        &self,
-        queues: &[(QueueId, i64)],
-        read_committed: bool,
-        timeout: Duration,
-        tag: Tag,
-    ) -> Result<(), Code> {
-        let api = sys::rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_LISTOFFSETS;
-        let options = AdminOptions::new(self, api, timeout, tag);
-        options.isolation(read_committed);
-        let list = list_at(queues)?;
-        let (rk, list, to) = (self.rk(), list.ptr(), self.replies.raw.as_ptr());
-        // SAFETY: list and options are alive for the call, which copies them.
-        unsafe { sys::rd_kafka_ListOffsets(rk, list, options.0.as_ptr(), to) }
-        Ok(())
-    }
-
-    /// Asks for topics; [`next_topics`](Self::next_topics) has the answer, within `timeout`.
-    pub(crate) fn ask_topics(&self, topics: Vec<String>, timeout: Duration, tag: Tag) {
-        self.topics.ask(&self.handle, topics, timeout, tag);
-    }
-
-    pub(crate) fn next_topics(&self) -> Option<(Tag, Result<Vec<Topic>, Code>)> {
-        self.topics.next()
     }
 
     /// Answers [`Event::TokenWanted`], by and by: to get a token may take a while.
@@ -410,100 +365,12 @@ impl Client {
     }
 }
 
-/// Options of one admin request, destroyed with the value.
-struct AdminOptions(NonNull<sys::rd_kafka_AdminOptions_t>);
-
-impl AdminOptions {
-    fn new(client: &Client, api: sys::rd_kafka_admin_op_t, timeout: Duration, tag: Tag) -> Self {
-        // SAFETY: makes the options; it is NULL for an unknown operation only.
-        let raw = unsafe { sys::rd_kafka_AdminOptions_new(client.rk(), api) };
-        let options = Self(NonNull::new(raw).expect("librdkafka knows its own operations"));
-        let (raw, mut text) = (raw, [0; 128]);
-        let (at, size) = (text.as_mut_ptr(), text.len());
-        // SAFETY: the options are alive; at most `size` bytes are written.
-        unsafe { sys::rd_kafka_AdminOptions_set_request_timeout(raw, millis(timeout), at, size) };
-        // SAFETY: the tag comes back as it is and is never dereferenced.
-        unsafe { sys::rd_kafka_AdminOptions_set_opaque(raw, opaque(tag)) };
-        options
-    }
-
-    /// Not the offsets of a transaction that may still be aborted.
-    fn require_stable_offsets(&self) {
-        let raw = self.0.as_ptr();
-        // SAFETY: the options are alive; the error, if any, is ours.
-        let set = unsafe { sys::rd_kafka_AdminOptions_set_require_stable_offsets(raw, 1) };
-        let _ = taken(set);
-    }
-
-    /// Whether the end is that of what is committed, or of everything.
-    fn isolation(&self, read_committed: bool) {
-        use sys::rd_kafka_IsolationLevel_t as Level;
-        let level = if read_committed {
-            Level::RD_KAFKA_ISOLATION_LEVEL_READ_COMMITTED
-        } else {
-            Level::RD_KAFKA_ISOLATION_LEVEL_READ_UNCOMMITTED
-        };
-        // SAFETY: the options are alive; the error, if any, is ours.
-        let set = unsafe { sys::rd_kafka_AdminOptions_set_isolation_level(self.0.as_ptr(), level) };
-        let _ = taken(set);
-    }
-}
-
-impl Drop for AdminOptions {
-    fn drop(&mut self) {
-        // SAFETY: ours, destroyed once.
-        unsafe { sys::rd_kafka_AdminOptions_destroy(self.0.as_ptr()) }
-    }
-}
-
 fn opaque(tag: Tag) -> *mut c_void {
     ptr::without_provenance_mut(tag)
 }
 
 fn millis(time: Duration) -> c_int {
     c_int::try_from(time.as_millis()).unwrap_or(c_int::MAX)
-}
-
-/// Kafka's partitions are non-negative 32-bit numbers, and so is every index that came from it or
-/// passed the builder.
-fn partition_of(queue: QueueId) -> i32 {
-    i32::try_from(queue.index()).unwrap_or(i32::MAX)
-}
-
-fn list_of(queues: &[QueueId]) -> TopicPartitionList {
-    let mut list = TopicPartitionList::with_capacity(queues.len());
-    for queue in queues {
-        list.add_partition(queue.topic(), partition_of(*queue));
-    }
-    list
-}
-
-/// Partitions at these offsets.
-pub(crate) fn list_at(partitions: &[(QueueId, i64)]) -> Result<TopicPartitionList, Code> {
-    let mut list = TopicPartitionList::with_capacity(partitions.len());
-    for (queue, offset) in partitions {
-        list.add_partition(queue.topic(), partition_of(*queue))
-            .set_offset(Offset::from_raw(*offset))
-            .map_err(|_| Code::from(RDKafkaRespErr::RD_KAFKA_RESP_ERR__INVALID_ARG))?;
-    }
-    Ok(list)
-}
-
-/// The offsets of commits, with their metadata.
-pub(crate) fn list_committing<'a>(
-    commits: impl Iterator<Item = &'a Commit>,
-) -> Result<TopicPartitionList, Code> {
-    let mut list = TopicPartitionList::new();
-    for Commit { queue, watermark, metadata, .. } in commits {
-        let mut partition = list.add_partition(queue.topic(), partition_of(*queue));
-        partition
-            .set_offset(Offset::Offset(watermark.to_i64()))
-            .map_err(|_| Code::from(RDKafkaRespErr::RD_KAFKA_RESP_ERR__INVALID_ARG))?;
-        if !metadata.is_empty() {
-            partition.set_metadata(metadata);
-        }
-    }
-    Ok(list)
 }
 
 fn accepted(code: RDKafkaRespErr) -> Result<(), Code> {
@@ -516,10 +383,10 @@ fn taken(error: *mut sys::rd_kafka_error_t) -> Result<(), Code> {
         return Ok(());
     }
     // SAFETY: an error object, ours.
-    let code = unsafe { sys::rd_kafka_error_code(error) };
+    let code = unsafe { event::raw::rd_kafka_error_code(error) };
     // SAFETY: ours, destroyed once.
     unsafe { sys::rd_kafka_error_destroy(error) };
-    Err(code.into())
+    Err(code)
 }
 
 /// A zero-terminated text in a buffer of ours.

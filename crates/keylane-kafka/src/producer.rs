@@ -12,6 +12,7 @@ use rdkafka::client::{ClientContext, OAuthToken};
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{DeliveryResult, Header, OwnedHeaders};
+use rdkafka::metadata::Metadata;
 use rdkafka::producer::{BaseRecord, Producer, ProducerContext, ThreadedProducer};
 use rdkafka::{ClientConfig, Message as _};
 
@@ -79,7 +80,7 @@ impl KafkaProducerBuilder {
     ///
     /// # Errors
     ///
-    /// Names the property, its value and what is allowed.
+    /// Names the property and what is allowed. A value that may be secret is never shown.
     pub fn build(self) -> Result<KafkaProducer, Error> {
         self.start(&self.client_config()?)
     }
@@ -122,6 +123,11 @@ impl KafkaProducerBuilder {
         let most = native.and_then(|config| config.get("message.max.bytes"));
         let most = most.map_err(|error| Error::new(config_error(&error)))?;
         Ok(most.parse::<usize>().unwrap_or(usize::MAX).saturating_sub(OVERHEAD))
+    }
+
+    pub(crate) fn transaction_timeout(&self) -> Duration {
+        let set = self.properties.get("transaction.timeout.ms").and_then(|ms| ms.parse().ok());
+        Duration::from_millis(set.unwrap_or(10_000))
     }
 
     fn transactional_config(&self) -> Result<ClientConfig, Error> {
@@ -283,6 +289,20 @@ impl KafkaProducer {
         })
     }
 
+    /// A topic's number of partitions, or why it cannot be written to. `None`: not known now.
+    pub(crate) fn partition_count(
+        &self,
+        topic: &str,
+        timeout: Duration,
+    ) -> Option<Result<u32, Code>> {
+        let metadata = self.inner.metadata(topic, timeout).ok()?;
+        let topic = metadata.topics().first()?;
+        match topic.error().map(Code::from) {
+            None => u32::try_from(topic.partitions().len()).ok().map(Ok),
+            Some(code) => code.rejects_topic().then_some(Err(code)),
+        }
+    }
+
     /// Takes a step of a transaction.
     pub(crate) fn step(&self, step: Step<'_>) -> Result<(), Failure> {
         self.inner.step(step)
@@ -410,6 +430,7 @@ trait Sends: Send + Sync {
     fn poll(&self, timeout: Duration);
     fn flush(&self, timeout: Duration) -> Result<(), KafkaError>;
     fn in_flight_count(&self) -> i32;
+    fn metadata(&self, topic: &str, timeout: Duration) -> Result<Metadata, KafkaError>;
     fn step(&self, step: Step<'_>) -> Result<(), Failure>;
     fn create_topic(&self, name: &CStr, partitions: c_int) -> Result<(), (Code, String)>;
 }
@@ -437,6 +458,9 @@ impl<const TOKENS: bool> Sends for ThreadedProducer<Deliveries<TOKENS>> {
     fn in_flight_count(&self) -> i32 {
         Producer::in_flight_count(self)
     }
+    fn metadata(&self, topic: &str, timeout: Duration) -> Result<Metadata, KafkaError> {
+        self.client().fetch_metadata(Some(topic), timeout)
+    }
     fn step(&self, step: Step<'_>) -> Result<(), Failure> {
         let done = match step {
             Step::Init => self.init_transactions(STEP_TIMEOUT),
@@ -444,7 +468,7 @@ impl<const TOKENS: bool> Sends for ThreadedProducer<Deliveries<TOKENS>> {
             Step::Offsets(group, offsets) => {
                 return group.add_offsets(self.client(), offsets, STEP_TIMEOUT);
             }
-            Step::Commit => self.commit_transaction(STEP_TIMEOUT),
+            Step::Commit => return native::commit_transaction(self.client(), STEP_TIMEOUT),
             Step::Abort => self.abort_transaction(STEP_TIMEOUT),
         };
         Ok(done?)

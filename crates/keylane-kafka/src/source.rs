@@ -7,7 +7,7 @@
 //! Polling is what keeps the membership: it goes on whatever the engine does with what it was
 //! given, and nothing here waits for the engine.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,18 +29,27 @@ use crate::transactions;
 mod close;
 mod commits;
 mod group;
+mod leader_epochs;
+mod leaders;
 mod outputs;
 mod queues;
 mod reach;
+mod recreation;
 mod requests;
+mod resets;
+mod seeks;
+mod stalls;
 mod start;
 
 use commits::Pending;
 use group::Revoke;
+use leaders::Leaders;
 use outputs::Outgoing;
-use queues::{Phase, Queue, Queues, Room};
+use queues::{Epoch, Phase, Queue, Queues, Room};
 use reach::Reach;
+use recreation::Recreations;
 use requests::Request;
+use resets::Range;
 use start::Starts;
 
 /// How many events of librdkafka's one round takes in before it looks at messages.
@@ -55,16 +64,19 @@ const BLOCKED_MAX: Duration = Duration::from_millis(250);
 /// A consumer group (or a fixed set of partitions) of Kafka's, as a [`Source`].
 ///
 /// Dropped without [`close`](Source::close) it does not leave the group: as in a crash, its session
-/// has to run out first. The connections end once the last large payload
-/// ([`Message`](keylane_source::Message)) read from it has been dropped.
+/// has to run out first.
 pub struct KafkaSource {
     options: Options,
     client: Client,
+    /// Looks up committed offsets if `client` is `read_uncommitted` and there are outputs: librdkafka
+    /// waits for open transactions only with `read_committed`.
+    stable: Option<Client>,
     reader: Reader,
     signal: Arc<Signal>,
     queues: Queues,
     /// A revoke that waits for the engine.
     revoke: Option<Revoke>,
+    has_warned_of_revoke: bool,
     /// The group went on without us: what we have is somebody else's, until the next assignment.
     expelled: bool,
     /// Commits that were asked for since the last round.
@@ -77,15 +89,21 @@ pub struct KafkaSource {
     /// How many characters of metadata the broker takes, as far as is known.
     metadata_max: usize,
     /// Queues with a seek that is still to be carried out.
-    seeks: Vec<QueueId>,
+    seeks: BTreeSet<QueueId>,
     /// Queues whose range is to be asked for, after one that did not exist was.
-    ranges: Vec<(QueueId, Position)>,
+    ranges: Vec<Range>,
+    /// Lookups that the engine has requested and that are not sent yet.
+    committed_lookups: HashMap<QueueId, Epoch>,
     requests: HashMap<Tag, Request>,
     last_tag: Tag,
     /// Not before this moment is anything tried again that was refused.
     retry_at: Option<Instant>,
     starts: Starts,
     reach: Reach,
+    leaders: Leaders,
+    recreations: Recreations,
+    /// When progress is checked next.
+    next_tick: Instant,
     /// Since when queues wait for messages that stand behind those of paused ones.
     blocked_since: Option<Instant>,
     /// What happened between rounds, in order.
@@ -110,7 +128,16 @@ impl KafkaSource {
         outputs: Option<(KafkaProducerBuilder, String)>,
     ) -> Result<Self, Error> {
         let signal = Arc::new(Signal::default());
-        let client = Client::new(config, Arc::clone(&signal), tokens)?;
+        let with = |name: &str, value: &str| {
+            Client::new(config.clone().set(name, value), Arc::clone(&signal), tokens.clone())
+        };
+        // `recreation` reads the metadata log.
+        let client = match config.get("debug").filter(|debug| !debug.trim().is_empty()) {
+            Some(debug) => with("debug", &format!("metadata,{debug}"))?,
+            None => with("debug", "metadata")?,
+        };
+        let needs_stable = outputs.is_some() && !options.read_committed;
+        let stable = needs_stable.then(|| with("isolation.level", "read_committed")).transpose()?;
         let reader = client
             .reader(options.headers)
             .map_err(|error| Error::new(format!("start a thread beside librdkafka's: {error}")))?;
@@ -132,22 +159,28 @@ impl KafkaSource {
             metadata_max: options.metadata_max,
             options,
             client,
+            stable,
             reader,
             signal,
             queues: Queues::default(),
             revoke: None,
+            has_warned_of_revoke: false,
             expelled: false,
             commits: Vec::new(),
             refused: Vec::new(),
             commits_again_at: None,
             outgoing,
-            seeks: Vec::new(),
+            seeks: BTreeSet::new(),
             ranges: Vec::new(),
+            committed_lookups: HashMap::new(),
             requests: HashMap::new(),
             last_tag: 0,
             retry_at: None,
             starts: Starts::default(),
             reach,
+            leaders: Leaders::default(),
+            recreations: Recreations::default(),
+            next_tick: Instant::now(),
             blocked_since: None,
             told: VecDeque::new(),
             trouble: VecDeque::new(),
@@ -167,30 +200,54 @@ impl KafkaSource {
         self.serve_events(now);
         self.serve_replies(now);
         self.serve_revoke(now);
+        self.check_progress(now);
         self.send_requests(now);
+        // What waits is given out first, and nothing more is read before it is.
+        if !self.queues.has_ready() {
+            self.read_if_wanted(limits, now);
+        }
+        // The messages may belong to a recreated topic, which only the events reveal.
+        if self.queues.has_ready() && self.serve_events(now) {
+            events.extend(self.told.drain(..));
+            self.give_out(limits, events);
+        }
         events.extend(self.told.drain(..));
-        self.give_out(limits, now, events);
     }
 
-    fn serve_events(&mut self, now: Instant) {
+    /// Returns whether the consumer's event queue was drained.
+    fn serve_events(&mut self, now: Instant) -> bool {
+        while let Some(stable) = &self.stable
+            && let Some(event) = stable.events.next()
+        {
+            // Its failures surface as failed lookups.
+            if matches!(event, Event::TokenWanted) {
+                stable.refresh_token();
+            }
+        }
         for _ in 0..EVENTS_PER_ROUND {
-            let Some(event) = self.client.events.next() else { return };
+            let Some(event) = self.client.events.next() else { return true };
             match event {
                 Event::Assign(partitions) => self.on_assign(&partitions),
                 Event::Revoke(partitions) => self.on_revoke(&partitions, now),
                 Event::Trouble { code, fatal, text } => self.on_trouble(code, fatal, &text),
                 Event::TokenWanted => self.client.refresh_token(),
                 Event::Log { level, facility, text } => {
-                    log_line(level, &facility, &self.options.properties.redact(&text))
+                    self.detect_recreation(&text);
+                    if level <= self.options.log_level {
+                        log_line(level, &facility, &self.options.properties.redact(&text));
+                    }
                 }
                 _ => {}
             }
         }
+        self.signal.activity();
+        false
     }
 
     fn on_trouble(&mut self, code: Code, fatal: bool, text: &str) {
         let text = &self.options.properties.redact(text);
         self.reach.on_trouble(code, text);
+        self.leaders.on_connection_error(text, Instant::now());
         let text = match self.reach.status() {
             // "1/1 brokers are down" says neither which one nor why.
             SourceStatus::Trouble(error) if code == Code::ALL_DOWN => error.to_string(),
@@ -215,11 +272,7 @@ impl KafkaSource {
         }
     }
 
-    /// What waits is given out first, and nothing more is read before it is.
-    fn give_out(&mut self, limits: FetchLimits, now: Instant, events: &mut Vec<SourceEvent>) {
-        if !self.queues.has_ready() {
-            self.read_if_wanted(limits, now);
-        }
+    fn give_out(&mut self, limits: FetchLimits, events: &mut Vec<SourceEvent>) {
         let client = &self.client;
         let mut given = Vec::new();
         self.queues.give(limits, |queue, portion| {
@@ -230,6 +283,7 @@ impl KafkaSource {
             given.push(queue);
         });
         for queue in given {
+            self.report_gap_if_drained(queue);
             self.fetch_again(queue);
         }
     }
@@ -266,6 +320,10 @@ impl KafkaSource {
                 Some(Tail::End(end)) => (Some(end), None),
                 Some(Tail::Trouble(trouble)) => (None, Some(trouble)),
             };
+            let fetching = self.queues.get_mut(run.queue).filter(|state| state.is_fetching());
+            if let (Some(state), Some(last)) = (fetching, run.messages.last()) {
+                state.leader_epochs.record(last.offset().next(), run.leader_epoch);
+            }
             self.queues.read(run.queue, run.messages, end);
             if let Some(trouble) = trouble {
                 self.on_queue_trouble(run.queue, &trouble);
@@ -276,9 +334,8 @@ impl KafkaSource {
 
     /// Lets librdkafka fetch a parked queue again, once its backlog is empty.
     fn fetch_again(&mut self, queue: QueueId) {
-        let hungry = self.queues.get(queue).filter(|state| state.is_hungry());
-        if let Some(at) = hungry.map(Queue::resume_at) {
-            self.follow_with_seek(queue, at);
+        if self.queues.get(queue).is_some_and(Queue::is_hungry) {
+            self.refetch(queue);
         }
     }
 
@@ -287,7 +344,10 @@ impl KafkaSource {
         let revoke = self.revoke.as_ref().map(|revoke| revoke.deadline);
         let blocked = self.blocked_since.map(|since| since + BLOCKED_MAX);
         let ask = self.reach.due(Instant::now());
-        [revoke, self.retry_at, self.commits_again_at, blocked, ask].into_iter().flatten().min()
+        [revoke, self.retry_at, self.commits_again_at, blocked, ask, Some(self.next_tick)]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }
 
@@ -326,10 +386,8 @@ impl Source for KafkaSource {
             return;
         }
         state.drop_backlog();
-        state.seek = Some(to);
-        if !self.seeks.contains(&queue) {
-            self.seeks.push(queue);
-        }
+        (state.seek, state.halt, state.end) = (Some(to), None, None);
+        self.seeks.insert(queue);
     }
 
     fn pause(&mut self, queue: QueueId) {
@@ -352,8 +410,7 @@ impl Source for KafkaSource {
 
     fn look_up_committed(&mut self, queue: QueueId) {
         if let Some(state) = self.queues.get(queue) {
-            let asked = vec![(queue, state.epoch)];
-            self.ask_committed(asked, false);
+            self.committed_lookups.insert(queue, state.epoch);
         }
     }
 
@@ -363,6 +420,10 @@ impl Source for KafkaSource {
 
     fn status(&self) -> SourceStatus {
         self.reach.status()
+    }
+
+    fn revoke_time(&mut self, wanted: Duration) -> Duration {
+        self.grant_revoke_time(wanted)
     }
 
     fn release(&mut self, queue: QueueId) {

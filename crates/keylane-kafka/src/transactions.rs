@@ -1,7 +1,7 @@
 //! Stores outputs and offsets together, in Kafka's transactions.
 //!
 //! A transaction takes several round trips, and the source has to be polled meanwhile. So they run on
-//! a thread of their own, one after the other, each with all commits that have come since the last.
+//! a thread of their own, one after the other, each with the waiting commits that fit into it.
 //!
 //! | a step fails | what follows |
 //! | --- | --- |
@@ -13,13 +13,13 @@
 //! the group has committed.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::thread::Builder;
 use std::time::{Duration, Instant};
 use std::{fmt, io, slice};
 
-use keylane_source::{Commit, Output};
+use keylane_source::{Commit, Output, OutputCheck};
 use rdkafka::TopicPartitionList;
 use rdkafka::error::KafkaError;
 
@@ -27,6 +27,11 @@ use crate::Error;
 use crate::native::{Code, Group, list_committing};
 use crate::producer::{KafkaProducer, KafkaProducerBuilder, Record};
 use crate::signal::Signal;
+
+mod destinations;
+mod size;
+
+use destinations::{Destinations, RECHECK_EVERY, Rejections};
 
 /// How long one step may take before it is repeated.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -78,7 +83,14 @@ impl From<KafkaError> for Failure {
 /// Commits that go into one transaction, each with its outputs.
 pub(crate) struct Job {
     pub(crate) group: Group,
-    pub(crate) commits: Vec<(Commit, Vec<Output>)>,
+    pub(crate) commits: Vec<Part>,
+}
+
+/// One partition's share of a transaction.
+pub(crate) struct Part {
+    pub(crate) commit: Commit,
+    pub(crate) leader_epoch: Option<i32>,
+    pub(crate) outputs: Vec<Output>,
 }
 
 /// What became of a commit.
@@ -98,6 +110,8 @@ pub(crate) enum Stored {
 pub(crate) struct Transactions {
     jobs: Sender<Job>,
     results: Receiver<Vec<Stored>>,
+    bytes_max: Arc<AtomicUsize>,
+    rejections: Arc<Rejections>,
     is_closed: Arc<AtomicBool>,
 }
 
@@ -113,15 +127,32 @@ impl Transactions {
         let (jobs, posted) = channel();
         let (told, results) = channel();
         let is_closed = Arc::new(AtomicBool::new(false));
-        let writer =
-            Writer { config: producer, id, producer: Some(first), is_ready: false, is_closed };
-        let is_closed = Arc::clone(&writer.is_closed);
+        let bytes_max = Arc::new(AtomicUsize::new(size::INITIAL));
+        let writer = Writer {
+            config: producer,
+            id,
+            producer: Some(first),
+            is_ready: false,
+            is_closed: Arc::clone(&is_closed),
+            bytes_max: Arc::clone(&bytes_max),
+            destinations: Destinations::default(),
+        };
+        let rejections = Arc::clone(&writer.destinations.rejections);
         let run = move || writer.run(&posted, &told, &signal);
         let thread = Builder::new().name("kafka-transactions".to_owned()).spawn(run);
         thread.map_err(|error: io::Error| {
             Error::new(format!("start the thread for Kafka's transactions: {error}"))
         })?;
-        Ok(Self { jobs, results, is_closed })
+        Ok(Self { jobs, results, bytes_max, rejections, is_closed })
+    }
+
+    /// The output bytes that the next transaction should have at most.
+    pub(crate) fn bytes_max(&self) -> usize {
+        self.bytes_max.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn output_check(&self) -> Arc<dyn OutputCheck> {
+        Arc::<Rejections>::clone(&self.rejections)
     }
 
     /// Hands a job over. There is at most one that is not answered.
@@ -160,6 +191,8 @@ struct Writer {
     producer: Option<KafkaProducer>,
     /// It may begin a transaction.
     is_ready: bool,
+    bytes_max: Arc<AtomicUsize>,
+    destinations: Destinations,
     is_closed: Arc<AtomicBool>,
 }
 
@@ -178,14 +211,16 @@ impl Writer {
             let ready = self.make_ready();
             if let Err(failure) = &ready {
                 log::debug!("Kafka's producer {:?} is not ready: {}", self.id, failure.text);
+            } else if let Some(producer) = &self.producer {
+                self.destinations.recheck(producer);
             }
             let job = match ready {
-                Ok(()) => posted.recv().map_err(|_| RecvTimeoutError::Disconnected),
+                Ok(()) => posted.recv_timeout(RECHECK_EVERY),
                 Err(_) => posted.recv_timeout(PAUSE),
             };
             match job {
                 Ok(job) => {
-                    if told.send(self.store(&job)).is_err() {
+                    if told.send(self.store(&job.group, &job.commits)).is_err() {
                         return;
                     }
                     signal.activity();
@@ -196,28 +231,45 @@ impl Writer {
         }
     }
 
-    fn store(&mut self, job: &Job) -> Vec<Stored> {
-        let result = match self.transact(&job.group, &job.commits) {
-            Ok(()) => Stored::Yes,
-            Err(refusal) if refusal.by_output && job.commits.len() > 1 => {
-                // One queue's trouble is not to hold back the others.
-                let alone = job.commits.iter().map(slice::from_ref);
-                let result = |result: Result<(), Refusal>| {
-                    result.map_or_else(|refusal| refusal.stored, |()| Stored::Yes)
-                };
-                return alone.map(|one| result(self.transact(&job.group, one))).collect();
+    /// Returns one result for each commit. An output that cannot be stored fails only its own commit.
+    fn store(&mut self, group: &Group, commits: &[Part]) -> Vec<Stored> {
+        let verified: Vec<_> = commits.iter().map(|part| self.verify(part)).collect();
+        let valid = commits.iter().zip(&verified).filter(|(_, verified)| verified.is_ok());
+        let valid: Vec<_> = valid.map(|(part, _)| part).collect();
+        let result = if valid.is_empty() { Ok(()) } else { self.transact_and_adapt(group, &valid) };
+        if result.as_ref().is_err_and(|refusal| refusal.by_output) {
+            self.destinations.forget_verified();
+            if valid.len() > 1 {
+                let alone = commits.iter().map(slice::from_ref);
+                return alone.flat_map(|one| self.store(group, one)).collect();
             }
-            Err(refusal) => refusal.stored,
-        };
-        vec![result; job.commits.len()]
+        }
+        let stored = result.map_or_else(|refusal| refusal.stored, |()| Stored::Yes);
+        let rejected = |reason| Stored::No { reason, is_too_long: false };
+        verified.into_iter().map(|one| one.map_or_else(rejected, |()| stored.clone())).collect()
+    }
+
+    fn verify(&mut self, part: &Part) -> Result<(), String> {
+        match &self.producer {
+            Some(producer) if self.is_ready => self.destinations.verify(producer, &part.outputs),
+            _ => Ok(()),
+        }
+    }
+
+    fn transact_and_adapt(&mut self, group: &Group, commits: &[&Part]) -> Result<(), Refusal> {
+        let start = Instant::now();
+        let result = self.transact(group, commits);
+        let bytes = commits.iter().flat_map(|part| &part.outputs).map(Output::size).sum();
+        let limit = self.bytes_max.load(Ordering::Relaxed);
+        let next =
+            size::next_limit(limit, bytes, start.elapsed(), self.config.transaction_timeout());
+        self.bytes_max
+            .store(if result.is_ok() { next } else { next.min(limit) }, Ordering::Relaxed);
+        result
     }
 
     /// Stores everything, or nothing.
-    fn transact(
-        &mut self,
-        group: &Group,
-        commits: &[(Commit, Vec<Output>)],
-    ) -> Result<(), Refusal> {
+    fn transact(&mut self, group: &Group, commits: &[&Part]) -> Result<(), Refusal> {
         self.begin().map_err(|failure| self.refuse("begin a transaction", &failure))?;
         let producer = self.producer.as_ref().expect("it has begun");
         producer.take_failure(); // Of a transaction before, whose messages were dropped.
@@ -319,15 +371,15 @@ impl Writer {
 fn fill(
     producer: &KafkaProducer,
     group: &Group,
-    commits: &[(Commit, Vec<Output>)],
+    commits: &[&Part],
 ) -> Result<(), (&'static str, Failure)> {
-    for output in commits.iter().flat_map(|(_, outputs)| outputs) {
+    for output in commits.iter().flat_map(|part| &part.outputs) {
         producer.send(record(output)).map_err(|error| {
             let (code, text, kind) = (Code::UNKNOWN, error.to_string(), Kind::Transaction);
             ("send an output", Failure { code, text, kind })
         })?;
     }
-    let offsets = list_committing(commits.iter().map(|(commit, _)| commit));
+    let offsets = list_committing(commits.iter().map(|part| (&part.commit, part.leader_epoch)));
     let offsets = offsets.map_err(|code| {
         ("add offsets", Failure { code, text: code.to_string(), kind: Kind::Transaction })
     })?;

@@ -2,12 +2,10 @@
 //!
 //! # Who owns the bytes
 //!
-//! A message of librdkafka's is a slice of the buffer that a whole fetch came in (up to a megabyte
-//! a partition) and keeps it alive. Payloads of at least [`SHARED_FROM`] bytes are shared: the
-//! message is destroyed with its last [`Bytes`], and holds the client until then. Everything else
-//! is copied into blocks of [`BLOCK`] bytes that many messages share, and the original is destroyed
-//! with the batch: cheaper than an owner of its own, and a small message that is kept pins a block
-//! and not a fetch.
+//! A message of librdkafka keeps its whole fetch response alive: up to a megabyte for each partition
+//! of the broker. So every message is copied, and the original is destroyed with the batch. A payload
+//! of at least [`SEPARATE_FROM`] bytes gets its own allocation; smaller ones and keys share blocks of
+//! [`BLOCK`] bytes.
 
 use std::io;
 use std::ptr::{self, NonNull};
@@ -17,12 +15,12 @@ use bytes::{Bytes, BytesMut};
 use keylane_source::{Emptied, Headers, Message, MessageParts, Offset, QueueId};
 use rdkafka_sys as sys;
 
+use super::Queue;
 use super::destroyer::Destroyer;
 use super::event::{Code, code_at, text_at};
-use super::{Handle, Queue};
 
-/// From this length on, a payload is shared with librdkafka and not copied.
-const SHARED_FROM: usize = 1024;
+/// From this length on, a payload gets its own allocation.
+const SEPARATE_FROM: usize = 1024;
 /// How many bytes of small messages share one allocation.
 const BLOCK: usize = 64 * 1024;
 /// The most messages that one read brings.
@@ -46,6 +44,8 @@ pub(crate) struct Reader {
 pub(crate) struct Run {
     pub(crate) queue: QueueId,
     pub(crate) messages: Vec<Message>,
+    /// Of the last message.
+    pub(crate) leader_epoch: Option<i32>,
     pub(crate) tail: Option<Tail>,
 }
 
@@ -127,41 +127,36 @@ impl Reader {
         let queue = unsafe { queue_of(self.batch[first].as_ref()?.fields()) };
         let mut messages = self.emptied.take();
         messages.reserve(end - first);
-        let mut run = Run { queue, messages, tail: None };
+        let mut run = Run { queue, messages, leader_epoch: None, tail: None };
         for index in first..end {
             let Some(raw) = self.batch[index].take() else { continue };
             match raw.code().accepted() {
                 Ok(()) => {
-                    let (message, raw) = self.message(raw, queue);
-                    run.messages.extend(message);
-                    self.batch[index] = raw;
+                    run.messages.extend(self.message(&raw, queue));
+                    self.batch[index] = Some(raw);
                 }
                 Err(code) => run.tail = Some(raw.tail(code)),
             }
         }
+        run.leader_epoch =
+            self.batch[first..end].iter().flatten().next_back().and_then(Raw::leader_epoch);
         Some(run)
     }
 
-    /// The message, and what it was made of where that is not shared. No message for an offset that
-    /// is none, which librdkafka does not hand out.
-    fn message(&mut self, raw: Raw, queue: QueueId) -> (Option<Message>, Option<Raw>) {
-        let Some(offset) = Offset::from_i64(raw.fields().offset) else { return (None, Some(raw)) };
+    /// Copies a message. `None` for a negative offset, which librdkafka does not deliver.
+    fn message(&mut self, raw: &Raw, queue: QueueId) -> Option<Message> {
+        let offset = Offset::from_i64(raw.fields().offset)?;
         let timestamp_ms = raw.timestamp_ms();
         let headers = if self.headers { raw.headers() } else { None }.unwrap_or_default();
         let (key, payload) = (raw.key(), raw.payload());
         let (has_key, has_payload) = (key.is_some(), payload.is_some());
-        let shared = payload.is_some_and(|payload| payload.len() >= SHARED_FROM);
-        let copied = if shared { None } else { payload };
-        let (key, copied) = self.copy(key.unwrap_or_default(), copied.unwrap_or_default());
-        let (payload, raw) = if shared {
-            let _client = Arc::clone(&self.queue.client);
-            (Some(Bytes::from_owner(Shared { raw, _client })), None)
-        } else {
-            (has_payload.then_some(copied), Some(raw))
-        };
+        let large = payload.filter(|payload| payload.len() >= SEPARATE_FROM);
+        let small = if large.is_some() { None } else { payload };
+        let (key, small) = self.copy(key.unwrap_or_default(), small.unwrap_or_default());
+        let payload = large.map(Bytes::copy_from_slice).or(has_payload.then_some(small));
         let key = has_key.then_some(key);
         let parts = MessageParts { key, payload, headers, timestamp_ms, attempts: 0 };
-        (Some(Message::from_parts(queue, offset, parts)), raw)
+        Some(Message::from_parts(queue, offset, parts))
     }
 
     /// Copies both into the block, with one look at it.
@@ -187,25 +182,11 @@ pub(super) struct Raw(NonNull<sys::rd_kafka_message_t>);
 
 // SAFETY: a message may be read and destroyed on any thread; nothing else points to it.
 unsafe impl Send for Raw {}
-// SAFETY: it is only read until it is destroyed.
-unsafe impl Sync for Raw {}
 
 impl Drop for Raw {
     fn drop(&mut self) {
         // SAFETY: ours, destroyed once, before the client (invariant 1).
         unsafe { sys::rd_kafka_message_destroy(self.0.as_ptr()) }
-    }
-}
-
-/// A payload that is still librdkafka's. The fields are dropped in this order: message, client.
-struct Shared {
-    raw: Raw,
-    _client: Arc<Handle>,
-}
-
-impl AsRef<[u8]> for Shared {
-    fn as_ref(&self) -> &[u8] {
-        self.raw.payload().unwrap_or_default()
     }
 }
 
@@ -230,6 +211,12 @@ impl Raw {
         let fields = self.fields();
         // SAFETY: `len` bytes, alive with the message.
         unsafe { bytes_at(fields.payload.cast(), fields.len) }
+    }
+
+    fn leader_epoch(&self) -> Option<i32> {
+        // SAFETY: alive.
+        let epoch = unsafe { sys::rd_kafka_message_leader_epoch(self.0.as_ptr()) };
+        (epoch >= 0).then_some(epoch)
     }
 
     fn timestamp_ms(&self) -> Option<i64> {

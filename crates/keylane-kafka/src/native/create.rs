@@ -8,7 +8,7 @@ use rdkafka::client::Client;
 use rdkafka_sys as sys;
 use sys::rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_CREATETOPICS;
 
-use super::event::text_at;
+use super::event::{raw, text_at};
 use super::{Code, millis};
 
 /// Space for a sentence of librdkafka's.
@@ -64,7 +64,7 @@ unsafe fn answer_of(event: *mut sys::rd_kafka_event_t) -> Result<(), (Code, Stri
         return Err((Code::TIMED_OUT, "no broker has answered".to_owned()));
     }
     // SAFETY: alive.
-    let code = Code::from(unsafe { sys::rd_kafka_event_error(event) });
+    let code = unsafe { raw::rd_kafka_event_error(event) };
     if let Err(code) = code.accepted() {
         // SAFETY: alive.
         let text = unsafe { sys::rd_kafka_event_error_string(event) };
@@ -76,10 +76,13 @@ unsafe fn answer_of(event: *mut sys::rd_kafka_event_t) -> Result<(), (Code, Stri
     let mut count = 0;
     // SAFETY: alive with the event.
     let topics = unsafe { sys::rd_kafka_CreateTopics_result_topics(result, &raw mut count) };
-    // SAFETY: without an error there is a result for each topic that was asked for: one.
+    if count == 0 {
+        return Err((Code::MISSING, "the response does not name the topic".to_owned()));
+    }
+    // SAFETY: there is at least one result.
     let topic = unsafe { *topics };
     // SAFETY: alive with the event.
-    let code = Code::from(unsafe { sys::rd_kafka_topic_result_error(topic) });
+    let code = unsafe { raw::rd_kafka_topic_result_error(topic) };
     code.accepted().map_err(|code| {
         // SAFETY: alive with the event.
         let text = unsafe { sys::rd_kafka_topic_result_error_string(topic) };

@@ -19,10 +19,6 @@ pub(crate) enum Event {
     Revoke(Vec<Partition>),
     /// The answer to a commit: an error of the whole request, or one per partition.
     Stored { tag: Tag, result: Result<(), Code>, partitions: Vec<Partition> },
-    /// The answer to a look-up of the group's commits.
-    Committed { tag: Tag, result: Result<Vec<Partition>, String> },
-    /// The answer to a look-up of offsets.
-    Offsets { tag: Tag, result: Result<Vec<Partition>, String> },
     /// Trouble of the client as a whole, or of the group.
     Trouble { code: Code, fatal: bool, text: String },
     /// A token for OAUTHBEARER is wanted: the first one, or the next before the last one expires.
@@ -39,10 +35,15 @@ pub(crate) struct Partition {
     pub(crate) queue: QueueId,
     pub(crate) offset: i64,
     pub(crate) metadata: String,
+    pub(crate) leader_epoch: Option<i32>,
     pub(crate) code: Code,
 }
 
 impl Partition {
+    pub(super) fn failed(queue: QueueId, code: Code) -> Self {
+        Self { queue, offset: -1, metadata: String::new(), leader_epoch: None, code }
+    }
+
     pub(crate) fn accepted(&self) -> Result<(), Code> {
         self.code.accepted()
     }
@@ -51,9 +52,51 @@ impl Partition {
 /// An error code of Kafka's (positive) or librdkafka's (negative); zero is "no error". A number,
 /// because brokers may send codes that this librdkafka has no name for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(transparent)]
 pub(crate) struct Code(i32);
 
+/// Functions that pass on a broker's error code. The generated bindings return it as an enum, for which
+/// an unknown code is undefined behavior.
+pub(super) mod raw {
+    use std::ffi::c_int;
+
+    use rdkafka_sys as sys;
+
+    use super::Code;
+
+    type List = sys::rd_kafka_topic_partition_list_t;
+
+    unsafe extern "C" {
+        pub(crate) fn rd_kafka_committed(
+            client: *mut sys::rd_kafka_t,
+            list: *mut List,
+            timeout_ms: c_int,
+        ) -> Code;
+        pub(crate) fn rd_kafka_offsets_for_times(
+            client: *mut sys::rd_kafka_t,
+            list: *mut List,
+            timeout_ms: c_int,
+        ) -> Code;
+        pub(crate) fn rd_kafka_metadata(
+            client: *mut sys::rd_kafka_t,
+            all_topics: c_int,
+            topic: *mut sys::rd_kafka_topic_t,
+            result: *mut *const sys::rd_kafka_metadata,
+            timeout_ms: c_int,
+        ) -> Code;
+        pub(crate) fn rd_kafka_event_error(event: *mut sys::rd_kafka_event_t) -> Code;
+        pub(crate) fn rd_kafka_error_code(error: *const sys::rd_kafka_error_t) -> Code;
+        pub(crate) fn rd_kafka_topic_result_error(
+            result: *const sys::rd_kafka_topic_result_t,
+        ) -> Code;
+    }
+}
+
 impl Code {
+    const ASSIGN: Self = Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS as i32);
+    /// The response has no result for a partition.
+    pub(crate) const MISSING: Self = Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR__PARTIAL as i32);
+    pub(crate) const WRONG_STATE: Self = Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR__STATE as i32);
     pub(crate) const UNKNOWN: Self = Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN as i32);
     pub(crate) const UNKNOWN_PARTITION: Self =
         Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR__UNKNOWN_PARTITION as i32);
@@ -81,6 +124,23 @@ impl Code {
     /// No broker can be reached, or none lets us in.
     pub(crate) const ALL_DOWN: Self =
         Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR__ALL_BROKERS_DOWN as i32);
+
+    pub(crate) fn is_from_broker(self) -> bool {
+        self.0 >= Self::UNKNOWN.0
+    }
+
+    /// Whether a fetch error means that librdkafka could not decode a batch, and may skip it.
+    pub(crate) fn is_unreadable_batch(self) -> bool {
+        let no_topic = Self::from(RDKafkaRespErr::RD_KAFKA_RESP_ERR__UNKNOWN_TOPIC);
+        !self.is_from_broker() && self != Self::UNKNOWN_PARTITION && self != no_topic
+    }
+
+    /// Whether a metadata error says that a topic is missing, invalid or forbidden.
+    pub(crate) fn rejects_topic(self) -> bool {
+        self == Self::UNKNOWN_TOPIC
+            || self == Self::from(RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_EXCEPTION)
+            || self == Self::from(RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_AUTHORIZATION_FAILED)
+    }
 
     /// Whether it is about the connection to one broker.
     pub(crate) fn is_of_a_connection(self) -> bool {
@@ -159,12 +219,6 @@ impl Raw {
                 result: self.code().accepted(),
                 partitions: self.partitions(),
             },
-            sys::RD_KAFKA_EVENT_LISTCONSUMERGROUPOFFSETS_RESULT => {
-                Event::Committed { tag: self.tag(), result: self.committed() }
-            }
-            sys::RD_KAFKA_EVENT_LISTOFFSETS_RESULT => {
-                Event::Offsets { tag: self.tag(), result: self.offsets() }
-            }
             sys::RD_KAFKA_EVENT_ERROR => self.trouble(),
             sys::RD_KAFKA_EVENT_OAUTHBEARER_TOKEN_REFRESH => Event::TokenWanted,
             sys::RD_KAFKA_EVENT_LOG => self.log(),
@@ -173,11 +227,8 @@ impl Raw {
     }
 
     fn rebalance(&self) -> Event {
-        // SAFETY: the event is alive.
-        match unsafe { sys::rd_kafka_event_error(self.0.as_ptr()) } {
-            RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS => {
-                Event::Assign(self.partitions())
-            }
+        match self.code() {
+            Code::ASSIGN => Event::Assign(self.partitions()),
             // Revoked, or an error, which librdkafka wants answered by giving everything back.
             _ => Event::Revoke(self.partitions()),
         }
@@ -203,67 +254,9 @@ impl Raw {
         Event::Log { level, facility, text }
     }
 
-    fn committed(&self) -> Result<Vec<Partition>, String> {
-        self.whole()?;
-        let (event, mut count) = (self.0.as_ptr(), 0);
-        // SAFETY: the event is a result of that request, alive.
-        let result = unsafe { sys::rd_kafka_event_ListConsumerGroupOffsets_result(event) };
-        let at = &raw mut count;
-        // SAFETY: a result, alive with its event.
-        let groups = unsafe { sys::rd_kafka_ListConsumerGroupOffsets_result_groups(result, at) };
-        if count == 0 {
-            return Err("the answer names no group".to_owned());
-        }
-        // SAFETY: `count` pointers; there is at least one.
-        let group = unsafe { *groups };
-        // SAFETY: alive with its event.
-        let error = unsafe { sys::rd_kafka_group_result_error(group) };
-        if !error.is_null() {
-            // SAFETY: not NULL, alive with its event.
-            let text = unsafe { sys::rd_kafka_error_string(error) };
-            // SAFETY: alive with its error.
-            return Err(unsafe { text_at(text) });
-        }
-        // SAFETY: alive with its event.
-        let list = unsafe { sys::rd_kafka_group_result_partitions(group) };
-        // SAFETY: as above; NULL is allowed.
-        Ok(unsafe { partitions(list) })
-    }
-
-    fn offsets(&self) -> Result<Vec<Partition>, String> {
-        self.whole()?;
-        let (event, mut count) = (self.0.as_ptr(), 0);
-        // SAFETY: the event is a result of that request, alive.
-        let result = unsafe { sys::rd_kafka_event_ListOffsets_result(event) };
-        let at = &raw mut count;
-        // SAFETY: a result, alive with its event.
-        let infos = unsafe { sys::rd_kafka_ListOffsets_result_infos(result, at) };
-        let mut all = Vec::with_capacity(count);
-        for index in 0..count {
-            // SAFETY: `count` pointers.
-            let info = unsafe { infos.add(index) };
-            // SAFETY: in range.
-            let info = unsafe { *info };
-            // SAFETY: alive with its event.
-            let partition = unsafe { sys::rd_kafka_ListOffsetsResultInfo_topic_partition(info) };
-            // SAFETY: as above.
-            all.extend(unsafe { partition_at(partition) });
-        }
-        // A partition whose leader did not respond has an invalid offset and no error.
-        for partition in all.iter_mut().filter(|one| one.offset < -1 && one.accepted().is_ok()) {
-            partition.code = Code::TRANSPORT;
-        }
-        Ok(all)
-    }
-
-    /// The request's error, if it failed as a whole.
-    fn whole(&self) -> Result<(), String> {
-        self.code().accepted().map_err(|_| self.text())
-    }
-
     fn code(&self) -> Code {
         // SAFETY: the event is alive.
-        unsafe { sys::rd_kafka_event_error(self.0.as_ptr()) }.into()
+        unsafe { raw::rd_kafka_event_error(self.0.as_ptr()) }
     }
 
     fn text(&self) -> String {
@@ -328,7 +321,10 @@ unsafe fn partition_at(entry: *const sys::rd_kafka_topic_partition_t) -> Option<
         String::from_utf8_lossy(bytes).into_owned()
     };
     let queue = QueueId::new(&topic, u32::try_from(entry.partition).ok()?);
-    Some(Partition { queue, offset: entry.offset, metadata, code })
+    // SAFETY: the entry is alive.
+    let epoch = unsafe { sys::rd_kafka_topic_partition_get_leader_epoch(entry) };
+    let leader_epoch = (epoch != -1).then_some(epoch);
+    Some(Partition { queue, offset: entry.offset, metadata, leader_epoch, code })
 }
 
 /// A code that may be one that the generated enum has no value for: it is read as a number.

@@ -7,7 +7,7 @@ use rdkafka::client::Client;
 use rdkafka::{ClientContext, TopicPartitionList};
 use rdkafka_sys as sys;
 
-use super::event::text_at;
+use super::event::{raw, text_at};
 use super::millis;
 use crate::transactions::{Failure, Kind};
 
@@ -53,6 +53,19 @@ impl Group {
     }
 }
 
+/// Commits the transaction of a producer that another thread polls. A timeout is retriable here;
+/// rdkafka's wrapper reports it as a failed flush.
+pub(crate) fn commit_transaction<C: ClientContext>(
+    producer: &Client<C>,
+    timeout: Duration,
+) -> Result<(), Failure> {
+    // SAFETY: the producer is alive; the error, if any, is ours.
+    let error = unsafe { sys::rd_kafka_commit_transaction(producer.native_ptr(), millis(timeout)) };
+    let Some(error) = NonNull::new(error) else { return Ok(()) };
+    // SAFETY: an error object of ours.
+    Err(unsafe { failure(error.as_ptr()) })
+}
+
 /// Takes an error object over.
 ///
 /// # Safety
@@ -60,7 +73,7 @@ impl Group {
 /// It is one, and nobody else uses it.
 unsafe fn failure(error: *mut sys::rd_kafka_error_t) -> Failure {
     // SAFETY: alive.
-    let code = unsafe { sys::rd_kafka_error_code(error) }.into();
+    let code = unsafe { raw::rd_kafka_error_code(error) };
     // SAFETY: alive.
     let text = unsafe { sys::rd_kafka_error_string(error) };
     // SAFETY: alive as long as the error.

@@ -40,6 +40,7 @@ impl KafkaSource {
             if !self.commits_under_way() || now >= deadline {
                 return;
             }
+            self.next_tick = deadline; // Progress is no longer checked.
             let timer = self.next_timer().map_or(deadline, |timer| timer.min(deadline));
             self.signal.wait_until(timer);
             // A wake is of no use any more, and would keep the wait from waiting.

@@ -24,6 +24,7 @@ pub(super) struct Pending {
     pub(super) commit: Commit,
     /// The queue's epoch when it was asked for; none where the queue was not the engine's.
     epoch: Option<Epoch>,
+    pub(super) leader_epoch: Option<i32>,
     /// How often it has been refused, or its outcome was not known yet.
     pub(super) refused: u32,
 }
@@ -42,11 +43,13 @@ impl KafkaSource {
         self.commits.push(pending);
     }
 
-    pub(super) fn pending(&self, commit: Commit) -> Pending {
+    pub(super) fn pending(&mut self, commit: Commit) -> Pending {
+        self.recreations.on_commit_sent(commit.queue, commit.watermark);
         let state = self.queues.get(commit.queue);
         let known = state.filter(|state| state.phase != Phase::LookingUp);
         let epoch = known.map(|state| state.epoch);
-        Pending { commit, epoch, refused: 0 }
+        let leader_epoch = known.and_then(|state| state.leader_epochs.at(commit.watermark.into()));
+        Pending { commit, epoch, leader_epoch, refused: 0 }
     }
 
     pub(super) fn send_commits(&mut self, now: Instant) {
@@ -71,7 +74,8 @@ impl KafkaSource {
         if send.is_empty() {
             return;
         }
-        let offsets = list_committing(send.iter().map(|pending| &pending.commit));
+        let offsets =
+            list_committing(send.iter().map(|pending| (&pending.commit, pending.leader_epoch)));
         let tag = self.note(Request::Commits(send));
         if let Err(code) = offsets.and_then(|offsets| self.client.commit(&offsets, tag)) {
             self.on_stored(tag, Err(code), &[], now);
@@ -92,7 +96,7 @@ impl KafkaSource {
         };
         for mut pending in commits {
             let one = partitions.iter().find(|one| one.queue == pending.commit.queue);
-            match one.map_or(whole, |one| whole.and(one.accepted())) {
+            match whole.and(one.map_or(Err(Code::MISSING), Partition::accepted)) {
                 Ok(()) => self.answer(pending.commit, Ok(())),
                 Err(Code::REBALANCING) if pending.refused < AGAIN_MAX => {
                     pending.refused += 1;
@@ -119,6 +123,7 @@ impl KafkaSource {
             && let Some(state) = self.queues.get_mut(commit.queue)
         {
             state.stored = Some(commit.watermark);
+            self.recreations.on_commit_stored(commit.queue);
         }
         let result = result.map_err(|reason| {
             SourceError::retryable(format!(

@@ -11,15 +11,17 @@
 //! partition (it counts the end as a message) and lags behind a read that is under way, so each
 //! answer is preceded by a seek of the queues that stay to where they were really read to.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use keylane_source::{Position, QueueId, SourceError, SourceEvent};
+use keylane_source::{QueueId, SourceError, SourceEvent};
 
 use super::outputs::Outgoing;
-use super::queues::{Phase, Queue};
-use super::requests::SEEK_TIMEOUT;
+use super::queues::Phase;
 use super::{KafkaSource, Topics};
-use crate::native::{Code, Partition};
+use crate::native::Partition;
+
+/// Added to the engine's time, so that the engine's own timeout comes first.
+const REVOKE_MARGIN: Duration = Duration::from_secs(1);
 
 /// A revoke under way.
 #[derive(Debug)]
@@ -28,6 +30,7 @@ pub(super) struct Revoke {
     taken: Vec<QueueId>,
     /// What the engine has not released yet.
     waiting: Vec<QueueId>,
+    started: Instant,
     pub(super) deadline: Instant,
 }
 
@@ -63,6 +66,7 @@ impl KafkaSource {
         self.wake_fetchers();
         let asked: Vec<_> =
             queues.into_iter().map(|queue| (queue, self.queues.insert(queue))).collect();
+        self.reach.set_assigned(self.queues.iter().map(|(queue, _)| queue.topic()));
         if !asked.is_empty() {
             self.ask_committed(asked, true);
         }
@@ -89,7 +93,22 @@ impl KafkaSource {
             }
         }
         let deadline = now + self.options.revoke_bound;
-        self.revoke = Some(Revoke { taken, waiting, deadline });
+        self.revoke = Some(Revoke { taken, waiting, started: now, deadline });
+    }
+
+    /// Extends the running revoke as far as the group's timeouts or `revoke_bound` allow.
+    pub(super) fn grant_revoke_time(&mut self, wanted: Duration) -> Duration {
+        let Some(revoke) = &mut self.revoke else { return wanted };
+        let bound = wanted.saturating_add(REVOKE_MARGIN).min(self.options.revoke_max);
+        revoke.deadline = revoke.deadline.max(revoke.started + bound);
+        if bound < wanted && !std::mem::replace(&mut self.has_warned_of_revoke, true) {
+            log::warn!(
+                "kafka group {}: revoke_timeout and the last commit need {wanted:?}, but a rebalance \
+                 waits only {bound:?}; raise session.timeout.ms, max.poll.interval.ms or revoke_bound",
+                self.options.group
+            );
+        }
+        wanted.min(revoke.deadline.saturating_duration_since(Instant::now()))
     }
 
     /// Ends the revoke once the engine has released everything, or may not be waited for.
@@ -157,18 +176,12 @@ impl KafkaSource {
 
     /// Moves every queue that stays to where it was read to: see above.
     fn hold_positions(&mut self) {
-        let read = |(queue, state): (QueueId, &Queue)| {
-            let running = state.started && !state.broken && state.seek.is_none();
-            let read = state.read.filter(|_| running && state.phase == Phase::Open);
-            Some((queue, read?.to_i64()))
-        };
-        let moves: Vec<_> = self.queues.iter().filter_map(read).collect();
-        if moves.is_empty() {
-            return;
-        }
-        // Where it fails the queue is not being fetched, and a new assignment says where it starts.
-        if let Err(code) = self.client.seek(&moves, SEEK_TIMEOUT) {
-            log::warn!("kafka group {}: hold positions: {code}", self.options.group);
+        let fetching = self.queues.iter().filter(|(_, state)| state.is_fetching());
+        let moves: Vec<_> = fetching.map(|(queue, state)| (queue, state.resume_at())).collect();
+        for ((queue, _), result) in moves.iter().zip(self.seek_now(&moves)) {
+            if result.is_err() {
+                self.refetch(*queue);
+            }
         }
     }
 
@@ -177,25 +190,6 @@ impl KafkaSource {
         let running = self.queues.iter().filter(|(_, state)| state.started && !state.paused);
         let queues = running.map(|(queue, _)| queue).collect();
         self.ask_ends(queues);
-    }
-
-    /// Starts a queue anew inside the assignment: what revives one that librdkafka has stopped. The
-    /// seek that follows completes it, since librdkafka ends the forwarding of what it stops.
-    pub(super) fn reassign(&mut self, queue: QueueId, to: Position) -> Result<(), Code> {
-        if self.client.is_incremental() {
-            self.client.unassign(&[queue])?;
-            return self.client.assign(&[(queue, to.to_i64())]);
-        }
-        // Eager: only the whole assignment can be given. The others go on where they were read to.
-        let others = self.queues.iter().filter(|(other, _)| *other != queue);
-        let mut all: Vec<_> = others.map(|(other, state)| (other, state.resume_at())).collect();
-        all.push((queue, to));
-        let offsets: Vec<_> = all.iter().map(|(queue, to)| (*queue, to.to_i64())).collect();
-        self.client.assign(&offsets)?;
-        for (other, at) in all {
-            self.follow_with_seek(other, at);
-        }
-        Ok(())
     }
 }
 

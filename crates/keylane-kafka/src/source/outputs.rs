@@ -1,14 +1,15 @@
-//! Commits that store outputs too: one transaction at a time, with all that have come since the last.
+//! Commits that store outputs too: one transaction at a time, with as many waiting commits as fit.
 
+use std::sync::Arc;
 use std::time::Instant;
 
-use keylane_source::{Commit, Output, Watermark};
+use keylane_source::{Commit, Output, OutputCheck, Watermark};
 
 use super::KafkaSource;
 use super::commits::{AGAIN_AFTER, Pending};
 use super::requests::Request;
 use crate::native::Partition;
-use crate::transactions::{Job, Stored, Transactions};
+use crate::transactions::{Job, Part, Stored, Transactions};
 
 /// What the source keeps of its transactions.
 #[derive(Debug)]
@@ -40,10 +41,10 @@ enum Outcome {
 impl Outcome {
     fn of(commit: &Commit, found: &Partition, before: Option<Watermark>) -> Self {
         match Watermark::from_i64(found.offset) {
-            stored if stored < before => Self::Older,
             Some(stored) if stored == commit.watermark && found.metadata == commit.metadata => {
                 Self::Committed
             }
+            stored if stored < before => Self::Older,
             _ => Self::Aborted,
         }
     }
@@ -75,6 +76,14 @@ impl keylane_source::Transactions for KafkaSource {
         self.outgoing.as_ref().map_or(0, |outgoing| outgoing.output_max)
     }
 
+    fn commit_bytes_max(&mut self) -> usize {
+        self.outgoing.as_ref().map_or(usize::MAX, |outgoing| outgoing.thread.bytes_max())
+    }
+
+    fn output_check(&mut self) -> Option<Arc<dyn OutputCheck>> {
+        self.outgoing.as_ref().map(|outgoing| outgoing.thread.output_check())
+    }
+
     fn commit(&mut self, commit: Commit, outputs: Vec<Output>) {
         let pending = self.pending(commit);
         if let Some(outgoing) = &mut self.outgoing {
@@ -90,7 +99,13 @@ impl KafkaSource {
         if !outgoing.running.is_empty() || outgoing.waiting.is_empty() {
             return;
         }
-        let waiting = std::mem::take(&mut outgoing.waiting);
+        let (bytes_max, mut bytes) = (outgoing.thread.bytes_max(), 0);
+        let fitting = outgoing.waiting.iter().take_while(|(_, outputs)| {
+            bytes += outputs.iter().map(Output::size).sum::<usize>();
+            bytes <= bytes_max
+        });
+        let count = fitting.count().max(1);
+        let waiting: Vec<_> = outgoing.waiting.drain(..count).collect();
         let (ours, others): (Vec<_>, Vec<_>) =
             waiting.into_iter().partition(|(pending, _)| pending.is_ours(&self.queues));
         for (pending, _) in others {
@@ -103,9 +118,9 @@ impl KafkaSource {
         };
         let Some(outgoing) = &mut self.outgoing else { return };
         let job = |(pending, outputs): (Pending, Vec<Output>)| {
-            let commit = pending.commit.clone();
+            let (commit, leader_epoch) = (pending.commit.clone(), pending.leader_epoch);
             outgoing.running.push(pending);
-            (commit, outputs)
+            Part { commit, leader_epoch, outputs }
         };
         let commits = ours.into_iter().map(job).collect();
         outgoing.thread.begin(Job { group, commits });
@@ -179,7 +194,10 @@ impl KafkaSource {
                 }
             }
         }
-        self.ask_outcome(again);
+        if let (Some(outgoing), false) = (&mut self.outgoing, again.is_empty()) {
+            outgoing.unknown.append(&mut again);
+            self.commits_again_at.get_or_insert(now + AGAIN_AFTER);
+        }
     }
 
     pub(super) fn ask_outcomes_again(&mut self) {
@@ -204,7 +222,7 @@ mod tests {
         let outcome = |offset, metadata: &str, before: Option<u64>| {
             let (metadata, code) =
                 (metadata.to_owned(), RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR.into());
-            let found = Partition { queue, offset, metadata, code };
+            let found = Partition { queue, offset, metadata, leader_epoch: None, code };
             Outcome::of(&commit, &found, before.map(mark))
         };
         assert_eq!(outcome(7, "m", Some(5)), Outcome::Committed);

@@ -19,7 +19,10 @@
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 
-use keylane_source::{FetchLimits, Message, Position, QueueId, SeekTo, Watermark};
+use keylane_source::{FetchLimits, Message, Position, QueueId, ResetCause, SeekTo, Watermark};
+
+use super::leader_epochs::LeaderEpochs;
+use super::stalls::Progress;
 
 /// Tells one assignment of a queue from the next, for answers that come late.
 pub(crate) type Epoch = u64;
@@ -36,6 +39,29 @@ pub(crate) enum Phase {
     Released,
 }
 
+/// Why a partition accepts no more messages from librdkafka. A seek by the engine ends it.
+#[derive(Debug, Clone)]
+pub(crate) enum Halt {
+    /// A fetch failed, and is retried at the next tick.
+    Backoff,
+    /// librdkafka rejected the position; the partition's range is being looked up.
+    Checking(Suspected),
+    /// Records were deleted. The backlog is delivered before this is reported.
+    Draining(ResetCause),
+    /// A reset was reported.
+    Reported,
+}
+
+/// What to report if a rejected position turns out to be within the partition's range.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Suspected {
+    /// The log has grown past it since.
+    OutOfRange,
+    Truncated(Position),
+    /// The error was about another position, or about an unknown leader epoch.
+    Nothing,
+}
+
 #[derive(Debug)]
 pub(crate) struct Queue {
     pub(crate) epoch: Epoch,
@@ -46,6 +72,12 @@ pub(crate) struct Queue {
     pub(crate) started: bool,
     /// librdkafka has given up fetching (outside the range): a seek alone does not revive it.
     pub(crate) broken: bool,
+    pub(crate) refused_seeks: u32,
+    pub(crate) halt: Option<Halt>,
+    pub(crate) leader_epochs: LeaderEpochs,
+    pub(crate) progress: Progress,
+    /// The end that a lookup reported last.
+    pub(crate) end: Option<Position>,
     pub(crate) paused: bool,
     /// librdkafka fetches nothing until the backlog is empty and the queue is not paused.
     pub(crate) parked: bool,
@@ -91,6 +123,15 @@ impl Queues {
         self.all.iter().map(|(queue, state)| (*queue, state))
     }
 
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (QueueId, &mut Queue)> {
+        self.all.iter_mut().map(|(queue, state)| (*queue, state))
+    }
+
+    /// The queue, if it is open and still in this assignment.
+    pub(crate) fn current(&mut self, queue: QueueId, epoch: Epoch) -> Option<&mut Queue> {
+        self.get_mut(queue).filter(|state| state.epoch == epoch && state.is_open())
+    }
+
     /// A new assignment; whatever was left of an old one is forgotten.
     pub(crate) fn insert(&mut self, queue: QueueId) -> Epoch {
         self.remove(queue);
@@ -101,6 +142,11 @@ impl Queues {
             seek: None,
             started: false,
             broken: false,
+            refused_seeks: 0,
+            halt: None,
+            leader_epochs: LeaderEpochs::default(),
+            progress: Progress::default(),
+            end: None,
             paused: false,
             parked: false,
             moved_to: Position::ZERO,
@@ -124,7 +170,7 @@ impl Queues {
     /// Notes what was read. Dropped where the queue is not (or not any more) being read.
     pub(crate) fn read(&mut self, queue: QueueId, messages: Vec<Message>, end: Option<i64>) {
         let Some(state) = self.all.get_mut(&queue) else { return };
-        if state.phase != Phase::Open || !state.started || state.parked || state.seek.is_some() {
+        if !state.is_fetching() {
             return;
         }
         state.push(messages);
@@ -167,7 +213,9 @@ impl Queues {
     pub(crate) fn make_room(&mut self) -> Vec<QueueId> {
         let mut parked = Vec::new();
         for (queue, state) in &mut self.all {
-            if state.paused && !state.backlog.is_empty() {
+            // Messages before a gap cannot be fetched again.
+            let is_last_copy = matches!(state.halt, Some(Halt::Checking(_) | Halt::Draining(_)));
+            if state.paused && state.has_backlog() && !is_last_copy {
                 state.keep_half();
                 state.parked = true;
                 parked.push(*queue);
@@ -205,6 +253,26 @@ pub(crate) enum Room {
 }
 
 impl Queue {
+    pub(crate) fn is_open(&self) -> bool {
+        self.phase == Phase::Open
+    }
+
+    /// Whether what librdkafka delivers continues what was read.
+    pub(crate) fn is_fetching(&self) -> bool {
+        self.is_open() && self.started && !self.parked && self.seek.is_none() && self.halt.is_none()
+    }
+
+    /// Whether the engine waits for messages that have to come from the broker.
+    pub(crate) fn wants_messages(&self) -> bool {
+        let has_position =
+            (self.started || self.seek.is_some()) && !matches!(self.halt, Some(Halt::Reported));
+        self.is_open() && has_position && !self.paused && !self.has_backlog()
+    }
+
+    pub(crate) fn has_backlog(&self) -> bool {
+        !self.backlog.is_empty()
+    }
+
     fn may_give(&self) -> bool {
         let something = self.news || !self.backlog.is_empty();
         something && !self.paused && self.phase == Phase::Open
@@ -220,7 +288,7 @@ impl Queue {
         self.parked && !self.paused && self.backlog.is_empty()
     }
 
-    /// Drops the later half of the backlog; what stays pins no buffer of librdkafka's.
+    /// Drops the later half of the backlog; what stays pins no shared block.
     fn keep_half(&mut self) {
         let half = self.backlog.len().div_ceil(2);
         self.backlog = self.backlog.iter().take(half).map(Message::detach).collect();
@@ -287,137 +355,4 @@ impl Queue {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use keylane_source::Offset;
-
-    const ALL: FetchLimits = FetchLimits { messages: 1_000, bytes: 1 << 20 };
-
-    fn queue() -> QueueId {
-        QueueId::new("t", 0)
-    }
-
-    fn messages(offsets: std::ops::Range<u64>) -> Vec<Message> {
-        let one = |n| Message::new(queue(), Offset::new(n).unwrap()).with_payload("0123456789");
-        offsets.map(one).collect()
-    }
-
-    /// A queue that the engine has started.
-    fn started() -> Queues {
-        let mut queues = Queues::default();
-        queues.insert(queue());
-        let state = queues.get_mut(queue()).unwrap();
-        (state.phase, state.started) = (Phase::Open, true);
-        queues
-    }
-
-    fn given(queues: &mut Queues, limits: FetchLimits) -> Vec<(Vec<u64>, u64)> {
-        let mut all = Vec::new();
-        queues.give(limits, |_, portion| {
-            let offsets = portion.messages.iter().map(|m| m.offset().get()).collect();
-            all.push((offsets, portion.position.get()));
-        });
-        all
-    }
-
-    #[test]
-    fn portions_keep_to_the_limits_and_to_the_order() {
-        let mut queues = started();
-        queues.read(queue(), messages(0..5), Some(9));
-        let two = FetchLimits { messages: 2, bytes: 1_000 };
-        assert_eq!(given(&mut queues, two), [(vec![0, 1], 2)]);
-        queues.read(queue(), messages(9..10), None);
-        let fifteen_bytes = FetchLimits { messages: 9, bytes: 15 };
-        assert_eq!(given(&mut queues, fifteen_bytes), [(vec![2], 3)]);
-        let no_bytes = FetchLimits { messages: 9, bytes: 0 };
-        assert_eq!(given(&mut queues, no_bytes), [(vec![3], 4)]);
-        assert_eq!(given(&mut queues, ALL), [(vec![4, 9], 10)]);
-        assert_eq!(given(&mut queues, ALL), []);
-    }
-
-    #[test]
-    fn an_end_is_told_once_and_passes_trailing_holes() {
-        let mut queues = started();
-        queues.read(queue(), messages(0..1), Some(7));
-        assert_eq!(given(&mut queues, ALL), [(vec![0], 7)]);
-        queues.read(queue(), Vec::new(), Some(8));
-        assert_eq!(given(&mut queues, ALL), [(vec![], 8)]);
-        assert_eq!(given(&mut queues, ALL), []);
-        // An end that brings nothing new is not told.
-        queues.read(queue(), Vec::new(), Some(8));
-        assert_eq!(given(&mut queues, ALL), []);
-    }
-
-    #[test]
-    fn a_paused_queue_gives_nothing_and_loses_nothing() {
-        let mut queues = started();
-        queues.read(queue(), messages(0..2), None);
-        queues.get_mut(queue()).unwrap().paused = true;
-        assert_eq!(given(&mut queues, ALL), []);
-        queues.read(queue(), messages(2..3), None);
-        assert!(!queues.has_ready());
-        queues.get_mut(queue()).unwrap().paused = false;
-        queues.note_ready(queue());
-        assert_eq!(given(&mut queues, ALL), [(vec![0, 1, 2], 3)]);
-    }
-
-    #[test]
-    fn messages_are_read_while_a_queue_wants_them_and_the_others_keep_few() {
-        let (mut queues, other) = (started(), QueueId::new("t", 1));
-        let kept_max = 10 * (size_of::<Message>() + 10);
-        assert_eq!(queues.may_read(kept_max), Room::Free);
-        queues.get_mut(queue()).unwrap().paused = true;
-        assert_eq!(queues.may_read(kept_max), Room::NotWanted);
-        queues.insert(other);
-        queues.read(queue(), messages(0..9), None);
-        assert_eq!(queues.may_read(kept_max), Room::Free);
-        queues.read(queue(), messages(9..12), None);
-        assert_eq!(queues.may_read(kept_max), Room::Full);
-    }
-
-    #[test]
-    fn a_parked_queue_is_read_again_behind_what_it_keeps() {
-        let mut queues = started();
-        queues.read(queue(), messages(0..5), None);
-        queues.get_mut(queue()).unwrap().paused = true;
-        assert_eq!(queues.make_room(), [queue()]);
-        // What librdkafka had in front of the pause.
-        queues.read(queue(), messages(5..7), None);
-        let state = queues.get_mut(queue()).unwrap();
-        assert_eq!((state.resume_at().get(), state.is_hungry()), (3, false));
-        state.paused = false;
-        queues.note_ready(queue());
-        assert_eq!(given(&mut queues, ALL), [(vec![0, 1, 2], 3)]);
-        assert!(queues.get(queue()).unwrap().is_hungry());
-    }
-
-    #[test]
-    fn nothing_is_noted_before_the_seek_or_from_revoking_on() {
-        for (phase, started, seek) in [
-            (Phase::LookingUp, true, None),
-            (Phase::Open, false, None),
-            (Phase::Open, true, Some(SeekTo::Latest)),
-            (Phase::Revoking, true, None),
-            (Phase::Released, true, None),
-        ] {
-            let mut queues = Queues::default();
-            queues.insert(queue());
-            let state = queues.get_mut(queue()).unwrap();
-            (state.phase, state.started, state.seek) = (phase, started, seek);
-            queues.read(queue(), messages(0..2), Some(2));
-            assert!(!queues.has_ready(), "{phase:?} {started} {seek:?}");
-            assert_eq!(given(&mut queues, ALL), []);
-        }
-    }
-
-    #[test]
-    fn a_new_epoch_starts_empty() {
-        let mut queues = started();
-        let first = queues.get(queue()).unwrap().epoch;
-        queues.read(queue(), messages(0..2), None);
-        let second = queues.insert(queue());
-        assert_ne!(first, second);
-        assert!(!queues.has_ready());
-        assert_eq!(queues.get(queue()).unwrap().read, None);
-    }
-}
+mod tests;

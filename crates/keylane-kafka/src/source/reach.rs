@@ -6,7 +6,7 @@
 //! [`EVERY`], which costs a small request: an answer ends the trouble, none within [`PATIENCE`]
 //! begins it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use keylane_source::{SourceError, SourceStatus};
@@ -32,6 +32,8 @@ pub(super) struct Reach {
     servers: String,
     /// What is subscribed to by name.
     wanted: Vec<String>,
+    /// Those and the assigned topics, in the order in which they are requested.
+    watched: Vec<String>,
     /// The question under way.
     asked: Option<Tag>,
     /// When the next question is due.
@@ -44,7 +46,13 @@ pub(super) struct Reach {
     missing: BTreeMap<String, Code>,
     /// Why the group does not take us.
     refused: Option<String>,
+    /// Metadata responses since the last refusal.
+    since_refused: u32,
     joining: bool,
+    /// Metadata responses since the join started.
+    since_joining: u32,
+    /// The last error of the coordinator's connection during this join.
+    coordinator: Option<String>,
 }
 
 impl Reach {
@@ -58,6 +66,7 @@ impl Reach {
         Self {
             group: group.to_owned(),
             servers: servers.to_owned(),
+            watched: wanted.iter().copied().cloned().collect(),
             wanted: wanted.into_iter().cloned().collect(),
             asked: None,
             ask_at: None,
@@ -65,17 +74,29 @@ impl Reach {
             down: None,
             missing: BTreeMap::new(),
             refused: None,
+            since_refused: 0,
+            since_joining: 0,
+            coordinator: None,
             joining: matches!(topics, Topics::Subscribe(_)),
         }
     }
 
+    /// Adds the topics that a pattern has matched, whose leaders are needed too.
+    pub(super) fn set_assigned(&mut self, topics: impl Iterator<Item = &'static str>) {
+        let all: BTreeSet<_> = topics.map(str::to_owned).chain(self.wanted.clone()).collect();
+        if all.iter().any(|topic| !self.watched.contains(topic)) {
+            self.ask_at = None;
+        }
+        self.watched = all.into_iter().collect();
+    }
+
     /// The topics to ask for next: all in turn.
     pub(super) fn question(&mut self) -> Vec<String> {
-        if self.wanted.is_empty() {
+        if self.watched.is_empty() {
             return vec![ANY_TOPIC.to_owned()];
         }
-        let next = self.wanted[..self.wanted.len().min(AT_A_TIME)].to_vec();
-        self.wanted.rotate_left(next.len());
+        let next = self.watched[..self.watched.len().min(AT_A_TIME)].to_vec();
+        self.watched.rotate_left(next.len());
         next
     }
 
@@ -98,7 +119,13 @@ impl Reach {
         match result {
             Ok(topics) => {
                 (self.connection, self.down) = (None, None);
-                for Topic { name, partitions } in topics {
+                self.since_joining = self.since_joining.saturating_add(self.joining.into());
+                // No assignment will clear the error of a member that has its partitions.
+                self.since_refused = self.since_refused.saturating_add(1);
+                if !self.joining && self.since_refused > 2 {
+                    self.refused = None;
+                }
+                for Topic { name, partitions, .. } in topics {
                     match partitions {
                         Err(code) if self.wanted.contains(name) => {
                             self.missing.insert(name.clone(), *code);
@@ -122,19 +149,22 @@ impl Reach {
                 self.down = Some(text.to_owned());
             }
             self.connection = Some(text.to_owned());
+            if self.joining && text.contains("GroupCoordinator") {
+                self.coordinator = Some(text.to_owned());
+            }
         } else if code == Code::ALL_DOWN {
             let unknown = || format!("{}: {text}", self.servers);
             self.down = Some(self.connection.clone().unwrap_or_else(unknown));
             // Over as soon as one answers: it is asked at once.
             self.ask_at = None;
         } else if code != Code::UNKNOWN_TOPIC {
-            self.refused = Some(text.to_owned());
+            (self.refused, self.since_refused) = (Some(text.to_owned()), 0);
         }
     }
 
     /// The group has taken us: it gives us our queues, which may be none.
     pub(super) fn joined(&mut self) {
-        self.joining = false;
+        (self.joining, self.since_joining, self.coordinator) = (false, 0, None);
         self.refused = None;
     }
 
@@ -153,7 +183,9 @@ impl Reach {
             Some(format!("topic {name}: {code}"))
         };
         let trouble = self.down.clone().or_else(|| self.refused.clone()).or_else(missing);
-        match trouble {
+        // A slow join alone is normal: the group may be waiting for another member.
+        let join = self.coordinator.as_ref().filter(|_| self.since_joining > 2);
+        match trouble.or_else(|| join.map(|error| format!("cannot join: {error}"))) {
             Some(text) => {
                 let text = format!("kafka group {}: {text}", self.group);
                 SourceStatus::Trouble(SourceError::retryable(text))
@@ -182,7 +214,7 @@ mod tests {
     }
 
     fn topic(name: &str, partitions: Result<Vec<u32>, Code>) -> Topic {
-        Topic { name: name.to_owned(), partitions }
+        Topic { name: name.to_owned(), partitions, leaders: Vec::new(), brokers: Vec::new() }
     }
 
     #[test]
@@ -228,6 +260,33 @@ mod tests {
         assert_eq!(shown(&reach), "kafka group g: topic t: Broker: Unknown topic or partition");
         reach.asked(2, now);
         assert!(reach.answered(2, &Ok(vec![topic("t", Ok(vec![0]))])));
+        assert_eq!(shown(&reach), "Working");
+    }
+
+    #[test]
+    fn a_group_error_that_is_not_repeated_clears_without_a_rebalance() {
+        let mut reach = reach("t");
+        reach.joined();
+        reach.on_trouble(Code::UNKNOWN, "FindCoordinator failed");
+        for tag in 0..3 {
+            assert_eq!(shown(&reach), "kafka group g: FindCoordinator failed");
+            reach.asked(tag, Instant::now());
+            reach.answered(tag, &Ok(Vec::new()));
+        }
+        assert_eq!(shown(&reach), "Working");
+    }
+
+    #[test]
+    fn a_slow_join_is_trouble_only_if_the_coordinator_connection_fails() {
+        let mut reach = reach("t");
+        for tag in 0..3 {
+            reach.asked(tag, Instant::now());
+            reach.answered(tag, &Ok(Vec::new()));
+        }
+        assert_eq!(shown(&reach), "Joining");
+        reach.on_trouble(Code::TRANSPORT, "GroupCoordinator: h:2: refused");
+        assert_eq!(shown(&reach), "kafka group g: cannot join: GroupCoordinator: h:2: refused");
+        reach.joined();
         assert_eq!(shown(&reach), "Working");
     }
 

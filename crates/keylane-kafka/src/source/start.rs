@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use keylane_source::{Committed, QueueId, SeekTo, SourceError, SourceEvent, Watermark};
 
 use super::queues::{Epoch, Phase};
-use super::requests::{LOOK_UP_TIMEOUT, Request, number_of};
+use super::requests::{LOOK_UP_TIMEOUT, Request};
 use super::{KafkaSource, Topics};
 use crate::native::{Code, Partition, Topic, list_at};
 
@@ -42,8 +42,6 @@ enum Step {
     Committed(Vec<QueueId>),
     /// Where these begin.
     Places(Vec<QueueId>),
-    /// Where those end that have no message as young as the timestamp; the others are known.
-    Ends(Vec<(QueueId, i64)>),
     Stored(Vec<(QueueId, i64)>),
 }
 
@@ -100,13 +98,13 @@ impl KafkaSource {
                     partitions.into_iter().map(|index| QueueId::new(start.topic, index)).collect();
                 start.step = Step::Committed(all.clone());
                 let tag = self.note(Request::Start(start));
-                self.client.look_up_committed(&self.options.group, &all, LOOK_UP_TIMEOUT, tag);
+                self.look_up(&all, tag);
             }
             Err(text) => self.fail_start(&start, &text),
         }
     }
 
-    /// The answer to a question about offsets: committed ones, places or ends.
+    /// The answer to a question about offsets: committed ones, or places.
     pub(super) fn on_start_offsets(
         &mut self,
         mut start: Start,
@@ -116,7 +114,6 @@ impl KafkaSource {
         let step = std::mem::replace(&mut start.step, Step::Partitions);
         let asked = match &step {
             Step::Committed(all) | Step::Places(all) => all.clone(),
-            Step::Ends(places) => open(places),
             Step::Partitions | Step::Stored(_) => return,
         };
         let found = match offsets_of(&asked, result) {
@@ -125,16 +122,7 @@ impl KafkaSource {
         };
         match step {
             Step::Committed(_) => self.on_start_committed(start, &found, now),
-            Step::Places(_) if open(&found).is_empty() => self.store_start(start, found),
-            Step::Places(_) => {
-                let ends = open(&found).into_iter().map(|queue| (queue, number_of(SeekTo::Latest)));
-                start.step = Step::Ends(found);
-                self.ask_offsets(Request::Start(start), ends.collect());
-            }
-            Step::Ends(places) => {
-                let known = places.into_iter().filter(|(_, offset)| *offset >= 0);
-                self.store_start(start, known.chain(found).collect());
-            }
+            Step::Places(_) => self.store_start(start, found),
             Step::Partitions | Step::Stored(_) => {}
         }
     }
@@ -173,9 +161,9 @@ impl KafkaSource {
             let places = queues.into_iter().map(|queue| (queue, at.to_i64())).collect();
             return self.store_start(start, places);
         }
-        let asked = queues.iter().map(|queue| (*queue, number_of(to))).collect();
+        let asked = queues.iter().map(|queue| (*queue, to)).collect();
         start.step = Step::Places(queues);
-        self.ask_offsets(Request::Start(start), asked);
+        self.ask_offsets(Request::Start(start), asked, LOOK_UP_TIMEOUT);
     }
 
     fn store_start(&mut self, mut start: Start, places: Vec<(QueueId, i64)>) {
@@ -246,7 +234,7 @@ fn offsets_of(
 }
 
 fn unnamed() -> String {
-    "the answer does not name it".to_owned()
+    "the response omits it".to_owned()
 }
 
 /// `committed`: what the group has committed for each partition of the topic, negative for none.

@@ -2,16 +2,24 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
+use std::io::{Seek, SeekFrom, Write};
 use std::time::{Duration, Instant};
 
+use keylane::{Consumer, Outcome, listen};
 use keylane_kafka::{KafkaSource, Record};
 use keylane_source::{QueueId, ResetCause, SeekTo, Source};
 
+use crate::engine::until;
 use crate::member::{Member, commit, position};
+use crate::observed::{wait_for, wait_for_problem};
 use crate::real_broker::{Broker, restart};
 
 #[test]
 fn nothing_is_lost_when_the_broker_is_killed_and_comes_back() {
+    if std::env::var_os("KEYLANE_KAFKA_KILLS").is_none() {
+        println!("skipped: runs with KEYLANE_KAFKA_KILLS; engine::restart covers the same fault");
+        return;
+    }
     let Some(restart) = restart() else { return };
     let Some(broker) = Broker::with_topic("restart", 4, &[]) else { return };
     let (sent, until) = (6_000_u64, Duration::from_secs(300));
@@ -83,6 +91,13 @@ fn a_log_that_has_lost_its_end_is_read_on_from_where_it_ends_now() {
     let source = KafkaSource::builder(&broker.servers, &broker.topic);
     let mut member = Member::joined(source.assign([(&broker.topic, 0)]), 1);
     member.until("it is read", |m| m.count() == 1_000);
+    // A second group is offline during the truncation: only its commit has the leader epoch.
+    let offline = KafkaSource::builder(&broker.servers, format!("{}-offline", broker.topic));
+    let offline = offline.assign([(&broker.topic, 0)]);
+    let mut before = Member::new(offline.clone());
+    before.until("it is read", |m| m.count() == 1_000);
+    before.commit(commit(queue, 930, "")).unwrap();
+    before.close().unwrap();
     // What a machine loses with its power: writes that were acknowledged and not yet on the disk.
     assert!(segment.metadata().unwrap().len() > kept);
     segment.set_len(kept).unwrap();
@@ -96,5 +111,41 @@ fn a_log_that_has_lost_its_end_is_read_on_from_where_it_ends_now() {
     broker.fill(0, 900..950);
     member.until("the others are read", |m| m.count() == 1_050);
     assert_eq!(member.offsets(queue)[1_000..], (900..950).collect::<Vec<_>>());
+    // A successful commit shows that the coordinator has loaded its offsets.
+    until("commits work", || member.commit(commit(queue, 950, "")).map_err(|e| e.to_string()));
     member.close().unwrap();
+    let mut after = Member::new(offline);
+    after.until("it resumes", |m| !m.resets.is_empty() || m.count() > 0);
+    let detected =
+        matches!(after.resets[..], [(_, ResetCause::Truncated { to })] if to.get() == 900);
+    assert!(detected, "{:?}, offsets {:?}", after.resets, after.offsets(queue));
+}
+
+#[test]
+fn a_corrupt_batch_stalls_its_partition_visibly_until_it_is_repaired() {
+    let Ok(data) = std::env::var("KEYLANE_KAFKA_DATA") else {
+        println!("skipped: needs KEYLANE_KAFKA_DATA, a folder");
+        return;
+    };
+    let Some(broker) = Broker::with_topic("corrupt", 1, &[]) else { return };
+    broker.fill(0, 0..100);
+    broker.fill(0, 100..200);
+    let segment = format!("{data}/{}-0/00000000000000000000.log", broker.topic);
+    let mut segment = File::options().write(true).open(segment).unwrap();
+    // The last digit of the payload "199", before the record's header count.
+    let digit = segment.metadata().unwrap().len() - 2;
+    broker.fill(0, 200..300);
+    let mut write = |byte| {
+        segment.seek(SeekFrom::Start(digit)).unwrap();
+        segment.write_all(&[byte]).unwrap();
+    };
+    write(b'x');
+    let source = KafkaSource::builder(&broker.servers, &broker.topic).set("check.crcs", "true");
+    let builder = Consumer::builder(source.assign([(&broker.topic, 0)]).build().unwrap());
+    let consumer = builder.start(listen::each(|_, _| Ok(Outcome::Done))).unwrap();
+    wait_for_problem(&consumer, &[&broker.queue(0).to_string(), &broker.servers, "CRC32C"]);
+    assert!(consumer.metrics().succeeded < 200);
+    write(b'9');
+    wait_for("it recovers", || consumer.metrics().succeeded >= 300 && consumer.health().is_well());
+    assert_eq!(consumer.metrics().succeeded, 300);
 }

@@ -155,3 +155,20 @@ fn a_close_waits_for_the_last_commit_and_tells_its_result() {
     let next = Member::joined(cluster.source(), 1);
     assert_at(&next.owned[&queue(0)], 5, "last");
 }
+
+#[test]
+fn the_lookup_of_an_unknown_outcome_backs_off_at_either_isolation_level() {
+    for level in ["read_committed", "read_uncommitted"] {
+        let cluster = Cluster::new(1);
+        let source = cluster.assigned(1).set("isolation.level", level);
+        let mut member =
+            Member::joined(source.outputs(KafkaProducer::builder(cluster.servers()), "id"), 1);
+        member.commit(commit(queue(0), 3, "m")).unwrap();
+        cluster.fail(RDKafkaApiKey::EndTxn, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN]);
+        let refused = RDKafkaRespErr::RD_KAFKA_RESP_ERR_GROUP_AUTHORIZATION_FAILED;
+        cluster.fail(RDKafkaApiKey::OffsetFetch, &[refused; 25]);
+        let start = std::time::Instant::now();
+        member.commit_with(commit(queue(0), 3, "m"), vec![Output::to("t")]).unwrap();
+        assert!(start.elapsed() >= Duration::from_secs(2), "25 retries without backoff");
+    }
+}

@@ -12,6 +12,7 @@ use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
 use crate::cluster::Cluster;
 use crate::member::Member;
+use crate::observed::warnings;
 use crate::real_broker::Broker;
 
 /// Where an Ack's result can be waited for.
@@ -233,4 +234,33 @@ fn a_producer_that_cannot_work_is_rejected() {
     assert!(text(builder().set("no.such.thing", "1")).contains("no.such.thing"));
     assert!(text(KafkaProducer::builder("")).contains("list of servers is empty"));
     assert!(KafkaSource::builder("", "g").subscribe(["t"]).build().is_err());
+}
+
+#[test]
+fn old_messages_that_keep_their_timestamp_raise_one_warning() {
+    let cluster = Cluster::new(1);
+    assert!(warnings("old-letters").is_empty());
+    let mut sink = KafkaDeadLetters::new(cluster.producer(), "old-letters");
+    for _ in 0..2 {
+        let answer = Arc::new(Answer::default());
+        sink.send(letter(), answer.ack());
+        answer.wait().unwrap();
+    }
+    let warned = warnings("old-letters");
+    assert!(matches!(&warned[..], [one] if one.contains("fresh_timestamp")), "{warned:?}");
+}
+
+#[test]
+fn a_fresh_timestamp_moves_the_original_into_a_header() {
+    let cluster = Cluster::new(1);
+    let mut sink = KafkaDeadLetters::new(cluster.producer(), "t").fresh_timestamp(true);
+    let before = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis();
+    let answer = Arc::new(Answer::default());
+    sink.send(letter(), answer.ack());
+    answer.wait().unwrap();
+    let mut member = Member::new(cluster.assigned(1));
+    member.until("the letter is read", |m| m.count() == 1);
+    let stored = member.messages.values().flatten().next().unwrap();
+    assert!(stored.timestamp_ms() >= i64::try_from(before).ok());
+    assert_eq!(stored.headers().get("keylane-origin-timestamp"), Some(Some(&b"1700000000000"[..])));
 }

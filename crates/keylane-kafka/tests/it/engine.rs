@@ -5,9 +5,11 @@
 //! | file | what happens under load |
 //! | --- | --- |
 //! | `expiry.rs` | nothing, for longer than the broker keeps a commit |
+//! | `limits.rs` | long calls in a rebalance, a producer quota, oversized dead letters |
 //! | `outputs.rs` | members are killed, producers fenced, while listeners produce messages |
 //! | `processes.rs` | members of a group join, leave and are killed, each a process |
 //! | `repeats.rs` | nothing: a member is stopped in a call, and others take over |
+//! | `resets.rs` | records are deleted, a topic is recreated |
 //! | `restart.rs` | the broker is killed and comes back |
 //! | `topics.rs` | partitions are added, offsets reset, transactions aborted, a topic is compacted |
 //! | `volume.rs` | a million keyed messages; a listener slower than the poll limit |
@@ -30,9 +32,11 @@ use rdkafka::{ClientConfig, TopicPartitionList};
 use crate::real_broker::{Broker, LOOKS_SOON};
 
 mod expiry;
+mod limits;
 mod outputs;
 mod processes;
 mod repeats;
+mod resets;
 mod restart;
 mod topics;
 mod volume;
@@ -208,7 +212,7 @@ fn answered<T>(ask: impl Fn() -> KafkaResult<T>) -> T {
 
 /// Looks until it has happened; fails with what was seen last.
 #[track_caller]
-fn until(what: &str, mut look: impl FnMut() -> Result<(), String>) {
+pub(crate) fn until(what: &str, mut look: impl FnMut() -> Result<(), String>) {
     let start = Instant::now();
     while let Err(seen) = look() {
         assert!(start.elapsed() < PATIENCE, "never happened: {what}; {seen}");

@@ -61,7 +61,7 @@ fn headers_are_left_out_where_nobody_wants_them() {
 }
 
 #[test]
-fn a_close_does_not_wait_for_messages_that_are_alive() {
+fn a_large_payload_owns_its_memory_and_outlives_the_source() {
     let cluster = Cluster::new(1);
     let producer = cluster.producer();
     let large = vec![7; 50_000];
@@ -72,7 +72,7 @@ fn a_close_does_not_wait_for_messages_that_are_alive() {
     let kept = member.messages.remove(&queue(0)).unwrap();
     member.close().unwrap();
     drop(member);
-    // The payload is librdkafka's still; another member gets the queue meanwhile.
+    assert!(kept[0].payload_bytes().unwrap().is_unique(), "it retains its fetch response");
     let mut next = Member::joined(cluster.source(), 1);
     next.until("the message is there again", |m| m.count() == 1);
     assert_eq!(kept[0].payload(), Some(&large[..]));

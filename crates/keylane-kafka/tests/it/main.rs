@@ -16,12 +16,14 @@ mod dead_letters;
 mod engine;
 mod fetch;
 mod groups;
+mod isolation;
 #[cfg(feature = "tls")]
 mod login;
 mod lookups;
 mod member;
 #[cfg(target_os = "linux")]
 mod memory;
+mod observed;
 mod real_broker;
 mod secrets;
 mod starts;

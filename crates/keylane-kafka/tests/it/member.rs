@@ -130,6 +130,9 @@ impl Member {
             SourceEvent::Reset { queue, cause } => self.resets.push((queue, cause)),
             SourceEvent::CommitResult { commit, result } => self.results.push((commit, result)),
             SourceEvent::QueueError { queue, error } => self.queue_errors.push((queue, error)),
+            SourceEvent::QueueStatus { queue, problem, .. } => {
+                self.queue_errors.extend(problem.map(|error| (queue, error)));
+            }
             SourceEvent::End { queue, end } => {
                 assert!(self.owned.contains_key(&queue), "an end before it was assigned");
                 self.ends.insert(queue, end);

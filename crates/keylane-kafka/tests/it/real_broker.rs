@@ -70,7 +70,7 @@ impl Broker {
         Some(broker)
     }
 
-    fn create(&self, topic: &str, partitions: i32, settings: &[(&str, &str)]) {
+    pub(crate) fn create(&self, topic: &str, partitions: i32, settings: &[(&str, &str)]) {
         let new = NewTopic::new(topic, partitions, TopicReplication::Fixed(1));
         let new = settings.iter().fold(new, |new, (name, value)| new.set(name, value));
         let made = block_on(self.admin.create_topics(&[new], &AdminOptions::new())).unwrap();
@@ -87,7 +87,7 @@ impl Broker {
             .set(LOOKS_SOON.0, LOOKS_SOON.1)
     }
 
-    fn queue(&self, index: u32) -> QueueId {
+    pub(crate) fn queue(&self, index: u32) -> QueueId {
         QueueId::new(&self.topic, index)
     }
 

@@ -1,0 +1,185 @@
+//! Offset and metadata lookups through the consumer's blocking calls, each on its own thread.
+//!
+//! librdkafka's admin API is asynchronous but unsuitable: it uses freed memory after a coordinator
+//! lookup times out, keeps a stale coordinator, and reports a failed leader as an offset.
+//!
+//! The blocking calls leave an entry unchanged if the response omits it. Entries are therefore marked
+//! before each call, and one that is still marked afterwards has failed.
+
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread::Builder;
+use std::time::{Duration, Instant};
+
+use keylane_source::{QueueId, SeekTo};
+use rdkafka::types::RDKafkaRespErr;
+
+use super::event::{partitions, raw};
+use super::list::{entries, list_at, list_of, set_leader_epochs};
+use super::{Client, Code, Handle, Partition, Tag, Topic, millis, topics};
+
+/// The timestamps that stand for the start and the end of a log in `ListOffsets`.
+const BEGIN: i64 = -2;
+const END: i64 = -1;
+/// The offset that `ListOffsets` returns if no message is as recent as the timestamp.
+const NO_MATCH: i64 = -1;
+/// A leader epoch that no response contains.
+const UNANSWERED: i32 = i32::MIN;
+/// How often one lookup is bisected to isolate partitions that fail it.
+const SPLITS_MAX: u32 = 12;
+
+/// The result of a lookup.
+#[derive(Debug)]
+pub(crate) enum Reply {
+    Topics(Result<Vec<Topic>, Code>),
+    /// A negative offset without an error means that nothing is committed.
+    Committed(Result<Vec<Partition>, Code>),
+    /// Every entry without an error has a real offset.
+    Offsets(Result<Vec<Partition>, Code>),
+}
+
+pub(super) struct Lookups {
+    sender: Sender<(Tag, Reply)>,
+    replies: Receiver<(Tag, Reply)>,
+}
+
+impl Default for Lookups {
+    fn default() -> Self {
+        let (sender, replies) = channel();
+        Self { sender, replies }
+    }
+}
+
+impl Client {
+    /// Looks up the group's offsets. With `read_committed`, an open transaction fails its partitions.
+    pub(crate) fn look_up_committed(&self, queues: Vec<QueueId>, timeout: Duration, tag: Tag) {
+        self.spawn(tag, Reply::Committed, move |client| committed(client, &queues, timeout));
+    }
+
+    /// Resolves starts, ends and timestamps to offsets. One unavailable leader fails the whole lookup.
+    pub(crate) fn look_up_offsets(
+        &self,
+        wanted: Vec<(QueueId, SeekTo)>,
+        timeout: Duration,
+        tag: Tag,
+    ) {
+        let deadline = Instant::now() + timeout;
+        self.spawn(tag, Reply::Offsets, move |client| Ok(resolve(client, &wanted, deadline)));
+    }
+
+    pub(crate) fn ask_topics(&self, names: Vec<String>, timeout: Duration, tag: Tag) {
+        self.spawn(tag, Reply::Topics, move |client| topics::ask(client, &names, timeout));
+    }
+
+    pub(crate) fn next_reply(&self) -> Option<(Tag, Reply)> {
+        self.lookups.replies.try_recv().ok()
+    }
+
+    fn spawn<T: 'static>(
+        &self,
+        tag: Tag,
+        reply: fn(Result<T, Code>) -> Reply,
+        call: impl FnOnce(&Handle) -> Result<T, Code> + Send + 'static,
+    ) {
+        let (client, sender) = (Arc::clone(&self.handle), self.lookups.sender.clone());
+        let run = move || {
+            // The source may be gone by now.
+            _ = sender.send((tag, reply(call(&client))));
+            client.signal.activity();
+        };
+        if Builder::new().name("kafka-lookup".to_owned()).spawn(run).is_err() {
+            let no_thread = RDKafkaRespErr::RD_KAFKA_RESP_ERR__CRIT_SYS_RESOURCE;
+            _ = self.lookups.sender.send((tag, reply(Err(no_thread.into()))));
+            self.handle.signal.activity();
+        }
+    }
+}
+
+fn committed(
+    client: &Handle,
+    queues: &[QueueId],
+    timeout: Duration,
+) -> Result<Vec<Partition>, Code> {
+    let mut list = list_of(queues);
+    for entry in entries(&mut list) {
+        entry.err = RDKafkaRespErr::RD_KAFKA_RESP_ERR__PARTIAL;
+    }
+    // SAFETY: client and list are alive; the request works on a copy, so a timeout is harmless.
+    unsafe { raw::rd_kafka_committed(client.raw.as_ptr(), list.ptr(), millis(timeout)) }
+        .accepted()?;
+    // SAFETY: the list is alive and not shared.
+    Ok(unsafe { partitions(list.ptr()) })
+}
+
+/// A timestamp without a match resolves to the end. The end is read first: read afterwards, it would
+/// skip messages that were produced between the two requests.
+fn resolve(client: &Handle, wanted: &[(QueueId, SeekTo)], deadline: Instant) -> Vec<Partition> {
+    let (mut bounds, mut times, mut splits) = (Vec::new(), Vec::new(), SPLITS_MAX);
+    for &(queue, to) in wanted {
+        match to {
+            SeekTo::Earliest => bounds.push((queue, BEGIN)),
+            SeekTo::Latest => bounds.push((queue, END)),
+            SeekTo::TimestampMs(timestamp) => {
+                bounds.push((queue, END));
+                times.push((queue, timestamp.max(0)));
+            }
+            _ => {} // Missing from the result, which fails it.
+        }
+    }
+    let mut found = bisect(client, &bounds, deadline, &mut splits);
+    for matched in bisect(client, &times, deadline, &mut splits) {
+        let is_past_end = matched.accepted().is_ok() && matched.offset == NO_MATCH;
+        if !is_past_end && let Some(end) = found.iter_mut().find(|end| end.queue == matched.queue) {
+            *end = matched;
+        }
+    }
+    for partition in found.iter_mut().filter(|one| one.accepted().is_ok() && one.offset < 0) {
+        partition.code = Code::MISSING;
+    }
+    found
+}
+
+/// librdkafka returns no result at all if the broker reports an error for any one partition.
+fn bisect(
+    client: &Handle,
+    wanted: &[(QueueId, i64)],
+    deadline: Instant,
+    splits: &mut u32,
+) -> Vec<Partition> {
+    match list_offsets(client, wanted, deadline) {
+        Ok(found) => found,
+        Err(code) if code.is_from_broker() && wanted.len() > 1 && *splits > 0 => {
+            *splits -= 1;
+            let halves = wanted.chunks(wanted.len().div_ceil(2));
+            halves.flat_map(|half| bisect(client, half, deadline, splits)).collect()
+        }
+        Err(code) => wanted.iter().map(|(queue, _)| Partition::failed(*queue, code)).collect(),
+    }
+}
+
+fn list_offsets(
+    client: &Handle,
+    wanted: &[(QueueId, i64)],
+    deadline: Instant,
+) -> Result<Vec<Partition>, Code> {
+    let timeout = millis(deadline.saturating_duration_since(Instant::now()));
+    if wanted.is_empty() {
+        return Ok(Vec::new());
+    } else if timeout == 0 {
+        return Err(Code::TIMED_OUT);
+    }
+    let mut list = list_at(wanted)?;
+    set_leader_epochs(&mut list, std::iter::repeat(Some(UNANSWERED)));
+    // SAFETY: client and list are alive; the requests work on copies, so a timeout is harmless.
+    let code = unsafe { raw::rd_kafka_offsets_for_times(client.raw.as_ptr(), list.ptr(), timeout) };
+    // That code means that no partition has a leader; each entry has the reason.
+    if code != Code::UNKNOWN_PARTITION {
+        code.accepted()?;
+    }
+    // SAFETY: the list is alive and not shared.
+    let mut found = unsafe { partitions(list.ptr()) };
+    for one in found.iter_mut().filter(|one| one.leader_epoch == Some(UNANSWERED)) {
+        one.code = one.accepted().err().unwrap_or(Code::MISSING);
+    }
+    Ok(found)
+}

@@ -1,0 +1,132 @@
+use super::*;
+use keylane_source::Offset;
+
+const ALL: FetchLimits = FetchLimits { messages: 1_000, bytes: 1 << 20 };
+
+fn queue() -> QueueId {
+    QueueId::new("t", 0)
+}
+
+fn messages(offsets: std::ops::Range<u64>) -> Vec<Message> {
+    let one = |n| Message::new(queue(), Offset::new(n).unwrap()).with_payload("0123456789");
+    offsets.map(one).collect()
+}
+
+/// A queue that the engine has started.
+fn started() -> Queues {
+    let mut queues = Queues::default();
+    queues.insert(queue());
+    let state = queues.get_mut(queue()).unwrap();
+    (state.phase, state.started) = (Phase::Open, true);
+    queues
+}
+
+fn given(queues: &mut Queues, limits: FetchLimits) -> Vec<(Vec<u64>, u64)> {
+    let mut all = Vec::new();
+    queues.give(limits, |_, portion| {
+        let offsets = portion.messages.iter().map(|m| m.offset().get()).collect();
+        all.push((offsets, portion.position.get()));
+    });
+    all
+}
+
+#[test]
+fn portions_keep_to_the_limits_and_to_the_order() {
+    let mut queues = started();
+    queues.read(queue(), messages(0..5), Some(9));
+    let two = FetchLimits { messages: 2, bytes: 1_000 };
+    assert_eq!(given(&mut queues, two), [(vec![0, 1], 2)]);
+    queues.read(queue(), messages(9..10), None);
+    let fifteen_bytes = FetchLimits { messages: 9, bytes: 15 };
+    assert_eq!(given(&mut queues, fifteen_bytes), [(vec![2], 3)]);
+    let no_bytes = FetchLimits { messages: 9, bytes: 0 };
+    assert_eq!(given(&mut queues, no_bytes), [(vec![3], 4)]);
+    assert_eq!(given(&mut queues, ALL), [(vec![4, 9], 10)]);
+    assert_eq!(given(&mut queues, ALL), []);
+}
+
+#[test]
+fn an_end_is_told_once_and_passes_trailing_holes() {
+    let mut queues = started();
+    queues.read(queue(), messages(0..1), Some(7));
+    assert_eq!(given(&mut queues, ALL), [(vec![0], 7)]);
+    queues.read(queue(), Vec::new(), Some(8));
+    assert_eq!(given(&mut queues, ALL), [(vec![], 8)]);
+    assert_eq!(given(&mut queues, ALL), []);
+    // An end that brings nothing new is not told.
+    queues.read(queue(), Vec::new(), Some(8));
+    assert_eq!(given(&mut queues, ALL), []);
+}
+
+#[test]
+fn a_paused_queue_gives_nothing_and_loses_nothing() {
+    let mut queues = started();
+    queues.read(queue(), messages(0..2), None);
+    queues.get_mut(queue()).unwrap().paused = true;
+    assert_eq!(given(&mut queues, ALL), []);
+    queues.read(queue(), messages(2..3), None);
+    assert!(!queues.has_ready());
+    queues.get_mut(queue()).unwrap().paused = false;
+    queues.note_ready(queue());
+    assert_eq!(given(&mut queues, ALL), [(vec![0, 1, 2], 3)]);
+}
+
+#[test]
+fn messages_are_read_while_a_queue_wants_them_and_the_others_keep_few() {
+    let (mut queues, other) = (started(), QueueId::new("t", 1));
+    let kept_max = 10 * (size_of::<Message>() + 10);
+    assert_eq!(queues.may_read(kept_max), Room::Free);
+    queues.get_mut(queue()).unwrap().paused = true;
+    assert_eq!(queues.may_read(kept_max), Room::NotWanted);
+    queues.insert(other);
+    queues.read(queue(), messages(0..9), None);
+    assert_eq!(queues.may_read(kept_max), Room::Free);
+    queues.read(queue(), messages(9..12), None);
+    assert_eq!(queues.may_read(kept_max), Room::Full);
+}
+
+#[test]
+fn a_parked_queue_is_read_again_behind_what_it_keeps() {
+    let mut queues = started();
+    queues.read(queue(), messages(0..5), None);
+    queues.get_mut(queue()).unwrap().paused = true;
+    assert_eq!(queues.make_room(), [queue()]);
+    // What librdkafka had in front of the pause.
+    queues.read(queue(), messages(5..7), None);
+    let state = queues.get_mut(queue()).unwrap();
+    assert_eq!((state.resume_at().get(), state.is_hungry()), (3, false));
+    state.paused = false;
+    queues.note_ready(queue());
+    assert_eq!(given(&mut queues, ALL), [(vec![0, 1, 2], 3)]);
+    assert!(queues.get(queue()).unwrap().is_hungry());
+}
+
+#[test]
+fn nothing_is_noted_before_the_seek_or_from_revoking_on() {
+    for (phase, started, seek) in [
+        (Phase::LookingUp, true, None),
+        (Phase::Open, false, None),
+        (Phase::Open, true, Some(SeekTo::Latest)),
+        (Phase::Revoking, true, None),
+        (Phase::Released, true, None),
+    ] {
+        let mut queues = Queues::default();
+        queues.insert(queue());
+        let state = queues.get_mut(queue()).unwrap();
+        (state.phase, state.started, state.seek) = (phase, started, seek);
+        queues.read(queue(), messages(0..2), Some(2));
+        assert!(!queues.has_ready(), "{phase:?} {started} {seek:?}");
+        assert_eq!(given(&mut queues, ALL), []);
+    }
+}
+
+#[test]
+fn a_new_epoch_starts_empty() {
+    let mut queues = started();
+    let first = queues.get(queue()).unwrap().epoch;
+    queues.read(queue(), messages(0..2), None);
+    let second = queues.insert(queue());
+    assert_ne!(first, second);
+    assert!(!queues.has_ready());
+    assert_eq!(queues.get(queue()).unwrap().read, None);
+}

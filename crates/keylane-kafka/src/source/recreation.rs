@@ -1,0 +1,104 @@
+//! Detects a topic that was deleted and created again.
+//!
+//! librdkafka adopts the new topic id and continues at the old offset. Its only sign of that is a line
+//! of the `metadata` debug log, queued before it fetches with the new id. The source drains the log
+//! between reading messages and delivering them, so none of the new topic precedes the reset. Polling
+//! the topic id could not guarantee that.
+
+use std::collections::{HashMap, HashSet};
+
+use keylane_source::{Offset, QueueId, ResetCause, Watermark};
+
+use super::KafkaSource;
+use super::queues::Phase;
+
+/// The id of a topic before its first metadata, and on brokers without topic ids.
+const NO_ID: &str = "AAAAAAAAAAAAAAAAAAAAAA";
+
+#[derive(Debug, Default)]
+pub(super) struct Recreations {
+    /// Brokers with stale metadata can make the id change back and forth.
+    seen_ids: HashSet<String>,
+    last_commits: HashMap<QueueId, Watermark>,
+    /// Offsets of a deleted topic. Commits name the topic, so the new one may have received them.
+    stale_commits: HashMap<QueueId, Watermark>,
+}
+
+impl Recreations {
+    /// Returns the topic that a log line reports as recreated.
+    fn on_log<'a>(&mut self, line: &'a str) -> Option<&'a str> {
+        let (before, ids) = line.split_once(" changed id from ")?;
+        let (topic, (old, new)) = (before.rsplit_once("Topic ")?.1, ids.split_once(" to ")?);
+        if old == NO_ID || new == NO_ID {
+            return None;
+        }
+        self.seen_ids.insert(old.to_owned());
+        if !self.seen_ids.insert(new.to_owned()) {
+            return None;
+        }
+        self.stale_commits.extend(self.last_commits.extract_if(|queue, _| queue.topic() == topic));
+        Some(topic)
+    }
+
+    pub(super) fn on_commit_sent(&mut self, queue: QueueId, watermark: Watermark) {
+        self.last_commits.insert(queue, watermark);
+    }
+
+    pub(super) fn on_commit_stored(&mut self, queue: QueueId) {
+        // The entry exists only once a commit was sent for the new topic.
+        if self.last_commits.contains_key(&queue) {
+            self.stale_commits.remove(&queue);
+        }
+    }
+
+    pub(super) fn is_stale(&self, queue: QueueId, committed: Watermark) -> bool {
+        self.stale_commits.get(&queue) == Some(&committed)
+    }
+}
+
+impl KafkaSource {
+    pub(super) fn detect_recreation(&mut self, log_line: &str) {
+        let Some(topic) = self.recreations.on_log(log_line) else { return };
+        let affected = self.queues.iter().filter(|(queue, state)| {
+            queue.topic() == topic && matches!(state.phase, Phase::Open | Phase::Revoking)
+        });
+        for queue in affected.map(|(queue, _)| queue).collect::<Vec<_>>() {
+            self.report_recreated(queue);
+        }
+    }
+
+    /// If the new topic has lost its first records already, the next fetch reports that gap.
+    pub(super) fn report_recreated(&mut self, queue: QueueId) {
+        self.report_reset(queue, ResetCause::Recreated { begin: Offset::ZERO });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn line(old: &str, new: &str) -> String {
+        format!("[thrd:main]: Topic t changed id from {old} to {new}")
+    }
+
+    #[test]
+    fn only_an_unseen_id_after_a_known_one_is_a_recreation() {
+        let mut recreations = Recreations::default();
+        let changes = [(NO_ID, "a"), ("a", "b"), ("b", "a"), ("a", "b"), ("b", NO_ID)];
+        let found = changes.map(|(old, new)| recreations.on_log(&line(old, new)) == Some("t"));
+        assert_eq!(found, [false, true, false, false, false]);
+    }
+
+    #[test]
+    fn a_commit_of_the_old_topic_is_stale_until_it_is_overwritten() {
+        let (mut recreations, queue) = (Recreations::default(), QueueId::new("t", 0));
+        let old = Watermark::new(500).unwrap();
+        recreations.on_commit_sent(queue, old);
+        recreations.on_log(&line("a", "b"));
+        recreations.on_commit_stored(queue);
+        assert!(recreations.is_stale(queue, old));
+        recreations.on_commit_sent(queue, old);
+        recreations.on_commit_stored(queue);
+        assert!(!recreations.is_stale(queue, old));
+    }
+}

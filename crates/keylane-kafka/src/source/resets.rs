@@ -1,0 +1,146 @@
+//! Fetch errors that halt a partition: a position out of range, log truncation, an unreadable batch.
+//!
+//! librdkafka's position is not trusted after any of them. The source drops what follows the error,
+//! and decides from the position that it has really read.
+
+use keylane_source::{Position, QueueId, ResetCause, SeekTo, SourceError, SourceEvent};
+
+use super::KafkaSource;
+use super::queues::{Epoch, Halt, Suspected};
+use super::requests::{LOOK_UP_TIMEOUT, Request, position_in};
+use crate::native::{Code, Partition, Trouble};
+
+/// A partition whose range is looked up: first its start, then its end.
+#[derive(Debug)]
+pub(super) struct Range {
+    queue: QueueId,
+    epoch: Epoch,
+    begin: Option<Position>,
+}
+
+impl KafkaSource {
+    /// Handles an error that came among a partition's messages.
+    pub(super) fn on_queue_trouble(&mut self, queue: QueueId, trouble: &Trouble) {
+        let Some(state) = self.queues.get_mut(queue) else { return };
+        // Even if the error is stale: librdkafka has stopped the fetcher.
+        state.broken |= trouble.code == Code::OFFSET_RESET;
+        if !state.is_fetching() {
+            return;
+        }
+        let position = state.resume_at();
+        if trouble.code != Code::OFFSET_RESET {
+            state.progress.on_fetch_error(&trouble.text);
+            if trouble.code.is_unreadable_batch() {
+                state.halt = Some(Halt::Backoff);
+                self.client.pause(&[queue], true);
+            }
+            let text = format!("fetch {queue} at {position}: {}", trouble.text);
+            let error = SourceError::retryable(text);
+            return self.told.push_back(SourceEvent::QueueError { queue, error });
+        }
+        log::debug!("kafka: {queue} at {position}: {}", trouble.text);
+        state.leader_epochs.clear();
+        let is_current = trouble.offset == position.to_i64();
+        let suspected = match truncated_to(&trouble.text).filter(|to| *to < position) {
+            Some(to) if state.read.is_some() => {
+                return self.report_reset(queue, ResetCause::Truncated { to });
+            }
+            // A committed offset past the end may also stem from a recreated topic.
+            Some(to) => Suspected::Truncated(to),
+            None if is_current && trouble.text.contains("out of range") => Suspected::OutOfRange,
+            None => Suspected::Nothing,
+        };
+        state.halt = Some(Halt::Checking(suspected));
+        self.ranges.push(Range { queue, epoch: state.epoch, begin: None });
+        self.signal.activity();
+    }
+
+    pub(super) fn send_ranges(&mut self) {
+        for ranges in self.leaders.group(std::mem::take(&mut self.ranges), |range| range.queue) {
+            let bound = |range: &Range| range.begin.map_or(SeekTo::Earliest, |_| SeekTo::Latest);
+            let wanted = ranges.iter().map(|range| (range.queue, bound(range))).collect();
+            self.ask_offsets(Request::Ranges(ranges), wanted, LOOK_UP_TIMEOUT);
+        }
+    }
+
+    pub(super) fn on_range(&mut self, range: Range, result: &Result<Vec<Partition>, String>) {
+        let queue = range.queue;
+        let Some(state) = self.queues.current(queue, range.epoch) else { return };
+        // The engine may have sought meanwhile.
+        let Some(Halt::Checking(suspected)) = state.halt else { return };
+        let (begin, end) = match (range.begin, position_in(result, queue)) {
+            (Some(begin), Ok(end)) => (begin, end),
+            (None, Ok(begin)) => return self.ranges.push(Range { begin: Some(begin), ..range }),
+            (_, Err(text)) => {
+                let error = SourceError::retryable(format!("look up the range of {queue}: {text}"));
+                self.told.push_back(SourceEvent::QueueError { queue, error });
+                self.ranges.push(Range { begin: None, ..range });
+                return self.retry_later();
+            }
+        };
+        let asked = state.resume_at();
+        let cause = ResetCause::OutOfRange { asked, begin, end };
+        match suspected {
+            _ if asked < begin && state.has_backlog() => state.halt = Some(Halt::Draining(cause)),
+            _ if asked < begin || asked > end => self.report_reset(queue, cause),
+            Suspected::OutOfRange => self.report_reset(queue, cause),
+            Suspected::Truncated(to) => self.report_reset(queue, ResetCause::Truncated { to }),
+            Suspected::Nothing => state.halt = Some(Halt::Backoff),
+        }
+    }
+
+    /// Reports a gap once the messages before it have been delivered.
+    pub(super) fn report_gap_if_drained(&mut self, queue: QueueId) {
+        let drained = self.queues.get(queue).filter(|state| !state.has_backlog());
+        if let Some(Halt::Draining(cause)) = drained.and_then(|state| state.halt.clone()) {
+            self.report_reset(queue, cause);
+        }
+    }
+
+    /// Delivers nothing more of the partition until the engine seeks.
+    pub(super) fn report_reset(&mut self, queue: QueueId, cause: ResetCause) {
+        let Some(state) = self.queues.get_mut(queue) else { return };
+        state.drop_backlog();
+        state.leader_epochs.clear();
+        (state.halt, state.seek) = (Some(Halt::Reported), None);
+        if !matches!(cause, ResetCause::OutOfRange { asked, begin, .. } if asked < begin) {
+            state.stored = None; // The next commit may be lower.
+        }
+        self.told.push_back(SourceEvent::Reset { queue, cause });
+    }
+
+    /// Ends the backoff of failed fetches.
+    pub(super) fn retry_fetches(&mut self) {
+        let mut due = Vec::new();
+        for (queue, state) in self.queues.iter_mut() {
+            if state.halt.take_if(|halt| matches!(halt, Halt::Backoff)).is_some() {
+                due.push(queue);
+            }
+        }
+        due.into_iter().for_each(|queue| self.refetch(queue));
+    }
+}
+
+/// Where a log ends that is known to have lost its end. librdkafka compares the epochs of the
+/// partition's leaders, and says what it has found in a sentence alone.
+fn truncated_to(text: &str) -> Option<Position> {
+    let (_, found) = text.split_once("log truncation detected at ")?;
+    let (_, end) = found.split_once("broker end offset is ")?;
+    Position::from_i64(end.split(' ').next()?.parse().ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_that_lost_its_end_is_told_from_one_that_lost_its_begin() {
+        let text = "Partition log truncation detected at offset 1000 (leader epoch 3): broker end \
+                    offset is 900 (offset leader epoch 2). Reset to INVALID.: Local: Partition log \
+                    truncation detected (broker 1)";
+        assert_eq!(truncated_to(text), Position::new(900));
+        let text = "fetch failed due to requested offset not available on the broker: Broker: \
+                    Offset out of range (broker 1)";
+        assert_eq!(truncated_to(text), None);
+    }
+}

@@ -1,0 +1,134 @@
+//! Carries out seeks: resolves them to offsets, restarts stopped fetchers, and retries refusals.
+
+use std::time::{Duration, Instant};
+
+use keylane_source::{Position, QueueId, SeekTo, SourceError, SourceEvent};
+
+use super::KafkaSource;
+use super::queues::Epoch;
+use super::requests::{LOOK_UP_TIMEOUT, RETRY_AFTER, Request};
+use crate::native::Code;
+
+/// How long librdkafka's main thread may take for a seek. After a timeout it still carries it out.
+const SEEK_TIMEOUT: Duration = Duration::from_millis(100);
+/// A fetcher that refuses this many seeks has stopped, and a pause has purged the error that said so.
+const REFUSALS_MAX: u32 = 100;
+
+impl KafkaSource {
+    /// Logical offsets are looked up here in batches. librdkafka would do it one partition at a time,
+    /// each behind a waiting fetch.
+    pub(super) fn send_seeks(&mut self, now: Instant) {
+        self.restart_stopped_fetchers();
+        let (mut moves, mut places) = (Vec::new(), Vec::new());
+        for queue in std::mem::take(&mut self.seeks) {
+            let Some(state) = self.queues.get(queue).filter(|state| state.is_open()) else {
+                continue;
+            };
+            match state.seek {
+                None => {}
+                Some(SeekTo::Position(_)) if state.broken => _ = self.seeks.insert(queue),
+                Some(SeekTo::Position(to)) => moves.push((queue, to)),
+                Some(to) => places.push((queue, state.epoch, to)),
+            }
+        }
+        self.move_queues(&moves);
+        for places in self.leaders.group(places, |(queue, ..)| *queue) {
+            let wanted = places.iter().map(|(queue, _, to)| (*queue, *to)).collect();
+            self.ask_offsets(Request::Places(places), wanted, LOOK_UP_TIMEOUT);
+        }
+        if !self.seeks.is_empty() {
+            self.retry_at = Some(now + RETRY_AFTER);
+        }
+    }
+
+    /// Only a new assignment restarts a fetcher. One serves all partitions, because the eager protocol
+    /// can only repeat the whole assignment. They stay paused until their seek.
+    fn restart_stopped_fetchers(&mut self) {
+        let is_stopped =
+            |queue: &QueueId| self.queues.get(*queue).is_some_and(|state| state.broken);
+        // During a revoke, librdkafka would take the assignment as the response to it.
+        if self.revoke.is_some() || !self.seeks.iter().any(is_stopped) {
+            return;
+        }
+        let is_incremental = self.client.is_incremental();
+        let affected = self.queues.iter().filter(|(_, state)| state.broken || !is_incremental);
+        let queues: Vec<_> = affected.map(|(queue, _)| queue).collect();
+        self.client.pause(&queues, true);
+        let offsets: Vec<_> = queues.iter().map(|queue| (*queue, 0)).collect();
+        let removed = if is_incremental { self.client.unassign(&queues) } else { Ok(()) };
+        let result = self.client.assign(&offsets).map_err(|code| removed.err().unwrap_or(code));
+        for queue in queues {
+            let Some(state) = self.queues.get_mut(queue) else { continue };
+            match result {
+                Ok(()) => (state.broken, state.refused_seeks) = (false, 0),
+                Err(code) => state.progress.on_fetch_error(&format!("restart the fetcher: {code}")),
+            }
+            if !state.parked {
+                self.refetch(queue);
+            }
+        }
+    }
+
+    fn move_queues(&mut self, moves: &[(QueueId, Position)]) {
+        let mut moved = Vec::new();
+        for (&(queue, to), result) in moves.iter().zip(self.seek_now(moves)) {
+            let Some(state) = self.queues.get_mut(queue) else { continue };
+            if let Err(code) = result {
+                // Its fetcher has not started yet, or has stopped.
+                state.refused_seeks += u32::from(code == Code::WRONG_STATE);
+                state.broken |= state.refused_seeks >= REFUSALS_MAX;
+                self.seeks.insert(queue);
+                continue;
+            }
+            (state.seek, state.started, state.moved_to) = (None, true, to);
+            (state.parked, state.refused_seeks) = (false, 0);
+            self.client.forward(queue, true);
+            moved.push(queue);
+        }
+        if !moved.is_empty() {
+            self.client.pause(&moved, false);
+            self.ask_ends(moved);
+        }
+    }
+
+    /// Seeks with leader epochs. Returns one result for each partition.
+    pub(super) fn seek_now(&self, moves: &[(QueueId, Position)]) -> Vec<Result<(), Code>> {
+        if moves.is_empty() {
+            return Vec::new();
+        }
+        let offsets: Vec<_> = moves.iter().map(|(queue, to)| (*queue, to.to_i64())).collect();
+        let epochs = moves.iter().map(|(queue, to)| self.queues.get(*queue)?.leader_epochs.at(*to));
+        let results = self.client.seek(&offsets, epochs, SEEK_TIMEOUT);
+        results.unwrap_or_else(|code| vec![Err(code); moves.len()])
+    }
+
+    /// Seeks a running partition to where it has been read, and keeps its backlog.
+    pub(super) fn refetch(&mut self, queue: QueueId) {
+        let Some(state) = self.queues.get_mut(queue) else { return };
+        if state.started && state.is_open() && state.seek.is_none() && state.halt.is_none() {
+            state.seek = Some(SeekTo::Position(state.resume_at()));
+            self.seeks.insert(queue);
+        }
+    }
+
+    pub(super) fn on_place(
+        &mut self,
+        (queue, epoch, to): (QueueId, Epoch, SeekTo),
+        found: Result<Position, String>,
+    ) {
+        // The engine may have sought elsewhere meanwhile.
+        let current = self.queues.current(queue, epoch).filter(|state| state.seek == Some(to));
+        let Some(state) = current else { return };
+        self.seeks.insert(queue);
+        match found {
+            Ok(position) => state.seek = Some(SeekTo::Position(position)),
+            Err(text) => {
+                let text = format!("look up {to:?} of {queue}: {text}");
+                state.progress.on_fetch_error(&text);
+                let error = SourceError::retryable(text);
+                self.told.push_back(SourceEvent::QueueError { queue, error });
+                self.retry_later();
+            }
+        }
+    }
+}

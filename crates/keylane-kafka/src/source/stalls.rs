@@ -1,0 +1,138 @@
+//! Detects partitions that make no progress.
+//!
+//! librdkafka retries most fetch failures silently, so a quiet partition may be idle or stalled. The
+//! source probes its leader for the end offset: the partition is healthy if it has been read to there.
+//! Time is counted in ticks, so a frozen process does not blame its brokers.
+
+use std::time::{Duration, Instant};
+
+use keylane_source::{Position, SourceError, SourceEvent};
+
+use super::KafkaSource;
+
+const TICK: Duration = Duration::from_secs(1);
+/// Ticks between two probes of a quiet partition.
+const PROBE_EVERY: u64 = 3;
+/// Ticks without progress after which a partition is stalled, and an unanswered probe is repeated.
+const STALLED_AFTER: u64 = 10;
+
+/// The progress of one partition. A state machine without clock or I/O.
+#[derive(Debug, Default)]
+pub(crate) struct Progress {
+    position: Option<Position>,
+    /// Ticks since it was last known to be healthy.
+    quiet: u64,
+    /// The value of `quiet` at the last probe.
+    probed_at: u64,
+    is_probing: bool,
+    /// The root cause if there is one; otherwise `probe_error` is reported.
+    fetch_error: Option<String>,
+    probe_error: Option<String>,
+    reported: Option<String>,
+}
+
+impl Progress {
+    pub(super) fn on_fetch_error(&mut self, text: &str) {
+        self.fetch_error = Some(text.to_owned());
+    }
+
+    /// Records the result of a probe: whether the partition has been read to its end.
+    pub(super) fn on_probe(&mut self, is_at_end: Result<bool, String>) {
+        self.is_probing = false;
+        self.probe_error = Some(match is_at_end {
+            Ok(true) => return self.set_healthy(self.position),
+            Ok(false) => "timed out waiting for messages that the broker has".to_owned(),
+            Err(error) => error,
+        });
+    }
+
+    fn set_healthy(&mut self, position: Option<Position>) {
+        *self = Self { position, reported: self.reported.take(), ..Self::default() };
+    }
+
+    /// Returns whether to send a probe.
+    fn tick(&mut self, wants_messages: bool, position: Option<Position>) -> bool {
+        if !wants_messages || position != self.position {
+            self.set_healthy(position);
+            return false;
+        }
+        self.quiet += 1;
+        let interval = if self.is_probing { STALLED_AFTER } else { PROBE_EVERY };
+        let is_due = self.quiet >= self.probed_at + interval;
+        if is_due {
+            (self.probed_at, self.is_probing) = (self.quiet, true);
+        }
+        is_due
+    }
+
+    /// Updates `reported`, and returns whether it has changed.
+    fn update_report(&mut self, stalled_after: u64) -> bool {
+        let cause = self.fetch_error.as_deref().or(self.probe_error.as_deref());
+        let cause = (self.quiet >= stalled_after).then(|| cause.unwrap_or("requests timed out"));
+        let has_changed = cause != self.reported.as_deref();
+        self.reported = cause.map(str::to_owned);
+        has_changed
+    }
+}
+
+impl KafkaSource {
+    /// Once per tick: retries failed fetches, probes quiet partitions and reports changes.
+    pub(super) fn check_progress(&mut self, now: Instant) {
+        if now < self.next_tick {
+            return;
+        }
+        self.next_tick = now + TICK;
+        self.retry_fetches();
+        // A probe waits behind the fetch on its connection.
+        let stalled_after = STALLED_AFTER + 2 * self.options.fetch_wait.as_secs();
+        let mut probes = Vec::new();
+        for (queue, state) in self.queues.iter_mut() {
+            // librdkafka fetches nothing during a revoke.
+            let wants_messages = state.wants_messages() && self.revoke.is_none();
+            if state.progress.tick(wants_messages, state.read) {
+                probes.push(queue);
+            }
+            if state.is_open() && state.progress.update_report(stalled_after) {
+                let cause = state.progress.reported.as_deref();
+                let text = cause.map(|cause| self.leaders.describe_stall(queue, cause, now));
+                let problem = text.map(SourceError::retryable);
+                self.told.push_back(SourceEvent::queue_status(queue, problem));
+            }
+        }
+        self.ask_ends(probes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs 30 ticks, and returns those at which the report changed.
+    fn changes(progress: &mut Progress, wanted: bool, is_at_end: Option<bool>) -> Vec<u64> {
+        let tick = |_: &u64| {
+            if let (true, Some(is_at_end)) = (progress.tick(wanted, None), is_at_end) {
+                progress.on_probe(Ok(is_at_end));
+            }
+            progress.update_report(STALLED_AFTER)
+        };
+        (1..=30).filter(tick).collect()
+    }
+
+    #[test]
+    fn idle_and_paused_partitions_are_healthy() {
+        assert!(changes(&mut Progress::default(), true, Some(true)).is_empty());
+        assert!(changes(&mut Progress::default(), false, None).is_empty());
+    }
+
+    #[test]
+    fn a_stall_is_reported_once_with_its_root_cause_and_clears() {
+        for probe in [None, Some(false)] {
+            let mut progress = Progress::default();
+            progress.on_fetch_error("corrupt");
+            assert_eq!(changes(&mut progress, true, probe), [10]);
+            assert_eq!(progress.reported.as_deref(), Some("corrupt"));
+            assert_eq!(changes(&mut progress, true, Some(true)), [3]);
+            assert_eq!(progress.reported, None);
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Verifies the topics and partitions of outputs before they enter a transaction.
+//!
+//! librdkafka would hold an output for a missing topic until the transaction times out, together with
+//! all other outputs. Here only its own commit fails. Once the destination has been missing for
+//! [`GRACE`], the engine's check rejects it too, and only the messages that write to it fail.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use keylane_source::{Output, OutputCheck};
+use parking_lot::RwLock;
+
+use crate::native::Code;
+use crate::producer::KafkaProducer;
+
+/// How long the first commit waits for a topic that the broker may be creating automatically.
+const CREATION_WAIT: Duration = Duration::from_secs(1);
+/// How long metadata may take to reach every broker.
+const GRACE: Duration = Duration::from_secs(5);
+pub(super) const RECHECK_EVERY: Duration = Duration::from_millis(500);
+const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A topic's number of partitions, or why it cannot be written to.
+type Partitions = Result<u32, Code>;
+
+/// The topics against which the engine checks outputs.
+#[derive(Debug, Default)]
+pub(crate) struct Rejections(RwLock<HashMap<String, Partitions>>);
+
+impl OutputCheck for Rejections {
+    fn check(&self, output: &Output) -> Result<(), String> {
+        check_name(output.topic())?;
+        self.0.read().get(output.topic()).map_or(Ok(()), |found| check(output, *found))
+    }
+}
+
+/// A topic that is missing or lacks a partition.
+struct Suspect {
+    /// The highest partition that an output has named.
+    partition: u32,
+    since: Instant,
+    checked_at: Instant,
+}
+
+#[derive(Default)]
+pub(super) struct Destinations {
+    known: HashMap<String, Partitions>,
+    suspects: HashMap<String, Suspect>,
+    pub(super) rejections: Arc<Rejections>,
+}
+
+impl Destinations {
+    /// Without a metadata response the outputs pass, and the transaction reports the outage.
+    pub(super) fn verify(
+        &mut self,
+        producer: &KafkaProducer,
+        outputs: &[Output],
+    ) -> Result<(), String> {
+        for output in outputs {
+            let (topic, partition) = (output.topic(), output.partition().unwrap_or(0));
+            let cached = self.known.get(topic).map(|found| check(output, *found));
+            match (cached, self.suspects.get_mut(topic)) {
+                (Some(Ok(())), _) => continue,
+                (Some(error), Some(suspect)) => {
+                    suspect.partition = suspect.partition.max(partition);
+                    return error;
+                }
+                _ => check_name(topic)?,
+            }
+            let since = Instant::now();
+            let Some(found) = await_topic(producer, topic, since) else { return Ok(()) };
+            self.known.insert(topic.to_owned(), found);
+            if let Err(error) = check(output, found) {
+                let suspect = Suspect { partition, since, checked_at: since };
+                self.suspects.insert(topic.to_owned(), suspect);
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// After a failed output, any topic may have been deleted.
+    pub(super) fn forget_verified(&mut self) {
+        self.known.retain(|topic, _| self.suspects.contains_key(topic));
+    }
+
+    /// Checks the suspect that has waited longest.
+    pub(super) fn recheck(&mut self, producer: &KafkaProducer) {
+        let due =
+            self.suspects.iter_mut().filter(|(_, it)| it.checked_at.elapsed() >= RECHECK_EVERY);
+        let Some((topic, suspect)) = due.min_by_key(|(_, it)| it.checked_at) else { return };
+        let found = producer.partition_count(topic, METADATA_TIMEOUT);
+        suspect.checked_at = Instant::now();
+        let (topic, Some(found)) = (topic.clone(), found) else { return };
+        if found.is_ok_and(|count| suspect.partition < count) {
+            self.suspects.remove(&topic);
+            self.rejections.0.write().remove(&topic);
+        } else if suspect.since.elapsed() >= GRACE {
+            self.rejections.0.write().insert(topic.clone(), found);
+        }
+        self.known.insert(topic, found);
+    }
+}
+
+fn await_topic(producer: &KafkaProducer, topic: &str, since: Instant) -> Option<Partitions> {
+    loop {
+        let found = producer.partition_count(topic, METADATA_TIMEOUT)?;
+        if found != Err(Code::UNKNOWN_TOPIC) || since.elapsed() >= CREATION_WAIT {
+            return Some(found);
+        }
+        std::thread::sleep(CREATION_WAIT / 10);
+    }
+}
+
+fn check(output: &Output, found: Partitions) -> Result<(), String> {
+    let topic = output.topic();
+    match (found, output.partition()) {
+        (Err(code), _) => Err(format!("output topic {topic:?}: {code}")),
+        (Ok(count), Some(partition)) if partition >= count => {
+            Err(format!("output topic {topic:?} has no partition {partition}"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Rejects names that cannot be sent at all. The broker judges the rest.
+fn check_name(topic: &str) -> Result<(), String> {
+    if topic.is_empty() || topic.len() > 249 || topic.contains('\0') {
+        return Err(format!("output topic {topic:?} is not a valid name"));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_invalid_names_and_missing_partitions_are_rejected() {
+        let rejections = Rejections::default();
+        rejections.0.write().insert("two".to_owned(), Ok(2));
+        let check = |topic: &str, at| rejections.check(&Output::to(topic).with_partition(at));
+        assert_eq!((check("two", 1), check("other", 9)), (Ok(()), Ok(())));
+        assert_eq!(check("two", 2).unwrap_err(), "output topic \"two\" has no partition 2");
+        assert!(["", "a\0b", &"x".repeat(600)].iter().all(|name| check(name, 0).is_err()));
+    }
+}

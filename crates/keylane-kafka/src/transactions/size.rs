@@ -1,0 +1,39 @@
+//! Adapts the size of transactions so that each completes within `transaction.timeout.ms`.
+//!
+//! The limit grows slowly, because a quota admits a burst of about ten seconds before it throttles.
+
+use std::time::Duration;
+
+pub(super) const INITIAL: usize = 2 << 20;
+const MIN: usize = 16 << 10;
+const MAX: usize = 64 << 20;
+
+/// Returns the limit after a transaction of `bytes`, which may have failed.
+pub(super) fn next_limit(limit: usize, bytes: usize, took: Duration, timeout: Duration) -> usize {
+    let next = if took >= timeout {
+        limit.min(bytes) / 4
+    } else if took >= timeout / 2 {
+        limit.min(bytes) / 2
+    } else if took < timeout / 4 && bytes >= limit / 2 {
+        limit + bytes / 8
+    } else {
+        limit
+    };
+    next.clamp(MIN, MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_converges_to_what_the_rate_allows() {
+        let timeout = Duration::from_secs(10);
+        for rate in [20_000.0, 2e6, 2e7] {
+            let took = |bytes: usize| Duration::from_secs_f64(bytes as f64 / rate).min(timeout);
+            let limit =
+                (0..50).fold(INITIAL, |limit, _| next_limit(limit, limit, took(limit), timeout));
+            assert!((timeout / 4..timeout / 2).contains(&took(limit)), "{rate}: {limit}");
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Time and size limits: long calls in a rebalance, producer quotas, oversized dead letters.
+
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use keylane::{Consumer, Event, Outcome, Output, listen};
+use keylane_kafka::{KafkaDeadLetters, KafkaProducer, KafkaSource, KafkaSourceBuilder, Record};
+
+use super::{ANSWER, STOP, Stage};
+use crate::member::Member;
+use crate::observed::{Shared, events, wait_for, warnings};
+use crate::real_broker::Broker;
+
+/// Returns the events of a member whose only call continues for `call` into a rebalance.
+fn rebalance_during_call(stage: &Stage, source: KafkaSourceBuilder, call: Duration) -> Vec<Event> {
+    stage.broker.fill(0, 0..1);
+    let source = source.set("session.timeout.ms", "45000");
+    let (observer, events) = events();
+    let calls = Shared::default();
+    let (seen, started) = (Arc::clone(&events), Arc::clone(&calls));
+    let _first = Consumer::builder(source.clone().build().unwrap())
+        .shards(1)
+        .revoke_timeout(Duration::from_secs(30))
+        .observer(observer)
+        .start(listen::each(move |_, _| {
+            started.lock().push(());
+            let revoking = |event: &Event| matches!(event, Event::Revoking { .. });
+            wait_for("the rebalance", || seen.lock().iter().any(revoking));
+            std::thread::sleep(call);
+            Ok(Outcome::Done)
+        }))
+        .unwrap();
+    wait_for("the call starts", || !calls.lock().is_empty());
+    let _second = Member::new(source);
+    let ended = |event: &Event| matches!(event, Event::Revoked { .. } | Event::Lost { .. });
+    wait_for("the handover", || events.lock().iter().any(ended));
+    events.lock().clone()
+}
+
+#[test]
+fn a_rebalance_waits_for_calls_as_long_as_the_revoke_timeout() {
+    let Some(stage) = Stage::new("long-call", 1, &[]) else { return };
+    let events = rebalance_during_call(&stage, stage.broker.source(), Duration::from_secs(12));
+    let committed = |event: &Event| matches!(event, Event::Revoked { committed: Some(at), .. } if at.get() == 1);
+    assert!(events.iter().any(committed), "{events:?}");
+}
+
+#[test]
+fn a_call_that_outlasts_the_revoke_bound_is_reported() {
+    let Some(stage) = Stage::new("short-bound", 1, &[]) else { return };
+    let source = stage.broker.source().revoke_bound(Duration::from_secs(4));
+    let events = rebalance_during_call(&stage, source, Duration::from_secs(7));
+    assert!(events.iter().any(|event| matches!(event, Event::RevokeTimedOut { .. })), "{events:?}");
+}
+
+#[test]
+fn outputs_are_stored_under_a_producer_quota() {
+    let Some(stage) = Stage::new("quota", 1, &[]) else { return };
+    let Some(outputs) = Broker::with_topic("quota-outputs", 1, &[]) else { return };
+    let Some(jars) = std::env::var_os("KEYLANE_KAFKA_JARS") else {
+        println!("skipped: needs Kafka's own client, KEYLANE_KAFKA_JARS=folder/*");
+        return;
+    };
+    let (broker, topic) = (&stage.broker, outputs.topic.clone());
+    let program = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/engine/Quota.java");
+    let mut java = Command::new("java");
+    java.args(["-XX:TieredStopAtLevel=1", "-cp"]).arg(jars).arg(program);
+    let set = java.args([&broker.servers, &topic, "2097152"]).output().unwrap();
+    assert!(set.status.success(), "{}", String::from_utf8_lossy(&set.stderr));
+    broker.fill(0, 0..6_000);
+    let producer = KafkaProducer::builder(&broker.servers).set("client.id", &topic);
+    let source = KafkaSource::builder(&broker.servers, &broker.topic).assign([(&broker.topic, 0)]);
+    let start = std::time::Instant::now();
+    let consumer = Consumer::builder(source.outputs(producer, &topic).build().unwrap())
+        .start(listen::each(move |_, _| {
+            Ok(Outcome::DoneWith(vec![Output::to(&*topic).with_payload(vec![0; 10_000])]))
+        }))
+        .unwrap();
+    stage.until_committed(1);
+    let failures = consumer.metrics().commit_failures;
+    println!("60 MB at 2 MiB/s took {:?}, {failures} commits failed", start.elapsed());
+    consumer.stop(STOP).unwrap();
+    outputs.fill(0, 0..1);
+    let reader = KafkaSource::builder(&broker.servers, "reader").assign([(&outputs.topic, 0)]);
+    let mut reader = Member::new(reader);
+    reader.until("the message behind the outputs is read", |m| {
+        m.messages.values().flatten().next_back().is_some_and(|last| last.payload() == Some(b"0"))
+    });
+    assert_eq!(reader.count(), 6_000 + 1);
+}
+
+#[test]
+fn a_large_compressed_message_is_dead_lettered_whole_or_with_a_warning() {
+    for (codec, size, warned) in [("none", 0, 1), ("zstd", 1_500_000, 0)] {
+        let Some(stage) = Stage::new("compressed", 1, &[]) else { return };
+        let Some(retries) = Broker::with_topic("compressed-retry", 1, &[]) else { return };
+        let producer = |codec| {
+            KafkaProducer::builder(&retries.servers).set("compression.type", codec).build().unwrap()
+        };
+        let gzip = producer("gzip");
+        gzip.send(Record::to(&stage.broker.topic).payload(&vec![7; 1_500_000])).unwrap();
+        gzip.flush(ANSWER).unwrap();
+        let left_out = format!("{} without its payload", retries.topic);
+        assert!(warnings(&left_out).is_empty());
+        let sink = KafkaDeadLetters::new(producer(codec), &retries.topic).close_timeout(ANSWER);
+        let source = stage.broker.source().set("session.timeout.ms", "45000");
+        let consumer = Consumer::builder(source.build().unwrap())
+            .dead_letters(sink)
+            .start(listen::each(|_, _| Ok(Outcome::DeadLetter("retry later".into()))))
+            .unwrap();
+        let mut reader = Member::new(retries.source());
+        reader.until("the dead letter is read", |m| m.count() > 0);
+        consumer.stop(STOP).unwrap();
+        assert_eq!(reader.messages[&retries.queue(0)][0].payload().unwrap().len(), size);
+        assert_eq!(warnings(&left_out).len(), warned);
+    }
+}
