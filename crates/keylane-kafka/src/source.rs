@@ -233,6 +233,12 @@ impl KafkaSource {
                 Event::TokenWanted => self.client.refresh_token(),
                 Event::Log { level, facility, text } => {
                     self.detect_recreation(&text);
+                    // A connection that the broker closes is only logged, as a warning or a notice.
+                    if facility == "FAIL" && (4..=6).contains(&level) {
+                        let text = self.options.properties.redact(&text);
+                        self.leaders.on_connection_error(&text, now);
+                        self.reach.on_disconnect(&text);
+                    }
                     if level <= self.options.log_level {
                         log_line(level, &facility, &self.options.properties.redact(&text));
                     }

@@ -292,6 +292,11 @@ impl Writer {
 
     /// Makes a producer, if there is none, and lets it end what an earlier one has begun.
     fn make_ready(&mut self) -> Result<(), Failure> {
+        if self.is_closed.load(Ordering::Relaxed) {
+            // A new producer would fence the source's successor, and store commits reported as failed.
+            let text = "the source is closed".to_owned();
+            return Err(Failure { code: Code::UNKNOWN, text, kind: Kind::Producer });
+        }
         if self.producer.is_none() {
             let made = self.config.build_transactional(&self.id);
             let failed = |error: Error| {

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use keylane_source::{Commit, SourceError, SourceEvent};
+use keylane_source::{Commit, QueueId, SourceError, SourceEvent};
 
 use super::KafkaSource;
 use super::outputs::Outgoing;
@@ -44,12 +44,25 @@ impl KafkaSource {
     }
 
     pub(super) fn pending(&mut self, commit: Commit) -> Pending {
-        self.recreations.on_commit_sent(commit.queue, commit.watermark);
         let state = self.queues.get(commit.queue);
         let known = state.filter(|state| state.phase != Phase::LookingUp);
         let epoch = known.map(|state| state.epoch);
+        self.recreations.on_commit_sent(
+            &commit,
+            known.and_then(|state| state.stored),
+            Instant::now(),
+        );
         let leader_epoch = known.and_then(|state| state.leader_epochs.at(commit.watermark.into()));
         Pending { commit, epoch, leader_epoch, refused: 0 }
+    }
+
+    /// Makes the partition's queued commits fail instead of being sent.
+    pub(super) fn cancel_unsent_commits(&mut self, queue: QueueId) {
+        let with_outputs = self.outgoing.iter_mut().flat_map(Outgoing::waiting_mut);
+        let unsent = self.commits.iter_mut().chain(&mut self.refused).chain(with_outputs);
+        unsent
+            .filter(|pending| pending.commit.queue == queue)
+            .for_each(|pending| pending.epoch = None);
     }
 
     pub(super) fn send_commits(&mut self, now: Instant) {

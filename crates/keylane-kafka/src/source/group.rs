@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{QueueId, SourceError, SourceEvent};
 
-use super::outputs::Outgoing;
 use super::queues::Phase;
 use super::{KafkaSource, Topics};
 use crate::native::Partition;
@@ -44,7 +43,9 @@ impl KafkaSource {
     }
 
     pub(super) fn on_assign(&mut self, partitions: &[Partition]) {
-        self.reach.joined();
+        if !partitions.is_empty() || !self.options.new_protocol || self.client.is_member() {
+            self.reach.joined();
+        }
         self.take_over(partitions.iter().map(|partition| partition.queue).collect());
     }
 
@@ -116,7 +117,7 @@ impl KafkaSource {
         let Some(revoke) = &self.revoke else { return };
         let done = revoke.waiting.is_empty();
         // Committed before it was released: what was asked for goes out before the answer.
-        let has_outputs = self.outgoing.as_ref().is_some_and(Outgoing::has_waiting);
+        let has_outputs = self.outgoing.as_ref().is_some_and(|it| it.has_waiting(&revoke.taken));
         let flushed = self.commits.is_empty() && !has_outputs;
         let over = now >= revoke.deadline || self.gone();
         if !(done && flushed || over) {
@@ -164,7 +165,7 @@ impl KafkaSource {
 
     fn give_back(&mut self, queues: &[QueueId]) {
         self.hold_positions();
-        if !self.client.is_incremental() || self.expelled {
+        if !self.client.is_incremental() || self.expelled || self.client.assignment_lost() {
             self.reach.joining();
         }
         if let Err(code) = self.client.unassign(queues) {

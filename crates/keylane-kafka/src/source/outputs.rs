@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use keylane_source::{Commit, Output, OutputCheck, Watermark};
+use keylane_source::{Commit, Output, OutputCheck, QueueId, Watermark};
 
 use super::KafkaSource;
 use super::commits::{AGAIN_AFTER, Pending};
@@ -56,12 +56,16 @@ impl Outgoing {
         Self { thread, output_max, waiting: Vec::new(), running, unknown }
     }
 
-    pub(super) fn has_waiting(&self) -> bool {
-        !self.waiting.is_empty()
+    pub(super) fn has_waiting(&self, queues: &[QueueId]) -> bool {
+        self.waiting.iter().any(|(pending, _)| queues.contains(&pending.commit.queue))
+    }
+
+    pub(super) fn waiting_mut(&mut self) -> impl Iterator<Item = &mut Pending> {
+        self.waiting.iter_mut().map(|(pending, _)| pending)
     }
 
     pub(super) fn is_busy(&self) -> bool {
-        self.has_waiting() || !self.running.is_empty() || !self.unknown.is_empty()
+        !self.waiting.is_empty() || !self.running.is_empty() || !self.unknown.is_empty()
     }
 
     /// Everything that is not answered.
@@ -99,6 +103,9 @@ impl KafkaSource {
         if !outgoing.running.is_empty() || outgoing.waiting.is_empty() {
             return;
         }
+        // Revoked partitions first: the rebalance waits for them.
+        let is_open = |queue| self.queues.get(queue).is_some_and(|state| state.is_open());
+        outgoing.waiting.sort_by_key(|(pending, _)| is_open(pending.commit.queue));
         let (bytes_max, mut bytes) = (outgoing.thread.bytes_max(), 0);
         let fitting = outgoing.waiting.iter().take_while(|(_, outputs)| {
             bytes += outputs.iter().map(Output::size).sum::<usize>();
@@ -208,7 +215,7 @@ impl KafkaSource {
 
 #[cfg(test)]
 mod tests {
-    use keylane_source::{CommitTag, QueueId};
+    use keylane_source::CommitTag;
     use rdkafka::types::RDKafkaRespErr;
 
     use super::*;

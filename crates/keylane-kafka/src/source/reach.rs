@@ -142,6 +142,14 @@ impl Reach {
         true
     }
 
+    /// Notes a closed connection as a possible cause, without replacing a more specific error.
+    pub(super) fn on_disconnect(&mut self, text: &str) {
+        self.connection.get_or_insert_with(|| text.to_owned());
+        if self.joining && text.contains("GroupCoordinator") {
+            self.coordinator = Some(text.to_owned());
+        }
+    }
+
     /// Takes an error of librdkafka's that is about no queue.
     pub(super) fn on_trouble(&mut self, code: Code, text: &str) {
         if code.is_of_a_connection() {
@@ -149,9 +157,7 @@ impl Reach {
                 self.down = Some(text.to_owned());
             }
             self.connection = Some(text.to_owned());
-            if self.joining && text.contains("GroupCoordinator") {
-                self.coordinator = Some(text.to_owned());
-            }
+            self.on_disconnect(text);
         } else if code == Code::ALL_DOWN {
             let unknown = || format!("{}: {text}", self.servers);
             self.down = Some(self.connection.clone().unwrap_or_else(unknown));

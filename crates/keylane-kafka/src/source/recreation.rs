@@ -6,22 +6,32 @@
 //! the topic id could not guarantee that.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
 
-use keylane_source::{Offset, QueueId, ResetCause, Watermark};
+use keylane_source::{Commit, Offset, QueueId, ResetCause, Watermark};
 
 use super::KafkaSource;
 use super::queues::Phase;
+use super::requests::Request;
+use crate::native::list_at;
 
 /// The id of a topic before its first metadata, and on brokers without topic ids.
 const NO_ID: &str = "AAAAAAAAAAAAAAAAAAAAAA";
+
+/// After this long, an equal offset is more likely another member's progress in the new topic.
+const STALE_FOR: Duration = Duration::from_secs(120);
+
+/// The offsets from the last acknowledged commit to the last sent one, and when that was sent.
+type LastCommit = (RangeInclusive<Watermark>, Instant);
 
 #[derive(Debug, Default)]
 pub(super) struct Recreations {
     /// Brokers with stale metadata can make the id change back and forth.
     seen_ids: HashSet<String>,
-    last_commits: HashMap<QueueId, Watermark>,
+    last_commits: HashMap<QueueId, LastCommit>,
     /// Offsets of a deleted topic. Commits name the topic, so the new one may have received them.
-    stale_commits: HashMap<QueueId, Watermark>,
+    stale_commits: HashMap<QueueId, LastCommit>,
 }
 
 impl Recreations {
@@ -40,8 +50,14 @@ impl Recreations {
         Some(topic)
     }
 
-    pub(super) fn on_commit_sent(&mut self, queue: QueueId, watermark: Watermark) {
-        self.last_commits.insert(queue, watermark);
+    pub(super) fn on_commit_sent(
+        &mut self,
+        commit: &Commit,
+        stored: Option<Watermark>,
+        now: Instant,
+    ) {
+        let sent = commit.watermark;
+        self.last_commits.insert(commit.queue, (stored.unwrap_or(sent).min(sent)..=sent, now));
     }
 
     pub(super) fn on_commit_stored(&mut self, queue: QueueId) {
@@ -51,8 +67,9 @@ impl Recreations {
         }
     }
 
-    pub(super) fn is_stale(&self, queue: QueueId, committed: Watermark) -> bool {
-        self.stale_commits.get(&queue) == Some(&committed)
+    pub(super) fn is_stale(&self, queue: QueueId, committed: Watermark, now: Instant) -> bool {
+        let stale = self.stale_commits.get(&queue);
+        stale.is_some_and(|(range, at)| range.contains(&committed) && now < *at + STALE_FOR)
     }
 }
 
@@ -69,6 +86,16 @@ impl KafkaSource {
 
     /// If the new topic has lost its first records already, the next fetch reports that gap.
     pub(super) fn report_recreated(&mut self, queue: QueueId) {
+        self.cancel_unsent_commits(queue);
+        if self.queues.get(queue).is_some_and(|state| state.phase == Phase::Revoking) {
+            // The engine commits nothing more, and the next owner must not find an old offset.
+            let tag = self.note(Request::Commits(Vec::new()));
+            let sent = list_at(&[(queue, 0)]).and_then(|start| self.client.commit(&start, tag));
+            if let Err(code) = sent {
+                self.requests.remove(&tag);
+                log::warn!("kafka: reset the committed offset of recreated {queue}: {code}");
+            }
+        }
         self.report_reset(queue, ResetCause::Recreated { begin: Offset::ZERO });
     }
 }
@@ -92,13 +119,17 @@ mod tests {
     #[test]
     fn a_commit_of_the_old_topic_is_stale_until_it_is_overwritten() {
         let (mut recreations, queue) = (Recreations::default(), QueueId::new("t", 0));
-        let old = Watermark::new(500).unwrap();
-        recreations.on_commit_sent(queue, old);
+        let (now, at) = (Instant::now(), |n| Watermark::new(n).unwrap());
+        let commit =
+            Commit { queue, watermark: at(520), metadata: String::new(), tag: Default::default() };
+        recreations.on_commit_sent(&commit, Some(at(500)), now);
         recreations.on_log(&line("a", "b"));
         recreations.on_commit_stored(queue);
-        assert!(recreations.is_stale(queue, old));
-        recreations.on_commit_sent(queue, old);
+        let stale = [0, 500, 520].map(|n| recreations.is_stale(queue, at(n), now));
+        assert_eq!(stale, [false, true, true]);
+        assert!(!recreations.is_stale(queue, at(520), now + STALE_FOR));
+        recreations.on_commit_sent(&commit, None, now);
         recreations.on_commit_stored(queue);
-        assert!(!recreations.is_stale(queue, old));
+        assert!(!recreations.is_stale(queue, at(520), now));
     }
 }

@@ -6,12 +6,12 @@ use keylane_source::{
     Committed, EndOffset, Position, QueueId, SeekTo, SourceError, SourceEvent, Watermark,
 };
 
-use super::KafkaSource;
 use super::commits::Pending;
 use super::queues::{Epoch, Phase};
 use super::reach;
 use super::resets::Range;
 use super::start::Start;
+use super::{KafkaSource, Topics};
 use crate::native::{Code, Event, Partition, Reply, Tag, Topic};
 
 /// How long a look-up may take before it counts as failed.
@@ -135,9 +135,13 @@ impl KafkaSource {
     fn on_topics(&mut self, tag: Tag, result: Result<Vec<Topic>, String>) {
         self.leaders.update(result.as_deref().unwrap_or_default());
         if self.reach.answered(tag, &result) {
-            // The new protocol says nothing to a member that gets no queue.
-            if self.reach.is_joining() && self.options.new_protocol && self.client.is_member() {
-                self.reach.joined();
+            // The new protocol says nothing to a member that gets no queue, or is fenced without one.
+            if self.options.new_protocol && matches!(self.options.topics, Topics::Subscribe(_)) {
+                match (self.client.is_member(), self.reach.is_joining()) {
+                    (true, true) => self.reach.joined(),
+                    (false, false) => self.reach.joining(),
+                    _ => {}
+                }
             }
         } else if let Some(Request::Start(start)) = self.requests.remove(&tag) {
             self.on_start_topics(start, result);
@@ -161,7 +165,7 @@ impl KafkaSource {
                 state
                     .leader_epochs
                     .record(watermark.into(), found.and_then(|one| one.leader_epoch));
-                is_stale = self.recreations.is_stale(queue, watermark);
+                is_stale = self.recreations.is_stale(queue, watermark, now);
             }
             if first {
                 state.phase = Phase::Open;

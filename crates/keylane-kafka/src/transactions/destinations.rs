@@ -47,6 +47,8 @@ struct Suspect {
 pub(super) struct Destinations {
     known: HashMap<String, Partitions>,
     suspects: HashMap<String, Suspect>,
+    /// When a metadata request last went unanswered. In an outage, not every commit waits for one.
+    timed_out_at: Option<Instant>,
     pub(super) rejections: Arc<Rejections>,
 }
 
@@ -68,8 +70,14 @@ impl Destinations {
                 }
                 _ => check_name(topic)?,
             }
+            if self.timed_out_at.is_some_and(|at| at.elapsed() < METADATA_TIMEOUT) {
+                continue;
+            }
             let since = Instant::now();
-            let Some(found) = await_topic(producer, topic, since) else { return Ok(()) };
+            let Some(found) = await_topic(producer, topic, since) else {
+                self.timed_out_at = Some(Instant::now());
+                continue;
+            };
             self.known.insert(topic.to_owned(), found);
             if let Err(error) = check(output, found) {
                 let suspect = Suspect { partition, since, checked_at: since };

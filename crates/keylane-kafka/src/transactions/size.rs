@@ -11,9 +11,9 @@ const MAX: usize = 64 << 20;
 /// Returns the limit after a transaction of `bytes`, which may have failed.
 pub(super) fn next_limit(limit: usize, bytes: usize, took: Duration, timeout: Duration) -> usize {
     let next = if took >= timeout {
-        limit.min(bytes) / 4
+        limit / 4
     } else if took >= timeout / 2 {
-        limit.min(bytes) / 2
+        limit / 2
     } else if took < timeout / 4 && bytes >= limit / 2 {
         limit + bytes / 8
     } else {

@@ -205,6 +205,7 @@ fn of_cause(cause: &ResetCause) -> String {
         ResetCause::OutOfRange { asked, begin, end } => {
             format!("out-of-range {asked} {begin} {end}")
         }
+        ResetCause::Truncated { to } => format!("truncated {to}"),
         ResetCause::Moved { to } => format!("moved {to}"),
         ResetCause::Recreated { begin } => format!("recreated {begin}"),
         other => panic!("a journal has no words for {other:?}"),
@@ -218,6 +219,7 @@ fn cause_of(words: &[&str]) -> Option<ResetCause> {
             begin: position(begin)?,
             end: position(end)?,
         },
+        ["truncated", to] => ResetCause::Truncated { to: position(to)? },
         ["moved", to] => ResetCause::Moved { to: position(to)? },
         ["recreated", begin] => ResetCause::Recreated { begin: offset(begin)? },
         _ => return None,
