@@ -119,7 +119,7 @@ impl Options {
     /// Repairs a log that would otherwise be refused as damaged. Default: false.
     ///
     /// Intact records stay readable, unusable bytes are quarantined, and [`Log::recovery`] reports
-    /// what is lost. Lost commits cause redelivery. Unlike after [`admin::repair`](crate::admin::repair),
+    /// what is lost. Lost commits cause redelivery. Unlike with [`admin::repair`](crate::admin::repair),
     /// consumers stop at losses in the middle of a queue until you call [`Log::skip_damage`].
     #[must_use]
     pub fn repair(mut self, repair: bool) -> Self {

@@ -23,6 +23,8 @@ use crate::{Error, Options};
 use format1::{MARKS, OldLog, PREVIOUS_MANIFEST, STORE};
 
 const BACKUP: &str = "format-1";
+/// Lists what an upgrade could not migrate, if anything.
+const LOSSES: &str = "upgrade.txt";
 
 /// Upgrades the log, or finishes an interrupted upgrade. The caller holds the folder's lock.
 pub(crate) fn run(folder: &Path, options: &Options) -> Result<Report, Error> {
@@ -46,6 +48,9 @@ pub(crate) fn run(folder: &Path, options: &Options) -> Result<Report, Error> {
         .and_then(|moves| moves.iter().try_for_each(|(from, to)| move_durably(from, to)))
         .and_then(|()| fs::remove_dir(&staging))
         .map_err(failed("move the upgraded files into place"))?;
+    if is_committed && exists(folder.join(LOSSES))? {
+        report.add_damaged(format!("the format 1 log was damaged: see {LOSSES}"));
+    }
     report.findings.push(Finding::Upgraded { from: 1, backup: BACKUP.into() });
     Ok(Report { is_applied: true, ..report })
 }
@@ -65,6 +70,10 @@ fn stage(folder: &Path, options: &Options) -> Result<Report, Error> {
     let check = Plan::new(&staging, [0; 16], Losses::Skip)?.report;
     if !check.is_clean() || check.totals != report.totals {
         return Err(Error::damaged(format!("the upgraded log failed verification: {check}")));
+    }
+    if !report.is_clean() {
+        let text = format!("{}\n", Report { is_applied: true, ..report.clone() });
+        disk::replace(&staging, LOSSES, text.as_bytes()).map_err(writing())?;
     }
     let (root, backup) = (Folder(folder.to_owned()), Folder(folder.join(BACKUP)));
     fs::create_dir_all(&backup.0).and_then(|()| root.sync_names()).map_err(writing())?;

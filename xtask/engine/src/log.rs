@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use keylane_log::Options;
 use keylane_log::admin::{self, RepairMode};
 
 use crate::outcome::{EXIT_STATUS, Ended, Failure, say};
@@ -34,6 +35,9 @@ enum Action {
     Upgrade {
         /// The log's folder
         folder: PathBuf,
+        /// Migrates what is intact if the log is damaged
+        #[arg(long)]
+        repair: bool,
     },
 }
 
@@ -43,7 +47,11 @@ pub(crate) fn run(LogFlags { action }: &LogFlags) -> Ended {
         Action::Check { folder } => admin::check(folder),
         Action::Repair { folder, dry_run: true } => admin::repair(folder, RepairMode::DryRun),
         Action::Repair { folder, dry_run: false } => admin::repair(folder, RepairMode::Apply),
-        Action::Upgrade { folder } => admin::upgrade(folder),
+        Action::Upgrade { folder, repair: false } => admin::upgrade(folder),
+        Action::Upgrade { folder, repair: true } => {
+            let log = Options::new().existing_only(true).repair(true).open(folder);
+            log.map(|log| log.recovery().cloned().unwrap_or_default())
+        }
     };
     let report = report.map_err(|error| {
         #[cfg(not(feature = "upgrade"))]

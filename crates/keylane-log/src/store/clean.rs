@@ -47,10 +47,15 @@ impl Store {
     fn free_space(&self) -> Result<(), Error> {
         // First what needs no room: the disk may be full.
         self.delete_unneeded()?;
-        let sealed = self.seal_unneeded();
-        if matches!(sealed, Ok(true)) {
-            self.delete_unneeded()?;
+        let rewritten = self.rewrite_sparse();
+        if !self.seal_unneeded()? {
+            return rewritten;
         }
+        self.delete_unneeded()?;
+        self.rewrite_sparse()
+    }
+
+    fn rewrite_sparse(&self) -> Result<(), Error> {
         let is_full = self.is_full();
         let sparse = self.index.read().sparse(is_full);
         if !sparse.is_empty() {
@@ -59,7 +64,7 @@ impl Store {
             self.force_all()?;
         }
         // One segment's failure does not keep the others from freeing space.
-        let mut result = sealed.map(drop);
+        let mut result = Ok(());
         for segment in sparse {
             result = result.and(match self.rewrite(segment) {
                 Err(error) if error.is_full() && !self.is_full() => {

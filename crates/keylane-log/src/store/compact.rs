@@ -122,6 +122,8 @@ impl Store {
         room: u64,
     ) -> io::Result<()> {
         let (disk, segment, old_length) = (&*self.disk, self.segment(number), file.length()?);
+        // The index file is removed first.
+        let room = room + disk.open(&index_name(number)).and_then(|it| it.length()).unwrap_or(0);
         // Retries are frequent on a full disk, and planning reads the whole segment.
         if room < self.index.read().room_needed(number) {
             return Err(io::ErrorKind::StorageFull.into());
@@ -138,6 +140,7 @@ impl Store {
         };
         let _nobody_reads = self.rewriting.write();
         disk.create(&compacting_name(number))?;
+        self.index.write().set_compacting(number);
         let length = disk::remove(disk, &index_name(number))
             .and_then(|()| disk.sync_names())
             .and_then(|()| run(file, segment, &mut steps));

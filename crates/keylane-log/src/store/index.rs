@@ -105,6 +105,8 @@ struct Sealed {
     room_needed: u64,
     /// It has unreadable bytes that may be live, so it is neither deleted nor rewritten.
     is_pinned: bool,
+    /// Its compaction was interrupted.
+    is_compacting: bool,
 }
 
 /// Where a position was found.
@@ -166,8 +168,8 @@ impl Index {
     /// quarter is dead.
     pub(super) fn sparse(&self, is_full: bool) -> Vec<u64> {
         let is_sparse = |sealed: &Sealed| {
-            sealed.bytes * 4 + HEADS_BYTES < sealed.length
-                || (is_full && sealed.length > 0 && sealed.dead_bytes * 4 > sealed.length)
+            let is_due = sealed.is_compacting || (is_full && sealed.dead_bytes * 4 > sealed.length);
+            sealed.bytes * 4 + HEADS_BYTES < sealed.length || (is_due && sealed.length > 0)
         };
         let sparse = self.segments.iter().filter(|(_, sealed)| is_sparse(sealed));
         sparse.map(|(segment, _)| *segment).collect()
@@ -189,7 +191,7 @@ impl Index {
         self.relocate(segment, runs);
         self.shrinks += 1;
         if let Some(sealed) = self.segments.get_mut(&segment) {
-            (sealed.length, sealed.dead_bytes) = (length, 0);
+            (sealed.length, sealed.dead_bytes, sealed.is_compacting) = (length, 0, false);
         }
     }
 
@@ -219,6 +221,10 @@ impl Index {
     pub(super) fn pin(&mut self, segment: u64) {
         self.leave(segment);
         self.segments.entry(segment).and_modify(|sealed| sealed.is_pinned = true);
+    }
+
+    pub(super) fn set_compacting(&mut self, segment: u64) {
+        self.segments.entry(segment).and_modify(|sealed| sealed.is_compacting = true);
     }
 
     pub(super) fn room_needed(&self, segment: u64) -> u64 {

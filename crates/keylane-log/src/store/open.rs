@@ -18,6 +18,7 @@ use super::mark::{self, Mark, MarkFile};
 use super::quarantine::{self, Extent};
 use super::read::Cache;
 use super::segment::{NEW, RESERVE, REWRITTEN, begin, frames, reserve, segment_name, segment_of};
+use super::survey::Survey;
 use super::sync::{Synced, Tip, write_again};
 use super::tables::Change;
 use super::write::Writer;
@@ -29,7 +30,9 @@ use crate::{Error, Fsync};
 
 /// More records than can be missing of a queue. They were all in the newest segment: it is shorter than
 /// 4 GiB, and a record takes a byte at least.
-pub(super) const GAP: u64 = 1 << 32;
+const GAP: u64 = 1 << 32;
+/// The gap when synced bytes may be lost, since those may have held gaps themselves.
+pub(super) const WIDE_GAP: u64 = GAP << 8;
 
 /// What a store is told about the process that opens it.
 #[derive(Debug, Clone, Copy)]
@@ -60,8 +63,8 @@ impl Store {
             files = list()?;
         }
         let mut loaded = Loaded::read(&*disk, &files, life.boot)?;
-        loaded.remove_leftovers(&*disk, report).map_err(failed("remove temporary files"))?;
-        loaded.recover_tail(&*disk, report)?;
+        Loaded::remove_leftovers(&*disk, report).map_err(failed("remove temporary files"))?;
+        loaded.recover_tail(&*disk, if files.mark.is_some() { GAP } else { WIDE_GAP }, report)?;
         let (segment, position) = (loaded.tip.segment.number, loaded.tip.position);
         let mark = Mark { segment, position, boot: life.boot, fsync: life.fsync, is_closed: false };
         let mark = with_reserve(&*disk, || MarkFile::begin(&*disk, files.identity, mark))
@@ -141,16 +144,21 @@ fn with_reserve<T>(disk: &dyn Disk, write: impl Fn() -> io::Result<T>) -> io::Re
     }
 }
 
+/// Whether an unfinished rewrite has an intact block that its original lacks.
+fn has_unique_copy(disk: &dyn Disk) -> io::Result<bool> {
+    let Some(copy) = disk::open(disk, REWRITTEN)? else { return Ok(false) };
+    let Some(segment) = segment_of(&*copy)? else { return Ok(false) };
+    let Some(original) = disk::open(disk, &segment_name(segment.number))? else { return Ok(true) };
+    let original = Survey::read(&*original, segment, |_| {})?.blocks;
+    let is_kept = |key| original.get(key).is_some_and(|found| found.is_intact);
+    let copy = Survey::read(&*copy, segment, |_| {})?.blocks;
+    Ok(copy.iter().any(|(key, found)| found.is_intact && !is_kept(key)))
+}
+
 impl Loaded {
     /// Removes the temporary files of an earlier process, which may be what fills the disk.
-    fn remove_leftovers(&self, disk: &dyn Disk, report: &mut Report) -> io::Result<()> {
-        // An unfinished rewrite is redundant only while its original is there.
-        if let Some(file) = disk::open(disk, REWRITTEN)?
-            && let Some(copy) = segment_of(&*file)?
-            && !self.sealed.iter().any(|(number, _, sealed)| {
-                *number == copy.number && !matches!(sealed, Sealed::Damaged(_))
-            })
-        {
+    fn remove_leftovers(disk: &dyn Disk, report: &mut Report) -> io::Result<()> {
+        if has_unique_copy(disk)? {
             let extent = Extent::whole(disk, REWRITTEN)?;
             extent.move_file(disk)?;
             report.findings.push(extent.finding());
@@ -163,25 +171,37 @@ impl Loaded {
     }
 
     /// Removes the tail, writes a gap if one is needed, and syncs the newest segment.
-    fn recover_tail(&mut self, disk: &dyn Disk, report: &mut Report) -> Result<(), Error> {
+    fn recover_tail(
+        &mut self,
+        disk: &dyn Disk,
+        width: u64,
+        report: &mut Report,
+    ) -> Result<(), Error> {
         let Tip { file, segment, position, .. } = self.tip.clone();
         let name = segment_name(segment.number);
         let doing = || failed(format!("recover the end of {name}"));
         // An earlier process may have failed to sync, and the system forgotten it: so the cut and the
         // unsynced writes are repeated.
-        if matches!(self.tail, Tail::Torn { .. }) {
+        let is_torn = matches!(self.tail, Tail::Torn { .. });
+        if is_torn {
             self.quarantine_tail(disk, report).map_err(doing())?;
         } else {
             file.cut(position).map_err(doing())?;
         }
         if self.needs_gap && !self.tables.ends.is_empty() {
             // The mark is written later: a crash in between leaves another gap.
-            let change = self.tables.skip(GAP);
+            let change = self.tables.skip(width);
             let frame = segment.encode(position, change.bytes(), &[]);
+            if is_torn {
+                // The stub goes last: a partly written gap would pass for an incomplete write.
+                with_reserve(disk, || file.write_at(&frame[1..], position + 1))
+                    .and_then(|()| file.sync())
+                    .map_err(doing())?;
+            }
             with_reserve(disk, || file.write_at(&frame, position)).map_err(doing())?;
             self.tip.position += frame.len() as u64;
             self.tables.apply(change.bytes())?;
-            report.findings.push(Finding::OffsetGap { width: GAP });
+            report.findings.push(Finding::OffsetGap { width });
             report.is_applied = true;
         }
         file.cut(self.tip.position)
@@ -233,6 +253,9 @@ impl Loaded {
                 }
             };
             self.index.add(number, length, runs);
+            if files.is_compacting(number) {
+                self.index.set_compacting(number);
+            }
             if is_damaged {
                 self.index.pin(number);
                 let name = segment_name(number);

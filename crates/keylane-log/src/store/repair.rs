@@ -1,8 +1,8 @@
 //! Repair: a read-only plan, and its application.
 //!
-//! A repair never writes to an existing segment. It adds one whose snapshot is the reconstructed state
-//! (`repair/history.rs`). Every new file is first staged under a temporary name, so a full disk changes
-//! nothing. Then come only renames, in this order:
+//! A repair adds a segment whose snapshot is the reconstructed state (`repair/history.rs`). Every new
+//! file is first staged under a temporary name, so a full disk changes nothing. Then an incomplete last
+//! write is cut off, as an open would do. The rest is renames, in this order:
 //!
 //! 1. The quarantine copies and the report.
 //! 2. The new segment. This commits the repair: its state lists the bytes that are quarantined, and
@@ -22,7 +22,7 @@ use super::index_file;
 use super::inventory::Inventory;
 use super::load::{Loaded, Tail};
 use super::mark::{self, Mark};
-use super::open::GAP;
+use super::open::WIDE_GAP;
 use super::quarantine::Extent;
 use super::segment::{FRAMES_AT, first_bytes, index_name, segment_name};
 use super::survey::{Found, Survey};
@@ -57,6 +57,8 @@ pub(crate) struct Plan {
     segment: (u64, Vec<u8>),
     replacements: Vec<(String, Vec<u8>)>,
     strays: Vec<Extent>,
+    /// The segment and position of an incomplete last write, which is not damage.
+    incomplete: Option<(u64, u64)>,
 }
 
 /// What reading every segment found.
@@ -64,8 +66,8 @@ struct Scan {
     history: History,
     /// The highest number of a segment of this log.
     newest: u64,
-    /// The segment and position of an incomplete last write, which is not damage.
-    incomplete: Option<(u64, u64)>,
+    /// What interrupted compactions left between frames. It is dead unless records are missing.
+    remains: Vec<(u64, Range<u64>)>,
     unframed: Vec<(u64, Range<u64>)>,
     damaged: Vec<(u64, Found)>,
 }
@@ -76,10 +78,10 @@ impl Plan {
         let mut plan = Self::default();
         plan.check_manifest(disk)?;
         let mut files = Inventory::read(disk).map_err(reading())?;
-        let (needs_gap, incomplete) = plan.check_open(disk, &files, boot)?;
+        let needs_gap = plan.check_open(disk, &files, boot)?;
         let history = History::new(std::mem::take(&mut files.checkpoint));
-        let (unframed, damaged) = Default::default();
-        let mut scan = Scan { history, newest: 0, incomplete, unframed, damaged };
+        let (remains, unframed, damaged) = Default::default();
+        let mut scan = Scan { history, newest: 0, remains, unframed, damaged };
         for &number in files.heads.keys() {
             let doing = failed(format!("read {}", segment_name(number)));
             plan.scan_segment(disk, &files, number, &mut scan).map_err(doing)?;
@@ -88,13 +90,18 @@ impl Plan {
         let quarantined = plan.quarantine(disk, &scan).map_err(reading())?;
         let mut tables = scan.history.finish(losses, &mut plan.report)?;
         tables.apply(quarantined.bytes())?;
+        if !plan.report.lost.is_empty() {
+            for (number, bytes) in scan.remains {
+                plan.add_copy(Extent::new(disk, &segment_name(number), bytes).map_err(reading())?);
+            }
+        }
         // An unreadable file with the next number may have been a segment.
         let mut last = scan.newest.max(files.synced.0);
         while files.heads.contains_key(&(last + 1)) {
             last += 1;
         }
         if needs_gap && !plan.report.is_clean() {
-            let width = GAP.saturating_mul(1 + last - scan.newest);
+            let width = WIDE_GAP.saturating_mul(1 + last - scan.newest);
             tables.apply(tables.skip(width).bytes())?;
             plan.report.findings.push(Finding::OffsetGap { width });
         }
@@ -114,16 +121,15 @@ impl Plan {
         Ok(())
     }
 
-    /// Reports why the log would not open. Returns whether it needs a gap, and where an incomplete
-    /// write starts.
+    /// Reports why the log would not open. Returns whether it needs a gap.
     fn check_open(
         &mut self,
         disk: &dyn Disk,
         files: &Inventory,
         boot: [u8; 16],
-    ) -> Result<(bool, Option<(u64, u64)>), Error> {
+    ) -> Result<bool, Error> {
         if files.is_new() {
-            return Ok((false, None));
+            return Ok(false);
         }
         match files.mark {
             None => self.report.add_damaged("the mark is missing or damaged"),
@@ -137,11 +143,12 @@ impl Plan {
                     let name = segment_name(end.0);
                     self.report.add_damaged(format!("{name}: a torn write at position {}", end.1));
                 }
-                Ok((needs_gap, (tail == Tail::Incomplete).then_some(end)))
+                self.incomplete = (tail == Tail::Incomplete).then_some(end);
+                Ok(needs_gap)
             }
             Err(error) if error.is_damaged() => {
                 self.report.add_damaged(error);
-                Ok((true, None))
+                Ok(true)
             }
             Err(error) => Err(error),
         }
@@ -176,18 +183,24 @@ impl Plan {
             return Ok(());
         }
         scan.newest = number;
-        survey.blocks.retain(|_, found| scan.incomplete.is_none_or(|end| (number, found.at) < end));
+        let length =
+            self.incomplete.filter(|end| end.0 == number).map_or(scanner.length, |end| end.1);
+        survey.blocks.retain(|_, found| found.at < length);
+        survey.unframed.retain(|bytes| bytes.start < length);
         for found in survey.blocks.values() {
             scan.history.add_block(found);
             scan.damaged.extend((!found.is_intact).then_some((number, *found)));
         }
-        if !files.is_compacting(number) {
+        let unframed = survey.unframed.iter().map(|bytes| (number, bytes.clone()));
+        if files.is_compacting(number) {
+            scan.remains.extend(unframed);
+        } else {
             let lists = survey.lists(false);
             if lists != indexed {
-                let (bytes, _) = index_file::encode(segment, scanner.length, &borrow(&lists));
+                let (bytes, _) = index_file::encode(segment, length, &borrow(&lists));
                 self.replacements.push((index_name(number), bytes));
             }
-            scan.unframed.extend(survey.unframed.into_iter().map(|bytes| (number, bytes)));
+            scan.unframed.extend(unframed);
         }
         Ok(())
     }
@@ -198,8 +211,7 @@ impl Plan {
         for (number, bytes) in &scan.unframed {
             let key = state::quarantined_key(*number, bytes.start);
             change = change.put(&key, &bytes.end.to_le_bytes());
-            let is_dead = scan.incomplete == Some((*number, bytes.start));
-            if !is_dead && !scan.history.tables.is_quarantined(*number, bytes) {
+            if !scan.history.tables.is_quarantined(*number, bytes) {
                 let start = if bytes.start == FRAMES_AT { 0 } else { bytes.start };
                 self.add_copy(Extent::new(disk, &segment_name(*number), start..bytes.end)?);
             }
@@ -262,6 +274,11 @@ impl Plan {
     }
 
     fn commit(&self, disk: &dyn Disk, names: &[String]) -> io::Result<()> {
+        // Its offsets will be reused, so no later scan may find its blocks.
+        if let Some((number, position)) = self.incomplete {
+            let file = disk.open(&segment_name(number))?;
+            file.cut(position).and_then(|()| file.sync())?;
+        }
         for (index, name) in names.iter().enumerate() {
             disk.rename(&staged_name(index), name)?;
             disk.sync_names()?;

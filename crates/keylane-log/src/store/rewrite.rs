@@ -70,6 +70,8 @@ impl Store {
             live.insert(key, entries.to_vec());
         }
         let file = self.file(number)?;
+        // On a full disk this borrows the space that commits need, so they wait instead of failing.
+        let _commits_wait = Some(self.writer.lock()).filter(|writer| writer.full.is_some());
         let copied = self.copy(&*file, number, &live);
         let room = self.disk.open(REWRITTEN).and_then(|copy| copy.length()).unwrap_or(0);
         drop(self.disk.remove(REWRITTEN));

@@ -145,12 +145,17 @@ fn health_reports_a_full_disk_for_as_long_as_appends_fail() {
 
 #[test]
 fn compaction_on_a_full_disk_survives_an_interruption_at_any_call() {
+    interrupt_compaction(900, 1);
+    interrupt_compaction(150, 5);
+}
+
+fn interrupt_compaction(consumed_bytes: usize, stride: usize) {
     let (full, room) = (Memory::new(), 24 << 10);
     full.set_room(Some(room));
-    let (log, kept) = two_topics(&full, 900, u64::MAX);
+    let (log, kept) = two_topics(&full, consumed_bytes, u64::MAX);
     drop(log);
     let mut interrupted = 0;
-    for calls in 0.. {
+    for calls in (0..).step_by(stride) {
         let disk = full.killed();
         disk.set_room(Some(room));
         let log = open_on(&disk, BOOT, &options(RARELY)).unwrap();
@@ -159,17 +164,18 @@ fn compaction_on_a_full_disk_survives_an_interruption_at_any_call() {
             break;
         }
         assert_eq!(readable(&log, "kept"), kept, "after {calls} calls");
-        interrupted += u32::from(disk.files().contains_key("compacting-00000001"));
+        interrupted += usize::from(disk.files().contains_key("compacting-00000001"));
         let cuts = (0..4).map(|seed| disk.cut_power(&mut Prng::new(seed)));
         for disk in cuts.chain([disk.killed()]) {
             disk.set_room(Some(room));
             let log = open_on(&disk, BOOT, &options(RARELY)).unwrap();
             log.trim("consumed").unwrap_or_else(|error| panic!("after {calls} calls: {error}"));
             assert_eq!(readable(&log, "kept"), kept, "after {calls} calls");
-            assert!(disk.used() < room / 2, "after {calls} calls: {} bytes", disk.used());
+            assert!(!disk.files().contains_key("compacting-00000001"), "after {calls} calls");
+            assert!(disk.used() < room * 3 / 4, "after {calls} calls: {} bytes", disk.used());
         }
     }
-    assert!(interrupted > 10, "{interrupted}");
+    assert!(interrupted * stride > 10, "{interrupted}");
 }
 
 #[test]
@@ -214,4 +220,66 @@ fn repair_keeps_intact_records_that_an_open_would_quarantine() {
     disk.damage(&newest(&disk), |bytes| *bytes.last_mut().unwrap() ^= 1);
     assert!(!repair_on(&disk, BOOT, RepairMode::Apply).unwrap().is_clean());
     assert_eq!(open_on(&disk, BOOT, &options(RARELY)).unwrap().verify().unwrap(), 1);
+}
+
+#[test]
+fn an_incomplete_batch_does_not_return_after_a_repair() {
+    let disk = Memory::new();
+    let log = open_on(&disk, BOOT, &options(RARELY)).unwrap();
+    log.create_topic("t", 1).unwrap();
+    assert!(send(&log, "t", "incomplete"));
+    let disk = disk.killed();
+    disk.damage(&newest(&disk), |bytes| bytes.truncate(bytes.len() - 10));
+    disk.remove("manifest").unwrap();
+    assert!(send(&open_on(&disk, BOOT, &options(RARELY).repair(true)).unwrap(), "t", "whole"));
+    disk::remove(&disk, "index-00000001").unwrap();
+    assert_eq!(super::read(&open_on(&disk, BOOT, &options(RARELY)).unwrap(), 0).1, ["whole"]);
+}
+
+#[test]
+fn an_interrupted_recovery_does_not_reuse_quarantined_offsets() {
+    let (torn, options) = (Memory::new(), options(Fsync::EveryBatch));
+    let log = open_on(&torn, BOOT, &options).unwrap();
+    log.create_topic("t", 1).unwrap();
+    let mark = torn.files()["mark"].clone();
+    assert!(send(&log, "t", "payload"));
+    let (torn, file) = (torn.killed(), newest(&torn));
+    let at = positions(&torn, &file, "payload")[0];
+    torn.damage(&file, |bytes| bytes[at] ^= 1);
+    torn.damage("mark", |bytes| *bytes = mark);
+    for calls in 0..25 {
+        let disk = torn.killed();
+        disk.fail_after_changes(calls);
+        drop(open_on(&disk, NEXT_BOOT, &options));
+        for disk in [disk.killed(), disk.cut_power(&mut Prng::new(calls as u64))] {
+            let log = open_on(&disk, NEXT_BOOT, &options).unwrap();
+            assert!(super::send(&log, 0, "new").unwrap() > 0, "after {calls} calls");
+        }
+    }
+}
+
+#[test]
+fn repair_skips_the_gaps_that_lost_bytes_may_have_held() {
+    let disk = Memory::new();
+    let log = open_on(&disk, BOOT, &options(RARELY)).unwrap();
+    log.create_topic("t", 1).unwrap();
+    assert!(send(&log, "t", "payload"));
+    let (disk, file) = (disk.killed(), newest(&disk));
+    let lost = super::send(&open_on(&disk, NEXT_BOOT, &options(RARELY)).unwrap(), 0, "x").unwrap();
+    let at = positions(&disk, &file, "payload")[0];
+    disk.damage(&file, |bytes| bytes.truncate(at));
+    disk.remove("checkpoint").unwrap();
+    let log = open_on(&disk, NEXT_BOOT, &options(RARELY).repair(true)).unwrap();
+    assert!(super::send(&log, 0, "new").unwrap() > lost);
+}
+
+#[test]
+fn a_leftover_copy_is_quarantined_if_its_original_is_damaged() {
+    let disk = Memory::new();
+    drop(two_topics(&disk, 900, 30));
+    let copy = disk.files()["segment-00000001"].clone();
+    disk::replace(&disk, "segment.rewritten", &copy).unwrap();
+    disk.damage("segment-00000001", |bytes| bytes.fill(0));
+    drop(open_on(&disk, BOOT, &options(RARELY)).unwrap());
+    assert!(disk.files().values().any(|bytes| *bytes == copy));
 }

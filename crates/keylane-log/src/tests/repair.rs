@@ -132,6 +132,7 @@ impl Case {
 
         let (log, readable) = self.check_survivors(&disk);
         assert_eq!(report.totals.unwrap().records, readable.len() as u64, "{report}");
+        self.check_positions(&log);
         self.check_losses(&log, &readable, &report);
         self.check_append(&log);
         readable
@@ -148,6 +149,23 @@ impl Case {
         }
         assert!(self.may_be_rollback || self.intact.is_subset(&kept), "intact records are gone");
         (log, readable)
+    }
+
+    /// No queue reuses an offset. Commits may fall back to earlier ones, but only with a segment fault.
+    fn check_positions(&self, log: &Log) {
+        let Scenario { appended, commits, faults, .. } = &self.scenario;
+        let may_fall_back = faults.iter().any(|(_, name)| name.starts_with("segment"));
+        for topic in log.core().topics.read().values() {
+            for (index, queue) in (0..).zip(&topic.queues) {
+                let future = (topic.number, index, queue.end())..(topic.number, index, u64::MAX);
+                assert!(self.may_be_rollback || appended.range(future).next().is_none());
+                let made = commits.get(&(topic.number, index)).cloned().unwrap_or_default();
+                let found = log.core().committed(topic, "g", index).unwrap();
+                let found = found.map(|stored| stored.watermark.get());
+                let is_earlier = found.is_none_or(|offset| made.contains(&offset));
+                assert!(found == made.last().copied() || (may_fall_back && is_earlier));
+            }
+        }
     }
 
     fn check_losses(&self, log: &Log, readable: &Records, report: &Report) {

@@ -36,6 +36,8 @@ pub(super) struct Scenario {
     pub(super) appended: Records,
     /// The records that are neither trimmed nor deleted.
     pub(super) live: Records,
+    /// Every offset that was committed, in order, by topic number and queue.
+    pub(super) commits: BTreeMap<(u32, u32), Vec<u64>>,
     pub(super) faults: Vec<(Fault, String)>,
     /// The free space, if it is limited.
     pub(super) room: Option<usize>,
@@ -43,9 +45,10 @@ pub(super) struct Scenario {
 
 impl Scenario {
     pub(super) fn new(seed: u64) -> Self {
-        let (files, earlier, appended, live, faults, room) = Default::default();
+        let (files, earlier, appended, live, commits, faults, room) = Default::default();
         let (random, boot) = (Prng::new(seed), BOOT);
-        let mut this = Self { seed, random, boot, files, earlier, appended, live, faults, room };
+        let mut this =
+            Self { seed, random, boot, files, earlier, appended, live, commits, faults, room };
         let (mut disk, options) = (Memory::new(), options(this.pick(&[RARELY, Fsync::EveryBatch])));
         let mut log = open_on(&disk, BOOT, &options).unwrap();
         for step in 0..this.pick(&[10, 60, 120]) {
@@ -102,6 +105,7 @@ impl Scenario {
         let topic = log.core().topic(name).unwrap();
         for queue in &topic.queues {
             let offset = queue.end().saturating_sub(self.pick(&[0, 0, 1, 5]));
+            self.commits.entry((topic.number, queue.id.index())).or_default().push(offset);
             let (watermark, tag) = (Watermark::new(offset).unwrap(), CommitTag::default());
             let commit = Commit { queue: queue.id, watermark, metadata: String::new(), tag };
             log.core().write_commits([(&*topic, "g", &commit)].into_iter()).unwrap();
