@@ -232,6 +232,19 @@ impl Shard {
         ))
     }
 
+    /// Describes the oldest dead letter in flight that has failed before, or has waited for `after`.
+    pub(crate) fn overdue_letter(&self, now: Instant, after: Duration) -> Option<String> {
+        let letters = self.awaited.values().filter_map(|it| Some((it, it.letter.as_ref()?)));
+        let (Awaited { held, .. }, letter) = letters
+            .filter(|(it, letter)| {
+                letter.failures > 0 || now.saturating_duration_since(it.since) >= after
+            })
+            .min_by_key(|(it, _)| it.since)?;
+        let (queue, offset, key) = (held.epoch.queue, held.message.offset(), self.shown_key(held));
+        let error = letter.error.as_deref().unwrap_or("no response");
+        Some(format!("{queue} offset {offset}, key {key}: dead-letter sink: {error}"))
+    }
+
     /// Lanes that wait for another attempt, with the last error of one of them.
     pub(crate) fn backing_off(&self) -> (usize, Option<String>) {
         let mut waiting = 0;
@@ -244,7 +257,14 @@ impl Shard {
                 example.get_or_insert_with(|| {
                     let (queue, offset) = (head.epoch.queue, head.message.offset());
                     let (key, attempts) = (self.shown_key(head), head.attempts());
-                    format!("{queue} offset {offset}, key {key}, failed {attempts} times")
+                    let mut text =
+                        format!("{queue} offset {offset}, key {key}, failed {attempts} times");
+                    if let LaneState::Resending(_, letter) = &lane.state
+                        && let Some(error) = &letter.error
+                    {
+                        text += &format!(": dead-letter sink: {error}");
+                    }
+                    text
                 });
             }
         }

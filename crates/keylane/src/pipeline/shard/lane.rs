@@ -60,6 +60,8 @@ pub(super) struct Letter {
     pub(super) reason: DeadLetterReason,
     /// The number of times that the sink has failed to take it.
     pub(super) failures: u32,
+    /// The sink's last error.
+    pub(super) error: Option<String>,
 }
 
 /// All lanes of a shard that hold something back.

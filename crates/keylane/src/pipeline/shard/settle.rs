@@ -332,6 +332,7 @@ impl Shard {
             }
             Err(error) => {
                 letter.failures = letter.failures.saturating_add(1);
+                letter.error = Some(error.to_string());
                 let delay = self.settings.failure.delay(letter.failures, &mut self.random);
                 let again_in = Some(delay);
                 out.events.push(Event::DeadLetterFailed { queue, offset, key, error, again_in });
@@ -509,7 +510,7 @@ impl Shard {
             return self.fail(id, held, Failure { error, asked: None, panicked: false }, now, out);
         }
         if held.epoch.phase() == Phase::Open {
-            self.send_letter(id, held, Letter { reason, failures: 0 }, now, out);
+            self.send_letter(id, held, Letter { reason, failures: 0, error: None }, now, out);
         }
     }
 

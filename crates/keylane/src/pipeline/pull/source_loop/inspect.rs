@@ -15,6 +15,9 @@ use crate::report::{Holding, HoldingState};
 use crate::telemetry::Exported;
 use crate::telemetry::{HotKey, hottest};
 
+/// A group join or a dead letter that takes this long is a problem, unless `stall_after` is shorter.
+const OVERDUE: Duration = Duration::from_secs(10);
+
 impl SourceLoop {
     pub(crate) fn metrics(&mut self, now: Instant) -> Metrics {
         self.metrics_and_stats(now).0
@@ -134,13 +137,21 @@ impl SourceLoop {
         let (status, since) = self.health.status();
         let source_for = now.saturating_duration_since(since);
         let mut problems = Vec::new();
+        let overdue = OVERDUE.min(self.config.stall_after);
         let source = match status {
             SourceStatus::Trouble(error) => {
                 let what = format!("the source has trouble: {error}");
                 problems.push(Problem::new(ProblemKind::Source, None, what).lasting(source_for));
                 SourceState::Trouble
             }
-            SourceStatus::Joining => SourceState::Joining,
+            SourceStatus::Joining => {
+                if source_for >= overdue {
+                    let what = "no response to the request to join the group".to_owned();
+                    problems
+                        .push(Problem::new(ProblemKind::Source, None, what).lasting(source_for));
+                }
+                SourceState::Joining
+            }
             _ if self.queues.iter().all(|queue| queue.is_gone()) => SourceState::Idle,
             _ => SourceState::Working,
         };
@@ -158,6 +169,7 @@ impl SourceLoop {
                 let what = format!("shard {shard}: {lanes} {keys} to be tried again: {example}");
                 problems.push(Problem::new(ProblemKind::Retry, None, what));
             }
+            problems.extend(shard.overdue_letter(now, overdue).map(problem(ProblemKind::Retry)));
         }
         let ready = self.why_not_ready().is_none();
         Health { live: true, ready, source, source_for, problems }
