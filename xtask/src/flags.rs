@@ -102,7 +102,7 @@ impl BrokersFlags {
 /// Which broker of RocketMQ's is meant, where one is.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct VersionFlag {
-    /// RocketMQ's version. 4.9.7 listens on every network interface [default: 5.3.3]
+    /// RocketMQ's version [default: 5.3.3]
     #[arg(long = "version", value_name = "VERSION", requires = "broker")]
     version: Option<RocketmqVersion>,
 }

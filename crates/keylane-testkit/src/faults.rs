@@ -24,7 +24,7 @@ mod proxy;
 mod scenario;
 
 pub use case::{Case, Fault, Phase, Start, Target};
-pub use fixture::{Fixture, Member};
+pub use fixture::{Fixture, Hook, Member};
 pub use health::{Diagnosis, HealthCheck, HealthSample};
 pub use ledger::{Expect, Ledger};
 pub use matrix::Matrix;

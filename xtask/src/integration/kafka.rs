@@ -1,5 +1,7 @@
 //! The suites that need a real Kafka broker.
 
+mod faults;
+
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -43,7 +45,8 @@ pub(super) fn test_apart(depth: Depth) -> Ended {
     let stopped = place.down();
     tested?;
     stopped?;
-    place.empty()
+    place.empty()?;
+    faults::test(depth)
 }
 
 fn test_tls(running: &Running, depth: Depth) -> Ended {

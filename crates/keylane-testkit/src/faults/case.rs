@@ -52,8 +52,10 @@ pub enum Phase {
     Steady,
     /// Recovering from the loss of all connections, and from [`super::Fixture::move_leaders`].
     Reconnect,
-    /// Handing queues to a new member.
+    /// Rebalancing, from the moment a new member starts.
     Rebalance,
+    /// Rebalancing, from the moment the old member starts to give up a queue.
+    Revoke,
     /// Stopping. A successor then has to continue.
     Stop,
 }

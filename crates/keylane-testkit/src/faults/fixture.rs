@@ -54,10 +54,16 @@ pub trait Fixture {
     }
 }
 
+/// A callback for [`Member::on_next_revoke`].
+pub type Hook = Box<dyn FnOnce() + Send>;
+
 /// A running consumer.
 pub trait Member {
     /// Its current health.
     fn health(&self) -> HealthSample;
+
+    /// Calls `hook` when the next revocation starts, before its last commit.
+    fn on_next_revoke(&self, hook: Hook);
 
     /// Stops it. The last commit may fail.
     fn stop(self, timeout: Duration);

@@ -12,13 +12,14 @@ use parking_lot::Mutex;
 use super::scenario::{self, Coverage};
 use super::{Case, Fault, Fixture, Phase, Start, Target};
 
-const PHASES: [Phase; 7] = [
+const PHASES: [Phase; 8] = [
     Phase::Start(Start::Earliest),
     Phase::Start(Start::Latest),
     Phase::Start(Start::Timestamp),
     Phase::Steady,
     Phase::Reconnect,
     Phase::Rebalance,
+    Phase::Revoke,
     Phase::Stop,
 ];
 /// Whether a request falls into a phase can depend on timing, so a case that misses is repeated.
@@ -50,7 +51,7 @@ impl<S: Copy + Debug + Send + Sync, F: Fixture> Matrix<S, F> {
         let runs: Vec<_> = setups.iter().flat_map(|s| PHASES.map(|phase| (*s, phase))).collect();
         let cases = self.in_parallel(&runs, |&(setup, phase)| {
             let fixture = (self.fixture)(setup);
-            if phase == Phase::Rebalance && !fixture.rebalances() {
+            if matches!(phase, Phase::Rebalance | Phase::Revoke) && !fixture.rebalances() {
                 return Vec::new();
             }
             let Coverage { request_types, .. } = scenario::run(&fixture, phase, None)
@@ -68,7 +69,8 @@ impl<S: Copy + Debug + Send + Sync, F: Fixture> Matrix<S, F> {
     ///
     /// # Panics
     ///
-    /// If there is no case, a case fails, or a pair of target and fault was injected in no case.
+    /// If there is no case, a case fails, or too many miss their request: more than one in
+    /// twenty, or all cases of one target and fault.
     pub fn run(&self, cases: &[Case<S>]) {
         assert!(!cases.is_empty(), "no case is selected");
         println!("running {} cases", cases.len());
@@ -84,15 +86,16 @@ impl<S: Copy + Debug + Send + Sync, F: Fixture> Matrix<S, F> {
             result
         });
         let mut untested: BTreeSet<_> = cases.iter().map(|it| (&it.target, it.fault)).collect();
-        let mut failed = Vec::new();
+        let (mut failed, mut missed) = (Vec::new(), 0);
         for (case, result) in cases.iter().zip(results) {
             match result {
                 Ok(true) => _ = untested.remove(&(&case.target, case.fault)),
-                Ok(false) => {}
+                Ok(false) => missed += 1,
                 Err(_) => failed.push(case.to_string()),
             }
         }
         assert!(failed.is_empty(), "{} cases failed: {}", failed.len(), failed.join(","));
+        assert!(missed <= cases.len() / 20, "{missed} cases missed their request");
         assert!(untested.is_empty(), "never injected: {untested:?}");
     }
 

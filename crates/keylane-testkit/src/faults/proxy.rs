@@ -12,7 +12,7 @@ use std::{fmt, thread};
 
 use parking_lot::{Condvar, Mutex};
 
-use super::{Fault, Target};
+use super::{Fault, Hook, Target};
 
 /// What the proxy needs to know of a wire protocol. Frames exclude their length prefix.
 pub trait Protocol: Send + Sync + 'static {
@@ -110,6 +110,16 @@ impl Proxy {
     /// Starts a fault, replacing the previous one.
     pub fn inject(&self, target: Target, fault: Fault) {
         self.shared.state.lock().fault = Some((target, fault));
+    }
+
+    /// Returns a hook that starts the fault, and a new record of request types.
+    pub(super) fn trigger(&self, fault: Option<(Target, Fault)>) -> Hook {
+        let shared = Arc::clone(&self.shared);
+        Box::new(move || {
+            let mut state = shared.state.lock();
+            state.fault = fault;
+            state.request_types.clear();
+        })
     }
 
     /// Ends the fault. Responses that are already delayed still arrive late.

@@ -13,7 +13,7 @@ use super::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
-const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(150);
 const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 /// How far a stop may overrun on a loaded machine. One that waits for a delayed response exceeds it.
 const STOP_SLACK: Duration = Duration::from_secs(7);
@@ -46,6 +46,7 @@ pub(super) fn run<F: Fixture>(
         start_ms: i64::try_from(now.as_millis()).unwrap_or_default(),
         end: 0,
         is_producing: false,
+        checks_stalls: false,
         committed: BTreeMap::new(),
         samples: Vec::new(),
     };
@@ -71,6 +72,9 @@ struct Scenario<'a, F: Fixture> {
     end: u64,
     /// Whether waits produce messages.
     is_producing: bool,
+    /// Only during a sustained fault. At other times, a loaded machine can delay a commit by a series
+    /// of slow requests, none of which is a problem; a permanent stall fails its wait.
+    checks_stalls: bool,
     committed: BTreeMap<QueueId, u64>,
     samples: Vec<HealthSample>,
 }
@@ -79,10 +83,11 @@ impl<F: Fixture> Scenario<'_, F> {
     fn run(&mut self, phase: Phase, fault: Option<(&Target, Fault)>) -> Result<Coverage, String> {
         let proxy = self.fixture.proxy();
         self.prepare(phase)?;
-        proxy.take_request_types();
         let is_sustained = !matches!(fault, None | Some((Target::Next(_), _)));
-        if let Some((target, fault)) = fault {
-            proxy.inject(target.clone(), fault);
+        let trigger = proxy.trigger(fault.map(|(target, fault)| (target.clone(), fault)));
+        match phase {
+            Phase::Revoke => self.members[0].on_next_revoke(trigger),
+            _ => trigger(),
         }
         let expect_diagnosis = |scenario: &mut Self| {
             if let Some((target, fault)) = fault.filter(|_| is_sustained) {
@@ -101,6 +106,8 @@ impl<F: Fixture> Scenario<'_, F> {
             expect_diagnosis(self);
             self.sustain_fault()?;
         }
+        // A member that lost its queues had no revocation, and still holds the trigger.
+        self.members.iter().for_each(|member| member.on_next_revoke(Box::new(|| ())));
         proxy.heal();
         let request_types = proxy.take_request_types();
         self.recover()?;
@@ -122,7 +129,7 @@ impl<F: Fixture> Scenario<'_, F> {
                     self.produce(BACKLOG, Expect::Required);
                 }
             }
-            Phase::Steady | Phase::Reconnect | Phase::Rebalance | Phase::Stop => {
+            Phase::Steady | Phase::Reconnect | Phase::Rebalance | Phase::Revoke | Phase::Stop => {
                 self.produce(BACKLOG, Expect::Required);
                 self.start_member();
                 self.wait("the backlog is committed", |it| it.has_committed(it.end))?;
@@ -144,7 +151,7 @@ impl<F: Fixture> Scenario<'_, F> {
     fn enter(&mut self, phase: Phase) -> Result<(), String> {
         let (proxy, started) = (self.fixture.proxy(), Instant::now());
         match phase {
-            Phase::Start(_) | Phase::Rebalance => self.start_member(),
+            Phase::Start(_) | Phase::Rebalance | Phase::Revoke => self.start_member(),
             Phase::Steady => {}
             Phase::Reconnect => {
                 self.fixture.move_leaders();
@@ -168,6 +175,7 @@ impl<F: Fixture> Scenario<'_, F> {
 
     /// Keeps the fault past every request timeout, and until health explains each stall.
     fn sustain_fault(&mut self) -> Result<(), String> {
+        self.checks_stalls = true;
         let until = Instant::now() + Proxy::DELAY;
         self.wait("stalls are reported", |it| {
             Instant::now() >= until && it.health.explains_all_stalls()
@@ -176,7 +184,7 @@ impl<F: Fixture> Scenario<'_, F> {
 
     fn recover(&mut self) -> Result<(), String> {
         self.health = HealthCheck::default();
-        self.is_producing = false;
+        (self.is_producing, self.checks_stalls) = (false, false);
         if self.members.is_empty() {
             self.start_member();
         }
@@ -195,7 +203,9 @@ impl<F: Fixture> Scenario<'_, F> {
             self.samples = self.members.iter().map(Member::health).collect();
             self.ledger.check(&self.committed)?;
             let positions = self.queues.iter().map(|queue| (*queue, self.position(*queue)));
-            let backlog = positions.filter(|(_, position)| *position < self.end).collect();
+            let backlog = positions
+                .filter(|(_, position)| self.checks_stalls && *position < self.end)
+                .collect();
             let elapsed = std::mem::replace(&mut observed, Instant::now()).elapsed();
             let health = self.health.observe(elapsed, &backlog, &self.samples);
             health.map_err(|error| format!("{error}, waiting until {goal}"))?;

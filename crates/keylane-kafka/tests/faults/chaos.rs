@@ -1,0 +1,180 @@
+//! Broker and member faults on a real three-node cluster, under continuous traffic.
+//!
+//! Several groups read the same two topics, one of them compacted, so each fault tests all of them.
+//! Members are processes; their logs are in `groups/` in the cluster's folder.
+
+mod group;
+mod member;
+mod run;
+
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+use keylane_testkit::workload::Prng;
+
+use crate::cluster::{self, CLUSTER, NODES, OFFSETS_TOPIC, TRANSACTIONS_TOPIC, pid_of};
+use crate::consumer::Assignment::{Cooperative, Eager, Kip848};
+use crate::consumer::Setup::{self, Outputs, Plain};
+use crate::is_deep;
+use group::Group;
+use run::{Run, Stalls};
+
+const SETUPS: [Setup; 6] = [
+    Plain(Eager),
+    Outputs(Cooperative),
+    Outputs(Kip848),
+    Outputs(Eager),
+    Plain(Cooperative),
+    Plain(Kip848),
+];
+
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    /// A controlled shutdown of a node, and a restart after a number of seconds.
+    Restart(i32, u64, Meanwhile),
+    /// The same with SIGKILL.
+    Kill(i32, u64, Meanwhile),
+    /// SIGSTOP for a number of seconds.
+    Freeze(i32, u64, Meanwhile),
+    /// SIGSTOP for all nodes, for longer than a stall may go unreported.
+    Outage,
+    /// Elections for both coordinators, while the old ones stay up.
+    MoveCoordinators(Meanwhile),
+    /// Elections for all input partitions.
+    MoveLeaders(Meanwhile),
+    /// SIGKILL for one member of each group, which is replaced.
+    KillMembers,
+    /// SIGSTOP for one member of each group, until another has taken over.
+    FreezeMembers,
+}
+
+/// What the consumers do during a broker fault.
+#[derive(Debug, Clone, Copy)]
+enum Meanwhile {
+    Consume,
+    /// A member joins or leaves each group.
+    Rebalance,
+    /// A new group starts from the first message, and replaces the oldest group.
+    NewGroup,
+}
+
+#[test]
+fn groups_survive_a_rolling_restart_and_a_coordinator_move() {
+    let Some(_cluster) = cluster::reserve() else { return };
+    let mut run = Run::start(&SETUPS[..3], Duration::from_secs(90));
+    let coordinator = CLUSTER.leader(OFFSETS_TOPIC, 0);
+    // Long enough for offset lookups at the old coordinator to time out.
+    apply(&mut run, Fault::Restart(coordinator, 15, Meanwhile::Rebalance));
+    apply(&mut run, Fault::Restart(coordinator % 3 + 1, 0, Meanwhile::NewGroup));
+    apply(&mut run, Fault::Restart((coordinator + 1) % 3 + 1, 0, Meanwhile::Rebalance));
+    apply(&mut run, Fault::MoveCoordinators(Meanwhile::Rebalance));
+    run.finish();
+}
+
+#[test]
+fn groups_survive_a_seeded_schedule_of_faults() {
+    if !is_deep() {
+        return println!("skipped: KEYLANE_DEEP is not 1");
+    }
+    let Some(_cluster) = cluster::reserve() else { return };
+    let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().expect(name));
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let seed = number("KEYLANE_CHAOS_SEED").unwrap_or(now);
+    let faults = number("KEYLANE_CHAOS_FAULTS").unwrap_or(100);
+    println!("KEYLANE_CHAOS_SEED={seed} KEYLANE_CHAOS_FAULTS={faults}");
+    let (mut run, mut prng) = (Run::start(&SETUPS, Duration::from_secs(30)), Prng::new(seed));
+    (0..faults).for_each(|_| apply(&mut run, draw(&mut prng)));
+    run.finish();
+}
+
+fn draw(prng: &mut Prng) -> Fault {
+    let node = 1 + i32::try_from(prng.below(3)).unwrap();
+    let meanwhile = match prng.below(5) {
+        0 => Meanwhile::NewGroup,
+        1 | 2 => Meanwhile::Rebalance,
+        _ => Meanwhile::Consume,
+    };
+    match prng.below(100) {
+        0..6 => Fault::Restart(node, prng.below(5), meanwhile),
+        6..18 => Fault::Kill(node, prng.below(5), meanwhile),
+        18..42 => Fault::Freeze(node, 2 + prng.below(12), meanwhile),
+        42..45 => Fault::Outage,
+        45..68 => Fault::MoveCoordinators(meanwhile),
+        68..88 => Fault::MoveLeaders(meanwhile),
+        88..94 => Fault::KillMembers,
+        _ => Fault::FreezeMembers,
+    }
+}
+
+/// Injects the fault, ends it, and waits for the recovery.
+fn apply(run: &mut Run, fault: Fault) {
+    run.announce(format!("{fault:?}"));
+    match fault {
+        Fault::Restart(node, seconds, meanwhile) | Fault::Kill(node, seconds, meanwhile) => {
+            if let Fault::Kill(..) = fault {
+                assert!(signal("-KILL", pid_of(node)), "node {node} was not running");
+            }
+            run.wait_for_exit(cluster::control("down", node));
+            act(run, meanwhile);
+            run.continue_for(Duration::from_secs(seconds));
+            run.wait_for_exit(cluster::control("up", node));
+        }
+        Fault::Freeze(node, seconds, meanwhile) => {
+            let _frozen = Frozen::new(pid_of(node));
+            act(run, meanwhile);
+            run.continue_for(Duration::from_secs(seconds));
+        }
+        Fault::Outage => {
+            let _frozen = NODES.map(pid_of).map(Frozen::new);
+            run.expect(Stalls::Everywhere);
+            act(run, Meanwhile::Rebalance);
+            run.continue_for(Duration::from_secs(25));
+        }
+        Fault::MoveCoordinators(meanwhile) => {
+            CLUSTER.move_leader(OFFSETS_TOPIC, 0);
+            CLUSTER.move_leader(TRANSACTIONS_TOPIC, 0);
+            act(run, meanwhile);
+        }
+        Fault::MoveLeaders(meanwhile) => {
+            act(run, meanwhile);
+            for queue in &run.queues {
+                CLUSTER.move_leader(queue.topic(), queue.index().cast_signed());
+            }
+        }
+        Fault::KillMembers => run.groups.iter_mut().for_each(Group::replace_oldest),
+        Fault::FreezeMembers => {
+            run.expect(Stalls::Unobservable);
+            let _frozen: Vec<_> = run.groups.iter_mut().map(Group::freeze_oldest).collect();
+            run.continue_for(Duration::from_secs(14));
+        }
+    }
+    run.recover();
+}
+
+fn act(run: &mut Run, meanwhile: Meanwhile) {
+    match meanwhile {
+        Meanwhile::Consume => {}
+        Meanwhile::Rebalance => run.groups.iter_mut().for_each(Group::join_or_leave),
+        Meanwhile::NewGroup => run.add_group(run.groups[0].setup),
+    }
+}
+
+/// A stopped process, which continues when this is dropped.
+struct Frozen(u32);
+
+impl Frozen {
+    fn new(pid: u32) -> Self {
+        assert!(signal("-STOP", pid), "process {pid} was not running");
+        Self(pid)
+    }
+}
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        signal("-CONT", self.0);
+    }
+}
+
+fn signal(which: &str, pid: u32) -> bool {
+    Command::new("kill").args([which, &pid.to_string()]).status().is_ok_and(|it| it.success())
+}

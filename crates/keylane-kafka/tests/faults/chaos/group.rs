@@ -1,0 +1,187 @@
+//! A consumer group whose members are processes.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::Read;
+use std::path::PathBuf;
+use std::process::Child;
+
+use keylane_source::QueueId;
+use keylane_testkit::faults::{HealthCheck, HealthSample, Ledger};
+
+use super::Frozen;
+use super::member::{self, REPORTS_FILE, Report};
+use crate::cluster::{self, CLUSTER};
+use crate::consumer::Setup;
+use crate::topics::{Offsets, check_outputs, output_topic, retry};
+
+pub(super) struct Group {
+    pub(super) setup: Setup,
+    pub(super) ledger: Ledger,
+    /// `None` after a violation, which is reported only once.
+    pub(super) health: Option<HealthCheck>,
+    /// Committed offsets as the members report them: available while the coordinator is not.
+    pub(super) positions: BTreeMap<QueueId, u64>,
+    name: String,
+    topics: Vec<String>,
+    folder: PathBuf,
+    offsets: Offsets,
+    reports: File,
+    /// The start of a report that is still being written.
+    unparsed: Vec<u8>,
+    /// Oldest first.
+    members: Vec<Process>,
+    members_started: u32,
+}
+
+struct Process {
+    id: u32,
+    child: Child,
+    health: HealthSample,
+}
+
+impl Process {
+    fn is_leaving(&self) -> bool {
+        self.child.stdin.is_none()
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        _ = self.child.kill();
+        _ = self.child.wait();
+    }
+}
+
+impl Group {
+    /// Starts a group of one member. Its output topic must exist.
+    pub(super) fn start(setup: Setup, name: String, topics: &[String], ledger: Ledger) -> Self {
+        let folder = cluster::folder().unwrap().join("groups").join(&name);
+        fs::create_dir_all(&folder).unwrap();
+        let mut group = Self {
+            setup,
+            ledger,
+            health: Some(HealthCheck::default()),
+            positions: BTreeMap::new(),
+            topics: topics.to_vec(),
+            offsets: Offsets::new(&CLUSTER.servers, &name),
+            reports: File::create_new(folder.join(REPORTS_FILE)).unwrap(),
+            unparsed: Vec::new(),
+            members: Vec::new(),
+            members_started: 0,
+            name,
+            folder,
+        };
+        group.join();
+        group
+    }
+
+    fn join(&mut self) {
+        let id = self.members_started;
+        self.members_started += 1;
+        let child = member::spawn(&self.folder, self.setup, &self.name, &self.topics, id);
+        self.members.push(Process { id, child, health: HealthSample::default() });
+    }
+
+    /// Alternates between one member and two.
+    pub(super) fn join_or_leave(&mut self) {
+        match &mut self.members[..] {
+            [oldest, _] => oldest.child.stdin = None,
+            _ => self.join(),
+        }
+    }
+
+    pub(super) fn replace_oldest(&mut self) {
+        self.members.remove(0);
+        self.join();
+    }
+
+    pub(super) fn freeze_oldest(&mut self) -> Frozen {
+        if self.members.len() == 1 {
+            self.join();
+        }
+        Frozen::new(self.members[0].child.id())
+    }
+
+    /// Reads new reports. Panics on an order violation, or if a member has crashed.
+    pub(super) fn poll(&mut self) {
+        self.reports.read_to_end(&mut self.unparsed).unwrap();
+        let complete = self.unparsed.iter().rposition(|byte| *byte == b'\n').unwrap_or_default();
+        let lines: Vec<_> = self.unparsed.drain(..complete).collect();
+        for (id, report) in String::from_utf8_lossy(&lines).lines().filter_map(member::parse) {
+            match (report, self.members.iter_mut().find(|member| member.id == id)) {
+                (Report::Handled { epoch, queue, offset }, _) => {
+                    self.ledger.handled(id, epoch, queue, offset);
+                }
+                (Report::Health(health), Some(member)) => member.health = health,
+                (Report::Health(_), None) => {}
+                (Report::Committed(queue, offset), _) => {
+                    let position = self.positions.entry(queue).or_default();
+                    *position = offset.max(*position);
+                }
+            }
+        }
+        self.require(self.ledger.check(&BTreeMap::new()));
+        self.members.retain_mut(|member| match member.child.try_wait().unwrap() {
+            None => true,
+            Some(status) if status.success() && member.is_leaving() => false,
+            Some(status) => {
+                let path = self.folder.join(format!("{}.log", member.id));
+                let log = fs::read_to_string(&path).unwrap_or_default();
+                let last = log.lines().last().unwrap_or_default();
+                panic!("a member exited with {status}; {} ends with: {last}", path.display());
+            }
+        });
+    }
+
+    /// The health of the members that are not leaving.
+    pub(super) fn samples(&self) -> Vec<HealthSample> {
+        let staying = self.members.iter().filter(|member| !member.is_leaving());
+        staying.map(|member| member.health.clone()).collect()
+    }
+
+    /// Whether rebalancing is over.
+    pub(super) fn is_balanced(&self, partitions: usize) -> bool {
+        let assigned = |member: &Process| member.health.assigned.len();
+        let works = |it: &Process| !it.is_leaving() && assigned(it) > 0;
+        self.members.iter().all(works)
+            && partitions == self.members.iter().map(assigned).sum::<usize>()
+    }
+
+    /// The committed offsets. Panics if one has passed an unhandled message.
+    pub(super) fn committed(&mut self, queues: &[QueueId]) -> BTreeMap<QueueId, u64> {
+        let committed = self.offsets.committed(queues);
+        self.poll();
+        self.require(self.ledger.check(&committed));
+        committed
+    }
+
+    /// Stops the members and checks their outputs.
+    pub(super) fn finish(mut self, queues: &[QueueId]) {
+        self.members.iter_mut().for_each(|member| member.child.stdin = None);
+        retry("stop the members", || {
+            self.poll();
+            self.members.is_empty().then_some(()).ok_or("timed out")
+        });
+        let committed = self.committed(queues);
+        let outputs = match self.setup {
+            Setup::Outputs(_) => {
+                check_outputs(&CLUSTER.servers, &self.name, &self.ledger, &committed)
+            }
+            _ => Ok(0),
+        };
+        let (offsets, outputs) = (committed.values().sum::<u64>(), self.require(outputs));
+        println!("{self}: verified {offsets} offsets and {outputs} outputs");
+        CLUSTER.delete_topics(&[&output_topic(&self.name)]);
+    }
+
+    fn require<T>(&self, result: Result<T, String>) -> T {
+        result.unwrap_or_else(|violation| panic!("{self}: {violation}"))
+    }
+}
+
+impl std::fmt::Display for Group {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} {:?}", self.name, self.setup)
+    }
+}

@@ -1,0 +1,133 @@
+//! A member's process, and the reports that it appends to its group's file.
+//!
+//! A report is one line of tab-separated fields, appended by one write before the listener returns.
+//! So the file orders the calls of all members, and has every call that a commit covers.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::thread;
+use std::time::{Duration, SystemTime};
+
+use keylane::StartFrom;
+use keylane_source::QueueId;
+use keylane_testkit::faults::{HealthSample, Member};
+
+use super::SETUPS;
+use crate::cluster::CLUSTER;
+use crate::consumer::{Options, Setup};
+
+const ARGUMENTS: &str = "KEYLANE_CHAOS_MEMBER";
+pub(super) const REPORTS_FILE: &str = "reports";
+
+pub(super) enum Report {
+    Handled { epoch: u64, queue: QueueId, offset: u64 },
+    Health(HealthSample),
+    Committed(QueueId, u64),
+}
+
+/// Starts a member in the group's folder. It stops when its standard input closes.
+pub(super) fn spawn(folder: &Path, setup: Setup, group: &str, topics: &[String], id: u32) -> Child {
+    let arguments = format!("{id} {setup:?} {} {group} {}", CLUSTER.servers, topics.join(" "));
+    Command::new(std::env::current_exe().unwrap())
+        .args(["--exact", "chaos::member::process_entry_point", "--nocapture"])
+        .env(ARGUMENTS, arguments)
+        .current_dir(folder)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(File::create(folder.join(format!("{id}.log"))).unwrap())
+        .spawn()
+        .unwrap()
+}
+
+/// Returns the member and its report.
+pub(super) fn parse(line: &str) -> Option<(u32, Report)> {
+    let queue = |text: &str| {
+        let (topic, index) = text.split_once('/')?;
+        Some(QueueId::new(topic, index.parse().ok()?))
+    };
+    let fields: Vec<_> = line.split('\t').collect();
+    let report = match fields[1..] {
+        ["handled", epoch, name, offset, ";"] => Report::Handled {
+            epoch: epoch.parse().ok()?,
+            queue: queue(name)?,
+            offset: offset.parse().ok()?,
+        },
+        ["health", ready, assigned, ref problems @ .., ";"] => Report::Health(HealthSample::new(
+            ready == "true",
+            assigned.split(' ').filter_map(queue),
+            problems.chunks_exact(2).map(|problem| (queue(problem[0]), problem[1].to_owned())),
+        )),
+        ["committed", name, offset, ";"] => Report::Committed(queue(name)?, offset.parse().ok()?),
+        _ => return None,
+    };
+    Some((fields[0].parse().ok()?, report))
+}
+
+/// Not a test: returns at once unless [`spawn`] started this process.
+#[test]
+fn process_entry_point() {
+    let Ok(arguments) = std::env::var(ARGUMENTS) else { return };
+    let arguments: Vec<_> = arguments.split(' ').collect();
+    let [member, setup, servers, group, ref topics @ ..] = arguments[..] else {
+        panic!("{arguments:?}")
+    };
+    log::set_logger(&Logger).unwrap();
+    log::set_max_level(log::LevelFilter::Info);
+    let member = member.parse().unwrap();
+    let setup = SETUPS.into_iter().find(|known| format!("{known:?}") == setup).unwrap();
+    let reporter = || {
+        let file = File::options().append(true).open(REPORTS_FILE).unwrap();
+        // The leading newline and the final field isolate a line that SIGKILL cut short.
+        move |text: String| {
+            (&file).write_all(format!("\n{member}\t{text}\t;\n").as_bytes()).unwrap()
+        }
+    };
+    let (report_call, report_health) = (reporter(), reporter());
+    let (from, session_ms) = (StartFrom::Earliest, 10_000);
+    let properties = &[("reconnect.backoff.max.ms", "2000"), ("fetch.wait.max.ms", "900")];
+    let options = Options { setup, servers, group, topics, member, from, session_ms, properties };
+    let consumer = options.start(move |epoch, message| {
+        report_call(format!("handled\t{epoch}\t{}\t{}", message.queue(), message.offset()));
+    });
+    let input = thread::spawn(|| io::copy(&mut io::stdin(), &mut io::sink()));
+    while !input.is_finished() {
+        let HealthSample { ready, assigned, problems, .. } = consumer.health();
+        let assigned: Vec<_> = assigned.iter().map(ToString::to_string).collect();
+        let mut line = format!("health\t{ready}\t{}", assigned.join(" "));
+        for (queue, text) in problems {
+            let queue = queue.map(|queue| queue.to_string()).unwrap_or_default();
+            line += &format!("\t{queue}\t{}", text.replace(['\t', '\n'], " "));
+        }
+        report_health(line);
+        for metrics in consumer.consumer.metrics().queues {
+            if let Some(committed) = metrics.committed {
+                report_health(format!("committed\t{}\t{committed}", metrics.queue));
+            }
+        }
+        thread::sleep(Duration::from_millis(500));
+    }
+    consumer.stop(Duration::from_secs(5));
+}
+
+/// The UTC time of day, to match the run's output with the logs of members and nodes.
+pub(super) fn time_of_day() -> String {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap();
+    let (seconds, millis) = (now.as_secs(), now.subsec_millis());
+    format!("{:02}:{:02}:{:02}.{millis:03}", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60)
+}
+
+struct Logger;
+
+impl log::Log for Logger {
+    fn enabled(&self, _: &log::Metadata<'_>) -> bool {
+        true
+    }
+
+    fn log(&self, record: &log::Record<'_>) {
+        _ = io::stderr().write_all(format!("{} {}\n", time_of_day(), record.args()).as_bytes());
+    }
+
+    fn flush(&self) {}
+}

@@ -1,0 +1,150 @@
+//! The consumer under test.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use keylane::{Consumer, Event, FailurePolicy, Outcome, StartFrom, listen};
+use keylane_kafka::{KafkaDeadLetters, KafkaProducer, KafkaSource, KafkaSourceBuilder};
+use keylane_source::{Message, Output};
+use keylane_testkit::faults::{HealthSample, Hook, Member};
+use parking_lot::Mutex;
+
+use crate::topics::{output_topic, partitions};
+
+/// One call per interval is slow, so that faults meet running calls and out-of-order completions.
+const SLOW_CALL: Duration = Duration::from_millis(400);
+const SLOW_CALL_INTERVAL: Duration = Duration::from_millis(900);
+
+/// How a consumer gets its partitions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Assignment {
+    Assign,
+    Eager,
+    Cooperative,
+    Kip848,
+}
+
+/// What the listener does with each message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Setup {
+    Plain(Assignment),
+    /// Copies it to the group's output topic, exactly once.
+    Outputs(Assignment),
+    /// The same, but pads the first outputs so that they need several transactions.
+    LargeOutputs(Assignment),
+    /// Fails it, so that it is dead-lettered to the group's output topic.
+    DeadLetters(Assignment),
+}
+
+impl Setup {
+    pub(crate) fn assignment(self) -> Assignment {
+        let (Self::Plain(it) | Self::Outputs(it) | Self::LargeOutputs(it) | Self::DeadLetters(it)) =
+            self;
+        it
+    }
+}
+
+pub(crate) struct Options<'a> {
+    pub(crate) setup: Setup,
+    pub(crate) servers: &'a str,
+    pub(crate) group: &'a str,
+    pub(crate) topics: &'a [&'a str],
+    pub(crate) member: u32,
+    pub(crate) from: StartFrom,
+    pub(crate) session_ms: u32,
+    /// For the consumer and its producer.
+    pub(crate) properties: &'a [(&'a str, &'a str)],
+}
+
+impl Options<'_> {
+    /// Starts a consumer whose listener reports each call's epoch and message.
+    pub(crate) fn start(&self, report: impl Fn(u64, &Message) + Send + Sync + 'static) -> Running {
+        let (setup, topic) = (self.setup, output_topic(self.group));
+        let (mut source, mut producer) = (self.source(), KafkaProducer::builder(self.servers));
+        for (name, value) in self.properties {
+            (source, producer) = (source.set(*name, *value), producer.set(*name, *value));
+        }
+        if let Setup::Outputs(_) | Setup::LargeOutputs(_) = setup {
+            source = source.outputs(producer.clone(), format!("{}-{}", self.group, self.member));
+        }
+        let mut builder =
+            Consumer::builder(source.build().unwrap()).shards(2).start_from(self.from);
+        if let Setup::DeadLetters(_) = setup {
+            let sink = KafkaDeadLetters::new(producer.build().unwrap(), &topic);
+            builder = builder.dead_letters(sink).failure(FailurePolicy::default().attempts_max(1));
+        }
+        let next_slow_call = Mutex::new(Some(Instant::now()));
+        let listener = listen::each(move |message: &Message, context| {
+            if next_slow_call.lock().take_if(|at| *at <= Instant::now()).is_some() {
+                *next_slow_call.lock() = Some(Instant::now() + SLOW_CALL_INTERVAL);
+                std::thread::sleep(SLOW_CALL);
+            }
+            report(context.epoch(), message);
+            match setup {
+                Setup::Plain(_) => Ok(Outcome::Done),
+                Setup::DeadLetters(_) => Err("rejected by the listener".into()),
+                Setup::Outputs(_) | Setup::LargeOutputs(_) => {
+                    let output = Output::to(&*topic).with_key(message.key_bytes().unwrap().clone());
+                    let mut payload = message.payload().unwrap().to_vec();
+                    if matches!(setup, Setup::LargeOutputs(_)) && message.offset().get() < 20 {
+                        payload.extend(b" ".repeat(150_000));
+                    }
+                    Ok(Outcome::DoneWith(vec![output.with_payload(payload)]))
+                }
+            }
+        });
+        let on_revoke = Arc::<Mutex<Option<Hook>>>::default();
+        let hook = Arc::clone(&on_revoke);
+        let builder = builder.observer(move |event: &Event| {
+            if let Some(hook) = hook.lock().take_if(|_| matches!(event, Event::Revoking { .. })) {
+                hook();
+            }
+        });
+        Running { consumer: builder.start(listener).unwrap(), on_revoke }
+    }
+
+    fn source(&self) -> KafkaSourceBuilder {
+        let source = KafkaSource::builder(self.servers, self.group)
+            .set("fetch.wait.max.ms", "500")
+            .set("max.poll.interval.ms", (self.session_ms * 3 / 2).to_string());
+        let classic = |source: KafkaSourceBuilder, strategy| {
+            source
+                .set("partition.assignment.strategy", strategy)
+                .set("session.timeout.ms", self.session_ms.to_string())
+                .set("heartbeat.interval.ms", (self.session_ms / 10).to_string())
+        };
+        let topics = self.topics.iter().copied();
+        match self.setup.assignment() {
+            Assignment::Assign => classic(source, "range")
+                .assign(topics.flat_map(partitions).map(|queue| (queue.topic(), queue.index()))),
+            Assignment::Eager => classic(source, "range").subscribe(topics),
+            Assignment::Cooperative => classic(source, "cooperative-sticky").subscribe(topics),
+            Assignment::Kip848 => source.set("group.protocol", "consumer").subscribe(topics),
+        }
+    }
+}
+
+pub(crate) struct Running {
+    pub(crate) consumer: Consumer,
+    on_revoke: Arc<Mutex<Option<Hook>>>,
+}
+
+impl Member for Running {
+    fn health(&self) -> HealthSample {
+        let health = self.consumer.health();
+        HealthSample::new(
+            health.live && health.ready,
+            self.consumer.metrics().queues.iter().map(|queue| queue.queue),
+            health.problems.into_iter().map(|problem| (problem.queue, problem.what)),
+        )
+    }
+
+    fn on_next_revoke(&self, hook: Hook) {
+        *self.on_revoke.lock() = Some(hook);
+    }
+
+    fn stop(self, timeout: Duration) {
+        // A stop during a fault may report an error; the ledger checks the consequences.
+        _ = self.consumer.stop(timeout);
+    }
+}

@@ -1,0 +1,185 @@
+//! Three brokers, mock or real, behind the proxy.
+
+use std::collections::{BTreeMap, HashSet};
+use std::net::SocketAddr;
+
+use keylane::StartFrom;
+use keylane_source::{Message, QueueId, SeekTo};
+use keylane_testkit::faults::{Diagnosis, Fault, Fixture, Ledger, Proxy, Target};
+use rdkafka::mocking::MockCoordinator;
+
+use crate::cluster::{CLUSTER, NODES};
+use crate::consumer::{Assignment, Options, Running, Setup};
+use crate::mock::Mock;
+use crate::topics::{self, Offsets, Writer, output_topic, retry, unique_name};
+use crate::wire::Kafka;
+
+const JOIN: &str = "join the group";
+const PROPERTIES: &[(&str, &str)] = &[
+    // Below `Proxy::DELAY`, as are the timeouts that derive from the session timeout.
+    ("socket.timeout.ms", "5000"),
+    ("reconnect.backoff.max.ms", "1000"),
+    ("enable.metrics.push", "false"),
+];
+
+pub(crate) struct Brokers {
+    setup: Setup,
+    /// Of both the topic and the group.
+    name: String,
+    servers: String,
+    proxy: Proxy,
+    writer: Writer,
+    offsets: Offsets,
+    /// Last, so that it outlives its clients.
+    mock: Option<Mock>,
+}
+
+impl Brokers {
+    pub(crate) fn mock(setup: Setup) -> Self {
+        let (mock, name) = (Mock::start(3), "orders".to_owned());
+        let servers = {
+            let api = mock.api();
+            api.create_topic(&name, 3, 3).unwrap();
+            api.create_topic(&output_topic(&name), 1, 3).unwrap();
+            api.partition_leader(&output_topic(&name), 0, Some(1)).unwrap();
+            api.coordinator(MockCoordinator::Group(name.clone()), 1).unwrap();
+            for node in NODES {
+                api.partition_leader(&name, node - 1, Some(node)).unwrap();
+            }
+            api.bootstrap_servers()
+        };
+        Self::new(setup, name, servers, Some(mock))
+    }
+
+    pub(crate) fn real(setup: Setup) -> Self {
+        let name = unique_name("orders");
+        CLUSTER.create_topic(&name, 3, &[]);
+        CLUSTER.create_topic(&output_topic(&name), 1, &[]);
+        Self::new(setup, name, CLUSTER.servers.clone(), None)
+    }
+
+    fn new(setup: Setup, name: String, servers: String, mock: Option<Mock>) -> Self {
+        let brokers: Vec<SocketAddr> = servers.split(',').map(|it| it.parse().unwrap()).collect();
+        let proxy = Proxy::start(&brokers, Kafka::new(brokers[0], &name)).unwrap();
+        let (writer, offsets) = (Writer::new(&servers), Offsets::new(&servers, &name));
+        Self { setup, name, servers, proxy, writer, offsets, mock }
+    }
+
+    fn check_dead_letters(&self, ledger: &Ledger) -> Result<(), String> {
+        let letters = topics::read_all(&self.servers, QueueId::new(&output_topic(&self.name), 0));
+        let stored: HashSet<_> = letters.into_iter().map(|(_, payload)| payload).collect();
+        let required =
+            |queue| ledger.required(queue).into_iter().map(move |n| format!("{queue}@{n}"));
+        let lost = self.queues().into_iter().flat_map(required).find(|it| !stored.contains(it));
+        lost.map_or(Ok(()), |lost| Err(format!("no dead letter for {lost}")))
+    }
+}
+
+impl Drop for Brokers {
+    fn drop(&mut self) {
+        if self.mock.is_none() {
+            CLUSTER.delete_topics(&[&self.name, &output_topic(&self.name)]);
+        }
+    }
+}
+
+impl Fixture for Brokers {
+    type Member = Running;
+
+    fn proxy(&self) -> &Proxy {
+        &self.proxy
+    }
+
+    fn queues(&self) -> Vec<QueueId> {
+        topics::partitions(&self.name)
+    }
+
+    fn produce(&self, messages: &[Message]) {
+        messages.iter().for_each(|message| self.writer.send(message));
+        let is_stored = |it: &Message| self.writer.acknowledged(it.queue()) > it.offset().get();
+        retry("produce", || messages.iter().all(is_stored).then_some(()).ok_or("timed out"));
+    }
+
+    fn committed(&self) -> BTreeMap<QueueId, u64> {
+        self.offsets.committed(&self.queues())
+    }
+
+    fn start(&self, member: u32, from: SeekTo, ledger: &Ledger) -> Running {
+        let servers: Vec<_> = self.proxy.addresses().iter().map(ToString::to_string).collect();
+        let options = Options {
+            setup: self.setup,
+            servers: &servers.join(","),
+            group: &self.name,
+            topics: &[&self.name],
+            member,
+            from: match from {
+                SeekTo::Latest => StartFrom::Latest,
+                SeekTo::TimestampMs(timestamp) => StartFrom::TimestampMs(timestamp),
+                _ => StartFrom::Earliest,
+            },
+            // A rebalance of the mock takes almost as long.
+            session_ms: 4_000,
+            properties: PROPERTIES,
+        };
+        let ledger = ledger.clone();
+        options.start(move |epoch, it| ledger.handled(member, epoch, it.queue(), it.offset().get()))
+    }
+
+    fn diagnosis(&self, target: &Target, fault: Fault) -> Diagnosis {
+        let broker = self.proxy.addresses()[2].to_string();
+        let cause: &[&str] = match fault {
+            Fault::Delay => &["timed out", "timeout", "no response", "no answer"],
+            Fault::Error => {
+                &["coordinator", "leader", "replicas", "disk error", "request timed out"]
+            }
+            _ => &["connect", "transport", "broken pipe"],
+        };
+        let (objects, symptoms) = match target {
+            Target::Every(request) => (vec![&*self.name, JOIN], symptoms(request, fault)),
+            Target::Broker => (vec![&*broker], &[][..]),
+            _ => (vec![&*self.name, JOIN], &[][..]),
+        };
+        Diagnosis::default().mentions_any(objects).mentions_any(cause.iter().chain(symptoms))
+    }
+
+    fn rebalances(&self) -> bool {
+        self.setup.assignment() != Assignment::Assign
+    }
+
+    fn indexes_timestamps(&self) -> bool {
+        self.mock.is_none()
+    }
+
+    fn move_leaders(&self) {
+        for node in NODES {
+            let (partition, next) = (node - 1, Some(node % 3 + 1));
+            match &self.mock {
+                Some(mock) => mock.api().partition_leader(&self.name, partition, next).unwrap(),
+                None => CLUSTER.move_leader(&self.name, partition),
+            }
+        }
+    }
+
+    fn check_writes(&self, ledger: &Ledger) -> Result<(), String> {
+        match self.setup {
+            Setup::Plain(_) => Ok(()),
+            Setup::DeadLetters(_) => self.check_dead_letters(ledger),
+            Setup::Outputs(_) | Setup::LargeOutputs(_) => {
+                topics::check_outputs(&self.servers, &self.name, ledger, &self.committed())
+                    .map(drop)
+            }
+        }
+    }
+}
+
+/// librdkafka retries these failures internally and does not report them. Health can then only name
+/// the operation that is stuck, so that is accepted in place of the root cause.
+fn symptoms(request: &str, fault: Fault) -> &'static [&'static str] {
+    match (request, fault) {
+        ("FindCoordinator" | "JoinGroup" | "SyncGroup", _) => &[JOIN],
+        ("Heartbeat" | "ConsumerGroupHeartbeat", _) => &[JOIN, "unknown member"],
+        ("Fetch" | "OffsetForLeaderEpoch", Fault::Error) => &["fetch from broker"],
+        ("Produce" | "InitProducerId", _) => &["dead-letter sink"],
+        _ => &[],
+    }
+}

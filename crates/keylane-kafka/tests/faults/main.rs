@@ -1,0 +1,27 @@
+//! The adaptor and the engine under faults: the test kit's fault matrix, and chaos on a real cluster.
+//!
+//! | variable | effect |
+//! | --- | --- |
+//! | `KEYLANE_DEEP=1` | runs the whole matrix instead of a sample, and the chaos schedule |
+//! | `KEYLANE_FAULT_CASES` | narrows the whole matrix to names that contain one of these, comma-separated |
+//! | `KEYLANE_KAFKA_CLUSTER` | absolute folder of a cluster from `cargo xtask brokers up kafka --nodes 3`; without it, only the mock cluster is tested |
+//! | `KEYLANE_XTASK` | absolute path of the `xtask` binary, which stops and starts the nodes |
+//! | `KEYLANE_CHAOS_SEED`, `KEYLANE_CHAOS_FAULTS` | the schedule; default: a new seed, 100 faults |
+//!
+//! `cargo xtask integration kafka` starts a cluster and runs everything.
+
+#![expect(clippy::unwrap_used, reason = "test helpers")]
+#![expect(clippy::print_stdout, reason = "tests report progress and skips")]
+
+mod chaos;
+mod cluster;
+mod consumer;
+mod fixture;
+mod matrix;
+mod mock;
+mod topics;
+mod wire;
+
+fn is_deep() -> bool {
+    std::env::var_os("KEYLANE_DEEP").is_some_and(|deep| deep == "1")
+}

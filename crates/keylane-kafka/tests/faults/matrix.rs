@@ -1,0 +1,82 @@
+//! The fault matrix. The mock cluster stores no transactional offsets and has no time index, so outputs
+//! and starts in the middle of a partition run on the real cluster.
+
+use keylane_testkit::faults::Fault::{Delay, Disconnect, Error, LostResponse};
+use keylane_testkit::faults::Phase::{Rebalance, Reconnect, Revoke, Start, Steady, Stop};
+use keylane_testkit::faults::Start::{Earliest, Latest, Timestamp};
+use keylane_testkit::faults::{Case, Matrix, Target};
+
+use crate::consumer::Assignment::{Assign, Cooperative, Eager, Kip848};
+use crate::consumer::Setup::{self, DeadLetters, LargeOutputs, Outputs, Plain};
+use crate::fixture::Brokers;
+use crate::wire::OTHER_METADATA;
+use crate::{cluster, is_deep};
+
+#[test]
+fn faults_on_the_mock_cluster_lose_nothing_and_show_in_health() {
+    let matrix = Matrix::new(Brokers::mock, 24);
+    if is_deep() {
+        let mut setups = [Assign, Eager, Cooperative, Kip848].map(Plain).to_vec();
+        setups.push(DeadLetters(Assign));
+        return run_all(&matrix, &setups);
+    }
+    matrix.run(&[
+        Case::new(Plain(Eager), Start(Earliest), next("ListOffsets"), Disconnect),
+        Case::new(Plain(Assign), Start(Earliest), Target::Broker, Disconnect),
+        Case::new(Plain(Assign), Start(Earliest), Target::Cluster, Disconnect),
+        Case::new(Plain(Assign), Start(Earliest), next("OffsetFetch"), Delay),
+        Case::new(Plain(Assign), Start(Latest), next("ListOffsets"), Error),
+        Case::new(Plain(Kip848), Start(Latest), next("OffsetCommit"), LostResponse),
+        Case::new(Plain(Cooperative), Start(Timestamp), next("Metadata"), Error),
+        Case::new(Plain(Kip848), Steady, Target::Broker, Disconnect),
+        Case::new(Plain(Assign), Steady, every("Fetch"), Delay),
+        Case::new(Plain(Assign), Steady, every("OffsetCommit"), Error),
+        Case::new(DeadLetters(Assign), Steady, next("Produce"), LostResponse),
+        Case::new(DeadLetters(Assign), Steady, every("Produce"), Error),
+        Case::new(Plain(Eager), Start(Earliest), every("FindCoordinator"), Error),
+        Case::new(Plain(Assign), Reconnect, next("Fetch"), Error),
+        Case::new(Plain(Kip848), Rebalance, next("OffsetFetch"), Error),
+        Case::new(Plain(Eager), Rebalance, next("JoinGroup"), Disconnect),
+        Case::new(Plain(Kip848), Revoke, next("OffsetCommit"), Disconnect),
+        Case::new(Plain(Kip848), Stop, Target::Cluster, Delay),
+    ]);
+}
+
+#[test]
+fn faults_on_a_real_cluster_store_each_output_once() {
+    let Some(_cluster) = cluster::reserve() else { return };
+    let matrix = Matrix::new(Brokers::real, 12);
+    matrix.run(&[
+        Case::new(Outputs(Assign), Start(Timestamp), next("ListOffsets"), Disconnect),
+        Case::new(Outputs(Assign), Steady, next("EndTxn"), LostResponse),
+        Case::new(Outputs(Kip848), Steady, next("TxnOffsetCommit"), Error),
+        Case::new(Outputs(Eager), Rebalance, next("OffsetFetch"), Error),
+        Case::new(Outputs(Cooperative), Revoke, next("Produce"), LostResponse),
+        Case::new(LargeOutputs(Assign), Start(Earliest), next("EndTxn"), LostResponse),
+    ]);
+    if is_deep() {
+        run_all(&matrix, &[Outputs(Assign), Outputs(Cooperative)]);
+    }
+}
+
+fn run_all(matrix: &Matrix<Setup, Brokers>, setups: &[Setup]) {
+    let mut cases = matrix.discover(setups);
+    cases.retain(|case| {
+        let (Target::Next(request) | Target::Every(request)) = &case.target else { return true };
+        match (case.setup, request.as_str()) {
+            // Its other requests are those of the plain setup.
+            (DeadLetters(_), request) => ["Produce", "InitProducerId"].contains(&request),
+            (_, OTHER_METADATA) => case.fault != Error,
+            _ => true,
+        }
+    });
+    matrix.run(&cases);
+}
+
+fn next(request: &str) -> Target {
+    Target::Next(request.to_owned())
+}
+
+fn every(request: &str) -> Target {
+    Target::Every(request.to_owned())
+}
