@@ -265,14 +265,17 @@ fn messages_fetched_before_records_are_deleted_are_still_handled() {
     let consumer = rig.builder().in_flight_max(20).fetch_max(5).start(listener).unwrap();
     eventually("backpressure", || consumer.metrics().queues.iter().any(|queue| queue.paused));
     rig.script.trim(q(0), position(90));
-    rig.script.ignore_pause(q(0), true);
+    let fetched = consumer.metrics().queues.iter().map(|it| it.in_flight + it.backlog).sum();
+    let (asked, begin, end) = (position(fetched), position(90), position(100));
+    let cause = ResetCause::OutOfRange { asked, begin, end };
+    rig.script.inject(SourceEvent::Reset { queue: q(0), cause });
     let reset = rig.events.wait_for("the reset", |event| matches!(event, Event::Reset { .. }));
     let Event::Reset { cause: ResetCause::OutOfRange { asked, .. }, .. } = reset else {
         panic!("{reset}")
     };
     latch.open();
     rig.wait_for_commit(q(0), 100);
-    assert!(asked.get() >= 5, "{asked}");
+    assert_eq!(asked.get(), fetched);
     assert_eq!(rig.offsets(q(0)), Vec::from_iter((0..asked.get()).chain(90..100)));
     rig.stop(&consumer);
 }
