@@ -6,6 +6,8 @@ use std::time::Duration;
 
 pub(super) const INITIAL: usize = 2 << 20;
 const MIN: usize = 16 << 10;
+/// Smaller transactions do not help a cluster that is slow whatever their size.
+const MIN_WITHOUT_TIMEOUT: usize = 512 << 10;
 const MAX: usize = 64 << 20;
 
 /// Returns the limit after a transaction of `bytes`, which may have failed.
@@ -13,7 +15,7 @@ pub(super) fn next_limit(limit: usize, bytes: usize, took: Duration, timeout: Du
     let next = if took >= timeout {
         limit / 4
     } else if took >= timeout / 2 {
-        limit / 2
+        (limit / 2).max(limit.min(MIN_WITHOUT_TIMEOUT))
     } else if took < timeout / 4 && bytes >= limit / 2 {
         limit + bytes / 8
     } else {
@@ -27,13 +29,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn high_latency_alone_does_not_collapse_the_limit() {
+        let (took, timeout) = (Duration::from_secs(6), Duration::from_secs(10));
+        let limit = (0..50).fold(INITIAL, |limit, _| next_limit(limit, limit, took, timeout));
+        assert_eq!(limit, MIN_WITHOUT_TIMEOUT);
+    }
+
+    #[test]
     fn the_limit_converges_to_what_the_rate_allows() {
         let timeout = Duration::from_secs(10);
         for rate in [20_000.0, 2e6, 2e7] {
             let took = |bytes: usize| Duration::from_secs_f64(bytes as f64 / rate).min(timeout);
             let limit =
                 (0..50).fold(INITIAL, |limit, _| next_limit(limit, limit, took(limit), timeout));
-            assert!((timeout / 4..timeout / 2).contains(&took(limit)), "{rate}: {limit}");
+            assert!((timeout / 4..timeout).contains(&took(limit)), "{rate}: {limit}");
         }
     }
 }

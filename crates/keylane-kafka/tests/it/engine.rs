@@ -167,7 +167,7 @@ impl Filler {
     fn send_until(&mut self, done: impl Fn() -> bool) {
         let (start, first) = (Instant::now(), self.sent);
         while !done() {
-            while u128::from(self.sent - first) < start.elapsed().as_millis() {
+            while u128::from(self.sent - first) < start.elapsed().as_millis() && !done() {
                 self.send();
             }
             std::thread::sleep(Duration::from_millis(2));
