@@ -41,8 +41,9 @@ impl FailurePolicy {
         }
         let delay = asked.unwrap_or_else(|| self.delay(attempts, random)).min(LONGEST);
         match self.give_up_after {
-            Some(most) if failing_for.saturating_add(delay) > most => Retry::Exhausted,
-            _ => Retry::Again(delay),
+            Some(most) if failing_for >= most => Retry::Exhausted,
+            Some(most) => Retry::Again(delay.min(most - failing_for)),
+            None => Retry::Again(delay),
         }
     }
 
@@ -110,12 +111,13 @@ mod tests {
     }
 
     #[test]
-    fn the_last_attempt_begins_before_a_message_is_given_up() {
+    fn the_last_attempt_starts_at_the_deadline() {
         let policy = policy().give_up_after(1_000 * MS);
         let mut random = Random::new(1);
         let mut next = |failing_for, asked| policy.next(2, failing_for, asked, &mut random);
         assert_eq!(next(800 * MS, None), Retry::Again(200 * MS));
-        assert_eq!(next(801 * MS, None), Retry::Exhausted);
-        assert_eq!(next(Duration::ZERO, Some(2_000 * MS)), Retry::Exhausted);
+        assert_eq!(next(950 * MS, None), Retry::Again(50 * MS));
+        assert_eq!(next(1_000 * MS, None), Retry::Exhausted);
+        assert_eq!(next(Duration::ZERO, Some(2_000 * MS)), Retry::Again(1_000 * MS));
     }
 }

@@ -408,7 +408,11 @@ fn a_message_is_given_up_once_it_has_failed_for_so_long() {
     rig.answer(fail);
     rig.now += 100 * MS;
     assert_eq!(rig.next_offsets(), [0]);
-    rig.answer(fail); // Its next attempt would begin 300 ms after this first one.
+    rig.answer(fail); // The backoff of 200 ms is shortened to end at the deadline.
+    assert_eq!(rig.watermark(0), 0);
+    rig.now += 150 * MS;
+    assert_eq!(rig.next_offsets(), [0]);
+    rig.answer(fail);
     assert_eq!(rig.watermark(0), 1);
     assert_eq!(rig.next_offsets(), [1]);
 }
