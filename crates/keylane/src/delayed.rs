@@ -12,7 +12,7 @@ use crate::time::Clock;
 
 /// Gives out each message of a source once it has reached an age. That of a dead letter counts from when
 /// it was given up, that of any other message from its timestamp, by this machine's clock. A message
-/// without either is given out at once.
+/// without either is delivered at once, and a time in the future counts as the time of the fetch.
 ///
 /// It is for topics of messages that failed elsewhere and are to be tried again later, out of order:
 ///
@@ -43,8 +43,8 @@ pub struct Delayed<S> {
 /// What is known of a queue.
 #[derive(Debug)]
 struct Held {
-    /// Fetched, and too young. While there are some, the source fetches no others.
-    messages: VecDeque<Message>,
+    /// Fetched messages with their due times. The queue is paused while there are any.
+    messages: VecDeque<(Duration, Message)>,
     /// Behind them.
     position: Position,
     end: EndOffset,
@@ -62,8 +62,19 @@ impl Default for Held {
 impl Held {
     /// Where the next message is given out, or the next fetch begins.
     fn next(&self) -> Position {
-        self.messages.front().map_or(self.position, |message| message.offset().into())
+        self.messages.front().map_or(self.position, |(_, message)| message.offset().into())
     }
+}
+
+/// The Unix time at which a message that was fetched at `now` reaches `age`.
+fn due_time(message: &Message, age: Duration, now: Duration) -> Duration {
+    let letters = message.headers().iter();
+    let letters = letters.filter(|(name, _)| *name == DeadLetter::GIVEN_UP_AT.as_bytes());
+    // One that was given up several times has several.
+    let given_up = letters.last().and_then(|(_, at)| str::from_utf8(at?).ok()?.parse().ok());
+    let written = || message.timestamp_ms().and_then(|at| u64::try_from(at).ok());
+    let written = given_up.or_else(written);
+    written.map_or(Duration::ZERO, |at| Duration::from_millis(at).min(now).saturating_add(age))
 }
 
 impl<S: Source> Delayed<S> {
@@ -72,30 +83,22 @@ impl<S: Source> Delayed<S> {
         Self { source, age, queues: BTreeMap::new() }
     }
 
-    /// How long it takes until the message is old enough.
-    fn wait_for(&self, message: &Message, now: Duration) -> Duration {
-        let letters = message.headers().iter();
-        let letters = letters.filter(|(name, _)| *name == DeadLetter::GIVEN_UP_AT.as_bytes());
-        // One that was given up several times has several.
-        let given_up = letters.last().and_then(|(_, at)| str::from_utf8(at?).ok()?.parse().ok());
-        let written = || message.timestamp_ms().and_then(|at| u64::try_from(at).ok());
-        let written = given_up.or_else(written);
-        let due = written.map_or(Duration::ZERO, |at| Duration::from_millis(at) + self.age);
-        due.saturating_sub(now)
-    }
-
     /// How long it takes until the next message is old enough.
     fn next_wait(&self, now: Duration) -> Option<Duration> {
         let queues = self.queues.values().filter(|held| !held.is_paused);
-        queues.filter_map(|held| held.messages.front()).map(|it| self.wait_for(it, now)).min()
+        queues
+            .filter_map(|held| held.messages.front())
+            .map(|(due, _)| due.saturating_sub(now))
+            .min()
     }
 
     /// Keeps those messages of a fetch that are too young, and all behind them.
     fn look(&mut self, fetch: &mut Fetch, now: Duration) {
-        let due = fetch.messages.iter().take_while(|it| self.wait_for(it, now).is_zero()).count();
+        let due_at = |message: &Message| due_time(message, self.age, now);
+        let due = fetch.messages.iter().take_while(|it| due_at(it) <= now).count();
         let held = self.queues.entry(fetch.queue).or_default();
         let due = if held.messages.is_empty() { due } else { 0 };
-        held.messages.extend(fetch.messages.drain(due..));
+        held.messages.extend(fetch.messages.drain(due..).map(|it| (due_at(&it), it)));
         (held.position, held.end) = (held.position.max(fetch.position), fetch.end);
         if !held.messages.is_empty() {
             fetch.position = held.next();
@@ -107,20 +110,20 @@ impl<S: Source> Delayed<S> {
     fn give(&mut self, limits: FetchLimits, events: &mut Vec<SourceEvent>) {
         let now = Clock.unix();
         let due = |(_, held): &(&QueueId, &Held)| {
-            let is_due = |message: &Message| self.wait_for(message, now).is_zero();
-            !held.is_paused && held.messages.front().is_some_and(is_due)
+            !held.is_paused && held.messages.front().is_some_and(|(due, _)| *due <= now)
         };
         let queues: Vec<_> = self.queues.iter().filter(due).map(|(queue, _)| *queue).collect();
         for queue in queues {
             let (mut messages, mut bytes) = (Vec::new(), 0);
             while let Some(held) = self.queues.get(&queue)
-                && let Some(next) = held.messages.front()
-                && self.wait_for(next, now).is_zero()
+                && let Some((due, next)) = held.messages.front()
+                && *due <= now
                 && messages.len() < limits.messages
                 && (messages.is_empty() || bytes + next.size() <= limits.bytes)
             {
                 bytes += next.size();
-                messages.extend(self.queues.get_mut(&queue).and_then(|it| it.messages.pop_front()));
+                let next = self.queues.get_mut(&queue).and_then(|it| it.messages.pop_front());
+                messages.extend(next.map(|(_, message)| message));
             }
             let Some(held) = self.queues.get(&queue) else { continue };
             if held.messages.is_empty() {

@@ -88,3 +88,18 @@ fn a_message_comes_once_it_is_old_enough() {
     assert_eq!(handled.all()[1..], [(1, true), (2, true)]);
     assert_eq!(handled.all()[0].0, 0);
 }
+
+#[test]
+fn a_timestamp_in_the_future_does_not_block_the_queue() {
+    let script = Script::new();
+    script.assign(q(0));
+    script.produce_with(q(0), |message| message.with_timestamp_ms(now_ms() + 3_600_000));
+    for _ in 0..100 {
+        script.produce_with(q(0), |message| message.with_timestamp_ms(now_ms()));
+    }
+    let source = Delayed::new(script.source(), 50 * MS);
+    let listener = listen::each(|_, _| Ok(Outcome::Done));
+    let consumer = keylane::Consumer::builder(source).start(listener).unwrap();
+    eventually("all are handled", || consumer.metrics().succeeded == 101);
+    consumer.stop(10 * SECOND).unwrap();
+}
