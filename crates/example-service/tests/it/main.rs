@@ -4,4 +4,5 @@
 
 mod dashboard;
 mod killed;
+mod recipe;
 mod service;
