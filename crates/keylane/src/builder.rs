@@ -36,6 +36,14 @@ pub struct ConsumerBuilder<S, M = ByKey> {
 
 /// Options that only order per key has.
 impl<S: Source + 'static> ConsumerBuilder<S> {
+    /// Sets the ordering mode. [`start`](Self::start) rejects `route_by` and `no_key` in a mode
+    /// without routing keys.
+    #[deprecated(note = "use `Consumer::in_mode(mode, source)`")]
+    pub fn mode(mut self, mode: Mode) -> Self {
+        self.config.mode = mode;
+        self
+    }
+
     /// Lets only a shard's own thread call its messages. Default: `false`, so that idle threads
     /// take over the shard's other keys while one call is slow.
     ///

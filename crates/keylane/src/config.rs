@@ -185,8 +185,8 @@ impl FailurePolicy {
         self
     }
 
-    /// Sets how long after its first failure a message is given up: it has its last attempt before.
-    /// Default: never; 1 ms to 100 years.
+    /// Sets how long a message is retried after its first failure. The last delay is shortened, so that
+    /// the last attempt starts at this deadline. Default: never; 1 ms to 100 years.
     ///
     /// Attempts in earlier processes do not count. A call that runs is not interrupted.
     #[must_use]
@@ -333,6 +333,14 @@ impl Config {
         if self.mode == Mode::Concurrent && one_lane {
             let value = "Concurrent with an orderly listener";
             return Err(Error::config("mode", value, "KeySharded, QueueLocked"));
+        }
+        let key_options =
+            [("route_by", self.route_by.is_some()), ("no_key", self.no_key != NoKey::default())];
+        if self.mode != Mode::KeySharded
+            && let Some((option, _)) = key_options.into_iter().find(|(_, is_set)| *is_set)
+        {
+            let value = format!("set in mode {:?}, which has no routing keys", self.mode);
+            return Err(Error::config(option, value, "mode KeySharded"));
         }
         self.failure.check(has_sink)
     }

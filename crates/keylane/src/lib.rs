@@ -1,7 +1,7 @@
 //! Consumes messages in order per key, and different keys in parallel.
 //!
-//! A slow message delays its own key and nothing else. An offset is committed only when every
-//! message below it is finished, so a crash loses nothing.
+//! A slow message delays only its own key, until its backlog reaches the in-flight or span limits.
+//! An offset is committed only when every message below it is finished, so a crash loses nothing.
 //!
 //! ```
 //! use std::time::Duration;

@@ -51,6 +51,9 @@ pub struct Metrics {
     pub in_flight_bytes_max: u64,
     /// Messages pulled and waiting for budget.
     pub backlog: u64,
+    /// The same as [`backlog`](Self::backlog).
+    #[deprecated(note = "use `backlog`")]
+    pub stashed: u64,
     /// Messages in flight that wait in front of full channels.
     pub overflow: u64,
     /// Lanes that hold something back.
@@ -89,6 +92,9 @@ pub struct QueueMetrics {
     pub in_flight: u64,
     /// Messages waiting for budget.
     pub backlog: u64,
+    /// The same as [`backlog`](Self::backlog).
+    #[deprecated(note = "use `backlog`")]
+    pub stashed: u64,
     /// Registered messages from the watermark to the newest one.
     pub span: u64,
     /// How long ago the first unfinished message was pulled; `None` while there is none.

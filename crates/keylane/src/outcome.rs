@@ -74,6 +74,9 @@ pub enum BatchOutcome {
     },
     /// A result for each message, in order.
     Each(Vec<Handled>),
+    /// The messages up to and including this index are finished.
+    #[deprecated(note = "use `DoneFirst(index + 1)`")]
+    DoneThrough(usize),
 }
 
 /// Which deferred call; unique inside its shard for the life of the consumer.

@@ -192,6 +192,8 @@ impl Handling {
         self.end(match &handled {
             Ok(BatchOutcome::Done) => Ok("done".to_owned()),
             Ok(BatchOutcome::DoneFirst(count)) => Ok(format!("done: the first {count}")),
+            #[expect(deprecated, reason = "still supported")]
+            Ok(BatchOutcome::DoneThrough(index)) => Ok(format!("done: through index {index}")),
             Ok(BatchOutcome::FailedAt { index, error }) => {
                 Err(format!("failed at {index}: {error}"))
             }

@@ -16,6 +16,7 @@ mod concurrent;
 mod config;
 mod dead_letters;
 mod delayed;
+mod deprecated;
 #[cfg(feature = "tokio")]
 mod futures;
 mod listeners;

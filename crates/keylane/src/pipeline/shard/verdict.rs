@@ -266,6 +266,10 @@ impl Verdicts {
             BatchOutcome::DoneFirst(done) if (1..=messages).contains(&done) => {
                 self.return_from(call, done);
             }
+            #[expect(deprecated, reason = "still supported")]
+            BatchOutcome::DoneThrough(index) if index < messages => {
+                self.return_from(call, index + 1);
+            }
             BatchOutcome::FailedAt { index, error } if index < messages => {
                 self.decide(call, index, Verdict::failed(&error.to_string(), None));
                 self.return_from(call, index + 1);
@@ -274,7 +278,8 @@ impl Verdicts {
                 let error = format!("the listener finished {done} of {messages} messages");
                 self.failed_whole(call, &error, false);
             }
-            BatchOutcome::FailedAt { index, .. } => {
+            #[expect(deprecated, reason = "still supported")]
+            BatchOutcome::FailedAt { index, .. } | BatchOutcome::DoneThrough(index) => {
                 let error = format!("the listener named index {index} of {messages} messages");
                 self.failed_whole(call, &error, false);
             }
