@@ -26,7 +26,7 @@ jobs:
       matrix:
         include:
           - { name: "lint", stages: "format,tidy,clippy,docs,site,deny" }
-          - { name: "test", stages: "test,examples,load,benches" }
+          - { name: "test", stages: "test,compat,examples,load,benches,readme" }
           - { name: "proof", stages: "loom,sim,planted,crash" }
           - { name: "fuzz", stages: "fuzz" }
           - { name: "kafka", stages: "kafka" }

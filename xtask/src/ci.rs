@@ -5,6 +5,7 @@
 mod benches;
 pub(crate) mod built;
 mod code;
+mod compat;
 mod crash;
 mod deny;
 pub(crate) mod examples;

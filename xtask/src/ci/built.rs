@@ -1,6 +1,7 @@
 //! Programs as `cargo test --workspace` builds them. With `--package`, cargo would choose other features
 //! of what packages share, and compile all of it again.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -37,6 +38,10 @@ struct Line {
     target: Option<Target>,
     executable: Option<PathBuf>,
     profile: Option<Profile>,
+    #[serde(default)]
+    filenames: Vec<PathBuf>,
+    #[serde(default)]
+    features: Vec<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -60,9 +65,7 @@ impl Built {
             Kind::Bench => &["--bench", "*", "--features", "benches/kafka,benches/metrics"],
             _ => &[],
         };
-        let build = ["test", "--workspace", "--no-run", "--locked", "--quiet"];
-        let format = ["--message-format", "json-render-diagnostics"];
-        listed(&output(cargo(&[&build[..], &format, which].concat()))?, kind)
+        listed(&build(which)?, kind)
     }
 
     /// The main integration tests of a package.
@@ -99,6 +102,39 @@ impl Built {
     }
 }
 
+/// A compiled library of the workspace, or a dependency.
+#[derive(Debug)]
+pub(crate) struct Library {
+    pub(crate) name: String,
+    pub(crate) file: PathBuf,
+}
+
+impl Library {
+    /// One library for each name. Build scripts and macros get their own copies of some, with fewer
+    /// features.
+    pub(crate) fn all() -> Ended<Vec<Self>> {
+        let lines = build(&[])?;
+        let mut lines = lines.lines().map(parse).collect::<Ended<Vec<_>>>()?;
+        lines.sort_by_key(|line| line.features.len());
+        let is_rlib = |file: &PathBuf| file.extension().is_some_and(|it| it == "rlib");
+        let rlib =
+            |line: Line| Some((line.target?.name, line.filenames.into_iter().find(is_rlib)?));
+        let by_name: BTreeMap<_, _> = lines.into_iter().filter_map(rlib).collect();
+        Ok(by_name.into_iter().map(|(name, file)| Self { name, file }).collect())
+    }
+}
+
+/// Builds these targets and returns cargo's messages.
+fn build(which: &[&str]) -> Ended<String> {
+    let build = ["test", "--workspace", "--no-run", "--locked", "--quiet"];
+    let format = ["--message-format", "json-render-diagnostics"];
+    output(cargo(&[&build[..], &format, which].concat()))
+}
+
+fn parse(line: &str) -> Ended<Line> {
+    serde_json::from_str(line).map_err(|error| Failure::other("what cargo has built", error))
+}
+
 fn listed(lines: &str, kind: Kind) -> Ended<Vec<Built>> {
     let needs_main = matches!(kind, Kind::Example | Kind::Program);
     let kind = match kind {
@@ -110,8 +146,7 @@ fn listed(lines: &str, kind: Kind) -> Ended<Vec<Built>> {
     };
     let mut all = Vec::new();
     for line in lines.lines() {
-        let line = serde_json::from_str(line);
-        let line: Line = line.map_err(|error| Failure::other("what cargo has built", error))?;
+        let line = parse(line)?;
         let (Some(manifest), Some(target), Some(program)) =
             (line.manifest_path, line.target, line.executable)
         else {

@@ -1,8 +1,7 @@
-//! What the last release has promised still holds, or the version says that it does not.
+//! Compares the public API of each published crate with the last release.
 
-use std::path::Path;
-
-use super::shell::{must_pass, output, program};
+use super::compat::{BASELINE, CRATES};
+use super::shell::{must_pass, program};
 use super::tools::Tool;
 use super::{Depth, Done};
 use crate::outcome::Ended;
@@ -10,11 +9,14 @@ use crate::outcome::Ended;
 const SEMVER: Tool = Tool { name: "cargo-semver-checks", version: "0.51.0", options: &[] };
 
 pub(super) fn run(_: Depth) -> Ended<Done> {
-    let newest_first = ["tag", "--list", "v[0-9]*", "--sort=-version:refname"];
-    let tags = output(program(Path::new("git"), &newest_first))?;
-    let Some(last) = tags.lines().next() else {
-        return Ok(Done::Skipped("there is no release yet to compare with".to_owned()));
-    };
-    let check = ["semver-checks", "--workspace", "--baseline-rev", last];
-    must_pass(program(&SEMVER.path()?, &check)).map(|()| Done::Passed)
+    let tool = SEMVER.path()?;
+    for (name, features) in CRATES {
+        let mut check = program(&tool, &["semver-checks", "--package", name]);
+        // Additions and deprecations are allowed, and nothing else, whatever the version says.
+        check.args(["--baseline-rev", BASELINE, "--release-type", "minor"]);
+        check.arg("--only-explicit-features");
+        check.args(features.split_terminator(',').flat_map(|feature| ["--features", feature]));
+        must_pass(check)?;
+    }
+    Ok(Done::Passed)
 }

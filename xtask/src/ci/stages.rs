@@ -1,8 +1,8 @@
 //! The stages in their order, and which of them a command line selects.
 
 use super::{
-    Depth, Done, benches, code, crash, deny, examples, fuzz, instructions, integration, load, loom,
-    memcheck, oldest, planted, prometheus, publish, semver, sim, site, systems, tests,
+    Depth, Done, benches, code, compat, crash, deny, examples, fuzz, instructions, integration,
+    load, loom, memcheck, oldest, planted, prometheus, publish, semver, sim, site, systems, tests,
 };
 use crate::flags::CiFlags;
 use crate::outcome::{Ended, Failure};
@@ -43,6 +43,7 @@ const STAGES: &[Stage] = &[
     stage(Quick, "clippy", "lints, warnings denied", code::clippy),
     stage(Quick, "docs", "documentation, warnings denied", code::docs),
     stage(Quick, "test", "the README's test command", tests::run),
+    stage(Quick, "compat", "programs and names of the last release", compat::run),
     stage(Serial, "examples", "each example, its output checked", examples::run),
     stage(Serial, "load", "the load generator, its JSON checked", load::run),
     stage(Serial, "benches", "benchmarks compile and run once", benches::run),

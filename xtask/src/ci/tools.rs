@@ -31,6 +31,8 @@ impl Tool {
         let install =
             ["install", name, "--locked", "--version", version, "--root", &root, "--debug"];
         let mut install = cargo(&[&install[..], options].concat());
+        // Overrides a tool's own profile for its dependencies.
+        install.args(["--config", r#"profile.dev.package."*".opt-level=0"#]);
         install.env("CARGO_PROFILE_DEV_DEBUG", "false");
         must_pass(install)?;
         if program.exists() {
