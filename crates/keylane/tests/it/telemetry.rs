@@ -126,8 +126,8 @@ fn each_series_is_in_the_operators_manual_and_no_other() {
         parts.iter().find_map(|part| name.strip_suffix(part)).unwrap_or(name).to_owned()
     });
     let manual = include_str!("../../../../docs/operations.md");
-    let (_, numbers) = manual.split_once("## Numbers").unwrap();
-    let (table, _) = numbers.split_once("## Metrics for Prometheus").unwrap();
+    let (_, numbers) = manual.split_once("## Metrics").unwrap();
+    let (table, _) = numbers.split_once("## Prometheus").unwrap();
     let documented = table.split('`').filter(|word| word.starts_with("keylane_"));
     let mut documented: Vec<_> = documented.map(str::to_owned).collect();
     documented.sort();
