@@ -138,7 +138,8 @@ impl KafkaSourceBuilder {
     /// Subscribes to every topic that matches a regular expression, which must start with `^`.
     ///
     /// The classic protocol matches a prefix of the name, and KIP-848 the whole name: `^orders` includes
-    /// `orders-dead` only in the former. End the pattern with `$` or `.*` to get the same topics in both.
+    /// `orders-dead` only in the former. End the pattern with `$` or `.*` to get the same topics in
+    /// both.
     #[must_use]
     pub fn subscribe_pattern(mut self, pattern: impl Into<String>) -> Self {
         self.topics.push(Topics::Subscribe(vec![pattern.into()]));

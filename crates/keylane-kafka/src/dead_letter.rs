@@ -65,7 +65,8 @@ impl KafkaDeadLetters {
         }
     }
 
-    /// Stamps each dead letter with the current time, and keeps the message's own timestamp in the header
+    /// Stamps each dead letter with the current time, and keeps the message's own timestamp in the
+    /// header
     /// `keylane-origin-timestamp`. Recommended: otherwise retention may delete the dead letter of an old
     /// message immediately.
     ///

@@ -1,8 +1,8 @@
 //! The only module that calls librdkafka's C interface directly; its own interface is safe.
 //!
 //! What the safe wrappers of `rdkafka` do not offer, and this module does: partition queues
-//! forwarded into one application queue, the batched read ([`batch`]), lookups ([`lookup`]), commits whose
-//! results arrive on a queue ([`event`]), and a client that outlives its source.
+//! forwarded into one application queue, the batched read ([`batch`]), lookups ([`lookup`]), commits
+//! whose results arrive on a queue ([`event`]), and a client that outlives its source.
 //!
 //! # Invariants
 //!

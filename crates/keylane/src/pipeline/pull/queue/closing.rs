@@ -1,5 +1,6 @@
 //! The end of a queue that the group takes away: its calls end, the last commit is stored, and the queue
-//! is released. Calls have `revoke_timeout` and the commit a quarter more, unless the source grants less.
+//! is released. Calls have `revoke_timeout` and the commit a quarter more, unless the source grants
+//! less.
 
 use std::time::{Duration, Instant};
 
