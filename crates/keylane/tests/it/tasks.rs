@@ -71,19 +71,29 @@ fn a_batch_keeps_running_when_one_of_its_queues_is_lost() {
 }
 
 #[test]
-fn the_future_of_a_lost_queue_is_dropped_after_the_revoke_timeout() {
-    let (rig, runtime, calls) = (Rig::with_queues(1), runtime(1), Log::default());
-    rig.produce(q(0), "a");
+fn a_batch_of_a_lost_queue_is_dropped_after_the_revoke_timeout_and_the_rest_is_redelivered() {
+    let (rig, runtime, calls) = (Rig::with_queues(2), runtime(1), Log::default());
     let started = calls.clone();
-    let listener = listen::async_each_on(runtime.handle().clone(), move |_, _| {
-        started.push(());
-        std::future::pending()
+    let listener = listen::async_batches_on(runtime.handle().clone(), move |batch: AsyncBatch| {
+        started.push((batch.len(), batch.context(0).attempt()));
+        async move {
+            if batch.len() == 2 {
+                std::future::pending::<()>().await;
+            }
+            Ok(BatchOutcome::Done)
+        }
     });
-    let consumer = rig.builder().revoke_timeout(20 * MS).start(listener).unwrap();
+    let consumer = rig.builder().shards(1).revoke_timeout(20 * MS).start(listener).unwrap();
+    consumer.pause();
+    rig.produce(q(0), "lost");
+    rig.produce(q(1), "kept");
+    eventually("both are admitted", || consumer.metrics().admitted == 2);
+    consumer.resume();
     calls.wait_for_len(1);
     lose_queue(&rig);
-    eventually("the future is dropped", || running(&consumer) == 0);
+    rig.wait_for_commit(q(1), 1);
     consumer.stop(PATIENCE).unwrap();
+    assert_eq!(calls.all(), [(2, 1), (1, 1)]);
 }
 
 #[test]
