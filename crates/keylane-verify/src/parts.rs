@@ -59,6 +59,9 @@ impl<S: Source> Inline<S> {
         };
         let factory = listener.into_factory().expect("no executor is needed");
         let began = Clock.now();
+        // Calls are sized by their duration, which must not depend on the load of the machine.
+        #[cfg(feature = "time")]
+        Clock.set_virtual(Some(began));
         let parts = Parts::new(&Arc::new(config), source.waker(), false, &factory, None);
         let Parts { source_loop, shard_threads: threads, .. } = parts;
         Self { source, source_loop, threads, events: Vec::new(), pulled: 0, handled: 0, began }

@@ -96,6 +96,7 @@ impl Shared {
     }
 
     /// Does what a step of a shard asks for. Not to be called under a shard's mutex.
+    #[inline]
     pub(crate) fn carry_out(&self, cell: &Arc<impl ShardHandle>, out: &mut Effects) {
         if !out.progressed.is_empty() {
             self.progressed.lock().append(&mut out.progressed);
@@ -104,6 +105,14 @@ impl Shared {
             self.signals.finished(out.finished);
             out.finished = 0;
         }
+        let is_quiet = out.letters.is_empty() && out.stale.is_empty() && out.events.is_empty();
+        if !is_quiet || out.stop.is_some() {
+            self.carry_out_failures(cell, out);
+        }
+    }
+
+    #[cold]
+    fn carry_out_failures(&self, cell: &Arc<impl ShardHandle>, out: &mut Effects) {
         for (id, letter) in out.letters.drain(..) {
             self.post(Posted { cell: Arc::clone(cell) as _, id, letter });
         }

@@ -74,15 +74,23 @@ impl Call {
         messages: usize,
         run: &Run,
     ) {
+        if messages == 1 {
+            return entries.for_each(|entry| self.push(entry, run));
+        }
         match self.runs.last_mut() {
             Some(last) if Arc::ptr_eq(&last.page, &run.page) => last.len += messages,
             _ => self.runs.push(Run { len: messages, ..run.clone() }),
         }
-        self.tags.reserve(messages);
-        self.messages.extend(entries.map(|Entry { message, tag }| {
-            self.tags.push(tag);
-            message
-        }));
+        // A `SmallVec` would check where its elements are for each message.
+        let mut all = std::mem::take(&mut self.messages).into_vec();
+        let mut tags = std::mem::take(&mut self.tags).into_vec();
+        all.reserve(messages);
+        tags.reserve(messages);
+        entries.for_each(|Entry { message, tag }| {
+            all.push(message);
+            tags.push(tag);
+        });
+        (self.messages, self.tags) = (all.into(), tags.into());
     }
 
     pub(super) fn push_held(&mut self, held: Held) {

@@ -113,13 +113,16 @@ impl Shard {
     }
 
     fn start_call(&mut self, now: Instant, call: &mut Arc<Call>, out: &mut Effects) -> Next {
+        self.lingering_since = None;
+        if self.pending.is_empty() && self.front.is_empty() && !self.lanes.has_ready() {
+            return Next::Wait(self.lanes.next_due());
+        }
         let filled = Arc::get_mut(call).expect("the last call was settled");
         self.fill(now, filled, out);
         while filled.is_empty() && self.lanes.has_ready() {
             // What was pending went to lanes that had nothing to do.
             self.fill(now, filled, out);
         }
-        self.lingering_since = None;
         if filled.is_empty() {
             return Next::Wait(self.lanes.next_due());
         }

@@ -173,7 +173,13 @@ impl Verdicts {
 
     /// Whether the message may be looked at, or was held back by an earlier one of its lane. To be
     /// asked in order.
+    #[inline]
     pub(crate) fn admits(&mut self, call: &Call, index: usize) -> bool {
+        self.blocked.is_none() || self.check_blocked(call, index)
+    }
+
+    #[cold]
+    fn check_blocked(&mut self, call: &Call, index: usize) -> bool {
         let Some(blocked) = &self.blocked else { return true };
         let lane = call.lane(index);
         if !blocked.lanes.contains(&lane) && !blocked.keys.contains(&lane.name) {

@@ -123,6 +123,7 @@ pub(crate) struct LaneId {
 }
 
 impl Collected {
+    #[inline(always)] // Saves two copies of the message.
     pub(crate) fn push(
         &mut self,
         message: Message,
