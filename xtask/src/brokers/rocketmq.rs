@@ -18,6 +18,7 @@ use super::{maven, remove};
 use crate::brokers::{Access, RocketmqVersion};
 
 mod secure;
+mod sockets;
 
 pub use secure::Secure;
 
@@ -34,6 +35,11 @@ const PROXY_JARS: &str = "<dependency>
 /// What versions before 5.0 want besides: to run on Java 17, and a configuration of their logs.
 const JAVA_BEFORE_5: &str = include_str!("rocketmq/java-before-5.options");
 const LOGBACK: &str = include_str!("rocketmq/logback.xml");
+/// The agent that restricts every server to loopback.
+const LOOPBACK: &str = include_str!("rocketmq/Loopback.java");
+/// What the agent needs, and a connect timeout for busy machines. TLS is off unless a later option
+/// enables it, because generating keys is slow.
+const JAVA_OPTIONS: &str = include_str!("rocketmq/java.options");
 /// A topic that every broker of the cluster has, and says so when it registers.
 const CLUSTER: &str = "DefaultCluster";
 /// The answer that comes with a route.
@@ -71,6 +77,7 @@ pub(super) fn up(dir: &Path, version: RocketmqVersion, access: Access) -> Result
     let folder = Folder(fs::canonicalize(dir).map_err(|e| format!("{}: {e}", dir.display()))?);
     check_java()?;
     folder.fetch_jars(version, access)?;
+    folder.build_agent()?;
     folder.configure(version, access)?;
     for process in folder.processes() {
         if folder.pid(process)?.is_none() {
@@ -78,6 +85,10 @@ pub(super) fn up(dir: &Path, version: RocketmqVersion, access: Access) -> Result
         }
         // A broker that finds no name server tries again only after half a minute.
         folder.wait_for(process)?;
+        if let Some(Err(error)) = folder.pid(process)?.map(sockets::check_loopback) {
+            down(dir)?;
+            return Err(format!("RocketMQ's {}: {error}", process.name));
+        }
     }
     status(dir)?.ok_or_else(|| format!("RocketMQ ended; its logs are in {}", dir.display()))
 }
@@ -90,7 +101,9 @@ pub(super) fn up(dir: &Path, version: RocketmqVersion, access: Access) -> Result
 /// A process could not be stopped.
 pub(super) fn down(dir: &Path) -> Result<(), String> {
     let folder = Folder(dir.to_owned());
-    [PROXY, BROKER, NAME_SERVER].into_iter().try_for_each(|process| folder.stop(process, "-TERM"))
+    // Only the broker has data to flush.
+    let signals = [(PROXY, "-KILL"), (BROKER, "-TERM"), (NAME_SERVER, "-KILL")];
+    signals.into_iter().try_for_each(|(process, signal)| folder.stop(process, signal))
 }
 
 /// Throws away what the stopped broker of `dir` stored.
@@ -201,15 +214,26 @@ impl Folder {
         fs::rename(&wanted, &pom).map_err(|e| format!("rename {}: {e}", wanted.display()))
     }
 
+    fn build_agent(&self) -> Result<(), String> {
+        let (source, jar) = (self.0.join("Loopback.java"), self.0.join("loopback.jar"));
+        if jar.exists() && fs::read_to_string(&source).is_ok_and(|known| known == LOOPBACK) {
+            return Ok(());
+        }
+        let _ = fs::remove_file(&jar);
+        write(&source, LOOPBACK)?;
+        let mut java = Command::new("java");
+        java.arg("-XX:TieredStopAtLevel=1").arg(source).arg(jar);
+        run(&mut java, "build the agent that restricts RocketMQ to loopback; it needs a JDK")
+    }
+
     /// Ports are chosen once and kept: a restarted broker is where its clients look for it.
     fn configure(&self, version: RocketmqVersion, access: Access) -> Result<(), String> {
         let broker = self.configuration(BROKER);
-        if broker.exists() {
-            return Ok(());
-        }
-        let namesrv = free_ports(1)?;
-        // The broker's second door is two ports below its first one.
-        let ports = free_ports(4)?;
+        // A folder from an earlier version gets the current settings.
+        let (namesrv, ports) = match broker.exists() {
+            true => (self.port(NAME_SERVER)?, self.port(BROKER)?.saturating_sub(2)),
+            false => (free_ports(1)?, free_ports(4)?),
+        };
         let fill = |text: &str| {
             text.replace("{home}", &self.0.display().to_string())
                 .replace("{namesrv}", &namesrv.to_string())
@@ -217,8 +241,8 @@ impl Folder {
                 .replace("{ha}", &(ports + 3).to_string())
         };
         write(&self.configuration(NAME_SERVER), &fill(NAMESRV_PROPERTIES))?;
-        if access == Access::Proxy {
-            let ports = free_ports(2)?;
+        if access == Access::Proxy || self.has_proxy() {
+            let ports = self.port(PROXY).or_else(|_| free_ports(2))?;
             let text = fill(PROXY_CONFIGURATION).replace("{proxy}", &ports.to_string());
             write(&self.configuration(PROXY), &text.replace("{grpc}", &(ports + 1).to_string()))?;
         }
@@ -229,7 +253,7 @@ impl Folder {
                 write(&conf.join(format!("logback_{}.xml", process.name)), LOGBACK)?;
             }
         }
-        let secure = access == Access::Secure;
+        let secure = access == Access::Secure || secure::found(&self.0).is_some();
         let more = if secure { secure::configure(&self.0, version)? } else { "" };
         write(&broker, &format!("{}{more}", fill(BROKER_PROPERTIES)))
     }
@@ -240,7 +264,8 @@ impl Folder {
         let errors = log.try_clone().map_err(|e| format!("share the log: {e}"))?;
         let home = self.0.display();
         let mut java = Command::new("java");
-        java.args(["-Xms64m", process.heap, "-XX:MaxDirectMemorySize=512m", "-XX:+UseSerialGC"]);
+        java.args(["-Xms64m", process.heap, "-XX:MaxDirectMemorySize=512m"]);
+        java.args(JAVA_OPTIONS.lines()).arg(format!("-javaagent:{home}/loopback.jar"));
         // Without these it writes into the user's own folder.
         java.arg(format!("-Duser.home={home}")).arg(format!("-Drocketmq.home.dir={home}"));
         if version == RocketmqVersion::Before5 {
@@ -305,7 +330,11 @@ impl Folder {
     fn stop(&self, process: Process, signal: &str) -> Result<(), String> {
         for signal in [signal, "-KILL"] {
             let Some(pid) = self.pid(process)? else { break };
-            run(Command::new("kill").args([signal, &pid.to_string()]), "stop RocketMQ")?;
+            let sent = run(Command::new("kill").args([signal, &pid.to_string()]), "stop RocketMQ");
+            // It may have ended meanwhile.
+            if self.pid(process)?.is_some() {
+                sent?;
+            }
             let deadline = Instant::now() + STOP_TIMEOUT;
             while self.pid(process)?.is_some() && Instant::now() < deadline {
                 thread::sleep(LOOK_AGAIN);
