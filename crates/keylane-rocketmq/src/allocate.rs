@@ -1,4 +1,4 @@
-//! Who of a group reads which queue: the allocation that Java calls "averagely", and its default.
+//! Allocates queues to the members of a group, as the Java client does.
 //!
 //! Every member computes it alone, from the same queues and the same members; so that no queue is
 //! read twice or not at all, everybody must come to the same result, whatever it is written in.
@@ -12,26 +12,44 @@ use std::cmp::Ordering;
 
 use keylane_source::QueueId;
 
-/// The queues that `own` reads, of `queues` among `members`. Neither needs to be in order. Nothing,
-/// if `own` is not a member.
-pub(crate) fn averagely(
-    mut queues: Vec<QueueId>,
-    mut members: Vec<&str>,
-    own: &str,
-) -> Vec<QueueId> {
-    queues.sort_by(|a, b| order_of_queues(*a, *b));
-    members.sort_by(|a, b| order_of_strings(a, b));
-    members.dedup();
-    let Some(index) = members.iter().position(|member| *member == own) else {
-        return Vec::new();
-    };
-    let (each, rest) = (queues.len() / members.len(), queues.len() % members.len());
-    // The first `rest` members take one more each.
-    let start = index * each + index.min(rest);
-    let length = each + usize::from(index < rest);
-    queues.drain(..start);
-    queues.truncate(length);
-    queues
+/// How a topic's queues are allocated to the members of a group.
+///
+/// All members, including Java's, must use the same strategy, or some queues are not consumed.
+/// Brokers do not detect a mismatch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub enum Allocation {
+    /// Contiguous ranges: Java's default, `AllocateMessageQueueAveragely`.
+    #[default]
+    Averagely,
+    /// Round-robin: Java's `AllocateMessageQueueAveragelyByCircle`.
+    ByCircle,
+}
+
+impl Allocation {
+    /// The queues of member `own`; none if it is not a member. The inputs need not be sorted.
+    pub(crate) fn share(
+        self,
+        mut queues: Vec<QueueId>,
+        mut members: Vec<&str>,
+        own: &str,
+    ) -> Vec<QueueId> {
+        queues.sort_by(|a, b| order_of_queues(*a, *b));
+        members.sort_by(|a, b| order_of_strings(a, b));
+        members.dedup();
+        let Some(index) = members.iter().position(|member| *member == own) else {
+            return Vec::new();
+        };
+        match self {
+            Self::Averagely => {
+                let (each, rest) = (queues.len() / members.len(), queues.len() % members.len());
+                // The first `rest` members take one more each.
+                let start = index * each + index.min(rest);
+                queues.into_iter().skip(start).take(each + usize::from(index < rest)).collect()
+            }
+            Self::ByCircle => queues.into_iter().skip(index).step_by(members.len()).collect(),
+        }
+    }
 }
 
 fn order_of_queues(a: QueueId, b: QueueId) -> Ordering {
@@ -49,6 +67,20 @@ fn order_of_strings(a: &str, b: &str) -> Ordering {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    fn averagely(queues: Vec<QueueId>, members: Vec<&str>, own: &str) -> Vec<QueueId> {
+        Allocation::Averagely.share(queues, members, own)
+    }
+
+    #[test]
+    fn by_circle_deals_queues_in_turn() {
+        let share = |count, own| -> Vec<u32> {
+            let share = Allocation::ByCircle.share(queues(count), vec!["b", "a", "c"], own);
+            share.into_iter().map(QueueId::index).collect()
+        };
+        assert_eq!(["a", "b", "c"].map(|own| share(7, own)), [&[0, 3, 6][..], &[1, 4], &[2, 5]]);
+        assert!(share(2, "c").is_empty());
+    }
 
     fn queues(count: u32) -> Vec<QueueId> {
         (0..count).map(|index| QueueId::on_broker("t", "a", index)).collect()

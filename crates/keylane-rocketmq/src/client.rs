@@ -6,8 +6,8 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crossbeam_channel::Receiver;
@@ -22,6 +22,7 @@ mod calls;
 mod denials;
 mod link;
 mod route;
+mod send;
 mod stream;
 #[cfg(feature = "tls")]
 mod tls;
@@ -29,15 +30,15 @@ mod waiting;
 
 pub(crate) use calls::Reply;
 use denials::{Asked, Denials};
-pub(crate) use link::Listen;
 use link::{Alive, Link};
+pub(crate) use link::{Listen, Responder};
 pub use route::Route;
+pub use send::{Durability, Receipt, Sent};
 use stream::Security;
-pub use waiting::Sent;
 
 /// A connection to a RocketMQ cluster, for what is not consuming: topics, sending, offsets.
 ///
-/// Every call waits for its answer, for at most the timeout, and connects where it must. Clones
+/// Every call waits for its response, for at most the timeout, and connects where it must. Clones
 /// share connections; the last one that is dropped closes them.
 ///
 /// ```no_run
@@ -53,6 +54,18 @@ pub use waiting::Sent;
 #[derive(Clone)]
 pub struct Client(Arc<Inner>);
 
+/// For callbacks of long polls, which must not keep a dropped client's connections open.
+pub(crate) struct WeakClient(Weak<Inner>);
+
+impl WeakClient {
+    pub(crate) fn call(&self, address: &str, request: Request, timeout: Duration, reply: Reply) {
+        // A dropped reply reports that the client is closed.
+        if let Some(inner) = self.0.upgrade() {
+            Client(inner).call(address, request, timeout, reply);
+        }
+    }
+}
+
 struct Inner {
     name_servers: Vec<String>,
     /// The one that answered last.
@@ -64,7 +77,8 @@ struct Inner {
     listen: Arc<dyn Listen>,
     /// `None` once closed.
     links: Mutex<Option<HashMap<String, Arc<Link>>>>,
-    routes: Mutex<HashMap<String, Arc<Route>>>,
+    /// By topic, with the time of the last refresh.
+    routes: Mutex<HashMap<String, (Instant, Arc<Route>)>>,
     alive: Mutex<Option<Alive>>,
     threads: Receiver<()>,
 }
@@ -73,17 +87,17 @@ struct Inner {
 struct Deaf;
 
 impl Listen for Deaf {
-    fn request(&self, _: &str, _: &Frame) -> bool {
+    fn request(&self, _: &str, _: &Frame, _: Responder) -> bool {
         false
     }
     fn disconnected(&self, _: &str, _: &Error) {}
 }
 
 impl Client {
-    /// How long a call waits for its answer, unless told otherwise: 5 seconds.
+    /// How long a call waits for its response, by default: 5 seconds.
     pub const TIMEOUT: Duration = Duration::from_secs(5);
 
-    /// A client of these name servers (`host:port`). Connects when it has to.
+    /// A client of these name servers (`host:port`, or several separated by `;`). Connects lazily.
     ///
     /// # Errors
     ///
@@ -92,7 +106,7 @@ impl Client {
         Self::with_access(name_servers, Access::new())
     }
 
-    /// The same for a cluster that asks who one is.
+    /// Like [`new`](Self::new), with credentials or TLS.
     ///
     /// # Errors
     ///
@@ -111,7 +125,7 @@ impl Client {
         timeout: Duration,
         listen: Arc<dyn Listen>,
     ) -> Result<Self, Error> {
-        check_name_servers(&name_servers)?;
+        let name_servers = parse_name_servers(&name_servers)?;
         access.validate()?;
         let security = Security::new(&access)?;
         let (alive, threads) = Alive::new();
@@ -145,7 +159,19 @@ impl Client {
         }
     }
 
-    /// The same with the usual timeout and the answer read by `read`.
+    pub(crate) fn downgrade(&self) -> WeakClient {
+        WeakClient(Arc::downgrade(&self.0))
+    }
+
+    /// Passes a buffered response to `reply` on a thread of the connection.
+    pub(crate) fn replay(&self, address: &str, frame: Frame, reply: Reply) {
+        match self.link(address) {
+            Ok(link) => link.replay(frame, reply),
+            Err(error) => reply.give(Err(error)),
+        }
+    }
+
+    /// [`call`](Self::call) with the usual timeout and the answer read by `read`.
     pub(crate) fn ask<T: 'static>(
         &self,
         address: &str,
@@ -248,11 +274,18 @@ impl fmt::Debug for Client {
     }
 }
 
-pub(crate) fn check_name_servers(name_servers: &[String]) -> Result<(), Error> {
+/// Splits lists in Java's form, `a:1;b:2`, and validates each address.
+pub(crate) fn parse_name_servers(lists: &[String]) -> Result<Vec<String>, Error> {
+    let entries = lists.iter().flat_map(|list| list.split(';')).map(str::trim);
+    let name_servers: Vec<String> = entries.filter(|s| !s.is_empty()).map(Into::into).collect();
     if name_servers.is_empty() {
         return Err(Error::configuration("no name server: at least one host:port is needed"));
     }
-    for server in name_servers {
+    for server in &name_servers {
+        if server.contains([',', ' ']) {
+            let error = format!("name server {server:?}: separate addresses with \";\"");
+            return Err(Error::configuration(error));
+        }
         let port = server.rsplit_once(':').filter(|(host, _)| !host.is_empty());
         if port.and_then(|(_, port)| port.parse::<u16>().ok()).is_none_or(|port| port == 0) {
             let error =
@@ -260,7 +293,7 @@ pub(crate) fn check_name_servers(name_servers: &[String]) -> Result<(), Error> {
             return Err(Error::configuration(error));
         }
     }
-    Ok(())
+    Ok(name_servers)
 }
 
 /// Milliseconds since 1970 (UTC).

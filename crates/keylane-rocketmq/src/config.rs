@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::client::{Client, check_name_servers};
+use crate::client::{Client, parse_name_servers};
+use crate::filter::Filter;
 use crate::wire::properties::is_plain;
-use crate::{Access, Error, KeyFrom, Unreadable};
+use crate::{Access, Allocation, Error, KeyFrom, Unreadable};
 
 /// The longest names that brokers take.
 const TOPIC_MAX: usize = 127;
@@ -31,9 +32,11 @@ pub struct Config {
     pub(crate) name_servers: Vec<String>,
     pub(crate) group: String,
     pub(crate) access: Access,
-    pub(crate) subscriptions: Vec<(String, String)>,
+    pub(crate) subscriptions: Vec<(String, Filter)>,
     pub(crate) retries: bool,
-    pub(crate) key: KeyFrom,
+    pub(crate) allocation: Allocation,
+    /// `None` unless the user chose one.
+    pub(crate) key: Option<KeyFrom>,
     pub(crate) unreadable: Unreadable,
     pub(crate) client_id: Option<String>,
     pub(crate) pull_messages: usize,
@@ -48,7 +51,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// A member of `group`, that finds its brokers through these name servers (`host:port`).
+    /// Configures a member of `group`. Each name server is `host:port`, or several separated by `;`.
     pub fn new<S: Into<String>>(
         name_servers: impl IntoIterator<Item = S>,
         group: impl Into<String>,
@@ -59,7 +62,8 @@ impl Config {
             access: Access::new(),
             subscriptions: Vec::new(),
             retries: true,
-            key: KeyFrom::default(),
+            allocation: Allocation::default(),
+            key: None,
             unreadable: Unreadable::default(),
             client_id: None,
             pull_messages: 1_024,
@@ -74,20 +78,53 @@ impl Config {
         }
     }
 
-    /// Who this member is, and how it speaks to the cluster. Default: an open cluster, in the clear.
+    /// Credentials and TLS. Default: none.
     #[must_use]
     pub fn access(mut self, access: Access) -> Self {
         self.access = access;
         self
     }
 
-    /// Reads a topic: all of it (`"*"`), or the messages with one of these tags (`"a || b"`).
+    /// Subscribes to all messages of a topic (`"*"` or `""`), or to those with one of these tags
+    /// (`"a || b"`). An expression that looks like SQL is rejected: see
+    /// [`subscribe_sql`](Self::subscribe_sql) and [`subscribe_tags`](Self::subscribe_tags).
     ///
-    /// All members of a group must subscribe to the same: a broker keeps one subscription a group,
-    /// the last one that it heard of. A mismatch is reported by the source's `poll`.
+    /// All members of a group must have the same subscriptions. A mismatch is a health problem.
     #[must_use]
     pub fn subscribe(mut self, topic: impl Into<String>, expression: impl Into<String>) -> Self {
-        self.subscriptions.push((topic.into(), expression.into()));
+        self.subscriptions.push((topic.into(), Filter::Expression(expression.into())));
+        self
+    }
+
+    /// Subscribes to the messages with one of these tags, which may look like SQL (`"v=2"`).
+    #[must_use]
+    pub fn subscribe_tags<S: Into<String>>(
+        mut self,
+        topic: impl Into<String>,
+        tags: impl IntoIterator<Item = S>,
+    ) -> Self {
+        let tags = tags.into_iter().map(Into::into).collect();
+        self.subscriptions.push((topic.into(), Filter::Tags(tags)));
+        self
+    }
+
+    /// Subscribes to the messages whose properties match a SQL92 expression, such as
+    /// `"amount > 100 AND TAGS = 'paid'"`. Commits pass the other messages.
+    ///
+    /// The broker evaluates it, and needs `enablePropertyFilter=true`. An expression that the broker
+    /// cannot parse stops the consumer before it reads the topic. A proxy does not validate it: there,
+    /// an invalid expression matches every message.
+    #[must_use]
+    #[doc(alias = "bySql", alias = "SQL92")]
+    pub fn subscribe_sql(mut self, topic: impl Into<String>, sql: impl Into<String>) -> Self {
+        self.subscriptions.push((topic.into(), Filter::Sql(sql.into())));
+        self
+    }
+
+    /// How queues are allocated to the group's members. Default: [`Allocation::Averagely`].
+    #[must_use]
+    pub fn allocation(mut self, allocation: Allocation) -> Self {
+        self.allocation = allocation;
         self
     }
 
@@ -100,9 +137,11 @@ impl Config {
     }
 
     /// Where the key of a message comes from. Default: [`KeyFrom::ShardingKeyOrKeys`].
+    ///
+    /// Unless this is set, the source logs one warning if `KEYS` almost never repeats.
     #[must_use]
     pub fn key(mut self, key: KeyFrom) -> Self {
-        self.key = key;
+        self.key = Some(key);
         self
     }
 
@@ -131,16 +170,15 @@ impl Config {
         self
     }
 
-    /// How many bytes one pull may bring, 1 KiB to 8 MiB. Default 256 KiB; brokers before 5.0 know
-    /// their own limit only. Bodies that are compressed count again with what they come to: those
-    /// beyond it are pulled once more.
+    /// How many bytes a pull requests, and how many are decompressed at a time: 1 KiB to 8 MiB.
+    /// Default 256 KiB. A broker may apply only its own limit.
     #[must_use]
     pub fn pull_bytes(mut self, bytes: usize) -> Self {
         self.pull_bytes = bytes;
         self
     }
 
-    /// How long a broker may hold back the answer to a pull while there is nothing to send, 100 ms
+    /// The long-poll timeout: how long a broker may hold a pull that finds nothing, 100 ms
     /// to 60 s. Default 1 s. A message that arrives ends it at once; an offset that an operator moves
     /// does not: see [`check_every`](Self::check_every).
     ///
@@ -162,22 +200,22 @@ impl Config {
         self
     }
 
-    /// How long a call other than a pull waits for its answer, 50 ms to 60 s. Default 5 s.
+    /// How long a call other than a pull waits for its response, 50 ms to 60 s. Default 5 s.
     #[must_use]
     pub fn call_timeout(mut self, timeout: Duration) -> Self {
         self.call_timeout = timeout;
         self
     }
 
-    /// How often the brokers are told that this member is alive, 50 ms to 60 s. Default 30 s; a
-    /// broker gives a member up after 120 s of silence.
+    /// The heartbeat interval, 50 ms to 60 s. Default 30 s; a
+    /// broker expires a member after 120 s of silence.
     #[must_use]
     pub fn heartbeat_every(mut self, interval: Duration) -> Self {
         self.heartbeat_every = interval;
         self
     }
 
-    /// How often the members are asked for anew, 50 ms to 10 min. Default 20 s; a broker's
+    /// How often the members are refreshed, 50 ms to 10 min. Default 20 s; a broker's
     /// notification of a change comes on top of it, at once.
     #[must_use]
     pub fn rebalance_every(mut self, interval: Duration) -> Self {
@@ -185,16 +223,19 @@ impl Config {
         self
     }
 
-    /// How often the routes of topics are asked for anew, 50 ms to 10 min. Default 30 s.
+    /// How often the routes of topics are refreshed, 50 ms to 10 min. Default 30 s.
     #[must_use]
     pub fn route_every(mut self, interval: Duration) -> Self {
         self.route_every = interval;
         self
     }
 
-    /// For how long a queue's lock is trusted after it was asked for, 100 ms to 10 min. Default
+    /// For how long a queue's lock is trusted after it was requested, 100 ms to 10 min. Default
     /// 30 s. It must be shorter than the broker's own expiry, 60 s unless the broker is set
     /// otherwise (`rocketmq.broker.rebalance.lockMaxLiveTime`).
+    ///
+    /// After a master change or a lost connection, the member acquires no new lock on that broker for
+    /// this long. Use the same lease for all members.
     #[must_use]
     pub fn lock_lease(mut self, lease: Duration) -> Self {
         self.lock_lease = lease;
@@ -255,29 +296,18 @@ impl Config {
     }
 
     pub(crate) fn validate(&self) -> Result<(), Error> {
-        check_name_servers(&self.name_servers)?;
+        parse_name_servers(&self.name_servers)?;
         check_name("group", &self.group, GROUP_MAX)?;
         if self.subscriptions.is_empty() {
             return Err(Error::configuration("subscribe: no topic; at least one is needed"));
         }
-        for (index, (topic, expression)) in self.subscriptions.iter().enumerate() {
+        for (index, (topic, filter)) in self.subscriptions.iter().enumerate() {
             check_name("topic", topic, TOPIC_MAX)?;
             if self.subscriptions[..index].iter().any(|(known, _)| known == topic) {
                 let error = format!("subscribe: topic {topic:?} is there twice");
                 return Err(Error::configuration(error));
             }
-            if tags(expression).iter().any(|tag| crate::filter::looks_like_sql(tag)) {
-                return Err(Error::configuration(format!(
-                    "subscribe: {expression:?} for topic {topic:?} looks like SQL92, not tags; \
-                     use Config::subscribe_sql"
-                )));
-            }
-            if expression.trim() != "*" && tags(expression).is_empty() {
-                return Err(Error::configuration(format!(
-                    "subscribe: {expression:?} for topic {topic:?} is neither \"*\" nor tags as in \
-                     \"a || b\""
-                )));
-            }
+            filter.validate(topic)?;
         }
         if self.client_id.as_deref().is_some_and(|id| id.is_empty() || !is_plain(id)) {
             return Err(Error::configuration("client_id: empty, or with control characters"));
@@ -302,12 +332,6 @@ impl Config {
 /// Where a group's messages go that are to be tried again, or to be given up.
 pub(crate) fn retry_topic(group: &str) -> String {
     format!("%RETRY%{group}")
-}
-
-/// The tags of a subscription; none: all messages.
-pub(crate) fn tags(expression: &str) -> Vec<String> {
-    let tags = expression.split("||").map(str::trim).filter(|tag| !tag.is_empty() && *tag != "*");
-    tags.map(str::to_owned).collect()
 }
 
 pub(crate) fn check_name(what: &str, name: &str, longest: usize) -> Result<(), Error> {
@@ -420,11 +444,5 @@ mod tests {
         assert!(
             error("pullBatchSzie", "1").starts_with("option pullBatchSzie is not known; known")
         );
-    }
-
-    #[test]
-    fn tags_of_an_expression() {
-        assert_eq!(tags("a || b||c "), ["a", "b", "c"]);
-        assert!(tags("*").is_empty());
     }
 }

@@ -57,7 +57,7 @@ impl RocketMqDeadLetters {
         Self::with_access(name_servers, group, Access::new())
     }
 
-    /// The same for a cluster that asks who one is. It takes SUB on the group.
+    /// Like [`new`](Self::new), with credentials or TLS. Requires SUB on the group.
     ///
     /// # Errors
     ///
@@ -80,8 +80,19 @@ impl RocketMqDeadLetters {
         let Err(failure) = self.store_at(&known, letter) else { return Ok(()) };
         match self.client.route(topic) {
             Ok(route) if route != known => self.store_at(&route, letter),
+            _ if failure.code().is_some() && self.lacks_retry_queues() => {
+                Err(failure.doing(format_args!(
+                    "dead letters pass through {}, which has no writable queue; set the group's \
+                     retryQueueNums and that topic's queue count to at least 1",
+                    self.topic
+                )))
+            }
             _ => Err(failure),
         }
+    }
+
+    fn lacks_retry_queues(&self) -> bool {
+        self.client.route(&self.topic).is_ok_and(|route| route.writable().is_empty())
     }
 
     fn store_at(&self, route: &Route, letter: &DeadLetter) -> Result<(), Error> {

@@ -80,12 +80,12 @@ impl Error {
         self.kind == Kind::Configuration
     }
 
-    /// Whether there was no answer in time. What was asked for may have been done.
+    /// Whether the request timed out. It may have taken effect.
     pub fn is_timeout(&self) -> bool {
         self.kind == Kind::Timeout
     }
 
-    /// Whether the other side could not be reached, or hung up before it answered.
+    /// Whether the other side could not be reached, or closed the connection before responding.
     pub fn is_unreachable(&self) -> bool {
         self.kind == Kind::Unreachable
     }

@@ -1,8 +1,97 @@
 //! Subscription filters.
 
+use std::collections::BTreeSet;
+
+use crate::Error;
+use crate::wire::body::{SubscriptionData, java_hash};
+
+const SQL: &str = "SQL92";
+
+/// A filter as the user wrote it.
+#[derive(Debug, Clone)]
+pub(crate) enum Filter {
+    /// `*`, or tags separated by `||`.
+    Expression(String),
+    Tags(Vec<String>),
+    Sql(String),
+}
+
+impl Filter {
+    pub(crate) fn validate(&self, topic: &str) -> Result<(), Error> {
+        let is_one_tag = |tag: &String| tags(tag).eq([&tag[..]]);
+        Err(Error::configuration(match self {
+            Self::Expression(text) if text.is_empty() || text.trim() == "*" => return Ok(()),
+            Self::Expression(text) if tags(text).next().is_none() => format!(
+                "subscribe: {text:?} for topic {topic:?} is neither \"*\" nor tags as in \"a || b\""
+            ),
+            Self::Expression(text) if tags(text).any(looks_like_sql) => format!(
+                "subscribe: {text:?} for topic {topic:?} looks like SQL92; use \
+                 Config::subscribe_sql, or Config::subscribe_tags if it is a tag"
+            ),
+            Self::Tags(list) if list.is_empty() || !list.iter().all(is_one_tag) => format!(
+                "subscribe_tags: {list:?} for topic {topic:?}: at least one tag is required, and \
+                 none may be empty or \"*\", contain \"||\", or start or end with a space"
+            ),
+            Self::Sql(text) if text.trim().is_empty() => {
+                format!("subscribe_sql: the expression for topic {topic:?} is empty")
+            }
+            _ => return Ok(()),
+        }))
+    }
+
+    /// The subscription as brokers expect it.
+    pub(crate) fn subscription(&self, topic: &str, version: i64) -> SubscriptionData {
+        let (kind, text) = match self {
+            Self::Expression(text) if text.is_empty() => ("TAG", "*".to_owned()),
+            Self::Expression(text) => ("TAG", text.trim().to_owned()),
+            Self::Tags(list) => ("TAG", list.join(" || ")),
+            Self::Sql(text) => (SQL, text.trim().to_owned()),
+        };
+        let tags: Vec<String> = tags(&text).filter(|_| kind != SQL).map(Into::into).collect();
+        SubscriptionData {
+            topic: topic.to_owned(),
+            sub_string: text,
+            code_set: tags.iter().map(|tag| java_hash(tag)).collect(),
+            tags_set: tags,
+            sub_version: version,
+            expression_type: kind.to_owned(),
+            class_filter_mode: false,
+        }
+    }
+}
+
+impl SubscriptionData {
+    pub(crate) fn is_sql(&self) -> bool {
+        self.expression_type == SQL
+    }
+
+    /// Compares filters, ignoring spacing and the order of tags.
+    pub(crate) fn has_filter_of(&self, other: &Self) -> bool {
+        let (own, theirs) = (&self.sub_string, &other.sub_string);
+        match (self.is_sql(), other.is_sql()) {
+            (true, true) => without_spacing(own).eq(without_spacing(theirs)),
+            (false, false) => tags(own).collect::<BTreeSet<_>>() == tags(theirs).collect(),
+            _ => false,
+        }
+    }
+}
+
+/// The tags of an expression; none for `*`.
+fn tags(expression: &str) -> impl Iterator<Item = &str> {
+    expression.split("||").map(str::trim).filter(|tag| !tag.is_empty() && *tag != "*")
+}
+
+fn without_spacing(sql: &str) -> impl Iterator<Item = char> {
+    let mut quoted = false;
+    sql.chars().filter(move |c| {
+        quoted ^= *c == '\'';
+        quoted || !c.is_whitespace()
+    })
+}
+
 /// Whether a tag has the shape of a SQL92 predicate. As a tag it would match nothing, and the group
 /// would commit past every message.
-pub(crate) fn looks_like_sql(tag: &str) -> bool {
+fn looks_like_sql(tag: &str) -> bool {
     let tag = tag.to_ascii_uppercase().replace("->", "_").replace("=>", "_");
     let is_literal = |text: &str| {
         let word = text.trim_start().split([' ', ')']).next().unwrap_or_default();
@@ -22,4 +111,37 @@ pub(crate) fn looks_like_sql(tag: &str) -> bool {
             }
             _ => false,
         })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_subscription_as_brokers_filter_by_it() {
+        let subscription = |text: &str| Filter::Expression(text.into()).subscription("t", 7);
+        let data = subscription("TagA || TagB ");
+        assert_eq!((&data.sub_string[..], data.sub_version), ("TagA || TagB", 7));
+        assert_eq!(data.tags_set, ["TagA", "TagB"]);
+        assert_eq!(data.code_set, [2_598_919, 2_598_920]);
+        assert_eq!(subscription("a || b||c ").tags_set, ["a", "b", "c"]);
+        assert!(subscription("*").tags_set.is_empty());
+    }
+
+    #[test]
+    fn spacing_in_sql_counts_only_inside_strings() {
+        let sql = |text: &str| Filter::Sql(text.into()).subscription("t", 7);
+        assert!(sql("a = 'x y'").has_filter_of(&sql("a='x y'")));
+        assert!(!sql("a = 'x y'").has_filter_of(&sql("a = 'xy'")));
+    }
+
+    #[test]
+    fn literal_tags_may_look_like_sql() {
+        let tags = |list: &[&str]| Filter::Tags(list.iter().map(|&tag| tag.into()).collect());
+        assert_eq!(tags(&["v=2", "b"]).validate("t"), Ok(()));
+        assert_eq!(tags(&["v=2", "b"]).subscription("t", 7).tags_set, ["v=2", "b"]);
+        for bad in [&[][..], &[""], &["*"], &["a||b"], &[" a"]] {
+            assert!(tags(bad).validate("t").is_err(), "{bad:?}");
+        }
+    }
 }

@@ -45,7 +45,7 @@ pub fn pull(bytes: &[u8]) {
         body: Bytes::copy_from_slice(body),
     };
     let (key, unreadable) = (KeyFrom::FirstKey, Unreadable::AsStored);
-    let reading = Reading { key, tags: HashSet::new(), unreadable };
+    let reading = Reading { key, tags: HashSet::new(), has_sql: false, unreadable };
     let queue = QueueId::on_broker("t", "a", 0);
     let asked = Position::from(keylane_source::Offset::ZERO);
     let Ok(Pulled::Found(found)) = reading.read(&frame, queue, asked, Gaps::Believe, 1 << 20)

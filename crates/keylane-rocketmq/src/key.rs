@@ -1,6 +1,10 @@
 //! Which of a message's properties is its key.
 
+use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
+
 use bytes::Bytes;
+use keylane_source::{Message, QueueId};
 
 use crate::wire::properties::{KEYS, SHARDING_KEY};
 
@@ -11,8 +15,10 @@ use crate::wire::properties::{KEYS, SHARDING_KEY};
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum KeyFrom {
-    /// `__SHARDINGKEY` (a producer's choice of queue, version 5's message group) where there is
-    /// one, else the whole of `KEYS`.
+    /// `__SHARDINGKEY` (version 5's message group) if present, else the whole of `KEYS`.
+    ///
+    /// Java's `MessageQueueSelector` sets no sharding key. If `KEYS` is unique per message, no order
+    /// is kept: use [`ShardingKeyOrQueue`](Self::ShardingKeyOrQueue).
     #[default]
     ShardingKeyOrKeys,
     /// The whole of `KEYS`, spaces and all.
@@ -21,6 +27,11 @@ pub enum KeyFrom {
     FirstKey,
     /// The property of this name.
     Property(String),
+    /// `__SHARDINGKEY` if present, else the queue's name, so that messages without a sharding key
+    /// keep their queue's order, as with Java's orderly listener. `KEYS` is ignored.
+    ///
+    /// A message with a sharding key is not ordered relative to one without.
+    ShardingKeyOrQueue,
 }
 
 impl KeyFrom {
@@ -34,7 +45,35 @@ impl KeyFrom {
             Self::Keys => get(KEYS),
             Self::FirstKey => get(KEYS).and_then(|keys| first_word(&keys)),
             Self::Property(name) => get(name),
+            Self::ShardingKeyOrQueue => get(SHARDING_KEY),
         }
+    }
+
+    /// The key of the queue's messages that lack the property.
+    pub(crate) fn fallback(&self, queue: QueueId) -> Option<Bytes> {
+        (*self == Self::ShardingKeyOrQueue).then(|| queue.to_string().into())
+    }
+}
+
+/// Samples a topic's first messages to see whether `KEYS` repeats.
+#[derive(Debug, Default)]
+pub(crate) struct KeySample {
+    hasher: RandomState,
+    distinct: HashSet<u64>,
+    messages: usize,
+}
+
+impl KeySample {
+    pub(crate) const SIZE: usize = 512;
+
+    /// Once the sample is complete, returns whether almost every message had its own `KEYS`.
+    pub(crate) fn add(&mut self, messages: &[Message]) -> Option<bool> {
+        for message in messages.iter().take(Self::SIZE - self.messages) {
+            self.messages += 1;
+            let keys = message.key().filter(|_| message.headers().get(SHARDING_KEY).is_none());
+            self.distinct.extend(keys.map(|keys| self.hasher.hash_one(keys)));
+        }
+        (self.messages == Self::SIZE).then(|| self.distinct.len() * 100 >= Self::SIZE * 99)
     }
 }
 
@@ -63,6 +102,8 @@ mod tests {
         assert_eq!(select(&default, &both), Some("s".into()));
         assert_eq!(select(&default, &keys), Some("  a b".into()));
         assert_eq!(select(&default, &[("account", "9")]), None);
+        assert_eq!(select(&KeyFrom::ShardingKeyOrQueue, &both), Some("s".into()));
+        assert_eq!(select(&KeyFrom::ShardingKeyOrQueue, &keys), None);
         assert_eq!(select(&KeyFrom::Keys, &both), Some("a b".into()));
         assert_eq!(select(&KeyFrom::FirstKey, &both), Some("a".into()));
         assert_eq!(select(&KeyFrom::FirstKey, &keys), Some("a".into()));

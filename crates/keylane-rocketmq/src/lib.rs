@@ -4,10 +4,10 @@
 //! | type | does |
 //! | --- | --- |
 //! | [`RocketMqSource`] | consumes as a member of a group, as its [`Config`] says |
-//! | [`RocketMqDeadLetters`] | puts messages that were given up into the group's `%DLQ%` topic |
-//! | [`Client`] | creates topics, sends messages, reads and moves offsets |
+//! | [`RocketMqDeadLetters`] | stores dead letters in the group's `%DLQ%` topic |
+//! | [`Client`] | creates topics, sends messages, reads and commits offsets |
 //! | [`KeyFrom`] | chooses which property is a message's key |
-//! | [`Access`] | holds keys, instance and TLS for clusters that ask who you are |
+//! | [`Access`] | holds credentials, the instance and TLS settings |
 //! | [`Unreadable`] | says what happens to a message whose body cannot be read |
 //!
 //! This is what an engine such as `keylane` does with a source, in short:
@@ -39,8 +39,7 @@
 //!
 //! # Not supported
 //!
-//! SQL filters, static topics, broadcasting, reading from slaves, and the POP and gRPC protocols of
-//! version 5. Whatever can be asked for is refused by name.
+//! Static topics, broadcasting, reading from slaves, and the POP and gRPC protocols of version 5.
 #![forbid(unsafe_code)]
 
 mod access;
@@ -61,7 +60,8 @@ mod unreadable;
 mod wire;
 
 pub use access::Access;
-pub use client::{Client, Route, Sent};
+pub use allocate::Allocation;
+pub use client::{Client, Durability, Receipt, Route, Sent};
 pub use config::Config;
 pub use dead_letter::RocketMqDeadLetters;
 pub use error::Error;

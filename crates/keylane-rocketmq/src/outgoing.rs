@@ -31,6 +31,14 @@ impl Outgoing {
         self.property(properties::KEYS, key)
     }
 
+    /// Sets the property `__SHARDINGKEY`: what the message is ordered by.
+    /// [`Client::send_sharded`](crate::Client::send_sharded) selects the queue by it.
+    #[must_use]
+    #[doc(alias = "message_group")]
+    pub fn sharding_key(self, key: impl Into<String>) -> Self {
+        self.property(properties::SHARDING_KEY, key)
+    }
+
     /// Sets the tag, which subscriptions filter by: the property `TAGS`.
     #[must_use]
     pub fn tag(self, tag: impl Into<String>) -> Self {
@@ -69,7 +77,7 @@ impl Outgoing {
     }
 }
 
-/// A message given back to its broker, to be delivered again later or, with a negative
+/// A message sent back to its broker, to be delivered again later or, with a negative
 /// `delay_level` or too many tries, to be stored as a dead letter.
 #[derive(Debug, Clone, Copy)]
 pub struct SendBack<'a> {
@@ -79,9 +87,9 @@ pub struct SendBack<'a> {
     pub commit_log_offset: i64,
     /// Its id.
     pub message_id: &'a str,
-    /// When it comes again: 0 leaves that to the broker, 1 to 18 are its delay levels, a negative
+    /// When it is redelivered: 0 leaves that to the broker, 1 to 18 are its delay levels, a negative
     /// one makes it a dead letter at once.
     pub delay_level: i32,
-    /// How often it may be given back before it becomes a dead letter.
+    /// How often it may be sent back before it becomes a dead letter.
     pub reconsume_times_max: i32,
 }

@@ -10,6 +10,10 @@
 //! | `group` | whom to tell of this member, whom to ask, which queues follow |
 //! | `queue` | one queue: when to pull, what to give out, when to try again |
 //! | `pull` | what an answer says; runs on the thread that read it |
+//! | `exchange` | which requests make up a pull |
+//! | `subscriptions` | whether the members agree on their filters |
+//! | `past_end` | where to resume when the position is past the end of a queue |
+//! | `locking` | which locks may be requested after a failover |
 //! | `locks` | when a lock may be given back |
 //! | `first_commits` | which commits have to wait, and which are read back |
 //! | `acknowledged` | whether a broker has forgotten a commit, or an operator has moved the offset |
@@ -35,8 +39,8 @@ use keylane_source::{
 };
 
 use crate::client::{Client, now_ms};
-use crate::config::tags;
-use crate::wire::body::{ConsumerData, HeartbeatData, SubscriptionData, java_hash};
+use crate::key::KeySample;
+use crate::wire::body::{ConsumerData, HeartbeatData, SubscriptionData};
 use crate::{Config, Error};
 use acknowledged::Acknowledged;
 use fetches::Fetches;
@@ -44,28 +48,35 @@ use first_commits::FirstCommits;
 use group::Group;
 use incoming::{Bell, Ears, Incoming, LookUp};
 use locks::{LockCalls, Locks};
+use past_end::Examinations;
 use pull::Reading;
 use queue::{Queue, Turn};
 use starts::Starts;
+use subscriptions::Subscriptions;
 
 mod acknowledged;
 mod ask;
 mod close;
 mod commits;
+mod exchange;
 mod fetches;
 mod first_commits;
 mod group;
 mod handle;
 mod incoming;
+mod locking;
 mod locks;
+mod past_end;
 pub(crate) mod pull;
 mod queue;
 mod starts;
+mod status;
+mod subscriptions;
 
 /// One member of a RocketMQ consumer group.
 ///
-/// Queues are allocated among the members as Java's consumers do by default ("averagely"), so that
-/// a group may have members of both kinds. RocketMQ takes queues away without asking: only the
+/// Queues are allocated among the members as in Java's client ([`Config::allocation`]), so that
+/// a group may have members of both kinds. A rebalance does not wait for members: only the
 /// broker's locks ([`Source::locks`]) keep a successor from reading while this member still works.
 ///
 /// Messages: the key is chosen by [`Config::key`], all properties are headers, the timestamp is the
@@ -87,7 +98,10 @@ pub(crate) struct Member {
     group: Group,
     /// By topic.
     readings: HashMap<String, Arc<Reading>>,
-    subscriptions: Vec<SubscriptionData>,
+    subscriptions: Subscriptions,
+    /// By topic, until its keys are judged. Empty if the user chose the key.
+    key_samples: HashMap<String, KeySample>,
+    started_ms: i64,
     /// Another member subscribes to something else.
     mismatch: Option<SourceError>,
     /// Another member has the same client id.
@@ -109,6 +123,7 @@ pub(crate) struct Member {
     /// Offsets that were moved while a commit was under way, which may have undone it.
     overtaken: HashMap<QueueId, Position>,
     starts: Starts,
+    examinations: Examinations,
     lock_calls: LockCalls,
     locks: Locks,
     limits: FetchLimits,
@@ -137,19 +152,24 @@ impl RocketMqSource {
         let (access, timeout) = (config.access.clone(), config.call_timeout);
         let client = Client::open(name_servers, access, timeout, Arc::new(ears))?;
         let client_id = config.client_id.clone().unwrap_or_else(unique_client_id);
-        let reading = |expression: &str| {
-            let tags = tags(expression).into_iter().map(Into::into).collect();
-            Arc::new(Reading { key: config.key.clone(), tags, unreadable: config.unreadable })
+        let reading = |data: &SubscriptionData| {
+            let reading = Reading {
+                key: config.key.clone().unwrap_or_default(),
+                tags: data.tags_set.iter().cloned().map(Into::into).collect(),
+                has_sql: data.is_sql(),
+                unreadable: config.unreadable,
+            };
+            (data.topic.clone(), Arc::new(reading))
         };
-        let mut subscribed = config.subscriptions.clone();
-        if config.retries {
-            subscribed.push((config.retry_topic(), "*".to_owned()));
-        }
-        let version = now_ms();
+        let started_ms = now_ms();
+        let subscriptions = Subscriptions::new(&config, started_ms);
+        let sampled = config.subscriptions.iter().filter(|_| config.key.is_none());
         let member = Member {
             group: Group::new(&config, client_id.clone(), Instant::now()),
-            readings: subscribed.iter().map(|(t, e)| (t.clone(), reading(e))).collect(),
-            subscriptions: subscribed.iter().map(|(t, e)| subscription(t, e, version)).collect(),
+            readings: subscriptions.iter().map(reading).collect(),
+            key_samples: sampled.map(|(topic, _)| (topic.clone(), KeySample::default())).collect(),
+            subscriptions,
+            started_ms,
             lock_calls: LockCalls::new(config.lock_lease),
             bell: Bell { rung: Arc::new(AtomicBool::new(false)), outbox: outbox.clone() },
             limits: FetchLimits { messages: config.pull_messages, bytes: config.pull_bytes },
@@ -172,6 +192,7 @@ impl RocketMqSource {
             acknowledged: Acknowledged::default(),
             overtaken: HashMap::new(),
             starts: Starts::default(),
+            examinations: Examinations::default(),
             locks: Locks::default(),
             ready: VecDeque::new(),
             to_pull: Vec::new(),
@@ -269,6 +290,10 @@ impl Member {
             while let Ok(incoming) = self.inbox.try_recv() {
                 self.handle(incoming, Instant::now());
             }
+            // Traffic on other topics must not postpone a fatal error.
+            if let Some(error) = self.errors.iter().find(|error| error.is_fatal()) {
+                return Err(error.clone());
+            }
             let now = Instant::now();
             self.run_due(now);
             self.give_out(events);
@@ -312,6 +337,7 @@ impl Member {
     fn run_due(&mut self, now: Instant) {
         self.run_lock_calls();
         self.settle_starts(now);
+        self.start_examinations();
         for step in self.group.steps(now) {
             self.ask(step);
         }
@@ -437,27 +463,14 @@ impl std::fmt::Debug for Member {
     }
 }
 
-fn subscription(topic: &str, expression: &str, version: i64) -> SubscriptionData {
-    let tags = tags(expression);
-    SubscriptionData {
-        topic: topic.to_owned(),
-        sub_string: expression.trim().to_owned(),
-        code_set: tags.iter().map(|tag| java_hash(tag)).collect(),
-        tags_set: tags,
-        sub_version: version,
-        expression_type: "TAG".to_owned(),
-        class_filter_mode: false,
-    }
-}
-
-fn heartbeat(client_id: &str, group: &str, subscriptions: &[SubscriptionData]) -> HeartbeatData {
+fn heartbeat(client_id: &str, group: &str, subscriptions: &Subscriptions) -> HeartbeatData {
     let consumer = ConsumerData {
         group_name: group.to_owned(),
         consume_type: "CONSUME_PASSIVELY",
         message_model: "CLUSTERING",
         consume_from_where: "CONSUME_FROM_FIRST_OFFSET",
         unit_mode: false,
-        subscription_data_set: subscriptions.to_vec(),
+        subscription_data_set: subscriptions.iter().cloned().collect(),
     };
     HeartbeatData {
         client_id: client_id.to_owned(),
@@ -492,14 +505,5 @@ mod tests {
     fn client_ids_are_unique() {
         let ids: HashSet<String> = (0..1_000).map(|_| unique_client_id()).collect();
         assert_eq!(ids.len(), 1_000);
-    }
-
-    #[test]
-    fn a_subscription_as_brokers_filter_by_it() {
-        let data = subscription("t", "TagA || TagB ", 7);
-        assert_eq!((&data.sub_string[..], data.sub_version), ("TagA || TagB", 7));
-        assert_eq!(data.tags_set, ["TagA", "TagB"]);
-        assert_eq!(data.code_set, [2_598_919, 2_598_920]);
-        assert!(subscription("t", "*", 7).tags_set.is_empty());
     }
 }

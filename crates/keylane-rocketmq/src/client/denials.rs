@@ -45,6 +45,14 @@ impl Denials {
     /// The answer, unless it is that this client may not ask.
     pub(super) fn look(&self, asked: Asked, answer: Frame, now: Instant) -> Result<Frame, Error> {
         let Some(why) = denial(&answer) else { return Ok(answer) };
+        // Operators use these switches to pause a group, so they are not cached.
+        if why.starts_with("subscription group no permission") {
+            let text = "consumption is disabled for the group (consumeEnable=false)";
+            return Err(Error::denied(answer.code, text));
+        }
+        if asked.code == code::PULL_MESSAGE && why.contains("is forbidden") {
+            return Err(Error::denied(answer.code, format!("access denied: {why}")));
+        }
         let mut text = format!("access denied: {why}");
         // Otherwise it is about the keys.
         if why.contains("permission") {

@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use super::calls::{Call, Calls, ConnectionId, Reply};
 use super::stream::{Security, Stream};
 use crate::Error;
-use crate::wire::frame::not_supported;
+use crate::wire::frame::{not_supported, success};
 use crate::wire::request::Request;
 use crate::wire::{Frame, code};
 
@@ -39,10 +39,26 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) trait Listen: Send + Sync {
     /// A request of the broker's; `true` if it was understood. A broker that wants an answer to
     /// one that was not understood is told so.
-    fn request(&self, address: &str, frame: &Frame) -> bool;
+    fn request(&self, address: &str, frame: &Frame, responder: Responder) -> bool;
 
-    /// The connection is lost, for this reason; the calls that waited for it have failed.
+    /// The connection is lost, for this reason; the calls that waited for it fail next.
     fn disconnected(&self, address: &str, error: &Error);
+}
+
+/// Responds to one request of a broker, from any thread.
+pub(crate) struct Responder {
+    opaque: i32,
+    commands: Sender<Command>,
+}
+
+impl Responder {
+    pub(crate) fn respond(self, body: &[u8]) {
+        match success(self.opaque, body) {
+            // Fails only when the link is closing.
+            Ok(bytes) => drop(self.commands.send(Command::Write(bytes))),
+            Err(error) => log::warn!("respond to a broker's request: {error}"),
+        }
+    }
 }
 
 /// Keeps a count of threads: the other end of the channel sees its end when all are gone.
@@ -66,6 +82,7 @@ pub(crate) struct Link {
 enum Command {
     Call { request: Request, timeout: Duration, asked: Instant, reply: Reply },
     Write(Vec<u8>),
+    Replay(Frame, Reply),
     Close,
 }
 
@@ -99,6 +116,10 @@ impl Link {
         let _ =
             self.commands.send(Command::Call { request, timeout, asked: Instant::now(), reply });
     }
+
+    pub(crate) fn replay(&self, frame: Frame, reply: Reply) {
+        let _ = self.commands.send(Command::Replay(frame, reply));
+    }
 }
 
 impl Drop for Link {
@@ -125,10 +146,11 @@ impl Shared {
         let waiting = self.calls.lock().disconnected(connection);
         let Some(waiting) = waiting else { return };
         log::debug!("rocketmq {}: disconnected: {error}", self.address);
+        // First, so that whatever is retried knows that the broker may have restarted.
+        self.listen.disconnected(&self.address, error);
         for call in waiting {
             call.reply.give(Err(error.clone()));
         }
-        self.listen.disconnected(&self.address, error);
     }
 }
 
@@ -185,6 +207,12 @@ impl Writer {
             }
             // An answer to a connection that is gone is not worth a new one.
             Command::Write(bytes) => self.write(&bytes),
+            Command::Replay(frame, reply) => {
+                // Decompression may keep the inbox busy; requests and timeouts must not wait for it.
+                self.flush();
+                self.expire();
+                reply.give(Ok(frame));
+            }
             Command::Close => return false,
         }
         true
@@ -223,11 +251,14 @@ impl Writer {
         let (expired, silent) = self.shared.calls.lock().expire(now);
         for call in expired {
             let waited = call.deadline.saturating_duration_since(call.sent);
-            let error = format!("no answer within {waited:?}");
+            let error = format!("no response within {waited:?}");
             call.reply.give(Err(Error::timeout(error).doing(&self.shared.address)));
         }
         if silent {
-            self.hang_up(&Error::unreachable(format!("{}: silent", self.shared.address)));
+            self.hang_up(&Error::unreachable(format!(
+                "{}: connection closed after a request timed out",
+                self.shared.address
+            )));
         }
     }
 
@@ -326,7 +357,8 @@ fn arrived(shared: &Shared, frame: Frame) {
         return;
     }
     shared.calls.lock().heard(now);
-    if shared.listen.request(&shared.address, &frame) {
+    let responder = Responder { opaque: frame.opaque, commands: shared.commands.clone() };
+    if shared.listen.request(&shared.address, &frame, responder) {
         return;
     }
     let name = code::name(frame.code);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use keylane_source::QueueId;
 
-use crate::wire::body::RouteData;
+use crate::wire::body::{RouteData, java_hash};
 
 /// A topic's queues, and the brokers that hold them.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,6 +53,19 @@ impl Route {
     /// The queues that can be written to, by broker and index.
     pub fn writable(&self) -> &[QueueId] {
         &self.writable
+    }
+
+    /// The writable queue of a sharding key, as Java's `SelectMessageQueueByHash` selects it for a
+    /// `String`. Keys move when the number of writable queues changes.
+    pub fn queue_for(&self, sharding_key: &str) -> Option<QueueId> {
+        let hash = java_hash(sharding_key).unsigned_abs() as usize;
+        Some(self.writable[hash.checked_rem(self.writable.len())?])
+    }
+
+    /// The brokers with readable queues, each with its master's address if it has one.
+    pub(crate) fn brokers(&self) -> impl Iterator<Item = (&'static str, Option<&str>)> {
+        let firsts = self.readable.iter().filter(|queue| queue.index() == 0);
+        firsts.filter_map(|queue| queue.broker()).map(|name| (name, self.master(name)))
     }
 
     /// The address of a broker's master, where it has one.

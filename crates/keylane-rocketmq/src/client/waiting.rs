@@ -6,26 +6,14 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::bounded;
 use keylane_source::{Position, QueueId, Watermark};
 
-use super::{Client, Route, now_ms};
+use super::{Client, Route};
 use crate::wire::reply::{self, Failure};
 use crate::wire::request::{self, Request};
 use crate::wire::{Frame, body::Cluster, code};
-use crate::{Error, Outgoing, SendBack};
+use crate::{Error, SendBack};
 
-/// The group that this client's own messages are sent in the name of. Means nothing to a broker
-/// outside of transactions.
-const PRODUCER_GROUP: &str = "keylane";
-
-/// Where a message was stored.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sent {
-    /// The id that the broker gave to it.
-    pub message_id: String,
-    /// The queue.
-    pub queue: QueueId,
-    /// Its offset there; of a batch, its first message's.
-    pub offset: Position,
-}
+/// How often sends by key refresh the route, as Java's producers do.
+const ROUTE_AGE_MAX: Duration = Duration::from_secs(30);
 
 impl Client {
     fn wait<T: Send + 'static>(
@@ -65,7 +53,7 @@ impl Client {
         Ok((answer.code, answer.body.to_vec()))
     }
 
-    fn at_queue<T: Send + 'static>(
+    pub(crate) fn at_queue<T: Send + 'static>(
         &self,
         queue: QueueId,
         request: Request,
@@ -94,10 +82,20 @@ impl Client {
     /// Where a topic's queues were when that was asked last.
     pub(crate) fn known_route(&self, topic: &str) -> Result<Arc<Route>, Error> {
         let known = self.0.routes.lock().get(topic).cloned();
-        known.map_or_else(|| self.route(topic), Ok)
+        known.map_or_else(|| self.route(topic), |(_, route)| Ok(route))
     }
 
-    /// Where a topic's queues are, asked anew.
+    /// The cached route, refreshed if it is old and a name server responds.
+    pub(super) fn recent_route(&self, topic: &str) -> Result<Arc<Route>, Error> {
+        let known = self.known_route(topic)?;
+        match self.0.routes.lock().get_mut(topic) {
+            Some((at, _)) if at.elapsed() >= ROUTE_AGE_MAX => *at = Instant::now(),
+            _ => return Ok(known),
+        }
+        Ok(self.route(topic).unwrap_or(known))
+    }
+
+    /// Fetches a topic's route from the name servers.
     ///
     /// # Errors
     ///
@@ -112,7 +110,7 @@ impl Client {
             Error::from(refused).doing(format_args!("route of topic {topic}"))
         })?;
         let route = Arc::new(route);
-        self.0.routes.lock().insert(topic.to_owned(), Arc::clone(&route));
+        self.0.routes.lock().insert(topic.to_owned(), (Instant::now(), Arc::clone(&route)));
         Ok(route)
     }
 
@@ -162,42 +160,11 @@ impl Client {
         Err(failure)
     }
 
-    /// Sends a message to a queue.
+    /// Sends a message back to the broker that holds it, in the name of a group.
     ///
     /// # Errors
     ///
-    /// An empty body, which brokers take in a batch only, or a property that the protocol cannot
-    /// carry; the broker refuses, cannot be reached or does not answer. After a timeout the message
-    /// may have been stored all the same.
-    pub fn send(&self, queue: QueueId, message: &Outgoing) -> Result<Sent, Error> {
-        check(queue, std::slice::from_ref(message))?;
-        if message.body().is_empty() {
-            let error =
-                format!("send to {queue}: an empty body, which brokers take in a batch only");
-            return Err(Error::configuration(error));
-        }
-        let request = request::send(PRODUCER_GROUP, queue.into(), message, None, now_ms());
-        Ok(stored(queue, self.at_queue(queue, request, reply::sent)?))
-    }
-
-    /// Sends messages to a queue, in this order, stored all or none.
-    ///
-    /// # Errors
-    ///
-    /// As [`send`](Self::send); and a batch longer than what the broker takes (4 MiB unless it is
-    /// set otherwise).
-    pub fn send_batch(&self, queue: QueueId, messages: &[Outgoing]) -> Result<Sent, Error> {
-        check(queue, messages)?;
-        let request = request::send_batch(PRODUCER_GROUP, queue.into(), messages, now_ms())
-            .map_err(|error| Error::from(error).doing(format_args!("send to {queue}")))?;
-        Ok(stored(queue, self.at_queue(queue, request, reply::sent)?))
-    }
-
-    /// Gives a message back to the broker that holds it, in the name of a group.
-    ///
-    /// # Errors
-    ///
-    /// The broker refuses, cannot be reached or does not answer.
+    /// The request is rejected or times out, or the broker is unreachable.
     pub fn send_back(
         &self,
         group: &str,
@@ -211,7 +178,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// The broker refuses, cannot be reached or does not answer.
+    /// The request is rejected or times out, or the broker is unreachable.
     pub fn min_offset(&self, queue: QueueId) -> Result<Position, Error> {
         self.at_queue(queue, request::min_offset(queue), reply::offset)
     }
@@ -220,7 +187,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// The broker refuses, cannot be reached or does not answer.
+    /// The request is rejected or times out, or the broker is unreachable.
     pub fn max_offset(&self, queue: QueueId) -> Result<Position, Error> {
         self.at_queue(queue, request::max_offset(queue), reply::offset)
     }
@@ -229,7 +196,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// The broker refuses, cannot be reached or does not answer.
+    /// The request is rejected or times out, or the broker is unreachable.
     pub fn search_offset(&self, queue: QueueId, timestamp_ms: i64) -> Result<Position, Error> {
         self.at_queue(queue, request::search_offset(queue, timestamp_ms), reply::offset)
     }
@@ -238,7 +205,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// The broker refuses, cannot be reached or does not answer: not the same as "nothing".
+    /// The request is rejected or times out, or the broker is unreachable: not the same as "nothing".
     pub fn committed(&self, group: &str, queue: QueueId) -> Result<Option<Watermark>, Error> {
         let request = request::query_offset(group, queue);
         let position = self.at_queue(queue, request, reply::committed)?;
@@ -249,7 +216,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// The broker refuses, cannot be reached or does not answer.
+    /// The request is rejected or times out, or the broker is unreachable.
     pub fn commit(&self, group: &str, queue: QueueId, watermark: Watermark) -> Result<(), Error> {
         let request = request::update_offset(group, queue, watermark.to_i64());
         self.at_queue(queue, request, reply::done)
@@ -262,24 +229,5 @@ impl Client {
     /// The group has no member (code 1), or the broker cannot be reached or does not answer.
     pub fn members(&self, group: &str, queue: QueueId) -> Result<Vec<String>, Error> {
         self.at_queue(queue, request::members(group), reply::members)
-    }
-}
-
-fn check(queue: QueueId, messages: &[Outgoing]) -> Result<(), Error> {
-    match messages.iter().find_map(Outgoing::fault) {
-        None if messages.is_empty() => {
-            Err(Error::configuration(format!("send to {queue}: an empty batch")))
-        }
-        None => Ok(()),
-        Some(fault) => Err(Error::configuration(format!("send to {queue}: {fault}"))),
-    }
-}
-
-fn stored(queue: QueueId, sent: reply::Sent) -> Sent {
-    let broker = queue.broker().unwrap_or_default();
-    Sent {
-        message_id: sent.message_id,
-        queue: QueueId::on_broker(queue.topic(), broker, sent.queue),
-        offset: sent.offset,
     }
 }

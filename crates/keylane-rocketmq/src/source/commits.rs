@@ -6,6 +6,8 @@
 //!    moved to. If one is under way still, that is done before it is answered and the next one can come.
 //! 3. A commit of what the broker has acknowledged before is compared first (`acknowledged`).
 
+use std::time::Instant;
+
 use keylane_source::{Commit, Position, QueueId, ResetCause, SourceError, SourceEvent};
 
 use super::Member;
@@ -124,7 +126,11 @@ impl Member {
                 self.committing.remove(&commit.queue);
             }
         }
-        if result.is_ok() && self.queues.contains_key(&commit.queue) {
+        if let Some(queue) = self.queues.get_mut(&commit.queue).filter(|_| result.is_ok()) {
+            let position = Position::from(commit.watermark);
+            if queue.committed.replace(position) != Some(position) {
+                queue.advanced_at = Some(Instant::now());
+            }
             self.acknowledged.stored(&commit);
         }
         self.events.push_back(SourceEvent::CommitResult { commit, result });
@@ -173,6 +179,14 @@ impl Member {
                 log::warn!("store the moved offset {to} of {queue}: {error}");
             }
         });
+    }
+
+    /// Follows a reset that a pull has reported, even a superseded one: no other pull will.
+    pub(super) fn follow_reset(&mut self, id: QueueId, to: Position) {
+        if !self.queues.contains_key(&id) {
+            log::warn!("{id}: reset to {to} during a rebalance; its new owner may miss the reset");
+        }
+        self.offsets_moved(vec![(id, to)]);
     }
 
     /// Brokers before 5.0 tell the members, and leave it to them to store the new offsets.

@@ -18,16 +18,19 @@ use std::time::{Duration, Instant};
 
 use keylane_source::QueueId;
 
-use crate::allocate::averagely;
 use crate::client::Route;
-use crate::{Config, Error};
+use crate::{Allocation, Config, Error};
 use broker::Broker;
+use masters::Masters;
 
 mod broker;
+mod masters;
 
 /// After a failure: this long, then twice as long, and so on up to the longest.
 const RETRY_FIRST: Duration = Duration::from_millis(250);
 const RETRY_LONGEST: Duration = Duration::from_secs(5);
+/// How often the route is refreshed while a master is missing or unreachable.
+const FAILOVER_POLL: Duration = Duration::from_secs(1);
 
 /// Something to be asked or told.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,6 +54,7 @@ pub(crate) enum Verdict {
 
 pub(crate) struct Group {
     own: String,
+    allocation: Allocation,
     topics: BTreeMap<String, Topic>,
     brokers: BTreeMap<String, Broker>,
     heartbeat_every: Duration,
@@ -62,6 +66,7 @@ struct Topic {
     /// The group's own retry topic: a broker creates it when it first hears of the group.
     is_retry: bool,
     route: Option<Arc<Route>>,
+    masters: Masters,
     route_due: Timer,
     members_due: Timer,
     /// Counts questions, to ask another broker each time.
@@ -132,6 +137,7 @@ impl Group {
         let topic = |is_retry| Topic {
             is_retry,
             route: None,
+            masters: Masters::default(),
             route_due: Timer::at(now),
             members_due: Timer::default(),
             turn: 0,
@@ -143,6 +149,7 @@ impl Group {
         let retry = config.retries.then(|| (config.retry_topic(), topic(true)));
         Self {
             own,
+            allocation: config.allocation,
             topics: subscribed.chain(retry).collect(),
             brokers: BTreeMap::new(),
             heartbeat_every: config.heartbeat_every,
@@ -197,25 +204,30 @@ impl Group {
         route.master(queue.broker()?)
     }
 
+    /// When the queue's broker last changed its master or lost its connection.
+    pub(crate) fn locks_lost_at(&self, queue: QueueId) -> Option<Instant> {
+        self.topics.get(queue.topic())?.masters.locks_lost_at(queue.broker()?)
+    }
+
     /// The brokers that know of this member, or may do so.
     pub(crate) fn brokers(&self) -> impl Iterator<Item = &str> {
         self.brokers.keys().map(String::as_str)
     }
 
-    /// A route came; `Err`: what is to be reported. A topic that nobody knows keeps the route that
-    /// it had.
+    /// Applies a route, and returns whether a master has changed. `Err`: what is to be reported. An
+    /// unknown topic keeps its last route.
     pub(crate) fn route_came(
         &mut self,
         name: &str,
         answer: Result<Option<Route>, Error>,
         now: Instant,
-    ) -> Result<(), Error> {
-        let Some(topic) = self.topics.get_mut(name) else { return Ok(()) };
+    ) -> Result<bool, Error> {
+        let Some(topic) = self.topics.get_mut(name) else { return Ok(false) };
         let route = match answer {
             Ok(Some(route)) => route,
             Ok(None) if topic.is_retry => {
                 topic.route_due.failed(now);
-                return Ok(());
+                return Ok(false);
             }
             no_route => {
                 let unknown = || Error::unreachable(format!("no name server knows topic {name}"));
@@ -230,12 +242,21 @@ impl Group {
         for (_, address) in route.masters() {
             self.brokers.entry(address.to_owned()).or_insert_with(|| Broker::new(now));
         }
+        let changed = topic.masters.update(&route, now);
+        for address in &changed {
+            // Rejoining restores this topic's locks, even if another topic led to the broker first.
+            self.brokers.entry(address.clone()).and_modify(|broker| broker.forgot(now));
+        }
+        let is_down = |address: &str| self.brokers.get(address).is_some_and(Broker::is_unreachable);
+        if route.brokers().any(|(_, master)| master.is_none_or(is_down)) {
+            topic.route_due.pull_in(now + FAILOVER_POLL);
+        }
         if topic.route.as_deref() != Some(&route) {
             (topic.route, topic.trouble) = (Some(Arc::new(route)), None);
             topic.members_due.pull_in(now);
             self.forget_brokers();
         }
-        Ok(())
+        Ok(!changed.is_empty())
     }
 
     /// Brokers that no route names any more are not told anything any more.
@@ -255,6 +276,7 @@ impl Group {
         let Some(broker) = self.brokers.get_mut(address) else { return false };
         if let Err(error) = answer {
             broker.failed(error, now);
+            self.doubt_routes_to(address, now);
             return false;
         }
         if !broker.heard(now) {
@@ -278,6 +300,21 @@ impl Group {
         if let Some(broker) = self.brokers.get_mut(address) {
             broker.disconnected(error, now);
         }
+        self.topics.values_mut().for_each(|topic| topic.masters.disconnected(address, now));
+        self.doubt_routes_to(address, now);
+    }
+
+    fn doubt_routes_to(&mut self, address: &str, now: Instant) {
+        for topic in self.topics.values_mut() {
+            if topic.route.iter().flat_map(|route| route.masters()).any(|(_, a)| a == address) {
+                topic.route_due.pull_in(now);
+            }
+        }
+    }
+
+    /// Sends a heartbeat to every broker, then requests the members again.
+    pub(crate) fn rejoin(&mut self, now: Instant) {
+        self.brokers.values_mut().for_each(|broker| broker.forgot(now));
     }
 
     /// A broker does not know of this member, or not of what it reads: it is told again.
@@ -344,7 +381,7 @@ impl Group {
         (topic.missing, topic.allocated, topic.trouble) = (false, true, None);
         topic.members_due.succeeded();
         let members = members.iter().map(String::as_str).collect();
-        let queues = averagely(route.readable().to_vec(), members, &self.own);
+        let queues = self.allocation.share(route.readable().to_vec(), members, &self.own);
         let twin = self.brokers.get_mut(address).is_some_and(|b| b.has_twin(listed, now));
         Verdict::Allocated { queues, twin }
     }

@@ -4,16 +4,17 @@ use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::time::Instant;
 
-use keylane_source::{
-    Committed, LockReply, LockTag, Position, QueueId, SourceError, SourceEvent, Watermark,
-};
+use keylane_source::{Committed, Message, Position, QueueId, SourceError, SourceEvent, Watermark};
 
 use super::Member;
 use super::group::Verdict;
 use super::incoming::{Incoming, LookUp};
+use super::pull::Pulled;
 use super::queue::{Next, Queue, Turn};
+use super::subscriptions::{Comparison, describe};
 use crate::Error;
-use crate::wire::body::{Connections, MessageQueue};
+use crate::key::KeySample;
+use crate::wire::body::Connections;
 use crate::wire::code::answer;
 
 impl Member {
@@ -30,7 +31,9 @@ impl Member {
             Incoming::Route { topic, answer } => {
                 let known = !self.queues.is_empty();
                 match self.group.route_came(&topic, answer, now) {
-                    Ok(()) => {}
+                    Ok(false) => {}
+                    // The new master may have older offsets; they are not an operator's reset.
+                    Ok(true) => self.acknowledged.doubt(),
                     Err(error) if known => log::warn!("{error}"),
                     Err(error) => self.errors.push_back(error.into()),
                 }
@@ -46,7 +49,9 @@ impl Member {
                     Verdict::Unclear => {}
                 }
             }
-            Incoming::Subscriptions { answer } => self.subscriptions_came(answer),
+            Incoming::Subscriptions { address, answer } => {
+                self.subscriptions_came(&address, answer, now)
+            }
             Incoming::LookedUp { queue, look_up, answer } => self.looked_up(queue, look_up, answer),
             Incoming::Sought { queue, turn, answer } => self.sought(queue, turn, answer, now),
             Incoming::Pulled { queue, turn, sent, fetches, answer } => {
@@ -57,17 +62,24 @@ impl Member {
                     self.to_pull.extend(self.fetches.ended(queue, wants));
                 }
             }
+            Incoming::Checked { queue, answer: Ok(Pulled::Reset { to }), .. } => {
+                self.follow_reset(queue, to);
+            }
             Incoming::Checked { queue, turn, asked, answer } => {
                 let known = self.queues.get_mut(&queue);
                 if let Some(event) = known.and_then(|q| q.checked(turn, asked, answer, now)) {
-                    self.reset(event);
+                    self.out_of_range(event);
                 }
             }
             Incoming::Committed { commit, answer } => self.committed(commit, answer),
             Incoming::ReadBack { commit, answer } => self.read_back(commit, answer),
-            Incoming::Locked { queues, tag, answer } => self.locked(queues, tag, answer),
-            Incoming::Unlocked { queues, answer } => self.unlocked(queues, answer),
+            Incoming::Locked { request, answer } => self.locked(request, answer, now),
+            Incoming::Unlocked { queues, answer } => self.unlocked(queues, answer, now),
             Incoming::Settled { asked, answer } => self.settled(asked, answer),
+            Incoming::Examined { case, cause } => self.examined(case, cause),
+            Incoming::Status { request, responder } => {
+                responder.respond(self.status_response(&request, now).as_bytes());
+            }
             Incoming::Unregistered { .. } => {}
         }
     }
@@ -82,6 +94,7 @@ impl Member {
         if !self.group.heartbeat_came(address, answer, now) {
             return;
         }
+        self.restore_locks(address, now);
         // The broker is there (again): whoever waited for it need not wait any longer.
         let ids: Vec<QueueId> = self.queues.keys().copied().collect();
         for id in ids.into_iter().filter(|id| self.group.master_of(*id) == Some(address)) {
@@ -171,31 +184,27 @@ impl Member {
     }
 
     /// Compares what this member reads with what the broker believes that the group reads.
-    fn subscriptions_came(&mut self, answer: Result<Connections, Error>) {
+    fn subscriptions_came(
+        &mut self,
+        address: &str,
+        answer: Result<Connections, Error>,
+        now: Instant,
+    ) {
         let connections = match answer {
             Ok(connections) => connections,
             Err(error) => return log::debug!("subscriptions of the group: {error}"),
         };
-        let shown = |topic: &str, expression: &str| format!("{topic} {expression:?}");
-        let mut own: Vec<String> =
-            self.subscriptions.iter().map(|own| shown(&own.topic, &own.sub_string)).collect();
-        let mut theirs: Vec<String> = connections
-            .subscriptions
-            .iter()
-            .map(|(topic, data)| shown(topic, data.sub_string.trim()))
-            .collect();
-        own.sort();
-        theirs.sort();
-        if own == theirs {
-            self.mismatch = None;
-            return;
+        match self.subscriptions.compare(address, &connections, now) {
+            Comparison::Same => return self.mismatch = None,
+            Comparison::Stale => return self.group.rejoin(now),
+            Comparison::Different => {}
         }
         let mismatch = SourceError::retryable(format!(
             "group {}: another member subscribes to {}; this one to {}. All must subscribe alike, \
              or some queues are read by nobody",
             self.config.group,
-            theirs.join(", "),
-            own.join(", "),
+            describe(connections.subscriptions.values()),
+            describe(self.subscriptions.iter()),
         ));
         let known = self.mismatch.as_ref().map(ToString::to_string);
         if known != Some(mismatch.to_string()) {
@@ -211,12 +220,14 @@ impl Member {
         look_up: LookUp,
         answer: Result<Option<Position>, Error>,
     ) {
+        let position = answer.as_ref().ok().copied().flatten();
         let committed = match answer {
             Ok(Some(position)) => Committed::at(Watermark::from(position)),
             Ok(None) => Committed::None,
             Err(error) => Committed::Failed(error.into()),
         };
         let Some(known) = self.queues.get_mut(&queue) else { return };
+        known.committed = position.or(known.committed);
         self.events.extend(match look_up {
             LookUp::First(turn) => known.assigned(turn, committed),
             LookUp::Again(turn) => known.looked_up(turn, committed),
@@ -242,9 +253,17 @@ impl Member {
         id: QueueId,
         turn: Turn,
         sent: Instant,
-        answer: Result<super::pull::Pulled, Error>,
+        answer: Result<Pulled, Error>,
         now: Instant,
     ) {
+        match &answer {
+            Ok(Pulled::Reset { to }) => return self.follow_reset(id, *to),
+            Ok(Pulled::Found(found)) => self.sample_keys(id.topic(), &found.messages),
+            Err(error) if error.is_configuration() => {
+                return self.errors.push_back(error.clone().into());
+            }
+            _ => {}
+        }
         let Some(queue) = self.queues.get_mut(&id) else { return };
         let refused = answer.as_ref().err().and_then(Error::code);
         let next = queue.pulled(turn, answer, now.saturating_duration_since(sent), now);
@@ -278,7 +297,7 @@ impl Member {
                 self.alarms.push(Reverse((at, id)));
                 self.look_at(id);
             }
-            Next::Stop(event) => self.reset(event),
+            Next::Stop(event) => self.out_of_range(event),
             Next::Trouble(event, at) => {
                 self.events.push_back(event);
                 self.alarms.push(Reverse((at, id)));
@@ -287,31 +306,18 @@ impl Member {
         }
     }
 
-    fn locked(
-        &mut self,
-        queues: Vec<QueueId>,
-        tag: LockTag,
-        answer: Result<Vec<MessageQueue>, Error>,
-    ) {
-        for queue in queues {
-            let granted = match &answer {
-                Ok(granted) => Ok(granted.contains(&MessageQueue::from(queue))),
-                Err(error) => {
-                    Err(SourceError::from(error.clone().doing(format_args!("lock {queue}"))))
-                }
-            };
-            let reply: LockReply = self.locks.answered(queue, granted);
-            self.events.push_back(SourceEvent::Lock { queue, tag: Some(tag), reply });
-        }
-    }
-
-    fn unlocked(&mut self, queues: Vec<QueueId>, answer: Result<(), Error>) {
-        if let Err(error) = answer {
-            log::warn!("unlock {queues:?}: {error}; the locks expire at the broker");
-        }
-        for queue in queues {
-            if let Some(tag) = self.locks.returned(queue) {
-                self.acquire(vec![queue], tag);
+    fn sample_keys(&mut self, topic: &str, messages: &[Message]) {
+        match self.key_samples.get_mut(topic).and_then(|sample| sample.add(messages)) {
+            None => {}
+            Some(false) => drop(self.key_samples.remove(topic)),
+            Some(true) => {
+                self.key_samples.clear();
+                log::warn!(
+                    "topic {topic}: KEYS almost never repeats in {} messages. If it does not \
+                     identify the ordered entity, order is lost: set Config::key to \
+                     KeyFrom::ShardingKeyOrQueue. Any explicit Config::key disables this warning",
+                    KeySample::SIZE
+                );
             }
         }
     }

@@ -5,13 +5,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use crossbeam_channel::Sender;
-use keylane_source::{Commit, LockTag, Position, QueueId};
+use keylane_source::{Commit, Position, QueueId, ResetCause};
 
+use super::locking::LockRequest;
+use super::past_end::PastEnd;
 use super::pull::Pulled;
 use super::queue::Turn;
 use super::starts::Asked;
+use super::status::StatusRequest;
 use crate::Error;
-use crate::client::{Listen, Route};
+use crate::client::{Listen, Responder, Route};
 use crate::wire::body::{self, Connections, MessageQueue};
 use crate::wire::{Frame, code};
 
@@ -41,6 +44,7 @@ pub(crate) enum Incoming {
         answer: Result<Vec<String>, Error>,
     },
     Subscriptions {
+        address: String,
         answer: Result<Connections, Error>,
     },
     LookedUp {
@@ -78,8 +82,7 @@ pub(crate) enum Incoming {
         answer: Result<Option<Position>, Error>,
     },
     Locked {
-        queues: Vec<QueueId>,
-        tag: LockTag,
+        request: LockRequest,
         answer: Result<Vec<MessageQueue>, Error>,
     },
     Unlocked {
@@ -90,6 +93,14 @@ pub(crate) enum Incoming {
     Settled {
         asked: Vec<Asked>,
         answer: Result<(), Error>,
+    },
+    Examined {
+        case: PastEnd,
+        cause: Option<ResetCause>,
+    },
+    Status {
+        request: StatusRequest,
+        responder: Responder,
     },
     Unregistered {
         answer: Result<(), Error>,
@@ -113,7 +124,7 @@ pub(crate) struct Ears {
 }
 
 impl Listen for Ears {
-    fn request(&self, address: &str, frame: &Frame) -> bool {
+    fn request(&self, address: &str, frame: &Frame, responder: Responder) -> bool {
         let incoming = match frame.code {
             code::NOTIFY_CONSUMER_IDS_CHANGED => Incoming::Notified,
             code::RESET_CONSUMER_CLIENT_OFFSET => match offsets_moved(&frame.body) {
@@ -126,6 +137,13 @@ impl Listen for Ears {
                     return false;
                 }
             },
+            code::GET_CONSUMER_RUNNING_INFO if frame.field("consumerGroup") == Ok(&self.group) => {
+                Incoming::Status { request: StatusRequest::RunningInfo, responder }
+            }
+            code::GET_CONSUMER_STATUS_FROM_CLIENT if frame.field("group") == Ok(&self.group) => {
+                let topic = frame.field("topic").unwrap_or_default().to_owned();
+                Incoming::Status { request: StatusRequest::Offsets { topic }, responder }
+            }
             // Meant for producers, and wants no answer.
             code::CHECK_TRANSACTION_STATE => return true,
             _ => return false,

@@ -8,7 +8,7 @@
 //! one be lost that is believed to be held.
 
 use std::collections::HashMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use keylane_source::{LockReply, LockTag, QueueId, QueueLocks, SourceError};
 
@@ -54,7 +54,8 @@ pub(crate) struct Locks(HashMap<QueueId, Lock>);
 
 #[derive(Debug, Default)]
 struct Lock {
-    held: bool,
+    /// When the latest granted request was sent. `None`: not held.
+    granted_at: Option<Instant>,
     /// Requests under way.
     asking: u32,
     give_back: bool,
@@ -74,29 +75,42 @@ impl Locks {
         !lock.returning
     }
 
+    /// A held lock is requested again, without the engine.
+    pub(crate) fn restoring(&mut self, queue: QueueId) {
+        self.0.entry(queue).or_default().asking += 1;
+    }
+
+    pub(crate) fn granted_at(&self, queue: QueueId) -> Option<Instant> {
+        self.0.get(&queue)?.granted_at
+    }
+
+    pub(crate) fn is_used(&self) -> bool {
+        !self.0.is_empty()
+    }
+
     /// The broker has answered whether it granted the lock, or has failed to.
     pub(crate) fn answered(
         &mut self,
         queue: QueueId,
+        sent: Instant,
         granted: Result<bool, SourceError>,
     ) -> LockReply {
         let lock = self.0.entry(queue).or_default();
         lock.asking = lock.asking.saturating_sub(1);
-        let held = lock.held;
+        let held = lock.granted_at.is_some();
         let reply = match granted {
             Ok(true) => {
-                lock.held = true;
+                lock.granted_at = lock.granted_at.max(Some(sent));
                 LockReply::Held
             }
             Ok(false) => {
-                lock.held = false;
+                lock.granted_at = None;
                 if held { LockReply::Lost } else { LockReply::Refused }
             }
             // Granted it may have been: who gives up gives it back all the same.
             Err(error) => LockReply::Failed(error),
         };
-        if !lock.held && lock.asking == 0 && !lock.give_back && matches!(reply, LockReply::Refused)
-        {
+        if lock.asking == 0 && !lock.give_back && matches!(reply, LockReply::Refused) {
             self.0.remove(&queue);
         }
         reply
@@ -155,7 +169,7 @@ mod tests {
 
     fn ask(locks: &mut Locks, granted: Result<bool, SourceError>) -> &'static str {
         locks.asking(queue(0), TAG);
-        shown(&locks.answered(queue(0), granted))
+        shown(&locks.answered(queue(0), Instant::now(), granted))
     }
 
     #[test]
@@ -176,7 +190,7 @@ mod tests {
         locks.asking(queue(0), TAG);
         locks.release(queue(0));
         assert!(locks.take_returnable(|_| false).is_empty(), "it is being asked for");
-        locks.answered(queue(0), Ok(true));
+        locks.answered(queue(0), Instant::now(), Ok(true));
         assert!(locks.take_returnable(|_| true).is_empty(), "its queue is being committed");
         assert!(locks.is_giving_back());
         assert_eq!(locks.take_returnable(|_| false), [queue(0)]);
@@ -195,7 +209,7 @@ mod tests {
         assert!(!locks.asking(queue(0), TAG), "not while it is on its way back");
         assert_eq!(locks.returned(queue(0)), Some(TAG), "but then");
         assert!(locks.asking(queue(0), TAG));
-        assert!(matches!(locks.answered(queue(0), Ok(true)), LockReply::Held));
+        assert!(matches!(locks.answered(queue(0), Instant::now(), Ok(true)), LockReply::Held));
 
         locks.release(queue(0));
         assert_eq!(locks.take_returnable(|_| false), [queue(0)]);
@@ -219,7 +233,7 @@ mod tests {
         ask(&mut locks, Ok(true));
         locks.release(queue(0));
         locks.asking(queue(0), TAG);
-        locks.answered(queue(0), Ok(true));
+        locks.answered(queue(0), Instant::now(), Ok(true));
         assert!(locks.take_returnable(|_| false).is_empty());
     }
 

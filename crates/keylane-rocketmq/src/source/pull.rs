@@ -25,6 +25,7 @@ pub(crate) struct Reading {
     pub(crate) key: KeyFrom,
     /// The tags that are wanted; empty: all messages.
     pub(crate) tags: HashSet<Bytes>,
+    pub(crate) has_sql: bool,
     pub(crate) unreadable: Unreadable,
 }
 
@@ -35,8 +36,10 @@ pub(crate) enum Pulled {
     Found(Found),
     /// Nothing, up to `position`.
     Nothing { position: Position, end: EndOffset },
-    /// The position asked for is not where the group reads on.
-    Moved { to: Position, begin: Position, end: Position },
+    /// An operator reset the group's offset. The broker reports that to exactly one pull.
+    Reset { to: Position },
+    /// The requested position is outside the queue.
+    OutOfRange { begin: Position, end: Position },
 }
 
 #[derive(Debug)]
@@ -47,6 +50,8 @@ pub(crate) struct Found {
     /// For the next pull. With `BelieveFirst`, `position` is the first of offsets that were passed
     /// over and that nothing explains: it has to be asked for once more.
     pub(crate) gaps: Gaps,
+    /// The rest of the response, still compressed. It replaces the next pull.
+    pub(crate) rest: Option<Box<Frame>>,
 }
 
 /// Whether offsets that the broker passes over are believed to hold no message.
@@ -60,7 +65,20 @@ pub(crate) enum Gaps {
     Believe,
 }
 
+/// The offset that an operator reset the group to, if a pull's response reports one.
+pub(crate) fn reset_to(frame: &Frame, asked: Position) -> Option<Position> {
+    let field = |name| reply::position(frame, name).ok();
+    let is_reset = frame.code == answer::PULL_OFFSET_MOVED
+        && (frame.remark() == "OFFSET_RESET"
+            || (field("minOffset")?..=field("maxOffset")?).contains(&asked));
+    is_reset.then(|| field("nextBeginOffset"))?
+}
+
 impl Reading {
+    pub(crate) fn is_filtered(&self) -> bool {
+        self.has_sql || !self.tags.is_empty()
+    }
+
     /// `plain_max`: how much may be decompressed for it.
     pub(crate) fn read(
         &self,
@@ -70,6 +88,9 @@ impl Reading {
         gaps: Gaps,
         plain_max: usize,
     ) -> Result<Pulled, Error> {
+        if let Some(to) = reset_to(frame, asked) {
+            return Ok(Pulled::Reset { to });
+        }
         match frame.code {
             answer::SUCCESS => Ok(Pulled::Found(self.found(frame, queue, asked, gaps, plain_max)?)),
             answer::PULL_NOT_FOUND | answer::PULL_RETRY_IMMEDIATELY => {
@@ -80,8 +101,7 @@ impl Reading {
                 }
                 Ok(Pulled::Nothing { position, end: end(frame)? })
             }
-            answer::PULL_OFFSET_MOVED => Ok(Pulled::Moved {
-                to: reply::position(frame, "nextBeginOffset")?,
+            answer::PULL_OFFSET_MOVED => Ok(Pulled::OutOfRange {
                 begin: reply::position(frame, "minOffset")?,
                 end: reply::position(frame, "maxOffset")?,
             }),
@@ -110,7 +130,9 @@ impl Reading {
             position: asked,
             end: end(frame)?,
             gaps: if gaps == Gaps::BelieveFirst { Gaps::AskAgain } else { gaps },
+            rest: None,
         };
+        let fallback_key = self.key.fallback(queue);
         for message in stored {
             let offset = belongs(&message, queue)?;
             if Position::from(offset) < asked {
@@ -124,7 +146,7 @@ impl Reading {
                 return Ok(found);
             }
             found.position = offset.next();
-            found.messages.extend(self.message(message, queue, offset));
+            found.messages.extend(self.message(message, queue, offset, fallback_key.as_ref()));
         }
         let nothing_in_front = found.position == asked;
         match stop {
@@ -137,6 +159,10 @@ impl Reading {
                 ));
             }
             Some(Stop::Damaged(error)) if nothing_in_front => return Err(error),
+            Some(Stop::Full(body)) => {
+                found.rest = Some(Box::new(Frame { body, ..frame.clone() }));
+                return Ok(found);
+            }
             Some(_) => return Ok(found),
         }
         if next < found.position {
@@ -158,7 +184,7 @@ impl Reading {
         asked: Position,
     ) -> bool {
         let from = found.position;
-        if from < to && self.tags.is_empty() {
+        if from < to && !self.is_filtered() {
             let asked_again = gaps == Gaps::BelieveFirst && from == asked;
             if !asked_again && found.gaps != Gaps::Believe {
                 found.gaps = Gaps::BelieveFirst;
@@ -172,7 +198,13 @@ impl Reading {
     }
 
     /// The message as the engine wants it, unless its tag is not wanted: a broker compares hashes.
-    fn message(&self, stored: Stored, queue: QueueId, offset: Offset) -> Option<Message> {
+    fn message(
+        &self,
+        stored: Stored,
+        queue: QueueId,
+        offset: Offset,
+        fallback_key: Option<&Bytes>,
+    ) -> Option<Message> {
         let mut list: Vec<(Bytes, Bytes)> = properties::decode(&stored.properties).collect();
         let get = |name: &str| list.iter().find(|(known, _)| known == name);
         if !self.tags.is_empty() {
@@ -185,7 +217,7 @@ impl Reading {
             log::error!("{queue}: a message that cannot be read is left out: {fault}");
             return None;
         }
-        let key = self.key.select(&list);
+        let key = self.key.select(&list).or_else(|| fallback_key.cloned());
         if get(properties::UNIQUE_ID).is_none() {
             list.push((Bytes::from_static(MESSAGE_ID.as_bytes()), message_id(&stored).into()));
         }

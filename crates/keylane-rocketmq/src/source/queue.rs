@@ -12,6 +12,7 @@
 //! 1. One pull at a time is under way, and none while something waits to be given out: a queue
 //!    holds at most one answer that the engine has not taken.
 //! 2. Each seek, reset and look-up takes a new *turn*; an answer of an older one changes nothing.
+//!    An operator's reset counts in any turn, and arrives through [`Queue::moved`].
 //! 3. Nothing is given out unless the queue is reading and not paused.
 
 use std::collections::VecDeque;
@@ -24,6 +25,7 @@ use keylane_source::{
 
 use super::pull::{Found, Gaps, Pulled};
 use crate::Error;
+use crate::wire::Frame;
 use crate::wire::code::answer;
 
 /// After a failure: this long, then twice as long, and so on up to the longest.
@@ -33,6 +35,8 @@ const RETRY_LONGEST: Duration = Duration::from_secs(3);
 const FLOW_CONTROL: Duration = Duration::from_millis(20);
 /// An answer without news and without waiting; a broker that is set not to hold pulls gives them.
 const IDLE: Duration = Duration::from_millis(100);
+/// While a backlog is read with an inline filter, access is verified at this interval.
+const VERIFY_EVERY: Duration = Duration::from_secs(1);
 
 /// Tells the answers to a queue's requests from those of an earlier seek or assignment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,6 +52,20 @@ pub(crate) struct Queue {
     paused: bool,
     /// Stands in the list of queues that may have something to give out.
     pub(crate) listed: bool,
+    pub(crate) history: History,
+    /// The group's last known offset.
+    pub(crate) committed: Option<Position>,
+    /// When a commit last changed it.
+    pub(crate) advanced_at: Option<Instant>,
+}
+
+/// What this member has seen of a queue, to recognize it if it shrinks.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct History {
+    /// A pull has succeeded since the assignment.
+    pub(crate) was_in_range: bool,
+    /// The store timestamp of the last message given out since the last seek.
+    pub(crate) newest_ms: Option<i64>,
 }
 
 #[derive(Debug)]
@@ -65,7 +83,9 @@ enum Phase {
     },
     Reading(Reading),
     /// Until the engine releases it.
-    Revoking,
+    Revoking {
+        moved_to: Option<Position>,
+    },
 }
 
 #[derive(Debug)]
@@ -77,6 +97,9 @@ struct Reading {
     end: EndOffset,
     gaps: Gaps,
     waiting: VecDeque<Message>,
+    /// See [`Found::rest`].
+    rest: Option<Box<Frame>>,
+    verified_at: Option<Instant>,
     /// Something is to be given out: messages, or a position alone.
     news: bool,
     pulling: bool,
@@ -132,6 +155,8 @@ pub(crate) struct PullPlan {
     pub(crate) is_check: bool,
     /// There are messages, or there may be: the queue's end is not known.
     pub(crate) fetches: bool,
+    /// If its filter is inline, its messages wait until the group's access is verified.
+    pub(crate) verifies_access: bool,
 }
 
 /// What follows from an answer.
@@ -153,15 +178,41 @@ impl Queue {
     /// A queue that has just been allocated; what the group has committed is asked for.
     pub(crate) fn new(id: QueueId, turn: Turn) -> Self {
         let phase = Phase::LookingUp;
-        Self { id, turn, phase, look_up: None, paused: false, listed: false }
+        Self {
+            id,
+            turn,
+            phase,
+            look_up: None,
+            paused: false,
+            listed: false,
+            history: History::default(),
+            committed: None,
+            advanced_at: None,
+        }
     }
 
     pub(crate) fn turn(&self) -> Turn {
         self.turn
     }
 
+    fn reading(&self) -> Option<&Reading> {
+        if let Phase::Reading(reading) = &self.phase { Some(reading) } else { None }
+    }
+
+    pub(crate) fn position(&self) -> Option<Position> {
+        Some(self.reading()?.next)
+    }
+
+    pub(crate) fn heard_at(&self) -> Option<Instant> {
+        self.reading()?.check.heard
+    }
+
+    pub(crate) fn rest(&self) -> Option<&Frame> {
+        self.reading()?.rest.as_deref()
+    }
+
     pub(crate) fn is_revoking(&self) -> bool {
-        matches!(self.phase, Phase::Revoking)
+        matches!(self.phase, Phase::Revoking { .. })
     }
 
     /// Whether the engine has been told of the queue.
@@ -195,12 +246,15 @@ impl Queue {
     /// Reads from here on. What waits to be given out is dropped.
     pub(crate) fn read_from(&mut self, turn: Turn, position: Position) {
         self.turn = turn;
+        self.history.newest_ms = None;
         self.phase = Phase::Reading(Reading {
             next: position,
             given: position,
             end: EndOffset::Unknown,
             gaps: Gaps::AskAgain,
             waiting: VecDeque::new(),
+            rest: None,
+            verified_at: None,
             news: false,
             pulling: false,
             first: true,
@@ -245,33 +299,31 @@ impl Queue {
     /// Ends reading until the engine has released the queue. Messages that wait are dropped.
     pub(crate) fn revoke(&mut self, turn: Turn) -> SourceEvent {
         self.turn = turn;
-        self.phase = Phase::Revoking;
+        self.phase = Phase::Revoking { moved_to: self.moved_to() };
         SourceEvent::Revoking { queue: self.id }
     }
 
     /// The group's offset was moved by somebody: nothing is read until the engine seeks.
     pub(crate) fn moved(&mut self, turn: Turn, to: Position) -> Option<SourceEvent> {
-        if !matches!(self.phase, Phase::Reading(_) | Phase::Seeking { .. }) {
-            return None;
-        }
-        self.turn = turn;
-        Some(self.reset(ResetCause::Moved { to }))
+        self.phase = match self.phase {
+            Phase::LookingUp => return None,
+            Phase::Revoking { .. } => Phase::Revoking { moved_to: Some(to) },
+            _ => Phase::Waiting { moved_to: Some(to) },
+        };
+        (self.turn, self.committed) = (turn, Some(to));
+        Some(SourceEvent::Reset { queue: self.id, cause: ResetCause::Moved { to } })
     }
 
-    fn reset(&mut self, cause: ResetCause) -> SourceEvent {
-        let moved_to = match cause {
-            ResetCause::Moved { to } => Some(to),
-            _ => None,
-        };
-        self.phase = Phase::Waiting { moved_to };
-        SourceEvent::Reset { queue: self.id, cause }
+    fn out_of_range(&mut self, asked: Position, begin: Position, end: Position) -> SourceEvent {
+        self.phase = Phase::Waiting { moved_to: None };
+        SourceEvent::Reset { queue: self.id, cause: ResetCause::OutOfRange { asked, begin, end } }
     }
 
     /// Where the group's offset was moved to, until the engine has followed: what it commits before
     /// that is out of date.
     pub(crate) fn moved_to(&self) -> Option<Position> {
         match self.phase {
-            Phase::Waiting { moved_to } => moved_to,
+            Phase::Waiting { moved_to } | Phase::Revoking { moved_to } => moved_to,
             _ => None,
         }
     }
@@ -289,11 +341,16 @@ impl Queue {
             return None;
         }
         let fetches = reading.has_more();
+        let is_recent = reading.verified_at.is_some_and(|at| now < at + VERIFY_EVERY);
+        let verifies_access = reading.rest.is_none() && !(fetches && is_recent);
+        if verifies_access {
+            reading.verified_at = Some(now);
+        }
         reading.pulling = true;
         reading.retry.at = None;
         let Reading { next: from, gaps, first, .. } = *reading;
         let (hold, turn, is_check) = (!first, self.turn, false);
-        Some(PullPlan { from, hold, gaps, turn, is_check, fetches })
+        Some(PullPlan { from, hold, gaps, turn, is_check, fetches, verifies_access })
     }
 
     /// A pull that asks whether the offset was moved, if nothing has said so for `every`: the queue
@@ -314,7 +371,15 @@ impl Queue {
         let plan = (now >= due && !check.under_way).then(|| {
             check.under_way = true;
             let (from, gaps, turn) = (*next, *gaps, self.turn);
-            PullPlan { from, hold: false, gaps, turn, is_check: true, fetches: false }
+            PullPlan {
+                from,
+                hold: false,
+                gaps,
+                turn,
+                is_check: true,
+                fetches: false,
+                verifies_access: false,
+            }
         });
         let again_at = if now < due { due } else { now + every };
         check.at = Some(again_at);
@@ -337,12 +402,9 @@ impl Queue {
         match answer {
             Ok(pulled) => {
                 reading.check.heard = Some(now);
-                let Pulled::Moved { to, begin, end } = pulled else { return None };
-                let cause = moved(asked, to, begin, end);
-                if matches!(cause, ResetCause::OutOfRange { .. }) && asked != reading.next {
-                    return None; // Read on meanwhile.
-                }
-                Some(self.reset(cause))
+                let Pulled::OutOfRange { begin, end } = pulled else { return None };
+                // Otherwise the queue was read on meanwhile.
+                (asked == reading.next).then(|| self.out_of_range(asked, begin, end))
             }
             Err(error) => {
                 log::debug!("look whether the offset of {} was moved: {error}", self.id);
@@ -364,9 +426,14 @@ impl Queue {
         }
         let Phase::Reading(reading) = &mut self.phase else { return Next::Stale };
         reading.pulling = false;
-        if answer.is_ok() {
+        if reading.rest.take().is_none() && answer.is_ok() {
             reading.check.heard = Some(now);
         }
+        if !matches!(answer, Ok(Pulled::Found(_))) {
+            reading.verified_at = None;
+        }
+        self.history.was_in_range |=
+            matches!(answer, Ok(Pulled::Found(_) | Pulled::Nothing { .. }));
         match answer {
             Ok(Pulled::Found(found)) => {
                 reading.found(found);
@@ -378,9 +445,10 @@ impl Queue {
                 }
                 Next::At(reading.retry.wait_until(now + IDLE))
             }
-            Ok(Pulled::Moved { to, begin, end }) => {
-                let cause = moved(reading.next, to, begin, end);
-                Next::Stop(self.reset(cause))
+            Ok(Pulled::Reset { to }) => self.moved(turn, to).map_or(Next::Stale, Next::Stop),
+            Ok(Pulled::OutOfRange { begin, end }) => {
+                let asked = reading.next;
+                Next::Stop(self.out_of_range(asked, begin, end))
             }
             Err(error) if error.code() == Some(answer::FLOW_CONTROL) => {
                 Next::At(reading.retry.wait_until(now + FLOW_CONTROL))
@@ -417,6 +485,9 @@ impl Queue {
         }
         let Phase::Reading(reading) = &mut self.phase else { return None };
         let messages = reading.take(limits);
+        if let Some(last) = messages.last() {
+            self.history.newest_ms = last.timestamp_ms();
+        }
         let position = match reading.waiting.front() {
             Some(message) => message.offset().into(),
             None => reading.next,
@@ -428,15 +499,6 @@ impl Queue {
         }
         reading.given = position;
         Some(SourceEvent::Fetched(Fetch { queue: self.id, messages, position, end }))
-    }
-}
-
-/// Why a position cannot be read from.
-fn moved(asked: Position, to: Position, begin: Position, end: Position) -> ResetCause {
-    if asked < begin || asked > end {
-        ResetCause::OutOfRange { asked, begin, end }
-    } else {
-        ResetCause::Moved { to }
     }
 }
 
@@ -456,7 +518,7 @@ impl Reading {
         let same = self.next == found.position && found.messages.is_empty();
         self.news = !same || self.end != found.end;
         (self.next, self.end, self.gaps) = (found.position, found.end, found.gaps);
-        self.waiting = found.messages.into();
+        (self.waiting, self.rest) = (found.messages.into(), found.rest);
         self.succeeded();
     }
 

@@ -14,9 +14,11 @@
 //! thread of their own.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keylane_source::{Committed, Position, QueueId, SeekTo};
+use parking_lot::Mutex;
 
 use super::Member;
 use super::incoming::{Incoming, LookUp};
@@ -42,7 +44,12 @@ pub(crate) struct Starts {
     under_way: HashSet<&'static str>,
     /// Since when a topic has not been settled.
     unsettled: HashMap<&'static str, Instant>,
+    /// Start positions that this member has chosen and not yet stored completely. A retry uses the
+    /// same ones, and does not take those already stored for progress of the group.
+    decided: HashMap<&'static str, Arc<Mutex<Decided>>>,
 }
+
+type Decided = HashMap<QueueId, Position>;
 
 impl Starts {
     /// Whether this member stores offsets of the queue's topic, and may do so for queues of others.
@@ -73,8 +80,10 @@ impl Member {
             let alone = now.saturating_duration_since(since) >= PATIENCE;
             let (group, outbox, mine) =
                 (self.config.group.clone(), self.outbox.clone(), asked.clone());
+            let decided = Arc::clone(self.starts.decided.entry(topic).or_default());
             let settle = move |client: &Client| {
-                let answer = Settling { client, group: &group, asked: &mine, alone }.run(topic);
+                let answer = Settling { client, group: &group, asked: &mine, alone }
+                    .run(topic, &mut decided.lock());
                 let doing = |error: Error| {
                     error.doing(format_args!("settle where group {group} begins {topic}"))
                 };
@@ -94,6 +103,7 @@ impl Member {
         self.starts.under_way.remove(topic);
         if answer.is_ok() {
             self.starts.unsettled.remove(topic);
+            self.starts.decided.remove(topic);
         }
         for Asked { queue, turn, .. } in asked {
             match &answer {
@@ -117,18 +127,22 @@ struct Settling<'a> {
 }
 
 impl Settling<'_> {
-    fn run(&self, topic: &str) -> Result<(), Error> {
+    fn run(&self, topic: &str, decided: &mut Decided) -> Result<(), Error> {
         let route = self.client.route(topic)?;
         let Some(first) = route.readable().first().copied() else { return Ok(()) };
         let is_settled = self.committed(first)?.is_some();
-        if is_settled || self.alone {
+        let decides = self.asked.iter().find(|asked| asked.queue == first);
+        if is_settled || (self.alone && (decides.is_none() || decided.is_empty())) {
             return self.asked.iter().try_for_each(|asked| match self.committed(asked.queue)? {
                 Some(_) => Ok(()),
                 None if is_settled => self.begin(asked.queue, SeekTo::Earliest),
-                None => self.begin(asked.queue, asked.start),
+                None => self.begin(
+                    asked.queue,
+                    decided.get(&asked.queue).map_or(asked.start, |at| SeekTo::Position(*at)),
+                ),
             });
         }
-        let Some(decides) = self.asked.iter().find(|asked| asked.queue == first) else {
+        let Some(decides) = decides else {
             let error = format!("the member that reads {first} does so, and has not yet");
             return Err(Error::unreachable(error));
         };
@@ -136,11 +150,16 @@ impl Settling<'_> {
         for queue in route.readable() {
             match self.committed(*queue)? {
                 None => unread.push(*queue),
-                Some(at) => was_read |= at > Position::ZERO,
+                Some(at) => was_read |= at > Position::ZERO && !decided.contains_key(queue),
             }
         }
         let start = if was_read { SeekTo::Earliest } else { decides.start };
-        unread.into_iter().rev().try_for_each(|queue| self.begin(queue, start))
+        for queue in unread.iter().rev() {
+            let at = decided.get(queue).map_or(start, |at| SeekTo::Position(*at));
+            decided.insert(*queue, self.resolve(*queue, at)?);
+        }
+        let store = |queue| self.client.commit(self.group, queue, decided[&queue].into());
+        unread.into_iter().rev().try_for_each(store)
     }
 
     fn committed(&self, queue: QueueId) -> Result<Option<Position>, Error> {
@@ -148,12 +167,15 @@ impl Settling<'_> {
     }
 
     fn begin(&self, queue: QueueId, at: SeekTo) -> Result<(), Error> {
-        let position = match at {
+        self.client.commit(self.group, queue, self.resolve(queue, at)?.into())
+    }
+
+    fn resolve(&self, queue: QueueId, at: SeekTo) -> Result<Position, Error> {
+        Ok(match at {
             SeekTo::Position(position) => position,
             SeekTo::Latest => self.client.max_offset(queue)?,
             SeekTo::TimestampMs(timestamp_ms) => self.client.search_offset(queue, timestamp_ms)?,
             _ => self.client.min_offset(queue)?,
-        };
-        self.client.commit(self.group, queue, position.into())
+        })
     }
 }

@@ -1,6 +1,6 @@
 //! Bodies that are JSON: what a heartbeat says, what a name server knows, what is to be locked.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use keylane_source::QueueId;
@@ -142,6 +142,15 @@ pub(crate) struct Members {
 pub(crate) struct Connections {
     #[serde(rename = "subscriptionTable", default)]
     pub(crate) subscriptions: BTreeMap<String, SubscriptionData>,
+    #[serde(rename = "connectionSet", default)]
+    pub(crate) members: BTreeSet<Connection>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Connection {
+    #[serde(default)]
+    pub(crate) client_id: String,
 }
 
 #[derive(Debug, Deserialize)]

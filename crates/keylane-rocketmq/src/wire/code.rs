@@ -23,6 +23,7 @@ codes! {
     QUERY_CONSUMER_OFFSET = 14
     UPDATE_CONSUMER_OFFSET = 15
     UPDATE_AND_CREATE_TOPIC = 17
+    GET_BROKER_RUNTIME_INFO = 28
     SEARCH_OFFSET_BY_TIMESTAMP = 29
     GET_MAX_OFFSET = 30
     GET_MIN_OFFSET = 31
@@ -34,10 +35,13 @@ codes! {
     NOTIFY_CONSUMER_IDS_CHANGED = 40
     LOCK_BATCH_MQ = 41
     UNLOCK_BATCH_MQ = 42
+    CHECK_CLIENT_CONFIG = 46
     GET_ROUTEINFO_BY_TOPIC = 105
     GET_BROKER_CLUSTER_INFO = 106
     GET_CONSUMER_CONNECTION_LIST = 203
     RESET_CONSUMER_CLIENT_OFFSET = 220
+    GET_CONSUMER_STATUS_FROM_CLIENT = 221
+    GET_CONSUMER_RUNNING_INFO = 307
     SEND_MESSAGE_V2 = 310
     SEND_BATCH_MESSAGE = 320
 }
@@ -54,6 +58,7 @@ pub(crate) fn permission(code: i32, topic: &str) -> &'static str {
         | HEART_BEAT..=GET_CONSUMER_LIST_BY_GROUP
         | LOCK_BATCH_MQ..=UNLOCK_BATCH_MQ => "SUB on the topic and on the group",
         GET_CONSUMER_CONNECTION_LIST => "GET on the group",
+        GET_BROKER_RUNTIME_INFO => "GET on the cluster",
         _ => "more than a client has",
     }
 }
@@ -72,8 +77,10 @@ pub(crate) mod answer {
     pub(crate) const PULL_RETRY_IMMEDIATELY: i32 = 20;
     pub(crate) const PULL_OFFSET_MOVED: i32 = 21;
     pub(crate) const QUERY_NOT_FOUND: i32 = 22;
+    pub(crate) const SUBSCRIPTION_PARSE_FAILED: i32 = 23;
     pub(crate) const SUBSCRIPTION_NOT_EXIST: i32 = 24;
     pub(crate) const SUBSCRIPTION_NOT_LATEST: i32 = 25;
     pub(crate) const SUBSCRIPTION_GROUP_NOT_EXIST: i32 = 26;
+    pub(crate) const FILTER_DATA_NOT_EXIST: i32 = 27;
     pub(crate) const FLOW_CONTROL: i32 = 215;
 }

@@ -192,17 +192,32 @@ impl Request {
 
 /// The answer to a request that came from a broker and that nobody here can fulfil.
 pub(crate) fn not_supported(request: &Frame) -> Result<Vec<u8>, WireError> {
+    let remark = Some("this client does not support the request");
+    response(request.opaque, answer::REQUEST_CODE_NOT_SUPPORTED, remark, &[])
+}
+
+/// A successful response to a broker's request.
+pub(crate) fn success(opaque: i32, body: &[u8]) -> Result<Vec<u8>, WireError> {
+    response(opaque, answer::SUCCESS, None, body)
+}
+
+fn response(
+    opaque: i32,
+    code: i32,
+    remark: Option<&str>,
+    body: &[u8],
+) -> Result<Vec<u8>, WireError> {
     let header = JsonRequest {
-        code: answer::REQUEST_CODE_NOT_SUPPORTED,
+        code,
         flag: RESPONSE,
         language: LANGUAGE,
-        opaque: request.opaque,
+        opaque,
         version: code::VERSION,
         serialize_type: "JSON",
-        remark: Some("this client does not answer such requests"),
+        remark,
         fields: &BTreeMap::new(),
     };
-    assemble(&header, &[])
+    assemble(&header, body)
 }
 
 fn assemble(header: &JsonRequest<'_>, body: &[u8]) -> Result<Vec<u8>, WireError> {

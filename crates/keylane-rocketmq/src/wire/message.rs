@@ -51,8 +51,8 @@ pub(crate) struct Decoded {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Stop {
-    /// The next body would go beyond the limit once it is decompressed.
-    Full,
+    /// The next body would go beyond the limit once it is decompressed. Holds the undecoded rest.
+    Full(Bytes),
     /// The next body cannot be read; what follows it could be.
     Unreadable(WireError),
     /// The end of the next message is unknown.
@@ -64,10 +64,10 @@ pub(crate) enum Stop {
 /// it was stored, with its fault.
 pub(crate) fn decode(body: Bytes, plain_max: usize, keeps_unreadable: bool) -> Decoded {
     let mut messages = Vec::with_capacity(body.len() / 256);
-    let mut reader = Reader::new(body);
+    let mut reader = Reader::new(body.clone());
     let mut plain_left = plain_max;
     while reader.left() > 0 {
-        let at = messages.len();
+        let (at, start) = (messages.len(), body.len() - reader.left());
         let raw = match Raw::decode(&mut reader) {
             Ok(raw) => raw,
             Err(error) => {
@@ -81,7 +81,7 @@ pub(crate) fn decode(body: Bytes, plain_max: usize, keeps_unreadable: bool) -> D
                 plain_left = plain_left.saturating_sub(decompressed);
                 continue;
             }
-            Ok(None) => Stop::Full,
+            Ok(None) => Stop::Full(body.slice(start..)),
             Err(error) => {
                 messages.truncate(at);
                 if keeps_unreadable {

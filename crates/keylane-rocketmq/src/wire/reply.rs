@@ -5,6 +5,7 @@ use keylane_source::Position;
 use super::body::{self, Cluster, Connections, Locked, Members, MessageQueue, RouteData};
 use super::code::answer;
 use super::{Frame, WireError};
+use crate::Durability;
 
 /// An answer that is neither success nor anything that the caller expects.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,30 +85,50 @@ pub(crate) fn locked(frame: &Frame) -> Result<Vec<MessageQueue>, Failure> {
     Ok(body::from_json::<Locked>(&frame.body)?.queues)
 }
 
+/// The broker's process.
+pub(crate) struct Runtime {
+    pub(crate) version: i64,
+    pub(crate) booted_ms: i64,
+}
+
+pub(crate) fn runtime(frame: &Frame) -> Result<Runtime, Failure> {
+    done(frame)?;
+    let body: serde_json::Value = body::from_json(&frame.body)?;
+    let number = |name: &str| {
+        let number = body["table"][name].as_str().and_then(|text| text.parse().ok());
+        number.ok_or_else(|| WireError::new(format!("the response has no {name}")))
+    };
+    Ok(Runtime { version: number("brokerVersion")?, booted_ms: number("bootTimestamp")? })
+}
+
 /// Where a message was stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Sent {
     pub(crate) message_id: String,
     pub(crate) queue: u32,
     pub(crate) offset: Position,
+    pub(crate) durability: Durability,
 }
 
 /// The codes between success and failure say that the message is stored, but not yet as safely as
 /// the broker's own settings ask for; the Java client takes them for sent, too.
 pub(crate) fn sent(frame: &Frame) -> Result<Sent, Failure> {
-    use answer::{FLUSH_DISK_TIMEOUT, FLUSH_SLAVE_TIMEOUT, SLAVE_NOT_AVAILABLE, SUCCESS};
-    match frame.code {
-        SUCCESS => {}
-        FLUSH_DISK_TIMEOUT | SLAVE_NOT_AVAILABLE | FLUSH_SLAVE_TIMEOUT => {
-            log::warn!("a message was stored, but: {} (code {})", frame.remark(), frame.code);
-        }
+    let durability = match frame.code {
+        answer::SUCCESS => Durability::AsConfigured,
+        answer::FLUSH_DISK_TIMEOUT => Durability::FlushTimedOut,
+        answer::FLUSH_SLAVE_TIMEOUT => Durability::ReplicationTimedOut,
+        answer::SLAVE_NOT_AVAILABLE => Durability::ReplicaUnavailable,
         _ => return Err(Failure::refused(frame)),
+    };
+    if durability != Durability::AsConfigured {
+        log::warn!("a message was stored, but not durably: {durability:?}");
     }
     let queue = frame.number("queueId")?;
     Ok(Sent {
         message_id: frame.field("msgId")?.to_owned(),
         queue: u32::try_from(queue).map_err(|_| WireError::new(format!("queueId is {queue}")))?,
         offset: position(frame, "queueOffset")?,
+        durability,
     })
 }
 
@@ -149,10 +170,9 @@ mod tests {
     #[test]
     fn a_message_stored_less_safely_is_sent() {
         let fields = [("msgId", "7F"), ("queueId", "3"), ("queueOffset", "9")];
-        let stored =
-            Sent { message_id: "7F".to_owned(), queue: 3, offset: Position::new(9).unwrap() };
         for code in [0, 10, 11, 12] {
-            assert_eq!(sent(&frame(code, &fields, b"")), Ok(stored.clone()), "{code}");
+            let Sent { message_id, queue, offset, .. } = sent(&frame(code, &fields, b"")).unwrap();
+            assert_eq!((&message_id[..], queue, offset.get()), ("7F", 3, 9), "{code}");
         }
         assert!(sent(&frame(13, &fields, b"")).is_err());
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use keylane_source::{Position, QueueId};
 
-use super::body::{self, HeartbeatData, LockBatch, MessageQueue};
+use super::body::{self, HeartbeatData, LockBatch, MessageQueue, SubscriptionData};
 use super::{code, compression, properties};
 use crate::Outgoing;
 
@@ -52,9 +52,8 @@ pub(crate) struct Pull<'a> {
     pub(crate) bytes_max: usize,
     /// How long the broker may hold the request while there is nothing; zero: it answers at once.
     pub(crate) hold_ms: u64,
-    /// The tag filter as a subscription has it.
-    pub(crate) expression: &'a str,
-    pub(crate) subscription_version: i64,
+    /// `None`: the broker applies the filter that is registered for the group.
+    pub(crate) inline: Option<&'a SubscriptionData>,
 }
 
 /// May be held back until a message is there.
@@ -64,17 +63,32 @@ const SUBSCRIPTION: i32 = 0b100;
 
 pub(crate) fn pull(pull: Pull<'_>) -> Request {
     let hold = if pull.hold_ms == 0 { 0 } else { SUSPEND };
-    Request::of_queue(code::PULL_MESSAGE, pull.queue)
+    let request = Request::of_queue(code::PULL_MESSAGE, pull.queue)
         .with("consumerGroup", pull.group)
         .with("queueOffset", pull.from.to_i64())
         .with("maxMsgNums", pull.messages_max.min(i32::MAX as usize))
         .with("maxMsgBytes", pull.bytes_max.min(i32::MAX as usize))
-        .with("sysFlag", SUBSCRIPTION | hold)
         .with("commitOffset", 0)
-        .with("suspendTimeoutMillis", pull.hold_ms)
-        .with("subscription", pull.expression)
-        .with("subVersion", pull.subscription_version)
-        .with("expressionType", "TAG")
+        .with("suspendTimeoutMillis", pull.hold_ms);
+    match pull.inline {
+        // Version 0 accepts whichever subscription is registered.
+        None => request.with("sysFlag", hold).with("subVersion", 0).with("expressionType", "TAG"),
+        Some(subscription) => request
+            .with("sysFlag", SUBSCRIPTION | hold)
+            .with("subscription", &subscription.sub_string)
+            .with("subVersion", subscription.sub_version)
+            .with("expressionType", &subscription.expression_type),
+    }
+}
+
+/// Has the broker compile a SQL filter.
+pub(crate) fn check_filter(group: &str, subscription: &SubscriptionData) -> Request {
+    let check = serde_json::json!({"group": group, "subscriptionData": subscription});
+    Request::new(code::CHECK_CLIENT_CONFIG).with_body(body::to_json(&check))
+}
+
+pub(crate) fn runtime() -> Request {
+    Request::new(code::GET_BROKER_RUNTIME_INFO)
 }
 
 pub(crate) fn query_offset(group: &str, queue: QueueId) -> Request {

@@ -4,6 +4,7 @@
 //! Java and Maven are needed. Where they are missing, or a broker was not asked for with
 //! `KEYLANE_ROCKETMQ`, tests say that they are skipped; with `CI=true` what is missing is a failure.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -15,8 +16,11 @@ use keylane_rocketmq::Client;
 
 use crate::real;
 
+#[path = "../../../../xtask/src/brokers/rocketmq/sockets.rs"]
+mod sockets;
+
 /// A start may take this long, on a machine that has other things to do.
-const START: Duration = Duration::from_secs(120);
+const START: Duration = Duration::from_secs(300);
 const LOOK: Duration = Duration::from_millis(100);
 /// What `cargo xtask brokers` starts, too.
 const POM: &str = include_str!("../../../../xtask/src/brokers/rocketmq/pom.xml");
@@ -24,6 +28,14 @@ const NAMESRV: &str = include_str!("../../../../xtask/src/brokers/rocketmq/names
 const BROKER: &str = include_str!("../../../../xtask/src/brokers/rocketmq/broker.properties");
 const JAVA_BEFORE_5: &str =
     include_str!("../../../../xtask/src/brokers/rocketmq/java-before-5.options");
+const JAVA_OPTIONS: &str = include_str!("../../../../xtask/src/brokers/rocketmq/java.options");
+const LOOPBACK: &str = include_str!("../../../../xtask/src/brokers/rocketmq/Loopback.java");
+const CONTROLLER: &str = include_str!("apache/controller.properties");
+const REPLICA: &str = include_str!("apache/replica.properties");
+/// These JVMs are too short-lived for the optimizing compiler to pay off.
+const QUICK_START: &str = "-XX:TieredStopAtLevel=1";
+/// The default logging of version 5 is slow to start. The path is relative to a test's folder.
+const LOG_ERRORS_ONLY: &str = "-Drmq.logback.configurationFile=conf/errors.xml";
 const LOGBACK: &str = include_str!("../../../../xtask/src/brokers/rocketmq/logback.xml");
 
 /// Says that a test is skipped, for this reason; a failure where nothing may be skipped.
@@ -57,9 +69,21 @@ fn apache() -> Result<&'static Path, String> {
         let folder = kept(&format!("apache-{}", real::version()));
         let pom = folder.join("pom.xml");
         fs::write(&pom, POM.replace("{version}", &real::version())).unwrap();
+        build_agent(&folder)?;
         jars(&pom, &folder.join("lib"), &[]).map(|()| folder.join("lib"))
     });
     fetched.as_deref().map_err(Clone::clone)
+}
+
+/// Builds the agent that restricts servers to loopback.
+fn build_agent(folder: &Path) -> Result<(), String> {
+    fs::write(folder.join("Loopback.java"), LOOPBACK).unwrap();
+    // Another test process may be using the jar.
+    let built = format!("{}.jar", std::process::id());
+    let mut java = Command::new("java");
+    let status = java.args([QUICK_START, "Loopback.java", &built]).current_dir(folder).status();
+    let renamed = fs::rename(folder.join(built), folder.join("loopback.jar"));
+    renamed.map_err(|error| format!("the loopback agent needs a JDK: {status:?}, {error}"))
 }
 
 /// The class path of the members that are Java's; see `benches/peers/rocketmq`.
@@ -80,7 +104,7 @@ pub(crate) fn java(class_path: &str, class: &str) -> Command {
     let mut java = Command::new("java");
     java.args(["-Xms32m", "-Xmx512m", "-XX:MaxDirectMemorySize=256m", "-XX:+UseSerialGC"]);
     java.arg(format!("-Duser.home={}", home.display()));
-    java.args(["-cp", class_path, class]).stdin(Stdio::null());
+    java.args([QUICK_START, "-cp", class_path, class]).stdin(Stdio::null());
     java
 }
 
@@ -90,8 +114,11 @@ pub(crate) struct Apache {
     lib: &'static Path,
     lease: Duration,
     port: u16,
-    name_server: Child,
-    broker: Child,
+    /// By the name of their configuration file.
+    processes: BTreeMap<&'static str, Child>,
+    /// The brokers' names, by address.
+    brokers: BTreeMap<String, &'static str>,
+    controller: u16,
     /// One at a time: two slow cores have enough to do with one.
     _alone: MutexGuard<'static, ()>,
 }
@@ -99,6 +126,25 @@ pub(crate) struct Apache {
 impl Apache {
     /// Started, with locks that the broker takes for given up after `lease`. `None`: skipped.
     pub(crate) fn start(test: &str, lease: Duration) -> Option<Self> {
+        Self::launch(test, lease, "", &[("broker", "")])
+    }
+
+    /// Started with additional broker settings.
+    pub(crate) fn with_settings(test: &str, settings: &str) -> Option<Self> {
+        Self::launch(test, Duration::from_secs(60), "", &[("broker", settings)])
+    }
+
+    /// Two replicas, and a controller in the name server.
+    pub(crate) fn replicated(test: &str, lease: Duration) -> Option<Self> {
+        Self::launch(test, lease, CONTROLLER, &[("first", REPLICA), ("second", REPLICA)])
+    }
+
+    fn launch(
+        test: &str,
+        lease: Duration,
+        name_server: &str,
+        brokers: &[(&'static str, &str)],
+    ) -> Option<Self> {
         static ALONE: Mutex<()> = Mutex::new(());
         if !real::is_there(test) {
             return None;
@@ -118,26 +164,63 @@ impl Apache {
         for name in ["namesrv", "broker", "tools"] {
             fs::write(conf.join(format!("logback_{name}.xml")), LOGBACK).unwrap();
         }
-        let port = free_ports(1);
-        let ports = free_ports(4);
-        for (name, text) in [("namesrv", NAMESRV), ("broker", BROKER)] {
-            let text = text
-                .replace("{home}", &folder.display().to_string())
-                .replace("{namesrv}", &port.to_string())
-                .replace("{broker}", &(ports + 2).to_string())
-                .replace("{ha}", &(ports + 3).to_string());
-            // What was acknowledged should be there after a kill; 5 s are the default.
-            let text = format!("{text}\nflushConsumerOffsetInterval=100\n");
-            fs::write(folder.join(format!("{name}.properties")), text).unwrap();
-        }
-        let name_server = spawn(&folder, lib, lease, "namesrv", "NamesrvStartup");
-        let address = (Ipv4Addr::LOCALHOST, port);
+        let shaded = LOGBACK.replace("ch.qos", "org.apache.rocketmq.logging.ch.qos");
+        fs::write(conf.join("errors.xml"), shaded.replace("WARN", "ERROR")).unwrap();
+        let port = free_ports(4);
+        let (processes, controller) = (BTreeMap::new(), port + 3);
+        let mut apache = Self {
+            folder,
+            lib,
+            lease,
+            port,
+            processes,
+            brokers: BTreeMap::new(),
+            controller,
+            _alone: alone,
+        };
+        apache.configure("namesrv", &format!("{NAMESRV}{name_server}"), 0);
         // A broker that finds no name server tries again only after half a minute.
-        wait("the name server listens", || std::net::TcpStream::connect(address).is_ok());
-        let broker = spawn(&folder, lib, lease, "broker", "BrokerStartup");
-        let apache = Self { folder, lib, lease, port, name_server, broker, _alone: alone };
+        apache.boot("namesrv");
+        for (name, settings) in brokers {
+            let port = free_ports(4) + 2;
+            // What was acknowledged should be there after a kill; 5 s are the default.
+            let text = format!("{BROKER}flushConsumerOffsetInterval=100\n{settings}");
+            apache.configure(name, &text, port);
+            apache.brokers.insert(format!("127.0.0.1:{port}"), name);
+            apache.boot(name);
+        }
         apache.wait();
         Some(apache)
+    }
+
+    fn configure(&self, name: &str, text: &str, broker_port: u16) {
+        let text = text
+            .replace("{home}", &self.folder.join(name).display().to_string())
+            .replace("{namesrv}", &self.port.to_string())
+            .replace("{controller}", &self.controller.to_string())
+            .replace("{broker}", &broker_port.to_string())
+            .replace("{ha}", &(broker_port + 1).to_string());
+        fs::write(self.folder.join(format!("{name}.properties")), text).unwrap();
+    }
+
+    /// Starts a process, and waits until it is ready.
+    pub(crate) fn boot(&mut self, name: &'static str) {
+        self.processes.insert(name, spawn(&self.folder, self.lib, self.lease, name));
+        let child = self.processes.get_mut(name).unwrap();
+        wait(&format!("{name} has started"), || {
+            let log = fs::read_to_string(self.folder.join(format!("{name}.log"))).unwrap();
+            assert!(child.try_wait().unwrap().is_none(), "{name} has ended: {log}");
+            log.contains("boot success")
+        });
+        self.processes.values().try_for_each(|child| sockets::check_loopback(child.id())).unwrap();
+    }
+
+    pub(crate) fn controller(&self) -> String {
+        format!("127.0.0.1:{}", self.controller)
+    }
+
+    pub(crate) fn brokers(&self) -> &BTreeMap<String, &'static str> {
+        &self.brokers
     }
 
     /// What clients take as their name server.
@@ -155,32 +238,44 @@ impl Apache {
     }
 
     fn signal(&self, signal: &str) {
-        let pid = self.broker.id().to_string();
+        let pid = self.processes["broker"].id().to_string();
         assert!(Command::new("kill").args([signal, &pid]).status().unwrap().success());
     }
 
     /// Kills the broker as a crash would.
     pub(crate) fn kill(&mut self) {
-        self.broker.kill().unwrap();
-        self.broker.wait().unwrap();
+        self.kill_process("broker");
+    }
+
+    pub(crate) fn kill_process(&mut self, name: &str) {
+        let mut child = self.processes.remove(name).unwrap();
+        child.kill().unwrap();
+        child.wait().unwrap();
     }
 
     /// Starts it again, and waits until a route answers.
     pub(crate) fn restart(&mut self) {
-        self.broker = spawn(&self.folder, self.lib, self.lease, "broker", "BrokerStartup");
+        self.boot("broker");
         self.wait();
     }
 
     /// The operator's tool, with these arguments.
-    pub(crate) fn mqadmin(&self, arguments: &[&str]) {
+    pub(crate) fn mqadmin(&self, arguments: &[&str]) -> String {
         let class_path = self.lib.join("*");
         let class = "org.apache.rocketmq.tools.command.MQAdminStartup";
         let mut mqadmin = java(&class_path.display().to_string(), class);
-        mqadmin.env("ROCKETMQ_HOME", &self.folder);
+        mqadmin.env("ROCKETMQ_HOME", &self.folder).current_dir(&self.folder);
         mqadmin.arg(arguments[0]).args(["-n", &self.address()]).args(&arguments[1..]);
-        let output = mqadmin.output().unwrap();
-        let printed = [output.stdout, output.stderr].concat();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&printed));
+        mqadmin.env("JDK_JAVA_OPTIONS", LOG_ERRORS_ONLY);
+        let mut printed = String::new();
+        // On a busy machine its first request times out, before it has changed anything.
+        wait("mqadmin reaches the name server", || {
+            let output = mqadmin.output().unwrap();
+            printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into();
+            assert!(output.status.success(), "{printed}");
+            !printed.contains("getTopicRouteInfoFromNameServer")
+        });
+        printed
     }
 
     fn wait(&self) {
@@ -191,15 +286,18 @@ impl Apache {
 
 impl Drop for Apache {
     fn drop(&mut self) {
-        for child in [&mut self.broker, &mut self.name_server] {
+        for child in self.processes.values_mut() {
             let _ = child.kill();
             let _ = child.wait();
         }
-        let _ = fs::remove_dir_all(&self.folder);
+        // The logs of a failed test are kept.
+        if !std::thread::panicking() {
+            let _ = fs::remove_dir_all(&self.folder);
+        }
     }
 }
 
-fn wait(what: &str, is_so: impl Fn() -> bool) {
+fn wait(what: &str, mut is_so: impl FnMut() -> bool) {
     let start = Instant::now();
     while !is_so() {
         assert!(start.elapsed() < START, "not so after {START:?}: {what}");
@@ -207,27 +305,31 @@ fn wait(what: &str, is_so: impl Fn() -> bool) {
     }
 }
 
-fn spawn(folder: &Path, lib: &Path, lease: Duration, name: &str, class: &str) -> Child {
+fn spawn(folder: &Path, lib: &Path, lease: Duration, name: &str) -> Child {
+    let class = if name == "namesrv" { "namesrv.NamesrvStartup" } else { "broker.BrokerStartup" };
     let log = fs::File::create(folder.join(format!("{name}.log"))).unwrap();
     let mut java = Command::new("java");
-    java.args(["-Xms64m", "-Xmx384m", "-XX:MaxDirectMemorySize=256m", "-XX:+UseSerialGC"]);
+    java.args(["-Xms64m", "-Xmx384m", "-XX:MaxDirectMemorySize=256m", QUICK_START]);
+    java.args(JAVA_OPTIONS.lines()).arg(LOG_ERRORS_ONLY);
+    java.arg(format!("-javaagent:{}", lib.with_file_name("loopback.jar").display()));
     java.arg(format!("-Duser.home={}", folder.display()));
     java.arg(format!("-Drocketmq.home.dir={}", folder.display()));
     java.arg(format!("-Drocketmq.broker.rebalance.lockMaxLiveTime={}", lease.as_millis()));
     if real::is_before_5() {
         java.args(JAVA_BEFORE_5.lines());
     }
-    java.arg("-cp").arg(lib.join("*")).arg(format!("org.apache.rocketmq.{name}.{class}"));
+    java.arg("-cp").arg(lib.join("*")).arg(format!("org.apache.rocketmq.{class}"));
     java.arg("-c").arg(folder.join(format!("{name}.properties")));
     java.current_dir(folder).stdin(Stdio::null());
     java.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap()
 }
 
-/// The first of this many neighbouring ports that are free on loopback.
+/// The first of this many neighbouring ports that are free on loopback. They lie below the ephemeral
+/// range, so no connection takes them while their server is down.
 fn free_ports(count: u16) -> u16 {
     let bind = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
     (0..100)
-        .map(|_| bind(0).unwrap().local_addr().unwrap().port())
-        .find(|first| (*first..first.saturating_add(count)).all(|port| bind(port).is_ok()))
+        .map(|_| 20_000 + bind(0).unwrap().local_addr().unwrap().port() % 10_000)
+        .find(|first| (*first..first + count).all(|port| bind(port).is_ok()))
         .unwrap()
 }

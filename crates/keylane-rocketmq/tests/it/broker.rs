@@ -41,6 +41,8 @@ pub(crate) struct State {
     pub(crate) faults: Vec<Fault>,
     /// Every request that came, by broker, code and fields.
     pub(crate) seen: Vec<(String, i32, HashMap<String, String>)>,
+    /// What clients responded to the brokers' own requests.
+    pub(crate) responses: Vec<Frame>,
     pub(crate) lock_lease: Duration,
     /// Answers to this request are held back as long as it stands here; what it asks for is done.
     late: Option<i32>,
@@ -65,8 +67,18 @@ pub(crate) struct Broker {
     /// By group and connection: client ids. As the real one lists connections, one id may be there
     /// several times.
     pub(crate) members: BTreeMap<String, BTreeMap<u64, String>>,
-    /// By group: topic and expression.
-    pub(crate) subscriptions: HashMap<String, BTreeMap<String, String>>,
+    /// By group and topic: the subscription with the highest version.
+    pub(crate) subscriptions: HashMap<String, BTreeMap<String, serde_json::Value>>,
+    /// Groups may not read. As in Apache's broker, pulls with an inline filter are not checked.
+    pub(crate) forbids_reading: bool,
+    /// `consumeEnable=false`.
+    pub(crate) disables_groups: bool,
+    /// Bytes of messages in all pull responses.
+    pub(crate) pulled_bytes: usize,
+    /// The body of the response to a request for runtime information.
+    pub(crate) runtime: Option<serde_json::Value>,
+    /// The response code of a successful send.
+    pub(crate) send_code: i32,
     connections: HashMap<u64, Arc<Mutex<TcpStream>>>,
     /// A pull brings no more bytes than it asks for, as since 5.0.
     pub(crate) heeds_bytes: bool,
@@ -301,6 +313,10 @@ impl Shared {
         while let Some(request) = Frame::read(&mut input) {
             self.wait_while_it_hangs(name);
             let (fault, holds) = (self.note(name, &request), holds(request.code, &request.fields));
+            if request.is_response {
+                self.lock().responses.push(request);
+                continue;
+            }
             let (shared, output) = (Arc::clone(self), Arc::clone(output));
             let answer = move || {
                 let mut answer = match fault {

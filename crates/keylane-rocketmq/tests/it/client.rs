@@ -2,13 +2,13 @@
 
 use std::sync::mpsc;
 
-use keylane_rocketmq::{Client, Outgoing, RocketMqDeadLetters};
+use keylane_rocketmq::{Client, Durability, Outgoing, RocketMqDeadLetters};
 use keylane_source::{
     Ack, DeadLetter, DeadLetterReason, DeadLetterSink, Headers, Message, Offset, SourceError,
 };
 
 use crate::broker::{Cluster, What};
-use crate::member::{at, queue};
+use crate::member::{self, at, queue};
 
 #[test]
 fn topics_messages_and_offsets() {
@@ -143,4 +143,40 @@ fn a_dead_letter_without_a_body_says_so_as_brokers_take_none() {
     let state = cluster.state();
     let dead = state.brokers["a"].topics["%DLQ%g"][0].get(0).unwrap();
     assert_eq!((&dead.body[..], dead.property("keylane.empty_body")), (&b"\0"[..], Some("true")));
+}
+
+#[test]
+fn compressed_bodies_cross_the_wire_once() {
+    let (cluster, id) = (member::cluster(1), queue("a", 0));
+    let client = Client::new([cluster.name_server.clone()]).unwrap();
+    let bodies: Vec<String> = (0..50).map(|n| format!("{n:010}").repeat(10_000)).collect();
+    for body in &bodies {
+        client.send(id, &Outgoing::new(body.clone())).unwrap();
+    }
+    assert!(member::Member::reading(member::config(&cluster), &[id]).read(50)[&id] == bodies);
+    let (pulled, stored) = member::on_broker(&cluster, |a| {
+        (a.pulled_bytes, a.topics["t"][0].read("t", 0, 0, (50, usize::MAX), &[]).0.len())
+    });
+    assert_eq!(pulled, stored);
+}
+
+#[test]
+fn a_sharded_send_selects_its_queue_and_reports_durability() {
+    let cluster = member::cluster(7);
+    let client = Client::new([cluster.name_server.clone()]).unwrap();
+    // Java's hash of this key is `i32::MIN`.
+    let message = Outgoing::new("x").sharding_key("polygenelubricants");
+    for (code, durability) in [
+        (0, Durability::AsConfigured),
+        (10, Durability::FlushTimedOut),
+        (11, Durability::ReplicaUnavailable),
+        (12, Durability::ReplicationTimedOut),
+    ] {
+        member::on_broker(&cluster, |a| a.send_code = code);
+        let receipt = client.send_sharded("t", &message).unwrap();
+        assert_eq!((receipt.sent.queue, receipt.durability), (queue("a", 2), durability));
+        let batch = client.send_batch_with_receipt(queue("a", 0), &[Outgoing::new("x")]);
+        assert_eq!(batch.unwrap().durability, durability);
+    }
+    assert!(client.send_sharded("t", &Outgoing::new("x")).unwrap_err().is_configuration());
 }

@@ -3,6 +3,7 @@
 //!
 //! | file | what happens |
 //! | --- | --- |
+//! | `controller.rs` | a controller replaces masters that are killed |
 //! | `flow.rs` | many keys, failures, panics, dead letters; 300,000 real messages |
 //! | `members.rs` | members are processes: they join, leave, are killed; one of them is Java's |
 //! | `operator.rs` | the broker is killed, offsets are reset, a lock runs out |
@@ -22,6 +23,7 @@ use keylane_testkit::recorder::{Recorded, Recorder};
 use crate::member::at;
 use crate::real::{self, real};
 
+mod controller;
 mod flow;
 mod lossy;
 mod members;
@@ -246,7 +248,7 @@ fn under_load<T>(
 /// Waits until something is so that nobody announces; what it gives meanwhile is shown if it never
 /// comes.
 #[track_caller]
-fn until(what: &str, is_so: impl FnMut() -> Result<(), String>) {
+pub(crate) fn until(what: &str, is_so: impl FnMut() -> Result<(), String>) {
     until_within(PATIENCE, what, is_so);
 }
 

@@ -1,6 +1,27 @@
-//! Subscriptions: what is accepted.
+//! Subscriptions: what is accepted, and members that disagree.
+
+use std::time::{Duration, Instant};
 
 use keylane_rocketmq::{Config, RocketMqSource};
+
+use crate::broker::{Cluster, Put, What};
+use crate::member::{Member, cluster, config, on_broker, queue, unsubscribed};
+
+fn tagged(tag: &str) -> Put {
+    Put::new(tag).with("TAGS", tag)
+}
+
+/// A member whose subscription is newer than the registered one, however fast the test runs.
+fn newcomer(cluster: &Cluster, config: Config) -> Member {
+    let started = Instant::now();
+    while started.elapsed().as_millis() < 2 {
+        std::thread::yield_now();
+    }
+    let before = cluster.state().brokers["a"].members["g"].len();
+    let mut member = Member::join(config.client_id("z"));
+    member.until_so("it joined", |_| cluster.state().brokers["a"].members["g"].len() > before);
+    member
+}
 
 #[test]
 fn sql_is_not_taken_for_a_tag() {
@@ -26,4 +47,86 @@ fn sql_is_not_taken_for_a_tag() {
     {
         source(tags).expect(tags);
     }
+}
+
+#[test]
+fn an_empty_filter_selects_every_message() {
+    let cluster = cluster(1);
+    cluster.put("a", "t", 0, tagged("x"));
+    let mut member = Member::reading(unsubscribed(&cluster).subscribe("t", ""), &[queue("a", 0)]);
+    assert_eq!(member.read(1)[&queue("a", 0)], ["x"]);
+}
+
+#[test]
+fn spacing_and_order_of_tags_are_no_mismatch() {
+    let cluster = cluster(2);
+    let mut old = Member::join(unsubscribed(&cluster).subscribe("t", "x || y"));
+    old.assigned(2);
+    let _new = newcomer(&cluster, unsubscribed(&cluster).subscribe("t", "y||x"));
+    old.revoking();
+    assert_eq!(old.status(), "working");
+}
+
+#[test]
+fn a_mismatch_ends_when_the_other_member_leaves() {
+    let cluster = cluster(2);
+    let mut old = Member::join(config(&cluster));
+    old.assigned(2);
+    let new = newcomer(&cluster, unsubscribed(&cluster).subscribe("t", "x"));
+    old.until_so("it is reported", |old| old.status().contains("another member subscribes"));
+    new.close().1.unwrap();
+    old.until_so("it recovers", |old| {
+        let registered = on_broker(&cluster, |a| a.subscriptions["g"]["t"]["subString"].clone());
+        old.status() == "working" && registered == "*"
+    });
+}
+
+#[test]
+fn another_members_filter_hides_no_message() {
+    for (own, registered) in [("*", Some("y")), ("*", Some("z")), ("x||y", Some("y")), ("*", None)]
+    {
+        let (cluster, id) = (cluster(1), queue("a", 0));
+        let mut member = Member::reading(unsubscribed(&cluster).subscribe("t", own), &[id]);
+        member.until_so("it waits", |_| cluster.holds_pull("a", 0));
+        on_broker(&cluster, |a| {
+            let table = a.subscriptions.get_mut("g").unwrap();
+            match registered {
+                Some(tags) => table.get_mut("t").unwrap()["subString"] = tags.into(),
+                None => table.clear(),
+            }
+            a.topics.get_mut("t").unwrap()[0].messages =
+                ["x", "y", "x"].map(tagged).map(Some).into();
+        });
+        assert_eq!(member.read(3)[&id], ["x", "y", "x"], "{own} under {registered:?}");
+    }
+}
+
+#[test]
+fn sql_that_does_not_compile_is_fatal_before_the_first_pull() {
+    let cluster = cluster(1);
+    cluster.fault("a", 46, 1, What::Refuse(23));
+    let config = unsubscribed(&cluster).subscribe_sql("t", "a >");
+    let mut member = Member::reading(config, &[queue("a", 0)]);
+    member.until_so("it fails", |member| member.errors.iter().any(|error| error.is_fatal()));
+    assert_eq!(cluster.count("a", 11), 0);
+}
+
+#[test]
+fn a_live_members_filter_stays_registered_on_every_broker() {
+    let cluster = Cluster::start(&["a", "b"]);
+    ["a", "b"].iter().for_each(|broker| cluster.topic(broker, "t", 1));
+    let all_have = |filter: &str| {
+        let state = cluster.state();
+        let mut tables = state.brokers.values().map(|broker| broker.subscriptions.get("g"));
+        tables.all(|table| table.is_some_and(|table| table["t"]["subString"] == filter))
+    };
+    let mut old = Member::join(config(&cluster).rebalance_every(Duration::from_millis(50)));
+    old.until_so("it joined", |_| all_have("*"));
+    let mut new = newcomer(&cluster, unsubscribed(&cluster).subscribe("t", "x"));
+    new.until_so("it joined", |_| all_have("x"));
+    let before = cluster.count("b", 203);
+    old.until_so("it has compared often", |_| cluster.count("b", 203) > before + 5);
+    assert!(all_have("x") && old.status().contains("another member subscribes"));
+    new.close().1.unwrap();
+    old.until_so("it recovers", |old| all_have("*") && old.status() == "working");
 }

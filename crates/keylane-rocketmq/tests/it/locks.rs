@@ -130,8 +130,8 @@ fn a_lock_is_not_asked_for_again_before_it_has_been_given_back() {
     });
     assert_eq!(cluster.count("a", 41), 1);
     cluster.cut("a");
-    assert!(matches!(first.lock_reply(), (queue, LockReply::Held) if queue == own));
-    assert_eq!(cluster.count("a", 41), 2);
+    assert!(matches!(first.lock_reply(), (queue, LockReply::Failed(_)) if queue == own));
+    assert_eq!(cluster.count("a", 41), 1, "no new lock right after a lost connection");
 }
 
 #[test]

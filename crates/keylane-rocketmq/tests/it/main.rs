@@ -3,18 +3,23 @@
 #![expect(clippy::unwrap_used, reason = "a test ends where something is not as it should be")]
 #![expect(clippy::print_stdout, reason = "a test that is skipped says so")]
 
+mod admin;
 mod apache;
 mod broker;
 mod client;
 mod conformance;
+mod differential;
 mod engine;
+mod failover;
 mod faults;
 mod filters;
 mod group;
+mod keys;
 mod locks;
 mod member;
 mod reading;
 mod real;
+mod resets;
 mod secure;
 mod starts;
 mod trouble;

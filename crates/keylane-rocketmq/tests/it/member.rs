@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use keylane_rocketmq::{Config, RocketMqSource};
 use keylane_source::{
-    Commit, CommitTag, Committed, Fetch, FetchLimits, LockReply, Position, QueueId, SeekTo, Source,
-    SourceError, SourceEvent, SourceStatus, Watermark,
+    Commit, CommitTag, Committed, Fetch, FetchLimits, LockReply, Position, QueueId, ResetCause,
+    SeekTo, Source, SourceError, SourceEvent, SourceStatus, Watermark,
 };
 
-use crate::broker::Cluster;
+use crate::broker::{Broker, Cluster};
 
 /// A test that waits for this long hangs.
 const HANGS: Duration = Duration::from_secs(30);
@@ -25,14 +25,30 @@ pub(crate) struct Member {
 /// A group's configuration with timers that never fire in a test, so that what happens, happens
 /// because of something.
 pub(crate) fn config(cluster: &Cluster) -> Config {
+    unsubscribed(cluster).subscribe("t", "*")
+}
+
+/// [`config`] without its subscription.
+pub(crate) fn unsubscribed(cluster: &Cluster) -> Config {
     Config::new([cluster.name_server.clone()], "g")
-        .subscribe("t", "*")
         .retries(false)
         .check_every(Duration::from_secs(600))
         .heartbeat_every(Duration::from_secs(60))
         .rebalance_every(Duration::from_secs(600))
         .route_every(Duration::from_secs(600))
         .call_timeout(Duration::from_secs(60))
+}
+
+/// Broker `a` with topic `t`.
+pub(crate) fn cluster(queues: usize) -> Cluster {
+    let cluster = Cluster::start(&["a"]);
+    cluster.topic("a", "t", queues);
+    cluster
+}
+
+/// Changes broker `a`.
+pub(crate) fn on_broker<T>(cluster: &Cluster, change: impl FnOnce(&mut Broker) -> T) -> T {
+    cluster.change(|state| change(state.brokers.get_mut("a").unwrap()))
 }
 
 pub(crate) fn queue(broker: &str, index: u32) -> QueueId {
@@ -142,6 +158,13 @@ impl Member {
     pub(crate) fn revoking(&mut self) -> QueueId {
         self.until("revocation", |event| match event {
             SourceEvent::Revoking { queue } => Some(*queue),
+            _ => None,
+        })
+    }
+
+    pub(crate) fn reset(&mut self) -> ResetCause {
+        self.until("reset", |event| match event {
+            SourceEvent::Reset { cause, .. } => Some(cause.clone()),
             _ => None,
         })
     }

@@ -393,7 +393,7 @@ fn an_offset_that_is_moved_is_followed_though_a_pull_is_held() {
     member.until_so("a pull is held", |_| {
         let state = cluster.state();
         let held = |code, fields: &HashMap<String, String>| {
-            code == 11 && fields["queueOffset"] == "8" && fields["sysFlag"] == "6"
+            code == 11 && fields["queueOffset"] == "8" && fields["sysFlag"] == "2"
         };
         state.seen.iter().any(|(_, code, fields)| held(*code, fields))
     });
@@ -475,8 +475,12 @@ fn no_more_is_decompressed_than_a_poll_may_bring() {
     }
     let mut member = Member::reading(config(&cluster), &[queue]);
     member.limits.bytes = 15_000;
-    assert_eq!(member.read(3)[&queue].len(), 3);
-    assert_eq!(pulled(&cluster)[..3], ["0", "1", "2"]);
+    assert_eq!(member.fetch().messages.len(), 1);
+    // The second is being decompressed by now, and the third is not.
+    member.limits.bytes = 1 << 20;
+    assert_eq!([member.fetch().messages.len(), member.fetch().messages.len()], [1, 1]);
+    member.until_so("it pulls again", |_| pulled(&cluster).len() > 1);
+    assert_eq!(pulled(&cluster)[..2], ["0", "3"]);
 }
 
 #[test]

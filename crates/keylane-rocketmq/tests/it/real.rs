@@ -72,11 +72,21 @@ pub(crate) fn is_before_5() -> bool {
 
 /// A topic with this many queues, or `None` where there is no broker.
 pub(crate) fn real(test: &str, queues: u32) -> Option<Real> {
-    static TOPICS: AtomicU32 = AtomicU32::new(0);
-    if !is_there(test) {
-        return None;
+    is_there(test).then(|| real_at(std::env::var("KEYLANE_ROCKETMQ").unwrap(), queues))
+}
+
+/// Whether long tests run; says that a test is skipped if not.
+pub(crate) fn is_deep(test: &str) -> bool {
+    let deep = std::env::var("KEYLANE_DEEP").as_deref() == Ok("1");
+    if !deep {
+        println!("skipped: {test} needs KEYLANE_DEEP=1");
     }
-    let server = std::env::var("KEYLANE_ROCKETMQ").unwrap();
+    deep
+}
+
+/// A new topic and group in the cluster of this name server.
+pub(crate) fn real_at(server: String, queues: u32) -> Real {
+    static TOPICS: AtomicU32 = AtomicU32::new(0);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
     let number = TOPICS.fetch_add(1, Ordering::Relaxed);
     let (topic, group) = (format!("t-{now}-{number}"), format!("g-{now}-{number}"));
@@ -89,7 +99,7 @@ pub(crate) fn real(test: &str, queues: u32) -> Option<Real> {
         assert_eq!(real.ask(&Frame::request(200).with_body(group)).code, 0);
         real.server = proxy;
     }
-    Some(real)
+    real
 }
 
 /// Whether members go through a proxy.
@@ -306,7 +316,7 @@ fn positions_that_do_not_exist_and_offsets_that_an_operator_moves() {
     let mut member = Member::join(real.config().hold(Duration::from_secs(60)));
     member.assigned(1);
     member.source.seek(queue, SeekTo::Position(at(99)));
-    let cause = reset(&mut member);
+    let cause = member.reset();
     let ResetCause::OutOfRange { asked, begin, end } = cause else { panic!("{cause:?}") };
     assert_eq!((asked, begin, end), (at(99), at(0), at(50)));
     member.source.seek(queue, SeekTo::Earliest);
@@ -323,7 +333,7 @@ fn positions_that_do_not_exist_and_offsets_that_an_operator_moves() {
     let answer = real.ask(&request);
     assert_eq!(answer.code, 0, "{answer:?}");
     let start = Instant::now();
-    let cause = reset(&mut member);
+    let cause = member.reset();
     println!("the reset was noticed after {:?}", start.elapsed());
     let ResetCause::Moved { to } = cause else { panic!("{cause:?}") };
     assert_eq!(to, at(0));
@@ -331,13 +341,6 @@ fn positions_that_do_not_exist_and_offsets_that_an_operator_moves() {
     assert_eq!(member.read(50)[&queue], numbers(0..50));
     assert!(member.close().1.is_ok());
     assert_eq!(real.client.committed(&real.group, queue).unwrap().map(|w| w.get()), Some(0));
-}
-
-fn reset(member: &mut Member) -> ResetCause {
-    member.until("reset", |event| match event {
-        SourceEvent::Reset { cause, .. } => Some(cause.clone()),
-        _ => None,
-    })
 }
 
 #[test]
@@ -401,6 +404,7 @@ fn members_that_differ_are_reported() {
     let topic = &real.topic;
     assert!(error.contains(&format!("another member subscribes to {topic} \"x\"")), "{error}");
     drop(second);
+    first.until_so("it recovers", |first| first.status() == "working");
     // Two members of one name: each takes the first half.
     let mut twin = Member::join(real.config().client_id("m1"));
     twin.until_so("it is reported", |twin| {

@@ -2,7 +2,7 @@
 
 use keylane_source::{Committed, QueueId, SeekTo, Source, SourceEvent};
 
-use crate::broker::{Cluster, Put, What};
+use crate::broker::{Cluster, Fault, Put, What};
 use crate::member::{Member, config, queue};
 
 /// Four queues, with ten messages each.
@@ -98,6 +98,19 @@ fn a_start_that_could_not_be_stored_everywhere_is_not_settled() {
     assert!(error.contains("GET_MAX_OFFSET of t@a/3 at "), "{error}");
     assert_eq!(stored(&cluster), [None; 4]);
     assert_eq!(settle(&mut member, queues[0], SeekTo::Latest), Ok(10));
+}
+
+#[test]
+fn a_partly_stored_start_is_completed_with_the_same_positions() {
+    let (cluster, queues) = cluster();
+    let mut member = Member::join(config(&cluster));
+    member.assigned(4);
+    let fault = Fault { broker: "a", code: 15, queue: Some(2), times: 1, what: What::Refuse(1) };
+    cluster.state().faults.push(fault);
+    settle(&mut member, queues[0], SeekTo::Latest).unwrap_err();
+    fill(&cluster, 1);
+    assert_eq!(settle(&mut member, queues[0], SeekTo::Latest), Ok(10));
+    assert_eq!(stored(&cluster), [Some(10); 4]);
 }
 
 #[test]

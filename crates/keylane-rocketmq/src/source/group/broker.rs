@@ -32,6 +32,10 @@ impl Broker {
         self.trouble.as_ref()
     }
 
+    pub(super) fn is_unreachable(&self) -> bool {
+        self.trouble.as_ref().is_some_and(|error| error.code().is_none())
+    }
+
     /// A heartbeat was answered; `true`: the broker did not know of this member before.
     pub(super) fn heard(&mut self, now: Instant) -> bool {
         self.due.succeeded();

@@ -83,6 +83,7 @@ fn without_a_broker_that_knows_this_member_nobody_is_asked() {
     assert_eq!(group.steps(now), []);
     assert_eq!(group.next_due(), Some(now + 30 * SECOND), "the route; nothing in the past");
     assert!(!group.heartbeat_came("a:1", gone(), now));
+    assert_eq!(group.steps(now), [ask_route("t")]);
     assert_eq!(group.next_due(), Some(now + RETRY_FIRST));
 }
 
@@ -146,7 +147,7 @@ fn brokers_are_asked_in_turn_and_only_those_that_know_this_member() {
 fn a_lost_connection_means_a_heartbeat_at_once_and_a_dead_broker_longer_waits() {
     let (mut group, now) = joined();
     group.disconnected("a:1", Error::unreachable("hung up"), now);
-    assert_eq!(group.steps(now), [heartbeat("a:1")]);
+    assert_eq!(group.steps(now), [ask_route("t"), heartbeat("a:1")]);
     let mut waits = Vec::new();
     let mut later = now;
     for _ in 0..7 {

@@ -35,7 +35,7 @@ fn answer(code: i32, next: i64, messages: &[Written]) -> Frame {
 
 fn reading(tags: &[&'static str]) -> Reading {
     let tags = tags.iter().map(|tag| Bytes::from_static(tag.as_bytes())).collect();
-    Reading { key: KeyFrom::default(), tags, unreadable: Unreadable::Stop }
+    Reading { key: KeyFrom::default(), tags, has_sql: false, unreadable: Unreadable::Stop }
 }
 
 fn found(frame: &Frame, asked: u64, gaps: Gaps) -> Found {
@@ -140,8 +140,10 @@ fn nothing_moves_the_position_or_leaves_it() {
     assert!(matches!(read(19, 41), Ok(Pulled::Nothing { position, .. }) if position == at(41)));
     assert!(matches!(read(20, 60), Ok(Pulled::Nothing { position, end })
         if position == at(60) && end == EndOffset::At(at(100))));
-    assert!(matches!(read(21, 60), Ok(Pulled::Moved { to, begin, end })
-        if (to, begin, end) == (at(60), at(5), at(100))));
+    for (asked, in_range) in [(4, false), (5, true), (100, true), (101, false)] {
+        assert_eq!(reset_to(&answer(21, 60, &[]), at(asked)), in_range.then(|| at(60)));
+    }
+    assert!(matches!(read(21, 60), Ok(Pulled::Reset { to }) if to == at(60)));
     assert_eq!(failure(&answer(19, 40, &[]), 41), "reading goes back from 41 to 40");
 }
 

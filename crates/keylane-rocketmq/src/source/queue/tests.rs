@@ -27,6 +27,7 @@ fn messages(range: std::ops::Range<u64>) -> Result<Pulled, Error> {
         position: at(range.end),
         end: EndOffset::At(at(100)),
         gaps: Gaps::AskAgain,
+        rest: None,
     }))
 }
 
@@ -186,7 +187,10 @@ fn a_reset_stops_reading_until_the_next_seek() {
     for (asked, in_range) in [(4, false), (5, true), (10, true), (11, false)] {
         let (mut queue, now) = (reading(asked), Instant::now());
         queue.plan_pull(now);
-        let moved = Pulled::Moved { to: at(7), begin: at(5), end: at(10) };
+        let moved = match in_range {
+            true => Pulled::Reset { to: at(7) },
+            false => Pulled::OutOfRange { begin: at(5), end: at(10) },
+        };
         let next = queue.pulled(Turn(2), Ok(moved), LONG, now);
         let Next::Stop(SourceEvent::Reset { cause, .. }) = next else { panic!("{next:?}") };
         let moved = matches!(cause, ResetCause::Moved { to } if to == at(7));
@@ -277,7 +281,7 @@ fn a_queue_without_news_is_checked_at_intervals() {
 #[test]
 fn a_check_sees_that_the_offset_was_moved_and_nothing_else() {
     let (now, every) = (Instant::now(), Duration::from_millis(100));
-    let moved = |to, begin, end| Ok(Pulled::Moved { to: at(to), begin: at(begin), end: at(end) });
+    let trimmed = || Ok(Pulled::OutOfRange { begin: at(7), end: at(10) });
     let check = |queue: &mut Queue| {
         assert!(queue.plan_check(every, now).0.is_none());
         queue.plan_check(every, now + every).0.unwrap()
@@ -294,20 +298,20 @@ fn a_check_sees_that_the_offset_was_moved_and_nothing_else() {
 
     let mut queue = reading(5);
     let (pull, plan) = (queue.plan_pull(now).unwrap(), check(&mut queue));
-    let event = queue.checked(plan.turn, plan.from, moved(2, 0, 10), now);
+    let event = queue.moved(Turn(3), at(2));
     assert!(matches!(cause(event), ResetCause::Moved { to } if to == at(2)));
     assert!(matches!(queue.pulled(pull.turn, messages(5..6), LONG, now), Next::Stale));
-    assert!(queue.checked(plan.turn, plan.from, moved(2, 0, 10), now).is_none(), "told once");
+    assert!(queue.checked(plan.turn, plan.from, trimmed(), now).is_none(), "superseded");
 
     let mut queue = reading(5);
     let plan = check(&mut queue);
-    let event = queue.checked(plan.turn, plan.from, moved(7, 7, 10), now);
+    let event = queue.checked(plan.turn, plan.from, trimmed(), now);
     assert!(matches!(cause(event), ResetCause::OutOfRange { asked, .. } if asked == at(5)));
 
     let mut queue = reading(5);
     let (pull, plan) = (queue.plan_pull(now).unwrap(), check(&mut queue));
     assert!(matches!(queue.pulled(pull.turn, messages(5..9), LONG, now), Next::Go));
-    assert!(queue.checked(plan.turn, plan.from, moved(7, 7, 10), now).is_none(), "read on");
-    let event = queue.checked(plan.turn, plan.from, moved(2, 0, 10), now);
+    assert!(queue.checked(plan.turn, plan.from, trimmed(), now).is_none(), "read on");
+    let event = queue.moved(Turn(3), at(2));
     assert!(matches!(cause(event), ResetCause::Moved { to } if to == at(2)));
 }

@@ -7,7 +7,7 @@ fn decode(bytes: Vec<u8>) -> Result<Vec<Stored>, WireError> {
     match stop {
         None => Ok(messages),
         Some(Stop::Unreadable(error) | Stop::Damaged(error)) => Err(error),
-        Some(Stop::Full) => panic!("without a limit"),
+        Some(Stop::Full(_)) => panic!("without a limit"),
     }
 }
 
@@ -92,12 +92,14 @@ fn no_more_is_decompressed_than_the_limit_says() {
     let bytes = answer(&[(&body, 1), (&body, 1), (b"plain", 0), (&body, 1), (&body, 1)]);
     let decoded = |limit| super::decode(bytes.clone(), limit, false);
     let three = decoded(3_999);
-    assert_eq!((lengths(&three), three.stop), (vec![1_000, 1_000, 5, 1_000], Some(Stop::Full)));
+    assert_eq!(lengths(&three), [1_000, 1_000, 5, 1_000]);
+    let Some(Stop::Full(rest)) = three.stop else { panic!("{:?}", three.stop) };
+    assert_eq!(decode(rest.to_vec()).unwrap()[0].offset, 4);
     let all = decoded(4_000);
     assert_eq!((lengths(&all).len(), all.stop), (5, None));
     // One comes whatever its size.
     let one = decoded(1);
-    assert_eq!((lengths(&one), one.stop), (vec![1_000], Some(Stop::Full)));
+    assert!(lengths(&one) == [1_000] && matches!(one.stop, Some(Stop::Full(_))));
 }
 
 #[test]

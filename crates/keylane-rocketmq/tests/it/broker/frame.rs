@@ -12,6 +12,8 @@ pub(crate) struct Frame {
     pub(crate) code: i32,
     pub(crate) opaque: i32,
     pub(crate) one_way: bool,
+    pub(crate) is_response: bool,
+    pub(crate) remark: Option<&'static str>,
     pub(crate) fields: HashMap<String, String>,
     pub(crate) body: Vec<u8>,
 }
@@ -28,6 +30,10 @@ impl Frame {
     pub(crate) fn with(mut self, name: &str, value: impl ToString) -> Self {
         self.fields.insert(name.to_owned(), value.to_string());
         self
+    }
+
+    pub(crate) fn with_remark(self, remark: &'static str) -> Self {
+        Self { remark: Some(remark), ..self }
     }
 
     pub(crate) fn with_body(mut self, body: impl Into<Vec<u8>>) -> Self {
@@ -59,6 +65,8 @@ impl Frame {
             code: number("code"),
             opaque: number("opaque"),
             one_way: number("flag") & 2 != 0,
+            is_response: number("flag") & 1 != 0,
+            remark: None,
             fields: fields.map(|(k, v)| (k.clone(), v.as_str().unwrap().to_owned())).collect(),
             body,
         })
@@ -68,7 +76,8 @@ impl Frame {
     pub(crate) fn write(&self, opaque: i32, flag: i32, output: &Mutex<TcpStream>) {
         let header = json!({
             "code": self.code, "flag": flag, "language": "JAVA", "opaque": opaque, "version": 479,
-            "serializeTypeCurrentRPC": "JSON", "extFields": self.fields, "remark": "as told",
+            "serializeTypeCurrentRPC": "JSON", "extFields": self.fields,
+            "remark": self.remark.unwrap_or("as told"),
         });
         let header = serde_json::to_vec(&header).unwrap();
         let mut frame = Vec::new();

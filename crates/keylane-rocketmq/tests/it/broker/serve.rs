@@ -28,10 +28,14 @@ impl Shared {
             14 => broker.query_offset(request),
             15 => broker.update_offset(request),
             17 => broker.create_topic(request),
+            28 => match &broker.runtime {
+                Some(table) => Frame::answer(0).with_body(json!({"table": table}).to_string()),
+                None => Frame::answer(3),
+            },
             29..=31 => broker.offset_of(request),
             34 => broker.heartbeat(request, connection),
             35 => broker.unregister(request, connection),
-            36 => Frame::answer(0),
+            36 | 46 => Frame::answer(0),
             38 => broker.list_members(request),
             41 => broker.lock(request, lease, name),
             42 => broker.unlock(request),
@@ -116,7 +120,38 @@ impl Broker {
         self.log(&topic, queue).is_none_or(|log| !(log.first..=asked).contains(&log.end()))
     }
 
+    /// The tag expression that a pull is filtered by, or its rejection.
+    fn filter(&self, request: &Frame) -> Result<String, Frame> {
+        let (group, topic, _) = key(request);
+        let reject = |code, remark| Frame::answer(code).with_remark(remark);
+        if self.disables_groups {
+            return Err(reject(16, "subscription group no permission, g"));
+        }
+        if request.number("sysFlag") & 4 != 0 {
+            return Ok(request.fields["subscription"].clone());
+        }
+        let table = self.subscriptions.get(&group);
+        let table = table.ok_or_else(|| reject(24, "the consumer's group info not exist"))?;
+        if self.forbids_reading {
+            let remark = "the consumer group[g] is forbidden for topic[t]";
+            return Err(reject(16, remark).with("forbiddenType", 5));
+        }
+        let registered = table.get(&topic).and_then(|data| data["subString"].as_str());
+        registered
+            .map(Into::into)
+            .ok_or_else(|| reject(24, "the consumer's subscription not exist"))
+    }
+
     fn pull(&mut self, request: &Frame) -> Frame {
+        let response = match self.filter(request) {
+            Ok(expression) => self.read(request, &expression),
+            Err(rejection) => rejection,
+        };
+        self.pulled_bytes += response.body.len();
+        response
+    }
+
+    fn read(&mut self, request: &Frame, expression: &str) -> Frame {
         let key = key(request);
         let reset = self.resets.remove(&key);
         if let Some(to) = reset {
@@ -128,7 +163,6 @@ impl Broker {
         };
         let Some(log) = self.log(&key.1, key.2) else { return Frame::answer(17) };
         let asked = request.number("queueOffset");
-        let expression = &request.fields["subscription"];
         let tags = expression.split("||").map(str::trim).filter(|tag| *tag != "*");
         let tags: Vec<&str> = tags.collect();
         let answer = |code, next: i64, log: &Log| {
@@ -139,7 +173,7 @@ impl Broker {
                 .with("suggestWhichBrokerId", 0)
         };
         if let Some(to) = reset {
-            return answer(21, to, log);
+            return answer(21, to, log).with_remark("OFFSET_RESET");
         }
         if asked < log.first {
             return answer(21, log.first, log);
@@ -203,9 +237,16 @@ impl Broker {
             self.topics.entry(format!("%RETRY%{group}")).or_insert_with(|| vec![Log::default()]);
             let text = |value: &Value| value.as_str().unwrap().to_owned();
             let subscriptions = consumer["subscriptionDataSet"].as_array().unwrap();
-            let table: BTreeMap<String, String> =
-                subscriptions.iter().map(|s| (text(&s["topic"]), text(&s["subString"]))).collect();
-            let changed = self.subscriptions.insert(group.to_owned(), table.clone()) != Some(table);
+            let old = self.subscriptions.remove(group).unwrap_or_default();
+            let newest = |new: &Value| {
+                let topic = text(&new["topic"]);
+                let stays = |old: &&Value| old["subVersion"].as_i64() >= new["subVersion"].as_i64();
+                let newest = old.get(&topic).filter(stays).unwrap_or(new).clone();
+                (topic, newest)
+            };
+            let table: BTreeMap<String, Value> = subscriptions.iter().map(newest).collect();
+            let changed = !table.keys().eq(old.keys());
+            self.subscriptions.insert(group.to_owned(), table);
             let members = self.members.entry(group.to_owned()).or_default();
             if members.insert(connection, id.to_owned()).is_none() || changed {
                 self.notify(group);
@@ -234,13 +275,12 @@ impl Broker {
     }
 
     fn list_subscriptions(&self, request: &Frame) -> Frame {
-        let table = self.subscriptions.get(&request.fields["consumerGroup"]);
-        let table: BTreeMap<&String, Value> = table
-            .into_iter()
-            .flatten()
-            .map(|(topic, expression)| (topic, json!({"topic": topic, "subString": expression})))
-            .collect();
-        Frame::answer(0).with_body(json!({"subscriptionTable": table}).to_string())
+        let group = &request.fields["consumerGroup"];
+        let table = self.subscriptions.get(group).cloned().unwrap_or_default();
+        let members = self.members.get(group).into_iter().flat_map(BTreeMap::values);
+        let members: Vec<Value> = members.map(|id| json!({"clientId": id})).collect();
+        let body = json!({"subscriptionTable": table, "connectionSet": members});
+        Frame::answer(0).with_body(body.to_string())
     }
 
     fn lock(&mut self, request: &Frame, lease: Duration, name: &str) -> Frame {
@@ -271,6 +311,9 @@ impl Broker {
             return Frame::answer(1); // a null pointer in the real one
         }
         let mut topic = request.fields["b"].clone();
+        if self.topics.get(&topic).is_some_and(Vec::is_empty) {
+            return Frame::answer(1).with_remark("java.lang.ArithmeticException: / by zero");
+        }
         let tries = number("j").unwrap_or(0);
         if let Some(group) = topic.strip_prefix("%RETRY%").map(str::to_owned)
             && number("l").is_some_and(|max| tries > max)
@@ -284,6 +327,7 @@ impl Broker {
             properties: request.fields["i"].clone(),
             reconsume_times: tries,
             stored_ms: request.number("g"),
+            replica: 0,
         };
         self.stored(&topic, number("e").unwrap().max(0), vec![put])
     }
@@ -312,7 +356,10 @@ impl Broker {
         puts.into_iter().for_each(|put| {
             log.put(put);
         });
-        Frame::answer(0).with("msgId", "ID").with("queueId", queue).with("queueOffset", first)
+        Frame::answer(self.send_code)
+            .with("msgId", "ID")
+            .with("queueId", queue)
+            .with("queueOffset", first)
     }
 }
 

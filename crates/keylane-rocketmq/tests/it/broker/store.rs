@@ -9,6 +9,8 @@ pub(crate) struct Put {
     pub(crate) properties: String,
     pub(crate) reconsume_times: i32,
     pub(crate) stored_ms: i64,
+    /// Which replica was the master.
+    pub(crate) replica: u8,
 }
 
 impl Put {
@@ -103,7 +105,7 @@ impl Put {
         rest.extend(self.stored_ms.to_be_bytes());
         rest.extend([127, 0, 0, 1, 0, 0, 0, 9]);
         rest.extend(self.stored_ms.to_be_bytes());
-        rest.extend([127, 0, 0, 1, 0, 0, 0, 9]);
+        rest.extend([127, 0, 0, 1, 0, 0, self.replica, 9]);
         rest.extend(self.reconsume_times.to_be_bytes());
         rest.extend(0i64.to_be_bytes());
         rest.extend(u32::try_from(self.body.len()).unwrap().to_be_bytes());

@@ -64,6 +64,7 @@ fn offsets_that_the_operators_tool_resets_are_read_again() {
     stage.until_committed(&ends);
     assert_eq!(member.metrics().succeeded, sent);
     let (topic, group) = (&stage.topic[..], &stage.group[..]);
+    assert_status_is_shown(&apache, &stage);
     apache.mqadmin(&["resetOffsetByTime", "-g", group, "-t", topic, "-s", "0", "-f", "true"]);
     until_within(Duration::from_secs(30), "everything has come again", || {
         let done = member.metrics().succeeded;
@@ -73,6 +74,26 @@ fn offsets_that_the_operators_tool_resets_are_read_again() {
     // The reset explains them.
     let verdict = stage.end(vec![member], sent);
     assert_eq!(verdict.duplicates, sent, "{verdict}");
+}
+
+/// `mqadmin` shows the member's four queues, each committed at 500.
+fn assert_status_is_shown(apache: &Apache, stage: &Stage) {
+    let id = stage.client.members(&stage.group, stage.queues[0]).unwrap().remove(0);
+    let status = apache.mqadmin(&["consumerStatus", "-g", &stage.group, "-i", &id]);
+    for part in ["commitOffset=500", "locked=true"] {
+        assert_eq!(status.matches(part).count(), 4, "{status}");
+    }
+    let progress = apache.mqadmin(&["consumerProgress", "-g", &stage.group, "-s", "true"]);
+    assert_eq!(progress.matches(" keylane ").count(), 4, "{progress}");
+    let analysis = apache.mqadmin(&["consumerStatus", "-g", &stage.group]);
+    assert!(
+        analysis.contains("Same subscription") && !analysis.contains("command failed"),
+        "{analysis}"
+    );
+    let route = stage.client.route(&stage.topic).unwrap();
+    let request = Frame::request(223).with("topic", &stage.topic).with("group", &stage.group);
+    let offsets = String::from_utf8(ask(route.masters().next().unwrap().1, &request).body).unwrap();
+    assert_eq!(offsets.matches("}:500").count(), 4, "{offsets}");
 }
 
 #[test]

@@ -1,0 +1,136 @@
+//! Sending messages.
+
+use keylane_source::{Position, QueueId};
+
+use super::{Client, now_ms};
+use crate::wire::properties::SHARDING_KEY;
+use crate::wire::{reply, request};
+use crate::{Error, Outgoing};
+
+/// The group that this client's own messages are sent in the name of. Means nothing to a broker
+/// outside of transactions.
+const PRODUCER_GROUP: &str = "keylane";
+
+/// Where a message was stored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Sent {
+    /// The id that the broker gave to it.
+    pub message_id: String,
+    /// The queue.
+    pub queue: QueueId,
+    /// Its offset there; of a batch, its first message's.
+    pub offset: Position,
+}
+
+/// Where a message was stored, and how durably.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Receipt {
+    /// Where the master stored it.
+    pub sent: Sent,
+    /// Whether it was flushed and replicated.
+    pub durability: Durability,
+}
+
+/// Whether a stored message is as durable as the broker's configuration requires.
+///
+/// In every case the master has the message, so sending it again may duplicate it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+#[doc(alias = "SendStatus")]
+pub enum Durability {
+    /// `SEND_OK`. A broker that flushes and replicates asynchronously always reports this.
+    AsConfigured,
+    /// `FLUSH_DISK_TIMEOUT`: a power failure may lose the message.
+    FlushTimedOut,
+    /// `FLUSH_SLAVE_TIMEOUT`: a failover may lose the message.
+    ReplicationTimedOut,
+    /// `SLAVE_NOT_AVAILABLE`: a failover may lose the message.
+    ReplicaUnavailable,
+}
+
+impl Client {
+    /// Sends a message to a queue. If it was stored but not flushed or replicated, that is only
+    /// logged; [`send_with_receipt`](Self::send_with_receipt) returns it.
+    ///
+    /// # Errors
+    ///
+    /// The body is empty, which brokers accept only in a batch; a property cannot be encoded; or the
+    /// request fails. After a timeout the message may have been stored.
+    pub fn send(&self, queue: QueueId, message: &Outgoing) -> Result<Sent, Error> {
+        Ok(self.send_with_receipt(queue, message)?.sent)
+    }
+
+    /// Sends a message to a queue, and reports its [`Durability`].
+    ///
+    /// # Errors
+    ///
+    /// As [`send`](Self::send).
+    pub fn send_with_receipt(&self, queue: QueueId, message: &Outgoing) -> Result<Receipt, Error> {
+        check(queue, std::slice::from_ref(message))?;
+        if message.body().is_empty() {
+            let error =
+                format!("send to {queue}: an empty body, which brokers take in a batch only");
+            return Err(Error::configuration(error));
+        }
+        let request = request::send(PRODUCER_GROUP, queue.into(), message, None, now_ms());
+        Ok(stored(queue, self.at_queue(queue, request, reply::sent)?))
+    }
+
+    /// Sends a message to the [queue](crate::Route::queue_for) of its
+    /// [sharding key](Outgoing::sharding_key). A failed send is not retried on another queue.
+    ///
+    /// # Errors
+    ///
+    /// As [`send`](Self::send); the message has no sharding key, or the topic no writable queue.
+    pub fn send_sharded(&self, topic: &str, message: &Outgoing) -> Result<Receipt, Error> {
+        let key = message.get(SHARDING_KEY).ok_or_else(|| {
+            Error::configuration(format!("send to {topic}: Outgoing::sharding_key is not set"))
+        })?;
+        let queue = self.recent_route(topic)?.queue_for(key);
+        let unwritable = || Error::unreachable(format!("send to {topic}: no queue is writable"));
+        self.send_with_receipt(queue.ok_or_else(unwritable)?, message)
+    }
+
+    /// Sends messages to a queue, in this order, stored all or none.
+    ///
+    /// # Errors
+    ///
+    /// As [`send`](Self::send); and a batch longer than what the broker takes (4 MiB unless it is
+    /// set otherwise).
+    pub fn send_batch(&self, queue: QueueId, messages: &[Outgoing]) -> Result<Sent, Error> {
+        Ok(self.send_batch_with_receipt(queue, messages)?.sent)
+    }
+
+    /// Sends a batch, and reports its [`Durability`].
+    ///
+    /// # Errors
+    ///
+    /// As [`send_batch`](Self::send_batch).
+    pub fn send_batch_with_receipt(
+        &self,
+        queue: QueueId,
+        messages: &[Outgoing],
+    ) -> Result<Receipt, Error> {
+        check(queue, messages)?;
+        let request = request::send_batch(PRODUCER_GROUP, queue.into(), messages, now_ms())
+            .map_err(|error| Error::from(error).doing(format_args!("send to {queue}")))?;
+        Ok(stored(queue, self.at_queue(queue, request, reply::sent)?))
+    }
+}
+
+fn check(queue: QueueId, messages: &[Outgoing]) -> Result<(), Error> {
+    match messages.iter().find_map(Outgoing::fault) {
+        None if messages.is_empty() => {
+            Err(Error::configuration(format!("send to {queue}: an empty batch")))
+        }
+        None => Ok(()),
+        Some(fault) => Err(Error::configuration(format!("send to {queue}: {fault}"))),
+    }
+}
+
+fn stored(queue: QueueId, sent: reply::Sent) -> Receipt {
+    let reply::Sent { message_id, queue: index, offset, durability } = sent;
+    let queue = QueueId::on_broker(queue.topic(), queue.broker().unwrap_or_default(), index);
+    Receipt { sent: Sent { message_id, queue, offset }, durability }
+}

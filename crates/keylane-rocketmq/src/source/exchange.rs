@@ -1,0 +1,201 @@
+//! The requests that make up one pull.
+//!
+//! A pull either carries its filter *inline*, or uses the filter *registered* for the group. Neither
+//! is enough alone. Brokers enforce an operator's read ban only on registered pulls, but the
+//! registered filter may be another member's and skip messages that this member must deliver.
+//!
+//! - Without a filter, the pull is registered. If it skips an offset, it is repeated inline.
+//! - With a filter, the pull is inline. Before its messages are delivered, a registered pull at the
+//!   end of the queue verifies access.
+//! - Brokers ignore an inline SQL filter that does not compile, so it is checked first.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::Sender;
+use keylane_source::{EndOffset, Position, QueueId};
+
+use super::Member;
+use super::incoming::Incoming;
+use super::pull::{Found, Gaps, Pulled, Reading, reset_to};
+use super::queue::PullPlan;
+use crate::Error;
+use crate::client::{Reply, WeakClient};
+use crate::wire::Frame;
+use crate::wire::body::SubscriptionData;
+use crate::wire::code::answer;
+use crate::wire::reply::Failure;
+use crate::wire::request::{self, Request};
+
+/// Brokers expire long polls at this interval, so one may last this much longer than requested.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The remark of a broker without `enablePropertyFilter`.
+const SQL_DISABLED: &str = "does not support consumer to filter";
+
+impl Member {
+    pub(super) fn ask_pull(&mut self, queue: QueueId, plan: PullPlan, now: Instant) {
+        let Some(reading) = self.readings.get(queue.topic()).cloned() else { return };
+        let Some(subscription) = self.subscriptions.get(queue.topic()) else { return };
+        let address = match self.master_of(queue) {
+            Ok(address) => address,
+            Err(error) => return drop(self.outbox.send(outcome(queue, plan, now, Err(error)))),
+        };
+        let messages_max = if plan.is_check { 1 } else { self.config.pull_messages };
+        let exchange = Arc::new(Exchange {
+            client: self.client.downgrade(),
+            outbox: self.outbox.clone(),
+            group: self.config.group.clone(),
+            messages_max: self.limits.messages.clamp(1, messages_max),
+            bytes_max: self.limits.bytes.clamp(1, self.config.pull_bytes),
+            hold: if plan.hold { self.config.hold } else { Duration::ZERO },
+            timeout: self.config.call_timeout,
+            sent: now,
+            address,
+            subscription,
+            reading,
+            queue,
+            plan,
+        });
+        let reading = &exchange.reading;
+        if plan.is_check {
+            exchange.pull_inline();
+        } else if let Some(rest) = self.queues.get(&queue).and_then(|known| known.rest()) {
+            let reply = exchange.reply(|this, frame| this.finish(this.read(&frame)));
+            self.client.replay(&exchange.address, rest.clone(), reply);
+        } else if reading.has_sql && !plan.hold {
+            exchange.check_filter();
+        } else if reading.is_filtered() || plan.gaps != Gaps::AskAgain || self.mismatch.is_some() {
+            exchange.pull_inline();
+        } else {
+            exchange.pull_registered();
+        }
+    }
+}
+
+struct Exchange {
+    client: WeakClient,
+    outbox: Sender<Incoming>,
+    address: String,
+    group: String,
+    subscription: Arc<SubscriptionData>,
+    reading: Arc<Reading>,
+    queue: QueueId,
+    plan: PullPlan,
+    messages_max: usize,
+    bytes_max: usize,
+    hold: Duration,
+    timeout: Duration,
+    sent: Instant,
+}
+
+impl Exchange {
+    fn check_filter(self: &Arc<Self>) {
+        let reply = self.reply(|this, frame| {
+            let SubscriptionData { topic, sub_string: sql, .. } = &*this.subscription;
+            let error = match frame.code {
+                answer::SUCCESS | answer::REQUEST_CODE_NOT_SUPPORTED => return this.pull_inline(),
+                answer::SUBSCRIPTION_PARSE_FAILED => Error::configuration(format!(
+                    "subscribe_sql: the broker cannot parse {sql:?} for topic {topic:?}: {:?}",
+                    frame.remark()
+                )),
+                _ if frame.remark().contains(SQL_DISABLED) => Error::from(Failure::refused(&frame))
+                    .doing("SQL filters require enablePropertyFilter=true on the broker"),
+                _ => Failure::refused(&frame).into(),
+            };
+            this.finish(Err(error));
+        });
+        self.call(request::check_filter(&self.group, &self.subscription), Duration::ZERO, reply);
+    }
+
+    /// A gap between messages ends the batch, and makes the next pull inline: see [`Gaps`].
+    fn pull_registered(self: &Arc<Self>) {
+        let reply = self.reply(|this, frame| match this.read(&frame) {
+            Ok(Pulled::Nothing { position, .. }) if position > this.plan.from => this.pull_inline(),
+            Err(_) if rejects_registered_filter(&frame) => this.pull_inline(),
+            result => this.finish(result),
+        });
+        self.call(request::pull(self.pull()), self.hold, reply);
+    }
+
+    fn pull_inline(self: &Arc<Self>) {
+        let reply = self.reply(|this, frame| match this.read(&frame) {
+            Ok(Pulled::Found(found)) if this.plan.verifies_access => this.verify_access(found),
+            result => this.finish(result),
+        });
+        let pull = request::Pull { inline: Some(&self.subscription), ..self.pull() };
+        self.call(request::pull(pull), self.hold, reply);
+    }
+
+    fn verify_access(self: &Arc<Self>, found: Found) {
+        let from: Position = match found.end {
+            EndOffset::At(end) => end,
+            EndOffset::Unknown => found.position,
+        };
+        let reply = self.reply(move |this, frame| {
+            let was_served = frame.fields.contains_key("nextBeginOffset");
+            this.finish(match reset_to(&frame, from) {
+                Some(to) => Ok(Pulled::Reset { to }),
+                None if was_served || rejects_registered_filter(&frame) => Ok(Pulled::Found(found)),
+                None => Err(Failure::refused(&frame).into()),
+            });
+        });
+        let pull = request::Pull { from, messages_max: 1, hold_ms: 0, ..self.pull() };
+        self.call(request::pull(pull), Duration::ZERO, reply);
+    }
+
+    fn pull(&self) -> request::Pull<'_> {
+        request::Pull {
+            group: &self.group,
+            queue: self.queue,
+            from: self.plan.from,
+            messages_max: self.messages_max,
+            bytes_max: self.bytes_max,
+            hold_ms: u64::try_from(self.hold.as_millis()).unwrap_or(u64::MAX),
+            inline: None,
+        }
+    }
+
+    fn call(&self, request: Request, hold: Duration, reply: Reply) {
+        let held = if hold.is_zero() { hold } else { hold + EXPIRY_INTERVAL };
+        self.client.call(&self.address, request, held + self.timeout, reply);
+    }
+
+    /// Continues with `next`, unless the request fails or is denied.
+    fn reply(self: &Arc<Self>, next: impl FnOnce(&Arc<Self>, Frame) + Send + 'static) -> Reply {
+        let this = Arc::clone(self);
+        Reply::new(move |response| match response {
+            Ok(frame) => next(&this, frame),
+            Err(error) => this.finish(Err(error)),
+        })
+    }
+
+    fn read(&self, frame: &Frame) -> Result<Pulled, Error> {
+        self.reading.read(frame, self.queue, self.plan.from, self.plan.gaps, self.bytes_max)
+    }
+
+    fn finish(&self, result: Result<Pulled, Error>) {
+        let _ = self.outbox.send(outcome(self.queue, self.plan, self.sent, result));
+    }
+}
+
+fn outcome(
+    queue: QueueId,
+    plan: PullPlan,
+    sent: Instant,
+    answer: Result<Pulled, Error>,
+) -> Incoming {
+    let PullPlan { turn, fetches, from: asked, .. } = plan;
+    match plan.is_check {
+        false => Incoming::Pulled { queue, turn, sent, fetches, answer },
+        true => Incoming::Checked { queue, turn, asked, answer },
+    }
+}
+
+/// Whether the group may read, but another member has removed or broken the registered filter.
+fn rejects_registered_filter(frame: &Frame) -> bool {
+    match frame.code {
+        answer::SUBSCRIPTION_NOT_EXIST => frame.remark().contains("subscription not exist"),
+        answer::SYSTEM_ERROR => frame.remark().contains(SQL_DISABLED),
+        code => code == answer::FILTER_DATA_NOT_EXIST,
+    }
+}

@@ -1,0 +1,175 @@
+//! Lock requests, and their safety across a failover.
+//!
+//! Brokers keep locks in memory. A new or restarted master grants every lock, while its holder
+//! trusts it for up to one more lease. Therefore:
+//!
+//! 1. For one lease after a master change or a lost connection, a member only renews locks.
+//! 2. A member restores its locks as soon as it joins a broker. That excludes members that do not
+//!    follow rule 1: Java's, and those that started after the failover.
+//! 3. A demoted master still grants locks. So each renewal refreshes the route, and a grant counts
+//!    only if it comes from the current master.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use keylane_source::{LockReply, LockTag, QueueId, SourceError, SourceEvent};
+
+use super::Member;
+use super::incoming::Incoming;
+use super::locks::LockCall;
+use crate::Error;
+use crate::wire::body::MessageQueue;
+use crate::wire::{reply, request};
+
+pub(crate) struct LockRequest {
+    address: String,
+    queues: Vec<QueueId>,
+    /// `None`: the source restores the locks; the engine did not request them.
+    tag: Option<LockTag>,
+    sent: Instant,
+}
+
+impl Member {
+    /// Carries out what the engine has asked of the locks, in its order.
+    pub(super) fn run_lock_calls(&mut self) {
+        for call in self.lock_calls.take() {
+            match call {
+                LockCall::Acquire(queues, tag) => self.acquire(queues, tag, Instant::now()),
+                LockCall::Release(queues) => {
+                    queues.into_iter().for_each(|queue| self.locks.release(queue));
+                }
+            }
+        }
+        self.give_back_locks();
+    }
+
+    pub(super) fn holds_lock(&self, queue: QueueId, now: Instant) -> bool {
+        self.locks.granted_at(queue).is_some_and(|at| now < at + self.config.lock_lease)
+    }
+
+    fn acquire(&mut self, queues: Vec<QueueId>, tag: LockTag, now: Instant) {
+        let mut by_broker: BTreeMap<String, Vec<QueueId>> = BTreeMap::new();
+        for queue in queues {
+            if !self.locks.asking(queue, tag) {
+                continue; // Requested once it has been released.
+            }
+            match self.lock_address(queue, now) {
+                Ok(address) => by_broker.entry(address).or_default().push(queue),
+                Err(error) => self.report_lock(queue, Some(tag), now, Err(error)),
+            }
+        }
+        for (address, queues) in by_broker {
+            self.send_lock(LockRequest { address, queues, tag: Some(tag), sent: now });
+        }
+    }
+
+    fn lock_address(&mut self, queue: QueueId, now: Instant) -> Result<String, Error> {
+        let (address, lease) = (self.master_of(queue)?, self.config.lock_lease);
+        if self.holds_lock(queue, now) {
+            self.group.doubt_route(queue.topic(), now);
+        } else if self.group.locks_lost_at(queue).is_some_and(|at| now < at + lease) {
+            return Err(Error::unreachable(format!(
+                "{address}: after a lost connection or a master change, waiting {lease:?} \
+                 (lock_lease) for earlier locks to expire"
+            )));
+        }
+        Ok(address)
+    }
+
+    /// Requests the locks that this member holds from a master that may not have them.
+    pub(super) fn restore_locks(&mut self, address: &str, now: Instant) {
+        let mut queues: Vec<QueueId> = self.queues.keys().copied().collect();
+        queues.retain(|id| self.group.master_of(*id) == Some(address) && self.holds_lock(*id, now));
+        if !queues.is_empty() {
+            queues.iter().for_each(|queue| self.locks.restoring(*queue));
+            self.send_lock(LockRequest { address: address.into(), queues, tag: None, sent: now });
+        }
+    }
+
+    fn send_lock(&self, request: LockRequest) {
+        let lock = request::lock(&self.config.group, &self.client_id, &request.queues);
+        let outbox = self.outbox.clone();
+        self.client.ask(&request.address.clone(), lock, reply::locked, move |answer| {
+            let _ = outbox.send(Incoming::Locked { request, answer });
+        });
+    }
+
+    pub(super) fn locked(
+        &mut self,
+        request: LockRequest,
+        answer: Result<Vec<MessageQueue>, Error>,
+        now: Instant,
+    ) {
+        let LockRequest { address, queues, tag, sent } = request;
+        if let (None, Err(error)) = (tag, &answer) {
+            // Joining has failed; the next heartbeat, after its backoff, restores the locks.
+            let error = error.clone().doing(format_args!("restore locks at {address}"));
+            log::warn!("{error}");
+            self.group.heartbeat_came(&address, Err(error), now);
+        }
+        for queue in queues {
+            let granted = match &answer {
+                Ok(_) if self.group.master_of(queue) != Some(&address) => {
+                    Err(Error::unreachable(format!("{address} is no longer the master")))
+                }
+                Ok(granted) => Ok(granted.contains(&MessageQueue::from(queue))),
+                Err(error) => Err(error.clone()),
+            };
+            self.report_lock(queue, tag, sent, granted);
+        }
+    }
+
+    fn report_lock(
+        &mut self,
+        queue: QueueId,
+        tag: Option<LockTag>,
+        sent: Instant,
+        granted: Result<bool, Error>,
+    ) {
+        let failed = |error: Error| SourceError::from(error.doing(format_args!("lock {queue}")));
+        let reply = self.locks.answered(queue, sent, granted.map_err(failed));
+        let is_assigned = self.queues.get(&queue).is_some_and(|known| known.is_known());
+        if tag.is_some() || (is_assigned && matches!(reply, LockReply::Lost)) {
+            self.events.push_back(SourceEvent::Lock { queue, tag, reply });
+        }
+    }
+
+    pub(super) fn give_back_locks(&mut self) {
+        let (committing, starts) = (&self.committing, &self.starts);
+        let is_busy = |id| committing.contains_key(&id) || starts.is_under_way(id);
+        let queues = self.locks.take_returnable(is_busy);
+        let mut by_broker: BTreeMap<String, Vec<QueueId>> = BTreeMap::new();
+        for queue in queues {
+            match self.master_of(queue) {
+                Ok(address) => by_broker.entry(address).or_default().push(queue),
+                Err(error) => {
+                    let (queues, answer) = (vec![queue], Err(error));
+                    let _ = self.outbox.send(Incoming::Unlocked { queues, answer });
+                }
+            }
+        }
+        for (address, queues) in by_broker {
+            let request = request::unlock(&self.config.group, &self.client_id, &queues);
+            let outbox = self.outbox.clone();
+            self.client.ask(&address, request, reply::done, move |answer| {
+                let _ = outbox.send(Incoming::Unlocked { queues, answer });
+            });
+        }
+    }
+
+    pub(super) fn unlocked(
+        &mut self,
+        queues: Vec<QueueId>,
+        answer: Result<(), Error>,
+        now: Instant,
+    ) {
+        if let Err(error) = answer {
+            log::warn!("unlock {queues:?}: {error}; the locks expire at the broker");
+        }
+        for queue in queues {
+            if let Some(tag) = self.locks.returned(queue) {
+                self.acquire(vec![queue], tag, now);
+            }
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! Decides whether a position past the end of a queue belongs to that queue, or to a deleted topic of
+//! the same name. Without evidence for the former, the queue is reported as out of range, which
+//! replays it by default.
+//!
+//! - If this member has read a message, store timestamps decide. A recreated topic has no message as
+//!   old as that one. Consumption resumes at the first newer message.
+//! - A stored offset has no timestamp. But brokers since 5.0 delete offsets with their topic, so it
+//!   belongs to this queue unless a client wrote it back; to limit that risk, it must be within 1% of
+//!   the end. Offsets are reused after a crash or a failover, so messages stored since a restart are
+//!   delivered, and a queue that two masters wrote is replayed.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use keylane_source::{Position, QueueId, ResetCause, SourceEvent};
+
+use super::Member;
+use super::incoming::Incoming;
+use super::pull::reset_to;
+use super::queue::{History, Turn};
+use crate::Error;
+use crate::client::Client;
+use crate::filter::Filter;
+use crate::wire::{Frame, message, reply, request};
+
+/// The protocol's number for version 5.0.0.
+const DELETES_OFFSETS_SINCE: i64 = 413;
+/// A broker that has just recovered may be slow. The retries are shared by a batch.
+const RETRIES: u32 = 10;
+const BACKOFF: Duration = Duration::from_millis(250);
+
+/// A queue whose position is past its end.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PastEnd {
+    queue: QueueId,
+    turn: Turn,
+    history: History,
+    asked: Position,
+    begin: Position,
+    end: Position,
+}
+
+/// Examinations use blocking calls, so they run on their own thread, one batch at a time.
+#[derive(Debug, Default)]
+pub(crate) struct Examinations {
+    pending: Vec<PastEnd>,
+    running: usize,
+}
+
+impl Member {
+    /// Reports a position that is out of range, after examining it if it is past the end.
+    pub(super) fn out_of_range(&mut self, event: SourceEvent) {
+        if let SourceEvent::Reset { queue, cause: ResetCause::OutOfRange { asked, begin, end } } =
+            event
+            && begin < end
+            && end < asked
+            && let Some(known) = self.queues.get(&queue)
+        {
+            let (turn, history) = (known.turn(), known.history);
+            self.examinations.pending.push(PastEnd { queue, turn, history, asked, begin, end });
+        } else {
+            self.reset(event);
+        }
+    }
+
+    pub(super) fn start_examinations(&mut self) {
+        if self.examinations.running > 0 || self.examinations.pending.is_empty() {
+            return;
+        }
+        let cases = std::mem::take(&mut self.examinations.pending);
+        self.examinations.running = cases.len();
+        let (batch, group, outbox) =
+            (cases.clone(), self.config.group.clone(), self.outbox.clone());
+        let started = self.client.apart("rocketmq-range", move |client| {
+            let mut retries = 0..RETRIES;
+            let is_transient = |error: &Error| error.is_timeout() || error.is_unreachable();
+            for case in batch {
+                let mut result = case.examine(client, &group);
+                while result.as_ref().is_err_and(is_transient) && retries.next().is_some() {
+                    std::thread::sleep(BACKOFF);
+                    result = case.examine(client, &group);
+                }
+                let cause = result.unwrap_or_else(|error| {
+                    log::warn!("{}: cannot tell whether it was recreated: {error}", case.queue);
+                    None
+                });
+                let _ = outbox.send(Incoming::Examined { case, cause });
+            }
+        });
+        if started.is_err() {
+            cases.into_iter().for_each(|case| self.examined(case, None));
+        }
+    }
+
+    pub(super) fn examined(&mut self, case: PastEnd, cause: Option<ResetCause>) {
+        self.examinations.running -= 1;
+        let PastEnd { queue, turn, asked, begin, end, .. } = case;
+        match cause.unwrap_or(ResetCause::OutOfRange { asked, begin, end }) {
+            ResetCause::Moved { to } => self.follow_reset(queue, to),
+            cause if self.queues.get(&queue).is_some_and(|known| known.turn() == turn) => {
+                self.reset(SourceEvent::Reset { queue, cause });
+            }
+            _ => {}
+        }
+    }
+}
+
+impl PastEnd {
+    /// `None`: there is no evidence that it is the same queue.
+    fn examine(self, client: &Client, group: &str) -> Result<Option<ResetCause>, Error> {
+        let Self { queue, history, asked, begin, end, .. } = self;
+        let resume_at = |resume| ResetCause::PastEnd { asked, begin, end, resume };
+        // The cached route may name the previous master.
+        client.route(queue.topic())?;
+        if let Some(newest_ms) = history.newest_ms {
+            return Ok(self.boundary(client, newest_ms.saturating_add(1))?.map(resume_at));
+        }
+        if end.distance_to(asked) > (begin.distance_to(end) / 100).max(1) {
+            return Ok(None);
+        }
+        let broker = client.at_queue(queue, request::runtime(), reply::runtime)?;
+        if broker.version < DELETES_OFFSETS_SINCE {
+            return Ok(None);
+        }
+        let resume = match self.boundary(client, broker.booted_ms)? {
+            Some(first_since_restart) => first_since_restart,
+            // It shrank while this member was reading, and no restart explains that.
+            None if history.was_in_range => return Ok(None),
+            None if client.committed(group, queue)? != Some(asked.into()) => return Ok(None),
+            None => end,
+        };
+        let mut hosts = Vec::new();
+        for from in [begin, Position::new(resume.get() - 1).unwrap_or(begin)] {
+            let frame = self.pull_one(client, group, from)?;
+            if let Some(to) = reset_to(&frame, from) {
+                return Ok(Some(ResetCause::Moved { to }));
+            }
+            hosts.extend(store_host(frame));
+        }
+        Ok(matches!(&hosts[..], [first, last] if first == last).then(|| resume_at(resume)))
+    }
+
+    /// The end of the messages stored before `time_ms`, if there are any.
+    fn boundary(self, client: &Client, time_ms: i64) -> Result<Option<Position>, Error> {
+        let found = client.search_offset(self.queue, time_ms)?.min(self.end);
+        Ok((found > self.begin).then_some(found))
+    }
+
+    fn pull_one(self, client: &Client, group: &str, from: Position) -> Result<Frame, Error> {
+        let queue = self.queue;
+        let all = Filter::Expression("*".into()).subscription(queue.topic(), 0);
+        let (messages_max, bytes_max, hold_ms, inline) = (1, 1, 0, Some(&all));
+        let pull = request::Pull { group, queue, from, messages_max, bytes_max, hold_ms, inline };
+        client.at_queue(queue, request::pull(pull), |frame| Ok(frame.clone()))
+    }
+}
+
+fn store_host(response: Frame) -> Option<Bytes> {
+    Some(message::decode(response.body, 0, true).messages.pop()?.store_host)
+}

@@ -1,0 +1,146 @@
+//! This member's subscriptions, compared with those that the broker has for the group. No thread, no
+//! clock, no I/O.
+//!
+//! A broker keeps the filter with the highest version, even after its member has left. To replace
+//! it, a member must raise its own version. It does so only once that member is gone, because Java
+//! members are served by the registered filter and would skip messages.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::Config;
+use crate::filter::Filter;
+use crate::wire::body::{Connection, Connections, SubscriptionData};
+
+pub(crate) struct Subscriptions {
+    own: BTreeMap<String, Arc<SubscriptionData>>,
+    /// By broker address. Brokers learn of a member at different times.
+    agreements: BTreeMap<String, Agreement>,
+    /// After agreeing for this long, none of the members is the cause of a mismatch.
+    settled_after: Duration,
+}
+
+/// The members at the last comparison without a mismatch.
+struct Agreement {
+    members: BTreeSet<Connection>,
+    since: Instant,
+    /// None of them causes a mismatch: they have agreed for long, or it started with a newcomer.
+    is_cleared: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Comparison {
+    Same,
+    /// A departed member may have left its subscription behind. Send heartbeats and compare again.
+    Stale,
+    Different,
+}
+
+impl Subscriptions {
+    pub(crate) fn new(config: &Config, version: i64) -> Self {
+        let retry = config.retries.then(|| (config.retry_topic(), Filter::Expression("*".into())));
+        let own = (config.subscriptions.iter().chain(&retry))
+            .map(|(topic, filter)| (topic.clone(), Arc::new(filter.subscription(topic, version))));
+        let settled_after = config.rebalance_every * 2;
+        Self { own: own.collect(), agreements: BTreeMap::new(), settled_after }
+    }
+
+    pub(crate) fn get(&self, topic: &str) -> Option<Arc<SubscriptionData>> {
+        self.own.get(topic).cloned()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &SubscriptionData> {
+        self.own.values().map(|own| &**own)
+    }
+
+    pub(crate) fn compare(
+        &mut self,
+        broker: &str,
+        group: &Connections,
+        now: Instant,
+    ) -> Comparison {
+        let agreed = self.agreements.remove(broker);
+        let theirs = &group.subscriptions;
+        if self.own.keys().eq(theirs.keys())
+            && self.iter().zip(theirs.values()).all(|(own, theirs)| own.has_filter_of(theirs))
+        {
+            let members = group.members.clone();
+            let since =
+                agreed.filter(|old| members.is_subset(&old.members)).map_or(now, |old| old.since);
+            let is_cleared = now >= since + self.settled_after;
+            self.agreements.insert(broker.into(), Agreement { members, since, is_cleared });
+            return Comparison::Same;
+        }
+        let mut is_stale = match agreed {
+            Some(agreed) if !group.members.is_subset(&agreed.members) => {
+                self.agreements.insert(broker.into(), Agreement { is_cleared: true, ..agreed });
+                return Comparison::Different;
+            }
+            agreed => agreed.is_some_and(|agreed| agreed.is_cleared),
+        };
+        if is_stale || group.members.len() == 1 {
+            for own in self.own.values_mut() {
+                let other = theirs.get(&own.topic).filter(|other| !own.has_filter_of(other));
+                let version = other.map_or(0, |other| other.sub_version.saturating_add(1));
+                if version > own.sub_version {
+                    Arc::make_mut(own).sub_version = version;
+                    is_stale = true;
+                }
+            }
+        }
+        if is_stale { Comparison::Stale } else { Comparison::Different }
+    }
+}
+
+/// Lists subscriptions for an error message.
+pub(crate) fn describe<'a>(list: impl Iterator<Item = &'a SubscriptionData>) -> String {
+    let one = |data: &SubscriptionData| {
+        let kind = if data.is_sql() { " SQL92" } else { "" };
+        format!("{}{kind} {:?}", data.topic.escape_debug(), data.sub_string.trim())
+    };
+    list.map(one).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Comparison::{Different, Same, Stale};
+    use super::*;
+
+    /// Compares `*` at version 1 with (members, filter at version 9), 20 s apart.
+    fn run(steps: &[(&str, &str)]) -> (Vec<Comparison>, i64) {
+        let config = Config::new(["h:1"], "g").subscribe("t", "*").retries(false);
+        let (mut own, mut now) = (Subscriptions::new(&config, 1), Instant::now());
+        let member = |id: char| Connection { client_id: id.into() };
+        let compare = |&(members, filter): &(&str, &str)| {
+            let data = Filter::Expression(filter.into()).subscription("t", 9);
+            let members = members.chars().map(member).collect();
+            now += config.rebalance_every;
+            own.compare(
+                "a:1",
+                &Connections { subscriptions: [("t".into(), data)].into(), members },
+                now,
+            )
+        };
+        (steps.iter().map(compare).collect(), own.own["t"].sub_version)
+    }
+
+    #[test]
+    fn the_filter_of_a_live_member_is_not_replaced() {
+        let expected = (vec![Same, Different, Different], 1);
+        assert_eq!(run(&[("a", "*"), ("ab", "x"), ("ab", "x")]), expected);
+        assert_eq!(run(&[("ab", "*"), ("abc", "x"), ("ac", "x")]), expected);
+        assert_eq!(run(&[("ab", "*"), ("ab", "x"), ("ab", "x")]), expected);
+    }
+
+    #[test]
+    fn the_filter_of_a_departed_member_is_replaced_once() {
+        assert_eq!(
+            run(&[("ab", "*"), ("abc", "x"), ("ab", "x")]),
+            (vec![Same, Different, Stale], 10)
+        );
+        assert_eq!(run(&[("a", "x"), ("a", "x")]), (vec![Stale, Different], 10));
+        let unseen = run(&[("ab", "*"), ("ab", "*"), ("ab", "*"), ("ab", "x"), ("ab", "x")]);
+        assert_eq!(unseen, (vec![Same, Same, Same, Stale, Different], 10));
+    }
+}

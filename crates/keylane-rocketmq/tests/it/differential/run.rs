@@ -1,0 +1,159 @@
+//! One client's run of a scenario, on its own topic and group.
+
+use std::ops::Range;
+
+use keylane_rocketmq::Outgoing;
+use keylane_source::{QueueId, Watermark};
+use serde_json::{Value, json};
+
+use super::clients::{Calls, Kind, Options, Running};
+use crate::apache;
+use crate::broker::frame::Frame;
+use crate::engine::until;
+use crate::real::{self, Real};
+
+pub(super) struct Run {
+    pub(super) kind: Kind,
+    pub(super) real: Real,
+}
+
+/// What the clients are compared by.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Observed {
+    pub(super) calls: Calls,
+    pub(super) offsets: Vec<u64>,
+}
+
+/// These numbered messages from each of two queues, and both committed at `end`.
+pub(super) fn expect(numbers: impl IntoIterator<Item = u64>, end: u64) -> Observed {
+    let bodies: Vec<String> = numbers.into_iter().map(|number| number.to_string()).collect();
+    Observed { calls: [(0, bodies.clone()), (1, bodies)].into(), offsets: vec![end; 2] }
+}
+
+/// A run for each client, Java first.
+pub(super) struct Pair(pub(super) [Run; 2]);
+
+impl Pair {
+    /// On the shared broker. `None`: skipped.
+    pub(super) fn shared() -> Option<Self> {
+        let test = "a differential test";
+        real::is_there(test).then_some(())?;
+        apache::peers().map_err(|why| apache::skip(test, &why)).ok()?;
+        Some(Self::at(&std::env::var("KEYLANE_ROCKETMQ").unwrap()))
+    }
+
+    pub(super) fn deep() -> Option<Self> {
+        real::is_deep("a differential test").then(Self::shared)?
+    }
+
+    pub(super) fn at(server: &str) -> Self {
+        Self(
+            [Kind::Java, Kind::Keylane]
+                .map(|kind| Run { kind, real: real::real_at(server.into(), 2) }),
+        )
+    }
+
+    pub(super) fn run<T: Send>(&self, scenario: impl Fn(&Run) -> T + Sync) -> [T; 2] {
+        std::thread::scope(|scope| {
+            let threads = self.0.each_ref().map(|run| {
+                let thread = std::thread::Builder::new().name(format!("{:?}", run.kind));
+                thread.spawn_scoped(scope, || scenario(run)).unwrap()
+            });
+            threads.map(|thread| thread.join().unwrap())
+        })
+    }
+
+    /// Asserts that both clients behave the same, and returns how.
+    #[track_caller]
+    pub(super) fn same(&self, scenario: impl Fn(&Run) -> Observed + Sync) -> Observed {
+        let [java, keylane] = self.run(scenario);
+        assert_eq!(java, keylane, "Java (left) and Keylane (right) differ");
+        keylane
+    }
+}
+
+impl Run {
+    pub(super) fn queues(&self) -> Vec<QueueId> {
+        self.real.client.route(&self.real.topic).unwrap().readable().to_vec()
+    }
+
+    /// Sends numbered messages to every queue. The tags `Aa` and `BB` have the same hash.
+    pub(super) fn put(&self, numbers: Range<u64>) {
+        let message = |n: u64| {
+            let tag = ["paid", "Aa", "BB"][usize::try_from(n % 3).unwrap()];
+            Outgoing::new(n.to_string())
+                .key(format!("k{n}"))
+                .tag(tag)
+                .property("amount", n.to_string())
+        };
+        self.send(&numbers.map(message).collect::<Vec<_>>());
+    }
+
+    pub(super) fn send(&self, messages: &[Outgoing]) {
+        for queue in self.queues() {
+            let first = self.real.client.send_batch(queue, messages).unwrap().offset.get();
+            until("it is readable", || equal(self.end(queue), first + messages.len() as u64));
+        }
+    }
+
+    pub(super) fn end(&self, queue: QueueId) -> u64 {
+        self.real.client.max_offset(queue).unwrap().get()
+    }
+
+    pub(super) fn admin(&self, request: Frame) {
+        let request = request.with("topic", &self.real.topic).with("group", &self.real.group);
+        assert_eq!(self.real.ask(&request).code, 0, "{request:?}");
+    }
+
+    pub(super) fn configure_group(&self, mut settings: Value) {
+        settings["groupName"] = json!(self.real.group);
+        self.admin(Frame::request(200).with_body(settings.to_string()));
+    }
+
+    pub(super) fn store_offsets(&self, offset: u64) {
+        self.configure_group(json!({}));
+        for queue in self.queues() {
+            self.real
+                .client
+                .commit(&self.real.group, queue, Watermark::new(offset).unwrap())
+                .unwrap();
+        }
+    }
+
+    pub(super) fn start(&self, options: Options) -> Running {
+        Running::start(self.kind, &self.real, options).unwrap()
+    }
+
+    fn offset(&self, queue: QueueId) -> u64 {
+        self.real.client.committed(&self.real.group, queue).unwrap().map_or(0, Watermark::get)
+    }
+
+    pub(super) fn until_caught_up(&self) {
+        for queue in self.queues() {
+            let end = self.end(queue);
+            until("the end is committed", || equal(self.offset(queue), end));
+        }
+    }
+
+    pub(super) fn finish(&self, running: Running) -> Observed {
+        self.until_caught_up();
+        self.stop(running)
+    }
+
+    pub(super) fn stop(&self, running: Running) -> Observed {
+        let calls = running.stop();
+        Observed { calls, offsets: self.queues().into_iter().map(|q| self.offset(q)).collect() }
+    }
+
+    /// Starts, catches up, then consumes these new messages.
+    pub(super) fn consume_then(&self, options: Options, numbers: Range<u64>) -> Observed {
+        let running = self.start(options);
+        self.until_caught_up();
+        self.put(numbers);
+        self.finish(running)
+    }
+}
+
+pub(super) fn equal<T: PartialEq + std::fmt::Debug>(found: T, wanted: T) -> Result<(), String> {
+    if found == wanted { Ok(()) } else { Err(format!("{found:?}, not {wanted:?}")) }
+}

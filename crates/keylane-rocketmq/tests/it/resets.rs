@@ -1,0 +1,186 @@
+//! Offsets that an operator resets, or that lie past the end of their queue.
+
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use keylane::{Consumer, OutOfRange, Outcome, listen};
+use keylane_rocketmq::RocketMqSource;
+use keylane_source::{Message, ResetCause, SeekTo, Source};
+use serde_json::json;
+
+use crate::broker::{Cluster, Put, What};
+use crate::engine::until;
+use crate::member::{Member, at, cluster, commit, config, on_broker, queue};
+
+const V4: &str = "407";
+const V5: &str = "479";
+
+fn key() -> (String, String, i32) {
+    ("g".into(), "t".into(), 0)
+}
+
+/// Keeps the first `kept` messages, and appends one for each store timestamp.
+fn rewrite(cluster: &Cluster, kept: usize, times: Range<i64>) {
+    on_broker(cluster, |a| {
+        let messages = &mut a.topics.get_mut("t").unwrap()[0].messages;
+        messages.truncate(kept);
+        messages.extend(times.map(|stored_ms| Some(Put { stored_ms, ..Put::new("x") })));
+    });
+}
+
+/// A member whose long poll waits at offset 5.
+fn waiting() -> (Cluster, Member) {
+    let cluster = cluster(1);
+    rewrite(&cluster, 0, 0..5);
+    let config = config(&cluster).hold(Duration::from_secs(60));
+    let mut member = Member::reading(config, &[queue("a", 0)]);
+    member.read(5);
+    member.until_so("it waits", |_| cluster.holds_pull("a", 0));
+    (cluster, member)
+}
+
+fn reset_under_traffic(cluster: &Cluster, to: i64) {
+    on_broker(cluster, |a| a.resets.insert(key(), to));
+    cluster.put("a", "t", 0, Put::new("x"));
+}
+
+#[test]
+fn a_reset_that_a_superseded_pull_receives_is_followed() {
+    let (cluster, mut member) = waiting();
+    member.source.pause(queue("a", 0));
+    member.source.seek(queue("a", 0), SeekTo::Position(at(1)));
+    reset_under_traffic(&cluster, 3);
+    assert!(matches!(member.reset(), ResetCause::Moved { to } if to == at(3)));
+}
+
+#[test]
+fn the_last_commit_of_a_revoked_queue_does_not_undo_a_reset() {
+    let (cluster, mut member) = waiting();
+    let mut next = Member::join(config(&cluster).client_id("a"));
+    next.assigned(1);
+    member.revoking();
+    reset_under_traffic(&cluster, 3);
+    member.reset();
+    member.source.commit(commit(queue("a", 0), 5, 1));
+    member.commit_result().1.unwrap_err();
+    assert_eq!(cluster.committed("a", "g", "t", 0), Some(3));
+}
+
+#[test]
+fn a_reset_wins_over_a_position_that_is_out_of_range() {
+    let cluster = cluster(1);
+    rewrite(&cluster, 0, 0..5);
+    let mut member = Member::join(config(&cluster));
+    member.assigned(1);
+    on_broker(&cluster, |a| a.resets.insert(key(), 3));
+    member.source.seek(queue("a", 0), SeekTo::Position(at(99)));
+    assert!(matches!(member.reset(), ResetCause::Moved { to } if to == at(3)));
+}
+
+/// A consumer on 500 messages, stored at the times 1,000 to 1,499.
+struct Run {
+    _consumer: Consumer,
+    cluster: Cluster,
+    times: Arc<Mutex<Vec<i64>>>,
+}
+
+impl Run {
+    fn start(stored: i64, version: &str, booted_ms: i64, policy: Option<OutOfRange>) -> Self {
+        let cluster = cluster(1);
+        rewrite(&cluster, 0, 1_000..1_500);
+        Self::on(cluster, stored, version, booted_ms, policy)
+    }
+
+    fn on(
+        cluster: Cluster,
+        stored: i64,
+        version: &str,
+        booted_ms: i64,
+        policy: Option<OutOfRange>,
+    ) -> Self {
+        on_broker(&cluster, |a| {
+            a.offsets.insert(key(), stored);
+            let booted = booted_ms.to_string();
+            a.runtime = Some(json!({"brokerVersion": version, "bootTimestamp": booted}));
+        });
+        let source = RocketMqSource::new(config(&cluster)).unwrap();
+        let mut builder = Consumer::builder(source).commit_interval(Duration::from_millis(20));
+        if let Some(policy) = policy {
+            builder = builder.out_of_range(policy);
+        }
+        let times = Arc::new(Mutex::new(Vec::new()));
+        let seen = Arc::clone(&times);
+        let consumer = builder.start(listen::each(move |message: &Message, _| {
+            seen.lock().unwrap().extend(message.timestamp_ms());
+            Ok(Outcome::Done)
+        }));
+        Self { _consumer: consumer.unwrap(), cluster, times }
+    }
+
+    /// Asserts which messages were delivered by the time `end` is committed.
+    #[track_caller]
+    fn delivers(&self, times: Range<i64>, end: i64) {
+        until("the end is committed", || match self.cluster.committed("a", "g", "t", 0) {
+            Some(offset) if offset == end && self.cluster.holds_pull("a", 0) => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+        let delivered = std::mem::take(&mut *self.times.lock().unwrap());
+        assert_eq!(delivered, times.collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn a_stored_offset_just_past_the_end_resumes_at_the_end() {
+    Run::start(501, V5, 0, None).delivers(0..0, 500);
+}
+
+#[test]
+fn messages_stored_since_a_broker_restart_are_not_skipped() {
+    Run::start(501, V5, 1_490, None).delivers(1_490..1_500, 500);
+}
+
+#[test]
+fn a_stored_offset_past_the_end_replays_without_evidence() {
+    Run::start(600, V5, 0, None).delivers(1_000..1_500, 500);
+    Run::start(501, V4, 0, None).delivers(1_000..1_500, 500);
+}
+
+#[test]
+fn a_queue_that_two_masters_wrote_is_replayed() {
+    let cluster = cluster(1);
+    rewrite(&cluster, 0, 1_000..1_499);
+    cluster.put("a", "t", 0, Put { stored_ms: 1_499, replica: 1, ..Put::new("x") });
+    Run::on(cluster, 501, V5, 0, None).delivers(1_000..1_500, 500);
+}
+
+#[test]
+fn a_transient_error_causes_no_replay() {
+    let cluster = cluster(1);
+    rewrite(&cluster, 0, 1_000..1_500);
+    cluster.fault("a", 28, 1, What::HangUp);
+    Run::on(cluster, 501, V5, 0, None).delivers(0..0, 500);
+}
+
+#[test]
+fn an_explicit_out_of_range_policy_wins() {
+    Run::start(501, V5, 0, Some(OutOfRange::Earliest)).delivers(1_000..1_500, 500);
+}
+
+#[test]
+fn a_truncated_queue_resumes_at_its_first_new_message() {
+    let run = Run::start(0, V4, 0, None);
+    run.delivers(1_000..1_500, 500);
+    rewrite(&run.cluster, 400, 2_000..2_010);
+    run.delivers(2_000..2_010, 410);
+}
+
+#[test]
+fn a_recreated_shorter_topic_loses_nothing() {
+    for stored in [0, 500] {
+        let run = Run::start(stored, V5, 0, None);
+        run.delivers(1_000 + stored..1_500, 500);
+        rewrite(&run.cluster, 0, 2_000..2_499);
+        run.delivers(2_000..2_499, 499);
+    }
+}
