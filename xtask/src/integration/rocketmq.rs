@@ -2,30 +2,48 @@
 
 use std::process::Command;
 
-use super::{LIMIT, tests};
+use super::{DEEP_LIMIT, LIMIT, tests};
 use crate::ci::shell::must_pass_within;
 use crate::ci::{Depth, examples};
 use crate::outcome::{Ended, say};
 use xtask::brokers::{Access, Place, RocketmqVersion, Running};
 
+/// Pulls with and without a filter, commits, locks and a rebalance.
+const PROXY_SAMPLE: [&str; 5] = [
+    "real::a_message_that_arrives",
+    "real::keys_tags",
+    "real_broker::a_commit",
+    "real_broker::a_lock",
+    "real_broker::a_revoke",
+];
+
 /// The suites that share the usual broker. Tests that kill a broker start their own.
-pub(super) fn test_at(running: &Running, place: &Place, _: Depth) -> Ended {
+pub(super) fn test_at(running: &Running, place: &Place, depth: Depth) -> Ended {
     let mut tests = rocketmq_tests(running, place)?;
-    tests.args(["conformance::real_broker", "real::", "engine::", "--test-threads=4"]);
-    must_pass_within(tests, LIMIT)?;
+    tests.args(["conformance::real_broker", "real::", "engine::", "differential::"]);
+    // Tests with their own broker take turns. The other threads wait for leases and long polls meanwhile.
+    tests.arg("--test-threads=7");
+    let (deep, limit) = match depth {
+        Depth::Short => ("0", LIMIT),
+        Depth::Deep => ("1", DEEP_LIMIT),
+    };
+    tests.env("KEYLANE_DEEP", deep);
+    must_pass_within(tests, limit)?;
     examples::run_against(running)
 }
 
-/// With TLS, keys and permissions; and behind a proxy, which came with version 5.
-pub(super) fn test_apart(place: &Place, _: Depth) -> Ended {
+/// With TLS, keys and permissions; and behind a proxy, which came with version 5. Only the deep run
+/// repeats the plain broker's suites in full.
+pub(super) fn test_apart(place: &Place, depth: Depth) -> Ended {
+    let (repeated, proxied): (_, &[&str]) = match depth {
+        Depth::Short => ("real::members_share", &PROXY_SAMPLE),
+        Depth::Deep => ("real::", &["conformance::real_broker"]),
+    };
     // A minute's wait for a lock is the same everywhere.
-    let secure = ["real::", "secure::", "--skip", "its_lock_expires", "--test-threads=4"];
+    let secure = [repeated, "secure::", "--skip", "its_lock_expires"];
     test_reached(place, Access::Secure, &secure)?;
     match place.version {
-        RocketmqVersion::Latest => {
-            let suite = ["conformance::real_broker", "--test-threads=8"];
-            test_reached(place, Access::Proxy, &suite)
-        }
+        RocketmqVersion::Latest => test_reached(place, Access::Proxy, proxied),
         RocketmqVersion::Before5 => Ok(()),
     }
 }
@@ -37,9 +55,11 @@ fn test_reached(place: &Place, access: Access, which: &[&str]) -> Ended {
     let running = place.up()?;
     say(&running.to_string());
     let tested = rocketmq_tests(&running, &place).and_then(|mut tests| {
-        tests.args(which);
+        tests.args(which).arg("--test-threads=8");
         must_pass_within(tests, LIMIT)
     });
+    // Its data is discarded, so skip its slow shutdown. If this fails, `down` stops it.
+    let _ = Command::new("kill").args(["-KILL", &running.pid.to_string()]).status();
     let stopped = place.down();
     tested?;
     stopped?;
