@@ -160,8 +160,7 @@ mod tests {
             messages_max: 32,
             bytes_max: 1,
             hold_ms: 15_000,
-            expression: "*",
-            subscription_version: 0,
+            inline: None,
         });
         for more in ["bname", "maxMsgBytes", "subscription", "expressionType"] {
             pull.fields.remove(more);

@@ -3,20 +3,20 @@
 //! replays it by default.
 //!
 //! - If this member has read a message, store timestamps decide. A recreated topic has no message as
-//!   old as that one. Consumption resumes at the first newer message.
+//!   old as that one. Consumption resumes at the first newer message. The one before it must come
+//!   from the master that this member last read from, because clocks differ.
 //! - A stored offset has no timestamp. But brokers since 5.0 delete offsets with their topic, so it
 //!   belongs to this queue unless a client wrote it back; to limit that risk, it must be within 1% of
-//!   the end. Offsets are reused after a crash or a failover, so messages stored since a restart are
-//!   delivered, and a queue that two masters wrote is replayed.
+//!   the end. Offsets are reused after a crash or a failover, so a queue that is older than the
+//!   broker's process, or that two masters wrote, is replayed.
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use keylane_source::{Position, QueueId, ResetCause, SourceEvent};
 
 use super::Member;
 use super::incoming::Incoming;
-use super::pull::reset_to;
+use super::pull::{MasterId, reset_to};
 use super::queue::{History, Turn};
 use crate::Error;
 use crate::client::Client;
@@ -109,35 +109,34 @@ impl PastEnd {
     /// `None`: there is no evidence that it is the same queue.
     fn examine(self, client: &Client, group: &str) -> Result<Option<ResetCause>, Error> {
         let Self { queue, history, asked, begin, end, .. } = self;
-        let resume_at = |resume| ResetCause::PastEnd { asked, begin, end, resume };
         // The cached route may name the previous master.
         client.route(queue.topic())?;
-        if let Some(newest_ms) = history.newest_ms {
-            return Ok(self.boundary(client, newest_ms.saturating_add(1))?.map(resume_at));
-        }
-        if end.distance_to(asked) > (begin.distance_to(end) / 100).max(1) {
-            return Ok(None);
-        }
-        let broker = client.at_queue(queue, request::runtime(), reply::runtime)?;
-        if broker.version < DELETES_OFFSETS_SINCE {
-            return Ok(None);
-        }
-        let resume = match self.boundary(client, broker.booted_ms)? {
-            Some(first_since_restart) => first_since_restart,
-            // It shrank while this member was reading, and no restart explains that.
-            None if history.was_in_range => return Ok(None),
-            None if client.committed(group, queue)? != Some(asked.into()) => return Ok(None),
-            None => end,
+        let (resume, mut masters) = match history.newest_ms {
+            Some(ms) => (self.boundary(client, ms.saturating_add(1))?, vec![history.master]),
+            None => (self.is_offset_of_this_queue(client, group)?.then_some(end), Vec::new()),
         };
-        let mut hosts = Vec::new();
-        for from in [begin, Position::new(resume.get() - 1).unwrap_or(begin)] {
+        let Some(resume) = resume else { return Ok(None) };
+        let first = masters.is_empty().then_some(begin);
+        for from in first.into_iter().chain(Position::new(resume.get() - 1)) {
             let frame = self.pull_one(client, group, from)?;
             if let Some(to) = reset_to(&frame, from) {
                 return Ok(Some(ResetCause::Moved { to }));
             }
-            hosts.extend(store_host(frame));
+            masters.push(message::decode(frame.body, 0, true).messages.last().map(MasterId::of));
         }
-        Ok(matches!(&hosts[..], [first, last] if first == last).then(|| resume_at(resume)))
+        let is_one_master = matches!(masters[..], [Some(first), Some(last)] if first == last);
+        Ok(is_one_master.then_some(ResetCause::PastEnd { asked, begin, end, resume }))
+    }
+
+    fn is_offset_of_this_queue(self, client: &Client, group: &str) -> Result<bool, Error> {
+        let Self { queue, history, asked, begin, end, .. } = self;
+        if history.was_in_range || end.distance_to(asked) > (begin.distance_to(end) / 100).max(1) {
+            return Ok(false);
+        }
+        let broker = client.at_queue(queue, request::runtime(), reply::runtime)?;
+        Ok(broker.version >= DELETES_OFFSETS_SINCE
+            && self.boundary(client, broker.booted_ms)?.is_none()
+            && client.committed(group, queue)? == Some(asked.into()))
     }
 
     /// The end of the messages stored before `time_ms`, if there are any.
@@ -153,8 +152,4 @@ impl PastEnd {
         let pull = request::Pull { group, queue, from, messages_max, bytes_max, hold_ms, inline };
         client.at_queue(queue, request::pull(pull), |frame| Ok(frame.clone()))
     }
-}
-
-fn store_host(response: Frame) -> Option<Bytes> {
-    Some(message::decode(response.body, 0, true).messages.pop()?.store_host)
 }

@@ -52,6 +52,18 @@ pub(crate) struct Found {
     pub(crate) gaps: Gaps,
     /// The rest of the response, still compressed. It replaces the next pull.
     pub(crate) rest: Option<Box<Frame>>,
+    /// Who stored the last message.
+    pub(crate) master: Option<MasterId>,
+}
+
+/// Identifies the replica that was the master when a message was stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct MasterId(u32);
+
+impl MasterId {
+    pub(crate) fn of(message: &Stored) -> Self {
+        Self(crc32fast::hash(&message.store_host))
+    }
 }
 
 /// Whether offsets that the broker passes over are believed to hold no message.
@@ -131,6 +143,7 @@ impl Reading {
             end: end(frame)?,
             gaps: if gaps == Gaps::BelieveFirst { Gaps::AskAgain } else { gaps },
             rest: None,
+            master: stored.last().map(MasterId::of),
         };
         let fallback_key = self.key.fallback(queue);
         for message in stored {

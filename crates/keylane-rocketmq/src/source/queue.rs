@@ -23,7 +23,7 @@ use keylane_source::{
     SourceEvent,
 };
 
-use super::pull::{Found, Gaps, Pulled};
+use super::pull::{Found, Gaps, MasterId, Pulled};
 use crate::Error;
 use crate::wire::Frame;
 use crate::wire::code::answer;
@@ -66,6 +66,7 @@ pub(crate) struct History {
     pub(crate) was_in_range: bool,
     /// The store timestamp of the last message given out since the last seek.
     pub(crate) newest_ms: Option<i64>,
+    pub(crate) master: Option<MasterId>,
 }
 
 #[derive(Debug)]
@@ -436,6 +437,7 @@ impl Queue {
             matches!(answer, Ok(Pulled::Found(_) | Pulled::Nothing { .. }));
         match answer {
             Ok(Pulled::Found(found)) => {
+                self.history.master = found.master;
                 reading.found(found);
                 Next::Go
             }

@@ -136,8 +136,10 @@ fn a_stored_offset_just_past_the_end_resumes_at_the_end() {
 }
 
 #[test]
-fn messages_stored_since_a_broker_restart_are_not_skipped() {
-    Run::start(501, V5, 1_490, None).delivers(1_490..1_500, 500);
+fn a_queue_that_is_older_than_the_brokers_process_is_replayed() {
+    for booted_ms in [1_490, 2_000] {
+        Run::start(501, V5, booted_ms, None).delivers(1_000..1_500, 500);
+    }
 }
 
 #[test]
@@ -173,6 +175,18 @@ fn a_truncated_queue_resumes_at_its_first_new_message() {
     run.delivers(1_000..1_500, 500);
     rewrite(&run.cluster, 400, 2_000..2_010);
     run.delivers(2_000..2_010, 410);
+}
+
+#[test]
+fn a_new_master_whose_clock_is_behind_loses_nothing() {
+    let run = Run::start(0, V5, 0, None);
+    run.delivers(1_000..1_500, 500);
+    on_broker(&run.cluster, |a| {
+        let log = &mut a.topics.get_mut("t").unwrap()[0];
+        log.messages.truncate(400);
+        log.put(Put { stored_ms: 1_400, replica: 1, ..Put::new("new") });
+    });
+    run.delivers(1_000..1_401, 401);
 }
 
 #[test]

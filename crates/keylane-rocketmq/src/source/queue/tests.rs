@@ -28,6 +28,7 @@ fn messages(range: std::ops::Range<u64>) -> Result<Pulled, Error> {
         end: EndOffset::At(at(100)),
         gaps: Gaps::AskAgain,
         rest: None,
+        master: None,
     }))
 }
 

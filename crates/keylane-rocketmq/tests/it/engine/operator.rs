@@ -64,7 +64,9 @@ fn offsets_that_the_operators_tool_resets_are_read_again() {
     stage.until_committed(&ends);
     assert_eq!(member.metrics().succeeded, sent);
     let (topic, group) = (&stage.topic[..], &stage.group[..]);
-    assert_status_is_shown(&apache, &stage);
+    if crate::real::is_deep("the check of mqadmin's status commands") {
+        assert_status_is_shown(&apache, &stage);
+    }
     apache.mqadmin(&["resetOffsetByTime", "-g", group, "-t", topic, "-s", "0", "-f", "true"]);
     until_within(Duration::from_secs(30), "everything has come again", || {
         let done = member.metrics().succeeded;
