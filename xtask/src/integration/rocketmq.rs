@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use super::{DEEP_LIMIT, LIMIT, tests};
+use crate::ci::built::Built;
 use crate::ci::shell::must_pass_within;
 use crate::ci::{Depth, examples};
 use crate::outcome::{Ended, say};
@@ -35,6 +36,12 @@ pub(super) fn test_at(running: &Running, place: &Place, depth: Depth) -> Ended {
 /// With TLS, keys and permissions; and behind a proxy, which came with version 5. Only the deep run
 /// repeats the plain broker's suites in full.
 pub(super) fn test_apart(place: &Place, depth: Depth) -> Ended {
+    if matches!((depth, place.version), (Depth::Deep, RocketmqVersion::Latest)) {
+        // The full fault matrix uses mock brokers, so one version's run is enough.
+        let mut faults = Built::test("keylane-rocketmq", "faults")?.command();
+        faults.env("KEYLANE_DEEP", "1").arg("--nocapture");
+        must_pass_within(faults, DEEP_LIMIT)?;
+    }
     let (repeated, proxied): (_, &[&str]) = match depth {
         Depth::Short => ("real::members_share", &PROXY_SAMPLE),
         Depth::Deep => ("real::", &["conformance::real_broker"]),
