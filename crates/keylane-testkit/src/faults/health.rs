@@ -65,6 +65,7 @@ impl Diagnosis {
 /// - A queue that has messages and makes no progress needs a problem that matches the [`Diagnosis`],
 ///   from its owner, or from any member if it has no owner. The time without one adds up and may not
 ///   exceed 20 s, so a problem that flaps or loses its cause fails too.
+/// - Instead of the cause, a problem may name another stalled queue whose problem has it.
 /// - A member's problem with a queue clears once the queue is revoked.
 ///
 /// Start a new check whenever a fault starts or ends.
@@ -108,7 +109,11 @@ impl HealthCheck {
             let stall = self.stalls.entry(queue).or_insert(Stall { position, ..Stall::default() });
             let problems = problems_of(queue, members);
             stall.duration += elapsed;
-            stall.is_explained = problems.iter().any(|text| self.diagnosis.matches(text));
+            let is_named =
+                |other: &&QueueId| problems.iter().any(|it| it.contains(&other.to_string()));
+            let indirect = backlog.keys().filter(is_named).flat_map(|it| problems_of(*it, members));
+            stall.is_explained =
+                problems.iter().copied().chain(indirect).any(|text| self.diagnosis.matches(text));
             if !stall.is_explained {
                 stall.unexplained += elapsed;
             }

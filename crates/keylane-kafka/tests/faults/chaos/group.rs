@@ -32,6 +32,9 @@ pub(super) struct Group {
     /// Oldest first.
     members: Vec<Process>,
     members_started: u32,
+    /// Partitions of members that left or were killed, until they are reassigned. The coordinator may
+    /// have to wait for a session timeout, and no running member can know of the stall.
+    pub(super) orphaned: Vec<QueueId>,
 }
 
 struct Process {
@@ -69,6 +72,7 @@ impl Group {
             unparsed: Vec::new(),
             members: Vec::new(),
             members_started: 0,
+            orphaned: Vec::new(),
             name,
             folder,
         };
@@ -86,13 +90,16 @@ impl Group {
     /// Alternates between one member and two.
     pub(super) fn join_or_leave(&mut self) {
         match &mut self.members[..] {
-            [oldest, _] => oldest.child.stdin = None,
+            [oldest, _] => {
+                oldest.child.stdin = None;
+                self.orphaned.extend(&oldest.health.assigned);
+            }
             _ => self.join(),
         }
     }
 
     pub(super) fn replace_oldest(&mut self) {
-        self.members.remove(0);
+        self.orphaned.extend(&self.members.remove(0).health.assigned);
         self.join();
     }
 
@@ -122,6 +129,9 @@ impl Group {
             }
         }
         self.require(self.ledger.check(&BTreeMap::new()));
+        for sample in self.samples() {
+            self.orphaned.retain(|queue| !sample.assigned.contains(queue));
+        }
         self.members.retain_mut(|member| match member.child.try_wait().unwrap() {
             None => true,
             Some(status) if status.success() && member.is_leaving() => false,

@@ -217,7 +217,7 @@ impl Run {
                     Stalls::Everywhere => true,
                     Stalls::Unobservable => false,
                 };
-                counts.then_some((queue, position))
+                (counts && !group.orphaned.contains(&queue)).then_some((queue, position))
             });
             let (backlog, samples) = (backlog.collect(), group.samples());
             if let Some(health) = &mut group.health
