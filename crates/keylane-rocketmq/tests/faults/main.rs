@@ -1,0 +1,53 @@
+//! The test kit's fault matrix and health property, with the engine on top of in-process brokers.
+//!
+//! `KEYLANE_DEEP=1` runs the whole matrix instead of a sample, and `KEYLANE_FAULT_CASES` narrows it to
+//! names that contain one of its comma-separated patterns.
+
+#![expect(clippy::unwrap_used, reason = "test helpers")]
+
+#[expect(dead_code, reason = "shared with the `it` tests, which use the rest")]
+#[path = "../it/broker.rs"]
+mod broker;
+mod fixture;
+mod wire;
+
+use keylane_testkit::faults::Fault::{Delay, Disconnect, Error, LostResponse};
+use keylane_testkit::faults::Phase::{Rebalance, Reconnect, Revoke, Start, Steady, Stop};
+use keylane_testkit::faults::Start::{Earliest, Latest, Timestamp};
+use keylane_testkit::faults::{Case, Matrix, Target};
+
+use fixture::Brokers;
+use fixture::Setup::{DeadLetters, Locks, NoLocks};
+
+#[test]
+fn faults_lose_nothing_and_show_in_health() {
+    let matrix = Matrix::new(Brokers::new, 24);
+    if std::env::var_os("KEYLANE_DEEP").is_some_and(|deep| deep == "1") {
+        let mut cases = matrix.discover(&[Locks, NoLocks, DeadLetters]);
+        cases.retain(|case| match (case.setup, &case.target) {
+            // The other setups cover the requests that the sink does not send.
+            (DeadLetters, Target::Next(request) | Target::Every(request)) => {
+                request.starts_with("Send") || request == "Route"
+            }
+            _ => true,
+        });
+        return matrix.run(&cases);
+    }
+    let next = |request: &str| Target::Next(request.to_owned());
+    let every = |request: &str| Target::Every(request.to_owned());
+    matrix.run(&[
+        Case::new(Locks, Start(Earliest), Target::Cluster, Disconnect),
+        Case::new(Locks, Start(Earliest), every("QueryOffset"), Error),
+        Case::new(Locks, Start(Latest), next("MaxOffset"), Disconnect),
+        Case::new(Locks, Start(Latest), next("UpdateOffset"), LostResponse),
+        Case::new(NoLocks, Start(Timestamp), next("SearchOffset"), Delay),
+        Case::new(Locks, Steady, Target::Broker, Delay),
+        Case::new(Locks, Steady, every("Pull"), Error),
+        Case::new(NoLocks, Steady, every("UpdateOffset"), Error),
+        Case::new(DeadLetters, Steady, next("Send"), Error),
+        Case::new(Locks, Reconnect, next("Heartbeat"), Disconnect),
+        Case::new(Locks, Rebalance, next("Lock"), LostResponse),
+        Case::new(Locks, Revoke, next("Unlock"), Disconnect),
+        Case::new(Locks, Stop, Target::Cluster, Delay),
+    ]);
+}
