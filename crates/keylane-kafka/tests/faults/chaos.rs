@@ -34,6 +34,8 @@ enum Fault {
     Restart(i32, u64, Meanwhile),
     /// The same with SIGKILL.
     Kill(i32, u64, Meanwhile),
+    /// A restart whose shutdown meets no traffic, so no error tells producers that the node is gone.
+    RestartWhileIdle(i32),
     /// SIGSTOP for a number of seconds.
     Freeze(i32, u64, Meanwhile),
     /// SIGSTOP for all nodes, for longer than a stall may go unreported.
@@ -62,11 +64,16 @@ enum Meanwhile {
 fn groups_survive_a_rolling_restart_and_a_coordinator_move() {
     let Some(_cluster) = cluster::reserve() else { return };
     let mut run = Run::start(&SETUPS[..3], Duration::from_secs(90));
-    let coordinator = CLUSTER.leader(OFFSETS_TOPIC, 0);
+    apply(&mut run, Fault::MoveCoordinators(Meanwhile::Consume));
+    let first = CLUSTER.leader(OFFSETS_TOPIC, 0);
+    apply(&mut run, Fault::RestartWhileIdle(first));
+    apply(&mut run, Fault::MoveCoordinators(Meanwhile::Consume));
+    let second = CLUSTER.leader(OFFSETS_TOPIC, 0);
     // Long enough for offset lookups at the old coordinator to time out.
-    apply(&mut run, Fault::Restart(coordinator, 15, Meanwhile::Rebalance));
-    apply(&mut run, Fault::Restart(coordinator % 3 + 1, 0, Meanwhile::NewGroup));
-    apply(&mut run, Fault::Restart((coordinator + 1) % 3 + 1, 0, Meanwhile::Rebalance));
+    apply(&mut run, Fault::Restart(second, 15, Meanwhile::Rebalance));
+    for node in NODES.into_iter().filter(|node| ![first, second].contains(node)) {
+        apply(&mut run, Fault::Restart(node, 0, Meanwhile::NewGroup));
+    }
     apply(&mut run, Fault::MoveCoordinators(Meanwhile::Rebalance));
     run.finish();
 }
@@ -100,7 +107,8 @@ fn draw(prng: &mut Prng) -> Fault {
         18..42 => Fault::Freeze(node, 2 + prng.below(12), meanwhile),
         42..45 => Fault::Outage,
         45..68 => Fault::MoveCoordinators(meanwhile),
-        68..88 => Fault::MoveLeaders(meanwhile),
+        68..85 => Fault::MoveLeaders(meanwhile),
+        85..88 => Fault::RestartWhileIdle(node),
         88..94 => Fault::KillMembers,
         _ => Fault::FreezeMembers,
     }
@@ -117,6 +125,12 @@ fn apply(run: &mut Run, fault: Fault) {
             run.wait_for_exit(cluster::control("down", node));
             act(run, meanwhile);
             run.continue_for(Duration::from_secs(seconds));
+            run.wait_for_exit(cluster::control("up", node));
+        }
+        Fault::RestartWhileIdle(node) => {
+            // Lets the last transactions finish.
+            std::thread::sleep(Duration::from_secs(2));
+            assert!(cluster::control("down", node).wait().unwrap().success());
             run.wait_for_exit(cluster::control("up", node));
         }
         Fault::Freeze(node, seconds, meanwhile) => {
