@@ -24,10 +24,21 @@ impl Filter {
             Self::Expression(text) if tags(text).next().is_none() => format!(
                 "subscribe: {text:?} for topic {topic:?} is neither \"*\" nor tags as in \"a || b\""
             ),
-            Self::Expression(text) if tags(text).any(looks_like_sql) => format!(
-                "subscribe: {text:?} for topic {topic:?} looks like SQL92; use \
+            Self::Expression(text)
+                if tags(text).any(|tag| looks_like_sql(tag) && !is_label(tag)) =>
+            {
+                format!(
+                    "subscribe: {text:?} for topic {topic:?} looks like SQL92; use \
                  Config::subscribe_sql, or Config::subscribe_tags if it is a tag"
-            ),
+                )
+            }
+            Self::Expression(text) if tags(text).any(looks_like_sql) => {
+                log::warn!(
+                    "subscribe: {text:?} for topic {topic:?} is matched as a tag; if it is SQL92, \
+                     use Config::subscribe_sql, or every message is skipped"
+                );
+                return Ok(());
+            }
             Self::Tags(list) if list.is_empty() || !list.iter().all(is_one_tag) => format!(
                 "subscribe_tags: {list:?} for topic {topic:?}: at least one tag is required, and \
                  none may be empty or \"*\", contain \"||\", or start or end with a space"
@@ -89,6 +100,11 @@ fn without_spacing(sql: &str) -> impl Iterator<Item = char> {
     })
 }
 
+/// Whether a tag has the form `v=2`, which is valid SQL but also a plausible tag.
+fn is_label(tag: &str) -> bool {
+    !tag.contains(|c: char| c.is_whitespace() || "<>!'\"()".contains(c))
+}
+
 /// Whether a tag has the shape of a SQL92 predicate. As a tag it would match nothing, and the group
 /// would commit past every message.
 fn looks_like_sql(tag: &str) -> bool {
@@ -138,6 +154,7 @@ mod tests {
     #[test]
     fn literal_tags_may_look_like_sql() {
         let tags = |list: &[&str]| Filter::Tags(list.iter().map(|&tag| tag.into()).collect());
+        assert_eq!(Filter::Expression("v=2 || b".to_owned()).validate("t"), Ok(()));
         assert_eq!(tags(&["v=2", "b"]).validate("t"), Ok(()));
         assert_eq!(tags(&["v=2", "b"]).subscription("t", 7).tags_set, ["v=2", "b"]);
         for bad in [&[][..], &[""], &["*"], &["a||b"], &[" a"]] {

@@ -22,7 +22,8 @@ const PROXY_SAMPLE: [&str; 5] = [
 pub(super) fn test_at(running: &Running, place: &Place, depth: Depth) -> Ended {
     let mut tests = rocketmq_tests(running, place)?;
     tests.args(["conformance::real_broker", "real::", "engine::", "differential::"]);
-    // Tests with their own broker take turns. The other threads wait for leases and long polls meanwhile.
+    // Tests with their own broker take turns. The other threads wait for leases and long polls
+    // meanwhile.
     tests.arg("--test-threads=7");
     let (deep, limit) = match depth {
         Depth::Short => ("0", LIMIT),

@@ -42,7 +42,10 @@ fn rebalance_during_call(stage: &Stage, source: KafkaSourceBuilder, call: Durati
 fn a_rebalance_waits_for_calls_as_long_as_the_revoke_timeout() {
     let Some(stage) = Stage::new("long-call", 1, &[]) else { return };
     let events = rebalance_during_call(&stage, stage.broker.source(), Duration::from_secs(12));
-    let committed = |event: &Event| matches!(event, Event::Revoked { committed: Some(at), .. } if at.get() == 1);
+    let committed = |event: &Event| match event {
+        Event::Revoked { committed: Some(at), .. } => at.get() == 1,
+        _ => false,
+    };
     assert!(events.iter().any(committed), "{events:?}");
 }
 

@@ -90,7 +90,7 @@ impl Tracker {
     /// Notes a message that is about to go to this outbox; returns its bit in the
     /// [`page`](Self::page). `offset` must not be below [`position`](Self::position).
     #[inline(always)]
-pub(crate) fn register(&mut self, offset: Offset, outbox: usize, now: Instant) -> u16 {
+    pub(crate) fn register(&mut self, offset: Offset, outbox: usize, now: Instant) -> u16 {
         assert!(Position::from(offset) >= self.position, "{offset} was registered before");
         let seq = self.next;
         let continues = self.stretches.back().is_some_and(|last| {

@@ -57,7 +57,7 @@ impl Keys {
     }
 
     #[inline(always)]
-fn by_key(&mut self, message: &Message, key: Option<&Bytes>, route: Route) -> Target {
+    fn by_key(&mut self, message: &Message, key: Option<&Bytes>, route: Route) -> Target {
         let (outbox, route) = match (key, self.no_key) {
             (Some(key), _) if !key.is_empty() => (self.shard(key), route),
             // An empty key is a key; which lane it takes does not depend on the policy.
@@ -81,7 +81,7 @@ fn by_key(&mut self, message: &Message, key: Option<&Bytes>, route: Route) -> Ta
 
     /// Any hash value gives a shard, and the same one each time.
     #[inline(always)]
-fn shard(&self, key: &[u8]) -> usize {
+    fn shard(&self, key: &[u8]) -> usize {
         match &self.hash {
             // The upper half of the hash as a fraction of one, times the shards: as even as what a
             // division leaves, and not waited for as long.
