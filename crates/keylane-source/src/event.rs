@@ -201,19 +201,6 @@ pub enum ResetCause {
         /// The offset that the next message will get.
         end: Position,
     },
-    /// The position is past the end, and the source has evidence that the queue was not recreated. The
-    /// engine treats it as [`OutOfRange`](Self::OutOfRange) if the user has chosen a policy for that,
-    /// and otherwise as [`Truncated`](Self::Truncated) at `resume`.
-    PastEnd {
-        /// The requested position.
-        asked: Position,
-        /// The first offset that the broker has.
-        begin: Position,
-        /// The offset that the next message will get.
-        end: Position,
-        /// Everything below is unchanged. At most `end`.
-        resume: Position,
-    },
     /// Somebody moved the group's offset; reading goes on there.
     Moved {
         /// Where to.
@@ -229,5 +216,18 @@ pub enum ResetCause {
     Recreated {
         /// The first offset of the new one.
         begin: Offset,
+    },
+    /// The position is past the end, and the source has evidence that the queue was not recreated. The
+    /// engine treats it as [`OutOfRange`](Self::OutOfRange) if the user has chosen a policy for that,
+    /// and otherwise as [`Truncated`](Self::Truncated) at `resume`.
+    PastEnd {
+        /// The requested position.
+        asked: Position,
+        /// The first offset that the broker has.
+        begin: Position,
+        /// The offset that the next message will get.
+        end: Position,
+        /// Everything below is unchanged. At most `end`.
+        resume: Position,
     },
 }

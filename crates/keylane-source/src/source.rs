@@ -72,7 +72,12 @@ pub trait Source: Send {
     /// group before it answers. A queue that was added later begins at its first message, also if
     /// it was added while no member ran. [`Committed::Failed`](crate::Committed::Failed): not settled
     /// yet, the engine asks again.
-    fn settle_start(&mut self, queue: QueueId, start: SeekTo);
+    ///
+    /// The default only repeats the lookup. A new group can then start only at the first message: with
+    /// another start position the queue is not read, and the engine reports a failed lookup.
+    fn settle_start(&mut self, queue: QueueId, _start: SeekTo) {
+        self.look_up_committed(queue);
+    }
 
     /// The state of the source as a whole. The engine asks after each [`poll`](Self::poll), so a
     /// source keeps it up to date there; it must not wait. Default: [`SourceStatus::Working`].
