@@ -33,7 +33,7 @@ fn sql_is_not_taken_for_a_tag() {
         "a<>-1",
         "a = b",
         "region='eu'",
-        "urgent=TRUE",
+        "urgent = TRUE",
         "a is not null",
         "TAGS in('a','b')",
         "a BETWEEN 1 AND 3",
@@ -43,7 +43,8 @@ fn sql_is_not_taken_for_a_tag() {
         let error = source(sql).expect_err(sql);
         assert!(error.is_configuration() && error.to_string().contains("subscribe_sql"), "{error}");
     }
-    for tags in ["a || b", "sign in", "cash and carry", "new->paid", "1->2", "region=eu", "已支付"]
+    for tags in
+        ["a || b", "sign in", "cash and carry", "new->paid", "1->2", "region=eu", "v=2", "已支付"]
     {
         source(tags).expect(tags);
     }

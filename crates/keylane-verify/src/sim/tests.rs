@@ -15,9 +15,10 @@ fn the_corpus_breaks_nothing() {
     assert_nothing_broken(corpus().into_iter());
 }
 
+/// The CI stage `sim` runs thousands, in an optimized build.
 #[test]
-fn a_hundred_seeds_break_nothing() {
-    assert_nothing_broken(0..100);
+fn ten_seeds_break_nothing() {
+    assert_nothing_broken(0..10);
 }
 
 #[test]
