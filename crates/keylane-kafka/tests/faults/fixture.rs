@@ -176,7 +176,8 @@ impl Fixture for Brokers {
 /// the operation that is stuck, so that is accepted in place of the root cause.
 fn symptoms(request: &str, fault: Fault) -> &'static [&'static str] {
     match (request, fault) {
-        ("FindCoordinator" | "JoinGroup" | "SyncGroup", _) => &[JOIN],
+        ("FindCoordinator", _) => &[JOIN, "waiting for coordinator"],
+        ("JoinGroup" | "SyncGroup", _) => &[JOIN],
         ("Heartbeat" | "ConsumerGroupHeartbeat", _) => &[JOIN, "unknown member"],
         ("Fetch" | "OffsetForLeaderEpoch", Fault::Error) => &["fetch from broker"],
         ("Produce" | "InitProducerId", _) => &["dead-letter sink"],
