@@ -39,9 +39,14 @@ impl KafkaSource {
             return self.told.push_back(SourceEvent::QueueError { queue, error });
         }
         log::debug!("kafka: {queue} at {position}: {}", trouble.text);
+        let truncation = truncated_to(&trouble.text).filter(|to| *to < position);
+        if truncation.is_some_and(|to| state.leader_epochs.needs_revalidation(position, to)) {
+            state.halt = Some(Halt::Backoff); // The seek that ends it validates the position again.
+            return;
+        }
         state.leader_epochs.clear();
         let is_current = trouble.offset == position.to_i64();
-        let suspected = match truncated_to(&trouble.text).filter(|to| *to < position) {
+        let suspected = match truncation {
             Some(to) if state.read.is_some() => {
                 return self.report_reset(queue, ResetCause::Truncated { to });
             }
