@@ -5,7 +5,7 @@ use crate::integration;
 use crate::outcome::Ended;
 use xtask::brokers::{Broker, Place, RocketmqVersion};
 
-/// In the short form without TLS where OpenSSL would have to be compiled for it, and with fewer kills.
+/// In the short form without TLS, and with fewer kills.
 pub(super) fn kafka(depth: Depth) -> Ended<Done> {
     against(Place::usual(Broker::Kafka), depth)
 }

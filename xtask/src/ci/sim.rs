@@ -6,8 +6,8 @@ use super::{Depth, Done};
 use crate::outcome::Ended;
 use crate::sim::{SimFlags, run as simulate};
 
-/// How many seeds the short form runs: half a minute of a core.
-const SEEDS: u64 = 3_000;
+/// How many seeds the short form runs: under a minute of a core.
+const SEEDS: u64 = 1_000;
 
 pub(super) fn run(depth: Depth) -> Ended<Done> {
     simulate(&SimFlags { corpus: true, ..SimFlags::default() })?;

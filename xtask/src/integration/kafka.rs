@@ -51,7 +51,7 @@ pub(super) fn test_apart(depth: Depth) -> Ended {
 
 fn test_tls(running: &Running, depth: Depth) -> Ended {
     let (Some(at), Some(features)) = (&running.tls, tls_features(depth)) else {
-        say("skipped: TLS; this system has no development files of OpenSSL");
+        say("skipped: TLS and authentication, which run with --deep");
         return Ok(());
     };
     let of_package = ["test", "-p", "keylane-kafka", "--test", "it", "--features", features];
@@ -68,16 +68,14 @@ fn test_tls(running: &Running, depth: Depth) -> Ended {
     must_pass_within(tests, LIMIT)
 }
 
-/// The features that TLS and logins are built with here; none where they are not to be built: to
-/// compile OpenSSL takes as long as all the rest, and to compile Kerberos half of that.
+/// The features for TLS and authentication. The short form has none: they compile librdkafka again.
 fn tls_features(depth: Depth) -> Option<&'static str> {
     let found = Command::new("pkg-config").args(["--exists", "openssl"]).status();
     let found = found.is_ok_and(|status| status.success());
     match (found || std::env::var_os("OPENSSL_DIR").is_some(), depth) {
-        (true, Depth::Short) => Some("tls"),
         (true, Depth::Deep) => Some("oidc-vendored,kerberos-vendored"),
         (false, Depth::Deep) => Some("tls-vendored,oidc-vendored,kerberos-vendored"),
-        (false, Depth::Short) => None,
+        (_, Depth::Short) => None,
     }
 }
 
