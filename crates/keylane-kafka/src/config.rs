@@ -10,7 +10,7 @@ use rdkafka::ClientConfig;
 use crate::producer::KafkaProducerBuilder;
 use crate::properties::{Properties, check_no_nul};
 use crate::token::Tokens;
-use crate::{Error, KafkaSource, TokenResult};
+use crate::{ClientProperties, Error, KafkaSource, TokenResult};
 
 /// Properties of a consumer that are not the user's to set, and why.
 pub(crate) const OWNED: &[(&str, &str)] = &[
@@ -177,6 +177,19 @@ impl KafkaSourceBuilder {
     pub fn set(mut self, property: impl Into<String>, value: impl Into<String>) -> Self {
         self.properties.set(property.into(), value.into());
         self
+    }
+
+    /// Sets the consumer properties of a `client.properties` file; a later [`set`](Self::set) overrides
+    /// them. The file's servers and group are used only if the builder's argument was empty.
+    #[must_use]
+    pub fn properties(mut self, file: &ClientProperties) -> Self {
+        if self.servers.is_empty() {
+            self.servers.extend(file.servers());
+        }
+        if self.group.is_empty() {
+            self.group.extend(file.group());
+        }
+        file.consumer().fold(self, |builder, (name, value)| builder.set(name, value))
     }
 
     /// Logs in with the mechanism OAUTHBEARER and the tokens that this function gets, which is called

@@ -6,7 +6,7 @@ use rdkafka::ClientConfig;
 use rdkafka::config::NativeClientConfig;
 
 use crate::config::{FIXED, OWNED};
-use crate::{Error, KafkaProducer, KafkaSource, producer};
+use crate::{ClientProperties, Error, KafkaProducer, KafkaSource, producer};
 
 const SERVERS: &str = "127.0.0.1:1";
 const GROUP: &str = "fuzz";
@@ -20,6 +20,9 @@ const GROUP: &str = "fuzz";
 /// else than was set, than is fixed, or than the source believes.
 pub fn properties(bytes: &[u8]) {
     let Ok(text) = str::from_utf8(bytes) else { return };
+    if let Err(error) = ClientProperties::parse(text) {
+        assert!(error.to_string().starts_with("line "), "{error}");
+    }
     // A plugin is a library that librdkafka would load.
     let lines = text.lines().filter(|line| !line.contains("plugin"));
     let set: BTreeMap<_, _> = lines.filter_map(|line| line.split_once('=')).collect();

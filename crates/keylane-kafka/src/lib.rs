@@ -5,6 +5,7 @@
 //! | [`KafkaSource`] | consumes as a member of a group, with the classic protocol or KIP-848 |
 //! | [`KafkaDeadLetters`] | writes dead letters to a topic |
 //! | [`KafkaProducer`] | writes messages, and chooses the same partition for a key as the Java client |
+//! | [`ClientProperties`] | reads a `client.properties` file |
 //!
 //! ```no_run
 //! use keylane_kafka::KafkaSource;
@@ -61,5 +62,6 @@ pub use config::KafkaSourceBuilder;
 pub use dead_letter::KafkaDeadLetters;
 pub use error::Error;
 pub use producer::{KafkaProducer, KafkaProducerBuilder, Record};
+pub use properties::ClientProperties;
 pub use source::KafkaSource;
 pub use token::{OauthToken, TokenResult};

@@ -19,7 +19,7 @@ use rdkafka::{ClientConfig, Message as _};
 use crate::Error;
 use crate::config::check_servers;
 use crate::native::{self, Code};
-use crate::properties::{Properties, check_no_nul, config_error};
+use crate::properties::{ClientProperties, Properties, check_no_nul, config_error};
 use crate::token::{OauthToken, TokenResult, Tokens};
 use crate::transactions::{Failure, STEP_TIMEOUT, Step};
 
@@ -74,6 +74,16 @@ impl KafkaProducerBuilder {
     pub fn set(mut self, property: impl Into<String>, value: impl Into<String>) -> Self {
         self.properties.set(property.into(), value.into());
         self
+    }
+
+    /// Sets the producer properties of a `client.properties` file; a later [`set`](Self::set) overrides
+    /// them. The file's servers are used only if the builder's argument was empty.
+    #[must_use]
+    pub fn properties(mut self, file: &ClientProperties) -> Self {
+        if self.servers.is_empty() {
+            self.servers.extend(file.servers());
+        }
+        file.producer().fold(self, |builder, (name, value)| builder.set(name, value))
     }
 
     /// Checks everything and creates the client.

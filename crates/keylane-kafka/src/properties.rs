@@ -13,8 +13,10 @@ use rdkafka::ClientConfig;
 use crate::Error;
 use crate::token::Tokens;
 
+mod file;
 mod redaction;
 
+pub use file::ClientProperties;
 pub(crate) use redaction::config_error;
 use redaction::{is_printable, shown};
 

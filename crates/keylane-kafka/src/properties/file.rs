@@ -1,0 +1,105 @@
+//! Reads a `client.properties` file. Errors name lines and properties, never values.
+
+use std::path::Path;
+
+use super::Properties;
+use crate::Error;
+
+mod jaas;
+mod syntax;
+mod translate;
+
+/// Name prefixes that apply to one kind of client. librdkafka warns if the other kind gets them.
+const CONSUMER_ONLY: &str = "check.crcs coordinator. fetch. group. heartbeat. isolation. \
+    max.partition.fetch. max.poll. partition.assignment. queued. session.";
+const PRODUCER_ONLY: &str = "acks batch. compression. delivery. enable.idempotence linger. \
+    message.send. message.timeout. partitioner queue.buffering. request. retries sticky. \
+    transaction.";
+
+/// The settings of a `client.properties` file, written for the Java client or for librdkafka.
+///
+/// `sasl.jaas.config` (PLAIN and SCRAM) and PEM stores are translated. Serializers, schema registry
+/// settings, Java-only tuning and the properties that Keylane manages are [ignored](Self::ignored).
+///
+/// ```no_run
+/// use keylane_kafka::{ClientProperties, KafkaProducer, KafkaSource};
+///
+/// let file = ClientProperties::read("client.properties")?;
+/// let servers = file.servers().unwrap_or("localhost:9092");
+/// let source = KafkaSource::builder(servers, "billing").properties(&file).subscribe(["orders"]);
+/// let producer = KafkaProducer::builder(servers).properties(&file).build()?;
+/// # Ok::<(), keylane_kafka::Error>(())
+/// ```
+#[derive(Debug, Clone, Default)]
+pub struct ClientProperties {
+    servers: Option<String>,
+    group: Option<String>,
+    settings: Properties,
+    ignored: Vec<String>,
+}
+
+impl ClientProperties {
+    /// Reads a file in UTF-8, ISO 8859-1, or UTF-16 with a byte order mark.
+    ///
+    /// # Errors
+    ///
+    /// The file is unreadable, or [`parse`](Self::parse) fails.
+    pub fn read(path: impl AsRef<Path>) -> Result<Self, Error> {
+        let path = path.as_ref();
+        let bytes = std::fs::read(path).map_err(|error| Error::new(error.to_string()));
+        let parsed = bytes.and_then(|bytes| Self::parse(&syntax::decode(&bytes)?));
+        parsed.map_err(|error| Error::new(format!("{}: {error}", path.display())))
+    }
+
+    /// Parses Java's properties syntax, and logs one line that names the ignored properties.
+    ///
+    /// # Errors
+    ///
+    /// A line is malformed, a property is unknown, a placeholder is not filled in, or a security
+    /// setting cannot be honoured. The error has the line number and never the value.
+    pub fn parse(text: &str) -> Result<Self, Error> {
+        let parsed = translate::translate(&syntax::entries(text)?)?;
+        if !parsed.ignored.is_empty() {
+            let names = parsed.ignored.join(", ");
+            log::warn!("ignored Kafka properties that are Java-only or set by Keylane: {names}");
+        }
+        Ok(parsed)
+    }
+
+    /// The value of `bootstrap.servers`.
+    pub fn servers(&self) -> Option<&str> {
+        self.servers.as_deref()
+    }
+
+    /// The value of `group.id`.
+    pub fn group(&self) -> Option<&str> {
+        self.group.as_deref()
+    }
+
+    /// The names of the properties that have no effect.
+    pub fn ignored(&self) -> impl Iterator<Item = &str> {
+        self.ignored.iter().map(String::as_str)
+    }
+
+    /// The librdkafka properties for a consumer, including secrets, without servers and group.
+    pub fn consumer(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.without(PRODUCER_ONLY)
+    }
+
+    /// The librdkafka properties for a producer, including secrets, without servers.
+    pub fn producer(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.without(CONSUMER_ONLY)
+    }
+
+    fn without(&self, prefixes: &'static str) -> impl Iterator<Item = (&str, &str)> {
+        let all = self.settings.set.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        all.filter(move |(name, _)| !has_prefix(name, prefixes))
+    }
+}
+
+fn has_prefix(name: &str, prefixes: &str) -> bool {
+    prefixes.split(' ').any(|prefix| name.starts_with(prefix))
+}
+
+#[cfg(test)]
+mod tests;

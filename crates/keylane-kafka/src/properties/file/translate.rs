@@ -1,0 +1,169 @@
+//! Maps the Java client's properties to librdkafka's.
+//!
+//! Only listed properties are ignored. Any other unknown name is an error, so a misspelt or unsupported
+//! security setting cannot weaken a connection.
+
+use rdkafka::ClientConfig;
+use rdkafka::error::KafkaError;
+use rdkafka::types::RDKafkaConfRes::RD_KAFKA_CONF_UNKNOWN;
+
+use super::syntax::Entry;
+use super::{ClientProperties, has_prefix, jaas};
+use crate::properties::property;
+use crate::{Error, config, producer};
+
+/// Name prefixes of serializers, schema registries, and tuning that librdkafka lacks.
+const JAVA_ONLY: &str = "key.serializer key.deserializer value.serializer value.deserializer \
+    key.converter value.converter key.subject. value.subject. default.key.serde \
+    default.value.serde schema. basic.auth. bearer.auth. apicurio. auto.register.schemas \
+    normalize.schemas use.latest. latest.compatibility. specific. avro. json. spring.json. \
+    buffer.memory default.api.timeout.ms exclude.internal.topics interceptor.classes max.block.ms \
+    max.poll.records max.request.size metadata.max.idle.ms metric.reporters metrics. \
+    receive.buffer.bytes send.buffer.bytes socket.connection.setup.timeout.max.ms";
+
+pub(super) fn translate(entries: &[Entry]) -> Result<ClientProperties, Error> {
+    let mut translation = Translation { entries, result: ClientProperties::default() };
+    for entry in entries {
+        translation.add(&entry.name, &entry.value).map_err(|reason| entry.error(&reason))?;
+    }
+    Ok(translation.result)
+}
+
+struct Translation<'a> {
+    entries: &'a [Entry],
+    result: ClientProperties,
+}
+
+impl Translation<'_> {
+    fn add(&mut self, name: &str, value: &str) -> Result<(), String> {
+        let is_owned = config::OWNED.iter().chain(producer::OWNED).any(|(owned, _)| *owned == name);
+        let if_set = |value: String| Some(value).filter(|value| !value.is_empty());
+        match name {
+            "bootstrap.servers" | "metadata.broker.list" => {
+                let servers: Vec<_> = filled_in(value)?.split(',').map(str::trim).collect();
+                if value.contains(['"', '\'', '#', '=']) {
+                    return Err("expected host:port[,host:port...] and nothing else".to_owned());
+                }
+                self.result.servers = if_set(servers.join(","));
+            }
+            "group.id" => self.result.group = if_set(filled_in(value)?.to_owned()),
+            _ if is_owned || has_prefix(name, JAVA_ONLY) => self.result.ignored.push(name.into()),
+            "sasl.jaas.config" => self.add_login(&jaas::parse(filled_in(value)?)?)?,
+            "fetch.max.wait.ms" => self.set("fetch.wait.max.ms", value)?,
+            "partition.assignment.strategy" => self.set(name, &assignors(value))?,
+            _ if name.starts_with("ssl.") => self.add_tls(name, value)?,
+            _ => self.set(name, value)?,
+        }
+        Ok(())
+    }
+
+    fn add_login(&mut self, login: &jaas::Login) -> Result<(), String> {
+        match (login.is_scram, self.uppercase("sasl.mechanisms").as_deref()) {
+            (false, None) => self.set("sasl.mechanism", "PLAIN")?,
+            (false, Some("PLAIN")) | (true, Some("SCRAM-SHA-256" | "SCRAM-SHA-512")) => {}
+            (false, _) => return Err("its module needs sasl.mechanism=PLAIN".to_owned()),
+            (true, _) => {
+                return Err("its module needs sasl.mechanism=SCRAM-SHA-256 or -512".to_owned());
+            }
+        }
+        self.set("sasl.username", &login.username)?;
+        self.set("sasl.password", &login.password)
+    }
+
+    fn add_tls(&mut self, name: &str, value: &str) -> Result<(), String> {
+        match name {
+            "ssl.endpoint.identification.algorithm" if value.is_empty() => self.set(name, "none"),
+            "ssl.truststore.certificates" => self.set("ssl.ca.pem", &pem_lines(value)),
+            "ssl.keystore.certificate.chain" => self.set("ssl.certificate.pem", &pem_lines(value)),
+            "ssl.keystore.key" => self.set("ssl.key.pem", &pem_lines(value)),
+            "ssl.truststore.location" => match &*self.store_type("ssl.truststore.type", value) {
+                "PEM" => self.set("ssl.ca.location", value),
+                _ => Err("only PEM trust stores are supported: export the certificates with \
+                          `keytool -list -rfc` and set ssl.ca.location instead"
+                    .to_owned()),
+            },
+            "ssl.keystore.location" => match &*self.store_type("ssl.keystore.type", value) {
+                "PEM" => {
+                    self.set("ssl.certificate.location", value)?;
+                    self.set("ssl.key.location", value)
+                }
+                "JKS" => Err("only PKCS12 and PEM key stores are supported: convert it with \
+                              `keytool -importkeystore -deststoretype PKCS12`"
+                    .to_owned()),
+                _ => self.set(name, value),
+            },
+            // These describe a store, which is accepted or rejected by its location.
+            "ssl.truststore.type" | "ssl.keystore.type"
+                if ["PEM", "PKCS12", "JKS"].contains(&&*value.to_ascii_uppercase()) =>
+            {
+                Ok(())
+            }
+            "ssl.truststore.password" if self.uppercase("ssl.truststore.location").is_some() => {
+                Ok(())
+            }
+            // OpenSSL negotiates the version, so a file that excludes TLS 1.2 cannot be honoured.
+            "ssl.protocol" | "ssl.enabled.protocols"
+                if value == "TLS" || value.contains("TLSv1.2") =>
+            {
+                self.result.ignored.push(name.to_owned());
+                Ok(())
+            }
+            _ => self.set(name, value),
+        }
+    }
+
+    /// The declared type, or else the file's extension.
+    fn store_type(&self, declared_by: &str, path: &str) -> String {
+        let extension = || path.rsplit('.').next().unwrap_or_default().to_ascii_uppercase();
+        self.uppercase(declared_by).unwrap_or_else(extension)
+    }
+
+    fn uppercase(&self, name: &str) -> Option<String> {
+        let entry = self.entries.iter().find(|entry| property(&entry.name) == name)?;
+        Some(entry.value.to_ascii_uppercase())
+    }
+
+    fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
+        let probe = ClientConfig::new().set(name, "").create_native_config();
+        if let Err(KafkaError::ClientConfig(RD_KAFKA_CONF_UNKNOWN, ..)) = probe {
+            let is_security = has_prefix(name, "sasl. security. ssl.");
+            let kind = if is_security { "security setting" } else { "property" };
+            return Err(format!("librdkafka has no such {kind}"));
+        }
+        if self.result.settings.get(name).is_some_and(|earlier| earlier != value) {
+            return Err(format!("an earlier line gives {name} a different value"));
+        }
+        self.result.settings.set(name.to_owned(), filled_in(value)?.to_owned());
+        Ok(())
+    }
+}
+
+/// Rejects a template's placeholder, and a reference to one of Java's config providers.
+fn filled_in(value: &str) -> Result<&str, &'static str> {
+    let is_enclosed = |(open, close)| value.starts_with(open) && value.ends_with(close);
+    if [("{{", "}}"), ("${", "}")].into_iter().any(is_enclosed) {
+        return Err("replace the placeholder with its value");
+    }
+    Ok(value)
+}
+
+fn assignors(classes: &str) -> String {
+    let names = classes.split(',').map(|class| {
+        match class.trim().trim_start_matches("org.apache.kafka.clients.consumer.") {
+            "RangeAssignor" => "range",
+            "RoundRobinAssignor" => "roundrobin",
+            "CooperativeStickyAssignor" => "cooperative-sticky",
+            other => other,
+        }
+    });
+    names.collect::<Vec<_>>().join(",")
+}
+
+/// Restores the line breaks that OpenSSL needs and continuation lines remove.
+fn pem_lines(text: &str) -> String {
+    let lines = text.split("-----").enumerate().map(|(index, part)| match index % 2 {
+        0 => part.split_whitespace().flat_map(|line| [line, "\n"]).collect(),
+        _ => format!("-----{part}-----\n"),
+    });
+    lines.collect()
+}
