@@ -22,6 +22,7 @@ mod again;
 mod flags;
 mod page;
 mod plot;
+mod shape;
 #[cfg(feature = "kafka")]
 mod topic;
 

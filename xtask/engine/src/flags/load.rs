@@ -32,7 +32,7 @@ pub(crate) struct LoadFlags {
     /// A CSV file with a header, plain or gzip; each row is a message [default: the flights that
     /// left New York in 2013]
     #[arg(long, value_name = "FILE", requires_all = ["key", "queue"])]
-    #[arg(conflicts_with_all = ["queues", "keys", "skew", "hot_key", "payload"])]
+    #[arg(conflicts_with_all = ["queues", "keys", "skew", "hot_key", "payload", "shape"])]
     pub(crate) input: Option<PathBuf>,
 
     /// The column of --input that is the key; an empty field means no key
@@ -60,6 +60,24 @@ pub(crate) struct LoadFlags {
     #[arg(long, value_name = "P", value_parser = value::key_share, conflicts_with = "skew")]
     pub(crate) hot_key: Option<f64>,
 
+    /// Starts with this many messages of one key; --rate applies to the rest
+    #[arg(long, value_name = "N", group = "shape", value_parser = value::count)]
+    pub(crate) burst: Option<u64>,
+
+    /// Gives each key this many consecutive messages, as in a sorted export
+    #[arg(long, value_name = "N", group = "shape", value_parser = value::count)]
+    #[arg(conflicts_with_all = ["skew", "hot_key"])]
+    pub(crate) runs: Option<u64>,
+
+    /// Starts with this many messages that fail until all others are done or stall
+    #[arg(long, value_name = "N", group = "shape", value_parser = value::count)]
+    pub(crate) poison: Option<u64>,
+
+    /// Gives this share of the messages, 0 to 0.9, to a key that fails until all others are done or
+    /// stall
+    #[arg(long, value_name = "P", group = "shape", value_parser = value::share)]
+    pub(crate) stuck_key: Option<f64>,
+
     /// Makes up messages with payloads of this many bytes, 0 to 16 MiB [default: 100]
     #[arg(long, value_name = "BYTES")]
     #[arg(value_parser = clap::value_parser!(u32).range(0..=16 << 20))]
@@ -79,10 +97,11 @@ pub(crate) struct LoadFlags {
     #[arg(long, value_name = "B", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub(crate) batch: Option<u32>,
 
-    /// How many messages may be pulled and not finished, 1 to 100 million
-    #[arg(long, value_name = "M", default_value_t = 10_000)]
+    /// The limit on fetched but unfinished messages, 1 to 100 million [default: 10,000; with --burst,
+    /// --runs, --poison or --stuck-key the engine's defaults]
+    #[arg(long, value_name = "M")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
-    pub(crate) in_flight: u32,
+    pub(crate) in_flight: Option<u32>,
 
     /// What the listener does with each message: none, sleep:DURATION, or spin:DURATION to compute
     /// for so long. Durations end in us, ms or s; at most an hour
@@ -132,7 +151,7 @@ pub(crate) struct LoadFlags {
 
     /// Keeps the log in this folder. If the run is killed, start it again with the same options and
     /// it continues. With --source log only
-    #[arg(long, value_name = "DIR", conflicts_with = "full")]
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["full", "shape"])]
     pub(crate) dir: Option<PathBuf>,
 
     /// Breaks a guarantee on purpose, to see that it is noticed

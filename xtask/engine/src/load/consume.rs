@@ -22,6 +22,7 @@ use super::watch::Watch;
 use super::workload::Workload;
 use crate::flags::{Break, work_duration};
 use crate::outcome::{Ended, Failure};
+use crate::shape::Shape;
 
 /// What one fetch of a queue brings at most.
 pub(super) const FETCH: usize = 512;
@@ -57,7 +58,7 @@ impl Consuming<'_> {
         let plan = self.plan;
         let source = self.stage.source()?;
         let start = Instant::now();
-        let pace = plan.rate.map(|rate| Pace::new(start, rate));
+        let pace = plan.rate.map(|rate| Pace::new(start, rate, plan.shape.map_or(0, Shape::head)));
         let writer = match pace {
             Some(_) => self.stage.writer()?,
             None => None,
@@ -103,15 +104,19 @@ impl Consuming<'_> {
         let recorded = Recorded::new(source, &self.shared.recorder);
         let commits_too_much = plan.break_on_purpose == Some(Break::Commit);
         let pulled = Arc::clone(&self.shared.pulled);
-        let pulls = Pulls { pulled, commits_too_much, ends: HashMap::new() };
+        let is_resumable = plan.dir.is_some();
+        let pulls = Pulls { pulled, commits_too_much, is_resumable, ends: HashMap::new() };
         let failure = FailurePolicy::default()
             .backoff(Duration::from_millis(5), Duration::from_millis(100))
             .then(Exhausted::Stop);
         let builder = Consumer::in_mode(engine_mode(self.run.mode), pulls.on(recorded))
             .shards(plan.shards as usize)
-            .in_flight_max(plan.in_flight as usize)
             .fetch_max(FETCH)
             .failure(failure);
+        let builder = match plan.in_flight {
+            Some(limit) => builder.in_flight_max(limit as usize),
+            None => builder,
+        };
         let builder = match &self.shared.watched {
             None => builder,
             Some(watched) => {
@@ -167,6 +172,9 @@ impl Consuming<'_> {
             }
             if (done, reached) != (moved.1, moved.2) {
                 moved = (Instant::now(), done, reached);
+            }
+            if done >= self.workload.others || moved.0.elapsed() > self.patience() / 3 {
+                self.shared.keys_fail.store(false, Ordering::Relaxed);
             }
             if moved.0.elapsed() > self.patience() {
                 trouble.push(format!("nothing has moved for {:.0?}", moved.0.elapsed()));

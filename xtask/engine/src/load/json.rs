@@ -6,7 +6,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use super::plan::name;
-use super::result::{Flights, RunResult};
+use super::result::{Flights, OtherKeys, RunResult};
 use crate::outcome::{Ended, Failure};
 
 /// The contract: names and meanings stay. New fields may be added at the end.
@@ -55,6 +55,8 @@ struct Object<'a> {
     imbalance: f64,
     by_queue: Vec<Queue<'a>>,
     flights: Option<Balances>,
+    share_of_best_schedule: Option<f64>,
+    other_keys: Option<OtherKeys>,
 }
 
 /// Of a latency, in microseconds.
@@ -138,6 +140,8 @@ fn object(result: &RunResult) -> Object<'_> {
             })
             .collect(),
         flights: result.flights.as_ref().map(Balances::of),
+        share_of_best_schedule: result.share_of_bound(),
+        other_keys: result.others,
     }
 }
 

@@ -19,11 +19,15 @@ use super::balances::Balances;
 use super::timeline::Timeline;
 use super::watch::Watched;
 use crate::flags::Break;
+use crate::shape::{self, Shape};
 
 /// What a call needs.
 pub(super) struct Shared {
     pub(super) work: Work,
     pub(super) faults: Faults,
+    pub(super) shape: Option<Shape>,
+    /// Whether poison messages and the stuck key still fail.
+    pub(super) keys_fail: AtomicBool,
     pub(super) recorder: Recorder,
     pub(super) produced: Arc<Timeline>,
     pub(super) pulled: Arc<Timeline>,
@@ -49,6 +53,9 @@ pub(super) struct Tally {
     pub(super) hand_off: Histogram<u64>,
     pub(super) in_engine: Histogram<u64>,
     pub(super) end_to_end: Histogram<u64>,
+    /// Produced → done for the other keys of a shape, and when the last of them was done.
+    pub(super) others: Histogram<u64>,
+    pub(super) last_other: Option<Instant>,
     /// Rows that could not be understood.
     pub(super) unreadable: Vec<String>,
     /// Held back to be handled behind their successor, on purpose.
@@ -68,6 +75,20 @@ impl Shared {
     fn tally(&self, shard: usize) -> MutexGuard<'_, Tally> {
         let new = || Mutex::new(Tally::new(self.base.as_ref()));
         self.tallies[shard].get_or_init(new).lock()
+    }
+
+    fn fault(&self, message: &Message, attempt: u32) -> Fault {
+        if self.keys_fail.load(Ordering::Relaxed) && shape::is_failing(message.key()) {
+            return Fault::Fail;
+        }
+        self.faults.decide(message.queue(), message.offset(), attempt)
+    }
+
+    /// Whether the message shows how well keys are isolated: once failing keys recover, none does.
+    fn counts_as_other(&self, message: &Message) -> bool {
+        let is_blocking =
+            |shape: Shape| !shape.has_failures() || self.keys_fail.load(Ordering::Relaxed);
+        self.shape.is_some_and(is_blocking) && shape::is_other(message.key())
     }
 
     /// Handles the messages of a call; gives the index of the one that failed.
@@ -98,7 +119,7 @@ impl Shared {
         let mut failed = None;
         for (index, message) in messages.iter().enumerate() {
             self.work.run();
-            match self.faults.decide(message.queue(), message.offset(), attempt(index)) {
+            match self.fault(message, attempt(index)) {
                 Fault::None => {}
                 Fault::Fail => {
                     failed = Some(index);
@@ -162,6 +183,8 @@ impl Tally {
             hand_off: histogram(),
             in_engine: histogram(),
             end_to_end: histogram(),
+            others: histogram(),
+            last_other: None,
             unreadable: Vec::new(),
             held: Vec::new(),
         }
@@ -175,7 +198,12 @@ impl Tally {
             self.in_engine.saturating_record(took);
             shared.watched.iter().for_each(|watched| watched.done(took));
         }
-        if let Some(produced) = shared.produced.at(queue, offset) {
+        let produced = shared.produced.at(queue, offset);
+        if shared.counts_as_other(message) {
+            self.others.saturating_record(micros(produced.unwrap_or(now), now));
+            self.last_other = Some(now);
+        }
+        if let Some(produced) = produced {
             self.end_to_end.saturating_record(micros(produced, now));
         }
         if let (Some(balances), Some(base)) = (&mut self.balances, &shared.base) {

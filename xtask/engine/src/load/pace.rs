@@ -18,16 +18,18 @@ use super::timeline::Timeline;
 pub(super) struct Pace {
     start: Instant,
     rate: f64,
+    /// This many messages are due at the start.
+    head: u64,
 }
 
 impl Pace {
-    pub(super) fn new(start: Instant, rate: f64) -> Self {
-        Self { start, rate }
+    pub(super) fn new(start: Instant, rate: f64, head: u64) -> Self {
+        Self { start, rate, head }
     }
 
     /// When the n-th message (from zero) is due.
     pub(super) fn due(&self, n: u64) -> Instant {
-        let after = Duration::try_from_secs_f64(n as f64 / self.rate);
+        let after = Duration::try_from_secs_f64(n.saturating_sub(self.head) as f64 / self.rate);
         self.start + after.unwrap_or(Duration::from_secs(u64::from(u32::MAX)))
     }
 
@@ -36,7 +38,7 @@ impl Pace {
         let seconds = now.saturating_duration_since(self.start).as_secs_f64();
         #[expect(clippy::cast_possible_truncation, reason = "`as` stops at the ends of u64")]
         let due = (seconds * self.rate) as u64 + 1;
-        due
+        due + self.head
     }
 
     /// How many messages of one queue come together: those of about a millisecond, so that queues

@@ -8,9 +8,11 @@ use keylane_testkit::workload::{Faults, Work};
 use super::progress::Shown;
 use crate::flags::{Break, LoadFlags, Mode, SourceKind, work_duration};
 use crate::outcome::{Ended, Failure};
+use crate::shape::Shape;
 
 /// The flights that come along.
 pub(super) const FLIGHTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/data/flights-2013.csv.gz");
+const IN_FLIGHT: u32 = 10_000;
 const SYNTHETIC_MESSAGES: u64 = 200_000;
 /// A slice for modes that would take minutes for all of it.
 const SLICE: u64 = 12_000;
@@ -28,7 +30,9 @@ pub(super) struct Plan {
     pub(super) source: SourceKind,
     pub(super) shards: u32,
     pub(super) batch: Option<u32>,
-    pub(super) in_flight: u32,
+    pub(super) shape: Option<Shape>,
+    /// `None`: the engine's default limits.
+    pub(super) in_flight: Option<u32>,
     pub(super) work: Work,
     pub(super) rate: Option<f64>,
     pub(super) faults: Faults,
@@ -91,13 +95,15 @@ impl Plan {
                  one or the other",
             ));
         }
+        let shape = shape(flags);
         let plan = Self {
             runs: runs(flags, &input),
             input,
             source: flags.source,
             shards: flags.shards,
             batch: flags.batch,
-            in_flight: flags.in_flight,
+            shape,
+            in_flight: flags.in_flight.or(shape.is_none().then_some(IN_FLIGHT)),
             work: flags.work,
             rate: flags.rate,
             faults: Faults {
@@ -123,6 +129,11 @@ impl Plan {
     fn check_size(&self) -> Ended {
         let Input::Synthetic(synthetic) = &self.input else { return Ok(()) };
         let most = self.runs.iter().filter_map(|run| run.messages).max().unwrap_or(0);
+        if let Some(head) = self.shape.map(Shape::head).filter(|head| *head >= most) {
+            return Err(Failure::usage(format!(
+                "--messages includes those of --burst or --poison, so it must exceed {head}"
+            )));
+        }
         let wanted = most.saturating_mul(u64::from(synthetic.payload) + MESSAGE_OVERHEAD);
         if self.source == SourceKind::Memory || wanted <= LOG_MAX {
             return Ok(());
@@ -146,6 +157,7 @@ impl Input {
             || flags.keys.is_some()
             || flags.skew.is_some()
             || flags.hot_key.is_some()
+            || shape(flags).is_some()
             || flags.payload.is_some();
         if made_up {
             return Self::Synthetic(Synthetic {
@@ -170,6 +182,13 @@ impl Input {
     }
 }
 
+fn shape(flags: &LoadFlags) -> Option<Shape> {
+    (flags.burst.map(Shape::Burst))
+        .or(flags.runs.map(Shape::Runs))
+        .or(flags.poison.map(Shape::Poison))
+        .or(flags.stuck_key.map(Shape::StuckKey))
+}
+
 /// The engine's name of a mode.
 pub(super) fn engine_mode(mode: Mode) -> keylane::Mode {
     match mode {
@@ -189,6 +208,8 @@ fn runs(flags: &LoadFlags, input: &Input) -> Vec<RunPlan> {
         Some(mode) => vec![mode],
         // One object, one folder: one mode.
         None if flags.json || flags.dir.is_some() => vec![Mode::KeySharded],
+        // A slice for the baseline would have another shape.
+        None if shape(flags).is_some() => vec![Mode::KeySharded],
         // The one that this is about, and the one that it is measured against.
         None => vec![Mode::KeySharded, Mode::QueueLocked],
     };

@@ -17,6 +17,9 @@ pub(super) fn write(path: &Path, results: &[RunResult]) -> Ended {
         let broken = results.iter().any(|result| !result.broken().is_empty());
         let class = if broken { " class=\"no\"" } else { "" };
         body.push_str(&format!("<h1{class}>{}</h1>{}", answer(results, broken), input(first)));
+        if let Some(others) = first.others {
+            body.push_str(&format!("<p>Other keys: {others}.</p>"));
+        }
     }
     let rate =
         |result: &RunResult| (name(result.mode), Colour::of(result.mode), result.per_second());

@@ -6,9 +6,12 @@ use hdrhistogram::Histogram;
 use indicatif::HumanCount;
 use keylane::Metrics;
 use keylane_testkit::guarantee::Verdict;
+use serde::Serialize;
 
+use super::Percentiles;
 use super::balances::{LARGEST, Totals, WHOLE_FILE};
 use crate::flags::Mode;
+use crate::plot::rounded;
 
 /// Everything that table, JSON and report show.
 pub(super) struct RunResult {
@@ -17,7 +20,7 @@ pub(super) struct RunResult {
     pub(super) shards: u32,
     /// How many calls can run at the same time.
     pub(super) threads: u32,
-    pub(super) in_flight_limit: u64,
+    pub(super) in_flight_limit: Option<u64>,
     pub(super) work: String,
     pub(super) seed: u64,
     pub(super) queues: Vec<QueueResult>,
@@ -35,6 +38,7 @@ pub(super) struct RunResult {
     pub(super) verdict: Verdict,
     pub(super) metrics: Metrics,
     pub(super) tally: Counted,
+    pub(super) others: Option<OtherKeys>,
     pub(super) cpu_seconds: Option<f64>,
     pub(super) peak_bytes: Option<u64>,
     /// Messages per second of bare threads that do the same work.
@@ -65,6 +69,17 @@ pub(super) struct Counted {
     /// `None` where everything was written before it was consumed: then it only says how long that
     /// took.
     pub(super) end_to_end: Option<Histogram<u64>>,
+}
+
+/// The messages beside a burst, poison messages or a stuck key.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub(super) struct OtherKeys {
+    pub(super) messages: u64,
+    /// Those that were done before the failing keys recovered.
+    pub(super) done: u64,
+    pub(super) messages_per_s: f64,
+    /// Produced → done; only with a rate.
+    pub(super) latency_us: Option<Percentiles>,
 }
 
 /// How far a run was, at some moment.
@@ -125,6 +140,11 @@ impl RunResult {
         self.ceiling.map(|ceiling| ceiling / self.imbalance())
     }
 
+    /// Throughput relative to [`bound`](Self::bound).
+    pub(super) fn share_of_bound(&self) -> Option<f64> {
+        self.bound().map(|bound| self.per_second() / bound)
+    }
+
     /// Every guarantee that was checked.
     pub(super) fn guarantees(&self) -> Vec<Line> {
         let verdict = &self.verdict;
@@ -140,7 +160,7 @@ impl RunResult {
         };
         let committed = self.committed();
         let accounted = self.delivered() + self.finished_before == self.messages;
-        vec![
+        let mut lines = vec![
             count("G1 order", verdict.order_violations, &format!("messages {unit} in order")),
             count(
                 "G2 exclusion",
@@ -173,21 +193,19 @@ impl RunResult {
                 }
                 .to_owned(),
             },
-            Line {
-                what: "G5 bounded",
-                held: self.metrics.in_flight_max <= self.in_flight_limit,
-                detail: format!(
-                    "{} in flight at most, {} allowed",
-                    HumanCount(self.metrics.in_flight_max),
-                    HumanCount(self.in_flight_limit)
-                ),
-            },
             count(
                 "the rest",
                 verdict.other_violations,
                 "no repetition without a reason, no call after the end",
             ),
-        ]
+        ];
+        if let Some(limit) = self.in_flight_limit {
+            let peak = self.metrics.in_flight_max;
+            let detail =
+                format!("peak of {} in flight, limit {}", HumanCount(peak), HumanCount(limit));
+            lines.insert(lines.len() - 1, Line { what: "G5 bounded", held: peak <= limit, detail });
+        }
+        lines
     }
 
     /// What is not as it should be, in words; nothing where all is well.
@@ -204,6 +222,18 @@ impl RunResult {
             broken.extend(flights.wrong());
         }
         broken
+    }
+}
+
+impl std::fmt::Display for OtherKeys {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let verb = if self.done < self.messages { "stalled at" } else { "finished" };
+        let (done, messages) = (HumanCount(self.done), HumanCount(self.messages));
+        write!(f, "{verb} {done} of {messages}, {} msg/s", rounded(self.messages_per_s))?;
+        match self.latency_us {
+            Some(latency) => write!(f, ", p99 latency {:.1?}", Duration::from_micros(latency.p99)),
+            None => Ok(()),
+        }
     }
 }
 

@@ -14,30 +14,26 @@ use super::consume::{self, Consuming};
 use super::listener::{Shared, Tally};
 use super::plan::{Plan, RunPlan, name};
 use super::progress::Phase;
-use super::result::{Counted, Flights, QueueResult, RunResult};
+use super::result::{Counted, Flights, OtherKeys, QueueResult, RunResult, per_second};
 use super::stage::{Producing, Stage, Stored};
 use super::timeline::Timeline;
 use super::watch::Watched;
 use super::workload::Workload;
-use super::{ceiling, usage};
+use super::{Percentiles, ceiling, usage};
 use crate::flags::Mode;
 use crate::outcome::Ended;
+use crate::shape::Shape;
 
 /// Runs one mode over its messages.
 pub(super) fn run(plan: &Plan, run: RunPlan) -> Ended<RunResult> {
     let workload = Workload::new(plan, run)?;
     let queues = workload.queues.len();
     let mut stage = Stage::open(plan, run, &workload)?;
-    // What a poll brought beyond the budget waits in the backlog of its queue.
-    let backlog_max = consume::FETCH * stage.fetches_of_a_queue() * queues;
-    let fetched_max = u64::from(plan.in_flight) + backlog_max as u64;
-    let recorder = Recorder::with_in_flight_limit(scope(run.mode), fetched_max);
+    let recorder = recorder(plan, run, &stage, queues);
     let produced = Arc::new(Timeline::new(queues));
     let alongside = plan.rate.is_some() && stage.produces_alongside();
-    let written_in = match alongside {
-        true => None,
-        false => Some(write(plan, &workload, &mut stage, &recorder, &produced)?),
-    };
+    let written = (!alongside).then(|| write(plan, &workload, &mut stage, &recorder, &produced));
+    let written_in = written.transpose()?;
     let before = stage.stored()?;
     // Without order the balances are whatever they are.
     let right = match run.mode {
@@ -47,6 +43,8 @@ pub(super) fn run(plan: &Plan, run: RunPlan) -> Ended<RunResult> {
     let shared = Arc::new(Shared {
         work: plan.work,
         faults: plan.faults,
+        shape: plan.shape,
+        keys_fail: plan.shape.is_some_and(Shape::has_failures).into(),
         recorder: recorder.clone(),
         produced,
         pulled: Arc::new(Timeline::new(queues)),
@@ -65,6 +63,7 @@ pub(super) fn run(plan: &Plan, run: RunPlan) -> Ended<RunResult> {
     let (cpu_after, peak_bytes) = (usage::cpu_seconds(), usage::peak_bytes());
     let tallies = shared.take_tallies();
     let last_done = tallies.iter().filter_map(|tally| tally.last_done).max();
+    let others = other_keys(plan, &workload, &tallies, consumed.start);
     let (tally, balances) = count(plan, tallies, &mut consumed.trouble);
     let verdict = recorder.verdict();
     // The machine may have had something else to do: the better of the two is nearer to the truth.
@@ -75,7 +74,7 @@ pub(super) fn run(plan: &Plan, run: RunPlan) -> Ended<RunResult> {
         mode: run.mode,
         source: name(plan.source),
         shards: plan.shards,
-        in_flight_limit: plan.in_flight.into(),
+        in_flight_limit: plan.in_flight.map(u64::from),
         work: shown(plan.work),
         seed: plan.seed,
         queues: queue_results(&workload, &before, &stage.stored()?, &verdict),
@@ -89,6 +88,7 @@ pub(super) fn run(plan: &Plan, run: RunPlan) -> Ended<RunResult> {
         verdict,
         metrics: consumed.metrics,
         tally,
+        others,
         cpu_seconds: cpu_before.zip(cpu_after).map(|(before, after)| after - before),
         peak_bytes,
         ceiling,
@@ -96,6 +96,31 @@ pub(super) fn run(plan: &Plan, run: RunPlan) -> Ended<RunResult> {
         flights: right.map(|right| right.compare(&workload, balances)),
         samples: consumed.samples,
         trouble: consumed.trouble,
+    })
+}
+
+fn recorder(plan: &Plan, run: RunPlan, stage: &Stage, queues: usize) -> Recorder {
+    let Some(limit) = plan.in_flight else { return Recorder::new(scope(run.mode)) };
+    // What a poll brought beyond the budget waits in the backlog of its queue.
+    let backlog_max = consume::FETCH * stage.fetches_of_a_queue() * queues;
+    Recorder::with_in_flight_limit(scope(run.mode), u64::from(limit) + backlog_max as u64)
+}
+
+fn other_keys(
+    plan: &Plan,
+    workload: &Workload,
+    tallies: &[Tally],
+    start: Instant,
+) -> Option<OtherKeys> {
+    plan.shape.filter(|shape| !matches!(shape, Shape::Runs(_)))?;
+    let mut latency = Tally::new(None).others;
+    tallies.iter().for_each(|tally| add(&mut latency, &tally.others));
+    let last = tallies.iter().filter_map(|tally| tally.last_other).max().unwrap_or(start);
+    Some(OtherKeys {
+        messages: workload.others,
+        done: latency.len(),
+        messages_per_s: per_second(latency.len(), last - start),
+        latency_us: plan.rate.map(|_| Percentiles::of(&latency)),
     })
 }
 

@@ -35,6 +35,9 @@ fn shown(result: &RunResult) -> String {
     rows.title(&format!("{} · {} · {threads}", name(result.mode), result.source));
     speed(&mut rows, result);
     latencies(&mut rows, result);
+    if let Some(others) = result.others {
+        rows.row("other keys", &others.to_string());
+    }
     rows.row(
         "CPU",
         &result.cpu_seconds.map_or("unknown".to_owned(), |cpu| {

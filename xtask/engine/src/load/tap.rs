@@ -15,6 +15,8 @@ pub(super) struct Pulls {
     pub(super) pulled: Arc<Timeline>,
     /// Whether the next commit is to pass messages that are not finished.
     pub(super) commits_too_much: bool,
+    /// Whether a later run may resume this one.
+    pub(super) is_resumable: bool,
     /// Behind the last message that was pulled, of each queue.
     pub(super) ends: HashMap<QueueId, u64>,
 }
@@ -31,8 +33,8 @@ impl Tap for Pulls {
 
     /// A run that goes on after a kill could not tell a message that was finished before from one that
     /// is lost: so what lies above the committed offsets comes again.
-    fn metadata_max(&self, _source: &dyn Source) -> usize {
-        0
+    fn metadata_max(&self, source: &dyn Source) -> usize {
+        if self.is_resumable { 0 } else { source.metadata_max() }
     }
 
     fn commit(&mut self, source: &mut dyn Source, mut commit: Commit) {

@@ -11,12 +11,16 @@ use super::balances::{Balances, DELAY_COLUMN};
 use super::input::{self, Rows};
 use super::plan::{Input, Plan, RunPlan, Synthetic};
 use crate::outcome::{Ended, Failure};
+use crate::shape::{self, Shape};
 
 /// What is known of a run's messages before they are produced.
 #[derive(Debug, Clone)]
 pub(super) struct Workload {
     input: Input,
     seed: u64,
+    pub(super) shape: Option<Shape>,
+    /// Messages that belong to neither a burst nor a failing key.
+    pub(super) others: u64,
     /// The queues by index: as the input names them.
     pub(super) queues: Vec<Vec<u8>>,
     pub(super) messages: u64,
@@ -38,7 +42,7 @@ pub(super) struct Item {
 impl Workload {
     /// Looks at the input.
     pub(super) fn new(plan: &Plan, run: RunPlan) -> Ended<Self> {
-        let (input, seed) = (plan.input.clone(), plan.seed);
+        let (input, seed, shape) = (plan.input.clone(), plan.seed, plan.shape);
         match &plan.input {
             Input::File { path, key, queue, .. } => {
                 let survey = input::survey(path, key, queue, run.messages)?;
@@ -51,19 +55,40 @@ impl Workload {
                     )));
                 }
                 let input::Survey { queues, rows, keys, keyless, busiest_key } = survey;
-                Ok(Self { input, seed, queues, messages: rows, keys, keyless, busiest_key })
+                Ok(Self {
+                    input,
+                    seed,
+                    shape,
+                    others: rows,
+                    queues,
+                    messages: rows,
+                    keys,
+                    keyless,
+                    busiest_key,
+                })
             }
             Input::Synthetic(synthetic) => {
                 let messages = run.messages.unwrap_or_default();
                 let queues = (0..synthetic.queues).map(|n| n.to_string().into_bytes()).collect();
                 let (keys, keyless, busiest_key) = (0, 0, 0);
-                let mut workload =
-                    Self { input, seed, queues, messages, keys, keyless, busiest_key };
+                let mut workload = Self {
+                    input,
+                    seed,
+                    shape,
+                    others: 0,
+                    queues,
+                    messages,
+                    keys,
+                    keyless,
+                    busiest_key,
+                };
                 let mut keys: HashMap<_, u64> = HashMap::new();
                 workload.each(|item| {
                     *keys.entry(item.key).or_default() += 1;
                     Ok(())
                 })?;
+                let others = keys.iter().filter(|(key, _)| shape::is_other(key.as_deref()));
+                workload.others = others.map(|(_, count)| count).sum();
                 workload.keys = keys.len() as u64;
                 workload.busiest_key = keys.into_values().max().unwrap_or(0);
                 Ok(workload)
@@ -112,7 +137,7 @@ impl Workload {
     /// Hands out the messages in order, until `take` fails.
     pub(super) fn each(&self, mut take: impl FnMut(Item) -> Ended) -> Ended {
         match &self.input {
-            Input::Synthetic(_) => self.each_made_up(take),
+            Input::Synthetic(synthetic) => self.each_made_up(synthetic.keys, take),
             Input::File { path, key, queue, .. } => {
                 let mut rows = Rows::open(path, key, queue)?;
                 let mut text = Vec::new();
@@ -144,7 +169,7 @@ impl Workload {
     }
 
     /// Queues in turn, so that they grow together.
-    fn each_made_up(&self, mut take: impl FnMut(Item) -> Ended) -> Ended {
+    fn each_made_up(&self, keys: u32, mut take: impl FnMut(Item) -> Ended) -> Ended {
         let Some(made_up) = self.made_up("load") else { return Ok(()) };
         let queues = u32::try_from(self.queues.len()).unwrap_or(u32::MAX);
         for number in 0..self.messages {
@@ -152,6 +177,8 @@ impl Workload {
             let offset = Offset::new(number / u64::from(queues)).unwrap_or(Offset::MAX);
             let message = made_up.message(QueueId::new("load", queue), offset);
             let (key, payload) = (message.key_bytes().cloned(), message.payload_bytes().cloned());
+            let placed = self.shape.and_then(|shape| shape.place(number, queues, keys, self.seed));
+            let (queue, key) = placed.map_or((queue, key), |(queue, key)| (queue, Some(key)));
             take(Item { queue, key, payload: payload.unwrap_or_default() })?;
         }
         Ok(())

@@ -6,6 +6,7 @@ mod load;
 mod log;
 mod options;
 mod resume;
+mod shapes;
 
 use std::process::{Command, Output, Stdio};
 

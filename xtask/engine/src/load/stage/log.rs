@@ -19,7 +19,7 @@ use std::thread;
 use std::time::Instant;
 
 use keylane_log::{Batch, Log, Producer, Record};
-use keylane_source::{Offset, Position, Source};
+use keylane_source::{Offset, Position, QueueId, Source};
 use tempfile::TempDir;
 
 use super::{Producing, Stored, Writer};
@@ -109,6 +109,7 @@ impl Writer for LogWriter {
         let mut batch = self.0.batch();
         // Paced, messages come in small batches: what is due by now, and no more.
         let mut written = 0;
+        let mut ends = there.clone();
         producing.workload.each(|item| {
             if let Some(skip) = there.get_mut(item.queue as usize).filter(|skip| **skip > 0) {
                 *skip -= 1;
@@ -118,9 +119,14 @@ impl Writer for LogWriter {
             if let Some(pace) = producing.pace {
                 let wait = pace.due(written).saturating_duration_since(Instant::now());
                 if !wait.is_zero() {
-                    self.append(&mut batch, producing, written)?;
+                    self.append(&mut batch, producing)?;
                     thread::sleep(wait);
                 }
+                // Before the append: the listener may finish the message before that returns.
+                let end = &mut ends[item.queue as usize];
+                let offset = Offset::new(*end).unwrap_or(Offset::MAX);
+                producing.produced.note(QueueId::new(TOPIC, item.queue), offset, pace.due(written));
+                *end += 1;
             }
             let record = Record::new().with_payload(&item.payload).to_queue(item.queue);
             let record = match &item.key {
@@ -130,29 +136,25 @@ impl Writer for LogWriter {
             batch.push(&record).map_err(|error| Failure::other("write into the log", error))?;
             written += 1;
             if batch.len() >= BATCH {
-                self.append(&mut batch, producing, written)?;
+                self.append(&mut batch, producing)?;
                 (producing.written)(written);
             }
             Ok(())
         })?;
-        self.append(&mut batch, producing, written)?;
+        self.append(&mut batch, producing)?;
         (producing.written)(written);
         Ok(())
     }
 }
 
 impl LogWriter {
-    /// Appends the batch, whose last message is the one before the `written`-th.
-    fn append(&self, batch: &mut Batch, producing: &Producing<'_>, written: u64) -> Ended {
+    fn append(&self, batch: &mut Batch, producing: &Producing<'_>) -> Ended {
         let now = Instant::now();
-        // Paced, a message counts as produced when it was due: being late is latency, too.
-        let due = producing.pace.map(|pace| pace.due(written.saturating_sub(1)));
-        let at = due.map_or(now, |due| due.min(now));
         let appended = self.0.append(batch);
         for one in appended.map_err(|error| Failure::other("write into the log", error))? {
             let end = Position::new(one.first.get() + one.count).unwrap_or(Position::ZERO);
             producing.recorder.produced_range(one.queue, one.first, end);
-            producing.produced.note(one.queue, one.first, at);
+            producing.produced.note(one.queue, one.first, now);
         }
         Ok(())
     }

@@ -25,8 +25,8 @@ impl MemoryStage {
         let workload = producing.workload;
         self.queues = u32::try_from(workload.queues.len()).unwrap_or(u32::MAX);
         let topic = match workload.made_up(TOPIC) {
-            Some(made_up) => made_up.topic(),
-            None => read(producing)?,
+            Some(made_up) if workload.shape.is_none() => made_up.topic(),
+            _ => read(producing)?,
         };
         let start = Instant::now();
         for queue in topic.queues() {
@@ -59,7 +59,7 @@ impl MemoryStage {
     }
 }
 
-/// The messages of a file.
+/// The messages of a file or a shape.
 fn read(producing: &Producing<'_>) -> Ended<MemoryTopic> {
     let workload = producing.workload;
     let mut messages = Vec::with_capacity(usize::try_from(workload.messages).unwrap_or(0));

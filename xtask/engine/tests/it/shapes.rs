@@ -1,0 +1,39 @@
+//! Bursts, sorted runs, poison messages and a stuck key.
+
+use serde_json::Value;
+
+use crate::Run;
+
+fn load(shape: &str) -> Value {
+    let run = Run::new(&format!("load --json --work none --shards 4 --queues 2 --keys 10 {shape}"));
+    assert_eq!(run.status(), 0, "{}", run.errors());
+    run.object()
+}
+
+#[test]
+fn a_burst_is_in_one_queue_and_other_keys_are_measured_separately() {
+    for source in ["log", "memory"] {
+        let run = load(&format!("--burst 900 --messages 1000 --rate 500 --source {source}"));
+        assert_eq!(run["by_queue"][0]["end"], 950);
+        assert_eq!(run["other_keys"]["done"], 100);
+        assert!(run["other_keys"]["latency_us"]["p99"].is_u64(), "{run}");
+    }
+}
+
+#[test]
+fn a_run_stays_in_one_queue() {
+    let run = load("--runs 100 --messages 300");
+    assert_eq!(run["keys"], 3);
+    assert_eq!(run["by_queue"][0]["end"], 200);
+}
+
+#[test]
+fn failing_keys_recover_after_the_others_are_done() {
+    for (shape, others) in [("--poison 40", 960..961), ("--stuck-key 0.1 --batch 5", 870..930)] {
+        let run = load(&format!("{shape} --messages 1000 --rate 2000"));
+        assert!(others.contains(&run["other_keys"]["messages"].as_u64().unwrap()), "{run}");
+        assert_eq!(run["other_keys"]["done"], run["other_keys"]["messages"]);
+        assert!(run["failed_attempts"].as_u64() > Some(0), "{run}");
+        assert_eq!(run["delivered"], 1_000);
+    }
+}
