@@ -31,12 +31,20 @@ pub(crate) struct SimFlags {
     /// Looks for no faults, and compares the engine's schedule with the best one
     #[arg(long, conflicts_with_all = ["seed", "seeds", "minutes", "corpus"])]
     pub(crate) schedule: bool,
+    /// Checks flow control against simulated services; with --seeds, the slow checks too
+    #[arg(long, conflicts_with_all = ["seed", "minutes", "corpus", "schedule"])]
+    pub(crate) downstream: bool,
 }
 
 /// The task.
 pub(crate) fn run(flags: &SimFlags) -> Ended {
     if flags.schedule {
         return finish(program("schedule", &[]), "the schedule is further from the best one");
+    }
+    if flags.downstream {
+        let mut command = program("downstream", &[]);
+        command.args(flags.seeds.map(|seeds| seeds.to_string()));
+        return finish(command, "flow control missed a target");
     }
     let mut command = program("sim", &[]);
     if flags.corpus {

@@ -32,13 +32,14 @@ use parking_lot::Mutex;
 mod broker;
 mod calm;
 mod faults;
+mod flow;
 mod futures;
 mod listener;
 mod orderly;
 mod outputs;
 mod plan;
 mod process;
-mod random;
+pub(crate) mod random;
 mod sink;
 mod source;
 mod surroundings;
@@ -191,8 +192,9 @@ enum Turn {
 impl Simulation {
     fn new(seed: u64, in_words: bool) -> Self {
         let mut random = Random::new(seed);
-        let plan = Arc::new(Plan::draw(seed, &mut random));
+        let plan = Arc::new(Plan::draw(seed, &mut random).with_flow_control(seed));
         let start = origin();
+        crate::time::Clock.set_unix(start, Duration::ZERO);
         let mut world = World::new(Arc::clone(&plan), random, start, in_words);
         world.advance(start);
         for slot in 0..plan.queues {
@@ -377,6 +379,10 @@ impl Simulation {
             });
             let waits = |shard: &ShardCell| process.is_waiting(shard);
             let Some(until) = process.waits_until() else { continue };
+            world.check_timeouts(process.member);
+            if process.source_loop.flow().is_some_and(|it| it.has_missed_timer(world.now, until)) {
+                world.wrong(format!("{:?} sleeps through a timer of flow control", process.member));
+            }
             if let Err(wrong) = process.source_loop.audit_rest(world.now, until, waits) {
                 world.wrong(format!("{:?}: {wrong}", process.member));
             }

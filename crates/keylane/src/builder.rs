@@ -16,6 +16,8 @@ use crate::listener::IntoListener;
 use crate::observer::Observer;
 use crate::outcome::BoxError;
 
+mod flow;
+
 /// The builder of a consumer that keeps order per key: see [`ConsumerBuilder`].
 #[derive(Debug, Clone, Copy)]
 pub enum ByKey {}
@@ -333,6 +335,9 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
             self.config.shards = std::thread::available_parallelism().map_or(1, usize::from);
         }
         self.config.check(self.sink.is_some(), factory.one_lane)?;
+        if let Some(limit) = self.config.flow.concurrency_limit {
+            factory.ceiling(&self.config).check(limit)?;
+        }
         if cfg!(panic = "abort") {
             log::warn!(
                 "the profile says panic = \"abort\": a panicking listener ends the process, and is \

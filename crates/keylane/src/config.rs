@@ -14,6 +14,11 @@ use crate::outcome::BoxError;
 use crate::pipeline::SLICE;
 use crate::time::LONGEST;
 
+mod flow;
+
+pub use flow::{Adaptive, CircuitBreaker, Rate};
+pub(crate) use flow::{Ceiling, FlowConfig};
+
 /// Decides a message's routing key, in place of its own key.
 pub(crate) type RouteBy = Arc<dyn Fn(&Message) -> Result<Option<Bytes>, BoxError> + Send + Sync>;
 
@@ -227,6 +232,7 @@ pub(crate) struct Config {
     pub(crate) route_by: Option<RouteBy>,
     pub(crate) failure: FailurePolicy,
     pub(crate) refused: Refused,
+    pub(crate) flow: FlowConfig,
     pub(crate) revoke_timeout: Duration,
     pub(crate) stop_timeout: Duration,
     pub(crate) stall_after: Duration,
@@ -265,6 +271,7 @@ impl Default for Config {
             route_by: None,
             failure: FailurePolicy::default(),
             refused: Refused::default(),
+            flow: FlowConfig::default(),
             revoke_timeout: Duration::from_secs(10),
             // A container usually has 30 s between SIGTERM and SIGKILL.
             stop_timeout: Duration::from_secs(25),
@@ -342,6 +349,7 @@ impl Config {
             let value = format!("set in mode {:?}, which has no routing keys", self.mode);
             return Err(Error::config(option, value, "mode KeySharded"));
         }
+        self.flow.check(&self.failure)?;
         self.failure.check(has_sink)
     }
 

@@ -93,6 +93,8 @@ pub enum ProblemKind {
     Retry,
     /// The consumer has stopped with an error: a listener asked for it, or the source failed for good.
     Stopped,
+    /// The circuit breaker is open, or has exceeded its `open_time_max`.
+    CircuitBreaker,
 }
 
 impl Health {

@@ -43,6 +43,7 @@
 //! | say what happened to a message | [`Outcome`], [`BatchOutcome`] |
 //! | set an option | [`ConsumerBuilder`] |
 //! | decide what follows a failure | [`FailurePolicy`] |
+//! | protect a downstream service | [`CircuitBreaker`], [`Rate`], [`ConsumerBuilder::adaptive_concurrency`] |
 //! | stop, or see what a consumer does | [`Consumer`] |
 //! | write an adaptor for another broker | [`source::Source`] |
 //!
@@ -105,6 +106,7 @@ mod ticket;
 mod time;
 
 pub use builder::{ByKey, ConsumerBuilder};
+pub use config::{Adaptive, CircuitBreaker, Rate};
 pub use config::{Exhausted, FailurePolicy, Mode, NoKey, OutOfRange, Refused, StartFrom};
 pub use consumer::{Consumer, Stopper};
 pub use delayed::Delayed;
@@ -114,7 +116,7 @@ pub use listener::{
     AsyncBatch, AsyncContext, AsyncListener, Batch, BatchListener, Context, EachBatch, EachMessage,
     Executor, IntoListener, Listener, OrderlyContext, OrderlyListener, OrderlyStatus, listen,
 };
-pub use metrics::{Latency, Metrics, QueueMetrics, ShardMetrics};
+pub use metrics::{BreakerState, FlowMetrics, Latency, Metrics, QueueMetrics, ShardMetrics};
 pub use observer::{Event, HeldBy, Observer};
 pub use outcome::{BatchHandled, BatchOutcome, BoxError, Deferred, Handled, Outcome};
 pub use pipeline::CancelReason;

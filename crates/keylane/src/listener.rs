@@ -7,15 +7,17 @@ use std::fmt;
 use std::ops::{Deref, Range};
 use std::sync::Arc;
 
-use keylane_source::{Message, QueueId};
+use keylane_source::{Message, QueueId, SourceWaker};
 
+use crate::config::{Ceiling, Config};
 use crate::error::Error;
 use crate::outcome::{BatchHandled, Deferred, Handled, Outcome};
 use crate::pipeline::{
-    AsyncTask, Call, CancelReason, CancelSignal, Permit, Permits, Run, ShardCell, Shared, Verdict,
-    Verdicts,
+    AsyncTask, Call, CancelReason, CancelSignal, Flow, Permit, Permits, Run, ShardCell, Shared,
+    Verdict, Verdicts,
 };
 use crate::ticket::Ticket;
+use crate::time::Clock;
 
 mod future;
 pub mod listen;
@@ -113,6 +115,7 @@ impl Context<'_> {
     /// Returns why the call [is cancelled](Self::is_cancelled), if it is.
     pub fn cancel_reason(&self) -> Option<CancelReason> {
         CancelReason::of(&self.env.shared.gate, &self.call.run(self.index).epoch)
+            .or_else(|| CancelReason::of_deadline(self.call.deadline(), self.env.shared.clock))
     }
 
     /// Finishes the message later, from any thread: keep the ticket, return the outcome.
@@ -136,7 +139,7 @@ impl Context<'_> {
             cell.settle_ticket(signal, id, handled);
             drop(permit);
         };
-        (Ticket::new(signal, settle), Outcome::Deferred(Deferred(id)))
+        (Ticket::new(signal, self.call.deadline(), settle), Outcome::Deferred(Deferred(id)))
     }
 
     /// Asks the consumer to stop, with the option `stop_timeout` as its deadline. Returns at once.
@@ -192,7 +195,9 @@ impl Batch<'_> {
 
     /// Returns why the call [is cancelled](Self::is_cancelled), if it is.
     pub fn cancel_reason(&self) -> Option<CancelReason> {
-        self.call.cancel_reason(&self.env.shared.gate)
+        self.call
+            .cancel_reason(&self.env.shared.gate)
+            .or_else(|| CancelReason::of_deadline(self.call.deadline(), self.env.shared.clock))
     }
 
     /// Asks the consumer to stop, with the option `stop_timeout` as its deadline. Returns at once.
@@ -237,6 +242,8 @@ pub struct Factory {
     pub(crate) futures: Option<Arc<dyn Futures>>,
     /// Limits concurrent calls and open tickets. Async listeners always have a limit.
     pub(crate) permits: Option<Arc<Permits>>,
+    /// The flow control that governs those permits, if it is on.
+    pub(crate) flow: Option<Arc<Flow>>,
 }
 
 /// An async listener and its executor.
@@ -249,6 +256,28 @@ pub(crate) trait Futures: Send + Sync {
 }
 
 impl Factory {
+    pub(crate) fn ceiling(&self, config: &Config) -> Ceiling {
+        match &self.permits {
+            Some(permits) => Ceiling { option: "open_max", calls: permits.limit() },
+            None => Ceiling { option: "shards", calls: config.shards },
+        }
+    }
+
+    /// Adds the admission step, if an option needs it.
+    pub(crate) fn with_flow_control(&self, config: &Config, waker: &SourceWaker) -> Self {
+        if !config.flow.is_enabled() {
+            return self.clone();
+        }
+        let batch_max = if self.per_message { 1 } else { config.batch_max };
+        let time = (Clock.now(), Clock.unix());
+        let flow = Flow::new(config, self.ceiling(config), batch_max, waker.clone(), time);
+        Self {
+            permits: Some(Arc::clone(&flow.permits)),
+            flow: Some(Arc::new(flow)),
+            ..self.clone()
+        }
+    }
+
     fn per_message(make: impl Fn(usize) -> Box<dyn Work> + Send + Sync + 'static) -> Self {
         Self {
             make: Arc::new(make),
@@ -257,6 +286,7 @@ impl Factory {
             is_shared: false,
             futures: None,
             permits: None,
+            flow: None,
         }
     }
 

@@ -70,6 +70,42 @@ pub struct Metrics {
     pub queues: Vec<QueueMetrics>,
     /// Per shard.
     pub shards: Vec<ShardMetrics>,
+    /// Limits, throttling and the circuit breaker.
+    pub flow: FlowMetrics,
+}
+
+/// The metrics of flow control.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct FlowMetrics {
+    /// The current limit on concurrent calls. `None` if flow control is off, or if the listener uses
+    /// tickets and no limit is set.
+    pub concurrency_limit: Option<usize>,
+    /// The state of the circuit breaker.
+    pub breaker: BreakerState,
+    /// How often the circuit breaker has opened.
+    pub breaker_openings: u64,
+    /// The time during which messages waited for the consumer's rate limit.
+    pub throttled: Duration,
+    /// The sum of all completed waits for the rate limit per key.
+    pub key_throttled: Duration,
+    /// Calls and tickets that ended after `call_timeout`.
+    pub timed_out: u64,
+    /// Deliveries that ended with [`Outcome::TryLater`](crate::Outcome::TryLater).
+    pub postponed: u64,
+}
+
+/// The state of the [circuit breaker](crate::CircuitBreaker).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum BreakerState {
+    /// Calls run normally, or there is no breaker.
+    #[default]
+    Closed,
+    /// Only probes run, and the failure policy is suspended.
+    Open,
+    /// `open_time_max` has passed and no call has succeeded since. The failure policy applies.
+    Expired,
 }
 
 /// One queue.

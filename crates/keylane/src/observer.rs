@@ -140,6 +140,21 @@ pub enum Event {
     /// A cancelled call failed. No attempt is used up, and the message is redelivered.
     #[non_exhaustive]
     Cancelled { queue: QueueId, offset: Offset, key: ShownKey, error: String, panicked: bool },
+    /// The listener returned [`Outcome::TryLater`](crate::Outcome::TryLater).
+    #[non_exhaustive]
+    Postponed { queue: QueueId, offset: Offset, key: ShownKey, delay: Duration },
+    /// A call failed while the circuit breaker was open. No attempt is used up.
+    #[non_exhaustive]
+    Excused { queue: QueueId, offset: Offset, key: ShownKey, error: String, panicked: bool },
+    /// The circuit breaker has opened; `error` is that of the last failed call.
+    #[non_exhaustive]
+    BreakerOpened { error: String },
+    /// A call succeeded, and the circuit breaker has closed.
+    #[non_exhaustive]
+    BreakerClosed { open_for: Duration },
+    /// The circuit breaker has exceeded its `open_time_max`: the failure policy applies again.
+    #[non_exhaustive]
+    BreakerExpired { open_for: Duration },
 }
 
 /// What a queue waits for.
@@ -175,6 +190,7 @@ impl Event {
             | Self::CommitRecovered { .. }
             | Self::SourceRecovered { .. }
             | Self::Idle
+            | Self::BreakerClosed { .. }
             | Self::Stopping { .. }
             | Self::Stopped { .. } => log::Level::Info,
             Self::Joining { lasting } if lasting.is_zero() => log::Level::Info,
@@ -185,9 +201,10 @@ impl Event {
             Self::QueueFailed { .. }
             | Self::RevokeTimedOut { .. }
             | Self::NoListener { .. }
+            | Self::BreakerExpired { .. }
             | Self::HookPanicked { .. }
             | Self::DeadLetterFailed { again_in: None, .. } => log::Level::Error,
-            Self::Cancelled { panicked: false, .. } => log::Level::Debug,
+            Self::Cancelled { panicked: false, .. } | Self::Postponed { .. } => log::Level::Debug,
             _ => log::Level::Warn,
         }
     }
@@ -323,6 +340,23 @@ impl fmt::Display for Event {
                 f,
                 "{queue} offset {offset}, key {key}: cancelled, will be redelivered: {error:?}"
             ),
+            Self::Postponed { queue, offset, key, delay } => {
+                write!(f, "{queue}: offset {offset}, key {key}: postponed by {delay:?}")
+            }
+            Self::Excused { queue, offset, key, error, .. } => write!(
+                f,
+                "{queue}: offset {offset}, key {key}: failed during an outage, will be retried: {error:?}"
+            ),
+            Self::BreakerOpened { error } => write!(f, "circuit breaker opened: {error:?}"),
+            Self::BreakerClosed { open_for } => {
+                write!(f, "circuit breaker closed after {open_for:.1?}")
+            }
+            Self::BreakerExpired { open_for } => {
+                write!(
+                    f,
+                    "circuit breaker expired after {open_for:.1?}; the failure policy applies"
+                )
+            }
             Self::HookPanicked { what, error } => write!(f, "{what} panicked: {error}"),
             Self::Stopping { reason } => write!(f, "stopping: {reason}"),
             Self::Stopped { summary } => write!(f, "{summary}"),

@@ -44,6 +44,10 @@ pub enum Outcome {
     /// A [`Ticket`](crate::Ticket) will complete the message, from any thread. Made by
     /// [`Context::defer`](crate::Context::defer).
     Deferred(Deferred),
+    /// The message is redelivered after this delay, at least 1 ms, and later messages of its key wait.
+    /// This is not a failure: it uses no attempt and logs no warning. Use it for an HTTP 429.
+    #[doc(alias = "postpone")]
+    TryLater(Duration),
 }
 
 /// Stands for a ticket. Made by [`Context::defer`](crate::Context::defer).
@@ -77,6 +81,8 @@ pub enum BatchOutcome {
     /// The messages up to and including this index are finished.
     #[deprecated(note = "use `DoneFirst(index + 1)`")]
     DoneThrough(usize),
+    /// [`Outcome::TryLater`] for every message.
+    TryLater(Duration),
 }
 
 /// Which deferred call; unique inside its shard for the life of the consumer.
@@ -97,6 +103,7 @@ impl fmt::Display for Outcome {
             Self::DeadLetter(reason) => write!(f, "dead letter: {reason}"),
             Self::Skip(reason) => write!(f, "skip: {reason}"),
             Self::Stop(reason) => write!(f, "stop: {reason}"),
+            Self::TryLater(delay) => write!(f, "try again in {delay:?}"),
             Self::Deferred(_) => f.write_str("deferred"),
         }
     }

@@ -18,6 +18,7 @@ mod threads;
 pub(crate) use execute::async_task::AsyncTask;
 pub(crate) use execute::cell::ShardCell;
 pub(crate) use execute::pool::SLICE;
+pub(crate) use flow::admission::Flow;
 pub use flow::cancel::CancelReason;
 pub(crate) use flow::cancel::CancelSignal;
 pub(crate) use flow::permits::{Permit, Permits};

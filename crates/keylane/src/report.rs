@@ -98,12 +98,15 @@ pub enum HoldingState {
     BehindItsKey,
     /// It succeeded, and waits for the listener to commit.
     Uncommitted,
+    /// It waits for the rate limit of its key, or the listener has postponed it.
+    Throttled,
 }
 
 impl fmt::Display for HoldingState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Waiting => "waiting for its shard",
+            Self::Throttled => "throttled",
             Self::Running => "running",
             Self::BackingOff => "backing off",
             Self::DeadLettering => "waiting for the dead-letter sink",

@@ -1,6 +1,7 @@
 //! Finishing a message later, from any thread.
 
 use std::fmt;
+use std::time::Instant;
 
 use crate::outcome::{BoxError, Handled, Outcome};
 use crate::pipeline::{CancelReason, CancelSignal};
@@ -16,6 +17,7 @@ use crate::pipeline::{CancelReason, CancelSignal};
 /// ([`Metrics::stale_completions`](crate::Metrics::stale_completions)).
 pub struct Ticket {
     signal: CancelSignal,
+    deadline: Option<Instant>,
     settle: Option<Settle>,
 }
 
@@ -24,9 +26,10 @@ type Settle = Box<dyn FnOnce(&CancelSignal, Handled) + Send + Sync>;
 impl Ticket {
     pub(crate) fn new(
         signal: CancelSignal,
+        deadline: Option<Instant>,
         settle: impl FnOnce(&CancelSignal, Handled) + Send + Sync + 'static,
     ) -> Self {
-        Self { signal, settle: Some(Box::new(settle)) }
+        Self { signal, deadline, settle: Some(Box::new(settle)) }
     }
 
     /// Returns whether the consumer is stopping, or the message's queue was revoked or lost. Failing or
@@ -37,7 +40,7 @@ impl Ticket {
 
     /// Returns why the call [is cancelled](Self::is_cancelled), if it is.
     pub fn cancel_reason(&self) -> Option<CancelReason> {
-        self.signal.reason()
+        self.signal.reason_by(self.deadline)
     }
 
     /// The message is finished.

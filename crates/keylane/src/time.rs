@@ -17,7 +17,7 @@ impl Clock {
         Instant::now()
     }
 
-    /// The wall clock's time since 1970 (UTC). Only for comparing it with what brokers have written.
+    /// The wall clock's time since 1970 (UTC). Only for comparing it with other processes.
     #[expect(clippy::disallowed_methods, reason = "the one place that may")]
     pub(crate) fn unix(self) -> Duration {
         SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()

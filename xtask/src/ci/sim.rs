@@ -12,6 +12,8 @@ const SEEDS: u64 = 1_000;
 pub(super) fn run(depth: Depth) -> Ended<Done> {
     simulate(&SimFlags { corpus: true, ..SimFlags::default() })?;
     simulate(&SimFlags { schedule: true, ..SimFlags::default() })?;
+    let seeds = matches!(depth, Depth::Deep).then_some(3);
+    simulate(&SimFlags { downstream: true, seeds, ..SimFlags::default() })?;
     simulate(&match depth {
         Depth::Short => SimFlags { seed: Some(1), seeds: Some(SEEDS), ..SimFlags::default() },
         Depth::Deep => SimFlags { minutes: Some(15), ..SimFlags::default() },

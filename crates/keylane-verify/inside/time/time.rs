@@ -12,6 +12,7 @@ pub(crate) struct Clock;
 
 thread_local! {
     static VIRTUAL: Cell<Option<Instant>> = const { Cell::new(None) };
+    static UNIX: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) };
 }
 
 impl Clock {
@@ -20,9 +21,14 @@ impl Clock {
         VIRTUAL.get().unwrap_or_else(Instant::now)
     }
 
-    /// Nothing here has a time by the wall clock.
     pub(crate) fn unix(self) -> Duration {
-        Duration::ZERO
+        UNIX.get().map_or(Duration::ZERO, |(at, unix)| unix + (self.now() - at))
+    }
+
+    /// Sets the wall clock of this thread: it shows `unix` at the instant `at`.
+    #[cfg(all(feature = "sim", not(feature = "models")))]
+    pub(crate) fn set_unix(self, at: Instant, unix: Duration) {
+        UNIX.set(Some((at, unix)));
     }
 
     /// Sets the time of this thread. `None`: the time of the system.

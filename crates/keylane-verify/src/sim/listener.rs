@@ -69,6 +69,7 @@ pub(super) enum Answer {
     Panic,
     Retry,
     RetryAfter(Duration),
+    TryLater(Duration),
     Skip,
     DeadLetter,
     Stop,
@@ -81,7 +82,10 @@ impl Answer {
         let faults = &plan.faults;
         match () {
             () if may_defer && world.fault(faults.ticket) => Self::Ticket,
-            () if world.fault(faults.fail) => Self::Fail,
+            () if world.is_service_down() || world.fault(faults.fail) => Self::Fail,
+            () if plan.options.flow.is_enabled() && world.fault(faults.retry_after) => {
+                Self::TryLater(world.random.time(Duration::from_micros(1), SECOND))
+            }
             () if world.fault(faults.panic) => Self::Panic,
             () if world.fault(faults.retry_after) && world.random.chance(0.5) => Self::Retry,
             () if world.fault(faults.retry_after) => {
@@ -111,6 +115,7 @@ impl Answer {
             Self::Panic => panic_quietly(),
             Self::Retry => Ok(Outcome::Retry),
             Self::RetryAfter(delay) => Ok(Outcome::RetryAfter(delay)),
+            Self::TryLater(delay) => Ok(Outcome::TryLater(delay)),
             Self::Skip => Ok(Outcome::Skip(SKIPPED.to_owned())),
             Self::DeadLetter => Ok(Outcome::DeadLetter("the simulation gives up".to_owned())),
             Self::Stop => Ok(Outcome::Stop("the simulation stops".to_owned())),
@@ -241,6 +246,11 @@ impl BatchAnswer {
         let plan = std::sync::Arc::clone(&world.plan);
         let faults = &plan.faults;
         match () {
+            () if world.is_service_down() => match world.random.index(3) {
+                0 => Self::Whole { panics: false },
+                1 => Self::FailedAt(0),
+                _ => Self::Each(vec![Answer::Fail; length]),
+            },
             () if world.fault(faults.absurd_batch) && world.random.chance(0.5) => {
                 Self::TooFew(length - 1)
             }

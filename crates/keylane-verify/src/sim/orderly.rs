@@ -39,7 +39,7 @@ impl Answer {
         let plan = std::sync::Arc::clone(&world.plan);
         let faults = &plan.faults;
         match () {
-            () if world.fault(faults.fail) => {
+            () if world.is_service_down() || world.fault(faults.fail) => {
                 Self::Status(OrderlyStatus::SuspendCurrentQueueAMoment)
             }
             () if world.fault(faults.panic) => Self::Panic,

@@ -67,6 +67,8 @@ pub(super) struct Plan {
     pub(super) has_transactions: bool,
     /// How often the broker goes away for a while, of each look at the surroundings.
     pub(super) outages: f64,
+    /// The downstream service has an outage in each such period.
+    pub(super) service_period: Option<Duration>,
 }
 
 /// How the broker's locks work.
@@ -135,6 +137,7 @@ impl Plan {
                 && orderly.is_none(),
             // By the seed itself, so that the other runs draw what they have always drawn.
             outages: if seed.is_multiple_of(5) { 0.1 } else { 0.0 },
+            service_period: None,
             options,
         }
     }
@@ -159,13 +162,15 @@ impl Plan {
              fetch {fetch_max}, in flight {in_flight_max} ({in_flight_bytes_max} bytes, queue \
              {queue_in_flight_max:?}), span {span_max}, commit {commit_interval:?} \
              {commit_count:?}, start {start_from:?}, out of range {out_of_range:?}, no key \
-             {no_key:?}, futures {:?} (ready {}), calls {:?}, metadata {}, transactions {}, outages {}, revoke {revoke_timeout:?}, stop {stop_timeout:?}, {failure:?}\n{faults:?}",
+             {no_key:?}, futures {:?} (ready {}), calls {:?}, metadata {}, transactions {}, outages {}, revoke {revoke_timeout:?}, stop {stop_timeout:?}, {failure:?}\n{faults:?}\n{:?}, service period {:?}",
             self.open_max,
             self.ready_futures,
             self.calls_max,
             self.metadata_max,
             self.has_transactions,
-            self.outages
+            self.outages,
+            options.flow,
+            self.service_period
         )
     }
 

@@ -97,6 +97,7 @@ impl Process {
         let of_pool = if pool.is_some() { config.shards } else { 0 };
         let parts = Parts::new(&config, source.waker(), plan.has_sink, &factory, pool);
         let Parts { shared, source_loop, shard_threads, posted } = parts;
+        let permits = source_loop.flow().map(|it| Arc::clone(&it.permits)).or(factory.permits);
         let workers = shard_threads.into_iter().enumerate();
         let workers = workers.map(|(thread, own)| SimWorker::new(own, world, (member, thread)));
         let of_pool =
@@ -110,7 +111,7 @@ impl Process {
             posted,
             sink: SimSink { world: world.clone(), member, epoch: None, pending: Vec::new() },
             runtime,
-            permits: factory.permits.clone(),
+            permits,
             world: world.clone(),
             events: Vec::new(),
             polled: Ok(()),
@@ -209,6 +210,8 @@ impl Process {
     }
 
     pub(super) fn step(&mut self, actor: Actor) {
+        let breaker = self.open_breaker();
+        let exhausted = self.world.lock().desk(self.member).flow.exhausted;
         match actor {
             Actor::Source => self.step_source(),
             Actor::Worker(index) => self.workers[index].step(),
@@ -220,6 +223,21 @@ impl Process {
             }
         }
         self.check_limit();
+        if breaker.is_some() && breaker == self.open_breaker() {
+            let world = &mut *self.world.lock();
+            if world.desk(self.member).flow.exhausted > exhausted {
+                world.wrong(format!("{:?} skips a message while its breaker is open", self.member));
+            }
+        }
+        if let Some(flow) = self.source_loop.flow() {
+            super::flow::change_limits(flow, &self.world);
+        }
+    }
+
+    /// The number of the breaker's opening, if it is open.
+    fn open_breaker(&self) -> Option<u64> {
+        let view = self.source_loop.flow()?.view();
+        view.is_open.then_some(view.openings)
     }
 
     /// Polls a task. No future may start while the consumer is paused or stopped.
@@ -237,7 +255,7 @@ impl Process {
     fn check_limit(&self) {
         let Some(permits) = &self.permits else { return };
         let mut world = self.world.lock();
-        let limit = world.plan.open_max.or(world.plan.calls_max).expect("it has permits");
+        let Some(limit) = world.plan.concurrency_limit() else { return };
         let calls = &world.desks[self.member.0 as usize].calls;
         let tickets = world.tickets.iter().filter(|ticket| {
             ticket.member == self.member && calls.values().all(|call| call.id != ticket.call)
@@ -246,7 +264,8 @@ impl Process {
         if open > limit {
             world.wrong(format!("{:?} has {open} calls and tickets, limit {limit}", self.member));
         }
-        let changed = world.fault(0.002).then(|| 1 + world.random.index(limit));
+        let changes = self.source_loop.flow().is_none() && world.fault(0.002);
+        let changed = changes.then(|| 1 + world.random.index(limit));
         drop(world);
         changed.into_iter().for_each(|limit| permits.set_limit(limit));
     }
@@ -372,9 +391,12 @@ fn observe(world: &mut World, member: MemberId, event: &Event) {
         Event::LockLost { queue } => world.lock_lost(member, *queue),
         Event::RevokeTimedOut { queue, .. } => world.timed_out(member, *queue),
         Event::Skipped { queue, offset, attempts, reason, .. } if reason != SKIPPED => {
+            let is_exhausted = !reason.starts_with(REFUSED) && !reason.contains("routing function");
+            world.desk(member).flow.exhausted += u64::from(is_exhausted);
+            let has_dead_keys = world.plan.options.flow.dead_key_after.is_some();
             let policy = &world.plan.options.failure;
             let allowed = policy.exhausted == Exhausted::Skip
-                && policy.attempts_max.is_some_and(|most| *attempts >= most)
+                && policy.attempts_max.is_some_and(|most| *attempts >= most || has_dead_keys)
                 || world.plan.options.refused == Refused::Skip && reason.starts_with(REFUSED);
             if !allowed {
                 world.wrong(format!("{queue} {offset} is skipped after {attempts} attempts"));

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 /// SplitMix64 (Steele et al. 2014): any seed is a good one.
 #[derive(Debug, Clone)]
-pub(super) struct Random(u64);
+pub(crate) struct Random(u64);
 
 impl Random {
-    pub(super) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    pub(super) fn number(&mut self) -> u64 {
+    pub(crate) fn number(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -21,33 +21,33 @@ impl Random {
     }
 
     /// At least 0, less than `n`, which is at least 1.
-    pub(super) fn below(&mut self, n: u64) -> u64 {
+    pub(crate) fn below(&mut self, n: u64) -> u64 {
         let high = (u128::from(self.number()) * u128::from(n)) >> 64;
         u64::try_from(high).expect("it is below n")
     }
 
     /// An index into something of this length, which is at least 1.
-    pub(super) fn index(&mut self, length: usize) -> usize {
+    pub(crate) fn index(&mut self, length: usize) -> usize {
         usize::try_from(self.below(length as u64)).expect("it is below the length")
     }
 
     /// One of these numbers, both ends included.
-    pub(super) fn between(&mut self, low: u64, high: u64) -> u64 {
+    pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
     /// True with this probability.
-    pub(super) fn chance(&mut self, probability: f64) -> bool {
+    pub(crate) fn chance(&mut self, probability: f64) -> bool {
         // 53 bits are what a float holds exactly.
         ((self.number() >> 11) as f64) < probability * (1_u64 << 53) as f64
     }
 
-    pub(super) fn pick<T: Copy>(&mut self, from: &[T]) -> T {
+    pub(crate) fn pick<T: Copy>(&mut self, from: &[T]) -> T {
         from[self.index(from.len())]
     }
 
     /// A time between the two, each doubling as likely as the next.
-    pub(super) fn time(&mut self, shortest: Duration, longest: Duration) -> Duration {
+    pub(crate) fn time(&mut self, shortest: Duration, longest: Duration) -> Duration {
         let (low, high) = (micros(shortest).max(1), micros(longest).max(1));
         let doublings = (high / low).max(1).ilog2() + 1;
         let low = (low << self.below(u64::from(doublings))).min(high);

@@ -17,6 +17,7 @@ use keylane_testkit::guarantee::{
 use parking_lot::Mutex;
 
 use super::broker::{Broker, position};
+use super::flow::FlowNotes;
 use super::orderly::{Kept, Then};
 use super::outputs::Outputs;
 use super::plan::{MS, Plan, SECOND};
@@ -88,6 +89,7 @@ pub(super) struct Desk {
     /// listener is not told.
     pub(super) announced: Vec<(u64, u32)>,
     pub(super) kept: Kept,
+    pub(super) flow: FlowNotes,
 }
 
 /// An epoch of a process, as the group sees it.
@@ -328,6 +330,7 @@ impl World {
             return item;
         };
         self.delivered += 1;
+        self.check_rates(member, call, message);
         let delivered = Event::Delivered(Delivered {
             member,
             call,

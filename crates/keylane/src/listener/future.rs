@@ -3,6 +3,7 @@
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Instant;
 
 use keylane_source::Message;
 
@@ -69,6 +70,7 @@ pub struct AsyncContext {
     signal: Arc<CancelSignal>,
     shard: usize,
     attempt: u32,
+    deadline: Option<Instant>,
 }
 
 impl AsyncContext {
@@ -84,6 +86,7 @@ impl AsyncContext {
             signal: Arc::clone(signal),
             shard: task.shard(),
             attempt: task.call().attempt(index),
+            deadline: task.call().deadline(),
         }
     }
 
@@ -111,7 +114,7 @@ impl AsyncContext {
 
     /// Returns why the call [is cancelled](Self::is_cancelled), if it is.
     pub fn cancel_reason(&self) -> Option<CancelReason> {
-        self.signal.reason()
+        self.signal.reason_by(self.deadline)
     }
 
     /// Asks the consumer to stop, with the option `stop_timeout` as its deadline. Returns at once.

@@ -14,7 +14,7 @@
 use std::fmt;
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use keylane_source::{Message, QueueId};
 
@@ -67,6 +67,7 @@ pub struct OrderlyContext {
     suspend: Duration,
     queue: QueueId,
     attempt: u32,
+    deadline: Option<Instant>,
     /// Only reads atomics, so the context stays unwind-safe. `None` in unit tests.
     signal: Option<AssertUnwindSafe<CancelSignal>>,
 }
@@ -111,7 +112,7 @@ impl OrderlyContext {
 
     /// Returns why the call [is cancelled](Self::is_cancelled), if it is.
     pub fn cancel_reason(&self) -> Option<CancelReason> {
-        self.signal.as_ref()?.reason()
+        self.signal.as_ref()?.reason_by(self.deadline)
     }
 }
 
@@ -143,6 +144,7 @@ impl<L: OrderlyListener> Work for PerOrderly<L> {
             suspend: self.suspend,
             queue: call.messages[0].queue(),
             attempt: call.attempt(0),
+            deadline: call.deadline(),
             signal: Some(AssertUnwindSafe(CancelSignal::new(env.shared, &call.runs[0].epoch))),
         };
         call.count_delivered(call.len());
@@ -194,7 +196,14 @@ pub(crate) fn settle(
 impl OrderlyContext {
     /// As a call would get it.
     pub(crate) fn for_test(queue: QueueId, auto_commit: bool) -> Self {
-        Self { auto_commit, suspend: SUSPEND_DEFAULT, queue, attempt: 1, signal: None }
+        Self {
+            auto_commit,
+            suspend: SUSPEND_DEFAULT,
+            queue,
+            attempt: 1,
+            deadline: None,
+            signal: None,
+        }
     }
 }
 

@@ -1,4 +1,12 @@
 //! Flow control: when a call may start, and when a running one should end early.
 
+mod adaptive;
+pub(crate) mod admission;
+pub(crate) mod breaker;
 pub(crate) mod cancel;
+mod dead_keys;
 pub(crate) mod permits;
+mod rate;
+
+/// The hash of a key, seeded per consumer.
+pub(crate) type KeyHash = u64;

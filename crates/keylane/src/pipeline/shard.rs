@@ -37,6 +37,7 @@ use keylane_source::{DeadLetter, QueueId};
 use slab::Slab;
 use smallvec::SmallVec;
 
+mod admit;
 mod call;
 mod cut;
 mod fill;
@@ -48,6 +49,7 @@ mod no_listener;
 mod pace;
 mod progress;
 pub(crate) mod retry;
+mod review;
 mod schedule;
 mod settle;
 mod stats;
@@ -60,6 +62,7 @@ pub(crate) use schedule::{Driver, Next};
 pub(crate) use stats::{ShardStats, latencies, micros};
 pub(crate) use verdict::{Verdict, Verdicts};
 
+use self::admit::ShardFlow;
 use self::cut::Cut;
 use self::held::Held;
 use self::keys::KeyRef;
@@ -67,6 +70,7 @@ use self::lane::{Lanes, Letter};
 use self::no_listener::NoListener;
 use self::pace::Pace;
 use self::retry::Random;
+use super::flow::admission::Flow;
 use super::shared::chunk::{Chunk, LaneId};
 use super::shared::effects::{Effects, LetterId};
 use crate::config::{Config, FailurePolicy, Refused};
@@ -95,13 +99,15 @@ pub(crate) struct ShardSettings {
     /// the call.
     pub(crate) one_lane: bool,
     pub(crate) seed: u64,
+    pub(crate) flow: Option<Arc<Flow>>,
 }
 
 impl ShardSettings {
     pub(crate) fn new(config: &Config, index: usize, has_sink: bool, factory: &Factory) -> Self {
-        // Each message may leave a ticket, and each ticket needs a permit of its own.
-        let is_single =
-            factory.per_message && factory.permits.is_some() && factory.futures.is_none();
+        // Each message may leave a ticket, and each ticket needs a permit of its own. Flow control
+        // admits and times each message.
+        let may_defer = factory.permits.is_some() && factory.futures.is_none();
+        let is_single = factory.per_message && (may_defer || factory.flow.is_some());
         Self {
             index,
             batch_max: if is_single { 1 } else { config.batch_max },
@@ -114,6 +120,7 @@ impl ShardSettings {
             hide_keys: config.hide_keys,
             one_lane: factory.one_lane,
             seed: config.seed.wrapping_add(index as u64),
+            flow: factory.flow.clone(),
         }
     }
 }
@@ -144,6 +151,7 @@ pub(crate) struct Shard {
     detach_at: Option<Instant>,
     pub(crate) driver: Driver,
     pace: Pace,
+    flow: Option<Box<ShardFlow>>,
     hot_keys: HotKeys,
     calls: u64,
     /// Messages that wait for an answer from outside.
@@ -194,6 +202,7 @@ impl Shard {
         Self {
             random: Random::new(settings.seed),
             pace: Pace::new(settings.per_message, settings.batch_max),
+            flow: settings.flow.as_ref().map(ShardFlow::new),
             settings,
             hot_keys: HotKeys::default(),
             pending: VecDeque::new(),
@@ -303,6 +312,7 @@ impl Shard {
             && self.front.is_empty()
             && !self.lanes.has_ready()
             && self.awaited.is_empty()
+            && !self.lanes.has_throttled()
     }
 }
 

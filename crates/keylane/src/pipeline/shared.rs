@@ -13,6 +13,7 @@ pub(crate) mod effects;
 pub(crate) mod ending;
 pub(crate) mod epoch;
 pub(crate) mod gate;
+mod log_limit;
 pub(crate) mod mailbox;
 pub(crate) mod outputs;
 pub(crate) mod page;

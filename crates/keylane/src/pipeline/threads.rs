@@ -16,6 +16,7 @@ use super::execute::help::Helper;
 use super::execute::pool::{Submit, submit_to};
 use super::execute::shard_thread::ShardThread;
 use super::execute::worker::Worker;
+use super::flow::admission::Flow;
 use super::pull::source_loop::{SourceLoop, Step};
 use super::route::order::{Order, lay_out, needs_pool};
 use super::shared::gate::GateState;
@@ -34,6 +35,7 @@ pub(crate) struct Threads {
     pub(crate) shared: Arc<Shared>,
     pub(crate) source_loop: Arc<Mutex<SourceLoop>>,
     pub(crate) handles: Handles,
+    pub(crate) flow: Option<Arc<Flow>>,
 }
 
 /// The threads of a consumer, to wait for their end.
@@ -71,7 +73,9 @@ impl Threads {
         let parts = Parts::new(&config, source.waker(), sink.is_some(), factory, pool);
         let Parts { shared, source_loop, shard_threads, posted } = parts;
         let handles = Handles { handles: Mutex::default(), ended };
-        let started = Self { shared, source_loop: Arc::new(Mutex::new(source_loop)), handles };
+        let flow = source_loop.flow().cloned();
+        let started =
+            Self { shared, source_loop: Arc::new(Mutex::new(source_loop)), handles, flow };
         let all = started.start_all(
             &mut spawner,
             source,
@@ -211,6 +215,7 @@ impl Parts {
         factory: &Factory,
         pool: Option<Submit>,
     ) -> Self {
+        let factory = &factory.with_flow_control(config, &waker);
         let layout = lay_out(config, has_sink, factory);
         let order = Order::new(config, pool, has_sink, factory);
         // As many letters as messages in flight at most: each holds its lane.
@@ -226,7 +231,7 @@ impl Parts {
         let shard_threads = shard_threads.collect();
         let now = Clock.now();
         let source_loop =
-            SourceLoop::new(Arc::clone(config), Arc::clone(&shared), order, layout, now);
+            SourceLoop::new(Arc::clone(config), Arc::clone(&shared), order, layout, factory, now);
         Self { shared, source_loop, shard_threads, posted }
     }
 }

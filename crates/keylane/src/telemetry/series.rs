@@ -9,7 +9,7 @@ use hdrhistogram::Histogram;
 
 use super::exporter::Exported;
 use crate::health::ProblemKind;
-use crate::metrics::QueueMetrics;
+use crate::metrics::{BreakerState, QueueMetrics};
 
 /// Bounds in seconds for histograms of Keylane's durations, from 100 µs to 5 minutes. A recorder for
 /// Prometheus has to be told them, or it makes summaries, which cannot be added up over processes:
@@ -90,6 +90,25 @@ pub(super) const COUNTERS: &[Series<Count>] = &[
     ("keylane_commit_failures_total", "Commits that failed or were not answered.", |now| {
         now.metrics.commit_failures
     }),
+    ("keylane_timed_out_calls_total", "Calls that exceeded the call timeout.", |now| {
+        now.metrics.flow.timed_out
+    }),
+    ("keylane_postponed_messages_total", "Deliveries that the listener postponed.", |now| {
+        now.metrics.flow.postponed
+    }),
+    ("keylane_breaker_openings_total", "Openings of the circuit breaker.", |now| {
+        now.metrics.flow.breaker_openings
+    }),
+    (
+        "keylane_throttled_seconds_total",
+        "Time spent waiting for the consumer's rate limit.",
+        |now| now.metrics.flow.throttled.as_secs(),
+    ),
+    (
+        "keylane_key_throttled_seconds_total",
+        "The sum of all waits for the rate limit per key.",
+        |now| now.metrics.flow.key_throttled.as_secs(),
+    ),
 ];
 
 pub(super) const GAUGES: &[Series<Level>] = &[
@@ -109,6 +128,20 @@ pub(super) const GAUGES: &[Series<Level>] = &[
         now.metrics.backlog as f64
     }),
     ("keylane_held_lanes", "Keys that hold something back.", |now| now.metrics.lanes_held as f64),
+    (
+        "keylane_concurrency_limit",
+        "The current limit on concurrent calls; 0 if there is none.",
+        |now| now.metrics.flow.concurrency_limit.unwrap_or(0) as f64,
+    ),
+    ("keylane_breaker_state", "The circuit breaker: 0 closed, 1 open, 2 expired.", |now| match now
+        .metrics
+        .flow
+        .breaker
+    {
+        BreakerState::Closed => 0.0,
+        BreakerState::Open => 1.0,
+        BreakerState::Expired => 2.0,
+    }),
     ("keylane_shards", "Shards.", |now| now.metrics.shards.len() as f64),
     ("keylane_running_calls", "Listener calls that run.", |now| {
         now.metrics.shards.iter().map(|shard| shard.running).sum::<u64>() as f64
@@ -145,6 +178,7 @@ pub(super) const PROBLEMS: Labelled<(ProblemKind, &str)> = (
         (ProblemKind::Listener, "listener"),
         (ProblemKind::DeadLetter, "dead_letter"),
         (ProblemKind::Retry, "retry"),
+        (ProblemKind::CircuitBreaker, "circuit_breaker"),
     ],
 );
 

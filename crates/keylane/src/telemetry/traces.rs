@@ -191,6 +191,7 @@ impl Handling {
     fn end_batch(self, handled: BatchHandled) -> BatchHandled {
         self.end(match &handled {
             Ok(BatchOutcome::Done) => Ok("done".to_owned()),
+            Ok(BatchOutcome::TryLater(delay)) => Ok(Outcome::TryLater(*delay).to_string()),
             Ok(BatchOutcome::DoneFirst(count)) => Ok(format!("done: the first {count}")),
             #[expect(deprecated, reason = "still supported")]
             Ok(BatchOutcome::DoneThrough(index)) => Ok(format!("done: through index {index}")),

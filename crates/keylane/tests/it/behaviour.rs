@@ -12,21 +12,23 @@ use crate::support::{Delivery, Kind, Latch, Letters, MS, PATIENCE, Rig, Step, ev
 /// Declares the tests `scenario::mode::kind`. Concurrent mode rejects orderly listeners.
 macro_rules! suite {
     ($($scenario:ident,)*) => { $(mod $scenario {
-        suite!(@mode $scenario key_sharded KeySharded, orderly Orderly);
-        suite!(@mode $scenario queue_locked QueueLocked, orderly Orderly);
-        suite!(@mode $scenario concurrent Concurrent,);
+        crate::behaviour::suite!(@mode $scenario key_sharded KeySharded, orderly Orderly);
+        crate::behaviour::suite!(@mode $scenario queue_locked QueueLocked, orderly Orderly);
+        crate::behaviour::suite!(@mode $scenario concurrent Concurrent,);
     })* };
     (@mode $scenario:ident $name:ident $mode:ident, $($more:tt)*) => { mod $name {
-        suite!(@kinds $scenario $mode, each Each batches Batches tickets Tickets $($more)*);
-        suite!(@kinds $scenario $mode, async_each AsyncEach async_batches AsyncBatches);
+        crate::behaviour::suite!(@kinds $scenario $mode, each Each batches Batches $($more)*);
+        crate::behaviour::suite!(@kinds $scenario $mode, tickets Tickets async_each AsyncEach);
+        crate::behaviour::suite!(@kinds $scenario $mode, async_batches AsyncBatches);
     } };
     (@kinds $scenario:ident $mode:ident, $($name:ident $kind:ident)*) => { $(
         #[test]
         fn $name() {
-            crate::behaviour::$scenario(crate::support::Kind::$kind, keylane::Mode::$mode);
+            super::super::$scenario(crate::support::Kind::$kind, keylane::Mode::$mode);
         }
     )* };
 }
+pub(crate) use suite;
 
 suite! {
     stop_commits_the_running_call_and_starts_no_other,

@@ -17,6 +17,7 @@ mod config;
 mod dead_letters;
 mod delayed;
 mod deprecated;
+mod flow;
 #[cfg(feature = "tokio")]
 mod futures;
 mod listeners;

@@ -20,6 +20,7 @@ use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use super::cell::ShardCell;
+use crate::listener::Factory;
 use crate::outcome::{BatchHandled, Handled, Outcome};
 use crate::pipeline::flow::permits::Permit;
 use crate::pipeline::shard::{Call, Next, Shard, Verdict, Verdicts};
@@ -44,6 +45,7 @@ pub(crate) struct AsyncTask {
     /// `None` once the task has no call.
     permit: Option<Permit>,
     per_message: bool,
+    timeout: Option<Duration>,
     call: Arc<Call>,
     /// The current message of the call.
     index: usize,
@@ -67,14 +69,15 @@ impl AsyncTask {
         shared: &Arc<Shared>,
         call: Arc<Call>,
         permit: Permit,
-        per_message: bool,
+        factory: &Factory,
     ) -> Self {
         let now = shared.clock.now();
         Self {
             cell: Arc::clone(cell),
             shared: Arc::clone(shared),
             permit: Some(permit),
-            per_message,
+            per_message: factory.per_message,
+            timeout: factory.flow.as_ref().and_then(|flow| flow.call_timeout),
             call,
             index: 0,
             verdicts: Verdicts::default(),
@@ -106,17 +109,33 @@ impl AsyncTask {
             if self.handled == 0
                 || (self.handled < YIELD_MESSAGES && now < self.resumed_at + YIELD_AFTER)
             {
-                self.verdicts.begun_at = Some(now);
+                self.begin(now);
                 return true;
             }
             yield_now().await;
         }
         let now = self.shared.clock.now();
-        (self.resumed_at, self.handled, self.verdicts.begun_at) = (now, 0, Some(now));
+        (self.resumed_at, self.handled) = (now, 0);
+        self.begin(now);
         for run in &self.call.runs {
             run.epoch.admits(now); // Closes the epoch if its lock expired during the wait.
         }
         true
+    }
+
+    #[inline]
+    fn begin(&mut self, now: Instant) {
+        self.verdicts.begun_at = Some(now);
+        if let Some(timeout) = self.timeout {
+            self.call.set_deadline(now + timeout);
+        }
+    }
+
+    /// The error of an aborted future, if it timed out. Any other abort is for a cancellation.
+    #[cold]
+    fn timeout_error(&self) -> Option<String> {
+        let timeout = self.timeout.filter(|_| self.call.cancel_reason(&self.shared.gate).is_none());
+        timeout.map(|timeout| format!("call timed out after {timeout:?}"))
     }
 
     /// Returns the index of the call's next message, if the listener may have it.
@@ -145,7 +164,10 @@ impl AsyncTask {
                 .guarded(|_| Verdict::of_end(handled))
                 .unwrap_or_else(|error| Verdict::panicked(&error)),
             Ended::Panicked(error) => Verdict::panicked(&error),
-            Ended::Aborted => Verdict::Returned { alone: false },
+            Ended::Aborted => match self.timeout_error() {
+                Some(error) => Verdict::failed(&error, None),
+                None => Verdict::Returned { alone: false },
+            },
         };
         self.verdicts.decide(&self.call, index, verdict);
         if !self.verdicts.all_done() {
@@ -165,6 +187,11 @@ impl AsyncTask {
     }
 
     pub(crate) fn end_batch(&mut self, ended: Ended<BatchHandled>) {
+        if matches!(ended, Ended::Aborted)
+            && let Some(error) = self.timeout_error()
+        {
+            return self.verdicts.failed_whole(&self.call, &error, false);
+        }
         let decided = self.guarded(|Self { call, verdicts, .. }| match ended {
             Ended::Returned(Ok(outcome)) => verdicts.batch(call, outcome),
             Ended::Returned(Err(error)) => verdicts.failed_whole(call, &error.to_string(), false),
@@ -249,7 +276,7 @@ impl AsyncTask {
         let continues = admits
             && out.stop.is_none()
             && permit.as_ref().is_some_and(|permit| self.may_keep(permit, &shard, now))
-            && shard.next_call(now, &mut self.call, &mut out) == Next::Call;
+            && start_next(&mut shard, permit.as_ref(), now, &mut self.call, &mut out) == Next::Call;
         let needs_driver = unlock(shard, now);
         self.publish(&mut out, needs_driver);
         // Only now, so that a stop closes the gate before another shard gets the permit.
@@ -269,6 +296,20 @@ impl AsyncTask {
             self.cell.nudge();
         }
         self.shared.signals.settled();
+    }
+}
+
+#[inline]
+fn start_next(
+    shard: &mut Shard,
+    permit: Option<&Permit>,
+    now: Instant,
+    call: &mut Arc<Call>,
+    out: &mut Effects,
+) -> Next {
+    match shard.has_flow_control() {
+        true => shard.next_call_if(now, call, out, |_| permit.is_some_and(Permit::renew)),
+        false => shard.next_call(now, call, out),
     }
 }
 

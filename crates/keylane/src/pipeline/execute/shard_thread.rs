@@ -13,7 +13,7 @@ use super::help::Helper;
 use super::worker::{Look, Worker};
 use crate::pipeline::shared::chunk::Chunk;
 use crate::pipeline::shared::mailbox::Mailbox;
-use crate::sync::{Receiver, Waits, Woken};
+use crate::sync::{Receiver, Sender, Waits, Woken, bounded};
 
 mod visits;
 
@@ -33,6 +33,8 @@ const DENSE: (u32, Duration) = (3, Duration::from_millis(1));
 pub(crate) struct ShardThread {
     home: Arc<ShardCell>,
     mailbox: Arc<Mailbox>,
+    /// An empty channel, which replaces the mailbox while the worker leaves that to other threads.
+    silent: Option<(Sender<Chunk>, Receiver<Chunk>)>,
     bell: Receiver<()>,
     helper: Option<Helper>,
     /// A shard that asked for help while this thread waited.
@@ -60,6 +62,7 @@ impl ShardThread {
         let (mailbox, at) = (Arc::clone(mailbox), Arc::clone(&home));
         let (other, may_go, short_waits) = (home.index, false, 0);
         Some(Self {
+            silent: worker.shares_channel(&home).then(|| bounded(1)),
             home,
             mailbox,
             bell,
@@ -136,7 +139,9 @@ impl ShardThread {
 
     fn waits(&self) -> Waits<'_, Chunk> {
         let asked = self.helper.as_ref().map(|helper| &helper.asked);
-        Waits { chunks: &self.mailbox.chunks, bell: &self.bell, asked }
+        let silent = self.silent.as_ref().filter(|_| self.worker.leaves_channel);
+        let chunks = silent.map_or(&self.mailbox.chunks, |(_, chunks)| chunks);
+        Waits { chunks, bell: &self.bell, asked }
     }
 
     /// Waits for the channel, or until the time given.

@@ -20,11 +20,13 @@ pub(crate) struct Shards {
     /// Epochs that ended while calls ran, with the time at which their futures are dropped. `None`
     /// until the end of the step.
     grace: BTreeMap<u64, Option<Instant>>,
+    /// The number of epochs that have ended.
+    pub(crate) ended_epochs: u64,
 }
 
 impl Shards {
     pub(crate) fn new(cells: impl Iterator<Item = Arc<ShardCell>>) -> Self {
-        Self { cells: cells.collect(), grace: BTreeMap::new() }
+        Self { cells: cells.collect(), ..Self::default() }
     }
 
     /// Adds a shard. Its index is the number of those before it.
@@ -53,6 +55,7 @@ impl Shards {
         epoch: Option<u64>,
         phase: Phase,
     ) -> Vec<usize> {
+        self.ended_epochs += u64::from(epoch.is_some());
         let mut busy = Vec::new();
         for cell in &self.cells {
             let mut shard = cell.shard.lock();

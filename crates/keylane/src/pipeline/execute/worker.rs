@@ -47,6 +47,9 @@ pub(crate) struct Worker {
     out: Effects,
     /// The permit of the current call, if calls are limited.
     permit: Option<Arc<Permit>>,
+    /// The last look was denied a permit at a shard that [shares its channel](Self::shares_channel).
+    /// The thread then takes no more messages: no other thread could run them.
+    pub(super) leaves_channel: bool,
 }
 
 impl Worker {
@@ -60,6 +63,7 @@ impl Worker {
             verdicts: Verdicts::default(),
             out: Effects::default(),
             permit: None,
+            leaves_channel: false,
         }
     }
 
@@ -98,6 +102,7 @@ impl Worker {
                 }
                 // All that was taken in may stand behind something that runs.
                 Next::Wait(until) if is_empty || shard.room() == 0 => break Look::Wait(until),
+                Next::Wait(until) if self.leaves_channel => break Look::Wait(until),
                 Next::Wait(_) => {}
             }
         };
@@ -152,6 +157,7 @@ impl Worker {
             !is_denied
         });
         shard.driver.needs_permit = is_denied;
+        self.leaves_channel = is_denied && self.shares_channel(cell);
         self.permit = permit.filter(|_| next == Next::Call).map(Arc::new);
         next
     }
@@ -161,7 +167,7 @@ impl Worker {
         let Some(futures) = &self.factory.futures else { return false };
         let permit = self.permit.take().and_then(Arc::into_inner).expect("the call has a permit");
         let call = std::mem::take(&mut self.call);
-        futures.spawn(AsyncTask::new(cell, &self.shared, call, permit, self.factory.per_message));
+        futures.spawn(AsyncTask::new(cell, &self.shared, call, permit, &self.factory));
         true
     }
 
@@ -215,6 +221,11 @@ impl Worker {
 
     pub(super) fn permits(&self) -> Option<&Arc<Permits>> {
         self.factory.permits.as_ref()
+    }
+
+    /// Returns whether it runs blocking calls under flow control, from a channel that all threads read.
+    pub(super) fn shares_channel(&self, cell: &ShardCell) -> bool {
+        self.factory.flow.is_some() && !self.is_async() && cell.thread().is_none()
     }
 
     /// Returns whether it only spawns async tasks.

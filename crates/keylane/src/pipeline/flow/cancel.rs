@@ -6,16 +6,18 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Waker;
+use std::time::Instant;
 
 use parking_lot::Mutex;
 
 use crate::pipeline::shared::Shared;
 use crate::pipeline::shared::epoch::{Epoch, Phase};
 use crate::pipeline::shared::gate::{Gate, GateState};
+use crate::time::Clock;
 
 /// Why a running call should end early.
 ///
-/// A cancelled call that fails uses up no attempt, and its messages are redelivered.
+/// A cancelled call that fails uses up no attempt, unless it timed out. Its messages are redelivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CancelReason {
@@ -26,9 +28,17 @@ pub enum CancelReason {
     Revoked,
     /// The queue or its lock was lost, the queue was reset, or `revoke_timeout` has passed.
     Lost,
+    /// The call has exceeded [`call_timeout`](crate::ConsumerBuilder::call_timeout). A failure counts as
+    /// an attempt, and a success is still committed.
+    TimedOut,
 }
 
 impl CancelReason {
+    /// The reason that applies to a call with this deadline, if any.
+    pub(crate) fn of_deadline(deadline: Option<Instant>, clock: Clock) -> Option<Self> {
+        (deadline? <= clock.now()).then_some(Self::TimedOut)
+    }
+
     /// The reason that applies to a message of `epoch`, if any.
     pub(crate) fn of(gate: &Gate, epoch: &Epoch) -> Option<Self> {
         match epoch.phase() {
@@ -54,6 +64,11 @@ impl CancelSignal {
 
     pub(crate) fn reason(&self) -> Option<CancelReason> {
         CancelReason::of(&self.shared.gate, &self.epoch)
+    }
+
+    /// Like [`reason`](Self::reason), including a timeout.
+    pub(crate) fn reason_by(&self, deadline: Option<Instant>) -> Option<CancelReason> {
+        self.reason().or_else(|| CancelReason::of_deadline(deadline, self.shared.clock))
     }
 }
 

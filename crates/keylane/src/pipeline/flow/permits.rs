@@ -5,8 +5,8 @@
 //!
 //! Invariants:
 //!
-//! 1. *No permit is free while a shard waits.* A released permit is granted to the waiting shard that
-//!    holds the fewest, and that shard is woken.
+//! 1. *No permit is free while a shard waits*, unless the quota is used up. A released permit is granted
+//!    to the waiting shard that holds the fewest, and that shard is woken.
 //! 2. *A woken shard acquires its grants or withdraws*, which passes them on.
 
 use std::collections::BTreeMap;
@@ -36,10 +36,14 @@ struct State {
     limit: usize,
     /// Permits in use or granted.
     taken: usize,
+    /// Permits that are granted and not yet in use.
+    granted: usize,
+    /// How many more calls may start, the granted ones included. `None` without flow control.
+    quota: Option<usize>,
     accounts: Vec<Account>,
     /// Waiting shards by [rank](Account::rank).
-    queue: BTreeMap<(usize, u64), Request>,
-    requests: u64,
+    queue: BTreeMap<(usize, i64), Request>,
+    requests: i64,
 }
 
 /// The permits of one shard.
@@ -48,14 +52,20 @@ struct Account {
     /// In use or granted.
     held: usize,
     granted: usize,
-    /// The number of its latest request.
-    request: u64,
+    /// The number of its latest request, negated if it was promoted.
+    request: i64,
 }
 
 struct Request {
     shard: usize,
     wanted: usize,
     waiter: Weak<dyn Waiter>,
+}
+
+/// The shards that wait for permits.
+pub(super) struct Demand {
+    pub(super) has_waiters: bool,
+    pub(super) granted: usize,
 }
 
 /// The right to run one call at a time. Dropping it releases it.
@@ -75,6 +85,33 @@ impl Permits {
     /// Changes the limit. A lower one takes effect as running calls end.
     pub(crate) fn set_limit(&self, limit: usize) {
         self.update(|state| state.limit = limit);
+    }
+
+    pub(crate) fn limit(&self) -> usize {
+        self.state.lock().limit
+    }
+
+    /// Changes the limit and the quota.
+    pub(super) fn set_limits(&self, limit: usize, quota: usize) -> Demand {
+        self.update(|state| (state.limit, state.quota) = (limit, Some(quota)));
+        let state = self.state.lock();
+        Demand { has_waiters: !state.queue.is_empty(), granted: state.granted }
+    }
+
+    pub(super) fn in_use(&self) -> usize {
+        let state = self.state.lock();
+        state.taken - state.granted
+    }
+
+    /// Moves a waiting shard in front of the others that hold as many permits.
+    pub(crate) fn promote(&self, shard: usize) {
+        let state = &mut *self.state.lock();
+        let rank = state.account(shard).rank();
+        if let Some(request) = state.queue.remove(&rank) {
+            state.requests += 1;
+            state.accounts[shard].request = -state.requests;
+            state.queue.insert(state.accounts[shard].rank(), request);
+        }
     }
 
     /// Takes a permit. If there is none, the shard queues for `wanted` of them.
@@ -98,10 +135,9 @@ impl Permits {
     /// Removes the shard from the queue, and passes its grants on.
     pub(crate) fn withdraw(&self, shard: usize) {
         self.update(|state| {
-            let account = state.account(shard);
-            let (rank, granted) = (account.rank(), std::mem::take(&mut account.granted));
+            let rank = state.account(shard).rank();
             state.queue.remove(&rank);
-            state.release(shard, granted);
+            state.revoke_grants(shard);
         });
     }
 
@@ -124,7 +160,7 @@ impl Permits {
 
 impl Account {
     /// Fewest permits first, then oldest request first.
-    fn rank(&self) -> (usize, u64) {
+    fn rank(&self) -> (usize, i64) {
         (self.held, self.request)
     }
 }
@@ -138,15 +174,38 @@ impl State {
     }
 
     fn take(&mut self, shard: usize) -> bool {
+        if self.quota == Some(0) && self.account(shard).granted > 0 {
+            self.revoke_grants(shard);
+        }
         if self.account(shard).granted > 0 {
             self.accounts[shard].granted -= 1;
-        } else if self.taken < self.limit {
+            self.granted -= 1;
+        } else if self.has_free() {
             self.accounts[shard].held += 1;
             self.taken += 1;
         } else {
             return false;
         }
+        self.use_quota();
         true
+    }
+
+    fn has_quota(&self) -> bool {
+        self.quota.is_none_or(|quota| self.granted < quota)
+    }
+
+    fn use_quota(&mut self) {
+        self.quota = self.quota.map(|quota| quota - 1);
+    }
+
+    fn has_free(&self) -> bool {
+        self.taken < self.limit && self.has_quota()
+    }
+
+    fn revoke_grants(&mut self, shard: usize) {
+        let granted = std::mem::take(&mut self.account(shard).granted);
+        self.granted -= granted;
+        self.release(shard, granted);
     }
 
     /// A shard that is queued already keeps its place.
@@ -168,10 +227,11 @@ impl State {
     }
 
     fn grant(&mut self) -> Option<Weak<dyn Waiter>> {
-        let request = self.queue.first_entry().filter(|_| self.taken < self.limit)?.remove();
+        let (_, request) = self.has_free().then(|| self.queue.pop_first())??;
         let (account, waiter) = (&mut self.accounts[request.shard], Weak::clone(&request.waiter));
         account.held += 1;
         account.granted += 1;
+        self.granted += 1;
         self.taken += 1;
         if request.wanted > 1 {
             self.enqueue(Request { wanted: request.wanted - 1, ..request });
@@ -190,6 +250,16 @@ impl State {
 }
 
 impl Permit {
+    /// Returns whether the permit may be used for another call, which counts against the quota.
+    pub(crate) fn renew(&self) -> bool {
+        let mut state = self.permits.state.lock();
+        let is_renewed = state.has_quota() && state.taken <= state.limit;
+        if is_renewed {
+            state.use_quota();
+        }
+        is_renewed
+    }
+
     /// Returns whether another shard has a better claim, given that this one holds `held` permits.
     pub(crate) fn is_contested(&self, held: usize) -> bool {
         held > self.permits.fair_share.load(Ordering::Relaxed)

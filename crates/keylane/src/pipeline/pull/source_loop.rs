@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use keylane_source::{FetchLimits, Source, SourceError, SourceEvent, SourceStatus};
 
+use self::flow_timer::FlowTimer;
 use self::slow_calls::SlowCalls;
 use self::source_health::SourceHealth;
 use self::stalls::Stalls;
@@ -25,13 +26,16 @@ use super::numbers::{Counters, Numbers};
 use super::queues::Queues;
 use super::turn::Turn;
 use crate::config::Config;
+use crate::listener::Factory;
 use crate::observer::Event;
 use crate::pipeline::execute::shards::Shards;
+use crate::pipeline::flow::admission::Flow;
 use crate::pipeline::route::order::{Layout, Order};
 use crate::pipeline::route::router::Router;
 use crate::pipeline::shard::latencies;
 use crate::pipeline::shared::Shared;
 
+mod flow_timer;
 mod inspect;
 mod shutdown;
 mod slow_calls;
@@ -71,6 +75,7 @@ pub(crate) struct SourceLoop {
     commit_at: Instant,
     slow_calls: SlowCalls,
     stalls: Stalls,
+    flow: Option<FlowTimer>,
     health: SourceHealth,
     /// As it was told last.
     is_ready: bool,
@@ -96,6 +101,7 @@ impl SourceLoop {
         shared: Arc<Shared>,
         order: Order,
         layout: Layout,
+        factory: &Factory,
         now: Instant,
     ) -> Self {
         let max = Used { messages: config.in_flight_max, bytes: config.in_flight_bytes_max };
@@ -111,6 +117,7 @@ impl SourceLoop {
             commit_at: now + config.commit_interval,
             slow_calls: SlowCalls::default(),
             stalls: Stalls::new(now + TICK),
+            flow: FlowTimer::new(factory),
             health: SourceHealth::new(now),
             is_ready: false,
             stopping: None,
@@ -118,6 +125,10 @@ impl SourceLoop {
             config,
             shared,
         }
+    }
+
+    pub(crate) fn flow(&self) -> Option<&Arc<Flow>> {
+        self.flow.as_ref().map(|timer| &timer.flow)
     }
 
     pub(crate) fn shards(&self) -> &Shards {
@@ -187,6 +198,9 @@ impl SourceLoop {
         let (queues, mut turn) = self.turn(source, now);
         queues.tick(&mut turn);
         self.shards.expire_grace(self.config.revoke_timeout, now);
+        if let Some(flow) = &mut self.flow {
+            flow.tick(&self.shards, &self.shared);
+        }
         self.commit_due(source, now);
         self.watch(source, now);
         let step =
@@ -292,6 +306,7 @@ impl SourceLoop {
         let tick = TICK.min(after / 2).max(Duration::from_millis(1));
         self.stalls.look(&self.shards, (tick, after), now, |event| shared.reports.later(event));
         shared.reports.stale();
+        shared.reports.summarise(now);
         let is_working = matches!(self.health.status().0, SourceStatus::Working);
         let (queues, mut turn) = self.turn(source, now);
         queues.watch(TICK.min(after), &turn);
@@ -329,7 +344,8 @@ impl SourceLoop {
     fn next_timer(&self) -> Option<Instant> {
         let due =
             [self.shared.timers.next_due(), self.slow_calls.next_at(), self.shards.next_due()];
-        due.into_iter().flatten().min()
+        let flow = self.flow.as_ref().and_then(FlowTimer::next_due);
+        due.into_iter().flatten().chain(flow).min()
     }
 
     /// After how many finished messages there is something to do: budget is short, or the option

@@ -1,7 +1,8 @@
 //! The messages of one listener call.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use bytes::Bytes;
 use keylane_source::Message;
@@ -35,6 +36,8 @@ pub(crate) struct Call {
     delivered: AtomicUsize,
     /// Drops the call's future, if it has one.
     pub(crate) abort: Abort,
+    /// When the call times out. Admission resets it.
+    pub(super) deadline: OnceLock<Instant>,
 }
 
 impl Call {
@@ -124,6 +127,15 @@ impl Call {
     /// The reason for which any of its messages is cancelled.
     pub(crate) fn cancel_reason(&self, gate: &Gate) -> Option<CancelReason> {
         self.runs.iter().find_map(|run| CancelReason::of(gate, &run.epoch))
+    }
+
+    #[inline]
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.deadline.get().copied()
+    }
+
+    pub(crate) fn set_deadline(&self, deadline: Instant) {
+        self.deadline.get_or_init(|| deadline);
     }
 
     /// The key of one of its messages: of several, another one each time.

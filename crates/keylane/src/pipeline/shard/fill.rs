@@ -20,6 +20,9 @@ const BUSY_ROUND: u64 = 8;
 
 impl Shard {
     pub(super) fn fill(&mut self, now: Instant, call: &mut Call, out: &mut Effects) {
+        if self.flow.as_ref().is_some_and(|flow| flow.needs_lanes()) {
+            return self.fill_by_lane(now, call, out);
+        }
         let (pending_turn, oldest_first) = self.fair_turn();
         // Lanes that are due at once, again and again, would otherwise keep the others waiting for
         // ever.
@@ -73,7 +76,7 @@ impl Shard {
     }
 
     /// Returns whether the call is complete.
-    fn fill_from_lanes(
+    pub(super) fn fill_from_lanes(
         &mut self,
         oldest_first: bool,
         now: Instant,
@@ -116,6 +119,13 @@ impl Shard {
             if uncallable {
                 self.fail_uncalled(&held.tag.lane(&held.message, &held.epoch), held, now, out);
                 return false;
+            }
+            if let Some(until) = self.throttled_until(&held, now) {
+                match began {
+                    true => self.lanes.unpark(id, held),
+                    false => self.throttle(held, until, now),
+                }
+                break;
             }
             // What has failed before goes without those behind it: should it fail again, they would
             // have been called for nothing.
@@ -315,6 +325,7 @@ impl Shard {
 
     fn is_exhausted(&self, held: &Held) -> bool {
         self.settings.failure.limit().is_some_and(|limit| held.attempts() >= limit.get())
+            || held.tag.blame().is_exhausted
     }
 
     fn fail_uncalled(&mut self, id: &LaneId, held: Held, now: Instant, out: &mut Effects) {

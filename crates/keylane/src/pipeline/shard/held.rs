@@ -61,6 +61,12 @@ impl Held {
         }
     }
 
+    /// Undoes the effects of failures that were due to an outage.
+    pub(super) fn refund(&mut self) {
+        self.alone = false;
+        self.tag.refund();
+    }
+
     /// Attempts that have failed, earlier processes included.
     pub(crate) fn attempts(&self) -> u32 {
         self.message.attempts().saturating_add(self.tag.tried())

@@ -276,6 +276,7 @@ fn head_state(lane: &Lane) -> HoldingState {
     match lane.state {
         LaneState::Resending(..) | LaneState::Refused => HoldingState::DeadLettering,
         LaneState::BackingOff(_) | LaneState::Stopped => HoldingState::BackingOff,
+        LaneState::Postponed(_) | LaneState::Throttled { .. } => HoldingState::Throttled,
         LaneState::Ready
         | LaneState::Running
         | LaneState::Outside

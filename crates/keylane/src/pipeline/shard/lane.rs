@@ -11,6 +11,10 @@ use super::keys::{KeyRef, KeyTable, LaneRef};
 use crate::pipeline::shared::chunk::{LaneId, LaneName};
 use crate::pipeline::shared::epoch::Phase;
 
+mod flow;
+
+pub(super) use flow::Probe;
+
 /// A lane with this many waiting messages belongs to a busy key.
 const BUSY: usize = 32;
 
@@ -40,6 +44,10 @@ pub(super) enum LaneState {
     Running,
     /// Its head waits for this time.
     BackingOff(Instant),
+    /// The listener has postponed its head until this time.
+    Postponed(Instant),
+    /// Its head waits for a token of its key.
+    Throttled { since: Instant, until: Instant },
     /// Its head waits for this time to be sent to the sink again.
     Resending(Instant, Box<Letter>),
     /// Its head is a ticket's or the sink's.
@@ -230,6 +238,7 @@ impl Lanes {
             let ((due, _), at) = first.remove_entry();
             let waits = self.get(at).is_some_and(|lane| match &lane.state {
                 LaneState::BackingOff(until) | LaneState::Resending(until, _) => *until == due,
+                LaneState::Postponed(until) | LaneState::Throttled { until, .. } => *until == due,
                 _ => false,
             });
             if waits {
@@ -343,13 +352,17 @@ impl Lanes {
     }
 
     /// Nothing waits for a time any more, nor does anything come after what did: each such lane
-    /// drops its messages and closes.
+    /// drops its messages and closes. Throttled lanes still get their turn.
     pub(super) fn stop_waiting(&mut self) {
-        self.timers.clear();
+        let is_throttled = |lane: &Lane| matches!(lane.state, LaneState::Throttled { .. });
+        self.timers.retain(|_, at| self.lanes.get(at.slot).is_some_and(is_throttled));
         for (_, lane) in &mut self.lanes {
             let waits = matches!(
                 lane.state,
-                LaneState::BackingOff(_) | LaneState::Resending(..) | LaneState::Refused
+                LaneState::BackingOff(_)
+                    | LaneState::Resending(..)
+                    | LaneState::Refused
+                    | LaneState::Postponed(_)
             );
             if waits {
                 (lane.head, lane.state) = (None, LaneState::Stopped);

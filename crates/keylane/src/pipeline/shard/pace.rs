@@ -45,6 +45,11 @@ impl Pace {
         self.messages
     }
 
+    /// Overrides that number, and returns the previous one.
+    pub(super) fn replace_messages(&mut self, messages: usize) -> usize {
+        std::mem::replace(&mut self.messages, messages)
+    }
+
     pub(super) fn is_slow(&self) -> bool {
         self.mean >= SLOW.as_secs_f64()
     }

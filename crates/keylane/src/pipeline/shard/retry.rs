@@ -64,6 +64,12 @@ impl Random {
         Self(seed)
     }
 
+    /// Less than `end`, or 0.
+    #[expect(clippy::cast_possible_truncation, reason = "it is below `end`")]
+    pub(super) fn below(&mut self, end: usize) -> usize {
+        (self.fraction() * end as f64) as usize
+    }
+
     /// At least 0, less than 1.
     fn fraction(&mut self) -> f64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);

@@ -47,6 +47,7 @@ impl Shard {
         out: &mut Effects,
         admit: impl FnOnce(usize) -> bool,
     ) -> Next {
+        self.sync_flow(now);
         if let Some(wait) = self.prepare(now, out) {
             return wait;
         }
@@ -54,7 +55,11 @@ impl Shard {
             self.sort_pending(0, now);
         }
         let demand = self.front.len() + self.lanes.ready_lanes() + self.pending_messages;
-        if demand > 0 && !admit(demand.div_ceil(self.pace.messages())) {
+        let calls = demand.div_ceil(self.pace.messages());
+        if demand > 0 && self.flow.is_some() {
+            return self.start_admitted(now, call, out, || admit(calls));
+        }
+        if demand > 0 && !admit(calls) {
             return Next::Wait(self.lanes.next_due());
         }
         self.start_call(now, call, out)
@@ -71,7 +76,7 @@ impl Shard {
         out: &mut Effects,
     ) -> bool {
         let is_usual = self.settings.per_message && verdicts.has_waited && verdicts.all_done();
-        if !is_usual || self.driver.needs_permit {
+        if !is_usual || self.driver.needs_permit || self.flow.is_some() {
             return false;
         }
         let [lane] = call.lanes[..] else { return false };
@@ -112,7 +117,12 @@ impl Shard {
         Some(Next::Wait(Some(self.lanes.next_due().map_or(until, |due| due.min(until)))))
     }
 
-    fn start_call(&mut self, now: Instant, call: &mut Arc<Call>, out: &mut Effects) -> Next {
+    pub(super) fn start_call(
+        &mut self,
+        now: Instant,
+        call: &mut Arc<Call>,
+        out: &mut Effects,
+    ) -> Next {
         self.lingering_since = None;
         if self.pending.is_empty() && self.front.is_empty() && !self.lanes.has_ready() {
             return Next::Wait(self.lanes.next_due());
@@ -163,6 +173,9 @@ impl Shard {
     fn wake_lanes(&mut self, now: Instant, out: &mut Effects) {
         while let Some(at) = self.lanes.pop_due(now) {
             let Some(lane) = self.lanes.get_mut(at) else { continue };
+            if let LaneState::Throttled { since, until } = lane.state {
+                self.stats.throttled += until - since;
+            }
             if !matches!(lane.state, LaneState::Resending(..)) {
                 self.lanes.make_ready(at);
                 continue;
@@ -237,6 +250,9 @@ impl Shard {
             return sooner(none.until);
         }
         if self.lanes.next_due().is_some_and(sooner) || !self.revoked.is_empty() {
+            return true;
+        }
+        if self.flow.as_ref().is_some_and(|flow| flow.is_stale()) {
             return true;
         }
         match self.delayed_until() {

@@ -47,6 +47,9 @@ impl Shard {
         // Before the verdicts, which may hold a key again.
         keys.iter().for_each(|&key| self.lanes.free_key(key));
         self.measure(call, verdicts, since, now);
+        if self.flow.is_some() {
+            self.review_call(call, verdicts, since, now);
+        }
         if let Some((error, panicked)) = verdicts.whole.take() {
             let (shard, messages) = (self.settings.index, call.len());
             self.stats.panicked(panicked);
@@ -261,7 +264,7 @@ impl Shard {
             self.lanes.entry(&id).state = LaneState::Outside;
         }
         match self.early.remove(&ticket) {
-            Some(verdict) => self.settle_outside(id, held, verdict, now, out),
+            Some(verdict) => self.settle_outside(ticket, id, held, verdict, now, out),
             None => {
                 let key = self.lanes.hold_key(id.name.borrowed(), None);
                 let awaited = Awaited { lane: id, held, since: now, key, letter: None };
@@ -284,7 +287,7 @@ impl Shard {
             key.into_iter().for_each(|key| self.lanes.free_key(key));
             let took = now.saturating_duration_since(since);
             self.hot_keys.ended(took, now, || held.message.key_bytes());
-            self.settle_outside(lane, held, verdict, now, out);
+            self.settle_outside(ticket, lane, held, verdict, now, out);
         } else if self.running.iter().any(|(_, running)| running.call.number == ticket.call) {
             self.early.insert(ticket, verdict);
         } else {
@@ -294,13 +297,15 @@ impl Shard {
 
     fn settle_outside(
         &mut self,
+        ticket: TicketId,
         lane: LaneId,
-        held: Held,
+        mut held: Held,
         verdict: Verdict,
         now: Instant,
         out: &mut Effects,
     ) {
-        let verdict = verdict.keep_outputs(&held.message, &held.epoch);
+        let mut verdict = verdict.keep_outputs(&held.message, &held.epoch);
+        self.review_ticket(ticket, &mut held, &mut verdict, now);
         self.resolve(lane, held, verdict, now, out);
     }
 
@@ -394,6 +399,10 @@ impl Shard {
             Verdict::Cancelled { error, panicked } => {
                 self.redeliver(&id, held, &error, panicked, out)
             }
+            Verdict::Excused { error, asked, panicked } => {
+                self.retry_excused(&id, held, Failure { error, asked, panicked }, now, out);
+            }
+            Verdict::Postponed(delay) => self.postpone(&id, held, delay, now, out),
             Verdict::DeadLetter(reason) => {
                 if self.settings.has_sink {
                     held.tag.count_attempt(); // The one that said so.
@@ -448,6 +457,7 @@ impl Shard {
         let failing_for = now.saturating_duration_since(held.tag.failing_since(now));
         let attempts = held.attempts();
         let next = self.settings.failure.next(attempts, failing_for, asked, &mut self.random);
+        let next = if held.tag.blame().is_exhausted { Retry::Exhausted } else { next };
         let ends = self.draining || held.epoch.phase() != Phase::Open;
         let again_in = match next {
             Retry::Again(delay) if !ends => Some(delay),
@@ -480,6 +490,7 @@ impl Shard {
         now: Instant,
         out: &mut Effects,
     ) {
+        let Some(held) = self.confirm_exhausted(&id, held, now) else { return };
         match self.settings.failure.exhausted {
             Exhausted::DeadLetter => {
                 let reason = DeadLetterReason::AttemptsExhausted(error);
@@ -527,7 +538,7 @@ impl Shard {
     }
 
     /// Nothing of this lane is called any more: a message of it was dropped.
-    fn stop_lane(&mut self, id: &LaneId) {
+    pub(super) fn stop_lane(&mut self, id: &LaneId) {
         let lane = self.lanes.entry(id);
         lane.rest.clear();
         lane.state = LaneState::Stopped;

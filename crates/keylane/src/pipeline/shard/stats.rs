@@ -18,6 +18,9 @@ pub(crate) struct ShardStats {
     pub(crate) skipped: u64,
     pub(crate) dead_lettered: u64,
     pub(crate) stale: u64,
+    pub(crate) postponed: u64,
+    /// The completed waits for the rate limit per key.
+    pub(crate) throttled: Duration,
     pub(crate) busy: Duration,
     /// From pull to listener.
     pub(crate) hand_off_us: Histogram<u64>,
@@ -36,6 +39,8 @@ impl Default for ShardStats {
             skipped: 0,
             dead_lettered: 0,
             stale: 0,
+            postponed: 0,
+            throttled: Duration::ZERO,
             busy: Duration::ZERO,
             hand_off_us: histogram.clone(),
             call_us: histogram,
@@ -53,6 +58,8 @@ impl ShardStats {
         self.skipped += other.skipped;
         self.dead_lettered += other.dead_lettered;
         self.stale += other.stale;
+        self.postponed += other.postponed;
+        self.throttled += other.throttled;
         self.busy += other.busy;
         // The bounds are the same, so nothing can be outside of them.
         let _ = self.hand_off_us.add(&other.hand_off_us);

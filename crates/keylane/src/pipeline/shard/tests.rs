@@ -46,6 +46,7 @@ impl Rig {
         let (has_sink, hide_keys, one_lane) = (true, false, false);
         Self {
             shard: Shard::new(ShardSettings {
+                flow: None,
                 index,
                 batch_max,
                 per_message: false,

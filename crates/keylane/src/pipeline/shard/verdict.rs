@@ -32,6 +32,14 @@ pub(crate) enum Verdict {
         error: Arc<str>,
         panicked: bool,
     },
+    /// Failed during an outage: it is retried, and no attempt is counted.
+    Excused {
+        error: Arc<str>,
+        asked: Option<Duration>,
+        panicked: bool,
+    },
+    /// Redelivered after the delay; it has not failed.
+    Postponed(Duration),
     DeadLetter(DeadLetterReason),
     /// Unfinished; the consumer stops.
     Stop(String),
@@ -66,6 +74,7 @@ impl Verdict {
             Ok(Outcome::DeadLetter(reason)) => {
                 Self::DeadLetter(DeadLetterReason::Listener(reason.into()))
             }
+            Ok(Outcome::TryLater(delay)) => Self::Postponed(delay),
             Ok(Outcome::Skip(reason)) => Self::Skip(reason),
             Ok(Outcome::Stop(reason)) => Self::Stop(reason),
             Ok(Outcome::Deferred(deferred)) => Self::Deferred(deferred.0),
@@ -115,6 +124,8 @@ impl Verdict {
             Self::Done | Self::DoneWith(_) | Self::Skip(_) | Self::Keep | Self::Commit => false,
             Self::Failed { .. }
             | Self::Cancelled { .. }
+            | Self::Excused { .. }
+            | Self::Postponed(_)
             | Self::DeadLetter(_)
             | Self::Stop(_)
             | Self::Deferred(_)
@@ -130,7 +141,7 @@ impl Verdict {
 /// is stored: that is the path of nearly every call.
 #[derive(Debug, Default)]
 pub(crate) struct Verdicts {
-    all: Vec<Verdict>,
+    pub(super) all: Vec<Verdict>,
     blocked: Option<Box<Blocked>>,
     /// A call that failed as a whole: why, and whether it panicked.
     pub(super) whole: Option<(Arc<str>, bool)>,
@@ -269,6 +280,10 @@ impl Verdicts {
         let messages = call.len();
         match outcome {
             BatchOutcome::Done => {}
+            BatchOutcome::TryLater(delay) => {
+                let each = (0..messages).map(|_| Ok(Outcome::TryLater(delay)));
+                self.batch(call, BatchOutcome::Each(each.collect()));
+            }
             BatchOutcome::DoneFirst(done) if (1..=messages).contains(&done) => {
                 self.return_from(call, done);
             }

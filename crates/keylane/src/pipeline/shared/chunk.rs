@@ -105,6 +105,20 @@ pub(crate) struct Extra {
     pub(crate) error: Option<Arc<str>>,
     /// The time at which its first one failed.
     pub(crate) failed_at: Option<Instant>,
+    pub(crate) blame: Option<Box<Blame>>,
+}
+
+/// What flow control knows about the failures of a message.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct Blame {
+    /// Unlike [`Extra::failed_at`], it survives a refund.
+    pub(crate) first_failure: Option<Instant>,
+    /// It has failed while the service worked.
+    pub(crate) is_suspect: bool,
+    /// It gets no further attempt, unless an outage excuses it.
+    pub(crate) is_exhausted: bool,
+    /// The listener chose its retry delay, which a recovery does not shorten.
+    pub(crate) keeps_delay: bool,
 }
 
 /// The name of a lane inside its epoch. Messages of the same lane wait for each other.
@@ -280,6 +294,30 @@ impl Tag {
     pub(crate) fn count_attempt(&mut self) {
         let tried = self.tried().saturating_add(1);
         self.packed = u64::from(tried) << 32 | self.packed & u64::from(u32::MAX);
+    }
+
+    pub(crate) fn blame(&self) -> Blame {
+        self.extra.as_ref().and_then(|extra| extra.blame.as_deref()).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn blame_mut(&mut self) -> &mut Blame {
+        self.extra.get_or_insert_default().blame.get_or_insert_default()
+    }
+
+    /// Refunds the attempts and the retry time that an outage has used, except to a suspect.
+    pub(crate) fn refund(&mut self) {
+        if self.blame().is_suspect {
+            return;
+        }
+        self.packed &= u64::from(u32::MAX);
+        if let Some(extra) = &mut self.extra {
+            extra.failed_at = None;
+            extra.blame.iter_mut().for_each(|blame| blame.is_exhausted = false);
+        }
+    }
+
+    pub(crate) fn uncount_attempt(&mut self) {
+        self.packed = self.packed.checked_sub(1 << 32).unwrap_or(self.packed);
     }
 
     pub(crate) fn note_error(&mut self, error: Arc<str>) {

@@ -8,7 +8,7 @@ use keylane_source::SourceStatus;
 
 use super::SourceLoop;
 use crate::health::{Health, Problem, ProblemKind, SourceState};
-use crate::metrics::{Latency, Metrics, ShardMetrics};
+use crate::metrics::{FlowMetrics, Latency, Metrics, ShardMetrics};
 use crate::pipeline::shard::ShardStats;
 use crate::report::{Holding, HoldingState};
 #[cfg(feature = "metrics")]
@@ -70,6 +70,11 @@ impl SourceLoop {
             call: Latency::of(&all.call_us),
             commit: Latency::of(&self.commit_us),
             hot_keys: self.hot_keys(now),
+            flow: FlowMetrics {
+                postponed: all.postponed,
+                key_throttled: all.throttled,
+                ..self.flow().map(|flow| flow.metrics(now)).unwrap_or_default()
+            },
             queues,
             shards,
         };
@@ -157,6 +162,7 @@ impl SourceLoop {
             _ if self.queues.iter().all(|queue| queue.is_gone()) => SourceState::Idle,
             _ => SourceState::Working,
         };
+        problems.extend(self.flow().and_then(|flow| flow.problem(now)));
         let after = self.config.stall_after;
         self.queues.iter().for_each(|queue| queue.problems(now, after, &mut problems));
         let problem = |kind| move |what| Problem::new(kind, None, what);

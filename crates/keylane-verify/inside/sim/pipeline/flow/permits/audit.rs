@@ -3,10 +3,11 @@
 use super::Permits;
 
 impl Permits {
-    /// Returns whether all permits are in use. One that is only granted is not.
+    /// Returns whether all permits are in use, or the quota is. One that is only granted is not.
     pub(crate) fn are_taken(&self) -> bool {
         let state = self.state.lock();
         let granted: usize = state.accounts.iter().map(|account| account.granted).sum();
-        state.taken - granted >= state.limit
+        assert_eq!(granted, state.granted, "the grants of all shards add up");
+        state.taken - granted >= state.limit || state.quota == Some(0)
     }
 }

@@ -18,7 +18,7 @@ impl Lanes {
             let comes = match &lane.state {
                 LaneState::Ready => has_first && self.ready.contains(&id),
                 LaneState::Running => is_in_call(id),
-                LaneState::BackingOff(at) | LaneState::Resending(at, _) => {
+                LaneState::BackingOff(at) | LaneState::Resending(at, _) | LaneState::Postponed(at) | LaneState::Throttled { until: at, .. } => {
                     lane.head.is_some() && timed(*at)
                 }
                 LaneState::Outside => lane.head.is_none() && is_outside(id),

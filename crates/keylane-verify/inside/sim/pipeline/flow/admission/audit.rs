@@ -1,0 +1,15 @@
+//! What the simulator checks about admission.
+
+use std::time::Instant;
+
+use super::Flow;
+
+impl Flow {
+    /// Returns whether a shard is waiting for a token, a probe or a cooldown that is overdue.
+    pub(crate) fn has_missed_timer(&self, now: Instant, source_wakes_at: Instant) -> bool {
+        self.next_due().is_some_and(|due| due.max(now) + SLACK < source_wakes_at)
+    }
+}
+
+/// The source thread may have read the clock early.
+const SLACK: std::time::Duration = std::time::Duration::from_millis(20);

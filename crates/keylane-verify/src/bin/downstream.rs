@@ -1,0 +1,37 @@
+//! Checks flow control against simulated services: `cargo xtask sim --downstream` builds and runs it.
+//!
+//! ```text
+//! downstream [SEEDS [NAME]]
+//! ```
+//!
+//! Without arguments it runs the cheaper checks with one seed. Exit status 1 if a target is missed.
+#![forbid(unsafe_code)]
+#![expect(clippy::print_stdout, reason = "it is a program that prints")]
+
+use std::process::ExitCode;
+
+use keylane_verify::downstream::checks;
+
+fn main() -> ExitCode {
+    let mut arguments = std::env::args().skip(1);
+    let Ok(seeds) = arguments.next().map(|seeds| seeds.parse::<u64>()).transpose() else {
+        println!("usage: downstream [SEEDS [NAME]]");
+        return ExitCode::from(2);
+    };
+    let name = arguments.next().unwrap_or_default();
+    let mut status = ExitCode::SUCCESS;
+    for check in checks() {
+        if !check.name.contains(&name) || (check.is_slow && seeds.is_none()) {
+            continue;
+        }
+        for seed in 1..=seeds.unwrap_or(1) {
+            let figures = check.run(seed);
+            let shown: Vec<_> = figures.iter().map(ToString::to_string).collect();
+            println!("{}, seed {seed}: {}", check.name, shown.join(", "));
+            if figures.iter().any(|figure| !figure.is_met()) {
+                status = ExitCode::FAILURE;
+            }
+        }
+    }
+    status
+}

@@ -1,0 +1,76 @@
+//! Runs the engine in simulated time against models of a downstream service, and compares rate limits,
+//! the circuit breaker and adaptive concurrency with their targets. The engine's steps take no time.
+
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+mod adaptive;
+mod driver;
+mod runtime;
+mod scenarios;
+mod service;
+
+const MS: Duration = Duration::from_millis(1);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A scenario with its targets.
+#[expect(missing_debug_implementations, reason = "no interface")]
+pub struct Check {
+    /// What it simulates.
+    pub name: String,
+    /// Only the long form of CI runs it.
+    pub is_slow: bool,
+    run: Box<dyn Fn(u64) -> Vec<Figure>>,
+}
+
+/// A measured value and its target.
+#[derive(Debug)]
+pub struct Figure(&'static str, f64, RangeInclusive<f64>);
+
+/// All checks.
+pub fn checks() -> impl Iterator<Item = Check> {
+    scenarios::checks().into_iter().chain(adaptive::checks())
+}
+
+impl Check {
+    fn new(name: impl Into<String>, run: impl Fn(u64) -> Vec<Figure> + 'static) -> Self {
+        Self { name: name.into(), is_slow: false, run: Box::new(run) }
+    }
+
+    fn slow(self) -> Self {
+        Self { is_slow: true, ..self }
+    }
+
+    /// Runs the scenario. The same seed gives the same figures.
+    pub fn run(&self, seed: u64) -> Vec<Figure> {
+        (self.run)(seed)
+    }
+}
+
+impl Figure {
+    fn at_least(name: &'static str, value: f64, least: f64) -> Self {
+        Self(name, value, least..=f64::INFINITY)
+    }
+
+    fn at_most(name: &'static str, value: f64, most: f64) -> Self {
+        Self(name, value, 0.0..=most)
+    }
+
+    fn exactly(name: &'static str, value: u64, expected: u64) -> Self {
+        Self(name, value as f64, expected as f64..=expected as f64)
+    }
+
+    /// Returns whether the value meets its target.
+    pub fn is_met(&self) -> bool {
+        self.2.contains(&self.1)
+    }
+}
+
+impl fmt::Display for Figure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(name, value, target) = self;
+        write!(f, "{name} {}", (value * 100.0).round() / 100.0)?;
+        if self.is_met() { Ok(()) } else { write!(f, " MISSED (target {target:?})") }
+    }
+}

@@ -1,0 +1,90 @@
+//! Adaptive concurrency, compared with the best fixed limit on the same engine and service.
+
+use super::driver::{Ran, Setup};
+use super::service::Model;
+use super::{Check, Figure};
+use crate::config::Adaptive;
+
+/// A further target.
+#[derive(Clone, Copy)]
+enum Also {
+    /// From this second on, 90 % of the fixed limit's final goodput within so many seconds.
+    Reaches(usize, f64),
+    RejectedPercent(f64),
+    Rejected(f64),
+    /// In the second half, each consumer gets at least 0.8 of an equal share.
+    Fair,
+}
+
+/// The best fixed limit, the least goodput in % of its, and the most latency as a multiple of its.
+type Targets = (usize, f64, f64);
+
+pub(super) fn checks() -> Vec<Check> {
+    use Also::{Fair, Reaches, Rejected, RejectedPercent};
+    const STARTS: &[Also] = &[Reaches(0, 10.0)];
+    let (of, pool, unlimited) = (Setup::new, Model::pool, Model::unlimited);
+    let hour = Setup { seconds: 3_600, ..of(pool(8)) };
+    let knee = of(Model { knee: Some(48), ..unlimited() });
+    let rate = of(Model { rate: Some(1_000), ..unlimited() });
+    let capacity = of(Model { pools: vec![(0, 64, 1), (100, 32, 1), (200, 128, 1)], ..pool(0) });
+    let triple = of(Model { pools: vec![(0, 64, 1), (100, 192, 3)], ..pool(0) });
+    let outage = of(Model { outage: 100..160, ..pool(64) });
+    let failing = |failures| of(Model { failures, ..pool(64) });
+    let shared = |consumers| Setup { consumers, ..of(pool(128)) };
+    let few_keys = Setup { key: |offset| offset % 5, ..of(pool(64)) };
+    let poison_run = Setup {
+        key: |offset| if (100_000..102_000).contains(&offset) { offset } else { offset % 5_000 },
+        ..of(Model { poison: 100_000..102_000, ..pool(64) })
+    };
+    vec![
+        check("pool 8", of(pool(8)), (8, 94.0, 1.3), STARTS),
+        check("an hour of pool 8", hour, (8, 94.0, 1.3), STARTS).slow(),
+        check("pool 200", of(pool(200)), (200, 94.0, 1.3), STARTS).slow(),
+        check("knee", knee, (48, 83.0, 1.2), &[]).slow(),
+        check("rate", rate, (50, 97.0, 1.1), &[RejectedPercent(15.0)]),
+        check("unlimited", of(unlimited()), (1_000, 92.0, 1.1), STARTS).slow(),
+        check("tail", of(Model { tail: 0.01, ..pool(64) }), (64, 86.0, 1.2), &[]).slow(),
+        check("capacity", capacity, (128, 92.0, 0.8), &[Reaches(200, 12.0)]),
+        check("triple", triple, (192, 89.0, 1.0), &[Reaches(100, 35.0)]).slow(),
+        check("5 % fail", failing(0.05), (64, 94.0, 1.3), STARTS).slow(),
+        check("outage", outage, (64, 97.0, 1.2), &[Rejected(1_500.0), Reaches(160, 5.0)]).slow(),
+        check("4 consumers", shared(4), (32, 96.0, 1.25), &[Fair]).slow(),
+        check("16 consumers", shared(16), (8, 96.0, 1.8), &[Fair]).slow(),
+        check("5 keys", few_keys, (5, 99.0, 1.05), &[]),
+        check("50 % fail", failing(0.5), (64, 90.0, 1.25), &[]).slow(),
+        check("2,000 poison messages", poison_run, (64, 86.0, 3.0), &[]).slow(),
+    ]
+}
+
+fn check(name: &str, setup: Setup, targets: Targets, also: &'static [Also]) -> Check {
+    let (limit, goodput_min, latency_max) = targets;
+    Check::new(format!("adaptive, {name}"), move |seed| {
+        let (mut fixed, mut adaptive) = (setup.clone(), setup.clone());
+        fixed.config.flow.concurrency_limit = Some(limit);
+        adaptive.config.flow.adaptive = Some(Adaptive::default());
+        let (fixed, ran, end) = (fixed.run(seed), adaptive.run(seed), setup.seconds as usize);
+        let latency = |ran: &Ran| ran.tally.latency.as_secs_f64() / ran.tally.successes as f64;
+        let goodput = 100.0 * ran.goodput(0..end) / fixed.goodput(0..end);
+        let rejected = ran.tally.rejected as f64;
+        let also = also.iter().map(|also| match *also {
+            Also::Reaches(from, most) => {
+                let seconds = ran.seconds_to_reach(fixed.goodput(end - 50..end), from);
+                Figure::at_most("seconds to 90 %", seconds, most)
+            }
+            Also::RejectedPercent(most) => {
+                Figure::at_most("% rejected", 100.0 * rejected / ran.tally.calls as f64, most)
+            }
+            Also::Rejected(most) => Figure::at_most("rejected", rejected, most),
+            Also::Fair => {
+                let each = ran.tally.messages.iter().map(|it| it[end / 2..].iter().sum::<u64>());
+                let equal = each.clone().sum::<u64>() as f64 / f64::from(setup.consumers);
+                Figure::at_least("least share", each.min().unwrap_or(0) as f64 / equal, 0.8)
+            }
+        });
+        let figures = [
+            Figure::at_least("% goodput", goodput, goodput_min),
+            Figure::at_most("latency", latency(&ran) / latency(&fixed), latency_max),
+        ];
+        figures.into_iter().chain(also).collect()
+    })
+}

@@ -1,0 +1,287 @@
+//! Steps the threads and tasks of consumers that share a [`Service`], from one event to the next.
+
+use std::future::poll_fn;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Poll, Waker};
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, unbounded};
+use keylane_source::{Message, Source, SourceWaker};
+use keylane_testkit::memory::{MemorySource, MemoryTopic};
+use parking_lot::Mutex;
+
+use super::runtime::Runtime;
+use super::service::{Model, Service, Tally};
+use super::{MS, SECOND};
+use crate::config::Config;
+use crate::listener::{Factory, IntoListener, listen};
+use crate::metrics::Metrics;
+use crate::outcome::{BatchOutcome, BoxError, Outcome};
+use crate::pipeline::execute::pool::{self, Submit};
+use crate::pipeline::execute::worker::Look;
+use crate::pipeline::pull::source_loop::Step;
+use crate::pipeline::shared::gate::GateState;
+use crate::pipeline::threads::Parts;
+use crate::pipeline::{Flow, ShardCell};
+use crate::sim::random::Random;
+use crate::time::Clock;
+
+/// A listener kind. Queue-locked mode needs an async one here.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Each,
+    Batches,
+    AsyncEach,
+    AsyncBatches,
+}
+
+/// One run.
+#[derive(Clone)]
+pub(super) struct Setup {
+    pub(super) model: Model,
+    pub(super) config: Config,
+    pub(super) kind: Kind,
+    /// They start 5 s apart, and their clocks differ by up to ±10 ms.
+    pub(super) consumers: u32,
+    pub(super) queues: u32,
+    /// Per queue.
+    pub(super) messages: u64,
+    /// From an offset to a key, which no other queue has.
+    pub(super) key: fn(u64) -> u64,
+    pub(super) seconds: u32,
+    /// What an operator does halfway through.
+    pub(super) change: Option<fn(&Flow, Instant)>,
+}
+
+/// The result of a run, with the metrics of its first consumer.
+pub(super) struct Ran {
+    pub(super) tally: Tally,
+    pub(super) metrics: Metrics,
+}
+
+impl Ran {
+    /// Successful messages per second.
+    pub(super) fn goodput(&self, seconds: Range<usize>) -> f64 {
+        let all = self.tally.messages.iter().flat_map(|each| &each[seconds.clone()]);
+        all.sum::<u64>() as f64 / seconds.len() as f64
+    }
+
+    /// The time from `from` to the end of the first second with 90 % of this goodput.
+    pub(super) fn seconds_to_reach(&self, goodput: f64, from: usize) -> f64 {
+        let mut seconds = from..self.tally.messages[0].len();
+        let reached = seconds.position(|second| self.goodput(second..second + 1) >= 0.9 * goodput);
+        reached.map_or(f64::INFINITY, |seconds| seconds as f64 + 1.0)
+    }
+}
+
+impl Setup {
+    /// An async listener with an endless backlog of 5,000 keys, for 300 s.
+    pub(super) fn new(model: Model) -> Self {
+        Self {
+            model,
+            config: Config { shards: 2, span_max: 1 << 32, ..Config::default() },
+            kind: Kind::AsyncEach,
+            consumers: 1,
+            queues: 1,
+            messages: 1 << 40,
+            key: |offset| offset % 5_000,
+            seconds: 300,
+            change: None,
+        }
+    }
+
+    pub(super) fn run(&self, seed: u64) -> Ran {
+        let (start, random) = (Clock.now(), &mut Random::new(!seed));
+        let (consumers, seconds) = (self.consumers as usize, self.seconds as usize);
+        let service = Service::new(self.model.clone(), consumers, seconds, seed);
+        let (service, runtime) = (Arc::new(Mutex::new(service)), Runtime::default());
+        let unix = Duration::from_millis(1_700_000_000_000 + random.below(1 << 32));
+        let mut starts = (0..self.consumers).map(|index| start + 5 * SECOND * index).peekable();
+        let (mut members, mut change, mut now) = (Vec::<Member>::new(), self.change, start);
+        while now < start + SECOND * self.seconds {
+            Clock.set_virtual(Some(now));
+            service.lock().advance(now - start);
+            if starts.next_if(|at| *at <= now).is_some() {
+                let clock = (start, unix + Duration::from_micros(random.below(20_000)));
+                let client = Client { service: Arc::clone(&service), index: members.len() };
+                members.push(Member::start(self, client, &runtime, clock, random.number()));
+            }
+            if let Some(change) = change.take_if(|_| now >= start + SECOND * self.seconds / 2) {
+                change(members[0].parts.source_loop.flow().expect("flow control is on"), now);
+            }
+            while runtime.step() || members.iter_mut().any(|member| member.step(now)) {}
+            let due = members.iter().map(Member::next_due).chain(starts.peek().copied());
+            let due = due.chain(service.lock().next_due().map(|due| start + due));
+            now = due.min().expect("there is a consumer");
+        }
+        let metrics = members[0].parts.source_loop.metrics(now);
+        members.iter().for_each(Member::abort);
+        while runtime.step() {}
+        Clock.set_virtual(None);
+        Ran { tally: std::mem::take(&mut service.lock().tally), metrics }
+    }
+}
+
+/// A consumer's connection to the service.
+#[derive(Clone)]
+struct Client {
+    service: Arc<Mutex<Service>>,
+    index: usize,
+}
+
+impl Client {
+    async fn call(self, messages: &[Message]) -> bool {
+        let id = self.service.lock().call(self.index, messages);
+        poll_fn(|context| self.service.lock().poll(id, context.waker())).await
+    }
+
+    /// A blocking listener runs once the response is there, and finds it in `response`.
+    fn listener(self, kind: Kind, runtime: Runtime, response: Arc<AtomicBool>) -> Factory {
+        fn result<T>(is_ok: bool, done: T) -> Result<T, BoxError> {
+            if is_ok { Ok(done) } else { Err("the service failed".into()) }
+        }
+        let is_ok = move || response.load(Ordering::Relaxed);
+        let factory = match kind {
+            Kind::Each => listen::each(move |_, _| result(is_ok(), Outcome::Done)).into_factory(),
+            Kind::Batches => {
+                listen::batches(move |_| result(is_ok(), BatchOutcome::Done)).into_factory()
+            }
+            Kind::AsyncEach => listen::async_each_on(runtime, move |message, _| {
+                let client = self.clone();
+                async move { result(client.call(&[message]).await, Outcome::Done) }
+            })
+            .into_factory(),
+            Kind::AsyncBatches => listen::async_batches_on(runtime, move |batch| {
+                let client = self.clone();
+                async move { result(client.call(&batch).await, BatchOutcome::Done) }
+            })
+            .into_factory(),
+        };
+        factory.expect("it has an executor")
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Thread {
+    Waiting(Option<Instant>),
+    InCall(usize),
+}
+
+/// One consumer.
+struct Member {
+    parts: Parts,
+    threads: Vec<Thread>,
+    submitted: Receiver<Arc<ShardCell>>,
+    source: MemorySource,
+    source_due: Instant,
+    is_woken: Arc<AtomicBool>,
+    client: Client,
+    response: Arc<AtomicBool>,
+    clock: (Instant, Duration),
+}
+
+impl Member {
+    fn start(
+        setup: &Setup,
+        client: Client,
+        runtime: &Runtime,
+        clock: (Instant, Duration),
+        seed: u64,
+    ) -> Self {
+        let key = setup.key;
+        let topic =
+            MemoryTopic::generate("t", setup.queues, setup.messages, move |queue, offset| {
+                let key = key(offset.get()) << 8 | u64::from(queue.index());
+                Message::new(queue, offset).with_key(key.to_le_bytes().to_vec())
+            });
+        let hasher = move |key: &[u8]| {
+            Random::new(seed ^ u64::from_le_bytes(key.try_into().expect("8 bytes"))).number()
+        };
+        let config = Config { hasher: Some(Arc::new(hasher)), seed, ..setup.config.clone() };
+        let (response, is_woken) = (Arc::default(), Arc::new(AtomicBool::new(false)));
+        let factory = client.clone().listener(setup.kind, runtime.clone(), Arc::clone(&response));
+        let (wakes, (submit, submitted)) = (Arc::clone(&is_woken), unbounded());
+        let waker = SourceWaker::new(move || wakes.store(true, Ordering::Relaxed));
+        let pool: Submit = Arc::new(move |cell| drop(submit.send(cell)));
+        Clock.set_unix(clock.0, clock.1);
+        let parts = Parts::new(&Arc::new(config), waker, true, &factory, Some(pool));
+        let (source, source_due) = (topic.source(), Clock.now());
+        let threads = vec![Thread::Waiting(Some(source_due)); parts.shard_threads.len()];
+        Self { parts, threads, submitted, source, source_due, is_woken, client, response, clock }
+    }
+
+    fn next_due(&self) -> Instant {
+        self.threads.iter().fold(self.source_due, |due, thread| match thread {
+            Thread::Waiting(Some(until)) => due.min(*until),
+            _ => due,
+        })
+    }
+
+    /// Returns whether anything ran.
+    fn step(&mut self, now: Instant) -> bool {
+        let mut steps = (0..self.threads.len()).filter(|&it| self.step_thread(it, now)).count();
+        steps += self.submitted.try_iter().inspect(pool::run).count();
+        for letter in self.parts.posted.iter().flat_map(Receiver::try_iter) {
+            letter.cell.settle_letter(&self.parts.shared, letter.id, Ok(()));
+            steps += 1;
+        }
+        self.step_source(now) || steps > 0
+    }
+
+    fn step_thread(&mut self, index: usize, now: Instant) -> bool {
+        let (thread, service) = (&mut self.parts.shard_threads[index], &self.client.service);
+        match self.threads[index] {
+            Thread::Waiting(until) if thread.is_woken() || until.is_some_and(|at| at <= now) => {
+                thread.end_wait(0);
+            }
+            Thread::Waiting(_) => return false,
+            Thread::InCall(id) => {
+                let Poll::Ready(is_ok) = service.lock().poll(id, Waker::noop()) else {
+                    return false;
+                };
+                self.response.store(is_ok, Ordering::Relaxed);
+                thread.worker.call(&thread.at);
+            }
+        }
+        self.threads[index] = match thread.look() {
+            Look::Call if thread.worker.begin_future(&thread.at) => Thread::Waiting(Some(now)),
+            Look::Call => {
+                Thread::InCall(service.lock().call(self.client.index, &thread.worker.call.messages))
+            }
+            Look::Wait(until) => {
+                thread.begin_wait();
+                Thread::Waiting(until)
+            }
+            Look::Over => unreachable!("nothing stops the consumer"),
+        };
+        true
+    }
+
+    fn step_source(&mut self, now: Instant) -> bool {
+        if !self.is_woken.swap(false, Ordering::Relaxed) && now < self.source_due {
+            return false;
+        }
+        Clock.set_unix(self.clock.0, self.clock.1);
+        let (source_loop, mut events) = (&mut self.parts.source_loop, Vec::new());
+        loop {
+            let step = source_loop.step(&mut self.source, &mut events, Ok(()), now);
+            self.parts.shared.reports.flush();
+            let polled = self.source.poll(source_loop.limits(), Duration::ZERO, &mut events);
+            polled.expect("it does not fail");
+            if let (Step::Poll(wait), []) = (step, &events[..]) {
+                // Real timers are late, too.
+                self.source_due = now + wait + MS / 20;
+                return true;
+            }
+        }
+    }
+
+    /// Ends the tasks, which would otherwise keep the consumer's memory alive.
+    fn abort(&self) {
+        self.parts.shared.gate.move_to(GateState::Closed);
+        self.parts.shared.timers.close();
+        self.parts.source_loop.shards().iter().for_each(|cell| cell.abort_futures(|_| true));
+    }
+}

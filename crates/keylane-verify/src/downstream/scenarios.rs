@@ -1,0 +1,187 @@
+//! The circuit breaker, timeouts and rate limits.
+
+use super::driver::{Kind, Setup};
+use super::service::Model;
+use super::{Check, Figure, SECOND};
+use crate::config::{CircuitBreaker, FailurePolicy, Mode, Rate};
+
+type Scenario = fn(Setup, u64) -> Vec<Figure>;
+
+pub(super) fn checks() -> Vec<Check> {
+    let scenarios: [(&str, Scenario); 9] = [
+        ("outage, 5 attempts", |setup, seed| outage(setup, attempts(5), seed)),
+        ("outage, 1 attempt", |setup, seed| outage(setup, attempts(1), seed)),
+        ("outage, default policy", |setup, seed| outage(setup, FailurePolicy::default(), seed)),
+        ("outage, few messages", outage_with_few_messages),
+        ("dead key", dead_key),
+        ("poison run", poison_run),
+        ("only poison", only_poison),
+        ("rate limit", rate_limit),
+        ("key rate limit", key_rate_limit),
+    ];
+    let mut checks = vec![
+        Check::new("outage, no breaker", outage_without_breaker).slow(),
+        Check::new("outage, whole batches", whole_batches),
+        Check::new("outage, hanging calls", hanging_calls),
+    ];
+    for (name, scenario) in scenarios {
+        for mode in [Mode::KeySharded, Mode::QueueLocked, Mode::Concurrent] {
+            for kind in [Kind::AsyncEach, Kind::AsyncBatches, Kind::Each, Kind::Batches] {
+                let is_blocking = matches!(kind, Kind::Each | Kind::Batches);
+                // Queue-locked mode cannot probe past a poison message.
+                if mode == Mode::QueueLocked && (is_blocking || name == "poison run") {
+                    continue;
+                }
+                let mut setup = Setup { kind, ..Setup::new(Model::unlimited()) };
+                (setup.config.mode, setup.config.shards) = (mode, if is_blocking { 16 } else { 2 });
+                setup.config.batch_max = 4;
+                let name = format!("{name}, {mode:?}, {kind:?}");
+                let check = Check::new(name, move |seed| scenario(setup.clone(), seed));
+                let is_usual = (mode, kind) == (Mode::KeySharded, Kind::AsyncEach);
+                checks.push(if is_usual { check } else { check.slow() });
+            }
+        }
+    }
+    checks
+}
+
+fn attempts(attempts: u32) -> FailurePolicy {
+    FailurePolicy::default().attempts_max(attempts)
+}
+
+fn with_breaker(mut setup: Setup, failure: FailurePolicy) -> Setup {
+    setup.config.failure = failure;
+    setup.config.flow.circuit_breaker = Some(CircuitBreaker::default());
+    setup
+}
+
+/// 200,000 messages of 50,000 keys; the service is down for 60 s.
+fn with_outage(setup: Setup) -> Setup {
+    let model = Model { outage: 1..61, ..setup.model };
+    Setup { model, queues: 8, messages: 25_000, key: |offset| offset % 6_250, seconds: 66, ..setup }
+}
+
+fn outage(setup: Setup, failure: FailurePolicy, seed: u64) -> Vec<Figure> {
+    let mut setup = with_breaker(with_outage(setup), failure);
+    if setup.kind == Kind::AsyncBatches {
+        setup.messages *= 2; // Or the topic would end before the throughput is measured.
+    }
+    let ran = setup.run(seed);
+    vec![
+        Figure::exactly("dead letters", ran.metrics.dead_lettered, 0),
+        Figure::at_most("failed calls", ran.tally.rejected as f64, 1_500.0),
+        Figure::at_most("seconds to 90 %", ran.seconds_to_reach(ran.goodput(0..1), 61), 5.0),
+        Figure::exactly("openings", ran.metrics.flow.breaker_openings, 1),
+    ]
+}
+
+/// The control: this outage does harm.
+fn outage_without_breaker(seed: u64) -> Vec<Figure> {
+    let mut setup = with_outage(Setup::new(Model::unlimited()));
+    setup.config.failure = attempts(5);
+    let ran = setup.run(seed);
+    vec![
+        Figure::at_least("dead letters", ran.metrics.dead_lettered as f64, 10_000.0),
+        Figure::at_least("failed calls", ran.tally.rejected as f64, 50_000.0),
+    ]
+}
+
+/// The retries run out before the breaker has seen its 20 failures.
+fn outage_with_few_messages(setup: Setup, seed: u64) -> Vec<Figure> {
+    let model = Model { outage: 0..60, ..Model::unlimited() };
+    let setup = Setup { model, queues: 2, messages: 1, seconds: 62, ..setup };
+    let ran = with_breaker(setup, FailurePolicy::default().give_up_after(5 * SECOND)).run(seed);
+    vec![Figure::exactly("succeeded", ran.metrics.succeeded, 2)]
+}
+
+fn whole_batches(seed: u64) -> Vec<Figure> {
+    let mut setup = Setup::new(Model { outage: 0..3, ..Model::unlimited() });
+    (setup.kind, setup.messages, setup.seconds) = (Kind::Batches, 4_000, 120);
+    (setup.config.shards, setup.config.batch_max) = (4, 64);
+    let (without, ran) = (setup.run(seed), with_breaker(setup, attempts(5)).run(seed));
+    vec![
+        Figure::exactly("succeeded", ran.metrics.succeeded, 4_000),
+        Figure::at_most("successful calls", ran.tally.successes as f64, 80.0),
+        Figure::at_most("failed calls", ran.tally.rejected as f64, 50.0),
+        Figure::at_least("calls without breaker", without.tally.calls as f64, 4_000.0),
+    ]
+}
+
+fn hanging_calls(seed: u64) -> Vec<Figure> {
+    let mut setup = with_outage(Setup::new(Model { hangs: true, ..Model::unlimited() }));
+    setup.config.flow.concurrency_limit = Some(20);
+    setup.config.flow.call_timeout = Some(2 * SECOND);
+    outage(setup, attempts(5), seed)
+}
+
+/// The first 100 messages of a key fail, and there is no other traffic.
+fn dead_key(setup: Setup, seed: u64) -> Vec<Figure> {
+    let model = Model { poison: 0..100, ..Model::unlimited() };
+    let mut setup = Setup { model, messages: 100, key: |_| 0, seconds: 30, ..setup };
+    setup.config.flow.dead_key_after = Some(3);
+    // Without ordering, all messages use up their attempts at the same time.
+    let most = if setup.config.mode == Mode::Concurrent { 500.0 } else { 3.0 * 5.0 + 97.0 };
+    let ran = with_breaker(setup, attempts(5)).run(seed);
+    vec![
+        Figure::exactly("openings", ran.metrics.flow.breaker_openings, 0),
+        Figure::exactly("dead letters", ran.metrics.dead_lettered, 100),
+        Figure("attempts", ran.metrics.failed as f64, 112.0..=most),
+    ]
+}
+
+/// 2,000 poison messages, followed by as many healthy ones, or by an endless stream.
+fn poison_run(setup: Setup, seed: u64) -> Vec<Figure> {
+    let model = Model { poison: 0..2_000, ..Model::unlimited() };
+    let mut setup =
+        with_breaker(Setup { model, key: |offset| offset, seconds: 90, ..setup }, attempts(5));
+    let ran = Setup { messages: 4_000, ..setup.clone() }.run(seed);
+    setup.config.flow.concurrency_limit = Some(16);
+    vec![
+        Figure::exactly("succeeded", ran.metrics.succeeded, 2_000),
+        Figure::exactly("dead letters under traffic", setup.run(seed).metrics.dead_lettered, 2_000),
+    ]
+}
+
+fn only_poison(setup: Setup, seed: u64) -> Vec<Figure> {
+    let model = Model { poison: 0..25, ..Model::unlimited() };
+    let mut setup = Setup { model, queues: 4, messages: 25, seconds: 60, ..setup };
+    setup = with_breaker(setup, attempts(2));
+    let waiting = setup.run(seed);
+    setup.config.flow.circuit_breaker = Some(CircuitBreaker::default().open_time_max(30 * SECOND));
+    vec![
+        Figure::exactly("dead letters", waiting.metrics.dead_lettered, 0),
+        Figure("calls", waiting.tally.calls as f64, 100.0..=300.0),
+        Figure::exactly("with open_time_max", setup.run(seed).metrics.dead_lettered, 100),
+    ]
+}
+
+fn within_two_percent(name: &'static str, value: f64, expected: f64) -> Figure {
+    Figure(name, value, 0.98 * expected..=1.02 * expected)
+}
+
+fn rate_limit(setup: Setup, seed: u64) -> Vec<Figure> {
+    let mut setup = Setup { queues: 16, seconds: 40, ..setup };
+    setup.config.flow.rate_limit = Some(Rate::per_second(50).burst(1));
+    setup.change = Some(|flow, now| flow.set_rate_limit(Some(Rate::per_second(200)), now));
+    let ran = setup.run(seed);
+    vec![
+        within_two_percent("msg/s", ran.goodput(1..20), 50.0),
+        within_two_percent("after the change", ran.goodput(21..40), 200.0),
+        Figure("seconds throttled", ran.metrics.flow.throttled.as_secs_f64(), 38.0..=40.1),
+    ]
+}
+
+/// Eight keys share four permits, so a throttled key must not hold one.
+fn key_rate_limit(setup: Setup, seed: u64) -> Vec<Figure> {
+    let mut setup = Setup { queues: 8, messages: 500, key: |_| 0, seconds: 80, ..setup };
+    setup.config.flow.concurrency_limit = Some(4);
+    setup.config.flow.key_rate_limit = Some(Rate::per_second(2).burst(3));
+    setup.change =
+        Some(|flow, now| flow.set_key_rate_limit(Some(Rate::per_second(5).burst(3)), now));
+    let ran = setup.run(seed);
+    vec![
+        within_two_percent("msg/s per key", ran.goodput(2..40) / 8.0, 2.0),
+        within_two_percent("after the change", ran.goodput(42..80) / 8.0, 5.0),
+        Figure::at_least("seconds throttled", ran.metrics.flow.key_throttled.as_secs_f64(), 300.0),
+    ]
+}

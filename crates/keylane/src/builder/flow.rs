@@ -1,0 +1,71 @@
+//! The builder's flow-control options.
+
+use std::time::Duration;
+
+use super::ConsumerBuilder;
+use crate::config::{Adaptive, CircuitBreaker, Rate};
+
+/// Flow control, for every mode and listener kind. All of it is off by default.
+///
+/// With any of these options, the limits can be changed on the running [`Consumer`](crate::Consumer),
+/// and each call passes one lock that all shards share.
+impl<S, M> ConsumerBuilder<S, M> {
+    /// Sets how long a call, including its ticket, may take; 1 ms to 24 h.
+    ///
+    /// A future that takes longer is dropped, which is a failed attempt. A blocking call or a ticket
+    /// sees [`CancelReason::TimedOut`](crate::CancelReason::TimedOut) and keeps its key until it
+    /// ends; its result counts as usual.
+    #[doc(alias = "deadline")]
+    pub fn call_timeout(mut self, timeout: Duration) -> Self {
+        self.config.flow.call_timeout = Some(timeout);
+        self
+    }
+
+    /// Limits concurrent calls, including open tickets; 1 up to [`shards`](Self::shards), or up to
+    /// [`open_max`](crate::AsyncListener::open_max) for an async listener.
+    #[doc(alias = "max_concurrency", alias = "bulkhead")]
+    pub fn concurrency_limit(mut self, calls: usize) -> Self {
+        self.config.flow.concurrency_limit = Some(calls);
+        self
+    }
+
+    /// Limits the rate at which this consumer delivers messages. A batch has at most half of the
+    /// burst size, rounded up.
+    #[doc(alias = "throttle")]
+    pub fn rate_limit(mut self, rate: Rate) -> Self {
+        self.config.flow.rate_limit = Some(rate);
+        self
+    }
+
+    /// Limits the rate of each routing key, or of each message key in a mode without routing keys.
+    /// A throttled key occupies no thread and no permit; in queue-locked mode it blocks its queue.
+    pub fn key_rate_limit(mut self, rate: Rate) -> Self {
+        self.config.flow.key_rate_limit = Some(rate);
+        self
+    }
+
+    /// Enables the [circuit breaker](CircuitBreaker), so that an outage dead-letters nothing.
+    pub fn circuit_breaker(mut self, breaker: CircuitBreaker) -> Self {
+        self.config.flow.circuit_breaker = Some(breaker);
+        self
+    }
+
+    /// After this many consecutive messages of a key were dead-lettered or exhausted their retries,
+    /// its messages get one attempt each until one succeeds. At least 1; requires a failure policy
+    /// that limits retries.
+    pub fn dead_key_after(mut self, messages: u32) -> Self {
+        self.config.flow.dead_key_after = Some(messages);
+        self
+    }
+
+    /// Lets the concurrency limit follow the capacity of the downstream service, up to
+    /// [`concurrency_limit`](Self::concurrency_limit) or its ceiling. Also enables the default
+    /// [circuit breaker](CircuitBreaker), unless one is set.
+    ///
+    /// The limit alternates between a higher and a lower value, and moves up while throughput
+    /// follows it. Consumers that share a service need clocks that agree within about 100 ms.
+    pub fn adaptive_concurrency(mut self, adaptive: Adaptive) -> Self {
+        self.config.flow.adaptive = Some(adaptive);
+        self
+    }
+}

@@ -1,0 +1,201 @@
+//! The options of flow control.
+
+use std::time::Duration;
+
+use super::{FailurePolicy, HOUR, MILLISECOND, Shown, within};
+use crate::error::Error;
+use crate::time::LONGEST;
+
+/// A rate limit in messages per second, enforced by a token bucket.
+///
+/// Within any `t` seconds, at most `burst + rate × t` messages are admitted. Retries count.
+///
+/// ```
+/// let rate = keylane::Rate::per_second(500).burst(20);
+/// let once_a_minute = keylane::Rate::per_second(1.0 / 60.0);
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Rate {
+    pub(crate) per_second: f64,
+    burst: Option<u32>,
+}
+
+impl Rate {
+    /// Creates a limit of 0.000001 to one billion messages per second.
+    pub fn per_second(messages: impl Into<f64>) -> Self {
+        Self { per_second: messages.into(), burst: None }
+    }
+
+    /// Sets how many messages may be admitted at once after an idle period. Default: the messages of
+    /// 100 ms, rounded up; at least 1.
+    #[must_use]
+    pub fn burst(mut self, messages: u32) -> Self {
+        self.burst = Some(messages);
+        self
+    }
+
+    #[expect(clippy::cast_possible_truncation, reason = "the rate is at most a billion")]
+    pub(crate) fn capacity(self) -> u32 {
+        self.burst.unwrap_or((self.per_second / 10.0).ceil() as u32)
+    }
+
+    pub(crate) fn check_for_consumer(self) -> Result<(), Error> {
+        self.check("rate_limit.per_second", "rate_limit.burst")
+    }
+
+    pub(crate) fn check_for_key(self) -> Result<(), Error> {
+        self.check("key_rate_limit.per_second", "key_rate_limit.burst")
+    }
+
+    fn check(self, per_second: &'static str, burst: &'static str) -> Result<(), Error> {
+        within(per_second, self.per_second, 1e-6, 1e9)?;
+        within(burst, self.capacity(), 1, u32::MAX)
+    }
+}
+
+/// Suspends calls and the failure policy while the downstream service is unavailable.
+///
+/// The breaker opens when calls for more than one key fail with no success in between. While it is
+/// open, single messages probe the service, no attempt is counted and no retries are exhausted. The
+/// first successful probe closes it.
+///
+/// ```
+/// # use std::time::Duration;
+/// let breaker = keylane::CircuitBreaker::default().open_time_max(Duration::from_secs(3_600));
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CircuitBreaker {
+    pub(crate) failures: u32,
+    pub(crate) probe_interval: Duration,
+    pub(crate) open_time_max: Option<Duration>,
+}
+
+impl Default for CircuitBreaker {
+    fn default() -> Self {
+        Self { failures: 20, probe_interval: Duration::from_millis(500), open_time_max: None }
+    }
+}
+
+impl CircuitBreaker {
+    /// Sets how many consecutive failed calls open the breaker. Default: 20; 2 to 1,000,000.
+    ///
+    /// It also takes one failure for every four calls that are still running. Fewer suffice when a
+    /// message would otherwise exhaust its retries.
+    #[must_use]
+    pub fn failures(mut self, calls: u32) -> Self {
+        self.failures = calls;
+        self
+    }
+
+    /// Sets the longest delay between a failed probe and the next one. The delay starts at 1 ms and
+    /// doubles. Default: 500 ms; 1 ms to 1 h.
+    #[must_use]
+    pub fn probe_interval(mut self, interval: Duration) -> Self {
+        self.probe_interval = interval;
+        self
+    }
+
+    /// Sets how long the breaker stays open at most. After that the failure policy applies, and the
+    /// breaker does not open again before a call succeeds. Default: no limit; 1 ms to 100 years.
+    ///
+    /// A topic with only poison messages left looks like an outage; this option ends the wait.
+    #[must_use]
+    pub fn open_time_max(mut self, time: Duration) -> Self {
+        self.open_time_max = Some(time);
+        self
+    }
+
+    fn check(self) -> Result<(), Error> {
+        within("circuit_breaker.failures", self.failures, 2, 1_000_000)?;
+        time_within("circuit_breaker.probe_interval", Some(self.probe_interval), HOUR)?;
+        time_within("circuit_breaker.open_time_max", self.open_time_max, LONGEST)
+    }
+}
+
+/// The settings of [`adaptive_concurrency`](crate::ConsumerBuilder::adaptive_concurrency).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Adaptive {
+    pub(crate) initial: usize,
+}
+
+impl Default for Adaptive {
+    fn default() -> Self {
+        Self { initial: 16 }
+    }
+}
+
+impl Adaptive {
+    /// Sets the limit to start from; the ceiling still applies. Default: 16; 1 to 1,000,000.
+    ///
+    /// With calls that take seconds, the limit needs minutes to move far from it.
+    #[must_use]
+    pub fn initial(mut self, calls: usize) -> Self {
+        self.initial = calls;
+        self
+    }
+}
+
+/// The flow-control options. If none is set, the consumer has no admission step.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(crate) struct FlowConfig {
+    pub(crate) call_timeout: Option<Duration>,
+    pub(crate) concurrency_limit: Option<usize>,
+    pub(crate) rate_limit: Option<Rate>,
+    pub(crate) key_rate_limit: Option<Rate>,
+    pub(crate) circuit_breaker: Option<CircuitBreaker>,
+    pub(crate) dead_key_after: Option<u32>,
+    pub(crate) adaptive: Option<Adaptive>,
+}
+
+impl FlowConfig {
+    pub(crate) fn is_enabled(&self) -> bool {
+        *self != Self::default()
+    }
+
+    /// Adaptive concurrency relies on the breaker during an outage.
+    pub(crate) fn breaker(&self) -> Option<CircuitBreaker> {
+        self.circuit_breaker.or(self.adaptive.map(|_| CircuitBreaker::default()))
+    }
+
+    pub(super) fn check(&self, failure: &FailurePolicy) -> Result<(), Error> {
+        time_within("call_timeout", self.call_timeout, 24 * HOUR)?;
+        if self.concurrency_limit == Some(0) {
+            return Err(Error::config("concurrency_limit", 0, "1 up to shards or open_max"));
+        }
+        self.rate_limit.map_or(Ok(()), Rate::check_for_consumer)?;
+        self.key_rate_limit.map_or(Ok(()), Rate::check_for_key)?;
+        self.circuit_breaker.map_or(Ok(()), CircuitBreaker::check)?;
+        if let Some(adaptive) = self.adaptive {
+            within("adaptive_concurrency.initial", adaptive.initial, 1, 1_000_000)?;
+        }
+        let Some(messages) = self.dead_key_after else { return Ok(()) };
+        within("dead_key_after", messages, 1, u32::MAX)?;
+        if failure.attempts_max.is_none() && failure.give_up_after.is_none() {
+            let value = format!("{messages} with unlimited retries");
+            let allowed = "a failure policy with attempts_max or give_up_after";
+            return Err(Error::config("dead_key_after", value, allowed));
+        }
+        Ok(())
+    }
+}
+
+/// The option that bounds the concurrency limit.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Ceiling {
+    pub(crate) option: &'static str,
+    pub(crate) calls: usize,
+}
+
+impl Ceiling {
+    pub(crate) fn check(self, limit: usize) -> Result<(), Error> {
+        let Self { option, calls } = self;
+        if (1..=calls).contains(&limit) {
+            return Ok(());
+        }
+        Err(Error::config("concurrency_limit", limit, format!("1..={calls} (the option {option})")))
+    }
+}
+
+fn time_within(option: &'static str, time: Option<Duration>, max: Duration) -> Result<(), Error> {
+    time.map_or(Ok(()), |time| within(option, Shown(time), Shown(MILLISECOND), Shown(max)))
+}

@@ -1,0 +1,54 @@
+//! Changes the limits of a running consumer.
+
+use super::Consumer;
+use crate::config::Rate;
+use crate::error::Error;
+use crate::pipeline::Flow;
+
+/// Limits that can be changed at run time, if the consumer was started with any flow-control option.
+/// These methods do not block.
+impl Consumer {
+    /// Sets or removes the [concurrency limit](crate::ConsumerBuilder::concurrency_limit). A lower
+    /// limit takes effect as running calls end. With adaptive concurrency it is the upper bound.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::is_config`] if the value is out of range or flow control is off. Nothing changes.
+    pub fn set_concurrency_limit(&self, calls: Option<usize>) -> Result<(), Error> {
+        let flow = self.flow("concurrency_limit")?;
+        calls.map_or(Ok(()), |calls| flow.ceiling.check(calls))?;
+        flow.set_concurrency_limit(calls, self.threads.shared.clock.now());
+        Ok(())
+    }
+
+    /// Sets or removes the consumer's [rate limit](crate::ConsumerBuilder::rate_limit).
+    ///
+    /// # Errors
+    ///
+    /// As [`set_concurrency_limit`](Self::set_concurrency_limit).
+    pub fn set_rate_limit(&self, rate: Option<Rate>) -> Result<(), Error> {
+        rate.map_or(Ok(()), Rate::check_for_consumer)?;
+        self.flow("rate_limit")?.set_rate_limit(rate, self.threads.shared.clock.now());
+        Ok(())
+    }
+
+    /// Sets or removes the [rate limit per key](crate::ConsumerBuilder::key_rate_limit). It also
+    /// applies to keys that are already throttled.
+    ///
+    /// # Errors
+    ///
+    /// As [`set_concurrency_limit`](Self::set_concurrency_limit).
+    pub fn set_key_rate_limit(&self, rate: Option<Rate>) -> Result<(), Error> {
+        rate.map_or(Ok(()), Rate::check_for_key)?;
+        self.flow("key_rate_limit")?.set_key_rate_limit(rate, self.threads.shared.clock.now());
+        Ok(())
+    }
+
+    fn flow(&self, option: &'static str) -> Result<&Flow, Error> {
+        self.threads.flow.as_deref().ok_or_else(|| {
+            let allowed =
+                "a consumer started with a flow-control option, such as concurrency_limit";
+            Error::config(option, "changed while flow control is off", allowed)
+        })
+    }
+}

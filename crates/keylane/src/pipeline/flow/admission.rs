@@ -1,0 +1,346 @@
+//! The admission step: turns the limits and the breaker into [permits](super::permits).
+//!
+//! | input | effect |
+//! | --- | --- |
+//! | concurrency limit, adaptive limit, cooldowns | how many permits may be in use |
+//! | rate limit, open breaker | how many more calls may start: the *quota* |
+//!
+//! So a shard waits for all of them in one fair queue. Time is an argument; the source thread calls
+//! [`Flow::tick`] when something is due. Lock order: shard → flow → permits.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::fmt;
+use std::hash::Hash;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use keylane_source::SourceWaker;
+use parking_lot::Mutex;
+
+use super::KeyHash;
+use super::adaptive::AdaptiveLimit;
+use super::breaker::Breaker;
+use super::dead_keys::DeadKeys;
+use super::permits::Permits;
+use super::rate::{KeyRateLimit, RateLimit};
+use crate::config::{Ceiling, Config, Rate};
+use crate::health::{Problem, ProblemKind};
+use crate::metrics::FlowMetrics;
+use crate::observer::Event;
+
+mod feedback;
+
+pub(crate) use feedback::CallReport;
+
+/// The assumed call latency before the first success.
+const LATENCY_GUESS: Duration = Duration::from_millis(50);
+/// A smaller difference between the two clocks is measurement noise.
+const CLOCK_STEP: Duration = Duration::from_millis(5);
+
+/// The flow control of one consumer.
+pub(crate) struct Flow {
+    pub(crate) permits: Arc<Permits>,
+    pub(crate) ceiling: Ceiling,
+    pub(crate) call_timeout: Option<Duration>,
+    batch_max: usize,
+    hasher: ahash::RandomState,
+    waker: SourceWaker,
+    /// The version of the [`View`], to be read without the lock.
+    version: AtomicU64,
+    state: Mutex<State>,
+}
+
+/// What a shard has to apply to its lanes when it changes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct View {
+    pub(crate) version: u64,
+    pub(crate) is_open: bool,
+    pub(crate) openings: u64,
+    pub(crate) limits_keys: bool,
+    /// Counts the events that invalidate the wake-up times of throttled keys.
+    pub(crate) key_rate_changes: u64,
+}
+
+/// The right to start one call.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Admission {
+    pub(crate) messages: usize,
+    pub(crate) is_probe: bool,
+}
+
+struct State {
+    /// The latest time that any thread has passed in.
+    now: Instant,
+    /// An instant and its Unix time.
+    wall_clock: (Instant, Duration),
+    concurrency_limit: Option<usize>,
+    /// Tickets need no thread, so only an explicit limit applies to them.
+    has_tickets: bool,
+    adaptive: Option<AdaptiveLimit>,
+    rate: Option<RateLimit>,
+    key_rate: Option<KeyRateLimit>,
+    key_rate_changes: u64,
+    breaker: Option<Breaker>,
+    dead_keys: Option<DeadKeys>,
+    /// Until when failed calls still count against the limit.
+    cooldowns: BinaryHeap<Reverse<Instant>>,
+    /// The moving average of successful calls, and the number of them that it covers.
+    latency: (Duration, u32),
+    is_throttled: bool,
+    metrics: FlowMetrics,
+    view: View,
+    /// The source thread ticks by then.
+    due: Option<Instant>,
+}
+
+impl Flow {
+    /// `batch_max` is the most messages of one call.
+    pub(crate) fn new(
+        config: &Config,
+        ceiling: Ceiling,
+        batch_max: usize,
+        waker: SourceWaker,
+        (now, unix): (Instant, Duration),
+    ) -> Self {
+        let options = &config.flow;
+        let max = options.concurrency_limit.unwrap_or(ceiling.calls);
+        let state = State {
+            now,
+            wall_clock: (now, unix),
+            concurrency_limit: options.concurrency_limit,
+            has_tickets: false,
+            adaptive: options.adaptive.map(|it| AdaptiveLimit::new(it.initial, max, unix)),
+            rate: options.rate_limit.map(|rate| RateLimit::new(rate, batch_max, now)),
+            key_rate: options.key_rate_limit.map(|rate| KeyRateLimit::new(rate, now)),
+            key_rate_changes: 0,
+            breaker: options.breaker().map(Breaker::new),
+            dead_keys: options.dead_key_after.map(DeadKeys::new),
+            cooldowns: BinaryHeap::new(),
+            latency: (LATENCY_GUESS, 0),
+            is_throttled: false,
+            metrics: FlowMetrics::default(),
+            view: View::default(),
+            due: None,
+        };
+        let flow = Self {
+            permits: Permits::new(max),
+            ceiling,
+            call_timeout: options.call_timeout,
+            batch_max,
+            hasher: ahash::RandomState::with_seeds(config.seed, !config.seed, 1, 2),
+            waker,
+            version: AtomicU64::new(0),
+            state: Mutex::new(state),
+        };
+        flow.update(now, |_| ());
+        flow
+    }
+
+    pub(crate) fn hash(&self, key: impl Hash) -> KeyHash {
+        self.hasher.hash_one(key)
+    }
+
+    pub(crate) fn has_changed(&self, seen: &View) -> bool {
+        self.version.load(Ordering::SeqCst) != seen.version
+    }
+
+    pub(crate) fn view(&self) -> View {
+        self.state.lock().view
+    }
+
+    /// Admits a call if `acquire` gets or renews a permit.
+    pub(crate) fn admit(&self, now: Instant, acquire: impl FnOnce() -> bool) -> Option<Admission> {
+        self.update(now, |state| {
+            self.apply_limits(state);
+            if !acquire() {
+                return None;
+            }
+            let mut admission = Admission { messages: self.batch_max, is_probe: false };
+            if let Some(breaker) = state.breaker.as_mut().filter(|breaker| breaker.is_open()) {
+                breaker.start_probe(state.now);
+                // In a batch, one poison message would hide the recovery.
+                admission = Admission { messages: 1, is_probe: true };
+            }
+            if let Some(rate) = &mut state.rate {
+                admission.messages = admission.messages.min(rate.call_size());
+                rate.take(admission.messages, state.now);
+            }
+            Some(admission)
+        })
+    }
+
+    /// Takes back what a call of `used` messages left of its admission.
+    pub(crate) fn refund(&self, admission: Admission, used: usize, now: Instant) {
+        if used >= admission.messages {
+            return;
+        }
+        self.update(now, |state| {
+            if let Some(rate) = &mut state.rate {
+                rate.refund(admission.messages - used);
+            }
+            if let Some(breaker) = state.breaker.as_mut().filter(|_| admission.is_probe) {
+                breaker.cancel_probe(state.now);
+            }
+        });
+    }
+
+    /// Takes a token of this key, or returns when to try again.
+    pub(crate) fn throttle(&self, key: KeyHash, take_turns: bool, now: Instant) -> Option<Instant> {
+        let mut state = self.state.lock();
+        state.advance(now);
+        let (now, limit) = (state.now, state.key_rate.as_mut()?);
+        (!limit.take(key, now)).then(|| limit.retry_at(key, take_turns))
+    }
+
+    pub(crate) fn set_concurrency_limit(&self, limit: Option<usize>, now: Instant) {
+        self.update(now, |state| {
+            state.concurrency_limit = limit;
+            let unix = state.unix();
+            if let Some(adaptive) = &mut state.adaptive {
+                adaptive.set_max(limit.unwrap_or(self.ceiling.calls), unix);
+            }
+        });
+    }
+
+    pub(crate) fn set_rate_limit(&self, rate: Option<Rate>, now: Instant) {
+        self.update(now, |state| {
+            state.rate = rate.map(|rate| match state.rate.take() {
+                Some(limit) => limit.with_rate(rate, state.now),
+                None => RateLimit::new(rate, self.batch_max, state.now),
+            });
+        });
+    }
+
+    pub(crate) fn set_key_rate_limit(&self, rate: Option<Rate>, now: Instant) {
+        self.update(now, |state| {
+            state.key_rate_changes += 1;
+            state.key_rate = rate.map(|rate| match state.key_rate.take() {
+                Some(limit) => limit.with_rate(rate, state.now),
+                None => KeyRateLimit::new(rate, state.now),
+            });
+        });
+    }
+
+    /// Throttled messages were dropped with their queue: the others must not wait for their turns.
+    pub(crate) fn reset_turns(&self, now: Instant) {
+        self.update(now, |state| {
+            if state.key_rate.as_mut().is_some_and(KeyRateLimit::reset_turns) {
+                state.key_rate_changes += 1;
+            }
+        });
+    }
+
+    /// Does what is due. Returns the events to report.
+    pub(crate) fn tick(&self, now: Instant, unix: Duration) -> Vec<Event> {
+        let state = &mut *self.state.lock();
+        state.advance(now);
+        if state.unix().abs_diff(unix) > CLOCK_STEP {
+            state.wall_clock = (now, unix);
+        }
+        state.due = self.apply_limits(state);
+        self.publish(state);
+        state.breaker.as_mut().map(|it| std::mem::take(&mut it.events)).unwrap_or_default()
+    }
+
+    /// The time of the next [`tick`](Self::tick). An earlier one wakes the source thread.
+    pub(crate) fn next_due(&self) -> Option<Instant> {
+        self.state.lock().due
+    }
+
+    pub(crate) fn metrics(&self, now: Instant) -> FlowMetrics {
+        self.update(now, |state| FlowMetrics {
+            concurrency_limit: self.limit(state),
+            breaker: state.breaker.as_ref().map(Breaker::state).unwrap_or_default(),
+            breaker_openings: state.view.openings,
+            ..state.metrics
+        })
+    }
+
+    pub(crate) fn problem(&self, now: Instant) -> Option<Problem> {
+        let (what, since) = self.state.lock().breaker.as_ref()?.problem()?;
+        let problem = Problem::new(ProblemKind::CircuitBreaker, None, what);
+        Some(problem.lasting(now.saturating_duration_since(since)))
+    }
+
+    /// Applies a change and its consequences.
+    fn update<T>(&self, now: Instant, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        state.advance(now);
+        let result = change(&mut state);
+        let due = self.apply_limits(&mut state);
+        let due = if self.publish(&mut state) { Some(state.now) } else { due };
+        if due.is_some_and(|due| state.due.is_none_or(|planned| due < planned)) {
+            state.due = due;
+            drop(state);
+            self.waker.wake();
+        }
+        result
+    }
+
+    fn limit(&self, state: &State) -> Option<usize> {
+        let adaptive = state.adaptive.as_ref().map(AdaptiveLimit::limit);
+        adaptive.or(state.concurrency_limit).or((!state.has_tickets).then_some(self.ceiling.calls))
+    }
+
+    /// Sets the limit and the quota of the permits. Returns when that has to be repeated.
+    fn apply_limits(&self, state: &mut State) -> Option<Instant> {
+        let now = state.now;
+        let limit = self.limit(state).unwrap_or(usize::MAX).saturating_sub(state.cooldowns.len());
+        let tokens = state.rate.as_ref().map_or(usize::MAX, |rate| rate.calls(now));
+        let probe_at = state.breaker.as_ref().and_then(Breaker::probe_at);
+        let probes = probe_at.map_or(usize::MAX, |at| usize::from(at <= now));
+        let queue = self.permits.set_limits(limit, tokens.min(probes));
+        state.is_throttled = queue.has_waiters && tokens <= queue.granted;
+        let awaited = [
+            state.rate.as_ref().filter(|_| state.is_throttled).and_then(|rate| rate.next_due(now)),
+            probe_at.filter(|at| *at > now),
+            state.cooldowns.peek().map(|until| until.0),
+        ];
+        let awaited = awaited.into_iter().flatten().filter(|_| queue.has_waiters);
+        awaited.chain(state.breaker.as_ref().and_then(Breaker::expires_at)).min()
+    }
+
+    /// Updates the view. Returns whether it has changed.
+    fn publish(&self, state: &mut State) -> bool {
+        let view = View {
+            version: state.view.version,
+            is_open: state.breaker.as_ref().is_some_and(Breaker::is_open),
+            openings: state.breaker.as_ref().map_or(0, |breaker| breaker.openings),
+            limits_keys: state.key_rate.is_some(),
+            key_rate_changes: state.key_rate_changes,
+        };
+        let has_changed = view != state.view;
+        if has_changed {
+            state.view = View { version: view.version + 1, ..view };
+            self.version.store(state.view.version, Ordering::SeqCst);
+        }
+        has_changed
+    }
+}
+
+impl State {
+    fn advance(&mut self, now: Instant) {
+        if self.is_throttled {
+            self.metrics.throttled += now.saturating_duration_since(self.now);
+        }
+        self.now = self.now.max(now);
+        while self.cooldowns.peek().is_some_and(|until| until.0 <= self.now) {
+            self.cooldowns.pop();
+        }
+        if let Some(breaker) = &mut self.breaker {
+            breaker.expire(self.now);
+        }
+    }
+
+    fn unix(&self) -> Duration {
+        self.wall_clock.1 + self.now.saturating_duration_since(self.wall_clock.0)
+    }
+}
+
+impl fmt::Debug for Flow {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Flow").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,140 @@
+//! Feeds the results of calls to the breaker, the adaptive limit and the table of dead keys.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use smallvec::SmallVec;
+
+use super::{Flow, State, View};
+use crate::pipeline::flow::KeyHash;
+use crate::pipeline::flow::adaptive::Sample;
+use crate::pipeline::flow::breaker::{Breaker, Exhaustion};
+use crate::pipeline::shared::chunk::Blame;
+
+/// The number of calls in the moving average of the latency.
+const LATENCY_CALLS: u32 = 256;
+/// A shorter cooldown is not worth a timer.
+const COOLDOWN_MIN: Duration = Duration::from_millis(1);
+/// A longer one would delay the first probe.
+const COOLDOWN_MAX: Duration = Duration::from_secs(2);
+
+/// The result of a call or a ticket.
+#[derive(Debug, Default)]
+pub(crate) struct CallReport<'a> {
+    pub(crate) succeeded: SmallVec<[KeyHash; 1]>,
+    pub(crate) failed: SmallVec<[(KeyHash, &'a mut Blame); 1]>,
+    pub(crate) dead_letters: SmallVec<[KeyHash; 1]>,
+    /// Also set if a batch failed as a whole, which says nothing about its keys.
+    pub(crate) error: Option<Arc<str>>,
+    pub(crate) is_postponed: bool,
+}
+
+impl Flow {
+    /// Records a call, and updates the blame of its failed messages. Returns whether they are excused.
+    pub(crate) fn record(
+        &self,
+        mut report: CallReport<'_>,
+        started: Instant,
+        now: Instant,
+    ) -> bool {
+        let took = now.saturating_duration_since(started);
+        self.update(now, |state| {
+            state.metrics.timed_out += u64::from(self.call_timeout.is_some_and(|it| took >= it));
+            state.record_keys(&mut report);
+            let was_open = state.breaker.as_ref().is_some_and(Breaker::is_open);
+            let running = self.permits.in_use();
+            let Some(breaker) = &mut state.breaker else { return false };
+            if report.succeeded.is_empty() && report.error.is_none() && !report.is_postponed {
+                // It was skipped or cancelled, which says nothing about the service.
+                breaker.record_failure(&[], None, started, running, state.now);
+                return false;
+            }
+            let is_excused = record_in_breaker(breaker, &mut report, started, running, state.now);
+            let concurrency = running + state.cooldowns.len();
+            let sample = Sample { took, succeeded: report.succeeded.len(), concurrency };
+            state.record_sample(sample, was_open);
+            is_excused
+        })
+    }
+
+    /// Notes that the listener uses tickets.
+    pub(crate) fn allow_tickets(&self, now: Instant) {
+        self.update(now, |state| state.has_tickets = true);
+    }
+
+    /// Decides about a message that has exhausted its retries, in a shard that has applied `seen`.
+    pub(crate) fn judge(
+        &self,
+        key: KeyHash,
+        blame: Blame,
+        seen: &View,
+        now: Instant,
+    ) -> Exhaustion {
+        self.update(now, |state| {
+            let first_failure = blame.first_failure.filter(|_| !blame.is_suspect);
+            let exhaustion = match &mut state.breaker {
+                Some(breaker) if breaker.openings != seen.openings => Exhaustion::Excused,
+                Some(breaker) => breaker.judge(first_failure, state.latency.0, state.now),
+                None => Exhaustion::Confirmed,
+            };
+            if let (Exhaustion::Confirmed, Some(dead_keys)) = (exhaustion, &mut state.dead_keys) {
+                dead_keys.record_dead_letter(key);
+            }
+            exhaustion
+        })
+    }
+}
+
+fn record_in_breaker(
+    breaker: &mut Breaker,
+    report: &mut CallReport<'_>,
+    started: Instant,
+    running: usize,
+    now: Instant,
+) -> bool {
+    if !report.succeeded.is_empty() {
+        breaker.record_success(started, now);
+    }
+    let mut keys = SmallVec::<[KeyHash; 1]>::new();
+    for (key, blame) in &mut report.failed {
+        let first_failure = *blame.first_failure.get_or_insert(now);
+        blame.is_suspect |= !breaker.excuses(started) && breaker.worked_since(first_failure);
+        keys.extend((!blame.is_suspect).then_some(*key));
+    }
+    if report.succeeded.is_empty() {
+        breaker.record_failure(&keys, report.error.as_ref(), started, running, now);
+    }
+    breaker.excuses(started)
+}
+
+impl State {
+    fn record_keys(&mut self, report: &mut CallReport<'_>) {
+        let Some(dead_keys) = &mut self.dead_keys else { return };
+        report.succeeded.iter().for_each(|key| dead_keys.record_success(*key));
+        report.dead_letters.iter().for_each(|key| dead_keys.record_dead_letter(*key));
+        for (_, blame) in report.failed.iter_mut().filter(|(key, _)| dead_keys.is_dead(*key)) {
+            (blame.is_suspect, blame.is_exhausted) = (true, true);
+        }
+    }
+
+    fn record_sample(&mut self, sample: Sample, was_open: bool) {
+        let (latency, calls) = self.latency;
+        let cooldown = latency.saturating_sub(sample.took).min(COOLDOWN_MAX);
+        if sample.succeeded > 0 {
+            let calls = LATENCY_CALLS.min(calls + 1);
+            self.latency = ((latency * (calls - 1) + sample.took) / calls, calls);
+        } else if cooldown >= COOLDOWN_MIN && !was_open {
+            // Otherwise a service that rejects calls quickly would get many times its usual load.
+            self.cooldowns.push(Reverse(self.now + cooldown));
+        }
+        let (unix, is_open) = (self.unix(), self.breaker.as_ref().is_some_and(Breaker::is_open));
+        let Some(adaptive) = &mut self.adaptive else { return };
+        match (was_open, is_open) {
+            (false, false) => adaptive.record(sample, unix),
+            (false, true) if sample.took > latency => adaptive.back_off(),
+            (true, false) => adaptive.restart(unix),
+            (_, true) => {}
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! The circuit breaker: decides whether a failure is due to the message or to an outage.
+//!
+//! ```text
+//! closed ── consecutive failures of several keys ──► open ── open_time_max ──► expired
+//!    ▲                                                │ a probe succeeds         │ a call succeeds
+//!    └────────────────────────────────────────────────┴──────────────────────────┘
+//! ```
+//!
+//! The only evidence against a message is a successful call that *started after its first failure*; calls
+//! that were already running often outlive the start of an outage. A message that fails again after
+//! such a success is a *suspect*. Its failures do not open the breaker and are not refunded, so each
+//! opening turns some poison messages into suspects, and a run of them cannot reopen it indefinitely.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::KeyHash;
+use crate::config::CircuitBreaker;
+use crate::metrics::BreakerState;
+use crate::observer::Event;
+
+/// The first delay between probes.
+const PROBE_FIRST: Duration = Duration::from_millis(1);
+/// A probe that hangs delays the next one by this long, or by the probe interval if that is longer.
+const PROBE_PATIENCE: Duration = Duration::from_secs(1);
+/// How long a message without retries waits for evidence, at least, and how often it checks.
+const GRACE: Duration = Duration::from_secs(1);
+const GRACE_STEP: Duration = Duration::from_millis(20);
+
+/// What happens to a message that has exhausted its retries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Exhaustion {
+    /// The failure policy applies.
+    Confirmed,
+    /// An outage may be starting: check again after this delay.
+    Undecided(Duration),
+    /// There is an outage: the message is retried.
+    Excused,
+}
+
+#[derive(Debug)]
+enum State {
+    Closed(Option<Streak>),
+    Open { since: Instant, probe_at: Instant, delay: Duration },
+    Expired { since: Instant },
+}
+
+/// The failures since the last success, without those of suspects.
+#[derive(Debug)]
+struct Streak {
+    since: Instant,
+    calls: usize,
+    first_key: KeyHash,
+    spans_keys: bool,
+}
+
+/// The breaker's state machine.
+#[derive(Debug)]
+pub(super) struct Breaker {
+    options: CircuitBreaker,
+    state: State,
+    /// The latest start of a call that succeeded.
+    worked_at: Option<Instant>,
+    closed_at: Option<Instant>,
+    last_error: Arc<str>,
+    pub(super) openings: u64,
+    /// Transitions that have not been reported yet.
+    pub(super) events: Vec<Event>,
+}
+
+impl Breaker {
+    pub(super) fn new(options: CircuitBreaker) -> Self {
+        Self {
+            options,
+            state: State::Closed(None),
+            worked_at: None,
+            closed_at: None,
+            last_error: Arc::default(),
+            openings: 0,
+            events: Vec::new(),
+        }
+    }
+
+    pub(super) fn state(&self) -> BreakerState {
+        match self.state {
+            State::Closed(_) => BreakerState::Closed,
+            State::Open { .. } => BreakerState::Open,
+            State::Expired { .. } => BreakerState::Expired,
+        }
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        matches!(self.state, State::Open { .. })
+    }
+
+    /// Describes the breaker and says when it opened, unless it is closed.
+    pub(super) fn problem(&self) -> Option<(String, Instant)> {
+        let (state, since) = match self.state {
+            State::Closed(_) => return None,
+            State::Open { since, .. } => ("is open", since),
+            State::Expired { since } => ("exceeded open_time_max", since),
+        };
+        Some((format!("circuit breaker {state}; last error: {:?}", self.last_error), since))
+    }
+
+    /// When the next probe may start, if the breaker is open.
+    pub(super) fn probe_at(&self) -> Option<Instant> {
+        let State::Open { probe_at, .. } = self.state else { return None };
+        Some(probe_at)
+    }
+
+    pub(super) fn start_probe(&mut self, now: Instant) {
+        if let State::Open { probe_at, .. } = &mut self.state {
+            *probe_at = now + self.options.probe_interval.max(PROBE_PATIENCE);
+        }
+    }
+
+    /// The probe did not reach the service, so the next one may start.
+    pub(super) fn cancel_probe(&mut self, now: Instant) {
+        if let State::Open { probe_at, .. } = &mut self.state {
+            *probe_at = now;
+        }
+    }
+
+    pub(super) fn expires_at(&self) -> Option<Instant> {
+        let State::Open { since, .. } = self.state else { return None };
+        Some(since + self.options.open_time_max?)
+    }
+
+    pub(super) fn expire(&mut self, now: Instant) {
+        let State::Open { since, .. } = self.state else { return };
+        if self.expires_at().is_some_and(|at| at <= now) {
+            self.state = State::Expired { since };
+            self.events.push(Event::BreakerExpired { open_for: now - since });
+        }
+    }
+
+    pub(super) fn record_success(&mut self, started: Instant, now: Instant) {
+        self.worked_at = self.worked_at.max(Some(started));
+        if let State::Open { since, .. } | State::Expired { since } = self.state {
+            if started <= since {
+                return;
+            }
+            self.closed_at = Some(now);
+            self.events.push(Event::BreakerClosed { open_for: now - since });
+        }
+        match &mut self.state {
+            // The call may have outlived the start of an outage, so the keys are still evidence.
+            State::Closed(Some(streak)) if started <= streak.since => streak.calls = 0,
+            state => *state = State::Closed(None),
+        }
+    }
+
+    /// Records a call without a success. `keys` are those of its failed messages, except suspects.
+    pub(super) fn record_failure(
+        &mut self,
+        keys: &[KeyHash],
+        error: Option<&Arc<str>>,
+        started: Instant,
+        running: usize,
+        now: Instant,
+    ) {
+        if let Some(error) = error {
+            self.last_error = Arc::clone(error);
+        }
+        let is_excused = self.excuses(started);
+        match (&mut self.state, keys) {
+            (State::Open { since, probe_at, delay }, _) if started > *since => {
+                *delay = (*delay * 2).min(self.options.probe_interval);
+                *probe_at = (*probe_at).min(now + *delay);
+            }
+            (State::Closed(streak), &[first_key, ..]) if !is_excused => {
+                let streak = streak.get_or_insert(Streak {
+                    since: now,
+                    calls: 0,
+                    first_key,
+                    spans_keys: false,
+                });
+                streak.calls += 1;
+                streak.spans_keys |= keys.iter().any(|key| *key != streak.first_key);
+                // Of many calls that start together, the few that fail usually end first.
+                let needed = (self.options.failures as usize).max(running / 4);
+                if streak.spans_keys && streak.calls >= needed {
+                    self.open(now);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns whether the breaker was open during a call, whose failure then uses no attempt.
+    pub(super) fn excuses(&self, started: Instant) -> bool {
+        self.is_open() || self.closed_at.is_some_and(|at| started < at)
+    }
+
+    /// Returns whether the service has worked since a message first failed.
+    pub(super) fn worked_since(&self, first_failure: Instant) -> bool {
+        self.worked_at.is_some_and(|at| at > first_failure)
+    }
+
+    /// Decides about a message without retries. `first_failure` is `None` for a suspect.
+    pub(super) fn judge(
+        &mut self,
+        first_failure: Option<Instant>,
+        latency: Duration,
+        now: Instant,
+    ) -> Exhaustion {
+        let (streak, failed_at) = match (&self.state, first_failure) {
+            (State::Open { .. }, _) => return Exhaustion::Excused,
+            (State::Closed(streak), Some(at)) if !self.worked_since(at) => (streak.as_ref(), at),
+            _ => return Exhaustion::Confirmed,
+        };
+        let since = streak.map_or(failed_at, |streak| streak.since.min(failed_at));
+        if now < since + GRACE.max(2 * latency) {
+            return Exhaustion::Undecided(GRACE_STEP);
+        }
+        if !streak.is_some_and(|streak| streak.spans_keys) {
+            return Exhaustion::Confirmed;
+        }
+        self.open(now);
+        Exhaustion::Excused
+    }
+
+    fn open(&mut self, now: Instant) {
+        self.state = State::Open { since: now, probe_at: now + PROBE_FIRST, delay: PROBE_FIRST };
+        self.openings += 1;
+        self.events.push(Event::BreakerOpened { error: self.last_error.to_string() });
+    }
+}

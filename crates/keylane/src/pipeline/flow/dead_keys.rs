@@ -1,0 +1,40 @@
+//! Counts each key's consecutive dead letters, for the option `dead_key_after`.
+
+use ahash::HashMap;
+
+use super::KeyHash;
+
+/// The most keys that are tracked. A key that is forgotten gets its full retries again.
+const KEYS_MAX: usize = 100_000;
+
+/// The keys whose last message was dead-lettered.
+#[derive(Debug)]
+pub(super) struct DeadKeys {
+    threshold: u32,
+    counts: HashMap<KeyHash, u32>,
+}
+
+impl DeadKeys {
+    pub(super) fn new(threshold: u32) -> Self {
+        Self { threshold, counts: HashMap::default() }
+    }
+
+    pub(super) fn is_dead(&self, key: KeyHash) -> bool {
+        self.counts.get(&key).is_some_and(|count| *count >= self.threshold)
+    }
+
+    pub(super) fn record_success(&mut self, key: KeyHash) {
+        self.counts.remove(&key);
+    }
+
+    pub(super) fn record_dead_letter(&mut self, key: KeyHash) {
+        if self.counts.len() >= KEYS_MAX {
+            self.counts.retain(|_, count| *count > self.threshold);
+            if self.counts.len() > KEYS_MAX / 2 {
+                self.counts.clear();
+            }
+        }
+        let count = self.counts.entry(key).or_default();
+        *count = count.saturating_add(1);
+    }
+}

@@ -1,0 +1,236 @@
+//! Token buckets, for the consumer and for each key.
+//!
+//! One counter holds the tokens accrued since the start, and a bucket is the reading at which it is full
+//! again. So buckets need no refill, the rate can change, and a full bucket needs no memory.
+
+use std::time::{Duration, Instant};
+
+use ahash::HashMap;
+
+use super::KeyHash;
+use crate::config::Rate;
+use crate::time::LONGEST;
+
+/// An amount in 10^-18 tokens: nanotokens per second, times nanoseconds.
+type Tokens = u128;
+const TOKEN: Tokens = 1_000_000_000_000_000_000;
+
+/// The most buckets that are kept: a table of 13 MB.
+const KEYS_MAX: usize = 200_000;
+const KEYS_MIN: usize = 1_024;
+
+/// The counter of accrued tokens.
+#[derive(Debug)]
+struct Meter {
+    per_nanosecond: Tokens,
+    burst: Tokens,
+    since: Instant,
+}
+
+impl Meter {
+    #[expect(clippy::cast_possible_truncation, reason = "the rate is at most a billion")]
+    fn new(rate: Rate, since: Instant) -> Self {
+        let per_nanosecond = (rate.per_second * 1e9) as Tokens;
+        Self { per_nanosecond, burst: Tokens::from(rate.capacity()) * TOKEN, since }
+    }
+
+    fn read(&self, now: Instant) -> Tokens {
+        now.saturating_duration_since(self.since).as_nanos() * self.per_nanosecond
+    }
+
+    fn time_of(&self, reading: Tokens) -> Instant {
+        let nanos = u64::try_from(reading.div_ceil(self.per_nanosecond));
+        self.since + nanos.map_or(LONGEST, Duration::from_nanos)
+    }
+
+    /// The reading at which a bucket holds `tokens`.
+    fn reading_for(&self, full_at: Tokens, tokens: Tokens) -> Tokens {
+        (full_at + tokens).saturating_sub(self.burst)
+    }
+
+    /// Restarts with another rate. Returns the conversion of buckets, which keep their deficit.
+    fn restart(&mut self, rate: Rate, now: Instant) -> impl Fn(Tokens) -> Tokens + use<> {
+        let reading = std::mem::replace(self, Self::new(rate, now)).read(now);
+        let burst = self.burst;
+        move |full_at| full_at.saturating_sub(reading).min(burst)
+    }
+}
+
+/// The consumer's bucket. A call takes tokens for a full batch, and returns those it did not use.
+#[derive(Debug)]
+pub(super) struct RateLimit {
+    meter: Meter,
+    full_at: Tokens,
+    batch_max: usize,
+}
+
+impl RateLimit {
+    pub(super) fn new(rate: Rate, batch_max: usize, now: Instant) -> Self {
+        Self { meter: Meter::new(rate, now), full_at: 0, batch_max }
+    }
+
+    pub(super) fn with_rate(mut self, rate: Rate, now: Instant) -> Self {
+        self.full_at = self.meter.restart(rate, now)(self.full_at);
+        self
+    }
+
+    /// The messages of one call. Half of the bucket stays free for what accrues while a timer is late.
+    pub(super) fn call_size(&self) -> usize {
+        self.batch_max.min(saturate(self.meter.burst.div_ceil(2 * TOKEN)))
+    }
+
+    fn call_cost(&self) -> Tokens {
+        self.call_size() as Tokens * TOKEN
+    }
+
+    /// The number of calls that may start.
+    pub(super) fn calls(&self, now: Instant) -> usize {
+        let deficit = self.full_at.saturating_sub(self.meter.read(now));
+        saturate(self.meter.burst.saturating_sub(deficit) / self.call_cost())
+    }
+
+    /// When more calls may start, unless the bucket is full. High rates use one timer per millisecond.
+    pub(super) fn next_due(&self, now: Instant) -> Option<Instant> {
+        let needed = (self.calls(now) as Tokens + 1) * self.call_cost();
+        let worthwhile = (self.meter.per_nanosecond * 1_000_000).min(self.meter.burst / 2);
+        let reading = self.meter.reading_for(self.full_at, needed.max(worthwhile));
+        (needed <= self.meter.burst).then(|| self.meter.time_of(reading))
+    }
+
+    pub(super) fn take(&mut self, messages: usize, now: Instant) {
+        self.full_at = self.full_at.max(self.meter.read(now)) + messages as Tokens * TOKEN;
+    }
+
+    pub(super) fn refund(&mut self, messages: usize) {
+        self.full_at = self.full_at.saturating_sub(messages as Tokens * TOKEN);
+    }
+}
+
+fn saturate(count: u128) -> usize {
+    usize::try_from(count).unwrap_or(usize::MAX)
+}
+
+/// A bucket for each key that has recently taken a token.
+#[derive(Debug)]
+pub(super) struct KeyRateLimit {
+    meter: Meter,
+    buckets: HashMap<KeyHash, Bucket>,
+    evict_at: usize,
+    has_turns: bool,
+}
+
+#[derive(Debug, Default)]
+struct Bucket {
+    full_at: Tokens,
+    /// The reading at which the next throttled message is woken, at the earliest.
+    next_turn: Tokens,
+}
+
+impl KeyRateLimit {
+    pub(super) fn new(rate: Rate, now: Instant) -> Self {
+        Self {
+            meter: Meter::new(rate, now),
+            buckets: HashMap::default(),
+            evict_at: KEYS_MIN,
+            has_turns: false,
+        }
+    }
+
+    pub(super) fn with_rate(mut self, rate: Rate, now: Instant) -> Self {
+        let convert = self.meter.restart(rate, now);
+        for bucket in self.buckets.values_mut() {
+            *bucket = Bucket { full_at: convert(bucket.full_at), next_turn: 0 };
+        }
+        self
+    }
+
+    /// Takes a token, if the key has one.
+    pub(super) fn take(&mut self, key: KeyHash, now: Instant) -> bool {
+        let reading = self.meter.read(now);
+        if self.buckets.len() >= self.evict_at {
+            self.evict(reading);
+        }
+        let bucket = self.buckets.entry(key).or_default();
+        let has_token = self.meter.reading_for(bucket.full_at, TOKEN) <= reading;
+        if has_token {
+            bucket.full_at = bucket.full_at.max(reading) + TOKEN;
+        }
+        has_token
+    }
+
+    /// When a throttled message should try again. Without ordering, thousands of messages of one key
+    /// may wait at once: they `take_turns`, so that a token does not wake all of them.
+    pub(super) fn retry_at(&mut self, key: KeyHash, take_turns: bool) -> Instant {
+        let bucket = self.buckets.entry(key).or_default();
+        let mut reading = self.meter.reading_for(bucket.full_at, TOKEN);
+        if take_turns {
+            reading = reading.max(bucket.next_turn);
+            bucket.next_turn = reading + TOKEN;
+            self.has_turns = true;
+        }
+        self.meter.time_of(reading)
+    }
+
+    /// Cancels the turns that were handed out. Returns whether there were any.
+    pub(super) fn reset_turns(&mut self) -> bool {
+        let has_turns = std::mem::take(&mut self.has_turns);
+        if has_turns {
+            self.buckets.values_mut().for_each(|bucket| bucket.next_turn = 0);
+        }
+        has_turns
+    }
+
+    /// Drops the full buckets. If too many remain, drops the fullest, whose keys gain the least by it.
+    fn evict(&mut self, reading: Tokens) {
+        let mut kept: Vec<_> =
+            self.buckets.drain().filter(|(_, it)| it.full_at > reading).collect();
+        let surplus = kept.len().saturating_sub(KEYS_MAX / 2);
+        if surplus > 0 {
+            kept.select_nth_unstable_by_key(surplus, |(key, bucket)| (bucket.full_at, *key));
+        }
+        self.evict_at = KEYS_MIN.max(2 * (kept.len() - surplus));
+        self.buckets.shrink_to(self.evict_at);
+        self.buckets.extend(kept.drain(surplus..));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::time::Clock;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    #[test]
+    fn a_new_rate_keeps_the_deficit_up_to_its_burst() {
+        let now = Clock.now();
+        let mut limit = RateLimit::new(Rate::per_second(1_000).burst(500), 1, now);
+        limit.take(500, now);
+        let limit = limit.with_rate(Rate::per_second(10).burst(2), now);
+        assert_eq!((limit.calls(now), limit.next_due(now)), (0, Some(now + 100 * MS)));
+        assert_eq!((limit.calls(now + 900 * MS), limit.next_due(now + 900 * MS)), (2, None));
+    }
+
+    /// No bucket refills during the run, which is the worst case.
+    fn memory_is_bounded_and_a_busy_key_stays_limited(keys: u64) {
+        let now = Clock.now();
+        let mut limit = KeyRateLimit::new(Rate::per_second(0.001).burst(2), now);
+        assert_eq!([(); 3].map(|()| limit.take(0, now)), [true, true, false]);
+        for key in 1..=keys {
+            assert!(limit.take(key, now + Duration::from_micros(key)));
+            assert!(limit.buckets.capacity() * size_of::<(KeyHash, Bucket)>() < 13_000_000);
+        }
+        assert!(!limit.take(0, now + Duration::from_micros(keys)));
+    }
+
+    #[test]
+    fn memory_is_bounded_over_half_a_million_keys() {
+        memory_is_bounded_and_a_busy_key_stays_limited(500_000);
+    }
+
+    #[test]
+    #[ignore = "slow in a debug build"]
+    fn memory_is_bounded_over_ten_million_keys() {
+        memory_is_bounded_and_a_busy_key_stays_limited(10_000_000);
+    }
+}

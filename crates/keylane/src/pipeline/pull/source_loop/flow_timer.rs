@@ -1,0 +1,82 @@
+//! The source thread's part of flow control: its timers, its events, and the timeouts of futures.
+
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::{Duration, Instant};
+
+use crate::listener::Factory;
+use crate::pipeline::execute::cell::RunsOn;
+use crate::pipeline::execute::shards::Shards;
+use crate::pipeline::flow::admission::{Flow, View};
+use crate::pipeline::shared::Shared;
+use crate::pipeline::shared::gate::GateState;
+
+/// One scan serves all deadlines within this time, or within 1/32 of the timeout if that is shorter.
+const TIMEOUT_SLACK: Duration = Duration::from_millis(50);
+
+/// Drives a [`Flow`] through time.
+pub(crate) struct FlowTimer {
+    pub(super) flow: Arc<Flow>,
+    has_futures: bool,
+    /// What the shards have been woken for.
+    view: View,
+    ended_epochs: u64,
+    /// When futures are next checked for their deadline.
+    scan_at: Option<Instant>,
+    /// The shard that is dealt the next chunk.
+    next_shard: usize,
+}
+
+impl FlowTimer {
+    pub(crate) fn new(factory: &Factory) -> Option<Self> {
+        let flow = factory.flow.clone()?;
+        let (has_futures, view) = (factory.futures.is_some(), flow.view());
+        Some(Self { flow, has_futures, view, ended_epochs: 0, scan_at: None, next_shard: 0 })
+    }
+
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        self.flow.next_due().into_iter().chain(self.scan_at).min()
+    }
+
+    pub(super) fn tick(&mut self, shards: &Shards, shared: &Shared) {
+        // Both clocks are read together.
+        let (now, unix) = (shared.clock.now(), shared.clock.unix());
+        if std::mem::replace(&mut self.ended_epochs, shards.ended_epochs) != shards.ended_epochs {
+            self.flow.reset_turns(now);
+        }
+        self.flow.tick(now, unix).into_iter().for_each(|event| shared.reports.later(event));
+        if self.flow.has_changed(&self.view) {
+            self.view = self.flow.view();
+            shards.nudge();
+        }
+        if self.has_futures {
+            self.time_out_futures(shards, now);
+        } else if self.view.is_open && shared.gate.state() == GateState::Open {
+            self.deal_shared_channel(shards, shared);
+        }
+    }
+
+    fn time_out_futures(&mut self, shards: &Shards, now: Instant) {
+        let is_due = self.scan_at.is_none_or(|at| at <= now);
+        let Some(timeout) = self.flow.call_timeout.filter(|_| is_due) else { return };
+        let mut wakers = Vec::new();
+        let deadlines =
+            shards.iter().filter_map(|cell| cell.shard.lock().time_out_futures(now, &mut wakers));
+        // A call that starts after this scan has a later deadline, so it need not wake this thread.
+        let next = deadlines.fold(now + timeout, Instant::min);
+        self.scan_at = Some(next.max(now + TIMEOUT_SLACK.min(timeout / 32)));
+        wakers.into_iter().for_each(Waker::wake);
+    }
+
+    /// Only messages inside a shard can be probed. Those in a channel that all threads share are dealt
+    /// out evenly, so that every thread has work after the recovery.
+    fn deal_shared_channel(&mut self, shards: &Shards, shared: &Shared) {
+        for cell in shards.iter().cycle().skip(self.next_shard) {
+            let RunsOn::Thread { mailbox, thread: None, .. } = &cell.runs_on else { return };
+            self.next_shard = cell.index;
+            let Some(chunk) = mailbox.take(&shared.signals) else { return };
+            cell.shard.lock().offer(chunk);
+            cell.nudge();
+        }
+    }
+}

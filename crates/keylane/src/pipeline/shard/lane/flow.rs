@@ -1,0 +1,97 @@
+//! What flow control does to the lanes of a shard.
+
+use std::time::{Duration, Instant};
+
+use super::{Lane, LaneRef, LaneState, Lanes};
+use crate::pipeline::shard::held::Held;
+use crate::pipeline::shard::retry::Random;
+
+/// A new key rate applies to throttled lanes within this many milliseconds.
+const UNTHROTTLE_MS: usize = 200;
+
+/// Which ready key probes the service. The choices take turns, so that no run of poison messages can
+/// hide a healthy one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::pipeline::shard) enum Probe {
+    /// The newest key whose message has not failed.
+    Newest,
+    /// A random one of those.
+    Random,
+    /// The key that has waited longest.
+    Oldest,
+}
+
+impl Probe {
+    pub(in crate::pipeline::shard) fn next(self) -> Self {
+        match self {
+            Self::Newest => Self::Random,
+            Self::Random => Self::Oldest,
+            Self::Oldest => Self::Newest,
+        }
+    }
+}
+
+impl Lanes {
+    /// Moves the lane of the next probe to the front of the ready ones.
+    pub(in crate::pipeline::shard) fn choose_probe(&mut self, probe: Probe, random: &mut Random) {
+        let end = match probe {
+            Probe::Newest => self.ready.len(),
+            Probe::Random => self.ready.len() - random.below(self.ready.len()),
+            Probe::Oldest => return,
+        };
+        let is_new = |&at: &LaneRef| {
+            let first = self.get(at).and_then(|lane| lane.head.as_deref().or(lane.rest.front()));
+            self.is_callable(at) && first.is_some_and(|held| held.tag.last_error().is_none())
+        };
+        if let Some(at) =
+            self.ready.range(..end).rposition(is_new).and_then(|it| self.ready.remove(it))
+        {
+            self.ready.push_front(at);
+        }
+    }
+
+    /// The breaker has opened: refunds attempts and ends backoffs, so that all keys resume together.
+    pub(in crate::pipeline::shard) fn refund(&mut self) {
+        for (_, lane) in &mut self.lanes {
+            if !matches!(lane.state, LaneState::Resending(..) | LaneState::Refused) {
+                lane.head.iter_mut().for_each(|head| head.refund());
+            }
+            let failed = lane.rest.iter_mut().take_while(|held| held.alone || held.tag.tried() > 0);
+            failed.for_each(Held::refund);
+        }
+        self.wake_early(|lane| {
+            let blame = lane.head.as_ref().map(|head| head.tag.blame());
+            matches!(lane.state, LaneState::BackingOff(_))
+                && blame.is_some_and(|it| {
+                    it.first_failure.is_some() && !it.is_suspect && !it.keeps_delay
+                })
+        });
+    }
+
+    /// Lets the throttled lanes request a token again soon. Random delays interleave the shards, which
+    /// may all have messages of one key.
+    pub(in crate::pipeline::shard) fn unthrottle(&mut self, now: Instant, random: &mut Random) {
+        for ((mut due, number), at) in std::mem::take(&mut self.timers) {
+            if let Some(Lane { state: LaneState::Throttled { until, .. }, .. }) = self.get_mut(at) {
+                due = due.min(now + Duration::from_millis(random.below(UNTHROTTLE_MS) as u64));
+                *until = due;
+            }
+            self.timers.insert((due, number), at);
+        }
+    }
+
+    pub(in crate::pipeline::shard) fn has_throttled(&self) -> bool {
+        let mut waiting = self.timers.values().filter_map(|&at| self.get(at));
+        waiting.any(|lane| matches!(lane.state, LaneState::Throttled { .. }))
+    }
+
+    fn wake_early(&mut self, mut is_woken: impl FnMut(&Lane) -> bool) {
+        for (due, at) in std::mem::take(&mut self.timers) {
+            if self.get(at).is_some_and(&mut is_woken) {
+                self.make_ready(at);
+            } else {
+                self.timers.insert(due, at);
+            }
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Limits repeated log lines: the first few of each kind in a period are logged, the rest summarised.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use log::Level;
+
+use crate::observer::Event;
+
+const PERIOD: Duration = Duration::from_secs(10);
+const LINES_MAX: u64 = 10;
+
+/// The events of the current period, by kind.
+#[derive(Debug, Default)]
+pub(super) struct LogLimit {
+    kinds: BTreeMap<(&'static str, Level), Repeats>,
+    since: Option<Instant>,
+    /// Summaries that have not been logged yet.
+    pub(super) summaries: Vec<(Level, String)>,
+}
+
+#[derive(Debug, Default)]
+struct Repeats {
+    events: u64,
+    last_suppressed: Option<Event>,
+}
+
+impl LogLimit {
+    /// Counts an event, and returns the level to log it at.
+    pub(super) fn level(&mut self, event: &Event) -> Level {
+        let level = event.level();
+        let Some(kind) = kind(event) else { return level };
+        let repeats = self.kinds.entry((kind, level)).or_default();
+        repeats.events += 1;
+        if repeats.events <= LINES_MAX {
+            return level;
+        }
+        repeats.last_suppressed = Some(event.clone());
+        Level::Debug
+    }
+
+    pub(super) fn tick(&mut self, now: Instant) {
+        if now >= *self.since.get_or_insert(now) + PERIOD {
+            self.since = Some(now);
+            self.end_period();
+        }
+    }
+
+    pub(super) fn end_period(&mut self) {
+        for ((kind, level), repeats) in std::mem::take(&mut self.kinds) {
+            let Some(last) = repeats.last_suppressed else { continue };
+            let more = repeats.events - LINES_MAX;
+            let line = format!("{kind}: {more} more, logged at debug level; the last one: {last}");
+            self.summaries.push((level, line));
+        }
+    }
+}
+
+/// Names the events that can occur once per message or call.
+fn kind(event: &Event) -> Option<&'static str> {
+    Some(match event {
+        Event::Failed { panicked: true, .. }
+        | Event::BatchFailed { panicked: true, .. }
+        | Event::Excused { panicked: true, .. }
+        | Event::Cancelled { panicked: true, .. } => "listener panics",
+        Event::Failed { .. } | Event::Excused { .. } => "failed attempts",
+        Event::BatchFailed { .. } => "failed batches",
+        Event::Skipped { .. } => "skipped messages",
+        Event::DeadLettered { .. } => "dead letters",
+        Event::DeadLetterFailed { .. } => "dead-letter sink errors",
+        Event::Stalled { .. } => "stalled calls",
+        Event::BreakerOpened { .. } => "circuit breaker openings",
+        Event::BreakerClosed { .. } => "circuit breaker recoveries",
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::time::Clock;
+
+    #[test]
+    fn each_period_has_ten_lines_and_a_summary() {
+        let (mut limit, start) = (LogLimit::default(), Clock.now());
+        limit.tick(start);
+        for period in 1..=2 {
+            let events = (1..=25).map(|n| Event::BreakerOpened { error: format!("error {n}") });
+            assert_eq!(events.filter(|event| limit.level(event) == Level::Warn).count(), 10);
+            assert!((0..25).all(|_| limit.level(&Event::Ready) == Level::Info));
+            limit.tick(start + PERIOD * period);
+            let line = "circuit breaker openings: 15 more, logged at debug level; the last one: \
+                        circuit breaker opened: \"error 25\"";
+            assert_eq!(std::mem::take(&mut limit.summaries), [(Level::Warn, line.to_owned())]);
+        }
+    }
+}
