@@ -14,6 +14,7 @@ tests:
       - {series: 'keylane_problems{consumer="c",instance="i",kind="standstill"}', values: 0x20 1x2 0x38}
       - {series: 'keylane_problems{consumer="c",instance="i",kind="commits"}', values: 0x60}
       - {series: 'keylane_problems{consumer="c",instance="i",kind="source"}', values: 0x60}
+      - {series: 'keylane_breaker_state{consumer="c",instance="i"}', values: 0x20 1x2 0x38}
     promql_expr_test:
       - {expr: 'count(ALERTS{alertstate="firing"})', eval_time: 22m, exp_samples: []}
       - {expr: 'count(ALERTS{alertstate="firing"})', eval_time: 60m, exp_samples: []}
@@ -28,6 +29,7 @@ tests:
       - {series: 'keylane_problems{consumer="commits",instance="i",kind="commits"}', values: 1x30}
       - {series: 'keylane_oldest_unfinished_seconds{consumer="stuck",instance="i",topic="t"}', values: 0+60x30}
       - {series: 'keylane_problems{consumer="alone",instance="i",kind="source"}', values: 1x30}
+      - {series: 'keylane_breaker_state{consumer="outage",instance="i"}', values: 1x30}
     promql_expr_test:
       - expr: 'sum by (alertname, consumer) (ALERTS{alertstate="firing"})'
         eval_time: 30m
@@ -39,3 +41,4 @@ tests:
           - {labels: '{alertname="KeylaneCommitsFail",consumer="commits"}', value: 1}
           - {labels: '{alertname="KeylaneKeyStuck",consumer="stuck"}', value: 1}
           - {labels: '{alertname="KeylaneBrokerAway",consumer="alone"}', value: 1}
+          - {labels: '{alertname="KeylaneBreakerOpen",consumer="outage"}', value: 1}

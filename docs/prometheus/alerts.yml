@@ -53,3 +53,11 @@ groups:
         annotations:
           summary: "{{ $labels.consumer }} on {{ $labels.instance }} has no broker"
           description: "Nothing has to be restarted: it goes on when the broker is back."
+
+      - alert: KeylaneBreakerOpen
+        expr: keylane_breaker_state > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "All calls of {{ $labels.consumer }} on {{ $labels.instance }} fail"
+          description: "The service is down, or only poison messages are left. Health has the error."

@@ -16,6 +16,7 @@ documents! {
     readme "crates/keylane/README.md"
     readme_of_log "crates/keylane-log/README.md"
     failures "docs/failures.md"
+    flow_control "docs/flow-control.md"
     from_orderly_listener "docs/from-orderly-listener.md"
     from_parallel_consumer "docs/from-parallel-consumer.md"
     from_stream_consumer "docs/from-stream-consumer.md"

@@ -142,7 +142,12 @@ fn hidden_keys_are_hidden_in_health_holding_and_reports_too() {
     rig.events.wait_for("the stall", |event| matches!(event, Event::Stalled { .. }));
     let holding = consumer.holding().remove(0);
     assert_eq!(holding.key.as_ref().and_then(ShownKey::bytes), None);
-    let health = consumer.health().to_string();
+    // On a busy machine, the source thread itself can be later than `stall_after`.
+    let mut health = String::new();
+    eventually("health lists the stall", || {
+        health = consumer.health().to_string();
+        health.contains("offset 0")
+    });
     let error = consumer.stop(50 * MS).unwrap_err().to_string();
     for said in [holding.to_string(), health, error] {
         assert!(said.contains("(hidden)") && !said.contains("stuck"), "{said}");
