@@ -73,3 +73,15 @@ pub fn cpu_time() -> Option<Duration> {
     // USER_HZ is 100 on every Linux that there is.
     Some(Duration::from_millis(ticks * 10))
 }
+
+/// A field of `/proc/self/status`, such as `VmRSS`, in bytes.
+///
+/// # Errors
+///
+/// The system has no such file or field.
+pub fn memory(field: &str) -> std::io::Result<u64> {
+    let status = std::fs::read_to_string("/proc/self/status")?;
+    let line = status.lines().find(|line| line.starts_with(field));
+    let kib = line.and_then(|line| line.split_whitespace().nth(1)?.parse::<u64>().ok());
+    kib.map(|kib| kib << 10).ok_or_else(|| std::io::Error::other(format!("no {field}")))
+}

@@ -161,7 +161,7 @@ fn measure(kind: &Kind, shape: Shape, listener: &str) -> Result<(u64, u64)> {
 
 /// The child process.
 fn run(kind: &str, at: &str, listener: &str, queues: u32, messages: u64) -> Result<()> {
-    let before = memory("VmRSS")?;
+    let before = benches::memory("VmRSS")?;
     match kind {
         "log" => consume(log::source(at)?, listener, messages, before),
         #[cfg(feature = "kafka")]
@@ -203,16 +203,8 @@ fn consume(
     if metrics.in_flight_bytes_max > BUDGET {
         return Err(format!("{} bytes in flight", metrics.in_flight_bytes_max).into());
     }
-    let grown = memory("VmHWM")?.saturating_sub(before);
+    let grown = benches::memory("VmHWM")?.saturating_sub(before);
     println!("{} {grown}", handled.load(Ordering::Relaxed));
     // A call does not return.
     std::process::exit(0)
-}
-
-/// A line of what Linux says of this process's memory, in bytes.
-fn memory(name: &str) -> Result<u64> {
-    let status = std::fs::read_to_string("/proc/self/status")?;
-    let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    let kbytes = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-    kbytes.map(|kbytes| kbytes * KIB).ok_or_else(|| format!("no {name} in {status}").into())
 }

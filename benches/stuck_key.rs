@@ -1,74 +1,103 @@
-//! **How long do the other keys go on while one key never finishes?**
+//! **What throughput do other keys keep while a stuck key spills to disk?**
 //!
-//! The first message of one key does not return, all others return at once. Four queues of five million
-//! messages; the key has one in a thousand, or one in eight. What is counted is how many messages are
-//! handled before nothing moves any more, or before the topic is read:
-//!
-//! - with every option at its default;
-//! - with a larger `span_max`: how far a queue is read beyond its first unfinished message;
-//! - with a larger `in_flight_max`, too: how many messages may wait behind the key.
+//! Ten million messages of 1 kB in four queues, from memory, with Kafka's limit on commit metadata. One
+//! key has a tenth of them. Its first call hangs until all other keys are finished, and it then has to
+//! drain in order. The control is the same run without the hang.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use keylane::{Consumer, Message, Outcome, listen};
+use keylane_source::Source;
 use keylane_testkit::memory::MemoryTopic;
+use keylane_testkit::tap::{Tap, Tapped};
 
 const QUEUES: u32 = 4;
-/// Nothing has moved for so long: that was all.
-const STILL: Duration = Duration::from_millis(500);
+const POLL: Duration = Duration::from_millis(20);
+
+struct KafkaMetadata;
+
+impl Tap for KafkaMetadata {
+    fn metadata_max(&self, _: &dyn Source) -> usize {
+        4_096
+    }
+}
+
+struct Run {
+    /// Of the other keys, in messages per second.
+    throughput: f64,
+    spilled_bytes: u64,
+    drain: Duration,
+}
 
 fn main() {
     // `cargo test` runs benchmarks once, to see that they work.
     let once = !std::env::args().any(|argument| argument == "--bench");
-    let each = if once { 5_000 } else { 5_000_000 };
-    println!("of {} messages | options                  | handled", each * u64::from(QUEUES));
-    for (one_in, share) in [(1_000, "one in a thousand"), (8, "one in eight")] {
-        for (options, span, in_flight) in [
-            ("defaults", 100_000, 10_000),
-            ("span_max 10 M", 10_000_000, 10_000),
-            ("and in_flight_max 1 M", 10_000_000, 1_000_000),
-        ] {
-            let handled = handled(each, one_in, span, in_flight);
-            println!("{share:22} | {options:24} | {handled:10}");
-        }
+    let each = if once { 5_000 } else { 2_500_000 };
+    println!(
+        "CPU per call | control msg/s | stuck msg/s | ratio | spilled MiB | drain s | peak RSS MiB"
+    );
+    for work in [0, 2].map(Duration::from_micros) {
+        let [control, stuck] = [false, true].map(|is_stuck| run(each, work, is_stuck));
+        println!(
+            "{work:12?} | {:13.0} | {:11.0} | {:5.2} | {:11} | {:7.1} | {:12}",
+            control.throughput,
+            stuck.throughput,
+            stuck.throughput / control.throughput,
+            stuck.spilled_bytes >> 20,
+            stuck.drain.as_secs_f64(),
+            benches::memory("VmHWM").unwrap_or(0) >> 20,
+        );
     }
 }
 
-fn handled(each: u64, one_in: u64, span: u64, in_flight: usize) -> u64 {
+fn run(each: u64, work: Duration, is_stuck: bool) -> Run {
     let keys: Vec<Bytes> = (0..1_000).map(|n| Bytes::from(format!("key-{n}"))).collect();
     let topic = MemoryTopic::generate("stuck", QUEUES, each, move |queue, offset| {
-        let at = offset.get();
-        let is_stuck = at.is_multiple_of(one_in);
-        let key = if is_stuck { 0 } else { usize::try_from(at % 999 + 1).unwrap_or(1) };
-        Message::new(queue, offset).with_key(keys[key].clone())
+        let at = usize::try_from(offset.get()).expect("it is small");
+        let key = if at.is_multiple_of(10) { 0 } else { at % 999 + 1 };
+        Message::new(queue, offset).with_key(keys[key].clone()).with_payload(vec![1; 1_000])
     });
-    let is_over = Arc::new(AtomicBool::new(false));
-    let listener = listen::each({
-        let is_over = Arc::clone(&is_over);
-        move |message: &Message, _| {
-            while message.key() == Some(b"key-0") && !is_over.load(Ordering::Relaxed) {
-                thread::park_timeout(Duration::from_millis(10));
+    let hangs = Arc::new(AtomicBool::new(is_stuck));
+    let (flag, next) = (Arc::clone(&hangs), [const { AtomicU64::new(0) }; QUEUES as usize]);
+    let listener = listen::each(move |message: &Message, _| {
+        if message.key() == Some(b"key-0") {
+            while flag.load(Ordering::Relaxed) {
+                thread::sleep(POLL);
             }
-            Ok(Outcome::Done)
+            let expected = next[message.queue().index() as usize].fetch_add(10, Ordering::Relaxed);
+            if message.offset().get() != expected {
+                return Ok(Outcome::Stop("out of order".to_owned()));
+            }
         }
+        let start = Instant::now();
+        while start.elapsed() < work {}
+        Ok(Outcome::Done)
     });
-    let builder = Consumer::builder(topic.source()).in_flight_max(in_flight).span_max(span);
-    let consumer = builder.start(listener).expect("the options are right");
-    let mut before = 0;
-    let handled = loop {
-        thread::sleep(STILL);
-        let now = consumer.metrics().succeeded;
-        if now == before {
-            break now;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let builder = Consumer::builder(Tapped::new(topic.source(), KafkaMetadata));
+    let consumer = builder.spill(directory.path(), 2 << 30).start(listener).expect("valid options");
+    let time_until = |messages| {
+        let start = Instant::now();
+        while consumer.metrics().succeeded < messages {
+            assert!(
+                consumer.health().live && start.elapsed().as_secs() < 600,
+                "{}",
+                consumer.health()
+            );
+            thread::sleep(POLL);
         }
-        before = now;
+        start.elapsed()
     };
-    is_over.store(true, Ordering::Relaxed);
-    consumer.stop(Duration::from_secs(10)).expect("it stops");
-    handled
+    let (all, others) = (topic.messages(), topic.messages() / 10 * 9);
+    let throughput = others as f64 / time_until(if is_stuck { others } else { all }).as_secs_f64();
+    let spilled_bytes = consumer.metrics().spilled_bytes;
+    hangs.store(false, Ordering::Relaxed);
+    let drain = time_until(all);
+    consumer.stop(Duration::from_secs(30)).expect("it stops");
+    Run { throughput, spilled_bytes, drain }
 }

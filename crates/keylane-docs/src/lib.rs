@@ -20,6 +20,8 @@ documents! {
     from_orderly_listener "docs/from-orderly-listener.md"
     from_parallel_consumer "docs/from-parallel-consumer.md"
     from_stream_consumer "docs/from-stream-consumer.md"
+    json "docs/json.md"
+    operations "docs/operations.md"
     kafka_login "docs/kafka-login.md"
     listeners "docs/listeners.md"
     order "docs/order.md"

@@ -4,6 +4,9 @@
 #[path = "../../keylane/src/pipeline/pull/queue/ahead.rs"]
 #[expect(dead_code, reason = "the engine needs more than the codec")]
 mod ahead;
+#[path = "../../keylane/src/pipeline/pull/queue/by_key.rs"]
+#[expect(dead_code, reason = "the engine needs more than the codec")]
+mod by_key;
 
 use ahead::Ahead;
 use base64::Engine as _;
@@ -17,17 +20,22 @@ pub(crate) fn commit_metadata(bytes: &[u8]) {
         return;
     };
     let sealed = BASE64.encode([&crc32fast::hash(bytes).to_le_bytes(), bytes].concat());
-    for text in [String::from_utf8_lossy(bytes).into_owned(), format!("keylane1:{sealed}")] {
+    for text in [
+        String::from_utf8_lossy(bytes).into_owned(),
+        format!("keylane1:{sealed}"),
+        format!("keylane2:{sealed}"),
+    ] {
         let Some(ahead) = Ahead::decode(&text, watermark) else { continue };
         assert!(ahead.runs().all(|run| watermark.get() <= run.start && run.start < run.end));
         let reencode = |limit| {
-            let text =
-                ahead.encode(watermark, limit, &Ahead::default()).expect("no run is required");
+            let (text, _) = ahead.encode(watermark, limit, &Ahead::default())?;
             assert!(text.len() <= limit, "{text}");
-            Ahead::decode(&text, watermark).unwrap_or_default()
+            Some(Ahead::decode(&text, watermark).unwrap_or_default())
         };
-        assert_eq!(reencode(usize::MAX), ahead);
-        let short = reencode(text.len() / 2);
+        let whole = reencode(usize::MAX).expect("it fits");
+        assert!(whole.runs().eq(ahead.runs()) && whole.keys == ahead.keys, "{text}");
+        let Some(short) = reencode(text.len() / 2) else { continue };
         assert!(short.runs().eq(ahead.runs().take(short.runs().count())), "{text}");
+        assert_eq!(short.keys, ahead.keys);
     }
 }

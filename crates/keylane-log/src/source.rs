@@ -394,6 +394,11 @@ impl Source for LogSource {
         self.look_ups.retain(|asked| *asked != index);
     }
 
+    fn end_position(&self, queue: QueueId) -> Option<keylane_source::Position> {
+        let bounds = self.topic.queues.get(queue.index() as usize).filter(|it| it.id == queue)?;
+        Some(at(bounds.end()))
+    }
+
     fn metadata_max(&self) -> usize {
         METADATA_BYTES_MAX
     }

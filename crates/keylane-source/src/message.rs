@@ -219,7 +219,7 @@ impl fmt::Debug for MessageParts {
 /// assert_eq!(headers.get("trace"), Some(Some(&b"4f"[..])));
 /// assert_eq!(headers.get("span"), None);
 /// ```
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct Headers(Option<Arc<[Header]>>);
 
 type Header = (Bytes, Option<Bytes>);

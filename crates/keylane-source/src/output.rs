@@ -15,7 +15,7 @@ use crate::{Commit, Headers};
 /// let invoice = Output::to("invoices").with_key("account-9").with_payload("5.00");
 /// assert_eq!((invoice.topic(), invoice.key()), ("invoices", Some(&b"account-9"[..])));
 /// ```
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Output {
     topic: Arc<str>,
     partition: Option<u32>,

@@ -115,6 +115,12 @@ pub trait Source: Send {
         0
     }
 
+    /// The offset that the queue's next message will get, for a source whose [`EndOffset`](crate::EndOffset)
+    /// leaves gaps out so that lag counts messages. It must not wait. Default: `None`, both are the same.
+    fn end_position(&self, _queue: QueueId) -> Option<Position> {
+        None
+    }
+
     /// The locks on queues, where the broker has them. Default: it has none.
     fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
         None
@@ -186,6 +192,10 @@ impl<S: Source + ?Sized> Source for Box<S> {
     }
     fn metadata_max(&self) -> usize {
         (**self).metadata_max()
+    }
+
+    fn end_position(&self, queue: QueueId) -> Option<Position> {
+        (**self).end_position(queue)
     }
     fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
         (**self).locks()

@@ -239,6 +239,10 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
         self.0.tap.release(&mut self.0.source, queue);
     }
 
+    fn end_position(&self, queue: QueueId) -> Option<keylane_source::Position> {
+        self.0.source.end_position(queue)
+    }
+
     fn metadata_max(&self) -> usize {
         self.0.tap.metadata_max(&self.0.source)
     }

@@ -34,7 +34,9 @@ mod calm;
 mod faults;
 mod flow;
 mod futures;
+mod isolation;
 mod listener;
+mod operator;
 mod orderly;
 mod outputs;
 mod plan;
@@ -192,7 +194,8 @@ enum Turn {
 impl Simulation {
     fn new(seed: u64, in_words: bool) -> Self {
         let mut random = Random::new(seed);
-        let plan = Arc::new(Plan::draw(seed, &mut random).with_flow_control(seed));
+        let plan =
+            Arc::new(Plan::draw(seed, &mut random).with_isolation(seed).with_flow_control(seed));
         let start = origin();
         crate::time::Clock.set_unix(start, Duration::ZERO);
         let mut world = World::new(Arc::clone(&plan), random, start, in_words);
@@ -377,6 +380,7 @@ impl Simulation {
                     next = Some(next.map_or(at, |next| next.min(at)));
                 }
             });
+            world.check_isolation(process.member, process.starved(&world.plan));
             let waits = |shard: &ShardCell| process.is_waiting(shard);
             let Some(until) = process.waits_until() else { continue };
             world.check_timeouts(process.member);
@@ -458,6 +462,7 @@ impl Turn {
             Self::Process(index, Actor::Source) => 2 + ((index as u64) << 8),
             Self::Process(index, Actor::Sink) => 3 + ((index as u64) << 8),
             Self::Process(index, Actor::Ack) => 4 + ((index as u64) << 8),
+            Self::Process(index, Actor::Disk) => 7 + ((index as u64) << 8),
             Self::Process(index, Actor::Runtime) => 6 + ((index as u64) << 8),
             Self::Process(index, Actor::Worker(worker)) => {
                 5 + ((index as u64) << 8) + ((worker as u64) << 32)

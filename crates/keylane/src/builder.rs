@@ -70,12 +70,50 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
     /// source, so it must not wait, and it must not use the [`Consumer`].
     ///
     /// An error or a panic is a failed attempt of the message, and so are its next attempts, until
-    /// the failure policy gives it up.
+    /// the failure policy gives it up. No other message waits for it.
     pub fn route_by(
         mut self,
         route: impl Fn(&Message) -> Result<Option<Bytes>, BoxError> + Send + Sync + 'static,
     ) -> Self {
         self.config.route_by = Some(Arc::new(route));
+        self
+    }
+
+    /// Declares the version of [`route_by`](Self::route_by), which is stored with each commit. Change it
+    /// whenever a message may get another routing key. Default: none, which is stored as 0.
+    ///
+    /// After a change, everything from the committed offset on is redelivered,
+    /// so that the new keys see their messages in order.
+    pub fn route_version(mut self, version: u32) -> Self {
+        self.config.route_version = Some(version);
+        self
+    }
+
+    /// Lets commit metadata list unfinished keys when finished offsets do not fit. Default: `true`,
+    /// except with `route_by` or a source that stores outputs.
+    ///
+    /// With `route_by` it needs [`route_version`](Self::route_version), and an undeclared change of
+    /// routing can lose messages. With outputs, every member of the group must be able to read this
+    /// form, or outputs are duplicated.
+    pub fn metadata_by_key(mut self, enable: bool) -> Self {
+        self.config.metadata_by_key = Some(enable);
+        self
+    }
+
+    /// Moves parked messages to a file in `directory` when memory runs short, up to `bytes_max`.
+    /// Default: off; 1 byte to 1 PiB.
+    ///
+    /// The file is private, unencrypted, and gone when the process ends. A full or failing disk causes
+    /// backpressure or a refetch, and a health problem. It never loses a message.
+    pub fn spill(mut self, directory: impl Into<std::path::PathBuf>, bytes_max: u64) -> Self {
+        self.config.spill = Some((directory.into(), bytes_max));
+        self
+    }
+
+    /// Puts at most one message of each routing key into a batch, so that its messages can be applied in
+    /// any order and fail independently. Default: `false`.
+    pub fn batch_distinct_keys(mut self, enable: bool) -> Self {
+        self.config.batch_distinct_keys = enable;
         self
     }
 
@@ -165,8 +203,11 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     ///
     /// Half of it is reserved for the assigned queues in equal parts, at least one message each.
     /// The other half is shared. So stuck queues cannot starve the others.
+    ///
+    /// The default does not count messages that are parked behind their own key. An explicit limit, here
+    /// or per queue, counts them unless [`spill`](ConsumerBuilder::spill) is set: one key can fill it.
     pub fn in_flight_max(mut self, messages: usize) -> Self {
-        self.config.in_flight_max = messages;
+        (self.config.in_flight_max, self.config.in_flight_is_explicit) = (messages, true);
         self
     }
 
@@ -186,15 +227,17 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// [`in_flight_max`](Self::in_flight_max).
     pub fn queue_in_flight_max(mut self, messages: usize) -> Self {
         self.config.queue_in_flight_max = Some(messages);
+        self.config.in_flight_is_explicit = true;
         self
     }
 
     /// Sets how many messages of a queue may be pulled behind its first unfinished one, whether
     /// they are finished or not. Default: 100,000; 1 to 2^32.
     ///
-    /// A restart repeats no more messages of a queue than this.
+    /// A restart redelivers at most this many finished messages of a queue. The default does not count
+    /// those that commit metadata covers, up to 10 million.
     pub fn span_max(mut self, messages: u64) -> Self {
-        self.config.span_max = messages;
+        (self.config.span_max, self.config.span_is_explicit) = (messages, true);
         self
     }
 
@@ -216,6 +259,17 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// Queues that are added later are read from their first message.
     pub fn start_from(mut self, start: StartFrom) -> Self {
         self.config.start_from = start;
+        self
+    }
+
+    /// Stops once every assigned queue is finished up to the end that it had at its assignment; use
+    /// [`Consumer::wait`] for the result. Default: `false`.
+    ///
+    /// Later messages may be handled too. A member without queues stops after 30 s. If a queue has
+    /// failed, the result is an error.
+    #[doc(alias("backfill", "eof"))]
+    pub fn stop_at_end(mut self, enable: bool) -> Self {
+        self.config.stop_at_end = enable;
         self
     }
 

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::num::NonZeroU32;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -223,6 +224,14 @@ pub(crate) struct Config {
     pub(crate) in_flight_bytes_max: usize,
     pub(crate) queue_in_flight_max: Option<usize>,
     pub(crate) span_max: u64,
+    pub(crate) in_flight_is_explicit: bool,
+    pub(crate) span_is_explicit: bool,
+    /// The directory and the cap of the spill file.
+    pub(crate) spill: Option<(PathBuf, u64)>,
+    pub(crate) metadata_by_key: Option<bool>,
+    pub(crate) route_version: Option<u32>,
+    pub(crate) batch_distinct_keys: bool,
+    pub(crate) stop_at_end: bool,
     pub(crate) commit_interval: Duration,
     pub(crate) commit_count: Option<u64>,
     pub(crate) start_from: StartFrom,
@@ -262,6 +271,13 @@ impl Default for Config {
             in_flight_bytes_max: 64 << 20,
             queue_in_flight_max: None,
             span_max: 100_000,
+            in_flight_is_explicit: false,
+            span_is_explicit: false,
+            spill: None,
+            metadata_by_key: None,
+            route_version: None,
+            batch_distinct_keys: false,
+            stop_at_end: false,
             commit_interval: Duration::from_secs(1),
             commit_count: None,
             start_from: StartFrom::default(),
@@ -324,6 +340,16 @@ impl Config {
                 }
             })?;
         }
+        if let Some((_, bytes_max)) = self.spill {
+            within("spill.bytes_max", bytes_max, 1, 1 << 50)?;
+        }
+        if self.metadata_by_key == Some(true)
+            && self.route_by.is_some()
+            && self.route_version.is_none()
+        {
+            let allowed = "false, or true together with route_version";
+            return Err(Error::config("metadata_by_key", "true with route_by", allowed));
+        }
         within("span_max", self.span_max, 1, 1 << 32)?;
         within("commit_interval", Shown(self.commit_interval), Shown(MILLISECOND), Shown(HOUR))?;
         if let Some(count) = self.commit_count {
@@ -341,8 +367,12 @@ impl Config {
             let value = "Concurrent with an orderly listener";
             return Err(Error::config("mode", value, "KeySharded, QueueLocked"));
         }
-        let key_options =
-            [("route_by", self.route_by.is_some()), ("no_key", self.no_key != NoKey::default())];
+        let key_options = [
+            ("route_by", self.route_by.is_some()),
+            ("no_key", self.no_key != NoKey::default()),
+            ("spill", self.spill.is_some()),
+            ("batch_distinct_keys", self.batch_distinct_keys),
+        ];
         if self.mode != Mode::KeySharded
             && let Some((option, _)) = key_options.into_iter().find(|(_, is_set)| *is_set)
         {
@@ -351,6 +381,21 @@ impl Config {
         }
         self.flow.check(&self.failure)?;
         self.failure.check(has_sink)
+    }
+
+    /// Returns whether parked messages leave the count of messages in flight.
+    pub(crate) fn parks(&self) -> bool {
+        self.mode == Mode::KeySharded && (!self.in_flight_is_explicit || self.spill.is_some())
+    }
+
+    /// How keys are derived, as commit metadata stores it. `None`: the mode has no routing keys.
+    pub(crate) fn routing(&self) -> Option<u64> {
+        let no_key = match self.no_key {
+            NoKey::OneLane => 0,
+            NoKey::ByQueue => 2,
+            NoKey::Spread => 4,
+        };
+        (self.mode == Mode::KeySharded).then_some(no_key | u64::from(self.route_by.is_some()))
     }
 
     /// How many messages of one queue may be in flight.

@@ -19,6 +19,7 @@ use crate::report::{Holding, StopReport};
 
 #[cfg(feature = "tokio")]
 mod awaited;
+mod control;
 mod limits;
 
 /// What a stop may take beyond its deadline before its caller gives up on the source.

@@ -229,6 +229,10 @@ impl<S: Source> Source for Delayed<S> {
         self.source.recycle(emptied);
     }
 
+    fn end_position(&self, queue: QueueId) -> Option<Position> {
+        self.source.end_position(queue)
+    }
+
     fn metadata_max(&self) -> usize {
         self.source.metadata_max()
     }

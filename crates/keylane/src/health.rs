@@ -95,6 +95,8 @@ pub enum ProblemKind {
     Stopped,
     /// The circuit breaker is open, or has exceeded its `open_time_max`.
     CircuitBreaker,
+    /// The spill file is full or failing.
+    Spill,
 }
 
 impl Health {

@@ -1,6 +1,6 @@
 //! Consumes messages in order per key, and different keys in parallel.
 //!
-//! A slow message delays only its own key, until its backlog reaches the in-flight or span limits.
+//! A slow message delays only its own key, until its backlog reaches the memory or span limits.
 //! An offset is committed only when every message below it is finished, so a crash loses nothing.
 //!
 //! ```
@@ -91,6 +91,7 @@
 mod builder;
 mod config;
 mod consumer;
+mod control;
 mod delayed;
 mod error;
 mod health;
@@ -102,6 +103,7 @@ mod pipeline;
 mod report;
 mod sync;
 mod telemetry;
+mod text;
 mod ticket;
 mod time;
 
@@ -109,12 +111,14 @@ pub use builder::{ByKey, ConsumerBuilder};
 pub use config::{Adaptive, CircuitBreaker, Rate};
 pub use config::{Exhausted, FailurePolicy, Mode, NoKey, OutOfRange, Refused, StartFrom};
 pub use consumer::{Consumer, Stopper};
+pub use control::{Action, BlockedKey, ControlError};
 pub use delayed::Delayed;
 pub use error::Error;
 pub use health::{Health, Problem, ProblemKind, SourceState};
 pub use listener::{
     AsyncBatch, AsyncContext, AsyncListener, Batch, BatchListener, Context, EachBatch, EachMessage,
-    Executor, IntoListener, Listener, OrderlyContext, OrderlyListener, OrderlyStatus, listen,
+    Executor, IntoListener, Listener, OrderlyContext, OrderlyListener, OrderlyStatus, TestCall,
+    listen,
 };
 pub use metrics::{BreakerState, FlowMetrics, Latency, Metrics, QueueMetrics, ShardMetrics};
 pub use observer::{Event, HeldBy, Observer};
@@ -128,6 +132,7 @@ pub use telemetry::HotKey;
 pub use telemetry::{Traced, Traces};
 pub use ticket::Ticket;
 
+pub use bytes::Bytes;
 #[cfg(feature = "kafka")]
 pub use keylane_kafka as kafka;
 #[cfg(feature = "log")]
@@ -137,5 +142,5 @@ pub use keylane_rocketmq as rocketmq;
 pub use keylane_source as source;
 pub use keylane_source::{
     Ack, DeadLetter, DeadLetterReason, DeadLetterSink, Headers, Message, Offset, Output, Position,
-    QueueId, Watermark,
+    QueueId, SeekTo, Watermark,
 };

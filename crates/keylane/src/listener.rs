@@ -16,18 +16,21 @@ use crate::pipeline::{
     AsyncTask, Call, CancelReason, CancelSignal, Flow, Permit, Permits, Run, ShardCell, Shared,
     Verdict, Verdicts,
 };
+use crate::text::error_chain;
 use crate::ticket::Ticket;
 use crate::time::Clock;
 
 mod future;
 pub mod listen;
 mod orderly;
+mod test_call;
 
 pub use future::{AsyncBatch, AsyncContext, AsyncListener, EachBatch, EachMessage, Executor};
 pub(crate) use orderly::PerOrderly;
 #[cfg(test)]
 pub(crate) use orderly::settle as settle_orderly;
 pub use orderly::{OrderlyContext, OrderlyListener, OrderlyStatus};
+pub use test_call::TestCall;
 
 /// Handles one message at a time; one instance per shard, made by
 /// [`listen::per_shard`], so that it may keep state without a lock.
@@ -84,6 +87,8 @@ pub struct Context<'a> {
     call: &'a Call,
     index: usize,
     env: Env<'a>,
+    /// Where tickets report to in a [`TestCall`].
+    settled: Option<&'a crossbeam_channel::Sender<Handled>>,
 }
 
 impl Context<'_> {
@@ -135,8 +140,12 @@ impl Context<'_> {
         let signal = CancelSignal::new(self.env.shared, &self.call.run(self.index).epoch);
         let id = cell.new_ticket(self.call.number);
         let permit = self.env.permit.cloned();
+        let settled = self.settled.cloned();
         let settle = move |signal: &CancelSignal, handled| {
-            cell.settle_ticket(signal, id, handled);
+            match settled {
+                None => cell.settle_ticket(signal, id, handled),
+                Some(settled) => drop(settled.send(handled)),
+            }
             drop(permit);
         };
         (Ticket::new(signal, self.call.deadline(), settle), Outcome::Deferred(Deferred(id)))
@@ -386,7 +395,7 @@ impl<L: Listener> Work for PerMessage<L> {
                 continue;
             }
             call.count_delivered(1);
-            let mut context = Context { call, index, env };
+            let mut context = Context { call, index, env, settled: None };
             match self.0.on_message(&all[index], &mut context) {
                 Ok(Outcome::Done) => {}
                 handled => {
@@ -423,7 +432,7 @@ impl<L: BatchListener> Work for PerBatch<L> {
         call.count_delivered(call.len());
         match self.0.on_batch(&Batch { call, env }) {
             Ok(outcome) => verdicts.batch(call, outcome),
-            Err(error) => verdicts.failed_whole(call, &error.to_string(), false),
+            Err(error) => verdicts.failed_whole(call, &error_chain(&*error), false),
         }
     }
 

@@ -43,7 +43,7 @@ pub struct Metrics {
     pub commit_failures: u64,
     /// Messages admitted and not finished.
     pub in_flight: u64,
-    /// Their bytes.
+    /// Their bytes in memory, including the overhead of those parked beyond the window.
     pub in_flight_bytes: u64,
     /// The most messages that were ever in flight.
     pub in_flight_max: u64,
@@ -58,6 +58,12 @@ pub struct Metrics {
     pub overflow: u64,
     /// Lanes that hold something back.
     pub lanes_held: u64,
+    /// Messages in memory that wait behind their own key.
+    pub parked: u64,
+    /// Messages in the spill file.
+    pub spilled: u64,
+    /// Their bytes of key, payload and headers.
+    pub spilled_bytes: u64,
     /// From pull to the beginning of the listener call, first attempts.
     pub hand_off: Latency,
     /// How long listener calls take.
@@ -140,6 +146,12 @@ pub struct QueueMetrics {
     /// For how long it has waited to be read, for its lock or for its committed offset; `None` while
     /// it is read.
     pub waiting: Option<Duration>,
+    /// Messages in memory that wait behind their own key.
+    pub parked: u64,
+    /// Messages in the spill file.
+    pub spilled: u64,
+    /// Whether [`Consumer::pause_queue`](crate::Consumer::pause_queue) has paused it.
+    pub paused_by_request: bool,
 }
 
 /// One shard.
@@ -150,7 +162,7 @@ pub struct ShardMetrics {
     pub shard: usize,
     /// Messages put into its calls.
     pub delivered: u64,
-    /// Messages in its channel and behind it.
+    /// Messages in its channel, parked or spilled.
     pub waiting: u64,
     /// Messages in front of its channel.
     pub overflow: u64,

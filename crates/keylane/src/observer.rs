@@ -3,8 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use keylane_source::{Offset, Position, QueueId, ResetCause, SourceError, Watermark};
+use keylane_source::{Offset, Position, QueueId, ResetCause, SeekTo, SourceError, Watermark};
 
+use crate::control::Action;
 use crate::report::ShownKey;
 
 /// Is told of every [`Event`].
@@ -155,6 +156,28 @@ pub enum Event {
     /// The circuit breaker has exceeded its `open_time_max`: the failure policy applies again.
     #[non_exhaustive]
     BreakerExpired { open_for: Duration },
+    /// Commit metadata exceeds the source's `limit` of characters. Finished messages from this position
+    /// on would be redelivered after a restart, and their outputs wait. At most every five minutes.
+    #[non_exhaustive]
+    MetadataTruncated { queue: QueueId, from: Position, limit: usize },
+    /// Commit metadata was written with another routing and is ignored: its messages are redelivered.
+    #[non_exhaustive]
+    RoutingChanged { queue: QueueId },
+    /// The spill file is full or failing.
+    #[non_exhaustive]
+    SpillFailed { error: String },
+    /// An operator's action applies to this many messages of a blocked key.
+    #[non_exhaustive]
+    Unblocked { queue: QueueId, offset: Offset, key: ShownKey, action: Action, messages: u64 },
+    /// The application has paused a queue.
+    #[non_exhaustive]
+    QueuePaused { queue: QueueId },
+    /// The application has resumed a queue.
+    #[non_exhaustive]
+    QueueResumed { queue: QueueId },
+    /// A requested seek has taken effect.
+    #[non_exhaustive]
+    Sought { queue: QueueId, to: SeekTo },
 }
 
 /// What a queue waits for.
@@ -174,6 +197,8 @@ pub enum HeldBy {
     /// The message itself is larger than what other queues leave of the budget; nothing of its own
     /// queue is in flight. One that is larger than the whole budget waits until nothing is.
     Size,
+    /// One key's backlog has reached a limit while workers are idle: head-of-line blocking.
+    Key,
 }
 
 /// After this long a queue that stands still behind a message that has not failed is worth a warning.
@@ -186,6 +211,9 @@ impl Event {
             | Self::NotReady { .. }
             | Self::Started { .. }
             | Self::Revoking { .. }
+            | Self::QueuePaused { .. }
+            | Self::QueueResumed { .. }
+            | Self::MetadataTruncated { .. }
             | Self::Revoked { .. }
             | Self::CommitRecovered { .. }
             | Self::SourceRecovered { .. }
@@ -229,6 +257,21 @@ impl fmt::Display for Event {
             }
             Self::LockRefused { queue, error: None } => write!(f, "{queue}: locked by another"),
             Self::LockRefused { queue, error: Some(error) } => write!(f, "{queue}: lock: {error}"),
+            Self::MetadataTruncated { queue, from, limit } => write!(
+                f,
+                "{queue}: commit metadata exceeds {limit} characters; a restart would redeliver from offset {from}"
+            ),
+            Self::RoutingChanged { queue } => {
+                write!(f, "{queue}: routing has changed; ignoring commit metadata")
+            }
+            Self::SpillFailed { error } => f.write_str(error),
+            Self::Unblocked { queue, offset, key, action, messages } => {
+                let messages = counted(*messages, "message");
+                write!(f, "{queue}: offset {offset}, key {key}: {action:?} of {messages} requested")
+            }
+            Self::QueuePaused { queue } => write!(f, "{queue}: paused on request"),
+            Self::QueueResumed { queue } => write!(f, "{queue}: resumed on request"),
+            Self::Sought { queue, to } => write!(f, "{queue}: seeking to {to:?} on request"),
             Self::Ready => f.write_str("ready"),
             Self::NotReady { why } => write!(f, "not ready: {why}"),
             Self::LockLost { queue } => write!(f, "{queue}: its lock is lost"),
@@ -377,6 +420,7 @@ impl fmt::Display for HeldBy {
         f.write_str(match self {
             Self::Budget => "its budget is full",
             Self::Failure => "it stands still behind a failure",
+            Self::Key => "head-of-line blocking",
             Self::Span => "its span is full",
             Self::Uncommitted => "its budget is full of messages that nobody commits",
             Self::Size => "a message is larger than what others leave of the budget",

@@ -17,7 +17,7 @@ pub type BatchHandled = Result<BatchOutcome, BoxError>;
 
 /// What happens to a message.
 #[must_use]
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Outcome {
     /// The message is finished.
@@ -51,7 +51,7 @@ pub enum Outcome {
 }
 
 /// Stands for a ticket. Made by [`Context::defer`](crate::Context::defer).
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub struct Deferred(pub(crate) TicketId);
 
 /// What happens to the messages of a batch. Indexes count from zero. An index outside the batch

@@ -13,6 +13,7 @@ mod pull;
 mod route;
 mod shard;
 mod shared;
+mod standalone;
 mod threads;
 
 pub(crate) use execute::async_task::AsyncTask;
@@ -27,6 +28,7 @@ pub(crate) use shard::{Call, Verdict, Verdicts};
 pub(crate) use shared::Shared;
 pub(crate) use shared::chunk::Run;
 pub(crate) use shared::user_code::is_waited_for_by;
+pub(crate) use standalone::Standalone;
 pub(crate) use threads::Threads;
 #[cfg(feature = "tokio")]
 pub(crate) use threads::apart;

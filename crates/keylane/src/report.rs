@@ -44,7 +44,7 @@ impl fmt::Display for ShownKey {
         match &self.0 {
             Shown::None => f.write_str("(no key)"),
             Shown::Hidden => f.write_str("(hidden)"),
-            Shown::Key(key) => write!(f, "\"{}\"", key.escape_ascii()),
+            Shown::Key(key) => crate::text::write_key(f, key),
         }
     }
 }
@@ -71,6 +71,8 @@ pub struct Holding {
     pub age: Duration,
     /// Its key; known once its call began or its lane is held back.
     pub key: Option<ShownKey>,
+    /// The result of `route_by`, or else its key.
+    pub routing_key: Option<ShownKey>,
     /// The listener time that its key took in the last minute; known as the key is.
     pub key_busy: Option<Duration>,
     /// How often it has been tried; known as the key is.
@@ -124,7 +126,7 @@ impl fmt::Display for Holding {
             write!(f, " on shard {shard}")?;
         }
         write!(f, ", {state}, {age:.1?} old")?;
-        if let Some(key) = &self.key {
+        if let Some(key) = &self.routing_key {
             write!(f, ", key {key}")?;
         }
         if let Some(busy) = self.key_busy.filter(|busy| *busy >= HOT) {
@@ -208,16 +210,22 @@ impl StopReport {
     }
 }
 
+/// How many abandoned messages the text of a report names.
+const NAMED: usize = 10;
+
 impl fmt::Display for StopReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "stopped in {:.1?}, {} unfinished", self.took, self.unfinished)?;
-        for abandoned in &self.abandoned {
+        for abandoned in self.abandoned.iter().take(NAMED) {
             let Abandoned { queue, offset, shard, key, running_for } = abandoned;
             write!(
                 f,
                 "; the call for {queue} offset {offset}, key {key}, on shard {shard} has been \
                  running for {running_for:.1?} and was left behind"
             )?;
+        }
+        if self.abandoned.len() > NAMED {
+            write!(f, "; {} more were abandoned", self.abandoned.len() - NAMED)?;
         }
         for hot in self.hot_keys.iter().filter(|hot| hot.busy >= HOT) {
             write!(f, "; {hot}")?;

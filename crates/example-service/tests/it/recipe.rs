@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use keylane::{BatchOutcome, BoxError, Consumer, FailurePolicy, Message, listen};
+use keylane::{BatchOutcome, BoxError, Consumer, FailurePolicy, Message, Outcome, listen};
 use keylane_log::{Log, Record};
 use sqlx::sqlite::{SqlitePool, SqlitePoolOptions};
 
@@ -27,23 +27,28 @@ async fn apply(pool: &SqlitePool, message: &Message) -> Result<(), BoxError> {
 }
 
 /// Consumes a whole topic in batches, while every 17th statement fails.
-async fn consume(log: &Log, topic: &str, group: &str, pool: &SqlitePool) {
+async fn consume(log: &Log, topic: &str, group: &str, distinct: bool, pool: &SqlitePool) {
     let (pool, statements) = (pool.clone(), Arc::new(AtomicU64::new(0)));
     let listener = listen::async_batches(move |batch| {
         let (pool, statements) = (pool.clone(), Arc::clone(&statements));
         async move {
+            let mut outcomes = Vec::new();
             for (index, message) in batch.iter().enumerate() {
-                if statements.fetch_add(1, Ordering::Relaxed) % 17 == 3 {
+                if statements.fetch_add(1, Ordering::Relaxed) % 17 != 3 {
+                    outcomes.push(apply(&pool, message).await.map(|()| Outcome::Done));
+                } else if distinct {
+                    outcomes.push(Err("deadlock".into()));
+                } else {
                     return Ok(BatchOutcome::FailedAt { index, error: "deadlock".into() });
                 }
-                apply(&pool, message).await?;
             }
-            Ok(BatchOutcome::Done)
+            Ok(BatchOutcome::Each(outcomes))
         }
     });
     let millisecond = Duration::from_millis(1);
     let consumer = Consumer::builder(log.source(topic, group).unwrap())
         .failure(FailurePolicy::default().backoff(millisecond, millisecond))
+        .batch_distinct_keys(distinct)
         .start(listener)
         .unwrap();
     let start = Instant::now();
@@ -67,9 +72,9 @@ async fn each_update_counts_once_despite_failures_redelivery_and_keys_in_two_que
         for n in 0..UPDATES {
             producer.send(&Record::new().with_key(&(n % 10).to_string())).unwrap();
         }
-        consume(&log, topic, "first", &pool).await;
+        consume(&log, topic, "first", topic == "b", &pool).await;
     }
-    consume(&log, "a", "redelivery", &pool).await;
+    consume(&log, "a", "redelivery", true, &pool).await;
     let sums = sqlx::query_scalar("SELECT sum(balance) FROM balances GROUP BY account");
     let sums: Vec<u32> = sums.fetch_all(&pool).await.unwrap();
     assert_eq!(sums, [2 * UPDATES / 10; 10]);

@@ -96,12 +96,12 @@ pub(super) fn ahead() {
             finished.flush(&page);
         }
     });
-    let seen = tracker.finished_above(usize::MAX);
+    let seen = tracker.finished_runs(0, usize::MAX, 0);
     let none_or_first = seen.is_empty() || seen[0].start == BEFORE;
     assert!(none_or_first, "the second without the first: {seen:?}");
     shard.join().expect("it ends");
     let both = BEFORE..BEFORE + 2;
-    assert_eq!(tracker.finished_above(usize::MAX), [both]);
+    assert_eq!(tracker.finished_runs(0, usize::MAX, 0), [both]);
 }
 
 /// Two shards give back a message each; the source thread looks where it was told to.

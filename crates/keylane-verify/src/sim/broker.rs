@@ -218,6 +218,8 @@ impl BrokerQueue {
                 () if random.chance(plan.hot_key) => Key::Nth(0),
                 () => Key::Nth(random.index(plan.keys.len())),
             };
+            let repeats = plan.isolation.repeats > 0.0 && random.chance(plan.isolation.repeats);
+            let key = self.log.last().filter(|_| repeats).map_or(key, |last| last.key);
             let size = random.index(plan.payload_max + 1);
             self.log.push(Record { offset: self.end, key, size });
             self.end += 1;

@@ -34,6 +34,7 @@ impl Simulation {
             self.mend_queue(world, slot);
         }
         drop(guard);
+        self.resume_queues();
         for process in &mut self.processes {
             process.sink.hurry(soon);
             process.shared.gate.pause(false);
@@ -74,7 +75,9 @@ impl Simulation {
             && world.broker.commits.is_empty()
             && world.broker.queues.iter().all(|queue| queue.untold.is_none());
         let all_wait = |process: &Process| {
-            let left = process.shared.has_progress() || process.has_letters();
+            let left = process.shared.has_progress()
+                || process.has_letters()
+                || !process.source_loop.restarts().is_empty();
             // A batch that lingers may be all that is left of a queue that was taken away: it is looked
             // at, and dropped, when its time comes.
             let is_idle = |worker: &SimWorker| worker.is_waiting() && !worker.waits_for_time();

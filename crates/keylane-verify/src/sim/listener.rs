@@ -81,6 +81,7 @@ impl Answer {
         let plan = std::sync::Arc::clone(&world.plan);
         let faults = &plan.faults;
         match () {
+            () if std::mem::take(&mut world.is_stuck) => Self::RetryAfter(SECOND / 2),
             () if may_defer && world.fault(faults.ticket) => Self::Ticket,
             () if world.is_service_down() || world.fault(faults.fail) => Self::Fail,
             () if plan.options.flow.is_enabled() && world.fault(faults.retry_after) => {
@@ -250,6 +251,10 @@ impl BatchAnswer {
                 0 => Self::Whole { panics: false },
                 1 => Self::FailedAt(0),
                 _ => Self::Each(vec![Answer::Fail; length]),
+            },
+            () if std::mem::take(&mut world.is_stuck) => match length {
+                1 => Self::Each(vec![Answer::RetryAfter(SECOND / 2)]),
+                _ => Self::Whole { panics: false },
             },
             () if world.fault(faults.absurd_batch) && world.random.chance(0.5) => {
                 Self::TooFew(length - 1)

@@ -1,15 +1,16 @@
 //! What listeners produce, and what the broker has stored of it: each output exactly once, together
 //! with the offset of the message that caused it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use keylane_source::{Offset, Output, QueueId};
-use keylane_testkit::guarantee::MemberId;
+use keylane_testkit::guarantee::{Lane, MemberId};
 
 use super::broker::SentCommit;
 use super::world::{Item, World};
 use crate::outcome::{BatchHandled, BatchOutcome, Handled, Outcome};
 use crate::pipeline::pull::queue::ahead::Ahead;
+use crate::pipeline::shared::chunk::LaneName;
 
 /// The size of the largest output that the broker stores.
 pub(super) const OUTPUT_MAX: usize = 1_000;
@@ -19,7 +20,7 @@ pub(super) const OUTPUT_MAX: usize = 1_000;
 pub(super) struct Outputs {
     /// Messages that were finished with an output, until a commit covers them. By process, and epoch
     /// of its engine.
-    produced: BTreeSet<(MemberId, u64, QueueId, Offset)>,
+    produced: BTreeMap<(MemberId, u64, QueueId, Offset), Lane>,
     /// Messages whose output is stored.
     stored: BTreeSet<(QueueId, Offset)>,
 }
@@ -37,7 +38,7 @@ impl World {
             return handled;
         }
         let Item { queue, offset, epoch, .. } = *item;
-        self.outputs.produced.insert((member, epoch, queue, offset));
+        self.outputs.produced.insert((member, epoch, queue, offset), item.lane.clone());
         let payload = vec![0; usize::try_from(offset.get() % 300).expect("it is small")];
         let output = Output::to("out").with_key(offset.get().to_string()).with_payload(payload);
         Ok(Outcome::DoneWith(vec![output]))
@@ -80,12 +81,19 @@ impl World {
             }
         }
         let mut ahead = Ahead::decode(&sent.commit.metadata, watermark).unwrap_or_default();
-        let mut is_covered = |&(member, epoch, of, offset): &(MemberId, u64, QueueId, Offset)| {
+        let salt = ahead.keys.as_ref().map_or(0, |keys| keys.salt);
+        let is_covered = |&(member, epoch, of, offset): &(MemberId, u64, QueueId, Offset),
+                          lane: &mut Lane| {
+            let name = match lane {
+                Lane::Key(key) => LaneName::Key(key),
+                Lane::Queue => LaneName::NoKeyOf(of),
+                Lane::Free => LaneName::Alone(of, offset),
+            };
             (member, Some(epoch), of) == (sent.member, sent.engine_epoch, queue)
-                && (offset.get() < watermark.get() || ahead.has(offset))
+                && (offset.get() < watermark.get() || ahead.covers(offset, name.stable_hash(salt)))
         };
-        let covered: Vec<_> = self.outputs.produced.extract_if(.., |it| is_covered(it)).collect();
-        for (_, _, _, offset) in covered {
+        let covered: Vec<_> = self.outputs.produced.extract_if(.., is_covered).collect();
+        for ((_, _, _, offset), _) in covered {
             if !self.outputs.stored.contains(&(queue, offset)) {
                 self.wrong(format!("{queue}: {offset} is committed without its output"));
             }

@@ -55,6 +55,7 @@ pub(super) struct Plan {
     pub(super) patience: (Duration, Duration),
     pub(super) options: Config,
     pub(super) faults: Faults,
+    pub(super) isolation: super::isolation::Isolation,
     /// The listener is async, and so many futures may be open.
     pub(super) open_max: Option<usize>,
     /// The limit of concurrent calls and tickets, if the listener is not async.
@@ -126,6 +127,7 @@ impl Plan {
             latency: (Duration::from_micros(10), latency),
             patience: (options.revoke_timeout, options.revoke_timeout * 3 + SECOND),
             faults: Faults::draw(random),
+            isolation: super::isolation::Isolation::default(),
             open_max: draw_open_max(seed).filter(|_| orderly.is_none()),
             ready_futures: Random::new(seed.rotate_left(37)).pick(&[0.0, 0.0, 0.9, 0.99]),
             calls_max: Some(1 + Random::new(seed.rotate_left(43)).index(24))
@@ -151,9 +153,10 @@ impl Plan {
         let Config { in_flight_max, in_flight_bytes_max, queue_in_flight_max, .. } = options;
         let Config { span_max, commit_interval, commit_count, start_from, .. } = options;
         let Config { out_of_range, no_key, failure, revoke_timeout, stop_timeout, .. } = options;
+        let (isolation, spill, parks) = (self.isolation, &options.spill, options.parks());
         format!(
             "{mode:?}, {processes} processes, {queues} queues, {messages} messages, \
-             faults for {chaos:?}, \
+             faults for {chaos:?}, {isolation:?}, parks {parks}, spill {spill:?}, \
              per message {per_message}, shared {is_shared}, orderly {orderly:?}, \
              sink {has_sink}, routes {routes}, locks {locks:?}, calls \
              {call:?}, latency {latency:?}, patience {patience:?}\n\
@@ -199,7 +202,7 @@ impl Plan {
             Mode::Concurrent => Scope::Free,
             Mode::KeySharded if !self.routes => Scope::Key(no_key),
             Mode::KeySharded => Scope::routed(move |message| match routed_key(message) {
-                None => Lane::key(guarantee::NO_KEY),
+                None => Lane::Free,
                 Some(None) => {
                     let keyless = Message::new(message.queue(), message.offset());
                     Scope::Key(no_key).lane(&keyless)

@@ -8,6 +8,7 @@ use keylane_source::{Source, SourceError, SourceEvent};
 use keylane_testkit::guarantee::MemberId;
 
 use super::futures::Runtime;
+use super::isolation::SimDisk;
 use super::listener::{self, SKIPPED};
 use super::sink::SimSink;
 use super::source::SimSource;
@@ -21,6 +22,8 @@ use crate::pipeline::execute::pool::{Submit, Task};
 use crate::pipeline::flow::permits::Permits;
 use crate::pipeline::pull::source_loop::{SourceLoop, Step};
 use crate::pipeline::route::order::needs_pool;
+use crate::pipeline::shard::control::BY_OPERATOR;
+use crate::pipeline::shared::scratch::{Job, Scratch};
 use crate::pipeline::shared::{Posted, Shared};
 use crate::pipeline::threads::{Parts, send_letter};
 use crate::report::StopReport;
@@ -42,6 +45,7 @@ pub(super) struct Process {
     posted: Option<Receiver<Posted>>,
     pub(super) sink: SimSink,
     runtime: Runtime,
+    spill: Option<(Scratch, Receiver<Job>)>,
     permits: Option<Arc<Permits>>,
     world: SharedWorld,
     events: Vec<SourceEvent>,
@@ -73,6 +77,8 @@ pub(super) enum Actor {
     Ack,
     /// The async runtime polls a future.
     Runtime,
+    /// The spill thread runs a job.
+    Disk,
 }
 
 impl Process {
@@ -106,6 +112,10 @@ impl Process {
             member,
             source,
             source_loop,
+            spill: config
+                .spill
+                .as_ref()
+                .map(|it| (Scratch::new(SimDisk::new(world), it.1), shared.scratch.open())),
             shared,
             workers: workers.chain(of_pool).collect(),
             posted,
@@ -170,6 +180,13 @@ impl Process {
         }
     }
 
+    /// What waits although a worker is idle, and the step of the source thread.
+    pub(super) fn starved(&self, plan: &super::plan::Plan) -> (Vec<String>, u64) {
+        let has_permit = self.permits.as_ref().is_none_or(|permits| permits.has_spare());
+        let is_idle = has_permit && self.workers.iter().any(SimWorker::is_waiting);
+        self.source_loop.starved(is_idle, plan.is_shared && self.permits.is_none())
+    }
+
     /// Whether nothing of it is left.
     pub(super) fn is_over(&self) -> bool {
         let have_ended = self.workers.iter().all(SimWorker::has_ended) && self.runtime.open() == 0;
@@ -186,6 +203,9 @@ impl Process {
             found(Actor::Sink, Ready::Now);
         }
         found(Actor::Ack, Ready::at(self.sink.next_due(), world.now));
+        if self.spill.as_ref().is_some_and(|(_, jobs)| !jobs.is_empty()) {
+            found(Actor::Disk, Ready::Now);
+        }
         if self.runtime.is_woken() {
             found(Actor::Runtime, Ready::Now);
         }
@@ -216,6 +236,11 @@ impl Process {
             Actor::Source => self.step_source(),
             Actor::Worker(index) => self.workers[index].step(),
             Actor::Sink => self.step_sink(),
+            Actor::Disk => {
+                let (scratch, jobs) = self.spill.as_mut().expect("it has a job");
+                jobs.try_recv().into_iter().for_each(|job| job(scratch));
+                scratch.trim();
+            }
             Actor::Runtime => self.step_runtime(),
             Actor::Ack => {
                 let now = self.world.lock().now;
@@ -306,6 +331,7 @@ impl Process {
             self.world.lock().desk(self.member).is_stopping = true;
         }
         let polled = std::mem::replace(&mut self.polled, Ok(()));
+        self.source.restarts = self.source_loop.restarts();
         let step = self.source_loop.step(&mut self.source, &mut self.events, polled, now);
         self.shared.reports.flush();
         if !self.events.is_empty() {
@@ -388,6 +414,17 @@ fn observe(world: &mut World, member: MemberId, event: &Event) {
         }
         Event::SourceTrouble { lasting, .. } if lasting.is_zero() => world.outage(member, true),
         Event::SourceRecovered { .. } => world.outage(member, false),
+        Event::RoutingChanged { queue } => {
+            world.wrong(format!("{queue}: the routing has not changed"))
+        }
+        Event::Unblocked { messages, .. } => world.desk(member).may_skip += messages,
+        Event::Skipped { queue, offset, reason, .. } if reason == BY_OPERATOR => {
+            match world.desk(member).may_skip.checked_sub(1) {
+                Some(left) => world.desk(member).may_skip = left,
+                None => world.wrong(format!("{queue} {offset} is skipped without a request")),
+            }
+            world.given_up(member, *queue, *offset);
+        }
         Event::LockLost { queue } => world.lock_lost(member, *queue),
         Event::RevokeTimedOut { queue, .. } => world.timed_out(member, *queue),
         Event::Skipped { queue, offset, attempts, reason, .. } if reason != SKIPPED => {

@@ -18,6 +18,7 @@ use super::world::{Assignment, SharedWorld, World};
 mod commits;
 mod locks;
 mod news;
+mod restarts;
 
 pub(super) use self::news::News;
 
@@ -33,6 +34,8 @@ pub(super) struct SimSource {
     mailbox: Vec<Letter>,
     /// The broker is away, and a poll has said so.
     knows_of_outage: bool,
+    /// Queues whose epoch the engine is ending by itself, with the target of an operator's seek.
+    pub(super) restarts: BTreeMap<QueueId, Option<SeekTo>>,
 }
 
 /// A queue that this member has.
@@ -75,7 +78,8 @@ struct Letter {
 impl SimSource {
     pub(super) fn new(world: SharedWorld, member: MemberId) -> Self {
         let (readings, mailbox) = (BTreeMap::new(), Vec::new());
-        Self { world, member, woken: Arc::default(), readings, mailbox, knows_of_outage: false }
+        let (woken, restarts) = Default::default();
+        Self { world, member, woken, readings, mailbox, knows_of_outage: false, restarts }
     }
 
     /// Tells the member something, at this time; what is due at the same time in this order.
@@ -432,6 +436,7 @@ impl Source for SimSource {
     fn seek(&mut self, queue: QueueId, to: SeekTo) {
         let shared = Arc::clone(&self.world);
         let world = &mut *shared.lock();
+        self.announce_restart(world, queue, to);
         let Some(reading) = self.readings.get_mut(&queue) else {
             // Lost again already: the engine is about to hear of it.
             let (epoch, generation, incarnation) = (Epoch(0), 0, 0);

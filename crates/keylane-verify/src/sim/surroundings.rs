@@ -155,6 +155,11 @@ impl Simulation {
         let slot = world.random.index(world.broker.queues.len());
         let some_process = world.random.index(self.processes.len().max(1));
         match () {
+            () if world.fault(plan.isolation.compacts) => world.compact(slot),
+            () if !self.processes.is_empty() && world.fault(plan.isolation.operates) => {
+                drop(guard);
+                self.operate(some_process, slot);
+            }
             () if world.fault(faults.moves) => self.ask_back(world, slot),
             () if world.fault(faults.loses) => self.take_away(world, slot),
             () if world.fault(faults.lock_lost) => self.take_lock(world, slot),

@@ -44,6 +44,8 @@ pub(super) struct World {
     pub(super) now: Instant,
     /// The faults have ended.
     pub(super) calm: bool,
+    /// The call that has just started has a stuck key.
+    pub(super) is_stuck: bool,
     /// Until then the broker does not answer.
     away_until: Instant,
     /// Time that passed although somebody could go on, and when.
@@ -71,6 +73,9 @@ pub(super) struct Desk {
     pub(super) is_stopping: bool,
     /// It has reported that its source has trouble, and not yet that this is over.
     pub(super) is_in_trouble: bool,
+    pub(super) starved: super::isolation::Starved,
+    /// How many more messages an operator has asked to skip.
+    pub(super) may_skip: u64,
     /// The engine's epochs, and what they are in the whole group.
     epochs: HashMap<u64, Assignment>,
     /// The engine's epoch of each queue that began last.
@@ -153,7 +158,7 @@ impl World {
         // The budget, and what fetches bring beyond it, also while a queue is at its end and all of
         // it is thrown away: roughly. What the engine has in flight is checked to the message.
         let fetch = 4 * super::source::HUGE * options.fetch_max + 5;
-        let limit = 2 * options.in_flight_max + MOST_QUEUES * (fetch + 1);
+        let limit = 2 * options.in_flight_max + MOST_QUEUES * (fetch + 1) + plan.parked_max();
         let watch = Watch::new(plan.scope(), (limit * plan.processes) as u64);
         let broker = Broker::new(plan.queues);
         Self {
@@ -162,6 +167,7 @@ impl World {
             start,
             now: start,
             calm: false,
+            is_stuck: false,
             away_until: start,
             lost_time: Vec::new(),
             broker,
@@ -329,6 +335,7 @@ impl World {
             ));
             return item;
         };
+        self.note_key(message);
         self.delivered += 1;
         self.check_rates(member, call, message);
         let delivered = Event::Delivered(Delivered {

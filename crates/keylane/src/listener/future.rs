@@ -74,6 +74,10 @@ pub struct AsyncContext {
 }
 
 impl AsyncContext {
+    pub(super) fn standalone(signal: CancelSignal, attempt: u32) -> Self {
+        Self { signal: Arc::new(signal), shard: 0, attempt, deadline: None }
+    }
+
     /// A task reuses its `cached` signal, to avoid reference counts that all threads share.
     fn new(task: &AsyncTask, index: usize, cached: &mut Option<Arc<CancelSignal>>) -> Self {
         let epoch = &task.call().run(index).epoch;
@@ -135,8 +139,8 @@ impl fmt::Debug for AsyncContext {
 /// The messages of one async call: a slice of them, with the [context](Self::context) of each.
 #[derive(Debug)]
 pub struct AsyncBatch {
-    messages: Vec<Message>,
-    contexts: Vec<AsyncContext>,
+    pub(super) messages: Vec<Message>,
+    pub(super) contexts: Vec<AsyncContext>,
 }
 
 impl AsyncBatch {

@@ -73,6 +73,17 @@ pub struct OrderlyContext {
 }
 
 impl OrderlyContext {
+    pub(super) fn new(call: &Call, env: Env<'_>, suspend: Duration) -> Self {
+        Self {
+            auto_commit: true,
+            suspend,
+            queue: call.messages[0].queue(),
+            attempt: call.attempt(0),
+            deadline: call.deadline(),
+            signal: Some(AssertUnwindSafe(CancelSignal::new(env.shared, &call.runs[0].epoch))),
+        }
+    }
+
     /// Whether `Success` commits. Default `true`.
     pub fn auto_commit(&self) -> bool {
         self.auto_commit
@@ -139,14 +150,7 @@ impl<L> PerOrderly<L> {
 
 impl<L: OrderlyListener> Work for PerOrderly<L> {
     fn run(&mut self, call: &Call, _messages: Range<usize>, env: Env<'_>, verdicts: &mut Verdicts) {
-        let mut context = OrderlyContext {
-            auto_commit: true,
-            suspend: self.suspend,
-            queue: call.messages[0].queue(),
-            attempt: call.attempt(0),
-            deadline: call.deadline(),
-            signal: Some(AssertUnwindSafe(CancelSignal::new(env.shared, &call.runs[0].epoch))),
-        };
+        let mut context = OrderlyContext::new(call, env, self.suspend);
         call.count_delivered(call.len());
         let status = self.listener.consume(&call.messages, &mut context);
         settle(call, status, &context, verdicts);

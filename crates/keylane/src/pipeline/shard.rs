@@ -39,6 +39,8 @@ use smallvec::SmallVec;
 
 mod admit;
 mod call;
+mod census;
+mod control;
 mod cut;
 mod fill;
 mod held;
@@ -47,6 +49,7 @@ mod keys;
 mod lane;
 mod no_listener;
 mod pace;
+mod parked;
 mod progress;
 pub(crate) mod retry;
 mod review;
@@ -54,13 +57,17 @@ mod schedule;
 mod settle;
 mod stats;
 mod verdict;
+mod waiting;
 
 pub(crate) use call::Call;
+pub(crate) use census::Census;
 pub(crate) use cut::HANGS;
 pub(crate) use inspect::{Found, Watched};
+pub(crate) use parked::{Backlogs, Sweep};
 pub(crate) use schedule::{Driver, Next};
 pub(crate) use stats::{ShardStats, latencies, micros};
 pub(crate) use verdict::{Verdict, Verdicts};
+pub(crate) use waiting::{OVERHEAD, SpillPlan};
 
 use self::admit::ShardFlow;
 use self::cut::Cut;
@@ -81,6 +88,9 @@ use crate::telemetry::HotKeys;
 /// How long a message of an async listener may wait before it is copied out of its fetch buffer.
 const DETACH_AFTER: Duration = Duration::from_millis(50);
 
+/// How many messages a shard with a burst takes from its channel before each call.
+const BURST_INTAKE: usize = 1_024;
+
 /// The options that a shard needs.
 #[derive(Debug, Clone)]
 pub(crate) struct ShardSettings {
@@ -90,6 +100,10 @@ pub(crate) struct ShardSettings {
     pub(crate) per_message: bool,
     /// The listener is async.
     pub(crate) has_futures: bool,
+    /// A batch has at most one message of each lane.
+    pub(crate) distinct_keys: bool,
+    /// Parked messages leave the working window.
+    pub(crate) parks: bool,
     pub(crate) linger: Duration,
     pub(crate) failure: FailurePolicy,
     pub(crate) refused: Refused,
@@ -113,6 +127,8 @@ impl ShardSettings {
             batch_max: if is_single { 1 } else { config.batch_max },
             per_message: factory.per_message,
             has_futures: factory.futures.is_some(),
+            distinct_keys: config.batch_distinct_keys && !factory.per_message,
+            parks: config.parks(),
             linger: config.linger,
             failure: config.failure,
             refused: config.refused,
@@ -147,6 +163,11 @@ pub(crate) struct Shard {
     cut: HashMap<u64, Cut>,
     /// Consecutive async calls that were chosen while a busy key was ready.
     busy_calls: u64,
+    /// A burst of one key has arrived, so all messages pass through their lanes.
+    has_burst: bool,
+    streak: parked::Streak,
+    /// The keys that the call being filled holds already.
+    claimed: SmallVec<[KeyRef; 2]>,
     /// When waiting messages are next checked for their age.
     detach_at: Option<Instant>,
     pub(crate) driver: Driver,
@@ -216,6 +237,9 @@ impl Shard {
             going_on: None,
             cut: HashMap::new(),
             busy_calls: 0,
+            has_burst: false,
+            streak: parked::Streak::default(),
+            claimed: SmallVec::new(),
             detach_at: None,
             driver: Driver::default(),
             calls: 0,
@@ -255,7 +279,12 @@ impl Shard {
 
     /// The number of messages that the next call still has room for.
     pub(crate) fn room(&self) -> usize {
-        self.pace.messages().saturating_sub(self.pending_messages)
+        let wanted = if self.has_burst {
+            BURST_INTAKE.max(self.pace.messages())
+        } else {
+            self.pace.messages()
+        };
+        wanted.saturating_sub(self.pending_messages)
     }
 
     /// Returns whether its calls take so long, on average, that others should take over meanwhile.
@@ -311,6 +340,7 @@ impl Shard {
             && self.pending.is_empty()
             && self.front.is_empty()
             && !self.lanes.has_ready()
+            && !self.lanes.has_unscheduled()
             && self.awaited.is_empty()
             && !self.lanes.has_throttled()
     }

@@ -18,6 +18,7 @@ pub(crate) mod mailbox;
 pub(crate) mod outputs;
 pub(crate) mod page;
 pub(crate) mod reports;
+pub(crate) mod scratch;
 pub(crate) mod signals;
 pub(crate) mod timers;
 pub(crate) mod user_code;
@@ -42,6 +43,7 @@ pub(crate) struct Shared {
     pub(crate) timers: Timers,
     pub(crate) reports: Reports,
     pub(crate) ending: Ending,
+    pub(crate) scratch: scratch::Jobs,
     stop_timeout: Duration,
     /// Queues (by slot) of which messages were finished since the source thread has looked.
     progressed: Mutex<Vec<usize>>,
@@ -89,6 +91,7 @@ impl Shared {
             timers: Timers::default(),
             reports: Reports::new(observer),
             ending: Ending::default(),
+            scratch: scratch::Jobs::default(),
             stop_timeout,
             progressed: Mutex::new(Vec::new()),
             letters: Mutex::new(letters),
@@ -137,7 +140,9 @@ impl Shared {
     }
 
     /// No further dead letter comes: the sink's thread ends once it has handled what it has.
+    /// So does the spill thread.
     pub(crate) fn close_letters(&self) {
+        self.scratch.close();
         self.letters.lock().take();
     }
 

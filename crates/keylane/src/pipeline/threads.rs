@@ -20,6 +20,7 @@ use super::flow::admission::Flow;
 use super::pull::source_loop::{SourceLoop, Step};
 use super::route::order::{Order, lay_out, needs_pool};
 use super::shared::gate::GateState;
+use super::shared::scratch::{Job, Scratch};
 use super::shared::user_code::mark_own_thread;
 use super::shared::user_code::panic_text;
 use super::shared::{Posted, Shared};
@@ -63,6 +64,7 @@ impl Threads {
         factory: &Factory,
     ) -> Result<Self, Error> {
         let config = Arc::new(config);
+        let scratch = create_scratch(&config)?;
         let (runs, ended) = bounded(0);
         let mut spawner = Spawner { handles: Vec::new(), runs };
         let threads = match needs_pool(config.mode) {
@@ -76,14 +78,16 @@ impl Threads {
         let flow = source_loop.flow().cloned();
         let started =
             Self { shared, source_loop: Arc::new(Mutex::new(source_loop)), handles, flow };
-        let all = started.start_all(
-            &mut spawner,
-            source,
-            &config,
-            threads,
-            sink.zip(posted),
-            shard_threads,
-        );
+        let all = started.start_spill(&mut spawner, scratch, &config).and_then(|()| {
+            started.start_all(
+                &mut spawner,
+                source,
+                &config,
+                threads,
+                sink.zip(posted),
+                shard_threads,
+            )
+        });
         *started.handles.handles.lock() = spawner.handles;
         if let Err(error) = all {
             // Those that were started find the gate closed, and end.
@@ -93,6 +97,21 @@ impl Threads {
             return Err(error);
         }
         Ok(started)
+    }
+
+    fn start_spill(
+        &self,
+        spawner: &mut Spawner,
+        scratch: Option<Scratch>,
+        config: &Config,
+    ) -> Result<(), Error> {
+        let Some(scratch) = scratch else { return Ok(()) };
+        let (jobs, shared) = (self.shared.scratch.open(), Arc::clone(&self.shared));
+        spawner.spawn(format!("{}-spill", config.thread_name), None, move || {
+            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run_spill(scratch, &jobs))) {
+                shared.fail(&format!("the spill thread panicked: {}", panic_text(panic)));
+            }
+        })
     }
 
     fn start_all(
@@ -283,6 +302,23 @@ pub(crate) fn run_source(
     exporter.export(numbers);
     shared.reports.flush();
     result
+}
+
+fn create_scratch(config: &Config) -> Result<Option<Scratch>, Error> {
+    let Some((directory, capacity)) = &config.spill else { return Ok(None) };
+    Scratch::create(directory, config.seed, *capacity).map(Some).map_err(|error| {
+        Error::config("spill", format!("{directory:?} ({error})"), "a writable directory")
+    })
+}
+
+fn run_spill(mut scratch: Scratch, jobs: &Receiver<Job>) {
+    loop {
+        match jobs.recv_timeout(Duration::from_secs(1)) {
+            Ok(job) => job(&mut scratch),
+            Err(RecvTimeoutError::Timeout) => scratch.trim(),
+            Err(RecvTimeoutError::Disconnected) => return,
+        }
+    }
 }
 
 /// Hands dead letters to the sink, one after the other.

@@ -127,6 +127,13 @@ pub(super) const GAUGES: &[Series<Level>] = &[
     ("keylane_backlog_messages", "Messages pulled and waiting for budget.", |now| {
         now.metrics.backlog as f64
     }),
+    ("keylane_parked_messages", "Messages in memory that wait behind their own key.", |now| {
+        now.metrics.parked as f64
+    }),
+    ("keylane_spilled_messages", "Messages in the spill file.", |now| now.metrics.spilled as f64),
+    ("keylane_spilled_bytes", "Bytes of the messages in the spill file.", |now| {
+        now.metrics.spilled_bytes as f64
+    }),
     ("keylane_held_lanes", "Keys that hold something back.", |now| now.metrics.lanes_held as f64),
     (
         "keylane_concurrency_limit",
@@ -175,6 +182,7 @@ pub(super) const PROBLEMS: Labelled<(ProblemKind, &str)> = (
         (ProblemKind::Standstill, "standstill"),
         (ProblemKind::Commits, "commits"),
         (ProblemKind::Stall, "stall"),
+        (ProblemKind::Spill, "spill"),
         (ProblemKind::Listener, "listener"),
         (ProblemKind::DeadLetter, "dead_letter"),
         (ProblemKind::Retry, "retry"),

@@ -251,3 +251,28 @@ fn a_factory_or_a_hook_that_does_not_return_is_an_event_and_a_state_of_health() 
         assert_eq!(rig.events.count(is_it), 1, "once a call");
     }
 }
+
+#[test]
+fn a_test_call_provides_the_context_of_every_listener_kind() {
+    use crate::support::{PATIENCE, offset};
+    let message = |at| Message::new(q(3), offset(at));
+    let call = keylane::TestCall::new([message(0).with_attempts(4), message(1)]);
+    let (mut context, batch, orderly) = (call.context(), call.batch(), call.orderly_context());
+    let (future, futures) = (call.async_context(), call.async_batch());
+    assert_eq!([context.attempt(), orderly.attempt(), future.attempt()], [5; 3]);
+    assert_eq!((batch.attempt(1), futures.context(1).attempt(), orderly.queue()), (1, 1, q(3)));
+    context.defer().0.settle(Ok(Outcome::Retry));
+    assert_eq!(call.ticket_result(PATIENCE).unwrap().unwrap(), Outcome::Retry);
+    let flags = || {
+        [
+            context.is_cancelled(),
+            orderly.is_cancelled(),
+            futures.is_cancelled(),
+            call.is_stop_requested(),
+        ]
+    };
+    assert_eq!(flags(), [false; 4]);
+    call.cancel();
+    future.request_stop();
+    assert_eq!(flags(), [true; 4]);
+}

@@ -168,7 +168,7 @@ fn a_routing_function_decides_the_lane() {
 }
 
 #[test]
-fn a_routing_function_that_fails_is_a_failed_attempt_in_its_turn() {
+fn a_routing_function_that_fails_is_a_failed_attempt() {
     let rig = rig(Scope::key());
     append(&rig, 6, |n, message| match n {
         0 | 4 => message,
@@ -204,7 +204,9 @@ fn a_routing_function_that_fails_is_a_failed_attempt_in_its_turn() {
     );
     let expected =
         [(2, 1, failed.clone()), (2, 2, failed), (3, 1, panicked.clone()), (3, 2, panicked)];
-    assert_eq!(errors.collect::<Vec<_>>(), expected);
+    let mut errors: Vec<_> = errors.collect();
+    errors.sort();
+    assert_eq!(errors, expected);
 }
 
 #[test]

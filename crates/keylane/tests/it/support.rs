@@ -96,3 +96,8 @@ pub(crate) fn threads_named(prefix: &str) -> usize {
 pub(crate) fn by_number(key: &[u8]) -> u64 {
     std::str::from_utf8(key).ok().and_then(|key| key.parse().ok()).unwrap_or(0)
 }
+
+/// A policy that does not retry within a test.
+pub(crate) fn no_retry() -> keylane::FailurePolicy {
+    keylane::FailurePolicy::default().backoff(3_600 * SECOND, 3_600 * SECOND)
+}

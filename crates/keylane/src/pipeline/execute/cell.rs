@@ -158,6 +158,14 @@ impl ShardCell {
         shard.detach_pending();
     }
 
+    /// Parks what waits behind a hung call of a pinned shard, so that it blocks no other shard.
+    pub(crate) fn park_waiting(&self, signals: &Signals, now: Instant) {
+        if self.thread().is_some_and(|thread| !thread.may_ask()) && self.shard.lock().is_hung(now) {
+            self.detach_waiting(signals);
+            self.shard.lock().park_all(now);
+        }
+    }
+
     /// The state of the shard's thread. `None`: threads share a channel, or the shard runs on a
     /// pool.
     pub(crate) fn thread(&self) -> Option<&ThreadState> {

@@ -141,6 +141,12 @@ impl Permits {
         });
     }
 
+    /// Returns whether at least an eighth of the permits are free.
+    pub(crate) fn has_spare(&self) -> bool {
+        let state = self.state.lock();
+        state.taken + (state.limit / 8).max(1) <= state.limit
+    }
+
     pub(crate) fn has_grant(&self, shard: usize) -> bool {
         self.state.lock().account(shard).granted > 0
     }

@@ -12,6 +12,9 @@
 //! larger than the whole budget is admitted alone, when nothing at all is in flight, and nothing is
 //! admitted beside it.
 //!
+//! Messages that are [parked](Parked) behind their own key leave the count of messages. Their bytes and
+//! overhead are limited to the shared half.
+//!
 //! What does not fit waits in its queue's backlog. A fetch brings no more than its queue's part of the
 //! budget, but for one message, which comes whatever its size. While messages that came so and wait take
 //! more than half of the budget, nothing is fetched: a thousand queues could bring a gigabyte.
@@ -24,6 +27,27 @@ const FETCH_MIN: usize = 16 << 10;
 pub(crate) struct Used {
     pub(crate) messages: usize,
     pub(crate) bytes: usize,
+}
+
+/// The messages of one queue that wait behind their own key, outside of the working window.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Parked {
+    /// Those in memory.
+    pub(crate) resident: Used,
+    /// Those on disk, whose bytes leave the budget too.
+    pub(crate) spilled: Used,
+    /// The memory that the engine needs for both, beyond their bytes.
+    pub(crate) overhead: usize,
+}
+
+impl Parked {
+    pub(crate) fn messages(self) -> usize {
+        self.resident.messages + self.spilled.messages
+    }
+
+    fn memory(self) -> usize {
+        self.resident.bytes + self.overhead
+    }
 }
 
 /// See the module's description.
@@ -41,6 +65,8 @@ pub(crate) struct Budget {
     oversize: usize,
     /// Bytes of outputs.
     outputs: usize,
+    /// Memory of parked messages.
+    parked: usize,
     holds_fetches: bool,
 }
 
@@ -55,6 +81,7 @@ impl Budget {
             total: Used::default(),
             oversize: 0,
             outputs: 0,
+            parked: 0,
             holds_fetches: false,
         };
         budget.divide(std::iter::empty());
@@ -182,6 +209,43 @@ impl Budget {
         self.change(used, after);
         self.outputs = self.outputs - *counted + bytes;
         *counted = bytes;
+    }
+
+    /// Counts a queue's parked messages, in place of those that were counted before.
+    pub(crate) fn count_parked(&mut self, used: &mut Used, counted: &mut Parked, parked: Parked) {
+        let messages = used.messages + counted.messages() - parked.messages();
+        let bytes = used.bytes + counted.spilled.bytes + parked.overhead;
+        let bytes = bytes - counted.overhead - parked.spilled.bytes;
+        self.change(used, Used { messages, bytes });
+        self.parked = self.parked - counted.memory() + parked.memory();
+        *counted = parked;
+    }
+
+    /// Returns whether a queue that `has` this in memory may admit more, given that all of it may end up
+    /// parked. It always may within its reserve, or while it parks little.
+    pub(crate) fn may_park(&self, own: Parked, has: Used) -> bool {
+        let margin = self.reserve.bytes / 16;
+        own.memory() <= margin
+            || (has.messages < self.reserve.messages && has.bytes + margin < self.reserve.bytes)
+            || self.parked - own.memory() + has.bytes < self.max.bytes / 32 * 15
+    }
+
+    pub(crate) fn reserve_bytes(&self) -> usize {
+        self.reserve.bytes
+    }
+
+    /// Returns whether queues use bytes that are now reserved for queues that came later.
+    pub(crate) fn is_overcommitted(&self) -> bool {
+        self.shared.bytes > self.shared_max.bytes + self.outputs + self.reserve.bytes / 2
+    }
+
+    /// The memory of all parked messages.
+    pub(crate) fn parked_bytes(&self) -> usize {
+        self.parked
+    }
+
+    pub(crate) fn free_bytes(&self) -> usize {
+        self.max.bytes.saturating_sub(self.total.bytes)
     }
 
     /// Whether outputs take more than half of the bytes: new messages have to wait for their commit.

@@ -17,15 +17,21 @@
 
 use std::time::Instant;
 
-use keylane_source::{Committed, EndOffset, QueueId, SeekTo, SourceError, SourceEvent, Watermark};
+use keylane_source::{
+    Committed, EndOffset, Position, QueueId, SeekTo, SourceError, SourceEvent, Watermark,
+};
 
 mod admission;
 mod ahead;
+mod by_key;
 mod closing;
 mod commits;
 mod committer;
+mod control;
 mod inspect;
 mod lock;
+mod metadata;
+mod parked;
 mod reading;
 mod reset;
 mod standstill;
@@ -38,6 +44,7 @@ pub(crate) use reading::Reading;
 
 use self::ahead::Ahead;
 use self::lock::QueueLock;
+use super::budget::Parked;
 use super::turn::Turn;
 use crate::config::StartFrom;
 use crate::observer::Event;
@@ -64,6 +71,15 @@ pub(crate) struct Queue {
     is_split: bool,
     /// Why the source cannot fetch it, and since when.
     stalled: Option<(SourceError, Instant)>,
+    /// The salt of inherited metadata by key.
+    salt: Option<u64>,
+    /// Inherited metadata by key has turned out to be of another routing.
+    is_rerouted: bool,
+    truncation_reported: Option<Instant>,
+    /// The application has paused it. This outlasts assignments.
+    is_paused: bool,
+    /// The lowest and the latest end that the source has reported in this assignment.
+    ends: Option<(Position, Position)>,
 }
 
 /// The stage of a queue's life.
@@ -137,6 +153,11 @@ impl Queue {
             finished: 0,
             is_split: false,
             stalled: None,
+            salt: None,
+            is_rerouted: false,
+            truncation_reported: None,
+            is_paused: false,
+            ends: None,
         }
     }
 
@@ -157,7 +178,9 @@ impl Queue {
 
     /// Returns whether its timers have to be looked at in each step.
     pub(super) fn has_timers(&self) -> bool {
-        matches!(self.state, State::Starting(_) | State::Closing(_)) || self.lock.is_wanted()
+        matches!(self.state, State::Starting(_) | State::Closing(_))
+            || self.lock.is_wanted()
+            || self.reading().is_some_and(|it| it.restart.is_some())
     }
 
     /// Takes what the source reports of the queue while it is assigned.
@@ -165,7 +188,7 @@ impl Queue {
         match event {
             SourceEvent::LookedUp { committed, .. } => self.looked_up(committed, turn),
             SourceEvent::Fetched(fetch) => self.fetched(fetch, turn),
-            SourceEvent::End { end, .. } => self.end = end,
+            SourceEvent::End { end, .. } => self.set_end(end, turn),
             SourceEvent::Revoking { .. } => self.revoke(turn),
             SourceEvent::Lost { .. } => self.lost(turn),
             SourceEvent::Reset { cause, .. } => self.reset(cause, turn),
@@ -180,7 +203,7 @@ impl Queue {
 
     /// The group gives the queue to this consumer.
     pub(super) fn assigned(&mut self, committed: Committed, turn: &mut Turn<'_>) {
-        let fresh = Self::new(self.id, self.slot);
+        let fresh = Self { is_paused: self.is_paused, ..Self::new(self.id, self.slot) };
         let Self { mut committer, has_news, .. } = std::mem::replace(self, fresh);
         committer.begin_epoch(None);
         (self.committer, self.has_news) = (committer, has_news);
@@ -213,13 +236,15 @@ impl Queue {
         if starting.waits_for == WaitsFor::Lock {
             return;
         }
+        // Only a known position tells that a queue without messages is at its end.
+        let needs_position = turn.config.stop_at_end && starting.waits_for != WaitsFor::Start;
         match committed {
             Committed::At { watermark, metadata } => {
-                let ahead = Ahead::decode(&metadata, watermark).unwrap_or_default();
+                let ahead = self.inherit(&metadata, watermark, turn);
                 self.begin_with(SeekTo::Position(watermark.into()), Some(watermark), ahead, turn);
                 self.committer.set_metadata(metadata);
             }
-            Committed::None if turn.config.start_from == StartFrom::Earliest => {
+            Committed::None if turn.config.start_from == StartFrom::Earliest && !needs_position => {
                 self.begin(SeekTo::Earliest, None, turn);
             }
             Committed::None if starting.waits_for == WaitsFor::Start => {
@@ -263,14 +288,20 @@ impl Queue {
         finished_before: Ahead,
         turn: &mut Turn<'_>,
     ) {
+        self.committer.begin_epoch(acknowledged);
+        self.open_epoch(from, finished_before, turn);
+    }
+
+    fn open_epoch(&mut self, from: SeekTo, finished_before: Ahead, turn: &mut Turn<'_>) {
         let number = turn.numbers.next_epoch();
         let output_max = turn.source.transactions().map(|transactions| transactions.output_max());
         let mut epoch =
             Epoch::new(self.id, number, self.slot, self.lock.held_until()).with_outputs(output_max);
         epoch.outputs.set_check(turn.source.transactions().and_then(|it| it.output_check()));
+        self.salt = finished_before.keys.as_ref().map(|keys| keys.salt).or(self.salt);
+        epoch.salt = self.salt.unwrap_or(turn.config.seed);
         let reading = Reading::new(epoch, from, finished_before, turn.numbers.step);
         self.state = State::Reading(reading);
-        self.committer.begin_epoch(acknowledged);
         let position = match from {
             SeekTo::Position(position) => Some(position),
             _ => None,
@@ -285,9 +316,13 @@ impl Queue {
     /// Ends the epoch: no call of it begins from now on. Returns the shards where something of the
     /// queue is under way, of an earlier epoch too: it would reach into the next owner's time.
     fn end_epoch(&mut self, phase: Phase, turn: &mut Turn<'_>) -> Vec<usize> {
+        if phase == Phase::Closing {
+            self.keep_census(turn.shards, turn.config);
+        }
         let epoch = self.reading_mut().map(|reading| {
             reading.epoch.move_to(phase);
             turn.budget.count_outputs(&mut reading.used, &mut reading.output_bytes, 0);
+            turn.budget.count_parked(&mut reading.used, &mut reading.parked, Parked::default());
             let used = reading.used;
             turn.budget.release(&mut reading.used, used.messages, used.bytes);
             reading.drop_backlog();
@@ -360,6 +395,7 @@ impl Queue {
                 turn.source.look_up_committed(self.id);
             }
             State::Closing(_) => self.close(turn),
+            State::Reading(_) => self.continue_restart(turn),
             _ => {}
         }
         renews && self.is_assigned() // It may have been released just now.
@@ -370,7 +406,8 @@ impl Queue {
         let state = match &self.state {
             State::Starting(starting) => starting.again_at,
             State::Closing(closing) => Some(closing.next_due(&self.committer)),
-            State::Gone | State::Reading(_) | State::Failed(_) => None,
+            State::Reading(reading) => reading.restart.as_ref().map(|it| it.next_due()),
+            State::Gone | State::Failed(_) => None,
         };
         state.into_iter().chain(self.lock_due()).min()
     }

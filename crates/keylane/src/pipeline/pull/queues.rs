@@ -116,6 +116,19 @@ impl Queues {
         }
     }
 
+    /// Changes a queue outside of a step. `None`: it was never assigned.
+    pub(super) fn control<T>(
+        &mut self,
+        id: QueueId,
+        change: impl FnOnce(&mut Queue) -> T,
+    ) -> Option<T> {
+        let slot = *self.slots.get(&id)?;
+        let result = change(&mut self.all[slot]);
+        self.timed.add(slot);
+        self.backlogged.add(slot);
+        Some(result)
+    }
+
     /// Divides the budget anew, if queues have come or gone.
     pub(super) fn divide_budget(&mut self, turn: &mut Turn<'_>) {
         if !std::mem::take(&mut self.is_undivided) {

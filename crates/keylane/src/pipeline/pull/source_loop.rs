@@ -18,6 +18,7 @@ use hdrhistogram::Histogram;
 use keylane_source::{FetchLimits, Source, SourceError, SourceEvent, SourceStatus};
 
 use self::flow_timer::FlowTimer;
+use self::parking::Parking;
 use self::slow_calls::SlowCalls;
 use self::source_health::SourceHealth;
 use self::stalls::Stalls;
@@ -35,8 +36,10 @@ use crate::pipeline::route::router::Router;
 use crate::pipeline::shard::latencies;
 use crate::pipeline::shared::Shared;
 
+mod control;
 mod flow_timer;
 mod inspect;
+mod parking;
 mod shutdown;
 mod slow_calls;
 mod source_health;
@@ -74,6 +77,9 @@ pub(crate) struct SourceLoop {
     commit_us: Histogram<u64>,
     commit_at: Instant,
     slow_calls: SlowCalls,
+    parking: Parking,
+    /// Since when every queue has been at its end, with the option `stop_at_end`.
+    at_end_since: Option<Instant>,
     stalls: Stalls,
     flow: Option<FlowTimer>,
     health: SourceHealth,
@@ -116,6 +122,8 @@ impl SourceLoop {
             commit_us: latencies(),
             commit_at: now + config.commit_interval,
             slow_calls: SlowCalls::default(),
+            parking: Parking::new(factory.permits.clone(), now),
+            at_end_since: None,
             stalls: Stalls::new(now + TICK),
             flow: FlowTimer::new(factory),
             health: SourceHealth::new(now),
@@ -188,6 +196,8 @@ impl SourceLoop {
         turn.shared.timers.fire(now);
         queues.take_finished(&mut turn);
         turn.router.flush_overflow();
+        self.sweep(source, now);
+        let (queues, mut turn) = self.turn(source, now);
         queues.admit_backlogs(&mut turn);
         queues.hold_fetches(&mut turn);
         if is_full && self.collects_on() {
@@ -203,6 +213,7 @@ impl SourceLoop {
         }
         self.commit_due(source, now);
         self.watch(source, now);
+        self.stop_at_end(now);
         let step =
             self.step_stopping(source, now).unwrap_or_else(|| Step::Poll(self.next_wait(now)));
         self.tell_readiness();
@@ -324,7 +335,7 @@ impl SourceLoop {
     fn next_wait(&mut self, now: Instant) -> Duration {
         let has_commits = self.queues.have_uncommitted() || self.budget.total().messages > 0;
         let commit_at = has_commits.then_some(self.commit_at);
-        let due = [commit_at, self.next_timer(), self.queues.next_due()];
+        let due = [commit_at, self.next_timer(), self.queues.next_due(), self.end_check_at(now)];
         let until = due.into_iter().flatten().fold(self.stalls.next_at(), Instant::min);
         let wait = until.saturating_duration_since(now);
         let Some(enough) = self.enough() else {
@@ -345,7 +356,7 @@ impl SourceLoop {
         let due =
             [self.shared.timers.next_due(), self.slow_calls.next_at(), self.shards.next_due()];
         let flow = self.flow.as_ref().and_then(FlowTimer::next_due);
-        due.into_iter().flatten().chain(flow).min()
+        due.into_iter().flatten().chain(flow).chain(self.parking.next_due()).min()
     }
 
     /// After how many finished messages there is something to do: budget is short, or the option

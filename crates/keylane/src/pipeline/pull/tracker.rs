@@ -23,11 +23,13 @@
 //! 4. *Nothing here depends on how far apart offsets lie*, nor on how far completions run ahead: a
 //!    page is 512 messages, and is let go when its last one is finished.
 //!
+//! Pages far behind the newest one become [sparse](sparse), and `low` passes them. The watermark is then
+//! the first unfinished message of those.
+//!
 //! An epoch's end needs no check in here: the next one has a tracker and pages of its own, so a
 //! late completion sets a bit that nobody reads.
 
 use std::collections::VecDeque;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -36,7 +38,18 @@ use keylane_source::{Offset, Position, Watermark};
 use crate::pipeline::in_memory;
 use crate::pipeline::shared::page::{PAGE_MESSAGES, Page};
 
-/// See the module's description.
+mod scan;
+mod sparse;
+
+use self::sparse::Sparse;
+
+/// Older pages than these become sparse.
+const DENSE_PAGES: usize = if cfg!(test) { 2 } else { 256 };
+
+/// No span is extended beyond this: a rebalance has to fetch all of it again.
+const SPAN_CEILING: u64 = 10_000_000;
+
+/// The completion state of one queue's messages.
 #[derive(Debug)]
 pub(crate) struct Tracker {
     pages: VecDeque<Arc<Page>>,
@@ -46,6 +59,11 @@ pub(crate) struct Tracker {
     /// The router's outbox of each registered message from `low` on: two bytes that tell which shard a
     /// stalled queue waits for.
     outboxes: VecDeque<u16>,
+    sparse: Sparse,
+    /// The seq of the first unfinished message, sparse or not.
+    first: u64,
+    /// Commit metadata can describe every message below this seq.
+    covered: u64,
     low: u64,
     next: u64,
     /// The next offset to read: where the watermark goes when everything is finished.
@@ -76,6 +94,9 @@ impl Tracker {
             pages_start: 0,
             stretches: VecDeque::new(),
             outboxes: VecDeque::new(),
+            sparse: Sparse::default(),
+            first: 0,
+            covered: 0,
             low: 0,
             next: 0,
             position,
@@ -101,7 +122,7 @@ impl Tracker {
         }
         let bit = in_memory(seq - self.pages_start);
         if bit == self.pages.len() * PAGE_MESSAGES {
-            self.pages.push_back(Arc::default());
+            self.add_page();
         }
         // Where there are more than 65,536, the shard is not told.
         #[expect(clippy::cast_possible_truncation, reason = "see above")]
@@ -140,55 +161,46 @@ impl Tracker {
     /// The number of registered messages between the watermark and the newest one, as of the last
     /// look.
     pub(crate) fn span(&self) -> u64 {
-        self.next - self.low
+        self.next - self.first
     }
 
-    /// Returns whether the span is below `max`. Looks anew only when it seems not to be.
+    /// Returns whether the span, less what is [covered](Self::cover), is below `max`.
     pub(crate) fn has_room(&mut self, max: u64) -> bool {
-        if self.span() >= max {
+        self.span() < max || self.is_extended(max) || {
+            self.advance();
+            self.span() < max || self.is_extended(max)
+        }
+    }
+
+    fn is_extended(&self, max: u64) -> bool {
+        self.next - self.covered < max && self.span() < SPAN_CEILING
+    }
+
+    /// Notes that a restart would not redeliver the finished messages below this offset.
+    pub(crate) fn cover(&mut self, offset: u64) {
+        self.covered = self.locate(offset);
+    }
+
+    #[cold]
+    fn add_page(&mut self) {
+        if self.pages.len() >= DENSE_PAGES {
             self.advance();
         }
-        self.span() < max
+        if self.pages.len() >= DENSE_PAGES {
+            self.retire_page();
+        }
+        self.pages.push_back(Arc::default());
     }
 
     /// The message at the watermark, as of the last look.
     pub(crate) fn first_unfinished(&self) -> Option<Unfinished> {
+        if let Some((_, first)) = self.sparse.first() {
+            return Some(first);
+        }
         let first = self.stretches.front().filter(|_| self.low < self.next)?;
         let offset = Offset::new(first.offset.get() + (self.low - first.seq))?;
         let outbox = *self.outboxes.front()?;
         Some(Unfinished { offset, outbox, registered_at: first.registered_at })
-    }
-
-    /// The offsets of messages that are finished above the watermark: runs without an unfinished
-    /// message in them, as of the last look. At most so many, the lowest.
-    ///
-    /// With a message come those before it of its key. They were finished earlier, perhaps while this
-    /// looks: so it reads the bits from the last to the first.
-    pub(crate) fn finished_above(&self, most: usize) -> VecDeque<Range<u64>> {
-        let mut runs = VecDeque::new();
-        let mut add = |first, end| {
-            runs.push_front(self.offset_of(first)..self.offset_of(end - 1) + 1);
-            runs.truncate(most);
-        };
-        let mut end = None;
-        let mut seq = if most > 0 { self.next } else { self.low };
-        while seq > self.low {
-            let last = in_memory(seq - 1 - self.pages_start);
-            let (is_set, same) = self.pages[last / PAGE_MESSAGES].same_up_to(last % PAGE_MESSAGES);
-            match (is_set, end) {
-                (true, None) => end = Some(seq),
-                (false, Some(end_seq)) => {
-                    add(seq, end_seq);
-                    end = None;
-                }
-                _ => {}
-            }
-            seq = seq.saturating_sub(same as u64).max(self.low);
-        }
-        if let Some(end) = end {
-            add(self.low, end);
-        }
-        runs
     }
 
     /// The offset of a registered message from `low` on.
@@ -201,7 +213,7 @@ impl Tracker {
     /// The number of registered messages that are not finished. Costs a look at each page.
     pub(crate) fn unfinished(&self) -> u64 {
         let finished: u64 = self.pages.iter().map(|page| page.count()).sum();
-        self.next - self.pages_start - finished
+        self.next - self.pages_start - finished + self.sparse.unfinished()
     }
 
     /// Finds `low` anew and lets go of what lies below it.
@@ -221,6 +233,8 @@ impl Tracker {
         while self.stretches.get(1).is_some_and(|second| second.seq <= self.low) {
             self.stretches.pop_front();
         }
+        self.sparse.advance();
+        self.first = self.sparse.first().map_or(self.low, |(seq, _)| seq);
     }
 }
 

@@ -124,7 +124,7 @@ impl Shard {
         self.lanes.ready_lanes() > before
     }
 
-    fn sort_front(&mut self) {
+    pub(super) fn sort_front(&mut self) {
         while let Some(held) = self.front.pop_front() {
             let id = held.tag.lane(&held.message, &held.epoch);
             let lane = self.lanes.blocking(id.name.borrowed(), id.epoch).unwrap_or_else(|| {

@@ -142,7 +142,11 @@ impl Call {
     pub(super) fn any_key(&self) -> Option<&Bytes> {
         // Numbers of calls, spread out: messages often have a pattern.
         let spread = self.number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-        self.messages[in_memory(spread) % self.len()].key_bytes()
+        self.routing_key(in_memory(spread) % self.len())
+    }
+
+    pub(super) fn routing_key(&self, index: usize) -> Option<&Bytes> {
+        self.tags[index].routing_key(&self.messages[index])
     }
 
     /// The number of the attempt that this call is for the message, counted from one.

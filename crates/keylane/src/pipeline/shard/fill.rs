@@ -48,7 +48,7 @@ impl Shard {
 
     /// Returns whether this call is reserved for pending messages, and for the oldest ready lane.
     fn fair_turn(&mut self) -> (bool, bool) {
-        let is_busy = self.settings.has_futures && self.lanes.has_busy();
+        let is_busy = (self.settings.has_futures || self.has_burst) && self.lanes.has_busy();
         self.busy_calls = if is_busy { self.busy_calls + 1 } else { 0 };
         if is_busy && self.busy_calls.is_multiple_of(BUSY_ROUND) {
             let alternates = self.busy_calls.is_multiple_of(2 * BUSY_ROUND);
@@ -68,6 +68,7 @@ impl Shard {
             }
             let alone = held.alone;
             self.admit_held(held, now, call, out);
+            self.claim_key(call);
             if alone && !call.is_empty() {
                 return true;
             }
@@ -131,9 +132,11 @@ impl Shard {
             // have been called for nothing.
             let last = held.alone || held.tag.tried() > 0;
             complete = held.alone;
+            self.stats.unparked(&held, now);
             call.push_held(held);
+            self.claim_key(call);
             began = true;
-            if last {
+            if last || self.settings.distinct_keys {
                 break;
             }
         }
@@ -150,10 +153,10 @@ impl Shard {
         while call.len() < self.pace.messages() {
             let Some(mut chunk) = self.pending.pop_front() else { return };
             let before = chunk.len();
-            let pulled_at = chunk.pulled_at;
+            let (pulled_at, called) = (chunk.pulled_at, call.len());
             let complete = self.fill_from_chunk(&mut chunk, now, call, out);
             self.pending_messages -= before - chunk.len();
-            self.stats.handed_off(now.saturating_duration_since(pulled_at), before - chunk.len());
+            self.stats.handed_off(now.saturating_duration_since(pulled_at), call.len() - called);
             if chunk.len() > 0 {
                 self.pending.push_front(chunk);
             }
@@ -177,7 +180,11 @@ impl Shard {
                 chunk.take(run.len).for_each(drop);
                 continue;
             }
-            if self.lanes.is_empty() && chunk.callable && !self.settings.one_lane {
+            if self.lanes.is_empty()
+                && chunk.callable
+                && !self.settings.one_lane
+                && !self.settings.distinct_keys
+            {
                 let taken = run.len.min(self.pace.messages() - call.len());
                 call.append(chunk.take(taken), taken, &run);
                 run.len -= taken;
@@ -208,7 +215,8 @@ impl Shard {
             }
             let Some(entry) = chunk.take(1).next() else { return };
             run.len -= 1;
-            self.admit(entry, run, now, call, out);
+            self.admit(entry, run, (chunk.pulled_at, now), call, out);
+            self.claim_key(call);
         }
     }
 
@@ -218,7 +226,14 @@ impl Shard {
     }
 
     /// Into the call, unless its lane is held back. The usual case touches no map.
-    fn admit(&mut self, entry: Entry, run: &Run, now: Instant, call: &mut Call, out: &mut Effects) {
+    fn admit(
+        &mut self,
+        entry: Entry,
+        run: &Run,
+        (pulled_at, now): (Instant, Instant),
+        call: &mut Call,
+        out: &mut Effects,
+    ) {
         let Entry { message, tag } = entry;
         let plain = tag.route() != Route::Unroutable;
         if plain && self.lanes.is_empty() {
@@ -227,30 +242,13 @@ impl Shard {
         if let Some(lane) =
             self.lanes.blocking(tag.lane_name(&message, &run.epoch), run.epoch.number)
         {
-            return self.park(lane, Entry { message, tag }, run);
+            return self.park(lane, Entry { message, tag }, run, pulled_at);
         }
         if !plain {
             let id = tag.lane(&message, &run.epoch);
-            return self.admit_uncallable(id, Held::new(&message, tag, run), now, call, out);
+            return self.fail_uncalled(&id, Held::new(&message, tag, run), now, out);
         }
         call.push(Entry { message, tag }, run);
-    }
-
-    /// A message that can only fail does so once it is the first of its lane, and not before.
-    fn admit_uncallable(
-        &mut self,
-        id: LaneId,
-        held: Held,
-        now: Instant,
-        call: &mut Call,
-        out: &mut Effects,
-    ) {
-        if (0..call.len()).any(|index| call.lane(index) == id) {
-            self.lanes.entry(&id).rest.push_back(held);
-            call.lanes.push(self.lanes.open(&id));
-        } else {
-            self.fail_uncalled(&id, held, now, out);
-        }
     }
 
     fn admit_held(&mut self, held: Held, now: Instant, call: &mut Call, out: &mut Effects) {
@@ -261,18 +259,33 @@ impl Shard {
         if let Some(lane) = self.lanes.blocking(id.name.borrowed(), id.epoch) {
             self.lanes.park(lane, held);
         } else if self.is_uncallable(&held) {
-            self.admit_uncallable(id, held, now, call, out);
+            // It fails once it is the first of its lane, and not before.
+            if (0..call.len()).any(|index| call.lane(index) == id) {
+                self.lanes.entry(&id).rest.push_back(held);
+                call.lanes.push(self.lanes.open(&id));
+            } else {
+                self.fail_uncalled(&id, held, now, out);
+            }
         } else {
             call.push_held(held);
         }
     }
 
-    fn park(&mut self, lane: LaneRef, entry: Entry, run: &Run) {
-        let held = match self.settings.has_futures {
+    fn park(&mut self, lane: LaneRef, entry: Entry, run: &Run, pulled_at: Instant) {
+        let mut held = match self.settings.has_futures {
             true => Held::shared(entry, run),
             false => Held::new(&entry.message, entry.tag, run),
         };
+        held.pulled_at = Some(pulled_at);
         self.lanes.park(lane, held);
+    }
+
+    /// With the option `batch_distinct_keys`, keeps the key of the call's last message out of its rest.
+    #[inline]
+    fn claim_key(&mut self, call: &Call) {
+        if self.settings.distinct_keys && call.len() > self.claimed.len() {
+            self.claimed.extend(self.lanes.hold_key(call.lane_name(call.len() - 1), None));
+        }
     }
 
     /// Moves pending messages to their lanes, in order, with at most `callable` among them that could
@@ -281,11 +294,7 @@ impl Shard {
         while let Some(mut chunk) = self.pending.pop_front() {
             let before = chunk.len();
             self.sort_chunk(&mut chunk, &mut callable, now);
-            let moved = before - chunk.len();
-            self.pending_messages -= moved;
-            if moved > 0 {
-                self.stats.handed_off(now.saturating_duration_since(chunk.pulled_at), moved);
-            }
+            self.pending_messages -= before - chunk.len();
             if chunk.len() > 0 {
                 return self.pending.push_front(chunk);
             }
@@ -312,7 +321,7 @@ impl Shard {
                 });
                 let Some(entry) = chunk.take(1).next() else { return };
                 run.len -= 1;
-                self.park(lane, entry, &run);
+                self.park(lane, entry, &run, chunk.pulled_at);
             }
         }
     }

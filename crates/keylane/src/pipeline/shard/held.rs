@@ -1,6 +1,7 @@
 //! A message that waits in its shard, outside of a chunk or a call.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use keylane_source::Message;
 
@@ -17,6 +18,8 @@ pub(crate) struct Held {
     pub(crate) page: Arc<Page>,
     /// Comes in a call of its own: its last call failed without saying where.
     pub(super) alone: bool,
+    /// When it was pulled. `None` once it has been in a call.
+    pub(super) pulled_at: Option<Instant>,
     memory: Memory,
 }
 
@@ -39,7 +42,12 @@ impl Held {
     /// Leaves the message in its fetch buffer, until it has [aged](Self::age).
     pub(super) fn shared(Entry { message, tag }: Entry, run: &Run) -> Self {
         let (epoch, page) = (Arc::clone(&run.epoch), Arc::clone(&run.page));
-        Self { message, tag, epoch, page, alone: false, memory: Memory::Shared }
+        Self { message, tag, epoch, page, alone: false, pulled_at: None, memory: Memory::Shared }
+    }
+
+    /// For a message that was read from the spill file.
+    pub(super) fn restored(entry: Entry, run: &Run, pulled_at: Instant) -> Self {
+        Self { memory: Memory::Own, pulled_at: Some(pulled_at), ..Self::shared(entry, run) }
     }
 
     /// For a message that is finished, and only has to be named.

@@ -19,7 +19,8 @@ pub(crate) struct Found {
     pub(crate) key: ShownKey,
     pub(crate) attempts: u32,
     pub(crate) last_error: Option<String>,
-    /// Its key, to be compared and not shown.
+    pub(crate) routing_key: ShownKey,
+    /// Its routing key, to be compared and not shown.
     pub(crate) raw_key: Option<Bytes>,
 }
 
@@ -70,6 +71,10 @@ impl Shard {
         self.awaited.values().map(|awaited| &awaited.held)
     }
 
+    pub(super) fn routing_key(&self, held: &Held) -> ShownKey {
+        ShownKey::new(held.tag.routing_key(&held.message), self.settings.hide_keys)
+    }
+
     fn key_of(&self, message: &Message) -> ShownKey {
         ShownKey::new(message.key_bytes(), self.settings.hide_keys)
     }
@@ -80,11 +85,11 @@ impl Shard {
         now: Instant,
     ) -> impl Iterator<Item = (Option<&Bytes>, Duration)> {
         let running = self.running.iter().map(move |(_, Running { call, since, .. })| {
-            (call.messages[call.cursor()].key_bytes(), now.saturating_duration_since(*since))
+            (call.routing_key(call.cursor()), now.saturating_duration_since(*since))
         });
         let tickets = self.awaited.values().filter(|awaited| awaited.letter.is_none());
         let tickets = tickets.map(move |Awaited { held, since, .. }| {
-            (held.message.key_bytes(), now.saturating_duration_since(*since))
+            (held.tag.routing_key(&held.message), now.saturating_duration_since(*since))
         });
         self.hot_keys.last_minute(now).chain(running).chain(tickets)
     }
@@ -108,7 +113,8 @@ impl Shard {
             key: self.key_of(&call.messages[index]),
             attempts: call.attempt(index),
             last_error: call.tags[index].last_error().map(ToString::to_string),
-            raw_key: call.messages[index].key_bytes().cloned(),
+            routing_key: ShownKey::new(call.routing_key(index), self.settings.hide_keys),
+            raw_key: call.routing_key(index).cloned(),
         })
     }
 
@@ -143,7 +149,8 @@ impl Shard {
             key: self.shown_key(held),
             attempts: held.attempts(),
             last_error: held.tag.last_error().map(ToString::to_string),
-            raw_key: held.message.key_bytes().cloned(),
+            routing_key: self.routing_key(held),
+            raw_key: held.tag.routing_key(&held.message).cloned(),
         }
     }
 
@@ -153,7 +160,11 @@ impl Shard {
             let cursor = call.cursor();
             let message = &call.messages[cursor];
             let (queue, offset) = (message.queue(), message.offset());
-            let (call, since, key) = (call.number, *since, self.key_of(message));
+            let (call, since, key) = (
+                call.number,
+                *since,
+                ShownKey::new(call.routing_key(cursor), self.settings.hide_keys),
+            );
             Watched { call, since, cursor, queue, offset, key }
         })
     }
@@ -167,8 +178,9 @@ impl Shard {
         let tickets = self.awaited.values().filter(|awaited| awaited.letter.is_none());
         tickets.filter_map(move |Awaited { held, since, .. }| {
             let open_for = now.saturating_duration_since(*since);
-            (open_for >= after)
-                .then(|| (held.epoch.queue, held.message.offset(), self.shown_key(held), open_for))
+            (open_for >= after).then(|| {
+                (held.epoch.queue, held.message.offset(), self.routing_key(held), open_for)
+            })
         })
     }
 
@@ -224,7 +236,8 @@ impl Shard {
         });
         let others = heads.clone().count().saturating_sub(1);
         let head = heads.min_by_key(|head| (head.epoch.queue, head.message.offset()))?;
-        let (queue, offset, key) = (head.epoch.queue, head.message.offset(), self.shown_key(head));
+        let (queue, offset, key) =
+            (head.epoch.queue, head.message.offset(), self.routing_key(head));
         let (shard, why) = (self.settings.index, head.tag.last_error()?);
         let more = if others > 0 { format!(" (and {others} more)") } else { String::new() };
         Some(format!(
@@ -256,9 +269,10 @@ impl Shard {
                 waiting += 1;
                 example.get_or_insert_with(|| {
                     let (queue, offset) = (head.epoch.queue, head.message.offset());
-                    let (key, attempts) = (self.shown_key(head), head.attempts());
+                    let (key, attempts) = (self.routing_key(head), head.attempts());
                     let mut text =
                         format!("{queue} offset {offset}, key {key}, failed {attempts} times");
+                    text.extend(head.tag.last_error().map(|error| format!(": {error}")));
                     if let LaneState::Resending(_, letter) = &lane.state
                         && let Some(error) = &letter.error
                     {
@@ -272,7 +286,7 @@ impl Shard {
     }
 }
 
-fn head_state(lane: &Lane) -> HoldingState {
+pub(super) fn head_state(lane: &Lane) -> HoldingState {
     match lane.state {
         LaneState::Resending(..) | LaneState::Refused => HoldingState::DeadLettering,
         LaneState::BackingOff(_) | LaneState::Stopped => HoldingState::BackingOff,
@@ -281,6 +295,8 @@ fn head_state(lane: &Lane) -> HoldingState {
         | LaneState::Running
         | LaneState::Outside
         | LaneState::Behind
+        | LaneState::Loading
+        | LaneState::Purging
         | LaneState::Idle => HoldingState::Waiting,
     }
 }

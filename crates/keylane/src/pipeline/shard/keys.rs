@@ -25,7 +25,7 @@ pub(super) struct LaneRef {
 #[derive(Debug)]
 pub(super) struct Key {
     /// A copy, so that it does not keep a fetch buffer alive. A UUID in text form fits inline.
-    name: LaneName<SmallVec<[u8; 36]>>,
+    pub(super) name: LaneName<SmallVec<[u8; 36]>>,
     hash: u64,
     /// A call or a ticket holds the key, for all queues.
     pub(super) is_held: bool,

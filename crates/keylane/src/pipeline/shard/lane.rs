@@ -6,8 +6,10 @@ use std::time::Instant;
 use keylane_source::DeadLetterReason;
 use slab::Slab;
 
+use super::control::Purge;
 use super::held::Held;
 use super::keys::{KeyRef, KeyTable, LaneRef};
+use super::waiting::{SpillPlan, Waiting};
 use crate::pipeline::shared::chunk::{LaneId, LaneName};
 use crate::pipeline::shared::epoch::Phase;
 
@@ -32,8 +34,16 @@ pub(super) struct Lane {
     /// The message that has to be finished before the rest; absent while it is in a call, a ticket
     /// or a letter.
     pub(super) head: Option<Box<Held>>,
-    pub(super) rest: VecDeque<Held>,
+    pub(super) rest: Waiting,
+    pub(super) purge: Option<Box<Purge>>,
     pub(super) state: LaneState,
+}
+
+impl Lane {
+    /// The next message to be called.
+    pub(super) fn first(&self) -> Option<&Held> {
+        self.head.as_deref().or(self.rest.front())
+    }
 }
 
 #[derive(Debug)]
@@ -56,6 +66,10 @@ pub(super) enum LaneState {
     Refused,
     /// Waits for a call or a ticket that holds its key.
     Behind,
+    /// Its next message is being read from the spill file.
+    Loading,
+    /// Its next message is to be skipped or dead-lettered; the lane stands in `purging`.
+    Purging,
     /// Has kept messages and nothing to do.
     Idle,
     /// Its head asked for the consumer to stop.
@@ -82,6 +96,7 @@ pub(super) struct Lanes {
     /// Lanes that wait for a time; the number makes equal times different.
     timers: BTreeMap<(Instant, u64), LaneRef>,
     timers_made: u64,
+    pub(super) purging: Vec<LaneRef>,
     /// The emptied queues of removed lanes, for reuse.
     spare: Vec<VecDeque<Held>>,
 }
@@ -120,9 +135,10 @@ impl Lanes {
 
     fn open_for(&mut self, key: KeyRef, epoch: u64) -> LaneRef {
         let index = self.keys[key].position(epoch).unwrap_or_else(|index| {
-            let rest = self.spare.pop().unwrap_or_default();
+            let rest = Waiting::with_buffer(self.spare.pop().unwrap_or_default());
             let (kept, state) = (Vec::new(), LaneState::Running);
-            let slot = self.lanes.insert(Lane { key, epoch, kept, head: None, rest, state });
+            let slot =
+                self.lanes.insert(Lane { key, epoch, kept, head: None, rest, purge: None, state });
             self.keys[key].lanes.insert(index, LaneRef { epoch, slot });
             index
         });
@@ -137,6 +153,7 @@ impl Lanes {
 
     fn remove(&mut self, at: LaneRef) {
         let Lane { key, rest, .. } = self.lanes.remove(at.slot);
+        let rest = rest.into_buffer();
         debug_assert!(rest.is_empty(), "its messages would move to another lane");
         if self.spare.len() < SPARE_MAX && (1..=SPARE_CAPACITY).contains(&rest.capacity()) {
             self.spare.push(rest);
@@ -160,38 +177,70 @@ impl Lanes {
 
     /// Puts a message behind the others of its lane.
     pub(super) fn park(&mut self, at: LaneRef, held: Held) {
-        if let Some(rest) = self.accept(at) {
-            rest.push_back(held);
-        }
+        self.accept(at, held, Waiting::push_back);
     }
 
     /// Puts a message that a call gave back in front of the others of its lane.
     pub(super) fn unpark(&mut self, at: LaneRef, held: Held) {
-        if let Some(rest) = self.accept(at) {
-            rest.push_front(held);
-        }
+        self.accept(at, held, Waiting::push_front);
     }
 
-    /// Prepares a lane for one more message. `None`: the lane has stopped, and drops it.
-    fn accept(&mut self, at: LaneRef) -> Option<&mut VecDeque<Held>> {
-        match self.lanes[at.slot].state {
-            LaneState::Stopped => return None,
-            LaneState::Idle => self.make_ready(at),
-            _ => {}
+    fn accept(&mut self, at: LaneRef, held: Held, push: impl FnOnce(&mut Waiting, Held)) {
+        let lane = &mut self.lanes[at.slot];
+        if matches!(lane.state, LaneState::Stopped) {
+            return lane.rest.discard(held);
         }
-        Some(&mut self.lanes[at.slot].rest)
+        push(&mut lane.rest, held);
+        if matches!(lane.state, LaneState::Idle | LaneState::Loading) && !lane.rest.is_empty() {
+            self.make_ready(at);
+        }
     }
 
     /// [Ages](Held::age) the parked messages that still share a fetch buffer.
     pub(super) fn age(&mut self) {
-        for (_, lane) in &mut self.lanes {
-            lane.rest.iter_mut().rev().take_while(|held| !held.is_detached()).for_each(Held::age);
+        self.lanes.iter_mut().for_each(|(_, lane)| lane.rest.age());
+    }
+
+    /// Returns whether a lane that waited for the disk can continue.
+    pub(super) fn spill(&mut self, plan: &mut SpillPlan) -> bool {
+        let mut loaded = Vec::new();
+        for (slot, lane) in &mut self.lanes {
+            lane.rest.spill(plan);
+            if matches!(lane.state, LaneState::Loading) && !lane.rest.is_empty() {
+                loaded.push(LaneRef { epoch: lane.epoch, slot });
+            }
         }
+        loaded.iter().for_each(|&at| self.make_ready(at));
+        !loaded.is_empty()
+    }
+
+    pub(super) fn name(&self, lane: &Lane) -> LaneName<&[u8]> {
+        self.keys[lane.key].name.borrowed()
+    }
+
+    /// Returns whether a call or a ticket holds the lane's key.
+    pub(super) fn is_held(&self, lane: &Lane) -> bool {
+        self.keys[lane.key].is_held
+    }
+
+    /// Returns whether a lane will continue without a call: it waits for the disk, or is being purged.
+    pub(super) fn has_unscheduled(&self) -> bool {
+        self.iter().any(|lane| matches!(lane.state, LaneState::Loading | LaneState::Purging))
+    }
+
+    /// Removes a lane from the ready ones and from the timers.
+    pub(super) fn unschedule(&mut self, at: LaneRef) {
+        self.ready.retain(|other| *other != at);
+        self.timers.retain(|_, other| *other != at);
     }
 
     pub(super) fn make_ready(&mut self, at: LaneRef) {
         let Some(lane) = self.get_mut(at) else { return };
-        lane.state = LaneState::Ready;
+        if lane.is_purged() {
+            lane.state = LaneState::Purging;
+            return self.purging.push(at);
+        }
+        (lane.state, lane.purge) = (LaneState::Ready, None);
         let much_longer = BUSY.max(2 * lane.rest.len());
         // A busy key that skipped a turn gets the next one.
         if self.ready.back().is_some_and(|&last| self.length(last) >= much_longer) {
@@ -274,11 +323,11 @@ impl Lanes {
 
     /// Counts the messages of callable lanes, up to `most`. A retry does not wait for a batch to
     /// fill, so it counts as `most`.
-    pub(super) fn callable_messages(&self, most: usize) -> usize {
+    pub(super) fn callable_messages(&self, most: usize, per_lane: usize) -> usize {
         let mut count = 0;
         for at in self.ready.iter().filter(|&&at| self.is_callable(at)) {
             let lane = &self.lanes[at.slot];
-            count += lane.rest.len();
+            count += lane.rest.len().min(per_lane);
             if count >= most || lane.head.is_some() || lane.rest.front().is_some_and(|it| it.alone)
             {
                 return most;
@@ -321,6 +370,8 @@ impl Lanes {
         let Some(lane @ Lane { state: LaneState::Running, .. }) = self.get_mut(at) else { return };
         if lane.head.is_some() || !lane.rest.is_empty() {
             self.make_ready(at);
+        } else if lane.rest.has_tail() {
+            lane.state = LaneState::Loading;
         } else if lane.kept.first().is_none_or(|held| held.epoch.phase() != Phase::Open) {
             self.remove(at);
         } else {
@@ -365,8 +416,8 @@ impl Lanes {
                     | LaneState::Postponed(_)
             );
             if waits {
-                (lane.head, lane.state) = (None, LaneState::Stopped);
-                lane.rest.clear();
+                lane.state = LaneState::Stopped;
+                lane.head.take().into_iter().for_each(|head| lane.rest.discard(*head));
             }
         }
     }
@@ -377,7 +428,7 @@ impl Lanes {
         let ended = self.lanes.iter().filter(|(_, lane)| lane.epoch == epoch);
         for slot in ended.map(|(slot, _)| slot).collect::<Vec<_>>() {
             let lane = &mut self.lanes[slot];
-            (lane.head, lane.rest) = (None, VecDeque::new());
+            (lane.head, lane.rest) = (None, Waiting::default());
             self.keys[lane.key].waiting.retain(|at| at.epoch != epoch);
             if !matches!(lane.state, LaneState::Running) || lane.kept.is_empty() {
                 self.remove(LaneRef { epoch, slot });

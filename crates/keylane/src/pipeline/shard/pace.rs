@@ -54,6 +54,11 @@ impl Pace {
         self.mean >= SLOW.as_secs_f64()
     }
 
+    /// Returns whether parking a message costs little compared to handling it.
+    pub(super) fn can_afford_parking(&self) -> bool {
+        self.mean >= SLOW.as_secs_f64() / if self.per_message { 25.0 } else { 1.0 }
+    }
+
     /// A future waited or failed, which ends a shared call early.
     pub(super) fn note_interruption(&mut self) {
         if self.score == 0 {

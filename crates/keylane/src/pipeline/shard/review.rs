@@ -138,7 +138,7 @@ impl Shard {
     fn requeue(&mut self, id: &LaneId, held: Held, due: Option<Instant>) -> bool {
         match due {
             _ if held.epoch.phase() != Phase::Open => return false,
-            _ if self.draining => self.stop_lane(id),
+            _ if self.draining => self.stop_lane(id, held),
             Some(due) => self.lanes.hold_until(id, held, due, None),
             None => {
                 self.lanes.entry(id).head = Some(Box::new(held));

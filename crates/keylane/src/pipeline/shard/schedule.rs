@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use smallvec::SmallVec;
-
 use super::held::Held;
 use super::lane::LaneState;
 use super::{Call, HANGS, Running, Shard, Verdicts};
@@ -90,6 +88,7 @@ impl Shard {
         self.finish_all(reused, out);
         verdicts.clear();
         reused.clear();
+        self.stats.unparked(&next, now);
         reused.push_held(next);
         reused.lanes.push(lane);
         self.calls += 1;
@@ -104,6 +103,7 @@ impl Shard {
             return Some(Next::Wait(Some(none.until)));
         }
         self.wake_lanes(now, out);
+        self.purge_lanes(now, out);
         let until = match self.exclusive_call() {
             Some((_, until)) if now < until => until,
             overdue => {
@@ -111,6 +111,7 @@ impl Shard {
                     self.cut_call(place, now, out);
                 }
                 self.hold_running();
+                self.sort_burst(now);
                 self.lingers(now)?
             }
         };
@@ -140,7 +141,11 @@ impl Shard {
         filled.number = self.calls;
         filled.place = self.running.vacant_key();
         self.latest = Some(filled.place);
-        self.running.insert(Running { call: Arc::clone(call), since: now, keys: SmallVec::new() });
+        self.running.insert(Running {
+            call: Arc::clone(call),
+            since: now,
+            keys: std::mem::take(&mut self.claimed),
+        });
         if self.settings.has_futures && self.exclusive_call().is_none() {
             self.hold_running(); // Now, while the call is in this core's cache.
         }
@@ -158,7 +163,7 @@ impl Shard {
 
     /// Holds the keys of the call that began last, if it runs: another one may begin. Where one call
     /// at a time runs, this does nothing.
-    fn hold_running(&mut self) {
+    pub(super) fn hold_running(&mut self) {
         let Some(latest) = self.latest.take() else { return };
         let Running { call, keys, .. } = &mut self.running[latest];
         let lane = call.lanes.first().copied().filter(|_| call.len() == 1);
@@ -198,16 +203,23 @@ impl Shard {
         if !self.may_linger() {
             return None;
         }
-        if self.batches_lanes() && !self.lanes.is_empty() {
+        if self.batches_lanes() && (self.settings.distinct_keys || !self.lanes.is_empty()) {
             // Messages behind a running call do not count towards this batch.
             let size = self.pace.messages();
-            self.sort_pending(size - self.lanes.callable_messages(size), now);
+            let missing = size - self.lanes.callable_messages(size, self.per_lane());
+            let sorts_all = missing > 0 && self.settings.distinct_keys;
+            self.sort_pending(if sorts_all { usize::MAX } else { missing }, now);
         }
         if !self.has_partial_batch() {
             return None;
         }
         let until = *self.lingering_since.get_or_insert(now) + self.settings.linger;
         (now < until).then_some(until)
+    }
+
+    /// How many messages of one lane a call may have.
+    fn per_lane(&self) -> usize {
+        if self.settings.distinct_keys { 1 } else { usize::MAX }
     }
 
     fn may_linger(&self) -> bool {
@@ -220,11 +232,16 @@ impl Shard {
     }
 
     fn has_partial_batch(&self) -> bool {
-        if self.lanes.has_ready() && !self.batches_lanes() {
+        // With one message per key, lingering would limit a busy key to one message per linger.
+        if (self.lanes.has_ready() && !self.batches_lanes())
+            || (self.settings.distinct_keys && self.lanes.has_busy())
+        {
             return false;
         }
         let size = self.pace.messages();
-        (1..size).contains(&(self.lanes.callable_messages(size) + self.pending_messages))
+        (1..size).contains(
+            &(self.lanes.callable_messages(size, self.per_lane()) + self.pending_messages),
+        )
     }
 
     /// The time until which an exclusive call or a partial batch delays the next call.
@@ -249,7 +266,10 @@ impl Shard {
         if let Some(none) = &self.no_listener {
             return sooner(none.until);
         }
-        if self.lanes.next_due().is_some_and(sooner) || !self.revoked.is_empty() {
+        if self.lanes.next_due().is_some_and(sooner)
+            || !self.revoked.is_empty()
+            || !self.lanes.purging.is_empty()
+        {
             return true;
         }
         if self.flow.as_ref().is_some_and(|flow| flow.is_stale()) {

@@ -96,6 +96,7 @@ impl Shard {
         } else {
             self.pace.note(call.len(), took);
         }
+        self.note_streak(call);
         self.hot_keys.note_concurrency(self.running.len() + self.awaited.len() + 1);
         self.hot_keys.ended(took, now, || call.any_key());
     }
@@ -104,10 +105,10 @@ impl Shard {
         let (messages, tags) = (&call.messages[..], &call.tags[..]);
         let mut index = 0;
         for run in &call.runs {
-            let mut finished = Finished::default();
+            let mut finished = open_bits(&run.epoch);
             let (n, mut bytes) = (run.len as u64, 0);
             for _ in 0..run.len {
-                finished.add(&run.page, tags[index].bit());
+                finished.iter_mut().for_each(|it| it.add(&run.page, tags[index].bit()));
                 bytes += messages[index].size() as u64;
                 index += 1;
             }
@@ -120,7 +121,7 @@ impl Shard {
     fn finish_run(
         &mut self,
         run: &Run,
-        mut finished: Finished,
+        finished: Option<Finished>,
         n: u64,
         bytes: u64,
         out: &mut Effects,
@@ -128,9 +129,7 @@ impl Shard {
         if n == 0 {
             return;
         }
-        if run.epoch.phase() == Phase::Fenced {
-            return self.note_stale(&run.epoch, n, out);
-        }
+        let Some(mut finished) = finished else { return self.note_stale(&run.epoch, n, out) };
         finished.flush(&run.page);
         out.finished += n;
         if run.epoch.finish(n, bytes) {
@@ -153,7 +152,7 @@ impl Shard {
         let mut index = 0;
         let mut returned = Vec::new();
         for run in std::mem::take(&mut call.runs) {
-            let mut finished = Finished::default();
+            let mut finished = open_bits(&run.epoch);
             let (mut n, mut bytes) = (0, 0);
             for _ in 0..run.len {
                 let verdict = verdicts.take(index);
@@ -185,7 +184,7 @@ impl Shard {
                         continue;
                     }
                 }
-                finished.add(&run.page, tag.bit());
+                finished.iter_mut().for_each(|it| it.add(&run.page, tag.bit()));
                 n += 1;
                 bytes += message.size() as u64;
                 index += 1;
@@ -247,7 +246,7 @@ impl Shard {
             }
             // Its queue has ended: it stays unfinished, and comes again elsewhere.
             _ if phase != Phase::Open => {}
-            Verdict::Rollback(_) if self.draining => self.stop_lane(&id),
+            Verdict::Rollback(_) if self.draining => self.stop_lane(&id, held),
             Verdict::Rollback(delay) => {
                 let lane = self.lanes.entry(&id);
                 let mut all: Vec<Held> = lane.kept.drain(..).chain([held]).collect();
@@ -286,7 +285,7 @@ impl Shard {
         {
             key.into_iter().for_each(|key| self.lanes.free_key(key));
             let took = now.saturating_duration_since(since);
-            self.hot_keys.ended(took, now, || held.message.key_bytes());
+            self.hot_keys.ended(took, now, || held.tag.routing_key(&held.message));
             self.settle_outside(ticket, lane, held, verdict, now, out);
         } else if self.running.iter().any(|(_, running)| running.call.number == ticket.call) {
             self.early.insert(ticket, verdict);
@@ -304,7 +303,7 @@ impl Shard {
         now: Instant,
         out: &mut Effects,
     ) {
-        let mut verdict = verdict.keep_outputs(&held.message, &held.epoch);
+        let mut verdict = verdict.keep_outputs(&held.message, &held.tag, &held.epoch);
         self.review_ticket(ticket, &mut held, &mut verdict, now);
         self.resolve(lane, held, verdict, now, out);
     }
@@ -328,6 +327,9 @@ impl Shard {
                 self.stats.dead_lettered += 1;
                 self.finish_one(&held, out);
                 self.release(&lane);
+                if !self.draining {
+                    self.purge_lanes(now, out);
+                }
             }
             Err(error) if error.is_fatal() => {
                 let text = error.to_string();
@@ -342,7 +344,7 @@ impl Shard {
                 let again_in = Some(delay);
                 out.events.push(Event::DeadLetterFailed { queue, offset, key, error, again_in });
                 match held.epoch.phase() {
-                    Phase::Open if self.draining => self.stop_lane(&lane),
+                    Phase::Open if self.draining => self.stop_lane(&lane, held),
                     Phase::Open => {
                         self.lanes.hold_until(&lane, held, now + delay, Some(letter));
                     }
@@ -363,7 +365,7 @@ impl Shard {
             }
             Refused::Stop => self.stop(id, held, reason, out),
             Refused::Hold if held.epoch.phase() != Phase::Open => {}
-            Refused::Hold if self.draining => self.stop_lane(&id),
+            Refused::Hold if self.draining => self.stop_lane(&id, held),
             Refused::Hold => {
                 held.tag.note_error(reason.into());
                 let lane = self.lanes.entry(&id);
@@ -475,7 +477,7 @@ impl Shard {
         });
         match again_in {
             _ if held.epoch.phase() != Phase::Open => {}
-            None if matches!(next, Retry::Again(_)) => self.stop_lane(&id),
+            None if matches!(next, Retry::Again(_)) => self.stop_lane(&id, held),
             Some(delay) => self.lanes.hold_until(&id, held, now + delay, None),
             None => self.exhaust(id, held, error, now, out),
         }
@@ -507,7 +509,7 @@ impl Shard {
         }
     }
 
-    fn give_up(
+    pub(super) fn give_up(
         &mut self,
         id: LaneId,
         held: Held,
@@ -538,9 +540,9 @@ impl Shard {
     }
 
     /// Nothing of this lane is called any more: a message of it was dropped.
-    pub(super) fn stop_lane(&mut self, id: &LaneId) {
+    pub(super) fn stop_lane(&mut self, id: &LaneId, held: Held) {
         let lane = self.lanes.entry(id);
-        lane.rest.clear();
+        lane.rest.discard(held);
         lane.state = LaneState::Stopped;
     }
 
@@ -553,14 +555,14 @@ impl Shard {
         }
     }
 
-    fn finish_one(&mut self, held: &Held, out: &mut Effects) {
-        let mut finished = Finished::default();
-        finished.add(&held.page, held.tag.bit());
+    pub(super) fn finish_one(&mut self, held: &Held, out: &mut Effects) {
+        let mut finished = open_bits(&held.epoch);
+        finished.iter_mut().for_each(|it| it.add(&held.page, held.tag.bit()));
         let run = Run { epoch: Arc::clone(&held.epoch), page: Arc::clone(&held.page), len: 1 };
         self.finish_run(&run, finished, 1, held.message.size() as u64, out);
     }
 
-    fn skipped(&mut self, held: &Held, reason: String, out: &mut Effects) {
+    pub(super) fn skipped(&mut self, held: &Held, reason: String, out: &mut Effects) {
         self.stats.skipped += 1;
         out.events.push(Event::Skipped {
             queue: held.epoch.queue,
@@ -574,6 +576,11 @@ impl Shard {
     pub(super) fn shown_key(&self, held: &Held) -> ShownKey {
         ShownKey::new(held.message.key_bytes(), self.settings.hide_keys)
     }
+}
+
+/// `None` for a fenced epoch, of which no bit may be set.
+fn open_bits(epoch: &Epoch) -> Option<Finished> {
+    (epoch.phase() != Phase::Fenced).then(Finished::default)
 }
 
 /// Adds a lane to those that have messages in a call.

@@ -1,8 +1,10 @@
 //! The counters of a shard. Plain numbers: they are written under the shard's mutex.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
+
+use super::held::Held;
 
 /// Microseconds from 1 to an hour, within one percent.
 const LATENCY_MAX_US: u64 = 3_600_000_000;
@@ -72,7 +74,16 @@ impl ShardStats {
     }
 
     pub(super) fn handed_off(&mut self, took: Duration, messages: usize) {
-        self.hand_off_us.saturating_record_n(micros(took), messages as u64);
+        if messages > 0 {
+            self.hand_off_us.saturating_record_n(micros(took), messages as u64);
+        }
+    }
+
+    /// A message leaves its lane for a call.
+    pub(super) fn unparked(&mut self, held: &Held, now: Instant) {
+        if let Some(pulled_at) = held.pulled_at {
+            self.handed_off(now.saturating_duration_since(pulled_at), 1);
+        }
     }
 
     pub(super) fn panicked(&mut self, panicked: bool) {

@@ -50,6 +50,8 @@ impl Rig {
                 index,
                 batch_max,
                 per_message: false,
+                distinct_keys: false,
+                parks: false,
                 has_futures: false,
                 linger,
                 failure,
@@ -544,18 +546,14 @@ fn draining_handles_what_is_there_and_tries_nothing_again() {
 }
 
 #[test]
-fn an_unroutable_message_fails_in_its_turn_without_a_call() {
+fn an_unroutable_message_fails_without_a_call_and_blocks_no_other() {
     let mut rig = Rig::with(10, policy().attempts_max(2).then(Exhausted::Skip));
-    rig.offer_routed(0, &["a"], Route::NoKey);
-    rig.offer_routed(0, &["b"], Route::Unroutable);
-    rig.offer_routed(0, &["c"], Route::NoKey);
-    assert_eq!(rig.next_offsets(), [0]);
+    rig.offer_routed(0, &["a"], Route::Unroutable);
+    rig.offer_routed(0, &["b"], Route::NoKey);
+    assert_eq!(rig.next_offsets(), [1]);
     rig.answer(done);
-    assert_eq!(rig.next_offsets(), [0; 0], "it has failed, and holds its lane");
     rig.now += 100 * MS;
-    assert_eq!(rig.next_offsets(), [2], "it was given up");
-    rig.answer(done);
-    assert_eq!(rig.watermark(0), 3);
+    assert_eq!((rig.watermark(0), rig.next_offsets(), rig.watermark(0)), (0, vec![], 2));
 }
 
 #[test]

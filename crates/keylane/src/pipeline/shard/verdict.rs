@@ -9,9 +9,10 @@ use keylane_source::{DeadLetterReason, Message, Output};
 use super::call::Call;
 use crate::outcome::{BatchOutcome, Handled, Outcome, TicketId};
 use crate::pipeline::flow::cancel::CancelReason;
-use crate::pipeline::shared::chunk::{LaneId, LaneName};
+use crate::pipeline::shared::chunk::{LaneId, LaneName, Tag};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::gate::Gate;
+use crate::text::{capped, error_chain};
 
 /// What became of one message of a call.
 #[derive(Debug)]
@@ -75,10 +76,10 @@ impl Verdict {
                 Self::DeadLetter(DeadLetterReason::Listener(reason.into()))
             }
             Ok(Outcome::TryLater(delay)) => Self::Postponed(delay),
-            Ok(Outcome::Skip(reason)) => Self::Skip(reason),
-            Ok(Outcome::Stop(reason)) => Self::Stop(reason),
+            Ok(Outcome::Skip(reason)) => Self::Skip(capped(reason)),
+            Ok(Outcome::Stop(reason)) => Self::Stop(capped(reason)),
             Ok(Outcome::Deferred(deferred)) => Self::Deferred(deferred.0),
-            Err(error) => Self::failed(&error.to_string(), None),
+            Err(error) => Self::failed(&error_chain(&*error), None),
         }
     }
 
@@ -110,9 +111,10 @@ impl Verdict {
     }
 
     /// Keeps what the message has produced until its offset is committed.
-    pub(super) fn keep_outputs(self, message: &Message, epoch: &Epoch) -> Self {
+    pub(super) fn keep_outputs(self, message: &Message, tag: &Tag, epoch: &Epoch) -> Self {
         let Self::DoneWith(outputs) = self else { return self };
-        match epoch.outputs.keep(message.offset(), outputs) {
+        let key = tag.lane_name(message, epoch).stable_hash(epoch.salt);
+        match epoch.outputs.keep(message.offset(), key, outputs) {
             Ok(()) => Self::Done,
             Err(error) => Self::failed(&error, None),
         }
@@ -204,7 +206,7 @@ impl Verdicts {
     pub(crate) fn decide(&mut self, call: &Call, index: usize, mut verdict: Verdict) {
         if matches!(verdict, Verdict::DoneWith(_)) {
             let epoch = &call.run(index).epoch;
-            verdict = verdict.keep_outputs(&call.messages[index], epoch);
+            verdict = verdict.keep_outputs(&call.messages[index], &call.tags[index], epoch);
         }
         if matches!(verdict, Verdict::Done) {
             return;
@@ -292,7 +294,7 @@ impl Verdicts {
                 self.return_from(call, index + 1);
             }
             BatchOutcome::FailedAt { index, error } if index < messages => {
-                self.decide(call, index, Verdict::failed(&error.to_string(), None));
+                self.decide(call, index, Verdict::failed(&error_chain(&*error), None));
                 self.return_from(call, index + 1);
             }
             BatchOutcome::DoneFirst(done) => {

@@ -7,6 +7,7 @@ use std::vec::IntoIter;
 use bytes::Bytes;
 use keylane_source::{Message, Offset, QueueId};
 use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::epoch::Epoch;
 use super::page::Page;
@@ -259,6 +260,14 @@ impl Tag {
         Self { extra, packed: (route as u64) << 16 | u64::from(bit) }
     }
 
+    pub(crate) fn packed(&self) -> u64 {
+        self.packed
+    }
+
+    pub(crate) fn from_packed(packed: u64, extra: Option<Box<Extra>>) -> Self {
+        Self { extra, packed }
+    }
+
     /// The same without the extra.
     pub(crate) fn without_extra(&self) -> Self {
         Self { extra: None, packed: self.packed }
@@ -333,6 +342,15 @@ impl Tag {
         self.extra.as_ref()?.error.as_ref()
     }
 
+    /// The result of `route_by`, or else the message's own key.
+    pub(crate) fn routing_key<'a>(&'a self, message: &'a Message) -> Option<&'a Bytes> {
+        let custom = self.extra.as_ref().and_then(|extra| extra.key.as_ref());
+        match self.route() {
+            Route::NoKey => custom.or(message.key_bytes().filter(|key| key.is_empty())),
+            _ => custom.or(message.key_bytes()),
+        }
+    }
+
     /// The lane of this message.
     pub(crate) fn lane(&self, message: &Message, epoch: &Epoch) -> LaneId {
         LaneId { epoch: epoch.number, name: self.name(message, epoch).map(Bytes::clone) }
@@ -351,9 +369,11 @@ impl Tag {
         static KEYLESS: Bytes = Bytes::from_static(NO_KEY);
         let key = match self.route() {
             Route::Key => message.key_bytes(),
-            Route::NoKey | Route::Unroutable => None,
+            Route::NoKey => None,
             Route::NoKeyOfQueue => return LaneName::NoKeyOf(epoch.queue),
-            Route::Spread => return LaneName::Alone(epoch.queue, message.offset()),
+            Route::Spread | Route::Unroutable => {
+                return LaneName::Alone(epoch.queue, message.offset());
+            }
             Route::Custom => self.extra.as_ref().and_then(|extra| extra.key.as_ref()),
         };
         LaneName::Key(key.unwrap_or(&KEYLESS))
@@ -366,6 +386,15 @@ impl<K: AsRef<[u8]>> LaneName<K> {
             Self::Key(key) => LaneName::Key(convert(key)),
             Self::NoKeyOf(queue) => LaneName::NoKeyOf(queue),
             Self::Alone(queue, offset) => LaneName::Alone(queue, offset),
+        }
+    }
+
+    /// The lane's name in commit metadata. It must never change between releases.
+    pub(crate) fn stable_hash(&self, salt: u64) -> u64 {
+        match self {
+            Self::Key(key) => xxh3_64_with_seed(key.as_ref(), salt),
+            Self::NoKeyOf(_) => xxh3_64_with_seed(&[], !salt),
+            Self::Alone(_, offset) => xxh3_64_with_seed(&offset.get().to_le_bytes(), !salt),
         }
     }
 

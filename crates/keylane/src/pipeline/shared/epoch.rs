@@ -32,6 +32,8 @@ pub(crate) struct Epoch {
     pub(crate) number: u64,
     /// The queue's place in the source thread's list.
     pub(crate) slot: usize,
+    /// Salts the key hashes of commit metadata.
+    pub(crate) salt: u64,
     phase: AtomicU8,
     /// Until when the queue's lock may be trusted, for sources that have locks.
     lock: Option<Mutex<Instant>>,
@@ -66,7 +68,7 @@ impl Epoch {
     pub(crate) fn new(queue: QueueId, number: u64, slot: usize, lock: Option<Instant>) -> Self {
         let (phase, lock) = (AtomicU8::new(Phase::Open as u8), lock.map(Mutex::new));
         let (done, outputs) = (Done::default(), Outputs::new(None));
-        Self { queue, number, slot, phase, lock, done, outputs }
+        Self { queue, number, slot, salt: 0, phase, lock, done, outputs }
     }
 
     /// Lets listeners produce messages of up to this size, for a source that has transactions.

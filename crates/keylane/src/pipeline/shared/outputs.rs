@@ -24,9 +24,9 @@ pub(crate) struct Outputs {
 /// By the offset of the message that caused them.
 #[derive(Debug, Default)]
 struct Kept {
-    waiting: BTreeMap<Offset, Vec<Output>>,
+    waiting: BTreeMap<Offset, Produced>,
     /// Those of the commit under way.
-    sent: BTreeMap<Offset, Vec<Output>>,
+    sent: BTreeMap<Offset, Produced>,
     /// The memory that all of them take.
     bytes: usize,
 }
@@ -50,7 +50,12 @@ impl Outputs {
     /// # Errors
     ///
     /// The source cannot store it.
-    pub(crate) fn keep(&self, offset: Offset, outputs: Vec<Output>) -> Result<(), String> {
+    pub(crate) fn keep(
+        &self,
+        offset: Offset,
+        key: u64,
+        outputs: Vec<Output>,
+    ) -> Result<(), String> {
         let Some(largest) = self.largest else {
             return Err("the source cannot store outputs together with an offset".to_owned());
         };
@@ -62,9 +67,10 @@ impl Outputs {
             outputs.iter().try_for_each(|output| check.check(output))?;
         }
         let mut kept = self.kept.lock();
-        kept.bytes += memory(&outputs);
-        if let Some(before) = kept.waiting.insert(offset, outputs) {
-            kept.bytes -= memory(&before);
+        let produced = Produced { key, outputs };
+        kept.bytes += produced.memory();
+        if let Some(before) = kept.waiting.insert(offset, produced) {
+            kept.bytes -= before.memory();
         }
         Ok(())
     }
@@ -77,14 +83,19 @@ impl Outputs {
     /// Returns whether the source now rejects an output that waits.
     pub(crate) fn has_rejected(&self) -> bool {
         let Some(check) = &self.check else { return false };
-        self.kept.lock().waiting.values().flatten().any(|output| check.check(output).is_err())
+        self.kept
+            .lock()
+            .waiting
+            .values()
+            .flat_map(|it| &it.outputs)
+            .any(|output| check.check(output).is_err())
     }
 
     /// Returns the first message whose outputs do not fit into a commit of `bytes_max`. Those of the
     /// first message always fit.
     pub(crate) fn first_beyond(&self, bytes_max: usize) -> Option<Offset> {
         let (kept, mut bytes) = (self.kept.lock(), 0);
-        let totals = kept.waiting.iter().map(|(offset, outputs)| {
+        let totals = kept.waiting.iter().map(|(offset, Produced { outputs, .. })| {
             bytes += outputs.iter().map(Output::size).sum::<usize>();
             (*offset, bytes)
         });
@@ -101,17 +112,17 @@ impl Outputs {
             waiting.remove(&offset);
             sent.remove(&offset);
         }
-        let bytes = waiting.values().chain(sent.values()).map(|outputs| memory(outputs)).sum();
+        let bytes = waiting.values().chain(sent.values()).map(Produced::memory).sum();
         *self.kept.lock() = Kept { waiting, sent, bytes };
     }
 
     /// The outputs of a commit that covers these offsets, which are asked for in ascending order.
-    pub(crate) fn send(&self, mut covers: impl FnMut(Offset) -> bool) -> Vec<Output> {
+    pub(crate) fn send(&self, mut covers: impl FnMut(Offset, u64) -> bool) -> Vec<Output> {
         let mut kept = self.kept.lock();
         let (sent, waiting) =
-            std::mem::take(&mut kept.waiting).into_iter().partition(|(at, _)| covers(*at));
+            std::mem::take(&mut kept.waiting).into_iter().partition(|(at, it)| covers(*at, it.key));
         (kept.sent, kept.waiting) = (sent, waiting);
-        kept.sent.values().flatten().cloned().collect()
+        kept.sent.values().flat_map(|it| &it.outputs).cloned().collect()
     }
 
     /// The commit was answered. Outputs that were not stored go with the next one.
@@ -119,15 +130,25 @@ impl Outputs {
         let mut kept = self.kept.lock();
         let mut sent = std::mem::take(&mut kept.sent);
         if stored {
-            kept.bytes -= sent.values().map(|outputs| memory(outputs)).sum::<usize>();
+            kept.bytes -= sent.values().map(Produced::memory).sum::<usize>();
         } else {
             kept.waiting.append(&mut sent);
         }
     }
 }
 
-fn memory(outputs: &[Output]) -> usize {
-    outputs.iter().map(|output| output.size() + size_of::<Output>()).sum()
+/// The outputs of one message.
+#[derive(Debug)]
+struct Produced {
+    /// The message's lane, as commit metadata names it.
+    key: u64,
+    outputs: Vec<Output>,
+}
+
+impl Produced {
+    fn memory(&self) -> usize {
+        self.outputs.iter().map(|output| output.size() + size_of::<Output>()).sum()
+    }
 }
 
 #[cfg(test)]
@@ -150,24 +171,24 @@ mod tests {
     fn a_commit_takes_what_it_covers_and_gives_it_back_if_it_fails() {
         let all = Outputs::new(Some(10));
         for (offset, names) in [(7, &["7a", "7b"][..]), (3, &["3"]), (9, &["9"])] {
-            all.keep(at(offset), outputs(names)).unwrap();
+            all.keep(at(offset), 0, outputs(names)).unwrap();
         }
         let full = all.bytes();
-        assert_eq!(keys(&all.send(|offset| offset < at(8))), ["3", "7a", "7b"]);
+        assert_eq!(keys(&all.send(|offset, _| offset < at(8))), ["3", "7a", "7b"]);
         all.answered(false);
         assert_eq!(all.bytes(), full);
-        assert_eq!(keys(&all.send(|offset| offset != at(7))), ["3", "9"]);
+        assert_eq!(keys(&all.send(|offset, _| offset != at(7))), ["3", "9"]);
         all.answered(true);
-        assert_eq!(keys(&all.send(|_| true)), ["7a", "7b"]);
+        assert_eq!(keys(&all.send(|_, _| true)), ["7a", "7b"]);
         all.answered(true);
-        assert_eq!((all.bytes(), all.send(|_| true).len()), (0, 0));
+        assert_eq!((all.bytes(), all.send(|_, _| true).len()), (0, 0));
     }
 
     #[test]
     fn what_can_never_be_stored_is_refused() {
-        let error = Outputs::new(None).keep(at(1), outputs(&["a"])).unwrap_err();
+        let error = Outputs::new(None).keep(at(1), 0, outputs(&["a"])).unwrap_err();
         assert_eq!(error, "the source cannot store outputs together with an offset");
-        let error = Outputs::new(Some(2)).keep(at(1), outputs(&["ab", "abc"])).unwrap_err();
+        let error = Outputs::new(Some(2)).keep(at(1), 0, outputs(&["ab", "abc"])).unwrap_err();
         assert_eq!(error, "an output for out has 3 bytes: at most 2 fit");
     }
 }

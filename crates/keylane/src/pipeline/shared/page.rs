@@ -40,16 +40,14 @@ impl Page {
         leading
     }
 
-    /// Returns whether this bit is set, and the number of bits up to it that are the same, inside its
-    /// word.
-    pub(crate) fn same_up_to(&self, bit: usize) -> (bool, usize) {
-        let word = self.words[bit / WORD].load(Ordering::Acquire);
-        let word = word << (WORD - 1 - bit % WORD);
-        let (is_set, same) = match word >> (WORD - 1) {
-            1 => (true, word.leading_ones()),
-            _ => (false, word.leading_zeros()),
-        };
-        (is_set, (same as usize).min(bit % WORD + 1))
+    /// The clear bits among the first `registered`. Reads the last word first.
+    pub(crate) fn unfinished(&self, registered: usize) -> Bits {
+        let mut bits = Bits::default();
+        for word in (0..registered.div_ceil(WORD)).rev() {
+            let used = (registered - word * WORD).min(WORD);
+            bits.0[word] = !self.words[word].load(Ordering::Acquire) & (u64::MAX >> (WORD - used));
+        }
+        bits
     }
 
     /// The number of bits that are set.
@@ -88,5 +86,30 @@ impl Finished {
             page.set(self.word, self.mask);
             self.mask = 0;
         }
+    }
+}
+
+/// A set of messages of one page.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Bits([u64; WORDS]);
+
+impl Bits {
+    pub(crate) fn insert(&mut self, bit: usize) {
+        self.0[bit / WORD] |= 1 << (bit % WORD);
+    }
+
+    pub(crate) fn contains(&self, bit: usize) -> bool {
+        self.0[bit / WORD] >> (bit % WORD) & 1 == 1
+    }
+
+    /// In ascending order.
+    pub(crate) fn iter(self) -> impl Iterator<Item = usize> {
+        self.0.into_iter().enumerate().flat_map(|(index, mut word)| {
+            std::iter::from_fn(move || {
+                let bit = word.trailing_zeros() as usize;
+                word &= word.checked_sub(1)?;
+                Some(index * WORD + bit)
+            })
+        })
     }
 }

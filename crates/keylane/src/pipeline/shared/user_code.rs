@@ -55,5 +55,5 @@ pub(crate) fn panic_text(panic: Box<dyn Any + Send>) -> String {
     if let Err(another) = dropped {
         std::mem::forget(another); // It may do the same.
     }
-    text
+    crate::text::capped(text)
 }

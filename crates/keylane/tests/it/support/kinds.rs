@@ -4,7 +4,7 @@ use std::sync::{Arc, LazyLock};
 
 use keylane::source::Source;
 use keylane::{
-    BatchHandled, BatchOutcome, Consumer, ConsumerBuilder, Handled, Message, Mode, OrderlyStatus,
+    BatchHandled, BatchOutcome, Consumer, ConsumerBuilder, Handled, Message, OrderlyStatus,
     Outcome, listen,
 };
 use keylane_testkit::guarantee;
@@ -49,6 +49,15 @@ static RUNTIME: LazyLock<Runtime> =
     LazyLock::new(|| Builder::new_multi_thread().worker_threads(2).enable_time().build().unwrap());
 
 impl Kind {
+    pub(crate) const ALL: [Self; 6] = [
+        Self::Each,
+        Self::Batches,
+        Self::Orderly,
+        Self::Tickets,
+        Self::AsyncEach,
+        Self::AsyncBatches,
+    ];
+
     pub(crate) fn is_async(self) -> bool {
         matches!(self, Self::AsyncEach | Self::AsyncBatches)
     }
@@ -58,10 +67,10 @@ impl Kind {
     }
 
     /// Starts a consumer whose calls are recorded in `rig`.
-    pub(crate) fn start(
+    pub(crate) fn start<M>(
         self,
         rig: &Rig,
-        builder: ConsumerBuilder<impl Source + 'static, Mode>,
+        builder: ConsumerBuilder<impl Source + 'static, M>,
         behaviour: impl Fn(&Delivery) -> Step + Send + Sync + 'static,
     ) -> Consumer {
         let (behaviour, own) = (Behaviour(Arc::new(behaviour)), rig.clone());

@@ -49,6 +49,17 @@ impl Shard {
             || (!lingers && !self.pending.is_empty())
     }
 
+    /// Messages that have another one of their lane before them.
+    pub(crate) fn behind_their_key(&self) -> usize {
+        self.lanes.iter().map(|lane| lane.rest.total().saturating_sub(1)).sum()
+    }
+
+    /// The number of the next call, if there are messages for it.
+    pub(crate) fn possible_call(&self) -> Option<u64> {
+        let has_messages = self.lanes.callable_messages(1, 1) + self.pending_messages > 0;
+        (has_messages && self.settings.linger.is_zero()).then_some(self.calls)
+    }
+
     /// The epoch that a letter's message belongs to.
     pub(crate) fn epoch_of_letter(&self, id: LetterId) -> Option<u64> {
         self.awaited.get(&AwaitedId::Letter(id)).map(|awaited| awaited.lane.epoch)

@@ -8,13 +8,15 @@ use keylane_source::{Fetch, Message, Position, QueueId};
 
 use super::ahead::Ahead;
 use super::{Queue, Reading, State};
+use crate::observer::Event;
 use crate::pipeline::pull::budget::{Budget, Used};
 use crate::pipeline::pull::numbers::Counters;
 use crate::pipeline::pull::tracker::Tracker;
 use crate::pipeline::pull::turn::Turn;
 use crate::pipeline::route::order::Admit;
 use crate::pipeline::route::router::Router;
-use crate::pipeline::shared::chunk::Target;
+use crate::pipeline::shard::OVERHEAD;
+use crate::pipeline::shared::chunk::{Route, Tag, Target};
 use crate::pipeline::shared::epoch::Epoch;
 
 impl Queue {
@@ -26,10 +28,10 @@ impl Queue {
             return; // Fetched before the seek: it does not follow from there.
         }
         reading.has_fetched |= !fetch.messages.is_empty();
-        if turn.is_stopping {
+        if turn.is_stopping || reading.restart.is_some() {
             return; // Not registered, so not lost: it comes again.
         }
-        self.end = fetch.end;
+        reading.reserve_max = reading.reserve_max.max(turn.budget.reserve_bytes());
         turn.counters.pulled += fetch.messages.len() as u64;
         let first = fetch.messages.first().map_or(fetch.position, |first| first.offset().into());
         reading.tracker.get_or_insert_with(|| Tracker::new(first));
@@ -41,13 +43,15 @@ impl Queue {
         }
         reading.is_detached = false;
         reading.backlog_end = reading.backlog_end.max(fetch.position);
+        reading.inherit_outputs();
+        self.set_end(fetch.end, turn);
         self.has_news = true;
         self.admit(turn);
     }
 
     /// Returns whether fetched messages wait for budget.
     pub(in crate::pipeline) fn has_backlog(&self) -> bool {
-        self.reading().is_some_and(|reading| reading.backlog.len() > 0)
+        !self.is_paused && self.reading().is_some_and(|reading| reading.backlog.len() > 0)
     }
 
     /// Pauses the queue at the source if nothing is to be fetched, or lets it go on. One that has a
@@ -62,8 +66,21 @@ impl Queue {
     /// Admits messages from the front of the backlog as long as they fit, then pauses or resumes the
     /// queue at the source. An emptied vector goes back to the source.
     pub(in crate::pipeline) fn admit(&mut self, turn: &mut Turn<'_>) {
-        let (id, slot) = (self.id, self.slot);
+        self.admit_within_span(turn);
+        if self.has_backlog() && self.extend_span(turn) {
+            self.admit_within_span(turn);
+        }
+        let (id, is_paused) = (self.id, self.is_paused);
+        self.reading_mut().into_iter().for_each(|it| it.pause_or_resume(id, is_paused, turn));
+    }
+
+    fn admit_within_span(&mut self, turn: &mut Turn<'_>) {
+        let (slot, is_paused) = (self.slot, self.is_paused);
         let Some(reading) = self.reading_mut() else { return };
+        let bytes = reading.used.bytes - reading.output_bytes + reading.used.messages * OVERHEAD;
+        let messages = reading.used.messages + reading.parked.resident.messages;
+        let may_admit =
+            !is_paused && turn.budget.may_park(reading.parked, Used { messages, bytes });
         let Some(tracker) = &mut reading.tracker else { return };
         let mut admission = Admission {
             epoch: &reading.epoch,
@@ -77,8 +94,12 @@ impl Queue {
             span_max: turn.config.span_max,
             now: turn.now,
             emptied: Vec::new(),
+            is_rerouted: false,
         };
-        turn.order.admit(slot, &mut admission);
+        if may_admit {
+            turn.order.admit(slot, &mut admission);
+        }
+        let is_rerouted = admission.is_rerouted;
         if admission.emptied.capacity() > 0 {
             turn.source.recycle(admission.emptied);
         }
@@ -86,13 +107,16 @@ impl Queue {
             tracker.skip_to(reading.backlog_end);
         }
         turn.counters.in_flight(turn.budget.total());
-        reading.pause_or_resume(id, turn);
+        if is_rerouted {
+            self.is_rerouted = true;
+            turn.report(Event::RoutingChanged { queue: self.id });
+        }
     }
 }
 
 impl Reading {
-    fn pause_or_resume(&mut self, queue: QueueId, turn: &mut Turn<'_>) {
-        let last = self.backlog.as_slice().last().map_or(0, Message::size);
+    fn pause_or_resume(&mut self, queue: QueueId, is_paused: bool, turn: &mut Turn<'_>) {
+        let last = self.backlog.as_slice().last().filter(|_| !is_paused).map_or(0, Message::size);
         let oversize =
             if last > turn.budget.fetch_bytes(turn.config.fetch_bytes_max) { last } else { 0 };
         turn.budget.count_oversize(&mut self.oversize, oversize);
@@ -124,6 +148,8 @@ struct Admission<'a> {
     now: Instant,
     /// The backlog's vector, once all its messages are admitted.
     emptied: Vec<Message>,
+    /// A message has another key than the inherited metadata says.
+    is_rerouted: bool,
 }
 
 impl Admit for Admission<'_> {
@@ -152,17 +178,25 @@ impl Admission<'_> {
     /// returns how many. They are moved afterwards, all at once: two loops, one that looks and one
     /// that moves, cost less than a loop that does both.
     fn place(&mut self, target: &mut impl FnMut(&Message) -> Target) -> usize {
+        let mut finished_from = u64::MAX;
         while let Some(message) = self.backlog.as_slice().first() {
             if is_behind(self.tracker, message) {
                 self.counters.repeated += 1;
             } else if self.finished_before.has(message.offset()) {
+                self.counters.finished_before += 1;
+            } else if message.offset().get() < self.finished_before.frontier() {
+                let (offset, target) = (message.offset().get(), target(message));
+                if !self.is_finished_by_key(target) {
+                    finished_from = offset + 1;
+                    break;
+                }
                 self.counters.finished_before += 1;
             } else {
                 break;
             }
             self.backlog.next();
         }
-        let finished_from = self.finished_before.next();
+        let finished_from = finished_from.min(self.finished_before.next());
         let mut granting = self.budget.granting(self.used);
         let mut placed = 0;
         for message in self.backlog.as_slice().iter().take(self.tracker.left_in_page()) {
@@ -179,6 +213,23 @@ impl Admission<'_> {
             placed += 1;
         }
         placed
+    }
+
+    /// Checks the first message of the backlog against inherited metadata by key.
+    #[cold]
+    fn is_finished_by_key(&mut self, Target { route, extra, .. }: Target) -> bool {
+        let (Some(keys), Some(message)) =
+            (&self.finished_before.keys, self.backlog.as_slice().first())
+        else {
+            return false;
+        };
+        let hash = Tag::new(route, 0, extra).lane_name(message, self.epoch).stable_hash(keys.salt);
+        if keys.contradicts(message.offset().get(), hash) {
+            (*self.finished_before, self.is_rerouted) = (Ahead::default(), true);
+            return false;
+        }
+        // A message that `route_by` rejects now may have had a key before.
+        route != Route::Unroutable && keys.is_finished(message.offset().get(), hash)
     }
 }
 

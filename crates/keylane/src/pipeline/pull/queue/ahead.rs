@@ -1,10 +1,19 @@
 //! Offsets that are finished ahead of the watermark. They travel with each commit, so that the
 //! queue's next owner does not repeat them.
 //!
-//! They are written as text, since that is what brokers keep beside an offset: `keylane1:`, then in
-//! base64 a CRC-32 and numbers of variable length: the watermark, and for each run how many offsets
-//! before it are not finished, and how many it has. A text that is foreign, damaged or of another
-//! watermark is worth nothing: its messages come again, and none is lost.
+//! The text is a prefix, then in base64 a CRC-32 and these fields. Numbers are varints; salt and hashes
+//! have eight bytes.
+//!
+//! | prefix | fields |
+//! | --- | --- |
+//! | `keylane1:` | watermark, runs |
+//! | `keylane2:` | watermark, routing, salt, distance to the frontier, number of keys, keys, runs |
+//!
+//! A run is its distance from the previous one and its length. A last run of length zero carries the
+//! routing version as its distance, and readers without versions ignore it. A [key](ByKey) is twice its
+//! distance from the previous one, plus one if it is exact, and its hash.
+//!
+//! A text that is foreign, damaged or of another watermark is ignored: its messages are redelivered.
 
 use std::ops::Range;
 
@@ -12,8 +21,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use keylane_source::{Offset, Position, Watermark};
 
+use super::by_key::{ByKey, Listed};
+
 /// Names the format.
 const PREFIX: &str = "keylane1:";
+const PREFIX_BY_KEY: &str = "keylane2:";
 /// The bytes of a CRC-32.
 const CRC: usize = 4;
 
@@ -23,6 +35,10 @@ pub(crate) struct Ahead {
     runs: Vec<Range<u64>>,
     /// The first run that does not lie below the offsets that were asked for.
     next: usize,
+    /// Further finished messages.
+    pub(crate) keys: Option<ByKey>,
+    /// The option `route_version`.
+    pub(super) version: u32,
 }
 
 impl Ahead {
@@ -37,12 +53,44 @@ impl Ahead {
                 None => merged.push(run),
             }
         }
-        Self { runs: merged, next: 0 }
+        Self { runs: merged, ..Self::default() }
     }
 
     /// Those below this position.
     pub(super) fn below(&self, end: Position) -> Self {
-        Self::of(self.runs().map(|run| run.start..run.end.min(end.get())))
+        let keys = self.keys.as_ref().map(|keys| keys.below(end.get()));
+        Self { keys, ..self.with_runs(self.runs().map(|run| run.start..run.end.min(end.get()))) }
+    }
+
+    /// The same keys and version with other runs.
+    pub(super) fn with_runs(&self, runs: impl IntoIterator<Item = Range<u64>>) -> Self {
+        Self { keys: self.keys.clone(), version: self.version, ..Self::of(runs) }
+    }
+
+    /// The runs, clipped at `from`.
+    pub(super) fn runs_from(&self, from: u64) -> impl Iterator<Item = Range<u64>> {
+        let first = self.runs.partition_point(|run| run.end <= from);
+        self.runs[first..].iter().map(move |run| run.start.max(from)..run.end)
+    }
+
+    /// Messages below this offset may be finished by key.
+    pub(super) fn frontier(&self) -> u64 {
+        self.keys.as_ref().map_or(0, |keys| keys.frontier)
+    }
+
+    /// It says nothing about offsets from here on.
+    pub(super) fn end(&self) -> u64 {
+        self.runs.last().map_or(0, |run| run.end).max(self.frontier())
+    }
+
+    /// Like [`has`](Self::has), for a message whose key has this hash.
+    pub(crate) fn covers(&mut self, offset: Offset, hash: u64) -> bool {
+        self.has(offset) || self.keys.as_ref().is_some_and(|it| it.is_finished(offset.get(), hash))
+    }
+
+    /// The number of keys for which `most` characters usually have room.
+    pub(super) fn keys_within(most: usize) -> usize {
+        (most.saturating_sub(PREFIX_BY_KEY.len()) / 4 * 3).saturating_sub(36) / 12
     }
 
     pub(super) fn runs(&self) -> impl Iterator<Item = Range<u64>> {
@@ -65,15 +113,21 @@ impl Ahead {
 
     /// In at most `most` characters. If they are too few, runs at the far end are left out, except for
     /// those of `kept`. `None`: not even these fit.
-    pub(super) fn encode(&self, watermark: Watermark, most: usize, kept: &Self) -> Option<String> {
+    /// Also returns the start of the first run that was left out.
+    pub(super) fn encode(
+        &self,
+        watermark: Watermark,
+        most: usize,
+        kept: &Self,
+    ) -> Option<(String, Option<u64>)> {
         let fits = |text: &String| text.len() <= most;
         let all = self.encode_all(watermark);
         if fits(&all) {
-            return Some(all);
+            return Some((all, None));
         }
         let with_first = |runs: usize| {
             let first = self.runs[..runs].iter().cloned();
-            Some(Self::of(kept.runs().chain(first)).encode_all(watermark)).filter(fits)
+            Some(self.with_runs(kept.runs().chain(first)).encode_all(watermark)).filter(fits)
         };
         let (mut text, mut fitting, mut too_many) = (with_first(0)?, 0, self.runs.len());
         while fitting + 1 < too_many {
@@ -83,7 +137,7 @@ impl Ahead {
                 None => too_many = middle,
             }
         }
-        Some(text)
+        Some((text, self.runs.get(fitting).map(|run| run.start)))
     }
 
     /// Without any run above the watermark the text is empty.
@@ -92,6 +146,8 @@ impl Ahead {
         let mut end = watermark.get();
         write_number(&mut bytes, end);
         let empty = bytes.len();
+        let keys = self.keys.as_ref().filter(|keys| keys.frontier > end);
+        keys.iter().for_each(|keys| write_keys(&mut bytes, keys, end));
         // One may begin at the watermark: its messages were not fetched again yet.
         for run in self.runs.iter().filter(|run| run.end > watermark.get()) {
             let start = run.start.max(end);
@@ -102,30 +158,76 @@ impl Ahead {
         if bytes.len() == empty {
             return String::new();
         }
+        if self.version > 0 {
+            write_number(&mut bytes, self.version.into());
+            write_number(&mut bytes, 0);
+        }
         let crc = crc32fast::hash(&bytes[CRC..]);
         bytes[..CRC].copy_from_slice(&crc.to_le_bytes());
-        let mut text = PREFIX.to_owned();
+        let mut text = keys.map_or(PREFIX, |_| PREFIX_BY_KEY).to_owned();
         BASE64.encode_string(&bytes, &mut text);
         text
     }
 
     /// Reads what was committed together with this watermark. `None`: nothing of ours.
     pub(crate) fn decode(text: &str, watermark: Watermark) -> Option<Self> {
-        let bytes = BASE64.decode(text.strip_prefix(PREFIX)?).ok()?;
+        let by_key = text.strip_prefix(PREFIX_BY_KEY);
+        let bytes = BASE64.decode(by_key.or(text.strip_prefix(PREFIX))?).ok()?;
         let (crc, mut rest) = bytes.split_first_chunk::<CRC>()?;
         if *crc != crc32fast::hash(rest).to_le_bytes() || read_number(&mut rest)? != watermark.get()
         {
             return None;
         }
-        let mut runs = Vec::new();
+        let keys =
+            if by_key.is_some() { Some(read_keys(&mut rest, watermark.get())?) } else { None };
+        let (mut runs, mut version) = (Vec::new(), 0);
         let mut end = watermark.get();
         while !rest.is_empty() {
-            let start = end.checked_add(read_number(&mut rest)?)?;
-            end = start.checked_add(read_number(&mut rest)?)?;
+            let (distance, length) = (read_number(&mut rest)?, read_number(&mut rest)?);
+            version = if length == 0 { u32::try_from(distance).ok()? } else { 0 };
+            let start = end.checked_add(distance)?;
+            end = start.checked_add(length)?;
             runs.push(start..end);
         }
-        Some(Self::of(runs))
+        Some(Self { keys, version, ..Self::of(runs) })
     }
+}
+
+fn write_keys(bytes: &mut Vec<u8>, keys: &ByKey, watermark: u64) {
+    let mut listed = keys.listed();
+    for key in listed.iter_mut().filter(|key| key.offset < watermark) {
+        (key.offset, key.is_exact) = (watermark, false);
+    }
+    listed.sort_unstable();
+    write_number(bytes, keys.routing);
+    bytes.extend(keys.salt.to_le_bytes());
+    write_number(bytes, keys.frontier - watermark);
+    write_number(bytes, listed.len() as u64);
+    let mut previous = watermark;
+    for Listed { offset, hash, is_exact } in listed {
+        write_number(bytes, (offset - previous) << 1 | u64::from(is_exact));
+        bytes.extend(hash.to_le_bytes());
+        previous = offset;
+    }
+}
+
+fn read_keys(bytes: &mut &[u8], watermark: u64) -> Option<ByKey> {
+    let keys = ByKey::new(read_number(bytes)?, read_word(bytes)?);
+    let distance = read_number(bytes).filter(|distance| *distance > 0)?;
+    let frontier = Position::new(watermark.checked_add(distance)?)?.get();
+    let (mut listed, mut offset) = (Vec::new(), watermark);
+    for _ in 0..read_number(bytes)? {
+        let number = read_number(bytes)?;
+        offset = offset.checked_add(number >> 1)?;
+        listed.push(Listed { offset, hash: read_word(bytes)?, is_exact: number & 1 == 1 });
+    }
+    Some(keys.with(frontier, listed))
+}
+
+fn read_word(bytes: &mut &[u8]) -> Option<u64> {
+    let (word, rest) = bytes.split_first_chunk()?;
+    *bytes = rest;
+    Some(u64::from_le_bytes(*word))
 }
 
 /// Seven bits a byte, the lowest first.
@@ -193,7 +295,7 @@ mod tests {
     fn a_text_that_would_be_too_long_loses_its_far_end() {
         let ahead = Ahead::of((0..10_000).map(|n| 3 * n + 1..3 * n + 2));
         let runs = |most| {
-            let text = ahead.encode(mark(0), most, &Ahead::default()).expect("it fits");
+            let (text, _) = ahead.encode(mark(0), most, &Ahead::default()).expect("it fits");
             assert!(text.len() <= most, "{} characters of {most}", text.len());
             let read = Ahead::decode(&text, mark(0)).unwrap_or_default();
             assert!(ahead.runs().zip(read.runs()).all(|(one, other)| one == other));
@@ -206,11 +308,27 @@ mod tests {
     fn what_was_committed_once_is_not_left_out_for_something_new() {
         let kept = Ahead::of(std::iter::once(90_000..90_001));
         let ahead = Ahead::of((0..1_000).map(|n| 3 * n + 1..3 * n + 2).chain(kept.runs()));
-        let text = ahead.encode(mark(0), 60, &kept).expect("it fits");
+        let (text, _) = ahead.encode(mark(0), 60, &kept).expect("it fits");
         let read = Ahead::decode(&text, mark(0)).expect("it is ours");
         assert_eq!(read.runs().last(), Some(90_000..90_001));
         assert_eq!(read.runs().count(), 15);
         assert_eq!(ahead.encode(mark(0), 20, &kept), None);
+    }
+
+    #[test]
+    fn keys_and_version_round_trip_in_a_fixed_format() {
+        let key = |offset, hash, is_exact| Listed { offset, hash, is_exact };
+        let keys = ByKey::new(4, 9).with(500, [key(100, 1, true), key(130, 2, false)]);
+        let ahead = Ahead { keys: Some(keys), version: 7, ..Ahead::of([505..510, 520..521]) };
+        let text = ahead.encode_all(mark(100));
+        assert_eq!(text, "keylane2:riFRLGQECQAAAAAAAACQAwIBAQAAAAAAAAA8AgAAAAAAAACVAwUKAQcA");
+        assert_eq!(Ahead::decode(&text, mark(100)), Some(ahead.clone()));
+        assert!(ahead.encode_all(mark(500)).starts_with(PREFIX), "the frontier is passed");
+        let mut clipped = ahead.below(Position::new(200).unwrap());
+        let mut covers = |at, hash| clipped.covers(Offset::new(at).unwrap(), hash);
+        let covered =
+            [(100, 1), (129, 2), (130, 2), (199, 3), (200, 3)].map(|it| covers(it.0, it.1));
+        assert_eq!(covered, [false, true, false, true, false]);
     }
 
     proptest! {

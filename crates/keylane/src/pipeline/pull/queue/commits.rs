@@ -1,6 +1,6 @@
 //! Commits a queue's watermark.
 
-use keylane_source::{Commit, Offset, Position, SourceError, Watermark};
+use keylane_source::{Commit, Offset, Position, SourceError};
 
 use super::ahead::Ahead;
 use super::committer::Answer;
@@ -15,13 +15,13 @@ impl Queue {
     /// Takes back what the shards have finished since the last look. Commits at once where the option
     /// `commit_count` asks for it.
     pub(in crate::pipeline) fn take_finished(&mut self, turn: &mut Turn<'_>) {
-        let is_read = matches!(self.state, State::Reading(_));
+        let is_read = self.has_budget();
         let Some(reading) = self.reading_mut() else { return };
         let (messages, bytes) = reading.epoch.looked();
         let finished = messages - reading.seen.0;
         if is_read {
             let bytes = in_memory(bytes - reading.seen.1);
-            turn.budget.release(&mut reading.used, in_memory(finished), bytes);
+            reading.release(in_memory(finished), bytes, turn.budget);
         }
         reading.seen = (messages, bytes);
         self.finished += finished;
@@ -34,7 +34,8 @@ impl Queue {
 
     /// Counts the outputs that wait for their commit.
     fn count_outputs(&mut self, turn: &mut Turn<'_>) {
-        let State::Reading(reading) = &mut self.state else { return };
+        let has_budget = self.has_budget();
+        let Some(reading) = self.reading_mut().filter(|_| has_budget) else { return };
         let bytes = reading.epoch.outputs.bytes();
         if bytes != reading.output_bytes {
             turn.budget.count_outputs(&mut reading.used, &mut reading.output_bytes, bytes);
@@ -68,9 +69,10 @@ impl Queue {
         let watermark = split.map_or(watermark, |at| watermark.min(at.into()));
         let Some(metadata) = self.metadata(watermark, split, turn) else { return };
         let tag = turn.numbers.next_commit();
-        if let Some(commit) = self.committer.next(watermark, metadata, tag, turn.now) {
+        if let Some(commit) = self.committer.next(watermark, metadata.text, tag, turn.now) {
             (self.finished, self.is_split) = (0, split.is_some());
             turn.counters.commits += 1;
+            metadata.truncated_at.into_iter().for_each(|at| self.report_truncation(at, turn));
             self.send(commit, turn);
         }
     }
@@ -89,7 +91,7 @@ impl Queue {
         let outputs = outputs.filter(|outputs| outputs.bytes() > 0).map_or_else(Vec::new, |all| {
             // As the queue's next owner will read it: a long text has lost its far end.
             let mut ahead = Ahead::decode(&commit.metadata, commit.watermark).unwrap_or_default();
-            all.send(|at: Offset| at.get() < commit.watermark.get() || ahead.has(at))
+            all.send(|at: Offset, key| at.get() < commit.watermark.get() || ahead.covers(at, key))
         });
         match turn.source.transactions() {
             Some(transactions) if !outputs.is_empty() => {
@@ -161,43 +163,18 @@ impl Queue {
         }
     }
 
-    /// The metadata of a commit: the offsets that are finished ahead of the watermark, as many as the
-    /// source can store. `None`: no commit would do now.
-    fn metadata(
-        &self,
-        watermark: Watermark,
-        split: Option<Position>,
-        turn: &Turn<'_>,
-    ) -> Option<String> {
-        let most = turn.source.metadata_max();
-        // Each run takes a character at least.
-        let mut ahead = self.reading().map(|reading| reading.ahead(most)).unwrap_or_default();
-        if let (Some(split), Some(reading)) = (split, self.reading()) {
-            // What earlier commits cover stays covered.
-            let (new, stored) = (ahead.below(split), self.committer.ahead());
-            ahead =
-                Ahead::of(new.runs().chain(stored.runs()).chain(reading.finished_before.runs()));
-        }
-        // What is finished and left out comes again, and so would its outputs.
-        match ahead.encode(watermark, most, &self.committer.ahead()) {
-            None if !self.reading().is_some_and(|it| it.epoch.outputs.are_possible()) => {
-                ahead.encode(watermark, most, &Ahead::default())
-            }
-            metadata => metadata,
-        }
-    }
-
     /// Returns whether everything that is finished is stored.
     pub(in crate::pipeline) fn is_stored(&mut self, turn: &Turn<'_>) -> bool {
         let Some(watermark) = self.watermark() else { return true };
         let metadata = self.metadata(watermark, None, turn);
         !self.committer.lags(watermark)
-            && metadata.is_some_and(|metadata| self.committer.has_metadata(&metadata))
+            && metadata.is_some_and(|metadata| self.committer.has_metadata(&metadata.text))
     }
 
     /// Ends the epoch at the end of the consumer: nothing counts any more, and a watermark that is not
     /// stored is sent a last time.
     pub(in crate::pipeline) fn commit_last(&mut self, turn: &mut Turn<'_>) {
+        self.keep_census(turn.shards, turn.config);
         if let Some(reading) = self.reading() {
             reading.epoch.move_to(Phase::Fenced);
         }

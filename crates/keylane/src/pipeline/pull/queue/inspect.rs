@@ -8,6 +8,7 @@ use super::{Left, Queue, State, WaitsFor};
 use crate::health::{Problem, ProblemKind};
 use crate::metrics::QueueMetrics;
 use crate::pipeline::pull::tracker::Unfinished;
+use crate::pipeline::shard::Sweep;
 use crate::report::QueueReport;
 
 /// A commit without a response for this long is a problem.
@@ -22,7 +23,7 @@ pub(in crate::pipeline) struct First {
 }
 
 impl Queue {
-    pub(in crate::pipeline) fn metrics(&mut self, now: Instant) -> QueueMetrics {
+    pub(in crate::pipeline) fn metrics(&mut self, sweep: &Sweep, now: Instant) -> QueueMetrics {
         let watermark = self.watermark();
         let reading = self.reading();
         let tracker = reading.and_then(|reading| reading.tracker.as_ref());
@@ -30,6 +31,7 @@ impl Queue {
             State::Starting(starting) => Some(now.saturating_duration_since(starting.since)),
             _ => None,
         };
+        let found = reading.and_then(|reading| sweep.epochs.get(&reading.epoch.number));
         QueueMetrics {
             queue: self.id,
             epoch: reading.map(|reading| reading.epoch.number),
@@ -51,6 +53,9 @@ impl Queue {
             }),
             paused: reading.is_some_and(|reading| reading.paused),
             waiting,
+            parked: found.map_or(0, |it| it.resident.messages as u64),
+            spilled: found.map_or(0, |it| it.spilled.messages as u64),
+            paused_by_request: self.is_paused,
         }
     }
 
@@ -109,7 +114,10 @@ impl Queue {
             problems.push(problem(ProblemKind::Commits, what).lasting(waited));
         }
         let standstill = self.reading().and_then(|reading| reading.standstill.as_ref());
-        if let Some((what, lasting)) = standstill.and_then(|it| it.problem(now, after)) {
+        let blocking = || self.reading()?.blocking.as_ref()?.problem(now);
+        if let Some((what, lasting)) =
+            standstill.and_then(|it| it.problem(now, after)).or_else(blocking)
+        {
             problems.push(problem(ProblemKind::Standstill, what.to_owned()).lasting(lasting));
         }
         if let (failures @ 1.., Some(error)) =

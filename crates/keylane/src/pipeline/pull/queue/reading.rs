@@ -1,16 +1,19 @@
 //! One epoch of a queue, as the source thread sees it.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Instant;
 use std::vec::IntoIter;
 
 use keylane_source::{Message, Position, SeekTo, Watermark};
 
 use super::Left;
 use super::ahead::Ahead;
+use super::control::Restart;
+use super::parked::Blocking;
 use super::standstill::Standstill;
-use crate::pipeline::pull::budget::Used;
+use crate::pipeline::pull::budget::{Parked, Used};
 use crate::pipeline::pull::tracker::Tracker;
+use crate::pipeline::shard::Census;
 use crate::pipeline::shared::epoch::Epoch;
 
 /// See the module's description.
@@ -47,6 +50,18 @@ pub(crate) struct Reading {
     /// The source was told to pause the queue.
     pub(crate) paused: bool,
     pub(super) standstill: Option<Standstill>,
+    /// The adjustment for parked messages that `used` includes.
+    pub(super) parked: Parked,
+    pub(super) blocking: Option<Blocking>,
+    /// The unfinished keys at the end of the epoch.
+    pub(super) census: Option<Census>,
+    /// The span is not extended before this time.
+    pub(super) extend_at: Option<Instant>,
+    pub(super) restart: Option<Restart>,
+    /// The epoch before a seek and its finished messages, until the seek's position is known.
+    pub(super) sought_from: Option<(Arc<Epoch>, Ahead)>,
+    /// The largest reserve of bytes that the queue has had in this epoch.
+    pub(super) reserve_max: usize,
 }
 
 impl Reading {
@@ -72,20 +87,19 @@ impl Reading {
             dropped: 0,
             paused: false,
             standstill: None,
+            parked: Parked::default(),
+            blocking: None,
+            census: None,
+            extend_at: None,
+            restart: None,
+            sought_from: None,
+            reserve_max: 0,
         }
     }
 
     /// Everything below is finished. `None`: nothing was fetched yet.
     pub(super) fn watermark(&mut self) -> Option<Watermark> {
         Some(self.tracker.as_mut()?.watermark())
-    }
-
-    /// The offsets that are finished above the watermark, in this epoch or before it. Of this epoch at
-    /// most so many runs, the lowest.
-    pub(super) fn ahead(&self, most: usize) -> Ahead {
-        let above = |tracker: &Tracker| tracker.finished_above(most);
-        let above = self.tracker.as_ref().map_or_else(VecDeque::new, above);
-        Ahead::of(self.finished_before.runs().chain(above))
     }
 
     /// Messages pulled and not finished, with or without budget.

@@ -29,6 +29,9 @@ impl Queue {
         };
         let continues = reading.has_fetched && turn.config.out_of_range != OutOfRange::Fail;
         match cause {
+            // The next epoch seeks, and the source then checks its position.
+            ResetCause::OutOfRange { asked, begin, .. }
+                if asked < begin && reading.restart.is_some() => {}
             // Reported before the seek, about the previous position. The next fetch checks the new one.
             ResetCause::OutOfRange { .. } | ResetCause::Truncated { .. }
                 if !is_closing && reading.begun_in == turn.numbers.step => {}
@@ -61,9 +64,11 @@ impl Queue {
 
     fn restart(&mut self, cause: ResetCause, turn: &mut Turn<'_>) {
         turn.report(Event::Reset { queue: self.id, cause: cause.clone() });
-        let watermark = self.watermark().map(Position::from);
+        let watermark = self.watermark();
+        let mut ahead = self.finished_ahead(watermark, turn.config);
+        let watermark = watermark.map(Position::from);
         let Some(reading) = self.reading() else { return };
-        let (mut ahead, ended) = (reading.ahead(usize::MAX), Arc::clone(&reading.epoch));
+        let ended = Arc::clone(&reading.epoch);
         let busy = self.end_epoch(Phase::Fenced, turn);
         // Finished messages below this position are not redelivered, so their outputs are still owed.
         let mut kept_below = Position::ZERO;

@@ -37,6 +37,11 @@ impl Standstill {
 }
 
 impl Reading {
+    /// Returns whether an event has named the message that it stalls behind.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.standstill.as_ref().is_some_and(|it| it.told.is_some())
+    }
+
     /// Returns whether it has stood behind the same message since the last look.
     fn stands_still(&self) -> bool {
         let first = self.tracker.as_ref().and_then(Tracker::first_unfinished);
@@ -118,5 +123,5 @@ fn cause(
         _ if is_full => HeldBy::Span,
         _ => HeldBy::Budget,
     };
-    (by, found.map(|found| found.key))
+    (by, found.map(|found| found.routing_key))
 }

@@ -203,7 +203,7 @@ impl Rig {
         let output = Output::to("out").with_key(offset.to_string()).with_payload(vec![0; bytes]);
         let offset = Offset::new(offset).expect("it is small");
         let reading = self.queue.reading().expect("it is read");
-        reading.epoch.outputs.keep(offset, vec![output]).expect("it is small enough");
+        reading.epoch.outputs.keep(offset, 0, vec![output]).expect("it is small enough");
     }
 
     /// A fetch without messages: the position passes a hole.

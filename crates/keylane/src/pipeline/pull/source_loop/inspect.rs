@@ -9,7 +9,7 @@ use keylane_source::SourceStatus;
 use super::SourceLoop;
 use crate::health::{Health, Problem, ProblemKind, SourceState};
 use crate::metrics::{FlowMetrics, Latency, Metrics, ShardMetrics};
-use crate::pipeline::shard::ShardStats;
+use crate::pipeline::shard::{ShardStats, Sweep};
 use crate::report::{Holding, HoldingState};
 #[cfg(feature = "metrics")]
 use crate::telemetry::Exported;
@@ -26,14 +26,15 @@ impl SourceLoop {
     /// The numbers, with the distributions from which they come.
     fn metrics_and_stats(&mut self, now: Instant) -> (Metrics, ShardStats) {
         let mut all = ShardStats::default();
-        let mut shards = Vec::new();
+        let (mut shards, mut sweep) = (Vec::new(), Sweep::default());
         for cell in self.shards.iter() {
             let shard = cell.shard.lock();
             all.add(shard.stats());
+            let parked = shard.sweep(&mut sweep);
             shards.push(ShardMetrics {
                 shard: cell.index,
                 delivered: shard.delivered(),
-                waiting: (cell.waiting() + shard.waiting()) as u64,
+                waiting: (cell.waiting() + shard.waiting() + parked) as u64,
                 overflow: self.router.overflow_of(cell.index) as u64,
                 running: shard.running() as u64,
                 lanes_held: shard.lanes_held() as u64,
@@ -41,7 +42,7 @@ impl SourceLoop {
             });
         }
         let assigned = self.queues.iter_mut().filter(|queue| queue.is_assigned());
-        let mut queues: Vec<_> = assigned.map(|queue| queue.metrics(now)).collect();
+        let mut queues: Vec<_> = assigned.map(|queue| queue.metrics(&sweep, now)).collect();
         queues.sort_by_key(|queue| queue.queue);
         let metrics = Metrics {
             pulled: self.counters.pulled,
@@ -66,6 +67,9 @@ impl SourceLoop {
             stashed: queues.iter().map(|queue| queue.backlog).sum(),
             overflow: self.router.overflow() as u64,
             lanes_held: shards.iter().map(|shard| shard.lanes_held).sum(),
+            parked: queues.iter().map(|queue| queue.parked).sum(),
+            spilled: queues.iter().map(|queue| queue.spilled).sum(),
+            spilled_bytes: sweep.epochs.values().map(|it| it.spilled.bytes as u64).sum(),
             hand_off: Latency::of(&all.hand_off_us),
             call: Latency::of(&all.call_us),
             commit: Latency::of(&self.commit_us),
@@ -122,13 +126,14 @@ impl SourceLoop {
                     state: HoldingState::Waiting,
                     age: now.saturating_duration_since(first.message.registered_at),
                     key: None,
+                    routing_key: None,
                     key_busy: None,
                     attempts: None,
                     last_error: None,
                     span: first.span,
                 };
                 if let Some((shard, it)) = found {
-                    holding.shard = Some(shard);
+                    (holding.shard, holding.routing_key) = (Some(shard), Some(it.routing_key));
                     holding.key_busy = Some(shards.key_busy(shard, it.raw_key.as_ref(), now));
                     (holding.state, holding.last_error) = (it.state, it.last_error);
                     (holding.key, holding.attempts) = (Some(it.key), Some(it.attempts));
@@ -166,6 +171,8 @@ impl SourceLoop {
         let after = self.config.stall_after;
         self.queues.iter().for_each(|queue| queue.problems(now, after, &mut problems));
         let problem = |kind| move |what| Problem::new(kind, None, what);
+        problems
+            .extend(self.parking.problem(now).map(str::to_owned).map(problem(ProblemKind::Spill)));
         problems.extend(self.stalls.in_words().map(problem(ProblemKind::Stall)));
         for cell in self.shards.iter() {
             let shard = cell.shard.lock();

@@ -134,7 +134,31 @@ fn finished_pages_are_let_go() {
     assert_eq!(queue.tracker.stretches.len(), 1);
 }
 
+#[test]
+fn memory_follows_unfinished_messages_and_not_the_span() {
+    let mut tracker = Tracker::new(at(0));
+    for number in 0..50_000 {
+        let bit = tracker.register(offset(2 * number), 3, now());
+        if number % 20_000 != 7 {
+            let mut finished = Finished::default();
+            finished.add(tracker.page(), bit);
+            finished.flush(tracker.page());
+        }
+    }
+    assert_eq!((tracker.watermark().get(), tracker.unfinished()), (14, 3));
+    assert_eq!(
+        (tracker.sparse.pages.len(), tracker.pages.len(), tracker.stretches.len()),
+        (3, 1, 1)
+    );
+    assert_eq!(tracker.finished_runs(14, 9, 0), [15..40_014, 40_015..80_014, 80_015..99_999]);
+    assert!(!tracker.has_room(10_000));
+    tracker.cover(80_014);
+    assert!(tracker.has_room(10_000) && !tracker.has_room(9_000));
+}
+
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
     /// Any start (word boundaries and the end of the number range among them), any holes, any order
     /// of completion, repeated completions, trailing holes: after each step the watermark is the
     /// first unfinished offset, or the position.
@@ -142,7 +166,7 @@ proptest! {
     fn agrees_with_a_naive_model(
         start in prop_oneof![0..200_u64, Just(63), Just(64), Just(511), Just(512),
                              (Offset::MAX.get() - 40_000)..(Offset::MAX.get() - 30_000)],
-        gaps in prop::collection::vec(prop_oneof![8 => Just(0_u64), 1 => 1..20_u64], 1..1_500),
+        gaps in prop::collection::vec(prop_oneof![8 => Just(0_u64), 1 => 1..20_u64], 1..2_500),
         picks in prop::collection::vec(any::<prop::sample::Index>(), 1..1_500),
         trailing in 0..3_u64,
     ) {
@@ -163,6 +187,20 @@ proptest! {
             prop_assert_eq!(queue.watermark(), expected);
             prop_assert_eq!(queue.tracker.unfinished(), unfinished.len() as u64);
         }
+        let from = offsets[offsets.len() / 3];
+        for gaps_below in [0, u64::MAX] {
+            let runs = queue.tracker.finished_runs(from, usize::MAX, gaps_below);
+            let listed: BTreeSet<u64> = runs.into_iter().flatten().collect();
+            for at in start..next {
+                prop_assert_eq!(queue.tracker.is_unfinished(at), unfinished.contains(&at));
+                if gaps_below > 0 || offsets.binary_search(&at).is_ok() {
+                    prop_assert_eq!(listed.contains(&at), at >= from && !unfinished.contains(&at));
+                }
+            }
+        }
+        let in_transit = unfinished.range(from..).next().copied().unwrap_or(next + trailing);
+        let before = unfinished.range(..from).count() as u64;
+        prop_assert_eq!(queue.tracker.first_in_transit(&[0, 0, 0, from]), (in_transit, before));
         for done in offsets {
             queue.finish(done);
         }

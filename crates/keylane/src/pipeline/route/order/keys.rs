@@ -10,6 +10,7 @@ use crate::config::{Config, Hasher, NoKey, RouteBy};
 use crate::pipeline::in_memory;
 use crate::pipeline::shared::chunk::{Extra, NO_KEY, Route, Target};
 use crate::pipeline::shared::user_code::panic_text;
+use crate::text::error_chain;
 
 /// Decides the routing key of a message, and the shard of a key.
 pub(crate) struct Keys {
@@ -48,7 +49,9 @@ impl Keys {
                 target
             }
             Ok(Ok(None)) => self.by_key(message, None, Route::Custom),
-            Ok(Err(error)) => self.unroutable(&format!("the routing function failed: {error}")),
+            Ok(Err(error)) => {
+                self.unroutable(&format!("the routing function failed: {}", error_chain(&*error)))
+            }
             Err(panic) => {
                 let text = panic_text(panic);
                 self.unroutable(&format!("the routing function panicked: {text}"))
@@ -73,9 +76,10 @@ impl Keys {
         Target { outbox, route, extra: None }
     }
 
-    fn unroutable(&self, error: &str) -> Target {
+    fn unroutable(&mut self, error: &str) -> Target {
         let extra = Some(Box::new(Extra { error: Some(error.into()), ..Extra::default() }));
-        let outbox = self.shard(NO_KEY);
+        self.next_spread += 1;
+        let outbox = self.nth_shard(self.next_spread);
         Target { outbox, route: Route::Unroutable, extra }
     }
 

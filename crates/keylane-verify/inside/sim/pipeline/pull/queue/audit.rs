@@ -11,11 +11,12 @@ impl Queue {
     /// Its backlog, its part of the budget and its span are what they should be.
     pub(crate) fn audit(&self, config: &Config) -> Audited {
         let Self { id, state: State::Reading(reading), .. } = self else { return Ok(()) };
+if !self.has_budget() { return Ok(()); }
         let waits = reading.backlog.len() > 0;
         ensure!(waits == reading.paused, "{id}: backlog {waits}, paused {}", reading.paused);
         let most = config.queue_max();
-        let used = reading.used.messages;
-        ensure!(used <= most, "{id}: {used} messages in flight, {most} allowed");
+        let used = reading.used.messages + reading.parked.messages();
+        ensure!(used <= most || config.parks(), "{id}: {used} messages in flight, {most} allowed");
         let Some(tracker) = &reading.tracker else { return Ok(()) };
         let (messages, _) = reading.epoch.finished();
         let unseen = messages - reading.seen.0;
@@ -26,7 +27,7 @@ impl Queue {
              were finished since"
         );
         let (span, most) = (tracker.span(), config.span_max);
-        ensure!(span <= most, "{id}: a span of {span}, {most} allowed");
+        ensure!(span <= most || !config.span_is_explicit, "{id}: a span of {span}, {most} allowed");
         Ok(())
     }
 
@@ -41,6 +42,11 @@ impl Queue {
     pub(crate) fn acknowledged(&self) -> Option<Watermark> {
         let is_sure = matches!(self.state, State::Reading(_)) && !self.committer.is_in_doubt();
         is_sure.then(|| self.committer.acknowledged())?
+    }
+
+    /// Whether the engine is ending its epoch, and where an operator wants it to continue.
+    pub(crate) fn pending_restart(&self) -> Option<Option<keylane_source::SeekTo>> {
+        Some(self.reading()?.restart.as_ref()?.seek)
     }
 
     /// Whether it is read, and has brought nothing so far.

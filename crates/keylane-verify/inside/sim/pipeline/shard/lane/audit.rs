@@ -23,6 +23,8 @@ impl Lanes {
                 }
                 LaneState::Outside => lane.head.is_none() && is_outside(id),
                 LaneState::Behind => key.is_held && key.waiting.contains(&id),
+                LaneState::Loading => !has_first && lane.rest.has_tail(),
+LaneState::Purging => has_first && self.purging.contains(&id),
                 LaneState::Idle => !has_first && !lane.kept.is_empty(),
                 LaneState::Refused => lane.head.is_some(),
                 LaneState::Stopped => true,
@@ -39,7 +41,7 @@ impl Lanes {
 
     pub(in crate::pipeline::shard) fn messages(&self) -> usize {
         let lane = |lane: &super::Lane| {
-            lane.kept.len() + lane.rest.len() + usize::from(lane.head.is_some())
+            lane.kept.len() + lane.rest.total() + usize::from(lane.head.is_some())
         };
         self.iter().map(lane).sum()
     }

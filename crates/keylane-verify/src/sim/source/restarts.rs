@@ -1,0 +1,29 @@
+//! Epochs that the engine starts by itself: after a pause, a seek or a failed read of the spill file.
+
+use keylane_source::{QueueId, ResetCause, SeekTo};
+use keylane_testkit::guarantee::{Event, Found};
+
+use super::{Run, SimSource};
+use crate::sim::world::World;
+
+impl SimSource {
+    /// To the checkers, such an epoch follows a move of the group's offset.
+    pub(super) fn announce_restart(&mut self, world: &mut World, queue: QueueId, to: SeekTo) {
+        let (Some(seek), SeekTo::Position(position)) = (self.restarts.remove(&queue), to) else {
+            return;
+        };
+        let Some(reading) = self.readings.get_mut(&queue).filter(|it| it.run != Run::Ended) else {
+            return;
+        };
+        (reading.run, reading.found) = (Run::Ended, Found::Unknown);
+        if seek.is_some() {
+            world.forget_stored_outputs(queue);
+        }
+        if let Some(assignment) =
+            world.current(self.member, queue).filter(|it| !world.is_outsider(queue, *it))
+        {
+            let cause = &ResetCause::Moved { to: position };
+            world.watch.observe(&Event::Reset { queue, epoch: assignment.epoch, cause });
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! An operator's actions on a running consumer.
+
+use keylane_source::{Offset, QueueId, SeekTo};
+
+use super::Consumer;
+use crate::control::{Action, BlockedKey, ControlError};
+
+/// Live control. These methods wait for one step of the source thread, and never for a listener.
+impl Consumer {
+    /// Lists up to `limit` blocked keys, by queue and offset. For the next page, pass the queue and
+    /// offset of the last entry as `after`.
+    ///
+    /// A key is blocked if its next message has failed or is throttled, its call has run for a second,
+    /// or 1,000 messages wait behind it.
+    pub fn blocked_keys(&self, after: Option<(QueueId, Offset)>, limit: usize) -> Vec<BlockedKey> {
+        self.threads.source_loop.lock().blocked_keys(after, limit, self.threads.shared.clock.now())
+    }
+
+    /// Retries, skips or dead-letters a message from [`blocked_keys`](Self::blocked_keys), and raises
+    /// [`Event::Unblocked`](crate::Event::Unblocked).
+    ///
+    /// # Errors
+    ///
+    /// If the entry is stale or the message is being processed. To act on a key that is always in a
+    /// call, [`pause`](Self::pause) the consumer first.
+    pub fn unblock(
+        &self,
+        queue: QueueId,
+        offset: Offset,
+        action: Action,
+    ) -> Result<(), ControlError> {
+        let now = self.threads.shared.clock.now();
+        let applied = self.threads.source_loop.lock().unblock((queue, offset), action, now)?;
+        applied.publish(&self.threads.shared);
+        Ok(())
+    }
+
+    /// Starts no further call for this queue until [`resume_queue`](Self::resume_queue), even if it is
+    /// revoked and assigned again. Other members are not affected.
+    ///
+    /// It ends the queue's epoch as a rebalance would: running calls are cancelled and awaited, finished
+    /// messages are committed, and the others free their memory and are fetched again later.
+    ///
+    /// # Errors
+    ///
+    /// If the queue is not assigned, or the consumer is stopping.
+    #[doc(alias = "pause_partition")]
+    pub fn pause_queue(&self, queue: QueueId) -> Result<(), ControlError> {
+        self.threads.source_loop.lock().pause_queue(queue, self.threads.shared.clock.now())
+    }
+
+    /// Ends [`pause_queue`](Self::pause_queue).
+    ///
+    /// # Errors
+    ///
+    /// If the queue is neither paused nor assigned, or the consumer is stopping.
+    pub fn resume_queue(&self, queue: QueueId) -> Result<(), ControlError> {
+        self.threads.source_loop.lock().resume_queue(queue)
+    }
+
+    /// Continues an assigned queue at an offset or a time, skipping or replaying messages.
+    ///
+    /// It first ends the epoch, like [`pause_queue`](Self::pause_queue).
+    /// [`Event::Sought`](crate::Event::Sought) confirms the seek, and the next commit stores it. A
+    /// rebalance, reset or stop before that cancels it.
+    ///
+    /// # Errors
+    ///
+    /// If the queue is not being read, the position is past its end, or the consumer is stopping.
+    pub fn seek(&self, queue: QueueId, to: SeekTo) -> Result<(), ControlError> {
+        self.threads.source_loop.lock().seek(queue, to, self.threads.shared.clock.now())
+    }
+}

@@ -1,0 +1,93 @@
+//! The types of an operator's actions on a running consumer.
+
+use std::fmt;
+use std::time::Duration;
+
+use keylane_source::{Offset, Position, QueueId};
+
+use crate::report::{HoldingState, ShownKey};
+
+/// A key that makes no progress in one queue, from
+/// [`Consumer::blocked_keys`](crate::Consumer::blocked_keys).
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct BlockedKey {
+    /// The result of `route_by`, or else the message's key.
+    pub key: ShownKey,
+    /// The queue.
+    pub queue: QueueId,
+    /// The message that blocks the key.
+    pub offset: Offset,
+    /// The state of that message.
+    pub state: HoldingState,
+    /// The number of messages behind it, in memory or spilled.
+    pub waiting: u64,
+    /// How long the key has been failing, running or waiting.
+    pub age: Duration,
+    /// The failed attempts of that message.
+    pub attempts: u32,
+    /// Its last error, followed by the `source()` chain.
+    pub error: Option<String>,
+}
+
+impl fmt::Display for BlockedKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { key, queue, offset, state, waiting, age, attempts, error } = self;
+        write!(f, "key {key}, {queue} offset {offset}: {state} for {age:.1?}, ")?;
+        write!(f, "{attempts} failed attempts, {waiting} waiting")?;
+        error.iter().try_for_each(|error| write!(f, ": {error:?}"))
+    }
+}
+
+/// What [`Consumer::unblock`](crate::Consumer::unblock) does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Action {
+    /// Ends the message's backoff.
+    Retry,
+    /// Skips the message.
+    Skip,
+    /// Sends the message to the dead-letter sink.
+    DeadLetter,
+    /// Skips the message and all that wait behind it now.
+    SkipAll,
+    /// Dead-letters the message and all that wait behind it now, in order.
+    DeadLetterAll,
+}
+
+/// Why an action was rejected. Nothing has changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ControlError {
+    /// This consumer is not reading the queue.
+    NotAssigned,
+    /// The message does not block a key, or no longer does.
+    NotBlocked,
+    /// A call, a ticket or a dead letter of the message is in progress.
+    Running,
+    /// The consumer has no dead-letter sink.
+    NoSink,
+    /// The position is beyond the queue's end.
+    #[non_exhaustive]
+    PastEnd {
+        /// The end, as last reported by the source.
+        end: Position,
+    },
+    /// The consumer is stopping or has stopped.
+    Stopping,
+}
+
+impl fmt::Display for ControlError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::NotAssigned => "this consumer is not reading the queue",
+            Self::NotBlocked => "the message is not blocking a key",
+            Self::Running => "the message is being processed",
+            Self::NoSink => "the consumer has no dead-letter sink",
+            Self::PastEnd { end } => return write!(f, "the queue ends at offset {end}"),
+            Self::Stopping => "the consumer is stopping",
+        })
+    }
+}
+
+impl std::error::Error for ControlError {}

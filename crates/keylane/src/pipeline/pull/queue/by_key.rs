@@ -1,0 +1,81 @@
+//! Finished messages, described by key.
+//!
+//! A key's finished messages are a prefix of its messages. So one statement describes a queue: every
+//! message below the frontier is finished, except those of each listed key from its offset on.
+//!
+//! An unlisted key counts as finished. A list is therefore shortened only by lowering the frontier.
+
+use std::collections::BTreeMap;
+
+/// A frontier and the keys that lag behind it. Once true, the statement stays true.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct ByKey {
+    /// How keys were derived from messages.
+    pub(super) routing: u64,
+    pub(crate) salt: u64,
+    pub(super) frontier: u64,
+    /// For each key's hash, the offset from which it may be unfinished.
+    unfinished: BTreeMap<u64, u64>,
+    /// Offsets whose message is known to have this hash. They reveal a change of routing.
+    witnesses: BTreeMap<u64, u64>,
+}
+
+/// A listed key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Listed {
+    pub(super) offset: u64,
+    pub(super) hash: u64,
+    /// The message at `offset` has this key.
+    pub(super) is_exact: bool,
+}
+
+impl ByKey {
+    pub(super) fn new(routing: u64, salt: u64) -> Self {
+        Self { routing, salt, ..Self::default() }
+    }
+
+    /// A statement with the same routing and salt.
+    pub(super) fn with(&self, frontier: u64, keys: impl IntoIterator<Item = Listed>) -> Self {
+        let mut new = Self { frontier, ..Self::new(self.routing, self.salt) };
+        let mut keys: Vec<_> = keys.into_iter().filter(|key| key.offset < frontier).collect();
+        keys.sort_unstable();
+        for Listed { offset, hash, is_exact } in keys {
+            if *new.unfinished.entry(hash).or_insert(offset) == offset && is_exact {
+                new.witnesses.insert(offset, hash);
+            }
+        }
+        new
+    }
+
+    /// The listed keys, by offset.
+    pub(super) fn listed(&self) -> Vec<Listed> {
+        let mut keys: Vec<_> = self.unfinished.keys().map(|&hash| self.bound(hash)).collect();
+        keys.sort_unstable();
+        keys
+    }
+
+    fn bound(&self, hash: u64) -> Listed {
+        let offset = self.unfinished.get(&hash).copied().unwrap_or(self.frontier);
+        Listed { offset, hash, is_exact: self.witnesses.get(&offset) == Some(&hash) }
+    }
+
+    pub(crate) fn is_finished(&self, offset: u64, hash: u64) -> bool {
+        offset < self.unfinished.get(&hash).copied().unwrap_or(self.frontier)
+    }
+
+    /// Returns whether the message at `offset` had another key when this was written.
+    pub(super) fn contradicts(&self, offset: u64, hash: u64) -> bool {
+        self.witnesses.get(&offset).is_some_and(|known| *known != hash)
+    }
+
+    pub(super) fn below(&self, end: u64) -> Self {
+        self.with(self.frontier.min(end), self.listed())
+    }
+
+    /// Everything that is finished by either statement. Both have the same salt.
+    pub(super) fn union(self, other: Self) -> Self {
+        let far = if self.frontier >= other.frontier { &self } else { &other };
+        let keys = far.unfinished.keys().map(|&hash| self.bound(hash).max(other.bound(hash)));
+        far.with(far.frontier, keys)
+    }
+}

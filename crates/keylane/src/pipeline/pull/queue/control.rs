@@ -1,0 +1,169 @@
+//! Pauses, seeks and re-reads a queue that stays assigned.
+//!
+//! Each of these ends the epoch as a revocation does: running calls get `revoke_timeout`, and what they
+//! finish is committed. Then the next epoch starts. That of a paused queue admits nothing.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use keylane_source::{EndOffset, Position, SeekTo, SourceError};
+
+use super::ahead::Ahead;
+use super::{Queue, Reading, State};
+use crate::config::Config;
+use crate::control::ControlError;
+use crate::observer::Event;
+use crate::pipeline::execute::shards::Shards;
+use crate::pipeline::pull::turn::Turn;
+use crate::pipeline::shared::epoch::Phase;
+
+/// The interval at which a restart checks its calls and its commit.
+const POLL: std::time::Duration = std::time::Duration::from_millis(10);
+
+/// The end of an epoch, before the next one of the same assignment.
+#[derive(Debug)]
+pub(crate) struct Restart {
+    /// `None`: the next epoch continues at the watermark.
+    pub(super) seek: Option<SeekTo>,
+    /// The shards with running calls. `None` until the shards were told.
+    busy: Option<Vec<usize>>,
+    calls_until: Instant,
+    poll_at: Instant,
+}
+
+impl Restart {
+    pub(super) fn next_due(&self) -> Instant {
+        self.poll_at
+    }
+}
+
+impl Queue {
+    /// Returns whether the budget counts the messages of its epoch.
+    pub(super) fn has_budget(&self) -> bool {
+        let State::Reading(reading) = &self.state else { return false };
+        reading.restart.as_ref().is_none_or(|restart| restart.busy.is_none())
+    }
+
+    /// Returns whether it was paused before.
+    pub(in crate::pipeline) fn set_paused(&mut self, is_paused: bool) -> bool {
+        std::mem::replace(&mut self.is_paused, is_paused)
+    }
+
+    pub(super) fn set_end(&mut self, end: EndOffset, turn: &Turn<'_>) {
+        self.end = end;
+        if let EndOffset::At(end) = end {
+            let end = turn.source.end_position(self.id).unwrap_or(end);
+            self.ends = Some((self.ends.map_or(end, |(lowest, _)| lowest.min(end)), end));
+        }
+    }
+
+    pub(in crate::pipeline) fn check_seek(&self, to: SeekTo) -> Result<(), ControlError> {
+        let State::Reading(reading) = &self.state else { return Err(ControlError::NotAssigned) };
+        let read = reading.backlog_end.max(reading.start);
+        let end = self.ends.map_or(read, |(_, latest)| latest.max(read));
+        match to {
+            // The source would report it as out of range, which replays the whole queue by default.
+            SeekTo::Position(position) if position > end => Err(ControlError::PastEnd { end }),
+            _ => Ok(()),
+        }
+    }
+
+    /// No call of the current epoch starts from now on.
+    pub(in crate::pipeline) fn request_restart(
+        &mut self,
+        seek: Option<SeekTo>,
+        shards: &Shards,
+        config: &Config,
+        now: Instant,
+    ) {
+        // Without a watermark nothing is in flight, and there is no position to return to.
+        if !matches!(self.state, State::Reading(_))
+            || (seek.is_none() && self.watermark().is_none())
+        {
+            return;
+        }
+        self.keep_census(shards, config);
+        let Some(reading) = self.reading_mut() else { return };
+        reading.epoch.move_to(Phase::Closing);
+        let calls_until = now + config.revoke_timeout;
+        let restart =
+            reading.restart.get_or_insert(Restart { seek, busy: None, calls_until, poll_at: now });
+        restart.seek = seek.or(restart.seek);
+    }
+
+    pub(super) fn continue_restart(&mut self, turn: &mut Turn<'_>) {
+        if !self.have_calls_ended(turn) {
+            return;
+        }
+        self.commit(turn);
+        self.has_news = true;
+        if self.committer.is_under_way() || !self.is_stored(turn) {
+            return;
+        }
+        let watermark = self.watermark();
+        let mut ahead = self.finished_ahead(watermark, turn.config);
+        let Some(reading) = self.reading_mut() else { return };
+        let ended = Arc::clone(&reading.epoch);
+        if let Some(to) = reading.restart.as_ref().and_then(|restart| restart.seek) {
+            let sought_from = reading.sought_from.take().or(Some((ended, ahead)));
+            turn.report(Event::Sought { queue: self.id, to });
+            self.begin(to, None, turn);
+            let Some(reading) = self.reading_mut() else { return };
+            reading.sought_from = sought_from;
+            reading.inherit_outputs();
+        } else if let Some(watermark) = watermark.filter(|_| !turn.is_stopping) {
+            if turn.source.metadata_max() == 0 {
+                // As in a rebalance: a rewound source would not notice that the log was truncated.
+                ahead = Ahead::default();
+            }
+            self.open_epoch(SeekTo::Position(watermark.into()), ahead.clone(), turn);
+            let Some(reading) = self.reading() else { return };
+            reading.epoch.outputs.inherit(&ended.outputs, |at| ahead.has(at));
+        }
+    }
+
+    /// Ends the epoch if a restart is requested. Returns whether it is fenced.
+    fn have_calls_ended(&mut self, turn: &mut Turn<'_>) -> bool {
+        let queue = self.id;
+        let Some(mut restart) = self.reading_mut().and_then(|it| it.restart.take()) else {
+            return false;
+        };
+        let busy = restart.busy.get_or_insert_with(|| {
+            turn.source.pause(queue);
+            self.end_epoch(Phase::Closing, turn)
+        });
+        busy.retain(|&shard| turn.shards.busy_with(shard, queue).is_some());
+        let is_over = busy.is_empty() || turn.now >= restart.calls_until;
+        let Some(reading) = self.reading_mut() else { return false };
+        if is_over {
+            reading.epoch.move_to(Phase::Fenced);
+            // This takes each mutex, so no bit is set afterwards.
+            busy.drain(..).for_each(|shard| turn.shards.cancel_fenced(shard));
+        }
+        reading.restart = Some(Restart { poll_at: turn.now + POLL, ..restart });
+        is_over
+    }
+
+    /// Returns whether everything is finished that the queue had when it was assigned.
+    pub(in crate::pipeline) fn is_at_end(&mut self) -> Result<bool, SourceError> {
+        let watermark = self.watermark().map_or(Position::ZERO, Position::from);
+        match &self.state {
+            State::Gone => Ok(true),
+            State::Failed(error) => Err(error.clone()),
+            State::Starting(_) | State::Closing(_) => Ok(false),
+            State::Reading(reading) => {
+                Ok(reading.restart.is_none() && self.ends.is_some_and(|(end, _)| watermark >= end))
+            }
+        }
+    }
+}
+
+impl Reading {
+    /// Takes over the uncommitted outputs of finished messages that a seek has passed.
+    pub(super) fn inherit_outputs(&mut self) {
+        let Some(start) = self.tracker.as_ref().map(|tracker| tracker.position()) else { return };
+        let Some((ended, mut finished)) = self.sought_from.take() else { return };
+        self.start = start;
+        self.epoch.outputs.inherit(&ended.outputs, |at| at.get() < start.get() && finished.has(at));
+    }
+}

@@ -1,0 +1,121 @@
+//! Accounts for a queue's parked messages, and reports a key whose backlog blocks the queue.
+
+use std::time::{Duration, Instant};
+
+use super::{Queue, Reading};
+use crate::observer::{Event, HeldBy};
+use crate::pipeline::pull::budget::{Budget, Parked, Used};
+use crate::pipeline::pull::turn::Turn;
+use crate::pipeline::shard::Backlogs;
+
+/// Head-of-line blocking is reported after this long, and is over when it was not seen for as long.
+const NOTICED: Duration = Duration::from_secs(1);
+
+/// The time between two events about it.
+const REPORT_AGAIN: Duration = Duration::from_secs(60);
+
+/// A queue is under backpressure because of one key's backlog, while workers are idle.
+#[derive(Debug)]
+pub(super) struct Blocking {
+    since: Instant,
+    seen_at: Instant,
+    report_at: Instant,
+    description: String,
+}
+
+impl Blocking {
+    pub(super) fn problem(&self, now: Instant) -> Option<(&str, Duration)> {
+        let is_current = self.seen_at >= self.since + NOTICED && now < self.seen_at + NOTICED;
+        is_current.then(|| (&*self.description, now.saturating_duration_since(self.since)))
+    }
+}
+
+impl Reading {
+    /// Returns finished messages to the budget. They may still be counted as parked.
+    pub(super) fn release(&mut self, messages: usize, bytes: usize, budget: &mut Budget) {
+        let excess = (messages + 1).saturating_sub(self.used.messages);
+        if excess > 0 && self.parked.resident.messages > 0 {
+            let mut parked = self.parked;
+            parked.resident.messages = parked.resident.messages.saturating_sub(excess);
+            let parked = if parked.messages() == 0 { Parked::default() } else { parked };
+            budget.count_parked(&mut self.used, &mut self.parked, parked);
+        }
+        budget.release(&mut self.used, messages, bytes);
+    }
+
+    /// Moves parked messages out of the working window. Their number grows only while a worker is idle.
+    fn park(&mut self, found: &Backlogs, is_idle: bool, budget: &mut Budget) {
+        let Backlogs { resident, spilled, .. } = found;
+        // One message stays: a queue without any is admitted whatever the limits say.
+        let growth = if is_idle { self.used.messages.saturating_sub(1) } else { 0 };
+        let allowed = (self.parked.messages() + growth).saturating_sub(spilled.messages);
+        let room = budget.free_bytes() + self.parked.overhead + spilled.bytes;
+        let room = room.saturating_sub(self.parked.spilled.bytes + spilled.overhead);
+        let each = |total: usize| total / resident.messages.max(1);
+        let messages = resident.messages.min(allowed).min(room / each(resident.overhead).max(1));
+        let parked = Parked {
+            resident: Used { messages, bytes: messages * each(resident.bytes) },
+            spilled: Used { messages: spilled.messages, bytes: spilled.bytes },
+            overhead: messages * each(resident.overhead) + spilled.overhead,
+        };
+        budget.count_parked(&mut self.used, &mut self.parked, parked);
+    }
+}
+
+impl Queue {
+    /// Takes what a sweep of the shards has found of this queue.
+    pub(in crate::pipeline) fn swept(
+        &mut self,
+        found: &Backlogs,
+        is_idle: bool,
+        turn: &mut Turn<'_>,
+    ) {
+        let (has_budget, is_blocked) = (self.has_budget(), is_idle && self.has_backlog());
+        let Some(reading) = self.reading_mut().filter(|_| has_budget) else { return };
+        if turn.config.parks() {
+            reading.park(found, is_idle, turn.budget);
+        }
+        if is_blocked {
+            self.note_blocking(found, turn);
+        }
+    }
+
+    /// Returns whether it is stuck with parked messages in memory that now belongs to other queues.
+    /// Large messages can fill the budget before a sweep sees that they are parked.
+    pub(in crate::pipeline) fn occupies_reserves(&self, found: &Backlogs, turn: &Turn<'_>) -> bool {
+        let (Some(reading), reserve) = (self.reading(), turn.budget.reserve_bytes()) else {
+            return false;
+        };
+        let stall = reading.standstill.as_ref();
+        turn.config.parks()
+            && turn.budget.is_overcommitted()
+            && reading.reserve_max > reserve
+            && found.resident.bytes > reserve
+            && stall.is_some_and(|it| it.problem(turn.now, turn.config.stall_after).is_some())
+    }
+
+    fn note_blocking(&mut self, found: &Backlogs, turn: &Turn<'_>) {
+        let (queue, end, now) = (self.id, self.end, turn.now);
+        let (Some(reading), Some(longest)) = (self.reading_mut(), &found.longest) else { return };
+        let in_flight = reading.used.messages + reading.parked.messages();
+        let is_dominant = 8 * longest.messages >= in_flight && longest.messages >= 32;
+        // Otherwise the queue has runnable messages, and waits for them.
+        let runnable = in_flight.saturating_sub(found.resident.messages + found.spilled.messages);
+        if !is_dominant || runnable > (in_flight / 8).min(turn.config.fetch_max) {
+            return;
+        }
+        let lag = reading.watermark().and_then(|watermark| end.lag(watermark.into()));
+        let before = reading.blocking.take().filter(|it| now < it.seen_at + NOTICED);
+        let (since, mut report_at) =
+            before.map_or((now, now + NOTICED), |it| (it.since, it.report_at));
+        let (key, messages) = (&longest.key, longest.messages);
+        if now >= report_at && !reading.is_stalled() {
+            report_at = now + REPORT_AGAIN;
+            let (offset, key, lasting) = (longest.offset, Some(key.clone()), now - since);
+            turn.report(Event::Held { queue, by: HeldBy::Key, offset, key, lag, lasting });
+        }
+        let description =
+            format!("{queue}: head-of-line blocking: {messages} messages wait behind key {key}");
+        reading.blocking = Some(Blocking { since, seen_at: now, report_at, description });
+    }
+}

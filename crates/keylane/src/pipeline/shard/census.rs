@@ -1,0 +1,81 @@
+//! Lists the unfinished keys of an epoch, for commit metadata.
+//!
+//! A shard takes messages in order of offset. So every unfinished message of a shard is in its census,
+//! or has a higher offset than all that are.
+
+use std::collections::BTreeMap;
+
+use keylane_source::Offset;
+
+use super::Shard;
+use super::held::Held;
+use crate::pipeline::shared::chunk::LaneName;
+use crate::pipeline::shared::epoch::Epoch;
+
+/// The unfinished messages of one epoch that have left their channels.
+#[derive(Debug, Default)]
+pub(crate) struct Census {
+    /// By [stable hash](LaneName::stable_hash).
+    pub(crate) keys: BTreeMap<u64, OpenKey>,
+    /// For each shard, the position behind its newest message.
+    pub(crate) received: Vec<u64>,
+    pub(crate) messages: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct OpenKey {
+    /// Its first unfinished offsets, ascending.
+    pub(crate) offsets: Vec<u64>,
+    /// It has further messages from here on.
+    pub(crate) more_from: Option<u64>,
+}
+
+impl Census {
+    fn add(&mut self, hash: u64, offset: Offset) {
+        let offsets = &mut self.keys.entry(hash).or_default().offsets;
+        offsets.insert(offsets.partition_point(|&other| other < offset.get()), offset.get());
+        self.count(1, offset.next().get());
+    }
+
+    fn count(&mut self, messages: usize, end: u64) {
+        self.messages += messages as u64;
+        self.received.last_mut().into_iter().for_each(|received| *received = end.max(*received));
+    }
+}
+
+impl Shard {
+    /// Adds this shard, with at most `depth` offsets of each lane's waiting messages.
+    pub(crate) fn census(&self, epoch: &Epoch, depth: usize, census: &mut Census) {
+        census.received.push(0);
+        let hash = |name: LaneName<&[u8]>| name.stable_hash(epoch.salt);
+        for call in self.running.iter().map(|(_, running)| &running.call) {
+            for index in (0..call.len()).filter(|&it| call.run(it).epoch.number == epoch.number) {
+                census.add(hash(call.lane_name(index)), call.messages[index].offset());
+            }
+        }
+        let outside = self.awaited.values().map(|awaited| &awaited.held).chain(&self.front);
+        for Held { message, tag, .. } in outside.filter(|held| held.epoch.number == epoch.number) {
+            census.add(hash(tag.lane_name(message, epoch)), message.offset());
+        }
+        for lane in self.lanes.iter().filter(|lane| lane.epoch == epoch.number) {
+            let hash = hash(self.lanes.name(lane));
+            for held in lane.kept.iter().chain(lane.head.as_deref()) {
+                census.add(hash, held.message.offset());
+            }
+            if let Some((first, discarded)) = lane.rest.discarded() {
+                census.add(hash, first);
+                census.count(discarded - 1, 0);
+            }
+            let (mut unlisted, mut next) = (lane.rest.total(), 0);
+            for offset in lane.rest.offsets().take(depth) {
+                census.add(hash, offset);
+                (unlisted, next) = (unlisted - 1, offset.next().get());
+            }
+            census.count(unlisted, lane.rest.end());
+            if unlisted > 0 {
+                let more_from = &mut census.keys.entry(hash).or_default().more_from;
+                *more_from = Some(more_from.map_or(next, |other| other.min(next)));
+            }
+        }
+    }
+}

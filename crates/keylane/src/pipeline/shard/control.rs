@@ -1,0 +1,196 @@
+//! Lists a shard's blocked keys, and applies an operator's actions to them.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use keylane_source::{DeadLetterReason, Message, Offset, QueueId};
+
+use super::Shard;
+use super::inspect::head_state;
+use super::lane::{Lane, LaneState};
+use crate::control::{Action, BlockedKey, ControlError};
+use crate::observer::Event;
+use crate::pipeline::shared::chunk::{LaneName, Tag};
+use crate::pipeline::shared::effects::Effects;
+use crate::pipeline::shared::epoch::Epoch;
+use crate::report::{HoldingState, ShownKey};
+
+/// A key that has not failed counts as blocked with a call of this age, or with this many messages.
+const SLOW: Duration = Duration::from_secs(1);
+const BACKLOG: usize = 1_000;
+
+/// The reason in events and dead letters.
+pub(crate) const BY_OPERATOR: &str = "requested by an operator";
+
+/// The messages of a lane below `end` are given up instead of being called.
+#[derive(Debug)]
+pub(super) struct Purge {
+    end: u64,
+    dead_letters: bool,
+}
+
+impl Lane {
+    #[inline]
+    pub(super) fn is_purged(&self) -> bool {
+        let Some(purge) = &self.purge else { return false };
+        self.first().is_some_and(|held| held.message.offset().get() < purge.end)
+    }
+}
+
+/// The first message of a lane.
+struct Head<'a> {
+    message: &'a Message,
+    tag: &'a Tag,
+    state: HoldingState,
+    /// The start of the call, ticket or dead letter that has it.
+    active_since: Option<Instant>,
+    lane: Option<&'a Lane>,
+}
+
+impl Head<'_> {
+    fn id(&self) -> (QueueId, Offset) {
+        (self.message.queue(), self.message.offset())
+    }
+
+    fn waiting(&self) -> usize {
+        let all = self.lane.map_or(0, |lane| lane.rest.total() + usize::from(lane.head.is_some()));
+        all - usize::from(self.active_since.is_none())
+    }
+
+    fn is_blocked(&self, now: Instant) -> bool {
+        self.tag.last_error().is_some()
+            || self.lane.is_some_and(|lane| lane.head.is_some())
+            || self.active_since.is_some_and(|since| now >= since + SLOW)
+            || self.waiting() >= BACKLOG
+    }
+
+    fn since(&self) -> Option<Instant> {
+        let failed_at = self.tag.extra.as_ref().and_then(|extra| extra.failed_at);
+        let pulled_at = self.lane.and_then(|lane| lane.rest.front()?.pulled_at);
+        [failed_at, pulled_at, self.active_since].into_iter().flatten().min()
+    }
+}
+
+impl Shard {
+    /// The head of each lane that is not only pending, by epoch and name.
+    fn heads(&self) -> HashMap<(u64, LaneName<&[u8]>), Head<'_>> {
+        let running = self.running.iter().flat_map(|(_, running)| {
+            let (call, state) = (&running.call, HoldingState::Running);
+            (0..call.len()).map(move |it| {
+                (&call.messages[it], &call.tags[it], &call.run(it).epoch, state, running.since)
+            })
+        });
+        let awaited = self.awaited.values().map(|it| {
+            let state =
+                it.letter.as_ref().map_or(HoldingState::Running, |_| HoldingState::DeadLettering);
+            (&it.held.message, &it.held.tag, &it.held.epoch, state, it.since)
+        });
+        let mut heads = HashMap::new();
+        for (message, tag, epoch, state, since) in running.chain(awaited) {
+            let head = Head { message, tag, state, active_since: Some(since), lane: None };
+            heads.entry((epoch.number, tag.lane_name(message, epoch))).or_insert(head);
+        }
+        for lane in self.lanes.iter() {
+            let id = (lane.epoch, self.lanes.name(lane));
+            if let Some(head) = heads.get_mut(&id) {
+                head.lane = Some(lane);
+            } else if let Some(held) = lane.first() {
+                let (message, tag, state) = (&held.message, &held.tag, head_state(lane));
+                heads
+                    .insert(id, Head { message, tag, state, active_since: None, lane: Some(lane) });
+            }
+        }
+        heads
+    }
+
+    /// The first `limit` blocked keys behind `after`, by queue and offset.
+    pub(crate) fn blocked_keys(
+        &self,
+        after: Option<(QueueId, Offset)>,
+        limit: usize,
+        now: Instant,
+    ) -> Vec<BlockedKey> {
+        let mut heads: Vec<_> = self.heads().into_values().collect();
+        heads.retain(|head| head.is_blocked(now) && Some(head.id()) > after);
+        heads.sort_unstable_by_key(|head| (head.id(), head.active_since));
+        let describe = |head: Head<'_>| BlockedKey {
+            key: ShownKey::new(head.tag.routing_key(head.message), self.settings.hide_keys),
+            queue: head.message.queue(),
+            offset: head.message.offset(),
+            state: head.state,
+            waiting: head.waiting() as u64,
+            age: head.since().map_or(Duration::ZERO, |since| now.saturating_duration_since(since)),
+            attempts: head.message.attempts().saturating_add(head.tag.tried()),
+            error: head.tag.last_error().map(ToString::to_string),
+        };
+        heads.into_iter().take(limit).map(describe).collect()
+    }
+
+    pub(crate) fn unblock(
+        &mut self,
+        epoch: &Epoch,
+        offset: Offset,
+        action: Action,
+        now: Instant,
+        out: &mut Effects,
+    ) -> Result<(), ControlError> {
+        let heads = self.heads();
+        let found = || heads.iter().filter(|(_, head)| head.id() == (epoch.queue, offset));
+        if found().any(|(_, head)| head.active_since.is_some()) {
+            return Err(ControlError::Running);
+        }
+        let found = found().find(|(id, head)| id.0 == epoch.number && head.is_blocked(now));
+        let (_, head) = found.filter(|_| epoch.admits(now)).ok_or(ControlError::NotBlocked)?;
+        let dead_letters = matches!(action, Action::DeadLetter | Action::DeadLetterAll);
+        if dead_letters && !self.settings.has_sink {
+            return Err(ControlError::NoSink);
+        }
+        let is_for_all = matches!(action, Action::SkipAll | Action::DeadLetterAll);
+        let messages = 1 + if is_for_all { head.waiting() as u64 } else { 0 };
+        let key = ShownKey::new(head.tag.routing_key(head.message), self.settings.hide_keys);
+        let id = head.tag.lane(head.message, epoch);
+        let (at, lane) = (self.lanes.open(&id), self.lanes.entry(&id));
+        if matches!(lane.state, LaneState::Stopped) {
+            return Err(ControlError::Stopping);
+        }
+        let end = offset.next().get().max(if is_for_all { lane.rest.end() } else { 0 });
+        lane.purge = (action != Action::Retry).then(|| Box::new(Purge { end, dead_letters }));
+        out.events.push(Event::Unblocked { queue: epoch.queue, offset, key, action, messages });
+        self.lanes.unschedule(at);
+        self.lanes.make_ready(at);
+        self.purge_lanes(now, out);
+        Ok(())
+    }
+
+    /// Gives up the messages that an operator has chosen, as far as their lanes allow it now.
+    #[inline]
+    pub(super) fn purge_lanes(&mut self, now: Instant, out: &mut Effects) {
+        while let Some(at) = self.lanes.purging.pop() {
+            self.purge_first(at, now, out);
+        }
+    }
+
+    #[cold]
+    fn purge_first(&mut self, at: super::keys::LaneRef, now: Instant, out: &mut Effects) {
+        let Some(lane @ Lane { state: LaneState::Purging, .. }) = self.lanes.get_mut(at) else {
+            return;
+        };
+        let dead_letters = lane.purge.as_ref().is_some_and(|purge| purge.dead_letters);
+        let held = lane.head.take().map(|head| *head).or_else(|| lane.rest.pop_front());
+        lane.state = LaneState::Running;
+        match held.filter(|held| held.epoch.admits(now)) {
+            Some(held) if dead_letters => {
+                let error = held.tag.last_error().map(|error| format!(", last error: {error}"));
+                let reason = format!("{BY_OPERATOR}{}", error.unwrap_or_default());
+                let id = held.tag.lane(&held.message, &held.epoch);
+                self.give_up(id, held, DeadLetterReason::Listener(reason.into()), now, out);
+            }
+            Some(held) => {
+                self.skipped(&held, BY_OPERATOR.to_owned(), out);
+                self.finish_one(&held, out);
+            }
+            None => {}
+        }
+        self.lanes.settled(at);
+    }
+}

@@ -1,0 +1,217 @@
+//! The messages that wait in a lane, with their size. The later ones may be [spilled](spill).
+
+use std::collections::VecDeque;
+use std::ops::{AddAssign, SubAssign};
+
+use keylane_source::Offset;
+
+use super::held::Held;
+use crate::pipeline::shared::chunk::Route;
+
+mod segment;
+mod spill;
+
+pub(crate) use spill::SpillPlan;
+
+use self::spill::Tail;
+
+/// Memory beyond a message's bytes: its slot, spare slots, and two allocations.
+pub(crate) const OVERHEAD: usize = size_of::<Held>() * 9 / 8 + 32;
+
+/// The same for each header, and for a key from `route_by`.
+const PART_OVERHEAD: usize = 128;
+
+/// A longer queue grows and shrinks in small steps, so that [`OVERHEAD`] holds.
+const LONG: usize = 64;
+
+/// An amount of messages.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Size {
+    pub(crate) messages: usize,
+    pub(crate) bytes: usize,
+    pub(crate) overhead: usize,
+}
+
+impl Size {
+    pub(super) fn of(held: &Held) -> Self {
+        let parts = held.message.headers().len() + usize::from(held.tag.route() == Route::Custom);
+        Self { messages: 1, bytes: held.message.size(), overhead: OVERHEAD + parts * PART_OVERHEAD }
+    }
+
+    pub(super) fn memory(self) -> usize {
+        self.bytes + self.overhead
+    }
+}
+
+impl AddAssign for Size {
+    fn add_assign(&mut self, other: Self) {
+        self.messages += other.messages;
+        self.bytes += other.bytes;
+        self.overhead += other.overhead;
+    }
+}
+
+impl SubAssign for Size {
+    fn sub_assign(&mut self, other: Self) {
+        self.messages -= other.messages;
+        self.bytes -= other.bytes;
+        self.overhead -= other.overhead;
+    }
+}
+
+/// Messages in memory, in order.
+#[derive(Debug, Default)]
+struct Resident {
+    messages: VecDeque<Held>,
+    size: Size,
+}
+
+impl Resident {
+    fn count(&mut self, held: &Held) {
+        self.size += Size::of(held);
+        let length = self.messages.len();
+        if length >= LONG && length == self.messages.capacity() {
+            self.messages.reserve_exact(length / 4);
+        }
+    }
+
+    fn push_back(&mut self, held: Held) {
+        self.count(&held);
+        self.messages.push_back(held);
+    }
+
+    fn push_front(&mut self, held: Held) {
+        self.count(&held);
+        self.messages.push_front(held);
+    }
+
+    fn pop_front(&mut self) -> Option<Held> {
+        let held = self.messages.pop_front()?;
+        self.size -= Size::of(&held);
+        if self.messages.capacity() > self.messages.len() * 3 / 2 + 2 * LONG {
+            self.messages.shrink_to_fit();
+        }
+        Some(held)
+    }
+
+    fn append(&mut self, mut later: Self) {
+        self.size += later.size;
+        self.messages.reserve_exact(later.messages.len());
+        self.messages.append(&mut later.messages);
+    }
+
+    fn first(&self) -> Option<Offset> {
+        self.messages.front().map(|held| held.message.offset())
+    }
+
+    fn age(&mut self) {
+        self.messages.iter_mut().rev().take_while(|held| !held.is_detached()).for_each(Held::age);
+    }
+}
+
+/// A queue of messages. Methods that `VecDeque` has too see only those before the spilled ones.
+#[derive(Debug, Default)]
+pub(super) struct Waiting {
+    front: Resident,
+    tail: Option<Box<Tail>>,
+    /// The position behind the newest message that it has had.
+    end: u64,
+    /// The first offset and the number of the messages that a stop has dropped.
+    discarded: Option<Box<(Offset, usize)>>,
+}
+
+impl Waiting {
+    pub(super) fn with_buffer(messages: VecDeque<Held>) -> Self {
+        Self { front: Resident { messages, size: Size::default() }, ..Self::default() }
+    }
+
+    pub(super) fn into_buffer(self) -> VecDeque<Held> {
+        debug_assert!(self.tail.is_none(), "spilled messages would be forgotten");
+        self.front.messages
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.front.messages.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.front.messages.is_empty()
+    }
+
+    pub(super) fn front(&self) -> Option<&Held> {
+        self.front.messages.front()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Held> {
+        self.front.messages.iter()
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Held> {
+        self.front.messages.iter_mut()
+    }
+
+    pub(super) fn push_back(&mut self, held: Held) {
+        self.end = held.message.offset().next().get();
+        let last = self.tail.as_mut().map_or(&mut self.front, |tail| &mut tail.back);
+        let is_shared = !held.is_detached();
+        last.push_back(held);
+        if is_shared && (self.tail.is_some() || self.len() >= 4 * LONG) {
+            self.age(); // It will wait for long, and must not keep its fetch buffer alive.
+        }
+    }
+
+    pub(super) fn push_front(&mut self, held: Held) {
+        self.end = self.end.max(held.message.offset().next().get());
+        self.front.push_front(held);
+    }
+
+    pub(super) fn pop_front(&mut self) -> Option<Held> {
+        self.front.pop_front()
+    }
+
+    /// [Ages](Held::age) the messages that still share a fetch buffer.
+    pub(super) fn age(&mut self) {
+        self.front.age();
+        self.tail.iter_mut().for_each(|tail| tail.back.age());
+    }
+
+    pub(super) fn end(&self) -> u64 {
+        self.end
+    }
+
+    pub(super) fn has_tail(&self) -> bool {
+        self.tail.is_some()
+    }
+
+    /// What is in memory, and what is on disk.
+    pub(super) fn sizes(&self) -> (Size, Size) {
+        let (mut resident, spilled) = self.tail.as_deref().map(Tail::sizes).unwrap_or_default();
+        resident += self.front.size;
+        (resident, spilled)
+    }
+
+    /// The number of all its messages.
+    pub(super) fn total(&self) -> usize {
+        let (resident, spilled) = self.sizes();
+        resident.messages + spilled.messages
+    }
+
+    /// Its first offsets, up to that of the first spilled message.
+    pub(super) fn offsets(&self) -> impl Iterator<Item = Offset> {
+        let spilled = self.tail.iter().filter_map(|tail| tail.first());
+        self.iter().map(|held| held.message.offset()).chain(spilled)
+    }
+
+    /// Drops this message and all that wait. They stay unfinished, and commit metadata has to say so.
+    pub(super) fn discard(&mut self, held: Held) {
+        let offset = held.message.offset();
+        let first = self.offsets().next().map_or(offset, |first| first.min(offset));
+        let (before, count) = self.discarded().unwrap_or((first, 0));
+        let discarded = Some(Box::new((first.min(before), count + self.total() + 1)));
+        *self = Self { end: self.end.max(offset.next().get()), discarded, ..Self::default() };
+    }
+
+    pub(super) fn discarded(&self) -> Option<(Offset, usize)> {
+        self.discarded.as_deref().copied()
+    }
+}

@@ -1,0 +1,44 @@
+//! Bounded texts of keys and errors, for events and reports.
+
+use std::error::Error;
+use std::fmt::{self, Write};
+
+/// The most bytes that are kept of an error, and of each of its causes.
+const ERROR_MAX: usize = 2_048;
+const CAUSES_MAX: usize = 8;
+
+/// The most bytes that are shown of a key.
+const KEY_MAX: usize = 256;
+
+pub(crate) fn capped(text: String) -> String {
+    match text.len() {
+        0..=ERROR_MAX => text,
+        length => format!("{}… ({length} bytes)", &text[..text.floor_char_boundary(ERROR_MAX)]),
+    }
+}
+
+/// The error and its `source()` chain, without causes that the text already ends with.
+pub(crate) fn error_chain(error: &(dyn Error + 'static)) -> String {
+    let mut text = capped(error.to_string());
+    for cause in std::iter::successors(error.source(), |&it| it.source()).take(CAUSES_MAX) {
+        let cause = capped(cause.to_string());
+        if !text.ends_with(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
+}
+
+/// Writes a key in quotes. Only unprintable characters and invalid UTF-8 are escaped.
+pub(crate) fn write_key(f: &mut fmt::Formatter<'_>, key: &[u8]) -> fmt::Result {
+    f.write_char('"')?;
+    for chunk in key[..key.len().min(KEY_MAX)].utf8_chunks() {
+        for part in chunk.valid().split_inclusive(|c: char| c.is_ascii_control()) {
+            let text = part.trim_end_matches(|c: char| c.is_ascii_control());
+            write!(f, "{}{}", text.escape_debug(), part.as_bytes()[text.len()..].escape_ascii())?;
+        }
+        write!(f, "{}", chunk.invalid().escape_ascii())?;
+    }
+    f.write_char('"')?;
+    if key.len() > KEY_MAX { write!(f, "… ({} bytes)", key.len()) } else { Ok(()) }
+}

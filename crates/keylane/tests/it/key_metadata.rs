@@ -1,0 +1,119 @@
+//! Commit metadata by key, and changes of routing between restarts.
+
+use keylane::{Consumer, ConsumerBuilder, Event, Message, Outcome, listen};
+use keylane_testkit::script::{Script, ScriptedSource};
+
+use crate::support::*;
+
+type Builder = ConsumerBuilder<ScriptedSource>;
+
+/// Even offsets belong to 100 keys that fail in the first run.
+fn topic(messages: u64) -> Script {
+    let script = Script::new();
+    script.keep_metadata(4_096);
+    let message = |at| Message::new(q(0), offset(at)).with_key((at % 200).to_string());
+    script.append(q(0), (0..messages).map(message));
+    script
+}
+
+fn by_own_key(builder: Builder) -> Builder {
+    builder.route_by(|message| Ok(message.key_bytes().cloned()))
+}
+
+/// Runs until all odd offsets are finished.
+fn fail_even(script: &Script, options: impl Fn(Builder) -> Builder) -> (Consumer, Events) {
+    let (events, half) = (Events::default(), script.look(|state| state.end(q(0))).get() / 2);
+    let builder = Consumer::builder(script.restart()).failure(no_retry()).observer(events.clone());
+    script.assign(q(0));
+    let listener = listen::each(|message, _| {
+        Ok(if message.offset().get() % 2 == 0 { Outcome::Retry } else { Outcome::Done })
+    });
+    let consumer = options(builder.commit_interval(3_600 * SECOND)).start(listener).unwrap();
+    eventually("the healthy keys", || {
+        let metrics = consumer.metrics();
+        metrics.succeeded + metrics.finished_before == half
+    });
+    (consumer, events)
+}
+
+/// Finishes the topic. Returns the number of redelivered odd offsets, and whether routing had changed.
+fn finish(script: &Script, options: impl Fn(Builder) -> Builder) -> (usize, bool) {
+    let (events, calls) = (Events::default(), Log::default());
+    let builder = Consumer::builder(script.restart()).stop_at_end(true).observer(events.clone());
+    script.assign(q(0));
+    let seen = calls.clone();
+    let listener = listen::each(move |message, _| {
+        seen.push(message.offset().get());
+        Ok(Outcome::Done)
+    });
+    options(builder).start(listener).unwrap().wait().unwrap();
+    let end = script.look(|state| state.end(q(0))).get();
+    assert_eq!(calls.count(|at| at % 2 == 0) as u64, end / 2, "a message was lost");
+    (
+        calls.count(|at| at % 2 == 1),
+        events.count(|it| matches!(it, Event::RoutingChanged { .. })) > 0,
+    )
+}
+
+#[test]
+fn a_hundred_stuck_keys_cause_no_redelivery_after_a_stop_a_drain_or_a_revoke() {
+    for ending in ["stop", "drain", "revoke"] {
+        let script = topic(8_000);
+        let (consumer, events) = fail_even(&script, |it| it);
+        if ending == "revoke" {
+            script.begin_revoke(q(0));
+            script.wait_for("the release", |state| state.is_released(q(0)));
+        }
+        if ending == "drain" { consumer.drain(PATIENCE) } else { consumer.stop(PATIENCE) }.unwrap();
+        assert_eq!(events.count(|event| matches!(event, Event::MetadataTruncated { .. })), 0);
+        assert_eq!(finish(&script, |it| it), (0, false), "{ending}");
+    }
+}
+
+#[test]
+fn inherited_keys_are_carried_forward_even_where_the_form_is_disabled() {
+    let script = topic(8_000);
+    fail_even(&script, |it| it).0.stop(PATIENCE).unwrap();
+    fail_even(&script, |it| it.metadata_by_key(false).commit_interval(MS))
+        .0
+        .stop(PATIENCE)
+        .unwrap();
+    assert_eq!(finish(&script, |it| it), (0, false));
+}
+
+#[test]
+fn with_route_by_the_form_is_opt_in_and_truncation_is_reported() {
+    let script = topic(8_000);
+    let (consumer, events) = fail_even(&script, by_own_key);
+    consumer.stop(PATIENCE).unwrap();
+    assert_eq!(events.count(|event| matches!(event, Event::MetadataTruncated { .. })), 1);
+    assert_eq!(finish(&script, by_own_key), (4_000 - 1_530, false));
+    let unversioned = by_own_key(Consumer::builder(script.restart())).metadata_by_key(true);
+    assert!(unversioned.check().unwrap_err().to_string().contains("route_version"));
+}
+
+#[test]
+fn a_changed_version_redelivers_from_the_watermark_in_both_forms() {
+    for (messages, version, expected) in
+        [(8_000, 1, 0), (8_000, 2, 4_000), (200, 1, 0), (200, 2, 100)]
+    {
+        let options =
+            |version| move |it| by_own_key(it).route_version(version).metadata_by_key(true);
+        let script = topic(messages);
+        fail_even(&script, options(1)).0.stop(PATIENCE).unwrap();
+        assert_eq!(finish(&script, options(version)), (expected, version == 2));
+    }
+}
+
+#[test]
+fn other_routing_discards_the_keys() {
+    let other = |it: Builder| it.route_by(|_| Ok(Some("all".into())));
+    let script = topic(8_000);
+    fail_even(&script, |it| it).0.stop(PATIENCE).unwrap();
+    assert_eq!(finish(&script, other), (4_000, true));
+
+    let script = topic(8_000);
+    let versioned = |it: Builder| it.route_version(1).metadata_by_key(true);
+    fail_even(&script, |it| versioned(by_own_key(it))).0.stop(PATIENCE).unwrap();
+    assert_eq!(finish(&script, |it| versioned(other(it))), (4_000, true));
+}
