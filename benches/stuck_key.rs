@@ -14,7 +14,7 @@ use bytes::Bytes;
 use keylane::{Consumer, Message, Outcome, listen};
 use keylane_source::Source;
 use keylane_testkit::memory::MemoryTopic;
-use keylane_testkit::tap::{Tap, Tapped};
+use keylane_testkit::tap::Tap;
 
 const QUEUES: u32 = 4;
 const POLL: Duration = Duration::from_millis(20);
@@ -79,7 +79,7 @@ fn run(each: u64, work: Duration, is_stuck: bool) -> Run {
         Ok(Outcome::Done)
     });
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let builder = Consumer::builder(Tapped::new(topic.source(), KafkaMetadata));
+    let builder = Consumer::builder(KafkaMetadata.on(topic.source()));
     let consumer = builder.spill(directory.path(), 2 << 30).start(listener).expect("valid options");
     let time_until = |messages| {
         let start = Instant::now();

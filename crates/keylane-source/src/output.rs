@@ -141,4 +141,10 @@ pub trait OutputCheck: fmt::Debug + Send + Sync {
     ///
     /// The reason why the output cannot be stored now.
     fn check(&self, output: &Output) -> Result<(), String>;
+
+    /// Returns a delay if it is not known yet whether the output can be stored. Its message is then
+    /// redelivered after that delay, without using an attempt. It must not block. Default: `None`.
+    fn retry_after(&self, _output: &Output) -> Option<std::time::Duration> {
+        None
+    }
 }

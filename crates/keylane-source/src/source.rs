@@ -115,8 +115,9 @@ pub trait Source: Send {
         0
     }
 
-    /// The offset that the queue's next message will get, for a source whose [`EndOffset`](crate::EndOffset)
-    /// leaves gaps out so that lag counts messages. It must not wait. Default: `None`, both are the same.
+    /// The offset that the queue's next message will get, for a source whose
+    /// [`EndOffset`](crate::EndOffset) leaves gaps out so that lag counts messages. It must not wait.
+    /// Default: `None`, both are the same.
     fn end_position(&self, _queue: QueueId) -> Option<Position> {
         None
     }

@@ -6,10 +6,11 @@
 //!    └────────────────────────────────────────────────┴──────────────────────────┘
 //! ```
 //!
-//! The only evidence against a message is a successful call that *started after its first failure*; calls
-//! that were already running often outlive the start of an outage. A message that fails again after
-//! such a success is a *suspect*. Its failures do not open the breaker and are not refunded, so each
-//! opening turns some poison messages into suspects, and a run of them cannot reopen it indefinitely.
+//! The only evidence against a message is a successful call that *started after its first failure*;
+//! calls that were already running often outlive the start of an outage. A message that fails again
+//! after such a success is a *suspect*. Its failures do not open the breaker and are not refunded, so
+//! each opening turns some poison messages into suspects, and a run of them cannot reopen it
+//! indefinitely.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -113,6 +113,9 @@ impl Verdict {
     /// Keeps what the message has produced until its offset is committed.
     pub(super) fn keep_outputs(self, message: &Message, tag: &Tag, epoch: &Epoch) -> Self {
         let Self::DoneWith(outputs) = self else { return self };
+        if let Some(delay) = epoch.outputs.retry_after(&outputs) {
+            return Self::Postponed(delay);
+        }
         let key = tag.lane_name(message, epoch).stable_hash(epoch.salt);
         match epoch.outputs.keep(message.offset(), key, outputs) {
             Ok(()) => Self::Done,

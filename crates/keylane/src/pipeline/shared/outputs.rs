@@ -45,6 +45,12 @@ impl Outputs {
         self.largest.is_some()
     }
 
+    /// Returns a delay if the source cannot tell yet whether it can store these.
+    pub(crate) fn retry_after(&self, outputs: &[Output]) -> Option<std::time::Duration> {
+        let check = self.check.as_ref()?;
+        outputs.iter().filter_map(|output| check.retry_after(output)).max()
+    }
+
     /// Keeps what a message has produced. To be called before the message counts as finished.
     ///
     /// # Errors

@@ -11,7 +11,9 @@ impl Queue {
     /// Its backlog, its part of the budget and its span are what they should be.
     pub(crate) fn audit(&self, config: &Config) -> Audited {
         let Self { id, state: State::Reading(reading), .. } = self else { return Ok(()) };
-if !self.has_budget() { return Ok(()); }
+        if !self.has_budget() {
+            return Ok(());
+        }
         let waits = reading.backlog.len() > 0;
         ensure!(waits == reading.paused, "{id}: backlog {waits}, paused {}", reading.paused);
         let most = config.queue_max();

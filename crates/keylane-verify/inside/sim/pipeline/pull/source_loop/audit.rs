@@ -51,13 +51,19 @@ impl SourceLoop {
     /// queue, or the next segment of a spilled key.
     fn audit_bytes(&self) -> Audited {
         let (bytes, max) = (self.budget.total().bytes, self.config.in_flight_bytes_max);
-        let has_outputs = self.queues.iter().filter_map(Queue::reading).any(|it| it.epoch.outputs.are_possible());
+        let has_outputs =
+            self.queues.iter().filter_map(Queue::reading).any(|it| it.epoch.outputs.are_possible());
         let most = max + 400 + self.config.spill.as_ref().map_or(0, |_| max / 4);
-        ensure!(bytes <= most || has_outputs || self.stopping.is_some(), "{bytes} bytes in flight, {most} allowed");
+        ensure!(
+            bytes <= most || has_outputs || self.stopping.is_some(),
+            "{bytes} bytes in flight, {most} allowed"
+        );
         Ok(())
     }
 
-    pub(crate) fn restarts(&self) -> std::collections::BTreeMap<QueueId, Option<keylane_source::SeekTo>> {
+    pub(crate) fn restarts(
+        &self,
+    ) -> std::collections::BTreeMap<QueueId, Option<keylane_source::SeekTo>> {
         self.queues.iter().filter_map(|queue| Some((queue.id, queue.pending_restart()?))).collect()
     }
 
@@ -65,14 +71,19 @@ impl SourceLoop {
     pub(crate) fn starved(&self, is_idle: bool, steals: bool) -> (Vec<String>, u64) {
         let (mut starved, config) = (Vec::new(), &self.config);
         let is_throttled = || self.shards.iter().any(|cell| cell.shard.lock().driver.needs_permit);
-        if !is_idle || !config.parks() || self.shared.gate.state() != GateState::Open || is_throttled() {
+        if !is_idle
+            || !config.parks()
+            || self.shared.gate.state() != GateState::Open
+            || is_throttled()
+        {
             return (starved, self.numbers.step);
         }
         for cell in self.shards.iter().filter(|_| steals) {
             let call = cell.shard.lock().possible_call();
             starved.extend(call.map(|call| format!("call {call} of shard {} waits", cell.index)));
         }
-        let trackers = || self.queues.iter().filter_map(|it| Some((it, it.reading()?.tracker.as_ref()?)));
+        let trackers =
+            || self.queues.iter().filter_map(|it| Some((it, it.reading()?.tracker.as_ref()?)));
         let unfinished: u64 = trackers().map(|(_, tracker)| tracker.unfinished()).sum();
         let parked: usize = self.shards.iter().map(|it| it.shard.lock().behind_their_key()).sum();
         let has_room = unfinished < (parked + config.in_flight_max / 4) as u64

@@ -18,13 +18,14 @@ impl Lanes {
             let comes = match &lane.state {
                 LaneState::Ready => has_first && self.ready.contains(&id),
                 LaneState::Running => is_in_call(id),
-                LaneState::BackingOff(at) | LaneState::Resending(at, _) | LaneState::Postponed(at) | LaneState::Throttled { until: at, .. } => {
-                    lane.head.is_some() && timed(*at)
-                }
+                LaneState::BackingOff(at)
+                | LaneState::Resending(at, _)
+                | LaneState::Postponed(at)
+                | LaneState::Throttled { until: at, .. } => lane.head.is_some() && timed(*at),
                 LaneState::Outside => lane.head.is_none() && is_outside(id),
                 LaneState::Behind => key.is_held && key.waiting.contains(&id),
                 LaneState::Loading => !has_first && lane.rest.has_tail(),
-LaneState::Purging => has_first && self.purging.contains(&id),
+                LaneState::Purging => has_first && self.purging.contains(&id),
                 LaneState::Idle => !has_first && !lane.kept.is_empty(),
                 LaneState::Refused => lane.head.is_some(),
                 LaneState::Stopped => true,
