@@ -11,6 +11,27 @@ use keylane_source::Position;
 /// Older epochs are forgotten; their positions get the oldest one that is left.
 const EPOCHS_MAX: usize = 64;
 
+/// librdkafka's report of a truncated log. It exists only as the text of an error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Truncation {
+    /// The position that librdkafka compared, and its epoch.
+    at: Position,
+    epoch: i32,
+    /// Where the broker's log diverges.
+    pub(crate) to: Position,
+}
+
+impl Truncation {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let number = |label| text.split_once(label)?.1.split([' ', ')']).next()?.parse().ok();
+        Some(Self {
+            at: Position::from_i64(number("log truncation detected at offset ")?)?,
+            epoch: number("(leader epoch ")?.try_into().ok()?,
+            to: Position::from_i64(number("broker end offset is ")?)?,
+        })
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct LeaderEpochs {
     /// Each epoch with the highest position that it is known to reach, in ascending order.
@@ -37,14 +58,28 @@ impl LeaderEpochs {
         self.ends.iter().find(|(end, _)| position <= *end).map(|(_, epoch)| *epoch)
     }
 
-    /// Records a reported truncation to `to`, and returns whether to check it again before acting.
+    /// Records a report, and returns whether to validate `position` again before acting on it.
     ///
     /// librdkafka compares a late response about an old epoch with its current position, which looks
-    /// like a truncation at that epoch's end. A real one is reported again after a seek. A position
-    /// without an epoch cannot be validated, so there the first report counts.
-    pub(crate) fn needs_revalidation(&mut self, position: Position, to: Position) -> bool {
-        let report = (position, to);
-        self.at(position).is_some() && self.unconfirmed.replace(report) != Some(report)
+    /// like a truncation at that epoch's end. A real one is reported again after a seek, for exactly
+    /// the position and epoch of that seek.
+    ///
+    /// Only the report has the epoch of a position after a transaction marker. During a revoke it is
+    /// not trusted: librdkafka then derives its position from the end-of-partition event.
+    pub(crate) fn needs_revalidation(
+        &mut self,
+        position: Position,
+        report: Truncation,
+        is_revoking: bool,
+    ) -> bool {
+        let latest = self.ends.back().map_or(0, |(_, epoch)| *epoch);
+        let covers = report.at == position || (report.at > position && !is_revoking);
+        if self.at(position).is_none() && covers && report.epoch >= latest {
+            self.record(position, Some(report.epoch));
+        }
+        let finding = (position, report.to);
+        let is_repeated = self.unconfirmed.replace(finding) == Some(finding);
+        !(is_repeated && report.at == position && self.at(position) == Some(report.epoch))
     }
 
     pub(crate) fn clear(&mut self) {
@@ -56,12 +91,40 @@ impl LeaderEpochs {
 mod tests {
     use super::*;
 
+    /// Messages end at 150, in epoch 1. Returns whether each report, an offset and an epoch, causes a
+    /// reset, and the epoch for the next seek.
+    fn resets(position: u64, reports: [(u64, i32); 2]) -> ([bool; 2], Option<i32>) {
+        let (mut epochs, position) = (LeaderEpochs::default(), Position::new(position).unwrap());
+        epochs.record(Position::new(150).unwrap(), Some(1));
+        let resets = reports.map(|(at, epoch)| {
+            let text = format!(
+                "Partition log truncation detected at offset {at} (leader epoch {epoch}): broker \
+                 end offset is 128 (offset leader epoch 0). Reset to INVALID."
+            );
+            let report = Truncation::parse(&text).unwrap();
+            assert_eq!(report.to.get(), 128);
+            !epochs.needs_revalidation(position, report, false)
+        });
+        (resets, epochs.at(position))
+    }
+
     #[test]
-    fn a_truncation_counts_once_it_is_confirmed_or_cannot_be_checked() {
-        let (mut epochs, at) = (LeaderEpochs::default(), |n| Position::new(n).unwrap());
-        epochs.record(at(150), Some(1));
-        let again = [144, 150, 150, 151].map(|n| epochs.needs_revalidation(at(n), at(128)));
-        assert_eq!(again, [true, true, false, false]);
+    fn a_truncation_counts_once_it_is_confirmed() {
+        assert_eq!(resets(150, [(144, 1), (150, 1)]), ([false, true], Some(1)));
+        assert_eq!(Truncation::parse("Broker: Offset out of range (broker 1)"), None);
+    }
+
+    #[test]
+    fn a_position_after_a_transaction_marker_is_validated_with_the_reported_epoch() {
+        assert_eq!(resets(151, [(151, 2), (151, 2)]), ([false, true], Some(2)));
+        assert_eq!(resets(151, [(152, 2), (151, 2)]), ([false, true], Some(2)));
+    }
+
+    #[test]
+    fn a_report_about_another_position_or_epoch_confirms_nothing() {
+        assert_eq!(resets(150, [(151, 0); 2]), ([false; 2], Some(1)));
+        assert_eq!(resets(151, [(152, 0); 2]), ([false; 2], None));
+        assert_eq!(resets(151, [(151, -1); 2]), ([false; 2], None));
     }
 
     #[test]

@@ -6,6 +6,7 @@
 use keylane_source::{Position, QueueId, ResetCause, SeekTo, SourceError, SourceEvent};
 
 use super::KafkaSource;
+use super::leader_epochs::Truncation;
 use super::queues::{Epoch, Halt, Suspected};
 use super::requests::{LOOK_UP_TIMEOUT, Request, position_in};
 use crate::native::{Code, Partition, Trouble};
@@ -39,14 +40,17 @@ impl KafkaSource {
             return self.told.push_back(SourceEvent::QueueError { queue, error });
         }
         log::debug!("kafka: {queue} at {position}: {}", trouble.text);
-        let truncation = truncated_to(&trouble.text).filter(|to| *to < position);
-        if truncation.is_some_and(|to| state.leader_epochs.needs_revalidation(position, to)) {
+        let truncation = Truncation::parse(&trouble.text).filter(|report| report.to < position);
+        if let Some(report) = truncation
+            && state.leader_epochs.needs_revalidation(position, report, self.revoke.is_some())
+        {
+            log::info!("kafka: validating {queue} at {position} again: {}", trouble.text);
             state.halt = Some(Halt::Backoff); // The seek that ends it validates the position again.
             return;
         }
         state.leader_epochs.clear();
         let is_current = trouble.offset == position.to_i64();
-        let suspected = match truncation {
+        let suspected = match truncation.map(|report| report.to) {
             Some(to) if state.read.is_some() => {
                 return self.report_reset(queue, ResetCause::Truncated { to });
             }
@@ -123,29 +127,5 @@ impl KafkaSource {
             }
         }
         due.into_iter().for_each(|queue| self.refetch(queue));
-    }
-}
-
-/// Where a log ends that is known to have lost its end. librdkafka compares the epochs of the
-/// partition's leaders, and says what it has found in a sentence alone.
-fn truncated_to(text: &str) -> Option<Position> {
-    let (_, found) = text.split_once("log truncation detected at ")?;
-    let (_, end) = found.split_once("broker end offset is ")?;
-    Position::from_i64(end.split(' ').next()?.parse().ok()?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_log_that_lost_its_end_is_told_from_one_that_lost_its_begin() {
-        let text = "Partition log truncation detected at offset 1000 (leader epoch 3): broker end \
-                    offset is 900 (offset leader epoch 2). Reset to INVALID.: Local: Partition log \
-                    truncation detected (broker 1)";
-        assert_eq!(truncated_to(text), Position::new(900));
-        let text = "fetch failed due to requested offset not available on the broker: Broker: \
-                    Offset out of range (broker 1)";
-        assert_eq!(truncated_to(text), None);
     }
 }
