@@ -324,7 +324,8 @@ impl Client {
             unsafe { token::refresh(client.raw.as_ptr(), &tokens) }
         };
         if let Err(error) = Builder::new().name("kafka-token".to_owned()).spawn(refresh) {
-            log::warn!("no token for Kafka, no thread to get it: {error}");
+            // SAFETY: the client is alive.
+            unsafe { token::fail(self.rk(), &format!("start a thread: {error}")) }
         }
     }
 
@@ -336,7 +337,11 @@ impl Client {
 
     /// Whether the group counts us as a member: it has given us a generation.
     pub(crate) fn is_member(&self) -> bool {
-        self.group().is_some_and(|group| group.generation() > 0)
+        self.generation() > 0
+    }
+
+    pub(crate) fn generation(&self) -> i32 {
+        self.group().map_or(-1, |group| group.generation())
     }
 
     /// The end of a partition as the last fetch reported it.
@@ -353,6 +358,9 @@ impl Client {
 
     /// Begins to leave the group: the rebalance events that follow must be answered until
     /// [`is_closed`](Self::is_closed).
+    ///
+    /// From then on, query the group only to answer such an event: a query that races with the
+    /// group's termination gets no reply and blocks indefinitely.
     pub(crate) fn begin_close(&self) -> Result<(), Code> {
         let events = self.events.raw.as_ptr();
         // SAFETY: the queue is alive; the error, if any, is ours.

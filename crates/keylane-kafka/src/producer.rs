@@ -4,7 +4,7 @@ use std::error::Error as StdError;
 use std::ffi::{CStr, CString, c_int};
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use keylane_source::{Headers, SourceError};
 use parking_lot::Mutex;
@@ -20,7 +20,7 @@ use crate::Error;
 use crate::config::check_servers;
 use crate::native::{self, Code};
 use crate::properties::{ClientProperties, Properties, check_no_nul, config_error};
-use crate::token::{OauthToken, TokenResult, Tokens};
+use crate::token::{TokenResult, Tokens};
 use crate::transactions::{Failure, STEP_TIMEOUT, Step};
 
 /// Properties of a producer that are not the user's to set, and why.
@@ -501,11 +501,9 @@ impl<const TOKENS: bool> ClientContext for Deliveries<TOKENS> {
 
     fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn StdError>> {
         let tokens = self.properties.tokens().ok_or("there is no function for tokens")?;
-        let OauthToken { value, expires_at, principal } =
-            tokens.next().map_err(|reason| reason.replace('\0', " "))?;
-        let until = expires_at.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let lifetime_ms = i64::try_from(until.as_millis()).unwrap_or(i64::MAX);
-        Ok(OAuthToken { token: value, principal_name: principal, lifetime_ms })
+        let token = tokens.next()?;
+        let lifetime_ms = token.expiry_ms();
+        Ok(OAuthToken { token: token.value, principal_name: token.principal, lifetime_ms })
     }
 
     fn error(&self, error: KafkaError, reason: &str) {

@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -33,6 +34,12 @@ impl OauthToken {
         self.principal = principal.into();
         self
     }
+
+    /// Milliseconds since 1970, capped because librdkafka converts them to microseconds unchecked.
+    pub(crate) fn expiry_ms(&self) -> i64 {
+        let since = self.expires_at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        i64::try_from(since.as_millis()).unwrap_or(i64::MAX).min(i64::MAX / 1_000)
+    }
 }
 
 impl fmt::Debug for OauthToken {
@@ -56,14 +63,51 @@ impl Tokens {
         Self(Arc::new(next))
     }
 
-    /// The next token, or why there is none.
+    /// The next token, or a reason that is not empty and has no zero byte.
+    ///
+    /// librdkafka requests another token only after it has accepted one or the other.
     pub(crate) fn next(&self) -> Result<OauthToken, String> {
-        (self.0)().map_err(|error| error.to_string())
+        let result = catch_unwind(AssertUnwindSafe(|| (self.0)().map_err(|it| it.to_string())));
+        match result.map_err(|_| "the token function panicked")? {
+            Err(reason) if reason.is_empty() => Err("the token function failed".to_owned()),
+            Err(reason) => Err(reason.replace('\0', " ")),
+            // librdkafka's own error would quote the token.
+            Ok(token) if token.value.contains(|c| !matches!(c, ' '..='~' | '\t' | '\r' | '\n')) => {
+                Err("the token has a character that is not printable ASCII".to_owned())
+            }
+            Ok(token) => Ok(token),
+        }
     }
 }
 
 impl fmt::Debug for Tokens {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Tokens")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn every_failure_has_a_reason_that_librdkafka_accepts() {
+        let reason = |next: fn() -> TokenResult| Tokens::new(next).next().unwrap_err();
+        assert_eq!(reason(|| Err("".into())), "the token function failed");
+        assert_eq!(reason(|| Err("\0a".into())), " a");
+        assert_eq!(reason(|| panic!("expected")), "the token function panicked");
+        assert_eq!(
+            reason(|| Ok(OauthToken::new("\u{feff}secret", SystemTime::now()))),
+            "the token has a character that is not printable ASCII"
+        );
+    }
+
+    #[test]
+    #[cfg(unix)]
+    fn a_distant_expiry_does_not_overflow() {
+        let token = OauthToken::new("t", SystemTime::UNIX_EPOCH + Duration::from_secs(1 << 60));
+        assert_eq!(token.expiry_ms(), i64::MAX / 1_000);
     }
 }

@@ -2,7 +2,6 @@
 
 use std::ffi::CString;
 use std::ptr;
-use std::time::UNIX_EPOCH;
 
 use rdkafka_sys as sys;
 
@@ -21,19 +20,27 @@ pub(crate) unsafe fn refresh(client: *mut sys::rd_kafka_t, tokens: &Tokens) {
         unsafe { hand_over(client, &token) }
     });
     if let Err(reason) = accepted {
-        // What a zero byte would cut off.
-        let reason = CString::new(reason.replace('\0', " ")).unwrap_or_default();
-        // SAFETY: as above; the text is copied.
-        unsafe { sys::rd_kafka_oauthbearer_set_token_failure(client, reason.as_ptr()) };
+        // SAFETY: as above.
+        unsafe { fail(client, &reason) }
     }
+}
+
+/// Reports a failed refresh. librdkafka requests a token again after 10 s.
+///
+/// # Safety
+///
+/// The client is alive.
+pub(super) unsafe fn fail(client: *mut sys::rd_kafka_t, reason: &str) {
+    let reason = CString::new(reason).unwrap_or_default();
+    // SAFETY: alive, says the caller; the text is copied.
+    unsafe { sys::rd_kafka_oauthbearer_set_token_failure(client, reason.as_ptr()) };
 }
 
 /// # Safety
 ///
 /// The client is alive.
 unsafe fn hand_over(client: *mut sys::rd_kafka_t, token: &OauthToken) -> Result<(), String> {
-    let until = token.expires_at.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let until = i64::try_from(until.as_millis()).unwrap_or(i64::MAX);
+    let until = token.expiry_ms();
     let c = |what: &str, text: &str| {
         CString::new(text).map_err(|_| format!("the token's {what} holds a zero byte"))
     };

@@ -8,6 +8,8 @@ use super::KafkaSource;
 
 /// How much of the time is kept for leaving the group, at most.
 const LEAVE_MAX: Duration = Duration::from_secs(1);
+/// Keeps `Duration::MAX` from overflowing the deadline.
+const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 impl KafkaSource {
     pub(super) fn close_within(
@@ -18,7 +20,7 @@ impl KafkaSource {
         if self.closed {
             return Ok(());
         }
-        let deadline = Instant::now() + timeout;
+        let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         self.wait_for_commits(deadline - (timeout / 4).min(LEAVE_MAX));
         // From here on every revoke is answered at once.
         self.closed = true;
