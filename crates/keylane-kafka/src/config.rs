@@ -81,6 +81,7 @@ pub struct KafkaSourceBuilder {
     properties: Properties,
     headers: bool,
     metadata_max: usize,
+    commit_topic_ids: bool,
     revoke_bound: Option<Duration>,
     outputs: Option<(KafkaProducerBuilder, String)>,
 }
@@ -92,6 +93,7 @@ pub(crate) struct Options {
     pub(crate) topics: Topics,
     pub(crate) headers: bool,
     pub(crate) metadata_max: usize,
+    pub(crate) commit_topic_ids: bool,
     /// How long a revoke waits unless the engine requests more, and how long at most.
     pub(crate) revoke_bound: Duration,
     pub(crate) revoke_max: Duration,
@@ -120,6 +122,7 @@ impl KafkaSourceBuilder {
             properties,
             headers: true,
             metadata_max: METADATA_MAX,
+            commit_topic_ids: false,
             revoke_bound: None,
             outputs: None,
         }
@@ -254,6 +257,20 @@ impl KafkaSourceBuilder {
         self
     }
 
+    /// Stores the topic's id in the last 32 characters of the commit metadata, and restarts a partition
+    /// whose commit has another id. Default: off.
+    ///
+    /// A commit for a deleted topic can land on a new topic of the same name. Without the id, only
+    /// the member that sent it can correct it.
+    ///
+    /// Enable it once every member has this option: older versions discard such metadata, which
+    /// duplicates outputs. Disable it before you copy the group's offsets to another cluster.
+    #[must_use]
+    pub fn commit_topic_ids(mut self, enabled: bool) -> Self {
+        self.commit_topic_ids = enabled;
+        self
+    }
+
     /// Stores the outputs that a listener returns, exactly once: in one transaction with the offset of
     /// the message that caused them. Outputs wait for the next commit, at most `commit_interval`.
     ///
@@ -315,6 +332,7 @@ impl KafkaSourceBuilder {
             topics: self.topics()?,
             headers: self.headers,
             metadata_max: self.metadata_max,
+            commit_topic_ids: self.commit_topic_ids,
             revoke_bound,
             revoke_max,
             fetch_wait: millis("fetch.wait.max.ms", 100),

@@ -96,6 +96,8 @@ pub struct KafkaSource {
     committed_lookups: HashMap<QueueId, Epoch>,
     requests: HashMap<Tag, Request>,
     last_tag: Tag,
+    /// `last_tag` at each recent tick, oldest first, which dates the requests.
+    tags_at_ticks: VecDeque<Tag>,
     /// Not before this moment is anything tried again that was refused.
     retry_at: Option<Instant>,
     starts: Starts,
@@ -175,6 +177,7 @@ impl KafkaSource {
             committed_lookups: HashMap::new(),
             requests: HashMap::new(),
             last_tag: 0,
+            tags_at_ticks: VecDeque::new(),
             retry_at: None,
             starts: Starts::default(),
             reach,
@@ -238,6 +241,8 @@ impl KafkaSource {
                         let text = self.options.properties.redact(&text);
                         self.leaders.on_connection_error(&text, now);
                         self.reach.on_disconnect(&text);
+                    } else if facility == "SESSTMOUT" {
+                        self.reach.on_session_timeout(self.options.properties.redact(&text));
                     }
                     if level <= self.options.log_level {
                         log_line(level, &facility, &self.options.properties.redact(&text));
@@ -392,6 +397,9 @@ impl Source for KafkaSource {
             return;
         }
         state.drop_backlog();
+        if let Some(id) = self.recreations.ids.get(queue.topic()) {
+            state.topic_id = Some(id.clone());
+        }
         (state.seek, state.halt, state.end) = (Some(to), None, None);
         self.seeks.insert(queue);
     }
@@ -442,7 +450,8 @@ impl Source for KafkaSource {
     }
 
     fn metadata_max(&self) -> usize {
-        self.metadata_max
+        let reserved = if self.options.commit_topic_ids { recreation::ID_SUFFIX_LEN } else { 0 };
+        self.metadata_max.saturating_sub(reserved)
     }
 
     fn transactions(&mut self) -> Option<&mut dyn Transactions> {

@@ -10,6 +10,7 @@ use keylane_source::{Commit, QueueId, SourceError, SourceEvent};
 use super::KafkaSource;
 use super::outputs::Outgoing;
 use super::queues::{Epoch, Phase, Queues};
+use super::recreation::with_topic_id;
 use super::requests::Request;
 use crate::native::{Code, Partition, Tag, list_committing};
 
@@ -25,11 +26,17 @@ pub(super) struct Pending {
     /// The queue's epoch when it was asked for; none where the queue was not the engine's.
     epoch: Option<Epoch>,
     pub(super) leader_epoch: Option<i32>,
+    topic_id: Option<String>,
     /// How often it has been refused, or its outcome was not known yet.
     pub(super) refused: u32,
 }
 
 impl Pending {
+    /// The commit as the broker stores it.
+    pub(super) fn to_stored(&self) -> Commit {
+        with_topic_id(self.commit.clone(), self.topic_id.as_deref())
+    }
+
     /// Whether the queue is still the engine's, in the same epoch.
     pub(super) fn is_ours(&self, queues: &Queues) -> bool {
         let current = queues.get(self.commit.queue).map(|state| state.epoch);
@@ -53,7 +60,8 @@ impl KafkaSource {
             Instant::now(),
         );
         let leader_epoch = known.and_then(|state| state.leader_epochs.at(commit.watermark.into()));
-        Pending { commit, epoch, leader_epoch, refused: 0 }
+        let topic_id = self.topic_id_to_commit(commit.queue);
+        Pending { commit, epoch, leader_epoch, topic_id, refused: 0 }
     }
 
     /// Makes the partition's queued commits fail instead of being sent.
@@ -87,8 +95,8 @@ impl KafkaSource {
         if send.is_empty() {
             return;
         }
-        let offsets =
-            list_committing(send.iter().map(|pending| (&pending.commit, pending.leader_epoch)));
+        let stored: Vec<_> = send.iter().map(Pending::to_stored).collect();
+        let offsets = list_committing(stored.iter().zip(send.iter().map(|it| it.leader_epoch)));
         let tag = self.note(Request::Commits(send));
         if let Err(code) = offsets.and_then(|offsets| self.client.commit(&offsets, tag)) {
             self.on_stored(tag, Err(code), &[], now);
@@ -118,9 +126,9 @@ impl KafkaSource {
                 }
                 Err(code) => {
                     if code == Code::METADATA_TOO_LONG {
-                        self.shorten_metadata(&pending.commit);
+                        self.shorten_metadata(&pending.to_stored());
                     }
-                    self.answer(pending.commit, Err(&code));
+                    self.answer(pending.commit, Err(&self.leaders.describe_coordinator(code, now)));
                 }
             }
         }

@@ -165,8 +165,12 @@ impl KafkaSource {
 
     fn give_back(&mut self, queues: &[QueueId]) {
         self.hold_positions();
-        if !self.client.is_incremental() || self.expelled || self.client.assignment_lost() {
+        if self.expelled || self.client.assignment_lost() {
+            self.reach.on_assignment_lost();
+        } else if !self.client.is_incremental() {
             self.reach.joining();
+        } else if !self.options.new_protocol && !self.closed {
+            self.reach.on_handover(self.client.generation());
         }
         if let Err(code) = self.client.unassign(queues) {
             let text = format!("give back {}: {code}", shown(queues));

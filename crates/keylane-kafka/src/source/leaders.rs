@@ -1,11 +1,11 @@
 //! Partition leaders from the latest metadata: lookups are grouped by them, and problems name them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use keylane_source::QueueId;
 
-use crate::native::Topic;
+use crate::native::{Code, Topic};
 
 /// How long a connection error counts as current. librdkafka repeats one only every 30 s.
 const ERROR_AGE_MAX: Duration = Duration::from_secs(45);
@@ -16,6 +16,7 @@ pub(super) struct Leaders {
     leaders: HashMap<QueueId, i32>,
     addresses: HashMap<i32, String>,
     errors: HashMap<i32, (String, Instant)>,
+    coordinator_error: Option<(String, Instant)>,
 }
 
 impl Leaders {
@@ -28,6 +29,9 @@ impl Leaders {
 
     /// Attributes an error to the broker that its text names as `host:port/id`.
     pub(super) fn on_connection_error(&mut self, text: &str, now: Instant) {
+        if let Some((_, error)) = text.split_once("GroupCoordinator: ") {
+            self.coordinator_error = Some((error.to_owned(), now));
+        }
         for (id, address) in &self.addresses {
             if let Some((_, error)) = text.split_once(&format!("{address}/{id}: ")) {
                 self.errors.insert(*id, (error.to_owned(), now));
@@ -49,11 +53,38 @@ impl Leaders {
         let Some(id) = self.leaders.get(&queue) else {
             return format!("fetch is stalled, no leader is known: {cause}");
         };
-        let address = self.addresses.get(id).map_or("address unknown", String::as_str);
-        let text = format!("fetch from broker {id} ({address}) is stalled: {cause}");
-        match self.errors.get(id).filter(|(_, at)| now < *at + ERROR_AGE_MAX) {
-            Some((error, _)) => format!("{text}; last connection error: {error}"),
-            None => text,
-        }
+        let error = if_recent(self.errors.get(id), now);
+        format!("fetch from {} is stalled: {cause}{error}", self.name(*id))
     }
+
+    /// Describes a failed request to the group coordinator. librdkafka retries until a timeout, and
+    /// then reports only that.
+    pub(super) fn describe_coordinator(&self, code: Code, now: Instant) -> String {
+        if code.is_from_broker() {
+            return code.to_string();
+        }
+        format!(
+            "{code} (waiting for coordinator){}",
+            if_recent(self.coordinator_error.as_ref(), now)
+        )
+    }
+
+    /// Lists the leaders of a failed lookup: those with a recent connection error, or else all.
+    pub(super) fn describe_suspects(&self, queues: &[QueueId], now: Instant) -> String {
+        let ids: BTreeSet<_> = queues.iter().filter_map(|queue| self.leaders.get(queue)).collect();
+        let error = |id| if_recent(self.errors.get(id), now);
+        let has_errors = ids.iter().any(|id| !error(*id).is_empty());
+        let suspects = ids.into_iter().filter(|id| !has_errors || !error(*id).is_empty());
+        suspects.map(|id| format!("; needs {}{}", self.name(*id), error(id))).collect()
+    }
+
+    fn name(&self, id: i32) -> String {
+        let address = self.addresses.get(&id).map_or("address unknown", String::as_str);
+        format!("broker {id} ({address})")
+    }
+}
+
+fn if_recent(error: Option<&(String, Instant)>, now: Instant) -> String {
+    let recent = error.filter(|(_, at)| now < *at + ERROR_AGE_MAX);
+    recent.map(|(error, _)| format!("; last connection error: {error}")).unwrap_or_default()
 }

@@ -125,7 +125,7 @@ impl KafkaSource {
         };
         let Some(outgoing) = &mut self.outgoing else { return };
         let job = |(pending, outputs): (Pending, Vec<Output>)| {
-            let (commit, leader_epoch) = (pending.commit.clone(), pending.leader_epoch);
+            let (commit, leader_epoch) = (pending.to_stored(), pending.leader_epoch);
             outgoing.running.push(pending);
             Part { commit, leader_epoch, outputs }
         };
@@ -153,7 +153,7 @@ impl KafkaSource {
                 Stored::Unknown => unknown.push(pending),
                 Stored::No { reason, is_too_long } => {
                     if is_too_long {
-                        self.shorten_metadata(&pending.commit);
+                        self.shorten_metadata(&pending.to_stored());
                     }
                     self.answer(pending.commit, Err(&reason));
                 }
@@ -186,7 +186,7 @@ impl KafkaSource {
                 continue;
             };
             let before = self.queues.get(queue).and_then(|state| state.stored);
-            match (Outcome::of(&pending.commit, found, before), &mut self.outgoing) {
+            match (Outcome::of(&pending.to_stored(), found, before), &mut self.outgoing) {
                 (Outcome::Committed, _) => self.answer(pending.commit, Ok(())),
                 (Outcome::Older, Some(outgoing)) if pending.refused < OLDER_MAX => {
                     pending.refused += 1;

@@ -75,7 +75,10 @@ pub(crate) struct Queue {
     pub(crate) refused_seeks: u32,
     pub(crate) halt: Option<Halt>,
     pub(crate) leader_epochs: LeaderEpochs,
+    /// The id of the topic that the engine's offsets belong to.
+    pub(crate) topic_id: Option<String>,
     pub(crate) progress: Progress,
+    pub(crate) is_commit_overdue: bool,
     /// The end that a lookup reported last.
     pub(crate) end: Option<Position>,
     pub(crate) paused: bool,
@@ -145,7 +148,9 @@ impl Queues {
             refused_seeks: 0,
             halt: None,
             leader_epochs: LeaderEpochs::default(),
+            topic_id: None,
             progress: Progress::default(),
+            is_commit_overdue: false,
             end: None,
             paused: false,
             parked: false,

@@ -24,6 +24,11 @@ const AT_A_TIME: usize = 8;
 /// The topic that is asked for where none is subscribed to by name: every cluster with groups has it.
 const ANY_TOPIC: &str = "__consumer_offsets";
 
+/// After a join, repeated losses are reported for this many metadata responses (about 9 s), and
+/// remembered for this many (two minutes, longer than a session).
+const LOSSES_REPORTED_FOR: u32 = 3;
+const LOSSES_REMEMBERED_FOR: u32 = 40;
+
 /// The state of the connections, of the topics, and of the membership.
 #[derive(Debug)]
 pub(super) struct Reach {
@@ -53,6 +58,15 @@ pub(super) struct Reach {
     since_joining: u32,
     /// The last error of the coordinator's connection during this join.
     coordinator: Option<String>,
+    /// Recently lost assignments. If only heartbeats fail, every join succeeds and none lasts.
+    losses: u32,
+    /// Metadata responses as a member, since the last loss.
+    since_loss: u32,
+    /// librdkafka's description of the last session timeout.
+    session_timeout: Option<String>,
+    /// The generation in which a cooperative rebalance revoked partitions, and the metadata responses
+    /// since. They have no owner until the next generation, and only this member knows it.
+    handover: Option<(i32, u32)>,
 }
 
 impl Reach {
@@ -77,6 +91,10 @@ impl Reach {
             since_refused: 0,
             since_joining: 0,
             coordinator: None,
+            handover: None,
+            losses: 0,
+            since_loss: 0,
+            session_timeout: None,
             joining: matches!(topics, Topics::Subscribe(_)),
         }
     }
@@ -120,6 +138,10 @@ impl Reach {
             Ok(topics) => {
                 (self.connection, self.down) = (None, None);
                 self.since_joining = self.since_joining.saturating_add(self.joining.into());
+                self.since_loss = self.since_loss.saturating_add((!self.joining).into());
+                if self.since_loss == LOSSES_REMEMBERED_FOR {
+                    (self.losses, self.session_timeout) = (0, None);
+                }
                 // No assignment will clear the error of a member that has its partitions.
                 self.since_refused = self.since_refused.saturating_add(1);
                 if !self.joining && self.since_refused > 2 {
@@ -179,6 +201,37 @@ impl Reach {
         self.joining = true;
     }
 
+    pub(super) fn on_assignment_lost(&mut self) {
+        (self.joining, self.losses, self.since_loss) = (true, self.losses.saturating_add(1), 0);
+    }
+
+    pub(super) fn on_session_timeout(&mut self, text: String) {
+        self.session_timeout = Some(text);
+    }
+
+    pub(super) fn on_handover(&mut self, generation: i32) {
+        self.handover = Some((generation, 0));
+    }
+
+    /// Called for each metadata response.
+    pub(super) fn check_handover(&mut self, generation: impl FnOnce() -> i32) {
+        let pending = self.handover.filter(|(revoked_in, _)| *revoked_in == generation());
+        self.handover = pending.map(|(revoked_in, age)| (revoked_in, age.saturating_add(1)));
+    }
+
+    fn stalled_handover(&self) -> Option<String> {
+        let text =
+            "revoked partitions have no owner: no response to the request to rejoin the group";
+        self.handover.filter(|(_, age)| *age > 3).map(|_| text.to_owned())
+    }
+
+    fn rejoin_loop(&self) -> Option<String> {
+        (self.losses > 1 && self.since_loss <= LOSSES_REPORTED_FOR).then(|| {
+            let cause = self.session_timeout.as_deref().unwrap_or("the coordinator removed it");
+            format!("this member had to rejoin the group {} times: {cause}", self.losses)
+        })
+    }
+
     pub(super) fn is_joining(&self) -> bool {
         self.joining
     }
@@ -191,7 +244,8 @@ impl Reach {
         let trouble = self.down.clone().or_else(|| self.refused.clone()).or_else(missing);
         // A slow join alone is normal: the group may be waiting for another member.
         let join = self.coordinator.as_ref().filter(|_| self.since_joining > 2);
-        match trouble.or_else(|| join.map(|error| format!("cannot join: {error}"))) {
+        let join = join.map(|error| format!("cannot join: {error}"));
+        match trouble.or(join).or_else(|| self.rejoin_loop()).or_else(|| self.stalled_handover()) {
             Some(text) => {
                 let text = format!("kafka group {}: {text}", self.group);
                 SourceStatus::Trouble(SourceError::retryable(text))
@@ -294,6 +348,36 @@ mod tests {
         assert_eq!(shown(&reach), "kafka group g: cannot join: GroupCoordinator: h:2: refused");
         reach.joined();
         assert_eq!(shown(&reach), "Working");
+    }
+
+    #[test]
+    fn repeated_rejoins_are_trouble_until_a_membership_lasts() {
+        let mut reach = reach("t");
+        let mut rejoin_for = |responses| {
+            reach.on_session_timeout("timed out".to_owned());
+            reach.on_assignment_lost();
+            reach.joined();
+            for tag in 0..responses {
+                reach.asked(tag, Instant::now());
+                reach.answered(tag, &Ok(Vec::new()));
+            }
+            shown(&reach)
+        };
+        assert_eq!(rejoin_for(1), "Working");
+        let trouble = "kafka group g: this member had to rejoin the group 2 times: timed out";
+        assert_eq!([3, 4, 40, 1].map(rejoin_for), [trouble, "Working", "Working", "Working"]);
+    }
+
+    #[test]
+    fn a_slow_cooperative_handover_is_trouble_until_the_next_generation() {
+        let mut reach = reach("t");
+        reach.joined();
+        reach.on_handover(7);
+        let reported = [7, 7, 7, 7, 8].map(|generation| {
+            reach.check_handover(|| generation);
+            shown(&reach).contains("have no owner")
+        });
+        assert_eq!(reported, [false, false, false, true, false]);
     }
 
     #[test]

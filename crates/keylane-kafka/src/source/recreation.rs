@@ -4,6 +4,9 @@
 //! of the `metadata` debug log, queued before it fetches with the new id. The source drains the log
 //! between reading messages and delivering them, so none of the new topic precedes the reset. Polling
 //! the topic id could not guarantee that.
+//!
+//! Commits name the topic, so an old offset can land on the new one. With `commit_topic_ids`, their
+//! metadata ends with the id that the offset belongs to, and the next owner compares it.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
@@ -19,6 +22,23 @@ use crate::native::list_at;
 /// The id of a topic before its first metadata, and on brokers without topic ids.
 const NO_ID: &str = "AAAAAAAAAAAAAAAAAAAAAA";
 
+/// Precedes the topic id in commit metadata.
+const ID_MARKER: &str = ";topic-id=";
+pub(super) const ID_SUFFIX_LEN: usize = ID_MARKER.len() + NO_ID.len();
+
+/// Splits stored commit metadata into the engine's part and the topic id.
+pub(super) fn split_topic_id(metadata: &str) -> (&str, Option<&str>) {
+    match metadata.rsplit_once(ID_MARKER) {
+        Some((rest, id)) if id.len() == NO_ID.len() => (rest, Some(id)),
+        _ => (metadata, None),
+    }
+}
+
+pub(super) fn with_topic_id(mut commit: Commit, id: Option<&str>) -> Commit {
+    commit.metadata.extend(id.into_iter().flat_map(|id| [ID_MARKER, id]));
+    commit
+}
+
 /// After this long, an equal offset is more likely another member's progress in the new topic.
 const STALE_FOR: Duration = Duration::from_secs(120);
 
@@ -29,24 +49,26 @@ type LastCommit = (RangeInclusive<Watermark>, Instant);
 pub(super) struct Recreations {
     /// Brokers with stale metadata can make the id change back and forth.
     seen_ids: HashSet<String>,
+    /// The latest id of each topic.
+    pub(super) ids: HashMap<String, String>,
+    has_logged_missing_id: bool,
     last_commits: HashMap<QueueId, LastCommit>,
     /// Offsets of a deleted topic. Commits name the topic, so the new one may have received them.
     stale_commits: HashMap<QueueId, LastCommit>,
 }
 
 impl Recreations {
-    /// Returns the topic that a log line reports as recreated.
+    /// Returns the topic if a log line reports its first id or a new one.
     fn on_log<'a>(&mut self, line: &'a str) -> Option<&'a str> {
         let (before, ids) = line.split_once(" changed id from ")?;
-        let (topic, (old, new)) = (before.rsplit_once("Topic ")?.1, ids.split_once(" to ")?);
-        if old == NO_ID || new == NO_ID {
+        let (topic, id) = (before.rsplit_once("Topic ")?.1, ids.split_once(" to ")?.1);
+        if id == NO_ID || !self.seen_ids.insert(id.to_owned()) {
             return None;
         }
-        self.seen_ids.insert(old.to_owned());
-        if !self.seen_ids.insert(new.to_owned()) {
-            return None;
+        if self.ids.insert(topic.to_owned(), id.to_owned()).is_some() {
+            let stale = self.last_commits.extract_if(|queue, _| queue.topic() == topic);
+            self.stale_commits.extend(stale);
         }
-        self.stale_commits.extend(self.last_commits.extract_if(|queue, _| queue.topic() == topic));
         Some(topic)
     }
 
@@ -80,8 +102,31 @@ impl KafkaSource {
             queue.topic() == topic && matches!(state.phase, Phase::Open | Phase::Revoking)
         });
         for queue in affected.map(|(queue, _)| queue).collect::<Vec<_>>() {
-            self.report_recreated(queue);
+            if self.has_other_topic_id(queue) {
+                self.report_recreated(queue);
+            }
         }
+    }
+
+    /// Whether the partition's offsets belong to a deleted topic. One without an id gets the current id.
+    pub(super) fn has_other_topic_id(&mut self, queue: QueueId) -> bool {
+        let known = self.queues.get_mut(queue).zip(self.recreations.ids.get(queue.topic()));
+        known.is_some_and(|(state, id)| state.topic_id.get_or_insert_with(|| id.clone()) != id)
+    }
+
+    /// The id to store with a commit.
+    pub(super) fn topic_id_to_commit(&mut self, queue: QueueId) -> Option<String> {
+        let state = self.queues.get(queue)?;
+        if state.read.is_some()
+            && state.topic_id.is_none()
+            && !std::mem::replace(&mut self.recreations.has_logged_missing_id, true)
+        {
+            log::warn!(
+                "kafka: no topic id is known for {queue}; a recreated topic may go unnoticed"
+            );
+        }
+        let fits = self.metadata_max >= ID_SUFFIX_LEN;
+        state.topic_id.clone().filter(|_| self.options.commit_topic_ids && fits)
     }
 
     /// If the new topic has lost its first records already, the next fetch reports that gap.
@@ -109,11 +154,12 @@ mod tests {
     }
 
     #[test]
-    fn only_an_unseen_id_after_a_known_one_is_a_recreation() {
+    fn only_an_unseen_id_replaces_the_known_one() {
         let mut recreations = Recreations::default();
         let changes = [(NO_ID, "a"), ("a", "b"), ("b", "a"), ("a", "b"), ("b", NO_ID)];
         let found = changes.map(|(old, new)| recreations.on_log(&line(old, new)) == Some("t"));
-        assert_eq!(found, [false, true, false, false, false]);
+        assert_eq!(found, [true, true, false, false, false]);
+        assert_eq!(recreations.ids["t"], "b");
     }
 
     #[test]
@@ -122,6 +168,7 @@ mod tests {
         let (now, at) = (Instant::now(), |n| Watermark::new(n).unwrap());
         let commit =
             Commit { queue, watermark: at(520), metadata: String::new(), tag: Default::default() };
+        recreations.on_log(&line(NO_ID, "a"));
         recreations.on_commit_sent(&commit, Some(at(500)), now);
         recreations.on_log(&line("a", "b"));
         recreations.on_commit_stored(queue);

@@ -9,6 +9,7 @@ use keylane_source::{
 use super::commits::Pending;
 use super::queues::{Epoch, Phase};
 use super::reach;
+use super::recreation::split_topic_id;
 use super::resets::Range;
 use super::start::Start;
 use super::{KafkaSource, Topics};
@@ -38,6 +39,17 @@ pub(super) enum Request {
     Ends(Vec<(QueueId, Epoch)>),
     /// The bounds of partitions whose position was rejected.
     Ranges(Vec<Range>),
+}
+
+impl Request {
+    /// The partitions that wait for this request, if it is a commit.
+    pub(super) fn committing(&self) -> Vec<QueueId> {
+        match self {
+            Self::Commits(commits) => commits.iter().map(|pending| pending.commit.queue).collect(),
+            Self::Start(start) => start.committing(),
+            _ => Vec::new(),
+        }
+    }
 }
 
 impl KafkaSource {
@@ -121,7 +133,11 @@ impl KafkaSource {
         {
             match reply {
                 Reply::Topics(result) => self.on_topics(tag, result.map_err(text)),
-                Reply::Committed(result) => self.on_committed(tag, &result.map_err(text), now),
+                Reply::Committed(result) => {
+                    let result =
+                        result.map_err(|code| self.leaders.describe_coordinator(code, now));
+                    self.on_committed(tag, &result, now);
+                }
                 Reply::Offsets(result) => self.on_offsets(tag, &result.map_err(text), now),
             }
         }
@@ -135,6 +151,7 @@ impl KafkaSource {
     fn on_topics(&mut self, tag: Tag, result: Result<Vec<Topic>, String>) {
         self.leaders.update(result.as_deref().unwrap_or_default());
         if self.reach.answered(tag, &result) {
+            self.reach.check_handover(|| self.client.generation());
             // The new protocol says nothing to a member that gets no queue, or is fenced without one.
             if self.options.new_protocol && matches!(self.options.topics, Topics::Subscribe(_)) {
                 match (self.client.is_member(), self.reach.is_joining()) {
@@ -165,7 +182,10 @@ impl KafkaSource {
                 state
                     .leader_epochs
                     .record(watermark.into(), found.and_then(|one| one.leader_epoch));
-                is_stale = self.recreations.is_stale(queue, watermark, now);
+                match found.and_then(|one| split_topic_id(&one.metadata).1) {
+                    Some(id) if self.options.commit_topic_ids => state.topic_id = Some(id.into()),
+                    _ => is_stale = self.recreations.is_stale(queue, watermark, now),
+                }
             }
             if first {
                 state.phase = Phase::Open;
@@ -173,7 +193,7 @@ impl KafkaSource {
             } else if state.phase == Phase::Open {
                 self.told.push_back(SourceEvent::LookedUp { queue, committed });
             }
-            if is_stale && state.is_open() {
+            if state.is_open() && (self.has_other_topic_id(queue) || is_stale) {
                 self.report_recreated(queue);
             }
         }
@@ -242,6 +262,8 @@ fn committed_of(queue: QueueId, group: &str, result: &Result<Vec<Partition>, Str
     match (one.accepted(), Watermark::from_i64(one.offset)) {
         (Err(code), _) => failed(&code),
         (Ok(()), None) => Committed::None,
-        (Ok(()), Some(watermark)) => Committed::At { watermark, metadata: one.metadata.clone() },
+        (Ok(()), Some(watermark)) => {
+            Committed::At { watermark, metadata: split_topic_id(&one.metadata).0.to_owned() }
+        }
     }
 }

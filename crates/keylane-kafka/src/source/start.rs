@@ -34,6 +34,13 @@ pub(super) struct Start {
     step: Step,
 }
 
+impl Start {
+    pub(super) fn committing(&self) -> Vec<QueueId> {
+        let waiting = self.waiting.iter().map(|(queue, _)| *queue);
+        waiting.filter(|_| matches!(self.step, Step::Stored(_))).collect()
+    }
+}
+
 /// What was asked last.
 #[derive(Debug)]
 enum Step {
@@ -118,6 +125,10 @@ impl KafkaSource {
         };
         let found = match offsets_of(&asked, result) {
             Ok(found) => found,
+            Err(text) if matches!(step, Step::Places(_)) => {
+                let suspects = self.leaders.describe_suspects(&asked, now);
+                return self.fail_start(&start, &(text + &suspects));
+            }
             Err(text) => return self.fail_start(&start, &text),
         };
         match step {
@@ -184,7 +195,9 @@ impl KafkaSource {
         let stored = whole.and_then(|()| partitions.iter().try_for_each(Partition::accepted));
         match (stored, &start.step) {
             (Ok(()), Step::Stored(places)) => self.answer_start(&start.waiting, places),
-            (Err(code), _) => self.fail_start(start, &code),
+            (Err(code), _) => {
+                self.fail_start(start, &self.leaders.describe_coordinator(code, Instant::now()));
+            }
             _ => {}
         }
     }

@@ -12,7 +12,7 @@
 //! | `resets.rs` | records are deleted, a topic is recreated |
 //! | `restart.rs` | the broker is killed and comes back |
 //! | `topics.rs` | partitions are added, offsets reset, transactions aborted, a topic is compacted |
-//! | `volume.rs` | a million keyed messages; a listener slower than the poll limit |
+//! | `volume.rs` | 200,000 keyed messages, a million with `KEYLANE_DEEP=1`; a listener slower than the poll limit |
 //!
 //! A run is over when the broker itself says that the group has committed every partition to its
 //! end. Only then members stop, and the verdict has to be clean.
@@ -48,6 +48,10 @@ const ANSWER: Duration = Duration::from_secs(60);
 /// How often something is looked at.
 const LOOK: Duration = Duration::from_millis(20);
 const STOP: Duration = Duration::from_secs(20);
+
+fn is_deep() -> bool {
+    std::env::var_os("KEYLANE_DEEP").is_some_and(|deep| deep == "1")
+}
 
 /// A topic of this run's own, and what is known of it.
 struct Stage {
@@ -87,6 +91,13 @@ impl Stage {
             (found.offset().to_raw().filter(|offset| *offset >= 0), end)
         };
         (0..partitions).map(of).collect()
+    }
+
+    /// The group's commit for a partition, with its metadata.
+    fn commit_of(&self, partition: i32) -> TopicPartitionList {
+        let mut asked = TopicPartitionList::new();
+        asked.add_partition(&self.broker.topic, partition);
+        answered(|| self.outsider.committed_offsets(asked.clone(), ANSWER))
     }
 
     /// Waits until the broker has a commit at the end of every partition.
