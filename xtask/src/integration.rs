@@ -61,7 +61,7 @@ pub(crate) fn start(place: Place) -> Ended<Started> {
 pub(crate) fn test(started: Started, depth: Depth) -> Ended {
     let Started { place, running, ran_before } = started;
     let tested = match place.broker {
-        Broker::Kafka => kafka::test_at(&running, depth).and_then(|()| kafka::test_apart(depth)),
+        Broker::Kafka => kafka::test(&running, depth),
         Broker::Rocketmq => rocketmq::test_at(&running, &place, depth)
             .and_then(|()| rocketmq::test_apart(&place, depth)),
     };

@@ -17,7 +17,7 @@ use xtask::brokers::{Broker, Place, Running};
 const DEEP_KILLS: &str = "200";
 
 /// The suites that share the usual broker.
-pub(super) fn test_at(running: &Running, depth: Depth) -> Ended {
+fn test_at(running: &Running, depth: Depth) -> Ended {
     // Those that have a broker of librdkafka's own run in plain `cargo test`. Most of the
     // time is waiting for sessions to end: more at a time than there are cores.
     let which = ["conformance::", "real_broker::", "engine::", "--skip", "restart::"];
@@ -27,8 +27,8 @@ pub(super) fn test_at(running: &Running, depth: Depth) -> Ended {
     examples::run_against(running)
 }
 
-/// The suites with a broker of their own.
-pub(super) fn test_apart(depth: Depth) -> Ended {
+/// Runs all suites. Those that kill or reconfigure a broker get their own.
+pub(super) fn test(shared: &Running, depth: Depth) -> Ended {
     let folder = target_folder().join("brokers").join("kafka-apart");
     // As short as it can be: what is not repeated is gone while a test looks.
     let place = Place { folder, retention: 1, ..Place::usual(Broker::Kafka) };
@@ -40,7 +40,7 @@ pub(super) fn test_apart(depth: Depth) -> Ended {
     let running = place.up()?;
     say(&running.to_string());
     let tested = test_tls(&running, depth)
-        .and_then(|()| test_expiry(&running))
+        .and_then(|()| test_expiry_beside(&running, || test_at(shared, depth)))
         .and_then(|()| test_kills(&running, &place, depth));
     let stopped = place.down();
     tested?;
@@ -79,11 +79,14 @@ fn tls_features(depth: Depth) -> Option<&'static str> {
     }
 }
 
-/// Waits for more than a minute until the broker forgets a commit.
-fn test_expiry(running: &Running) -> Ended {
+/// Waits for more than a minute until the broker expires a commit, and runs `other` meanwhile.
+fn test_expiry_beside(running: &Running, other: impl FnOnce() -> Ended) -> Ended {
     let mut tests = tests("keylane-kafka", running)?;
     tests.env("KEYLANE_KAFKA_EXPIRY", "1").arg("expiry::");
-    must_pass_within(tests, LIMIT)
+    std::thread::scope(|scope| {
+        let expiry = scope.spawn(|| must_pass_within(tests, LIMIT));
+        other().and(expiry.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })
 }
 
 /// One at a time: each kills the broker.
@@ -93,6 +96,8 @@ fn test_kills(running: &Running, place: &Place, depth: Depth) -> Ended {
     let program = place.folder.join("xtask");
     copy_this_program(&program)?;
     tests.env("KEYLANE_KAFKA_RESTART", restart_command(&program, place));
+    // The restarted brokers inherit it. They are too short-lived for the optimizing compiler to pay off.
+    tests.env("JAVA_TOOL_OPTIONS", "-XX:TieredStopAtLevel=1");
     tests.env("KEYLANE_KAFKA_DATA", place.kafka_data());
     let tested = pass_kills(tests, depth);
     let removed = fs::remove_file(&program);
@@ -105,7 +110,7 @@ fn pass_kills(mut tests: Command, depth: Depth) -> Ended {
     match depth {
         Depth::Short => must_pass_within(tests, LIMIT),
         Depth::Deep => {
-            tests.env("KEYLANE_KAFKA_KILLS", DEEP_KILLS);
+            tests.env("KEYLANE_KAFKA_KILLS", DEEP_KILLS).env("KEYLANE_DEEP", "1");
             must_pass_within(tests, DEEP_LIMIT)
         }
     }

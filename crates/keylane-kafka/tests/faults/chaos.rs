@@ -90,7 +90,9 @@ fn groups_survive_a_seeded_schedule_of_faults() {
     let faults = number("KEYLANE_CHAOS_FAULTS").unwrap_or(100);
     println!("KEYLANE_CHAOS_SEED={seed} KEYLANE_CHAOS_FAULTS={faults}");
     let (mut run, mut prng) = (Run::start(&SETUPS, Duration::from_secs(30)), Prng::new(seed));
-    (0..faults).for_each(|_| apply(&mut run, draw(&mut prng)));
+    // An outage is too rare to leave to the seed.
+    apply(&mut run, Fault::Outage);
+    (1..faults).for_each(|_| apply(&mut run, draw(&mut prng)));
     run.finish();
 }
 

@@ -64,10 +64,17 @@ fn xtask(action: &str) -> Command {
 }
 
 impl Cluster {
-    /// Creates a topic with three replicas, whose partition N prefers node N + 1.
-    pub(crate) fn create_topic(&self, name: &str, partitions: usize, config: &[(&str, &str)]) {
+    /// Creates a topic whose partition N prefers node N + 1.
+    pub(crate) fn create_topic(
+        &self,
+        name: &str,
+        partitions: usize,
+        copies: usize,
+        config: &[(&str, &str)],
+    ) {
         let replicas = NODES.map(replicas_led_by);
-        let replicas: Vec<&[i32]> = replicas[..partitions].iter().map(|nodes| &nodes[..]).collect();
+        let replicas: Vec<&[i32]> =
+            replicas[..partitions].iter().map(|nodes| &nodes[..copies]).collect();
         let count = i32::try_from(partitions).unwrap();
         let mut topic = NewTopic::new(name, count, TopicReplication::Variable(&replicas));
         topic.config = config.to_vec();

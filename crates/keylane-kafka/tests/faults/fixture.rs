@@ -53,8 +53,10 @@ impl Brokers {
 
     pub(crate) fn real(setup: Setup) -> Self {
         let name = unique_name("orders");
-        CLUSTER.create_topic(&name, 3, &[]);
-        CLUSTER.create_topic(&output_topic(&name), 1, &[]);
+        // No node fails here, and replication would multiply the CPU time of the matrix.
+        let config = [("min.insync.replicas", "1")];
+        CLUSTER.create_topic(&name, 3, 1, &config);
+        CLUSTER.create_topic(&output_topic(&name), 1, 1, &config);
         Self::new(setup, name, CLUSTER.servers.clone(), None)
     }
 

@@ -33,6 +33,7 @@ fn faults_on_the_mock_cluster_lose_nothing_and_show_in_health() {
         Case::new(DeadLetters(Assign), Steady, next("Produce"), LostResponse),
         Case::new(DeadLetters(Assign), Steady, every("Produce"), Error),
         Case::new(Plain(Eager), Start(Earliest), every("FindCoordinator"), Error),
+        Case::new(Plain(Assign), Start(Latest), Target::Broker, Disconnect),
         Case::new(Plain(Assign), Reconnect, next("Fetch"), Error),
         Case::new(Plain(Kip848), Rebalance, next("OffsetFetch"), Error),
         Case::new(Plain(Eager), Rebalance, next("JoinGroup"), Disconnect),
@@ -69,6 +70,8 @@ fn run_all(matrix: &Matrix<Setup, Brokers>, setups: &[Setup]) {
             _ => true,
         }
     });
+    // Sustained faults first: they also check health, and find the most.
+    cases.sort_by_key(|case| matches!(case.target, Target::Next(_)));
     matrix.run(&cases);
 }
 

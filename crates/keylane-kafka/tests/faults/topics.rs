@@ -169,13 +169,14 @@ pub(crate) fn check_outputs(
 
 /// Repeats an operation until it succeeds, for at most [`TIMEOUT`].
 pub(crate) fn retry<T, E: std::fmt::Debug>(what: &str, mut run: impl FnMut() -> Result<T, E>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
+    let (deadline, mut backoff) = (Instant::now() + TIMEOUT, Duration::from_millis(50));
     loop {
         match run() {
             Ok(value) => return value,
             Err(error) => assert!(Instant::now() < deadline, "{what}: {error:?}"),
         }
-        std::thread::sleep(Duration::from_millis(50));
+        std::thread::sleep(backoff);
+        backoff = Duration::from_millis(500).min(backoff * 3 / 2);
     }
 }
 

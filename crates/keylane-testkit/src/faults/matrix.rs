@@ -34,9 +34,10 @@ pub struct Matrix<S, F> {
 
 impl<S: Copy + Debug + Send + Sync, F: Fixture> Matrix<S, F> {
     /// Creates a matrix that runs `concurrency` cases at a time. Cases mostly wait for timeouts, so
-    /// it can be far above the number of cores.
+    /// it can be far above the number of cores. The variable `KEYLANE_FAULT_CONCURRENCY` overrides it.
     pub fn new(fixture: fn(S) -> F, concurrency: usize) -> Self {
-        Self { fixture, concurrency: concurrency.max(1) }
+        let set = std::env::var("KEYLANE_FAULT_CONCURRENCY").ok().and_then(|it| it.parse().ok());
+        Self { fixture, concurrency: set.unwrap_or(concurrency).max(1) }
     }
 
     /// Lists every case, from the requests that each setup sends in each phase without faults.

@@ -201,7 +201,7 @@ impl KafkaCluster {
 /// Tuned for startup time: tests restart nodes often and send little traffic.
 fn java(jars: &Jars) -> Command {
     let mut java = jars.java(HEAP_MEGABYTES);
-    java.arg("-XX:TieredStopAtLevel=1");
+    java.args(["-XX:TieredStopAtLevel=1", "-Xms256m", "-Xmn128m", "-XX:MetaspaceSize=128m"]);
     if jars.classes().exists() {
         java.arg(format!("-XX:SharedArchiveFile={}", jars.classes().display()));
     }

@@ -61,8 +61,8 @@ impl Run {
     /// Starts a group for each setup. A recovery that exceeds `recovery_max` fails the run.
     pub(super) fn start(setups: &[Setup], recovery_max: Duration) -> Self {
         let topics = [unique_name("plain"), unique_name(COMPACTED)];
-        CLUSTER.create_topic(&topics[0], 3, &[]);
-        CLUSTER.create_topic(&topics[1], 3, COMPACTION);
+        CLUSTER.create_topic(&topics[0], 3, 3, &[]);
+        CLUSTER.create_topic(&topics[1], 3, 3, COMPACTION);
         let mut run = Self {
             groups: Vec::new(),
             queues: topics.iter().flat_map(|topic| partitions(topic)).collect(),
@@ -241,7 +241,7 @@ impl Run {
 /// Creates the output topic of a new group, and returns the group's name.
 fn prepare_group() -> String {
     let name = unique_name("group");
-    CLUSTER.create_topic(&output_topic(&name), 1, &[]);
+    CLUSTER.create_topic(&output_topic(&name), 1, 3, &[]);
     name
 }
 

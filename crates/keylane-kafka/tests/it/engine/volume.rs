@@ -10,12 +10,12 @@ use keylane_source::{Offset, QueueId};
 use keylane_testkit::guarantee::{self, Scope};
 use keylane_testkit::recorder::{Recorded, Recorder};
 
-use super::{Filler, STOP, Stage, until};
+use super::{Filler, STOP, Stage, is_deep, until};
 
 #[test]
-fn a_million_keyed_messages_keep_every_promise() {
-    const MESSAGES: u64 = 1_000_000;
+fn many_keyed_messages_keep_every_promise() {
     const PARTITIONS: u32 = 8;
+    let messages: u64 = if is_deep() { 1_000_000 } else { 200_000 };
     let (budget, fetch) = (20_000, 512);
     let Some(mut stage) = Stage::new("million", 8, &[]) else { return };
     let limit = u64::try_from(budget + 8 * fetch).unwrap();
@@ -48,15 +48,15 @@ fn a_million_keyed_messages_keep_every_promise() {
         .failure(retry)
         .start(listener)
         .unwrap();
-    for _ in 0..MESSAGES {
+    for _ in 0..messages {
         filler.send();
     }
     filler.flush();
     stage.until_committed(PARTITIONS);
     let failures = failures.load(Ordering::Relaxed);
-    // 125,000 a partition: offsets 5,002, 10,005 and so on.
-    assert_eq!(failures, 8 * 24);
-    stage.verdict(vec![consumer], MESSAGES);
+    // In each partition: offsets 5,002, 10,005 and so on.
+    assert_eq!(failures, 8 * (messages / 8 / 5_003));
+    stage.verdict(vec![consumer], messages);
 }
 
 #[test]
