@@ -1,8 +1,8 @@
 //! Verifies the topics and partitions of outputs before they enter a transaction.
 //!
 //! librdkafka would hold an output for a missing topic until the transaction times out, together with
-//! all other outputs. Here only its own commit fails. Once the destination has been missing for
-//! [`GRACE`], the engine's check rejects it too, and only the messages that write to it fail.
+//! all other outputs. Here only its own commit fails, once. From then on the engine's check stops the
+//! messages that write to it: they are postponed during [`GRACE`], and fail afterwards.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,12 +26,24 @@ type Partitions = Result<u32, Code>;
 
 /// The topics against which the engine checks outputs.
 #[derive(Debug, Default)]
-pub(crate) struct Rejections(RwLock<HashMap<String, Partitions>>);
+pub(crate) struct Rejections(RwLock<HashMap<String, Rejection>>);
+
+#[derive(Debug)]
+struct Rejection {
+    found: Partitions,
+    /// It has lasted for [`GRACE`].
+    is_confirmed: bool,
+}
 
 impl OutputCheck for Rejections {
     fn check(&self, output: &Output) -> Result<(), String> {
         check_name(output.topic())?;
-        self.0.read().get(output.topic()).map_or(Ok(()), |found| check(output, *found))
+        self.0.read().get(output.topic()).map_or(Ok(()), |it| check(output, it.found))
+    }
+
+    fn retry_after(&self, output: &Output) -> Option<Duration> {
+        let is_in_doubt = |it: &Rejection| !it.is_confirmed && check(output, it.found).is_err();
+        self.0.read().get(output.topic()).is_some_and(is_in_doubt).then_some(GRACE / 2)
     }
 }
 
@@ -82,6 +94,8 @@ impl Destinations {
             if let Err(error) = check(output, found) {
                 let suspect = Suspect { partition, since, checked_at: since };
                 self.suspects.insert(topic.to_owned(), suspect);
+                let rejection = Rejection { found, is_confirmed: false };
+                self.rejections.0.write().insert(topic.to_owned(), rejection);
                 return Err(error);
             }
         }
@@ -104,8 +118,9 @@ impl Destinations {
         if found.is_ok_and(|count| suspect.partition < count) {
             self.suspects.remove(&topic);
             self.rejections.0.write().remove(&topic);
-        } else if suspect.since.elapsed() >= GRACE {
-            self.rejections.0.write().insert(topic.clone(), found);
+        } else {
+            let is_confirmed = suspect.since.elapsed() >= GRACE;
+            self.rejections.0.write().insert(topic.clone(), Rejection { found, is_confirmed });
         }
         self.known.insert(topic, found);
     }
@@ -147,7 +162,15 @@ mod tests {
     #[test]
     fn only_invalid_names_and_missing_partitions_are_rejected() {
         let rejections = Rejections::default();
-        rejections.0.write().insert("two".to_owned(), Ok(2));
+        rejections
+            .0
+            .write()
+            .insert("two".to_owned(), Rejection { found: Ok(2), is_confirmed: false });
+        let delay = |topic: &str, at| rejections.retry_after(&Output::to(topic).with_partition(at));
+        assert_eq!(
+            [delay("two", 1), delay("other", 9), delay("two", 2)],
+            [None, None, Some(GRACE / 2)]
+        );
         let check = |topic: &str, at| rejections.check(&Output::to(topic).with_partition(at));
         assert_eq!((check("two", 1), check("other", 9)), (Ok(()), Ok(())));
         assert_eq!(check("two", 2).unwrap_err(), "output topic \"two\" has no partition 2");
