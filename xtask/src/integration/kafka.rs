@@ -1,6 +1,7 @@
 //! The suites that need a real Kafka broker.
 
 mod faults;
+mod released;
 
 use std::fs;
 use std::path::Path;
@@ -23,6 +24,11 @@ fn test_at(running: &Running, depth: Depth) -> Ended {
     let which = ["conformance::", "real_broker::", "engine::", "--skip", "restart::"];
     let mut tests = tests("keylane-kafka", running)?;
     tests.args(which).arg("--test-threads=4").env("KEYLANE_KAFKA_JARS", Place::kafka_jars());
+    if let Depth::Deep = depth
+        && let Some(member) = released::build_member()?
+    {
+        tests.env("KEYLANE_KAFKA_RELEASED_MEMBER", member);
+    }
     pass_kills(tests, depth)?;
     examples::run_against(running)
 }

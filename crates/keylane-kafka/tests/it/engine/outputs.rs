@@ -17,6 +17,9 @@ use super::{ANSWER, Filler, PATIENCE, STOP, Stage, under_load, until};
 use crate::member::Member as Reader;
 use crate::real_broker::{Broker, LOOKS_SOON};
 
+mod control;
+mod stuck_key;
+
 const PARTITIONS: u32 = 4;
 const KEYS: u64 = 200;
 
@@ -36,6 +39,11 @@ impl Flow {
         let stage = Stage::new(test, partitions, &[])?;
         let outputs = Broker::with_topic(&format!("{test}-outputs"), partitions, &[])?;
         Some(Self { stage, outputs })
+    }
+
+    /// A source whose session outlasts the pauses of a loaded machine.
+    fn patient_source(&self) -> KafkaSourceBuilder {
+        self.stage.broker.source().set("session.timeout.ms", "45000")
     }
 
     /// Waits until the group has committed everything, then reads every output that counts.
@@ -112,18 +120,20 @@ impl Flow {
     }
 }
 
-/// A consumer that passes each message on. Now and then an attempt fails after it has made its output.
+fn copy(message: &Message, topic: &str) -> Outcome {
+    let output = Output::to(topic).with_key(message.key_bytes().unwrap().clone());
+    Outcome::DoneWith(vec![output.with_payload(message.payload_bytes().unwrap().clone())])
+}
+
+/// A consumer that passes each message on. Now and then an attempt fails.
 fn pass_on(source: KafkaSourceBuilder, servers: &str, id: &str, outputs: &str) -> Consumer {
     let producer = KafkaProducer::builder(servers).set(LOOKS_SOON.0, LOOKS_SOON.1);
     let source = source.outputs(producer, id).build().unwrap();
     let outputs = outputs.to_owned();
     let listener = listen::each(move |message: &Message, context| {
-        let key = message.key_bytes().unwrap().clone();
-        let payload = message.payload_bytes().unwrap().clone();
-        let output = Output::to(&*outputs).with_key(key).with_payload(payload);
         match (message.offset().get() + u64::from(context.attempt())) % 50 {
             0 => Err("it fails now and then".into()),
-            _ => Ok(Outcome::DoneWith(vec![output])),
+            _ => Ok(copy(message, &outputs)),
         }
     });
     let policy = FailurePolicy::default().backoff(Duration::from_millis(5), Duration::from_secs(1));
