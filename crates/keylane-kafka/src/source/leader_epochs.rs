@@ -60,12 +60,11 @@ impl LeaderEpochs {
 
     /// Records a report, and returns whether to validate `position` again before acting on it.
     ///
-    /// librdkafka compares a late response about an old epoch with its current position, which looks
-    /// like a truncation at that epoch's end. A real one is reported again after a seek, for exactly
-    /// the position and epoch of that seek.
+    /// librdkafka reports false truncations in two ways. During a revoke it takes an end-of-partition
+    /// event for a message of epoch 0, and it can compare a late response about an old epoch with its
+    /// current position. A real one is reported again after a seek, with that seek's position and epoch.
     ///
-    /// Only the report has the epoch of a position after a transaction marker. During a revoke it is
-    /// not trusted: librdkafka then derives its position from the end-of-partition event.
+    /// Only the report has the epoch of a position after a transaction marker.
     pub(crate) fn needs_revalidation(
         &mut self,
         position: Position,

@@ -226,6 +226,13 @@ impl Reach {
     }
 
     fn rejoin_loop(&self) -> Option<String> {
+        if self.losses == 1 && self.joining && self.since_loss == 0 {
+            // Its partitions have been stalled for a whole session already.
+            return self
+                .session_timeout
+                .as_ref()
+                .map(|cause| format!("must rejoin the group: {cause}"));
+        }
         (self.losses > 1 && self.since_loss <= LOSSES_REPORTED_FOR).then(|| {
             let cause = self.session_timeout.as_deref().unwrap_or("the coordinator removed it");
             format!("this member had to rejoin the group {} times: {cause}", self.losses)
@@ -356,6 +363,7 @@ mod tests {
         let mut rejoin_for = |responses| {
             reach.on_session_timeout("timed out".to_owned());
             reach.on_assignment_lost();
+            assert!(shown(&reach).ends_with(": timed out"));
             reach.joined();
             for tag in 0..responses {
                 reach.asked(tag, Instant::now());
