@@ -51,7 +51,7 @@ fn java_settings_get_their_librdkafka_form() {
     for (text, expected) in [
         (
             "sasl.jaas.config=ScramLoginModule required username=u password=p;\n\
-             sasl.mechanism=SCRAM-SHA-512",
+             sasl.mechanism=scram-sha-512",
             "sasl.mechanism=SCRAM-SHA-512|sasl.password=p|sasl.username=u",
         ),
         (r"sasl.password=a\tb\u", r"sasl.password=a\tb\u"),

@@ -22,6 +22,9 @@ const JAVA_ONLY: &str = "key.serializer key.deserializer value.serializer value.
     receive.buffer.bytes send.buffer.bytes socket.connection.setup.timeout.max.ms";
 
 pub(super) fn translate(entries: &[Entry]) -> Result<ClientProperties, Error> {
+    if entries.is_empty() {
+        log::warn!("the Kafka properties file has no settings");
+    }
     let mut translation = Translation { entries, result: ClientProperties::default() };
     for entry in entries {
         translation.add(&entry.name, &entry.value).map_err(|reason| entry.error(&reason))?;
@@ -49,6 +52,7 @@ impl Translation<'_> {
             "group.id" => self.result.group = if_set(filled_in(value)?.to_owned()),
             _ if is_owned || has_prefix(name, JAVA_ONLY) => self.result.ignored.push(name.into()),
             "sasl.jaas.config" => self.add_login(&jaas::parse(filled_in(value)?)?)?,
+            "sasl.mechanism" | "sasl.mechanisms" => self.set(name, &value.to_ascii_uppercase())?,
             "fetch.max.wait.ms" => self.set("fetch.wait.max.ms", value)?,
             "partition.assignment.strategy" => self.set(name, &assignors(value))?,
             _ if name.starts_with("ssl.") => self.add_tls(name, value)?,
