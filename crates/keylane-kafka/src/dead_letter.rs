@@ -66,9 +66,8 @@ impl KafkaDeadLetters {
     }
 
     /// Stamps each dead letter with the current time, and keeps the message's own timestamp in the
-    /// header
-    /// `keylane-origin-timestamp`. Recommended: otherwise retention may delete the dead letter of an old
-    /// message immediately.
+    /// header `keylane-origin-timestamp`. Recommended: otherwise retention may delete the dead letter
+    /// of an old message immediately.
     ///
     /// Default `false`, with a warning for messages that are older than a day.
     #[must_use]

@@ -49,7 +49,7 @@ mod topics;
 pub(crate) use batch::{Reader, Run, Tail, Trouble};
 pub(crate) use create::create_topic;
 pub(crate) use event::{Code, Event, Partition};
-pub(crate) use group::{Group, commit_transaction};
+pub(crate) use group::{Group, commit_transaction, flush};
 pub(crate) use list::{list_at, list_committing};
 use list::{list_of, partition_of, set_leader_epochs};
 use lookup::Lookups;

@@ -14,7 +14,7 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{DeliveryResult, Header, OwnedHeaders};
 use rdkafka::metadata::Metadata;
 use rdkafka::producer::{BaseRecord, Producer, ProducerContext, ThreadedProducer};
-use rdkafka::{ClientConfig, Message as _};
+use rdkafka::{ClientConfig, Message as _, Offset};
 
 use crate::Error;
 use crate::config::check_servers;
@@ -97,9 +97,15 @@ impl KafkaProducerBuilder {
 
     fn start(&self, config: &ClientConfig) -> Result<KafkaProducer, Error> {
         let failures = Arc::new(Mutex::new(Failures::default()));
+        let idempotence = config.get("enable.idempotence").unwrap_or_default().to_lowercase();
+        let is_idempotent = matches!(idempotence.trim(), "true" | "t" | "1");
         let inner = match self.properties.tokens() {
-            None => start::<false>(config, Deliveries::new(&failures, &self.properties)),
-            Some(_) => start::<true>(config, Deliveries::new(&failures, &self.properties)),
+            None => {
+                start::<false>(config, Deliveries::new(&failures, &self.properties, is_idempotent))
+            }
+            Some(_) => {
+                start::<true>(config, Deliveries::new(&failures, &self.properties, is_idempotent))
+            }
         };
         let inner = inner.map_err(|error| {
             let error = Error::new(format!("create the Kafka producer: {}", config_error(&error)));
@@ -291,8 +297,8 @@ impl KafkaProducer {
     ///
     /// # Errors
     ///
-    /// Retryable: messages are still under way, or some (counted, the first one named) were refused
-    /// since the last flush.
+    /// Retryable: messages are still under way, or some (counted, the first one named) were rejected
+    /// or not confirmed since the last flush.
     pub fn flush(&self, timeout: Duration) -> Result<(), SourceError> {
         let flushed = self.inner.flush(timeout);
         let failures = std::mem::take(&mut *self.failures.lock());
@@ -324,6 +330,10 @@ impl KafkaProducer {
     /// Takes a step of a transaction.
     pub(crate) fn step(&self, step: Step<'_>) -> Result<(), Failure> {
         self.inner.step(step)
+    }
+
+    pub(crate) fn has_failure(&self) -> bool {
+        self.failures.lock().first.is_some()
     }
 
     /// The first message that was not stored since this was last asked, or since the last flush.
@@ -434,11 +444,12 @@ struct Failures {
 struct Deliveries<const TOKENS: bool> {
     failures: Arc<Mutex<Failures>>,
     properties: Properties,
+    is_idempotent: bool,
 }
 
 impl<const TOKENS: bool> Deliveries<TOKENS> {
-    fn new(failures: &Arc<Mutex<Failures>>, properties: &Properties) -> Self {
-        Self { failures: Arc::clone(failures), properties: properties.clone() }
+    fn new(failures: &Arc<Mutex<Failures>>, properties: &Properties, is_idempotent: bool) -> Self {
+        Self { failures: Arc::clone(failures), properties: properties.clone(), is_idempotent }
     }
 }
 
@@ -486,6 +497,7 @@ impl<const TOKENS: bool> Sends for ThreadedProducer<Deliveries<TOKENS>> {
             Step::Offsets(group, offsets) => {
                 return group.add_offsets(self.client(), offsets, STEP_TIMEOUT);
             }
+            Step::Flush => return native::flush(self.client(), STEP_TIMEOUT),
             Step::Commit => return native::commit_transaction(self.client(), STEP_TIMEOUT),
             Step::Abort => self.abort_transaction(STEP_TIMEOUT),
         };
@@ -532,10 +544,20 @@ impl<const TOKENS: bool> ProducerContext for Deliveries<TOKENS> {
     type DeliveryOpaque = Box<Delivery>;
 
     fn delivery(&self, result: &DeliveryResult<'_>, delivery: Box<Delivery>) {
-        let refusal = result.as_ref().err().map(|(error, message)| {
-            let (topic, index) = (message.topic(), message.partition());
-            NotStored::new(format!("store a message in {topic}/{index}"), error.clone())
-        });
+        let (Ok(message) | Err((_, message))) = result;
+        let doing = || format!("store a message in {}/{}", message.topic(), message.partition());
+        let refusal = match result {
+            Err((error, _)) => Some(NotStored::new(doing(), error.clone())),
+            // If a later batch succeeds, librdkafka reports a failed one as stored, without an offset.
+            // That is wrong for a producer's first batches, whose sequence brokers do not check.
+            Ok(_)
+                if self.is_idempotent && Offset::from_raw(message.offset()) == Offset::Invalid =>
+            {
+                let error = SourceError::retryable(doing() + ": the broker did not confirm it");
+                Some(NotStored { error, too_large: false })
+            }
+            Ok(_) => None,
+        };
         match (delivery.told.into_inner(), refusal) {
             (Some(told), None) => told(Ok(())),
             (Some(told), Some(refusal)) => told(Err(refusal)),

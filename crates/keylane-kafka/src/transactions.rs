@@ -47,6 +47,7 @@ pub(crate) enum Step<'a> {
     Init,
     Begin,
     Offsets(&'a Group, &'a TopicPartitionList),
+    Flush,
     Commit,
     Abort,
 }
@@ -276,18 +277,28 @@ impl Writer {
         if let Err((doing, failure)) = fill(producer, group, commits) {
             return Err(self.abort(doing, &failure));
         }
-        let Err(failure) = self.repeat(Step::Commit) else { return Ok(()) };
-        let refusal = self.abort("commit", &failure);
-        if refusal.by_output && failure.kind == Kind::Transaction {
-            return Err(refusal); // The broker is not asked to commit before it has all outputs.
+        if let Err(failure) = self.confirm_outputs(producer) {
+            return Err(self.abort("send the outputs", &failure));
         }
-        // It was asked, and may have committed although its answer was lost: then there was nothing left
+        let Err(failure) = self.repeat(Step::Commit) else { return Ok(()) };
+        self.abort("commit", &failure);
+        // The broker may have committed although its answer was lost: then there was nothing left
         // to abort. A producer that was replaced ends what the old one has begun, one way or the other.
         log::warn!("Kafka's producer {:?} may have committed or not: {}", self.id, failure.text);
         while !self.is_closed.load(Ordering::Relaxed) && self.make_ready().is_err() {
             std::thread::sleep(PAUSE);
         }
         Err(Refusal { stored: Stored::Unknown, by_output: false })
+    }
+
+    /// librdkafka itself would commit a transaction with an unconfirmed output.
+    fn confirm_outputs(&self, producer: &KafkaProducer) -> Result<(), Failure> {
+        self.repeat(Step::Flush)?;
+        if producer.has_failure() {
+            let text = "an output was not stored".to_owned();
+            return Err(Failure { code: Code::UNKNOWN, text, kind: Kind::Transaction });
+        }
+        Ok(())
     }
 
     /// Makes a producer, if there is none, and lets it end what an earlier one has begun.

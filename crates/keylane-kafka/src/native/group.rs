@@ -8,7 +8,7 @@ use rdkafka::{ClientContext, TopicPartitionList};
 use rdkafka_sys as sys;
 
 use super::event::{raw, text_at};
-use super::millis;
+use super::{accepted, millis};
 use crate::transactions::{Failure, Kind};
 
 /// The group, and this member at one moment. The broker stores no offset for a member whose group has
@@ -51,6 +51,17 @@ impl Group {
         // SAFETY: an error object of ours.
         Err(unsafe { failure(error.as_ptr()) })
     }
+}
+
+/// Waits until the producer's thread has handled every delivery report. rdkafka's wrapper would poll
+/// in steps of 100 ms.
+pub(crate) fn flush<C: ClientContext>(
+    producer: &Client<C>,
+    timeout: Duration,
+) -> Result<(), Failure> {
+    // SAFETY: the producer is alive.
+    let code = unsafe { sys::rd_kafka_flush(producer.native_ptr(), millis(timeout)) };
+    accepted(code).map_err(|code| Failure { code, text: code.to_string(), kind: Kind::Step })
 }
 
 /// Commits the transaction of a producer that another thread polls. A timeout is retriable here;

@@ -64,6 +64,10 @@ impl Options<'_> {
         for (name, value) in self.properties {
             (source, producer) = (source.set(*name, *value), producer.set(*name, *value));
         }
+        if let Setup::LargeOutputs(_) | Setup::DeadLetters(_) = setup {
+            // librdkafka pipelines a partition's batches only if they have few messages.
+            producer = producer.set("batch.num.messages", "1");
+        }
         if let Setup::Outputs(_) | Setup::LargeOutputs(_) = setup {
             source = source.outputs(producer.clone(), format!("{}-{}", self.group, self.member));
         }

@@ -52,6 +52,8 @@ fn faults_on_a_real_cluster_store_each_output_once() {
         Case::new(Outputs(Kip848), Steady, next("TxnOffsetCommit"), Error),
         Case::new(Outputs(Eager), Rebalance, next("OffsetFetch"), Error),
         Case::new(Outputs(Cooperative), Revoke, next("Produce"), LostResponse),
+        Case::new(DeadLetters(Assign), Start(Earliest), next("Produce"), Error),
+        Case::new(LargeOutputs(Assign), Start(Earliest), next("Produce"), Error),
         Case::new(LargeOutputs(Assign), Start(Earliest), next("EndTxn"), LostResponse),
     ]);
     if is_deep() {
