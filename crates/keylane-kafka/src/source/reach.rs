@@ -231,7 +231,7 @@ impl Reach {
             return self
                 .session_timeout
                 .as_ref()
-                .map(|cause| format!("must rejoin the group: {cause}"));
+                .map(|cause| format!("must rejoin the group at {}: {cause}", self.servers));
         }
         (self.losses > 1 && self.since_loss <= LOSSES_REPORTED_FOR).then(|| {
             let cause = self.session_timeout.as_deref().unwrap_or("the coordinator removed it");
