@@ -98,41 +98,43 @@ fn a_rolling_upgrade_and_a_rollback_store_each_output_once() {
         Released(member.args([id, state]).stdin(Stdio::piped()).spawn().unwrap())
     };
     let owns = |member: &Consumer, count| super::super::until_assigned(member, count);
-    let (mut reader, mut sent) = (Member::new(flow.output_reader()), 0);
+    let mut reader = Member::new(flow.output_reader());
     // Produces more, and requires all outputs except those of stuck keys from `stuck_from` on.
-    let mut advance = |partitions, count, stuck_from: u32| {
-        flow.fill(partitions, sent..sent + count);
-        sent += count;
+    let mut advance = |partitions, numbers: std::ops::Range<u32>, stuck_from: u32| {
+        let sent = numbers.end;
+        flow.fill(partitions, numbers);
         expect_outputs(&mut reader, (sent - (sent - stuck_from) / 10) as usize);
     };
 
     let old = released("a", "stuck");
-    advance(PARTITIONS, 400, 0);
+    advance(PARTITIONS, 0..400, 0);
     let (new, _) = flow.start("b", false, true);
     owns(&new, 2);
-    advance(PARTITIONS, 400, 0);
+    advance(PARTITIONS, 400..800, 0);
     drop(old);
     let (by_key, _) = flow.start("a", true, true);
     owns(&by_key, 2);
     new.stop(STOP).unwrap();
-    advance(1, 30_000, 0);
+    advance(1, 800..30_800, 0);
     wait_for("metadata lists keys", || flow.metadata().starts_with("keylane2:"));
 
-    let (disabled, _) = flow.start("b", false, true);
+    let (disabled, finished) = flow.start("b", false, true);
     by_key.stop(STOP).unwrap();
     owns(&disabled, 4);
-    advance(PARTITIONS, 400, 0);
+    // New outputs of partition 0 now wait for its stuck key.
+    flow.fill(PARTITIONS, 30_800..31_200);
+    wait_for("other keys are handled", || finished.lock().len() >= 360);
     disabled.stop(STOP).unwrap();
     let (repaired, _) = flow.start("b", false, false);
     flow.stage.until_committed(PARTITIONS);
     repaired.stop(STOP).unwrap();
 
     let (new, _) = flow.start("b", false, true);
-    advance(PARTITIONS, 400, 31_200);
+    advance(PARTITIONS, 31_200..31_600, 31_200);
     wait_for("metadata lists offsets", || flow.metadata().starts_with("keylane1:"));
     let old = released("a", "stuck");
     owns(&new, 2);
-    advance(PARTITIONS, 400, 31_200);
+    advance(PARTITIONS, 31_600..32_000, 31_200);
     new.stop(STOP).unwrap();
     let _repaired = released("b", "repaired");
     drop(old);
