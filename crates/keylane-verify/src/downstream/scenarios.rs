@@ -23,6 +23,7 @@ pub(super) fn checks() -> Vec<Check> {
         Check::new("outage, no breaker", outage_without_breaker).slow(),
         Check::new("outage, whole batches", whole_batches),
         Check::new("outage, hanging calls", hanging_calls),
+        Check::new("ten million rate-limited keys", |_| many_keys()),
     ];
     for (name, scenario) in scenarios {
         for mode in [Mode::KeySharded, Mode::QueueLocked, Mode::Concurrent] {
@@ -135,7 +136,8 @@ fn poison_run(setup: Setup, seed: u64) -> Vec<Figure> {
     let mut setup =
         with_breaker(Setup { model, key: |offset| offset, seconds: 90, ..setup }, attempts(5));
     let ran = Setup { messages: 4_000, ..setup.clone() }.run(seed);
-    setup.config.flow.concurrency_limit = Some(16);
+    // Retries share 320 calls per second with the healthy messages.
+    (setup.config.flow.concurrency_limit, setup.seconds) = (Some(16), 240);
     vec![
         Figure::exactly("succeeded", ran.metrics.succeeded, 2_000),
         Figure::exactly("dead letters under traffic", setup.run(seed).metrics.dead_lettered, 2_000),
@@ -153,6 +155,11 @@ fn only_poison(setup: Setup, seed: u64) -> Vec<Figure> {
         Figure("calls", waiting.tally.calls as f64, 100.0..=300.0),
         Figure::exactly("with open_time_max", setup.run(seed).metrics.dead_lettered, 100),
     ]
+}
+
+fn many_keys() -> Vec<Figure> {
+    let (bytes, tokens) = crate::pipeline::flow::rate::audit::flood(10_000_000);
+    vec![Figure::at_most("MB", bytes as f64 / 1e6, 13.0), Figure::exactly("busy key", tokens, 2)]
 }
 
 fn within_two_percent(name: &'static str, value: f64, expected: f64) -> Figure {

@@ -211,26 +211,11 @@ mod tests {
         assert_eq!((limit.calls(now + 900 * MS), limit.next_due(now + 900 * MS)), (2, None));
     }
 
-    /// No bucket refills during the run, which is the worst case.
-    fn memory_is_bounded_and_a_busy_key_stays_limited(keys: u64) {
+    #[test]
+    fn full_buckets_are_dropped() {
         let now = Clock.now();
-        let mut limit = KeyRateLimit::new(Rate::per_second(0.001).burst(2), now);
-        assert_eq!([(); 3].map(|()| limit.take(0, now)), [true, true, false]);
-        for key in 1..=keys {
-            assert!(limit.take(key, now + Duration::from_micros(key)));
-            assert!(limit.buckets.capacity() * size_of::<(KeyHash, Bucket)>() < 13_000_000);
-        }
-        assert!(!limit.take(0, now + Duration::from_micros(keys)));
-    }
-
-    #[test]
-    fn memory_is_bounded_over_half_a_million_keys() {
-        memory_is_bounded_and_a_busy_key_stays_limited(500_000);
-    }
-
-    #[test]
-    #[ignore = "slow in a debug build"]
-    fn memory_is_bounded_over_ten_million_keys() {
-        memory_is_bounded_and_a_busy_key_stays_limited(10_000_000);
+        let mut limit = KeyRateLimit::new(Rate::per_second(10), now);
+        assert!((0..5_000).all(|key| limit.take(key.into(), now + key * MS)));
+        assert!(limit.buckets.len() <= KEYS_MIN && !limit.take(4_950, now + 5_000 * MS));
     }
 }

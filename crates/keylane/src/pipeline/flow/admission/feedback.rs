@@ -132,7 +132,8 @@ impl State {
         let Some(adaptive) = &mut self.adaptive else { return };
         match (was_open, is_open) {
             (false, false) => adaptive.record(sample, unix),
-            (false, true) if sample.took > latency => adaptive.back_off(),
+            // Poison messages fail within the usual time.
+            (false, true) if sample.took > 2 * latency => adaptive.back_off(),
             (true, false) => adaptive.restart(unix),
             (_, true) => {}
         }
