@@ -13,7 +13,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use keylane::{Adaptive, BoxError, CircuitBreaker, Consumer, Exhausted, FailurePolicy, Outcome, listen};
+use keylane::{
+    Adaptive, BoxError, CircuitBreaker, Consumer, Exhausted, FailurePolicy, Outcome, listen,
+};
 
 #[path = "postgres/client.rs"]
 mod client;
@@ -75,7 +77,12 @@ impl Bench {
     }
 
     /// A full run restarts the server halfway through. Without a `limit` it is adaptive.
-    fn run(&mut self, name: &str, limit: Option<usize>, time: Duration) -> Result<Measured, BoxError> {
+    fn run(
+        &mut self,
+        name: &str,
+        limit: Option<usize>,
+        time: Duration,
+    ) -> Result<Measured, BoxError> {
         let pool = Arc::new(Pool::connect(&self.server.socket(), self.connections)?);
         pool.execute(
             "drop table if exists totals; \
@@ -105,7 +112,9 @@ impl Bench {
             limit: metrics.flow.concurrency_limit.unwrap_or(CEILING),
         };
         let Measured { goodput, latency_ms, failed, limit } = measured;
-        println!("  {name:8} limit {limit:3} {goodput:6.0} msg/s {latency_ms:7.2} ms {failed:4} failed");
+        println!(
+            "  {name:8} limit {limit:3} {goodput:6.0} msg/s {latency_ms:7.2} ms {failed:4} failed"
+        );
         Ok(measured)
     }
 

@@ -33,7 +33,14 @@ impl Server {
             chown(folder.path(), Some(NOBODY), Some(NOBODY))?;
         }
         let mut server = Self { folder, programs, is_root, process: None };
-        output(server.command("initdb").args(["-U", "postgres", "-A", "trust", "--no-locale", "-N"]))?;
+        output(server.command("initdb").args([
+            "-U",
+            "postgres",
+            "-A",
+            "trust",
+            "--no-locale",
+            "-N",
+        ]))?;
         server.launch()?;
         Ok(server)
     }

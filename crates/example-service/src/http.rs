@@ -49,9 +49,9 @@ pub(crate) fn routes(service: Service) -> Router {
 }
 
 /// What went wrong, with its status.
-type Refused = (StatusCode, String);
+pub(crate) type Refused = (StatusCode, String);
 
-fn unavailable(error: impl Into<BoxError>) -> Refused {
+pub(crate) fn unavailable(error: impl Into<BoxError>) -> Refused {
     (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", error.into()))
 }
 

@@ -10,19 +10,23 @@
 //!
 //! An order is accepted once it is in the queue: an embedded log, or a Kafka topic (`KAFKA=host:port`,
 //! with the feature `kafka`). An account's orders are applied one after the other, those of other
-//! accounts meanwhile. After a crash some come again, so the database remembers their numbers: each
+//! accounts meanwhile. After a crash some are redelivered, so the database remembers their numbers: each
 //! counts once.
 //!
 //! | variable | default | |
 //! | --- | --- | --- |
 //! | `FOLDER` | `orders` | where database and log are |
 //! | `ADDRESS` | `127.0.0.1:8080` | where it listens; with port 0 it takes a free one, and says which |
+//! | `ADMIN_PORT` | `8081` | the loopback port for an operator's actions, listed in `admin.rs` |
+//! | `CONSUMER_…` | | any option: `CONSUMER_CALL_TIMEOUT=5s`, `CONSUMER_FAILURE__ATTEMPTS_MAX=5` |
 //! | `KAFKA` | | the brokers, instead of the log |
 //! | `TRACES` | | `stdout` prints a span for each order |
 #![forbid(unsafe_code)]
 
 mod accounts;
+mod admin;
 mod http;
+mod options;
 mod orders;
 
 use std::path::PathBuf;
@@ -43,13 +47,18 @@ const STOP_WITHIN: Duration = Duration::from_secs(25);
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("info")).init();
+    let options = options::from_environment()?;
+    let port = variable("ADMIN_PORT").map_or(Ok(8081), |port| port.parse());
+    let admin = admin::bind(port.map_err(|error| format!("ADMIN_PORT: {error}"))?).await;
+    let admin = admin.map_err(|error| format!("bind ADMIN_PORT: {error}"))?;
+    log::info!("admin port: {}", admin.local_addr()?);
     let folder = PathBuf::from(variable("FOLDER").unwrap_or_else(|| "orders".to_owned()));
     std::fs::create_dir_all(&folder)?;
     let metrics = record_metrics()?;
     let traces = (variable("TRACES").as_deref() == Some("stdout")).then(print_traces);
 
     let accounts = Accounts::open(&folder.join("accounts.sqlite")).await?;
-    let (orders, consumer) = Orders::open(&folder, variable("KAFKA"), accounts.clone())?;
+    let (orders, consumer) = Orders::open(&folder, variable("KAFKA"), accounts.clone(), options)?;
     let address = variable("ADDRESS").unwrap_or_else(|| "127.0.0.1:8080".to_owned());
     let listener = TcpListener::bind(address).await?;
     log::info!("listens on {}", listener.local_addr()?);
@@ -59,8 +68,9 @@ async fn main() -> Result<(), BoxError> {
     let mut terminated = signal(SignalKind::terminate())?;
     tokio::select! {
         served = axum::serve(listener, http::routes(service)) => served?,
-        // By itself it stops only for good: whoever runs this service starts it again.
-        stopped = consumer.stopped() => return Err(format!("{stopped:?}").into()),
+        served = axum::serve(admin, admin::routes(consumer.clone())) => served?,
+        // After a fatal error, or with the option `stop_at_end`.
+        stopped = consumer.stopped() => drop(stopped?),
         _ = terminated.recv() => {}
         _ = tokio::signal::ctrl_c() => {}
     }

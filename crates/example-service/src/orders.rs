@@ -1,15 +1,19 @@
 //! The orders on their way: where they wait, and what is done with each.
 
 use std::path::Path;
+use std::time::Duration;
 
 use keylane::source::Source;
-use keylane::{BoxError, Consumer, Outcome, Traces, listen};
-use keylane_log::{Log, Record};
+use keylane::{
+    Adaptive, BoxError, CircuitBreaker, Consumer, DeadLetterSink, Options, Outcome, Traces, listen,
+};
+use keylane_log::{Log, LogDeadLetters, Record};
 use serde::{Deserialize, Serialize};
 
 use crate::accounts::{Accounts, CONNECTIONS};
 
 const TOPIC: &str = "orders";
+const DEAD_LETTERS: &str = "orders-dead";
 const GROUP: &str = "accounts";
 /// How many queues the topic has. Order is kept by account, so their number limits nothing.
 const QUEUES: u32 = 4;
@@ -36,28 +40,40 @@ impl Orders {
         folder: &Path,
         kafka: Option<String>,
         accounts: Accounts,
+        options: Options,
     ) -> Result<(Self, Consumer), BoxError> {
         if let Some(servers) = kafka {
-            return Self::open_kafka(&servers, accounts);
+            return Self::open_kafka(&servers, accounts, options);
         }
         let log = Log::open(folder.join("log"))?;
         log.ensure_topic(TOPIC, QUEUES)?;
-        let consumer = consume(log.source(TOPIC, GROUP)?, "log", accounts)?;
+        log.ensure_topic(DEAD_LETTERS, 1)?;
+        let sink = LogDeadLetters::new(log.producer(DEAD_LETTERS)?);
+        let consumer = consume(log.source(TOPIC, GROUP)?, sink, "log", accounts, options)?;
         Ok((Self::Log(log.producer(TOPIC)?), consumer))
     }
 
     #[cfg(feature = "kafka")]
-    fn open_kafka(servers: &str, accounts: Accounts) -> Result<(Self, Consumer), BoxError> {
-        use keylane_kafka::{KafkaProducer, KafkaSource};
+    fn open_kafka(
+        servers: &str,
+        accounts: Accounts,
+        options: Options,
+    ) -> Result<(Self, Consumer), BoxError> {
+        use keylane_kafka::{KafkaDeadLetters, KafkaProducer, KafkaSource};
 
         let source =
             KafkaSource::builder(servers, GROUP).subscribe([TOPIC]).headers(true).build()?;
-        let consumer = consume(source, "kafka", accounts)?;
+        let sink = KafkaDeadLetters::new(KafkaProducer::builder(servers).build()?, DEAD_LETTERS);
+        let consumer = consume(source, sink.fresh_timestamp(true), "kafka", accounts, options)?;
         Ok((Self::Kafka(KafkaProducer::builder(servers).build()?), consumer))
     }
 
     #[cfg(not(feature = "kafka"))]
-    fn open_kafka(_servers: &str, _accounts: Accounts) -> Result<(Self, Consumer), BoxError> {
+    fn open_kafka(
+        _servers: &str,
+        _accounts: Accounts,
+        _options: Options,
+    ) -> Result<(Self, Consumer), BoxError> {
         Err("KAFKA is set, and this program was built without the feature kafka".into())
     }
 
@@ -81,7 +97,7 @@ impl Orders {
                 let headers = Headers::from_iter(parent);
                 let record = keylane_kafka::Record::to(TOPIC).key(order.account.as_bytes());
                 producer.send(record.payload(&payload).headers(&headers))?;
-                producer.flush(std::time::Duration::from_secs(10))?;
+                producer.flush(Duration::from_secs(10))?;
             }
         }
         Ok(())
@@ -91,8 +107,10 @@ impl Orders {
 /// Applies each order to its account.
 fn consume<S: Source + 'static>(
     source: S,
+    sink: impl DeadLetterSink + 'static,
     system: &'static str,
     accounts: Accounts,
+    options: Options,
 ) -> Result<Consumer, keylane::Error> {
     let listener = listen::async_each(move |message, _context| {
         let accounts = accounts.clone();
@@ -107,5 +125,12 @@ fn consume<S: Source + 'static>(
     });
     // More would wait for a connection.
     let listener = listener.open_max(CONNECTIONS as usize).traced(Traces::new(system, GROUP));
-    Consumer::builder(source).thread_name(GROUP).start(listener)
+    Consumer::builder(source)
+        .thread_name(GROUP)
+        .dead_letters(sink)
+        .call_timeout(Duration::from_secs(60))
+        .circuit_breaker(CircuitBreaker::default())
+        .adaptive_concurrency(Adaptive::default())
+        .options(options)
+        .start(listener)
 }

@@ -17,6 +17,11 @@ use crate::observer::Observer;
 use crate::outcome::BoxError;
 
 mod flow;
+#[cfg(feature = "serde")]
+mod options;
+
+#[cfg(feature = "serde")]
+pub use options::Options;
 
 /// The builder of a consumer that keeps order per key: see [`ConsumerBuilder`].
 #[derive(Debug, Clone, Copy)]
@@ -32,6 +37,8 @@ pub struct ConsumerBuilder<S, M = ByKey> {
     config: Config,
     /// The option `shards` was set: the default depends on the listener.
     has_shards: bool,
+    /// Overrides the async listener's own setting.
+    open_max: Option<std::num::NonZeroUsize>,
     sink: Option<Box<dyn DeadLetterSink>>,
     mode: PhantomData<M>,
 }
@@ -144,7 +151,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
         // Instances that fail together are not to come back together.
         let seed = RandomState::new().hash_one("jitter");
         let config = Config { mode, seed, ..Config::default() };
-        Self { source, config, has_shards: false, sink: None, mode: PhantomData }
+        Self { source, config, has_shards: false, open_max: None, sink: None, mode: PhantomData }
     }
 
     /// Sets the number of shards. Each has a thread, so this is how many listener calls run at the
@@ -384,6 +391,11 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// could not be created, and those already started were shut down.
     pub fn start(mut self, listener: impl IntoListener) -> Result<Consumer, Error> {
         let factory = listener.into_factory()?;
+        if let Some(open_max) = self.open_max {
+            let value = format!("{open_max} with a blocking listener");
+            let error = || Error::config("open_max", value, "an async listener");
+            factory.permits.as_ref().ok_or_else(error)?.set_limit(open_max.get());
+        }
         if factory.futures.is_some() && !self.has_shards {
             // Their threads only begin futures.
             self.config.shards = std::thread::available_parallelism().map_or(1, usize::from);

@@ -29,6 +29,7 @@ pub(crate) type Hasher = Arc<dyn Fn(&[u8]) -> u64 + Send + Sync>;
 /// How much order is kept. The modes differ only in which messages wait for which.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(rename_all = "snake_case"))]
 pub enum Mode {
     /// Order per key, on N shards with a thread each. The default.
     #[default]
@@ -43,6 +44,7 @@ pub enum Mode {
 /// The order of messages without a key. (An empty key is a key, and takes the lane `"__nokey"`.)
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(rename_all = "snake_case"))]
 pub enum NoKey {
     /// All of them are handled in order, one after the other. The default, since nothing is known
     /// of them.
@@ -67,6 +69,7 @@ pub enum NoKey {
 /// | has a committed offset | from there | from there | from there |
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(rename_all = "snake_case"))]
 pub enum StartFrom {
     /// At the first message that the broker has. The default.
     #[default]
@@ -90,6 +93,7 @@ impl From<StartFrom> for SeekTo {
 /// Where to continue if the broker no longer has the next message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(rename_all = "snake_case"))]
 pub enum OutOfRange {
     /// At the first message that the broker has. The default.
     #[default]
@@ -103,6 +107,7 @@ pub enum OutOfRange {
 /// What happens to a message after its last attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(rename_all = "snake_case"))]
 pub enum Exhausted {
     /// The dead-letter sink gets it. The default; needs the option `dead_letters`.
     #[default]
@@ -117,6 +122,7 @@ pub enum Exhausted {
 /// [`Ack::failed`](keylane_source::Ack::failed) and a fatal error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(rename_all = "snake_case"))]
 pub enum Refused {
     /// Its key waits until the queue is read again: after a restart, or by another member. Nothing
     /// is lost, other keys continue, and health reports it. The default.

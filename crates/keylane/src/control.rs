@@ -11,18 +11,22 @@ use crate::report::{HoldingState, ShownKey};
 /// [`Consumer::blocked_keys`](crate::Consumer::blocked_keys).
 #[derive(Debug, Clone)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct BlockedKey {
     /// The result of `route_by`, or else the message's key.
     pub key: ShownKey,
     /// The queue.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub queue: QueueId,
     /// The message that blocks the key.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub offset: Offset,
     /// The state of that message.
     pub state: HoldingState,
     /// The number of messages behind it, in memory or spilled.
     pub waiting: u64,
     /// How long the key has been failing, running or waiting.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub age: Duration,
     /// The failed attempts of that message.
     pub attempts: u32,
@@ -42,6 +46,7 @@ impl fmt::Display for BlockedKey {
 /// What [`Consumer::unblock`](crate::Consumer::unblock) does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(rename_all = "snake_case"))]
 pub enum Action {
     /// Ends the message's backoff.
     Retry,

@@ -26,6 +26,7 @@ use crate::error::Error;
 /// ```
 #[derive(Debug, Clone)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct Health {
     /// The consumer runs. `false` once it has stopped, or when its source thread hangs: only a new
     /// consumer helps. A broker that is away or a message that always fails does not change it.
@@ -36,6 +37,7 @@ pub struct Health {
     /// The state of the source as a whole.
     pub source: SourceState,
     /// How long the source has been in that state.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub source_for: Duration,
     /// Everything that fails, waits for too long or stands still.
     pub problems: Vec<Problem>,
@@ -44,6 +46,7 @@ pub struct Health {
 /// The state of a consumer's source as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 pub enum SourceState {
     /// The broker answers, and this member has queues.
     Working,
@@ -60,20 +63,24 @@ pub enum SourceState {
 /// Something that is wrong with a consumer.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct Problem {
     /// What kind of thing.
     pub kind: ProblemKind,
     /// The queue, where it is one queue's.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub queue: Option<QueueId>,
     /// In words, with key, offset and error as far as they are known.
     pub what: String,
     /// For how long, where that is known.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub lasting: Option<Duration>,
 }
 
 /// Kinds of [`Problem`]s, to be counted and routed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 pub enum ProblemKind {
     /// The source as a whole.
     Source,

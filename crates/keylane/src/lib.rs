@@ -101,12 +101,16 @@ mod observer;
 mod outcome;
 mod pipeline;
 mod report;
+#[cfg(feature = "serde")]
+mod serialize;
 mod sync;
 mod telemetry;
 mod text;
 mod ticket;
 mod time;
 
+#[cfg(feature = "serde")]
+pub use builder::Options;
 pub use builder::{ByKey, ConsumerBuilder};
 pub use config::{Adaptive, CircuitBreaker, Rate};
 pub use config::{Exhausted, FailurePolicy, Mode, NoKey, OutOfRange, Refused, StartFrom};

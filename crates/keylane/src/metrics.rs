@@ -14,6 +14,7 @@ use crate::telemetry::HotKey;
 /// slightly different moments.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct Metrics {
     /// Messages that the source has brought.
     pub pulled: u64,
@@ -53,6 +54,7 @@ pub struct Metrics {
     pub backlog: u64,
     /// The same as [`backlog`](Self::backlog).
     #[deprecated(note = "use `backlog`")]
+    #[cfg_attr(feature = "serde", serde(skip))]
     pub stashed: u64,
     /// Messages in flight that wait in front of full channels.
     pub overflow: u64,
@@ -83,6 +85,7 @@ pub struct Metrics {
 /// The metrics of flow control.
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct FlowMetrics {
     /// The current limit on concurrent calls. `None` if flow control is off, or if the listener uses
     /// tickets and no limit is set.
@@ -92,8 +95,10 @@ pub struct FlowMetrics {
     /// How often the circuit breaker has opened.
     pub breaker_openings: u64,
     /// The time during which messages waited for the consumer's rate limit.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub throttled: Duration,
     /// The sum of all completed waits for the rate limit per key.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub key_throttled: Duration,
     /// Calls and tickets that ended after `call_timeout`.
     pub timed_out: u64,
@@ -104,6 +109,7 @@ pub struct FlowMetrics {
 /// The state of the [circuit breaker](crate::CircuitBreaker).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 pub enum BreakerState {
     /// Calls run normally, or there is no breaker.
     #[default]
@@ -117,16 +123,21 @@ pub enum BreakerState {
 /// One queue.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct QueueMetrics {
     /// The queue.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub queue: QueueId,
     /// Its epoch; `None` while it has not begun, or has ended with an error.
     pub epoch: Option<u64>,
     /// Everything below is finished.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub watermark: Option<Watermark>,
     /// What the broker has acknowledged.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub committed: Option<Watermark>,
     /// The queue's end, as last reported.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub end: Option<Position>,
     /// Offsets between watermark and end; `None` while either is unknown, never negative.
     pub lag: Option<u64>,
@@ -136,15 +147,18 @@ pub struct QueueMetrics {
     pub backlog: u64,
     /// The same as [`backlog`](Self::backlog).
     #[deprecated(note = "use `backlog`")]
+    #[cfg_attr(feature = "serde", serde(skip))]
     pub stashed: u64,
     /// Registered messages from the watermark to the newest one.
     pub span: u64,
     /// How long ago the first unfinished message was pulled; `None` while there is none.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub oldest: Option<Duration>,
     /// Whether the queue is paused at the source, for want of budget or span.
     pub paused: bool,
     /// For how long it has waited to be read, for its lock or for its committed offset; `None` while
     /// it is read.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub waiting: Option<Duration>,
     /// Messages in memory that wait behind their own key.
     pub parked: u64,
@@ -157,6 +171,7 @@ pub struct QueueMetrics {
 /// One shard.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct ShardMetrics {
     /// Its index.
     pub shard: usize,
@@ -171,22 +186,28 @@ pub struct ShardMetrics {
     /// Lanes held back.
     pub lanes_held: u64,
     /// Time spent in listener calls that have ended.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub busy: Duration,
 }
 
 /// A distribution of durations, within one percent, from 1 µs to an hour.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct Latency {
     /// How many were measured.
     pub count: u64,
     /// Half are shorter.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub p50: Duration,
     /// 99 % are shorter.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub p99: Duration,
     /// 99.9 % are shorter.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub p999: Duration,
     /// The longest.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub max: Duration,
 }
 

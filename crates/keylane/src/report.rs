@@ -49,6 +49,19 @@ impl fmt::Display for ShownKey {
     }
 }
 
+/// A short UTF-8 key is a string, no key is null, and any other is its `Display` text.
+#[cfg(feature = "serde")]
+impl serde::Serialize for ShownKey {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let short = self.bytes().filter(|key| key.len() <= crate::text::KEY_MAX);
+        match short.map(str::from_utf8) {
+            Some(Ok(text)) => serializer.serialize_some(text),
+            _ if self.0 == Shown::None => serializer.serialize_none(),
+            _ => serializer.serialize_some(&self.to_string()),
+        }
+    }
+}
+
 impl fmt::Debug for ShownKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
@@ -58,22 +71,27 @@ impl fmt::Debug for ShownKey {
 /// The message that holds a queue's watermark back.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct Holding {
     /// The queue.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub queue: QueueId,
     /// The first unfinished message.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub offset: Offset,
     /// The shard that it belongs to; `None` in concurrent mode, until one has it.
     pub shard: Option<usize>,
     /// What it is doing.
     pub state: HoldingState,
     /// How long ago it was pulled.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub age: Duration,
     /// Its key; known once its call began or its lane is held back.
     pub key: Option<ShownKey>,
     /// The result of `route_by`, or else its key.
     pub routing_key: Option<ShownKey>,
     /// The listener time that its key took in the last minute; known as the key is.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub key_busy: Option<Duration>,
     /// How often it has been tried; known as the key is.
     pub attempts: Option<u32>,
@@ -87,6 +105,7 @@ pub struct Holding {
 /// What the message at the watermark is doing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 pub enum HoldingState {
     /// It waits for its shard: in the channel, in the overflow, or behind another call.
     Waiting,

@@ -8,7 +8,7 @@ const ERROR_MAX: usize = 2_048;
 const CAUSES_MAX: usize = 8;
 
 /// The most bytes that are shown of a key.
-const KEY_MAX: usize = 256;
+pub(crate) const KEY_MAX: usize = 256;
 
 pub(crate) fn capped(text: String) -> String {
     match text.len() {

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests are tests, too")]
 
+mod admin;
 mod dashboard;
 mod killed;
 mod recipe;

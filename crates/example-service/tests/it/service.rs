@@ -13,13 +13,24 @@ const PATIENCE: Duration = Duration::from_secs(60);
 pub(crate) struct Service {
     process: Child,
     pub(crate) address: String,
+    pub(crate) admin: String,
+}
+
+/// The service's command, with free ports.
+pub(crate) fn command(folder: &Path) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_example-service"));
+    command.env("FOLDER", folder).env("ADDRESS", "127.0.0.1:0").env("ADMIN_PORT", "0");
+    command.env("RUST_LOG", "info");
+    command
 }
 
 impl Service {
     /// Starts it on a free port, and waits until it listens.
     pub(crate) fn start(folder: &Path) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_example-service"));
-        command.env("FOLDER", folder).env("ADDRESS", "127.0.0.1:0").env("RUST_LOG", "info");
+        Self::spawn(&mut command(folder))
+    }
+
+    pub(crate) fn spawn(command: &mut Command) -> Self {
         let mut process = command.stderr(Stdio::piped()).spawn().unwrap();
         let mut log = BufReader::new(process.stderr.take().unwrap()).lines();
         let mut said = Vec::new();
@@ -36,7 +47,8 @@ impl Service {
             let say = |line| drop(writeln!(std::io::stderr(), "{line}"));
             log.map_while(Result::ok).for_each(say);
         });
-        Self { process, address }
+        let (_, admin) = said.iter().find_map(|line| line.split_once("admin port: ")).unwrap();
+        Self { process, address, admin: admin.to_owned() }
     }
 
     /// Ends it at once, whatever it is doing.

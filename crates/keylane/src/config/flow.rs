@@ -15,6 +15,7 @@ use crate::time::LONGEST;
 /// let once_a_minute = keylane::Rate::per_second(1.0 / 60.0);
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(deny_unknown_fields))]
 pub struct Rate {
     pub(crate) per_second: f64,
     burst: Option<u32>,

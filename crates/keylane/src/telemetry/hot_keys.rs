@@ -37,11 +37,13 @@ const REPORTED: usize = 10;
 /// A key that took much listener time in the last minute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct HotKey {
     /// The key; its first 256 bytes, if it is longer.
     pub key: ShownKey,
     /// The listener time that its messages took in the last minute, open tickets and futures
     /// included. A whole minute means that the key was never idle: more threads do not help it.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub busy: Duration,
 }
 
