@@ -116,7 +116,7 @@ pub enum BreakerState {
     Closed,
     /// Only probes run, and the failure policy is suspended.
     Open,
-    /// `open_time_max` has passed and no call has succeeded since. The failure policy applies.
+    /// `open_time_max` has passed without a success. The failure policy applies.
     Expired,
 }
 

@@ -150,7 +150,7 @@ pub enum Event {
     /// The circuit breaker has opened; `error` is that of the last failed call.
     #[non_exhaustive]
     BreakerOpened { error: String },
-    /// A call succeeded, and the circuit breaker has closed.
+    /// The circuit breaker has closed: a call succeeded, or no message is left.
     #[non_exhaustive]
     BreakerClosed { open_for: Duration },
     /// The circuit breaker has exceeded its `open_time_max`: the failure policy applies again.

@@ -15,6 +15,8 @@ use parking_lot::Mutex;
 use crate::behaviour::suite;
 use crate::support::{Kind, Latch, Log, MS, Rig, SECOND, Step, by_number, eventually, q};
 
+mod breaker;
+
 suite! {
     a_timeout_uses_an_attempt,
     the_concurrency_limit_holds_and_can_be_raised,
@@ -180,6 +182,21 @@ fn tickets_are_not_limited_by_a_timeout_alone() {
         .start(&rig, builder, |it| if it.is_cancelled { Step::Done } else { Step::Wait });
     rig.calls.wait_for_len(20);
     rig.stop(&consumer);
+}
+
+#[test]
+fn a_long_call_does_not_starve_its_shard_of_tokens() {
+    let (rig, latch) = (Rig::with_queues(2), Latch::new());
+    rig.produce(q(0), "0");
+    let builder =
+        rig.builder().shards(8).hasher(by_number).rate_limit(Rate::per_second(20).burst(1));
+    let listener = rig.passing(&latch, |message| message.key() == Some(b"0"));
+    let _consumer = builder.start(listener).unwrap();
+    rig.calls.wait_for_len(1);
+    rig.produce_all(q(0), (0..3_000).map(|index| (1 + index % 7).to_string()));
+    rig.calls.wait_for_len(3);
+    rig.commit_round(q(1), "8");
+    latch.open();
 }
 
 #[test]

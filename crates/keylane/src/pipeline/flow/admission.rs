@@ -232,12 +232,15 @@ impl Flow {
         });
     }
 
-    /// Does what is due. Returns the events to report.
-    pub(crate) fn tick(&self, now: Instant, unix: Duration) -> Vec<Event> {
+    /// Does what is due. `is_idle`: no message is in flight. Returns the events to report.
+    pub(crate) fn tick(&self, now: Instant, unix: Duration, is_idle: bool) -> Vec<Event> {
         let state = &mut *self.state.lock();
         state.advance(now);
         if state.unix().abs_diff(unix) > CLOCK_STEP {
             state.wall_clock = (now, unix);
+        }
+        if let Some(breaker) = state.breaker.as_mut().filter(|_| is_idle) {
+            breaker.reset(state.now);
         }
         state.due = self.apply_limits(state);
         self.publish(state);

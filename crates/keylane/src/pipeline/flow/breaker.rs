@@ -12,6 +12,7 @@
 //! each opening turns some poison messages into suspects, and a run of them cannot reopen it
 //! indefinitely.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,8 @@ const PROBE_PATIENCE: Duration = Duration::from_secs(1);
 /// How long a message without retries waits for evidence, at least, and how often it checks.
 const GRACE: Duration = Duration::from_secs(1);
 const GRACE_STEP: Duration = Duration::from_millis(20);
+/// Failures of several keys, and no success for this long, are an outage even without an opening.
+const OUTAGE_MIN: Duration = Duration::from_millis(100);
 
 /// What happens to a message that has exhausted its retries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,6 +66,8 @@ pub(super) struct Breaker {
     /// The latest start of a call that succeeded.
     worked_at: Option<Instant>,
     closed_at: Option<Instant>,
+    /// The last outage that ended before the breaker opened.
+    short_outage: Option<Range<Instant>>,
     last_error: Arc<str>,
     pub(super) openings: u64,
     /// Transitions that have not been reported yet.
@@ -76,6 +81,7 @@ impl Breaker {
             state: State::Closed(None),
             worked_at: None,
             closed_at: None,
+            short_outage: None,
             last_error: Arc::default(),
             openings: 0,
             events: Vec::new(),
@@ -136,8 +142,19 @@ impl Breaker {
         }
     }
 
-    pub(super) fn record_success(&mut self, started: Instant, now: Instant) {
-        self.worked_at = self.worked_at.max(Some(started));
+    /// No message is left to probe with.
+    pub(super) fn reset(&mut self, now: Instant) {
+        if let State::Open { since, .. } | State::Expired { since } = self.state {
+            self.state = State::Closed(None);
+            self.events.push(Event::BreakerClosed { open_for: now - since });
+        }
+    }
+
+    pub(super) fn record_success(&mut self, is_retry: bool, started: Instant, now: Instant) {
+        // A probe that succeeds with a message that had failed proves an outage, which may resume.
+        if !(is_retry && self.is_open()) {
+            self.worked_at = self.worked_at.max(Some(started));
+        }
         if let State::Open { since, .. } | State::Expired { since } = self.state {
             if started <= since {
                 return;
@@ -148,6 +165,12 @@ impl Breaker {
         match &mut self.state {
             // The call may have outlived the start of an outage, so the keys are still evidence.
             State::Closed(Some(streak)) if started <= streak.since => streak.calls = 0,
+            State::Closed(Some(streak))
+                if streak.spans_keys && started >= streak.since + OUTAGE_MIN =>
+            {
+                self.short_outage = Some(streak.since..started);
+                self.state = State::Closed(None);
+            }
             state => *state = State::Closed(None),
         }
     }
@@ -208,6 +231,9 @@ impl Breaker {
     ) -> Exhaustion {
         let (streak, failed_at) = match (&self.state, first_failure) {
             (State::Open { .. }, _) => return Exhaustion::Excused,
+            (_, Some(at)) if self.short_outage.as_ref().is_some_and(|it| it.contains(&at)) => {
+                return Exhaustion::Excused;
+            }
             (State::Closed(streak), Some(at)) if !self.worked_since(at) => (streak.as_ref(), at),
             _ => return Exhaustion::Confirmed,
         };

@@ -103,7 +103,7 @@ impl Permits {
         state.taken - state.granted
     }
 
-    /// Moves a waiting shard in front of the others that hold as many permits.
+    /// Moves a waiting shard to the front of the queue for the quota.
     pub(crate) fn promote(&self, shard: usize) {
         let state = &mut *self.state.lock();
         let rank = state.account(shard).rank();
@@ -232,8 +232,19 @@ impl State {
         request.into_iter().for_each(|request| self.enqueue(request));
     }
 
+    /// If the quota is scarcer than permits, shards take turns however many permits they hold.
+    fn pop_request(&mut self) -> Option<Request> {
+        let rank = match self.quota {
+            Some(quota) if quota - self.granted <= self.limit - self.taken => {
+                *self.queue.keys().min_by_key(|(_, request)| *request)?
+            }
+            _ => return self.queue.pop_first().map(|(_, request)| request),
+        };
+        self.queue.remove(&rank)
+    }
+
     fn grant(&mut self) -> Option<Weak<dyn Waiter>> {
-        let (_, request) = self.has_free().then(|| self.queue.pop_first())??;
+        let request = self.has_free().then(|| self.pop_request())??;
         let (account, waiter) = (&mut self.accounts[request.shard], Weak::clone(&request.waiter));
         account.held += 1;
         account.granted += 1;

@@ -209,7 +209,8 @@ impl SourceLoop {
         queues.tick(&mut turn);
         self.shards.expire_grace(self.config.revoke_timeout, now);
         if let Some(flow) = &mut self.flow {
-            flow.tick(&self.shards, &self.shared);
+            let is_idle = self.budget.total().messages == 0 && !self.queues.have_backlogs();
+            flow.tick(&self.shards, &self.shared, is_idle);
         }
         self.commit_due(source, now);
         self.watch(source, now);

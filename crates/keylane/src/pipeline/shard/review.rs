@@ -31,6 +31,8 @@ impl Shard {
         since: Instant,
         now: Instant,
     ) {
+        // Not afterwards: an opening in between would miss these messages, which are in no lane yet.
+        self.sync_flow(now);
         let Some(flow) = &mut self.flow else { return };
         let started = verdicts.begun_at.map_or(since, |at| at.max(since));
         if let [Verdict::Deferred(ticket)] = verdicts.all[..] {
@@ -50,7 +52,6 @@ impl Shard {
         if flow.shared.record(report, started, now) {
             verdicts.all.iter_mut().zip(&mut call.tags).for_each(|(it, tag)| excuse(it, tag));
         }
-        self.sync_flow(now);
     }
 
     /// The same for a ticket.
@@ -61,6 +62,7 @@ impl Shard {
         verdict: &mut Verdict,
         now: Instant,
     ) {
+        self.sync_flow(now);
         let Some(flow) = &mut self.flow else { return };
         let started = flow.tickets.remove(&ticket).unwrap_or(now);
         let (mut report, key) =
@@ -69,7 +71,6 @@ impl Shard {
         if flow.shared.record(report, started, now) {
             excuse(verdict, &mut held.tag);
         }
-        self.sync_flow(now);
     }
 
     /// Returns a message that has exhausted its retries, unless an outage may be the cause.
@@ -151,7 +152,10 @@ impl Shard {
 
 fn add<'a>(report: &mut CallReport<'a>, key: KeyHash, tag: &'a mut Tag, verdict: &Verdict) {
     match verdict {
-        Verdict::Done | Verdict::Keep | Verdict::Commit => report.succeeded.push(key),
+        Verdict::Done | Verdict::Keep | Verdict::Commit => {
+            report.succeeded.push(key);
+            report.is_retry |= tag.last_error().is_some();
+        }
         Verdict::Failed { error, asked, .. } => {
             let blame = tag.blame_mut();
             blame.keeps_delay = asked.is_some();

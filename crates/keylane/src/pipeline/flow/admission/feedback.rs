@@ -28,6 +28,8 @@ pub(crate) struct CallReport<'a> {
     /// Also set if a batch failed as a whole, which says nothing about its keys.
     pub(crate) error: Option<Arc<str>>,
     pub(crate) is_postponed: bool,
+    /// A message that succeeded had failed before.
+    pub(crate) is_retry: bool,
 }
 
 impl Flow {
@@ -47,7 +49,7 @@ impl Flow {
             let Some(breaker) = &mut state.breaker else { return false };
             if report.succeeded.is_empty() && report.error.is_none() && !report.is_postponed {
                 // It was skipped or cancelled, which says nothing about the service.
-                breaker.record_failure(&[], None, started, running, state.now);
+                breaker.cancel_probe(state.now);
                 return false;
             }
             let is_excused = record_in_breaker(breaker, &mut report, started, running, state.now);
@@ -94,7 +96,7 @@ fn record_in_breaker(
     now: Instant,
 ) -> bool {
     if !report.succeeded.is_empty() {
-        breaker.record_success(started, now);
+        breaker.record_success(report.is_retry, started, now);
     }
     let mut keys = SmallVec::<[KeyHash; 1]>::new();
     for (key, blame) in &mut report.failed {

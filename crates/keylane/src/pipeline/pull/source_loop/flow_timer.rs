@@ -38,13 +38,16 @@ impl FlowTimer {
         self.flow.next_due().into_iter().chain(self.scan_at).min()
     }
 
-    pub(super) fn tick(&mut self, shards: &Shards, shared: &Shared) {
+    pub(super) fn tick(&mut self, shards: &Shards, shared: &Shared, is_idle: bool) {
         // Both clocks are read together.
         let (now, unix) = (shared.clock.now(), shared.clock.unix());
         if std::mem::replace(&mut self.ended_epochs, shards.ended_epochs) != shards.ended_epochs {
             self.flow.reset_turns(now);
         }
-        self.flow.tick(now, unix).into_iter().for_each(|event| shared.reports.later(event));
+        self.flow
+            .tick(now, unix, is_idle)
+            .into_iter()
+            .for_each(|event| shared.reports.later(event));
         if self.flow.has_changed(&self.view) {
             self.view = self.flow.view();
             shards.nudge();
@@ -69,14 +72,20 @@ impl FlowTimer {
     }
 
     /// Only messages inside a shard can be probed. Those in a channel that all threads share are dealt
-    /// out evenly, so that every thread has work after the recovery.
+    /// out evenly, so that every thread has work after the recovery. One that is in a call may hang.
     fn deal_shared_channel(&mut self, shards: &Shards, shared: &Shared) {
+        let mut busy = 0;
         for cell in shards.iter().cycle().skip(self.next_shard) {
             let RunsOn::Thread { mailbox, thread: None, .. } = &cell.runs_on else { return };
             self.next_shard = cell.index;
-            let Some(chunk) = mailbox.take(&shared.signals) else { return };
-            cell.shard.lock().offer(chunk);
-            cell.nudge();
+            busy = if cell.shard.lock().running() > 0 { busy + 1 } else { 0 };
+            if busy == 0 {
+                let Some(chunk) = mailbox.take(&shared.signals) else { return };
+                cell.shard.lock().offer(chunk);
+                cell.nudge();
+            } else if busy == shards.len() {
+                return;
+            }
         }
     }
 }

@@ -71,13 +71,15 @@ impl SourceLoop {
         if !is_idle && !is_active {
             return;
         }
+        // An open breaker needs other keys to probe with.
+        let is_probing = self.flow().is_some_and(|flow| flow.view().is_open);
         let (mut sweep, mut plan) = (Sweep::default(), self.spill_plan(now));
         for cell in self.shards.iter() {
             cell.park_waiting(&self.shared.signals, now);
             let mut shard = cell.shard.lock();
             let has_loaded = plan.as_mut().is_some_and(|plan| shard.spill(plan));
             shard.sweep(&mut sweep);
-            is_idle &= !shard.driver.needs_permit;
+            is_idle &= is_probing || !shard.driver.needs_permit;
             drop(shard);
             if has_loaded {
                 cell.nudge();
