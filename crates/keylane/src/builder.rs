@@ -53,12 +53,13 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
         self
     }
 
-    /// Lets only a shard's own thread call its messages. Default: `false`, so that idle threads
-    /// take over the shard's other keys while one call is slow.
+    /// Disables work stealing. Default: `false`, so idle threads run a shard's other keys during a slow
+    /// call.
     ///
     /// Pinned, all keys of a shard wait for a slow call, and
     /// [`Context::shard`](crate::Context::shard) is the number of a thread. Listeners with an
     /// instance for each shard are always pinned.
+    #[doc(alias("work_stealing"))]
     pub fn pin_shards(mut self, pin: bool) -> Self {
         self.config.pin_shards = pin;
         self
@@ -76,8 +77,9 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
     /// The function must return the same for the same message. It runs on the thread that polls the
     /// source, so it must not wait, and it must not use the [`Consumer`].
     ///
-    /// An error or a panic is a failed attempt of the message, and so are its next attempts, until
-    /// the failure policy gives it up. No other message waits for it.
+    /// An error or a panic is a failed attempt of the message, and so are its next attempts, until its
+    /// retries are exhausted. No other message waits for it.
+    #[doc(alias("ordering_key"))]
     pub fn route_by(
         mut self,
         route: impl Fn(&Message) -> Result<Option<Bytes>, BoxError> + Send + Sync + 'static,
@@ -154,11 +156,11 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
         Self { source, config, has_shards: false, open_max: None, sink: None, mode: PhantomData }
     }
 
-    /// Sets the number of shards. Each has a thread, so this is how many listener calls run at the
-    /// same time. Default: 16, or the number of cores for async listeners; 1 to 4,096.
+    /// Sets the number of shards. Each has a thread, so this is the concurrency of a blocking listener.
+    /// Default: 16, or the number of cores for async listeners; 1 to 4,096.
     ///
-    /// Choose many more than there are cores if the listener waits for a database or a service, and
-    /// about as many as cores if it computes.
+    /// Use many more than cores for an I/O-bound listener, and about as many for a CPU-bound one.
+    #[doc(alias("concurrency", "threads", "workers"))]
     pub fn shards(mut self, shards: usize) -> Self {
         (self.config.shards, self.has_shards) = (shards, true);
         self
@@ -168,7 +170,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// and at most 16,777,216 for all shards together.
     ///
     /// Messages that do not fit wait in front of the channel, so this does not bound memory. The
-    /// channel's own memory, about 120 bytes a message, is taken at the start. No effect in
+    /// channel's own memory, about 120 bytes per message, is taken at the start. No effect in
     /// queue-locked mode, which has no channels.
     pub fn channel_capacity(mut self, messages: usize) -> Self {
         self.config.channel_capacity = messages;
@@ -179,6 +181,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     ///
     /// A call gets what is there and does not wait for more; see [`linger`](Self::linger). For
     /// listeners of single messages it says how many a thread takes at a time.
+    #[doc(alias("batch_size"))]
     pub fn batch_max(mut self, messages: usize) -> Self {
         self.config.batch_max = messages;
         self
@@ -187,32 +190,33 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// Sets how long a batch that is not full waits for more messages. Default: not at all; at most
     /// 1 h.
     ///
-    /// Every message of a small batch pays this delay.
+    /// This adds latency to every partial batch.
     pub fn linger(mut self, linger: Duration) -> Self {
         self.config.linger = linger;
         self
     }
 
-    /// Sets how many messages one fetch of a queue may bring. Default: 512; 1 to 1,048,576.
+    /// Sets the most messages per fetch of a queue. Default: 512; 1 to 1,048,576.
     pub fn fetch_max(mut self, messages: usize) -> Self {
         self.config.fetch_max = messages;
         self
     }
 
-    /// Sets how many bytes one fetch of a queue may bring. Default: 4 MiB; 1 byte to 1 TiB.
+    /// Sets the most bytes per fetch of a queue. Default: 4 MiB; 1 byte to 1 TiB.
     pub fn fetch_bytes_max(mut self, bytes: usize) -> Self {
         self.config.fetch_bytes_max = bytes;
         self
     }
 
-    /// Sets how many messages may be in flight (pulled and not finished) in all queues together.
-    /// Default: 10,000; 1 to 100 million.
+    /// Sets how many fetched messages may be unfinished before backpressure pauses queues. Default:
+    /// 10,000; 1 to 100 million.
     ///
     /// Half of it is reserved for the assigned queues in equal parts, at least one message each.
     /// The other half is shared. So stuck queues cannot starve the others.
     ///
     /// The default does not count messages that are parked behind their own key. An explicit limit, here
     /// or per queue, counts them unless [`spill`](ConsumerBuilder::spill) is set: one key can fill it.
+    #[doc(alias("backpressure"))]
     pub fn in_flight_max(mut self, messages: usize) -> Self {
         (self.config.in_flight_max, self.config.in_flight_is_explicit) = (messages, true);
         self
@@ -238,8 +242,8 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
         self
     }
 
-    /// Sets how many messages of a queue may be pulled behind its first unfinished one, whether
-    /// they are finished or not. Default: 100,000; 1 to 2^32.
+    /// Sets how many messages of a queue may be fetched behind its first unfinished one, whether they
+    /// are finished or not. Default: 100,000; 1 to 2^32.
     ///
     /// A restart redelivers at most this many finished messages of a queue. The default does not count
     /// those that commit metadata covers, up to 10 million.
@@ -261,9 +265,11 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
         self
     }
 
-    /// Sets where a group begins a topic that it has never read. Default: [`StartFrom::Earliest`].
+    /// Sets the start position in a topic that the group has never read. Default:
+    /// [`StartFrom::Earliest`].
     ///
     /// Queues that are added later are read from their first message.
+    #[doc(alias("auto_offset_reset"))]
     pub fn start_from(mut self, start: StartFrom) -> Self {
         self.config.start_from = start;
         self
@@ -288,41 +294,41 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
         self
     }
 
-    /// Sets what follows a failed attempt. Default: the message is tried again, for ever.
+    /// Sets the retry policy. Default: retry indefinitely.
     pub fn failure(mut self, policy: FailurePolicy) -> Self {
         self.config.failure = policy;
         self
     }
 
-    /// Sets where messages go that are given up. Default: none, and then no message may be given up
-    /// to it. The sink has a thread of its own.
+    /// Sets the dead-letter sink, which gets its own thread. Default: none.
+    #[doc(alias("dlq"))]
     pub fn dead_letters(mut self, sink: impl DeadLetterSink + 'static) -> Self {
         self.sink = Some(Box::new(sink));
         self
     }
 
-    /// Sets what happens to a message whose dead letter the sink refuses for good, because it is
-    /// too large for example. Default: [`Refused::Hold`].
+    /// Sets what happens if the sink permanently rejects a dead letter, for its size for example.
+    /// Default: [`Refused::Hold`].
     ///
-    /// Dead letters that the sink cannot store at the moment are always sent again.
+    /// Transient sink errors are always retried.
     pub fn refused_letters(mut self, policy: Refused) -> Self {
         self.config.refused = policy;
         self
     }
 
-    /// Sets how long running calls may take when the group takes their queue away. Default: 10 s; 1
-    /// ms to 1 h.
+    /// Sets the grace period of running calls when a rebalance revokes their queue. Default: 10 s; 1 ms
+    /// to 1 h.
     ///
     /// Choose it shorter than the group's own limits (Kafka: `session.timeout.ms` and
     /// `max.poll.interval.ms`).
+    #[doc(alias("rebalance"))]
     pub fn revoke_timeout(mut self, timeout: Duration) -> Self {
         self.config.revoke_timeout = timeout;
         self
     }
 
-    /// The deadline of stops that are asked for without one: by a listener, a [`Stopper`], a fatal
-    /// error of the source, a drop. Default 25 s, which fits into the 30 s that a container has between
-    /// SIGTERM and SIGKILL; 1 ms to 1 h.
+    /// Sets the timeout of a shutdown caused by a listener, a [`Stopper`], a fatal source error or a
+    /// drop. Default: 25 s, within a container's usual 30 s grace period; 1 ms to 1 h.
     ///
     /// [`Stopper`]: crate::Stopper
     pub fn stop_timeout(mut self, timeout: Duration) -> Self {
@@ -366,7 +372,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
         self
     }
 
-    /// Sets an observer that is told of events, beside the log.
+    /// Sets an observer, which receives every event.
     pub fn observer(mut self, observer: impl Observer + 'static) -> Self {
         self.config.observer = Some(Arc::new(observer));
         self
@@ -381,7 +387,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
         self.config.check(self.sink.is_some(), false)
     }
 
-    /// Checks the options, starts the threads and begins to consume.
+    /// Validates the options and starts consuming.
     ///
     /// The functions of [`listen`](crate::listen) make a listener from your closure or type.
     ///

@@ -26,18 +26,19 @@ pub(crate) type RouteBy = Arc<dyn Fn(&Message) -> Result<Option<Bytes>, BoxError
 /// Turns a routing key into a number, in place of `ahash`: for tests.
 pub(crate) type Hasher = Arc<dyn Fn(&[u8]) -> u64 + Send + Sync>;
 
-/// How much order is kept. The modes differ only in which messages wait for which.
+/// The ordering mode, which decides which messages wait for each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 #[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(rename_all = "snake_case"))]
+#[doc(alias("ordering"))]
 pub enum Mode {
     /// Order per key, on N shards with a thread each. The default.
     #[default]
     KeySharded,
-    /// Order per queue, as RocketMQ's `MessageListenerOrderly` keeps it. At most one call runs for
-    /// each queue, and a retry holds back its whole queue.
+    /// Order per queue, as RocketMQ's `MessageListenerOrderly` keeps it. At most one call runs for each
+    /// queue, and a retry blocks its whole queue.
     QueueLocked,
-    /// No order. Any of N threads takes the next message, and a retry holds back only its message.
+    /// No order. Any of N threads takes the next message, and a retry blocks only its message.
     Concurrent,
 }
 
@@ -56,7 +57,7 @@ pub enum NoKey {
     Spread,
 }
 
-/// Where a group begins a topic of which it has committed nothing.
+/// The start position of a group without committed offsets.
 ///
 /// `Latest` and `TimestampMs` are decided once for the whole topic, and stored at the broker. Later
 /// messages are never skipped:
@@ -118,8 +119,8 @@ pub enum Exhausted {
     Stop,
 }
 
-/// What happens to a message whose dead letter the sink has refused for good, with
-/// [`Ack::failed`](keylane_source::Ack::failed) and a fatal error.
+/// What happens if the sink permanently rejects a dead letter, by passing a fatal error to
+/// [`Ack::failed`](keylane_source::Ack::failed).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 #[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(rename_all = "snake_case"))]
@@ -134,10 +135,10 @@ pub enum Refused {
     Stop,
 }
 
-/// What follows a failed attempt.
+/// The retry policy: backoff, limits, and what happens when retries are exhausted.
 ///
-/// By default a message is tried until it succeeds, because order is worth nothing if the first
-/// failure loses a message. Later messages of its key wait; other keys do not.
+/// By default a message is retried until it succeeds. Later messages of its key wait; other keys do
+/// not. If you limit retries, also enable the [`CircuitBreaker`].
 ///
 /// ```
 /// use keylane::{Exhausted, FailurePolicy};
@@ -149,6 +150,7 @@ pub enum Refused {
 ///     .then(Exhausted::Skip);
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq)]
+#[doc(alias("RetryPolicy"))]
 pub struct FailurePolicy {
     pub(crate) backoff_first: Duration,
     pub(crate) backoff_max: Duration,
@@ -159,7 +161,7 @@ pub struct FailurePolicy {
 }
 
 impl Default for FailurePolicy {
-    /// For ever; 100 ms doubling to 30 s, give or take a fifth.
+    /// Retries indefinitely, with a backoff from 100 ms to 30 s and 20 % jitter.
     fn default() -> Self {
         Self {
             backoff_first: Duration::from_millis(100),
@@ -181,8 +183,7 @@ impl FailurePolicy {
         self
     }
 
-    /// Sets how much a delay varies at random, so that keys that failed together do not come back
-    /// together. Default: 0.2; `0.0..=1.0`.
+    /// Sets the random variation of each delay, which spreads retries out. Default: 0.2; `0.0..=1.0`.
     #[must_use]
     pub fn jitter(mut self, jitter: f64) -> Self {
         self.jitter = jitter;
@@ -192,6 +193,7 @@ impl FailurePolicy {
     /// Sets how often a message is tried. Attempts in earlier processes count if the source reports
     /// them. Default: no limit; at least 1.
     #[must_use]
+    #[doc(alias("max_retries", "max_attempts"))]
     pub fn attempts_max(mut self, attempts: u32) -> Self {
         self.attempts_max = Some(attempts);
         self
@@ -315,7 +317,7 @@ impl Default for Config {
 const SHARDS_MAX: usize = 4_096;
 const MESSAGES_MAX: usize = 100_000_000;
 const BYTES_MAX: usize = 1 << 40;
-/// Channels are allocated at the start, at some hundred bytes a message.
+/// Channels are allocated at the start, at some hundred bytes per message.
 const CHANNELS_MAX: usize = 1 << 24;
 const HOUR: Duration = Duration::from_secs(3_600);
 const MILLISECOND: Duration = Duration::from_millis(1);

@@ -30,9 +30,8 @@ const PATIENCE: Duration = Duration::from_secs(1);
 
 /// A running consumer: threads that pull messages, call a listener and commit.
 ///
-/// All methods may be called from any thread. Dropping it asks for a stop (with the option
-/// `stop_timeout` as deadline) and does not wait: to know how it ended, call [`stop`](Self::stop) or
-/// [`wait`](Self::wait).
+/// All methods may be called from any thread. Dropping it requests a stop within `stop_timeout` and
+/// does not wait; [`stop`](Self::stop) and [`wait`](Self::wait) return the result.
 #[must_use = "a consumer that is dropped stops"]
 pub struct Consumer {
     threads: Arc<Threads>,
@@ -46,7 +45,7 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// Begins to describe a consumer of `source`.
+    /// Returns a builder for a consumer with per-key ordering.
     ///
     /// ```
     /// use keylane::{listen, Consumer, Outcome};
@@ -70,7 +69,7 @@ impl Consumer {
         ConsumerBuilder::new(source, Mode::default())
     }
 
-    /// The same for a consumer that keeps another amount of order:
+    /// Returns a builder for any ordering mode:
     ///
     /// ```
     /// # use keylane::{Consumer, Mode};
@@ -110,7 +109,7 @@ impl Consumer {
         })
     }
 
-    /// Where everything stands, in numbers.
+    /// Returns a snapshot of the metrics.
     ///
     /// It may wait for a step of the source thread. That takes microseconds, unless a function for
     /// [`route_by`](ConsumerBuilder::route_by) waits: you may call it on a thread of an async runtime.
@@ -118,16 +117,16 @@ impl Consumer {
         self.threads.source_loop.lock().metrics(self.threads.shared.clock.now())
     }
 
-    /// What holds the watermarks back: for each queue with unfinished messages, the first of them.
-    /// Works also while listeners do not return, and waits no longer than [`metrics`](Self::metrics).
+    /// Returns each queue's first unfinished message, which blocks its commit. Like
+    /// [`metrics`](Self::metrics), it never waits for a listener.
     pub fn holding(&self) -> Vec<Holding> {
         let now = self.threads.shared.clock.now();
         self.threads.source_loop.lock().holding(now)
     }
 
-    /// How the consumer is: whether it lives, whether it is ready, and what is wrong. Answers within a
-    /// second, also while something of the consumer hangs. On an async runtime, call it inside
-    /// `tokio::task::spawn_blocking`, so that this second blocks nobody.
+    /// Returns liveness, readiness and current problems. Blocks for up to a second if the consumer
+    /// hangs, so use `spawn_blocking` on an async runtime.
+    #[doc(alias("liveness", "readiness"))]
     pub fn health(&self) -> Health {
         let shared = &self.threads.shared;
         if shared.ending.has_ended() {
@@ -145,14 +144,12 @@ impl Consumer {
         }
     }
 
-    /// No new listener call begins until [`resume`](Self::resume); calls under way go on, as do
-    /// polling, group membership and commits. Of a call for several messages whose listener takes
-    /// one at a time, the rest waits. Idempotent, and waits for nothing.
+    /// Delivers no further messages until [`resume`](Self::resume). Running calls, polling, group
+    /// membership and commits continue. Idempotent; does not block.
     ///
-    /// A call is under way from the moment at which its shard has chosen its messages: one that is
-    /// on its way to the listener as this returns still enters it.
-    /// [`ShardMetrics::running`](crate::ShardMetrics::running) shows all of them. Once no shard is
-    /// running and no ticket is open, nothing of the listener runs until `resume`:
+    /// A call that is already scheduled may still enter the listener after this returns. Once
+    /// [`ShardMetrics::running`](crate::ShardMetrics::running) is zero for all shards and no ticket is
+    /// open, the listener is idle:
     ///
     /// ```
     /// # use keylane::{listen, Consumer, Outcome};
@@ -179,30 +176,28 @@ impl Consumer {
         self.threads.source_loop.lock().shards().iter().for_each(|cell| cell.nudge());
     }
 
-    /// Waits until the consumer has stopped by itself: because a [`Stopper`] or a listener asked for
-    /// it, or because the source failed for good.
+    /// Waits until the consumer has stopped: on request of a [`Stopper`] or a listener, through
+    /// `stop_at_end`, or after a fatal source error.
     ///
     /// # Errors
     ///
     /// As [`stop`](Self::stop), and [`Error::is_source`] when the source failed,
-    /// [`Error::is_stopped_by_listener`] when a listener answered
+    /// [`Error::is_stopped_by_listener`] when a listener returned
     /// [`Outcome::Stop`](crate::Outcome::Stop).
     pub fn wait(&self) -> Result<StopReport, Error> {
         self.may_block()?;
         self.threads.wait()
     }
 
-    /// Stops: begins no other listener call, lets those that run return, commits what is finished,
-    /// closes the source, and returns. With short calls that takes a fraction of a second, however
-    /// much was pulled; what no listener has seen is redelivered after a restart.
+    /// Shuts down gracefully: starts no further call, waits for running ones, commits, and closes the
+    /// source. Undelivered messages are fetched again after a restart.
     ///
     /// Open tickets and dead letters on their way are awaited, as calls are. Whatever listeners and
     /// broker do, it returns within `deadline` plus half a second: choose it shorter than what your
     /// platform allows (Kubernetes: 30 s by default).
     ///
-    /// All threads of the consumer have ended by then, unless something is left behind in one of
-    /// them: a listener call (in queue-locked mode the whole pool then ends with it), a ticket's, a
-    /// source that does not return, or a dead-letter sink that takes longer to close.
+    /// All threads have exited by then, except one that is stuck in a listener, the source or the sink.
+    /// In queue-locked mode, a stuck call keeps the whole pool alive.
     ///
     /// May be called twice, and at the same time: the earlier deadline holds, each call gets the same
     /// result. From inside a listener of this consumer it is a request: it returns at once, with
@@ -212,14 +207,15 @@ impl Consumer {
     /// # Errors
     ///
     /// [`Error::is_deadline`] when listener calls were still running at the deadline; their messages
-    /// are in the [report](Error::report), and their threads are left behind. Also when the final
-    /// commit failed, or when the consumer had stopped before with an error.
+    /// are in the [report](Error::report), and their threads are abandoned. Also when the final commit
+    /// failed, or when the consumer had stopped before with an error.
+    #[doc(alias("shutdown"))]
     pub fn stop(&self, deadline: Duration) -> Result<StopReport, Error> {
         self.threads.shared.request_stop_within("stop was called", deadline);
         self.wait_for_end(deadline)
     }
 
-    /// Stops as [`stop`](Self::stop) does, but first handles everything that was pulled: up to
+    /// Stops as [`stop`](Self::stop) does, but first handles everything that was fetched: up to
     /// `in_flight_max` messages, and what fetches brought beyond them. For an end after which nothing
     /// is redelivered; whether all of it was handled is in [`StopReport::unfinished`].
     ///
@@ -249,7 +245,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Something that can ask for a stop from anywhere: a signal handler's thread, a listener.
+    /// Returns a handle that can request a stop, from a signal handler's thread for example.
     pub fn stopper(&self) -> Stopper {
         Stopper(Arc::clone(&self.threads.shared))
     }
@@ -275,8 +271,8 @@ impl Threads {
         }
     }
 
-    /// Gives the result once no thread is left, or after this long. Where a call was left behind,
-    /// its thread is not waited for.
+    /// Gives the result once no thread is left, or after this long. Where a call was abandoned, its
+    /// thread is not waited for.
     fn after_threads(
         &self,
         result: Result<StopReport, Error>,
@@ -304,12 +300,12 @@ impl fmt::Debug for Consumer {
     }
 }
 
-/// Asks a [`Consumer`] to stop. Cheap to clone; does not keep the consumer alive as such.
+/// Requests a stop of a [`Consumer`]. Cheap to clone; does not keep the consumer running.
 #[derive(Clone)]
 pub struct Stopper(Arc<Shared>);
 
 impl Stopper {
-    /// Asks for a stop, with the option `stop_timeout` as deadline, and returns at once.
+    /// Requests a stop within `stop_timeout`. Does not block.
     pub fn stop(&self) {
         self.0.request_stop("a stopper was used");
     }

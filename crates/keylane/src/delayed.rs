@@ -10,11 +10,11 @@ use keylane_source::{
 
 use crate::time::Clock;
 
-/// Gives out each message of a source once it has reached an age. That of a dead letter counts from when
-/// it was given up, that of any other message from its timestamp, by this machine's clock. A message
-/// without either is delivered at once, and a time in the future counts as the time of the fetch.
+/// A source that delays each message until it reaches an age, by this machine's clock. Age counts from
+/// when it was dead-lettered, or else from its timestamp. A message without either is delivered at
+/// once, and a time in the future counts as the time of the fetch.
 ///
-/// It is for topics of messages that failed elsewhere and are to be tried again later, out of order:
+/// Use it for a retry topic, which gives up ordering:
 ///
 /// ```
 /// use std::time::Duration;
@@ -34,6 +34,7 @@ use crate::time::Clock;
 /// Messages of one queue keep their order, so a young message delays those behind it. While a queue's
 /// next message is too young, one fetch of the queue waits in memory.
 #[derive(Debug)]
+#[doc(alias("retry_topic"))]
 pub struct Delayed<S> {
     source: S,
     age: Duration,
@@ -78,7 +79,7 @@ fn due_time(message: &Message, age: Duration, now: Duration) -> Duration {
 }
 
 impl<S: Source> Delayed<S> {
-    /// The messages of `source`, each once it is this old.
+    /// Wraps `source`, delaying each message until it is this old.
     pub fn new(source: S, age: Duration) -> Self {
         Self { source, age, queues: BTreeMap::new() }
     }

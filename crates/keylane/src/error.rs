@@ -8,7 +8,7 @@ use keylane_source::SourceError;
 
 use crate::report::StopReport;
 
-/// Why a consumer did not start, or did not end well. Cheap to clone.
+/// Why a consumer failed to start or to stop cleanly. Cheap to clone.
 #[derive(Clone)]
 pub struct Error(Arc<Kind>);
 
@@ -101,7 +101,7 @@ impl Error {
         matches!(*self.0, Kind::Config { .. })
     }
 
-    /// The source failed for good.
+    /// The source reported a fatal error.
     pub fn is_source(&self) -> bool {
         matches!(*self.0, Kind::Source { .. })
     }
@@ -118,8 +118,8 @@ impl Error {
     }
 
     /// `stop` or `wait` was called inside a listener, an observer or a sink, or on the only thread of a
-    /// tokio runtime, which async listeners need. A stop goes on, but they cannot wait for it, since it
-    /// waits for them.
+    /// tokio runtime, which async listeners need. A stop proceeds, but they cannot wait for it, since
+    /// it waits for them.
     pub fn is_inside_listener(&self) -> bool {
         match *self.0 {
             Kind::InsideListener => true,
@@ -159,15 +159,15 @@ impl fmt::Display for Error {
                 write!(f, "stopped by the listener: {reason}; {report}")
             }
             Kind::Deadline { deadline, report } => {
-                write!(f, "not everything ended within {deadline:?}; {report}")
+                write!(f, "shutdown timed out after {deadline:?}; {report}")
             }
             Kind::FinalCommit { report } => write!(f, "the final commit failed; {report}"),
             Kind::Internal { what, report } => write!(f, "internal error: {what}; {report}"),
             Kind::NoAnswer { waited } => {
-                write!(f, "the source did not return within {waited:?}; its thread was left behind")
+                write!(f, "the source did not return within {waited:?}; its thread was abandoned")
             }
             Kind::InsideListener => f.write_str(
-                "the stop was asked for; a listener, observer or sink cannot wait for it, since it waits for them",
+                "stop requested; waiting for it inside a listener, observer or sink would deadlock",
             ),
             #[cfg(feature = "tokio")]
             Kind::InsideRuntime => f.write_str(

@@ -7,8 +7,8 @@ use keylane_source::QueueId;
 
 use crate::error::Error;
 
-/// How a consumer is, as of now. [`live`](Self::live) and [`ready`](Self::ready) are what the probes
-/// of an orchestrator ask for; [`problems`](Self::problems) is for people and alarms.
+/// A snapshot of a consumer's health: [`live`](Self::live) and [`ready`](Self::ready) for probes,
+/// [`problems`](Self::problems) for operators and alerts.
 ///
 /// ```
 /// # use keylane::{Consumer, Outcome, listen};
@@ -28,18 +28,18 @@ use crate::error::Error;
 #[non_exhaustive]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct Health {
-    /// The consumer runs. `false` once it has stopped, or when its source thread hangs: only a new
-    /// consumer helps. A broker that is away or a message that always fails does not change it.
+    /// `false` once the consumer has stopped, or if its source thread hangs: a restart is needed.
+    /// Broker outages and poison messages do not affect it.
     pub live: bool,
-    /// The broker answers and this member belongs to its group, with queues or without. `false`
-    /// while it starts, joins, has trouble or stops.
+    /// The broker responds and this member has joined its group, with or without queues. `false` during
+    /// startup, joins, broker outages and shutdown.
     pub ready: bool,
     /// The state of the source as a whole.
     pub source: SourceState,
     /// How long the source has been in that state.
     #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub source_for: Duration,
-    /// Everything that fails, waits for too long or stands still.
+    /// Current failures and stalls.
     pub problems: Vec<Problem>,
 }
 
@@ -48,13 +48,13 @@ pub struct Health {
 #[non_exhaustive]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 pub enum SourceState {
-    /// The broker answers, and this member has queues.
+    /// The broker responds, and this member has queues.
     Working,
-    /// The broker answers, and other members have all queues: there is nothing to do.
+    /// The broker responds, and other members have all queues: there is nothing to do.
     Idle,
-    /// The member waits for its group to give it queues.
+    /// The member awaits its assignment.
     Joining,
-    /// The broker cannot be reached, does not answer, or refuses this client.
+    /// The broker is unavailable or rejects this client.
     Trouble,
     /// The consumer has stopped.
     Closed,
@@ -65,14 +65,14 @@ pub enum SourceState {
 #[non_exhaustive]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct Problem {
-    /// What kind of thing.
+    /// The category.
     pub kind: ProblemKind,
-    /// The queue, where it is one queue's.
+    /// The affected queue, if there is one.
     #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub queue: Option<QueueId>,
-    /// In words, with key, offset and error as far as they are known.
+    /// A description, with key, offset and error if known.
     pub what: String,
-    /// For how long, where that is known.
+    /// Its duration, if known.
     #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub lasting: Option<Duration>,
 }
@@ -86,7 +86,7 @@ pub enum ProblemKind {
     Source,
     /// A queue is not read: it ended with an error, or waits for its lock or its committed offset.
     Queue,
-    /// A queue stands still behind one message.
+    /// Head-of-line blocking: one message stalls a queue.
     Standstill,
     /// A queue's commits fail.
     Commits,
@@ -94,11 +94,11 @@ pub enum ProblemKind {
     Stall,
     /// A shard has no listener: its factory panics.
     Listener,
-    /// The dead-letter sink has refused a letter for good, and its message waits.
+    /// The dead-letter sink has rejected a letter permanently, and its message waits.
     DeadLetter,
     /// Messages have failed, and wait for another attempt or for the dead-letter sink.
     Retry,
-    /// The consumer has stopped with an error: a listener asked for it, or the source failed for good.
+    /// The consumer has stopped with an error, caused by a listener or the source.
     Stopped,
     /// The circuit breaker is open, or has exceeded its `open_time_max`.
     CircuitBreaker,
@@ -122,7 +122,7 @@ impl Health {
 
     /// The source thread does not come back: nothing else can be known.
     pub(crate) fn hanging(lasting: Duration, live: bool) -> Self {
-        let what = "the source thread is held up, by the source, a routing function or an observer";
+        let what = "the source thread is blocked by the source, a routing function or an observer";
         let problem = Problem::new(ProblemKind::Source, None, what.to_owned()).lasting(lasting);
         let (source, problems) = (SourceState::Trouble, vec![problem]);
         Self { live, ready: false, source, source_for: lasting, problems }

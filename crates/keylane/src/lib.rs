@@ -40,9 +40,9 @@
 //! | --- | --- |
 //! | read from Kafka, RocketMQ, or a log in a folder | the features `kafka`, `rocketmq` and `log`, each with a module of its name |
 //! | turn a closure, a future or a type into a listener | [`listen`] |
-//! | say what happened to a message | [`Outcome`], [`BatchOutcome`] |
+//! | report the result of a message | [`Outcome`], [`BatchOutcome`] |
 //! | set an option | [`ConsumerBuilder`] |
-//! | decide what follows a failure | [`FailurePolicy`] |
+//! | configure retries | [`FailurePolicy`] |
 //! | protect a downstream service | [`CircuitBreaker`], [`Rate`], [`ConsumerBuilder::adaptive_concurrency`] |
 //! | stop, or see what a consumer does | [`Consumer`] |
 //! | write an adaptor for another broker | [`source::Source`] |
@@ -57,32 +57,32 @@
 //! ```
 //!
 //! Every key belongs to one of N *shards*. A shard has a thread that calls your listener, with each
-//! key's messages in order. Idle threads help a shard whose thread is busy with a slow call.
+//! key's messages in order. Idle threads steal work from a shard that is busy with a slow call.
 //!
-//! # Words
+//! # Glossary
 //!
 //! | word | meaning |
 //! | --- | --- |
 //! | [message](Message) | key, payload, queue, offset, timestamp and headers; a clone shares the bytes |
 //! | [queue](QueueId) | an ordered sequence of messages: Kafka's partition, RocketMQ's MessageQueue |
 //! | routing key | decides the shard: the message's key, or what [`route_by`](ConsumerBuilder::route_by) returns |
-//! | shard | the keys that one thread looks after |
-//! | lane | the messages of one key from one queue: what a retry holds back |
+//! | shard | the keys assigned to one thread |
+//! | lane | the messages of one key from one queue: what a retry blocks |
 //! | [offset](Offset) | the place of a message in its queue |
 //! | [position](Position) | the next offset to read |
 //! | [watermark](Watermark) | the position below which everything is finished: what is committed |
-//! | epoch | the reading of a queue, from where it begins to the queue's reset, loss or revocation; results of an older epoch are ignored |
-//! | budget | how many messages and bytes may be in flight |
+//! | epoch | the reading of a queue, from its start position to the queue's reset, loss or revocation; results of an older epoch are ignored |
+//! | budget | the limits on messages and bytes in flight, which cause backpressure |
 //! | span | the messages between a queue's first unfinished one and its newest |
-//! | [dead letter](DeadLetter) | a message that was given up, on its way to a [sink](DeadLetterSink) |
+//! | [dead letter](DeadLetter) | a message that cannot be processed, sent to a [sink](DeadLetterSink) |
 //!
 //! # Guarantees
 //!
 //! - **Order**: inside a queue, a message is called only after every earlier message of its key is
-//!   finished or given up, or together with it in one batch.
+//!   finished, skipped or dead-lettered, or together with it in one batch.
 //! - **Exclusion**: two calls for one key never overlap in one process.
 //! - **At least once**: a commit never passes an unfinished message. After a crash, some finished
-//!   messages come again.
+//!   messages are redelivered, so make the listener idempotent.
 //!
 //! [`Mode`] can keep order per queue instead, or none. A panic in a listener is a failed attempt;
 //! with `panic = "abort"` in your profile it ends the process.

@@ -41,18 +41,19 @@ pub use test_call::TestCall;
 /// **After a panic** in one of its methods the instance is dropped and a new one is made: state that
 /// a panic may have torn is not used again. What has to survive belongs into a store, or behind an
 /// `Arc` that the factory hands to each instance.
+#[doc(alias("handler"))]
 pub trait Listener: Send + 'static {
     /// Handles one message. `Ok` says what is to become of it; an `Err` is a failed attempt, as is a
     /// panic.
     ///
     /// # Errors
     ///
-    /// Whatever went wrong; its text appears in events and logs.
+    /// Any error; its text appears in events and logs.
     fn on_message(&mut self, message: &Message, context: &mut Context<'_>) -> Handled;
 
-    /// A queue's epoch has ended (revoked, lost or reset), and no message of it will come before
-    /// its next epoch. Called before any such message, on the shard's thread; the hand-over does
-    /// not wait for it. Default: nothing.
+    /// A queue's epoch has ended (revoked, lost or reset), and no message of it will come before its
+    /// next epoch. Called before any such message, on the shard's thread; the rebalance does not wait
+    /// for it. Default: nothing.
     fn on_revoked(&mut self, queue: QueueId) {
         let _ = queue;
     }
@@ -69,8 +70,8 @@ pub trait BatchListener: Send + 'static {
     ///
     /// # Errors
     ///
-    /// Whatever went wrong. Since it does not say where, a batch that fails this way (or panics)
-    /// costs its messages no attempt: they are redelivered one by one, and those calls count.
+    /// Any error. A batch that fails as a whole, or panics, uses no attempt: its messages are retried
+    /// one by one, and those calls count.
     fn on_batch(&mut self, batch: &Batch<'_>) -> BatchHandled;
 
     /// See [`Listener::on_revoked`].
@@ -82,7 +83,7 @@ pub trait BatchListener: Send + 'static {
     fn on_stop(&mut self) {}
 }
 
-/// What a call may know and ask for beside its message.
+/// The context of a call: attempt, cancellation and deferred completion.
 pub struct Context<'a> {
     call: &'a Call,
     index: usize,
@@ -111,8 +112,8 @@ impl Context<'_> {
         self.call.run(self.index).epoch.number
     }
 
-    /// Returns whether the consumer is stopping, or the message's queue was revoked or lost. A long call
-    /// should then return an error, which uses up no attempt. A drain does not cancel calls.
+    /// Returns whether the call should end early: on shutdown (not a drain), when its queue is revoked
+    /// or lost, or on a timeout. An error then uses no attempt, except after a timeout.
     pub fn is_cancelled(&self) -> bool {
         self.cancel_reason().is_some()
     }
@@ -151,9 +152,9 @@ impl Context<'_> {
         (Ticket::new(signal, self.call.deadline(), settle), Outcome::Deferred(Deferred(id)))
     }
 
-    /// Asks the consumer to stop, with the option `stop_timeout` as its deadline. Returns at once.
+    /// Requests a stop within `stop_timeout`. Does not block.
     pub fn request_stop(&self) {
-        self.env.shared.request_stop("a listener asked for it");
+        self.env.shared.request_stop("requested by a listener");
     }
 }
 
@@ -166,7 +167,7 @@ impl fmt::Debug for Context<'_> {
     }
 }
 
-/// The messages of one call; a slice of them, and what may be known beside.
+/// The messages of one call and their context. Dereferences to a slice.
 pub struct Batch<'a> {
     call: &'a Call,
     env: Env<'a>,
@@ -196,8 +197,8 @@ impl Batch<'_> {
         self.env.cell.index
     }
 
-    /// Returns whether the consumer is stopping, or the queue of any message was revoked or lost. An
-    /// error then uses up no attempt of any message in the batch.
+    /// Returns whether the call [is cancelled](Context::is_cancelled) for any of its messages, which
+    /// applies to the whole batch.
     pub fn is_cancelled(&self) -> bool {
         self.cancel_reason().is_some()
     }
@@ -209,9 +210,9 @@ impl Batch<'_> {
             .or_else(|| CancelReason::of_deadline(self.call.deadline(), self.env.shared.clock))
     }
 
-    /// Asks the consumer to stop, with the option `stop_timeout` as its deadline. Returns at once.
+    /// Requests a stop within `stop_timeout`. Does not block.
     pub fn request_stop(&self) {
-        self.env.shared.request_stop("a listener asked for it");
+        self.env.shared.request_stop("requested by a listener");
     }
 }
 
@@ -229,8 +230,8 @@ impl fmt::Debug for Batch<'_> {
     }
 }
 
-/// Turns into what [`start`](crate::ConsumerBuilder::start) takes; implemented by what
-/// [`listen`](crate::listen) makes.
+/// A listener that [`start`](crate::ConsumerBuilder::start) accepts, as created by
+/// [`listen`](crate::listen).
 pub trait IntoListener {
     #[doc(hidden)]
     fn into_factory(self) -> Result<Factory, Error>;

@@ -8,7 +8,8 @@ use keylane_source::{Position, QueueId, Watermark};
 
 use crate::telemetry::HotKey;
 
-/// A snapshot, in the order of the data: a stall shows as the first number that stops moving.
+/// A snapshot of the metrics. Fields follow the pipeline, so the first counter that stops locates a
+/// stall.
 ///
 /// Counters start at zero with the consumer and never fall. Messages of one snapshot are counted at
 /// slightly different moments.
@@ -16,9 +17,9 @@ use crate::telemetry::HotKey;
 #[non_exhaustive]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct Metrics {
-    /// Messages that the source has brought.
+    /// Fetched messages.
     pub pulled: u64,
-    /// Messages that came again inside one epoch, and were dropped.
+    /// Messages fetched twice within one epoch, and dropped.
     pub repeated: u64,
     /// Messages that an earlier owner of their queue had finished: they are not called again.
     pub finished_before: u64,
@@ -32,15 +33,15 @@ pub struct Metrics {
     pub failed: u64,
     /// Panics of listeners.
     pub panicked: u64,
-    /// Messages given up.
+    /// Skipped messages.
     pub skipped: u64,
     /// Messages that the dead-letter sink has acknowledged.
     pub dead_lettered: u64,
-    /// Messages finished after their epoch had ended: not counted, and delivered again elsewhere.
+    /// Messages finished after their epoch had ended: not counted, and redelivered elsewhere.
     pub stale_completions: u64,
     /// Commits sent.
     pub commits: u64,
-    /// Commits that failed or were not answered.
+    /// Commits that failed or timed out.
     pub commit_failures: u64,
     /// Messages admitted and not finished.
     pub in_flight: u64,
@@ -50,7 +51,7 @@ pub struct Metrics {
     pub in_flight_max: u64,
     /// The most bytes that were ever in flight.
     pub in_flight_bytes_max: u64,
-    /// Messages pulled and waiting for budget.
+    /// Messages fetched and waiting for budget.
     pub backlog: u64,
     /// The same as [`backlog`](Self::backlog).
     #[deprecated(note = "use `backlog`")]
@@ -58,7 +59,7 @@ pub struct Metrics {
     pub stashed: u64,
     /// Messages in flight that wait in front of full channels.
     pub overflow: u64,
-    /// Lanes that hold something back.
+    /// Lanes with waiting messages.
     pub lanes_held: u64,
     /// Messages in memory that wait behind their own key.
     pub parked: u64,
@@ -66,11 +67,11 @@ pub struct Metrics {
     pub spilled: u64,
     /// Their bytes of key, payload and headers.
     pub spilled_bytes: u64,
-    /// From pull to the beginning of the listener call, first attempts.
+    /// Latency from fetch to first attempt.
     pub hand_off: Latency,
-    /// How long listener calls take.
+    /// Duration of listener calls.
     pub call: Latency,
-    /// From sending a commit to its acknowledgement.
+    /// Commit latency.
     pub commit: Latency,
     /// The keys that took the most listener time in the last minute, the hottest first: at most ten.
     pub hot_keys: Vec<HotKey>,
@@ -124,11 +125,12 @@ pub enum BreakerState {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[doc(alias("partition"))]
 pub struct QueueMetrics {
     /// The queue.
     #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub queue: QueueId,
-    /// Its epoch; `None` while it has not begun, or has ended with an error.
+    /// Its epoch; `None` while it has not started, or has ended with an error.
     pub epoch: Option<u64>,
     /// Everything below is finished.
     #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
@@ -151,10 +153,10 @@ pub struct QueueMetrics {
     pub stashed: u64,
     /// Registered messages from the watermark to the newest one.
     pub span: u64,
-    /// How long ago the first unfinished message was pulled; `None` while there is none.
+    /// How long ago the first unfinished message was fetched; `None` while there is none.
     #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub oldest: Option<Duration>,
-    /// Whether the queue is paused at the source, for want of budget or span.
+    /// Whether backpressure has paused the queue at the source.
     pub paused: bool,
     /// For how long it has waited to be read, for its lock or for its committed offset; `None` while
     /// it is read.
@@ -183,7 +185,7 @@ pub struct ShardMetrics {
     pub overflow: u64,
     /// How many calls run, or are on their way to the listener.
     pub running: u64,
-    /// Lanes held back.
+    /// Lanes with waiting messages.
     pub lanes_held: u64,
     /// Time spent in listener calls that have ended.
     #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
@@ -195,15 +197,15 @@ pub struct ShardMetrics {
 #[non_exhaustive]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct Latency {
-    /// How many were measured.
+    /// The number of samples.
     pub count: u64,
-    /// Half are shorter.
+    /// The median.
     #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub p50: Duration,
-    /// 99 % are shorter.
+    /// The 99th percentile.
     #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub p99: Duration,
-    /// 99.9 % are shorter.
+    /// The 99.9th percentile.
     #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub p999: Duration,
     /// The longest.

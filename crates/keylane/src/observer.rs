@@ -8,13 +8,12 @@ use keylane_source::{Offset, Position, QueueId, ResetCause, SeekTo, SourceError,
 use crate::control::Action;
 use crate::report::ShownKey;
 
-/// Is told of every [`Event`].
+/// Receives every [`Event`].
 ///
-/// Called off the path of a message that succeeds, from whichever thread the event happens on: it
-/// must not wait. A panic in it is caught and logged. Every event is also logged, whether or not
-/// there is an observer.
+/// It runs on the thread that raises the event, and must not block. A panic is caught and logged.
+/// Events are also logged, with repeated ones summarised.
 pub trait Observer: Send + Sync {
-    /// Something happened.
+    /// Handles an event.
     fn event(&self, event: &Event);
 }
 
@@ -24,7 +23,7 @@ impl<F: Fn(&Event) + Send + Sync> Observer for F {
     }
 }
 
-/// What an [`Observer`] is told, and what is logged. `Display` is the log line.
+/// An event for the [`Observer`] and the log. `Display` is the log line.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 #[expect(
@@ -38,41 +37,37 @@ pub enum Event {
     NotReady { why: &'static str },
     /// A queue starts to be read; without a position, at its first message.
     Started { queue: QueueId, epoch: u64, position: Option<Position> },
-    /// The look-up of a queue's committed offset failed; it will be repeated.
+    /// The lookup of a queue's committed offset failed; it will be retried.
     LookUpFailed { queue: QueueId, error: SourceError, failures: u32, again_in: Duration },
-    /// A queue that is ours has not been read for longer than the option `stall_after`, for it waits
-    /// for its lock, or for what was committed: the source has not answered, or said no each time.
-    /// Said again and again, as long as it waits.
+    /// An assigned queue has waited longer than `stall_after` for its lock or its committed offset.
+    /// Repeated while it waits.
     NotRead { queue: QueueId, waits_for: &'static str, waiting: Duration },
-    /// A queue's lock is somebody else's, or could not be asked for.
+    /// Another member holds the queue's lock, or the lock request failed.
     LockRefused { queue: QueueId, error: Option<SourceError> },
     /// A queue's lock is gone: nothing more is delivered from it.
     LockLost { queue: QueueId },
-    /// The group takes a queue away: what runs is awaited.
+    /// A rebalance is revoking a queue; running calls are awaited.
     Revoking { queue: QueueId },
-    /// A queue was given back. Everything below `watermark` is finished; `committed` is below it
-    /// where the last commit was not acknowledged in time. `unfinished` are the messages that were
-    /// pulled and not finished, those that waited for budget among them: they come again at the
-    /// next owner.
+    /// A queue was revoked. Everything below `watermark` is finished; `committed` is lower if the last
+    /// commit timed out. The `unfinished` fetched messages are redelivered to the next owner.
     Revoked {
         queue: QueueId,
         watermark: Option<Watermark>,
         committed: Option<Watermark>,
         unfinished: u64,
     },
-    /// The bound of a revoke passed while this call was running; what it does is not counted any
-    /// more, and may overlap with the queue's next owner.
+    /// This call exceeded `revoke_timeout`. Its result is ignored, and it may overlap with the queue's
+    /// next owner.
     RevokeTimedOut { queue: QueueId, shard: usize, offset: Offset, key: ShownKey },
-    /// A queue is gone without a hand-over; `unfinished` as of [`Revoked`](Self::Revoked).
+    /// A queue was lost without a final commit; see [`Revoked`](Self::Revoked) for `unfinished`.
     Lost { queue: QueueId, unfinished: u64 },
-    /// A queue's epoch ended without the queue being taken away.
+    /// A queue's position was reset, which ends its epoch.
     Reset { queue: QueueId, cause: ResetCause },
-    /// One queue ended with an error; the others go on.
+    /// A fatal error on one queue; the others continue.
     QueueFailed { queue: QueueId, error: SourceError },
-    /// One queue has trouble that may pass.
+    /// A transient error on one queue.
     QueueTrouble { queue: QueueId, error: SourceError },
-    /// A queue stands still: its budget or its span is full behind this message, or this message has
-    /// no room. `lag` messages wait behind it, where that is known. Said again as long as it lasts.
+    /// This message stalls its queue, with `lag` messages behind it if known. Repeated while it lasts.
     Held {
         queue: QueueId,
         by: HeldBy,
@@ -92,14 +87,15 @@ pub enum Event {
         panicked: bool,
         again_in: Option<Duration>,
     },
-    /// A batch call failed without saying where: its messages come again one by one.
+    /// A batch failed as a whole. Its messages are retried one by one, unless the circuit breaker is
+    /// open.
     BatchFailed { shard: usize, messages: usize, error: String, panicked: bool },
-    /// A message was given up and counts as finished.
+    /// A message was skipped and counts as finished.
     Skipped { queue: QueueId, offset: Offset, key: ShownKey, attempts: u32, reason: String },
     /// A message is in the dead-letter sink.
     DeadLettered { queue: QueueId, offset: Offset, key: ShownKey, attempts: u32, reason: String },
-    /// The dead-letter sink has not stored a letter. It will be sent again, or the sink has refused it
-    /// for good: then the option `refused_letters` says what follows.
+    /// The sink failed to store a dead letter. A transient error is retried; otherwise
+    /// `refused_letters` applies.
     DeadLetterFailed {
         queue: QueueId,
         offset: Offset,
@@ -112,25 +108,22 @@ pub enum Event {
     /// A listener's factory or one of its hooks has been running for longer than the option
     /// `stall_after`. Its shard's thread waits for it.
     HookStalled { what: &'static str, shard: usize, running_for: Duration },
-    /// A commit failed or was not answered; it will be repeated.
+    /// A commit failed or timed out, and will be retried.
     CommitFailed { queue: QueueId, watermark: Watermark, error: SourceError, failures: u32 },
     /// Commits of this queue work again.
     CommitRecovered { queue: QueueId, watermark: Watermark },
-    /// The source as a whole has trouble: the broker is away, silent, or refuses this client. Said at
-    /// the beginning, and again as long as it lasts.
+    /// The broker is unavailable or rejects this client. Repeated while it lasts.
     SourceTrouble { error: SourceError, lasting: Duration },
-    /// The source's trouble is over.
+    /// The source has recovered.
     SourceRecovered { lasted: Duration },
-    /// This member waits for its group to give it queues. Said at the beginning, and again as long as
-    /// it lasts.
+    /// This member awaits its assignment. Repeated while it waits.
     Joining { lasting: Duration },
     /// The group works, and this member has no queue: other members have them all.
     Idle,
-    /// Listeners have finished messages after their queue's epoch had ended: so many of each queue. They
-    /// do not count, and come again. Reported once a second at most.
+    /// Counts, per queue, the messages that finished after their epoch ended and will be redelivered.
+    /// Reported at most once per second.
     StaleCompletions { queues: Vec<(QueueId, u64)> },
-    /// A shard has no listener, for its factory panicked. Its messages wait until the factory, asked
-    /// again after a back-off, makes one.
+    /// The listener's factory panicked. It is retried after a backoff, while the shard's messages wait.
     NoListener { shard: usize, error: String, failures: u32, again_in: Duration },
     /// A listener's hook or destructor panicked. An observer's panic is only logged.
     HookPanicked { what: &'static str, error: String },
@@ -180,7 +173,7 @@ pub enum Event {
     Sought { queue: QueueId, to: SeekTo },
 }
 
-/// What a queue waits for.
+/// The cause of a queue's backpressure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum HeldBy {
@@ -192,7 +185,7 @@ pub enum HeldBy {
     /// The first unfinished message has `span_max` messages behind it.
     Span,
     /// Messages that succeeded and were never committed fill the budget: a listener with auto-commit
-    /// off has to answer `Commit` at times.
+    /// off has to return `Commit` at times.
     Uncommitted,
     /// The message itself is larger than what other queues leave of the budget; nothing of its own
     /// queue is in flight. One that is larger than the whole budget waits until nothing is.
@@ -250,12 +243,14 @@ impl fmt::Display for Event {
             }
             Self::LookUpFailed { queue, error, failures, again_in } => write!(
                 f,
-                "{queue}: look up the committed offset: {error} (failure {failures}, again in {again_in:?})"
+                "{queue}: committed offset lookup failed: {error} (failure {failures}, retrying in {again_in:?})"
             ),
             Self::NotRead { queue, waits_for, waiting } => {
-                write!(f, "{queue}: has waited for {waits_for} for {waiting:.1?}, and is not read")
+                write!(f, "{queue}: has waited for {waits_for} for {waiting:.1?}; not consuming")
             }
-            Self::LockRefused { queue, error: None } => write!(f, "{queue}: locked by another"),
+            Self::LockRefused { queue, error: None } => {
+                write!(f, "{queue}: locked by another member")
+            }
             Self::LockRefused { queue, error: Some(error) } => write!(f, "{queue}: lock: {error}"),
             Self::MetadataTruncated { queue, from, limit } => write!(
                 f,
@@ -274,10 +269,10 @@ impl fmt::Display for Event {
             Self::Sought { queue, to } => write!(f, "{queue}: seeking to {to:?} on request"),
             Self::Ready => f.write_str("ready"),
             Self::NotReady { why } => write!(f, "not ready: {why}"),
-            Self::LockLost { queue } => write!(f, "{queue}: its lock is lost"),
-            Self::Revoking { queue } => write!(f, "{queue}: is being taken away"),
+            Self::LockLost { queue } => write!(f, "{queue}: lock lost"),
+            Self::Revoking { queue } => write!(f, "{queue}: revoking"),
             Self::Revoked { queue, watermark, committed, unfinished } => {
-                write!(f, "{queue}: given back at ")?;
+                write!(f, "{queue}: revoked at ")?;
                 shown(f, *watermark)?;
                 match committed {
                     committed if committed >= watermark => {}
@@ -288,18 +283,18 @@ impl fmt::Display for Event {
             }
             Self::RevokeTimedOut { queue, shard, offset, key } => write!(
                 f,
-                "{queue}: given back while the call for offset {offset}, key {key}, still runs on \
+                "{queue}: revoked while the call for offset {offset}, key {key}, still runs on \
                  shard {shard}; it may overlap with the next owner's"
             ),
             Self::Lost { queue, unfinished } => write!(f, "{queue}: lost, {unfinished} unfinished"),
             Self::Reset { queue, cause } => write!(f, "{queue}: reset: {cause:?}"),
-            Self::QueueFailed { queue, error } => write!(f, "{queue}: ended: {error}"),
+            Self::QueueFailed { queue, error } => write!(f, "{queue}: failed: {error}"),
             Self::QueueTrouble { queue, error } => write!(f, "{queue}: {error}"),
             Self::Held { queue, by, offset, key, lag, lasting } => {
                 let place = if *by == HeldBy::Size { "at" } else { "behind" };
                 write!(f, "{queue}: {by}, {place} offset {offset}")?;
                 key.as_ref().map_or(Ok(()), |key| write!(f, ", key {key}"))?;
-                lag.map_or(Ok(()), |lag| write!(f, ", {lag} to go"))?;
+                lag.map_or(Ok(()), |lag| write!(f, ", lag {lag}"))?;
                 if *lasting < NEWS { Ok(()) } else { write!(f, ", for {lasting:.0?}") }
             }
             Self::Failed { queue, offset, key, shard, attempts, error, panicked, again_in } => {
@@ -308,13 +303,13 @@ impl fmt::Display for Event {
                     f,
                     "{queue}: offset {offset}, key {key}, shard {shard}: attempt {attempts} {how}: {error}"
                 )?;
-                again_in.map_or(Ok(()), |delay| write!(f, "; again in {delay:?}"))
+                again_in.map_or(Ok(()), |delay| write!(f, "; retrying in {delay:?}"))
             }
             Self::BatchFailed { shard, messages, error, panicked } => {
                 let how = if *panicked { "panicked" } else { "failed" };
                 write!(
                     f,
-                    "shard {shard}: a batch of {messages} {how} without saying where: {error}; its messages come again one by one"
+                    "shard {shard}: a batch of {messages} {how} as a whole: {error}; retrying its messages one by one"
                 )
             }
             Self::Skipped { queue, offset, key, attempts, reason } => {
@@ -327,15 +322,15 @@ impl fmt::Display for Event {
             Self::DeadLettered { queue, offset, key, attempts, reason } => {
                 write!(
                     f,
-                    "{queue}: offset {offset}, key {key}: dead letter after {}: {reason}",
+                    "{queue}: offset {offset}, key {key}: dead-lettered after {}: {reason}",
                     counted(u64::from(*attempts), "attempt")
                 )
             }
             Self::DeadLetterFailed { queue, offset, key, error, again_in } => {
                 write!(f, "{queue}: offset {offset}, key {key}: dead letter: {error}")?;
                 match again_in {
-                    Some(delay) => write!(f, "; again in {delay:?}"),
-                    None => f.write_str("; refused for good"),
+                    Some(delay) => write!(f, "; retrying in {delay:?}"),
+                    None => f.write_str("; rejected permanently"),
                 }
             }
             Self::Stalled { queue, offset, key, shard, running_for } => {
@@ -351,24 +346,24 @@ impl fmt::Display for Event {
                 write!(f, "{queue}: commit {watermark}: {error} (failure {failures})")
             }
             Self::CommitRecovered { queue, watermark } => {
-                write!(f, "{queue}: commits work again, {watermark} is stored")
+                write!(f, "{queue}: commits recovered, {watermark} is stored")
             }
             Self::SourceTrouble { error, lasting } => {
                 write!(f, "source: {error}")?;
                 if lasting.is_zero() { Ok(()) } else { write!(f, ", for {lasting:.0?}") }
             }
             Self::SourceRecovered { lasted } => {
-                write!(f, "source: works again, after {lasted:.1?} of trouble")
+                write!(f, "source: recovered after {lasted:.1?}")
             }
             Self::Joining { lasting } => {
-                f.write_str("waits for the group to give it its queues")?;
+                f.write_str("waiting for a queue assignment")?;
                 if lasting.is_zero() { Ok(()) } else { write!(f, ", for {lasting:.0?}") }
             }
             Self::Idle => f.write_str("idle: other members of the group have all queues"),
             Self::StaleCompletions { queues } => {
                 let messages = queues.iter().map(|(_, messages)| messages).sum();
                 let (messages, all) = (counted(messages, "message"), queues.len());
-                write!(f, "{messages} finished after the queue had gone, and will come again: ")?;
+                write!(f, "{messages} finished after revocation and will be redelivered: ")?;
                 for (index, (queue, messages)) in queues.iter().take(NAMED).enumerate() {
                     let comma = if index > 0 { ", " } else { "" };
                     write!(f, "{comma}{messages} of {queue}")?;
@@ -377,7 +372,7 @@ impl fmt::Display for Event {
             }
             Self::NoListener { shard, error, failures, again_in } => write!(
                 f,
-                "shard {shard}: the listener's factory panicked: {error} (failure {failures}, again in {again_in:?}); its messages wait"
+                "shard {shard}: the listener's factory panicked: {error} (failure {failures}, retrying in {again_in:?}); its messages wait"
             ),
             Self::Cancelled { queue, offset, key, error, .. } => write!(
                 f,
@@ -418,12 +413,12 @@ fn counted(n: u64, what: &str) -> String {
 impl fmt::Display for HeldBy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Budget => "its budget is full",
-            Self::Failure => "it stands still behind a failure",
+            Self::Budget => "backpressure from in_flight_max or in_flight_bytes_max",
+            Self::Failure => "blocked by a failing message",
             Self::Key => "head-of-line blocking",
-            Self::Span => "its span is full",
-            Self::Uncommitted => "its budget is full of messages that nobody commits",
-            Self::Size => "a message is larger than what others leave of the budget",
+            Self::Span => "backpressure from span_max",
+            Self::Uncommitted => "backpressure from uncommitted messages",
+            Self::Size => "a message exceeds the free part of in_flight_bytes_max",
         })
     }
 }

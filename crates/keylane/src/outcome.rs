@@ -36,7 +36,7 @@ pub enum Outcome {
     /// The dead-letter sink gets the message, with this reason. It is finished once the sink has
     /// stored it. Without a sink, the attempt failed.
     DeadLetter(String),
-    /// The message is given up for this reason, and counts as finished.
+    /// The message is skipped for this reason, and counts as finished.
     Skip(String),
     /// The consumer stops for this reason. The message stays unfinished, and the stop report names
     /// it.
@@ -58,7 +58,7 @@ pub struct Deferred(pub(crate) TicketId);
 /// fails the whole batch, as an `Err` does.
 ///
 /// If a message fails, the batch's results for later messages of its key are ignored, and those
-/// messages are delivered again after it.
+/// messages are redelivered after it.
 #[must_use]
 #[derive(Debug)]
 #[non_exhaustive]
@@ -68,8 +68,8 @@ pub enum BatchOutcome {
     /// This many messages are finished, from the first on: at least one. The others are redelivered
     /// at once, which uses up no attempt.
     DoneFirst(usize),
-    /// The messages before `index` are finished, and the one at `index` failed. The others come
-    /// again.
+    /// The messages before `index` are finished, the one at `index` failed, and the rest is
+    /// redelivered.
     FailedAt {
         /// The message that failed.
         index: usize,

@@ -8,8 +8,8 @@ use keylane_source::{Offset, QueueId, Watermark};
 
 use crate::telemetry::{HOT, HotKey};
 
-/// A key, fit to be printed: escaped where it is not text, hidden where
-/// [`hide_keys`](crate::ConsumerBuilder::hide_keys) says so.
+/// A printable key: escaped if it is not text, and hidden with
+/// [`hide_keys`](crate::ConsumerBuilder::hide_keys).
 #[derive(Clone, PartialEq, Eq)]
 pub struct ShownKey(Shown);
 
@@ -68,7 +68,7 @@ impl fmt::Debug for ShownKey {
     }
 }
 
-/// The message that holds a queue's watermark back.
+/// The message that blocks a queue's commit.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
@@ -83,10 +83,10 @@ pub struct Holding {
     pub shard: Option<usize>,
     /// What it is doing.
     pub state: HoldingState,
-    /// How long ago it was pulled.
+    /// How long ago it was fetched.
     #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub age: Duration,
-    /// Its key; known once its call began or its lane is held back.
+    /// Its key, known once it is delivered or waits in a lane.
     pub key: Option<ShownKey>,
     /// The result of `route_by`, or else its key.
     pub routing_key: Option<ShownKey>,
@@ -95,7 +95,7 @@ pub struct Holding {
     pub key_busy: Option<Duration>,
     /// How often it has been tried; known as the key is.
     pub attempts: Option<u32>,
-    /// Why it failed the last time, where it did.
+    /// Its last error, if any.
     pub last_error: Option<String>,
     /// How many messages behind it are registered, finished or not: what a restart would deliver
     /// again at most.
@@ -140,7 +140,7 @@ impl fmt::Display for HoldingState {
 impl fmt::Display for Holding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { queue, offset, state, age, .. } = self;
-        write!(f, "{queue} is held at {offset}")?;
+        write!(f, "{queue} is blocked at {offset}")?;
         if let Some(shard) = self.shard {
             write!(f, " on shard {shard}")?;
         }
@@ -170,12 +170,12 @@ pub struct StopReport {
     pub queues: Vec<QueueReport>,
     /// The messages whose listener calls were still running when the deadline came.
     pub abandoned: Vec<Abandoned>,
-    /// Messages that were pulled and never handed to a listener, or not finished by it: they are
-    /// delivered again after a restart. The sum of what the queues have.
+    /// Messages that were fetched and never handed to a listener, or not finished by it: they are
+    /// redelivered after a restart. The sum of what the queues have.
     pub unfinished: u64,
     /// The keys that took the most listener time in the last minute, the hottest first: at most ten.
     pub hot_keys: Vec<HotKey>,
-    /// What [`Source::close`](keylane_source::Source::close) said, if it failed.
+    /// The error of [`Source::close`](keylane_source::Source::close), if any.
     pub close_error: Option<String>,
     /// How long the stop took.
     pub took: Duration,
@@ -191,18 +191,17 @@ pub struct QueueReport {
     pub watermark: Option<Watermark>,
     /// What the broker has acknowledged as committed.
     pub committed: Option<Watermark>,
-    /// Messages that were pulled and never handed to a listener, or not finished by it.
+    /// Messages that were fetched and never handed to a listener, or not finished by it.
     pub unfinished: u64,
     /// Messages at or above the watermark that were finished all the same. The last commit lists them,
     /// if the source has room for that; otherwise, a restart delivers them again.
     pub finished_above: u64,
-    /// Why the watermark is not committed, if it is not and should be: the last commit failed or was
-    /// not answered, or the queue had ended with an error before.
+    /// Why the watermark is not committed: the last commit failed or timed out, or the queue had
+    /// already failed.
     pub commit_error: Option<String>,
-    /// Why the queue was not being read, if it was not: it had ended with an error, or waited for its
-    /// lock or for its committed offset. The other numbers are those of when it was read last; what
-    /// a queue has finished that has lost its lock since is not this consumer's to commit, and comes
-    /// again.
+    /// Why the queue was not being consumed: it had failed, or awaited its lock or committed offset.
+    /// The other fields date from when it was last consumed. Messages that were uncommitted when a lock
+    /// was lost are redelivered.
     pub not_read: Option<String>,
 }
 
@@ -214,7 +213,7 @@ pub struct Abandoned {
     pub queue: QueueId,
     /// The message.
     pub offset: Offset,
-    /// The shard, whose thread was left behind.
+    /// The shard, whose thread was abandoned.
     pub shard: usize,
     /// The message's key.
     pub key: ShownKey,
@@ -240,7 +239,7 @@ impl fmt::Display for StopReport {
             write!(
                 f,
                 "; the call for {queue} offset {offset}, key {key}, on shard {shard} has been \
-                 running for {running_for:.1?} and was left behind"
+                 running for {running_for:.1?} and was abandoned"
             )?;
         }
         if self.abandoned.len() > NAMED {

@@ -6,15 +6,14 @@ use std::time::Instant;
 use crate::outcome::{BoxError, Handled, Outcome};
 use crate::pipeline::{CancelReason, CancelSignal};
 
-/// Says what becomes of a deferred message, once.
+/// Completes a deferred message.
 ///
-/// Made by [`Context::defer`](crate::Context::defer). As long as it is open it counts as a running
-/// call: no other call for the same key begins, a revoke and a stop wait for it (within their
-/// bounds). Dropped without an answer, it counts as a failed attempt, so that nothing is ever held
-/// back by a ticket that nobody has.
+/// Created by [`Context::defer`](crate::Context::defer). An open ticket counts as a running call: it
+/// blocks its key, and a rebalance or stop waits for it up to their timeouts. Dropping it is a failed
+/// attempt.
 ///
-/// A ticket answered after its queue was revoked changes nothing; it is counted
-/// ([`Metrics::stale_completions`](crate::Metrics::stale_completions)).
+/// A ticket that is settled after its queue was revoked only counts in
+/// [`Metrics::stale_completions`](crate::Metrics::stale_completions).
 pub struct Ticket {
     signal: CancelSignal,
     deadline: Option<Instant>,
@@ -32,8 +31,8 @@ impl Ticket {
         Self { signal, deadline, settle: Some(Box::new(settle)) }
     }
 
-    /// Returns whether the consumer is stopping, or the message's queue was revoked or lost. Failing or
-    /// dropping the ticket then uses up no attempt.
+    /// Returns whether the call [is cancelled](crate::Context::is_cancelled). Failing or dropping the
+    /// ticket then uses no attempt, except after a timeout.
     pub fn is_cancelled(&self) -> bool {
         self.cancel_reason().is_some()
     }
@@ -44,17 +43,18 @@ impl Ticket {
     }
 
     /// The message is finished.
+    #[doc(alias("ack"))]
     pub fn done(self) {
         self.settle(Ok(Outcome::Done));
     }
 
     /// The attempt failed.
+    #[doc(alias("nack"))]
     pub fn fail(self, error: impl Into<BoxError>) {
         self.settle(Err(error.into()));
     }
 
-    /// Whatever a listener could have returned. [`Outcome::Deferred`] a second time is a failed
-    /// attempt.
+    /// Completes the message with any listener result. [`Outcome::Deferred`] is a failed attempt.
     pub fn settle(mut self, handled: Handled) {
         if let Some(settle) = self.settle.take() {
             settle(&self.signal, handled);
@@ -65,7 +65,7 @@ impl Ticket {
 impl Drop for Ticket {
     fn drop(&mut self) {
         if let Some(settle) = self.settle.take() {
-            settle(&self.signal, Err("the ticket was dropped without an answer".into()));
+            settle(&self.signal, Err("the ticket was dropped without a result".into()));
         }
     }
 }

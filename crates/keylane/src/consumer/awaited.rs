@@ -39,7 +39,7 @@ impl Consumer {
     }
 
     /// Stops within `deadline` plus half a second, as [`stop`](Self::stop) does, and blocks no thread
-    /// of the runtime. Dropping the future does not take the stop back.
+    /// of the runtime. Dropping the future does not cancel the stop.
     ///
     /// # Errors
     ///

@@ -15,7 +15,7 @@ use crate::pipeline::{AsyncTask, CancelReason, CancelSignal, Permits};
 /// How many futures are open at a time, where the listener does not say.
 const OPEN_MAX: usize = 1_000;
 
-/// An async runtime, as far as Keylane needs one: it runs futures.
+/// An async runtime that can spawn futures.
 ///
 /// With the feature `tokio`, `tokio::runtime::Handle` is one. For another runtime, pass a type of
 /// your own to [`listen::async_each_on`](crate::listen::async_each_on):
@@ -62,7 +62,7 @@ impl Executor for tokio::runtime::Handle {
     }
 }
 
-/// The surroundings of an async call: what [`Context`](crate::Context) is to a blocking one.
+/// The [`Context`](crate::Context) of an async call.
 ///
 /// It may outlive its call.
 #[derive(Clone)]
@@ -110,8 +110,8 @@ impl AsyncContext {
         self.signal.epoch.number
     }
 
-    /// Returns whether the consumer is stopping, or the message's queue was revoked or lost. An error
-    /// then uses up no attempt. The future is dropped after `revoke_timeout`, or at the stop's deadline.
+    /// Returns whether the call [is cancelled](crate::Context::is_cancelled). The future is dropped
+    /// after `revoke_timeout`, at the stop's deadline, or at `call_timeout`.
     pub fn is_cancelled(&self) -> bool {
         self.cancel_reason().is_some()
     }
@@ -121,9 +121,9 @@ impl AsyncContext {
         self.signal.reason_by(self.deadline)
     }
 
-    /// Asks the consumer to stop, with the option `stop_timeout` as its deadline. Returns at once.
+    /// Requests a stop within `stop_timeout`. Does not block.
     pub fn request_stop(&self) {
-        self.signal.shared.request_stop("a listener asked for it");
+        self.signal.shared.request_stop("requested by a listener");
     }
 }
 
@@ -144,7 +144,7 @@ pub struct AsyncBatch {
 }
 
 impl AsyncBatch {
-    /// The surroundings of the message at `index`.
+    /// The context of the message at `index`.
     ///
     /// # Panics
     ///
@@ -153,8 +153,8 @@ impl AsyncBatch {
         &self.contexts[index]
     }
 
-    /// Returns whether the consumer is stopping, or the queue of any message was revoked or lost. An
-    /// error then uses up no attempt of any message in the batch.
+    /// Returns whether the call [is cancelled](crate::Context::is_cancelled) for any of its messages,
+    /// which applies to the whole batch.
     pub fn is_cancelled(&self) -> bool {
         self.cancel_reason().is_some()
     }
@@ -182,11 +182,11 @@ pub struct AsyncListener<E, F, K> {
     _kind: K,
 }
 
-/// One future a message.
+/// One future per message.
 #[derive(Debug, Clone, Copy)]
 pub struct EachMessage;
 
-/// One future a batch.
+/// One future per batch.
 #[derive(Debug, Clone, Copy)]
 pub struct EachBatch;
 
@@ -195,9 +195,10 @@ impl<E, F, K> AsyncListener<E, F, K> {
         Self { executor, handle, open_max: OPEN_MAX, _kind: kind }
     }
 
-    /// How many futures may be open at a time. Default 1,000; at least 1. Choose it by what they
-    /// wait for: a pool of eight database connections has little use for more than a few dozen.
+    /// Sets the most concurrent futures. Default: 1,000; at least 1. Match it to the downstream
+    /// service: a pool of eight connections has little use for more than a few dozen.
     #[must_use]
+    #[doc(alias("concurrency"))]
     pub fn open_max(mut self, futures: usize) -> Self {
         self.open_max = futures;
         self

@@ -27,7 +27,7 @@ const SUSPEND_MAX: Duration = Duration::from_secs(30);
 /// RocketMQ's suspendCurrentQueueTimeMillis.
 pub(super) const SUSPEND_DEFAULT: Duration = Duration::from_secs(1);
 
-/// What an [`OrderlyListener`] says about its messages.
+/// The result of an [`OrderlyListener`]'s call.
 #[must_use]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OrderlyStatus {
@@ -61,7 +61,7 @@ pub trait OrderlyListener: Send + 'static {
     fn on_stop(&mut self) {}
 }
 
-/// How a call is to be understood. Made anew for each call; read after it has returned.
+/// The context of an orderly call. Its settings apply to that call only.
 pub struct OrderlyContext {
     auto_commit: bool,
     suspend: Duration,
@@ -89,8 +89,8 @@ impl OrderlyContext {
         self.auto_commit
     }
 
-    /// Sets whether `Success` commits. A consumer that never commits comes to a halt once its
-    /// budget is full of kept messages; an event ([`HeldBy::Uncommitted`](crate::HeldBy)) says so.
+    /// Sets whether `Success` commits. A consumer that never commits stalls at its in-flight limit, and
+    /// reports [`HeldBy::Uncommitted`](crate::HeldBy).
     pub fn set_auto_commit(&mut self, auto_commit: bool) {
         self.auto_commit = auto_commit;
     }
@@ -100,7 +100,7 @@ impl OrderlyContext {
         self.suspend
     }
 
-    /// Sets the suspend time of this call; held to 10 ms to 30 s.
+    /// Sets the suspend time of this call, clamped to between 10 ms and 30 s.
     pub fn set_suspend_current_queue_time(&mut self, suspend: Duration) {
         self.suspend = suspend.clamp(SUSPEND_MIN, SUSPEND_MAX);
     }
@@ -115,8 +115,8 @@ impl OrderlyContext {
         self.attempt
     }
 
-    /// Returns whether the consumer is stopping, or the queue was revoked or lost. Suspending then uses
-    /// up no attempt.
+    /// Returns whether the call [is cancelled](crate::Context::is_cancelled). Suspending then uses no
+    /// attempt, except after a timeout.
     pub fn is_cancelled(&self) -> bool {
         self.cancel_reason().is_some()
     }

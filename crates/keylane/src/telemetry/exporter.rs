@@ -85,7 +85,7 @@ impl Exporter {
         let Some(numbers) = numbers else { return };
         if catch_unwind(AssertUnwindSafe(|| self.tell(&numbers))).is_err() {
             self.is_broken = true;
-            log::error!(target: "keylane", "the metrics recorder panicked: it is told nothing more");
+            log::error!(target: "keylane", "the metrics recorder panicked; exporting is disabled");
         }
         self.before = Some(*numbers);
     }

@@ -52,11 +52,9 @@ type IsInState = fn(&QueueMetrics) -> bool;
 type Labelled<T> = (&'static str, &'static str, &'static [T]);
 
 pub(super) const COUNTERS: &[Series<Count>] = &[
-    ("keylane_polls_total", "How often the source thread has come round.", |now| now.polls),
-    ("keylane_pulled_messages_total", "Messages that the source has brought.", |now| {
-        now.metrics.pulled
-    }),
-    ("keylane_repeated_messages_total", "Messages that came twice, and were dropped.", |now| {
+    ("keylane_polls_total", "Iterations of the source thread.", |now| now.polls),
+    ("keylane_pulled_messages_total", "Fetched messages.", |now| now.metrics.pulled),
+    ("keylane_repeated_messages_total", "Messages fetched twice and dropped.", |now| {
         now.metrics.repeated
     }),
     (
@@ -77,17 +75,17 @@ pub(super) const COUNTERS: &[Series<Count>] = &[
         now.metrics.failed
     }),
     ("keylane_panics_total", "Panics of listeners.", |now| now.metrics.panicked),
-    ("keylane_skipped_messages_total", "Messages given up and skipped.", |now| now.metrics.skipped),
+    ("keylane_skipped_messages_total", "Skipped messages.", |now| now.metrics.skipped),
     ("keylane_dead_letters_total", "Dead letters that the sink has stored.", |now| {
         now.metrics.dead_lettered
     }),
     (
         "keylane_stale_completions_total",
-        "Messages finished after their queue had gone: they come again.",
+        "Messages finished after their queue was revoked.",
         |now| now.metrics.stale_completions,
     ),
     ("keylane_commits_total", "Commits sent.", |now| now.metrics.commits),
-    ("keylane_commit_failures_total", "Commits that failed or were not answered.", |now| {
+    ("keylane_commit_failures_total", "Commits that failed or timed out.", |now| {
         now.metrics.commit_failures
     }),
     ("keylane_timed_out_calls_total", "Calls that exceeded the call timeout.", |now| {
@@ -115,7 +113,7 @@ pub(super) const GAUGES: &[Series<Level>] = &[
     ("keylane_live", "1 while the consumer runs.", |now| f64::from(u8::from(now.health.live))),
     (
         "keylane_ready",
-        "1 while the consumer belongs to its group, and the broker answers.",
+        "1 while the consumer belongs to its group, and the broker responds.",
         |now| f64::from(u8::from(now.health.ready)),
     ),
     ("keylane_in_flight_messages", "Messages admitted and not finished.", |now| {
@@ -134,7 +132,7 @@ pub(super) const GAUGES: &[Series<Level>] = &[
     ("keylane_spilled_bytes", "Bytes of the messages in the spill file.", |now| {
         now.metrics.spilled_bytes as f64
     }),
-    ("keylane_held_lanes", "Keys that hold something back.", |now| now.metrics.lanes_held as f64),
+    ("keylane_held_lanes", "Keys with waiting messages.", |now| now.metrics.lanes_held as f64),
     (
         "keylane_concurrency_limit",
         "The current limit on concurrent calls; 0 if there is none.",
@@ -167,7 +165,7 @@ pub(super) const HISTOGRAMS: &[Series<Distribution>] = &[
     ("keylane_queue_wait_seconds", "From pulling a message to calling the listener.", |now| {
         &now.queue_wait_us
     }),
-    ("keylane_call_duration_seconds", "Listener calls, from beginning to end.", |now| &now.call_us),
+    ("keylane_call_duration_seconds", "Duration of listener calls.", |now| &now.call_us),
     ("keylane_commit_duration_seconds", "From sending a commit to its acknowledgement.", |now| {
         &now.commit_us
     }),
@@ -200,7 +198,7 @@ pub(super) const TOPIC_GAUGES: &[Series<LevelOfTopic>] = &[
     ("keylane_lag_messages", "Offsets between watermark and end, all queues together.", |queues| {
         queues.iter().filter_map(|queue| queue.lag).sum::<u64>() as f64
     }),
-    ("keylane_longest_lag_messages", "The same of the queue with the most.", |queues| {
+    ("keylane_longest_lag_messages", "The largest lag of any queue.", |queues| {
         queues.iter().filter_map(|queue| queue.lag).max().unwrap_or(0) as f64
     }),
     (
@@ -215,7 +213,7 @@ pub(super) const TOPIC_GAUGES: &[Series<LevelOfTopic>] = &[
 /// What a queue does; each does one of these.
 pub(super) const QUEUES: Labelled<(&str, IsInState)> = (
     "keylane_queues",
-    "Assigned queues, by what they do.",
+    "Assigned queues, by state.",
     &[
         ("reading", |queue| queue.epoch.is_some() && !queue.paused),
         ("paused", |queue| queue.epoch.is_some() && queue.paused),

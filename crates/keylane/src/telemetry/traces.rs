@@ -27,10 +27,10 @@ use crate::outcome::{BatchHandled, BatchOutcome, Handled, Outcome};
 ///
 /// A span is of the kind `CONSUMER`. It has a trace of its own, is linked to the context in the
 /// message's header `traceparent`, and has the attributes of OpenTelemetry's conventions for messaging.
-/// It is the current span while the listener runs, in a future too: spans that the listener begins are
-/// its children, also those of `tracing` with the layer of `tracing-opentelemetry`. A batch has one span
-/// with a link for each message. A failed attempt, a panic and a future that was dropped are errors of
-/// their spans.
+/// It is the current span while the listener runs, in a future too: spans that the listener starts are
+/// its children, also those of `tracing` with the layer of `tracing-opentelemetry`. A batch has one
+/// span with a link for each message. A failed attempt, a panic and a future that was dropped are
+/// errors of their spans.
 ///
 /// ```
 /// use keylane::{Outcome, Traces, listen};
@@ -59,7 +59,7 @@ impl Traces {
         Self { tracer, system, group: group.into(), shows_keys: false }
     }
 
-    /// Puts the messages' keys into the spans. Not done otherwise: keys are often names of people.
+    /// Records message keys in spans. Off by default, because keys are often personal data.
     #[must_use]
     pub fn show_keys(mut self) -> Self {
         self.shows_keys = true;
@@ -212,7 +212,7 @@ impl Drop for Handling {
     fn drop(&mut self) {
         if !self.is_over {
             let span = self.span.span();
-            span.set_status(Status::error("it has not returned: it panicked, or was cancelled"));
+            span.set_status(Status::error("the call panicked or was cancelled"));
             span.end();
         }
     }

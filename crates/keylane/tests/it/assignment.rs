@@ -102,7 +102,7 @@ fn scenario_09_a_revoke_waits_for_what_runs_and_commits_it_while_polling_goes_on
     assert!(committed < place(&rig, |call| *call == Call::Release(q(0))));
     assert_eq!(rig.offsets(q(1)).len(), 13, "q1 was not disturbed");
     let revoked = rig.events.wait_for("the end", |event| matches!(event, Event::Revoked { .. }));
-    assert_eq!(revoked.to_string(), "it/0: given back at 8, 0 unfinished");
+    assert_eq!(revoked.to_string(), "it/0: revoked at 8, 0 unfinished");
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn a_revoke_drops_what_waits_and_gives_its_budget_back() {
     assert_eq!((metrics.in_flight, metrics.in_flight_bytes, metrics.overflow), (0, 0, 0));
     let revoked = rig.events.wait_for("the end", |event| matches!(event, Event::Revoked { .. }));
     // One was finished; the others were in flight, or waited for budget.
-    assert_eq!(revoked.to_string(), "it/0: given back at 1, 39 unfinished");
+    assert_eq!(revoked.to_string(), "it/0: revoked at 1, 39 unfinished");
 
     // Given back: it goes on behind what was committed.
     rig.script.assign(q(0));
@@ -152,12 +152,12 @@ fn a_queue_that_fails_while_it_is_taken_away_is_given_back_all_the_same() {
     rig.events.wait_for("the revoke", |event| matches!(event, Event::Revoking { .. }));
     rig.script.fail_queue(q(0), SourceError::fatal("the topic was deleted"));
     let failed = rig.events.wait_for("it", |event| matches!(event, Event::QueueFailed { .. }));
-    assert_eq!(failed.to_string(), "it/0: ended: the topic was deleted");
+    assert_eq!(failed.to_string(), "it/0: failed: the topic was deleted");
     assert!(!rig.script.look(|state| state.is_released(q(0))), "a call of it runs");
     latch.open();
     rig.script.wait_for("the release", |state| state.is_released(q(0)));
     let revoked = rig.events.wait_for("the end", |event| matches!(event, Event::Revoked { .. }));
-    assert_eq!(revoked.to_string(), "it/0: given back at 0, 2 unfinished");
+    assert_eq!(revoked.to_string(), "it/0: revoked at 0, 2 unfinished");
     assert_eq!(rig.script.commits(q(0)), [0; 0], "what comes after its failure does not count");
     rig.stop_early(&consumer);
 }

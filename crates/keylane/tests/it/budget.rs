@@ -65,7 +65,7 @@ fn a_message_that_waits_for_other_queues_is_named() {
     let event = rig.events.wait_for("the event", held);
     assert_eq!(
         event.to_string(),
-        "it/1: a message is larger than what others leave of the budget, at offset 0, key \"1\", 1 to go"
+        "it/1: a message exceeds the free part of in_flight_bytes_max, at offset 0, key \"1\", lag 1"
     );
     latch.open();
     rig.wait_for_commit(q(1), 1);
@@ -257,7 +257,7 @@ fn a_stuck_queue_leaves_the_others_their_share() {
     let builder = rig.builder().shards(2).hasher(by_number).in_flight_max(100).fetch_max(100);
     let consumer = builder.start(listener).unwrap();
     latch.wait_for_arrivals(1);
-    eventually("its budget is full", || consumer.metrics().queues[0].paused);
+    eventually("backpressure", || consumer.metrics().queues[0].paused);
     // A quarter of the budget is q1's, whatever q0 does; and nothing is fetched beside it.
     let metrics = consumer.metrics();
     assert_eq!((metrics.queues[0].in_flight, metrics.queues[0].backlog), (75, 25));
@@ -312,10 +312,11 @@ fn what_holds_a_full_queue_back_is_named() {
         // Others would handle what waits for the call.
         let consumer = builder.batch_max(1).pin_shards(true).start(listener).unwrap();
         let held = rig.events.wait_for("the event", |event| matches!(event, Event::Held { .. }));
-        let what = if by == HeldBy::Span { "span" } else { "budget" };
+        let what =
+            if by == HeldBy::Span { "span_max" } else { "in_flight_max or in_flight_bytes_max" };
         assert_eq!(
             held.to_string(),
-            format!("it/0: its {what} is full, behind offset 0, key \"0\", 50 to go")
+            format!("it/0: backpressure from {what}, behind offset 0, key \"0\", lag 50")
         );
         latch.open();
         rig.wait_for_commit(q(0), 50);

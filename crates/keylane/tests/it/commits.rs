@@ -222,7 +222,7 @@ fn a_failed_commit_is_repeated_without_new_messages_and_degrades_health() {
     rig.script.let_commits_go();
     let event =
         rig.events.wait_for("the recovery", |event| matches!(event, Event::CommitRecovered { .. }));
-    assert_eq!(event.to_string(), "it/0: commits work again, 1 is stored");
+    assert_eq!(event.to_string(), "it/0: commits recovered, 1 is stored");
     assert!(consumer.health().is_well(), "{}", consumer.health());
     assert_eq!(rig.script.commits(q(0)), [1, 1, 1, 1]);
     rig.stop(&consumer);

@@ -144,7 +144,7 @@ fn a_dead_letter_is_finished_once_the_sink_has_it_and_holds_back_nothing_but_the
     rig.wait_for_commit(q(0), 10);
     rig.stop(&consumer);
     let letter = rig.events.wait_for("it", |event| matches!(event, Event::DeadLettered { .. }));
-    let why = "dead letter after 1 attempt: given up by the listener: not for us";
+    let why = "dead-lettered after 1 attempt: given up by the listener: not for us";
     assert!(letter.to_string().ends_with(why), "{letter}");
 }
 

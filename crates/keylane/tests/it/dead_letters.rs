@@ -31,7 +31,7 @@ fn a_dead_letter_is_stored_with_its_reason_and_then_its_key_goes_on() {
     assert_eq!(letters.sent.all(), [(0, 1, reason)]);
     let event = rig.events.wait_for("it", |event| matches!(event, Event::DeadLettered { .. }));
     assert!(
-        event.to_string().starts_with("it/0: offset 0, key \"0\": dead letter after 1 attempt: "),
+        event.to_string().starts_with("it/0: offset 0, key \"0\": dead-lettered after 1 attempt: "),
         "{event}"
     );
     eventually("the sink is closed", || letters.closed.len() == 1);
@@ -51,7 +51,7 @@ fn a_letter_that_is_not_stored_is_sent_again_and_holds_its_key() {
         let is_failure = |event: &Event| matches!(event, Event::DeadLetterFailed { .. });
         assert_eq!(rig.events.count(is_failure), 2);
         let event = rig.events.wait_for("it", is_failure);
-        let expected = format!("it/0: offset 0, key \"0\": dead letter: {error}; again in ");
+        let expected = format!("it/0: offset 0, key \"0\": dead letter: {error}; retrying in ");
         assert!(event.to_string().starts_with(&expected), "{event}");
         assert_eq!(rig.attempts(q(0), 0), 1, "the listener is not asked again");
     }
@@ -83,7 +83,7 @@ fn a_sink_that_is_away_is_seen_in_health() {
     let consumer = builder.start(listener).unwrap();
     rig.events.wait_for("it", |event| matches!(event, Event::DeadLetterFailed { .. }));
     let reasons = problems(&consumer);
-    assert!(reasons[0].starts_with("shard 0: 1 key waits to be tried again"), "{reasons:?}");
+    assert!(reasons[0].starts_with("shard 0: 1 key waits for a retry"), "{reasons:?}");
     rig.stop_early(&consumer);
     assert_eq!(rig.script.committed(q(0)), Some(0));
 }
@@ -92,13 +92,13 @@ fn a_sink_that_is_away_is_seen_in_health() {
 fn a_letter_that_is_refused_for_good_holds_its_key_alone_and_is_seen() {
     let (rig, letters, consumer) = letters(&[Plan::Refuse]);
     let event = rig.events.wait_for("it", |event| matches!(event, Event::DeadLetterFailed { .. }));
-    let expected =
-        "it/0: offset 0, key \"0\": dead letter: larger than the topic allows; refused for good";
+    let expected = "it/0: offset 0, key \"0\": dead letter: larger than the topic allows; rejected permanently";
     assert_eq!(event.to_string(), expected);
     rig.produce_all(q(0), (2..20).map(|n| n.to_string()));
     eventually("all other keys", || consumer.metrics().succeeded == 19);
     let why = "the dead-letter sink refused it: larger than the topic allows";
-    let expected = format!("shard 0: a key waits for good at it/0 offset 0, key \"0\": {why}");
+    let expected =
+        format!("shard 0: a key is blocked indefinitely at it/0 offset 0, key \"0\": {why}");
     assert_eq!(problems(&consumer), [expected]);
     let holding = consumer.holding();
     assert_eq!((holding[0].state, holding[0].offset.get()), (HoldingState::DeadLettering, 0));

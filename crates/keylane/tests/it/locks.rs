@@ -60,7 +60,7 @@ fn a_lock_that_is_refused_is_asked_for_again_and_nothing_is_read_before() {
     let consumer = rig.builder().start(rig.done()).unwrap();
     let refused =
         rig.events.wait_for("a refusal", |event| matches!(event, Event::LockRefused { .. }));
-    assert_eq!(refused.to_string(), "it/0: locked by another");
+    assert_eq!(refused.to_string(), "it/0: locked by another member");
     assert_eq!(story(&rig), ["acquire"]);
     rig.script.answer_locks(q(0), LockAnswer::Fail(SourceError::retryable("broker busy")));
     let failed = rig
@@ -117,7 +117,7 @@ fn a_lock_that_is_lost_while_a_call_runs_fences_the_queue_until_it_is_held_again
     rig.script.answer_locks(q(0), LockAnswer::Silence);
     rig.script.lose_lock(q(0));
     let lost = rig.events.wait_for("the loss", |event| matches!(event, Event::LockLost { .. }));
-    assert_eq!(lost.to_string(), "it/0: its lock is lost");
+    assert_eq!(lost.to_string(), "it/0: lock lost");
     latch.open();
     eventually("the late end", || consumer.metrics().stale_completions == 1);
     assert_eq!(rig.offsets(q(0)), [0], "nothing begins without the lock");
@@ -229,7 +229,7 @@ fn a_lock_is_left_to_expire_when_a_call_overruns_the_revoke() {
     rig.script.wait_for("the release", |state| state.is_released(q(0)));
     let event =
         rig.events.wait_for("the overrun", |event| matches!(event, Event::RevokeTimedOut { .. }));
-    let expected = "it/0: given back while the call for offset 0, key \"K\", still runs on shard ";
+    let expected = "it/0: revoked while the call for offset 0, key \"K\", still runs on shard ";
     assert!(event.to_string().starts_with(expected), "{event}");
     let requests = acquired(&rig);
     assert!(requests >= 2, "renewed as long as the call was waited for");

@@ -161,7 +161,7 @@ in_both_modes! {
         let consumer = rig.mode_builder().shards(1).failure(policy).start(factory).unwrap();
         made.wait_for_len(2);
         let event = rig.events.wait_for("it", |event| matches!(event, Event::NoListener { .. }));
-        let expected = "shard 0: the listener's factory panicked: no database (failure 1, again in ";
+        let expected = "shard 0: the listener's factory panicked: no database (failure 1, retrying in ";
         assert!(event.to_string().starts_with(expected), "{event}");
         let reasons = problems(&consumer);
         assert!(reasons[0].starts_with("shard 0 has no listener: "), "{reasons:?}");

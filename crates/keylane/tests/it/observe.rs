@@ -64,7 +64,7 @@ fn what_holds_a_watermark_back_is_named_with_all_that_is_known() {
     let q0 = holding.iter().find(|holding| holding.queue == q(0)).unwrap();
     assert_eq!((q0.offset, q0.span), (offset(1), 3));
     let shown = q0.to_string();
-    assert!(shown.starts_with("it/0 is held at 1 on shard 0, "), "{shown}");
+    assert!(shown.starts_with("it/0 is blocked at 1 on shard 0, "), "{shown}");
     assert!(shown.ends_with(", span 3"), "{shown}");
     latch.open();
     (0..2).for_each(|index| rig.wait_for_commit(q(index), [4, 1][index as usize]));

@@ -193,7 +193,7 @@ in_both_modes! {
         }
         let failed = rig.events.wait_for("it", |event| matches!(event, Event::Failed { .. }));
         let failed = failed.to_string();
-        let why = "attempt 1 failed: the listener suspended its lane; again in 30s";
+        let why = "attempt 1 failed: the listener suspended its lane; retrying in 30s";
         assert!(failed.starts_with("it/0: offset 0, key \"A\""), "{failed}");
         assert!(failed.ends_with(why), "{failed}");
         let (report, took) = timed(|| rig.stop_early(&consumer));
@@ -217,7 +217,7 @@ in_both_modes! {
         assert_eq!(story(&rig), [(0, 1), (0, 2), (0, 3), (1, 1)]);
         assert_eq!((consumer.metrics().panicked, consumer.metrics().failed), (2, 2));
         let failed = rig.events.wait_for("it", |event| matches!(event, Event::Failed { .. }));
-        let why = "attempt 1 panicked: not yet; again in 10ms";
+        let why = "attempt 1 panicked: not yet; retrying in 10ms";
         assert!(failed.to_string().ends_with(why), "{failed}");
     }
 
@@ -252,7 +252,7 @@ in_both_modes! {
         let is_trap =
             |event: &Event| matches!(event, Event::Held { by: HeldBy::Uncommitted, .. });
         let trap = rig.events.wait_for("the event", is_trap).to_string();
-        let expected = "it/0: its budget is full of messages that nobody commits, behind offset 0";
+        let expected = "it/0: backpressure from uncommitted messages, behind offset 0";
         assert!(trap.starts_with(expected), "{trap}");
         let report = rig.stop_early(&consumer);
         assert!(rig.offsets(q(0)).into_iter().eq(0..10), "as many as the budget has room for");

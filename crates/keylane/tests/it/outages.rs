@@ -37,7 +37,7 @@ fn an_outage_that_is_reported_once_lasts_until_it_is_over() {
     polled_on(&rig.script);
     let health = consumer.health();
     assert_eq!((health.live, health.ready, health.source), (true, false, SourceState::Trouble));
-    assert_eq!(problems(&consumer), ["the source has trouble: broker 1 is not there"]);
+    assert_eq!(problems(&consumer), ["the source is unavailable: broker 1 is not there"]);
     assert_eq!(rig.events.count(is_over), 0);
     rig.script.come_back();
     rig.events.wait_for("its end", is_over);
@@ -142,7 +142,7 @@ fn a_queue_that_stands_still_behind_a_failure_is_a_warning_and_a_problem() {
     let consumer = builder.start(listener).unwrap();
     let is_held = |event: &Event| matches!(event, Event::Held { by: HeldBy::Failure, .. });
     let held = rig.events.wait_for("that", is_held).to_string();
-    let expected = "it/0: it stands still behind a failure, behind offset 0, key \"bad\", 30 to go";
+    let expected = "it/0: blocked by a failing message, behind offset 0, key \"bad\", lag 30";
     assert_eq!(held, expected);
     let health = consumer.health();
     assert!(health.live && health.ready, "a restart would not help: {health}");
@@ -171,6 +171,6 @@ fn each_change_of_readiness_is_one_event() {
     let told: Vec<_> = rig.events.all().iter().filter(is_it).map(ToString::to_string).collect();
     assert_eq!(
         told,
-        ["ready", "not ready: the source has trouble", "ready", "not ready: it stops"]
+        ["ready", "not ready: the source is unavailable", "ready", "not ready: shutting down"]
     );
 }

@@ -60,12 +60,12 @@ fn scenario_37_a_panic_with_a_made_up_text() {
 
 #[test]
 fn scenario_37_a_panic_with_another_payload() {
-    scenario_37("(not a text)", || panics(7_u64));
+    scenario_37("(non-string payload)", || panics(7_u64));
 }
 
 #[test]
 fn scenario_37_a_panic_whose_payload_panics_when_it_is_dropped() {
-    scenario_37("(not a text)", || panics(Bomb));
+    scenario_37("(non-string payload)", || panics(Bomb));
 }
 
 #[test]
@@ -116,7 +116,10 @@ fn a_routing_function_may_panic_with_anything() {
     consumer.stop(SECOND).unwrap();
     assert_eq!(rig.offsets(q(0)), [1], "what has no route is never handed to the listener");
     let event = rig.events.wait_for("it", |event| matches!(event, Event::Failed { .. }));
-    assert!(event.to_string().contains("the routing function panicked: (not a text)"), "{event}");
+    assert!(
+        event.to_string().contains("the routing function panicked: (non-string payload)"),
+        "{event}"
+    );
 }
 
 #[test]

@@ -53,9 +53,9 @@ fn scenario_28_out_of_range_may_end_the_queue_and_leaves_the_others_alone() {
     let consumer = builder.start(rig.done()).unwrap();
     let event = rig.events.wait_for("the end", |event| matches!(event, Event::QueueFailed { .. }));
     let why = "it/2: position 2707875 is out of range, the broker has 0 to 684";
-    assert_eq!(event.to_string(), format!("it/2: ended: {why}"));
+    assert_eq!(event.to_string(), format!("it/2: failed: {why}"));
     (0..5).for_each(|_| rig.commit_round(q(0), "K"));
-    assert_eq!(problems(&consumer), [format!("it/2: ended: {why}")]);
+    assert_eq!(problems(&consumer), [format!("it/2: failed: {why}")]);
     assert_eq!(seeks(&rig, 2).len(), 1, "it is asked for again and again");
     assert_eq!(rig.script.committed(q(2)), Some(2_707_875));
     assert!(rig.script.commits(q(2)).is_empty());

@@ -63,10 +63,10 @@ fn a_key_that_waits_to_retry_is_seen_in_health_and_in_what_holds() {
     let consumer = builder.start(listener).unwrap();
     let failed = rig.events.wait_for("the failure", |event| matches!(event, Event::Failed { .. }));
     let expected =
-        "it/0: offset 0, key \"0\", shard 0: attempt 1 failed: the account is locked; again in ";
+        "it/0: offset 0, key \"0\", shard 0: attempt 1 failed: the account is locked; retrying in ";
     assert!(failed.to_string().starts_with(expected), "{failed}");
     eventually("the other key", || consumer.metrics().succeeded == 1);
-    let reason = "shard 0: 1 key waits to be tried again: it/0 offset 0, key \"0\", failed 1 times: the account is locked";
+    let reason = "shard 0: 1 key waits for a retry: it/0 offset 0, key \"0\", failed 1 times: the account is locked";
     assert_eq!(problems(&consumer), [reason.to_owned()]);
     let [holding] = &consumer.holding()[..] else { panic!("{:?}", consumer.holding()) };
     assert_eq!((holding.queue, holding.offset, holding.shard), (q(0), offset(0), Some(0)));
@@ -182,8 +182,8 @@ fn a_batch_that_fails_without_saying_where_costs_no_attempts() {
     again.sort_unstable();
     assert_eq!(again, [(0, 1), (1, 1), (1, 2), (1, 3), (2, 1), (3, 1)]);
     let event = rig.events.wait_for("it", |event| matches!(event, Event::BatchFailed { .. }));
-    let expected = "shard 0: a batch of 4 failed without saying where: something is bad; \
-                    its messages come again one by one";
+    let expected = "shard 0: a batch of 4 failed as a whole: something is bad; \
+                    retrying its messages one by one";
     assert_eq!(event.to_string(), expected);
 }
 
@@ -205,7 +205,7 @@ fn an_answer_that_does_not_fit_the_batch_is_a_failure_of_the_call() {
     let errors: Vec<_> = rig.events.all().iter().map(ToString::to_string).collect();
     for expected in [
         "the listener finished 5 of 4 messages",
-        "the listener gave 0 answers for 1 messages",
+        "the listener returned 0 results for 1 messages",
         "the listener named index 7 of 1 messages",
     ] {
         assert!(errors.iter().any(|error| error.contains(expected)), "{expected}: {errors:#?}");

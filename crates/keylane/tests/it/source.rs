@@ -78,20 +78,20 @@ fn a_fatal_error_of_one_queue_ends_that_queue_alone() {
     (0..2).for_each(|index| rig.commit_round(q(index), "K"));
     rig.script.fail_queue(q(0), SourceError::fatal("the topic was deleted"));
     let event = rig.events.wait_for("the end", |event| matches!(event, Event::QueueFailed { .. }));
-    assert_eq!(event.to_string(), "it/0: ended: the topic was deleted");
+    assert_eq!(event.to_string(), "it/0: failed: the topic was deleted");
     rig.commit_round(q(1), "K");
-    let reason = "it/0: ended: the topic was deleted".to_owned();
+    let reason = "it/0: failed: the topic was deleted".to_owned();
     assert_eq!(problems(&consumer), [reason]);
     assert!(consumer.metrics().queues.iter().all(|queue| queue.queue == q(1)));
     let report = rig.stop(&consumer);
     let ended = &report.queues[0];
-    assert_eq!(ended.not_read.as_deref(), Some("it had ended: the topic was deleted"));
+    assert_eq!(ended.not_read.as_deref(), Some("it had failed: the topic was deleted"));
     assert_eq!(
         (ended.queue, ended.unfinished, report.queues[1].not_read.is_none()),
         (q(0), 0, true)
     );
     let shown =
-        "; it/0 was not read: it had ended: the topic was deleted, 0 unfinished, committed at 1";
+        "; it/0 was not read: it had failed: the topic was deleted, 0 unfinished, committed at 1";
     assert!(report.to_string().ends_with(shown), "{report}");
 }
 
@@ -116,9 +116,9 @@ fn what_a_queue_had_done_that_ended_with_an_error_is_in_the_report() {
     assert_eq!(ended.watermark.map(|mark| mark.get()), Some(2));
     assert_eq!(ended.committed.map(|mark| mark.get()), Some(0));
     assert_eq!((ended.unfinished, ended.finished_above, report.unfinished), (23, 1, 23));
-    assert_eq!(ended.commit_error.as_deref(), Some("the queue ended before"));
-    let shown = "; it/0 was not read: it had ended: the topic was deleted, 23 unfinished, committed \
-                 at 0; commit it/0: the queue ended before";
+    assert_eq!(ended.commit_error.as_deref(), Some("the queue had already failed"));
+    let shown = "; it/0 was not read: it had failed: the topic was deleted, 23 unfinished, committed \
+                 at 0; commit it/0: the queue had already failed";
     assert!(error.to_string().ends_with(shown), "{error}");
     rig.recorder.verdict_so_far().assert_clean();
 }
@@ -227,7 +227,7 @@ fn a_source_that_does_not_return_is_left_behind() {
     assert!(error.is_deadline() && error.report().is_none());
     assert_eq!(
         error.to_string(),
-        "the source did not return within 600ms; its thread was left behind"
+        "the source did not return within 600ms; its thread was abandoned"
     );
     assert!(took < 2 * SECOND, "{took:?}");
     latch.open();
@@ -244,7 +244,7 @@ fn a_source_that_does_not_return_is_seen_and_the_consumer_is_not_live() {
     latch.wait_for_arrivals(1);
     eventually("it is not live", || !consumer.health().live);
     let health = consumer.health().to_string();
-    assert!(health.starts_with("hangs: the source thread is held up, by the source"), "{health}");
+    assert!(health.starts_with("hangs: the source thread is blocked by the source"), "{health}");
     latch.open();
     eventually("it is live again", || consumer.health().live);
     consumer.stop(SECOND).unwrap();

@@ -56,8 +56,7 @@ fn stops_itself<L: IntoListener>(make: impl FnOnce(Handle, Log<(bool, String)>) 
     let said = said.all();
     assert_eq!(said.len(), 2);
     assert!(said.iter().all(|(inside, _)| *inside), "{said:?}");
-    let text = "the stop was asked for; a listener, observer or sink cannot wait for it, since it \
-                waits for them";
+    let text = "stop requested; waiting for it inside a listener, observer or sink would deadlock";
     assert_eq!(said[0].1, text);
 }
 
@@ -123,7 +122,7 @@ fn contexts_and_batches_can_ask_for_a_stop() {
         consumer.wait().unwrap();
         rig.recorder.verdict().assert_clean();
         let event = rig.events.wait_for("it", |event| matches!(event, Event::Stopping { .. }));
-        assert_eq!(event.to_string(), "stopping: a listener asked for it");
+        assert_eq!(event.to_string(), "stopping: requested by a listener");
     }
 }
 

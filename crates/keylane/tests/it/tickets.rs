@@ -103,8 +103,8 @@ fn a_ticket_that_fails_or_is_dropped_is_a_failed_attempt() {
     let expected = [
         "the other side said no",
         "and again",
-        "the ticket was dropped without an answer",
-        "the listener asked for a retry",
+        "the ticket was dropped without a result",
+        "the listener requested a retry",
     ];
     assert!(errors.eq((1..).zip(expected.map(str::to_owned))));
     consumer.stop(SECOND).unwrap();

@@ -196,7 +196,7 @@ impl Queue {
             SourceEvent::QueueError { error, .. } => self.trouble(error, turn),
             SourceEvent::QueueStatus { problem, .. } => self.set_stalled(problem, turn),
             other => {
-                log::warn!(target: "keylane", "the source reported {other:?}, which is unknown here");
+                log::warn!(target: "keylane", "unknown source event {other:?}");
             }
         }
     }
@@ -248,7 +248,7 @@ impl Queue {
                 self.begin(SeekTo::Earliest, None, turn);
             }
             Committed::None if starting.waits_for == WaitsFor::Start => {
-                let error = SourceError::retryable("where the group begins was not settled");
+                let error = SourceError::retryable("the group's start position is unresolved");
                 self.look_up_failed(error, turn);
             }
             Committed::None => {
@@ -259,7 +259,7 @@ impl Queue {
             }
             Committed::Failed(error) => self.look_up_failed(error, turn),
             other => {
-                let error = SourceError::retryable(format!("unknown answer {other:?}"));
+                let error = SourceError::retryable(format!("unknown response {other:?}"));
                 self.look_up_failed(error, turn);
             }
         }
@@ -446,7 +446,7 @@ impl WaitsFor {
         match self {
             Self::Lock => "its lock",
             Self::CommittedOffset => "its committed offset",
-            Self::Start => "where its group begins",
+            Self::Start => "its start position",
         }
     }
 }

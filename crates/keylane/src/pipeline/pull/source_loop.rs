@@ -239,10 +239,10 @@ impl SourceLoop {
     /// The reason why the consumer is not ready. `None`: it is.
     fn why_not_ready(&self) -> Option<&'static str> {
         match self.health.status().0 {
-            _ if self.stopping.is_some() => Some("it stops"),
-            SourceStatus::Trouble(_) => Some("the source has trouble"),
-            SourceStatus::Joining => Some("it waits for its group"),
-            _ if self.numbers.step < 2 => Some("it has not heard of its source"),
+            _ if self.stopping.is_some() => Some("shutting down"),
+            SourceStatus::Trouble(_) => Some("the source is unavailable"),
+            SourceStatus::Joining => Some("joining the group"),
+            _ if self.numbers.step < 2 => Some("the source has not been polled yet"),
             _ => None,
         }
     }

@@ -241,7 +241,7 @@ impl Shard {
         let (shard, why) = (self.settings.index, head.tag.last_error()?);
         let more = if others > 0 { format!(" (and {others} more)") } else { String::new() };
         Some(format!(
-            "shard {shard}: a key waits for good at {queue} offset {offset}, key {key}: {why}{more}"
+            "shard {shard}: a key is blocked indefinitely at {queue} offset {offset}, key {key}: {why}{more}"
         ))
     }
 

@@ -68,9 +68,9 @@ impl Verdict {
         match handled {
             Ok(Outcome::Done) => Self::Done,
             Ok(Outcome::DoneWith(outputs)) => Self::DoneWith(outputs),
-            Ok(Outcome::Retry) => Self::failed("the listener asked for a retry", None),
+            Ok(Outcome::Retry) => Self::failed("the listener requested a retry", None),
             Ok(Outcome::RetryAfter(delay)) => {
-                Self::failed("the listener asked for a retry", Some(delay))
+                Self::failed("the listener requested a retry", Some(delay))
             }
             Ok(Outcome::DeadLetter(reason)) => {
                 Self::DeadLetter(DeadLetterReason::Listener(reason.into()))
@@ -86,7 +86,7 @@ impl Verdict {
     /// From what ended a call or a ticket elsewhere, which cannot defer it once more.
     pub(crate) fn of_end(handled: Handled) -> Self {
         match Self::of(handled) {
-            Self::Deferred(_) => Self::failed("it cannot be deferred once more", None),
+            Self::Deferred(_) => Self::failed("a message cannot be deferred twice", None),
             verdict => verdict,
         }
     }
@@ -318,7 +318,8 @@ impl Verdicts {
             }
             BatchOutcome::Each(each) => {
                 let answers = each.len();
-                let error = format!("the listener gave {answers} answers for {messages} messages");
+                let error =
+                    format!("the listener returned {answers} results for {messages} messages");
                 self.failed_whole(call, &error, false);
             }
         }

@@ -47,9 +47,10 @@ pub(crate) fn in_listener<T>(of: ConsumerId, run: impl FnOnce() -> T) -> std::th
 pub(crate) fn panic_text(panic: Box<dyn Any + Send>) -> String {
     let text = match panic.downcast_ref::<&str>() {
         Some(text) => (*text).to_owned(),
-        None => {
-            panic.downcast_ref::<String>().cloned().unwrap_or_else(|| "(not a text)".to_owned())
-        }
+        None => panic
+            .downcast_ref::<String>()
+            .cloned()
+            .unwrap_or_else(|| "(non-string payload)".to_owned()),
     };
     let dropped = catch_unwind(AssertUnwindSafe(|| drop(panic)));
     if let Err(another) = dropped {

@@ -97,7 +97,7 @@ impl Queue {
                 }
             }
             State::Failed(error) => {
-                problems.push(problem(ProblemKind::Queue, format!("{id}: ended: {error}")));
+                problems.push(problem(ProblemKind::Queue, format!("{id}: failed: {error}")));
             }
             State::Reading(_) => {
                 if let Some((error, since)) = &self.stalled {
@@ -136,15 +136,15 @@ impl Queue {
             State::Starting(starting) => {
                 (Some(format!("it waited for {}", starting.waits_for.in_words())), false)
             }
-            State::Failed(error) => (Some(format!("it had ended: {error}")), true),
+            State::Failed(error) => (Some(format!("it had failed: {error}")), true),
         };
         let Left { watermark, unfinished, finished_above } = self.progress();
         // What a queue has finished that waits to be read again is not ours to commit.
         let lags = is_started && watermark.is_some_and(|watermark| self.committer.lags(watermark));
         let commit_error = lags.then(|| match (self.committer.last_error(), &self.state) {
             (Some(error), _) => error.to_string(),
-            (None, State::Failed(_)) => "the queue ended before".to_owned(),
-            (None, _) => "not answered before the source was closed".to_owned(),
+            (None, State::Failed(_)) => "the queue had already failed".to_owned(),
+            (None, _) => "no response before the source was closed".to_owned(),
         });
         Some(QueueReport {
             queue: self.id,

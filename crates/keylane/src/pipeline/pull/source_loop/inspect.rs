@@ -152,7 +152,7 @@ impl SourceLoop {
         let overdue = OVERDUE.min(self.config.stall_after);
         let source = match status {
             SourceStatus::Trouble(error) => {
-                let what = format!("the source has trouble: {error}");
+                let what = format!("the source is unavailable: {error}");
                 problems.push(Problem::new(ProblemKind::Source, None, what).lasting(source_for));
                 SourceState::Trouble
             }
@@ -181,7 +181,7 @@ impl SourceLoop {
             if let (lanes @ 1.., Some(example)) = shard.backing_off() {
                 let shard = cell.index;
                 let keys = if lanes == 1 { "key waits" } else { "keys wait" };
-                let what = format!("shard {shard}: {lanes} {keys} to be tried again: {example}");
+                let what = format!("shard {shard}: {lanes} {keys} for a retry: {example}");
                 problems.push(Problem::new(ProblemKind::Retry, None, what));
             }
             problems.extend(shard.overdue_letter(now, overdue).map(problem(ProblemKind::Retry)));

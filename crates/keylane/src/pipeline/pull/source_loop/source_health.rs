@@ -103,7 +103,7 @@ mod tests {
         }
         assert_eq!(told_at, [0, 10, 20, 40, 80, 160, 320, 620, 920]);
         let over = look(&mut health, SourceStatus::Working, start + 1_000 * SECOND);
-        assert_eq!(over, ["source: works again, after 1000.0s of trouble"]);
+        assert_eq!(over, ["source: recovered after 1000.0s"]);
         assert!(look(&mut health, SourceStatus::Working, start + 2_000 * SECOND).is_empty());
     }
 
@@ -111,12 +111,12 @@ mod tests {
     fn joining_after_trouble_ends_the_one_and_begins_the_other() {
         let start = crate::time::Clock.now();
         let mut health = SourceHealth::new(start);
-        let joining = "waits for the group to give it its queues";
+        let joining = "waiting for a queue assignment";
         assert_eq!(look(&mut health, SourceStatus::Joining, start), [joining]);
         assert_eq!(look(&mut health, trouble(), start + SECOND), ["source: broker 1 is not there"]);
         assert_eq!(
             look(&mut health, SourceStatus::Joining, start + 3 * SECOND),
-            ["source: works again, after 2.0s of trouble", joining]
+            ["source: recovered after 2.0s", joining]
         );
         assert_eq!(health.status().1, start + 3 * SECOND);
     }
