@@ -51,6 +51,7 @@ mod watch;
 mod worker;
 mod world;
 
+pub use self::flow::has_flow_control;
 use self::plan::{MS, Plan, SECOND};
 use self::process::{Actor, Process};
 use self::random::Random;

@@ -28,10 +28,15 @@ pub(super) struct FlowNotes {
     pub(super) exhausted: u64,
 }
 
+/// Returns whether this seed draws flow-control options.
+pub fn has_flow_control(seed: u64) -> bool {
+    seed % 8 == 3
+}
+
 impl Plan {
     /// Enables flow control in every eighth run, without changing what else the seed draws.
     pub(super) fn with_flow_control(mut self, seed: u64) -> Self {
-        if seed % 8 != 3 {
+        if !has_flow_control(seed) {
             return self;
         }
         let random = &mut Random::new(seed.rotate_left(51));

@@ -135,6 +135,12 @@ pub(super) fn returns_at(world: &mut World) -> Option<Instant> {
     if world.fault(plan.faults.hang) {
         return None;
     }
+    if let Some(timeout) = plan.options.flow.call_timeout
+        && world.is_service_down()
+        && world.fault(0.2)
+    {
+        return Some(world.now + 3 * timeout);
+    }
     let (shortest, longest) = plan.call;
     let factor = if world.fault(plan.faults.slow) { 100 } else { 1 };
     Some(world.now + world.random.time(shortest, longest) * factor)

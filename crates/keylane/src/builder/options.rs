@@ -17,6 +17,11 @@ use crate::config::{
     StartFrom,
 };
 
+/// Lets the compiler infer the parameter types of `setter`.
+fn set<T, V>(target: T, value: V, setter: fn(T, V) -> T) -> T {
+    setter(target, value)
+}
+
 /// Declares a struct of optional fields. `apply` passes each field that is present to the target's
 /// method of the same name, or to the given function.
 macro_rules! overrides {
@@ -35,8 +40,7 @@ macro_rules! overrides {
         impl $name {
             fn apply$(<$source: Source + 'static>)?(self, mut target: $target) -> $target {
                 $(if let Some(value) = self.$field {
-                    let set: fn($target, $type) -> $target = overrides!(@set $field $($set)?);
-                    target = set(target, value);
+                    target = set(target, value, overrides!(@set $field $($set)?));
                 })*
                 target
             }

@@ -208,7 +208,7 @@ fn batches_have_distinct_keys_across_queues_and_retries() {
     for linger in [0, 2] {
         let rig = Rig::with_queues(2);
         (0..2).for_each(|queue| {
-            drop(rig.produce_all(q(queue), (0..300).map(|n| (n / 3 % 20).to_string())))
+            rig.produce_all(q(queue), (0..300).map(|n| (n / 3 % 20).to_string()));
         });
         let listener = rig.batches(|batch| {
             assert_eq!(batch.iter().map(|it| it.key()).collect::<HashSet<_>>().len(), batch.len());

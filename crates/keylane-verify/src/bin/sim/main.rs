@@ -1,7 +1,7 @@
 //! Runs seeds of the simulator: `cargo xtask sim` and `cargo xtask faults` build and call it.
 //!
 //! ```text
-//! sim [--seed S] [--seeds N | --seconds T] [--corpus] [--fault NAME]
+//! sim [--seed S] [--seeds N | --seconds T] [--corpus] [--flow] [--fault NAME]
 //! sim --find-faults [--fault NAME] [--seed S] [--seeds N]
 //! ```
 //!
@@ -38,6 +38,8 @@ struct Options {
     seeds: Option<u64>,
     seconds: Option<u64>,
     corpus: bool,
+    /// Skips the seeds without flow control.
+    flow: bool,
     fault: Option<String>,
     find_faults: bool,
 }
@@ -72,6 +74,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
             "--seeds" => options.seeds = Some(value().and_then(number)?),
             "--seconds" => options.seconds = Some(value().and_then(number)?),
             "--corpus" => options.corpus = true,
+            "--flow" => options.flow = true,
             "--fault" => options.fault = Some(value()?),
             "--find-faults" => options.find_faults = true,
             _ => return Err(format!("{name}: no such option")),
@@ -95,7 +98,7 @@ fn run(options: &Options) -> bool {
     let end = options.seconds.map(|seconds| now() + Duration::from_secs(seconds));
     let running = watchdog(options.fault.clone());
     let (mut tell_at, mut sum) = (now() + PROGRESS, Sum::default());
-    for seed in seeds {
+    for seed in seeds.filter(|seed| !options.flow || sim::has_flow_control(*seed)) {
         if now() >= tell_at {
             println!("{}", sum.in_words());
             tell_at = now() + PROGRESS;

@@ -203,15 +203,18 @@ impl Lanes {
 
     /// Returns whether a lane that waited for the disk can continue.
     pub(super) fn spill(&mut self, plan: &mut SpillPlan) -> bool {
-        let mut loaded = Vec::new();
+        let (mut loaded, mut has_grown) = (Vec::new(), false);
         for (slot, lane) in &mut self.lanes {
+            let before = lane.rest.len();
             lane.rest.spill(plan);
+            // This may complete a batch that lingers.
+            has_grown |= matches!(lane.state, LaneState::Ready) && lane.rest.len() > before;
             if matches!(lane.state, LaneState::Loading) && !lane.rest.is_empty() {
                 loaded.push(LaneRef { epoch: lane.epoch, slot });
             }
         }
         loaded.iter().for_each(|&at| self.make_ready(at));
-        !loaded.is_empty()
+        has_grown || !loaded.is_empty()
     }
 
     pub(super) fn name(&self, lane: &Lane) -> LaneName<&[u8]> {

@@ -72,7 +72,7 @@ fn a_hung_thread_gets_no_messages_while_it_is_open() {
         }
         succeed_if(recovered.is_open())
     });
-    let consumer = rig.mode_builder().circuit_breaker(eager()).start(listener).unwrap();
+    let consumer = rig.mode_builder().shards(8).circuit_breaker(eager()).start(listener).unwrap();
     rig.calls.wait_for_len(1);
     rig.produce_all(q(1), (0..200).map(|key| key.to_string()));
     rig.events.wait_for("the opening", |event| matches!(event, Event::BreakerOpened { .. }));

@@ -49,6 +49,15 @@ impl Shard {
             || (!lingers && !self.pending.is_empty())
     }
 
+    /// Describes what could wake it, for the report of a lost wake-up.
+    pub(crate) fn waits_for(&self, now: Instant) -> String {
+        let times = [self.driver.wakes_at, self.lanes.next_due(), self.delayed_until()];
+        let times = times.map(|at| at.map(|at| at.saturating_duration_since(now)));
+        let work = [self.front.len(), self.lanes.ready_lanes(), self.pending_messages];
+        let permit = self.driver.needs_permit;
+        format!("permit {permit}; driver, lane, linger {times:?}; front, ready, pending {work:?}")
+    }
+
     /// Messages that have another one of their lane before them.
     pub(crate) fn behind_their_key(&self) -> usize {
         self.lanes.iter().map(|lane| lane.rest.total().saturating_sub(1)).sum()

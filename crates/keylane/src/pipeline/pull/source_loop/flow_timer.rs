@@ -74,18 +74,19 @@ impl FlowTimer {
     /// Only messages inside a shard can be probed. Those in a channel that all threads share are dealt
     /// out evenly, so that every thread has work after the recovery. One that is in a call may hang.
     fn deal_shared_channel(&mut self, shards: &Shards, shared: &Shared) {
-        let mut busy = 0;
-        for cell in shards.iter().cycle().skip(self.next_shard) {
-            let RunsOn::Thread { mailbox, thread: None, .. } = &cell.runs_on else { return };
-            self.next_shard = cell.index;
-            busy = if cell.shard.lock().running() > 0 { busy + 1 } else { 0 };
-            if busy == 0 {
-                let Some(chunk) = mailbox.take(&shared.signals) else { return };
-                cell.shard.lock().offer(chunk);
-                cell.nudge();
-            } else if busy == shards.len() {
-                return;
-            }
+        let Some(RunsOn::Thread { mailbox, thread: None, .. }) =
+            shards.get(0).map(|it| &it.runs_on)
+        else {
+            return;
+        };
+        let idle: Vec<_> = shards.iter().filter(|cell| cell.shard.lock().running() == 0).collect();
+        if shards.len() - idle.len() > shards.len() / 8 {
+            return; // The few that are idle would get everything.
+        }
+        while let Some(chunk) = mailbox.take(&shared.signals) {
+            self.next_shard = (self.next_shard + 1) % idle.len();
+            idle[self.next_shard].shard.lock().offer(chunk);
+            idle[self.next_shard].nudge();
         }
     }
 }

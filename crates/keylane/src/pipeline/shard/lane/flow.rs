@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Lane, LaneRef, LaneState, Lanes};
+use super::{Lane, LaneState, Lanes};
 use crate::pipeline::shard::held::Held;
 use crate::pipeline::shard::retry::Random;
 
@@ -39,13 +39,17 @@ impl Lanes {
             Probe::Random => self.ready.len() - random.below(self.ready.len()),
             Probe::Oldest => return,
         };
-        let is_new = |&at: &LaneRef| {
-            let first = self.get(at).and_then(|lane| lane.head.as_deref().or(lane.rest.front()));
-            self.is_callable(at) && first.is_some_and(|held| held.tag.last_error().is_none())
+        let mut new = self.ready.range(..end).enumerate().rev().filter_map(|(index, &at)| {
+            let first = self.get(at).filter(|_| self.is_callable(at))?.first()?;
+            first.tag.last_error().is_none().then(|| (at.epoch, first.message.offset(), index))
+        });
+        let Some(last) = new.next() else { return };
+        // Failed batches reorder the ready lanes. Within a queue, the offset tells which is newest.
+        let (.., index) = match probe {
+            Probe::Newest => new.filter(|(epoch, ..)| *epoch == last.0).fold(last, Ord::max),
+            _ => last,
         };
-        if let Some(at) =
-            self.ready.range(..end).rposition(is_new).and_then(|it| self.ready.remove(it))
-        {
+        if let Some(at) = self.ready.remove(index) {
             self.ready.push_front(at);
         }
     }
