@@ -135,11 +135,13 @@ impl Bench {
         };
         builder.start(listen::each(move |message, _| {
             // The keys are generated, and need no quoting.
-            let (key, offset) = (str::from_utf8(message.key().unwrap_or_default())?, message.offset());
+            let (key, offset) =
+                (str::from_utf8(message.key().unwrap_or_default())?, message.offset());
             let start = Instant::now();
             pool.execute(&format!(
-                "{sleep} insert into totals values ('{key}', {offset}, 1) on conflict (key) do update \
-                 set last = {offset}, applied = totals.applied + 1 where totals.last < {offset}"
+                "{sleep} insert into totals values ('{key}', {offset}, 1) on conflict (key) \
+                 do update set last = {offset}, applied = totals.applied + 1 \
+                 where totals.last < {offset}"
             ))?;
             micros.fetch_add(start.elapsed().as_micros().try_into()?, Ordering::Relaxed);
             Ok(Outcome::Done)
