@@ -4,6 +4,8 @@
 //! | module | has | use it to |
 //! | --- | --- | --- |
 //! | [`script`] | a source that does what your test says, faults included | test a consumer |
+//! | [`dead_letters`] | a dead-letter sink in memory | assert what was dead-lettered |
+//! | [`wait`] | blocking and async waits for a condition | test under `#[tokio::test]` |
 //! | [`recorder`] | notes of what happened, and a verdict | know that every guarantee held |
 //! | [`guarantee`] | the guarantees as objects that watch | feed them in another way |
 //! | [`tap`] | something between a source and the engine | watch or change some calls |
@@ -93,6 +95,7 @@
 
 pub mod arrivals;
 pub mod conformance;
+pub mod dead_letters;
 pub mod faults;
 pub mod guarantee;
 pub mod journal;
@@ -101,4 +104,5 @@ pub mod memory;
 pub mod recorder;
 pub mod script;
 pub mod tap;
+pub mod wait;
 pub mod workload;

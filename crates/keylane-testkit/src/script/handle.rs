@@ -13,9 +13,7 @@ use super::call::Call;
 use super::plan::{CommitAnswer, LockAnswer, Stored};
 use super::state::ScriptState;
 use super::{Caller, ScriptedLocks, ScriptedSource, Shared, wait_for_change};
-
-/// How long [`Script::wait_for`] waits before it calls the test failed.
-const PATIENCE: Duration = Duration::from_secs(30);
+use crate::wait::{self, TIMEOUT};
 
 /// Controls a [`ScriptedSource`] from the test's thread. Clones are the same script.
 ///
@@ -96,11 +94,36 @@ impl Script {
     /// When it does not: with `what` was awaited, and the end of the history.
     #[track_caller]
     pub fn wait_for(&self, what: &str, condition: impl FnMut(&ScriptState) -> bool) {
-        if !self.wait_until(condition, PATIENCE) {
-            let history = self.look(|state| state.history().to_vec());
-            let tail = &history[history.len().saturating_sub(30)..];
-            panic!("waited {PATIENCE:?} in vain for: {what}; the last calls: {tail:#?}");
+        if !self.wait_until(condition, TIMEOUT) {
+            self.time_out(&format!("{what} (in an async test, use wait_for_async)"));
         }
+    }
+
+    /// Like [`wait_until`](Self::wait_until), without blocking the async runtime.
+    pub async fn wait_until_async(
+        &self,
+        mut condition: impl FnMut(&ScriptState) -> bool,
+        timeout: Duration,
+    ) -> bool {
+        wait::holds_within(|| self.look(&mut condition), timeout).await
+    }
+
+    /// Like [`wait_for`](Self::wait_for), without blocking the async runtime.
+    ///
+    /// # Panics
+    ///
+    /// After 30 s, with `what` and the end of the history.
+    pub async fn wait_for_async(&self, what: &str, condition: impl FnMut(&ScriptState) -> bool) {
+        if !self.wait_until_async(condition, TIMEOUT).await {
+            self.time_out(what);
+        }
+    }
+
+    #[track_caller]
+    fn time_out(&self, what: &str) -> ! {
+        let history = self.history();
+        let tail = &history[history.len().saturating_sub(30)..];
+        panic!("timed out after {TIMEOUT:?} waiting for: {what}; the last calls: {tail:#?}");
     }
 
     /// Every call so far, in order.
