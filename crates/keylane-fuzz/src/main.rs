@@ -16,9 +16,6 @@ mod engine;
 // Modules of a program, which nobody can depend on.
 #[path = "../../../xtask/engine/src/flags/load.rs"]
 mod flags;
-#[path = "../../../xtask/engine/src/load/input.rs"]
-#[expect(dead_code, reason = "what the program needs beside reading rows")]
-mod input;
 mod metadata;
 mod targets;
 #[path = "../../../xtask/engine/src/flags/value.rs"]

@@ -5,10 +5,10 @@ use std::io::Cursor;
 
 use clap::{CommandFactory, FromArgMatches, Parser};
 use csv::ByteRecord;
+use keylane_cli::csv::{QueueBy, Rows};
 use keylane_rocketmq::{Config, RocketMqSource};
 
 use crate::flags::LoadFlags;
-use crate::input::Rows;
 use crate::value;
 
 /// What a fuzzer calls.
@@ -55,16 +55,17 @@ pub(crate) fn from_environment() -> Target {
 /// message's payload, and read again from there.
 fn csv_rows(bytes: &[u8]) {
     let reader = Cursor::new(bytes.to_vec());
-    let Ok(mut rows) = Rows::read(reader, "fuzz.csv", "key", "queue") else { return };
+    let queue = QueueBy::Column("queue".to_owned());
+    let Ok(mut rows) = Rows::read(reader, "fuzz.csv", "key", &queue) else { return };
     let mut text = Vec::new();
-    while let Ok(Some(row)) = rows.next() {
-        let (key, queue) = (row.key().map(<[u8]>::to_vec), row.queue().to_vec());
+    while let Ok(Some(row)) = rows.next_row() {
+        let (key, queue) = (row.key.map(<[u8]>::to_vec), row.queue.to_vec());
         row.write_to(&mut text);
         let mut again = csv::ReaderBuilder::new().has_headers(false).from_reader(&text[..]);
         let mut record = ByteRecord::new();
         let read = again.read_byte_record(&mut record);
         assert!(read.is_ok_and(|is_there| is_there), "the payload is no row: {text:?}");
-        let has = |field: &[u8]| record.iter().any(|there| there == field);
+        let has = |field: &[u8]| record.iter().any(|there| there.trim_ascii() == field);
         assert!(has(&queue) && key.is_none_or(|key| has(&key)), "not the row: {text:?}");
     }
 }

@@ -11,15 +11,6 @@ use keylane_source::{Ack, DeadLetter, DeadLetterSink, Headers, Message, SourceEr
 
 use crate::producer::{KafkaProducer, NotStored, Record};
 
-/// Names of the headers that a dead letter carries beside its own.
-const TOPIC: &str = "keylane-origin-topic";
-const PARTITION: &str = "keylane-origin-partition";
-const OFFSET: &str = "keylane-origin-offset";
-const TIMESTAMP: &str = "keylane-origin-timestamp";
-const ATTEMPTS: &str = "keylane-attempts";
-const REASON: &str = "keylane-reason";
-const LEFT_OUT: &str = "keylane-payload-left-out";
-
 /// From this size on a letter goes by itself: what a topic refuses is a whole batch.
 const LARGE: usize = 64 * 1024;
 
@@ -207,17 +198,17 @@ fn headers_of(
     let message = &letter.message;
     let queue = message.queue();
     let own = [
-        (TOPIC, queue.topic().to_owned()),
-        (PARTITION, queue.index().to_string()),
-        (OFFSET, message.offset().to_string()),
-        (ATTEMPTS, letter.attempts.to_string()),
-        (REASON, letter.reason.to_string()),
+        (DeadLetter::ORIGIN_TOPIC, queue.topic().to_owned()),
+        (DeadLetter::ORIGIN_PARTITION, queue.index().to_string()),
+        (DeadLetter::ORIGIN_OFFSET, message.offset().to_string()),
+        (DeadLetter::ATTEMPTS, letter.attempts.to_string()),
+        (DeadLetter::REASON, letter.reason.to_string()),
         (DeadLetter::GIVEN_UP_AT, unix_time().as_millis().to_string()),
     ];
     let own = own
         .into_iter()
-        .chain(replaced_timestamp.map(|ms| (TIMESTAMP, ms.to_string())))
-        .chain(left_out.map(|size| (LEFT_OUT, size.to_string())))
+        .chain(replaced_timestamp.map(|ms| (DeadLetter::ORIGIN_TIMESTAMP, ms.to_string())))
+        .chain(left_out.map(|size| (DeadLetter::PAYLOAD_LEFT_OUT, size.to_string())))
         .map(|(name, value)| (Bytes::from_static(name.as_bytes()), Some(Bytes::from(value))));
     let kept = message
         .headers()

@@ -56,6 +56,7 @@ mod properties;
 mod signal;
 mod source;
 mod token;
+mod topics;
 mod transactions;
 
 pub use config::KafkaSourceBuilder;
@@ -65,3 +66,4 @@ pub use producer::{KafkaProducer, KafkaProducerBuilder, Record};
 pub use properties::ClientProperties;
 pub use source::KafkaSource;
 pub use token::{OauthToken, TokenResult};
+pub use topics::KafkaTopics;

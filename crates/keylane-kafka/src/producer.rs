@@ -10,7 +10,7 @@ use keylane_source::{Headers, SourceError};
 use parking_lot::Mutex;
 use rdkafka::client::{ClientContext, OAuthToken};
 use rdkafka::config::RDKafkaLogLevel;
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::message::{DeliveryResult, Header, OwnedHeaders};
 use rdkafka::metadata::Metadata;
 use rdkafka::producer::{BaseRecord, Producer, ProducerContext, ThreadedProducer};
@@ -327,6 +327,16 @@ impl KafkaProducer {
         }
     }
 
+    /// A partition's first offset and its last stable one.
+    pub(crate) fn watermarks(
+        &self,
+        topic: &str,
+        index: u32,
+        timeout: Duration,
+    ) -> KafkaResult<(i64, i64)> {
+        self.inner.watermarks(topic, index, timeout)
+    }
+
     /// Takes a step of a transaction.
     pub(crate) fn step(&self, step: Step<'_>) -> Result<(), Failure> {
         self.inner.step(step)
@@ -460,6 +470,7 @@ trait Sends: Send + Sync {
     fn flush(&self, timeout: Duration) -> Result<(), KafkaError>;
     fn in_flight_count(&self) -> i32;
     fn metadata(&self, topic: &str, timeout: Duration) -> Result<Metadata, KafkaError>;
+    fn watermarks(&self, topic: &str, index: u32, timeout: Duration) -> KafkaResult<(i64, i64)>;
     fn step(&self, step: Step<'_>) -> Result<(), Failure>;
     fn create_topic(&self, name: &CStr, partitions: c_int) -> Result<(), (Code, String)>;
 }
@@ -489,6 +500,9 @@ impl<const TOKENS: bool> Sends for ThreadedProducer<Deliveries<TOKENS>> {
     }
     fn metadata(&self, topic: &str, timeout: Duration) -> Result<Metadata, KafkaError> {
         self.client().fetch_metadata(Some(topic), timeout)
+    }
+    fn watermarks(&self, topic: &str, index: u32, timeout: Duration) -> KafkaResult<(i64, i64)> {
+        self.client().fetch_watermarks(topic, i32::try_from(index).unwrap_or(i32::MAX), timeout)
     }
     fn step(&self, step: Step<'_>) -> Result<(), Failure> {
         let done = match step {

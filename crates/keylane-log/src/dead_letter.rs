@@ -6,14 +6,6 @@ use keylane_source::{Ack, DeadLetter, DeadLetterSink, SourceError};
 
 use crate::{Error, Producer, Record};
 
-/// Names of the headers that a dead letter carries beside its own.
-const TOPIC: &str = "keylane-origin-topic";
-const PARTITION: &str = "keylane-origin-partition";
-const OFFSET: &str = "keylane-origin-offset";
-const ATTEMPTS: &str = "keylane-attempts";
-const REASON: &str = "keylane-reason";
-const LEFT_OUT: &str = "keylane-payload-left-out";
-
 /// Writes dead letters to a topic: key, payload, timestamp and headers unchanged, and beside them the
 /// headers `keylane-origin-topic`, `keylane-origin-partition` (the queue), `keylane-origin-offset`,
 /// `keylane-attempts`, `keylane-given-up-at` (all as text) and `keylane-reason`. Headers of these
@@ -52,16 +44,16 @@ impl LogDeadLetters {
         let message = &letter.message;
         let queue = message.queue();
         let mut own = vec![
-            (TOPIC, queue.topic().to_owned()),
-            (PARTITION, queue.index().to_string()),
-            (OFFSET, message.offset().to_string()),
-            (ATTEMPTS, letter.attempts.to_string()),
-            (REASON, letter.reason.to_string()),
+            (DeadLetter::ORIGIN_TOPIC, queue.topic().to_owned()),
+            (DeadLetter::ORIGIN_PARTITION, queue.index().to_string()),
+            (DeadLetter::ORIGIN_OFFSET, message.offset().to_string()),
+            (DeadLetter::ATTEMPTS, letter.attempts.to_string()),
+            (DeadLetter::REASON, letter.reason.to_string()),
             (DeadLetter::GIVEN_UP_AT, now_ms()),
         ];
         let payload = message.payload();
         if let Some(payload) = payload.filter(|_| !whole) {
-            own.push((LEFT_OUT, payload.len().to_string()));
+            own.push((DeadLetter::PAYLOAD_LEFT_OUT, payload.len().to_string()));
         }
         let own = own.iter().map(|(name, value)| (name.as_bytes(), Some(value.as_bytes())));
         let headers: Vec<_> = message.headers().iter().chain(own).collect();

@@ -52,7 +52,7 @@ impl Format {
         match self {
             Self::First => other(format!(
                 "it has format 1, of an earlier keylane-log, and this one reads format {VERSION}: \
-                 open it with the Cargo feature `upgrade`, or run `cargo xtask log upgrade FOLDER`"
+                 open it with the Cargo feature `upgrade`, or run `keylane log upgrade FOLDER`"
             )),
             Self::Later(version) => other(format!(
                 "it has format {version}, of a later keylane-log, and this one reads format \
@@ -68,7 +68,7 @@ impl Format {
 pub(crate) fn upgrade(folder: &Path, options: &Options) -> Result<Report, Error> {
     let format = Format::read(&Folder(folder.to_owned()))?;
     #[cfg(feature = "upgrade")]
-    if format == Format::First {
+    if format == Format::First && options.upgrade {
         return crate::upgrade::run(folder, options);
     }
     format.accept(options.repair).map(|_| Report::default())

@@ -84,6 +84,7 @@ mod reader;
 mod record;
 mod source;
 mod topic;
+mod topic_client;
 
 // What lies on the disk.
 mod disk;

@@ -229,8 +229,8 @@ impl Log {
     /// front of damage with an error of that queue, and every other queue goes on.
     ///
     /// [`skip_damage`](Self::skip_damage) lets it continue; [`delete_topic`](Self::delete_topic)
-    /// and [`move_offset`](Self::move_offset) are other ways. `cargo xtask log check FOLDER` and
-    /// `cargo xtask log repair FOLDER` do the same from a command line.
+    /// and [`move_offset`](Self::move_offset) are other ways. `keylane log check FOLDER` and
+    /// `keylane log repair FOLDER` do the same from a command line.
     ///
     /// # Errors
     ///

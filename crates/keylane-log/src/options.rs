@@ -72,6 +72,7 @@ pub struct Options {
     pub(crate) retention: Retention,
     pub(crate) existing_only: bool,
     pub(crate) repair: bool,
+    pub(crate) upgrade: bool,
     /// Where a file ends and the next one begins. The tests have smaller ones.
     pub(crate) segment_bytes: u32,
 }
@@ -83,6 +84,7 @@ impl Default for Options {
             retention: Retention::default(),
             existing_only: false,
             repair: false,
+            upgrade: true,
             segment_bytes: 64 << 20,
         }
     }
@@ -124,6 +126,14 @@ impl Options {
     #[must_use]
     pub fn repair(mut self, repair: bool) -> Self {
         self.repair = repair;
+        self
+    }
+
+    /// Whether a build with the Cargo feature `upgrade` migrates a log of an earlier format, instead of
+    /// refusing it. Default: true.
+    #[must_use]
+    pub fn upgrade(mut self, upgrade: bool) -> Self {
+        self.upgrade = upgrade;
         self
     }
 

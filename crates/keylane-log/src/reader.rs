@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use keylane_source::QueueId;
+use keylane_source::{Message, Offset, QueueId};
 
 use crate::Error;
 use crate::block::{Block, Malformed, NO_TIMESTAMP};
@@ -152,4 +152,20 @@ pub(crate) fn record(block: &mut Block, queue: QueueId) -> Result<Option<(u64, S
         record.timestamp_ms.get_or_insert(block.header.appended_ms);
     }
     Ok(Some((offset, record)))
+}
+
+pub(crate) fn message(queue: QueueId, offset: u64, stored: Stored) -> Message {
+    // The block has checked that its offsets are in range.
+    let offset = Offset::new(offset).unwrap_or(Offset::MAX);
+    let mut message = Message::new(queue, offset).with_headers(stored.headers);
+    if let Some(key) = stored.key {
+        message = message.with_key(key);
+    }
+    if let Some(payload) = stored.payload {
+        message = message.with_payload(payload);
+    }
+    if let Some(timestamp_ms) = stored.timestamp_ms {
+        message = message.with_timestamp_ms(timestamp_ms);
+    }
+    message
 }

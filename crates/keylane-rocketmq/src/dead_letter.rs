@@ -1,7 +1,7 @@
 //! Dead letters, stored where Java's consumers store them.
 
 use bytes::Bytes;
-use keylane_source::{Ack, DeadLetter, DeadLetterSink, QueueId};
+use keylane_source::{Ack, DeadLetter, DeadLetterSink, Message, QueueId};
 
 use crate::client::{Client, now_ms};
 use crate::config::{check_name, retry_topic};
@@ -29,7 +29,8 @@ const REASON_MAX: usize = 1024;
 /// properties are kept; `RETRY_TOPIC` and `DLQ_ORIGIN_TOPIC` name the topic, `ORIGIN_MESSAGE_ID`
 /// and `DLQ_ORIGIN_MESSAGE_ID` the message, `keylane.reason` says why. A letter is acknowledged
 /// once a broker has said that it is stored. Brokers take no empty body here: such a letter has a
-/// body of one zero byte, and the property `keylane.empty_body`.
+/// body of one zero byte, and the property `keylane.empty_body`. The properties `keylane-origin-*`
+/// name the queue and offset of the first failure.
 ///
 /// ```no_run
 /// use keylane_rocketmq::RocketMqDeadLetters;
@@ -141,18 +142,9 @@ fn outgoing(letter: &DeadLetter) -> Outgoing {
     let message = &letter.message;
     let payload = message.payload_bytes().cloned().unwrap_or_default();
     let is_empty = payload.is_empty();
-    let mut dead = Outgoing::new(if is_empty { Bytes::from_static(b"\0") } else { payload });
-    // What would delay the letter, or be taken for the broker's own bookkeeping, stays behind.
-    let dropped =
-        [DELAY, TRANSACTION_PREPARED, RECONSUME_TIME, MAX_RECONSUME_TIMES, MESSAGE_ID, FLAG];
-    for (name, value) in message.headers().iter() {
-        let (name, value) = (text(name), text(value.unwrap_or_default()));
-        if !dropped.contains(&&name[..]) && is_plain(&name) && is_plain(&value) {
-            dead.properties.push((name, value));
-        }
-    }
+    let body = if is_empty { Bytes::from_static(b"\0") } else { payload };
+    let dead = with_origin(copy(message, body), message);
     let header = |name: &str| message.headers().get(name).flatten().map(text);
-    dead.flag = header(FLAG).and_then(|flag| flag.parse().ok()).unwrap_or(0);
     let topic = header(RETRY_TOPIC).unwrap_or_else(|| message.queue().topic().to_owned());
     let id = header(ORIGIN_ID).or_else(|| header(UNIQUE_ID)).or_else(|| header(MESSAGE_ID));
     let id = id.unwrap_or_default();
@@ -166,6 +158,47 @@ fn outgoing(letter: &DeadLetter) -> Outgoing {
         .property(REASON, reason)
 }
 
+/// Records where the message first failed on its topic, so that a redrive keeps its queue and order.
+fn with_origin(dead: Outgoing, message: &Message) -> Outgoing {
+    let queue = message.queue();
+    let is_retry = dead.get(RETRY_TOPIC).is_some();
+    if is_retry || dead.get(DeadLetter::ORIGIN_TOPIC) == Some(queue.topic()) {
+        return dead;
+    }
+    dead.property(DeadLetter::ORIGIN_TOPIC, queue.topic())
+        .property(DeadLetter::ORIGIN_BROKER, queue.broker().unwrap_or_default())
+        .property(DeadLetter::ORIGIN_PARTITION, queue.index().to_string())
+        .property(DeadLetter::ORIGIN_OFFSET, message.offset().to_string())
+}
+
+/// A stored message as a new one, without the marks of a dead letter or of scheduled delivery.
+pub(crate) fn revived(message: &Message) -> Outgoing {
+    let body = message.payload_bytes().filter(|_| message.headers().get(EMPTY_BODY).is_none());
+    let mut outgoing = copy(message, body.cloned().unwrap_or_default());
+    let marks =
+        [EMPTY_BODY, RETRY_TOPIC, DLQ_ORIGIN_TOPIC, DLQ_ORIGIN_ID, "REAL_TOPIC", "REAL_QID"];
+    outgoing
+        .properties
+        .retain(|(name, _)| !marks.contains(&&name[..]) && !name.starts_with("TIMER_"));
+    outgoing
+}
+
+/// The message's properties and flag, with this body.
+fn copy(message: &Message, body: Bytes) -> Outgoing {
+    let mut copy = Outgoing::new(body);
+    // What would delay the copy, or be taken for the broker's own bookkeeping, stays behind.
+    let dropped = [DELAY, TRANSACTION_PREPARED, RECONSUME_TIME, MAX_RECONSUME_TIMES, MESSAGE_ID];
+    for (name, value) in message.headers().iter() {
+        let (name, value) = (text(name), text(value.unwrap_or_default()));
+        if name == FLAG {
+            copy.flag = value.parse().unwrap_or(0);
+        } else if !dropped.contains(&&name[..]) && is_plain(&name) && is_plain(&value) {
+            copy.properties.push((name, value));
+        }
+    }
+    copy
+}
+
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
@@ -173,7 +206,7 @@ fn text(bytes: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use keylane_source::{DeadLetterReason, Headers, Message, Offset};
+    use keylane_source::{DeadLetterReason, Headers, Offset};
 
     fn letter(headers: &[(&'static str, &'static str)], reason: &str) -> DeadLetter {
         let headers: Headers = headers.iter().map(|(name, value)| (*name, Some(*value))).collect();
@@ -201,6 +234,10 @@ mod tests {
             [
                 pair("KEYS", "account-9"),
                 pair("UNIQ_KEY", "U"),
+                pair("keylane-origin-topic", "t"),
+                pair("keylane-origin-broker", "a"),
+                pair("keylane-origin-partition", "1"),
+                pair("keylane-origin-offset", "0"),
                 pair("RETRY_TOPIC", "t"),
                 pair("ORIGIN_MESSAGE_ID", "U"),
                 pair("DLQ_ORIGIN_TOPIC", "t"),

@@ -56,6 +56,7 @@ mod outgoing;
 mod source;
 #[cfg(feature = "tls")]
 mod tls;
+mod topics;
 mod unreadable;
 mod wire;
 
@@ -70,4 +71,5 @@ pub use outgoing::{Outgoing, SendBack};
 pub use source::RocketMqSource;
 #[cfg(feature = "tls")]
 pub use tls::Tls;
+pub use topics::RocketMqTopics;
 pub use unreadable::Unreadable;

@@ -21,6 +21,22 @@ impl DeadLetter {
     /// The header in which a sink notes when it was given the letter: milliseconds since 1970 (UTC), as
     /// text. What tries letters again later goes by it.
     pub const GIVEN_UP_AT: &str = "keylane-given-up-at";
+    /// The header with the topic on which the message failed.
+    pub const ORIGIN_TOPIC: &str = "keylane-origin-topic";
+    /// The header with the broker of its queue, on RocketMQ.
+    pub const ORIGIN_BROKER: &str = "keylane-origin-broker";
+    /// The header with the index of its queue.
+    pub const ORIGIN_PARTITION: &str = "keylane-origin-partition";
+    /// The header with its offset.
+    pub const ORIGIN_OFFSET: &str = "keylane-origin-offset";
+    /// The header with its timestamp, if that was replaced.
+    pub const ORIGIN_TIMESTAMP: &str = "keylane-origin-timestamp";
+    /// The header with the number of attempts.
+    pub const ATTEMPTS: &str = "keylane-attempts";
+    /// The header with the reason.
+    pub const REASON: &str = "keylane-reason";
+    /// The header with the size of a payload that was too large to store.
+    pub const PAYLOAD_LEFT_OUT: &str = "keylane-payload-left-out";
 
     /// A dead letter.
     pub fn new(message: Message, attempts: u32, reason: DeadLetterReason) -> Self {

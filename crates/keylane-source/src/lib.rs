@@ -82,7 +82,9 @@ mod message;
 mod output;
 mod position;
 mod queue;
+pub mod redrive;
 mod source;
+mod topic_client;
 
 pub use dead_letter::{Ack, DeadLetter, DeadLetterReason, DeadLetterSink};
 pub use emptied::Emptied;
@@ -94,3 +96,4 @@ pub use output::{Output, OutputCheck, Transactions};
 pub use position::{Offset, Position, Watermark};
 pub use queue::QueueId;
 pub use source::{Commit, CommitTag, FetchLimits, SeekTo, Source, SourceStatus, SourceWaker};
+pub use topic_client::{TopicClient, read_range};

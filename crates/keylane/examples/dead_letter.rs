@@ -42,7 +42,7 @@ fn main() -> Result<(), BoxError> {
     let (sender, letters) = mpsc::channel();
     let consumer = Consumer::builder(log.source("changes-dead", "people")?).start(listen::each(
         move |letter, _context| {
-            let reason = letter.headers().get("keylane-reason").flatten().unwrap_or_default();
+            let reason = letter.headers().last("keylane-reason").flatten().unwrap_or_default();
             sender.send(String::from_utf8(reason.to_vec())?)?;
             Ok(Outcome::Done)
         },

@@ -144,6 +144,7 @@ pub use keylane_log as log;
 #[cfg(feature = "rocketmq")]
 pub use keylane_rocketmq as rocketmq;
 pub use keylane_source as source;
+pub use keylane_source::redrive;
 pub use keylane_source::{
     Ack, DeadLetter, DeadLetterReason, DeadLetterSink, Headers, Message, Offset, Output, Position,
     QueueId, SeekTo, Watermark,

@@ -6,7 +6,7 @@ use crate::outcome::{Failure, say};
 
 /// Puts a program that has this feature too in the place of this one. Returns only when that failed.
 pub(crate) fn with(feature: &str) -> Failure {
-    say(&format!("building the part for {feature}: this takes a while, once"));
+    say(&format!("building with the feature {feature}; the first build takes a while"));
     let known = [
         ("kafka", cfg!(feature = "kafka")),
         ("kafka-tls", cfg!(feature = "kafka-tls")),

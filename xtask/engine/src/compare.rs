@@ -108,7 +108,7 @@ pub(crate) fn run(flags: &CompareFlags) -> Ended {
     match broken.first() {
         None => Ok(()),
         Some(cell) => Err(Failure::Broken(format!(
-            "{} of {} runs were not as they should be; the first: {}, {} threads, work {}: {}",
+            "{} of {} runs violated a guarantee; the first: {}, {} threads, work {}: {}",
             broken.len(),
             cells.len(),
             cell.mode,

@@ -35,19 +35,19 @@ const QUEUES: u32 = 4;
 const IN_FLIGHT: usize = 256;
 const FETCH: usize = 64;
 
-/// Kills a process that writes and consumes, again and again, and checks that nothing was lost
+/// Repeatedly kills a process that produces and consumes, and checks that nothing was lost
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_STATUS)]
 pub(crate) struct CrashFlags {
     #[arg(long, value_name = "R", default_value_t = 50,
           value_parser = clap::value_parser!(u64).range(1..=100_000))]
-    /// How often to kill it
+    /// The number of kills
     pub(crate) rounds: u64,
-    /// Decides everything but the exact moments of the kills [default: a random one]
+    /// The random seed; the exact timing of the kills still varies [default: random]
     #[arg(long)]
     pub(crate) seed: Option<u64>,
     /// Keeps the log and the history in this folder, which must be empty or missing [default: a
-    /// temporary folder, kept only if something was found]
+    /// temporary folder, kept only if a check fails]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
     /// Has the consumer commit what it has read, finished or not, to see that it is noticed
@@ -189,7 +189,7 @@ impl Moment {
             let read = pipe.map_or(Ok(0), |pipe| BufReader::new(pipe).read_line(&mut said));
             if read.map_err(failed)? == 0 {
                 let status = child.wait().map_err(failed)?;
-                return Err(Failure::Broken(format!("a consumer ended by itself: {status}")));
+                return Err(Failure::Broken(format!("a consumer exited unexpectedly: {status}")));
             }
         }
         // Not to wait for something, but to hit another instruction each time.

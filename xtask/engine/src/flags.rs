@@ -36,23 +36,23 @@ pub(crate) enum Task {
     Peer(MemberFlags),
 }
 
-/// Compares order per key, order per queue and no order, and writes a report with pictures
+/// Compares per-key, per-partition and no ordering, and writes a report with charts
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_STATUS)]
 pub(crate) struct CompareFlags {
     /// Compares fewer settings: under a minute
     #[arg(long)]
     pub(crate) quick: bool,
-    /// Prints one JSON object a run on standard output, and nothing else there
+    /// Prints one JSON object per run
     #[arg(long)]
     pub(crate) json: bool,
     /// Where to write the report, an HTML file [default: keylane/compare.html in the target folder]
     #[arg(long, value_name = "FILE.html")]
     pub(crate) report: Option<PathBuf>,
-    /// Also writes the pictures of throughput into this folder
+    /// Also writes the throughput charts to this folder
     #[arg(long, value_name = "FOLDER")]
     pub(crate) svg: Option<PathBuf>,
-    /// Decides keys, order and sizes of the messages
+    /// The random seed for the messages
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub(crate) seed: u64,
 }

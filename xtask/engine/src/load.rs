@@ -19,7 +19,7 @@ mod tap;
 mod timeline;
 
 // The run.
-mod ceiling;
+pub(crate) mod ceiling;
 mod consume;
 mod listener;
 mod progress;
@@ -107,5 +107,5 @@ pub(crate) fn run(flags: &LoadFlags) -> Ended {
         return Ok(());
     }
     broken.iter().for_each(|what| say(&format!("  {what}")));
-    Err(Failure::Broken("a guarantee was broken; what it was stands above".to_owned()))
+    Err(Failure::Broken("a guarantee was violated; see above".to_owned()))
 }

@@ -19,9 +19,8 @@ mod peers;
     feature = "watch"
 )))]
 mod again;
+mod cli;
 mod flags;
-mod page;
-mod plot;
 mod shape;
 #[cfg(feature = "kafka")]
 mod topic;
@@ -29,6 +28,7 @@ mod topic;
 use std::process::ExitCode;
 
 use clap::Parser;
+use keylane_cli::{page, plot};
 use xtask::{brokers, folders, outcome};
 
 use crate::flags::{Task, Tasks};

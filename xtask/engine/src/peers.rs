@@ -10,6 +10,8 @@
 #[cfg(any(feature = "kafka", feature = "rocketmq"))]
 mod contest;
 #[cfg(feature = "kafka")]
+mod isolation;
+#[cfg(feature = "kafka")]
 mod kafka;
 #[cfg(feature = "kafka")]
 mod kill;
@@ -37,22 +39,22 @@ use report::Run;
 
 pub(crate) use member::{MemberFlags, run as run_member};
 
-/// Compares Keylane with the clients that people use today, on the same broker
+/// Compares Keylane with Parallel Consumer or RocketMQ's Java client on the same broker
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_STATUS)]
 pub(crate) struct PeersFlags {
-    /// Whose clients. The task starts the broker if need be, and leaves it running
+    /// The broker, which is started if necessary and left running
     pub(crate) broker: Broker,
     /// What to compare
     #[arg(long, value_enum, default_value_t = Compared::Speed)]
     pub(crate) what: Compared,
-    /// Uses few messages and one round, to see that it works
+    /// Runs a smoke test: few messages, one round
     #[arg(long)]
     pub(crate) quick: bool,
-    /// How often each client runs; the table has the medians [default: 3, with --quick 1]
+    /// The number of runs per client; the table shows medians [default: 3, with --quick 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=20))]
     pub(crate) rounds: Option<u32>,
-    /// Prints one JSON object a run on standard output, and nothing else there
+    /// Prints one JSON object per run
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -60,12 +62,14 @@ pub(crate) struct PeersFlags {
 /// What is compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Compared {
-    /// Messages a second, CPU time and memory
+    /// Throughput, CPU time and memory
     Speed,
-    /// How long messages wait while some calls are slow (Kafka only)
+    /// Latency while some calls are slow (Kafka only)
     Latency,
-    /// How many finished messages come again after a kill (Kafka only)
+    /// Redeliveries after a kill (Kafka only)
     Kill,
+    /// Head-of-line blocking by a burst, sorted runs and poison messages; one round (Kafka only)
+    Isolation,
 }
 
 /// What all contestants get in a run.
@@ -160,7 +164,7 @@ pub(crate) fn run(flags: &PeersFlags) -> Ended {
 /// The comparisons that only Kafka has.
 fn run_on_kafka(flags: &PeersFlags) -> Ended {
     if flags.broker != Broker::Kafka || flags.json {
-        return Err(Failure::usage("--what latency and --what kill: for kafka, without --json"));
+        return Err(Failure::usage("only --what speed supports rocketmq and --json"));
     }
     #[cfg(feature = "kafka")]
     {
@@ -168,6 +172,7 @@ fn run_on_kafka(flags: &PeersFlags) -> Ended {
         let class_path = maven::build(&maven::project(flags.broker))?;
         match flags.what {
             Compared::Kill => kill::run(&arena, &class_path, flags.quick),
+            Compared::Isolation => isolation::run(&arena, &class_path, flags.quick),
             _ => latency::run(&arena, &class_path, flags.rounds(), flags.quick),
         }
     }

@@ -3,9 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keylane_source::{
-    Fetch, FetchLimits, Message, Offset, QueueId, ResetCause, SeekTo, SourceEvent,
-};
+use keylane_source::{Fetch, FetchLimits, Message, QueueId, ResetCause, SeekTo, SourceEvent};
 
 use super::timestamp;
 use super::{LogSource, Reading};
@@ -13,7 +11,6 @@ use crate::Error;
 use crate::block::Block;
 use crate::inspect::at;
 use crate::reader::{self, Read, Reader};
-use crate::record::Stored;
 use crate::topic::Topic;
 
 /// What partly read blocks may keep in memory.
@@ -275,26 +272,10 @@ impl Fetched {
         while self.has_room(limits) {
             let Some((offset, stored)) = reader::record(block, self.queue)? else { return Ok(()) };
             self.position = offset + 1;
-            let message = message(self.queue, offset, stored);
+            let message = reader::message(self.queue, offset, stored);
             self.bytes += message.size();
             self.messages.push(message);
         }
         Ok(())
     }
-}
-
-fn message(queue: QueueId, offset: u64, stored: Stored) -> Message {
-    // The block has checked that its offsets are in range.
-    let offset = Offset::new(offset).unwrap_or(Offset::MAX);
-    let mut message = Message::new(queue, offset).with_headers(stored.headers);
-    if let Some(key) = stored.key {
-        message = message.with_key(key);
-    }
-    if let Some(payload) = stored.payload {
-        message = message.with_payload(payload);
-    }
-    if let Some(timestamp_ms) = stored.timestamp_ms {
-        message = message.with_timestamp_ms(timestamp_ms);
-    }
-    message
 }

@@ -74,7 +74,7 @@ fn format_1_is_refused_unchanged_and_the_error_names_the_remedies() {
         let before = files(folder.path());
         for repair in [false, true] {
             let error = Options::new().repair(repair).open(&folder).unwrap_err();
-            let remedies = "feature `upgrade`, or run `cargo xtask log upgrade FOLDER`";
+            let remedies = "feature `upgrade`, or run `keylane log upgrade FOLDER`";
             assert!(error.is_other_format() && error.to_string().contains(remedies), "{error}");
         }
         assert!(files(folder.path()) == before);

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use super::{Cell, MODES, QUEUES, Setting, find, find_paced};
+use crate::cli::failure;
 use crate::outcome::{Ended, Failure};
 use crate::page::{self, times};
 use crate::plot::{self, Axis, Chart, Colour, Line, by_nines, milliseconds, rounded};
@@ -16,12 +17,12 @@ pub(super) fn write(path: &Path, settings: &[Setting], threads: &[u32], cells: &
         charts.extend(threads.iter().filter_map(|threads| latency(*setting, *threads, cells)));
         let table = table(*setting, threads, cells);
         body.push_str(&format!(
-            "<h2>{}</h2>{}<details><summary>All numbers</summary>{table}</details>",
+            "<h2>{}</h2>{}<details><summary>Details</summary>{table}</details>",
             title(*setting),
-            page::charts(&charts)?
+            page::charts(&charts).map_err(failure)?
         ));
     }
-    page::write(path, "Keylane: modes compared", &body)
+    page::write(path, "Keylane: modes compared", &body).map_err(failure)
 }
 
 /// Writes the picture of each setting's throughput into this folder.
@@ -35,8 +36,8 @@ pub(super) fn write_pictures(
         let work: String = setting.work.chars().filter(char::is_ascii_alphanumeric).collect();
         let skew = if setting.skew == 0.0 { "uniform" } else { "zipf" };
         let svg = throughput(*setting, threads, cells).picture(plot::LARGE);
-        let svg = svg.map_err(|error| Failure::other("draw the picture", error))?;
-        page::save(&folder.join(format!("compare-{work}-{skew}.svg")), &svg)?;
+        let svg = svg.map_err(|error| Failure::other("draw the chart", error))?;
+        page::save(&folder.join(format!("compare-{work}-{skew}.svg")), &svg).map_err(failure)?;
     }
     Ok(())
 }
@@ -46,8 +47,8 @@ fn answer(settings: &[Setting], threads: &[u32], cells: &[Cell]) -> String {
     let waits = |setting: &&Setting| setting.work.starts_with("sleep") && setting.skew == 0.0;
     let broken = cells.iter().filter(|cell| !cell.figures.broken.is_empty()).count();
     let kept = match broken {
-        0 => "every guarantee kept".to_owned(),
-        broken => format!("and {broken} runs broke a guarantee"),
+        0 => "all guarantees held".to_owned(),
+        broken => format!("but {broken} runs violated a guarantee"),
     };
     let class = if broken > 0 { " class=\"no\"" } else { "" };
     let most = threads.iter().max().copied().unwrap_or(1);
@@ -57,14 +58,14 @@ fn answer(settings: &[Setting], threads: &[u32], cells: &[Cell]) -> String {
         .into_iter()
         .flat_map(|setting| MODES.map(|(mode, name)| (mode, find(cells, *setting, most, name))))
         .filter_map(|(mode, cell)| {
-            cell.map(|cell| (shown(cell.mode), Colour::of(mode), cell.figures.messages_per_s))
+            cell.map(|cell| (shown(cell.mode), Colour::from(mode), cell.figures.messages_per_s))
         })
         .collect();
     let [(_, _, locked), (_, _, sharded), ..] = rates[..] else {
         return format!("<h1{class}>{} runs, {kept}</h1>", cells.len());
     };
     format!(
-        "<h1{class}>Order per key is {} as fast as order per queue, {kept}</h1>\
+        "<h1{class}>Per-key ordering has {} the throughput of per-partition ordering, {kept}</h1>\
          <p>With {most} threads, {QUEUES} queues, and a listener that waits a millisecond for each \
          message.</p>{}",
         times(sharded / locked.max(f64::MIN_POSITIVE)),
@@ -74,7 +75,7 @@ fn answer(settings: &[Setting], threads: &[u32], cells: &[Cell]) -> String {
 
 fn title(setting: Setting) -> String {
     let work = page::work(setting.work);
-    let keys = if setting.skew == 0.0 { "" } else { ", and a few keys with most of the messages" };
+    let keys = if setting.skew == 0.0 { "" } else { ", Zipf keys" };
     format!("{work}{keys}")
 }
 
@@ -87,13 +88,15 @@ fn throughput(setting: Setting, threads: &[u32], cells: &[Cell]) -> Chart {
         Line { name: name.to_owned(), colour, points: threads.iter().filter_map(point).collect() }
     };
     let rate = |cell: &Cell| Some(cell.figures.messages_per_s);
-    let mut lines: Vec<Line> =
-        MODES.iter().map(|(mode, name)| line(shown(name), Colour::of(*mode), name, rate)).collect();
+    let mut lines: Vec<Line> = MODES
+        .iter()
+        .map(|(mode, name)| line(shown(name), Colour::from(*mode), name, rate))
+        .collect();
     lines.push(line("bare threads", Colour::Bare, "concurrent", |cell| cell.figures.ceiling_per_s));
     Chart {
         title: format!("{}, {QUEUES} queues", title(setting)),
         x: (Axis::Twofold, "threads"),
-        y: (Axis::Linear, "messages a second"),
+        y: (Axis::Linear, "throughput (msg/s)"),
         y_label: rounded,
         lines,
     }
@@ -107,13 +110,13 @@ fn latency(setting: Setting, threads: u32, cells: &[Cell]) -> Option<Chart> {
     let rate = runs.first().and_then(|(_, _, cell)| cell.rate)?;
     let line = |(mode, name, cell): &(_, &str, &Cell)| Line {
         name: shown(name).to_owned(),
-        colour: Colour::of(*mode),
+        colour: Colour::from(*mode),
         points: by_nines(&cell.figures.engine_latency),
     };
     Some(Chart {
-        title: format!("{threads} threads, {} messages a second", rounded(rate as f64)),
-        x: (Axis::Nines, "so many of the messages"),
-        y: (Axis::Tenfold, "were done within"),
+        title: format!("{threads} threads, {} msg/s", rounded(rate as f64)),
+        x: (Axis::Nines, "percentile"),
+        y: (Axis::Tenfold, "latency"),
         y_label: milliseconds,
         lines: runs.iter().map(line).collect(),
     })
@@ -122,16 +125,16 @@ fn latency(setting: Setting, threads: u32, cells: &[Cell]) -> Option<Chart> {
 /// A mode, by what it keeps.
 fn shown(mode: &str) -> &str {
     match mode {
-        "key-sharded" => "order per key",
-        "queue-locked" => "order per queue",
-        _ => "no order",
+        "key-sharded" => "per-key ordering",
+        "queue-locked" => "per-partition ordering",
+        _ => "unordered",
     }
 }
 
 fn table(setting: Setting, threads: &[u32], cells: &[Cell]) -> String {
     let mut html = "<div class=\"scroll\"><table><tr><th class=\"n\">threads<th>mode\
-         <th class=\"n\">messages a second<th class=\"n\">of bare threads\
-         <th class=\"n\">busiest key, beside a fair share<th class=\"n\">CPU a message<th>guarantees"
+         <th class=\"n\">msg/s<th class=\"n\">of bare threads\
+         <th class=\"n\">imbalance<th class=\"n\">CPU per message<th>guarantees"
         .to_owned();
     for &threads in threads {
         for (_, mode) in MODES {
@@ -141,10 +144,10 @@ fn table(setting: Setting, threads: &[u32], cells: &[Cell]) -> String {
             });
             let cpu = figures.cpu_us_a_message.map_or("-".to_owned(), |cpu| format!("{cpu:.1} µs"));
             let held =
-                if figures.broken.is_empty() { "kept" } else { "<b class=\"no\">broken</b>" };
+                if figures.broken.is_empty() { "held" } else { "<b class=\"no\">violated</b>" };
             html.push_str(&format!(
                 "<tr><td class=\"n\">{threads}<td>{mode}<td class=\"n\">{}<td class=\"n\">{share}\
-                 <td class=\"n\">{:.2} times<td class=\"n\">{cpu}<td>{held}",
+                 <td class=\"n\">{:.2}×<td class=\"n\">{cpu}<td>{held}",
                 rounded(figures.messages_per_s),
                 figures.imbalance,
             ));

@@ -85,7 +85,7 @@ impl Announcer {
 pub(crate) fn run(flags: &WorkerFlags) -> Ended {
     thread::spawn(|| {
         thread::sleep(LIFE_MAX);
-        crate::outcome::say("the worker lives too long");
+        crate::outcome::say("the worker timed out");
         std::process::exit(3);
     });
     let folder = Folder::new(&flags.dir);
@@ -252,7 +252,7 @@ fn end(log: &Log, consumer: &Consumer) -> Ended {
         if !consumer.health().live || Instant::now() >= limit {
             let holding: Vec<_> = consumer.holding().iter().map(ToString::to_string).collect();
             return Err(Failure::Broken(format!(
-                "the last consumer came to {} of {all}: {}",
+                "the last consumer reached {} of {all}: {}",
                 reached(consumer),
                 holding.join("; ")
             )));
@@ -265,7 +265,7 @@ fn end(log: &Log, consumer: &Consumer) -> Ended {
 
 /// Where each queue ends.
 fn ends(log: &Log) -> Ended<Vec<u64>> {
-    let topic = log.topic(TOPIC).map_err(|error| Failure::other("look into the log", error))?;
+    let topic = log.topic(TOPIC).map_err(|error| Failure::other("inspect the log", error))?;
     Ok(topic.queues.iter().map(|queue| queue.end.get()).collect())
 }
 

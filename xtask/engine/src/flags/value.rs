@@ -12,7 +12,7 @@ pub(crate) fn work(text: &str) -> Result<Work, String> {
     let work: Work = text.parse().map_err(|error| format!("{error}"))?;
     let duration = work_duration(work);
     if work != Work::None && (duration.is_zero() || duration > WORK_MAX) {
-        return Err("it takes more than nothing and at most an hour; for no work: none".to_owned());
+        return Err("must be positive and at most an hour; for no work: none".to_owned());
     }
     Ok(work)
 }
@@ -30,8 +30,8 @@ pub(crate) fn count(text: &str) -> Result<u64, String> {
     let number: u64 = text
         .replace('_', "")
         .parse()
-        .map_err(|_| "it is a whole number, as in 10_000".to_owned())?;
-    if number == 0 { Err("it is at least 1".to_owned()) } else { Ok(number) }
+        .map_err(|_| "expected a whole number, as in 10_000".to_owned())?;
+    if number == 0 { Err("must be at least 1".to_owned()) } else { Ok(number) }
 }
 
 /// A share of messages that fail: up to nine in ten, since a run in which everything fails never
@@ -56,12 +56,12 @@ pub(crate) fn rate(text: &str) -> Result<f64, String> {
 }
 
 fn within(text: &str, low: f64, high: f64) -> Result<f64, String> {
-    let number: f64 = text.parse().map_err(|_| "it is a number".to_owned())?;
+    let number: f64 = text.parse().map_err(|_| "expected a number".to_owned())?;
     // Written so that NaN is outside.
     if number >= low && number <= high {
         Ok(number)
     } else {
-        Err(format!("it is within {low}..={high}"))
+        Err(format!("must be within {low}..={high}"))
     }
 }
 

@@ -15,7 +15,7 @@ const MEASURE: Duration = Duration::from_millis(500);
 
 /// Messages per second that `threads` bare threads reach together; `None` where there is no work to
 /// do, or where one message takes so long that this is no measure.
-pub(super) fn measure(threads: u32, what: Work) -> Option<f64> {
+pub(crate) fn measure(threads: u32, what: Work) -> Option<f64> {
     if work_duration(what).is_zero() || work_duration(what) > MEASURE / 4 {
         return None;
     }

@@ -81,7 +81,7 @@ impl Consuming<'_> {
             });
             let (samples, mut trouble) = self.watch(&consumer, start, before, &is_written)?;
             if let Err(error) = consumer.stop(STOP_WITHIN) {
-                trouble.push(format!("the consumer did not stop well: {error}"));
+                trouble.push(format!("shutdown failed: {error}"));
             }
             if let Some(writing) = writing {
                 let writing =
@@ -167,7 +167,7 @@ impl Consuming<'_> {
                 break;
             }
             if !consumer.health().live {
-                trouble.push("the consumer stopped by itself".to_owned());
+                trouble.push("the consumer stopped unexpectedly".to_owned());
                 break;
             }
             if (done, reached) != (moved.1, moved.2) {
@@ -177,7 +177,7 @@ impl Consuming<'_> {
                 self.shared.keys_fail.store(false, Ordering::Relaxed);
             }
             if moved.0.elapsed() > self.patience() {
-                trouble.push(format!("nothing has moved for {:.0?}", moved.0.elapsed()));
+                trouble.push(format!("no progress for {:.0?}", moved.0.elapsed()));
                 trouble.extend(consumer.holding().iter().map(ToString::to_string));
                 break;
             }

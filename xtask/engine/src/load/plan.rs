@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use keylane_cli::csv::QueueBy;
 use keylane_testkit::workload::{Faults, Work};
 
 use super::progress::Shown;
@@ -58,7 +59,7 @@ pub(super) struct RunPlan {
 /// Where messages come from before they are written.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Input {
-    File { path: PathBuf, key: String, queue: String, flights: bool },
+    File { path: PathBuf, key: String, queue: QueueBy, flights: bool },
     Synthetic(Synthetic),
 }
 
@@ -85,14 +86,14 @@ impl Plan {
         }
         if flags.dir.is_some() && flags.source != SourceKind::Log {
             return Err(Failure::usage(format!(
-                "--dir keeps the folder of the embedded log; it says nothing about --source {}",
+                "--dir keeps the folder of the embedded log; it does not apply to --source {}",
                 name(flags.source)
             )));
         }
         if flags.dir.is_some() && flags.rate.is_some() {
             return Err(Failure::usage(
-                "--rate produces while it consumes, --dir goes on with what was produced before: \
-                 one or the other",
+                "--rate produces while it consumes, and --dir resumes existing messages: \
+                 use one or the other",
             ));
         }
         let shape = shape(flags);
@@ -149,8 +150,9 @@ impl Plan {
 
 impl Input {
     fn new(flags: &LoadFlags) -> Self {
-        if let (Some(path), Some(key), Some(queue)) = (&flags.input, &flags.key, &flags.queue) {
-            let (path, key, queue) = (path.clone(), key.clone(), queue.clone());
+        if let (Some(path), Some(key)) = (&flags.input, &flags.key) {
+            let (path, key) = (path.clone(), key.clone());
+            let queue = QueueBy::new(flags.queue.clone(), flags.queues);
             return Self::File { path, key, queue, flights: false };
         }
         let made_up = flags.queues.is_some()
@@ -168,7 +170,7 @@ impl Input {
                 payload: flags.payload.unwrap_or(100),
             });
         }
-        let (key, queue) = ("tailnum".to_owned(), "origin".to_owned());
+        let (key, queue) = ("tailnum".to_owned(), QueueBy::Column("origin".to_owned()));
         Self::File { path: FLIGHTS.into(), key, queue, flights: true }
     }
 

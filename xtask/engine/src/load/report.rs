@@ -6,6 +6,7 @@ use indicatif::{HumanBytes, HumanCount};
 
 use super::plan::name;
 use super::result::{RunResult, Sample};
+use crate::cli::failure;
 use crate::outcome::Ended;
 use crate::page::{self, escaped, times};
 use crate::plot::{Axis, Chart, Colour, Line, by_nines, milliseconds, rounded};
@@ -22,27 +23,27 @@ pub(super) fn write(path: &Path, results: &[RunResult]) -> Ended {
         }
     }
     let rate =
-        |result: &RunResult| (name(result.mode), Colour::of(result.mode), result.per_second());
+        |result: &RunResult| (name(result.mode), Colour::from(result.mode), result.per_second());
     let rates: Vec<_> = results.iter().map(rate).collect();
     let rates: Vec<_> =
         rates.iter().map(|(name, colour, rate)| (&**name, *colour, *rate)).collect();
     body.push_str(&page::bars(&rates));
-    body.push_str(&page::charts(&[speed(results), latency(results)])?);
+    body.push_str(&page::charts(&[speed(results), latency(results)]).map_err(failure)?);
     results.iter().for_each(|result| body.push_str(&section(result)));
-    page::write(path, "Keylane: load", &body)
+    page::write(path, "Keylane: load", &body).map_err(failure)
 }
 
 /// What people want to know, in a sentence.
 fn answer(results: &[RunResult], broken: bool) -> String {
-    let kept = if broken { "and a guarantee was broken" } else { "every guarantee kept" };
+    let kept = if broken { "but a guarantee was violated" } else { "all guarantees held" };
     match results {
         [first, other, ..] => {
             let factor = first.per_second() / other.per_second().max(f64::MIN_POSITIVE);
-            format!("{} as fast as {}, {kept}", times(factor), name(other.mode))
+            format!("{} the throughput of {}, {kept}", times(factor), name(other.mode))
         }
         _ => {
             let rate = results.first().map_or(0.0, RunResult::per_second);
-            format!("{} messages a second, {kept}", rounded(rate))
+            format!("{} msg/s, {kept}", rounded(rate))
         }
     }
 }
@@ -61,13 +62,13 @@ fn input(result: &RunResult) -> String {
 fn speed(results: &[RunResult]) -> Chart {
     let line = |result: &RunResult| Line {
         name: name(result.mode),
-        colour: Colour::of(result.mode),
+        colour: Colour::from(result.mode),
         points: rates(&result.samples),
     };
     Chart {
-        title: "How fast, while it ran".to_owned(),
-        x: (Axis::Linear, "seconds"),
-        y: (Axis::Linear, "messages a second"),
+        title: "Throughput".to_owned(),
+        x: (Axis::Linear, "time (s)"),
+        y: (Axis::Linear, "msg/s"),
         y_label: rounded,
         lines: results.iter().map(line).collect(),
     }
@@ -92,13 +93,14 @@ fn latency(results: &[RunResult]) -> Chart {
     let paced = results.iter().any(|result| result.tally.end_to_end.is_some());
     let line = |result: &RunResult| Line {
         name: name(result.mode),
-        colour: Colour::of(result.mode),
+        colour: Colour::from(result.mode),
         points: by_nines(result.tally.end_to_end.as_ref().unwrap_or(&result.tally.hand_off)),
     };
     Chart {
-        title: if paced { "From produced to done" } else { "From pull to call" }.to_owned(),
-        x: (Axis::Nines, "so many of the messages"),
-        y: (Axis::Tenfold, "took at most"),
+        title: if paced { "End-to-end latency" } else { "Queueing latency, from fetch to call" }
+            .to_owned(),
+        x: (Axis::Nines, "percentile"),
+        y: (Axis::Tenfold, "latency"),
         y_label: milliseconds,
         lines: results.iter().map(line).collect(),
     }
@@ -113,16 +115,16 @@ fn section(result: &RunResult) -> String {
     result.guarantees().iter().for_each(|line| check(line.held, line.what, &line.detail));
     if let Some(flights) = &result.flights {
         let sum = HumanCount(flights.got.balances.unsigned_abs());
-        let detail = format!("their sum depends on the order, and is {sum}");
+        let detail = format!("the order-dependent checksum is {sum}");
         check(flights.wrong().is_empty(), "balances", &detail);
     }
     html.push_str("</ul>");
     let broken = result.broken();
     if !broken.is_empty() {
         let items: String = broken.iter().map(|what| format!("<li>{}", escaped(what))).collect();
-        html.push_str(&format!("<p class=\"no\">This is wrong:</p><ul>{items}</ul>"));
+        html.push_str(&format!("<p class=\"no\">Violations:</p><ul>{items}</ul>"));
     }
-    html.push_str(&format!("<details><summary>All numbers</summary>{}</details>", numbers(result)));
+    html.push_str(&format!("<details><summary>Details</summary>{}</details>", numbers(result)));
     html
 }
 
@@ -132,12 +134,12 @@ fn numbers(result: &RunResult) -> String {
         ("messages", HumanCount(result.messages).to_string()),
         ("finished by earlier runs", HumanCount(result.finished_before).to_string()),
         ("delivered", HumanCount(result.delivered()).to_string()),
-        ("delivered again", HumanCount(result.verdict.duplicates).to_string()),
-        ("took", format!("{:.1?}", result.elapsed)),
-        ("messages a second", rounded(result.per_second())),
-        ("the most that this order allows", result.bound().map_or_else(unknown, rounded)),
-        ("busiest key, beside a thread's fair share", format!("{:.2} times", result.imbalance())),
-        ("in flight at most", HumanCount(result.metrics.in_flight_max).to_string()),
+        ("redelivered", HumanCount(result.verdict.duplicates).to_string()),
+        ("elapsed", format!("{:.1?}", result.elapsed)),
+        ("throughput (msg/s)", rounded(result.per_second())),
+        ("best schedule (msg/s)", result.bound().map_or_else(unknown, rounded)),
+        ("hottest key, relative to one thread's share", format!("{:.2}×", result.imbalance())),
+        ("peak in flight", HumanCount(result.metrics.in_flight_max).to_string()),
         ("CPU", result.cpu_seconds.map_or_else(unknown, |cpu| format!("{cpu:.1} s"))),
         (
             "peak memory",

@@ -151,7 +151,7 @@ impl RunResult {
         let count = |what, count: u64, of: &str| Line {
             what,
             held: count == 0,
-            detail: if count == 0 { of.to_owned() } else { format!("broken {count} times") },
+            detail: if count == 0 { of.to_owned() } else { format!("{count} violations") },
         };
         let unit = match self.mode {
             Mode::KeySharded => "of a key",
@@ -186,17 +186,13 @@ impl RunResult {
             Line {
                 what: "G4 progress",
                 held: committed && verdict.committed,
-                detail: if committed {
-                    "every queue committed to its end"
-                } else {
-                    "not at the end"
-                }
-                .to_owned(),
+                detail: if committed { "every queue committed to its end" } else { "lag remains" }
+                    .to_owned(),
             },
             count(
-                "the rest",
+                "other checks",
                 verdict.other_violations,
-                "no repetition without a reason, no call after the end",
+                "no unexplained redelivery, no call after shutdown",
             ),
         ];
         if let Some(limit) = self.in_flight_limit {
@@ -252,8 +248,10 @@ impl Flights {
         }
         if self.is_whole_file() {
             if self.right != WHOLE_FILE {
-                wrong
-                    .push(format!("the file is another one: {:?}, not {WHOLE_FILE:?}", self.right));
+                wrong.push(format!(
+                    "the input file has changed: {:?}, not {WHOLE_FILE:?}",
+                    self.right
+                ));
             }
             if self.largest_is != Some(WHOLE_FILE.largest) {
                 let (queue, key) = LARGEST;

@@ -158,7 +158,7 @@ fn write(
     produced: &Timeline,
 ) -> Ended<Duration> {
     let phase =
-        Phase::begin(plan.shown, format!("writing into {}", name(plan.source)), workload.messages);
+        Phase::begin(plan.shown, format!("producing to {}", name(plan.source)), workload.messages);
     let start = Instant::now();
     stage.produce(&Producing {
         workload,

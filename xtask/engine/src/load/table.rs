@@ -19,7 +19,7 @@ pub(super) fn print(results: &[RunResult], report: &Path) -> Ended {
         for other in others {
             let factor = first.per_second() / other.per_second().max(f64::MIN_POSITIVE);
             let (first, other) = (name(first.mode), name(other.mode));
-            text.push_str(&format!("{first} was {factor:.1} times as fast as {other}\n\n"));
+            text.push_str(&format!("{first} has {factor:.1}× the throughput of {other}\n\n"));
         }
     }
     text.push_str(&format!("report: {}\n", report.display()));
@@ -42,7 +42,7 @@ fn shown(result: &RunResult) -> String {
         "CPU",
         &result.cpu_seconds.map_or("unknown".to_owned(), |cpu| {
             let per_message = cpu * 1e6 / (result.delivered().max(1) as f64);
-            format!("{cpu:.2} s, {per_message:.1} µs a message, checkers included")
+            format!("{cpu:.2} s, {per_message:.1} µs per message, checkers included")
         }),
     );
     rows.row(
@@ -52,7 +52,7 @@ fn shown(result: &RunResult) -> String {
     if result.tally.failures + result.tally.panics > 0 {
         let (failures, panics) = (result.tally.failures, result.tally.panics);
         rows.row(
-            "planned faults",
+            "injected faults",
             &format!("{} failures, {} panics", count(failures), count(panics)),
         );
     }
@@ -85,27 +85,26 @@ fn speed(rows: &mut Rows, result: &RunResult) {
     }
     if let Some(took) = result.written_in {
         let rate = per_second(result.messages, took);
-        rows.row("written", &format!("{} a second, in {took:.2?}", whole(rate)));
+        rows.row("produced", &format!("{} msg/s, in {took:.2?}", whole(rate)));
     }
     let rate = result.per_second();
     let took = format!("{} in {:.2?}", count(result.delivered()), result.elapsed);
-    rows.row("consumed", &format!("{} a second ({took})", whole(rate)));
+    rows.row("throughput", &format!("{} msg/s ({took})", whole(rate)));
     if let Some(bound) = result.bound() {
         let reached = rate * 100.0 / bound;
-        let what = "a second is the most that this order allows";
-        rows.row("bound", &format!("{} {what}: {reached:.0} % reached", whole(bound)));
+        rows.row("best schedule", &format!("{} msg/s, {reached:.0} % reached", whole(bound)));
     }
 }
 
 fn latencies(rows: &mut Rows, result: &RunResult) {
     let tally = &result.tally;
-    rows.row("pulled → call", &percentiles(&tally.hand_off));
-    rows.row("pulled → done", &percentiles(&tally.in_engine));
+    rows.row("queueing latency", &percentiles(&tally.hand_off));
+    rows.row("engine latency", &percentiles(&tally.in_engine));
     rows.row(
-        "produced → done",
+        "end-to-end latency",
         &match &tally.end_to_end {
             Some(histogram) => percentiles(histogram),
-            None => "not measured: all was written before (see --rate)".to_owned(),
+            None => "measured only with --rate".to_owned(),
         },
     );
 }
@@ -123,7 +122,7 @@ fn queues(rows: &mut Rows, result: &RunResult) {
     }
     if let Some(more) = result.queues.len().checked_sub(SHOWN).filter(|more| *more > 0) {
         let behind = result.queues.iter().filter(|queue| queue.committed != queue.end).count();
-        rows.row("", &format!("and {more} more queues; {behind} of all are not at their end"));
+        rows.row("", &format!("and {more} more queues; {behind} in total have lag"));
     }
 }
 
@@ -135,10 +134,9 @@ fn balances(flights: &Flights) -> String {
         signed(got.balances),
         signed(got.largest)
     );
-    let whole =
-        if flights.is_whole_file() { "known for the whole file" } else { "of these flights" };
+    let whole = if flights.is_whole_file() { "the whole file" } else { "these flights" };
     match flights.wrong().is_empty() {
-        true => format!("{sums}: as {whole}, which depends on the order"),
+        true => format!("{sums}: the expected checksum for {whole}"),
         false => format!("{sums}: wrong"),
     }
 }

@@ -174,7 +174,7 @@ impl View {
         let Second { messages, p50_us, p99_us } = self.last_second();
         let (busy, waiting) = self.shards();
         let mut line = format!(
-            "{:>4} s  {}/s  p50 {}  p99 {}  {busy} of {} shards busy, messages wait for {waiting}  \
+            "{:>4} s  {}/s  p50 {}  p99 {}  {busy} of {} shards busy, {waiting} backlogged  \
              lag {}",
             self.elapsed.as_secs(),
             HumanCount(messages),

@@ -4,12 +4,15 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
+use keylane_cli::csv::Rows;
+use keylane_cli::text::printable;
 use keylane_source::{Offset, QueueId};
 use keylane_testkit::workload::{Keys, Sizes, Workload as MadeUp};
 
 use super::balances::{Balances, DELAY_COLUMN};
-use super::input::{self, Rows};
+use super::input;
 use super::plan::{Input, Plan, RunPlan, Synthetic};
+use crate::cli::failure;
 use crate::outcome::{Ended, Failure};
 use crate::shape::{self, Shape};
 
@@ -113,10 +116,10 @@ impl Workload {
 
     /// A queue's name, fit to be printed.
     pub(super) fn queue_name(&self, index: usize) -> String {
-        match self.queues.get(index).map(|name| String::from_utf8_lossy(name)) {
+        match self.queues.get(index).map(|name| printable(name, usize::MAX)) {
             None => format!("queue {index}"),
             Some(name) if name.is_empty() => "(empty)".to_owned(),
-            Some(name) => name.into_owned(),
+            Some(name) => name,
         }
     }
 
@@ -139,16 +142,16 @@ impl Workload {
         match &self.input {
             Input::Synthetic(synthetic) => self.each_made_up(synthetic.keys, take),
             Input::File { path, key, queue, .. } => {
-                let mut rows = Rows::open(path, key, queue)?;
+                let mut rows = Rows::open(path, key, queue).map_err(failure)?;
                 let mut text = Vec::new();
                 for _ in 0..self.messages {
-                    let Some(row) = rows.next()? else {
+                    let Some(row) = rows.next_row().map_err(failure)? else {
                         return Err(Failure::Other(format!(
                             "{} has become shorter while it was read",
                             path.display()
                         )));
                     };
-                    let name = row.queue();
+                    let name = row.queue;
                     let queue = self.queues.binary_search_by(|known| known[..].cmp(name));
                     let Some(queue) = queue.ok().and_then(|index| u32::try_from(index).ok()) else {
                         return Err(Failure::Other(format!(
@@ -159,7 +162,7 @@ impl Workload {
                     row.write_to(&mut text);
                     take(Item {
                         queue,
-                        key: row.key().map(Bytes::copy_from_slice),
+                        key: row.key.map(Bytes::copy_from_slice),
                         payload: Bytes::copy_from_slice(&text),
                     })?;
                 }
@@ -188,7 +191,7 @@ impl Workload {
     /// `None` where the messages are no flights.
     pub(super) fn balances(&self, counts: &[u64]) -> Ended<Option<Balances>> {
         let Input::File { path, key, queue, flights: true } = &self.input else { return Ok(None) };
-        let column = Rows::open(path, key, queue)?.column("dep_delay");
+        let column = Rows::open(path, key, queue).map_err(failure)?.column("dep_delay");
         if column != Some(DELAY_COLUMN) {
             return Err(Failure::Other(format!(
                 "{}: dep_delay is not column {DELAY_COLUMN}",

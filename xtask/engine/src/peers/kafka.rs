@@ -16,8 +16,8 @@ use crate::flags::Mode;
 use crate::outcome::{Ended, Failure};
 use crate::topic::create_kafka_topic;
 
-const JAVA: &str = "Confluent Parallel Consumer, KEY";
-const OURS: &str = "Keylane, key-sharded";
+pub(super) const JAVA: &str = "Confluent Parallel Consumer, KEY";
+pub(super) const OURS: &str = "Keylane, key-sharded";
 const PARTITIONS: u32 = 8;
 const KEYS: u32 = 1_000;
 /// The top key of a thousand has 13 % of the messages.

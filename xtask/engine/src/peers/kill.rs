@@ -32,7 +32,7 @@ pub(super) fn run(arena: &Kafka, class_path: &str, quick: bool) -> Ended {
     let folder = tempfile::tempdir().map_err(|error| Failure::other("make a folder", error))?;
     let mut text = format!(
         "killed after {} of {messages} messages, with one call that never returns\n\n\
-         | | finished before | of these, came again |\n| --- | --- | --- |\n",
+         | | finished before | of these, redelivered |\n| --- | --- | --- |\n",
         target(messages)
     );
     for (place, contestant) in arena.contestants(&setting).into_iter().enumerate() {

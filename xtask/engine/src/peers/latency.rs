@@ -119,8 +119,8 @@ fn milliseconds(us: u64) -> String {
 
 fn table(rows: &[Row]) -> String {
     let mut text = format!(
-        "{RATE} messages a second, {THREADS} threads, 1 ms a call, 1 % take 100 ms; milliseconds \
-         from due to called\n\n| | | p50 | p90 | p99 | p99.9 |\n| --- | --- | --- | --- | --- | --- |\n"
+        "{RATE} msg/s, {THREADS} threads, 1 ms per call, 1 % take 100 ms; latency in ms \
+         from scheduled send to call\n\n| | | p50 | p90 | p99 | p99.9 |\n| --- | --- | --- | --- | --- | --- |\n"
     );
     for Row { contestant, is_stuck, waits_us } in rows {
         let what = if *is_stuck { "one call never returns" } else { "" };

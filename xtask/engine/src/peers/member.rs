@@ -59,6 +59,9 @@ pub(crate) fn run(flags: &MemberFlags) -> Ended {
     let notes = Arc::new(notes);
     let (counting, noting) = (Arc::clone(&tally), Arc::clone(&notes));
     let listener = listen::each(move |message, _| {
+        if crate::shape::is_failing(message.key()) {
+            return Err("poison".into());
+        }
         match noting.begin(message) {
             Some(its_own) => std::thread::sleep(its_own),
             None => work.run(),

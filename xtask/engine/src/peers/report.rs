@@ -75,7 +75,7 @@ impl Run {
     pub(super) fn line(&self) -> String {
         let Self { contestant, round, delivered, messages, .. } = self;
         let rate = whole(self.messages_per_s);
-        format!("{contestant}, round {round}: {rate} a second, {delivered} of {messages}")
+        format!("{contestant}, round {round}: {rate} msg/s, {delivered} of {messages}")
     }
 
     /// What is wrong with it, if it is ours.
@@ -86,7 +86,7 @@ impl Run {
         (contestant.starts_with(OURS) && !is_well).then(|| {
             format!(
                 "{contestant}, {title}: {delivered} of {messages} delivered, {disorder} out of \
-                 order, {twice} twice"
+                 order, {twice} duplicates"
             )
         })
     }
@@ -110,9 +110,10 @@ pub(super) fn print(runs: &[Run], json: bool) -> Ended {
 /// Medians by setting and contestant, in the order of the runs, as Markdown. What must not happen
 /// is shown with its worst round.
 fn table(runs: &[Run]) -> String {
-    let mut text = "| setting | | messages/s | CPU s per million | peak MB | out of order | twice \
+    let mut text =
+        "| setting | | messages/s | CPU s per million | peak MB | out of order | duplicates \
                     | lost |\n| --- | --- | --- | --- | --- | --- | --- | --- |\n"
-        .to_owned();
+            .to_owned();
     for title in distinct(runs.iter().map(|run| &run.title)) {
         let of_title: Vec<&Run> = runs.iter().filter(|run| run.title == *title).collect();
         let contestants = distinct(of_title.iter().map(|run| &run.contestant));
@@ -196,13 +197,13 @@ mod tests {
             run("Java", 3, 1.0, 7),
         ];
         let expected = "\
-| setting | | messages/s | CPU s per million | peak MB | out of order | twice | lost |
+| setting | | messages/s | CPU s per million | peak MB | out of order | duplicates | lost |
 | --- | --- | --- | --- | --- | --- | --- | --- |
 | 4 queues, 10 keys, 2 threads, work 1ms | Java | 1,500 | 100.0 | 2 | 0 | 7 | 7 |
 |  | Keylane key-sharded | 3,000 | 100.0 | 1 | 0 | 0 | 0 |
 ";
         assert_eq!(table(&runs), expected);
-        assert_eq!(runs[0].line(), "Java, round 1: 1,000 a second, 3000 of 3000");
+        assert_eq!(runs[0].line(), "Java, round 1: 1,000 msg/s, 3000 of 3000");
     }
 
     #[test]
@@ -212,7 +213,7 @@ mod tests {
         assert_eq!(
             run("Keylane key-sharded", 1, 1.0, 7).broken_promise().unwrap(),
             "Keylane key-sharded, 4 queues, 10 keys, 2 threads, work 1ms: 2993 of 3000 delivered, 0 \
-             out of order, 7 twice"
+             out of order, 7 duplicates"
         );
     }
 }

@@ -77,7 +77,7 @@ fn a_broken_guarantee_is_status_1() {
             "load --json --break {what} --work none --queues 2 --keys 5 --messages 20000"
         ));
         assert_eq!(run.status(), 1, "{what}: {}", run.errors());
-        assert!(run.errors().contains("a guarantee was broken"), "{}", run.errors());
+        assert!(run.errors().contains("a guarantee was violated"), "{}", run.errors());
         run.object()
     };
     assert_fields(&broken("loss"), &json!({"lost": 1, "delivered": 19_999}));
@@ -121,7 +121,7 @@ fn people_get_a_table_and_a_report_that_needs_nothing_beside_it() {
     }
     let report = std::fs::read_to_string(folder.path().join("report.html")).unwrap();
     assert_eq!(report.matches("<svg").count(), 2);
-    assert!(report.contains("messages a second, every guarantee kept</h1>"));
+    assert!(report.contains("msg/s, all guarantees held</h1>"));
     assert!(!report.contains(" src=") && !report.contains("<link"));
 }
 

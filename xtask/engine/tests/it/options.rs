@@ -18,26 +18,26 @@ fn refused(arguments: &str, status: i32, sentence: &str) {
 
 #[test]
 fn zero_is_refused() {
-    refused("load --messages 0", 2, "it is at least 1");
+    refused("load --messages 0", 2, "must be at least 1");
     refused("load --shards 0", 2, "0 is not in 1..=4096");
     refused("load --batch 0", 2, "0 is not in 1..=65536");
     refused("load --in-flight 0", 2, "0 is not in 1..=100000000");
     refused("load --queues 0", 2, "0 is not in 1..=65536");
     refused("load --keys 0", 2, "0 is not in 1..=10000000");
-    refused("load --rate 0", 2, "it is within 0.001..=1000000000");
+    refused("load --rate 0", 2, "must be within 0.001..=1000000000");
     refused("load --work sleep:0ms", 2, "for no work: none");
 }
 
 #[test]
 fn the_absurd_is_refused() {
     refused("load --shards 99999", 2, "99999 is not in 1..=4096");
-    refused("load --messages 99999999999999999999", 2, "it is a whole number");
+    refused("load --messages 99999999999999999999", 2, "expected a whole number");
     refused("load --messages 400000", 2, "336776 rows");
     refused("load --queues 2 --messages 1000000000000", 2, "GiB on the disk");
-    refused("load --rate NaN", 2, "it is within");
+    refused("load --rate NaN", 2, "must be within");
     refused("load --work sleep:7200s", 2, "at most an hour");
-    refused("load --fail-rate 1", 2, "it is within 0..=0.9");
-    refused("load --skew inf", 2, "it is within 0..=10");
+    refused("load --fail-rate 1", 2, "must be within 0..=0.9");
+    refused("load --skew inf", 2, "must be within 0..=10");
     refused("load --mode sorted", 2, "possible values: key-sharded, queue-locked, concurrent");
 }
 

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use keylane_kafka::{KafkaProducer, KafkaSource, Record};
+use keylane_kafka::{ClientProperties, KafkaProducer, KafkaSource, Record};
 use keylane_source::{Offset, QueueId, Source, Watermark};
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
@@ -18,14 +18,14 @@ use crate::outcome::{Ended, Failure};
 use crate::topic::create_kafka_topic;
 
 const VARIABLE: &str = "KEYLANE_KAFKA";
-/// A file with properties of librdkafka, a `name=value` a line; where the broker asks who we are.
+/// The path of a `client.properties` file.
 const PROPERTIES: &str = "KEYLANE_KAFKA_PROPERTIES";
 const ANSWER: Duration = Duration::from_secs(30);
 
 /// A topic, and the group of the same name.
 pub(in crate::load) struct KafkaStage {
     servers: String,
-    properties: Vec<(String, String)>,
+    properties: ClientProperties,
     name: String,
     partitions: u32,
     /// Looks up offsets; it reads nothing and is in no group.
@@ -43,58 +43,49 @@ fn failed<E: std::fmt::Display>(doing: &str) -> impl Fn(E) -> Failure {
 }
 
 /// What the environment says about how to log in.
-fn properties() -> Ended<Vec<(String, String)>> {
-    std::env::var_os(PROPERTIES).map_or_else(|| Ok(Vec::new()), |path| read(Path::new(&path)))
+fn properties() -> Ended<ClientProperties> {
+    std::env::var_os(PROPERTIES)
+        .map_or_else(|| Ok(ClientProperties::default()), |path| read(Path::new(&path)))
 }
 
 /// Whoever asks who we are speaks TLS in most cases.
 #[cfg(not(feature = "kafka-tls"))]
-fn read(_: &Path) -> Ended<Vec<(String, String)>> {
+fn read(_: &Path) -> Ended<ClientProperties> {
     Err(crate::again::with("kafka-tls"))
 }
 
 #[cfg(feature = "kafka-tls")]
-fn read(path: &Path) -> Ended<Vec<(String, String)>> {
-    let wrong = |why: String| Failure::usage(format!("{PROPERTIES}={}: {why}", path.display()));
-    let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
-    let lines = text.lines().map(str::trim).enumerate();
-    let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-    let property = |(index, line): (usize, &str)| {
-        let parts = line.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
-        parts.ok_or_else(|| wrong(format!("line {} is not NAME=VALUE", index + 1)))
-    };
-    lines.map(property).collect()
+fn read(path: &Path) -> Ended<ClientProperties> {
+    ClientProperties::read(path).map_err(|error| Failure::usage(format!("{PROPERTIES}: {error}")))
 }
 
 impl KafkaStage {
     pub(super) fn open(workload: &Workload) -> Ended<Self> {
         let properties = properties()?;
-        let servers = address(Broker::Kafka, VARIABLE)?;
+        let servers = match properties.servers() {
+            Some(servers) => std::env::var(VARIABLE).unwrap_or_else(|_| servers.to_owned()),
+            None => address(Broker::Kafka, VARIABLE)?,
+        };
         let name = unique_name();
         let partitions = u32::try_from(workload.queues.len()).unwrap_or(u32::MAX);
         let mut config = ClientConfig::new();
-        config.extend(properties.iter().cloned());
+        config.extend(properties.consumer().map(|(name, value)| (name.into(), value.into())));
         config.set("bootstrap.servers", &servers);
-        create_kafka_topic(&config, &name, partitions).map_err(failed("make room"))?;
+        create_kafka_topic(&config, &name, partitions).map_err(failed("prepare the run"))?;
         let lookup = config.set("group.id", &name).create().map_err(failed("connect"))?;
         Ok(Self { servers, properties, name, partitions, lookup })
     }
 
     pub(super) fn writer(&self) -> Ended<Box<dyn Writer>> {
-        let mut producer = KafkaProducer::builder(&self.servers);
-        for (name, value) in &self.properties {
-            producer = producer.set(name, value);
-        }
+        let producer = KafkaProducer::builder(&self.servers).properties(&self.properties);
         let producer = producer.build().map_err(failed("create a producer"))?;
         let ends = vec![0; self.partitions as usize];
         Ok(Box::new(KafkaWriter { producer, topic: self.name.clone(), ends }))
     }
 
     pub(super) fn source(&self) -> Ended<Box<dyn Source>> {
-        let mut builder = KafkaSource::builder(&self.servers, &self.name).subscribe([&self.name]);
-        for (name, value) in &self.properties {
-            builder = builder.set(name, value);
-        }
+        let builder = KafkaSource::builder(&self.servers, &self.name).subscribe([&self.name]);
+        let builder = builder.properties(&self.properties);
         Ok(Box::new(builder.build().map_err(failed("join the group"))?))
     }
 

@@ -100,7 +100,7 @@ impl LogStage {
             });
             Ok(stored.collect())
         };
-        read().map_err(|error| Failure::other("look into the log", error))
+        read().map_err(|error| Failure::other("inspect the log", error))
     }
 }
 
@@ -133,7 +133,7 @@ impl Writer for LogWriter {
                 Some(key) => record.with_key(key),
                 None => record,
             };
-            batch.push(&record).map_err(|error| Failure::other("write into the log", error))?;
+            batch.push(&record).map_err(|error| Failure::other("append to the log", error))?;
             written += 1;
             if batch.len() >= BATCH {
                 self.append(&mut batch, producing)?;
@@ -151,7 +151,7 @@ impl LogWriter {
     fn append(&self, batch: &mut Batch, producing: &Producing<'_>) -> Ended {
         let now = Instant::now();
         let appended = self.0.append(batch);
-        for one in appended.map_err(|error| Failure::other("write into the log", error))? {
+        for one in appended.map_err(|error| Failure::other("append to the log", error))? {
             let end = Position::new(one.first.get() + one.count).unwrap_or(Position::ZERO);
             producing.recorder.produced_range(one.queue, one.first, end);
             producing.produced.note(one.queue, one.first, now);
@@ -184,7 +184,7 @@ fn lasting(dir: &Path, run: RunPlan, workload: &Workload) -> Ended<PathBuf> {
         Ok(there) if there == wanted => {}
         Ok(there) => {
             return Err(Failure::usage(format!(
-                "--dir {} holds something else: {}; it would have to be: {}",
+                "--dir {} holds something else: {}; expected: {}",
                 dir.display(),
                 there.trim_end(),
                 wanted.trim_end()
@@ -195,7 +195,7 @@ fn lasting(dir: &Path, run: RunPlan, workload: &Workload) -> Ended<PathBuf> {
             let is_empty = fs::read_dir(dir).map_err(failed)?.next().is_none();
             if !is_empty {
                 return Err(Failure::usage(format!(
-                    "--dir {} holds something that is not of this program: name an empty folder, \
+                    "--dir {} contains other files: name an empty folder, \
                      or one that does not exist",
                     dir.display()
                 )));

@@ -4,7 +4,7 @@
 use std::thread;
 use std::time::Instant;
 
-use keylane_rocketmq::{Access, Client, Config, Outgoing, RocketMqSource, Tls};
+use keylane_rocketmq::{Access, Client, Config, Outgoing, RocketMqSource};
 use keylane_source::{Offset, Position, QueueId, Source};
 
 use super::broker::{address, produced_at, unique_name};
@@ -15,10 +15,6 @@ use crate::load::workload::Workload;
 use crate::outcome::{Ended, Failure};
 
 const VARIABLE: &str = "KEYLANE_ROCKETMQ";
-/// Access key and secret key, with a colon in between; where the broker asks for them.
-const KEYS: &str = "KEYLANE_ROCKETMQ_KEYS";
-/// The authority of its certificate, a PEM file; where it speaks TLS.
-const AUTHORITY: &str = "KEYLANE_ROCKETMQ_CA";
 const SHARDING_KEY: &str = "__SHARDINGKEY";
 /// Messages and bytes that are sent to a queue in one request.
 const BATCH: usize = 200;
@@ -44,25 +40,10 @@ fn failed(doing: &str) -> impl Fn(keylane_rocketmq::Error) -> Failure {
     move |error| Failure::other(format!("RocketMQ: {doing}"), error)
 }
 
-/// What the environment says about who we are.
-fn access() -> Ended<Access> {
-    let mut access = Access::new();
-    if let Ok(keys) = std::env::var(KEYS) {
-        let (access_key, secret_key) = keys
-            .split_once(':')
-            .ok_or_else(|| Failure::usage(format!("{KEYS}: not ACCESS_KEY:SECRET_KEY")))?;
-        access = access.keys(access_key, secret_key);
-    }
-    if let Ok(authority) = std::env::var(AUTHORITY) {
-        access = access.tls(Tls::new().authority(authority));
-    }
-    Ok(access)
-}
-
 impl RocketMqStage {
     pub(super) fn open(workload: &Workload) -> Ended<Self> {
         let server = address(Broker::Rocketmq, VARIABLE)?;
-        let access = access()?;
+        let access = keylane_cli::rocketmq::access().map_err(crate::cli::failure)?;
         let client = Client::with_access([server.clone()], access.clone());
         let client = client.map_err(failed("connect"))?;
         let name = unique_name();

@@ -81,7 +81,7 @@ fn draw(frame: &mut Frame<'_>, view: &View) {
     let elapsed = view.elapsed.as_secs();
     let left = format!("{} · {:02}:{:02}", view.title, elapsed / 60, elapsed % 60);
     frame.render_widget(Line::from(left).bold(), title);
-    frame.render_widget(Line::from("q ends it").dim().right_aligned(), title);
+    frame.render_widget(Line::from("q quits").dim().right_aligned(), title);
     let part = view.done as f64 / view.messages.max(1) as f64;
     let label = format!("{} of {}", HumanCount(view.done), HumanCount(view.messages));
     let gauge = LineGauge::default().ratio(part.min(1.0)).label(label);
@@ -108,7 +108,7 @@ fn draw(frame: &mut Frame<'_>, view: &View) {
         let name: String = hot.key.to_string().chars().take(20).collect();
         Line::from(format!("{:>4.0} %  {name}", hot.share() * 100.0))
     });
-    let block = Block::bordered().title(" hot keys: part of a minute ");
+    let block = Block::bordered().title(" hot keys: share of a minute ");
     frame.render_widget(Paragraph::new(lines.collect::<Vec<_>>()).block(block), keys);
 
     let room = usize::from(events.height.saturating_sub(2));
@@ -121,7 +121,7 @@ fn draw(frame: &mut Frame<'_>, view: &View) {
 fn draw_shards(frame: &mut Frame<'_>, view: &View, area: Rect) {
     let (busy, waiting) = view.shards();
     let all = &view.metrics.shards;
-    let title = format!(" {} shards: █ {busy} busy; messages wait for {waiting} ", all.len());
+    let title = format!(" {} shards: █ {busy} busy; {waiting} backlogged ", all.len());
     let width = usize::from(area.width.saturating_sub(2)).max(1);
     let signs = all.chunks(all.len().div_ceil(width).max(1)).map(|shards| {
         let running = shards.iter().any(|shard| shard.running > 0);
@@ -184,9 +184,9 @@ mod tests {
             "84,194 of 336,776",
             " 99 messages/s ",
             " latency: p50 1.2ms, p99 8.4ms ",
-            "0 shards: █ 0 busy; messages wait for 0",
+            "0 shards: █ 0 busy; 0 backlogged",
             " 0 queues: lag, watermark ",
-            " hot keys: part of a minute ",
+            " hot keys: share of a minute ",
             "event 55",
             "event 59",
         ] {

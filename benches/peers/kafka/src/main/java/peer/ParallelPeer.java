@@ -1,5 +1,6 @@
 package peer;
 
+import io.confluent.parallelconsumer.PCRetriableException;
 import io.confluent.parallelconsumer.ParallelConsumerOptions;
 import io.confluent.parallelconsumer.ParallelConsumerOptions.ProcessingOrder;
 import io.confluent.parallelconsumer.ParallelStreamProcessor;
@@ -74,13 +75,20 @@ public final class ParallelPeer {
         ParallelConsumerOptions.<String, byte[]>builder()
             .consumer(new KafkaConsumer<String, byte[]>(properties(args[0], args[2])))
             .ordering(ProcessingOrder.KEY)
-            .maxConcurrency(threads)
-            .build();
-    var processor = ParallelStreamProcessor.<String, byte[]>createEosStreamProcessor(options);
+            .maxConcurrency(threads);
+    String buffer = System.getenv("KEYLANE_PEER_BUFFER");
+    if (buffer != null) {
+      options.messageBufferSize(Integer.parseInt(buffer));
+    }
+    var processor =
+        ParallelStreamProcessor.<String, byte[]>createEosStreamProcessor(options.build());
     processor.subscribe(List.of(args[1]));
     processor.poll(
         context -> {
           ConsumerRecord<String, byte[]> record = context.getSingleConsumerRecord();
+          if (record.key().startsWith("failing")) {
+            throw new PCRetriableException("poison");
+          }
           long nanos = begin(record, workNanos);
           if (nanos > 0) {
             sleep(nanos);
@@ -100,7 +108,7 @@ public final class ParallelPeer {
             + "\"cpu_s\":%.2f,\"waits_us\":%s}%n",
         delivered.get(), elapsed, outOfOrder.get(), duplicates.get(), cpu, percentiles());
     System.out.flush();
-    if (waits.isEmpty()) {
+    if (waits.isEmpty() && delivered.get() >= messages) {
       processor.closeDontDrainFirst(Duration.ofSeconds(20));
     }
     // A call that never returns would keep it.

@@ -11,23 +11,25 @@ use plotters::coord::ranged1d::{DefaultFormatting, KeyPointHint};
 use plotters::coord::types::RangedCoordf64;
 use plotters::prelude::*;
 
-use crate::flags::Mode;
-
 /// Fits a telephone's width; a wide page shows several charts side by side.
-pub(crate) const SMALL: (u32, u32) = (420, 320);
+pub const SMALL: (u32, u32) = (420, 320);
 /// A picture of its own.
-pub(crate) const LARGE: (u32, u32) = (760, 400);
+pub const LARGE: (u32, u32) = (760, 400);
 
 /// Colours for light and dark: plotters writes those of [`Colour`] into the SVG, this replaces them.
-pub(crate) const STYLE: &str = include_str!("plot/colours.css");
+pub const STYLE: &str = include_str!("plot/colours.css");
 
-pub(crate) type Drawn = Result<String, Box<dyn Error>>;
+/// SVG text.
+pub type Drawn = Result<String, Box<dyn Error>>;
 
 /// What a line is about; told apart also by those who see no red or green.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Colour {
+pub enum Colour {
+    /// Per-key ordering.
     KeySharded,
+    /// Per-partition ordering.
     QueueLocked,
+    /// No ordering.
     Concurrent,
     /// What it is compared with.
     Bare,
@@ -35,15 +37,18 @@ pub(crate) enum Colour {
 
 /// A line of a chart.
 #[derive(Debug, Clone)]
-pub(crate) struct Line {
-    pub(crate) name: String,
-    pub(crate) colour: Colour,
-    pub(crate) points: Vec<(f64, f64)>,
+pub struct Line {
+    /// Its name in the legend.
+    pub name: String,
+    /// Its colour.
+    pub colour: Colour,
+    /// Its x and y values.
+    pub points: Vec<(f64, f64)>,
 }
 
 /// How an axis is divided, and what stands at its marks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Axis {
+pub enum Axis {
     /// From zero on.
     Linear,
     /// Each mark is ten times the one before. Values are what they are, not their logarithms.
@@ -56,18 +61,22 @@ pub(crate) enum Axis {
 
 /// A chart: what its axes are called, and its lines.
 #[derive(Debug, Clone)]
-pub(crate) struct Chart {
-    pub(crate) title: String,
-    pub(crate) x: (Axis, &'static str),
-    pub(crate) y: (Axis, &'static str),
+pub struct Chart {
+    /// The title.
+    pub title: String,
+    /// The horizontal axis and its label.
+    pub x: (Axis, &'static str),
+    /// The vertical axis and its label.
+    pub y: (Axis, &'static str),
     /// What stands at a mark of the vertical axis.
-    pub(crate) y_label: fn(f64) -> String,
-    pub(crate) lines: Vec<Line>,
+    pub y_label: fn(f64) -> String,
+    /// Lines without points are left out.
+    pub lines: Vec<Line>,
 }
 
 impl Chart {
     /// The chart as a part of a page that has [`STYLE`].
-    pub(crate) fn svg(&self, size: (u32, u32)) -> Drawn {
+    pub fn svg(&self, size: (u32, u32)) -> Drawn {
         let lines: Vec<&Line> = self.lines.iter().filter(|line| !line.points.is_empty()).collect();
         let points = || lines.iter().flat_map(|line| &line.points);
         let (x_axis, y_axis) = (self.x.0, self.y.0);
@@ -92,9 +101,7 @@ impl Chart {
                 .bold_line_style(GRID)
                 .axis_style(GRID)
                 .label_style(("sans-serif", 13))
-                .x_label_formatter(&|x| {
-                    x_axis.label(*x, |value| HumanCount(whole(value)).to_string())
-                })
+                .x_label_formatter(&|x| x_axis.label(*x, rounded))
                 .y_label_formatter(&|y| y_axis.label(*y, self.y_label))
                 .x_desc(self.x.1)
                 .draw()?;
@@ -108,7 +115,7 @@ impl Chart {
     }
 
     /// The same as a file of its own.
-    pub(crate) fn picture(&self, size: (u32, u32)) -> Drawn {
+    pub fn picture(&self, size: (u32, u32)) -> Drawn {
         let svg = self.svg(size)?;
         let end = svg.find('>').ok_or("no SVG was drawn")? + 1;
         let (head, body) = svg.split_at(end);
@@ -165,21 +172,12 @@ const GRID: RGBColor = RGBColor(221, 221, 221);
 
 impl Colour {
     /// What the style sheet calls it.
-    pub(crate) fn variable(self) -> &'static str {
+    pub fn variable(self) -> &'static str {
         match self {
             Self::KeySharded => "--key",
             Self::QueueLocked => "--queue",
             Self::Concurrent => "--free",
             Self::Bare => "--bare",
-        }
-    }
-
-    /// The one of a mode.
-    pub(crate) fn of(mode: Mode) -> Self {
-        match mode {
-            Mode::KeySharded => Self::KeySharded,
-            Mode::QueueLocked => Self::QueueLocked,
-            Mode::Concurrent => Self::Concurrent,
         }
     }
 
@@ -231,10 +229,10 @@ impl Axis {
             Self::Linear => shown(place),
             Self::Tenfold => shown(10_f64.powf(place)),
             Self::Twofold => shown(place.exp2()),
-            Self::Nines if place < 0.5 => "fastest".to_owned(),
+            Self::Nines if place < 0.5 => "p0".to_owned(),
             Self::Nines => {
                 let decimals = usize::try_from(whole(place)).unwrap_or(0).saturating_sub(2);
-                format!("{:.decimals$} %", 100.0 - 10_f64.powf(2.0 - place))
+                format!("p{:.decimals$}", 100.0 - 10_f64.powf(2.0 - place))
             }
         }
     }
@@ -256,7 +254,7 @@ fn whole(value: f64) -> u64 {
 }
 
 /// How long all but the slowest took: milliseconds, by the number of nines of the percentile.
-pub(crate) fn by_nines(latency_us: &Histogram<u64>) -> Vec<(f64, f64)> {
+pub fn by_nines(latency_us: &Histogram<u64>) -> Vec<(f64, f64)> {
     /// The slowest in ten thousand: further to the right there are too few messages.
     const MOST: f64 = 4.0;
     let known = (latency_us.len().max(1) as f64).log10().min(MOST);
@@ -269,16 +267,19 @@ pub(crate) fn by_nines(latency_us: &Histogram<u64>) -> Vec<(f64, f64)> {
 }
 
 /// Three digits are what was measured: 42,078.3 is 42,100.
-pub(crate) fn rounded(value: f64) -> String {
+pub fn rounded(value: f64) -> String {
     if value < 1.0 {
         return if value > 0.0 { format!("{value:.2}") } else { "0".to_owned() };
+    }
+    if value < 10.0 {
+        return ((value * 100.0).round() / 100.0).to_string();
     }
     let unit = 10_f64.powf((value.log10().floor() - 2.0).max(0.0));
     HumanCount(whole((value / unit).round() * unit)).to_string()
 }
 
 /// A time in milliseconds, in the unit that people read.
-pub(crate) fn milliseconds(ms: f64) -> String {
+pub fn milliseconds(ms: f64) -> String {
     match ms {
         _ if ms >= 1_000.0 => format!("{} s", rounded(ms / 1_000.0)),
         _ if ms >= 10.0 => format!("{} ms", rounded(ms)),
@@ -323,7 +324,7 @@ mod tests {
         );
         assert_eq!(marks(Axis::Tenfold, 500.0), ["1", "10", "100", "1,000"]);
         assert_eq!(marks(Axis::Twofold, 8.0), ["1", "2", "4", "8"]);
-        assert_eq!(marks(Axis::Nines, 3.0), ["fastest", "90 %", "99 %", "99.9 %"]);
+        assert_eq!(marks(Axis::Nines, 3.0), ["p0", "p90", "p99", "p99.9"]);
     }
 
     #[test]
@@ -336,7 +337,7 @@ mod tests {
         let chart = Chart {
             title: "Speed".to_owned(),
             x: (Axis::Twofold, "threads"),
-            y: (Axis::Linear, "messages a second"),
+            y: (Axis::Linear, "msg/s"),
             y_label: rounded,
             lines: vec![line("by key", vec![(1.0, 10.0), (2.0, 20.0)]), line("no data", vec![])],
         };

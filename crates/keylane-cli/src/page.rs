@@ -3,13 +3,13 @@
 use std::fs;
 use std::path::Path;
 
-use crate::outcome::{Ended, Failure};
 use crate::plot::{self, Chart, Colour, rounded};
+use crate::{Failure, Result};
 
 const STYLE: &str = include_str!("page/style.css");
 
 /// Writes the page, over an older one.
-pub(crate) fn write(path: &Path, title: &str, body: &str) -> Ended {
+pub fn write(path: &Path, title: &str, body: &str) -> Result {
     let colours = plot::STYLE;
     let page = format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\">\
@@ -20,7 +20,7 @@ pub(crate) fn write(path: &Path, title: &str, body: &str) -> Ended {
 }
 
 /// Writes a file, and makes its folder.
-pub(crate) fn save(path: &Path, text: &str) -> Ended {
+pub fn save(path: &Path, text: &str) -> Result {
     let failed = |error: std::io::Error| Failure::other(format!("write {}", path.display()), error);
     if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
         fs::create_dir_all(folder).map_err(failed)?;
@@ -29,21 +29,21 @@ pub(crate) fn save(path: &Path, text: &str) -> Ended {
 }
 
 /// The charts side by side, as many as fit.
-pub(crate) fn charts(charts: &[Chart]) -> Ended<String> {
+pub fn charts(charts: &[Chart]) -> Result<String> {
     let drawn = |chart: &Chart| {
         chart.svg(plot::SMALL).map_err(|error| Failure::other("draw the report", error))
     };
-    let drawn: String = charts.iter().map(drawn).collect::<Ended<_>>()?;
+    let drawn: String = charts.iter().map(drawn).collect::<Result<_>>()?;
     Ok(format!("<div class=\"charts\">{drawn}</div>"))
 }
 
 /// Rates as bars below each other; the longest one is as wide as the page.
-pub(crate) fn bars(rates: &[(&str, Colour, f64)]) -> String {
+pub fn bars(rates: &[(&str, Colour, f64)]) -> String {
     let most = rates.iter().map(|(_, _, rate)| *rate).fold(1.0, f64::max);
     let bar = |(name, colour, rate): &(&str, Colour, f64)| {
         let (width, colour) = (rate * 100.0 / most, colour.variable());
         format!(
-            "<div class=\"bar\">{name}: <b>{}</b> messages a second\
+            "<div class=\"bar\">{name}: <b>{}</b> msg/s\
              <i style=\"width:{width:.1}%;background:var({colour})\"></i></div>",
             rounded(*rate)
         )
@@ -51,13 +51,13 @@ pub(crate) fn bars(rates: &[(&str, Colour, f64)]) -> String {
     rates.iter().map(bar).collect()
 }
 
-/// "17 times as fast", or "1.4 times": as many digits as people remember.
-pub(crate) fn times(factor: f64) -> String {
-    if factor < 10.0 { format!("{factor:.1} times") } else { format!("{factor:.0} times") }
+/// A factor, such as "17×" or "1.4×".
+pub fn times(factor: f64) -> String {
+    if factor < 10.0 { format!("{factor:.1}×") } else { format!("{factor:.0}×") }
 }
 
 /// What a listener does, from the option `--work`: "sleep:1ms".
-pub(crate) fn work(option: &str) -> String {
+pub fn work(option: &str) -> String {
     let (what, time) = option.split_once(':').unwrap_or((option, ""));
     let unit = time.find(|c: char| c.is_alphabetic() || c == 'µ').unwrap_or(time.len());
     let (number, unit) = time.split_at(unit);
@@ -68,8 +68,8 @@ pub(crate) fn work(option: &str) -> String {
     }
 }
 
-/// Names come from files.
-pub(crate) fn escaped(text: &str) -> String {
+/// Escapes text for HTML.
+pub fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
@@ -95,6 +95,6 @@ mod tests {
             bars(&[("a", Colour::KeySharded, 42_078.0), ("b", Colour::QueueLocked, 4_207.8)]);
         assert!(bars.contains("42,100") && bars.contains("width:100.0%"), "{bars}");
         assert!(bars.contains("4,210") && bars.contains("width:10.0%"), "{bars}");
-        assert_eq!([times(16.7), times(1.42)], ["17 times", "1.4 times"]);
+        assert_eq!([times(16.7), times(1.42)], ["17×", "1.4×"]);
     }
 }

@@ -1,0 +1,67 @@
+//! Sampled messages, at eight bytes each.
+
+use std::collections::HashMap;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+/// A key with more than one in this many messages is certain to keep its name.
+const NAMES_MAX: usize = 28_000;
+const NAME_BYTES_MAX: usize = 260;
+
+/// A 48-bit key hash above a partition index, so that sorting groups by key and then by partition.
+///
+/// Ten million distinct keys have 0.2 collisions on average.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Entry(u64);
+
+impl Entry {
+    /// The key's hash. Keyless messages share one, as they share one lane in the engine.
+    pub(super) fn key(self) -> u64 {
+        self.0 >> 16
+    }
+
+    pub(super) fn is_keyless(self) -> bool {
+        self.key() == 0
+    }
+
+    pub(super) fn partition(self) -> usize {
+        (self.0 & 0xffff) as usize
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Sample {
+    /// In offset order within each partition.
+    pub(super) entries: Vec<Entry>,
+    /// The number of messages of each partition.
+    pub(super) partitions: Vec<usize>,
+    pub(super) bytes: u64,
+    /// Whether the input may have more messages.
+    pub(super) is_partial: bool,
+    /// The frequent keys' names, with Misra-Gries counters that decide which to keep.
+    names: HashMap<u64, (u32, Box<[u8]>)>,
+}
+
+impl Sample {
+    pub(super) fn push(&mut self, partition: u16, key: Option<&[u8]>, size: usize) {
+        let hash = key.map_or(0, |key| (xxh3_64(key) >> 16).max(1));
+        let entry = Entry(hash << 16 | u64::from(partition));
+        self.entries.push(entry);
+        self.partitions.resize(self.partitions.len().max(entry.partition() + 1), 0);
+        self.partitions[entry.partition()] += 1;
+        self.bytes += size as u64;
+        let Some(key) = key else { return };
+        let name = || (0, key[..key.len().min(NAME_BYTES_MAX)].into());
+        self.names.entry(hash).or_insert_with(name).0 += 1;
+        if self.names.len() > NAMES_MAX {
+            self.names.retain(|_, (count, _)| {
+                *count -= 1;
+                *count > 0
+            });
+        }
+    }
+
+    pub(super) fn name(&self, key: u64) -> Option<&[u8]> {
+        self.names.get(&key).map(|(_, name)| &**name)
+    }
+}

@@ -1,0 +1,108 @@
+//! The key distribution of a sample.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+
+use keylane_cli::text::printable;
+use serde::Serialize;
+
+use super::sample::Sample;
+
+const HOTTEST: usize = 10;
+
+#[derive(Debug, Default, Serialize)]
+pub(super) struct KeyStats {
+    pub(super) messages: usize,
+    /// Whether the input may have more messages.
+    pub(super) partial: bool,
+    /// Those with sampled messages.
+    pub(super) partitions: usize,
+    pub(super) largest_partition: usize,
+    pub(super) keys: usize,
+    pub(super) keyless: usize,
+    pub(super) keys_seen_once: usize,
+    pub(super) keys_in_several_partitions: usize,
+    /// The messages of the hottest key, relative to the average key.
+    pub(super) skew: f64,
+    /// The messages of the hottest 1 % of the keys.
+    pub(super) top_percent_messages: usize,
+    pub(super) hottest_keys: Vec<HotKey>,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct HotKey {
+    /// Escaped for a terminal.
+    pub(super) key: String,
+    pub(super) messages: usize,
+    pub(super) partitions: usize,
+}
+
+impl KeyStats {
+    pub(super) fn new(mut sample: Sample) -> Self {
+        sample.entries.sort_unstable();
+        let keyless = sample.entries.partition_point(|entry| entry.is_keyless());
+        let mut stats = Self {
+            messages: sample.entries.len(),
+            partial: sample.is_partial,
+            partitions: sample.partitions.iter().filter(|count| **count > 0).count(),
+            largest_partition: sample.partitions.iter().copied().max().unwrap_or(0),
+            keyless,
+            ..Self::default()
+        };
+        let mut keys_by_count = BTreeMap::<usize, usize>::new();
+        let mut hottest = BinaryHeap::new();
+        for entries in sample.entries[keyless..].chunk_by(|a, b| a.key() == b.key()) {
+            let partitions = entries.chunk_by(|a, b| a == b).count();
+            stats.keys += 1;
+            stats.keys_in_several_partitions += usize::from(partitions > 1);
+            *keys_by_count.entry(entries.len()).or_default() += 1;
+            if entries.len() > 1 {
+                hottest.push((Reverse(entries.len()), entries[0].key(), partitions));
+            }
+            if hottest.len() > HOTTEST {
+                hottest.pop();
+            }
+        }
+        stats.keys_seen_once = keys_by_count.get(&1).copied().unwrap_or(0);
+        let counts =
+            keys_by_count.iter().rev().flat_map(|(count, keys)| std::iter::repeat_n(*count, *keys));
+        stats.top_percent_messages = counts.clone().take(stats.keys.div_ceil(100)).sum();
+        let average = (stats.messages - keyless) as f64 / stats.keys as f64;
+        stats.skew = counts.clone().next().map_or(0.0, |most| most as f64 / average);
+        // A key without a name is too rare to matter, and so are all after it.
+        let named = hottest.into_sorted_vec().into_iter().map_while(
+            |(Reverse(messages), key, partitions)| {
+                Some(HotKey { key: printable(sample.name(key)?, 64), messages, partitions })
+            },
+        );
+        stats.hottest_keys = named.collect();
+        stats
+    }
+
+    /// These messages as a share of the sample, such as "12.5 %".
+    pub(super) fn percent(&self, messages: usize) -> String {
+        format!("{:.1} %", messages as f64 * 100.0 / self.messages as f64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hot_key_keeps_its_name_and_exact_count_among_many_unique_keys() {
+        let mut sample = Sample::default();
+        for n in 0..60_000_u16 {
+            sample.push(0, Some(&n.to_be_bytes()), 0);
+            if n % 6_001 == 0 {
+                sample.push(n % 2, Some(b"hot"), 0);
+                sample.push(0, None, 0);
+            }
+        }
+        let stats = KeyStats::new(sample);
+        assert_eq!((stats.keys, stats.keys_seen_once, stats.keyless), (60_001, 60_000, 10));
+        assert_eq!((stats.keys_in_several_partitions, stats.top_percent_messages), (1, 610));
+        let [hot] = &stats.hottest_keys[..] else { panic!("{stats:?}") };
+        assert_eq!((&*hot.key, hot.messages, hot.partitions), ("hot", 10, 2));
+    }
+}

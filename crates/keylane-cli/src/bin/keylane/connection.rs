@@ -1,0 +1,90 @@
+//! The options that select a source.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use keylane_cli::{Failure, Result};
+use keylane_source::TopicClient;
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Source")]
+pub(crate) struct Connection {
+    /// Kafka bootstrap servers, separated by commas
+    #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["rocketmq", "log"])]
+    kafka: Option<String>,
+    /// A Kafka client.properties file; --kafka overrides its servers [default with --kafka:
+    /// $KEYLANE_KAFKA_PROPERTIES]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["rocketmq", "log"])]
+    properties: Option<PathBuf>,
+    /// RocketMQ name servers, separated by semicolons. Set KEYLANE_ROCKETMQ_KEYS=ACCESS:SECRET to
+    /// authenticate, and KEYLANE_ROCKETMQ_CA=FILE for TLS
+    #[arg(long, value_name = "HOST:PORT", conflicts_with = "log")]
+    rocketmq: Option<String>,
+    /// The RocketMQ property that is the key [default: __SHARDINGKEY, else KEYS]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["kafka", "properties", "log"])]
+    key_property: Option<String>,
+    /// The group to name for access control; it is not joined, and nothing is committed
+    #[arg(long, value_name = "NAME", conflicts_with = "log")]
+    group: Option<String>,
+    /// The folder of an embedded log that no process has open
+    #[arg(long, value_name = "FOLDER")]
+    log: Option<PathBuf>,
+}
+
+impl Connection {
+    pub(crate) fn open(&self) -> Result<Box<dyn TopicClient>> {
+        if let Some(folder) = &self.log {
+            // A migration would lock out the older release that owns the log.
+            let options = keylane_log::Options::new().existing_only(true).upgrade(false);
+            return Ok(Box::new(options.open(folder)?));
+        }
+        let feature = match (&self.rocketmq, self.kafka.is_some() || self.properties.is_some()) {
+            (Some(_), _) => "rocketmq",
+            (None, true) => "kafka",
+            (None, false) => {
+                return Err(usage("select a source: --kafka, --properties, --rocketmq or --log"));
+            }
+        };
+        match feature {
+            #[cfg(feature = "kafka")]
+            "kafka" => self.open_kafka(),
+            #[cfg(feature = "rocketmq")]
+            "rocketmq" => self.open_rocketmq(),
+            _ => Err(usage(format!(
+                "this build lacks that client; install it with `--features {feature}`"
+            ))),
+        }
+    }
+
+    #[cfg(feature = "kafka")]
+    fn open_kafka(&self) -> Result<Box<dyn TopicClient>> {
+        use keylane_kafka::{ClientProperties, KafkaTopics};
+
+        let variable = || std::env::var_os("KEYLANE_KAFKA_PROPERTIES").map(PathBuf::from);
+        let properties = self.properties.clone().or_else(variable).map(ClientProperties::read);
+        let properties = properties.transpose().map_err(usage)?.unwrap_or_default();
+        let mut topics =
+            KafkaTopics::new(self.kafka.clone().unwrap_or_default(), &properties).map_err(usage)?;
+        if let Some(group) = &self.group {
+            topics = topics.group(group);
+        }
+        Ok(Box::new(topics))
+    }
+
+    #[cfg(feature = "rocketmq")]
+    fn open_rocketmq(&self) -> Result<Box<dyn TopicClient>> {
+        use keylane_rocketmq::{Client, KeyFrom, RocketMqTopics};
+
+        let client = Client::with_access(&self.rocketmq, keylane_cli::rocketmq::access()?);
+        let key = self.key_property.clone().map(KeyFrom::Property).unwrap_or_default();
+        let mut topics = RocketMqTopics::new(client.map_err(usage)?).key_from(key);
+        if let Some(group) = &self.group {
+            topics = topics.group(group);
+        }
+        Ok(Box::new(topics))
+    }
+}
+
+fn usage(error: impl ToString) -> Failure {
+    Failure::Usage(error.to_string())
+}

@@ -1,0 +1,164 @@
+//! `keylane dead-letters`: the command line of [`keylane_source::redrive`].
+
+mod journal;
+mod listing;
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use keylane_cli::{Failure, Result};
+use keylane_source::TopicClient;
+use keylane_source::redrive::{Letter, Query, Redrive};
+use serde_json::{Value, json};
+
+use crate::connection::Connection;
+use crate::output::{Progress, note, print};
+use crate::value;
+use journal::Journal;
+
+/// More rejected letters than this are listed only in JSON.
+const REJECTED_SHOWN: usize = 20;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Action {
+    /// Lists dead letters, each with its latest failure
+    List(Selection),
+    /// Sends dead letters back to their topics, in order per key; deletes nothing
+    Redrive(RedriveFlags),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Selection {
+    /// The dead-letter topic; on RocketMQ, %DLQ% and the consumer group
+    #[arg(long)]
+    topic: String,
+    /// Selects this message key; can be repeated
+    #[arg(long, allow_negative_numbers = true)]
+    key: Vec<String>,
+    /// Selects this binary key; can be repeated
+    #[arg(long, value_name = "HEX", value_parser = value::hex)]
+    key_hex: Vec<Box<[u8]>>,
+    /// Selects what was dead-lettered at or after this time: 2026-03-01T14:30Z, 2026-03-01 (UTC), or an
+    /// age such as 2h
+    #[arg(long, value_name = "TIME", value_parser = value::time_ms)]
+    since: Option<i64>,
+    /// Selects what was dead-lettered before this time
+    #[arg(long, value_name = "TIME", value_parser = value::time_ms)]
+    until: Option<i64>,
+    /// The file that records redriven letters, so that the next redrive skips them
+    #[arg(long, value_name = "FILE", default_value = "keylane-redrive.journal")]
+    journal: PathBuf,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RedriveFlags {
+    /// Lists what would be sent, and writes nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// The destination [default: the topic on which each message failed]
+    #[arg(long, value_name = "TOPIC")]
+    to: Option<String>,
+    /// Also sends the letters that the journal lists
+    #[arg(long)]
+    again: bool,
+    #[command(flatten)]
+    selection: Selection,
+}
+
+pub(crate) fn run(action: &Action, json: bool) -> Result {
+    match action {
+        Action::List(selection) => list(selection, json),
+        Action::Redrive(flags) => redrive(flags, json),
+    }
+}
+
+impl Selection {
+    fn read(&self) -> Result<(Box<dyn TopicClient>, Vec<Letter>)> {
+        if self.since.zip(self.until).is_some_and(|(since, until)| since >= until) {
+            return Err(Failure::Usage("--since must be earlier than --until".to_owned()));
+        }
+        let query = self.key.iter().cloned().fold(Query::new(&self.topic), Query::key);
+        let query = self.key_hex.iter().cloned().fold(query, Query::key);
+        let query = self.since.into_iter().fold(query, Query::since_ms);
+        let query = self.until.into_iter().fold(query, Query::until_ms);
+        let _progress = Progress::start("reading dead letters");
+        let mut client = self.connection.open()?;
+        let letters = query.list(&mut *client)?;
+        Ok((client, letters))
+    }
+}
+
+fn list(selection: &Selection, json: bool) -> Result {
+    let sent = journal::read(&selection.journal)?;
+    let (_, letters) = selection.read()?;
+    let is_sent = |letter: &Letter| sent.contains(letter, None);
+    match json {
+        true => print(letters.iter().map(|letter| listing::object(letter, is_sent(letter))))?,
+        false => listing::print_table(&letters, is_sent)?,
+    }
+    note(&format!("dead letters: {}", letters.len()));
+    Ok(())
+}
+
+fn redrive(flags: &RedriveFlags, json: bool) -> Result {
+    let (path, to) = (&flags.selection.journal, flags.to.as_deref());
+    let (mut client, mut letters) = flags.selection.read()?;
+    let (journal, sent) = match flags.dry_run {
+        true => (None, journal::read(path)?),
+        false => Journal::open(path).map(|(journal, sent)| (Some(journal), sent))?,
+    };
+    let selected = letters.len();
+    letters.retain(|letter| flags.again || !sent.contains(letter, to));
+    let skipped = selected - letters.len();
+    let plan = Redrive::plan(&mut *client, letters, to)?;
+    match journal {
+        Some(journal) => send(&plan, &mut *client, journal, to)?,
+        None if json => {}
+        None => listing::print_table(plan.letters(), |letter| sent.contains(letter, to))?,
+    }
+    let (count, rejected) = (plan.letters().len(), plan.rejected());
+    if json {
+        let rejected = rejected
+            .iter()
+            .map(|(letter, why)| json!({"id": letter.id(), "error": why.to_string()}));
+        print([json!({
+            "dry_run": flags.dry_run,
+            "sent": count,
+            "already_sent": skipped,
+            "rejected": rejected.collect::<Value>(),
+        })])?;
+    } else {
+        for (letter, why) in rejected.iter().take(REJECTED_SHOWN) {
+            note(&format!("{}: {why}", listing::name(letter)));
+        }
+        let verb = if flags.dry_run { "dry run: would send" } else { "sent" };
+        print([format!("{verb} {count} of {selected}; {skipped} already in {}", path.display())])?;
+    }
+    match rejected.len() {
+        0 => Ok(()),
+        count => Err(Failure::Check(format!("{count} of the dead letters cannot be redriven"))),
+    }
+}
+
+fn send(
+    plan: &Redrive,
+    client: &mut dyn TopicClient,
+    mut journal: Journal,
+    to: Option<&str>,
+) -> Result {
+    let mut progress = Progress::start("redriving");
+    let (mut done, total) = (0, plan.letters().len() as u64);
+    let result = plan.send(client, |stored| {
+        journal.append(stored, to)?;
+        done += stored.len() as u64;
+        progress.update(done, Some(total));
+        Ok(())
+    });
+    result.map_err(|error| {
+        Failure::Other(format!(
+            "{error}; {done} of {total} are confirmed, and the next run continues there"
+        ))
+    })
+}

@@ -1,0 +1,56 @@
+//! The `keylane` command.
+#![forbid(unsafe_code)]
+
+mod analyze;
+mod connection;
+mod dead_letters;
+mod log;
+mod output;
+mod value;
+
+use std::process::ExitCode;
+
+use clap::{Parser, Subcommand};
+
+const EXIT_STATUS: &str = "\
+Exit status:
+  0  success
+  1  the log is damaged, or some dead letters cannot be redriven
+  2  invalid options
+  3  another error, such as an unreadable file or an unavailable broker";
+
+/// Analyzes topics, redrives dead letters and repairs the embedded log
+#[derive(Debug, Parser)]
+#[command(name = "keylane", version, after_help = EXIT_STATUS)]
+struct Flags {
+    #[command(subcommand)]
+    command: Command,
+    /// Prints JSON on standard output, one object per line
+    #[arg(long, global = true)]
+    json: bool,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Reports a topic's key distribution, and predicts the speed-up over per-partition ordering
+    Analyze(analyze::Flags),
+    /// Lists or redrives dead letters
+    #[command(subcommand)]
+    DeadLetters(dead_letters::Action),
+    /// Checks, repairs or upgrades an embedded log that no process has open
+    #[command(subcommand)]
+    Log(keylane_cli::log::Action),
+}
+
+fn main() -> ExitCode {
+    env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("warn")).init();
+    let Flags { command, json } = Flags::parse();
+    let result = match command {
+        Command::Analyze(flags) => analyze::run(&flags, json),
+        Command::DeadLetters(action) => dead_letters::run(&action, json),
+        Command::Log(action) => log::run(&action, json),
+    };
+    let Err(failure) = result else { return ExitCode::SUCCESS };
+    output::note(&format!("error: {failure}"));
+    ExitCode::from(failure.status())
+}

@@ -1,0 +1,63 @@
+//! Parsers of option values.
+
+use std::time::Duration;
+
+use jiff::civil::Date;
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Span, Timestamp};
+
+pub(crate) fn handler_time(text: &str) -> Result<Duration, &'static str> {
+    let time = text.parse::<SignedDuration>().ok().and_then(|time| Duration::try_from(time).ok());
+    time.filter(|time| !time.is_zero())
+        .ok_or("expected a positive duration such as 500us, 20ms or 1.5s")
+}
+
+pub(crate) fn count(text: &str) -> Result<u32, &'static str> {
+    let count = text.replace('_', "").parse().ok();
+    count.filter(|count| *count > 0).ok_or("expected a whole number from 1 to 4_294_967_295")
+}
+
+/// Milliseconds since 1970. A time of day needs an offset, because a guess would select other letters.
+pub(crate) fn time_ms(text: &str) -> Result<i64, &'static str> {
+    let date = || {
+        let date = text.parse::<Date>().ok().filter(|date| date.to_string() == text)?;
+        date.to_zoned_datetime(TimeZone::UTC).ok()
+    };
+    let age = || {
+        Timestamp::now().to_zoned_datetime(TimeZone::UTC).checked_sub(text.parse::<Span>().ok()?.abs()).ok()
+    };
+    let time = text.parse::<Timestamp>().ok().or_else(|| Some(date().or_else(age)?.timestamp()));
+    time.map(|time| time.as_millisecond()).ok_or(
+        "expected a time with an offset (2026-03-01T14:30Z), a UTC date (2026-03-01) or an age (2h, 7d)",
+    )
+}
+
+pub(crate) fn hex(text: &str) -> Result<Box<[u8]>, &'static str> {
+    let digit = |digit: &u8| char::from(*digit).to_digit(16);
+    let byte = |pair: &[u8]| u8::try_from(digit(pair.first()?)? * 16 + digit(pair.get(1)?)?).ok();
+    text.as_bytes().chunks(2).map(byte).collect::<Option<_>>().ok_or("expected pairs of hex digits")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_unambiguous() {
+        assert_eq!(time_ms("1970-01-02"), Ok(86_400_000));
+        assert_eq!(time_ms("1970-01-01T02:00+01:00"), Ok(3_600_000));
+        let week_ago = time_ms("7d").unwrap();
+        assert_eq!((Timestamp::now().as_millisecond() - week_ago + 1_000) / 3_600_000, 168);
+        for ambiguous in ["2026-03-01T14:30", "01/02/2026", "1700000000", ""] {
+            assert!(time_ms(ambiguous).is_err(), "{ambiguous}");
+        }
+    }
+
+    #[test]
+    fn durations_and_hex_keys_are_validated() {
+        assert_eq!(handler_time("1.5ms"), Ok(Duration::from_micros(1_500)));
+        assert!(["0s", "-1s", "5"].iter().all(|text| handler_time(text).is_err()));
+        assert_eq!(hex("00fF"), Ok([0, 255].into()));
+        assert!(["f", "+1", "é"].iter().all(|text| hex(text).is_err()));
+    }
+}

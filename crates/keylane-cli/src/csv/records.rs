@@ -1,0 +1,132 @@
+//! Splits text into records.
+//!
+//! The reader of the `csv` crate accepts any quoting, so an unclosed quote would silently turn the
+//! following rows into one field.
+
+use std::io::{self, BufRead};
+
+use csv::ByteRecord;
+
+/// Bounds the memory that an unclosed quote can take.
+const RECORD_MAX: usize = 64 << 20;
+
+pub(super) struct Records<R> {
+    text: R,
+    parser: Parser,
+}
+
+struct Parser {
+    delimiter: u8,
+    state: State,
+    field: Vec<u8>,
+    line: u64,
+    /// The line of the latest opening quote.
+    quote_line: u64,
+    previous: u8,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    /// Only spaces so far, so a quote opens the field.
+    Start,
+    Plain,
+    Quoted,
+    /// After a quote that either closes the field or escapes another quote.
+    Closing,
+}
+
+impl<R: BufRead> Records<R> {
+    pub(super) fn new(text: R, delimiter: u8) -> Self {
+        let (state, field) = (State::Start, Vec::new());
+        Self {
+            text,
+            parser: Parser { delimiter, state, field, line: 1, quote_line: 0, previous: 0 },
+        }
+    }
+
+    /// Reads a record and returns its first line, or `None` at the end.
+    pub(super) fn read(&mut self, record: &mut ByteRecord) -> Result<Option<u64>, String> {
+        record.clear();
+        let parser = &mut self.parser;
+        let line = parser.line;
+        loop {
+            let failed = |error: io::Error| format!("line {line} cannot be read: {error}");
+            let bytes = self.text.fill_buf().map_err(failed)?;
+            let size =
+                parser.field.len() + record.as_slice().len() + record.len() * size_of::<usize>();
+            if parser.state == State::Quoted && (bytes.is_empty() || size > RECORD_MAX) {
+                return Err(parser.unclosed());
+            }
+            if size > RECORD_MAX {
+                return Err(format!("line {line} is longer than {} MiB", RECORD_MAX >> 20));
+            }
+            if bytes.is_empty() {
+                parser.end_field(record);
+                return Ok((size > 0).then_some(line));
+            }
+            let (mut used, mut is_complete) = (0, false);
+            while used < bytes.len() && !is_complete {
+                is_complete = parser.push(bytes[used], record)?;
+                used += 1;
+            }
+            self.text.consume(used);
+            if is_complete {
+                return Ok(Some(line));
+            }
+        }
+    }
+}
+
+impl Parser {
+    /// Returns whether the byte completes the record.
+    fn push(&mut self, byte: u8, record: &mut ByteRecord) -> Result<bool, String> {
+        let is_line_end = byte == b'\r' || (byte == b'\n' && self.previous != b'\r');
+        self.previous = byte;
+        self.line += u64::from(is_line_end);
+        match (self.state, byte) {
+            (State::Quoted, b'"') => self.state = State::Closing,
+            (State::Quoted, _) | (State::Closing, b'"') => {
+                self.field.push(byte);
+                self.state = State::Quoted;
+            }
+            _ if is_line_end || byte == self.delimiter => {
+                self.end_field(record);
+                return Ok(is_line_end);
+            }
+            (_, b'\n') => {} // The rest of CRLF.
+            (State::Start, b'"') => {
+                self.field.clear();
+                (self.state, self.quote_line) = (State::Quoted, self.line);
+            }
+            (State::Start | State::Closing, b' ') => self.field.push(byte),
+            // That quote did not close this field: it opened one in a later row.
+            (State::Closing, _) if self.line > self.quote_line => return Err(self.unclosed()),
+            _ => {
+                self.field.push(byte);
+                self.state = State::Plain;
+            }
+        }
+        Ok(false)
+    }
+
+    fn end_field(&mut self, record: &mut ByteRecord) {
+        record.push_field(&self.field);
+        self.field.clear();
+        self.state = State::Start;
+    }
+
+    fn unclosed(&self) -> String {
+        format!("line {}: unclosed quote", self.quote_line)
+    }
+}
+
+/// The number of fields up to the last one with content.
+pub(super) fn used_width(record: &ByteRecord) -> usize {
+    (0..record.len())
+        .rfind(|index| !record[*index].trim_ascii().is_empty())
+        .map_or(0, |last| last + 1)
+}
+
+pub(super) fn is_blank(record: &ByteRecord) -> bool {
+    record.as_slice().trim_ascii().is_empty()
+}

@@ -1,0 +1,112 @@
+//! The commands on the brokers in `KEYLANE_KAFKA` and `KEYLANE_ROCKETMQ`; skipped without them.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use keylane_kafka::{ClientProperties, KafkaDeadLetters, KafkaProducer, KafkaTopics};
+use keylane_rocketmq::{Client, RocketMqDeadLetters, RocketMqTopics};
+use keylane_source::{Message, Offset, QueueId, TopicClient};
+use rdkafka::ClientConfig;
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
+
+use crate::Shell;
+use crate::scenario::{Scenario, read_all};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The broker's address, and a new name.
+#[expect(clippy::print_stderr, reason = "a skipped test says so")]
+fn broker(variable: &str) -> Option<(String, String)> {
+    let address =
+        std::env::var(variable).inspect_err(|_| eprintln!("skipped: {variable} is not set"));
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    Some((address.ok()?, format!("cli-{}", now.as_nanos())))
+}
+
+/// Creates a topic and waits until its partitions have leaders.
+fn kafka_topic(servers: &str, topic: &str) -> KafkaTopics {
+    KafkaProducer::builder(servers).build().unwrap().create_topic(topic, 2).unwrap();
+    let mut client = KafkaTopics::new(servers, &ClientProperties::default()).unwrap();
+    let start = std::time::Instant::now();
+    while let Err(error) = client.queues(topic) {
+        assert!(start.elapsed() < TIMEOUT, "{error}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    client
+}
+
+#[test]
+fn kafka_analyze_list_and_redrive_leave_no_group() {
+    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let (shell, dead) = (&Shell::new(), format!("{topic}-dead"));
+    drop((kafka_topic(&servers, &topic), kafka_topic(&servers, &dead)));
+    let properties = format!("bootstrap.servers = {servers}\r\ngroup.id={topic}\r\n");
+    std::fs::write(shell.path("client.properties"), properties).unwrap();
+    let producer = || KafkaProducer::builder(&servers).build().unwrap();
+    Scenario {
+        shell,
+        source: "--properties client.properties".into(),
+        topic: topic.clone(),
+        dead: dead.clone(),
+        client: &|| Box::new(KafkaTopics::new(&servers, &ClientProperties::default()).unwrap()),
+        sink: &|| Box::new(KafkaDeadLetters::new(producer(), &dead).fresh_timestamp(true)),
+    }
+    .run();
+    shell.fails(&format!("analyze --kafka {servers} --topic {topic}-typo"), 3, "Unknown topic");
+    let raw: BaseProducer =
+        ClientConfig::new().set("bootstrap.servers", &servers).create().unwrap();
+    assert!(raw.client().fetch_group_list(Some(&topic), TIMEOUT).unwrap().groups().is_empty());
+}
+
+#[test]
+fn kafka_sampling_skips_aborted_and_open_transactions() {
+    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let mut client = kafka_topic(&servers, &topic);
+    client.publish(&topic, &[Message::new(QueueId::new(&topic, 0), Offset::ZERO)]).unwrap();
+    let mut config = ClientConfig::new();
+    config.set("bootstrap.servers", &servers).set("transactional.id", &topic);
+    let producer: BaseProducer = config.set("transaction.timeout.ms", "300000").create().unwrap();
+    producer.init_transactions(TIMEOUT).unwrap();
+    for aborts in [true, false] {
+        producer.begin_transaction().unwrap();
+        producer.send(BaseRecord::to(&topic).partition(0).key("k").payload("x")).unwrap();
+        producer.flush(TIMEOUT).unwrap();
+        if aborts {
+            producer.abort_transaction(TIMEOUT).unwrap();
+        }
+    }
+    assert_eq!(
+        Shell::new().json(&format!("analyze --kafka {servers} --topic {topic}"))[0]["messages"],
+        1
+    );
+}
+
+#[test]
+fn kafka_stores_nothing_behind_a_rejected_message() {
+    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let mut client = kafka_topic(&servers, &topic);
+    let message =
+        |size| Message::new(QueueId::new(&topic, 0), Offset::ZERO).with_payload(vec![0; size]);
+    let error = client.publish(&topic, &[1, 20 << 20, 3].map(message)).unwrap_err();
+    assert!(error.to_string().contains("too large"), "{error}");
+    assert_eq!(read_all(&mut client, &topic).iter().map(Message::size).collect::<Vec<_>>(), [1]);
+}
+
+#[test]
+fn rocketmq_analyze_list_and_redrive_commit_nothing() {
+    let Some((servers, topic)) = broker("KEYLANE_ROCKETMQ") else { return };
+    let client = Client::new([&servers]).unwrap();
+    let queue = client.create_topic(&topic, 2).unwrap().readable()[0];
+    // A consumer's first heartbeat would create it.
+    client.create_topic(&format!("%RETRY%{topic}"), 1).unwrap();
+    Scenario {
+        shell: &Shell::new(),
+        source: format!("--rocketmq {servers}"),
+        topic: topic.clone(),
+        dead: format!("%DLQ%{topic}"),
+        client: &|| Box::new(RocketMqTopics::new(client.clone())),
+        sink: &|| Box::new(RocketMqDeadLetters::new([&servers], &topic).unwrap()),
+    }
+    .run();
+    // RocketMQ 4 reports offset 0 for a group without a commit.
+    assert_eq!(client.committed("TOOLS_CONSUMER", queue).unwrap().map_or(0, |it| it.get()), 0);
+}

@@ -1,0 +1,108 @@
+//! The commands on the embedded log.
+
+use std::collections::HashSet;
+use std::fs;
+
+use keylane_log::{Log, LogDeadLetters, Record};
+use keylane_source::{Message, Offset, QueueId};
+use serde_json::json;
+
+use crate::scenario::{Scenario, dead_letter, read_all};
+use crate::{Shell, assert_fields};
+
+const REDRIVE: &str = "dead-letters redrive --log log --topic dead";
+
+fn open(shell: &Shell) -> Log {
+    let log = Log::open(shell.path("log")).unwrap();
+    ["orders", "dead"].iter().for_each(|topic| log.ensure_topic(topic, 2).unwrap());
+    log
+}
+
+fn sink(shell: &Shell) -> LogDeadLetters {
+    LogDeadLetters::new(open(shell).producer("dead").unwrap())
+}
+
+#[test]
+fn analyze_list_and_redrive_leave_no_group() {
+    let shell = &Shell::new();
+    Scenario {
+        shell,
+        source: "--log log".into(),
+        topic: "orders".into(),
+        dead: "dead".into(),
+        client: &|| Box::new(open(shell)),
+        sink: &|| Box::new(sink(shell)),
+    }
+    .run();
+    assert!(["orders", "dead"].iter().all(|topic| open(shell).groups(topic).unwrap().is_empty()));
+}
+
+#[test]
+fn a_killed_redrive_resumes_without_loss() {
+    let shell = Shell::new();
+    let message = |n| {
+        Message::new(QueueId::new("orders", 0), Offset::new(n).unwrap()).with_payload(n.to_string())
+    };
+    let messages: Vec<_> = (0..5_000).map(message).collect();
+    dead_letter(&mut sink(&shell), &messages, "outage");
+    let mut child = shell.command(REDRIVE).spawn().unwrap();
+    let journal = shell.path("keylane-redrive.journal");
+    while fs::metadata(&journal).map_or(0, |file| file.len()) < 1_000 {
+        if child.try_wait().unwrap().is_some() {
+            break;
+        }
+        std::thread::sleep(std::time::Duration::from_millis(1));
+    }
+    child.kill().unwrap();
+    child.wait().unwrap();
+    // Tear the last line too.
+    let lines = fs::read(&journal).unwrap();
+    fs::write(&journal, &lines[..lines.len() - 3]).unwrap();
+
+    shell.run(REDRIVE, 0);
+    assert_eq!(shell.json(REDRIVE)[0]["sent"], 0);
+    let (stored, mut seen) = (read_all(&mut open(&shell), "orders"), HashSet::new());
+    assert!(stored.len() <= 5_501, "{}", stored.len());
+    let first_copies = stored.iter().map(Message::payload).filter(|payload| seen.insert(*payload));
+    assert!(first_copies.eq(messages.iter().map(Message::payload)));
+}
+
+#[test]
+fn a_redrive_that_cannot_work_changes_nothing() {
+    let shell = Shell::new();
+    shell.fails(REDRIVE, 3, "log");
+    assert!(!shell.path("log").exists());
+    open(&shell).producer("dead").unwrap().send(&Record::new().with_payload("foreign")).unwrap();
+    fs::write(shell.path("notes"), "precious").unwrap();
+    shell.fails(REDRIVE, 1, "names no origin topic");
+    shell.fails(&format!("{REDRIVE} --to typo --dry-run"), 3, "typo");
+    shell.fails(&format!("{REDRIVE} --to orders --journal notes"), 3, "not a redrive journal");
+    shell.fails(&format!("{REDRIVE} --since 1h --until 2h"), 2, "must be earlier");
+    assert_eq!(fs::read(shell.path("notes")).unwrap(), b"precious");
+    for (options, sent) in [("", 1), ("", 0), ("--again", 1)] {
+        assert_eq!(shell.json(&format!("{REDRIVE} --to orders {options}"))[0]["sent"], sent);
+    }
+    assert_eq!(read_all(&mut open(&shell), "orders").len(), 2);
+}
+
+#[test]
+fn damage_is_found_and_repaired() {
+    let shell = Shell::new();
+    let producer = open(&shell).producer("orders").unwrap();
+    for n in 0..10 {
+        producer.send(&Record::new().with_payload(&format!("payload {n}")).to_queue(0)).unwrap();
+    }
+    drop(producer);
+    let segment = shell.path("log/segment-00000001");
+    let mut bytes = fs::read(&segment).unwrap();
+    let at = bytes.windows(9).position(|window| window == b"payload 4").unwrap();
+    bytes[at] ^= 1;
+    fs::write(&segment, bytes).unwrap();
+
+    assert_eq!(shell.json("log repair log --dry-run")[0]["applied"], false);
+    shell.fails("log check log", 1, "`keylane log repair log`");
+    assert_fields(&shell.json("log repair log")[0]["lost"][0], json!({"from": 4, "to": 5}));
+    assert_fields(&shell.json("log check log")[0], json!({"clean": true, "records": 9}));
+    assert_eq!(shell.json("analyze --log log --topic orders")[0]["messages"], 9);
+    assert!(shell.run("log upgrade log", 0)[0].contains("already has the current format"));
+}

@@ -1,0 +1,242 @@
+//! Reads and produces without joining a consumer group.
+
+use std::collections::{HashMap, HashSet};
+use std::fmt;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use keylane_source::{
+    EndOffset, Fetch, FetchLimits, Message, Position, QueueId, ResetCause, SeekTo, Source,
+    SourceError, SourceEvent, SourceStatus, TopicClient,
+};
+
+use crate::{ClientProperties, Error, KafkaProducer, KafkaProducerBuilder, KafkaSource, Record};
+
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const LIMITS: FetchLimits = FetchLimits { messages: 4_096, bytes: 4 << 20 };
+
+/// A [`TopicClient`] for Kafka, to sample a topic or [redrive](keylane_source::redrive) dead letters.
+pub struct KafkaTopics {
+    servers: String,
+    properties: ClientProperties,
+    group: String,
+    /// Only requests metadata and offsets, so it needs no write permission.
+    lookup: KafkaProducer,
+    partitions: HashMap<String, u32>,
+    reader: Option<Reader>,
+    producer: Option<KafkaProducer>,
+}
+
+impl KafkaTopics {
+    /// Creates a client of the servers `host:port[,host:port...]`, or if that is empty, of the
+    /// properties' `bootstrap.servers`.
+    ///
+    /// # Errors
+    ///
+    /// The servers or a property are invalid.
+    pub fn new(servers: impl Into<String>, properties: &ClientProperties) -> Result<Self, Error> {
+        let servers = servers.into();
+        Ok(Self {
+            lookup: producer(&servers, properties).set("enable.idempotence", "false").build()?,
+            servers,
+            properties: properties.clone(),
+            group: properties.group().unwrap_or("keylane-tools").to_owned(),
+            partitions: HashMap::new(),
+            reader: None,
+            producer: None,
+        })
+    }
+
+    /// Sets the `group.id`, for access control. The group is never joined, and nothing is committed.
+    /// Default: that of the properties, or `keylane-tools`.
+    #[must_use]
+    pub fn group(mut self, group: impl Into<String>) -> Self {
+        self.group = group.into();
+        self
+    }
+
+    fn partition_count(&mut self, topic: &str) -> Result<u32, SourceError> {
+        if let Some(count) = self.partitions.get(topic) {
+            return Ok(*count);
+        }
+        let count = self.lookup.partition_count(topic, LOOKUP_TIMEOUT).ok_or_else(|| {
+            SourceError::retryable(format!(
+                "topic {topic:?}: no metadata within {LOOKUP_TIMEOUT:?}; check the servers and the \
+                 security settings"
+            ))
+        })?;
+        let count = count.map_err(|code| SourceError::fatal(format!("topic {topic:?}: {code}")))?;
+        self.partitions.insert(topic.to_owned(), count);
+        Ok(count)
+    }
+
+    fn open_reader(&mut self, topic: &'static str) -> Result<Reader, SourceError> {
+        let partitions = (0..self.partition_count(topic)?).map(|index| (topic, index));
+        let source = KafkaSource::builder(&self.servers, &self.group)
+            .properties(&self.properties)
+            // A fetch that waits at the end of one partition delays the next partition.
+            .set("fetch.wait.max.ms", "10")
+            .assign(partitions)
+            .build();
+        Ok(Reader { source: source.map_err(fatal)?, topic, assigned: HashSet::new(), next: None })
+    }
+}
+
+impl TopicClient for KafkaTopics {
+    fn queues(&mut self, topic: &str) -> Result<Vec<(QueueId, Range<Position>)>, SourceError> {
+        // Partitions may have been added.
+        self.partitions.remove(topic);
+        self.reader = None;
+        let count = self.partition_count(topic)?;
+        let range = |index| {
+            let queue = QueueId::new(topic, index);
+            let failed = || SourceError::retryable(format!("look up the offsets of {queue}"));
+            let offsets = self.lookup.watermarks(topic, index, LOOKUP_TIMEOUT);
+            let (begin, end) = offsets.map_err(|error| failed().caused_by(error))?;
+            let position = |offset| Position::from_i64(offset).ok_or_else(failed);
+            Ok((queue, position(begin)?..position(end)?))
+        };
+        (0..count).map(range).collect()
+    }
+
+    fn read(&mut self, queue: QueueId, from: Position) -> Result<Fetch, SourceError> {
+        let reader = self.reader.take().filter(|reader| reader.topic == queue.topic());
+        let mut reader = reader.map_or_else(|| self.open_reader(queue.topic()), Ok)?;
+        let fetch = reader.read(queue, from)?;
+        self.reader = Some(reader);
+        Ok(fetch)
+    }
+
+    fn publish(&mut self, topic: &str, messages: &[Message]) -> Result<(), SourceError> {
+        let count = self.partition_count(topic)?;
+        self.reader = None;
+        // After an error the producer is dropped, with the messages that it still holds.
+        let producer = match self.producer.take() {
+            Some(producer) => producer,
+            None => producer(&self.servers, &self.properties)
+                .set("enable.idempotence", "true")
+                .set("acks", "all")
+                // A rejected message must not be overtaken by later ones.
+                .set("enable.gapless.guarantee", "true")
+                .set("max.in.flight.requests.per.connection", "1")
+                // A topic's size limit applies to whole batches.
+                .set("batch.size", "16384")
+                .build()
+                .map_err(fatal)?,
+        };
+        for message in messages {
+            let mut record = Record::to(topic).headers(message.headers());
+            if let Some(key) = message.key() {
+                record = record.key(key);
+            }
+            if let Some(payload) = message.payload() {
+                record = record.payload(payload);
+            }
+            let queue = message.queue();
+            if queue.topic() == topic && queue.index() < count {
+                record = record.partition(queue.index());
+            }
+            producer.send(record)?;
+        }
+        producer.flush(TIMEOUT)?;
+        self.producer = Some(producer);
+        Ok(())
+    }
+}
+
+/// A source with all partitions of a topic, of which it fetches one at a time.
+struct Reader {
+    source: KafkaSource,
+    topic: &'static str,
+    assigned: HashSet<QueueId>,
+    /// Where reading continues without a seek.
+    next: Option<(QueueId, Position)>,
+}
+
+impl Reader {
+    fn read(&mut self, queue: QueueId, from: Position) -> Result<Fetch, SourceError> {
+        let mut fetch =
+            Fetch { queue, messages: Vec::new(), position: from, end: EndOffset::Unknown };
+        let (start, mut events, mut last_error) = (Instant::now(), Vec::new(), None);
+        while fetch.position <= from {
+            if start.elapsed() > TIMEOUT {
+                return Err(self.timed_out(&fetch, last_error));
+            }
+            if self.assigned.contains(&queue) && self.next != Some((queue, from)) {
+                if let Some((previous, _)) = self.next.replace((queue, from)) {
+                    self.source.pause(previous);
+                }
+                self.source.seek(queue, SeekTo::Position(from));
+                self.source.resume(queue);
+            }
+            let polled = self.source.poll(LIMITS, Duration::from_millis(100), &mut events);
+            let handled = events.drain(..).map(|event| self.handle(event, &mut fetch));
+            for error in handled.chain([polled]).filter_map(Result::err) {
+                if error.is_fatal() {
+                    return Err(error);
+                }
+                last_error = Some(error);
+            }
+        }
+        Ok(fetch)
+    }
+
+    fn handle(&mut self, event: SourceEvent, fetch: &mut Fetch) -> Result<(), SourceError> {
+        match event {
+            SourceEvent::Assigned { queue, .. } => _ = self.assigned.insert(queue),
+            _ if event.queue() != fetch.queue => {}
+            SourceEvent::Fetched(more) if more.position > fetch.position => {
+                let from = fetch.position;
+                let is_new = |message: &Message| Position::from(message.offset()) >= from;
+                fetch.messages.extend(more.messages.into_iter().filter(is_new));
+                (fetch.position, fetch.end) = (more.position, more.end);
+                self.next = Some((fetch.queue, fetch.position));
+            }
+            SourceEvent::Reset { cause: ResetCause::OutOfRange { begin, .. }, .. }
+                if begin > fetch.position =>
+            {
+                (fetch.position, self.next) = (begin, None);
+            }
+            SourceEvent::Reset { queue, cause } => {
+                return Err(fatal(format!("{queue} changed while it was read: {cause:?}")));
+            }
+            SourceEvent::QueueError { error, .. }
+            | SourceEvent::QueueStatus { problem: Some(error), .. } => return Err(error),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn timed_out(&self, fetch: &Fetch, last_error: Option<SourceError>) -> SourceError {
+        let Fetch { queue, position, .. } = fetch;
+        let text = format!("read {queue} at offset {position}: timed out after {TIMEOUT:?}");
+        match (self.source.status(), last_error) {
+            (SourceStatus::Trouble(cause), _) | (_, Some(cause)) => {
+                SourceError::retryable(text).caused_by(cause)
+            }
+            _ => SourceError::retryable(text),
+        }
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        // There is no commit or membership that a failure could affect.
+        _ = self.source.close(Duration::from_secs(5), &mut Vec::new());
+    }
+}
+
+fn producer(servers: &str, properties: &ClientProperties) -> KafkaProducerBuilder {
+    KafkaProducer::builder(servers).properties(properties).set("allow.auto.create.topics", "false")
+}
+
+fn fatal(error: impl fmt::Display) -> SourceError {
+    SourceError::fatal(error.to_string())
+}
+
+impl fmt::Debug for KafkaTopics {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KafkaTopics").field("servers", &self.servers).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,79 @@
+//! Reads and appends without a consumer group, and so without effect on retention.
+
+use std::ops::Range;
+
+use keylane_source::{EndOffset, Fetch, Message, Position, QueueId, SourceError, TopicClient};
+
+use crate::inspect::at;
+use crate::reader::{self, Read, Reader};
+use crate::{Error, Log, Record};
+
+/// A read ends with the block that exceeds this size.
+const READ_BYTES: usize = 256 << 10;
+
+impl TopicClient for Log {
+    fn queues(&mut self, topic: &str) -> Result<Vec<(QueueId, Range<Position>)>, SourceError> {
+        let queues = self.topic(topic).map_err(source_error)?.queues;
+        Ok(queues.iter().map(|info| (info.queue, info.begin..info.end)).collect())
+    }
+
+    fn read(&mut self, queue: QueueId, from: Position) -> Result<Fetch, SourceError> {
+        read(self, queue, from.get()).map_err(source_error)
+    }
+
+    fn publish(&mut self, topic: &str, messages: &[Message]) -> Result<(), SourceError> {
+        publish(self, topic, messages).map_err(source_error)
+    }
+}
+
+fn read(log: &Log, queue: QueueId, mut position: u64) -> Result<Fetch, Error> {
+    let topic = log.core().topic(queue.topic())?;
+    let bounds = topic.queue(queue.index())?;
+    let end = bounds.end();
+    let mut blocks = Reader::new(log.core(), &topic, queue.index());
+    let (mut messages, mut bytes) = (Vec::new(), 0);
+    while position < end && bytes < READ_BYTES {
+        position = match blocks.block(position)? {
+            Read::Trimmed => bounds.begin(),
+            Read::Hole(end) => end,
+            Read::Block(mut block) => {
+                while let Some((offset, stored)) = reader::record(&mut block, queue)? {
+                    let message = reader::message(queue, offset, stored);
+                    bytes += message.size() + size_of::<Message>();
+                    messages.push(message);
+                }
+                block.header.end()
+            }
+        };
+    }
+    Ok(Fetch { queue, messages, position: at(position), end: EndOffset::At(at(end)) })
+}
+
+fn publish(log: &Log, topic: &str, messages: &[Message]) -> Result<(), Error> {
+    let producer = log.producer(topic)?;
+    let mut batch = producer.batch();
+    for message in messages {
+        let headers: Vec<_> = message.headers().iter().collect();
+        let mut record = Record::new().with_headers(&headers);
+        if let Some(key) = message.key() {
+            record = record.with_key(key);
+        }
+        if let Some(payload) = message.payload() {
+            record = record.with_payload(payload);
+        }
+        let queue = message.queue();
+        if queue.topic() == topic && queue.index() < producer.queues() {
+            record = record.to_queue(queue.index());
+        }
+        batch.push(&record)?;
+    }
+    producer.append(&mut batch)?;
+    log.sync()
+}
+
+fn source_error(error: Error) -> SourceError {
+    match error.is_io() || error.is_full() {
+        true => SourceError::retryable(error.to_string()),
+        false => SourceError::fatal(error.to_string()),
+    }
+}

@@ -1,0 +1,126 @@
+//! Reads and sends without joining a consumer group.
+
+use std::collections::HashSet;
+use std::ops::Range;
+
+use keylane_source::{EndOffset, Fetch, Message, Position, QueueId, SourceError, TopicClient};
+
+use crate::dead_letter::revived;
+use crate::filter::Filter;
+use crate::source::pull::{Gaps, Pulled, Reading};
+use crate::wire::request::{self, Pull};
+use crate::{Client, Durability, Error, KeyFrom, Unreadable};
+
+const PULL_MESSAGES: usize = 1_024;
+const PULL_BYTES: usize = 4 << 20;
+
+/// A [`TopicClient`] for RocketMQ, to sample a topic or [redrive](keylane_source::redrive) dead letters.
+///
+/// A published message's key selects its queue; consumers get the key from its headers.
+#[derive(Debug)]
+pub struct RocketMqTopics {
+    client: Client,
+    group: String,
+    reading: Reading,
+}
+
+impl RocketMqTopics {
+    /// Uses this client's connections and credentials.
+    pub fn new(client: Client) -> Self {
+        let reading = Reading {
+            key: KeyFrom::default(),
+            tags: HashSet::new(),
+            has_sql: false,
+            unreadable: Unreadable::Stop,
+        };
+        Self { client, group: "TOOLS_CONSUMER".to_owned(), reading }
+    }
+
+    /// Sets the group that pull requests name, for access control. It is never joined, and nothing is
+    /// committed. Default: the broker's built-in `TOOLS_CONSUMER`.
+    ///
+    /// Avoid a group that consumes the same topic: a broker reports an offset reset to only one pull.
+    #[must_use]
+    pub fn group(mut self, group: impl Into<String>) -> Self {
+        self.group = group.into();
+        self
+    }
+
+    /// Selects the property that is a message's key.
+    #[must_use]
+    pub fn key_from(mut self, key: KeyFrom) -> Self {
+        self.reading.key = key;
+        self
+    }
+
+    fn pull(&self, queue: QueueId, from: Position, gaps: Gaps) -> Result<Fetch, Error> {
+        let everything = Filter::Expression("*".to_owned()).subscription(queue.topic(), 0);
+        let request = request::pull(Pull {
+            group: &self.group,
+            queue,
+            from,
+            messages_max: PULL_MESSAGES,
+            bytes_max: PULL_BYTES,
+            hold_ms: 0,
+            inline: Some(&everything),
+        });
+        let frame = self.client.at_queue(queue, request, |frame| Ok(frame.clone()))?;
+        let (messages, position, end) = match self
+            .reading
+            .read(&frame, queue, from, gaps, PULL_BYTES)?
+        {
+            Pulled::Found(found) if found.position == from && gaps == Gaps::AskAgain => {
+                return self.pull(queue, from, Gaps::BelieveFirst);
+            }
+            Pulled::Found(found) => (found.messages, found.position, found.end),
+            Pulled::Nothing { position, end } => (Vec::new(), position, end),
+            Pulled::OutOfRange { begin, end } => (Vec::new(), begin, EndOffset::At(end)),
+            Pulled::Reset { to } => {
+                return Err(Error::unreachable(format!("group {} was reset to {to}", self.group)));
+            }
+        };
+        Ok(Fetch { queue, messages, position, end })
+    }
+}
+
+impl TopicClient for RocketMqTopics {
+    fn queues(&mut self, topic: &str) -> Result<Vec<(QueueId, Range<Position>)>, SourceError> {
+        let client = &self.client;
+        let route = client.route(topic)?;
+        let is_read = |name| route.brokers().any(|(broker, _)| broker == name);
+        if let Some((broker, _)) = route.masters().find(|(name, _)| !is_read(*name)) {
+            let text =
+                format!("topic {topic} is not readable on {broker}; set its permission to 6");
+            return Err(SourceError::fatal(text));
+        }
+        let range = |&queue| Ok((queue, client.min_offset(queue)?..client.max_offset(queue)?));
+        route.readable().iter().map(range).collect()
+    }
+
+    fn read(&mut self, queue: QueueId, from: Position) -> Result<Fetch, SourceError> {
+        let fetch = self.pull(queue, from, Gaps::AskAgain);
+        Ok(fetch.map_err(|error| error.doing(format_args!("read {queue} at offset {from}")))?)
+    }
+
+    fn publish(&mut self, topic: &str, messages: &[Message]) -> Result<(), SourceError> {
+        let route = self.client.known_route(topic)?;
+        for message in messages {
+            let key = String::from_utf8_lossy(message.key().unwrap_or_default());
+            let own = Some(message.queue()).filter(|queue| route.writable().contains(queue));
+            let queue = own.or_else(|| route.queue_for(&key)).ok_or_else(|| {
+                SourceError::retryable(format!("send to {topic}: no queue is writable"))
+            })?;
+            let outgoing = revived(message);
+            // Brokers accept an empty body only in a batch.
+            let receipt = match outgoing.body().is_empty() {
+                true => self.client.send_batch_with_receipt(queue, &[outgoing])?,
+                false => self.client.send_with_receipt(queue, &outgoing)?,
+            };
+            if receipt.durability != Durability::AsConfigured {
+                let text = format!("send to {queue}: not durable: {:?}", receipt.durability);
+                return Err(SourceError::retryable(text));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,199 @@
+//! Lists dead letters, and sends them back to the topics on which they failed.
+//!
+//! The dead-letter topic is only read, so an interrupted redrive loses nothing. To avoid duplicates in
+//! the next one, store the [ids](Letter::id) that were sent and leave those letters out.
+//!
+//! ```
+//! use keylane_source::redrive::{Query, Redrive};
+//! use keylane_source::{SourceError, TopicClient};
+//!
+//! fn redrive_account(client: &mut dyn TopicClient) -> Result<(), SourceError> {
+//!     let letters = Query::new("orders-dead").key("account-7").list(client)?;
+//!     let redrive = Redrive::plan(client, letters, None)?; // A dry run ends here.
+//!     for (letter, why) in redrive.rejected() {
+//!         eprintln!("{}: {why}", letter.id());
+//!     }
+//!     redrive.send(client, |stored| {
+//!         stored.iter().for_each(|letter| println!("sent {}", letter.id()));
+//!         Ok(())
+//!     })
+//! }
+//! ```
+
+mod letter;
+mod query;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{HashMap, HashSet};
+use std::fmt;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use crate::{Message, Position, QueueId, SourceError, TopicClient, read_range};
+pub use letter::Letter;
+pub use query::Query;
+
+/// The limits of one confirmed batch, and so of the duplicates after an interruption.
+const BATCH_MESSAGES: usize = 500;
+const BATCH_BYTES: usize = 1 << 20;
+
+/// Dead letters that are ready to be sent.
+#[derive(Debug)]
+#[doc(alias = "replay")]
+pub struct Redrive {
+    /// Each of them has a destination.
+    letters: Vec<Letter>,
+    rejected: Vec<(Letter, Rejection)>,
+    to: Option<String>,
+}
+
+/// Why a dead letter cannot be redriven.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Rejection {
+    /// It names no origin topic, and no destination was given.
+    NoOrigin,
+    /// It was stored without its payload, and the original message is gone.
+    PayloadGone,
+    /// Sending it would overtake a rejected letter of the same key.
+    KeyBlocked,
+}
+
+impl Redrive {
+    /// Prepares to send the letters, in this order, to the topic `to` or else to their origins. Fetches
+    /// payloads that the sink left out. Writes nothing.
+    ///
+    /// # Errors
+    ///
+    /// A destination does not exist or is the dead-letter topic itself, or a request fails.
+    pub fn plan(
+        client: &mut dyn TopicClient,
+        letters: Vec<Letter>,
+        to: Option<&str>,
+    ) -> Result<Self, SourceError> {
+        let mut plan = Self { letters: Vec::new(), rejected: Vec::new(), to: to.map(Into::into) };
+        let mut topics = Topics { client, queues: HashMap::new() };
+        let mut blocked = HashSet::new();
+        for mut letter in letters {
+            let Some(topic) = plan.destination(&letter).map(str::to_owned) else {
+                plan.rejected.push((letter, Rejection::NoOrigin));
+                continue;
+            };
+            if topic == letter.message().queue().topic() {
+                let text = format!("redrive to {topic:?}: that is the dead-letter topic itself");
+                return Err(SourceError::fatal(text));
+            }
+            topics.queues(&topic)?;
+            let lane = (topic, letter.message().key_bytes().cloned());
+            if blocked.contains(&lane) {
+                plan.rejected.push((letter, Rejection::KeyBlocked));
+                continue;
+            }
+            if let Some(size) = letter.payload_left_out() {
+                let Some(payload) = topics.original_payload(&letter, size)? else {
+                    blocked.insert(lane);
+                    plan.rejected.push((letter, Rejection::PayloadGone));
+                    continue;
+                };
+                letter = Letter::new(letter.message().clone().with_payload(payload));
+            }
+            plan.letters.push(letter);
+        }
+        Ok(plan)
+    }
+
+    /// The letters that [`send`](Self::send) sends, in order.
+    pub fn letters(&self) -> &[Letter] {
+        &self.letters
+    }
+
+    /// The letters that cannot be sent.
+    pub fn rejected(&self) -> &[(Letter, Rejection)] {
+        &self.rejected
+    }
+
+    /// The topic that a letter goes to.
+    pub fn destination<'a>(&'a self, letter: &'a Letter) -> Option<&'a str> {
+        self.to.as_deref().or_else(|| letter.origin_topic())
+    }
+
+    /// Sends the letters in batches of up to 500, and calls `stored` with each confirmed batch.
+    ///
+    /// # Errors
+    ///
+    /// Stops at the first error of the client or of `stored`. Part of the next batch may be stored.
+    pub fn send(
+        &self,
+        client: &mut dyn TopicClient,
+        mut stored: impl FnMut(&[Letter]) -> Result<(), SourceError>,
+    ) -> Result<(), SourceError> {
+        let mut rest = &self.letters[..];
+        while !rest.is_empty() {
+            let mut bytes = 0;
+            let fitting = rest.iter().take(BATCH_MESSAGES).take_while(|letter| {
+                bytes += letter.message().size();
+                bytes <= BATCH_BYTES
+            });
+            let (batch, later) = rest.split_at(fitting.count().max(1));
+            let mut by_topic: HashMap<&str, Vec<Message>> = HashMap::new();
+            for letter in batch {
+                let topic = self.destination(letter).unwrap_or_default();
+                by_topic.entry(topic).or_default().push(letter.restored());
+            }
+            by_topic.iter().try_for_each(|(topic, messages)| client.publish(topic, messages))?;
+            stored(batch)?;
+            rest = later;
+        }
+        Ok(())
+    }
+}
+
+/// A client that looks up each topic once.
+struct Topics<'a> {
+    client: &'a mut dyn TopicClient,
+    queues: HashMap<String, Vec<(QueueId, Range<Position>)>>,
+}
+
+impl Topics<'_> {
+    fn queues(&mut self, topic: &str) -> Result<&[(QueueId, Range<Position>)], SourceError> {
+        if !self.queues.contains_key(topic) {
+            self.queues.insert(topic.to_owned(), self.client.queues(topic)?);
+        }
+        Ok(&self.queues[topic])
+    }
+
+    /// After a retry topic, only the first origin may have the payload.
+    fn original_payload(
+        &mut self,
+        letter: &Letter,
+        size: usize,
+    ) -> Result<Option<Bytes>, SourceError> {
+        for (queue, offset) in [letter.origin(), letter.first_origin()].into_iter().flatten() {
+            let from = Position::from(offset);
+            let queues = self.queues(queue.topic())?;
+            if !queues.iter().any(|(known, range)| *known == queue && range.contains(&from)) {
+                continue;
+            }
+            let found = read_range(self.client, queue, from..offset.next()).next().transpose()?;
+            // A recreated topic has another message at that offset.
+            let found = found.filter(|message| message.key() == letter.message().key());
+            let payload = found.as_ref().and_then(Message::payload);
+            if let Some(payload) = payload.filter(|payload| payload.len() == size) {
+                return Ok(Some(Bytes::copy_from_slice(payload)));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl fmt::Display for Rejection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::NoOrigin => "it names no origin topic, so it needs a destination",
+            Self::PayloadGone => "it was stored without its payload, and the original is gone",
+            Self::KeyBlocked => "an earlier dead letter of its key cannot be sent",
+        })
+    }
+}

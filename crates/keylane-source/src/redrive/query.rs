@@ -1,0 +1,124 @@
+//! Selects dead letters, and puts them in their original order.
+
+use std::collections::{HashMap, HashSet};
+
+use bytes::Bytes;
+
+use super::Letter;
+use crate::{QueueId, SourceError, TopicClient, read_range};
+
+/// The approximate memory of a letter beyond its key, payload and headers.
+const OVERHEAD: usize = 1_500;
+
+/// Selects letters of a dead-letter topic; by default all of them.
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct Query {
+    topic: String,
+    keys: HashSet<Bytes>,
+    since_ms: Option<i64>,
+    until_ms: Option<i64>,
+    bytes_max: usize,
+}
+
+impl Query {
+    /// Selects from this dead-letter topic.
+    pub fn new(topic: impl Into<String>) -> Self {
+        let keys = HashSet::new();
+        Self { topic: topic.into(), keys, since_ms: None, until_ms: None, bytes_max: 1 << 30 }
+    }
+
+    /// Selects this message key. Call it again to add more keys.
+    pub fn key(mut self, key: impl Into<Bytes>) -> Self {
+        self.keys.insert(key.into());
+        self
+    }
+
+    /// Selects what was dead-lettered at or after this time, in milliseconds since 1970 (UTC).
+    pub fn since_ms(mut self, time_ms: i64) -> Self {
+        self.since_ms = Some(time_ms);
+        self
+    }
+
+    /// Selects what was dead-lettered before this time, in milliseconds since 1970 (UTC).
+    pub fn until_ms(mut self, time_ms: i64) -> Self {
+        self.until_ms = Some(time_ms);
+        self
+    }
+
+    /// Limits the memory for the selected letters, which are sorted in memory. Default: 1 GiB.
+    pub fn bytes_max(mut self, bytes: usize) -> Self {
+        self.bytes_max = bytes;
+        self
+    }
+
+    /// Reads the topic up to its current end.
+    ///
+    /// Letters of one origin queue are returned in their original order, and others by time. A message
+    /// that was dead-lettered more than once appears once, with its latest failure.
+    ///
+    /// # Errors
+    ///
+    /// A request fails, or the selection exceeds [`bytes_max`](Self::bytes_max).
+    pub fn list(&self, client: &mut dyn TopicClient) -> Result<Vec<Letter>, SourceError> {
+        let (mut timed, mut bytes) = (Vec::new(), 0);
+        for (queue, range) in client.queues(&self.topic)? {
+            // Clocks differ between consumers, and must not reorder a queue.
+            let mut time = None;
+            for message in read_range(client, queue, range) {
+                let letter = Letter::new(message?);
+                if !self.matches(&letter) {
+                    continue;
+                }
+                bytes += letter.message().size() + OVERHEAD;
+                if bytes > self.bytes_max {
+                    return Err(SourceError::fatal(format!(
+                        "the selected letters of {:?} need more than {} MiB of memory; select by key or \
+                         time, oldest first",
+                        self.topic,
+                        self.bytes_max >> 20
+                    )));
+                }
+                time = time.max(letter.time_ms());
+                timed.push((time, Letter::new(letter.message().detach())));
+            }
+        }
+        timed.sort_by_key(|(time, _)| *time);
+        Ok(in_origin_order(timed.into_iter().map(|(_, letter)| letter)))
+    }
+
+    fn matches(&self, letter: &Letter) -> bool {
+        let (key, time) = (letter.message().key(), letter.time_ms());
+        (self.keys.is_empty() || key.is_some_and(|key| self.keys.contains(key)))
+            && self.since_ms.is_none_or(|since| time.is_some_and(|time| time >= since))
+            && self.until_ms.is_none_or(|until| time.is_some_and(|time| time < until))
+    }
+}
+
+/// Sorts the letters of each origin queue among their own places, and keeps a message's last letter.
+///
+/// Time alone is not enough: messages with the same routing key can be in different dead-letter
+/// queues, and a redriven message can fail again after its successors.
+fn in_origin_order(letters: impl Iterator<Item = Letter>) -> Vec<Letter> {
+    let mut places = Vec::new();
+    let mut queues: HashMap<Option<QueueId>, Vec<_>> = HashMap::new();
+    for letter in letters {
+        let (queue, offset) = letter.first_origin().unzip();
+        places.push(queue);
+        queues.entry(queue).or_default().push((offset, letter));
+    }
+    for letters in queues.values_mut() {
+        letters.sort_by_key(|(offset, _)| *offset);
+        letters.reverse();
+        letters
+            .dedup_by(|(a, earlier), (b, later)| a.is_some() && a == b && is_same(earlier, later));
+    }
+    places.iter().filter_map(|queue| Some(queues.get_mut(queue)?.pop()?.1)).collect()
+}
+
+/// An origin is not unique: topics are recreated, and applications copy headers to other messages.
+fn is_same(a: &Letter, b: &Letter) -> bool {
+    a.origin_topic() == b.origin_topic()
+        && a.message().key() == b.message().key()
+        && a.message().payload() == b.message().payload()
+}
