@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::ops::Range;
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use keylane_source::{
@@ -125,6 +126,8 @@ impl TopicClient for KafkaTopics {
                 .build()
                 .map_err(fatal)?,
         };
+        let (sender, reports) = mpsc::channel();
+        let mut pending = 0;
         for message in messages {
             let mut record = Record::to(topic).headers(message.headers());
             if let Some(key) = message.key() {
@@ -137,9 +140,22 @@ impl TopicClient for KafkaTopics {
             if queue.topic() == topic && queue.index() < count {
                 record = record.partition(queue.index());
             }
-            producer.send(record)?;
+            let sender = sender.clone();
+            producer.send_and_tell(record, move |report| _ = sender.send(report));
+            pending += 1;
+            // A message that the producer itself rejects is reported at once.
+            for report in reports.try_iter() {
+                report.map_err(|refusal| refusal.error)?;
+                pending -= 1;
+            }
         }
-        producer.flush(TIMEOUT)?;
+        // A flush would wait until its timeout for the messages behind a rejected one.
+        for _ in 0..pending {
+            let report = reports.recv_timeout(TIMEOUT).map_err(|_| {
+                SourceError::retryable(format!("send to {topic}: timed out after {TIMEOUT:?}"))
+            })?;
+            report.map_err(|refusal| refusal.error)?;
+        }
         self.producer = Some(producer);
         Ok(())
     }

@@ -30,6 +30,9 @@ fn test_at(running: &Running, depth: Depth) -> Ended {
         tests.env("KEYLANE_KAFKA_RELEASED_MEMBER", member);
     }
     pass_kills(tests, depth)?;
+    let mut cli = super::tests("keylane-cli", running)?;
+    cli.arg("brokers::kafka");
+    must_pass_within(cli, LIMIT)?;
     examples::run_against(running)
 }
 

@@ -31,6 +31,9 @@ pub(super) fn test_at(running: &Running, place: &Place, depth: Depth) -> Ended {
     };
     tests.env("KEYLANE_DEEP", deep);
     must_pass_within(tests, limit)?;
+    let mut cli = super::tests("keylane-cli", running)?;
+    cli.arg("brokers::rocketmq");
+    must_pass_within(cli, LIMIT)?;
     examples::run_against(running)
 }
 

@@ -64,6 +64,12 @@ impl<R: BufRead> Records<R> {
                 parser.end_field(record);
                 return Ok((size > 0).then_some(line));
             }
+            if size == 0
+                && let Some(used) = parser.plain_line(bytes, record)
+            {
+                self.text.consume(used);
+                return Ok(Some(line));
+            }
             let (mut used, mut is_complete) = (0, false);
             while used < bytes.len() && !is_complete {
                 is_complete = parser.push(bytes[used], record)?;
@@ -78,6 +84,27 @@ impl<R: BufRead> Records<R> {
 }
 
 impl Parser {
+    /// The fast path for a whole line without quotes. Returns its length.
+    fn plain_line(&mut self, bytes: &[u8], record: &mut ByteRecord) -> Option<usize> {
+        let (mut start, mut end) = (0, 0);
+        let is_line_start = self.state == State::Start && self.previous != b'\r';
+        let length = if is_line_start { bytes.len() } else { 0 };
+        while end < length && !matches!(bytes[end], b'"' | b'\r') {
+            let byte = bytes[end];
+            if byte == self.delimiter || byte == b'\n' {
+                record.push_field(&bytes[start..end]);
+                start = end + 1;
+            }
+            if byte == b'\n' {
+                self.line += 1;
+                return Some(start);
+            }
+            end += 1;
+        }
+        record.clear();
+        None
+    }
+
     /// Returns whether the byte completes the record.
     fn push(&mut self, byte: u8, record: &mut ByteRecord) -> Result<bool, String> {
         let is_line_end = byte == b'\r' || (byte == b'\n' && self.previous != b'\r');

@@ -101,6 +101,10 @@ pub(crate) struct LoadFlags {
     #[arg(value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
     pub(crate) in_flight: Option<u32>,
 
+    /// Spills parked messages to this folder, up to 16 GiB
+    #[arg(long, value_name = "DIR", requires = "shape", conflicts_with_all = ["in_flight", "mode"])]
+    pub(crate) spill: Option<PathBuf>,
+
     /// The listener's work per message: none, sleep:DURATION or spin:DURATION. Durations end in us, ms
     /// or s; at most an hour
     #[arg(long, value_name = "WORK", default_value = "sleep:1ms", value_parser = value::work)]

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use keylane::{Consumer, Event, Exhausted, FailurePolicy, Metrics};
+use keylane::{Consumer, ConsumerBuilder, Event, Exhausted, FailurePolicy, Metrics};
 use keylane_source::Source;
 use keylane_testkit::recorder::Recorded;
 use keylane_testkit::tap::Tap;
@@ -32,6 +32,7 @@ const LOOK: Duration = Duration::from_millis(20);
 const SAMPLES_MAX: usize = 600;
 /// Without any progress for so long (and ten times the work) the run is given up.
 const STALLED: Duration = Duration::from_secs(30);
+const SPILL_BYTES: u64 = 16 << 30;
 const STOP_WITHIN: Duration = Duration::from_secs(30);
 
 /// What takes part.
@@ -106,13 +107,19 @@ impl Consuming<'_> {
         let pulled = Arc::clone(&self.shared.pulled);
         let is_resumable = plan.dir.is_some();
         let pulls = Pulls { pulled, commits_too_much, is_resumable, ends: HashMap::new() };
+        let source = pulls.on(recorded);
+        match &plan.spill {
+            Some(folder) => self.configure(Consumer::builder(source).spill(folder, SPILL_BYTES)),
+            None => self.configure(Consumer::in_mode(engine_mode(self.run.mode), source)),
+        }
+    }
+
+    fn configure<S: Source + 'static, M>(&self, builder: ConsumerBuilder<S, M>) -> Ended<Consumer> {
+        let plan = self.plan;
         let failure = FailurePolicy::default()
             .backoff(Duration::from_millis(5), Duration::from_millis(100))
             .then(Exhausted::Stop);
-        let builder = Consumer::in_mode(engine_mode(self.run.mode), pulls.on(recorded))
-            .shards(plan.shards as usize)
-            .fetch_max(FETCH)
-            .failure(failure);
+        let builder = builder.shards(plan.shards as usize).fetch_max(FETCH).failure(failure);
         let builder = match plan.in_flight {
             Some(limit) => builder.in_flight_max(limit as usize),
             None => builder,

@@ -34,6 +34,7 @@ pub(super) struct Plan {
     pub(super) shape: Option<Shape>,
     /// `None`: the engine's default limits.
     pub(super) in_flight: Option<u32>,
+    pub(super) spill: Option<PathBuf>,
     pub(super) work: Work,
     pub(super) rate: Option<f64>,
     pub(super) faults: Faults,
@@ -105,6 +106,7 @@ impl Plan {
             batch: flags.batch,
             shape,
             in_flight: flags.in_flight.or(shape.is_none().then_some(IN_FLIGHT)),
+            spill: flags.spill.clone(),
             work: flags.work,
             rate: flags.rate,
             faults: Faults {

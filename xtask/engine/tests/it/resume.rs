@@ -28,7 +28,7 @@ fn kill_at(folder: &TempDir, moment: impl Fn(&str) -> bool) {
 #[test]
 fn a_killed_run_goes_on_and_every_message_is_accounted_for() {
     let folder = TempDir::new().unwrap();
-    kill_at(&folder, |line| line.starts_with("writing into log"));
+    kill_at(&folder, |line| line.starts_with("producing to log"));
     kill_at(&folder, |line| line.contains(" committed") && !line.contains(" 0 committed"));
 
     let run = Run { output: command(RUN, &folder).output().unwrap() };

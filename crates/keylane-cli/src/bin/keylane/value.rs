@@ -24,7 +24,10 @@ pub(crate) fn time_ms(text: &str) -> Result<i64, &'static str> {
         date.to_zoned_datetime(TimeZone::UTC).ok()
     };
     let age = || {
-        Timestamp::now().to_zoned_datetime(TimeZone::UTC).checked_sub(text.parse::<Span>().ok()?.abs()).ok()
+        Timestamp::now()
+            .to_zoned_datetime(TimeZone::UTC)
+            .checked_sub(text.parse::<Span>().ok()?.abs())
+            .ok()
     };
     let time = text.parse::<Timestamp>().ok().or_else(|| Some(date().or_else(age)?.timestamp()));
     time.map(|time| time.as_millisecond()).ok_or(

@@ -11,9 +11,9 @@ use serde::Serialize;
 
 use super::sample::Sample;
 
-/// The half of the engine's default byte budget that waiting messages can use, and their overhead.
-const WINDOW_BYTES: u64 = 32 << 20;
-const MESSAGE_OVERHEAD: u64 = 150;
+/// The part of the engine's default byte budget that waiting messages can use, and their overhead.
+const WINDOW_BYTES: u64 = 30 << 20;
+const MESSAGE_OVERHEAD: u64 = 212;
 const FETCH: usize = 512;
 /// About what the engine sustains on two cores with handlers that wait, in messages per second.
 pub(super) const THROUGHPUT_MAX: f64 = 400_000.0;
