@@ -228,7 +228,7 @@ impl Axis {
         match self {
             Self::Linear => shown(place),
             Self::Tenfold => shown(10_f64.powf(place)),
-            Self::Twofold => shown(place.exp2()),
+            Self::Twofold => HumanCount(whole(place.exp2())).to_string(),
             Self::Nines if place < 0.5 => "p0".to_owned(),
             Self::Nines => {
                 let decimals = usize::try_from(whole(place)).unwrap_or(0).saturating_sub(2);

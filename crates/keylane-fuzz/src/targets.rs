@@ -129,7 +129,7 @@ fn load_flags(bytes: &[u8]) {
         Err(error) => return assert!(!error.to_string().is_empty(), "refused without a word"),
     };
     assert!((1..=4_096).contains(&flags.shards), "{flags:?}");
-    assert!((1..=100_000_000).contains(&flags.in_flight), "{flags:?}");
+    assert!(flags.in_flight.is_none_or(|limit| (1..=100_000_000).contains(&limit)), "{flags:?}");
     assert!(flags.messages != Some(0), "{flags:?}");
     assert!(flags.batch.is_none_or(|batch| (1..=65_536).contains(&batch)), "{flags:?}");
     assert!(flags.queues.is_none_or(|queues| (1..=65_536).contains(&queues)), "{flags:?}");
