@@ -166,7 +166,12 @@ impl Tracker {
 
     /// Returns whether the span, less what is [covered](Self::cover), is below `max`.
     pub(crate) fn has_room(&mut self, max: u64) -> bool {
-        self.span() < max || self.is_extended(max) || {
+        self.span() < max || self.finds_room(max)
+    }
+
+    #[inline(never)]
+    fn finds_room(&mut self, max: u64) -> bool {
+        self.is_extended(max) || {
             self.advance();
             self.span() < max || self.is_extended(max)
         }

@@ -84,7 +84,10 @@ impl Order {
     /// Admits messages as long as they fit. The mode is looked at once; the loop inside is its own.
     pub(crate) fn admit(&mut self, slot: usize, admission: &mut impl Admit) {
         match self {
-            Self::KeySharded(keys) => admission.run(|message| keys.target(message)),
+            Self::KeySharded(keys) => admission.run(
+                #[inline(always)]
+                |message| keys.target(message),
+            ),
             Self::QueueLocked(_) => {
                 admission.run(|_: &Message| Target::new(slot, Route::NoKeyOfQueue))
             }

@@ -88,7 +88,8 @@ impl SourceLoop {
         let (queues, mut turn) = self.turn(source, now);
         let (nothing, before) = (Backlogs::default(), turn.budget.parked_bytes());
         let mut evicted = None;
-        for queue in queues.iter_mut() {
+        let has_parked = is_active || !sweep.epochs.is_empty();
+        for queue in queues.iter_mut().take_while(|_| has_parked) {
             let found = queue.reading().and_then(|it| sweep.epochs.get(&it.epoch.number));
             queue.swept(found.unwrap_or(&nothing), is_idle, &mut turn);
             if found.is_some_and(|found| queue.occupies_reserves(found, &turn)) {

@@ -37,6 +37,7 @@ impl Keys {
         Self { shards, hash, no_key, route_by, next_spread: 0 }
     }
 
+    #[inline(always)]
     pub(super) fn target(&mut self, message: &Message) -> Target {
         let Some(route_by) = &self.route_by else {
             return self.by_key(message, message.key_bytes(), Route::Key);
