@@ -26,7 +26,7 @@ pub(crate) struct FaultsFlags {
 
 /// The task.
 pub(crate) fn run(flags: &FaultsFlags) -> Ended {
-    let mut command = program("sim", &["--features", "faults"]);
+    let mut command = program("sim");
     command.args(["--find-faults", "--seed", &flags.seed.to_string()]);
     command.args(["--seeds", &flags.seeds.to_string()]);
     if let Some(only) = &flags.only {

@@ -39,14 +39,14 @@ pub(crate) struct SimFlags {
 /// The task.
 pub(crate) fn run(flags: &SimFlags) -> Ended {
     if flags.schedule {
-        return finish(program("schedule", &[]), "the schedule is further from the best one");
+        return finish(program("schedule"), "the schedule is further from the best one");
     }
     if flags.downstream {
-        let mut command = program("downstream", &[]);
+        let mut command = program("downstream");
         command.args(flags.seeds.map(|seeds| seeds.to_string()));
         return finish(command, "flow control missed a target");
     }
-    let mut command = program("sim", &[]);
+    let mut command = program("sim");
     if flags.corpus {
         command.arg("--corpus");
         return finish(command, FOUND);
@@ -66,10 +66,11 @@ pub(crate) fn run(flags: &SimFlags) -> Ended {
 }
 
 /// A program of the simulator's, by way of cargo: what follows are its own options.
-pub(crate) fn program(name: &str, features: &[&str]) -> Command {
+pub(crate) fn program(name: &str) -> Command {
     let mut command =
         cargo(&["run", "--quiet", "-p", "keylane-verify", "--bin", name, "--profile", "sim"]);
-    command.args(features).arg("--");
+    // One build serves all runs: planted faults are inactive unless one is named.
+    command.args(["--features", "faults", "--"]);
     command
 }
 
