@@ -380,6 +380,13 @@ impl Source for MemorySource {
         if (begin..=end).contains(&target) {
             self.cursors[index].next = Some(target);
             self.line_up(index);
+            if let Some(position) = Position::new(end).filter(|_| target == end) {
+                let end = EndOffset::At(position);
+                self.told.push(match to {
+                    SeekTo::Position(_) | SeekTo::Earliest => SourceEvent::End { queue, end },
+                    _ => SourceEvent::Fetched(Fetch { queue, messages: Vec::new(), position, end }),
+                });
+            }
             return;
         }
         self.cursors[index].next = None;

@@ -120,6 +120,9 @@ impl LogSource {
             return Ok(Turn::Done);
         }
         self.arrive(index, position, events);
+        if to == SeekTo::Latest {
+            self.report_position(index, position, events);
+        }
         Ok(Turn::Again)
     }
 
@@ -134,6 +137,7 @@ impl LogSource {
         match timestamp::search(self.core(), &self.topic, index, timestamp_ms, from)? {
             timestamp::Search::Found(position) => {
                 self.arrive(index, position, events);
+                self.report_position(index, position, events);
                 Ok(Turn::Again)
             }
             timestamp::Search::From(from) => {
@@ -151,6 +155,15 @@ impl LogSource {
         (queue.reading, queue.finished) = (Reading::At(position), position);
         if queue.is_paused || position >= bounds.end() {
             events.push(SourceEvent::End { queue: bounds.id, end: self.end(index) });
+        }
+    }
+
+    /// Reports where a seek has landed if no message does, so that it can be committed.
+    fn report_position(&self, index: u32, position: u64, events: &mut Vec<SourceEvent>) {
+        let bounds = &self.topic.queues[index as usize];
+        if position >= bounds.end() {
+            let (queue, position, end) = (bounds.id, at(position), self.end(index));
+            events.push(SourceEvent::Fetched(Fetch { queue, messages: Vec::new(), position, end }));
         }
     }
 

@@ -93,8 +93,8 @@ enum Phase {
 struct Reading {
     /// Where the next pull reads.
     next: Position,
-    /// Where the engine stands: behind what it was given.
-    given: Position,
+    /// Where the engine stands: behind what it was given. `None`: only the broker knew the position.
+    given: Option<Position>,
     end: EndOffset,
     gaps: Gaps,
     waiting: VecDeque<Message>,
@@ -246,11 +246,12 @@ impl Queue {
 
     /// Reads from here on. What waits to be given out is dropped.
     pub(crate) fn read_from(&mut self, turn: Turn, position: Position) {
+        let is_resolved = self.turn == turn && matches!(self.phase, Phase::Seeking { .. });
         self.turn = turn;
         self.history.newest_ms = None;
         self.phase = Phase::Reading(Reading {
             next: position,
-            given: position,
+            given: (!is_resolved).then_some(position),
             end: EndOffset::Unknown,
             gaps: Gaps::AskAgain,
             waiting: VecDeque::new(),
@@ -496,10 +497,10 @@ impl Queue {
         };
         reading.news = !reading.waiting.is_empty();
         let end = reading.end;
-        if messages.is_empty() && position == reading.given {
+        if messages.is_empty() && Some(position) == reading.given {
             return Some(SourceEvent::End { queue: self.id, end });
         }
-        reading.given = position;
+        reading.given = Some(position);
         Some(SourceEvent::Fetched(Fetch { queue: self.id, messages, position, end }))
     }
 }

@@ -23,6 +23,7 @@ use keylane_testkit::recorder::{Recorded, Recorder};
 use crate::member::at;
 use crate::real::{self, real};
 
+mod control;
 mod controller;
 mod flow;
 mod lossy;

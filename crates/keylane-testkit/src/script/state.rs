@@ -216,6 +216,11 @@ impl ScriptState {
             self.member.events.push_back(SourceEvent::Reset { queue, cause });
         } else {
             assigned.position = Some(target);
+            if target == end && matches!(to, SeekTo::Latest | SeekTo::TimestampMs(_)) {
+                let fetch =
+                    Fetch { queue, messages: Vec::new(), position: end, end: EndOffset::At(end) };
+                self.member.events.push_back(SourceEvent::Fetched(fetch));
+            }
         }
     }
 

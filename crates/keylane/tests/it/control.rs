@@ -226,3 +226,30 @@ fn batches_have_distinct_keys_across_queues_and_retries() {
         rig.stop(&consumer);
     }
 }
+
+#[test]
+fn a_seek_to_the_end_is_committed_without_a_further_message() {
+    fn check(source: impl keylane::source::Source + 'static, to: SeekTo) {
+        let builder = Consumer::builder(source).stop_at_end(true).failure(no_retry());
+        let consumer = builder.start(listen::each(|_, _| Ok(Outcome::Retry))).unwrap();
+        eventually("it is blocked", || consumer.metrics().failed == 1);
+        consumer.seek(consumer.blocked_keys(None, 1)[0].queue, to).unwrap();
+        eventually("it stops", || !consumer.health().live);
+        let queues = consumer.wait().unwrap().queues;
+        assert_eq!(queues.iter().filter_map(|it| it.committed).max(), Some(watermark(1)));
+    }
+    for to in [SeekTo::Latest, SeekTo::TimestampMs(i64::MAX)] {
+        let directory = tempfile::tempdir().unwrap();
+        let log = keylane::log::Log::open(directory.path()).unwrap();
+        log.ensure_topic("t", 2).unwrap();
+        log.producer("t").unwrap().send(&keylane::log::Record::new()).unwrap();
+        check(log.source("t", "g").unwrap(), to);
+
+        let message = keylane::Message::new(q(0), offset(0)).with_timestamp_ms(1);
+        let rig = Rig::with_queues(2);
+        rig.script.append(q(0), [message.clone()]);
+        check(rig.script.source(), to);
+        let queues = [(q(0), vec![message]), (q(1), Vec::new())];
+        check(keylane_testkit::memory::MemoryTopic::from_queues(queues).source(), to);
+    }
+}

@@ -9,7 +9,12 @@ use crate::sim::world::World;
 impl SimSource {
     /// To the checkers, such an epoch follows a move of the group's offset.
     pub(super) fn announce_restart(&mut self, world: &mut World, queue: QueueId, to: SeekTo) {
-        let (Some(seek), SeekTo::Position(position)) = (self.restarts.remove(&queue), to) else {
+        // A failed read can end the epoch and start the next one within one step.
+        let has_fetched = self.readings.get(&queue).is_some_and(|it| it.run == Run::Fetched);
+        let refetch = (has_fetched && world.plan.options.spill.is_some()).then_some(None);
+        let (Some(seek), SeekTo::Position(position)) =
+            (self.restarts.remove(&queue).or(refetch), to)
+        else {
             return;
         };
         let Some(reading) = self.readings.get_mut(&queue).filter(|it| it.run != Run::Ended) else {
