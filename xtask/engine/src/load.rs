@@ -24,6 +24,7 @@ mod consume;
 mod listener;
 mod progress;
 mod run;
+mod service;
 mod usage;
 mod watch;
 

@@ -77,6 +77,12 @@ pub(crate) struct LoadFlags {
     #[arg(long, value_name = "P", group = "shape", value_parser = value::share)]
     pub(crate) stuck_key: Option<f64>,
 
+    /// Calls a simulated service under adaptive concurrency. Its pool has 32 connections, then an
+    /// outage, 32 again, and finally 8; each phase lasts this many seconds, 1 to 20
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=20))]
+    #[arg(conflicts_with_all = ["shape", "work", "input", "dir", "quick"])]
+    pub(crate) outage: Option<u64>,
+
     /// The size of synthetic payloads, 0 to 16 MiB [default: 100]
     #[arg(long, value_name = "BYTES")]
     #[arg(value_parser = clap::value_parser!(u32).range(0..=16 << 20))]

@@ -124,6 +124,10 @@ impl Consuming<'_> {
             Some(limit) => builder.in_flight_max(limit as usize),
             None => builder,
         };
+        let builder = match plan.outage {
+            Some(_) => builder.adaptive_concurrency(keylane::Adaptive::default()),
+            None => builder,
+        };
         let builder = match &self.shared.watched {
             None => builder,
             Some(watched) => {
@@ -164,7 +168,9 @@ impl Consuming<'_> {
             let ends_are_final = is_written.load(Ordering::Acquire);
             let metrics = consumer.metrics();
             let done = metrics.succeeded;
-            samples.add(start.elapsed(), done);
+            let flow = self.shared.service.as_ref().zip(metrics.flow.concurrency_limit);
+            let flow = flow.map(|(service, limit)| [limit as f64, service.capacity() as f64]);
+            samples.add(Sample { at: start.elapsed(), done, flow });
             watch.iter_mut().for_each(|watch| watch.at(&metrics));
             let committed = metrics.queues.iter().filter_map(|queue| queue.committed);
             phase.at_with(done, committed.map(|mark| mark.get()).sum::<u64>().max(finished));
@@ -214,12 +220,12 @@ struct Samples {
 }
 
 impl Samples {
-    fn add(&mut self, at: Duration, done: u64) {
+    fn add(&mut self, sample: Sample) {
         self.looks += 1;
         if !(self.looks - 1).is_multiple_of(self.every.max(1)) {
             return;
         }
-        self.points.push(Sample { at, done });
+        self.points.push(sample);
         if self.points.len() > SAMPLES_MAX {
             let mut index = 0;
             self.points.retain(|_| {

@@ -24,6 +24,7 @@ use crate::shape::{self, Shape};
 /// What a call needs.
 pub(super) struct Shared {
     pub(super) work: Work,
+    pub(super) service: Option<super::service::Service>,
     pub(super) faults: Faults,
     pub(super) shape: Option<Shape>,
     /// Whether poison messages and the stuck key still fail.
@@ -79,6 +80,9 @@ impl Shared {
 
     fn fault(&self, message: &Message, attempt: u32) -> Fault {
         if self.keys_fail.load(Ordering::Relaxed) && shape::is_failing(message.key()) {
+            return Fault::Fail;
+        }
+        if self.service.as_ref().is_some_and(|service| !service.call()) {
             return Fault::Fail;
         }
         self.faults.decide(message.queue(), message.offset(), attempt)

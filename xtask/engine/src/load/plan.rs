@@ -35,6 +35,8 @@ pub(super) struct Plan {
     /// `None`: the engine's default limits.
     pub(super) in_flight: Option<u32>,
     pub(super) spill: Option<PathBuf>,
+    /// The length of each phase of the simulated service.
+    pub(super) outage: Option<Duration>,
     pub(super) work: Work,
     pub(super) rate: Option<f64>,
     pub(super) faults: Faults,
@@ -107,7 +109,8 @@ impl Plan {
             shape,
             in_flight: flags.in_flight.or(shape.is_none().then_some(IN_FLIGHT)),
             spill: flags.spill.clone(),
-            work: flags.work,
+            outage: flags.outage.map(Duration::from_secs),
+            work: flags.outage.map_or(flags.work, |_| Work::None),
             rate: flags.rate,
             faults: Faults {
                 seed: flags.seed,
@@ -162,6 +165,7 @@ impl Input {
             || flags.skew.is_some()
             || flags.hot_key.is_some()
             || shape(flags).is_some()
+            || flags.outage.is_some()
             || flags.payload.is_some();
         if made_up {
             return Self::Synthetic(Synthetic {
@@ -213,7 +217,7 @@ fn runs(flags: &LoadFlags, input: &Input) -> Vec<RunPlan> {
         // One object, one folder: one mode.
         None if flags.json || flags.dir.is_some() => vec![Mode::KeySharded],
         // A slice for the baseline would have another shape.
-        None if shape(flags).is_some() => vec![Mode::KeySharded],
+        None if shape(flags).is_some() || flags.outage.is_some() => vec![Mode::KeySharded],
         // The one that this is about, and the one that it is measured against.
         None => vec![Mode::KeySharded, Mode::QueueLocked],
     };
@@ -234,7 +238,8 @@ fn messages(flags: &LoadFlags, input: &Input, mode: Mode) -> (Option<u64>, bool)
         let few = quick(flags, input, mode).min(all.unwrap_or(u64::MAX));
         return (Some(few), false);
     }
-    let all = flags.messages.or(all);
+    let for_outage = flags.outage.map(Duration::from_secs).map(super::service::Service::messages);
+    let all = flags.messages.or(for_outage).or(all);
     // A mode that was named gets everything; one that only stands beside another gets a slice.
     if mode == Mode::KeySharded || flags.mode.is_some() || flags.full {
         return (all, flags.messages.is_some());

@@ -28,7 +28,8 @@ pub(super) fn write(path: &Path, results: &[RunResult]) -> Ended {
     let rates: Vec<_> =
         rates.iter().map(|(name, colour, rate)| (&**name, *colour, *rate)).collect();
     body.push_str(&page::bars(&rates));
-    body.push_str(&page::charts(&[speed(results), latency(results)]).map_err(failure)?);
+    let charts = [Some(speed(results)), results.first().and_then(limit), Some(latency(results))];
+    body.push_str(&page::charts(&Vec::from_iter(charts.into_iter().flatten())).map_err(failure)?);
     results.iter().for_each(|result| body.push_str(&section(result)));
     page::write(path, "Keylane: load", &body).map_err(failure)
 }
@@ -72,6 +73,29 @@ fn speed(results: &[RunResult]) -> Chart {
         y_label: rounded,
         lines: results.iter().map(line).collect(),
     }
+}
+
+/// The adaptive limit beside the capacity that it has to find.
+fn limit(result: &RunResult) -> Option<Chart> {
+    result.samples.first()?.flow?;
+    let line = |index: usize, name: &str, mode: crate::flags::Mode| {
+        let point = |it: &Sample| Some((it.at.as_secs_f64(), it.flow?[index]));
+        Line {
+            name: name.to_owned(),
+            colour: mode.into(),
+            points: result.samples.iter().filter_map(point).collect(),
+        }
+    };
+    Some(Chart {
+        title: "Concurrency limit".to_owned(),
+        x: (Axis::Linear, "time (s)"),
+        y: (Axis::Linear, "concurrent calls"),
+        y_label: rounded,
+        lines: vec![
+            line(0, "limit", crate::flags::Mode::KeySharded),
+            line(1, "service capacity", crate::flags::Mode::QueueLocked),
+        ],
+    })
 }
 
 /// The rate between samples, each over about a fortieth of the run.

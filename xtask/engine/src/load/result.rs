@@ -87,6 +87,8 @@ pub(super) struct OtherKeys {
 pub(super) struct Sample {
     pub(super) at: Duration,
     pub(super) done: u64,
+    /// With `--outage`: the concurrency limit and the capacity of the service.
+    pub(super) flow: Option<[f64; 2]>,
 }
 
 /// The balances of the flights: a value that only comes out right in the right order.

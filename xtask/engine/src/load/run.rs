@@ -42,6 +42,7 @@ pub(super) fn run(plan: &Plan, run: RunPlan) -> Ended<RunResult> {
     };
     let shared = Arc::new(Shared {
         work: plan.work,
+        service: plan.outage.map(super::service::Service::new),
         faults: plan.faults,
         shape: plan.shape,
         keys_fail: plan.shape.is_some_and(Shape::has_failures).into(),
@@ -75,7 +76,7 @@ pub(super) fn run(plan: &Plan, run: RunPlan) -> Ended<RunResult> {
         source: name(plan.source),
         shards: plan.shards,
         in_flight_limit: plan.in_flight.map(u64::from),
-        work: shown(plan.work),
+        work: plan.outage.map_or_else(|| shown(plan.work), |_| "sleep:10ms".to_owned()),
         seed: plan.seed,
         queues: queue_results(&workload, &before, &stage.stored()?, &verdict),
         keys: workload.keys,

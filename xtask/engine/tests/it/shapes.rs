@@ -37,3 +37,14 @@ fn failing_keys_recover_after_the_others_are_done() {
         assert_eq!(run["delivered"], 1_000);
     }
 }
+
+#[test]
+fn an_outage_loses_nothing_and_its_report_plots_the_limit() {
+    let folder = tempfile::tempdir().unwrap();
+    let report = folder.path().join("load.html");
+    let run =
+        Run::new(&format!("load --json --outage 1 --messages 3500 --report {}", report.display()));
+    assert_eq!(run.status(), 0, "{}", run.errors());
+    assert!(run.object()["failed_attempts"].as_u64() > Some(0));
+    assert!(std::fs::read_to_string(report).unwrap().contains("service capacity"));
+}
