@@ -215,7 +215,7 @@ impl Shard {
             }
             let Some(entry) = chunk.take(1).next() else { return };
             run.len -= 1;
-            self.admit(entry, run, (chunk.pulled_at, now), call, out);
+            self.admit(entry, run, chunk, now, call, out);
             self.claim_key(call);
         }
     }
@@ -230,7 +230,8 @@ impl Shard {
         &mut self,
         entry: Entry,
         run: &Run,
-        (pulled_at, now): (Instant, Instant),
+        chunk: &Chunk,
+        now: Instant,
         call: &mut Call,
         out: &mut Effects,
     ) {
@@ -242,7 +243,7 @@ impl Shard {
         if let Some(lane) =
             self.lanes.blocking(tag.lane_name(&message, &run.epoch), run.epoch.number)
         {
-            return self.park(lane, Entry { message, tag }, run, pulled_at);
+            return self.park(lane, Entry { message, tag }, run, chunk);
         }
         if !plain {
             let id = tag.lane(&message, &run.epoch);
@@ -271,12 +272,13 @@ impl Shard {
         }
     }
 
-    fn park(&mut self, lane: LaneRef, entry: Entry, run: &Run, pulled_at: Instant) {
+    fn park(&mut self, lane: LaneRef, entry: Entry, run: &Run, from: &Chunk) {
         let mut held = match self.settings.has_futures {
+            false if from.is_detached => Held::restored(entry, run, from.pulled_at),
             true => Held::shared(entry, run),
             false => Held::new(&entry.message, entry.tag, run),
         };
-        held.pulled_at = Some(pulled_at);
+        held.pulled_at = Some(from.pulled_at);
         self.lanes.park(lane, held);
     }
 
@@ -321,7 +323,7 @@ impl Shard {
                 });
                 let Some(entry) = chunk.take(1).next() else { return };
                 run.len -= 1;
-                self.park(lane, entry, &run, chunk.pulled_at);
+                self.park(lane, entry, &run, chunk);
             }
         }
     }

@@ -45,7 +45,7 @@ impl Held {
         Self { message, tag, epoch, page, alone: false, pulled_at: None, memory: Memory::Shared }
     }
 
-    /// For a message that was read from the spill file.
+    /// For a message that has its own memory already.
     pub(super) fn restored(entry: Entry, run: &Run, pulled_at: Instant) -> Self {
         Self { memory: Memory::Own, pulled_at: Some(pulled_at), ..Self::shared(entry, run) }
     }

@@ -25,7 +25,7 @@ pub(crate) struct Chunk {
     /// All of them may be called: none is [`Route::Unroutable`].
     pub(crate) callable: bool,
     /// Its messages have memory of their own.
-    is_detached: bool,
+    pub(crate) is_detached: bool,
 }
 
 /// Messages that will become a chunk. Its memory stays where it is and is used again, so that it is

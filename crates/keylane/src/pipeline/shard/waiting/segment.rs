@@ -44,7 +44,8 @@ impl Segment {
         else {
             return Ok(None);
         };
-        let (mut blob, mut runs, mut size) = (Vec::new(), Vec::<Run>::new(), Size::default());
+        let (mut blob, mut runs, mut size) =
+            (Vec::with_capacity(most.min(from.size.memory())), Vec::<Run>::new(), Size::default());
         for held in from.messages.iter().take_while(|held| Self::can_store(held)) {
             encode(held, pulled_at, &mut blob);
             match runs.last_mut().filter(|run| Arc::ptr_eq(&run.page, &held.page)) {
