@@ -147,7 +147,11 @@ impl SourceLoop {
         for cell in self.shards.iter().filter(|cell| admits && waits(cell)) {
             let (shard, index) = (cell.shard.lock(), cell.index);
             let forgotten = shard.is_forgotten(now);
-            ensure!(!forgotten, "shard {index} waits, though it has something to call: {}", shard.waits_for(now));
+            ensure!(
+                !forgotten,
+                "shard {index} waits, though it has something to call: {}",
+                shard.waits_for(now)
+            );
         }
         let over = self.shared.gate.state() == GateState::Closed;
         let late = self.shards.iter().find(|cell| over && waits(cell));
