@@ -118,6 +118,7 @@ impl TopicClient for KafkaTopics {
             None => producer(&self.servers, &self.properties)
                 .set("enable.idempotence", "true")
                 .set("acks", "all")
+                .set("retries", "2147483647")
                 // A rejected message must not be overtaken by later ones.
                 .set("enable.gapless.guarantee", "true")
                 .set("max.in.flight.requests.per.connection", "1")
@@ -127,7 +128,13 @@ impl TopicClient for KafkaTopics {
                 .map_err(fatal)?,
         };
         let (sender, reports) = mpsc::channel();
-        let mut pending = 0;
+        // A flush would wait until its timeout for the messages behind a rejected one.
+        let next_report = || -> Result<(), SourceError> {
+            let timed_out =
+                |_| SourceError::retryable(format!("send to {topic}: timed out after {TIMEOUT:?}"));
+            reports.recv_timeout(TIMEOUT).map_err(timed_out)?
+        };
+        let (mut pending, mut destinations) = (0, HashSet::new());
         for message in messages {
             let mut record = Record::to(topic).headers(message.headers());
             if let Some(key) = message.key() {
@@ -137,25 +144,29 @@ impl TopicClient for KafkaTopics {
                 record = record.payload(payload);
             }
             let queue = message.queue();
-            if queue.topic() == topic && queue.index() < count {
-                record = record.partition(queue.index());
+            let is_own = queue.topic() == topic && queue.index() < count;
+            let partition =
+                queue.index().checked_rem(count).filter(|_| is_own || message.key().is_none());
+            if let Some(partition) = partition {
+                record = record.partition(partition);
             }
             let sender = sender.clone();
-            producer.send_and_tell(record, move |report| _ = sender.send(report));
+            producer.send_and_tell(record, move |report| {
+                _ = sender.send(report.map(drop).map_err(|refusal| refusal.error))
+            });
             pending += 1;
             // A message that the producer itself rejects is reported at once.
             for report in reports.try_iter() {
-                report.map_err(|refusal| refusal.error)?;
+                report?;
                 pending -= 1;
             }
+            // A broker accepts any first sequence number, so nothing stops the successors of a rejected
+            // first message.
+            if destinations.insert(partition.ok_or(message.key())) {
+                (0..std::mem::take(&mut pending)).try_for_each(|_| next_report())?;
+            }
         }
-        // A flush would wait until its timeout for the messages behind a rejected one.
-        for _ in 0..pending {
-            let report = reports.recv_timeout(TIMEOUT).map_err(|_| {
-                SourceError::retryable(format!("send to {topic}: timed out after {TIMEOUT:?}"))
-            })?;
-            report.map_err(|refusal| refusal.error)?;
-        }
+        (0..pending).try_for_each(|_| next_report())?;
         self.producer = Some(producer);
         Ok(())
     }

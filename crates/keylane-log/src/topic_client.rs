@@ -62,8 +62,9 @@ fn publish(log: &Log, topic: &str, messages: &[Message]) -> Result<(), Error> {
             record = record.with_payload(payload);
         }
         let queue = message.queue();
-        if queue.topic() == topic && queue.index() < producer.queues() {
-            record = record.to_queue(queue.index());
+        let is_own = queue.topic() == topic && queue.index() < producer.queues();
+        if is_own || message.key().is_none() {
+            record = record.to_queue(queue.index() % producer.queues());
         }
         batch.push(&record)?;
     }
@@ -75,5 +76,23 @@ fn source_error(error: Error) -> SourceError {
     match error.is_io() || error.is_full() {
         true => SourceError::retryable(error.to_string()),
         false => SourceError::fatal(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use keylane_source::Offset;
+
+    use super::*;
+
+    #[test]
+    fn keyless_messages_of_one_queue_stay_together_in_another_topic() {
+        let folder = tempfile::tempdir().unwrap();
+        let log = Log::open(folder.path()).unwrap();
+        log.ensure_topic("new", 4).unwrap();
+        for _ in 0..3 {
+            publish(&log, "new", &[Message::new(QueueId::new("old", 6), Offset::ZERO)]).unwrap();
+        }
+        assert_eq!(read(&log, QueueId::new("new", 2), 0).unwrap().messages.len(), 3);
     }
 }

@@ -107,6 +107,10 @@ impl TopicClient for RocketMqTopics {
         for message in messages {
             let key = String::from_utf8_lossy(message.key().unwrap_or_default());
             let own = Some(message.queue()).filter(|queue| route.writable().contains(queue));
+            if own.is_none() && route.readable().contains(&message.queue()) {
+                // In another queue it could overtake letters that were redriven earlier.
+                return Err(SourceError::retryable(format!("{} is read-only", message.queue())));
+            }
             let queue = own.or_else(|| route.queue_for(&key)).ok_or_else(|| {
                 SourceError::retryable(format!("send to {topic}: no queue is writable"))
             })?;

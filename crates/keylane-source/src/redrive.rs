@@ -172,7 +172,10 @@ impl Topics<'_> {
     ) -> Result<Option<Bytes>, SourceError> {
         for (queue, offset) in [letter.origin(), letter.first_origin()].into_iter().flatten() {
             let from = Position::from(offset);
-            let queues = self.queues(queue.topic())?;
+            let queues = match self.queues(queue.topic()) {
+                Err(error) if error.is_fatal() => continue,
+                queues => queues?,
+            };
             if !queues.iter().any(|(known, range)| *known == queue && range.contains(&from)) {
                 continue;
             }
@@ -192,7 +195,7 @@ impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NoOrigin => "it names no origin topic, so it needs a destination",
-            Self::PayloadGone => "it was stored without its payload, and the original is gone",
+            Self::PayloadGone => "it has no payload, and the original is unreadable or gone",
             Self::KeyBlocked => "an earlier dead letter of its key cannot be sent",
         })
     }

@@ -86,6 +86,7 @@ fn kafka_stores_nothing_behind_a_rejected_message() {
     let mut client = kafka_topic(&servers, &topic);
     let message =
         |size| Message::new(QueueId::new(&topic, 0), Offset::ZERO).with_payload(vec![0; size]);
+    client.publish(&topic, &[20 << 20, 3].map(message)).unwrap_err();
     let error = client.publish(&topic, &[1, 20 << 20, 3].map(message)).unwrap_err();
     assert!(error.to_string().contains("too large"), "{error}");
     assert_eq!(read_all(&mut client, &topic).iter().map(Message::size).collect::<Vec<_>>(), [1]);

@@ -55,7 +55,12 @@ pub(super) fn entries(text: &str) -> Result<Vec<Entry>, Error> {
         let mut joined = first.to_owned();
         while joined.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1 {
             joined.pop();
-            joined.extend(lines.next().map(|(next, _)| next));
+            let next = lines.next().map_or("", |(next, _)| next);
+            if has_prefix(next, "security. sasl. ssl.") && next.contains('=') {
+                let reason = "its final backslash would swallow the next security setting";
+                return Err(Error::new(format!("line {line}: {reason}")));
+            }
+            joined.push_str(next);
         }
         let entry = entry(&joined, line)?;
         entries.retain(|earlier| property(&earlier.name) != property(&entry.name));

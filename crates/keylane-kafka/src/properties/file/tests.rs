@@ -118,3 +118,10 @@ fn arguments_and_later_calls_override_the_file() {
     let config = KafkaProducer::builder("").properties(&file).client_config().unwrap();
     assert_eq!(names.map(|name| config.get(name)), [Some("f:1"), None, Some("f")]);
 }
+
+#[test]
+fn a_final_backslash_cannot_swallow_a_security_setting() {
+    let error =
+        syntax::entries("sasl.password=hunter2\\\nsecurity.protocol=SASL_SSL").err().unwrap();
+    assert!(error.to_string().contains("line 1") && !error.to_string().contains("hunter2"));
+}

@@ -53,6 +53,10 @@ impl Translation<'_> {
             _ if is_owned || has_prefix(name, JAVA_ONLY) => self.result.ignored.push(name.into()),
             "sasl.jaas.config" => self.add_login(&jaas::parse(filled_in(value)?)?)?,
             "sasl.mechanism" | "sasl.mechanisms" => self.set(name, &value.to_ascii_uppercase())?,
+            // The spellings that a redrive overrides.
+            "request.required.acks" => self.set("acks", value)?,
+            "message.send.max.retries" => self.set("retries", value)?,
+            "max.in.flight" => self.set("max.in.flight.requests.per.connection", value)?,
             "fetch.max.wait.ms" => self.set("fetch.wait.max.ms", value)?,
             "partition.assignment.strategy" => self.set(name, &assignors(value))?,
             _ if name.starts_with("ssl.") => self.add_tls(name, value)?,
@@ -160,7 +164,9 @@ fn assignors(classes: &str) -> String {
             other => other,
         }
     });
-    names.collect::<Vec<_>>().join(",")
+    // librdkafka rejects a mix of protocols. A group with an eager assignor rebalances eagerly.
+    let is_mixed = names.clone().any(|name| name != "cooperative-sticky");
+    names.filter(|name| !is_mixed || *name != "cooperative-sticky").collect::<Vec<_>>().join(",")
 }
 
 /// Restores the line breaks that OpenSSL needs and continuation lines remove.
