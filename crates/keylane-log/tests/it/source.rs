@@ -143,9 +143,11 @@ fn seeks_find_earliest_latest_and_timestamps() {
     for to in [SeekTo::Latest, SeekTo::TimestampMs(241), SeekTo::Position(at(25))] {
         source.seek(queue(), to);
         let events = poll(&mut source, LIMITS);
-        let [SourceEvent::End { end: EndOffset::At(end), .. }] = &events[..] else {
+        let [SourceEvent::End { end: EndOffset::At(end), .. }, rest @ ..] = &events[..] else {
             panic!("{to:?}: {events:?}")
         };
+        let is_reported = matches!(rest, [SourceEvent::Fetched(fetch)] if fetch.position == at(25));
+        assert_eq!(is_reported, !matches!(to, SeekTo::Position(_)), "{events:?}");
         assert_eq!(*end, at(25));
         assert!(poll(&mut source, LIMITS).is_empty(), "{to:?}");
     }

@@ -240,7 +240,9 @@ impl Member {
             Ok(_) if queue.turn() != turn => Next::Stale,
             Ok(position) => {
                 queue.read_from(turn, position);
-                self.seeks.remove(&id);
+                if self.seeks.remove(&id) != Some(keylane_source::SeekTo::Earliest) {
+                    queue.report_position();
+                }
                 Next::Go
             }
             Err(error) => queue.seek_failed(turn, error.into(), now),

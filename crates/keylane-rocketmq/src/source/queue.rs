@@ -246,12 +246,11 @@ impl Queue {
 
     /// Reads from here on. What waits to be given out is dropped.
     pub(crate) fn read_from(&mut self, turn: Turn, position: Position) {
-        let is_resolved = self.turn == turn && matches!(self.phase, Phase::Seeking { .. });
         self.turn = turn;
         self.history.newest_ms = None;
         self.phase = Phase::Reading(Reading {
             next: position,
-            given: (!is_resolved).then_some(position),
+            given: Some(position),
             end: EndOffset::Unknown,
             gaps: Gaps::AskAgain,
             waiting: VecDeque::new(),
@@ -263,6 +262,13 @@ impl Queue {
             retry: Retry::default(),
             check: Check::default(),
         });
+    }
+
+    /// Reports the position with the first pull even without a message, so that a seek can be committed.
+    pub(crate) fn report_position(&mut self) {
+        if let Phase::Reading(reading) = &mut self.phase {
+            reading.given = None;
+        }
     }
 
     /// Reads from a place that has to be asked for first.

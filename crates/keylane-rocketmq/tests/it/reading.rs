@@ -85,10 +85,11 @@ fn each_way_to_seek() {
     member.source.seek(queue, SeekTo::Position(at(3)));
     assert_eq!(member.read(3)[&queue], numbers(3..6));
     member.source.seek(queue, SeekTo::Latest);
-    member.until("end", |event| match event {
-        SourceEvent::End { end, .. } => (*end == EndOffset::At(at(6))).then_some(()),
+    let landed = member.until("its position", |event| match event {
+        SourceEvent::Fetched(fetch) => Some((fetch.position, fetch.end)),
         _ => None,
     });
+    assert_eq!(landed, (at(6), EndOffset::At(at(6))));
     cluster.put("a", "t", 0, Put::new("6"));
     assert_eq!(member.read(1)[&queue], ["6"]);
 }

@@ -107,7 +107,9 @@ fn messages_with_holes_and_empty_queues_are_kept_as_they_are() {
     let mut source = reading(&topic);
     source.seek(queue, SeekTo::Position(Position::new(6).unwrap()));
     let events = poll(&mut source);
-    let [SourceEvent::Fetched(fetch)] = &events[..] else { panic!("{events:?}") };
+    let [SourceEvent::End { .. }, SourceEvent::Fetched(fetch)] = &events[..] else {
+        panic!("{events:?}")
+    };
     assert_eq!(fetch.messages[0].offset().get(), 9);
     assert_eq!(fetch.end, EndOffset::At(Position::new(10).unwrap()));
 }

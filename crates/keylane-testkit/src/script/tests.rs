@@ -196,7 +196,11 @@ fn a_seek_out_of_range_and_a_reset_stop_the_reading_until_the_next_seek() {
     source.seek(queue(), SeekTo::Earliest);
     assert_eq!(told(&mut source), ["fetched [2, 3] to 4"]);
     source.seek(queue(), SeekTo::Latest);
-    assert_eq!(told(&mut source), ["end At(Position(4))"], "told again after a seek");
+    assert_eq!(
+        told(&mut source),
+        ["fetched [] to 4", "end At(Position(4))"],
+        "told again after a seek"
+    );
     script.reset(queue(), ResetCause::Moved { to: at(3) });
     assert_eq!(told(&mut source), ["reset Moved { to: Position(3) }"]);
     assert_eq!(script.committed(queue()), Some(3));
