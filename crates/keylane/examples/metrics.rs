@@ -50,6 +50,9 @@ fn main() -> Result<(), BoxError> {
         }))?;
     (0..91).try_for_each(|_| seen.recv_timeout(WAIT))?; // 90 messages and a failure.
     let health = consumer.health();
+    while consumer.metrics().succeeded < 90 {
+        std::thread::yield_now(); // A call is counted after it has returned.
+    }
     println!("{}{health}", prometheus(&consumer.metrics()));
     consumer.holding().iter().for_each(|holding| println!("{holding}"));
     println!("{}", consumer.stop(WAIT)?);
