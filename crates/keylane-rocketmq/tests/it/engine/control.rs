@@ -1,7 +1,7 @@
 //! Pause, seek and `stop_at_end` on a real broker.
 
 use keylane::{Consumer, Outcome, Position, SeekTo, listen};
-use keylane_rocketmq::RocketMqSource;
+use keylane_rocketmq::{Outgoing, RocketMqSource};
 use keylane_testkit::guarantee::Scope;
 
 use super::{Filler, STOP, Stage, until};
@@ -10,8 +10,8 @@ use super::{Filler, STOP, Stage, until};
 fn seeks_are_committed_and_a_backfill_stops_despite_an_empty_queue() {
     let Some(stage) = Stage::shared("seeks_are_committed", 2, Scope::key()) else { return };
     let mut filler = Filler::new(&stage, 1);
-    filler.send(50);
-    let queue = stage.queues[filler.ends.iter().position(|end| *end > 0).unwrap()];
+    filler.put(0, &vec![Outgoing::new("body").key("key"); 50]);
+    let queue = stage.queues[0];
     let builder = || Consumer::builder(RocketMqSource::new(stage.config()).unwrap());
     let stuck = builder().start(listen::each(|_, _| Ok(Outcome::Retry))).unwrap();
     until("a failure", || (stuck.metrics().failed > 0).then_some(()).ok_or_else(String::new));

@@ -1,4 +1,5 @@
 //! Listening without a wait.
+#![cfg(any(feature = "sim", feature = "models"))]
 
 use super::{Waits, Woken};
 
