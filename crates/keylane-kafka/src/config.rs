@@ -128,7 +128,7 @@ impl KafkaSourceBuilder {
         }
     }
 
-    /// Joins the group and reads the partitions that it gives to this member, of these topics.
+    /// Joins the group, and reads the assigned partitions of these topics.
     ///
     /// Partitions that are added to a topic later are found at the next refresh of metadata
     /// (`topic.metadata.refresh.interval.ms`, default 5 minutes).
@@ -163,19 +163,26 @@ impl KafkaSourceBuilder {
 
     /// Sets a property of librdkafka (see its CONFIGURATION.md). The last value of a name wins.
     ///
-    /// Different from librdkafka's own defaults: `fetch.queue.backoff.ms` 10 (at 1000 the rate
-    /// falls two to seven times once the fetch queue has been full), `fetch.wait.max.ms` 100 (a
-    /// fetch that waits at the end of one partition holds up the others of its broker),
-    /// `log.connection.close` `true` (without it a broker that hangs up gives no reason) and
-    /// `queued.max.messages.kbytes` 16384 (what librdkafka may fetch ahead, for all partitions
-    /// together; the source keeps as much again of partitions that are paused).
-    /// Worth knowing: `isolation.level` is `read_committed`, `check.crcs` is `false`.
+    /// These defaults differ from librdkafka's:
+    ///
+    /// - `fetch.queue.backoff.ms` is 10, because 1000 cuts throughput once the fetch queue has been
+    ///   full.
+    ///
+    /// - `fetch.wait.max.ms` is 100, because a fetch that waits at the end of one partition blocks
+    ///   the broker's other partitions.
+    ///
+    /// - `log.connection.close` is `true`, so that a disconnect has a reason.
+    ///
+    /// - `queued.max.messages.kbytes` is 16384. It limits prefetching across all partitions; the
+    ///   source buffers as much again for paused ones.
+    ///
+    /// As in librdkafka, `isolation.level` is `read_committed` and `check.crcs` is `false`.
     ///
     /// # Errors
     ///
-    /// [`build`](Self::build) rejects properties that librdkafka does not know, the few that this
-    /// crate must own (commits, offset reset, ends of partitions, statistics), under whatever name,
-    /// and a property that is set by two of its names.
+    /// [`build`](Self::build) rejects unknown properties, those that this crate manages (commits,
+    /// offset reset, partition EOF, statistics) under any alias, and a property that is set under
+    /// two aliases.
     #[must_use]
     pub fn set(mut self, property: impl Into<String>, value: impl Into<String>) -> Self {
         self.properties.set(property.into(), value.into());
@@ -195,9 +202,8 @@ impl KafkaSourceBuilder {
         file.consumer().fold(self, |builder, (name, value)| builder.set(name, value))
     }
 
-    /// Logs in with the mechanism OAUTHBEARER and the tokens that this function gets, which is called
-    /// on a thread of its own, again before each token expires. `security.protocol` is to be
-    /// `sasl_ssl`.
+    /// Authenticates with OAUTHBEARER, using tokens from this function. It is called on its own
+    /// thread, and again before each token expires. Set `security.protocol` to `sasl_ssl`.
     ///
     /// Tokens of an OIDC provider need no function: set `sasl.oauthbearer.method` to `oidc`, with the
     /// feature `oidc`.
@@ -234,23 +240,22 @@ impl KafkaSourceBuilder {
         self
     }
 
-    /// Whether the headers of messages are read. Default: they are.
+    /// Whether message headers are read. Default: true.
     ///
-    /// librdkafka takes a message's headers apart when they are first asked for, in memory that it
-    /// allocates for that, also where there are none. Without them a small message costs 5 to 21 %
-    /// less CPU (`docs/performance.md`); then [`Message::headers`](keylane_source::Message::headers)
-    /// is empty, and a dead letter has none of the message's headers.
+    /// librdkafka allocates memory to parse headers, even if a message has none, so turning this
+    /// off saves CPU time on small messages. [`Message::headers`](keylane_source::Message::headers)
+    /// is then empty, and dead letters lose the original headers.
     #[must_use]
     pub fn headers(mut self, read: bool) -> Self {
         self.headers = read;
         self
     }
 
-    /// How many characters of metadata a commit may carry. Default 4,096, as brokers have it
-    /// (`offset.metadata.max.bytes`); a broker that allows fewer is asked with fewer.
+    /// The size limit of commit metadata, in characters. Default 4,096, like the broker's
+    /// `offset.metadata.max.bytes`; it is lowered if the broker rejects that size.
     ///
-    /// The engine writes there which messages are finished ahead of the committed offset, so that
-    /// they are not called again after a restart. 0 turns that off.
+    /// The engine lists finished messages above the committed offset there, so that a restart does
+    /// not redeliver them. 0 disables that.
     #[must_use]
     pub fn metadata_max(mut self, characters: usize) -> Self {
         self.metadata_max = characters;
@@ -278,12 +283,12 @@ impl KafkaSourceBuilder {
     /// see a message twice. Consumers of the outputs need `isolation.level` `read_committed`, which is
     /// librdkafka's default.
     ///
-    /// `transactional_id` names this instance: no other that runs may have it, and a restarted one
-    /// should have it again. An unfinished transaction then ends at once, and not after
+    /// `transactional_id` must be unique among running instances, and stable across restarts. A
+    /// restart then aborts an unfinished transaction at once, instead of after
     /// `transaction.timeout.ms` (10 s, unless the producer sets it).
     ///
-    /// An output larger than the producer's `message.max.bytes` (here 1000000 by default) is a failed
-    /// attempt. Set it to what the topics take, if that is less.
+    /// An output larger than the producer's `message.max.bytes` (here 1000000 by default) is a
+    /// failed attempt. Lower it if your topics have a smaller limit.
     ///
     /// ```no_run
     /// use keylane_kafka::{KafkaProducer, KafkaSource};
@@ -304,7 +309,7 @@ impl KafkaSourceBuilder {
         self
     }
 
-    /// Checks everything, then creates the client. The group is joined by the first polls.
+    /// Validates the configuration and creates the client, which joins the group when it is polled.
     ///
     /// # Errors
     ///

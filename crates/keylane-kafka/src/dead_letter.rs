@@ -18,17 +18,17 @@ const LARGE: usize = 64 * 1024;
 const OLD: Duration = Duration::from_secs(24 * 3_600);
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
-/// Writes dead letters to a topic: key, payload, timestamp and headers unchanged, and beside them the
-/// headers `keylane-origin-topic`, `keylane-origin-partition`, `keylane-origin-offset`,
-/// `keylane-attempts`, `keylane-given-up-at` (all as text) and `keylane-reason`. Headers of these
-/// names that the message has already (it was a dead letter before) stay in front of them.
+/// Writes dead letters to a topic: key, payload, timestamp and headers unchanged, plus the headers
+/// `keylane-origin-topic`, `keylane-origin-partition`, `keylane-origin-offset`, `keylane-attempts`,
+/// `keylane-given-up-at` (all as text) and `keylane-reason`. Headers of these names from an earlier
+/// dead-lettering are kept, and come first.
 ///
-/// A letter is acknowledged when the broker has stored it; the message settles only then.
+/// A letter is acknowledged when the broker has stored it; only then is the message finished.
 /// Retention counts from its timestamp: see [`fresh_timestamp`](Self::fresh_timestamp).
 ///
-/// A letter that is larger than the topic allows (`max.message.bytes`) goes without its payload. The
-/// header `keylane-payload-left-out` says how many bytes that was; the origin's headers say where
-/// they still are, and a warning is logged. See [`whole_only`](Self::whole_only).
+/// A letter that exceeds the topic's `max.message.bytes` is stored without its payload, with a
+/// warning. The header `keylane-payload-left-out` has the payload's size, and the origin headers
+/// locate the original. See [`whole_only`](Self::whole_only).
 pub struct KafkaDeadLetters {
     producer: KafkaProducer,
     topic: String,
@@ -67,8 +67,8 @@ impl KafkaDeadLetters {
         self
     }
 
-    /// Refuses a letter that is too large for the topic for good, in place of leaving its payload
-    /// out. What follows is the engine's option for letters that cannot be stored.
+    /// Permanently rejects a letter that is too large for the topic, instead of omitting its
+    /// payload. The engine's option `refused_letters` then applies.
     ///
     /// Use it for a retry topic, whose consumer needs the payload.
     #[must_use]
@@ -77,7 +77,7 @@ impl KafkaDeadLetters {
         self
     }
 
-    /// How long the end waits for letters under way; the rest is reported as failed. Default 5 s.
+    /// How long closing waits for letters in flight; the rest are reported as failed. Default 5 s.
     #[must_use]
     pub fn close_timeout(mut self, timeout: Duration) -> Self {
         self.close_timeout = timeout;

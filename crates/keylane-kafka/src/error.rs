@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-/// A source, producer or sink that cannot be built: the sentence names the property, its value and
-/// what is allowed.
+/// A configuration error of a source, producer or sink. Its message names the property and what is
+/// allowed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Error(String);
 

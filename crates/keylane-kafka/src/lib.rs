@@ -19,27 +19,27 @@
 //!
 //! # Authentication
 //!
-//! [`KafkaSourceBuilder::set`] takes any property of librdkafka, also those for certificates,
+//! [`KafkaSourceBuilder::set`] takes any property of librdkafka, including those for certificates,
 //! SCRAM, OAuth and Kerberos. [`KafkaSourceBuilder::oauth_token`] takes tokens of your own, for AWS
-//! MSK with IAM for example. `docs/kafka-login.md` in the repository has the lines for each kind of
-//! cluster.
+//! MSK with IAM for example. `docs/kafka-login.md` in the repository has an example for each kind
+//! of cluster.
 //!
 //! # Memory
 //!
 //! Messages are copied out of librdkafka's buffers, so a message never retains a fetch response.
-//! `docs/decisions/0004-kafka-read-path.md` has the measurements.
+//! `docs/decisions/0004-kafka-read-path.md` explains the design.
 //!
 //! # Features
 //!
-//! | feature | what librdkafka gets | `-vendored`: compiled along |
+//! | feature | adds to librdkafka | `-vendored` compiles |
 //! | --- | --- | --- |
 //! | `tls` | TLS, SCRAM, and OAUTHBEARER with tokens of your own; needs OpenSSL's development files | OpenSSL; needs Perl |
 //! | `oidc` | OAUTHBEARER with tokens from an OIDC provider; needs libcurl's too | libcurl |
 //! | `kerberos` | GSSAPI; needs those of Cyrus SASL too | Cyrus SASL and Kerberos |
 //!
-//! A property that needs a missing feature is rejected with the feature's name.
-//! `cmake-build`, `dynamic-linking`, `external-lz4` and `zstd-pkg-config` say how librdkafka is built
-//! and are those of the crate `rdkafka`, as are all that your application switches on there.
+//! A property that needs a missing feature is rejected with the feature's name. `cmake-build`,
+//! `dynamic-linking`, `external-lz4` and `zstd-pkg-config` select how librdkafka is built, and are
+//! passed to the crate `rdkafka`. Features that your application enables on that crate apply too.
 //!
 //! [keylane]: https://docs.rs/keylane
 #![deny(unsafe_code)]

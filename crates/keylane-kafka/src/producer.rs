@@ -86,7 +86,7 @@ impl KafkaProducerBuilder {
         file.producer().fold(self, |builder, (name, value)| builder.set(name, value))
     }
 
-    /// Checks everything and creates the client.
+    /// Validates the configuration and creates the client.
     ///
     /// # Errors
     ///
@@ -176,9 +176,9 @@ impl KafkaProducerBuilder {
 
 /// Writes messages to topics; a key's messages go to one partition and keep their order.
 ///
-/// The partition of a key is the one that Java's producer picks. Messages are sent in the
-/// background, by a thread of the producer's own; [`flush`](Self::flush) waits for them. What is
-/// not flushed when the producer is dropped is thrown away.
+/// A key goes to the same partition as with Java's producer. A background thread sends the
+/// messages, and [`flush`](Self::flush) waits for them. Dropping the producer discards unflushed
+/// messages.
 pub struct KafkaProducer {
     inner: Box<dyn Sends>,
     failures: Arc<Mutex<Failures>>,
@@ -244,13 +244,13 @@ impl KafkaProducer {
         KafkaProducerBuilder { servers: servers.into(), properties: Properties::default() }
     }
 
-    /// Creates a topic with this many partitions, and as many replicas as the broker gives by default.
-    /// `false`: the topic was there already, and keeps the partitions that it has. Waits for at most
-    /// 30 s.
+    /// Creates a topic with this many partitions and the broker's default replication factor.
+    /// Returns `false` if the topic already exists, and leaves it unchanged. Times out after 30 s.
     ///
     /// # Errors
     ///
-    /// Retryable: no broker answers in time. Fatal: it refuses, for example the name.
+    /// Retryable: the request timed out. Fatal: the broker rejected it, for example for an invalid
+    /// name.
     pub fn create_topic(&self, name: &str, partitions: u32) -> Result<bool, SourceError> {
         let failed = |text: &str| format!("create topic {name:?}: {text}");
         let topic = CString::new(name).map_err(|_| SourceError::fatal(failed("not a name")))?;
@@ -268,12 +268,12 @@ impl KafkaProducer {
         }
     }
 
-    /// Hands the message over. Waits while the producer's queue is full, for at most 30 s. What
-    /// becomes of the message is told by [`flush`](Self::flush).
+    /// Enqueues the message, blocking for up to 30 s while the producer's queue is full.
+    /// [`flush`](Self::flush) reports delivery failures.
     ///
     /// # Errors
     ///
-    /// The message was not taken: retryable where the queue stayed full.
+    /// The message was not enqueued. The error is retryable if the queue stayed full.
     pub fn send(&self, record: Record<'_>) -> Result<(), SourceError> {
         self.hand_over(record, Delivery::default()).map_err(|(refused, _)| refused.error)
     }
@@ -297,8 +297,8 @@ impl KafkaProducer {
     ///
     /// # Errors
     ///
-    /// Retryable: messages are still under way, or some (counted, the first one named) were rejected
-    /// or not confirmed since the last flush.
+    /// Retryable: messages are still in flight, or some were rejected or not confirmed since the
+    /// last flush. The error counts those and names the first.
     pub fn flush(&self, timeout: Duration) -> Result<(), SourceError> {
         let flushed = self.inner.flush(timeout);
         let failures = std::mem::take(&mut *self.failures.lock());

@@ -61,10 +61,10 @@ const TROUBLE_AGAIN: Duration = Duration::from_secs(2);
 /// For how long a queue waits for messages that stand behind those of paused queues.
 const BLOCKED_MAX: Duration = Duration::from_millis(250);
 
-/// A consumer group (or a fixed set of partitions) of Kafka's, as a [`Source`].
+/// A [`Source`] for a Kafka consumer group, or for a fixed set of partitions.
 ///
-/// Dropped without [`close`](Source::close) it does not leave the group: as in a crash, its session
-/// has to run out first.
+/// If it is dropped without [`close`](Source::close), it keeps its partitions until its session
+/// times out, as after a crash.
 pub struct KafkaSource {
     options: Options,
     client: Client,

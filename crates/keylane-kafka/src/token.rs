@@ -23,12 +23,12 @@ pub struct OauthToken {
 }
 
 impl OauthToken {
-    /// A token, and when it expires. The next one is asked for after four fifths of that time.
+    /// Creates a token with its expiry time. It is refreshed after 80 % of its lifetime.
     pub fn new(value: impl Into<String>, expires_at: SystemTime) -> Self {
         Self { value: value.into(), expires_at, principal: "keylane".to_owned() }
     }
 
-    /// Who the token stands for, as librdkafka's log names it. Brokers read the token itself.
+    /// Sets the principal name for librdkafka's log. Brokers use the token itself.
     #[must_use]
     pub fn principal(mut self, principal: impl Into<String>) -> Self {
         self.principal = principal.into();
@@ -51,7 +51,7 @@ impl fmt::Debug for OauthToken {
     }
 }
 
-/// What a function for tokens returns: the next one, or why there is none.
+/// The result of a token callback.
 pub type TokenResult = Result<OauthToken, Box<dyn Error + Send + Sync>>;
 
 /// Where tokens come from.

@@ -6,17 +6,15 @@ use keylane_source::{Ack, DeadLetter, DeadLetterSink, SourceError};
 
 use crate::{Error, Producer, Record};
 
-/// Writes dead letters to a topic: key, payload, timestamp and headers unchanged, and beside them the
-/// headers `keylane-origin-topic`, `keylane-origin-partition` (the queue), `keylane-origin-offset`,
+/// Writes dead letters to a topic: key, payload, timestamp and headers unchanged, plus the headers
+/// `keylane-origin-topic`, `keylane-origin-partition` (the queue), `keylane-origin-offset`,
 /// `keylane-attempts`, `keylane-given-up-at` (all as text) and `keylane-reason`. Headers of these
-/// names that the message has already (it was a dead letter before) stay in front of them.
+/// names from an earlier dead-lettering are kept, and come first.
 ///
-/// A letter is acknowledged as every record is: what a power failure may take is decided by
-/// [`Fsync`](crate::Fsync).
+/// A letter is as durable as any other record: see [`Fsync`](crate::Fsync).
 ///
-/// A letter that is larger than a [`Record`] may be goes without its payload. The header
-/// `keylane-payload-left-out` says how many bytes that was; the origin's headers say where they still
-/// are.
+/// A letter that exceeds the size limit of a [`Record`] is stored without its payload. The header
+/// `keylane-payload-left-out` has the payload's size, and the origin headers locate the original.
 ///
 /// ```
 /// use keylane_log::{Log, LogDeadLetters};

@@ -7,9 +7,9 @@ use std::{fmt, io};
 
 use keylane_source::SourceError;
 
-/// What went wrong, said in a sentence that names the folder, file, topic, queue or offset.
+/// An error of the log. Its message names the folder, file, topic, queue or offset.
 ///
-/// The predicates tell apart what a caller can act on; everything else is for people.
+/// The predicates identify the cases that a caller can handle.
 ///
 /// ```
 /// use keylane_log::Log;
@@ -119,7 +119,7 @@ impl Error {
         self.0.kind == Kind::Locked
     }
 
-    /// What was stored is not there or not what was written.
+    /// Stored data is missing or corrupt.
     pub fn is_damaged(&self) -> bool {
         self.0.kind == Kind::Damaged
     }
@@ -129,7 +129,7 @@ impl Error {
         self.0.kind == Kind::NotFound
     }
 
-    /// There is a topic of this name already.
+    /// A topic of this name already exists.
     pub fn is_already_exists(&self) -> bool {
         self.0.kind == Kind::AlreadyExists
     }
@@ -140,18 +140,18 @@ impl Error {
         self.0.kind == Kind::InUse
     }
 
-    /// An argument or an option that cannot work.
+    /// An argument or option is invalid.
     pub fn is_invalid(&self) -> bool {
         self.0.kind == Kind::Invalid
     }
 
-    /// A record or a batch is larger than the log takes.
+    /// A record or batch exceeds the size limit.
     pub fn is_too_large(&self) -> bool {
         self.0.kind == Kind::TooLarge
     }
 
-    /// The operating system refused (disk full, no file descriptors, permissions). The log goes on by
-    /// itself once it no longer does.
+    /// An I/O error: a full disk, no file descriptors, or missing permissions. The log recovers
+    /// automatically once the cause is gone.
     pub fn is_io(&self) -> bool {
         matches!(self.0.kind, Kind::Io | Kind::Full)
     }

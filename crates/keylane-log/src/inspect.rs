@@ -31,7 +31,7 @@ pub struct QueueInfo {
     pub end: Position,
 }
 
-/// A group, as one topic knows it.
+/// A group's state on one topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupInfo {
@@ -51,21 +51,20 @@ pub struct GroupQueueInfo {
     pub queue: QueueId,
     /// The next offset that it will read after a restart; `None`: it has never committed.
     pub committed: Option<Watermark>,
-    /// What it committed beside that; empty: nothing.
+    /// The commit metadata, which may be empty.
     pub metadata: String,
-    /// How many records it has still to finish: up to the queue's end from what it committed, or
-    /// from the queue's begin.
+    /// The number of records from the committed offset, or else the queue's beginning, to its end.
     pub lag: u64,
 }
 
 /// The log was not closed before the machine went down, so that writes may be missing.
 ///
-/// How many is not known: a power failure takes the knowledge with them. What is left is a prefix of
-/// everything that was written, over all topics: no commit is there without the records before it.
+/// The extent of the loss is unknown. What remains is a prefix of all writes, across topics: no
+/// commit survives without the records before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PowerLoss {
-    /// The policy under which the log was written then: it says what may be missing.
+    /// The policy in effect at the time, which bounds the loss.
     pub fsync: Fsync,
 }
 
@@ -75,9 +74,8 @@ pub struct PowerLoss {
 pub enum Health {
     /// It reads and writes.
     Working,
-    /// Writing fails, or removing what is consumed, for this reason: no room, no file descriptors, a
-    /// disk that refuses. The log tries again by itself, and goes on once it can; reading goes on
-    /// meanwhile.
+    /// Writes or retention fail for this reason, such as a full disk or no file descriptors. The
+    /// log retries automatically, and reads continue.
     Trouble(Error),
     /// Its files were deleted or lost: nothing is written until the log is opened again.
     Stopped(Error),
@@ -93,7 +91,7 @@ pub struct Damage {
     pub from: Position,
     /// The next one that can be, or the queue's end.
     pub to: Position,
-    /// What is wrong there.
+    /// The error.
     pub error: Error,
 }
 

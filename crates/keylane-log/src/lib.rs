@@ -43,21 +43,21 @@
 //! # Guarantees
 //!
 //! - **Acknowledged records and commits survive `kill -9`** at any moment, under every [`Fsync`]
-//!   policy. The policy decides what a power failure may take.
-//! - **A batch is stored whole**, in all of its queues, or not at all.
+//!   policy. The policy decides what a power failure can lose.
+//! - **A batch is atomic**, across all of its queues.
 //! - **Offsets are never reused.** After a power failure that may have lost records, each queue
 //!   continues after a gap of 2^32 offsets. Only damage causes other gaps. Offsets start at 0.
 //! - **It recovers from I/O errors.** While the disk is full or failing, appends and commits return
 //!   errors and nothing acknowledged is lost. [`Log::health`] reports the state.
 //! - **Damage costs only what is damaged.** It is always an error, [`Error::is_damaged`], never an
-//!   empty topic or other bytes. A consumer stops in front of records that cannot be read, and
-//!   other queues continue. [`Log::check`] lists such records, [`Log::skip_damage`] passes them.
+//!   empty topic or other bytes. A consumer stops at records that cannot be read, and other queues
+//!   continue. [`Log::check`] lists such records, [`Log::skip_damage`] skips them.
 //!
-//! The log does not notice when a whole folder is put back to an earlier state, as from a backup: it
-//! then reuses the offsets after that state.
+//! The log cannot detect that its whole folder was restored from a backup, and then reuses the
+//! later offsets.
 //!
-//! Reading copies nothing: a message is a slice of the block in memory that was read, and keeps
-//! that block alive (16 KiB to about 256 KiB, or one large record).
+//! Reads are zero-copy: a message is a slice of the block in memory that was read, and keeps that
+//! block alive (16 KiB to about 256 KiB, or one large record).
 //! [`Message::detach`](keylane_source::Message::detach) copies the message out.
 //!
 //! # Limits

@@ -15,7 +15,7 @@ use crate::source::LogSource;
 use crate::topic::{Topic, check_name, check_queues};
 use crate::{Error, Options, groups, inspect, open};
 
-/// A log: topics with queues, and what groups have committed, in one folder.
+/// A handle to a log: the topics and committed offsets in one folder.
 ///
 /// A handle is cheap to clone; producers and sources keep the log open as well. When the last of
 /// them is dropped, what was written is synced and the folder is free for another
@@ -60,8 +60,8 @@ impl Log {
         &self.core().folder
     }
 
-    /// Creates a topic with this many queues, 1 to 65,536, and syncs that to disk. The number
-    /// never changes: keys would go to other queues than before.
+    /// Creates a topic with this many queues, 1 to 65,536, and syncs that to disk. The number is
+    /// fixed, because changing it would move keys to other queues.
     ///
     /// # Errors
     ///
@@ -85,11 +85,11 @@ impl Log {
         Ok(())
     }
 
-    /// Creates the topic, or finds it there with as many queues.
+    /// Creates the topic, unless it already exists with this many queues.
     ///
     /// # Errors
     ///
-    /// Invalid: it is there with another number of queues. Otherwise as
+    /// Invalid: it exists with another number of queues. Otherwise as
     /// [`create_topic`](Self::create_topic).
     pub fn ensure_topic(&self, name: &str, queues: u32) -> Result<(), Error> {
         match self.create_topic(name, queues) {
@@ -105,7 +105,7 @@ impl Log {
         )))
     }
 
-    /// A producer for a topic.
+    /// Creates a producer for a topic.
     ///
     /// # Errors
     ///
@@ -114,11 +114,12 @@ impl Log {
         Ok(Producer::new(Arc::clone(&self.shared), self.core().topic(topic)?))
     }
 
-    /// The group's consumer of a topic: all its queues. A group has one live consumer per topic.
+    /// Creates the group's source for all queues of a topic. A group has one live consumer per
+    /// topic.
     ///
-    /// The group is remembered from here on: what it has not committed is not removed by retention
-    /// until [`forget_group`](Self::forget_group). May wait for commits of an earlier consumer to
-    /// be written.
+    /// This registers the group: retention keeps its uncommitted records until
+    /// [`forget_group`](Self::forget_group). The call may block while an earlier consumer's commits
+    /// are written.
     ///
     /// # Errors
     ///
@@ -138,12 +139,13 @@ impl Log {
         core.heed(core.store.force_all())
     }
 
-    /// Removes what every group of the topic has committed. Without a group nothing is removed. A group
-    /// that has not committed a queue holds all of it.
+    /// Removes what every group of the topic has committed. Without a group nothing is removed. A
+    /// group that has not committed a queue retains all of it.
     ///
-    /// A group that seeks below what is left is told
-    /// [`OutOfRange`](keylane_source::ResetCause::OutOfRange). Space is freed at once, also on a full
-    /// disk: segment files of about 64 MiB are deleted, or rewritten if few of their records are live.
+    /// A group that seeks below what is left gets
+    /// [`OutOfRange`](keylane_source::ResetCause::OutOfRange). Space is freed at once, also on a
+    /// full disk: segment files of about 64 MiB are deleted, or rewritten if few of their records
+    /// are live.
     ///
     /// # Errors
     ///
@@ -153,8 +155,8 @@ impl Log {
         retention::trim(self.core(), &topic)
     }
 
-    /// Deletes a topic, its records and what groups have committed for it. A topic that is created
-    /// anew under the same name starts at offset 0, without commits.
+    /// Deletes a topic, its records and what groups have committed for it. A topic that is
+    /// recreated under the same name starts at offset 0, without commits.
     ///
     /// # Errors
     ///
@@ -163,8 +165,8 @@ impl Log {
         retention::delete_topic(self.core(), name)
     }
 
-    /// Forgets a group and what it has committed for a topic, so that it starts anew and no longer
-    /// holds records.
+    /// Deletes a group's committed offsets for a topic, so that it starts over and no longer
+    /// retains records.
     ///
     /// # Errors
     ///
@@ -173,9 +175,9 @@ impl Log {
         groups::forget_group(self.core(), topic, group)
     }
 
-    /// Moves what a group has committed for a queue, as an operator does: it reads on from there. A
-    /// live consumer is told ([`ResetCause::Moved`](keylane_source::ResetCause::Moved)), and what
-    /// it commits before it has learned of it is refused, so that the move holds.
+    /// Resets a group's committed offset for a queue. A live consumer gets
+    /// [`ResetCause::Moved`](keylane_source::ResetCause::Moved), and its commits are rejected until
+    /// then, so that they cannot undo the reset.
     ///
     /// # Errors
     ///
@@ -225,8 +227,8 @@ impl Log {
         Ok(records)
     }
 
-    /// Reads every record of every topic, and returns all that cannot be read. A consumer stops in
-    /// front of damage with an error of that queue, and every other queue goes on.
+    /// Reads every record of every topic, and returns the unreadable ranges. At such a range a
+    /// consumer gets an error for that queue, and its other queues continue.
     ///
     /// [`skip_damage`](Self::skip_damage) lets it continue; [`delete_topic`](Self::delete_topic)
     /// and [`move_offset`](Self::move_offset) are other ways. `keylane log check FOLDER` and
@@ -241,8 +243,7 @@ impl Log {
         Ok(checked.collect::<Result<Vec<_>, Error>>()?.concat())
     }
 
-    /// Skips the records of a topic that cannot be read, and returns which: consumers pass them as
-    /// holes in the offsets.
+    /// Turns a topic's unreadable records into offset gaps, which consumers skip, and returns them.
     ///
     /// # Errors
     ///

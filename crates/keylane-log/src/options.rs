@@ -13,27 +13,27 @@ const FSYNC_INTERVAL_RANGE: std::ops::RangeInclusive<Duration> =
 /// When appends and commits are synced to disk.
 ///
 /// Under every policy an acknowledged record or commit has been handed to the operating system: it
-/// survives the death of the process (`kill -9`, a panic, an abort) at any instant. The policies
-/// differ in what a power failure or a crash of the operating system may take.
+/// survives a process crash (`kill -9`, a panic, an abort) at any instant. The policies differ in
+/// what a power failure or a crash of the operating system can lose.
 ///
-/// | policy | acknowledged after | a power failure may take |
+/// | policy | acknowledged after | a power failure can lose |
 /// | --- | --- | --- |
 /// | `EveryBatch` | `fsync` | nothing that was acknowledged |
 /// | `Interval(d)` | `write` | the writes of the last `d`, plus the duration of one `fsync` |
 /// | `Never` | `write` | what the operating system had not written by itself |
 ///
-/// What is left is a prefix of everything that was written, over all topics; that it may be shorter
-/// than it was is reported by [`Log::power_loss`]. A topic's creation and deletion, and what ends a
-/// file of 64 MiB, are synced under every policy.
+/// What remains is a prefix of all writes, across topics, and [`Log::power_loss`] reports the
+/// possible loss. Creating or deleting a topic and completing a 64 MiB segment are synced under
+/// every policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Fsync {
-    /// Before each append and each group of commits is acknowledged. Those that wait at the same time
-    /// share one `fsync`: throughput grows with the number of producers.
+    /// Before each append or group of commits is acknowledged. Concurrent writers share one `fsync`
+    /// (group commit), so throughput grows with the number of producers.
     EveryBatch,
     /// In the background, this long after the first write that is not yet synced. 1 ms to 1 h.
     Interval(Duration),
-    /// Left to the operating system, but for one at the end when the log is closed.
+    /// Left to the operating system, except for one sync when the log is closed.
     Never,
 }
 
@@ -56,7 +56,7 @@ pub enum Retention {
     Consumed,
 }
 
-/// How a log is opened.
+/// Options for opening a log.
 ///
 /// ```
 /// use keylane_log::{Fsync, Options};

@@ -29,7 +29,7 @@ pub struct Producer {
     turn: Arc<AtomicU32>,
 }
 
-/// Records that will be appended together, encoded as they come.
+/// Records that are appended atomically. Each is encoded when it is pushed.
 ///
 /// Reused after [`Producer::append`]. It holds its encoded bytes in memory, at most 256 MiB.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub struct Batch {
     turn: u32,
 }
 
-/// What an append brought to one queue: these offsets, one after the other.
+/// The consecutive offsets that an append wrote to one queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Appended {
@@ -108,26 +108,25 @@ impl Producer {
         }
     }
 
-    /// Appends a batch in one write, all of it or nothing, and leaves it empty. When this returns
-    /// the records are acknowledged: handed to the operating system, and on the disk if
-    /// [`Fsync`](crate::Fsync) says so. They stand in each queue in the order in which they were
-    /// pushed.
+    /// Appends a batch atomically, and leaves it empty. When this returns the records are
+    /// acknowledged: handed to the operating system, and on the disk if [`Fsync`](crate::Fsync)
+    /// says so. Each queue keeps the order in which they were pushed.
     ///
-    /// Returns what each queue got, in order of the queues; nothing for an empty batch.
+    /// Returns the offsets written to each queue, in queue order; none for an empty batch.
     ///
-    /// It blocks its thread while it writes: for microseconds as a rule, and for as long as an `fsync`
-    /// takes with [`Fsync::EveryBatch`](crate::Fsync::EveryBatch) or at the end of a file of 64 MiB. On
-    /// an async runtime, call it inside `tokio::task::spawn_blocking`.
+    /// It blocks its thread while it writes: usually for microseconds, and for as long as an
+    /// `fsync` takes with [`Fsync::EveryBatch`](crate::Fsync::EveryBatch) or at the end of a 64 MiB
+    /// segment. On an async runtime, call it inside `tokio::task::spawn_blocking`.
     ///
     /// # Errors
     ///
-    /// Invalid: the batch is of another topic. NotFound: the topic was deleted. I/O: the disk is full or
-    /// refuses; appends succeed again once it no longer does. Stopped: the log's files are gone, and
+    /// Invalid: the batch is of another topic. NotFound: the topic was deleted. I/O: the disk is
+    /// full or failing; appends resume when it recovers. Stopped: the log's files are gone, and
     /// nothing is written until it is opened again ([`Error::is_stopped`]).
     ///
-    /// After an error, too, the batch is empty. After an I/O error its records may still appear later,
-    /// all of them: if only the `fsync` failed, or if the process ends before another write succeeds. So
-    /// they may be there twice if you append them again.
+    /// The batch is empty after an error too. After an I/O error the whole batch may still be
+    /// stored, if only the `fsync` failed or the process ends before another write succeeds, so a
+    /// retry can duplicate it.
     pub fn append(&self, batch: &mut Batch) -> Result<Vec<Appended>, Error> {
         if !Arc::ptr_eq(&batch.topic, &self.topic) {
             return Err(Error::invalid(format!(
@@ -213,7 +212,7 @@ impl Batch {
         self.records == 0
     }
 
-    /// The bytes that it holds, at most: keys, payloads, headers, and what tells them apart.
+    /// An upper bound on its encoded size, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }

@@ -24,10 +24,10 @@ const HEADERS: u8 = 8;
 /// The largest record, encoded: 64 MiB.
 pub(crate) const RECORD_BYTES_MAX: usize = 64 << 20;
 
-/// A record to append: borrowed, so that nothing is copied but once, into the block.
+/// A record to append. It borrows its contents, which are copied once, into the block.
 ///
-/// Key and payload are each absent, empty or bytes, and come back as they went in. The queue is
-/// chosen by the key unless [`to_queue`](Self::to_queue) says otherwise.
+/// An absent key or payload is distinct from an empty one. The queue is chosen by the key unless
+/// [`to_queue`](Self::to_queue) says otherwise.
 ///
 /// ```
 /// use keylane_log::Record;
@@ -68,7 +68,7 @@ impl<'a> Record<'a> {
         self
     }
 
-    /// Sets the headers: names and values, in order; a name may stand several times.
+    /// Sets the headers: names and values, in order; a name may repeat.
     #[must_use]
     pub fn with_headers(mut self, headers: &'a [(&'a [u8], Option<&'a [u8]>)]) -> Self {
         self.headers = headers;

@@ -41,16 +41,15 @@ use crate::topic::{Topic, check_name};
 /// The longest metadata of a commit.
 const METADATA_BYTES_MAX: usize = 64 << 10;
 
-/// A group's consumer of a topic, as the engine drives it. Made by [`Log::source`].
+/// A group's source for one topic, created by [`Log::source`].
 ///
-/// It is assigned every queue of the topic at its first poll, and keeps them: there is no other
-/// member to share with. Positions below what retention has left, or above a queue's end, are
-/// answered by [`ResetCause::OutOfRange`]. A damaged record is a fatal error of its queue; the
-/// other queues go on.
+/// It is the group's only member: its first poll assigns it every queue. A position outside a queue
+/// causes [`ResetCause::OutOfRange`]. A damaged record is a fatal error of its queue; the other
+/// queues continue.
 ///
-/// Commits are written by the log's own thread. A result that says "stored" means: survives a
-/// `kill -9`, and what [`Fsync`](crate::Fsync) says of a power failure. Any watermark is accepted,
-/// also a lower one than before.
+/// The log's thread writes commits. An acknowledged commit survives `kill -9`, and a power failure
+/// as far as [`Fsync`](crate::Fsync) promises. Any watermark is accepted, even a lower one than
+/// before.
 ///
 /// [`Log::source`]: crate::Log::source
 #[derive(Debug)]

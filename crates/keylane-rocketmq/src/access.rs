@@ -9,7 +9,7 @@ use sha1::Sha1;
 use crate::Error;
 use crate::wire::request::Request;
 
-/// What a cluster asks for: keys that sign every request, the name of an instance, TLS.
+/// Authentication settings: credentials that sign every request, an instance name, and TLS.
 ///
 /// The same value serves a [`Config`](crate::Config), a [`Client`](crate::Client) and a
 /// [`RocketMqDeadLetters`](crate::RocketMqDeadLetters). The secret key and the security token are
@@ -33,23 +33,23 @@ pub struct Access {
 }
 
 impl Access {
-    /// Neither keys nor TLS: what an open cluster takes.
+    /// Creates settings without credentials or TLS.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Signs every request with these keys: a user's name and password of version 5.3 and later, an
-    /// account of `plain_acl.yml` before.
+    /// Signs every request with these keys: a user name and password from version 5.3 on, or an
+    /// account of `plain_acl.yml` before that.
     ///
-    /// A consumer needs SUB on its topics and its group, a dead-letter sink SUB on the group. Who
-    /// starts a new group at the end of a topic, or by time, needs GET on the topic as well.
+    /// A consumer needs SUB on its topics and its group, a dead-letter sink SUB on the group.
+    /// Starting a new group at the end of a topic, or by time, needs GET on the topic as well.
     #[must_use]
     pub fn keys(mut self, access_key: impl Into<String>, secret_key: impl Into<String>) -> Self {
         (self.access_key, self.secret_key) = (access_key.into(), secret_key.into());
         self
     }
 
-    /// Adds the token that belongs to keys which expire.
+    /// Adds the security token of temporary credentials.
     #[must_use]
     pub fn security_token(mut self, token: impl Into<String>) -> Self {
         self.security_token = token.into();
@@ -64,7 +64,7 @@ impl Access {
         self
     }
 
-    /// Speaks TLS with name servers and brokers.
+    /// Enables TLS for name servers and brokers.
     #[cfg(feature = "tls")]
     #[must_use]
     pub fn tls(mut self, tls: crate::Tls) -> Self {

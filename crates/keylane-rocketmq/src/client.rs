@@ -36,10 +36,10 @@ pub use route::Route;
 pub use send::{Durability, Receipt, Sent};
 use stream::Security;
 
-/// A connection to a RocketMQ cluster, for what is not consuming: topics, sending, offsets.
+/// A RocketMQ client for creating topics, sending messages and managing offsets.
 ///
-/// Every call waits for its response, for at most the timeout, and connects where it must. Clones
-/// share connections; the last one that is dropped closes them.
+/// Every call connects if necessary, and blocks until its response or the timeout. Clones share
+/// connections, which close when the last clone is dropped.
 ///
 /// ```no_run
 /// use keylane_rocketmq::{Client, Outgoing};

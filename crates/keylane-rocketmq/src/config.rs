@@ -11,7 +11,7 @@ use crate::{Access, Allocation, Error, KeyFrom, Unreadable};
 const TOPIC_MAX: usize = 127;
 pub(crate) const GROUP_MAX: usize = 120;
 
-/// A member of a consumer group: where, which group, what it reads.
+/// The configuration of a consumer group member.
 ///
 /// Checked by [`RocketMqSource::new`](crate::RocketMqSource::new), before a thread or a connection
 /// exists.
@@ -145,25 +145,25 @@ impl Config {
         self
     }
 
-    /// What becomes of a message whose body cannot be read. Default: [`Unreadable::Stop`].
+    /// How a message with an unreadable body is handled. Default: [`Unreadable::Stop`].
     #[must_use]
     pub fn unreadable(mut self, unreadable: Unreadable) -> Self {
         self.unreadable = unreadable;
         self
     }
 
-    /// The name of this member. Default: one that no other member has, in this process or another.
+    /// The member's client id. Default: a generated, unique one.
     ///
-    /// Two members of one name read the same queues and share each other's locks: set it only where
-    /// something else makes it unique.
+    /// Two members with the same id read the same queues and share their locks, so it must be
+    /// unique.
     #[must_use]
     pub fn client_id(mut self, client_id: impl Into<String>) -> Self {
         self.client_id = Some(client_id.into());
         self
     }
 
-    /// How many messages one pull may bring, 1 to 32,767. Default 1,024; a broker has a limit of its
-    /// own (`maxTransferCountOnMessageInMemory`, 32 unless set).
+    /// How many messages one pull may return, 1 to 32,767. Default 1,024; a broker has a limit of
+    /// its own (`maxTransferCountOnMessageInMemory`, 32 unless set).
     #[must_use]
     pub fn pull_messages(mut self, messages: usize) -> Self {
         self.pull_messages = messages;
@@ -182,18 +182,16 @@ impl Config {
     /// to 60 s. Default 1 s. A message that arrives ends it at once; an offset that an operator moves
     /// does not: see [`check_every`](Self::check_every).
     ///
-    /// Brokers look at the pulls that they hold every 5 s, so that a shorter time lasts up to 5 s,
-    /// and a longer one up to 5 s more.
+    /// Brokers expire long polls every 5 s, so one can last up to 5 s longer.
     #[must_use]
     pub fn hold(mut self, hold: Duration) -> Self {
         self.hold = hold;
         self
     }
 
-    /// How long a queue may be without news from its broker before it is asked whether somebody has
-    /// moved the group's offset, 50 ms to 10 min. Default 900 ms, so that an operator's reset is
-    /// followed within a second, also where the queue is paused or its pull is held. It costs one
-    /// small request for each queue that is idle.
+    /// How often an idle or paused queue checks whether an operator has reset the group's offset,
+    /// 50 ms to 10 min. Default 900 ms, so that a reset is noticed within a second. Each check
+    /// costs one small request per queue.
     #[must_use]
     pub fn check_every(mut self, interval: Duration) -> Self {
         self.check_every = interval;
@@ -215,8 +213,8 @@ impl Config {
         self
     }
 
-    /// How often the members are refreshed, 50 ms to 10 min. Default 20 s; a broker's
-    /// notification of a change comes on top of it, at once.
+    /// How often the members are refreshed, 50 ms to 10 min. Default 20 s; a broker's change
+    /// notification also triggers a refresh.
     #[must_use]
     pub fn rebalance_every(mut self, interval: Duration) -> Self {
         self.rebalance_every = interval;
@@ -242,11 +240,11 @@ impl Config {
         self
     }
 
-    /// Sets an option by the name that the Java client has for it, as from a properties file.
+    /// Sets an option by its name in the Java client.
     ///
     /// # Errors
     ///
-    /// The value is not what the option takes, or the option is not known.
+    /// The value is invalid, or the option is unknown.
     ///
     /// ```
     /// use keylane_rocketmq::Config;

@@ -23,14 +23,16 @@ const REASON_MAX: usize = 1024;
 
 /// Stores dead letters in the group's dead-letter topic, `%DLQ%group`.
 ///
-/// As Java's orderly consumers do, a letter is sent to the group's retry topic with more tries than
-/// are allowed, and the broker puts it into the dead-letter topic, which it creates when needed: on
-/// the broker that the message came from, or on another one of the topic if that fails. All
-/// properties are kept; `RETRY_TOPIC` and `DLQ_ORIGIN_TOPIC` name the topic, `ORIGIN_MESSAGE_ID`
-/// and `DLQ_ORIGIN_MESSAGE_ID` the message, `keylane.reason` says why. A letter is acknowledged
-/// once a broker has said that it is stored. Brokers take no empty body here: such a letter has a
-/// body of one zero byte, and the property `keylane.empty_body`. The properties `keylane-origin-*`
-/// name the queue and offset of the first failure.
+/// As in Java's orderly consumer, a letter is sent to the group's retry topic with its retries
+/// exhausted, and the broker moves it to the dead-letter topic, which it creates if necessary. It
+/// goes to the message's own broker, or to another broker of the topic if that fails, and is
+/// acknowledged once it is stored.
+///
+/// All properties are kept. `RETRY_TOPIC` and `DLQ_ORIGIN_TOPIC` name the topic,
+/// `ORIGIN_MESSAGE_ID` and `DLQ_ORIGIN_MESSAGE_ID` the message, and `keylane.reason` the reason.
+/// The properties `keylane-origin-*` name the queue and offset of the first failure. Brokers reject
+/// an empty body, so it is replaced by one zero byte and marked with the property
+/// `keylane.empty_body`.
 ///
 /// ```no_run
 /// use keylane_rocketmq::RocketMqDeadLetters;
@@ -50,7 +52,7 @@ impl RocketMqDeadLetters {
     ///
     /// # Errors
     ///
-    /// No name server, or one that is not `host:port`; a group's name that brokers do not take.
+    /// No name server, or one that is not `host:port`; an invalid group name.
     pub fn new<S: Into<String>>(
         name_servers: impl IntoIterator<Item = S>,
         group: impl Into<String>,

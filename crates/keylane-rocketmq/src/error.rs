@@ -8,7 +8,7 @@ use keylane_source::SourceError;
 use crate::wire::WireError;
 use crate::wire::reply::Failure;
 
-/// An error of a call, or of a configuration. Its text says what was being done, and to what.
+/// A request or configuration error. Its message names the operation and its target.
 ///
 /// ```
 /// use keylane_rocketmq::Client;
@@ -61,7 +61,7 @@ impl Error {
         Self { text: format!("{what}: {}", self.text).into(), kind: self.kind }
     }
 
-    /// The number with which the broker or the name server refused, if that is what happened.
+    /// The response code, if a broker or name server rejected the request.
     pub fn code(&self) -> Option<i32> {
         match self.kind {
             Kind::Refused(code) | Kind::Denied(code) => Some(code),
@@ -69,13 +69,12 @@ impl Error {
         }
     }
 
-    /// Whether the server does not know this client, or does not allow it this: only an operator can
-    /// change that.
+    /// Whether authentication or authorization failed.
     pub fn is_denied(&self) -> bool {
         matches!(self.kind, Kind::Denied(_))
     }
 
-    /// Whether the option or argument is at fault: trying again cannot help.
+    /// Whether an option or argument is invalid, so that a retry cannot help.
     pub fn is_configuration(&self) -> bool {
         self.kind == Kind::Configuration
     }
@@ -85,7 +84,7 @@ impl Error {
         self.kind == Kind::Timeout
     }
 
-    /// Whether the other side could not be reached, or closed the connection before responding.
+    /// Whether the server could not be reached, or closed the connection before responding.
     pub fn is_unreachable(&self) -> bool {
         self.kind == Kind::Unreachable
     }

@@ -21,7 +21,7 @@ pub enum KeyFrom {
     /// is kept: use [`ShardingKeyOrQueue`](Self::ShardingKeyOrQueue).
     #[default]
     ShardingKeyOrKeys,
-    /// The whole of `KEYS`, spaces and all.
+    /// The whole of `KEYS`, including spaces.
     Keys,
     /// The first of `KEYS`, which are separated by spaces.
     FirstKey,

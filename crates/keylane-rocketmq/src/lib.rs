@@ -10,7 +10,7 @@
 //! | [`Access`] | holds credentials, the instance and TLS settings |
 //! | [`Unreadable`] | says what happens to a message whose body cannot be read |
 //!
-//! This is what an engine such as `keylane` does with a source, in short:
+//! In outline, an engine drives the source like this:
 //!
 //! ```no_run
 //! use keylane_rocketmq::{Config, RocketMqSource};
@@ -34,7 +34,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! `docs/rocketmq-wire.md` in the repository lists what brokers do on the wire, as it was seen.
+//! `docs/rocketmq-wire.md` in the repository describes the observed broker behaviour.
 //! `docs/decisions/0003-rocketmq-client.md` says why this crate has its own client.
 //!
 //! # Not supported

@@ -77,8 +77,8 @@ impl Outgoing {
     }
 }
 
-/// A message sent back to its broker, to be delivered again later or, with a negative
-/// `delay_level` or too many tries, to be stored as a dead letter.
+/// A message sent back to its broker, to be redelivered later or, with a negative `delay_level` or
+/// exhausted retries, to be stored as a dead letter.
 #[derive(Debug, Clone, Copy)]
 pub struct SendBack<'a> {
     /// The topic that it was read from.

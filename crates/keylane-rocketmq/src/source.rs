@@ -75,16 +75,16 @@ mod subscriptions;
 
 /// One member of a RocketMQ consumer group.
 ///
-/// Queues are allocated among the members as in Java's client ([`Config::allocation`]), so that
-/// a group may have members of both kinds. A rebalance does not wait for members: only the
-/// broker's locks ([`Source::locks`]) keep a successor from reading while this member still works.
+/// Queues are allocated among the members as in Java's client ([`Config::allocation`]), so that a
+/// group may have members of both kinds. A rebalance does not wait for members: only the broker's
+/// locks ([`Source::locks`]) keep a successor from reading while this member's calls still run.
 ///
 /// Messages: the key is chosen by [`Config::key`], all properties are headers, the timestamp is the
-/// time of storing, attempts start at the message's reconsume times. A message that has no
-/// `UNIQ_KEY` carries the broker's id for it in the header `keylane.message_id`; a producer's own
-/// flag, where it is not zero, is in `keylane.flag`.
+/// store time, attempts start at the message's reconsume times. A message that has no `UNIQ_KEY`
+/// carries the broker's id for it in the header `keylane.message_id`; a producer's own flag, where
+/// it is not zero, is in `keylane.flag`.
 ///
-/// Only masters are read from: while a broker has none, its queues report trouble and wait.
+/// Only masters are read. While a broker has none, its queues stall and report a problem.
 #[derive(Debug)]
 pub struct RocketMqSource(Box<Member>);
 
@@ -143,7 +143,7 @@ impl RocketMqSource {
     ///
     /// # Errors
     ///
-    /// A configuration that cannot work, by the name of its option.
+    /// The configuration is invalid; the error names the option.
     pub fn new(config: Config) -> Result<Self, Error> {
         config.validate()?;
         let (outbox, inbox) = unbounded();

@@ -14,14 +14,13 @@ use rustls::{
 
 use crate::Error;
 
-/// TLS with name servers and brokers, on the feature `tls`.
+/// TLS settings for name servers and brokers. Requires the feature `tls`.
 ///
-/// Unless told otherwise a server has to prove, with a certificate of an authority that this system
-/// trusts, that it is the host which was asked for. Name servers hand out brokers by address: their
-/// certificates must name these addresses, or see
+/// By default a server's certificate must match its host name and be signed by a system CA. Name
+/// servers usually list brokers by IP address, so their certificates must contain it; otherwise see
 /// [`without_host_name_check`](Self::without_host_name_check).
 ///
-/// The algorithms are those that the application has installed for `rustls`, or else ring's.
+/// It uses the `rustls` crypto provider that the application has installed, or else `ring`.
 ///
 /// ```
 /// use keylane_rocketmq::{Access, Tls};
@@ -44,20 +43,19 @@ enum Check {
 }
 
 impl Tls {
-    /// Trusts the authorities that this system trusts.
+    /// Trusts the system's certificate authorities.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Trusts the authorities of this PEM file, and no others.
+    /// Trusts only the certificate authorities in this PEM file.
     #[must_use]
     pub fn authority(mut self, certificates: impl Into<PathBuf>) -> Self {
         self.authority = Some(certificates.into());
         self
     }
 
-    /// Proves who this client is, by a certificate (with those between it and its authority) and its
-    /// key, both PEM files.
+    /// Enables mutual TLS with a certificate chain and its private key, both PEM files.
     #[must_use]
     pub fn client_certificate(
         mut self,
@@ -68,17 +66,18 @@ impl Tls {
         self
     }
 
-    /// Gives up that a certificate has to name the host: any certificate of the authority is taken,
-    /// for any server. Only with an [`authority`](Self::authority) of one's own: those of the system
-    /// give certificates to everybody.
+    /// Disables host name verification: any certificate from the CA is accepted for any server. It
+    /// requires a private [`authority`](Self::authority), because anyone can get a certificate from
+    /// a public one.
     #[must_use]
     pub fn without_host_name_check(mut self) -> Self {
         self.check = Check::Authority;
         self
     }
 
-    /// Gives up to know who answers: what is sent is encrypted, for whoever stands in between as
-    /// well. For brokers that sign their own certificates, as they do when they are given none.
+    /// Disables certificate verification. Traffic is encrypted, but open to a man-in-the-middle
+    /// attack. It is meant for brokers with self-signed certificates, which they generate if none
+    /// is configured.
     #[must_use]
     pub fn without_certificate_check(mut self) -> Self {
         self.check = Check::Nothing;

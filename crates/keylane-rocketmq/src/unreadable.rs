@@ -1,7 +1,7 @@
 //! What becomes of messages whose bodies cannot be read.
 
-/// What becomes of a message whose body cannot be read: its checksum is wrong, or it says that it is
-/// compressed and cannot be decompressed. The messages in front of it are delivered in any case.
+/// How to handle a message whose body fails its checksum or cannot be decompressed. Earlier
+/// messages are always delivered.
 ///
 /// ```
 /// use keylane_rocketmq::{Config, Unreadable};
@@ -11,13 +11,13 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Unreadable {
-    /// The queue is read up to it and no further. It reports trouble with the offset, again and
-    /// again, until another option is chosen or an operator moves the group's offset.
+    /// The queue stalls at the message and keeps reporting its offset, until you choose another
+    /// option or reset the group's offset.
     #[default]
     Stop,
-    /// It is delivered with the body that the broker has stored, and says why in the header
-    /// `keylane.unreadable`: the listener decides.
+    /// It is delivered with the stored body, and with the reason in the header
+    /// `keylane.unreadable`.
     AsStored,
-    /// It is left out, which the log tells at level error.
+    /// It is skipped, and an error is logged.
     Skip,
 }

@@ -5,21 +5,21 @@ use std::sync::Arc;
 
 use crate::{Message, SourceError};
 
-/// A message that will not be tried again, and why.
+/// A message that will not be retried, and the reason.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct DeadLetter {
-    /// The message, key and payload unchanged, in memory of its own.
+    /// The message, with key and payload unchanged, detached from its fetch buffer.
     pub message: Message,
-    /// How often the listener was called for it, earlier processes included where the source says.
+    /// The number of attempts, including those of earlier processes if the source reports them.
     pub attempts: u32,
-    /// Why it was given up.
+    /// Why it was dead-lettered.
     pub reason: DeadLetterReason,
 }
 
 impl DeadLetter {
-    /// The header in which a sink notes when it was given the letter: milliseconds since 1970 (UTC), as
-    /// text. What tries letters again later goes by it.
+    /// The header with the time of dead-lettering, as text: milliseconds since 1970 (UTC). Delayed
+    /// retries count from it.
     pub const GIVEN_UP_AT: &str = "keylane-given-up-at";
     /// The header with the topic on which the message failed.
     pub const ORIGIN_TOPIC: &str = "keylane-origin-topic";
@@ -38,19 +38,19 @@ impl DeadLetter {
     /// The header with the size of a payload that was too large to store.
     pub const PAYLOAD_LEFT_OUT: &str = "keylane-payload-left-out";
 
-    /// A dead letter.
+    /// Creates a dead letter.
     pub fn new(message: Message, attempts: u32, reason: DeadLetterReason) -> Self {
         Self { message, attempts, reason }
     }
 }
 
-/// Why a message was given up.
+/// Why a message was dead-lettered.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum DeadLetterReason {
-    /// It failed as often as the failure policy allows; this is the last error.
+    /// Its retries are exhausted; this is the last error.
     AttemptsExhausted(Arc<str>),
-    /// The listener said so, with this reason.
+    /// The listener requested it, with this reason.
     Listener(Arc<str>),
 }
 
@@ -63,12 +63,12 @@ impl fmt::Display for DeadLetterReason {
     }
 }
 
-/// Stores dead letters. The message counts as finished only once its [`Ack`] says so.
+/// Stores dead letters. A message is finished only once its [`Ack`] reports success.
 ///
-/// A sink has a thread of its own, so that it may wait for its broker; letters come one after the
-/// other. An acknowledgement may come later and from any thread. As long as a letter is not
-/// acknowledged the message's lane is held back. One that fails for now is sent again after a back-off;
-/// one that is refused for good is not, and the engine's options say what becomes of its message.
+/// A sink runs on its own thread, so it may block, and receives letters one at a time. It may
+/// acknowledge them later, from any thread; the message's lane is blocked until then. A retryable
+/// failure is retried with backoff. After a fatal one, the engine's option `refused_letters`
+/// applies.
 ///
 /// ```
 /// use keylane_source::{Ack, DeadLetter, DeadLetterSink};
@@ -82,20 +82,20 @@ impl fmt::Display for DeadLetterReason {
 /// }
 /// ```
 pub trait DeadLetterSink: Send {
-    /// Stores the letter, or begins to, and reports through `ack` when it is stored durably.
+    /// Starts to store the letter, and reports through `ack` when it is durable.
     fn send(&mut self, letter: DeadLetter, ack: Ack);
 
-    /// Called once, at the end, when no further letter will come: to flush and let go.
+    /// Flushes and releases resources. Called once, after the last letter.
     fn close(&mut self) {}
 }
 
-/// Reports what became of one dead letter. Dropped unused, it reports a failure.
+/// Reports the result of storing one dead letter. Dropping it unused reports a failure.
 pub struct Ack(Option<Report>);
 
 type Report = Box<dyn FnOnce(Result<(), SourceError>) + Send>;
 
 impl Ack {
-    /// An acknowledgement that calls `report`, which must not wait.
+    /// Creates an acknowledgement that calls `report`, which must not block.
     pub fn new(report: impl FnOnce(Result<(), SourceError>) + Send + 'static) -> Self {
         Self(Some(Box::new(report)))
     }
@@ -105,9 +105,9 @@ impl Ack {
         self.report(Ok(()));
     }
 
-    /// The letter is not stored. A retryable error means "not now": it will be sent again. A fatal one
-    /// means "never", as for a letter that is larger than its topic allows; other letters are not
-    /// concerned.
+    /// The letter is not stored. After a retryable error it is sent again. A fatal error rejects
+    /// this letter permanently, for example because it exceeds the topic's size limit, and does not
+    /// affect others.
     pub fn failed(mut self, error: SourceError) {
         self.report(Err(error));
     }

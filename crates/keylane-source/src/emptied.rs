@@ -7,8 +7,8 @@ const VECTORS_MAX: usize = 8;
 /// How many messages one of them may have room for: all together are at most about 7 MiB.
 const ROOM_MAX: usize = 8_192;
 
-/// What a source keeps of the vectors that [`recycle`](crate::Source::recycle) gives back: 8 at most,
-/// none with room for more than 8,192 messages. Others are dropped.
+/// A pool for the vectors that [`recycle`](crate::Source::recycle) returns. It keeps at most 8,
+/// each with a capacity of at most 8,192 messages, and drops the others.
 ///
 /// ```
 /// use keylane_source::{Emptied, Message, Offset, QueueId};
@@ -23,7 +23,7 @@ const ROOM_MAX: usize = 8_192;
 pub struct Emptied(Vec<Vec<Message>>);
 
 impl Emptied {
-    /// Keeps a vector; what is still in it is dropped.
+    /// Clears a vector and keeps it.
     pub fn put(&mut self, mut vector: Vec<Message>) {
         if self.0.len() < VECTORS_MAX && vector.capacity() <= ROOM_MAX {
             vector.clear();
@@ -31,7 +31,8 @@ impl Emptied {
         }
     }
 
-    /// An empty vector: the one that came last, which is the likeliest to be in a cache, or a new one.
+    /// Returns the most recently recycled vector, which is the likeliest to be cached, or a new
+    /// one.
     pub fn take(&mut self) -> Vec<Message> {
         self.0.pop().unwrap_or_default()
     }

@@ -4,14 +4,14 @@ use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 
-/// An error of a source, a queue lock or a dead-letter sink: retryable or fatal, nothing else.
+/// A retryable or fatal error of a source, a queue lock or a dead-letter sink.
 ///
-/// *Retryable*: the engine backs off, reports it, degrades its health and tries again. *Fatal*: the
-/// consumer stops, after a last commit, and `wait` returns the error. (A dead-letter sink's error is
-/// about one letter: see [`Ack::failed`](crate::Ack::failed).)
+/// *Retryable*: the engine backs off, reports it, degrades its health and retries. *Fatal*: the
+/// consumer stops, after a last commit, and `wait` returns the error. (A dead-letter sink's error
+/// is about one letter: see [`Ack::failed`](crate::Ack::failed).)
 ///
-/// The message says what was being done to which queue and offset; the cause, if any, is what the
-/// client library said.
+/// The message names the operation, queue and offset; the cause, if any, is the client library's
+/// error.
 ///
 /// ```
 /// use keylane_source::SourceError;
@@ -28,24 +28,24 @@ pub struct SourceError {
 }
 
 impl SourceError {
-    /// An error that may pass.
+    /// Creates a transient error.
     pub fn retryable(message: impl Into<Arc<str>>) -> Self {
         Self { fatal: false, message: message.into(), cause: None }
     }
 
-    /// An error that will not pass: the consumer has to stop.
+    /// Creates a permanent error, which stops the consumer.
     pub fn fatal(message: impl Into<Arc<str>>) -> Self {
         Self { fatal: true, message: message.into(), cause: None }
     }
 
-    /// Adds what the client library said.
+    /// Adds the client library's error as the cause.
     #[must_use]
     pub fn caused_by(mut self, cause: impl Error + Send + Sync + 'static) -> Self {
         self.cause = Some(Arc::new(cause));
         self
     }
 
-    /// Whether trying again can help.
+    /// Whether a retry can succeed.
     pub fn is_retryable(&self) -> bool {
         !self.fatal
     }

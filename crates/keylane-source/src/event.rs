@@ -6,14 +6,14 @@ use crate::{
 
 /// Something that happened to a queue, in the order in which it happened.
 ///
-/// A queue's life: `Assigned`, then (after the engine's [`seek`](crate::Source::seek)) any number
-/// of `Fetched`, `Reset`, `QueueError`; then `Revoking` until the engine
+/// A queue's lifecycle: `Assigned`, then (after the engine's [`seek`](crate::Source::seek)) any
+/// number of `Fetched`, `Reset`, `QueueError`; then `Revoking` until the engine
 /// [releases](crate::Source::release) it, or `Lost` at any moment. No event of a queue comes before
-/// its `Assigned` or after its release or `Lost`, save `CommitResult`, which may be late.
+/// its `Assigned` or after its release or `Lost`, except `CommitResult`, which may be late.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum SourceEvent {
-    /// The queue is ours. Nothing is fetched from it until the engine has called
+    /// The queue is assigned to this member. Nothing is fetched from it until the engine has called
     /// [`seek`](crate::Source::seek).
     Assigned {
         /// The queue.
@@ -21,7 +21,7 @@ pub enum SourceEvent {
         /// What the group had committed.
         committed: Committed,
     },
-    /// The answer to [`look_up_committed`](crate::Source::look_up_committed).
+    /// The response to [`look_up_committed`](crate::Source::look_up_committed).
     LookedUp {
         /// The queue.
         queue: QueueId,
@@ -37,48 +37,49 @@ pub enum SourceEvent {
         /// Its end.
         end: EndOffset,
     },
-    /// The group takes the queue away and waits until the engine answers with
-    /// [`release`](crate::Source::release). The engine finishes what runs and commits it first; a
-    /// source whose patience ends reports `Lost`.
+    /// A rebalance revokes the queue, and waits for the engine to call
+    /// [`release`](crate::Source::release). The engine first finishes running calls and commits. A
+    /// source that times out waiting reports `Lost`.
     Revoking {
         /// The queue.
         queue: QueueId,
     },
-    /// The queue is gone: somebody else may have it already. Nothing is committed any more.
+    /// The queue is lost, and another member may already own it. Nothing more is committed.
     Lost {
         /// The queue.
         queue: QueueId,
     },
-    /// What was read so far is no longer the continuation of what comes: the engine ends the
-    /// queue's epoch, and starts a new one where `cause` and its own policy say. If records were
-    /// deleted ahead of fetched messages, it keeps the epoch and seeks past the gap.
+    /// The read position is no longer valid: the engine ends the queue's epoch, and starts a new
+    /// one where `cause` and its own policy say. If records were deleted ahead of fetched messages,
+    /// it keeps the epoch and seeks past the gap.
     Reset {
         /// The queue.
         queue: QueueId,
         /// Why.
         cause: ResetCause,
     },
-    /// What became of a [`commit`](crate::Source::commit). Results may be late and out of order.
+    /// The result of a [`commit`](crate::Source::commit). Results may be late and out of order.
     CommitResult {
-        /// The commit as it was asked for.
+        /// The commit as it was requested.
         commit: Commit,
         /// Whether the broker has stored it.
         result: Result<(), SourceError>,
     },
-    /// The answer to a call of [`QueueLocks`](crate::QueueLocks), or a lock lost unasked.
+    /// The response to a call of [`QueueLocks`](crate::QueueLocks), or an unsolicited loss of a
+    /// lock.
     Lock {
         /// The queue.
         queue: QueueId,
-        /// Which request is answered; `None` for a loss that no request has asked about.
+        /// The request's tag; `None` for an unsolicited loss.
         tag: Option<LockTag>,
-        /// What became of its lock.
+        /// The state of its lock.
         reply: LockReply,
     },
-    /// One queue has trouble, the others have none. Fatal: the queue ends, the others go on.
+    /// An error of one queue. A fatal one ends that queue, and the others continue.
     QueueError {
         /// The queue.
         queue: QueueId,
-        /// What happened.
+        /// The error.
         error: SourceError,
     },
     /// The queue cannot be fetched, or can be again. The consumer's health shows the problem until it
@@ -98,7 +99,7 @@ impl SourceEvent {
         Self::QueueStatus { queue, problem }
     }
 
-    /// The queue that it is about.
+    /// Returns the event's queue.
     pub fn queue(&self) -> QueueId {
         match self {
             Self::Assigned { queue, .. }
@@ -116,24 +117,25 @@ impl SourceEvent {
     }
 }
 
-/// What a group has committed for a queue: three different things.
+/// The result of looking up a group's committed offset.
 ///
-/// "Could not be read" must never be taken for "there is none": the queue would start over, or skip
-/// to its end. (RocketMQ's issues 1825 and 2944 are what happens where one number means both.)
+/// Never report a failed lookup as a missing offset: the queue would restart from its beginning, or
+/// skip to its end.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Committed {
-    /// This watermark, with the metadata that was committed beside it (empty where there was none).
+    /// This watermark, with its commit metadata, which may be empty.
     At {
         /// The next offset to read.
         watermark: Watermark,
-        /// What was committed beside it.
+        /// The commit metadata.
         metadata: String,
     },
     /// The group has never committed this queue.
     None,
-    /// The look-up failed. The engine asks again with
-    /// [`look_up_committed`](crate::Source::look_up_committed); until then the queue does not start.
+    /// The lookup failed. The engine retries with
+    /// [`look_up_committed`](crate::Source::look_up_committed), and does not start the queue until
+    /// that succeeds.
     Failed(SourceError),
 }
 
@@ -144,16 +146,16 @@ impl Committed {
     }
 }
 
-/// What one fetch of one queue brought.
+/// The result of one fetch from one queue.
 #[derive(Debug)]
 pub struct Fetch {
     /// The queue.
     pub queue: QueueId,
-    /// Messages in ascending order of offset; there may be none, and there may be holes between
-    /// them (compaction, transaction markers, filters).
+    /// Messages in ascending order of offset; there may be none, and there may be gaps between them
+    /// (compaction, transaction markers, filters).
     pub messages: Vec<Message>,
-    /// The next offset to read: behind the last message, and behind every hole that the source
-    /// knows to hold no message. It is what lets a watermark pass trailing holes.
+    /// The next offset to read: after the last message, and after every gap that the source knows
+    /// to be empty. It lets the watermark pass trailing gaps.
     pub position: Position,
     /// The queue's end as the broker reported it with this fetch.
     pub end: EndOffset,
@@ -164,7 +166,7 @@ pub struct Fetch {
 pub enum EndOffset {
     /// Not known (yet). Lag is then unknown as well, not zero and not negative.
     Unknown,
-    /// Known, at some moment in the past: it may be older than what has been read since.
+    /// The last known end, which may be lower than what has been read since.
     At(Position),
 }
 
@@ -187,27 +189,27 @@ impl EndOffset {
     }
 }
 
-/// Why a queue's epoch ends without the queue being taken away.
+/// Why a queue's epoch ends although the queue stays assigned.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum ResetCause {
-    /// The position asked for does not exist (retention, data loss, a topic created anew). The
-    /// engine's policy decides between earliest, latest and failing the queue.
+    /// The position that was requested does not exist (retention, data loss, a recreated topic).
+    /// The engine's policy decides between earliest, latest and failing the queue.
     OutOfRange {
-        /// What was asked for.
+        /// The requested position.
         asked: Position,
         /// The first offset that the broker has.
         begin: Position,
         /// The offset that the next message will get.
         end: Position,
     },
-    /// Somebody moved the group's offset; reading goes on there.
+    /// An operator reset the group's offset; reading continues there.
     Moved {
-        /// Where to.
+        /// The new position.
         to: Position,
     },
-    /// The broker has lost the queue's end (a new leader without the last writes): below `to`, what was
-    /// read is still there; from there on come other messages.
+    /// The log was truncated, for example because a new leader lacks the last writes. Messages
+    /// below `to` are unchanged; later offsets hold different ones.
     Truncated {
         /// The first offset that differs.
         to: Position,

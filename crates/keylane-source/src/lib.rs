@@ -6,15 +6,15 @@
 //! | word | meaning |
 //! | --- | --- |
 //! | queue | an ordered sequence of messages, which Kafka calls a partition: [`QueueId`] |
-//! | offset | the place of a message in its queue: [`Offset`] |
+//! | offset | the index of a message in its queue: [`Offset`] |
 //! | position | the next offset to read; it passes offsets without a message: [`Position`] |
 //! | watermark | the position below which everything is finished, and which is committed: [`Watermark`] |
 //!
 //! # A source in one screen
 //!
-//! One thread drives a [`Source`]. The source reports what happened as [`SourceEvent`]s, in order.
-//! The engine tells it what to do by calling methods. None of them may wait, except
-//! [`Source::poll`] (as long as it is told) and [`Source::close`] (until its deadline).
+//! One thread drives a [`Source`]. The source reports [`SourceEvent`]s in order, and the engine
+//! calls its methods. None of them may block, except [`Source::poll`] (up to its timeout) and
+//! [`Source::close`] (until its deadline).
 //!
 //! ```
 //! use keylane_source::*;
@@ -68,7 +68,7 @@
 //! }
 //! ```
 //!
-//! The conformance suite in `keylane-testkit` is the exact form of every rule stated here.
+//! The conformance suite in `keylane-testkit` tests every rule stated here.
 //!
 //! [keylane]: https://docs.rs/keylane
 #![forbid(unsafe_code)]

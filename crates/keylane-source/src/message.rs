@@ -13,8 +13,8 @@ const NO_TIMESTAMP: i64 = i64::MIN;
 
 /// A message as it was read from its queue.
 ///
-/// Key and payload are each absent, empty or bytes, and the three are told apart: a Kafka tombstone
-/// is a payload of `None`, not an empty one.
+/// Key and payload can each be absent or empty, and the two differ: a Kafka tombstone has a payload
+/// of `None`.
 ///
 /// ```
 /// use keylane_source::{Message, Offset, QueueId};
@@ -37,23 +37,23 @@ pub struct Message {
     attempts: u32,
 }
 
-/// What a message has beside its place: for [`Message::from_parts`]. By default, nothing.
+/// The contents of a message, for [`Message::from_parts`]. The default is empty.
 #[derive(Clone, Default)]
 pub struct MessageParts {
-    /// The key; `None` and empty are different things.
+    /// The key; `None` differs from empty.
     pub key: Option<Bytes>,
-    /// The payload; `None` (a tombstone) and empty are different things.
+    /// The payload; `None` (a tombstone) differs from empty.
     pub payload: Option<Bytes>,
     /// The headers, in the order in which the producer set them.
     pub headers: Headers,
     /// Milliseconds since 1970 (UTC), where the broker has a timestamp.
     pub timestamp_ms: Option<i64>,
-    /// How often the message has been tried before this process got it.
+    /// The number of attempts before this process received the message.
     pub attempts: u32,
 }
 
 impl Message {
-    /// A message without key, payload, headers, timestamp, and never tried before.
+    /// Creates a message without key, payload, headers, timestamp or earlier attempts.
     pub fn new(queue: QueueId, offset: Offset) -> Self {
         Self {
             key: None,
@@ -66,8 +66,8 @@ impl Message {
         }
     }
 
-    /// A message of parts that are all there: where millions are made a second, cheaper than one
-    /// `with_` after the other, each of which moves it.
+    /// Creates a message from all its parts. This is cheaper than a chain of `with_` calls, each of
+    /// which moves the message.
     ///
     /// ```
     /// use keylane_source::{Message, MessageParts, Offset, QueueId};
@@ -112,7 +112,7 @@ impl Message {
         self
     }
 
-    /// Sets how often the message has been tried before this process got it (RocketMQ's
+    /// Sets the number of attempts before this process received the message (RocketMQ's
     /// `reconsumeTimes`). Default 0.
     #[must_use]
     pub fn with_attempts(mut self, attempts: u32) -> Self {
@@ -125,12 +125,12 @@ impl Message {
         self.queue
     }
 
-    /// Where it stands in its queue.
+    /// The message's offset in its queue.
     pub fn offset(&self) -> Offset {
         self.offset
     }
 
-    /// The key; `None` and empty are different things.
+    /// The key; `None` differs from empty.
     pub fn key(&self) -> Option<&[u8]> {
         self.key.as_deref()
     }
@@ -140,7 +140,7 @@ impl Message {
         self.key.as_ref()
     }
 
-    /// The payload; `None` (a tombstone) and empty are different things.
+    /// The payload; `None` (a tombstone) differs from empty.
     pub fn payload(&self) -> Option<&[u8]> {
         self.payload.as_deref()
     }
@@ -160,7 +160,7 @@ impl Message {
         (self.timestamp_ms != NO_TIMESTAMP).then_some(self.timestamp_ms)
     }
 
-    /// How often the message had been tried before this process got it.
+    /// The number of attempts before this process received the message.
     pub fn attempts(&self) -> u32 {
         self.attempts
     }
@@ -171,11 +171,10 @@ impl Message {
         length(&self.key) + length(&self.payload) + self.headers.size()
     }
 
-    /// The same message in memory of its own.
+    /// Copies the message out of its fetch buffer.
     ///
-    /// Key, payload and headers are slices of the buffer that a whole fetch came in, and a slice
-    /// keeps its buffer alive. A message that is kept for long (held back for a retry, stored by a
-    /// listener) is detached, so that it holds its own bytes and no more.
+    /// Key, payload and headers are slices of a whole fetch's buffer, and keep it alive. Detach a
+    /// message that you keep for long, so that it retains only its own bytes.
     #[must_use]
     pub fn detach(&self) -> Self {
         let copy = |bytes: &Option<Bytes>| bytes.as_deref().map(Bytes::copy_from_slice);
@@ -210,7 +209,7 @@ impl fmt::Debug for MessageParts {
     }
 }
 
-/// Names and values beside the payload. A name may stand several times; a value may be absent.
+/// A message's headers. A name may repeat, and a value may be absent.
 ///
 /// ```
 /// use keylane_source::Headers;
@@ -242,7 +241,7 @@ impl Headers {
         HeadersIter(self.0.as_deref().unwrap_or_default().iter())
     }
 
-    /// How many there are.
+    /// The number of headers.
     pub fn len(&self) -> usize {
         self.0.as_ref().map_or(0, |all| all.len())
     }
@@ -265,7 +264,7 @@ impl Headers {
     }
 }
 
-/// What [`Headers::iter`] returns.
+/// The iterator of [`Headers::iter`].
 #[derive(Clone)]
 pub struct HeadersIter<'a>(std::slice::Iter<'a, Header>);
 

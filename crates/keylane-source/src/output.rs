@@ -69,12 +69,12 @@ impl Output {
         self.partition
     }
 
-    /// The key; `None` and empty are different things.
+    /// The key; `None` differs from empty.
     pub fn key(&self) -> Option<&[u8]> {
         self.key.as_deref()
     }
 
-    /// The payload; `None` and empty are different things.
+    /// The payload; `None` differs from empty.
     pub fn payload(&self) -> Option<&[u8]> {
         self.payload.as_deref()
     }
@@ -102,17 +102,18 @@ impl fmt::Debug for Output {
     }
 }
 
-/// Stores outputs and offsets together: all of it, or nothing.
+/// Stores outputs and offsets atomically.
 ///
-/// The result of such a commit must come, however long it takes. The engine sends no other commit of
-/// the queue before it: that could store the same outputs twice.
+/// Every such commit must get a result, however late. Until then the engine sends no other commit
+/// of the queue, because that could store the same outputs twice.
 pub trait Transactions {
-    /// The size of the largest output that can be stored, in bytes of key, payload and headers. What
-    /// is larger is a failed attempt of the message that caused it.
+    /// The size of the largest output that can be stored, in bytes of key, payload and headers. A
+    /// larger one fails the attempt of its message.
     fn output_max(&self) -> usize;
 
     /// The number of output bytes that one commit should carry at most. The engine splits larger
-    /// commits, but never the outputs of one message. It asks before each commit. Default: no limit.
+    /// commits, but never the outputs of one message. It calls this before each commit. Default: no
+    /// limit.
     fn commit_bytes_max(&mut self) -> usize {
         usize::MAX
     }
@@ -128,8 +129,8 @@ pub trait Transactions {
     /// As [`Source::commit`](crate::Source::commit), together with these outputs. They are in the
     /// order of the messages that caused them.
     ///
-    /// The result is an error only if nothing was stored, the offset included. Then the outputs come
-    /// again, with a later commit.
+    /// The result is an error only if nothing was stored, including the offset. The outputs are
+    /// then sent again with a later commit.
     fn commit(&mut self, commit: Commit, outputs: Vec<Output>);
 }
 

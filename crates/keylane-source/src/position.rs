@@ -24,8 +24,8 @@ const POSITION_MAX: u64 = OFFSET_MAX + 1;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Offset(u64);
 
-/// The next offset to read: everything below it has been read or holds no message.
-/// `0..=2^63`, so that there is one behind the last offset.
+/// The next offset to read: everything below it has been read or holds no message. `0..=2^63`, so
+/// that there is one after the last offset.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position(u64);
 
@@ -63,7 +63,7 @@ impl Offset {
         self.0
     }
 
-    /// The position right behind this message.
+    /// The position after this message.
     pub const fn next(self) -> Position {
         Position(self.0 + 1)
     }
@@ -91,8 +91,8 @@ macro_rules! bound {
                 self.0
             }
 
-            /// For brokers, which count in signed integers: `2^63`, behind the very last offset,
-            /// becomes `i64::MAX`. That last message alone would be delivered again.
+            /// Converts to the signed integer that brokers use. `2^63` becomes `i64::MAX`, so only
+            /// a message at the very last offset would be redelivered.
             pub const fn to_i64(self) -> i64 {
                 if self.0 > OFFSET_MAX { i64::MAX } else { self.0 as i64 }
             }
@@ -104,7 +104,7 @@ bound!(Position, "position");
 bound!(Watermark, "watermark");
 
 impl Position {
-    /// How many offsets lie from `self` up to `end`, zero when `end` is behind.
+    /// The number of offsets from `self` up to `end`; zero if `end` is lower.
     pub const fn distance_to(self, end: Self) -> u64 {
         end.0.saturating_sub(self.0)
     }

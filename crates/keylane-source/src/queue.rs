@@ -12,7 +12,7 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::sync::{Mutex, PoisonError};
 
-/// A queue: topic, broker where the protocol has more than one per topic, and index.
+/// Identifies a queue (in Kafka, a partition) by topic, index and, on RocketMQ, broker.
 ///
 /// `Copy`, compared by reference, ordered by (topic, broker, index). `Display` is
 /// `topic/index` or `topic@broker/index`.

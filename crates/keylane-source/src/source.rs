@@ -8,34 +8,34 @@ use crate::{
     Message, Position, QueueId, QueueLocks, SourceError, SourceEvent, Transactions, Watermark,
 };
 
-/// A broker, or something like one, as the engine sees it.
+/// The engine's interface to a message broker.
 ///
-/// One thread owns a source and calls it (`&mut self`), because broker clients want it so. Rules:
+/// One thread owns a source and calls it (`&mut self`), as broker clients require. Rules:
 ///
-/// 1. **Only two calls wait**: [`poll`](Self::poll), for at most `wait`, and [`close`](Self::close).
-///    Everything else notes what is to be done and returns; its effect or its failure arrives as an
+/// 1. **Only two calls block**: [`poll`](Self::poll), for at most `wait`, and
+///    [`close`](Self::close). The others record the request and return; its result arrives as an
 ///    event of a later `poll`.
 /// 2. **A queue starts with a seek.** After `Assigned` nothing is fetched until the engine calls
 ///    [`seek`](Self::seek).
-/// 3. **`poll` is called all the time**, whether or not anything may be fetched: heartbeats and
-///    group membership depend on it. A paused queue brings no messages, and loses none.
-/// 4. **Order.** Messages of one queue come in ascending order of offset. A message that comes again
-///    (a fetch that overlaps the last one) is recognised and dropped by the engine, and counted.
-/// 5. **Nothing is given up in silence.** A queue leaves by `Revoking` and `release`, or by `Lost`.
+/// 3. **`poll` is called continuously**, even under backpressure, because heartbeats and group
+///    membership depend on it. A paused queue returns no messages, and loses none.
+/// 4. **Order.** A queue's messages arrive in ascending order of offset. The engine drops and
+///    counts duplicates from overlapping fetches.
+/// 5. **No queue is dropped silently.** An assignment ends with `Revoking` and `release`, or with
+///    `Lost`.
 ///
 /// The conformance suite in `keylane-testkit` tests each of these.
 pub trait Source: Send {
-    /// Waits for at most `wait` until something happens, and appends it to `events`.
+    /// Waits up to `wait` for events, and appends them to `events`.
     ///
-    /// Returns at once when events are there or the [waker](Self::waker) was used since the last
-    /// call; with `wait` zero it never waits. It may bring several queues at a time, each at most
-    /// about `limits` (one fetch of a queue may be larger; the engine keeps the rest).
+    /// Returns at once if events are pending or the [waker](Self::waker) was used since the last
+    /// call. It may return fetches of several queues, each of about `limits` at most; the engine
+    /// buffers any excess.
     ///
     /// # Errors
     ///
-    /// Trouble of the source as a whole; trouble of one queue is
-    /// [`SourceEvent::QueueError`]. Retryable: the engine backs off and polls again. Fatal: the
-    /// consumer stops.
+    /// A failure of the whole source; that of one queue is [`SourceEvent::QueueError`]. After a
+    /// retryable error the engine backs off and polls again. A fatal one stops the consumer.
     fn poll(
         &mut self,
         limits: FetchLimits,
@@ -43,35 +43,35 @@ pub trait Source: Send {
         events: &mut Vec<SourceEvent>,
     ) -> Result<(), SourceError>;
 
-    /// Reads the queue from here on. Whatever was fetched before and not yet given out is dropped.
+    /// Continues reading the queue at this position, and drops its prefetched messages.
     fn seek(&mut self, queue: QueueId, to: SeekTo);
 
-    /// Brings no messages of this queue until [`resume`](Self::resume). Idempotent. A fetch that is
-    /// already under way may still come; its messages are kept by the engine.
+    /// Stops fetching this queue until [`resume`](Self::resume). Idempotent. A fetch in flight may
+    /// still arrive, and the engine keeps its messages.
     fn pause(&mut self, queue: QueueId);
 
-    /// Ends [`pause`](Self::pause): the next message is the one behind the last one given out.
+    /// Ends [`pause`](Self::pause), and continues after the last message that was returned.
     fn resume(&mut self, queue: QueueId);
 
     /// Stores a watermark for the group. The result is a [`SourceEvent::CommitResult`]. The engine
-    /// has at most one commit a queue under way.
+    /// has at most one commit in flight per queue.
     ///
-    /// A watermark that was acknowledged comes again now and then, since brokers forget offsets or let
-    /// them expire. Where others can move the group's offset meanwhile, such a repetition must not undo
-    /// that: the source compares first, and reports [`ResetCause::Moved`](crate::ResetCause::Moved).
+    /// The engine periodically repeats an acknowledged commit, because brokers can lose or expire
+    /// offsets. The repetition must not undo an operator's reset: the source compares first, and
+    /// reports [`ResetCause::Moved`](crate::ResetCause::Moved).
     fn commit(&mut self, commit: Commit);
 
-    /// Asks again what the group has committed; the answer is [`SourceEvent::LookedUp`].
+    /// Requests the group's committed offset; the response is [`SourceEvent::LookedUp`].
     fn look_up_committed(&mut self, queue: QueueId);
 
-    /// Settles where the group begins a queue that it has never committed; the answer is
-    /// [`SourceEvent::LookedUp`], with the watermark to begin at.
+    /// Resolves the start position of a queue that the group has never committed. The response is
+    /// [`SourceEvent::LookedUp`], with the watermark to start at.
     ///
-    /// The start is settled once for each topic. A topic that the group has never read begins at
-    /// `start` in all its queues, whichever members get them; the source stores that start for the
-    /// group before it answers. A queue that was added later begins at its first message, also if
-    /// it was added while no member ran. [`Committed::Failed`](crate::Committed::Failed): not settled
-    /// yet, the engine asks again.
+    /// The start is resolved once per topic. A topic that the group has never read starts at
+    /// `start` in all its queues, whichever members own them; the source stores that for the group
+    /// before it responds. A queue that was added later starts at its first message, even if no
+    /// member was running. After [`Committed::Failed`](crate::Committed::Failed) the engine
+    /// retries.
     ///
     /// The default only repeats the lookup. A new group can then start only at the first message: with
     /// another start position the queue is not read, and the engine reports a failed lookup.
@@ -79,8 +79,8 @@ pub trait Source: Send {
         self.look_up_committed(queue);
     }
 
-    /// The state of the source as a whole. The engine asks after each [`poll`](Self::poll), so a
-    /// source keeps it up to date there; it must not wait. Default: [`SourceStatus::Working`].
+    /// The state of the source as a whole. The engine reads it after each [`poll`](Self::poll), so
+    /// a source keeps it up to date there; it must not block. Default: [`SourceStatus::Working`].
     fn status(&self) -> SourceStatus {
         SourceStatus::Working
     }
@@ -92,32 +92,32 @@ pub trait Source: Send {
         wanted
     }
 
-    /// Answers [`SourceEvent::Revoking`]: the queue is drained, its last commit has been answered,
-    /// it may go to somebody else. Also ends a queue that the engine gives up on its own.
+    /// Completes a [`SourceEvent::Revoking`]: the queue is drained and its last commit has a
+    /// result, so another member may take it. The engine also calls it for a queue that has failed.
     fn release(&mut self, queue: QueueId);
 
     /// A handle that ends the wait of [`poll`](Self::poll) from any thread.
     fn waker(&self) -> SourceWaker;
 
-    /// Gives back the vector of a fetch, emptied, to be filled again. Default: it is dropped.
+    /// Returns the emptied vector of a fetch for reuse. Default: it is dropped.
     ///
-    /// For sources that bring millions of messages a second: memory that the source thread filled a
-    /// moment ago is in its processor's cache, and what an allocator gives out may be in another
-    /// one's. Not every fetch's vector comes back. [`Emptied`](crate::Emptied) keeps some.
+    /// This matters at millions of messages per second, because a recently filled vector is still
+    /// in the source thread's CPU cache. Not every vector is returned. [`Emptied`](crate::Emptied)
+    /// pools them.
     fn recycle(&mut self, emptied: Vec<Message>) {
         drop(emptied);
     }
 
-    /// How many characters of [metadata](Commit::metadata) the broker keeps beside a committed
-    /// offset. With some, the engine commits which messages it has finished ahead of the watermark,
-    /// and does not call them again after a restart. Default 0: none.
+    /// How many characters of [metadata](Commit::metadata) the broker stores with a committed
+    /// offset. The engine lists finished messages above the watermark there, so that a restart does
+    /// not redeliver them. Default 0: none.
     fn metadata_max(&self) -> usize {
         0
     }
 
     /// The offset that the queue's next message will get, for a source whose
-    /// [`EndOffset`](crate::EndOffset) leaves gaps out so that lag counts messages. It must not wait.
-    /// Default: `None`, both are the same.
+    /// [`EndOffset`](crate::EndOffset) leaves gaps out so that lag counts messages. It must not
+    /// block. Default: `None`, both are the same.
     fn end_position(&self, _queue: QueueId) -> Option<Position> {
         None
     }
@@ -133,14 +133,15 @@ pub trait Source: Send {
         None
     }
 
-    /// Waits until every commit handed over is answered, or until `timeout` has passed; then leaves
-    /// the group and lets go of connections. Appends what is still to be told to `events`, commit
-    /// results above all. Called once, as the last call; must return within `timeout` even when the
-    /// broker is away, and must leave the group even when a commit failed.
+    /// Waits up to `timeout` for pending commits, then leaves the group and closes connections.
+    /// Appends the remaining events, especially commit results, to `events`.
+    ///
+    /// Called once, as the last call. It must return within `timeout` even if the broker is
+    /// unavailable, and must leave the group even if a commit failed.
     ///
     /// # Errors
     ///
-    /// What could not be done, by queue where that is known.
+    /// Describes what failed, by queue if known.
     fn close(
         &mut self,
         timeout: Duration,
@@ -217,63 +218,62 @@ impl<S: Source + ?Sized> Source for Box<S> {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub enum SourceStatus {
-    /// The broker answers, and this member belongs to its group. It may have no queue: then it is idle.
+    /// The broker responds, and this member belongs to its group. It is idle if it has no queue.
     #[default]
     Working,
-    /// The broker answers, and this member waits for the group to give it its queues.
+    /// The broker responds, and this member awaits its assignment.
     Joining,
-    /// The broker cannot be reached, does not answer, or refuses this client: the error says which,
-    /// with the address. It lasts until the status says otherwise, also where the source has
-    /// reported it only once.
+    /// The broker is unreachable, times out or rejects this client; the error says which, with the
+    /// address. This lasts until the status changes.
     Trouble(SourceError),
 }
 
-/// How much one fetch of one queue may bring.
+/// The size limits of one fetch from one queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FetchLimits {
     /// Messages, at least 1.
     pub messages: usize,
-    /// Bytes of key, payload and headers; one message is brought whatever its size.
+    /// Bytes of key, payload and headers. The first message is returned whatever its size.
     pub bytes: usize,
 }
 
-/// Where to read on.
+/// The target of a seek.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SeekTo {
-    /// At this position. A position outside the queue is answered by
+    /// At this position. A position outside the queue causes
     /// [`ResetCause::OutOfRange`](crate::ResetCause::OutOfRange).
     Position(Position),
     /// At the first message that the broker has.
     Earliest,
-    /// Behind the last one.
+    /// After the last message.
     Latest,
     /// At the first message whose timestamp is not before this one (milliseconds since 1970, UTC);
-    /// behind the last one where there is none.
+    /// after the last one if there is none.
     TimestampMs(i64),
 }
 
-/// One commit, as asked for and as answered.
+/// A commit request, which its result repeats.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Commit {
     /// The queue.
     pub queue: QueueId,
     /// Everything below is finished: the next offset to read after a restart.
     pub watermark: Watermark,
-    /// Stored beside the watermark and given back at the next assignment, where the broker can;
-    /// brokers that cannot drop it. Empty: none.
+    /// Stored with the watermark and returned at the next assignment, if the broker supports that.
+    /// It may be empty.
     pub metadata: String,
-    /// Tells one commit's result from another's.
+    /// Correlates the commit with its result.
     pub tag: CommitTag,
 }
 
-/// A number that the engine gives to a commit and finds again in its result.
+/// A number, chosen by the engine, that correlates a commit with its result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct CommitTag(pub u64);
 
 /// Ends the wait of [`Source::poll`] from any thread.
 ///
-/// A wake is never lost: used while nobody waits, it makes the next `poll` return at once.
+/// A wake-up is never lost: if no `poll` is waiting, the next one returns at once.
 ///
 /// ```
 /// use keylane_source::SourceWaker;
@@ -292,7 +292,7 @@ pub struct CommitTag(pub u64);
 pub struct SourceWaker(Arc<dyn Fn() + Send + Sync>);
 
 impl SourceWaker {
-    /// Wakes by calling `wake`, which must not wait.
+    /// Wakes by calling `wake`, which must not block.
     pub fn new(wake: impl Fn() + Send + Sync + 'static) -> Self {
         Self(Arc::new(wake))
     }
@@ -302,7 +302,7 @@ impl SourceWaker {
         Self::new(|| {})
     }
 
-    /// Ends the wait under way, or the next one.
+    /// Ends the current wait, or the next one.
     pub fn wake(&self) {
         (self.0)();
     }

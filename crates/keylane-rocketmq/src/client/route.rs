@@ -68,7 +68,7 @@ impl Route {
         firsts.filter_map(|queue| queue.broker()).map(|name| (name, self.master(name)))
     }
 
-    /// The address of a broker's master, where it has one.
+    /// The address of a broker's master, if it has one.
     pub fn master(&self, broker: &str) -> Option<&str> {
         self.masters.get(broker).map(String::as_str)
     }

@@ -18,7 +18,7 @@ pub struct Sent {
     pub message_id: String,
     /// The queue.
     pub queue: QueueId,
-    /// Its offset there; of a batch, its first message's.
+    /// Its offset; for a batch, that of the first message.
     pub offset: Position,
 }
 
@@ -92,12 +92,11 @@ impl Client {
         self.send_with_receipt(queue.ok_or_else(unwritable)?, message)
     }
 
-    /// Sends messages to a queue, in this order, stored all or none.
+    /// Sends messages to a queue atomically, in this order.
     ///
     /// # Errors
     ///
-    /// As [`send`](Self::send); and a batch longer than what the broker takes (4 MiB unless it is
-    /// set otherwise).
+    /// As [`send`](Self::send); or the batch exceeds the broker's limit (by default 4 MiB).
     pub fn send_batch(&self, queue: QueueId, messages: &[Outgoing]) -> Result<Sent, Error> {
         Ok(self.send_batch_with_receipt(queue, messages)?.sent)
     }

@@ -34,7 +34,7 @@ impl Client {
         self.wait(|client, report| client.ask(address, request, read, report))
     }
 
-    /// A request of an operator's that has no call of its own: the answer's code and body. For tests.
+    /// Sends a raw admin request, and returns the response's code and body. For tests.
     #[doc(hidden)]
     pub fn operate(
         &self,
@@ -160,7 +160,7 @@ impl Client {
         Err(failure)
     }
 
-    /// Sends a message back to the broker that holds it, in the name of a group.
+    /// Sends a message back to the broker that holds it, on behalf of a group.
     ///
     /// # Errors
     ///
@@ -226,7 +226,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// The group has no member (code 1), or the broker cannot be reached or does not answer.
+    /// The group has no member (code 1), or the broker is unreachable or times out.
     pub fn members(&self, group: &str, queue: QueueId) -> Result<Vec<String>, Error> {
         self.at_queue(queue, request::members(group), reply::members)
     }
