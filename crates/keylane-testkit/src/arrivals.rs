@@ -1,5 +1,5 @@
-//! A source whose messages come one after the other, each at its time, whether or not anybody keeps up:
-//! for measuring how long they wait.
+//! An open-loop source for latency measurements: messages arrive on a schedule, whether or not the
+//! consumer keeps up.
 //!
 //! ```
 //! use std::time::Duration;
@@ -29,10 +29,10 @@ use keylane_source::{
     Source, SourceError, SourceEvent, SourceWaker,
 };
 
-/// A message that is still to come. Its payload will be its number, eight bytes, the lowest first.
+/// A scheduled message. Its payload is its number, as eight little-endian bytes.
 #[derive(Debug, Clone)]
 pub struct Arrival {
-    /// When it comes, counted from the first poll.
+    /// Its arrival time, counted from the first poll.
     pub at: Duration,
     /// The index of its queue.
     pub queue: u32,
@@ -40,7 +40,7 @@ pub struct Arrival {
     pub key: Bytes,
 }
 
-/// See the module's description. A message of a paused queue waits in it, as at a broker.
+/// A source whose messages arrive on a schedule. Those of a paused queue wait, as at a broker.
 #[derive(Debug)]
 pub struct Arrivals {
     arrivals: Vec<Arrival>,
@@ -64,7 +64,7 @@ struct Queue {
 }
 
 impl Arrivals {
-    /// These messages, in the order in which they come, in so many queues.
+    /// Creates a source of these messages, in order of arrival, with this many queues.
     pub fn new(queues: u32, arrivals: Vec<Arrival>) -> Self {
         Self {
             arrivals,
@@ -79,7 +79,7 @@ impl Arrivals {
         }
     }
 
-    /// When the first poll was: the times of all messages count from there.
+    /// The time of the first poll, from which all arrival times count.
     pub fn began(&self) -> Arc<OnceLock<Instant>> {
         Arc::clone(&self.began)
     }
@@ -89,12 +89,12 @@ impl Arrivals {
         Arc::clone(&self.committed)
     }
 
-    /// Sets the time since the first poll. From now on the system's clock does not count.
+    /// Sets the time since the first poll, which replaces the system clock from now on.
     pub fn set_time(&mut self, time: Duration) {
         self.time = Some(time);
     }
 
-    /// When the next message comes.
+    /// When the next message arrives.
     pub fn next_at(&self) -> Option<Duration> {
         self.arrivals.get(self.next).map(|arrival| arrival.at)
     }

@@ -1,7 +1,7 @@
-//! What a [`Source`](keylane_source::Source) must do, as tests: the trait's exact documentation.
+//! A conformance suite that tests the contract of [`Source`](keylane_source::Source).
 //!
-//! An adaptor implements [`Fixture`], which makes topics, produces, and starts sources, and gets
-//! every rule as a test of its own:
+//! An adaptor implements [`Fixture`], which creates topics, produces, and starts sources. Each rule
+//! then becomes a test:
 //!
 //! ```
 //! # mod adaptor {
@@ -51,11 +51,11 @@
 //! # adaptor::run();
 //! ```
 //!
-//! Rules never assert a time. What must come is awaited for [`Fixture::patience`], and fails the
-//! test if it does not; what must not come is listened for in [`Fixture::listening`] polls.
+//! Rules never assert a duration. They wait up to [`Fixture::patience`] for an expected event, and
+//! check for unexpected ones over [`Fixture::listening`] polls.
 //!
-//! Things that not every broker has are [`Capability`] values. A rule that needs one is skipped
-//! where the fixture says that there is none, and prints the reason that the fixture gives.
+//! Optional broker features are [`Capability`] values. A rule is skipped, with the fixture's
+//! reason, if it needs one that the fixture lacks.
 
 mod assignment;
 mod commits;
@@ -72,7 +72,7 @@ mod waking;
 
 pub use fixture::{Capabilities, Capability, Fixture, Record};
 
-/// The rules, one function each. Each makes its own fixture, and panics where the rule is broken.
+/// The rules, one function each. Each creates its own fixture, and panics on a violation.
 pub mod rules {
     pub use super::assignment::*;
     pub use super::commits::*;

@@ -1,11 +1,11 @@
-//! The promises of an engine, each as an object that watches and objects.
+//! Checkers for the engine's guarantees.
 //!
-//! A [`Guarantee`] is told what happens, as [`Event`]s, and says what was broken. It has no threads
-//! and no clock; a test, a load generator, a simulator and a replayed log of a killed process feed
-//! the same one. [`Recorder`](crate::recorder::Recorder) feeds all of them from many threads;
-//! [`Checkers`] is the same for one.
+//! A [`Guarantee`] observes [`Event`]s and reports violations. It has no threads and no clock, so
+//! tests, the load generator, the simulator and journal replays share it.
+//! [`Recorder`](crate::recorder::Recorder) feeds all checkers from many threads, and [`Checkers`]
+//! from one.
 //!
-//! | file | promise |
+//! | module | guarantee |
 //! | --- | --- |
 //! | [`order`] | G1: a lane's messages are delivered in order |
 //! | [`exclusion`] | G2: two calls of a key never overlap |
@@ -14,11 +14,10 @@
 //! | [`commits`] | G4: commits ascend inside an epoch, the next one begins at one of them |
 //! | [`progress`] | G4: the commit reaches the end |
 //! | [`bounded`] | G5: what is in flight has a limit |
-//! | [`shutdown`] | G8: nothing begins after the end |
-//! | [`duplicates`] | a message comes again only for a reason |
+//! | [`shutdown`] | G8: no call starts after a stop or release |
+//! | [`duplicates`] | every redelivery has a cause |
 //!
-//! G6 and G7 (nothing waits for what it does not need) are about time, G9 and G10 about what is
-//! said: events cannot show them.
+//! Events cannot show G6 and G7, which concern timing, or G9 and G10, which concern diagnostics.
 //!
 //! ```
 //! use keylane_source::{Offset, QueueId};
@@ -69,24 +68,24 @@ pub(crate) use verdict::VerdictBuilder;
 pub use verdict::{QueueVerdict, Verdict};
 pub use violation::{Findings, KEPT_IN_WORDS, Violation};
 
-/// One promise, watched.
+/// A checker for one guarantee.
 pub trait Guarantee {
-    /// Its name, as it stands in violations.
+    /// The checker's name in violations.
     fn name(&self) -> &'static str;
 
-    /// Takes note of what happened. Never waits.
+    /// Records an event. Never blocks.
     fn observe(&mut self, event: &Event<'_>);
 
-    /// What was broken so far; and, at the end of a drained run, what is missing.
+    /// Returns the violations so far and, after a drained run, what is missing.
     fn verify(&self, moment: Moment) -> Findings;
 }
 
-/// When a verdict is asked for.
+/// The stage of a run at which a verdict is taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Moment {
-    /// In the middle of a run, or after one that was cut off: what is not finished may yet be.
+    /// During a run, or after an interrupted one: unfinished messages are not violations.
     Running,
-    /// After a run that was to finish everything: what is not finished is lost, and every queue has
-    /// to be committed to its end.
+    /// After a complete run: unfinished messages count as lost, and every queue must be committed
+    /// to its end.
     Drained,
 }

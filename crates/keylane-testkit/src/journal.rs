@@ -1,9 +1,7 @@
-//! One file for what several processes see: each member of a group writes its events, and one
-//! process judges them.
+//! A shared event journal, for checking a group whose members are separate processes.
 //!
-//! A member has a recorder that [writes](Recorder::journaled) to a [`Journal`], and uses it as it
-//! would use any other. Who judges reads the file with a [`Reader`] and tells another recorder what
-//! stands there, or looks into it while the members run.
+//! Each member uses a recorder that [writes](Recorder::journaled) to a [`Journal`]. The test reads
+//! the file with a [`Reader`], during or after the run, and feeds another recorder.
 //!
 //! ```
 //! use keylane_source::{Message, Offset, QueueId};
@@ -39,17 +37,16 @@
 //!
 //! # What is exact
 //!
-//! Each event is appended by one `write` before it has consequences, and the operating system puts
-//! the writes of all processes in one order: it is one in which everything may have happened. Once
-//! it is written no kill takes it back. What a kill leaves of a line inside the `write` is told from
-//! a whole line by its end, and passed over: it had no consequences yet.
+//! Each event is appended with one `write` before it takes effect, so the file's order is a valid
+//! order for the whole group, and a kill cannot undo an event. A line that a kill has torn lacks
+//! its terminator and is skipped; its event had no effect yet.
 //!
 //! # A line
 //!
-//! The member, what happened, and what an [`Event`] has, in the order of its fields; names and keys
-//! are percent-encoded. It begins with a line feed, so that it never continues a torn one, and ends
-//! with a semicolon. Epochs and calls have the numbers that the member has given them; a
-//! [`Reader`] makes them the group's.
+//! A line has the member, the kind of [`Event`], and its fields in order; names and keys are
+//! percent-encoded. It starts with a line feed, so that it never continues a torn line, and ends
+//! with a semicolon. Epochs and calls are numbered per member, and a [`Reader`] renumbers them for
+//! the group.
 
 use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
@@ -75,18 +72,17 @@ const END: &str = " ;";
 pub struct Journal(Arc<File>);
 
 impl Journal {
-    /// Opens the file, or makes it.
+    /// Opens or creates the file.
     ///
     /// # Errors
     ///
-    /// The operating system's.
+    /// An I/O error.
     pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
         let file = OpenOptions::new().create(true).append(true).open(path)?;
         Ok(Self(Arc::new(file)))
     }
 
-    /// Says for a member that was killed that it is no more. To be called once its process has
-    /// ended.
+    /// Records that a member was killed. Call it after its process has exited.
     ///
     /// # Panics
     ///
@@ -124,20 +120,19 @@ impl Reader {
     ///
     /// # Errors
     ///
-    /// The operating system's; there has to be a file.
+    /// An I/O error, or the file does not exist.
     pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
         let file = File::open(path)?;
         Ok(Self { file, read: 0, epochs: HashMap::new(), known: HashMap::new() })
     }
 
-    /// Shows each event that was written since the last call, and whose it is. Epochs are counted
-    /// for each queue in the whole group, calls have numbers of their own in the whole group: so they
-    /// may be given to [`Recorder::note`] as they are.
+    /// Visits each event that was written since the last call, with its member. Epochs and calls
+    /// are numbered for the whole group, so the events can be passed to [`Recorder::note`]
+    /// unchanged.
     ///
     /// # Errors
     ///
-    /// The operating system's; [`io::ErrorKind::InvalidData`], with the line, where it is none of a
-    /// journal's.
+    /// An I/O error, or [`io::ErrorKind::InvalidData`] with a malformed line.
     pub fn read(&mut self, mut see: impl FnMut(MemberId, &Event<'_>)) -> io::Result<()> {
         self.file.seek(SeekFrom::Start(self.read))?;
         let mut text = String::new();

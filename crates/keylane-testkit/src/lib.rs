@@ -3,24 +3,25 @@
 //!
 //! | module | has | use it to |
 //! | --- | --- | --- |
-//! | [`script`] | a source that does what your test says, faults included | test a consumer |
+//! | [`script`] | a scripted source with fault injection | test a consumer |
 //! | [`dead_letters`] | a dead-letter sink in memory | assert what was dead-lettered |
 //! | [`wait`] | blocking and async waits for a condition | test under `#[tokio::test]` |
-//! | [`recorder`] | notes of what happened, and a verdict | know that every guarantee held |
-//! | [`guarantee`] | the guarantees as objects that watch | feed them in another way |
-//! | [`tap`] | something between a source and the engine | watch or change some calls |
-//! | [`journal`] | one file for what several processes see | judge a whole group |
-//! | [`members`] | members of a group that are processes | kill some of them |
-//! | [`workload`] | keys, sizes, work and faults, the same for the same seed | make load |
-//! | [`memory`] | a fast source over messages in memory | measure |
-//! | [`arrivals`] | a source whose messages come at their time | measure how long they wait |
+//! | [`recorder`] | an event recorder and its verdict | check that every guarantee held |
+//! | [`guarantee`] | a checker per guarantee | feed them your own events |
+//! | [`tap`] | middleware for a source | observe or change its calls |
+//! | [`journal`] | an event file that processes share | check a whole group |
+//! | [`members`] | group members as child processes | kill some of them |
+//! | [`workload`] | seeded keys, sizes, work and faults | generate load |
+//! | [`memory`] | a fast in-memory source | measure throughput |
+//! | [`arrivals`] | a source with scheduled arrivals | measure latency |
 //! | [`conformance`] | the rules for every source, as tests | write an adaptor |
 //! | [`faults`] | a fault-injecting proxy, a fault matrix, a health property | test an adaptor under network and broker faults |
 //!
 //! # A test with it
 //!
-//! A consumer reads from a scripted source, and its listener takes notes. The broker refuses a commit,
-//! the process dies, and another one continues. Is every message processed, in order?
+//! In this test a consumer reads from a scripted source, and its listener records each call. A
+//! commit fails, the process crashes, and another one takes over. The verdict checks that every
+//! message was processed in order.
 //!
 //! ```
 //! use std::time::Duration;

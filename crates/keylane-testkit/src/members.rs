@@ -1,8 +1,7 @@
-//! Members of a group that are processes: they join, leave, and are killed for good.
+//! Runs group members as child processes, which can join, leave or be killed.
 //!
-//! A member is the test program itself, run again with the name of one test. In an ordinary run
-//! that test finds that it is no [`Member`], and ends at once. All members write to one
-//! [journal](crate::journal).
+//! A member is the test binary, run again with the name of one test. In an ordinary run, that test
+//! finds no [`Member`] and returns at once. All members write to one [journal](crate::journal).
 //!
 //! ```no_run
 //! use keylane_testkit::guarantee::Scope;
@@ -52,8 +51,7 @@ mod tests;
 /// The member's number, where the journal is, and what else it has to know.
 const VARIABLES: [&str; 3] = ["KEYLANE_MEMBER", "KEYLANE_MEMBER_JOURNAL", "KEYLANE_MEMBER_SPEC"];
 
-/// The members of one group, as the test that starts them sees them. Those that still run when it
-/// is dropped are killed.
+/// The child processes of one group. Dropping it kills those that still run.
 #[derive(Debug)]
 pub struct Members {
     test: String,
@@ -77,8 +75,8 @@ impl Drop for Running {
 }
 
 impl Members {
-    /// None yet. A member runs this test, which is given in full with its modules, and is told
-    /// `spec`; all of them write to this journal, which is made.
+    /// Creates an empty group and its journal. Each member runs the test with this full path, and
+    /// receives `spec`.
     ///
     /// # Errors
     ///
@@ -89,7 +87,7 @@ impl Members {
         Ok(Self { test, spec, path, journal, running: Vec::new() })
     }
 
-    /// Starts one more, and does not wait for what it does. Members are counted from 0.
+    /// Starts another member without waiting for it. Members are numbered from 0.
     ///
     /// # Errors
     ///
@@ -106,22 +104,22 @@ impl Members {
         Ok(MemberId(number))
     }
 
-    /// Kills one with SIGKILL, and says so in the journal.
+    /// Kills a member with SIGKILL, and records that in the journal.
     ///
     /// # Errors
     ///
-    /// It does not run.
+    /// The member is not running.
     pub fn kill(&mut self, member: MemberId) -> io::Result<()> {
         drop(self.take(member)?);
         self.journal.crashed(member);
         Ok(())
     }
 
-    /// Asks one to leave, and waits until its process has ended.
+    /// Stops a member gracefully, and waits for its process to exit.
     ///
     /// # Errors
     ///
-    /// It does not run, or its test has failed.
+    /// The member is not running, or its test failed.
     pub fn leave(&mut self, member: MemberId) -> io::Result<()> {
         let mut running = self.take(member)?;
         drop(running.0.stdin.take());
@@ -130,7 +128,7 @@ impl Members {
         if status.success() { Ok(()) } else { Err(failed()) }
     }
 
-    /// Those that run, as far as was asked of them.
+    /// The members that were started, and neither killed nor stopped.
     pub fn running(&self) -> Vec<MemberId> {
         let running = (0..).zip(&self.running).filter(|(_, running)| running.is_some());
         running.map(|(number, _)| MemberId(number)).collect()
@@ -147,9 +145,9 @@ impl Members {
 pub struct Member {
     /// Its number.
     pub id: MemberId,
-    /// What it was told.
+    /// The `spec` that the test passed.
     pub spec: String,
-    /// Where all members write what they see.
+    /// The group's journal.
     pub journal: Journal,
 }
 
@@ -173,7 +171,7 @@ impl Member {
         Recorder::journaled(scope, self.id, &self.journal)
     }
 
-    /// Waits until the member is asked to leave, or whoever has started it is gone.
+    /// Blocks until the parent requests a stop or exits.
     pub fn wait(&self) {
         // Nobody writes anything: it ends. What cannot be read has ended, too.
         _ = io::copy(&mut io::stdin(), &mut io::sink());

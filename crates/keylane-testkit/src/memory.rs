@@ -1,9 +1,8 @@
-//! A fast source over messages that are there from the start: for benchmarks.
+//! A fast in-memory source, for benchmarks.
 //!
-//! Nothing on the way of a message takes a lock or allocates, save the vector that a fetch is: a
-//! message is cloned (shared bytes) or made by a function of its queue and offset. The work of a
-//! poll does not grow with the number of queues: those that can be read stand in a line, and a poll
-//! takes a few from its front.
+//! Fetching takes no lock, and allocates only the fetch's vector: a message is cloned (shared
+//! bytes) or generated from its queue and offset. A poll's cost does not grow with the number of
+//! queues, because it takes a few readable ones in round-robin order.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fmt;
@@ -76,7 +75,7 @@ impl MemoryTopic {
         Self::from_queues(by_queue)
     }
 
-    /// A topic of these queues, some of them empty perhaps.
+    /// A topic of these queues, which may be empty.
     ///
     /// # Panics
     ///
@@ -93,7 +92,7 @@ impl MemoryTopic {
     }
 
     /// `queues` queues of `messages` messages each, offsets from zero on, made by `make` when they
-    /// are read. It must give the queue and the offset that it was called with.
+    /// are read. It must return the queue and the offset that it was called with.
     pub fn generate(
         topic: &str,
         queues: u32,
@@ -103,7 +102,7 @@ impl MemoryTopic {
         Self::generate_sized(topic, &vec![messages; queues as usize], make)
     }
 
-    /// The same, with as many messages in each queue as stand in `messages`.
+    /// The same, with the length of each queue given by `messages`.
     pub fn generate_sized(
         topic: &str,
         messages: &[u64],
@@ -158,7 +157,7 @@ impl MemoryTopic {
         Position::new(self.stock(queue)?.offsets.end)
     }
 
-    /// Whether everything has been given out.
+    /// Whether every message has been fetched.
     pub fn is_fetched(&self) -> bool {
         self.0.queues.iter().all(|s| s.fetched.load(Ordering::Acquire) >= s.offsets.end)
     }

@@ -1,9 +1,9 @@
-//! Feeds the guarantees from many threads.
+//! Feeds the guarantee checkers from many threads.
 //!
-//! A [`Recorder`] is given to whatever sees something: the listener says when a call begins and
-//! what came of it, [`Recorded`] wraps the source and says what was read and committed,
-//! [`RecordedSink`] says which dead letters are stored, the producer says what there is. At the end
-//! [`Recorder::verdict`] has everything that was broken.
+//! Share one [`Recorder`] among all participants: the listener records calls and outcomes,
+//! [`Recorded`] wraps the source and records fetches and commits, [`RecordedSink`] records stored
+//! dead letters, and the producer records its messages. [`Recorder::verdict`] then returns every
+//! violation.
 //!
 //! ```
 //! use keylane_source::{Message, Offset, QueueId};
@@ -33,9 +33,9 @@
 //! # What is exact
 //!
 //! A call's interval is recorded from inside the call, so that two recorded intervals that overlap
-//! did overlap. A message's finish is recorded before the engine hears of it, so that a later
-//! delivery or commit finds it recorded. The epoch of a call is the one that its queue has when the
-//! call is recorded.
+//! did overlap. A message's finish is recorded before the engine sees it, so that a later delivery
+//! or commit finds it recorded. The epoch of a call is the one that its queue has when the call is
+//! recorded.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -70,7 +70,8 @@ const KEY_PARTS: usize = 64;
 /// How many parts queues are split into, by their index.
 const QUEUE_PARTS: usize = 16;
 
-/// Takes notes from many threads; see the [module](self). Clones are the same recorder.
+/// Records events from many threads, and checks the guarantees; see the [module](self). Clones
+/// share their state.
 #[derive(Clone)]
 pub struct Recorder {
     shared: Arc<Shared>,
@@ -106,9 +107,9 @@ impl Recorder {
         Self::build(scope, None, None)
     }
 
-    /// A recorder of the one member in this process, that also writes everything to a journal, from
-    /// which another process can judge the whole group. No two processes may have the same number;
-    /// [others](Self::another_member) in this one have the numbers behind it.
+    /// Creates a recorder that also writes every event to a journal, from which another process can
+    /// check the whole group. Each process needs its own member number; [further
+    /// members](Self::another_member) in this one take the following numbers.
     ///
     /// # Panics
     ///
@@ -117,8 +118,8 @@ impl Recorder {
         Self::build(scope, None, Some((member, journal.clone())))
     }
 
-    /// One that also checks that at most so many messages are fetched and not finished: the budget
-    /// plus one fetch for each queue.
+    /// Also checks a limit on fetched, unfinished messages, which should be the budget plus one
+    /// fetch per queue.
     pub fn with_in_flight_limit(scope: Scope, messages: u64) -> Self {
         Self::build(scope, Some(messages), None)
     }
@@ -158,8 +159,8 @@ impl Recorder {
         Self::of_new_member(Arc::clone(&self.shared))
     }
 
-    /// Says that this consumer is gone, as after `kill -9`: its calls are no more, and whatever
-    /// this handle and its clones still say is not listened to. Gives the handle for its successor.
+    /// Records a crash of this consumer, as after `kill -9`, and returns the handle for its
+    /// successor. Its calls end, and later events from this handle and its clones are ignored.
     #[must_use]
     pub fn crash(&self) -> Self {
         self.member.has_crashed.store(true, Ordering::Release);
@@ -173,8 +174,8 @@ impl Recorder {
         self.note(&Event::Closing { member: self.member.id });
     }
 
-    /// Says that this consumer has stopped: no call of it may begin any more. [`Recorded`] says so
-    /// itself when it is closed.
+    /// Records that this consumer has stopped, after which no call may start. [`Recorded`] does so
+    /// when it is closed.
     pub fn stopped(&self) {
         self.note(&Event::Stopped { member: self.member.id });
     }
@@ -271,8 +272,8 @@ impl Recorder {
         }
     }
 
-    /// A message whose call is over, and which is not finished yet: held for a manual commit, or on
-    /// its way to the dead letters.
+    /// Tracks a message that is unfinished after its call, because it awaits a manual commit or the
+    /// dead-letter sink.
     pub fn later(&self, message: &Message) -> Later {
         let (queue, offset) = (message.queue(), message.offset());
         let epoch = self.epoch(queue);
@@ -280,8 +281,8 @@ impl Recorder {
         Later::new(self.clone(), Item { queue, epoch, offset, lane })
     }
 
-    /// Declares that these messages are given back (rollback, suspend): they come again, in order,
-    /// before any other of their lanes.
+    /// Declares that these messages will be redelivered (rollback, suspend), in order and before
+    /// any other of their lanes.
     pub fn rewound<'a>(&self, messages: impl IntoIterator<Item = &'a Message>) {
         let mut lanes: Vec<(QueueId, Lane, Vec<Offset>)> = Vec::new();
         for message in messages {
@@ -303,8 +304,7 @@ impl Recorder {
         self.queue_part(queue).epochs.get(&queue).copied().unwrap_or_default()
     }
 
-    /// Takes note of an event as it is: for replaying what another process has written to its
-    /// [journal](crate::journal).
+    /// Records an event unchanged, to replay another process's [journal](crate::journal).
     pub fn note(&self, event: &Event<'_>) {
         if !self.is_heard() {
             return;
@@ -345,12 +345,12 @@ impl Recorder {
         epoch
     }
 
-    /// What was found, after a run that was to finish everything; see [`Moment::Drained`].
+    /// Returns the verdict after a complete run; see [`Moment::Drained`].
     pub fn verdict(&self) -> Verdict {
         self.verdict_at(Moment::Drained)
     }
 
-    /// What was found so far, or after a run that was cut off; see [`Moment::Running`].
+    /// Returns the verdict so far, or after an interrupted run; see [`Moment::Running`].
     pub fn verdict_so_far(&self) -> Verdict {
         self.verdict_at(Moment::Running)
     }

@@ -1,9 +1,8 @@
-//! A source in memory that does what a test tells it to, and remembers what was asked of it.
+//! A scripted in-memory source that records every call.
 //!
-//! [`ScriptedSource`] is what an engine gets; [`Script`] is the handle that the test keeps. Behind
-//! both stands a small broker: queues with messages and holes, the group's stored offsets, locks.
-//! It outlives the source: [`Script::restart`] gives a second source which begins where the first
-//! one's commits ended.
+//! The engine gets the [`ScriptedSource`], and the test keeps the [`Script`]. They share a mock
+//! broker with queues, offset gaps, committed offsets and locks. It outlives the source:
+//! [`Script::restart`] returns a new one that resumes at the committed offsets.
 //!
 //! ```
 //! use std::time::Duration;

@@ -1,8 +1,7 @@
-//! A source with something between it and the engine, that watches or changes some of the calls.
+//! Middleware that observes or changes the engine's calls to a source.
 //!
-//! A [`Tap`] says what it does to which call; all other calls pass as they are, those that have a
-//! default in [`Source`] included. [`Tap::on`] puts it on a source of any kind, and what comes out
-//! is a source again: taps can stand one before the other.
+//! A [`Tap`] overrides some calls and forwards all others, including those with a default in
+//! [`Source`]. [`Tap::on`] wraps any source and returns a source, so taps can be stacked.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -53,17 +52,15 @@ use keylane_source::{
 #[cfg(test)]
 mod tests;
 
-/// What stands between a source and the engine; see the [module](self).
+/// Intercepts the engine's calls to a source; see the [module](self).
 ///
-/// A method is called in place of the source's of the same name and is given the source, to hand
-/// the call on, as it is or changed, before or after its own work, or not at all. By default it
-/// hands it on as it is. [`event`](Self::event) and [`closed`](Self::closed) are told what came of
-/// it. The waker, and whether there are locks, is always the source's own affair.
+/// Each method replaces the source's method of the same name, and receives the source so that it
+/// can forward the call, which is the default. [`event`](Self::event) and [`closed`](Self::closed)
+/// observe the results. The waker and the presence of locks always come from the source.
 ///
-/// The rules of [`Source`] hold for what the engine sees: nothing here may wait, save in `poll` and
-/// `close`.
+/// The rules of [`Source`] apply: only `poll` and `close` may block.
 pub trait Tap: Send {
-    /// Puts this tap on a source.
+    /// Wraps a source with this tap.
     fn on<S: Source>(self, source: S) -> Tapped<S, Self>
     where
         Self: Sized,
@@ -71,15 +68,15 @@ pub trait Tap: Send {
         Tapped(Pair { source, tap: self, lease: Duration::ZERO, output_max: 0 })
     }
 
-    /// The engine is about to see this event, which [`poll`](Self::poll) or [`close`](Self::close)
-    /// has brought (this tap's own, where it has changed them). Default: nothing is done.
+    /// Observes an event from this tap's [`poll`](Self::poll) or [`close`](Self::close), before the
+    /// engine does. Default: does nothing.
     fn event(&mut self, _event: &SourceEvent) {}
 
     /// [`Source::poll`].
     ///
     /// # Errors
     ///
-    /// The source's, by default.
+    /// By default, those of the source.
     fn poll(
         &mut self,
         source: &mut dyn Source,
@@ -154,7 +151,7 @@ pub trait Tap: Send {
     ///
     /// # Errors
     ///
-    /// The source's, by default.
+    /// By default, those of the source.
     fn close(
         &mut self,
         source: &mut dyn Source,
@@ -164,7 +161,8 @@ pub trait Tap: Send {
         source.close(timeout, events)
     }
 
-    /// The source was closed, well or not, and the last events were seen. Default: nothing is done.
+    /// Called after the source has closed, successfully or not, and its last events were observed.
+    /// Default: does nothing.
     fn closed(&mut self) {}
 }
 

@@ -1,4 +1,4 @@
-//! Messages and listeners made to measure, the same for the same seed.
+//! Deterministic workloads: seeded messages, listener work and faults.
 //!
 //! Everything about a message is a function of (seed, queue, offset), and what a listener does with
 //! it of (seed, queue, offset, attempt): no state, so that threads, order and restarts change
@@ -38,7 +38,7 @@ pub use prng::{Prng, mix};
 pub use sizes::Sizes;
 pub use work::{ParseWorkError, Work};
 
-/// What a topic is filled with.
+/// A description of a topic's synthetic messages.
 ///
 /// Defaults: 4 queues of the topic `load`, 100,000 messages, 1,000 uniform keys, 100 bytes.
 #[derive(Debug, Clone)]
@@ -102,7 +102,7 @@ impl Workload {
         self.messages / queues + u64::from(u64::from(queue) < self.messages % queues)
     }
 
-    /// The message that stands there. Its payload is a slice of one shared buffer.
+    /// The message at this queue and offset. Its payload is a slice of one shared buffer.
     pub fn message(&self, queue: QueueId, offset: Offset) -> Message {
         let place = [self.seed, u64::from(queue.index()), offset.get()];
         let draw = |what| mix(&[place[0], place[1], place[2], what]);
@@ -112,7 +112,7 @@ impl Workload {
             .with_payload(self.sizes.payload(draw(FOR_SIZE)))
     }
 
-    /// All of it in memory, made when it is read.
+    /// Returns an in-memory topic that generates messages as they are read.
     pub fn topic(&self) -> MemoryTopic {
         let workload = self.clone();
         let sizes: Vec<_> = (0..self.queues).map(|queue| self.messages_of(queue)).collect();
@@ -121,7 +121,8 @@ impl Workload {
         })
     }
 
-    /// All of it in memory, made now: for benchmarks of what comes after the source.
+    /// Returns an in-memory topic with all messages generated in advance, so that benchmarks
+    /// exclude that cost.
     pub fn topic_made(&self) -> MemoryTopic {
         let of_queue = |index: u32| {
             let queue = QueueId::new(&self.topic, index);

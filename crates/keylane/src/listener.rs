@@ -43,8 +43,7 @@ pub use test_call::TestCall;
 /// `Arc` that the factory hands to each instance.
 #[doc(alias("handler"))]
 pub trait Listener: Send + 'static {
-    /// Handles one message. `Ok` says what is to become of it; an `Err` is a failed attempt, as is a
-    /// panic.
+    /// Handles one message. `Ok` carries its outcome; an `Err` or a panic is a failed attempt.
     ///
     /// # Errors
     ///

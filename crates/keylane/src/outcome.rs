@@ -50,7 +50,7 @@ pub enum Outcome {
     TryLater(Duration),
 }
 
-/// Stands for a ticket. Made by [`Context::defer`](crate::Context::defer).
+/// A placeholder for a ticket's result, created by [`Context::defer`](crate::Context::defer).
 #[derive(Debug, PartialEq, Eq)]
 pub struct Deferred(pub(crate) TicketId);
 

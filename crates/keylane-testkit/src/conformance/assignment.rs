@@ -20,8 +20,8 @@ pub fn nothing_before_a_seek<F: Fixture>() {
     driver.expect_none("only the other queue was sought", fetched_of(queues[0]));
 }
 
-/// Where the group has committed nothing, that is what is said: [`Committed::None`], or what the
-/// broker has for it ([`Fixture::without_a_commit`]).
+/// A group without a commit is reported as [`Committed::None`], or with the broker's substitute
+/// ([`Fixture::without_a_commit`]).
 pub fn a_group_without_an_offset_is_told_so<F: Fixture>() {
     let mut fixture = F::new(2);
     let queues = fixture.queues();
@@ -32,7 +32,7 @@ pub fn a_group_without_an_offset_is_told_so<F: Fixture>() {
     }
 }
 
-/// What was committed is told at the next assignment, with its metadata where the broker keeps it.
+/// The next assignment reports the committed offset, with its metadata if the broker stores that.
 pub fn a_committed_offset_is_told_with_its_metadata<F: Fixture>() {
     let mut fixture = F::new(1);
     let queue = fixture.queues()[0];
@@ -53,7 +53,7 @@ pub fn a_committed_offset_is_told_with_its_metadata<F: Fixture>() {
     }
 }
 
-/// `look_up_committed` is answered by `LookedUp`, with what is stored at that time.
+/// `look_up_committed` produces `LookedUp`, with the currently stored offset.
 pub fn a_look_up_is_answered<F: Fixture>() {
     let mut fixture = F::new(1);
     let queue = fixture.queues()[0];
@@ -72,7 +72,7 @@ pub fn a_look_up_is_answered<F: Fixture>() {
     }
 }
 
-/// A look-up that fails is `Failed`, not "none"; asking again then gives the offset.
+/// A failed lookup is `Failed`, not "none", and a retry returns the offset.
 pub fn a_failed_look_up_is_neither_none_nor_an_offset<F: Fixture>() {
     if !has::<F>(Capability::FailLookUps) {
         return;

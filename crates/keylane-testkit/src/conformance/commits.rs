@@ -7,8 +7,8 @@ use keylane_source::{Position, SeekTo, Source, SourceEvent, Watermark};
 use super::driver::{Driver, behind, has, produce, within};
 use super::fixture::{Capability, Fixture};
 
-/// A commit is stored, and its result names queue, watermark, metadata and tag as they were given;
-/// also where commits of several queues are under way.
+/// A commit is stored, and its result repeats its queue, watermark, metadata and tag, even with
+/// commits of several queues in flight.
 pub fn a_commit_is_stored_and_its_result_names_it<F: Fixture>() {
     let mut fixture = F::new(2);
     let queues = fixture.queues();
@@ -25,7 +25,7 @@ pub fn a_commit_is_stored_and_its_result_names_it<F: Fixture>() {
     }
 }
 
-/// Of two commits the later one is stored in the end, and reading goes on where it was.
+/// The later of two commits wins, and commits do not move the read position.
 pub fn a_later_commit_wins_and_reading_goes_on<F: Fixture>() {
     let mut fixture = F::new(1);
     let queue = fixture.queues()[0];
@@ -41,7 +41,7 @@ pub fn a_later_commit_wins_and_reading_goes_on<F: Fixture>() {
     assert_eq!(read, offsets);
 }
 
-/// What was stored is there for the next process, even if the last one ended without a word.
+/// A stored commit survives a crash.
 pub fn a_commit_survives_a_crash<F: Fixture>() {
     let mut fixture = F::new(1);
     let queue = fixture.queues()[0];
@@ -56,8 +56,7 @@ pub fn a_commit_survives_a_crash<F: Fixture>() {
     assert_eq!(driver.read_offsets(queue, 3), offsets[2..]);
 }
 
-/// The watermark 0, or whatever the queue begins with, can be committed, and is then no longer
-/// "none".
+/// A queue's first position can be committed, and is then distinct from "none".
 pub fn a_commit_of_the_start_is_a_commit<F: Fixture>() {
     let mut fixture = F::new(1);
     let queue = fixture.queues()[0];
@@ -74,7 +73,7 @@ pub fn a_commit_of_the_start_is_a_commit<F: Fixture>() {
     }
 }
 
-/// A commit that fails says so; what is stored stays, and the next one can succeed.
+/// A failed commit is reported and changes nothing, and the next one can succeed.
 pub fn a_failed_commit_says_so_and_stores_nothing<F: Fixture>() {
     if !has::<F>(Capability::FailCommits) {
         return;
@@ -93,8 +92,8 @@ pub fn a_failed_commit_says_so_and_stores_nothing<F: Fixture>() {
     assert_eq!(fixture.stored(queue), Some(behind(offsets[2])));
 }
 
-/// `close` waits for the commits that were handed over, brings their results, and leaves the group:
-/// the next member gets every queue.
+/// `close` waits for pending commits, returns their results, and leaves the group, so that the next
+/// member gets every queue.
 pub fn close_answers_every_commit_and_leaves_the_group<F: Fixture>() {
     let mut fixture = F::new(2);
     let queues = fixture.queues();
@@ -123,8 +122,8 @@ pub fn close_answers_every_commit_and_leaves_the_group<F: Fixture>() {
     assert_eq!(found.len(), 2);
 }
 
-/// `close` returns also where the broker answers nothing, and says what was not done: an open
-/// commit is answered with an error, or `close` returns one.
+/// `close` returns even if the broker is unresponsive. A pending commit then gets an error, or
+/// `close` returns one.
 pub fn close_returns_though_the_broker_is_silent<F: Fixture>() {
     if !has::<F>(Capability::Silence) {
         return;

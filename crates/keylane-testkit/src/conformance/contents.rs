@@ -13,8 +13,7 @@ fn sent_and_read<F: Fixture>(records: &[Record]) -> Vec<Message> {
     Driver::reading(&mut fixture).read(queue, records.len())
 }
 
-/// Key and payload are what was sent, for texts and for keys that are missing; a payload may be any
-/// bytes, also none.
+/// Keys and payloads arrive unchanged, including missing keys and binary or empty payloads.
 pub fn keys_and_payloads_come_as_they_were_sent<F: Fixture>() {
     let any_bytes: Vec<u8> = (0..=255).collect();
     let records = [
@@ -44,7 +43,7 @@ pub fn binary_keys_come_as_they_were_sent<F: Fixture>() {
     assert_eq!(read, keys);
 }
 
-/// An empty key is `Some` of nothing, a missing one is `None`.
+/// An empty key is `Some`, and a missing one is `None`.
 pub fn an_empty_key_is_not_a_missing_one<F: Fixture>() {
     if !has::<F>(Capability::EmptyKeys) {
         return;
@@ -54,7 +53,7 @@ pub fn an_empty_key_is_not_a_missing_one<F: Fixture>() {
     assert_eq!([read[0].key(), read[1].key()], [None, Some(&b""[..])]);
 }
 
-/// A missing payload (a tombstone) is `None`, an empty one is `Some` of nothing.
+/// An empty payload is `Some`, and a missing one (a tombstone) is `None`.
 pub fn a_missing_payload_is_not_an_empty_one<F: Fixture>() {
     if !has::<F>(Capability::NullPayloads) {
         return;
@@ -64,7 +63,7 @@ pub fn a_missing_payload_is_not_an_empty_one<F: Fixture>() {
     assert_eq!([read[0].payload(), read[1].payload()], [None, Some(&b""[..])]);
 }
 
-/// Headers come in the order in which they were set, repeated names and missing values included.
+/// Headers arrive in the order in which they were set, repeated names and missing values included.
 pub fn headers_come_in_order<F: Fixture>() {
     if !has::<F>(Capability::Headers) {
         return;
@@ -83,7 +82,7 @@ pub fn headers_come_in_order<F: Fixture>() {
     assert!(read[1].headers().is_empty(), "{:?}", read[1].headers());
 }
 
-/// A timestamp that the producer has set is the message's.
+/// A message has the timestamp that its producer set.
 pub fn timestamps_come_as_they_were_sent<F: Fixture>() {
     if !has::<F>(Capability::Timestamps) {
         return;

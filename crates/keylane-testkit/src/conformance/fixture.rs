@@ -6,54 +6,54 @@ use std::time::Duration;
 use bytes::Bytes;
 use keylane_source::{Headers, Message, Offset, Position, QueueId, Source, Watermark};
 
-/// A broker, a topic of its own and a group of its own, for one test.
+/// A broker with a dedicated topic and group, for one test.
 ///
-/// Every test makes a new one: names must not meet those of another test that runs beside it.
+/// Every test creates its own, so names must not collide with those of concurrent tests.
 pub trait Fixture: Sized {
     /// The source under test.
     type Source: Source + 'static;
 
-    /// A topic with this many queues, empty, and a group that has committed nothing.
+    /// Creates an empty topic with this many queues, and a group without commits.
     fn new(queues: u32) -> Self;
 
-    /// Which of the optional things the broker has.
+    /// The optional features that the broker supports.
     fn capabilities() -> Capabilities;
 
     /// The topic's queues, in order.
     fn queues(&self) -> Vec<QueueId>;
 
-    /// Appends a record, waits until the broker has it, and gives its offset.
+    /// Appends a record, waits until it is stored, and returns its offset.
     fn produce(&mut self, queue: QueueId, record: Record) -> Offset;
 
-    /// A new member of the group, the only one: the one before it is closed or dropped. It is (or
-    /// will be, while it is polled) assigned every queue.
+    /// Creates the group's only member; the previous one is closed or dropped. Polling must
+    /// eventually assign it every queue.
     fn source(&mut self) -> Self::Source;
 
-    /// What the broker has stored for the group, asked by another way than the source.
+    /// Reads the group's committed offset from the broker, bypassing the source.
     fn stored(&mut self, queue: QueueId) -> Option<Watermark>;
 
-    /// How long to wait for something that must come. Default 10 s.
+    /// The timeout for an expected event. Default 10 s.
     fn patience() -> Duration {
         Duration::from_secs(10)
     }
 
-    /// What the broker answers where the group has committed nothing. Default: `None`, it says so.
+    /// What the broker reports for a group without a commit. Default: `None`.
     ///
-    /// A watermark is for brokers that cannot tell "none" from the start of a queue, as RocketMQ's
-    /// before 5.0, which answer 0. Then exactly that is asked of the source:
+    /// Return a watermark if the broker cannot distinguish "none" from the start of a queue, like
+    /// RocketMQ before 5.0, which reports 0. The source must then report
     /// [`Committed::At`](keylane_source::Committed::At) this watermark.
     fn without_a_commit() -> Option<Watermark> {
         None
     }
 
-    /// How to listen for something that must not come: so many polls, waiting so long in each.
-    /// Default: 20 polls that do not wait, right for a source without threads and network.
+    /// How to check that an event does not occur: the number of polls, and the wait of each.
+    /// Default: 20 polls without a wait, which suits a source without threads or network.
     fn listening() -> (u32, Duration) {
         (20, Duration::ZERO)
     }
 
-    /// [`Capability::Holes`]: leaves offsets without a message at the end of the queue, and gives
-    /// the position behind them.
+    /// [`Capability::Holes`]: leaves offsets without a message at the end of the queue, and returns
+    /// the position after them.
     fn leave_hole(&mut self, queue: QueueId) -> Position {
         missing(Capability::Holes, queue)
     }
@@ -63,29 +63,28 @@ pub trait Fixture: Sized {
         missing(Capability::Trim, (queue, begin))
     }
 
-    /// [`Capability::FailLookUps`]: lets the next look-up of the group's offset fail, the one that
-    /// comes with the assignment included.
+    /// [`Capability::FailLookUps`]: fails the next lookup of the group's offset, including that of
+    /// an assignment.
     fn fail_next_look_up(&mut self, queue: QueueId) {
         missing(Capability::FailLookUps, queue)
     }
 
-    /// [`Capability::FailCommits`]: lets the next commit of this queue fail.
+    /// [`Capability::FailCommits`]: fails the next commit of this queue.
     fn fail_next_commit(&mut self, queue: QueueId) {
         missing(Capability::FailCommits, queue)
     }
 
-    /// [`Capability::Silence`]: lets the broker answer nothing any more.
+    /// [`Capability::Silence`]: makes the broker stop responding.
     fn fall_silent(&mut self) {
         missing(Capability::Silence, ())
     }
 
-    /// [`Capability::Revoke`]: lets the group take one queue (or more) away from the source, as for
-    /// a new member.
+    /// [`Capability::Revoke`]: revokes at least one queue, as in a rebalance.
     fn revoke_one(&mut self) {
         missing(Capability::Revoke, ())
     }
 
-    /// [`Capability::Lose`]: takes one queue (or more) away at once.
+    /// [`Capability::Lose`]: makes the source lose at least one queue, without a handover.
     fn lose_one(&mut self) {
         missing(Capability::Lose, ())
     }
@@ -95,7 +94,7 @@ pub trait Fixture: Sized {
         missing(Capability::MoveOffset, (queue, to))
     }
 
-    /// [`Capability::Locks`]: lets somebody else hold the queue's lock, until it is released by
+    /// [`Capability::Locks`]: makes another member hold the queue's lock, until it is released by
     /// [`lock_elsewhere`](Self::lock_elsewhere) of another queue or the test ends.
     fn lock_elsewhere(&mut self, queue: QueueId) {
         missing(Capability::Locks, queue)
@@ -111,21 +110,21 @@ fn missing<T>(capability: Capability, _: impl Sized) -> T {
     panic!("the fixture declares {capability:?}, but does not implement its method")
 }
 
-/// Something that a broker may have or not.
+/// An optional feature of a broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Capability {
     /// [`Fixture::produce`] may be called while a source reads.
     ProduceLate,
-    /// A fetch never brings more messages than its limit (and not only about as many).
+    /// A fetch never exceeds its message limit.
     ExactLimits,
-    /// What is committed beside a watermark is given back.
+    /// Commit metadata is stored and returned.
     Metadata,
     /// A key may be any bytes.
     BinaryKeys,
-    /// An empty key is told apart from none.
+    /// An empty key is distinct from a missing one.
     EmptyKeys,
-    /// A payload of `None` is told apart from an empty one.
+    /// A payload of `None` is distinct from an empty one.
     NullPayloads,
     /// Headers, in order, with names that repeat and values that are missing.
     Headers,
@@ -133,7 +132,7 @@ pub enum Capability {
     Timestamps,
     /// [`SeekTo::TimestampMs`](keylane_source::SeekTo::TimestampMs).
     SeekByTime,
-    /// [`EndOffset::At`](keylane_source::EndOffset::At) is told in the end.
+    /// [`EndOffset::At`](keylane_source::EndOffset::At) is eventually reported.
     Ends,
     /// [`Fixture::leave_hole`].
     Holes,
@@ -156,7 +155,7 @@ pub enum Capability {
     Locks,
 }
 
-/// What a broker has, and why it has not the rest.
+/// The features that a broker supports, with a reason for each missing one.
 ///
 /// ```
 /// use keylane_testkit::conformance::{Capabilities, Capability};
@@ -174,24 +173,24 @@ pub struct Capabilities {
 }
 
 impl Capabilities {
-    /// Everything.
+    /// All capabilities.
     pub fn all() -> Self {
         Self { missing: BTreeMap::new(), otherwise: None }
     }
 
-    /// Nothing, for this reason.
+    /// No capabilities, for this reason.
     pub fn none(reason: &'static str) -> Self {
         Self { missing: BTreeMap::new(), otherwise: Some(reason) }
     }
 
-    /// Not this one, for this reason: it is printed where a rule is skipped.
+    /// Removes a capability. The reason is printed when a rule is skipped.
     #[must_use]
     pub fn without(mut self, capability: Capability, reason: &'static str) -> Self {
         self.missing.insert(capability, reason);
         self
     }
 
-    /// Whether it is there.
+    /// Whether the broker has this capability.
     pub fn has(&self, capability: Capability) -> bool {
         self.reason(capability).is_none()
     }
@@ -201,7 +200,7 @@ impl Capabilities {
     }
 }
 
-/// What a fixture is to produce.
+/// A record for a fixture to produce.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Record {
@@ -216,7 +215,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// A record without anything.
+    /// Creates an empty record.
     pub fn new() -> Self {
         Self::default()
     }
@@ -249,7 +248,7 @@ impl Record {
         self
     }
 
-    /// Puts all of it into a message: for fixtures whose broker stores messages.
+    /// Copies the record into a message, for fixtures whose broker stores messages.
     #[must_use]
     pub fn write_to(self, mut message: Message) -> Message {
         if let Some(key) = self.key {

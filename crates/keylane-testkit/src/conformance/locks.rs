@@ -29,7 +29,7 @@ fn answer<F: Fixture>(driver: &mut Driver<F>, expected: QueueId, asked: LockTag)
     })
 }
 
-/// A source has locks exactly where the broker has them, with a lease that is not zero.
+/// A source has locks exactly if the broker does, with a non-zero lease.
 pub fn locks_are_there_exactly_where_the_fixture_says_so<F: Fixture>() {
     let expected = F::capabilities().has(Capability::Locks);
     let mut source = F::new(1).source();
@@ -38,7 +38,7 @@ pub fn locks_are_there_exactly_where_the_fixture_says_so<F: Fixture>() {
     assert!(lease.is_none_or(|lease| lease > Duration::ZERO), "a lease of no time");
 }
 
-/// Each queue that is asked for is answered; asking again prolongs.
+/// Each requested queue gets a response, and a second request renews its lock.
 pub fn a_lock_is_acquired_and_prolonged_for_each_queue<F: Fixture>() {
     if !has::<F>(Capability::Locks) {
         return;
@@ -56,7 +56,7 @@ pub fn a_lock_is_acquired_and_prolonged_for_each_queue<F: Fixture>() {
     }
 }
 
-/// A lock that somebody else has is refused, and the others are not.
+/// A lock that another member holds is refused, and the others are granted.
 pub fn a_lock_that_somebody_else_has_is_refused<F: Fixture>() {
     if !has::<F>(Capability::Locks) {
         return;
@@ -70,7 +70,7 @@ pub fn a_lock_that_somebody_else_has_is_refused<F: Fixture>() {
     assert!(matches!(replies, [LockReply::Refused, LockReply::Held]), "{replies:?}");
 }
 
-/// A lock that was released is free; and may be acquired again.
+/// A released lock is free, and can be acquired again.
 pub fn a_released_lock_is_free<F: Fixture>() {
     if !has::<F>(Capability::Locks) {
         return;
@@ -88,8 +88,8 @@ pub fn a_released_lock_is_free<F: Fixture>() {
     assert!(matches!(acquire(&mut driver, queue), LockReply::Held));
 }
 
-/// A lock that is held and goes to somebody else is told: by an event, or by the answer to the next
-/// request, and then not as held.
+/// The loss of a lock to another member is reported, by an event or in the response to the next
+/// request.
 pub fn a_lock_taken_away_is_told<F: Fixture>() {
     if !has::<F>(Capability::Locks) {
         return;

@@ -7,7 +7,8 @@ use keylane_source::{
 use super::driver::{Driver, fetched_of, has, messages_of, produce};
 use super::fixture::{Capability, Fixture, Record};
 
-/// Every message of every queue comes, in ascending order of offset, and positions never go back.
+/// Every message of every queue arrives, in ascending order of offset, and positions never
+/// decrease.
 pub fn everything_comes_in_ascending_order<F: Fixture>() {
     let mut fixture = F::new(3);
     let queues = fixture.queues();
@@ -22,7 +23,7 @@ pub fn everything_comes_in_ascending_order<F: Fixture>() {
     }
 }
 
-/// A seek goes to a position, to the first message, behind the last one; forwards and backwards.
+/// A seek can go forwards or backwards: to a position, to the first message, or to the end.
 pub fn a_seek_may_go_anywhere<F: Fixture>() {
     let mut fixture = F::new(1);
     let queue = fixture.queues()[0];
@@ -45,7 +46,7 @@ pub fn a_seek_may_go_anywhere<F: Fixture>() {
     }
 }
 
-/// A seek by time goes to the first message that is not older; behind the last one, if all are.
+/// A seek by time goes to the first message that is not older, or else to the end.
 pub fn a_seek_by_time_finds_the_first_message_that_is_not_older<F: Fixture>() {
     if !has::<F>(Capability::SeekByTime) {
         return;
@@ -63,7 +64,7 @@ pub fn a_seek_by_time_finds_the_first_message_that_is_not_older<F: Fixture>() {
     driver.expect_none("every message is older", messages_of(queue));
 }
 
-/// After a seek nothing comes of what had been fetched ahead: the next message is the one sought.
+/// A seek discards prefetched messages.
 pub fn a_seek_drops_what_was_fetched_ahead<F: Fixture>() {
     let mut fixture = F::new(1);
     let queue = fixture.queues()[0];
@@ -77,8 +78,8 @@ pub fn a_seek_drops_what_was_fetched_ahead<F: Fixture>() {
     }
 }
 
-/// A seek to a position that does not exist is answered by `Reset` with `OutOfRange`, which tells
-/// what was asked and what there is; nothing is read before the next seek.
+/// A seek to a position that does not exist causes `Reset` with `OutOfRange`, which names the
+/// position and the valid range. Nothing is read before the next seek.
 pub fn a_seek_outside_the_queue_is_a_reset<F: Fixture>() {
     let mut fixture = F::new(1);
     let queue = fixture.queues()[0];
@@ -108,7 +109,7 @@ pub fn what_is_trimmed_is_out_of_range<F: Fixture>() {
     assert_eq!(driver.read_offsets(queue, 4), offsets[6..]);
 }
 
-/// A vector that is given back is memory and nothing else, whatever is still in it.
+/// The contents of a recycled vector are never delivered.
 pub fn what_is_given_back_does_not_come_again<F: Fixture>() {
     let mut fixture = F::new(2);
     let queues = fixture.queues();
@@ -143,8 +144,8 @@ fn expect_out_of_range<F: Fixture>(
     assert_eq!((asked, begin, end), (expected, first, last), "asked, begin, end");
 }
 
-/// A fetch brings no more messages than its limit, where the source says that it is exact; and all
-/// of them come, however small the limit.
+/// A source with exact limits never exceeds them, and every message arrives however small the limit
+/// is.
 pub fn a_fetch_keeps_to_its_limits<F: Fixture>() {
     let mut fixture = F::new(1);
     let queue = fixture.queues()[0];
@@ -162,7 +163,7 @@ pub fn a_fetch_keeps_to_its_limits<F: Fixture>() {
     assert_eq!(read, offsets);
 }
 
-/// A message that is larger than the limit of bytes comes all the same, and so does what follows.
+/// A message above the byte limit is still delivered, and so are later ones.
 pub fn a_message_larger_than_the_limit_comes_all_the_same<F: Fixture>() {
     let mut fixture = F::new(1);
     let queue = fixture.queues()[0];
@@ -177,8 +178,7 @@ pub fn a_message_larger_than_the_limit_comes_all_the_same<F: Fixture>() {
     assert_eq!(came, sizes);
 }
 
-/// A paused queue brings no messages (save a fetch that was under way), and loses none: after the
-/// resume the next message is the one behind the last one given out.
+/// A paused queue returns no messages except a fetch in flight, and resumes without a gap.
 pub fn a_pause_brings_nothing_and_loses_nothing<F: Fixture>() {
     let mut fixture = F::new(1);
     let queue = fixture.queues()[0];
@@ -202,7 +202,7 @@ pub fn a_pause_brings_nothing_and_loses_nothing<F: Fixture>() {
     assert_eq!(read, offsets);
 }
 
-/// A pause concerns its queue alone, and pausing twice is resumed once.
+/// A pause affects only its queue, and is idempotent.
 pub fn a_pause_is_one_queues_and_may_be_repeated<F: Fixture>() {
     let mut fixture = F::new(2);
     let queues = fixture.queues();
@@ -217,7 +217,7 @@ pub fn a_pause_is_one_queues_and_may_be_repeated<F: Fixture>() {
     assert_eq!(driver.read_offsets(queues[0], 5), produced[0]);
 }
 
-/// The position passes trailing offsets that hold no message, without a message having to come.
+/// The position passes a trailing gap without waiting for another message.
 pub fn a_position_passes_holes_without_a_message<F: Fixture>() {
     if !has::<F>(Capability::Holes) {
         return;
@@ -238,7 +238,7 @@ pub fn a_position_passes_holes_without_a_message<F: Fixture>() {
     }
 }
 
-/// The end is told sooner or later, where the broker knows it, and is never beyond the true one.
+/// The end offset is eventually reported if the broker knows it, and is never too high.
 pub fn the_end_is_told_and_never_too_high<F: Fixture>() {
     let mut fixture = F::new(1);
     let queue = fixture.queues()[0];

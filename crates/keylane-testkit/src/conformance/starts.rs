@@ -8,8 +8,8 @@ use keylane_source::{Committed, QueueId, SeekTo, Source, SourceEvent, Watermark}
 use super::driver::{Driver, behind, has, produce};
 use super::fixture::{Capability, Fixture, Record};
 
-/// A topic that the group has never read begins at its end in every queue, and that is decided once:
-/// what comes afterwards to a queue whose turn is later is not skipped.
+/// A new group's start at the end is resolved once for all queues, so a queue that starts later
+/// skips no new messages.
 pub fn a_new_group_begins_at_the_end_in_every_queue_at_once<F: Fixture>() {
     if !is_asked::<F>() {
         return;
@@ -48,7 +48,7 @@ pub fn what_comes_while_nobody_reads_is_not_skipped<F: Fixture>() {
     }
 }
 
-/// A queue without a commit, in a topic that the group has read, was added later: it begins at its
+/// A queue without a commit, in a topic that the group has read, was added later: it starts at its
 /// first message.
 pub fn a_queue_found_later_begins_at_its_first_message<F: Fixture>() {
     if !is_asked::<F>() {

@@ -12,7 +12,7 @@ fn revoking<F: Fixture>(driver: &mut Driver<F>) -> QueueId {
     })
 }
 
-/// A queue that is revoked stays with the source until it is released: its last commit is stored.
+/// A revoked queue stays with the source until it is released, so its last commit is stored.
 pub fn a_revoke_waits_for_the_release<F: Fixture>() {
     if !has::<F>(Capability::Revoke) {
         return;
@@ -36,7 +36,7 @@ pub fn a_revoke_waits_for_the_release<F: Fixture>() {
     assert_eq!(fixture.stored(queue), Some(drained));
 }
 
-/// After a release nothing of the queue comes any more; the others go on.
+/// A released queue returns no more messages, and the others continue.
 pub fn after_a_release_nothing_of_the_queue_comes<F: Fixture>() {
     if !has::<F>(Capability::Revoke) || !has::<F>(Capability::ProduceLate) {
         return;
@@ -59,7 +59,7 @@ pub fn after_a_release_nothing_of_the_queue_comes<F: Fixture>() {
     }
 }
 
-/// After `Lost` nothing of the queue comes, and a commit that comes too late stores nothing.
+/// After `Lost` the queue returns no more messages, and a late commit stores nothing.
 pub fn after_a_loss_nothing_of_the_queue_comes_and_nothing_is_stored<F: Fixture>() {
     if !has::<F>(Capability::Lose) {
         return;
@@ -84,8 +84,8 @@ pub fn after_a_loss_nothing_of_the_queue_comes_and_nothing_is_stored<F: Fixture>
     }
 }
 
-/// An offset that an operator has moved is a `Reset` with `Moved`; reading goes on there after the
-/// next seek, and not before.
+/// An operator's offset reset causes `Reset` with `Moved`. Reading continues there only after the
+/// next seek.
 pub fn a_moved_offset_is_a_reset<F: Fixture>() {
     if !has::<F>(Capability::MoveOffset) {
         return;

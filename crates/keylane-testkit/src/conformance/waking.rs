@@ -27,7 +27,7 @@ fn quiet_source<F: Fixture>(fixture: &mut F) -> F::Source {
     driver.source
 }
 
-/// A wake that comes while nobody waits makes the next poll return at once: every time.
+/// A wake-up between polls always makes the next poll return at once.
 pub fn a_wake_is_never_lost<F: Fixture>() {
     let mut fixture = F::new(1);
     let mut source = quiet_source(&mut fixture);
@@ -40,7 +40,7 @@ pub fn a_wake_is_never_lost<F: Fixture>() {
     });
 }
 
-/// A wake from another thread ends a wait that has begun, or is about to.
+/// A wake-up from another thread ends a wait that has started, or is about to.
 pub fn a_wake_ends_a_long_wait<F: Fixture>() {
     let mut fixture = F::new(1);
     let mut source = quiet_source(&mut fixture);
@@ -90,8 +90,7 @@ pub fn a_new_message_ends_a_long_wait<F: Fixture>() {
     reader.join().expect("the reader ends");
 }
 
-/// A poll with a wait of zero returns whether or not there is something: a thousand of them are
-/// over in no time.
+/// A poll with a wait of zero never blocks.
 pub fn a_poll_without_a_wait_never_waits<F: Fixture>() {
     let mut fixture = F::new(1);
     let mut source = quiet_source(&mut fixture);
@@ -100,7 +99,7 @@ pub fn a_poll_without_a_wait_never_waits<F: Fixture>() {
     });
 }
 
-/// A wait that nothing ends is over when its time is.
+/// A poll without events returns at its timeout.
 pub fn a_wait_ends_by_itself<F: Fixture>() {
     let mut fixture = F::new(1);
     let mut source = quiet_source(&mut fixture);

@@ -54,7 +54,7 @@ pub enum Phase {
     Reconnect,
     /// Rebalancing, from the moment a new member starts.
     Rebalance,
-    /// Rebalancing, from the moment the old member starts to give up a queue.
+    /// Rebalancing, from the moment the old member starts to release a queue.
     Revoke,
     /// Stopping. A successor then has to continue.
     Stop,

@@ -1,15 +1,12 @@
 //! G3, first half: what was produced is delivered and finished, at least once.
 //!
-//! A message is known from its `Produced`, else from the first `Fetched` that brings it, else from
-//! its delivery. It is *lost* when it is known and was never finished, in no epoch and by no
-//! member, although the group's stored watermark has passed it, or although the run is over. A
-//! finish counts whenever it comes: also the late one of an old epoch, since the listener did
-//! succeed.
+//! A message is known from its `Produced`, its first `Fetched`, or its delivery. It is *lost* if no
+//! member finished it in any epoch, although the stored watermark has passed it or the run is over.
+//! A late completion from an old epoch counts, since the listener did succeed.
 //!
-//! Skipping is a declared thing: a message is owed no longer where an epoch starts behind it and
-//! the group had no offset (the policy decides) or a reset was declared; nor is what lay below the
-//! group's offset before the first epoch on record. An epoch that starts too high without such an
-//! event owes what it skipped.
+//! An epoch may skip messages only if the group had no offset or a reset was declared. Messages
+//! below the group's offset before the first recorded epoch are exempt too. Any other skipped
+//! message must still be delivered.
 //!
 //! A delivery of something that was neither produced nor fetched is a violation too.
 
@@ -21,7 +18,7 @@ use super::per_queue::{PerQueue, follow, in_order};
 use super::violation::{Findings, KEPT_IN_WORDS, Violation};
 use super::{Guarantee, Moment};
 
-/// The name in violations.
+/// The checker's name in violations.
 pub const NAME: &str = "at least once";
 
 /// The checker of G3's first half.

@@ -1,8 +1,8 @@
 //! G5: what was read and is not finished stays within a limit.
 //!
-//! Counted are messages that a fetch brought and that are not finished in their epoch: what the
-//! engine has admitted, and what waits in its backlog. The right limit is therefore the budget plus
-//! one fetch for each queue. Bytes are not checked: an event has no sizes.
+//! It counts fetched messages that are unfinished in their epoch, whether admitted or in the
+//! backlog. So the right limit is the budget plus one fetch per queue. Bytes are not checked,
+//! because events have no sizes.
 //!
 //! What an earlier epoch has finished is not counted when it is read again: the engine may know that it
 //! is finished, and drop it.
@@ -18,7 +18,7 @@ use super::per_queue::{PerQueue, follow};
 use super::violation::{Findings, Violation};
 use super::{Guarantee, Moment};
 
-/// The name in violations.
+/// The checker's name in violations.
 pub const NAME: &str = "bounded";
 
 /// The checker of G5. Several of them, each for some of the queues, share one [`Gauge`].
@@ -30,7 +30,7 @@ pub struct Bounded {
     findings: Findings,
 }
 
-/// How many messages are in flight, and the most that ever were.
+/// The current and peak number of in-flight messages.
 #[derive(Debug, Default)]
 pub struct Gauge {
     now: AtomicI64,
@@ -54,7 +54,7 @@ impl State {
 }
 
 impl Gauge {
-    /// The most messages that were in flight at any time.
+    /// The peak number of in-flight messages.
     pub fn most(&self) -> u64 {
         self.most.load(Ordering::Relaxed).unsigned_abs()
     }
@@ -83,7 +83,7 @@ impl Bounded {
         Self { queues: PerQueue::default(), gauge, limit, findings: Findings::new(NAME) }
     }
 
-    /// The most messages that were in flight at any time.
+    /// The peak number of in-flight messages.
     pub fn most(&self) -> u64 {
         self.gauge.most()
     }

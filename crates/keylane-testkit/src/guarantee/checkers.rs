@@ -39,7 +39,7 @@ pub struct Checkers {
 }
 
 impl Checkers {
-    /// Checkers that have seen nothing.
+    /// Creates checkers with no history.
     pub fn new() -> Self {
         Self::default()
     }
@@ -52,13 +52,13 @@ impl Checkers {
         Self { keys: KeyCheckers::default(), queues, gauge }
     }
 
-    /// Takes note of what happened.
+    /// Records an event.
     pub fn observe(&mut self, event: &Event<'_>) {
         self.keys.observe(event);
         self.queues.observe(event);
     }
 
-    /// What all of them found.
+    /// Returns the combined findings.
     pub fn verdict(&self, moment: Moment) -> Verdict {
         let mut builder = VerdictBuilder::new(moment);
         builder.keys(&self.keys);

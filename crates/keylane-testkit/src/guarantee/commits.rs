@@ -1,14 +1,14 @@
-//! G4, first half, and the hand-over: commits ascend inside an epoch, belong to one, and the next
-//! epoch begins at one of them.
+//! G4, first half, and handovers: commits ascend within an epoch, and the next epoch starts at one
+//! of them.
 //!
-//! 1. A commit is asked for only while its epoch runs (released, lost, reset: over).
+//! 1. A commit is requested only while its epoch runs: not after a release, loss or reset.
 //! 2. It is not below the one before it, nor below the epoch's start.
-//! 3. One commit a queue is under way at a time.
+//! 3. Each queue has at most one commit in flight.
 //! 4. An epoch starts exactly at the group's offset, where it has one. A declared reset allows one
 //!    epoch to start anywhere; a group without an offset starts where its policy says. It never
 //!    starts while the look-up has failed.
-//! 5. The group's offset is the one that was stored last, or one asked for after that whose answer
-//!    is missing or was an error: such a commit may have been stored.
+//! 5. The group's offset is the last stored one, or a later one whose result is missing or an
+//!    error, since that commit may have been stored.
 //!
 //! | history | verdict | why |
 //! | --- | --- | --- |
@@ -16,18 +16,18 @@
 //! | `E0 a1 e1 a1 c1` | valid | a failed one again |
 //! | `E0 a3 c3 a1` | 1 invalid | descending |
 //! | `E5 a4` | 1 invalid | below the epoch's start |
-//! | `E0 a1 a2` | 1 invalid | two under way |
+//! | `E0 a1 a2` | 1 invalid | two in flight |
 //! | `E0 a1 c1 V a2` | 1 invalid | after the release |
-//! | `E0 a1 V c1` | valid | only the answer is late |
+//! | `E0 a1 V c1` | valid | only the response is late |
 //! | `E0 L a1` | 1 invalid | after the loss |
-//! | `E0 a1 X E0 a1` | valid | what a crash left unanswered is not under way |
-//! | `N0 a3 V N0 a5 c3 X E5` | valid | a late answer says nothing about the commit after it |
+//! | `E0 a1 X E0 a1` | valid | a crash ends a commit in flight |
+//! | `N0 a3 V N0 a5 c3 X E5` | valid | a late response says nothing about the commit after it |
 //! | `E0 a3 c3 X E3` | valid | a crash, and on from the stored one |
-//! | `E0 a3 c3 a5 X E5` | valid | the unanswered one was stored |
+//! | `E0 a3 c3 a5 X E5` | valid | the pending one was stored |
 //! | `E0 a3 c3 a5 X E3` | valid | or was not |
 //! | `E0 a3 c3 a5 e5 X E5` | valid | an error does not say that it was not |
 //! | `E0 a3 c3 a5 c5 X E3` | 1 invalid | an older one comes back |
-//! | `E0 a3 c3 X E4` | 1 invalid | nobody asked for 4 |
+//! | `E0 a3 c3 X E4` | 1 invalid | 4 was never committed |
 //! | `E0 a3 c3 X N0` | 1 invalid | the offset was forgotten |
 //! | `N0 a3 X N0` | valid | it may never have been stored |
 //! | `E0 a3 c3 X G3:2` | 1 invalid | starts below the group's offset |
@@ -38,7 +38,7 @@
 //! | `N7` | valid | no offset: the policy decides |
 //! | `N` | valid | the same, at the latest |
 //! | `E3 a5 c5 Z E5 a3` | 1 invalid | descending in the new epoch, too |
-//! | `E3 a5 c5 T N0 a1` | valid | recreated: everything begins anew |
+//! | `E3 a5 c5 T N0 a1` | valid | recreated: everything starts over |
 
 use keylane_source::{Position, QueueId, ResetCause, Watermark};
 
@@ -47,7 +47,7 @@ use super::per_queue::{Assigned, PerQueue, follow};
 use super::violation::{Findings, Violation};
 use super::{Guarantee, Moment};
 
-/// The name in violations.
+/// The checker's name in violations.
 pub const NAME: &str = "commits";
 
 /// The checker of commits and starts.

@@ -1,9 +1,8 @@
-//! How often a message was delivered after it had succeeded, and whether something explains it.
+//! Counts redeliveries of successful messages, and checks that each has a cause.
 //!
-//! At least once allows duplicates, but not without a reason: a message may come again after it has
-//! succeeded where its epoch ended meanwhile (crash, hand-over, loss, reset), or where a declared
-//! rewind gave it back. A message that was finished in the running epoch, and comes again in it, is
-//! a violation; also one that was skipped or dead-lettered.
+//! A successful message may be redelivered only after its epoch has ended (crash, handover, loss,
+//! reset) or after a declared rewind. Redelivering it within the epoch that finished it is a
+//! violation, also if it was skipped or dead-lettered.
 
 use roaring::RoaringTreemap;
 
@@ -13,7 +12,7 @@ use super::violation::{Findings, Violation};
 use super::{Guarantee, Moment};
 use keylane_source::{QueueId, ResetCause};
 
-/// The name in violations.
+/// The checker's name in violations.
 pub const NAME: &str = "duplicates";
 
 /// Counts duplicates and checks that each has a reason.
@@ -71,7 +70,7 @@ impl Guarantee for Duplicates {
 }
 
 impl Duplicates {
-    /// Deliveries of a message after it had succeeded, with a reason or without.
+    /// Redeliveries of successful messages, with or without a cause.
     pub fn count(&self) -> u64 {
         self.duplicates
     }

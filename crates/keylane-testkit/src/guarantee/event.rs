@@ -16,8 +16,8 @@ pub struct CallId(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Epoch(pub u32);
 
-/// Something that happened. Events of one queue, and those of one key, come in the order in which
-/// they happened.
+/// An observed event. Events of one queue, and those of one key, arrive in the order in which they
+/// happened.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Event<'a> {
@@ -27,7 +27,7 @@ pub enum Event<'a> {
         queue: QueueId,
         /// The first one.
         first: Offset,
-        /// The position behind the last one.
+        /// The position after the last one.
         end: Position,
     },
     /// A member begins to read a queue: an epoch begins.
@@ -38,12 +38,12 @@ pub enum Event<'a> {
         queue: QueueId,
         /// The epoch that begins.
         epoch: Epoch,
-        /// What the look-up of the group's offset had said last.
+        /// The result of the last committed offset lookup.
         found: Found,
         /// Where reading starts; `None`: at the first or last message, or at a time.
         start: Option<Position>,
     },
-    /// A fetch brought messages, a new position, or both.
+    /// A fetch returned messages, a new position, or both.
     Fetched {
         /// The queue.
         queue: QueueId,
@@ -56,21 +56,21 @@ pub enum Event<'a> {
     },
     /// A listener call with this message begins.
     Delivered(Delivered<'a>),
-    /// What became of a message.
+    /// The outcome of a message.
     Settled(Settled<'a>),
-    /// A commit was asked for, or answered.
+    /// A commit was requested, or has a result.
     Committed {
         /// The queue.
         queue: QueueId,
-        /// In which epoch it was asked for.
+        /// The epoch of the request.
         epoch: Epoch,
         /// The watermark.
         watermark: Watermark,
-        /// Asked or answered.
+        /// Request or result.
         step: CommitStep,
     },
-    /// Declared: these messages of one lane are given back, although they had succeeded (rollback,
-    /// suspend). The next delivery of the lane is the first of them.
+    /// Declares that these successful messages of one lane will be redelivered (rollback, suspend),
+    /// starting with the lane's next delivery.
     Rewound {
         /// The queue.
         queue: QueueId,
@@ -93,8 +93,8 @@ pub enum Event<'a> {
         /// The epoch that ends.
         epoch: Epoch,
     },
-    /// Declared: what comes is not the continuation of what came. The epoch ends; the next one may
-    /// start anywhere.
+    /// Declares that the read position is invalid. The epoch ends, and the next one may start
+    /// anywhere.
     Reset {
         /// The queue.
         queue: QueueId,
@@ -103,13 +103,13 @@ pub enum Event<'a> {
         /// Why.
         cause: &'a ResetCause,
     },
-    /// The member begins to leave: from here on others may have its queues, although it has not
+    /// The member starts to leave. From now on others may own its queues, although it has not
     /// released them.
     Closing {
         /// Which member.
         member: MemberId,
     },
-    /// The member is gone, as after `kill -9`: its epochs end, its calls are no more.
+    /// The member is gone, as after `kill -9`: its epochs and calls end.
     Crashed {
         /// Which member.
         member: MemberId,
@@ -142,7 +142,7 @@ pub struct Delivered<'a> {
     pub attempt: u32,
 }
 
-/// What became of one message.
+/// The outcome of one message.
 #[derive(Debug, Clone, Copy)]
 pub struct Settled<'a> {
     /// Which member.
@@ -157,27 +157,27 @@ pub struct Settled<'a> {
     pub offset: Offset,
     /// Its lane.
     pub lane: &'a Lane,
-    /// What became of it.
+    /// The outcome of a message.
     pub outcome: Outcome,
 }
 
-/// What became of a delivered message.
+/// The outcome of a delivered message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Outcome {
     /// The listener succeeded: the message is finished.
     Done,
-    /// The listener succeeded, but nothing may be committed yet (manual commit): the lane goes on,
-    /// the message is not finished before it is settled as `Done`.
+    /// The listener succeeded, but nothing may be committed yet (manual commit): the lane
+    /// continues, but the message is unfinished until it is settled as `Done`.
     Held,
-    /// The listener said to skip it: finished.
+    /// The listener skipped it: finished.
     Skipped,
     /// A dead-letter sink has acknowledged it: finished.
     DeadLettered,
-    /// It was given up by another explicit decision: finished.
+    /// Another explicit decision abandoned it: finished.
     GivenUp,
-    /// The listener failed, panicked, or asked for a retry or a dead letter.
+    /// The listener failed, panicked, or requested a retry or a dead letter.
     Failed,
-    /// It stood in a batch behind a message of its lane that failed: its result does not count.
+    /// It followed a failed message of its lane in a batch, so its result is ignored.
     Ignored,
 }
 
@@ -187,7 +187,7 @@ impl Outcome {
         matches!(self, Self::Done | Self::Skipped | Self::DeadLettered | Self::GivenUp)
     }
 
-    /// Whether the lane goes on to its next message.
+    /// Whether the lane proceeds to its next message.
     pub fn frees_the_lane(self) -> bool {
         self == Self::Held || self.finishes()
     }
@@ -201,18 +201,18 @@ impl Outcome {
 /// The steps of a commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum CommitStep {
-    /// The engine asks for it.
+    /// The engine requests it.
     Asked,
     /// The broker has stored it.
     Stored,
-    /// The broker has answered with an error; it may be stored nevertheless.
+    /// The broker returned an error; it may still be stored.
     Failed,
 }
 
 /// What the group's offset was when an epoch began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Found {
-    /// This.
+    /// This watermark.
     At(Watermark),
     /// The group has none.
     Nothing,

@@ -15,7 +15,7 @@ use super::lane::LaneId;
 use super::violation::{Findings, Violation};
 use super::{Guarantee, Moment};
 
-/// The name in violations.
+/// The checker's name in violations.
 pub const NAME: &str = "exclusion";
 
 /// The checker of G2.

@@ -10,17 +10,17 @@ use keylane_source::{Message, QueueId};
 /// The routing key of messages without one, and of those whose key is empty.
 pub const NO_KEY: &str = "__nokey";
 
-/// What a message is in line with.
+/// The unit of ordering that a message belongs to.
 ///
-/// Order is kept among the messages of one lane *and queue*; exclusion among all of one key, from
-/// whichever queues they come.
+/// Order holds among the messages of one lane *and queue*; exclusion among all messages of a key,
+/// across queues.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Lane {
     /// Messages of this routing key.
     Key(Bytes),
     /// All messages of the queue.
     Queue,
-    /// Nothing: any order, any overlap.
+    /// No ordering or exclusion.
     Free,
 }
 
@@ -86,7 +86,7 @@ impl LaneId {
 pub enum Scope {
     /// Per routing key (key-sharded mode).
     Key(NoKey),
-    /// Per routing key, which this function takes out of the message.
+    /// Per routing key, which this function extracts from the message.
     Routed(Arc<dyn Fn(&Message) -> Lane + Send + Sync>),
     /// Per queue (queue-locked mode).
     Queue,
@@ -112,7 +112,7 @@ impl Scope {
         Self::Key(NoKey::Shared)
     }
 
-    /// Per routing key, which `route` takes out of the message.
+    /// Per routing key, which `route` extracts from the message.
     pub fn routed(route: impl Fn(&Message) -> Lane + Send + Sync + 'static) -> Self {
         Self::Routed(Arc::new(route))
     }

@@ -2,18 +2,18 @@
 //!
 //! # The definition
 //!
-//! A lane's message is handed to the listener only when every earlier message of the lane *that was
-//! handed out in this epoch* has freed the lane (succeeded, was skipped, dead-lettered, given up),
-//! or stands before it in the same batch. It may be handed out again only while it is unfinished
-//! itself, or after an event that says so:
+//! A message is delivered only when every earlier message of its lane *that was delivered in this
+//! epoch* has freed the lane (succeeded, was skipped, dead-lettered or abandoned), or precedes it
+//! in the same batch. It may be redelivered only while it is unfinished, or after one of these
+//! events:
 //!
-//! - a new epoch (crash, hand-over, reset): the sequence begins anew, at the epoch's start. That
-//!   this start is one that was committed, or declared, is checked by the guarantee `commits`;
+//! - a new epoch (crash, handover, reset): the sequence restarts at the epoch's start, which the
+//!   checker `commits` verifies;
 //! - a declared rewind of the lane: the messages it names are unfinished again, and come first.
 //!
-//! Each such event allows one step back. A step back that none allows is *one* violation, however
-//! many messages follow in order from there. A message that is left out shows as a step back when
-//! it comes after all, and as lost when it does not.
+//! Each such event allows one step back. Any other step back is *one* violation, however many
+//! messages follow it in order. An omitted message shows as a step back if it arrives later, and as
+//! lost otherwise.
 //!
 //! # In examples
 //!
@@ -26,12 +26,12 @@
 //! | --- | --- | --- |
 //! | `d0 s0 d1 s1 d2 s2` | valid | one after the other |
 //! | `d0 s0 d7 s7` | valid | what lies between belongs to other lanes |
-//! | `d0 f0 d0 f0 d0 s0 d1 s1` | valid | a failed message comes again, before any later one |
+//! | `d0 f0 d0 f0 d0 s0 d1 s1` | valid | a failed message is retried before any later one |
 //! | `d0,1,2 s0 s1 s2` | valid | a batch in order |
-//! | `d0,1,2 s0 f1 i2 d1 s1 d2 s2` | valid | a batch fails in the middle: it goes on from there |
+//! | `d0,1,2 s0 f1 i2 d1 s1 d2 s2` | valid | a batch fails in the middle: it resumes there |
 //! | `d0,1,2 s0 f1 i2 d1,2 s1 s2` | valid | the same, as a batch again |
 //! | `d0 f0 x0 d1 s1` | valid | a dead letter frees the lane |
-//! | `d0 h0 d1 h1 R0,1 d0 s0 d1 s1` | valid | a rollback gives both back |
+//! | `d0 h0 d1 h1 R0,1 d0 s0 d1 s1` | valid | a rollback redelivers both |
 //! | `d0 h0 d1 h1 R1 d1 s1` | valid | a rollback of the last one |
 //! | `d0 s0 d1 s1 E1 d1 s1 d2 s2` | valid | after a crash, from the committed offset on |
 //! | `d0 s0 d1 E1 d1 s1 d2 s2` | valid | the old call never ended; its successor may |
@@ -62,7 +62,7 @@ use super::lane::{Lane, LaneId};
 use super::violation::{Findings, Violation};
 use super::{Guarantee, Moment};
 
-/// The name in violations.
+/// The checker's name in violations.
 pub const NAME: &str = "order";
 
 /// The checker of G1.

@@ -1,8 +1,8 @@
 //! G4, second half: when everything is finished, the stored watermark is at the end.
 //!
-//! The end of a queue is the highest position that is known: behind what was produced, and where
-//! the last fetch ended, trailing holes included. Looked at only when the run is
-//! [drained](Moment::Drained). A queue in which nothing was read needs no commit.
+//! A queue's end is the highest known position, from what was produced or fetched, including
+//! trailing gaps. It is checked only when the run is [drained](Moment::Drained). A queue from which
+//! nothing was read needs no commit.
 
 use keylane_source::{Position, QueueId, ResetCause, Watermark};
 
@@ -11,7 +11,7 @@ use super::per_queue::{PerQueue, follow, in_order};
 use super::violation::{Findings, Violation};
 use super::{Guarantee, Moment};
 
-/// The name in violations.
+/// The checker's name in violations.
 pub const NAME: &str = "progress";
 
 /// The checker of G4's second half.
@@ -75,7 +75,7 @@ impl Guarantee for Progress {
     }
 }
 
-/// Where a queue stands.
+/// A queue's committed offset and end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueueProgress {
@@ -88,7 +88,7 @@ pub struct QueueProgress {
 }
 
 impl Progress {
-    /// Where each queue stands.
+    /// Returns the progress of each queue.
     pub fn queues(&self) -> impl Iterator<Item = (QueueId, QueueProgress)> {
         self.queues.iter().map(|(queue, known)| {
             let State { stored, end, .. } = known.state;

@@ -1,4 +1,4 @@
-//! G8, as far as events show it: nothing begins any more where something has ended.
+//! G8, as far as events show it: no call starts after a stop or a release.
 //!
 //! No listener call of a member begins after it has stopped, and none of a queue's after the queue
 //! was released. (A call may begin after the queue was *lost*: the engine cannot know at once.)
@@ -10,10 +10,10 @@ use super::per_queue::{End, PerQueue, follow};
 use super::violation::{Findings, Violation};
 use super::{Guarantee, Moment};
 
-/// The name in violations.
+/// The checker's name in violations.
 pub const NAME: &str = "shutdown";
 
-/// The checker of what comes after an end.
+/// The checker of G8.
 #[derive(Debug)]
 pub struct Shutdown {
     queues: PerQueue<()>,

@@ -16,28 +16,27 @@ use super::{Guarantee, Moment, commits, exclusion, order, watermark};
 pub struct Verdict {
     /// Distinct messages that reached the listener and succeeded.
     pub delivered: u64,
-    /// Deliveries of a message after it had succeeded, with a reason or without.
+    /// Redeliveries of successful messages, with or without a cause.
     pub duplicates: u64,
-    /// How often a lane's order was broken.
+    /// The number of ordering violations.
     pub order_violations: u64,
     /// How often two calls of a key overlapped.
     pub overlap_violations: u64,
     /// Messages that were never finished; see [`Moment`].
     pub lost: u64,
-    /// Commits that passed something unfinished, went back, came too late, or were not where the
-    /// next epoch began.
+    /// Commits that passed an unfinished message, went backward or came too late, and epochs that
+    /// did not start at a commit.
     pub commit_violations: u64,
-    /// What the other guarantees found: duplicates without a reason, deliveries of what was never
-    /// there, too much in flight, calls after the end.
+    /// Other violations: unexplained duplicates, deliveries of unknown messages, too many messages
+    /// in flight, and calls after a stop.
     pub other_violations: u64,
-    /// The most messages that were fetched and not finished at any time. 0 where fetches were not
-    /// recorded.
+    /// The peak number of fetched, unfinished messages; 0 if fetches were not recorded.
     pub in_flight_max: u64,
     /// Whether every queue is committed to its end.
     pub committed: bool,
     /// Each queue, in order.
     pub queues: Vec<QueueVerdict>,
-    /// The first of the violations, in words; all are counted above.
+    /// Descriptions of the first violations; the counts above include all.
     pub violations: Vec<Violation>,
 }
 
@@ -56,13 +55,13 @@ pub struct QueueVerdict {
 }
 
 impl Verdict {
-    /// Whether nothing was broken and nothing is lost. At [`Moment::Drained`] that includes that
+    /// Whether there is no violation and nothing is lost. At [`Moment::Drained`] that includes that
     /// every queue is committed to its end.
     pub fn is_clean(&self) -> bool {
         self.violations.is_empty() && self.lost == 0
     }
 
-    /// Fails the test that is running, where something was broken.
+    /// Fails the current test if there is a violation.
     ///
     /// # Panics
     ///

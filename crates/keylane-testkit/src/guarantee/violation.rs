@@ -6,10 +6,10 @@ use keylane_source::{Offset, QueueId};
 
 use super::lane::Lane;
 
-/// How many violations of one guarantee are kept in words; all are counted.
+/// How many violations per guarantee are described; all are counted.
 pub const KEPT_IN_WORDS: usize = 20;
 
-/// One broken promise.
+/// A violation of a guarantee.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Violation {
@@ -23,7 +23,7 @@ pub struct Violation {
     pub lane: Option<Lane>,
     /// What happened.
     pub happened: String,
-    /// What would have been right.
+    /// What was expected.
     pub allowed: String,
 }
 
@@ -60,13 +60,13 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What one guarantee found: how often it was broken, and the first times in words.
+/// One checker's findings: the number of violations, and descriptions of the first ones.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Findings {
     /// The name of the guarantee.
     pub guarantee: &'static str,
-    /// How often it was broken.
+    /// The number of violations.
     pub count: u64,
     /// The first [`KEPT_IN_WORDS`] of them.
     pub violations: Vec<Violation>,

@@ -14,7 +14,7 @@ use super::per_queue::{PerQueue, follow};
 use super::violation::{Findings, Violation};
 use super::{Guarantee, Moment};
 
-/// The name in violations.
+/// The checker's name in violations.
 pub const NAME: &str = "watermark";
 
 /// The checker of G3's second half.

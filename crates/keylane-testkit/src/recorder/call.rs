@@ -41,17 +41,16 @@ impl Call {
         self.id
     }
 
-    /// Ends the call: this became of each of its messages. In a batch that has failed as a whole
-    /// ([`Outcome::Failed`]) every message has.
+    /// Ends the call with this outcome for every message. Use [`Outcome::Failed`] for a batch that
+    /// failed as a whole.
     pub fn settle(mut self, outcome: Outcome) {
         self.end(|_| outcome);
     }
 
-    /// Ends the call: this became of its messages, one by one; those without an outcome have
-    /// failed.
+    /// Ends the call with one outcome per message. Messages without an outcome have failed.
     ///
-    /// It may be given as the listener said it: a success behind a failure of the same lane is
-    /// recorded as [`Outcome::Ignored`], as G1 demands.
+    /// Pass the listener's results unchanged: a success after a failure in the same lane is
+    /// recorded as [`Outcome::Ignored`], as G1 requires.
     pub fn settle_each(mut self, outcomes: &[Outcome]) {
         self.end(|index| outcomes.get(index).copied().unwrap_or(Outcome::Failed));
     }
@@ -103,7 +102,7 @@ impl Later {
         Self { recorder, item }
     }
 
-    /// This became of it: [`Outcome::Done`] for one that was held, [`Outcome::DeadLettered`],
+    /// Records its outcome: [`Outcome::Done`] for one that was held, [`Outcome::DeadLettered`],
     /// [`Outcome::GivenUp`]. Recorded in the epoch in which [`Recorder::later`] was called.
     pub fn settle(self, outcome: Outcome) {
         self.recorder.settle_items(None, std::iter::once((&self.item, outcome)));

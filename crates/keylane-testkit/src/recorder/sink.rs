@@ -6,7 +6,7 @@ use super::Recorder;
 use crate::guarantee::Outcome;
 
 /// Wraps a sink: a letter that it acknowledges is recorded as
-/// [dead-lettered](Outcome::DeadLettered), before the engine hears of it.
+/// [dead-lettered](Outcome::DeadLettered), before the engine sees it.
 #[derive(Debug)]
 pub struct RecordedSink<S> {
     sink: S,
@@ -14,7 +14,7 @@ pub struct RecordedSink<S> {
 }
 
 impl<S: DeadLetterSink> RecordedSink<S> {
-    /// The same sink, with this recorder listening.
+    /// Wraps the sink with this recorder.
     pub fn new(sink: S, recorder: &Recorder) -> Self {
         Self { sink, recorder: recorder.clone() }
     }

@@ -16,13 +16,14 @@ use crate::tap::{Tap, Tapped};
 /// and ends with the release, the loss (of the queue or of its lock), the reset, or the close. An epoch
 /// that has fetched messages continues past records that were deleted ahead of it.
 ///
-/// No source says that a lock has run out: the engine knows by the clock. That the epoch is over is
-/// seen when it holds the lock again and asks what is committed, which it does between epochs only.
+/// No source reports the expiry of a lock, which the engine detects by its clock. The recorder ends
+/// that epoch when the engine has reacquired the lock and looks up the committed offset, which it
+/// does only between epochs.
 ///
 /// Events are recorded before the engine sees them, calls before the source sees them.
 pub type Recorded<S> = Tapped<S, Recording>;
 
-/// What [`Recorded`] puts on the source.
+/// The tap that [`Recorded`] installs on the source.
 #[derive(Debug)]
 pub struct Recording {
     recorder: Recorder,
@@ -45,7 +46,7 @@ struct View {
 }
 
 impl<S: Source> Recorded<S> {
-    /// The same source, with this recorder listening.
+    /// Wraps the source with this recorder.
     pub fn new(source: S, recorder: &Recorder) -> Self {
         let recorder = recorder.clone();
         Recording { recorder, queues: HashMap::new(), asked: HashMap::new() }.on(source)

@@ -8,9 +8,9 @@ use keylane_source::{Commit, QueueId, SeekTo};
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Call {
-    /// `poll`, this often in a row.
+    /// Consecutive calls of `poll`.
     Poll {
-        /// How many calls without another one between them.
+        /// The number of calls.
         times: u64,
     },
     /// `seek`.
@@ -32,7 +32,7 @@ pub enum Call {
     SettleStart {
         /// The queue.
         queue: QueueId,
-        /// Where a topic begins that the group has never read.
+        /// The start position for a topic that the group has never read.
         start: SeekTo,
     },
     /// `release`.
@@ -43,7 +43,7 @@ pub enum Call {
     ReleaseLocks(Vec<QueueId>),
     /// `close`.
     Close {
-        /// How long it was allowed to take.
+        /// Its timeout.
         timeout: Duration,
     },
     /// The source was dropped.

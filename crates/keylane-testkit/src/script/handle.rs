@@ -17,7 +17,7 @@ use crate::wait::{self, TIMEOUT};
 
 /// Controls a [`ScriptedSource`] from the test's thread. Clones are the same script.
 ///
-/// Everything takes effect at once and ends the wait of a `poll` that is under way.
+/// Every change takes effect at once, and wakes a waiting `poll`.
 #[derive(Debug, Clone, Default)]
 pub struct Script {
     shared: Arc<Shared>,
@@ -41,9 +41,9 @@ impl Script {
         if first { self.source_of_generation(1) } else { self.restart() }
     }
 
-    /// The source of a process that starts after a crash: the queues that the old one had are
-    /// assigned to it, each with what the broker has stored. Commits that were not answered are
-    /// lost, locks stay with the broker, planned answers stay planned.
+    /// Returns the source of a process that starts after a crash. It is assigned the old one's
+    /// queues, at their committed offsets. Pending commits are lost; locks and scripted responses
+    /// remain.
     pub fn restart(&self) -> ScriptedSource {
         let generation = self.shared.change(|state| {
             state.note(Call::Restarted);
@@ -63,12 +63,12 @@ impl Script {
         ScriptedSource { locks: ScriptedLocks(member.clone()), member }
     }
 
-    /// Asks the state something. The closure must not use the script: it runs under its lock.
+    /// Inspects the state. The closure must not use the script: it runs under its lock.
     pub fn look<T>(&self, question: impl FnOnce(&ScriptState) -> T) -> T {
         question(&self.shared.state.lock())
     }
 
-    /// Waits until the state answers yes, and says whether it did within `timeout`. The closure
+    /// Waits until the condition holds, and returns whether it did within `timeout`. The closure
     /// must not use the script: it runs under its lock.
     #[must_use]
     pub fn wait_until(
@@ -87,11 +87,11 @@ impl Script {
         }
     }
 
-    /// Waits until the state answers yes, for at most 30 s.
+    /// Waits up to 30 s until the condition holds.
     ///
     /// # Panics
     ///
-    /// When it does not: with `what` was awaited, and the end of the history.
+    /// On a timeout, with `what` and the end of the history.
     #[track_caller]
     pub fn wait_for(&self, what: &str, condition: impl FnMut(&ScriptState) -> bool) {
         if !self.wait_until(condition, TIMEOUT) {
@@ -131,7 +131,7 @@ impl Script {
         self.look(|state| state.history().to_vec())
     }
 
-    /// The commits asked for on this queue, in order.
+    /// The commits requested for this queue, in order.
     pub fn commits(&self, queue: QueueId) -> Vec<u64> {
         self.look(|state| state.commits(queue).iter().map(|mark| mark.get()).collect())
     }
@@ -144,7 +144,7 @@ impl Script {
 
 /// Messages.
 impl Script {
-    /// Appends a message and gives its offset.
+    /// Appends a message and returns its offset.
     pub fn produce(
         &self,
         queue: QueueId,
@@ -155,8 +155,8 @@ impl Script {
         self.produce_with(queue, |message| message.with_key(key).with_payload(payload))
     }
 
-    /// Appends what `make` makes of an empty message: to leave key or payload away, to set headers
-    /// and timestamp.
+    /// Appends the message that `make` builds from an empty one, for example to set headers or omit
+    /// the key.
     ///
     /// # Panics
     ///
@@ -187,7 +187,7 @@ impl Script {
         });
     }
 
-    /// Leaves a hole of `offsets` offsets at the end: the position passes it, without a message.
+    /// Leaves a gap of `offsets` offsets at the end, which the position passes without a message.
     ///
     /// # Panics
     ///
@@ -200,8 +200,8 @@ impl Script {
         });
     }
 
-    /// Removes what stands below `begin`, as retention does. The reader is not told: it finds out
-    /// when it seeks there.
+    /// Removes the messages below `begin`, as retention does. The reader notices only when it seeks
+    /// there.
     pub fn trim(&self, queue: QueueId, begin: Position) {
         self.shared.change(|state| {
             let known = state.queue(queue);
@@ -231,17 +231,17 @@ impl Script {
 
 /// Fetches that are not as one would wish.
 impl Script {
-    /// Gives out this fetch, whatever was paused or sought; the position read from stays.
+    /// Injects this fetch, regardless of pauses and seeks, without moving the read position.
     pub fn inject_fetch(&self, fetch: Fetch) {
         self.inject(SourceEvent::Fetched(fetch));
     }
 
-    /// Gives out this event.
+    /// Injects this event.
     pub fn inject(&self, event: SourceEvent) {
         self.shared.change(|state| state.member.events.push_back(event));
     }
 
-    /// The next fetch begins here again, without a word: it repeats or overlaps the last one.
+    /// Silently moves the read position, so that the next fetch repeats or overlaps the last one.
     pub fn read_again_from(&self, queue: QueueId, position: Position) {
         self.shared.change(|state| {
             let assigned = state.member.assigned.get_mut(&queue);
@@ -249,17 +249,17 @@ impl Script {
         });
     }
 
-    /// Whether fetches bring all there is, whatever the limits say.
+    /// Whether fetches ignore their limits.
     pub fn ignore_limits(&self, queue: QueueId, ignore: bool) {
         self.shared.change(|state| state.queue(queue).ignores_limits = ignore);
     }
 
-    /// Whether fetches come in spite of a pause.
+    /// Whether fetches ignore a pause.
     pub fn ignore_pause(&self, queue: QueueId, ignore: bool) {
         self.shared.change(|state| state.queue(queue).ignores_pause = ignore);
     }
 
-    /// Lets the next `times` polls fail with this error.
+    /// Fails the next `times` polls with this error.
     pub fn fail_polls(&self, times: usize, error: &SourceError) {
         self.shared.change(|state| {
             let failures = std::iter::repeat_n(error.clone(), times);
@@ -267,9 +267,9 @@ impl Script {
         });
     }
 
-    /// The broker goes away as real ones do: one poll fails with this error. From then on polls bring
-    /// nothing, commits are not answered, and the status says what is wrong, until
-    /// [`come_back`](Self::come_back).
+    /// Starts a broker outage: one poll fails with this error. Until
+    /// [`come_back`](Self::come_back), polls return nothing, commits get no response, and the
+    /// status reports the error.
     pub fn go_away(&self, error: &SourceError) {
         self.shared.change(|state| {
             state.member.poll_failures.push_back(error.clone());
@@ -278,7 +278,7 @@ impl Script {
         });
     }
 
-    /// The broker is there again, and answers what it was asked meanwhile.
+    /// Ends the outage, and responds to pending requests.
     pub fn come_back(&self) {
         self.shared.change(|state| {
             (state.member.status, state.member.is_silent) = (SourceStatus::Working, false);
@@ -293,7 +293,7 @@ impl Script {
         self.shared.change(|state| state.member.status = status);
     }
 
-    /// Reports trouble of one queue; a fatal error ends its assignment.
+    /// Reports an error of one queue; a fatal one ends its assignment.
     pub fn fail_queue(&self, queue: QueueId, error: SourceError) {
         self.shared.change(|state| {
             if error.is_fatal() {
@@ -336,7 +336,7 @@ impl Script {
         self.shared.change(|state| state.queue(queue).stored = Some(stored));
     }
 
-    /// The broker forgets what the group has stored, as one that was killed before it wrote it down.
+    /// Discards the group's stored offset, like a broker that was killed before flushing it.
     pub fn forget(&self, queue: QueueId) {
         self.shared.change(|state| state.queue(queue).stored = None);
     }
@@ -346,8 +346,7 @@ impl Script {
         self.shared.change(|state| state.queue(queue).failing_look_ups = times);
     }
 
-    /// Begins to take the queue away: nothing more is fetched, the engine is expected to release
-    /// it.
+    /// Starts to revoke the queue: fetching stops, and the engine is expected to release it.
     pub fn begin_revoke(&self, queue: QueueId) {
         self.shared.change(|state| {
             let assigned = state.member.assigned.get_mut(&queue).expect("the queue is assigned");
@@ -356,7 +355,7 @@ impl Script {
         });
     }
 
-    /// Takes the queue away at once.
+    /// Reports the queue as lost, without a handover.
     pub fn lose(&self, queue: QueueId) {
         self.shared.change(|state| {
             assert!(state.end_assignment(queue), "{queue} is not assigned");
@@ -373,7 +372,7 @@ impl Script {
 
 /// Commits. Without a word from the script each is stored and answered at once.
 impl Script {
-    /// The next commits get these answers, one each.
+    /// Sets the results of the next commits, one each.
     pub fn answer_next_commits(&self, answers: impl IntoIterator<Item = CommitAnswer>) {
         self.shared.change(|state| state.commit_answers.extend(answers));
     }
@@ -388,12 +387,12 @@ impl Script {
         self.shared.change(|state| state.metadata_max = characters);
     }
 
-    /// Holds every commit from now on, until it is answered by hand.
+    /// Holds every later commit until the test completes it.
     pub fn hold_commits(&self) {
         self.shared.change(|state| state.commits_held = true);
     }
 
-    /// Answers what is held, in order, and holds no more. Gives how many there were.
+    /// Completes the held commits in order, stops holding, and returns their number.
     pub fn let_commits_go(&self) -> usize {
         self.shared.change(|state| {
             state.commits_held = false;
@@ -401,14 +400,15 @@ impl Script {
         })
     }
 
-    /// Answers one held commit; in any order, so that results are reordered. `false`: no such one.
+    /// Completes one held commit, possibly out of order. Returns `false` if there is no such
+    /// commit.
     pub fn answer_commit(&self, tag: CommitTag, answer: &CommitAnswer) -> bool {
         self.shared.change(|state| {
             state.answer_where(|waiting| waiting.commit.tag == tag, Some(answer)) > 0
         })
     }
 
-    /// Answers each commit from now on only with the `polls`-th poll after it; 0: at once.
+    /// Delays each later commit's result by `polls` polls; 0 removes the delay.
     pub fn delay_commits(&self, polls: u64) {
         self.shared.change(|state| state.commit_delay_polls = polls);
     }
@@ -427,12 +427,12 @@ impl Script {
         self
     }
 
-    /// How requests for this queue's lock are answered from now on. Default: granted.
+    /// Sets the response to later requests for this queue's lock. Default: granted.
     pub fn answer_locks(&self, queue: QueueId, answer: LockAnswer) {
         self.shared.change(|state| state.queue(queue).lock_answer = answer);
     }
 
-    /// Takes the lock away and says so.
+    /// Takes the lock from this member, and reports the loss.
     pub fn lose_lock(&self, queue: QueueId) {
         self.shared.change(|state| {
             state.queue(queue).lock_held = false;
@@ -441,7 +441,7 @@ impl Script {
         });
     }
 
-    /// Lets the lock expire at the broker, without a word.
+    /// Silently expires the lock at the broker.
     pub fn expire_lock(&self, queue: QueueId) {
         self.shared.change(|state| state.queue(queue).lock_held = false);
     }

@@ -2,27 +2,27 @@
 
 use keylane_source::{SourceError, Watermark};
 
-/// What becomes of a commit.
+/// The scripted result of a commit.
 #[derive(Debug, Clone)]
 pub enum CommitAnswer {
-    /// It is stored, and the answer says so.
+    /// It is stored and acknowledged.
     Stored,
-    /// It is not stored, and the answer says so.
+    /// It is not stored, and fails.
     Failed(SourceError),
-    /// It is stored, and the answer says that it failed: the reply was lost on its way.
+    /// It is stored but reported as failed, as if the response was lost.
     StoredButFailed(SourceError),
 }
 
-/// How requests for a queue's lock are answered.
+/// The scripted response to requests for a queue's lock.
 #[derive(Debug, Clone)]
 pub enum LockAnswer {
-    /// Granted, or prolonged.
+    /// Granted or renewed.
     Grant,
-    /// Somebody else has it. A lock that is held is lost with this answer.
+    /// Another member holds it. If this member did, it loses the lock.
     Refuse,
-    /// An error instead of an answer.
+    /// The request fails.
     Fail(SourceError),
-    /// No answer at all.
+    /// No response.
     Silence,
 }
 
@@ -31,6 +31,6 @@ pub enum LockAnswer {
 pub struct Stored {
     /// The watermark.
     pub watermark: Watermark,
-    /// What was committed beside it.
+    /// The commit metadata.
     pub metadata: String,
 }

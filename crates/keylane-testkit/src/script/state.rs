@@ -15,7 +15,7 @@ use keylane_source::{
 use super::call::Call;
 use super::plan::{CommitAnswer, LockAnswer, Stored};
 
-/// What a script knows: see [`Script::wait_until`](super::Script::wait_until).
+/// The state of a script: see [`Script::wait_until`](super::Script::wait_until).
 #[derive(Debug, Default)]
 pub struct ScriptState {
     pub(super) broker: BTreeMap<QueueId, BrokerQueue>,
@@ -370,20 +370,20 @@ impl ScriptState {
         self.polls
     }
 
-    /// How many messages each vector had that came back by [`recycle`]: none, if all is well.
+    /// The length of each vector passed to [`recycle`], which should be 0.
     ///
     /// [`recycle`]: keylane_source::Source::recycle
     pub fn recycled(&self) -> &[usize] {
         &self.recycled
     }
 
-    /// Every call, in order, but for polls in a row and what is [recycled](Self::recycled).
+    /// Every call, in order, except repeated polls and what is [recycled](Self::recycled).
     pub fn history(&self) -> &[Call] {
         &self.history
     }
 
-    /// The commits asked for on this queue, in order, whatever became of them; of all sources of
-    /// this script.
+    /// The commits requested for this queue by all sources of this script, in order, whatever their
+    /// results.
     pub fn commits(&self, queue: QueueId) -> Vec<Watermark> {
         let of_queue = |call: &Call| match call {
             Call::Commit(commit) if commit.queue == queue => Some(commit.watermark),
@@ -392,7 +392,7 @@ impl ScriptState {
         self.history.iter().filter_map(of_queue).collect()
     }
 
-    /// The commits that wait for an answer.
+    /// The commits that await a result.
     pub fn unanswered(&self) -> Vec<Commit> {
         self.member.unanswered.iter().map(|waiting| waiting.commit.clone()).collect()
     }
@@ -407,8 +407,8 @@ impl ScriptState {
         self.broker.get(&queue)?.stored.as_ref().map(|stored| stored.watermark)
     }
 
-    /// The next offset that will be given out; `None` before the first seek, after a reset, and
-    /// where the queue is not assigned.
+    /// The next offset that will be fetched; `None` before the first seek, after a reset, and where
+    /// the queue is not assigned.
     pub fn position(&self, queue: QueueId) -> Option<Position> {
         self.member.assigned.get(&queue)?.position
     }
@@ -433,7 +433,7 @@ impl ScriptState {
         !self.is_assigned(queue) && self.history.contains(&Call::Release(queue))
     }
 
-    /// Whether `close` has been called on the source at hand.
+    /// Whether `close` has been called on the current source.
     pub fn is_closed(&self) -> bool {
         self.member.closed
     }

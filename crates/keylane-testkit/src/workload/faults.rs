@@ -6,8 +6,8 @@ use keylane_source::{Offset, QueueId};
 
 use super::prng::{chance, mix};
 
-/// Decides for each attempt of each message, by a hash of (seed, queue, offset, attempt): the same
-/// whatever the threads do. Rates are from 0 to 1.
+/// Injects faults into attempts by a hash of (seed, queue, offset, attempt), independently of
+/// thread timing. Rates are from 0 to 1.
 ///
 /// ```
 /// use keylane_source::{Offset, QueueId};
@@ -22,7 +22,7 @@ use super::prng::{chance, mix};
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Faults {
-    /// Another seed, other faults.
+    /// The random seed.
     pub seed: u64,
     /// The share of calls that return an error.
     pub fail_rate: f64,
@@ -30,10 +30,10 @@ pub struct Faults {
     pub panic_rate: f64,
 }
 
-/// What a call is to do.
+/// The fault to inject into a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Fault {
-    /// Its work.
+    /// No fault.
     None,
     /// Return an error.
     Fail,
@@ -45,7 +45,7 @@ impl Faults {
     /// Nothing ever fails.
     pub const NONE: Self = Self { seed: 0, fail_rate: 0.0, panic_rate: 0.0 };
 
-    /// What this attempt is to do.
+    /// Returns the fault for this attempt.
     pub fn decide(&self, queue: QueueId, offset: Offset, attempt: u32) -> Fault {
         let call = [self.seed, u64::from(queue.index()), offset.get(), u64::from(attempt)];
         let draw = |what: u64| mix(&[call[0], call[1], call[2], call[3], what]);

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use super::prng::{below, chance, mix};
 
-/// A distribution of keys; a key is a number below their count, and [`name`](Self::name) is what
-/// stands in the message.
+/// A distribution of keys; a key is a number below their count, and [`name`](Self::name) is its
+/// form in a message.
 #[derive(Clone)]
 pub struct Keys {
     count: u64,
@@ -29,13 +29,13 @@ enum Skew {
 }
 
 impl Keys {
-    /// `count` keys, at least 1, each as often as the other.
+    /// `count` equally likely keys, at least 1.
     pub fn uniform(count: u64) -> Self {
         Self { count: count.max(1), skew: Skew::Uniform }
     }
 
     /// `count` keys, at least 1; the one of rank r is drawn in proportion to 1 / r^`exponent`. Key
-    /// 0 is the most frequent. An exponent of 0 is uniform. Takes 8 bytes of memory a key.
+    /// 0 is the most frequent. An exponent of 0 is uniform. Takes 8 bytes of memory per key.
     pub fn zipf(count: u64, exponent: f64) -> Self {
         let count = count.max(1);
         let weight = |rank: u64| (rank as f64).powf(-exponent);

@@ -27,7 +27,7 @@ impl Prng {
         Self(seed)
     }
 
-    /// Any number.
+    /// Returns the next random number.
     pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(STEP);
         scramble(self.0)
@@ -44,7 +44,7 @@ impl Prng {
     }
 }
 
-/// One random number out of several, the same for the same: a draw without a sequence.
+/// Hashes several numbers into one random number, deterministically.
 pub fn mix(parts: &[u64]) -> u64 {
     parts.iter().fold(0, |mixed, part| scramble((mixed ^ part).wrapping_add(STEP)))
 }

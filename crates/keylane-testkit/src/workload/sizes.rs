@@ -12,7 +12,7 @@ use super::zeros;
 pub enum Sizes {
     /// All the same.
     Fixed(usize),
-    /// From the first to the second, both included, each as often as the other.
+    /// Uniform over this inclusive range.
     Range(usize, usize),
 }
 

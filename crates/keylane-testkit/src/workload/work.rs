@@ -28,7 +28,7 @@ pub enum Work {
 }
 
 impl Work {
-    /// Does it.
+    /// Performs the work.
     pub fn run(self) {
         match self {
             Self::None => {}

@@ -11,8 +11,8 @@ use super::exporter::Exported;
 use crate::health::ProblemKind;
 use crate::metrics::{BreakerState, QueueMetrics};
 
-/// Bounds in seconds for histograms of Keylane's durations, from 100 µs to 5 minutes. A recorder for
-/// Prometheus has to be told them, or it makes summaries, which cannot be added up over processes:
+/// Bounds in seconds for histograms of Keylane's durations, from 100 µs to 5 minutes. Pass them to
+/// a Prometheus recorder, or it exports summaries, which cannot be aggregated across processes:
 ///
 /// ```
 /// use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
