@@ -31,10 +31,10 @@ pub enum Broker {
 /// The versions of RocketMQ's broker that are tested: one of each line that is in use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum RocketmqVersion {
-    /// The last that knows nothing of 5.
+    /// The 4.9 release line.
     #[value(name = "4.9.7")]
     Before5,
-    /// What a new cluster has.
+    /// The 5.x release line.
     #[default]
     #[value(name = "5.3.3")]
     Latest,

@@ -22,14 +22,14 @@ pub(crate) struct Xtask {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Task {
-    /// Consumes real flights and checks every guarantee meanwhile
+    /// Measures throughput and latency, and checks the guarantees
     Load(Passed),
-    /// Compares order per key, order per queue and no order, and writes a report with pictures
+    /// Compares per-key, per-partition and no ordering, and writes a report with charts
     Compare(Passed),
-    /// Finds damaged records in an embedded log that no process has open, or gives them up
+    /// Checks, repairs or upgrades an embedded log that no process has open
     Log(Passed),
     Brokers(BrokersFlags),
-    /// Checks what no other tool does: links between documents, lengths, who may make threads
+    /// Lints the repository: links in the docs, line and file lengths, uses of threads and clocks
     #[command(after_help = EXIT_STATUS)]
     Tidy,
     /// Builds the documentation site from the pages in `docs/`, into the target folder
@@ -38,12 +38,12 @@ pub(crate) enum Task {
     Ci(CiFlags),
     Sim(SimFlags),
     Faults(FaultsFlags),
-    /// Kills a process that writes and consumes, again and again, and checks that nothing was lost
+    /// Repeatedly kills a process that produces and consumes, and checks that nothing was lost
     Crash(Passed),
     Integration(IntegrationFlags),
-    /// Compares Keylane with the clients that people use today, on the same broker
+    /// Compares Keylane with Parallel Consumer or RocketMQ's Java client on the same broker
     Peers(Passed),
-    /// Prepares a release: checks everything, says what is missing, and uploads nothing
+    /// Prepares a release: runs the checks, lists what is missing, and uploads nothing
     #[command(after_help = EXIT_STATUS)]
     Release,
 }
@@ -69,11 +69,11 @@ pub(crate) struct BrokersFlags {
     /// brokers/BROKER in the target folder]
     #[arg(long, value_name = "FOLDER", requires = "broker")]
     pub(crate) folder: Option<PathBuf>,
-    /// Starts a RocketMQ broker that asks who you are and speaks only TLS, and prints what to set.
+    /// Starts a RocketMQ broker that requires authentication and TLS, and prints what to set.
     /// Kafka's broker always has ports for that
     #[arg(long, requires = "broker")]
     secure: bool,
-    /// Starts a RocketMQ broker with a proxy before it, as clouds have it
+    /// Starts a RocketMQ broker behind a proxy, as in managed clusters
     #[arg(long, requires = "broker", conflicts_with_all = ["secure", "version"])]
     proxy: bool,
     /// Uses a replicated Kafka cluster of 3 to 9 nodes, in brokers/kafka-COUNT-nodes, instead of the
@@ -122,11 +122,11 @@ impl VersionFlag {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum BrokersAction {
-    /// Fetches and starts it, and waits until it answers; does nothing if it runs
+    /// Downloads and starts it, and waits until it responds; does nothing if it is running
     Up,
     /// Stops it
     Down,
-    /// Says whether it runs, and where
+    /// Prints whether it is running, and its address
     Status,
     /// Kills it as a crash would, and starts it again
     Restart,

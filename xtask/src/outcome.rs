@@ -6,10 +6,10 @@ use std::process::ExitCode;
 /// What `--help` says about it.
 pub const EXIT_STATUS: &str = "\
 Exit status:
-  0  all is well
-  1  a guarantee was broken, or a check failed
-  2  the options cannot work
-  3  something else went wrong: a file, a disk, a missing program";
+  0  success
+  1  a guarantee was violated, or a check failed
+  2  invalid options
+  3  another error, such as an unreadable file or a missing program";
 
 /// What a task returns.
 pub type Ended<T = ()> = Result<T, Failure>;

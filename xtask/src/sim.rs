@@ -19,16 +19,16 @@ pub(crate) struct SimFlags {
     /// The first seed; the only one without --minutes or --seeds [default: a random one]
     #[arg(long)]
     pub(crate) seed: Option<u64>,
-    /// Runs one seed after another for so long [default: 1, without --seed and --seeds]
+    /// Runs consecutive seeds for this many minutes [default: 1, without --seed and --seeds]
     #[arg(long, value_name = "M")]
     pub(crate) minutes: Option<u64>,
     /// Runs this many seeds
     #[arg(long, value_name = "N", conflicts_with = "minutes")]
     pub(crate) seeds: Option<u64>,
-    /// Runs the seeds that have found something before
+    /// Runs the regression seeds, which have found bugs
     #[arg(long, conflicts_with_all = ["seed", "seeds", "minutes"])]
     pub(crate) corpus: bool,
-    /// Looks for no faults, and compares the engine's schedule with the best one
+    /// Injects no faults, and compares the engine's schedule with the best one
     #[arg(long, conflicts_with_all = ["seed", "seeds", "minutes", "corpus"])]
     pub(crate) schedule: bool,
     /// Checks flow control against simulated services; with --seeds, the slow checks too

@@ -24,16 +24,15 @@ pub(crate) const OWNED: &[(&str, &str)] = &[
     ("offset.store.method", COMMITS),
     (
         "auto.offset.reset",
-        "where a queue starts without a commit, or outside its range, is the \
-      engine's start option",
+        "the start position is set by the consumer's start_from and out_of_range",
     ),
-    ("enable.partition.eof", "ends of partitions are what lets a commit pass trailing holes"),
+    ("enable.partition.eof", "commits need partition EOF events to pass trailing gaps"),
     ("log.queue", "librdkafka's log goes to the `log` crate"),
-    ("statistics.interval.ms", "nobody reads librdkafka's statistics here"),
+    ("statistics.interval.ms", "librdkafka's statistics are not collected"),
 ];
 
 const SERVERS: &str = "the servers are the first argument of the builder";
-const COMMITS: &str = "only finished watermarks are committed, and the engine decides when";
+const COMMITS: &str = "the engine commits finished messages itself";
 
 /// Properties that differ from librdkafka's defaults, unless the user sets them.
 const DEFAULTS: &[(&str, &str)] = &[
@@ -299,6 +298,7 @@ impl KafkaSourceBuilder {
     ///     .build()?;
     /// # Ok::<(), keylane_kafka::Error>(())
     /// ```
+    #[doc(alias("exactly_once", "transactions"))]
     #[must_use]
     pub fn outputs(
         mut self,
@@ -368,7 +368,7 @@ impl KafkaSourceBuilder {
                     check_topic(topic)?;
                     if i32::try_from(*partition).is_err() {
                         let text =
-                            format!("partition {partition} of {topic}: allowed is 0..=2^31-1");
+                            format!("partition {partition} of {topic}: must be within 0..=2^31-1");
                         return Err(Error::new(text));
                     }
                 }
@@ -390,7 +390,7 @@ impl KafkaSourceBuilder {
             None => Ok(((limit.1 / 2).min(Duration::from_secs(10)), limit.1 / 10 * 9)),
             Some(bound) if bound < limit.1 => Ok((bound, bound)),
             Some(bound) => Err(Error::new(format!(
-                "revoke_bound is {bound:?}: it must lie below {}, which is {:?}",
+                "revoke_bound is {bound:?}: it must be below {}, which is {:?}",
                 limit.0, limit.1
             ))),
         }
@@ -412,7 +412,7 @@ impl KafkaSourceBuilder {
                 Ok(Duration::from_millis(ms.into()))
             }
             _ => Err(Error::new(format!(
-                "{name} is {value:?}: allowed are milliseconds, 1 to 2147483647"
+                "{name} is {value:?}: expected 1 to 2147483647 milliseconds"
             ))),
         }
     }
@@ -499,7 +499,7 @@ mod tests {
         );
         assert_eq!(
             rejected(bare().assign([("t", 1 << 31)])),
-            "partition 2147483648 of t: allowed is 0..=2^31-1"
+            "partition 2147483648 of t: must be within 0..=2^31-1"
         );
         let Topics::Subscribe(names) =
             builder().subscribe_pattern("^u.*").options().unwrap().topics
@@ -519,11 +519,11 @@ mod tests {
         assert_eq!(bound(builder().revoke_bound(second)), Ok(1_000));
         assert_eq!(
             rejected(builder().revoke_bound(second).set("session.timeout.ms", "1000")),
-            "revoke_bound is 1s: it must lie below session.timeout.ms, which is 1s"
+            "revoke_bound is 1s: it must be below session.timeout.ms, which is 1s"
         );
         assert_eq!(
             rejected(builder().set("session.timeout.ms", "soon")),
-            "session.timeout.ms is \"soon\": allowed are milliseconds, 1 to 2147483647"
+            "session.timeout.ms is \"soon\": expected 1 to 2147483647 milliseconds"
         );
         // KIP-848: the session belongs to the broker.
         let new = builder().set("group.protocol", "consumer").revoke_bound(50 * second);

@@ -29,6 +29,7 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 /// A letter that exceeds the topic's `max.message.bytes` is stored without its payload, with a
 /// warning. The header `keylane-payload-left-out` has the payload's size, and the origin headers
 /// locate the original. See [`whole_only`](Self::whole_only).
+#[doc(alias("dlq"))]
 pub struct KafkaDeadLetters {
     producer: KafkaProducer,
     topic: String,
@@ -150,7 +151,7 @@ impl KafkaDeadLetters {
             }
             Ok(result) => answer(ack, result),
             Err(_) => {
-                let text = format!("store a dead letter in {}: no answer yet", self.topic);
+                let text = format!("store a dead letter in {}: no response yet", self.topic);
                 ack.failed(SourceError::retryable(text));
             }
         }
@@ -174,7 +175,7 @@ impl DeadLetterSink for KafkaDeadLetters {
         self.hand_over(&letter, true, move |result| match result {
             Err(refusal) if refusal.too_large => {
                 one_by_one.store(true, Ordering::Relaxed);
-                let text = "a batch of dead letters is too large: they go one by one";
+                let text = "a batch of dead letters is too large: sending them one by one";
                 ack.failed(SourceError::retryable(text).caused_by(refusal.error));
             }
             result => answer(ack, result),

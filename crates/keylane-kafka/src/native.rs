@@ -92,7 +92,7 @@ impl Drop for Handle {
         let doomed = Doomed(self.raw, Arc::clone(&self.signal));
         let thread = Builder::new().name("kafka-destroy".to_owned());
         if let Err(error) = thread.spawn(move || doomed.destroy()) {
-            log::warn!("kafka client left undestroyed, no thread for it: {error}");
+            log::warn!("kafka client leaked, cannot start a thread to destroy it: {error}");
         }
     }
 }

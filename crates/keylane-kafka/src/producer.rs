@@ -29,7 +29,7 @@ pub(crate) const OWNED: &[(&str, &str)] = &[
     ("metadata.broker.list", "the servers are the argument of KafkaProducer::builder"),
     ("transactional.id", "it is the second argument of KafkaSourceBuilder::outputs"),
     ("log.queue", "librdkafka's log goes to the `log` crate"),
-    ("statistics.interval.ms", "nobody reads librdkafka's statistics here"),
+    ("statistics.interval.ms", "librdkafka's statistics are not collected"),
 ];
 
 /// Properties that differ from librdkafka's defaults, unless the user sets them.
@@ -308,7 +308,7 @@ impl KafkaProducer {
         }
         flushed.map_err(|error| {
             let open = self.inner.in_flight_count();
-            SourceError::retryable(format!("flush: {open} messages are still under way"))
+            SourceError::retryable(format!("flush: {open} messages are still in flight"))
                 .caused_by(error)
         })
     }
@@ -526,7 +526,7 @@ impl<const TOKENS: bool> ClientContext for Deliveries<TOKENS> {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = TOKENS;
 
     fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn StdError>> {
-        let tokens = self.properties.tokens().ok_or("there is no function for tokens")?;
+        let tokens = self.properties.tokens().ok_or("no token callback is set")?;
         let token = tokens.next()?;
         let lifetime_ms = token.expiry_ms();
         Ok(OAuthToken { token: token.value, principal_name: token.principal, lifetime_ms })

@@ -73,7 +73,7 @@ impl Properties {
             }
             if let Some((what, feature)) = lacking(&property, value) {
                 return Err(Error::new(format!(
-                    "{name} is {}: this build has no {what}; switch on the feature `{feature}` of \
+                    "{name} is {}: this build has no {what}; enable the feature `{feature}` of \
                      keylane-kafka",
                     shown(name, value)
                 )));
@@ -97,7 +97,7 @@ impl Properties {
         let made_up = is("enable.sasl.oauthbearer.unsecure.jwt", "true");
         let text = match (&self.tokens, set("sasl.mechanisms")) {
             (Some(_), _) if !built_in("sasl_oauthbearer") => {
-                "oauth_token: this build has no TLS; switch on the feature `tls` of keylane-kafka"
+                "oauth_token: this build has no TLS; enable the feature `tls` of keylane-kafka"
                     .to_owned()
             }
             (Some(_), Some((name, value))) if value != "oauthbearer" => {
@@ -107,10 +107,7 @@ impl Properties {
                                         other: tokens come from one place"
                 .to_owned(),
             (None, Some((name, value))) if value == "oauthbearer" && !fetched && !made_up => {
-                format!(
-                    "{name} is {value:?}: say where tokens come from, with oauth_token or with \
-                     sasl.oauthbearer.method set to oidc"
-                )
+                format!("{name} is {value:?}: set oauth_token, or sasl.oauthbearer.method to oidc")
             }
             _ => return Ok(()),
         };

@@ -65,6 +65,7 @@ const BLOCKED_MAX: Duration = Duration::from_millis(250);
 ///
 /// If it is dropped without [`close`](Source::close), it keeps its partitions until its session
 /// times out, as after a crash.
+#[doc(alias("consumer"))]
 pub struct KafkaSource {
     options: Options,
     client: Client,

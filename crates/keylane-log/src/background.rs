@@ -72,7 +72,10 @@ impl Request {
                 let look_up = |core: &Core| core.committed(&self.topic, &self.group, queue.index());
                 let found = result.and_then(|()| core.map_or(Ok(None), look_up));
                 let committed = found.map_err(|error| {
-                    error.context(format!("settle where group {:?} begins {queue}", self.group))
+                    error.context(format!(
+                        "resolve the start position of group {:?} for {queue}",
+                        self.group
+                    ))
                 });
                 SourceEvent::LookedUp { queue, committed: to_committed(committed) }
             }

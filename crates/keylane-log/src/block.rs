@@ -131,7 +131,7 @@ impl Block {
         };
         let header = Header::decode(head)?;
         if usize::try_from(header.body_bytes) != Ok(body.len()) {
-            return Err(Malformed("the body is shorter or longer than it was"));
+            return Err(Malformed("the body has the wrong length"));
         }
         if crc32fast::hash(body) != header.body_crc {
             return Err(Malformed("the records do not match their CRC"));

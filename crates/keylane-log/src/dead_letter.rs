@@ -26,6 +26,7 @@ use crate::{Error, Producer, Record};
 /// # drop(sink);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+#[doc(alias("dlq"))]
 #[derive(Debug)]
 pub struct LogDeadLetters {
     producer: Producer,

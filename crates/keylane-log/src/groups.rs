@@ -32,7 +32,7 @@ fn check_known(core: &Core, topic: &Topic, group: &str) -> Result<(), Error> {
     if core.store.has(&state::group_key(topic.number, group)) {
         return Ok(());
     }
-    Err(Error::new(Kind::NotFound, format!("topic {:?} knows no group {group:?}", topic.name)))
+    Err(Error::new(Kind::NotFound, format!("topic {:?} has no group {group:?}", topic.name)))
 }
 
 pub(crate) fn move_offset(
@@ -49,7 +49,7 @@ pub(crate) fn move_offset(
     }
     let (begin, end) = (bounds.begin(), bounds.end());
     if to.get() < begin || to.get() > end {
-        return Err(Error::invalid(format!("{}: it goes from {begin} to {end}", doing())));
+        return Err(Error::invalid(format!("{}: its range is {begin} to {end}", doing())));
     }
     check_known(core, &topic, group).map_err(|error| error.context(doing()))?;
     let subscribers = topic.subscribers.lock();
@@ -112,7 +112,7 @@ fn find_start(core: &Core, topic: &Topic, index: u32, start: SeekTo) -> Result<u
                 }
             }
         }
-        _ => Err(Error::invalid(format!("begin {} at {start:?}: not known here", queue.id))),
+        _ => Err(Error::invalid(format!("start {} at {start:?}: unsupported position", queue.id))),
     }
 }
 

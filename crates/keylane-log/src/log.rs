@@ -171,6 +171,7 @@ impl Log {
     /// # Errors
     ///
     /// NotFound; InUse: its consumer is alive; I/O.
+    #[doc(alias("delete_group"))]
     pub fn forget_group(&self, topic: &str, group: &str) -> Result<(), Error> {
         groups::forget_group(self.core(), topic, group)
     }
@@ -183,6 +184,7 @@ impl Log {
     ///
     /// NotFound: no such topic, or the topic knows no such group. Invalid: no such queue, or the
     /// position lies outside of it. I/O.
+    #[doc(alias("reset_offset"))]
     pub fn move_offset(&self, group: &str, queue: QueueId, to: Position) -> Result<(), Error> {
         groups::move_offset(self.core(), group, queue, to)
     }

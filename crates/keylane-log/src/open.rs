@@ -131,7 +131,7 @@ pub(crate) fn own(folder: &Path, options: &Options) -> Result<Lock, Error> {
     {
         return Err(Error::damaged(format!(
             "open the log in {}: there is no manifest but there is {first:?}: the manifest is \
-             lost, or the folder holds something else than a log",
+             lost, or the folder holds something other than a log",
             folder.display()
         )));
     }

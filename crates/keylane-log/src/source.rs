@@ -428,8 +428,8 @@ impl Source for LogSource {
             return Ok(());
         }
         Err(SourceError::retryable(format!(
-            "close the consumer of topic {:?} in group {:?}: {} commits were not \
-             answered within {timeout:?}",
+            "close the consumer of topic {:?} in group {:?}: {} commits timed out after \
+             {timeout:?}",
             self.topic.name, self.group, self.requests_open
         )))
     }

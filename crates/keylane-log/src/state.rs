@@ -97,7 +97,7 @@ pub(crate) fn group_key(topic: u32, group: &str) -> Vec<u8> {
 
 pub(crate) fn group_of(key: &[u8]) -> Result<&str, Error> {
     let name = key.get(5..).and_then(|name| str::from_utf8(name).ok());
-    name.ok_or_else(|| Error::damaged("a group has an impossible key"))
+    name.ok_or_else(|| Error::damaged("a group has an invalid key"))
 }
 
 pub(crate) fn commits_prefix(topic: u32, group: &str) -> Vec<u8> {
@@ -121,11 +121,11 @@ pub(crate) fn commit_key(topic: u32, group: &str, queue: u32) -> Vec<u8> {
 /// The number at the end of a key: the queue, or the topic.
 pub(crate) fn number_of(key: &[u8]) -> Result<u32, Error> {
     let number = key.last_chunk::<4>();
-    number.map(|n| u32::from_be_bytes(*n)).ok_or_else(|| Error::damaged("an impossible key"))
+    number.map(|n| u32::from_be_bytes(*n)).ok_or_else(|| Error::damaged("an invalid key"))
 }
 
 pub(crate) fn number(value: &[u8]) -> Result<u64, Error> {
-    let bytes = value.try_into().map_err(|_| Error::damaged("a number is short or long"))?;
+    let bytes = value.try_into().map_err(|_| Error::damaged("a number has the wrong length"))?;
     Ok(u64::from_le_bytes(bytes))
 }
 
@@ -144,7 +144,7 @@ impl Stored {
     }
 
     pub(crate) fn decode(mut value: Bytes) -> Result<Self, Error> {
-        let damaged = || Error::damaged("a commit is not one");
+        let damaged = || Error::damaged("a commit is malformed");
         let watermark = value.try_get_u64_le().ok().and_then(Watermark::new);
         let metadata = String::from_utf8(value.to_vec()).map_err(|_| damaged())?;
         Ok(Self { watermark: watermark.ok_or_else(damaged)?, metadata })
@@ -164,7 +164,7 @@ impl Registered {
     }
 
     pub(crate) fn decode(mut value: Bytes) -> Result<Self, Error> {
-        let damaged = || Error::damaged("a topic's entry is not one");
+        let damaged = || Error::damaged("a topic's entry is malformed");
         let queues = value.try_get_u32_le().map_err(|_| damaged())?;
         crate::topic::check_queues(queues).map_err(|_| damaged())?;
         let name = String::from_utf8(value.to_vec()).map_err(|_| damaged())?;

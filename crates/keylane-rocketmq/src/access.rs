@@ -22,6 +22,7 @@ use crate::wire::request::Request;
 /// assert!(!format!("{access:?}").contains("the secret key"));
 /// let config = Config::new(["127.0.0.1:9876"], "billing").subscribe("orders", "*").access(access);
 /// ```
+#[doc(alias("acl", "credentials"))]
 #[derive(Clone, Default)]
 pub struct Access {
     access_key: String,

@@ -183,6 +183,7 @@ impl Config {
     /// does not: see [`check_every`](Self::check_every).
     ///
     /// Brokers expire long polls every 5 s, so one can last up to 5 s longer.
+    #[doc(alias("long_poll"))]
     #[must_use]
     pub fn hold(mut self, hold: Duration) -> Self {
         self.hold = hold;
@@ -251,12 +252,15 @@ impl Config {
     ///
     /// let config = Config::new(["127.0.0.1:9876"], "billing").set("pullBatchSize", "64").unwrap();
     /// let error = config.set("pullBatchSize", "many").unwrap_err();
-    /// assert_eq!(error.to_string(), r#"option pullBatchSize: "many" is not a number from 0 up"#);
+    /// let expected = r#"option pullBatchSize: "many" is not a non-negative integer"#;
+    /// assert_eq!(error.to_string(), expected);
     /// ```
     pub fn set(mut self, name: &str, value: &str) -> Result<Self, Error> {
         let number = || {
             value.trim().parse::<u32>().map_err(|_| {
-                Error::configuration(format!("option {name}: {value:?} is not a number from 0 up"))
+                Error::configuration(format!(
+                    "option {name}: {value:?} is not a non-negative integer"
+                ))
             })
         };
         let ms = || number().map(|ms| Duration::from_millis(ms.into()));
@@ -302,7 +306,7 @@ impl Config {
         for (index, (topic, filter)) in self.subscriptions.iter().enumerate() {
             check_name("topic", topic, TOPIC_MAX)?;
             if self.subscriptions[..index].iter().any(|(known, _)| known == topic) {
-                let error = format!("subscribe: topic {topic:?} is there twice");
+                let error = format!("subscribe: topic {topic:?} is listed twice");
                 return Err(Error::configuration(error));
             }
             filter.validate(topic)?;
@@ -382,7 +386,10 @@ mod tests {
             rejected(config().subscribe("", "*")),
             format!("topic \"\": 1 to 127 {allowed}")
         );
-        assert_eq!(rejected(config().subscribe("t", "a")), "subscribe: topic \"t\" is there twice");
+        assert_eq!(
+            rejected(config().subscribe("t", "a")),
+            "subscribe: topic \"t\" is listed twice"
+        );
         assert_eq!(
             rejected(config().subscribe("u", " || ")),
             "subscribe: \" || \" for topic \"u\" is neither \"*\" nor tags as in \"a || b\""
@@ -437,7 +444,7 @@ mod tests {
         assert!(keys.unwrap().access.validate().is_ok());
         assert_eq!(
             error("pullBatchSize", "-1"),
-            "option pullBatchSize: \"-1\" is not a number from 0 up"
+            "option pullBatchSize: \"-1\" is not a non-negative integer"
         );
         assert!(
             error("pullBatchSzie", "1").starts_with("option pullBatchSzie is not known; known")

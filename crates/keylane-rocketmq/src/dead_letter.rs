@@ -40,6 +40,7 @@ const REASON_MAX: usize = 1024;
 /// let sink = RocketMqDeadLetters::new(["127.0.0.1:9876"], "billing")?;
 /// # Ok::<(), keylane_rocketmq::Error>(())
 /// ```
+#[doc(alias("dlq"))]
 #[derive(Debug)]
 pub struct RocketMqDeadLetters {
     client: Client,

@@ -56,6 +56,7 @@ impl Tls {
     }
 
     /// Enables mutual TLS with a certificate chain and its private key, both PEM files.
+    #[doc(alias("mtls"))]
     #[must_use]
     pub fn client_certificate(
         mut self,
@@ -93,8 +94,8 @@ impl Tls {
             Check::All => builder.with_root_certificates(self.roots()?),
             Check::Authority if self.authority.is_none() => {
                 return Err(Error::configuration(
-                    "tls: without_host_name_check needs an authority of its own; those of the system \
-                     give certificates to everybody",
+                    "tls: without_host_name_check needs a private authority; anyone can get a \
+                     certificate from a public one",
                 ));
             }
             Check::Authority => {

@@ -81,6 +81,7 @@ impl fmt::Display for DeadLetterReason {
 ///     }
 /// }
 /// ```
+#[doc(alias("dlq"))]
 pub trait DeadLetterSink: Send {
     /// Starts to store the letter, and reports through `ack` when it is durable.
     fn send(&mut self, letter: DeadLetter, ack: Ack);

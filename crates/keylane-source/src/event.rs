@@ -162,6 +162,7 @@ pub struct Fetch {
 }
 
 /// The end of a queue: the offset that its next message will get.
+#[doc(alias("high_watermark", "log_end_offset"))]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EndOffset {
     /// Not known (yet). Lag is then unknown as well, not zero and not negative.

@@ -26,6 +26,7 @@ const NO_TIMESTAMP: i64 = i64::MIN;
 /// assert_eq!(message.payload(), Some(&b"withdraw 5"[..]));
 /// assert_eq!(message.timestamp_ms(), None);
 /// ```
+#[doc(alias("record"))]
 #[derive(Clone)]
 pub struct Message {
     key: Option<Bytes>,

@@ -106,6 +106,7 @@ impl fmt::Debug for Output {
 ///
 /// Every such commit must get a result, however late. Until then the engine sends no other commit
 /// of the queue, because that could store the same outputs twice.
+#[doc(alias("exactly_once", "eos"))]
 pub trait Transactions {
     /// The size of the largest output that can be stored, in bytes of key, payload and headers. A
     /// larger one fails the attempt of its message.

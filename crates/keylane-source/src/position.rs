@@ -38,6 +38,7 @@ pub struct Position(u64);
 /// let watermark = Watermark::new(42).unwrap();
 /// assert_eq!(Position::from(watermark), Position::new(42).unwrap());
 /// ```
+#[doc(alias("committed_offset"))]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Watermark(u64);
 

@@ -26,6 +26,7 @@ use std::sync::{Mutex, PoisonError};
 /// assert_eq!(queue.to_string(), "orders/3");
 /// assert_eq!(QueueId::on_broker("orders", "broker-a", 3).to_string(), "orders@broker-a/3");
 /// ```
+#[doc(alias("partition", "TopicPartition", "MessageQueue"))]
 #[derive(Clone, Copy)]
 pub struct QueueId(&'static Name);
 

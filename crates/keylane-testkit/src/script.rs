@@ -68,6 +68,7 @@ impl Shared {
 ///
 /// It keeps every rule of [`Source`] unless the script says otherwise. Once the script has been
 /// [restarted](Script::restart) it is a zombie: a poll is a fatal error, other calls do nothing.
+#[doc(alias("mock"))]
 #[derive(Debug)]
 pub struct ScriptedSource {
     member: Caller,
@@ -215,7 +216,7 @@ impl Source for ScriptedSource {
             late = wait_for_change(&self.member.shared.changed, &mut state, deadline);
         }
         let abandoned = state.unanswered();
-        let error = SourceError::retryable("commit: not answered before the source was closed");
+        let error = SourceError::retryable("commit: no response before the source was closed");
         state.answer_where(|_| true, Some(&CommitAnswer::Failed(error)));
         events.extend(state.member.events.drain(..));
         state.member.assigned.clear();
@@ -225,7 +226,7 @@ impl Source for ScriptedSource {
             (Some(error), _) => Err(error),
             (None, None) => Ok(()),
             (None, Some(commit)) => Err(SourceError::retryable(format!(
-                "close: {} commits unanswered, the first one {} at {}",
+                "close: {} commits pending, the first one {} at {}",
                 abandoned.len(),
                 commit.queue,
                 commit.watermark

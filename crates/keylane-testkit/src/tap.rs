@@ -59,6 +59,7 @@ mod tests;
 /// observe the results. The waker and the presence of locks always come from the source.
 ///
 /// The rules of [`Source`] apply: only `poll` and `close` may block.
+#[doc(alias("middleware"))]
 pub trait Tap: Send {
     /// Wraps a source with this tap.
     fn on<S: Source>(self, source: S) -> Tapped<S, Self>

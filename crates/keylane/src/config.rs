@@ -47,8 +47,7 @@ pub enum Mode {
 #[non_exhaustive]
 #[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(rename_all = "snake_case"))]
 pub enum NoKey {
-    /// All of them are handled in order, one after the other. The default, since nothing is known
-    /// of them.
+    /// All of them are handled serially, in order. The default, because it is the safest.
     #[default]
     OneLane,
     /// They are handled in order inside their queue, and queues in parallel.
@@ -175,8 +174,8 @@ impl Default for FailurePolicy {
 }
 
 impl FailurePolicy {
-    /// Sets the delay after the first failure, and the longest one. Each delay is twice the one
-    /// before. Default: 100 ms and 30 s; `1 ms <= first <= max <= 1 h`.
+    /// Sets the delay after the first failure, and the longest one. The backoff is exponential,
+    /// with a factor of 2. Default: 100 ms and 30 s; `1 ms <= first <= max <= 1 h`.
     #[must_use]
     pub fn backoff(mut self, first: Duration, max: Duration) -> Self {
         (self.backoff_first, self.backoff_max) = (first, max);

@@ -192,17 +192,17 @@ impl Consumer {
     /// Shuts down gracefully: starts no further call, waits for running ones, commits, and closes the
     /// source. Undelivered messages are fetched again after a restart.
     ///
-    /// Open tickets and dead letters on their way are awaited, as calls are. Whatever listeners and
-    /// broker do, it returns within `deadline` plus half a second: choose it shorter than what your
-    /// platform allows (Kubernetes: 30 s by default).
+    /// It also waits for open tickets and pending dead letters. It always returns within `deadline`
+    /// plus half a second, so choose one below your platform's grace period (Kubernetes: 30 s by
+    /// default).
     ///
     /// All threads have exited by then, except one that is stuck in a listener, the source or the sink.
     /// In queue-locked mode, a stuck call keeps the whole pool alive.
     ///
-    /// May be called twice, and at the same time: the earlier deadline holds, each call gets the same
-    /// result. From inside a listener of this consumer it is a request: it returns at once, with
-    /// [`Error::is_inside_listener`]. So it is on the only thread of a tokio runtime, where the listener
-    /// is async: await `shut_down` there.
+    /// It may be called repeatedly or concurrently: the earliest deadline applies, and all calls
+    /// get the same result. Inside a listener of this consumer, it only requests the stop and
+    /// returns [`Error::is_inside_listener`]. The same applies to an async listener's
+    /// single-threaded tokio runtime: await `shut_down` there.
     ///
     /// # Errors
     ///
@@ -216,8 +216,8 @@ impl Consumer {
     }
 
     /// Stops as [`stop`](Self::stop) does, but first handles everything that was fetched: up to
-    /// `in_flight_max` messages, and what fetches brought beyond them. For an end after which nothing
-    /// is redelivered; whether all of it was handled is in [`StopReport::unfinished`].
+    /// `in_flight_max` messages, plus the backlog. Use it to avoid redeliveries; any messages left
+    /// over are counted in [`StopReport::unfinished`].
     ///
     /// What is not handled shortly before the deadline is redelivered after a restart, as are
     /// messages that fail. A [`stop`](Self::stop) meanwhile ends the drain.

@@ -78,8 +78,8 @@
 //!
 //! # Guarantees
 //!
-//! - **Order**: inside a queue, a message is called only after every earlier message of its key is
-//!   finished, skipped or dead-lettered, or together with it in one batch.
+//! - **Order**: inside a queue, a message is delivered only after every earlier message of its key
+//!   is finished, skipped or dead-lettered, or together with it in one batch.
 //! - **Exclusion**: two calls for one key never overlap in one process.
 //! - **At least once**: a commit never passes an unfinished message. After a crash, some finished
 //!   messages are redelivered, so make the listener idempotent.

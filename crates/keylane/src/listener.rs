@@ -38,9 +38,9 @@ pub use test_call::TestCall;
 /// All calls of an instance come from its shard's thread, one after the other. The instance sees
 /// all messages of its keys, and no other shard sees any of them.
 ///
-/// **After a panic** in one of its methods the instance is dropped and a new one is made: state that
-/// a panic may have torn is not used again. What has to survive belongs into a store, or behind an
-/// `Arc` that the factory hands to each instance.
+/// **After a panic** in one of its methods the instance is dropped and a new one is made: state
+/// that a panic may have torn is not used again. Keep state that must survive in a store, or behind
+/// an `Arc` that the factory hands to each instance.
 #[doc(alias("handler"))]
 pub trait Listener: Send + 'static {
     /// Handles one message. `Ok` carries its outcome; an `Err` or a panic is a failed attempt.

@@ -21,7 +21,7 @@ pub struct Metrics {
     pub pulled: u64,
     /// Messages fetched twice within one epoch, and dropped.
     pub repeated: u64,
-    /// Messages that an earlier owner of their queue had finished: they are not called again.
+    /// Messages that an earlier owner of their queue had finished: they are not redelivered.
     pub finished_before: u64,
     /// Messages that entered the budget, were registered and routed.
     pub admitted: u64,

@@ -31,9 +31,9 @@ impl<F: Fn(&Event) + Send + Sync> Observer for F {
     reason = "the fields are named after what they are; each variant is described"
 )]
 pub enum Event {
-    /// The consumer does its work: [`Health::ready`](crate::Health::ready) has become true.
+    /// The consumer is ready: [`Health::ready`](crate::Health::ready) has become true.
     Ready,
-    /// The same has become false, for this reason.
+    /// The consumer is no longer ready, for this reason.
     NotReady { why: &'static str },
     /// A queue starts to be read; without a position, at its first message.
     Started { queue: QueueId, epoch: u64, position: Option<Position> },
@@ -177,7 +177,7 @@ pub enum Event {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum HeldBy {
-    /// Its messages in flight are as many (or as large) as the budget allows.
+    /// Its in-flight messages or bytes have reached the budget.
     Budget,
     /// The first unfinished message has failed, and waits for its next attempt or for the dead-letter
     /// sink; the budget or the span behind it is full.

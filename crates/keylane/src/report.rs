@@ -90,15 +90,15 @@ pub struct Holding {
     pub key: Option<ShownKey>,
     /// The result of `route_by`, or else its key.
     pub routing_key: Option<ShownKey>,
-    /// The listener time that its key took in the last minute; known as the key is.
+    /// The listener time that its key took in the last minute; known only if the key is.
     #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub key_busy: Option<Duration>,
-    /// How often it has been tried; known as the key is.
+    /// The number of attempts; known only if the key is.
     pub attempts: Option<u32>,
     /// Its last error, if any.
     pub last_error: Option<String>,
-    /// How many messages behind it are registered, finished or not: what a restart would deliver
-    /// again at most.
+    /// The number of messages fetched behind it, finished or not: the most that a restart would
+    /// redeliver.
     pub span: u64,
 }
 
@@ -193,8 +193,8 @@ pub struct QueueReport {
     pub committed: Option<Watermark>,
     /// Messages that were fetched and never handed to a listener, or not finished by it.
     pub unfinished: u64,
-    /// Messages at or above the watermark that were finished all the same. The last commit lists them,
-    /// if the source has room for that; otherwise, a restart delivers them again.
+    /// Messages at or above the watermark that are finished. The last commit lists them, if the
+    /// source has room for that; otherwise, a restart redelivers them.
     pub finished_above: u64,
     /// Why the watermark is not committed: the last commit failed or timed out, or the queue had
     /// already failed.

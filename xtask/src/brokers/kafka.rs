@@ -338,7 +338,7 @@ impl Folder {
             }
             if Instant::now() >= deadline {
                 let _ = down(&self.0);
-                return Err(format!("Kafka does not answer; its log is {}", log.display()));
+                return Err(format!("Kafka does not respond; its log is {}", log.display()));
             }
             thread::sleep(LOOK_AGAIN);
         }

@@ -71,7 +71,7 @@ fn run(command: &mut Command, log: &Path, limit: Duration) -> Result<(), Trouble
             None if Instant::now() >= deadline => {
                 child.kill().map_err(failed)?;
                 child.wait().map_err(failed)?;
-                break format!("not done after {limit:?}");
+                break format!("timed out after {limit:?}");
             }
             None => thread::sleep(LOOK_AGAIN),
         }
@@ -102,7 +102,7 @@ mod tests {
             ends("echo no such jar; exit 3", minute),
             failed("exit status: 3\n  no such jar")
         );
-        assert_eq!(ends("exec sleep 600", Duration::ZERO), failed("not done after 0ns\n  "));
+        assert_eq!(ends("exec sleep 600", Duration::ZERO), failed("timed out after 0ns\n  "));
         let folder = tempfile::tempdir().unwrap();
         let missing = run(&mut Command::new("/no/such"), &folder.path().join("log"), minute);
         assert!(matches!(missing, Err(Trouble::Missing(_))), "{missing:?}");

@@ -302,7 +302,7 @@ impl Folder {
             let ended = self.pid(process)?.is_none();
             if ended || Instant::now() >= deadline {
                 let _ = down(&self.0);
-                let what = if ended { "ended" } else { "does not answer" };
+                let what = if ended { "ended" } else { "does not respond" };
                 let log = self.file(process, "log");
                 return Err(format!("RocketMQ's {} {what}: {}", process.name, log.display()));
             }

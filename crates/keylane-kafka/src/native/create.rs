@@ -61,7 +61,7 @@ pub(crate) fn create_topic<C: ClientContext>(
 /// NULL, or a live event that answers a request for one topic.
 unsafe fn answer_of(event: *mut sys::rd_kafka_event_t) -> Result<(), (Code, String)> {
     if event.is_null() {
-        return Err((Code::TIMED_OUT, "no broker has answered".to_owned()));
+        return Err((Code::TIMED_OUT, "no broker has responded".to_owned()));
     }
     // SAFETY: alive.
     let code = unsafe { raw::rd_kafka_event_error(event) };

@@ -59,7 +59,7 @@ fn every_tls_setting_is_rejected_by_a_sentence_that_names_the_feature() {
     for (name, value) in by_value.into_iter().chain(by_name.map(|name| (name, "none"))) {
         let shown = shown(name, value);
         let sentence = format!(
-            "{name} is {shown}: this build has no TLS; switch on the feature `tls` of \
+            "{name} is {shown}: this build has no TLS; enable the feature `tls` of \
              keylane-kafka"
         );
         assert_eq!(rejected(builder().set(name, value)), sentence);
@@ -101,13 +101,12 @@ fn it_wins_under_another_name_of_the_property_too() {
 
 #[test]
 fn what_is_ours_is_rejected_however_it_is_spelled() {
-    let reset = "where a queue starts without a commit, or outside its range, is the engine's \
-                 start option";
+    let reset = "the start position is set by the consumer's start_from and out_of_range";
     for name in ["topic.auto.offset.reset", "Auto.Offset.Reset", " auto.offset.reset\t"] {
         let text = rejected(builder().set(name, "latest"));
         assert_eq!(text, format!("{name} cannot be set: {reset}"));
     }
-    let commits = "only finished watermarks are committed, and the engine decides when";
+    let commits = "the engine commits finished messages itself";
     for name in ["topic.enable.auto.commit", "topic.auto.commit.enable", "ENABLE.AUTO.COMMIT"] {
         assert_eq!(rejected(builder().set(name, "1")), format!("{name} cannot be set: {commits}"));
     }
@@ -141,14 +140,14 @@ fn what_needs_tls_is_rejected_behind_spaces_too() {
     assert!(rejected(builder().set("sasl.mechanisms", "\tscram-SHA-256")).contains("`tls`"));
     assert!(rejected(builder().set("sasl.mechanism", " OAuthBearer")).contains("`tls`"));
     let text = rejected(builder().oauth_token(|| Err("none".into())));
-    assert!(text.contains("switch on the feature `tls`"), "{text}");
+    assert!(text.contains("enable the feature `tls`"), "{text}");
 }
 
 #[cfg(not(feature = "oidc"))]
 #[test]
 fn what_needs_another_library_is_rejected_by_a_sentence_that_names_the_feature() {
     let text = rejected(builder().set("sasl.oauthbearer.method", "oidc"));
-    let end = "this build has no OIDC; switch on the feature `oidc` of keylane-kafka";
+    let end = "this build has no OIDC; enable the feature `oidc` of keylane-kafka";
     assert_eq!(text, format!("sasl.oauthbearer.method is \"oidc\": {end}"));
     #[cfg(not(feature = "kerberos"))]
     assert!(rejected(builder().set("sasl.mechanism", "GSSAPI")).contains("`kerberos`"));
@@ -159,7 +158,7 @@ fn what_needs_another_library_is_rejected_by_a_sentence_that_names_the_feature()
 fn tokens_come_from_one_place() {
     let with_function = || builder().oauth_token(|| Err("none".into()));
     let text = rejected(builder().set("sasl.mechanism", "OAUTHBEARER"));
-    assert!(text.contains("say where tokens come from"), "{text}");
+    assert!(text.contains("set oauth_token, or"), "{text}");
     let text = rejected(with_function().set("sasl.mechanism", "PLAIN"));
     assert_eq!(text, "sasl.mechanism is \"plain\": oauth_token is for OAUTHBEARER alone");
     let config = with_function().client_config();
@@ -179,7 +178,7 @@ fn secrets_are_not_shown() {
 fn what_librdkafka_would_read_otherwise_is_rejected() {
     for value in ["+6000", "06000", "0x1770", "6000ms", "4294973296", "2147483648", "0", ""] {
         let text = rejected(builder().set("session.timeout.ms", value));
-        let allowed = "allowed are milliseconds, 1 to 2147483647";
+        let allowed = "expected 1 to 2147483647 milliseconds";
         assert_eq!(text, format!("session.timeout.ms is {value:?}: {allowed}"));
     }
     let options = builder().set("isolation.level", "READ_UNCOMMITTED").options().unwrap();

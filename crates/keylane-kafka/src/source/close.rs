@@ -68,7 +68,7 @@ impl KafkaSource {
                 return Ok(());
             }
             if now >= deadline {
-                return Err(failed(&"not done in time; the session will run out"));
+                return Err(failed(&"timed out; the session will expire"));
             }
             // The last step of librdkafka's close raises no queue's flag: look again soon.
             self.signal.wait_until(deadline.min(now + Duration::from_millis(10)));

@@ -89,7 +89,7 @@ impl KafkaSource {
             } else {
                 // Somebody else's by now: a broker might store it all the same, once we are a
                 // member again, and move the group back.
-                self.answer(pending.commit, Err(&"the queue is not this member's any more"));
+                self.answer(pending.commit, Err(&"the queue is no longer assigned to this member"));
             }
         }
         if send.is_empty() {
@@ -174,7 +174,7 @@ impl KafkaSource {
             }
         }
         for pending in open {
-            self.answer(pending.commit, Err(&"no answer before the source was closed"));
+            self.answer(pending.commit, Err(&"no response before the source was closed"));
         }
     }
 }

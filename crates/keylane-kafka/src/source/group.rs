@@ -60,7 +60,7 @@ impl KafkaSource {
         self.hold_positions();
         let at: Vec<_> = queues.iter().map(|queue| (*queue, 0)).collect();
         if let Err(code) = self.client.assign(&at) {
-            let text = format!("take over {}: {code}", shown(&queues));
+            let text = format!("assign {}: {code}", shown(&queues));
             self.trouble.push_back(SourceError::retryable(text));
             return;
         }
@@ -173,7 +173,7 @@ impl KafkaSource {
             self.reach.on_handover(self.client.generation());
         }
         if let Err(code) = self.client.unassign(queues) {
-            let text = format!("give back {}: {code}", shown(queues));
+            let text = format!("unassign {}: {code}", shown(queues));
             self.trouble.push_back(SourceError::retryable(text));
         }
         self.wake_fetchers();

@@ -116,7 +116,7 @@ impl KafkaSource {
         let (ours, others): (Vec<_>, Vec<_>) =
             waiting.into_iter().partition(|(pending, _)| pending.is_ours(&self.queues));
         for (pending, _) in others {
-            self.answer(pending.commit, Err(&"the queue is not this member's any more"));
+            self.answer(pending.commit, Err(&"the queue is no longer assigned to this member"));
         }
         let Some(group) = self.client.group().filter(|_| !ours.is_empty()) else {
             return ours.into_iter().for_each(|(pending, _)| {

@@ -157,7 +157,7 @@ impl Reach {
                 }
             }
             Err(text) => {
-                let silent = || format!("no answer from {}: {text}", self.servers);
+                let silent = || format!("no response from {}: {text}", self.servers);
                 self.down = Some(self.connection.clone().unwrap_or_else(silent));
             }
         }
@@ -313,7 +313,7 @@ mod tests {
         reach.joined();
         reach.asked(1, now);
         assert!(reach.answered(1, &Err("Local: Timed out".to_owned())));
-        assert_eq!(shown(&reach), "kafka group g: no answer from h:1: Local: Timed out");
+        assert_eq!(shown(&reach), "kafka group g: no response from h:1: Local: Timed out");
     }
 
     #[test]

@@ -161,7 +161,7 @@ impl KafkaSource {
             }
             Decision::Wait => {
                 let first = first.map_or_else(String::new, |first| first.to_string());
-                let text = format!("waits for the member that has {first}, which settles it");
+                let text = format!("waiting for the owner of {first} to resolve it");
                 self.fail_start(&start, &text);
             }
         }
@@ -215,7 +215,8 @@ impl KafkaSource {
     fn fail_start(&mut self, start: &Start, reason: &dyn std::fmt::Display) {
         for asked in &start.waiting {
             let group = &self.options.group;
-            let text = format!("settle where group {group} begins {}: {reason}", asked.0);
+            let text =
+                format!("resolve the start position of group {group} for {}: {reason}", asked.0);
             self.tell_start(*asked, Committed::Failed(SourceError::retryable(text)));
         }
     }

@@ -39,7 +39,7 @@ fn a_split(first: (&str, &str), more: &[(&str, &str)]) -> (Member, Member, Clust
     // A commit that comes too late is not even sent: the coordinator would store it.
     let moved = *b.owned.keys().next().unwrap();
     let error = a.commit(commit(moved, 1, "")).unwrap_err();
-    assert!(error.to_string().ends_with("not this member's any more"), "{error}");
+    assert!(error.to_string().ends_with("no longer assigned to this member"), "{error}");
     for index in 0..4 {
         cluster.fill(index, 20..22);
     }

@@ -56,7 +56,7 @@ fn the_member_with_the_first_partition_settles_it_for_the_others() {
     second.source.settle_start(queue(1), SeekTo::Latest);
     both_until(&mut first, &mut second, "it is answered", |_, s| !s.looked_up.is_empty());
     let Committed::Failed(error) = second.looked_up.pop().unwrap().1 else { panic!("not settled") };
-    assert!(error.to_string().contains("waits for the member that has t/0"), "{error}");
+    assert!(error.to_string().contains("waiting for the owner of t/0"), "{error}");
     assert_eq!(settle(&mut first), [(0, 3)]);
     cluster.fill(1, 5..9);
     assert_eq!(settle(&mut second), [(1, 5)]);

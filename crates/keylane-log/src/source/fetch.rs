@@ -112,7 +112,9 @@ impl LogSource {
             }
             _ => {
                 let queue = bounds.id;
-                return Err(Error::invalid(format!("seek {queue} to {to:?}: not known here")));
+                return Err(Error::invalid(format!(
+                    "seek {queue} to {to:?}: unsupported position"
+                )));
             }
         };
         if position < begin || position > end {

@@ -161,7 +161,7 @@ impl Tables {
         let mut removed = Vec::new();
         let mut rest = Bytes::copy_from_slice(change);
         while !rest.is_empty() {
-            let damaged = || Error::damaged("a change of the log's state is not one");
+            let damaged = || Error::damaged("a state change is malformed");
             let operation = rest.get_u8();
             let key = rest.try_get_u16_le().map_err(|_| damaged())?;
             let value = rest.try_get_u32_le().map_err(|_| damaged())? as usize;
@@ -225,5 +225,5 @@ impl Tables {
 }
 
 fn short() -> Error {
-    Error::damaged("the end of a queue is not one")
+    Error::damaged("a queue's end offset is malformed")
 }

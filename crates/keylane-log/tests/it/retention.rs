@@ -165,7 +165,7 @@ fn an_operator_moves_an_offset_and_what_is_on_its_way_does_not_undo_it() {
     assert!(log.move_offset("g", queue(0), at(5)).unwrap_err().is_not_found());
     let mut source = consumer(&log, "g");
     for (queue, to, sentence) in [
-        (queue(0), at(101), "it goes from 0 to 100"),
+        (queue(0), at(101), "its range is 0 to 100"),
         (queue(2), at(0), "queue 2 of topic \"t\", which has queues 0 to 1"),
         (QueueId::on_broker("t", "b", 0), at(0), "there is no such queue"),
     ] {

@@ -293,7 +293,7 @@ impl Writer {
     }
 
     fn hung_up(&self) -> Error {
-        Error::unreachable(format!("{} hung up", self.shared.address))
+        Error::unreachable(format!("{} closed the connection", self.shared.address))
     }
 
     fn hang_up(&mut self, error: &Error) {
@@ -334,13 +334,16 @@ fn read(shared: &Shared, connection: ConnectionId, input: Stream) {
     let error = loop {
         match Frame::read_from(&mut input) {
             Ok(Some(frame)) => arrived(shared, frame),
-            Ok(None) => break "it hung up".to_owned(),
+            Ok(None) => break "connection closed".to_owned(),
             Err(error) => break error.to_string(),
         }
     };
     // A server that wants TLS says nothing to those who do not speak it.
-    let hint =
-        if shared.calls.lock().has_ever_heard() { "" } else { ", without a word: it may want TLS" };
+    let hint = if shared.calls.lock().has_ever_heard() {
+        ""
+    } else {
+        " without a response: it may require TLS"
+    };
     let error = Error::unreachable(format!("{}: {error}{hint}", shared.address));
     input.get_ref().end();
     shared.lost(connection, &error);
@@ -352,7 +355,7 @@ fn arrived(shared: &Shared, frame: Frame) {
         let call = shared.calls.lock().answered(frame.opaque, now);
         match call {
             Some(call) => call.reply.give(Ok(frame)),
-            None => log::debug!("rocketmq {}: an answer that came too late", shared.address),
+            None => log::debug!("rocketmq {}: late response", shared.address),
         }
         return;
     }
@@ -362,7 +365,7 @@ fn arrived(shared: &Shared, frame: Frame) {
         return;
     }
     let name = code::name(frame.code);
-    log::debug!("rocketmq {}: {name} ({}) is not answered", shared.address, frame.code);
+    log::debug!("rocketmq {}: {name} ({}) gets no response", shared.address, frame.code);
     if !frame.is_one_way()
         && let Ok(bytes) = not_supported(&frame)
     {

@@ -70,7 +70,7 @@ impl Client {
         check(queue, std::slice::from_ref(message))?;
         if message.body().is_empty() {
             let error =
-                format!("send to {queue}: an empty body, which brokers take in a batch only");
+                format!("send to {queue}: an empty body, which brokers accept only in a batch");
             return Err(Error::configuration(error));
         }
         let request = request::send(PRODUCER_GROUP, queue.into(), message, None, now_ms());

@@ -44,9 +44,10 @@ impl TlsStream {
         tcp.set_read_timeout(Some(timeout))?;
         while session.is_handshaking() {
             session.complete_io(&mut tcp).map_err(|error| match error.kind() {
-                io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
-                    io::Error::new(error.kind(), "the server hung up instead of speaking TLS")
-                }
+                io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => io::Error::new(
+                    error.kind(),
+                    "the server closed the connection during the TLS handshake",
+                ),
                 _ => error,
             })?;
         }

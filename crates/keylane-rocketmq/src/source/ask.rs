@@ -69,7 +69,7 @@ impl Member {
             SeekTo::Latest => request::max_offset(queue),
             SeekTo::TimestampMs(timestamp_ms) => request::search_offset(queue, timestamp_ms),
             other => {
-                let error = Error::configuration(format!("{other:?} is not known here"));
+                let error = Error::configuration(format!("{other:?} is not supported"));
                 return report(Err(error));
             }
         };

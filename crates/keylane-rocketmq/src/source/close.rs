@@ -25,10 +25,10 @@ impl Member {
         self.run_lock_calls();
         self.wait_for_commits_and_locks(deadline - reserve);
         undone.extend(
-            self.committing.keys().map(|queue| format!("the commit of {queue} is not answered")),
+            self.committing.keys().map(|queue| format!("the commit of {queue} got no response")),
         );
         if self.locks.is_giving_back() {
-            undone.push("locks are not given back; they expire at their brokers".to_owned());
+            undone.push("locks were not released; they expire at their brokers".to_owned());
         }
         undone.extend(self.leave(deadline - reserve / 4));
         if let Err(error) = self.client.close(deadline) {
@@ -85,7 +85,7 @@ impl Member {
                 }
                 Ok(incoming) => self.handle(incoming, Instant::now()),
                 Err(_) => {
-                    failures.push(format!("{waiting} brokers did not answer that it has left"));
+                    failures.push(format!("{waiting} brokers did not confirm that it has left"));
                     break;
                 }
             }

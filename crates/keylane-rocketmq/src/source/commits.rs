@@ -29,7 +29,7 @@ impl Member {
     pub(super) fn commit(&mut self, commit: Commit) {
         let queue = self.queues.get(&commit.queue);
         let refusal = match queue.map(|queue| queue.moved_to()) {
-            None => Some(refused(&commit, "not this member's")),
+            None => Some(refused(&commit, "not assigned to this member")),
             Some(Some(to)) => Some(moved(&commit, to)),
             Some(None) => None,
         };
@@ -68,7 +68,7 @@ impl Member {
         }
         let result = match answer {
             Ok(found) if is_forgotten(&commit, found) => {
-                Err(refused(&commit, "acknowledged, and not there"))
+                Err(refused(&commit, "acknowledged, but not stored"))
             }
             Ok(_) => Ok(()),
             Err(error) => Err(error.into()),
@@ -93,7 +93,7 @@ impl Member {
         match (found, queue) {
             (Found::Same, _) => self.report_commit(commit, Ok(())),
             (_, None) => {
-                let error = refused(&commit, "not this member's any more");
+                let error = refused(&commit, "no longer assigned to this member");
                 self.report_commit(commit, Err(error));
             }
             (Found::Forgotten, Some(queue)) => match queue.moved_to() {
@@ -103,7 +103,7 @@ impl Member {
                 }
                 None => {
                     let Commit { queue, watermark, .. } = commit;
-                    log::warn!("{queue}: the broker has forgotten the commit at {watermark}");
+                    log::warn!("{queue}: the broker has lost the commit at {watermark}");
                     self.store(commit);
                 }
             },
@@ -145,7 +145,7 @@ impl Member {
             let why = match answer {
                 Ok(()) => format!("the group's offset was moved to {to} meanwhile"),
                 Err(error) => {
-                    format!("it may have undone that the offset was moved to {to}: {error}")
+                    format!("it may have overwritten an offset reset to {to}: {error}")
                 }
             };
             let doing = format_args!("commit {queue} at {}", commit.watermark).to_string();

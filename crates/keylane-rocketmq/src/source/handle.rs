@@ -200,8 +200,8 @@ impl Member {
             Comparison::Different => {}
         }
         let mismatch = SourceError::retryable(format!(
-            "group {}: another member subscribes to {}; this one to {}. All must subscribe alike, \
-             or some queues are read by nobody",
+            "group {}: another member subscribes to {}; this one to {}. Subscriptions must \
+             match, or some queues are not consumed",
             self.config.group,
             describe(connections.subscriptions.values()),
             describe(self.subscriptions.iter()),

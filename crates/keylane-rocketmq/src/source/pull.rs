@@ -166,10 +166,9 @@ impl Reading {
             None => {}
             // What is behind this is asked for next, and then it is the first.
             Some(Stop::Unreadable(error)) if nothing_in_front => {
-                return Err(error.inside(
-                    "reading stops in front of a message that cannot be read \
-                     (Config::unreadable has ways past it)",
-                ));
+                return Err(
+                    error.inside("stalled at an unreadable message (see Config::unreadable)")
+                );
             }
             Some(Stop::Damaged(error)) if nothing_in_front => return Err(error),
             Some(Stop::Full(body)) => {
@@ -179,7 +178,7 @@ impl Reading {
             Some(_) => return Ok(found),
         }
         if next < found.position {
-            let error = format!("messages up to {}, but reading goes on at {next}", found.position);
+            let error = format!("messages up to {}, but the next offset is {next}", found.position);
             return Err(WireError::new(error));
         }
         self.pass(queue, &mut found, next, gaps, asked);
@@ -227,7 +226,7 @@ impl Reading {
         if let Some(fault) = &stored.fault
             && self.unreadable == Unreadable::Skip
         {
-            log::error!("{queue}: a message that cannot be read is left out: {fault}");
+            log::error!("{queue}: skipped an unreadable message: {fault}");
             return None;
         }
         let key = self.key.select(&list).or_else(|| fallback_key.cloned());
@@ -261,7 +260,9 @@ fn belongs(message: &Stored, queue: QueueId) -> Result<Offset, WireError> {
         queue.topic().as_bytes() != &message.topic[..] || index != i64::from(queue.index());
     if elsewhere && !queue.topic().starts_with("%LMQ%") {
         let topic = String::from_utf8_lossy(&message.topic);
-        return Err(WireError::new(format!("a message of {topic}/{index} in answer to {queue}")));
+        return Err(WireError::new(format!(
+            "a message of {topic}/{index} in the response for {queue}"
+        )));
     }
     Offset::from_i64(message.offset)
         .ok_or_else(|| WireError::new(format!("a message at offset {}", message.offset)))

@@ -415,7 +415,7 @@ impl Queue {
                 (asked == reading.next).then(|| self.out_of_range(asked, begin, end))
             }
             Err(error) => {
-                log::debug!("look whether the offset of {} was moved: {error}", self.id);
+                log::debug!("check for an offset reset of {}: {error}", self.id);
                 None
             }
         }

@@ -85,7 +85,9 @@ impl Member {
                 let answer = Settling { client, group: &group, asked: &mine, alone }
                     .run(topic, &mut decided.lock());
                 let doing = |error: Error| {
-                    error.doing(format_args!("settle where group {group} begins {topic}"))
+                    error.doing(format_args!(
+                        "resolve the start position of group {group} for {topic}"
+                    ))
                 };
                 let answer = answer.map_err(doing);
                 let _ = outbox.send(Incoming::Settled { asked: mine, answer });
@@ -143,7 +145,7 @@ impl Settling<'_> {
             });
         }
         let Some(decides) = decides else {
-            let error = format!("the member that reads {first} does so, and has not yet");
+            let error = format!("waiting for the owner of {first} to resolve it");
             return Err(Error::unreachable(error));
         };
         let (mut unread, mut was_read) = (Vec::new(), false);

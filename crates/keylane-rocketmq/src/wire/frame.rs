@@ -147,7 +147,7 @@ impl Frame {
     pub(crate) fn field(&self, name: &'static str) -> Result<&str, WireError> {
         match self.fields.get(name) {
             Some(value) => Ok(value),
-            None => Err(WireError::new(format!("the answer has no {name}"))),
+            None => Err(WireError::new(format!("the response has no {name}"))),
         }
     }
 

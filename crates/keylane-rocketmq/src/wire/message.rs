@@ -71,7 +71,7 @@ pub(crate) fn decode(body: Bytes, plain_max: usize, keeps_unreadable: bool) -> D
         let raw = match Raw::decode(&mut reader) {
             Ok(raw) => raw,
             Err(error) => {
-                let error = error.inside(format_args!("message {at} of the answer"));
+                let error = error.inside(format_args!("message {at} of the response"));
                 return Decoded { messages, stop: Some(Stop::Damaged(error)) };
             }
         };

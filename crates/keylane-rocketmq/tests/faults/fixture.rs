@@ -131,7 +131,7 @@ impl Fixture for Brokers {
         let cause: &[&str] = match fault {
             Fault::Delay => &["timed out", "no response", "no answer"],
             Fault::Error => &[REMARK],
-            _ => &["connect", "closed", "hung up"],
+            _ => &["connect", "closed"],
         };
         Diagnosis::default().mentions_any(objects).mentions_any(cause)
     }

@@ -46,7 +46,7 @@ fn what_cannot_be_sent_is_not() {
     let error = client.send(queue("a", 0), &Outgoing::new("")).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "send to t@a/0: an empty body, which brokers take in a batch only"
+        "send to t@a/0: an empty body, which brokers accept only in a batch"
     );
     assert!(error.is_configuration());
     assert!(client.send_batch(queue("a", 0), &[]).unwrap_err().is_configuration());

@@ -68,7 +68,7 @@ fn what_cannot_be_decoded_is_reported_and_nothing_is_skipped() {
     cluster.fault("a", 11, 1, What::Spoil(|body| body[5] ^= 1)); // the magic number
     let mut member = Member::reading(config(&cluster), &[queue]);
     let (_, error) = member.queue_error();
-    assert!(error.starts_with("pull t@a/0 at 0: message 0 of the answer: "), "{error}");
+    assert!(error.starts_with("pull t@a/0 at 0: message 0 of the response: "), "{error}");
     assert_eq!(member.read(3)[&queue], ["0", "1", "2"]);
 }
 
@@ -93,7 +93,7 @@ fn one_body_that_cannot_be_read_costs_itself() {
     let mut member = Member::reading(config(&cluster), &[queue]);
     assert_eq!(member.read(10)[&queue].len(), 10, "those in front of it come");
     let (_, error) = member.queue_error();
-    assert!(error.starts_with("pull t@a/0 at 10: reading stops in front of "), "{error}");
+    assert!(error.starts_with("pull t@a/0 at 10: stalled at an unreadable message "), "{error}");
     assert!(error.contains(": offset 10: Zlib body: "), "{error}");
     member.queue_error();
     assert_eq!(member.status(), error);

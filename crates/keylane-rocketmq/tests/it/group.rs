@@ -224,7 +224,7 @@ fn a_subscription_that_differs_is_reported_once() {
     let errors: Vec<String> = first.errors.iter().map(ToString::to_string).collect();
     assert_eq!(
         errors,
-        ["group g: another member subscribes to t \"x\"; this one to t \"*\". All must subscribe \
-          alike, or some queues are read by nobody"]
+        ["group g: another member subscribes to t \"x\"; this one to t \"*\". Subscriptions must \
+          match, or some queues are not consumed"]
     );
 }

@@ -171,7 +171,7 @@ fn leaving_keeps_to_its_time_and_leaves_even_if_the_commit_is_not_answered() {
     let result = first.source.close(Duration::from_millis(400), &mut events);
     let error = result.unwrap_err().to_string();
     assert!(error.contains("close member m1 of group g: "), "{error}");
-    assert!(error.contains("the commit of t@a/0 is not answered"), "{error}");
+    assert!(error.contains("the commit of t@a/0 got no response"), "{error}");
     assert!(
         matches!(&events[..], [SourceEvent::CommitResult { result: Err(_), .. }]),
         "{events:?}"

@@ -207,7 +207,7 @@ fn a_commit_is_answered_by_the_broker() {
     member.source.commit(commit(crate::member::queue("b", 0), 9, 3));
     assert_eq!(
         member.commit_result().1.unwrap_err().to_string(),
-        "commit t@b/0 at 9: not this member's"
+        "commit t@b/0 at 9: not assigned to this member"
     );
 }
 
@@ -218,7 +218,7 @@ fn a_first_commit_that_is_acknowledged_and_not_stored_has_failed() {
     cluster.fault("a", 15, 1, What::Pretend);
     member.source.commit(commit(queue, 5, 1));
     let error = member.commit_result().1.unwrap_err().to_string();
-    assert_eq!(error, "commit t@a/0 at 5: acknowledged, and not there");
+    assert_eq!(error, "commit t@a/0 at 5: acknowledged, but not stored");
     member.source.commit(commit(queue, 6, 2));
     assert!(member.commit_result().1.is_ok());
     assert_eq!(cluster.committed("a", "g", "t", 0), Some(6));

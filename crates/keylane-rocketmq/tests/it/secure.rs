@@ -160,8 +160,8 @@ fn sub_on_topic_and_group_is_enough_to_read_commit_and_give_up() {
 fn a_client_in_the_clear_is_told_what_may_be_missing() {
     let Some(real) = secure("a_client_in_the_clear_is_told_what_may_be_missing", 1) else { return };
     let error = Client::new([real.server.clone()]).unwrap().route(&real.topic).unwrap_err();
-    assert!(error.to_string().ends_with(", without a word: it may want TLS"), "{error}");
+    assert!(error.to_string().ends_with(" without a response: it may require TLS"), "{error}");
     let config = Config::new([real.server.clone()], "g").subscribe("t", "*");
     let mut member = Member::join(config.call_timeout(Duration::from_secs(5)));
-    member.until_so("it is told", |member| member.status().contains("it may want TLS"));
+    member.until_so("it is told", |member| member.status().contains("it may require TLS"));
 }

@@ -47,7 +47,7 @@ fn the_first_queues_member_settles_the_start_for_all() {
     second.assigned(2);
     let error = settle(&mut second, queues[2], SeekTo::Latest).unwrap_err();
     let expected =
-        "settle where group g begins t: the member that reads t@a/0 does so, and has not yet";
+        "resolve the start position of group g for t: waiting for the owner of t@a/0 to resolve it";
     assert_eq!(error, expected);
     assert_eq!(stored(&cluster), [None; 4]);
     assert_eq!(settle(&mut first, queues[0], SeekTo::Latest), Ok(10));

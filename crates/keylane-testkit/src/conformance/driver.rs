@@ -30,7 +30,7 @@ pub(super) fn has<F: Fixture>(capability: Capability) -> bool {
 
 #[expect(clippy::print_stderr, reason = "a test that skips says so where tests speak")]
 fn skipped(capability: Capability, reason: &str) {
-    eprintln!("skipped, for want of {capability:?}: {reason}");
+    eprintln!("skipped, needs {capability:?}: {reason}");
 }
 
 /// A source, its events in order, and how far each queue was read.
@@ -112,7 +112,10 @@ impl<F: Fixture> Driver<F> {
                 }
             }
             if Instant::now() >= deadline {
-                panic!("waited {:?} in vain for {what}; there came {passed:?}", F::patience());
+                panic!(
+                    "timed out after {:?} waiting for {what}; received {passed:?}",
+                    F::patience()
+                );
             }
             self.poll(STEP);
         }
@@ -124,7 +127,7 @@ impl<F: Fixture> Driver<F> {
         let (polls, wait) = F::listening();
         for _ in 0..=polls {
             if let Some(event) = self.inbox.iter().find(|event| wrong(event)) {
-                panic!("{what}, but there came {event:?}");
+                panic!("{what}, but received {event:?}");
             }
             self.poll(wait);
         }
@@ -281,7 +284,7 @@ pub(super) fn within<T: Send + 'static>(
     let worker = thread::spawn(move || _ = done.send(run()));
     match finished.recv_timeout(patience) {
         Ok(result) => result,
-        Err(RecvTimeoutError::Timeout) => panic!("{what}: not over after {patience:?}"),
+        Err(RecvTimeoutError::Timeout) => panic!("{what}: timed out after {patience:?}"),
         Err(RecvTimeoutError::Disconnected) => match worker.join() {
             Err(panic) => std::panic::resume_unwind(panic),
             Ok(()) => unreachable!("a worker that returns has sent its result"),

@@ -19,7 +19,7 @@ fn ask<F: Fixture>(driver: &mut Driver<F>, queues: &[QueueId], tag: LockTag) {
 
 /// The answer to the request with this tag, or the news that the lock is lost.
 fn answer<F: Fixture>(driver: &mut Driver<F>, expected: QueueId, asked: LockTag) -> LockReply {
-    driver.expect(&format!("an answer about the lock of {expected}"), |event| match event {
+    driver.expect(&format!("a response for the lock of {expected}"), |event| match event {
         SourceEvent::Lock { queue, tag, reply } if queue == expected => {
             let is_told = tag.is_none() && matches!(reply, LockReply::Lost);
             assert!(is_told || tag == Some(asked), "{queue}: asked with {asked:?}, told {tag:?}");

@@ -166,7 +166,10 @@ impl Assigned<State> {
             return Some(Violation::new(happened, format!("{floor} or higher")));
         }
         (state.under_way > 0).then(|| {
-            Violation::new("a commit while another one is unanswered", "one a queue at a time")
+            Violation::new(
+                "a commit while another one is in flight",
+                "one commit in flight per queue",
+            )
         })
     }
 }

@@ -270,6 +270,7 @@ impl Script {
     /// Starts a broker outage: one poll fails with this error. Until
     /// [`come_back`](Self::come_back), polls return nothing, commits get no response, and the
     /// status reports the error.
+    #[doc(alias("outage"))]
     pub fn go_away(&self, error: &SourceError) {
         self.shared.change(|state| {
             state.member.poll_failures.push_back(error.clone());

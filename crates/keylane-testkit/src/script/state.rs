@@ -240,7 +240,8 @@ impl ScriptState {
         let stored = Stored { watermark: commit.watermark, metadata: commit.metadata.clone() };
         let queue = commit.queue;
         let result = if !self.member.assigned.contains_key(&queue) {
-            let error = format!("commit {queue} at {}: the queue is not ours", commit.watermark);
+            let error =
+                format!("commit {queue} at {}: the queue is not assigned", commit.watermark);
             Err(SourceError::retryable(error))
         } else {
             match answer {

@@ -289,7 +289,7 @@ fn close_waits_for_held_commits_and_names_those_that_stay_unanswered() {
     source.commit(commit(6, 2));
     let mut events = Vec::new();
     let error = source.close(Duration::ZERO, &mut events).unwrap_err();
-    assert_eq!(error.to_string(), "close: 1 commits unanswered, the first one script/0 at 6");
+    assert_eq!(error.to_string(), "close: 1 commits pending, the first one script/0 at 6");
     assert!(events.iter().map(in_words).any(|word| word == "commit 6 failed"));
     assert_eq!(script.committed(queue()), Some(5));
 }

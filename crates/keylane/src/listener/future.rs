@@ -173,7 +173,8 @@ impl Deref for AsyncBatch {
     }
 }
 
-/// Made by [`listen::async_each_on`](crate::listen::async_each_on) and its like.
+/// Made by [`listen::async_each_on`](crate::listen::async_each_on) and the other async
+/// constructors.
 pub struct AsyncListener<E, F, K> {
     /// An error where there is none: `start` returns it.
     executor: Result<E, Error>,

@@ -225,9 +225,9 @@ fn commits_that_are_never_answered_are_an_error() {
     assert!(took < 300 * MS + SLACK, "{took:?}");
     let report = stopped.unwrap_err().report().unwrap().clone();
     let why = report.queues[0].commit_error.as_deref();
-    assert_eq!(why, Some("commit: not answered before the source was closed"));
+    assert_eq!(why, Some("commit: no response before the source was closed"));
     let close = report.close_error.as_deref();
-    assert_eq!(close, Some("close: 1 commits unanswered, the first one it/0 at 1"));
+    assert_eq!(close, Some("close: 1 commits pending, the first one it/0 at 1"));
 }
 
 #[test]

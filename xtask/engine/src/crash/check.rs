@@ -53,7 +53,7 @@ impl fmt::Display for Checked {
         writeln!(
             f,
             "{all} kills: {opening} before the first queue began, {append} inside an append, \
-             {commit} with a commit not answered, {call} inside a listener call"
+             {commit} with a commit in flight, {call} inside a listener call"
         )?;
         write!(f, "{}", self.verdict)?;
         self.missing.iter().try_for_each(|missing| write!(f, "\n{missing}"))

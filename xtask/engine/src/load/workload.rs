@@ -132,7 +132,7 @@ impl Workload {
                 path.file_name().unwrap_or_default().to_string_lossy()
             ),
             Input::Synthetic(synthetic) => {
-                format!("{messages} made-up messages, seed {seed}, {synthetic:?}")
+                format!("{messages} synthetic messages, seed {seed}, {synthetic:?}")
             }
         }
     }

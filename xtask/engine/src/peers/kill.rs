@@ -47,7 +47,7 @@ pub(super) fn run(arena: &Kafka, class_path: &str, quick: bool) -> Ended {
         let all = |after: &Finished| before.union(after).count() as u64 >= messages - 1;
         let after = killed_when(command(), &files[1], all)?;
         let again = before.intersection(&after).count();
-        say(&format!("  {contestant}: {again} of {} came again", before.len()));
+        say(&format!("  {contestant}: {again} of {} redelivered", before.len()));
         text.push_str(&format!("| {contestant} | {} | {again} |\n", before.len()));
     }
     super::write(&text)

@@ -41,7 +41,7 @@ pub(super) fn run(mut command: Command, name: &str, limit: Duration) -> Ended<Me
     let mut child = command.spawn().map_err(failed)?;
     let (last, status) = watch(&mut child, limit).map_err(failed)?;
     let Some(status) = status else {
-        return Err(Failure::other(format!("run {name}"), format!("not done after {limit:?}")));
+        return Err(Failure::other(format!("run {name}"), format!("timed out after {limit:?}")));
     };
     if !status.success() {
         let printed = text(&mut err).map_err(failed)?;
@@ -133,7 +133,7 @@ mod tests {
         assert!(error.starts_with("run x: exit status: 3"), "{error}");
         assert!(error.ends_with("\nwhy\n"), "{error}");
         let error = run(shell("sleep 600"), "x", Duration::ZERO).err().unwrap().to_string();
-        assert_eq!(error, "run x: not done after 0ns");
+        assert_eq!(error, "run x: timed out after 0ns");
         assert!(run(Command::new("no such program"), "x", LIMIT).is_err());
     }
 

@@ -111,8 +111,8 @@ pub(super) fn print(runs: &[Run], json: bool) -> Ended {
 /// is shown with its worst round.
 fn table(runs: &[Run]) -> String {
     let mut text =
-        "| setting | | messages/s | CPU s per million | peak MB | out of order | duplicates \
-                    | lost |\n| --- | --- | --- | --- | --- | --- | --- | --- |\n"
+        "| setting | | msg/s | CPU s per million | peak MB | out of order | duplicates | lost \
+                    |\n| --- | --- | --- | --- | --- | --- | --- | --- |\n"
             .to_owned();
     for title in distinct(runs.iter().map(|run| &run.title)) {
         let of_title: Vec<&Run> = runs.iter().filter(|run| run.title == *title).collect();
@@ -197,7 +197,7 @@ mod tests {
             run("Java", 3, 1.0, 7),
         ];
         let expected = "\
-| setting | | messages/s | CPU s per million | peak MB | out of order | duplicates | lost |
+| setting | | msg/s | CPU s per million | peak MB | out of order | duplicates | lost |
 | --- | --- | --- | --- | --- | --- | --- | --- |
 | 4 queues, 10 keys, 2 threads, work 1ms | Java | 1,500 | 100.0 | 2 | 0 | 7 | 7 |
 |  | Keylane key-sharded | 3,000 | 100.0 | 1 | 0 | 0 | 0 |

@@ -129,14 +129,14 @@ fn a_server_that_speaks_no_tls_is_named_as_such() {
         _ = tcp.read_to_end(&mut Vec::new());
     });
     let error = try_it(&address, &trusting()).unwrap_err();
-    assert_eq!(error, "the server hung up instead of speaking TLS");
+    assert_eq!(error, "the server closed the connection during the TLS handshake");
 }
 
 #[test]
 fn options_that_cannot_work_are_refused() {
     let refused = |tls: Tls| tls.config().unwrap_err().to_string();
     let error = refused(Tls::new().without_host_name_check());
-    assert!(error.starts_with("tls: without_host_name_check needs an authority"), "{error}");
+    assert!(error.starts_with("tls: without_host_name_check needs a private authority"), "{error}");
     assert!(refused(Tls::new().authority("/no/such.pem")).starts_with("tls: /no/such.pem: "));
     let error = refused(Tls::new().authority(file("client.key")));
     assert!(error.ends_with("client.key: no certificate in it"), "{error}");

@@ -154,11 +154,11 @@ fn what_does_not_fit_is_an_error() {
     let back = answer(0, 44, &[written(41), written(42), written(42)]);
     assert_eq!(failure(&back, 41), "offset 42 behind 43");
     let short = answer(0, 42, &[written(41), written(42)]);
-    assert_eq!(failure(&short, 41), "messages up to 43, but reading goes on at 42");
+    assert_eq!(failure(&short, 41), "messages up to 43, but the next offset is 42");
     let elsewhere = Written { queue: 4, ..written(41) };
     assert_eq!(
         failure(&answer(0, 42, &[elsewhere]), 41),
-        "a message of orders/4 in answer to orders@a/3"
+        "a message of orders/4 in the response for orders@a/3"
     );
     let other = Written { topic: "other".into(), ..written(41) };
     assert!(failure(&answer(0, 42, &[other]), 41).starts_with("a message of other/3"));
@@ -178,8 +178,7 @@ fn reading_stops_in_front_of_a_body_that_cannot_be_read() {
     assert_eq!((offsets(&first), first.position), (vec![41], at(42)));
     let bad = Written { flags: 1, ..written(42) };
     let error = failure(&answer(0, 44, &[bad, written(43)]), 42);
-    let start = "reading stops in front of a message that cannot be read (Config::unreadable has \
-                 ways past it): offset 42: Zlib body: ";
+    let start = "stalled at an unreadable message (see Config::unreadable): offset 42: Zlib body: ";
     assert!(error.starts_with(start), "{error}");
 }
 

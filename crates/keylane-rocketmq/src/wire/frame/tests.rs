@@ -21,7 +21,7 @@ fn an_answer_of_a_broker() {
     assert!(frame.is_response() && !frame.is_one_way());
     assert_eq!((frame.code, frame.opaque), (0, 7));
     assert_eq!(frame.number("offset"), Ok(41));
-    assert_eq!(frame.field("gone").unwrap_err().to_string(), "the answer has no gone");
+    assert_eq!(frame.field("gone").unwrap_err().to_string(), "the response has no gone");
     assert_eq!(frame.body, &b"body"[..]);
     assert_eq!(frame.remark(), "no reason given");
 }

@@ -53,7 +53,7 @@ every_rule_catches! {
     }
     a_look_up_is_answered {
         LooksUpNone: "None instead of Watermark(1)",
-        NoLookUp: "in vain for the look-up's answer",
+        NoLookUp: "waiting for the look-up's answer",
     }
     a_failed_look_up_is_neither_none_nor_an_offset {
         FailedIsNone: "None after a failed look-up",
@@ -73,11 +73,11 @@ every_rule_catches! {
     }
     everything_comes_in_ascending_order {
         Descends: "offsets do not ascend",
-        LosesOne: "in vain for a fetch",
+        LosesOne: "waiting for a fetch",
         PositionTooLow: "is not behind the last message",
     }
     a_seek_may_go_anywhere {
-        SeeksOnce: "in vain for a fetch",
+        SeeksOnce: "waiting for a fetch",
     }
     a_seek_by_time_finds_the_first_message_that_is_not_older {
         TimeIsEarliest: "at 1000000001000",
@@ -86,32 +86,32 @@ every_rule_catches! {
         KeepsFetchedAhead: "left: Offset(",
     }
     a_seek_outside_the_queue_is_a_reset {
-        ClampsSeeks: "in vain for the reset",
+        ClampsSeeks: "waiting for the reset",
     }
     a_fetch_keeps_to_its_limits {
         IgnoresLimits: "a fetch of 20 messages, though the limit is 3",
     }
     a_message_larger_than_the_limit_comes_all_the_same {
-        SkipsLarge: "in vain for a fetch",
+        SkipsLarge: "waiting for a fetch",
     }
     a_pause_brings_nothing_and_loses_nothing {
         IgnoresPause: "the queue is paused",
         LosesAtResume: "left: [Offset(0), Offset(1), Offset(3), ",
     }
     a_pause_is_one_queues_and_may_be_repeated {
-        CountsPauses: "in vain for a fetch",
-        PausesAll: "in vain for a fetch",
+        CountsPauses: "waiting for a fetch",
+        PausesAll: "waiting for a fetch",
         SeekResumes: "a seek does not end the pause",
     }
     a_position_passes_holes_without_a_message {
-        StopsAtHoles: "in vain for a fetch",
+        StopsAtHoles: "waiting for a fetch",
     }
     the_end_is_told_and_never_too_high {
         EndTooHigh: "the end is told to be 8, though it is 7",
-        EndUnknown: "in vain for the end",
+        EndUnknown: "waiting for the end",
     }
     what_is_trimmed_is_out_of_range {
-        ClampsSeeks: "in vain for the reset",
+        ClampsSeeks: "waiting for the reset",
     }
     what_is_given_back_does_not_come_again {
         KeepsWhatIsGivenBack: "offsets do not ascend: [Offset(0), Offset(1), Offset(2), Offset(0), ",
@@ -136,13 +136,13 @@ every_rule_catches! {
         NoTimestamps: "left: None",
     }
     a_commit_is_stored_and_its_result_names_it {
-        NoTag: "in vain for the result",
+        NoTag: "waiting for the result",
         NoMetadataInResult: "names another commit",
         StoresNothing: "left: None",
     }
     a_later_commit_wins_and_reading_goes_on {
         FirstCommitWins: "left: Some(Watermark(1))",
-        CommitSkips: "in vain for a fetch",
+        CommitSkips: "waiting for a fetch",
     }
     a_commit_survives_a_crash {
         StoresNothing: "left: None",
@@ -157,11 +157,11 @@ every_rule_catches! {
         CloseForgets: "close brought no result",
     }
     close_returns_though_the_broker_is_silent {
-        CloseHangs: "close within 100 ms: not over",
+        CloseHangs: "close within 100 ms: timed out",
         CloseSaysNothing: "nothing says that the commit is open",
     }
     a_revoke_waits_for_the_release {
-        ReleasesAtOnce: "the queue is not ours",
+        ReleasesAtOnce: "the queue is not assigned",
         LosesRevoked: "the queue must not go before it is released",
     }
     after_a_release_nothing_of_the_queue_comes {
@@ -172,29 +172,29 @@ every_rule_catches! {
         FailedIsOk: "a commit after the loss cannot succeed",
     }
     a_moved_offset_is_a_reset {
-        HidesResets: "in vain for the reset",
+        HidesResets: "waiting for the reset",
         SeeksAfterReset: "nothing may be read before the next seek",
     }
     a_wake_is_never_lost {
-        NoWaker: "polls with a wake before each: not over",
+        NoWaker: "polls with a wake before each: timed out",
     }
     a_wake_ends_a_long_wait {
-        NoWaker: "polls with a wake during each: not over",
+        NoWaker: "polls with a wake during each: timed out",
     }
     a_new_message_ends_a_long_wait {
         SleepsThrough: "a new message does not end the wait",
     }
     a_poll_without_a_wait_never_waits {
-        AlwaysWaits: "a thousand polls that do not wait: not over",
+        AlwaysWaits: "a thousand polls that do not wait: timed out",
     }
     a_wait_ends_by_itself {
-        WaitsForEver: "polls that wait for a moment: not over",
+        WaitsForEver: "polls that wait for a moment: timed out",
     }
     locks_are_there_exactly_where_the_fixture_says_so {
         NoLocks: "locks: None",
     }
     a_lock_is_acquired_and_prolonged_for_each_queue {
-        LocksTheFirst: "in vain for an answer about the lock of",
+        LocksTheFirst: "waiting for a response for the lock of",
         HeldWithoutAsking: "and the broker denies it",
     }
     a_lock_that_somebody_else_has_is_refused {
