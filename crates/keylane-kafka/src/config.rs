@@ -354,7 +354,7 @@ impl KafkaSourceBuilder {
     }
 
     fn topics(&self) -> Result<Topics, Error> {
-        let topics = match &self.topics[..] {
+        let mut topics = match &self.topics[..] {
             [] => return Err(Error::new("nothing to read: call subscribe or assign")),
             [one] => one.clone(),
             all => merge_subscriptions(all)?,
@@ -374,6 +374,11 @@ impl KafkaSourceBuilder {
                 }
             }
             _ => return Err(Error::new("nothing to read: the list of topics is empty")),
+        }
+        if let Topics::Assign(partitions) = &mut topics {
+            // librdkafka rejects a list with a duplicate.
+            partitions.sort_unstable();
+            partitions.dedup();
         }
         Ok(topics)
     }
@@ -453,6 +458,10 @@ fn check_topic(name: &str) -> Result<(), Error> {
         return Err(Error::new("a topic's name is empty"));
     }
     check_no_nul("a topic's name", name)
+}
+
+pub(crate) fn is_topic_name(name: &str) -> bool {
+    (1..=249).contains(&name.len()) && !name.contains('\0')
 }
 
 pub(crate) fn check_servers(servers: &str) -> Result<(), Error> {

@@ -53,7 +53,7 @@ pub(crate) use group::{Group, commit_transaction, flush};
 pub(crate) use list::{list_at, list_committing};
 use list::{list_of, partition_of, set_leader_epochs};
 use lookup::Lookups;
-pub(crate) use lookup::Reply;
+pub(crate) use lookup::{Reply, watermarks};
 pub(crate) use topics::Topic;
 
 /// Finds a reply's request again: librdkafka carries it as an opaque pointer.

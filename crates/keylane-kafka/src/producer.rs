@@ -6,18 +6,18 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keylane_source::{Headers, SourceError};
+use keylane_source::{Headers, QueueId, SourceError};
 use parking_lot::Mutex;
 use rdkafka::client::{ClientContext, OAuthToken};
 use rdkafka::config::RDKafkaLogLevel;
-use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{DeliveryResult, Header, OwnedHeaders};
 use rdkafka::metadata::Metadata;
 use rdkafka::producer::{BaseRecord, Producer, ProducerContext, ThreadedProducer};
 use rdkafka::{ClientConfig, Message as _, Offset};
 
 use crate::Error;
-use crate::config::check_servers;
+use crate::config::{check_servers, is_topic_name};
 use crate::native::{self, Code};
 use crate::properties::{ClientProperties, Properties, check_no_nul, config_error};
 use crate::token::{TokenResult, Tokens};
@@ -170,6 +170,10 @@ impl KafkaProducerBuilder {
         self.properties.check(OWNED)?;
         let mut config = self.properties.config(DEFAULTS, &[]);
         config.set("bootstrap.servers", &self.servers);
+        // Dead letters and redrives wait for the report of each success.
+        if config.get("delivery.report.only.error").is_some() {
+            config.set("delivery.report.only.error", "false");
+        }
         Ok(config)
     }
 }
@@ -319,6 +323,9 @@ impl KafkaProducer {
         topic: &str,
         timeout: Duration,
     ) -> Option<Result<u32, Code>> {
+        if !is_topic_name(topic) {
+            return Some(Err(Code::INVALID_TOPIC)); // rdkafka would panic.
+        }
         let metadata = self.inner.metadata(topic, timeout).ok()?;
         let topic = metadata.topics().first()?;
         match topic.error().map(Code::from) {
@@ -328,13 +335,8 @@ impl KafkaProducer {
     }
 
     /// A partition's first offset and its last stable one.
-    pub(crate) fn watermarks(
-        &self,
-        topic: &str,
-        index: u32,
-        timeout: Duration,
-    ) -> KafkaResult<(i64, i64)> {
-        self.inner.watermarks(topic, index, timeout)
+    pub(crate) fn watermarks(&self, queue: QueueId, timeout: Duration) -> Result<(i64, i64), Code> {
+        self.inner.watermarks(queue, timeout)
     }
 
     /// Takes a step of a transaction.
@@ -470,7 +472,7 @@ trait Sends: Send + Sync {
     fn flush(&self, timeout: Duration) -> Result<(), KafkaError>;
     fn in_flight_count(&self) -> i32;
     fn metadata(&self, topic: &str, timeout: Duration) -> Result<Metadata, KafkaError>;
-    fn watermarks(&self, topic: &str, index: u32, timeout: Duration) -> KafkaResult<(i64, i64)>;
+    fn watermarks(&self, queue: QueueId, timeout: Duration) -> Result<(i64, i64), Code>;
     fn step(&self, step: Step<'_>) -> Result<(), Failure>;
     fn create_topic(&self, name: &CStr, partitions: c_int) -> Result<(), (Code, String)>;
 }
@@ -501,8 +503,8 @@ impl<const TOKENS: bool> Sends for ThreadedProducer<Deliveries<TOKENS>> {
     fn metadata(&self, topic: &str, timeout: Duration) -> Result<Metadata, KafkaError> {
         self.client().fetch_metadata(Some(topic), timeout)
     }
-    fn watermarks(&self, topic: &str, index: u32, timeout: Duration) -> KafkaResult<(i64, i64)> {
-        self.client().fetch_watermarks(topic, i32::try_from(index).unwrap_or(i32::MAX), timeout)
+    fn watermarks(&self, queue: QueueId, timeout: Duration) -> Result<(i64, i64), Code> {
+        native::watermarks(self.client(), queue, timeout)
     }
     fn step(&self, step: Step<'_>) -> Result<(), Failure> {
         let done = match step {

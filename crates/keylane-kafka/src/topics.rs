@@ -11,6 +11,7 @@ use keylane_source::{
     SourceError, SourceEvent, SourceStatus, TopicClient,
 };
 
+use crate::native::Code;
 use crate::{ClientProperties, Error, KafkaProducer, KafkaProducerBuilder, KafkaSource, Record};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -92,10 +93,10 @@ impl TopicClient for KafkaTopics {
         let count = self.partition_count(topic)?;
         let range = |index| {
             let queue = QueueId::new(topic, index);
-            let failed = || SourceError::retryable(format!("look up the offsets of {queue}"));
-            let offsets = self.lookup.watermarks(topic, index, LOOKUP_TIMEOUT);
-            let (begin, end) = offsets.map_err(|error| failed().caused_by(error))?;
-            let position = |offset| Position::from_i64(offset).ok_or_else(failed);
+            let failed =
+                |code| SourceError::retryable(format!("look up the offsets of {queue}: {code}"));
+            let (begin, end) = self.lookup.watermarks(queue, LOOKUP_TIMEOUT).map_err(failed)?;
+            let position = |offset| Position::from_i64(offset).ok_or_else(|| failed(Code::MISSING));
             Ok((queue, position(begin)?..position(end)?))
         };
         (0..count).map(range).collect()

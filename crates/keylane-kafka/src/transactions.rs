@@ -30,6 +30,8 @@ use crate::signal::Signal;
 
 mod destinations;
 mod size;
+#[cfg(test)]
+mod tests;
 
 use destinations::{Destinations, RECHECK_EVERY, Rejections};
 
@@ -170,11 +172,16 @@ impl Transactions {
             Err(TryRecvError::Disconnected) => Err(()),
         }
     }
+
+    /// Aborts a transaction that has not begun to commit, and starts no other.
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+    }
 }
 
 impl Drop for Transactions {
     fn drop(&mut self) {
-        self.is_closed.store(true, Ordering::Relaxed);
+        self.close();
     }
 }
 
@@ -279,6 +286,12 @@ impl Writer {
         }
         if let Err(failure) = self.confirm_outputs(producer) {
             return Err(self.abort("send the outputs", &failure));
+        }
+        if self.is_closed.load(Ordering::Relaxed) {
+            // It was reported as failed, and a successor may have read the previous offsets.
+            let text = "the source is closed".to_owned();
+            let failure = Failure { code: Code::UNKNOWN, text, kind: Kind::Transaction };
+            return Err(self.abort("commit", &failure));
         }
         let Err(failure) = self.repeat(Step::Commit) else { return Ok(()) };
         self.abort("commit", &failure);

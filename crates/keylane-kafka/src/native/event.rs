@@ -102,6 +102,8 @@ impl Code {
         Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR__UNKNOWN_PARTITION as i32);
     pub(crate) const UNKNOWN_TOPIC: Self =
         Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_TOPIC_OR_PART as i32);
+    pub(crate) const INVALID_TOPIC: Self =
+        Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_EXCEPTION as i32);
     pub(crate) const END_OF_PARTITION: Self =
         Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR__PARTITION_EOF as i32);
     pub(crate) const OFFSET_RESET: Self =
@@ -138,7 +140,7 @@ impl Code {
     /// Whether a metadata error says that a topic is missing, invalid or forbidden.
     pub(crate) fn rejects_topic(self) -> bool {
         self == Self::UNKNOWN_TOPIC
-            || self == Self::from(RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_EXCEPTION)
+            || self == Self::INVALID_TOPIC
             || self == Self::from(RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_AUTHORIZATION_FAILED)
     }
 

@@ -12,6 +12,7 @@ use std::thread::Builder;
 use std::time::{Duration, Instant};
 
 use keylane_source::{QueueId, SeekTo};
+use rdkafka::ClientContext;
 use rdkafka::types::RDKafkaRespErr;
 
 use super::event::{partitions, raw};
@@ -146,7 +147,8 @@ fn bisect(
     deadline: Instant,
     splits: &mut u32,
 ) -> Vec<Partition> {
-    match list_offsets(client, wanted, deadline) {
+    // SAFETY: the client is alive.
+    match unsafe { list_offsets(client.raw.as_ptr(), wanted, deadline) } {
         Ok(found) => found,
         Err(code) if code.is_from_broker() && wanted.len() > 1 && *splits > 0 => {
             *splits -= 1;
@@ -157,8 +159,28 @@ fn bisect(
     }
 }
 
-fn list_offsets(
-    client: &Handle,
+/// A partition's first offset and its end. librdkafka's own call for this can lose the error of the
+/// first, and then reports an empty partition.
+pub(crate) fn watermarks<C: ClientContext>(
+    client: &rdkafka::client::Client<C>,
+    queue: QueueId,
+    timeout: Duration,
+) -> Result<(i64, i64), Code> {
+    let deadline = Instant::now() + timeout;
+    let offset = |bound| {
+        // SAFETY: the client is alive.
+        let found = unsafe { list_offsets(client.native_ptr(), &[(queue, bound)], deadline) }?;
+        let one = found.first().ok_or(Code::MISSING)?;
+        one.accepted().map(|()| one.offset)
+    };
+    Ok((offset(BEGIN)?, offset(END)?))
+}
+
+/// # Safety
+///
+/// The client is alive.
+unsafe fn list_offsets(
+    client: *mut rdkafka_sys::rd_kafka_t,
     wanted: &[(QueueId, i64)],
     deadline: Instant,
 ) -> Result<Vec<Partition>, Code> {
@@ -171,7 +193,7 @@ fn list_offsets(
     let mut list = list_at(wanted)?;
     set_leader_epochs(&mut list, std::iter::repeat(Some(UNANSWERED)));
     // SAFETY: client and list are alive; the requests work on copies, so a timeout is harmless.
-    let code = unsafe { raw::rd_kafka_offsets_for_times(client.raw.as_ptr(), list.ptr(), timeout) };
+    let code = unsafe { raw::rd_kafka_offsets_for_times(client, list.ptr(), timeout) };
     // That code means that no partition has a leader; each entry has the reason.
     if code != Code::UNKNOWN_PARTITION {
         code.accepted()?;

@@ -71,6 +71,13 @@ impl Properties {
             Some((before, _)) => format!("{before}{PARSED} {REDACTED}"),
             None => text.to_owned(),
         };
+        // These lines quote the command with its variables replaced, which no longer matches the value.
+        if self.get("sasl.kerberos.kinit.cmd").is_some()
+            && let Some(start) = text.find("Kerberos ticket")
+            && let Some(colon) = text[start..].find(':')
+        {
+            text.replace_range(start + colon + 1.., &format!(" {REDACTED}"));
+        }
         for (name, value) in &self.set {
             if !text.contains(value) || is_printable(name) {
                 continue;

@@ -189,12 +189,22 @@ fn what_librdkafka_would_read_otherwise_is_rejected() {
 #[test]
 fn values_are_removed_from_the_text_of_librdkafka() {
     let url = ("sasl.oauthbearer.token.endpoint.url", "https://me:hunter@idp");
-    let set = properties(&[url, ("sasl.oauthbearer.scope", "all"), ("client.id", "billing-7")]);
+    let kinit = ("sasl.kerberos.kinit.cmd", "echo hunter | kinit %{sasl.kerberos.principal}");
+    let set =
+        properties(&[url, kinit, ("sasl.oauthbearer.scope", "all"), ("client.id", "billing-7")]);
     for (text, redacted) in [
         ("billing-7: https://me:hunter@idp failed", "billing-7: <redacted> failed"),
         ("  sasl.oauthbearer.scope = all", "  sasl.oauthbearer.scope = <redacted>"),
         ("all brokers are down", "all brokers are down"),
         ("Bad sasl.oauthbearer.config at: key=1", "Bad sasl.oauthbearer.config <redacted>"),
+        (
+            "Kerberos ticket refresh failed: echo hunter | kinit me: exited with code 1",
+            "Kerberos ticket refresh failed: <redacted>",
+        ),
+        (
+            "Slow Kerberos ticket refresh: 9ms: echo hunter",
+            "Slow Kerberos ticket refresh: <redacted>",
+        ),
     ] {
         assert_eq!(set.redact(text), redacted);
     }

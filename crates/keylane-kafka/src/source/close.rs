@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use keylane_source::{SourceError, SourceEvent};
 
 use super::KafkaSource;
+use super::outputs::Outgoing;
 
 /// How much of the time is kept for leaving the group, at most.
 const LEAVE_MAX: Duration = Duration::from_secs(1);
@@ -24,6 +25,7 @@ impl KafkaSource {
         self.wait_for_commits(deadline - (timeout / 4).min(LEAVE_MAX));
         // From here on every revoke is answered at once.
         self.closed = true;
+        self.outgoing.iter().for_each(Outgoing::close);
         self.fail_commits();
         let left = self.leave(deadline);
         // Queues that are still open are the engine's to forget: it asked for the end.

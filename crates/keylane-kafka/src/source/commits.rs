@@ -3,6 +3,7 @@
 //! A commit that the coordinator refuses because the group is being rebalanced is sent again, for a
 //! while: that is when a revoked queue's last commit comes, and the refusal passes.
 
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use keylane_source::{Commit, QueueId, SourceError, SourceEvent};
@@ -42,6 +43,11 @@ impl Pending {
         let current = queues.get(self.commit.queue).map(|state| state.epoch);
         self.epoch.is_some() && self.epoch == current
     }
+}
+
+/// librdkafka reports one partition's error for all of a request, so only the longest is to blame.
+pub(super) fn longest_metadata(commits: &[Pending]) -> usize {
+    commits.iter().map(|pending| pending.to_stored().metadata.len()).max().unwrap_or(0)
 }
 
 impl KafkaSource {
@@ -115,6 +121,7 @@ impl KafkaSource {
             Some(Request::Start(start)) => return self.on_start_stored(&start, whole, partitions),
             _ => return,
         };
+        let longest = longest_metadata(&commits);
         for mut pending in commits {
             let one = partitions.iter().find(|one| one.queue == pending.commit.queue);
             match whole.and(one.map_or(Err(Code::MISSING), Partition::accepted)) {
@@ -126,7 +133,7 @@ impl KafkaSource {
                 }
                 Err(code) => {
                     if code == Code::METADATA_TOO_LONG {
-                        self.shorten_metadata(&pending.to_stored());
+                        self.shorten_metadata(longest);
                     }
                     self.answer(pending.commit, Err(&self.leaders.describe_coordinator(code, now)));
                 }
@@ -135,8 +142,17 @@ impl KafkaSource {
     }
 
     /// The broker keeps fewer characters beside an offset: the engine sends the commit again with fewer.
-    pub(super) fn shorten_metadata(&mut self, refused: &Commit) {
-        self.metadata_max = self.metadata_max.min(refused.metadata.len() / 2);
+    pub(super) fn shorten_metadata(&mut self, refused: usize) {
+        self.metadata_max = self.metadata_max.min(refused / 2);
+    }
+
+    /// The partitions with a commit without outputs that the broker may still store.
+    pub(super) fn with_open_commits(&self) -> HashSet<QueueId> {
+        let sent = self.requests.values().flat_map(|request| match request {
+            Request::Commits(commits) => &commits[..],
+            _ => &[],
+        });
+        self.commits.iter().chain(&self.refused).chain(sent).map(|it| it.commit.queue).collect()
     }
 
     pub(super) fn answer(&mut self, commit: Commit, result: Result<(), &dyn std::fmt::Display>) {

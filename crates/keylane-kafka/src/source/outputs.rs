@@ -6,7 +6,7 @@ use std::time::Instant;
 use keylane_source::{Commit, Output, OutputCheck, QueueId, Watermark};
 
 use super::KafkaSource;
-use super::commits::{AGAIN_AFTER, Pending};
+use super::commits::{AGAIN_AFTER, Pending, longest_metadata};
 use super::requests::Request;
 use crate::native::Partition;
 use crate::transactions::{Job, Part, Stored, Transactions};
@@ -64,6 +64,10 @@ impl Outgoing {
         self.waiting.iter_mut().map(|(pending, _)| pending)
     }
 
+    pub(super) fn close(&self) {
+        self.thread.close();
+    }
+
     pub(super) fn is_busy(&self) -> bool {
         !self.waiting.is_empty() || !self.running.is_empty() || !self.unknown.is_empty()
     }
@@ -99,15 +103,23 @@ impl keylane_source::Transactions for KafkaSource {
 impl KafkaSource {
     /// Begins the next transaction, unless one runs.
     pub(super) fn send_outputs(&mut self) {
-        let Some(outgoing) = &mut self.outgoing else { return };
-        if !outgoing.running.is_empty() || outgoing.waiting.is_empty() {
+        if self.outgoing.as_ref().is_none_or(|it| !it.running.is_empty() || it.waiting.is_empty()) {
             return;
         }
+        // The engine gives up on a slow commit, but librdkafka may still send it. Stored after the
+        // transaction, it would move the offset back, and the next owner would repeat the outputs.
+        let blocked = self.with_open_commits();
+        let is_blocked = |pending: &Pending| blocked.contains(&pending.commit.queue);
+        let Some(outgoing) = &mut self.outgoing else { return };
         // Revoked partitions first: the rebalance waits for them.
         let is_open = |queue| self.queues.get(queue).is_some_and(|state| state.is_open());
-        outgoing.waiting.sort_by_key(|(pending, _)| is_open(pending.commit.queue));
+        outgoing.waiting.sort_by_key(|(it, _)| (is_blocked(it), is_open(it.commit.queue)));
+        let free = outgoing.waiting.partition_point(|(pending, _)| !is_blocked(pending));
+        if free == 0 {
+            return;
+        }
         let (bytes_max, mut bytes) = (outgoing.thread.bytes_max(), 0);
-        let fitting = outgoing.waiting.iter().take_while(|(_, outputs)| {
+        let fitting = outgoing.waiting[..free].iter().take_while(|(_, outputs)| {
             bytes += outputs.iter().map(Output::size).sum::<usize>();
             bytes <= bytes_max
         });
@@ -146,14 +158,14 @@ impl KafkaSource {
                 self.answer(pending.commit, Err(&"the thread for transactions has ended"));
             });
         };
-        let mut unknown = Vec::new();
+        let (mut unknown, longest) = (Vec::new(), longest_metadata(&ended));
         for (pending, stored) in ended.into_iter().zip(stored) {
             match stored {
                 Stored::Yes => self.answer(pending.commit, Ok(())),
                 Stored::Unknown => unknown.push(pending),
                 Stored::No { reason, is_too_long } => {
                     if is_too_long {
-                        self.shorten_metadata(&pending.to_stored());
+                        self.shorten_metadata(longest);
                     }
                     self.answer(pending.commit, Err(&reason));
                 }

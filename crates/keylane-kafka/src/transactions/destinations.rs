@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use keylane_source::{Output, OutputCheck};
 use parking_lot::RwLock;
 
+use crate::config::is_topic_name;
 use crate::native::Code;
 use crate::producer::KafkaProducer;
 
@@ -149,7 +150,7 @@ fn check(output: &Output, found: Partitions) -> Result<(), String> {
 
 /// Rejects names that cannot be sent at all. The broker judges the rest.
 fn check_name(topic: &str) -> Result<(), String> {
-    if topic.is_empty() || topic.len() > 249 || topic.contains('\0') {
+    if !is_topic_name(topic) {
         return Err(format!("output topic {topic:?} is not a valid name"));
     }
     Ok(())

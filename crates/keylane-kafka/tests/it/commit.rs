@@ -1,6 +1,6 @@
 //! Commits: their results are read, and a restart begins where they are.
 
-use keylane_kafka::KafkaProducer;
+use keylane_kafka::{KafkaProducer, KafkaSource};
 use keylane_source::{Committed, Output, Source, SourceEvent};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use std::time::Duration;
@@ -171,4 +171,41 @@ fn the_lookup_of_an_unknown_outcome_backs_off_at_either_isolation_level() {
         member.commit_with(commit(queue(0), 3, "m"), vec![Output::to("t")]).unwrap();
         assert!(start.elapsed() >= Duration::from_secs(2), "25 retries without backoff");
     }
+}
+
+#[test]
+fn a_transaction_does_not_overtake_an_older_commit_of_its_partition() {
+    let cluster = Cluster::new(1);
+    let outputs = KafkaProducer::builder(cluster.servers());
+    let mut member = Member::joined(cluster.assigned(1).outputs(outputs, "id"), 1);
+    member.commit_with(commit(queue(0), 1, ""), vec![Output::to("t")]).unwrap();
+    let refused = RDKafkaRespErr::RD_KAFKA_RESP_ERR_REBALANCE_IN_PROGRESS;
+    cluster.fail(RDKafkaApiKey::OffsetCommit, &[refused; 15]);
+    member.source.commit(commit(queue(0), 2, ""));
+    member.source.transactions().unwrap().commit(commit(queue(0), 3, ""), vec![Output::to("t")]);
+    member.until("both are answered", |m| m.results.len() == 2);
+    let stored = member.results.iter().map(|(it, result)| (it.watermark.get(), result.is_ok()));
+    assert_eq!(stored.collect::<Vec<_>>(), [(2, true), (3, true)]);
+}
+
+#[test]
+fn metadata_that_is_too_long_halves_the_limit_once_for_all_partitions() {
+    let cluster = Cluster::new(2);
+    let mut member = Member::joined(cluster.assigned(2), 2);
+    let refused = RDKafkaRespErr::RD_KAFKA_RESP_ERR_OFFSET_METADATA_TOO_LARGE;
+    cluster.fail(RDKafkaApiKey::OffsetCommit, &[refused]);
+    member.source.commit(commit(queue(0), 1, &"m".repeat(2_000)));
+    member.source.commit(commit(queue(1), 1, ""));
+    member.until("both are answered", |m| m.results.len() == 2);
+    assert_eq!(member.source.metadata_max(), 1_000);
+}
+
+#[test]
+fn a_partition_that_is_assigned_twice_is_read_once() {
+    let cluster = Cluster::new(2);
+    cluster.fill(0, 0..3);
+    let twice = [("t", 0), ("t", 1), ("t", 0)];
+    let mut member = Member::joined(KafkaSource::builder(cluster.servers(), "g").assign(twice), 2);
+    member.until("it is read", |m| m.count() >= 3);
+    assert_eq!(member.offsets(queue(0)), [0, 1, 2]);
 }

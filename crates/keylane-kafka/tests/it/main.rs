@@ -30,3 +30,4 @@ mod starts;
 mod status;
 #[cfg(feature = "tls")]
 mod tls;
+mod topic_client;
