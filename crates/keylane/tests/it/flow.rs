@@ -301,3 +301,14 @@ fn invalid_values_name_their_option_and_range() {
     }
     assert_eq!(consumer.metrics().flow.concurrency_limit, Some(2));
 }
+
+#[test]
+fn batches_that_the_rate_limit_cuts_linger_only_once() {
+    let rig = filled(Mode::KeySharded, 1, 400);
+    let builder = rig.builder().shards(1).batch_max(500).linger(SECOND / 2);
+    let builder = builder.rate_limit(Rate::per_second(10_000).burst(4));
+    let consumer = Kind::Batches.start(&rig, builder, |_| Step::Done);
+    // Lingering before each of the 200 calls would exceed the wait.
+    rig.wait_for_commit(q(0), 400);
+    rig.stop(&consumer);
+}

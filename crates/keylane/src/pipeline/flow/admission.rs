@@ -191,7 +191,7 @@ impl Flow {
         let mut state = self.state.lock();
         state.advance(now);
         let (now, limit) = (state.now, state.key_rate.as_mut()?);
-        (!limit.take(key, now)).then(|| limit.retry_at(key, take_turns))
+        (!limit.take(key, now)).then(|| limit.retry_at(key, take_turns, now))
     }
 
     pub(crate) fn set_concurrency_limit(&self, limit: Option<usize>, now: Instant) {

@@ -160,10 +160,11 @@ impl KeyRateLimit {
 
     /// When a throttled message should try again. Without ordering, thousands of messages of one key
     /// may wait at once: they `take_turns`, so that a token does not wake all of them.
-    pub(super) fn retry_at(&mut self, key: KeyHash, take_turns: bool) -> Instant {
+    pub(super) fn retry_at(&mut self, key: KeyHash, take_turns: bool, now: Instant) -> Instant {
         let bucket = self.buckets.entry(key).or_default();
         let mut reading = self.meter.reading_for(bucket.full_at, TOKEN);
-        if take_turns {
+        // A message can miss its turn narrowly, if the timer of the turn before was late. It keeps it.
+        if take_turns && reading > self.meter.read(now) + TOKEN / 2 {
             reading = reading.max(bucket.next_turn);
             bucket.next_turn = reading + TOKEN;
             self.has_turns = true;
@@ -209,6 +210,17 @@ mod tests {
         let limit = limit.with_rate(Rate::per_second(10).burst(2), now);
         assert_eq!((limit.calls(now), limit.next_due(now)), (0, Some(now + 100 * MS)));
         assert_eq!((limit.calls(now + 900 * MS), limit.next_due(now + 900 * MS)), (2, None));
+    }
+
+    #[test]
+    fn a_late_timer_does_not_cost_the_next_message_its_turn() {
+        let now = Clock.now();
+        let mut limit = KeyRateLimit::new(Rate::per_second(5).burst(1), now);
+        assert!(limit.take(1, now));
+        let turns = [(); 3].map(|()| limit.retry_at(1, true, now) - now);
+        assert_eq!(turns, [200 * MS, 400 * MS, 600 * MS]);
+        assert!(limit.take(1, now + 201 * MS) && !limit.take(1, now + 400 * MS));
+        assert_eq!(limit.retry_at(1, true, now + 400 * MS) - now, 401 * MS);
     }
 
     #[test]

@@ -102,8 +102,12 @@ impl Shard {
         flow.is_probing = admission.is_probe;
         Arc::get_mut(call).expect("the last call was settled").deadline = OnceLock::new();
         let usual = self.pace.replace_messages(admission.messages);
+        let lingering_since = self.lingering_since;
         let next = self.start_call(now, call, out);
         self.pace.replace_messages(usual);
+        if call.len() == admission.messages && admission.messages < usual {
+            self.lingering_since = lingering_since; // The rest of the batch has lingered already.
+        }
         let flow = &self.flow.as_ref().expect("flow control is on").shared;
         flow.refund(admission, call.len(), now);
         // A future's time starts with its first poll.

@@ -13,7 +13,7 @@ use crate::outcome::TicketId;
 use crate::pipeline::flow::KeyHash;
 use crate::pipeline::flow::admission::CallReport;
 use crate::pipeline::flow::breaker::Exhaustion;
-use crate::pipeline::shared::chunk::{LaneId, Route, Tag};
+use crate::pipeline::shared::chunk::{Blame, LaneId, Route, Tag};
 use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::epoch::Phase;
 use crate::time::LONGEST;
@@ -49,7 +49,9 @@ impl Shard {
             let key = flow.key(&call.messages[index], tag, epoch);
             add(&mut report, key, tag, verdicts.all.get(index).unwrap_or(&Verdict::Done));
         }
-        if flow.shared.record(report, started, now) {
+        let is_excused = flow.shared.record(report, started, now);
+        share_blame(&mut call.tags, &verdicts.all);
+        if is_excused {
             verdicts.all.iter_mut().zip(&mut call.tags).for_each(|(it, tag)| excuse(it, tag));
         }
     }
@@ -169,6 +171,19 @@ fn add<'a>(report: &mut CallReport<'a>, key: KeyHash, tag: &'a mut Tag, verdict:
             report.is_postponed = true;
         }
         _ => {}
+    }
+}
+
+/// The messages of a suspended orderly batch have failed with its first one, so the same outage excuses
+/// them.
+fn share_blame(tags: &mut [Tag], verdicts: &[Verdict]) {
+    let [first, rest @ ..] = tags else { return };
+    let Blame { first_failure, is_suspect, .. } = first.blame();
+    for (tag, verdict) in rest.iter_mut().zip(verdicts.iter().skip(1)) {
+        if matches!(verdict, Verdict::FailedToo) {
+            let blame = tag.blame_mut();
+            (blame.first_failure, blame.is_suspect) = (first_failure, is_suspect);
+        }
     }
 }
 

@@ -91,3 +91,21 @@ fn it_closes_when_no_message_is_left() {
     rig.script.begin_revoke(q(0));
     await_breaker(&consumer, BreakerState::Closed);
 }
+
+#[test]
+fn an_outage_too_short_to_open_it_skips_nothing_of_orderly_batches() {
+    let (rig, recovery) = (Rig::in_mode(Mode::QueueLocked, Script::new(), 3), Latch::new());
+    (0..2).for_each(|queue| _ = rig.produce_all(q(queue), [["a"; 3], ["b"; 3]][queue as usize]));
+    let recovered = recovery.clone();
+    let builder = rig.mode_builder().batch_max(3).failure(skip_after(1));
+    let builder = builder.circuit_breaker(CircuitBreaker::default());
+    let consumer = Kind::Orderly
+        .start(&rig, builder, move |_| if recovered.is_open() { Step::Done } else { Step::Fail });
+    eventually("the failures", || consumer.metrics().failed >= 6);
+    let failed_at = crate::support::now();
+    eventually("the end of the outage", || failed_at.elapsed() > 100 * MS);
+    recovery.open();
+    rig.commit_round(q(2), "new");
+    (0..2).for_each(|queue| rig.wait_for_commit(q(queue), 3));
+    assert_eq!(consumer.metrics().skipped, 0);
+}
