@@ -157,3 +157,16 @@ fn large_parked_messages_give_way_to_a_queue_assigned_later() {
     latch.open();
     consumer.stop(PATIENCE).unwrap();
 }
+
+#[test]
+fn blocking_by_many_slow_keys_raises_an_event() {
+    let rig = Rig::with_queues(1);
+    rig.produce_all(q(0), (0..20_000).map(|at| (at % 16).to_string()));
+    let listener = listen::each(|_, _| {
+        std::thread::park_timeout(50 * MS);
+        Ok(Outcome::Done)
+    });
+    let consumer = rig.builder().shards(32).in_flight_max(2_000).start(listener).unwrap();
+    rig.events.wait_for("it", |it| matches!(it, Event::Held { by: HeldBy::Key, .. }));
+    consumer.stop(PATIENCE).unwrap();
+}

@@ -117,3 +117,16 @@ fn other_routing_discards_the_keys() {
     fail_even(&script, |it| versioned(by_own_key(it))).0.stop(PATIENCE).unwrap();
     assert_eq!(finish(&script, |it| versioned(other(it))), (4_000, true));
 }
+
+#[test]
+fn route_by_without_a_version_discards_the_keys_of_version_zero() {
+    let script = topic(8_000);
+    let opted_in = |it| by_own_key(it).route_version(0).metadata_by_key(true);
+    fail_even(&script, opted_in).0.stop(PATIENCE).unwrap();
+    // The first message of each key keeps its route, so nothing reveals the change.
+    let route = |it: &Message| match it.offset().get() {
+        ..200 => Ok(it.key_bytes().cloned()),
+        _ => Ok(Some("other".into())),
+    };
+    assert_eq!(finish(&script, |it| it.route_by(route)), (4_000, true));
+}

@@ -139,3 +139,21 @@ fn an_unusable_directory_is_rejected_at_the_start() {
     let error = rig.builder().spill(file.path(), 1 << 20).start(rig.done()).unwrap_err();
     assert!(error.is_config() && error.to_string().contains("option spill"), "{error}");
 }
+
+#[test]
+fn nothing_more_is_read_while_every_worker_is_busy() {
+    let (rig, directory) = (Rig::with_queues(1), tempfile::tempdir().unwrap());
+    rig.produce_all(q(0), repeat_n("0", 500));
+    let builder = rig.builder().shards(2).in_flight_max(100).in_flight_bytes_max(MEMORY);
+    let listener = rig.each(|_, _| {
+        std::thread::park_timeout(10 * MS);
+        Ok(Outcome::Done)
+    });
+    let builder = builder.hasher(by_number).spill(directory.path(), 1 << 20);
+    let consumer = builder.start(listener).unwrap();
+    eventually("the first key is read", || consumer.metrics().admitted == 500);
+    rig.produce_all(q(0), repeat_n("1", 40_000));
+    rig.calls.wait_for("the second key", |seen| seen.offset == 600);
+    assert!(consumer.metrics().admitted < 1_300, "{}", consumer.metrics());
+    rig.stop_early(&consumer);
+}

@@ -58,7 +58,10 @@ impl Queue {
     }
 
     fn trusts(&self, ahead: &Ahead, config: &Config) -> bool {
-        let matches = |keys: &ByKey| Some(keys.routing) == config.routing() && !self.is_rerouted;
+        // Without a version, `route_by` may have changed unnoticed.
+        let is_known = config.route_by.is_none() || config.route_version.is_some();
+        let matches =
+            |keys: &ByKey| is_known && Some(keys.routing) == config.routing() && !self.is_rerouted;
         ahead.version == config.route_version.unwrap_or(0)
             && ahead.keys.as_ref().is_none_or(matches)
     }

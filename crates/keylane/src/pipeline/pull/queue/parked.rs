@@ -20,13 +20,15 @@ pub(super) struct Blocking {
     since: Instant,
     seen_at: Instant,
     report_at: Instant,
-    description: String,
+    /// `None` if no key dominates: an ordinary backlog of few keys looks the same, and is no problem.
+    description: Option<String>,
 }
 
 impl Blocking {
     pub(super) fn problem(&self, now: Instant) -> Option<(&str, Duration)> {
         let is_current = self.seen_at >= self.since + NOTICED && now < self.seen_at + NOTICED;
-        is_current.then(|| (&*self.description, now.saturating_duration_since(self.since)))
+        let description = self.description.as_deref().filter(|_| is_current)?;
+        Some((description, now.saturating_duration_since(self.since)))
     }
 }
 
@@ -98,10 +100,10 @@ impl Queue {
         let (queue, end, now) = (self.id, self.end, turn.now);
         let (Some(reading), Some(longest)) = (self.reading_mut(), &found.longest) else { return };
         let in_flight = reading.used.messages + reading.parked.messages();
-        let is_dominant = 8 * longest.messages >= in_flight && longest.messages >= 32;
+        let is_dominant = 8 * longest.messages >= in_flight;
         // Otherwise the queue has runnable messages, and waits for them.
         let runnable = in_flight.saturating_sub(found.resident.messages + found.spilled.messages);
-        if !is_dominant || runnable > (in_flight / 8).min(turn.config.fetch_max) {
+        if longest.messages < 32 || runnable > (in_flight / 8).min(turn.config.fetch_max) {
             return;
         }
         let lag = reading.watermark().and_then(|watermark| end.lag(watermark.into()));
@@ -114,8 +116,9 @@ impl Queue {
             let (offset, key, lasting) = (longest.offset, Some(key.clone()), now - since);
             turn.report(Event::Held { queue, by: HeldBy::Key, offset, key, lag, lasting });
         }
-        let description =
-            format!("{queue}: head-of-line blocking: {messages} messages wait behind key {key}");
+        let description = is_dominant.then(|| {
+            format!("{queue}: head-of-line blocking: {messages} messages wait behind key {key}")
+        });
         reading.blocking = Some(Blocking { since, seen_at: now, report_at, description });
     }
 }

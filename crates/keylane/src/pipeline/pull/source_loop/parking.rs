@@ -27,6 +27,9 @@ const PER_ITEM: Duration = Duration::from_micros(1);
 const WRITE_BACKOFF: Duration = Duration::from_secs(1);
 const READ_BACKOFF: Duration = Duration::from_secs(60);
 
+/// How long after a worker was idle messages are still spilled. A write frees the window for more.
+const IDLE_LASTS: Duration = Duration::from_millis(50);
+
 pub(super) struct Parking {
     permits: Option<Arc<Permits>>,
     next_at: Instant,
@@ -35,13 +38,23 @@ pub(super) struct Parking {
     lanes: usize,
     /// Messages are on disk, or on their way to or from it.
     is_spilling: bool,
+    writes_until: Instant,
     /// The last disk error, and the end of its backoff.
     failure: Option<(String, Instant)>,
 }
 
 impl Parking {
     pub(super) fn new(permits: Option<Arc<Permits>>, now: Instant) -> Self {
-        Self { permits, next_at: now, memory: 0, lanes: 0, is_spilling: false, failure: None }
+        let (next_at, writes_until) = (now, now);
+        Self {
+            permits,
+            next_at,
+            memory: 0,
+            lanes: 0,
+            is_spilling: false,
+            writes_until,
+            failure: None,
+        }
     }
 
     pub(super) fn next_due(&self) -> Option<Instant> {
@@ -85,6 +98,9 @@ impl SourceLoop {
                 cell.nudge();
             }
         }
+        if is_idle {
+            self.parking.writes_until = now + IDLE_LASTS;
+        }
         let (queues, mut turn) = self.turn(source, now);
         let (nothing, before) = (Backlogs::default(), turn.budget.parked_bytes());
         let mut evicted = None;
@@ -117,7 +133,8 @@ impl SourceLoop {
         self.config.spill.as_ref()?;
         let bytes = self.config.in_flight_bytes_max;
         let backs_off = self.parking.failure.as_ref().is_some_and(|(_, until)| now < *until);
-        let writes = self.parking.memory > bytes / 8 && !backs_off;
+        let writes =
+            self.parking.memory > bytes / 8 && !backs_off && now < self.parking.writes_until;
         Some(SpillPlan {
             quota: (bytes / 32 / self.parking.lanes.max(1)).clamp(1, 1 << 20),
             write_min: writes.then_some(bytes >> 15),
