@@ -1,6 +1,6 @@
 //! How a consumer is: whether it lives, whether it is ready, and what is wrong.
 
-use std::fmt;
+use std::fmt::{self, Write};
 use std::time::Duration;
 
 use keylane_source::QueueId;
@@ -159,7 +159,7 @@ impl fmt::Display for Health {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.what)?;
+        crate::text::OneLine(&mut *f).write_str(&self.what)?;
         self.lasting.map_or(Ok(()), |lasting| write!(f, ", for {lasting:.1?}"))
     }
 }

@@ -1,12 +1,13 @@
 //! Things that happen rarely and that somebody should know of.
 
-use std::fmt;
+use std::fmt::{self, Write};
 use std::time::Duration;
 
 use keylane_source::{Offset, Position, QueueId, ResetCause, SeekTo, SourceError, Watermark};
 
 use crate::control::Action;
 use crate::report::ShownKey;
+use crate::text::OneLine;
 
 /// Receives every [`Event`].
 ///
@@ -234,6 +235,7 @@ impl Event {
 impl fmt::Display for Event {
     #[expect(clippy::too_many_lines, reason = "one line a variant")]
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let f = &mut OneLine(f);
         match self {
             Self::Started { queue, epoch, position: Some(position) } => {
                 write!(f, "{queue}: reads from {position}, epoch {epoch}")
@@ -423,7 +425,7 @@ impl fmt::Display for HeldBy {
     }
 }
 
-fn shown(f: &mut fmt::Formatter<'_>, watermark: Option<Watermark>) -> fmt::Result {
+fn shown(f: &mut impl Write, watermark: Option<Watermark>) -> fmt::Result {
     match watermark {
         None => f.write_str("its start"),
         Some(watermark) => write!(f, "{watermark}"),

@@ -4,8 +4,8 @@ use std::collections::HashSet;
 
 use keylane::source::SourceError;
 use keylane::{
-    Action, BatchOutcome, Consumer, ControlError, Event, HoldingState, Mode, Outcome, SeekTo,
-    listen,
+    Action, BatchOutcome, Consumer, ControlError, Event, HoldingState, Mode, OutOfRange, Outcome,
+    SeekTo, listen,
 };
 use keylane_testkit::script::Script;
 
@@ -252,4 +252,83 @@ fn a_seek_to_the_end_is_committed_without_a_further_message() {
         let queues = [(q(0), vec![message]), (q(1), Vec::new())];
         check(keylane_testkit::memory::MemoryTopic::from_queues(queues).source(), to);
     }
+}
+
+#[test]
+fn a_stop_cancels_a_seek_that_waits_for_a_call() {
+    all_kinds(|kind, rig| {
+        let latch = Latch::new();
+        rig.produce_all(q(0), ["K"; 6]);
+        let (release, builder) = (latch.clone(), rig.mode_builder().batch_max(1));
+        let consumer = kind
+            .start(&rig, builder, move |_| if release.is_open() { Step::Done } else { Step::Wait });
+        rig.calls.wait_for_len(1);
+        consumer.seek(q(0), SeekTo::Position(position(5))).unwrap();
+        consumer.stopper().stop();
+        rig.events.wait_for("the stop", |event| matches!(event, Event::Stopping { .. }));
+        latch.open();
+        consumer.wait().unwrap();
+        assert_eq!(rig.script.committed(q(0)), Some(1), "{kind:?}");
+        assert_eq!(rig.events.count(|event| matches!(event, Event::Sought { .. })), 0);
+    });
+}
+
+#[test]
+fn a_seek_before_the_first_offset_replays_whatever_out_of_range_says() {
+    for policy in [OutOfRange::Latest, OutOfRange::Fail] {
+        let rig = Rig::with_queues(1);
+        rig.produce_all(q(0), ["K"; 6]);
+        let consumer = rig.builder().out_of_range(policy).start(rig.done()).unwrap();
+        rig.wait_for_commit(q(0), 6);
+        rig.script.trim(q(0), position(4));
+        consumer.seek(q(0), SeekTo::Position(position(0))).unwrap();
+        rig.calls.wait_for_len(8);
+        assert_eq!(rig.offsets(q(0))[6..], [4, 5]);
+        consumer.stop(PATIENCE).unwrap();
+    }
+}
+
+#[test]
+fn an_action_on_one_message_does_not_cancel_one_on_its_whole_key() {
+    for (action, stored) in [(Action::Retry, &[0, 1, 2, 3][..]), (Action::Skip, &[0, 2, 3])] {
+        let (rig, letters) = (Rig::with_queues(1), Letters::planned([Plan::Store, Plan::Refuse]));
+        rig.produce_all(q(0), ["K"; 4]);
+        let builder = rig.builder().failure(no_retry()).dead_letters(letters.clone());
+        let consumer = Kind::Each.start(&rig, builder, |_| Step::Fail);
+        eventually("all wait", || consumer.blocked_keys(None, 1).iter().any(|it| it.waiting == 3));
+        for (at, action) in [(0, Action::DeadLetterAll), (1, action)] {
+            eventually("it is blocked", || consumer.unblock(q(0), offset(at), action).is_ok());
+        }
+        rig.wait_for_commit(q(0), 4);
+        assert_eq!((&letters.stored.all()[..], rig.calls.len()), (stored, 1));
+        consumer.stop(PATIENCE).unwrap();
+    }
+}
+
+#[test]
+fn an_overdue_dead_letter_has_a_capped_reason_and_its_routing_key() {
+    let (rig, letters) = (Rig::with_queues(1), Letters::planned([Plan::Keep]));
+    rig.produce(q(0), "row");
+    let builder = rig.builder().stall_after(10 * MS).dead_letters(letters.clone());
+    let listener = listen::each(|_, _| Ok(Outcome::DeadLetter("€".repeat(100_000))));
+    let consumer = builder.route_by(|_| Ok(Some("customer".into()))).start(listener).unwrap();
+    let is_named = |it: &String| it.contains("key \"customer\": dead-letter sink");
+    eventually("the problem", || problems(&consumer).iter().any(is_named));
+    assert!(letters.sent.all()[0].2.len() < 4_000);
+    letters.kept().into_iter().for_each(keylane::Ack::done);
+    consumer.stop(PATIENCE).unwrap();
+}
+
+#[test]
+fn control_characters_of_errors_are_escaped_in_logs_and_health() {
+    let rig = Rig::with_queues(1);
+    rig.produce(q(0), "K");
+    let listener = listen::each(|_, _| Err("unknown \"é\x1b[2J\nWARN\"".into()));
+    let consumer = rig.builder().failure(no_retry()).start(listener).unwrap();
+    let event = rig.events.wait_for("the failure", |it| matches!(it, Event::Failed { .. }));
+    eventually("the problem", || !problems(&consumer).is_empty());
+    for text in [event.to_string(), consumer.health().to_string()] {
+        assert!(text.contains(r#"unknown "é\u{1b}[2J\nWARN""#), "{text}");
+    }
+    consumer.stop(PATIENCE).unwrap();
 }

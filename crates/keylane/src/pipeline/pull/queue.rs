@@ -78,6 +78,8 @@ pub(crate) struct Queue {
     truncation_reported: Option<Instant>,
     /// The application has paused it. This outlasts assignments.
     is_paused: bool,
+    /// The target of the application's last seek in this assignment.
+    sought: Option<SeekTo>,
     /// The lowest and the latest end that the source has reported in this assignment.
     ends: Option<(Position, Position)>,
 }
@@ -157,6 +159,7 @@ impl Queue {
             is_rerouted: false,
             truncation_reported: None,
             is_paused: false,
+            sought: None,
             ends: None,
         }
     }

@@ -27,6 +27,14 @@ pub(crate) const BY_OPERATOR: &str = "requested by an operator";
 pub(super) struct Purge {
     end: u64,
     dead_letters: bool,
+    /// A later action on one of these messages, and whether it dead-letters that one.
+    exception: Option<(Offset, bool)>,
+}
+
+impl Purge {
+    fn dead_letters(&self, offset: Offset) -> bool {
+        self.exception.filter(|it| it.0 == offset).map_or(self.dead_letters, |it| it.1)
+    }
 }
 
 impl Lane {
@@ -154,7 +162,11 @@ impl Shard {
             return Err(ControlError::Stopping);
         }
         let end = offset.next().get().max(if is_for_all { lane.rest.end() } else { 0 });
-        lane.purge = (action != Action::Retry).then(|| Box::new(Purge { end, dead_letters }));
+        match lane.purge.as_mut().filter(|purge| !is_for_all && offset.get() < purge.end) {
+            _ if action == Action::Retry => {}
+            Some(purge) => purge.exception = Some((offset, dead_letters)),
+            None => lane.purge = Some(Box::new(Purge { end, dead_letters, exception: None })),
+        }
         out.events.push(Event::Unblocked { queue: epoch.queue, offset, key, action, messages });
         self.lanes.unschedule(at);
         self.lanes.make_ready(at);
@@ -175,7 +187,8 @@ impl Shard {
         let Some(lane @ Lane { state: LaneState::Purging, .. }) = self.lanes.get_mut(at) else {
             return;
         };
-        let dead_letters = lane.purge.as_ref().is_some_and(|purge| purge.dead_letters);
+        let first = lane.purge.as_ref().zip(lane.first());
+        let dead_letters = first.is_some_and(|(it, held)| it.dead_letters(held.message.offset()));
         let held = lane.head.take().map(|head| *head).or_else(|| lane.rest.pop_front());
         lane.state = LaneState::Running;
         match held.filter(|held| held.epoch.admits(now)) {

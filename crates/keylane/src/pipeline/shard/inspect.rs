@@ -253,7 +253,8 @@ impl Shard {
                 letter.failures > 0 || now.saturating_duration_since(it.since) >= after
             })
             .min_by_key(|(it, _)| it.since)?;
-        let (queue, offset, key) = (held.epoch.queue, held.message.offset(), self.shown_key(held));
+        let (queue, offset, key) =
+            (held.epoch.queue, held.message.offset(), self.routing_key(held));
         let error = letter.error.as_deref().unwrap_or("no response");
         Some(format!("{queue} offset {offset}, key {key}: dead-letter sink: {error}"))
     }

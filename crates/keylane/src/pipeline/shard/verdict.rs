@@ -73,7 +73,7 @@ impl Verdict {
                 Self::failed("the listener requested a retry", Some(delay))
             }
             Ok(Outcome::DeadLetter(reason)) => {
-                Self::DeadLetter(DeadLetterReason::Listener(reason.into()))
+                Self::DeadLetter(DeadLetterReason::Listener(capped(reason).into()))
             }
             Ok(Outcome::TryLater(delay)) => Self::Postponed(delay),
             Ok(Outcome::Skip(reason)) => Self::Skip(capped(reason)),

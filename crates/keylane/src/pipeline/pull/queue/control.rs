@@ -97,7 +97,7 @@ impl Queue {
         }
         self.commit(turn);
         self.has_news = true;
-        if self.committer.is_under_way() || !self.is_stored(turn) {
+        if turn.is_stopping || self.committer.is_under_way() || !self.is_stored(turn) {
             return;
         }
         let watermark = self.watermark();
@@ -107,11 +107,12 @@ impl Queue {
         if let Some(to) = reading.restart.as_ref().and_then(|restart| restart.seek) {
             let sought_from = reading.sought_from.take().or(Some((ended, ahead)));
             turn.report(Event::Sought { queue: self.id, to });
+            self.sought = Some(to);
             self.begin(to, None, turn);
             let Some(reading) = self.reading_mut() else { return };
             reading.sought_from = sought_from;
             reading.inherit_outputs();
-        } else if let Some(watermark) = watermark.filter(|_| !turn.is_stopping) {
+        } else if let Some(watermark) = watermark {
             if turn.source.metadata_max() == 0 {
                 // As in a rebalance: a rewound source would not notice that the log was truncated.
                 ahead = Ahead::default();

@@ -73,7 +73,7 @@ impl Queue {
         // Finished messages below this position are not redelivered, so their outputs are still owed.
         let mut kept_below = Position::ZERO;
         match cause {
-            ResetCause::OutOfRange { asked, begin, end } => match turn.config.out_of_range {
+            ResetCause::OutOfRange { asked, begin, end } => match self.policy(asked, begin, turn) {
                 OutOfRange::Earliest if asked < begin => {
                     self.begin_with(SeekTo::Position(begin), None, ahead.clone(), turn);
                     kept_below = end;
@@ -111,6 +111,12 @@ impl Queue {
                 at < kept_below && (Some(at) < watermark || ahead.has(offset))
             });
         }
+    }
+
+    /// A seek to deleted records asks for a replay, so it must not skip the backlog or fail the queue.
+    fn policy(&self, asked: Position, begin: Position, turn: &Turn<'_>) -> OutOfRange {
+        let is_replay = asked < begin && self.sought == Some(SeekTo::Position(asked));
+        if is_replay { OutOfRange::Earliest } else { turn.config.out_of_range }
     }
 
     /// Starts again at the group's committed offset. The epoch must have ended.
