@@ -93,8 +93,10 @@ fn copy(from: &Path, to: &Path, change: &dyn Fn(&str) -> String) {
     }
 }
 
-/// Lets the checks name what is in any module, and leaves the engine's own tests out.
+/// Lets the checks name what is in any module, and leaves the engine's own tests out. Thresholds
+/// that are lower in those tests are lower here too, so that short runs reach them.
 fn open(text: &str) -> String {
+    let text = text.replace("if cfg!(test) {", "if true {");
     text.replace("#[cfg(test)]", "#[cfg(any())]").replace("\nmod ", "\npub(crate) mod ")
 }
 

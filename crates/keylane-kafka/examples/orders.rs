@@ -10,7 +10,7 @@ use std::error::Error;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use keylane::{Consumer, FailurePolicy, Outcome, listen};
+use keylane::{CircuitBreaker, Consumer, FailurePolicy, Outcome, listen};
 use keylane_kafka::{KafkaDeadLetters, KafkaProducer, KafkaSource, Record};
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -27,6 +27,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         Consumer::builder(KafkaSource::builder(&servers, "billing").subscribe(["orders"]).build()?)
             .shards(8)
             .failure(FailurePolicy::default().attempts_max(3))
+            .circuit_breaker(CircuitBreaker::default())
             .dead_letters(KafkaDeadLetters::new(producer, "orders-dead").fresh_timestamp(true))
             .start(listen::each(move |message, context| {
                 let account = str::from_utf8(message.key().unwrap_or_default())?;

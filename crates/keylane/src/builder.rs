@@ -279,7 +279,8 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// [`Consumer::wait`] for the result. Default: `false`.
     ///
     /// Later messages may be handled too. A member without queues stops after 30 s. If a queue has
-    /// failed, the result is an error.
+    /// failed, the result is an error. An orderly listener without auto-commit has to commit its last
+    /// messages, or the consumer keeps waiting: [`Consumer::holding`] lists them.
     #[doc(alias("backfill", "eof"))]
     pub fn stop_at_end(mut self, enable: bool) -> Self {
         self.config.stop_at_end = enable;

@@ -97,7 +97,8 @@ impl CircuitBreaker {
     }
 
     /// Sets how long the breaker stays open at most. After that the failure policy applies, and the
-    /// breaker does not open again before a call succeeds. Default: no limit; 1 ms to 100 years.
+    /// breaker does not open again before a call succeeds or no message is left. Default: no limit; 1 ms
+    /// to 100 years.
     ///
     /// A topic with only poison messages left looks like an outage; this option ends the wait.
     #[must_use]

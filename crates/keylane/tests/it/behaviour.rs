@@ -16,6 +16,15 @@ macro_rules! suite {
         crate::behaviour::suite!(@mode $scenario queue_locked QueueLocked, orderly Orderly);
         crate::behaviour::suite!(@mode $scenario concurrent Concurrent,);
     })* };
+    (@per_shard $($scenario:ident,)*) => { mod per_shard { $(
+        #[test]
+        fn $scenario() {
+            use keylane::Mode::{Concurrent, KeySharded, QueueLocked};
+            for mode in [KeySharded, QueueLocked, Concurrent] {
+                super::$scenario(crate::support::Kind::PerShard, mode);
+            }
+        }
+    )* } };
     (@mode $scenario:ident $name:ident $mode:ident, $($more:tt)*) => { mod $name {
         crate::behaviour::suite!(@kinds $scenario $mode, each Each batches Batches $($more)*);
         crate::behaviour::suite!(@kinds $scenario $mode, tickets Tickets async_each AsyncEach);
@@ -40,6 +49,20 @@ suite! {
     revoke_times_out_and_the_message_is_redelivered,
     a_lost_queue_lets_its_call_finish_and_commits_nothing,
     retries_proceed_beside_a_hung_call,
+    pause_starts_no_call_until_resume,
+    panics_use_attempts_and_end_in_a_dead_letter,
+    counters_are_exact,
+    cancelling_a_call_of_several_messages_loses_none,
+}
+
+// A hung call of a per-shard listener blocks its shard, which rules out the other scenarios.
+suite! { @per_shard
+    stop_commits_the_running_call_and_starts_no_other,
+    stop_cancels_without_using_an_attempt,
+    stop_abandons_a_hung_call_at_the_deadline,
+    drain_handles_everything_and_cancels_nothing,
+    revoke_cancels_without_using_an_attempt,
+    revoke_times_out_and_the_message_is_redelivered,
     pause_starts_no_call_until_resume,
     panics_use_attempts_and_end_in_a_dead_letter,
     counters_are_exact,

@@ -26,6 +26,14 @@ suite! {
     a_dead_key_gets_one_attempt_until_it_succeeds,
 }
 
+suite! { @per_shard
+    a_timeout_uses_an_attempt,
+    the_rate_limit_admits_its_burst_and_can_be_removed,
+    a_throttled_key_holds_no_permit,
+    an_outage_uses_no_attempt_across_a_rebalance_and_a_restart,
+    a_dead_key_gets_one_attempt_until_it_succeeds,
+}
+
 /// Queues with messages of distinct keys.
 fn filled(mode: Mode, queues: u32, messages: u32) -> Rig {
     let rig = Rig::in_mode(mode, Script::new(), queues);

@@ -1,5 +1,6 @@
 //! Commit metadata by key, and changes of routing between restarts.
 
+use keylane::source::ResetCause;
 use keylane::{Consumer, ConsumerBuilder, Event, Message, Outcome, listen};
 use keylane_testkit::script::{Script, ScriptedSource};
 
@@ -11,9 +12,12 @@ type Builder = ConsumerBuilder<ScriptedSource>;
 fn topic(messages: u64) -> Script {
     let script = Script::new();
     script.keep_metadata(4_096);
-    let message = |at| Message::new(q(0), offset(at)).with_key((at % 200).to_string());
     script.append(q(0), (0..messages).map(message));
     script
+}
+
+fn message(at: u64) -> Message {
+    Message::new(q(0), offset(at)).with_key((at % 200).to_string())
 }
 
 fn by_own_key(builder: Builder) -> Builder {
@@ -129,4 +133,17 @@ fn route_by_without_a_version_discards_the_keys_of_version_zero() {
         _ => Ok(Some("other".into())),
     };
     assert_eq!(finish(&script, |it| it.route_by(route)), (4_000, true));
+}
+
+#[test]
+fn offsets_that_a_truncation_reuses_are_not_finished_by_key() {
+    let script = topic(8_000);
+    fail_even(&script, |it| it).0.stop(PATIENCE).unwrap();
+    let (consumer, _) = fail_even(&script, |it| it);
+    assert_eq!(consumer.metrics().succeeded, 0);
+    script.reset(q(0), ResetCause::Truncated { to: position(7_000) });
+    script.append(q(0), (7_000..8_000).map(message));
+    eventually("the new odd offsets", || consumer.metrics().succeeded == 500);
+    consumer.stop(PATIENCE).unwrap();
+    assert_eq!(finish(&script, |it| it), (0, false));
 }

@@ -17,6 +17,7 @@ use super::{MS, Rig, panics, spawn};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Each,
+    PerShard,
     Batches,
     Orderly,
     Tickets,
@@ -45,10 +46,22 @@ pub(crate) enum Step {
 #[derive(Clone)]
 struct Behaviour(Arc<dyn Fn(&Delivery) -> Step + Send + Sync>);
 
+/// One shard's own listener.
+struct Instance(Rig, Behaviour);
+
+impl keylane::Listener for Instance {
+    fn on_message(&mut self, message: &Message, context: &mut keylane::Context<'_>) -> Handled {
+        self.0.record(message, context, |message, context| {
+            self.1.block(message, context.attempt(), || context.is_cancelled())
+        })
+    }
+}
+
 static RUNTIME: LazyLock<Runtime> =
     LazyLock::new(|| Builder::new_multi_thread().worker_threads(2).enable_time().build().unwrap());
 
 impl Kind {
+    /// Those in which other keys pass a hung call.
     pub(crate) const ALL: [Self; 6] = [
         Self::Each,
         Self::Batches,
@@ -79,6 +92,9 @@ impl Kind {
             Self::Each => builder.start(rig.each(move |message, context| {
                 behaviour.block(message, context.attempt(), || context.is_cancelled())
             })),
+            Self::PerShard => {
+                builder.start(listen::per_shard(move |_| Instance(own.clone(), behaviour.clone())))
+            }
             Self::Batches => builder.start(rig.batches(move |batch| {
                 let is_cancelled = || batch.is_cancelled();
                 for (index, message) in batch.iter().enumerate() {
