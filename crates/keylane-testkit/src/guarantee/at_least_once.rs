@@ -35,6 +35,9 @@ struct State {
     finished: RoaringTreemap,
     /// Known, and owed no longer.
     waived: RoaringTreemap,
+    /// Waived, and fetched again since the last commit. A rebalance cancels a seek that is not stored,
+    /// and they are then waived as before.
+    revived: RoaringTreemap,
     /// Whether messages are known before they are delivered.
     is_announced: bool,
     has_begun: bool,
@@ -76,7 +79,9 @@ impl Guarantee for AtLeastOnce {
             Event::Delivered(delivered) => self.deliver(delivered),
             Event::Settled(settled) => self.settle(settled),
             Event::Committed { queue, watermark, step: CommitStep::Stored, .. } => {
-                self.queues.entry(*queue).or_default().state.stored = watermark.get();
+                let state = &mut self.queues.entry(*queue).or_default().state;
+                state.stored = watermark.get();
+                state.revived.clear();
             }
             Event::Reset { queue, cause, .. } => {
                 let state = &mut self.queues.entry(*queue).or_default().state;
@@ -134,7 +139,7 @@ impl AtLeastOnce {
 
 impl State {
     fn forget_from(&mut self, position: u64) {
-        for offsets in [&mut self.known, &mut self.finished, &mut self.waived] {
+        for offsets in [&mut self.known, &mut self.finished, &mut self.waived, &mut self.revived] {
             offsets.remove_range(position..);
         }
         self.stored = self.stored.min(position);
@@ -144,6 +149,8 @@ impl State {
         let first = !std::mem::replace(&mut self.has_begun, true);
         let declared = std::mem::take(&mut self.reset_declared) || found == Found::Nothing;
         let floor = self.stored;
+        self.revived.remove_range(floor..);
+        self.waived |= std::mem::take(&mut self.revived);
         if let Found::At(watermark) = found {
             if first {
                 self.waived.insert_range(..watermark.get());
@@ -164,8 +171,8 @@ impl State {
         }
         for message in messages {
             self.known.insert(message.offset().get());
-            if !self.waived.is_empty() {
-                self.waived.remove(message.offset().get());
+            if !self.waived.is_empty() && self.waived.remove(message.offset().get()) {
+                self.revived.insert(message.offset().get());
             }
         }
     }
@@ -240,6 +247,13 @@ mod tests {
     #[test]
     fn skipped_messages_that_come_after_all_are_owed_again() {
         assert_eq!(lost("N8 q8-9 d8 s8 Z E2 q2-4 d2 s2", Moment::Drained), (1, vec![3]));
+    }
+
+    #[test]
+    fn a_replay_of_skipped_messages_is_owed_only_once_it_is_stored() {
+        let replay = "N8 q8-9 d8 s8 a9 c9 Z E2 q2-4";
+        assert_eq!(lost(&format!("{replay} E9"), Moment::Drained), (0, vec![]));
+        assert_eq!(lost(&format!("{replay} a9 c9 E9"), Moment::Drained), (2, vec![2, 3]));
     }
 
     #[test]
