@@ -97,7 +97,7 @@ fn main() {
     let told = exports.iter().map(|[first, last]| last.duration_since(*first).as_secs_f64());
     let (look, tell) = (median(&mut looks), median(&mut told.collect::<Vec<_>>()));
     println!(
-        "{:.1} M messages/s; a look {:.0} µs, telling it {:.0} µs, once a second: {:.3} % of the CPU time",
+        "{:.1} M msg/s; snapshot {:.0} µs, export {:.0} µs, once per second: {:.3} % of the CPU time",
         messages as f64 / took / 1e6,
         look * 1e6,
         tell * 1e6,

@@ -45,7 +45,7 @@ fn main() {
     let runtime = runtime.expect("threads for the runtime");
     println!("medians of {repetitions} interleaved runs");
     println!(
-        "                | messages a second: bare   keylane | keylane/bare | CPU µs: bare  keylane | keylane/bare"
+        "                | throughput, msg/s: bare   keylane | keylane/bare | CPU µs: bare  keylane | keylane/bare"
     );
     if !std::env::args().any(|argument| argument == "ready") {
         compare(&runtime, "50 ms each", sleeping, SLEEP, repetitions);

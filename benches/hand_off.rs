@@ -37,7 +37,7 @@ fn main() {
     let (messages, repetitions) = if once { (20_000, 1) } else { (4_000_000, 7) };
     println!("{messages} messages, pulls of {PULL}, medians of {repetitions} interleaved runs");
     println!(
-        "   N  queues |     A    B  keylane  M/s | keylane/A  keylane/B | CPU ns a message: A    B  keylane  keylane/B"
+        "   N  queues |     A    B  keylane  M/s | keylane/A  keylane/B |   CPU ns per msg: A    B  keylane  keylane/B"
     );
     let (mut over_a, mut over_b) = (Vec::new(), Vec::new());
     for queues in [1, 4] {

@@ -50,7 +50,7 @@ fn main() -> Result<()> {
     let messages = numbers.next().unwrap_or(2_000_000);
     let repetitions = numbers.next().unwrap_or(7);
     println!("{messages} messages of {BYTES} bytes, medians of {repetitions} interleaved runs");
-    println!("partitions | reader     |   M/s | CPU ns a message | of bare (each round)");
+    println!("partitions | reader     |   M/s |   CPU ns per msg | of bare (each round)");
     for partitions in [1, 8] {
         let topic = Topic::filled(&servers, partitions, messages)?;
         let mut sides = ["bare", "keylane", "no headers"].map(|name| (name, Runs::default()));

@@ -56,7 +56,7 @@ fn main() {
     };
     println!("{SHARDS} threads, medians of {repetitions} interleaved runs, microseconds");
     println!(
-        "   a second | bare: p50     p99   p99.9 | keylane: p50     p99   p99.9 | its own metrics: p50 p99 | load average"
+        "      msg/s | bare: p50     p99   p99.9 | keylane: p50     p99   p99.9 | its own metrics: p50 p99 | load average"
     );
     for rate in [1_000.0, 10_000.0, 100_000.0, half] {
         let messages = whole(rate * seconds).max(100).next_multiple_of(u64::from(QUEUES));

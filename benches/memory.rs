@@ -119,7 +119,7 @@ fn main() -> Result<()> {
         _ => few[..1].into(),
     };
     println!("a budget of {} MiB, {SHARDS} shards", BUDGET / MIB);
-    println!("source   | queues |   bytes | listener | handled | grown by | promised");
+    println!("source   | queues |   bytes | listener | handled | RSS rise |    bound");
     let mut broken = 0;
     for kind in kinds {
         for (shape, listener) in &cases {
@@ -134,7 +134,7 @@ fn main() -> Result<()> {
                 shape.bytes,
                 grown / MIB,
                 promise / MIB,
-                if is_kept { "" } else { "  not kept" }
+                if is_kept { "" } else { "  exceeded" }
             );
         }
     }

@@ -44,7 +44,7 @@ fn main() -> Result<()> {
         }
     }
     println!("{messages} messages, medians of {rounds} interleaved runs");
-    println!("outputs       | messages/s | CPU µs a message");
+    println!("outputs       |      msg/s |   CPU µs per msg");
     for (name, (rates, cpu)) in ["at least once", "exactly once"].iter().zip(&mut runs) {
         println!("{name:13} | {:10.0} | {:16.1}", median(rates), median(cpu));
     }

@@ -108,7 +108,7 @@ impl Plan {
     fn table(self, what: &str, shapes: &[(u32, Shape)]) {
         println!();
         println!(
-            "{what:>10} | CPU ns a message: null loop  keylane | keylane/cheapest  target 2.5x | null/cheapest | switches per 1,000"
+            "{what:>10} |   CPU ns per msg: null loop  keylane | keylane/cheapest  target 2.5x | null/cheapest | switches per 1,000"
         );
         let mut runs = vec![[const { Vec::new() }; 3]; shapes.len()];
         for _ in 0..self.repetitions {
@@ -319,7 +319,7 @@ fn memory(many: usize) {
     const FEW: usize = 1_000;
     println!();
     println!(
-        "    queues | bytes for a message in flight, beyond the {} of the message  target 64",
+        "    queues | bytes per in-flight message, beyond the {} of the message  target 64",
         size_of::<Message>()
     );
     for queues in [1, 4, 100] {

@@ -68,7 +68,7 @@ fn main() {
     let one_load =
         arguments.iter().find_map(|argument| argument.strip_suffix('%')?.parse::<f64>().ok());
     let (seconds, repetitions) = if is_measured { (2.0, 3) } else { (0.05, 1) };
-    println!("threads  load       way | p50 / p90 / p99 / p99.9 ms | CPU µs a message");
+    println!("threads  load       way | p50 / p90 / p99 / p99.9 ms | CPU µs per msg");
     let loads = [(16, 0.3), (16, 0.6), (16, 0.8), (64, 0.3), (64, 0.6), (64, 0.8), (256, 0.23)];
     for (shards, load) in loads {
         let is_other = one_load.is_some_and(|percent| percent != load * 100.0);

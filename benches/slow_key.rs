@@ -47,7 +47,7 @@ fn main() {
         (Plan { messages: 70_000, warm: millis(4_000), window: millis(2_000) }, 7)
     };
     println!(
-        "windows of {:?} after {:?}, medians of {repetitions} interleaved runs; messages a second",
+        "windows of {:?} after {:?}, medians of {repetitions} interleaved runs; throughput in msg/s",
         plan.window, plan.warm
     );
     let (mut without, mut with, mut last) = (Vec::new(), Vec::new(), None);

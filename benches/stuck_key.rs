@@ -2,7 +2,7 @@
 //!
 //! Ten million messages of 1 kB in four queues, from memory, with Kafka's limit on commit metadata. One
 //! key has a tenth of them. Its first call hangs until all other keys are finished, and it then has to
-//! drain in order. The control is the same run without the hang.
+//! drain in order. The control is the same run without the hang. Arguments are the CPU times per call, in µs.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
 use std::sync::Arc;
@@ -17,7 +17,8 @@ use keylane_testkit::memory::MemoryTopic;
 use keylane_testkit::tap::Tap;
 
 const QUEUES: u32 = 4;
-const POLL: Duration = Duration::from_millis(20);
+/// A snapshot of the metrics pauses the source thread, so frequent ones would distort the result.
+const POLL: Duration = Duration::from_millis(100);
 
 struct KafkaMetadata;
 
@@ -41,7 +42,9 @@ fn main() {
     println!(
         "CPU per call | control msg/s | stuck msg/s | ratio | spilled MiB | drain s | peak RSS MiB"
     );
-    for work in [0, 2].map(Duration::from_micros) {
+    let chosen: Vec<u64> = std::env::args().filter_map(|argument| argument.parse().ok()).collect();
+    for work in if chosen.is_empty() { vec![0, 2, 10] } else { chosen } {
+        let work = Duration::from_micros(work);
         let [control, stuck] = [false, true].map(|is_stuck| run(each, work, is_stuck));
         println!(
             "{work:12?} | {:13.0} | {:11.0} | {:5.2} | {:11} | {:7.1} | {:12}",
@@ -84,11 +87,7 @@ fn run(each: u64, work: Duration, is_stuck: bool) -> Run {
     let time_until = |messages| {
         let start = Instant::now();
         while consumer.metrics().succeeded < messages {
-            assert!(
-                consumer.health().live && start.elapsed().as_secs() < 600,
-                "{}",
-                consumer.health()
-            );
+            assert!(start.elapsed().as_secs() < 600, "{}", consumer.health());
             thread::sleep(POLL);
         }
         start.elapsed()

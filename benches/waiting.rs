@@ -41,7 +41,7 @@ fn main() {
         std::env::args().skip(1).filter_map(|argument| argument.parse().ok()).collect();
     let (millis, repetitions) = if once { (50, 1) } else { (3_000, 3) };
     println!("medians of {repetitions} interleaved runs of about {millis} ms");
-    println!("              messages a second");
+    println!("              throughput in msg/s");
     println!("   N  keys     | best schedule  one channel   keylane | keylane/best");
     let flights = flights();
     for threads in [16, 64, 128, 256] {

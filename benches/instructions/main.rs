@@ -151,7 +151,7 @@ fn compare(cases: &[(&str, SetUp)], save: bool) -> Result<ExitCode, String> {
     let before = read(&text);
     let mut now = String::new();
     let mut dearer = 0;
-    println!("instructions a message, of {COUNTED}; before, and the ratio");
+    println!("instructions per message, over {COUNTED}; the baseline, and the ratio");
     for (name, _) in cases {
         let each = count(name)? as f64 / COUNTED as f64;
         // Writing to a string does not fail.
