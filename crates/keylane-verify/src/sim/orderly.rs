@@ -138,6 +138,9 @@ impl World {
                 let kept = kept.remove(&key).unwrap_or_default();
                 let offsets = kept.iter().chain(&call.items).map(|item| item.offset).collect();
                 self.give_back(member, first, offsets);
+                // An operator may skip them before they are called again.
+                let failed = &mut self.desk(member).failed;
+                failed.extend(kept.into_iter().map(|item| ((item.queue, item.offset), item)));
             }
         }
     }

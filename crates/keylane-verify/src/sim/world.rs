@@ -85,7 +85,7 @@ pub(super) struct Desk {
     /// The commits that are not answered.
     asked: HashMap<QueueId, Asked>,
     /// The messages that have failed, as they were delivered last.
-    failed: HashMap<(QueueId, Offset), Item>,
+    pub(super) failed: HashMap<(QueueId, Offset), Item>,
     /// The call that each thread is in.
     pub(super) calls: HashMap<usize, RunningCall>,
     /// The thread that calls a listener, and the shard whose call it is.
@@ -369,7 +369,7 @@ impl World {
         }
         self.trace.add(item.offset.get() ^ (outcome as u64) << 50);
         let Item { queue, offset, ref lane, epoch } = *item;
-        if outcome == Outcome::Failed {
+        if matches!(outcome, Outcome::Failed | Outcome::Ignored) {
             self.desk(member).failed.insert((queue, offset), item.clone());
         }
         let Some(assignment) = self.assignment(member, epoch) else { return };
