@@ -33,6 +33,10 @@ impl Queue {
         Ok(())
     }
 
+    pub(crate) fn spilled_messages(&self) -> usize {
+        self.reading().map_or(0, |reading| reading.parked.spilled.messages)
+    }
+
     /// Messages in flight in an epoch that has not ended: of one that has, they may have been dropped.
     pub(crate) fn open_messages(&self) -> u64 {
         let open = |reading: &&Reading| reading.epoch.phase() == Phase::Open;

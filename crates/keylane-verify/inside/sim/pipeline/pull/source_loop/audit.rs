@@ -53,7 +53,11 @@ impl SourceLoop {
         let (bytes, max) = (self.budget.total().bytes, self.config.in_flight_bytes_max);
         let has_outputs =
             self.queues.iter().filter_map(Queue::reading).any(|it| it.epoch.outputs.are_possible());
-        let most = max + 400 + self.config.spill.as_ref().map_or(0, |_| max / 4);
+        // The overhead of a message in the window is first charged when it is spilled, and a segment of
+        // one message has as much.
+        let spilled: usize = self.queues.iter().map(Queue::spilled_messages).sum();
+        let index = spilled.min(self.config.in_flight_max) * crate::pipeline::shard::OVERHEAD;
+        let most = max + 400 + self.config.spill.as_ref().map_or(0, |_| max / 4 + index);
         ensure!(
             bytes <= most || has_outputs || self.stopping.is_some(),
             "{bytes} bytes in flight, {most} allowed"
