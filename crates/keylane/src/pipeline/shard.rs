@@ -85,8 +85,10 @@ use crate::listener::Factory;
 use crate::outcome::TicketId;
 use crate::telemetry::HotKeys;
 
-/// How long a message of an async listener may wait before it is copied out of its fetch buffer.
+/// The shortest and the longest time between two sweeps that copy waiting messages of an async listener
+/// out of their fetch buffers.
 const DETACH_AFTER: Duration = Duration::from_millis(50);
+const DETACH_AFTER_MAX: Duration = Duration::from_secs(1);
 
 /// How many messages a shard with a burst takes from its channel before each call.
 const BURST_INTAKE: usize = 1_024;
@@ -168,8 +170,8 @@ pub(crate) struct Shard {
     streak: parked::Streak,
     /// The keys that the call being filled holds already.
     claimed: SmallVec<[KeyRef; 2]>,
-    /// When waiting messages are next checked for their age.
-    detach_at: Option<Instant>,
+    /// When waiting messages were last checked for their age, and the turnover at that time.
+    aged: Option<(Instant, u64)>,
     pub(crate) driver: Driver,
     pace: Pace,
     flow: Option<Box<ShardFlow>>,
@@ -240,7 +242,7 @@ impl Shard {
             has_burst: false,
             streak: parked::Streak::default(),
             claimed: SmallVec::new(),
-            detach_at: None,
+            aged: None,
             driver: Driver::default(),
             calls: 0,
             awaited: HashMap::new(),
@@ -266,11 +268,17 @@ impl Shard {
 
     /// Copies messages that have waited for a while out of their fetch buffers. With an async listener
     /// nearly every message waits briefly, so they are not copied on arrival.
-    pub(crate) fn detach_aged(&mut self, now: Instant) {
-        if !self.settings.has_futures || self.detach_at.is_some_and(|at| now < at) {
+    ///
+    /// A copy frees only the finished messages of a buffer, so it waits for the next
+    /// [`turnover`](super::shared::Shared::turnover). A backlog that keeps moving is then never copied.
+    pub(crate) fn detach_aged(&mut self, now: Instant, turnover: u64) {
+        let is_due = |(at, seen): (Instant, u64)| {
+            now >= at + if seen == turnover { DETACH_AFTER_MAX } else { DETACH_AFTER }
+        };
+        if !self.settings.has_futures || !self.aged.is_none_or(is_due) {
             return;
         }
-        self.detach_at = Some(now + DETACH_AFTER);
+        self.aged = Some((now, turnover));
         self.lanes.age();
         let aged =
             self.pending.iter_mut().take_while(|chunk| chunk.pulled_at + DETACH_AFTER <= now);

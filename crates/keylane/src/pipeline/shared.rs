@@ -2,6 +2,7 @@
 //! thing.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
@@ -50,6 +51,8 @@ pub(crate) struct Shared {
     letters: Mutex<Option<Sender<Posted>>>,
     /// The time at which the source thread is back from its source, if nothing hangs.
     back_at: Plain<Instant>,
+    /// Only a hint, so the models need not know it.
+    turnover: AtomicU64,
 }
 
 /// A shard, as timers and dead letters refer to it.
@@ -96,7 +99,17 @@ impl Shared {
             progressed: Mutex::new(Vec::new()),
             letters: Mutex::new(letters),
             back_at: Plain::new(clock.now()),
+            turnover: AtomicU64::new(0),
         }
+    }
+
+    /// How often a quarter of the byte budget has been finished.
+    pub(crate) fn turnover(&self) -> u64 {
+        self.turnover.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_turnover(&self) {
+        self.turnover.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Does what a step of a shard asks for. Not to be called under a shard's mutex.

@@ -130,7 +130,7 @@ impl Worker {
         if let Look::Wait(until) = look {
             shard.driver.wakes_at = until;
         }
-        shard.detach_aged(now);
+        shard.detach_aged(now, self.shared.turnover());
         // A revoke may have been waiting for a call that this look has cut.
         self.shared.signals.settled();
     }

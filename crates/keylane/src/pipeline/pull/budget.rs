@@ -67,6 +67,8 @@ pub(crate) struct Budget {
     outputs: usize,
     /// Memory of parked messages.
     parked: usize,
+    /// Bytes finished since the last turnover.
+    finished: usize,
     holds_fetches: bool,
 }
 
@@ -82,6 +84,7 @@ impl Budget {
             oversize: 0,
             outputs: 0,
             parked: 0,
+            finished: 0,
             holds_fetches: false,
         };
         budget.divide(std::iter::empty());
@@ -200,6 +203,16 @@ impl Budget {
     pub(crate) fn release(&mut self, used: &mut Used, messages: usize, bytes: usize) {
         let after = Used { messages: used.messages - messages, bytes: used.bytes - bytes };
         self.change(used, after);
+    }
+
+    /// Returns whether another quarter of the bytes has been finished.
+    pub(crate) fn count_finished(&mut self, bytes: usize) -> bool {
+        self.finished += bytes;
+        let is_quarter = self.finished >= self.max.bytes / 4;
+        if is_quarter {
+            self.finished = 0;
+        }
+        is_quarter
     }
 
     /// Counts the bytes of a queue's outputs, in place of those that were counted before. They are in

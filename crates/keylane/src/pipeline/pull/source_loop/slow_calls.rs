@@ -97,7 +97,7 @@ impl SlowCalls {
     ) {
         for cell in shards.iter() {
             cell.cut_calls(HANGS, now, shared);
-            cell.shard.lock().detach_aged(now);
+            cell.shard.lock().detach_aged(now, shared.turnover());
         }
         for cell in shards.iter().filter(|cell| cell.is_held_up(now)) {
             self.add(cell.index, now);

@@ -247,19 +247,23 @@ fn batches_linger_although_their_calls_take_longer() {
 
 #[test]
 fn a_message_behind_a_slow_future_releases_its_fetch_buffer() {
-    let (mut rig, buffer) = (Rig::new(1), Bytes::from(vec![b'k'; 64]));
-    rig.shard.settings.has_futures = true;
-    rig.offer(0, &["k"]);
-    let (epoch, tracker) = &rig.queues[0];
-    let message = Message::new(epoch.queue, Offset::new(1).unwrap()).with_key(buffer.slice(..1));
-    let mut chunk = Collected::default();
-    chunk.push(message, Tag::new(Route::Key, 1, None), epoch, tracker.page());
-    rig.shard.offer(chunk.take(rig.now).unwrap());
-    assert_eq!((rig.next(), Other::default().next(&mut rig)), (vec![(0, 0)], vec![]));
-    rig.shard.detach_aged(rig.now);
-    assert!(!buffer.is_unique(), "a short wait costs no copy");
-    rig.shard.detach_aged(rig.now + DETACH_AFTER);
-    assert!(buffer.is_unique());
+    for (wait, turnover) in [(DETACH_AFTER, 1), (DETACH_AFTER_MAX, 0)] {
+        let (mut rig, buffer) = (Rig::new(1), Bytes::from(vec![b'k'; 64]));
+        rig.shard.settings.has_futures = true;
+        rig.offer(0, &["k"]);
+        let (epoch, tracker) = &rig.queues[0];
+        let message =
+            Message::new(epoch.queue, Offset::new(1).unwrap()).with_key(buffer.slice(..1));
+        let mut chunk = Collected::default();
+        chunk.push(message, Tag::new(Route::Key, 1, None), epoch, tracker.page());
+        rig.shard.offer(chunk.take(rig.now).unwrap());
+        assert_eq!((rig.next(), Other::default().next(&mut rig)), (vec![(0, 0)], vec![]));
+        rig.shard.detach_aged(rig.now, 0);
+        rig.shard.detach_aged(rig.now + wait - MS, turnover);
+        assert!(!buffer.is_unique(), "a short wait costs no copy");
+        rig.shard.detach_aged(rig.now + wait, turnover);
+        assert!(buffer.is_unique());
+    }
 }
 
 #[test]
