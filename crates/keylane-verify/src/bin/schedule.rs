@@ -31,21 +31,30 @@ fn main() -> ExitCode {
 }
 
 fn closed_loop() -> bool {
-    println!("1. share of the best schedule\nthreads | uniform keys | Zipf's");
-    let keys = [Keys::uniform(10_000), Keys::zipf(10_000, 1.0)];
+    println!("1. share of the best schedule\nthreads | uniform keys | Zipf's |  bursts");
+    let (uniform, zipf) = (Keys::uniform(10_000), Keys::zipf(10_000, 1.0));
+    let draw = |keys: &Keys, nth: usize| Keys::name(keys.pick(mix(&[nth as u64])));
     let mut is_good = true;
     for threads in THREADS {
-        let shares = keys.each_ref().map(|keys| share(threads, keys));
+        // Every 100 ms, one key gets work for 50 ms.
+        let bursty = |nth: usize| match nth % (100 * threads) {
+            ..50 => Bytes::from_static(b"burst"),
+            _ => draw(&uniform, nth),
+        };
+        let shares = [
+            share(threads, |nth| draw(&uniform, nth)),
+            share(threads, |nth| draw(&zipf, nth)),
+            share(threads, bursty),
+        ];
         is_good &= shares.iter().all(|share| *share >= 0.95);
-        let [uniform, zipf] = shares.map(|share| format!("{:.1} %", share * 100.0));
-        println!("{threads:7} | {uniform:>12} | {zipf:>6}");
+        let [uniform, zipf, bursts] = shares.map(|share| format!("{:.1} %", share * 100.0));
+        println!("{threads:7} | {uniform:>12} | {zipf:>6} | {bursts:>7}");
     }
     is_good
 }
 
 /// About a second's messages.
-fn share(threads: usize, keys: &Keys) -> f64 {
-    let key = |nth: usize| Keys::name(keys.pick(mix(&[nth as u64])));
+fn share(threads: usize, key: impl Fn(usize) -> Bytes) -> f64 {
     let job = |nth| job(nth, Duration::ZERO, key(nth), MS);
     let mut jobs: Vec<_> = (0..threads * 1_000).map(job).collect();
     let seconds = schedule::at_least(threads, &jobs).as_secs_f64();

@@ -106,6 +106,8 @@ pub(crate) struct ShardSettings {
     pub(crate) distinct_keys: bool,
     /// Parked messages leave the working window.
     pub(crate) parks: bool,
+    /// Other threads steal its work during long calls.
+    pub(crate) is_helped: bool,
     pub(crate) linger: Duration,
     pub(crate) failure: FailurePolicy,
     pub(crate) refused: Refused,
@@ -131,6 +133,7 @@ impl ShardSettings {
             has_futures: factory.futures.is_some(),
             distinct_keys: config.batch_distinct_keys && !factory.per_message,
             parks: config.parks(),
+            is_helped: false,
             linger: config.linger,
             failure: config.failure,
             refused: config.refused,

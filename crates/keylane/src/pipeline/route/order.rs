@@ -145,6 +145,7 @@ pub(crate) fn lay_out(config: &Config, has_sink: bool, factory: &Factory) -> Lay
             for index in 0..config.shards {
                 let mailbox = Mailbox::new(config.channel_capacity);
                 let settings = ShardSettings::new(config, index, has_sink, factory);
+                let settings = ShardSettings { is_helped: helps, ..settings };
                 let thread =
                     factory.futures.is_none().then(|| ThreadState::new(index, asks.clone(), now));
                 let (cell, bell) = threaded(index, settings, &mailbox, thread);

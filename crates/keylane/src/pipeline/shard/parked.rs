@@ -7,7 +7,7 @@ use keylane_source::Offset;
 
 use super::lane::LaneState;
 use super::waiting::{Size, SpillPlan};
-use super::{Call, Shard};
+use super::{Call, Shard, ShardSettings};
 use crate::report::ShownKey;
 
 /// A key that leads by this much is in a burst.
@@ -99,7 +99,11 @@ impl Shard {
     /// Follows how much one key dominates the calls.
     #[inline]
     pub(super) fn note_streak(&mut self, call: &Call) {
-        if !self.pace.can_afford_parking() || !self.settings.parks || self.settings.has_futures {
+        // Threads that steal work park a burst anyway. They choose a shard by the length of its channel,
+        // so one that emptied it into lanes would get no help and fall behind.
+        let is_stolen_from = self.settings.is_helped && self.pace.is_slow();
+        let ShardSettings { parks, has_futures, .. } = self.settings;
+        if is_stolen_from || !self.pace.can_afford_parking() || !parks || has_futures {
             self.streak.messages = 0;
             return;
         }
@@ -115,7 +119,7 @@ impl Shard {
     }
 
     /// Parks a burst that the shard's own thread would take straight from the channel, where it blocks
-    /// the other keys. With slow calls and work stealing, other threads park it anyway.
+    /// the other keys.
     #[inline]
     pub(super) fn sort_burst(&mut self, now: Instant) {
         self.has_burst = self.streak.messages >= STREAK;

@@ -52,6 +52,7 @@ impl Rig {
                 per_message: false,
                 distinct_keys: false,
                 parks: false,
+                is_helped: false,
                 has_futures: false,
                 linger,
                 failure,
