@@ -2,7 +2,9 @@
 //!
 //! Ten million messages of 1 kB in four queues, from memory, with Kafka's limit on commit metadata. One
 //! key has a tenth of them. Its first call hangs until all other keys are finished, and it then has to
-//! drain in order. The control is the same run without the hang. Arguments are the CPU times per call, in µs.
+//! drain in order. The control is the same run without the hang.
+//!
+//! Arguments are the CPU times per call, in µs.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
 use std::sync::Arc;

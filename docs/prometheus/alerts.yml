@@ -1,4 +1,4 @@
-# What should wake people, and nothing else: each alert says what to look at first.
+# Alerts that are worth a page. Each says what to check first.
 # `alerts.test.yml` shows that each fires, and when it does not.
 
 groups:
@@ -27,8 +27,8 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "{{ $value }} queues of {{ $labels.consumer }} on {{ $labels.instance }} stand still"
-          description: "Consumer::health() and the log name the queue, and the message that holds it."
+          summary: "{{ $value }} queues of {{ $labels.consumer }} on {{ $labels.instance }} are stalled"
+          description: "Consumer::health() and the log name the queue, and the message that blocks it."
 
       - alert: KeylaneCommitsFail
         expr: keylane_problems{kind="commits"} > 0
@@ -36,7 +36,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Commits of {{ $labels.consumer }} on {{ $labels.instance }} fail"
-          description: "A restart now would repeat all since the last one that was stored. The broker."
+          description: "A restart now would redeliver everything since the last stored commit. Check the broker."
 
       - alert: KeylaneKeyStuck
         expr: keylane_oldest_unfinished_seconds > 600
@@ -51,8 +51,8 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.consumer }} on {{ $labels.instance }} has no broker"
-          description: "Nothing has to be restarted: it goes on when the broker is back."
+          summary: "{{ $labels.consumer }} on {{ $labels.instance }} cannot reach its broker"
+          description: "No restart is needed: it resumes when the broker is available."
 
       - alert: KeylaneBreakerOpen
         expr: keylane_breaker_state > 0
