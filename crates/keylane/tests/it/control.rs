@@ -306,6 +306,21 @@ fn an_action_on_one_message_does_not_cancel_one_on_its_whole_key() {
 }
 
 #[test]
+fn a_retry_calls_the_listener_after_the_sink_has_rejected_the_message() {
+    let (rig, letters) = (Rig::with_queues(1), Letters::planned([Plan::Refuse]));
+    rig.produce(q(0), "K");
+    let builder = rig.builder().failure(no_retry()).dead_letters(letters.clone());
+    let consumer =
+        Kind::Each.start(&rig, builder, |it| if it.attempt == 1 { Step::Fail } else { Step::Done });
+    for action in [Action::DeadLetter, Action::Retry] {
+        eventually("it is blocked", || consumer.unblock(q(0), offset(0), action).is_ok());
+    }
+    rig.wait_for_commit(q(0), 1);
+    assert_eq!((rig.calls.len(), letters.stored.len()), (2, 0));
+    consumer.stop(PATIENCE).unwrap();
+}
+
+#[test]
 fn an_overdue_dead_letter_has_a_capped_reason_and_its_routing_key() {
     let (rig, letters) = (Rig::with_queues(1), Letters::planned([Plan::Keep]));
     rig.produce(q(0), "row");

@@ -153,7 +153,11 @@ fn nothing_more_is_read_while_every_worker_is_busy() {
     let consumer = builder.start(listener).unwrap();
     eventually("the first key is read", || consumer.metrics().admitted == 500);
     rig.produce_all(q(0), repeat_n("1", 40_000));
-    rig.calls.wait_for("the second key", |seen| seen.offset == 600);
-    assert!(consumer.metrics().admitted < 1_300, "{}", consumer.metrics());
+    let [before, after] = [550, 650].map(|offset| {
+        rig.calls.wait_for("the second key", |seen| seen.offset == offset);
+        let metrics = consumer.metrics();
+        metrics.admitted - metrics.succeeded
+    });
+    assert!(after <= before + 300, "{before} unfinished messages grew to {after}");
     rig.stop_early(&consumer);
 }

@@ -34,6 +34,13 @@ pub(crate) struct Turn<'a> {
 }
 
 impl Turn<'_> {
+    /// Counts bytes of fetch buffers that are no longer needed.
+    pub(super) fn count_finished(&mut self, bytes: usize) {
+        if self.budget.count_finished(bytes) {
+            self.shared.count_turnover();
+        }
+    }
+
     /// Lets a queue go on at the source, or not, if nothing more is to be fetched.
     pub(crate) fn pause_or_resume(&mut self, queue: QueueId) {
         if self.is_stopping || self.budget.holds_fetches() {

@@ -162,9 +162,11 @@ impl Shard {
             return Err(ControlError::Stopping);
         }
         let end = offset.next().get().max(if is_for_all { lane.rest.end() } else { 0 });
-        match lane.purge.as_mut().filter(|purge| !is_for_all && offset.get() < purge.end) {
-            _ if action == Action::Retry => {}
+        match lane.purge.as_mut().filter(|purge| !is_for_all && end < purge.end) {
+            // An earlier action on the whole key stays in force for the later messages.
+            Some(_) if action == Action::Retry => {}
             Some(purge) => purge.exception = Some((offset, dead_letters)),
+            None if action == Action::Retry => lane.purge = None,
             None => lane.purge = Some(Box::new(Purge { end, dead_letters, exception: None })),
         }
         out.events.push(Event::Unblocked { queue: epoch.queue, offset, key, action, messages });

@@ -95,11 +95,12 @@ impl Queue {
             now: turn.now,
             emptied: Vec::new(),
             is_rerouted: false,
+            skipped_bytes: 0,
         };
         if may_admit {
             turn.order.admit(slot, &mut admission);
         }
-        let is_rerouted = admission.is_rerouted;
+        let Admission { is_rerouted, skipped_bytes, .. } = admission;
         if admission.emptied.capacity() > 0 {
             turn.source.recycle(admission.emptied);
         }
@@ -107,6 +108,7 @@ impl Queue {
             tracker.skip_to(reading.backlog_end);
         }
         turn.counters.in_flight(turn.budget.total());
+        turn.count_finished(skipped_bytes);
         if is_rerouted {
             self.is_rerouted = true;
             turn.report(Event::RoutingChanged { queue: self.id });
@@ -150,6 +152,8 @@ struct Admission<'a> {
     emptied: Vec<Message>,
     /// A message has another key than the inherited metadata says.
     is_rerouted: bool,
+    /// Of messages that were finished or admitted before.
+    skipped_bytes: usize,
 }
 
 impl Admit for Admission<'_> {
@@ -194,7 +198,7 @@ impl Admission<'_> {
             } else {
                 break;
             }
-            self.backlog.next();
+            self.skipped_bytes += self.backlog.next().map_or(0, |message| message.size());
         }
         let finished_from = finished_from.min(self.finished_before.next());
         let mut granting = self.budget.granting(self.used);

@@ -22,9 +22,7 @@ impl Queue {
         if is_read {
             let bytes = in_memory(bytes - reading.seen.1);
             reading.release(in_memory(finished), bytes, turn.budget);
-            if turn.budget.count_finished(bytes) {
-                turn.shared.count_turnover();
-            }
+            turn.count_finished(bytes);
         }
         reading.seen = (messages, bytes);
         self.finished += finished;

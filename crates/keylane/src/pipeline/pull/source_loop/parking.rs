@@ -98,9 +98,6 @@ impl SourceLoop {
                 cell.nudge();
             }
         }
-        if is_idle {
-            self.parking.writes_until = now + IDLE_LASTS;
-        }
         let (queues, mut turn) = self.turn(source, now);
         let (nothing, before) = (Backlogs::default(), turn.budget.parked_bytes());
         let mut evicted = None;
@@ -118,6 +115,10 @@ impl SourceLoop {
         }
         let items = sweep.visited + self.shards.len() + self.queues.iter().count();
         self.parking.next_at += PER_ITEM * u32::try_from(items).unwrap_or(u32::MAX);
+        if is_idle {
+            // From the next sweep on, which many lanes can delay for longer than this.
+            self.parking.writes_until = self.parking.next_at + IDLE_LASTS;
+        }
         (self.parking.memory, self.parking.lanes) = (sweep.memory, sweep.long_lanes());
         plan.into_iter().for_each(|plan| self.submit(plan, now));
     }
