@@ -251,7 +251,7 @@ mod tests {
 
     #[test]
     fn a_replay_of_skipped_messages_is_owed_only_once_it_is_stored() {
-        let replay = "N8 q8-9 d8 s8 a9 c9 Z E2 q2-4";
+        let replay = "N8 q8-9 d8 s8 a9 c9 Z N2 q2-4";
         assert_eq!(lost(&format!("{replay} E9"), Moment::Drained), (0, vec![]));
         assert_eq!(lost(&format!("{replay} a9 c9 E9"), Moment::Drained), (2, vec![2, 3]));
     }
