@@ -82,17 +82,20 @@ fn a_member_that_joins_is_not_ready_and_one_without_queues_is_idle() {
     rig.script.set_status(SourceStatus::Joining);
     let consumer = rig.builder().stall_after(50 * MS).start(rig.done()).unwrap();
     rig.events.wait_for("that", |event| matches!(event, Event::Joining { .. }));
-    let health = consumer.health();
-    assert_eq!((health.live, health.ready, health.source), (true, false, SourceState::Joining));
+    // On a busy machine the source thread itself can be late by `stall_after`.
+    let state = || {
+        let health = consumer.health();
+        (health.live, health.ready, health.is_well(), health.source)
+    };
+    eventually("it joins", || matches!(state(), (true, false, _, SourceState::Joining)));
     rig.script.set_status(SourceStatus::Working);
     let idle = rig.events.wait_for("that", |event| matches!(event, Event::Idle));
     assert_eq!(idle.to_string(), "idle: other members of the group have all queues");
-    let health = consumer.health();
-    assert_eq!((health.is_well(), health.source), (true, SourceState::Idle), "{health}");
+    eventually("it is idle", || matches!(state(), (.., true, SourceState::Idle)));
     rig.script.assign(q(0));
     rig.produce(q(0), "K");
     rig.wait_for_commit(q(0), 1);
-    assert_eq!(consumer.health().source, SourceState::Working);
+    eventually("it works", || consumer.health().source == SourceState::Working);
     assert_eq!(rig.events.count(|event| matches!(event, Event::Idle)), 1);
     rig.stop(&consumer);
 }

@@ -262,8 +262,7 @@ fn a_look_up_that_is_never_answered_is_seen() {
     let event = events.wait_for("the wait", |event| matches!(event, Event::NotRead { .. }));
     let waited = "it/0: has waited for its committed offset";
     assert!(event.to_string().starts_with(waited), "{event}");
-    let reasons = problems(&consumer);
-    assert!(reasons.iter().any(|reason| reason.starts_with(waited)), "{reasons:?}");
+    eventually("the problem", || problems(&consumer).iter().any(|it| it.starts_with(waited)));
     let queue = &consumer.metrics().queues[0];
     assert!(queue.waiting >= Some(5 * MS) && queue.epoch.is_none(), "{queue:?}");
     events.wait_until("it is said again", |all| {
