@@ -154,9 +154,8 @@ impl KafkaProducerBuilder {
                 config.set(*name, value);
             }
         }
-        // If the cached group coordinator has left the cluster, librdkafka 2.12 ignores the timeout of
-        // `send_offsets_to_transaction`, and looks for the new one only when some connection opens or
-        // closes. Closing idle connections bounds that wait. No live transaction is idle for this long,
+        // A producer that was replaced while it waited for a group coordinator (`transactions::offsets`)
+        // ends only when some connection opens or closes. No live transaction is idle for this long,
         // even after librdkafka has subtracted up to 2 s of jitter.
         if config.get("connections.max.idle.ms").is_none() {
             let idle_ms = (self.transaction_timeout().as_millis() + 2_000).min(i32::MAX as u128);

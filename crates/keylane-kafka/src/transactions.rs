@@ -29,6 +29,7 @@ use crate::producer::{KafkaProducer, KafkaProducerBuilder, Record};
 use crate::signal::Signal;
 
 mod destinations;
+mod offsets;
 mod size;
 #[cfg(test)]
 mod tests;
@@ -37,8 +38,6 @@ use destinations::{Destinations, RECHECK_EVERY, Rejections};
 
 /// How long one step may take before it is repeated.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long offsets are tried before the transaction is aborted.
-const OFFSETS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before a step that has failed at once is repeated.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -134,7 +133,7 @@ impl Transactions {
         let writer = Writer {
             config: producer,
             id,
-            producer: Some(first),
+            producer: Some(Arc::new(first)),
             is_ready: false,
             is_closed: Arc::clone(&is_closed),
             bytes_max: Arc::clone(&bytes_max),
@@ -196,7 +195,7 @@ struct Writer {
     config: KafkaProducerBuilder,
     id: String,
     /// Absent after one has failed.
-    producer: Option<KafkaProducer>,
+    producer: Option<Arc<KafkaProducer>>,
     /// It may begin a transaction.
     is_ready: bool,
     bytes_max: Arc<AtomicUsize>,
@@ -228,7 +227,7 @@ impl Writer {
             };
             match job {
                 Ok(job) => {
-                    if told.send(self.store(&job.group, &job.commits)).is_err() {
+                    if told.send(self.store(&Arc::new(job.group), &job.commits)).is_err() {
                         return;
                     }
                     signal.activity();
@@ -240,7 +239,7 @@ impl Writer {
     }
 
     /// Returns one result for each commit. An output that cannot be stored fails only its own commit.
-    fn store(&mut self, group: &Group, commits: &[Part]) -> Vec<Stored> {
+    fn store(&mut self, group: &Arc<Group>, commits: &[Part]) -> Vec<Stored> {
         let verified: Vec<_> = commits.iter().map(|part| self.verify(part)).collect();
         let valid = commits.iter().zip(&verified).filter(|(_, verified)| verified.is_ok());
         let valid: Vec<_> = valid.map(|(part, _)| part).collect();
@@ -264,7 +263,7 @@ impl Writer {
         }
     }
 
-    fn transact_and_adapt(&mut self, group: &Group, commits: &[&Part]) -> Result<(), Refusal> {
+    fn transact_and_adapt(&mut self, group: &Arc<Group>, commits: &[&Part]) -> Result<(), Refusal> {
         let start = Instant::now();
         let result = self.transact(group, commits);
         let bytes = commits.iter().flat_map(|part| &part.outputs).map(Output::size).sum();
@@ -277,7 +276,7 @@ impl Writer {
     }
 
     /// Stores everything, or nothing.
-    fn transact(&mut self, group: &Group, commits: &[&Part]) -> Result<(), Refusal> {
+    fn transact(&mut self, group: &Arc<Group>, commits: &[&Part]) -> Result<(), Refusal> {
         self.begin().map_err(|failure| self.refuse("begin a transaction", &failure))?;
         let producer = self.producer.as_ref().expect("it has begun");
         producer.take_failure(); // Of a transaction before, whose messages were dropped.
@@ -327,7 +326,7 @@ impl Writer {
                 let (code, text, kind) = (Code::UNKNOWN, error.to_string(), Kind::Producer);
                 Failure { code, text, kind }
             };
-            (self.producer, self.is_ready) = (Some(made.map_err(failed)?), false);
+            (self.producer, self.is_ready) = (Some(Arc::new(made.map_err(failed)?)), false);
         }
         if !self.is_ready {
             let ready = self.step(Step::Init);
@@ -363,7 +362,7 @@ impl Writer {
     }
 
     fn refuse(&self, doing: &str, failure: &Failure) -> Refusal {
-        let output = self.producer.as_ref().and_then(KafkaProducer::take_failure);
+        let output = self.producer.as_deref().and_then(KafkaProducer::take_failure);
         let by_output = output.is_some();
         let reason = output.unwrap_or_else(|| failure.text.clone());
         let reason = format!("{doing} as {:?}: {reason}", self.id);
@@ -398,8 +397,8 @@ impl Writer {
 
 /// Sends everything that belongs to a transaction.
 fn fill(
-    producer: &KafkaProducer,
-    group: &Group,
+    producer: &Arc<KafkaProducer>,
+    group: &Arc<Group>,
     commits: &[&Part],
 ) -> Result<(), (&'static str, Failure)> {
     for output in commits.iter().flat_map(|part| &part.outputs) {
@@ -412,19 +411,7 @@ fn fill(
     let offsets = offsets.map_err(|code| {
         ("add offsets", Failure { code, text: code.to_string(), kind: Kind::Transaction })
     })?;
-    let until = Instant::now() + OFFSETS_TIMEOUT;
-    loop {
-        match producer.step(Step::Offsets(group, &offsets)) {
-            Ok(()) => return Ok(()),
-            Err(failure) if failure.kind == Kind::Step && Instant::now() < until => {
-                std::thread::sleep(PAUSE);
-            }
-            Err(failure) if failure.kind == Kind::Step => {
-                return Err(("add offsets", Failure { kind: Kind::Transaction, ..failure }));
-            }
-            Err(failure) => return Err(("add offsets", failure)),
-        }
-    }
+    offsets::add(producer, group, offsets).map_err(|failure| ("add offsets", failure))
 }
 
 fn record(output: &Output) -> Record<'_> {

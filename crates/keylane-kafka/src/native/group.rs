@@ -17,6 +17,8 @@ pub(crate) struct Group(NonNull<sys::rd_kafka_consumer_group_metadata_t>);
 
 // SAFETY: a value without ties to a thread or a client.
 unsafe impl Send for Group {}
+// SAFETY: librdkafka only reads it.
+unsafe impl Sync for Group {}
 
 impl Group {
     /// The group of a consumer. `None`: the client is none.

@@ -68,6 +68,10 @@ impl Options<'_> {
             // librdkafka pipelines a partition's batches only if they have few messages.
             producer = producer.set("batch.num.messages", "1");
         }
+        if let Setup::Outputs(Assignment::Cooperative) = setup {
+            // Recovery must not depend on a connection that happens to close.
+            producer = producer.set("connections.max.idle.ms", "0");
+        }
         if let Setup::Outputs(_) | Setup::LargeOutputs(_) = setup {
             source = source.outputs(producer.clone(), format!("{}-{}", self.group, self.member));
         }
