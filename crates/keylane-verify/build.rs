@@ -94,9 +94,9 @@ fn copy(from: &Path, to: &Path, change: &dyn Fn(&str) -> String) {
 }
 
 /// Lets the checks name what is in any module, and leaves the engine's own tests out. Thresholds
-/// that are lower in those tests are lower here too, so that short runs reach them.
+/// that are lower in those tests are lower in the simulator too, so that short runs reach them.
 fn open(text: &str) -> String {
-    let text = text.replace("if cfg!(test) {", "if true {");
+    let text = text.replace("if cfg!(test) {", "if cfg!(feature = \"sim\") {");
     text.replace("#[cfg(test)]", "#[cfg(any())]").replace("\nmod ", "\npub(crate) mod ")
 }
 
