@@ -158,7 +158,9 @@ impl Reach {
             }
             Err(text) => {
                 let silent = || format!("no response from {}: {text}", self.servers);
-                self.down = Some(self.connection.clone().unwrap_or_else(silent));
+                // A broker can accept the next connection and stay silent, which raises no error.
+                let failed = self.connection.as_ref().map(|it| format!("{it}; no response since"));
+                self.down = Some(failed.unwrap_or_else(silent));
             }
         }
         true
@@ -298,7 +300,7 @@ mod tests {
         reach.on_trouble(Code::ALL_DOWN, "1/1 brokers are down");
         assert_eq!(shown(&reach), "kafka group g: h:1: refused");
         assert!(reach.answered(1, &Err("Local: Timed out".to_owned())));
-        assert_eq!(shown(&reach), "kafka group g: h:1: refused");
+        assert_eq!(shown(&reach), "kafka group g: h:1: refused; no response since");
         reach.asked(2, now);
         assert!(!reach.answered(1, &Ok(Vec::new())));
         assert!(reach.answered(2, &Ok(Vec::new())));
