@@ -6,7 +6,7 @@
 //! | a step fails | what follows |
 //! | --- | --- |
 //! | for now | it is repeated |
-//! | for this transaction | the transaction is aborted, and the commits have failed |
+//! | for this transaction | it is aborted, the commits have failed, and the producer is replaced |
 //! | for this producer | a new one takes its place, which also ends the old one's transaction |
 //!
 //! If the commit itself fails, nobody knows whether the broker has committed: the source then asks what
@@ -357,6 +357,10 @@ impl Writer {
             self.drop_producer(failure);
         } else if let Err(failure) = self.repeat(Step::Abort) {
             self.drop_producer(&failure);
+        } else {
+            // An abort keeps the producer's epoch, so a late request could join the next transaction.
+            self.producer = None;
+            _ = self.make_ready();
         }
         refusal
     }
