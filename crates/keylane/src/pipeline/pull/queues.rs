@@ -125,7 +125,9 @@ impl Queues {
         let slot = *self.slots.get(&id)?;
         let result = change(&mut self.all[slot]);
         self.timed.add(slot);
-        self.backlogged.add(slot);
+        if self.all[slot].has_backlog() {
+            self.backlogged.add(slot);
+        }
         Some(result)
     }
 
