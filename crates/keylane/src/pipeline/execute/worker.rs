@@ -87,6 +87,7 @@ impl Worker {
         let may_take = is_home || cell.is_in_call();
         let now = self.shared.clock.now();
         shard.driver = Driver::default();
+        let cuts = shard.cuts();
         let look = loop {
             let is_empty = !may_take || cell.take_in(&mut shard, &self.shared.signals);
             match gate {
@@ -110,8 +111,14 @@ impl Worker {
             self.rest(permits, cell, &mut shard, look, now);
         }
         let seen = (look == Look::Call).then(|| begun(&shard, now));
+        let has_cut = shard.cuts() > cuts;
         drop(shard);
         self.carry_out(cell);
+        // A revoke may be waiting for that call. Any other wake-up could loop: the source thread asks
+        // for help with a full channel, and the helper finds no permit.
+        if has_cut {
+            self.shared.signals.settled();
+        }
         (look, seen)
     }
 
@@ -131,8 +138,6 @@ impl Worker {
             shard.driver.wakes_at = until;
         }
         shard.detach_aged(now, self.shared.turnover());
-        // A revoke may have been waiting for a call that this look has cut.
-        self.shared.signals.settled();
     }
 
     /// Runs the call that [`look`](Self::look) has begun, and settles it.

@@ -38,6 +38,11 @@ impl Shard {
         self.cut.len() > before
     }
 
+    /// The number of cut calls whose runner has not returned yet.
+    pub(crate) fn cuts(&self) -> usize {
+        self.cut.len()
+    }
+
     /// Returns whether a call is under way that is to be cut if it does not end.
     pub(crate) fn may_have_to_cut(&self) -> bool {
         self.calls_to_cut().next().is_some()
