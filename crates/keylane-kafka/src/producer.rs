@@ -21,7 +21,7 @@ use crate::config::{check_servers, is_topic_name};
 use crate::native::{self, Code};
 use crate::properties::{ClientProperties, Properties, check_no_nul, config_error};
 use crate::token::{TokenResult, Tokens};
-use crate::transactions::{Failure, STEP_TIMEOUT, Step};
+use crate::transactions::{Activity, DEBUG_CONTEXTS, Failure, STEP_TIMEOUT, Step};
 
 /// Properties of a producer that are not the user's to set, and why.
 pub(crate) const OWNED: &[(&str, &str)] = &[
@@ -92,20 +92,26 @@ impl KafkaProducerBuilder {
     ///
     /// Names the property and what is allowed. A value that may be secret is never shown.
     pub fn build(self) -> Result<KafkaProducer, Error> {
-        self.start(&self.client_config()?)
+        self.start(&self.client_config()?, None)
     }
 
-    fn start(&self, config: &ClientConfig) -> Result<KafkaProducer, Error> {
+    fn start(
+        &self,
+        config: &ClientConfig,
+        activity: Option<Arc<Activity>>,
+    ) -> Result<KafkaProducer, Error> {
         let failures = Arc::new(Mutex::new(Failures::default()));
         let idempotence = config.get("enable.idempotence").unwrap_or_default().to_lowercase();
         let is_idempotent = matches!(idempotence.trim(), "true" | "t" | "1");
         let inner = match self.properties.tokens() {
-            None => {
-                start::<false>(config, Deliveries::new(&failures, &self.properties, is_idempotent))
-            }
-            Some(_) => {
-                start::<true>(config, Deliveries::new(&failures, &self.properties, is_idempotent))
-            }
+            None => start::<false>(
+                config,
+                Deliveries::new(&failures, &self.properties, is_idempotent, activity),
+            ),
+            Some(_) => start::<true>(
+                config,
+                Deliveries::new(&failures, &self.properties, is_idempotent, activity),
+            ),
         };
         let inner = inner.map_err(|error| {
             let error = Error::new(format!("create the Kafka producer: {}", config_error(&error)));
@@ -123,14 +129,21 @@ impl KafkaProducerBuilder {
     }
 
     /// Creates a producer for transactions, under this id.
-    pub(crate) fn build_transactional(&self, id: &str) -> Result<KafkaProducer, Error> {
+    pub(crate) fn build_transactional(
+        &self,
+        id: &str,
+        activity: &Arc<Activity>,
+    ) -> Result<KafkaProducer, Error> {
         if id.is_empty() {
             return Err(Error::new("the transactional id is empty: name this instance"));
         }
         check_no_nul("the transactional id", id)?;
         let mut config = self.transactional_config()?;
         config.set("transactional.id", id);
-        self.start(&config)
+        let contexts = config.get("debug").into_iter().chain([DEBUG_CONTEXTS]);
+        let contexts: Vec<_> = contexts.filter(|it| !it.is_empty()).collect();
+        config.set("debug", contexts.join(",")).set_log_level(RDKafkaLogLevel::Debug);
+        self.start(&config, Some(Arc::clone(activity)))
     }
 
     /// The size of the largest output that a producer for transactions sends.
@@ -456,11 +469,23 @@ struct Deliveries<const TOKENS: bool> {
     failures: Arc<Mutex<Failures>>,
     properties: Properties,
     is_idempotent: bool,
+    /// Of a transactional producer.
+    activity: Option<Arc<Activity>>,
 }
 
 impl<const TOKENS: bool> Deliveries<TOKENS> {
-    fn new(failures: &Arc<Mutex<Failures>>, properties: &Properties, is_idempotent: bool) -> Self {
-        Self { failures: Arc::clone(failures), properties: properties.clone(), is_idempotent }
+    fn new(
+        failures: &Arc<Mutex<Failures>>,
+        properties: &Properties,
+        is_idempotent: bool,
+        activity: Option<Arc<Activity>>,
+    ) -> Self {
+        Self {
+            failures: Arc::clone(failures),
+            properties: properties.clone(),
+            is_idempotent,
+            activity,
+        }
     }
 }
 
@@ -542,6 +567,12 @@ impl<const TOKENS: bool> ClientContext for Deliveries<TOKENS> {
     }
 
     fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
+        if let Some(activity) = &self.activity {
+            activity.on_log(facility, text, || self.properties.redact(text));
+            if matches!(level, RDKafkaLogLevel::Debug) && self.properties.get("debug").is_none() {
+                return;
+            }
+        }
         let level = match level {
             RDKafkaLogLevel::Emerg
             | RDKafkaLogLevel::Alert

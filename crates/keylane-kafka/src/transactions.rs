@@ -28,12 +28,14 @@ use crate::native::{Code, Group, list_committing};
 use crate::producer::{KafkaProducer, KafkaProducerBuilder, Record};
 use crate::signal::Signal;
 
+mod activity;
 mod destinations;
 mod offsets;
 mod size;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use activity::{Activity, DEBUG_CONTEXTS};
 use destinations::{Destinations, RECHECK_EVERY, Rejections};
 
 /// How long one step may take before it is repeated.
@@ -51,6 +53,19 @@ pub(crate) enum Step<'a> {
     Flush,
     Commit,
     Abort,
+}
+
+impl Step<'_> {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Init => "initialize the producer",
+            Self::Begin => "begin a transaction",
+            Self::Offsets(..) => "add offsets",
+            Self::Flush => "send the outputs",
+            Self::Commit => "commit",
+            Self::Abort => "abort",
+        }
+    }
 }
 
 /// Why a step has failed.
@@ -110,6 +125,8 @@ pub(crate) enum Stored {
 
 /// The source's end of the thread.
 pub(crate) struct Transactions {
+    id: String,
+    activity: Arc<Activity>,
     jobs: Sender<Job>,
     results: Receiver<Vec<Stored>>,
     bytes_max: Arc<AtomicUsize>,
@@ -125,14 +142,16 @@ impl Transactions {
         signal: Arc<Signal>,
     ) -> Result<Self, Error> {
         // Made here, so that a setting which cannot work is an error now.
-        let first = producer.build_transactional(&id)?;
+        let activity = Arc::<Activity>::default();
+        let first = producer.build_transactional(&id, &activity)?;
         let (jobs, posted) = channel();
         let (told, results) = channel();
         let is_closed = Arc::new(AtomicBool::new(false));
         let bytes_max = Arc::new(AtomicUsize::new(size::INITIAL));
         let writer = Writer {
             config: producer,
-            id,
+            id: id.clone(),
+            activity: Arc::clone(&activity),
             producer: Some(Arc::new(first)),
             is_ready: false,
             is_closed: Arc::clone(&is_closed),
@@ -145,7 +164,7 @@ impl Transactions {
         thread.map_err(|error: io::Error| {
             Error::new(format!("start the thread for Kafka's transactions: {error}"))
         })?;
-        Ok(Self { jobs, results, bytes_max, rejections, is_closed })
+        Ok(Self { id, activity, jobs, results, bytes_max, rejections, is_closed })
     }
 
     /// The output bytes that the next transaction should have at most.
@@ -172,6 +191,12 @@ impl Transactions {
         }
     }
 
+    /// Describes a job that is overdue: its current step, and the probable cause.
+    pub(crate) fn describe_stall(&self) -> String {
+        let (id, step) = (&self.id, self.activity.step());
+        self.activity.with_cause(&format!("transaction of {id:?}: {step}: no response"))
+    }
+
     /// Aborts a transaction that has not begun to commit, and starts no other.
     pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
@@ -194,6 +219,7 @@ impl fmt::Debug for Transactions {
 struct Writer {
     config: KafkaProducerBuilder,
     id: String,
+    activity: Arc<Activity>,
     /// Absent after one has failed.
     producer: Option<Arc<KafkaProducer>>,
     /// It may begin a transaction.
@@ -212,6 +238,7 @@ struct Refusal {
 
 impl Writer {
     fn run(mut self, posted: &Receiver<Job>, told: &Sender<Vec<Stored>>, signal: &Signal) {
+        let mut has_failed = false;
         loop {
             // Also before there is a job: offsets in a transaction that an earlier process has left open
             // cannot be looked up until it has ended.
@@ -227,7 +254,12 @@ impl Writer {
             };
             match job {
                 Ok(job) => {
-                    if told.send(self.store(&Arc::new(job.group), &job.commits)).is_err() {
+                    if ready.is_ok() && !has_failed {
+                        self.activity.clear_error();
+                    }
+                    let stored = self.store(&Arc::new(job.group), &job.commits);
+                    has_failed = !stored.iter().all(|one| matches!(one, Stored::Yes));
+                    if told.send(stored).is_err() {
                         return;
                     }
                     signal.activity();
@@ -280,6 +312,7 @@ impl Writer {
         self.begin().map_err(|failure| self.refuse("begin a transaction", &failure))?;
         let producer = self.producer.as_ref().expect("it has begun");
         producer.take_failure(); // Of a transaction before, whose messages were dropped.
+        self.activity.set_step("add outputs and offsets");
         if let Err((doing, failure)) = fill(producer, group, commits) {
             return Err(self.abort(doing, &failure));
         }
@@ -321,7 +354,7 @@ impl Writer {
             return Err(Failure { code: Code::UNKNOWN, text, kind: Kind::Producer });
         }
         if self.producer.is_none() {
-            let made = self.config.build_transactional(&self.id);
+            let made = self.config.build_transactional(&self.id, &self.activity);
             let failed = |error: Error| {
                 let (code, text, kind) = (Code::UNKNOWN, error.to_string(), Kind::Producer);
                 Failure { code, text, kind }
@@ -369,7 +402,7 @@ impl Writer {
         let output = self.producer.as_deref().and_then(KafkaProducer::take_failure);
         let by_output = output.is_some();
         let reason = output.unwrap_or_else(|| failure.text.clone());
-        let reason = format!("{doing} as {:?}: {reason}", self.id);
+        let reason = self.activity.with_cause(&format!("{doing} as {:?}: {reason}", self.id));
         let is_too_long = failure.code == Code::METADATA_TOO_LONG;
         Refusal { stored: Stored::No { reason, is_too_long }, by_output }
     }
@@ -380,6 +413,7 @@ impl Writer {
     }
 
     fn step(&self, step: Step<'_>) -> Result<(), Failure> {
+        self.activity.set_step(step.name());
         self.producer.as_ref().expect("there is one").step(step)
     }
 

@@ -22,6 +22,8 @@ pub(super) struct Outgoing {
     running: Vec<Pending>,
     /// Whether they are stored is asked again soon.
     unknown: Vec<Pending>,
+    /// How long the running transaction has lasted, in ticks of the stall check.
+    age: u64,
 }
 
 /// How often a group may answer with an offset from before the last commit: for ten minutes. After a
@@ -53,7 +55,7 @@ impl Outcome {
 impl Outgoing {
     pub(super) fn new(thread: Transactions, output_max: usize) -> Self {
         let [running, unknown] = [const { Vec::new() }; 2];
-        Self { thread, output_max, waiting: Vec::new(), running, unknown }
+        Self { thread, output_max, waiting: Vec::new(), running, unknown, age: 0 }
     }
 
     pub(super) fn has_waiting(&self, queues: &[QueueId]) -> bool {
@@ -72,8 +74,18 @@ impl Outgoing {
         !self.waiting.is_empty() || !self.running.is_empty() || !self.unknown.is_empty()
     }
 
+    /// Counts a tick. Once the running transaction is older than `limit`, returns why, and the
+    /// partitions that wait for it.
+    pub(super) fn tick(&mut self, limit: u64) -> Option<(String, Vec<QueueId>)> {
+        self.age += u64::from(!self.running.is_empty());
+        let all = self.running.iter().chain(self.waiting.iter().map(|(pending, _)| pending));
+        let queues = all.map(|pending| pending.commit.queue);
+        (self.age > limit).then(|| (self.thread.describe_stall(), queues.collect()))
+    }
+
     /// Everything that is not answered.
     pub(super) fn take_all(&mut self) -> Vec<Pending> {
+        self.age = 0;
         let waiting = self.waiting.drain(..).map(|(pending, _)| pending);
         self.running.drain(..).chain(self.unknown.drain(..)).chain(waiting).collect()
     }
@@ -153,6 +165,7 @@ impl KafkaSource {
         }
         let Some(stored) = outgoing.thread.result().transpose() else { return };
         let ended = std::mem::take(&mut outgoing.running);
+        outgoing.age = 0;
         let Ok(stored) = stored else {
             return ended.into_iter().for_each(|pending| {
                 self.answer(pending.commit, Err(&"the thread for transactions has ended"));

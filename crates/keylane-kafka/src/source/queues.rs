@@ -78,7 +78,7 @@ pub(crate) struct Queue {
     /// The id of the topic that the engine's offsets belong to.
     pub(crate) topic_id: Option<String>,
     pub(crate) progress: Progress,
-    pub(crate) is_commit_overdue: bool,
+    pub(crate) overdue_commit: Option<String>,
     /// The end that a lookup reported last.
     pub(crate) end: Option<Position>,
     pub(crate) paused: bool,
@@ -150,7 +150,7 @@ impl Queues {
             leader_epochs: LeaderEpochs::default(),
             topic_id: None,
             progress: Progress::default(),
-            is_commit_overdue: false,
+            overdue_commit: None,
             end: None,
             paused: false,
             parked: false,

@@ -4,7 +4,7 @@
 //! source probes its leader for the end offset: the partition is healthy if it has been read to there.
 //! Time is counted in ticks, so a frozen process does not blame its brokers.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use keylane_source::{Position, QueueId, SourceError, SourceEvent};
@@ -87,38 +87,43 @@ impl KafkaSource {
         self.retry_fetches();
         // A probe waits behind the fetch on its connection.
         let stalled_after = STALLED_AFTER + 2 * self.options.fetch_wait.as_secs();
-        let (overdue, mut probes) = (self.overdue_commits(), Vec::new());
+        let (overdue, mut probes) = (self.overdue_commits(now), Vec::new());
         for (queue, state) in self.queues.iter_mut() {
             // librdkafka fetches nothing during a revoke.
             let wants_messages = state.wants_messages() && self.revoke.is_none();
             if state.progress.tick(wants_messages, state.read) {
                 probes.push(queue);
             }
-            let is_overdue = overdue.contains(&queue);
-            let has_changed =
-                std::mem::replace(&mut state.is_commit_overdue, is_overdue) != is_overdue;
+            let has_changed = state.overdue_commit.as_ref() != overdue.get(&queue);
+            state.overdue_commit = overdue.get(&queue).cloned();
             if state.is_open() && (state.progress.update_report(stalled_after) || has_changed) {
                 let cause = state.progress.reported.as_deref();
                 let text = cause.map(|cause| self.leaders.describe_stall(queue, cause, now));
-                let commit = is_overdue.then(|| {
-                    format!("commit: {}", self.leaders.describe_coordinator(Code::TIMED_OUT, now))
-                });
-                let problem = text.or(commit).map(SourceError::retryable);
+                let problem =
+                    text.or_else(|| state.overdue_commit.clone()).map(SourceError::retryable);
                 self.told.push_back(SourceEvent::queue_status(queue, problem));
             }
         }
         self.ask_ends(probes);
     }
 
-    /// librdkafka holds a commit for up to a session while it has no coordinator, without an error.
-    fn overdue_commits(&mut self) -> HashSet<QueueId> {
+    /// Describes each overdue commit. librdkafka holds one for up to a session while it has no
+    /// coordinator, and retries a transaction indefinitely, both without an error.
+    fn overdue_commits(&mut self, now: Instant) -> HashMap<QueueId, String> {
+        let mut overdue = HashMap::new();
         self.tags_at_ticks.push_back(self.last_tag);
-        if self.tags_at_ticks.len() as u64 <= STALLED_AFTER {
-            return HashSet::new();
+        if self.tags_at_ticks.len() as u64 > STALLED_AFTER {
+            let newest = self.tags_at_ticks.pop_front();
+            let old = self.requests.iter().filter(|(tag, _)| Some(**tag) <= newest);
+            for queue in old.flat_map(|(_, request)| request.committing()) {
+                let cause = self.leaders.describe_coordinator(Code::TIMED_OUT, now);
+                overdue.insert(queue, format!("commit: {cause}"));
+            }
         }
-        let newest = self.tags_at_ticks.pop_front();
-        let old = self.requests.iter().filter(|(tag, _)| Some(**tag) <= newest);
-        old.flat_map(|(_, request)| request.committing()).collect()
+        if let Some((text, queues)) = self.outgoing.as_mut().and_then(|it| it.tick(STALLED_AFTER)) {
+            overdue.extend(queues.into_iter().map(|queue| (queue, text.clone())));
+        }
+        overdue
     }
 }
 
