@@ -391,7 +391,9 @@ impl Writer {
         } else if let Err(failure) = self.repeat(Step::Abort) {
             self.drop_producer(&failure);
         } else {
-            // An abort keeps the producer's epoch, so a late request could join the next transaction.
+            // librdkafka 2.12 reuses the sequence numbers of the outputs that an abort discards, even
+            // if the broker has appended them. Under the same epoch, the broker would acknowledge a
+            // later batch of the same length as a duplicate, and drop it.
             self.producer = None;
             _ = self.make_ready();
         }

@@ -1,63 +1,130 @@
 use keylane_source::{CommitTag, QueueId, Watermark};
 use rdkafka::ClientConfig;
-use rdkafka::producer::{BaseProducer, Producer};
-use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+use rdkafka::mocking::{MockCluster, MockCoordinator};
+use rdkafka::producer::{BaseProducer, DefaultProducerContext, Producer};
+use rdkafka::types::RDKafkaApiKey::{AddOffsetsToTxn, AddPartitionsToTxn, EndTxn, Produce};
+use rdkafka::types::RDKafkaRespErr;
 
 use super::*;
 use crate::native::Client;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Starts a mock cluster with a topic, and a transaction whose requests of one type all fail.
-fn start_failing(request: RDKafkaApiKey, error: RDKafkaRespErr) -> (BaseProducer, Transactions) {
-    let owner: BaseProducer =
-        ClientConfig::new().set("test.mock.num.brokers", "1").create().unwrap();
-    let cluster = owner.client().mock_cluster().unwrap();
-    cluster.create_topic("t", 1, 1).unwrap();
-    let servers = cluster.bootstrap_servers();
-    let mut config = ClientConfig::new();
-    config.set("bootstrap.servers", &servers).set("group.id", "g").set("log.queue", "true");
-    let group = Client::new(&config, Arc::default(), None).unwrap().group().unwrap();
-    let producer = KafkaProducer::builder(servers);
-    let transactions = Transactions::start(producer, "id".to_owned(), Arc::default()).unwrap();
+/// A mock cluster whose broker 1 coordinates and whose broker 2 leads the topic, and a thread for it.
+struct Setup {
+    transactions: Transactions,
+    consumer: Client,
+    owner: BaseProducer,
+}
 
-    cluster.request_errors(request, &[error; 1_000]);
-    let (queue, metadata) = (QueueId::new("t", 0), String::new());
-    let commit = Commit { queue, watermark: Watermark::ZERO, metadata, tag: CommitTag(1) };
-    let commits = vec![Part { commit, leader_epoch: None, outputs: vec![Output::to("t")] }];
-    transactions.begin(Job { group, commits });
-    drop(cluster);
-    (owner, transactions)
+impl Setup {
+    fn new() -> Self {
+        let owner: BaseProducer =
+            ClientConfig::new().set("test.mock.num.brokers", "2").create().unwrap();
+        let servers = {
+            let cluster = owner.client().mock_cluster().unwrap();
+            cluster.create_topic("t", 1, 1).unwrap();
+            cluster.partition_leader("t", 0, Some(2)).unwrap();
+            cluster.coordinator(MockCoordinator::Group("g".to_owned()), 1).unwrap();
+            cluster.coordinator(MockCoordinator::Transaction("id".to_owned()), 1).unwrap();
+            cluster.bootstrap_servers()
+        };
+        let mut config = ClientConfig::new();
+        config.set("bootstrap.servers", &servers).set("group.id", "g").set("log.queue", "true");
+        let consumer = Client::new(&config, Arc::default(), None).unwrap();
+        let producer = KafkaProducer::builder(servers)
+            .set("socket.timeout.ms", "2000")
+            .set("transaction.timeout.ms", "60000");
+        let transactions = Transactions::start(producer, "id".to_owned(), Arc::default()).unwrap();
+        Self { transactions, consumer, owner }
+    }
+
+    fn cluster(&self) -> MockCluster<'_, DefaultProducerContext> {
+        self.owner.client().mock_cluster().unwrap()
+    }
+
+    /// Starts a transaction with one output.
+    fn begin(&self) {
+        let (queue, metadata) = (QueueId::new("t", 0), String::new());
+        let commit = Commit { queue, watermark: Watermark::ZERO, metadata, tag: CommitTag(1) };
+        let commits = vec![Part { commit, leader_epoch: None, outputs: vec![Output::to("t")] }];
+        self.transactions.begin(Job { group: self.consumer.group().unwrap(), commits });
+    }
+
+    fn is_stored(&self) -> bool {
+        matches!(self.transactions.results.recv_timeout(TIMEOUT).unwrap()[..], [Stored::Yes])
+    }
+
+    fn store(&self) {
+        let start = Instant::now();
+        self.begin();
+        while !self.is_stored() {
+            assert!(start.elapsed() < TIMEOUT, "no transaction was committed");
+            self.begin();
+        }
+    }
+
+    /// The number of appended outputs, aborted ones included.
+    fn appended(&self) -> i64 {
+        self.owner.client().fetch_watermarks("t", 0, TIMEOUT).unwrap().1
+    }
+
+    fn await_cause(&self, cause: &str) {
+        let start = Instant::now();
+        while !self.transactions.describe_stall().contains(cause) {
+            assert!(start.elapsed() < TIMEOUT, "{}", self.transactions.describe_stall());
+            std::thread::sleep(PAUSE / 10);
+        }
+    }
 }
 
 #[test]
 fn a_transaction_that_is_still_being_filled_at_the_close_is_aborted() {
+    let setup = Setup::new();
     let busy = RDKafkaRespErr::RD_KAFKA_RESP_ERR_CONCURRENT_TRANSACTIONS;
-    let (owner, transactions) = start_failing(RDKafkaApiKey::AddOffsetsToTxn, busy);
+    setup.cluster().request_errors(AddOffsetsToTxn, &[busy; 1_000]);
+    setup.begin();
     let start = Instant::now();
-    while owner.client().fetch_watermarks("t", 0, TIMEOUT).unwrap().1 == 0 {
+    while setup.appended() == 0 {
         assert!(start.elapsed() < TIMEOUT, "the output was not sent");
     }
-    transactions.close();
-    owner.client().mock_cluster().unwrap().clear_request_errors(RDKafkaApiKey::AddOffsetsToTxn);
+    setup.transactions.close();
+    setup.cluster().clear_request_errors(AddOffsetsToTxn);
 
-    let stored = transactions.results.recv_timeout(TIMEOUT).unwrap();
+    let stored = setup.transactions.results.recv_timeout(TIMEOUT).unwrap();
     assert!(matches!(stored[..], [Stored::No { .. }]), "{stored:?}");
 }
 
 #[test]
 fn a_stall_names_the_error_that_librdkafka_retries() {
-    use RDKafkaApiKey::{AddPartitionsToTxn, EndTxn, Produce};
     let moved = (RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_COORDINATOR, "Not coordinator");
     let replicas = (RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_ENOUGH_REPLICAS, "in-sync replicas");
     for (request, (error, cause)) in
         [(AddPartitionsToTxn, moved), (EndTxn, moved), (Produce, replicas)]
     {
-        let (_owner, transactions) = start_failing(request, error);
-        let start = Instant::now();
-        while !transactions.describe_stall().contains(cause) {
-            assert!(start.elapsed() < TIMEOUT, "{request:?}: {}", transactions.describe_stall());
-            std::thread::sleep(PAUSE);
-        }
+        let setup = Setup::new();
+        setup.cluster().request_errors(request, &[error; 1_000]);
+        setup.begin();
+        setup.await_cause(cause);
     }
+}
+
+#[test]
+fn an_output_after_an_abort_is_not_taken_for_a_duplicate() {
+    let setup = Setup::new();
+    setup.store();
+    let before = setup.appended();
+
+    // The broker appends the output, but the transaction is aborted before a response arrives.
+    setup.cluster().broker_round_trip_time(2, Duration::from_secs(8)).unwrap();
+    let loading = RDKafkaRespErr::RD_KAFKA_RESP_ERR_COORDINATOR_LOAD_IN_PROGRESS;
+    setup.cluster().request_errors(AddOffsetsToTxn, &[loading; 1_000]);
+    setup.begin();
+    assert!(!setup.is_stored());
+    setup.cluster().clear_request_errors(AddOffsetsToTxn);
+    setup.cluster().broker_round_trip_time(2, Duration::ZERO).unwrap();
+    assert_eq!(setup.appended(), before + 1);
+
+    setup.store();
+    assert!(setup.appended() >= before + 2, "the committed output was not appended");
 }

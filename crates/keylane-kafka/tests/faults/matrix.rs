@@ -7,6 +7,7 @@ use keylane_testkit::faults::Phase::{Rebalance, Reconnect, Revoke, Start, Steady
 use keylane_testkit::faults::Start::{Earliest, Latest, Timestamp};
 use keylane_testkit::faults::{Case, Matrix, Target};
 
+use crate::cluster::{CLUSTER, NODES, OFFSETS_TOPIC};
 use crate::consumer::Assignment::{Assign, Cooperative, Eager, Kip848};
 use crate::consumer::Setup::{self, DeadLetters, LargeOutputs, Outputs, Plain};
 use crate::fixture::Brokers;
@@ -45,7 +46,11 @@ fn faults_on_the_mock_cluster_lose_nothing_and_show_in_health() {
 #[test]
 fn faults_on_a_real_cluster_store_each_output_once() {
     let Some(_cluster) = cluster::reserve() else { return };
-    let matrix = Matrix::new(Brokers::real, 12);
+    // The group coordinator then shares a connection with the output topic's leader, so one fault affects both.
+    while CLUSTER.leader(OFFSETS_TOPIC, 0) != NODES[0] {
+        CLUSTER.move_leader(OFFSETS_TOPIC, 0);
+    }
+    let matrix = Matrix::new(Brokers::real, if is_deep() { 24 } else { 12 });
     matrix.run(&[
         Case::new(Outputs(Assign), Start(Timestamp), next("ListOffsets"), Disconnect),
         Case::new(Outputs(Assign), Steady, next("EndTxn"), LostResponse),
