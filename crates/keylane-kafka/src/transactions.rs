@@ -191,6 +191,11 @@ impl Transactions {
         }
     }
 
+    /// Whether the producer has met an error in this job, or in the failed ones before it.
+    pub(crate) fn has_error(&self) -> bool {
+        self.activity.has_error()
+    }
+
     /// Describes a job that is overdue: its current step, and the probable cause.
     pub(crate) fn describe_stall(&self) -> String {
         let (id, step) = (&self.id, self.activity.step());
@@ -272,6 +277,7 @@ impl Writer {
 
     /// Returns one result for each commit. An output that cannot be stored fails only its own commit.
     fn store(&mut self, group: &Arc<Group>, commits: &[Part]) -> Vec<Stored> {
+        self.activity.set_step("look up the output topics");
         let verified: Vec<_> = commits.iter().map(|part| self.verify(part)).collect();
         let valid = commits.iter().zip(&verified).filter(|(_, verified)| verified.is_ok());
         let valid: Vec<_> = valid.map(|(part, _)| part).collect();

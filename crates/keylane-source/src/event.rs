@@ -82,8 +82,9 @@ pub enum SourceEvent {
         /// The error.
         error: SourceError,
     },
-    /// The queue cannot be fetched, or can be again. The consumer's health shows the problem until it
-    /// is cleared or the queue is gone. Created by [`queue_status`](Self::queue_status).
+    /// The queue cannot be fetched or committed, or can be again. The consumer's health shows the
+    /// problem until it is cleared or the queue is gone. Created by
+    /// [`queue_status`](Self::queue_status).
     #[non_exhaustive]
     QueueStatus {
         /// The queue.

@@ -8,6 +8,7 @@ use keylane_source::{Commit, Output, OutputCheck, QueueId, Watermark};
 use super::KafkaSource;
 use super::commits::{AGAIN_AFTER, Pending, longest_metadata};
 use super::requests::Request;
+use super::stalls::STALLED_AFTER;
 use crate::native::Partition;
 use crate::transactions::{Job, Part, Stored, Transactions};
 
@@ -24,7 +25,13 @@ pub(super) struct Outgoing {
     unknown: Vec<Pending>,
     /// How long the running transaction has lasted, in ticks of the stall check.
     age: u64,
+    /// Why it is overdue.
+    stall: Option<String>,
 }
+
+/// A transaction that has met an error is overdue after this many ticks: in a rebalance, two owners
+/// in a row wait for one. The description of a stall is renewed at the same interval.
+const FAILING_AFTER: u64 = 3;
 
 /// How often a group may answer with an offset from before the last commit: for ten minutes. After a
 /// crash it may store nothing new for half of that, since it waits for lost members.
@@ -55,7 +62,7 @@ impl Outcome {
 impl Outgoing {
     pub(super) fn new(thread: Transactions, output_max: usize) -> Self {
         let [running, unknown] = [const { Vec::new() }; 2];
-        Self { thread, output_max, waiting: Vec::new(), running, unknown, age: 0 }
+        Self { thread, output_max, waiting: Vec::new(), running, unknown, age: 0, stall: None }
     }
 
     pub(super) fn has_waiting(&self, queues: &[QueueId]) -> bool {
@@ -74,18 +81,25 @@ impl Outgoing {
         !self.waiting.is_empty() || !self.running.is_empty() || !self.unknown.is_empty()
     }
 
-    /// Counts a tick. Once the running transaction is older than `limit`, returns why, and the
-    /// partitions that wait for it.
-    pub(super) fn tick(&mut self, limit: u64) -> Option<(String, Vec<QueueId>)> {
-        self.age += u64::from(!self.running.is_empty());
+    /// Counts a tick. If the running transaction is overdue, returns why, and the partitions that
+    /// wait for it.
+    pub(super) fn tick(&mut self) -> Option<(String, Vec<QueueId>)> {
+        if self.running.is_empty() {
+            return None;
+        }
+        self.age += 1;
+        let is_overdue =
+            self.age > STALLED_AFTER || (self.age > FAILING_AFTER && self.thread.has_error());
+        if is_overdue && (self.stall.is_none() || self.age.is_multiple_of(FAILING_AFTER)) {
+            self.stall = Some(self.thread.describe_stall());
+        }
         let all = self.running.iter().chain(self.waiting.iter().map(|(pending, _)| pending));
         let queues = all.map(|pending| pending.commit.queue);
-        (self.age > limit).then(|| (self.thread.describe_stall(), queues.collect()))
+        Some((self.stall.clone()?, queues.collect()))
     }
 
     /// Everything that is not answered.
     pub(super) fn take_all(&mut self) -> Vec<Pending> {
-        self.age = 0;
         let waiting = self.waiting.drain(..).map(|(pending, _)| pending);
         self.running.drain(..).chain(self.unknown.drain(..)).chain(waiting).collect()
     }
@@ -154,6 +168,7 @@ impl KafkaSource {
             Part { commit, leader_epoch, outputs }
         };
         let commits = ours.into_iter().map(job).collect();
+        (outgoing.age, outgoing.stall) = (0, None);
         outgoing.thread.begin(Job { group, commits });
     }
 
@@ -165,7 +180,6 @@ impl KafkaSource {
         }
         let Some(stored) = outgoing.thread.result().transpose() else { return };
         let ended = std::mem::take(&mut outgoing.running);
-        outgoing.age = 0;
         let Ok(stored) = stored else {
             return ended.into_iter().for_each(|pending| {
                 self.answer(pending.commit, Err(&"the thread for transactions has ended"));

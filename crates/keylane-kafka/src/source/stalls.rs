@@ -10,13 +10,14 @@ use std::time::{Duration, Instant};
 use keylane_source::{Position, QueueId, SourceError, SourceEvent};
 
 use super::KafkaSource;
+use super::queues::Phase;
 use crate::native::Code;
 
 const TICK: Duration = Duration::from_secs(1);
 /// Ticks between two probes of a quiet partition.
 const PROBE_EVERY: u64 = 3;
 /// Ticks without progress after which a partition is stalled, and an unanswered probe is repeated.
-const STALLED_AFTER: u64 = 10;
+pub(super) const STALLED_AFTER: u64 = 10;
 
 /// The progress of one partition. A state machine without clock or I/O.
 #[derive(Debug, Default)]
@@ -96,7 +97,8 @@ impl KafkaSource {
             }
             let has_changed = state.overdue_commit.as_ref() != overdue.get(&queue);
             state.overdue_commit = overdue.get(&queue).cloned();
-            if state.is_open() && (state.progress.update_report(stalled_after) || has_changed) {
+            let is_assigned = matches!(state.phase, Phase::Open | Phase::Revoking);
+            if is_assigned && (state.progress.update_report(stalled_after) || has_changed) {
                 let cause = state.progress.reported.as_deref();
                 let text = cause.map(|cause| self.leaders.describe_stall(queue, cause, now));
                 let problem =
@@ -120,7 +122,7 @@ impl KafkaSource {
                 overdue.insert(queue, format!("commit: {cause}"));
             }
         }
-        if let Some((text, queues)) = self.outgoing.as_mut().and_then(|it| it.tick(STALLED_AFTER)) {
+        if let Some((text, queues)) = self.outgoing.as_mut().and_then(|it| it.tick()) {
             overdue.extend(queues.into_iter().map(|queue| (queue, text.clone())));
         }
         overdue

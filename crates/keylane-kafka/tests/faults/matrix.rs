@@ -56,7 +56,7 @@ fn faults_on_a_real_cluster_store_each_output_once() {
         Case::new(Outputs(Assign), Steady, next("EndTxn"), LostResponse),
         Case::new(Outputs(Kip848), Steady, next("TxnOffsetCommit"), Error),
         Case::new(Outputs(Assign), Start(Earliest), every("TxnOffsetCommit"), Delay),
-        Case::new(Outputs(Assign), Steady, every("EndTxn"), Disconnect),
+        Case::new(Outputs(Cooperative), Revoke, every("EndTxn"), Disconnect),
         Case::new(Outputs(Assign), Steady, every("Produce"), Error),
         Case::new(Outputs(Eager), Rebalance, next("OffsetFetch"), Error),
         Case::new(Outputs(Cooperative), Revoke, next("Produce"), LostResponse),

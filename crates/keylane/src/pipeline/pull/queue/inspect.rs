@@ -99,13 +99,12 @@ impl Queue {
             State::Failed(error) => {
                 problems.push(problem(ProblemKind::Queue, format!("{id}: failed: {error}")));
             }
-            State::Reading(_) => {
+            State::Reading(_) | State::Closing(_) => {
                 if let Some((error, since)) = &self.stalled {
                     let stalled = problem(ProblemKind::Queue, format!("{id}: {error}"));
                     problems.push(stalled.lasting(now.saturating_duration_since(*since)));
                 }
             }
-            State::Closing(_) => {}
             State::Gone => return,
         }
         let pending = self.committer.pending_since().map(|at| now.saturating_duration_since(at));
