@@ -167,6 +167,7 @@ fn answer(ack: Ack, result: Result<(), NotStored>) {
 
 impl DeadLetterSink for KafkaDeadLetters {
     fn send(&mut self, letter: DeadLetter, ack: Ack) {
+        self.producer.replace_if_failed();
         self.warn_if_old(&letter.message);
         if letter.message.size() >= LARGE || self.one_by_one.load(Ordering::Relaxed) {
             return self.send_alone(&letter, ack);

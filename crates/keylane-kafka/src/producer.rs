@@ -1,27 +1,28 @@
 //! A keyed producer: for dead letters, for filling topics, for examples.
 
-use std::error::Error as StdError;
-use std::ffi::{CStr, CString, c_int};
+use std::ffi::{CString, c_int};
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keylane_source::{Headers, QueueId, SourceError};
 use parking_lot::Mutex;
-use rdkafka::client::{ClientContext, OAuthToken};
+use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-use rdkafka::message::{DeliveryResult, Header, OwnedHeaders};
-use rdkafka::metadata::Metadata;
-use rdkafka::producer::{BaseRecord, Producer, ProducerContext, ThreadedProducer};
-use rdkafka::{ClientConfig, Message as _, Offset};
+use rdkafka::message::{Header, OwnedHeaders};
+use rdkafka::producer::BaseRecord;
 
 use crate::Error;
 use crate::config::{check_servers, is_topic_name};
-use crate::native::{self, Code};
+use crate::native::Code;
 use crate::properties::{ClientProperties, Properties, check_no_nul, config_error};
 use crate::token::{TokenResult, Tokens};
-use crate::transactions::{Activity, DEBUG_CONTEXTS, Failure, STEP_TIMEOUT, Step};
+use crate::transactions::{Activity, DEBUG_CONTEXTS, Failure, Step};
+
+mod client;
+
+use client::{Deliveries, Delivery, Failures, Raw, Sends, start};
 
 /// Properties of a producer that are not the user's to set, and why.
 pub(crate) const OWNED: &[(&str, &str)] = &[
@@ -117,7 +118,7 @@ impl KafkaProducerBuilder {
             let error = Error::new(format!("create the Kafka producer: {}", config_error(&error)));
             self.properties.name_files(error)
         })?;
-        Ok(KafkaProducer { inner, failures })
+        Ok(KafkaProducer { inner, failures, builder: Box::new(self.clone()) })
     }
 
     /// As [`KafkaSourceBuilder::oauth_token`](crate::KafkaSourceBuilder::oauth_token); the function is
@@ -143,6 +144,7 @@ impl KafkaProducerBuilder {
         let contexts = config.get("debug").into_iter().chain([DEBUG_CONTEXTS]);
         let contexts: Vec<_> = contexts.filter(|it| !it.is_empty()).collect();
         config.set("debug", contexts.join(",")).set_log_level(RDKafkaLogLevel::Debug);
+        config.set("log.connection.close", "true");
         self.start(&config, Some(Arc::clone(activity)))
     }
 
@@ -198,6 +200,7 @@ impl KafkaProducerBuilder {
 pub struct KafkaProducer {
     inner: Box<dyn Sends>,
     failures: Arc<Mutex<Failures>>,
+    builder: Box<KafkaProducerBuilder>,
 }
 
 /// A message to be sent. Borrowed: [`KafkaProducer::send`] copies it.
@@ -351,6 +354,19 @@ impl KafkaProducer {
         self.inner.watermarks(queue, timeout)
     }
 
+    /// Starts over if librdkafka has had a fatal error, after which every send fails. A broker that
+    /// has lost acknowledged messages causes one. Not for a transactional producer.
+    pub(crate) fn replace_if_failed(&mut self) {
+        // Until then, delivery reports are still to come.
+        if !self.inner.has_fatal_error() || self.inner.flush(Duration::ZERO).is_err() {
+            return;
+        }
+        match self.builder.clone().build() {
+            Ok(next) => *self = next,
+            Err(error) => log::warn!("replace the Kafka producer after a fatal error: {error}"),
+        }
+    }
+
     /// Takes a step of a transaction.
     pub(crate) fn step(&self, step: Step<'_>) -> Result<(), Failure> {
         self.inner.step(step)
@@ -444,175 +460,5 @@ impl NotStored {
         );
         let error = if never { SourceError::fatal(doing) } else { SourceError::retryable(doing) };
         Self { error: error.caused_by(cause), too_large }
-    }
-}
-
-/// Who waits for a message to be stored. The lock is never contended: librdkafka's wrapper wants
-/// what travels with a message to be `Sync`, and a closure need not be.
-#[derive(Default)]
-struct Delivery {
-    told: Mutex<Option<Told>>,
-}
-
-type Told = Box<dyn FnOnce(Result<(), NotStored>) + Send>;
-
-/// Messages that were not stored, since the last flush.
-#[derive(Debug, Default)]
-struct Failures {
-    count: u64,
-    first: Option<String>,
-}
-
-/// What the producer's thread does with results, and with a question for a token: whether it is
-/// asked is part of the type.
-struct Deliveries<const TOKENS: bool> {
-    failures: Arc<Mutex<Failures>>,
-    properties: Properties,
-    is_idempotent: bool,
-    /// Of a transactional producer.
-    activity: Option<Arc<Activity>>,
-}
-
-impl<const TOKENS: bool> Deliveries<TOKENS> {
-    fn new(
-        failures: &Arc<Mutex<Failures>>,
-        properties: &Properties,
-        is_idempotent: bool,
-        activity: Option<Arc<Activity>>,
-    ) -> Self {
-        Self {
-            failures: Arc::clone(failures),
-            properties: properties.clone(),
-            is_idempotent,
-            activity,
-        }
-    }
-}
-
-/// A producer with a thread, whether or not that thread gets tokens.
-trait Sends: Send + Sync {
-    fn send(&self, record: Raw<'_>) -> Result<(), (KafkaError, Box<Delivery>)>;
-    fn poll(&self, timeout: Duration);
-    fn flush(&self, timeout: Duration) -> Result<(), KafkaError>;
-    fn in_flight_count(&self) -> i32;
-    fn metadata(&self, topic: &str, timeout: Duration) -> Result<Metadata, KafkaError>;
-    fn watermarks(&self, queue: QueueId, timeout: Duration) -> Result<(i64, i64), Code>;
-    fn step(&self, step: Step<'_>) -> Result<(), Failure>;
-    fn create_topic(&self, name: &CStr, partitions: c_int) -> Result<(), (Code, String)>;
-}
-
-type Raw<'a> = BaseRecord<'a, [u8], [u8], Box<Delivery>>;
-
-fn start<const TOKENS: bool>(
-    config: &ClientConfig,
-    context: Deliveries<TOKENS>,
-) -> Result<Box<dyn Sends>, KafkaError> {
-    let producer: ThreadedProducer<_> = config.create_with_context(context)?;
-    Ok(Box::new(producer))
-}
-
-impl<const TOKENS: bool> Sends for ThreadedProducer<Deliveries<TOKENS>> {
-    fn send(&self, record: Raw<'_>) -> Result<(), (KafkaError, Box<Delivery>)> {
-        Self::send(self, record).map_err(|(error, refused)| (error, refused.delivery_opaque))
-    }
-    fn poll(&self, timeout: Duration) {
-        Self::poll(self, timeout);
-    }
-    fn flush(&self, timeout: Duration) -> Result<(), KafkaError> {
-        Producer::flush(self, timeout)
-    }
-    fn in_flight_count(&self) -> i32 {
-        Producer::in_flight_count(self)
-    }
-    fn metadata(&self, topic: &str, timeout: Duration) -> Result<Metadata, KafkaError> {
-        self.client().fetch_metadata(Some(topic), timeout)
-    }
-    fn watermarks(&self, queue: QueueId, timeout: Duration) -> Result<(i64, i64), Code> {
-        native::watermarks(self.client(), queue, timeout)
-    }
-    fn step(&self, step: Step<'_>) -> Result<(), Failure> {
-        let done = match step {
-            Step::Init => self.init_transactions(STEP_TIMEOUT),
-            Step::Begin => self.begin_transaction(),
-            Step::Offsets(group, offsets) => {
-                return group.add_offsets(self.client(), offsets, STEP_TIMEOUT);
-            }
-            Step::Flush => return native::flush(self.client(), STEP_TIMEOUT),
-            Step::Commit => return native::commit_transaction(self.client(), STEP_TIMEOUT),
-            Step::Abort => self.abort_transaction(STEP_TIMEOUT),
-        };
-        Ok(done?)
-    }
-    fn create_topic(&self, name: &CStr, partitions: c_int) -> Result<(), (Code, String)> {
-        native::create_topic(self.client(), name, partitions, CREATE_TIMEOUT)
-    }
-}
-
-impl<const TOKENS: bool> ClientContext for Deliveries<TOKENS> {
-    const ENABLE_REFRESH_OAUTH_TOKEN: bool = TOKENS;
-
-    fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn StdError>> {
-        let tokens = self.properties.tokens().ok_or("no token callback is set")?;
-        let token = tokens.next()?;
-        let lifetime_ms = token.expiry_ms();
-        Ok(OAuthToken { token: token.value, principal_name: token.principal, lifetime_ms })
-    }
-
-    fn error(&self, error: KafkaError, reason: &str) {
-        // A lost connection stands in the log already; "all are down" comes many times a second.
-        let code = error.rdkafka_error_code().map(Code::of);
-        let is_known = code.is_some_and(|it| it.is_of_a_connection() || it == Code::ALL_DOWN);
-        let level = if is_known { log::Level::Debug } else { log::Level::Error };
-        log::log!(target: "librdkafka", level, "{error}: {}", self.properties.redact(reason));
-    }
-
-    fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
-        if let Some(activity) = &self.activity {
-            activity.on_log(facility, text, || self.properties.redact(text));
-            if matches!(level, RDKafkaLogLevel::Debug) && self.properties.get("debug").is_none() {
-                return;
-            }
-        }
-        let level = match level {
-            RDKafkaLogLevel::Emerg
-            | RDKafkaLogLevel::Alert
-            | RDKafkaLogLevel::Critical
-            | RDKafkaLogLevel::Error => log::Level::Error,
-            RDKafkaLogLevel::Warning => log::Level::Warn,
-            RDKafkaLogLevel::Notice | RDKafkaLogLevel::Info => log::Level::Info,
-            RDKafkaLogLevel::Debug => log::Level::Debug,
-        };
-        log::log!(target: "librdkafka", level, "{facility}: {}", self.properties.redact(text));
-    }
-}
-
-impl<const TOKENS: bool> ProducerContext for Deliveries<TOKENS> {
-    type DeliveryOpaque = Box<Delivery>;
-
-    fn delivery(&self, result: &DeliveryResult<'_>, delivery: Box<Delivery>) {
-        let (Ok(message) | Err((_, message))) = result;
-        let doing = || format!("store a message in {}/{}", message.topic(), message.partition());
-        let refusal = match result {
-            Err((error, _)) => Some(NotStored::new(doing(), error.clone())),
-            // If a later batch succeeds, librdkafka reports a failed one as stored, without an offset.
-            // That is wrong for a producer's first batches, whose sequence brokers do not check.
-            Ok(_)
-                if self.is_idempotent && Offset::from_raw(message.offset()) == Offset::Invalid =>
-            {
-                let error = SourceError::retryable(doing() + ": the broker did not confirm it");
-                Some(NotStored { error, too_large: false })
-            }
-            Ok(_) => None,
-        };
-        match (delivery.told.into_inner(), refusal) {
-            (Some(told), None) => told(Ok(())),
-            (Some(told), Some(refusal)) => told(Err(refusal)),
-            (None, None) => {}
-            (None, Some(refusal)) => {
-                let mut failures = self.failures.lock();
-                failures.count += 1;
-                failures.first.get_or_insert_with(|| refusal.error.to_string());
-            }
-        }
     }
 }

@@ -263,7 +263,7 @@ impl Writer {
                         self.activity.clear_error();
                     }
                     let stored = self.store(&Arc::new(job.group), &job.commits);
-                    has_failed = !stored.iter().all(|one| matches!(one, Stored::Yes));
+                    has_failed = !stored.iter().any(|one| matches!(one, Stored::Yes));
                     if told.send(stored).is_err() {
                         return;
                     }
@@ -317,6 +317,7 @@ impl Writer {
     fn transact(&mut self, group: &Arc<Group>, commits: &[&Part]) -> Result<(), Refusal> {
         self.begin().map_err(|failure| self.refuse("begin a transaction", &failure))?;
         let producer = self.producer.as_ref().expect("it has begun");
+        let interruptions = self.activity.interruptions();
         producer.take_failure(); // Of a transaction before, whose messages were dropped.
         self.activity.set_step("add outputs and offsets");
         if let Err((doing, failure)) = fill(producer, group, commits) {
@@ -331,7 +332,14 @@ impl Writer {
             let failure = Failure { code: Code::UNKNOWN, text, kind: Kind::Transaction };
             return Err(self.abort("commit", &failure));
         }
-        let Err(failure) = self.repeat(Step::Commit) else { return Ok(()) };
+        let Err(failure) = self.repeat(Step::Commit) else {
+            // A request was sent twice, and the first copy may yet arrive. Under the same epoch, it
+            // would end the next transaction, or put older offsets into it.
+            if self.activity.interruptions() != interruptions {
+                self.producer = None;
+            }
+            return Ok(());
+        };
         self.abort("commit", &failure);
         // The broker may have committed although its answer was lost: then there was nothing left
         // to abort. A producer that was replaced ends what the old one has begun, one way or the other.

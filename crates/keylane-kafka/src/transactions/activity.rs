@@ -4,7 +4,11 @@
 //! errors appear in its log alone, a broker's retriable ones at debug level. The producer therefore
 //! runs with [`DEBUG_CONTEXTS`], and the last error in its log is kept as the probable cause.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use parking_lot::Mutex;
+
+use crate::properties::Properties;
 
 /// The values of librdkafka's `debug` that report retries. They log per request, not per message.
 pub(crate) const DEBUG_CONTEXTS: &str = "eos,msg";
@@ -18,6 +22,7 @@ const ROUTINE: &str = "concurrent operation";
 pub(crate) struct Activity {
     step: Mutex<&'static str>,
     last_error: Mutex<Option<String>>,
+    interruptions: AtomicU64,
 }
 
 impl Activity {
@@ -29,19 +34,36 @@ impl Activity {
         *self.step.lock()
     }
 
-    /// Takes a line of the producer's log. `shown` is called only for an error.
-    pub(crate) fn on_log(&self, facility: &str, text: &str, shown: impl FnOnce() -> String) {
+    /// Takes a line of the producer's log.
+    pub(crate) fn on_log(
+        &self,
+        facility: &str,
+        is_debug: bool,
+        text: &str,
+        properties: &Properties,
+    ) {
         // Other failures, such as a message timeout, are consequences of these.
         let is_cause = match facility {
-            "FAIL" | "REQTMOUT" => true,
+            "FAIL" | "REQTMOUT" if is_debug => false, // An idle connection was closed.
+            "FAIL" | "REQTMOUT" => {
+                self.interruptions.fetch_add(1, Ordering::Relaxed);
+                true
+            }
+            // Names that start with an underscore are local errors, which have a line of their own.
+            "ENDTXN" => !text.contains("NO_ERROR") && !text.contains("returned _"),
             "TXNAPI" | "APIRESULT" | "OPREQ" => false, // They repeat an error.
             _ => text.contains("Broker: "),
         };
         if is_cause && !(text.contains(ROUTINE) && self.has_error()) {
-            let shown = shown();
-            let thread = shown.split_once("]: ").filter(|(name, _)| name.starts_with("[thrd:"));
-            *self.last_error.lock() = Some(thread.map_or(&*shown, |(_, text)| text).to_owned());
+            let thread = text.split_once("]: ").filter(|(name, _)| name.starts_with("[thrd:"));
+            let error = properties.redact(thread.map_or(text, |(_, text)| text));
+            *self.last_error.lock() = Some(error);
         }
+    }
+
+    /// How often a connection has failed or a request has timed out.
+    pub(super) fn interruptions(&self) -> u64 {
+        self.interruptions.load(Ordering::Relaxed)
     }
 
     pub(super) fn has_error(&self) -> bool {
@@ -58,5 +80,22 @@ impl Activity {
             Some(error) => format!("{failure}; last error: {error}"),
             None => failure.to_owned(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cause_is_redacted_and_survives_routine_lines() {
+        let (activity, mut properties) = (Activity::default(), Properties::default());
+        properties.set("sasl.password".to_owned(), "open sesame".to_owned());
+        activity.on_log("FAIL", false, "[thrd:h:1]: h:1: open sesame was rejected", &properties);
+        activity.on_log("FAIL", true, "h:2: Connection max idle time exceeded", &properties);
+        activity.on_log("ADDPARTS", true, &format!("Broker: another {ROUTINE}"), &properties);
+        activity.on_log("ENDTXN", true, "EndTxn returned NO_ERROR", &properties);
+        assert_eq!(activity.with_cause("x"), "x; last error: h:1: <redacted> was rejected");
+        assert_eq!(activity.interruptions(), 1);
     }
 }

@@ -2,7 +2,9 @@ use keylane_source::{CommitTag, QueueId, Watermark};
 use rdkafka::ClientConfig;
 use rdkafka::mocking::{MockCluster, MockCoordinator};
 use rdkafka::producer::{BaseProducer, DefaultProducerContext, Producer};
-use rdkafka::types::RDKafkaApiKey::{AddOffsetsToTxn, AddPartitionsToTxn, EndTxn, Produce};
+use rdkafka::types::RDKafkaApiKey::{
+    AddOffsetsToTxn, AddPartitionsToTxn, EndTxn, InitProducerId, Produce,
+};
 use rdkafka::types::RDKafkaRespErr;
 
 use super::*;
@@ -99,14 +101,27 @@ fn a_transaction_that_is_still_being_filled_at_the_close_is_aborted() {
 fn a_stall_names_the_error_that_librdkafka_retries() {
     let moved = (RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_COORDINATOR, "Not coordinator");
     let replicas = (RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_ENOUGH_REPLICAS, "in-sync replicas");
+    let loading = (RDKafkaRespErr::RD_KAFKA_RESP_ERR_COORDINATOR_LOAD_IN_PROGRESS, "LOAD_IN");
     for (request, (error, cause)) in
-        [(AddPartitionsToTxn, moved), (EndTxn, moved), (Produce, replicas)]
+        [(AddPartitionsToTxn, moved), (EndTxn, moved), (EndTxn, loading), (Produce, replicas)]
     {
         let setup = Setup::new();
         setup.cluster().request_errors(request, &[error; 1_000]);
         setup.begin();
         setup.await_cause(cause);
     }
+}
+
+#[test]
+fn a_commit_that_was_sent_twice_ends_the_epoch() {
+    let setup = Setup::new();
+    setup.store();
+    let loading = RDKafkaRespErr::RD_KAFKA_RESP_ERR_COORDINATOR_LOAD_IN_PROGRESS;
+    setup.cluster().request_errors(InitProducerId, &[loading; 1_000]);
+    setup.cluster().request_errors(EndTxn, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR__TRANSPORT]);
+    setup.begin();
+    assert!(setup.is_stored());
+    setup.await_cause("initialize the producer");
 }
 
 #[test]

@@ -52,6 +52,22 @@ fn letter() -> DeadLetter {
 }
 
 #[test]
+fn the_sink_recovers_from_a_fatal_error_of_its_producer() {
+    let cluster = Cluster::new(1);
+    let mut sink = KafkaDeadLetters::new(cluster.producer(), "t");
+    let mut send = || {
+        let answer = Arc::new(Answer::default());
+        sink.send(letter(), answer.ack());
+        answer.wait()
+    };
+    send().unwrap();
+    let lost_tail = RDKafkaRespErr::RD_KAFKA_RESP_ERR_OUT_OF_ORDER_SEQUENCE_NUMBER;
+    cluster.mock().request_errors(RDKafkaApiKey::Produce, &[lost_tail]);
+    send().unwrap_err();
+    crate::engine::until("a retry is stored", send);
+}
+
+#[test]
 fn a_dead_letter_is_the_message_and_where_it_came_from() {
     let cluster = Cluster::new(1);
     let mut sink = KafkaDeadLetters::new(cluster.producer(), "t");
