@@ -1,5 +1,4 @@
-# Each job runs stages of the gate: `cargo xtask ci --list` names them, and they run the same on your
-# machine.
+# Each job runs some CI stages. `cargo xtask ci --list` names them, and they run the same locally.
 name: ci
 
 on:
@@ -28,6 +27,7 @@ jobs:
           - { name: "lint", stages: "format,tidy,clippy,docs,site,deny" }
           - { name: "test", stages: "test,compat,examples,load,benches,readme" }
           - { name: "proof", stages: "loom,sim,planted,crash" }
+          - { name: "counts", stages: "instructions,memcheck,prometheus" }
           - { name: "fuzz", stages: "fuzz" }
           - { name: "kafka", stages: "kafka" }
           - { name: "rocketmq", stages: "rocketmq" }
@@ -43,6 +43,8 @@ jobs:
         with:
           distribution: temurin
           java-version: 17
+      - run: sudo apt-get update && sudo apt-get install -y valgrind
+        if: matrix.name == 'counts'
       - uses: actions/cache@v4
         with:
           path: |

@@ -37,6 +37,7 @@ pub(crate) enum Task {
     Site,
     Ci(CiFlags),
     Sim(SimFlags),
+    #[command(alias = "bugs")]
     Faults(FaultsFlags),
     /// Repeatedly kills a process that produces and consumes, and checks that nothing was lost
     Crash(Passed),

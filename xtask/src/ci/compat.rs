@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::built::{Built, Library};
 use super::shell::{cargo, must_pass, output, program};
-use super::{Depth, Done};
+use super::{Depth, Done, is_gate};
 use crate::folders::{root, target_folder};
 use crate::outcome::{Ended, Failure};
 
@@ -30,7 +30,8 @@ pub(super) fn run(_: Depth) -> Ended<Done> {
     check_names()?;
     let git = |arguments: &[&str]| program(Path::new("git"), arguments);
     if must_pass(git(&["cat-file", "-e", BASELINE])).is_err() {
-        return Ok(Done::Skipped(format!("this clone's history lacks {BASELINE}")));
+        let why = format!("this clone's history lacks {BASELINE}");
+        return if is_gate() { Err(Failure::Other(why)) } else { Ok(Done::Skipped(why)) };
     }
     let folder = TempDir::new().map_err(|error| Failure::other("create a folder", error))?;
     let archive = folder.path().join("release.tar").to_string_lossy().into_owned();
