@@ -20,7 +20,7 @@ body:
     id: said
     attributes:
       label: What did Keylane say?
-      description: The log (target `keylane`), and `consumer.health()` and `consumer.holding()` if something stands still. They contain keys, unless `hide_keys` is set, and never payloads.
+      description: The log (target `keylane`), and `consumer.health()` and `consumer.holding()` if something stalls. They contain keys, unless `hide_keys` is set, and never payloads.
       render: text
   - type: input
     id: versions

@@ -81,7 +81,7 @@ pub struct Running {
 impl std::fmt::Display for Running {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { broker, address, tls, secure, proxy, pid } = self;
-        write!(f, "{} answers at {address}, process {pid}", broker.name())?;
+        write!(f, "{} listens on {address}, process {pid}", broker.name())?;
         if let Some(tls) = tls {
             write!(f, "; {tls}")?;
         }
@@ -92,7 +92,7 @@ impl std::fmt::Display for Running {
             }
         }
         if let Some(proxy) = proxy {
-            write!(f, "; its proxy answers at {proxy}")?;
+            write!(f, "; its proxy listens on {proxy}")?;
         }
         Ok(())
     }
@@ -147,7 +147,7 @@ impl Place {
     /// Starts it, or finds the one that runs, and waits until it answers.
     pub fn up(&self) -> Ended<Running> {
         if self.status()?.is_none() {
-            say(&format!("starts {}, which takes up to half a minute", self.broker.name()));
+            say(&format!("starting {} (up to 30 s)", self.broker.name()));
         }
         match self.broker {
             Broker::Kafka => {

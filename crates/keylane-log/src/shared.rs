@@ -141,7 +141,7 @@ impl Core {
         let stored = self.store.state(&state::commit_key(topic.number, group, queue));
         stored.map(Stored::decode).transpose().map_err(|error| {
             let queue = topic.queues[queue as usize].id;
-            error.context(format!("look up what group {group:?} committed for {queue}"))
+            error.context(format!("look up group {group:?}'s committed offset of {queue}"))
         })
     }
 

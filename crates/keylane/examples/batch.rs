@@ -1,6 +1,6 @@
-//! A listener that gets many messages a call, as one that writes to a database wants them. One
-//! message fails at first: what stands before it in the call is finished, it comes again, and its
-//! key's later ones behind it. `cargo run -p keylane --example batch`
+//! A batch listener, as for writes to a database. One message fails at first: the earlier ones of its
+//! batch are finished, and it is retried before the later ones of its key.
+//! `cargo run -p keylane --example batch`
 #![expect(clippy::print_stdout, reason = "an example shows what it does")]
 
 use std::collections::HashMap;

@@ -1,5 +1,5 @@
-//! What a consumer says about itself: numbers in the text form that Prometheus scrapes, its health,
-//! and what holds a watermark back. `cargo run -p keylane --example metrics`
+//! Prints a consumer's metrics in Prometheus's text format, its health, and the messages that block a
+//! commit. `cargo run -p keylane --example metrics`
 #![expect(clippy::print_stdout, reason = "an example shows what it does")]
 
 use std::sync::mpsc;

@@ -288,7 +288,8 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     }
 
     /// Sets where to continue if the broker no longer has the next message. Default:
-    /// [`OutOfRange::Earliest`].
+    /// [`OutOfRange::Earliest`]. Unless this is set, RocketMQ may resume at the end after an offset
+    /// past it.
     pub fn out_of_range(mut self, policy: OutOfRange) -> Self {
         self.config.out_of_range = policy;
         self.config.out_of_range_is_explicit = true;

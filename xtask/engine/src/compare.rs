@@ -59,7 +59,7 @@ struct Cell {
 impl Setting {
     fn title(self) -> String {
         let keys = if self.skew == 0.0 {
-            "keys alike".into()
+            "uniform keys".into()
         } else {
             format!("Zipf({}) keys", self.skew)
         };

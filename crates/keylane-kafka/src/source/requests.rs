@@ -249,7 +249,7 @@ pub(super) fn position_in(
 
 fn committed_of(queue: QueueId, group: &str, result: &Result<Vec<Partition>, String>) -> Committed {
     let failed = |text: &dyn std::fmt::Display| {
-        let text = format!("look up what group {group} has committed for {queue}: {text}");
+        let text = format!("look up group {group}'s committed offset of {queue}: {text}");
         Committed::Failed(SourceError::retryable(text))
     };
     let partitions = match result {

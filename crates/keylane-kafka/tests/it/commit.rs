@@ -112,7 +112,7 @@ fn a_failed_look_up_is_neither_a_commit_nor_none() {
     let (_, committed) = member.looked_up.pop().unwrap();
     let Committed::Failed(error) = committed else { panic!("{committed:?}") };
     assert!(
-        error.to_string().starts_with("look up what group g has committed for t/0: "),
+        error.to_string().starts_with("look up group g's committed offset of t/0: "),
         "{error}"
     );
     member.source.look_up_committed(queue(0));

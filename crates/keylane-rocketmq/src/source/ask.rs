@@ -43,7 +43,7 @@ impl Member {
         let group = self.config.group.clone();
         let report = move |answer: Result<_, Error>| {
             let doing = |error: Error| {
-                error.doing(format_args!("look up what group {group} has committed of {queue}"))
+                error.doing(format_args!("look up group {group}'s committed offset of {queue}"))
             };
             let answer = answer.map_err(doing);
             let _ = outbox.send(Incoming::LookedUp { queue, look_up, answer });

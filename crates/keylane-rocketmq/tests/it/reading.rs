@@ -259,7 +259,7 @@ fn what_was_committed_none_and_failed_are_three_things() {
     cluster.fault("a", 14, 1, What::Refuse(1));
     let mut member = Member::join(config(&cluster));
     let Committed::Failed(error) = member.assigned(1).remove(&queue).unwrap() else { panic!() };
-    let place = "look up what group g has committed of t@a/0";
+    let place = "look up group g's committed offset of t@a/0";
     assert_eq!(error.to_string(), format!("{place}: refused with code 1: as told"));
     let look_up = |member: &mut Member| {
         member.source.look_up_committed(queue);

@@ -20,7 +20,7 @@ use crate::metrics::{BreakerState, QueueMetrics};
 /// let keylane = Matcher::Prefix("keylane_".to_owned());
 /// let builder = PrometheusBuilder::new().set_buckets_for_metric(keylane, keylane::BUCKETS)?;
 /// let handle = builder.install_recorder()?;
-/// // While nobody asks for /metrics, measured durations pile up in the recorder.
+/// // While /metrics is not scraped, measured durations pile up in the recorder.
 /// let kept = handle.clone();
 /// std::thread::spawn(move || {
 ///     loop {

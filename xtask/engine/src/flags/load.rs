@@ -20,7 +20,7 @@ consumes them in order per key with a listener that sleeps 1 ms.";
 #[command(long_about = ABOUT, after_help = EXIT_STATUS)]
 pub(crate) struct LoadFlags {
     /// The ordering mode [default: key-sharded, then queue-locked as a baseline; only key-sharded with
-    /// --json, --dir, --burst, --runs, --poison or --stuck-key]
+    /// --json, --dir, --outage, --burst, --runs, --poison or --stuck-key]
     #[arg(long, value_name = "MODE")]
     pub(crate) mode: Option<Mode>,
 
