@@ -45,6 +45,7 @@ fn faults_lose_nothing_and_show_in_health() {
         Case::new(Locks, Steady, every("Pull"), Error),
         Case::new(NoLocks, Steady, every("UpdateOffset"), Error),
         Case::new(DeadLetters, Steady, next("Send"), Error),
+        Case::new(DeadLetters, Rebalance, every("Send"), Delay),
         Case::new(Locks, Reconnect, next("Heartbeat"), Disconnect),
         Case::new(Locks, Rebalance, next("Lock"), LostResponse),
         Case::new(Locks, Revoke, next("Unlock"), Disconnect),

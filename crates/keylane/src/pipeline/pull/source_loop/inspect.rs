@@ -15,8 +15,10 @@ use crate::report::{Holding, HoldingState};
 use crate::telemetry::Exported;
 use crate::telemetry::{HotKey, hottest};
 
-/// A group join or a dead letter that takes this long is a problem, unless `stall_after` is shorter.
+/// A group join that takes this long is a problem, unless `stall_after` is shorter.
 const OVERDUE: Duration = Duration::from_secs(10);
+/// The same for a dead letter. In a rebalance, two owners in a row wait for it.
+const LETTER_OVERDUE: Duration = Duration::from_secs(5);
 
 impl SourceLoop {
     pub(crate) fn metrics(&mut self, now: Instant) -> Metrics {
@@ -184,7 +186,8 @@ impl SourceLoop {
                 let what = format!("shard {shard}: {lanes} {keys} for a retry: {example}");
                 problems.push(Problem::new(ProblemKind::Retry, None, what));
             }
-            problems.extend(shard.overdue_letter(now, overdue).map(problem(ProblemKind::Retry)));
+            let letter = shard.overdue_letter(now, overdue.min(LETTER_OVERDUE));
+            problems.extend(letter.map(problem(ProblemKind::Retry)));
         }
         let ready = self.why_not_ready().is_none();
         Health { live: true, ready, source, source_for, problems }
