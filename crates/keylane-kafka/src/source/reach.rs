@@ -168,7 +168,11 @@ impl Reach {
 
     /// Notes a closed connection as a possible cause, without replacing a more specific error.
     pub(super) fn on_disconnect(&mut self, text: &str) {
-        self.connection.get_or_insert_with(|| text.to_owned());
+        // That a working connection was closed does not explain why the next one fails.
+        let is_vague = |it: &str| it.contains("in state UP") && !it.contains("security.protocol");
+        if self.connection.as_deref().is_none_or(is_vague) {
+            self.connection = Some(text.to_owned());
+        }
         if self.joining && text.contains("GroupCoordinator") {
             self.coordinator = Some(text.to_owned());
         }
@@ -306,6 +310,16 @@ mod tests {
         assert!(reach.answered(2, &Ok(Vec::new())));
         reach.joined();
         assert_eq!(shown(&reach), "Working");
+    }
+
+    #[test]
+    fn a_failed_reconnect_replaces_the_disconnect_before_it() {
+        let mut reach = reach("t");
+        reach.on_disconnect("h:1: Disconnected (after 7870ms in state UP)");
+        reach.on_disconnect("h:1: ApiVersionRequest failed");
+        reach.on_disconnect("h:2: Disconnected (after 9000ms in state UP)");
+        reach.on_trouble(Code::ALL_DOWN, "2/2 brokers are down");
+        assert_eq!(shown(&reach), "kafka group g: h:1: ApiVersionRequest failed");
     }
 
     #[test]
