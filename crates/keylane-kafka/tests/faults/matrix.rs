@@ -2,6 +2,7 @@
 //! and starts in the middle of a partition run on the real cluster. So does the whole matrix of the
 //! classic protocols: the mock aborts if a member rejoins while an earlier request of it is pending.
 
+use keylane_source::QueueId;
 use keylane_testkit::faults::Fault::{Delay, Disconnect, Error, LostResponse};
 use keylane_testkit::faults::Phase::{Rebalance, Reconnect, Revoke, Start, Steady, Stop};
 use keylane_testkit::faults::Start::{Earliest, Latest, Timestamp};
@@ -11,6 +12,7 @@ use crate::cluster::{CLUSTER, NODES, OFFSETS_TOPIC};
 use crate::consumer::Assignment::{Assign, Cooperative, Eager, Kip848};
 use crate::consumer::Setup::{self, DeadLetters, LargeOutputs, Outputs, Plain};
 use crate::fixture::Brokers;
+use crate::topics::Offsets;
 use crate::wire::OTHER_METADATA;
 use crate::{cluster, is_deep};
 
@@ -46,6 +48,8 @@ fn faults_on_the_mock_cluster_lose_nothing_and_show_in_health() {
 #[test]
 fn faults_on_a_real_cluster_store_each_output_once() {
     let Some(_cluster) = cluster::reserve() else { return };
+    // The first lookup creates the offsets topic.
+    Offsets::new(&CLUSTER.servers, "setup").committed(&[QueueId::new(OFFSETS_TOPIC, 0)]);
     // The group coordinator then shares a connection with the output topic's leader, so one fault affects both.
     while CLUSTER.leader(OFFSETS_TOPIC, 0) != NODES[0] {
         CLUSTER.move_leader(OFFSETS_TOPIC, 0);

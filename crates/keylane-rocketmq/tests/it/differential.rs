@@ -279,6 +279,9 @@ fn suspended_messages_are_retried_in_order_then_dead_lettered() {
         run.real.client.create_topic(&run.real.topic, 1).unwrap();
         run.send(&["a", "flaky", "poison", "b"].map(|body| Outgoing::new(body).key(body)));
         let observed = run.finish(run.start(ALL));
+        if matches!(run.kind, Kind::Java) && is_before_5() {
+            return observed; // This broker applies the letter's delay level: two minutes.
+        }
         let topic = format!("%DLQ%{}", run.real.group);
         let config = Config::new([&run.real.server], format!("{}-dlq", run.real.group));
         let mut reader = Member::join(config.subscribe(topic, "*").retries(false));
