@@ -58,6 +58,17 @@ pub(super) fn ask(
     Ok(all)
 }
 
+/// Requests all topics, for the effect: only that response makes librdkafka continue a join.
+pub(super) fn refresh_all(client: &Handle, timeout: Duration) -> Result<(), Code> {
+    let (rk, mut answer) = (client.raw.as_ptr(), ptr::null());
+    // SAFETY: the client is alive; writes a pointer to an answer of ours, if there is one.
+    unsafe { raw::rd_kafka_metadata(rk, 1, ptr::null_mut(), &raw mut answer, millis(timeout)) }
+        .accepted()?;
+    // SAFETY: there was no error, so it is an answer of ours, destroyed once.
+    unsafe { sys::rd_kafka_metadata_destroy(answer) }
+    Ok(())
+}
+
 /// # Safety
 ///
 /// The answer is alive.

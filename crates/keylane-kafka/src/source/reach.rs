@@ -29,6 +29,9 @@ const ANY_TOPIC: &str = "__consumer_offsets";
 const LOSSES_REPORTED_FOR: u32 = 3;
 const LOSSES_REMEMBERED_FOR: u32 = 40;
 
+/// A join may be stuck after each such number of metadata responses (about 12 s).
+const JOIN_STUCK_EVERY: u32 = 4;
+
 /// The state of the connections, of the topics, and of the membership.
 #[derive(Debug)]
 pub(super) struct Reach {
@@ -56,6 +59,7 @@ pub(super) struct Reach {
     joining: bool,
     /// Metadata responses since the join started.
     since_joining: u32,
+    is_join_stuck: bool,
     /// The last error of the coordinator's connection during this join.
     coordinator: Option<String>,
     /// Recently lost assignments. If only heartbeats fail, every join succeeds and none lasts.
@@ -90,6 +94,7 @@ impl Reach {
             refused: None,
             since_refused: 0,
             since_joining: 0,
+            is_join_stuck: false,
             coordinator: None,
             handover: None,
             losses: 0,
@@ -136,8 +141,13 @@ impl Reach {
         self.asked = None;
         match result {
             Ok(topics) => {
+                let was_down = self.down.is_some();
                 (self.connection, self.down) = (None, None);
                 self.since_joining = self.since_joining.saturating_add(self.joining.into());
+                let age = self.handover.map(|(_, age)| age.saturating_add(1));
+                let age = self.joining.then_some(self.since_joining).or(age);
+                self.is_join_stuck = self.missing.is_empty()
+                    && age.is_some_and(|age| was_down || age.is_multiple_of(JOIN_STUCK_EVERY));
                 self.since_loss = self.since_loss.saturating_add((!self.joining).into());
                 if self.since_loss == LOSSES_REMEMBERED_FOR {
                     (self.losses, self.session_timeout) = (0, None);
@@ -164,6 +174,12 @@ impl Reach {
             }
         }
         true
+    }
+
+    /// Returns once that a join may be stuck. If the metadata request before a join fails,
+    /// librdkafka 2.12 waits for its periodic refresh, which takes up to five minutes.
+    pub(super) fn take_join_stuck(&mut self) -> bool {
+        std::mem::take(&mut self.is_join_stuck)
     }
 
     /// Notes a closed connection as a possible cause, without replacing a more specific error.
@@ -402,6 +418,22 @@ mod tests {
             shown(&reach).contains("have no owner")
         });
         assert_eq!(reported, [false, false, false, true, false]);
+    }
+
+    #[test]
+    fn only_a_join_that_is_slow_or_met_an_outage_may_be_stuck() {
+        let mut reach = reach("t");
+        let probe = |reach: &mut Reach, is_answered: bool| {
+            reach.asked(1, Instant::now());
+            reach.answered(1, &is_answered.then(Vec::new).ok_or_else(String::new));
+            reach.take_join_stuck()
+        };
+        let stuck = [true, false, true, true, true].map(|it| probe(&mut reach, it));
+        assert_eq!(stuck, [false, false, true, false, true]);
+        reach.joined();
+        assert_eq!([false, true, true].map(|it| probe(&mut reach, it)), [false; 3]);
+        reach.on_handover(7);
+        assert_eq!([false, true].map(|it| probe(&mut reach, it)), [false, true]);
     }
 
     #[test]

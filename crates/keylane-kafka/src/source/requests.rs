@@ -102,6 +102,10 @@ impl KafkaSource {
             let topics = self.reach.question();
             self.client.ask_topics(topics, reach::PATIENCE, self.last_tag);
         }
+        if self.reach.take_join_stuck() && !self.closed && !self.options.new_protocol {
+            self.last_tag += 1;
+            self.client.refresh_all_topics(reach::PATIENCE, self.last_tag);
+        }
     }
 
     pub(super) fn ask_offsets(
