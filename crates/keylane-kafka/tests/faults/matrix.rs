@@ -50,7 +50,7 @@ fn faults_on_a_real_cluster_store_each_output_once() {
     let Some(_cluster) = cluster::reserve() else { return };
     // The first lookup creates the offsets topic.
     Offsets::new(&CLUSTER.servers, "setup").committed(&[QueueId::new(OFFSETS_TOPIC, 0)]);
-    // The group coordinator then shares a connection with the output topic's leader, so one fault affects both.
+    // One fault then affects both the group coordinator and the output topic's leader.
     while CLUSTER.leader(OFFSETS_TOPIC, 0) != NODES[0] {
         CLUSTER.move_leader(OFFSETS_TOPIC, 0);
     }

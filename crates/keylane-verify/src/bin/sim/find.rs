@@ -43,7 +43,7 @@ fn find(name: &str, seed: u64, seeds: u64) -> Result<String, String> {
     let (seed, seeds) = (seed.to_string(), seeds.to_string());
     let needs_flow =
         FAULTS.iter().any(|it| it.name == name && it.found_by.contains("flow control"));
-    let output = Command::new(program)
+    let output = Command::new(&program)
         .args(["--fault", name, "--seed", &seed, "--seeds", &seeds])
         .args(needs_flow.then_some("--flow"))
         .output()
@@ -52,6 +52,12 @@ fn find(name: &str, seed: u64, seeds: u64) -> Result<String, String> {
     let last = || printed.lines().last().unwrap_or_default().to_owned();
     match output.status.code() {
         Some(1) => {
+            let replay = last();
+            let seed = replay.rsplit(' ').next().unwrap_or_default();
+            let control = Command::new(&program).args(["--seed", seed]).output();
+            if !control.map_err(|error| error.to_string())?.status.success() {
+                return Err(format!("seed {seed} fails without the fault too"));
+            }
             let found = printed.lines().rev().find(|line| line.starts_with("broken"));
             Ok(found.map_or_else(last, str::to_owned))
         }

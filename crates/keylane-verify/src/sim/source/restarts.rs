@@ -1,4 +1,5 @@
-//! Epochs that the engine starts by itself: after a pause, a seek or a failed read of the spill file.
+//! Epochs that the engine starts by itself: after a pause, a seek, a failed read of the spill file or
+//! the eviction of parked messages.
 
 use keylane_source::{QueueId, ResetCause, SeekTo};
 use keylane_testkit::guarantee::{Event, Found};
@@ -9,9 +10,9 @@ use crate::sim::world::World;
 impl SimSource {
     /// To the checkers, such an epoch follows a move of the group's offset.
     pub(super) fn announce_restart(&mut self, world: &mut World, queue: QueueId, to: SeekTo) {
-        // A failed read can end the epoch and start the next one within one step.
+        // A failed read or an eviction can end the epoch and start the next one within one step.
         let has_fetched = self.readings.get(&queue).is_some_and(|it| it.run == Run::Fetched);
-        let refetch = (has_fetched && world.plan.options.spill.is_some()).then_some(None);
+        let refetch = (has_fetched && world.plan.options.parks()).then_some(None);
         let (Some(seek), SeekTo::Position(position)) =
             (self.restarts.remove(&queue).or(refetch), to)
         else {
