@@ -158,8 +158,11 @@ impl MarkFile {
     }
 
     fn write(&mut self) -> io::Result<()> {
-        self.turn += 1;
-        let at = if self.turn.is_multiple_of(2) { COPY_BYTES as u64 } else { 0 };
-        self.file.write_at(&self.mark.encode(self.identity, self.turn), at)
+        let turn = self.turn + 1;
+        let at = if turn.is_multiple_of(2) { COPY_BYTES as u64 } else { 0 };
+        self.file.write_at(&self.mark.encode(self.identity, turn), at)?;
+        // Only now: after a failure, the other copy may be the only whole one.
+        self.turn = turn;
+        Ok(())
     }
 }

@@ -15,6 +15,8 @@ use crate::{Fsync, Log, Record, state};
 const QUEUES: u32 = 2;
 const STEPS: u64 = 150;
 const LIVES: u64 = 150;
+/// Seeds that have found a bug. 2239: two failed writes in a row tore both copies of the mark.
+const FOUND: [u64; 1] = [2239];
 
 /// What a queue is known to hold.
 #[derive(Debug, Default)]
@@ -373,8 +375,8 @@ impl Life {
 fn whatever_the_disk_does_promises_are_kept() {
     let number = |name| std::env::var(name).ok().and_then(|value| value.parse::<u64>().ok());
     let seeds = match number("KEYLANE_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("KEYLANE_LOG_LIVES").unwrap_or(LIVES),
+        Some(seed) => vec![seed],
+        None => FOUND.into_iter().chain(0..number("KEYLANE_LOG_LIVES").unwrap_or(LIVES)).collect(),
     };
     let mut cuts = 0;
     for seed in seeds {

@@ -103,7 +103,7 @@ impl Case {
         let is_working = || matches!(log.health(), Health::Working);
         let was_working = is_working();
         match log.producer(&topic.name).unwrap().send(&Record::new().with_payload("new")) {
-            Err(error) => assert!(error.is_full() && !was_working, "{error}"),
+            Err(error) => assert!(error.is_full() && self.scenario.room.is_some(), "{error}"),
             Ok((queue, offset)) => {
                 // The log's thread may have recovered in between.
                 assert!(was_working || is_working(), "{:?}", log.health());
@@ -155,6 +155,9 @@ impl Case {
     fn check_positions(&self, log: &Log) {
         let Scenario { appended, commits, faults, .. } = &self.scenario;
         let may_fall_back = faults.iter().any(|(_, name)| name.starts_with("segment"));
+        // No segment shows that it is another log's, so its commits are taken.
+        let is_foreign = self.scenario.has_fault(&[Fault::Stray], "checkpoint")
+            && !self.scenario.files.keys().any(|name| name.starts_with("segment"));
         for topic in log.core().topics.read().values() {
             for (index, queue) in (0..).zip(&topic.queues) {
                 let future = (topic.number, index, queue.end())..(topic.number, index, u64::MAX);
@@ -163,7 +166,9 @@ impl Case {
                 let found = log.core().committed(topic, "g", index).unwrap();
                 let found = found.map(|stored| stored.watermark.get());
                 let is_earlier = found.is_none_or(|offset| made.contains(&offset));
-                assert!(found == made.last().copied() || (may_fall_back && is_earlier));
+                assert!(
+                    found == made.last().copied() || (may_fall_back && is_earlier) || is_foreign
+                );
             }
         }
     }
