@@ -187,7 +187,10 @@ impl Filler {
     }
 
     fn flush(&self) {
-        self.producer.flush(PATIENCE).unwrap();
+        // After a broker restart, a stored message may be unconfirmed. The verdicts count them all.
+        if let Err(error) = self.producer.flush(PATIENCE) {
+            assert!(error.to_string().ends_with("did not confirm it"), "{error}");
+        }
     }
 }
 

@@ -90,3 +90,36 @@ fn messages_that_librdkafka_has_destroyed_itself_are_not_destroyed_again() {
     let dangling = reader.batch.spare_capacity_mut().iter().filter(is_set).count();
     assert_eq!(i64::try_from(dangling), Ok(SEEK_AT + 1));
 }
+
+#[test]
+fn messages_outlive_the_client_that_read_them() {
+    let broker: BaseProducer =
+        ClientConfig::new().set("test.mock.num.brokers", "1").create().unwrap();
+    let cluster = broker.client().mock_cluster().unwrap();
+    cluster.create_topic("t", 1, 1).unwrap();
+    let producer = KafkaProducer::builder(cluster.bootstrap_servers()).build().unwrap();
+    let headers: Headers = [("name", Some("value"))].into_iter().collect();
+    let payloads = [vec![1; 5], vec![2; SEPARATE_FROM]];
+    for payload in &payloads {
+        producer.send(Record::to("t").key(b"key").payload(payload).headers(&headers)).unwrap();
+    }
+    producer.flush(TIMEOUT).unwrap();
+
+    let client = client_that_seeks_while_reading(&cluster.bootstrap_servers());
+    crate::native::topics::refresh_all(&client.handle, TIMEOUT).unwrap();
+    let queue = QueueId::new("t", 0);
+    client.forward(queue, true);
+    client.assign(&[(queue, 0)]).unwrap();
+    let (mut reader, mut runs, start) = (client.reader(true).unwrap(), Vec::new(), Instant::now());
+    while runs.iter().map(|run: &Run| run.messages.len()).sum::<usize>() < payloads.len() {
+        assert!(start.elapsed() < TIMEOUT, "the messages were not fetched");
+        std::thread::sleep(Duration::from_millis(10));
+        reader.read(READ_MAX, &mut runs);
+    }
+    drop((reader, client));
+
+    for (message, payload) in runs.iter().flat_map(|run| &run.messages).zip(&payloads) {
+        assert_eq!((message.key(), message.payload()), (Some(&b"key"[..]), Some(&payload[..])));
+        assert_eq!(message.headers(), &headers);
+    }
+}
