@@ -40,9 +40,16 @@ impl Tracker {
         let (seq, registered_at) = (self.pages_start, self.stretches[0].registered_at);
         let (offsets, outboxes) = (SmallVec::new(), SmallVec::new());
         let mut old = SparsePage { page, seq, last_offset: 0, registered_at, offsets, outboxes };
+        // The page's stretches are the first ones, so walking them is cheaper than a search.
+        let mut later = self.stretches.iter().skip(1).peekable();
+        let mut stretch = &self.stretches[0];
         for bit in old.page.unfinished(PAGE_MESSAGES).iter() {
             let seq = seq + bit as u64;
-            old.add(bit, self.offset_of(seq), self.outboxes[in_memory(seq - self.low)]);
+            while let Some(next) = later.next_if(|next| next.seq <= seq) {
+                stretch = next;
+            }
+            let offset = stretch.offset.get() + (seq - stretch.seq);
+            old.add(bit, offset, self.outboxes[in_memory(seq - self.low)]);
         }
         self.sparse.push(old);
         self.pages_start += PAGE_MESSAGES as u64;
