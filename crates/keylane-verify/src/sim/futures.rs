@@ -129,8 +129,7 @@ async fn on_batch(world: SharedWorld, member: MemberId, batch: AsyncBatch) -> Ba
         (items.clone(), answer, begin(world, member, id, items, says))
     };
     Open { world: world.clone(), member, call }.run().await;
-    let handled = answer.handled();
-    world.lock().produce_outputs(member, &items, handled)
+    world.lock().produce_outputs(member, &items, answer)
 }
 
 /// Notes a call that runs, and returns its place on the desk: behind those of all threads.

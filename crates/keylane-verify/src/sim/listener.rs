@@ -219,8 +219,7 @@ impl BatchListener for SimListener {
         let call = RunningCall { id, items: items.clone(), says, then: Then::Nothing, until };
         world.desk(self.member).calls.insert(thread, call);
         drop(world);
-        let handled = answer.handled();
-        self.world.lock().produce_outputs(self.member, &items, handled)
+        self.world.lock().produce_outputs(self.member, &items, answer)
     }
 
     fn on_revoked(&mut self, _queue: QueueId) {

@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use keylane_source::{Offset, Output, QueueId};
-use keylane_testkit::guarantee::{Lane, MemberId};
+use keylane_testkit::guarantee::{Lane, MemberId, Outcome as Said};
 
 use super::broker::SentCommit;
+use super::listener::BatchAnswer;
 use super::world::{Item, World};
 use crate::outcome::{BatchHandled, BatchOutcome, Handled, Outcome};
 use crate::pipeline::pull::queue::ahead::Ahead;
@@ -49,17 +50,22 @@ impl World {
         &mut self,
         member: MemberId,
         items: &[Item],
-        handled: BatchHandled,
+        answer: BatchAnswer,
     ) -> BatchHandled {
+        let (says, handled) = (answer.says(items), answer.handled());
         let Ok(BatchOutcome::Each(each)) = handled else { return handled };
         if each.len() != items.len() {
             return Ok(BatchOutcome::Each(each));
         }
         let produce = |(item, handled)| self.produce_output(member, item, handled);
-        Ok(BatchOutcome::Each(items.iter().zip(each).map(produce).collect()))
+        let each = items.iter().zip(each).map(produce).collect();
+        // The engine must drop these outputs, and an operator may finish the message without a call.
+        let ignored = items.iter().zip(says).filter(|(_, said)| matches!(said, Said::Ignored));
+        ignored.for_each(|(item, _)| self.forget_output(member, item));
+        Ok(BatchOutcome::Each(each))
     }
 
-    /// A message is called: what an earlier call of this epoch said of it does not count.
+    /// A message is called again, or its result is ignored: its last output in this epoch is void.
     pub(super) fn forget_output(&mut self, member: MemberId, item: &Item) {
         let Item { queue, offset, epoch, .. } = *item;
         self.outputs.produced.remove(&(member, epoch, queue, offset));
