@@ -144,7 +144,7 @@ impl KafkaProducerBuilder {
         let contexts = config.get("debug").into_iter().chain([DEBUG_CONTEXTS]);
         let contexts: Vec<_> = contexts.filter(|it| !it.is_empty()).collect();
         config.set("debug", contexts.join(",")).set_log_level(RDKafkaLogLevel::Debug);
-        config.set("log.connection.close", "true");
+        config.set("log.connection.close", "true"); // The only sign that a request was resent.
         self.start(&config, Some(Arc::clone(activity)))
     }
 
@@ -357,7 +357,7 @@ impl KafkaProducer {
     /// Starts over if librdkafka has had a fatal error, after which every send fails. A broker that
     /// has lost acknowledged messages causes one. Not for a transactional producer.
     pub(crate) fn replace_if_failed(&mut self) {
-        // Until then, delivery reports are still to come.
+        // The old producer stays until it has reported every delivery.
         if !self.inner.has_fatal_error() || self.inner.flush(Duration::ZERO).is_err() {
             return;
         }

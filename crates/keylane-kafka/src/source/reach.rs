@@ -29,7 +29,7 @@ const ANY_TOPIC: &str = "__consumer_offsets";
 const LOSSES_REPORTED_FOR: u32 = 3;
 const LOSSES_REMEMBERED_FOR: u32 = 40;
 
-/// A join may be stuck after each such number of metadata responses (about 12 s).
+/// A pending join counts as stuck once per this many metadata responses (about 12 s).
 const JOIN_STUCK_EVERY: u32 = 4;
 
 /// The state of the connections, of the topics, and of the membership.
@@ -59,6 +59,7 @@ pub(super) struct Reach {
     joining: bool,
     /// Metadata responses since the join started.
     since_joining: u32,
+    /// See [`take_join_stuck`](Self::take_join_stuck).
     is_join_stuck: bool,
     /// The last error of the coordinator's connection during this join.
     coordinator: Option<String>,
@@ -176,8 +177,8 @@ impl Reach {
         true
     }
 
-    /// Returns once that a join may be stuck. If the metadata request before a join fails,
-    /// librdkafka 2.12 waits for its periodic refresh, which takes up to five minutes.
+    /// Returns whether a join may be stuck, and resets that. If the metadata request before a join
+    /// fails, librdkafka 2.12 waits for its periodic refresh, which takes up to five minutes.
     pub(super) fn take_join_stuck(&mut self) -> bool {
         std::mem::take(&mut self.is_join_stuck)
     }

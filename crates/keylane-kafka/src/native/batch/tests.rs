@@ -59,17 +59,26 @@ fn client_that_seeks_while_reading(servers: &str) -> Client {
     Client::with_queues(Arc::new(handle), None).unwrap()
 }
 
+/// Returns the client that owns a mock broker with the topic `t`, and the broker's address.
+fn mock_broker() -> (BaseProducer, String) {
+    let owner: BaseProducer =
+        ClientConfig::new().set("test.mock.num.brokers", "1").create().unwrap();
+    let servers = {
+        let cluster = owner.client().mock_cluster().unwrap();
+        cluster.create_topic("t", 1, 1).unwrap();
+        cluster.bootstrap_servers()
+    };
+    (owner, servers)
+}
+
 #[test]
 fn messages_that_librdkafka_has_destroyed_itself_are_not_destroyed_again() {
-    let broker: BaseProducer =
-        ClientConfig::new().set("test.mock.num.brokers", "1").create().unwrap();
-    let cluster = broker.client().mock_cluster().unwrap();
-    cluster.create_topic("t", 1, 1).unwrap();
-    let producer = KafkaProducer::builder(cluster.bootstrap_servers()).build().unwrap();
+    let (_broker, servers) = mock_broker();
+    let producer = KafkaProducer::builder(&servers).build().unwrap();
     (0..MESSAGES).for_each(|_| producer.send(Record::to("t").payload(b"small")).unwrap());
     producer.flush(TIMEOUT).unwrap();
 
-    let client = client_that_seeks_while_reading(&cluster.bootstrap_servers());
+    let client = client_that_seeks_while_reading(&servers);
     let queue = QueueId::new("t", 0);
     client.forward(queue, true);
     client.assign(&[(queue, 0)]).unwrap();
@@ -93,11 +102,8 @@ fn messages_that_librdkafka_has_destroyed_itself_are_not_destroyed_again() {
 
 #[test]
 fn messages_outlive_the_client_that_read_them() {
-    let broker: BaseProducer =
-        ClientConfig::new().set("test.mock.num.brokers", "1").create().unwrap();
-    let cluster = broker.client().mock_cluster().unwrap();
-    cluster.create_topic("t", 1, 1).unwrap();
-    let producer = KafkaProducer::builder(cluster.bootstrap_servers()).build().unwrap();
+    let (_broker, servers) = mock_broker();
+    let producer = KafkaProducer::builder(&servers).build().unwrap();
     let headers: Headers = [("name", Some("value"))].into_iter().collect();
     let payloads = [vec![1; 5], vec![2; SEPARATE_FROM]];
     for payload in &payloads {
@@ -105,7 +111,7 @@ fn messages_outlive_the_client_that_read_them() {
     }
     producer.flush(TIMEOUT).unwrap();
 
-    let client = client_that_seeks_while_reading(&cluster.bootstrap_servers());
+    let client = client_that_seeks_while_reading(&servers);
     crate::native::topics::refresh_all(&client.handle, TIMEOUT).unwrap();
     let queue = QueueId::new("t", 0);
     client.forward(queue, true);
