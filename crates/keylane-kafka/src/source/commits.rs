@@ -156,6 +156,7 @@ impl KafkaSource {
     }
 
     pub(super) fn answer(&mut self, commit: Commit, result: Result<(), &dyn std::fmt::Display>) {
+        self.reach.on_commit_result(result.is_ok());
         if result.is_ok()
             && let Some(state) = self.queues.get_mut(commit.queue)
         {

@@ -46,6 +46,9 @@ impl KafkaSource {
         if !partitions.is_empty() || !self.options.new_protocol || self.client.is_member() {
             self.reach.joined();
         }
+        if !self.closed && !self.options.new_protocol {
+            self.reach.set_rejoins_silently(self.client.is_incremental());
+        }
         self.take_over(partitions.iter().map(|partition| partition.queue).collect());
     }
 

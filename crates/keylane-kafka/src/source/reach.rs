@@ -61,6 +61,10 @@ pub(super) struct Reach {
     since_joining: u32,
     /// See [`take_join_stuck`](Self::take_join_stuck).
     is_join_stuck: bool,
+    /// Whether this member keeps its partitions while it rejoins, which raises no event.
+    rejoins_silently: bool,
+    /// Metadata responses since such a member's commits began to fail: the only sign of that join.
+    since_commit_failed: Option<u32>,
     /// The last error of the coordinator's connection during this join.
     coordinator: Option<String>,
     /// Recently lost assignments. If only heartbeats fail, every join succeeds and none lasts.
@@ -96,6 +100,8 @@ impl Reach {
             since_refused: 0,
             since_joining: 0,
             is_join_stuck: false,
+            rejoins_silently: false,
+            since_commit_failed: None,
             coordinator: None,
             handover: None,
             losses: 0,
@@ -146,7 +152,9 @@ impl Reach {
                 (self.connection, self.down) = (None, None);
                 self.since_joining = self.since_joining.saturating_add(self.joining.into());
                 let age = self.handover.map(|(_, age)| age.saturating_add(1));
-                let age = self.joining.then_some(self.since_joining).or(age);
+                let failing = self.since_commit_failed.map(|age| age + 1);
+                self.since_commit_failed = failing.filter(|age| *age < JOIN_STUCK_EVERY);
+                let age = self.joining.then_some(self.since_joining).or(age).or(failing);
                 self.is_join_stuck = self.missing.is_empty()
                     && age.is_some_and(|age| was_down || age.is_multiple_of(JOIN_STUCK_EVERY));
                 self.since_loss = self.since_loss.saturating_add((!self.joining).into());
@@ -183,6 +191,15 @@ impl Reach {
         std::mem::take(&mut self.is_join_stuck)
     }
 
+    pub(super) fn set_rejoins_silently(&mut self, is_cooperative: bool) {
+        self.rejoins_silently = is_cooperative;
+    }
+
+    pub(super) fn on_commit_result(&mut self, is_stored: bool) {
+        let is_suspect = self.rejoins_silently && !is_stored;
+        self.since_commit_failed = is_suspect.then(|| self.since_commit_failed.unwrap_or(0));
+    }
+
     /// Notes a closed connection as a possible cause, without replacing a more specific error.
     pub(super) fn on_disconnect(&mut self, text: &str) {
         // That a working connection was closed does not explain why the next one fails.
@@ -216,7 +233,7 @@ impl Reach {
     /// The group has taken us: it gives us our queues, which may be none.
     pub(super) fn joined(&mut self) {
         (self.joining, self.since_joining, self.coordinator) = (false, 0, None);
-        self.refused = None;
+        (self.refused, self.since_commit_failed) = (None, None);
     }
 
     /// The group deals out its queues anew.
@@ -435,6 +452,25 @@ mod tests {
         assert_eq!([false, true, true].map(|it| probe(&mut reach, it)), [false; 3]);
         reach.on_handover(7);
         assert_eq!([false, true].map(|it| probe(&mut reach, it)), [false, true]);
+    }
+
+    #[test]
+    fn failing_commits_of_a_cooperative_member_suggest_a_stuck_join() {
+        let stuck_after = |is_cooperative: bool, commits: &[bool]| {
+            let mut reach = reach("t");
+            reach.set_rejoins_silently(is_cooperative);
+            reach.joined();
+            commits.iter().for_each(|is_stored| reach.on_commit_result(*is_stored));
+            let is_stuck = |tag: &Tag| {
+                reach.asked(*tag, Instant::now());
+                reach.answered(*tag, &Ok(Vec::new()));
+                reach.take_join_stuck()
+            };
+            (1..=12).filter(is_stuck).collect::<Vec<_>>()
+        };
+        assert_eq!(stuck_after(true, &[false, false]), [4]);
+        assert_eq!(stuck_after(true, &[false, true]), []);
+        assert_eq!(stuck_after(false, &[false]), []);
     }
 
     #[test]

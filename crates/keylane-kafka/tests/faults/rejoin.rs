@@ -1,49 +1,92 @@
-//! A fault that needs expired metadata, which the matrix meets only by chance.
+//! Faults that need expired metadata, which the matrix meets only by chance.
 
 use std::thread::sleep;
 use std::time::Duration;
 
 use keylane::StartFrom;
+use keylane_source::{Message, Offset, QueueId};
 use keylane_testkit::faults::{Fault, Member, Proxy, Target};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
-use crate::consumer::{Assignment, Options, Setup};
+use crate::consumer::{Assignment, Options, Running, Setup};
 use crate::mock::Mock;
-use crate::topics::retry;
+use crate::topics::{Writer, output_topic, retry};
 use crate::wire::Kafka;
+
+const NAME: &str = "orders";
+
+/// A group's only member, behind a proxy.
+struct Group {
+    member: Running,
+    proxy: Proxy,
+    mock: Mock,
+}
+
+impl Group {
+    fn start(setup: Setup) -> Self {
+        let mock = Mock::start(1);
+        mock.api().create_topic(NAME, 3, 1).unwrap();
+        mock.api().create_topic(&output_topic(NAME), 1, 1).unwrap();
+        let broker = mock.api().bootstrap_servers().parse().unwrap();
+        let proxy = Proxy::start(&[broker], Kafka::new(broker, NAME)).unwrap();
+        let options = Options {
+            setup,
+            servers: &proxy.addresses()[0].to_string(),
+            group: NAME,
+            topics: &[NAME],
+            member: 0,
+            from: StartFrom::Earliest,
+            session_ms: 4_000,
+            properties: &[("metadata.max.age.ms", "500"), ("reconnect.backoff.max.ms", "100")],
+        };
+        let group = Self { member: options.start(|_, _| ()), proxy, mock };
+        group.await_partitions(3);
+        group
+    }
+
+    fn await_partitions(&self, count: usize) {
+        retry("await the assignment", || {
+            let health = self.member.health();
+            if health.assigned.len() == count { Ok(()) } else { Err(health) }
+        });
+    }
+
+    /// Starts a join with this heartbeat error, and fails the metadata request that precedes it.
+    fn strand_join(&self, error: RDKafkaRespErr, partitions_left: usize) {
+        self.proxy.inject(Target::Every("Metadata".to_owned()), Fault::Disconnect);
+        sleep(Duration::from_secs(2)); // The cached metadata expires.
+        self.mock.fail_next(RDKafkaApiKey::Heartbeat as i16, error);
+        self.await_partitions(partitions_left);
+        sleep(Duration::from_secs(8)); // librdkafka exhausts its retries.
+    }
+}
 
 #[test]
 fn a_join_continues_after_its_metadata_request_has_failed() {
-    let mock = Mock::start(1);
-    mock.api().create_topic("orders", 3, 1).unwrap();
-    let broker = mock.api().bootstrap_servers().parse().unwrap();
-    let proxy = Proxy::start(&[broker], Kafka::new(broker, "orders")).unwrap();
-    let options = Options {
-        setup: Setup::Plain(Assignment::Eager),
-        servers: &proxy.addresses()[0].to_string(),
-        group: "orders",
-        topics: &["orders"],
-        member: 0,
-        from: StartFrom::Earliest,
-        session_ms: 4_000,
-        properties: &[("metadata.max.age.ms", "500"), ("reconnect.backoff.max.ms", "100")],
-    };
-    let member = options.start(|_, _| ());
-    let await_partitions = |count: usize| {
-        retry("await the assignment", || {
-            let health = member.health();
-            if health.assigned.len() == count { Ok(()) } else { Err(health) }
-        });
-    };
-    await_partitions(3);
+    let group = Group::start(Setup::Plain(Assignment::Eager));
+    group.strand_join(RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_MEMBER_ID, 0);
+    group.proxy.heal();
+    group.await_partitions(3);
+    group.member.stop(Duration::from_secs(4));
+}
 
-    proxy.inject(Target::Every("Metadata".to_owned()), Fault::Disconnect);
-    sleep(Duration::from_secs(2)); // The cached metadata expires.
-    let removed = RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_MEMBER_ID;
-    mock.fail_next(RDKafkaApiKey::Heartbeat as i16, removed);
-    await_partitions(0);
-    sleep(Duration::from_secs(8)); // librdkafka exhausts its retries.
-    proxy.heal();
-    await_partitions(3);
-    member.stop(Duration::from_secs(4));
+#[test]
+fn so_does_the_join_of_a_member_that_keeps_its_partitions() {
+    let group = Group::start(Setup::Outputs(Assignment::Cooperative));
+    group.strand_join(RDKafkaRespErr::RD_KAFKA_RESP_ERR_REBALANCE_IN_PROGRESS, 3);
+    // The group has moved on. While it rejoins, librdkafka ignores this error.
+    for key in [RDKafkaApiKey::OffsetCommit, RDKafkaApiKey::TxnOffsetCommit] {
+        let stale = RDKafkaRespErr::RD_KAFKA_RESP_ERR_ILLEGAL_GENERATION;
+        (0..1_000).for_each(|_| group.mock.fail_next(key as i16, stale));
+    }
+    group.proxy.heal();
+    let before = group.proxy.injected();
+    group.proxy.inject(Target::Next("JoinGroup".to_owned()), Fault::Error);
+    let writer = Writer::new(&group.mock.api().bootstrap_servers());
+    let message = Message::new(QueueId::new(NAME, 0), Offset::new(0).unwrap());
+    writer.send(&message.with_key("key").with_payload("payload"));
+    retry("await a JoinGroup request", || {
+        if group.proxy.injected() > before { Ok(()) } else { Err(group.member.health()) }
+    });
+    group.member.stop(Duration::from_secs(4));
 }
