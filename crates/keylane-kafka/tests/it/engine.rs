@@ -143,6 +143,7 @@ struct Filler {
     recorder: Recorder,
     ends: Vec<u64>,
     keys: u64,
+    interval: Duration,
     sent: u64,
 }
 
@@ -154,6 +155,7 @@ impl Filler {
             recorder: stage.recorder.clone(),
             ends: vec![0; partitions as usize],
             keys,
+            interval: Duration::from_millis(1),
             sent: 0,
         }
     }
@@ -174,11 +176,12 @@ impl Filler {
         self.sent += 1;
     }
 
-    /// About a thousand messages a second, until `done`.
+    /// One message per `interval`, until `done`.
     fn send_until(&mut self, done: impl Fn() -> bool) {
         let (start, first) = (Instant::now(), self.sent);
         while !done() {
-            while u128::from(self.sent - first) < start.elapsed().as_millis() && !done() {
+            let due = start.elapsed().as_millis() / self.interval.as_millis();
+            while u128::from(self.sent - first) < due && !done() {
                 self.send();
             }
             std::thread::sleep(Duration::from_millis(2));

@@ -72,6 +72,10 @@ impl Flow {
         let source = source.set("max.poll.interval.ms", "30000");
         let consumer = pass_on(source, &broker.servers, id, &self.outputs.topic);
         let mut filler = Filler::new(&self.stage, PARTITIONS, KEYS);
+        if times > 10 {
+            // The consumer runs only briefly between disturbances, and must not fall far behind.
+            filler.interval *= 10;
+        }
         under_load(&mut filler, || {
             self.until_more(0..PARTITIONS);
             for _ in 0..times {
