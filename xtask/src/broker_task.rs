@@ -29,7 +29,7 @@ pub(crate) fn run(flags: &BrokersFlags) -> Ended {
             BrokersAction::Status => match place.status()? {
                 Some(running) => show(&running),
                 None => {
-                    say(&format!("{} does not run", broker.name()));
+                    say(&format!("{} is not running", broker.name()));
                     Ok(())
                 }
             },

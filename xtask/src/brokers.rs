@@ -86,7 +86,7 @@ impl std::fmt::Display for Running {
             write!(f, "; {tls}")?;
         }
         if let Some(secure) = secure {
-            write!(f, "; it takes TLS and keys. What to pass:\nKEYLANE_ROCKETMQ={address}")?;
+            write!(f, "; it requires TLS and credentials. Set:\nKEYLANE_ROCKETMQ={address}")?;
             for (name, value) in secure.variables() {
                 write!(f, " {name}={value}")?;
             }

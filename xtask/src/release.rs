@@ -46,12 +46,12 @@ pub(crate) fn run() -> Ended {
     }
     if !missing.is_empty() {
         missing.iter().for_each(|what| say(&format!("- {what}")));
-        return Err(Failure::Broken(format!("{} things stand in the way", missing.len())));
+        return Err(Failure::Broken(format!("{} release blockers", missing.len())));
     }
     ci::run(&CiFlags { deep: true, ..CiFlags::default() })?;
     let version = metadata.packages.first().map_or("", |package| package.version.as_str());
     say(&format!(
-        "Everything is ready. What is left is yours:\n\n  git tag v{version}\n  git push --tags\n  \
+        "Ready to release. Run:\n\n  git tag v{version}\n  git push --tags\n  \
          cargo publish --workspace"
     ));
     Ok(())

@@ -9,7 +9,7 @@ use crate::ci::shell::cargo;
 use crate::outcome::{EXIT_STATUS, Ended, Failure};
 
 /// What status 1 of the simulator means.
-const FOUND: &str = "the simulator found something; its last line replays it";
+const FOUND: &str = "the simulator found a violation; its last line replays it";
 
 /// Simulates the engine with every kind of fault, in an order that a seed decides. A failure prints
 /// the line that repeats it
@@ -39,7 +39,7 @@ pub(crate) struct SimFlags {
 /// The task.
 pub(crate) fn run(flags: &SimFlags) -> Ended {
     if flags.schedule {
-        return finish(program("schedule"), "the schedule is further from the best one");
+        return finish(program("schedule"), "the schedule missed its target");
     }
     if flags.downstream {
         let mut command = program("downstream");

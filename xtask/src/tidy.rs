@@ -57,10 +57,10 @@ pub(crate) fn run() -> Ended {
     findings.iter().for_each(|finding| say(&finding.to_string()));
     match findings.len() {
         0 => {
-            say(&format!("tidy: {looked_at} files, nothing to object to"));
+            say(&format!("tidy: {looked_at} files, no problems"));
             Ok(())
         }
-        count => Err(Failure::Broken(format!("tidy: {count} things to put right"))),
+        count => Err(Failure::Broken(format!("tidy: {count} problems"))),
     }
 }
 

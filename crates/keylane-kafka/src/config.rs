@@ -164,6 +164,7 @@ impl KafkaSourceBuilder {
     ///
     /// These defaults differ from librdkafka's:
     ///
+    /// - `client.id` is `keylane`.
     /// - `fetch.queue.backoff.ms` is 10, because 1000 cuts throughput once the fetch queue has been
     ///   full.
     ///
@@ -276,7 +277,8 @@ impl KafkaSourceBuilder {
     }
 
     /// Stores the outputs that a listener returns, exactly once: in one transaction with the offset of
-    /// the message that caused them. Outputs wait for the next commit, at most `commit_interval`.
+    /// the message that caused them. Outputs wait for the first commit that covers their message,
+    /// usually within `commit_interval`.
     ///
     /// It covers what is stored in Kafka, and nothing else: a database that the listener writes to may
     /// see a message twice. Consumers of the outputs need `isolation.level` `read_committed`, which is

@@ -70,7 +70,7 @@ pub struct KafkaProducerBuilder {
 impl KafkaProducerBuilder {
     /// Sets a property of librdkafka. Different from its defaults: `enable.idempotence` `true`,
     /// `partitioner` `murmur2_random` (Java's choice of partition for a key), `message.max.bytes`
-    /// 1000000000 (the topic's own limit counts).
+    /// 1000000000 (the topic's own limit counts), `client.id` `keylane`.
     #[must_use]
     pub fn set(mut self, property: impl Into<String>, value: impl Into<String>) -> Self {
         self.properties.set(property.into(), value.into());

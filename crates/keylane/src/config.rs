@@ -137,7 +137,8 @@ pub enum Refused {
 /// The retry policy: backoff, limits, and what happens when retries are exhausted.
 ///
 /// By default a message is retried until it succeeds. Later messages of its key wait; other keys do
-/// not. If you limit retries, also enable the [`CircuitBreaker`].
+/// not, until its backlog reaches the memory or span limits. If you limit retries, also enable the
+/// [`CircuitBreaker`].
 ///
 /// ```
 /// use keylane::{Exhausted, FailurePolicy};

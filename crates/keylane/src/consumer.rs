@@ -197,7 +197,8 @@ impl Consumer {
     /// default).
     ///
     /// All threads have exited by then, except one that is stuck in a listener, the source or the sink.
-    /// In queue-locked mode, a stuck call keeps the whole pool alive.
+    /// In queue-locked mode, a stuck call keeps the whole pool alive. The Kafka client's threads can
+    /// outlive the stop while a broker is unavailable.
     ///
     /// It may be called repeatedly or concurrently: the earliest deadline applies, and all calls
     /// get the same result. Inside a listener of this consumer, it only requests the stop and
@@ -307,7 +308,7 @@ pub struct Stopper(Arc<Shared>);
 impl Stopper {
     /// Requests a stop within `stop_timeout`. Does not block.
     pub fn stop(&self) {
-        self.0.request_stop("a stopper was used");
+        self.0.request_stop("Stopper::stop was called");
     }
 }
 

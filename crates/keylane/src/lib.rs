@@ -80,7 +80,7 @@
 //!
 //! - **Order**: inside a queue, a message is delivered only after every earlier message of its key
 //!   is finished, skipped or dead-lettered, or together with it in one batch.
-//! - **Exclusion**: two calls for one key never overlap in one process.
+//! - **Exclusion**: two calls for one key never overlap in one consumer.
 //! - **At least once**: a commit never passes an unfinished message. After a crash, some finished
 //!   messages are redelivered, so make the listener idempotent.
 //!

@@ -38,8 +38,8 @@ pub enum Outcome {
     DeadLetter(String),
     /// The message is skipped for this reason, and counts as finished.
     Skip(String),
-    /// The consumer stops for this reason. The message stays unfinished, and the stop report names
-    /// it.
+    /// The consumer stops for this reason. The message stays unfinished, and the consumer's error
+    /// names it.
     Stop(String),
     /// A [`Ticket`](crate::Ticket) will complete the message, from any thread. Made by
     /// [`Context::defer`](crate::Context::defer).

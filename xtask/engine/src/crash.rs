@@ -98,7 +98,7 @@ pub(crate) fn run(flags: &CrashFlags) -> Ended {
         // Looked at by whoever wants to know more.
         let _ = temporary.keep();
     }
-    say(&format!("once more: {repeat}"));
+    say(&format!("to repeat: {repeat}"));
     ended.map_err(|failure| match failure {
         Failure::Broken(why) => {
             Failure::Broken(format!("{why}\nlog and history: {}", path.display()))

@@ -25,7 +25,7 @@ impl Tool {
         if program.exists() && installed.contains(&format!("\"{name} {version} ")) {
             return Ok(program);
         }
-        say(&format!("{name} {version} is not there yet; it takes a few minutes, once"));
+        say(&format!("installing {name} {version}; this takes a few minutes"));
         let root = folder.to_string_lossy();
         // It runs for seconds; to compile it with optimizations would take minutes more.
         let install =

@@ -47,7 +47,7 @@ pub(super) fn check(file: &str, text: &str) -> Vec<Finding> {
     }
     // A module's tests are described where the module is.
     if !file.ends_with("/tests.rs") && !begins_with_document(text) {
-        found(0, "begins without a document: `//!` and what the module is for".to_owned());
+        found(0, "missing module documentation (`//!`)".to_owned());
     }
     let lines = text.lines().count();
     if is_production(file) && lines > LINES_MAX {
@@ -62,7 +62,7 @@ pub(super) fn check(file: &str, text: &str) -> Vec<Finding> {
 fn each_line(file: &str, line: &str, found: &mut dyn FnMut(String)) {
     for (first, second) in MACHINE {
         if has_path(line, &format!("{first}{second}")) {
-            found(format!("a path of one machine: {first}{second}"));
+            found(format!("machine-specific path: {first}{second}"));
         }
     }
     if !file.ends_with(".rs") {

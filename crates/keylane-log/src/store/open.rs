@@ -68,7 +68,7 @@ impl Store {
         let (segment, position) = (loaded.tip.segment.number, loaded.tip.position);
         let mark = Mark { segment, position, boot: life.boot, fsync: life.fsync, is_closed: false };
         let mark = with_reserve(&*disk, || MarkFile::begin(&*disk, files.identity, mark))
-            .map_err(failed("write the mark"))?;
+            .map_err(failed("write the sync mark"))?;
         loaded.index_sealed(&*disk, &files, report);
         let power_loss = loaded.power_loss;
         let store = Self::new(disk, loaded, mark, life.segment_bytes);

@@ -132,7 +132,7 @@ impl Plan {
             return Ok(false);
         }
         match files.mark {
-            None => self.report.add_damaged("the mark is missing or damaged"),
+            None => self.report.add_damaged("the sync mark is missing or damaged"),
             Some(mark) => self.power_loss = mark.may_have_lost_writes(boot).then_some(mark.fsync),
         }
         match Loaded::read(disk, files, boot) {

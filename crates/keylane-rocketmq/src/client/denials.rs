@@ -57,7 +57,7 @@ impl Denials {
         // Otherwise it is about the keys.
         if why.contains("permission") {
             let needs = code::permission(asked.code, &asked.topic);
-            text.push_str(&format!(" (this takes {needs})"));
+            text.push_str(&format!(" (requires {needs})"));
         }
         let error = Error::denied(answer.code, text);
         let mut denials = self.0.lock();
@@ -99,7 +99,7 @@ mod tests {
         assert_eq!((error.code(), error.is_denied()), (Some(16), true));
         assert_eq!(
             error.to_string(),
-            "access denied: User:x has no permission to access Topic:t (this takes SUB on the topic)"
+            "access denied: User:x has no permission to access Topic:t (requires SUB on the topic)"
         );
         assert_eq!(denials.known(&asked, now + ASK_AGAIN / 2), Some(error));
         assert!(denials.known(&asked, now + ASK_AGAIN).is_none(), "it may be allowed by now");

@@ -59,7 +59,7 @@ pub(crate) fn permission(code: i32, topic: &str) -> &'static str {
         | LOCK_BATCH_MQ..=UNLOCK_BATCH_MQ => "SUB on the topic and on the group",
         GET_CONSUMER_CONNECTION_LIST => "GET on the group",
         GET_BROKER_RUNTIME_INFO => "GET on the cluster",
-        _ => "more than a client has",
+        _ => "admin permission",
     }
 }
 

@@ -44,7 +44,8 @@ impl<S, M> ConsumerBuilder<S, M> {
         self
     }
 
-    /// Enables the [circuit breaker](CircuitBreaker), so that an outage dead-letters nothing.
+    /// Enables the [circuit breaker](CircuitBreaker), which suspends the failure policy during a
+    /// downstream outage.
     pub fn circuit_breaker(mut self, breaker: CircuitBreaker) -> Self {
         self.config.flow.circuit_breaker = Some(breaker);
         self

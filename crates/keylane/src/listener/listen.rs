@@ -137,8 +137,8 @@ where
 
 /// Awaits a future for each message, on the tokio runtime in which you call this function.
 ///
-/// The next message of a key waits until the future of the one before has ended. Other keys do not.
-/// A future must not block its thread.
+/// The next message of a key waits until the future of the one before has ended. Other keys continue,
+/// within `open_max` and the memory and span limits. A future must not block its thread.
 ///
 /// When its queue is revoked, a future has until `revoke_timeout`; at a stop, until the
 /// deadline. Then it is dropped, and its message is redelivered.
