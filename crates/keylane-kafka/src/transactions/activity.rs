@@ -5,6 +5,7 @@
 //! runs with [`DEBUG_CONTEXTS`], and the last error in its log is kept as the probable cause.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
@@ -17,11 +18,18 @@ pub(crate) const DEBUG_CONTEXTS: &str = "eos,msg";
 /// usually gets once.
 const ROUTINE: &str = "concurrent operation";
 
+/// librdkafka logs a recurring connection error only once in 30 s; this adds a reconnect's backoff.
+const RELOGGED_WITHIN: Duration = Duration::from_secs(45);
+
 /// Shared by the transaction thread, its successive producers and the source.
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
     step: Mutex<&'static str>,
     last_error: Mutex<Option<String>>,
+    /// The last connection error and its time. It outlives a job, because it may still apply.
+    connection_error: Mutex<Option<(String, Instant)>>,
+    /// The transaction coordinator's address, which librdkafka omits from timeouts.
+    coordinator: Mutex<Option<String>>,
     interruptions: AtomicU64,
 }
 
@@ -42,6 +50,10 @@ impl Activity {
         text: &str,
         properties: &Properties,
     ) {
+        if let Some((_, change)) = text.split_once(" -> ").filter(|_| facility == "TXNCOORD") {
+            let name = change.split_once(": ").map(|(name, _)| name);
+            *self.coordinator.lock() = name.filter(|name| *name != "(none)").map(str::to_owned);
+        }
         // Other failures, such as a message timeout, are consequences of these.
         let is_cause = match facility {
             "FAIL" | "REQTMOUT" if is_debug => false, // An idle connection was closed.
@@ -56,8 +68,21 @@ impl Activity {
         };
         if is_cause && !(text.contains(ROUTINE) && self.has_error()) {
             let thread = text.split_once("]: ").filter(|(name, _)| name.starts_with("[thrd:"));
-            let error = properties.redact(thread.map_or(text, |(_, text)| text));
+            let error = self.with_address(thread.map_or(text, |(_, text)| text));
+            let error = properties.redact(&error);
+            if facility == "FAIL" {
+                *self.connection_error.lock() = Some((error.clone(), Instant::now()));
+            }
             *self.last_error.lock() = Some(error);
+        }
+    }
+
+    fn with_address(&self, error: &str) -> String {
+        match (error.split_once(": "), &*self.coordinator.lock()) {
+            (Some((name, rest)), Some(address)) if name.starts_with("TxnCoordinator/") => {
+                format!("transaction coordinator {address}: {rest}")
+            }
+            _ => error.to_owned(),
         }
     }
 
@@ -76,9 +101,14 @@ impl Activity {
 
     /// Appends the last error, if there is one, to the description of a failure.
     pub(super) fn with_cause(&self, failure: &str) -> String {
-        match &*self.last_error.lock() {
-            Some(error) => format!("{failure}; last error: {error}"),
-            None => failure.to_owned(),
+        if let Some(error) = &*self.last_error.lock() {
+            return format!("{failure}; last error: {error}");
+        }
+        match &*self.connection_error.lock() {
+            Some((error, at)) if at.elapsed() < RELOGGED_WITHIN => {
+                format!("{failure}; earlier error: {error}")
+            }
+            _ => failure.to_owned(),
         }
     }
 }
@@ -97,5 +127,25 @@ mod tests {
         activity.on_log("ENDTXN", true, "EndTxn returned NO_ERROR", &properties);
         assert_eq!(activity.with_cause("x"), "x; last error: h:1: <redacted> was rejected");
         assert_eq!(activity.interruptions(), 1);
+    }
+
+    #[test]
+    fn a_timeout_names_the_coordinators_address() {
+        let (activity, properties) = (Activity::default(), Properties::default());
+        let change =
+            "Transaction coordinator changed from (none) -> h:1/3: FindCoordinator response";
+        activity.on_log("TXNCOORD", true, change, &properties);
+        activity.on_log("REQTMOUT", false, "TxnCoordinator/3: Timed out", &properties);
+        let expected = "x; last error: transaction coordinator h:1/3: Timed out";
+        assert_eq!(activity.with_cause("x"), expected);
+    }
+
+    #[test]
+    fn a_connection_error_explains_a_stall_of_the_next_job() {
+        let activity = Activity::default();
+        activity.on_log("FAIL", false, "h:1: Disconnected", &Properties::default());
+        activity.clear_error();
+        assert!(!activity.has_error());
+        assert_eq!(activity.with_cause("x"), "x; earlier error: h:1: Disconnected");
     }
 }

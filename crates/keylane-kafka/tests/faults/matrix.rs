@@ -7,12 +7,13 @@ use keylane_testkit::faults::Fault::{Delay, Disconnect, Error, LostResponse};
 use keylane_testkit::faults::Phase::{Rebalance, Reconnect, Revoke, Start, Steady, Stop};
 use keylane_testkit::faults::Start::{Earliest, Latest, Timestamp};
 use keylane_testkit::faults::{Case, Matrix, Target};
+use rdkafka::producer::{BaseProducer, Producer};
 
-use crate::cluster::{CLUSTER, NODES, OFFSETS_TOPIC};
+use crate::cluster::{CLUSTER, NODES, OFFSETS_TOPIC, TRANSACTIONS_TOPIC};
 use crate::consumer::Assignment::{Assign, Cooperative, Eager, Kip848};
 use crate::consumer::Setup::{self, DeadLetters, LargeOutputs, Outputs, Plain};
 use crate::fixture::Brokers;
-use crate::topics::Offsets;
+use crate::topics::{Offsets, TIMEOUT, client_config};
 use crate::wire::OTHER_METADATA;
 use crate::{cluster, is_deep};
 
@@ -54,9 +55,18 @@ fn faults_on_a_real_cluster_store_each_output_once() {
     while CLUSTER.leader(OFFSETS_TOPIC, 0) != NODES[0] {
         CLUSTER.move_leader(OFFSETS_TOPIC, 0);
     }
+    // A fault of the last broker then stalls the transactions of partitions that others lead.
+    let mut config = client_config(&CLUSTER.servers);
+    let producer: BaseProducer = config.set("transactional.id", "setup").create().unwrap();
+    producer.init_transactions(TIMEOUT).unwrap();
+    drop(producer);
+    while CLUSTER.leader(TRANSACTIONS_TOPIC, 0) != NODES[2] {
+        CLUSTER.move_leader(TRANSACTIONS_TOPIC, 0);
+    }
     let matrix = Matrix::new(Brokers::real, if is_deep() { 24 } else { 12 });
     matrix.run(&[
         Case::new(Outputs(Assign), Start(Timestamp), next("ListOffsets"), Disconnect),
+        Case::new(Outputs(Assign), Steady, Target::Broker, Delay),
         Case::new(Outputs(Assign), Steady, next("EndTxn"), LostResponse),
         Case::new(Outputs(Kip848), Steady, next("TxnOffsetCommit"), Error),
         Case::new(Outputs(Assign), Start(Earliest), every("TxnOffsetCommit"), Delay),
