@@ -469,8 +469,8 @@ mod tests {
             (1..=12).filter(is_stuck).collect::<Vec<_>>()
         };
         assert_eq!(stuck_after(true, &[false, false]), [4]);
-        assert_eq!(stuck_after(true, &[false, true]), []);
-        assert_eq!(stuck_after(false, &[false]), []);
+        assert!(stuck_after(true, &[false, true]).is_empty());
+        assert!(stuck_after(false, &[false]).is_empty());
     }
 
     #[test]
