@@ -11,6 +11,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -401,14 +402,17 @@ fn run(command: &mut Command, why: &str) -> Result<(), String> {
     Err(format!("{name} failed with {}: {why}\n  {last}", output.status))
 }
 
-/// The first of this many neighbouring ports that are free on loopback.
+/// The first of this many neighbouring ports that are free on loopback. They are below the ephemeral
+/// range, where an outgoing connection could take one before the broker binds it, and below Kafka's.
 fn free_ports(count: u16) -> Result<u16, String> {
-    let bind = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
+    // The ports are not reserved, so no two calls or neighbouring processes try the same ones.
+    static TRIED: AtomicU32 = AtomicU32::new(0);
+    let is_free = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
     for _ in 0..100 {
-        let first = bind(0).and_then(|socket| socket.local_addr());
-        let first = first.map_err(|e| format!("find a free port on loopback: {e}"))?.port();
-        let end = first.checked_add(count);
-        if end.is_some_and(|end| (first..end).all(|port| bind(port).is_ok())) {
+        let tried = TRIED.fetch_add(count.into(), Ordering::Relaxed);
+        let offset = (std::process::id() * 16 + tried) % 9_990;
+        let first = 10_000 + u16::try_from(offset).unwrap_or(0);
+        if (first..first + count).all(is_free) {
             return Ok(first);
         }
     }
@@ -458,6 +462,13 @@ fn command_line(pid: u32) -> Result<Option<String>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn free_ports_are_distinct_and_below_the_ephemeral_range() {
+        let (first, second) = (free_ports(4).unwrap(), free_ports(4).unwrap());
+        assert!(first.abs_diff(second) >= 4, "{first}, {second}");
+        assert!(first.max(second) < 20_000, "{first}, {second}");
+    }
 
     #[test]
     fn ports_are_read_back_from_the_configuration() {
