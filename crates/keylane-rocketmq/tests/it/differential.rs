@@ -14,7 +14,7 @@ use crate::apache::Apache;
 use crate::broker::frame::Frame;
 use crate::engine::until;
 use crate::member::Member;
-use crate::real::{is_before_5, is_deep};
+use crate::real::{create_topic, is_before_5, is_deep};
 use clients::{ALL, Kind, Options, Running, java};
 use run::{Observed, Pair, Run, equal, expect};
 
@@ -43,7 +43,7 @@ fn until_unhealthy(running: &Running, cause: &str) {
 fn a_java_producer_orders_by_queue_and_sets_unique_keys() {
     let Some(pair) = Pair::shared() else { return };
     let observed = pair.same(|run| {
-        run.real.client.create_topic(&run.real.topic, 3).unwrap();
+        create_topic(&run.real.client, &run.real.topic, 3);
         java(&run.real.group, &["produce", &run.real.server, &run.real.topic, "20", "5"]).unwrap();
         let running = run.start(ALL);
         until("all are delivered", || equal(running.count(), 100));
@@ -128,7 +128,7 @@ fn a_young_queue_that_was_added_is_read_from_its_start() {
     let observed = pair.same(|run| {
         run.put(0..5);
         run.store_offsets(5);
-        run.real.client.create_topic(&run.real.topic, 3).unwrap();
+        create_topic(&run.real.client, &run.real.topic, 3);
         run.put(5..7);
         run.finish(run.start(LATEST))
     });
@@ -203,7 +203,7 @@ fn a_recreated_shorter_topic_loses_nothing() {
         let running = keeps_running.then_some(running);
         // Without a timer wheel, version 5 reports an error after it has deleted the topic.
         run.real.ask(&Frame::request(215).with("topic", &run.real.topic));
-        run.real.client.create_topic(&run.real.topic, 2).unwrap();
+        create_topic(&run.real.client, &run.real.topic, 2);
         run.put(200..399);
         let observed = run.finish(running.unwrap_or_else(|| run.start(ALL)));
         assert_eq!(observed, expect(if keeps_running { 0..399 } else { 200..399 }, 199));
@@ -276,7 +276,7 @@ fn suspended_messages_are_retried_in_order_then_dead_lettered() {
     let Some(pair) = Pair::shared() else { return };
     let observed = pair.same(|run| {
         // One queue, because a broker may fail concurrent sends that create the dead-letter topic.
-        run.real.client.create_topic(&run.real.topic, 1).unwrap();
+        create_topic(&run.real.client, &run.real.topic, 1);
         run.send(&["a", "flaky", "poison", "b"].map(|body| Outgoing::new(body).key(body)));
         let observed = run.finish(run.start(ALL));
         if matches!(run.kind, Kind::Java) && is_before_5() {
@@ -319,7 +319,7 @@ fn without_retry_queues_a_dead_letter_blocks_its_queue() {
 #[test]
 fn a_mixed_group_that_allocates_by_circle_reads_every_queue() {
     let Some(Pair([run, _])) = Pair::shared() else { return };
-    run.real.client.create_topic(&run.real.topic, 4).unwrap();
+    create_topic(&run.real.client, &run.real.topic, 4);
     let options = Options { by_circle: true, ..ALL };
     let [java, keylane] =
         [Kind::Java, Kind::Keylane].map(|kind| Running::start(kind, &run.real, options).unwrap());
