@@ -108,13 +108,17 @@ pub(crate) fn is_behind_a_proxy() -> bool {
 }
 
 /// A broker that has just started, and speaks TLS to its name server, is known there only after its
-/// second registration, ten seconds later. Under load, a new queue count can take longer than the
-/// client's timeout to reach the name server.
+/// second registration, ten seconds later.
 pub(crate) fn create_topic(client: &Client, topic: &str, queues: u32) -> Arc<Route> {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         match client.create_topic(topic, queues) {
-            Err(_) if Instant::now() < deadline => {
+            // Among concurrent topic changes, the name server can miss a new queue count. The broker
+            // ignores a repeated request, so only another change makes it register again.
+            Err(error) if error.is_timeout() && Instant::now() < deadline => {
+                _ = client.create_topic(topic, queues + 1);
+            }
+            Err(error) if error.is_unreachable() && Instant::now() < deadline => {
                 std::thread::park_timeout(Duration::from_millis(100));
             }
             created => return created.unwrap(),
