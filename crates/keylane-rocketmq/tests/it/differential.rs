@@ -41,9 +41,8 @@ fn until_unhealthy(running: &Running, cause: &str) {
 
 #[test]
 fn a_java_producer_orders_by_queue_and_sets_unique_keys() {
-    let Some(pair) = Pair::shared() else { return };
+    let Some(pair) = Pair::with_queues(3) else { return };
     let observed = pair.same(|run| {
-        create_topic(&run.real.client, &run.real.topic, 3);
         java(&run.real.group, &["produce", &run.real.server, &run.real.topic, "20", "5"]).unwrap();
         let running = run.start(ALL);
         until("all are delivered", || equal(running.count(), 100));
@@ -146,7 +145,7 @@ fn queues_whose_first_messages_expired_and_a_broker_without_sql() {
     );
     let apache = is_deep(name).then(|| Apache::with_settings(name, &settings));
     let Some(apache) = apache.flatten() else { return };
-    let [filler, pairs @ ..] = [(); 5].map(|()| Pair::at(&apache.address()));
+    let [filler, pairs @ ..] = [(); 5].map(|()| Pair::at(&apache.address(), 2));
     let runs = || pairs.iter().flat_map(|pair| &pair.0);
     runs().for_each(|run| run.put(0..10));
     // Starts the second file of the commit log, so that the first one expires.
@@ -273,10 +272,9 @@ fn a_disabled_group_receives_nothing() {
 
 #[test]
 fn suspended_messages_are_retried_in_order_then_dead_lettered() {
-    let Some(pair) = Pair::shared() else { return };
+    // One queue, because a broker may fail concurrent sends that create the dead-letter topic.
+    let Some(pair) = Pair::with_queues(1) else { return };
     let observed = pair.same(|run| {
-        // One queue, because a broker may fail concurrent sends that create the dead-letter topic.
-        create_topic(&run.real.client, &run.real.topic, 1);
         run.send(&["a", "flaky", "poison", "b"].map(|body| Outgoing::new(body).key(body)));
         let observed = run.finish(run.start(ALL));
         if matches!(run.kind, Kind::Java) && is_before_5() {
@@ -318,8 +316,7 @@ fn without_retry_queues_a_dead_letter_blocks_its_queue() {
 
 #[test]
 fn a_mixed_group_that_allocates_by_circle_reads_every_queue() {
-    let Some(Pair([run, _])) = Pair::shared() else { return };
-    create_topic(&run.real.client, &run.real.topic, 4);
+    let Some(Pair([run, _])) = Pair::with_queues(4) else { return };
     let options = Options { by_circle: true, ..ALL };
     let [java, keylane] =
         [Kind::Java, Kind::Keylane].map(|kind| Running::start(kind, &run.real, options).unwrap());

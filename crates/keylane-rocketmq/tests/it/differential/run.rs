@@ -36,20 +36,24 @@ pub(super) struct Pair(pub(super) [Run; 2]);
 impl Pair {
     /// On the shared broker. `None`: skipped.
     pub(super) fn shared() -> Option<Self> {
+        Self::with_queues(2)
+    }
+
+    pub(super) fn with_queues(queues: u32) -> Option<Self> {
         let test = "a differential test";
         real::is_there(test).then_some(())?;
         apache::peers().map_err(|why| apache::skip(test, &why)).ok()?;
-        Some(Self::at(&std::env::var("KEYLANE_ROCKETMQ").unwrap()))
+        Some(Self::at(&std::env::var("KEYLANE_ROCKETMQ").unwrap(), queues))
     }
 
     pub(super) fn deep() -> Option<Self> {
         real::is_deep("a differential test").then(Self::shared)?
     }
 
-    pub(super) fn at(server: &str) -> Self {
+    pub(super) fn at(server: &str, queues: u32) -> Self {
         Self(
             [Kind::Java, Kind::Keylane]
-                .map(|kind| Run { kind, real: real::real_at(server.into(), 2) }),
+                .map(|kind| Run { kind, real: real::real_at(server.into(), queues) }),
         )
     }
 
@@ -128,16 +132,25 @@ impl Run {
         self.real.client.committed(&self.real.group, queue).unwrap().map_or(0, Watermark::get)
     }
 
-    pub(super) fn until_caught_up(&self) {
-        for queue in self.queues() {
+    /// Waits until each queue's end is committed, and returns those offsets.
+    pub(super) fn until_caught_up(&self) -> Vec<u64> {
+        let committed_end = |queue: QueueId| {
             let end = self.end(queue);
             until("the end is committed", || equal(self.offset(queue), end));
-        }
+            end
+        };
+        self.queues().into_iter().map(committed_end).collect()
     }
 
+    /// Catches up and stops. Keylane's offsets are read after the stop. Java's are those it reached,
+    /// because they can move back: its listener thread overwrites a later offset from an empty pull,
+    /// and the broker applies its one-way commits in any order.
     pub(super) fn finish(&self, running: Running) -> Observed {
-        self.until_caught_up();
-        self.stop(running)
+        let reached = self.until_caught_up();
+        match self.kind {
+            Kind::Java => Observed { calls: running.stop(), offsets: reached },
+            Kind::Keylane => self.stop(running),
+        }
     }
 
     pub(super) fn stop(&self, running: Running) -> Observed {
