@@ -121,6 +121,9 @@ impl Client {
     ///
     /// A broker or name server refuses or cannot be reached, there is no broker, or the name
     /// servers did not learn of it within the timeout.
+    ///
+    /// A name server can miss a resize while other topics change. Repeating the call does not help
+    /// then, because a version 5 broker ignores unchanged settings: change the queue count again.
     pub fn create_topic(&self, topic: &str, queues: u32) -> Result<Arc<Route>, Error> {
         let cluster = self.cluster()?;
         let brokers = cluster.broker_addr_table.values();
