@@ -357,14 +357,32 @@ impl Client {
     }
 
     /// Begins to leave the group: the rebalance events that follow must be answered until
-    /// [`is_closed`](Self::is_closed).
+    /// [`is_closed`](Self::is_closed), with [`unassign_while_closing`](Self::unassign_while_closing).
     ///
-    /// From then on, query the group only to answer such an event: a query that races with the
+    /// From then on, neither query the group nor change the assignment: a call that races with the
     /// group's termination gets no reply and blocks indefinitely.
     pub(crate) fn begin_close(&self) -> Result<(), Code> {
         let events = self.events.raw.as_ptr();
         // SAFETY: the queue is alive; the error, if any, is ours.
         taken(unsafe { sys::rd_kafka_consumer_close_queue(self.rk(), events) })
+    }
+
+    /// Answers a rebalance event of any kind and protocol after [`begin_close`](Self::begin_close).
+    ///
+    /// The group may terminate without waiting for the answer, so a detached thread makes the call.
+    /// If it blocks, that thread and the client leak, but the close completes.
+    pub(crate) fn unassign_while_closing(&self) {
+        let client = Arc::clone(&self.handle);
+        let unassign = move || {
+            // SAFETY: the client is alive as long as the Arc; NULL stands for the whole assignment.
+            let code = unsafe { sys::rd_kafka_assign(client.raw.as_ptr(), ptr::null()) };
+            if let Err(code) = accepted(code) {
+                log::debug!("kafka: unassign during the close: {code}");
+            }
+        };
+        if let Err(error) = Builder::new().name("kafka-unassign".to_owned()).spawn(unassign) {
+            log::warn!("kafka: cannot start a thread to leave the group: {error}");
+        }
     }
 
     pub(crate) fn is_closed(&self) -> bool {

@@ -231,6 +231,9 @@ impl KafkaSource {
         for _ in 0..EVENTS_PER_ROUND {
             let Some(event) = self.client.events.next() else { return true };
             match event {
+                Event::Assign(_) | Event::Revoke(_) if self.closed => {
+                    self.client.unassign_while_closing();
+                }
                 Event::Assign(partitions) => self.on_assign(&partitions),
                 Event::Revoke(partitions) => self.on_revoke(&partitions, now),
                 Event::Trouble { code, fatal, text } => self.on_trouble(code, fatal, &text),

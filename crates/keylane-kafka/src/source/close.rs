@@ -57,14 +57,16 @@ impl KafkaSource {
         let failed = |text: &dyn std::fmt::Display| {
             SourceError::retryable(format!("leave group {group}: {text}"))
         };
+        let queues: Vec<_> = self.queues.iter().map(|(queue, _)| queue).collect();
+        self.lose(&queues);
+        let unanswered = self.revoke.take();
         self.client.begin_close().map_err(|code| failed(&code))?;
         // An unanswered revoke would hold the leaving up.
-        if let Some(revoke) = &mut self.revoke {
-            revoke.deadline = Instant::now();
+        if unanswered.is_some() {
+            self.client.unassign_while_closing();
         }
         loop {
             let now = Instant::now();
-            self.serve_revoke(now);
             self.serve_events(now);
             if self.client.is_closed() {
                 return Ok(());

@@ -46,7 +46,7 @@ impl KafkaSource {
         if !partitions.is_empty() || !self.options.new_protocol || self.client.is_member() {
             self.reach.joined();
         }
-        if !self.closed && !self.options.new_protocol {
+        if !self.options.new_protocol {
             self.reach.set_rejoins_silently(self.client.is_incremental());
         }
         self.take_over(partitions.iter().map(|partition| partition.queue).collect());
@@ -131,9 +131,9 @@ impl KafkaSource {
         self.give_back(&revoke.taken);
     }
 
-    /// Whether what the group takes is somebody else's already (or nobody waits for it any more).
+    /// Whether what the group takes is somebody else's already.
     fn gone(&self) -> bool {
-        self.closed || self.expelled || self.client.assignment_lost()
+        self.expelled || self.client.assignment_lost()
     }
 
     pub(super) fn on_release(&mut self, queue: QueueId) {
@@ -172,7 +172,7 @@ impl KafkaSource {
             self.reach.on_assignment_lost();
         } else if !self.client.is_incremental() {
             self.reach.joining();
-        } else if !self.options.new_protocol && !self.closed {
+        } else if !self.options.new_protocol {
             self.reach.on_handover(self.client.generation());
         }
         if let Err(code) = self.client.unassign(queues) {

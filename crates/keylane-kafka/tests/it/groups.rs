@@ -1,5 +1,6 @@
 //! Several members of a group: what each protocol does, and what a revoke waits for.
 
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use keylane_source::{Committed, QueueId, Source};
@@ -167,6 +168,35 @@ fn a_revoke_that_is_never_answered_ends_at_its_bound_as_lost() {
         both_until(&mut a, &mut b, "split", |a, b| a.owned.len() == 1 && b.owned.len() == 1);
         a.close().unwrap();
         b.close().unwrap();
+    }
+}
+
+/// A call that races with the end of librdkafka's group never returns. Static members send no
+/// LeaveGroup request, so their group ends soonest.
+#[test]
+fn a_close_during_a_revoke_returns() {
+    const THREADS: usize = 8;
+    const CLOSES: usize = 25;
+    let (closed, results) = mpsc::channel();
+    for _ in 0..THREADS {
+        let closed = closed.clone();
+        std::thread::spawn(move || {
+            for _ in 0..CLOSES {
+                let cluster = Cluster::new(1);
+                let source = cluster.source().set(RANGE.0, RANGE.1).set("group.instance.id", "a");
+                let mut member = Member::joined(source, 1);
+                member.releases = false;
+                let rebalance = RDKafkaRespErr::RD_KAFKA_RESP_ERR_REBALANCE_IN_PROGRESS;
+                cluster.fail(RDKafkaApiKey::Heartbeat, &[rebalance]);
+                member.until("the revoke begins", |m| !m.revoking.is_empty());
+                closed.send(member.close()).unwrap();
+            }
+        });
+    }
+    drop(closed);
+    for done in 0..THREADS * CLOSES {
+        let result = results.recv_timeout(Duration::from_secs(60));
+        assert!(matches!(result, Ok(Ok(()))), "after {done} closes: {result:?}");
     }
 }
 
