@@ -23,7 +23,7 @@ struct Group {
 }
 
 impl Group {
-    fn start(setup: Setup) -> Self {
+    fn start(setup: Setup, session_ms: u32) -> Self {
         let mock = Mock::start(1);
         mock.api().create_topic(NAME, 3, 1).unwrap();
         mock.api().create_topic(&output_topic(NAME), 1, 1).unwrap();
@@ -36,7 +36,7 @@ impl Group {
             topics: &[NAME],
             member: 0,
             from: StartFrom::Earliest,
-            session_ms: 4_000,
+            session_ms,
             properties: &[("metadata.max.age.ms", "500"), ("reconnect.backoff.max.ms", "100")],
         };
         let group = Self { member: options.start(|_, _| ()), proxy, mock };
@@ -63,7 +63,7 @@ impl Group {
 
 #[test]
 fn a_join_continues_after_its_metadata_request_has_failed() {
-    let group = Group::start(Setup::Plain(Assignment::Eager));
+    let group = Group::start(Setup::Plain(Assignment::Eager), 4_000);
     group.strand_join(RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_MEMBER_ID, 0);
     group.proxy.heal();
     group.await_partitions(3);
@@ -72,16 +72,17 @@ fn a_join_continues_after_its_metadata_request_has_failed() {
 
 #[test]
 fn so_does_the_join_of_a_member_that_keeps_its_partitions() {
-    let group = Group::start(Setup::Outputs(Assignment::Cooperative));
+    // An expired session would revoke the partitions.
+    let group = Group::start(Setup::Outputs(Assignment::Cooperative), 20_000);
     group.strand_join(RDKafkaRespErr::RD_KAFKA_RESP_ERR_REBALANCE_IN_PROGRESS, 3);
     // The group has moved on. While it rejoins, librdkafka ignores this error.
     for key in [RDKafkaApiKey::OffsetCommit, RDKafkaApiKey::TxnOffsetCommit] {
         let stale = RDKafkaRespErr::RD_KAFKA_RESP_ERR_ILLEGAL_GENERATION;
         (0..1_000).for_each(|_| group.mock.fail_next(key as i16, stale));
     }
-    group.proxy.heal();
+    // Replaces the metadata fault, and counts JoinGroup requests, which are retried.
+    group.proxy.inject(Target::Every("JoinGroup".to_owned()), Fault::Error);
     let before = group.proxy.injected();
-    group.proxy.inject(Target::Next("JoinGroup".to_owned()), Fault::Error);
     let writer = Writer::new(&group.mock.api().bootstrap_servers());
     let message = Message::new(QueueId::new(NAME, 0), Offset::new(0).unwrap());
     writer.send(&message.with_key("key").with_payload("payload"));
