@@ -226,8 +226,7 @@ mod real_broker {
 
         /// In a batch, as a broker takes no empty body outside of one.
         fn put(&self, queue: QueueId, message: Outgoing) -> Offset {
-            let sent = self.real.client.send_batch(queue, &[message]).unwrap();
-            Offset::new(sent.offset.get()).unwrap()
+            Offset::new(self.real.send(queue, &[message])).unwrap()
         }
 
         fn ask(&self, code: i32, client: &str, queue: QueueId) -> bool {

@@ -64,7 +64,7 @@ impl Stage {
     fn at(server: String, queues: u32, scope: Scope) -> Self {
         let client = Client::new([server.clone()]).unwrap();
         let (topic, group) = ("t".to_owned(), "g".to_owned());
-        let route = client.create_topic(&topic, queues).unwrap();
+        let route = real::create_topic(&client, &topic, queues);
         let queues = route.readable().to_vec();
         Self { server, client, topic, group, queues, recorder: Recorder::new(scope) }
     }

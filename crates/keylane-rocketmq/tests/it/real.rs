@@ -18,6 +18,7 @@ use keylane_source::{
 };
 
 use crate::broker::frame::Frame;
+use crate::engine::until;
 use crate::member::{Member, at, commit};
 
 const PROXY: &str = "KEYLANE_ROCKETMQ_PROXY";
@@ -126,6 +127,13 @@ pub(crate) fn create_topic(client: &Client, topic: &str, queues: u32) -> Arc<Rou
     }
 }
 
+pub(crate) fn until_readable(client: &Client, queue: QueueId, end: u64) {
+    until("the messages are readable", || match client.max_offset(queue) {
+        Ok(found) if found.get() >= end => Ok(()),
+        found => Err(format!("{found:?}, not {end}")),
+    });
+}
+
 impl Real {
     pub(crate) fn config(&self) -> Config {
         self.config_of(&self.group).subscribe(self.topic.clone(), "*").retries(false)
@@ -142,7 +150,15 @@ impl Real {
 
     fn put(&self, index: usize, numbers: std::ops::Range<u32>) {
         let messages: Vec<Outgoing> = numbers.map(|n| Outgoing::new(n.to_string())).collect();
-        self.client.send_batch(self.queue(index), &messages).unwrap();
+        self.send(self.queue(index), &messages);
+    }
+
+    /// Sends a batch, waits until it is readable, and returns its first offset. A broker acknowledges
+    /// a send before it adds the messages to their queue.
+    pub(crate) fn send(&self, queue: QueueId, messages: &[Outgoing]) -> u64 {
+        let first = self.client.send_batch(queue, messages).unwrap().offset.get();
+        until_readable(&self.client, queue, first + messages.len() as u64);
+        first
     }
 
     /// A request that the client does not have, of an operator above all.

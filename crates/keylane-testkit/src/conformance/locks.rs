@@ -1,6 +1,6 @@
 //! Queue locks, where the broker has them.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use keylane_source::{LockReply, LockTag, QueueId, Source, SourceEvent};
 
@@ -79,12 +79,18 @@ pub fn a_released_lock_is_free<F: Fixture>() {
     let queue = fixture.queues()[0];
     let (mut driver, _) = Driver::assigned(&mut fixture);
     assert!(matches!(acquire(&mut driver, queue), LockReply::Held));
-    driver.source.locks().expect("the source has locks").release(&[queue]);
+    let locks = driver.source.locks().expect("the source has locks");
+    // Within the lease, so that expiry does not pass for a release.
+    let deadline = Instant::now() + F::patience().min(locks.lease() / 2);
+    locks.release(&[queue]);
     let (polls, wait) = F::listening();
     for _ in 0..polls {
         driver.poll(wait);
     }
-    assert!(!fixture.is_locked(queue), "the lock was released, and the broker still holds it");
+    while fixture.is_locked(queue) {
+        assert!(Instant::now() < deadline, "the lock was released, and the broker still holds it");
+        driver.poll(wait);
+    }
     assert!(matches!(acquire(&mut driver, queue), LockReply::Held));
 }
 

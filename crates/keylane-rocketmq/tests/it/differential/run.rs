@@ -95,8 +95,7 @@ impl Run {
 
     pub(super) fn send(&self, messages: &[Outgoing]) {
         for queue in self.queues() {
-            let first = self.real.client.send_batch(queue, messages).unwrap().offset.get();
-            until("it is readable", || equal(self.end(queue), first + messages.len() as u64));
+            self.real.send(queue, messages);
         }
     }
 

@@ -5,6 +5,7 @@ use keylane_rocketmq::{Outgoing, RocketMqSource};
 use keylane_testkit::guarantee::Scope;
 
 use super::{Filler, STOP, Stage, until};
+use crate::real::until_readable;
 
 #[test]
 fn seeks_are_committed_and_a_backfill_stops_despite_an_empty_queue() {
@@ -12,6 +13,7 @@ fn seeks_are_committed_and_a_backfill_stops_despite_an_empty_queue() {
     let mut filler = Filler::new(&stage, 1);
     filler.put(0, &vec![Outgoing::new("body").key("key"); 50]);
     let queue = stage.queues[0];
+    until_readable(&stage.client, queue, 50);
     let builder = || Consumer::builder(RocketMqSource::new(stage.config()).unwrap());
     let stuck = builder().start(listen::each(|_, _| Ok(Outcome::Retry))).unwrap();
     until("a failure", || (stuck.metrics().failed > 0).then_some(()).ok_or_else(String::new));

@@ -13,6 +13,7 @@ import org.apache.rocketmq.client.consumer.MessageSelector;
 import org.apache.rocketmq.client.consumer.listener.ConsumeOrderlyStatus;
 import org.apache.rocketmq.client.consumer.listener.MessageListenerOrderly;
 import org.apache.rocketmq.client.consumer.rebalance.AllocateMessageQueueAveragelyByCircle;
+import org.apache.rocketmq.client.impl.factory.MQClientInstance;
 import org.apache.rocketmq.client.producer.DefaultMQProducer;
 import org.apache.rocketmq.client.producer.selector.SelectMessageQueueByHash;
 import org.apache.rocketmq.common.UtilAll;
@@ -40,6 +41,8 @@ public final class Scripted {
   public static void main(String[] args) throws Exception {
     System.setProperty("rocketmq.client.rebalance.waitInterval", "1000");
     System.setProperty("com.rocketmq.remoting.client.connect.timeout", "" + TIMEOUT_MILLIS);
+    // A lock request has a fixed timeout of 1 s, and a closed connection leaves the group.
+    System.setProperty("com.rocketmq.remoting.client.closeSocketIfTimeout", "false");
     // The client's own timer stores offsets only after 10 s.
     Runnable persist =
         () -> CONSUMERS.values().forEach(c -> c.getDefaultMQPushConsumerImpl().persistConsumerOffset());
@@ -94,6 +97,15 @@ public final class Scripted {
         (MessageListenerOrderly) (batch, context) -> consume(command[0], batch.get(0)));
     try {
       consumer.start();
+      MQClientInstance client = consumer.getDefaultMQPushConsumerImpl().getmQClientFactory();
+      // A dead letter that times out is redelivered.
+      client.getDefaultMQProducer().setSendMsgTimeout(TIMEOUT_MILLIS);
+      // The start skips its check of the filter if the route is late.
+      while (client.findBrokerAddrByTopic(command[3]) == null) {
+        client.updateTopicRouteInfoFromNameServer(command[3]);
+        Thread.sleep(100);
+      }
+      client.checkClientInBroker();
     } catch (Exception error) {
       consumer.shutdown();
       throw error;
