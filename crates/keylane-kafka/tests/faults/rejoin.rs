@@ -37,7 +37,12 @@ impl Group {
             member: 0,
             from: StartFrom::Earliest,
             session_ms,
-            properties: &[("metadata.max.age.ms", "500"), ("reconnect.backoff.max.ms", "100")],
+            properties: &[
+                // The waits in `strand_join` assume this interval.
+                ("heartbeat.interval.ms", "400"),
+                ("metadata.max.age.ms", "500"),
+                ("reconnect.backoff.max.ms", "100"),
+            ],
         };
         let group = Self { member: options.start(|_, _| ()), proxy, mock };
         group.await_partitions(3);
