@@ -61,7 +61,7 @@ impl KafkaSource {
         self.lose(&queues);
         let unanswered = self.revoke.take();
         self.client.begin_close().map_err(|code| failed(&code))?;
-        // An unanswered revoke would hold the leaving up.
+        // Depending on the protocol, the close waits for this answer.
         if unanswered.is_some() {
             self.client.unassign_while_closing();
         }

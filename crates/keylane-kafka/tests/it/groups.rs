@@ -3,6 +3,7 @@
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use keylane_kafka::KafkaSource;
 use keylane_source::{Committed, QueueId, Source};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
@@ -105,7 +106,7 @@ fn the_new_group_protocol_assigns_reads_and_commits() {
     cluster.fill(0, 0..5);
     cluster.fill(1, 0..5);
     let source = || {
-        keylane_kafka::KafkaSource::builder(cluster.servers(), "g")
+        KafkaSource::builder(cluster.servers(), "g")
             .subscribe(["t"])
             .set("group.protocol", "consumer")
             .set("fetch.wait.max.ms", "20")
@@ -198,6 +199,25 @@ fn a_close_during_a_revoke_returns() {
         let result = results.recv_timeout(Duration::from_secs(60));
         assert!(matches!(result, Ok(Ok(()))), "after {done} closes: {result:?}");
     }
+}
+
+/// With no partition left, the close raises no further event and waits for this one's answer.
+#[test]
+fn a_close_answers_a_pending_revoke_of_the_whole_assignment() {
+    let cluster = Cluster::new(3);
+    let source = || {
+        let builder = KafkaSource::builder(cluster.servers(), "g").subscribe(["t"]);
+        builder.set("group.protocol", "consumer").revoke_bound(Duration::from_secs(120))
+    };
+    let mut a = Member::joined(source(), 3);
+    let mut b = Member::new(source());
+    both_until(&mut a, &mut b, "split", |_, b| b.owned.contains_key(&queue(2)));
+    b.releases = false;
+    // The mock assigns ranges in the order of joining, so a third member gets the last partition.
+    let mut c = Member::new(source());
+    both_until(&mut b, &mut c, "the revoke begins", |b, _| b.revoking == [queue(2)]);
+    b.close().unwrap();
+    both_until(&mut a, &mut c, "it is taken over", |_, c| c.owned.contains_key(&queue(2)));
 }
 
 #[test]
