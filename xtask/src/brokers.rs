@@ -3,6 +3,7 @@
 
 mod kafka;
 mod maven;
+mod ports;
 mod rocketmq;
 
 use std::path::{Path, PathBuf};

@@ -12,13 +12,14 @@
 use std::fmt;
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use super::ports::free_ports;
 use super::{maven, remove};
 
 pub(super) mod cluster;
@@ -417,22 +418,6 @@ fn run(command: &mut Command, why: &str) -> Result<(), String> {
     Err(format!("{name} failed with {}: {why}\n  {last}", output.status))
 }
 
-/// Ports that nobody listens at. Below those that the system gives to whoever asks for any: while
-/// the broker is down nobody else is to find its port free.
-fn free_ports<const N: usize>() -> Result<[u16; N], String> {
-    const FIRST: u16 = 20_000;
-    const COUNT: u16 = 10_000;
-    let start = u16::try_from(std::process::id() % u32::from(COUNT)).unwrap_or(0);
-    let ports = (0..COUNT).map(|n| FIRST + (start + n) % COUNT);
-    // Held until all are found, so that none is found twice.
-    let bound: Vec<_> = ports
-        .filter_map(|port| Some((port, TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()?)))
-        .take(N)
-        .collect();
-    let ports: Vec<_> = bound.iter().map(|(port, _)| *port).collect();
-    ports.try_into().map_err(|_| "there are no free ports on loopback".to_owned())
-}
-
 /// Whether a Kafka broker answers there: it is asked which requests it knows.
 fn answers(servers: &str) -> bool {
     let ask = || -> std::io::Result<bool> {
@@ -490,14 +475,6 @@ mod tests {
         let plain = "advertised.listeners=PLAINTEXT://127.0.0.1:9092";
         assert_eq!((port_of(plain, "PLAINTEXT"), port_of(plain, "TLS")), (Some(9_092), None));
         assert_eq!(port_of("listeners=x", "PLAINTEXT"), None);
-    }
-
-    #[test]
-    fn free_ports_are_different_and_below_those_that_the_system_gives_out() {
-        let mut ports = free_ports::<3>().unwrap();
-        ports.sort_unstable();
-        assert!(ports[0] < ports[1] && ports[1] < ports[2], "{ports:?}");
-        assert!((20_000..30_000).contains(&ports[0]) && ports[2] < 30_000, "{ports:?}");
     }
 
     #[test]

@@ -7,14 +7,14 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use super::ports::free_ports;
 use super::{maven, remove};
 use crate::brokers::{Access, RocketmqVersion};
 
@@ -233,7 +233,7 @@ impl Folder {
         // A folder from an earlier version gets the current settings.
         let (namesrv, ports) = match broker.exists() {
             true => (self.port(NAME_SERVER)?, self.port(BROKER)?.saturating_sub(2)),
-            false => (free_ports(1)?, free_ports(4)?),
+            false => (free_ports::<1>()?[0], free_ports::<4>()?[0]),
         };
         let fill = |text: &str| {
             text.replace("{home}", &self.0.display().to_string())
@@ -243,7 +243,7 @@ impl Folder {
         };
         write(&self.configuration(NAME_SERVER), &fill(NAMESRV_PROPERTIES))?;
         if access == Access::Proxy || self.has_proxy() {
-            let ports = self.port(PROXY).or_else(|_| free_ports(2))?;
+            let ports = self.port(PROXY).or_else(|_| free_ports().map(|[first, _]| first))?;
             let text = fill(PROXY_CONFIGURATION).replace("{proxy}", &ports.to_string());
             write(&self.configuration(PROXY), &text.replace("{grpc}", &(ports + 1).to_string()))?;
         }
@@ -402,23 +402,6 @@ fn run(command: &mut Command, why: &str) -> Result<(), String> {
     Err(format!("{name} failed with {}: {why}\n  {last}", output.status))
 }
 
-/// The first of this many neighbouring ports that are free on loopback. They are below the ephemeral
-/// range, where an outgoing connection could take one before the broker binds it, and below Kafka's.
-fn free_ports(count: u16) -> Result<u16, String> {
-    // The ports are not reserved, so no two calls or neighbouring processes try the same ones.
-    static TRIED: AtomicU32 = AtomicU32::new(0);
-    let is_free = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
-    for _ in 0..100 {
-        let tried = TRIED.fetch_add(count.into(), Ordering::Relaxed);
-        let offset = (std::process::id() * 16 + tried) % 9_990;
-        let first = 10_000 + u16::try_from(offset).unwrap_or(0);
-        if (first..first + count).all(is_free) {
-            return Ok(first);
-        }
-    }
-    Err(format!("no {count} neighbouring ports are free on loopback"))
-}
-
 /// What the name server answers when it is asked for a topic's brokers; `None`: nothing yet.
 fn route_code(port: u16, topic: &str) -> Option<i64> {
     let ask = || -> std::io::Result<Option<i64>> {
@@ -462,13 +445,6 @@ fn command_line(pid: u32) -> Result<Option<String>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn free_ports_are_distinct_and_below_the_ephemeral_range() {
-        let (first, second) = (free_ports(4).unwrap(), free_ports(4).unwrap());
-        assert!(first.abs_diff(second) >= 4, "{first}, {second}");
-        assert!(first.max(second) < 20_000, "{first}, {second}");
-    }
 
     #[test]
     fn ports_are_read_back_from_the_configuration() {
