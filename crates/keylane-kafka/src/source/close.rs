@@ -57,6 +57,7 @@ impl KafkaSource {
         let failed = |text: &dyn std::fmt::Display| {
             SourceError::retryable(format!("leave group {group}: {text}"))
         };
+        // An event that arrives during the close must find no partition to act on.
         let queues: Vec<_> = self.queues.iter().map(|(queue, _)| queue).collect();
         self.lose(&queues);
         let unanswered = self.revoke.take();

@@ -173,7 +173,8 @@ fn a_revoke_that_is_never_answered_ends_at_its_bound_as_lost() {
 }
 
 /// A call that races with the end of librdkafka's group never returns. Static members send no
-/// LeaveGroup request, so their group ends soonest.
+/// LeaveGroup request, so their group ends soonest. The race is rare: run this repeatedly after
+/// a change to the close.
 #[test]
 fn a_close_during_a_revoke_returns() {
     const THREADS: usize = 8;
