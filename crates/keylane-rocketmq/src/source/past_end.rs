@@ -7,8 +7,9 @@
 //!   from the master that this member last read from, because clocks differ.
 //! - A stored offset has no timestamp. But brokers since 5.0 delete offsets with their topic, so it
 //!   belongs to this queue unless a client wrote it back; to limit that risk, it must be within 1% of
-//!   the end. Offsets are reused after a crash or a failover, so a queue that is older than the
-//!   broker's process, or that two masters wrote, is replayed.
+//!   the end. A broker that lost its tail in a crash reuses those offsets, so consumption resumes at
+//!   the first message stored since the broker started. A queue that two masters wrote is replayed.
+//!   So is a queue behind a proxy, which does not forward the request for the broker's start time.
 
 use std::time::Duration;
 
@@ -113,7 +114,7 @@ impl PastEnd {
         client.route(queue.topic())?;
         let (resume, mut masters) = match history.newest_ms {
             Some(ms) => (self.boundary(client, ms.saturating_add(1))?, vec![history.master]),
-            None => (self.is_offset_of_this_queue(client, group)?.then_some(end), Vec::new()),
+            None => (self.resume_stored_offset(client, group)?, Vec::new()),
         };
         let Some(resume) = resume else { return Ok(None) };
         let first = masters.is_empty().then_some(begin);
@@ -128,15 +129,19 @@ impl PastEnd {
         Ok(is_one_master.then_some(ResetCause::PastEnd { asked, begin, end, resume }))
     }
 
-    fn is_offset_of_this_queue(self, client: &Client, group: &str) -> Result<bool, Error> {
+    fn resume_stored_offset(self, client: &Client, group: &str) -> Result<Option<Position>, Error> {
         let Self { queue, history, asked, begin, end, .. } = self;
         if history.was_in_range || end.distance_to(asked) > (begin.distance_to(end) / 100).max(1) {
-            return Ok(false);
+            return Ok(None);
         }
         let broker = client.at_queue(queue, request::runtime(), reply::runtime)?;
-        Ok(broker.version >= DELETES_OFFSETS_SINCE
-            && self.boundary(client, broker.booted_ms)?.is_none()
-            && client.committed(group, queue)? == Some(asked.into()))
+        if broker.version < DELETES_OFFSETS_SINCE
+            || client.committed(group, queue)? != Some(asked.into())
+        {
+            return Ok(None);
+        }
+        // If this process stored every message, no offset was reused.
+        Ok(Some(self.boundary(client, broker.booted_ms)?.unwrap_or(end)))
     }
 
     /// The end of the messages stored before `time_ms`, if there are any.

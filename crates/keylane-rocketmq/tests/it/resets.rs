@@ -136,10 +136,9 @@ fn a_stored_offset_just_past_the_end_resumes_at_the_end() {
 }
 
 #[test]
-fn a_queue_that_is_older_than_the_brokers_process_is_replayed() {
-    for booted_ms in [1_490, 2_000] {
-        Run::start(501, V5, booted_ms, None).delivers(1_000..1_500, 500);
-    }
+fn after_a_restart_only_messages_stored_since_are_replayed() {
+    Run::start(501, V5, 1_490, None).delivers(1_490..1_500, 500);
+    Run::start(501, V5, 2_000, None).delivers(0..0, 500);
 }
 
 #[test]
