@@ -6,6 +6,7 @@ use std::sync::Arc;
 use keylane_source::SourceError;
 
 use crate::wire::WireError;
+use crate::wire::code::answer;
 use crate::wire::reply::Failure;
 
 /// A request or configuration error. Its message names the operation and its target.
@@ -67,6 +68,12 @@ impl Error {
             Kind::Refused(code) | Kind::Denied(code) => Some(code),
             _ => None,
         }
+    }
+
+    /// Whether a proxy reports that it has no connection to the broker. It has no code for that.
+    pub(crate) fn is_forwarding_failure(&self) -> bool {
+        self.kind == Kind::Refused(answer::SYSTEM_ERROR)
+            && ["connect to ", "send request to "].iter().any(|text| self.text.contains(text))
     }
 
     /// Whether authentication or authorization failed.

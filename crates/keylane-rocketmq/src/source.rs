@@ -12,6 +12,7 @@
 //! | `pull` | what an answer says; runs on the thread that read it |
 //! | `exchange` | which requests make up a pull |
 //! | `subscriptions` | whether the members agree on their filters |
+//! | `ends` | when to request the end of a queue that is not pulled |
 //! | `past_end` | where to resume when the position is past the end of a queue |
 //! | `locking` | which locks may be requested after a failover |
 //! | `locks` | when a lock may be given back |
@@ -58,6 +59,7 @@ mod acknowledged;
 mod ask;
 mod close;
 mod commits;
+mod ends;
 mod exchange;
 mod fetches;
 mod first_commits;
@@ -133,6 +135,7 @@ pub(crate) struct Member {
     to_pull: Vec<QueueId>,
     fetches: Fetches,
     alarms: BinaryHeap<Reverse<(Instant, QueueId)>>,
+    ends_due: Instant,
     events: VecDeque<SourceEvent>,
     errors: VecDeque<SourceError>,
     closing: bool,
@@ -198,6 +201,7 @@ impl RocketMqSource {
             to_pull: Vec::new(),
             fetches: Fetches::default(),
             alarms: BinaryHeap::new(),
+            ends_due: Instant::now() + ends::POLL_EVERY,
             events: VecDeque::new(),
             errors: VecDeque::new(),
             closing: false,
@@ -322,7 +326,8 @@ impl Member {
     fn trouble(&self) -> Option<SourceError> {
         let member = self.twin.as_ref().or(self.mismatch.as_ref());
         let of_whole = self.group.trouble().map(|error| SourceError::from(error.clone()));
-        of_whole.or_else(|| member.or_else(|| self.trouble.values().next()).cloned())
+        let found = of_whole.or_else(|| member.or_else(|| self.trouble.values().next()).cloned());
+        found.or_else(|| self.group.absent_broker().map(|error| error.clone().into()))
     }
 
     fn status(&self) -> SourceStatus {
@@ -338,6 +343,7 @@ impl Member {
         self.run_lock_calls();
         self.settle_starts(now);
         self.start_examinations();
+        self.poll_ends(now);
         for step in self.group.steps(now) {
             self.ask(step);
         }
@@ -355,7 +361,7 @@ impl Member {
 
     fn next_due(&self) -> Option<Instant> {
         let alarm = self.alarms.peek().map(|Reverse((at, _))| *at);
-        [alarm, self.group.next_due()].into_iter().flatten().min()
+        [alarm, self.group.next_due(), Some(self.ends_due)].into_iter().flatten().min()
     }
 
     /// One fetch of each queue that has one; what is left of it waits for the next poll.

@@ -22,6 +22,8 @@ pub(super) struct Denials(Mutex<HashMap<Asked, (Instant, Error)>>);
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct Asked {
     address: String,
+    /// Behind a proxy, the address does not identify the broker.
+    broker: Option<String>,
     code: i32,
     topic: String,
 }
@@ -30,7 +32,8 @@ impl Asked {
     pub(super) fn new(address: &str, request: &Request) -> Self {
         let topic = request.fields.get("topic").or_else(|| request.fields.get("b"));
         let topic = topic.cloned().unwrap_or_default();
-        Self { address: address.to_owned(), code: request.code, topic }
+        let broker = request.fields.get("bname").or_else(|| request.fields.get("n")).cloned();
+        Self { address: address.to_owned(), broker, code: request.code, topic }
     }
 }
 

@@ -68,6 +68,11 @@ impl Route {
         firsts.filter_map(|queue| queue.broker()).map(|name| (name, self.master(name)))
     }
 
+    /// Whether a broker has a master or readable queues.
+    pub(crate) fn has_broker(&self, name: &str) -> bool {
+        self.masters.contains_key(name) || self.brokers().any(|(broker, _)| broker == name)
+    }
+
     /// The address of a broker's master, if it has one.
     pub fn master(&self, broker: &str) -> Option<&str> {
         self.masters.get(broker).map(String::as_str)

@@ -18,7 +18,7 @@ impl Member {
             Step::Heartbeat { address } => {
                 let data = heartbeat(&self.client_id, &self.config.group, &self.subscriptions);
                 let request = request::heartbeat(&data);
-                self.client.ask(&address.clone(), request, reply::done, move |answer| {
+                self.client.ask(&address.clone(), request, reply::heartbeat, move |answer| {
                     let _ = outbox.send(Incoming::Heartbeat { address, answer });
                 });
             }
@@ -27,6 +27,18 @@ impl Member {
                 self.client.ask(&address.clone(), request, reply::members, move |answer| {
                     let _ = outbox.send(Incoming::Members { topic, address, answer });
                 });
+            }
+            Step::PollMembers { address } => {
+                let request = request::members(&self.config.group);
+                self.client.ask(&address.clone(), request, reply::members, move |answer| {
+                    let _ = outbox.send(Incoming::MembersPolled { address, members: answer.ok() });
+                });
+            }
+            Step::CheckRegistration { topic, broker } => {
+                self.client.ask_route(broker, move |route| {
+                    let found = matches!(route, Ok(Some(_)));
+                    let _ = outbox.send(Incoming::Registration { topic, broker, found });
+                })
             }
             Step::AskSubscriptions { address } => {
                 let request = request::connections(&self.config.group);

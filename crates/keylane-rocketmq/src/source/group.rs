@@ -20,11 +20,15 @@ use keylane_source::QueueId;
 
 use crate::client::Route;
 use crate::{Allocation, Config, Error};
+use absent::Absent;
 use broker::Broker;
 use masters::Masters;
+use proxy::Proxy;
 
+mod absent;
 mod broker;
 mod masters;
+mod proxy;
 
 /// After a failure: this long, then twice as long, and so on up to the longest.
 const RETRY_FIRST: Duration = Duration::from_millis(250);
@@ -39,6 +43,8 @@ pub(crate) enum Step {
     Heartbeat { address: String },
     AskMembers { topic: String, address: String },
     AskSubscriptions { address: String },
+    PollMembers { address: String },
+    CheckRegistration { topic: String, broker: &'static str },
 }
 
 /// What a list of members means.
@@ -67,6 +73,9 @@ struct Topic {
     is_retry: bool,
     route: Option<Arc<Route>>,
     masters: Masters,
+    absent: Absent,
+    /// Absent brokers whose registration is to be checked.
+    to_check: Vec<&'static str>,
     route_due: Timer,
     members_due: Timer,
     /// Counts questions, to ask another broker each time.
@@ -138,6 +147,8 @@ impl Group {
             is_retry,
             route: None,
             masters: Masters::default(),
+            absent: Absent::default(),
+            to_check: Vec::new(),
             route_due: Timer::at(now),
             members_due: Timer::default(),
             turn: 0,
@@ -165,10 +176,15 @@ impl Group {
             if topic.route_due.take(now, self.route_every) {
                 steps.push(Step::AskRoute { topic: name.clone() });
             }
+            let check = |broker| Step::CheckRegistration { topic: name.clone(), broker };
+            steps.extend(topic.to_check.drain(..).map(check));
         }
         for (address, broker) in &mut self.brokers {
             if broker.due.take(now, self.heartbeat_every) {
                 steps.push(Step::Heartbeat { address: address.clone() });
+            }
+            if broker.proxy.as_mut().is_some_and(|proxy| proxy.start_poll(now)) {
+                steps.push(Step::PollMembers { address: address.clone() });
             }
         }
         let mut asked = HashSet::new();
@@ -194,7 +210,9 @@ impl Group {
             let can_ask = !topic.joined(&self.brokers).is_empty();
             [topic.route_due.next(), topic.members_due.next().filter(|_| can_ask)]
         });
-        let brokers = self.brokers.values().map(|broker| broker.due.next());
+        let brokers = self.brokers.values();
+        let brokers =
+            brokers.flat_map(|b| [b.due.next(), b.proxy.as_ref().and_then(Proxy::next_poll)]);
         topics.chain(brokers).flatten().min()
     }
 
@@ -226,6 +244,8 @@ impl Group {
         let route = match answer {
             Ok(Some(route)) => route,
             Ok(None) if topic.is_retry => {
+                // It need not exist; behind a proxy, no heartbeat creates it.
+                topic.trouble = None;
                 topic.route_due.failed(now);
                 return Ok(false);
             }
@@ -251,12 +271,72 @@ impl Group {
         if route.brokers().any(|(_, master)| master.is_none_or(is_down)) {
             topic.route_due.pull_in(now + FAILOVER_POLL);
         }
+        if !topic.is_retry {
+            topic.to_check = topic.absent.update(topic.route.as_deref(), &route);
+        }
+        if !topic.to_check.is_empty() {
+            topic.route_due.pull_in(now + RETRY_LONGEST);
+        }
         if topic.route.as_deref() != Some(&route) {
             (topic.route, topic.trouble) = (Some(Arc::new(route)), None);
             topic.members_due.pull_in(now);
             self.forget_brokers();
         }
         Ok(!changed.is_empty())
+    }
+
+    /// Records whether a broker that left a topic's route is still registered.
+    pub(crate) fn registration_came(
+        &mut self,
+        name: &str,
+        broker: &str,
+        found: bool,
+        now: Instant,
+    ) {
+        if let Some(topic) = self.topics.get_mut(name) {
+            topic.absent.checked(name, broker, found, now);
+        }
+    }
+
+    /// A broker that is down and has left a topic's route.
+    pub(crate) fn absent_broker(&self) -> Option<&Error> {
+        self.topics.values().find_map(|topic| topic.absent.problem())
+    }
+
+    /// Records whether a proxy responded to the last heartbeat at this address.
+    pub(crate) fn set_proxy(&mut self, address: &str, is_proxy: bool, now: Instant) {
+        if let Some(broker) = self.brokers.get_mut(address) {
+            let known = broker.proxy.take();
+            broker.proxy = is_proxy.then(|| known.unwrap_or_else(|| Proxy::new(now)));
+        }
+    }
+
+    fn proxy(&mut self, address: &str) -> Option<&mut Proxy> {
+        self.brokers.get_mut(address)?.proxy.as_mut()
+    }
+
+    /// Ends a [`Step::PollMembers`]. A failure is left to the heartbeat and the next rebalance.
+    pub(crate) fn members_polled(&mut self, address: &str, list: Option<&[String]>, now: Instant) {
+        self.proxy(address).into_iter().for_each(Proxy::end_poll);
+        if list.is_some_and(|list| self.proxy(address).is_some_and(|p| p.update_members(list))) {
+            self.notified(now);
+        }
+    }
+
+    /// Records whether a proxy reached the queue's broker, and returns whether that has changed.
+    pub(crate) fn set_reachable(&mut self, queue: QueueId, reachable: bool, now: Instant) -> bool {
+        let route = self.topics.get(queue.topic()).and_then(|topic| topic.route.as_ref());
+        let Some((route, name)) = route.zip(queue.broker()) else { return false };
+        let broker = route.master(name).and_then(|address| self.brokers.get_mut(address));
+        let proxy = broker.and_then(|broker| broker.proxy.as_mut());
+        let has_changed = proxy.is_some_and(|proxy| proxy.set_reachable(name, reachable));
+        if has_changed && !reachable {
+            for topic in self.topics.values_mut() {
+                topic.masters.unreachable(name, now);
+                topic.route_due.pull_in(now);
+            }
+        }
+        has_changed
     }
 
     /// Brokers that no route names any more are not told anything any more.
@@ -357,6 +437,12 @@ impl Group {
         answer: Result<Vec<String>, Error>,
         now: Instant,
     ) -> Verdict {
+        // Otherwise a change that is undone before the next poll would stay in the allocation.
+        if let Ok(members) = &answer
+            && self.proxy(address).is_some_and(|proxy| proxy.update_members(members))
+        {
+            self.notified(now);
+        }
         let Some(topic) = self.topics.get_mut(name) else { return Verdict::Unclear };
         let (members, route) = match (answer, &topic.route) {
             (Ok(members), Some(route)) => (members, route),

@@ -9,13 +9,13 @@ use keylane_source::{Committed, Message, Position, QueueId, SourceError, SourceE
 use super::Member;
 use super::group::Verdict;
 use super::incoming::{Incoming, LookUp};
-use super::pull::Pulled;
+use super::pull::{Found, Pulled};
 use super::queue::{Next, Queue, Turn};
 use super::subscriptions::{Comparison, describe};
-use crate::Error;
 use crate::key::KeySample;
 use crate::wire::body::Connections;
 use crate::wire::code::answer;
+use crate::{Error, Route};
 
 impl Member {
     pub(super) fn handle(&mut self, incoming: Incoming, now: Instant) {
@@ -28,17 +28,15 @@ impl Member {
                 self.acknowledged.doubt();
             }
             Incoming::OffsetsMoved { offsets } => self.offsets_moved(offsets),
-            Incoming::Route { topic, answer } => {
-                let known = !self.queues.is_empty();
-                match self.group.route_came(&topic, answer, now) {
-                    Ok(false) => {}
-                    // The new master may have older offsets; they are not an operator's reset.
-                    Ok(true) => self.acknowledged.doubt(),
-                    Err(error) if known => log::warn!("{error}"),
-                    Err(error) => self.errors.push_back(error.into()),
-                }
-            }
+            Incoming::Route { topic, answer } => self.route_came(&topic, answer, now),
             Incoming::Heartbeat { address, answer } => self.heartbeat_came(&address, answer, now),
+            Incoming::Registration { topic, broker, found } => {
+                self.group.registration_came(&topic, broker, found, now);
+            }
+            Incoming::MembersPolled { address, members } => {
+                self.group.members_polled(&address, members.as_deref(), now);
+            }
+            Incoming::End { queue, end } => self.report_end(queue, end),
             Incoming::Members { topic, address, answer } => {
                 match self.group.members_came(&topic, &address, answer, now) {
                     Verdict::Allocated { queues, twin } => {
@@ -62,14 +60,8 @@ impl Member {
                     self.to_pull.extend(self.fetches.ended(queue, wants));
                 }
             }
-            Incoming::Checked { queue, answer: Ok(Pulled::Reset { to }), .. } => {
-                self.follow_reset(queue, to);
-            }
             Incoming::Checked { queue, turn, asked, answer } => {
-                let known = self.queues.get_mut(&queue);
-                if let Some(event) = known.and_then(|q| q.checked(turn, asked, answer, now)) {
-                    self.out_of_range(event);
-                }
+                self.checked(queue, turn, asked, answer, now);
             }
             Incoming::Committed { commit, answer } => self.committed(commit, answer),
             Incoming::ReadBack { commit, answer } => self.read_back(commit, answer),
@@ -84,7 +76,40 @@ impl Member {
         }
     }
 
-    fn heartbeat_came(&mut self, address: &str, answer: Result<(), Error>, now: Instant) {
+    fn route_came(&mut self, topic: &str, answer: Result<Option<Route>, Error>, now: Instant) {
+        match self.group.route_came(topic, answer, now) {
+            Ok(false) => {}
+            // The new master may have older offsets; they are not an operator's reset.
+            Ok(true) => self.acknowledged.doubt(),
+            Err(error) if self.queues.is_empty() => self.errors.push_back(error.into()),
+            Err(error) => log::warn!("{error}"),
+        }
+    }
+
+    fn checked(
+        &mut self,
+        queue: QueueId,
+        turn: Turn,
+        asked: Position,
+        answer: Result<Pulled, Error>,
+        now: Instant,
+    ) {
+        self.note_reachability(queue, answer.as_ref().err(), now);
+        match answer {
+            Ok(Pulled::Reset { to }) => return self.follow_reset(queue, to),
+            Ok(Pulled::Found(Found { end, .. }) | Pulled::Nothing { end, .. }) => {
+                self.report_end(queue, end);
+            }
+            _ => {}
+        }
+        let known = self.queues.get_mut(&queue);
+        if let Some(event) = known.and_then(|known| known.checked(turn, asked, answer, now)) {
+            self.out_of_range(event);
+        }
+    }
+
+    fn heartbeat_came(&mut self, address: &str, answer: Result<bool, Error>, now: Instant) {
+        let answer = answer.map(|is_proxy| self.group.set_proxy(address, is_proxy, now));
         let answer = answer.map_err(|error| error.doing(format_args!("heartbeat to {address}")));
         match &answer {
             Err(error) if self.queues.is_empty() => self.errors.push_back(error.clone().into()),
@@ -258,6 +283,7 @@ impl Member {
         answer: Result<Pulled, Error>,
         now: Instant,
     ) {
+        self.note_reachability(id, answer.as_ref().err(), now);
         match &answer {
             Ok(Pulled::Reset { to }) => return self.follow_reset(id, *to),
             Ok(Pulled::Found(found)) => self.sample_keys(id.topic(), &found.messages),

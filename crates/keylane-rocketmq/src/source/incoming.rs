@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use crossbeam_channel::Sender;
-use keylane_source::{Commit, Position, QueueId, ResetCause};
+use keylane_source::{Commit, EndOffset, Position, QueueId, ResetCause};
 
 use super::locking::LockRequest;
 use super::past_end::PastEnd;
@@ -34,9 +34,24 @@ pub(crate) enum Incoming {
         topic: String,
         answer: Result<Option<Route>, Error>,
     },
+    /// Whether a broker that left the topic's route is still registered.
+    Registration {
+        topic: String,
+        broker: &'static str,
+        found: bool,
+    },
     Heartbeat {
         address: String,
-        answer: Result<(), Error>,
+        /// Whether a proxy responded.
+        answer: Result<bool, Error>,
+    },
+    MembersPolled {
+        address: String,
+        members: Option<Vec<String>>,
+    },
+    End {
+        queue: QueueId,
+        end: EndOffset,
     },
     Members {
         topic: String,

@@ -8,6 +8,10 @@
 //!    follow rule 1: Java's, and those that started after the failover.
 //! 3. A demoted master still grants locks. So each renewal refreshes the route, and a grant counts
 //!    only if it comes from the current master.
+//! 4. Behind a proxy, a broker that the proxy could not reach counts as a lost connection.
+//!
+//! A batch holds the queues of one broker. A proxy gives all brokers the same address and forwards a
+//! batch to one of them, which grants the others' locks too, to no effect.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -29,6 +33,21 @@ pub(crate) struct LockRequest {
     sent: Instant,
 }
 
+/// Queues by the name and address of their broker.
+#[derive(Default)]
+struct Batches(BTreeMap<(Option<&'static str>, String), Vec<QueueId>>);
+
+impl Batches {
+    fn add(&mut self, address: String, queue: QueueId) {
+        self.0.entry((queue.broker(), address)).or_default().push(queue);
+    }
+
+    /// Each batch with its address.
+    fn into_requests(self) -> impl Iterator<Item = (String, Vec<QueueId>)> {
+        self.0.into_iter().map(|((_, address), queues)| (address, queues))
+    }
+}
+
 impl Member {
     /// Carries out what the engine has asked of the locks, in its order.
     pub(super) fn run_lock_calls(&mut self) {
@@ -48,17 +67,17 @@ impl Member {
     }
 
     fn acquire(&mut self, queues: Vec<QueueId>, tag: LockTag, now: Instant) {
-        let mut by_broker: BTreeMap<String, Vec<QueueId>> = BTreeMap::new();
+        let mut batches = Batches::default();
         for queue in queues {
             if !self.locks.asking(queue, tag) {
                 continue; // Requested once it has been released.
             }
             match self.lock_address(queue, now) {
-                Ok(address) => by_broker.entry(address).or_default().push(queue),
+                Ok(address) => batches.add(address, queue),
                 Err(error) => self.report_lock(queue, Some(tag), now, Err(error)),
             }
         }
-        for (address, queues) in by_broker {
+        for (address, queues) in batches.into_requests() {
             self.send_lock(LockRequest { address, queues, tag: Some(tag), sent: now });
         }
     }
@@ -78,11 +97,39 @@ impl Member {
 
     /// Requests the locks that this member holds from a master that may not have them.
     pub(super) fn restore_locks(&mut self, address: &str, now: Instant) {
-        let mut queues: Vec<QueueId> = self.queues.keys().copied().collect();
-        queues.retain(|id| self.group.master_of(*id) == Some(address) && self.holds_lock(*id, now));
-        if !queues.is_empty() {
+        self.restore_where(now, |_, master| master == address);
+    }
+
+    fn restore_where(&mut self, now: Instant, is_affected: impl Fn(QueueId, &str) -> bool) {
+        let mut batches = Batches::default();
+        for queue in self.queues.keys().copied().filter(|queue| self.holds_lock(*queue, now)) {
+            if let Some(address) = self.group.master_of(queue).filter(|a| is_affected(queue, a)) {
+                batches.add(address.to_owned(), queue);
+            }
+        }
+        for (address, queues) in batches.into_requests() {
             queues.iter().for_each(|queue| self.locks.restoring(*queue));
-            self.send_lock(LockRequest { address: address.into(), queues, tag: None, sent: now });
+            self.send_lock(LockRequest { address, queues, tag: None, sent: now });
+        }
+    }
+
+    /// Infers from the result of a queue's request whether its broker restarted behind a proxy.
+    pub(super) fn note_reachability(
+        &mut self,
+        queue: QueueId,
+        error: Option<&Error>,
+        now: Instant,
+    ) {
+        if error.is_some_and(|error| !error.is_forwarding_failure())
+            || !self.group.set_reachable(queue, error.is_none(), now)
+        {
+            return;
+        }
+        if error.is_some() {
+            self.first_commits.doubt();
+            self.acknowledged.doubt();
+        } else {
+            self.restore_where(now, |other, _| other.broker() == queue.broker());
         }
     }
 
@@ -101,7 +148,10 @@ impl Member {
         now: Instant,
     ) {
         let LockRequest { address, queues, tag, sent } = request;
-        if let (None, Err(error)) = (tag, &answer) {
+        self.note_reachability(queues[0], answer.as_ref().err(), now);
+        if let (None, Err(error)) = (tag, &answer)
+            && !error.is_forwarding_failure()
+        {
             // Joining has failed; the next heartbeat, after its backoff, restores the locks.
             let error = error.clone().doing(format_args!("restore locks at {address}"));
             log::warn!("{error}");
@@ -138,17 +188,17 @@ impl Member {
         let (committing, starts) = (&self.committing, &self.starts);
         let is_busy = |id| committing.contains_key(&id) || starts.is_under_way(id);
         let queues = self.locks.take_returnable(is_busy);
-        let mut by_broker: BTreeMap<String, Vec<QueueId>> = BTreeMap::new();
+        let mut batches = Batches::default();
         for queue in queues {
             match self.master_of(queue) {
-                Ok(address) => by_broker.entry(address).or_default().push(queue),
+                Ok(address) => batches.add(address, queue),
                 Err(error) => {
                     let (queues, answer) = (vec![queue], Err(error));
                     let _ = self.outbox.send(Incoming::Unlocked { queues, answer });
                 }
             }
         }
-        for (address, queues) in by_broker {
+        for (address, queues) in batches.into_requests() {
             let request = request::unlock(&self.config.group, &self.client_id, &queues);
             let outbox = self.outbox.clone();
             self.client.ask(&address, request, reply::done, move |answer| {

@@ -304,6 +304,26 @@ impl Queue {
         self.paused = false;
     }
 
+    /// Whether the engine keeps the queue from being pulled.
+    pub(crate) fn is_held(&self) -> bool {
+        match self.phase {
+            Phase::Waiting { .. } => true,
+            Phase::Reading(_) => self.paused,
+            _ => false,
+        }
+    }
+
+    /// Records the end of a held queue, and returns whether the engine may not know it yet.
+    pub(crate) fn update_end(&mut self, end: EndOffset) -> bool {
+        let is_held = self.is_held();
+        match &mut self.phase {
+            Phase::Reading(reading) if is_held => {
+                std::mem::replace(&mut reading.end, end) != end || reading.news
+            }
+            _ => is_held,
+        }
+    }
+
     /// Ends reading until the engine has released the queue. Messages that wait are dropped.
     pub(crate) fn revoke(&mut self, turn: Turn) -> SourceEvent {
         self.turn = turn;

@@ -33,6 +33,13 @@ pub(crate) fn done(frame: &Frame) -> Result<(), Failure> {
     if frame.code == answer::SUCCESS { Ok(()) } else { Err(Failure::refused(frame)) }
 }
 
+/// Whether a proxy responded to the heartbeat. It adds its region to every response; a broker adds it
+/// only to that of a send.
+pub(crate) fn heartbeat(frame: &Frame) -> Result<bool, Failure> {
+    done(frame)?;
+    Ok(frame.fields.contains_key("MSG_REGION"))
+}
+
 /// An offset that must be there.
 pub(crate) fn offset(frame: &Frame) -> Result<Position, Failure> {
     done(frame)?;

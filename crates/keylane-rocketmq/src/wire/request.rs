@@ -159,7 +159,9 @@ fn lock_batch(code: i32, group: &str, client_id: &str, queues: &[QueueId]) -> Re
         only_this_broker: false,
         queues: queues.iter().copied().map(MessageQueue::from).collect(),
     };
-    Request::new(code).with_body(body::to_json(&batch))
+    let broker = queues.first().and_then(|queue| queue.broker());
+    debug_assert!(queues.iter().all(|queue| queue.broker() == broker), "one broker: {queues:?}");
+    Request::new(code).with("bname", broker.unwrap_or_default()).with_body(body::to_json(&batch))
 }
 
 /// How often a message sent to a retry topic has been tried, and how often it may be.

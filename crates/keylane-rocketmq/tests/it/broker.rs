@@ -15,17 +15,22 @@ use std::time::{Duration, Instant};
 // Named, since a benchmark has this file, too, at a path of its own.
 #[path = "broker/frame.rs"]
 pub(crate) mod frame;
+#[path = "broker/proxy.rs"]
+pub(crate) mod proxy;
 #[path = "broker/serve.rs"]
 mod serve;
 #[path = "broker/store.rs"]
 mod store;
 
 use frame::Frame;
+use proxy::PROXY;
 pub(crate) use store::{Log, Put};
 
 /// Brokers and a name server. Everything ends with it.
 pub(crate) struct Cluster {
+    /// What clients connect to first: the name server, or the proxy.
     pub(crate) name_server: String,
+    name_server_address: String,
     pub(crate) shared: Arc<Shared>,
 }
 
@@ -55,6 +60,11 @@ pub(crate) struct State {
 pub(crate) struct Broker {
     pub(crate) address: String,
     pub(crate) up: bool,
+    /// The name server has dropped it from all routes.
+    pub(crate) is_unregistered: bool,
+    pub(crate) is_read_only: bool,
+    /// It does not notify members of changes, as a proxy.
+    is_quiet: bool,
     /// It takes connections and requests, and answers once it does not hang any more.
     hangs: bool,
     /// It has hung, and lists connections that died meanwhile.
@@ -116,7 +126,8 @@ impl Cluster {
         let shared = Arc::new(Shared { state: Mutex::new(state), changed: Condvar::new() });
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let name_server = listener.local_addr().unwrap().to_string();
-        let cluster = Self { name_server, shared };
+        let cluster =
+            Self { name_server: name_server.clone(), name_server_address: name_server, shared };
         cluster.shared.listen(listener, "");
         for broker in brokers {
             cluster.up(broker);
@@ -173,7 +184,7 @@ impl Cluster {
         let address = listener.local_addr().unwrap().to_string();
         let mut state = self.shared.lock();
         let broker = state.brokers.entry(name.to_owned()).or_default();
-        (broker.address, broker.up) = (address, true);
+        (broker.address, broker.up, broker.is_quiet) = (address, true, name == PROXY);
         drop(state);
         self.shared.listen(listener, name);
     }
@@ -268,7 +279,7 @@ impl Drop for Cluster {
         for name in names {
             self.down(&name);
         }
-        let _ = TcpStream::connect(&self.name_server);
+        let _ = TcpStream::connect(&self.name_server_address);
     }
 }
 
@@ -312,7 +323,9 @@ impl Shared {
     ) {
         while let Some(request) = Frame::read(&mut input) {
             self.wait_while_it_hangs(name);
-            let (fault, holds) = (self.note(name, &request), holds(request.code, &request.fields));
+            let target = proxy::target(&request).filter(|_| name == PROXY);
+            let fault = self.note(target.as_deref().unwrap_or(name), &request);
+            let holds = holds(request.code, &request.fields);
             if request.is_response {
                 self.lock().responses.push(request);
                 continue;
@@ -320,6 +333,9 @@ impl Shared {
             let (shared, output) = (Arc::clone(self), Arc::clone(output));
             let answer = move || {
                 let mut answer = match fault {
+                    None | Some(What::Spoil(_) | What::Skip(_)) if name == PROXY => {
+                        shared.answer_as_proxy(id, &request)?
+                    }
                     None | Some(What::Spoil(_) | What::Skip(_)) => {
                         shared.answer(name, id, &request)?
                     }
@@ -346,8 +362,8 @@ impl Shared {
                 }
                 (!request.one_way).then(|| answer.write(request.opaque, 1, &output))
             };
-            // A pull may be held back; nothing else is.
-            if holds {
+            // Neither a long poll nor a forwarded request blocks the connection.
+            if holds || target.is_some() {
                 thread::spawn(answer);
             } else {
                 answer();
@@ -397,6 +413,9 @@ impl Shared {
 impl Broker {
     /// Tells the members of a group that they have changed.
     pub(crate) fn notify(&self, group: &str) {
+        if self.is_quiet {
+            return;
+        }
         let notification = Frame::request(40).with("consumerGroup", group);
         for connection in self.members.get(group).into_iter().flat_map(BTreeMap::keys) {
             if let Some(output) = self.connections.get(connection) {

@@ -22,4 +22,5 @@ mod real;
 mod resets;
 mod secure;
 mod starts;
+mod topology;
 mod trouble;

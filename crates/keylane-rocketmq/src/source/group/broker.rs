@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::Timer;
+use super::proxy::Proxy;
 use crate::Error;
 
 /// For this long after it has answered again, a broker may list connections that died while it did
@@ -11,6 +12,8 @@ const LISTED_DEAD: Duration = Duration::from_secs(150);
 
 pub(super) struct Broker {
     pub(super) due: Timer,
+    /// Set if the address is a proxy's.
+    pub(super) proxy: Option<Proxy>,
     /// Since when it has known of this member without a break.
     joined_at: Option<Instant>,
     /// Why it does not answer, until it does.
@@ -21,7 +24,7 @@ pub(super) struct Broker {
 
 impl Broker {
     pub(super) fn new(now: Instant) -> Self {
-        Self { due: Timer::at(now), joined_at: None, trouble: None, lost: 0 }
+        Self { due: Timer::at(now), proxy: None, joined_at: None, trouble: None, lost: 0 }
     }
 
     pub(super) fn knows_member(&self) -> bool {

@@ -37,6 +37,13 @@ impl Masters {
         }
     }
 
+    /// A proxy could not reach this broker, which may be a restart too.
+    pub(super) fn unreachable(&mut self, broker: &str, now: Instant) {
+        if let Some(master) = self.0.get_mut(broker) {
+            master.locks_lost_at = Some(now);
+        }
+    }
+
     pub(super) fn locks_lost_at(&self, broker: &str) -> Option<Instant> {
         self.0.get(broker)?.locks_lost_at
     }

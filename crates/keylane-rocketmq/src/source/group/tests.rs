@@ -10,7 +10,7 @@ fn group(retries: bool) -> (Group, Instant) {
 }
 
 /// Two queues on each of these brokers, which are where their names say.
-fn route(topic: &str, brokers: &[&str]) -> Result<Option<Route>, Error> {
+pub(super) fn route(topic: &str, brokers: &[&str]) -> Result<Option<Route>, Error> {
     let queue = |b: &&str| {
         format!(r#"{{"brokerName":"{b}","readQueueNums":2,"writeQueueNums":2,"perm":6}}"#)
     };
@@ -188,6 +188,9 @@ fn brokers_that_no_route_names_are_forgotten() {
     let (mut group, now) = joined();
     group.route_came("t", route("t", &["b"]), now).unwrap();
     assert_eq!(group.brokers().collect::<Vec<_>>(), ["b:1"]);
-    assert_eq!(group.steps(now), [heartbeat("b:1")]);
+    assert_eq!(
+        group.steps(now),
+        [Step::CheckRegistration { topic: "t".into(), broker: "a" }, heartbeat("b:1")]
+    );
     assert!(!group.heartbeat_came("a:1", Ok(()), now), "an answer that is too late");
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::frame::Frame;
 use super::store::{Log, Put};
-use super::{Broker, Shared, State};
+use super::{Broker, PROXY, Shared, State};
 
 type Key = (String, String, i32);
 
@@ -38,7 +38,7 @@ impl Shared {
             36 | 46 => Frame::answer(0),
             38 => broker.list_members(request),
             41 => broker.lock(request, lease, name),
-            42 => broker.unlock(request),
+            42 => broker.unlock(request, name),
             203 => broker.list_subscriptions(request),
             310 => broker.send(request),
             320 => broker.send_batch(request),
@@ -75,7 +75,7 @@ impl Shared {
     }
 }
 
-fn name_server(state: &State, request: &Frame) -> Frame {
+pub(super) fn name_server(state: &State, request: &Frame) -> Frame {
     if request.code == 106 {
         let brokers: BTreeMap<&String, Value> = state
             .brokers
@@ -87,14 +87,18 @@ fn name_server(state: &State, request: &Frame) -> Frame {
         return Frame::answer(0).with_body(json!({"brokerAddrTable": brokers}).to_string());
     }
     let topic = &request.fields["topic"];
-    let with_topic = state.brokers.iter().filter(|(_, broker)| broker.topics.contains_key(topic));
+    let registered = state.brokers.iter().filter(|(name, b)| *name != PROXY && !b.is_unregistered);
+    // Each broker also has a topic of its own name.
+    let with_topic = registered.filter(|(name, b)| b.topics.contains_key(topic) || *name == topic);
     let (mut queues, mut brokers) = (Vec::new(), Vec::new());
     for (name, broker) in with_topic {
-        let count = broker.topics[topic].len();
+        let count = broker.topics.get(topic).map_or(1, Vec::len);
+        let perm = if broker.is_read_only { 4 } else { 6 };
+        let address = &state.brokers.get(PROXY).unwrap_or(broker).address;
         queues.push(json!({"brokerName": name, "readQueueNums": count,
-            "writeQueueNums": count, "perm": 6, "topicSysFlag": 0}));
+            "writeQueueNums": count, "perm": perm, "topicSysFlag": 0}));
         brokers.push(json!({"cluster": "c", "brokerName": name,
-            "brokerAddrs": {"0": broker.address}}));
+            "brokerAddrs": {"0": address}}));
     }
     if queues.is_empty() {
         return Frame::answer(17);
@@ -286,7 +290,11 @@ impl Broker {
     fn lock(&mut self, request: &Frame, lease: Duration, name: &str) -> Frame {
         let (now, mut granted) = (Instant::now(), Vec::new());
         for (client, key, queue) in lock_requests(request) {
-            assert_eq!(queue["brokerName"], name);
+            if queue["brokerName"] != name {
+                // Apache's broker grants this too, but it excludes nobody at the queue's own broker.
+                granted.push(queue);
+                continue;
+            }
             let held = self.locks.get(&key);
             if held.is_none_or(|(holder, since)| *holder == client || *since + lease <= now) {
                 self.locks.insert(key, (client, now));
@@ -296,9 +304,11 @@ impl Broker {
         Frame::answer(0).with_body(json!({"lockOKMQSet": granted}).to_string())
     }
 
-    fn unlock(&mut self, request: &Frame) -> Frame {
-        for (client, key, _) in lock_requests(request) {
-            if self.locks.get(&key).is_some_and(|(holder, _)| *holder == client) {
+    fn unlock(&mut self, request: &Frame, name: &str) -> Frame {
+        for (client, key, queue) in lock_requests(request) {
+            if queue["brokerName"] == name
+                && self.locks.get(&key).is_some_and(|(holder, _)| *holder == client)
+            {
                 self.locks.remove(&key);
             }
         }

@@ -1,0 +1,40 @@
+//! Keeps the reported end of a queue current while the queue is not pulled, so that lag stays correct.
+//!
+//! The reset checks of a paused queue carry its end. A queue without recent checks is polled instead:
+//! one that the engine has not started, or any with a long `check_every`.
+
+use std::time::{Duration, Instant};
+
+use keylane_source::{EndOffset, QueueId};
+
+use super::Member;
+use super::incoming::Incoming;
+use crate::wire::{reply, request};
+
+pub(super) const POLL_EVERY: Duration = Duration::from_secs(4);
+
+impl Member {
+    pub(super) fn poll_ends(&mut self, now: Instant) {
+        if now < self.ends_due {
+            return;
+        }
+        self.ends_due = now + POLL_EVERY;
+        let is_stale = |heard: Option<Instant>| heard.is_none_or(|at| now >= at + POLL_EVERY);
+        for known in self.queues.values().filter(|q| q.is_held() && is_stale(q.heard_at())) {
+            let (queue, outbox) = (known.id, self.outbox.clone());
+            let Some(address) = self.group.master_of(queue) else { continue };
+            self.client.ask(address, request::max_offset(queue), reply::offset, move |answer| {
+                match answer {
+                    Ok(end) => drop(outbox.send(Incoming::End { queue, end: EndOffset::At(end) })),
+                    Err(error) => log::debug!("look up the end of {queue}: {error}"),
+                }
+            });
+        }
+    }
+
+    pub(super) fn report_end(&mut self, queue: QueueId, end: EndOffset) {
+        if self.queues.get_mut(&queue).is_some_and(|known| known.update_end(end)) {
+            self.events.push_back(keylane_source::SourceEvent::End { queue, end });
+        }
+    }
+}
