@@ -1,5 +1,7 @@
 //! What a source tells the engine.
 
+use std::time::Instant;
+
 use crate::{
     Commit, LockReply, LockTag, Message, Offset, Position, QueueId, SourceError, Watermark,
 };
@@ -92,12 +94,29 @@ pub enum SourceEvent {
         /// Why it is stalled; `None` clears the problem.
         problem: Option<SourceError>,
     },
+    /// No other member can own the queue before `until`. Created by [`lease`](Self::lease).
+    ///
+    /// A source whose group removes silent members reports this right after `Assigned`, and again as
+    /// the broker confirms the membership. The engine starts no call after `until`; if a later lease
+    /// follows, it restarts the queue from the committed offset. Without this event there is no limit.
+    #[non_exhaustive]
+    Lease {
+        /// The queue.
+        queue: QueueId,
+        /// The end of the lease.
+        until: Instant,
+    },
 }
 
 impl SourceEvent {
     /// Creates a [`QueueStatus`](Self::QueueStatus) event.
     pub fn queue_status(queue: QueueId, problem: Option<SourceError>) -> Self {
         Self::QueueStatus { queue, problem }
+    }
+
+    /// Creates a [`Lease`](Self::Lease) event.
+    pub fn lease(queue: QueueId, until: Instant) -> Self {
+        Self::Lease { queue, until }
     }
 
     /// Returns the event's queue.
@@ -111,6 +130,7 @@ impl SourceEvent {
             | Self::Reset { queue, .. }
             | Self::Lock { queue, .. }
             | Self::QueueStatus { queue, .. }
+            | Self::Lease { queue, .. }
             | Self::QueueError { queue, .. } => *queue,
             Self::Fetched(fetch) => fetch.queue,
             Self::CommitResult { commit, .. } => commit.queue,

@@ -3,7 +3,7 @@
 //! ```text
 //! assigned ─► Starting ─► Reading ─► Closing ─► Gone
 //!                ▲           │
-//!                └───────────┘ lock lost, unknown reset, rejected output
+//!                └───────────┘ lock or lease lost, unknown reset, rejected output
 //! ```
 //!
 //! A revocation leads from `Starting` to `Closing`, too. A fatal error leads from `Starting` or
@@ -29,6 +29,7 @@ mod commits;
 mod committer;
 mod control;
 mod inspect;
+mod lease;
 mod lock;
 mod metadata;
 mod parked;
@@ -63,6 +64,8 @@ pub(crate) struct Queue {
     committer: Committer,
     end: EndOffset,
     lock: QueueLock,
+    /// The end of its membership lease, if the source reports one.
+    lease: Option<Instant>,
     /// It may have something to commit.
     has_news: bool,
     /// Messages finished since its last commit.
@@ -125,6 +128,8 @@ pub(crate) struct Starting {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WaitsFor {
     Lock,
+    /// Its lease has expired.
+    Lease,
     CommittedOffset,
     /// Nothing is committed: the source settles where the group begins.
     Start,
@@ -151,6 +156,7 @@ impl Queue {
             committer: Committer::new(id, None),
             end: EndOffset::Unknown,
             lock: QueueLock::default(),
+            lease: None,
             has_news: false,
             finished: 0,
             is_split: false,
@@ -196,6 +202,7 @@ impl Queue {
             SourceEvent::Lost { .. } => self.lost(turn),
             SourceEvent::Reset { cause, .. } => self.reset(cause, turn),
             SourceEvent::Lock { tag, reply, .. } => self.lock_reply(tag, reply, turn),
+            SourceEvent::Lease { until, .. } => self.renew_lease(until, turn),
             SourceEvent::QueueError { error, .. } => self.trouble(error, turn),
             SourceEvent::QueueStatus { problem, .. } => self.set_stalled(problem, turn),
             other => {
@@ -236,7 +243,7 @@ impl Queue {
     /// The source answers what the group has committed.
     fn looked_up(&mut self, committed: Committed, turn: &mut Turn<'_>) {
         let State::Starting(starting) = &mut self.state else { return };
-        if starting.waits_for == WaitsFor::Lock {
+        if matches!(starting.waits_for, WaitsFor::Lock | WaitsFor::Lease) {
             return;
         }
         // Only a known position tells that a queue without messages is at its end.
@@ -298,8 +305,8 @@ impl Queue {
     fn open_epoch(&mut self, from: SeekTo, finished_before: Ahead, turn: &mut Turn<'_>) {
         let number = turn.numbers.next_epoch();
         let output_max = turn.source.transactions().map(|transactions| transactions.output_max());
-        let mut epoch =
-            Epoch::new(self.id, number, self.slot, self.lock.held_until()).with_outputs(output_max);
+        let until = self.lock.held_until().or(self.lease);
+        let mut epoch = Epoch::new(self.id, number, self.slot, until).with_outputs(output_max);
         epoch.outputs.set_check(turn.source.transactions().and_then(|it| it.output_check()));
         self.salt = finished_before.keys.as_ref().map(|keys| keys.salt).or(self.salt);
         epoch.salt = self.salt.unwrap_or(turn.config.seed);
@@ -389,13 +396,15 @@ impl Queue {
     /// Does what is due by time alone. Returns whether its lock has to be asked for.
     pub(super) fn tick(&mut self, turn: &mut Turn<'_>) -> bool {
         let renews = self.look_after_lock(turn);
+        self.check_lease(turn);
         match &mut self.state {
             State::Starting(starting) if starting.again_at.is_some_and(|at| at <= turn.now) => {
                 starting.again_at = None;
-                if starting.waits_for == WaitsFor::Lock {
-                    return true;
+                match starting.waits_for {
+                    WaitsFor::Lock => return true,
+                    WaitsFor::Lease => self.restart_if_leased(turn),
+                    _ => turn.source.look_up_committed(self.id),
                 }
-                turn.source.look_up_committed(self.id);
             }
             State::Closing(_) => self.close(turn),
             State::Reading(_) => self.continue_restart(turn),
@@ -448,6 +457,7 @@ impl WaitsFor {
     fn in_words(self) -> &'static str {
         match self {
             Self::Lock => "its lock",
+            Self::Lease => "the group to confirm this member",
             Self::CommittedOffset => "its committed offset",
             Self::Start => "its start position",
         }

@@ -24,6 +24,8 @@ pub(crate) struct Queues {
     uncommitted: Listed,
     /// Queues whose timers are looked at in each step.
     timed: Listed,
+    /// No lease expires before this. Leases are not in `timed`, which would cost every step.
+    leases_due: Option<Instant>,
     /// Queues have come or gone since the budget was divided.
     is_undivided: bool,
     /// Memory for the slots that [`take_finished`](Self::take_finished) looks at.
@@ -108,6 +110,9 @@ impl Queues {
         if queue.has_timers() {
             self.timed.add(slot);
         }
+        if let Some(due) = queue.lease_due() {
+            self.leases_due = Some(self.leases_due.map_or(due, |known| known.min(due)));
+        }
         if queue.has_backlog() {
             self.backlogged.add(slot);
         }
@@ -184,6 +189,10 @@ impl Queues {
 
     /// Looks after the queues that wait for something: timers, locks, the end of a revocation.
     pub(super) fn tick(&mut self, turn: &mut Turn<'_>) {
+        if self.leases_due.take_if(|due| *due <= turn.now).is_some() {
+            let leased = self.all.iter().filter(|queue| queue.lease_due().is_some());
+            leased.for_each(|queue| self.timed.add(queue.slot));
+        }
         if self.timed.is_empty() {
             return;
         }
@@ -220,7 +229,7 @@ impl Queues {
 
     /// The time at which the next queue's timer is due.
     pub(super) fn next_due(&self) -> Option<Instant> {
-        self.timed.iter().filter_map(|slot| self.all[slot].next_due()).min()
+        self.timed.iter().filter_map(|slot| self.all[slot].next_due()).chain(self.leases_due).min()
     }
 
     /// Returns whether there may be something to commit.

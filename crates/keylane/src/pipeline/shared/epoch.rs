@@ -10,19 +10,20 @@
 //! | finished messages and bytes | shards, only ever growing | source thread |
 //! | noted | shards set it, the source thread clears it | both |
 //! | outputs | shards add, the source thread takes | both |
-//! | lock | source thread | shards, before a call |
+//! | lease | source thread | shards, before a call |
 //!
 //! **A call and the end of an epoch** meet at the shard's mutex: the shard reads `phase` under it
 //! before a call begins and notes the call there; the source thread writes `phase`, then takes the
 //! mutex of each shard. Either the shard's turn comes first, and the source thread sees the call; or
 //! it comes second, and the shard sees the phase. No call begins unseen.
 
-use std::time::Instant;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 
 use keylane_source::QueueId;
 
 use super::outputs::Outputs;
-use crate::sync::{AtomicBool, AtomicU8, AtomicU64, Mutex, Ordering};
+use crate::sync::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 /// See the module's description.
 #[derive(Debug)]
@@ -35,10 +36,33 @@ pub(crate) struct Epoch {
     /// Salts the key hashes of commit metadata.
     pub(crate) salt: u64,
     phase: AtomicU8,
-    /// Until when the queue's lock may be trusted, for sources that have locks.
-    lock: Option<Mutex<Instant>>,
+    /// Until when the queue's lock or membership may be trusted. Set before the first message, if at all.
+    lease: OnceLock<Lease>,
     done: Done,
     pub(crate) outputs: Outputs,
+}
+
+/// A deadline that only grows, and that shards read without contention.
+#[derive(Debug)]
+struct Lease {
+    first: Instant,
+    extra_nanos: AtomicU64,
+}
+
+impl Lease {
+    fn new(first: Instant) -> Self {
+        Self { first, extra_nanos: AtomicU64::new(0) }
+    }
+
+    fn until(&self) -> Instant {
+        self.first + Duration::from_nanos(self.extra_nanos.load(Ordering::Relaxed))
+    }
+
+    /// Only the source thread calls this.
+    fn extend(&self, until: Instant) {
+        let extra = until.max(self.until()).duration_since(self.first).as_nanos();
+        self.extra_nanos.store(u64::try_from(extra).unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
 }
 
 /// Written by every shard: on cache lines of its own.
@@ -56,7 +80,7 @@ struct Done {
 pub(crate) enum Phase {
     /// Calls may begin.
     Open = 0,
-    /// The queue's lock ran out before it was renewed: no call begins.
+    /// The queue's lock or lease ran out before it was renewed: no call begins.
     Expired = 1,
     /// No call begins; what runs is awaited, and counts.
     Closing = 2,
@@ -66,9 +90,10 @@ pub(crate) enum Phase {
 
 impl Epoch {
     pub(crate) fn new(queue: QueueId, number: u64, slot: usize, lock: Option<Instant>) -> Self {
-        let (phase, lock) = (AtomicU8::new(Phase::Open as u8), lock.map(Mutex::new));
+        let phase = AtomicU8::new(Phase::Open as u8);
+        let lease = lock.map_or_else(OnceLock::new, |until| Lease::new(until).into());
         let (done, outputs) = (Done::default(), Outputs::new(None));
-        Self { queue, number, slot, salt: 0, phase, lock, done, outputs }
+        Self { queue, number, slot, salt: 0, phase, lease, done, outputs }
     }
 
     /// Lets listeners produce messages of up to this size, for a source that has transactions.
@@ -103,8 +128,8 @@ impl Epoch {
         if self.phase() != Phase::Open {
             return false;
         }
-        match &self.lock {
-            Some(until) if *until.lock() <= now => {
+        match self.lease.get() {
+            Some(lease) if lease.until() <= now => {
                 self.move_to(Phase::Expired);
                 false
             }
@@ -112,12 +137,9 @@ impl Epoch {
         }
     }
 
-    /// Prolongs the lock.
+    /// Sets or extends the lease.
     pub(crate) fn renew(&self, until: Instant) {
-        if let Some(lock) = &self.lock {
-            let mut lock = lock.lock();
-            *lock = until.max(*lock);
-        }
+        self.lease.get_or_init(|| Lease::new(until)).extend(until);
     }
 
     /// Counts messages that leave the budget. True when this is the first since the source thread

@@ -89,7 +89,8 @@ impl Queue {
                 let needs_lock = starting.waits_for == WaitsFor::Lock;
                 let refusal = starting.last_error.as_ref().filter(|_| needs_lock);
                 let is_retried = needs_lock && starting.again_at.is_some();
-                if refusal.is_some() || is_retried || waited >= after {
+                let is_expired = starting.waits_for == WaitsFor::Lease;
+                if refusal.is_some() || is_retried || is_expired || waited >= after {
                     let cause = refusal.map(|error| format!(": {error}")).unwrap_or_default();
                     let what =
                         format!("{id}: has waited for {}{cause}", starting.waits_for.in_words());

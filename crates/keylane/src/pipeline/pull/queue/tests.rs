@@ -397,3 +397,39 @@ fn a_position_past_the_end_follows_the_policy_only_if_the_user_chose_one() {
         assert_eq!(requests[0], format!("seek Position(Position({to}))"));
     }
 }
+
+#[test]
+fn a_queue_whose_lease_has_expired_restarts_once_its_commit_has_a_result() {
+    let mut rig = Rig::new(Config::default(), false);
+    let queue = rig.queue.id;
+    rig.assign(Committed::at(watermark(7)));
+    rig.handle(SourceEvent::lease(queue, rig.now + 2 * SECOND));
+    rig.handle(SourceEvent::lease(queue, rig.now + 5 * SECOND));
+    let epoch = Arc::clone(&rig.queue.reading().expect("it is read").epoch);
+    assert!(rig.tick(4 * SECOND).is_empty());
+    assert!(epoch.admits(rig.now));
+    rig.fetch(9);
+    assert_eq!(rig.step(Queue::commit), ["commit 9"]);
+    assert_eq!(rig.queue.lease_due(), Some(rig.now + SECOND));
+    assert_eq!(rig.tick(SECOND), ["pause"]);
+    assert_eq!(epoch.phase(), Phase::Fenced);
+    rig.handle(SourceEvent::lease(queue, rig.now + 5 * SECOND));
+    assert!(rig.tick(SECOND).is_empty(), "the commit may still be stored");
+    let commit = rig.source.last_commit.take().expect("it was sent");
+    rig.step(|queue, turn| queue.committed(&commit, Ok(()), turn));
+    assert_eq!(rig.tick(SECOND), ["look up"]);
+    rig.handle(SourceEvent::LookedUp { queue, committed: Committed::at(watermark(9)) });
+    let epoch = &rig.queue.reading().expect("it is read").epoch;
+    assert_eq!([2, 3].map(|n| epoch.admits(rig.now + n * SECOND)), [true, false]);
+}
+
+#[test]
+fn a_renewal_does_not_revive_an_epoch_that_a_shard_found_expired() {
+    let mut rig = Rig::new(Config::default(), false);
+    let queue = rig.queue.id;
+    rig.assign(Committed::at(watermark(7)));
+    rig.handle(SourceEvent::lease(queue, rig.now + SECOND));
+    assert!(!rig.queue.reading().expect("it is read").epoch.admits(rig.now + SECOND));
+    assert_eq!(rig.handle(SourceEvent::lease(queue, rig.now + 5 * SECOND)), ["pause"]);
+    assert_eq!(rig.tick(Duration::ZERO), ["look up"]);
+}
