@@ -48,9 +48,15 @@ pub struct Config {
     pub(crate) rebalance_every: Duration,
     pub(crate) route_every: Duration,
     pub(crate) lock_lease: Duration,
+    pub(crate) traces: bool,
+    pub(crate) trace_topic: String,
 }
 
 impl Config {
+    /// The trace topic that brokers create with `traceTopicEnable=true`, and that `mqadmin` reads by
+    /// default.
+    pub const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
+
     /// Configures a member of `group`. Each name server is `host:port`, or several separated by `;`.
     pub fn new<S: Into<String>>(
         name_servers: impl IntoIterator<Item = S>,
@@ -75,6 +81,8 @@ impl Config {
             rebalance_every: Duration::from_secs(20),
             route_every: Duration::from_secs(30),
             lock_lease: Duration::from_secs(30),
+            traces: false,
+            trace_topic: Self::TRACE_TOPIC.to_owned(),
         }
     }
 
@@ -215,7 +223,7 @@ impl Config {
     }
 
     /// How often the members are refreshed, 50 ms to 10 min. Default 20 s; a broker's change
-    /// notification also triggers a refresh.
+    /// notification also triggers a refresh. A proxy sends none, so it is polled twice a second.
     #[must_use]
     pub fn rebalance_every(mut self, interval: Duration) -> Self {
         self.rebalance_every = interval;
@@ -238,6 +246,18 @@ impl Config {
     #[must_use]
     pub fn lock_lease(mut self, lease: Duration) -> Self {
         self.lock_lease = lease;
+        self
+    }
+
+    /// Records each listener call in this topic, usually [`TRACE_TOPIC`](Self::TRACE_TOPIC), where
+    /// `mqadmin queryMsgTraceById` finds it. Default: off.
+    ///
+    /// Tracing never delays consumption: records that cannot be sent are dropped, logged, and counted
+    /// in [`trace_counters`](crate::RocketMqSource::trace_counters).
+    #[must_use]
+    #[doc(alias("enableMsgTrace", "customizedTraceTopic"))]
+    pub fn message_trace(mut self, topic: impl Into<String>) -> Self {
+        (self.traces, self.trace_topic) = (true, topic.into());
         self
     }
 
@@ -276,6 +296,13 @@ impl Config {
             "pollNameServerInterval" => Ok(self.route_every(ms()?)),
             "mqClientApiTimeout" => Ok(self.call_timeout(ms()?)),
             "brokerSuspendMaxTimeMillis" => Ok(self.hold(ms()?)),
+            "enableMsgTrace" => match value.trim().parse() {
+                Ok(traces) => Ok(Self { traces, ..self }),
+                Err(_) => Err(Error::configuration(format!(
+                    "option {name}: {value:?} is neither true nor false"
+                ))),
+            },
+            "customizedTraceTopic" => Ok(Self { trace_topic: value.to_owned(), ..self }),
             "accessKey" => {
                 self.access.set_access_key(value);
                 Ok(self)
@@ -292,7 +319,8 @@ impl Config {
             _ => Err(Error::configuration(format!(
                 "option {name} is not known; known are namesrvAddr, consumerGroup, pullBatchSize, \
                  pullBatchSizeInBytes, heartbeatBrokerInterval, pollNameServerInterval, \
-                 mqClientApiTimeout, brokerSuspendMaxTimeMillis, accessKey, secretKey, securityToken"
+                 mqClientApiTimeout, brokerSuspendMaxTimeMillis, accessKey, secretKey, securityToken, \
+                 enableMsgTrace, customizedTraceTopic"
             ))),
         }
     }
@@ -310,6 +338,9 @@ impl Config {
                 return Err(Error::configuration(error));
             }
             filter.validate(topic)?;
+        }
+        if self.traces {
+            check_name("message_trace: topic", &self.trace_topic, TOPIC_MAX)?;
         }
         if self.client_id.as_deref().is_some_and(|id| id.is_empty() || !is_plain(id)) {
             return Err(Error::configuration("client_id: empty, or with control characters"));

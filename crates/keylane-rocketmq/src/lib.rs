@@ -57,6 +57,7 @@ mod source;
 #[cfg(feature = "tls")]
 mod tls;
 mod topics;
+mod trace;
 mod unreadable;
 mod wire;
 
@@ -72,4 +73,5 @@ pub use source::RocketMqSource;
 #[cfg(feature = "tls")]
 pub use tls::Tls;
 pub use topics::RocketMqTopics;
+pub use trace::TraceCounters;
 pub use unreadable::Unreadable;

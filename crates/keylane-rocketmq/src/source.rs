@@ -35,12 +35,13 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use keylane_source::{
-    Commit, FetchLimits, Position, QueueId, QueueLocks, SeekTo, Source, SourceError, SourceEvent,
-    SourceStatus, SourceWaker,
+    Commit, FetchLimits, MessageTracer, Position, QueueId, QueueLocks, SeekTo, Source, SourceError,
+    SourceEvent, SourceStatus, SourceWaker,
 };
 
 use crate::client::{Client, now_ms};
 use crate::key::KeySample;
+use crate::trace::{Trace, TraceCounters};
 use crate::wire::body::{ConsumerData, HeartbeatData, SubscriptionData};
 use crate::{Config, Error};
 use acknowledged::Acknowledged;
@@ -138,6 +139,7 @@ pub(crate) struct Member {
     ends_due: Instant,
     events: VecDeque<SourceEvent>,
     errors: VecDeque<SourceError>,
+    trace: Option<Trace>,
     closing: bool,
 }
 
@@ -171,6 +173,7 @@ impl RocketMqSource {
             group: Group::new(&config, client_id.clone(), Instant::now()),
             readings: subscriptions.iter().map(reading).collect(),
             key_samples: sampled.map(|(topic, _)| (topic.clone(), KeySample::default())).collect(),
+            trace: config.traces.then(|| Trace::start(&config, random())).transpose()?,
             subscriptions,
             started_ms,
             lock_calls: LockCalls::new(config.lock_lease),
@@ -212,6 +215,12 @@ impl RocketMqSource {
     /// The name of this member in the group.
     pub fn client_id(&self) -> &str {
         &self.0.client_id
+    }
+
+    /// The counters of [`Config::message_trace`]. They stay valid after a consumer has taken the
+    /// source, and are zero if tracing is off.
+    pub fn trace_counters(&self) -> TraceCounters {
+        self.0.trace.as_ref().map(Trace::counters).unwrap_or_default()
     }
 }
 
@@ -269,6 +278,10 @@ impl Source for RocketMqSource {
 
     fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
         Some(&mut self.0.lock_calls)
+    }
+
+    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
+        self.0.trace.as_ref().map(Trace::tracer)
     }
 
     fn close(
@@ -492,9 +505,12 @@ fn heartbeat(client_id: &str, group: &str, subscriptions: &Subscriptions) -> Hea
 fn unique_client_id() -> String {
     static MEMBERS: AtomicU64 = AtomicU64::new(0);
     let member = MEMBERS.fetch_add(1, Ordering::Relaxed);
-    let random = RandomState::new().build_hasher().finish();
-    let process = std::process::id();
+    let (random, process) = (random(), std::process::id());
     format!("keylane@{process}#{:x}-{random:016x}-{member}", now_ms())
+}
+
+fn random() -> u64 {
+    RandomState::new().build_hasher().finish()
 }
 
 /// `start + wait`, or a day later where that cannot be told.

@@ -37,6 +37,7 @@ mod queue;
 pub mod redrive;
 mod source;
 mod topic_client;
+mod trace;
 
 pub use dead_letter::{Ack, DeadLetter, DeadLetterReason, DeadLetterSink};
 pub use emptied::Emptied;
@@ -49,3 +50,4 @@ pub use position::{Offset, Position, Watermark};
 pub use queue::QueueId;
 pub use source::{Commit, CommitTag, FetchLimits, SeekTo, Source, SourceStatus, SourceWaker};
 pub use topic_client::{TopicClient, read_range};
+pub use trace::{MessageTrace, MessageTracer};

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::{
-    Message, Position, QueueId, QueueLocks, SourceError, SourceEvent, Transactions, Watermark,
+    Message, MessageTracer, Position, QueueId, QueueLocks, SourceError, SourceEvent, Transactions,
+    Watermark,
 };
 
 /// The engine's interface to a message broker.
@@ -133,6 +134,12 @@ pub trait Source: Send {
         None
     }
 
+    /// The observer of listener calls, where the broker records consumption. The engine requests it
+    /// once, before the first poll. Default: none.
+    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
+        None
+    }
+
     /// Waits up to `timeout` for pending commits, then leaves the group and closes connections.
     /// Appends the remaining events, especially commit results, to `events`.
     ///
@@ -204,6 +211,9 @@ impl<S: Source + ?Sized> Source for Box<S> {
     }
     fn transactions(&mut self) -> Option<&mut dyn Transactions> {
         (**self).transactions()
+    }
+    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
+        (**self).tracer()
     }
     fn close(
         &mut self,

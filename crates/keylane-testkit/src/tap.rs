@@ -242,6 +242,10 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
         self.0.source.end_position(queue)
     }
 
+    fn tracer(&self) -> Option<Arc<dyn keylane_source::MessageTracer>> {
+        self.0.source.tracer()
+    }
+
     fn metadata_max(&self) -> usize {
         self.0.tap.metadata_max(&self.0.source)
     }

@@ -418,6 +418,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
                  not a failed attempt"
             );
         }
+        let factory = factory.with_tracer(self.source.tracer());
         Consumer::start(Box::new(self.source), self.config, self.sink, factory)
     }
 }

@@ -1,11 +1,12 @@
 //! A source whose messages come later.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use keylane_source::{
-    Commit, DeadLetter, EndOffset, Fetch, FetchLimits, Message, Position, QueueId, QueueLocks,
-    SeekTo, Source, SourceError, SourceEvent, SourceStatus, SourceWaker, Transactions,
+    Commit, DeadLetter, EndOffset, Fetch, FetchLimits, Message, MessageTracer, Position, QueueId,
+    QueueLocks, SeekTo, Source, SourceError, SourceEvent, SourceStatus, SourceWaker, Transactions,
 };
 
 use crate::time::Clock;
@@ -232,6 +233,10 @@ impl<S: Source> Source for Delayed<S> {
 
     fn end_position(&self, queue: QueueId) -> Option<Position> {
         self.source.end_position(queue)
+    }
+
+    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
+        self.source.tracer()
     }
 
     fn metadata_max(&self) -> usize {

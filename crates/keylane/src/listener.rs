@@ -22,10 +22,13 @@ use crate::time::Clock;
 
 mod future;
 pub mod listen;
+mod message_trace;
 mod orderly;
 mod test_call;
 
 pub use future::{AsyncBatch, AsyncContext, AsyncListener, EachBatch, EachMessage, Executor};
+pub(crate) use message_trace::Tracer;
+use message_trace::{Deferrable, Tracing};
 pub(crate) use orderly::PerOrderly;
 #[cfg(test)]
 pub(crate) use orderly::settle as settle_orderly;
@@ -89,6 +92,7 @@ pub struct Context<'a> {
     env: Env<'a>,
     /// Where tickets report to in a [`TestCall`].
     settled: Option<&'a crossbeam_channel::Sender<Handled>>,
+    trace: Option<&'a Arc<Deferrable>>,
 }
 
 impl Context<'_> {
@@ -141,7 +145,10 @@ impl Context<'_> {
         let id = cell.new_ticket(self.call.number);
         let permit = self.env.permit.cloned();
         let settled = self.settled.cloned();
+        let trace = self.trace.cloned();
         let settle = move |signal: &CancelSignal, handled| {
+            // First, so that a stop that waits for this ticket flushes its trace.
+            trace.into_iter().for_each(|trace| trace.settle(&handled));
             match settled {
                 None => cell.settle_ticket(signal, id, handled),
                 Some(settled) => drop(settled.send(handled)),
@@ -253,6 +260,8 @@ pub struct Factory {
     pub(crate) permits: Option<Arc<Permits>>,
     /// The flow control that governs those permits, if it is on.
     pub(crate) flow: Option<Arc<Flow>>,
+    /// The source's tracer, for async listeners. `make` applies it to the others.
+    pub(crate) tracer: Option<Tracer>,
 }
 
 /// An async listener and its executor.
@@ -270,6 +279,14 @@ impl Factory {
             Some(permits) => Ceiling { option: "open_max", calls: permits.limit() },
             None => Ceiling { option: "shards", calls: config.shards },
         }
+    }
+
+    /// Reports calls to the source's tracer, if it has one.
+    pub(crate) fn with_tracer(self, tracer: Option<Tracer>) -> Self {
+        let Some(tracer) = tracer else { return self };
+        let (make, shared) = (self.make, Arc::clone(&tracer));
+        let make = Arc::new(move |shard| make(shard).with_tracer(Arc::clone(&shared)));
+        Self { make, tracer: Some(tracer), ..self }
     }
 
     /// Adds the admission step, if an option needs it.
@@ -296,6 +313,7 @@ impl Factory {
             futures: None,
             permits: None,
             flow: None,
+            tracer: None,
         }
     }
 
@@ -349,6 +367,8 @@ pub(crate) trait Work: Send {
     fn on_revoked(&mut self, queue: QueueId);
 
     fn on_stop(&mut self);
+
+    fn with_tracer(self: Box<Self>, tracer: Tracer) -> Box<dyn Work>;
 }
 
 /// Remembers which run a message of a call belongs to, so that it is looked for once a run.
@@ -395,7 +415,7 @@ impl<L: Listener> Work for PerMessage<L> {
                 continue;
             }
             call.count_delivered(1);
-            let mut context = Context { call, index, env, settled: None };
+            let mut context = Context { call, index, env, settled: None, trace: None };
             match self.0.on_message(&all[index], &mut context) {
                 Ok(Outcome::Done) => {}
                 handled => {
@@ -423,6 +443,10 @@ impl<L: Listener> Work for PerMessage<L> {
     fn on_stop(&mut self) {
         self.0.on_stop();
     }
+
+    fn with_tracer(self: Box<Self>, tracer: Tracer) -> Box<dyn Work> {
+        Box::new(PerMessage(Tracing::<dyn Listener>::new(Box::new(self.0), tracer)))
+    }
 }
 
 pub(crate) struct PerBatch<L>(pub(crate) L);
@@ -448,5 +472,9 @@ impl<L: BatchListener> Work for PerBatch<L> {
 
     fn on_stop(&mut self) {
         self.0.on_stop();
+    }
+
+    fn with_tracer(self: Box<Self>, tracer: Tracer) -> Box<dyn Work> {
+        Box::new(PerBatch(Tracing::<dyn BatchListener>::new(Box::new(self.0), tracer)))
     }
 }

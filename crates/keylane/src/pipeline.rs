@@ -16,7 +16,7 @@ mod shared;
 mod standalone;
 mod threads;
 
-pub(crate) use execute::async_task::AsyncTask;
+pub(crate) use execute::async_task::{AsyncTask, Ended};
 pub(crate) use execute::cell::ShardCell;
 pub(crate) use execute::pool::SLICE;
 pub(crate) use flow::admission::Flow;

@@ -86,7 +86,7 @@ impl Client {
     }
 
     /// The cached route, refreshed if it is old and a name server responds.
-    pub(super) fn recent_route(&self, topic: &str) -> Result<Arc<Route>, Error> {
+    pub(crate) fn recent_route(&self, topic: &str) -> Result<Arc<Route>, Error> {
         let known = self.known_route(topic)?;
         match self.0.routes.lock().get_mut(topic) {
             Some((at, _)) if at.elapsed() >= ROUTE_AGE_MAX => *at = Instant::now(),

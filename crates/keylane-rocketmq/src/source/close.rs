@@ -34,6 +34,8 @@ impl Member {
         if let Err(error) = self.client.close(deadline) {
             undone.push(error.to_string());
         }
+        // Last, so that a failing trace topic cannot delay the handover.
+        self.trace.iter().for_each(|trace| trace.close(deadline - reserve / 4));
         // The end of the connections has answered whatever was still open.
         while let Ok(incoming) = self.inbox.try_recv() {
             self.handle(incoming, Instant::now());

@@ -7,10 +7,11 @@ use std::time::Instant;
 
 use keylane_source::Message;
 
+use super::message_trace::{BatchTrace, succeeded};
 use super::{Factory, Futures, IntoListener};
 use crate::error::Error;
 use crate::outcome::{BatchHandled, Handled};
-use crate::pipeline::{AsyncTask, CancelReason, CancelSignal, Permits};
+use crate::pipeline::{AsyncTask, CancelReason, CancelSignal, Ended, Permits};
 
 /// How many futures are open at a time, where the listener does not say.
 const OPEN_MAX: usize = 1_000;
@@ -286,7 +287,13 @@ where
     while task.next_call().await {
         while let Some(index) = task.start_message() {
             let context = AsyncContext::new(&task, index, &mut signal);
+            let trace = task
+                .tracer()
+                .and_then(|tracer| tracer.start(&task.call().messages[index], context.attempt));
             let ended = task.run(|task| handle(task.call().messages[index].clone(), context)).await;
+            if let Some(trace) = trace {
+                trace.finish(matches!(&ended, Ended::Returned(handled) if succeeded(handled)));
+            }
             task.end_message(ended);
         }
     }
@@ -303,7 +310,11 @@ where
             let contexts = (0..messages.len())
                 .map(|index| AsyncContext::new(&task, index, &mut signal))
                 .collect();
+            let trace = task.tracer().map(|tracer| BatchTrace::start(tracer, task.call()));
             let ended = task.run(|_| handle(AsyncBatch { messages, contexts })).await;
+            if let (Some(trace), Ended::Returned(handled)) = (trace, &ended) {
+                trace.finish(handled);
+            }
             task.end_batch(ended);
         }
     }

@@ -17,7 +17,7 @@ use std::time::Duration;
 use keylane_source::Message;
 
 use super::future::{AsyncBatch, AsyncContext, AsyncListener, EachBatch, EachMessage, Executor};
-use super::orderly::SUSPEND_DEFAULT;
+use super::orderly::{AutoCommitRollback, SUSPEND_DEFAULT};
 use super::{
     Batch, BatchListener, Context, Factory, IntoListener, Listener, OrderlyContext,
     OrderlyListener, OrderlyStatus, PerBatch, PerMessage, PerOrderly,
@@ -122,7 +122,7 @@ pub fn orderly<F>(consume: F) -> Orderly<F>
 where
     F: Fn(&[Message], &mut OrderlyContext) -> OrderlyStatus + Send + Sync + 'static,
 {
-    Orderly { consume: Arc::new(consume), suspend: SUSPEND_DEFAULT }
+    Orderly { consume: Arc::new(consume), suspend: SUSPEND_DEFAULT, rollback_acknowledges: false }
 }
 
 /// Makes one [`OrderlyListener`] for each shard, or for each queue in queue-locked mode. See
@@ -132,7 +132,7 @@ where
     L: OrderlyListener,
     F: Fn(usize) -> L + Send + Sync + 'static,
 {
-    PerShardOrderly(make, PhantomData)
+    PerShardOrderly { make, rollback_acknowledges: false, listener: PhantomData }
 }
 
 /// Awaits a future for each message, on the tokio runtime in which you call this function.
@@ -205,6 +205,7 @@ where
 pub struct Orderly<F> {
     pub(crate) consume: Arc<F>,
     pub(crate) suspend: Duration,
+    pub(crate) rollback_acknowledges: bool,
 }
 
 impl<F> Orderly<F> {
@@ -215,10 +216,32 @@ impl<F> Orderly<F> {
         self.suspend = suspend;
         self
     }
+
+    /// Treats [`Rollback`](OrderlyStatus::Rollback) as `Success` while auto-commit is on, as RocketMQ's
+    /// Java client does. Default: `false`, so the messages are redelivered until the listener accepts
+    /// them. Either way, the first such call logs a warning.
+    #[must_use]
+    pub fn rollback_acknowledges(mut self, acknowledges: bool) -> Self {
+        self.rollback_acknowledges = acknowledges;
+        self
+    }
 }
 
 /// Made by [`per_shard_orderly`].
-pub struct PerShardOrderly<L, F>(F, PhantomData<fn() -> L>);
+pub struct PerShardOrderly<L, F> {
+    make: F,
+    rollback_acknowledges: bool,
+    listener: PhantomData<fn() -> L>,
+}
+
+impl<L, F> PerShardOrderly<L, F> {
+    /// See [`Orderly::rollback_acknowledges`].
+    #[must_use]
+    pub fn rollback_acknowledges(mut self, acknowledges: bool) -> Self {
+        self.rollback_acknowledges = acknowledges;
+        self
+    }
+}
 
 struct OrderlyClosure<F>(Arc<F>);
 
@@ -236,9 +259,10 @@ where
     F: Fn(&[Message], &mut OrderlyContext) -> OrderlyStatus + Send + Sync + 'static,
 {
     fn into_factory(self) -> Result<Factory, Error> {
+        let rollback = AutoCommitRollback::new(self.rollback_acknowledges);
         Ok(Factory::orderly(move |_| {
             let listener = OrderlyClosure(Arc::clone(&self.consume));
-            Box::new(PerOrderly::new(listener, self.suspend))
+            Box::new(PerOrderly::new(listener, self.suspend, &rollback))
         })
         .shared())
     }
@@ -250,8 +274,9 @@ where
     F: Fn(usize) -> L + Send + Sync + 'static,
 {
     fn into_factory(self) -> Result<Factory, Error> {
+        let rollback = AutoCommitRollback::new(self.rollback_acknowledges);
         Ok(Factory::orderly(move |shard| {
-            Box::new(PerOrderly::new((self.0)(shard), SUSPEND_DEFAULT))
+            Box::new(PerOrderly::new((self.make)(shard), SUSPEND_DEFAULT, &rollback))
         }))
     }
 }

@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | `Success` | finished, with all that was kept | kept: handled, and finished by a later `Commit` |
 //! | `Commit` | as `Success` | finished, with all that was kept |
-//! | `Rollback` | this batch is redelivered | this batch and all that was kept are redelivered |
+//! | `Rollback` | this batch is redelivered, or as `Success` with `rollback_acknowledges` | this batch and all that was kept are redelivered |
 //! | `SuspendCurrentQueueAMoment`, panic | this batch is redelivered, and it counts | the same; what was kept stays |
 //!
 //! Whatever is redelivered does so after the suspend time; until then its lane is held back: the key in
@@ -14,11 +14,14 @@
 use std::fmt;
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use keylane_source::{Message, QueueId};
 
-use super::{Env, Work};
+use super::message_trace::Tracing;
+use super::{Env, Tracer, Work};
 use crate::pipeline::{Call, CancelReason, CancelSignal, Verdict, Verdicts};
 
 /// The shortest and the longest suspend time, as RocketMQ has them.
@@ -37,6 +40,9 @@ pub enum OrderlyStatus {
     /// Handled, and all that was kept is committed with them.
     Commit,
     /// All that was not committed is redelivered, in order; no attempt is counted.
+    ///
+    /// With `auto_commit` on, Java acknowledges the messages instead: see
+    /// [`rollback_acknowledges`](super::listen::Orderly::rollback_acknowledges).
     Rollback,
     /// These messages are redelivered, and it counts as an attempt.
     SuspendCurrentQueueAMoment,
@@ -137,14 +143,52 @@ impl fmt::Debug for OrderlyContext {
     }
 }
 
+/// What `Rollback` means while auto-commit is on. All instances of a listener share it.
+pub(super) struct AutoCommitRollback {
+    acknowledges: bool,
+    has_warned: AtomicBool,
+}
+
+impl AutoCommitRollback {
+    pub(super) fn new(acknowledges: bool) -> Arc<Self> {
+        Arc::new(Self { acknowledges, has_warned: AtomicBool::new(false) })
+    }
+
+    /// Returns the status that applies, and warns the first time.
+    fn resolve(&self, first: &Message) -> OrderlyStatus {
+        let (status, effect) = match self.acknowledges {
+            true => {
+                (OrderlyStatus::Success, "rollback_acknowledges is set, so it is not redelivered")
+            }
+            false => (
+                OrderlyStatus::Rollback,
+                "it is redelivered without an attempt limit, and blocks later messages of its key. \
+                 RocketMQ's Java client acknowledges it; rollback_acknowledges(true) does the same",
+            ),
+        };
+        if !self.has_warned.swap(true, Ordering::Relaxed) {
+            log::warn!(
+                target: "keylane",
+                "the listener returned Rollback with auto-commit on for {} at {}: {effect}. This is \
+                 logged once",
+                first.queue(),
+                first.offset()
+            );
+        }
+        status
+    }
+}
+
 pub(crate) struct PerOrderly<L> {
-    pub(super) listener: L,
-    pub(super) suspend: Duration,
+    listener: L,
+    suspend: Duration,
+    rollback: Arc<AutoCommitRollback>,
 }
 
 impl<L> PerOrderly<L> {
-    pub(super) fn new(listener: L, suspend: Duration) -> Self {
-        Self { listener, suspend: suspend.clamp(SUSPEND_MIN, SUSPEND_MAX) }
+    pub(super) fn new(listener: L, suspend: Duration, rollback: &Arc<AutoCommitRollback>) -> Self {
+        let suspend = suspend.clamp(SUSPEND_MIN, SUSPEND_MAX);
+        Self { listener, suspend, rollback: Arc::clone(rollback) }
     }
 }
 
@@ -152,7 +196,12 @@ impl<L: OrderlyListener> Work for PerOrderly<L> {
     fn run(&mut self, call: &Call, _messages: Range<usize>, env: Env<'_>, verdicts: &mut Verdicts) {
         let mut context = OrderlyContext::new(call, env, self.suspend);
         call.count_delivered(call.len());
-        let status = self.listener.consume(&call.messages, &mut context);
+        let status = match self.listener.consume(&call.messages, &mut context) {
+            OrderlyStatus::Rollback if context.auto_commit => {
+                self.rollback.resolve(&call.messages[0])
+            }
+            status => status,
+        };
         settle(call, status, &context, verdicts);
     }
 
@@ -168,6 +217,11 @@ impl<L: OrderlyListener> Work for PerOrderly<L> {
 
     fn on_stop(&mut self) {
         self.listener.on_stop();
+    }
+
+    fn with_tracer(self: Box<Self>, tracer: Tracer) -> Box<dyn Work> {
+        let listener = Tracing::<dyn OrderlyListener>::new(Box::new(self.listener), tracer);
+        Box::new(PerOrderly::new(listener, self.suspend, &self.rollback))
     }
 }
 

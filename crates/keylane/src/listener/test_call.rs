@@ -51,6 +51,7 @@ impl TestCall {
             index: 0,
             env: self.env(),
             settled: Some(&self.settled.0),
+            trace: None,
         }
     }
 

@@ -320,7 +320,9 @@ where
             });
             status
         });
-        listener.suspend_current_queue_time(self.suspend)
+        listener
+            .suspend_current_queue_time(self.suspend)
+            .rollback_acknowledges(self.rollback_acknowledges)
     }
 }
 

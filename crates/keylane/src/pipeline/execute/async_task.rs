@@ -20,7 +20,7 @@ use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use super::cell::ShardCell;
-use crate::listener::Factory;
+use crate::listener::{Factory, Tracer};
 use crate::outcome::{BatchHandled, Handled, Outcome};
 use crate::pipeline::flow::permits::Permit;
 use crate::pipeline::shard::{Call, Next, Shard, Verdict, Verdicts};
@@ -46,6 +46,7 @@ pub(crate) struct AsyncTask {
     /// `None` once the task has no call.
     permit: Option<Permit>,
     per_message: bool,
+    tracer: Option<Tracer>,
     timeout: Option<Duration>,
     call: Arc<Call>,
     /// The current message of the call.
@@ -78,6 +79,7 @@ impl AsyncTask {
             shared: Arc::clone(shared),
             permit: Some(permit),
             per_message: factory.per_message,
+            tracer: factory.tracer.clone(),
             timeout: factory.flow.as_ref().and_then(|flow| flow.call_timeout),
             call,
             index: 0,
@@ -90,6 +92,10 @@ impl AsyncTask {
 
     pub(crate) fn call(&self) -> &Call {
         &self.call
+    }
+
+    pub(crate) fn tracer(&self) -> Option<&Tracer> {
+        self.tracer.as_ref()
     }
 
     pub(crate) fn shard(&self) -> usize {
