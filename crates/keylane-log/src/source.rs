@@ -80,6 +80,8 @@ struct QueueState {
     is_ready: bool,
     /// Below it everything is finished, as far as the source was told.
     finished: u64,
+    /// The queue's end when a fetch or an event last reported it.
+    reported_end: u64,
     /// The block that the position lies in, if it has been read in part.
     block: Option<Block>,
     not_before: Option<Instant>,
@@ -122,6 +124,7 @@ impl LogSource {
             is_paused: false,
             is_ready: false,
             finished: 0,
+            reported_end: 0,
             block: None,
             not_before: None,
         };
@@ -191,8 +194,7 @@ impl LogSource {
         let queue = &mut self.queues[index as usize];
         let may_speak = match queue.reading {
             Reading::Idle | Reading::Released => false,
-            Reading::Sought(_) | Reading::Searching { .. } => true,
-            Reading::At(_) => !queue.is_paused,
+            Reading::Sought(_) | Reading::Searching { .. } | Reading::At(_) => true,
         };
         if may_speak && !std::mem::replace(&mut queue.is_ready, true) {
             self.ready.push_back(index);

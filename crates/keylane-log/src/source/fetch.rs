@@ -71,7 +71,14 @@ impl LogSource {
             Reading::Searching { timestamp_ms, from } => {
                 self.search(index, timestamp_ms, from, events)
             }
-            Reading::At(_) if queue.is_paused => return Turn::Done,
+            Reading::At(_) if queue.is_paused => {
+                // Lag keeps growing while the queue is paused.
+                let end = self.topic.queues[index as usize].end();
+                if std::mem::replace(&mut queue.reported_end, end) != end {
+                    events.push(SourceEvent::End { queue: queue.id, end: self.end(index) });
+                }
+                return Turn::Done;
+            }
             Reading::At(position) => self.fetch_queue(index, position, limits, events),
         };
         result.unwrap_or_else(|error| {
@@ -156,6 +163,7 @@ impl LogSource {
         let queue = &mut self.queues[index as usize];
         (queue.reading, queue.finished) = (Reading::At(position), position);
         if queue.is_paused || position >= bounds.end() {
+            queue.reported_end = bounds.end();
             events.push(SourceEvent::End { queue: bounds.id, end: self.end(index) });
         }
     }
@@ -199,7 +207,8 @@ impl LogSource {
         }
         // What was read comes first; damage or retention behind it is found again by the next turn.
         let Fetched { queue, messages, position, .. } = fetched;
-        self.queues[index as usize].reading = Reading::At(position);
+        let state = &mut self.queues[index as usize];
+        (state.reading, state.reported_end) = (Reading::At(position), bounds.end());
         let (more, end) = (position < bounds.end(), self.end(index));
         events.push(SourceEvent::Fetched(Fetch { queue, messages, position: at(position), end }));
         Ok(if more { Turn::More } else { Turn::Done })

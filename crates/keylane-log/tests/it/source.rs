@@ -108,6 +108,9 @@ fn a_paused_queue_brings_nothing_and_goes_on_where_it_was() {
     source.pause(queue());
     assert!(poll(&mut source, LIMITS).is_empty());
     append(&log, 25..30);
+    let events = poll(&mut source, LIMITS);
+    let is_new_end = |end| end == EndOffset::At(at(30));
+    assert!(matches!(events[..], [SourceEvent::End { end, .. }] if is_new_end(end)), "{events:?}");
     assert!(poll(&mut source, LIMITS).is_empty());
     source.resume(queue());
     assert_eq!(offsets(&mut source, LIMITS), (3..30).collect::<Vec<_>>());
