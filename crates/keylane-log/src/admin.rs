@@ -14,7 +14,8 @@
 
 use std::path::Path;
 
-use crate::disk::{Disk, Folder};
+use crate::disk::{Disk, Folder, ReadOnly};
+use crate::lock::Access;
 pub use crate::report::{Finding, Report, Totals};
 use crate::store::{Losses, Plan};
 use crate::{Error, Options, format, open};
@@ -30,6 +31,7 @@ pub enum RepairMode {
 }
 
 /// Verifies every checksum without changing the log. The same as a dry run of [`repair`].
+/// It needs no write permission.
 ///
 /// # Errors
 ///
@@ -48,9 +50,12 @@ pub fn check(folder: impl AsRef<Path>) -> Result<Report, Error> {
 /// Full: there is no room for the new files, and nothing was changed. Otherwise as [`check`].
 pub fn repair(folder: impl AsRef<Path>, mode: RepairMode) -> Result<Report, Error> {
     let folder = folder.as_ref();
-    let _lock = open::own(folder, &Options::new().existing_only(true).repair(true))?;
-    let verb = if mode == RepairMode::Apply { "repair" } else { "check" };
-    repair_on(&Folder(folder.to_owned()), open::boot_id(), mode)
+    let (verb, access, disk): (_, _, &dyn Disk) = match mode {
+        RepairMode::DryRun => ("check", Access::Read, &ReadOnly(folder.to_owned())),
+        RepairMode::Apply => ("repair", Access::Write, &Folder(folder.to_owned())),
+    };
+    let _lock = open::own(folder, &Options::new().existing_only(true).repair(true), access)?;
+    repair_on(disk, open::boot_id(), mode)
         .map_err(|error| error.context(format!("{verb} the log in {}", folder.display())))
 }
 
@@ -78,7 +83,7 @@ pub(crate) fn repair_on(
 /// nothing was changed, and [`Options::repair`] migrates what is readable. NotFound; locked; I/O.
 pub fn upgrade(folder: impl AsRef<Path>) -> Result<Report, Error> {
     let (folder, options) = (folder.as_ref(), Options::new().existing_only(true));
-    let _lock = open::own(folder, &options)?;
+    let _lock = open::own(folder, &options, Access::Write)?;
     format::upgrade(folder, &options)
         .map_err(|error| error.context(format!("upgrade the log in {}", folder.display())))
 }

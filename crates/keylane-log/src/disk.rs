@@ -12,12 +12,17 @@ use std::sync::Arc;
 
 #[cfg(test)]
 pub(crate) mod memory;
+mod owner;
+
+#[cfg(feature = "upgrade")]
+pub(crate) use owner::create_subfolder;
+pub(crate) use owner::open_or_create;
 
 /// A folder of files.
 pub(crate) trait Disk: Send + Sync + fmt::Debug {
     /// The names of the files and folders in it.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// Opens a file for reading and writing.
+    /// Opens a file for reading, and for writing unless the disk is [`ReadOnly`].
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
     /// Creates a file, or empties the one that is there.
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
@@ -67,7 +72,8 @@ pub(crate) fn write_new(
     name: &str,
     fill: impl FnOnce(&dyn DiskFile) -> io::Result<()>,
 ) -> io::Result<()> {
-    let written = disk.create(name).and_then(|file| fill(&*file).and_then(|()| file.sync()));
+    let write = |file: Arc<dyn DiskFile>| fill(&*file).and_then(|()| file.sync());
+    let written = disk.create(name).and_then(|file| write(file).map_err(named(name)));
     written.inspect_err(|_| drop(disk.remove(name)))
 }
 
@@ -102,7 +108,12 @@ pub(crate) fn replace(disk: &dyn Disk, name: &str, content: &[u8]) -> io::Result
     disk.sync_names()
 }
 
-/// A folder of the file system.
+/// Puts the file's name in front of an error, and keeps its kind.
+pub(crate) fn named(name: &str) -> impl FnOnce(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{name}: {error}"))
+}
+
+/// A folder of the file system. Its errors name the file.
 #[derive(Debug)]
 pub(crate) struct Folder(pub(crate) PathBuf);
 
@@ -113,26 +124,92 @@ impl Disk for Folder {
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(File::options().read(true).write(true).open(self.0.join(name))?))
+        Named::open(name, File::options().read(true).write(true).open(self.0.join(name)))
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let mut options = File::options();
-        options.read(true).write(true).create(true).truncate(true);
-        Ok(Arc::new(options.open(self.0.join(name))?))
+        // Not `Named`: a new file is usually renamed while it is open.
+        Ok(Arc::new(open_or_create(&self.0, name, true).map_err(named(name))?))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        fs::rename(self.0.join(from), self.0.join(to))
+        let renamed = fs::rename(self.0.join(from), self.0.join(to));
+        renamed.map_err(named(&format!("rename {from} to {to}")))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        fs::remove_file(self.0.join(name))
+        fs::remove_file(self.0.join(name)).map_err(named(name))
     }
 
     fn sync_names(&self) -> io::Result<()> {
         // Other systems cannot open a folder, and do without.
         if cfg!(unix) { File::open(&self.0)?.sync_all() } else { Ok(()) }
+    }
+}
+
+/// A folder that is only read, which needs no write permission.
+#[derive(Debug)]
+pub(crate) struct ReadOnly(pub(crate) PathBuf);
+
+impl Disk for ReadOnly {
+    fn list(&self) -> io::Result<Vec<String>> {
+        Folder(self.0.clone()).list()
+    }
+
+    fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        Named::open(name, File::open(self.0.join(name)))
+    }
+
+    fn create(&self, _: &str) -> io::Result<Arc<dyn DiskFile>> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    fn rename(&self, _: &str, _: &str) -> io::Result<()> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    fn remove(&self, _: &str) -> io::Result<()> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    fn sync_names(&self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// An open file whose errors start with the name under which it was opened.
+#[derive(Debug)]
+struct Named(File, String);
+
+impl Named {
+    fn open(name: &str, file: io::Result<File>) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(Arc::new(Self(file.map_err(named(name))?, name.to_owned())))
+    }
+}
+
+impl DiskFile for Named {
+    fn length(&self) -> io::Result<u64> {
+        self.0.length().map_err(named(&self.1))
+    }
+
+    fn read_at(&self, bytes: &mut [u8], at: u64) -> io::Result<()> {
+        self.0.read_at(bytes, at).map_err(named(&self.1))
+    }
+
+    fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        self.0.write_at(bytes, at).map_err(named(&self.1))
+    }
+
+    fn cut(&self, length: u64) -> io::Result<()> {
+        self.0.cut(length).map_err(named(&self.1))
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.0.sync().map_err(named(&self.1))
+    }
+
+    fn is_named(&self) -> bool {
+        self.0.is_named()
     }
 }
 

@@ -69,6 +69,7 @@
 #![forbid(unsafe_code)]
 
 // Opening, and the handle.
+mod lock;
 mod log;
 mod open;
 mod options;

@@ -277,6 +277,8 @@ impl Log {
     /// Whether the machine went down while the log was open, so that acknowledged writes may be
     /// missing: those that [`Fsync`](crate::Fsync) had not promised to survive it. Their offsets are
     /// never reused: each queue continues after a gap of 2^32 offsets.
+    ///
+    /// Damage can cause a gap too. [`recovery`](Self::recovery) reports every gap.
     pub fn power_loss(&self) -> Option<PowerLoss> {
         self.core().power_loss
     }

@@ -10,10 +10,11 @@ use std::sync::Arc;
 use keylane_source::QueueId;
 
 use crate::background::Background;
-use crate::disk::{self, Disk, Folder};
+use crate::disk::{self, Disk, Folder, ReadOnly};
 use crate::error::Kind;
 use crate::format::Format;
 use crate::inspect::PowerLoss;
+use crate::lock::{self, Access, Lock};
 use crate::report::Report;
 use crate::shared::Core;
 use crate::state::{self, Registered};
@@ -21,7 +22,6 @@ use crate::store::{self, Life, Losses, Plan, Store};
 use crate::topic::{Queue, Topic};
 use crate::{Error, Options, format};
 
-const LOCK: &str = "lock";
 /// File systems put this into their root.
 const LOST_AND_FOUND: &str = "lost+found";
 /// What a log has open at most, with some room for what the standard library needs.
@@ -29,7 +29,7 @@ const DESCRIPTORS: usize = 16;
 
 pub(crate) fn open(folder: &Path, options: &Options) -> Result<Core, Error> {
     let doing = || format!("open the log in {}", folder.display());
-    let lock = own(folder, options)?;
+    let lock = own(folder, options, Access::Write)?;
     let disk = Arc::new(Folder(folder.to_owned()));
     let mut recovery = format::upgrade(folder, options).map_err(|error| error.context(doing()))?;
     let core = open_on(disk, boot_id(), folder, options).map_err(|error| error.context(doing()))?;
@@ -103,20 +103,8 @@ fn topics(store: &Store) -> Result<BTreeMap<Box<str>, Arc<Topic>>, Error> {
     Ok(topics)
 }
 
-/// The lock on a folder.
-#[derive(Debug)]
-pub(crate) struct Lock(File);
-
-impl Drop for Lock {
-    fn drop(&mut self) {
-        // Closing the file is not enough: a process that is being started at this moment has it too.
-        drop(self.0.unlock());
-    }
-}
-
 /// Takes the lock, and creates the folder if it may. Leaves a folder alone that is not a log.
-pub(crate) fn own(folder: &Path, options: &Options) -> Result<Lock, Error> {
-    let path = folder.join(LOCK);
+pub(crate) fn own(folder: &Path, options: &Options, access: Access) -> Result<Lock, Error> {
     let names = entries(folder)?;
     let is_log = |name: &String| {
         [format::FILE, "manifest.previous", format::STAGING].contains(&&**name)
@@ -127,7 +115,7 @@ pub(crate) fn own(folder: &Path, options: &Options) -> Result<Lock, Error> {
         return Err(Error::new(Kind::NotFound, missing));
     }
     if let Some(first) = names.first()
-        && !names.iter().any(|name| name == LOCK || is_log(name))
+        && !names.iter().any(|name| name == lock::FILE || is_log(name))
     {
         return Err(Error::damaged(format!(
             "open the log in {}: there is no manifest but there is {first:?}: the manifest is \
@@ -136,7 +124,7 @@ pub(crate) fn own(folder: &Path, options: &Options) -> Result<Lock, Error> {
         )));
     }
     if names.iter().any(|name| name == format::FILE) {
-        let format = Format::read(&Folder(folder.to_owned())).and_then(|format| match format {
+        let format = Format::read(&ReadOnly(folder.to_owned())).and_then(|format| match format {
             Format::First if cfg!(feature = "upgrade") => Ok(format),
             format => format.accept(options.repair),
         });
@@ -147,20 +135,7 @@ pub(crate) fn own(folder: &Path, options: &Options) -> Result<Lock, Error> {
     if !names.iter().any(is_log) {
         disk::sync_ancestors(folder).map_err(|e| Error::io("sync the parents of", folder, e))?;
     }
-    let lock = File::options().create(true).truncate(false).write(true).open(&path);
-    let lock = lock.map_err(|error| Error::io("open", &path, error))?;
-    match lock.try_lock() {
-        Ok(()) => Ok(Lock(lock)),
-        Err(fs::TryLockError::WouldBlock) => Err(Error::new(
-            Kind::Locked,
-            format!(
-                "the log in {} is open already, in another process or through another handle of \
-                 this one",
-                folder.display()
-            ),
-        )),
-        Err(fs::TryLockError::Error(error)) => Err(Error::io("lock", &path, error)),
-    }
+    Lock::take(folder, access)
 }
 
 /// Whether the process may open as many files as a log needs.

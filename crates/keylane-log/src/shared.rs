@@ -11,7 +11,7 @@ use parking_lot::{Mutex, RwLock};
 use crate::background::Background;
 use crate::error::Kind;
 use crate::inspect::PowerLoss;
-use crate::open::Lock;
+use crate::lock::Lock;
 use crate::report::Report;
 use crate::retention::remove_topic;
 use crate::state::{self, Registered, Stored};

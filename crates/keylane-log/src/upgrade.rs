@@ -59,7 +59,7 @@ pub(crate) fn run(folder: &Path, options: &Options) -> Result<Report, Error> {
 fn stage(folder: &Path, options: &Options) -> Result<Report, Error> {
     let (staging, writing) = (Folder(folder.join(STAGING)), || failed("write the upgraded log"));
     if_found(fs::remove_dir_all(&staging.0)).map_err(writing())?;
-    fs::create_dir(&staging.0).map_err(writing())?;
+    disk::create_subfolder(folder, STAGING).map_err(writing())?;
     let scratch = staging.0.join(STORE);
     let mut import = Import::new(&staging, options.segment_bytes);
     let report = convert::run(&OldLog::open(folder, &scratch)?, &mut import, options.repair)?;
@@ -76,7 +76,7 @@ fn stage(folder: &Path, options: &Options) -> Result<Report, Error> {
         disk::replace(&staging, LOSSES, text.as_bytes()).map_err(writing())?;
     }
     let (root, backup) = (Folder(folder.to_owned()), Folder(folder.join(BACKUP)));
-    fs::create_dir_all(&backup.0).and_then(|()| root.sync_names()).map_err(writing())?;
+    disk::create_subfolder(folder, BACKUP).and_then(|()| root.sync_names()).map_err(writing())?;
     if let Some(manifest) = disk::read(&root, format::FILE).map_err(writing())? {
         disk::replace(&backup, format::FILE, &manifest).map_err(writing())?;
     }
@@ -103,7 +103,7 @@ fn moves(folder: &Path) -> io::Result<Vec<(PathBuf, PathBuf)>> {
 }
 
 fn move_durably(from: &Path, to: &Path) -> io::Result<()> {
-    fs::rename(from, to)?;
+    fs::rename(from, to).map_err(disk::named(&from.display().to_string()))?;
     let mut parents = [to, from].into_iter().filter_map(Path::parent);
     parents.try_for_each(|parent| Folder(parent.to_owned()).sync_names())
 }

@@ -201,6 +201,17 @@ impl<'a> Scanner<'a> {
         Ok(None)
     }
 
+    /// Whether the file has only zeros from this position on.
+    pub(super) fn has_only_zeros(&mut self, from: u64) -> io::Result<bool> {
+        for at in (from..self.length).step_by(WINDOW_BYTES) {
+            let count = usize::try_from(self.length - at).unwrap_or(usize::MAX).min(WINDOW_BYTES);
+            if self.bytes(at, count)?.is_none_or(|bytes| bytes.iter().any(|byte| *byte != 0)) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Whether the rest of the file is the start of a frame that would end after it.
     pub(super) fn is_incomplete(&mut self, at: u64) -> io::Result<bool> {
         let left = self.length - at;

@@ -23,7 +23,8 @@ use crate::{Error, Fsync};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tail {
     None,
-    /// The file ends inside a frame: the write never completed, or was never synced.
+    /// The file ends inside a frame: the write never completed, or was never synced. Or only zeros
+    /// follow the end of a log that was closed.
     Incomplete,
     /// Anything else. It may hold acknowledged records.
     Torn {
@@ -108,7 +109,15 @@ impl Loaded {
         }
         loaded.synced = loaded.synced.max(loaded.tip.position);
         let same_boot = mark.is_some_and(|mark| mark.is_of_boot(boot));
-        let tail = loaded.replay(&mut scanner, same_boot).map_err(doing())?;
+        let mut tail = loaded.replay(&mut scanner, same_boot).map_err(doing())?;
+        // Opening syncs a new mark before the first write, so nothing was acknowledged after this one.
+        let closed_at = mark.filter(|it| it.is_closed).map(|it| (it.segment, it.position));
+        if tail == Some(Tail::Torn { has_frames: false })
+            && closed_at == Some((number, loaded.tip.position))
+            && scanner.has_only_zeros(loaded.tip.position).map_err(doing())?
+        {
+            tail = Some(Tail::Incomplete);
+        }
         let is_cut = tail == Some(Tail::Torn { has_frames: true });
         // Frames after a clean close show that the mark is stale.
         let has_mark = mark.is_some_and(|mark| !(mark.is_closed && is_cut));

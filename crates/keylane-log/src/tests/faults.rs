@@ -180,11 +180,11 @@ fn nine_hundred_topics_need_a_handful_of_files() {
     assert!(disk.open_files() <= 4, "{} files are open", disk.open_files());
 }
 
-/// The folder's lock is one more: together they are what opening asks the process for.
+/// The folder's locks are two more: together they are what opening asks the process for.
 #[test]
-fn fifteen_files_are_enough_for_everything() {
+fn fourteen_files_are_enough_for_everything() {
     let disk = Memory::new();
-    disk.set_descriptors(Some(15));
+    disk.set_descriptors(Some(14));
     let log = log(&disk, &options(RARELY));
     log.create_topic("unread", 1).unwrap();
     let payload = "x".repeat(1000);

@@ -7,6 +7,7 @@ mod damage;
 mod dead_letters;
 mod formats;
 mod lifecycle;
+mod operator;
 mod retention;
 mod source;
 mod support;
