@@ -51,7 +51,7 @@
 //! # adaptor::run();
 //! ```
 //!
-//! Rules never assert a duration. They wait up to [`Fixture::patience`] for an expected event, and
+//! Rules do not assert speed. They wait up to [`Fixture::patience`] for an expected event, and
 //! check for unexpected ones over [`Fixture::listening`] polls.
 //!
 //! Optional broker features are [`Capability`] values. A rule is skipped, with the fixture's
@@ -165,6 +165,7 @@ macro_rules! for_each_source_rule {
             a_new_message_ends_a_long_wait
             a_poll_without_a_wait_never_waits
             a_wait_ends_by_itself
+            an_idle_poll_waits
             // Locks.
             locks_are_there_exactly_where_the_fixture_says_so
             a_lock_is_acquired_and_prolonged_for_each_queue

@@ -96,9 +96,20 @@ impl<F: Fixture> Driver<F> {
     pub(super) fn expect<T>(
         &mut self,
         what: &str,
+        pick: impl FnMut(SourceEvent) -> Result<T, SourceEvent>,
+    ) -> T {
+        self.expect_within(F::patience(), what, pick)
+    }
+
+    /// As [`expect`](Self::expect), with this timeout.
+    #[track_caller]
+    pub(super) fn expect_within<T>(
+        &mut self,
+        timeout: Duration,
+        what: &str,
         mut pick: impl FnMut(SourceEvent) -> Result<T, SourceEvent>,
     ) -> T {
-        let deadline = Instant::now() + F::patience();
+        let deadline = Instant::now() + timeout;
         let mut passed = VecDeque::new();
         loop {
             while let Some(event) = self.inbox.pop_front() {
@@ -112,10 +123,7 @@ impl<F: Fixture> Driver<F> {
                 }
             }
             if Instant::now() >= deadline {
-                panic!(
-                    "timed out after {:?} waiting for {what}; received {passed:?}",
-                    F::patience()
-                );
+                panic!("timed out after {timeout:?} waiting for {what}; received {passed:?}");
             }
             self.poll(STEP);
         }

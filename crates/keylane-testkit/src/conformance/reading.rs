@@ -1,5 +1,7 @@
 //! What is read, from where to where.
 
+use std::time::Duration;
+
 use keylane_source::{
     EndOffset, FetchLimits, Message, Offset, Position, ResetCause, SeekTo, Source, SourceEvent,
 };
@@ -262,5 +264,29 @@ pub fn the_end_is_told_and_never_too_high<F: Fixture>() {
             (EndOffset::Unknown, true) if !must_come => break,
             (EndOffset::Unknown, _) => {}
         }
+    }
+}
+
+/// While a queue is paused, its reported end includes new messages within 15 s, so that lag keeps
+/// growing under backpressure.
+pub fn the_end_of_a_paused_queue_follows_what_is_produced<F: Fixture>() {
+    if !has::<F>(Capability::Ends) || !has::<F>(Capability::ProduceLate) {
+        return;
+    }
+    let limit = Duration::from_secs(15).min(2 * F::patience());
+    let mut fixture = F::new(1);
+    let queue = fixture.queues()[0];
+    produce(&mut fixture, queue, 1);
+    let mut driver = Driver::reading(&mut fixture);
+    driver.read(queue, 1);
+    driver.source.pause(queue);
+    // A fetch in flight may report the first end, but not the second.
+    for _ in 0..2 {
+        let end = EndOffset::At(produce(&mut fixture, queue, 3)[2].next());
+        driver.expect_within(limit, "the end of the paused queue", |event| match event {
+            SourceEvent::Fetched(fetch) if fetch.end == end => Ok(()),
+            SourceEvent::End { end: reported, .. } if reported == end => Ok(()),
+            other => Err(other),
+        });
     }
 }

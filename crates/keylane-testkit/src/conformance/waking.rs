@@ -1,13 +1,13 @@
 //! When `poll` waits, and what ends its wait.
 //!
 //! A wait that nothing ends shows as a test that is not over when the fixture's patience is. No
-//! rule measures how long something took.
+//! rule fails because the machine is slow.
 
 use std::sync::mpsc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use keylane_source::{Source, SourceEvent};
+use keylane_source::{SeekTo, Source, SourceEvent};
 
 use super::driver::{Driver, FOR_EVER, WIDE, produce, within};
 use super::fixture::{Capability, Fixture};
@@ -106,6 +106,25 @@ pub fn a_wait_ends_by_itself<F: Fixture>() {
     within(F::patience(), "polls that wait for a moment", move || {
         (0..3).for_each(|_| _ = poll(&mut source, Duration::from_millis(10)));
     });
+}
+
+/// A poll without events waits, whether a queue is read to its end or paused: the engine polls in a
+/// loop, and would otherwise use a whole core. An occasional early return is allowed.
+pub fn an_idle_poll_waits<F: Fixture>() {
+    const WAIT: Duration = Duration::from_millis(250);
+    let mut fixture = F::new(1);
+    let queue = fixture.queues()[0];
+    let mut source = quiet_source(&mut fixture);
+    for state in ["read to its end", "paused before a message"] {
+        let start = Instant::now();
+        let polls = (0..100).take_while(|_| {
+            poll(&mut source, WAIT);
+            start.elapsed() < WAIT
+        });
+        assert!(polls.count() < 100, "100 polls returned within {WAIT:?}; the queue is {state}");
+        source.pause(queue);
+        source.seek(queue, SeekTo::Earliest);
+    }
 }
 
 fn poll(source: &mut impl Source, wait: Duration) -> Vec<SourceEvent> {

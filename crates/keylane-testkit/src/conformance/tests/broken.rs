@@ -110,6 +110,9 @@ every_rule_catches! {
         EndTooHigh: "the end is told to be 8, though it is 7",
         EndUnknown: "waiting for the end",
     }
+    the_end_of_a_paused_queue_follows_what_is_produced {
+        EndOnlyWithFetches: "waiting for the end of the paused queue",
+    }
     what_is_trimmed_is_out_of_range {
         ClampsSeeks: "waiting for the reset",
     }
@@ -189,6 +192,10 @@ every_rule_catches! {
     }
     a_wait_ends_by_itself {
         WaitsForEver: "polls that wait for a moment: timed out",
+    }
+    an_idle_poll_waits {
+        NeverWaits: "the queue is read to its end",
+        SpinsWhilePaused: "the queue is paused before a message",
     }
     locks_are_there_exactly_where_the_fixture_says_so {
         NoLocks: "locks: None",

@@ -43,6 +43,7 @@ pub(super) enum Bug {
     StopsAtHoles,
     EndTooHigh,
     EndUnknown,
+    EndOnlyWithFetches,
     KeepsWhatIsGivenBack,
     CutsAtZero,
     SharesKey,
@@ -70,6 +71,8 @@ pub(super) enum Bug {
     SleepsThrough,
     AlwaysWaits,
     WaitsForEver,
+    NeverWaits,
+    SpinsWhilePaused,
     NoLocks,
     LocksTheFirst,
     HeldWithoutAsking,
@@ -207,6 +210,7 @@ impl BrokenSource {
                 Some(SourceEvent::LookedUp { queue, committed })
             }
             SourceEvent::End { .. } if self.bug == Bug::EndUnknown => None,
+            SourceEvent::End { .. } if self.bug == Bug::EndOnlyWithFetches => None,
             SourceEvent::End { queue, end: EndOffset::At(end) } if self.bug == Bug::EndTooHigh => {
                 Some(SourceEvent::End { queue, end: EndOffset::At(Offset::new(end.get())?.next()) })
             }
@@ -330,6 +334,8 @@ impl Source for BrokenSource {
     ) -> Result<(), SourceError> {
         let wait = match self.bug {
             Bug::AlwaysWaits => wait.max(Duration::from_millis(5)),
+            Bug::NeverWaits => Duration::ZERO,
+            Bug::SpinsWhilePaused if !self.pauses.is_empty() => Duration::ZERO,
             Bug::WaitsForEver if wait == Duration::from_millis(10) => FOR_EVER,
             Bug::SleepsThrough if wait > Duration::from_secs(3_600) => {
                 thread::park_timeout(wait);
