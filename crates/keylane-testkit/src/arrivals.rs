@@ -58,6 +58,7 @@ pub struct Arrivals {
 #[derive(Debug, Default)]
 struct Queue {
     end: u64,
+    reported_end: u64,
     waiting: VecDeque<Message>,
     is_paused: bool,
     committed: u64,
@@ -122,13 +123,15 @@ impl Arrivals {
     fn fetch(&mut self, limits: FetchLimits, events: &mut Vec<SourceEvent>) {
         self.produce();
         for (index, queue) in (0..).zip(&mut self.queues) {
+            let end = EndOffset::At(Position::new(queue.end).expect("few messages"));
+            let has_grown = std::mem::replace(&mut queue.reported_end, queue.end) != queue.end;
             if queue.is_paused || queue.waiting.is_empty() {
+                events.extend(has_grown.then(|| SourceEvent::End { queue: id(index), end }));
                 continue;
             }
             let taken = limits.messages.min(queue.waiting.len());
             let messages: Vec<Message> = queue.waiting.drain(..taken).collect();
             let position = messages.last().map_or(Position::ZERO, |last| last.offset().next());
-            let end = EndOffset::At(Position::new(queue.end).expect("few messages"));
             events.push(SourceEvent::Fetched(Fetch { queue: id(index), messages, position, end }));
         }
     }
@@ -243,5 +246,19 @@ mod tests {
         assert_eq!(numbers(&mut source, 3), [2]);
         source.resume(id(1));
         assert_eq!((numbers(&mut source, 3), source.next_at()), (vec![1], None));
+    }
+
+    #[test]
+    fn a_paused_queue_reports_its_end() {
+        let arrival = Arrival { at: Duration::ZERO, queue: 0, key: Bytes::new() };
+        let (mut source, mut events) = (Arrivals::new(1, vec![arrival]), Vec::new());
+        source.pause(id(0));
+        for _ in 0..3 {
+            source
+                .poll(FetchLimits { messages: 1, bytes: 1 }, Duration::ZERO, &mut events)
+                .unwrap();
+        }
+        let one = EndOffset::At(Position::new(1).unwrap());
+        assert!(matches!(events[1..], [SourceEvent::End { end, .. }] if end == one), "{events:?}");
     }
 }
