@@ -18,6 +18,9 @@ const LARGE: usize = 64 * 1024;
 const OLD: Duration = Duration::from_secs(24 * 3_600);
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
+/// A retry topic takes one of its own letters again only after this time.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+
 /// Writes dead letters to a topic: key, payload, timestamp and headers unchanged, plus the headers
 /// `keylane-origin-topic`, `keylane-origin-partition`, `keylane-origin-offset`, `keylane-attempts`,
 /// `keylane-given-up-at` (all as text) and `keylane-reason`. Headers of these names from an earlier
@@ -29,6 +32,9 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 /// A letter that exceeds the topic's `max.message.bytes` is stored without its payload, with a
 /// warning. The header `keylane-payload-left-out` has the payload's size, and the origin headers
 /// locate the original. See [`whole_only`](Self::whole_only).
+///
+/// A dead letter that was read from this very topic is rejected permanently, because it would loop. That
+/// happens if a subscription pattern matches the topic.
 #[doc(alias("dlq"))]
 pub struct KafkaDeadLetters {
     producer: KafkaProducer,
@@ -71,7 +77,8 @@ impl KafkaDeadLetters {
     /// Permanently rejects a letter that is too large for the topic, instead of omitting its
     /// payload. The engine's option `refused_letters` then applies.
     ///
-    /// Use it for a retry topic, whose consumer needs the payload.
+    /// Use it for a retry topic, whose consumer needs the payload. That consumer may write back to
+    /// the same topic if it delays messages by at least a second.
     #[must_use]
     pub fn whole_only(mut self, whole_only: bool) -> Self {
         self.whole_only = whole_only;
@@ -87,6 +94,17 @@ impl KafkaDeadLetters {
 }
 
 impl KafkaDeadLetters {
+    /// Whether this is a dead letter of this topic that would return to it, indefinitely.
+    fn is_looping(&self, message: &Message) -> bool {
+        let header = message.headers().last(DeadLetter::GIVEN_UP_AT).flatten();
+        let Some(header) = header.filter(|_| message.queue().topic() == self.topic) else {
+            return false;
+        };
+        let given_up = str::from_utf8(header).ok().and_then(|ms| ms.parse().ok());
+        let age = given_up.map(|ms| unix_time().saturating_sub(Duration::from_millis(ms)));
+        !(self.whole_only && age.is_some_and(|age| age >= RETRY_DELAY_MIN))
+    }
+
     fn warn_if_old(&mut self, message: &Message) {
         let timestamp = message.timestamp_ms().and_then(|ms| u64::try_from(ms).ok());
         let Some(timestamp) = timestamp.filter(|_| !self.fresh_timestamp) else { return };
@@ -167,6 +185,13 @@ fn answer(ack: Ack, result: Result<(), NotStored>) {
 
 impl DeadLetterSink for KafkaDeadLetters {
     fn send(&mut self, letter: DeadLetter, ack: Ack) {
+        if self.is_looping(&letter.message) {
+            return ack.failed(SourceError::fatal(format!(
+                "dead-letter loop: this consumer reads its own dead-letter topic {:?}; exclude that \
+                 topic from its subscription",
+                self.topic
+            )));
+        }
         self.producer.replace_if_failed();
         self.warn_if_old(&letter.message);
         if letter.message.size() >= LARGE || self.one_by_one.load(Ordering::Relaxed) {

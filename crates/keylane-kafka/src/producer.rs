@@ -21,6 +21,7 @@ use crate::token::{TokenResult, Tokens};
 use crate::transactions::{Activity, DEBUG_CONTEXTS, Failure, Step};
 
 mod client;
+mod idempotence;
 
 use client::{Deliveries, Delivery, Failures, Raw, Sends, start};
 
@@ -71,10 +72,18 @@ impl KafkaProducerBuilder {
     /// Sets a property of librdkafka. Different from its defaults: `enable.idempotence` `true`,
     /// `partitioner` `murmur2_random` (Java's choice of partition for a key), `message.max.bytes`
     /// 1000000000 (the topic's own limit counts), `client.id` `keylane`.
+    ///
+    /// Unless `enable.idempotence` is set, `acks` 0 or 1 and `retries` 0 turn it off, with a warning.
     #[must_use]
     pub fn set(mut self, property: impl Into<String>, value: impl Into<String>) -> Self {
         self.properties.set(property.into(), value.into());
         self
+    }
+
+    /// As [`set`](Self::set), under the name that the property has already, if any.
+    pub(crate) fn replace(self, property: &str, value: &str) -> Self {
+        let name = self.properties.find(property).map_or(property, |(name, _)| name).to_owned();
+        self.set(name, value)
     }
 
     /// Sets the producer properties of a `client.properties` file; a later [`set`](Self::set) overrides
@@ -93,7 +102,9 @@ impl KafkaProducerBuilder {
     ///
     /// Names the property and what is allowed. A value that may be secret is never shown.
     pub fn build(self) -> Result<KafkaProducer, Error> {
-        self.start(&self.client_config()?, None)
+        let mut config = self.client_config()?;
+        idempotence::reconcile(&self.properties, &mut config, false);
+        self.start(&config, None)
     }
 
     fn start(
@@ -140,6 +151,7 @@ impl KafkaProducerBuilder {
         }
         check_no_nul("the transactional id", id)?;
         let mut config = self.transactional_config()?;
+        idempotence::reconcile(&self.properties, &mut config, true);
         config.set("transactional.id", id);
         let contexts = config.get("debug").into_iter().chain([DEBUG_CONTEXTS]);
         let contexts: Vec<_> = contexts.filter(|it| !it.is_empty()).collect();

@@ -57,6 +57,12 @@ impl Properties {
         self.set.get(name).map(String::as_str)
     }
 
+    /// The name and value of a property, however the user spelled it.
+    pub(crate) fn find(&self, name: &str) -> Option<(&str, &str)> {
+        let found = self.set.iter().find(|(set, _)| property(set) == property(name));
+        found.map(|(name, value)| (name.as_str(), value.as_str()))
+    }
+
     /// Rejects what is ours, what is set by two names, and what this build's librdkafka cannot do.
     pub(crate) fn check(&self, owned: &[(&str, &str)]) -> Result<(), Error> {
         let mut named: BTreeMap<String, &str> = BTreeMap::new();

@@ -2,9 +2,12 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use keylane_source::{Ack, DeadLetter, DeadLetterSink, SourceError};
+use keylane_source::{Ack, DeadLetter, DeadLetterSink, Message, SourceError};
 
 use crate::{Error, Producer, Record};
+
+/// A retry topic takes one of its own letters again only after this time.
+const RETRY_DELAY_MIN_MS: u128 = 1_000;
 
 /// Writes dead letters to a topic: key, payload, timestamp and headers unchanged, plus the headers
 /// `keylane-origin-topic`, `keylane-origin-partition` (the queue), `keylane-origin-offset`,
@@ -15,6 +18,9 @@ use crate::{Error, Producer, Record};
 ///
 /// A letter that exceeds the size limit of a [`Record`] is stored without its payload. The header
 /// `keylane-payload-left-out` has the payload's size, and the origin headers locate the original.
+///
+/// A dead letter that comes back from this very topic within a second is rejected permanently, because
+/// it would loop.
 ///
 /// ```
 /// use keylane_log::{Log, LogDeadLetters};
@@ -38,6 +44,13 @@ impl LogDeadLetters {
         Self { producer }
     }
 
+    fn is_looping(&self, message: &Message) -> bool {
+        let header = message.headers().last(DeadLetter::GIVEN_UP_AT).flatten();
+        let given_up = header.and_then(|ms| str::from_utf8(ms).ok()?.parse().ok());
+        message.queue().topic() == self.producer.topic()
+            && given_up.is_some_and(|ms| now_ms().saturating_sub(ms) < RETRY_DELAY_MIN_MS)
+    }
+
     /// Appends the letter, with its payload or without.
     fn append(&self, letter: &DeadLetter, whole: bool) -> Result<(), Error> {
         let message = &letter.message;
@@ -48,7 +61,7 @@ impl LogDeadLetters {
             (DeadLetter::ORIGIN_OFFSET, message.offset().to_string()),
             (DeadLetter::ATTEMPTS, letter.attempts.to_string()),
             (DeadLetter::REASON, letter.reason.to_string()),
-            (DeadLetter::GIVEN_UP_AT, now_ms()),
+            (DeadLetter::GIVEN_UP_AT, now_ms().to_string()),
         ];
         let payload = message.payload();
         if let Some(payload) = payload.filter(|_| !whole) {
@@ -72,6 +85,12 @@ impl LogDeadLetters {
 
 impl DeadLetterSink for LogDeadLetters {
     fn send(&mut self, letter: DeadLetter, ack: Ack) {
+        if self.is_looping(&letter.message) {
+            return ack.failed(SourceError::fatal(format!(
+                "dead-letter loop: this consumer reads its own dead-letter topic {:?}",
+                self.producer.topic()
+            )));
+        }
         let stored = match self.append(&letter, true) {
             Err(error) if error.is_too_large() => self.append(&letter, false),
             stored => stored,
@@ -88,7 +107,7 @@ impl DeadLetterSink for LogDeadLetters {
     }
 }
 
-/// Milliseconds since 1970 (UTC), as text.
-fn now_ms() -> String {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis().to_string()
+/// Milliseconds since 1970 (UTC).
+fn now_ms() -> u128 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()
 }

@@ -3,16 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use keylane_kafka::{KafkaDeadLetters, KafkaProducer, KafkaSource, Record};
+use keylane::{Consumer, Outcome, listen};
+use keylane_kafka::{
+    ClientProperties, KafkaDeadLetters, KafkaProducer, KafkaSource, KafkaTopics, Record,
+};
 use keylane_source::{
     Ack, DeadLetter, DeadLetterReason, DeadLetterSink, Headers, Message, Offset, QueueId,
+    TopicClient,
 };
 use parking_lot::{Condvar, Mutex};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
 use crate::cluster::Cluster;
 use crate::member::Member;
-use crate::observed::warnings;
+use crate::observed::{wait_for_problem, warnings};
 use crate::real_broker::Broker;
 
 /// Where an Ack's result can be waited for.
@@ -279,4 +283,63 @@ fn a_fresh_timestamp_moves_the_original_into_a_header() {
     let stored = member.messages.values().flatten().next().unwrap();
     assert!(stored.timestamp_ms() >= i64::try_from(before).ok());
     assert_eq!(stored.headers().get("keylane-origin-timestamp"), Some(Some(&b"1700000000000"[..])));
+}
+
+#[test]
+fn a_pattern_that_matches_the_dead_letter_topic_does_not_loop() {
+    let cluster = Cluster::new(1);
+    cluster.mock().create_topic("t-dead", 1, 1).unwrap();
+    cluster.fill(0, 0..1);
+    let source = KafkaSource::builder(cluster.servers(), "g").subscribe_pattern("^t.*");
+    let consumer = Consumer::builder(source.build().unwrap())
+        .dead_letters(KafkaDeadLetters::new(cluster.producer(), "t-dead"))
+        .start(listen::each(|_, _| Ok(Outcome::DeadLetter("malformed".into()))))
+        .unwrap();
+    wait_for_problem(&consumer, &["dead-letter loop", "t-dead"]);
+    let mut topics = KafkaTopics::new(cluster.servers(), &ClientProperties::default()).unwrap();
+    assert_eq!(topics.queues("t-dead").unwrap()[0].1.end.get(), 1);
+    consumer.stop(Duration::from_secs(30)).unwrap();
+}
+
+#[test]
+fn only_a_retry_topic_takes_its_own_letters_and_only_after_a_delay() {
+    let cluster = Cluster::new(1);
+    let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis();
+    // A time in the future is never long ago, however slow the test is.
+    let (long_ago, just_now) = (Some(now_ms - 60_000), Some(now_ms + 3_600_000));
+    for (whole_only, given_up_at, is_stored) in [
+        (false, None, true), // Another cluster may have a topic of this name.
+        (false, long_ago, false),
+        (true, long_ago, true),
+        (true, just_now, false),
+    ] {
+        let header = given_up_at.map(|ms| (DeadLetter::GIVEN_UP_AT, Some(ms.to_string())));
+        let message = Message::new(QueueId::new("t", 0), Offset::ZERO);
+        let message = message.with_headers(header.into_iter().collect());
+        let mut sink = KafkaDeadLetters::new(cluster.producer(), "t").whole_only(whole_only);
+        let answer = Arc::new(Answer::default());
+        let reason = DeadLetterReason::Listener("no".into());
+        sink.send(DeadLetter::new(message, 1, reason), answer.ack());
+        assert_eq!(answer.wait().is_ok(), is_stored, "{whole_only}, {given_up_at:?}");
+    }
+}
+
+#[test]
+fn settings_that_exclude_idempotence_build_a_producer() {
+    let cluster = Cluster::new(1);
+    let texts = ["acks=1", "acks=0", "retries=0", "request.required.acks=1", "max.in.flight=10"];
+    for text in texts {
+        let file = ClientProperties::parse(text).unwrap();
+        let builder = KafkaProducer::builder(cluster.servers()).properties(&file);
+        let producer = builder.clone().build().unwrap_or_else(|error| panic!("{text}: {error}"));
+        let mut sink = KafkaDeadLetters::new(producer, "t");
+        let answer = Arc::new(Answer::default());
+        sink.send(letter(), answer.ack());
+        answer.wait().unwrap();
+        let source = cluster.source().outputs(builder, "id").build();
+        source.unwrap_or_else(|error| panic!("{text}, with outputs: {error}"));
+    }
+    let both = ClientProperties::parse("acks=1\nenable.idempotence=true").unwrap();
+    let error = KafkaProducer::builder(cluster.servers()).properties(&both).build().unwrap_err();
+    assert!(error.to_string().contains("acks"), "{error}");
 }

@@ -95,3 +95,23 @@ fn a_letter_that_is_not_stored_is_kept_for_another_try() {
         "store the dead letter of orders/3 at 41: topic \"dead\" was deleted"
     );
 }
+
+#[test]
+fn a_letter_that_comes_straight_back_from_its_topic_is_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    let log = Log::open(folder.path()).unwrap();
+    log.create_topic("dead", 1).unwrap();
+    let mut sink = LogDeadLetters::new(log.producer("dead").unwrap());
+    let own = |given_up_at: u64| {
+        let headers = [(DeadLetter::GIVEN_UP_AT, Some(given_up_at.to_string()))];
+        Message::new(QueueId::new("dead", 0), Offset::ZERO)
+            .with_headers(headers.into_iter().collect())
+    };
+    // A time in the future is never long ago, however slow the test is.
+    let error = send(&mut sink, own(1 << 50)).unwrap_err();
+    assert!(error.is_fatal() && error.to_string().contains("dead-letter loop"), "{error}");
+    assert_eq!(log.verify().unwrap(), 0);
+    // A retry topic that is read with a delay.
+    send(&mut sink, own(1_700_000_000_000)).unwrap();
+    assert_eq!(log.verify().unwrap(), 1);
+}

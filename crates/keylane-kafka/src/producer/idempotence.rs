@@ -1,0 +1,75 @@
+//! Reconciles idempotence, which is on by default, with the settings that librdkafka rejects beside it.
+
+use rdkafka::ClientConfig;
+
+use crate::properties::Properties;
+
+const IN_FLIGHT: &str = "max.in.flight.requests.per.connection";
+
+/// The settings that exclude idempotence, as the user spelled them.
+fn conflicts(properties: &Properties) -> impl Iterator<Item = (&str, &str)> {
+    let acks = properties.find("acks").filter(|(_, value)| matches!(value.trim(), "0" | "1"));
+    let retries = properties.find("retries").filter(|(_, value)| value.trim() == "0");
+    acks.into_iter().chain(retries)
+}
+
+/// Turns idempotence off for `acks=0`, `acks=1` or `retries=0`, as Java's producer does. A producer for
+/// transactions needs it, and ignores those settings instead. An explicit `enable.idempotence` is left
+/// for librdkafka to check.
+pub(super) fn reconcile(
+    properties: &Properties,
+    config: &mut ClientConfig,
+    is_transactional: bool,
+) {
+    if properties.find("enable.idempotence").is_some() {
+        return;
+    }
+    let mut is_idempotent = true;
+    for (name, value) in conflicts(properties) {
+        if is_transactional {
+            log::warn!(
+                "the Kafka producer for outputs ignores {name}={value}: it uses transactions"
+            );
+            config.remove(name);
+        } else {
+            log::warn!(
+                "{name}={value} disables the Kafka producer's idempotence: a broker failure can lose \
+                 or duplicate its messages, including dead letters"
+            );
+            config.set("enable.idempotence", "false");
+            is_idempotent = false;
+        }
+    }
+    match properties.find(IN_FLIGHT) {
+        // Otherwise a retried request could be overtaken.
+        None if !is_idempotent => _ = config.set(IN_FLIGHT, "1"),
+        // Idempotence keeps the order of five requests at most.
+        Some((name, value)) if is_idempotent && value.trim().parse().is_ok_and(|n: u64| n > 5) => {
+            config.set(name, "5");
+        }
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_outcome_keeps_a_keys_order() {
+        for (name, value, is_transactional, expected) in [
+            ("acks", "all", false, [Some("all"), None, None]),
+            ("acks", "1", false, [Some("1"), Some("false"), Some("1")]),
+            ("message.send.max.retries", "0", false, [Some("0"), Some("false"), Some("1")]),
+            ("request.required.acks", "1", true, [None, None, None]),
+            ("max.in.flight", "10", false, [Some("5"), None, None]),
+        ] {
+            let mut properties = Properties::default();
+            properties.set(name.into(), value.into());
+            let mut config = properties.config(&[], &[]);
+            reconcile(&properties, &mut config, is_transactional);
+            let found = [name, "enable.idempotence", IN_FLIGHT].map(|name| config.get(name));
+            assert_eq!(found, expected, "{name}={value}");
+        }
+    }
+}
