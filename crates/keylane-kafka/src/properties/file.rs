@@ -1,4 +1,4 @@
-//! Reads a `client.properties` file. Errors name lines and properties, never values.
+//! Reads a `client.properties` file. Errors name lines and properties, and no value but a store's path.
 
 use std::path::Path;
 
@@ -6,6 +6,7 @@ use super::Properties;
 use crate::Error;
 
 mod jaas;
+mod stores;
 mod syntax;
 mod translate;
 
@@ -56,7 +57,8 @@ impl ClientProperties {
     /// # Errors
     ///
     /// A line is malformed, a property is unknown, a placeholder is not filled in, or a security
-    /// setting cannot be honoured. The error has the line number and never the value.
+    /// setting cannot be honoured. The error has the line number, and no value except the path of a
+    /// store that needs converting.
     pub fn parse(text: &str) -> Result<Self, Error> {
         let parsed = translate::translate(&syntax::entries(text)?)?;
         if !parsed.ignored.is_empty() {

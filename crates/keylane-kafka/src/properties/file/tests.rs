@@ -77,8 +77,8 @@ fn java_settings_get_their_librdkafka_form() {
 #[test]
 fn errors_name_the_line_and_never_the_value() {
     for (text, expected) in [
-        ("ssl.truststore.location=hunter2.jks", "ssl.truststore.location: only PEM"),
-        ("ssl.keystore.location=hunter2.jks", "only PKCS12 and PEM"),
+        ("ssl.truststore.location=a.jks password=hunter2", "ssl.truststore.location: only PEM"),
+        ("ssl.keystore.location=a.jks\nssl.keystore.password=hunter2", "only PKCS12 and PEM"),
         ("ssl.keystore.type=hunter2", "no such security setting"),
         ("ssl.enabled.protocols=TLSv1.3", "no such security setting"),
         ("sasl.login.callback.handler.class=hunter2", "no such security setting"),
@@ -124,4 +124,34 @@ fn a_final_backslash_cannot_swallow_a_security_setting() {
     let error =
         syntax::entries("sasl.password=hunter2\\\nsecurity.protocol=SASL_SSL").err().unwrap();
     assert!(error.to_string().contains("line 1") && !error.to_string().contains("hunter2"));
+}
+
+#[test]
+fn an_unsupported_store_is_refused_with_the_command_that_converts_it() {
+    for (text, command, setting) in [
+        (
+            "ssl.truststore.location=/etc/ca.p12\nssl.truststore.password=hunter2",
+            "`openssl pkcs12 -in /etc/ca.p12 -nokeys -out /etc/ca.p12.pem`",
+            "ssl.ca.location=/etc/ca.p12.pem",
+        ),
+        (
+            "ssl.truststore.location=ca\nssl.truststore.type=pkcs12",
+            "`openssl pkcs12 -in ca -nokeys -out ca.pem`",
+            "ssl.ca.location=ca.pem",
+        ),
+        (
+            "ssl.truststore.location=it's mine.jks",
+            r"`keytool -list -rfc -keystore 'it'\''s mine.jks' > 'it'\''s mine.jks.pem'`",
+            "ssl.ca.location=it's mine.jks.pem",
+        ),
+        (
+            "ssl.keystore.location=k.jks",
+            "`keytool -importkeystore -srckeystore k.jks -destkeystore k.jks.p12 -deststoretype PKCS12`",
+            "ssl.keystore.location=k.jks.p12",
+        ),
+    ] {
+        let error = ClientProperties::parse(text).unwrap_err().to_string();
+        assert!(error.contains(command) && error.contains(setting), "{error}");
+        assert!(!error.contains("hunter2"), "{error}");
+    }
 }

@@ -8,7 +8,7 @@ use rdkafka::error::KafkaError;
 use rdkafka::types::RDKafkaConfRes::RD_KAFKA_CONF_UNKNOWN;
 
 use super::syntax::Entry;
-use super::{ClientProperties, has_prefix, jaas};
+use super::{ClientProperties, has_prefix, jaas, stores};
 use crate::properties::property;
 use crate::{Error, config, producer};
 
@@ -86,18 +86,14 @@ impl Translation<'_> {
             "ssl.keystore.key" => self.set("ssl.key.pem", &pem_lines(value)),
             "ssl.truststore.location" => match &*self.store_type("ssl.truststore.type", value) {
                 "PEM" => self.set("ssl.ca.location", value),
-                _ => Err("only PEM trust stores are supported: export the certificates with \
-                          `keytool -list -rfc` and set ssl.ca.location instead"
-                    .to_owned()),
+                other => Err(stores::convert_trust_store(filled_in(value)?, other)),
             },
             "ssl.keystore.location" => match &*self.store_type("ssl.keystore.type", value) {
                 "PEM" => {
                     self.set("ssl.certificate.location", value)?;
                     self.set("ssl.key.location", value)
                 }
-                "JKS" => Err("only PKCS12 and PEM key stores are supported: convert it with \
-                              `keytool -importkeystore -deststoretype PKCS12`"
-                    .to_owned()),
+                "JKS" => Err(stores::convert_key_store(filled_in(value)?)),
                 _ => self.set(name, value),
             },
             // These describe a store, which is accepted or rejected by its location.
