@@ -1,9 +1,10 @@
 //! Reads and produces without joining a consumer group.
 
+mod publish;
+
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::ops::Range;
-use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use keylane_source::{
@@ -12,13 +13,16 @@ use keylane_source::{
 };
 
 use crate::native::Code;
-use crate::{ClientProperties, Error, KafkaProducer, KafkaProducerBuilder, KafkaSource, Record};
+use crate::{ClientProperties, Error, KafkaProducer, KafkaProducerBuilder, KafkaSource};
+use publish::Publisher;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 const TIMEOUT: Duration = Duration::from_secs(60);
 const LIMITS: FetchLimits = FetchLimits { messages: 4_096, bytes: 4 << 20 };
 
 /// A [`TopicClient`] for Kafka, to sample a topic or [redrive](keylane_source::redrive) dead letters.
+///
+/// A message that exceeds its topic's size limit is sent again, compressed with zstd.
 pub struct KafkaTopics {
     servers: String,
     properties: ClientProperties,
@@ -27,7 +31,7 @@ pub struct KafkaTopics {
     lookup: KafkaProducer,
     partitions: HashMap<String, u32>,
     reader: Option<Reader>,
-    producer: Option<KafkaProducer>,
+    publisher: Publisher,
 }
 
 impl KafkaTopics {
@@ -41,12 +45,12 @@ impl KafkaTopics {
         let servers = servers.into();
         Ok(Self {
             lookup: producer(&servers, properties).set("enable.idempotence", "false").build()?,
+            publisher: Publisher::new(producer(&servers, properties)),
             servers,
             properties: properties.clone(),
             group: properties.group().unwrap_or("keylane-tools").to_owned(),
             partitions: HashMap::new(),
             reader: None,
-            producer: None,
         })
     }
 
@@ -113,63 +117,7 @@ impl TopicClient for KafkaTopics {
     fn publish(&mut self, topic: &str, messages: &[Message]) -> Result<(), SourceError> {
         let count = self.partition_count(topic)?;
         self.reader = None;
-        // After an error the producer is dropped, with the messages that it still holds.
-        let producer = match self.producer.take() {
-            Some(producer) => producer,
-            None => producer(&self.servers, &self.properties)
-                .set("enable.idempotence", "true")
-                .set("acks", "all")
-                .set("retries", "2147483647")
-                // A rejected message must not be overtaken by later ones.
-                .set("enable.gapless.guarantee", "true")
-                .set("max.in.flight.requests.per.connection", "1")
-                // A topic's size limit applies to whole batches.
-                .set("batch.size", "16384")
-                .build()
-                .map_err(fatal)?,
-        };
-        let (sender, reports) = mpsc::channel();
-        // A flush would wait until its timeout for the messages behind a rejected one.
-        let next_report = || -> Result<(), SourceError> {
-            let timed_out =
-                |_| SourceError::retryable(format!("send to {topic}: timed out after {TIMEOUT:?}"));
-            reports.recv_timeout(TIMEOUT).map_err(timed_out)?
-        };
-        let (mut pending, mut destinations) = (0, HashSet::new());
-        for message in messages {
-            let mut record = Record::to(topic).headers(message.headers());
-            if let Some(key) = message.key() {
-                record = record.key(key);
-            }
-            if let Some(payload) = message.payload() {
-                record = record.payload(payload);
-            }
-            let queue = message.queue();
-            let is_own = queue.topic() == topic && queue.index() < count;
-            let partition =
-                queue.index().checked_rem(count).filter(|_| is_own || message.key().is_none());
-            if let Some(partition) = partition {
-                record = record.partition(partition);
-            }
-            let sender = sender.clone();
-            producer.send_and_tell(record, move |report| {
-                _ = sender.send(report.map(drop).map_err(|refusal| refusal.error))
-            });
-            pending += 1;
-            // A message that the producer itself rejects is reported at once.
-            for report in reports.try_iter() {
-                report?;
-                pending -= 1;
-            }
-            // A broker accepts any first sequence number, so nothing stops the successors of a rejected
-            // first message.
-            if destinations.insert(partition.ok_or(message.key())) {
-                (0..std::mem::take(&mut pending)).try_for_each(|_| next_report())?;
-            }
-        }
-        (0..pending).try_for_each(|_| next_report())?;
-        self.producer = Some(producer);
-        Ok(())
+        self.publisher.publish(topic, count, messages)
     }
 }
 

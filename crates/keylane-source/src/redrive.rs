@@ -123,30 +123,80 @@ impl Redrive {
     ///
     /// # Errors
     ///
-    /// Stops at the first error of the client or of `stored`. Part of the next batch may be stored.
+    /// As [`send_accepted`](Self::send_accepted); or, after all other letters were sent, a fatal error
+    /// that names the first refused one.
     pub fn send(
         &self,
         client: &mut dyn TopicClient,
-        mut stored: impl FnMut(&[Letter]) -> Result<(), SourceError>,
+        stored: impl FnMut(&[Letter]) -> Result<(), SourceError>,
     ) -> Result<(), SourceError> {
-        let mut rest = &self.letters[..];
-        while !rest.is_empty() {
-            let mut bytes = 0;
-            let fitting = rest.iter().take(BATCH_MESSAGES).take_while(|letter| {
-                bytes += letter.message().size();
-                bytes <= BATCH_BYTES
-            });
-            let (batch, later) = rest.split_at(fitting.count().max(1));
-            let mut by_topic: HashMap<&str, Vec<Message>> = HashMap::new();
-            for letter in batch {
-                let topic = self.destination(letter).unwrap_or_default();
-                by_topic.entry(topic).or_default().push(letter.restored());
+        let refused = self.send_accepted(client, stored)?;
+        let Some((first, error)) = refused.first() else { return Ok(()) };
+        let key = first.message().key().map(String::from_utf8_lossy);
+        let key = key.map_or_else(|| "no key".to_owned(), |key| format!("key {key:?}"));
+        let (count, total, id) = (refused.len(), self.letters.len(), first.id());
+        let text =
+            format!("redrive: {count} of {total} letters were not sent, first {id} with {key}");
+        Err(SourceError::fatal(text).caused_by(error.clone()))
+    }
+
+    /// As [`send`](Self::send), but returns the letters that were not sent, with the reasons.
+    ///
+    /// If the broker permanently refuses a letter, for example as too large, the later letters of its
+    /// key are left out too, and other keys continue. The letters before it in its batch may be stored
+    /// twice.
+    ///
+    /// # Errors
+    ///
+    /// Stops at a retryable error of the client, or any error of `stored`. Part of the next batch may be
+    /// stored.
+    pub fn send_accepted(
+        &self,
+        client: &mut dyn TopicClient,
+        mut stored: impl FnMut(&[Letter]) -> Result<(), SourceError>,
+    ) -> Result<Vec<(Letter, SourceError)>, SourceError> {
+        let lane = |letter| (self.destination(letter), letter.message().key());
+        let (mut refused, mut blocked) = (Vec::new(), HashSet::new());
+        // After a batch was refused, its letters are sent one by one to find the cause.
+        let (mut next, mut singly_until) = (0, 0);
+        while let rest @ [first, ..] = &self.letters[next..] {
+            if blocked.contains(&lane(first)) {
+                refused
+                    .push((first.clone(), SourceError::fatal(Rejection::KeyBlocked.to_string())));
+                next += 1;
+                continue;
             }
-            by_topic.iter().try_for_each(|(topic, messages)| client.publish(topic, messages))?;
-            stored(batch)?;
-            rest = later;
+            let mut bytes = 0;
+            let most = if next < singly_until { 1 } else { BATCH_MESSAGES };
+            let fitting = rest.iter().take(most).take_while(|letter| {
+                bytes += letter.message().size();
+                bytes <= BATCH_BYTES && !blocked.contains(&lane(letter))
+            });
+            let batch = &rest[..fitting.count().max(1)];
+            match self.publish(client, batch) {
+                Ok(()) => stored(batch)?,
+                Err(error) if error.is_retryable() => return Err(error),
+                Err(_) if batch.len() > 1 => {
+                    singly_until = next + batch.len();
+                    continue;
+                }
+                Err(error) => {
+                    blocked.insert(lane(first));
+                    refused.push((first.clone(), error));
+                }
+            }
+            next += batch.len();
         }
-        Ok(())
+        Ok(refused)
+    }
+
+    fn publish(&self, client: &mut dyn TopicClient, batch: &[Letter]) -> Result<(), SourceError> {
+        let mut by_topic: HashMap<&str, Vec<Message>> = HashMap::new();
+        for letter in batch {
+            let topic = self.destination(letter).unwrap_or_default();
+            by_topic.entry(topic).or_default().push(letter.restored());
+        }
+        by_topic.iter().try_for_each(|(topic, messages)| client.publish(topic, messages))
     }
 }
 

@@ -32,7 +32,8 @@ pub trait TopicClient {
     ///
     /// # Errors
     ///
-    /// Some messages are not confirmed. Each queue may have stored a prefix of its messages.
+    /// Some messages are not confirmed. Each queue may have stored a prefix of its messages. The error
+    /// is fatal if a message will never be accepted.
     fn publish(&mut self, topic: &str, messages: &[Message]) -> Result<(), SourceError>;
 }
 

@@ -6,10 +6,11 @@ use keylane_kafka::{ClientProperties, KafkaDeadLetters, KafkaProducer, KafkaTopi
 use keylane_rocketmq::{Client, RocketMqDeadLetters, RocketMqTopics};
 use keylane_source::{Message, Offset, QueueId, TopicClient};
 use rdkafka::ClientConfig;
+use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 
 use crate::Shell;
-use crate::scenario::{Scenario, read_all};
+use crate::scenario::{Scenario, dead_letter, read_all};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -25,6 +26,10 @@ fn broker(variable: &str) -> Option<(String, String)> {
 /// Creates a topic and waits until its partitions have leaders.
 fn kafka_topic(servers: &str, topic: &str) -> KafkaTopics {
     KafkaProducer::builder(servers).build().unwrap().create_topic(topic, 2).unwrap();
+    wait_for_leaders(servers, topic)
+}
+
+fn wait_for_leaders(servers: &str, topic: &str) -> KafkaTopics {
     let mut client = KafkaTopics::new(servers, &ClientProperties::default()).unwrap();
     let start = std::time::Instant::now();
     while let Err(error) = client.queues(topic) {
@@ -85,11 +90,54 @@ fn kafka_stores_nothing_behind_a_rejected_message() {
     let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
     let mut client = kafka_topic(&servers, &topic);
     let message =
-        |size| Message::new(QueueId::new(&topic, 0), Offset::ZERO).with_payload(vec![0; size]);
-    client.publish(&topic, &[20 << 20, 3].map(message)).unwrap_err();
-    let error = client.publish(&topic, &[1, 20 << 20, 3].map(message)).unwrap_err();
+        |size| Message::new(QueueId::new(&topic, 0), Offset::ZERO).with_payload(noise(size));
+    client.publish(&topic, &[2 << 20, 3].map(message)).unwrap_err();
+    let error = client.publish(&topic, &[1, 2 << 20, 3].map(message)).unwrap_err();
     assert!(error.to_string().contains("too large"), "{error}");
     assert_eq!(read_all(&mut client, &topic).iter().map(Message::size).collect::<Vec<_>>(), [1]);
+}
+
+/// Bytes that do not compress.
+fn noise(size: usize) -> Vec<u8> {
+    let word = |n: usize| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()).to_le_bytes();
+    (0..).flat_map(word).take(size).collect()
+}
+
+#[test]
+fn kafka_redrives_large_messages_or_names_their_keys() {
+    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let (shell, dead) = (Shell::new(), format!("{topic}-dead"));
+    let mut client = kafka_topic(&servers, &topic);
+    let limit = [("max.message.bytes", "8000000")];
+    let admin: AdminClient<_> =
+        ClientConfig::new().set("bootstrap.servers", &servers).create().unwrap();
+    let new =
+        NewTopic { config: limit.into(), ..NewTopic::new(&dead, 1, TopicReplication::Fixed(1)) };
+    // The request is sent at once; the next line waits for its effect.
+    let _created = admin.create_topics([&new], &AdminOptions::new());
+    wait_for_leaders(&servers, &dead);
+    let all = [
+        ("noise", noise(2 << 20)),
+        ("zeros", vec![0; 3 << 20]),
+        ("noise", vec![1]),
+        ("small", vec![1]),
+    ];
+    let message = |(offset, (key, payload)): (u64, (&'static str, Vec<u8>))| {
+        let message = Message::new(QueueId::new(&topic, 0), Offset::new(offset).unwrap());
+        message.with_key(key).with_payload(payload)
+    };
+    let producer = KafkaProducer::builder(&servers).build().unwrap();
+    let mut sink = KafkaDeadLetters::new(producer, &dead).close_timeout(TIMEOUT);
+    dead_letter(&mut sink, &(0..).zip(all).map(message).collect::<Vec<_>>(), "bad");
+    for summary in ["sent 2 of 4; 0 already", "sent 0 of 4; 2 already"] {
+        let redrive = format!("dead-letters redrive --kafka {servers} --topic {dead}");
+        let [output, errors] = shell.run(&redrive, 1);
+        assert!(output.contains(summary), "{output}");
+        assert!(errors.contains("key noise: ") && errors.contains("too large"), "{errors}");
+        assert!(!errors.to_lowercase().contains("fatal"), "{errors}");
+    }
+    let stored = read_all(&mut client, &topic);
+    assert_eq!(stored.iter().map(|it| it.key().unwrap()).collect::<Vec<_>>(), [b"zeros", b"small"]);
 }
 
 #[test]

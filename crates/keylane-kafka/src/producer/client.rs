@@ -152,6 +152,10 @@ impl<const TOKENS: bool> ClientContext for Deliveries<TOKENS> {
             }
         }
         let level = match level {
+            // A redrive sets this property, and librdkafka then prints its whole description.
+            _ if facility == "CONFWARN" && text.contains("enable.gapless.guarantee") => {
+                log::Level::Debug
+            }
             RDKafkaLogLevel::Emerg
             | RDKafkaLogLevel::Alert
             | RDKafkaLogLevel::Critical

@@ -1,11 +1,15 @@
 //! Reading and writing a topic without a group.
 
 use keylane_kafka::{ClientProperties, KafkaTopics};
-use keylane_source::{Message, Offset, TopicClient};
+use keylane_source::redrive::{Letter, Redrive};
+use keylane_source::{Message, Offset, TopicClient, read_range};
+use keylane_testkit::workload::Prng;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
 use crate::cluster::Cluster;
 use crate::member::{position, queue};
+use crate::observed::warnings;
+use crate::real_broker::Broker;
 
 fn client(cluster: &Cluster, properties: &str) -> KafkaTopics {
     KafkaTopics::new(cluster.servers(), &ClientProperties::parse(properties).unwrap()).unwrap()
@@ -37,4 +41,55 @@ fn successful_deliveries_are_reported_whatever_the_properties_say() {
     let cluster = Cluster::new(1);
     let message = Message::new(queue(0), Offset::new(0).unwrap());
     client(&cluster, "delivery.report.only.error=true").publish("t", &[message]).unwrap();
+}
+
+#[test]
+fn publishing_logs_no_warning_about_fatal_errors() {
+    let cluster = Cluster::new(1);
+    assert_eq!(warnings("enable.gapless"), [""; 0]);
+    client(&cluster, "").publish("t", &[Message::new(queue(0), Offset::ZERO)]).unwrap();
+    assert_eq!(warnings("enable.gapless"), [""; 0]);
+}
+
+/// Redrives a large message of key "big", 20 small ones of other keys, and a small one of "big". Returns
+/// the result, the number of confirmed letters, and the sizes of the stored payloads.
+fn redrive_behind(large: Vec<u8>) -> Option<(Result<(), String>, usize, Vec<usize>)> {
+    let broker = Broker::with_topic("redrive", 1, &[])?;
+    let mut topics = KafkaTopics::new(&broker.servers, &ClientProperties::default()).unwrap();
+    crate::engine::until("the topic has a leader", || {
+        topics.queues(&broker.topic).map(drop).map_err(|error| error.to_string())
+    });
+    let small = (0..20).map(|n| (format!("key {n}"), vec![1]));
+    let all = [("big".into(), large)].into_iter().chain(small).chain([("big".into(), vec![2; 2])]);
+    let letter = |(offset, (key, payload)): (u64, (String, Vec<u8>))| {
+        let message = Message::new(queue(0), Offset::new(offset).unwrap());
+        Letter::new(message.with_key(key).with_payload(payload))
+    };
+    let letters = (0..).zip(all).map(letter).collect();
+    let plan = Redrive::plan(&mut topics, letters, Some(&broker.topic)).unwrap();
+    let mut confirmed = 0;
+    let result = plan.send(&mut topics, |stored| {
+        confirmed += stored.len();
+        Ok(())
+    });
+    let (queue, range) = topics.queues(&broker.topic).unwrap().remove(0);
+    let sizes =
+        read_range(&mut topics, queue, range).map(|it| it.unwrap().payload().unwrap().len());
+    Some((result.map_err(|error| error.to_string()), confirmed, sizes.collect()))
+}
+
+#[test]
+fn a_message_that_fits_only_compressed_is_redriven() {
+    let Some(redriven) = redrive_behind(vec![7; 3 << 20]) else { return };
+    assert_eq!(redriven, (Ok(()), 22, [vec![3 << 20], vec![1; 20], vec![2]].concat()));
+}
+
+#[test]
+fn a_message_that_never_fits_holds_back_only_its_key() {
+    let mut random = Prng::new(1);
+    let noise = (0..1 << 18).flat_map(|_| random.next_u64().to_le_bytes()).collect();
+    let Some((result, confirmed, sizes)) = redrive_behind(noise) else { return };
+    let error = result.unwrap_err();
+    assert!(error.contains("key \"big\"") && error.contains("too large"), "{error}");
+    assert_eq!((confirmed, sizes), (20, vec![1; 20]));
 }

@@ -1,7 +1,8 @@
 use super::*;
 use crate::{DeadLetter, EndOffset, Fetch, Offset};
 
-/// Two queues per topic. A publish fails once `capacity` messages are stored.
+/// Two queues per topic. A publish fails once `capacity` messages are stored, and for the
+/// payload "huge".
 #[derive(Default)]
 struct Broker {
     stored: HashMap<QueueId, Vec<Message>>,
@@ -27,6 +28,9 @@ impl TopicClient for Broker {
         for message in messages {
             if self.capacity == Some(self.published.len()) {
                 return Err(SourceError::retryable("unavailable"));
+            }
+            if message.payload() == Some(b"huge") {
+                return Err(SourceError::fatal("too large"));
             }
             self.published.push(message.clone());
         }
@@ -149,4 +153,28 @@ fn an_interrupted_redrive_confirms_only_what_is_stored() {
     }
     let offsets = broker.published.iter().map(|message| message.offset().get());
     assert!(offsets.eq((0..700).chain(500..1_200)));
+}
+
+#[test]
+fn a_refused_letter_holds_back_its_key_and_no_other() {
+    let mut broker = Broker::default();
+    let first = [("a", "a1"), ("b", "huge"), ("b", "b2"), ("a", "a2")];
+    let all = first.into_iter().chain([("c", "c"); 600]).chain([("b", "b3"), ("a", "a3")]);
+    (0..).zip(all).for_each(|(n, (key, text))| broker.dead_letter(0, &order(n, key, text), 1));
+    let letters = broker.list();
+    let plan = Redrive::plan(&mut broker, letters, None).unwrap();
+    let mut confirmed = Vec::new();
+    let refused = plan.send_accepted(&mut broker, |stored| {
+        confirmed.extend_from_slice(stored);
+        Ok(())
+    });
+    let (letters, errors): (Vec<_>, Vec<_>) = refused.unwrap().into_iter().unzip();
+    assert_eq!(payloads(&letters), ["huge", "b2", "b3"]);
+    assert_eq!(errors[0].to_string(), "too large");
+    assert_eq!(payloads(&confirmed), [&["a1", "a2"][..], &["c"; 600], &["a3"]].concat());
+    // The refused batch had stored its first letter.
+    let offsets = broker.published.iter().map(|message| message.offset().get());
+    assert!(offsets.eq([0, 0].into_iter().chain(3..604).chain([605])));
+    let error = plan.send(&mut broker, |_| Ok(())).unwrap_err().to_string();
+    assert!(error.contains("3 of 606") && error.ends_with("key \"b\": too large"), "{error}");
 }

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use keylane_cli::{Failure, Result};
-use keylane_source::TopicClient;
 use keylane_source::redrive::{Letter, Query, Redrive};
+use keylane_source::{SourceError, TopicClient};
 use serde_json::{Value, json};
 
 use crate::connection::Connection;
@@ -113,16 +113,17 @@ fn redrive(flags: &RedriveFlags, json: bool) -> Result {
     letters.retain(|letter| flags.again || !sent.contains(letter, to));
     let skipped = selected - letters.len();
     let plan = Redrive::plan(&mut *client, letters, to)?;
-    match journal {
-        Some(journal) => send(&plan, &mut *client, journal, to)?,
-        None if json => {}
-        None => listing::print_table(plan.letters(), |letter| sent.contains(letter, to))?,
+    if journal.is_none() && !json {
+        listing::print_table(plan.letters(), |letter| sent.contains(letter, to))?;
     }
-    let (count, rejected) = (plan.letters().len(), plan.rejected());
+    let refused = journal.map_or(Ok(Vec::new()), |it| send(&plan, &mut *client, it, to))?;
+    let count = plan.letters().len() - refused.len();
+    let rejected = plan.rejected().iter().map(|(letter, why)| (letter, why.to_string()));
+    let rejected: Vec<_> =
+        rejected.chain(refused.iter().map(|(letter, why)| (letter, why.to_string()))).collect();
     if json {
-        let rejected = rejected
-            .iter()
-            .map(|(letter, why)| json!({"id": letter.id(), "error": why.to_string()}));
+        let rejected =
+            rejected.iter().map(|(letter, why)| json!({"id": letter.id(), "error": why}));
         print([json!({
             "dry_run": flags.dry_run,
             "sent": count,
@@ -142,15 +143,16 @@ fn redrive(flags: &RedriveFlags, json: bool) -> Result {
     }
 }
 
+/// Returns the letters that the broker refused, and the later ones of their keys.
 fn send(
     plan: &Redrive,
     client: &mut dyn TopicClient,
     mut journal: Journal,
     to: Option<&str>,
-) -> Result {
+) -> Result<Vec<(Letter, SourceError)>> {
     let mut progress = Progress::start("redriving");
     let (mut done, total) = (0, plan.letters().len() as u64);
-    let result = plan.send(client, |stored| {
+    let result = plan.send_accepted(client, |stored| {
         journal.append(stored, to)?;
         done += stored.len() as u64;
         progress.update(done, Some(total));
