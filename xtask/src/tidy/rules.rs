@@ -137,10 +137,28 @@ fn engine(file: &str, text: &str, found: &mut dyn FnMut(usize, String)) {
     }
 }
 
-/// The lines that are code: no comments, and nothing from a test module on.
+/// The lines that are code: no comments, and no items that only tests compile.
+///
+/// Formatting shows where such an item ends: at the first line that is not indented further than its
+/// attribute and that closes something.
 fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    let code = text.lines().enumerate().take_while(|(_, line)| !line.starts_with("#[cfg(test)]"));
-    code.filter(|(_, line)| !line.trim_start().starts_with("//"))
+    let mut test_item = None;
+    text.lines().enumerate().filter(move |(_, line)| {
+        let code = line.trim_start();
+        let indent = line.len() - code.len();
+        match test_item {
+            _ if code.starts_with("//") => {}
+            None if code == "#[cfg(test)]" => test_item = Some(indent),
+            None => return true,
+            Some(outer) => {
+                let code = code.split(" //").next().unwrap_or_default();
+                if indent <= outer && code.ends_with([';', '}', ',']) {
+                    test_item = None;
+                }
+            }
+        }
+        false
+    })
 }
 
 #[cfg(test)]
@@ -215,6 +233,23 @@ mod tests {
         assert!(!objects_to(elsewhere, "// Instant::now() is elsewhere"));
         assert!(!objects_to(elsewhere, &format!("#[cfg(test)]\nmod tests {{ {now} }}")));
         assert!(!objects_to("crates/keylane/src/pipeline/route/router/tests.rs", now));
+    }
+
+    #[test]
+    fn code_after_an_item_for_tests_is_checked() {
+        let (file, now) = ("crates/keylane/src/builder.rs", "Instant::now();");
+        for item in [
+            "#[cfg(test)]\nmod tests;".to_owned(),
+            "#[cfg(test)]\nuse a::b; // Why.".to_owned(),
+            format!(
+                "#[cfg(test)]\n#[path = \"a\"]\nmod a {{\n    fn b() {{\n    }}\n\n    {now}\n}}"
+            ),
+            format!("    #[cfg(test)]\n    fn a(\n        b: B,\n    ) {{\n        {now}\n    }}"),
+            "    #[cfg(test)]\n    field: u8,".to_owned(),
+        ] {
+            let last = (item.lines().count() + 2).to_string();
+            assert_eq!(check_line(file, &format!("{item}\n{now}")), [last], "{item}");
+        }
     }
 
     #[test]
