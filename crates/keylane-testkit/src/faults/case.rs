@@ -14,6 +14,11 @@ pub enum Fault {
     Delay,
     /// The request is not executed, and fails with a retriable error.
     Error,
+    /// The request and all later ones on its connection vanish, as in a network partition. The
+    /// connection closes when the fault ends.
+    Drop,
+    /// The broker executes the request, and the response is held until the fault ends.
+    Hold,
 }
 
 /// Which requests a fault affects.
@@ -26,6 +31,8 @@ pub enum Target {
     Every(String),
     /// Every request to the proxy's last server, until the fault ends.
     Broker,
+    /// Every request to the servers with these indices, until the fault ends.
+    Brokers(Vec<usize>),
     /// Every request, until the fault ends.
     Cluster,
 }
@@ -93,6 +100,7 @@ impl fmt::Display for Target {
             Self::Next(request) => write!(f, "next-{request}"),
             Self::Every(request) => write!(f, "every-{request}"),
             Self::Broker => f.write_str("broker"),
+            Self::Brokers(indices) => write!(f, "brokers-{indices:?}"),
             Self::Cluster => f.write_str("cluster"),
         }
     }

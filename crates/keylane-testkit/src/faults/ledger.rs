@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use keylane_source::QueueId;
 use parking_lot::Mutex;
@@ -20,8 +21,8 @@ pub enum Expect {
 
 /// What was produced for one group, and what its members handled. Clones share their state.
 ///
-/// Unlike a [`Recorder`](crate::recorder::Recorder), it uses nothing that the source reports, and it
-/// accepts the redeliveries of a member that does not know yet that it lost a queue.
+/// Unlike a [`Recorder`](crate::recorder::Recorder), it uses nothing that the source reports. Without
+/// [`began`](Self::began), it accepts the calls of a member that does not know yet that it lost a queue.
 #[derive(Debug, Clone, Default)]
 pub struct Ledger(Arc<Mutex<State>>);
 
@@ -41,6 +42,8 @@ struct Queue {
     last_produced: HashMap<u64, u64>,
     /// By member, epoch and key: the last handled offset.
     last_handled: HashMap<(u32, u64, u64), u64>,
+    /// By member and epoch: when the first and the last call began.
+    owners: BTreeMap<(u32, u64), (SystemTime, SystemTime)>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -73,6 +76,24 @@ impl Ledger {
             let violation = format!("member {member} handled {queue} offset {offset} {violation}");
             state.first_violation.get_or_insert(violation);
         }
+    }
+
+    /// Records when a call began, so that [`check`](Self::check) rejects a call of an old owner after
+    /// the new owner's first. Calls may be recorded in any order.
+    pub fn began(&self, member: u32, epoch: u64, queue: QueueId, at: SystemTime) {
+        let mut state = self.0.lock();
+        let owners = &mut state.queues.entry(queue).or_default().owners;
+        let span = owners.entry((member, epoch)).or_insert((at, at));
+        *span = (span.0.min(at), span.1.max(at));
+        let (first, last) = *span;
+        let overlap = owners.iter().find_map(|((other, _), (its_first, its_last))| {
+            let overlap = last.min(*its_last).duration_since(first.max(*its_first)).ok()?;
+            let (old, new) = if first < *its_first { (member, *other) } else { (*other, member) };
+            (old != new).then(|| {
+                format!("member {old} began calls of {queue} after member {new}'s first, for {overlap:?}")
+            })
+        });
+        state.first_violation = state.first_violation.take().or(overlap);
     }
 
     /// The offset of the queue's first required message that no member has handled.
@@ -142,6 +163,21 @@ mod tests {
     fn accepts_compaction_and_redelivery_in_a_new_epoch() {
         assert_eq!(check(&[(1, 1), (1, 3), (2, 1), (2, 3)], 4), Ok(()));
         assert_eq!(check(&[(1, 1)], 3), Ok(()));
+    }
+
+    #[test]
+    fn rejects_a_call_of_the_old_owner_after_the_new_owners_first() {
+        let check = |calls: &[(u32, u64, u64)]| {
+            let ledger = Ledger::default();
+            for &(member, epoch, second) in calls {
+                let at = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(second);
+                ledger.began(member, epoch, QueueId::new("t", 0), at);
+            }
+            ledger.check(&BTreeMap::new())
+        };
+        assert_eq!(check(&[(0, 1, 1), (1, 1, 3), (0, 1, 2), (0, 2, 4)]), Ok(()));
+        let error = check(&[(0, 1, 1), (1, 1, 2), (0, 1, 3)]).unwrap_err();
+        assert!(error.starts_with("member 0 began calls of t/0 after member 1's first"), "{error}");
     }
 
     #[test]

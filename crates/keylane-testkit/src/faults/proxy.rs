@@ -53,6 +53,10 @@ struct Shared {
 struct State {
     fault: Option<(Target, Fault)>,
     injected: usize,
+    /// How often faults have ended.
+    heals: usize,
+    /// Connections that [`Fault::Drop`] has silenced.
+    silenced: Vec<Weak<Connection>>,
     request_types: BTreeSet<String>,
     connections: Vec<Weak<Connection>>,
     is_dropped: bool,
@@ -62,9 +66,9 @@ struct Connection {
     shared: Arc<Shared>,
     client: TcpStream,
     server: TcpStream,
-    is_to_last_server: bool,
-    /// Faults that wait for a response, by correlation id.
-    pending: Mutex<HashMap<i32, Fault>>,
+    server_index: usize,
+    /// Faults that wait for a response, by correlation id, with the value of `heals` at their start.
+    pending: Mutex<HashMap<i32, (Fault, usize)>>,
     /// Keeps frames to the client from interleaving.
     writing: Mutex<()>,
     is_closed: Mutex<bool>,
@@ -95,9 +99,9 @@ impl Proxy {
         }
         let protocol = Box::new(protocol);
         let shared = Arc::new(Shared { protocol, rewrites, state: Mutex::default() });
-        for (listener, server) in listeners {
-            let (shared, is_last) = (Arc::clone(&shared), servers.last() == Some(&server));
-            thread::spawn(move || shared.accept(&listener, server, is_last));
+        for (index, (listener, server)) in listeners.into_iter().enumerate() {
+            let shared = Arc::clone(&shared);
+            thread::spawn(move || shared.accept(&listener, server, index));
         }
         Ok(Self { addresses, shared })
     }
@@ -124,7 +128,9 @@ impl Proxy {
 
     /// Ends the fault. Responses that are already delayed still arrive late.
     pub fn heal(&self) {
-        self.shared.state.lock().fault = None;
+        let mut state = self.shared.state.lock();
+        (state.fault, state.heals) = (None, state.heals + 1);
+        state.silenced.drain(..).filter_map(|it| it.upgrade()).for_each(|it| it.close());
     }
 
     /// How many requests faults have affected.
@@ -160,7 +166,7 @@ impl fmt::Debug for Proxy {
 }
 
 impl Shared {
-    fn accept(self: Arc<Self>, listener: &TcpListener, server: SocketAddr, is_last: bool) {
+    fn accept(self: Arc<Self>, listener: &TcpListener, server: SocketAddr, index: usize) {
         for client in listener.incoming() {
             let mut state = self.state.lock();
             if state.is_dropped {
@@ -172,7 +178,7 @@ impl Shared {
                 shared: Arc::clone(&self),
                 client,
                 server,
-                is_to_last_server: is_last,
+                server_index: index,
                 pending: Mutex::default(),
                 writing: Mutex::default(),
                 is_closed: Mutex::default(),
@@ -191,12 +197,13 @@ impl Shared {
 }
 
 impl State {
-    fn fault_for(&mut self, request: &str, is_to_last_server: bool) -> Option<Fault> {
+    fn fault_for(&mut self, request: &str, server: usize, servers: usize) -> Option<Fault> {
         self.request_types.insert(request.to_owned());
         match self.fault.as_ref()? {
             (Target::Next(name), _) if name == request => self.fault.take().map(|(_, fault)| fault),
             (Target::Every(name), fault) if name == request => Some(*fault),
-            (Target::Broker, fault) if is_to_last_server => Some(*fault),
+            (Target::Broker, fault) if server + 1 == servers => Some(*fault),
+            (Target::Brokers(indices), fault) if indices.contains(&server) => Some(*fault),
             (Target::Cluster, fault) => Some(*fault),
             _ => None,
         }
@@ -205,11 +212,16 @@ impl State {
 
 impl Connection {
     fn forward_requests(self: &Arc<Self>) -> io::Result<()> {
-        let Shared { protocol, state, .. } = &*self.shared;
+        let Shared { protocol, state, rewrites } = &*self.shared;
         loop {
             let frame = read_frame(&self.client)?;
             let fault = protocol.request(&frame).and_then(|(id, name)| {
-                Some((id, state.lock().fault_for(&name, self.is_to_last_server)?))
+                let mut state = state.lock();
+                let fault = state.fault_for(&name, self.server_index, rewrites.len())?;
+                if fault == Fault::Drop {
+                    state.silenced.push(Arc::downgrade(self));
+                }
+                Some(((id, state.heals), fault))
             });
             match fault {
                 None => write_frame(&self.server, &frame)?,
@@ -222,9 +234,13 @@ impl Connection {
                     state.lock().injected += 1;
                     self.respond(response)?;
                 }
-                Some((id, fault @ (Fault::LostResponse | Fault::Delay))) => {
+                Some((_, Fault::Drop)) => {
                     state.lock().injected += 1;
-                    self.pending.lock().insert(id, fault);
+                    return io::copy(&mut &self.client, &mut io::sink()).map(drop);
+                }
+                Some(((id, heals), fault @ (Fault::LostResponse | Fault::Delay | Fault::Hold))) => {
+                    state.lock().injected += 1;
+                    self.pending.lock().insert(id, (fault, heals));
                     write_frame(&self.server, &frame)?;
                 }
             }
@@ -237,18 +253,26 @@ impl Connection {
             let frame = read_frame(&self.server)?;
             match protocol.response(&frame).and_then(|id| self.pending.lock().remove(&id)) {
                 None => self.respond(frame)?,
-                Some(Fault::Delay) if protocol.responds_in_order() => self.respond_late(frame)?,
-                Some(Fault::Delay) => {
+                Some((Fault::LostResponse, _)) => return Ok(()),
+                Some(late) if protocol.responds_in_order() => self.respond_late(frame, late)?,
+                Some(late) => {
                     let connection = Arc::clone(self);
-                    thread::spawn(move || connection.respond_late(frame));
+                    thread::spawn(move || connection.respond_late(frame, late));
                 }
-                Some(_) => return Ok(()),
             }
         }
     }
 
-    fn respond_late(&self, frame: Vec<u8>) -> io::Result<()> {
-        self.closed.wait_while_for(&mut self.is_closed.lock(), |closed| !*closed, Proxy::DELAY);
+    fn respond_late(&self, frame: Vec<u8>, (fault, heals): (Fault, usize)) -> io::Result<()> {
+        let stays_open_for = |time| {
+            self.closed.wait_while_for(&mut self.is_closed.lock(), |it| !*it, time).timed_out()
+        };
+        if fault == Fault::Delay {
+            stays_open_for(Proxy::DELAY);
+        } else {
+            let is_healed = || self.shared.state.lock().heals != heals;
+            while !is_healed() && stays_open_for(Duration::from_millis(50)) {}
+        }
         self.respond(frame)
     }
 
