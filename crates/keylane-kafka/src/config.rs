@@ -59,6 +59,9 @@ pub(crate) const FIXED: &[(&str, &str)] = &[
     ("log.queue", "true"),
 ];
 
+/// The default of both protocols.
+const SESSION_MS: u64 = 45_000;
+
 /// The default of brokers.
 const METADATA_MAX: usize = 4_096;
 
@@ -82,6 +85,7 @@ pub struct KafkaSourceBuilder {
     metadata_max: usize,
     commit_topic_ids: bool,
     revoke_bound: Option<Duration>,
+    broker_session_timeout: Option<Duration>,
     outputs: Option<(KafkaProducerBuilder, String)>,
 }
 
@@ -96,6 +100,11 @@ pub(crate) struct Options {
     /// How long a revoke waits unless the engine requests more, and how long at most.
     pub(crate) revoke_bound: Duration,
     pub(crate) revoke_max: Duration,
+    /// How long the coordinator keeps a silent member.
+    pub(crate) session: Duration,
+    pub(crate) poll_interval: Duration,
+    /// How often librdkafka has to be woken, if its own wake-up each second is too rare for heartbeats.
+    pub(crate) nudge_every: Option<Duration>,
     pub(crate) fetch_wait: Duration,
     pub(crate) socket_timeout: Duration,
     /// The highest syslog level that is passed on to the `log` crate.
@@ -123,6 +132,7 @@ impl KafkaSourceBuilder {
             metadata_max: METADATA_MAX,
             commit_topic_ids: false,
             revoke_bound: None,
+            broker_session_timeout: None,
             outputs: None,
         }
     }
@@ -149,7 +159,7 @@ impl KafkaSourceBuilder {
     }
 
     /// Reads exactly these partitions (topic, partition), without joining the group: it is used for
-    /// commits only, and nothing is ever revoked.
+    /// commits only. They are revoked and assigned again only if the client has to be replaced.
     #[must_use]
     pub fn assign<T: Into<String>>(
         mut self,
@@ -170,6 +180,8 @@ impl KafkaSourceBuilder {
     ///
     /// - `fetch.wait.max.ms` is 100, because a fetch that waits at the end of one partition blocks
     ///   the broker's other partitions.
+    ///
+    /// - `heartbeat.interval.ms` is limited to a quarter of `session.timeout.ms`, even if you set it.
     ///
     /// - `log.connection.close` is `true`, so that a disconnect has a reason.
     ///
@@ -237,6 +249,18 @@ impl KafkaSourceBuilder {
     #[must_use]
     pub fn revoke_bound(mut self, bound: Duration) -> Self {
         self.revoke_bound = Some(bound);
+        self
+    }
+
+    /// With KIP-848, the broker's `group.consumer.session.timeout.ms`, which it does not send to
+    /// clients. Default: 45 s, the least that a broker allows by default; 1 s to 24 h.
+    ///
+    /// No call starts once the coordinator has accepted no heartbeat for this long. If the broker's
+    /// timeout is shorter, calls can start after another member has taken over. The classic protocol
+    /// uses the property `session.timeout.ms`, and rejects this option.
+    #[must_use]
+    pub fn broker_session_timeout(mut self, timeout: Duration) -> Self {
+        self.broker_session_timeout = Some(timeout);
         self
     }
 
@@ -331,25 +355,31 @@ impl KafkaSourceBuilder {
         check_no_nul("the group", &self.group)?;
         self.properties.check(OWNED)?;
         let (revoke_bound, revoke_max) = self.checked_revoke_bounds()?;
+        let (session, poll_interval) =
+            (self.session()?, self.limit("max.poll.interval.ms", 300_000)?);
+        let (topics, new_protocol) = (self.topics()?, self.has("group.protocol", "consumer"));
+        let is_classic = !new_protocol && matches!(topics, Topics::Subscribe(_));
         let log_level = self.number("log_level").unwrap_or(6);
         let millis =
             |name, default: u32| Duration::from_millis(self.number(name).unwrap_or(default).into());
         Ok(Options {
             group: self.group.clone(),
-            topics: self.topics()?,
+            topics,
             headers: self.headers,
             metadata_max: self.metadata_max,
             commit_topic_ids: self.commit_topic_ids,
             revoke_bound,
             revoke_max,
+            session,
+            poll_interval,
+            nudge_every: (is_classic && session < Duration::from_secs(8)).then(|| session / 16),
             fetch_wait: millis("fetch.wait.max.ms", 100),
             socket_timeout: millis("socket.timeout.ms", 60_000),
             log_level: if self.properties.get("debug").is_some() { 7 } else { log_level },
-            park_max: (self.limit("max.poll.interval.ms", 300_000)? / 4)
-                .min(Duration::from_secs(1)),
+            park_max: (poll_interval / 4).min(Duration::from_secs(1)),
             read_committed: !self.has("isolation.level", "read_uncommitted"),
             servers: self.servers.clone(),
-            new_protocol: self.has("group.protocol", "consumer"),
+            new_protocol,
             kept_max: self.kept_max(),
             properties: self.properties.clone(),
         })
@@ -385,10 +415,25 @@ impl KafkaSourceBuilder {
         Ok(topics)
     }
 
+    fn session(&self) -> Result<Duration, Error> {
+        let allowed = Duration::from_secs(1)..=Duration::from_secs(24 * 3_600);
+        match (self.broker_session_timeout, self.has("group.protocol", "consumer")) {
+            (None, true) => Ok(Duration::from_millis(SESSION_MS)),
+            (None, false) => self.limit("session.timeout.ms", SESSION_MS),
+            (Some(timeout), true) if allowed.contains(&timeout) => Ok(timeout),
+            (Some(timeout), true) => Err(Error::new(format!(
+                "broker_session_timeout is {timeout:?}: expected 1 s to 24 h"
+            ))),
+            (Some(_), false) => Err(Error::new(
+                "broker_session_timeout needs group.protocol=consumer: set session.timeout.ms",
+            )),
+        }
+    }
+
     fn checked_revoke_bounds(&self) -> Result<(Duration, Duration), Error> {
         let mut limit = ("max.poll.interval.ms", self.limit("max.poll.interval.ms", 300_000)?);
         if !self.has("group.protocol", "consumer") {
-            let session = self.limit("session.timeout.ms", 45_000)?;
+            let session = self.limit("session.timeout.ms", SESSION_MS)?;
             if session < limit.1 {
                 limit = ("session.timeout.ms", session);
             }
@@ -436,6 +481,14 @@ impl KafkaSourceBuilder {
     pub(crate) fn client_config(&self) -> ClientConfig {
         let mut config = self.properties.config(DEFAULTS, FIXED);
         config.set("bootstrap.servers", &self.servers).set("group.id", &self.group);
+        // A classic heartbeat is known to be accepted only when the next one is sent.
+        let interval = self.limit("heartbeat.interval.ms", 3_000).ok();
+        if let Some((interval, session)) = interval.zip(self.session().ok())
+            && interval > session / 4
+            && !self.has("group.protocol", "consumer")
+        {
+            config.set("heartbeat.interval.ms", (session / 4).as_millis().max(1).to_string());
+        }
         config
     }
 }
@@ -476,84 +529,4 @@ pub(crate) fn check_servers(servers: &str) -> Result<(), Error> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn builder() -> KafkaSourceBuilder {
-        KafkaSource::builder("127.0.0.1:1", "g").subscribe(["t"])
-    }
-
-    fn rejected(builder: KafkaSourceBuilder) -> String {
-        builder.options().unwrap_err().to_string()
-    }
-
-    #[test]
-    fn every_owned_property_is_rejected_with_its_reason() {
-        for (name, reason) in OWNED {
-            let text = rejected(builder().set(*name, "1"));
-            assert_eq!(text, format!("{name} cannot be set: {reason}"));
-        }
-    }
-
-    #[test]
-    fn something_to_read_is_needed_once() {
-        let bare = || KafkaSource::builder("127.0.0.1:1", "g");
-        assert_eq!(rejected(bare()), "nothing to read: call subscribe or assign");
-        assert_eq!(
-            rejected(bare().subscribe(Vec::<String>::new())),
-            "nothing to read: the list of topics is empty"
-        );
-        assert_eq!(rejected(bare().subscribe(["a", ""])), "a topic's name is empty");
-        assert_eq!(
-            rejected(builder().assign([("t", 0)])),
-            "subscribe and assign exclude each other, and assign is called once"
-        );
-        assert_eq!(
-            rejected(bare().assign([("t", 1 << 31)])),
-            "partition 2147483648 of t: must be within 0..=2^31-1"
-        );
-        let Topics::Subscribe(names) =
-            builder().subscribe_pattern("^u.*").options().unwrap().topics
-        else {
-            panic!("two subscriptions are one");
-        };
-        assert_eq!(names, ["t", "^u.*"]);
-    }
-
-    #[test]
-    fn the_revoke_bound_lies_below_the_limits() {
-        let bound = |b: KafkaSourceBuilder| b.options().map(|o| o.revoke_bound.as_millis());
-        assert_eq!(bound(builder()), Ok(10_000));
-        assert_eq!(bound(builder().set("session.timeout.ms", "6000")), Ok(3_000));
-        assert_eq!(bound(builder().set("max.poll.interval.ms", "4000")), Ok(2_000));
-        let second = Duration::from_secs(1);
-        assert_eq!(bound(builder().revoke_bound(second)), Ok(1_000));
-        assert_eq!(
-            rejected(builder().revoke_bound(second).set("session.timeout.ms", "1000")),
-            "revoke_bound is 1s: it must be below session.timeout.ms, which is 1s"
-        );
-        assert_eq!(
-            rejected(builder().set("session.timeout.ms", "soon")),
-            "session.timeout.ms is \"soon\": expected 1 to 2147483647 milliseconds"
-        );
-        // KIP-848: the session belongs to the broker.
-        let new = builder().set("group.protocol", "consumer").revoke_bound(50 * second);
-        assert_eq!(bound(new), Ok(50_000));
-    }
-
-    #[test]
-    fn zero_bytes_never_reach_c() {
-        assert!(rejected(builder().set("client.id", "a\0b")).contains("zero byte"));
-        assert!(rejected(builder().subscribe(["a\0b"])).contains("zero byte"));
-        assert!(rejected(KafkaSource::builder("h\0", "g").subscribe(["t"])).contains("zero byte"));
-        assert!(
-            rejected(KafkaSource::builder("h:1", "g\0").subscribe(["t"])).contains("zero byte")
-        );
-    }
-
-    #[test]
-    fn an_unknown_property_is_rejected_by_name() {
-        let text = builder().set("no.such.thing", "1").build().unwrap_err().to_string();
-        assert!(text.contains("no.such.thing"), "{text}");
-    }
-}
+mod tests;

@@ -45,6 +45,7 @@ mod list;
 mod lookup;
 pub(crate) mod token;
 mod topics;
+mod version;
 
 pub(crate) use batch::{Reader, Run, Tail, Trouble};
 pub(crate) use create::create_topic;
@@ -55,6 +56,7 @@ use list::{list_of, partition_of, set_leader_epochs};
 use lookup::Lookups;
 pub(crate) use lookup::{Reply, watermarks};
 pub(crate) use topics::Topic;
+pub(crate) use version::is_tested_version;
 
 /// Finds a reply's request again: librdkafka carries it as an opaque pointer.
 pub(crate) type Tag = usize;
@@ -102,6 +104,21 @@ extern "C" fn on_activity(_client: *mut sys::rd_kafka_t, signal: *mut c_void) {
     // SAFETY: the address of the Signal in the handle's Arc, which outlives its queues.
     let signal = unsafe { &*signal.cast::<Signal>() };
     signal.activity();
+}
+
+/// Runs on the thread that polls the client's events.
+extern "C" fn on_throttle(
+    _client: *mut sys::rd_kafka_t,
+    _broker: *const c_char,
+    _broker_id: i32,
+    time_ms: c_int,
+    signal: *mut c_void,
+) {
+    // SAFETY: the client's opaque pointer is the address of the Signal in the handle's Arc.
+    let signal = unsafe { &*signal.cast::<Signal>() };
+    if let Ok(time_ms @ 1..) = u64::try_from(time_ms) {
+        signal.throttled(Duration::from_millis(time_ms));
+    }
 }
 
 /// A queue of librdkafka's.
@@ -155,6 +172,7 @@ impl Client {
         signal: Arc<Signal>,
         tokens: Option<Tokens>,
     ) -> Result<Self, Error> {
+        is_tested_version();
         let native = config.create_native_config().map_err(|e| Error::new(config_error(&e)))?;
         // Asked for without need, it would keep librdkafka from fetching tokens itself.
         let token_wanted = sys::RD_KAFKA_EVENT_OAUTHBEARER_TOKEN_REFRESH;
@@ -165,6 +183,12 @@ impl Client {
             | sys::RD_KAFKA_EVENT_LOG;
         // SAFETY: the configuration is ours and alive.
         unsafe { sys::rd_kafka_conf_set_events(native.ptr(), events) }
+        // SAFETY: as above; the handle keeps the signal until the client is destroyed.
+        unsafe {
+            sys::rd_kafka_conf_set_opaque(native.ptr(), Arc::as_ptr(&signal).cast_mut().cast())
+        }
+        // SAFETY: the configuration is ours and alive.
+        unsafe { sys::rd_kafka_conf_set_throttle_cb(native.ptr(), Some(on_throttle)) }
         let mut text = [0; 512];
         let kind = sys::rd_kafka_type_t::RD_KAFKA_CONSUMER;
         let (conf, at, size) = (native.ptr(), text.as_mut_ptr(), text.len());
@@ -338,6 +362,11 @@ impl Client {
     /// Whether the group counts us as a member: it has given us a generation.
     pub(crate) fn is_member(&self) -> bool {
         self.generation() > 0
+    }
+
+    /// A classic member forgets its id when its session ends.
+    pub(crate) fn has_member_id(&self) -> bool {
+        self.group().is_some_and(|group| !group.member_id().is_empty())
     }
 
     pub(crate) fn generation(&self) -> i32 {

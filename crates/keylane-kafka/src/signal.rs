@@ -2,7 +2,7 @@
 //!
 //! Neither is ever lost: a flag that is raised while nobody waits ends the next wait at once.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
@@ -18,13 +18,36 @@ struct Flags {
     activity: bool,
     /// The engine wants `poll` to return.
     woken: bool,
+    /// The first activity since [`Signal::take_first_activity`].
+    first_activity: Option<Instant>,
+    /// The longest throttle time since [`Signal::take_throttle`].
+    throttle: Option<Duration>,
 }
 
 impl Signal {
     /// Called by librdkafka's threads: never waits, never calls librdkafka.
     pub(crate) fn activity(&self) {
-        self.flags.lock().activity = true;
+        let mut flags = self.flags.lock();
+        flags.activity = true;
+        flags.first_activity.get_or_insert_with(Instant::now);
+        drop(flags);
         self.raised.notify_one();
+    }
+
+    /// Dates events, which have no timestamp. If a queue is drained after each call, the thread that
+    /// queued one of its events continued no earlier than this.
+    pub(crate) fn take_first_activity(&self) -> Instant {
+        self.flags.lock().first_activity.take().unwrap_or_else(Instant::now)
+    }
+
+    /// A broker has enforced a quota.
+    pub(crate) fn throttled(&self, time: Duration) {
+        let mut flags = self.flags.lock();
+        flags.throttle = flags.throttle.max(Some(time));
+    }
+
+    pub(crate) fn take_throttle(&self) -> Option<Duration> {
+        self.flags.lock().throttle.take()
     }
 
     pub(crate) fn wake(&self) {
@@ -52,7 +75,6 @@ impl Signal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     #[test]
     fn a_flag_raised_before_the_wait_ends_it() {

@@ -26,28 +26,37 @@ use crate::signal::Signal;
 use crate::token::Tokens;
 use crate::transactions;
 
+mod clients;
 mod close;
 mod commits;
+mod deletions;
 mod group;
 mod leader_epochs;
 mod leaders;
+mod lease;
+mod membership;
 mod outputs;
 mod queues;
 mod reach;
 mod recreation;
+mod replacement;
 mod requests;
 mod resets;
 mod seeks;
 mod stalls;
 mod start;
 
+use clients::Clients;
 use commits::Pending;
+use deletions::Deletions;
 use group::Revoke;
 use leaders::Leaders;
+use membership::Membership;
 use outputs::Outgoing;
 use queues::{Epoch, Phase, Queue, Queues, Room};
 use reach::Reach;
 use recreation::Recreations;
+use replacement::Replacement;
 use requests::Request;
 use resets::Range;
 use start::Starts;
@@ -69,6 +78,14 @@ const BLOCKED_MAX: Duration = Duration::from_millis(250);
 pub struct KafkaSource {
     options: Options,
     client: Client,
+    clients: Clients,
+    replacement: Replacement,
+    membership: Membership,
+    /// The lease that the engine has for every open partition. `None` if it lacks one.
+    reported_lease: Option<Instant>,
+    next_nudge: Option<Instant>,
+    /// Dates the events that the last round left in librdkafka's queue.
+    events_since: Option<Instant>,
     /// Looks up committed offsets if `client` is `read_uncommitted` and there are outputs: librdkafka
     /// waits for open transactions only with `read_committed`.
     stable: Option<Client>,
@@ -105,6 +122,7 @@ pub struct KafkaSource {
     reach: Reach,
     leaders: Leaders,
     recreations: Recreations,
+    deletions: Deletions,
     /// When progress is checked next.
     next_tick: Instant,
     /// Since when queues wait for messages that stand behind those of paused ones.
@@ -131,24 +149,11 @@ impl KafkaSource {
         outputs: Option<(KafkaProducerBuilder, String)>,
     ) -> Result<Self, Error> {
         let signal = Arc::new(Signal::default());
-        let with = |name: &str, value: &str| {
-            Client::new(config.clone().set(name, value), Arc::clone(&signal), tokens.clone())
-        };
-        // `recreation` reads the metadata log.
-        let client = match config.get("debug").filter(|debug| !debug.trim().is_empty()) {
-            Some(debug) => with("debug", &format!("metadata,{debug}"))?,
-            None => with("debug", "metadata")?,
-        };
+        let (clients, now) = (Clients::new(config, tokens, Arc::clone(&signal)), Instant::now());
+        let (client, reader) = clients.create(&options)?;
         let needs_stable = outputs.is_some() && !options.read_committed;
-        let stable = needs_stable.then(|| with("isolation.level", "read_committed")).transpose()?;
-        let reader = client
-            .reader(options.headers)
-            .map_err(|error| Error::new(format!("start a thread beside librdkafka's: {error}")))?;
-        if let Topics::Subscribe(topics) = &options.topics {
-            client.subscribe(topics).map_err(|code| {
-                Error::new(format!("subscribe to {}: {code}", topics.join(", ")))
-            })?;
-        }
+        let stable = needs_stable.then(|| clients.create_with("isolation.level", "read_committed"));
+        let stable = stable.transpose()?;
         let outgoing = match outputs {
             None => None,
             Some((producer, id)) => {
@@ -158,10 +163,16 @@ impl KafkaSource {
             }
         };
         let reach = Reach::new(&options.group, &options.servers, &options.topics);
-        Ok(Self {
+        let source = Self {
             metadata_max: options.metadata_max,
+            membership: Membership::new(options.session, options.poll_interval),
+            next_nudge: options.nudge_every.map(|_| now),
             options,
             client,
+            clients,
+            replacement: Replacement::new(now),
+            reported_lease: None,
+            events_since: None,
             stable,
             reader,
             signal,
@@ -184,7 +195,8 @@ impl KafkaSource {
             reach,
             leaders: Leaders::default(),
             recreations: Recreations::default(),
-            next_tick: Instant::now(),
+            deletions: Deletions::default(),
+            next_tick: now,
             blocked_since: None,
             told: VecDeque::new(),
             trouble: VecDeque::new(),
@@ -192,7 +204,8 @@ impl KafkaSource {
             started: false,
             closed: false,
             runs: Vec::new(),
-        })
+        };
+        source.subscribe().map(|()| source)
     }
 
     /// One round: everything that is due, without waiting.
@@ -204,8 +217,10 @@ impl KafkaSource {
         self.serve_events(now);
         self.serve_replies(now);
         self.serve_revoke(now);
+        self.serve_replacement(now);
         self.check_progress(now);
         self.send_requests(now);
+        self.report_leases(now);
         // What waits is given out first, and nothing more is read before it is.
         if !self.queues.has_ready() {
             self.read_if_wanted(limits, now);
@@ -228,6 +243,8 @@ impl KafkaSource {
                 stable.refresh_token();
             }
         }
+        let since = self.signal.take_first_activity();
+        let since = self.events_since.take().unwrap_or(since);
         for _ in 0..EVENTS_PER_ROUND {
             let Some(event) = self.client.events.next() else { return true };
             match event {
@@ -240,6 +257,7 @@ impl KafkaSource {
                 Event::TokenWanted => self.client.refresh_token(),
                 Event::Log { level, facility, text } => {
                     self.detect_recreation(&text);
+                    self.track_membership(&facility, &text, since);
                     // A connection that the broker closes is only logged, as a warning or a notice.
                     if facility == "FAIL" && (4..=6).contains(&level) {
                         let text = self.options.properties.redact(&text);
@@ -255,12 +273,18 @@ impl KafkaSource {
                 _ => {}
             }
         }
+        self.events_since = Some(since);
         self.signal.activity();
         false
     }
 
     fn on_trouble(&mut self, code: Code, fatal: bool, text: &str) {
-        let text = &self.options.properties.redact(text);
+        let mut text = self.options.properties.redact(text);
+        if fatal && !self.closed {
+            let Some(error) = self.on_fatal(code, &text, Instant::now()) else { return };
+            text = error;
+        }
+        let text = &text;
         self.reach.on_trouble(code, text);
         self.leaders.on_connection_error(text, Instant::now());
         let text = match self.reach.status() {
@@ -359,8 +383,10 @@ impl KafkaSource {
         let revoke = self.revoke.as_ref().map(|revoke| revoke.deadline);
         let blocked = self.blocked_since.map(|since| since + BLOCKED_MAX);
         let ask = self.reach.due(Instant::now());
+        let replace = self.replacement.is_active().then(|| Instant::now() + clients::CHECK_EVERY);
         [revoke, self.retry_at, self.commits_again_at, blocked, ask, Some(self.next_tick)]
             .into_iter()
+            .chain([replace, self.next_nudge])
             .flatten()
             .min()
     }
@@ -401,6 +427,7 @@ impl Source for KafkaSource {
             return;
         }
         state.drop_backlog();
+        self.deletions.forget(queue.topic());
         if let Some(id) = self.recreations.ids.get(queue.topic()) {
             state.topic_id = Some(id.clone());
         }
@@ -437,7 +464,17 @@ impl Source for KafkaSource {
     }
 
     fn status(&self) -> SourceStatus {
-        self.reach.status()
+        let status = self.reach.status();
+        let refusal = || self.outgoing.as_ref()?.refusal();
+        match (refusal().or_else(|| self.describe_expiry(Instant::now())), status) {
+            (_, trouble @ SourceStatus::Trouble(_)) => trouble,
+            (Some(text), _) => SourceStatus::Trouble(SourceError::retryable(format!(
+                "kafka group {}: {text}",
+                self.options.group
+            ))),
+            (None, _) if self.replacement.is_active() => SourceStatus::Joining,
+            (None, status) => status,
+        }
     }
 
     fn revoke_time(&mut self, wanted: Duration) -> Duration {

@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 use std::{fmt, io, slice};
 
 use keylane_source::{Commit, Output, OutputCheck};
+use parking_lot::Mutex;
 use rdkafka::TopicPartitionList;
 use rdkafka::error::KafkaError;
 
@@ -31,12 +32,14 @@ use crate::signal::Signal;
 mod activity;
 mod destinations;
 mod offsets;
+mod refusals;
 mod size;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use activity::{Activity, DEBUG_CONTEXTS};
 use destinations::{Destinations, RECHECK_EVERY, Rejections};
+use refusals::Refusals;
 
 /// How long one step may take before it is repeated.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -107,6 +110,8 @@ pub(crate) struct Job {
 pub(crate) struct Part {
     pub(crate) commit: Commit,
     pub(crate) leader_epoch: Option<i32>,
+    /// `false` if the partition's topic is deleted: only the outputs are stored.
+    pub(crate) has_offset: bool,
     pub(crate) outputs: Vec<Output>,
 }
 
@@ -131,6 +136,7 @@ pub(crate) struct Transactions {
     results: Receiver<Vec<Stored>>,
     bytes_max: Arc<AtomicUsize>,
     rejections: Arc<Rejections>,
+    refusals: Arc<Mutex<Refusals>>,
     is_closed: Arc<AtomicBool>,
 }
 
@@ -157,14 +163,16 @@ impl Transactions {
             is_closed: Arc::clone(&is_closed),
             bytes_max: Arc::clone(&bytes_max),
             destinations: Destinations::default(),
+            refusals: Arc::default(),
         };
+        let refusals = Arc::clone(&writer.refusals);
         let rejections = Arc::clone(&writer.destinations.rejections);
         let run = move || writer.run(&posted, &told, &signal);
         let thread = Builder::new().name("kafka-transactions".to_owned()).spawn(run);
         thread.map_err(|error: io::Error| {
             Error::new(format!("start the thread for Kafka's transactions: {error}"))
         })?;
-        Ok(Self { id, activity, jobs, results, bytes_max, rejections, is_closed })
+        Ok(Self { id, activity, jobs, results, bytes_max, rejections, refusals, is_closed })
     }
 
     /// The output bytes that the next transaction should have at most.
@@ -194,6 +202,11 @@ impl Transactions {
     /// Whether the producer has met an error in this job, or in the failed ones before it.
     pub(crate) fn has_error(&self) -> bool {
         self.activity.has_error()
+    }
+
+    /// Why the broker keeps refusing to initialize a producer.
+    pub(crate) fn refusal(&self) -> Option<String> {
+        self.refusals.lock().describe(&self.id)
     }
 
     /// Describes a job that is overdue: its current step, and the probable cause.
@@ -231,6 +244,7 @@ struct Writer {
     is_ready: bool,
     bytes_max: Arc<AtomicUsize>,
     destinations: Destinations,
+    refusals: Arc<Mutex<Refusals>>,
     is_closed: Arc<AtomicBool>,
 }
 
@@ -368,6 +382,7 @@ impl Writer {
             return Err(Failure { code: Code::UNKNOWN, text, kind: Kind::Producer });
         }
         if self.producer.is_none() {
+            self.refusals.lock().check(Instant::now())?;
             let made = self.config.build_transactional(&self.id, &self.activity);
             let failed = |error: Error| {
                 let (code, text, kind) = (Code::UNKNOWN, error.to_string(), Kind::Producer);
@@ -381,8 +396,10 @@ impl Writer {
                 && failure.kind != Kind::Step
             {
                 self.drop_producer(failure);
+                self.refusals.lock().on_refusal(failure, Instant::now());
             }
             ready?;
+            *self.refusals.lock() = Refusals::default();
             self.is_ready = true;
         }
         Ok(())
@@ -461,7 +478,9 @@ fn fill(
             ("send an output", Failure { code, text, kind })
         })?;
     }
-    let offsets = list_committing(commits.iter().map(|part| (&part.commit, part.leader_epoch)));
+    // librdkafka accepts an empty list, and sends nothing.
+    let with_offsets = commits.iter().filter(|part| part.has_offset);
+    let offsets = list_committing(with_offsets.map(|part| (&part.commit, part.leader_epoch)));
     let offsets = offsets.map_err(|code| {
         ("add offsets", Failure { code, text: code.to_string(), kind: Kind::Transaction })
     })?;

@@ -121,6 +121,16 @@ impl Code {
     /// We did not poll for longer than `max.poll.interval.ms`: the group goes on without us.
     pub(crate) const POLLED_TOO_LATE: Self =
         Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR__MAX_POLL_EXCEEDED as i32);
+    /// Another member id has taken over `group.instance.id`.
+    pub(crate) const FENCED_INSTANCE: Self =
+        Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR_FENCED_INSTANCE_ID as i32);
+    /// KIP-848: a member with this `group.instance.id` still has a session.
+    pub(crate) const INSTANCE_IN_USE: Self =
+        Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNRELEASED_INSTANCE_ID as i32);
+    pub(crate) const GROUP_NOT_FOUND: Self =
+        Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR_GROUP_ID_NOT_FOUND as i32);
+    pub(crate) const TRANSACTIONAL_ID_DENIED: Self =
+        Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR_TRANSACTIONAL_ID_AUTHORIZATION_FAILED as i32);
     /// A connection was lost: routine, since librdkafka connects again by itself.
     pub(crate) const TRANSPORT: Self = Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR__TRANSPORT as i32);
     /// No broker can be reached, or none lets us in.

@@ -37,6 +37,13 @@ impl Group {
         unsafe { sys::rd_kafka_consumer_group_metadata_generation_id(self.0.as_ptr()) }
     }
 
+    pub(super) fn member_id(&self) -> String {
+        // SAFETY: alive.
+        let id = unsafe { sys::rd_kafka_consumer_group_metadata_member_id(self.0.as_ptr()) };
+        // SAFETY: NULL or zero-terminated, alive with the group.
+        unsafe { text_at(id) }
+    }
+
     /// Adds offsets of the group to the producer's transaction.
     pub(crate) fn add_offsets<C: ClientContext>(
         &self,

@@ -72,12 +72,6 @@ impl Client {
         self.spawn(tag, Reply::Topics, move |client| topics::ask(client, &names, timeout));
     }
 
-    /// Its reply lists no topic.
-    pub(crate) fn refresh_all_topics(&self, timeout: Duration, tag: Tag) {
-        let refresh = move |client: &Handle| topics::refresh_all(client, timeout);
-        self.spawn(tag, Reply::Topics, move |client| refresh(client).map(|()| Vec::new()));
-    }
-
     pub(crate) fn next_reply(&self) -> Option<(Tag, Reply)> {
         self.lookups.replies.try_recv().ok()
     }

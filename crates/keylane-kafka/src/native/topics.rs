@@ -2,7 +2,7 @@
 
 use std::ffi::{CString, c_int};
 use std::ptr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use keylane_source::QueueId;
 use rdkafka_sys as sys;
@@ -31,12 +31,13 @@ impl Drop for Known {
     }
 }
 
+/// The timeout applies to each topic, because each request can wait behind a fetch.
 pub(super) fn ask(
     client: &Handle,
     names: &[String],
     timeout: Duration,
 ) -> Result<Vec<Topic>, Code> {
-    let (rk, deadline) = (client.raw.as_ptr(), Instant::now() + timeout);
+    let rk = client.raw.as_ptr();
     let mut all = Vec::with_capacity(names.len());
     for name in names {
         let Ok(name) = CString::new(&**name) else { continue };
@@ -46,8 +47,8 @@ pub(super) fn ask(
             continue;
         }
         let known = Known(known);
-        let (mut answer, left) = (ptr::null(), deadline.saturating_duration_since(Instant::now()));
-        let (at, left) = (&raw mut answer, millis(left));
+        let mut answer = ptr::null();
+        let (at, left) = (&raw mut answer, millis(timeout));
         // SAFETY: client and topic are alive; writes a pointer to an answer of ours, if there is one.
         unsafe { raw::rd_kafka_metadata(rk, 0, known.0, at, left) }.accepted()?;
         // SAFETY: there was no error, so it is an answer, alive until it is destroyed.
@@ -56,17 +57,6 @@ pub(super) fn ask(
         unsafe { sys::rd_kafka_metadata_destroy(answer) }
     }
     Ok(all)
-}
-
-/// Requests all topics, for the effect: only that response makes librdkafka continue a join.
-pub(super) fn refresh_all(client: &Handle, timeout: Duration) -> Result<(), Code> {
-    let (rk, mut answer) = (client.raw.as_ptr(), ptr::null());
-    // SAFETY: the client is alive; writes a pointer to an answer of ours, if there is one.
-    unsafe { raw::rd_kafka_metadata(rk, 1, ptr::null_mut(), &raw mut answer, millis(timeout)) }
-        .accepted()?;
-    // SAFETY: there was no error, so it is an answer of ours, destroyed once.
-    unsafe { sys::rd_kafka_metadata_destroy(answer) }
-    Ok(())
 }
 
 /// # Safety

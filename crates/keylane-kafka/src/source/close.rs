@@ -22,6 +22,7 @@ impl KafkaSource {
             return Ok(());
         }
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
+        self.next_nudge = None;
         self.wait_for_commits(deadline - (timeout / 4).min(LEAVE_MAX));
         // From here on every revoke is answered at once.
         self.closed = true;
@@ -69,7 +70,7 @@ impl KafkaSource {
         loop {
             let now = Instant::now();
             self.serve_events(now);
-            if self.client.is_closed() {
+            if self.clients.has_left(now) && self.client.is_closed() {
                 return Ok(());
             }
             if now >= deadline {

@@ -3,7 +3,7 @@
 //! A commit that the coordinator refuses because the group is being rebalanced is sent again, for a
 //! while: that is when a revoked queue's last commit comes, and the refusal passes.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
 
 use keylane_source::{Commit, QueueId, SourceError, SourceEvent};
@@ -30,6 +30,8 @@ pub(super) struct Pending {
     topic_id: Option<String>,
     /// How often it has been refused, or its outcome was not known yet.
     pub(super) refused: u32,
+    /// Its topic needs a request of its own, to find out which topic is unknown.
+    is_alone: bool,
 }
 
 impl Pending {
@@ -67,7 +69,7 @@ impl KafkaSource {
         );
         let leader_epoch = known.and_then(|state| state.leader_epochs.at(commit.watermark.into()));
         let topic_id = self.topic_id_to_commit(commit.queue);
-        Pending { commit, epoch, leader_epoch, topic_id, refused: 0 }
+        Pending { commit, epoch, leader_epoch, topic_id, refused: 0, is_alone: false }
     }
 
     /// Makes the partition's queued commits fail instead of being sent.
@@ -88,19 +90,24 @@ impl KafkaSource {
         if self.commits.is_empty() {
             return;
         }
-        let mut send = Vec::new();
+        let mut requests = BTreeMap::<_, Vec<_>>::new();
         for pending in std::mem::take(&mut self.commits) {
-            if pending.is_ours(&self.queues) {
-                send.push(pending);
+            let topic = pending.commit.queue.topic();
+            if pending.is_ours(&self.queues) && self.deletions.is_deleted(topic) {
+                self.answer(pending.commit, Ok(()));
+            } else if pending.is_ours(&self.queues) {
+                let is_alone = pending.is_alone || self.deletions.is_suspected(topic);
+                requests.entry(is_alone.then_some(topic)).or_default().push(pending);
             } else {
                 // Somebody else's by now: a broker might store it all the same, once we are a
                 // member again, and move the group back.
                 self.answer(pending.commit, Err(&"the queue is no longer assigned to this member"));
             }
         }
-        if send.is_empty() {
-            return;
-        }
+        requests.into_values().for_each(|commits| self.send_request(commits, now));
+    }
+
+    fn send_request(&mut self, send: Vec<Pending>, now: Instant) {
         let stored: Vec<_> = send.iter().map(Pending::to_stored).collect();
         let offsets = list_committing(stored.iter().zip(send.iter().map(|it| it.leader_epoch)));
         let tag = self.note(Request::Commits(send));
@@ -122,6 +129,8 @@ impl KafkaSource {
             _ => return,
         };
         let longest = longest_metadata(&commits);
+        let topic = |pending: &Pending| pending.commit.queue.topic();
+        let is_mixed = commits.windows(2).any(|pair| topic(&pair[0]) != topic(&pair[1]));
         for mut pending in commits {
             let one = partitions.iter().find(|one| one.queue == pending.commit.queue);
             match whole.and(one.map_or(Err(Code::MISSING), Partition::accepted)) {
@@ -131,7 +140,14 @@ impl KafkaSource {
                     self.refused.push(pending);
                     self.commits_again_at.get_or_insert(now + AGAIN_AFTER);
                 }
+                Err(Code::UNKNOWN_TOPIC) if is_mixed => {
+                    self.commits.push(Pending { is_alone: true, ..pending });
+                }
                 Err(code) => {
+                    if code == Code::UNKNOWN_TOPIC {
+                        self.deletions.on_unknown_topic(topic(&pending));
+                        self.reach.ask_first(topic(&pending));
+                    }
                     if code == Code::METADATA_TOO_LONG {
                         self.shorten_metadata(longest);
                     }
@@ -156,7 +172,6 @@ impl KafkaSource {
     }
 
     pub(super) fn answer(&mut self, commit: Commit, result: Result<(), &dyn std::fmt::Display>) {
-        self.reach.on_commit_result(result.is_ok());
         if result.is_ok()
             && let Some(state) = self.queues.get_mut(commit.queue)
         {
@@ -178,6 +193,19 @@ impl KafkaSource {
         let has_outputs = self.outgoing.as_ref().is_some_and(Outgoing::is_busy);
         let waiting = !self.commits.is_empty() || !self.refused.is_empty() || has_outputs;
         waiting || self.requests.values().any(commits)
+    }
+
+    /// Ends the requests of a replaced client, whose partitions are gone.
+    pub(super) fn abandon_requests(&mut self) {
+        for request in std::mem::take(&mut self.requests).into_values() {
+            match request {
+                Request::Commits(commits) => commits.into_iter().for_each(|pending| {
+                    self.answer(pending.commit, Err(&"the client was replaced"));
+                }),
+                Request::Outcome(commits) => self.ask_outcome(commits),
+                _ => {}
+            }
+        }
     }
 
     /// Commits that will not be answered any more are answered so.

@@ -39,15 +39,13 @@ impl KafkaSource {
         if let Topics::Assign(partitions) = &self.options.topics {
             let queues = partitions.iter().map(|(topic, index)| QueueId::new(topic, *index));
             self.take_over(queues.collect());
+            self.reach.joined();
         }
     }
 
     pub(super) fn on_assign(&mut self, partitions: &[Partition]) {
         if !partitions.is_empty() || !self.options.new_protocol || self.client.is_member() {
             self.reach.joined();
-        }
-        if !self.options.new_protocol {
-            self.reach.set_rejoins_silently(self.client.is_incremental());
         }
         self.take_over(partitions.iter().map(|partition| partition.queue).collect());
     }
@@ -83,21 +81,28 @@ impl KafkaSource {
             self.give_back(&taken);
             return;
         }
-        let mut waiting = Vec::new();
-        for queue in &taken {
-            let Some(state) = self.queues.get_mut(*queue) else { continue };
-            if state.phase == Phase::Open {
-                state.phase = Phase::Revoking;
-                state.drop_backlog();
-                waiting.push(*queue);
-                self.told.push_back(SourceEvent::Revoking { queue: *queue });
-            } else {
-                // The engine has never had it, or has let it go.
-                self.queues.remove(*queue);
-            }
-        }
+        let waiting = self.begin_revoking(&taken);
         let deadline = now + self.options.revoke_bound;
         self.revoke = Some(Revoke { taken, waiting, started: now, deadline });
+    }
+
+    /// Returns the partitions that the engine has to release.
+    pub(super) fn begin_revoking(&mut self, queues: &[QueueId]) -> Vec<QueueId> {
+        let mut waiting = Vec::new();
+        for queue in queues {
+            let Some(state) = self.queues.get_mut(*queue) else { continue };
+            match state.phase {
+                Phase::Open => {
+                    state.phase = Phase::Revoking;
+                    state.drop_backlog();
+                    waiting.push(*queue);
+                    self.told.push_back(SourceEvent::Revoking { queue: *queue });
+                }
+                Phase::Revoking => waiting.push(*queue),
+                Phase::LookingUp | Phase::Released => _ = self.queues.remove(*queue),
+            }
+        }
+        waiting
     }
 
     /// Extends the running revoke as far as the group's timeouts or `revoke_bound` allow.
@@ -132,7 +137,7 @@ impl KafkaSource {
     }
 
     /// Whether what the group takes is somebody else's already.
-    fn gone(&self) -> bool {
+    pub(super) fn gone(&self) -> bool {
         self.expelled || self.client.assignment_lost()
     }
 

@@ -73,6 +73,11 @@ impl Outgoing {
         self.waiting.iter_mut().map(|(pending, _)| pending)
     }
 
+    /// Why the broker does not accept the producer.
+    pub(super) fn refusal(&self) -> Option<String> {
+        self.thread.refusal()
+    }
+
     pub(super) fn close(&self) {
         self.thread.close();
     }
@@ -164,8 +169,9 @@ impl KafkaSource {
         let Some(outgoing) = &mut self.outgoing else { return };
         let job = |(pending, outputs): (Pending, Vec<Output>)| {
             let (commit, leader_epoch) = (pending.to_stored(), pending.leader_epoch);
+            let has_offset = !self.deletions.is_deleted(commit.queue.topic());
             outgoing.running.push(pending);
-            Part { commit, leader_epoch, outputs }
+            Part { commit, leader_epoch, has_offset, outputs }
         };
         let commits = ours.into_iter().map(job).collect();
         (outgoing.age, outgoing.stall) = (0, None);
@@ -202,7 +208,7 @@ impl KafkaSource {
     }
 
     /// Asks the group what it has committed, since the producer could not say.
-    fn ask_outcome(&mut self, commits: Vec<Pending>) {
+    pub(super) fn ask_outcome(&mut self, commits: Vec<Pending>) {
         if !commits.is_empty() {
             let queues: Vec<_> = commits.iter().map(|pending| pending.commit.queue).collect();
             let tag = self.note(Request::Outcome(commits));

@@ -16,7 +16,7 @@ use crate::native::{Code, Tag, Topic};
 
 /// How often it is asked.
 const EVERY: Duration = Duration::from_secs(3);
-/// How long an answer may take.
+/// How long an answer may take, after the fetch ahead of it on its connection.
 pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 
 /// How many topics are asked for at a time: each costs a request.
@@ -29,8 +29,8 @@ const ANY_TOPIC: &str = "__consumer_offsets";
 const LOSSES_REPORTED_FOR: u32 = 3;
 const LOSSES_REMEMBERED_FOR: u32 = 40;
 
-/// A pending join counts as stuck once per this many metadata responses (about 12 s).
-const JOIN_STUCK_EVERY: u32 = 4;
+/// How long a broker's throttle time is expected to recur.
+const THROTTLE_REMEMBERED_FOR: Duration = Duration::from_secs(60);
 
 /// The state of the connections, of the topics, and of the membership.
 #[derive(Debug)]
@@ -59,12 +59,10 @@ pub(super) struct Reach {
     joining: bool,
     /// Metadata responses since the join started.
     since_joining: u32,
-    /// See [`take_join_stuck`](Self::take_join_stuck).
-    is_join_stuck: bool,
-    /// Whether this member keeps its partitions while it rejoins, which raises no event.
-    rejoins_silently: bool,
-    /// Metadata responses since such a member's commits began to fail: the only sign of that join.
-    since_commit_failed: Option<u32>,
+    /// The longest recent throttle time, and when a broker last reported one.
+    throttle: Option<(Duration, Instant)>,
+    /// Whether that time has grown since the last question, whose timeout is then too short.
+    has_throttle_grown: bool,
     /// The last error of the coordinator's connection during this join.
     coordinator: Option<String>,
     /// Recently lost assignments. If only heartbeats fail, every join succeeds and none lasts.
@@ -99,9 +97,8 @@ impl Reach {
             refused: None,
             since_refused: 0,
             since_joining: 0,
-            is_join_stuck: false,
-            rejoins_silently: false,
-            since_commit_failed: None,
+            throttle: None,
+            has_throttle_grown: false,
             coordinator: None,
             handover: None,
             losses: 0,
@@ -136,7 +133,7 @@ impl Reach {
     }
 
     pub(super) fn asked(&mut self, tag: Tag, now: Instant) {
-        self.asked = Some(tag);
+        (self.asked, self.has_throttle_grown) = (Some(tag), false);
         self.ask_at = Some(now + EVERY);
     }
 
@@ -148,15 +145,8 @@ impl Reach {
         self.asked = None;
         match result {
             Ok(topics) => {
-                let was_down = self.down.is_some();
                 (self.connection, self.down) = (None, None);
                 self.since_joining = self.since_joining.saturating_add(self.joining.into());
-                let age = self.handover.map(|(_, age)| age.saturating_add(1));
-                let failing = self.since_commit_failed.map(|age| age + 1);
-                self.since_commit_failed = failing.filter(|age| *age < JOIN_STUCK_EVERY);
-                let age = self.joining.then_some(self.since_joining).or(age).or(failing);
-                self.is_join_stuck = self.missing.is_empty()
-                    && age.is_some_and(|age| was_down || age.is_multiple_of(JOIN_STUCK_EVERY));
                 self.since_loss = self.since_loss.saturating_add((!self.joining).into());
                 if self.since_loss == LOSSES_REMEMBERED_FOR {
                     (self.losses, self.session_timeout) = (0, None);
@@ -175,6 +165,7 @@ impl Reach {
                     }
                 }
             }
+            Err(_) if self.has_throttle_grown => {}
             Err(text) => {
                 let silent = || format!("no response from {}: {text}", self.servers);
                 // A broker can accept the next connection and stay silent, which raises no error.
@@ -185,19 +176,31 @@ impl Reach {
         true
     }
 
-    /// Returns whether a join may be stuck, and resets that. If the metadata request before a join
-    /// fails, librdkafka 2.12 waits for its periodic refresh, which takes up to five minutes.
-    pub(super) fn take_join_stuck(&mut self) -> bool {
-        std::mem::take(&mut self.is_join_stuck)
+    /// Requests this topic's metadata next, and at once.
+    pub(super) fn ask_first(&mut self, topic: &str) {
+        if let Some(index) = self.watched.iter().position(|watched| watched == topic) {
+            self.watched[..=index].rotate_right(1);
+            self.ask_at = None;
+        }
     }
 
-    pub(super) fn set_rejoins_silently(&mut self, is_cooperative: bool) {
-        self.rejoins_silently = is_cooperative;
+    pub(super) fn on_throttle(&mut self, time: Duration, now: Instant) {
+        let known = self.throttle_delay(now) / 2;
+        self.has_throttle_grown |= time > known;
+        self.throttle = Some((time.max(known), now));
     }
 
-    pub(super) fn on_commit_result(&mut self, is_stored: bool) {
-        let is_suspect = self.rejoins_silently && !is_stored;
-        self.since_commit_failed = is_suspect.then(|| self.since_commit_failed.unwrap_or(0));
+    /// How long a quota can delay a request: the broker mutes the connection before the fetch ahead
+    /// of it, and again afterwards.
+    pub(super) fn throttle_delay(&self, now: Instant) -> Duration {
+        let recent = self.throttle.filter(|(time, at)| now < *at + *time + THROTTLE_REMEMBERED_FOR);
+        recent.map_or(Duration::ZERO, |(time, _)| time * 2)
+    }
+
+    /// The question under way gets no response. `failure` is reported until the new client has joined.
+    pub(super) fn on_replaced(&mut self, failure: Option<String>) {
+        (self.asked, self.ask_at, self.handover, self.joining) = (None, None, None, true);
+        (self.refused, self.since_refused) = (failure, 0);
     }
 
     /// Notes a closed connection as a possible cause, without replacing a more specific error.
@@ -233,7 +236,7 @@ impl Reach {
     /// The group has taken us: it gives us our queues, which may be none.
     pub(super) fn joined(&mut self) {
         (self.joining, self.since_joining, self.coordinator) = (false, 0, None);
-        (self.refused, self.since_commit_failed) = (None, None);
+        self.refused = None;
     }
 
     /// The group deals out its queues anew.
@@ -439,38 +442,17 @@ mod tests {
     }
 
     #[test]
-    fn only_a_join_that_is_slow_or_met_an_outage_may_be_stuck() {
-        let mut reach = reach("t");
-        let probe = |reach: &mut Reach, is_answered: bool| {
-            reach.asked(1, Instant::now());
-            reach.answered(1, &is_answered.then(Vec::new).ok_or_else(String::new));
-            reach.take_join_stuck()
-        };
-        let stuck = [true, false, true, true, true].map(|it| probe(&mut reach, it));
-        assert_eq!(stuck, [false, false, true, false, true]);
+    fn a_timeout_is_no_trouble_if_a_quota_began_meanwhile() {
+        let (mut reach, now, second) = (reach("t"), Instant::now(), Duration::from_secs(1));
         reach.joined();
-        assert_eq!([false, true, true].map(|it| probe(&mut reach, it)), [false; 3]);
-        reach.on_handover(7);
-        assert_eq!([false, true].map(|it| probe(&mut reach, it)), [false, true]);
-    }
-
-    #[test]
-    fn failing_commits_of_a_cooperative_member_suggest_a_stuck_join() {
-        let stuck_after = |is_cooperative: bool, commits: &[bool]| {
-            let mut reach = reach("t");
-            reach.set_rejoins_silently(is_cooperative);
-            reach.joined();
-            commits.iter().for_each(|is_stored| reach.on_commit_result(*is_stored));
-            let is_stuck = |tag: &Tag| {
-                reach.asked(*tag, Instant::now());
-                reach.answered(*tag, &Ok(Vec::new()));
-                reach.take_join_stuck()
-            };
-            (1..=12).filter(is_stuck).collect::<Vec<_>>()
-        };
-        assert_eq!(stuck_after(true, &[false, false]), [4]);
-        assert!(stuck_after(true, &[false, true]).is_empty());
-        assert!(stuck_after(false, &[false]).is_empty());
+        let is_working = [1, 2].map(|tag| {
+            reach.asked(tag, now);
+            reach.on_throttle(9 * second, now);
+            reach.answered(tag, &Err("Local: Timed out".to_owned()));
+            shown(&reach) == "Working"
+        });
+        assert_eq!(is_working, [true, false]);
+        assert_eq!([68, 69].map(|at| reach.throttle_delay(now + at * second).as_secs()), [18, 0]);
     }
 
     #[test]

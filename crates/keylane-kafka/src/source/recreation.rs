@@ -55,6 +55,10 @@ pub(super) struct Recreations {
     last_commits: HashMap<QueueId, LastCommit>,
     /// Offsets of a deleted topic. Commits name the topic, so the new one may have received them.
     stale_commits: HashMap<QueueId, LastCommit>,
+    /// Topics that the current client has known under two ids. It keeps the old leader epochs, and
+    /// ignores a partition whose new epoch is lower.
+    recreated: HashSet<String>,
+    has_stalled: bool,
 }
 
 impl Recreations {
@@ -68,8 +72,22 @@ impl Recreations {
         if self.ids.insert(topic.to_owned(), id.to_owned()).is_some() {
             let stale = self.last_commits.extract_if(|queue, _| queue.topic() == topic);
             self.stale_commits.extend(stale);
+            self.recreated.insert(topic.to_owned());
         }
         Some(topic)
+    }
+
+    pub(super) fn on_stall(&mut self, queue: QueueId) {
+        self.has_stalled |= self.recreated.contains(queue.topic());
+    }
+
+    /// Whether a partition of a recreated topic has stalled, which takes a new client to fix.
+    pub(super) fn has_stalled(&self) -> bool {
+        self.has_stalled
+    }
+
+    pub(super) fn on_client_replaced(&mut self) {
+        (self.recreated, self.has_stalled) = (HashSet::new(), false);
     }
 
     pub(super) fn on_commit_sent(

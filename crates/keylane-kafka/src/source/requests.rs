@@ -100,11 +100,9 @@ impl KafkaSource {
             self.last_tag += 1;
             self.reach.asked(self.last_tag, now);
             let topics = self.reach.question();
-            self.client.ask_topics(topics, reach::PATIENCE, self.last_tag);
-        }
-        if self.reach.take_join_stuck() && !self.closed && !self.options.new_protocol {
-            self.last_tag += 1;
-            self.client.refresh_all_topics(reach::PATIENCE, self.last_tag);
+            let timeout =
+                reach::PATIENCE + self.options.fetch_wait + self.reach.throttle_delay(now);
+            self.client.ask_topics(topics, timeout, self.last_tag);
         }
     }
 
@@ -131,6 +129,9 @@ impl KafkaSource {
 
     pub(super) fn serve_replies(&mut self, now: Instant) {
         self.serve_outputs();
+        if let Some(time) = self.signal.take_throttle() {
+            self.reach.on_throttle(time, now);
+        }
         let text = |code: Code| code.to_string();
         while let Some((tag, reply)) =
             self.client.next_reply().or_else(|| self.stable.as_ref()?.next_reply())
@@ -154,7 +155,11 @@ impl KafkaSource {
 
     fn on_topics(&mut self, tag: Tag, result: Result<Vec<Topic>, String>) {
         self.leaders.update(result.as_deref().unwrap_or_default());
+        self.deletions.on_metadata(result.as_deref().unwrap_or_default());
         if self.reach.answered(tag, &result) {
+            if result.is_ok() {
+                self.membership.on_metadata();
+            }
             self.reach.check_handover(|| self.client.generation());
             // The new protocol says nothing to a member that gets no queue, or is fenced without one.
             if self.options.new_protocol && matches!(self.options.topics, Topics::Subscribe(_)) {
@@ -192,7 +197,7 @@ impl KafkaSource {
                 }
             }
             if first {
-                state.phase = Phase::Open;
+                (state.phase, self.reported_lease) = (Phase::Open, None);
                 self.told.push_back(SourceEvent::Assigned { queue, committed });
             } else if state.phase == Phase::Open {
                 self.told.push_back(SourceEvent::LookedUp { queue, committed });

@@ -87,7 +87,9 @@ impl KafkaSource {
         self.next_tick = now + TICK;
         self.retry_fetches();
         // A probe waits behind the fetch on its connection.
-        let stalled_after = STALLED_AFTER + 2 * self.options.fetch_wait.as_secs();
+        let stalled_after = STALLED_AFTER
+            + 2 * self.options.fetch_wait.as_secs()
+            + self.reach.throttle_delay(now).as_secs();
         let (overdue, mut probes) = (self.overdue_commits(now), Vec::new());
         for (queue, state) in self.queues.iter_mut() {
             // librdkafka fetches nothing during a revoke.
@@ -100,6 +102,9 @@ impl KafkaSource {
             let is_assigned = matches!(state.phase, Phase::Open | Phase::Revoking);
             if is_assigned && (state.progress.update_report(stalled_after) || has_changed) {
                 let cause = state.progress.reported.as_deref();
+                if cause.is_some() {
+                    self.recreations.on_stall(queue);
+                }
                 let text = cause.map(|cause| self.leaders.describe_stall(queue, cause, now));
                 let problem =
                     text.or_else(|| state.overdue_commit.clone()).map(SourceError::retryable);

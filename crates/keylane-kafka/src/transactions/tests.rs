@@ -1,5 +1,6 @@
 use keylane_source::{CommitTag, QueueId, Watermark};
 use rdkafka::ClientConfig;
+use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::mocking::{MockCluster, MockCoordinator};
 use rdkafka::producer::{BaseProducer, DefaultProducerContext, Producer};
 use rdkafka::types::RDKafkaApiKey::{
@@ -8,7 +9,7 @@ use rdkafka::types::RDKafkaApiKey::{
 use rdkafka::types::RDKafkaRespErr;
 
 use super::*;
-use crate::native::Client;
+use crate::native::{Client, list_at};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -49,7 +50,12 @@ impl Setup {
     fn begin(&self) {
         let (queue, metadata) = (QueueId::new("t", 0), String::new());
         let commit = Commit { queue, watermark: Watermark::ZERO, metadata, tag: CommitTag(1) };
-        let commits = vec![Part { commit, leader_epoch: None, outputs: vec![Output::to("t")] }];
+        let commits = vec![Part {
+            commit,
+            leader_epoch: None,
+            has_offset: true,
+            outputs: vec![Output::to("t")],
+        }];
         self.transactions.begin(Job { group: self.consumer.group().unwrap(), commits });
     }
 
@@ -66,9 +72,16 @@ impl Setup {
         }
     }
 
-    /// The number of appended outputs, aborted ones included.
-    fn appended(&self) -> i64 {
-        self.owner.client().fetch_watermarks("t", 0, TIMEOUT).unwrap().1
+    /// The number of appended outputs, aborted ones included. Offsets would count markers too.
+    fn appended(&self) -> usize {
+        let mut config = ClientConfig::new();
+        config.set("bootstrap.servers", self.cluster().bootstrap_servers());
+        config.set("group.id", "reader").set("isolation.level", "read_uncommitted");
+        let reader: BaseConsumer = config.set("enable.partition.eof", "true").create().unwrap();
+        reader.assign(&list_at(&[(QueueId::new("t", 0), 0)]).unwrap()).unwrap();
+        let results = std::iter::from_fn(|| Some(reader.poll(TIMEOUT).unwrap()));
+        let results = results.take_while(|it| !matches!(it, Err(KafkaError::PartitionEOF(_))));
+        results.filter(Result::is_ok).count()
     }
 
     fn await_cause(&self, cause: &str) {

@@ -56,6 +56,20 @@ impl Cluster {
         self.mock().request_errors(requests, errors);
     }
 
+    /// Fails all further heartbeats of both protocols. rdkafka's own method lacks the newer key.
+    pub(crate) fn fail_heartbeats(&self, error: RDKafkaRespErr) {
+        let (client, errors) = (self.owner.client().native_ptr(), [error; 1_000]);
+        // SAFETY: the client is alive.
+        let raw = unsafe { rdkafka_sys::rd_kafka_handle_mock_cluster(client) };
+        for key in [12, 68] {
+            let (count, errors) = (errors.len(), errors.as_ptr());
+            // SAFETY: so is its mock cluster, which copies the errors.
+            unsafe {
+                rdkafka_sys::rd_kafka_mock_push_request_errors_array(raw, key, count, errors)
+            };
+        }
+    }
+
     /// A source of topic `t` in group `g`, with short sessions so that a takeover takes seconds.
     pub(crate) fn source(&self) -> KafkaSourceBuilder {
         KafkaSource::builder(self.servers(), "g")

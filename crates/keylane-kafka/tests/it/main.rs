@@ -25,6 +25,7 @@ mod member;
 mod memory;
 mod observed;
 mod real_broker;
+mod recovery;
 mod secrets;
 mod starts;
 mod status;

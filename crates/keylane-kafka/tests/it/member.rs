@@ -22,6 +22,7 @@ pub(crate) struct Member {
     pub(crate) messages: BTreeMap<QueueId, Vec<Message>>,
     pub(crate) positions: BTreeMap<QueueId, Position>,
     pub(crate) ends: BTreeMap<QueueId, EndOffset>,
+    pub(crate) leases: BTreeMap<QueueId, Instant>,
     pub(crate) results: Vec<(Commit, Result<(), SourceError>)>,
     pub(crate) revoking: Vec<QueueId>,
     pub(crate) lost: Vec<QueueId>,
@@ -57,6 +58,7 @@ impl Member {
             messages: BTreeMap::new(),
             positions: BTreeMap::new(),
             ends: BTreeMap::new(),
+            leases: BTreeMap::new(),
             results: Vec::new(),
             revoking: Vec::new(),
             lost: Vec::new(),
@@ -136,6 +138,9 @@ impl Member {
             SourceEvent::End { queue, end } => {
                 assert!(self.owned.contains_key(&queue), "an end before it was assigned");
                 self.ends.insert(queue, end);
+            }
+            SourceEvent::Lease { queue, until, .. } => {
+                self.leases.insert(queue, until);
             }
             other => panic!("{other:?}"),
         }

@@ -1,0 +1,186 @@
+//! Creates librdkafka's clients, and carries out their [replacement](super::replacement).
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use keylane_source::SourceError;
+use rdkafka::ClientConfig;
+
+use super::membership::{self, Membership};
+use super::queues::Phase;
+use super::replacement::{Action, Cause};
+use super::{KafkaSource, Topics};
+use crate::Error;
+use crate::config::Options;
+use crate::native::{Client, Code, Event, Reader};
+use crate::signal::Signal;
+use crate::token::Tokens;
+
+/// How long a replaced client may take to leave its group. After that, its session expires.
+const LEAVE_MAX: Duration = Duration::from_secs(5);
+/// How often a replacement is checked: the end of a close raises no signal.
+pub(super) const CHECK_EVERY: Duration = Duration::from_millis(50);
+
+/// Creates clients, and keeps a replaced one until it has left.
+pub(super) struct Clients {
+    config: ClientConfig,
+    tokens: Option<Tokens>,
+    signal: Arc<Signal>,
+    leaving: Option<(Client, Instant)>,
+}
+
+impl Clients {
+    pub(super) fn new(config: &ClientConfig, tokens: Option<Tokens>, signal: Arc<Signal>) -> Self {
+        Self { config: config.clone(), tokens, signal, leaving: None }
+    }
+
+    pub(super) fn create_with(&self, name: &str, value: &str) -> Result<Client, Error> {
+        let (signal, tokens) = (Arc::clone(&self.signal), self.tokens.clone());
+        Client::new(self.config.clone().set(name, value), signal, tokens)
+    }
+
+    pub(super) fn create(&self, options: &Options) -> Result<(Client, Reader), Error> {
+        let is_member = matches!(options.topics, Topics::Subscribe(_));
+        // Ours come last, because a later `-metadata` would remove what `recreation` reads.
+        let contexts = self.config.get("debug").filter(|debug| !debug.trim().is_empty());
+        let contexts = contexts.into_iter().chain(["metadata"]);
+        let contexts = contexts.chain(is_member.then_some(membership::DEBUG_CONTEXTS));
+        let client = self.create_with("debug", &contexts.collect::<Vec<_>>().join(","))?;
+        let reader = client
+            .reader(options.headers)
+            .map_err(|error| Error::new(format!("start a thread beside librdkafka's: {error}")))?;
+        Ok((client, reader))
+    }
+
+    /// A client with a fatal error cannot leave, and is dropped at once.
+    fn retire(&mut self, client: Client, has_pending_revoke: bool, now: Instant) {
+        if client.begin_close().is_ok() {
+            if has_pending_revoke {
+                client.unassign_while_closing();
+            }
+            self.leaving = Some((client, now + LEAVE_MAX));
+        }
+    }
+
+    /// Serves a replaced client, and returns whether it is gone.
+    pub(super) fn has_left(&mut self, now: Instant) -> bool {
+        let Some((client, deadline)) = &self.leaving else { return true };
+        while let Some(event) = client.events.next() {
+            match event {
+                Event::Assign(_) | Event::Revoke(_) => client.unassign_while_closing(),
+                Event::TokenWanted => client.refresh_token(),
+                _ => {}
+            }
+        }
+        if client.is_closed() || now >= *deadline {
+            self.leaving = None;
+        }
+        self.leaving.is_none()
+    }
+}
+
+impl KafkaSource {
+    pub(super) fn subscribe(&self) -> Result<(), Error> {
+        let Topics::Subscribe(topics) = &self.options.topics else { return Ok(()) };
+        let failed = |code| Error::new(format!("subscribe to {}: {code}", topics.join(", ")));
+        self.client.subscribe(topics).map_err(failed)
+    }
+
+    /// Handles a fatal error of the client. Returns its text if a new client would not help.
+    pub(super) fn on_fatal(&mut self, code: Code, text: &str, now: Instant) -> Option<String> {
+        let id = self.options.properties.get("group.instance.id").unwrap_or_default();
+        let was_member = self.membership.lease().is_some();
+        let twin = || Some(format!("another member uses group.instance.id {id:?}: {text}"));
+        let failure = match code {
+            // After a session timeout, librdkafka sends a waiting commit without a member id.
+            Code::FENCED_INSTANCE if was_member && !self.client.has_member_id() => {
+                "must rejoin the group: its session has timed out".to_owned()
+            }
+            Code::FENCED_INSTANCE => return twin(),
+            // The holder may be this member's previous process or client.
+            Code::INSTANCE_IN_USE => {
+                if self.replacement.on_instance_in_use(was_member, now)
+                    > self.options.session / 2 * 3
+                {
+                    return twin();
+                }
+                format!(
+                    "cannot join the group until the previous session of group.instance.id {id:?} \
+                     has timed out at the coordinator"
+                )
+            }
+            Code::GROUP_NOT_FOUND | Code::UNKNOWN => format!("must rejoin the group: {text}"),
+            _ => return Some(text.to_owned()),
+        };
+        self.replacement.on_failure(failure);
+        self.signal.activity();
+        None
+    }
+
+    fn cause_to_replace(&self) -> Option<Cause> {
+        if self.membership.is_join_stuck() {
+            let text = "must rejoin the group: a metadata request before the join has failed";
+            Some(Cause::Broken(text.to_owned()))
+        } else if self.membership.is_assignment_stale() {
+            Some(Cause::Degraded("a heartbeat has timed out, so the assignment may be outdated"))
+        } else if self.recreations.has_stalled() {
+            Some(Cause::Degraded("a recreated topic cannot be fetched"))
+        } else {
+            None
+        }
+    }
+
+    pub(super) fn serve_replacement(&mut self, now: Instant) {
+        let is_idle = self.replacement.is_active() && self.is_idle(now);
+        match self.replacement.next(self.cause_to_replace(), is_idle, self.options.revoke_max, now)
+        {
+            None => {}
+            Some(Action::Drain) => {
+                let queues: Vec<_> = self.queues.iter().map(|(queue, _)| queue).collect();
+                self.begin_revoking(&queues);
+            }
+            Some(Action::Replace(cause)) => self.replace_client(cause, now),
+            Some(Action::Join) => {
+                if let Err(error) = self.subscribe() {
+                    self.replacement.on_failure(error.to_string());
+                }
+                self.take_fixed_partitions();
+            }
+        }
+    }
+
+    fn is_idle(&mut self, now: Instant) -> bool {
+        let is_revoking = self.queues.iter().any(|(_, state)| state.phase == Phase::Revoking);
+        // Without a group, nothing fences a transaction that started before the replacement.
+        let is_fixed = matches!(self.options.topics, Topics::Assign(_));
+        self.clients.has_left(now) && !is_revoking && !(is_fixed && self.commits_under_way())
+    }
+
+    fn replace_client(&mut self, cause: Cause, now: Instant) {
+        let (is_broken, text) = match cause {
+            Cause::Degraded(text) => (false, text.to_owned()),
+            Cause::Broken(text) => (true, text),
+        };
+        log::warn!("kafka group {}: replacing the client: {text}", self.options.group);
+        let queues: Vec<_> = self.queues.iter().map(|(queue, _)| queue).collect();
+        self.lose(&queues);
+        let (client, reader) = match self.clients.create(&self.options) {
+            Ok(created) => created,
+            Err(error) => {
+                let error = self.options.properties.name_files(error).to_string();
+                self.trouble.push_back(SourceError::retryable(error.clone()));
+                self.reach.on_replaced(Some(error.clone()));
+                return self.replacement.on_replaced(Some(error), now);
+            }
+        };
+        self.reader = reader;
+        let old = std::mem::replace(&mut self.client, client);
+        self.clients.retire(old, self.revoke.take().is_some(), now);
+        self.membership = Membership::new(self.options.session, self.options.poll_interval);
+        (self.expelled, self.reported_lease) = (false, None);
+        self.abandon_requests();
+        self.recreations.on_client_replaced();
+        self.reach.on_replaced(is_broken.then_some(text));
+        self.replacement.on_replaced(None, now);
+    }
+}

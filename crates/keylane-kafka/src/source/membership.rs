@@ -1,0 +1,262 @@
+//! What the coordinator has confirmed of this client's membership. A state machine without clock or I/O.
+//!
+//! librdkafka has no API for heartbeats, so this reads its `cgrp` and `consumer` debug logs. The
+//! coordinator restarts a member's session when it accepts a request, which is after librdkafka has
+//! logged that request. The lease therefore counts from the log line of the last accepted one.
+//!
+//! | protocol | request | accepted if |
+//! | --- | --- | --- |
+//! | classic | `SyncGroup` | the join state does not return to `init` |
+//! | classic | `Heartbeat` | the next one follows without an error line, or the error is a rebalance |
+//! | KIP-848 | `ConsumerGroupHeartbeat` | its response is logged, which happens only on success |
+
+use std::time::{Duration, Instant};
+
+/// The values of librdkafka's `debug` that [`Line::parse`] needs.
+pub(super) const DEBUG_CONTEXTS: &str = "cgrp,consumer";
+
+/// A join is stuck if it still waits for metadata after this many metadata responses (6 to 9 s).
+const STUCK_AFTER: u32 = 3;
+
+/// A line of librdkafka's log that concerns the membership.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Line<'a> {
+    /// A classic heartbeat is sent, so the previous one has a result.
+    Heartbeat,
+    /// A classic heartbeat has failed.
+    HeartbeatFailed {
+        is_rebalancing: bool,
+    },
+    /// A KIP-848 heartbeat is sent. Only the response to a full one repeats the assignment.
+    Request {
+        is_full: bool,
+    },
+    /// The coordinator has accepted a KIP-848 heartbeat.
+    Accepted,
+    /// A KIP-848 heartbeat has failed in a way that librdkafka recovers from.
+    Refused,
+    JoinState {
+        from: &'a str,
+        to: &'a str,
+    },
+}
+
+impl<'a> Line<'a> {
+    pub(super) fn parse(facility: &str, text: &'a str, is_classic: bool) -> Option<Self> {
+        match facility {
+            "CGRPJOINSTATE" => {
+                let (from, to) = text.rsplit_once(" changed join state ")?.1.split_once(" -> ")?;
+                Some(Self::JoinState { from, to: to.split(' ').next()? })
+            }
+            "HEARTBEAT" if is_classic && text.contains("Heartbeat for group \"") => {
+                Some(Self::Heartbeat)
+            }
+            // An unknown line must not pass for a success.
+            "HEARTBEAT" if is_classic => Some(Self::HeartbeatFailed {
+                is_rebalancing: text.ends_with("Broker: Group rebalance in progress"),
+            }),
+            "HEARTBEAT" if text.contains("ConsumerGroupHeartbeat of member id ") => {
+                let partial = "subscribed topics \"NULL\", subscribed topic regex \"NULL\"";
+                Some(Self::Request { is_full: !text.contains(partial) })
+            }
+            "HEARTBEAT" if text.contains("ConsumerGroupHeartbeat response received ") => {
+                Some(Self::Accepted)
+            }
+            "HEARTBEAT" if text.contains("ConsumerGroupHeartbeat failed due to") => {
+                Some(Self::Refused)
+            }
+            _ => None,
+        }
+    }
+}
+
+/// The membership of one client.
+#[derive(Debug)]
+pub(super) struct Membership {
+    session: Duration,
+    /// How long the group waits for a member during a rebalance, whatever its heartbeats.
+    rebalance_timeout: Duration,
+    /// The heartbeat without a result: when it was sent, and whether it is full.
+    heartbeat: Option<(Instant, bool)>,
+    /// That heartbeat has failed at least once, so no response of it is lost.
+    is_refused: bool,
+    sync_sent_at: Option<Instant>,
+    /// When the last accepted request was sent.
+    confirmed_at: Option<Instant>,
+    /// The same, outside of rebalances.
+    settled_at: Option<Instant>,
+    is_revoking: bool,
+    has_seen_heartbeat: bool,
+    assignment: Assignment,
+    /// Metadata responses since the join began to wait for one.
+    awaits_metadata: Option<u32>,
+}
+
+/// Whether a KIP-848 member knows its assignment. The coordinator sends each change only once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Assignment {
+    Known,
+    /// A response is lost. A full heartbeat may still follow.
+    Doubtful,
+    /// librdkafka has continued without a full heartbeat.
+    Stale,
+}
+
+impl Membership {
+    pub(super) fn new(session: Duration, poll_interval: Duration) -> Self {
+        Self {
+            session,
+            // A shorter one could expire between two heartbeats.
+            rebalance_timeout: poll_interval.max(session),
+            heartbeat: None,
+            is_refused: false,
+            sync_sent_at: None,
+            confirmed_at: None,
+            settled_at: None,
+            is_revoking: false,
+            has_seen_heartbeat: false,
+            assignment: Assignment::Known,
+            awaits_metadata: None,
+        }
+    }
+
+    /// `logged_at` may be early, never late.
+    pub(super) fn on_line(&mut self, line: Line<'_>, logged_at: Instant) {
+        match line {
+            Line::Heartbeat => {
+                self.has_seen_heartbeat = true;
+                if let Some((sent_at, _)) = self.heartbeat.replace((logged_at, true)) {
+                    self.confirm(sent_at, true);
+                }
+            }
+            Line::HeartbeatFailed { is_rebalancing } => {
+                if let Some((sent_at, _)) = self.heartbeat.take().filter(|_| is_rebalancing) {
+                    self.confirm(sent_at, false);
+                }
+            }
+            Line::Request { is_full } => {
+                if self.heartbeat.replace((logged_at, is_full)).is_some() && !self.is_refused {
+                    self.assignment = Assignment::Doubtful;
+                }
+                self.is_refused = false;
+            }
+            // librdkafka may repeat the request without another line.
+            Line::Refused => self.is_refused = true,
+            Line::Accepted => {
+                let Some((sent_at, is_full)) = self.heartbeat.take() else { return };
+                self.has_seen_heartbeat = true;
+                self.confirm(sent_at, !self.is_revoking);
+                let is_known = is_full || self.assignment == Assignment::Known;
+                self.assignment = if is_known { Assignment::Known } else { Assignment::Stale };
+            }
+            Line::JoinState { from, to } => {
+                let synced = self.sync_sent_at.take().filter(|_| from == "wait-sync");
+                if let Some(sent_at) = synced.filter(|_| to != "init") {
+                    self.confirm(sent_at, true);
+                }
+                self.sync_sent_at = (to == "wait-sync").then_some(logged_at);
+                self.is_revoking = to.contains("unassign");
+                self.awaits_metadata = (to == "wait-metadata").then_some(0);
+            }
+        }
+    }
+
+    fn confirm(&mut self, sent_at: Instant, is_settled: bool) {
+        self.confirmed_at = self.confirmed_at.max(Some(sent_at));
+        self.settled_at = self.settled_at.max(is_settled.then_some(sent_at));
+    }
+
+    pub(super) fn on_metadata(&mut self) {
+        self.awaits_metadata = self.awaits_metadata.map(|count| count.saturating_add(1));
+    }
+
+    /// Until when the coordinator keeps this member, less 2 % for clock drift and calls that are starting.
+    pub(super) fn lease(&self) -> Option<Instant> {
+        let end = self.confirmed_at? + self.session;
+        Some(end.min(self.settled_at? + self.rebalance_timeout) - self.session / 50)
+    }
+
+    pub(super) fn has_seen_heartbeat(&self) -> bool {
+        self.has_seen_heartbeat
+    }
+
+    /// Whether the coordinator may have changed the assignment in a response that never arrived.
+    pub(super) fn is_assignment_stale(&self) -> bool {
+        self.assignment == Assignment::Stale
+    }
+
+    /// If the metadata request before a join fails, librdkafka waits for its periodic refresh, which
+    /// takes up to five minutes.
+    pub(super) fn is_join_stuck(&self) -> bool {
+        self.awaits_metadata.is_some_and(|count| count >= STUCK_AFTER)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Line::{Accepted, Heartbeat, HeartbeatFailed, JoinState, Refused, Request};
+    use super::*;
+
+    const FULL: Line<'_> = Request { is_full: true };
+    const PARTIAL: Line<'_> = Request { is_full: false };
+
+    /// Logs one line per second from second 0 on. The lease lasts 49 s, and 59 s in a rebalance.
+    fn after(lines: &[Line<'_>]) -> (Membership, Option<u64>) {
+        let (start, seconds) = (Instant::now(), Duration::from_secs);
+        let mut membership = Membership::new(seconds(50), seconds(60));
+        (0..).zip(lines).for_each(|(n, line)| membership.on_line(*line, start + seconds(n)));
+        let lease = membership.lease().map(|until| (until - start).as_secs());
+        (membership, lease)
+    }
+
+    #[test]
+    fn the_lease_counts_from_the_last_accepted_request() {
+        let failed = |is_rebalancing| HeartbeatFailed { is_rebalancing };
+        let sync = JoinState { from: "wait-join", to: "wait-sync" };
+        let synced = |to| JoinState { from: "wait-sync", to };
+        let cases: [(&[Line<'_>], _); 9] = [
+            (&[sync, synced("init")], None),
+            (&[sync, synced("wait-assign-call"), Heartbeat], Some(49)),
+            (&[Heartbeat, Heartbeat, Heartbeat], Some(50)),
+            (&[Heartbeat, Heartbeat, failed(false), Heartbeat], Some(49)),
+            (&[Heartbeat, Heartbeat, failed(true)], Some(50)),
+            (&[FULL, PARTIAL], None),
+            (&[FULL, Accepted, PARTIAL, Refused, PARTIAL], Some(49)),
+            (&[FULL, Accepted, PARTIAL, Accepted], Some(51)),
+            (&[FULL, Accepted, PARTIAL, Refused, Accepted], Some(51)),
+        ];
+        for (lines, lease) in cases {
+            assert_eq!(after(lines).1, lease, "{lines:?}");
+        }
+    }
+
+    #[test]
+    fn heartbeats_do_not_extend_the_lease_past_the_rebalance_timeout() {
+        let mut lines =
+            vec![FULL, Accepted, JoinState { from: "steady", to: "wait-unassign-call" }];
+        lines.extend([PARTIAL, Accepted].repeat(20));
+        assert_eq!(after(&lines).1, Some(59));
+    }
+
+    #[test]
+    fn a_lost_response_leaves_the_assignment_stale_until_a_full_heartbeat() {
+        let is_stale = |lines: &[Line<'_>]| after(lines).0.is_assignment_stale();
+        assert!(is_stale(&[PARTIAL, PARTIAL, Accepted]));
+        assert!(is_stale(&[PARTIAL, PARTIAL, Refused, PARTIAL, Accepted]));
+        assert!(!is_stale(&[PARTIAL, PARTIAL]), "a new client could not join either");
+        assert!(!is_stale(&[PARTIAL, FULL, Accepted, PARTIAL, Accepted]));
+        assert!(!is_stale(&[PARTIAL, Refused, PARTIAL, Accepted]));
+    }
+
+    #[test]
+    fn a_join_is_stuck_only_while_it_waits_for_metadata_that_is_available() {
+        let (mut membership, _) = after(&[JoinState { from: "init", to: "wait-metadata" }]);
+        let stuck = [(); 3].map(|()| {
+            membership.on_metadata();
+            membership.is_join_stuck()
+        });
+        assert_eq!(stuck, [false, false, true]);
+        membership.on_line(JoinState { from: "wait-metadata", to: "init" }, Instant::now());
+        assert!(!membership.is_join_stuck());
+    }
+}
