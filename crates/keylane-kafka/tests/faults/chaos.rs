@@ -1,31 +1,50 @@
 //! Broker and member faults on a real three-node cluster, under continuous traffic.
 //!
 //! Several groups read the same two topics, one of them compacted, so each fault tests all of them.
-//! Members are processes; their logs are in `groups/` in the cluster's folder.
+//! Members are processes, each behind its own proxy. Their logs are in `groups/` in the cluster's folder.
 
 mod group;
 mod member;
 mod run;
+mod takeover;
 
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
+use keylane_testkit::faults::{self, Target};
 use keylane_testkit::workload::Prng;
 
 use crate::cluster::{self, CLUSTER, NODES, OFFSETS_TOPIC, TRANSACTIONS_TOPIC, pid_of};
-use crate::consumer::Assignment::{Cooperative, Eager, Kip848};
+use crate::consumer::Assignment::{
+    Cooperative, Eager, Kip848, StaticCooperative, StaticEager, StaticKip848,
+};
 use crate::consumer::Setup::{self, Outputs, Plain};
 use crate::is_deep;
-use group::Group;
+use group::{Group, Timing};
 use run::{Run, Stalls};
 
-const SETUPS: [Setup; 6] = [
+const SETUPS: [Setup; 9] = [
     Plain(Eager),
     Outputs(Cooperative),
     Outputs(Kip848),
+    Outputs(StaticEager),
+    Plain(StaticCooperative),
+    Outputs(StaticKip848),
     Outputs(Eager),
     Plain(Cooperative),
     Plain(Kip848),
+];
+
+/// The requests to the group coordinator. `Heartbeat` stands for that of either protocol.
+const GROUP_REQUESTS: [&str; 8] = [
+    "Heartbeat",
+    "JoinGroup",
+    "SyncGroup",
+    "LeaveGroup",
+    "OffsetCommit",
+    "OffsetFetch",
+    "TxnOffsetCommit",
+    "FindCoordinator",
 ];
 
 #[derive(Debug, Clone, Copy)]
@@ -38,7 +57,7 @@ enum Fault {
     RestartWhileIdle(i32),
     /// SIGSTOP for a number of seconds.
     Freeze(i32, u64, Meanwhile),
-    /// SIGSTOP for all nodes, for longer than a stall may go unreported.
+    /// SIGSTOP for all nodes, for longer than a session, and than a stall may go unreported.
     Outage,
     /// Elections for both coordinators, while the old ones stay up.
     MoveCoordinators(Meanwhile),
@@ -48,6 +67,10 @@ enum Fault {
     KillMembers,
     /// SIGSTOP for one member of each group, until another has taken over.
     FreezeMembers,
+    /// One member of each group cannot reach the nodes in this bit mask, for longer than a session.
+    CutOff(u64),
+    /// The responses to this request arrive after their timeout, while the groups rebalance.
+    DelayResponses(&'static str),
 }
 
 /// What the consumers do during a broker fault.
@@ -63,7 +86,7 @@ enum Meanwhile {
 #[test]
 fn groups_survive_a_rolling_restart_and_a_coordinator_move() {
     let Some(_cluster) = cluster::reserve() else { return };
-    let mut run = Run::start(&SETUPS[..3], Duration::from_secs(90));
+    let mut run = Run::start(&SETUPS[..3], Timing::SHORT, Duration::from_secs(90));
     apply(&mut run, Fault::MoveCoordinators(Meanwhile::Consume));
     let first = CLUSTER.leader(OFFSETS_TOPIC, 0);
     apply(&mut run, Fault::RestartWhileIdle(first));
@@ -89,10 +112,38 @@ fn groups_survive_a_seeded_schedule_of_faults() {
     let seed = number("KEYLANE_CHAOS_SEED").unwrap_or(now);
     let faults = number("KEYLANE_CHAOS_FAULTS").unwrap_or(100);
     println!("KEYLANE_CHAOS_SEED={seed} KEYLANE_CHAOS_FAULTS={faults}");
-    let (mut run, mut prng) = (Run::start(&SETUPS, Duration::from_secs(30)), Prng::new(seed));
+    let (mut run, mut prng) =
+        (Run::start(&SETUPS, Timing::SHORT, Duration::from_secs(45)), Prng::new(seed));
     // An outage is too rare to leave to the seed.
     apply(&mut run, Fault::Outage);
     (1..faults).for_each(|_| apply(&mut run, draw(&mut prng)));
+    run.finish();
+}
+
+#[test]
+fn groups_survive_every_membership_fault() {
+    if !is_deep() {
+        return println!("skipped: KEYLANE_DEEP is not 1");
+    }
+    let Some(_cluster) = cluster::reserve() else { return };
+    let mut run = Run::start(&SETUPS[..6], Timing::SHORT, Duration::from_secs(45));
+    let faults = (1..8).map(Fault::CutOff).chain(GROUP_REQUESTS.map(Fault::DelayResponses));
+    let faults = faults.chain([Fault::FreezeMembers, Fault::KillMembers, Fault::Outage]);
+    faults.for_each(|fault| apply(&mut run, fault));
+    run.finish();
+}
+
+/// Short sessions hide faults that need a request to time out while the session lasts.
+#[test]
+fn groups_survive_membership_faults_at_the_default_timeouts() {
+    if !is_deep() {
+        return println!("skipped: KEYLANE_DEEP is not 1");
+    }
+    let Some(_cluster) = cluster::reserve() else { return };
+    let mut run = Run::start(&SETUPS[..6], Timing::DEFAULT, Duration::from_secs(120));
+    let faults = [Fault::CutOff(7), Fault::DelayResponses("Heartbeat"), Fault::FreezeMembers];
+    let faults = faults.into_iter().chain([Fault::Outage, Fault::KillMembers]);
+    faults.for_each(|fault| apply(&mut run, fault));
     run.finish();
 }
 
@@ -103,7 +154,7 @@ fn draw(prng: &mut Prng) -> Fault {
         1 | 2 => Meanwhile::Rebalance,
         _ => Meanwhile::Consume,
     };
-    match prng.below(100) {
+    match prng.below(140) {
         0..6 => Fault::Restart(node, prng.below(5), meanwhile),
         6..18 => Fault::Kill(node, prng.below(5), meanwhile),
         18..42 => Fault::Freeze(node, 2 + prng.below(12), meanwhile),
@@ -112,13 +163,16 @@ fn draw(prng: &mut Prng) -> Fault {
         68..85 => Fault::MoveLeaders(meanwhile),
         85..88 => Fault::RestartWhileIdle(node),
         88..94 => Fault::KillMembers,
-        _ => Fault::FreezeMembers,
+        94..104 => Fault::FreezeMembers,
+        104..122 => Fault::CutOff(1 + prng.below(7)),
+        _ => Fault::DelayResponses(GROUP_REQUESTS[usize::try_from(prng.below(8)).unwrap()]),
     }
 }
 
 /// Injects the fault, ends it, and waits for the recovery.
 fn apply(run: &mut Run, fault: Fault) {
     run.announce(format!("{fault:?}"));
+    let past_session = run.timing.session + Duration::from_secs(7);
     match fault {
         Fault::Restart(node, seconds, meanwhile) | Fault::Kill(node, seconds, meanwhile) => {
             if let Fault::Kill(..) = fault {
@@ -144,7 +198,7 @@ fn apply(run: &mut Run, fault: Fault) {
             let _frozen = NODES.map(pid_of).map(Frozen::new);
             run.expect(Stalls::Everywhere);
             act(run, Meanwhile::Rebalance);
-            run.continue_for(Duration::from_secs(25));
+            run.continue_for(past_session.max(Duration::from_secs(25)));
         }
         Fault::MoveCoordinators(meanwhile) => {
             CLUSTER.move_leader(OFFSETS_TOPIC, 0);
@@ -161,10 +215,40 @@ fn apply(run: &mut Run, fault: Fault) {
         Fault::FreezeMembers => {
             run.expect(Stalls::Unobservable);
             let _frozen: Vec<_> = run.groups.iter_mut().map(Group::freeze_oldest).collect();
-            run.continue_for(Duration::from_secs(14));
+            run.continue_for(past_session);
+        }
+        Fault::CutOff(mask) => cut_off(run, mask, past_session),
+        Fault::DelayResponses(request) => delay_responses(run, request),
+    }
+    run.groups.iter().flat_map(Group::proxies).for_each(faults::Proxy::heal);
+    run.recover();
+}
+
+fn cut_off(run: &mut Run, mask: u64, duration: Duration) {
+    run.expect(Stalls::Unobservable);
+    let nodes = Target::Brokers((0..3).filter(|index| mask >> index & 1 == 1).collect());
+    for group in &mut run.groups {
+        group.ensure_two();
+        group.oldest_proxy().inject(nodes.clone(), faults::Fault::Drop);
+    }
+    run.continue_for(duration);
+}
+
+fn delay_responses(run: &mut Run, request: &'static str) {
+    run.expect(Stalls::Unobservable);
+    for group in &mut run.groups {
+        let name =
+            if request == "Heartbeat" { group.setup.assignment().heartbeat() } else { request };
+        group.join_or_leave();
+        for proxy in group.proxies() {
+            proxy.inject(Target::Every(name.to_owned()), faults::Fault::Hold);
+            if request == "FindCoordinator" {
+                proxy.disconnect_all();
+            }
         }
     }
-    run.recover();
+    // Past the longest timeout of a group request, that of `JoinGroup`, at short sessions.
+    run.continue_for(Duration::from_secs(20));
 }
 
 fn act(run: &mut Run, meanwhile: Meanwhile) {

@@ -1,11 +1,12 @@
 //! Controls the real three-node cluster that `KEYLANE_KAFKA_CLUSTER` names.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::types::RDKafkaErrorCode;
@@ -17,9 +18,11 @@ pub(crate) const NODES: [i32; 3] = [1, 2, 3];
 /// These have one partition, whose leader coordinates all groups and transactions, respectively.
 pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 pub(crate) const TRANSACTIONS_TOPIC: &str = "__transaction_state";
+/// The nodes' `group.consumer.session.timeout.ms`.
+pub(crate) const SESSION: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Use it only while holding the guard of [`reserve`].
+/// Use it only while holding the guard of [`reserve`] or [`share`].
 pub(crate) static CLUSTER: LazyLock<Cluster> = LazyLock::new(|| {
     let output = xtask("up").stderr(Stdio::inherit()).output().unwrap();
     assert!(output.status.success(), "the cluster did not start");
@@ -33,14 +36,23 @@ pub(crate) struct Cluster {
     admin: AdminClient<DefaultClientContext>,
 }
 
+static IN_USE: RwLock<()> = RwLock::new(());
+
 /// Gives one test the cluster to itself. `None` if there is no cluster.
-pub(crate) fn reserve() -> Option<MutexGuard<'static, ()>> {
-    static IN_USE: Mutex<()> = Mutex::new(());
+pub(crate) fn reserve() -> Option<RwLockWriteGuard<'static, ()>> {
+    exists().then(|| IN_USE.write())
+}
+
+/// For tests that disturb no node and no coordinator, and can run together.
+pub(crate) fn share() -> Option<RwLockReadGuard<'static, ()>> {
+    exists().then(|| IN_USE.read())
+}
+
+fn exists() -> bool {
     if folder().is_none() {
         println!("skipped: KEYLANE_KAFKA_CLUSTER is not set");
-        return None;
     }
-    Some(IN_USE.lock())
+    folder().is_some()
 }
 
 pub(crate) fn folder() -> Option<PathBuf> {
@@ -91,6 +103,20 @@ impl Cluster {
         _ = block_on(self.admin.delete_topics(names, &AdminOptions::new()));
     }
 
+    /// Waits until no node knows the topic.
+    pub(crate) fn await_deletion(&self, topic: &str) {
+        for node in self.addresses() {
+            retry("await the deletion", || match wire::knows_topic(node, topic) {
+                Ok(false) => Ok(()),
+                other => Err(other),
+            });
+        }
+    }
+
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
+        self.servers.split(',').map(|address| address.parse().unwrap()).collect()
+    }
+
     pub(crate) fn leader(&self, topic: &str, partition: i32) -> i32 {
         let leader = || {
             let metadata = self.admin.inner().fetch_metadata(Some(topic), REQUEST_TIMEOUT).ok()?;
@@ -103,7 +129,7 @@ impl Cluster {
     /// Elects the next node as the partition's leader, while the old leader stays up.
     pub(crate) fn move_leader(&self, topic: &str, partition: i32) {
         let next = self.leader(topic, partition) % 3 + 1;
-        let broker = self.servers.split(',').next().unwrap().parse().unwrap();
+        let broker = self.addresses()[0];
         retry("move the leader", || {
             let sent = wire::elect(broker, topic, partition, replicas_led_by(next));
             if self.leader(topic, partition) == next { Ok(()) } else { Err((topic, sent)) }

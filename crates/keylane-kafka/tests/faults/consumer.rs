@@ -1,12 +1,12 @@
 //! The consumer under test.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use keylane::{Consumer, Event, FailurePolicy, Outcome, StartFrom, listen};
 use keylane_kafka::{KafkaDeadLetters, KafkaProducer, KafkaSource, KafkaSourceBuilder};
 use keylane_source::{Message, Output};
-use keylane_testkit::faults::{HealthSample, Hook, Member};
+use keylane_testkit::faults::{HealthSample, Hook, Member, Proxy};
 use parking_lot::Mutex;
 
 use crate::topics::{output_topic, partitions};
@@ -22,6 +22,55 @@ pub(crate) enum Assignment {
     Eager,
     Cooperative,
     Kip848,
+    StaticEager,
+    StaticCooperative,
+    StaticKip848,
+}
+
+/// The session timeout of brokers and of librdkafka, unless it is configured.
+pub(crate) const DEFAULT_SESSION: Duration = Duration::from_secs(45);
+
+impl Assignment {
+    fn is_classic(self) -> bool {
+        !matches!(self, Self::Kip848 | Self::StaticKip848)
+    }
+
+    pub(crate) fn heartbeat(self) -> &'static str {
+        if self.is_classic() { "Heartbeat" } else { "ConsumerGroupHeartbeat" }
+    }
+
+    /// Selects the protocol. With [`DEFAULT_SESSION`], no timeout is set.
+    pub(crate) fn configure(
+        self,
+        mut source: KafkaSourceBuilder,
+        session: Duration,
+        broker_session: Duration,
+        instance: &str,
+    ) -> KafkaSourceBuilder {
+        source = match self {
+            Self::Kip848 | Self::StaticKip848 => source.set("group.protocol", "consumer"),
+            Self::Cooperative | Self::StaticCooperative => {
+                source.set("partition.assignment.strategy", "cooperative-sticky")
+            }
+            _ => source.set("partition.assignment.strategy", "range"),
+        };
+        if matches!(self, Self::StaticEager | Self::StaticCooperative | Self::StaticKip848) {
+            source = source.set("group.instance.id", instance);
+        }
+        let millis = |time: Duration| time.as_millis().to_string();
+        let short = source.clone().set("max.poll.interval.ms", millis(session * 3 / 2));
+        match session {
+            DEFAULT_SESSION => source,
+            _ if self.is_classic() => short
+                .set("session.timeout.ms", millis(session))
+                .set("heartbeat.interval.ms", millis(session / 10)),
+            _ => short.broker_session_timeout(broker_session),
+        }
+    }
+}
+
+pub(crate) fn servers_of(proxy: &Proxy) -> String {
+    proxy.addresses().iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
 /// What the listener does with each message.
@@ -50,15 +99,24 @@ pub(crate) struct Options<'a> {
     pub(crate) group: &'a str,
     pub(crate) topics: &'a [&'a str],
     pub(crate) member: u32,
+    /// Tells static members apart; a restarted one keeps it.
+    pub(crate) instance: u32,
     pub(crate) from: StartFrom,
-    pub(crate) session_ms: u32,
+    pub(crate) session: Duration,
+    /// That of KIP-848 groups.
+    pub(crate) broker_session: Duration,
+    /// The most messages in a call, which passes the lease check as a whole. `None`: the default.
+    pub(crate) batch_max: Option<usize>,
     /// For the consumer and its producer.
     pub(crate) properties: &'a [(&'a str, &'a str)],
 }
 
 impl Options<'_> {
-    /// Starts a consumer whose listener reports each call's epoch and message.
-    pub(crate) fn start(&self, report: impl Fn(u64, &Message) + Send + Sync + 'static) -> Running {
+    /// Starts a consumer whose listener reports each call's epoch, message and start time.
+    pub(crate) fn start(
+        &self,
+        report: impl Fn(u64, &Message, SystemTime) + Send + Sync + 'static,
+    ) -> Running {
         let (setup, topic) = (self.setup, output_topic(self.group));
         let (mut source, mut producer) = (self.source(), KafkaProducer::builder(self.servers));
         for (name, value) in self.properties {
@@ -77,17 +135,21 @@ impl Options<'_> {
         }
         let mut builder =
             Consumer::builder(source.build().unwrap()).shards(2).start_from(self.from);
+        if let Some(batch_max) = self.batch_max {
+            builder = builder.batch_max(batch_max);
+        }
         if let Setup::DeadLetters(_) = setup {
             let sink = KafkaDeadLetters::new(producer.build().unwrap(), &topic);
             builder = builder.dead_letters(sink).failure(FailurePolicy::default().attempts_max(1));
         }
         let next_slow_call = Mutex::new(Some(Instant::now()));
         let listener = listen::each(move |message: &Message, context| {
+            let began = SystemTime::now();
             if next_slow_call.lock().take_if(|at| *at <= Instant::now()).is_some() {
                 *next_slow_call.lock() = Some(Instant::now() + SLOW_CALL_INTERVAL);
                 std::thread::sleep(SLOW_CALL);
             }
-            report(context.epoch(), message);
+            report(context.epoch(), message, began);
             match setup {
                 Setup::Plain(_) => Ok(Outcome::Done),
                 Setup::DeadLetters(_) => Err("rejected by the listener".into()),
@@ -112,22 +174,15 @@ impl Options<'_> {
     }
 
     fn source(&self) -> KafkaSourceBuilder {
-        let source = KafkaSource::builder(self.servers, self.group)
-            .set("fetch.wait.max.ms", "500")
-            .set("max.poll.interval.ms", (self.session_ms * 3 / 2).to_string());
-        let classic = |source: KafkaSourceBuilder, strategy| {
-            source
-                .set("partition.assignment.strategy", strategy)
-                .set("session.timeout.ms", self.session_ms.to_string())
-                .set("heartbeat.interval.ms", (self.session_ms / 10).to_string())
-        };
+        let source = KafkaSource::builder(self.servers, self.group).set("fetch.wait.max.ms", "500");
+        let (assignment, instance) =
+            (self.setup.assignment(), format!("instance-{}", self.instance));
+        let source = assignment.configure(source, self.session, self.broker_session, &instance);
         let topics = self.topics.iter().copied();
-        match self.setup.assignment() {
-            Assignment::Assign => classic(source, "range")
+        match assignment {
+            Assignment::Assign => source
                 .assign(topics.flat_map(partitions).map(|queue| (queue.topic(), queue.index()))),
-            Assignment::Eager => classic(source, "range").subscribe(topics),
-            Assignment::Cooperative => classic(source, "cooperative-sticky").subscribe(topics),
-            Assignment::Kip848 => source.set("group.protocol", "consumer").subscribe(topics),
+            _ => source.subscribe(topics),
         }
     }
 }

@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use keylane::StartFrom;
 use keylane_source::{Message, QueueId, SeekTo};
 use keylane_testkit::faults::{Diagnosis, Fault, Fixture, Ledger, Proxy, Target};
 use rdkafka::mocking::MockCoordinator;
 
-use crate::cluster::{CLUSTER, NODES};
-use crate::consumer::{Assignment, Options, Running, Setup};
-use crate::mock::Mock;
+use crate::cluster::{self, CLUSTER, NODES};
+use crate::consumer::{Assignment, Options, Running, Setup, servers_of};
+use crate::mock::{self, Mock};
 use crate::topics::{self, Offsets, Writer, output_topic, retry, unique_name};
 use crate::wire::Kafka;
 
@@ -107,24 +108,29 @@ impl Fixture for Brokers {
     }
 
     fn start(&self, member: u32, from: SeekTo, ledger: &Ledger) -> Running {
-        let servers: Vec<_> = self.proxy.addresses().iter().map(ToString::to_string).collect();
         let options = Options {
             setup: self.setup,
-            servers: &servers.join(","),
+            servers: &servers_of(&self.proxy),
             group: &self.name,
             topics: &[&self.name],
             member,
+            instance: member,
             from: match from {
                 SeekTo::Latest => StartFrom::Latest,
                 SeekTo::TimestampMs(timestamp) => StartFrom::TimestampMs(timestamp),
                 _ => StartFrom::Earliest,
             },
             // A rebalance of the mock takes almost as long.
-            session_ms: 4_000,
+            session: Duration::from_secs(4),
+            broker_session: if self.mock.is_some() { mock::SESSION } else { cluster::SESSION },
+            batch_max: None,
             properties: PROPERTIES,
         };
         let ledger = ledger.clone();
-        options.start(move |epoch, it| ledger.handled(member, epoch, it.queue(), it.offset().get()))
+        options.start(move |epoch, message, began| {
+            ledger.began(member, epoch, message.queue(), began);
+            ledger.handled(member, epoch, message.queue(), message.offset().get());
+        })
     }
 
     fn diagnosis(&self, target: &Target, fault: Fault) -> Diagnosis {

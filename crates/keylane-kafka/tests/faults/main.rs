@@ -20,6 +20,7 @@ mod consumer;
 mod fixture;
 mod matrix;
 mod mock;
+mod recovery;
 mod rejoin;
 mod topics;
 mod wire;

@@ -10,7 +10,9 @@ use keylane_testkit::faults::{Case, Matrix, Target};
 use rdkafka::producer::{BaseProducer, Producer};
 
 use crate::cluster::{CLUSTER, NODES, OFFSETS_TOPIC, TRANSACTIONS_TOPIC};
-use crate::consumer::Assignment::{Assign, Cooperative, Eager, Kip848};
+use crate::consumer::Assignment::{
+    Assign, Cooperative, Eager, Kip848, StaticCooperative, StaticEager, StaticKip848,
+};
 use crate::consumer::Setup::{self, DeadLetters, LargeOutputs, Outputs, Plain};
 use crate::fixture::Brokers;
 use crate::topics::{Offsets, TIMEOUT, client_config};
@@ -80,11 +82,26 @@ fn faults_on_a_real_cluster_store_each_output_once() {
     ]);
     if is_deep() {
         run_all(&matrix, &[Plain(Eager), Outputs(Assign), Outputs(Cooperative)]);
+        let members =
+            [Plain(Kip848), Plain(StaticEager), Plain(StaticCooperative), Plain(StaticKip848)];
+        run_where(&matrix, &members, is_about_membership);
     }
 }
 
+/// Outages longer than the session, and group responses that arrive after their timeout.
+fn is_about_membership(case: &Case<Setup>) -> bool {
+    let (Target::Next(request) | Target::Every(request)) = &case.target else { return true };
+    let is_of_group = ["Group", "Heartbeat", "Coordinator", "OffsetCommit", "OffsetFetch"];
+    case.fault == Delay && is_of_group.iter().any(|part| request.contains(part))
+}
+
 fn run_all(matrix: &Matrix<Setup, Brokers>, setups: &[Setup]) {
+    run_where(matrix, setups, |_| true);
+}
+
+fn run_where(matrix: &Matrix<Setup, Brokers>, setups: &[Setup], filter: fn(&Case<Setup>) -> bool) {
     let mut cases = matrix.discover(setups);
+    cases.retain(filter);
     cases.retain(|case| {
         let (Target::Next(request) | Target::Every(request)) = &case.target else { return true };
         match (case.setup, request.as_str()) {

@@ -1,9 +1,14 @@
 //! librdkafka's mock cluster.
 
+use std::time::Duration;
+
 use rdkafka::ClientConfig;
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::{BaseProducer, DefaultProducerContext, Producer};
 use rdkafka::types::RDKafkaRespErr;
+
+/// The session timeout of KIP-848 groups.
+pub(crate) const SESSION: Duration = Duration::from_secs(6);
 
 /// Mock brokers, numbered from 1, whose groups form quickly.
 pub(crate) struct Mock {
@@ -18,8 +23,11 @@ impl Mock {
         let raw = unsafe { rdkafka_sys::rd_kafka_handle_mock_cluster(owner.client().native_ptr()) };
         // SAFETY: the client was configured with a mock cluster, which lives as long as it does.
         unsafe { rdkafka_sys::rd_kafka_mock_group_initial_rebalance_delay_ms(raw, 0) };
+        let session_ms = SESSION.as_millis().try_into().unwrap();
         // SAFETY: as above.
-        unsafe { rdkafka_sys::rd_kafka_mock_set_group_consumer_session_timeout_ms(raw, 6_000) };
+        unsafe {
+            rdkafka_sys::rd_kafka_mock_set_group_consumer_session_timeout_ms(raw, session_ms)
+        };
         // SAFETY: as above.
         unsafe { rdkafka_sys::rd_kafka_mock_set_group_consumer_heartbeat_interval_ms(raw, 1_000) };
         // Finishes the owner's own handshake, which would otherwise consume injected errors.

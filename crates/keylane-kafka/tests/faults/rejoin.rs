@@ -9,7 +9,7 @@ use keylane_testkit::faults::{Fault, Member, Proxy, Target};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
 use crate::consumer::{Assignment, Options, Running, Setup};
-use crate::mock::Mock;
+use crate::mock::{self, Mock};
 use crate::topics::{Writer, output_topic, retry};
 use crate::wire::Kafka;
 
@@ -23,7 +23,7 @@ struct Group {
 }
 
 impl Group {
-    fn start(setup: Setup, session_ms: u32) -> Self {
+    fn start(setup: Setup, session_ms: u64) -> Self {
         let mock = Mock::start(1);
         mock.api().create_topic(NAME, 3, 1).unwrap();
         mock.api().create_topic(&output_topic(NAME), 1, 1).unwrap();
@@ -35,8 +35,11 @@ impl Group {
             group: NAME,
             topics: &[NAME],
             member: 0,
+            instance: 0,
             from: StartFrom::Earliest,
-            session_ms,
+            session: Duration::from_millis(session_ms),
+            broker_session: mock::SESSION,
+            batch_max: None,
             properties: &[
                 // The waits in `strand_join` assume this interval.
                 ("heartbeat.interval.ms", "400"),
@@ -44,7 +47,7 @@ impl Group {
                 ("reconnect.backoff.max.ms", "100"),
             ],
         };
-        let group = Self { member: options.start(|_, _| ()), proxy, mock };
+        let group = Self { member: options.start(|_, _, _| ()), proxy, mock };
         group.await_partitions(3);
         group
     }

@@ -116,8 +116,6 @@ pub(crate) fn elect(
     partition: i32,
     replicas: [i32; 3],
 ) -> io::Result<()> {
-    // Version 0, correlation id 0, no client id.
-    let header = |key: u8| [0, key, 0, 0, 0, 0, 0, 0, 0xff, 0xff];
     let timeout_ms = 5_000_i32.to_be_bytes();
     // AlterPartitionReassignments. Array lengths are encoded plus one; zeros are empty tag lists.
     let mut reassign = [&header(45)[..], &[0], &timeout_ms, &[2], &compact_string(topic)].concat();
@@ -126,6 +124,54 @@ pub(crate) fn elect(
     round_trip(broker, &reassign)?;
     // ElectLeaders. A null array means all partitions.
     round_trip(broker, &[&header(43)[..], &[0xff; 4], &timeout_ms].concat()).map(drop)
+}
+
+pub(crate) fn knows_topic(broker: SocketAddr, topic: &str) -> io::Result<bool> {
+    // Metadata. An empty array means all topics; naming one could create it.
+    let (response, name) =
+        (round_trip(broker, &[&header(3)[..], &[0; 4]].concat())?, string(topic));
+    Ok(response.windows(name.len()).any(|window| window == name))
+}
+
+/// Sets a client id's fetch quota, in bytes per second and broker.
+pub(crate) fn limit_fetches(broker: SocketAddr, client: &str, rate: f64) -> io::Result<()> {
+    // AlterClientQuotas: one entry, of one entity and one operation; not a removal; no dry run.
+    let entity = [&ONE[..], &string("client-id"), &string(client)].concat();
+    let operation = [&ONE[..], &string("consumer_byte_rate"), &rate.to_be_bytes(), &[0]].concat();
+    alter(broker, &[&header(49)[..], &ONE, &entity, &operation, &[0]].concat())
+}
+
+/// Overrides a setting of the brokers for one KIP-848 group.
+pub(crate) fn configure_group(
+    broker: SocketAddr,
+    group: &str,
+    name: &str,
+    value: &str,
+) -> io::Result<()> {
+    // IncrementalAlterConfigs: one resource, of type 32; one operation, SET; no dry run.
+    let operation = [&ONE[..], &string(name), &[0], &string(value)].concat();
+    alter(broker, &[&header(44)[..], &ONE, &[32], &string(group), &operation, &[0]].concat())
+}
+
+/// For responses whose first entry starts with an error code.
+fn alter(broker: SocketAddr, request: &[u8]) -> io::Result<()> {
+    let response = round_trip(broker, request)?;
+    match i16_at(&response, 12) {
+        0 => Ok(()),
+        code => Err(io::Error::other(format!("{code}: {}", String::from_utf8_lossy(&response)))),
+    }
+}
+
+/// The length of an array with one element, in versions without varints.
+const ONE: [u8; 4] = 1_i32.to_be_bytes();
+
+/// Version 0, correlation id 0, no client id.
+fn header(key: u8) -> [u8; 10] {
+    [0, key, 0, 0, 0, 0, 0, 0, 0xff, 0xff]
+}
+
+fn string(text: &str) -> Vec<u8> {
+    [&i16::try_from(text.len()).unwrap().to_be_bytes(), text.as_bytes()].concat()
 }
 
 fn round_trip(broker: SocketAddr, request: &[u8]) -> io::Result<Vec<u8>> {

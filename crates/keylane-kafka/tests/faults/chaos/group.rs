@@ -5,15 +5,29 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::PathBuf;
 use std::process::Child;
+use std::time::{Duration, SystemTime};
 
 use keylane_source::QueueId;
-use keylane_testkit::faults::{HealthCheck, HealthSample, Ledger};
+use keylane_testkit::faults::{HealthCheck, HealthSample, Ledger, Proxy};
 
 use super::Frozen;
-use super::member::{self, REPORTS_FILE, Report};
+use super::member::{self, Identity, REPORTS_FILE, Report};
 use crate::cluster::{self, CLUSTER};
-use crate::consumer::Setup;
+use crate::consumer::{DEFAULT_SESSION, Setup, servers_of};
 use crate::topics::{Offsets, check_outputs, output_topic, retry};
+use crate::wire::{self, Kafka};
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Timing {
+    pub(super) session: Duration,
+    /// How long each call takes.
+    pub(super) call_ms: u64,
+}
+
+impl Timing {
+    pub(super) const SHORT: Self = Self { session: cluster::SESSION, call_ms: 0 };
+    pub(super) const DEFAULT: Self = Self { session: DEFAULT_SESSION, call_ms: 0 };
+}
 
 pub(super) struct Group {
     pub(super) setup: Setup,
@@ -22,6 +36,11 @@ pub(super) struct Group {
     pub(super) health: Option<HealthCheck>,
     /// Committed offsets as the members report them: available while the coordinator is not.
     pub(super) positions: BTreeMap<QueueId, u64>,
+    /// When each partition's latest call began.
+    pub(super) last_calls: BTreeMap<QueueId, SystemTime>,
+    /// By member.
+    calls: BTreeMap<u32, u64>,
+    timing: Timing,
     name: String,
     topics: Vec<String>,
     folder: PathBuf,
@@ -39,7 +58,9 @@ pub(super) struct Group {
 
 struct Process {
     id: u32,
+    instance: u32,
     child: Child,
+    proxy: Proxy,
     health: HealthSample,
 }
 
@@ -58,11 +79,29 @@ impl Drop for Process {
 
 impl Group {
     /// Starts a group of one member. Its output topic must exist.
-    pub(super) fn start(setup: Setup, name: String, topics: &[String], ledger: Ledger) -> Self {
+    pub(super) fn start(
+        setup: Setup,
+        timing: Timing,
+        name: String,
+        topics: &[String],
+        ledger: Ledger,
+    ) -> Self {
         let folder = cluster::folder().unwrap().join("groups").join(&name);
         fs::create_dir_all(&folder).unwrap();
+        if timing.session == DEFAULT_SESSION {
+            for (setting, default) in [("session.timeout", "45000"), ("heartbeat.interval", "5000")]
+            {
+                let (broker, setting) = (CLUSTER.addresses()[0], format!("consumer.{setting}.ms"));
+                retry("configure a group", || {
+                    wire::configure_group(broker, &name, &setting, default)
+                });
+            }
+        }
         let mut group = Self {
             setup,
+            timing,
+            last_calls: BTreeMap::new(),
+            calls: BTreeMap::new(),
             ledger,
             health: Some(HealthCheck::default()),
             positions: BTreeMap::new(),
@@ -81,10 +120,17 @@ impl Group {
     }
 
     fn join(&mut self) {
-        let id = self.members_started;
+        self.join_as(self.members_started);
+    }
+
+    fn join_as(&mut self, instance: u32) {
+        let (id, brokers) = (self.members_started, CLUSTER.addresses());
         self.members_started += 1;
-        let child = member::spawn(&self.folder, self.setup, &self.name, &self.topics, id);
-        self.members.push(Process { id, child, health: HealthSample::default() });
+        let proxy = Proxy::start(&brokers, Kafka::new(brokers[0], &self.name)).unwrap();
+        let (identity, settings) =
+            (Identity { id, instance, servers: servers_of(&proxy) }, (self.setup, self.timing));
+        let child = member::spawn(&self.folder, settings, &self.name, &self.topics, &identity);
+        self.members.push(Process { id, instance, child, proxy, health: HealthSample::default() });
     }
 
     /// Alternates between one member and two.
@@ -99,14 +145,33 @@ impl Group {
     }
 
     pub(super) fn replace_oldest(&mut self) {
-        self.orphaned.extend(&self.members.remove(0).health.assigned);
-        self.join();
+        let killed = self.members.remove(0);
+        let instance = killed.instance;
+        self.orphaned.extend(&killed.health.assigned);
+        drop(killed);
+        self.join_as(instance);
     }
 
-    pub(super) fn freeze_oldest(&mut self) -> Frozen {
+    pub(super) fn ensure_two(&mut self) {
         if self.members.len() == 1 {
             self.join();
         }
+    }
+
+    pub(super) fn oldest_proxy(&self) -> &Proxy {
+        &self.members[0].proxy
+    }
+
+    pub(super) fn proxies(&self) -> impl Iterator<Item = &Proxy> {
+        self.members.iter().map(|member| &member.proxy)
+    }
+
+    pub(super) fn calls_of(&self, member: u32) -> u64 {
+        self.calls.get(&member).copied().unwrap_or_default()
+    }
+
+    pub(super) fn freeze_oldest(&mut self) -> Frozen {
+        self.ensure_two();
         Frozen::new(self.members[0].child.id())
     }
 
@@ -117,7 +182,10 @@ impl Group {
         let lines: Vec<_> = self.unparsed.drain(..complete).collect();
         for (id, report) in String::from_utf8_lossy(&lines).lines().filter_map(member::parse) {
             match (report, self.members.iter_mut().find(|member| member.id == id)) {
-                (Report::Handled { epoch, queue, offset }, _) => {
+                (Report::Handled { epoch, queue, offset, began }, _) => {
+                    *self.calls.entry(id).or_default() += 1;
+                    self.last_calls.insert(queue, began);
+                    self.ledger.began(id, epoch, queue, began);
                     self.ledger.handled(id, epoch, queue, offset);
                 }
                 (Report::Health(health), Some(member)) => member.health = health,

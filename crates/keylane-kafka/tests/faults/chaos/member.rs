@@ -14,22 +14,37 @@ use keylane::StartFrom;
 use keylane_source::QueueId;
 use keylane_testkit::faults::{HealthSample, Member};
 
-use super::SETUPS;
-use crate::cluster::CLUSTER;
-use crate::consumer::{Options, Setup};
+use super::group::Timing;
+use crate::consumer::{Assignment, Options, Setup};
 
 const ARGUMENTS: &str = "KEYLANE_CHAOS_MEMBER";
 pub(super) const REPORTS_FILE: &str = "reports";
 
 pub(super) enum Report {
-    Handled { epoch: u64, queue: QueueId, offset: u64 },
+    Handled { epoch: u64, queue: QueueId, offset: u64, began: SystemTime },
     Health(HealthSample),
     Committed(QueueId, u64),
 }
 
+/// What distinguishes a member within its group.
+pub(super) struct Identity {
+    pub(super) id: u32,
+    pub(super) instance: u32,
+    pub(super) servers: String,
+}
+
 /// Starts a member in the group's folder. It stops when its standard input closes.
-pub(super) fn spawn(folder: &Path, setup: Setup, group: &str, topics: &[String], id: u32) -> Child {
-    let arguments = format!("{id} {setup:?} {} {group} {}", CLUSTER.servers, topics.join(" "));
+pub(super) fn spawn(
+    folder: &Path,
+    (setup, timing): (Setup, Timing),
+    group: &str,
+    topics: &[String],
+    Identity { id, instance, servers }: &Identity,
+) -> Child {
+    let (session_ms, call_ms, topics) =
+        (timing.session.as_millis(), timing.call_ms, topics.join(" "));
+    let arguments =
+        format!("{id} {instance} {setup:?} {session_ms} {call_ms} {servers} {group} {topics}");
     Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "chaos::member::process_entry_point", "--nocapture"])
         .env(ARGUMENTS, arguments)
@@ -49,10 +64,11 @@ pub(super) fn parse(line: &str) -> Option<(u32, Report)> {
     };
     let fields: Vec<_> = line.split('\t').collect();
     let report = match fields[1..] {
-        ["handled", epoch, name, offset, ";"] => Report::Handled {
+        ["handled", epoch, name, offset, began, ";"] => Report::Handled {
             epoch: epoch.parse().ok()?,
             queue: queue(name)?,
             offset: offset.parse().ok()?,
+            began: SystemTime::UNIX_EPOCH + Duration::from_micros(began.parse().ok()?),
         },
         ["health", ready, assigned, ref problems @ .., ";"] => Report::Health(HealthSample::new(
             ready == "true",
@@ -70,13 +86,17 @@ pub(super) fn parse(line: &str) -> Option<(u32, Report)> {
 fn process_entry_point() {
     let Ok(arguments) = std::env::var(ARGUMENTS) else { return };
     let arguments: Vec<_> = arguments.split(' ').collect();
-    let [member, setup, servers, group, ref topics @ ..] = arguments[..] else {
+    let [member, instance, setup, session_ms, call_ms, servers, group, ref topics @ ..] =
+        arguments[..]
+    else {
         panic!("{arguments:?}")
     };
     log::set_logger(&Logger).unwrap();
     log::set_max_level(log::LevelFilter::Info);
     let member = member.parse().unwrap();
-    let setup = SETUPS.into_iter().find(|known| format!("{known:?}") == setup).unwrap();
+    let (instance, setup) = (instance.parse().unwrap(), parse_setup(setup));
+    let [session, call] =
+        [session_ms, call_ms].map(|it| Duration::from_millis(it.parse().unwrap()));
     let reporter = || {
         let file = File::options().append(true).open(REPORTS_FILE).unwrap();
         // The leading newline and the final field isolate a line that SIGKILL cut short.
@@ -85,14 +105,34 @@ fn process_entry_point() {
         }
     };
     let (report_call, report_health) = (reporter(), reporter());
-    let (from, session_ms) = (StartFrom::Earliest, 10_000);
     let properties = &[("reconnect.backoff.max.ms", "2000"), ("fetch.wait.max.ms", "900")];
-    let options = Options { setup, servers, group, topics, member, from, session_ms, properties };
-    let consumer = options.start(move |epoch, message| {
-        report_call(format!("handled\t{epoch}\t{}\t{}", message.queue(), message.offset()));
+    let options = Options {
+        setup,
+        servers,
+        group,
+        topics,
+        member,
+        instance,
+        from: StartFrom::Earliest,
+        session,
+        broker_session: session,
+        batch_max: Some(1),
+        properties,
+    };
+    let consumer = options.start(move |epoch, message, began| {
+        let began = began.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_micros();
+        report_call(format!(
+            "handled\t{epoch}\t{}\t{}\t{began}",
+            message.queue(),
+            message.offset()
+        ));
+        thread::sleep(call);
     });
     let input = thread::spawn(|| io::copy(&mut io::stdin(), &mut io::sink()));
     while !input.is_finished() {
+        if !consumer.consumer.health().live {
+            consumer.consumer.wait().unwrap();
+        }
         let HealthSample { ready, assigned, problems, .. } = consumer.health();
         let assigned: Vec<_> = assigned.iter().map(ToString::to_string).collect();
         let mut line = format!("health\t{ready}\t{}", assigned.join(" "));
@@ -109,6 +149,13 @@ fn process_entry_point() {
         thread::sleep(Duration::from_millis(500));
     }
     consumer.stop(Duration::from_secs(5));
+}
+
+fn parse_setup(text: &str) -> Setup {
+    use Assignment::{Cooperative, Eager, Kip848, StaticCooperative, StaticEager, StaticKip848};
+    let all = [Eager, Cooperative, Kip848, StaticEager, StaticCooperative, StaticKip848];
+    let mut all = all.into_iter().flat_map(|it| [Setup::Plain(it), Setup::Outputs(it)]);
+    all.find(|known| format!("{known:?}") == text).unwrap()
 }
 
 /// The UTC time of day, to match the run's output with the logs of members and nodes.

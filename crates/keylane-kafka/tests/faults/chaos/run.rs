@@ -5,12 +5,12 @@
 
 use std::process::Child;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use keylane_source::{Message, Offset, QueueId};
 use keylane_testkit::faults::{Diagnosis, Expect, HealthCheck, Ledger};
 
-use super::group::Group;
+use super::group::{Group, Timing};
 use super::member::time_of_day;
 use crate::cluster::CLUSTER;
 use crate::consumer::Setup;
@@ -21,6 +21,8 @@ const TICK: Duration = Duration::from_millis(500);
 const BATCH: u64 = 8;
 const TICKS_PER_BATCH: u32 = 3;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
+/// How long a partition may stay unread after a fault, unless a member reports a problem.
+const READ_WITHIN: Duration = Duration::from_secs(30);
 const COMPACTED: &str = "compacted";
 const COMPACTION: &[(&str, &str)] = &[
     ("cleanup.policy", "compact"),
@@ -35,7 +37,7 @@ pub(super) enum Stalls {
     WithBacklog,
     /// All partitions: the cluster does not respond, to the producer either.
     Everywhere,
-    /// None: the owner's process is stopped.
+    /// None: the owner's process is stopped, or waits for a response that is not overdue yet.
     Unobservable,
 }
 
@@ -43,6 +45,9 @@ pub(super) struct Run {
     /// Oldest first.
     pub(super) groups: Vec<Group>,
     pub(super) queues: Vec<QueueId>,
+    pub(super) timing: Timing,
+    /// When the last fault ended.
+    healed_at: Option<SystemTime>,
     groups_max: usize,
     /// The next group's name. Its output topic is created ahead, while all nodes are up.
     next_group: Option<String>,
@@ -59,13 +64,15 @@ pub(super) struct Run {
 
 impl Run {
     /// Starts a group for each setup. A recovery that exceeds `recovery_max` fails the run.
-    pub(super) fn start(setups: &[Setup], recovery_max: Duration) -> Self {
+    pub(super) fn start(setups: &[Setup], timing: Timing, recovery_max: Duration) -> Self {
         let topics = [unique_name("plain"), unique_name(COMPACTED)];
         CLUSTER.create_topic(&topics[0], 3, 3, &[]);
         CLUSTER.create_topic(&topics[1], 3, 3, COMPACTION);
         let mut run = Self {
             groups: Vec::new(),
             queues: topics.iter().flat_map(|topic| partitions(topic)).collect(),
+            timing,
+            healed_at: None,
             groups_max: setups.len(),
             next_group: None,
             topics,
@@ -89,12 +96,13 @@ impl Run {
             history.for_each(|(key, expect)| ledger.produced(queue, key, expect));
         }
         let name = self.next_group.take().unwrap_or_else(prepare_group);
-        self.groups.push(Group::start(setup, name, &self.topics, ledger));
+        self.groups.push(Group::start(setup, self.timing, name, &self.topics, ledger));
     }
 
     pub(super) fn announce(&mut self, fault: String) {
         println!("{} fault {}: {fault}", time_of_day(), self.faults.len() + 1);
         self.faults.push(fault);
+        self.healed_at = None;
     }
 
     /// Restarts the health checks.
@@ -103,7 +111,7 @@ impl Run {
         let objects = self.topics.iter().map(String::as_str).chain(["group-", "join the group"]);
         let mut diagnosis = Diagnosis::default().mentions_any(objects);
         if stalls == Stalls::Everywhere {
-            diagnosis = diagnosis.mentions_any(CLUSTER.servers.split(',')).mentions_any([
+            diagnosis = diagnosis.mentions_any(["127.0.0.1:"]).mentions_any([
                 "timed out",
                 "timeout",
                 "no response",
@@ -128,6 +136,11 @@ impl Run {
     pub(super) fn recover(&mut self) {
         self.expect(Stalls::WithBacklog);
         let started = Instant::now();
+        // No running member can know of a partition whose owner is gone, until that session expires.
+        let has_orphans = self.groups.iter().any(|group| !group.orphaned.is_empty());
+        let unknown_for =
+            self.timing.session.saturating_sub(READ_WITHIN / 2) * u32::from(has_orphans);
+        self.healed_at = (!self.faults.is_empty()).then(|| SystemTime::now() + unknown_for);
         // First, or the commits could come from the previous owners.
         self.wait("rebalances end", |run| {
             run.groups.iter().all(|group| group.is_balanced(run.queues.len()))
@@ -210,6 +223,13 @@ impl Run {
         let mut violations = Vec::new();
         for group in &mut self.groups {
             group.poll();
+            if let Some(queue) =
+                self.healed_at.and_then(|at| silently_unread(group, &self.queues, at))
+            {
+                violations
+                    .push(format!("{group}: {queue} is unread, and no member reports a problem"));
+                self.healed_at = None;
+            }
             let backlog = self.queues.iter().filter_map(|&queue| {
                 let position = group.positions.get(&queue).copied().unwrap_or_default();
                 let counts = match self.stalls {
@@ -236,6 +256,13 @@ impl Run {
         println!("{} FAILED {failure}", time_of_day());
         self.failures.push(failure);
     }
+}
+
+/// A partition without a call since the fault ended, if that is overdue and nobody reports a problem.
+fn silently_unread(group: &Group, queues: &[QueueId], healed_at: SystemTime) -> Option<QueueId> {
+    let is_silent = group.samples().iter().all(|sample| sample.problems.is_empty());
+    healed_at.elapsed().ok().filter(|elapsed| *elapsed > READ_WITHIN && is_silent)?;
+    queues.iter().copied().find(|it| group.last_calls.get(it).is_none_or(|at| *at < healed_at))
 }
 
 /// Creates the output topic of a new group, and returns the group's name.

@@ -1,0 +1,344 @@
+//! States that librdkafka does not leave by itself, and healthy ones that must not pass for them.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use keylane::{Consumer, Event, Outcome, listen};
+use keylane_kafka::{KafkaProducer, KafkaSource, KafkaSourceBuilder};
+use keylane_source::{Message, Offset, Output, QueueId};
+use keylane_testkit::faults::{Fault, Proxy, Target};
+use parking_lot::Mutex;
+
+use crate::cluster::{self, CLUSTER, OFFSETS_TOPIC, SESSION};
+use crate::consumer::Assignment::{self, Cooperative, Eager, Kip848, StaticEager, StaticKip848};
+use crate::topics::{Offsets, Writer, output_topic, partitions, read_all, retry, unique_name};
+use crate::wire::{self, Kafka};
+
+const STOP: Duration = Duration::from_secs(25);
+
+/// A topic of three partitions, and a group of the same name.
+struct Stage {
+    name: String,
+    queues: Vec<QueueId>,
+}
+
+/// A consumer behind its own proxy, with a record of its calls and events.
+struct Member {
+    consumer: Consumer,
+    proxy: Arc<Proxy>,
+    payloads: Arc<Mutex<Vec<String>>>,
+    events: Arc<Mutex<Vec<Event>>>,
+}
+
+impl Stage {
+    fn new() -> Self {
+        let name = unique_name("orders");
+        CLUSTER.create_topic(&name, 3, 3, &[]);
+        Self { queues: partitions(&name), name }
+    }
+
+    fn proxy(&self) -> Arc<Proxy> {
+        let brokers: Vec<SocketAddr> = CLUSTER.addresses();
+        Arc::new(Proxy::start(&brokers, Kafka::new(brokers[0], &self.name)).unwrap())
+    }
+
+    fn source(&self, proxy: &Proxy, assignment: Assignment) -> KafkaSourceBuilder {
+        let source = KafkaSource::builder(crate::consumer::servers_of(proxy), &self.name);
+        assignment.configure(source, SESSION, SESSION, "instance-7")
+    }
+
+    fn start(&self, assignment: Assignment) -> Member {
+        self.start_with(assignment, |source| source)
+    }
+
+    fn start_with(
+        &self,
+        assignment: Assignment,
+        configure: impl FnOnce(KafkaSourceBuilder) -> KafkaSourceBuilder,
+    ) -> Member {
+        let proxy = self.proxy();
+        let source = configure(self.source(&proxy, assignment).subscribe([&self.name]));
+        Member::start(source, proxy, |_| (), |_| Outcome::Done)
+    }
+
+    fn recreate(&self) {
+        CLUSTER.delete_topics(&[&self.name]);
+        CLUSTER.await_deletion(&self.name);
+        CLUSTER.create_topic(&self.name, 3, 3, &[]);
+    }
+
+    fn await_commits(&self, offset: u64) {
+        let offsets = Offsets::new(&CLUSTER.servers, &self.name);
+        let expected: BTreeMap<_, _> = self.queues.iter().map(|queue| (*queue, offset)).collect();
+        retry("await the commits", || {
+            let committed = offsets.committed(&self.queues);
+            if committed == expected { Ok(()) } else { Err(committed) }
+        });
+    }
+}
+
+impl Drop for Stage {
+    fn drop(&mut self) {
+        CLUSTER.delete_topics(&[&self.name]);
+    }
+}
+
+/// Appends `count` messages to each partition.
+fn produce(queues: &[QueueId], count: u64, payload: &str) {
+    let writer = Writer::new(&CLUSTER.servers);
+    for (n, queue) in (0..count).flat_map(|n| queues.iter().map(move |queue| (n, *queue))) {
+        let message = Message::new(queue, Offset::ZERO).with_key(format!("{queue}-{n}"));
+        writer.send(&message.with_payload(payload.to_owned()));
+    }
+    let is_stored = |queue: &QueueId| writer.acknowledged(*queue) == count;
+    retry("produce", || queues.iter().all(is_stored).then_some(()).ok_or("timed out"));
+}
+
+impl Member {
+    fn start(
+        source: KafkaSourceBuilder,
+        proxy: Arc<Proxy>,
+        observe: impl Fn(&Event) + Send + Sync + 'static,
+        handle: impl Fn(&Message) -> Outcome + Send + Sync + 'static,
+    ) -> Self {
+        let (payloads, events) = (Arc::<Mutex<Vec<_>>>::default(), Arc::<Mutex<Vec<_>>>::default());
+        let (handled, observed) = (Arc::clone(&payloads), Arc::clone(&events));
+        let listener = listen::each(move |message: &Message, _| {
+            handled.lock().push(String::from_utf8_lossy(message.payload().unwrap()).into_owned());
+            Ok(handle(message))
+        });
+        let builder = Consumer::builder(source.build().unwrap()).shards(2);
+        let builder = builder.observer(move |event: &Event| {
+            observe(event);
+            observed.lock().push(event.clone());
+        });
+        Self { consumer: builder.start(listener).unwrap(), proxy, payloads, events }
+    }
+
+    fn count(&self, payload: &str) -> usize {
+        self.payloads.lock().iter().filter(|handled| *handled == payload).count()
+    }
+
+    fn wait(&self, what: &str, is_reached: impl Fn(&Self) -> bool) {
+        retry(what, || is_reached(self).then_some(()).ok_or_else(|| self.consumer.health()));
+    }
+
+    fn has_problem(&self, text: &str) -> bool {
+        self.consumer.health().problems.iter().any(|problem| problem.what.contains(text))
+    }
+
+    fn assert_no_event(&self, is_unexpected: impl Fn(&Event) -> bool) {
+        let events = self.events.lock();
+        assert!(!events.iter().any(is_unexpected), "{events:#?}");
+    }
+}
+
+fn is_loss(event: &Event) -> bool {
+    matches!(event, Event::Lost { .. } | Event::LockLost { .. })
+}
+
+#[test]
+fn partitions_whose_grant_timed_out_are_read() {
+    let Some(_cluster) = cluster::share() else { return };
+    let stage = Stage::new();
+    let (first_proxy, second_proxy) = (stage.proxy(), stage.proxy());
+    let source = |proxy: &Proxy| stage.source(proxy, Kip848).subscribe([&stage.name]);
+    // The second member has joined by now, and is granted the partition once it is released.
+    let (proxy, once) = (Arc::clone(&second_proxy), std::sync::Once::new());
+    let delay_grant = move |event: &Event| {
+        if matches!(event, Event::Revoking { .. }) {
+            let heartbeats = Target::Every(Kip848.heartbeat().to_owned());
+            once.call_once(|| proxy.inject(heartbeats, Fault::Hold));
+        }
+    };
+    produce(&stage.queues, 1, "before");
+    let first = Member::start(source(&first_proxy), first_proxy, delay_grant, |_| Outcome::Done);
+    stage.await_commits(1);
+    let second = Member::start(source(&second_proxy), second_proxy, |_| (), |_| Outcome::Done);
+    second.wait("two heartbeats time out", |it| it.proxy.injected() > 2);
+    second.proxy.heal();
+    produce(&stage.queues, 1, "after");
+    stage.await_commits(2);
+    assert_eq!(first.count("after") + second.count("after"), 3);
+}
+
+#[test]
+fn a_replacement_after_a_heartbeat_timeout_repeats_no_message() {
+    let Some(_cluster) = cluster::share() else { return };
+    let stage = Stage::new();
+    let member = stage.start(StaticKip848);
+    produce(&stage.queues, 5, "before");
+    member.wait("the backlog is read", |it| it.count("before") == 15);
+    member.proxy.inject(Target::Next(Kip848.heartbeat().to_owned()), Fault::Hold);
+    let revoked = |it: &Member| it.events.lock().iter().any(|e| matches!(e, Event::Revoked { .. }));
+    member.wait("the client is replaced", revoked);
+    produce(&stage.queues, 5, "after");
+    stage.await_commits(10);
+    assert_eq!((member.count("before"), member.count("after")), (15, 15));
+    member.assert_no_event(is_loss);
+}
+
+#[test]
+fn a_recreated_topic_is_read_although_its_leader_epochs_are_lower() {
+    let Some(_cluster) = cluster::share() else { return };
+    let stage = Stage::new();
+    let (member, proxy) = (stage.start(Cooperative), stage.proxy());
+    let fixed = KafkaSource::builder(&CLUSTER.servers, unique_name("group"));
+    let fixed = fixed.assign((0..3).map(|index| (&stage.name, index)));
+    let members = [member, Member::start(fixed, proxy, |_| (), |_| Outcome::Done)];
+    (0..3).for_each(|partition| CLUSTER.move_leader(&stage.name, partition));
+    produce(&stage.queues, 50, "old");
+    members.iter().for_each(|member| member.wait("read", |it| it.count("old") == 150));
+    stage.await_commits(50);
+    stage.recreate();
+    produce(&stage.queues, 100, "new");
+    members.iter().for_each(|member| member.wait("read", |it| it.count("new") >= 300));
+    stage.await_commits(100);
+    assert_eq!(members.each_ref().map(|member| member.count("new")), [300, 300]);
+}
+
+#[test]
+fn a_recreated_topic_is_noticed_whatever_debug_removes() {
+    let Some(_cluster) = cluster::share() else { return };
+    let stage = Stage::new();
+    let member = stage.start_with(Kip848, |source| {
+        source.set("debug", "broker,-metadata,-topic,-cgrp,-consumer")
+    });
+    produce(&stage.queues, 50, "old");
+    stage.await_commits(50);
+    // The member must not see the new topic while it is shorter than the old one.
+    member.consumer.pause();
+    member.proxy.inject(Target::Every("Metadata".to_owned()), Fault::Disconnect);
+    stage.recreate();
+    produce(&stage.queues, 100, "new");
+    member.proxy.heal();
+    member.consumer.resume();
+    member.wait("the new topic is read", |it| it.count("new") >= 300);
+}
+
+#[test]
+fn a_deleted_topic_delays_neither_other_commits_nor_a_stop() {
+    let Some(_cluster) = cluster::share() else { return };
+    std::thread::scope(|scope| {
+        for has_outputs in [false, true] {
+            scope.spawn(move || delete_a_topic_with_running_calls(has_outputs));
+        }
+    });
+}
+
+fn delete_a_topic_with_running_calls(has_outputs: bool) {
+    let stage = Stage::new();
+    let (doomed, outputs) =
+        (format!("{}-doomed", stage.name), format!("x{}", output_topic(&stage.name)));
+    CLUSTER.create_topic(&doomed, 1, 3, &[]);
+    CLUSTER.create_topic(&outputs, 1, 3, &[]);
+    let (proxy, gate) = (stage.proxy(), Arc::new(parking_lot::RwLock::new(())));
+    let mut source = stage.source(&proxy, Eager).subscribe_pattern(format!("^{}.*", stage.name));
+    if has_outputs {
+        source = source.outputs(KafkaProducer::builder(&CLUSTER.servers), &stage.name);
+    }
+    let (closed, waiting, topic) = (gate.write(), Arc::clone(&gate), outputs.clone());
+    let handle = move |message: &Message| {
+        drop(waiting.read());
+        let output = Output::to(&*topic).with_key("key").with_payload(message.queue().to_string());
+        if has_outputs { Outcome::DoneWith(vec![output]) } else { Outcome::Done }
+    };
+    let member = Member::start(source, proxy, |_| (), handle);
+    produce(&[QueueId::new(&doomed, 0)], 1, "doomed");
+    member.wait("the call runs", |it| it.count("doomed") == 1);
+    produce(&stage.queues, 1, "kept");
+    CLUSTER.delete_topics(&[&doomed]);
+    CLUSTER.await_deletion(&doomed);
+    drop(closed);
+    stage.await_commits(1);
+    // A commit that is retried until the deadline fails the stop.
+    member.consumer.stop(STOP).unwrap();
+    let stored = read_all(&CLUSTER.servers, QueueId::new(&outputs, 0));
+    assert_eq!(stored.len(), if has_outputs { 4 } else { 0 }, "{stored:?}");
+    CLUSTER.delete_topics(&[&outputs]);
+}
+
+#[test]
+fn a_twin_stops_one_member_with_an_error_that_names_the_instance() {
+    let Some(_cluster) = cluster::share() else { return };
+    let test = |assignment| {
+        let stage = Stage::new();
+        let first = stage.start(assignment);
+        produce(&stage.queues, 1, "before");
+        stage.await_commits(1);
+        let members = [first, stage.start(assignment)];
+        let stopped = retry("await a stop", || {
+            members.iter().position(|it| !it.consumer.health().live).ok_or("both are running")
+        });
+        let error = members[stopped].consumer.wait().unwrap_err().to_string();
+        assert!(error.contains("another member uses group.instance.id \"instance-7\""), "{error}");
+        produce(&stage.queues, 1, "after");
+        members[1 - stopped].wait("the other continues", |it| it.count("after") == 3);
+    };
+    std::thread::scope(|scope| {
+        [StaticEager, StaticKip848].into_iter().for_each(|it| _ = scope.spawn(move || test(it)));
+    });
+}
+
+#[test]
+fn a_static_member_waits_for_the_session_of_its_killed_process() {
+    let Some(_cluster) = cluster::share() else { return };
+    let stage = Stage::new();
+    let killed = stage.start(StaticKip848);
+    produce(&stage.queues, 1, "before");
+    stage.await_commits(1);
+    killed.proxy.inject(Target::Cluster, Fault::Drop);
+    let restarted = stage.start(StaticKip848);
+    restarted.wait("it reports the wait", |it| it.has_problem("group.instance.id \"instance-7\""));
+    produce(&stage.queues, 1, "after");
+    restarted.wait("it takes over", |it| it.count("after") == 3);
+    restarted.consumer.stop(STOP).unwrap();
+    _ = killed.consumer.stop(Duration::from_millis(100));
+}
+
+#[test]
+fn a_member_is_ready_while_a_quota_or_a_long_fetch_delays_its_probe() {
+    let Some(_cluster) = cluster::share() else { return };
+    let stage = Stage::new();
+    wire::limit_fetches(CLUSTER.addresses()[0], &stage.name, 20_000.0).unwrap();
+    // One batch each: the broker never sends one that exceeds ten seconds of the quota.
+    (0..12).for_each(|_| produce(&stage.queues[..1], 1, &"x".repeat(150_000)));
+    let throttled = stage.start_with(Eager, |source| source.set("client.id", &stage.name));
+    let idle = Stage::new();
+    let waiting = idle.start_with(Kip848, |source| source.set("fetch.wait.max.ms", "10000"));
+    throttled.wait("it reads", |it| !it.payloads.lock().is_empty());
+    waiting.wait("it has partitions", |it| it.consumer.metrics().queues.len() == 3);
+    sleep(Duration::from_secs(22));
+    assert!(throttled.payloads.lock().len() < 12, "the quota had no effect");
+    for member in [throttled, waiting] {
+        member.assert_no_event(|it| is_loss(it) || matches!(it, Event::NotReady { .. }));
+        assert!(member.consumer.health().problems.is_empty(), "{:?}", member.consumer.health());
+        _ = member.consumer.stop(Duration::from_secs(1));
+    }
+}
+
+#[test]
+fn idle_and_paused_members_keep_their_lease_across_a_coordinator_move() {
+    let Some(_cluster) = cluster::reserve() else { return };
+    let stages = [Eager, Cooperative, Kip848, StaticKip848].map(|it| (it, Stage::new()));
+    let members = stages.each_ref().map(|(assignment, stage)| stage.start(*assignment));
+    for (member, (_, stage)) in members.iter().zip(&stages) {
+        member.wait("it has partitions", |it| it.consumer.metrics().queues.len() == 3);
+        produce(&stage.queues[..1], 5, "before");
+        member.wait("it reads", |it| it.count("before") == 5);
+    }
+    members.iter().step_by(2).for_each(|member| _ = member.consumer.pause());
+    let until = Instant::now() + SESSION * 3 / 2;
+    CLUSTER.move_leader(OFFSETS_TOPIC, 0);
+    sleep(until.saturating_duration_since(Instant::now()));
+    for (member, (_, stage)) in members.iter().zip(&stages) {
+        member.consumer.resume();
+        produce(&stage.queues[..1], 5, "after");
+        member.wait("it reads", |it| it.count("after") == 5);
+        assert_eq!(member.count("before"), 5);
+        member.assert_no_event(is_loss);
+    }
+}
