@@ -30,6 +30,7 @@ tests:
       - {series: 'keylane_oldest_unfinished_seconds{consumer="stuck",instance="i",topic="t"}', values: 0+60x30}
       - {series: 'keylane_problems{consumer="alone",instance="i",kind="source"}', values: 1x30}
       - {series: 'keylane_breaker_state{consumer="outage",instance="i"}', values: 1x30}
+      - {series: 'keylane_problems{consumer="forgotten",instance="i",kind="paused"}', values: 1x30}
     promql_expr_test:
       - expr: 'sum by (alertname, consumer) (ALERTS{alertstate="firing"})'
         eval_time: 30m
@@ -42,3 +43,4 @@ tests:
           - {labels: '{alertname="KeylaneKeyStuck",consumer="stuck"}', value: 1}
           - {labels: '{alertname="KeylaneBrokerAway",consumer="alone"}', value: 1}
           - {labels: '{alertname="KeylaneBreakerOpen",consumer="outage"}', value: 1}
+          - {labels: '{alertname="KeylaneHeldBack",consumer="forgotten"}', value: 1}

@@ -61,3 +61,11 @@ groups:
         annotations:
           summary: "All calls of {{ $labels.consumer }} on {{ $labels.instance }} fail"
           description: "The service is down, or only poison messages are left. Health has the error."
+
+      - alert: KeylaneHeldBack
+        expr: keylane_problems{kind=~"paused|postponed"} > 0
+        for: 15m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.consumer }} on {{ $labels.instance }} has been {{ $labels.kind }} for 15 minutes"
+          description: "Resume it, or see in its health which key the listener keeps postponing."

@@ -80,6 +80,23 @@ pub trait Source: Send {
         self.look_up_committed(queue);
     }
 
+    /// The start position of a new group, unless the consumer sets one. Default: the first message.
+    fn default_start(&self) -> SeekTo {
+        SeekTo::Earliest
+    }
+
+    /// Returns whether a consumer that stops at the end of its queues may do so now: their ends are
+    /// complete, and no queue with unread messages is about to be assigned to it. The engine calls it
+    /// repeatedly while every assigned queue is finished. It must not block. Default: `true`.
+    ///
+    /// # Errors
+    ///
+    /// The end cannot be established, for example because no topic matches the subscription. The
+    /// consumer stops with this error if it lasts.
+    fn confirm_end(&mut self) -> Result<bool, SourceError> {
+        Ok(true)
+    }
+
     /// The state of the source as a whole. The engine reads it after each [`poll`](Self::poll), so
     /// a source keeps it up to date there; it must not block. Default: [`SourceStatus::Working`].
     fn status(&self) -> SourceStatus {
@@ -183,6 +200,12 @@ impl<S: Source + ?Sized> Source for Box<S> {
     }
     fn settle_start(&mut self, queue: QueueId, start: SeekTo) {
         (**self).settle_start(queue, start);
+    }
+    fn default_start(&self) -> SeekTo {
+        (**self).default_start()
+    }
+    fn confirm_end(&mut self) -> Result<bool, SourceError> {
+        (**self).confirm_end()
     }
     fn status(&self) -> SourceStatus {
         (**self).status()

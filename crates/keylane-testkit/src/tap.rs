@@ -226,6 +226,14 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
         self.0.tap.settle_start(&mut self.0.source, queue, start);
     }
 
+    fn default_start(&self) -> SeekTo {
+        self.0.source.default_start()
+    }
+
+    fn confirm_end(&mut self) -> Result<bool, SourceError> {
+        self.0.source.confirm_end()
+    }
+
     fn status(&self) -> SourceStatus {
         self.0.source.status()
     }

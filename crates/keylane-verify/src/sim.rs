@@ -42,6 +42,7 @@ mod outputs;
 mod plan;
 mod process;
 pub(crate) mod random;
+mod service;
 mod sink;
 mod source;
 mod surroundings;
@@ -195,8 +196,8 @@ enum Turn {
 impl Simulation {
     fn new(seed: u64, in_words: bool) -> Self {
         let mut random = Random::new(seed);
-        let plan =
-            Arc::new(Plan::draw(seed, &mut random).with_isolation(seed).with_flow_control(seed));
+        let plan = Plan::draw(seed, &mut random).with_isolation(seed).with_service(seed);
+        let plan = Arc::new(plan.with_flow_control(seed));
         let start = origin();
         crate::time::Clock.set_unix(start, Duration::ZERO);
         let mut world = World::new(Arc::clone(&plan), random, start, in_words);
@@ -341,6 +342,9 @@ impl Simulation {
         if let Err(wrong) = process.source_loop.audit(deep) {
             world.wrong(format!("{:?}: {wrong}", process.member));
         }
+        if world.plan.service.postpones {
+            process.check_starvation(world);
+        }
         if let Some(wrong) = process.believes_in_commit(world) {
             world.wrong(format!("{:?}: {wrong}", process.member));
         }
@@ -385,6 +389,7 @@ impl Simulation {
             let waits = |shard: &ShardCell| process.is_waiting(shard);
             let Some(until) = process.waits_until() else { continue };
             world.check_timeouts(process.member);
+            process.check_lag(world);
             if process.source_loop.flow().is_some_and(|it| it.has_missed_timer(world.now, until)) {
                 world.wrong(format!("{:?} sleeps through a timer of flow control", process.member));
             }

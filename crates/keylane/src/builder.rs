@@ -266,21 +266,26 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     }
 
     /// Sets the start position in a topic that the group has never read. Default:
-    /// [`StartFrom::Earliest`].
+    /// [`StartFrom::Earliest`], or `auto.offset.reset` of a Kafka properties file.
     ///
     /// Queues that are added later are read from their first message.
     #[doc(alias("auto_offset_reset"))]
     pub fn start_from(mut self, start: StartFrom) -> Self {
-        self.config.start_from = start;
+        self.config.start_from = Some(start);
         self
     }
 
     /// Stops once every assigned queue is finished up to the end that it had at its assignment; use
     /// [`Consumer::wait`] for the result. Default: `false`.
     ///
-    /// Later messages may be handled too. A member without queues stops after 30 s. If a queue has
-    /// failed, the result is an error. An orderly listener without auto-commit has to commit its last
-    /// messages, or the consumer keeps waiting: [`Consumer::holding`] lists them.
+    /// `Ok` means that every message acknowledged before the start is finished, in the queues that
+    /// are this member's to read; later messages may be handled too. A member without queues waits
+    /// 30 s for some, and longer while a killed member's session may still hold them.
+    ///
+    /// The result is an error if a queue has failed, if no topic matches the subscription, or if only
+    /// failing messages have kept the circuit breaker open for `stall_after`. An orderly listener
+    /// without auto-commit has to commit its last messages, or the consumer keeps waiting:
+    /// [`Consumer::holding`] lists them.
     #[doc(alias("backfill", "eof"))]
     pub fn stop_at_end(mut self, enable: bool) -> Self {
         self.config.stop_at_end = enable;

@@ -242,7 +242,8 @@ pub(crate) struct Config {
     pub(crate) stop_at_end: bool,
     pub(crate) commit_interval: Duration,
     pub(crate) commit_count: Option<u64>,
-    pub(crate) start_from: StartFrom,
+    /// `None`: the source's default.
+    pub(crate) start_from: Option<StartFrom>,
     pub(crate) out_of_range: OutOfRange,
     pub(crate) out_of_range_is_explicit: bool,
     pub(crate) no_key: NoKey,
@@ -288,7 +289,7 @@ impl Default for Config {
             stop_at_end: false,
             commit_interval: Duration::from_secs(1),
             commit_count: None,
-            start_from: StartFrom::default(),
+            start_from: None,
             out_of_range: OutOfRange::default(),
             out_of_range_is_explicit: false,
             no_key: NoKey::default(),

@@ -145,7 +145,8 @@ impl Consumer {
     }
 
     /// Delivers no further messages until [`resume`](Self::resume). Running calls, polling, group
-    /// membership and commits continue. Idempotent; does not block.
+    /// membership and commits continue. Idempotent; does not block. A pause that outlasts
+    /// `stall_after` is a problem in [`health`](Self::health).
     ///
     /// A call that is already scheduled may still enter the listener after this returns. Once
     /// [`ShardMetrics::running`](crate::ShardMetrics::running) is zero for all shards and no ticket is
@@ -168,11 +169,13 @@ impl Consumer {
     /// ```
     pub fn pause(&self) {
         self.threads.shared.gate.pause(true);
+        self.threads.shared.signals.wake();
     }
 
     /// Ends [`pause`](Self::pause).
     pub fn resume(&self) {
         self.threads.shared.gate.pause(false);
+        self.threads.shared.signals.wake();
         self.threads.source_loop.lock().shards().iter().for_each(|cell| cell.nudge());
     }
 
@@ -290,6 +293,9 @@ impl Threads {
 impl Drop for Consumer {
     fn drop(&mut self) {
         if !self.threads.shared.ending.has_ended() {
+            if self.threads.shared.ending.asked().is_none() {
+                log::warn!(target: "keylane", "a running consumer was dropped and stops; keep its handle, and call wait or stop");
+            }
             self.threads.shared.request_stop("the consumer was dropped");
         }
     }

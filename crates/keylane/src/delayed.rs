@@ -210,6 +210,14 @@ impl<S: Source> Source for Delayed<S> {
         self.source.settle_start(queue, start);
     }
 
+    fn default_start(&self) -> SeekTo {
+        self.source.default_start()
+    }
+
+    fn confirm_end(&mut self) -> Result<bool, SourceError> {
+        self.source.confirm_end()
+    }
+
     fn status(&self) -> SourceStatus {
         self.source.status()
     }

@@ -30,6 +30,10 @@ enum Kind {
         reason: String,
         report: StopReport,
     },
+    Incomplete {
+        reason: String,
+        report: StopReport,
+    },
     Deadline {
         deadline: Duration,
         report: StopReport,
@@ -69,6 +73,10 @@ impl Error {
 
     pub(crate) fn stopped_by_listener(reason: String, report: StopReport) -> Self {
         Self(Arc::new(Kind::Stopped { reason, report }))
+    }
+
+    pub(crate) fn incomplete(reason: String, report: StopReport) -> Self {
+        Self(Arc::new(Kind::Incomplete { reason, report }))
     }
 
     pub(crate) fn deadline(deadline: Duration, report: StopReport) -> Self {
@@ -134,6 +142,7 @@ impl Error {
         match &*self.0 {
             Kind::Source { report, .. }
             | Kind::Stopped { report, .. }
+            | Kind::Incomplete { report, .. }
             | Kind::Deadline { report, .. }
             | Kind::FinalCommit { report }
             | Kind::Internal { report, .. } => Some(report),
@@ -157,6 +166,9 @@ impl fmt::Display for Error {
             Kind::Source { error, report } => write!(f, "the source failed: {error}; {report}"),
             Kind::Stopped { reason, report } => {
                 write!(f, "stopped by the listener: {reason}; {report}")
+            }
+            Kind::Incomplete { reason, report } => {
+                write!(f, "stop_at_end cannot reach the end: {reason}; {report}")
             }
             Kind::Deadline { deadline, report } => {
                 write!(f, "shutdown timed out after {deadline:?}; {report}")

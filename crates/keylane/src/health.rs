@@ -104,6 +104,10 @@ pub enum ProblemKind {
     CircuitBreaker,
     /// The spill file is full or failing.
     Spill,
+    /// The application has paused the consumer or a queue for longer than `stall_after`.
+    Paused,
+    /// The listener has postponed a message, or rolled it back, for longer than `stall_after`.
+    Postponed,
 }
 
 impl Health {

@@ -47,7 +47,7 @@ pub struct Metrics {
     pub in_flight: u64,
     /// Their bytes in memory, including the overhead of those parked beyond the window.
     pub in_flight_bytes: u64,
-    /// The most messages that were ever in flight.
+    /// The most messages that were ever in flight, parked and spilled ones included.
     pub in_flight_max: u64,
     /// The most bytes that were ever in flight.
     pub in_flight_bytes_max: u64,
@@ -81,6 +81,8 @@ pub struct Metrics {
     pub shards: Vec<ShardMetrics>,
     /// Limits, throttling and the circuit breaker.
     pub flow: FlowMetrics,
+    /// Whether [`Consumer::pause`](crate::Consumer::pause) is in effect.
+    pub paused: bool,
 }
 
 /// The metrics of flow control.
@@ -168,6 +170,10 @@ pub struct QueueMetrics {
     pub spilled: u64,
     /// Whether [`Consumer::pause_queue`](crate::Consumer::pause_queue) has paused it.
     pub paused_by_request: bool,
+    /// The work that is left: messages in flight or parked, plus the offsets not yet admitted. Unlike
+    /// [`lag`](Self::lag), it leaves out what is finished behind a stuck key, so scale on this one.
+    /// `None` while the end or the position is unknown.
+    pub unfinished: Option<u64>,
 }
 
 /// One shard.

@@ -36,7 +36,8 @@ pub enum Event {
     Ready,
     /// The consumer is no longer ready, for this reason.
     NotReady { why: &'static str },
-    /// A queue starts to be read; without a position, at its first message.
+    /// A queue starts to be read. There is no position if the source resolves it: the first message,
+    /// the end, or a time.
     Started { queue: QueueId, epoch: u64, position: Option<Position> },
     /// The lookup of a queue's committed offset failed; it will be retried.
     LookUpFailed { queue: QueueId, error: SourceError, failures: u32, again_in: Duration },
@@ -57,8 +58,8 @@ pub enum Event {
         committed: Option<Watermark>,
         unfinished: u64,
     },
-    /// This call exceeded `revoke_timeout`. Its result is ignored, and it may overlap with the queue's
-    /// next owner.
+    /// This call exceeded `revoke_timeout` in a revoke, a queue's pause or a seek. Its result is
+    /// ignored, and it may overlap with the queue's next owner.
     RevokeTimedOut { queue: QueueId, shard: usize, offset: Offset, key: ShownKey },
     /// A queue was lost without a final commit; see [`Revoked`](Self::Revoked) for `unfinished`.
     Lost { queue: QueueId, unfinished: u64 },
@@ -172,6 +173,16 @@ pub enum Event {
     /// A requested seek has taken effect.
     #[non_exhaustive]
     Sought { queue: QueueId, to: SeekTo },
+    /// The application has paused the consumer. Repeated while the pause lasts.
+    #[non_exhaustive]
+    Paused { lasting: Duration },
+    /// The application has resumed the consumer.
+    #[non_exhaustive]
+    Resumed { lasted: Duration },
+    /// The listener has postponed or rolled back `keys` keys for longer than `stall_after`, and this
+    /// message longest. Repeated while it lasts.
+    #[non_exhaustive]
+    StillPostponed { queue: QueueId, offset: Offset, key: ShownKey, keys: u64, lasting: Duration },
 }
 
 /// The cause of a queue's backpressure.
@@ -207,6 +218,7 @@ impl Event {
             | Self::Revoking { .. }
             | Self::QueuePaused { .. }
             | Self::QueueResumed { .. }
+            | Self::Resumed { .. }
             | Self::MetadataTruncated { .. }
             | Self::Revoked { .. }
             | Self::CommitRecovered { .. }
@@ -215,7 +227,9 @@ impl Event {
             | Self::BreakerClosed { .. }
             | Self::Stopping { .. }
             | Self::Stopped { .. } => log::Level::Info,
-            Self::Joining { lasting } if lasting.is_zero() => log::Level::Info,
+            Self::Joining { lasting } | Self::Paused { lasting } if lasting.is_zero() => {
+                log::Level::Info
+            }
             // A slow listener is no news for a while.
             Self::Held { by: HeldBy::Budget | HeldBy::Span, lasting, .. } if *lasting < NEWS => {
                 log::Level::Debug
@@ -241,7 +255,7 @@ impl fmt::Display for Event {
                 write!(f, "{queue}: reads from {position}, epoch {epoch}")
             }
             Self::Started { queue, epoch, position: None } => {
-                write!(f, "{queue}: reads from its first message, epoch {epoch}")
+                write!(f, "{queue}: starts reading, epoch {epoch}")
             }
             Self::LookUpFailed { queue, error, failures, again_in } => write!(
                 f,
@@ -269,6 +283,14 @@ impl fmt::Display for Event {
             Self::QueuePaused { queue } => write!(f, "{queue}: paused on request"),
             Self::QueueResumed { queue } => write!(f, "{queue}: resumed on request"),
             Self::Sought { queue, to } => write!(f, "{queue}: seeking to {to:?} on request"),
+            Self::Paused { lasting } if lasting.is_zero() => f.write_str("paused on request"),
+            Self::Paused { lasting } => write!(f, "paused on request, for {lasting:.0?}"),
+            Self::Resumed { lasted } => write!(f, "resumed on request after {lasted:.1?}"),
+            Self::StillPostponed { queue, offset, key, keys, lasting } => write!(
+                f,
+                "{queue}: offset {offset}, key {key}: postponed for {lasting:.0?} ({} in all)",
+                counted(*keys, "key")
+            ),
             Self::Ready => f.write_str("ready"),
             Self::NotReady { why } => write!(f, "not ready: {why}"),
             Self::LockLost { queue } => write!(f, "{queue}: lock lost"),
@@ -285,8 +307,8 @@ impl fmt::Display for Event {
             }
             Self::RevokeTimedOut { queue, shard, offset, key } => write!(
                 f,
-                "{queue}: revoked while the call for offset {offset}, key {key}, still runs on \
-                 shard {shard}; it may overlap with the next owner's"
+                "{queue}: revoke_timeout has passed while the call for offset {offset}, key {key}, still runs on \
+                 shard {shard}; its result is ignored, and it may overlap with the next owner's"
             ),
             Self::Lost { queue, unfinished } => write!(f, "{queue}: lost, {unfinished} unfinished"),
             Self::Reset { queue, cause } => write!(f, "{queue}: reset: {cause:?}"),

@@ -32,6 +32,8 @@ pub(super) struct BrokerQueue {
     pub(super) stored: Option<Watermark>,
     /// What was committed beside it.
     pub(super) metadata: String,
+    /// The member that committed it.
+    pub(super) writer: Option<MemberId>,
     /// That is where the group's start was settled, and no commit.
     pub(super) is_start: bool,
     /// How often something was stored.
@@ -159,6 +161,7 @@ impl BrokerQueue {
             end: 0,
             stored: None,
             metadata: String::new(),
+            writer: None,
             is_start: false,
             stores: 0,
             owner: None,

@@ -60,7 +60,7 @@ impl Plan {
             self.keys = (0..5).map(|n| format!("key-{n}{n}").into()).collect();
             options.in_flight_bytes_max = options.in_flight_bytes_max.max(100_000);
             options.fetch_max = options.fetch_max.max(20);
-            (options.fetch_bytes_max, options.start_from) = (1 << 20, StartFrom::Earliest);
+            (options.fetch_bytes_max, options.start_from) = (1 << 20, Some(StartFrom::Earliest));
             options.failure.attempts_max.take_if(|_| !self.routes);
             self.chaos = self.chaos.max(3_000 * MS);
         }
@@ -84,7 +84,8 @@ pub(super) type Starved = BTreeMap<String, (Instant, u64)>;
 impl World {
     /// Makes the next answer of a listener a failure, if this message has a stuck key.
     pub(super) fn note_key(&mut self, message: &Message) {
-        let mut stuck = self.plan.keys.iter().take(self.plan.isolation.stuck_keys);
+        let postponed = if self.plan.service.postpones { self.plan.keys.len() / 2 } else { 0 };
+        let mut stuck = self.plan.keys.iter().take(self.plan.isolation.stuck_keys.max(postponed));
         self.is_stuck |= !self.calm && stuck.any(|key| Some(key) == message.key_bytes());
     }
 

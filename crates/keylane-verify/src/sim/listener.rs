@@ -81,7 +81,7 @@ impl Answer {
         let plan = std::sync::Arc::clone(&world.plan);
         let faults = &plan.faults;
         match () {
-            () if std::mem::take(&mut world.is_stuck) => Self::RetryAfter(SECOND / 2),
+            () if std::mem::take(&mut world.is_stuck) => Self::of_stuck_key(world),
             () if may_defer && world.fault(faults.ticket) => Self::Ticket,
             () if world.is_service_down() || world.fault(faults.fail) => Self::Fail,
             () if plan.options.flow.is_enabled() && world.fault(faults.retry_after) => {
@@ -96,6 +96,13 @@ impl Answer {
             () if world.fault(faults.dead_letter) => Self::DeadLetter,
             () if world.fault(faults.stop_outcome) => Self::Stop,
             () => Self::Done,
+        }
+    }
+
+    fn of_stuck_key(world: &World) -> Self {
+        match world.plan.service.postpones {
+            true => Self::TryLater(world.plan.chaos / 200),
+            false => Self::RetryAfter(SECOND / 2),
         }
     }
 
@@ -258,7 +265,7 @@ impl BatchAnswer {
                 _ => Self::Each(vec![Answer::Fail; length]),
             },
             () if std::mem::take(&mut world.is_stuck) => match length {
-                1 => Self::Each(vec![Answer::RetryAfter(SECOND / 2)]),
+                1 => Self::Each(vec![Answer::of_stuck_key(world)]),
                 _ => Self::Whole { panics: false },
             },
             () if world.fault(faults.absurd_batch) && world.random.chance(0.5) => {

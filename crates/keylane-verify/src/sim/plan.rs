@@ -56,6 +56,7 @@ pub(super) struct Plan {
     pub(super) options: Config,
     pub(super) faults: Faults,
     pub(super) isolation: super::isolation::Isolation,
+    pub(super) service: super::service::Service,
     /// The listener is async, and so many futures may be open.
     pub(super) open_max: Option<usize>,
     /// The limit of concurrent calls and tickets, if the listener is not async.
@@ -128,6 +129,7 @@ impl Plan {
             patience: (options.revoke_timeout, options.revoke_timeout * 3 + SECOND),
             faults: Faults::draw(random),
             isolation: super::isolation::Isolation::default(),
+            service: super::service::Service::default(),
             open_max: draw_open_max(seed).filter(|_| orderly.is_none()),
             ready_futures: Random::new(seed.rotate_left(37)).pick(&[0.0, 0.0, 0.9, 0.99]),
             calls_max: Some(1 + Random::new(seed.rotate_left(43)).index(24))
@@ -165,7 +167,7 @@ impl Plan {
              fetch {fetch_max}, in flight {in_flight_max} ({in_flight_bytes_max} bytes, queue \
              {queue_in_flight_max:?}), span {span_max}, commit {commit_interval:?} \
              {commit_count:?}, start {start_from:?}, out of range {out_of_range:?}, no key \
-             {no_key:?}, futures {:?} (ready {}), calls {:?}, metadata {}, transactions {}, outages {}, revoke {revoke_timeout:?}, stop {stop_timeout:?}, {failure:?}\n{faults:?}\n{:?}, service period {:?}",
+             {no_key:?}, futures {:?} (ready {}), calls {:?}, metadata {}, transactions {}, outages {}, revoke {revoke_timeout:?}, stop {stop_timeout:?}, {failure:?}\n{faults:?}\n{:?}, service period {:?}, {:?}",
             self.open_max,
             self.ready_futures,
             self.calls_max,
@@ -173,7 +175,8 @@ impl Plan {
             self.has_transactions,
             self.outages,
             options.flow,
-            self.service_period
+            self.service_period,
+            self.service
         )
     }
 
@@ -245,7 +248,7 @@ fn draw_options(seed: u64, has_sink: bool, random: &mut Random) -> Config {
         span_max: random.pick(&[1, 2, 10, 63, 64, 65, 600, 100_000]),
         commit_interval: random.pick(&[MS, 20 * MS, SECOND, 5 * SECOND]),
         commit_count: random.pick(&[None, None, Some(1), Some(10)]),
-        start_from,
+        start_from: Some(start_from),
         out_of_range: random.pick(&[
             OutOfRange::Earliest,
             OutOfRange::Earliest,
@@ -292,7 +295,7 @@ fn hash(key: &[u8], seed: u64) -> u64 {
 
 /// The routing function of users who have one: two keys share a lane, some messages have none, and
 /// a few cannot be routed.
-fn route(message: &Message) -> Result<Option<Bytes>, crate::BoxError> {
+pub(super) fn route(message: &Message) -> Result<Option<Bytes>, crate::BoxError> {
     match routed_key(message) {
         Some(key) => Ok(key),
         None if message.offset().get().is_multiple_of(2) => Err("no route".into()),

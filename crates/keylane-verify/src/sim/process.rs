@@ -20,6 +20,7 @@ use crate::observer::Event;
 use crate::pipeline::execute::cell::ShardCell;
 use crate::pipeline::execute::pool::{Submit, Task};
 use crate::pipeline::flow::permits::Permits;
+use crate::pipeline::pull::source_loop::at_end::AT_END;
 use crate::pipeline::pull::source_loop::{SourceLoop, Step};
 use crate::pipeline::route::order::needs_pool;
 use crate::pipeline::shard::control::BY_OPERATOR;
@@ -92,7 +93,9 @@ impl Process {
         };
         let told = world.clone();
         let observer = move |event: &Event| observe(&mut told.lock(), member, event);
-        let config = Arc::new(plan.config(u64::from(member.0), Arc::new(observer)));
+        let mut config = plan.config(u64::from(member.0), Arc::new(observer));
+        world.lock().release(member, &mut config);
+        let config = Arc::new(config);
         check(&config, plan.has_sink);
         let source = SimSource::new(world.clone(), member);
         let runtime = Runtime::default();
@@ -377,6 +380,7 @@ impl Process {
             }
         }
         let Ok(report) = result else { return };
+        world.check_backfill(member, report);
         if self.workers.iter().any(SimWorker::is_in_call) || self.runtime.open() > 0 {
             world.wrong(format!("{member:?} stopped well while a call is running"));
         }
@@ -414,7 +418,11 @@ fn observe(world: &mut World, member: MemberId, event: &Event) {
         }
         Event::SourceTrouble { lasting, .. } if lasting.is_zero() => world.outage(member, true),
         Event::SourceRecovered { .. } => world.outage(member, false),
-        Event::RoutingChanged { queue } => {
+        Event::Stopping { reason } if reason == AT_END => {
+            let desk = world.desk(member);
+            desk.service.at_end = desk.current.clone();
+        }
+        Event::RoutingChanged { queue } if !world.plan.service.changes_routing => {
             world.wrong(format!("{queue}: the routing has not changed"))
         }
         Event::Unblocked { messages, .. } => world.desk(member).may_skip += messages,

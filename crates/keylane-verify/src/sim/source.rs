@@ -57,6 +57,8 @@ struct Reading {
     held: bool,
     /// When the next fetch may come.
     fetch_at: Instant,
+    /// The end that was reported while it was paused.
+    told_end: Option<u64>,
 }
 
 /// The state of the engine's epoch, which decides whether a seek starts a new one.
@@ -90,6 +92,10 @@ impl SimSource {
     /// Whether somebody wants the wait to end.
     pub(super) fn has_read(&self, queue: QueueId, end: u64) -> bool {
         self.readings.get(&queue).is_some_and(|reading| reading.next == Some(end))
+    }
+
+    pub(super) fn has_told_end(&self, queue: QueueId, end: u64) -> bool {
+        self.readings.get(&queue).is_some_and(|it| it.paused && it.told_end == Some(end))
     }
 
     /// Whether the broker would store a commit of this queue: the member has it, and knows of every
@@ -216,6 +222,7 @@ impl SimSource {
             under_way: false,
             held: false,
             fetch_at: world.now,
+            told_end: None,
         };
         let committed = look_up(world, queue, &mut reading);
         self.readings.insert(queue, reading);
@@ -265,9 +272,11 @@ impl SimSource {
                 begin: position(known.begin),
                 end: position(known.end),
             };
-            let continues = plan.options.out_of_range != crate::config::OutOfRange::Fail;
-            if next < known.begin && reading.run == Run::Fetched && continues {
-                reading.run = Run::Gap(next);
+            if next < known.begin && reading.run == Run::Fetched {
+                // With `Fail` the epoch also continues, until its messages are finished.
+                if plan.options.out_of_range != crate::config::OutOfRange::Fail {
+                    reading.run = Run::Gap(next);
+                }
                 return Some(SourceEvent::Reset { queue, cause });
             }
             let epoch = world.current(self.member, queue);
@@ -415,13 +424,17 @@ impl Source for SimSource {
         }
         let queues: Vec<_> = self.readings.keys().copied().collect();
         for queue in queues {
-            let Some(reading) = self.readings.get(&queue) else { continue };
+            let Some(reading) = self.readings.get_mut(&queue) else { continue };
             // What was under way may come together with the look-up's answer: from before the seek.
             let together = reading.under_way && looked_up.contains(&queue);
             let paused = reading.paused && (!reading.under_way || (reading.held && !together));
             let is_due =
                 reading.fetch_at <= now || (together && (reading.held || world.random.chance(0.5)));
             let end = world.broker.queue(queue).end;
+            let told_end = std::mem::replace(&mut reading.told_end, reading.paused.then_some(end));
+            if reading.paused && told_end != Some(end) {
+                events.push(SourceEvent::End { queue, end: EndOffset::At(position(end)) });
+            }
             if reading.next == Some(end) {
                 let end = EndOffset::At(position(end));
                 let tells = world.random.chance(0.05);

@@ -85,6 +85,7 @@ impl Simulation {
         if is_stored {
             (queue.stored, queue.is_start) = (Some(sent.commit.watermark), false);
             queue.metadata.clone_from(&sent.commit.metadata);
+            queue.writer = Some(sent.member);
             queue.stores += 1;
         }
         let is_outside = sent.commit.watermark.get() < queue.begin;

@@ -95,6 +95,7 @@ pub(super) struct Desk {
     pub(super) announced: Vec<(u64, u32)>,
     pub(super) kept: Kept,
     pub(super) flow: FlowNotes,
+    pub(super) service: super::service::ServiceNotes,
 }
 
 /// An epoch of a process, as the group sees it.
@@ -351,6 +352,7 @@ impl World {
         if self.is_outsider(queue, assignment) || assignment.timed_out {
             self.watch.observe_outsider(&delivered);
         } else {
+            self.check_stored_routing(member, queue);
             self.watch.observe(&delivered);
         }
         item
@@ -455,9 +457,11 @@ impl World {
 
     /// A call of this queue runs longer than the bound of its revoke.
     pub(super) fn timed_out(&mut self, member: MemberId, queue: QueueId) {
-        let desk = self.desk(member);
+        let (step, desk) = (self.trace.steps(), self.desk(member));
         let epoch = desk.current.get(&queue).copied();
-        if let Some(assignment) = epoch.and_then(|epoch| desk.epochs.get_mut(&epoch)) {
+        // After a pause or a seek, the next epoch may have begun in the same step.
+        let ended = epoch.and_then(|epoch| desk.epochs.get_mut(&epoch));
+        if let Some(assignment) = ended.filter(|assignment| assignment.begun_at < step) {
             assignment.timed_out = true;
         }
     }

@@ -282,7 +282,10 @@ mod tests {
         let ConsumerBuilder { config, has_shards, .. } = builder.options(options.unwrap());
         assert!(config.span_is_explicit && !config.in_flight_is_explicit && !has_shards);
         assert_eq!((format!("{:?}", config.mode), config.span_max), ("QueueLocked".to_owned(), 7));
-        assert_eq!((config.linger, config.start_from), (SECOND * 3 / 2, StartFrom::TimestampMs(5)));
+        assert_eq!(
+            (config.linger, config.start_from),
+            (SECOND * 3 / 2, Some(StartFrom::TimestampMs(5)))
+        );
         assert_eq!(config.failure, policy.backoff(SECOND / 10, 90 * SECOND).then(Exhausted::Skip));
         assert_eq!(config.flow.breaker(), Some(breaker.failures(9).open_time_max(3_600 * SECOND)));
         assert_eq!(

@@ -43,6 +43,7 @@ mod census;
 mod control;
 mod cut;
 mod fill;
+mod handover;
 mod held;
 mod inspect;
 mod keys;
@@ -62,7 +63,7 @@ mod waiting;
 pub(crate) use call::Call;
 pub(crate) use census::Census;
 pub(crate) use cut::HANGS;
-pub(crate) use inspect::{Found, Watched};
+pub(crate) use inspect::{Found, Postponed, Watched};
 pub(crate) use parked::{Backlogs, Sweep};
 pub(crate) use schedule::{Driver, Next};
 pub(crate) use stats::{ShardStats, latencies, micros};
@@ -154,7 +155,7 @@ pub(crate) struct Shard {
     pending_messages: usize,
     /// Since when a batch has been waiting to become full.
     lingering_since: Option<Instant>,
-    /// The last call was for a lane that has failed: what is pending comes before lanes now.
+    /// The last call was a redelivery from a lane: pending messages come before lanes now.
     pending_first: bool,
     /// Messages that a call gave back without an answer.
     front: VecDeque<Held>,

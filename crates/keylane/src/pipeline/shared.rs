@@ -128,6 +128,12 @@ impl Shared {
         }
     }
 
+    /// The same for the source thread, which reports events after its step.
+    pub(crate) fn carry_out_later(&self, cell: &Arc<impl ShardHandle>, mut out: Effects) {
+        out.events.drain(..).for_each(|event| self.reports.later(event));
+        self.carry_out(cell, &mut out);
+    }
+
     #[cold]
     fn carry_out_failures(&self, cell: &Arc<impl ShardHandle>, out: &mut Effects) {
         for (id, letter) in out.letters.drain(..) {

@@ -116,6 +116,9 @@ pub(super) const GAUGES: &[Series<Level>] = &[
         "1 while the consumer belongs to its group, and the broker responds.",
         |now| f64::from(u8::from(now.health.ready)),
     ),
+    ("keylane_paused", "1 while the application has paused the consumer.", |now| {
+        f64::from(u8::from(now.metrics.paused))
+    }),
     ("keylane_in_flight_messages", "Messages admitted and not finished.", |now| {
         now.metrics.in_flight as f64
     }),
@@ -185,6 +188,8 @@ pub(super) const PROBLEMS: Labelled<(ProblemKind, &str)> = (
         (ProblemKind::DeadLetter, "dead_letter"),
         (ProblemKind::Retry, "retry"),
         (ProblemKind::CircuitBreaker, "circuit_breaker"),
+        (ProblemKind::Paused, "paused"),
+        (ProblemKind::Postponed, "postponed"),
     ],
 );
 
@@ -197,6 +202,9 @@ pub(super) const HOT_KEYS: Labelled<&str> = (
 pub(super) const TOPIC_GAUGES: &[Series<LevelOfTopic>] = &[
     ("keylane_lag_messages", "Offsets between watermark and end, all queues together.", |queues| {
         queues.iter().filter_map(|queue| queue.lag).sum::<u64>() as f64
+    }),
+    ("keylane_unfinished_messages", "Messages not yet fetched, in flight or parked.", |queues| {
+        queues.iter().filter_map(|queue| queue.unfinished).sum::<u64>() as f64
     }),
     ("keylane_longest_lag_messages", "The largest lag of any queue.", |queues| {
         queues.iter().filter_map(|queue| queue.lag).max().unwrap_or(0) as f64

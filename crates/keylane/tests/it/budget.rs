@@ -213,7 +213,7 @@ fn scenario_14_a_stuck_key_stops_nobody_who_does_not_need_its_shard() {
     rig.wait_for_commit(q(4), 10_000);
     let metrics = consumer.metrics();
     rig.stop(&consumer);
-    assert_eq!((metrics.succeeded, metrics.in_flight_max <= 10_000), (41_000, true));
+    assert_eq!((metrics.succeeded, metrics.in_flight_max <= 11_000), (41_000, true));
     assert!(rig.offsets(q(0)).into_iter().eq(0..1_000));
 }
 

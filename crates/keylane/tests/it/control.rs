@@ -329,8 +329,14 @@ fn an_overdue_dead_letter_has_a_capped_reason_and_its_routing_key() {
     let consumer = builder.route_by(|_| Ok(Some("customer".into()))).start(listener).unwrap();
     let is_named = |it: &String| it.contains("key \"customer\": dead-letter sink");
     eventually("the problem", || problems(&consumer).iter().any(is_named));
+    letters.sent.wait_for_len(1);
     assert!(letters.sent.all()[0].2.len() < 4_000);
-    letters.kept().into_iter().for_each(keylane::Ack::done);
+    let mut kept = Vec::new();
+    eventually("the open letter", || {
+        kept.extend(letters.kept());
+        !kept.is_empty()
+    });
+    kept.into_iter().for_each(keylane::Ack::done);
     consumer.stop(PATIENCE).unwrap();
 }
 

@@ -147,3 +147,64 @@ fn offsets_that_a_truncation_reuses_are_not_finished_by_key() {
     consumer.stop(PATIENCE).unwrap();
     assert_eq!(finish(&script, |it| it), (0, false));
 }
+
+#[test]
+fn a_message_whose_routing_fails_once_is_not_finished_by_key() {
+    let by_key = |it: Builder| it.route_version(1).metadata_by_key(true);
+    let script = topic(8_000);
+    fail_even(&script, |it| by_key(by_own_key(it))).0.stop(PATIENCE).unwrap();
+
+    // Key 2 recovers, except for one message that cannot be routed in this run.
+    let route = |it: &Message| match it.offset().get() {
+        4_002 => Err("the lookup failed".into()),
+        _ => Ok(it.key_bytes().cloned()),
+    };
+    let builder = Consumer::builder(script.restart()).failure(no_retry()).route_by(route);
+    script.assign(q(0));
+    let listener = listen::each(|message, _| {
+        Ok(if message.key() == Some(b"2") { Outcome::Done } else { Outcome::Retry })
+    });
+    let consumer = by_key(builder).start(listener).unwrap();
+    eventually("key 2", || (consumer.metrics().succeeded, consumer.metrics().failed) == (39, 100));
+    consumer.stop(PATIENCE).unwrap();
+
+    let calls = Log::default();
+    let (builder, seen) = (Consumer::builder(script.restart()).stop_at_end(true), calls.clone());
+    script.assign(q(0));
+    let listener = listen::each(move |message, _| {
+        seen.push(message.offset().get());
+        Ok(Outcome::Done)
+    });
+    by_key(by_own_key(builder)).start(listener).unwrap().wait().unwrap();
+    assert_eq!(calls.count(|at| *at == 4_002), 1);
+}
+
+#[test]
+fn ignored_metadata_is_replaced_before_the_first_call() {
+    let changes: [fn(Builder) -> Builder; 3] = [
+        |it| by_own_key(it).route_version(2),
+        |it| by_own_key(it).route_version(1).no_key(keylane::NoKey::ByQueue),
+        // Only the first message reveals this change.
+        |it| it.route_by(|_| Ok(Some("all".into()))).route_version(1),
+    ];
+    for change in changes {
+        let script = topic(8_000);
+        let old = |it| by_own_key(it).route_version(1).metadata_by_key(true);
+        fail_even(&script, old).0.stop(PATIENCE).unwrap();
+        let stored = || script.look(|state| state.stored(q(0))).unwrap().metadata;
+        assert!(stored().starts_with("keylane2:"));
+
+        let (source, seen) = (script.restart(), Log::default());
+        script.assign(q(0));
+        let (broker, log) = (script.clone(), seen.clone());
+        let listener = listen::each(move |_, _| {
+            log.push(broker.look(|state| state.stored(q(0))).unwrap().metadata);
+            Ok(Outcome::Retry)
+        });
+        let builder = Consumer::builder(source).commit_interval(3_600 * SECOND).failure(no_retry());
+        let consumer = change(builder).start(listener).unwrap();
+        seen.wait_for_len(1);
+        assert_eq!(seen.all()[0], "", "a crash now would leave the old release its metadata");
+        consumer.stop(PATIENCE).unwrap();
+    }
+}

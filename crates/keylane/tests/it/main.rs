@@ -9,6 +9,7 @@
 mod support;
 
 mod assignment;
+mod backfill;
 mod behaviour;
 mod budget;
 mod commits;
@@ -21,6 +22,7 @@ mod deprecated;
 mod flow;
 #[cfg(feature = "tokio")]
 mod futures;
+mod handover;
 mod isolation;
 mod key_metadata;
 mod listeners;
@@ -48,3 +50,4 @@ mod telemetry;
 mod tickets;
 #[cfg(feature = "opentelemetry")]
 mod traces;
+mod waiting;

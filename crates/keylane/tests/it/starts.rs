@@ -31,10 +31,10 @@ fn a_new_group_starts_where_the_option_says() {
         assert_eq!(rig.offsets(q(0)), Vec::from_iter(expected..5), "{start:?}");
         let started = rig.events.wait_for("the start", |e| matches!(e, Event::Started { .. }));
         let from = match start {
-            StartFrom::Earliest => "its first message".to_owned(),
-            _ => expected.to_string(),
+            StartFrom::Earliest => "starts reading".to_owned(),
+            _ => format!("reads from {expected}"),
         };
-        assert_eq!(started.to_string(), format!("it/0: reads from {from}, epoch 1"));
+        assert_eq!(started.to_string(), format!("it/0: {from}, epoch 1"));
         rig.stop(&consumer);
     }
 }

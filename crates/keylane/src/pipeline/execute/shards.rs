@@ -7,8 +7,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use keylane_source::{Offset, QueueId};
 
-use super::cell::ShardCell;
+use super::cell::{RunsOn, ShardCell};
 use crate::pipeline::shard::Found;
+use crate::pipeline::shared::Shared;
+use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::epoch::Phase;
 use crate::report::ShownKey;
 use crate::telemetry::time_of;
@@ -99,6 +101,29 @@ impl Shards {
     /// The end of the next grace period.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         self.grace.values().flatten().copied().min()
+    }
+
+    /// Where threads share a channel, and so steal no work: spreads the retries that wait behind a
+    /// hung call over the other shards.
+    pub(crate) fn relieve_hung(&self, shared: &Shared, now: Instant) {
+        let shares_channel =
+            |cell: &&Arc<ShardCell>| matches!(cell.runs_on, RunsOn::Thread { thread: None, .. });
+        for hung in self.iter().filter(shares_channel).filter(|it| it.shard.lock().is_hung(now)) {
+            let is_other = |it: &&Arc<ShardCell>| it.index != hung.index;
+            let others =
+                self.iter().filter(is_other).filter(|it| it.shard.lock().can_take_over(now));
+            let others: Vec<_> = others.collect();
+            if others.is_empty() {
+                return;
+            }
+            let mut out = Effects::default();
+            let ready = hung.shard.lock().take_ready(now, &mut out);
+            for (messages, other) in ready.into_iter().zip(others.iter().cycle()) {
+                other.shard.lock().take_over(messages, now);
+                other.nudge();
+            }
+            shared.carry_out_later(hung, out);
+        }
     }
 
     /// Finds a message that is called or held back, and its shard; `shard` names that, if it is

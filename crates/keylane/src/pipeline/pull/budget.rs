@@ -67,6 +67,7 @@ pub(crate) struct Budget {
     outputs: usize,
     /// Memory of parked messages.
     parked: usize,
+    parked_messages: usize,
     /// Bytes finished since the last turnover.
     finished: usize,
     holds_fetches: bool,
@@ -84,6 +85,7 @@ impl Budget {
             oversize: 0,
             outputs: 0,
             parked: 0,
+            parked_messages: 0,
             finished: 0,
             holds_fetches: false,
         };
@@ -231,6 +233,7 @@ impl Budget {
         let bytes = bytes - counted.overhead - parked.spilled.bytes;
         self.change(used, Used { messages, bytes });
         self.parked = self.parked - counted.memory() + parked.memory();
+        self.parked_messages = self.parked_messages - counted.messages() + parked.messages();
         *counted = parked;
     }
 
@@ -276,6 +279,11 @@ impl Budget {
         self.shared.bytes = self.shared.bytes - over(before.bytes, reserve.bytes)
             + over(after.bytes, reserve.bytes);
         *used = after;
+    }
+
+    /// Like [`total`](Self::total), with the parked messages that have left the window.
+    pub(crate) fn in_flight(&self) -> Used {
+        Used { messages: self.total.messages + self.parked_messages, ..self.total }
     }
 
     /// The messages and bytes that all queues have in flight.

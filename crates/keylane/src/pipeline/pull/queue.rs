@@ -15,11 +15,9 @@
 //! A queue with a lock is looked up only after the lock is held: the lock's last owner could still move
 //! what was committed before.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use keylane_source::{
-    Committed, EndOffset, Position, QueueId, SeekTo, SourceError, SourceEvent, Watermark,
-};
+use keylane_source::{Committed, EndOffset, QueueId, SeekTo, SourceError, SourceEvent, Watermark};
 
 mod admission;
 mod ahead;
@@ -28,6 +26,8 @@ mod closing;
 mod commits;
 mod committer;
 mod control;
+mod drain;
+mod end;
 mod inspect;
 mod lease;
 mod lock;
@@ -44,10 +44,11 @@ pub(crate) use committer::Committer;
 pub(crate) use reading::Reading;
 
 use self::ahead::Ahead;
+use self::end::{Ends, Origin};
 use self::lock::QueueLock;
 use super::budget::Parked;
+use super::condition::Condition;
 use super::turn::Turn;
-use crate::config::StartFrom;
 use crate::observer::Event;
 use crate::pipeline::shard::retry::OWN;
 use crate::pipeline::shared::epoch::{Epoch, Phase};
@@ -78,13 +79,13 @@ pub(crate) struct Queue {
     salt: Option<u64>,
     /// Inherited metadata by key has turned out to be of another routing.
     is_rerouted: bool,
-    truncation_reported: Option<Instant>,
-    /// The application has paused it. This outlasts assignments.
-    is_paused: bool,
+    /// Its commit metadata has been truncated.
+    truncation: Option<Condition>,
+    /// Since when the application has paused it. This outlasts assignments.
+    paused_at: Option<Instant>,
     /// The target of the application's last seek in this assignment.
     sought: Option<SeekTo>,
-    /// The lowest and the latest end that the source has reported in this assignment.
-    ends: Option<(Position, Position)>,
+    ends: Option<Ends>,
 }
 
 /// The stage of a queue's life.
@@ -119,9 +120,7 @@ pub(crate) struct Starting {
     again_at: Option<Instant>,
     failures: u32,
     last_error: Option<SourceError>,
-    since: Instant,
-    /// The number of events that have said that it waits.
-    told: u32,
+    condition: Condition,
 }
 
 /// The answer that a starting queue waits for.
@@ -163,8 +162,8 @@ impl Queue {
             stalled: None,
             salt: None,
             is_rerouted: false,
-            truncation_reported: None,
-            is_paused: false,
+            truncation: None,
+            paused_at: None,
             sought: None,
             ends: None,
         }
@@ -189,7 +188,8 @@ impl Queue {
     pub(super) fn has_timers(&self) -> bool {
         matches!(self.state, State::Starting(_) | State::Closing(_))
             || self.lock.is_wanted()
-            || self.reading().is_some_and(|it| it.restart.is_some())
+            || self.reading().is_some_and(|it| it.restart.is_some() || it.failure.is_some())
+            || (self.has_epoch() && self.committer.is_required())
     }
 
     /// Takes what the source reports of the queue while it is assigned.
@@ -197,7 +197,7 @@ impl Queue {
         match event {
             SourceEvent::LookedUp { committed, .. } => self.looked_up(committed, turn),
             SourceEvent::Fetched(fetch) => self.fetched(fetch, turn),
-            SourceEvent::End { end, .. } => self.set_end(end, turn),
+            SourceEvent::End { end, .. } => self.set_end(end, Origin::LookUp, turn),
             SourceEvent::Revoking { .. } => self.revoke(turn),
             SourceEvent::Lost { .. } => self.lost(turn),
             SourceEvent::Reset { cause, .. } => self.reset(cause, turn),
@@ -213,7 +213,7 @@ impl Queue {
 
     /// The group gives the queue to this consumer.
     pub(super) fn assigned(&mut self, committed: Committed, turn: &mut Turn<'_>) {
-        let fresh = Self { is_paused: self.is_paused, ..Self::new(self.id, self.slot) };
+        let fresh = Self { paused_at: self.paused_at, ..Self::new(self.id, self.slot) };
         let Self { mut committer, has_news, .. } = std::mem::replace(self, fresh);
         committer.begin_epoch(None);
         (self.committer, self.has_news) = (committer, has_news);
@@ -226,17 +226,16 @@ impl Queue {
     }
 
     fn start(&mut self, waits_for: WaitsFor, again_at: Option<Instant>, now: Instant) {
-        let (since, told) = match &self.state {
-            State::Starting(starting) => (starting.since, starting.told),
-            _ => (now, 0),
+        let condition = match &self.state {
+            State::Starting(starting) => starting.condition,
+            _ => Condition::new(now, Duration::ZERO),
         };
         self.state = State::Starting(Starting {
             waits_for,
             again_at,
             failures: 0,
             last_error: None,
-            since,
-            told,
+            condition,
         });
     }
 
@@ -248,13 +247,15 @@ impl Queue {
         }
         // Only a known position tells that a queue without messages is at its end.
         let needs_position = turn.config.stop_at_end && starting.waits_for != WaitsFor::Start;
+        let start = turn.config.start_from.map(SeekTo::from);
+        let start = start.unwrap_or_else(|| turn.source.default_start());
         match committed {
             Committed::At { watermark, metadata } => {
                 let ahead = self.inherit(&metadata, watermark, turn);
                 self.begin_with(SeekTo::Position(watermark.into()), Some(watermark), ahead, turn);
                 self.committer.set_metadata(metadata);
             }
-            Committed::None if turn.config.start_from == StartFrom::Earliest && !needs_position => {
+            Committed::None if start == SeekTo::Earliest && !needs_position => {
                 self.begin(SeekTo::Earliest, None, turn);
             }
             Committed::None if starting.waits_for == WaitsFor::Start => {
@@ -265,7 +266,7 @@ impl Queue {
                 // One queue alone cannot decide it: one that was added to a topic that the group reads
                 // begins at its first message.
                 (starting.waits_for, starting.again_at) = (WaitsFor::Start, None);
-                turn.source.settle_start(self.id, turn.config.start_from.into());
+                turn.source.settle_start(self.id, start);
             }
             Committed::Failed(error) => self.look_up_failed(error, turn),
             other => {
@@ -407,8 +408,12 @@ impl Queue {
                 }
             }
             State::Closing(_) => self.close(turn),
-            State::Reading(_) => self.continue_restart(turn),
+            State::Reading(reading) if reading.restart.is_some() => self.continue_restart(turn),
+            State::Reading(_) => self.fail_when_finished(turn),
             _ => {}
+        }
+        if self.committer.is_required() && self.has_budget() {
+            self.commit(turn);
         }
         renews && self.is_assigned() // It may have been released just now.
     }
@@ -418,7 +423,10 @@ impl Queue {
         let state = match &self.state {
             State::Starting(starting) => starting.again_at,
             State::Closing(closing) => Some(closing.next_due(&self.committer)),
-            State::Reading(reading) => reading.restart.as_ref().map(|it| it.next_due()),
+            State::Reading(reading) => match &reading.restart {
+                Some(restart) => Some(restart.next_due()),
+                None => self.committer.next_due().filter(|_| self.committer.is_required()),
+            },
             State::Gone | State::Failed(_) => None,
         };
         state.into_iter().chain(self.lock_due()).min()

@@ -251,7 +251,7 @@ impl Queues {
     /// Commits every queue; returns whether all of it is stored.
     pub(super) fn commit_all(&mut self, turn: &mut Turn<'_>) -> bool {
         (0..self.all.len()).for_each(|slot| self.change(slot, turn, Queue::commit));
-        self.all.iter_mut().all(|queue| queue.is_stored(turn))
+        self.all.iter_mut().all(|queue| queue.is_ready_for_handover(turn))
     }
 
     /// Ends every epoch at the end of the consumer, with a last commit where one is missing.

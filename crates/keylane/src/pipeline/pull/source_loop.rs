@@ -17,7 +17,9 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use keylane_source::{FetchLimits, Source, SourceError, SourceEvent, SourceStatus};
 
+use self::at_end::{AtEnd, END_CHECK};
 use self::flow_timer::FlowTimer;
+use self::holds::Holds;
 use self::parking::Parking;
 use self::slow_calls::SlowCalls;
 use self::source_health::SourceHealth;
@@ -35,9 +37,12 @@ use crate::pipeline::route::order::{Layout, Order};
 use crate::pipeline::route::router::Router;
 use crate::pipeline::shard::latencies;
 use crate::pipeline::shared::Shared;
+use crate::pipeline::shared::gate::GateState;
 
+pub(crate) mod at_end;
 mod control;
 mod flow_timer;
+mod holds;
 mod inspect;
 mod parking;
 mod shutdown;
@@ -78,8 +83,10 @@ pub(crate) struct SourceLoop {
     commit_at: Instant,
     slow_calls: SlowCalls,
     parking: Parking,
-    /// Since when every queue has been at its end, with the option `stop_at_end`.
-    at_end_since: Option<Instant>,
+    at_end: AtEnd,
+    /// Why `stop_at_end` has given up.
+    incomplete: Option<String>,
+    holds: Holds,
     stalls: Stalls,
     flow: Option<FlowTimer>,
     health: SourceHealth,
@@ -123,7 +130,9 @@ impl SourceLoop {
             commit_at: now + config.commit_interval,
             slow_calls: SlowCalls::default(),
             parking: Parking::new(factory.permits.clone(), now),
-            at_end_since: None,
+            at_end: AtEnd::default(),
+            incomplete: None,
+            holds: Holds::new(config.stall_after),
             stalls: Stalls::new(now + TICK),
             flow: FlowTimer::new(factory),
             health: SourceHealth::new(now),
@@ -213,8 +222,9 @@ impl SourceLoop {
             flow.tick(&self.shards, &self.shared, is_idle);
         }
         self.commit_due(source, now);
+        self.report_pause(now);
         self.watch(source, now);
-        self.stop_at_end(now);
+        self.stop_at_end(source, now);
         let step =
             self.step_stopping(source, now).unwrap_or_else(|| Step::Poll(self.next_wait(now)));
         self.tell_readiness();
@@ -222,6 +232,15 @@ impl SourceLoop {
             // It would answer at once, and fail again.
             (Step::Poll(wait), Some(delay)) => Step::BackOff(wait.min(delay)),
             (step, _) => step,
+        }
+    }
+
+    fn report_pause(&mut self, now: Instant) {
+        let is_paused = self.shared.gate.state() == GateState::Paused;
+        if let Some(event) =
+            self.holds.set_paused(is_paused, now).filter(|_| self.stopping.is_none())
+        {
+            self.shared.reports.later(event);
         }
     }
 
@@ -317,6 +336,13 @@ impl SourceLoop {
         // A call is seen at most a tick after it began, and then again when it has become a stall.
         let tick = TICK.min(after / 2).max(Duration::from_millis(1));
         self.stalls.look(&self.shards, (tick, after), now, |event| shared.reports.later(event));
+        let postponed = self.shards.iter().filter_map(|it| it.shard.lock().postponed(now, after));
+        if let Some(event) = self.holds.set_postponed(postponed, now) {
+            shared.reports.later(event);
+        }
+        if self.stopping.is_none() {
+            self.shards.relieve_hung(shared, now);
+        }
         shared.reports.stale();
         shared.reports.summarise(now);
         let is_working = matches!(self.health.status().0, SourceStatus::Working);
@@ -336,7 +362,8 @@ impl SourceLoop {
     fn next_wait(&mut self, now: Instant) -> Duration {
         let has_commits = self.queues.have_uncommitted() || self.budget.total().messages > 0;
         let commit_at = has_commits.then_some(self.commit_at);
-        let due = [commit_at, self.next_timer(), self.queues.next_due(), self.end_check_at(now)];
+        let end_check_at = self.config.stop_at_end.then(|| now + END_CHECK);
+        let due = [commit_at, self.next_timer(), self.queues.next_due(), end_check_at];
         let until = due.into_iter().flatten().fold(self.stalls.next_at(), Instant::min);
         let wait = until.saturating_duration_since(now);
         let Some(enough) = self.enough() else {

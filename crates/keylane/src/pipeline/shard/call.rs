@@ -34,6 +34,8 @@ pub(crate) struct Call {
     pub(super) progress: Progress,
     /// How many messages the listener has received. Only the call's runner writes it.
     delivered: AtomicUsize,
+    /// It continues a call that was cut, which counts its delivery.
+    pub(super) is_remainder: bool,
     /// Drops the call's future, if it has one.
     pub(crate) abort: Abort,
     /// When the call times out. Admission resets it.
@@ -56,7 +58,7 @@ impl Call {
         self.runs.clear();
         self.lanes.clear();
         self.progress = Progress::default();
-        *self.delivered.get_mut() = 0;
+        (*self.delivered.get_mut(), self.is_remainder) = (0, false);
         self.abort.reset();
     }
 
@@ -159,6 +161,11 @@ impl Call {
     #[inline]
     pub(crate) fn count_delivered(&self, messages: usize) {
         self.delivered.store(self.delivered.load(Ordering::Relaxed) + messages, Ordering::Relaxed);
+    }
+
+    /// Returns whether the listener has received one of its messages.
+    pub(super) fn has_started(&self) -> bool {
+        self.is_remainder || self.delivered() > 0
     }
 
     pub(super) fn delivered(&self) -> u64 {

@@ -3,7 +3,7 @@
 //! A shard takes messages in order of offset. So every unfinished message of a shard is in its census,
 //! or has a higher offset than all that are.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use keylane_source::Offset;
 
@@ -20,6 +20,8 @@ pub(crate) struct Census {
     /// For each shard, the position behind its newest message.
     pub(crate) received: Vec<u64>,
     pub(crate) messages: u64,
+    /// The offsets of messages for which `route_by` has failed.
+    pub(crate) unroutable: BTreeSet<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -47,7 +49,13 @@ impl Shard {
     /// Adds this shard, with at most `depth` offsets of each lane's waiting messages.
     pub(crate) fn census(&self, epoch: &Epoch, depth: usize, census: &mut Census) {
         census.received.push(0);
-        let hash = |name: LaneName<&[u8]>| name.stable_hash(epoch.salt);
+        let mut unroutable = Vec::new();
+        let mut hash = |name: LaneName<&[u8]>| {
+            if let LaneName::Unroutable(_, offset) = name {
+                unroutable.push(offset.get());
+            }
+            name.stable_hash(epoch.salt)
+        };
         for call in self.running.iter().map(|(_, running)| &running.call) {
             for index in (0..call.len()).filter(|&it| call.run(it).epoch.number == epoch.number) {
                 census.add(hash(call.lane_name(index)), call.messages[index].offset());
@@ -77,5 +85,6 @@ impl Shard {
                 *more_from = Some(more_from.map_or(next, |other| other.min(next)));
             }
         }
+        census.unroutable.extend(unroutable);
     }
 }

@@ -81,6 +81,7 @@ impl Shard {
     pub(super) fn go_on(&mut self, held: Held, call_number: u64, now: Instant) {
         let mut call = Call::default();
         call.push_held(held);
+        call.is_remainder = true;
         let key = self.lanes.hold_key(call.lane_name(0), None);
         // The same number: a ticket may have been taken.
         (call.number, call.place) = (call_number, self.running.vacant_key());

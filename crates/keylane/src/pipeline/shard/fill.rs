@@ -24,8 +24,7 @@ impl Shard {
             return self.fill_by_lane(now, call, out);
         }
         let (pending_turn, oldest_first) = self.fair_turn();
-        // Lanes that are due at once, again and again, would otherwise keep the others waiting for
-        // ever.
+        // Redeliveries alternate with new messages, which they would otherwise starve.
         let pending_first = std::mem::take(&mut self.pending_first) || pending_turn;
         if self.fill_from_front(now, call, out) {
             return;
@@ -38,9 +37,9 @@ impl Shard {
         }
         let joins_nothing = self.settings.one_lane && !call.is_empty();
         if !joins_nothing && self.fill_from_lanes(oldest_first, now, call, out) {
-            self.pending_first = call.tags.iter().any(|tag| tag.tried() > 0);
             return;
         }
+        self.pending_first = false;
         if !pending_first {
             self.fill_from_pending(now, call, out);
         }
@@ -132,6 +131,7 @@ impl Shard {
             // have been called for nothing.
             let last = held.alone || held.tag.tried() > 0;
             complete = held.alone;
+            self.pending_first |= held.pulled_at.is_none();
             self.stats.unparked(&held, now);
             call.push_held(held);
             self.claim_key(call);

@@ -30,7 +30,19 @@ pub(crate) struct Watched {
     pub(crate) call: u64,
     /// The beginning of the call.
     pub(crate) since: Instant,
+    /// False for a future that its runtime has not polled yet.
+    pub(crate) has_started: bool,
     pub(crate) cursor: usize,
+    pub(crate) queue: QueueId,
+    pub(crate) offset: Offset,
+    pub(crate) key: ShownKey,
+}
+
+/// Keys that the listener keeps postponing, and the message of the one that has waited longest.
+#[derive(Debug, Clone)]
+pub(crate) struct Postponed {
+    pub(crate) keys: u64,
+    pub(crate) since: Instant,
     pub(crate) queue: QueueId,
     pub(crate) offset: Offset,
     pub(crate) key: ShownKey,
@@ -157,6 +169,7 @@ impl Shard {
     /// For each call that runs, the message that the listener is looking at now.
     pub(crate) fn watched(&self) -> impl Iterator<Item = Watched> {
         self.running.iter().map(|(_, Running { call, since, .. })| {
+            let has_started = !self.settings.has_futures || call.has_started();
             let cursor = call.cursor();
             let message = &call.messages[cursor];
             let (queue, offset) = (message.queue(), message.offset());
@@ -165,7 +178,7 @@ impl Shard {
                 *since,
                 ShownKey::new(call.routing_key(cursor), self.settings.hide_keys),
             );
-            Watched { call, since, cursor, queue, offset, key }
+            Watched { call, since, has_started, cursor, queue, offset, key }
         })
     }
 
@@ -182,6 +195,23 @@ impl Shard {
                 (held.epoch.queue, held.message.offset(), self.routing_key(held), open_for)
             })
         })
+    }
+
+    /// The keys whose first message was first postponed at least `after` ago.
+    pub(crate) fn postponed(&self, now: Instant, after: Duration) -> Option<Postponed> {
+        let calls = self.running.iter().map(|(_, running)| &running.call);
+        let running = calls.flat_map(|call| call.messages.iter().zip(&call.tags));
+        let heads = self.lanes.iter().filter_map(|lane| lane.kept.first().or(lane.first()));
+        let waiting = heads.chain(self.outside()).map(|held| (&held.message, &held.tag));
+        let mut keys = 0;
+        let (since, message, tag) = running
+            .chain(waiting)
+            .filter_map(|(message, tag)| Some((tag.postponed_at()?, message, tag)))
+            .filter(|(since, ..)| now >= *since + after)
+            .inspect(|_| keys += 1)
+            .min_by_key(|(since, message, _)| (*since, message.offset()))?;
+        let key = ShownKey::new(tag.routing_key(message), self.settings.hide_keys);
+        Some(Postponed { keys, since, queue: message.queue(), offset: message.offset(), key })
     }
 
     /// The messages whose call or ticket is not over.

@@ -355,6 +355,13 @@ impl Lanes {
         }
     }
 
+    /// Takes the lane's first message, and marks the lane as running.
+    pub(super) fn take_first(&mut self, at: LaneRef) -> Option<Held> {
+        let lane = self.get_mut(at)?;
+        lane.state = LaneState::Running;
+        lane.head.take().map(|head| *head).or_else(|| lane.rest.pop_front())
+    }
+
     /// Takes the next message of a running lane if it is `wanted`, and no other lane waits for the key.
     pub(super) fn pop_successor(
         &mut self,

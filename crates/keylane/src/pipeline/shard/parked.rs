@@ -128,9 +128,10 @@ impl Shard {
         }
     }
 
-    /// Returns whether a call has hung for so long that its shard's messages should be parked.
+    /// Returns whether a blocking call has run for so long that other messages should not wait for it.
     pub(crate) fn is_hung(&self, now: Instant) -> bool {
-        self.settings.parks && self.running.iter().any(|(_, running)| now >= running.since + HUNG)
+        let is_long = |since| now >= since + HUNG;
+        !self.settings.has_futures && self.running.iter().any(|(_, running)| is_long(running.since))
     }
 
     /// Moves all messages that are in no call to their lanes.

@@ -123,13 +123,14 @@ impl Shard {
     pub(super) fn postpone(
         &mut self,
         id: &LaneId,
-        held: Held,
+        mut held: Held,
         delay: Duration,
         now: Instant,
         out: &mut Effects,
     ) {
         let delay = delay.clamp(POSTPONE_MIN, LONGEST);
         self.stats.postponed += 1;
+        held.tag.note_postponement(now);
         let (queue, offset, key) = (held.epoch.queue, held.message.offset(), self.shown_key(&held));
         out.events.push(Event::Postponed { queue, offset, key, delay });
         if self.requeue(id, held, Some(now + delay)) {

@@ -175,7 +175,7 @@ impl Shard {
     }
 
     /// Lanes whose time has come: they may be called, or their letter is sent again.
-    fn wake_lanes(&mut self, now: Instant, out: &mut Effects) {
+    pub(super) fn wake_lanes(&mut self, now: Instant, out: &mut Effects) {
         while let Some(at) = self.lanes.pop_due(now) {
             let Some(lane) = self.lanes.get_mut(at) else { continue };
             if let LaneState::Throttled { since, until } = lane.state {

@@ -250,7 +250,8 @@ impl Shard {
             Verdict::Rollback(delay) => {
                 let lane = self.lanes.entry(&id);
                 let mut all: Vec<Held> = lane.kept.drain(..).chain([held]).collect();
-                let first = all.remove(0);
+                let mut first = all.remove(0);
+                first.tag.note_postponement(now);
                 all.into_iter().rev().for_each(|held| lane.rest.push_front(held));
                 self.lanes.hold_until(&id, first, now + delay, None);
             }
@@ -358,6 +359,8 @@ impl Shard {
     fn refused(&mut self, id: LaneId, mut held: Held, error: &str, out: &mut Effects) {
         let reason = format!("the dead-letter sink refused it: {error}");
         match self.settings.refused {
+            // It does not count as finished, and is redelivered.
+            Refused::Skip if held.epoch.phase() == Phase::Fenced => {}
             Refused::Skip => {
                 self.skipped(&held, reason, out);
                 self.finish_one(&held, out);

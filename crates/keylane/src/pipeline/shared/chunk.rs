@@ -106,6 +106,8 @@ pub(crate) struct Extra {
     pub(crate) error: Option<Arc<str>>,
     /// The time at which its first one failed.
     pub(crate) failed_at: Option<Instant>,
+    /// When the listener first postponed it or rolled it back, since its last failure.
+    pub(crate) postponed_at: Option<Instant>,
     pub(crate) blame: Option<Box<Blame>>,
 }
 
@@ -128,6 +130,8 @@ pub(crate) enum LaneName<K = Bytes> {
     Key(K),
     NoKeyOf(QueueId),
     Alone(QueueId, Offset),
+    /// Like `Alone`, for a message whose key is unknown.
+    Unroutable(QueueId, Offset),
 }
 
 /// A lane.
@@ -330,7 +334,16 @@ impl Tag {
     }
 
     pub(crate) fn note_error(&mut self, error: Arc<str>) {
-        self.extra.get_or_insert_default().error = Some(error);
+        let extra = self.extra.get_or_insert_default();
+        (extra.error, extra.postponed_at) = (Some(error), None);
+    }
+
+    pub(crate) fn note_postponement(&mut self, now: Instant) {
+        self.extra.get_or_insert_default().postponed_at.get_or_insert(now);
+    }
+
+    pub(crate) fn postponed_at(&self) -> Option<Instant> {
+        self.extra.as_ref()?.postponed_at
     }
 
     /// Since when its attempts have failed: this one is the first, or there was one before.
@@ -371,9 +384,8 @@ impl Tag {
             Route::Key => message.key_bytes(),
             Route::NoKey => None,
             Route::NoKeyOfQueue => return LaneName::NoKeyOf(epoch.queue),
-            Route::Spread | Route::Unroutable => {
-                return LaneName::Alone(epoch.queue, message.offset());
-            }
+            Route::Spread => return LaneName::Alone(epoch.queue, message.offset()),
+            Route::Unroutable => return LaneName::Unroutable(epoch.queue, message.offset()),
             Route::Custom => self.extra.as_ref().and_then(|extra| extra.key.as_ref()),
         };
         LaneName::Key(key.unwrap_or(&KEYLESS))
@@ -386,6 +398,7 @@ impl<K: AsRef<[u8]>> LaneName<K> {
             Self::Key(key) => LaneName::Key(convert(key)),
             Self::NoKeyOf(queue) => LaneName::NoKeyOf(queue),
             Self::Alone(queue, offset) => LaneName::Alone(queue, offset),
+            Self::Unroutable(queue, offset) => LaneName::Unroutable(queue, offset),
         }
     }
 
@@ -394,7 +407,9 @@ impl<K: AsRef<[u8]>> LaneName<K> {
         match self {
             Self::Key(key) => xxh3_64_with_seed(key.as_ref(), salt),
             Self::NoKeyOf(_) => xxh3_64_with_seed(&[], !salt),
-            Self::Alone(_, offset) => xxh3_64_with_seed(&offset.get().to_le_bytes(), !salt),
+            Self::Alone(_, offset) | Self::Unroutable(_, offset) => {
+                xxh3_64_with_seed(&offset.get().to_le_bytes(), !salt)
+            }
         }
     }
 
@@ -403,6 +418,7 @@ impl<K: AsRef<[u8]>> LaneName<K> {
             Self::Key(key) => LaneName::Key(key.as_ref()),
             Self::NoKeyOf(queue) => LaneName::NoKeyOf(*queue),
             Self::Alone(queue, offset) => LaneName::Alone(*queue, *offset),
+            Self::Unroutable(queue, offset) => LaneName::Unroutable(*queue, *offset),
         }
     }
 }

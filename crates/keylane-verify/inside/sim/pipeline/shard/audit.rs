@@ -69,6 +69,13 @@ impl Shard {
         (has_messages && self.settings.linger.is_zero()).then_some(self.calls)
     }
 
+    /// The number of calls so far, and a value that changes whenever a new message advances. `None`:
+    /// no new message waits for a redelivery from a lane.
+    pub(crate) fn new_messages(&self) -> Option<(u64, (u64, u64))> {
+        let first = self.pending.front()?.first().filter(|_| self.front.is_empty())?;
+        Some((self.calls, (first.message.offset().get(), self.stats.hand_off_us.len())))
+    }
+
     /// The epoch that a letter's message belongs to.
     pub(crate) fn epoch_of_letter(&self, id: LetterId) -> Option<u64> {
         self.awaited.get(&AwaitedId::Letter(id)).map(|awaited| awaited.lane.epoch)

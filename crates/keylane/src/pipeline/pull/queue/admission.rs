@@ -7,7 +7,7 @@ use std::vec::IntoIter;
 use keylane_source::{Fetch, Message, Position, QueueId};
 
 use super::ahead::Ahead;
-use super::{Queue, Reading, State};
+use super::{Origin, Queue, Reading, State};
 use crate::observer::Event;
 use crate::pipeline::pull::budget::{Budget, Used};
 use crate::pipeline::pull::numbers::Counters;
@@ -28,7 +28,7 @@ impl Queue {
             return; // Fetched before the seek: it does not follow from there.
         }
         reading.has_fetched |= !fetch.messages.is_empty();
-        if turn.is_stopping || reading.restart.is_some() {
+        if turn.is_stopping || reading.restart.is_some() || reading.failure.is_some() {
             return; // Not registered, so not lost: it comes again.
         }
         reading.reserve_max = reading.reserve_max.max(turn.budget.reserve_bytes());
@@ -44,14 +44,19 @@ impl Queue {
         reading.is_detached = false;
         reading.backlog_end = reading.backlog_end.max(fetch.position);
         reading.inherit_outputs();
-        self.set_end(fetch.end, turn);
+        self.set_end(fetch.end, Origin::Fetch, turn);
         self.has_news = true;
         self.admit(turn);
     }
 
     /// Returns whether fetched messages wait for budget.
     pub(in crate::pipeline) fn has_backlog(&self) -> bool {
-        !self.is_paused && self.reading().is_some_and(|reading| reading.backlog.len() > 0)
+        !self.is_held_back() && self.reading().is_some_and(|reading| reading.backlog.len() > 0)
+    }
+
+    /// Returns whether it admits nothing, whatever the budget allows.
+    fn is_held_back(&self) -> bool {
+        self.paused_at.is_some() || self.committer.is_required()
     }
 
     /// Pauses the queue at the source if nothing is to be fetched, or lets it go on. One that has a
@@ -70,12 +75,12 @@ impl Queue {
         if self.has_backlog() && self.extend_span(turn) {
             self.admit_within_span(turn);
         }
-        let (id, is_paused) = (self.id, self.is_paused);
+        let (id, is_paused) = (self.id, self.is_held_back());
         self.reading_mut().into_iter().for_each(|it| it.pause_or_resume(id, is_paused, turn));
     }
 
     fn admit_within_span(&mut self, turn: &mut Turn<'_>) {
-        let (slot, is_paused) = (self.slot, self.is_paused);
+        let (slot, is_paused) = (self.slot, self.is_held_back());
         let Some(reading) = self.reading_mut() else { return };
         let bytes = reading.used.bytes - reading.output_bytes + reading.used.messages * OVERHEAD;
         let messages = reading.used.messages + reading.parked.resident.messages;
@@ -107,10 +112,11 @@ impl Queue {
         if reading.backlog.len() == 0 {
             tracker.skip_to(reading.backlog_end);
         }
-        turn.counters.in_flight(turn.budget.total());
+        turn.counters.in_flight(turn.budget.in_flight());
         turn.count_finished(skipped_bytes);
         if is_rerouted {
             self.is_rerouted = true;
+            self.committer.require();
             turn.report(Event::RoutingChanged { queue: self.id });
         }
     }
@@ -191,6 +197,9 @@ impl Admission<'_> {
             } else if message.offset().get() < self.finished_before.frontier() {
                 let (offset, target) = (message.offset().get(), target(message));
                 if !self.is_finished_by_key(target) {
+                    if self.is_rerouted {
+                        return 0;
+                    }
                     finished_from = offset + 1;
                     break;
                 }
@@ -227,13 +236,15 @@ impl Admission<'_> {
         else {
             return false;
         };
+        if route == Route::Unroutable {
+            return false; // Its key is unknown, so the metadata says nothing about it.
+        }
         let hash = Tag::new(route, 0, extra).lane_name(message, self.epoch).stable_hash(keys.salt);
         if keys.contradicts(message.offset().get(), hash) {
             (*self.finished_before, self.is_rerouted) = (Ahead::default(), true);
             return false;
         }
-        // A message that `route_by` rejects now may have had a key before.
-        route != Route::Unroutable && keys.is_finished(message.offset().get(), hash)
+        keys.is_finished(message.offset().get(), hash)
     }
 }
 

@@ -4,8 +4,9 @@
 
 use std::time::{Duration, Instant};
 
-use keylane_source::{QueueId, ResetCause};
+use keylane_source::ResetCause;
 
+use super::drain::Drain;
 use super::{Committer, Left, Queue, Reading, State};
 use crate::observer::Event;
 use crate::pipeline::pull::turn::Turn;
@@ -16,22 +17,17 @@ use crate::pipeline::shared::epoch::Phase;
 pub(crate) struct Closing {
     /// `None`: nothing of it is to be committed.
     pub(super) reading: Option<Reading>,
-    /// The bound.
-    until: Instant,
-    /// Additional time for the last commit.
+    pub(super) drain: Drain,
+    /// The time for the last commit, beyond that of the drain.
     commit_time: Duration,
-    /// Shards in which something of the queue was under way when last looked at.
-    pub(in crate::pipeline) busy: Vec<usize>,
-    /// Nothing counts any more; the last commit is awaited.
-    pub(in crate::pipeline) fenced: bool,
-    /// A call was still under way at the bound: the lock is left to expire.
-    pub(super) timed_out: bool,
+    /// The deadline of the last commit. `None` during the drain.
+    commit_until: Option<Instant>,
 }
 
 impl Closing {
     pub(super) fn next_due(&self, committer: &Committer) -> Instant {
-        let commit = committer.next_due().filter(|_| self.fenced);
-        commit.map_or(self.until, |at| at.min(self.until))
+        let Some(until) = self.commit_until else { return self.drain.until() };
+        committer.next_due().map_or(until, |at| at.min(until))
     }
 
     /// Nothing of it is committed any more. Returns how far its reading came.
@@ -54,14 +50,12 @@ impl Queue {
         let wanted = turn.config.revoke_timeout + turn.config.revoke_timeout / 4;
         let granted = turn.source.revoke_time(wanted).min(wanted);
         let commit_time = granted / 5;
-        let until = turn.now + (granted - commit_time);
+        let drain = Drain::new(self.id, busy, turn.now + (granted - commit_time));
         let reading = match std::mem::replace(&mut self.state, State::Gone) {
             State::Reading(reading) => Some(reading),
             _ => None,
         };
-        let closing =
-            Closing { reading, until, commit_time, busy, fenced: false, timed_out: false };
-        self.state = State::Closing(closing);
+        self.state = State::Closing(Closing { reading, drain, commit_time, commit_until: None });
     }
 
     /// The offsets of a queue at its end mean something else by now: what it has finished is not to be
@@ -77,45 +71,24 @@ impl Queue {
     /// Goes on with the end: first the calls, then the last commit, then the release.
     pub(super) fn close(&mut self, turn: &mut Turn<'_>) {
         let State::Closing(closing) = &mut self.state else { return };
-        closing.busy.retain(|&shard| turn.shards.busy_with(shard, self.id).is_some());
-        if !closing.busy.is_empty() && turn.now < closing.until {
+        if !closing.drain.poll(closing.reading.as_ref().map(|it| &*it.epoch), turn) {
             return;
         }
-        if !closing.fenced {
-            closing.fence(self.id, turn);
-        }
+        // The last commit also gets the time that a short drain has left.
+        let latest = closing.drain.until().max(turn.now) + closing.commit_time;
+        let (until, timed_out) =
+            (*closing.commit_until.get_or_insert(latest), closing.drain.has_timed_out());
         self.commit(turn);
-        let is_stored = self.is_stored(turn);
-        let State::Closing(closing) = &self.state else { return };
-        if !is_stored && turn.now < closing.until {
+        if !self.is_ready_for_handover(turn) && turn.now < until {
             return;
         }
         // A call or a commit under way could still reach into the next owner's time.
-        let is_free = !closing.timed_out && !self.committer.is_under_way();
+        let is_free = !timed_out && !self.committer.is_under_way();
         let Left { watermark, unfinished, .. } = self.progress();
         let (queue, committed) = (self.id, self.committer.acknowledged());
         self.release_lock(is_free, turn);
         self.gone();
         turn.source.release(queue);
         turn.report(Event::Revoked { queue, watermark, committed, unfinished });
-    }
-}
-
-impl Closing {
-    /// All calls have ended, or the bound has come: nothing counts any more.
-    fn fence(&mut self, queue: QueueId, turn: &mut Turn<'_>) {
-        self.fenced = true;
-        self.timed_out = !self.busy.is_empty();
-        // The last commit has as long again as a short drain would have had.
-        self.until = self.until.max(turn.now) + self.commit_time;
-        if let Some(reading) = &self.reading {
-            reading.epoch.move_to(Phase::Fenced);
-        }
-        for shard in std::mem::take(&mut self.busy) {
-            if let Some((offset, key)) = turn.shards.busy_with(shard, queue) {
-                turn.report(Event::RevokeTimedOut { queue, shard, offset, key });
-            }
-            turn.shards.cancel_fenced(shard);
-        }
     }
 }

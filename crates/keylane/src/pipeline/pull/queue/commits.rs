@@ -66,9 +66,20 @@ impl Queue {
             return;
         }
         let Some(watermark) = self.watermark() else { return };
-        let split = self.split_point(turn);
-        let watermark = split.map_or(watermark, |at| watermark.min(at.into()));
-        let Some(metadata) = self.metadata(watermark, split, turn) else { return };
+        let mut bytes_max = turn.source.transactions().map(|it| it.commit_bytes_max());
+        let (watermark, split, metadata) = loop {
+            let split = bytes_max.and_then(|bytes_max| self.split_point(bytes_max));
+            let watermark = split.map_or(watermark, |at| watermark.min(at.into()));
+            match self.metadata(watermark, split, turn) {
+                Some(metadata) => break (watermark, split, metadata),
+                // Metadata that does not fit here may fit after a larger step, and nothing else would
+                // move the split.
+                None if split.is_some() => {
+                    bytes_max = bytes_max.and_then(|it| it.max(1).checked_mul(2))
+                }
+                None => return,
+            }
+        };
         let tag = turn.numbers.next_commit();
         if let Some(commit) = self.committer.next(watermark, metadata.text, tag, turn.now) {
             (self.finished, self.is_split) = (0, split.is_some());
@@ -79,8 +90,7 @@ impl Queue {
     }
 
     /// Where a commit has to end so that its outputs fit into one transaction.
-    fn split_point(&self, turn: &mut Turn<'_>) -> Option<Position> {
-        let bytes_max = turn.source.transactions()?.commit_bytes_max();
+    fn split_point(&self, bytes_max: usize) -> Option<Position> {
         let reading = self.reading()?;
         // Inherited outputs lie below the start, among messages whose outputs are stored already.
         Some(reading.start.max(reading.epoch.outputs.first_beyond(bytes_max)?.into()))
@@ -112,7 +122,8 @@ impl Queue {
     ) {
         let error = result.as_ref().err().cloned();
         let (queue, watermark) = (commit.queue, commit.watermark);
-        let sent_at = self.committer.sent_at(commit);
+        let (sent_at, was_required) =
+            (self.committer.sent_at(commit), self.committer.is_required());
         if let (Ok(()), Some(sent_at)) = (&result, sent_at) {
             let took = turn.now.saturating_duration_since(sent_at);
             turn.commit_us.saturating_record(micros(took));
@@ -132,6 +143,9 @@ impl Queue {
                 turn.report(Event::CommitFailed { queue, watermark, error, failures });
                 self.has_news = true;
             }
+        }
+        if was_required && self.has_budget() {
+            self.admit(turn);
         }
         let (State::Reading(reading), false) = (&self.state, turn.is_stopping) else { return };
         match answer {
@@ -170,6 +184,11 @@ impl Queue {
         let metadata = self.metadata(watermark, None, turn);
         !self.committer.lags(watermark)
             && metadata.is_some_and(|metadata| self.committer.has_metadata(&metadata.text))
+    }
+
+    /// Returns whether it is stored, and no repeated commit keeps its lock from being released.
+    pub(in crate::pipeline) fn is_ready_for_handover(&mut self, turn: &Turn<'_>) -> bool {
+        self.is_stored(turn) && !(self.lock.is_wanted() && self.committer.is_under_way())
     }
 
     /// Ends the epoch at the end of the consumer: nothing counts any more, and a watermark that is not

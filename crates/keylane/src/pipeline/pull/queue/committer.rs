@@ -50,6 +50,14 @@ pub(crate) struct Committer {
     insists: bool,
     failures: u32,
     last_error: Option<SourceError>,
+    required: Option<Required>,
+}
+
+/// The progress of a [required](Committer::require) commit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Required {
+    Unsent,
+    Sent,
 }
 
 /// The meaning of a broker's answer.
@@ -79,6 +87,7 @@ impl Committer {
             insists: false,
             failures: 0,
             last_error: None,
+            required: None,
         }
     }
 
@@ -87,7 +96,18 @@ impl Committer {
         let under_way = self.under_way.take();
         let (has_outputs, is_of_the_past) = (self.has_outputs, under_way.is_some());
         let fresh = Self::new(self.queue, acknowledged);
-        *self = Self { under_way, has_outputs, is_of_the_past, ..fresh };
+        let required = self.required.map(|_| Required::Unsent);
+        *self = Self { under_way, has_outputs, is_of_the_past, required, ..fresh };
+    }
+
+    /// Requires a new commit before messages are admitted, because the stored one covers messages
+    /// that are about to be replayed. If it outlived a crash, their keys would end on an old update.
+    pub(super) fn require(&mut self) {
+        self.required = Some(Required::Unsent);
+    }
+
+    pub(super) fn is_required(&self) -> bool {
+        self.required.is_some()
     }
 
     /// Sets the metadata that the broker has stored with the acknowledged watermark, as an epoch
@@ -117,7 +137,7 @@ impl Committer {
     ) -> Option<Commit> {
         let waits = self.again_at.is_some_and(|at| now < at);
         let busy = self.under_way.is_some();
-        let differs = self.in_doubt || !self.has_metadata(&metadata);
+        let differs = self.in_doubt || self.is_required() || !self.has_metadata(&metadata);
         let repeats = differs && self.acknowledged == Some(watermark);
         if busy || waits || !(self.lags(watermark) || repeats) {
             return None;
@@ -125,6 +145,7 @@ impl Committer {
         let commit = Commit { queue: self.queue, watermark, metadata, tag };
         self.under_way = Some((commit.clone(), now));
         self.again_at = None;
+        self.required = self.required.map(|_| Required::Sent);
         Some(commit)
     }
 
@@ -156,6 +177,7 @@ impl Committer {
                 (self.last_error, self.since, self.in_doubt) = (None, Some(now), false);
                 self.acknowledged = self.acknowledged.max(Some(commit.watermark));
                 self.metadata.clone_from(&commit.metadata);
+                self.required.take_if(|required| *required == Required::Sent);
                 if failed_before { Answer::Recovered } else { Answer::Stored }
             }
             Err(error) => {

@@ -6,9 +6,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use keylane_source::{EndOffset, Position, SeekTo, SourceError};
+use keylane_source::SeekTo;
 
 use super::ahead::Ahead;
+use super::drain::Drain;
 use super::{Queue, Reading, State};
 use crate::config::Config;
 use crate::control::ControlError;
@@ -25,9 +26,8 @@ const POLL: std::time::Duration = std::time::Duration::from_millis(10);
 pub(crate) struct Restart {
     /// `None`: the next epoch continues at the watermark.
     pub(super) seek: Option<SeekTo>,
-    /// The shards with running calls. `None` until the shards were told.
-    busy: Option<Vec<usize>>,
-    calls_until: Instant,
+    /// `None` until the shards were told.
+    drain: Option<Drain>,
     poll_at: Instant,
 }
 
@@ -41,26 +41,23 @@ impl Queue {
     /// Returns whether the budget counts the messages of its epoch.
     pub(super) fn has_budget(&self) -> bool {
         let State::Reading(reading) = &self.state else { return false };
-        reading.restart.as_ref().is_none_or(|restart| restart.busy.is_none())
+        reading.restart.as_ref().is_none_or(|restart| restart.drain.is_none())
     }
 
-    /// Returns whether it was paused before.
-    pub(in crate::pipeline) fn set_paused(&mut self, is_paused: bool) -> bool {
-        std::mem::replace(&mut self.is_paused, is_paused)
+    /// Returns whether it was paused already.
+    pub(in crate::pipeline) fn pause(&mut self, now: Instant) -> bool {
+        self.paused_at.replace(self.paused_at.unwrap_or(now)).is_some()
     }
 
-    pub(super) fn set_end(&mut self, end: EndOffset, turn: &Turn<'_>) {
-        self.end = end;
-        if let EndOffset::At(end) = end {
-            let end = turn.source.end_position(self.id).unwrap_or(end);
-            self.ends = Some((self.ends.map_or(end, |(lowest, _)| lowest.min(end)), end));
-        }
+    /// Returns whether it was paused.
+    pub(in crate::pipeline) fn resume(&mut self) -> bool {
+        self.paused_at.take().is_some()
     }
 
     pub(in crate::pipeline) fn check_seek(&self, to: SeekTo) -> Result<(), ControlError> {
         let State::Reading(reading) = &self.state else { return Err(ControlError::NotAssigned) };
         let read = reading.backlog_end.max(reading.start);
-        let end = self.ends.map_or(read, |(_, latest)| latest.max(read));
+        let end = self.ends.map_or(read, |ends| ends.latest().max(read));
         match to {
             // The source would report it as out of range, which replays the whole queue by default.
             SeekTo::Position(position) if position > end => Err(ControlError::PastEnd { end }),
@@ -85,9 +82,7 @@ impl Queue {
         self.keep_census(shards, config);
         let Some(reading) = self.reading_mut() else { return };
         reading.epoch.move_to(Phase::Closing);
-        let calls_until = now + config.revoke_timeout;
-        let restart =
-            reading.restart.get_or_insert(Restart { seek, busy: None, calls_until, poll_at: now });
+        let restart = reading.restart.get_or_insert(Restart { seek, drain: None, poll_at: now });
         restart.seek = seek.or(restart.seek);
     }
 
@@ -108,6 +103,7 @@ impl Queue {
             let sought_from = reading.sought_from.take().or(Some((ended, ahead)));
             turn.report(Event::Sought { queue: self.id, to });
             self.sought = Some(to);
+            self.committer.require();
             self.begin(to, None, turn);
             let Some(reading) = self.reading_mut() else { return };
             reading.sought_from = sought_from;
@@ -129,33 +125,15 @@ impl Queue {
         let Some(mut restart) = self.reading_mut().and_then(|it| it.restart.take()) else {
             return false;
         };
-        let busy = restart.busy.get_or_insert_with(|| {
+        let drain = restart.drain.get_or_insert_with(|| {
             turn.source.pause(queue);
-            self.end_epoch(Phase::Closing, turn)
+            let busy = self.end_epoch(Phase::Closing, turn);
+            Drain::new(queue, busy, turn.now + turn.config.revoke_timeout)
         });
-        busy.retain(|&shard| turn.shards.busy_with(shard, queue).is_some());
-        let is_over = busy.is_empty() || turn.now >= restart.calls_until;
         let Some(reading) = self.reading_mut() else { return false };
-        if is_over {
-            reading.epoch.move_to(Phase::Fenced);
-            // This takes each mutex, so no bit is set afterwards.
-            busy.drain(..).for_each(|shard| turn.shards.cancel_fenced(shard));
-        }
+        let is_over = drain.poll(Some(&reading.epoch), turn);
         reading.restart = Some(Restart { poll_at: turn.now + POLL, ..restart });
         is_over
-    }
-
-    /// Returns whether everything is finished that the queue had when it was assigned.
-    pub(in crate::pipeline) fn is_at_end(&mut self) -> Result<bool, SourceError> {
-        let watermark = self.watermark().map_or(Position::ZERO, Position::from);
-        match &self.state {
-            State::Gone => Ok(true),
-            State::Failed(error) => Err(error.clone()),
-            State::Starting(_) | State::Closing(_) => Ok(false),
-            State::Reading(reading) => {
-                Ok(reading.restart.is_none() && self.ends.is_some_and(|(end, _)| watermark >= end))
-            }
-        }
     }
 }
 

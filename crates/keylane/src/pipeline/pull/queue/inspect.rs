@@ -28,7 +28,7 @@ impl Queue {
         let reading = self.reading();
         let tracker = reading.and_then(|reading| reading.tracker.as_ref());
         let waiting = match &self.state {
-            State::Starting(starting) => Some(now.saturating_duration_since(starting.since)),
+            State::Starting(starting) => Some(starting.condition.lasting(now)),
             _ => None,
         };
         let found = reading.and_then(|reading| sweep.epochs.get(&reading.epoch.number));
@@ -42,6 +42,7 @@ impl Queue {
                 EndOffset::Unknown => None,
             },
             lag: watermark.and_then(|watermark| self.end.lag(watermark.into())),
+            unfinished: self.unfinished_to_end(),
             in_flight: tracker.map_or(0, |tracker| tracker.unfinished()),
             backlog: reading.map_or(0, |reading| reading.backlog.len() as u64),
             #[expect(deprecated, reason = "still supported")]
@@ -55,7 +56,7 @@ impl Queue {
             waiting,
             parked: found.map_or(0, |it| it.resident.messages as u64),
             spilled: found.map_or(0, |it| it.spilled.messages as u64),
-            paused_by_request: self.is_paused,
+            paused_by_request: self.paused_at.is_some(),
         }
     }
 
@@ -85,7 +86,7 @@ impl Queue {
                     );
                     problems.push(problem(ProblemKind::Queue, what));
                 }
-                let waited = now.saturating_duration_since(starting.since);
+                let waited = starting.condition.lasting(now);
                 let needs_lock = starting.waits_for == WaitsFor::Lock;
                 let refusal = starting.last_error.as_ref().filter(|_| needs_lock);
                 let is_retried = needs_lock && starting.again_at.is_some();
@@ -101,12 +102,21 @@ impl Queue {
                 problems.push(problem(ProblemKind::Queue, format!("{id}: failed: {error}")));
             }
             State::Reading(_) | State::Closing(_) => {
+                if let Some(error) = self.reading().and_then(|it| it.failure.as_ref()) {
+                    let what = format!("{error}; it fails when its fetched messages are finished");
+                    problems.push(problem(ProblemKind::Queue, what));
+                }
                 if let Some((error, since)) = &self.stalled {
                     let stalled = problem(ProblemKind::Queue, format!("{id}: {error}"));
                     problems.push(stalled.lasting(now.saturating_duration_since(*since)));
                 }
             }
             State::Gone => return,
+        }
+        let paused_for = self.paused_at.map(|at| now.saturating_duration_since(at));
+        if let Some(lasting) = paused_for.filter(|lasting| *lasting >= after) {
+            let what = format!("{id}: paused on request");
+            problems.push(problem(ProblemKind::Paused, what).lasting(lasting));
         }
         let pending = self.committer.pending_since().map(|at| now.saturating_duration_since(at));
         if let Some(waited) = pending.filter(|waited| *waited >= SLOW_COMMIT) {

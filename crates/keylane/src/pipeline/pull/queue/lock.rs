@@ -169,7 +169,7 @@ impl Queue {
     /// A queue at its end needs the lock as long as it waits for calls, and not once its bound has
     /// passed.
     fn renews_lock(&self) -> bool {
-        !matches!(&self.state, State::Closing(closing) if closing.timed_out)
+        !matches!(&self.state, State::Closing(closing) if closing.drain.has_timed_out())
     }
 
     /// The time at which the lock has to be looked at.

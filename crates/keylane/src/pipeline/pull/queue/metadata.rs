@@ -13,6 +13,7 @@ use super::{Queue, Reading};
 use crate::config::Config;
 use crate::observer::Event;
 use crate::pipeline::execute::shards::Shards;
+use crate::pipeline::pull::condition::Condition;
 use crate::pipeline::pull::tracker::Tracker;
 use crate::pipeline::pull::turn::Turn;
 use crate::pipeline::shard::Census;
@@ -46,15 +47,18 @@ struct Encoder<'a> {
 }
 
 impl Queue {
-    /// Reads the metadata that an epoch starts from.
-    pub(super) fn inherit(&self, text: &str, watermark: Watermark, turn: &Turn<'_>) -> Ahead {
+    /// Reads the metadata that an epoch starts from. Metadata that is ignored is replaced before the
+    /// first call: the release or the client that wrote it would still trust it after a rollback.
+    pub(super) fn inherit(&mut self, text: &str, watermark: Watermark, turn: &Turn<'_>) -> Ahead {
         match Ahead::decode(text, watermark) {
-            Some(ahead) if !self.trusts(&ahead, turn.config) => {
-                turn.report(Event::RoutingChanged { queue: self.id });
-                Ahead::default()
-            }
-            ahead => ahead.unwrap_or_default(),
+            Some(ahead) if self.trusts(&ahead, turn.config) => return ahead,
+            Some(_) => turn.report(Event::RoutingChanged { queue: self.id }),
+            None => {}
         }
+        if !text.is_empty() {
+            self.committer.require();
+        }
+        Ahead::default()
     }
 
     fn trusts(&self, ahead: &Ahead, config: &Config) -> bool {
@@ -154,9 +158,10 @@ impl Queue {
 
     pub(super) fn report_truncation(&mut self, at: u64, turn: &Turn<'_>) {
         let (queue, limit) = (self.id, turn.source.metadata_max());
-        let is_due = self.truncation_reported.is_none_or(|last| turn.now >= last + REPORT_AGAIN);
-        if let Some(from) = Position::new(at).filter(|_| is_due && limit > 0) {
-            self.truncation_reported = Some(turn.now);
+        let truncation = self.truncation.get_or_insert(Condition::new(turn.now, Duration::ZERO));
+        if let Some(from) = Position::new(at).filter(|_| limit > 0)
+            && truncation.take_report(turn.now, REPORT_AGAIN).is_some()
+        {
             turn.report(Event::MetadataTruncated { queue, from, limit });
         }
     }
@@ -206,6 +211,10 @@ impl Encoder<'_> {
         }
         let first_left_out = self.listed(census).get(Ahead::keys_within(self.most)).copied();
         let frontier = first_left_out.map_or(in_transit, |key| key.offset.min(in_transit));
+        // The next owner may find a key for such a message, and an unlisted key counts as finished.
+        let mut unroutable = census.unroutable.iter().copied();
+        let unroutable = unroutable.find(|&offset| self.tracker.is_unfinished(offset));
+        let frontier = unroutable.map_or(frontier, |offset| offset.min(frontier));
         let frontier = frontier.min(self.end).max(self.watermark.get());
         // The runs first: the keys then cover the predecessors of every message in a run.
         let runs = self.runs(frontier);

@@ -5,30 +5,31 @@ use std::time::{Duration, Instant};
 use super::{Queue, Reading};
 use crate::observer::{Event, HeldBy};
 use crate::pipeline::pull::budget::{Budget, Parked, Used};
+use crate::pipeline::pull::condition::Condition;
 use crate::pipeline::pull::turn::Turn;
 use crate::pipeline::shard::Backlogs;
 
 /// Head-of-line blocking is reported after this long, and is over when it was not seen for as long.
 const NOTICED: Duration = Duration::from_secs(1);
 
-/// The time between two events about it.
+/// The shortest time between two events about it.
 const REPORT_AGAIN: Duration = Duration::from_secs(60);
 
 /// A queue is under backpressure because of one key's backlog, while workers are idle.
 #[derive(Debug)]
 pub(super) struct Blocking {
-    since: Instant,
+    condition: Condition,
     seen_at: Instant,
-    report_at: Instant,
     /// `None` if no key dominates: an ordinary backlog of few keys looks the same, and is no problem.
     description: Option<String>,
 }
 
 impl Blocking {
     pub(super) fn problem(&self, now: Instant) -> Option<(&str, Duration)> {
-        let is_current = self.seen_at >= self.since + NOTICED && now < self.seen_at + NOTICED;
+        let is_current =
+            self.condition.lasting(self.seen_at) >= NOTICED && now < self.seen_at + NOTICED;
         let description = self.description.as_deref().filter(|_| is_current)?;
-        Some((description, now.saturating_duration_since(self.since)))
+        Some((description, self.condition.lasting(now)))
     }
 }
 
@@ -108,17 +109,17 @@ impl Queue {
         }
         let lag = reading.watermark().and_then(|watermark| end.lag(watermark.into()));
         let before = reading.blocking.take().filter(|it| now < it.seen_at + NOTICED);
-        let (since, mut report_at) =
-            before.map_or((now, now + NOTICED), |it| (it.since, it.report_at));
+        let mut condition = before.map_or(Condition::new(now, NOTICED), |it| it.condition);
         let (key, messages) = (&longest.key, longest.messages);
-        if now >= report_at && !reading.is_stalled() {
-            report_at = now + REPORT_AGAIN;
-            let (offset, key, lasting) = (longest.offset, Some(key.clone()), now - since);
+        if !reading.is_stalled()
+            && let Some(lasting) = condition.take_report(now, REPORT_AGAIN)
+        {
+            let (offset, key) = (longest.offset, Some(key.clone()));
             turn.report(Event::Held { queue, by: HeldBy::Key, offset, key, lag, lasting });
         }
         let description = is_dominant.then(|| {
             format!("{queue}: head-of-line blocking: {messages} messages wait behind key {key}")
         });
-        reading.blocking = Some(Blocking { since, seen_at: now, report_at, description });
+        reading.blocking = Some(Blocking { condition, seen_at: now, description });
     }
 }

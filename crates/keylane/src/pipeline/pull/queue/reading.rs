@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 use std::vec::IntoIter;
 
-use keylane_source::{Message, Position, SeekTo, Watermark};
+use keylane_source::{Message, Position, SeekTo, SourceError, Watermark};
 
 use super::Left;
 use super::ahead::Ahead;
@@ -58,6 +58,8 @@ pub(crate) struct Reading {
     /// The span is not extended before this time.
     pub(super) extend_at: Option<Instant>,
     pub(super) restart: Option<Restart>,
+    /// The queue fails with this error once the fetched messages are finished.
+    pub(super) failure: Option<SourceError>,
     /// The epoch before a seek and its finished messages, until the seek's position is known.
     pub(super) sought_from: Option<(Arc<Epoch>, Ahead)>,
     /// The largest reserve of bytes that the queue has had in this epoch.
@@ -92,6 +94,7 @@ impl Reading {
             census: None,
             extend_at: None,
             restart: None,
+            failure: None,
             sought_from: None,
             reserve_max: 0,
         }
@@ -127,6 +130,7 @@ impl Reading {
     /// Drops what waits for budget. It comes again, elsewhere or later.
     pub(crate) fn drop_backlog(&mut self) {
         self.dropped += self.backlog.len() as u64;
-        self.backlog = IntoIter::default();
+        // The tracker skips to `backlog_end` when the backlog is empty.
+        (self.backlog, self.backlog_end) = (IntoIter::default(), Position::ZERO);
     }
 }

@@ -1,12 +1,12 @@
 //! Handles a discontinuity that the source reports: deleted records, truncation, a moved offset or a
 //! recreated topic.
 //!
-//! Deleted records leave the offsets before them valid, so an epoch that has fetched messages continues
-//! behind the gap: those messages cannot be fetched again. Every other reset ends the epoch.
+//! Deleted records leave the offsets before them valid, so an epoch that has fetched messages continues:
+//! those messages cannot be fetched again. Every other reset ends the epoch.
 
 use std::sync::Arc;
 
-use keylane_source::{Offset, Position, ResetCause, SeekTo, SourceError};
+use keylane_source::{Offset, Position, QueueId, ResetCause, SeekTo, SourceError};
 
 use super::{Left, Queue, State, WaitsFor};
 use crate::config::OutOfRange;
@@ -27,7 +27,6 @@ impl Queue {
             ResetCause::PastEnd { resume, .. } => ResetCause::Truncated { to: resume },
             other => other,
         };
-        let continues = reading.has_fetched && turn.config.out_of_range != OutOfRange::Fail;
         match cause {
             // The next epoch seeks, and the source then checks its position.
             ResetCause::OutOfRange { asked, begin, .. }
@@ -35,14 +34,22 @@ impl Queue {
             // Reported before the seek, about the previous position. The next fetch checks the new one.
             ResetCause::OutOfRange { .. } | ResetCause::Truncated { .. }
                 if !is_closing && reading.begun_in == turn.numbers.step => {}
-            ResetCause::OutOfRange { asked, begin, end } if asked < begin && continues => {
+            ResetCause::OutOfRange { asked, begin, end }
+                if asked < begin && reading.has_fetched =>
+            {
                 // A source may have dropped messages that it had buffered: they belong to the gap.
                 let tracked = reading.tracker.as_ref().map_or(asked, |tracker| tracker.position());
                 let asked = asked.min(reading.backlog_end.max(tracked));
                 let cause = ResetCause::OutOfRange { asked, begin, end };
                 turn.report(Event::Reset { queue: self.id, cause });
-                let to = if turn.config.out_of_range == OutOfRange::Latest { end } else { begin };
-                self.skip_gap(to, turn);
+                match (turn.config.out_of_range, &mut self.state) {
+                    (OutOfRange::Earliest, _) => self.skip_gap(begin, turn),
+                    (OutOfRange::Latest, _) => self.skip_gap(end, turn),
+                    (OutOfRange::Fail, State::Reading(reading)) => {
+                        reading.failure = Some(out_of_range(self.id, asked, begin, end));
+                    }
+                    (OutOfRange::Fail, _) => {}
+                }
             }
             cause if is_closing => self.reset_closing(cause, turn),
             cause => self.restart(cause, turn),
@@ -59,6 +66,18 @@ impl Queue {
             reading.backlog_end = reading.backlog_end.max(to);
             self.has_news = true;
             self.admit(turn);
+        }
+    }
+
+    /// Fails the queue at a gap, once the messages before it are finished and committed.
+    pub(super) fn fail_when_finished(&mut self, turn: &mut Turn<'_>) {
+        let failing = self.reading().filter(|it| it.failure.is_some() && it.unfinished() == 0);
+        let Some(error) = failing.and_then(|reading| reading.failure.clone()) else { return };
+        self.commit(turn);
+        self.has_news = true;
+        if self.is_ready_for_handover(turn) {
+            let busy = self.end_epoch(Phase::Fenced, turn);
+            self.fail(error, &busy, turn);
         }
     }
 
@@ -84,11 +103,7 @@ impl Queue {
                     kept_below = end;
                 }
                 OutOfRange::Fail => {
-                    let error = SourceError::fatal(format!(
-                        "{}: position {asked} is out of range, the broker has {begin} to {end}",
-                        self.id
-                    ));
-                    self.fail(error, &busy, turn);
+                    self.fail(out_of_range(self.id, asked, begin, end), &busy, turn)
                 }
             },
             ResetCause::Moved { to } => self.begin(SeekTo::Position(to), Some(to.into()), turn),
@@ -125,4 +140,10 @@ impl Queue {
         self.start(WaitsFor::CommittedOffset, Some(turn.now), turn.now);
         turn.source.pause(self.id);
     }
+}
+
+fn out_of_range(queue: QueueId, asked: Position, begin: Position, end: Position) -> SourceError {
+    SourceError::fatal(format!(
+        "{queue}: position {asked} is out of range, the broker has {begin} to {end}"
+    ))
 }

@@ -6,21 +6,17 @@ use keylane_source::Offset;
 
 use super::{Queue, Reading, State};
 use crate::observer::{Event, HeldBy};
+use crate::pipeline::pull::condition::Condition;
 use crate::pipeline::pull::tracker::{Tracker, Unfinished};
 use crate::pipeline::pull::turn::Turn;
 use crate::report::{HoldingState, ShownKey};
-
-/// The longest time between two events that say that a queue stands still.
-const TOLD_AGAIN: Duration = Duration::from_secs(300);
 
 /// A queue whose backlog gets no budget: it has stood behind the same message since then.
 #[derive(Debug)]
 pub(super) struct Standstill {
     /// The first unfinished message; `None` where nothing is in flight.
     behind: Option<Offset>,
-    since: Instant,
-    /// The time of the next event that says so.
-    tell_at: Instant,
+    condition: Condition,
     /// The cause, and the last event in words.
     told: Option<(HeldBy, String)>,
 }
@@ -30,7 +26,7 @@ impl Standstill {
     /// is a problem at once, all else after the option `stall_after`.
     pub(super) fn problem(&self, now: Instant, after: Duration) -> Option<(&str, Duration)> {
         let (by, what) = self.told.as_ref()?;
-        let lasting = now.saturating_duration_since(self.since);
+        let lasting = self.condition.lasting(now);
         let is_slow = matches!(by, HeldBy::Budget | HeldBy::Span);
         (!is_slow || lasting >= after).then_some((what, lasting))
     }
@@ -55,9 +51,9 @@ impl Queue {
     pub(in crate::pipeline) fn watch_start(&mut self, turn: &Turn<'_>) {
         let State::Starting(starting) = &mut self.state else { return };
         let (after, waits_for) = (turn.config.stall_after, starting.waits_for.in_words());
-        let waiting = turn.now.saturating_duration_since(starting.since);
-        if waiting >= after.saturating_mul(starting.told.saturating_add(1)) {
-            starting.told += 1;
+        if starting.condition.lasting(turn.now) >= after
+            && let Some(waiting) = starting.condition.take_report(turn.now, after)
+        {
             turn.report(Event::NotRead { queue: self.id, waits_for, waiting });
         }
     }
@@ -78,16 +74,14 @@ impl Queue {
             return; // All of it was finished just now, and its budget comes back next.
         }
         let behind = first.as_ref().map(|first| first.offset);
-        let new = || Standstill { behind, since: now, tell_at: now + tick, told: None };
+        let new = || Standstill { behind, condition: Condition::new(now, tick), told: None };
         let standstill = reading.standstill.get_or_insert_with(new);
         if standstill.behind != behind {
             *standstill = new(); // It moves.
         }
-        if now < standstill.tell_at {
+        let Some(lasting) = standstill.condition.take_report(now, turn.config.stall_after) else {
             return;
-        }
-        let lasting = now.saturating_duration_since(standstill.since);
-        standstill.tell_at = now + lasting.max(turn.config.stall_after).min(TOLD_AGAIN);
+        };
         let lag = end.lag(tracker.watermark().into());
         let (by, offset, key) = match first {
             // A queue with nothing in flight may have any message that there is room for.

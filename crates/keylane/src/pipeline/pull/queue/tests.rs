@@ -257,7 +257,7 @@ fn a_failed_look_up_is_repeated_and_never_taken_for_none() {
 
 #[test]
 fn where_nothing_is_committed_the_source_settles_where_the_group_begins() {
-    let config = Config { start_from: StartFrom::Latest, ..Config::default() };
+    let config = Config { start_from: Some(crate::StartFrom::Latest), ..Config::default() };
     let mut rig = Rig::new(config, false);
     assert_eq!(rig.assign(Committed::None), ["settle Latest"]);
     let queue = rig.queue.id;

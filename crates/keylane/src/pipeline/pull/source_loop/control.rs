@@ -1,9 +1,9 @@
-//! Carries out an operator's requests, and the option `stop_at_end`.
+//! Carries out an operator's requests.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use keylane_source::{Offset, QueueId, SeekTo, SourceStatus};
+use keylane_source::{Offset, QueueId, SeekTo};
 
 use super::SourceLoop;
 use crate::control::{Action, BlockedKey, ControlError};
@@ -11,14 +11,6 @@ use crate::observer::Event;
 use crate::pipeline::execute::cell::ShardCell;
 use crate::pipeline::shared::Shared;
 use crate::pipeline::shared::effects::Effects;
-
-const END_CHECK: Duration = Duration::from_millis(50);
-
-/// How long all queues must have been at their end: a group may assign queues in several steps.
-const END_SETTLES: Duration = Duration::from_millis(250);
-
-/// The same for a member without queues.
-const END_WITHOUT_QUEUES: Duration = Duration::from_secs(30);
 
 /// The effects of an action, to be published when no lock is held.
 pub(crate) struct Applied(Arc<ShardCell>, Effects);
@@ -69,7 +61,7 @@ impl SourceLoop {
     pub(crate) fn pause_queue(&mut self, queue: QueueId, now: Instant) -> Result<(), ControlError> {
         self.check_running()?;
         let was_paused = self.queues.control(queue, |it| {
-            let was_paused = it.is_assigned().then(|| it.set_paused(true))?;
+            let was_paused = it.is_assigned().then(|| it.pause(now))?;
             if !was_paused {
                 it.request_restart(None, &self.shards, &self.config, now);
             }
@@ -84,7 +76,7 @@ impl SourceLoop {
 
     pub(crate) fn resume_queue(&mut self, queue: QueueId) -> Result<(), ControlError> {
         self.check_running()?;
-        match self.queues.control(queue, |it| (it.set_paused(false), it.is_assigned())) {
+        match self.queues.control(queue, |it| (it.resume(), it.is_assigned())) {
             Some((true, _)) => self.shared.reports.later(Event::QueueResumed { queue }),
             Some((false, true)) => {}
             _ => return Err(ControlError::NotAssigned),
@@ -115,28 +107,6 @@ impl SourceLoop {
             Err(ControlError::Stopping)
         } else {
             Ok(())
-        }
-    }
-
-    pub(super) fn end_check_at(&self, now: Instant) -> Option<Instant> {
-        self.config.stop_at_end.then(|| now + END_CHECK)
-    }
-
-    pub(super) fn stop_at_end(&mut self, now: Instant) {
-        if !self.config.stop_at_end || self.stopping.is_some() {
-            return;
-        }
-        let is_working = matches!(self.health.status().0, SourceStatus::Working);
-        if !is_working || !self.queues.iter_mut().all(|queue| queue.is_at_end().unwrap_or(true)) {
-            self.at_end_since = None;
-            return;
-        }
-        let has_queues = self.queues.iter().any(|queue| !queue.is_gone());
-        let wait = if has_queues { END_SETTLES } else { END_WITHOUT_QUEUES };
-        if now >= *self.at_end_since.get_or_insert(now) + wait {
-            let failure = self.queues.iter_mut().find_map(|queue| queue.is_at_end().err());
-            self.fatal = self.fatal.take().or(failure);
-            self.shared.request_stop("every queue has reached its end");
         }
     }
 }

@@ -10,6 +10,7 @@ use super::SourceLoop;
 use crate::health::{Health, Problem, ProblemKind, SourceState};
 use crate::metrics::{FlowMetrics, Latency, Metrics, ShardMetrics};
 use crate::pipeline::shard::{ShardStats, Sweep};
+use crate::pipeline::shared::gate::GateState;
 use crate::report::{Holding, HoldingState};
 #[cfg(feature = "metrics")]
 use crate::telemetry::Exported;
@@ -81,6 +82,7 @@ impl SourceLoop {
                 key_throttled: all.throttled,
                 ..self.flow().map(|flow| flow.metrics(now)).unwrap_or_default()
             },
+            paused: self.shared.gate.state() == GateState::Paused,
             queues,
             shards,
         };
@@ -170,6 +172,7 @@ impl SourceLoop {
             _ => SourceState::Working,
         };
         problems.extend(self.flow().and_then(|flow| flow.problem(now)));
+        problems.extend(self.holds.problems(now));
         let after = self.config.stall_after;
         self.queues.iter().for_each(|queue| queue.problems(now, after, &mut problems));
         let problem = |kind| move |what| Problem::new(kind, None, what);

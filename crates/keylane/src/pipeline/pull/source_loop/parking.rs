@@ -88,7 +88,9 @@ impl SourceLoop {
         let is_probing = self.flow().is_some_and(|flow| flow.view().is_open);
         let (mut sweep, mut plan) = (Sweep::default(), self.spill_plan(now));
         for cell in self.shards.iter() {
-            cell.park_waiting(&self.shared.signals, now);
+            if self.config.parks() {
+                cell.park_waiting(&self.shared.signals, now);
+            }
             let mut shard = cell.shard.lock();
             let has_loaded = plan.as_mut().is_some_and(|plan| shard.spill(plan));
             shard.sweep(&mut sweep);

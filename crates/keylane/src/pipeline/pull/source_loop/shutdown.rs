@@ -180,6 +180,9 @@ impl SourceLoop {
         if let Some(reason) = self.shared.ending.by_listener() {
             return Err(Error::stopped_by_listener(reason, report));
         }
+        if let Some(reason) = self.incomplete.take() {
+            return Err(Error::incomplete(reason, report));
+        }
         if !report.abandoned.is_empty() {
             return Err(Error::deadline(stopping.allowed, report));
         }

@@ -10,28 +10,29 @@ use std::time::{Duration, Instant};
 use keylane_source::SourceStatus;
 
 use crate::observer::Event;
+use crate::pipeline::pull::condition::Condition;
 
-/// A state that lasts is told again after this long, then in intervals that double up to the second.
-const AGAIN: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
+/// The shortest time between two reports of the same state.
+const AGAIN: Duration = Duration::from_secs(10);
 
 /// See the module's description.
 #[derive(Debug)]
 pub(crate) struct SourceHealth {
     status: SourceStatus,
-    since: Instant,
-    tell_at: Instant,
+    condition: Condition,
     /// The source works, and this member has no queue: since when, and whether that was told.
     idle: Option<(Instant, bool)>,
 }
 
 impl SourceHealth {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { status: SourceStatus::Working, since: now, tell_at: now, idle: None }
+        let condition = Condition::new(now, Duration::ZERO);
+        Self { status: SourceStatus::Working, condition, idle: None }
     }
 
     /// The state, and since when it has lasted.
     pub(crate) fn status(&self) -> (&SourceStatus, Instant) {
-        (&self.status, self.since)
+        (&self.status, self.condition.since())
     }
 
     /// Takes in the state after a poll, and tells what there is to tell: each change once, and what
@@ -39,17 +40,12 @@ impl SourceHealth {
     pub(crate) fn look(&mut self, status: SourceStatus, now: Instant, mut tell: impl FnMut(Event)) {
         if discriminant(&status) != discriminant(&self.status) {
             if let SourceStatus::Trouble(_) = self.status {
-                let lasted = now.saturating_duration_since(self.since);
-                tell(Event::SourceRecovered { lasted });
+                tell(Event::SourceRecovered { lasted: self.condition.lasting(now) });
             }
-            (self.since, self.tell_at, self.idle) = (now, now, None);
+            (self.condition, self.idle) = (Condition::new(now, Duration::ZERO), None);
         }
         self.status = status;
-        if matches!(self.status, SourceStatus::Working) || now < self.tell_at {
-            return;
-        }
-        let lasting = now.saturating_duration_since(self.since);
-        self.tell_at = now + lasting.clamp(AGAIN.0, AGAIN.1);
+        let Some(lasting) = self.condition.take_report(now, AGAIN) else { return };
         match &self.status {
             SourceStatus::Trouble(error) => {
                 tell(Event::SourceTrouble { error: error.clone(), lasting });

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use crate::observer::Event;
 use crate::pipeline::execute::cell::Hook;
 use crate::pipeline::execute::shards::Shards;
+use crate::pipeline::pull::condition::Condition;
 use crate::pipeline::shard::Watched;
 
 /// The calls, tickets and hooks of each shard, as of the last look.
@@ -21,7 +22,7 @@ struct Seen {
     calls: Vec<SeenCall>,
     /// The oldest ticket that has been open for too long, in words.
     ticket: Option<String>,
-    tickets_reported_at: Option<Instant>,
+    old_tickets: Option<Condition>,
     /// A hook that does not return.
     hook: Option<Hook>,
 }
@@ -66,10 +67,12 @@ impl Stalls {
             seen.ticket = ticket.as_ref().map(|(queue, offset, key, _)| {
                 format!("the ticket for {queue} offset {offset}, key {key}, is not settled")
             });
-            let is_due = seen.tickets_reported_at.is_none_or(|at| now >= at + after);
             for call in seen.calls.iter_mut().filter(|call| !call.reported) {
                 let running_for = now.saturating_duration_since(call.since);
                 call.reported = running_for >= after;
+                if call.reported && !call.watched.has_started {
+                    continue;
+                }
                 if call.reported {
                     let Watched { queue, offset, key, .. } = call.watched.clone();
                     report(Event::Stalled { queue, offset, key, shard, running_for });
@@ -77,8 +80,10 @@ impl Stalls {
                     self.next_at = self.next_at.min(call.since + after);
                 }
             }
-            if let Some((queue, offset, key, running_for)) = ticket.filter(|_| is_due) {
-                seen.tickets_reported_at = Some(now);
+            let begins = Condition::new(now, Duration::ZERO);
+            seen.old_tickets = ticket.is_some().then(|| seen.old_tickets.unwrap_or(begins));
+            let is_due = seen.old_tickets.as_mut().and_then(|it| it.take_report(now, after));
+            if let Some((queue, offset, key, running_for)) = is_due.and(ticket) {
                 report(Event::Stalled { queue, offset, key, shard, running_for });
             }
             let hook = cell.hook();
@@ -98,7 +103,7 @@ impl Stalls {
     pub(crate) fn in_words(&self) -> impl Iterator<Item = String> {
         let tickets = self.shards.iter().filter_map(|seen| seen.ticket.clone());
         let calls = self.shards.iter().enumerate().flat_map(|(shard, seen)| {
-            seen.calls.iter().filter(|call| call.reported).map(move |call| {
+            seen.calls.iter().filter(|call| call.reported && call.watched.has_started).map(move |call| {
                 let Watched { queue, offset, key, .. } = &call.watched;
                 format!(
                     "the call for {queue} offset {offset}, key {key}, on shard {shard} does not \
@@ -110,7 +115,11 @@ impl Stalls {
             let Hook { what, .. } = seen.hook.as_ref()?;
             Some(format!("{what} of shard {shard} does not return"))
         });
-        calls.chain(tickets).chain(hooks)
+        let all = self.shards.iter().flat_map(|seen| &seen.calls);
+        let unpolled = all.filter(|call| call.reported && !call.watched.has_started).count();
+        let runtime = (unpolled > 0)
+            .then(|| format!("the async runtime is blocked: {unpolled} calls wait for a worker"));
+        calls.chain(runtime).chain(tickets).chain(hooks)
     }
 }
 
@@ -120,9 +129,13 @@ impl Seen {
         let mut before: HashMap<_, _> =
             self.calls.drain(..).map(|seen| (seen.watched.call, seen)).collect();
         self.calls.extend(watched.map(|watched| {
-            match before.remove(&watched.call).filter(|seen| seen.watched == watched) {
-                Some(seen) => seen,
-                None => {
+            match before.remove(&watched.call) {
+                Some(seen) if seen.watched == watched => seen,
+                // The time that it waited for the runtime is not the listener's.
+                Some(seen) if !seen.watched.has_started => {
+                    SeenCall { watched, since: now, reported: false }
+                }
+                _ => {
                     // The listener has looked at a call's first message since the call began. At which
                     // time it moved on to a later one is not known.
                     let since = if watched.cursor == 0 { watched.since } else { now };

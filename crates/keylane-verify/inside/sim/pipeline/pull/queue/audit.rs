@@ -55,6 +55,11 @@ impl Queue {
         Some(self.reading()?.restart.as_ref()?.seek)
     }
 
+    /// The end that its lag is computed from, while it is read.
+    pub(crate) fn known_end(&self) -> Option<keylane_source::EndOffset> {
+        matches!(self.state, State::Reading(_)).then_some(self.end)
+    }
+
     /// Whether it is read, and has brought nothing so far.
     pub(crate) fn has_read_nothing(&self) -> bool {
         self.reading().is_some_and(|reading| reading.tracker.is_none())
@@ -63,7 +68,7 @@ impl Queue {
     /// The shards whose calls it waits for at its end. `None`: it waits for none.
     pub(crate) fn waits_for_shards(&self) -> Option<&[usize]> {
         match &self.state {
-            State::Closing(closing) if !closing.fenced => Some(&closing.busy),
+            State::Closing(closing) => closing.drain.busy(),
             _ => None,
         }
     }

@@ -65,6 +65,10 @@ impl SourceLoop {
         Ok(())
     }
 
+    pub(crate) fn queues(&self) -> &crate::pipeline::pull::queues::Queues {
+        &self.queues
+    }
+
     pub(crate) fn restarts(
         &self,
     ) -> std::collections::BTreeMap<QueueId, Option<keylane_source::SeekTo>> {

@@ -1,0 +1,158 @@
+//! What a service does with its consumers: releases with other routing, routing errors that pass,
+//! backfills, and keys that are postponed. Checks that none of it loses, starves or hides a message.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use keylane_source::{EndOffset, Message, QueueId};
+use keylane_testkit::guarantee::MemberId;
+
+use super::broker::position;
+use super::plan::{Plan, route};
+use super::process::Process;
+use super::random::Random;
+use super::world::{Desk, World};
+use crate::config::{Config, Mode};
+use crate::report::StopReport;
+
+/// How many calls in a row may be redeliveries while a new message waits: a failed batch, and some.
+const REDELIVERIES_MAX: u64 = 48;
+
+/// What a run draws about the service.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Service {
+    /// Consecutive processes have different values of `route_version`.
+    pub(super) changes_routing: bool,
+    /// Every other process can route the messages that the others cannot.
+    routing_errors_pass: bool,
+    /// Processes that start during the faults stop at the end.
+    backfills: bool,
+    /// Half of the keys are postponed until the faults end.
+    pub(super) postpones: bool,
+}
+
+/// What is observed of one process.
+#[derive(Default)]
+pub(super) struct ServiceNotes {
+    /// The incarnation and the end of each queue when the process started.
+    ends: BTreeMap<QueueId, (u64, u64)>,
+    /// The epoch of each queue when it began to stop because it had reached the end.
+    pub(super) at_end: HashMap<QueueId, u64>,
+    /// For each shard: the call since which new messages have not advanced, and their state.
+    new_messages: BTreeMap<usize, (u64, (u64, u64))>,
+}
+
+impl Plan {
+    /// Draws from a stream of its own, so that other runs stay as they are.
+    pub(super) fn with_service(mut self, seed: u64) -> Self {
+        let random = &mut Random::new(seed.rotate_left(23));
+        let has_keys = self.options.mode == Mode::KeySharded;
+        self.service = Service {
+            // A change of routing stores outputs again.
+            changes_routing: random.chance(0.3) && has_keys && !self.has_transactions,
+            // The checkers give such a message no lane, and a batch's results depend on lanes.
+            routing_errors_pass: random.chance(0.5) && self.per_message && !self.has_transactions,
+            backfills: random.chance(0.1),
+            postpones: random.chance(0.05) && self.orderly.is_none(),
+        };
+        if self.service.routing_errors_pass && self.options.metadata_by_key == Some(true) {
+            self.routes = true;
+            self.options.route_by = Some(Arc::new(route));
+            self.faults.moves = self.faults.moves.max(0.3);
+            self.processes = self.processes.max(2);
+            if self.options.failure.attempts_max.is_none_or(|_| !self.gives_up()) {
+                self.options.failure =
+                    self.options.failure.attempts_max(20).then(crate::Exhausted::Skip);
+            }
+        }
+        self
+    }
+
+    fn gives_up(&self) -> bool {
+        self.options.failure.exhausted != crate::Exhausted::Stop
+    }
+
+    pub(super) fn route_version(&self, member: MemberId) -> Option<u32> {
+        if self.service.changes_routing {
+            Some(1 + member.0 % 2)
+        } else {
+            self.options.route_version
+        }
+    }
+}
+
+impl World {
+    /// Gives a process that starts now the options of its release.
+    pub(super) fn release(&mut self, member: MemberId, config: &mut Config) {
+        let service = self.plan.service;
+        config.route_version = self.plan.route_version(member);
+        config.stop_at_end = service.backfills && !self.calm;
+        if service.routing_errors_pass && self.plan.routes && member.0 % 2 == 1 {
+            config.route_by =
+                Some(Arc::new(|message: &Message| match message.offset().get() % 37 {
+                    5 | 24 => Ok(Some("recovered".into())),
+                    _ => route(message),
+                }));
+        }
+        let ends = self.broker.queues.iter().map(|it| (it.id, (it.incarnation, it.end))).collect();
+        self.desk(member).service.ends = ends;
+    }
+
+    /// No call may begin while metadata of another routing is stored: after a crash, the release that
+    /// wrote it would skip the newer messages of the call's key.
+    pub(super) fn check_stored_routing(&mut self, member: MemberId, queue: QueueId) {
+        let (plan, known) = (Arc::clone(&self.plan), self.broker.queue(queue));
+        let writer = known.writer.filter(|_| !known.metadata.is_empty());
+        if writer.is_some_and(|writer| plan.route_version(writer) != plan.route_version(member)) {
+            self.wrong(format!("{member:?} calls {queue} while metadata of {writer:?} is stored"));
+        }
+    }
+
+    /// A backfill that succeeds has finished what its queues had when it started.
+    pub(super) fn check_backfill(&mut self, member: MemberId, report: &StopReport) {
+        for queue in report.queues.iter().filter(|queue| queue.not_read.is_none()) {
+            let incarnation = self.broker.queue(queue.queue).incarnation;
+            let Desk { service: notes, current, .. } = self.desk(member);
+            // A queue that arrives during the stop is for another member.
+            let is_own = notes.at_end.get(&queue.queue).is_some_and(|it| current[&queue.queue] == *it);
+            let end =
+                notes.ends.get(&queue.queue).filter(|it| is_own && it.0 == incarnation);
+            if let Some(((_, end), reached)) = end.copied().zip(queue.watermark)
+                && reached.get() < end
+            {
+                self.wrong(format!("{member:?} ends {} at {reached} of {end}", queue.queue));
+            }
+        }
+    }
+}
+
+impl Process {
+    /// Redeliveries do not starve new messages.
+    pub(super) fn check_starvation(&self, world: &mut World) {
+        for cell in self.source_loop.shards().iter() {
+            let seen = &mut world.desk(self.member).service.new_messages;
+            let before = seen.remove(&cell.index);
+            let Some((calls, state)) = cell.shard.lock().new_messages() else { continue };
+            let since = before.filter(|before| before.1 == state).map_or(calls, |before| before.0);
+            seen.insert(cell.index, (since, state));
+            if calls > since + REDELIVERIES_MAX {
+                let (member, shard) = (self.member, cell.index);
+                world.wrong(format!(
+                    "{member:?}: redeliveries starve offset {} on shard {shard}",
+                    state.0
+                ));
+            }
+        }
+    }
+
+    /// At rest, the lag of a paused queue counts everything that was produced.
+    pub(super) fn check_lag(&self, world: &mut World) {
+        for queue in self.source_loop.queues().iter() {
+            let end = world.broker.queue(queue.id).end;
+            let known = queue.known_end().filter(|_| self.source.has_told_end(queue.id, end));
+            if known.is_some_and(|known| known != EndOffset::At(position(end))) {
+                world.wrong(format!("{}: its lag is computed from {known:?}, not {end}", queue.id));
+            }
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The end of a queue: for lag, for seeks, and as the target of `stop_at_end`.
+
+use keylane_source::{EndOffset, Position, SourceError};
+
+use super::{Queue, State};
+use crate::pipeline::pull::turn::Turn;
+
+/// Where the source has reported an end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// Its result may be too low: Kafka's stops at an open transaction.
+    LookUp,
+    Fetch,
+}
+
+/// The ends that the source has reported in one assignment.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Ends {
+    /// The lowest one, since a queue can be truncated. Lookups before the first fetch do not count.
+    target: Position,
+    latest: Position,
+    has_fetched: bool,
+}
+
+impl Ends {
+    pub(super) fn latest(self) -> Position {
+        self.latest
+    }
+}
+
+impl Queue {
+    pub(super) fn set_end(&mut self, end: EndOffset, origin: Origin, turn: &Turn<'_>) {
+        self.end = end;
+        let EndOffset::At(end) = end else { return };
+        let latest = turn.source.end_position(self.id).unwrap_or(end);
+        let before = self.ends.filter(|ends| ends.has_fetched || origin == Origin::LookUp);
+        self.ends = Some(Ends {
+            target: before.map_or(latest, |ends| ends.target.min(latest)),
+            latest,
+            has_fetched: before.map_or(origin == Origin::Fetch, |ends| ends.has_fetched),
+        });
+    }
+
+    /// Returns whether everything is finished that the queue had when it was assigned.
+    pub(in crate::pipeline) fn is_at_end(&mut self) -> Result<bool, SourceError> {
+        let watermark = self.watermark().map_or(Position::ZERO, Position::from);
+        self.has_reached_target(watermark)
+    }
+
+    /// Returns whether all of that has been admitted.
+    pub(in crate::pipeline) fn is_admitted_to_end(&self) -> bool {
+        let admitted = self.reading().and_then(|it| Some(it.tracker.as_ref()?.position()));
+        self.has_reached_target(admitted.unwrap_or(Position::ZERO)).unwrap_or(true)
+    }
+
+    fn has_reached_target(&self, position: Position) -> Result<bool, SourceError> {
+        match &self.state {
+            State::Gone => Ok(true),
+            State::Failed(error) => Err(error.clone()),
+            State::Starting(_) | State::Closing(_) => Ok(false),
+            State::Reading(reading) => Ok(reading.restart.is_none()
+                && reading.failure.is_none()
+                && self.ends.is_some_and(|ends| position >= ends.target)),
+        }
+    }
+
+    /// Messages in flight, plus the offsets up to the end that are neither admitted nor known to be
+    /// finished. `None` while the end or the position is unknown.
+    pub(super) fn unfinished_to_end(&self) -> Option<u64> {
+        let reading = self.reading()?;
+        let tracker = reading.tracker.as_ref()?;
+        let ahead = self.end.lag(tracker.position())?;
+        let finished = reading.finished_before.runs_from(tracker.position().get());
+        let finished: u64 = finished.map(|run| run.end - run.start).sum();
+        Some(tracker.unfinished() + ahead.saturating_sub(finished))
+    }
+}

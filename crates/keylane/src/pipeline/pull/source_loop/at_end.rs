@@ -1,0 +1,113 @@
+//! The option `stop_at_end`: decides when a backfill is complete, or cannot be completed.
+
+use std::time::{Duration, Instant};
+
+use keylane_source::{Source, SourceError, SourceStatus};
+
+use super::SourceLoop;
+use crate::pipeline::shared::gate::GateState;
+
+/// The interval at which the queues are checked.
+pub(super) const END_CHECK: Duration = Duration::from_millis(50);
+
+/// How long all queues must have been at their end: a group may assign queues in several steps.
+const END_SETTLES: Duration = Duration::from_millis(250);
+
+/// The same for a member without queues, and the longest wait for a missing topic.
+const END_WITHOUT_QUEUES: Duration = Duration::from_secs(30);
+
+/// How many keys an error names.
+const KEYS_NAMED: usize = 5;
+
+/// The reason of a stop at the end.
+pub(crate) const AT_END: &str = "every queue has reached its end";
+
+/// How long the member has had nothing left to do.
+#[derive(Debug, Default)]
+pub(super) struct AtEnd {
+    /// Since when the source has also been working, and whether the member had queues then.
+    idle: Option<(Instant, bool)>,
+    /// Since when the source has been unable to confirm the end.
+    failing_since: Option<Instant>,
+}
+
+/// The state of a member whose queues are all finished.
+struct Finished {
+    is_working: bool,
+    has_queues: bool,
+    confirmed: Result<bool, SourceError>,
+}
+
+impl AtEnd {
+    /// Returns the result of the backfill, once there is one. `patience` is how long an error has to
+    /// last.
+    fn decide(
+        &mut self,
+        Finished { is_working, has_queues, confirmed }: Finished,
+        patience: Duration,
+        now: Instant,
+    ) -> Option<Result<(), SourceError>> {
+        let idle = self.idle.filter(|idle| idle.1 == has_queues).unwrap_or((now, has_queues));
+        self.idle = is_working.then_some(idle);
+        self.failing_since = confirmed.is_err().then(|| self.failing_since.unwrap_or(now));
+        let wait = if has_queues { END_SETTLES } else { END_WITHOUT_QUEUES };
+        match confirmed {
+            Ok(is_confirmed) => (is_confirmed && now >= self.idle?.0 + wait).then_some(Ok(())),
+            Err(error) => (now >= self.failing_since? + patience).then_some(Err(error)),
+        }
+    }
+}
+
+impl SourceLoop {
+    pub(super) fn stop_at_end(&mut self, source: &mut dyn Source, now: Instant) {
+        if !self.config.stop_at_end || self.shared.ending.asked().is_some() {
+            return;
+        }
+        if !self.queues.iter_mut().all(|queue| queue.is_at_end().unwrap_or(true)) {
+            self.at_end = AtEnd::default();
+            if let Some(reason) = self.blocked_by_breaker(now) {
+                self.stop_incomplete(reason);
+            }
+            return;
+        }
+        let finished = Finished {
+            is_working: matches!(self.health.status().0, SourceStatus::Working),
+            has_queues: self.queues.iter().any(|queue| !queue.is_gone()),
+            confirmed: source.confirm_end(),
+        };
+        let patience = END_WITHOUT_QUEUES.min(self.config.stall_after);
+        match self.at_end.decide(finished, patience, now) {
+            Some(Ok(())) => {
+                let failure = self.queues.iter_mut().find_map(|queue| queue.is_at_end().err());
+                self.fatal = self.fatal.take().or(failure);
+                self.shared.request_stop(AT_END);
+            }
+            Some(Err(error)) => self.stop_incomplete(error.to_string()),
+            None => {}
+        }
+    }
+
+    fn stop_incomplete(&mut self, reason: String) {
+        self.shared.request_stop(&format!("the end cannot be reached: {reason}"));
+        self.incomplete = Some(reason);
+    }
+
+    /// Describes the keys that an open breaker keeps from the failure policy, if no new message will
+    /// show whether they or the service are at fault.
+    fn blocked_by_breaker(&self, now: Instant) -> Option<String> {
+        let (config, flow) = (&self.config, self.flow()?);
+        let gives_up = config.failure.limit().is_some() || config.failure.give_up_after.is_some();
+        let expires = config.flow.breaker()?.open_time_max.is_some();
+        if !gives_up || expires || self.shared.gate.state() != GateState::Open {
+            return None;
+        }
+        let breaker = flow.problem(now).filter(|it| it.lasting >= Some(config.stall_after))?;
+        if !self.queues.iter().all(|queue| queue.is_admitted_to_end()) {
+            return None;
+        }
+        let keys = self.blocked_keys(None, KEYS_NAMED, now);
+        let keys = keys.iter().map(|it| format!("{} ({} offset {})", it.key, it.queue, it.offset));
+        let keys = keys.collect::<Vec<_>>().join(", ");
+        Some(format!("only failing messages are left, with keys such as {keys}: {breaker}"))
+    }
+}

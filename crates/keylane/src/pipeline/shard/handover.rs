@@ -1,0 +1,46 @@
+//! Moves messages from a shard whose thread hangs to another one. Only for messages without order,
+//! which any shard may run.
+
+use std::time::Instant;
+
+use super::Shard;
+use super::held::Held;
+use crate::pipeline::shared::chunk::Chunk;
+use crate::pipeline::shared::effects::Effects;
+
+/// Messages that could run now, on their way to another shard.
+#[derive(Debug)]
+pub(crate) enum Handover {
+    Redelivery(Held),
+    Pending(Chunk),
+}
+
+impl Shard {
+    /// Takes out everything that could run now. Backoffs that are not over stay.
+    pub(crate) fn take_ready(&mut self, now: Instant, out: &mut Effects) -> Vec<Handover> {
+        self.sync_flow(now);
+        self.wake_lanes(now, out);
+        self.purge_lanes(now, out);
+        let mut ready: Vec<_> = self.front.drain(..).map(Handover::Redelivery).collect();
+        while let Some(at) = self.lanes.pop_ready(true) {
+            ready.extend(self.lanes.take_first(at).map(Handover::Redelivery));
+            self.lanes.settled(at);
+        }
+        self.pending_messages = 0;
+        ready.extend(self.pending.drain(..).map(Handover::Pending));
+        ready
+    }
+
+    pub(crate) fn take_over(&mut self, messages: Handover, now: Instant) {
+        self.sync_flow(now);
+        match messages {
+            Handover::Redelivery(held) => self.front.push_back(held),
+            Handover::Pending(chunk) => self.offer(chunk),
+        }
+    }
+
+    /// Returns whether it has a thread of its own that could take over messages now.
+    pub(crate) fn can_take_over(&self, now: Instant) -> bool {
+        !self.is_hung(now) && self.no_listener.is_none()
+    }
+}
