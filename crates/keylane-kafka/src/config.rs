@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use keylane_source::SeekTo;
 use rdkafka::ClientConfig;
 
 use crate::producer::KafkaProducerBuilder;
@@ -87,6 +88,7 @@ pub struct KafkaSourceBuilder {
     revoke_bound: Option<Duration>,
     broker_session_timeout: Option<Duration>,
     outputs: Option<(KafkaProducerBuilder, String)>,
+    default_start: SeekTo,
 }
 
 /// What the source needs beside librdkafka's configuration.
@@ -94,6 +96,8 @@ pub struct KafkaSourceBuilder {
 pub(crate) struct Options {
     pub(crate) group: String,
     pub(crate) topics: Topics,
+    /// `auto.offset.reset` of a properties file.
+    pub(crate) default_start: SeekTo,
     pub(crate) headers: bool,
     pub(crate) metadata_max: usize,
     pub(crate) commit_topic_ids: bool,
@@ -134,6 +138,7 @@ impl KafkaSourceBuilder {
             revoke_bound: None,
             broker_session_timeout: None,
             outputs: None,
+            default_start: SeekTo::Earliest,
         }
     }
 
@@ -211,6 +216,7 @@ impl KafkaSourceBuilder {
         if self.group.is_empty() {
             self.group.extend(file.group());
         }
+        self.default_start = file.start().unwrap_or(self.default_start);
         file.consumer().fold(self, |builder, (name, value)| builder.set(name, value))
     }
 
@@ -365,6 +371,7 @@ impl KafkaSourceBuilder {
         Ok(Options {
             group: self.group.clone(),
             topics,
+            default_start: self.default_start,
             headers: self.headers,
             metadata_max: self.metadata_max,
             commit_topic_ids: self.commit_topic_ids,

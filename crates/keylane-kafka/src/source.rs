@@ -26,6 +26,8 @@ use crate::signal::Signal;
 use crate::token::Tokens;
 use crate::transactions;
 
+mod backfill;
+mod catalog;
 mod clients;
 mod close;
 mod commits;
@@ -46,6 +48,8 @@ mod seeks;
 mod stalls;
 mod start;
 
+use backfill::Survey;
+use catalog::Catalog;
 use clients::Clients;
 use commits::Pending;
 use deletions::Deletions;
@@ -119,6 +123,8 @@ pub struct KafkaSource {
     /// Not before this moment is anything tried again that was refused.
     retry_at: Option<Instant>,
     starts: Starts,
+    catalog: Catalog,
+    survey: Survey,
     reach: Reach,
     leaders: Leaders,
     recreations: Recreations,
@@ -165,6 +171,8 @@ impl KafkaSource {
         let reach = Reach::new(&options.group, &options.servers, &options.topics);
         let source = Self {
             metadata_max: options.metadata_max,
+            catalog: Catalog::new(&options.topics, options.new_protocol),
+            survey: Survey::default(),
             membership: Membership::new(options.session, options.poll_interval),
             next_nudge: options.nudge_every.map(|_| now),
             options,
@@ -315,7 +323,8 @@ impl KafkaSource {
         let client = &self.client;
         let mut given = Vec::new();
         self.queues.give(limits, |queue, portion| {
-            let end = client.end_of(queue).and_then(Position::from_i64);
+            // Prefetched messages can be older than the last lookup.
+            let end = client.end_of(queue).and_then(Position::from_i64).max(portion.end);
             let end = end.map_or(EndOffset::Unknown, EndOffset::At);
             let (messages, position) = (portion.messages, portion.position);
             events.push(SourceEvent::Fetched(Fetch { queue, messages, position, end }));
@@ -461,6 +470,14 @@ impl Source for KafkaSource {
 
     fn settle_start(&mut self, queue: QueueId, start: SeekTo) {
         self.ask_start(queue, start);
+    }
+
+    fn default_start(&self) -> SeekTo {
+        self.options.default_start
+    }
+
+    fn confirm_end(&mut self) -> Result<bool, SourceError> {
+        self.is_backfill_complete(Instant::now())
     }
 
     fn status(&self) -> SourceStatus {

@@ -33,6 +33,8 @@ const SPLITS_MAX: u32 = 12;
 #[derive(Debug)]
 pub(crate) enum Reply {
     Topics(Result<Vec<Topic>, Code>),
+    /// The topics that exist, with their numbers of partitions.
+    Listing(Result<Vec<(String, u32)>, Code>),
     /// A negative offset without an error means that nothing is committed.
     Committed(Result<Vec<Partition>, Code>),
     /// Every entry without an error has a real offset.
@@ -70,6 +72,13 @@ impl Client {
 
     pub(crate) fn ask_topics(&self, names: Vec<String>, timeout: Duration, tag: Tag) {
         self.spawn(tag, Reply::Topics, move |client| topics::ask(client, &names, timeout));
+    }
+
+    /// Lists these topics, or all.
+    pub(crate) fn list_topics(&self, names: Option<Vec<String>>, timeout: Duration, tag: Tag) {
+        self.spawn(tag, Reply::Listing, move |client| {
+            topics::list(client, names.as_deref(), timeout)
+        });
     }
 
     pub(crate) fn next_reply(&self) -> Option<(Tag, Reply)> {

@@ -59,6 +59,33 @@ pub(super) fn ask(
     Ok(all)
 }
 
+/// The topics that exist, with their numbers of partitions: of these names, or of the whole cluster.
+pub(super) fn list(
+    client: &Handle,
+    names: Option<&[String]>,
+    timeout: Duration,
+) -> Result<Vec<(String, u32)>, Code> {
+    if let Some(names) = names {
+        let count = |topic: Topic| Some((topic.name, topic.partitions.ok()?.last()? + 1));
+        return Ok(ask(client, names, timeout)?.into_iter().filter_map(count).collect());
+    }
+    let (rk, mut answer) = (client.raw.as_ptr(), ptr::null());
+    // SAFETY: the client is alive; writes a pointer to an answer of ours, if there is one.
+    unsafe { raw::rd_kafka_metadata(rk, 1, ptr::null_mut(), &raw mut answer, millis(timeout)) }
+        .accepted()?;
+    // SAFETY: there was no error, so it is an answer, alive until it is destroyed.
+    let all = unsafe { &*answer };
+    let count = |topic: &sys::rd_kafka_metadata_topic| {
+        // SAFETY: zero-terminated, alive with the answer.
+        (unsafe { text_at(topic.topic) }, u32::try_from(topic.partition_cnt).unwrap_or(0))
+    };
+    // SAFETY: `topic_cnt` topics, alive with the answer.
+    let listing = unsafe { slice_of(all.topics, all.topic_cnt) }.iter().map(count).collect();
+    // SAFETY: ours, destroyed once.
+    unsafe { sys::rd_kafka_metadata_destroy(answer) }
+    Ok(listing)
+}
+
 /// # Safety
 ///
 /// The answer is alive.

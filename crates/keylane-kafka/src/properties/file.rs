@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use keylane_source::SeekTo;
+
 use super::Properties;
 use crate::Error;
 
@@ -21,6 +23,7 @@ const PRODUCER_ONLY: &str = "acks batch. compression. delivery. enable.idempoten
 ///
 /// `sasl.jaas.config` (PLAIN and SCRAM) and PEM stores are translated. Serializers, schema registry
 /// settings, Java-only tuning and the properties that Keylane manages are [ignored](Self::ignored).
+/// `auto.offset.reset=latest` starts a new group at the end, unless the consumer sets `start_from`.
 ///
 /// ```no_run
 /// use keylane_kafka::{ClientProperties, KafkaProducer, KafkaSource};
@@ -35,6 +38,7 @@ const PRODUCER_ONLY: &str = "acks batch. compression. delivery. enable.idempoten
 pub struct ClientProperties {
     servers: Option<String>,
     group: Option<String>,
+    start: Option<SeekTo>,
     settings: Properties,
     ignored: Vec<String>,
 }
@@ -76,6 +80,11 @@ impl ClientProperties {
     /// The value of `group.id`.
     pub fn group(&self) -> Option<&str> {
         self.group.as_deref()
+    }
+
+    /// The start position that `auto.offset.reset` selects.
+    pub(crate) fn start(&self) -> Option<SeekTo> {
+        self.start
     }
 
     /// The names of the properties that have no effect.

@@ -203,6 +203,8 @@ impl KafkaSource {
                     self.answer(pending.commit, Err(&"the client was replaced"));
                 }),
                 Request::Outcome(commits) => self.ask_outcome(commits),
+                Request::Catalog => self.catalog.set_initial(None),
+                Request::Survey => self.survey.on_listing(None),
                 _ => {}
             }
         }

@@ -104,6 +104,8 @@ pub(crate) struct Queue {
 pub(crate) struct Portion {
     pub(crate) messages: Vec<Message>,
     pub(crate) position: Position,
+    /// The end that a lookup reported last.
+    pub(crate) end: Option<Position>,
 }
 
 #[derive(Debug, Default)]
@@ -345,7 +347,7 @@ impl Queue {
             messages.last().map(|last| last.offset().next())
         };
         self.told = position;
-        Some(Portion { messages, position: position? })
+        Some(Portion { messages, position: position?, end: self.end })
     }
 
     /// How many messages fit: at least one, whatever its size.

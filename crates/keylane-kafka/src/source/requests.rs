@@ -6,6 +6,7 @@ use keylane_source::{
     Committed, EndOffset, Position, QueueId, SeekTo, SourceError, SourceEvent, Watermark,
 };
 
+use super::catalog::Listing;
 use super::commits::Pending;
 use super::queues::{Epoch, Phase};
 use super::reach;
@@ -39,6 +40,10 @@ pub(super) enum Request {
     Ends(Vec<(QueueId, Epoch)>),
     /// The bounds of partitions whose position was rejected.
     Ranges(Vec<Range>),
+    /// The topics that exist at the start.
+    Catalog,
+    /// A step of the [survey](super::backfill).
+    Survey,
 }
 
 impl Request {
@@ -69,6 +74,10 @@ impl KafkaSource {
             return;
         }
         self.retry_at = None;
+        if !self.closed && self.catalog.take_first_request() {
+            let tag = self.note(Request::Catalog);
+            self.client.list_topics(None, LOOK_UP_TIMEOUT, tag);
+        }
         self.send_seeks(now);
         self.send_ranges();
     }
@@ -138,6 +147,7 @@ impl KafkaSource {
         {
             match reply {
                 Reply::Topics(result) => self.on_topics(tag, result.map_err(text)),
+                Reply::Listing(result) => self.on_listing(tag, result.ok()),
                 Reply::Committed(result) => {
                     let result =
                         result.map_err(|code| self.leaders.describe_coordinator(code, now));
@@ -174,11 +184,27 @@ impl KafkaSource {
         }
     }
 
+    fn on_listing(&mut self, tag: Tag, listing: Option<Listing>) {
+        match self.requests.remove(&tag) {
+            Some(Request::Catalog) => {
+                if listing.is_none() {
+                    self.retry_later();
+                }
+                self.catalog.set_initial(listing);
+            }
+            Some(Request::Survey) => {
+                self.survey.on_listing(listing.map(|it| self.catalog.select(it)))
+            }
+            _ => {}
+        }
+    }
+
     fn on_committed(&mut self, tag: Tag, result: &Result<Vec<Partition>, String>, now: Instant) {
         let (asked, first) = match self.requests.remove(&tag) {
             Some(Request::Committed { asked, first }) => (asked, first),
             Some(Request::Start(start)) => return self.on_start_offsets(start, result, now),
             Some(Request::Outcome(commits)) => return self.on_outcome(commits, result, now),
+            Some(Request::Survey) => return self.survey.on_offsets(result),
             _ => return,
         };
         for (queue, epoch) in asked {
@@ -221,6 +247,7 @@ impl KafkaSource {
                     self.on_end(queue, epoch, position_in(result, queue));
                 }
             }
+            Some(Request::Survey) => self.survey.on_offsets(result),
             Some(Request::Ranges(ranges)) => {
                 ranges.into_iter().for_each(|range| self.on_range(range, result));
             }
@@ -230,7 +257,9 @@ impl KafkaSource {
 
     fn on_end(&mut self, queue: QueueId, epoch: Epoch, found: Result<Position, String>) {
         let Some(state) = self.queues.current(queue, epoch) else { return };
-        if let Ok(end) = found
+        // With `read_committed`, a lookup stops at an open transaction and a fetch reports the real end.
+        let fetched = state.read.and(self.client.end_of(queue)).and_then(Position::from_i64);
+        if let Ok(end) = found.as_ref().map(|end| fetched.map_or(*end, |fetched| fetched.max(*end)))
             && state.end.replace(end) != Some(end)
         {
             self.told.push_back(SourceEvent::End { queue, end: EndOffset::At(end) });

@@ -2,6 +2,7 @@
 //!
 //! librdkafka retries most fetch failures silently, so a quiet partition may be idle or stalled. The
 //! source probes its leader for the end offset: the partition is healthy if it has been read to there.
+//! A paused partition is probed too, so that its lag follows what is produced.
 //! Time is counted in ticks, so a frozen process does not blame its brokers.
 
 use std::collections::HashMap;
@@ -32,6 +33,8 @@ pub(crate) struct Progress {
     fetch_error: Option<String>,
     probe_error: Option<String>,
     reported: Option<String>,
+    /// Ticks that it has waited for the engine since its end was last probed.
+    paused: u64,
 }
 
 impl Progress {
@@ -50,12 +53,16 @@ impl Progress {
     }
 
     fn set_healthy(&mut self, position: Option<Position>) {
-        *self = Self { position, reported: self.reported.take(), ..Self::default() };
+        let (reported, paused) = (self.reported.take(), self.paused);
+        *self = Self { position, reported, paused, ..Self::default() };
     }
 
     /// Returns whether to send a probe.
     fn tick(&mut self, wants_messages: bool, position: Option<Position>) -> bool {
-        if !wants_messages || position != self.position {
+        if !wants_messages {
+            return self.tick_paused(position);
+        }
+        if position != self.position {
             self.set_healthy(position);
             return false;
         }
@@ -65,6 +72,15 @@ impl Progress {
         if is_due {
             (self.probed_at, self.is_probing) = (self.quiet, true);
         }
+        is_due
+    }
+
+    /// A partition that waits for the engine is healthy, and only its end is of interest.
+    fn tick_paused(&mut self, position: Option<Position>) -> bool {
+        let (ticks, is_probing) = (self.paused + 1, self.is_probing);
+        let is_due = ticks >= if is_probing { STALLED_AFTER } else { PROBE_EVERY };
+        self.set_healthy(position);
+        (self.paused, self.is_probing) = (if is_due { 0 } else { ticks }, is_due || is_probing);
         is_due
     }
 
@@ -85,6 +101,7 @@ impl KafkaSource {
             return;
         }
         self.next_tick = now + TICK;
+        self.count_membership(TICK);
         self.retry_fetches();
         // A probe waits behind the fetch on its connection.
         let stalled_after = STALLED_AFTER
@@ -94,7 +111,7 @@ impl KafkaSource {
         for (queue, state) in self.queues.iter_mut() {
             // librdkafka fetches nothing during a revoke.
             let wants_messages = state.wants_messages() && self.revoke.is_none();
-            if state.progress.tick(wants_messages, state.read) {
+            if state.progress.tick(wants_messages, state.read) && state.is_open() {
                 probes.push(queue);
             }
             let has_changed = state.overdue_commit.as_ref() != overdue.get(&queue);

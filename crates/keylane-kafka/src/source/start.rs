@@ -4,7 +4,7 @@
 //! that in one request; the others wait until they find that commit. So a topic read from its end
 //! on starts at one moment, whichever member gets a partition and when. Once the group has committed
 //! anything of a topic, a partition without a commit is one that was added since: it begins at its
-//! first message.
+//! first message. So does a topic that a pattern matches and that was created after this source started.
 //!
 //! The steps of a settlement, each one request: which partitions there are, what the group has
 //! committed for them, where the start lies, the commit. Whatever fails is answered as failed, and
@@ -79,6 +79,14 @@ impl KafkaSource {
     pub(super) fn begin_starts(&mut self) {
         for (queue, epoch, wanted) in std::mem::take(&mut self.starts.asked) {
             let topic = queue.topic();
+            let wanted = match (wanted, self.catalog.is_new(topic)) {
+                (SeekTo::Latest, Some(true)) => SeekTo::Earliest,
+                (SeekTo::Latest, None) => {
+                    self.starts.asked.push((queue, epoch, wanted));
+                    continue;
+                }
+                _ => wanted,
+            };
             let under_way = self.requests.values_mut().find_map(|request| match request {
                 Request::Start(start) if start.topic == topic && start.wanted == wanted => {
                     Some(start)

@@ -4,6 +4,7 @@
 //!
 //! | file | what happens under load |
 //! | --- | --- |
+//! | `backfill.rs` | nothing: where a consumer starts and ends, and its lag while it is paused |
 //! | `expiry.rs` | nothing, for longer than the broker keeps a commit |
 //! | `limits.rs` | long calls in a rebalance, a producer quota, oversized dead letters |
 //! | `outputs.rs` | members are killed, producers fenced, while listeners produce messages |
@@ -31,6 +32,7 @@ use rdkafka::{ClientConfig, TopicPartitionList};
 
 use crate::real_broker::{Broker, LOOKS_SOON};
 
+mod backfill;
 mod expiry;
 mod limits;
 mod outputs;

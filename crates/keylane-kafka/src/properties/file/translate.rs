@@ -3,6 +3,7 @@
 //! Only listed properties are ignored. Any other unknown name is an error, so a misspelt or unsupported
 //! security setting cannot weaken a connection.
 
+use keylane_source::SeekTo;
 use rdkafka::ClientConfig;
 use rdkafka::error::KafkaError;
 use rdkafka::types::RDKafkaConfRes::RD_KAFKA_CONF_UNKNOWN;
@@ -32,6 +33,15 @@ pub(super) fn translate(entries: &[Entry]) -> Result<ClientProperties, Error> {
     Ok(translation.result)
 }
 
+/// The position that a value of `auto.offset.reset` stands for, in either client's spelling.
+fn start_position(value: &str) -> Option<SeekTo> {
+    match &*value.to_ascii_lowercase() {
+        "earliest" | "smallest" | "beginning" => Some(SeekTo::Earliest),
+        "latest" | "largest" | "end" => Some(SeekTo::Latest),
+        _ => None,
+    }
+}
+
 struct Translation<'a> {
     entries: &'a [Entry],
     result: ClientProperties,
@@ -50,6 +60,9 @@ impl Translation<'_> {
                 self.result.servers = if_set(servers.join(","));
             }
             "group.id" => self.result.group = if_set(filled_in(value)?.to_owned()),
+            "auto.offset.reset" if start_position(value).is_some() => {
+                self.result.start = start_position(value);
+            }
             _ if is_owned || has_prefix(name, JAVA_ONLY) => self.result.ignored.push(name.into()),
             "sasl.jaas.config" => self.add_login(&jaas::parse(filled_in(value)?)?)?,
             "sasl.mechanism" | "sasl.mechanisms" => self.set(name, &value.to_ascii_uppercase())?,
