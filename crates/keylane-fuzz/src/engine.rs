@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use keylane::{
-    Consumer, ConsumerBuilder, Exhausted, FailurePolicy, Mode, NoKey, OutOfRange, Outcome,
-    StartFrom, listen,
+    Adaptive, CircuitBreaker, Consumer, ConsumerBuilder, Exhausted, FailurePolicy, Mode, NoKey,
+    OutOfRange, Outcome, Rate, StartFrom, listen,
 };
 use keylane_testkit::memory::{MemorySource, MemoryTopic};
 
@@ -14,7 +14,7 @@ const STOP: Duration = Duration::from_secs(40);
 
 /// Each option is a number that names it and what it is set to. What is refused is refused before
 /// anything was started, by the name of an option that was set. With what is accepted a consumer
-/// handles three messages and stops well, if that costs little.
+/// gets three messages and stops well, if that costs little.
 ///
 /// # Panics
 ///
@@ -47,8 +47,9 @@ fn start<M>(
 ) {
     let orderly = given.byte() == Some(1);
     while let Some(option) = given.byte() {
-        builder = match option % 24 {
+        builder = match option % 32 {
             0 => set_for_keys(&mut given, builder),
+            option @ 24..=30 => given.set_flow(builder, option),
             option => given.set(builder, option),
         };
     }
@@ -71,8 +72,18 @@ fn start<M>(
         Ok(consumer) => consumer,
         // Some options do not go with an orderly listener.
         Err(error) if orderly => return check_refusal(error),
+        // Only the start knows the listener's limit, and whether a directory is writable.
+        Err(error)
+            if ["concurrency_limit", "spill"].iter().any(|it| error.to_string().contains(it)) =>
+        {
+            return check_refusal(error);
+        }
         Err(error) => panic!("they were accepted: {error}"),
     };
+    // Flow control computes only while messages flow, and some settings hold them back indefinitely.
+    for _ in (0..20).take_while(|_| consumer.metrics().succeeded < 3) {
+        std::thread::sleep(Duration::from_millis(1));
+    }
     let stopped = consumer.stop(STOP);
     assert!(stopped.is_ok(), "{stopped:?}");
 }
@@ -122,6 +133,10 @@ impl Given<'_> {
         usize::try_from(self.number()).unwrap_or(usize::MAX)
     }
 
+    fn count(&mut self) -> u32 {
+        u32::try_from(self.number()).unwrap_or(u32::MAX)
+    }
+
     /// Of any length, in one of several units.
     fn duration(&mut self) -> Duration {
         let unit = self.byte().unwrap_or_default() % 4;
@@ -150,12 +165,59 @@ impl Given<'_> {
         &mut self,
         builder: ConsumerBuilder<MemorySource>,
     ) -> ConsumerBuilder<MemorySource> {
-        match self.byte().unwrap_or_default() % 4 {
-            0 => builder.route_by(|message| Ok(message.key_bytes().cloned())),
-            1 => builder.pin_shards(true),
-            2 => builder.no_key(NoKey::ByQueue),
-            _ => builder.no_key(NoKey::Spread),
-        }
+        let (name, builder) = match self.byte().unwrap_or_default() % 8 {
+            0 => ("route_by", builder.route_by(|message| Ok(message.key_bytes().cloned()))),
+            1 => ("pin_shards", builder.pin_shards(true)),
+            2 => ("no_key", builder.no_key(NoKey::ByQueue)),
+            3 => ("no_key", builder.no_key(NoKey::Spread)),
+            4 => {
+                // The input never names a path.
+                let directories = [std::env::temp_dir(), std::env::temp_dir().join("no\0such")];
+                let directory = &directories[self.pick(&[0, 1])];
+                ("spill", builder.spill(directory, self.number()))
+            }
+            5 => ("route_version", builder.route_version(self.count())),
+            6 => ("metadata_by_key", builder.metadata_by_key(self.pick(&[true, false]))),
+            _ => ("batch_distinct_keys", builder.batch_distinct_keys(true)),
+        };
+        self.set.push(name);
+        builder
+    }
+
+    /// Sets an option of flow control.
+    fn set_flow<M>(
+        &mut self,
+        builder: ConsumerBuilder<MemorySource, M>,
+        option: u8,
+    ) -> ConsumerBuilder<MemorySource, M> {
+        let (name, builder) = match option {
+            24 => ("call_timeout", builder.call_timeout(self.duration())),
+            25 => ("concurrency_limit", builder.concurrency_limit(self.size())),
+            26 => ("rate_limit", builder.rate_limit(self.rate())),
+            27 => ("key_rate_limit", builder.key_rate_limit(self.rate())),
+            28 => {
+                let breaker = CircuitBreaker::default().failures(self.count());
+                let mut breaker = breaker.probe_interval(self.duration());
+                if self.pick(&[false, true]) {
+                    breaker = breaker.open_time_max(self.duration());
+                }
+                ("circuit_breaker", builder.circuit_breaker(breaker))
+            }
+            29 => ("dead_key_after", builder.dead_key_after(self.count())),
+            _ => {
+                let adaptive = Adaptive::default().initial(self.size());
+                ("adaptive_concurrency", builder.adaptive_concurrency(adaptive))
+            }
+        };
+        self.set.push(name);
+        builder
+    }
+
+    /// Any bits, or a number of millionths, which reaches the whole valid range.
+    fn rate(&mut self) -> Rate {
+        let number = self.number();
+        let rate = Rate::per_second(self.pick(&[number as f64 / 1e6, f64::from_bits(number)]));
+        if self.pick(&[false, true]) { rate.burst(self.count()) } else { rate }
     }
 
     /// Sets one option.
@@ -230,6 +292,7 @@ impl Given<'_> {
             .then(self.pick(&all));
         match u32::try_from(self.number()) {
             Ok(attempts) => policy.attempts_max(attempts),
+            Err(_) if self.pick(&[false, true]) => policy.give_up_after(self.duration()),
             Err(_) => policy,
         }
     }
