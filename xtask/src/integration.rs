@@ -5,6 +5,7 @@
 
 mod kafka;
 mod rocketmq;
+mod selection;
 
 use std::process::Command;
 use std::time::Duration;
@@ -15,6 +16,8 @@ use crate::ci::built::Built;
 use crate::ci::{Depth, is_gate};
 use crate::flags::VersionFlag;
 use crate::outcome::{EXIT_STATUS, Ended, Failure, say};
+pub(crate) use selection::Skipped;
+use selection::Suite;
 use xtask::brokers::{Broker, Place, Running};
 
 /// What a suite may take on a busy machine; what it takes to compile it does not count.
@@ -39,6 +42,11 @@ pub(crate) fn run(flags: &IntegrationFlags) -> Ended {
         let place = Place::of_version(broker, flags.version.of(broker)?);
         test(start(place)?, Depth::Deep)
     })
+}
+
+/// What the broker stages select. Every test that needs a broker must be among it.
+pub(crate) fn suites() -> impl Iterator<Item = &'static Suite> {
+    kafka::SUITES.iter()
 }
 
 /// A broker that answers.

@@ -82,9 +82,22 @@ impl Built {
 
     /// The program of the tasks that run the engine.
     pub(crate) fn engine() -> Ended<Self> {
-        let mut all = Self::all(Kind::Program)?.into_iter();
-        let found = all.find(|built| built.name == "xtask-engine");
-        found.ok_or_else(|| Failure::Broken("there is no program xtask-engine".to_owned()))
+        Self::program("xtask-engine")
+    }
+
+    /// The program with this name.
+    pub(crate) fn program(name: &str) -> Ended<Self> {
+        let found = Self::all(Kind::Program)?.into_iter().find(|built| built.name == name);
+        found.ok_or_else(|| Failure::Broken(format!("there is no program {name}")))
+    }
+
+    /// The name of its package, which is that of the package's folder.
+    pub(crate) fn package(&self) -> String {
+        self.folder.file_name().unwrap_or_default().to_string_lossy().into_owned()
+    }
+
+    pub(crate) fn file_name(&self) -> String {
+        self.program.file_name().unwrap_or_default().to_string_lossy().into_owned()
     }
 
     /// Runs it where cargo would.

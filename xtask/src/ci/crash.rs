@@ -18,7 +18,7 @@ const REPAIRS: &str = "10000";
 pub(super) fn run(depth: Depth) -> Ended<Done> {
     // No other stage runs the tests that need this feature.
     let mut upgrade = cargo(&["test", "--locked", "-p", "keylane-log", "--features", "upgrade"]);
-    upgrade.args(["--lib", "--test", "it", "--", "upgrade::", "formats::"]);
+    upgrade.args(["--lib", "--test", "it", "--", "upgrade::", "formats::", "operator::"]);
     must_pass(upgrade)?;
     if depth == Depth::Deep {
         let mut lives = cargo(&["test", "-p", "keylane-log", "--lib", "--"]);

@@ -1,7 +1,7 @@
 //! Running other programs, with their names in what goes wrong.
 
 use std::fs;
-use std::io::{Read, Seek};
+use std::io::{BufRead, BufReader, Read, Seek};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread;
@@ -60,6 +60,31 @@ pub(crate) fn output_within(mut command: Command, limit: Duration) -> Ended<Stri
     let mut printed = String::new();
     file.rewind().and_then(|()| file.read_to_string(&mut printed)).map_err(failed)?;
     Ok(printed)
+}
+
+/// Like [`must_pass`], and passes each line of its output and its errors to `each` as it appears.
+pub(crate) fn must_pass_line_by_line(mut command: Command, mut each: impl FnMut(&str)) -> Ended {
+    let shown = shown(&command);
+    say(&format!("$ {shown}"));
+    let failed = |error| Failure::other(&shown, error);
+    // A pipe would not end while a process that a test left behind holds it.
+    let file = tempfile::NamedTempFile::new().map_err(failed)?;
+    let writer = || file.as_file().try_clone().map_err(failed);
+    let mut child = command.stdout(writer()?).stderr(writer()?).spawn().map_err(failed)?;
+    let (mut reader, mut line) = (BufReader::new(file.reopen().map_err(failed)?), Vec::new());
+    loop {
+        let status = child.try_wait().map_err(failed)?;
+        while reader.read_until(b'\n', &mut line).map_err(failed)? > 0 {
+            if line.ends_with(b"\n") || status.is_some() {
+                each(String::from_utf8_lossy(&std::mem::take(&mut line)).trim_end());
+            }
+        }
+        match status {
+            Some(status) if status.success() => return Ok(()),
+            Some(status) => return Err(Failure::Broken(format!("{shown}: {status}"))),
+            None => thread::sleep(Duration::from_millis(50)),
+        }
+    }
 }
 
 /// Runs it and gives what it printed on standard output.

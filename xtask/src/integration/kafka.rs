@@ -7,6 +7,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use super::selection::{Selection, Suite};
 use super::{DEEP_LIMIT, LIMIT, tests, variable};
 use crate::ci::shell::{cargo, copy_this_program, must_pass, must_pass_within};
 use crate::ci::{Depth, examples};
@@ -17,13 +18,37 @@ use xtask::brokers::{Broker, Place, Running};
 /// How often members that produce, and their broker, are killed where there is time.
 const DEEP_KILLS: &str = "200";
 
+/// The tests that share the usual broker. Those on librdkafka's mock cluster run in plain `cargo test`.
+const SHARED: Selection = &[
+    "conformance::",
+    "real_broker::",
+    "engine::",
+    "dead_letters::",
+    "topic_client::",
+    "memory::",
+    "--skip",
+    "restart::",
+];
+const SECURE: Selection = &["tls::", "login::"];
+const EXPIRY: Selection = &["expiry::"];
+const KILLS: Selection = &["restart::"];
+const COMMANDS: Selection = &["brokers::kafka"];
+
+const VARIABLE: &str = "KEYLANE_KAFKA";
+pub(super) const SUITES: &[Suite] = &[
+    Suite {
+        package: "keylane-kafka",
+        variable: VARIABLE,
+        selections: &[SHARED, SECURE, EXPIRY, KILLS],
+    },
+    Suite { package: "keylane-cli", variable: VARIABLE, selections: &[COMMANDS] },
+];
+
 /// The suites that share the usual broker.
 fn test_at(running: &Running, depth: Depth) -> Ended {
-    // Those that have a broker of librdkafka's own run in plain `cargo test`. Most of the
-    // time is waiting for sessions to end: more at a time than there are cores.
-    let which = ["conformance::", "real_broker::", "engine::", "--skip", "restart::"];
+    // Most of the time is waiting for sessions to end: more at a time than there are cores.
     let mut tests = tests("keylane-kafka", running)?;
-    tests.args(which).arg("--test-threads=4").env("KEYLANE_KAFKA_JARS", Place::kafka_jars());
+    tests.args(SHARED).arg("--test-threads=4").env("KEYLANE_KAFKA_JARS", Place::kafka_jars());
     if let Depth::Deep = depth
         && let Some(member) = released::build_member()?
     {
@@ -31,7 +56,7 @@ fn test_at(running: &Running, depth: Depth) -> Ended {
     }
     pass_kills(tests, depth)?;
     let mut cli = super::tests("keylane-cli", running)?;
-    cli.arg("brokers::kafka");
+    cli.args(COMMANDS);
     must_pass_within(cli, LIMIT)?;
     examples::run_against(running)
 }
@@ -73,7 +98,7 @@ fn test_tls(running: &Running, depth: Depth) -> Ended {
     // For Kerberos: a file where the test puts the key of its choice, and nothing that outlives it.
     tests.env("KEYLANE_KAFKA_KEYTABS", &at.keytabs).env("KRB5_CONFIG", &at.kerberos);
     tests.env("KRB5_CLIENT_KTNAME", at.keytabs.join("used")).env("KRB5CCNAME", "MEMORY:tests");
-    tests.args(["tls::", "login::"]);
+    tests.args(SECURE);
     must_pass_within(tests, LIMIT)
 }
 
@@ -91,7 +116,7 @@ fn tls_features(depth: Depth) -> Option<&'static str> {
 /// Waits for more than a minute until the broker expires a commit, and runs `other` meanwhile.
 fn test_expiry_beside(running: &Running, other: impl FnOnce() -> Ended) -> Ended {
     let mut tests = tests("keylane-kafka", running)?;
-    tests.env("KEYLANE_KAFKA_EXPIRY", "1").arg("expiry::");
+    tests.env("KEYLANE_KAFKA_EXPIRY", "1").args(EXPIRY);
     std::thread::scope(|scope| {
         let expiry = scope.spawn(|| must_pass_within(tests, LIMIT));
         other().and(expiry.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
@@ -101,7 +126,7 @@ fn test_expiry_beside(running: &Running, other: impl FnOnce() -> Ended) -> Ended
 /// One at a time: each kills the broker.
 fn test_kills(running: &Running, place: &Place, depth: Depth) -> Ended {
     let mut tests = tests("keylane-kafka", running)?;
-    tests.args(["restart::", "--test-threads=1"]);
+    tests.args(KILLS).arg("--test-threads=1");
     let program = place.folder.join("xtask");
     copy_this_program(&program)?;
     tests.env("KEYLANE_KAFKA_RESTART", restart_command(&program, place));

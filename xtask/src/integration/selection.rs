@@ -1,0 +1,84 @@
+//! Which tests the broker stages run, and the check that they omit none.
+//!
+//! Without its broker, a test prints a line that starts with `skipped` and names the broker's variable,
+//! and passes. The stage `test` collects those tests, and each must match a [`Selection`].
+
+use std::collections::BTreeSet;
+
+/// The arguments with which a stage selects tests of a package's program `it`: name filters, and
+/// `--skip` with a filter.
+pub(crate) type Selection = &'static [&'static str];
+
+/// The tests of one package that need one broker.
+#[derive(Debug)]
+pub(crate) struct Suite {
+    pub(crate) package: &'static str,
+    /// The variable that names the broker, which is also the prefix of related variables.
+    pub(crate) variable: &'static str,
+    /// All selections of the broker's stage, including those that only `--deep` runs.
+    pub(crate) selections: &'static [Selection],
+}
+
+/// A test that skipped itself, and the line that says why.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Skipped {
+    pub(crate) package: String,
+    pub(crate) test: String,
+    pub(crate) line: String,
+}
+
+impl Suite {
+    /// Describes each test that needs the broker and that no selection has.
+    pub(crate) fn problems(&self, skipped: &[Skipped]) -> Vec<String> {
+        let Self { package, variable, selections } = self;
+        let ours = skipped.iter().filter(|it| it.package == *package && it.line.contains(variable));
+        let tests: BTreeSet<_> = ours.map(|it| it.test.as_str()).collect();
+        if tests.is_empty() {
+            // This check could not fail otherwise.
+            return vec![format!("{package}: no test reported that it needs {variable}")];
+        }
+        let omitted = tests.iter().filter(|test| !selections.iter().any(|it| selects(it, test)));
+        omitted.map(|test| format!("{package}: {test} needs {variable}")).collect()
+    }
+}
+
+/// Applies the arguments as the test harness does.
+fn selects(selection: Selection, test: &str) -> bool {
+    let (mut arguments, mut is_selected) = (selection.iter(), false);
+    while let Some(argument) = arguments.next() {
+        if *argument != "--skip" {
+            is_selected |= test.contains(argument);
+        } else if arguments.next().is_some_and(|skipped| test.contains(skipped)) {
+            return false;
+        }
+    }
+    is_selected
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_broker_test_needs_a_selection_that_does_not_skip_it() {
+        let selections: &[Selection] = &[&["engine::", "--skip", "restart::"], &["tls::"]];
+        let suite = Suite { package: "a", variable: "BROKER", selections };
+        let skipped = [
+            ("a", "engine::reads", "BROKER"),
+            ("a", "engine::restart::kills", "BROKER_RESTART"),
+            ("a", "tls::connects", "BROKER_TLS"),
+            ("a", "memory::is_bounded", "BROKER"),
+            ("a", "locks::are_held", "Locks"),
+            ("b", "other::reads", "BROKER"),
+        ];
+        let skipped = skipped.map(|(package, test, needs)| Skipped {
+            package: package.into(),
+            test: test.into(),
+            line: format!("skipped: needs {needs}"),
+        });
+        let expected =
+            ["a: engine::restart::kills needs BROKER", "a: memory::is_bounded needs BROKER"];
+        assert_eq!(suite.problems(&skipped), expected);
+        assert_eq!(suite.problems(&[]), ["a: no test reported that it needs BROKER"]);
+    }
+}
