@@ -15,6 +15,7 @@ mod ci;
 mod faults;
 mod integration;
 mod release;
+mod releases;
 mod sim;
 
 use std::process::ExitCode;

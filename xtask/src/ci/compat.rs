@@ -1,8 +1,10 @@
-//! The cheap compatibility check: the last release's examples and tests compile unchanged against
+//! The cheap compatibility check: the releases' examples and tests compile unchanged against
 //! today's crates, and the names in `compat/names.txt` still exist.
 
 use std::fs;
+use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
+use std::thread;
 
 use serde_json::Value;
 use tempfile::TempDir;
@@ -12,53 +14,76 @@ use super::shell::{cargo, must_pass, output, program};
 use super::{Depth, Done, is_gate};
 use crate::folders::{root, target_folder};
 use crate::outcome::{Ended, Failure};
-
-/// The last release.
-pub(super) const BASELINE: &str = "7122b99";
+use crate::releases;
 
 /// The published crates, each with its features that add API.
-pub(super) const CRATES: [(&str, &str); 6] = [
-    ("keylane", "metrics,opentelemetry,tokio"),
+const CRATES: [(&str, &str); 7] = [
+    ("keylane", "metrics,opentelemetry,serde,tokio"),
     ("keylane-source", ""),
     ("keylane-log", ""),
     ("keylane-kafka", ""),
     ("keylane-rocketmq", "tls"),
     ("keylane-testkit", ""),
+    ("keylane-cli", ""),
 ];
+
+/// The crates that a release has, each with those of its features that it has.
+pub(super) fn crates_of(commit: &str) -> Ended<Vec<(&'static str, Vec<&'static str>)>> {
+    let git = |arguments: &[&str]| output(program(Path::new("git"), arguments));
+    let folders = git(&["ls-tree", "--name-only", &format!("{commit}:crates")])?;
+    let mut crates = Vec::new();
+    for (name, features) in CRATES.iter().filter(|it| folders.lines().any(|name| name == it.0)) {
+        let manifest = git(&["show", &format!("{commit}:crates/{name}/Cargo.toml")])?;
+        let exists = |feature: &&str| manifest.contains(&format!("\n{feature} = ["));
+        crates.push((*name, features.split(',').filter(exists).collect()));
+    }
+    Ok(crates)
+}
 
 pub(super) fn run(_: Depth) -> Ended<Done> {
     check_names()?;
-    let git = |arguments: &[&str]| program(Path::new("git"), arguments);
-    if must_pass(git(&["cat-file", "-e", BASELINE])).is_err() {
-        let why = format!("this clone's history lacks {BASELINE}");
+    if let Some(commit) = releases::compatible().find(|commit| !releases::is_in_history(commit)) {
+        let why = format!("this clone's history lacks {commit}");
         return if is_gate() { Err(Failure::Other(why)) } else { Ok(Done::Skipped(why)) };
     }
-    let folder = TempDir::new().map_err(|error| Failure::other("create a folder", error))?;
+    let mut libraries = format!("-Ldependency={}\n", target_folder().join("debug/deps").display());
+    for Library { name, file } in Library::all()? {
+        libraries += &format!("--extern={name}={}\n", file.display());
+    }
+    let libraries = &libraries;
+    thread::scope(|scope| {
+        let compile = |commit| scope.spawn(move || compile_programs(commit, libraries));
+        let compiling: Vec<_> = releases::compatible().map(compile).collect();
+        compiling.into_iter().try_for_each(|it| it.join().unwrap_or_else(|it| resume_unwind(it)))
+    })?;
+    Ok(Done::Passed)
+}
+
+/// Compiles a release's programs with these arguments, which name today's libraries.
+fn compile_programs(commit: &str, libraries: &str) -> Ended {
+    let folder = TempDir::with_prefix(format!("release-{commit}-"));
+    let folder = folder.map_err(|error| Failure::other("create a folder", error))?;
     let archive = folder.path().join("release.tar").to_string_lossy().into_owned();
-    must_pass(git(&["archive", "--output", &archive, BASELINE]))?;
+    must_pass(program(Path::new("git"), &["archive", "--output", &archive, commit]))?;
     let mut unpack = program(Path::new("tar"), &["-xf", &archive]);
     unpack.current_dir(folder.path());
     must_pass(unpack)?;
 
     let arguments = folder.path().join("libraries");
-    let mut lines = format!("-Ldependency={}\n", target_folder().join("debug/deps").display());
-    for Library { name, file } in Library::all()? {
-        lines += &format!("--extern={name}={}\n", file.display());
-    }
-    fs::write(&arguments, lines).map_err(|error| Failure::other(arguments.display(), error))?;
-    for (name, features) in CRATES {
+    fs::write(&arguments, libraries).map_err(|error| Failure::other(arguments.display(), error))?;
+    for (name, features) in crates_of(commit)? {
         let package = folder.path().join("crates").join(name);
         for source in programs_of(&package) {
             let check = ["--edition=2024", "--emit=metadata", "--cap-lints=allow", "--test"];
             let mut rustc = program(Path::new("rustc"), &check);
-            rustc.args(features.split(',').map(|feature| format!("--cfg=feature=\"{feature}\"")));
+            rustc.args(features.iter().map(|feature| format!("--cfg=feature=\"{feature}\"")));
             rustc.arg(format!("@{}", arguments.display())).arg("--out-dir").arg(folder.path());
             rustc.env("CARGO_MANIFEST_DIR", &package).env("CARGO_TARGET_TMPDIR", folder.path());
-            rustc.arg(source);
+            rustc.env("CARGO_BIN_EXE_keylane", "keylane").arg(source);
             must_pass(rustc)?;
         }
     }
-    Ok(Done::Passed)
+    Ok(())
 }
 
 /// A package's examples and integration tests.
@@ -78,6 +103,12 @@ fn check_names() -> Ended {
     let json = run_engine(&["load", "--json", "--messages", "1000", "--mode", "key-sharded"])?;
     let json: Value =
         serde_json::from_str(&json).map_err(|error| Failure::other("load --json", error))?;
+    let command = Built::program("keylane")?;
+    let help_of_command = |name: &str| {
+        let mut command = command.command();
+        command.args(name.split('/')).arg("--help");
+        output(command)
+    };
     // A test of the engine compares this page with the metrics that are exported.
     let manual = root().join("docs/operations.md");
     let manual = fs::read_to_string(&manual).map_err(|it| Failure::other(manual.display(), it))?;
@@ -93,6 +124,7 @@ fn check_names() -> Ended {
                 absent(&output(cargo(&["--quiet", "xtask", task, "--help"]))?, flags)
             }
             ["engine-task", task, ref flags @ ..] => absent(&run_engine(&[task, "--help"])?, flags),
+            ["command", name, ref flags @ ..] => absent(&help_of_command(name)?, flags),
             ["json", path] if json.pointer(path).is_some() => continue,
             ["json", path] => vec![path],
             ["metric", name] => absent(&manual, &[name]),

@@ -6,23 +6,25 @@ use std::path::{Path, PathBuf};
 use crate::ci::shell::{cargo, must_pass, program};
 use crate::folders::{root, target_folder};
 use crate::outcome::{Ended, Failure, say};
+use crate::releases;
 
 /// It cannot read commit metadata by key.
-const RELEASE: &str = "7122b99";
+const RELEASE: usize = 2;
 const SOURCE: &str = "crates/keylane-kafka/tests/it/engine/outputs/released_member.rs";
 
 /// Returns the program, or `None` in a shallow clone.
 pub(super) fn build_member() -> Ended<Option<PathBuf>> {
     let git = |arguments: &[&str]| must_pass(program(Path::new("git"), arguments));
-    if git(&["cat-file", "-e", RELEASE]).is_err() {
-        say(&format!("skipped: the rolling upgrade; this clone's history lacks {RELEASE}"));
+    let commit = releases::commit(RELEASE);
+    if !releases::is_in_history(commit) {
+        say(&format!("skipped: the rolling upgrade; this clone's history lacks {commit}"));
         return Ok(None);
     }
     let folder = target_folder().join("released");
     let failed = |error| Failure::other(folder.display(), error);
     fs::create_dir_all(&folder).map_err(failed)?;
     let archive = folder.join("release.tar").to_string_lossy().into_owned();
-    git(&["archive", "--output", &archive, RELEASE])?;
+    git(&["archive", "--output", &archive, commit])?;
     must_pass(program(Path::new("tar"), &["-xf", &archive, "-C", &folder.to_string_lossy()]))?;
     let example = folder.join("crates/keylane-kafka/examples/released_member.rs");
     fs::copy(root().join(SOURCE), example).map_err(failed)?;
