@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::fs;
+use std::path::Path;
 
 use keylane_log::{Log, LogDeadLetters, Record};
 use keylane_source::{Message, Offset, QueueId};
@@ -83,6 +84,24 @@ fn a_redrive_that_cannot_work_changes_nothing() {
         assert_eq!(shell.json(&format!("{REDRIVE} --to orders {options}"))[0]["sent"], sent);
     }
     assert_eq!(read_all(&mut open(&shell), "orders").len(), 2);
+}
+
+/// The sample's journal has key "a" as sent to its origin, and key "b" as sent to the topic "other".
+#[test]
+fn a_journal_of_release_3_prevents_duplicates() {
+    let shell = Shell::new();
+    let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/samples/release-3");
+    fs::create_dir(shell.path("log")).unwrap();
+    let log = ["checkpoint", "manifest", "mark", "segment-00000001"].map(|it| format!("log/{it}"));
+    for name in log.iter().map(String::as_str).chain(["keylane-redrive.journal"]) {
+        fs::copy(sample.join(name), shell.path(name)).unwrap();
+    }
+    let to_other = &shell.json(&format!("{REDRIVE} --to other --dry-run"))[0];
+    assert_fields(to_other, json!({"sent": 3, "already_sent": 1}));
+    assert_fields(&shell.json(REDRIVE)[0], json!({"sent": 2, "already_sent": 2}));
+    let stored = read_all(&mut Log::open(shell.path("log")).unwrap(), "orders");
+    let payloads: Vec<_> = stored.iter().map(|it| it.payload().unwrap()).collect();
+    assert_eq!(payloads, [b"0", b"2", b"1", b"3"]);
 }
 
 #[test]

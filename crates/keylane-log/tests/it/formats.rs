@@ -4,6 +4,7 @@
 use std::fs;
 
 use keylane_log::{Log, Options, Record, admin};
+use keylane_source::QueueId;
 use tempfile::TempDir;
 
 use crate::damage::{copy, files, sample};
@@ -61,6 +62,40 @@ fn format_2_opens_whole() {
     assert!(admin::check(&folder).unwrap().is_clean());
     assert!(admin::upgrade(&folder).unwrap().is_clean());
     assert_whole(&Log::open(&folder).unwrap(), true);
+}
+
+#[test]
+fn a_repaired_log_opens_with_its_hole_and_keeps_the_repairs_files() {
+    let folder = copy_of("repaired-3");
+    let kept = || {
+        let is_kept = |name: &str| name.starts_with("quarantine-") || name.starts_with("repair-");
+        let mut files = files(folder.path());
+        files.retain(|(path, _)| is_kept(path.file_name().unwrap().to_str().unwrap()));
+        files
+    };
+    let before = kept();
+    assert!(admin::check(&folder).unwrap().is_clean());
+    let log = Log::open(&folder).unwrap();
+    assert!(log.recovery().is_none());
+    assert_eq!(log.verify().unwrap(), 18);
+    let read = read_all(&mut log.source("orders", "new").unwrap());
+    let offsets = read[&QueueId::new("orders", 1)].iter().map(|it| it.offset().get());
+    assert!(offsets.eq((0..4).chain(8..12)));
+    assert!(before.len() == 2 && kept() == before);
+}
+
+#[test]
+fn a_checkpoint_restores_topics_and_commits_without_any_segment() {
+    let folder = copy_of("repaired-3");
+    for name in ["segment-00000001", "segment-00000002", "index-00000001"] {
+        fs::remove_file(folder.path().join(name)).unwrap();
+    }
+    let log = Options::new().repair(true).open(&folder).unwrap();
+    let topics: Vec<_> = log.topics().into_iter().map(|topic| topic.name).collect();
+    assert_eq!(topics, ["bare", "empty ü", "orders"]);
+    let billing = log.groups("orders").unwrap().pop().unwrap();
+    let commit = (billing.queues[0].committed.unwrap().get(), &*billing.queues[0].metadata);
+    assert_eq!((&*billing.group, commit), ("billing", (4, "note")));
 }
 
 #[cfg(not(feature = "upgrade"))]

@@ -1,7 +1,9 @@
 //! Writes the sample that `tests/it/formats.rs` reads. Copy this file to `crates/keylane-log/examples`
 //! of the release, and run `cargo run -p keylane-log --example write FOLDER`.
 //!
-//! `history-1` was written by c1968bf, and `history-2` by 7122b99.
+//! `history-1` was written by release 1, and `history-2` by release 2. `repaired-3` was written by
+//! release 3; then a byte of "payload 13" in its segment was changed, `keylane log repair` was run, the
+//! log was opened once more, and the file `reserve` was removed.
 
 use std::time::Duration;
 

@@ -1,0 +1,78 @@
+//! Commit metadata and dead-letter headers that release 3 wrote with `samples/write.rs`.
+//!
+//! `docs/upgrading.md` promises that they stay readable. The samples of the embedded log and of the
+//! redrive journal are in `keylane-log` and `keylane-cli`.
+#![expect(clippy::unwrap_used, reason = "tests")]
+
+use std::sync::{Arc, Mutex};
+
+use keylane::redrive::Letter;
+use keylane::source::{Committed, Watermark};
+use keylane::{Consumer, Message, Offset, Outcome, QueueId, listen};
+use keylane_testkit::script::Script;
+
+fn sample(name: &str) -> impl Iterator<Item = &'static str> {
+    let lines = include_str!("samples/release-3.txt").lines();
+    lines.filter_map(move |line| line.strip_prefix(name)?.strip_prefix(' '))
+}
+
+/// The offsets that a consumer handles if it starts from this metadata.
+fn handled(metadata: &str, messages: u64, version: Option<u32>) -> Vec<u64> {
+    let (script, queue) = (Script::new(), QueueId::new("orders", 0));
+    script.keep_metadata(512);
+    let message = |at| Message::new(queue, Offset::new(at).unwrap()).with_key((at % 4).to_string());
+    script.append(queue, (0..messages).map(message));
+    let committed = Committed::At { watermark: Watermark::ZERO, metadata: metadata.to_owned() };
+    script.assign_with(queue, committed);
+    let mut builder = Consumer::builder(script.source()).stop_at_end(true);
+    if let Some(version) = version {
+        builder = builder.route_by(|it| Ok(it.key_bytes().cloned()));
+        builder = builder.route_version(version).metadata_by_key(true);
+    }
+    let offsets = Arc::new(Mutex::new(Vec::new()));
+    let seen = Arc::clone(&offsets);
+    let listener = listen::each(move |message, _| {
+        seen.lock().unwrap().push(message.offset().get());
+        Ok(Outcome::Done)
+    });
+    builder.start(listener).unwrap().wait().unwrap();
+    let mut offsets = offsets.lock().unwrap().clone();
+    offsets.sort_unstable();
+    offsets
+}
+
+#[test]
+fn commit_metadata_skips_exactly_the_finished_messages() {
+    for (name, prefix, messages, version) in [
+        ("versioned-runs", "keylane1:", 20, Some(7)),
+        ("keys", "keylane2:", 2_000, None),
+        ("versioned-keys", "keylane2:", 2_000, Some(7)),
+    ] {
+        let metadata = sample(name).next().unwrap();
+        assert!(metadata.starts_with(prefix), "{name}");
+        let even: Vec<_> = (0..messages).step_by(2).collect();
+        assert_eq!(handled(metadata, messages, version), even, "{name}");
+        let all: Vec<_> = (0..messages).collect();
+        assert_eq!(handled(metadata, messages, Some(8)), all, "{name} with another version");
+    }
+}
+
+#[test]
+fn dead_letter_headers_name_the_origin_and_the_failure() {
+    let letter = |broker, queue| {
+        let header = |line: &'static str| line.split_once('=').map(|(name, it)| (name, Some(it)));
+        let headers = sample(broker).filter_map(header).collect();
+        Letter::new(Message::new(queue, Offset::ZERO).with_headers(headers))
+    };
+    let kafka = letter("kafka", QueueId::new("dead", 0));
+    let rocketmq = letter("rocketmq", QueueId::on_broker("%DLQ%g", "broker-b", 0));
+    let origins = [QueueId::new("orders", 3), QueueId::on_broker("orders", "broker-a", 3)];
+    for (letter, queue) in [&kafka, &rocketmq].into_iter().zip(origins) {
+        assert_eq!(letter.origin(), Some((queue, Offset::new(41).unwrap())));
+        assert_eq!(letter.origin_topic(), Some("orders"));
+        assert_eq!(letter.reason(), Some("given up by the listener: malformed"));
+    }
+    assert_eq!((kafka.attempts(), kafka.time_ms()), (Some(4), Some(1_798_281_060_484)));
+    let timestamp = kafka.message().headers().get(keylane::DeadLetter::ORIGIN_TIMESTAMP);
+    assert_eq!(timestamp, Some(Some(&b"1700000000000"[..])));
+}
