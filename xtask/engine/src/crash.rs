@@ -10,8 +10,6 @@
 //! loss is another matter, which this does not test.
 
 mod check;
-mod history;
-mod tap;
 mod worker;
 
 use std::io::{BufRead, BufReader};
@@ -21,10 +19,13 @@ use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
+use keylane_testkit::guarantee::MemberId;
+use keylane_testkit::journal::{Journal, Reader};
 use keylane_testkit::workload::{Prng, mix};
 use tempfile::TempDir;
 
 use crate::outcome::{EXIT_STATUS, Ended, Failure, say};
+use check::Replay;
 use worker::{Announced, open_to_check};
 pub(crate) use worker::{WorkerFlags, run as work};
 
@@ -69,6 +70,11 @@ impl Folder {
 
     fn history(&self) -> PathBuf {
         self.0.join("history")
+    }
+
+    /// This file exists during an append.
+    fn appending(&self) -> PathBuf {
+        self.0.join("appending")
     }
 }
 
@@ -132,26 +138,37 @@ fn claim(dir: &Path) -> Ended {
 }
 
 fn rounds(folder: &Folder, flags: &CrashFlags, seed: u64) -> Ended {
+    let path = folder.history();
+    let failed = |error: std::io::Error| Failure::other(path.display(), error);
+    let journal = Journal::open(&path).map_err(failed)?;
+    let (mut reader, mut replay) = (Reader::open(&path).map_err(failed)?, Replay::new());
     for round in 0..flags.rounds {
         let moment = Moment::draw(&mut Prng::new(mix(&[seed, round, 1])));
-        let child = start(folder, flags, mix(&[seed, round, 2]), moment.announced())?;
+        let child = start(folder, flags, seed, round, moment.announced())?;
         moment.kill(child)?;
-        let closed = history::close_round(&folder.history());
-        closed.map_err(|error| Failure::other("close the round in the history", error))?;
+        journal.crashed(member(round));
+        reader.read(|_, event| replay.take(event)).map_err(failed)?;
+        replay.kills.append += u64::from(std::fs::remove_file(folder.appending()).is_ok());
         say(&format!("round {} of {}: killed {moment}", round + 1, flags.rounds));
     }
-    let last = start(folder, flags, mix(&[seed, flags.rounds, 2]), (Announced::End, 0))?;
+    let last = start(folder, flags, seed, flags.rounds, (Announced::End, 0))?;
     say("consuming what is left");
     let status = wait(last)?;
     if !status.success() {
         return Err(Failure::Broken(format!("the last consumer, which was not killed: {status}")));
     }
-    let checked = check::check(&folder.history(), &open_to_check(&folder.log())?)?;
+    reader.read(|_, event| replay.take(event)).map_err(failed)?;
+    let checked = replay.finish(&open_to_check(&folder.log())?)?;
     say(&checked.to_string());
     match checked.is_clean() {
         true => Ok(()),
         false => Err(Failure::Broken("a guarantee did not survive the kills".to_owned())),
     }
+}
+
+/// Each round's process is another member of the group.
+fn member(round: u64) -> MemberId {
+    MemberId(u32::try_from(round).unwrap_or(u32::MAX))
 }
 
 /// When a process is killed.
@@ -216,12 +233,15 @@ fn start(
     folder: &Folder,
     flags: &CrashFlags,
     seed: u64,
+    round: u64,
     (announced, nth): (Announced, u64),
 ) -> Ended<Child> {
     let program = std::env::current_exe();
     let program = program.map_err(|error| Failure::other("find this program", error))?;
     let mut command = Command::new(program);
     command.arg("crash-worker").arg("--dir").arg(&folder.0);
+    let seed = mix(&[seed, round, 2]);
+    command.args(["--round", &round.to_string()]);
     command.args(["--seed", &seed.to_string(), "--nth", &nth.to_string(), "--announce"]);
     command.arg(match announced {
         Announced::Open => "open",

@@ -1,30 +1,22 @@
 //! What the whole history says, once the last process has ended: it is fed to the guarantees of the
 //! test kit, and compared with what the log holds.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::fmt;
-use std::fs::File;
-use std::io::{BufRead, BufReader};
-use std::path::Path;
 use std::time::Duration;
 
 use keylane_log::Log;
-use keylane_source::{
-    FetchLimits, Offset, Position, QueueId, SeekTo, Source, SourceEvent, Watermark,
-};
-use keylane_testkit::guarantee::{
-    CallId, Checkers, CommitStep, Delivered, Epoch, Event, Found, Lane, MemberId, Moment, Outcome,
-    Settled, Verdict,
-};
+use keylane_source::{FetchLimits, Offset, Position, QueueId, SeekTo, Source, SourceEvent};
+use keylane_testkit::guarantee::{CommitStep, Event, Scope, Verdict};
+use keylane_testkit::recorder::Recorder;
 
-use super::history::{Line, Looked, Message, Step};
 use super::{FETCH, IN_FLIGHT, QUEUES, TOPIC, payload};
 use crate::outcome::{Ended, Failure};
 
 /// What was found.
 pub(super) struct Checked {
     pub(super) verdict: Verdict,
-    /// What the log had promised and does not hold.
+    /// What the log had promised and does not hold, and queues that it took away.
     pub(super) missing: Vec<String>,
     pub(super) kills: Kills,
     pub(super) lines: u64,
@@ -35,7 +27,7 @@ pub(super) struct Checked {
 pub(super) struct Kills {
     all: u64,
     opening: u64,
-    append: u64,
+    pub(super) append: u64,
     commit: u64,
     call: u64,
 }
@@ -60,183 +52,79 @@ impl fmt::Display for Checked {
     }
 }
 
-/// Checks everything.
-pub(super) fn check(history: &Path, log: &Log) -> Ended<Checked> {
-    let failed = |error: std::io::Error| Failure::other(history.display(), error);
-    let mut replay = Replay::new();
-    let mut lines = 0;
-    for line in BufReader::new(File::open(history).map_err(failed)?).lines() {
-        lines += 1;
-        let line: Line = line.map_err(failed)?.parse().map_err(Failure::Other)?;
-        replay.take(line);
-    }
-    let mut missing = Vec::new();
-    let ends = read_all(log, &mut missing)?;
-    for index in 0..QUEUES {
-        let end = ends.get(&index).copied().unwrap_or(0);
-        let promised = replay.acknowledged.get(&index).copied().unwrap_or(0);
-        if promised > end {
-            missing.push(format!("queue {index} was acknowledged up to {promised}, ends at {end}"));
-        }
-        // Also what nobody was promised is owed, once it is there.
-        replay.produced(index, 0, end);
-    }
-    let verdict = replay.checkers.verdict(Moment::Drained);
-    Ok(Checked { verdict, missing, kills: replay.kills, lines })
-}
-
-/// Feeds lines to the checkers.
-struct Replay {
-    checkers: Checkers,
-    process: u32,
-    epochs: HashMap<u32, Epoch>,
-    calls: HashMap<u64, Vec<Message>>,
+/// Feeds the history to the checkers.
+pub(super) struct Replay {
+    judge: Recorder,
     acknowledged: BTreeMap<u32, u64>,
-    kills: Kills,
-    /// Of the process that runs: whether a queue began, an append runs, how many commits are open.
+    missing: Vec<String>,
+    pub(super) kills: Kills,
+    lines: u64,
+    /// Of the process that runs: whether a queue began, and its commits and messages in flight.
     has_begun: bool,
-    appends: bool,
     commits: i64,
+    messages: i64,
 }
 
 impl Replay {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let in_flight = IN_FLIGHT + FETCH * QUEUES as usize;
         Self {
-            checkers: Checkers::with_in_flight_limit(in_flight as u64),
-            process: 0,
-            epochs: HashMap::new(),
-            calls: HashMap::new(),
+            judge: Recorder::with_in_flight_limit(Scope::key(), in_flight as u64),
             acknowledged: BTreeMap::new(),
+            missing: Vec::new(),
             kills: Kills::default(),
+            lines: 0,
             has_begun: false,
-            appends: false,
             commits: 0,
+            messages: 0,
         }
     }
 
-    fn take(&mut self, line: Line) {
-        match line {
-            Line::Begins { queue, found, start } => self.begin(queue, found, start),
-            Line::Fetched { queue, offsets, position } => {
-                let id = QueueId::new(TOPIC, queue);
-                let message = |at| keylane_source::Message::new(id, offset(at));
-                self.checkers.observe(&Event::Fetched {
-                    queue: id,
-                    epoch: self.epoch(queue),
-                    messages: &offsets.into_iter().map(message).collect::<Vec<_>>(),
-                    position: position_at(position),
-                });
+    pub(super) fn take(&mut self, event: &Event<'_>) {
+        self.lines += 1;
+        self.judge.note(event);
+        match *event {
+            Event::Assigned { .. } => self.has_begun = true,
+            Event::Delivered(_) => self.messages += 1,
+            Event::Settled(_) => self.messages -= 1,
+            Event::Committed { step: CommitStep::Asked, .. } => self.commits += 1,
+            Event::Committed { .. } => self.commits -= 1,
+            Event::Produced { queue, end, .. } => {
+                let promised = self.acknowledged.entry(queue.index()).or_default();
+                *promised = end.get().max(*promised);
             }
-            Line::Called { call, shard, messages } => self.call(call, shard, messages),
-            Line::Ended { call, done } => self.end(call, done),
-            Line::Commit { queue, watermark, step } => {
-                self.commits += if step == Step::Asked { 1 } else { -1 };
-                self.checkers.observe(&Event::Committed {
-                    queue: QueueId::new(TOPIC, queue),
-                    epoch: self.epoch(queue),
-                    watermark: watermark_at(watermark),
-                    step: match step {
-                        Step::Asked => CommitStep::Asked,
-                        Step::Stored => CommitStep::Stored,
-                        Step::Failed => CommitStep::Failed,
-                    },
-                });
+            // The checkers would excuse what follows, but the log has no reason for either.
+            Event::Lost { queue, .. } | Event::Reset { queue, .. } => {
+                self.missing.push(format!("{queue} was lost or reset"));
             }
-            Line::Released { queue } => self.checkers.observe(&Event::Revoked {
-                queue: QueueId::new(TOPIC, queue),
-                epoch: self.epoch(queue),
-            }),
-            Line::Appending => self.appends = true,
-            Line::Appended { queue, first, end } => {
-                self.appends = false;
-                let promised = self.acknowledged.entry(queue).or_default();
-                *promised = end.max(*promised);
-                self.produced(queue, first, end);
+            Event::Crashed { .. } => {
+                self.kills.all += 1;
+                self.kills.opening += u64::from(!self.has_begun);
+                self.kills.commit += u64::from(self.commits > 0);
+                self.kills.call += u64::from(self.messages > 0);
+                (self.has_begun, self.commits, self.messages) = (false, 0, 0);
             }
-            Line::Killed => self.kill(),
-            Line::Stopped => {
-                self.checkers.observe(&Event::Stopped { member: MemberId(self.process) });
-            }
+            _ => {}
         }
     }
 
-    fn epoch(&self, queue: u32) -> Epoch {
-        self.epochs.get(&queue).copied().unwrap_or_default()
-    }
-
-    fn produced(&mut self, queue: u32, first: u64, end: u64) {
-        let queue = QueueId::new(TOPIC, queue);
-        let (first, end) = (offset(first), position_at(end));
-        self.checkers.observe(&Event::Produced { queue, first, end });
-    }
-
-    fn begin(&mut self, queue: u32, found: Looked, start: Option<u64>) {
-        self.has_begun = true;
-        let epoch = self.epochs.entry(queue).or_default();
-        epoch.0 += 1;
-        self.checkers.observe(&Event::Assigned {
-            member: MemberId(self.process),
-            queue: QueueId::new(TOPIC, queue),
-            epoch: *epoch,
-            found: match found {
-                Looked::At(watermark) => Found::At(watermark_at(watermark)),
-                Looked::Nothing => Found::Nothing,
-                Looked::Unknown => Found::Unknown,
-            },
-            start: start.map(position_at),
-        });
-    }
-
-    fn call(&mut self, call: u64, shard: usize, messages: Vec<Message>) {
-        for message in &messages {
-            let lane = Lane::key(message.key.clone());
-            self.checkers.observe(&Event::Delivered(Delivered {
-                member: MemberId(self.process),
-                call: self.call_id(call),
-                queue: QueueId::new(TOPIC, message.queue),
-                epoch: self.epoch(message.queue),
-                offset: offset(message.offset),
-                lane: &lane,
-                shard,
-                attempt: message.attempt,
-            }));
+    /// Compares the history with what the log holds.
+    pub(super) fn finish(self, log: &Log) -> Ended<Checked> {
+        let Self { judge, acknowledged, mut missing, kills, lines, .. } = self;
+        let ends = read_all(log, &mut missing)?;
+        for index in 0..QUEUES {
+            let end = ends.get(&index).copied().unwrap_or(0);
+            let promised = acknowledged.get(&index).copied().unwrap_or(0);
+            if promised > end {
+                missing.push(format!(
+                    "queue {index} was acknowledged up to {promised}, ends at {end}"
+                ));
+            }
+            // Also what nobody was promised is owed, once it is there.
+            let end = Position::new(end).unwrap_or(Position::ZERO);
+            judge.produced_range(QueueId::new(TOPIC, index), Offset::ZERO, end);
         }
-        self.calls.insert(call, messages);
-    }
-
-    fn end(&mut self, call: u64, done: usize) {
-        let messages = self.calls.remove(&call).unwrap_or_default();
-        for (index, message) in messages.iter().enumerate() {
-            let lane = Lane::key(message.key.clone());
-            self.checkers.observe(&Event::Settled(Settled {
-                member: MemberId(self.process),
-                call: Some(self.call_id(call)),
-                queue: QueueId::new(TOPIC, message.queue),
-                epoch: self.epoch(message.queue),
-                offset: offset(message.offset),
-                lane: &lane,
-                outcome: if index < done { Outcome::Done } else { Outcome::Failed },
-            }));
-        }
-    }
-
-    /// Each process counts its calls from zero.
-    fn call_id(&self, call: u64) -> CallId {
-        CallId(u64::from(self.process) << 40 | call)
-    }
-
-    fn kill(&mut self) {
-        let Kills { all, opening, append, commit, call } = &mut self.kills;
-        *all += 1;
-        *opening += u64::from(!self.has_begun);
-        *append += u64::from(self.appends);
-        *commit += u64::from(self.commits > 0);
-        *call += u64::from(!self.calls.is_empty());
-        self.checkers.observe(&Event::Crashed { member: MemberId(self.process) });
-        self.process += 1;
-        self.calls.clear();
-        (self.has_begun, self.appends, self.commits) = (false, false, 0);
+        Ok(Checked { verdict: judge.verdict(), missing, kills, lines })
     }
 }
 
@@ -277,64 +165,56 @@ fn read_all(log: &Log, missing: &mut Vec<String>) -> Ended<BTreeMap<u32, u64>> {
     Ok(next)
 }
 
-fn offset(at: u64) -> Offset {
-    Offset::new(at).unwrap_or(Offset::MAX)
-}
-
-fn position_at(at: u64) -> Position {
-    Position::new(at).unwrap_or(Position::ZERO)
-}
-
-fn watermark_at(at: u64) -> Watermark {
-    Watermark::new(at).unwrap_or(Watermark::ZERO)
-}
-
 #[cfg(test)]
 mod tests {
+    use keylane_testkit::journal::Reader;
+
     use super::*;
 
+    /// Replays lines of a journal, in which `Q` is the queue.
     fn verdict(lines: &[&str]) -> (Verdict, Kills) {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text: String = lines.iter().map(|line| format!("\n{line} ;")).collect();
+        std::fs::write(&file, text.replace('Q', "crash/0")).unwrap();
         let mut replay = Replay::new();
-        lines.iter().for_each(|line| replay.take(line.parse().unwrap()));
-        (replay.checkers.verdict(Moment::Drained), replay.kills)
+        Reader::open(&file).unwrap().read(|_, event| replay.take(event)).unwrap();
+        (replay.judge.verdict(), replay.kills)
     }
 
-    /// Two messages, the first of which was in a call when the process died.
-    const KILLED: [&str; 7] = [
-        "begins 0 none anywhere",
-        "appending",
-        "appended 0 0 2",
-        "fetched 0 2 0-2",
-        "called 0 1 0:0:1:a",
-        "appending",
-        "killed",
+    /// Two messages, the first of which is in a call.
+    const CALLED: [&str; 4] = [
+        "0 assigned Q 1 nothing -",
+        "0 produced Q 0 2",
+        "0 fetched Q 1 0-1 2",
+        "0 delivered 1 Q 1 0 key:a 0 1",
     ];
 
     #[test]
     fn what_a_kill_interrupts_is_done_again() {
         let again = [
-            "begins 0 none anywhere",
-            "fetched 0 2 0-2",
-            "called 0 1 0:0:1:a,0:1:1:b",
-            "ended 0 2",
-            "commit 0 2 asked",
-            "commit 0 2 stored",
-            "released 0",
-            "stopped",
+            "0 crashed",
+            "1 assigned Q 1 nothing -",
+            "1 fetched Q 1 0-1 2",
+            "1 delivered 1 Q 1 0 key:a 0 1",
+            "1 settled 1 Q 1 0 key:a done",
+            "1 delivered 2 Q 1 1 key:a 0 1",
+            "1 settled 2 Q 1 1 key:a done",
+            "1 committed Q 1 2 asked",
+            "1 committed Q 1 2 stored",
+            "1 revoked Q 1",
+            "1 stopped",
         ];
-        let (verdict, kills) = verdict(&[&KILLED[..], &again].concat());
+        let (verdict, kills) = verdict(&[&CALLED[..], &again].concat());
         verdict.assert_clean();
         assert_eq!((verdict.delivered, verdict.duplicates), (2, 0));
-        assert_eq!(kills, Kills { all: 1, opening: 0, append: 1, commit: 0, call: 1 });
+        assert_eq!(kills, Kills { all: 1, opening: 0, append: 0, commit: 0, call: 1 });
     }
 
     #[test]
     fn a_commit_that_passes_the_interrupted_call_is_seen() {
-        let mut early = KILLED.to_vec();
-        early.insert(5, "commit 0 2 asked");
-        let again = ["begins 0 2 2", "stopped"];
-        let (verdict, kills) = verdict(&[&early[..], &again].concat());
+        let early = ["0 committed Q 1 2 asked", "0 crashed", "1 assigned Q 1 2 2", "1 stopped"];
+        let (verdict, kills) = verdict(&[&CALLED[..], &early].concat());
         assert_eq!((verdict.commit_violations, verdict.lost), (1, 2), "{verdict}");
-        assert_eq!(kills, Kills { all: 1, opening: 0, append: 1, commit: 1, call: 1 });
+        assert_eq!(kills, Kills { all: 1, opening: 0, append: 0, commit: 1, call: 1 });
     }
 }

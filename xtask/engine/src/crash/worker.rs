@@ -1,6 +1,7 @@
 //! The process that is killed: appends to the embedded log and consumes from it, both as fast as
 //! the other allows, and writes the history.
 
+use std::collections::HashMap;
 use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
@@ -11,11 +12,13 @@ use std::time::{Duration, Instant};
 use clap::{Args, ValueEnum};
 use keylane::{BatchOutcome, Consumer, FailurePolicy, Message, Mode, Outcome, StartFrom, listen};
 use keylane_log::{Fsync, Log, Options, Record};
+use keylane_source::{Commit, Position, QueueId, Source, SourceEvent, Watermark};
+use keylane_testkit::guarantee::{self, Scope};
+use keylane_testkit::journal::Journal;
+use keylane_testkit::recorder::{Recorded, Recorder};
 use keylane_testkit::tap::Tap;
 use keylane_testkit::workload::{Fault, Faults, Prng, mix};
 
-use super::history::{self, Line, Writer};
-use super::tap::Historian;
 use super::{FETCH, Folder, GROUP, IN_FLIGHT, QUEUES, TOPIC};
 use crate::outcome::{Ended, Failure};
 
@@ -41,6 +44,8 @@ pub(crate) struct WorkerFlags {
     pub(super) dir: std::path::PathBuf,
     #[arg(long)]
     pub(super) seed: u64,
+    #[arg(long)]
+    pub(super) round: u64,
     /// When to say so on standard output
     #[arg(long, value_enum)]
     pub(super) announce: Announced,
@@ -81,6 +86,29 @@ impl Announcer {
     }
 }
 
+/// Announces commits. To test the checks, it can also commit too early.
+struct Commits {
+    announcer: Arc<Announcer>,
+    /// How far each queue was read, if commits are to be that far.
+    too_early: Option<HashMap<QueueId, Watermark>>,
+}
+
+impl Tap for Commits {
+    fn event(&mut self, event: &SourceEvent) {
+        if let (SourceEvent::Fetched(fetch), Some(read)) = (event, &mut self.too_early) {
+            read.insert(fetch.queue, fetch.position.into());
+        }
+    }
+
+    fn commit(&mut self, source: &mut dyn Source, mut commit: Commit) {
+        if let Some(read) = self.too_early.as_ref().and_then(|read| read.get(&commit.queue)) {
+            commit.watermark = *read;
+        }
+        source.commit(commit);
+        self.announcer.at(Announced::Commit);
+    }
+}
+
 /// The task.
 pub(crate) fn run(flags: &WorkerFlags) -> Ended {
     thread::spawn(|| {
@@ -99,13 +127,14 @@ pub(crate) fn run(flags: &WorkerFlags) -> Ended {
     };
     let log = opened().map_err(|error| Failure::other("open the log", error))?;
     announcer.at(Announced::Open);
-    let history = Writer::open(&folder.history());
-    let history = Arc::new(history.map_err(|error| Failure::other("open the history", error))?);
+    let journal = Journal::open(folder.history());
+    let journal = journal.map_err(|error| Failure::other("open the history", error))?;
+    let history = Recorder::journaled(Scope::key(), super::member(flags.round), &journal);
     let consumer = consume(&log, &history, &announcer, flags, &mut prng)?;
     if flags.announce == Announced::End {
         return end(&log, &consumer);
     }
-    produce(&log, &history, &announcer, &consumer, &mut prng)
+    produce(&log, &folder, &history, &announcer, &consumer, &mut prng)
 }
 
 /// Another policy each time: none of them may lose what was acknowledged to a kill.
@@ -119,17 +148,16 @@ fn options(prng: &mut Prng) -> Options {
 
 fn consume(
     log: &Log,
-    history: &Arc<Writer>,
+    history: &Recorder,
     announcer: &Arc<Announcer>,
     flags: &WorkerFlags,
     prng: &mut Prng,
 ) -> Ended<Consumer> {
     let source = log.source(TOPIC, GROUP);
     let source = source.map_err(|error| Failure::other("consume from the log", error))?;
-    let announcer = Arc::clone(announcer);
-    let committed = Box::new(move || announcer.at(Announced::Commit));
-    let historian = Historian::new(Arc::clone(history), flags.commit_too_early, committed);
-    let source = historian.on(source);
+    let too_early = flags.commit_too_early.then(HashMap::new);
+    let commits = Commits { announcer: Arc::clone(announcer), too_early };
+    let source = commits.on(Recorded::new(source, history));
     let mode = prng.below(3);
     let builder =
         Consumer::in_mode(if mode == 0 { Mode::QueueLocked } else { Mode::KeySharded }, source)
@@ -144,9 +172,8 @@ fn consume(
                     .backoff(Duration::from_millis(1), Duration::from_millis(20)),
             );
     let handler = Arc::new(Handler {
-        history: Arc::clone(history),
+        history: history.clone(),
         faults: Faults { seed: flags.seed, fail_rate: FAIL_RATE, panic_rate: 0.0 },
-        calls: AtomicU64::new(0),
     });
     let started = if mode == 1 {
         builder.batch_max(8).start(listen::batches(move |batch| {
@@ -170,9 +197,8 @@ fn consume(
 
 /// What the listener does.
 struct Handler {
-    history: Arc<Writer>,
+    history: Recorder,
     faults: Faults,
-    calls: AtomicU64,
 }
 
 impl Handler {
@@ -183,15 +209,7 @@ impl Handler {
         shard: usize,
         attempt: impl Fn(usize) -> u32,
     ) -> Option<usize> {
-        let call = self.calls.fetch_add(1, Ordering::Relaxed);
-        let each = |(index, message): (usize, &Message)| history::Message {
-            queue: message.queue().index(),
-            offset: message.offset().get(),
-            attempt: attempt(index),
-            key: String::from_utf8_lossy(message.key().unwrap_or_default()).into_owned(),
-        };
-        let named = messages.iter().enumerate().map(each).collect();
-        self.history.write(&Line::Called { call, shard, messages: named });
+        let call = self.history.begin_batch(messages, shard);
         let failed = messages.iter().enumerate().position(|(index, message)| {
             let (queue, offset) = (message.queue(), message.offset());
             // Some work takes long enough that others go on meanwhile, and that a kill hits it.
@@ -200,7 +218,8 @@ impl Handler {
             }
             self.faults.decide(queue, offset, attempt(index)) != Fault::None
         });
-        self.history.write(&Line::Ended { call, done: failed.unwrap_or(messages.len()) });
+        // The messages without an outcome have failed.
+        call.settle_each(&vec![guarantee::Outcome::Done; failed.unwrap_or(messages.len())]);
         failed
     }
 }
@@ -208,7 +227,8 @@ impl Handler {
 /// Appends until it is killed. A record says in which place it belongs.
 fn produce(
     log: &Log,
-    history: &Writer,
+    folder: &Folder,
+    history: &Recorder,
     announcer: &Announcer,
     consumer: &Consumer,
     prng: &mut Prng,
@@ -235,12 +255,14 @@ fn produce(
             *place += 1;
             batch.push(&Record::new().with_key(&key).with_payload(&payload)).map_err(wrong)?;
         }
-        history.write(&Line::Appending);
+        let marked = |error| Failure::other("mark the append", error);
+        std::fs::write(folder.appending(), "").map_err(marked)?;
         announcer.at(Announced::Append);
         for one in producer.append(&mut batch).map_err(wrong)? {
-            let (queue, first) = (one.queue.index(), one.first.get());
-            history.write(&Line::Appended { queue, first, end: first + one.count });
+            let end = Position::new(one.first.get() + one.count).unwrap_or(Position::ZERO);
+            history.produced_range(one.queue, one.first, end);
         }
+        std::fs::remove_file(folder.appending()).map_err(marked)?;
     }
 }
 

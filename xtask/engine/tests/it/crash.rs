@@ -20,8 +20,8 @@ fn kills_break_no_guarantee() {
     assert!(errors.contains("round 4 of 4: killed"), "{errors}");
     assert!(errors.ends_with("to repeat: cargo xtask crash --rounds 4 --seed 3\n"), "{errors}");
     let history = fs::read_to_string(folder.path().join("kept/history")).unwrap();
-    assert_eq!(history.lines().filter(|line| *line == "killed").count(), 4);
-    assert!(history.ends_with("stopped\n"), "the last consumer stops by itself");
+    assert_eq!(history.lines().filter(|line| line.ends_with(" crashed ;")).count(), 4);
+    assert!(history.ends_with(" stopped ;"), "the last consumer stops by itself");
 }
 
 #[test]
