@@ -15,11 +15,11 @@
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use benches::{cpu_time, median, topic_of};
+use benches::{interleave, measure, pull, topic_of};
 use keylane::{Consumer, IntoListener, Outcome, listen};
-use keylane_source::{FetchLimits, Message, Position, SeekTo, Source, SourceEvent};
+use keylane_source::Message;
 use keylane_testkit::memory::MemoryTopic;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;
@@ -28,13 +28,6 @@ const QUEUES: u32 = 4;
 const KEYS: u64 = 100_000;
 const OPEN: usize = 5_000;
 const SLEEP: Duration = Duration::from_millis(50);
-
-/// What a run took.
-struct Took {
-    rate: f64,
-    /// Microseconds a message.
-    cpu: f64,
-}
 
 fn main() {
     // `cargo test` runs benchmarks once, to see that they work.
@@ -56,37 +49,15 @@ fn main() {
 }
 
 fn compare(runtime: &Runtime, what: &str, messages: u64, sleep: Duration, repetitions: usize) {
-    let (mut rates, mut cpu) = ([const { Vec::new() }; 3], [const { Vec::new() }; 3]);
-    for _ in 0..repetitions {
-        let bare = timed(messages, || bare(runtime, messages, sleep));
-        let keylane = timed(messages, || keylane(runtime, messages, sleep));
-        for (place, value) in
-            [bare.rate, keylane.rate, keylane.rate / bare.rate].into_iter().enumerate()
-        {
-            rates[place].push(value);
-        }
-        for (place, value) in
-            [bare.cpu, keylane.cpu, keylane.cpu / bare.cpu].into_iter().enumerate()
-        {
-            cpu[place].push(value);
-        }
-    }
-    let [bare, keylane, ratio] = rates.map(|mut values| median(&mut values));
-    let [bare_cpu, keylane_cpu, cpu_ratio] = cpu.map(|mut values| median(&mut values));
+    let [bare, keylane, ratio, bare_cpu, keylane_cpu, cpu_ratio] = interleave(repetitions, || {
+        let [base, base_cpu] = measure(messages, || bare(runtime, messages, sleep));
+        let [ours, cpu] = measure(messages, || keylane(runtime, messages, sleep));
+        [base, ours, ours / base, base_cpu, cpu, cpu / base_cpu]
+    });
     println!(
         "  {what:13} | {bare:23.0} {keylane:9.0} | {:10.0} % | {bare_cpu:12.2} {keylane_cpu:8.2} | {cpu_ratio:10.2}x",
         ratio * 100.0
     );
-}
-
-fn timed(messages: u64, run: impl FnOnce()) -> Took {
-    let (began, before) = (Instant::now(), cpu_time().unwrap_or_default());
-    run();
-    let (took, cpu) = (began.elapsed(), cpu_time().unwrap_or_default() - before);
-    Took {
-        rate: messages as f64 / took.as_secs_f64(),
-        cpu: cpu.as_micros() as f64 / messages as f64,
-    }
 }
 
 async fn handle(message: Message, sleep: Duration) {
@@ -98,31 +69,17 @@ async fn handle(message: Message, sleep: Duration) {
 
 /// What a program does by hand that needs no order.
 fn bare(runtime: &Runtime, messages: u64, sleep: Duration) {
-    let mut source = topic_of(QUEUES, messages, KEYS).source();
+    let source = topic_of(QUEUES, messages, KEYS).source();
     let places = Arc::new(Semaphore::new(OPEN));
-    let (mut events, mut left) = (Vec::new(), messages);
-    while left > 0 {
-        let limits = FetchLimits { messages: 512, bytes: usize::MAX };
-        source.poll(limits, Duration::from_secs(1), &mut events).expect("it is in memory");
-        for event in events.drain(..) {
-            match event {
-                SourceEvent::Assigned { queue, .. } => {
-                    source.seek(queue, SeekTo::Position(Position::ZERO));
-                }
-                SourceEvent::Fetched(fetch) => {
-                    left -= fetch.messages.len() as u64;
-                    for message in fetch.messages {
-                        let place = runtime.block_on(Arc::clone(&places).acquire_owned());
-                        runtime.spawn(async move {
-                            handle(message, sleep).await;
-                            drop(place);
-                        });
-                    }
-                }
-                _ => {}
-            }
+    pull(source, messages, 512, |fetched| {
+        for message in fetched {
+            let place = runtime.block_on(Arc::clone(&places).acquire_owned());
+            runtime.spawn(async move {
+                handle(message, sleep).await;
+                drop(place);
+            });
         }
-    }
+    });
     let all = u32::try_from(OPEN).expect("a few thousand");
     drop(runtime.block_on(places.acquire_many(all)));
 }
@@ -142,7 +99,7 @@ fn threads(messages: u64) -> f64 {
         std::thread::sleep(SLEEP);
         Ok(Outcome::Done)
     });
-    timed(messages, || consume(&topic, Some(64), listener)).rate
+    measure(messages, || consume(&topic, Some(64), listener))[0]
 }
 
 /// Messages a second of futures that a blocking listener spawns, with a ticket each. What bounds them
@@ -158,7 +115,7 @@ fn tickets(runtime: &Runtime, messages: u64) -> f64 {
         });
         Ok(later)
     });
-    timed(messages, || consume(&topic, None, listener)).rate
+    measure(messages, || consume(&topic, None, listener))[0]
 }
 
 fn consume(topic: &MemoryTopic, shards: Option<usize>, listener: impl IntoListener) {

@@ -22,7 +22,6 @@ use std::time::{Duration, Instant};
 use benches::{cpu_time, median, topic};
 use crossbeam_channel::{Receiver, Sender, bounded};
 use keylane::{Consumer, Context, Handled, Listener, Message, Outcome, listen};
-use keylane_source::{FetchLimits, Position, SeekTo, Source, SourceEvent};
 use keylane_testkit::memory::MemoryTopic;
 
 const PULL: usize = 256;
@@ -201,7 +200,7 @@ fn bare<T: Send + 'static>(
     hand_over: impl Fn(&[Sender<T>], Vec<Message>, &dyn Fn(&Message) -> usize),
     see: impl Fn(&mut Check, T) + Copy + Send + 'static,
 ) {
-    let (mut source, messages) = (topic.source(), topic.messages());
+    let (source, messages) = (topic.source(), topic.messages());
     let seen = Arc::new(AtomicU64::new(0));
     let (senders, threads): (Vec<_>, Vec<_>) = (0..shards)
         .map(|_| {
@@ -217,23 +216,7 @@ fn bare<T: Send + 'static>(
         let hash = hasher.hash_one(message.key().unwrap_or_default());
         usize::try_from(hash % shards as u64).unwrap_or_default()
     };
-    let (mut events, mut left) = (Vec::new(), messages);
-    let limits = FetchLimits { messages: PULL, bytes: usize::MAX };
-    while left > 0 {
-        source.poll(limits, Duration::from_secs(1), &mut events).expect("it is in memory");
-        for event in events.drain(..) {
-            match event {
-                SourceEvent::Assigned { queue, .. } => {
-                    source.seek(queue, SeekTo::Position(Position::ZERO));
-                }
-                SourceEvent::Fetched(fetch) => {
-                    left -= fetch.messages.len() as u64;
-                    hand_over(&senders, fetch.messages, &shard_of);
-                }
-                _ => {}
-            }
-        }
-    }
+    benches::pull(source, messages, PULL, |fetched| hand_over(&senders, fetched, &shard_of));
     drop(senders);
     for thread in threads {
         thread.join().expect("no check failed");

@@ -22,11 +22,11 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use benches::median;
+use benches::{median, pull};
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use keylane::{Consumer, Context, Handled, Latency, Listener, Message, Outcome, listen};
-use keylane_source::{FetchLimits, Position, QueueId, SeekTo, Source, SourceError, SourceEvent};
+use keylane_source::{FetchLimits, QueueId, SeekTo, Source, SourceError, SourceEvent};
 use keylane_testkit::memory::MemoryTopic;
 use keylane_testkit::tap::Tap;
 
@@ -206,7 +206,7 @@ fn keylane(clock: Instant, rate: f64, messages: u64) -> Took {
 }
 
 fn bare(clock: Instant, rate: f64, messages: u64) -> Took {
-    let mut source = Paced::at(rate).on(topic(clock, messages).source());
+    let source = Paced::at(rate).on(topic(clock, messages).source());
     let notes = Arc::new(Notes::default());
     let (senders, threads): (Vec<_>, Vec<_>) = (0..SHARDS)
         .map(|_| {
@@ -217,27 +217,13 @@ fn bare(clock: Instant, rate: f64, messages: u64) -> Took {
         })
         .unzip();
     let hasher = ahash::RandomState::new();
-    let (mut events, mut left) = (Vec::new(), messages);
-    while left > 0 {
-        let limits = FetchLimits { messages: PULL, bytes: usize::MAX };
-        source.poll(limits, Duration::from_secs(1), &mut events).expect("it is in memory");
-        for event in events.drain(..) {
-            match event {
-                SourceEvent::Assigned { queue, .. } => {
-                    source.seek(queue, SeekTo::Position(Position::ZERO));
-                }
-                SourceEvent::Fetched(fetch) => {
-                    left -= fetch.messages.len() as u64;
-                    for message in fetch.messages {
-                        let hash = hasher.hash_one(message.key().unwrap_or_default());
-                        let shard = usize::try_from(hash % SHARDS as u64).unwrap_or_default();
-                        senders[shard].send(message).expect("the thread lives");
-                    }
-                }
-                _ => {}
-            }
+    pull(source, messages, PULL, |fetched| {
+        for message in fetched {
+            let hash = hasher.hash_one(message.key().unwrap_or_default());
+            let shard = usize::try_from(hash % SHARDS as u64).unwrap_or_default();
+            senders[shard].send(message).expect("the thread lives");
         }
-    }
+    });
     drop(senders);
     for thread in threads {
         thread.join().expect("no check failed");

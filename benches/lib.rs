@@ -1,10 +1,12 @@
-//! What the benchmarks share: messages, medians, CPU time.
+//! What the benchmarks share: messages, a bare reader, interleaved runs, CPU time.
 #![forbid(unsafe_code)]
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use keylane_source::{Message, MessageParts, Offset, QueueId};
+use keylane_source::{
+    FetchLimits, Message, MessageParts, Offset, QueueId, SeekTo, Source, SourceEvent,
+};
 use keylane_testkit::memory::MemoryTopic;
 
 /// How many keys there are, where a benchmark does not say otherwise.
@@ -56,6 +58,48 @@ fn make(blocks: &[Bytes], queue: QueueId, offset: Offset) -> Message {
             ..MessageParts::default()
         },
     )
+}
+
+/// Reads this many messages without an engine, and passes on each fetch of at most `fetch_max`.
+///
+/// # Panics
+///
+/// If the source fails.
+pub fn pull(
+    mut source: impl Source,
+    messages: u64,
+    fetch_max: usize,
+    mut each: impl FnMut(Vec<Message>),
+) {
+    let (mut events, mut left) = (Vec::new(), messages);
+    let limits = FetchLimits { messages: fetch_max, bytes: usize::MAX };
+    while left > 0 {
+        source.poll(limits, Duration::from_secs(1), &mut events).expect("it is in memory");
+        for event in events.drain(..) {
+            match event {
+                SourceEvent::Assigned { queue, .. } => source.seek(queue, SeekTo::Earliest),
+                SourceEvent::Fetched(fetch) => {
+                    left -= fetch.messages.len() as u64;
+                    each(fetch.messages);
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Returns the throughput of a run, and its CPU time per message in microseconds.
+pub fn measure(messages: u64, run: impl FnOnce()) -> [f64; 2] {
+    let (started, before) = (Instant::now(), cpu_time().unwrap_or_default());
+    run();
+    let (took, cpu) = (started.elapsed(), cpu_time().unwrap_or_default() - before);
+    [messages as f64 / took.as_secs_f64(), cpu.as_micros() as f64 / messages as f64]
+}
+
+/// Runs a round of all contenders several times, and returns the median of each of its figures.
+pub fn interleave<const N: usize>(rounds: usize, mut round: impl FnMut() -> [f64; N]) -> [f64; N] {
+    let rounds: Vec<_> = (0..rounds).map(|_| round()).collect();
+    std::array::from_fn(|at| median(&mut rounds.iter().map(|it| it[at]).collect::<Vec<_>>()))
 }
 
 /// The middle one of an odd number of values.

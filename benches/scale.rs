@@ -32,7 +32,6 @@ use std::time::Duration;
 use benches::{cpu_time, median};
 use bytes::Bytes;
 use keylane::{Consumer, ConsumerBuilder, Context, Handled, Listener, Message, Outcome, listen};
-use keylane_source::{FetchLimits, Position, SeekTo, Source, SourceEvent};
 use keylane_testkit::memory::{MemorySource, MemoryTopic};
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 
@@ -290,26 +289,11 @@ fn switches() -> f64 {
 
 /// CPU nanoseconds a message of a loop that only pulls.
 fn null(shape: Shape, messages: u64) -> f64 {
-    let mut source = topic(shape, messages).source();
+    let source = topic(shape, messages).source();
     let seen = Arc::new(AtomicU64::new(0));
     let mut check = Check::new(None, shape, &seen);
     let cpu = cpu_time().unwrap_or_default();
-    let mut events = Vec::new();
-    let limits = FetchLimits { messages: PULL, bytes: usize::MAX };
-    while check.count < messages {
-        source.poll(limits, Duration::from_secs(1), &mut events).expect("it is in memory");
-        for event in events.drain(..) {
-            match event {
-                SourceEvent::Assigned { queue, .. } => {
-                    source.seek(queue, SeekTo::Position(Position::ZERO));
-                }
-                SourceEvent::Fetched(fetch) => {
-                    fetch.messages.iter().for_each(|message| check.see(message));
-                }
-                _ => {}
-            }
-        }
-    }
+    benches::pull(source, messages, PULL, |fetched| fetched.iter().for_each(|it| check.see(it)));
     let cpu = cpu_time().unwrap_or_default().saturating_sub(cpu);
     cpu.as_nanos() as f64 / messages as f64
 }

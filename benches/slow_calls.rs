@@ -20,9 +20,8 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use benches::{cpu_time, median};
+use benches::{cpu_time, median, pull};
 use keylane::{Consumer, ConsumerBuilder, Message, Mode, Outcome, listen};
-use keylane_source::{FetchLimits, SeekTo, Source, SourceEvent};
 use keylane_testkit::arrivals::{Arrival, Arrivals};
 use keylane_testkit::workload::mix;
 
@@ -191,7 +190,7 @@ fn arrival(nth: u64, rate: f64) -> Arrival {
 }
 
 /// Threads that share a channel.
-fn share(mut source: Arrivals, threads: usize, messages: u64, seen: &Arc<Seen>) {
+fn share(source: Arrivals, threads: usize, messages: u64, seen: &Arc<Seen>) {
     let (sender, receiver) = crossbeam_channel::unbounded::<Message>();
     let began = source.began();
     let threads = Vec::from_iter((0..threads).map(|_| {
@@ -200,23 +199,9 @@ fn share(mut source: Arrivals, threads: usize, messages: u64, seen: &Arc<Seen>) 
             receiver.iter().for_each(|message| seen.handle(&message, &began, false))
         })
     }));
-    let (mut events, mut left) = (Vec::new(), messages);
-    while left > 0 {
-        let limits = FetchLimits { messages: 512, bytes: usize::MAX };
-        source.poll(limits, 100 * MS, &mut events).expect("it is in memory");
-        for event in events.drain(..) {
-            match event {
-                SourceEvent::Assigned { queue, .. } => source.seek(queue, SeekTo::Earliest),
-                SourceEvent::Fetched(fetch) => {
-                    left -= fetch.messages.len() as u64;
-                    fetch.messages.into_iter().for_each(|message| {
-                        sender.send(message).expect("the threads live");
-                    });
-                }
-                _ => {}
-            }
-        }
-    }
+    pull(source, messages, 512, |fetched| {
+        fetched.into_iter().for_each(|message| sender.send(message).expect("the threads live"));
+    });
     drop(sender);
     threads.into_iter().for_each(|thread| thread.join().expect("no check failed"));
 }

@@ -14,12 +14,12 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use benches::{cpu_time, median};
+use benches::{interleave, measure, pull};
 use bytes::Bytes;
 use keylane::{Consumer, Outcome, listen};
-use keylane_source::{FetchLimits, Message, Position, SeekTo, Source, SourceEvent};
+use keylane_source::Message;
 use keylane_testkit::memory::MemoryTopic;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -66,18 +66,15 @@ fn main() {
         ("many", Handler::Sleep, 100_000, 4_000 * scale),
     ];
     for (name, handler, keys, messages) in rows.into_iter().filter(|row| is_selected(row.0)) {
-        let mut columns = [const { Vec::new() }; 6];
-        for _ in 0..rounds {
+        let [base, ours, ratio, base_cpu, cpu, cpu_ratio] = interleave(rounds, || {
             let topic = topic(messages, keys, false);
-            let base = measure(messages, || match keys > OPEN_MAX {
+            let [base, base_cpu] = measure(messages, || match keys > OPEN_MAX {
                 true => bare_tasks(&runtime, messages, handler),
                 false => task_per_key(&runtime, &topic, messages, handler),
             });
-            let ours = measure(messages, || keylane(&runtime, &topic, handler));
-            let values = [base.0, ours.0, ours.0 / base.0, base.1, ours.1, ours.1 / base.1];
-            columns.iter_mut().zip(values).for_each(|(column, value)| column.push(value));
-        }
-        let [base, ours, ratio, base_cpu, cpu, cpu_ratio] = columns.map(|mut it| median(&mut it));
+            let [ours, cpu] = measure(messages, || keylane(&runtime, &topic, handler));
+            [base, ours, ours / base, base_cpu, cpu, cpu / base_cpu]
+        });
         print!("{name:5} {keys:7} | {base:15.0} {ours:9.0} {ratio:6.2} | ");
         println!("{base_cpu:16.2} {cpu:7.2} {cpu_ratio:6.2}");
     }
@@ -108,14 +105,6 @@ fn topic(messages: u64, keys: u64, has_busy_key: bool) -> MemoryTopic {
     })
 }
 
-/// Returns the throughput, and the CPU time per message in microseconds.
-fn measure(messages: u64, run: impl FnOnce()) -> (f64, f64) {
-    let (started, before) = (Instant::now(), cpu_time().unwrap_or_default());
-    run();
-    let (took, cpu) = (started.elapsed(), cpu_time().unwrap_or_default() - before);
-    (messages as f64 / took.as_secs_f64(), cpu.as_micros() as f64 / messages as f64)
-}
-
 fn task_per_key(runtime: &Runtime, topic: &MemoryTopic, messages: u64, handler: Handler) {
     let _entered = runtime.enter();
     let mut keys: HashMap<Vec<u8>, UnboundedSender<Message>> = HashMap::new();
@@ -134,23 +123,7 @@ fn task_per_key(runtime: &Runtime, topic: &MemoryTopic, messages: u64, handler: 
             }
         });
     };
-    let (mut source, mut events, mut left) = (topic.source(), Vec::new(), messages);
-    while left > 0 {
-        let limits = FetchLimits { messages: 512, bytes: usize::MAX };
-        source.poll(limits, Duration::from_secs(1), &mut events).expect("it is in memory");
-        for event in events.drain(..) {
-            match event {
-                SourceEvent::Assigned { queue, .. } => {
-                    source.seek(queue, SeekTo::Position(Position::ZERO));
-                }
-                SourceEvent::Fetched(fetch) => {
-                    left -= fetch.messages.len() as u64;
-                    fetch.messages.into_iter().for_each(&mut route);
-                }
-                _ => {}
-            }
-        }
-    }
+    pull(topic.source(), messages, 512, |fetched| fetched.into_iter().for_each(&mut route));
     drop(keys);
     runtime.block_on(tasks.join_all());
 }

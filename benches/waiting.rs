@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use benches::median;
+use benches::interleave;
 use bytes::Bytes;
 use flate2::read::GzDecoder;
 use keylane::{Consumer, Message, Offset, Outcome, QueueId, listen};
@@ -60,18 +60,13 @@ fn main() {
         ] {
             let busiest = Numbered::new(&keys).busiest();
             let keys = Arc::new(Numbered::new(&keys[..keys.len() * millis / busiest.max(millis)]));
-            let [mut best, mut channel, mut reached, mut shares] = [const { Vec::new() }; 4];
-            for _ in 0..repetitions {
+            let [best, channel, reached, share] = interleave(repetitions, || {
                 let all_threads = bare(threads, Duration::from_millis(millis as u64 / 3));
                 let share = keys.busiest() as f64 / keys.messages.len() as f64;
-                best.push(all_threads / (share * threads as f64).max(1.0));
-                channel.push(one_channel(threads, &keys));
-                reached.push(keylane(threads, &keys));
-                shares.push(reached[reached.len() - 1] / best[best.len() - 1]);
-            }
-            let [best, channel, reached] =
-                [&mut best, &mut channel, &mut reached].map(|it| median(it));
-            let share = median(&mut shares) * 100.0;
+                let best = all_threads / (share * threads as f64).max(1.0);
+                let (channel, reached) = (one_channel(threads, &keys), keylane(threads, &keys));
+                [best, channel, reached, reached / best * 100.0]
+            });
             println!(
                 "{threads:4}  {name:8} | {best:13.0} {channel:12.0} {reached:9.0} | {share:10.0} %"
             );

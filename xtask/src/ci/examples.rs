@@ -34,7 +34,6 @@ fn check_of(name: &str) -> Ended<Check> {
         "metrics" => Check::Prints(" 90\n"),
         "orderly" => Check::Prints(r#"[("a", 8, 0), ("b", 15, 1)]"#),
         "stateful" => Check::Prints("minutes behind, by shard: ["),
-        "throughput" => Check::Prints("M records/s"),
         "orders" => Check::Against(Broker::Kafka, &[], "account-4, change 3"),
         "read_path" => Check::Against(Broker::Kafka, &["2000", "2", "100"], "M messages/s"),
         "drain" => Check::Against(Broker::Rocketmq, &["drain", "2", "1000"], "000 messages, "),
