@@ -137,6 +137,7 @@ macro_rules! for_each_source_rule {
             a_pause_is_one_queues_and_may_be_repeated
             a_position_passes_holes_without_a_message
             the_end_is_told_and_never_too_high
+            the_end_of_a_paused_queue_follows_what_is_produced
             what_is_trimmed_is_out_of_range
             what_is_given_back_does_not_come_again
             // Contents.
