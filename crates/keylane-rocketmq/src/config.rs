@@ -319,8 +319,8 @@ impl Config {
             _ => Err(Error::configuration(format!(
                 "option {name} is not known; known are namesrvAddr, consumerGroup, pullBatchSize, \
                  pullBatchSizeInBytes, heartbeatBrokerInterval, pollNameServerInterval, \
-                 mqClientApiTimeout, brokerSuspendMaxTimeMillis, accessKey, secretKey, securityToken, \
-                 enableMsgTrace, customizedTraceTopic"
+                 mqClientApiTimeout, brokerSuspendMaxTimeMillis, accessKey, secretKey, \
+                 securityToken, enableMsgTrace, customizedTraceTopic"
             ))),
         }
     }

@@ -70,10 +70,12 @@ impl Error {
         }
     }
 
-    /// Whether a proxy reports that it has no connection to the broker. It has no code for that.
+    /// Whether a proxy may have failed to reach the broker. It has no code for that, and 5.3.3 sends
+    /// its error under the wrong request id, so that the request times out.
     pub(crate) fn is_forwarding_failure(&self) -> bool {
-        self.kind == Kind::Refused(answer::SYSTEM_ERROR)
-            && ["connect to ", "send request to "].iter().any(|text| self.text.contains(text))
+        let is_reported = self.kind == Kind::Refused(answer::SYSTEM_ERROR)
+            && ["connect to ", "send request to "].iter().any(|text| self.text.contains(text));
+        is_reported || self.is_timeout()
     }
 
     /// Whether authentication or authorization failed.

@@ -311,6 +311,10 @@ impl Group {
         }
     }
 
+    pub(crate) fn is_proxy(&self, address: &str) -> bool {
+        self.brokers.get(address).is_some_and(|broker| broker.proxy.is_some())
+    }
+
     fn proxy(&mut self, address: &str) -> Option<&mut Proxy> {
         self.brokers.get_mut(address)?.proxy.as_mut()
     }

@@ -150,7 +150,7 @@ impl Member {
         let LockRequest { address, queues, tag, sent } = request;
         self.note_reachability(queues[0], answer.as_ref().err(), now);
         if let (None, Err(error)) = (tag, &answer)
-            && !error.is_forwarding_failure()
+            && !(error.is_forwarding_failure() && self.group.is_proxy(&address))
         {
             // Joining has failed; the next heartbeat, after its backoff, restores the locks.
             let error = error.clone().doing(format_args!("restore locks at {address}"));

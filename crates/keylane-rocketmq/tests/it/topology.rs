@@ -85,6 +85,21 @@ fn a_restarted_broker_gets_its_locks_and_offsets_back() {
     }
 }
 
+/// Apache's proxy sends its error under the wrong request id, so the member sees only a timeout.
+#[test]
+fn locks_are_restored_after_a_timeout_behind_a_proxy() {
+    let (cluster, queues) = two_brokers(Topology::Proxied);
+    let config = config(&cluster).lock_lease(Duration::from_secs(600)).check_every(BRIEF);
+    let mut member = Member::reading(config.call_timeout(Duration::from_secs(5)), &queues);
+    member.until_so("it has the locks", |member| {
+        member.source.locks().unwrap().acquire(&queues[2..3], LockTag(1));
+        matches!(member.lock_reply().1, LockReply::Held)
+    });
+    cluster.state().brokers.get_mut("b").unwrap().locks.clear();
+    cluster.fault("b", 11, 1, What::Ignore);
+    member.until_so("the lock is restored", |_| locked(&cluster) == queues[2..3]);
+}
+
 #[test]
 fn members_notice_each_other_without_waiting_for_the_rebalance_interval() {
     for topology in Topology::ALL {

@@ -18,7 +18,7 @@ pub(super) fn succeeded(handled: &Handled) -> bool {
     matches!(handled, Ok(Outcome::Done | Outcome::DoneWith(_)))
 }
 
-/// A listener whose calls are traced. `L` is a trait object, so that wrapping ends the generic recursion.
+/// A listener whose calls are traced. `L` is a trait object, which ends the generic recursion.
 pub(super) struct Tracing<L: ?Sized> {
     listener: Box<L>,
     tracer: Tracer,
