@@ -58,7 +58,7 @@ pub enum Access {
     Plain,
     /// They have to say who they are, through TLS.
     Secure,
-    /// Through a proxy, as in the cloud; or without it.
+    /// Two brokers, through a proxy as in managed clusters, or directly.
     Proxy,
 }
 
@@ -188,6 +188,17 @@ impl Place {
             Broker::Rocketmq => rocketmq::down(&self.folder),
         }
         .map_err(|error| self.failed("stop", error))
+    }
+
+    /// Stops it without waiting for a flush, and deletes its data.
+    pub fn discard(&self) -> Ended {
+        match self.broker {
+            Broker::Kafka => self.down()?,
+            Broker::Rocketmq => {
+                rocketmq::kill(&self.folder).map_err(|error| self.failed("kill", error))?;
+            }
+        }
+        self.empty()
     }
 
     /// Throws away what it stored; its jars and its logs stay. It must not run.

@@ -46,7 +46,7 @@ pub(crate) fn run(flags: &IntegrationFlags) -> Ended {
 
 /// What the broker stages select. Every test that needs a broker must be among it.
 pub(crate) fn suites() -> impl Iterator<Item = &'static Suite> {
-    kafka::SUITES.iter()
+    kafka::SUITES.iter().chain(rocketmq::SUITES)
 }
 
 /// A broker that answers.

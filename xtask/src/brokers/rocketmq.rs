@@ -3,7 +3,7 @@
 //! The jars come from the Maven registry through the ordinary `mvn` client, once. Everything lives
 //! in one folder (jars, messages, configuration, logs, process ids). [`down`] keeps the messages, so
 //! that [`up`] after it is a restart; for an empty broker delete the folder. [`up`] starts what does
-//! not run: after [`kill_broker`] the broker alone. Where it is wanted, a proxy stands before them.
+//! not run: after [`kill_broker`] the broker alone. [`Access::Proxy`] adds a second broker and a proxy.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -28,11 +28,7 @@ const NAMESRV_PROPERTIES: &str = include_str!("rocketmq/namesrv.properties");
 const BROKER_PROPERTIES: &str = include_str!("rocketmq/broker.properties");
 const PROXY_CONFIGURATION: &str = include_str!("rocketmq/proxy.json");
 /// What it takes besides, as the pom names it.
-const PROXY_JARS: &str = "<dependency>
-      <groupId>org.apache.rocketmq</groupId>
-      <artifactId>rocketmq-proxy</artifactId>
-      <version>${rocketmq.version}</version>
-    </dependency>";
+const PROXY_JARS: &str = include_str!("rocketmq/proxy.xml");
 /// What versions before 5.0 want besides: to run on Java 17, and a configuration of their logs.
 const JAVA_BEFORE_5: &str = include_str!("rocketmq/java-before-5.options");
 const LOGBACK: &str = include_str!("rocketmq/logback.xml");
@@ -102,9 +98,20 @@ pub(super) fn up(dir: &Path, version: RocketmqVersion, access: Access) -> Result
 /// A process could not be stopped.
 pub(super) fn down(dir: &Path) -> Result<(), String> {
     let folder = Folder(dir.to_owned());
-    // Only the broker has data to flush.
-    let signals = [(PROXY, "-KILL"), (BROKER, "-TERM"), (NAME_SERVER, "-KILL")];
+    // Only brokers have data to flush.
+    let signals =
+        [(PROXY, "-KILL"), (SECOND_BROKER, "-TERM"), (BROKER, "-TERM"), (NAME_SERVER, "-KILL")];
     signals.into_iter().try_for_each(|(process, signal)| folder.stop(process, signal))
+}
+
+/// Kills every process of `dir`. That is faster than [`down`], and may lose data.
+///
+/// # Errors
+///
+/// A process could not be stopped.
+pub(super) fn kill(dir: &Path) -> Result<(), String> {
+    let folder = Folder(dir.to_owned());
+    folder.processes().try_for_each(|process| folder.stop(process, "-KILL"))
 }
 
 /// Throws away what the stopped broker of `dir` stored.
@@ -113,7 +120,7 @@ pub(super) fn down(dir: &Path) -> Result<(), String> {
 ///
 /// It could not be removed.
 pub(super) fn empty(dir: &Path) -> Result<(), String> {
-    remove(&dir.join("store"))
+    remove(&dir.join("store")).and_then(|()| remove(&dir.join("store-b")))
 }
 
 /// Kills the broker of `dir` as a crash would. [`up`] starts it again.
@@ -138,9 +145,9 @@ pub(super) fn status(dir: &Path) -> Result<Option<Running>, String> {
     };
     let address = |process| folder.port(process).map(|port| format!("127.0.0.1:{port}"));
     let proxy = match folder.pid(PROXY)? {
-        Some(_) => Some(address(PROXY)?),
-        None if folder.has_proxy() => return Ok(None),
-        None => None,
+        Some(_) if folder.pid(SECOND_BROKER)?.is_some() => Some(address(PROXY)?),
+        _ if folder.has_proxy() => return Ok(None),
+        _ => None,
     };
     let (name_server, secure) = (address(NAME_SERVER)?, secure::found(dir));
     Ok(Some(Running { name_server, name_server_pid, broker_pid, secure, proxy }))
@@ -171,6 +178,8 @@ const BROKER: Process = Process {
     heap: "-Xmx768m",
     ..NAME_SERVER
 };
+/// A proxy gives all brokers one address, which matters only if there are several.
+const SECOND_BROKER: Process = Process { name: "broker-b", ..BROKER };
 const PROXY: Process = Process {
     name: "proxy",
     class: "org.apache.rocketmq.proxy.ProxyStartup",
@@ -197,7 +206,8 @@ impl Folder {
 
     /// In the order in which they need each other.
     fn processes(&self) -> impl Iterator<Item = Process> {
-        [NAME_SERVER, BROKER].into_iter().chain(self.has_proxy().then_some(PROXY))
+        let more = self.has_proxy().then_some([SECOND_BROKER, PROXY]);
+        [NAME_SERVER, BROKER].into_iter().chain(more.into_iter().flatten())
     }
 
     fn fetch_jars(&self, version: RocketmqVersion, access: Access) -> Result<(), String> {
@@ -246,6 +256,14 @@ impl Folder {
             let ports = self.port(PROXY).or_else(|_| free_ports().map(|[first, _]| first))?;
             let text = fill(PROXY_CONFIGURATION).replace("{proxy}", &ports.to_string());
             write(&self.configuration(PROXY), &text.replace("{grpc}", &(ports + 1).to_string()))?;
+            let port =
+                self.port(SECOND_BROKER).or_else(|_| free_ports().map(|[_, _, at, _]| at))?;
+            let text = BROKER_PROPERTIES
+                .replace("broker-a", SECOND_BROKER.name)
+                .replace("/store", "/store-b")
+                .replace("{broker}", &port.to_string())
+                .replace("{ha}", &(port + 1).to_string());
+            write(&self.configuration(SECOND_BROKER), &fill(&text))?;
         }
         if version == RocketmqVersion::Before5 {
             let conf = self.0.join("conf");
@@ -292,6 +310,10 @@ impl Folder {
             let answers = match says_so {
                 // This program speaks no TLS: the process itself says when it is there.
                 true => self.says(process, process.booted),
+                // A registered broker has a topic of its own name.
+                false if process.name == SECOND_BROKER.name => {
+                    route_code(port, process.name) == Some(FOUND)
+                }
                 false => match (process.name == BROKER.name, route_code(port, CLUSTER)) {
                     (true, code) => code == Some(FOUND),
                     (false, code) => code.is_some(),

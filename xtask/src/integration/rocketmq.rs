@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use super::selection::{Selection, Suite};
 use super::{DEEP_LIMIT, LIMIT, tests};
 use crate::ci::built::Built;
 use crate::ci::shell::must_pass_within;
@@ -9,19 +10,53 @@ use crate::ci::{Depth, examples};
 use crate::outcome::{Ended, say};
 use xtask::brokers::{Access, Place, RocketmqVersion, Running};
 
-/// Pulls with and without a filter, commits, locks and a rebalance.
-const PROXY_SAMPLE: [&str; 5] = [
+/// What runs on the usual broker. Some of these tests start brokers of their own.
+const USUAL: Selection = &[
+    "conformance::real_broker",
+    "real::",
+    "engine::",
+    "differential::",
+    "trace::mqadmin",
+    "trace::a_real",
+];
+
+/// What the deep run repeats on two brokers, directly and through their proxy.
+const TOPOLOGY: Selection =
+    &["conformance::real_broker", "real::", "differential::", "trace::a_real", HANDOVER];
+const HANDOVER: &str = "engine::handover::";
+
+/// Locks, a rebalance and a comparison with Java.
+const DIRECT_SAMPLE: Selection =
+    &["engine::handover::busy", "real_broker::a_lock", "differential::a_sql_filter"];
+
+/// Also pulls with and without a filter, commits and idle queues.
+const PROXY_SAMPLE: Selection = &[
+    "trace::a_real",
     "real::a_message_that_arrives",
     "real::keys_tags",
     "real_broker::a_commit",
     "real_broker::a_lock",
     "real_broker::a_revoke",
+    "differential::a_sql_filter",
+    HANDOVER,
+];
+
+/// The same everywhere: a minute's wait for a lock, and a test with its own broker.
+const NOT_REPEATED: Selection = &["--skip", "its_lock_expires", "--skip", "first_messages_expired"];
+
+const SECURE: &str = "secure::";
+const COMMANDS: Selection = &["brokers::rocketmq"];
+
+const VARIABLE: &str = "KEYLANE_ROCKETMQ";
+pub(super) const SUITES: &[Suite] = &[
+    Suite { package: "keylane-rocketmq", variable: VARIABLE, selections: &[USUAL, &[SECURE]] },
+    Suite { package: "keylane-cli", variable: VARIABLE, selections: &[COMMANDS] },
 ];
 
 /// The suites that share the usual broker. Tests that kill a broker start their own.
 pub(super) fn test_at(running: &Running, place: &Place, depth: Depth) -> Ended {
     let mut tests = rocketmq_tests(running, place)?;
-    tests.args(["conformance::real_broker", "real::", "engine::", "differential::"]);
+    tests.args(USUAL);
     // Tests with their own broker take turns. The other threads wait for leases and long polls
     // meanwhile.
     tests.arg("--test-threads=7");
@@ -32,13 +67,13 @@ pub(super) fn test_at(running: &Running, place: &Place, depth: Depth) -> Ended {
     tests.env("KEYLANE_DEEP", deep);
     must_pass_within(tests, limit)?;
     let mut cli = super::tests("keylane-cli", running)?;
-    cli.arg("brokers::rocketmq");
+    cli.args(COMMANDS);
     must_pass_within(cli, LIMIT)?;
     examples::run_against(running)
 }
 
-/// With TLS, keys and permissions; and behind a proxy, which came with version 5. Only the deep run
-/// repeats the plain broker's suites in full.
+/// With TLS, keys and permissions; and two brokers with a proxy, which came with version 5. Only the
+/// deep run repeats the plain broker's suites in full.
 pub(super) fn test_apart(place: &Place, depth: Depth) -> Ended {
     if matches!((depth, place.version), (Depth::Deep, RocketmqVersion::Latest)) {
         // The full fault matrix uses mock brokers, so one version's run is enough.
@@ -46,35 +81,60 @@ pub(super) fn test_apart(place: &Place, depth: Depth) -> Ended {
         faults.env("KEYLANE_DEEP", "1").arg("--nocapture");
         must_pass_within(faults, DEEP_LIMIT)?;
     }
-    let (repeated, proxied): (_, &[&str]) = match depth {
-        Depth::Short => ("real::members_share", &PROXY_SAMPLE),
-        Depth::Deep => ("real::", &["conformance::real_broker"]),
+    let repeated = match depth {
+        Depth::Short => "real::members_share",
+        Depth::Deep => "real::",
     };
-    // A minute's wait for a lock is the same everywhere.
-    let secure = [repeated, "secure::", "--skip", "its_lock_expires"];
-    test_reached(place, Access::Secure, &secure)?;
+    with_own_cluster(place, Access::Secure, |running, place| {
+        must_pass_within(repeat(running, place, &[repeated, SECURE])?, LIMIT)
+    })?;
     match place.version {
-        RocketmqVersion::Latest => test_reached(place, Access::Proxy, proxied),
+        RocketmqVersion::Latest => with_own_cluster(place, Access::Proxy, |running, place| {
+            test_topologies(running, place, depth)
+        }),
         RocketmqVersion::Before5 => Ok(()),
     }
 }
 
-fn test_reached(place: &Place, access: Access, which: &[&str]) -> Ended {
+/// Two brokers: through their proxy, then directly.
+fn test_topologies(proxied: &Running, place: &Place, depth: Depth) -> Ended {
+    let direct = Running { proxy: None, ..proxied.clone() };
+    for (running, sample) in [(proxied, PROXY_SAMPLE), (&direct, DIRECT_SAMPLE)] {
+        if matches!(depth, Depth::Short) {
+            must_pass_within(repeat(running, place, sample)?, LIMIT)?;
+            continue;
+        }
+        let mut all = repeat(running, place, TOPOLOGY)?;
+        all.env("KEYLANE_DEEP", "1");
+        must_pass_within(all, LIMIT)?;
+        // Alone and on warm JVMs, so that the time is the handover's own.
+        let mut timed = rocketmq_tests(running, place)?;
+        timed.args([HANDOVER, "--test-threads=1", "--nocapture"]);
+        timed.env("KEYLANE_HANDOVER_MS", "2000");
+        must_pass_within(timed, LIMIT)?;
+    }
+    Ok(())
+}
+
+fn repeat(running: &Running, place: &Place, which: &[&str]) -> Ended<Command> {
+    let mut tests = rocketmq_tests(running, place)?;
+    tests.args(which).args(NOT_REPEATED).arg("--test-threads=8");
+    Ok(tests)
+}
+
+fn with_own_cluster(
+    place: &Place,
+    access: Access,
+    test: impl FnOnce(&Running, &Place) -> Ended,
+) -> Ended {
     let place = Place::of_version(place.broker, place.version).reached(access);
-    place.down()?;
-    place.empty()?;
-    let running = place.up()?;
+    place.discard()?;
+    // On a busy machine, a proxy exits if its first request to the brokers times out.
+    let running = place.up().or_else(|_| place.up())?;
     say(&running.to_string());
-    let tested = rocketmq_tests(&running, &place).and_then(|mut tests| {
-        tests.args(which).arg("--test-threads=8");
-        must_pass_within(tests, LIMIT)
-    });
-    // Its data is discarded, so skip its slow shutdown. If this fails, `down` stops it.
-    let _ = Command::new("kill").args(["-KILL", &running.pid.to_string()]).status();
-    let stopped = place.down();
-    tested?;
-    stopped?;
-    place.empty()
+    let tested = test(&running, &place);
+    let discarded = place.discard();
+    tested.and(discarded)
 }
 
 fn rocketmq_tests(running: &Running, place: &Place) -> Ended<Command> {

@@ -12,11 +12,14 @@ use keylane_testkit::faults::{
 };
 use parking_lot::Mutex;
 
+use crate::broker::proxy::Topology;
 use crate::broker::{Cluster, Put};
 use crate::wire::{REMARK, Remoting};
 
 const BROKERS: [&str; 2] = ["broker-a", "broker-b"];
 const TOPIC: &str = "orders";
+/// Subscribed to, and never written to.
+const IDLE_TOPIC: &str = "orders-idle";
 const GROUP: &str = "billing";
 /// Of periodic requests: short, so that each occurs in every phase.
 const INTERVAL: Duration = Duration::from_secs(3);
@@ -28,6 +31,20 @@ pub(crate) enum Setup {
     NoLocks,
     /// With locks, and every message is dead-lettered.
     DeadLetters,
+    /// With locks, through RocketMQ's proxy.
+    Proxied,
+    /// With locks, and with an idle topic beside the busy one.
+    Idle,
+    ProxiedIdle,
+}
+
+impl Setup {
+    fn topology(self) -> Topology {
+        match self {
+            Self::Proxied | Self::ProxiedIdle => Topology::Proxied,
+            _ => Topology::Direct,
+        }
+    }
 }
 
 pub(crate) struct Brokers {
@@ -38,12 +55,15 @@ pub(crate) struct Brokers {
 
 impl Brokers {
     pub(crate) fn new(setup: Setup) -> Self {
-        let cluster = Cluster::start(&BROKERS);
+        let cluster = setup.topology().start(&BROKERS);
         cluster.state().lock_lease = 2 * LOCK_LEASE;
         let mut servers = vec![cluster.name_server.parse().unwrap()];
         for broker in BROKERS {
             cluster.topic(broker, TOPIC, 2);
-            servers.push(cluster.state().brokers[broker].address.parse().unwrap());
+            cluster.topic(broker, IDLE_TOPIC, 1);
+            if setup.topology() == Topology::Direct {
+                servers.push(cluster.state().brokers[broker].address.parse().unwrap());
+            }
         }
         Self { setup, proxy: Proxy::start(&servers, Remoting).unwrap(), cluster }
     }
@@ -91,6 +111,10 @@ impl Fixture for Brokers {
             .route_every(INTERVAL)
             .call_timeout(Duration::from_secs(2))
             .lock_lease(LOCK_LEASE);
+        let config = match setup {
+            Setup::Idle | Setup::ProxiedIdle => config.subscribe(IDLE_TOPIC, "*"),
+            _ => config,
+        };
         let mut builder = Consumer::builder(RocketMqSource::new(config).unwrap())
             .shards(2)
             .queue_locks(setup != Setup::NoLocks)
@@ -107,7 +131,7 @@ impl Fixture for Brokers {
             ledger.handled(member, context.epoch(), message.queue(), message.offset().get());
             match setup {
                 Setup::DeadLetters => Err("rejected by the listener".into()),
-                Setup::Locks | Setup::NoLocks => Ok(Outcome::Done),
+                _ => Ok(Outcome::Done),
             }
         });
         let on_revoke = Arc::<Mutex<Option<Hook>>>::default();
@@ -123,7 +147,9 @@ impl Fixture for Brokers {
     fn diagnosis(&self, target: &Target, fault: Fault) -> Diagnosis {
         let addresses: Vec<_> = self.proxy.addresses().iter().map(ToString::to_string).collect();
         let objects = match target {
-            Target::Broker => vec![BROKERS[1], &addresses[2]],
+            Target::Broker if self.setup.topology() == Topology::Direct => {
+                vec![BROKERS[1], &addresses[2]]
+            }
             _ => {
                 addresses.iter().map(String::as_str).chain([TOPIC, GROUP]).chain(BROKERS).collect()
             }
@@ -160,10 +186,16 @@ pub(crate) struct Running {
 impl Member for Running {
     fn health(&self) -> HealthSample {
         let health = self.consumer.health();
+        let queues = self.consumer.metrics().queues;
+        // The matrix knows only the busy queues. A problem of an idle one must clear all the same.
+        let is_busy = |queue: &QueueId| queue.topic() == TOPIC;
         HealthSample::new(
             health.live && health.ready,
-            self.consumer.metrics().queues.iter().map(|queue| queue.queue),
-            health.problems.into_iter().map(|problem| (problem.queue, problem.what)),
+            queues.iter().map(|queue| queue.queue).filter(is_busy),
+            health
+                .problems
+                .into_iter()
+                .map(|problem| (problem.queue.filter(is_busy), problem.what)),
         )
     }
 

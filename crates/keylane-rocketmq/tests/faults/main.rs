@@ -17,18 +17,20 @@ use keylane_testkit::faults::Start::{Earliest, Latest, Timestamp};
 use keylane_testkit::faults::{Case, Matrix, Target};
 
 use fixture::Brokers;
-use fixture::Setup::{DeadLetters, Locks, NoLocks};
+use fixture::Setup::{DeadLetters, Idle, Locks, NoLocks, Proxied, ProxiedIdle};
 
 #[test]
 fn faults_lose_nothing_and_show_in_health() {
     let matrix = Matrix::new(Brokers::new, 24);
     if std::env::var_os("KEYLANE_DEEP").is_some_and(|deep| deep == "1") {
-        let mut cases = matrix.discover(&[Locks, NoLocks, DeadLetters]);
+        let mut cases = matrix.discover(&[Locks, NoLocks, DeadLetters, Proxied, Idle, ProxiedIdle]);
         cases.retain(|case| match (case.setup, &case.target) {
             // The other setups cover the requests that the sink does not send.
             (DeadLetters, Target::Next(request) | Target::Every(request)) => {
                 request.starts_with("Send") || request == "Route"
             }
+            // Idle queues matter where they change their owner.
+            (Idle | ProxiedIdle, _) => matches!(case.phase, Reconnect | Rebalance | Revoke | Stop),
             _ => true,
         });
         return matrix.run(&cases);
@@ -50,5 +52,9 @@ fn faults_lose_nothing_and_show_in_health() {
         Case::new(Locks, Rebalance, next("Lock"), LostResponse),
         Case::new(Locks, Revoke, next("Unlock"), Disconnect),
         Case::new(Locks, Stop, Target::Cluster, Delay),
+        Case::new(Proxied, Steady, Target::Cluster, Delay),
+        Case::new(Proxied, Rebalance, next("Lock"), LostResponse),
+        Case::new(Idle, Revoke, next("Unlock"), Disconnect),
+        Case::new(ProxiedIdle, Reconnect, next("Heartbeat"), Disconnect),
     ]);
 }

@@ -26,6 +26,8 @@ const LOOK: Duration = Duration::from_millis(100);
 const POM: &str = include_str!("../../../../xtask/src/brokers/rocketmq/pom.xml");
 const NAMESRV: &str = include_str!("../../../../xtask/src/brokers/rocketmq/namesrv.properties");
 const BROKER: &str = include_str!("../../../../xtask/src/brokers/rocketmq/broker.properties");
+const PROXY: &str = include_str!("../../../../xtask/src/brokers/rocketmq/proxy.json");
+const PROXY_JARS: &str = include_str!("../../../../xtask/src/brokers/rocketmq/proxy.xml");
 const JAVA_BEFORE_5: &str =
     include_str!("../../../../xtask/src/brokers/rocketmq/java-before-5.options");
 const JAVA_OPTIONS: &str = include_str!("../../../../xtask/src/brokers/rocketmq/java.options");
@@ -63,12 +65,14 @@ fn kept(name: &str) -> PathBuf {
 }
 
 /// Where Apache's jars are.
-fn apache() -> Result<&'static Path, String> {
-    static LIB: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-    let fetched = LIB.get_or_init(|| {
-        let folder = kept(&format!("apache-{}", real::version()));
+fn apache(has_proxy: bool) -> Result<&'static Path, String> {
+    static LIBS: [OnceLock<Result<PathBuf, String>>; 2] = [const { OnceLock::new() }; 2];
+    let fetched = LIBS[usize::from(has_proxy)].get_or_init(|| {
+        let (suffix, more) = if has_proxy { ("-proxy", PROXY_JARS) } else { ("", "") };
+        let folder = kept(&format!("apache-{}{suffix}", real::version()));
         let pom = folder.join("pom.xml");
-        fs::write(&pom, POM.replace("{version}", &real::version())).unwrap();
+        let text = POM.replace("{version}", &real::version()).replace("<!--{proxy}-->", more);
+        fs::write(&pom, text).unwrap();
         build_agent(&folder)?;
         jars(&pom, &folder.join("lib"), &[]).map(|()| folder.join("lib"))
     });
@@ -119,6 +123,7 @@ pub(crate) struct Apache {
     /// The brokers' names, by address.
     brokers: BTreeMap<String, &'static str>,
     controller: u16,
+    proxy: u16,
     /// One at a time: two slow cores have enough to do with one.
     _alone: MutexGuard<'static, ()>,
 }
@@ -139,6 +144,23 @@ impl Apache {
         Self::launch(test, lease, CONTROLLER, &[("first", REPLICA), ("second", REPLICA)])
     }
 
+    /// The masters `broker-a` and `broker-b`, and a proxy.
+    pub(crate) fn proxied(test: &str) -> Option<Self> {
+        let brokers = [("broker", ""), ("broker-b", "brokerName=broker-b\n")];
+        let mut apache = Self::launch(test, Duration::from_secs(600), "", &brokers)?;
+        let client = Client::new([apache.address()]).unwrap();
+        let masters = || client.route("DefaultCluster").map_or(0, |route| route.masters().count());
+        wait("both brokers are registered", || masters() == 2);
+        apache.proxy = free_ports(2);
+        let text = PROXY
+            .replace("{namesrv}", &apache.port.to_string())
+            .replace("{proxy}", &apache.proxy.to_string())
+            .replace("{grpc}", &(apache.proxy + 1).to_string());
+        fs::write(apache.folder.join("proxy.json"), text).unwrap();
+        apache.boot("proxy");
+        Some(apache)
+    }
+
     fn launch(
         test: &str,
         lease: Duration,
@@ -149,7 +171,7 @@ impl Apache {
         if !real::is_there(test) {
             return None;
         }
-        let lib = match apache() {
+        let lib = match apache(brokers.iter().any(|(name, _)| *name == "broker-b")) {
             Ok(lib) => lib,
             Err(why) => {
                 skip(test, &why);
@@ -176,6 +198,7 @@ impl Apache {
             processes,
             brokers: BTreeMap::new(),
             controller,
+            proxy: 0,
             _alone: alone,
         };
         apache.configure("namesrv", &format!("{NAMESRV}{name_server}"), 0);
@@ -210,13 +233,17 @@ impl Apache {
         wait(&format!("{name} has started"), || {
             let log = fs::read_to_string(self.folder.join(format!("{name}.log"))).unwrap();
             assert!(child.try_wait().unwrap().is_none(), "{name} has ended: {log}");
-            log.contains("boot success")
+            log.contains("boot success") || log.contains("startup successfully")
         });
         self.processes.values().try_for_each(|child| sockets::check_loopback(child.id())).unwrap();
     }
 
     pub(crate) fn controller(&self) -> String {
         format!("127.0.0.1:{}", self.controller)
+    }
+
+    pub(crate) fn proxy(&self) -> String {
+        format!("127.0.0.1:{}", self.proxy)
     }
 
     pub(crate) fn brokers(&self) -> &BTreeMap<String, &'static str> {
@@ -230,15 +257,15 @@ impl Apache {
 
     /// The broker takes connections, and answers nothing until it is let go on.
     pub(crate) fn hang(&self) {
-        self.signal("-STOP");
+        self.signal("broker", "-STOP");
     }
 
     pub(crate) fn go_on(&self) {
-        self.signal("-CONT");
+        self.signal("broker", "-CONT");
     }
 
-    fn signal(&self, signal: &str) {
-        let pid = self.processes["broker"].id().to_string();
+    pub(crate) fn signal(&self, process: &str, signal: &str) {
+        let pid = self.processes[process].id().to_string();
         assert!(Command::new("kill").args([signal, &pid]).status().unwrap().success());
     }
 
@@ -306,7 +333,11 @@ fn wait(what: &str, mut is_so: impl FnMut() -> bool) {
 }
 
 fn spawn(folder: &Path, lib: &Path, lease: Duration, name: &str) -> Child {
-    let class = if name == "namesrv" { "namesrv.NamesrvStartup" } else { "broker.BrokerStartup" };
+    let (class, option, extension) = match name {
+        "namesrv" => ("namesrv.NamesrvStartup", "-c", "properties"),
+        "proxy" => ("proxy.ProxyStartup", "-pc", "json"),
+        _ => ("broker.BrokerStartup", "-c", "properties"),
+    };
     let log = fs::File::create(folder.join(format!("{name}.log"))).unwrap();
     let mut java = Command::new("java");
     java.args(["-Xms64m", "-Xmx384m", "-XX:MaxDirectMemorySize=256m", QUICK_START]);
@@ -319,7 +350,7 @@ fn spawn(folder: &Path, lib: &Path, lease: Duration, name: &str) -> Child {
         java.args(JAVA_BEFORE_5.lines());
     }
     java.arg("-cp").arg(lib.join("*")).arg(format!("org.apache.rocketmq.{class}"));
-    java.arg("-c").arg(folder.join(format!("{name}.properties")));
+    java.arg(option).arg(folder.join(format!("{name}.{extension}")));
     java.current_dir(folder).stdin(Stdio::null());
     java.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap()
 }

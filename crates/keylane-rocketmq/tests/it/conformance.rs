@@ -11,6 +11,7 @@ use keylane_source::{FetchLimits, Offset, Position, QueueId, Source, SourceEvent
 use keylane_testkit::conformance::{Capabilities, Capability, Fixture, Record};
 
 use crate::broker::frame::Frame;
+use crate::broker::proxy::{PROXY, Topology};
 use crate::broker::{Cluster, Put, What};
 use crate::real::Real;
 
@@ -76,20 +77,24 @@ impl Drop for Other {
 mod in_process {
     use super::*;
 
-    struct InProcess {
+    /// Two brokers, which share the queues.
+    struct InProcess<const PROXIED: bool> {
         cluster: Cluster,
         queues: u32,
         other: Option<Other>,
     }
 
-    impl InProcess {
+    impl<const PROXIED: bool> InProcess<PROXIED> {
+        /// The servers that keep the group's membership.
+        const COORDINATORS: &[&str] = if PROXIED { &[PROXY] } else { &["a", "b"] };
+
         fn key(queue: QueueId) -> (String, String, i32) {
             ("g".to_owned(), "t".to_owned(), i32::try_from(queue.index()).unwrap())
         }
 
         fn log<T>(&self, queue: QueueId, change: impl FnOnce(&mut crate::broker::Log) -> T) -> T {
             self.cluster.change(|state| {
-                let broker = state.brokers.get_mut("a").unwrap();
+                let broker = state.brokers.get_mut(broker_of(queue)).unwrap();
                 change(&mut broker.topics.get_mut("t").unwrap()[queue.index() as usize])
             })
         }
@@ -100,12 +105,14 @@ mod in_process {
         }
     }
 
-    impl Fixture for InProcess {
+    impl<const PROXIED: bool> Fixture for InProcess<PROXIED> {
         type Source = RocketMqSource;
 
         fn new(queues: u32) -> Self {
-            let cluster = Cluster::start(&["a"]);
-            cluster.topic("a", "t", queues as usize);
+            let topology = if PROXIED { Topology::Proxied } else { Topology::Direct };
+            let cluster = topology.start(&["a", "b"]);
+            cluster.topic("a", "t", queues as usize / 2);
+            cluster.topic("b", "t", queues.div_ceil(2) as usize);
             Self { cluster, queues, other: None }
         }
 
@@ -118,7 +125,8 @@ mod in_process {
         }
 
         fn queues(&self) -> Vec<QueueId> {
-            (0..self.queues).map(|index| crate::member::queue("a", index)).collect()
+            let on = |broker, count| (0..count).map(move |n| crate::member::queue(broker, n));
+            on("a", self.queues / 2).chain(on("b", self.queues.div_ceil(2))).collect()
         }
 
         fn produce(&mut self, queue: QueueId, record: Record) -> Offset {
@@ -135,7 +143,7 @@ mod in_process {
         }
 
         fn stored(&mut self, queue: QueueId) -> Option<Watermark> {
-            let stored = self.cluster.committed("a", "g", "t", Self::key(queue).2);
+            let stored = self.cluster.committed(broker_of(queue), "g", "t", Self::key(queue).2);
             stored.and_then(Watermark::from_i64)
         }
 
@@ -148,17 +156,18 @@ mod in_process {
             self.log(queue, |log| log.trim(begin.to_i64()));
         }
 
-        fn fail_next_look_up(&mut self, _: QueueId) {
-            self.cluster.fault("a", 14, 1, What::Refuse(1));
+        fn fail_next_look_up(&mut self, queue: QueueId) {
+            self.cluster.fault(broker_of(queue), 14, 1, What::Refuse(1));
         }
 
-        fn fail_next_commit(&mut self, _: QueueId) {
-            self.cluster.fault("a", 15, 1, What::Refuse(1));
+        fn fail_next_commit(&mut self, queue: QueueId) {
+            self.cluster.fault(broker_of(queue), 15, 1, What::Refuse(1));
         }
 
         fn fall_silent(&mut self) {
-            for code in 0..400 {
-                self.cluster.fault("a", code, usize::MAX, What::Ignore);
+            for server in ["a", "b", PROXY] {
+                (0..400)
+                    .for_each(|code| self.cluster.fault(server, code, usize::MAX, What::Ignore));
             }
         }
 
@@ -171,13 +180,15 @@ mod in_process {
             let stranger: fn(&mut Vec<u8>) = |body| {
                 *body = br#"{"consumerIdList":["m9"]}"#.to_vec();
             };
-            self.cluster.fault("a", 38, usize::MAX, What::Spoil(stranger));
-            self.cluster.state().brokers["a"].notify("g");
+            for server in Self::COORDINATORS {
+                self.cluster.fault(server, 38, usize::MAX, What::Spoil(stranger));
+                self.cluster.state().brokers[*server].notify("g");
+            }
         }
 
         fn move_offset(&mut self, queue: QueueId, to: Position) {
             self.cluster.change(|state| {
-                let broker = state.brokers.get_mut("a").unwrap();
+                let broker = state.brokers.get_mut(broker_of(queue)).unwrap();
                 broker.resets.insert(Self::key(queue), to.to_i64());
             });
         }
@@ -185,22 +196,34 @@ mod in_process {
         fn lock_elsewhere(&mut self, queue: QueueId) {
             let lock = ("somebody else".to_owned(), Instant::now());
             self.cluster.change(|state| {
-                let broker = state.brokers.get_mut("a").unwrap();
-                broker.locks.retain(|_, (holder, _)| holder != "somebody else");
+                for broker in state.brokers.values_mut() {
+                    broker.locks.retain(|_, (holder, _)| holder != "somebody else");
+                }
+                let broker = state.brokers.get_mut(broker_of(queue)).unwrap();
                 broker.locks.insert(Self::key(queue), lock);
             });
         }
 
         fn is_locked(&mut self, queue: QueueId) -> bool {
             let state = self.cluster.state();
-            state.brokers["a"]
+            state.brokers[broker_of(queue)]
                 .locks
                 .get(&Self::key(queue))
                 .is_some_and(|(holder, _)| holder == "m1")
         }
     }
 
-    keylane_testkit::source_conformance!(InProcess);
+    fn broker_of(queue: QueueId) -> &'static str {
+        queue.broker().unwrap()
+    }
+
+    mod direct {
+        keylane_testkit::source_conformance!(super::InProcess<false>);
+    }
+
+    mod proxied {
+        keylane_testkit::source_conformance!(super::InProcess<true>);
+    }
 }
 
 mod real_broker {
@@ -216,11 +239,6 @@ mod real_broker {
         fn member(&self, id: &str) -> RocketMqSource {
             let config =
                 config(&self.real.server, &self.real.group, &self.real.topic).client_id(id);
-            let config = match crate::real::is_behind_a_proxy() {
-                // It does not say that members come and go; they have to ask.
-                true => config.rebalance_every(Duration::from_secs(1)),
-                false => config,
-            };
             RocketMqSource::new(config.access(crate::real::access())).unwrap()
         }
 
@@ -230,11 +248,13 @@ mod real_broker {
         }
 
         fn ask(&self, code: i32, client: &str, queue: QueueId) -> bool {
+            let broker = queue.broker().unwrap();
             let queue = serde_json::json!({"topic": queue.topic(), "queueId": queue.index(),
                 "brokerName": queue.broker()});
             let body = serde_json::json!({"consumerGroup": self.real.group, "clientId": client,
                 "onlyThisBroker": false, "mqSet": [queue]});
-            let answer = self.real.ask(&Frame::request(code).with_body(body.to_string()));
+            let answer =
+                self.real.ask_broker(broker, &Frame::request(code).with_body(body.to_string()));
             assert_eq!(answer.code, 0, "{answer:?}");
             code == 41 && !answer.json()["lockOKMQSet"].as_array().unwrap().is_empty()
         }
@@ -307,7 +327,7 @@ mod real_broker {
                 .with("isForce", true)
                 .with("queueId", queue.index())
                 .with("offset", to.to_i64());
-            let answer = self.real.ask(&request);
+            let answer = self.real.ask_broker(queue.broker().unwrap(), &request);
             assert_eq!(answer.code, 0, "{answer:?}");
         }
 

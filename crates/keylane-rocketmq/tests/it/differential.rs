@@ -14,7 +14,7 @@ use crate::apache::Apache;
 use crate::broker::frame::Frame;
 use crate::engine::until;
 use crate::member::Member;
-use crate::real::{create_topic, is_before_5, is_deep};
+use crate::real::{create_topic, is_before_5, is_behind_a_proxy, is_deep};
 use clients::{ALL, Kind, Options, Running, java};
 use run::{Observed, Pair, Run, equal, expect};
 
@@ -42,6 +42,9 @@ fn until_unhealthy(running: &Running, cause: &str) {
 #[test]
 fn a_java_producer_orders_by_queue_and_sets_unique_keys() {
     let Some(pair) = Pair::with_queues(3) else { return };
+    if pair.0[0].real.route.masters().count() > 1 {
+        return println!("skipped: Java's member reports queues without their broker");
+    }
     let observed = pair.same(|run| {
         java(&run.real.group, &["produce", &run.real.server, &run.real.topic, "20", "5"]).unwrap();
         let running = run.start(ALL);
@@ -71,6 +74,9 @@ fn a_sql_filter_is_applied_and_commits_pass_its_gaps() {
 
 #[test]
 fn invalid_sql_consumes_nothing() {
+    if is_behind_a_proxy() {
+        return println!("skipped: a proxy accepts any SQL, from both clients");
+    }
     let Some(pair) = Pair::shared() else { return };
     let [java, keylane] = pair.run(|run| {
         run.put(0..5);
@@ -181,7 +187,8 @@ fn past_the_end(pair: &Pair, stored: u64) -> [Observed; 2] {
 #[test]
 fn an_offset_just_past_the_end_resumes_at_the_end() {
     let Some(pair) = Pair::shared() else { return };
-    let first = if is_before_5() { 0 } else { 200 };
+    // A proxy does not tell when the broker started.
+    let first = if is_before_5() || is_behind_a_proxy() { 0 } else { 200 };
     assert_eq!(past_the_end(&pair, 201), [expect(200..205, 205), expect(first..205, 205)]);
 }
 
@@ -256,6 +263,16 @@ fn a_group_that_is_forbidden_to_read_receives_nothing() {
     }
     for (pair, filter) in [(Pair::shared(), "*"), (Pair::deep(), "paid || Aa || BB")] {
         let Some(pair) = pair else { return };
+        if is_behind_a_proxy() {
+            // It adds the filter to each pull, and brokers do not check such pulls.
+            let observed = pair.same(|run| {
+                run.admin(Frame::request(353).with("readable", false));
+                run.put(0..3);
+                run.finish(run.start(Options { filter, ..ALL }))
+            });
+            assert_eq!(observed, expect(0..3, 3));
+            continue;
+        }
         blocked_until_allowed(&pair, filter, "is forbidden for topic", |run, allowed| {
             run.admin(Frame::request(353).with("readable", allowed));
         });
@@ -275,6 +292,10 @@ fn suspended_messages_are_retried_in_order_then_dead_lettered() {
     // One queue, because a broker may fail concurrent sends that create the dead-letter topic.
     let Some(pair) = Pair::with_queues(1) else { return };
     let observed = pair.same(|run| {
+        if matches!(run.kind, Kind::Java) && is_behind_a_proxy() {
+            // Java needs its route, and no heartbeat reaches a broker to create it.
+            create_topic(&run.real.client, &format!("%RETRY%{}", run.real.group), 1);
+        }
         run.send(&["a", "flaky", "poison", "b"].map(|body| Outgoing::new(body).key(body)));
         let observed = run.finish(run.start(ALL));
         if matches!(run.kind, Kind::Java) && is_before_5() {
@@ -296,6 +317,9 @@ fn suspended_messages_are_retried_in_order_then_dead_lettered() {
 
 #[test]
 fn without_retry_queues_a_dead_letter_blocks_its_queue() {
+    if is_behind_a_proxy() {
+        return println!("skipped: the setting applies to a heartbeat, which a proxy keeps");
+    }
     let Some(pair) = Pair::deep() else { return };
     pair.run(|run| {
         run.configure_group(json!({"retryQueueNums": 0}));
@@ -322,8 +346,9 @@ fn a_mixed_group_that_allocates_by_circle_reads_every_queue() {
         [Kind::Java, Kind::Keylane].map(|kind| Running::start(kind, &run.real, options).unwrap());
     until("Keylane has its share", || {
         let queues = keylane.consumer.as_ref().unwrap().metrics().queues;
-        let mut own: Vec<u32> =
-            queues.iter().filter(|q| q.epoch.is_some()).map(|q| q.queue.index()).collect();
+        let place = |queue| run.real.route.readable().iter().position(|known| *known == queue);
+        let mut own: Vec<usize> =
+            queues.iter().filter(|q| q.epoch.is_some()).filter_map(|q| place(q.queue)).collect();
         own.sort_unstable();
         equal(own, vec![1, 3])
     });

@@ -5,8 +5,10 @@
 //! | --- | --- |
 //! | `controller.rs` | a controller replaces masters that are killed |
 //! | `flow.rs` | many keys, failures, panics, dead letters; 300,000 real messages |
+//! | `handover.rs` | queues change their owner: locks and handover time, in any topology |
 //! | `members.rs` | members are processes: they join, leave, are killed; one of them is Java's |
 //! | `operator.rs` | the broker is killed, offsets are reset, a lock runs out |
+//! | `outages.rs` | one of two brokers or their proxy fails |
 //!
 //! A run is over when the broker itself has the group's offsets at the end of every queue. Only then
 //! members stop, and the verdict has to be clean.
@@ -26,9 +28,11 @@ use crate::real::{self, real};
 mod control;
 mod controller;
 mod flow;
+mod handover;
 mod lossy;
 mod members;
 mod operator;
+mod outages;
 
 /// A run that takes longer has failed.
 const PATIENCE: Duration = Duration::from_secs(150);

@@ -5,6 +5,7 @@
 //! `KEYLANE_ROCKETMQ_KEYS` has an administrator's keys, `access:secret`, and `KEYLANE_ROCKETMQ_CA` the
 //! authority of its certificate, where the broker asks for them.
 //! `KEYLANE_ROCKETMQ_PROXY=host:port` names a proxy of that cluster: members then go through it.
+//! If the cluster has two brokers, a topic's queues are divided between them.
 //! Topics and groups have names of their own, so that tests run side by side and again.
 
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -80,7 +81,8 @@ pub(crate) fn real(test: &str, queues: u32) -> Option<Real> {
 pub(crate) fn is_deep(test: &str) -> bool {
     let deep = std::env::var("KEYLANE_DEEP").as_deref() == Ok("1");
     if !deep {
-        println!("skipped: {test} needs KEYLANE_DEEP=1");
+        // It names the broker too, so that CI checks that a stage selects the test.
+        println!("skipped: {test} needs KEYLANE_DEEP=1 and KEYLANE_ROCKETMQ");
     }
     deep
 }
@@ -95,9 +97,7 @@ pub(crate) fn real_at(server: String, queues: u32) -> Real {
     let route = create_topic(&client, &topic, queues);
     let mut real = Real { server, client, topic, group, route };
     if let Ok(proxy) = std::env::var(PROXY) {
-        // It does not create groups; see docs/rocketmq-wire.md.
-        let group = serde_json::json!({"groupName": real.group}).to_string();
-        assert_eq!(real.ask(&Frame::request(200).with_body(group)).code, 0);
+        real.create_group(&real.group);
         real.server = proxy;
     }
     real
@@ -111,6 +111,10 @@ pub(crate) fn is_behind_a_proxy() -> bool {
 /// A broker that has just started, and speaks TLS to its name server, is known there only after its
 /// second registration, ten seconds later.
 pub(crate) fn create_topic(client: &Client, topic: &str, queues: u32) -> Arc<Route> {
+    if let Some(cluster) = client.route("DefaultCluster").ok().filter(|r| r.masters().count() == 2)
+    {
+        return divide_topic(client, &cluster, topic, queues);
+    }
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         match client.create_topic(topic, queues) {
@@ -125,6 +129,40 @@ pub(crate) fn create_topic(client: &Client, topic: &str, queues: u32) -> Arc<Rou
             created => return created.unwrap(),
         }
     }
+}
+
+/// Creates half of the queues on each broker. An odd one goes to the second.
+fn divide_topic(client: &Client, cluster: &Route, topic: &str, queues: u32) -> Arc<Route> {
+    let create = |extra: u32| {
+        let counts = cluster.masters().zip([queues / 2, queues.div_ceil(2)]);
+        for ((_, address), count) in counts.filter(|(_, count)| *count > 0) {
+            let count = (count + extra).to_string();
+            let fields = [
+                ("topic", topic),
+                ("defaultTopic", "TBW102"),
+                ("readQueueNums", &count),
+                ("writeQueueNums", &count),
+                ("perm", "6"),
+                ("topicFilterType", "SINGLE_TAG"),
+                ("order", "false"),
+            ];
+            let fields = fields.map(|(name, value)| (name, value.to_owned())).to_vec();
+            // A failure shows in the route.
+            _ = client.operate(address, 17, fields, Vec::new());
+        }
+    };
+    let (mut route, mut created) = (None, Instant::now());
+    create(0);
+    until("the topic has its queues", || {
+        if created.elapsed() > Client::TIMEOUT {
+            // The name server may have missed it; see `create_topic`.
+            [1, 0].into_iter().for_each(create);
+            created = Instant::now();
+        }
+        let found = route.insert(client.route(topic).map_err(|error| error.to_string())?);
+        if found.readable().len() == queues as usize { Ok(()) } else { Err(format!("{found:?}")) }
+    });
+    route.unwrap()
 }
 
 pub(crate) fn until_readable(client: &Client, queue: QueueId, end: u64) {
@@ -144,6 +182,12 @@ impl Real {
         Config::new([self.server.clone()], group).access(access())
     }
 
+    /// A proxy does not create groups; see docs/rocketmq-wire.md.
+    fn create_group(&self, name: &str) {
+        let group = serde_json::json!({"groupName": name}).to_string();
+        assert_eq!(self.ask(&Frame::request(200).with_body(group)).code, 0);
+    }
+
     fn queue(&self, index: usize) -> QueueId {
         self.route.readable()[index]
     }
@@ -161,9 +205,14 @@ impl Real {
         first
     }
 
-    /// A request that the client does not have, of an operator above all.
+    /// Sends an operator's request to each broker of the topic, and returns the worst response.
     pub(crate) fn ask(&self, request: &Frame) -> Frame {
-        let (_, address) = self.route.masters().next().unwrap();
+        let responses = self.route.masters().map(|(broker, _)| self.ask_broker(broker, request));
+        responses.max_by_key(|response| response.code).unwrap()
+    }
+
+    pub(crate) fn ask_broker(&self, broker: &str, request: &Frame) -> Frame {
+        let address = self.route.master(broker).unwrap();
         // Names are for ever: a test has few of them.
         let leak = |name: &String| &*Box::leak(name.clone().into_boxed_str());
         let fields = request.fields.iter().map(|(name, value)| (leak(name), value.clone()));
@@ -440,7 +489,11 @@ fn members_that_differ_are_reported() {
 fn no_first_commit_is_lost_among_the_others() {
     let Some(real) = real("no_first_commit_is_lost_among_the_others", 16) else { return };
     for round in 0..10 {
-        let config = real.config_of(&format!("{}-{round}", real.group));
+        let group = format!("{}-{round}", real.group);
+        if is_behind_a_proxy() {
+            real.create_group(&group);
+        }
+        let config = real.config_of(&group);
         let mut member = Member::join(config.subscribe(real.topic.clone(), "*").retries(false));
         let queues: Vec<QueueId> = member.assigned(16).into_keys().collect();
         for queue in &queues {

@@ -191,6 +191,18 @@ fn a_trace_topic_that_hangs_drops_records_and_delays_no_message() {
 }
 
 #[test]
+fn a_real_broker_stores_the_records() {
+    let Some(real) = real::real("a_real_broker_stores_the_records", 2) else { return };
+    let topic = format!("{}-trace", real.topic);
+    real::create_topic(&real.client, &topic, 2);
+    real.send(real.route.readable()[1], &[Outgoing::new("x")]);
+    let source = RocketMqSource::new(real.config().message_trace(topic)).unwrap();
+    let counters = source.trace_counters();
+    let _consumer = start("each", source);
+    until_count("its records are sent", 4, || counters.sent());
+}
+
+#[test]
 fn mqadmin_shows_group_time_duration_and_result_for_each_listener_kind() {
     let settings = "traceTopicEnable=true\nmessageIndexEnable=true\nmaxHashSlotNum=1000\n\
                     maxIndexNum=10000\n";

@@ -83,6 +83,8 @@ impl Running {
 }
 
 fn record(calls: &Mutex<Calls>, queue: u32, attempt: u32, body: &str) {
+    let placed = body.split_once('@').map(|(body, place)| (body, place.parse().unwrap()));
+    let (body, queue) = placed.unwrap_or((body, queue));
     let call = if attempt == 1 { body.to_owned() } else { format!("{body}#{attempt}") };
     calls.lock().unwrap().entry(queue).or_default().push(call);
 }
@@ -124,7 +126,7 @@ fn keylane(
                 *failure.lock().unwrap() = error.to_string();
             }
         })
-        .start(listener)
+        .start(listener.rollback_acknowledges(true))
         .unwrap()
 }
 

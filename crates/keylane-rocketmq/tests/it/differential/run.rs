@@ -82,15 +82,19 @@ impl Run {
     }
 
     /// Sends numbered messages to every queue. The tags `Aa` and `BB` have the same hash.
+    ///
+    /// Queue indexes repeat across brokers, so a body ends with its queue's place in the route.
     pub(super) fn put(&self, numbers: Range<u64>) {
-        let message = |n: u64| {
+        let message = |n: u64, place: usize| {
             let tag = ["paid", "Aa", "BB"][usize::try_from(n % 3).unwrap()];
-            Outgoing::new(n.to_string())
+            Outgoing::new(format!("{n}@{place}"))
                 .key(format!("k{n}"))
                 .tag(tag)
                 .property("amount", n.to_string())
         };
-        self.send(&numbers.map(message).collect::<Vec<_>>());
+        for (place, queue) in self.queues().into_iter().enumerate() {
+            self.real.send(queue, &numbers.clone().map(|n| message(n, place)).collect::<Vec<_>>());
+        }
     }
 
     pub(super) fn send(&self, messages: &[Outgoing]) {
