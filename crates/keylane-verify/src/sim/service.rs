@@ -114,9 +114,9 @@ impl World {
             let incarnation = self.broker.queue(queue.queue).incarnation;
             let Desk { service: notes, current, .. } = self.desk(member);
             // A queue that arrives during the stop is for another member.
-            let is_own = notes.at_end.get(&queue.queue).is_some_and(|it| current[&queue.queue] == *it);
-            let end =
-                notes.ends.get(&queue.queue).filter(|it| is_own && it.0 == incarnation);
+            let is_own =
+                notes.at_end.get(&queue.queue).is_some_and(|it| current[&queue.queue] == *it);
+            let end = notes.ends.get(&queue.queue).filter(|it| is_own && it.0 == incarnation);
             if let Some(((_, end), reached)) = end.copied().zip(queue.watermark)
                 && reached.get() < end
             {
