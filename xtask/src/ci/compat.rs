@@ -16,28 +16,25 @@ use crate::folders::{root, target_folder};
 use crate::outcome::{Ended, Failure};
 use crate::releases;
 
-/// The published crates, each with its features that add API.
-const CRATES: [(&str, &str); 7] = [
+/// The crates with a stable API, each with its features that add API.
+const CRATES: [(&str, &str); 6] = [
     ("keylane", "metrics,opentelemetry,serde,tokio"),
     ("keylane-source", ""),
     ("keylane-log", ""),
     ("keylane-kafka", ""),
     ("keylane-rocketmq", "tls"),
     ("keylane-testkit", ""),
-    ("keylane-cli", ""),
 ];
 
-/// The crates that a release has, each with those of its features that it has.
+/// The crates, each with those of its features that this release has.
 pub(super) fn crates_of(commit: &str) -> Ended<Vec<(&'static str, Vec<&'static str>)>> {
-    let git = |arguments: &[&str]| output(program(Path::new("git"), arguments));
-    let folders = git(&["ls-tree", "--name-only", &format!("{commit}:crates")])?;
-    let mut crates = Vec::new();
-    for (name, features) in CRATES.iter().filter(|it| folders.lines().any(|name| name == it.0)) {
-        let manifest = git(&["show", &format!("{commit}:crates/{name}/Cargo.toml")])?;
+    let with_features = |(name, features): (&'static str, &'static str)| {
+        let manifest = format!("{commit}:crates/{name}/Cargo.toml");
+        let manifest = output(program(Path::new("git"), &["show", &manifest]))?;
         let exists = |feature: &&str| manifest.contains(&format!("\n{feature} = ["));
-        crates.push((*name, features.split(',').filter(exists).collect()));
-    }
-    Ok(crates)
+        Ok((name, features.split(',').filter(exists).collect()))
+    };
+    CRATES.into_iter().map(with_features).collect()
 }
 
 pub(super) fn run(_: Depth) -> Ended<Done> {
@@ -79,7 +76,7 @@ fn compile_programs(commit: &str, libraries: &str) -> Ended {
             rustc.args(features.iter().map(|feature| format!("--cfg=feature=\"{feature}\"")));
             rustc.arg(format!("@{}", arguments.display())).arg("--out-dir").arg(folder.path());
             rustc.env("CARGO_MANIFEST_DIR", &package).env("CARGO_TARGET_TMPDIR", folder.path());
-            rustc.env("CARGO_BIN_EXE_keylane", "keylane").arg(source);
+            rustc.arg(source);
             must_pass(rustc)?;
         }
     }
