@@ -17,6 +17,8 @@ mod engine;
 mod fetch;
 mod groups;
 mod isolation;
+#[cfg(not(feature = "dynamic-linking"))]
+mod log_texts;
 #[cfg(feature = "tls")]
 mod login;
 mod lookups;
