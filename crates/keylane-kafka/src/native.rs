@@ -156,8 +156,10 @@ impl Drop for Queue {
 /// A consumer: what it can be asked for. Nothing here waits, save [`seek`](Self::seek) (bounded).
 pub(crate) struct Client {
     handle: Arc<Handle>,
-    /// Rebalances, errors and log lines.
-    pub(crate) events: Queue,
+    /// Rebalances and errors.
+    events: Queue,
+    /// Separate, because lines overtake events, and a poll of `events` can log another one.
+    logs: Queue,
     /// Results of commits.
     pub(crate) replies: Queue,
     /// Messages of all partitions that are forwarded.
@@ -204,11 +206,9 @@ impl Client {
 
     fn with_queues(handle: Arc<Handle>, tokens: Option<Tokens>) -> Result<Self, Error> {
         let rk = handle.raw.as_ptr();
-        // The main queue's events (errors, log) come on the consumer's queue: one queue to poll.
+        // The main queue's events (errors) come on the consumer's queue: one queue to poll.
         // SAFETY: a consumer with a group, not yet subscribed.
         unsafe { sys::rd_kafka_poll_set_consumer(rk) };
-        // SAFETY: `log.queue` is set; NULL stands for the main queue.
-        unsafe { sys::rd_kafka_set_log_queue(rk, ptr::null_mut()) };
         let queue = |raw| {
             let raw =
                 NonNull::new(raw).ok_or_else(|| Error::new("the Kafka client has no queue"))?;
@@ -217,14 +217,23 @@ impl Client {
         // SAFETY: gives a reference to the consumer's queue, or NULL.
         let events = queue(unsafe { sys::rd_kafka_queue_get_consumer(rk) })?;
         // SAFETY: makes a queue.
+        let logs = queue(unsafe { sys::rd_kafka_queue_new(rk) })?;
+        // SAFETY: `log.queue` is set, and librdkafka takes its own reference to the queue.
+        unsafe { sys::rd_kafka_set_log_queue(rk, logs.raw.as_ptr()) };
+        // SAFETY: makes a queue.
         let replies = queue(unsafe { sys::rd_kafka_queue_new(rk) })?;
         // SAFETY: makes a queue.
         let messages = Arc::new(queue(unsafe { sys::rd_kafka_queue_new(rk) })?);
-        Ok(Self { handle, events, replies, messages, lookups: Lookups::default(), tokens })
+        Ok(Self { handle, events, logs, replies, messages, lookups: Lookups::default(), tokens })
     }
 
     fn rk(&self) -> *mut sys::rd_kafka_t {
         self.handle.raw.as_ptr()
+    }
+
+    /// The next log line or, after the last one, event. Tells librdkafka that we are alive.
+    pub(crate) fn next_event(&self) -> Option<Event> {
+        self.logs.next().or_else(|| self.events.next())
     }
 
     /// Reads messages, with their headers or without. Fails where no thread can be started.

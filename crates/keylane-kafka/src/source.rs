@@ -244,7 +244,7 @@ impl KafkaSource {
     /// Returns whether the consumer's event queue was drained.
     fn serve_events(&mut self, now: Instant) -> bool {
         while let Some(stable) = &self.stable
-            && let Some(event) = stable.events.next()
+            && let Some(event) = stable.next_event()
         {
             // Its failures surface as failed lookups.
             if matches!(event, Event::TokenWanted) {
@@ -254,7 +254,7 @@ impl KafkaSource {
         let since = self.signal.take_first_activity();
         let since = self.events_since.take().unwrap_or(since);
         for _ in 0..EVENTS_PER_ROUND {
-            let Some(event) = self.client.events.next() else { return true };
+            let Some(event) = self.client.next_event() else { return true };
             match event {
                 Event::Assign(_) | Event::Revoke(_) if self.closed => {
                     self.client.unassign_while_closing();

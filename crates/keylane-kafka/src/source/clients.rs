@@ -65,7 +65,8 @@ impl Clients {
     /// Serves a replaced client, and returns whether it is gone.
     pub(super) fn has_left(&mut self, now: Instant) -> bool {
         let Some((client, deadline)) = &self.leaving else { return true };
-        while let Some(event) = client.events.next() {
+        // Bounded, because each poll can log another line.
+        for event in std::iter::from_fn(|| client.next_event()).take(super::EVENTS_PER_ROUND) {
             match event {
                 Event::Assign(_) | Event::Revoke(_) => client.unassign_while_closing(),
                 Event::TokenWanted => client.refresh_token(),
@@ -120,6 +121,16 @@ impl KafkaSource {
     fn cause_to_replace(&self) -> Option<Cause> {
         if self.membership.is_join_stuck() {
             let text = "must rejoin the group: a metadata request before the join has failed";
+            Some(Cause::Broken(text.to_owned()))
+        } else if self.expelled && self.options.new_protocol {
+            // Each poll now postpones the heartbeat and logs that, which causes the next poll.
+            let text = "must rejoin the group: the poll interval was exceeded";
+            Some(Cause::Broken(text.to_owned()))
+        } else if self.membership.is_silent()
+            && (self.options.new_protocol || !self.reach.is_joining())
+        {
+            // A classic client does not join while it has no topic.
+            let text = "must rejoin the group: the session has timed out, and no heartbeat is sent";
             Some(Cause::Broken(text.to_owned()))
         } else if self.membership.is_assignment_stale() {
             Some(Cause::Degraded("a heartbeat has timed out, so the assignment may be outdated"))

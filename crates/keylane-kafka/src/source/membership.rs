@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 /// The values of librdkafka's `debug` that [`Line::parse`] needs.
 pub(super) const DEBUG_CONTEXTS: &str = "cgrp,consumer";
 
-/// A join is stuck if it still waits for metadata after this many metadata responses (6 to 9 s).
+/// A client is stuck if it makes no progress during this many metadata responses (6 to 9 s).
 const STUCK_AFTER: u32 = 3;
 
 /// A line of librdkafka's log that concerns the membership.
@@ -35,6 +35,9 @@ pub(super) enum Line<'a> {
     Accepted,
     /// A KIP-848 heartbeat has failed in a way that librdkafka recovers from.
     Refused,
+    Coordinator {
+        is_connected: bool,
+    },
     JoinState {
         from: &'a str,
         to: &'a str,
@@ -44,6 +47,7 @@ pub(super) enum Line<'a> {
 impl<'a> Line<'a> {
     pub(super) fn parse(facility: &str, text: &'a str, is_classic: bool) -> Option<Self> {
         match facility {
+            "CGRPSTATE" => Some(Self::Coordinator { is_connected: text.contains(" -> up (") }),
             "CGRPJOINSTATE" => {
                 let (from, to) = text.rsplit_once(" changed join state ")?.1.split_once(" -> ")?;
                 Some(Self::JoinState { from, to: to.split(' ').next()? })
@@ -59,7 +63,7 @@ impl<'a> Line<'a> {
                 let partial = "subscribed topics \"NULL\", subscribed topic regex \"NULL\"";
                 Some(Self::Request { is_full: !text.contains(partial) })
             }
-            "HEARTBEAT" if text.contains("ConsumerGroupHeartbeat response received ") => {
+            "HEARTBEAT" if text.contains("ConsumerGroupHeartbeat response received for ") => {
                 Some(Self::Accepted)
             }
             "HEARTBEAT" if text.contains("ConsumerGroupHeartbeat failed due to") => {
@@ -90,6 +94,11 @@ pub(super) struct Membership {
     assignment: Assignment,
     /// Metadata responses since the join began to wait for one.
     awaits_metadata: Option<u32>,
+    /// The coordinator holds a request until the other members have joined.
+    awaits_group: bool,
+    has_coordinator: bool,
+    /// Metadata responses since the lease expired, without a heartbeat although one could be sent.
+    since_expiry: u32,
 }
 
 /// Whether a KIP-848 member knows its assignment. The coordinator sends each change only once.
@@ -117,12 +126,17 @@ impl Membership {
             has_seen_heartbeat: false,
             assignment: Assignment::Known,
             awaits_metadata: None,
+            awaits_group: false,
+            has_coordinator: false,
+            since_expiry: 0,
         }
     }
 
     /// `logged_at` may be early, never late.
     pub(super) fn on_line(&mut self, line: Line<'_>, logged_at: Instant) {
+        self.since_expiry = 0;
         match line {
+            Line::Coordinator { is_connected } => self.has_coordinator = is_connected,
             Line::Heartbeat => {
                 self.has_seen_heartbeat = true;
                 if let Some((sent_at, _)) = self.heartbeat.replace((logged_at, true)) {
@@ -157,6 +171,7 @@ impl Membership {
                 self.sync_sent_at = (to == "wait-sync").then_some(logged_at);
                 self.is_revoking = to.contains("unassign");
                 self.awaits_metadata = (to == "wait-metadata").then_some(0);
+                self.awaits_group = matches!(to, "wait-join" | "wait-sync");
             }
         }
     }
@@ -166,7 +181,10 @@ impl Membership {
         self.settled_at = self.settled_at.max(is_settled.then_some(sent_at));
     }
 
-    pub(super) fn on_metadata(&mut self) {
+    pub(super) fn on_metadata(&mut self, now: Instant) {
+        let is_expired = self.lease().is_some_and(|until| until <= now);
+        let is_silent = is_expired && self.has_coordinator && !self.awaits_group;
+        self.since_expiry = if is_silent { self.since_expiry.saturating_add(1) } else { 0 };
         self.awaits_metadata = self.awaits_metadata.map(|count| count.saturating_add(1));
     }
 
@@ -183,6 +201,11 @@ impl Membership {
     /// Whether the coordinator may have changed the assignment in a response that never arrived.
     pub(super) fn is_assignment_stale(&self) -> bool {
         self.assignment == Assignment::Stale
+    }
+
+    /// Whether the session is over, and librdkafka sends nothing although it has a coordinator.
+    pub(super) fn is_silent(&self) -> bool {
+        self.since_expiry >= STUCK_AFTER
     }
 
     /// If the metadata request before a join fails, librdkafka waits for its periodic refresh, which
@@ -249,10 +272,26 @@ mod tests {
     }
 
     #[test]
+    fn an_expired_client_is_silent_only_if_it_could_send_heartbeats() {
+        let is_silent = |lines: &[Line<'_>], second| {
+            let (mut membership, _) = after(lines);
+            let now = Instant::now() + Duration::from_secs(second);
+            (0..3).for_each(|_| membership.on_metadata(now));
+            membership.is_silent()
+        };
+        let [up, down] = [true, false].map(|is_connected| Line::Coordinator { is_connected });
+        assert!(is_silent(&[up, FULL, Accepted], 60));
+        assert!(!is_silent(&[up, FULL, Accepted], 0));
+        assert!(!is_silent(&[up, FULL, Accepted, down], 60));
+        let join = JoinState { from: "init", to: "wait-join" };
+        assert!(!is_silent(&[up, Heartbeat, Heartbeat, join], 60));
+    }
+
+    #[test]
     fn a_join_is_stuck_only_while_it_waits_for_metadata_that_is_available() {
         let (mut membership, _) = after(&[JoinState { from: "init", to: "wait-metadata" }]);
         let stuck = [(); 3].map(|()| {
-            membership.on_metadata();
+            membership.on_metadata(Instant::now());
             membership.is_join_stuck()
         });
         assert_eq!(stuck, [false, false, true]);

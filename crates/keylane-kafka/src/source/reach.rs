@@ -56,6 +56,8 @@ pub(super) struct Reach {
     refused: Option<String>,
     /// Metadata responses since the last refusal.
     since_refused: u32,
+    /// Why the client was replaced, until the new one has joined.
+    replaced: Option<String>,
     joining: bool,
     /// Metadata responses since the join started.
     since_joining: u32,
@@ -96,6 +98,7 @@ impl Reach {
             missing: BTreeMap::new(),
             refused: None,
             since_refused: 0,
+            replaced: None,
             since_joining: 0,
             throttle: None,
             has_throttle_grown: false,
@@ -200,7 +203,7 @@ impl Reach {
     /// The question under way gets no response. `failure` is reported until the new client has joined.
     pub(super) fn on_replaced(&mut self, failure: Option<String>) {
         (self.asked, self.ask_at, self.handover, self.joining) = (None, None, None, true);
-        (self.refused, self.since_refused) = (failure, 0);
+        self.replaced = failure;
     }
 
     /// Notes a closed connection as a possible cause, without replacing a more specific error.
@@ -236,7 +239,7 @@ impl Reach {
     /// The group has taken us: it gives us our queues, which may be none.
     pub(super) fn joined(&mut self) {
         (self.joining, self.since_joining, self.coordinator) = (false, 0, None);
-        self.refused = None;
+        (self.refused, self.replaced) = (None, None);
     }
 
     /// The group deals out its queues anew.
@@ -295,7 +298,8 @@ impl Reach {
         // A slow join alone is normal: the group may be waiting for another member.
         let join = self.coordinator.as_ref().filter(|_| self.since_joining > 2);
         let join = join.map(|error| format!("cannot join: {error}"));
-        match trouble.or(join).or_else(|| self.rejoin_loop()).or_else(|| self.stalled_handover()) {
+        let trouble = trouble.or(join).or_else(|| self.replaced.clone());
+        match trouble.or_else(|| self.rejoin_loop()).or_else(|| self.stalled_handover()) {
             Some(text) => {
                 let text = format!("kafka group {}: {text}", self.group);
                 SourceStatus::Trouble(SourceError::retryable(text))

@@ -168,7 +168,7 @@ impl KafkaSource {
         self.deletions.on_metadata(result.as_deref().unwrap_or_default());
         if self.reach.answered(tag, &result) {
             if result.is_ok() {
-                self.membership.on_metadata();
+                self.membership.on_metadata(Instant::now());
             }
             self.reach.check_handover(|| self.client.generation());
             // The new protocol says nothing to a member that gets no queue, or is fenced without one.

@@ -150,16 +150,15 @@ fn partitions_whose_grant_timed_out_are_read() {
     let (proxy, once) = (Arc::clone(&second_proxy), std::sync::Once::new());
     let delay_grant = move |event: &Event| {
         if matches!(event, Event::Revoking { .. }) {
-            let heartbeats = Target::Every(Kip848.heartbeat().to_owned());
-            once.call_once(|| proxy.inject(heartbeats, Fault::Hold));
+            let heartbeat = Target::Next(Kip848.heartbeat().to_owned());
+            once.call_once(|| proxy.inject(heartbeat, Fault::Hold));
         }
     };
     produce(&stage.queues, 1, "before");
     let first = Member::start(source(&first_proxy), first_proxy, delay_grant, |_| Outcome::Done);
     stage.await_commits(1);
     let second = Member::start(source(&second_proxy), second_proxy, |_| (), |_| Outcome::Done);
-    second.wait("two heartbeats time out", |it| it.proxy.injected() > 2);
-    second.proxy.heal();
+    second.wait("the response is held", |it| it.proxy.injected() > 0);
     produce(&stage.queues, 1, "after");
     stage.await_commits(2);
     assert_eq!(first.count("after") + second.count("after"), 3);
@@ -172,9 +171,18 @@ fn a_replacement_after_a_heartbeat_timeout_repeats_no_message() {
     let member = stage.start(StaticKip848);
     produce(&stage.queues, 5, "before");
     member.wait("the backlog is read", |it| it.count("before") == 15);
-    member.proxy.inject(Target::Next(Kip848.heartbeat().to_owned()), Fault::Hold);
-    let revoked = |it: &Member| it.events.lock().iter().any(|e| matches!(e, Event::Revoked { .. }));
-    member.wait("the client is replaced", revoked);
+    // By chance, librdkafka can follow a timeout with a full heartbeat, which needs no replacement.
+    let mut next_timeout = Instant::now();
+    retry("await the replacement", || {
+        if member.events.lock().iter().any(|event| matches!(event, Event::Revoked { .. })) {
+            return Ok(());
+        }
+        if next_timeout <= Instant::now() {
+            next_timeout += Duration::from_secs(14);
+            member.proxy.inject(Target::Next(Kip848.heartbeat().to_owned()), Fault::Hold);
+        }
+        Err("timed out")
+    });
     produce(&stage.queues, 5, "after");
     stage.await_commits(10);
     assert_eq!((member.count("before"), member.count("after")), (15, 15));
@@ -204,18 +212,15 @@ fn a_recreated_topic_is_read_although_its_leader_epochs_are_lower() {
 fn a_recreated_topic_is_noticed_whatever_debug_removes() {
     let Some(_cluster) = cluster::share() else { return };
     let stage = Stage::new();
-    let member = stage.start_with(Kip848, |source| {
-        source.set("debug", "broker,-metadata,-topic,-cgrp,-consumer")
-    });
+    let member = stage
+        .start_with(Eager, |source| source.set("debug", "broker,-metadata,-topic,-cgrp,-consumer"));
     produce(&stage.queues, 50, "old");
     stage.await_commits(50);
     // The member must not see the new topic while it is shorter than the old one.
-    member.consumer.pause();
     member.proxy.inject(Target::Every("Metadata".to_owned()), Fault::Disconnect);
     stage.recreate();
     produce(&stage.queues, 100, "new");
     member.proxy.heal();
-    member.consumer.resume();
     member.wait("the new topic is read", |it| it.count("new") >= 300);
 }
 

@@ -87,11 +87,10 @@ impl Ledger {
         *span = (span.0.min(at), span.1.max(at));
         let (first, last) = *span;
         let overlap = owners.iter().find_map(|((other, _), (its_first, its_last))| {
-            let overlap = last.min(*its_last).duration_since(first.max(*its_first)).ok()?;
+            let overlaps = last.min(*its_last) >= first.max(*its_first);
             let (old, new) = if first < *its_first { (member, *other) } else { (*other, member) };
-            (old != new).then(|| {
-                format!("member {old} began calls of {queue} after member {new}'s first, for {overlap:?}")
-            })
+            (overlaps && old != new)
+                .then(|| format!("member {old} began calls of {queue} after member {new}'s first"))
         });
         state.first_violation = state.first_violation.take().or(overlap);
     }
