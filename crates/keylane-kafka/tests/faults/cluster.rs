@@ -103,11 +103,11 @@ impl Cluster {
         _ = block_on(self.admin.delete_topics(names, &AdminOptions::new()));
     }
 
-    /// Waits until no node knows the topic.
-    pub(crate) fn await_deletion(&self, topic: &str) {
+    /// Waits until every node knows the topic, or none does.
+    pub(crate) fn await_topic(&self, topic: &str, exists: bool) {
         for node in self.addresses() {
-            retry("await the deletion", || match wire::knows_topic(node, topic) {
-                Ok(false) => Ok(()),
+            retry("await the metadata", || match wire::knows_topic(node, topic) {
+                Ok(is_known) if is_known == exists => Ok(()),
                 other => Err(other),
             });
         }

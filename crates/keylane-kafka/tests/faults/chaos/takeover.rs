@@ -19,6 +19,7 @@ const KEYS: u64 = 40;
 fn take_over<T>(assignment: Assignment, silence: impl Fn(&mut Group) -> T) {
     let (topic, ledger) = (unique_name("orders"), Ledger::default());
     CLUSTER.create_topic(&topic, 3, 3, &[]);
+    CLUSTER.await_topic(&topic, true);
     let (queues, writer) = (partitions(&topic), Writer::new(&CLUSTER.servers));
     for (offset, &queue) in (0..BACKLOG).flat_map(|n| queues.iter().map(move |queue| (n, queue))) {
         ledger.produced(queue, offset % KEYS, Expect::Required);

@@ -61,7 +61,8 @@ fn faults_differ_in_what_is_executed_and_what_is_received() {
 fn targets_select_requests() {
     let hits = |target| {
         let mut state = State { fault: Some((target, Fault::Error)), ..State::default() };
-        [("b", true), ("a", false), ("a", true)].map(|(r, last)| state.fault_for(r, last).is_some())
+        [("b", true), ("a", false), ("a", true)]
+            .map(|(r, last)| state.fault_for(r, usize::from(last), 2).is_some())
     };
     assert_eq!(hits(Target::Next("a".to_owned())), [false, true, false]);
     assert_eq!(hits(Target::Every("a".to_owned())), [false, true, true]);
