@@ -111,7 +111,17 @@ pub fn median(values: &mut [f64]) -> f64 {
 /// The CPU time that this process has used so far, to a hundredth of a second; `None` where the
 /// system does not say.
 pub fn cpu_time() -> Option<Duration> {
-    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+    cpu_time_in(&std::fs::read_to_string("/proc/self/stat").ok()?)
+}
+
+/// The same for the running thread of this name.
+pub fn thread_cpu_time(name: &str) -> Option<Duration> {
+    let tasks = std::fs::read_dir("/proc/self/task").ok()?.flatten();
+    let mut stats = tasks.filter_map(|task| std::fs::read_to_string(task.path().join("stat")).ok());
+    cpu_time_in(&stats.find(|stat| stat.contains(&format!("({name})")))?)
+}
+
+fn cpu_time_in(stat: &str) -> Option<Duration> {
     let fields: Vec<&str> = stat.rsplit(')').next()?.split_whitespace().collect();
     let ticks = fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;
     // USER_HZ is 100 on every Linux that there is.

@@ -17,7 +17,7 @@ use std::process::{Command, ExitCode};
 
 use benches::topic_of;
 use keylane_testkit::memory::MemorySource;
-use keylane_verify::parts::{Committing, Inline, Tracking};
+use keylane_verify::parts::{Committing, FlowOptions, Inline, Tracking};
 use keylane_verify::{Message, Outcome, listen};
 
 /// Compilers and C libraries differ a little, the same ones do not.
@@ -38,9 +38,11 @@ type Run = Box<dyn FnMut()>;
 type SetUp = fn() -> Run;
 
 /// The last ones take minutes to set up in valgrind: `-- --deep`.
-const CASES: [(&str, SetUp); 13] = [
+const CASES: [(&str, SetUp); 15] = [
     ("router: from the source to the channels", router),
-    ("shard: from a channel to finished", shard),
+    ("shard: from a channel to finished", || shard(FlowOptions::None)),
+    ("shard, with breaker and timeout", || shard(FlowOptions::Breaker)),
+    ("shard, with a key rate too", || shard(FlowOptions::KeyRate)),
     ("tracker: registered, finished, watermark", tracker),
     ("committer: a commit and its answer", committer),
     ("engine: 1 queue", || turns(1, 10_000, 20_000, PULL)),
@@ -56,25 +58,25 @@ const CASES: [(&str, SetUp); 13] = [
 const DEEP: usize = 2;
 
 /// An engine whose source has been looked at, with a listener that does nothing.
-fn engine(queues: u32, keys: u64, in_flight: usize, pull: usize) -> Engine {
+fn engine(queues: u32, keys: u64, in_flight: usize, pull: usize, flow: FlowOptions) -> Engine {
     let messages = (in_flight as u64 + 2 * COUNTED).max(u64::from(queues) * 1_024);
     let topic = topic_of(queues, messages.next_multiple_of(u64::from(queues)), keys);
     let nothing = listen::each(|message: &Message, _| {
         black_box(message.payload());
         Ok(Outcome::Done)
     });
-    let mut engine = Inline::new(topic.source(), SHARDS, in_flight, pull, nothing);
+    let mut engine = Inline::new(topic.source(), SHARDS, in_flight, pull, flow, nothing);
     engine.pull();
     engine
 }
 
 fn router() -> Run {
-    let mut engine = engine(4, 10_000, 1 << 20, PULL);
+    let mut engine = engine(4, 10_000, 1 << 20, PULL, FlowOptions::None);
     Box::new(move || engine.pull_messages(COUNTED))
 }
 
-fn shard() -> Run {
-    let mut engine = engine(4, 10_000, 1 << 20, PULL);
+fn shard(flow: FlowOptions) -> Run {
+    let mut engine = engine(4, 10_000, 1 << 20, PULL, flow);
     engine.pull_messages(COUNTED);
     Box::new(move || engine.handle(usize::MAX))
 }
@@ -95,7 +97,7 @@ fn committer() -> Run {
 
 /// As many messages in flight as there may be; each turn handles some and pulls as many.
 fn turns(queues: u32, keys: u64, in_flight: usize, pull: usize) -> Run {
-    let mut engine = engine(queues, keys, in_flight, pull);
+    let mut engine = engine(queues, keys, in_flight, pull, FlowOptions::None);
     // A look at the source brings a fetch of each of eight queues at most.
     let full = in_flight as u64 - pull as u64 * u64::from(queues.min(8));
     while engine.in_flight() < full {

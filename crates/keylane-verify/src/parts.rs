@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{CommitTag, Offset, Position, QueueId, Source, SourceEvent, Watermark};
 
-use crate::config::Config;
+use crate::config::{CircuitBreaker, Config, FlowConfig, Rate};
 use crate::listener::IntoListener;
 use crate::pipeline::execute::shard_thread::ShardThread;
 use crate::pipeline::execute::worker::Look;
@@ -23,6 +23,17 @@ const PULL: usize = 256;
 
 /// The time that passes with each message that is pulled: counts do not depend on the machine's speed.
 const PACE: Duration = Duration::from_micros(1);
+
+/// The flow control of an [`Inline`] engine. No limit is reached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FlowOptions {
+    /// No option.
+    None,
+    /// The circuit breaker and `call_timeout`.
+    Breaker,
+    /// The same, and `key_rate_limit`.
+    KeyRate,
+}
 
 /// The whole engine on the caller's thread: the source thread's turn, then each shard's.
 #[expect(missing_debug_implementations, reason = "no interface")]
@@ -43,11 +54,20 @@ impl<S: Source> Inline<S> {
         shards: usize,
         in_flight: usize,
         pull: usize,
+        flow: FlowOptions,
         listener: impl IntoListener,
     ) -> Self {
+        let has_breaker = flow != FlowOptions::None;
+        let flow = FlowConfig {
+            circuit_breaker: has_breaker.then(CircuitBreaker::default),
+            call_timeout: has_breaker.then(|| Duration::from_secs(10)),
+            key_rate_limit: (flow == FlowOptions::KeyRate).then(|| Rate::per_second(1_000)),
+            ..FlowConfig::default()
+        };
         let hasher = ahash::RandomState::with_seeds(1, 2, 3, 4);
         let config = Config {
             shards,
+            flow,
             in_flight_max: in_flight,
             in_flight_bytes_max: usize::MAX >> 1,
             span_max: u64::MAX,

@@ -74,8 +74,8 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
     /// Derives the routing key from a message, in place of its own key. `None` means that the
     /// message has no key.
     ///
-    /// The function must return the same for the same message. It runs on the thread that polls the
-    /// source, so it must not wait, and it must not use the [`Consumer`].
+    /// The function must return the same for the same message. The thread that polls the source
+    /// runs it or [waits for it](Self::route_threads), so it must not block or use the [`Consumer`].
     ///
     /// An error or a panic is a failed attempt of the message, and so are its next attempts, until its
     /// retries are exhausted. No other message waits for it.
@@ -85,6 +85,16 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
         route: impl Fn(&Message) -> Result<Option<Bytes>, BoxError> + Send + Sync + 'static,
     ) -> Self {
         self.config.route_by = Some(Arc::new(route));
+        self
+    }
+
+    /// Runs [`route_by`](Self::route_by) on a pool of this many threads, for the messages of a fetch in
+    /// parallel. Order is unchanged. Default: none, the source thread runs it; 1 to 4,096.
+    ///
+    /// Use it if the function parses the payload, which otherwise limits throughput to what one core
+    /// can parse. The function is then called concurrently and in any order.
+    pub fn route_threads(mut self, threads: usize) -> Self {
+        self.config.route_threads = Some(threads);
         self
     }
 

@@ -248,6 +248,7 @@ pub(crate) struct Config {
     pub(crate) out_of_range_is_explicit: bool,
     pub(crate) no_key: NoKey,
     pub(crate) route_by: Option<RouteBy>,
+    pub(crate) route_threads: Option<usize>,
     pub(crate) failure: FailurePolicy,
     pub(crate) refused: Refused,
     pub(crate) flow: FlowConfig,
@@ -294,6 +295,7 @@ impl Default for Config {
             out_of_range_is_explicit: false,
             no_key: NoKey::default(),
             route_by: None,
+            route_threads: None,
             failure: FailurePolicy::default(),
             refused: Refused::default(),
             flow: FlowConfig::default(),
@@ -358,6 +360,12 @@ impl Config {
         {
             let allowed = "false, or true together with route_version";
             return Err(Error::config("metadata_by_key", "true with route_by", allowed));
+        }
+        if let Some(threads) = self.route_threads {
+            within("route_threads", threads, 1, SHARDS_MAX)?;
+            if self.route_by.is_none() {
+                return Err(Error::config("route_threads", threads, "only together with route_by"));
+            }
         }
         within("span_max", self.span_max, 1, 1 << 32)?;
         within("commit_interval", Shown(self.commit_interval), Shown(MILLISECOND), Shown(HOUR))?;

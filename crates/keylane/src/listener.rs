@@ -352,6 +352,7 @@ pub(crate) struct Env<'a> {
     pub(crate) cell: &'a Arc<ShardCell>,
     pub(crate) shared: &'a Arc<Shared>,
     pub(crate) permit: Option<&'a Arc<Permit>>,
+    pub(crate) flow: Option<&'a Flow>,
 }
 
 /// The one interface behind all listeners.
@@ -401,6 +402,12 @@ impl<L: Listener> Work for PerMessage<L> {
         for index in messages {
             if !call.goes_on_to(index) {
                 return;
+            }
+            // Flow control has to see any result but a success before the next message starts.
+            if let Some(flow) = env.flow.filter(|_| index > 0)
+                && !(verdicts.all_done() && call.may_continue(flow, env.shared.clock))
+            {
+                return verdicts.return_from(call, index);
             }
             if !verdicts.admits(call, index) {
                 continue;

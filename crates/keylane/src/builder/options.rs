@@ -82,6 +82,7 @@ overrides! {
         batch_distinct_keys: bool,
         linger: Time,
         no_key: NoKey,
+        route_threads: usize,
         route_version: u32,
         failure: FailureOptions => |builder, options| {
             let policy = options.apply(builder.config.failure);

@@ -154,6 +154,11 @@ impl FlowConfig {
         *self != Self::default()
     }
 
+    /// Returns whether a limit applies to the consumer as a whole.
+    pub(crate) fn has_limit(&self) -> bool {
+        self.concurrency_limit.is_some() || self.rate_limit.is_some() || self.adaptive.is_some()
+    }
+
     /// Adaptive concurrency relies on the breaker during an outage.
     pub(crate) fn breaker(&self) -> Option<CircuitBreaker> {
         self.circuit_breaker.or(self.adaptive.map(|_| CircuitBreaker::default()))

@@ -101,7 +101,7 @@ impl TestCall {
     }
 
     fn env(&self) -> Env<'_> {
-        Env { cell: &self.parts.cell, shared: &self.parts.shared, permit: None }
+        Env { cell: &self.parts.cell, shared: &self.parts.shared, permit: None, flow: None }
     }
 }
 

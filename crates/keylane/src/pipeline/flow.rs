@@ -5,8 +5,9 @@ pub(crate) mod admission;
 pub(crate) mod breaker;
 pub(crate) mod cancel;
 mod dead_keys;
+mod keys;
 pub(crate) mod permits;
 mod rate;
 
-/// The hash of a key, seeded per consumer.
+/// The hash of a key, seeded per consumer. Its lowest bits name its [stripe](keys).
 pub(crate) type KeyHash = u64;

@@ -67,13 +67,18 @@ impl Threads {
         let scratch = create_scratch(&config)?;
         let (runs, ended) = bounded(0);
         let mut spawner = Spawner { handles: Vec::new(), runs };
-        let threads = match needs_pool(config.mode) {
-            true => Some(Arc::new(spawner.make_pool(&config)?)),
-            false => None,
+        let threads = match (needs_pool(config.mode), config.route_threads) {
+            (true, _) => Some(spawner.make_pool("pool", config.shards, &config)?),
+            (false, Some(threads)) => Some(spawner.make_pool("route", threads, &config)?),
+            (false, None) => None,
         };
-        let pool = threads.as_ref().map(submit_to);
+        let pool = threads.as_ref().filter(|_| needs_pool(config.mode)).map(submit_to);
         let parts = Parts::new(&config, source.waker(), sink.is_some(), factory, pool);
-        let Parts { shared, source_loop, shard_threads, posted } = parts;
+        let Parts { shared, mut source_loop, shard_threads, posted } = parts;
+        if let Some(pool) = threads.as_ref().filter(|_| config.route_threads.is_some()) {
+            pool.broadcast(|_| mark_own_thread(shared.id));
+            source_loop.order.route_on(pool);
+        }
         let handles = Handles { handles: Mutex::default(), ended };
         let flow = source_loop.flow().cloned();
         let started =
@@ -198,14 +203,21 @@ impl Spawner {
         Ok(())
     }
 
-    /// The threads of queue-locked mode.
-    fn make_pool(&mut self, config: &Config) -> Result<ThreadPool, Error> {
-        let name = format!("{}-pool", config.thread_name);
-        let pool = ThreadPoolBuilder::new().num_threads(config.shards).spawn_handler(|thread| {
+    /// The threads of queue-locked mode, or of the option `route_threads`.
+    fn make_pool(
+        &mut self,
+        job: &str,
+        threads: usize,
+        config: &Config,
+    ) -> Result<Arc<ThreadPool>, Error> {
+        let name = format!("{}-{job}", config.thread_name);
+        let pool = ThreadPoolBuilder::new().num_threads(threads).spawn_handler(|thread| {
             let name = format!("{name}-{}", thread.index());
             self.try_spawn(name, Some(config.stack_size), || thread.run())
         });
-        pool.build().map_err(|error| Error::thread(name.clone(), std::io::Error::other(error)))
+        pool.build()
+            .map(Arc::new)
+            .map_err(|error| Error::thread(name.clone(), std::io::Error::other(error)))
     }
 }
 

@@ -9,7 +9,9 @@ use keylane_testkit::guarantee::{self, Lane, Scope};
 use keylane_testkit::recorder::Recorder;
 use keylane_testkit::script::Script;
 
-use crate::support::{Log, MS, Rig, SECOND, offset, position, q, watermark};
+use crate::support::{
+    Log, MS, Rig, SECOND, eventually, offset, position, q, threads_named, watermark,
+};
 
 /// Appends messages that `make` makes of empty ones.
 fn append(rig: &Rig, messages: u64, make: impl Fn(u64, Message) -> Message) {
@@ -165,6 +167,52 @@ fn a_routing_function_decides_the_lane() {
     let lanes: HashSet<_> =
         rig.calls.all().into_iter().filter_map(|seen| Some((seen.key?[0], seen.shard))).collect();
     assert_eq!(lanes.len(), 3, "one shard a lane: {lanes:?}");
+}
+
+#[test]
+fn route_threads_keep_order_and_end_with_the_consumer() {
+    let lane = |message: &Message| Lane::key(message.key().unwrap()[..1].to_vec());
+    let (rig, routed) = (rig(Scope::Routed(std::sync::Arc::new(lane))), Log::default());
+    append(&rig, 3_000, |n, message| message.with_key(format!("{}-{n}", n % 7)));
+    let log = routed.clone();
+    // The budget admits each fetch in many steps.
+    let builder = rig.builder().shards(3).in_flight_max(50).thread_name("fanned").route_threads(3);
+    let builder = builder.route_by(move |message| {
+        let thread = std::thread::current().name().map(str::to_owned);
+        log.push((message.offset().get(), thread.unwrap()));
+        Ok(message.key().map(|key| Bytes::copy_from_slice(&key[..1])))
+    });
+    let consumer = builder.start(rig.done()).unwrap();
+    rig.wait_for_commit(q(0), 3_000);
+    rig.stop(&consumer);
+    let offsets: HashSet<_> = routed.all().into_iter().map(|(offset, _)| offset).collect();
+    assert_eq!(offsets.len(), 3_000);
+    // A queue that stalls on a busy machine copies its backlog, and routes that again.
+    assert!(routed.len() <= 6_000, "{}", routed.len());
+    assert!(routed.count(|(_, thread)| thread.starts_with("fanned-route-")) > 2_000);
+    eventually("the end of the pool", || threads_named("fanned") == 0);
+}
+
+#[test]
+fn route_threads_survive_errors_and_panics_and_need_a_function() {
+    let rig = rig(Scope::key());
+    append(&rig, 100, |n, message| message.with_key(n.to_string()));
+    let error = rig.builder().route_threads(2).check().unwrap_err().to_string();
+    assert!(error.contains("route_threads") && error.contains("route_by"), "{error}");
+    let policy = FailurePolicy::default().attempts_max(1).then(Exhausted::Skip);
+    let builder = rig.builder().failure(policy).route_threads(2).route_by(|message| match message
+        .offset()
+        .get()
+    {
+        20 => Err("no account in it".into()),
+        30 => std::panic::resume_unwind(Box::new("nor here")),
+        _ => Ok(message.key_bytes().cloned()),
+    });
+    let consumer = builder.start(rig.done()).unwrap();
+    rig.wait_for_commit(q(0), 100);
+    assert_eq!((consumer.metrics().succeeded, consumer.metrics().skipped), (98, 2));
+    assert!(rig.offsets(q(0)).iter().all(|offset| ![20, 30].contains(offset)));
+    consumer.stop(SECOND).unwrap();
 }
 
 #[test]

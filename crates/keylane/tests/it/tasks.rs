@@ -97,6 +97,30 @@ fn a_batch_of_a_lost_queue_is_dropped_after_the_revoke_timeout_and_the_rest_is_r
 }
 
 #[test]
+fn a_future_of_a_lost_queue_is_dropped_although_the_queue_has_returned() {
+    let (rig, runtime, calls) = (Rig::with_queues(1), runtime(1), Log::default());
+    let started = calls.clone();
+    let listener = listen::async_each_on(runtime.handle().clone(), move |_, _| {
+        started.push(());
+        let hangs = started.len() == 1;
+        async move {
+            if hangs {
+                std::future::pending::<()>().await;
+            }
+            Ok(Outcome::Done)
+        }
+    });
+    let consumer = rig.builder().revoke_timeout(500 * MS).start(listener).unwrap();
+    rig.produce(q(0), "a");
+    calls.wait_for_len(1);
+    rig.script.lose(q(0));
+    rig.script.assign(q(0));
+    rig.wait_for_commit(q(0), 1);
+    consumer.stop(PATIENCE).unwrap();
+    assert_eq!(calls.len(), 2);
+}
+
+#[test]
 fn a_batch_that_waits_for_the_runtime_does_not_start_after_a_stop_or_a_loss() {
     for stops in [true, false] {
         let (rig, runtime, calls) = (Rig::with_queues(1), idle_runtime(), Log::default());

@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 use super::cell::ShardCell;
 use crate::listener::{Factory, Tracer};
 use crate::outcome::{BatchHandled, Handled, Outcome};
+use crate::pipeline::flow::admission::Flow;
 use crate::pipeline::flow::permits::Permit;
 use crate::pipeline::shard::{Call, Next, Shard, Verdict, Verdicts};
 use crate::pipeline::shared::Shared;
@@ -47,7 +48,7 @@ pub(crate) struct AsyncTask {
     permit: Option<Permit>,
     per_message: bool,
     tracer: Option<Tracer>,
-    timeout: Option<Duration>,
+    flow: Option<Arc<Flow>>,
     call: Arc<Call>,
     /// The current message of the call.
     index: usize,
@@ -80,7 +81,7 @@ impl AsyncTask {
             permit: Some(permit),
             per_message: factory.per_message,
             tracer: factory.tracer.clone(),
-            timeout: factory.flow.as_ref().and_then(|flow| flow.call_timeout),
+            flow: factory.flow.clone(),
             call,
             index: 0,
             verdicts: Verdicts::default(),
@@ -133,15 +134,20 @@ impl AsyncTask {
     #[inline]
     fn begin(&mut self, now: Instant) {
         self.verdicts.begun_at = Some(now);
-        if let Some(timeout) = self.timeout {
-            self.call.set_deadline(now + timeout);
+        if let Some(timeout) = self.timeout() {
+            self.call.start_timeout(timeout, self.per_message, now);
         }
+    }
+
+    fn timeout(&self) -> Option<Duration> {
+        self.flow.as_ref()?.call_timeout
     }
 
     /// The error of an aborted future, if it timed out. Any other abort is for a cancellation.
     #[cold]
     fn timeout_error(&self) -> Option<String> {
-        let timeout = self.timeout.filter(|_| self.call.cancel_reason(&self.shared.gate).is_none());
+        let timeout =
+            self.timeout().filter(|_| self.call.cancel_reason(&self.shared.gate).is_none());
         timeout.map(|timeout| format!("call timed out after {timeout:?}"))
     }
 
@@ -152,7 +158,9 @@ impl AsyncTask {
         if index == call.len() || !self.verdicts.all_done() || !call.goes_on_to(index) {
             return None;
         }
-        if !self.shared.gate.admits() || !call.run(index).epoch.is_open() {
+        let flow = self.flow.as_ref().filter(|_| index > 0);
+        let is_admitted = flow.is_none_or(|it| call.may_continue(it, self.shared.clock));
+        if !is_admitted || !self.shared.gate.admits() || !call.run(index).epoch.is_open() {
             self.verdicts.return_from(call, index);
             return None;
         }

@@ -1,6 +1,5 @@
 //! Every shard of a consumer, for the questions that concern more than one.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,7 +10,6 @@ use super::cell::{RunsOn, ShardCell};
 use crate::pipeline::shard::Found;
 use crate::pipeline::shared::Shared;
 use crate::pipeline::shared::effects::Effects;
-use crate::pipeline::shared::epoch::Phase;
 use crate::report::ShownKey;
 use crate::telemetry::time_of;
 
@@ -19,9 +17,6 @@ use crate::telemetry::time_of;
 #[derive(Default)]
 pub(crate) struct Shards {
     cells: Vec<Arc<ShardCell>>,
-    /// Epochs that ended while calls ran, with the time at which their futures are dropped. `None`
-    /// until the end of the step.
-    grace: BTreeMap<u64, Option<Instant>>,
     /// The number of epochs that have ended.
     pub(crate) ended_epochs: u64,
 }
@@ -51,12 +46,7 @@ impl Shards {
 
     /// Tells every shard that an epoch has ended; `epoch` is `None` where the queue was not read.
     /// Returns those in which a call, a ticket or a dead letter of the queue is under way.
-    pub(crate) fn end_epoch(
-        &mut self,
-        queue: QueueId,
-        epoch: Option<u64>,
-        phase: Phase,
-    ) -> Vec<usize> {
+    pub(crate) fn end_epoch(&mut self, queue: QueueId, epoch: Option<u64>) -> Vec<usize> {
         self.ended_epochs += u64::from(epoch.is_some());
         let mut busy = Vec::new();
         for cell in &self.cells {
@@ -70,10 +60,6 @@ impl Shards {
             drop(shard);
             cell.nudge();
         }
-        if let Some(epoch) = epoch.filter(|_| phase >= Phase::Closing && !busy.is_empty()) {
-            // A loss during a revoke does not extend the period.
-            self.grace.entry(epoch).or_default();
-        }
         busy
     }
 
@@ -82,25 +68,9 @@ impl Shards {
         self.cells[shard].shard.lock().busy_with(queue)
     }
 
-    /// Drops the shard's futures of fenced epochs, except those in their grace period.
-    pub(crate) fn cancel_fenced(&self, shard: usize) {
-        self.cells[shard].abort_futures(|epoch| {
-            epoch.phase() == Phase::Fenced && !self.grace.contains_key(&epoch.number)
-        });
-    }
-
-    /// Starts new grace periods, and drops the futures of those that are over.
-    pub(crate) fn expire_grace(&mut self, period: Duration, now: Instant) {
-        let before = self.grace.len();
-        self.grace.retain(|_, until| now < *until.get_or_insert(now + period));
-        if self.grace.len() < before {
-            (0..self.len()).for_each(|shard| self.cancel_fenced(shard));
-        }
-    }
-
-    /// The end of the next grace period.
-    pub(crate) fn next_due(&self) -> Option<Instant> {
-        self.grace.values().flatten().copied().min()
+    /// Drops the shard's futures that have a message of this epoch.
+    pub(crate) fn abort_futures(&self, shard: usize, epoch: u64) {
+        self.cells[shard].abort_futures(|it| it.number == epoch);
     }
 
     /// Where threads share a channel, and so steal no work: spreads the retries that wait behind a

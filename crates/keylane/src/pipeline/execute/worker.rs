@@ -189,7 +189,8 @@ impl Worker {
                 // counts.
                 return self.verdicts.return_from(&self.call, from);
             };
-            let env = Env { cell, shared: &self.shared, permit: self.permit.as_ref() };
+            let (permit, flow) = (self.permit.as_ref(), self.factory.flow.as_deref());
+            let env = Env { cell, shared: &self.shared, permit, flow };
             let (call, verdicts) = (&self.call, &mut self.verdicts);
             let run = || listener.run(call, from..end, env, verdicts);
             let Err(panic) = in_listener(self.shared.id, run) else { return };

@@ -7,24 +7,25 @@
 //!
 //! So a shard waits for all of them in one fair queue. Time is an argument; the source thread calls
 //! [`Flow::tick`] when something is due. Lock order: shard → flow → permits.
+//!
+//! While none of these inputs applies, calls are *unmetered*: admission and the report of a success
+//! only read a flag.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::fmt;
-use std::hash::Hash;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use keylane_source::SourceWaker;
 use parking_lot::Mutex;
 
-use super::KeyHash;
 use super::adaptive::AdaptiveLimit;
 use super::breaker::Breaker;
-use super::dead_keys::DeadKeys;
+use super::keys::KeyTable;
 use super::permits::Permits;
-use super::rate::{KeyRateLimit, RateLimit};
+use super::rate::RateLimit;
 use crate::config::{Ceiling, Config, Rate};
 use crate::health::{Problem, ProblemKind};
 use crate::metrics::FlowMetrics;
@@ -32,10 +33,8 @@ use crate::observer::Event;
 
 mod feedback;
 
-pub(crate) use feedback::CallReport;
+pub(crate) use feedback::{CallReport, Latency};
 
-/// The assumed call latency before the first success.
-const LATENCY_GUESS: Duration = Duration::from_millis(50);
 /// A smaller difference between the two clocks is measurement noise.
 const CLOCK_STEP: Duration = Duration::from_millis(5);
 
@@ -44,12 +43,21 @@ pub(crate) struct Flow {
     pub(crate) permits: Arc<Permits>,
     pub(crate) ceiling: Ceiling,
     pub(crate) call_timeout: Option<Duration>,
+    pub(crate) keys: KeyTable,
     batch_max: usize,
-    hasher: ahash::RandomState,
     waker: SourceWaker,
-    /// The version of the [`View`], to be read without the lock.
-    version: AtomicU64,
+    published: Published,
     state: Mutex<State>,
+}
+
+/// What shards read without the lock. It changes rarely, so it has a cache line of its own.
+#[derive(Default)]
+#[repr(align(128))]
+struct Published {
+    /// The version of the [`View`].
+    version: AtomicU64,
+    is_metered: AtomicBool,
+    wants_successes: AtomicBool,
 }
 
 /// What a shard has to apply to its lanes when it changes.
@@ -68,6 +76,7 @@ pub(crate) struct View {
 pub(crate) struct Admission {
     pub(crate) messages: usize,
     pub(crate) is_probe: bool,
+    is_metered: bool,
 }
 
 struct State {
@@ -80,14 +89,12 @@ struct State {
     has_tickets: bool,
     adaptive: Option<AdaptiveLimit>,
     rate: Option<RateLimit>,
-    key_rate: Option<KeyRateLimit>,
+    limits_keys: bool,
     key_rate_changes: u64,
     breaker: Option<Breaker>,
-    dead_keys: Option<DeadKeys>,
     /// Until when failed calls still count against the limit.
     cooldowns: BinaryHeap<Reverse<Instant>>,
-    /// The moving average of successful calls, and the number of them that it covers.
-    latency: (Duration, u32),
+    latency: Latency,
     is_throttled: bool,
     metrics: FlowMetrics,
     view: View,
@@ -96,7 +103,7 @@ struct State {
 }
 
 impl Flow {
-    /// `batch_max` is the most messages of one call.
+    /// `batch_max` is the most messages of one metered call.
     pub(crate) fn new(
         config: &Config,
         ceiling: Ceiling,
@@ -113,12 +120,11 @@ impl Flow {
             has_tickets: false,
             adaptive: options.adaptive.map(|it| AdaptiveLimit::new(it.initial, max, unix)),
             rate: options.rate_limit.map(|rate| RateLimit::new(rate, batch_max, now)),
-            key_rate: options.key_rate_limit.map(|rate| KeyRateLimit::new(rate, now)),
+            limits_keys: options.key_rate_limit.is_some(),
             key_rate_changes: 0,
             breaker: options.breaker().map(Breaker::new),
-            dead_keys: options.dead_key_after.map(DeadKeys::new),
             cooldowns: BinaryHeap::new(),
-            latency: (LATENCY_GUESS, 0),
+            latency: Latency::default(),
             is_throttled: false,
             metrics: FlowMetrics::default(),
             view: View::default(),
@@ -129,39 +135,63 @@ impl Flow {
             ceiling,
             call_timeout: options.call_timeout,
             batch_max,
-            hasher: ahash::RandomState::with_seeds(config.seed, !config.seed, 1, 2),
+            keys: KeyTable::new(config, now),
             waker,
-            version: AtomicU64::new(0),
+            published: Published::default(),
             state: Mutex::new(state),
         };
         flow.update(now, |_| ());
         flow
     }
 
-    pub(crate) fn hash(&self, key: impl Hash) -> KeyHash {
-        self.hasher.hash_one(key)
-    }
-
     pub(crate) fn has_changed(&self, seen: &View) -> bool {
-        self.version.load(Ordering::SeqCst) != seen.version
+        self.published.version.load(Ordering::SeqCst) != seen.version
     }
 
     pub(crate) fn view(&self) -> View {
         self.state.lock().view
     }
 
-    /// Admits a call if `acquire` gets or renews a permit.
-    pub(crate) fn admit(&self, now: Instant, acquire: impl FnOnce() -> bool) -> Option<Admission> {
+    #[inline]
+    pub(crate) fn is_metered(&self) -> bool {
+        self.published.is_metered.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether successful calls have to be [recorded](Self::record).
+    pub(crate) fn wants_successes(&self) -> bool {
+        self.published.wants_successes.load(Ordering::SeqCst)
+    }
+
+    /// Admits a call of up to `messages` if `acquire` gets or renews a permit for calls of the size
+    /// that it is given.
+    pub(crate) fn admit(
+        &self,
+        messages: usize,
+        now: Instant,
+        acquire: impl FnOnce(usize) -> bool,
+    ) -> Option<Admission> {
+        if !self.is_metered() {
+            let is_acquired = acquire(messages);
+            if !is_acquired && self.is_metered() {
+                self.update(now, |_| ()); // The shard may be waiting for a token or a probe.
+            }
+            return is_acquired.then_some(Admission {
+                messages,
+                is_probe: false,
+                is_metered: false,
+            });
+        }
         self.update(now, |state| {
             self.apply_limits(state);
-            if !acquire() {
+            let messages = messages.min(self.batch_max);
+            if !acquire(messages) {
                 return None;
             }
-            let mut admission = Admission { messages: self.batch_max, is_probe: false };
+            let mut admission = Admission { messages, is_probe: false, is_metered: true };
             if let Some(breaker) = state.breaker.as_mut().filter(|breaker| breaker.is_open()) {
                 breaker.start_probe(state.now);
                 // In a batch, one poison message would hide the recovery.
-                admission = Admission { messages: 1, is_probe: true };
+                (admission.messages, admission.is_probe) = (1, true);
             }
             if let Some(rate) = &mut state.rate {
                 admission.messages = admission.messages.min(rate.call_size());
@@ -173,7 +203,7 @@ impl Flow {
 
     /// Takes back what a call of `used` messages left of its admission.
     pub(crate) fn refund(&self, admission: Admission, used: usize, now: Instant) {
-        if used >= admission.messages {
+        if used >= admission.messages || !admission.is_metered {
             return;
         }
         self.update(now, |state| {
@@ -184,14 +214,6 @@ impl Flow {
                 breaker.cancel_probe(state.now);
             }
         });
-    }
-
-    /// Takes a token of this key, or returns when to try again.
-    pub(crate) fn throttle(&self, key: KeyHash, take_turns: bool, now: Instant) -> Option<Instant> {
-        let mut state = self.state.lock();
-        state.advance(now);
-        let (now, limit) = (state.now, state.key_rate.as_mut()?);
-        (!limit.take(key, now)).then(|| limit.retry_at(key, take_turns, now))
     }
 
     pub(crate) fn set_concurrency_limit(&self, limit: Option<usize>, now: Instant) {
@@ -216,17 +238,15 @@ impl Flow {
     pub(crate) fn set_key_rate_limit(&self, rate: Option<Rate>, now: Instant) {
         self.update(now, |state| {
             state.key_rate_changes += 1;
-            state.key_rate = rate.map(|rate| match state.key_rate.take() {
-                Some(limit) => limit.with_rate(rate, state.now),
-                None => KeyRateLimit::new(rate, state.now),
-            });
+            state.limits_keys = rate.is_some();
+            self.keys.set_rate(rate, state.now);
         });
     }
 
     /// Throttled messages were dropped with their queue: the others must not wait for their turns.
     pub(crate) fn reset_turns(&self, now: Instant) {
         self.update(now, |state| {
-            if state.key_rate.as_mut().is_some_and(KeyRateLimit::reset_turns) {
+            if state.limits_keys && self.keys.reset_turns() {
                 state.key_rate_changes += 1;
             }
         });
@@ -290,7 +310,14 @@ impl Flow {
     /// Sets the limit and the quota of the permits. Returns when that has to be repeated.
     fn apply_limits(&self, state: &mut State) -> Option<Instant> {
         let now = state.now;
-        let limit = self.limit(state).unwrap_or(usize::MAX).saturating_sub(state.cooldowns.len());
+        let is_metered = state.is_metered();
+        let wants_successes = state.breaker.as_ref().is_some_and(Breaker::needs_successes);
+        // Before the permits change: a shard that they deny checks the flag again.
+        set(&self.published.is_metered, is_metered);
+        set(&self.published.wants_successes, is_metered || wants_successes);
+        // Threads cannot exceed their own number.
+        let limit = self.limit(state).filter(|_| is_metered || self.ceiling.option != "shards");
+        let limit = limit.unwrap_or(usize::MAX).saturating_sub(state.cooldowns.len());
         let tokens = state.rate.as_ref().map_or(usize::MAX, |rate| rate.calls(now));
         let probe_at = state.breaker.as_ref().and_then(Breaker::probe_at);
         let probes = probe_at.map_or(usize::MAX, |at| usize::from(at <= now));
@@ -311,19 +338,34 @@ impl Flow {
             version: state.view.version,
             is_open: state.breaker.as_ref().is_some_and(Breaker::is_open),
             openings: state.breaker.as_ref().map_or(0, |breaker| breaker.openings),
-            limits_keys: state.key_rate.is_some(),
+            limits_keys: state.limits_keys,
             key_rate_changes: state.key_rate_changes,
         };
         let has_changed = view != state.view;
         if has_changed {
             state.view = View { version: view.version + 1, ..view };
-            self.version.store(state.view.version, Ordering::SeqCst);
+            self.published.version.store(state.view.version, Ordering::SeqCst);
         }
         has_changed
     }
 }
 
+/// Writes the flag only if it changes, so that its readers keep their cache line.
+fn set(flag: &AtomicBool, value: bool) {
+    if flag.load(Ordering::Relaxed) != value {
+        flag.store(value, Ordering::SeqCst);
+    }
+}
+
 impl State {
+    fn is_metered(&self) -> bool {
+        self.concurrency_limit.is_some()
+            || self.adaptive.is_some()
+            || self.rate.is_some()
+            || !self.cooldowns.is_empty()
+            || self.breaker.as_ref().is_some_and(Breaker::is_open)
+    }
+
     fn advance(&mut self, now: Instant) {
         if self.is_throttled {
             self.metrics.throttled += now.saturating_duration_since(self.now);

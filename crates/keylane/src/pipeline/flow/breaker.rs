@@ -65,6 +65,8 @@ pub(super) struct Breaker {
     state: State,
     /// The latest start of a call that succeeded.
     worked_at: Option<Instant>,
+    /// The latest first failure of a message.
+    failed_at: Option<Instant>,
     closed_at: Option<Instant>,
     /// The last outage that ended before the breaker opened.
     short_outage: Option<Range<Instant>>,
@@ -80,6 +82,7 @@ impl Breaker {
             options,
             state: State::Closed(None),
             worked_at: None,
+            failed_at: None,
             closed_at: None,
             short_outage: None,
             last_error: Arc::default(),
@@ -215,6 +218,15 @@ impl Breaker {
     /// Returns whether the breaker was open during a call, whose failure then uses no attempt.
     pub(super) fn excuses(&self, started: Instant) -> bool {
         self.is_open() || self.closed_at.is_some_and(|at| started < at)
+    }
+
+    pub(super) fn note_first_failure(&mut self, at: Instant) {
+        self.failed_at = self.failed_at.max(Some(at));
+    }
+
+    /// Returns whether a success could change anything that the breaker decides.
+    pub(super) fn needs_successes(&self) -> bool {
+        !matches!(self.state, State::Closed(None)) || self.worked_at <= self.failed_at
     }
 
     /// Returns whether the service has worked since a message first failed.

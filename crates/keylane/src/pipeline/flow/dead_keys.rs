@@ -11,12 +11,14 @@ const KEYS_MAX: usize = 100_000;
 #[derive(Debug)]
 pub(super) struct DeadKeys {
     threshold: u32,
+    keys_max: usize,
     counts: HashMap<KeyHash, u32>,
 }
 
 impl DeadKeys {
-    pub(super) fn new(threshold: u32) -> Self {
-        Self { threshold, counts: HashMap::default() }
+    /// One of so many tables, which share the memory.
+    pub(super) fn new(threshold: u32, tables: usize) -> Self {
+        Self { threshold, keys_max: KEYS_MAX / tables, counts: HashMap::default() }
     }
 
     pub(super) fn is_dead(&self, key: KeyHash) -> bool {
@@ -28,9 +30,9 @@ impl DeadKeys {
     }
 
     pub(super) fn record_dead_letter(&mut self, key: KeyHash) {
-        if self.counts.len() >= KEYS_MAX {
+        if self.counts.len() >= self.keys_max {
             self.counts.retain(|_, count| *count > self.threshold);
-            if self.counts.len() > KEYS_MAX / 2 {
+            if self.counts.len() > self.keys_max / 2 {
                 self.counts.clear();
             }
         }

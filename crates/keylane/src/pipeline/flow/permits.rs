@@ -8,6 +8,8 @@
 //! 1. *No permit is free while a shard waits*, unless the quota is used up. A released permit is granted
 //!    to the waiting shard that holds the fewest, and that shard is woken.
 //! 2. *A woken shard acquires its grants or withdraws*, which passes them on.
+//! 3. *The bypass is open only while there is no limit, no quota, no waiter and no grant.* A permit is
+//!    then counted in one atomic, without the lock.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -29,16 +31,23 @@ pub(crate) struct Permits {
     /// tasks read without the lock.
     fair_share: AtomicUsize,
     is_over_limit: AtomicBool,
+    has_quota: AtomicBool,
+    /// The number of permits that were taken without the lock, and the flag [`CLOSED`].
+    bypass: AtomicUsize,
 }
+
+const CLOSED: usize = 1 << (usize::BITS - 1);
 
 #[derive(Default)]
 struct State {
     limit: usize,
-    /// Permits in use or granted.
+    /// Permits in use or granted, except those from the bypass.
     taken: usize,
+    /// Permits from the bypass, as of the last update.
+    bypassed: usize,
     /// Permits that are granted and not yet in use.
     granted: usize,
-    /// How many more calls may start, the granted ones included. `None` without flow control.
+    /// How many more calls may start, the granted ones included. `None`: any number.
     quota: Option<usize>,
     accounts: Vec<Account>,
     /// Waiting shards by [rank](Account::rank).
@@ -71,13 +80,14 @@ pub(super) struct Demand {
 /// The right to run one call at a time. Dropping it releases it.
 pub(crate) struct Permit {
     permits: Arc<Permits>,
-    shard: usize,
+    /// `None` if it is from the bypass.
+    shard: Option<usize>,
 }
 
 impl Permits {
     pub(crate) fn new(limit: usize) -> Arc<Self> {
-        let (fair_share, is_over_limit) = Default::default();
-        let permits = Self { state: Mutex::default(), fair_share, is_over_limit };
+        let (state, fair_share, is_over_limit, has_quota) = Default::default();
+        let permits = Self { state, fair_share, is_over_limit, has_quota, bypass: CLOSED.into() };
         permits.set_limit(limit);
         Arc::new(permits)
     }
@@ -93,14 +103,15 @@ impl Permits {
 
     /// Changes the limit and the quota.
     pub(super) fn set_limits(&self, limit: usize, quota: usize) -> Demand {
-        self.update(|state| (state.limit, state.quota) = (limit, Some(quota)));
+        let quota = Some(quota).filter(|quota| *quota < usize::MAX);
+        self.update(|state| (state.limit, state.quota) = (limit, quota));
         let state = self.state.lock();
         Demand { has_waiters: !state.queue.is_empty(), granted: state.granted }
     }
 
     pub(super) fn in_use(&self) -> usize {
         let state = self.state.lock();
-        state.taken - state.granted
+        state.taken - state.granted + (self.bypass.load(Ordering::SeqCst) & !CLOSED)
     }
 
     /// Moves a waiting shard to the front of the queue for the quota.
@@ -121,6 +132,10 @@ impl Permits {
         wanted: usize,
         waiter: &Arc<impl Waiter>,
     ) -> Option<Permit> {
+        let enter = |permits| (permits & CLOSED == 0).then(|| permits + 1);
+        if self.bypass.fetch_update(Ordering::SeqCst, Ordering::SeqCst, enter).is_ok() {
+            return Some(Permit { permits: Arc::clone(self), shard: None });
+        }
         let is_acquired = self.update(|state| {
             let is_acquired = state.take(shard);
             if !is_acquired {
@@ -129,11 +144,14 @@ impl Permits {
             }
             is_acquired
         });
-        is_acquired.then(|| Permit { permits: Arc::clone(self), shard })
+        is_acquired.then(|| Permit { permits: Arc::clone(self), shard: Some(shard) })
     }
 
     /// Removes the shard from the queue, and passes its grants on.
     pub(crate) fn withdraw(&self, shard: usize) {
+        if self.is_bypassed() {
+            return;
+        }
         self.update(|state| {
             let rank = state.account(shard).rank();
             state.queue.remove(&rank);
@@ -144,20 +162,33 @@ impl Permits {
     /// Returns whether at least an eighth of the permits are free.
     pub(crate) fn has_spare(&self) -> bool {
         let state = self.state.lock();
-        state.taken + (state.limit / 8).max(1) <= state.limit
+        state.used() + (state.limit / 8).max(1) <= state.limit
     }
 
     pub(crate) fn has_grant(&self, shard: usize) -> bool {
-        self.state.lock().account(shard).granted > 0
+        !self.is_bypassed() && self.state.lock().account(shard).granted > 0
+    }
+
+    fn is_bypassed(&self) -> bool {
+        self.bypass.load(Ordering::SeqCst) & CLOSED == 0
     }
 
     /// Applies a change, then grants the permits that are free.
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock();
+        state.bypassed = self.bypass.load(Ordering::SeqCst) & !CLOSED;
         let result = change(&mut state);
+        let is_unlimited = state.limit == usize::MAX && state.quota.is_none();
+        if !is_unlimited && self.is_bypassed() {
+            state.bypassed = self.bypass.fetch_or(CLOSED, Ordering::SeqCst);
+        }
         let woken: SmallVec<[_; 2]> = std::iter::from_fn(|| state.grant()).collect();
+        if is_unlimited && state.granted == 0 && !self.is_bypassed() {
+            self.bypass.fetch_and(!CLOSED, Ordering::SeqCst);
+        }
+        self.has_quota.store(state.quota.is_some(), Ordering::Relaxed);
         self.fair_share.store(state.fair_share(), Ordering::Relaxed);
-        self.is_over_limit.store(state.taken > state.limit, Ordering::Relaxed);
+        self.is_over_limit.store(state.used() > state.limit, Ordering::Relaxed);
         drop(state);
         woken.iter().filter_map(Weak::upgrade).for_each(Waiter::permit_granted);
         result
@@ -196,6 +227,10 @@ impl State {
         true
     }
 
+    fn used(&self) -> usize {
+        self.taken + self.bypassed
+    }
+
     fn has_quota(&self) -> bool {
         self.quota.is_none_or(|quota| self.granted < quota)
     }
@@ -205,7 +240,7 @@ impl State {
     }
 
     fn has_free(&self) -> bool {
-        self.taken < self.limit && self.has_quota()
+        self.used() < self.limit && self.has_quota()
     }
 
     fn revoke_grants(&mut self, shard: usize) {
@@ -235,7 +270,7 @@ impl State {
     /// If the quota is scarcer than permits, shards take turns however many permits they hold.
     fn pop_request(&mut self) -> Option<Request> {
         let rank = match self.quota {
-            Some(quota) if quota - self.granted <= self.limit - self.taken => {
+            Some(quota) if quota - self.granted <= self.limit - self.used() => {
                 *self.queue.keys().min_by_key(|(_, request)| *request)?
             }
             _ => return self.queue.pop_first().map(|(_, request)| request),
@@ -269,8 +304,11 @@ impl State {
 impl Permit {
     /// Returns whether the permit may be used for another call, which counts against the quota.
     pub(crate) fn renew(&self) -> bool {
+        if !self.permits.has_quota.load(Ordering::Relaxed) {
+            return !self.is_over_limit();
+        }
         let mut state = self.permits.state.lock();
-        let is_renewed = state.has_quota() && state.taken <= state.limit;
+        let is_renewed = state.has_quota() && state.used() <= state.limit;
         if is_renewed {
             state.use_quota();
         }
@@ -290,7 +328,11 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.permits.update(|state| state.release(self.shard, 1));
+        match self.shard {
+            Some(shard) => self.permits.update(|state| state.release(shard, 1)),
+            None if self.permits.bypass.fetch_sub(1, Ordering::SeqCst) & CLOSED == 0 => {}
+            None => self.permits.update(|_| ()),
+        }
     }
 }
 
@@ -318,6 +360,24 @@ mod tests {
         permits.withdraw(1);
         assert_eq!([0, 1, 2].map(|shard| permits.has_grant(shard)), [false, false, true]);
         assert_eq!(wakes.load(Ordering::Relaxed), 2);
+    }
+
+    #[test]
+    fn permits_from_the_bypass_count_against_a_later_limit() {
+        let (permits, wakes) = (Permits::new(usize::MAX), Arc::new(AtomicUsize::new(0)));
+        let locked = permits.state.lock();
+        let [first, second, third] = [0, 1, 2].map(|shard| permits.acquire(shard, 1, &wakes));
+        drop(third);
+        permits.withdraw(2);
+        drop(locked);
+        permits.set_limit(1);
+        assert!(permits.acquire(2, 1, &wakes).is_none());
+        drop(first);
+        assert!(!permits.has_grant(2));
+        drop(second);
+        permits.set_limit(usize::MAX);
+        assert!(permits.has_grant(2) && !permits.is_bypassed());
+        assert!(permits.acquire(2, 1, &wakes).is_some() && permits.is_bypassed());
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::time::LONGEST;
 type Tokens = u128;
 const TOKEN: Tokens = 1_000_000_000_000_000_000;
 
-/// The most buckets that are kept: a table of 13 MB.
+/// The most buckets that a consumer keeps: tables of 13 MB.
 const KEYS_MAX: usize = 200_000;
 const KEYS_MIN: usize = 1_024;
 
@@ -115,6 +115,7 @@ fn saturate(count: u128) -> usize {
 pub(super) struct KeyRateLimit {
     meter: Meter,
     buckets: HashMap<KeyHash, Bucket>,
+    keys_max: usize,
     evict_at: usize,
     has_turns: bool,
 }
@@ -127,11 +128,14 @@ struct Bucket {
 }
 
 impl KeyRateLimit {
-    pub(super) fn new(rate: Rate, now: Instant) -> Self {
+    /// One of so many tables, which share the memory.
+    pub(super) fn new(rate: Rate, tables: usize, now: Instant) -> Self {
+        let keys_max = KEYS_MAX / tables;
         Self {
             meter: Meter::new(rate, now),
             buckets: HashMap::default(),
-            evict_at: KEYS_MIN,
+            keys_max,
+            evict_at: KEYS_MIN.min(keys_max),
             has_turns: false,
         }
     }
@@ -156,6 +160,12 @@ impl KeyRateLimit {
             bucket.full_at = bucket.full_at.max(reading) + TOKEN;
         }
         has_token
+    }
+
+    pub(super) fn refund(&mut self, key: KeyHash) {
+        if let Some(bucket) = self.buckets.get_mut(&key) {
+            bucket.full_at = bucket.full_at.saturating_sub(TOKEN);
+        }
     }
 
     /// When a throttled message should try again. Without ordering, thousands of messages of one key
@@ -185,11 +195,11 @@ impl KeyRateLimit {
     fn evict(&mut self, reading: Tokens) {
         let mut kept: Vec<_> =
             self.buckets.drain().filter(|(_, it)| it.full_at > reading).collect();
-        let surplus = kept.len().saturating_sub(KEYS_MAX / 2);
+        let surplus = kept.len().saturating_sub(self.keys_max / 2);
         if surplus > 0 {
             kept.select_nth_unstable_by_key(surplus, |(key, bucket)| (bucket.full_at, *key));
         }
-        self.evict_at = KEYS_MIN.max(2 * (kept.len() - surplus));
+        self.evict_at = KEYS_MIN.min(self.keys_max).max(2 * (kept.len() - surplus));
         self.buckets.shrink_to(self.evict_at);
         self.buckets.extend(kept.drain(surplus..));
     }
@@ -215,7 +225,7 @@ mod tests {
     #[test]
     fn a_late_timer_does_not_cost_the_next_message_its_turn() {
         let now = Clock.now();
-        let mut limit = KeyRateLimit::new(Rate::per_second(5).burst(1), now);
+        let mut limit = KeyRateLimit::new(Rate::per_second(5).burst(1), 1, now);
         assert!(limit.take(1, now));
         let turns = [(); 3].map(|()| limit.retry_at(1, true, now) - now);
         assert_eq!(turns, [200 * MS, 400 * MS, 600 * MS]);
@@ -226,7 +236,7 @@ mod tests {
     #[test]
     fn full_buckets_are_dropped() {
         let now = Clock.now();
-        let mut limit = KeyRateLimit::new(Rate::per_second(10), now);
+        let mut limit = KeyRateLimit::new(Rate::per_second(10), 1, now);
         assert!((0..5_000).all(|key| limit.take(key.into(), now + key * MS)));
         assert!(limit.buckets.len() <= KEYS_MIN && !limit.take(4_950, now + 5_000 * MS));
     }

@@ -15,6 +15,7 @@
 //! A queue with a lock is looked up only after the lock is held: the lock's last owner could still move
 //! what was committed before.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keylane_source::{Committed, EndOffset, QueueId, SeekTo, SourceError, SourceEvent, Watermark};
@@ -44,6 +45,8 @@ pub(crate) use committer::Committer;
 pub(crate) use reading::Reading;
 
 use self::ahead::Ahead;
+use self::control::Restart;
+use self::drain::Drain;
 use self::end::{Ends, Origin};
 use self::lock::QueueLock;
 use super::budget::Parked;
@@ -86,6 +89,8 @@ pub(crate) struct Queue {
     /// The target of the application's last seek in this assignment.
     sought: Option<SeekTo>,
     ends: Option<Ends>,
+    /// The grace periods of fenced epochs. They outlast assignments.
+    fenced: Vec<Drain>,
 }
 
 /// The stage of a queue's life.
@@ -166,6 +171,7 @@ impl Queue {
             paused_at: None,
             sought: None,
             ends: None,
+            fenced: Vec::new(),
         }
     }
 
@@ -188,6 +194,7 @@ impl Queue {
     pub(super) fn has_timers(&self) -> bool {
         matches!(self.state, State::Starting(_) | State::Closing(_))
             || self.lock.is_wanted()
+            || !self.fenced.is_empty()
             || self.reading().is_some_and(|it| it.restart.is_some() || it.failure.is_some())
             || (self.has_epoch() && self.committer.is_required())
     }
@@ -214,9 +221,9 @@ impl Queue {
     /// The group gives the queue to this consumer.
     pub(super) fn assigned(&mut self, committed: Committed, turn: &mut Turn<'_>) {
         let fresh = Self { paused_at: self.paused_at, ..Self::new(self.id, self.slot) };
-        let Self { mut committer, has_news, .. } = std::mem::replace(self, fresh);
+        let Self { mut committer, has_news, fenced, .. } = std::mem::replace(self, fresh);
         committer.begin_epoch(None);
-        (self.committer, self.has_news) = (committer, has_news);
+        (self.committer, self.has_news, self.fenced) = (committer, has_news, fenced);
         if turn.config.queue_locks && turn.source.locks().is_some() {
             self.start(WaitsFor::Lock, Some(turn.now), turn.now);
         } else {
@@ -324,9 +331,23 @@ impl Queue {
         turn.pause_or_resume(self.id); // A source may have kept the queue paused from before.
     }
 
-    /// Ends the epoch: no call of it begins from now on. Returns the shards where something of the
-    /// queue is under way, of an earlier epoch too: it would reach into the next owner's time.
-    fn end_epoch(&mut self, phase: Phase, turn: &mut Turn<'_>) -> Vec<usize> {
+    /// Ends the epoch at once. Returns whether something of the queue is still in flight, of an earlier
+    /// epoch too: it would reach into the next owner's time.
+    fn fence(&mut self, turn: &mut Turn<'_>) -> bool {
+        let drain = self.end_epoch(Phase::Fenced, turn.config.revoke_timeout, turn);
+        // A loss during a revoke or a restart does not extend their grace period.
+        let earlier = match &self.state {
+            State::Closing(closing) => Some(&closing.drain),
+            State::Reading(reading) => reading.restart.as_ref().and_then(Restart::drain),
+            State::Gone | State::Starting(_) | State::Failed(_) => None,
+        };
+        let is_busy = drain.is_busy();
+        self.fenced.extend(is_busy.then(|| earlier.cloned().unwrap_or(drain)));
+        is_busy
+    }
+
+    /// Ends the epoch: no call of it begins from now on, and those that run have `grace` to end.
+    fn end_epoch(&mut self, phase: Phase, grace: Duration, turn: &mut Turn<'_>) -> Drain {
         if phase == Phase::Closing {
             self.keep_census(turn.shards, turn.config);
         }
@@ -338,15 +359,17 @@ impl Queue {
             turn.budget.release(&mut reading.used, used.messages, used.bytes);
             reading.drop_backlog();
             turn.budget.count_oversize(&mut reading.oversize, 0);
-            reading.epoch.number
+            Arc::clone(&reading.epoch)
         });
-        turn.router.drop_ended(|ended| Some(ended.number) == epoch);
-        turn.shards.end_epoch(self.id, epoch, phase)
+        let number = epoch.as_ref().map(|epoch| epoch.number);
+        turn.router.drop_ended(|ended| Some(ended.number) == number);
+        let busy = turn.shards.end_epoch(self.id, number);
+        Drain::new(self.id, epoch, busy, turn.now + grace)
     }
 
     /// The queue is gone. Another member may have it.
     fn lost(&mut self, turn: &mut Turn<'_>) {
-        self.end_epoch(Phase::Fenced, turn);
+        self.fence(turn);
         let unfinished = self.progress().unfinished;
         self.gone();
         turn.report(Event::Lost { queue: self.id, unfinished });
@@ -379,16 +402,16 @@ impl Queue {
             self.left = closing.end_reading(self.left);
             return turn.report(Event::QueueFailed { queue, error });
         }
-        let busy = self.end_epoch(Phase::Fenced, turn);
-        self.fail(error, &busy, turn);
+        let is_busy = self.fence(turn);
+        self.fail(error, is_busy, turn);
     }
 
-    /// Ends the queue for good. `busy`: the shards in which something of it is still under way.
-    fn fail(&mut self, error: SourceError, busy: &[usize], turn: &mut Turn<'_>) {
+    /// Ends the queue for good. `is_busy`: something of it is still in flight.
+    fn fail(&mut self, error: SourceError, is_busy: bool, turn: &mut Turn<'_>) {
         self.left = self.progress();
         self.state = State::Failed(error.clone());
         // Another member may do better. Where something is still under way, the lock expires.
-        let is_free = busy.is_empty() && !self.committer.is_under_way();
+        let is_free = !is_busy && !self.committer.is_under_way();
         self.release_lock(is_free, turn);
         turn.source.pause(self.id);
         turn.report(Event::QueueFailed { queue: self.id, error });
@@ -396,6 +419,7 @@ impl Queue {
 
     /// Does what is due by time alone. Returns whether its lock has to be asked for.
     pub(super) fn tick(&mut self, turn: &mut Turn<'_>) -> bool {
+        self.fenced.retain(|drain| !drain.expire(turn));
         let renews = self.look_after_lock(turn);
         self.check_lease(turn);
         match &mut self.state {
@@ -429,7 +453,7 @@ impl Queue {
             },
             State::Gone | State::Failed(_) => None,
         };
-        state.into_iter().chain(self.lock_due()).min()
+        state.into_iter().chain(self.lock_due()).chain(self.fenced.iter().map(Drain::until)).min()
     }
 
     /// The epoch that is read, or being given back.

@@ -73,7 +73,7 @@ pub(crate) struct SourceLoop {
     shared: Arc<Shared>,
     pub(super) queues: Queues,
     pub(super) budget: Budget,
-    order: Order,
+    pub(crate) order: Order,
     pub(super) router: Router,
     pub(super) shards: Shards,
     numbers: Numbers,
@@ -216,7 +216,6 @@ impl SourceLoop {
         self.slow_calls.look(&mut self.router, &self.shards, &self.shared, now);
         let (queues, mut turn) = self.turn(source, now);
         queues.tick(&mut turn);
-        self.shards.expire_grace(self.config.revoke_timeout, now);
         if let Some(flow) = &mut self.flow {
             let is_idle = self.budget.total().messages == 0 && !self.queues.have_backlogs();
             flow.tick(&self.shards, &self.shared, is_idle);
@@ -381,8 +380,7 @@ impl SourceLoop {
 
     /// The time at which a shard has to be looked at.
     fn next_timer(&self) -> Option<Instant> {
-        let due =
-            [self.shared.timers.next_due(), self.slow_calls.next_at(), self.shards.next_due()];
+        let due = [self.shared.timers.next_due(), self.slow_calls.next_at()];
         let flow = self.flow.as_ref().and_then(FlowTimer::next_due);
         due.into_iter().flatten().chain(flow).chain(self.parking.next_due()).min()
     }

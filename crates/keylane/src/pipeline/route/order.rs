@@ -13,6 +13,7 @@
 use std::sync::Arc;
 
 use keylane_source::Message;
+use rayon::ThreadPool;
 
 use super::router::Recipient;
 use crate::config::{Config, Mode};
@@ -29,8 +30,11 @@ use crate::sync::{Receiver, bounded};
 use crate::time::Clock;
 
 mod keys;
+mod parallel;
 
-use keys::Keys;
+pub(crate) use parallel::RoutedAhead;
+
+use self::keys::Keys;
 
 /// See the module's description.
 pub(crate) enum Order {
@@ -41,6 +45,8 @@ pub(crate) enum Order {
 
 /// Messages of one queue that are waiting to be routed.
 pub(crate) trait Admit {
+    fn waiting(&self) -> &[Message];
+
     /// Admits as many as fit, and routes each to its `target`.
     fn run(&mut self, target: impl FnMut(&Message) -> Target);
 }
@@ -81,9 +87,27 @@ impl Order {
         }
     }
 
+    /// Runs `route_by` on this pool from now on, as long as the pool exists.
+    pub(crate) fn route_on(&mut self, pool: &Arc<ThreadPool>) {
+        if let Self::KeySharded(keys) = self {
+            keys.pool = Arc::downgrade(pool);
+        }
+    }
+
     /// Admits messages as long as they fit. The mode is looked at once; the loop inside is its own.
-    pub(crate) fn admit(&mut self, slot: usize, admission: &mut impl Admit) {
+    pub(crate) fn admit(
+        &mut self,
+        slot: usize,
+        admission: &mut impl Admit,
+        ahead: &mut RoutedAhead,
+    ) {
+        if let Self::KeySharded(keys) = self {
+            keys.route_ahead(admission.waiting(), ahead);
+        }
         match self {
+            Self::KeySharded(keys) if !ahead.is_empty() => {
+                admission.run(|message| keys.target_from(ahead, message));
+            }
             Self::KeySharded(keys) => admission.run(
                 #[inline(always)]
                 |message| keys.target(message),
@@ -117,8 +141,40 @@ impl QueueShards {
     fn make_shard(&self, slot: usize, shared: &Arc<Shared>) -> Arc<ShardCell> {
         let worker = Worker::new(Arc::clone(shared), self.factory.clone());
         let task = Task::new(Arc::clone(&self.pool), worker, self.config.slice);
-        let settings = ShardSettings::new(&self.config, slot, self.has_sink, &self.factory);
+        let settings = shard_settings(&self.config, slot, self.has_sink, &self.factory);
         Arc::new(ShardCell::new(slot, Shard::new(settings), RunsOn::Pool(Box::new(task))))
+    }
+}
+
+fn shard_settings(
+    config: &Config,
+    index: usize,
+    has_sink: bool,
+    factory: &Factory,
+) -> ShardSettings {
+    let is_single = factory.per_message
+        && match factory.flow {
+            // Limits admit one message at a time, so there is no call to linger for.
+            Some(_) => config.flow.has_limit() || !config.linger.is_zero(),
+            // Each message may leave a ticket, and each ticket needs a permit of its own.
+            None => factory.permits.is_some() && factory.futures.is_none(),
+        };
+    ShardSettings {
+        index,
+        batch_max: if is_single { 1 } else { config.batch_max },
+        per_message: factory.per_message,
+        has_futures: factory.futures.is_some(),
+        distinct_keys: config.batch_distinct_keys && !factory.per_message,
+        parks: config.parks(),
+        is_helped: false,
+        linger: config.linger,
+        failure: config.failure,
+        refused: config.refused,
+        has_sink,
+        hide_keys: config.hide_keys,
+        one_lane: factory.one_lane,
+        seed: config.seed.wrapping_add(index as u64),
+        flow: factory.flow.clone(),
     }
 }
 
@@ -144,7 +200,7 @@ pub(crate) fn lay_out(config: &Config, has_sink: bool, factory: &Factory) -> Lay
             let now = Clock.now();
             for index in 0..config.shards {
                 let mailbox = Mailbox::new(config.channel_capacity);
-                let settings = ShardSettings::new(config, index, has_sink, factory);
+                let settings = shard_settings(config, index, has_sink, factory);
                 let settings = ShardSettings { is_helped: helps, ..settings };
                 let thread =
                     factory.futures.is_none().then(|| ThreadState::new(index, asks.clone(), now));
@@ -160,7 +216,7 @@ pub(crate) fn lay_out(config: &Config, has_sink: bool, factory: &Factory) -> Lay
             let mailbox = Mailbox::new(config.channel_capacity * config.shards);
             layout.chunk_max = if factory.per_message { 1 } else { config.batch_max };
             for index in 0..config.shards {
-                let mut settings = ShardSettings::new(config, index, has_sink, factory);
+                let mut settings = shard_settings(config, index, has_sink, factory);
                 settings.batch_max = layout.chunk_max;
                 layout.threads.push(threaded(index, settings, &mailbox, None));
             }

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use keylane_source::Message;
@@ -11,10 +11,16 @@ use smallvec::SmallVec;
 use super::held::Held;
 use super::keys::LaneRef;
 use super::progress::Progress;
+use crate::pipeline::flow::admission::Flow;
 use crate::pipeline::flow::cancel::{Abort, CancelReason};
 use crate::pipeline::in_memory;
 use crate::pipeline::shared::chunk::{Entry, LaneId, LaneName, Run, Tag};
+use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::gate::Gate;
+use crate::time::Clock;
+
+/// How long after its start a call with a timeout may start further messages.
+const DEADLINE_SLACK: Duration = Duration::from_millis(1);
 
 /// Messages that are handed to a listener together, in order.
 ///
@@ -34,12 +40,14 @@ pub(crate) struct Call {
     pub(super) progress: Progress,
     /// How many messages the listener has received. Only the call's runner writes it.
     delivered: AtomicUsize,
-    /// It continues a call that was cut, which counts its delivery.
-    pub(super) is_remainder: bool,
+    /// The start of the cut call that it continues, which counts its delivery.
+    pub(super) cut_from: Option<Instant>,
     /// Drops the call's future, if it has one.
     pub(crate) abort: Abort,
     /// When the call times out. Admission resets it.
     pub(super) deadline: OnceLock<Instant>,
+    /// Until when the tokens of its keys are valid. A later message could exceed its key's rate.
+    pub(super) tokens_until: Option<Instant>,
 }
 
 impl Call {
@@ -58,7 +66,7 @@ impl Call {
         self.runs.clear();
         self.lanes.clear();
         self.progress = Progress::default();
-        (*self.delivered.get_mut(), self.is_remainder) = (0, false);
+        (*self.delivered.get_mut(), self.cut_from) = (0, None);
         self.abort.reset();
     }
 
@@ -118,6 +126,16 @@ impl Call {
         run.expect("the runs cover all messages")
     }
 
+    /// The epoch of each message.
+    pub(super) fn epochs(&self) -> impl Iterator<Item = &Epoch> {
+        self.runs.iter().flat_map(|run| std::iter::repeat_n(&*run.epoch, run.len))
+    }
+
+    /// Returns whether a message is of the same lane as the one at `index`.
+    pub(super) fn shares_lane(&self, index: usize, name: LaneName<&[u8]>, epoch: &Epoch) -> bool {
+        self.run(index).epoch.number == epoch.number && self.lane_name(index) == name
+    }
+
     pub(crate) fn lane(&self, index: usize) -> LaneId {
         self.tags[index].lane(&self.messages[index], &self.run(index).epoch)
     }
@@ -136,8 +154,29 @@ impl Call {
         self.deadline.get().copied()
     }
 
-    pub(crate) fn set_deadline(&self, deadline: Instant) {
-        self.deadline.get_or_init(|| deadline);
+    /// Starts the timeout. Messages that are handled one by one share a deadline, so it has some slack.
+    pub(crate) fn start_timeout(&self, timeout: Duration, per_message: bool, now: Instant) {
+        let slack = if per_message && self.len() > 1 { DEADLINE_SLACK } else { Duration::ZERO };
+        self.deadline.get_or_init(|| now + timeout + slack);
+    }
+
+    /// Returns whether flow control lets the call start another of its messages: no limit applies, and
+    /// the message gets the whole timeout.
+    #[inline]
+    pub(crate) fn may_continue(&self, flow: &Flow, clock: Clock) -> bool {
+        let timed = self.deadline().zip(flow.call_timeout);
+        let is_in_time = |now| {
+            timed.is_none_or(|(deadline, timeout)| now + timeout <= deadline)
+                && self.tokens_until.is_none_or(|until| now <= until)
+        };
+        let has_time_limit = timed.is_some() || self.tokens_until.is_some();
+        !flow.is_metered() && (!has_time_limit || is_in_time(clock.now()))
+    }
+
+    pub(super) fn inherit_deadline(&self, original: &Self) {
+        if let Some(deadline) = original.deadline() {
+            self.deadline.get_or_init(|| deadline);
+        }
     }
 
     /// The key of one of its messages: of several, another one each time.
@@ -165,7 +204,7 @@ impl Call {
 
     /// Returns whether the listener has received one of its messages.
     pub(super) fn has_started(&self) -> bool {
-        self.is_remainder || self.delivered() > 0
+        self.cut_from.is_some() || self.delivered() > 0
     }
 
     pub(super) fn delivered(&self) -> u64 {

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use keylane_source::Offset;
 
 use super::Shard;
-use super::held::Held;
 use crate::pipeline::shared::chunk::LaneName;
 use crate::pipeline::shared::epoch::Epoch;
 
@@ -56,13 +55,10 @@ impl Shard {
             }
             name.stable_hash(epoch.salt)
         };
-        for call in self.running.iter().map(|(_, running)| &running.call) {
-            for index in (0..call.len()).filter(|&it| call.run(it).epoch.number == epoch.number) {
-                census.add(hash(call.lane_name(index)), call.messages[index].offset());
-            }
-        }
-        let outside = self.awaited.values().map(|awaited| &awaited.held).chain(&self.front);
-        for Held { message, tag, .. } in outside.filter(|held| held.epoch.number == epoch.number) {
+        let in_flight = self.in_flight.messages().map(|it| (it.message, it.tag, it.epoch));
+        let returned = self.intake.returned().iter().map(|it| (&it.message, &it.tag, &*it.epoch));
+        for (message, tag, _) in in_flight.chain(returned).filter(|it| it.2.number == epoch.number)
+        {
             census.add(hash(tag.lane_name(message, epoch)), message.offset());
         }
         for lane in self.lanes.iter().filter(|lane| lane.epoch == epoch.number) {

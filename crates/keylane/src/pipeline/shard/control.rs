@@ -6,14 +6,16 @@ use std::time::{Duration, Instant};
 use keylane_source::{DeadLetterReason, Message, Offset, QueueId};
 
 use super::Shard;
+use super::disposition::Fate;
+use super::in_flight::Active;
 use super::inspect::head_state;
-use super::lane::{Lane, LaneState};
+use super::lane::Lane;
 use crate::control::{Action, BlockedKey, ControlError};
 use crate::observer::Event;
 use crate::pipeline::shared::chunk::{LaneName, Tag};
 use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::epoch::Epoch;
-use crate::report::{HoldingState, ShownKey};
+use crate::report::HoldingState;
 
 /// A key that has not failed counts as blocked with a call of this age, or with this many messages.
 const SLOW: Duration = Duration::from_secs(1);
@@ -21,29 +23,6 @@ const BACKLOG: usize = 1_000;
 
 /// The reason in events and dead letters.
 pub(crate) const BY_OPERATOR: &str = "requested by an operator";
-
-/// The messages of a lane below `end` are given up instead of being called.
-#[derive(Debug)]
-pub(super) struct Purge {
-    end: u64,
-    dead_letters: bool,
-    /// A later action on one of these messages, and whether it dead-letters that one.
-    exception: Option<(Offset, bool)>,
-}
-
-impl Purge {
-    fn dead_letters(&self, offset: Offset) -> bool {
-        self.exception.filter(|it| it.0 == offset).map_or(self.dead_letters, |it| it.1)
-    }
-}
-
-impl Lane {
-    #[inline]
-    pub(super) fn is_purged(&self) -> bool {
-        let Some(purge) = &self.purge else { return false };
-        self.first().is_some_and(|held| held.message.offset().get() < purge.end)
-    }
-}
 
 /// The first message of a lane.
 struct Head<'a> {
@@ -82,19 +61,9 @@ impl Head<'_> {
 impl Shard {
     /// The head of each lane that is not only pending, by epoch and name.
     fn heads(&self) -> HashMap<(u64, LaneName<&[u8]>), Head<'_>> {
-        let running = self.running.iter().flat_map(|(_, running)| {
-            let (call, state) = (&running.call, HoldingState::Running);
-            (0..call.len()).map(move |it| {
-                (&call.messages[it], &call.tags[it], &call.run(it).epoch, state, running.since)
-            })
-        });
-        let awaited = self.awaited.values().map(|it| {
-            let state =
-                it.letter.as_ref().map_or(HoldingState::Running, |_| HoldingState::DeadLettering);
-            (&it.held.message, &it.held.tag, &it.held.epoch, state, it.since)
-        });
         let mut heads = HashMap::new();
-        for (message, tag, epoch, state, since) in running.chain(awaited) {
+        for Active { message, tag, epoch, since, letter } in self.in_flight.messages() {
+            let state = letter.map_or(HoldingState::Running, |_| HoldingState::DeadLettering);
             let head = Head { message, tag, state, active_since: Some(since), lane: None };
             heads.entry((epoch.number, tag.lane_name(message, epoch))).or_insert(head);
         }
@@ -122,7 +91,7 @@ impl Shard {
         heads.retain(|head| head.is_blocked(now) && Some(head.id()) > after);
         heads.sort_unstable_by_key(|head| (head.id(), head.active_since));
         let describe = |head: Head<'_>| BlockedKey {
-            key: ShownKey::new(head.tag.routing_key(head.message), self.settings.hide_keys),
+            key: self.show(head.tag.routing_key(head.message)),
             queue: head.message.queue(),
             offset: head.message.offset(),
             state: head.state,
@@ -155,57 +124,29 @@ impl Shard {
         }
         let is_for_all = matches!(action, Action::SkipAll | Action::DeadLetterAll);
         let messages = 1 + if is_for_all { head.waiting() as u64 } else { 0 };
-        let key = ShownKey::new(head.tag.routing_key(head.message), self.settings.hide_keys);
+        let key = self.show(head.tag.routing_key(head.message));
         let id = head.tag.lane(head.message, epoch);
-        let (at, lane) = (self.lanes.open(&id), self.lanes.entry(&id));
-        if matches!(lane.state, LaneState::Stopped) {
-            return Err(ControlError::Stopping);
-        }
-        let end = offset.next().get().max(if is_for_all { lane.rest.end() } else { 0 });
-        match lane.purge.as_mut().filter(|purge| !is_for_all && end < purge.end) {
-            // An earlier action on the whole key stays in force for the later messages.
-            Some(_) if action == Action::Retry => {}
-            Some(purge) => purge.exception = Some((offset, dead_letters)),
-            None if action == Action::Retry => lane.purge = None,
-            None => lane.purge = Some(Box::new(Purge { end, dead_letters, exception: None })),
-        }
+        self.lanes.unblock((id.name.borrowed(), id.epoch), offset, action)?;
         out.events.push(Event::Unblocked { queue: epoch.queue, offset, key, action, messages });
-        self.lanes.unschedule(at);
-        self.lanes.make_ready(at);
         self.purge_lanes(now, out);
         Ok(())
     }
 
-    /// Gives up the messages that an operator has chosen, as far as their lanes allow it now.
+    /// Skips or dead-letters the messages that an operator has chosen, as far as their lanes allow it.
     #[inline]
     pub(super) fn purge_lanes(&mut self, now: Instant, out: &mut Effects) {
-        while let Some(at) = self.lanes.purging.pop() {
-            self.purge_first(at, now, out);
-        }
-    }
-
-    #[cold]
-    fn purge_first(&mut self, at: super::keys::LaneRef, now: Instant, out: &mut Effects) {
-        let Some(lane @ Lane { state: LaneState::Purging, .. }) = self.lanes.get_mut(at) else {
-            return;
-        };
-        let first = lane.purge.as_ref().zip(lane.first());
-        let dead_letters = first.is_some_and(|(it, held)| it.dead_letters(held.message.offset()));
-        let held = lane.head.take().map(|head| *head).or_else(|| lane.rest.pop_front());
-        lane.state = LaneState::Running;
-        match held.filter(|held| held.epoch.admits(now)) {
-            Some(held) if dead_letters => {
+        while let Some((lane, held, dead_letters)) = self.lanes.pop_purged() {
+            let is_open = held.epoch.admits(now);
+            if is_open && dead_letters {
                 let error = held.tag.last_error().map(|error| format!(", last error: {error}"));
                 let reason = format!("{BY_OPERATOR}{}", error.unwrap_or_default());
-                let id = held.tag.lane(&held.message, &held.epoch);
-                self.give_up(id, held, DeadLetterReason::Listener(reason.into()), now, out);
-            }
-            Some(held) => {
-                self.skipped(&held, BY_OPERATOR.to_owned(), out);
+                let fate = Fate::DeadLetter(DeadLetterReason::Listener(reason.into()));
+                self.dispose(held, fate, now, out);
+            } else if is_open {
+                self.report_skipped(&held, BY_OPERATOR.to_owned(), out);
                 self.finish_one(&held, out);
             }
-            None => {}
+            self.lanes.settled(lane);
         }
-        self.lanes.settled(at);
     }
 }

@@ -4,126 +4,107 @@ use std::time::Instant;
 
 use super::Shard;
 use super::call::Call;
+use super::dispose::Failure;
 use super::held::Held;
 use super::keys::LaneRef;
-use super::lane::LaneState;
-use super::settle::Failure;
-use crate::pipeline::shared::chunk::{Chunk, Entry, LaneId, Route, Run};
+use super::lane::Reason;
+use super::scheduler::Turn;
+use crate::pipeline::shared::chunk::{Chunk, Entry, LaneName, Route, Run};
 use crate::pipeline::shared::effects::Effects;
+use crate::pipeline::shared::epoch::Epoch;
 
-/// Of so many calls, one is for what is pending and one for the lane that is ready for longest, whatever
-/// else there is. The others go where most waits: no schedule is over before the busiest key is.
-const ROUND: u64 = 128;
+/// A call that is being filled.
+pub(super) struct Fill<'a> {
+    pub(super) call: &'a mut Call,
+    /// The most messages that it may get.
+    pub(super) size: usize,
+    pub(super) now: Instant,
+    pub(super) out: &'a mut Effects,
+}
 
-/// While busy keys would get all async calls of a shard, one call in this many goes to other keys.
-const BUSY_ROUND: u64 = 8;
+impl Fill<'_> {
+    fn room(&self) -> usize {
+        self.size - self.call.len()
+    }
 
+    fn has_lane_of(&self, held: &Held) -> bool {
+        (0..self.call.len()).any(|it| self.call.shares_lane(it, held.lane_name(), &held.epoch))
+    }
+}
+
+// The functions that return a `bool` return whether the call is complete.
 impl Shard {
-    pub(super) fn fill(&mut self, now: Instant, call: &mut Call, out: &mut Effects) {
-        if self.flow.as_ref().is_some_and(|flow| flow.needs_lanes()) {
-            return self.fill_by_lane(now, call, out);
-        }
-        let (pending_turn, oldest_first) = self.fair_turn();
-        // Redeliveries alternate with new messages, which they would otherwise starve.
-        let pending_first = std::mem::take(&mut self.pending_first) || pending_turn;
-        if self.fill_from_front(now, call, out) {
+    pub(super) fn fill(&mut self, fill: &mut Fill<'_>) {
+        let calls = self.in_flight.calls_started();
+        let Turn { pending_first, oldest_first } =
+            self.scheduler.next_turn(calls, self.settings.has_futures, &self.lanes);
+        if self.fill_from_returned(fill) {
             return;
         }
         if pending_first {
-            self.fill_from_pending(now, call, out);
-            if call.len() >= self.pace.messages() {
+            self.fill_from_pending(fill);
+            if fill.room() == 0 {
                 return; // The next call is for lanes again.
             }
         }
-        let joins_nothing = self.settings.one_lane && !call.is_empty();
-        if !joins_nothing && self.fill_from_lanes(oldest_first, now, call, out) {
+        let joins_nothing = self.settings.one_lane && !fill.call.is_empty();
+        if !joins_nothing && self.fill_from_lanes(oldest_first || self.limits_keys(), fill) {
             return;
         }
-        self.pending_first = false;
+        self.scheduler.set_pending_first(false);
         if !pending_first {
-            self.fill_from_pending(now, call, out);
+            self.fill_from_pending(fill);
         }
     }
 
-    /// Returns whether this call is reserved for pending messages, and for the oldest ready lane.
-    fn fair_turn(&mut self) -> (bool, bool) {
-        let is_busy = (self.settings.has_futures || self.has_burst) && self.lanes.has_busy();
-        self.busy_calls = if is_busy { self.busy_calls + 1 } else { 0 };
-        if is_busy && self.busy_calls.is_multiple_of(BUSY_ROUND) {
-            let alternates = self.busy_calls.is_multiple_of(2 * BUSY_ROUND);
-            return (alternates || self.lanes.ready_lanes() == 1, true);
-        }
-        (self.calls.is_multiple_of(ROUND), self.calls % ROUND == ROUND / 2)
-    }
-
-    /// Returns whether the call is complete.
-    fn fill_from_front(&mut self, now: Instant, call: &mut Call, out: &mut Effects) -> bool {
-        while call.len() < self.pace.messages() {
-            let Some(held) = self.front.pop_front() else { return false };
-            let joins = self.joins(call, || held.tag.lane(&held.message, &held.epoch));
-            if !joins || (held.alone && !call.is_empty()) {
-                self.front.push_front(held);
+    fn fill_from_returned(&mut self, fill: &mut Fill<'_>) -> bool {
+        while fill.room() > 0 {
+            let Some(held) = self.intake.pop_returned() else { return false };
+            let (alone, joins) = (held.alone, self.joins(fill.call, held.lane_name(), &held.epoch));
+            if !joins || (alone && !fill.call.is_empty()) {
+                self.intake.push_returned(held);
                 return true;
             }
-            let alone = held.alone;
-            self.admit_held(held, now, call, out);
-            self.claim_key(call);
-            if alone && !call.is_empty() {
+            self.admit_returned(held, fill);
+            self.claim_key(fill.call);
+            if alone && !fill.call.is_empty() {
                 return true;
             }
         }
         true
     }
 
-    /// Returns whether the call is complete.
-    pub(super) fn fill_from_lanes(
-        &mut self,
-        oldest_first: bool,
-        now: Instant,
-        call: &mut Call,
-        out: &mut Effects,
-    ) -> bool {
-        while call.len() < self.pace.messages() {
-            let Some(id) = self.lanes.pop_ready(oldest_first) else { return false };
-            if self.fill_from_lane(id, now, call, out) {
+    pub(super) fn fill_from_lanes(&mut self, oldest_first: bool, fill: &mut Fill<'_>) -> bool {
+        while fill.room() > 0 {
+            let Some(at) = self.lanes.pop_ready(oldest_first) else { return false };
+            if self.fill_from_lane(at, fill) {
                 return true;
             }
         }
         true
     }
 
-    fn fill_from_lane(
-        &mut self,
-        id: LaneRef,
-        now: Instant,
-        call: &mut Call,
-        out: &mut Effects,
-    ) -> bool {
-        let (mut began, mut complete) = (false, false);
-        while call.len() < self.pace.messages() {
-            let Some(lane) = self.lanes.get_mut(id) else { break };
-            lane.state = LaneState::Running;
-            let Some(held) = lane.head.take().map(|head| *head).or_else(|| lane.rest.pop_front())
-            else {
-                break;
-            };
+    fn fill_from_lane(&mut self, at: LaneRef, fill: &mut Fill<'_>) -> bool {
+        let (mut began, mut complete, now) = (false, false, fill.now);
+        while fill.room() > 0 {
+            let Some(held) = self.lanes.take_first(at) else { break };
             if !held.epoch.admits(now) {
                 continue;
             }
             let uncallable = self.is_uncallable(&held);
-            if (held.alone && !call.is_empty()) || (uncallable && began) {
+            if (held.alone && !fill.call.is_empty()) || (uncallable && began) {
                 complete = held.alone;
-                self.lanes.unpark(id, held);
+                self.lanes.unpark(at, held);
                 break;
             }
             if uncallable {
-                self.fail_uncalled(&held.tag.lane(&held.message, &held.epoch), held, now, out);
-                return false;
+                self.fail_uncalled(held, fill);
+                break;
             }
-            if let Some(until) = self.throttled_until(&held, now) {
+            if let Some(until) = self.take_token(&held.message, &held.tag, &held.epoch, now) {
                 match began {
-                    true => self.lanes.unpark(id, held),
-                    false => self.throttle(held, until, now),
+                    true => self.lanes.unpark(at, held),
+                    false => self.lanes.requeue(held, Some(Reason::Throttled(now).until(until))),
                 }
                 break;
             }
@@ -131,65 +112,53 @@ impl Shard {
             // have been called for nothing.
             let last = held.alone || held.tag.tried() > 0;
             complete = held.alone;
-            self.pending_first |= held.pulled_at.is_none();
+            if held.pulled_at.is_none() || self.limits_keys() {
+                self.scheduler.set_pending_first(true);
+            }
             self.stats.unparked(&held, now);
-            call.push_held(held);
-            self.claim_key(call);
+            fill.call.push_held(held);
+            self.claim_key(fill.call);
             began = true;
             if last || self.settings.distinct_keys {
                 break;
             }
         }
         if began {
-            call.lanes.push(id);
-            complete |= self.settings.one_lane;
+            fill.call.lanes.push(at);
         } else {
-            self.lanes.settled(id);
+            self.lanes.settled(at);
         }
-        complete
+        complete || (began && self.settings.one_lane)
     }
 
-    fn fill_from_pending(&mut self, now: Instant, call: &mut Call, out: &mut Effects) {
-        while call.len() < self.pace.messages() {
-            let Some(mut chunk) = self.pending.pop_front() else { return };
-            let before = chunk.len();
-            let (pulled_at, called) = (chunk.pulled_at, call.len());
-            let complete = self.fill_from_chunk(&mut chunk, now, call, out);
-            self.pending_messages -= before - chunk.len();
-            self.stats.handed_off(now.saturating_duration_since(pulled_at), call.len() - called);
-            if chunk.len() > 0 {
-                self.pending.push_front(chunk);
-            }
+    fn fill_from_pending(&mut self, fill: &mut Fill<'_>) {
+        while fill.room() > 0 {
+            let Some(mut chunk) = self.intake.pop_chunk() else { return };
+            let (waited, room) = (fill.now.saturating_duration_since(chunk.pulled_at), fill.room());
+            let complete = self.fill_from_chunk(&mut chunk, fill);
+            self.stats.handed_off(waited, room - fill.room());
+            self.intake.put_back(chunk);
             if complete {
                 return;
             }
         }
     }
 
-    /// Returns whether the call is complete.
-    fn fill_from_chunk(
-        &mut self,
-        chunk: &mut Chunk,
-        now: Instant,
-        call: &mut Call,
-        out: &mut Effects,
-    ) -> bool {
-        while call.len() < self.pace.messages() {
+    fn fill_from_chunk(&mut self, chunk: &mut Chunk, fill: &mut Fill<'_>) -> bool {
+        let looks_at_keys =
+            self.settings.one_lane || self.settings.distinct_keys || self.limits_keys();
+        while fill.room() > 0 {
             let Some(mut run) = chunk.take_run() else { return false };
-            if !run.epoch.admits(now) {
+            if !run.epoch.admits(fill.now) {
                 chunk.take(run.len).for_each(drop);
                 continue;
             }
-            if self.lanes.is_empty()
-                && chunk.callable
-                && !self.settings.one_lane
-                && !self.settings.distinct_keys
-            {
-                let taken = run.len.min(self.pace.messages() - call.len());
-                call.append(chunk.take(taken), taken, &run);
+            if self.lanes.is_empty() && chunk.callable && !looks_at_keys {
+                let taken = run.len.min(fill.room());
+                fill.call.append(chunk.take(taken), taken, &run);
                 run.len -= taken;
             } else {
-                self.fill_one_by_one(chunk, &mut run, now, call, out);
+                self.fill_one_by_one(chunk, &mut run, fill);
             }
             if run.len > 0 {
                 chunk.return_run(run);
@@ -200,105 +169,104 @@ impl Shard {
     }
 
     /// Takes entries of a run as long as they may join the call.
-    fn fill_one_by_one(
-        &mut self,
-        chunk: &mut Chunk,
-        run: &mut Run,
-        now: Instant,
-        call: &mut Call,
-        out: &mut Effects,
-    ) {
-        while run.len > 0 && call.len() < self.pace.messages() {
+    fn fill_one_by_one(&mut self, chunk: &mut Chunk, run: &mut Run, fill: &mut Fill<'_>) {
+        while run.len > 0 && fill.room() > 0 {
             let Some(Entry { message, tag }) = chunk.first() else { return };
-            if !self.joins(call, || tag.lane(message, &run.epoch)) {
+            if !self.joins(fill.call, tag.lane_name(message, &run.epoch), &run.epoch) {
                 return;
             }
             let Some(entry) = chunk.take(1).next() else { return };
             run.len -= 1;
-            self.admit(entry, run, chunk, now, call, out);
-            self.claim_key(call);
+            self.admit(entry, run, chunk, fill);
+            self.claim_key(fill.call);
         }
     }
 
     /// Returns whether the listener takes a message of this lane together with those of the call.
-    fn joins(&self, call: &Call, lane: impl FnOnce() -> LaneId) -> bool {
-        !self.settings.one_lane || call.is_empty() || call.lane(0) == lane()
+    fn joins(&self, call: &Call, name: LaneName<&[u8]>, epoch: &Epoch) -> bool {
+        !self.settings.one_lane || call.is_empty() || call.shares_lane(0, name, epoch)
     }
 
     /// Into the call, unless its lane is held back. The usual case touches no map.
-    fn admit(
-        &mut self,
-        entry: Entry,
-        run: &Run,
-        chunk: &Chunk,
-        now: Instant,
-        call: &mut Call,
-        out: &mut Effects,
-    ) {
-        let Entry { message, tag } = entry;
-        let plain = tag.route() != Route::Unroutable;
-        if plain && self.lanes.is_empty() {
-            return call.push(Entry { message, tag }, run);
-        }
-        if let Some(lane) =
-            self.lanes.blocking(tag.lane_name(&message, &run.epoch), run.epoch.number)
+    fn admit(&mut self, entry: Entry, run: &Run, chunk: &Chunk, fill: &mut Fill<'_>) {
+        let (Entry { message, tag }, epoch) = (&entry, &run.epoch);
+        if !self.lanes.is_empty()
+            && let Some(lane) = self.lanes.blocking(tag.lane_name(message, epoch), epoch.number)
         {
-            return self.park(lane, Entry { message, tag }, run, chunk);
+            self.lanes.park(lane, self.to_held(entry, run, chunk));
+        } else if tag.route() == Route::Unroutable {
+            self.fail_uncalled(Held::new(&entry.message, entry.tag, run), fill);
+        } else if let Some(until) = self.take_token(message, tag, epoch, fill.now) {
+            let mut held = Held::new(&entry.message, entry.tag, run);
+            held.pulled_at = Some(chunk.pulled_at);
+            self.hold_back(held, Some(until), fill);
+        } else {
+            fill.call.push(entry, run);
         }
-        if !plain {
-            let id = tag.lane(&message, &run.epoch);
-            return self.fail_uncalled(&id, Held::new(&message, tag, run), now, out);
-        }
-        call.push(Entry { message, tag }, run);
     }
 
-    fn admit_held(&mut self, held: Held, now: Instant, call: &mut Call, out: &mut Effects) {
-        if !held.epoch.admits(now) {
+    fn admit_returned(&mut self, held: Held, fill: &mut Fill<'_>) {
+        if !held.epoch.admits(fill.now) {
             return;
         }
-        let id = held.tag.lane(&held.message, &held.epoch);
-        if let Some(lane) = self.lanes.blocking(id.name.borrowed(), id.epoch) {
+        if let Some(lane) = self.lanes.blocking(held.lane_name(), held.epoch.number) {
             self.lanes.park(lane, held);
         } else if self.is_uncallable(&held) {
-            // It fails once it is the first of its lane, and not before.
-            if (0..call.len()).any(|index| call.lane(index) == id) {
-                self.lanes.entry(&id).rest.push_back(held);
-                call.lanes.push(self.lanes.open(&id));
-            } else {
-                self.fail_uncalled(&id, held, now, out);
-            }
+            self.hold_back(held, None, fill);
+        } else if let until @ Some(_) =
+            self.take_token(&held.message, &held.tag, &held.epoch, fill.now)
+        {
+            self.hold_back(held, until, fill);
         } else {
-            call.push_held(held);
+            fill.call.push_held(held);
         }
     }
 
-    fn park(&mut self, lane: LaneRef, entry: Entry, run: &Run, from: &Chunk) {
+    /// Throttles a message without a lane until then, or fails it, once it is the first of its key.
+    fn hold_back(&mut self, held: Held, until: Option<Instant>, fill: &mut Fill<'_>) {
+        match until {
+            _ if fill.has_lane_of(&held) => fill.call.lanes.push(self.lanes.park_behind_call(held)),
+            Some(until) => self.lanes.requeue(held, Some(Reason::Throttled(fill.now).until(until))),
+            None => self.fail_uncalled(held, fill),
+        }
+    }
+
+    fn to_held(&self, entry: Entry, run: &Run, from: &Chunk) -> Held {
         let mut held = match self.settings.has_futures {
             false if from.is_detached => Held::restored(entry, run, from.pulled_at),
             true => Held::shared(entry, run),
             false => Held::new(&entry.message, entry.tag, run),
         };
         held.pulled_at = Some(from.pulled_at);
-        self.lanes.park(lane, held);
+        held
     }
 
     /// With the option `batch_distinct_keys`, keeps the key of the call's last message out of its rest.
     #[inline]
     fn claim_key(&mut self, call: &Call) {
-        if self.settings.distinct_keys && call.len() > self.claimed.len() {
-            self.claimed.extend(self.lanes.hold_key(call.lane_name(call.len() - 1), None));
+        if self.settings.distinct_keys {
+            self.in_flight.claim_last(call, &mut self.lanes);
         }
     }
 
+    /// Moves all messages that are in no call to their lanes.
+    pub(super) fn sort_all(&mut self, now: Instant) {
+        while let Some(held) = self.intake.pop_returned() {
+            match self.lanes.blocking(held.lane_name(), held.epoch.number) {
+                Some(lane) => self.lanes.park(lane, held),
+                None => self.lanes.park_ready(held),
+            }
+        }
+        self.sort_pending(usize::MAX, now);
+    }
+
     /// Moves pending messages to their lanes, in order, with at most `callable` among them that could
-    /// start now. `front` must be empty.
+    /// start now.
     pub(super) fn sort_pending(&mut self, mut callable: usize, now: Instant) {
-        while let Some(mut chunk) = self.pending.pop_front() {
-            let before = chunk.len();
+        while let Some(mut chunk) = self.intake.pop_chunk() {
             self.sort_chunk(&mut chunk, &mut callable, now);
-            self.pending_messages -= before - chunk.len();
             if chunk.len() > 0 {
-                return self.pending.push_front(chunk);
+                return self.intake.put_back(chunk);
             }
         }
     }
@@ -316,14 +284,13 @@ impl Shard {
                     let Some(left) = callable.checked_sub(1) else { return chunk.return_run(run) };
                     *callable = left;
                 }
-                let lane = lane.unwrap_or_else(|| {
-                    let lane = self.lanes.open(&tag.lane(message, &run.epoch));
-                    self.lanes.make_ready(lane);
-                    lane
-                });
                 let Some(entry) = chunk.take(1).next() else { return };
                 run.len -= 1;
-                self.park(lane, entry, &run, chunk);
+                let held = self.to_held(entry, &run, chunk);
+                match lane {
+                    Some(lane) => self.lanes.park(lane, held),
+                    None => self.lanes.park_ready(held),
+                }
             }
         }
     }
@@ -339,16 +306,14 @@ impl Shard {
             || held.tag.blame().is_exhausted
     }
 
-    fn fail_uncalled(&mut self, id: &LaneId, held: Held, now: Instant, out: &mut Effects) {
-        let error = held.tag.last_error().cloned();
+    fn fail_uncalled(&mut self, held: Held, fill: &mut Fill<'_>) {
+        let error = |otherwise: &str| held.tag.last_error().cloned().unwrap_or(otherwise.into());
         if held.tag.route() == Route::Unroutable {
-            let error = error.unwrap_or_else(|| "the routing function failed".into());
-            let failure = Failure { error, asked: None, panicked: false };
-            self.fail(id.clone(), held, failure, now, out);
+            let failure = Failure::of(error("the routing function failed"));
+            self.fail(held, failure, fill.now, fill.out);
         } else {
-            let error =
-                error.unwrap_or_else(|| "failed together with the messages before it".into());
-            self.exhaust(id.clone(), held, error, now, out);
+            let error = error("failed together with the messages before it");
+            self.exhaust(held, error, fill.now, fill.out);
         }
     }
 }

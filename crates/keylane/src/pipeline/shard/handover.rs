@@ -21,20 +21,20 @@ impl Shard {
         self.sync_flow(now);
         self.wake_lanes(now, out);
         self.purge_lanes(now, out);
-        let mut ready: Vec<_> = self.front.drain(..).map(Handover::Redelivery).collect();
+        let returned = std::iter::from_fn(|| self.intake.pop_returned());
+        let mut ready: Vec<_> = returned.map(Handover::Redelivery).collect();
         while let Some(at) = self.lanes.pop_ready(true) {
             ready.extend(self.lanes.take_first(at).map(Handover::Redelivery));
             self.lanes.settled(at);
         }
-        self.pending_messages = 0;
-        ready.extend(self.pending.drain(..).map(Handover::Pending));
+        ready.extend(std::iter::from_fn(|| self.intake.pop_chunk()).map(Handover::Pending));
         ready
     }
 
     pub(crate) fn take_over(&mut self, messages: Handover, now: Instant) {
         self.sync_flow(now);
         match messages {
-            Handover::Redelivery(held) => self.front.push_back(held),
+            Handover::Redelivery(held) => self.intake.push_returned(held),
             Handover::Pending(chunk) => self.offer(chunk),
         }
     }

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use keylane_source::Message;
 
-use crate::pipeline::shared::chunk::{Entry, Run, Tag};
+use crate::pipeline::shared::chunk::{Entry, LaneName, Run, Tag};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::page::Page;
 
@@ -53,6 +53,10 @@ impl Held {
     /// For a message that is finished, and only has to be named.
     pub(super) fn peek(message: &Message, tag: &Tag, run: &Run) -> Self {
         Self::shared(Entry { message: message.clone(), tag: tag.without_extra() }, run)
+    }
+
+    pub(super) fn lane_name(&self) -> LaneName<&[u8]> {
+        self.tag.lane_name(&self.message, &self.epoch)
     }
 
     pub(super) fn is_detached(&self) -> bool {

@@ -7,8 +7,10 @@ use bytes::Bytes;
 use keylane_source::{Message, Offset, QueueId};
 
 use super::held::Held;
-use super::lane::{Lane, LaneState};
-use super::{Awaited, Running, Shard, ShardStats};
+use super::in_flight::Active;
+use super::lane::{Lane, LaneState, Reason, Wait};
+use super::{Shard, ShardStats};
+use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::epoch::Epoch;
 use crate::report::{Abandoned, HoldingState, ShownKey};
 
@@ -51,44 +53,44 @@ pub(crate) struct Postponed {
 impl Shard {
     /// A message of this queue, of whichever epoch, whose call, ticket or dead letter is under way.
     pub(crate) fn busy_with(&self, queue: QueueId) -> Option<(Offset, ShownKey)> {
-        for (_, running) in &self.running {
-            let mut index = 0;
-            for run in &running.call.runs {
-                if run.epoch.queue == queue {
-                    let message = &running.call.messages[index];
-                    return Some((message.offset(), self.key_of(message)));
-                }
-                index += run.len;
-            }
-        }
-        let outside = self.outside().filter(|held| held.epoch.queue == queue);
-        let outside = outside.min_by_key(|held| held.message.offset())?;
-        Some((outside.message.offset(), self.shown_key(outside)))
+        let is_of_queue = |active: &Active<'_>| active.epoch.queue == queue;
+        let Active { message, .. } = self.in_flight.called().find(is_of_queue).or_else(|| {
+            self.in_flight.outside().filter(is_of_queue).min_by_key(|it| it.message.offset())
+        })?;
+        Some((message.offset(), self.show(message.key_bytes())))
     }
 
     /// Returns whether a call, a ticket or a dead letter is under way.
     pub(crate) fn is_busy(&self) -> bool {
-        !self.running.is_empty() || !self.awaited.is_empty()
+        self.in_flight.len() > 0
     }
 
     /// Aborts the futures of calls that have a message of such an epoch. The caller wakes them after
     /// unlocking the shard.
     pub(crate) fn abort_futures(&self, is_over: impl Fn(&Epoch) -> bool) -> Vec<Waker> {
-        let calls = self.running.iter().map(|(_, running)| &running.call);
+        let calls = self.in_flight.calls().map(|(call, _)| call);
         let over = calls.filter(|call| call.runs.iter().any(|run| is_over(&run.epoch)));
         over.filter_map(|call| call.abort.set()).collect()
     }
 
-    fn outside(&self) -> impl Iterator<Item = &Held> {
-        self.awaited.values().map(|awaited| &awaited.held)
+    pub(super) fn show(&self, key: Option<&Bytes>) -> ShownKey {
+        ShownKey::new(key, self.settings.hide_keys)
     }
 
     pub(super) fn routing_key(&self, held: &Held) -> ShownKey {
-        ShownKey::new(held.tag.routing_key(&held.message), self.settings.hide_keys)
+        self.show(held.tag.routing_key(&held.message))
     }
 
-    fn key_of(&self, message: &Message) -> ShownKey {
-        ShownKey::new(message.key_bytes(), self.settings.hide_keys)
+    /// Names a message in a problem's text.
+    fn place(&self, message: &Message, tag: &Tag) -> String {
+        let key = self.show(tag.routing_key(message));
+        format!("{} offset {}, key {key}", message.queue(), message.offset())
+    }
+
+    /// The open tickets, with their ages.
+    fn tickets(&self, now: Instant) -> impl Iterator<Item = (Active<'_>, Duration)> {
+        let tickets = self.in_flight.outside().filter(|active| active.letter.is_none());
+        tickets.map(move |active| (active, now.saturating_duration_since(active.since)))
     }
 
     /// The listener time that keys took in the last minute; of calls that run, until now.
@@ -96,89 +98,51 @@ impl Shard {
         &self,
         now: Instant,
     ) -> impl Iterator<Item = (Option<&Bytes>, Duration)> {
-        let running = self.running.iter().map(move |(_, Running { call, since, .. })| {
-            (call.routing_key(call.cursor()), now.saturating_duration_since(*since))
+        let running = self.in_flight.calls().map(move |(call, since)| {
+            (call.routing_key(call.cursor()), now.saturating_duration_since(since))
         });
-        let tickets = self.awaited.values().filter(|awaited| awaited.letter.is_none());
-        let tickets = tickets.map(move |Awaited { held, since, .. }| {
-            (held.tag.routing_key(&held.message), now.saturating_duration_since(*since))
-        });
+        let tickets = self.tickets(now).map(|(it, age)| (it.tag.routing_key(it.message), age));
         self.hot_keys.last_minute(now).chain(running).chain(tickets)
     }
 
     /// Finds a message that is called or held back. `None`: it only waits for its turn.
     pub(crate) fn find(&self, epoch: u64, offset: Offset) -> Option<Found> {
-        self.find_running(epoch, offset)
-            .or_else(|| self.find_outside(epoch, offset))
-            .or_else(|| self.find_in_lanes(epoch, offset))
-    }
-
-    fn find_running(&self, epoch: u64, offset: Offset) -> Option<Found> {
-        let (call, index) = self.running.iter().find_map(|(_, Running { call, .. })| {
-            let is_it = |&index: &usize| {
-                call.messages[index].offset() == offset && call.run(index).epoch.number == epoch
-            };
-            Some((call, (0..call.len()).find(is_it)?))
-        })?;
-        Some(Found {
-            state: HoldingState::Running,
-            key: self.key_of(&call.messages[index]),
-            attempts: call.attempt(index),
-            last_error: call.tags[index].last_error().map(ToString::to_string),
-            routing_key: ShownKey::new(call.routing_key(index), self.settings.hide_keys),
-            raw_key: call.routing_key(index).cloned(),
-        })
-    }
-
-    fn find_outside(&self, epoch: u64, offset: Offset) -> Option<Found> {
-        let is_it = |held: &Held| held.message.offset() == offset && held.epoch.number == epoch;
-        let awaited = self.awaited.values().find(|awaited| is_it(&awaited.held))?;
-        if awaited.letter.is_some() {
-            return Some(self.describe(&awaited.held, HoldingState::DeadLettering));
+        let mut in_flight = self.in_flight.messages();
+        let active = in_flight.find(|it| it.message.offset() == offset && it.epoch.number == epoch);
+        if let Some(Active { message, tag, letter, .. }) = active {
+            let state = letter.map_or(HoldingState::Running, |_| HoldingState::DeadLettering);
+            return Some(self.describe(message, tag, state));
         }
-        let mut found = self.describe(&awaited.held, HoldingState::Running);
-        found.attempts += 1; // The one that is under way.
-        Some(found)
-    }
-
-    fn find_in_lanes(&self, epoch: u64, offset: Offset) -> Option<Found> {
-        let is_it = |held: &&Held| held.message.offset() == offset;
         self.lanes.iter().filter(|lane| lane.epoch == epoch).find_map(|lane| {
-            if let Some(kept) = lane.kept.iter().find(is_it) {
-                return Some(self.describe(kept, HoldingState::Uncommitted));
-            }
-            if let Some(head) = lane.head.as_deref().filter(is_it) {
-                return Some(self.describe(head, head_state(lane)));
-            }
-            let rest = lane.rest.iter().find(is_it)?;
-            Some(self.describe(rest, HoldingState::BehindItsKey))
+            let kept = lane.kept.iter().map(|held| (held, HoldingState::Uncommitted));
+            let head = lane.head.as_deref().map(|held| (held, head_state(lane)));
+            let rest = lane.rest.iter().map(|held| (held, HoldingState::BehindItsKey));
+            let (held, state) =
+                kept.chain(head).chain(rest).find(|(held, _)| held.message.offset() == offset)?;
+            Some(self.describe(&held.message, &held.tag, state))
         })
     }
 
-    fn describe(&self, held: &Held, state: HoldingState) -> Found {
+    fn describe(&self, message: &Message, tag: &Tag, state: HoldingState) -> Found {
+        let running = u32::from(state == HoldingState::Running);
         Found {
             state,
-            key: self.shown_key(held),
-            attempts: held.attempts(),
-            last_error: held.tag.last_error().map(ToString::to_string),
-            routing_key: self.routing_key(held),
-            raw_key: held.tag.routing_key(&held.message).cloned(),
+            key: self.show(message.key_bytes()),
+            attempts: message.attempts().saturating_add(tag.tried()).saturating_add(running),
+            last_error: tag.last_error().map(ToString::to_string),
+            routing_key: self.show(tag.routing_key(message)),
+            raw_key: tag.routing_key(message).cloned(),
         }
     }
 
     /// For each call that runs, the message that the listener is looking at now.
     pub(crate) fn watched(&self) -> impl Iterator<Item = Watched> {
-        self.running.iter().map(|(_, Running { call, since, .. })| {
+        self.in_flight.calls().map(|(call, since)| {
             let has_started = !self.settings.has_futures || call.has_started();
             let cursor = call.cursor();
-            let message = &call.messages[cursor];
+            let (message, key) = (&call.messages[cursor], self.show(call.routing_key(cursor)));
             let (queue, offset) = (message.queue(), message.offset());
-            let (call, since, key) = (
-                call.number,
-                *since,
-                ShownKey::new(call.routing_key(cursor), self.settings.hide_keys),
-            );
-            Watched { call, since, has_started, cursor, queue, offset, key }
+            Watched { call: call.number, since, has_started, cursor, queue, offset, key }
         })
     }
 
@@ -188,49 +152,35 @@ impl Shard {
         now: Instant,
         after: Duration,
     ) -> impl Iterator<Item = (QueueId, Offset, ShownKey, Duration)> {
-        let tickets = self.awaited.values().filter(|awaited| awaited.letter.is_none());
-        tickets.filter_map(move |Awaited { held, since, .. }| {
-            let open_for = now.saturating_duration_since(*since);
-            (open_for >= after).then(|| {
-                (held.epoch.queue, held.message.offset(), self.routing_key(held), open_for)
-            })
+        self.tickets(now).filter(move |(_, age)| *age >= after).map(|(it, age)| {
+            (it.epoch.queue, it.message.offset(), self.show(it.tag.routing_key(it.message)), age)
         })
     }
 
     /// The keys whose first message was first postponed at least `after` ago.
     pub(crate) fn postponed(&self, now: Instant, after: Duration) -> Option<Postponed> {
-        let calls = self.running.iter().map(|(_, running)| &running.call);
-        let running = calls.flat_map(|call| call.messages.iter().zip(&call.tags));
         let heads = self.lanes.iter().filter_map(|lane| lane.kept.first().or(lane.first()));
-        let waiting = heads.chain(self.outside()).map(|held| (&held.message, &held.tag));
         let mut keys = 0;
-        let (since, message, tag) = running
-            .chain(waiting)
+        let (since, message, tag) = (self.in_flight.messages().map(|it| (it.message, it.tag)))
+            .chain(heads.map(|held| (&held.message, &held.tag)))
             .filter_map(|(message, tag)| Some((tag.postponed_at()?, message, tag)))
             .filter(|(since, ..)| now >= *since + after)
             .inspect(|_| keys += 1)
             .min_by_key(|(since, message, _)| (*since, message.offset()))?;
-        let key = ShownKey::new(tag.routing_key(message), self.settings.hide_keys);
+        let key = self.show(tag.routing_key(message));
         Some(Postponed { keys, since, queue: message.queue(), offset: message.offset(), key })
     }
 
-    /// The messages whose call or ticket is not over.
+    /// The messages in flight. Those that the listener has passed in a running call count too.
     pub(crate) fn abandoned(&self, now: Instant) -> Vec<Abandoned> {
-        let shard = self.settings.index;
-        let make = |message: &Message, since: Instant| Abandoned {
+        let describe = |Active { message, since, .. }| Abandoned {
             queue: message.queue(),
             offset: message.offset(),
-            shard,
-            key: self.key_of(message),
+            shard: self.settings.index,
+            key: self.show(message.key_bytes()),
             running_for: now.saturating_duration_since(since),
         };
-        let running = self.running.iter().flat_map(|(_, running)| {
-            // What the listener has already passed in this call counts as running too: nobody has
-            // settled it.
-            running.call.messages.iter().map(move |message| make(message, running.since))
-        });
-        let awaited = self.awaited.values().map(|it| make(&it.held.message, it.since));
-        running.chain(awaited).collect()
+        self.in_flight.messages().map(describe).collect()
     }
 
     /// The number of lanes that are held back.
@@ -240,18 +190,17 @@ impl Shard {
 
     /// The number of messages that wait behind the channel for their first call.
     pub(crate) fn waiting(&self) -> usize {
-        self.pending_messages
+        self.intake.pending_messages()
     }
 
     /// The number of calls that run.
     pub(crate) fn running(&self) -> usize {
-        self.running.len()
+        self.in_flight.calls().len()
     }
 
     /// The number of messages handed to the listener, running calls included.
     pub(crate) fn delivered(&self) -> u64 {
-        let running = self.running.iter().map(|(_, running)| &running.call);
-        let calls = running.chain(self.cut.values().map(|cut| &cut.original));
+        let calls = self.in_flight.calls().map(|(call, _)| call).chain(self.in_flight.cut_calls());
         self.stats.delivered + calls.map(|call| call.delivered()).sum::<u64>()
     }
 
@@ -262,72 +211,48 @@ impl Shard {
     /// A message whose dead letter the sink has refused for good, in words, and how many more there are.
     pub(crate) fn refused_letters(&self) -> Option<String> {
         let heads = self.lanes.iter().filter_map(|lane| {
-            lane.head.as_deref().filter(|_| matches!(lane.state, LaneState::Refused))
+            lane.head.as_deref().filter(|_| matches!(lane.state, LaneState::Blocked(Wait::Refused)))
         });
         let others = heads.clone().count().saturating_sub(1);
         let head = heads.min_by_key(|head| (head.epoch.queue, head.message.offset()))?;
-        let (queue, offset, key) =
-            (head.epoch.queue, head.message.offset(), self.routing_key(head));
-        let (shard, why) = (self.settings.index, head.tag.last_error()?);
+        let (shard, place) = (self.settings.index, self.place(&head.message, &head.tag));
         let more = if others > 0 { format!(" (and {others} more)") } else { String::new() };
-        Some(format!(
-            "shard {shard}: a key is blocked indefinitely at {queue} offset {offset}, key {key}: {why}{more}"
-        ))
+        let why = head.tag.last_error()?;
+        Some(format!("shard {shard}: a key is blocked indefinitely at {place}: {why}{more}"))
     }
 
     /// Describes the oldest dead letter in flight that has failed before, or has waited for `after`.
     pub(crate) fn overdue_letter(&self, now: Instant, after: Duration) -> Option<String> {
-        let letters = self.awaited.values().filter_map(|it| Some((it, it.letter.as_ref()?)));
-        let (Awaited { held, .. }, letter) = letters
-            .filter(|(it, letter)| {
-                letter.failures > 0 || now.saturating_duration_since(it.since) >= after
-            })
-            .min_by_key(|(it, _)| it.since)?;
-        let (queue, offset, key) =
-            (held.epoch.queue, held.message.offset(), self.routing_key(held));
+        let letters = self.in_flight.outside().filter_map(|it| Some((it, it.letter?)));
+        let overdue = letters.filter(|(it, letter)| letter.failures > 0 || now >= it.since + after);
+        let (Active { message, tag, .. }, letter) = overdue.min_by_key(|(it, _)| it.since)?;
         let error = letter.error.as_deref().unwrap_or("no response");
-        Some(format!("{queue} offset {offset}, key {key}: dead-letter sink: {error}"))
+        Some(format!("{}: dead-letter sink: {error}", self.place(message, tag)))
     }
 
     /// Lanes that wait for another attempt, with the last error of one of them.
     pub(crate) fn backing_off(&self) -> (usize, Option<String>) {
-        let mut waiting = 0;
-        let mut example = None;
-        for lane in self.lanes.iter() {
-            let backs_off =
-                matches!(lane.state, LaneState::BackingOff(_) | LaneState::Resending(..));
-            if let (true, Some(head)) = (backs_off, &lane.head) {
-                waiting += 1;
-                example.get_or_insert_with(|| {
-                    let (queue, offset) = (head.epoch.queue, head.message.offset());
-                    let (key, attempts) = (self.routing_key(head), head.attempts());
-                    let mut text =
-                        format!("{queue} offset {offset}, key {key}, failed {attempts} times");
-                    text.extend(head.tag.last_error().map(|error| format!(": {error}")));
-                    if let LaneState::Resending(_, letter) = &lane.state
-                        && let Some(error) = &letter.error
-                    {
-                        text += &format!(": dead-letter sink: {error}");
-                    }
-                    text
-                });
-            }
-        }
-        (waiting, example)
+        let heads = self.lanes.iter().filter_map(|lane| match lane.reason()? {
+            Reason::Backoff => Some((lane.head.as_deref()?, None)),
+            Reason::Resend(letter) => Some((lane.head.as_deref()?, letter.error.as_ref())),
+            Reason::Postponed | Reason::Throttled(_) => None,
+        });
+        let example = heads.clone().next().map(|(head, sink_error)| {
+            let (place, attempts) = (self.place(&head.message, &head.tag), head.attempts());
+            let mut text = format!("{place}, failed {attempts} times");
+            text.extend(head.tag.last_error().map(|error| format!(": {error}")));
+            text.extend(sink_error.map(|error| format!(": dead-letter sink: {error}")));
+            text
+        });
+        (heads.count(), example)
     }
 }
 
 pub(super) fn head_state(lane: &Lane) -> HoldingState {
-    match lane.state {
-        LaneState::Resending(..) | LaneState::Refused => HoldingState::DeadLettering,
-        LaneState::BackingOff(_) | LaneState::Stopped => HoldingState::BackingOff,
-        LaneState::Postponed(_) | LaneState::Throttled { .. } => HoldingState::Throttled,
-        LaneState::Ready
-        | LaneState::Running
-        | LaneState::Outside
-        | LaneState::Behind
-        | LaneState::Loading
-        | LaneState::Purging
-        | LaneState::Idle => HoldingState::Waiting,
+    match (&lane.state, lane.reason()) {
+        _ if lane.has_letter() => HoldingState::DeadLettering,
+        (_, Some(Reason::Postponed | Reason::Throttled(_))) => HoldingState::Throttled,
+        (LaneState::Blocked(_), _) => HoldingState::BackingOff,
+        _ => HoldingState::Waiting,
     }
 }

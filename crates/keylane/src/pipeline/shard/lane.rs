@@ -1,21 +1,25 @@
 //! The lanes of a shard that hold messages back. Nothing here exists while nothing is held back.
+//!
+//! Only this module changes a lane: others get a `&Lane` at most.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use keylane_source::DeadLetterReason;
 use slab::Slab;
 
-use super::control::Purge;
 use super::held::Held;
 use super::keys::{KeyRef, KeyTable, LaneRef};
 use super::waiting::{SpillPlan, Waiting};
-use crate::pipeline::shared::chunk::{LaneId, LaneName};
+use crate::pipeline::shared::chunk::LaneName;
 use crate::pipeline::shared::epoch::Phase;
 
 mod flow;
+mod purge;
 
 pub(super) use flow::Probe;
+
+use self::purge::Purge;
 
 /// A lane with this many waiting messages belongs to a busy key.
 const BUSY: usize = 32;
@@ -35,7 +39,7 @@ pub(super) struct Lane {
     /// or a letter.
     pub(super) head: Option<Box<Held>>,
     pub(super) rest: Waiting,
-    pub(super) purge: Option<Box<Purge>>,
+    purge: Option<Box<Purge>>,
     pub(super) state: LaneState,
 }
 
@@ -43,6 +47,35 @@ impl Lane {
     /// The next message to be called.
     pub(super) fn first(&self) -> Option<&Held> {
         self.head.as_deref().or(self.rest.front())
+    }
+
+    /// Why it waits for a timer, if it does.
+    pub(super) fn reason(&self) -> Option<&Reason> {
+        let LaneState::Blocked(Wait::Timer { reason, .. }) = &self.state else { return None };
+        Some(reason)
+    }
+
+    /// Returns whether its head is a dead letter that the sink has not taken.
+    pub(super) fn has_letter(&self) -> bool {
+        matches!(self.reason(), Some(Reason::Resend(_)))
+            || matches!(self.state, LaneState::Blocked(Wait::Refused))
+    }
+
+    fn is_stopped(&self) -> bool {
+        matches!(self.state, LaneState::Blocked(Wait::Stop))
+    }
+
+    fn enter(&mut self, state: LaneState) {
+        let is_consistent = match &state {
+            LaneState::Ready | LaneState::Purging => self.first().is_some(),
+            LaneState::Blocked(Wait::Timer { .. } | Wait::Refused) => self.head.is_some(),
+            LaneState::Outside => self.head.is_none(),
+            LaneState::Loading => self.first().is_none() && self.rest.has_tail(),
+            LaneState::Idle => self.first().is_none() && !self.kept.is_empty(),
+            LaneState::Running | LaneState::Behind | LaneState::Blocked(Wait::Stop) => true,
+        };
+        debug_assert!(is_consistent, "{self:?} cannot become {state:?}");
+        self.state = state;
     }
 }
 
@@ -52,18 +85,9 @@ pub(super) enum LaneState {
     Ready,
     /// Some of its messages are in a running call.
     Running,
-    /// Its head waits for this time.
-    BackingOff(Instant),
-    /// The listener has postponed its head until this time.
-    Postponed(Instant),
-    /// Its head waits for a token of its key.
-    Throttled { since: Instant, until: Instant },
-    /// Its head waits for this time to be sent to the sink again.
-    Resending(Instant, Box<Letter>),
+    Blocked(Wait),
     /// Its head is a ticket's or the sink's.
     Outside,
-    /// The sink will never take its head.
-    Refused,
     /// Waits for a call or a ticket that holds its key.
     Behind,
     /// Its next message is being read from the spill file.
@@ -72,8 +96,43 @@ pub(super) enum LaneState {
     Purging,
     /// Has kept messages and nothing to do.
     Idle,
-    /// Its head asked for the consumer to stop.
-    Stopped,
+}
+
+/// What the head of a lane waits for.
+#[derive(Debug)]
+pub(super) enum Wait {
+    Timer {
+        at: Instant,
+        reason: Reason,
+    },
+    /// An operator: the sink will never take its dead letter.
+    Refused,
+    /// The end of the consumer.
+    Stop,
+}
+
+/// Why a lane waits for a timer.
+#[derive(Debug)]
+pub(super) enum Reason {
+    Backoff,
+    Postponed,
+    /// Its key has had no token since then.
+    Throttled(Instant),
+    /// Its dead letter is to be sent again.
+    Resend(Box<Letter>),
+}
+
+impl Reason {
+    pub(super) fn until(self, at: Instant) -> Wait {
+        Wait::Timer { at, reason: self }
+    }
+}
+
+/// A lane whose timer has expired.
+pub(super) enum Woken {
+    /// It is ready, and was throttled for so long.
+    Ready(Duration),
+    Resend(Held, Letter),
 }
 
 /// A dead letter under way.
@@ -96,7 +155,7 @@ pub(super) struct Lanes {
     /// Lanes that wait for a time; the number makes equal times different.
     timers: BTreeMap<(Instant, u64), LaneRef>,
     timers_made: u64,
-    pub(super) purging: Vec<LaneRef>,
+    purging: Vec<LaneRef>,
     /// The emptied queues of removed lanes, for reuse.
     spare: Vec<VecDeque<Held>>,
 }
@@ -115,7 +174,7 @@ impl Lanes {
         self.lanes.get(at.slot).filter(|lane| lane.epoch == at.epoch)
     }
 
-    pub(super) fn get_mut(&mut self, at: LaneRef) -> Option<&mut Lane> {
+    fn get_mut(&mut self, at: LaneRef) -> Option<&mut Lane> {
         self.lanes.get_mut(at.slot).filter(|lane| lane.epoch == at.epoch)
     }
 
@@ -123,14 +182,10 @@ impl Lanes {
         self.lanes.iter().map(|(_, lane)| lane)
     }
 
-    pub(super) fn find(&self, id: &LaneId) -> Option<LaneRef> {
-        self.keys[self.keys.find(id.name.borrowed())?].lane(id.epoch)
-    }
-
-    /// Finds the lane, or creates it in [`LaneState::Running`].
-    pub(super) fn open(&mut self, id: &LaneId) -> LaneRef {
-        let key = self.keys.find_or_insert(id.name.borrowed());
-        self.open_for(key, id.epoch)
+    /// Finds the message's lane, or creates it in [`LaneState::Running`].
+    fn open(&mut self, held: &Held) -> LaneRef {
+        let key = self.keys.find_or_insert(held.lane_name());
+        self.open_for(key, held.epoch.number)
     }
 
     fn open_for(&mut self, key: KeyRef, epoch: u64) -> LaneRef {
@@ -143,12 +198,6 @@ impl Lanes {
             index
         });
         self.keys[key].lanes[index]
-    }
-
-    /// The lane, made if there is none.
-    pub(super) fn entry(&mut self, id: &LaneId) -> &mut Lane {
-        let at = self.open(id);
-        &mut self.lanes[at.slot]
     }
 
     fn remove(&mut self, at: LaneRef) {
@@ -180,6 +229,20 @@ impl Lanes {
         self.accept(at, held, Waiting::push_back);
     }
 
+    /// Parks a message that nothing [blocks](Self::blocking) in a new lane, which is ready.
+    pub(super) fn park_ready(&mut self, held: Held) {
+        let at = self.park_behind_call(held);
+        self.make_ready(at);
+    }
+
+    /// Parks a message behind those of its lane in a call, which has to [settle](Self::settled) the
+    /// returned lane.
+    pub(super) fn park_behind_call(&mut self, held: Held) -> LaneRef {
+        let at = self.open(&held);
+        self.park(at, held);
+        at
+    }
+
     /// Puts a message that a call gave back in front of the others of its lane.
     pub(super) fn unpark(&mut self, at: LaneRef, held: Held) {
         self.accept(at, held, Waiting::push_front);
@@ -187,7 +250,7 @@ impl Lanes {
 
     fn accept(&mut self, at: LaneRef, held: Held, push: impl FnOnce(&mut Waiting, Held)) {
         let lane = &mut self.lanes[at.slot];
-        if matches!(lane.state, LaneState::Stopped) {
+        if lane.is_stopped() {
             return lane.rest.discard(held);
         }
         push(&mut lane.rest, held);
@@ -231,19 +294,14 @@ impl Lanes {
         self.iter().any(|lane| matches!(lane.state, LaneState::Loading | LaneState::Purging))
     }
 
-    /// Removes a lane from the ready ones and from the timers.
-    pub(super) fn unschedule(&mut self, at: LaneRef) {
-        self.ready.retain(|other| *other != at);
-        self.timers.retain(|_, other| *other != at);
-    }
-
-    pub(super) fn make_ready(&mut self, at: LaneRef) {
+    fn make_ready(&mut self, at: LaneRef) {
         let Some(lane) = self.get_mut(at) else { return };
         if lane.is_purged() {
-            lane.state = LaneState::Purging;
+            lane.enter(LaneState::Purging);
             return self.purging.push(at);
         }
-        (lane.state, lane.purge) = (LaneState::Ready, None);
+        lane.enter(LaneState::Ready);
+        lane.purge = None;
         let much_longer = BUSY.max(2 * lane.rest.len());
         // A busy key that skipped a turn gets the next one.
         if self.ready.back().is_some_and(|&last| self.length(last) >= much_longer) {
@@ -259,44 +317,86 @@ impl Lanes {
 
     fn wait_for_key(&mut self, at: LaneRef) {
         let lane = &mut self.lanes[at.slot];
-        lane.state = LaneState::Behind;
+        debug_assert!(self.keys[lane.key].is_held, "nobody would wake {at:?}");
+        lane.enter(LaneState::Behind);
         self.keys[lane.key].waiting.push(at);
     }
 
-    /// Sets the lane's head, and lets it wait until `due`.
-    pub(super) fn hold_until(
-        &mut self,
-        id: &LaneId,
-        head: Held,
-        due: Instant,
-        letter: Option<Letter>,
-    ) {
-        self.timers_made += 1;
-        let at = self.open(id);
+    /// Makes a message the head of its lane, which is ready or waits.
+    pub(super) fn requeue(&mut self, head: Held, wait: Option<Wait>) {
+        let at = self.open(&head);
         let lane = &mut self.lanes[at.slot];
-        debug_assert!(lane.head.is_none(), "the head of {id:?} would be forgotten");
+        debug_assert!(lane.head.is_none(), "the head of {lane:?} would be forgotten");
         lane.head = Some(Box::new(head));
-        lane.state = match letter {
-            None => LaneState::BackingOff(due),
-            Some(letter) => LaneState::Resending(due, Box::new(letter)),
-        };
-        self.timers.insert((due, self.timers_made), at);
+        let Some(wait) = wait else { return self.make_ready(at) };
+        if let Wait::Timer { at: due, .. } = wait {
+            self.timers_made += 1;
+            self.timers.insert((due, self.timers_made), at);
+        }
+        lane.enter(LaneState::Blocked(wait));
     }
 
-    /// The next lane whose time has come. Lanes that were dropped since are passed over.
-    pub(super) fn pop_due(&mut self, now: Instant) -> Option<LaneRef> {
-        loop {
-            let first = self.timers.first_entry().filter(|first| first.key().0 <= now)?;
-            let ((due, _), at) = first.remove_entry();
-            let waits = self.get(at).is_some_and(|lane| match &lane.state {
-                LaneState::BackingOff(until) | LaneState::Resending(until, _) => *until == due,
-                LaneState::Postponed(until) | LaneState::Throttled { until, .. } => *until == due,
-                _ => false,
-            });
-            if waits {
-                return Some(at);
-            }
+    /// Blocks the lane of a message that a ticket or the sink has, until it is [released](Self::release).
+    pub(super) fn lend(&mut self, held: &Held) {
+        let at = self.open(held);
+        self.lanes[at.slot].enter(LaneState::Outside);
+    }
+
+    /// The first message of a lane is finished: the others may follow.
+    pub(super) fn release(&mut self, held: &Held) {
+        let key = self.keys.find(held.lane_name());
+        if let Some(at) = key.and_then(|key| self.keys[key].lane(held.epoch.number)) {
+            self.lanes[at.slot].enter(LaneState::Running);
+            self.settled(at);
         }
+    }
+
+    /// Drops a message and all later ones of its lane.
+    pub(super) fn discard(&mut self, held: Held) {
+        let at = self.open(&held);
+        self.lanes[at.slot].rest.discard(held);
+        self.lanes[at.slot].enter(LaneState::Blocked(Wait::Stop));
+    }
+
+    /// Keeps a message until the listener commits it. Its call has to settle the returned lane.
+    pub(super) fn keep(&mut self, held: Held) -> LaneRef {
+        let at = self.open(&held);
+        self.lanes[at.slot].kept.push(held);
+        at
+    }
+
+    pub(super) fn take_kept(&mut self, at: LaneRef) -> Vec<Held> {
+        std::mem::take(&mut self.lanes[at.slot].kept)
+    }
+
+    /// Puts the kept messages and this one back into their lane, except the first, which it returns.
+    pub(super) fn roll_back(&mut self, mut first: Held) -> Held {
+        let at = self.open(&first);
+        let lane = &mut self.lanes[at.slot];
+        while let Some(earlier) = lane.kept.pop() {
+            lane.rest.push_front(std::mem::replace(&mut first, earlier));
+        }
+        first
+    }
+
+    /// Ends the wait of the next lane whose time has come.
+    pub(super) fn wake(&mut self, now: Instant) -> Option<Woken> {
+        let first = self.timers.first_entry().filter(|first| first.key().0 <= now)?;
+        let ((due, _), at) = first.remove_entry();
+        let lane = &mut self.lanes[at.slot];
+        let throttled = match std::mem::replace(&mut lane.state, LaneState::Outside) {
+            LaneState::Blocked(Wait::Timer { reason, .. }) => match reason {
+                Reason::Resend(letter) => {
+                    let head = lane.head.take().expect("a lane with a timer has a head");
+                    return Some(Woken::Resend(*head, *letter));
+                }
+                Reason::Throttled(since) => due.saturating_duration_since(since),
+                Reason::Backoff | Reason::Postponed => Duration::ZERO,
+            },
+            state => unreachable!("a lane in {state:?} has a timer"),
+        };
+        self.make_ready(at);
+        Some(Woken::Ready(throttled))
     }
 
     /// The time of the next lane that waits for one.
@@ -358,7 +458,7 @@ impl Lanes {
     /// Takes the lane's first message, and marks the lane as running.
     pub(super) fn take_first(&mut self, at: LaneRef) -> Option<Held> {
         let lane = self.get_mut(at)?;
-        lane.state = LaneState::Running;
+        lane.enter(LaneState::Running);
         lane.head.take().map(|head| *head).or_else(|| lane.rest.pop_front())
     }
 
@@ -381,11 +481,11 @@ impl Lanes {
         if lane.head.is_some() || !lane.rest.is_empty() {
             self.make_ready(at);
         } else if lane.rest.has_tail() {
-            lane.state = LaneState::Loading;
+            lane.enter(LaneState::Loading);
         } else if lane.kept.first().is_none_or(|held| held.epoch.phase() != Phase::Open) {
             self.remove(at);
         } else {
-            lane.state = LaneState::Idle;
+            lane.enter(LaneState::Idle);
         }
     }
 
@@ -403,6 +503,7 @@ impl Lanes {
 
     /// The call or ticket that held this key is over: the lanes that waited for it may go on.
     pub(super) fn free_key(&mut self, key: KeyRef) {
+        debug_assert!(self.keys[key].is_held, "a key is freed once");
         self.keys[key].is_held = false;
         for at in std::mem::take(&mut self.keys[key].waiting) {
             if self.get(at).is_some_and(|lane| matches!(lane.state, LaneState::Behind)) {
@@ -415,19 +516,14 @@ impl Lanes {
     /// Nothing waits for a time any more, nor does anything come after what did: each such lane
     /// drops its messages and closes. Throttled lanes still get their turn.
     pub(super) fn stop_waiting(&mut self) {
-        let is_throttled = |lane: &Lane| matches!(lane.state, LaneState::Throttled { .. });
-        self.timers.retain(|_, at| self.lanes.get(at.slot).is_some_and(is_throttled));
+        let is_throttled = |lane: &Lane| matches!(lane.reason(), Some(Reason::Throttled(_)));
+        self.timers.retain(|_, at| is_throttled(&self.lanes[at.slot]));
         for (_, lane) in &mut self.lanes {
-            let waits = matches!(
-                lane.state,
-                LaneState::BackingOff(_)
-                    | LaneState::Resending(..)
-                    | LaneState::Refused
-                    | LaneState::Postponed(_)
-            );
-            if waits {
-                lane.state = LaneState::Stopped;
+            let waits =
+                matches!(lane.state, LaneState::Blocked(Wait::Timer { .. } | Wait::Refused));
+            if waits && !is_throttled(lane) {
                 lane.head.take().into_iter().for_each(|head| lane.rest.discard(*head));
+                lane.enter(LaneState::Blocked(Wait::Stop));
             }
         }
     }

@@ -45,11 +45,6 @@ impl Pace {
         self.messages
     }
 
-    /// Overrides that number, and returns the previous one.
-    pub(super) fn replace_messages(&mut self, messages: usize) -> usize {
-        std::mem::replace(&mut self.messages, messages)
-    }
-
     pub(super) fn is_slow(&self) -> bool {
         self.mean >= SLOW.as_secs_f64()
     }
@@ -59,7 +54,7 @@ impl Pace {
         self.mean >= SLOW.as_secs_f64() / if self.per_message { 25.0 } else { 1.0 }
     }
 
-    /// A future waited or failed, which ends a shared call early.
+    /// A message waited or failed, which ends a shared call early.
     pub(super) fn note_interruption(&mut self) {
         if self.score == 0 {
             return; // The usual case writes nothing that other cores read.

@@ -5,22 +5,12 @@ use std::time::{Duration, Instant};
 
 use keylane_source::Offset;
 
+use super::Shard;
 use super::lane::LaneState;
 use super::waiting::{Size, SpillPlan};
-use super::{Call, Shard, ShardSettings};
 use crate::report::ShownKey;
 
-/// A key that leads by this much is in a burst.
-const STREAK: usize = 32;
-
 const HUNG: Duration = Duration::from_secs(1);
-
-/// The key that dominates a shard's recent calls, and its lead.
-#[derive(Debug, Default)]
-pub(super) struct Streak {
-    key: u64,
-    messages: usize,
-}
 
 /// The parked messages of all shards.
 #[derive(Debug, Default)]
@@ -96,48 +86,15 @@ impl Shard {
         self.lanes.spill(plan)
     }
 
-    /// Follows how much one key dominates the calls.
-    #[inline]
-    pub(super) fn note_streak(&mut self, call: &Call) {
-        // Threads that steal work park a burst anyway. They choose a shard by the length of its channel,
-        // so one that emptied it into lanes would get no help and fall behind.
-        let is_stolen_from = self.settings.is_helped && self.pace.is_slow();
-        let ShardSettings { parks, has_futures, .. } = self.settings;
-        if is_stolen_from || !self.pace.can_afford_parking() || !parks || has_futures {
-            self.streak.messages = 0;
-            return;
-        }
-        for index in [0, call.len() - 1] {
-            let (key, streak) = (call.lane_name(index).stable_hash(0), &mut self.streak);
-            let weight = call.len().min(STREAK / 4);
-            if key == streak.key || streak.messages == 0 {
-                *streak = Streak { key, messages: (streak.messages + weight).min(2 * STREAK) };
-            } else {
-                streak.messages = streak.messages.saturating_sub(2 * weight);
-            }
-        }
-    }
-
-    /// Parks a burst that the shard's own thread would take straight from the channel, where it blocks
-    /// the other keys.
-    #[inline]
-    pub(super) fn sort_burst(&mut self, now: Instant) {
-        self.has_burst = self.streak.messages >= STREAK;
-        if self.has_burst && self.front.is_empty() {
-            self.sort_pending(usize::MAX, now);
-        }
-    }
-
     /// Returns whether a blocking call has run for so long that other messages should not wait for it.
     pub(crate) fn is_hung(&self, now: Instant) -> bool {
         let is_long = |since| now >= since + HUNG;
-        !self.settings.has_futures && self.running.iter().any(|(_, running)| is_long(running.since))
+        !self.settings.has_futures && self.in_flight.calls().any(|(_, since)| is_long(since))
     }
 
     /// Moves all messages that are in no call to their lanes.
     pub(crate) fn park_all(&mut self, now: Instant) {
-        self.hold_running();
-        self.sort_front();
-        self.sort_pending(usize::MAX, now);
+        self.in_flight.hold_latest(&mut self.lanes);
+        self.sort_all(now);
     }
 }

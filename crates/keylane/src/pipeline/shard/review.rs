@@ -1,29 +1,22 @@
-//! Reports results to flow control before they are settled, and retries the messages that use no
-//! attempt: those that an outage excuses, and those that the listener postpones.
+//! Reports results to flow control before they are settled, which may excuse failures.
 
+use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use smallvec::SmallVec;
+
+use super::admit::ShardFlow;
 use super::held::Held;
-use super::lane::LaneState;
-use super::settle::Failure;
 use super::{Call, Shard, Verdict, Verdicts};
-use crate::observer::Event;
 use crate::outcome::TicketId;
 use crate::pipeline::flow::KeyHash;
 use crate::pipeline::flow::admission::CallReport;
 use crate::pipeline::flow::breaker::Exhaustion;
-use crate::pipeline::shared::chunk::{Blame, LaneId, Route, Tag};
-use crate::pipeline::shared::effects::Effects;
-use crate::pipeline::shared::epoch::Phase;
-use crate::time::LONGEST;
-
-/// Keeps a listener that always postpones from spinning.
-const POSTPONE_MIN: Duration = Duration::from_millis(1);
+use crate::pipeline::shared::chunk::{Blame, Route, Tag};
 
 impl Shard {
-    /// Reports a call, and excuses its failures if there is an outage.
-    #[cold]
+    #[inline(never)]
     pub(super) fn review_call(
         &mut self,
         call: &mut Call,
@@ -34,29 +27,33 @@ impl Shard {
         // Not afterwards: an opening in between would miss these messages, which are in no lane yet.
         self.sync_flow(now);
         let Some(flow) = &mut self.flow else { return };
-        let started = verdicts.begun_at.map_or(since, |at| at.max(since));
-        if let [Verdict::Deferred(ticket)] = verdicts.all[..] {
-            flow.tickets.insert(ticket, started);
-            if !std::mem::replace(&mut flow.has_tickets, true) {
-                flow.shared.allow_tickets(now);
+        let started = verdicts.begun_at.or(call.cut_from).unwrap_or(since);
+        let other = verdicts.all.iter().position(|verdict| !verdict.is_success());
+        let (per_message, all) = (self.settings.per_message, 0..call.len());
+        let Some(other) = other.filter(|_| per_message) else {
+            let calls = if per_message { call.len() } else { 1 };
+            return flow.report(call, verdicts, (all, calls), started..now);
+        };
+        // Such a call ends with the first message that does not succeed.
+        if other > 0 {
+            flow.report(call, verdicts, (0..other, other), started..now);
+        }
+        match verdicts.all[other] {
+            Verdict::Deferred(ticket) => {
+                flow.tickets.insert(ticket, started);
+                if !std::mem::replace(&mut flow.has_tickets, true) {
+                    flow.shared.allow_tickets(now);
+                }
             }
-            return;
+            Verdict::GoesOn | Verdict::Returned { .. } if call.len() > 1 => {}
+            _ => flow.report(call, verdicts, (other..other + 1, 1), started..now),
         }
-        let error = verdicts.whole.as_ref().map(|(error, _)| Arc::clone(error));
-        let mut report = CallReport { error, ..CallReport::default() };
-        let epochs = call.runs.iter().flat_map(|run| std::iter::repeat_n(&run.epoch, run.len));
-        for (index, (tag, epoch)) in call.tags.iter_mut().zip(epochs).enumerate() {
-            let key = flow.key(&call.messages[index], tag, epoch);
-            add(&mut report, key, tag, verdicts.all.get(index).unwrap_or(&Verdict::Done));
-        }
-        let is_excused = flow.shared.record(report, started, now);
-        share_blame(&mut call.tags, &verdicts.all);
-        if is_excused {
-            verdicts.all.iter_mut().zip(&mut call.tags).for_each(|(it, tag)| excuse(it, tag));
+        let is_returned = |&it: &usize| matches!(verdicts.all[it], Verdict::Returned { .. });
+        for index in all.skip(1).filter(|_| flow.view.limits_keys).filter(is_returned) {
+            flow.shared.keys.return_token(flow.key_at(call, index));
         }
     }
 
-    /// The same for a ticket.
     pub(super) fn review_ticket(
         &mut self,
         ticket: TicketId,
@@ -67,89 +64,72 @@ impl Shard {
         self.sync_flow(now);
         let Some(flow) = &mut self.flow else { return };
         let started = flow.tickets.remove(&ticket).unwrap_or(now);
-        let (mut report, key) =
-            (CallReport::default(), flow.key(&held.message, &held.tag, &held.epoch));
+        let key = flow.key(&held.message, &held.tag, &held.epoch);
+        let is_late = flow.shared.call_timeout.is_some_and(|timeout| now >= started + timeout);
+        let took = now.saturating_duration_since(started);
+        if verdict.is_success() && !is_late && !flow.shared.wants_successes() {
+            flow.latency.add(took);
+            return flow.shared.keys.record_successes([key].into_iter());
+        }
+        let mut report = CallReport::new(started, took, is_late, &mut flow.latency);
         add(&mut report, key, &mut held.tag, verdict);
-        if flow.shared.record(report, started, now) {
+        if flow.shared.record(report, now) {
             excuse(verdict, &mut held.tag);
         }
     }
 
-    /// Returns a message that has exhausted its retries, unless an outage may be the cause.
-    pub(super) fn confirm_exhausted(
-        &mut self,
-        id: &LaneId,
-        mut held: Held,
-        now: Instant,
-    ) -> Option<Held> {
-        let is_routed = held.tag.route() != Route::Unroutable;
-        let Some(flow) = self.flow.as_ref().filter(|_| is_routed) else { return Some(held) };
+    /// Decides whether an outage is the cause of a message's exhausted retries.
+    pub(super) fn review_exhausted(&mut self, held: &mut Held, now: Instant) -> Exhaustion {
+        let flow = self.flow.as_ref().filter(|_| held.tag.route() != Route::Unroutable);
+        let Some(flow) = flow else { return Exhaustion::Confirmed };
         let key = flow.key(&held.message, &held.tag, &held.epoch);
         let exhaustion = flow.shared.judge(key, held.tag.blame(), &flow.view, now);
         let blame = held.tag.blame_mut();
         (blame.is_exhausted, blame.keeps_delay) = (exhaustion != Exhaustion::Excused, false);
-        match exhaustion {
-            Exhaustion::Confirmed => return Some(held),
-            Exhaustion::Undecided(delay) => self.requeue(id, held, Some(now + delay)),
-            Exhaustion::Excused => {
-                held.tag.uncount_attempt();
-                held.tag.refund();
-                // Not in the call that is being filled, which may predate the opening.
-                self.requeue(id, held, Some(now))
-            }
-        };
-        None
-    }
-
-    /// Retries a message that failed during an outage. The breaker paces it, so it needs no backoff.
-    pub(super) fn retry_excused(
-        &mut self,
-        id: &LaneId,
-        mut held: Held,
-        Failure { error, asked, panicked }: Failure,
-        now: Instant,
-        out: &mut Effects,
-    ) {
-        self.stats.failed += 1;
-        self.stats.panicked(panicked);
-        let (queue, offset, key) = (held.epoch.queue, held.message.offset(), self.shown_key(&held));
-        out.events.push(Event::Excused { queue, offset, key, error: error.to_string(), panicked });
-        held.tag.note_error(error);
-        held.tag.blame_mut().is_exhausted = false;
-        self.requeue(id, held, asked.map(|delay| now + delay.min(LONGEST)));
-    }
-
-    /// Carries out [`Outcome::TryLater`](crate::Outcome::TryLater).
-    pub(super) fn postpone(
-        &mut self,
-        id: &LaneId,
-        mut held: Held,
-        delay: Duration,
-        now: Instant,
-        out: &mut Effects,
-    ) {
-        let delay = delay.clamp(POSTPONE_MIN, LONGEST);
-        self.stats.postponed += 1;
-        held.tag.note_postponement(now);
-        let (queue, offset, key) = (held.epoch.queue, held.message.offset(), self.shown_key(&held));
-        out.events.push(Event::Postponed { queue, offset, key, delay });
-        if self.requeue(id, held, Some(now + delay)) {
-            self.lanes.entry(id).state = LaneState::Postponed(now + delay);
+        if exhaustion == Exhaustion::Excused {
+            held.tag.uncount_attempt();
+            held.tag.refund();
         }
+        exhaustion
+    }
+}
+
+impl ShardFlow {
+    fn key_at(&self, call: &Call, index: usize) -> KeyHash {
+        self.key(&call.messages[index], &call.tags[index], &call.run(index).epoch)
     }
 
-    /// Makes a message the head of its lane. Returns false if its epoch or the consumer is ending.
-    fn requeue(&mut self, id: &LaneId, held: Held, due: Option<Instant>) -> bool {
-        match due {
-            _ if held.epoch.phase() != Phase::Open => return false,
-            _ if self.draining => self.stop_lane(id, held),
-            Some(due) => self.lanes.hold_until(id, held, due, None),
-            None => {
-                self.lanes.entry(id).head = Some(Box::new(held));
-                self.release(id);
-            }
+    /// Reports these messages of a call, which the listener has handled in so many `calls`.
+    fn report(
+        &mut self,
+        call: &mut Call,
+        verdicts: &mut Verdicts,
+        (messages, calls): (Range<usize>, usize),
+        Range { start, end: now }: Range<Instant>,
+    ) {
+        let took = now.saturating_duration_since(start) / u32::try_from(calls).unwrap_or(u32::MAX);
+        let verdict = |index| verdicts.all.get(index).unwrap_or(&Verdict::Done);
+        let is_last =
+            messages.end == call.len() || matches!(verdict(messages.end), Verdict::Returned { .. });
+        let is_late = is_last && call.deadline().is_some_and(|deadline| now >= deadline);
+        let is_success = verdicts.all_done() || messages.clone().all(|it| verdict(it).is_success());
+        if is_success && !is_late && !self.shared.wants_successes() {
+            self.latency.add(took);
+            return self.shared.keys.record_successes(messages.map(|it| self.key_at(call, it)));
         }
-        !self.draining
+        let keys: SmallVec<[_; 1]> = messages.clone().map(|it| self.key_at(call, it)).collect();
+        let mut report = CallReport::new(start, took, is_late, &mut self.latency);
+        report.error = verdicts.whole.as_ref().map(|(error, _)| Arc::clone(error));
+        for ((index, key), tag) in messages.clone().zip(keys).zip(&mut call.tags[messages.clone()])
+        {
+            add(&mut report, key, tag, verdict(index));
+        }
+        let is_excused = self.shared.record(report, now);
+        share_blame(&mut call.tags, &verdicts.all);
+        if is_excused {
+            let all = verdicts.all.iter_mut().zip(&mut call.tags).skip(messages.start);
+            all.take(messages.len()).for_each(|(verdict, tag)| excuse(verdict, tag));
+        }
     }
 }
 

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::fill::Fill;
 use super::held::Held;
-use super::lane::LaneState;
-use super::{Call, HANGS, Running, Shard, Verdicts};
+use super::lane::Woken;
+use super::{Call, HANGS, Shard, Verdicts};
 use crate::pipeline::shared::chunk::Route;
 use crate::pipeline::shared::effects::Effects;
 
@@ -49,15 +50,15 @@ impl Shard {
         if let Some(wait) = self.prepare(now, out) {
             return wait;
         }
-        if self.front.is_empty() && !self.lanes.has_ready() {
+        let returned = self.intake.returned().len();
+        if returned == 0 && !self.lanes.has_ready() {
             self.sort_pending(0, now);
         }
-        let demand = self.front.len() + self.lanes.ready_lanes() + self.pending_messages;
-        let calls = demand.div_ceil(self.pace.messages());
+        let demand = returned + self.lanes.ready_lanes() + self.intake.pending_messages();
         if demand > 0 && self.flow.is_some() {
-            return self.start_admitted(now, call, out, || admit(calls));
+            return self.start_admitted(now, call, out, |size| admit(demand.div_ceil(size)));
         }
-        if demand > 0 && !admit(calls) {
+        if demand > 0 && !admit(demand.div_ceil(self.scheduler.pace().messages())) {
             return Next::Wait(self.lanes.next_due());
         }
         self.start_call(now, call, out)
@@ -82,7 +83,7 @@ impl Shard {
             next.tag.route() != Route::Unroutable && next.tag.tried() == 0 && next.epoch.admits(now)
         };
         let Some(next) = self.lanes.pop_successor(lane, is_plain) else { return false };
-        let Running { since, keys, .. } = self.running.remove(call.place);
+        let (since, keys) = self.in_flight.finish(call);
         let reused = Arc::get_mut(call).expect("the shard has given its share back");
         self.measure(reused, verdicts, since, now);
         self.finish_all(reused, out);
@@ -91,9 +92,7 @@ impl Shard {
         self.stats.unparked(&next, now);
         reused.push_held(next);
         reused.lanes.push(lane);
-        self.calls += 1;
-        (reused.number, reused.place) = (self.calls, self.running.vacant_key());
-        self.running.insert(Running { call: Arc::clone(call), since: now, keys });
+        self.in_flight.start_holding(call, keys, now);
         true
     }
 
@@ -110,44 +109,47 @@ impl Shard {
                 if let Some((place, _)) = overdue {
                     self.cut_call(place, now, out);
                 }
-                self.hold_running();
-                self.sort_burst(now);
+                self.in_flight.hold_latest(&mut self.lanes);
+                // A burst would block the other keys in the channel.
+                if self.scheduler.has_burst() && self.intake.returned().is_empty() {
+                    self.sort_pending(usize::MAX, now);
+                }
                 self.lingers(now)?
             }
         };
         Some(Next::Wait(Some(self.lanes.next_due().map_or(until, |due| due.min(until)))))
     }
 
-    pub(super) fn start_call(
+    fn start_call(&mut self, now: Instant, call: &mut Arc<Call>, out: &mut Effects) -> Next {
+        self.scheduler.stop_lingering();
+        if !self.has_callable() {
+            return Next::Wait(self.lanes.next_due());
+        }
+        self.start_with(self.scheduler.pace().messages(), Self::fill, now, call, out)
+    }
+
+    /// Starts a call of up to `size` messages that `choose` picks, if there are any.
+    #[inline]
+    pub(super) fn start_with(
         &mut self,
+        size: usize,
+        choose: impl Fn(&mut Self, &mut Fill<'_>),
         now: Instant,
         call: &mut Arc<Call>,
         out: &mut Effects,
     ) -> Next {
-        self.lingering_since = None;
-        if self.pending.is_empty() && self.front.is_empty() && !self.lanes.has_ready() {
-            return Next::Wait(self.lanes.next_due());
+        let empty = Arc::get_mut(call).expect("the last call was settled");
+        let mut fill = Fill { call: empty, size, now, out };
+        choose(self, &mut fill);
+        while fill.call.is_empty() {
+            if !self.lanes.has_ready() {
+                return Next::Wait(self.lanes.next_due());
+            }
+            choose(self, &mut fill); // What was pending went to lanes that had nothing to do.
         }
-        let filled = Arc::get_mut(call).expect("the last call was settled");
-        self.fill(now, filled, out);
-        while filled.is_empty() && self.lanes.has_ready() {
-            // What was pending went to lanes that had nothing to do.
-            self.fill(now, filled, out);
-        }
-        if filled.is_empty() {
-            return Next::Wait(self.lanes.next_due());
-        }
-        self.calls += 1;
-        filled.number = self.calls;
-        filled.place = self.running.vacant_key();
-        self.latest = Some(filled.place);
-        self.running.insert(Running {
-            call: Arc::clone(call),
-            since: now,
-            keys: std::mem::take(&mut self.claimed),
-        });
+        self.in_flight.start(call, now);
         if self.settings.has_futures && self.exclusive_call().is_none() {
-            self.hold_running(); // Now, while the call is in this core's cache.
+            self.in_flight.hold_latest(&mut self.lanes); // Now, while the call is in this core's cache.
         }
         Next::Call
     }
@@ -155,45 +157,17 @@ impl Shard {
     /// A running call of several futures that are expected to be ready at once, and its deadline. No
     /// other call starts until then, which is cheaper than holding all its keys.
     fn exclusive_call(&self) -> Option<(usize, Instant)> {
-        let place =
-            self.latest.filter(|_| self.settings.has_futures && self.settings.per_message)?;
-        let running = &self.running[place];
-        (running.call.len() > 1).then(|| (place, running.since + HANGS))
-    }
-
-    /// Holds the keys of the call that began last, if it runs: another one may begin. Where one call
-    /// at a time runs, this does nothing.
-    pub(super) fn hold_running(&mut self) {
-        let Some(latest) = self.latest.take() else { return };
-        let Running { call, keys, .. } = &mut self.running[latest];
-        let lane = call.lanes.first().copied().filter(|_| call.len() == 1);
-        for index in 0..call.len() {
-            if let Some(key) = self.lanes.hold_key(call.lane_name(index), lane) {
-                keys.push(key);
-            }
-        }
+        let shares_calls = self.settings.has_futures && self.settings.per_message;
+        let (call, since) = shares_calls.then(|| self.in_flight.latest())??;
+        (call.len() > 1).then(|| (call.place, since + HANGS))
     }
 
     /// Lanes whose time has come: they may be called, or their letter is sent again.
     pub(super) fn wake_lanes(&mut self, now: Instant, out: &mut Effects) {
-        while let Some(at) = self.lanes.pop_due(now) {
-            let Some(lane) = self.lanes.get_mut(at) else { continue };
-            if let LaneState::Throttled { since, until } = lane.state {
-                self.stats.throttled += until - since;
-            }
-            if !matches!(lane.state, LaneState::Resending(..)) {
-                self.lanes.make_ready(at);
-                continue;
-            }
-            let state = std::mem::replace(&mut lane.state, LaneState::Outside);
-            if let (LaneState::Resending(_, letter), Some(held)) = (state, lane.head.take()) {
-                self.send_letter(
-                    held.tag.lane(&held.message, &held.epoch),
-                    *held,
-                    *letter,
-                    now,
-                    out,
-                );
+        while let Some(woken) = self.lanes.wake(now) {
+            match woken {
+                Woken::Ready(throttled) => self.stats.throttled += throttled,
+                Woken::Resend(held, letter) => self.send_letter(held, letter, now, out),
             }
         }
     }
@@ -205,7 +179,7 @@ impl Shard {
         }
         if self.batches_lanes() && (self.settings.distinct_keys || !self.lanes.is_empty()) {
             // Messages behind a running call do not count towards this batch.
-            let size = self.pace.messages();
+            let size = self.scheduler.pace().messages();
             let missing = size - self.lanes.callable_messages(size, self.per_lane());
             let sorts_all = missing > 0 && self.settings.distinct_keys;
             self.sort_pending(if sorts_all { usize::MAX } else { missing }, now);
@@ -213,7 +187,7 @@ impl Shard {
         if !self.has_partial_batch() {
             return None;
         }
-        let until = *self.lingering_since.get_or_insert(now) + self.settings.linger;
+        let until = self.scheduler.linger(now) + self.settings.linger;
         (now < until).then_some(until)
     }
 
@@ -223,7 +197,7 @@ impl Shard {
     }
 
     fn may_linger(&self) -> bool {
-        !self.settings.linger.is_zero() && !self.draining && self.front.is_empty()
+        !self.settings.linger.is_zero() && !self.draining && self.intake.returned().is_empty()
     }
 
     /// Returns whether the listener takes batches that span lanes.
@@ -238,9 +212,9 @@ impl Shard {
         {
             return false;
         }
-        let size = self.pace.messages();
+        let size = self.scheduler.pace().messages();
         (1..size).contains(
-            &(self.lanes.callable_messages(size, self.per_lane()) + self.pending_messages),
+            &(self.lanes.callable_messages(size, self.per_lane()) + self.intake.pending_messages()),
         )
     }
 
@@ -249,7 +223,7 @@ impl Shard {
         if let Some((_, until)) = self.exclusive_call() {
             return Some(until);
         }
-        let since = self.lingering_since?;
+        let since = self.scheduler.lingering_since()?;
         let lingers = !self.driver.needs_permit && self.may_linger() && self.has_partial_batch();
         lingers.then(|| since + self.settings.linger)
     }
@@ -268,7 +242,7 @@ impl Shard {
         }
         if self.lanes.next_due().is_some_and(sooner)
             || !self.revoked.is_empty()
-            || !self.lanes.purging.is_empty()
+            || self.lanes.has_purging()
         {
             return true;
         }
@@ -278,7 +252,7 @@ impl Shard {
         match self.delayed_until() {
             Some(due) => due <= now || sooner(due),
             None if self.driver.needs_permit => false,
-            None => !self.pending.is_empty() || !self.front.is_empty() || self.lanes.has_ready(),
+            None => self.has_callable(),
         }
     }
 

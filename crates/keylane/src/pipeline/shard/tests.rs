@@ -6,7 +6,7 @@ use keylane_source::{DeadLetterReason, Message, Offset, Position, SourceError};
 use super::*;
 use crate::config::Exhausted;
 use crate::observer::Event;
-use crate::outcome::{BatchOutcome, Handled, Outcome};
+use crate::outcome::{BatchOutcome, Handled, Outcome, TicketId};
 use crate::pipeline::pull::tracker::Tracker;
 use crate::pipeline::shared::chunk::{Collected, Route, Tag};
 use crate::pipeline::shared::epoch::{Epoch, Phase};
@@ -560,7 +560,7 @@ fn an_unroutable_message_fails_without_a_call_and_blocks_no_other() {
 #[test]
 fn a_call_of_single_messages_gets_more_as_long_as_they_are_fast() {
     let mut rig = Rig::new(32);
-    rig.shard.pace = Pace::new(true, 32);
+    rig.shard.scheduler = Scheduler::new(Pace::new(true, 32));
     let messages = [1, 2, 4, 8, 16, 32, 32].map(|expected| {
         rig.offer(0, &["a"; 40]);
         let messages = rig.next_offsets().len();

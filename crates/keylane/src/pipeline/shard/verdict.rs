@@ -123,6 +123,10 @@ impl Verdict {
         }
     }
 
+    pub(super) fn is_success(&self) -> bool {
+        matches!(self, Self::Done | Self::Keep | Self::Commit)
+    }
+
     /// Whether later messages of the lane have to wait.
     fn holds(&self) -> bool {
         match self {

@@ -18,10 +18,42 @@ const LATENCY_CALLS: u32 = 256;
 const COOLDOWN_MIN: Duration = Duration::from_millis(1);
 /// A longer one would delay the first probe.
 const COOLDOWN_MAX: Duration = Duration::from_secs(2);
+/// The assumed call latency before the first success.
+const LATENCY_GUESS: Duration = Duration::from_millis(50);
+
+/// The moving average of the latency of successful calls.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Latency {
+    mean: Duration,
+    calls: u32,
+}
+
+impl Default for Latency {
+    fn default() -> Self {
+        Self { mean: LATENCY_GUESS, calls: 0 }
+    }
+}
+
+impl Latency {
+    pub(crate) fn add(&mut self, took: Duration) {
+        self.merge(Self { mean: took, calls: 1 });
+    }
+
+    fn merge(&mut self, newer: Self) {
+        let calls = LATENCY_CALLS.min(self.calls + newer.calls);
+        let sum = self.mean * (calls - newer.calls) + newer.mean * newer.calls;
+        *self = Self { mean: sum.checked_div(calls).unwrap_or(self.mean), calls };
+    }
+}
 
 /// The result of a call or a ticket.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct CallReport<'a> {
+    started: Instant,
+    took: Duration,
+    has_timed_out: bool,
+    /// Of the shard's successes since its last report.
+    unreported: Latency,
     pub(crate) succeeded: SmallVec<[KeyHash; 1]>,
     pub(crate) failed: SmallVec<[(KeyHash, &'a mut Blame); 1]>,
     pub(crate) dead_letters: SmallVec<[KeyHash; 1]>,
@@ -32,18 +64,36 @@ pub(crate) struct CallReport<'a> {
     pub(crate) is_retry: bool,
 }
 
+impl CallReport<'_> {
+    pub(crate) fn new(
+        started: Instant,
+        took: Duration,
+        has_timed_out: bool,
+        unreported: &mut Latency,
+    ) -> Self {
+        Self {
+            started,
+            took,
+            has_timed_out,
+            unreported: std::mem::take(unreported),
+            succeeded: SmallVec::new(),
+            failed: SmallVec::new(),
+            dead_letters: SmallVec::new(),
+            error: None,
+            is_postponed: false,
+            is_retry: false,
+        }
+    }
+}
+
 impl Flow {
     /// Records a call, and updates the blame of its failed messages. Returns whether they are excused.
-    pub(crate) fn record(
-        &self,
-        mut report: CallReport<'_>,
-        started: Instant,
-        now: Instant,
-    ) -> bool {
-        let took = now.saturating_duration_since(started);
+    pub(crate) fn record(&self, mut report: CallReport<'_>, now: Instant) -> bool {
+        let CallReport { started, took, .. } = report;
+        self.record_keys(&mut report);
         self.update(now, |state| {
-            state.metrics.timed_out += u64::from(self.call_timeout.is_some_and(|it| took >= it));
-            state.record_keys(&mut report);
+            state.metrics.timed_out += u64::from(report.has_timed_out);
+            state.latency.merge(report.unreported);
             let was_open = state.breaker.as_ref().is_some_and(Breaker::is_open);
             let running = self.permits.in_use();
             let Some(breaker) = &mut state.breaker else { return false };
@@ -58,6 +108,14 @@ impl Flow {
             state.record_sample(sample, was_open);
             is_excused
         })
+    }
+
+    fn record_keys(&self, report: &mut CallReport<'_>) {
+        self.keys.record_successes(report.succeeded.iter().copied());
+        report.dead_letters.iter().for_each(|key| self.keys.record_dead_letter(*key));
+        for (_, blame) in report.failed.iter_mut().filter(|(key, _)| self.keys.is_dead(*key)) {
+            (blame.is_suspect, blame.is_exhausted) = (true, true);
+        }
     }
 
     /// Notes that the listener uses tickets.
@@ -77,11 +135,11 @@ impl Flow {
             let first_failure = blame.first_failure.filter(|_| !blame.is_suspect);
             let exhaustion = match &mut state.breaker {
                 Some(breaker) if breaker.openings != seen.openings => Exhaustion::Excused,
-                Some(breaker) => breaker.judge(first_failure, state.latency.0, state.now),
+                Some(breaker) => breaker.judge(first_failure, state.latency.mean, state.now),
                 None => Exhaustion::Confirmed,
             };
-            if let (Exhaustion::Confirmed, Some(dead_keys)) = (exhaustion, &mut state.dead_keys) {
-                dead_keys.record_dead_letter(key);
+            if exhaustion == Exhaustion::Confirmed {
+                self.keys.record_dead_letter(key);
             }
             exhaustion
         })
@@ -101,6 +159,7 @@ fn record_in_breaker(
     let mut keys = SmallVec::<[KeyHash; 1]>::new();
     for (key, blame) in &mut report.failed {
         let first_failure = *blame.first_failure.get_or_insert(now);
+        breaker.note_first_failure(first_failure);
         blame.is_suspect |= !breaker.excuses(started) && breaker.worked_since(first_failure);
         keys.extend((!blame.is_suspect).then_some(*key));
     }
@@ -111,21 +170,11 @@ fn record_in_breaker(
 }
 
 impl State {
-    fn record_keys(&mut self, report: &mut CallReport<'_>) {
-        let Some(dead_keys) = &mut self.dead_keys else { return };
-        report.succeeded.iter().for_each(|key| dead_keys.record_success(*key));
-        report.dead_letters.iter().for_each(|key| dead_keys.record_dead_letter(*key));
-        for (_, blame) in report.failed.iter_mut().filter(|(key, _)| dead_keys.is_dead(*key)) {
-            (blame.is_suspect, blame.is_exhausted) = (true, true);
-        }
-    }
-
     fn record_sample(&mut self, sample: Sample, was_open: bool) {
-        let (latency, calls) = self.latency;
+        let latency = self.latency.mean;
         let cooldown = latency.saturating_sub(sample.took).min(COOLDOWN_MAX);
         if sample.succeeded > 0 {
-            let calls = LATENCY_CALLS.min(calls + 1);
-            self.latency = ((latency * (calls - 1) + sample.took) / calls, calls);
+            self.latency.add(sample.took);
         } else if cooldown >= COOLDOWN_MIN && !was_open {
             // Otherwise a service that rejects calls quickly would get many times its usual load.
             self.cooldowns.push(Reverse(self.now + cooldown));

@@ -103,7 +103,7 @@ impl Queue {
             skipped_bytes: 0,
         };
         if may_admit {
-            turn.order.admit(slot, &mut admission);
+            turn.order.admit(slot, &mut admission, &mut reading.routed);
         }
         let Admission { is_rerouted, skipped_bytes, .. } = admission;
         if admission.emptied.capacity() > 0 {
@@ -163,6 +163,10 @@ struct Admission<'a> {
 }
 
 impl Admit for Admission<'_> {
+    fn waiting(&self) -> &[Message] {
+        self.backlog.as_slice()
+    }
+
     /// Admits messages from the front of the backlog, as long as budget and span allow. `target` says
     /// where a message goes.
     fn run(&mut self, mut target: impl FnMut(&Message) -> Target) {

@@ -46,11 +46,10 @@ impl Queue {
         }
         turn.report(Event::Revoking { queue: self.id });
         turn.source.pause(self.id); // Fetches would be thrown away.
-        let busy = self.end_epoch(Phase::Closing, turn);
         let wanted = turn.config.revoke_timeout + turn.config.revoke_timeout / 4;
         let granted = turn.source.revoke_time(wanted).min(wanted);
         let commit_time = granted / 5;
-        let drain = Drain::new(self.id, busy, turn.now + (granted - commit_time));
+        let drain = self.end_epoch(Phase::Closing, granted - commit_time, turn);
         let reading = match std::mem::replace(&mut self.state, State::Gone) {
             State::Reading(reading) => Some(reading),
             _ => None,
@@ -71,7 +70,7 @@ impl Queue {
     /// Goes on with the end: first the calls, then the last commit, then the release.
     pub(super) fn close(&mut self, turn: &mut Turn<'_>) {
         let State::Closing(closing) = &mut self.state else { return };
-        if !closing.drain.poll(closing.reading.as_ref().map(|it| &*it.epoch), turn) {
+        if !closing.drain.poll(turn) {
             return;
         }
         // The last commit also gets the time that a short drain has left.

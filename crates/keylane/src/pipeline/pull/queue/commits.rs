@@ -155,7 +155,7 @@ impl Queue {
             }
             // The output's message counts as finished. Only a redelivery can fail it.
             Answer::Failed(_) if reading.epoch.outputs.has_rejected() => {
-                self.end_epoch(Phase::Fenced, turn);
+                self.fence(turn);
                 self.restart_from_commit(turn);
             }
             _ => {}

@@ -35,6 +35,10 @@ impl Restart {
     pub(super) fn next_due(&self) -> Instant {
         self.poll_at
     }
+
+    pub(super) fn drain(&self) -> Option<&Drain> {
+        self.drain.as_ref()
+    }
 }
 
 impl Queue {
@@ -127,11 +131,10 @@ impl Queue {
         };
         let drain = restart.drain.get_or_insert_with(|| {
             turn.source.pause(queue);
-            let busy = self.end_epoch(Phase::Closing, turn);
-            Drain::new(queue, busy, turn.now + turn.config.revoke_timeout)
+            self.end_epoch(Phase::Closing, turn.config.revoke_timeout, turn)
         });
         let Some(reading) = self.reading_mut() else { return false };
-        let is_over = drain.poll(Some(&reading.epoch), turn);
+        let is_over = drain.poll(turn);
         reading.restart = Some(Restart { poll_at: turn.now + POLL, ..restart });
         is_over
     }

@@ -1,5 +1,6 @@
-//! The wait for a queue's running calls at the end of an epoch: in a revoke, a pause or a seek.
+//! The grace period of a queue's running calls at the end of an epoch.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use keylane_source::QueueId;
@@ -8,25 +9,29 @@ use crate::observer::Event;
 use crate::pipeline::pull::turn::Turn;
 use crate::pipeline::shared::epoch::{Epoch, Phase};
 
-/// The grace period of a queue's calls, tickets and dead letters.
-#[derive(Debug)]
+/// The time that calls, tickets and dead letters have to end. Futures are dropped when it is over.
+///
+/// A revoke, a pause and a seek [wait](Self::poll) for it. After a loss or a reset nothing waits, and
+/// it only [expires](Self::expire).
+#[derive(Debug, Clone)]
 pub(crate) struct Drain {
     queue: QueueId,
+    /// `None` if the queue was not read. Calls of an earlier epoch may still run.
+    epoch: Option<Arc<Epoch>>,
     until: Instant,
-    state: State,
-}
-
-#[derive(Debug, PartialEq, Eq)]
-enum State {
-    /// These shards were busy with the queue at the last poll.
-    Waiting(Vec<usize>),
-    Idle,
-    TimedOut,
+    /// The shards that were busy with the queue at the last poll.
+    busy: Vec<usize>,
+    is_over: bool,
 }
 
 impl Drain {
-    pub(super) fn new(queue: QueueId, busy: Vec<usize>, until: Instant) -> Self {
-        Self { queue, until, state: State::Waiting(busy) }
+    pub(super) fn new(
+        queue: QueueId,
+        epoch: Option<Arc<Epoch>>,
+        busy: Vec<usize>,
+        until: Instant,
+    ) -> Self {
+        Self { queue, epoch, until, busy, is_over: false }
     }
 
     /// The end of the grace period.
@@ -34,30 +39,44 @@ impl Drain {
         self.until
     }
 
-    /// Returns whether a call outlasted the grace period.
-    pub(super) fn has_timed_out(&self) -> bool {
-        self.state == State::TimedOut
+    /// Returns whether something of the queue was in flight at the last poll.
+    pub(super) fn is_busy(&self) -> bool {
+        !self.busy.is_empty()
     }
 
-    /// Fences `epoch` once the calls have ended or their time is up, and reports those that still
+    pub(super) fn has_timed_out(&self) -> bool {
+        self.is_over && self.is_busy()
+    }
+
+    /// Fences the epoch once the calls have ended or their time is up, and reports those that still
     /// run. Returns whether the drain is over.
-    pub(super) fn poll(&mut self, epoch: Option<&Epoch>, turn: &Turn<'_>) -> bool {
-        let (queue, State::Waiting(busy)) = (self.queue, &mut self.state) else { return true };
-        busy.retain(|&shard| turn.shards.busy_with(shard, queue).is_some());
-        if !busy.is_empty() && turn.now < self.until {
+    pub(super) fn poll(&mut self, turn: &Turn<'_>) -> bool {
+        let queue = self.queue;
+        if self.is_over {
+            return true;
+        }
+        self.busy.retain(|&shard| turn.shards.busy_with(shard, queue).is_some());
+        if self.is_busy() && turn.now < self.until {
             return false;
         }
-        if let Some(epoch) = epoch {
-            epoch.move_to(Phase::Fenced);
-        }
+        self.epoch.iter().for_each(|epoch| epoch.move_to(Phase::Fenced));
         // This takes the mutex of each busy shard, so no bit is set afterwards.
-        for &shard in &*busy {
+        for &shard in &self.busy {
             if let Some((offset, key)) = turn.shards.busy_with(shard, queue) {
                 turn.report(Event::RevokeTimedOut { queue, shard, offset, key });
             }
-            turn.shards.cancel_fenced(shard);
         }
-        self.state = if busy.is_empty() { State::Idle } else { State::TimedOut };
+        self.expire(turn);
+        self.is_over = true;
         true
+    }
+
+    /// Drops the epoch's futures if their time is up, and returns whether it is.
+    pub(super) fn expire(&self, turn: &Turn<'_>) -> bool {
+        let is_due = turn.now >= self.until;
+        if let Some(epoch) = self.epoch.as_ref().filter(|_| is_due) {
+            self.busy.iter().for_each(|&shard| turn.shards.abort_futures(shard, epoch.number));
+        }
+        is_due
     }
 }

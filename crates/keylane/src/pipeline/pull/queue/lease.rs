@@ -35,7 +35,7 @@ impl Queue {
     pub(super) fn check_lease(&mut self, turn: &mut Turn<'_>) {
         let (Some(until), State::Reading(reading)) = (self.lease, &self.state) else { return };
         if turn.now >= until || reading.epoch.phase() == Phase::Expired {
-            self.end_epoch(Phase::Fenced, turn);
+            self.fence(turn);
             self.left = self.progress();
             turn.report(Event::LockLost { queue: self.id });
             turn.source.pause(self.id);

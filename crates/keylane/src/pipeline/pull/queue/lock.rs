@@ -142,7 +142,7 @@ impl Queue {
 
     /// Another member may have the lock: nothing that is finished from now on counts.
     fn lock_lost(&mut self, turn: &mut Turn<'_>) {
-        self.end_epoch(Phase::Fenced, turn);
+        self.fence(turn);
         self.left = self.progress();
         self.lock = QueueLock::default();
         turn.report(Event::LockLost { queue: self.id });

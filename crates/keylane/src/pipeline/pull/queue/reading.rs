@@ -13,6 +13,7 @@ use super::parked::Blocking;
 use super::standstill::Standstill;
 use crate::pipeline::pull::budget::{Parked, Used};
 use crate::pipeline::pull::tracker::Tracker;
+use crate::pipeline::route::order::RoutedAhead;
 use crate::pipeline::shard::Census;
 use crate::pipeline::shared::epoch::Epoch;
 
@@ -39,6 +40,8 @@ pub(crate) struct Reading {
     pub(super) output_bytes: usize,
     /// Fetched messages that wait for budget.
     pub(crate) backlog: IntoIter<Message>,
+    /// The routing keys of the backlog, with the option `route_threads`.
+    pub(super) routed: RoutedAhead,
     /// The size of its last message, if that is larger than a fetch should be.
     pub(super) oversize: usize,
     /// These messages have memory of their own.
@@ -83,6 +86,7 @@ impl Reading {
             seen: (0, 0),
             output_bytes: 0,
             backlog: IntoIter::default(),
+            routed: RoutedAhead::default(),
             oversize: 0,
             is_detached: false,
             backlog_end: Position::ZERO,
@@ -121,6 +125,7 @@ impl Reading {
     /// Gives messages that wait for budget memory of their own. A few would keep their whole fetch.
     pub(super) fn detach_backlog(&mut self) {
         if !std::mem::replace(&mut self.is_detached, true) {
+            self.routed = RoutedAhead::default(); // A key may be a part of the fetch's buffer.
             for message in self.backlog.as_mut_slice() {
                 *message = message.detach();
             }
@@ -130,6 +135,7 @@ impl Reading {
     /// Drops what waits for budget. It comes again, elsewhere or later.
     pub(crate) fn drop_backlog(&mut self) {
         self.dropped += self.backlog.len() as u64;
+        self.routed = RoutedAhead::default();
         // The tracker skips to `backlog_end` when the backlog is empty.
         (self.backlog, self.backlog_end) = (IntoIter::default(), Position::ZERO);
     }

@@ -12,7 +12,6 @@ use super::{Left, Queue, State, WaitsFor};
 use crate::config::OutOfRange;
 use crate::observer::Event;
 use crate::pipeline::pull::turn::Turn;
-use crate::pipeline::shared::epoch::Phase;
 
 impl Queue {
     pub(super) fn reset(&mut self, cause: ResetCause, turn: &mut Turn<'_>) {
@@ -76,8 +75,8 @@ impl Queue {
         self.commit(turn);
         self.has_news = true;
         if self.is_ready_for_handover(turn) {
-            let busy = self.end_epoch(Phase::Fenced, turn);
-            self.fail(error, &busy, turn);
+            let is_busy = self.fence(turn);
+            self.fail(error, is_busy, turn);
         }
     }
 
@@ -88,7 +87,7 @@ impl Queue {
         let watermark = watermark.map(Position::from);
         let Some(reading) = self.reading() else { return };
         let ended = Arc::clone(&reading.epoch);
-        let busy = self.end_epoch(Phase::Fenced, turn);
+        let is_busy = self.fence(turn);
         // Finished messages below this position are not redelivered, so their outputs are still owed.
         let mut kept_below = Position::ZERO;
         match cause {
@@ -103,7 +102,7 @@ impl Queue {
                     kept_below = end;
                 }
                 OutOfRange::Fail => {
-                    self.fail(out_of_range(self.id, asked, begin, end), &busy, turn)
+                    self.fail(out_of_range(self.id, asked, begin, end), is_busy, turn)
                 }
             },
             ResetCause::Moved { to } => self.begin(SeekTo::Position(to), Some(to.into()), turn),

@@ -1,16 +1,16 @@
 //! From message to routing key to shard.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Weak;
 
 use ahash::RandomState;
 use bytes::Bytes;
 use keylane_source::Message;
+use rayon::ThreadPool;
 
+use super::parallel::{Routed, RoutedAhead, route};
 use crate::config::{Config, Hasher, NoKey, RouteBy};
 use crate::pipeline::in_memory;
 use crate::pipeline::shared::chunk::{Extra, NO_KEY, Route, Target};
-use crate::pipeline::shared::user_code::panic_text;
-use crate::text::error_chain;
 
 /// Decides the routing key of a message, and the shard of a key.
 pub(crate) struct Keys {
@@ -18,6 +18,8 @@ pub(crate) struct Keys {
     hash: Hash,
     no_key: NoKey,
     route_by: Option<RouteBy>,
+    /// The threads of the option `route_threads`.
+    pub(super) pool: Weak<ThreadPool>,
     /// Counts the messages that were spread: each goes to the next shard.
     next_spread: u64,
 }
@@ -34,7 +36,7 @@ impl Keys {
             config.hasher.clone().map_or_else(|| Hash::Random(RandomState::new()), Hash::Given);
         let shards = config.shards as u64;
         let (no_key, route_by) = (config.no_key, config.route_by.clone());
-        Self { shards, hash, no_key, route_by, next_spread: 0 }
+        Self { shards, hash, no_key, route_by, pool: Weak::new(), next_spread: 0 }
     }
 
     #[inline(always)]
@@ -42,21 +44,32 @@ impl Keys {
         let Some(route_by) = &self.route_by else {
             return self.by_key(message, message.key_bytes(), Route::Key);
         };
-        // The user's function: whatever it does, the message has to go somewhere.
-        match catch_unwind(AssertUnwindSafe(|| route_by(message))) {
-            Ok(Ok(Some(key))) => {
+        self.by_routed(message, route(route_by, message))
+    }
+
+    /// Like [`target`](Self::target), for a message that may be routed already.
+    pub(super) fn target_from(&mut self, ahead: &mut RoutedAhead, message: &Message) -> Target {
+        match ahead.take(message.offset()) {
+            Some(routed) => self.by_routed(message, routed),
+            None => self.target(message),
+        }
+    }
+
+    pub(super) fn route_ahead(&self, messages: &[Message], ahead: &mut RoutedAhead) {
+        if let Some((pool, route_by)) = self.pool.upgrade().zip(self.route_by.as_ref()) {
+            ahead.refill(messages, route_by, &pool);
+        }
+    }
+
+    fn by_routed(&mut self, message: &Message, routed: Routed) -> Target {
+        match routed {
+            Ok(Some(key)) => {
                 let mut target = self.by_key(message, Some(&key), Route::Custom);
                 target.extra = Some(Box::new(Extra { key: Some(key), ..Extra::default() }));
                 target
             }
-            Ok(Ok(None)) => self.by_key(message, None, Route::Custom),
-            Ok(Err(error)) => {
-                self.unroutable(&format!("the routing function failed: {}", error_chain(&*error)))
-            }
-            Err(panic) => {
-                let text = panic_text(panic);
-                self.unroutable(&format!("the routing function panicked: {text}"))
-            }
+            Ok(None) => self.by_key(message, None, Route::Custom),
+            Err(error) => self.unroutable(&error),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Lane, LaneState, Lanes};
+use super::{Lane, LaneState, Lanes, Reason, Wait};
 use crate::pipeline::shard::held::Held;
 use crate::pipeline::shard::retry::Random;
 
@@ -57,7 +57,7 @@ impl Lanes {
     /// The breaker has opened: refunds attempts and ends backoffs, so that all keys resume together.
     pub(in crate::pipeline::shard) fn refund(&mut self) {
         for (_, lane) in &mut self.lanes {
-            if !matches!(lane.state, LaneState::Resending(..) | LaneState::Refused) {
+            if !lane.has_letter() {
                 lane.head.iter_mut().for_each(|head| head.refund());
             }
             let failed = lane.rest.iter_mut().take_while(|held| held.alone || held.tag.tried() > 0);
@@ -65,7 +65,7 @@ impl Lanes {
         }
         self.wake_early(|lane| {
             let blame = lane.head.as_ref().map(|head| head.tag.blame());
-            matches!(lane.state, LaneState::BackingOff(_))
+            matches!(lane.reason(), Some(Reason::Backoff))
                 && blame.is_some_and(|it| {
                     it.first_failure.is_some() && !it.is_suspect && !it.keeps_delay
                 })
@@ -76,7 +76,9 @@ impl Lanes {
     /// may all have messages of one key.
     pub(in crate::pipeline::shard) fn unthrottle(&mut self, now: Instant, random: &mut Random) {
         for ((mut due, number), at) in std::mem::take(&mut self.timers) {
-            if let Some(Lane { state: LaneState::Throttled { until, .. }, .. }) = self.get_mut(at) {
+            if let LaneState::Blocked(Wait::Timer { at: until, reason: Reason::Throttled(_) }) =
+                &mut self.lanes[at.slot].state
+            {
                 due = due.min(now + Duration::from_millis(random.below(UNTHROTTLE_MS) as u64));
                 *until = due;
             }
@@ -86,7 +88,7 @@ impl Lanes {
 
     pub(in crate::pipeline::shard) fn has_throttled(&self) -> bool {
         let mut waiting = self.timers.values().filter_map(|&at| self.get(at));
-        waiting.any(|lane| matches!(lane.state, LaneState::Throttled { .. }))
+        waiting.any(|lane| matches!(lane.reason(), Some(Reason::Throttled(_))))
     }
 
     fn wake_early(&mut self, mut is_woken: impl FnMut(&Lane) -> bool) {

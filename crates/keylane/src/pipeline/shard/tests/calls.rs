@@ -247,7 +247,7 @@ fn batches_linger_although_their_calls_take_longer() {
 
 #[test]
 fn a_message_behind_a_slow_future_releases_its_fetch_buffer() {
-    for (wait, turnover) in [(DETACH_AFTER, 1), (DETACH_AFTER_MAX, 0)] {
+    for (wait, turnover) in [(intake::DETACH_AFTER, 1), (intake::DETACH_AFTER_MAX, 0)] {
         let (mut rig, buffer) = (Rig::new(1), Bytes::from(vec![b'k'; 64]));
         rig.shard.settings.has_futures = true;
         rig.offer(0, &["k"]);

@@ -8,6 +8,6 @@ impl Permits {
         let state = self.state.lock();
         let granted: usize = state.accounts.iter().map(|account| account.granted).sum();
         assert_eq!(granted, state.granted, "the grants of all shards add up");
-        state.taken - granted >= state.limit || state.quota == Some(0)
+        state.used() - granted >= state.limit || state.quota == Some(0)
     }
 }

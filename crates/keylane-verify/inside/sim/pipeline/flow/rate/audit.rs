@@ -6,7 +6,7 @@ use super::{Bucket, Duration, KeyHash, KeyRateLimit, Rate};
 /// bytes, and how many tokens a busy key with a burst of 2 got meanwhile.
 pub(crate) fn flood(keys: u64) -> (usize, u64) {
     let start = crate::time::Clock.now();
-    let mut limit = KeyRateLimit::new(Rate::per_second(0.001).burst(2), start);
+    let mut limit = KeyRateLimit::new(Rate::per_second(0.001).burst(2), 1, start);
     let (mut capacity, mut tokens) = (0, 0);
     for key in 1..=keys {
         let now = start + Duration::from_micros(key);

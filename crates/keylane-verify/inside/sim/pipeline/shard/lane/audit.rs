@@ -1,14 +1,14 @@
 //! What holds for the lanes of a shard, for the simulator: each one waits for something that will
 //! come.
 
-use super::{LaneName, LaneRef, LaneState, Lanes};
+use super::{LaneName, LaneRef, LaneState, Lanes, Wait};
 use crate::pipeline::audit::{Audited, ensure};
 
 impl Lanes {
     pub(in crate::pipeline::shard) fn audit(
         &self,
         is_in_call: impl Fn(LaneRef) -> bool,
-        is_outside: impl Fn(LaneRef) -> bool,
+        is_outside: impl Fn(LaneName<&[u8]>, u64) -> bool,
     ) -> Audited {
         for (slot, lane) in &self.lanes {
             let (id, key) = (LaneRef { epoch: lane.epoch, slot }, &self.keys[lane.key]);
@@ -18,17 +18,14 @@ impl Lanes {
             let comes = match &lane.state {
                 LaneState::Ready => has_first && self.ready.contains(&id),
                 LaneState::Running => is_in_call(id),
-                LaneState::BackingOff(at)
-                | LaneState::Resending(at, _)
-                | LaneState::Postponed(at)
-                | LaneState::Throttled { until: at, .. } => lane.head.is_some() && timed(*at),
-                LaneState::Outside => lane.head.is_none() && is_outside(id),
+                LaneState::Blocked(Wait::Timer { at, .. }) => lane.head.is_some() && timed(*at),
+                LaneState::Outside => lane.head.is_none() && is_outside(self.name(lane), lane.epoch),
                 LaneState::Behind => key.is_held && key.waiting.contains(&id),
                 LaneState::Loading => !has_first && lane.rest.has_tail(),
                 LaneState::Purging => has_first && self.purging.contains(&id),
                 LaneState::Idle => !has_first && !lane.kept.is_empty(),
-                LaneState::Refused => lane.head.is_some(),
-                LaneState::Stopped => true,
+                LaneState::Blocked(Wait::Refused) => lane.head.is_some(),
+                LaneState::Blocked(Wait::Stop) => true,
             };
             ensure!(comes, "the lane {id:?} waits for nothing: {lane:?}");
         }
@@ -37,7 +34,7 @@ impl Lanes {
 
     /// Whether a lane has stopped for good: what would stand behind its head was dropped.
     pub(in crate::pipeline::shard) fn has_stopped(&self) -> bool {
-        self.iter().any(|lane| matches!(lane.state, LaneState::Stopped))
+        self.iter().any(super::Lane::is_stopped)
     }
 
     pub(in crate::pipeline::shard) fn messages(&self) -> usize {
@@ -47,7 +44,7 @@ impl Lanes {
         self.iter().map(lane).sum()
     }
 
-    pub(in crate::pipeline::shard) fn is_key_held(&self, name: &LaneName) -> bool {
-        self.keys.find(name.borrowed()).is_some_and(|key| self.keys[key].is_held)
+    pub(in crate::pipeline::shard) fn is_key_held(&self, name: LaneName<&[u8]>) -> bool {
+        self.keys.find(name).is_some_and(|key| self.keys[key].is_held)
     }
 }

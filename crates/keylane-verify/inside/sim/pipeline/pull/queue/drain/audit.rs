@@ -1,11 +1,10 @@
 //! What the simulator reads of a drain.
 
-use super::{Drain, State};
+use super::Drain;
 
 impl Drain {
     /// The shards that it waits for. `None`: it is over.
     pub(crate) fn busy(&self) -> Option<&[usize]> {
-        let State::Waiting(busy) = &self.state else { return None };
-        Some(busy)
+        (!self.is_over).then_some(&self.busy)
     }
 }

@@ -1,0 +1,65 @@
+//! Runs `route_by` for the messages of a fetch on a thread pool, before they are admitted in order.
+
+use std::iter::Peekable;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::vec::IntoIter;
+
+use bytes::Bytes;
+use keylane_source::{Message, Offset};
+use rayon::ThreadPool;
+use rayon::prelude::*;
+
+use crate::config::RouteBy;
+use crate::pipeline::shared::user_code::panic_text;
+use crate::text::error_chain;
+
+/// Fewer messages are not worth waking the pool.
+const MESSAGES_MIN: usize = 8;
+
+/// A message's routing key, or why it has none.
+pub(super) type Routed = Result<Option<Bytes>, String>;
+
+/// Calls the user's function. Whatever it does, the message has to go somewhere.
+pub(super) fn route(route_by: &RouteBy, message: &Message) -> Routed {
+    let describe =
+        |error: crate::BoxError| format!("the routing function failed: {}", error_chain(&*error));
+    catch_unwind(AssertUnwindSafe(|| route_by(message).map_err(describe))).unwrap_or_else(|panic| {
+        Err(format!("the routing function panicked: {}", panic_text(panic)))
+    })
+}
+
+/// The routing keys of a queue's next messages, in order.
+#[derive(Debug)]
+pub(crate) struct RoutedAhead(Peekable<IntoIter<(Offset, Routed)>>);
+
+impl Default for RoutedAhead {
+    fn default() -> Self {
+        Self(IntoIter::default().peekable())
+    }
+}
+
+impl RoutedAhead {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.len() == 0
+    }
+
+    /// Routes these messages, unless results for the first of them are left.
+    pub(super) fn refill(&mut self, messages: &[Message], route_by: &RouteBy, pool: &ThreadPool) {
+        messages.first().into_iter().for_each(|first| self.skip_to(first.offset()));
+        if self.is_empty() && messages.len() >= MESSAGES_MIN {
+            let each = |message: &Message| (message.offset(), route(route_by, message));
+            let all = || messages.par_iter().with_min_len(MESSAGES_MIN / 2).map(each).collect();
+            self.0 = pool.install::<_, Vec<_>>(all).into_iter().peekable();
+        }
+    }
+
+    /// Takes the result for this offset, and drops those before it.
+    pub(super) fn take(&mut self, offset: Offset) -> Option<Routed> {
+        self.skip_to(offset);
+        self.0.next_if(|(next, _)| *next == offset).map(|(_, routed)| routed)
+    }
+
+    fn skip_to(&mut self, offset: Offset) {
+        while self.0.next_if(|(next, _)| *next < offset).is_some() {}
+    }
+}

@@ -1,0 +1,212 @@
+//! Reports the result of a message that is the first of its lane, and carries out its
+//! [disposition](super::disposition).
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use keylane_source::{DeadLetter, Offset, QueueId};
+
+use super::disposition::{Disposition, Fate, Policy, decide};
+use super::held::Held;
+use super::lane::{Letter, Reason, Wait};
+use super::retry::Retry;
+use super::{Shard, ShardSettings, Verdict};
+use crate::observer::Event;
+use crate::pipeline::flow::breaker::Exhaustion;
+use crate::pipeline::shared::effects::Effects;
+use crate::pipeline::shared::epoch::Phase;
+use crate::report::ShownKey;
+use crate::time::LONGEST;
+
+/// Keeps a listener that always postpones from spinning.
+const POSTPONE_MIN: Duration = Duration::from_millis(1);
+
+/// A failed attempt.
+pub(super) struct Failure {
+    error: Arc<str>,
+    asked: Option<Duration>,
+    panicked: bool,
+}
+
+impl Failure {
+    pub(super) fn of(error: Arc<str>) -> Self {
+        Self { error, asked: None, panicked: false }
+    }
+}
+
+impl Shard {
+    pub(super) fn resolve(
+        &mut self,
+        mut held: Held,
+        verdict: Verdict,
+        now: Instant,
+        out: &mut Effects,
+    ) {
+        let (queue, offset, key) = self.name(&held);
+        match verdict {
+            Verdict::Done => {
+                self.stats.succeeded += 1;
+                self.finish_one(&held, out);
+                self.lanes.release(&held);
+            }
+            Verdict::Skip(reason) => {
+                held.tag.count_attempt();
+                self.skip(&held, reason, out);
+            }
+            Verdict::Failed { error, asked, panicked } => {
+                self.fail(held, Failure { error, asked, panicked }, now, out);
+            }
+            Verdict::Cancelled { error, panicked } => {
+                self.stats.panicked(panicked);
+                let error = error.to_string();
+                out.events.push(Event::Cancelled { queue, offset, key, error, panicked });
+                self.dispose(held, Fate::Cancelled, now, out);
+            }
+            // The breaker paces the retry, so it needs no backoff.
+            Verdict::Excused { error, asked, panicked } => {
+                self.stats.failed += 1;
+                self.stats.panicked(panicked);
+                held.tag.note_error(Arc::clone(&error));
+                held.tag.blame_mut().is_exhausted = false;
+                let error = error.to_string();
+                out.events.push(Event::Excused { queue, offset, key, error, panicked });
+                let wait = asked.map(|delay| Reason::Backoff.until(now + delay.min(LONGEST)));
+                self.retry(held, wait, now, out);
+            }
+            Verdict::Postponed(delay) => {
+                let delay = delay.clamp(POSTPONE_MIN, LONGEST);
+                self.stats.postponed += 1;
+                held.tag.note_postponement(now);
+                out.events.push(Event::Postponed { queue, offset, key, delay });
+                self.retry(held, Some(Reason::Postponed.until(now + delay)), now, out);
+            }
+            Verdict::DeadLetter(reason) => {
+                if self.settings.has_sink {
+                    held.tag.count_attempt(); // The one that said so.
+                }
+                self.dispose(held, Fate::DeadLetter(reason), now, out);
+            }
+            Verdict::Stop(reason) => self.dispose(held, Fate::Stop(reason), now, out),
+            other => unreachable!("only a message in a call can have {other:?}"),
+        }
+    }
+
+    /// Counts a failed attempt, and decides what follows.
+    pub(super) fn fail(
+        &mut self,
+        mut held: Held,
+        failure: Failure,
+        now: Instant,
+        out: &mut Effects,
+    ) {
+        let Failure { error, asked, panicked } = failure;
+        held.tag.count_attempt();
+        held.alone = false;
+        held.tag.note_error(Arc::clone(&error));
+        self.stats.failed += 1;
+        self.stats.panicked(panicked);
+        let failing_for = now.saturating_duration_since(held.tag.failing_since(now));
+        let (attempts, shard) = (held.attempts(), self.settings.index);
+        let delay = match self.settings.failure.next(attempts, failing_for, asked, &mut self.random)
+        {
+            Retry::Again(delay) if !held.tag.blame().is_exhausted => Some(delay),
+            Retry::Again(_) | Retry::Exhausted => None,
+        };
+        let is_open = held.epoch.phase() == Phase::Open;
+        let again_in = delay.filter(|_| is_open && !self.draining);
+        let (queue, offset, key) = self.name(&held);
+        out.events.push(Event::Failed {
+            queue,
+            offset,
+            key,
+            shard,
+            attempts,
+            error: error.to_string(),
+            panicked,
+            again_in,
+        });
+        match delay {
+            Some(delay) => self.retry(held, Some(Reason::Backoff.until(now + delay)), now, out),
+            None if is_open => self.exhaust(held, error, now, out),
+            None => {}
+        }
+    }
+
+    /// A message has been tried as often as it may, unless an outage is the cause.
+    pub(super) fn exhaust(
+        &mut self,
+        mut held: Held,
+        error: Arc<str>,
+        now: Instant,
+        out: &mut Effects,
+    ) {
+        let fate = match self.review_exhausted(&mut held, now) {
+            Exhaustion::Confirmed => Fate::Exhausted(error),
+            Exhaustion::Undecided(delay) => Fate::Retry(Some(Reason::Backoff.until(now + delay))),
+            // Not in the call that is being filled, which may predate the opening.
+            Exhaustion::Excused => Fate::Retry(Some(Reason::Backoff.until(now))),
+        };
+        self.dispose(held, fate, now, out);
+    }
+
+    pub(super) fn retry(
+        &mut self,
+        held: Held,
+        wait: Option<Wait>,
+        now: Instant,
+        out: &mut Effects,
+    ) {
+        self.dispose(held, Fate::Retry(wait), now, out);
+    }
+
+    pub(super) fn dispose(&mut self, held: Held, fate: Fate, now: Instant, out: &mut Effects) {
+        let ShardSettings { failure, refused, has_sink, .. } = self.settings;
+        let (phase, exhausted) = (held.epoch.phase(), failure.exhausted);
+        match decide(fate, phase, self.draining, Policy { exhausted, refused, has_sink }) {
+            Disposition::Requeue(wait) => self.lanes.requeue(held, wait),
+            Disposition::Skip(reason) => self.skip(&held, reason, out),
+            Disposition::SendLetter(reason) => {
+                self.send_letter(held, Letter { reason, failures: 0, error: None }, now, out);
+            }
+            Disposition::Fail(error) => self.fail(held, Failure::of(error), now, out),
+            Disposition::Stop(reason) => {
+                let (queue, offset, key) = self.name(&held);
+                out.stop = Some(format!("{queue} offset {offset}, key {key}: {reason}"));
+                if phase == Phase::Open {
+                    self.lanes.requeue(held, Some(Wait::Stop));
+                }
+            }
+            Disposition::Discard => self.lanes.discard(held),
+            Disposition::Drop => {}
+        }
+    }
+
+    pub(super) fn send_letter(
+        &mut self,
+        held: Held,
+        letter: Letter,
+        now: Instant,
+        out: &mut Effects,
+    ) {
+        let dead = DeadLetter::new(held.message.clone(), held.attempts(), letter.reason.clone());
+        self.lanes.lend(&held);
+        out.letters.push((self.in_flight.open_letter(held, letter, now), dead));
+    }
+
+    fn skip(&mut self, held: &Held, reason: String, out: &mut Effects) {
+        self.report_skipped(held, reason, out);
+        self.finish_one(held, out);
+        self.lanes.release(held);
+    }
+
+    pub(super) fn report_skipped(&mut self, held: &Held, reason: String, out: &mut Effects) {
+        let (queue, offset, key) = self.name(held);
+        self.stats.skipped += 1;
+        out.events.push(Event::Skipped { queue, offset, key, attempts: held.attempts(), reason });
+    }
+
+    /// How events name a message.
+    pub(super) fn name(&self, held: &Held) -> (QueueId, Offset, ShownKey) {
+        (held.epoch.queue, held.message.offset(), self.show(held.message.key_bytes()))
+    }
+}

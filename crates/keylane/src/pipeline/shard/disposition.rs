@@ -1,0 +1,121 @@
+//! Decides what becomes of the first message of a lane when it has not succeeded.
+
+use std::sync::Arc;
+
+use keylane_source::DeadLetterReason;
+
+use super::lane::Wait;
+use crate::config::{Exhausted, Refused};
+use crate::pipeline::shared::epoch::Phase;
+
+/// What has happened to a message.
+#[derive(Debug)]
+pub(super) enum Fate {
+    /// It is to be tried again, at once or after this wait.
+    Retry(Option<Wait>),
+    Cancelled,
+    /// It has no attempts left, and this was its last error.
+    Exhausted(Arc<str>),
+    DeadLetter(DeadLetterReason),
+    /// The sink will never store its dead letter.
+    LetterRefused(String),
+    Stop(String),
+}
+
+/// What the shard does with it.
+#[derive(Debug)]
+pub(super) enum Disposition {
+    /// It becomes the head of its lane.
+    Requeue(Option<Wait>),
+    /// It counts as finished.
+    Skip(String),
+    SendLetter(DeadLetterReason),
+    /// It counts as a failed attempt.
+    Fail(Arc<str>),
+    /// It blocks its lane, and the consumer stops.
+    Stop(String),
+    /// It is dropped with all later messages of its lane, and stays unfinished.
+    Discard,
+    /// Its lane has ended with its epoch. It stays unfinished.
+    Drop,
+}
+
+/// The options that decide a disposition.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Policy {
+    pub(super) exhausted: Exhausted,
+    pub(super) refused: Refused,
+    pub(super) has_sink: bool,
+}
+
+pub(super) fn decide(fate: Fate, phase: Phase, is_draining: bool, policy: Policy) -> Disposition {
+    let becomes = |fate| decide(fate, phase, is_draining, policy);
+    let exhausted = |error| format!("attempts exhausted, last error: {error}");
+    match fate {
+        Fate::Stop(reason) => Disposition::Stop(reason),
+        Fate::LetterRefused(reason) => match policy.refused {
+            Refused::Skip if phase == Phase::Fenced => Disposition::Drop,
+            Refused::Skip => Disposition::Skip(reason),
+            Refused::Stop => Disposition::Stop(reason),
+            Refused::Hold => becomes(Fate::Retry(Some(Wait::Refused))),
+        },
+        Fate::DeadLetter(reason) if !policy.has_sink => {
+            Disposition::Fail(format!("{reason}, but there is no dead-letter sink").into())
+        }
+        _ if phase != Phase::Open => Disposition::Drop,
+        Fate::Retry(_) if is_draining => Disposition::Discard,
+        Fate::Retry(wait) => Disposition::Requeue(wait),
+        Fate::Cancelled => Disposition::Requeue(None),
+        Fate::DeadLetter(reason) => Disposition::SendLetter(reason),
+        Fate::Exhausted(error) => match policy.exhausted {
+            // The options are rejected without a sink.
+            Exhausted::DeadLetter => {
+                Disposition::SendLetter(DeadLetterReason::AttemptsExhausted(error))
+            }
+            Exhausted::Skip => Disposition::Skip(exhausted(error)),
+            Exhausted::Stop => Disposition::Stop(exhausted(error)),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_fate_in_each_situation() {
+        let usual = Policy { exhausted: Exhausted::Stop, refused: Refused::Hold, has_sink: true };
+        let then = |exhausted| Policy { exhausted, ..usual };
+        let refuses = |refused| Policy { refused, ..usual };
+        let exhausted = || Fate::Exhausted("error".into());
+        let letter = || Fate::DeadLetter(DeadLetterReason::Listener("reason".into()));
+        let refused = || Fate::LetterRefused(String::new());
+        // Open, open while the consumer drains, closing, fenced.
+        let table: [(fn() -> Fate, Policy, &str); 11] = [
+            (|| Fate::Retry(None), usual, "Requeue Discard Drop Drop"),
+            (|| Fate::Cancelled, usual, "Requeue Requeue Drop Drop"),
+            (|| Fate::Stop(String::new()), usual, "Stop Stop Stop Stop"),
+            (exhausted, then(Exhausted::Stop), "Stop Stop Drop Drop"),
+            (exhausted, then(Exhausted::Skip), "Skip Skip Drop Drop"),
+            (exhausted, then(Exhausted::DeadLetter), "SendLetter SendLetter Drop Drop"),
+            (letter, usual, "SendLetter SendLetter Drop Drop"),
+            (letter, Policy { has_sink: false, ..usual }, "Fail Fail Fail Fail"),
+            (refused, refuses(Refused::Hold), "Requeue Discard Drop Drop"),
+            (refused, refuses(Refused::Skip), "Skip Skip Skip Drop"),
+            (refused, refuses(Refused::Stop), "Stop Stop Stop Stop"),
+        ];
+        let situations = [
+            (Phase::Open, false),
+            (Phase::Open, true),
+            (Phase::Closing, false),
+            (Phase::Fenced, false),
+        ];
+        for (fate, policy, expected) in table {
+            let names = situations.map(|(phase, is_draining)| {
+                let shown = format!("{:?}", decide(fate(), phase, is_draining, policy));
+                shown.chars().take_while(char::is_ascii_alphabetic).collect::<String>()
+            });
+            assert_eq!(names.join(" "), expected, "{:?} under {policy:?}", fate());
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! A shard's running calls, open tickets and dead letters. Only this module holds and frees keys.
+//!
+//! A ticket holds its key from the start. A call holds its keys from the moment that a second call
+//! could start, so a shard that runs one call at a time never hashes a key.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use keylane_source::Message;
+use slab::Slab;
+use smallvec::SmallVec;
+
+use super::held::Held;
+use super::keys::KeyRef;
+use super::lane::{Lanes, Letter};
+use super::{Call, Verdict};
+use crate::outcome::TicketId;
+use crate::pipeline::shared::chunk::Tag;
+use crate::pipeline::shared::effects::LetterId;
+use crate::pipeline::shared::epoch::{Epoch, Phase};
+
+/// Everything that a shard has handed out and not settled.
+#[derive(Debug, Default)]
+pub(super) struct InFlight {
+    running: Slab<Running>,
+    /// The place in `running` of the call that started last, while its keys are not held.
+    latest: Option<usize>,
+    calls: u64,
+    /// The keys that the call being filled holds already.
+    claimed: Keys,
+    /// Calls that were cut and whose runner has not noticed yet, by number.
+    cut: HashMap<u64, Cut>,
+    tickets: HashMap<TicketId, (Outside, Option<KeyRef>)>,
+    /// Tickets that were settled before their call returned.
+    early: HashMap<TicketId, Verdict>,
+    letters: HashMap<LetterId, (Outside, Letter)>,
+    letters_sent: u64,
+}
+
+#[derive(Debug)]
+struct Running {
+    call: Arc<Call>,
+    since: Instant,
+    keys: Keys,
+}
+
+/// The keys that a call holds.
+#[derive(Debug, Default)]
+#[must_use = "they have to be freed, or passed to the next call"]
+pub(super) struct Keys(SmallVec<[KeyRef; 2]>);
+
+impl Keys {
+    pub(super) fn free(self, lanes: &mut Lanes) {
+        self.0.iter().for_each(|&key| lanes.free_key(key));
+    }
+}
+
+/// A message that waits for its ticket or for the dead-letter sink.
+#[derive(Debug)]
+pub(super) struct Outside {
+    pub(super) held: Held,
+    pub(super) since: Instant,
+}
+
+/// A call that was cut while its runner was inside the listener.
+#[derive(Debug)]
+struct Cut {
+    /// The call that the runner still has, its start, and the index of the remaining message.
+    original: Arc<Call>,
+    since: Instant,
+    index: usize,
+    remainder: Option<Arc<Call>>,
+}
+
+/// A message in flight.
+#[derive(Clone, Copy)]
+pub(super) struct Active<'a> {
+    pub(super) message: &'a Message,
+    pub(super) tag: &'a Tag,
+    pub(super) epoch: &'a Epoch,
+    pub(super) since: Instant,
+    /// Set if the dead-letter sink has the message.
+    pub(super) letter: Option<&'a Letter>,
+}
+
+impl InFlight {
+    /// Holds the key of the last message of a call that is being filled.
+    pub(super) fn claim_last(&mut self, call: &Call, lanes: &mut Lanes) {
+        if call.len() > self.claimed.0.len() {
+            self.claimed.0.extend(lanes.hold_key(call.lane_name(call.len() - 1), None));
+        }
+    }
+
+    pub(super) fn start(&mut self, call: &mut Arc<Call>, now: Instant) {
+        debug_assert!(self.latest.is_none(), "a running call does not hold its keys");
+        let keys = std::mem::take(&mut self.claimed);
+        self.start_holding(call, keys, now);
+        self.latest = Some(call.place);
+    }
+
+    /// Starts a call with the keys of the one before it.
+    pub(super) fn start_holding(&mut self, call: &mut Arc<Call>, keys: Keys, now: Instant) {
+        debug_assert!(!call.is_empty(), "a call has a message");
+        let filled = Arc::get_mut(call).expect("the last call was settled");
+        self.calls += 1;
+        (filled.number, filled.place) = (self.calls, self.running.vacant_key());
+        self.running.insert(Running { call: Arc::clone(call), since: now, keys });
+    }
+
+    /// Holds the keys of the call that started last, so that another one may start.
+    pub(super) fn hold_latest(&mut self, lanes: &mut Lanes) {
+        let Some(latest) = self.latest.take() else { return };
+        let Running { call, keys, .. } = &mut self.running[latest];
+        let lane = call.lanes.first().copied().filter(|_| call.len() == 1);
+        keys.0.extend((0..call.len()).filter_map(|it| lanes.hold_key(call.lane_name(it), lane)));
+    }
+
+    /// The call that holds no keys yet, and its start.
+    pub(super) fn latest(&self) -> Option<(&Call, Instant)> {
+        self.latest.map(|place| (&*self.running[place].call, self.running[place].since))
+    }
+
+    /// Removes a call that has returned. Returns its start and its keys.
+    pub(super) fn finish(&mut self, call: &Call) -> (Instant, Keys) {
+        self.latest.take_if(|latest| *latest == call.place);
+        let running = self.running.remove(call.place);
+        debug_assert_eq!(running.call.number, call.number, "a call is settled once");
+        (running.since, running.keys)
+    }
+
+    /// Replaces a running call with a copy, which the caller has to settle. Returns that, and the
+    /// index of the message that the listener still has.
+    pub(super) fn cut(&mut self, place: usize) -> Option<(usize, Arc<Call>)> {
+        let Running { call, since, .. } = &mut self.running[place];
+        let (index, copy) = call.cut().map(|(index, copy)| (index, Arc::new(copy)))?;
+        let original = std::mem::replace(call, Arc::clone(&copy));
+        self.cut.insert(original.number, Cut { original, since: *since, index, remainder: None });
+        Some((index, copy))
+    }
+
+    /// Gives the remaining message of a cut call a call of its own, which holds its key.
+    pub(super) fn start_remainder(&mut self, held: Held, of: u64, lanes: &mut Lanes, now: Instant) {
+        let cut = self.cut.get_mut(&of).expect("its call is being cut");
+        let mut call = Call::default();
+        if cut.original.abort.is_set() && held.epoch.phase() == Phase::Fenced {
+            call.abort.set(); // It has no waker yet.
+        }
+        call.push_held(held);
+        call.inherit_deadline(&cut.original);
+        let key = lanes.hold_key(call.lane_name(0), None);
+        // The same number: a ticket may have been taken.
+        (call.number, call.place, call.cut_from) = (of, self.running.vacant_key(), Some(cut.since));
+        let call = Arc::clone(cut.remainder.insert(Arc::new(call)));
+        self.running.insert(Running { call, since: now, keys: Keys(key.into_iter().collect()) });
+    }
+
+    /// Replaces a call that was cut with its remainder. Returns the index that the message had.
+    pub(super) fn take_remainder(&mut self, call: &mut Arc<Call>) -> usize {
+        let cut = self.cut.remove(&call.number).expect("it was cut");
+        *call = cut.remainder.expect("one message remains");
+        call.inherit_deadline(&cut.original);
+        cut.index
+    }
+
+    /// The calls that were cut, as their runners still have them.
+    pub(super) fn cut_calls(&self) -> impl ExactSizeIterator<Item = &Call> {
+        self.cut.values().map(|cut| &*cut.original)
+    }
+
+    /// Opens a ticket, or returns the message with its result if that has arrived already.
+    pub(super) fn open_ticket(
+        &mut self,
+        ticket: TicketId,
+        held: Held,
+        lanes: &mut Lanes,
+        since: Instant,
+    ) -> Option<(Held, Verdict)> {
+        if let Some(verdict) = self.early.remove(&ticket) {
+            return Some((held, verdict));
+        }
+        let key = lanes.hold_key(held.lane_name(), None);
+        self.tickets.insert(ticket, (Outside { held, since }, key));
+        None
+    }
+
+    pub(super) fn close_ticket(&mut self, ticket: TicketId, lanes: &mut Lanes) -> Option<Outside> {
+        let (outside, key) = self.tickets.remove(&ticket)?;
+        key.into_iter().for_each(|key| lanes.free_key(key));
+        Some(outside)
+    }
+
+    /// Keeps the result of a ticket until its call returns. Returns false if no such call runs.
+    pub(super) fn keep_early(&mut self, ticket: TicketId, verdict: Verdict) -> bool {
+        let is_running = self.calls().any(|(call, _)| call.number == ticket.call);
+        self.early.extend(is_running.then_some((ticket, verdict)));
+        is_running
+    }
+
+    /// Drops the early results of tickets that a call did not return. Returns their number.
+    pub(super) fn drop_early(&mut self, call: u64) -> usize {
+        let before = self.early.len();
+        if before > 0 && !self.cut.contains_key(&call) {
+            self.early.retain(|ticket, _| ticket.call != call);
+        }
+        before - self.early.len()
+    }
+
+    pub(super) fn open_letter(&mut self, held: Held, letter: Letter, since: Instant) -> LetterId {
+        self.letters_sent += 1;
+        self.letters.insert(LetterId(self.letters_sent), (Outside { held, since }, letter));
+        LetterId(self.letters_sent)
+    }
+
+    pub(super) fn close_letter(&mut self, id: LetterId) -> Option<(Held, Letter)> {
+        self.letters.remove(&id).map(|(outside, letter)| (outside.held, letter))
+    }
+
+    pub(super) fn calls_started(&self) -> u64 {
+        self.calls
+    }
+
+    /// The number of calls, tickets and dead letters.
+    pub(super) fn len(&self) -> usize {
+        self.running.len() + self.tickets.len() + self.letters.len()
+    }
+
+    /// The running calls, with their starts.
+    pub(super) fn calls(&self) -> impl ExactSizeIterator<Item = (&Call, Instant)> + Clone {
+        self.running.iter().map(|(_, running)| (&*running.call, running.since))
+    }
+
+    /// The messages of tickets and dead letters, in no particular order.
+    pub(super) fn outside(&self) -> impl Iterator<Item = Active<'_>> {
+        let tickets = self.tickets.values().map(|(outside, _)| (outside, None));
+        let letters = self.letters.values().map(|(outside, letter)| (outside, Some(letter)));
+        tickets.chain(letters).map(|(Outside { held, since }, letter)| {
+            let Held { message, tag, epoch, .. } = held;
+            Active { message, tag, epoch, since: *since, letter }
+        })
+    }
+
+    /// The messages of running calls.
+    pub(super) fn called(&self) -> impl Iterator<Item = Active<'_>> {
+        self.calls().flat_map(|(call, since)| {
+            let all = call.messages.iter().zip(&call.tags).zip(call.epochs());
+            all.map(move |((message, tag), epoch)| Active {
+                message,
+                tag,
+                epoch,
+                since,
+                letter: None,
+            })
+        })
+    }
+
+    pub(super) fn messages(&self) -> impl Iterator<Item = Active<'_>> {
+        self.called().chain(self.outside())
+    }
+}

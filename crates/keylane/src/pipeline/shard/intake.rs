@@ -1,0 +1,91 @@
+//! The messages of a shard that are in no lane and in no call.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use super::held::Held;
+use crate::pipeline::shared::chunk::Chunk;
+
+/// The shortest and the longest time between two sweeps that copy waiting messages of an async listener
+/// out of their fetch buffers.
+pub(super) const DETACH_AFTER: Duration = Duration::from_millis(50);
+pub(super) const DETACH_AFTER_MAX: Duration = Duration::from_secs(1);
+
+/// Pending messages, which were never called, and the older ones that a call has returned.
+#[derive(Debug, Default)]
+pub(super) struct Intake {
+    pending: VecDeque<Chunk>,
+    pending_messages: usize,
+    returned: VecDeque<Held>,
+    /// The time of the last sweep, and the turnover at that time.
+    aged: Option<(Instant, u64)>,
+}
+
+impl Intake {
+    pub(super) fn offer(&mut self, chunk: Chunk) {
+        self.pending_messages += chunk.len();
+        self.pending.push_back(chunk);
+    }
+
+    pub(super) fn pop_chunk(&mut self) -> Option<Chunk> {
+        debug_assert!(self.returned.is_empty(), "returned messages are older");
+        self.pending.pop_front().inspect(|chunk| self.pending_messages -= chunk.len())
+    }
+
+    /// Puts back what is left of the chunk that was popped last.
+    pub(super) fn put_back(&mut self, chunk: Chunk) {
+        if chunk.len() > 0 {
+            self.pending_messages += chunk.len();
+            self.pending.push_front(chunk);
+        }
+    }
+
+    /// Adds a message that is older than all others of its lane here.
+    pub(super) fn push_returned(&mut self, held: Held) {
+        self.returned.push_front(held);
+    }
+
+    pub(super) fn pop_returned(&mut self) -> Option<Held> {
+        self.returned.pop_front()
+    }
+
+    pub(super) fn returned(&self) -> &VecDeque<Held> {
+        &self.returned
+    }
+
+    pub(super) fn pending_messages(&self) -> usize {
+        self.pending_messages
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.pending.is_empty() && self.returned.is_empty()
+    }
+
+    pub(super) fn refund(&mut self) {
+        self.returned.iter_mut().for_each(Held::refund);
+    }
+
+    /// Pending messages of the epoch are dropped later, when their turn comes.
+    pub(super) fn drop_epoch(&mut self, epoch: u64) {
+        self.returned.retain(|held| held.epoch.number != epoch);
+    }
+
+    pub(super) fn detach(&mut self) {
+        self.pending.iter_mut().for_each(Chunk::detach);
+    }
+
+    /// Copies old pending messages out of their fetch buffers if a sweep is due, and returns whether
+    /// it was. A copy frees only the finished messages of a buffer, so it waits for the next
+    /// [`turnover`](crate::pipeline::shared::Shared::turnover).
+    pub(super) fn age(&mut self, now: Instant, turnover: u64) -> bool {
+        let is_due = self.aged.is_none_or(|(at, seen)| {
+            now >= at + if seen == turnover { DETACH_AFTER_MAX } else { DETACH_AFTER }
+        });
+        if is_due {
+            self.aged = Some((now, turnover));
+            let old = self.pending.iter_mut().take_while(|it| it.pulled_at + DETACH_AFTER <= now);
+            old.for_each(Chunk::detach);
+        }
+        is_due
+    }
+}

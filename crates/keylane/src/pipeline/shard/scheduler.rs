@@ -1,0 +1,121 @@
+//! Decides the size of a shard's next call, whose turn it is, and how long a partial batch waits.
+
+use std::time::{Duration, Instant};
+
+use super::lane::Lanes;
+use super::pace::Pace;
+use super::{Call, ShardSettings, Verdicts};
+
+/// One call in this many is for pending messages, and one for the oldest ready lane. The others go
+/// where most messages wait: no schedule ends before its busiest key does.
+const ROUND: u64 = 128;
+/// While busy keys would get all async calls of a shard, one call in this many goes to other keys.
+const BUSY_ROUND: u64 = 8;
+/// A key that leads by this much is in a burst.
+const STREAK: usize = 32;
+/// How many messages a shard with a burst takes from its channel before each call.
+const BURST_INTAKE: usize = 1_024;
+
+/// The scheduling state of one shard.
+#[derive(Debug)]
+pub(super) struct Scheduler {
+    pace: Pace,
+    /// Since when a batch has been waiting to become full.
+    lingering_since: Option<Instant>,
+    /// Pending messages go before lanes in the next call.
+    pending_first: bool,
+    /// Consecutive calls that were chosen while a busy key was ready.
+    busy_calls: u64,
+    /// The hash of the key that dominates the recent calls, and its lead.
+    streak: (u64, usize),
+}
+
+/// Whom the next call prefers.
+pub(super) struct Turn {
+    pub(super) pending_first: bool,
+    pub(super) oldest_first: bool,
+}
+
+impl Scheduler {
+    pub(super) fn new(pace: Pace) -> Self {
+        Self { pace, lingering_since: None, pending_first: false, busy_calls: 0, streak: (0, 0) }
+    }
+
+    pub(super) fn pace(&self) -> &Pace {
+        &self.pace
+    }
+
+    /// Returns whether a burst of one key has arrived, so that all messages pass through lanes.
+    pub(super) fn has_burst(&self) -> bool {
+        self.streak.1 >= STREAK
+    }
+
+    /// The number of pending messages to have before the next call.
+    pub(super) fn intake(&self) -> usize {
+        self.pace.messages().max(if self.has_burst() { BURST_INTAKE } else { 0 })
+    }
+
+    /// `calls` have started so far.
+    pub(super) fn next_turn(&mut self, calls: u64, has_futures: bool, lanes: &Lanes) -> Turn {
+        let is_busy = (has_futures || self.has_burst()) && lanes.has_busy();
+        self.busy_calls = if is_busy { self.busy_calls + 1 } else { 0 };
+        let (is_reserved, oldest_first) = if is_busy && self.busy_calls.is_multiple_of(BUSY_ROUND) {
+            (self.busy_calls.is_multiple_of(2 * BUSY_ROUND) || lanes.ready_lanes() == 1, true)
+        } else {
+            (calls.is_multiple_of(ROUND), calls % ROUND == ROUND / 2)
+        };
+        Turn { pending_first: std::mem::take(&mut self.pending_first) || is_reserved, oldest_first }
+    }
+
+    /// Lanes that return after a wait alternate with pending messages, which they would starve.
+    pub(super) fn set_pending_first(&mut self, is_first: bool) {
+        self.pending_first = is_first;
+    }
+
+    /// Returns since when a partial batch has been waiting.
+    pub(super) fn linger(&mut self, now: Instant) -> Instant {
+        *self.lingering_since.get_or_insert(now)
+    }
+
+    pub(super) fn lingering_since(&self) -> Option<Instant> {
+        self.lingering_since
+    }
+
+    pub(super) fn stop_lingering(&mut self) {
+        self.lingering_since = None;
+    }
+
+    /// Learns from a call that has returned.
+    pub(super) fn record(
+        &mut self,
+        call: &Call,
+        verdicts: &Verdicts,
+        took: Duration,
+        settings: &ShardSettings,
+    ) {
+        let ShardSettings { per_message, has_futures, parks, is_helped, .. } = *settings;
+        let is_interrupted = per_message && (verdicts.has_waited || !verdicts.all_done());
+        if !(is_interrupted && has_futures) {
+            self.pace.note(call.len(), took);
+        }
+        if is_interrupted && (has_futures || settings.flow.is_some()) {
+            self.pace.note_interruption();
+        }
+        // Threads that steal work park a burst anyway. They choose a shard by the length of its channel,
+        // so one that emptied it into lanes would get no help and fall behind.
+        let is_stolen_from = is_helped && self.pace.is_slow();
+        if is_stolen_from || !self.pace.can_afford_parking() || !parks || has_futures {
+            self.streak.1 = 0;
+            return;
+        }
+        let weight = call.len().min(STREAK / 4);
+        for key in [0, call.len() - 1].map(|index| call.lane_name(index).stable_hash(0)) {
+            self.streak = match self.streak {
+                (leader, lead) if leader != key && lead > 0 => {
+                    (leader, lead.saturating_sub(2 * weight))
+                }
+                (_, lead) => (key, (lead + weight).min(2 * STREAK)),
+            };
+        }
+    }
+}
