@@ -323,14 +323,16 @@ impl KafkaSource {
         let client = &self.client;
         let mut given = Vec::new();
         self.queues.give(limits, |queue, portion| {
-            // Prefetched messages can be older than the last lookup.
-            let end = client.end_of(queue).and_then(Position::from_i64).max(portion.end);
+            // Prefetched messages can be older than the last lookup. A failed fetch erases the end.
+            let high = client.end_of(queue).and_then(Position::from_i64);
+            let end = high.max(portion.end);
             let end = end.map_or(EndOffset::Unknown, EndOffset::At);
             let (messages, position) = (portion.messages, portion.position);
             events.push(SourceEvent::Fetched(Fetch { queue, messages, position, end }));
-            given.push(queue);
+            given.push((queue, high));
         });
-        for queue in given {
+        for (queue, high) in given {
+            self.queues.get_mut(queue).into_iter().for_each(|it| it.high = high.or(it.high));
             self.report_gap_if_drained(queue);
             self.fetch_again(queue);
         }

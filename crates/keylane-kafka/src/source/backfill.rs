@@ -1,26 +1,23 @@
 //! Confirms the end of a backfill ([`Source::confirm_end`](keylane_source::Source::confirm_end)).
 //!
 //! With KIP-848 or static membership, a killed member keeps its partitions until its session expires,
-//! and a new member joins without them. So a member may stop only if the partitions that it does not
-//! own are committed to their ends, or if it has outlasted such a session. A survey finds out: it lists
-//! the subscribed partitions, looks up their ends once, and then their commits every second.
+//! and a new member joins without them. So a member may stop only if it owns all subscribed partitions,
+//! or has outlasted such a session. The commits of the others prove nothing: behind an open
+//! transaction, only a fetch reports a partition's end.
 
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use keylane_source::{Position, QueueId, SeekTo, SourceError, SourceStatus};
+use keylane_source::{QueueId, SourceError, SourceStatus};
 
 use super::catalog::Listing;
 use super::queues::Phase;
-use super::requests::{LOOK_UP_TIMEOUT, Request, position_in};
+use super::requests::{LOOK_UP_TIMEOUT, Request};
 use super::{KafkaSource, Topics};
-use crate::native::Partition;
 
 /// The time between two requests of a survey that has not succeeded.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// The longest session and heartbeat interval that a KIP-848 broker allows by default.
-const SESSION_MAX: Duration = Duration::from_secs(60);
+/// The longest heartbeat interval that a KIP-848 broker allows by default.
 const HEARTBEAT_MAX: Duration = Duration::from_secs(15);
 
 /// The survey of the subscribed partitions. A state machine without clock or I/O.
@@ -41,8 +38,6 @@ enum Known {
     /// Why the subscription cannot be read.
     Missing(String),
     Partitions(Vec<QueueId>),
-    /// The ends of the partitions that are not known to be committed to there.
-    Ends(HashMap<QueueId, Position>),
 }
 
 impl Survey {
@@ -67,34 +62,11 @@ impl Survey {
         };
         match selected {
             Some(Ok(topics)) => {
-                self.advance(Known::Partitions(topics.into_iter().flat_map(partitions).collect()));
+                self.known = Known::Partitions(topics.into_iter().flat_map(partitions).collect());
             }
             Some(Err(missing)) => self.known = Known::Missing(missing),
             None => {}
         }
-    }
-
-    /// Takes the ends or the commits, whichever were requested.
-    pub(super) fn on_offsets(&mut self, result: &Result<Vec<Partition>, String>) {
-        self.is_requested = false;
-        match &mut self.known {
-            Known::Partitions(all) => {
-                let end = |queue: &QueueId| Some((*queue, position_in(result, *queue).ok()?));
-                if let Some(ends) = all.iter().map(end).collect() {
-                    self.advance(Known::Ends(ends));
-                }
-            }
-            Known::Ends(ends) => {
-                ends.retain(|queue, end| {
-                    position_in(result, *queue).unwrap_or(Position::ZERO) < *end
-                });
-            }
-            Known::Nothing | Known::Missing(_) => {}
-        }
-    }
-
-    fn advance(&mut self, known: Known) {
-        (self.known, self.again_at) = (known, None);
     }
 }
 
@@ -111,56 +83,42 @@ impl KafkaSource {
         if matches!(self.options.topics, Topics::Assign(_)) {
             return Ok(is_read);
         }
-        let is_foreign = |queue: &&QueueId| self.queues.get(**queue).is_none();
-        let open = match &self.survey.known {
-            Known::Nothing | Known::Missing(_) => None,
-            Known::Partitions(all) => Some(all.iter().filter(is_foreign).count()),
-            Known::Ends(ends) => Some(ends.keys().filter(is_foreign).count()),
-        };
+        let Known::Partitions(all) = &self.survey.known else { return self.continue_survey(now) };
+        let foreign = all.iter().filter(|queue| self.queues.get(**queue).is_none()).count();
         let wait = self.dead_member_time().saturating_sub(self.survey.member_for);
-        if open.is_some_and(|open| open == 0 || wait.is_zero()) {
+        if foreign == 0 || wait.is_zero() {
             return Ok(is_read);
         }
-        if let (Some(open), Known::Ends(_)) = (open, &self.survey.known)
+        if is_read
+            && !self.survey.member_for.is_zero()
             && !std::mem::replace(&mut self.survey.has_logged, true)
         {
             let group = &self.options.group;
             log::info!(
-                "kafka group {group}: waiting up to {wait:.0?} for {open} partitions of other members, which may have been killed"
+                "kafka group {group}: waiting up to {wait:.0?} for {foreign} partitions of other members, which may have been killed"
             );
         }
-        self.continue_survey(now);
-        match &self.survey.known {
-            Known::Missing(what) => Err(SourceError::fatal(what.clone())),
-            _ => Ok(false),
-        }
+        Ok(false)
     }
 
     /// How long after this member has joined it can still get the partitions of a killed one. A
     /// dynamic member of a classic group joins only after they have left.
     fn dead_member_time(&self) -> Duration {
-        let (session, properties) = (self.options.session, &self.options.properties);
-        match (self.options.new_protocol, properties.get("group.instance.id")) {
-            (true, _) => session.max(SESSION_MAX) + HEARTBEAT_MAX,
-            (false, Some(_)) => session + HEARTBEAT_MAX,
-            (false, None) => Duration::ZERO,
+        let is_static = self.options.properties.get("group.instance.id").is_some();
+        match self.options.new_protocol || is_static {
+            true => self.options.session + HEARTBEAT_MAX,
+            false => Duration::ZERO,
         }
     }
 
-    fn continue_survey(&mut self, now: Instant) {
-        if !self.survey.take_turn(now) {
-            return;
+    fn continue_survey(&mut self, now: Instant) -> Result<bool, SourceError> {
+        if self.survey.take_turn(now) {
+            let tag = self.note(Request::Survey);
+            self.client.list_topics(self.catalog.request(), LOOK_UP_TIMEOUT, tag);
         }
-        let tag = self.note(Request::Survey);
         match &self.survey.known {
-            Known::Nothing | Known::Missing(_) => {
-                self.client.list_topics(self.catalog.request(), LOOK_UP_TIMEOUT, tag);
-            }
-            Known::Partitions(all) => {
-                let ends = all.iter().map(|queue| (*queue, SeekTo::Latest)).collect();
-                self.client.look_up_offsets(ends, LOOK_UP_TIMEOUT, tag);
-            }
-            Known::Ends(ends) => self.look_up(&ends.keys().copied().collect::<Vec<_>>(), tag),
+            Known::Missing(what) => Err(SourceError::fatal(what.clone())),
+            Known::Nothing | Known::Partitions(_) => Ok(false),
         }
     }
 

@@ -79,6 +79,9 @@ pub(crate) struct Queue {
     pub(crate) topic_id: Option<String>,
     pub(crate) progress: Progress,
     pub(crate) overdue_commit: Option<String>,
+    /// The last valid high watermark of a fetch. With `read_committed`, a lookup stops at an open
+    /// transaction instead.
+    pub(crate) high: Option<Position>,
     /// The end that a lookup reported last.
     pub(crate) end: Option<Position>,
     pub(crate) paused: bool,
@@ -153,6 +156,7 @@ impl Queues {
             topic_id: None,
             progress: Progress::default(),
             overdue_commit: None,
+            high: None,
             end: None,
             paused: false,
             parked: false,

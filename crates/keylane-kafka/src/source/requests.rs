@@ -42,7 +42,7 @@ pub(super) enum Request {
     Ranges(Vec<Range>),
     /// The topics that exist at the start.
     Catalog,
-    /// A step of the [survey](super::backfill).
+    /// The listing of the [survey](super::backfill).
     Survey,
 }
 
@@ -204,7 +204,6 @@ impl KafkaSource {
             Some(Request::Committed { asked, first }) => (asked, first),
             Some(Request::Start(start)) => return self.on_start_offsets(start, result, now),
             Some(Request::Outcome(commits)) => return self.on_outcome(commits, result, now),
-            Some(Request::Survey) => return self.survey.on_offsets(result),
             _ => return,
         };
         for (queue, epoch) in asked {
@@ -247,7 +246,6 @@ impl KafkaSource {
                     self.on_end(queue, epoch, position_in(result, queue));
                 }
             }
-            Some(Request::Survey) => self.survey.on_offsets(result),
             Some(Request::Ranges(ranges)) => {
                 ranges.into_iter().for_each(|range| self.on_range(range, result));
             }
@@ -257,9 +255,9 @@ impl KafkaSource {
 
     fn on_end(&mut self, queue: QueueId, epoch: Epoch, found: Result<Position, String>) {
         let Some(state) = self.queues.current(queue, epoch) else { return };
-        // With `read_committed`, a lookup stops at an open transaction and a fetch reports the real end.
         let fetched = state.read.and(self.client.end_of(queue)).and_then(Position::from_i64);
-        if let Ok(end) = found.as_ref().map(|end| fetched.map_or(*end, |fetched| fetched.max(*end)))
+        state.high = fetched.or(state.high);
+        if let Ok(end) = found.as_ref().map(|end| state.high.map_or(*end, |high| high.max(*end)))
             && state.end.replace(end) != Some(end)
         {
             self.told.push_back(SourceEvent::End { queue, end: EndOffset::At(end) });

@@ -63,6 +63,12 @@ fn a_backfill_reads_past_another_writers_open_transaction() {
     // Long enough for a lookup of the end, which stops at the transaction.
     std::thread::sleep(Duration::from_secs(5));
     assert_eq!(consumer.metrics().queues.first().and_then(|it| it.lag), Some(1_001));
+    // The seek of a pause forgets what was fetched.
+    let queue = consumer.metrics().queues[0].queue;
+    consumer.pause_queue(queue).unwrap();
+    std::thread::sleep(Duration::from_secs(5));
+    consumer.resume_queue(queue).unwrap();
+    assert_eq!(consumer.metrics().queues.first().and_then(|it| it.lag), Some(1_001));
     writer.abort_transaction(ANSWER).unwrap();
     consumer.wait().unwrap();
     assert_eq!(consumer.metrics().succeeded, 1_100);
