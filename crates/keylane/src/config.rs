@@ -17,7 +17,7 @@ use crate::time::LONGEST;
 
 mod flow;
 
-pub use flow::{Adaptive, CircuitBreaker, Rate};
+pub use flow::{Adaptive, CircuitBreaker, DeadLetterBudget, Rate};
 pub(crate) use flow::{Ceiling, FlowConfig};
 
 /// Decides a message's routing key, in place of its own key.

@@ -108,6 +108,9 @@ pub enum ProblemKind {
     Paused,
     /// The listener has postponed a message, or rolled it back, for longer than `stall_after`.
     Postponed,
+    /// Messages have exhausted their retries, and keep retrying because the dead-letter budget is
+    /// used up.
+    DeadLetterBudget,
 }
 
 impl Health {

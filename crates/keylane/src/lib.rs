@@ -112,7 +112,7 @@ mod time;
 #[cfg(feature = "serde")]
 pub use builder::Options;
 pub use builder::{ByKey, ConsumerBuilder};
-pub use config::{Adaptive, CircuitBreaker, Rate};
+pub use config::{Adaptive, CircuitBreaker, DeadLetterBudget, Rate};
 pub use config::{Exhausted, FailurePolicy, Mode, NoKey, OutOfRange, Refused, StartFrom};
 pub use consumer::{Consumer, Stopper};
 pub use control::{Action, BlockedKey, ControlError};

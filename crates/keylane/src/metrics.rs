@@ -107,6 +107,8 @@ pub struct FlowMetrics {
     pub timed_out: u64,
     /// Deliveries that ended with [`Outcome::TryLater`](crate::Outcome::TryLater).
     pub postponed: u64,
+    /// How often the dead-letter budget has kept a message that had exhausted its retries.
+    pub over_budget: u64,
 }
 
 /// The state of the [circuit breaker](crate::CircuitBreaker).

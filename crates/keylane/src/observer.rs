@@ -142,6 +142,9 @@ pub enum Event {
     /// A call failed while the circuit breaker was open. No attempt is used up.
     #[non_exhaustive]
     Excused { queue: QueueId, offset: Offset, key: ShownKey, error: String, panicked: bool },
+    /// A message has exhausted its retries, but the dead-letter budget is used up: it is retried.
+    #[non_exhaustive]
+    OverBudget { queue: QueueId, offset: Offset, key: ShownKey, again_in: Duration },
     /// The circuit breaker has opened; `error` is that of the last failed call.
     #[non_exhaustive]
     BreakerOpened { error: String },
@@ -408,6 +411,10 @@ impl fmt::Display for Event {
             Self::Excused { queue, offset, key, error, .. } => write!(
                 f,
                 "{queue}: offset {offset}, key {key}: failed during an outage, will be retried: {error:?}"
+            ),
+            Self::OverBudget { queue, offset, key, again_in } => write!(
+                f,
+                "{queue} offset {offset}, key {key}: the dead-letter budget is used up, retrying in {again_in:.1?}"
             ),
             Self::BreakerOpened { error } => write!(f, "circuit breaker opened: {error:?}"),
             Self::BreakerClosed { open_for } => {

@@ -31,6 +31,7 @@ pub(super) fn checks() -> Vec<Check> {
     let outage = of(Model { outage: 100..160, ..pool(64) });
     let failing = |failures| of(Model { failures, ..pool(64) });
     let shared = |consumers| Setup { consumers, ..of(pool(128)) };
+    let two_durations = of(Model { tail: (0.1, 500), speedup: 50, ..pool(32) });
     let few_keys = Setup { key: |offset| offset % 5, ..of(pool(64)) };
     let poison_run = Setup {
         key: |offset| if (100_000..102_000).contains(&offset) { offset } else { offset % 5_000 },
@@ -43,7 +44,8 @@ pub(super) fn checks() -> Vec<Check> {
         check("knee", knee, (48, 83.0, 1.2), &[]).slow(),
         check("rate", rate, (50, 97.0, 1.1), &[RejectedPercent(15.0)]).slow(),
         check("unlimited", of(unlimited()), (1_000, 92.0, 1.1), STARTS).slow(),
-        check("tail", of(Model { tail: 0.01, ..pool(64) }), (64, 86.0, 1.2), &[]).slow(),
+        check("tail", of(Model { tail: (0.01, 100), ..pool(64) }), (64, 86.0, 1.2), &[]).slow(),
+        check("two durations", two_durations, (32, 85.0, 2.0), &[]).slow(),
         check("capacity", capacity, (128, 92.0, 0.8), &[Reaches(200, 12.0)]).slow(),
         check("triple", triple, (192, 89.0, 1.0), &[Reaches(100, 35.0)]).slow(),
         check("5 % fail", failing(0.05), (64, 94.0, 1.3), STARTS).slow(),

@@ -131,10 +131,22 @@ struct Client {
     index: usize,
 }
 
+/// Cancels a call whose future is dropped.
+struct OpenCall<'a>(&'a Mutex<Service>, Option<usize>);
+
+impl Drop for OpenCall<'_> {
+    fn drop(&mut self) {
+        self.1.into_iter().for_each(|id| self.0.lock().cancel(id));
+    }
+}
+
 impl Client {
     async fn call(self, messages: &[Message]) -> bool {
         let id = self.service.lock().call(self.index, messages);
-        poll_fn(|context| self.service.lock().poll(id, context.waker())).await
+        let mut open = OpenCall(&self.service, Some(id));
+        let is_ok = poll_fn(|context| self.service.lock().poll(id, context.waker())).await;
+        open.1.take();
+        is_ok
     }
 
     /// A blocking listener runs once the response is there, and finds it in `response`.

@@ -3,7 +3,7 @@
 use super::driver::{Kind, Setup};
 use super::service::Model;
 use super::{Check, Figure, SECOND};
-use crate::config::{CircuitBreaker, FailurePolicy, Mode, Rate};
+use crate::config::{CircuitBreaker, DeadLetterBudget, FailurePolicy, Mode, Rate};
 
 type Scenario = fn(Setup, u64) -> Vec<Figure>;
 
@@ -23,6 +23,11 @@ pub(super) fn checks() -> Vec<Check> {
         Check::new("outage, no breaker", outage_without_breaker).slow(),
         Check::new("outage, whole batches", whole_batches),
         Check::new("outage, hanging calls", hanging_calls),
+        Check::new("outage, timeouts from overload", overload),
+        Check::new("partial outage, dead-letter budget", partial_outage),
+        Check::new("partial outage, blocked keys fill the window", blocked_keys),
+        Check::new("outage of one key, dead-letter budget", outage_of_one_key),
+        Check::new("only poison, dead-letter budget", poison_drains),
         Check::new("ten million rate-limited keys", |_| many_keys()),
     ];
     for (name, scenario) in scenarios {
@@ -113,6 +118,76 @@ fn hanging_calls(seed: u64) -> Vec<Figure> {
     setup.config.flow.concurrency_limit = Some(20);
     setup.config.flow.call_timeout = Some(2 * SECOND);
     outage(setup, attempts(5), seed)
+}
+
+/// A pool of 40 slows from 20 to 200 ms for 30 s, in which it can serve 6,000 calls.
+fn overload(seed: u64) -> Vec<Figure> {
+    let model =
+        Model { pools: vec![(0, 40, 2), (3, 40, 20), (33, 40, 2)], speedup: 5, ..Model::pool(0) };
+    let mut setup = Setup { seconds: 40, ..Setup::new(model) };
+    setup.config.flow.call_timeout = Some(SECOND);
+    let ran = with_breaker(setup, FailurePolicy::default()).run(seed);
+    vec![
+        Figure::at_least("% of capacity", ran.goodput(3..33) / 2.0, 80.0),
+        Figure::at_most("seconds to 90 %", ran.seconds_to_reach(2_000.0, 33), 3.0),
+    ]
+}
+
+/// 30 % of 200,000 keys are down for 30 s. Healthy keys succeed at the rate that a limit leaves.
+fn with_partial_outage(failure: FailurePolicy) -> Setup {
+    let model = Model { outage: 2..32, tenths: 3, ..Model::unlimited() };
+    let setup = Setup { key: |offset| offset % 200_000, seconds: 75, ..Setup::new(model) };
+    with_breaker(setup, failure)
+}
+
+fn with_budget(mut setup: Setup) -> Setup {
+    setup.config.flow.dead_letter_budget = Some(DeadLetterBudget::default());
+    setup
+}
+
+fn partial_outage(seed: u64) -> Vec<Figure> {
+    let mut setup = Setup { messages: 34_000, ..with_partial_outage(attempts(5)) };
+    // 1,000 new messages per second, and their retries.
+    setup.config.flow.rate_limit = Some(Rate::per_second(2_200));
+    let (without, ran) = (setup.run(seed), with_budget(setup).run(seed));
+    vec![
+        Figure::at_least("dead letters without", without.metrics.dead_lettered as f64, 8_000.0),
+        Figure::at_most("dead letters", ran.metrics.dead_lettered as f64, 300.0),
+        Figure::exactly("finished", ran.metrics.dead_lettered + ran.metrics.succeeded, 34_000),
+    ]
+}
+
+/// 18,000 keys are blocked, which is more than `in_flight_max`.
+fn blocked_keys(seed: u64) -> Vec<Figure> {
+    let mut setup = with_partial_outage(FailurePolicy::default().give_up_after(600 * SECOND));
+    (setup.messages, setup.seconds, setup.model.outage) = (60_000, 20, 0..20);
+    vec![Figure::exactly("healthy messages", setup.run(seed).metrics.succeeded, 42_000)]
+}
+
+/// The breaker cannot tell this outage from a dead key.
+fn outage_of_one_key(seed: u64) -> Vec<Figure> {
+    let model = Model { outage: 2..32, ..Model::unlimited() };
+    let mut setup = Setup { key: |_| 0, seconds: 75, ..Setup::new(model) };
+    setup.config.flow.dead_key_after = Some(3);
+    let setup = with_breaker(setup, attempts(5));
+    let (without, ran) = (setup.run(seed), with_budget(setup).run(seed));
+    vec![
+        Figure::at_least("dead letters without", without.metrics.dead_lettered as f64, 300.0),
+        Figure::at_most("dead letters", ran.metrics.dead_lettered as f64, 30.0),
+        Figure::at_least("msg/s afterwards", ran.goodput(70..75), 15.0),
+    ]
+}
+
+/// 40 poison messages on an idle topic: the burst, and then one every 10 s.
+fn poison_drains(seed: u64) -> Vec<Figure> {
+    let model = Model { poison: 0..40, ..Model::unlimited() };
+    let mut setup = with_budget(Setup { messages: 40, seconds: 100, ..Setup::new(model) });
+    setup.config.failure = attempts(2);
+    let (early, late) = (setup.run(seed), Setup { seconds: 300, ..setup }.run(seed));
+    vec![
+        Figure("dead letters after 100 s", early.metrics.dead_lettered as f64, 26.0..=30.0),
+        Figure::exactly("after 300 s", late.metrics.dead_lettered, 40),
+    ]
 }
 
 /// The first 100 messages of a key fail, and there is no other traffic.

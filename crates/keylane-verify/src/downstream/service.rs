@@ -21,13 +21,17 @@ pub(super) struct Model {
     pub(super) knee: Option<usize>,
     /// It rejects calls above this rate, with a burst of 100.
     pub(super) rate: Option<u32>,
-    /// The share of calls that take 100 times as long.
-    pub(super) tail: f64,
+    /// The share of calls that take longer, and how many times as long.
+    pub(super) tail: (f64, u32),
+    /// The usual time of a call is divided by this.
+    pub(super) speedup: u32,
     /// The share of calls that fail.
     pub(super) failures: f64,
     /// The offsets of messages that always fail.
     pub(super) poison: Range<u64>,
     pub(super) outage: Range<u64>,
+    /// The outage affects this many of each ten consecutive offsets.
+    pub(super) tenths: u64,
     /// During the outage, calls hang instead of being rejected.
     pub(super) hangs: bool,
 }
@@ -38,10 +42,12 @@ impl Model {
             pools: vec![(0, servers, 1)],
             knee: None,
             rate: None,
-            tail: 0.0,
+            tail: (0.0, 1),
+            speedup: 1,
             failures: 0.0,
             poison: 0..0,
             outage: 0..0,
+            tenths: 10,
             hangs: false,
         }
     }
@@ -106,7 +112,9 @@ impl Service {
 
     /// Starts a call, and returns its number.
     pub(super) fn call(&mut self, consumer: usize, messages: &[Message]) -> usize {
-        let is_rejected = self.model.outage.contains(&self.now.as_secs()) || !self.take_token();
+        let is_affected = messages.iter().any(|it| it.offset().get() % 10 < self.model.tenths);
+        let is_down = is_affected && self.model.outage.contains(&self.now.as_secs());
+        let is_rejected = is_down || !self.take_token();
         let is_poison = messages.iter().any(|it| self.model.poison.contains(&it.offset().get()));
         let succeeds = !is_rejected && !is_poison && !self.random.chance(self.model.failures);
         let (messages, since) = (messages.len() as u64, self.now);
@@ -132,6 +140,12 @@ impl Service {
         Poll::Pending
     }
 
+    /// The client has dropped a call. It leaves the queue, but a server finishes what it has started.
+    pub(super) fn cancel(&mut self, id: usize) {
+        self.queued.retain(|other| *other != id);
+        self.requests[id].succeeds = false;
+    }
+
     fn take_token(&mut self) -> bool {
         let Some(rate) = self.model.rate else { return true };
         let interval = Duration::from_secs(1) / rate;
@@ -149,8 +163,10 @@ impl Service {
         while self.running.len() < servers
             && let Some(id) = self.queued.pop_front()
         {
-            let factor = factor * if self.random.chance(self.model.tail) { 100 } else { 1 };
+            let (share, times) = self.model.tail;
+            let factor = factor * if self.random.chance(share) { times } else { 1 };
             let work = Duration::from_micros(self.random.between(25_000, 75_000)) * factor;
+            let work = work / self.model.speedup;
             self.running.push(Reverse((self.work + work, id)));
         }
     }

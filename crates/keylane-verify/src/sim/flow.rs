@@ -11,7 +11,7 @@ use keylane_testkit::guarantee::{CallId, MemberId};
 use super::plan::{MS, Plan, SECOND};
 use super::random::Random;
 use super::world::{SharedWorld, World};
-use crate::config::{Adaptive, CircuitBreaker, FlowConfig, Mode, Rate};
+use crate::config::{Adaptive, CircuitBreaker, DeadLetterBudget, FlowConfig, Mode, Rate};
 use crate::pipeline::Flow;
 use crate::time::Clock;
 
@@ -59,9 +59,15 @@ impl Plan {
             circuit_breaker: random.chance(0.6).then_some(breaker),
             dead_key_after: (gives_up && random.chance(0.3)).then(|| random.pick(&[1, 3])),
             adaptive: random.chance(0.3).then(|| Adaptive { initial: random.pick(&[1, 16]) }),
+            dead_letter_budget: None,
         };
         self.calls_max = None;
         self.service_period = random.chance(0.7).then(|| self.chaos / random.pick(&[1, 3, 20]));
+        self.options.flow.dead_letter_budget = random.chance(0.4).then(|| DeadLetterBudget {
+            share: random.pick(&[0.0, 0.1]),
+            burst: random.pick(&[1, 20]),
+            interval: random.time(MS, 100 * MS),
+        });
         self
     }
 

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use super::ConsumerBuilder;
-use crate::config::{Adaptive, CircuitBreaker, Rate};
+use crate::config::{Adaptive, CircuitBreaker, DeadLetterBudget, Rate};
 
 /// Flow control, for every mode and listener kind. All of it is off by default.
 ///
-/// With any of these options, the limits can be changed on the running [`Consumer`](crate::Consumer),
-/// and each call passes one lock that all shards share.
+/// With any of these options, the limits can be changed on the running [`Consumer`](crate::Consumer).
+/// Under a limit for the whole consumer, each call passes one lock that all shards share.
 impl<S, M> ConsumerBuilder<S, M> {
     /// Sets how long a call, including its ticket, may take; 1 ms to 24 h.
     ///
@@ -48,6 +48,17 @@ impl<S, M> ConsumerBuilder<S, M> {
     /// downstream outage.
     pub fn circuit_breaker(mut self, breaker: CircuitBreaker) -> Self {
         self.config.flow.circuit_breaker = Some(breaker);
+        self
+    }
+
+    /// Limits how many messages the failure policy dead-letters or skips, in proportion to recent
+    /// successes. The others are retried at the longest backoff, and health reports them.
+    ///
+    /// This protects healthy messages in a partial outage, which the circuit breaker does not see.
+    /// It does not apply to the listener's own `DeadLetter` and `Skip`, to an operator's actions, to
+    /// messages that `route_by` rejects, or to [`Exhausted::Stop`](crate::Exhausted::Stop).
+    pub fn dead_letter_budget(mut self, budget: DeadLetterBudget) -> Self {
+        self.config.flow.dead_letter_budget = Some(budget);
         self
     }
 

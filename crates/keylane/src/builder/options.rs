@@ -13,8 +13,8 @@ use serde::{Deserialize, Deserializer};
 
 use super::ConsumerBuilder;
 use crate::config::{
-    Adaptive, CircuitBreaker, Exhausted, FailurePolicy, Mode, NoKey, OutOfRange, Rate, Refused,
-    StartFrom,
+    Adaptive, CircuitBreaker, DeadLetterBudget, Exhausted, FailurePolicy, Mode, NoKey, OutOfRange,
+    Rate, Refused, StartFrom,
 };
 
 /// Lets the compiler infer the parameter types of `setter`.
@@ -99,6 +99,11 @@ overrides! {
             *breaker = options.map(|options| options.apply(breaker.unwrap_or_default()));
             builder
         },
+        dead_letter_budget: Switch<BudgetOptions> => |mut builder, Switch(options)| {
+            let budget = &mut builder.config.flow.dead_letter_budget;
+            *budget = options.map(|options| options.apply(budget.unwrap_or_default()));
+            builder
+        },
         dead_key_after: u32,
         adaptive_concurrency: Switch<AdaptiveOptions> => |mut builder, Switch(options)| {
             let adaptive = &mut builder.config.flow.adaptive;
@@ -150,6 +155,14 @@ overrides! {
         failures: u32,
         probe_interval: Time,
         open_time_max: Time,
+    }
+}
+
+overrides! {
+    struct BudgetOptions for DeadLetterBudget {
+        share: f64,
+        burst: u32,
+        interval: Time,
     }
 }
 

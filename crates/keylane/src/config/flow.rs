@@ -58,7 +58,7 @@ impl Rate {
 ///
 /// The breaker opens when calls for more than one key fail with no success in between. While it is
 /// open, single messages probe the service, no attempt is counted and no retries are exhausted. The
-/// first successful probe closes it.
+/// first successful probe closes it. If timeouts opened it, concurrency then rises gradually.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -137,6 +137,57 @@ impl Adaptive {
     }
 }
 
+/// The settings of [`dead_letter_budget`](crate::ConsumerBuilder::dead_letter_budget): a token bucket
+/// that successes fill. Each message that the failure policy dead-letters or skips takes a token.
+///
+/// ```
+/// let budget = keylane::DeadLetterBudget::default().share(0.05).burst(100);
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct DeadLetterBudget {
+    pub(crate) share: f64,
+    pub(crate) burst: u32,
+    pub(crate) interval: Duration,
+}
+
+impl Default for DeadLetterBudget {
+    fn default() -> Self {
+        Self { share: 0.01, burst: 20, interval: Duration::from_secs(10) }
+    }
+}
+
+impl DeadLetterBudget {
+    /// Sets the tokens that each successful message adds. Default: 0.01; 0 to 1.
+    #[must_use]
+    pub fn share(mut self, share: f64) -> Self {
+        self.share = share;
+        self
+    }
+
+    /// Sets the size of the bucket, which starts full. Default: 20; at least 1.
+    #[must_use]
+    pub fn burst(mut self, messages: u32) -> Self {
+        self.burst = messages;
+        self
+    }
+
+    /// Sets the time in which one token is added without any success, so that poison messages also
+    /// leave an idle topic. Default: 10 s; 1 ms to 24 h.
+    #[must_use]
+    pub fn interval(mut self, interval: Duration) -> Self {
+        self.interval = interval;
+        self
+    }
+
+    fn check(self) -> Result<(), Error> {
+        if !(0.0..=1.0).contains(&self.share) {
+            return Err(Error::config("dead_letter_budget.share", self.share, "0 to 1"));
+        }
+        within("dead_letter_budget.burst", self.burst, 1, u32::MAX)?;
+        time_within("dead_letter_budget.interval", Some(self.interval), 24 * HOUR)
+    }
+}
+
 /// The flow-control options. If none is set, the consumer has no admission step.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct FlowConfig {
@@ -146,6 +197,7 @@ pub(crate) struct FlowConfig {
     pub(crate) key_rate_limit: Option<Rate>,
     pub(crate) circuit_breaker: Option<CircuitBreaker>,
     pub(crate) dead_key_after: Option<u32>,
+    pub(crate) dead_letter_budget: Option<DeadLetterBudget>,
     pub(crate) adaptive: Option<Adaptive>,
 }
 
@@ -172,6 +224,7 @@ impl FlowConfig {
         self.rate_limit.map_or(Ok(()), Rate::check_for_consumer)?;
         self.key_rate_limit.map_or(Ok(()), Rate::check_for_key)?;
         self.circuit_breaker.map_or(Ok(()), CircuitBreaker::check)?;
+        self.dead_letter_budget.map_or(Ok(()), DeadLetterBudget::check)?;
         if let Some(adaptive) = self.adaptive {
             within("adaptive_concurrency.initial", adaptive.initial, 1, 1_000_000)?;
         }

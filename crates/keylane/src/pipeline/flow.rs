@@ -6,7 +6,9 @@ pub(crate) mod breaker;
 pub(crate) mod cancel;
 mod dead_keys;
 mod keys;
+mod letter_budget;
 pub(crate) mod permits;
+mod ramp;
 mod rate;
 
 /// The hash of a key, seeded per consumer. Its lowest bits name its [stripe](keys).

@@ -91,6 +91,9 @@ pub(super) const COUNTERS: &[Series<Count>] = &[
     ("keylane_timed_out_calls_total", "Calls that exceeded the call timeout.", |now| {
         now.metrics.flow.timed_out
     }),
+    ("keylane_over_budget_total", "Retries because the dead-letter budget was used up.", |now| {
+        now.metrics.flow.over_budget
+    }),
     ("keylane_postponed_messages_total", "Deliveries that the listener postponed.", |now| {
         now.metrics.flow.postponed
     }),

@@ -16,6 +16,7 @@ use crate::behaviour::suite;
 use crate::support::{Kind, Latch, Log, MS, Rig, SECOND, Step, by_number, eventually, q};
 
 mod breaker;
+mod letter_budget;
 mod shared_calls;
 
 suite! {

@@ -16,6 +16,8 @@ const TARGET: f64 = 0.25;
 /// The level doubles until the elasticity first falls below this value.
 const SLOW_START: f64 = 0.6;
 const WINDOW_MIN: Duration = Duration::from_millis(500);
+/// The longest window, in seconds, that a minority of long calls can cause.
+const LONG_CALLS_WINDOW_MAX: f64 = 2.0;
 
 /// A call that has ended.
 #[derive(Debug, Clone, Copy)]
@@ -32,8 +34,9 @@ struct Totals {
     calls: f64,
     successes: f64,
     messages: f64,
-    /// Of the successful calls.
+    /// The sum of the durations of successful calls, and of their squares.
     seconds: f64,
+    squares: f64,
     peak: usize,
 }
 
@@ -70,6 +73,7 @@ impl Totals {
             self.successes += 1.0;
             self.messages += sample.succeeded as f64;
             self.seconds += sample.took.as_secs_f64();
+            self.squares += sample.took.as_secs_f64().powi(2);
         }
     }
 
@@ -185,11 +189,14 @@ impl AdaptiveLimit {
         self.level = level.clamp(1.0, 1.05 * self.max as f64);
     }
 
-    /// A window lasts for at least 8 call durations and 40 calls.
+    /// A window lasts for at least 8 call durations, 40 calls, and two of the calls that take most of
+    /// the time.
     fn choose_length(&mut self) {
-        let Totals { seconds, successes, .. } = std::mem::take(&mut self.recent);
+        let Totals { seconds, squares, successes, .. } = std::mem::take(&mut self.recent);
         if successes > 0.0 {
             let needed = seconds / successes * (40.0 / self.level).max(8.0);
+            // A call that spans windows is not sampled, so a few long ones would go unseen.
+            let needed = needed.max((2.0 * squares / seconds).min(LONG_CALLS_WINDOW_MAX));
             self.length = WINDOW_MIN;
             while self.length.as_secs_f64() < needed {
                 self.length *= 2;

@@ -2,7 +2,7 @@
 //!
 //! | input | effect |
 //! | --- | --- |
-//! | concurrency limit, adaptive limit, cooldowns | how many permits may be in use |
+//! | concurrency limit, adaptive limit, ramp, cooldowns | how many permits may be in use |
 //! | rate limit, open breaker | how many more calls may start: the *quota* |
 //!
 //! So a shard waits for all of them in one fair queue. Time is an argument; the source thread calls
@@ -24,9 +24,11 @@ use parking_lot::Mutex;
 use super::adaptive::AdaptiveLimit;
 use super::breaker::Breaker;
 use super::keys::KeyTable;
+use super::letter_budget::LetterBudget;
 use super::permits::Permits;
+use super::ramp::Ramp;
 use super::rate::RateLimit;
-use crate::config::{Ceiling, Config, Rate};
+use crate::config::{Ceiling, Config, Exhausted, Rate};
 use crate::health::{Problem, ProblemKind};
 use crate::metrics::FlowMetrics;
 use crate::observer::Event;
@@ -92,6 +94,8 @@ struct State {
     limits_keys: bool,
     key_rate_changes: u64,
     breaker: Option<Breaker>,
+    ramp: Option<Ramp>,
+    letter_budget: Option<LetterBudget>,
     /// Until when failed calls still count against the limit.
     cooldowns: BinaryHeap<Reverse<Instant>>,
     latency: Latency,
@@ -113,6 +117,8 @@ impl Flow {
     ) -> Self {
         let options = &config.flow;
         let max = options.concurrency_limit.unwrap_or(ceiling.calls);
+        let gives_up = config.failure.exhausted != Exhausted::Stop;
+        let budget = options.dead_letter_budget.filter(|_| gives_up);
         let state = State {
             now,
             wall_clock: (now, unix),
@@ -123,6 +129,8 @@ impl Flow {
             limits_keys: options.key_rate_limit.is_some(),
             key_rate_changes: 0,
             breaker: options.breaker().map(Breaker::new),
+            ramp: None,
+            letter_budget: budget.map(|budget| LetterBudget::new(budget, now)),
             cooldowns: BinaryHeap::new(),
             latency: Latency::default(),
             is_throttled: false,
@@ -304,7 +312,8 @@ impl Flow {
 
     fn limit(&self, state: &State) -> Option<usize> {
         let adaptive = state.adaptive.as_ref().map(AdaptiveLimit::limit);
-        adaptive.or(state.concurrency_limit).or((!state.has_tickets).then_some(self.ceiling.calls))
+        let usual = state.concurrency_limit.or((!state.has_tickets).then_some(self.ceiling.calls));
+        adaptive.or(usual).into_iter().chain(state.ramp.as_ref().map(Ramp::limit)).min()
     }
 
     /// Sets the limit and the quota of the permits. Returns when that has to be repeated.
@@ -361,6 +370,7 @@ impl State {
     fn is_metered(&self) -> bool {
         self.concurrency_limit.is_some()
             || self.adaptive.is_some()
+            || self.ramp.is_some()
             || self.rate.is_some()
             || !self.cooldowns.is_empty()
             || self.breaker.as_ref().is_some_and(Breaker::is_open)

@@ -40,6 +40,8 @@ pub(crate) enum Exhaustion {
     Undecided(Duration),
     /// There is an outage: the message is retried.
     Excused,
+    /// The dead-letter budget is used up: the message is retried.
+    OverBudget,
 }
 
 #[derive(Debug)]

@@ -4,6 +4,7 @@
 //! takes that lock. In the modes without routing keys, any shard can see a key, and its hash decides.
 
 use std::hash::Hash;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -23,8 +24,9 @@ pub(crate) struct KeyTable {
     counts_dead_letters: bool,
 }
 
+/// A stripe, and the number of its shard's successful messages.
 #[repr(align(128))]
-struct Padded(Mutex<Stripe>);
+struct Padded(Mutex<Stripe>, AtomicU64);
 
 struct Stripe {
     /// The latest time that any thread has passed in.
@@ -39,7 +41,7 @@ impl KeyTable {
         let stripe = |_| {
             let rate = flow.key_rate_limit.map(|rate| KeyRateLimit::new(rate, stripes, now));
             let dead_keys = flow.dead_key_after.map(|after| DeadKeys::new(after, stripes));
-            Padded(Mutex::new(Stripe { now, rate, dead_keys }))
+            Padded(Mutex::new(Stripe { now, rate, dead_keys }), AtomicU64::new(0))
         };
         Self {
             hasher: ahash::RandomState::with_seeds(config.seed, !config.seed, 1, 2),
@@ -104,6 +106,15 @@ impl KeyTable {
                 self.stripe(key).dead_keys.iter_mut().for_each(|dead| dead.record_success(key));
             }
         }
+    }
+
+    #[inline]
+    pub(crate) fn count_successes(&self, shard: usize, messages: usize) {
+        self.stripes[shard % self.stripes.len()].1.fetch_add(messages as u64, Ordering::Relaxed);
+    }
+
+    pub(super) fn successes(&self) -> u64 {
+        self.stripes.iter().map(|stripe| stripe.1.load(Ordering::Relaxed)).sum()
     }
 
     pub(super) fn record_dead_letter(&self, key: KeyHash) {

@@ -21,7 +21,7 @@ use crate::pipeline::shared::epoch::Epoch;
 #[derive(Debug)]
 pub(super) struct ShardFlow {
     pub(super) shared: Arc<Flow>,
-    shard: usize,
+    pub(super) shard: usize,
     /// What has been applied to the lanes.
     pub(super) view: View,
     /// When the call of each open ticket started.

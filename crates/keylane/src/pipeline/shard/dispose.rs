@@ -132,7 +132,7 @@ impl Shard {
         }
     }
 
-    /// A message has been tried as often as it may, unless an outage is the cause.
+    /// A message has been tried as often as it may. Flow control may grant it more.
     pub(super) fn exhaust(
         &mut self,
         mut held: Held,
@@ -145,6 +145,12 @@ impl Shard {
             Exhaustion::Undecided(delay) => Fate::Retry(Some(Reason::Backoff.until(now + delay))),
             // Not in the call that is being filled, which may predate the opening.
             Exhaustion::Excused => Fate::Retry(Some(Reason::Backoff.until(now))),
+            Exhaustion::OverBudget => {
+                let (queue, offset, key) = self.name(&held);
+                let again_in = self.settings.failure.delay(u32::MAX, &mut self.random);
+                out.events.push(Event::OverBudget { queue, offset, key, again_in });
+                Fate::Retry(Some(Reason::OverBudget.until(now + again_in)))
+            }
         };
         self.dispose(held, fate, now, out);
     }

@@ -230,12 +230,21 @@ impl Shard {
         Some(format!("{}: dead-letter sink: {error}", self.place(message, tag)))
     }
 
+    /// The number of keys that the dead-letter budget holds back, and a description of one.
+    pub(crate) fn over_budget(&self) -> Option<(usize, String)> {
+        let lanes =
+            self.lanes.iter().filter(|lane| matches!(lane.reason(), Some(Reason::OverBudget)));
+        let head = lanes.clone().next()?.head.as_deref()?;
+        let (place, error) = (self.place(&head.message, &head.tag), head.tag.last_error()?);
+        Some((lanes.count(), format!("{place}: {error}")))
+    }
+
     /// Lanes that wait for another attempt, with the last error of one of them.
     pub(crate) fn backing_off(&self) -> (usize, Option<String>) {
         let heads = self.lanes.iter().filter_map(|lane| match lane.reason()? {
             Reason::Backoff => Some((lane.head.as_deref()?, None)),
             Reason::Resend(letter) => Some((lane.head.as_deref()?, letter.error.as_ref())),
-            Reason::Postponed | Reason::Throttled(_) => None,
+            Reason::OverBudget | Reason::Postponed | Reason::Throttled(_) => None,
         });
         let example = heads.clone().next().map(|(head, sink_error)| {
             let (place, attempts) = (self.place(&head.message, &head.tag), head.attempts());

@@ -115,6 +115,8 @@ pub(super) enum Wait {
 #[derive(Debug)]
 pub(super) enum Reason {
     Backoff,
+    /// Its retries are exhausted, but so is the dead-letter budget.
+    OverBudget,
     Postponed,
     /// Its key has had no token since then.
     Throttled(Instant),
@@ -391,7 +393,7 @@ impl Lanes {
                     return Some(Woken::Resend(*head, *letter));
                 }
                 Reason::Throttled(since) => due.saturating_duration_since(since),
-                Reason::Backoff | Reason::Postponed => Duration::ZERO,
+                _ => Duration::ZERO,
             },
             state => unreachable!("a lane in {state:?} has a timer"),
         };

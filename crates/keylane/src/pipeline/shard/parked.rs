@@ -1,4 +1,4 @@
-//! Counts the messages of a shard that are parked behind their own key.
+//! Counts the parked messages of a shard: those that wait for a timer, or behind their own key.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -9,6 +9,10 @@ use super::Shard;
 use super::lane::LaneState;
 use super::waiting::{Size, SpillPlan};
 use crate::report::ShownKey;
+
+/// The memory of a key that waits for a timer, beyond its first message: its lane, its entries in the
+/// tables, and its last error.
+const LANE_OVERHEAD: usize = 768;
 
 const HUNG: Duration = Duration::from_secs(1);
 
@@ -35,8 +39,11 @@ impl Sweep {
 /// The parked messages of one epoch.
 #[derive(Debug, Default)]
 pub(crate) struct Backlogs {
+    /// Those behind their own key, in memory and on disk.
     pub(crate) resident: Size,
     pub(crate) spilled: Size,
+    /// The first messages of keys that wait for a timer.
+    pub(crate) heads: Size,
     pub(crate) longest: Option<Longest>,
 }
 
@@ -59,6 +66,11 @@ impl Shard {
                 && !self.lanes.is_held(lane)
             {
                 lane.rest.front().into_iter().for_each(|runnable| resident -= Size::of(runnable));
+            }
+            if let Some(head) = lane.head.as_deref().filter(|_| lane.reason().is_some()) {
+                let size = Size::of(head);
+                let size = Size { overhead: size.overhead + LANE_OVERHEAD, ..size };
+                sweep.epochs.entry(lane.epoch).or_default().heads += size;
             }
             let messages = resident.messages + spilled.messages;
             if messages == 0 {

@@ -67,6 +67,7 @@ impl Shard {
         let key = flow.key(&held.message, &held.tag, &held.epoch);
         let is_late = flow.shared.call_timeout.is_some_and(|timeout| now >= started + timeout);
         let took = now.saturating_duration_since(started);
+        flow.shared.keys.count_successes(flow.shard, usize::from(verdict.is_success()));
         if verdict.is_success() && !is_late && !flow.shared.wants_successes() {
             flow.latency.add(took);
             return flow.shared.keys.record_successes([key].into_iter());
@@ -78,16 +79,19 @@ impl Shard {
         }
     }
 
-    /// Decides whether an outage is the cause of a message's exhausted retries.
+    /// Decides whether the failure policy applies to a message that has exhausted its retries.
     pub(super) fn review_exhausted(&mut self, held: &mut Held, now: Instant) -> Exhaustion {
         let flow = self.flow.as_ref().filter(|_| held.tag.route() != Route::Unroutable);
         let Some(flow) = flow else { return Exhaustion::Confirmed };
         let key = flow.key(&held.message, &held.tag, &held.epoch);
         let exhaustion = flow.shared.judge(key, held.tag.blame(), &flow.view, now);
         let blame = held.tag.blame_mut();
-        (blame.is_exhausted, blame.keeps_delay) = (exhaustion != Exhaustion::Excused, false);
-        if exhaustion == Exhaustion::Excused {
+        let is_retried = matches!(exhaustion, Exhaustion::Excused | Exhaustion::OverBudget);
+        (blame.is_exhausted, blame.keeps_delay) = (!is_retried, false);
+        if is_retried {
             held.tag.uncount_attempt();
+        }
+        if exhaustion == Exhaustion::Excused {
             held.tag.refund();
         }
         exhaustion
@@ -112,8 +116,10 @@ impl ShardFlow {
         let is_last =
             messages.end == call.len() || matches!(verdict(messages.end), Verdict::Returned { .. });
         let is_late = is_last && call.deadline().is_some_and(|deadline| now >= deadline);
-        let is_success = verdicts.all_done() || messages.clone().all(|it| verdict(it).is_success());
-        if is_success && !is_late && !self.shared.wants_successes() {
+        let others = verdicts.all.get(messages.clone()).unwrap_or_default().iter();
+        let others = others.filter(|verdict| !verdict.is_success()).count();
+        self.shared.keys.count_successes(self.shard, messages.len() - others);
+        if others == 0 && !is_late && !self.shared.wants_successes() {
             self.latency.add(took);
             return self.shared.keys.record_successes(messages.map(|it| self.key_at(call, it)));
         }

@@ -64,6 +64,7 @@ fn kind(event: &Event) -> Option<&'static str> {
         | Event::Excused { panicked: true, .. }
         | Event::Cancelled { panicked: true, .. } => "listener panics",
         Event::Failed { .. } | Event::Excused { .. } => "failed attempts",
+        Event::OverBudget { .. } => "retries over the dead-letter budget",
         Event::BatchFailed { .. } => "failed batches",
         Event::Skipped { .. } => "skipped messages",
         Event::DeadLettered { .. } => "dead letters",

@@ -1,6 +1,6 @@
 //! Messages that share a call under flow control are limited and timed one by one.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use keylane::{CircuitBreaker, Consumer, Event, Mode, Outcome, listen};
 
@@ -35,12 +35,12 @@ fn a_message_behind_a_slow_one_gets_its_own_timeout() {
 fn the_breaker_sees_each_failure_of_an_outage_that_starts_within_a_call() {
     for kind in [Kind::Each, Kind::AsyncEach] {
         let (rig, failures) = (filled(Mode::KeySharded, 1, 2 * FAST), Log::default());
-        let (log, events) = (failures.clone(), rig.events.clone());
+        let (log, events, calls) = (failures.clone(), rig.events.clone(), AtomicU32::new(0));
         let is_opening = |event: &Event| matches!(event, Event::BreakerOpened { .. });
         let builder = rig.builder().shards(1).failure(skip_after(1));
         let builder = builder.circuit_breaker(CircuitBreaker::default().failures(3));
         let consumer = kind.start(&rig, builder, move |it| {
-            if it.offset < FAST.into() || events.count(is_opening) > 0 {
+            if calls.fetch_add(1, Ordering::SeqCst) < FAST || events.count(is_opening) > 0 {
                 return Step::Done;
             }
             log.push(it.offset);

@@ -10,6 +10,7 @@ use super::{Flow, State, View};
 use crate::pipeline::flow::KeyHash;
 use crate::pipeline::flow::adaptive::Sample;
 use crate::pipeline::flow::breaker::{Breaker, Exhaustion};
+use crate::pipeline::flow::ramp::Ramp;
 use crate::pipeline::shared::chunk::Blame;
 
 /// The number of calls in the moving average of the latency.
@@ -106,8 +107,25 @@ impl Flow {
             let concurrency = running + state.cooldowns.len();
             let sample = Sample { took, succeeded: report.succeeded.len(), concurrency };
             state.record_sample(sample, was_open);
+            self.record_in_ramp(state, &report, was_open);
             is_excused
         })
+    }
+
+    fn record_in_ramp(&self, state: &mut State, report: &CallReport<'_>, was_open: bool) {
+        let Some(timeout) = self.call_timeout.filter(|_| state.adaptive.is_none()) else { return };
+        let has_opened = !was_open && state.breaker.as_ref().is_some_and(Breaker::is_open);
+        match &mut state.ramp {
+            ramp if has_opened && report.has_timed_out => {
+                *ramp = Some(Ramp::new(timeout, state.now))
+            }
+            Some(ramp) if report.has_timed_out => ramp.record_timeout(report.started, state.now),
+            Some(ramp) if !report.succeeded.is_empty() => ramp.record_success(report.took),
+            _ => {}
+        }
+        // It ends where the limit that it replaces begins.
+        let most = state.concurrency_limit.unwrap_or(self.ceiling.calls);
+        state.ramp.take_if(|ramp| ramp.limit() >= most);
     }
 
     fn record_keys(&self, report: &mut CallReport<'_>) {
@@ -138,9 +156,15 @@ impl Flow {
                 Some(breaker) => breaker.judge(first_failure, state.latency.mean, state.now),
                 None => Exhaustion::Confirmed,
             };
-            if exhaustion == Exhaustion::Confirmed {
-                self.keys.record_dead_letter(key);
+            if exhaustion != Exhaustion::Confirmed {
+                return exhaustion;
             }
+            let mut budget = state.letter_budget.iter_mut();
+            if !budget.all(|budget| budget.take(self.keys.successes(), state.now)) {
+                state.metrics.over_budget += 1;
+                return Exhaustion::OverBudget;
+            }
+            self.keys.record_dead_letter(key);
             exhaustion
         })
     }

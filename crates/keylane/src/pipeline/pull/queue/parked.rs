@@ -48,7 +48,8 @@ impl Reading {
 
     /// Moves parked messages out of the working window. Their number grows only while a worker is idle.
     fn park(&mut self, found: &Backlogs, is_idle: bool, budget: &mut Budget) {
-        let Backlogs { resident, spilled, .. } = found;
+        let Backlogs { mut resident, spilled, heads, .. } = *found;
+        resident += heads;
         // One message stays: a queue without any is admitted whatever the limits say.
         let growth = if is_idle { self.used.messages.saturating_sub(1) } else { 0 };
         let allowed = (self.parked.messages() + growth).saturating_sub(spilled.messages);
@@ -93,7 +94,7 @@ impl Queue {
         turn.config.parks()
             && turn.budget.is_overcommitted()
             && reading.reserve_max > reserve
-            && found.resident.bytes > reserve
+            && found.resident.bytes + found.heads.bytes > reserve
             && stall.is_some_and(|it| it.problem(turn.now, turn.config.stall_after).is_some())
     }
 

@@ -192,6 +192,13 @@ impl SourceLoop {
             let letter = shard.overdue_letter(now, overdue.min(LETTER_OVERDUE));
             problems.extend(letter.map(problem(ProblemKind::Retry)));
         }
+        let over_budget = self.shards.iter().filter_map(|cell| cell.shard.lock().over_budget());
+        if let Some((keys, example)) = over_budget.reduce(|all, next| (all.0 + next.0, all.1)) {
+            let what = format!(
+                "the dead-letter budget is used up; keys that keep retrying: {keys}, such as {example}"
+            );
+            problems.push(Problem::new(ProblemKind::DeadLetterBudget, None, what));
+        }
         let ready = self.why_not_ready().is_none();
         Health { live: true, ready, source, source_for, problems }
     }
