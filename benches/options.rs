@@ -5,6 +5,8 @@
 //!
 //! `routing`: 1 kB of JSON is parsed in `route_by` and again in the listener. The source thread's share
 //! of the CPU time limits the number of cores that a consumer can use.
+//!
+//! `barriers`: 1 ms calls on 64 threads, with one barrier in 10,000 messages of one queue.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
 use std::hint::black_box;
@@ -45,6 +47,14 @@ fn main() {
     }
     if runs_all || arguments.iter().any(|it| it == "routing") {
         routing(160 * scale, rounds);
+    }
+    if runs_all || arguments.iter().any(|it| it == "barriers") {
+        let round = |_| {
+            let [without, with] = [false, true].map(|has| barriers(has, 100 * scale));
+            [without, with / without]
+        };
+        let [without, share] = medians((0..rounds).map(round).collect());
+        println!("without barriers {without:.0} msg/s; share with them {share:.2}");
     }
 }
 
@@ -147,6 +157,24 @@ fn route(threads: Option<usize>, messages: u64) -> [f64; 3] {
     let source = thread_cpu_time("keylane-source").unwrap_or_default();
     consumer.stop(Duration::from_secs(10)).expect("it stops");
     [messages as f64 / took.as_secs_f64(), source.div_duration_f64(cpu), cpu.as_secs_f64()]
+}
+
+fn barriers(has_barriers: bool, messages: u64) -> f64 {
+    let topic = topic_of(1, messages, 100_000);
+    let mut builder = Consumer::builder(topic.source()).commit_interval(Duration::from_millis(5));
+    if has_barriers {
+        builder = builder.barrier(|message| message.offset().get() % 10_000 == 5_000);
+    }
+    let began = Instant::now();
+    let consumer = builder.shards(64).start(listen::each(|_, _| {
+        std::thread::sleep(Duration::from_millis(1));
+        Ok(Outcome::Done)
+    }));
+    let consumer = consumer.expect("the options are valid");
+    wait_for(&topic);
+    let rate = messages as f64 / began.elapsed().as_secs_f64();
+    consumer.stop(Duration::from_secs(10)).expect("it stops");
+    rate
 }
 
 fn parse(message: &Message) -> Result<Value, BoxError> {

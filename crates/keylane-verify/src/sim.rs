@@ -29,6 +29,7 @@ use std::time::{Duration, Instant};
 use keylane_testkit::guarantee::Moment;
 use parking_lot::Mutex;
 
+mod barrier;
 mod broker;
 mod calm;
 mod faults;
@@ -196,7 +197,10 @@ enum Turn {
 impl Simulation {
     fn new(seed: u64, in_words: bool) -> Self {
         let mut random = Random::new(seed);
-        let plan = Plan::draw(seed, &mut random).with_isolation(seed).with_service(seed);
+        let plan = Plan::draw(seed, &mut random)
+            .with_isolation(seed)
+            .with_service(seed)
+            .with_barriers(seed);
         let plan = Arc::new(plan.with_flow_control(seed));
         let start = origin();
         crate::time::Clock.set_unix(start, Duration::ZERO);

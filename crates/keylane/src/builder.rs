@@ -302,6 +302,23 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
         self
     }
 
+    /// Marks the messages that concern every key of their queue, such as a `TRUNCATE` in a change
+    /// stream. A barrier starts after everything before it in its queue is finished, and nothing after
+    /// it starts until it is finished. Other queues continue. Default: none.
+    ///
+    /// The function runs on the thread that polls the source, so it must not block or use the
+    /// [`Consumer`]. If it panics, the message counts as a barrier.
+    ///
+    /// An orderly listener without auto-commit has to commit the message before a barrier, and the
+    /// barrier itself. Otherwise the queue waits indefinitely.
+    pub fn barrier(
+        mut self,
+        is_barrier: impl Fn(&Message) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.config.barrier = Some(Arc::new(is_barrier));
+        self
+    }
+
     /// Sets where to continue if the broker no longer has the next message. Default:
     /// [`OutOfRange::Earliest`]. Unless this is set, RocketMQ may resume at the end after an offset
     /// past it.

@@ -21,6 +21,7 @@ pub use flow::{Adaptive, CircuitBreaker, DeadLetterBudget, Rate};
 pub(crate) use flow::{Ceiling, FlowConfig};
 
 /// Decides a message's routing key, in place of its own key.
+pub(crate) type IsBarrier = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
 pub(crate) type RouteBy = Arc<dyn Fn(&Message) -> Result<Option<Bytes>, BoxError> + Send + Sync>;
 
 /// Turns a routing key into a number, in place of `ahash`: for tests.
@@ -249,6 +250,7 @@ pub(crate) struct Config {
     pub(crate) no_key: NoKey,
     pub(crate) route_by: Option<RouteBy>,
     pub(crate) route_threads: Option<usize>,
+    pub(crate) barrier: Option<IsBarrier>,
     pub(crate) failure: FailurePolicy,
     pub(crate) refused: Refused,
     pub(crate) flow: FlowConfig,
@@ -296,6 +298,7 @@ impl Default for Config {
             no_key: NoKey::default(),
             route_by: None,
             route_threads: None,
+            barrier: None,
             failure: FailurePolicy::default(),
             refused: Refused::default(),
             flow: FlowConfig::default(),

@@ -207,6 +207,8 @@ pub enum HeldBy {
     Size,
     /// One key's backlog has reached a limit while workers are idle: head-of-line blocking.
     Key,
+    /// A [barrier](crate::ConsumerBuilder::barrier) waits for this message, or is this message.
+    Barrier,
 }
 
 /// After this long a queue that stands still behind a message that has not failed is worth a warning.
@@ -234,7 +236,9 @@ impl Event {
                 log::Level::Info
             }
             // A slow listener is no news for a while.
-            Self::Held { by: HeldBy::Budget | HeldBy::Span, lasting, .. } if *lasting < NEWS => {
+            Self::Held { by: HeldBy::Budget | HeldBy::Span | HeldBy::Barrier, lasting, .. }
+                if *lasting < NEWS =>
+            {
                 log::Level::Debug
             }
             Self::QueueFailed { .. }
@@ -447,6 +451,7 @@ impl fmt::Display for HeldBy {
             Self::Budget => "backpressure from in_flight_max or in_flight_bytes_max",
             Self::Failure => "blocked by a failing message",
             Self::Key => "head-of-line blocking",
+            Self::Barrier => "waiting at a barrier",
             Self::Span => "backpressure from span_max",
             Self::Uncommitted => "backpressure from uncommitted messages",
             Self::Size => "a message exceeds the free part of in_flight_bytes_max",

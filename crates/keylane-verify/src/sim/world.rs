@@ -94,6 +94,7 @@ pub(super) struct Desk {
     /// listener is not told.
     pub(super) announced: Vec<(u64, u32)>,
     pub(super) kept: Kept,
+    pub(super) barriers: super::barrier::BarrierNotes,
     pub(super) flow: FlowNotes,
     pub(super) service: super::service::ServiceNotes,
 }
@@ -336,6 +337,7 @@ impl World {
             ));
             return item;
         };
+        self.check_barriers(member, &item);
         self.note_key(message);
         self.delivered += 1;
         self.check_rates(member, call, message);

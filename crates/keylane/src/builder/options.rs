@@ -273,7 +273,10 @@ mod tests {
         let code = concat!(include_str!("../builder.rs"), include_str!("flow.rs"));
         let methods = code.split("pub fn ").skip(1).filter_map(|rest| rest.split('(').next());
         let others: Vec<_> = methods.filter(|name| !known.contains(&format!("`{name}`"))).collect();
-        assert_eq!(others, ["route_by", "hasher", "dead_letters", "observer", "check", "start"]);
+        assert_eq!(
+            others,
+            ["route_by", "hasher", "barrier", "dead_letters", "observer", "check", "start"]
+        );
     }
 
     #[test]

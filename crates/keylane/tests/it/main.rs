@@ -10,6 +10,7 @@ mod support;
 
 mod assignment;
 mod backfill;
+mod barriers;
 mod behaviour;
 mod budget;
 mod commits;

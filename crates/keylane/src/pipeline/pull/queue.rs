@@ -22,6 +22,7 @@ use keylane_source::{Committed, EndOffset, QueueId, SeekTo, SourceError, SourceE
 
 mod admission;
 mod ahead;
+mod barrier;
 mod by_key;
 mod closing;
 mod commits;

@@ -72,7 +72,9 @@ impl Queue {
     /// queue at the source. An emptied vector goes back to the source.
     pub(in crate::pipeline) fn admit(&mut self, turn: &mut Turn<'_>) {
         self.admit_within_span(turn);
-        if self.has_backlog() && self.extend_span(turn) {
+        let is_at_barrier = self.reading().is_some_and(Reading::is_at_barrier);
+        // A barrier that has reached the front of the backlog may be due at once.
+        if self.has_backlog() && (is_at_barrier || self.extend_span(turn)) {
             self.admit_within_span(turn);
         }
         let (id, is_paused) = (self.id, self.is_held_back());
@@ -80,14 +82,23 @@ impl Queue {
     }
 
     fn admit_within_span(&mut self, turn: &mut Turn<'_>) {
-        let (slot, is_paused) = (self.slot, self.is_held_back());
+        let (id, slot, is_paused) = (self.id, self.slot, self.is_held_back());
         let Some(reading) = self.reading_mut() else { return };
         let bytes = reading.used.bytes - reading.output_bytes + reading.used.messages * OVERHEAD;
         let messages = reading.used.messages + reading.parked.resident.messages;
         let may_admit =
             !is_paused && turn.budget.may_park(reading.parked, Used { messages, bytes });
         let Some(tracker) = &mut reading.tracker else { return };
+        // Calls of an earlier epoch count too.
+        let is_idle = || {
+            let is_free = |shard| turn.shards.busy_with(shard, id).is_none();
+            tracker.unfinished() == 0 && (0..turn.shards.len()).all(is_free)
+        };
+        let barrier = turn.config.barrier.as_ref();
+        let backlog = reading.backlog.as_slice();
+        let limit = barrier.map_or(u64::MAX, |it| reading.barriers.limit(backlog, it, is_idle));
         let mut admission = Admission {
+            limit,
             epoch: &reading.epoch,
             finished_before: &mut reading.finished_before,
             backlog: &mut reading.backlog,
@@ -153,6 +164,8 @@ struct Admission<'a> {
     router: &'a mut Router,
     counters: &'a mut Counters,
     span_max: u64,
+    /// A barrier holds back the messages from this offset on.
+    limit: u64,
     now: Instant,
     /// The backlog's vector, once all its messages are admitted.
     emptied: Vec<Message>,
@@ -213,7 +226,7 @@ impl Admission<'_> {
             }
             self.skipped_bytes += self.backlog.next().map_or(0, |message| message.size());
         }
-        let finished_from = finished_from.min(self.finished_before.next());
+        let finished_from = finished_from.min(self.finished_before.next()).min(self.limit);
         let mut granting = self.budget.granting(self.used);
         let mut placed = 0;
         for message in self.backlog.as_slice().iter().take(self.tracker.left_in_page()) {

@@ -8,6 +8,7 @@ use keylane_source::{Message, Position, SeekTo, SourceError, Watermark};
 
 use super::Left;
 use super::ahead::Ahead;
+use super::barrier::Barriers;
 use super::control::Restart;
 use super::parked::Blocking;
 use super::standstill::Standstill;
@@ -42,6 +43,7 @@ pub(crate) struct Reading {
     pub(crate) backlog: IntoIter<Message>,
     /// The routing keys of the backlog, with the option `route_threads`.
     pub(super) routed: RoutedAhead,
+    pub(super) barriers: Barriers,
     /// The size of its last message, if that is larger than a fetch should be.
     pub(super) oversize: usize,
     /// These messages have memory of their own.
@@ -87,6 +89,7 @@ impl Reading {
             output_bytes: 0,
             backlog: IntoIter::default(),
             routed: RoutedAhead::default(),
+            barriers: Barriers::default(),
             oversize: 0,
             is_detached: false,
             backlog_end: Position::ZERO,
@@ -107,6 +110,11 @@ impl Reading {
     /// Everything below is finished. `None`: nothing was fetched yet.
     pub(super) fn watermark(&mut self) -> Option<Watermark> {
         Some(self.tracker.as_mut()?.watermark())
+    }
+
+    /// Returns whether the backlog waits at a barrier, or behind one.
+    pub(crate) fn is_at_barrier(&self) -> bool {
+        self.backlog.as_slice().first().is_some_and(|first| self.barriers.holds(first))
     }
 
     /// Messages pulled and not finished, with or without budget.

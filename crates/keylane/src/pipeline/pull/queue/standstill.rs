@@ -27,7 +27,7 @@ impl Standstill {
     pub(super) fn problem(&self, now: Instant, after: Duration) -> Option<(&str, Duration)> {
         let (by, what) = self.told.as_ref()?;
         let lasting = self.condition.lasting(now);
-        let is_slow = matches!(by, HeldBy::Budget | HeldBy::Span);
+        let is_slow = matches!(by, HeldBy::Budget | HeldBy::Span | HeldBy::Barrier);
         (!is_slow || lasting >= after).then_some((what, lasting))
     }
 }
@@ -67,6 +67,7 @@ impl Queue {
         if reading.stands_still() {
             reading.detach_backlog();
         }
+        let is_at_barrier = reading.is_at_barrier();
         let Some(tracker) = &mut reading.tracker else { return };
         let is_full = !tracker.has_room(turn.config.span_max);
         let first = tracker.first_unfinished();
@@ -88,11 +89,12 @@ impl Queue {
             None => {
                 let Some(message) = reading.backlog.as_slice().first() else { return };
                 let key = ShownKey::new(message.key_bytes(), turn.config.hide_keys);
-                (HeldBy::Size, message.offset(), Some(key))
+                let by = if is_at_barrier { HeldBy::Barrier } else { HeldBy::Size };
+                (by, message.offset(), Some(key))
             }
             Some(first) => {
                 let (by, key) = cause(first, is_full, reading.epoch.number, slot, turn);
-                (by, first.offset, key)
+                (if is_at_barrier { HeldBy::Barrier } else { by }, first.offset, key)
             }
         };
         let event = Event::Held { queue, by, offset, key, lag, lasting };

@@ -97,7 +97,8 @@ impl SourceLoop {
         let has_room = unfinished < (parked + config.in_flight_max / 4) as u64
             && self.budget.total().bytes < config.in_flight_bytes_max / 8;
         for (queue, tracker) in trackers() {
-            if has_room && queue.has_backlog() && tracker.span() < config.span_max {
+            let is_at_barrier = queue.reading().is_some_and(|it| it.is_at_barrier());
+            if has_room && !is_at_barrier && queue.has_backlog() && tracker.span() < config.span_max {
                 starved.push(format!("{} is not read beyond {}", queue.id, tracker.position()));
             }
         }

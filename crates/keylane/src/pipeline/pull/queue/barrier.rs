@@ -1,0 +1,66 @@
+//! Admits a queue's barriers alone: after everything before them is finished, and before anything
+//! after them. A state machine without clock or I/O.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use keylane_source::Message;
+
+use crate::config::IsBarrier;
+use crate::pipeline::shared::user_code::panic_text;
+
+/// The next barrier of one epoch.
+#[derive(Debug, Default)]
+pub(super) struct Barriers {
+    /// The predicate has seen the messages below this offset.
+    checked_to: u64,
+    next: Option<Barrier>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Barrier {
+    offset: u64,
+    /// Everything before it is finished.
+    is_due: bool,
+}
+
+impl Barriers {
+    /// Returns the offset below which messages of the backlog may be admitted. `is_idle` returns
+    /// whether nothing of the queue is in flight.
+    pub(super) fn limit(
+        &mut self,
+        backlog: &[Message],
+        is_barrier: &IsBarrier,
+        is_idle: impl Fn() -> bool,
+    ) -> u64 {
+        let Some(first) = backlog.first().map(|first| first.offset().get()) else { return 0 };
+        self.next.take_if(|barrier| first > barrier.offset && is_idle());
+        if self.next.is_none() {
+            self.next = self.find(backlog, is_barrier);
+        }
+        let Some(barrier) = &mut self.next else { return u64::MAX };
+        barrier.is_due = barrier.is_due || (first == barrier.offset && is_idle());
+        barrier.offset + u64::from(barrier.is_due)
+    }
+
+    /// Returns whether a barrier holds back this message, the first of the backlog.
+    pub(super) fn holds(&self, first: &Message) -> bool {
+        self.next.is_some_and(|it| first.offset().get() >= it.offset + u64::from(it.is_due))
+    }
+
+    fn find(&mut self, backlog: &[Message], is_barrier: &IsBarrier) -> Option<Barrier> {
+        for message in backlog {
+            let offset = message.offset().get();
+            if offset < self.checked_to {
+                continue;
+            }
+            self.checked_to = offset + 1;
+            // Running a message alone is always safe.
+            let verdict =
+                catch_unwind(AssertUnwindSafe(|| is_barrier(message))).map_err(panic_text);
+            if verdict.unwrap_or(true) {
+                return Some(Barrier { offset, is_due: false });
+            }
+        }
+        None
+    }
+}
