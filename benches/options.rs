@@ -12,7 +12,7 @@
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
-use benches::{cpu_time, median, thread_cpu_time, topic_of};
+use benches::{cpu_time, interleave, thread_cpu_time, topic_of};
 use bytes::Bytes;
 use keylane::{BoxError, CircuitBreaker, Consumer, Message, Outcome, Rate, listen};
 use keylane_testkit::memory::MemoryTopic;
@@ -49,11 +49,11 @@ fn main() {
         routing(160 * scale, rounds);
     }
     if runs_all || arguments.iter().any(|it| it == "barriers") {
-        let round = |_| {
+        let round = || {
             let [without, with] = [false, true].map(|has| barriers(has, 100 * scale));
             [without, with / without]
         };
-        let [without, share] = medians((0..rounds).map(round).collect());
+        let [without, share] = interleave(rounds, round);
         println!("without barriers {without:.0} msg/s; share with them {share:.2}");
     }
 }
@@ -67,12 +67,12 @@ fn flow(scale: u64, rounds: usize) {
         ("async, ready", Listener::Ready, 3_200 * scale),
         ("async, 1 ms", Listener::Sleeps, 400 * scale),
     ] {
-        let round = |_| {
+        let round = || {
             let [none, breaker, key_rate] = [Options::None, Options::Breaker, Options::KeyRate]
                 .map(|options| throughput(&runtime, listener, options, messages));
             [none, breaker / none, key_rate / none]
         };
-        let [none, breaker, key_rate] = medians((0..rounds).map(round).collect());
+        let [none, breaker, key_rate] = interleave(rounds, round);
         println!("{name:13} | {none:13.0} | {breaker:26.2} {key_rate:13.2}");
     }
 }
@@ -112,12 +112,11 @@ fn throughput(runtime: &Runtime, listener: Listener, options: Options, messages:
 }
 
 fn routing(messages: u64, rounds: usize) {
-    let round = |_| {
+    let round = || {
         let [inline, parallel] = [None, Some(2)].map(|threads| route(threads, messages));
         [inline[0], inline[1], parallel[0], parallel[1], parallel[2] / inline[2]]
     };
-    let [rate, share, parallel_rate, parallel_share, cpu] =
-        medians((0..rounds).map(round).collect());
+    let [rate, share, parallel_rate, parallel_share, cpu] = interleave(rounds, round);
     println!("route_by          |   msg/s | source thread's share of CPU | CPU time");
     println!("on source thread  | {rate:7.0} | {share:28.2} | {:8.2}", 1.0);
     println!("route_threads(2)  | {parallel_rate:7.0} | {parallel_share:28.2} | {cpu:8.2}");
@@ -185,10 +184,4 @@ fn wait_for(topic: &MemoryTopic) {
     while !topic.is_committed() {
         std::thread::park_timeout(Duration::from_millis(2));
     }
-}
-
-fn medians<const N: usize>(rounds: Vec<[f64; N]>) -> [f64; N] {
-    std::array::from_fn(|column| {
-        median(&mut rounds.iter().map(|it| it[column]).collect::<Vec<_>>())
-    })
 }

@@ -48,7 +48,8 @@ pub trait Source: Send {
     fn seek(&mut self, queue: QueueId, to: SeekTo);
 
     /// Stops fetching this queue until [`resume`](Self::resume). Idempotent. A fetch in flight may
-    /// still arrive, and the engine keeps its messages.
+    /// still arrive, and the engine keeps its messages. The source keeps reporting the queue's end,
+    /// within 15 s of a change.
     fn pause(&mut self, queue: QueueId);
 
     /// Ends [`pause`](Self::pause), and continues after the last message that was returned.

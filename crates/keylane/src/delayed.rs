@@ -159,6 +159,9 @@ impl<S: Source> Source for Delayed<S> {
                 SourceEvent::Assigned { queue, .. } => {
                     self.queues.insert(*queue, Held::default());
                 }
+                SourceEvent::End { queue, end } => {
+                    self.queues.get_mut(queue).into_iter().for_each(|held| held.end = *end);
+                }
                 SourceEvent::Lost { queue } => {
                     self.queues.remove(queue);
                 }

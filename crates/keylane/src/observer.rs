@@ -46,7 +46,7 @@ pub enum Event {
     NotRead { queue: QueueId, waits_for: &'static str, waiting: Duration },
     /// Another member holds the queue's lock, or the lock request failed.
     LockRefused { queue: QueueId, error: Option<SourceError> },
-    /// A queue's lock is gone: nothing more is delivered from it.
+    /// A queue's lock or membership lease is gone: nothing more is delivered from it.
     LockLost { queue: QueueId },
     /// A rebalance is revoking a queue; running calls are awaited.
     Revoking { queue: QueueId },

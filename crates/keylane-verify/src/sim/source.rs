@@ -18,6 +18,7 @@ use super::world::{Assignment, SharedWorld, World};
 mod commits;
 mod locks;
 mod news;
+mod progress;
 mod restarts;
 
 pub(super) use self::news::News;
@@ -87,25 +88,6 @@ impl SimSource {
     /// Tells the member something, at this time; what is due at the same time in this order.
     pub(super) fn tell(&mut self, at: Instant, what: News) {
         self.mailbox.push(Letter { at, what });
-    }
-
-    /// Whether somebody wants the wait to end.
-    pub(super) fn has_read(&self, queue: QueueId, end: u64) -> bool {
-        self.readings.get(&queue).is_some_and(|reading| reading.next == Some(end))
-    }
-
-    pub(super) fn has_told_end(&self, queue: QueueId, end: u64) -> bool {
-        self.readings.get(&queue).is_some_and(|it| it.paused && it.told_end == Some(end))
-    }
-
-    /// Whether the broker would store a commit of this queue: the member has it, and knows of every
-    /// reset.
-    pub(super) fn may_commit(&self, world: &mut World, queue: QueueId) -> bool {
-        let known = world.broker.queue(queue);
-        self.readings.get(&queue).is_some_and(|reading| {
-            (known.owner, known.generation, known.fence)
-                == (Some(self.member), reading.generation, reading.fence)
-        })
     }
 
     /// Whether the member has been told everything.

@@ -186,7 +186,7 @@ fn while_large_messages_wait_nothing_else_is_fetched() {
     rig.stop(&consumer);
 }
 
-/// How fast the others are beside such a key is the benchmark `slow_key`'s question.
+/// How fast the others are beside such a key is the benchmark `stuck_key`'s question.
 #[test]
 fn scenario_14_a_stuck_key_stops_nobody_who_does_not_need_its_shard() {
     let rig = Rig::with_queues(5);

@@ -338,7 +338,7 @@ impl Lanes {
         lane.enter(LaneState::Blocked(wait));
     }
 
-    /// Blocks the lane of a message that a ticket or the sink has, until it is [released](Self::release).
+    /// Blocks the lane of a message with a ticket or a dead letter, until its [release](Self::release).
     pub(super) fn lend(&mut self, held: &Held) {
         let at = self.open(held);
         self.lanes[at.slot].enter(LaneState::Outside);

@@ -149,7 +149,8 @@ impl Shard {
         }
         self.in_flight.start(call, now);
         if self.settings.has_futures && self.exclusive_call().is_none() {
-            self.in_flight.hold_latest(&mut self.lanes); // Now, while the call is in this core's cache.
+            // Now, while the call is in this core's cache.
+            self.in_flight.hold_latest(&mut self.lanes);
         }
         Next::Call
     }

@@ -36,7 +36,7 @@ pub(crate) struct Epoch {
     /// Salts the key hashes of commit metadata.
     pub(crate) salt: u64,
     phase: AtomicU8,
-    /// Until when the queue's lock or membership may be trusted. Set before the first message, if at all.
+    /// Until when the lock or membership may be trusted. Set before the first message, if at all.
     lease: OnceLock<Lease>,
     done: Done,
     pub(crate) outputs: Outputs,

@@ -50,7 +50,11 @@ impl Shard {
     pub(crate) fn waits_for(&self, now: Instant) -> String {
         let times = [self.driver.wakes_at, self.lanes.next_due(), self.delayed_until()];
         let times = times.map(|at| at.map(|at| at.saturating_duration_since(now)));
-        let work = [self.intake.returned().len(), self.lanes.ready_lanes(), self.intake.pending_messages()];
+        let work = [
+            self.intake.returned().len(),
+            self.lanes.ready_lanes(),
+            self.intake.pending_messages(),
+        ];
         let permit = self.driver.needs_permit;
         format!("permit {permit}; driver, lane, linger {times:?}; front, ready, pending {work:?}")
     }
@@ -69,8 +73,12 @@ impl Shard {
     /// The number of calls so far, and a value that changes whenever a new message advances. `None`:
     /// no new message waits for a redelivery from a lane.
     pub(crate) fn new_messages(&self) -> Option<(u64, (u64, u64))> {
-        let first = self.intake.first_chunk()?.first().filter(|_| self.intake.returned().is_empty())?;
-        Some((self.in_flight.calls_started(), (first.message.offset().get(), self.stats.hand_off_us.len())))
+        let first =
+            self.intake.first_chunk()?.first().filter(|_| self.intake.returned().is_empty())?;
+        Some((
+            self.in_flight.calls_started(),
+            (first.message.offset().get(), self.stats.hand_off_us.len()),
+        ))
     }
 
     /// The epoch that a letter's message belongs to.

@@ -103,7 +103,8 @@ impl Stalls {
     pub(crate) fn in_words(&self) -> impl Iterator<Item = String> {
         let tickets = self.shards.iter().filter_map(|seen| seen.ticket.clone());
         let calls = self.shards.iter().enumerate().flat_map(|(shard, seen)| {
-            seen.calls.iter().filter(|call| call.reported && call.watched.has_started).map(move |call| {
+            let calls = seen.calls.iter().filter(|call| call.reported && call.watched.has_started);
+            calls.map(move |call| {
                 let Watched { queue, offset, key, .. } = &call.watched;
                 format!(
                     "the call for {queue} offset {offset}, key {key}, on shard {shard} does not \

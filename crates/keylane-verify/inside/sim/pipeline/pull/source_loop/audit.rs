@@ -98,7 +98,8 @@ impl SourceLoop {
             && self.budget.total().bytes < config.in_flight_bytes_max / 8;
         for (queue, tracker) in trackers() {
             let is_at_barrier = queue.reading().is_some_and(|it| it.is_at_barrier());
-            if has_room && !is_at_barrier && queue.has_backlog() && tracker.span() < config.span_max {
+            if has_room && !is_at_barrier && queue.has_backlog() && tracker.span() < config.span_max
+            {
                 starved.push(format!("{} is not read beyond {}", queue.id, tracker.position()));
             }
         }

@@ -19,7 +19,9 @@ impl Lanes {
                 LaneState::Ready => has_first && self.ready.contains(&id),
                 LaneState::Running => is_in_call(id),
                 LaneState::Blocked(Wait::Timer { at, .. }) => lane.head.is_some() && timed(*at),
-                LaneState::Outside => lane.head.is_none() && is_outside(self.name(lane), lane.epoch),
+                LaneState::Outside => {
+                    lane.head.is_none() && is_outside(self.name(lane), lane.epoch)
+                }
                 LaneState::Behind => key.is_held && key.waiting.contains(&id),
                 LaneState::Loading => !has_first && lane.rest.has_tail(),
                 LaneState::Purging => has_first && self.purging.contains(&id),

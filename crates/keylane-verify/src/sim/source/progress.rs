@@ -1,0 +1,25 @@
+//! What the checks read of a member's progress in its queues.
+
+use keylane_source::QueueId;
+
+use super::{SimSource, World};
+
+impl SimSource {
+    pub(in crate::sim) fn has_read(&self, queue: QueueId, end: u64) -> bool {
+        self.readings.get(&queue).is_some_and(|reading| reading.next == Some(end))
+    }
+
+    pub(in crate::sim) fn has_told_end(&self, queue: QueueId, end: u64) -> bool {
+        self.readings.get(&queue).is_some_and(|it| it.paused && it.told_end == Some(end))
+    }
+
+    /// Whether the broker would store a commit of this queue: the member has it, and knows of every
+    /// reset.
+    pub(in crate::sim) fn may_commit(&self, world: &mut World, queue: QueueId) -> bool {
+        let known = world.broker.queue(queue);
+        self.readings.get(&queue).is_some_and(|reading| {
+            (known.owner, known.generation, known.fence)
+                == (Some(self.member), reading.generation, reading.fence)
+        })
+    }
+}
