@@ -188,7 +188,7 @@ impl Membership {
         self.awaits_metadata = self.awaits_metadata.map(|count| count.saturating_add(1));
     }
 
-    /// Until when the coordinator keeps this member, less 2 % for clock drift and calls that are starting.
+    /// Until when the coordinator keeps this member, less 2 % for clock drift and starting calls.
     pub(super) fn lease(&self) -> Option<Instant> {
         let end = self.confirmed_at? + self.session;
         Some(end.min(self.settled_at? + self.rebalance_timeout) - self.session / 50)

@@ -1,7 +1,7 @@
 //! Broker and member faults on a real three-node cluster, under continuous traffic.
 //!
 //! Several groups read the same two topics, one of them compacted, so each fault tests all of them.
-//! Members are processes, each behind its own proxy. Their logs are in `groups/` in the cluster's folder.
+//! Members are processes, each behind a proxy. Their logs are in `groups/` in the cluster's folder.
 
 mod group;
 mod member;

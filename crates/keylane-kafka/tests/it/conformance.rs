@@ -150,7 +150,10 @@ impl Fixture for Kafka {
 
     fn leave_hole(&mut self, queue: QueueId) -> Position {
         let Backend::Real(broker) = &self.backend else { panic!("no holes here") };
+        let before = self.end(queue);
         broker.abort_one(queue.index());
+        // The broker writes the marker after it has acknowledged the abort.
+        keylane_testkit::wait::until("the marker is written", || self.end(queue) >= before + 2);
         Position::from_i64(self.end(queue)).unwrap()
     }
 
