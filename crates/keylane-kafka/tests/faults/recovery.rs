@@ -244,7 +244,8 @@ fn delete_a_topic_with_running_calls(has_outputs: bool) {
     // A pattern is matched again only after five minutes.
     [&doomed, &outputs].into_iter().for_each(|topic| CLUSTER.await_topic(topic, true));
     let (proxy, gate) = (stage.proxy(), Arc::new(parking_lot::RwLock::new(())));
-    let mut source = stage.source(&proxy, Eager).subscribe_pattern(format!("^{}.*", stage.name));
+    let mut source =
+        stage.source(&proxy, Eager).subscribe_pattern(format!("^{}(-doomed)?$", stage.name));
     if has_outputs {
         source = source.outputs(KafkaProducer::builder(&CLUSTER.servers), &stage.name);
     }
