@@ -158,11 +158,21 @@ fn partitions_whose_grant_timed_out_are_read() {
     produce(&stage.queues, 1, "before");
     let first = Member::start(source(&first_proxy), first_proxy, delay_grant, |_| Outcome::Done);
     stage.await_commits(1);
-    let second = Member::start(source(&second_proxy), second_proxy, |_| (), |_| Outcome::Done);
+    // A member without partitions requests the full state with each heartbeat, so it gets one first.
+    let own = unique_name("own");
+    CLUSTER.create_topic(&own, 1, 3, &[]);
+    CLUSTER.await_topic(&own, true);
+    let second = Member::start(
+        source(&second_proxy).subscribe([&own]),
+        second_proxy,
+        |_| (),
+        |_| Outcome::Done,
+    );
     second.wait("the response is held", |it| it.proxy.injected() > 0);
     produce(&stage.queues, 1, "after");
     stage.await_commits(2);
     assert!(first.count("after") + second.count("after") >= 3);
+    CLUSTER.delete_topics(&[&own]);
 }
 
 #[test]
