@@ -134,7 +134,7 @@ impl Reason {
 pub(super) enum Woken {
     /// It is ready, and was throttled for so long.
     Ready(Duration),
-    Resend(Held, Letter),
+    Resend(Box<Held>, Box<Letter>),
 }
 
 /// A dead letter under way.
@@ -390,7 +390,7 @@ impl Lanes {
             LaneState::Blocked(Wait::Timer { reason, .. }) => match reason {
                 Reason::Resend(letter) => {
                     let head = lane.head.take().expect("a lane with a timer has a head");
-                    return Some(Woken::Resend(*head, *letter));
+                    return Some(Woken::Resend(head, letter));
                 }
                 Reason::Throttled(since) => due.saturating_duration_since(since),
                 _ => Duration::ZERO,

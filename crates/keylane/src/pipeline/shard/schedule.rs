@@ -168,7 +168,7 @@ impl Shard {
         while let Some(woken) = self.lanes.wake(now) {
             match woken {
                 Woken::Ready(throttled) => self.stats.throttled += throttled,
-                Woken::Resend(held, letter) => self.send_letter(held, letter, now, out),
+                Woken::Resend(held, letter) => self.send_letter(*held, *letter, now, out),
             }
         }
     }
