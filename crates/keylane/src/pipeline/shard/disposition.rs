@@ -82,6 +82,8 @@ pub(super) fn decide(fate: Fate, phase: Phase, is_draining: bool, policy: Policy
 mod tests {
     use super::*;
 
+    type Row = (fn() -> Fate, Policy, &'static str);
+
     #[test]
     fn each_fate_in_each_situation() {
         let usual = Policy { exhausted: Exhausted::Stop, refused: Refused::Hold, has_sink: true };
@@ -91,7 +93,7 @@ mod tests {
         let letter = || Fate::DeadLetter(DeadLetterReason::Listener("reason".into()));
         let refused = || Fate::LetterRefused(String::new());
         // Open, open while the consumer drains, closing, fenced.
-        let table: [(fn() -> Fate, Policy, &str); 11] = [
+        let table: [Row; 11] = [
             (|| Fate::Retry(None), usual, "Requeue Discard Drop Drop"),
             (|| Fate::Cancelled, usual, "Requeue Requeue Drop Drop"),
             (|| Fate::Stop(String::new()), usual, "Stop Stop Stop Stop"),
