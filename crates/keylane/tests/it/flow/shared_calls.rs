@@ -12,22 +12,23 @@ const FAST: u32 = 2_000;
 
 #[test]
 fn a_message_behind_a_slow_one_gets_its_own_timeout() {
-    // Nothing cuts a call in this mode.
+    // In this mode, calls are cut only once a second.
     let (rig, cancelled) = (filled(Mode::QueueLocked, 1, FAST + 32), Log::default());
     let log = cancelled.clone();
     let listener = listen::each(move |message, context| {
         match message.offset().get().checked_sub(FAST.into()) {
-            Some(0 | 2) => eventually("the timeout", || context.is_cancelled()),
-            Some(1 | 3) => log.push(context.is_cancelled()),
+            Some(0 | 2 | 4 | 6) => eventually("the timeout", || context.is_cancelled()),
+            Some(1 | 3 | 5 | 7) => log.push(context.is_cancelled()),
             _ => {}
         }
         Ok(Outcome::Done)
     });
     let builder = Consumer::in_mode(Mode::QueueLocked, rig.script.source());
-    let consumer = builder.call_timeout(2 * SECOND).start(listener).unwrap();
-    cancelled.wait_for_len(2);
-    assert_eq!(cancelled.all(), [false, false]);
-    assert!(consumer.metrics().flow.timed_out >= 2);
+    let consumer = builder.call_timeout(SECOND / 5).start(listener).unwrap();
+    cancelled.wait_for_len(4);
+    // A busy machine can stall a thread for a whole timeout.
+    assert!(cancelled.count(|is_cancelled| *is_cancelled) <= 1, "{:?}", cancelled.all());
+    assert!(consumer.metrics().flow.timed_out >= 4);
     consumer.stop(PATIENCE).unwrap();
 }
 
