@@ -309,8 +309,8 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// The function runs on the thread that polls the source, so it must not block or use the
     /// [`Consumer`]. If it panics, the message counts as a barrier.
     ///
-    /// An orderly listener without auto-commit has to commit the message before a barrier, and the
-    /// barrier itself. Otherwise the queue waits indefinitely.
+    /// Do not use it with an orderly listener without auto-commit: a barrier waits indefinitely for
+    /// messages that are not committed.
     pub fn barrier(
         mut self,
         is_barrier: impl Fn(&Message) -> bool + Send + Sync + 'static,

@@ -37,8 +37,7 @@ impl World {
         let tickets = self.tickets.iter().filter(|it| it.member == member).map(|it| &it.item);
         let calls = self.desks[member.0 as usize].calls.values().flat_map(|call| &call.items);
         let overlaps = |other: &&Item| {
-            let is_behind = is_barrier(other.offset) && other.epoch == item.epoch;
-            other.queue == item.queue && (is_barrier(item.offset) || is_behind)
+            other.queue == item.queue && (is_barrier(item.offset) || is_barrier(other.offset))
         };
         let overlap = calls.chain(tickets).find(overlaps).map(|other| other.offset);
         let notes = &mut self.desk(member).barriers.0;

@@ -101,6 +101,25 @@ fn a_barrier_waits_for_a_call_of_an_earlier_assignment() {
 }
 
 #[test]
+fn a_new_assignment_waits_for_a_barrier_of_the_earlier_one() {
+    let (rig, latch) = (Rig::with_queues(2), Latch::new());
+    let builder = rig.builder().shards(2).hasher(|key| u64::from(key == b"all"));
+    let consumer = builder.barrier(is_barrier).start(rig.passing(&latch, is_barrier)).unwrap();
+    rig.produce_all(q(0), ["all", "row"]);
+    latch.wait_for_arrivals(1);
+    rig.script.lose(q(0));
+    rig.events.wait_for("the loss", |event| matches!(event, Event::Lost { .. }));
+    rig.script.store(q(0), watermark(1));
+    rig.script.assign(q(0));
+    rig.commit_round(q(1), "other");
+    rig.commit_round(q(1), "other");
+    assert_eq!(rig.attempts(q(0), 1), 0);
+    latch.open();
+    rig.wait_for_commit(q(0), 2);
+    consumer.stop(PATIENCE).unwrap();
+}
+
+#[test]
 fn a_message_for_which_the_predicate_panics_runs_alone() {
     let rig = Rig::with_queues(1);
     produce(&rig, 100, &[50]);

@@ -226,7 +226,7 @@ impl Flow {
 
     pub(crate) fn set_concurrency_limit(&self, limit: Option<usize>, now: Instant) {
         self.update(now, |state| {
-            state.concurrency_limit = limit;
+            (state.concurrency_limit, state.ramp) = (limit, None);
             let unix = state.unix();
             if let Some(adaptive) = &mut state.adaptive {
                 adaptive.set_max(limit.unwrap_or(self.ceiling.calls), unix);

@@ -3,13 +3,14 @@
 
 use std::time::{Duration, Instant};
 
-const FIRST: usize = 8;
+/// The limit is counted in this fraction of a call.
+const PARTS: usize = 32;
+const FIRST: usize = 8 * PARTS;
 
 /// A temporary concurrency limit.
 #[derive(Debug)]
 pub(super) struct Ramp {
     timeout: Duration,
-    /// In half calls.
     limit: usize,
     /// The shortest successful call.
     fastest: Duration,
@@ -19,24 +20,24 @@ pub(super) struct Ramp {
 
 impl Ramp {
     pub(super) fn new(timeout: Duration, now: Instant) -> Self {
-        Self { timeout, limit: 2 * FIRST, fastest: timeout, lowered_at: now }
+        Self { timeout, limit: FIRST, fastest: timeout, lowered_at: now }
     }
 
     pub(super) fn limit(&self) -> usize {
-        self.limit / 2
+        self.limit / PARTS
     }
 
     /// The limit grows by half per round trip, while calls use less than half of their margin to the
-    /// timeout.
+    /// timeout. Otherwise it grows by 3 %, so that one unusually fast call does not stop it.
     pub(super) fn record_success(&mut self, took: Duration) {
         self.fastest = self.fastest.min(took);
-        self.limit += usize::from(2 * took <= self.fastest + self.timeout);
+        self.limit += if 2 * took <= self.fastest + self.timeout { PARTS / 2 } else { 1 };
     }
 
     pub(super) fn record_timeout(&mut self, started: Instant, now: Instant) {
         if started > self.lowered_at {
             // The service may have become slower for good.
-            (self.limit, self.fastest) = ((self.limit * 3 / 4).max(2 * FIRST), self.timeout);
+            (self.limit, self.fastest) = ((self.limit * 3 / 4).max(FIRST), self.timeout);
             self.lowered_at = now;
         }
     }

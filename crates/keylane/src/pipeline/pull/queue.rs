@@ -46,6 +46,7 @@ pub(crate) use committer::Committer;
 pub(crate) use reading::Reading;
 
 use self::ahead::Ahead;
+use self::barrier::Barriers;
 use self::control::Restart;
 use self::drain::Drain;
 use self::end::{Ends, Origin};
@@ -92,6 +93,8 @@ pub(crate) struct Queue {
     ends: Option<Ends>,
     /// The grace periods of fenced epochs. They outlast assignments.
     fenced: Vec<Drain>,
+    /// Its last epoch may have left a barrier running. This outlasts assignments too.
+    ended_at_barrier: bool,
 }
 
 /// The stage of a queue's life.
@@ -173,6 +176,7 @@ impl Queue {
             sought: None,
             ends: None,
             fenced: Vec::new(),
+            ended_at_barrier: false,
         }
     }
 
@@ -221,7 +225,8 @@ impl Queue {
 
     /// The group gives the queue to this consumer.
     pub(super) fn assigned(&mut self, committed: Committed, turn: &mut Turn<'_>) {
-        let fresh = Self { paused_at: self.paused_at, ..Self::new(self.id, self.slot) };
+        let Self { paused_at, ended_at_barrier, .. } = *self;
+        let fresh = Self { paused_at, ended_at_barrier, ..Self::new(self.id, self.slot) };
         let Self { mut committer, has_news, fenced, .. } = std::mem::replace(self, fresh);
         committer.begin_epoch(None);
         (self.committer, self.has_news, self.fenced) = (committer, has_news, fenced);
@@ -319,7 +324,8 @@ impl Queue {
         epoch.outputs.set_check(turn.source.transactions().and_then(|it| it.output_check()));
         self.salt = finished_before.keys.as_ref().map(|keys| keys.salt).or(self.salt);
         epoch.salt = self.salt.unwrap_or(turn.config.seed);
-        let reading = Reading::new(epoch, from, finished_before, turn.numbers.step);
+        let mut reading = Reading::new(epoch, from, finished_before, turn.numbers.step);
+        reading.barriers = Barriers::new(self.ended_at_barrier);
         self.state = State::Reading(reading);
         let position = match from {
             SeekTo::Position(position) => Some(position),
@@ -352,6 +358,8 @@ impl Queue {
         if phase == Phase::Closing {
             self.keep_census(turn.shards, turn.config);
         }
+        self.ended_at_barrier =
+            self.reading().map_or(self.ended_at_barrier, |reading| reading.barriers.may_run());
         let epoch = self.reading_mut().map(|reading| {
             reading.epoch.move_to(phase);
             turn.budget.count_outputs(&mut reading.used, &mut reading.output_bytes, 0);

@@ -127,7 +127,7 @@ impl Shard {
         });
         match delay {
             Some(delay) => self.retry(held, Some(Reason::Backoff.until(now + delay)), now, out),
-            None if is_open => self.exhaust(held, error, now, out),
+            None if is_open => self.exhaust(held, Failure { error, asked, panicked }, now, out),
             None => {}
         }
     }
@@ -136,7 +136,7 @@ impl Shard {
     pub(super) fn exhaust(
         &mut self,
         mut held: Held,
-        error: Arc<str>,
+        Failure { error, asked, .. }: Failure,
         now: Instant,
         out: &mut Effects,
     ) {
@@ -147,7 +147,9 @@ impl Shard {
             Exhaustion::Excused => Fate::Retry(Some(Reason::Backoff.until(now))),
             Exhaustion::OverBudget => {
                 let (queue, offset, key) = self.name(&held);
-                let again_in = self.settings.failure.delay(u32::MAX, &mut self.random);
+                let longest = self.settings.failure.delay(u32::MAX, &mut self.random);
+                let again_in = longest.max(asked.unwrap_or_default()).min(LONGEST);
+                held.tag.note_error(error);
                 out.events.push(Event::OverBudget { queue, offset, key, again_in });
                 Fate::Retry(Some(Reason::OverBudget.until(now + again_in)))
             }

@@ -313,7 +313,7 @@ impl Shard {
             self.fail(held, failure, fill.now, fill.out);
         } else {
             let error = error("failed together with the messages before it");
-            self.exhaust(held, error, fill.now, fill.out);
+            self.exhaust(held, Failure::of(error), fill.now, fill.out);
         }
     }
 }

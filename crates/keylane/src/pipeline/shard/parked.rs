@@ -1,4 +1,4 @@
-//! Counts the parked messages of a shard: those that wait for a timer, or behind their own key.
+//! Counts the parked messages of a shard: those that wait for a retry, or behind their own key.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,8 +10,8 @@ use super::lane::LaneState;
 use super::waiting::{Size, SpillPlan};
 use crate::report::ShownKey;
 
-/// The memory of a key that waits for a timer, beyond its first message: its lane, its entries in the
-/// tables, and its last error.
+/// The memory of a key that waits for a retry, beyond its first message and its last error: its lane
+/// and its entries in the tables.
 const LANE_OVERHEAD: usize = 768;
 
 const HUNG: Duration = Duration::from_secs(1);
@@ -25,6 +25,8 @@ pub(crate) struct Sweep {
     /// The memory of the parked messages, and the sum of its squares over lanes.
     pub(crate) memory: usize,
     squares: u128,
+    /// The memory of keys that wait for a retry, which cannot be spilled.
+    pub(crate) heads_memory: usize,
     spilled_lanes: usize,
 }
 
@@ -42,7 +44,7 @@ pub(crate) struct Backlogs {
     /// Those behind their own key, in memory and on disk.
     pub(crate) resident: Size,
     pub(crate) spilled: Size,
-    /// The first messages of keys that wait for a timer.
+    /// The first messages of keys that wait for a retry.
     pub(crate) heads: Size,
     pub(crate) longest: Option<Longest>,
 }
@@ -67,9 +69,10 @@ impl Shard {
             {
                 lane.rest.front().into_iter().for_each(|runnable| resident -= Size::of(runnable));
             }
-            if let Some(head) = lane.head.as_deref().filter(|_| lane.reason().is_some()) {
-                let size = Size::of(head);
-                let size = Size { overhead: size.overhead + LANE_OVERHEAD, ..size };
+            if let Some(head) = lane.head.as_deref() {
+                let mut size = Size::of(head);
+                size.overhead += LANE_OVERHEAD + head.tag.last_error().map_or(0, |it| it.len());
+                sweep.heads_memory += size.memory();
                 sweep.epochs.entry(lane.epoch).or_default().heads += size;
             }
             let messages = resident.messages + spilled.messages;

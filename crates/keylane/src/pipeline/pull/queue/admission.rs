@@ -54,6 +54,10 @@ impl Queue {
         !self.is_held_back() && self.reading().is_some_and(|reading| reading.backlog.len() > 0)
     }
 
+    pub(in crate::pipeline) fn is_at_barrier(&self) -> bool {
+        self.reading().is_some_and(Reading::is_at_barrier)
+    }
+
     /// Returns whether it admits nothing, whatever the budget allows.
     fn is_held_back(&self) -> bool {
         self.paused_at.is_some() || self.committer.is_required()
@@ -72,9 +76,8 @@ impl Queue {
     /// queue at the source. An emptied vector goes back to the source.
     pub(in crate::pipeline) fn admit(&mut self, turn: &mut Turn<'_>) {
         self.admit_within_span(turn);
-        let is_at_barrier = self.reading().is_some_and(Reading::is_at_barrier);
         // A barrier that has reached the front of the backlog may be due at once.
-        if self.has_backlog() && (is_at_barrier || self.extend_span(turn)) {
+        if self.has_backlog() && (self.is_at_barrier() || self.extend_span(turn)) {
             self.admit_within_span(turn);
         }
         let (id, is_paused) = (self.id, self.is_held_back());

@@ -14,6 +14,8 @@ pub(super) struct Barriers {
     /// The predicate has seen the messages below this offset.
     checked_to: u64,
     next: Option<Barrier>,
+    /// A barrier of an earlier epoch may still be running.
+    follows_barrier: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -24,6 +26,15 @@ struct Barrier {
 }
 
 impl Barriers {
+    pub(super) fn new(follows_barrier: bool) -> Self {
+        Self { follows_barrier, ..Self::default() }
+    }
+
+    /// Returns whether a barrier may be in flight.
+    pub(super) fn may_run(&self) -> bool {
+        self.follows_barrier || self.next.is_some_and(|barrier| barrier.is_due)
+    }
+
     /// Returns the offset below which messages of the backlog may be admitted. `is_idle` returns
     /// whether nothing of the queue is in flight.
     pub(super) fn limit(
@@ -33,6 +44,10 @@ impl Barriers {
         is_idle: impl Fn() -> bool,
     ) -> u64 {
         let Some(first) = backlog.first().map(|first| first.offset().get()) else { return 0 };
+        if self.follows_barrier && !is_idle() {
+            return 0;
+        }
+        self.follows_barrier = false;
         self.next.take_if(|barrier| first > barrier.offset && is_idle());
         if self.next.is_none() {
             self.next = self.find(backlog, is_barrier);
@@ -44,7 +59,8 @@ impl Barriers {
 
     /// Returns whether a barrier holds back this message, the first of the backlog.
     pub(super) fn holds(&self, first: &Message) -> bool {
-        self.next.is_some_and(|it| first.offset().get() >= it.offset + u64::from(it.is_due))
+        let is_reached = |it: Barrier| first.offset().get() >= it.offset + u64::from(it.is_due);
+        self.follows_barrier || self.next.is_some_and(is_reached)
     }
 
     fn find(&mut self, backlog: &[Message], is_barrier: &IsBarrier) -> Option<Barrier> {

@@ -94,7 +94,8 @@ impl Queue {
             }
             Some(first) => {
                 let (by, key) = cause(first, is_full, reading.epoch.number, slot, turn);
-                (if is_at_barrier { HeldBy::Barrier } else { by }, first.offset, key)
+                let is_cause = is_at_barrier && by != HeldBy::Uncommitted;
+                (if is_cause { HeldBy::Barrier } else { by }, first.offset, key)
             }
         };
         let event = Event::Held { queue, by, offset, key, lag, lasting };

@@ -102,7 +102,7 @@ impl SourceLoop {
             return None;
         }
         let breaker = flow.problem(now).filter(|it| it.lasting >= Some(config.stall_after))?;
-        if !self.queues.iter().all(|queue| queue.is_admitted_to_end()) {
+        if !self.queues.iter().all(|queue| queue.is_admitted_to_end() || queue.is_at_barrier()) {
             return None;
         }
         let keys = self.blocked_keys(None, KEYS_NAMED, now);

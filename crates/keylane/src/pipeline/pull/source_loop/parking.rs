@@ -121,7 +121,8 @@ impl SourceLoop {
             // From the next sweep on, which many lanes can delay for longer than this.
             self.parking.writes_until = self.parking.next_at + IDLE_LASTS;
         }
-        (self.parking.memory, self.parking.lanes) = (sweep.memory, sweep.long_lanes());
+        self.parking.memory = sweep.memory + sweep.heads_memory;
+        self.parking.lanes = sweep.long_lanes();
         plan.into_iter().for_each(|plan| self.submit(plan, now));
     }
 
