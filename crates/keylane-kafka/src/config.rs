@@ -278,7 +278,8 @@ impl KafkaSourceBuilder {
     /// clients. Default: 45 s, the least that a broker allows by default; 1 s to 24 h.
     ///
     /// No call starts once the coordinator has accepted no heartbeat for this long. If the broker's
-    /// timeout is shorter, calls can start after another member has taken over. The classic protocol
+    /// timeout is shorter, calls can start after another member has taken over. If it is longer, a
+    /// static restart and `stop_at_end` wait too briefly for a killed member. The classic protocol
     /// uses the property `session.timeout.ms`, and rejects this option.
     #[must_use]
     pub fn broker_session_timeout(mut self, timeout: Duration) -> Self {

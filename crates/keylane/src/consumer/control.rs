@@ -62,8 +62,8 @@ impl Consumer {
     ///
     /// It first ends the epoch, like [`pause_queue`](Self::pause_queue).
     /// [`Event::Sought`](crate::Event::Sought) confirms the seek, and the next commit stores it. A
-    /// rebalance, reset or stop before that cancels it. An offset that the broker has deleted continues
-    /// at the first remaining message.
+    /// rebalance, reset, stop, or an expired lock or lease before that cancels it. An offset that the
+    /// broker has deleted continues at the first remaining message.
     ///
     /// # Errors
     ///
