@@ -134,5 +134,5 @@ fn a_run_that_is_watched_without_a_terminal_prints_lines() {
     let line =
         errors.lines().find(|line| line.contains("  p99 ")).unwrap_or_else(|| panic!("{errors}"));
     assert!(line.trim_start().starts_with("1 s  ") && line.contains(" of 4 shards busy"), "{line}");
-    assert!(errors.contains("reads from "), "the events: {errors}");
+    assert!(errors.contains("starts reading"), "the events: {errors}");
 }
