@@ -86,7 +86,7 @@ pub const MODELS: [Model; 18] = [
         name: "stop",
         what: "a drain at any moment ends, and what was pulled before it is handled",
         faults: &["no_bell_when_gate_moves", "read_gate_after_channel"],
-        preemptions: Some(2),
+        preemptions: Some(3),
         run: consumer::stop,
     },
     Model {

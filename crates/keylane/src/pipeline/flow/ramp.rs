@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 /// The limit is counted in this fraction of a call.
-const PARTS: usize = 32;
+const PARTS: usize = 4_096;
 const FIRST: usize = 8 * PARTS;
 
 /// A temporary concurrency limit.
@@ -28,10 +28,11 @@ impl Ramp {
     }
 
     /// The limit grows by half per round trip, while calls use less than half of their margin to the
-    /// timeout. Otherwise it grows by 3 %, so that one unusually fast call does not stop it.
+    /// timeout. Otherwise it gains a quarter of a call, so that one very fast call cannot stop it.
     pub(super) fn record_success(&mut self, took: Duration) {
         self.fastest = self.fastest.min(took);
-        self.limit += if 2 * took <= self.fastest + self.timeout { PARTS / 2 } else { 1 };
+        let has_margin = 2 * took <= self.fastest + self.timeout;
+        self.limit += if has_margin { PARTS / 2 } else { (PARTS / 4).div_ceil(self.limit()) };
     }
 
     pub(super) fn record_timeout(&mut self, started: Instant, now: Instant) {
