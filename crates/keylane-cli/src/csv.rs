@@ -107,6 +107,11 @@ impl Rows {
         header::matches(&self.header.names, name).first().copied()
     }
 
+    /// The names of the columns.
+    pub fn names(&self) -> impl Iterator<Item = &[u8]> {
+        self.header.names.iter()
+    }
+
     /// Returns the next row, or `None` at the end. Skips blank rows and repetitions of the header.
     pub fn next_row(&mut self) -> Result<Option<Row<'_>>> {
         let line = loop {
@@ -141,6 +146,11 @@ impl Rows {
 }
 
 impl Row<'_> {
+    /// The fields, in the order of the columns.
+    pub fn fields(&self) -> impl Iterator<Item = &[u8]> {
+        self.record.iter()
+    }
+
     /// The approximate length of the row in bytes.
     pub fn size(&self) -> usize {
         self.record.as_slice().len() + self.record.len()

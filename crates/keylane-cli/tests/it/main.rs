@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod analyze;
+mod append;
 #[cfg(all(feature = "kafka", feature = "rocketmq"))]
 mod brokers;
 mod log;

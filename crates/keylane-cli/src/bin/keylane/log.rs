@@ -1,5 +1,8 @@
 //! `keylane log`.
 
+mod append;
+
+use clap::Subcommand;
 use keylane_cli::log::Action;
 use keylane_cli::{Failure, Result};
 use keylane_log::admin::Report;
@@ -7,7 +10,19 @@ use serde_json::{Value, json};
 
 use crate::output::{Progress, print};
 
-pub(crate) fn run(action: &Action, json: bool) -> Result {
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Appends lines or CSV rows to a topic
+    Append(append::Flags),
+    #[command(flatten)]
+    Admin(Action),
+}
+
+pub(crate) fn run(command: &Command, json: bool) -> Result {
+    let action = match command {
+        Command::Append(flags) => return append::run(flags, json),
+        Command::Admin(action) => action,
+    };
     let progress = Progress::start("reading the log");
     let report = action.run().map_err(|error| match action.needs_upgrade_feature(&error) {
         true => Failure::other(

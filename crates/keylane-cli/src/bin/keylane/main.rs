@@ -37,9 +37,9 @@ enum Command {
     /// Lists or redrives dead letters
     #[command(subcommand)]
     DeadLetters(dead_letters::Action),
-    /// Checks, repairs or upgrades an embedded log that no process has open
+    /// Fills, checks, repairs or upgrades an embedded log that no process has open
     #[command(subcommand)]
-    Log(keylane_cli::log::Action),
+    Log(log::Command),
 }
 
 fn main() -> ExitCode {

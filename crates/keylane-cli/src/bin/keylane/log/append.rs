@@ -1,0 +1,173 @@
+//! `keylane log append`: fills a topic of the embedded log from lines or CSV rows.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::io::{BufRead, BufReader, Read};
+use std::path::PathBuf;
+
+use clap::Args;
+use keylane_cli::csv::{QueueBy, Rows};
+use keylane_cli::{Failure, Result};
+use keylane_log::{Batch, Log, Producer, Record};
+use serde_json::{Value, json};
+
+use crate::output::{Progress, print};
+
+/// Input up to this size is appended atomically.
+const BATCH_BYTES: usize = 32 << 20;
+/// The log refuses a larger record.
+const LINE_MAX: u64 = 64 << 20;
+
+#[derive(Debug, Args)]
+pub(crate) struct Flags {
+    /// The log's folder; created if it is missing
+    folder: PathBuf,
+    /// The topic; created if it is missing
+    #[arg(long)]
+    topic: String,
+    /// The file to read; - is standard input. Without --key, each line is a message
+    #[arg(long, value_name = "FILE", default_value = "-")]
+    input: PathBuf,
+    /// Reads CSV with this key column; each row becomes a JSON object of strings
+    #[arg(long, value_name = "COLUMN")]
+    key: Option<String>,
+    /// Reads JSON lines, and takes the key from this field: a name or a JSON pointer
+    #[arg(long, value_name = "FIELD", conflicts_with = "key")]
+    key_field: Option<String>,
+    /// The number of partitions of a new topic [default: 4]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    partitions: Option<u32>,
+}
+
+pub(super) fn run(flags: &Flags, json: bool) -> Result {
+    let (name, input): (_, Box<dyn Read>) = match flags.input.display().to_string() {
+        name if name == "-" => ("standard input".to_owned(), Box::new(std::io::stdin())),
+        name => match File::open(&flags.input) {
+            Ok(file) => (name, Box::new(file)),
+            Err(error) => return Err(Failure::other(format!("read {name}"), error)),
+        },
+    };
+    let count = match &flags.key {
+        Some(key) => {
+            let rows = Rows::read(input, &name, key, &QueueBy::new(None, Some(1)))?;
+            let columns = columns(&rows, &name)?;
+            Writer::open(flags)?.fill(|writer| csv(rows, &columns, &name, writer))?
+        }
+        None => Writer::open(flags)?
+            .fill(|writer| lines(input, flags.key_field.as_deref(), &name, writer))?,
+    };
+    print([match json {
+        true => json!({ "topic": flags.topic, "appended": count }).to_string(),
+        false => format!("appended {count} messages to {}", flags.topic),
+    }])
+}
+
+/// The header's names, as JSON strings.
+fn columns(rows: &Rows, file: &str) -> Result<Vec<String>> {
+    let mut seen = HashSet::new();
+    let column = |name| match str::from_utf8(name).map(str::trim) {
+        Ok(name) if name.is_empty() || seen.insert(name) => Ok(json!(name).to_string()),
+        Ok(name) => Err(Failure::Usage(format!("{file} has several columns {name:?}"))),
+        Err(_) => Err(Failure::Other(format!("{file}: the header is not UTF-8"))),
+    };
+    rows.names().map(column).collect()
+}
+
+fn csv(mut rows: Rows, columns: &[String], file: &str, writer: &mut Writer) -> Result {
+    let mut number = 0_u64;
+    while let Some(row) = rows.next_row()? {
+        number += 1;
+        let mut members = Vec::with_capacity(columns.len());
+        for (name, field) in columns.iter().zip(row.fields()) {
+            let field = str::from_utf8(field)
+                .map_err(|_| Failure::Other(format!("{file}: row {number} is not UTF-8")))?;
+            // Spreadsheets export unnamed, empty columns.
+            if name != "\"\"" || !field.is_empty() {
+                members.push(format!("{name}:{}", json!(field)));
+            }
+        }
+        writer.push(row.key, format!("{{{}}}", members.join(",")).as_bytes(), true)?;
+    }
+    Ok(())
+}
+
+fn lines(input: impl Read, field: Option<&str>, file: &str, writer: &mut Writer) -> Result {
+    let (mut input, mut line) = (BufReader::new(input), Vec::new());
+    for number in 1_u64.. {
+        let failed = |error: String| Failure::other(format!("{file}: line {number}"), error);
+        line.clear();
+        match input.by_ref().take(LINE_MAX).read_until(b'\n', &mut line) {
+            Ok(0) => break,
+            Ok(length) if length as u64 == LINE_MAX => return Err(failed("too long".into())),
+            Ok(_) => {}
+            Err(error) => return Err(failed(error.to_string())),
+        }
+        let text = line.strip_suffix(b"\n").unwrap_or(&line);
+        let text = text.strip_suffix(b"\r").unwrap_or(text);
+        let text = text.strip_prefix("\u{feff}".as_bytes()).filter(|_| number == 1).unwrap_or(text);
+        if !text.trim_ascii().is_empty() {
+            let key = field.map(|field| json_key(text, field)).transpose().map_err(failed)?;
+            writer.push(key.as_deref().map(str::as_bytes), text, field.is_some())?;
+        }
+    }
+    Ok(())
+}
+
+fn json_key(text: &[u8], field: &str) -> std::result::Result<String, String> {
+    let value: Value = serde_json::from_slice(text).map_err(|it| format!("invalid JSON: {it}"))?;
+    match if field.starts_with('/') { value.pointer(field) } else { value.get(field) } {
+        Some(Value::String(key)) => Ok(key.clone()),
+        Some(Value::Number(key)) => Ok(key.to_string()),
+        _ => Err(format!("the field {field:?} is missing, or is not a string or a number")),
+    }
+}
+
+struct Writer {
+    log: Log,
+    producer: Producer,
+    batch: Batch,
+    appended: u64,
+    progress: Progress,
+}
+
+impl Writer {
+    fn open(Flags { folder, topic, partitions, .. }: &Flags) -> Result<Self> {
+        // A migration would lock out the older release that owns the log.
+        let log = keylane_log::Options::new().upgrade(false).open(folder)?;
+        if partitions.is_some() || log.topic(topic).is_err() {
+            log.ensure_topic(topic, partitions.unwrap_or(4))?;
+        }
+        let producer = log.producer(topic)?;
+        let (batch, progress) = (producer.batch(), Progress::start("appending"));
+        Ok(Self { log, producer, batch, appended: 0, progress })
+    }
+
+    /// Returns the number of messages. An error says how many were appended before it.
+    fn fill(mut self, read: impl FnOnce(&mut Self) -> Result) -> Result<u64> {
+        let result = read(&mut self).and_then(|()| self.flush());
+        self.log.sync()?;
+        match (result, self.appended) {
+            (Ok(()), count) => Ok(count),
+            (Err(error), 0) => Err(Failure::Other(format!("{error}; nothing was appended"))),
+            (Err(error), count) => {
+                Err(Failure::Other(format!("{error}; the first {count} messages were appended")))
+            }
+        }
+    }
+
+    fn push(&mut self, key: Option<&[u8]>, payload: &[u8], is_json: bool) -> Result {
+        const JSON: &[(&[u8], Option<&[u8]>)] = &[(b"content-type", Some(b"application/json"))];
+        let record = Record::new().with_payload(payload);
+        let record = record.with_headers(if is_json { JSON } else { &[] });
+        self.batch.push(&key.map_or(record, |key| record.with_key(key)))?;
+        if self.batch.bytes() >= BATCH_BYTES { self.flush() } else { Ok(()) }
+    }
+
+    fn flush(&mut self) -> Result {
+        let count = self.batch.len() as u64;
+        self.producer.append(&mut self.batch)?;
+        self.appended += count;
+        self.progress.update(self.appended, None);
+        Ok(())
+    }
+}
