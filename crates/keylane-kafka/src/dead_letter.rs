@@ -23,7 +23,8 @@ const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 
 /// Writes dead letters to a topic: key, payload, timestamp and headers unchanged, plus the headers
 /// `keylane-origin-topic`, `keylane-origin-partition`, `keylane-origin-offset`, `keylane-attempts`,
-/// `keylane-given-up-at` (all as text) and `keylane-reason`. Headers of these names from an earlier
+/// `keylane-given-up-at` (all as text) and `keylane-reason`, and the
+/// [routing key and tenant](DeadLetter::label_headers). Headers of these names from an earlier
 /// dead-lettering are kept, and come first.
 ///
 /// A letter is acknowledged when the broker has stored it; only then is the message finished.
@@ -234,6 +235,7 @@ fn headers_of(
     ];
     let own = own
         .into_iter()
+        .chain(letter.label_headers())
         .chain(replaced_timestamp.map(|ms| (DeadLetter::ORIGIN_TIMESTAMP, ms.to_string())))
         .chain(left_out.map(|size| (DeadLetter::PAYLOAD_LEFT_OUT, size.to_string())))
         .map(|(name, value)| (Bytes::from_static(name.as_bytes()), Some(Bytes::from(value))));

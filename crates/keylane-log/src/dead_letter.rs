@@ -11,8 +11,9 @@ const RETRY_DELAY_MIN_MS: u128 = 1_000;
 
 /// Writes dead letters to a topic: key, payload, timestamp and headers unchanged, plus the headers
 /// `keylane-origin-topic`, `keylane-origin-partition` (the queue), `keylane-origin-offset`,
-/// `keylane-attempts`, `keylane-given-up-at` (all as text) and `keylane-reason`. Headers of these
-/// names from an earlier dead-lettering are kept, and come first.
+/// `keylane-attempts`, `keylane-given-up-at` (all as text) and `keylane-reason`, and the
+/// [routing key and tenant](DeadLetter::label_headers). Headers of these names
+/// from an earlier dead-lettering are kept, and come first.
 ///
 /// A letter is as durable as any other record: see [`Fsync`](crate::Fsync).
 ///
@@ -63,6 +64,7 @@ impl LogDeadLetters {
             (DeadLetter::REASON, letter.reason.to_string()),
             (DeadLetter::GIVEN_UP_AT, now_ms().to_string()),
         ];
+        own.extend(letter.label_headers());
         let payload = message.payload();
         if let Some(payload) = payload.filter(|_| !whole) {
             own.push((DeadLetter::PAYLOAD_LEFT_OUT, payload.len().to_string()));

@@ -30,7 +30,8 @@ const REASON_MAX: usize = 1024;
 ///
 /// All properties are kept. `RETRY_TOPIC` and `DLQ_ORIGIN_TOPIC` name the topic,
 /// `ORIGIN_MESSAGE_ID` and `DLQ_ORIGIN_MESSAGE_ID` the message, and `keylane.reason` the reason.
-/// The properties `keylane-origin-*` name the queue and offset of the first failure. Brokers reject
+/// The properties `keylane-origin-*` name the queue and offset of the first failure, and two more
+/// the [routing key and tenant](DeadLetter::label_headers). Brokers reject
 /// an empty body, so it is replaced by one zero byte and marked with the property
 /// `keylane.empty_body`.
 ///
@@ -147,6 +148,7 @@ fn outgoing(letter: &DeadLetter) -> Outgoing {
     let is_empty = payload.is_empty();
     let body = if is_empty { Bytes::from_static(b"\0") } else { payload };
     let dead = with_origin(copy(message, body), message);
+    let dead = letter.label_headers().fold(dead, |dead, (name, value)| dead.property(name, value));
     let header = |name: &str| message.headers().get(name).flatten().map(text);
     let topic = header(RETRY_TOPIC).unwrap_or_else(|| message.queue().topic().to_owned());
     let id = header(ORIGIN_ID).or_else(|| header(UNIQUE_ID)).or_else(|| header(MESSAGE_ID));
@@ -262,6 +264,16 @@ mod tests {
         let unnamed = outgoing(&letter(&[("keylane.message_id", "M")], ""));
         assert_eq!(unnamed.get("ORIGIN_MESSAGE_ID"), Some("M"));
         assert_eq!(unnamed.get("keylane.message_id"), None);
+    }
+
+    #[test]
+    fn a_binary_routing_key_and_an_empty_tenant_can_be_sent() {
+        let mut letter = letter(&[("keylane-tenant", "earlier")], "");
+        (letter.routing_key, letter.tenant) = (Some(b"\x01\xff"[..].into()), Some("".into()));
+        let dead = outgoing(&letter);
+        assert_eq!(dead.get("keylane-routing-key"), Some("%01%FF"));
+        assert_eq!(dead.get("keylane-tenant"), Some("%"));
+        assert_eq!(dead.fault(), None);
     }
 
     #[test]

@@ -1,7 +1,11 @@
 //! Where messages go that are given up.
 
+pub(crate) mod label;
+
 use std::fmt;
 use std::sync::Arc;
+
+use bytes::Bytes;
 
 use crate::{Message, SourceError};
 
@@ -15,6 +19,10 @@ pub struct DeadLetter {
     pub attempts: u32,
     /// Why it was dead-lettered.
     pub reason: DeadLetterReason,
+    /// The result of the consumer's routing function, if it has one.
+    pub routing_key: Option<Bytes>,
+    /// The message's tenant, if the consumer has tenants.
+    pub tenant: Option<Bytes>,
 }
 
 impl DeadLetter {
@@ -37,10 +45,24 @@ impl DeadLetter {
     pub const REASON: &str = "keylane-reason";
     /// The header with the size of a payload that was too large to store.
     pub const PAYLOAD_LEFT_OUT: &str = "keylane-payload-left-out";
+    /// The header with the routing key, [encoded](Self::label_headers) as text.
+    pub const ROUTING_KEY: &str = "keylane-routing-key";
+    /// The header with the tenant, [encoded](Self::label_headers) as text.
+    pub const TENANT: &str = "keylane-tenant";
 
-    /// Creates a dead letter.
+    /// Creates a dead letter without a routing key or a tenant.
     pub fn new(message: Message, attempts: u32, reason: DeadLetterReason) -> Self {
-        Self { message, attempts, reason }
+        Self { message, attempts, reason, routing_key: None, tenant: None }
+    }
+
+    /// The headers that a sink stores for the routing key and the tenant: names and values.
+    ///
+    /// A value is text that every broker accepts. It covers the first 1,024 bytes; `%`, ASCII control
+    /// characters and invalid UTF-8 are percent-encoded, and an empty value is a single `%`.
+    pub fn label_headers(&self) -> impl Iterator<Item = (&'static str, String)> {
+        [(Self::ROUTING_KEY, &self.routing_key), (Self::TENANT, &self.tenant)]
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, label::encode(value.as_ref()?))))
     }
 }
 

@@ -25,6 +25,7 @@ mod query;
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::ops::Range;
@@ -57,7 +58,7 @@ pub enum Rejection {
     NoOrigin,
     /// It was stored without its payload, and the original message is gone.
     PayloadGone,
-    /// Sending it would overtake a rejected letter of the same key.
+    /// Sending it would overtake a rejected letter with the same [routing key](Letter::routing_key).
     KeyBlocked,
 }
 
@@ -86,7 +87,7 @@ impl Redrive {
                 return Err(SourceError::fatal(text));
             }
             topics.queues(&topic)?;
-            let lane = (topic, letter.message().key_bytes().cloned());
+            let lane = (topic, letter.routing_key().map(Cow::into_owned));
             if blocked.contains(&lane) {
                 plan.rejected.push((letter, Rejection::KeyBlocked));
                 continue;
@@ -132,7 +133,8 @@ impl Redrive {
     ) -> Result<(), SourceError> {
         let refused = self.send_accepted(client, stored)?;
         let Some((first, error)) = refused.first() else { return Ok(()) };
-        let key = first.message().key().map(String::from_utf8_lossy);
+        let key = first.routing_key();
+        let key = key.as_deref().map(String::from_utf8_lossy);
         let key = key.map_or_else(|| "no key".to_owned(), |key| format!("key {key:?}"));
         let (count, total, id) = (refused.len(), self.letters.len(), first.id());
         let text =
@@ -155,7 +157,7 @@ impl Redrive {
         client: &mut dyn TopicClient,
         mut stored: impl FnMut(&[Letter]) -> Result<(), SourceError>,
     ) -> Result<Vec<(Letter, SourceError)>, SourceError> {
-        let lane = |letter| (self.destination(letter), letter.message().key());
+        let lane = |letter| (self.destination(letter), letter.routing_key());
         let (mut refused, mut blocked) = (Vec::new(), HashSet::new());
         // After a batch was refused, its letters are sent one by one to find the cause.
         let (mut next, mut singly_until) = (0, 0);

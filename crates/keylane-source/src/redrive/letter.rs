@@ -1,9 +1,11 @@
 //! The headers of a stored dead letter.
 
+use std::borrow::Cow;
 use std::str::FromStr;
 
 use bytes::Bytes;
 
+use crate::dead_letter::label;
 use crate::{DeadLetter, Headers, Message, Offset, QueueId};
 
 // RocketMQ's dead letters use the broker's own properties, so that Java's are understood too.
@@ -19,7 +21,9 @@ const ORIGIN: [&str; 5] = [
     DeadLetter::ORIGIN_OFFSET,
     DeadLetter::ORIGIN_TIMESTAMP,
 ];
-const FAILURE: [&str; 5] = [
+const FAILURE: [&str; 7] = [
+    DeadLetter::ROUTING_KEY,
+    DeadLetter::TENANT,
     DeadLetter::REASON,
     DeadLetter::ATTEMPTS,
     DeadLetter::GIVEN_UP_AT,
@@ -54,6 +58,17 @@ impl Letter {
     /// Why it was dead-lettered.
     pub fn reason(&self) -> Option<&str> {
         self.text(DeadLetter::REASON).or_else(|| self.text(ROCKETMQ_REASON))
+    }
+
+    /// The key by which it was ordered: the first 1,024 bytes of the routing function's result, or the
+    /// message's key if the letter records none.
+    pub fn routing_key(&self) -> Option<Cow<'_, [u8]>> {
+        self.label(DeadLetter::ROUTING_KEY).or_else(|| self.0.key().map(Cow::Borrowed))
+    }
+
+    /// The first 1,024 bytes of its tenant.
+    pub fn tenant(&self) -> Option<Cow<'_, [u8]>> {
+        self.label(DeadLetter::TENANT)
     }
 
     /// How many attempts failed.
@@ -110,6 +125,10 @@ impl Letter {
             offset,
             crate::MessageParts { key, payload, headers, timestamp_ms: None, attempts: 0 },
         )
+    }
+
+    fn label(&self, name: &str) -> Option<Cow<'_, [u8]>> {
+        self.0.headers().last(name)?.map(label::decode)
     }
 
     fn text(&self, name: &str) -> Option<&str> {

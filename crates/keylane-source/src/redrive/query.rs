@@ -1,21 +1,31 @@
 //! Selects dead letters, and puts them in their original order.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
 use super::Letter;
+use crate::dead_letter::label;
 use crate::{QueueId, SourceError, TopicClient, read_range};
 
 /// The approximate memory of a letter beyond its key, payload and headers.
 const OVERHEAD: usize = 1_500;
 
 /// Selects letters of a dead-letter topic; by default all of them.
+///
+/// A letter must meet every kind of condition. Several conditions of one kind are alternatives, and so
+/// are keys and routing keys.
 #[derive(Debug, Clone)]
 #[must_use]
 pub struct Query {
     topic: String,
     keys: HashSet<Bytes>,
+    routing_keys: HashSet<Bytes>,
+    tenants: HashSet<Bytes>,
+    reasons: Vec<String>,
+    partitions: Vec<u32>,
+    offsets: Vec<RangeInclusive<u64>>,
     since_ms: Option<i64>,
     until_ms: Option<i64>,
     bytes_max: usize,
@@ -24,13 +34,56 @@ pub struct Query {
 impl Query {
     /// Selects from this dead-letter topic.
     pub fn new(topic: impl Into<String>) -> Self {
-        let keys = HashSet::new();
-        Self { topic: topic.into(), keys, since_ms: None, until_ms: None, bytes_max: 1 << 30 }
+        Self {
+            topic: topic.into(),
+            keys: HashSet::new(),
+            routing_keys: HashSet::new(),
+            tenants: HashSet::new(),
+            reasons: Vec::new(),
+            partitions: Vec::new(),
+            offsets: Vec::new(),
+            since_ms: None,
+            until_ms: None,
+            bytes_max: 1 << 30,
+        }
     }
 
     /// Selects this message key. Call it again to add more keys.
     pub fn key(mut self, key: impl Into<Bytes>) -> Self {
         self.keys.insert(key.into());
+        self
+    }
+
+    /// Selects this [routing key](Letter::routing_key).
+    pub fn routing_key(mut self, key: impl Into<Bytes>) -> Self {
+        let key = key.into();
+        // A recorded routing key is cut, and a message key that stands in for one is not.
+        self.routing_keys.extend([key.slice_ref(label::stored(&key)), key]);
+        self
+    }
+
+    /// Selects this [tenant](Letter::tenant).
+    pub fn tenant(mut self, tenant: impl Into<Bytes>) -> Self {
+        let tenant = tenant.into();
+        self.tenants.insert(tenant.slice_ref(label::stored(&tenant)));
+        self
+    }
+
+    /// Selects letters whose [reason](Letter::reason) contains this text, case-sensitively.
+    pub fn reason(mut self, text: impl Into<String>) -> Self {
+        self.reasons.push(text.into());
+        self
+    }
+
+    /// Selects letters whose [origin](Letter::origin) is a queue with this index.
+    pub fn origin_partition(mut self, index: u32) -> Self {
+        self.partitions.push(index);
+        self
+    }
+
+    /// Selects letters whose [origin](Letter::origin) is one of these offsets.
+    pub fn origin_offsets(mut self, offsets: RangeInclusive<u64>) -> Self {
+        self.offsets.push(offsets);
         self
     }
 
@@ -88,11 +141,34 @@ impl Query {
     }
 
     fn matches(&self, letter: &Letter) -> bool {
-        let (key, time) = (letter.message().key(), letter.time_ms());
-        (self.keys.is_empty() || key.is_some_and(|key| self.keys.contains(key)))
+        let time = letter.time_ms();
+        let has_reason = |text: &String| letter.reason().is_some_and(|it| it.contains(text));
+        self.matches_key(letter)
+            && (self.tenants.is_empty() || contains(&self.tenants, letter.tenant().as_deref()))
+            && (self.reasons.is_empty() || self.reasons.iter().any(has_reason))
+            && self.matches_origin(letter)
             && self.since_ms.is_none_or(|since| time.is_some_and(|time| time >= since))
             && self.until_ms.is_none_or(|until| time.is_some_and(|time| time < until))
     }
+
+    fn matches_key(&self, letter: &Letter) -> bool {
+        (self.keys.is_empty() && self.routing_keys.is_empty())
+            || contains(&self.keys, letter.message().key())
+            || contains(&self.routing_keys, letter.routing_key().as_deref())
+    }
+
+    fn matches_origin(&self, letter: &Letter) -> bool {
+        let Self { partitions, offsets, .. } = self;
+        (partitions.is_empty() && offsets.is_empty())
+            || letter.origin().is_some_and(|(queue, offset)| {
+                (partitions.is_empty() || partitions.contains(&queue.index()))
+                    && (offsets.is_empty() || offsets.iter().any(|it| it.contains(&offset.get())))
+            })
+    }
+}
+
+fn contains(set: &HashSet<Bytes>, value: Option<&[u8]>) -> bool {
+    value.is_some_and(|value| set.contains(value))
 }
 
 /// Sorts the letters of each origin queue among their own places, and keeps a message's last letter.

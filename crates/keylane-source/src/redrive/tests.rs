@@ -178,3 +178,46 @@ fn a_refused_letter_holds_back_its_key_and_no_other() {
     let error = plan.send(&mut broker, |_| Ok(())).unwrap_err().to_string();
     assert!(error.contains("3 of 606") && error.ends_with("key \"b\": too large"), "{error}");
 }
+
+fn labelled(message: Message, routing_key: &[u8], tenant: &'static str) -> Message {
+    let reason = crate::DeadLetterReason::Listener("".into());
+    let mut letter = DeadLetter::new(message.clone(), 1, reason);
+    (letter.routing_key, letter.tenant) = (Some(routing_key.to_vec().into()), Some(tenant.into()));
+    message.with_headers(letter.label_headers().map(|(name, value)| (name, Some(value))).collect())
+}
+
+#[test]
+fn routing_keys_tenants_reasons_and_origins_select() {
+    let (mut broker, long) = (Broker::default(), vec![0xff; 5_000]);
+    broker.dead_letter(0, &labelled(order(0, "a", "0"), b"r", "acme"), 10);
+    broker.dead_letter(0, &labelled(order(1, "b", "1"), b"r", "acme"), 11);
+    broker.dead_letter(0, &labelled(order(2, "r", "2"), &long, "globex"), 20);
+    broker.dead_letter(0, &order(3, "r", "3"), 21);
+    let all = || Query::new("dead");
+    for (query, expected) in [
+        (all().routing_key("r"), &["0", "1", "3"][..]),
+        (all().key("r"), &["2", "3"]),
+        (all().key("a").routing_key(long), &["0", "2"]),
+        (all().tenant("acme"), &["0", "1"]),
+        (all().tenant("acme").tenant("globex").reason("at 2"), &["2"]),
+        (all().origin_offsets(0..=0).origin_offsets(2..=9), &["0", "2", "3"]),
+        (all().origin_partition(1).origin_offsets(1..=1), &["1"]),
+        (all().origin_partition(0), &[]),
+    ] {
+        assert_eq!(payloads(&query.list(&mut broker).unwrap()), expected, "{query:?}");
+    }
+    assert_eq!(broker.list()[0].restored().headers().len(), 3, "only the origin remains");
+}
+
+#[test]
+fn a_letter_that_cannot_be_sent_holds_back_its_routing_key() {
+    let mut broker = Broker::default();
+    broker.dead_letter(0, &labelled(order(0, "a", "huge"), b"r", "t"), 1);
+    broker.dead_letter(0, &labelled(order(1, "b", "later"), b"r", "t"), 1);
+    broker.dead_letter(0, &labelled(order(2, "a", "other"), b"s", "t"), 1);
+    let letters = broker.list();
+    let plan = Redrive::plan(&mut broker, letters, None).unwrap();
+    let refused = plan.send_accepted(&mut broker, |_| Ok(())).unwrap();
+    let refused: Vec<_> = refused.into_iter().map(|(letter, _)| letter).collect();
+    assert_eq!(payloads(&refused), ["huge", "later"]);
+}
