@@ -61,6 +61,56 @@ impl Scenario<'_> {
             json!({"key": "k0", "reason": reason, "attempts": 3, "origin_topic": topic}),
         );
         assert_eq!(redrive("")["sent"], 1);
+        self.select_and_show(originals[0].queue());
+    }
+
+    /// Five letters have one routing key and different message keys; a sixth has binary ones.
+    fn select_and_show(&self, queue: QueueId) {
+        let Self { shell, source, dead, .. } = self;
+        let letter = |n: u64| {
+            let key = format!("event-{n}");
+            let (route, tenant, payload): (&[u8], _, &[u8]) = match n {
+                5 => (b"\x01%\xff", "globex", b"\xff\0"),
+                _ => (b"hook-7", "acme", "a\n\x1b[2J\u{9b}".as_bytes()),
+            };
+            let headers = [("KEYS", Some(key.clone()))].into_iter().collect();
+            let message = Message::new(queue, Offset::new(100 + n).unwrap()).with_key(key);
+            let message = message.with_payload(payload).with_headers(headers);
+            let reason = DeadLetterReason::Listener(format!("status {}", 500 + n % 2).into());
+            let mut letter = DeadLetter::new(message, 1, reason);
+            (letter.routing_key, letter.tenant) = (Some(route.into()), Some(tenant.into()));
+            letter
+        };
+        store(&mut *(self.sink)(), (0..6).map(letter).collect());
+        self.wait_for(dead, 19);
+        let command =
+            |action, options| format!("dead-letters {action} {source} --topic {dead} {options}");
+        let (here, elsewhere) = (queue.index(), queue.index() + 1);
+        for (options, expected) in [
+            ("--key hook-7", &[100, 101, 102, 103, 104][..]),
+            ("--routing-key hook-7 --reason 501", &[101, 103]),
+            ("--routing-key event-1", &[]),
+            ("--key-hex 0125ff --key event-1", &[101, 105]),
+            ("--tenant globex", &[105]),
+            (&format!("--partition {here} --offset 100 --offset 104-105"), &[100, 104, 105]),
+            (&format!("--partition {elsewhere} --offset 100"), &[]),
+        ] {
+            let listed = shell.json(&command("list", options.to_owned()));
+            let offsets: Vec<_> = listed.iter().map(|it| it["origin_offset"].clone()).collect();
+            assert_eq!(offsets, expected, "{options}");
+        }
+        let run = |action, options: &str| shell.run(&command(action, options.to_owned()), 0);
+        let [table, _] = run("list", "--offset 100");
+        assert!(table.contains("event-0  hook-7       acme") && !table.contains("[2J"), "{table}");
+        let [text, _] = run("show", "--offset 100");
+        assert!(text.ends_with("8 bytes:\n    a\n    \\u{1b}[2J\\u{9b}\n\n"), "{text}");
+        let [line, _] = run("show", "--offset 100 --json");
+        assert!(line.contains(r#""payload":"a\n\u001b[2J\u009b""#), "{line}");
+        let raw = shell.command(&command("show", "--offset 105 --raw".into())).output().unwrap();
+        assert_eq!(raw.stdout, b"\xff\0");
+        shell.fails(&command("show", "--tenant acme --raw".into()), 2, "5 match");
+        shell.fails(&command("show", "--tenant nobody".into()), 1, "no dead letter matches");
+        shell.fails(&command("list", "--offset 9-1".into()), 2, "100-199");
     }
 
     /// Every key is in both queues, so that only the recorded origin leads back to the right one.
@@ -104,13 +154,17 @@ impl Scenario<'_> {
 }
 
 pub(crate) fn dead_letter(sink: &mut dyn DeadLetterSink, messages: &[Message], reason: &str) {
-    let (sender, acks) = mpsc::channel();
-    for message in messages {
+    let reason = DeadLetterReason::Listener(reason.into());
+    store(sink, messages.iter().map(|it| DeadLetter::new(it.clone(), 3, reason.clone())).collect());
+}
+
+fn store(sink: &mut dyn DeadLetterSink, letters: Vec<DeadLetter>) {
+    let ((sender, acks), count) = (mpsc::channel(), letters.len());
+    for letter in letters {
         let sender = sender.clone();
-        let letter = DeadLetter::new(message.clone(), 3, DeadLetterReason::Listener(reason.into()));
         sink.send(letter, Ack::new(move |result| _ = sender.send(result)));
     }
-    acks.iter().take(messages.len()).for_each(Result::unwrap);
+    acks.iter().take(count).for_each(Result::unwrap);
 }
 
 pub(crate) fn read_all(client: &mut dyn TopicClient, topic: &str) -> Vec<Message> {

@@ -1,8 +1,10 @@
 //! `keylane dead-letters`: the command line of [`keylane_source::redrive`].
 
+mod contents;
 mod journal;
 mod listing;
 
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
@@ -13,6 +15,7 @@ use serde_json::{Value, json};
 
 use crate::connection::Connection;
 use crate::output::{Progress, note, print};
+use crate::table::print_json;
 use crate::value;
 use journal::Journal;
 
@@ -23,6 +26,8 @@ const REJECTED_SHOWN: usize = 20;
 pub(crate) enum Action {
     /// Lists dead letters, each with its latest failure
     List(Selection),
+    /// Shows dead letters with their headers and payloads
+    Show(ShowFlags),
     /// Sends dead letters back to their topics, in order per key; deletes nothing
     Redrive(RedriveFlags),
 }
@@ -32,12 +37,27 @@ pub(crate) struct Selection {
     /// The dead-letter topic; on RocketMQ, %DLQ% and the consumer group
     #[arg(long)]
     topic: String,
-    /// Selects this message key; can be repeated
+    /// Selects this message key or routing key; can be repeated
     #[arg(long, allow_negative_numbers = true)]
     key: Vec<String>,
     /// Selects this binary key; can be repeated
     #[arg(long, value_name = "HEX", value_parser = value::hex)]
     key_hex: Vec<Box<[u8]>>,
+    /// Selects this routing key, whatever the message key is; can be repeated
+    #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
+    routing_key: Vec<String>,
+    /// Selects this tenant; can be repeated
+    #[arg(long, allow_negative_numbers = true)]
+    tenant: Vec<String>,
+    /// Selects reasons that contain this text; can be repeated
+    #[arg(long, value_name = "TEXT")]
+    reason: Vec<String>,
+    /// Selects what failed in this partition; can be repeated
+    #[arg(long, value_name = "INDEX")]
+    partition: Vec<u32>,
+    /// Selects what failed at this offset, or in a range with both ends such as 100-199; can be repeated
+    #[arg(long, value_parser = offsets)]
+    offset: Vec<RangeInclusive<u64>>,
     /// Selects what was dead-lettered at or after this time: 2026-03-01T14:30Z, 2026-03-01 (UTC), or an
     /// age such as 2h
     #[arg(long, value_name = "TIME", value_parser = value::time_ms)]
@@ -50,6 +70,15 @@ pub(crate) struct Selection {
     journal: PathBuf,
     #[command(flatten)]
     connection: Connection,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ShowFlags {
+    /// Writes the payload of one letter unchanged, to a file or a pipe
+    #[arg(long)]
+    raw: bool,
+    #[command(flatten)]
+    selection: Selection,
 }
 
 #[derive(Debug, Args)]
@@ -70,6 +99,7 @@ pub(crate) struct RedriveFlags {
 pub(crate) fn run(action: &Action, json: bool) -> Result {
     match action {
         Action::List(selection) => list(selection, json),
+        Action::Show(flags) => show(flags, json),
         Action::Redrive(flags) => redrive(flags, json),
     }
 }
@@ -79,15 +109,38 @@ impl Selection {
         if self.since.zip(self.until).is_some_and(|(since, until)| since >= until) {
             return Err(Failure::Usage("--since must be earlier than --until".to_owned()));
         }
-        let query = self.key.iter().cloned().fold(Query::new(&self.topic), Query::key);
-        let query = self.key_hex.iter().cloned().fold(query, Query::key);
-        let query = self.since.into_iter().fold(query, Query::since_ms);
-        let query = self.until.into_iter().fold(query, Query::until_ms);
-        let _progress = Progress::start("reading dead letters");
+        let progress = Progress::start("reading dead letters");
         let mut client = self.connection.open()?;
-        let letters = query.list(&mut *client)?;
+        let letters = self.query().list(&mut *client)?;
+        drop(progress);
+        let names = [&self.key, &self.routing_key, &self.tenant];
+        if letters.is_empty() && names.iter().any(|names| !names.is_empty()) {
+            note(
+                "no match; letters that record no routing key or tenant match only by message key",
+            );
+        }
         Ok((client, letters))
     }
+
+    fn query(&self) -> Query {
+        let keys = self.key.iter().map(|key| key.as_bytes().to_vec());
+        let keys = keys.chain(self.key_hex.iter().map(|key| key.to_vec()));
+        let either = |query: Query, key: Vec<u8>| query.key(key.clone()).routing_key(key);
+        let query = keys.fold(Query::new(&self.topic), either);
+        let query = self.routing_key.iter().cloned().fold(query, Query::routing_key);
+        let query = self.tenant.iter().cloned().fold(query, Query::tenant);
+        let query = self.reason.iter().fold(query, Query::reason);
+        let query = self.partition.iter().copied().fold(query, Query::origin_partition);
+        let query = self.offset.iter().cloned().fold(query, Query::origin_offsets);
+        let query = self.since.into_iter().fold(query, Query::since_ms);
+        self.until.into_iter().fold(query, Query::until_ms)
+    }
+}
+
+fn offsets(text: &str) -> std::result::Result<RangeInclusive<u64>, &'static str> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let range = first.parse().ok().zip(last.parse().ok()).map(|(first, last)| first..=last);
+    range.filter(|range| !range.is_empty()).ok_or("expected an offset, or a range such as 100-199")
 }
 
 fn list(selection: &Selection, json: bool) -> Result {
@@ -95,11 +148,30 @@ fn list(selection: &Selection, json: bool) -> Result {
     let (_, letters) = selection.read()?;
     let is_sent = |letter: &Letter| sent.contains(letter, None);
     match json {
-        true => print(letters.iter().map(|letter| listing::object(letter, is_sent(letter))))?,
+        true => print_json(letters.iter().map(|letter| listing::object(letter, is_sent(letter))))?,
         false => listing::print_table(&letters, is_sent)?,
     }
     note(&format!("dead letters: {}", letters.len()));
     Ok(())
+}
+
+fn show(flags: &ShowFlags, json: bool) -> Result {
+    if flags.raw && json {
+        return Err(Failure::Usage("--raw and --json exclude each other".to_owned()));
+    }
+    let sent = journal::read(&flags.selection.journal)?;
+    let (_, letters) = flags.selection.read()?;
+    let object = |letter| contents::object(letter, sent.contains(letter, None));
+    match &letters[..] {
+        [] => Err(Failure::Check("no dead letter matches".to_owned())),
+        [letter] if flags.raw => contents::write_payload(letter),
+        _ if flags.raw => Err(Failure::Usage(format!(
+            "--raw needs one letter, and {} match; add --partition and --offset",
+            letters.len()
+        ))),
+        _ if json => print_json(letters.iter().map(object)),
+        _ => print(letters.iter().flat_map(contents::lines)),
+    }
 }
 
 fn redrive(flags: &RedriveFlags, json: bool) -> Result {

@@ -6,6 +6,7 @@ mod connection;
 mod dead_letters;
 mod log;
 mod output;
+mod table;
 mod value;
 
 use std::process::ExitCode;
@@ -34,7 +35,7 @@ struct Flags {
 enum Command {
     /// Reports a topic's key distribution, and predicts the speed-up over per-partition ordering
     Analyze(analyze::Flags),
-    /// Lists or redrives dead letters
+    /// Lists, shows or redrives dead letters
     #[command(subcommand)]
     DeadLetters(dead_letters::Action),
     /// Fills, checks, repairs or upgrades an embedded log that no process has open

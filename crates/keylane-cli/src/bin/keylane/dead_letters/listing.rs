@@ -1,4 +1,4 @@
-//! Dead letters as a table and as JSON. Payloads are never printed.
+//! Dead letters as a table and as JSON. A listing has no payloads.
 
 use jiff::Timestamp;
 use keylane_cli::Result;
@@ -6,33 +6,33 @@ use keylane_cli::text::printable;
 use keylane_source::redrive::Letter;
 use serde_json::{Value, json};
 
-use crate::output::print;
+use crate::table::{self, hex};
 
 pub(super) fn print_table(letters: &[Letter], is_sent: impl Fn(&Letter) -> bool) -> Result {
-    if letters.is_empty() {
-        return Ok(());
-    }
-    let header =
-        ["DEAD-LETTERED", "KEY", "ORIGIN", "ATTEMPTS", "REDRIVEN", "REASON"].map(String::from);
-    let rows = || {
-        [header.clone()]
-            .into_iter()
-            .chain(letters.iter().map(|letter| cells(letter, is_sent(letter))))
-    };
-    let widths = rows()
-        .fold([0; 6], |widths, row| std::array::from_fn(|n| widths[n].max(row[n].chars().count())));
-    print(rows().map(|row| {
-        let line: String =
-            row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}  ")).collect();
-        line.trim_end().to_owned()
-    }))
+    table::print_table(
+        [
+            "DEAD-LETTERED",
+            "KEY",
+            "ROUTING-KEY",
+            "TENANT",
+            "ORIGIN",
+            "ATTEMPTS",
+            "REDRIVEN",
+            "REASON",
+        ],
+        &["ROUTING-KEY", "TENANT"],
+        letters.iter().map(|letter| cells(letter, is_sent(letter))),
+    )
 }
 
-fn cells(letter: &Letter, is_sent: bool) -> [String; 6] {
+fn cells(letter: &Letter, is_sent: bool) -> [String; 8] {
+    let routing_key = letter.routing_key().filter(|key| Some(&**key) != letter.message().key());
     let origin = letter.origin().map(|(queue, offset)| format!("{queue}@{offset}"));
     [
         time(letter),
         Some(key(letter)),
+        routing_key.map(|key| printable(&key, 64)),
+        letter.tenant().map(|tenant| printable(&tenant, 64)),
         origin.as_deref().or(letter.origin_topic()).map(|origin| printable(origin.as_bytes(), 300)),
         letter.attempts().map(|attempts| attempts.to_string()),
         is_sent.then(|| "yes".to_owned()),
@@ -43,7 +43,7 @@ fn cells(letter: &Letter, is_sent: bool) -> [String; 6] {
 
 pub(super) fn object(letter: &Letter, is_sent: bool) -> Value {
     let (message, origin) = (letter.message(), letter.origin());
-    let hex = |key: &[u8]| key.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let (routing_key, tenant) = (letter.routing_key(), letter.tenant());
     json!({
         "id": letter.id(),
         "partition": message.queue().index(),
@@ -51,6 +51,9 @@ pub(super) fn object(letter: &Letter, is_sent: bool) -> Value {
         "time": time(letter),
         "key": message.key().map(String::from_utf8_lossy),
         "key_hex": message.key().map(hex),
+        "routing_key": routing_key.as_deref().map(String::from_utf8_lossy),
+        "routing_key_hex": routing_key.as_deref().map(hex),
+        "tenant": tenant.as_deref().map(String::from_utf8_lossy),
         "origin_topic": letter.origin_topic(),
         "origin_partition": origin.map(|(queue, _)| queue.index()),
         "origin_offset": origin.map(|(_, offset)| offset.get()),

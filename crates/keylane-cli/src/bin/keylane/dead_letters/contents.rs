@@ -1,0 +1,68 @@
+//! A dead letter in full: the only place where the command prints a payload or a header's value.
+
+use std::io::{self, IsTerminal, Write};
+
+use keylane_cli::text::printable;
+use keylane_cli::{Failure, Result};
+use keylane_source::redrive::Letter;
+use serde_json::{Value, json};
+
+use super::listing;
+use crate::table::hex;
+
+/// The letter's name, its headers and its payload, then an empty line.
+pub(super) fn lines(letter: &Letter) -> Vec<String> {
+    let (message, text) = (letter.message(), |bytes| printable(bytes, usize::MAX));
+    let mut lines = vec![printable(listing::name(letter).as_bytes(), usize::MAX)];
+    for (name, value) in message.headers().iter() {
+        lines.push(format!("  {}: {}", text(name), value.map_or("(none)".to_owned(), text)));
+    }
+    match (letter.payload_left_out(), message.payload()) {
+        (Some(size), _) => lines.push(format!("  payload: {}", left_out(size))),
+        (None, None) => lines.push("  payload: (none)".to_owned()),
+        (None, Some(payload)) => {
+            lines.push(format!("  payload, {} bytes:", payload.len()));
+            // The indentation keeps a payload from imitating another letter.
+            let parts = payload.split(|byte| *byte == b'\n');
+            lines.extend(parts.map(|line| format!("    {}", text(line))));
+        }
+    }
+    lines.push(String::new());
+    lines
+}
+
+/// The fields of a listing, the headers, and the payload as text or else as hex.
+pub(super) fn object(letter: &Letter, is_sent: bool) -> Value {
+    let (message, mut object) = (letter.message(), listing::object(letter, is_sent));
+    let lossy = String::from_utf8_lossy;
+    let headers = message.headers().iter().map(|(name, it)| json!([lossy(name), it.map(lossy)]));
+    let payload = message.payload().filter(|_| letter.payload_left_out().is_none());
+    let text = payload.and_then(|payload| str::from_utf8(payload).ok());
+    object["headers"] = headers.collect();
+    object["payload"] = json!(text);
+    object["payload_hex"] = json!(payload.filter(|_| text.is_none()).map(hex));
+    object
+}
+
+pub(super) fn write_payload(letter: &Letter) -> Result {
+    let mut out = io::stdout().lock();
+    if out.is_terminal() {
+        return Err(Failure::Usage("--raw does not write to a terminal; redirect it".to_owned()));
+    }
+    let missing = |why| Failure::Check(format!("{}: the payload is {why}", listing::name(letter)));
+    let payload = match (letter.payload_left_out(), letter.message().payload()) {
+        (Some(size), _) => return Err(missing(left_out(size))),
+        (None, None) => return Err(missing("absent".to_owned())),
+        (None, Some(payload)) => payload,
+    };
+    match out.write_all(payload).and_then(|()| out.flush()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            Err(Failure::other("write the payload", error))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn left_out(size: usize) -> String {
+    format!("only in the original message, because {size} bytes were too large to store")
+}
