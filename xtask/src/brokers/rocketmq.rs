@@ -4,6 +4,12 @@
 //! in one folder (jars, messages, configuration, logs, process ids). [`down`] keeps the messages, so
 //! that [`up`] after it is a restart; for an empty broker delete the folder. [`up`] starts what does
 //! not run: after [`kill_broker`] the broker alone. [`Access::Proxy`] adds a second broker and a proxy.
+//!
+//! - `bindAddress` does not cover the replication port, the proxy, the controller or 4.9.7, so a Java
+//!   agent replaces the wildcard address, and the sockets are checked after each start.
+//!   `scanAvailableNameSrv=false` keeps the name server from connecting to the host's external address.
+//! - With `timerWheelEnable=false`, the broker sometimes logs a null pointer from a scheduled clean-up.
+//! - A broker takes over 10 s to exit on SIGTERM.
 
 use std::fs;
 use std::io::{Read, Write};
