@@ -19,15 +19,24 @@
 //!
 //! # Authentication
 //!
-//! [`KafkaSourceBuilder::set`] takes any property of librdkafka, including those for certificates,
-//! SCRAM, OAuth and Kerberos. [`KafkaSourceBuilder::oauth_token`] takes tokens of your own, for AWS
-//! MSK with IAM for example. `docs/kafka-login.md` in the repository has an example for each kind
-//! of cluster.
+//! [`ClientProperties`] reads the file that a provider gives you. Or pass these properties to
+//! [`KafkaSourceBuilder::set`], with `security.protocol=sasl_ssl` except for mutual TLS:
+//!
+//! | mechanism | feature | properties |
+//! | --- | --- | --- |
+//! | PLAIN, SCRAM | `tls` | `sasl.mechanism` (`PLAIN`, `SCRAM-SHA-256` or `SCRAM-SHA-512`), `sasl.username`, `sasl.password` |
+//! | mutual TLS | `tls` | `security.protocol=ssl`, `ssl.certificate.location`, `ssl.key.location`, `ssl.key.password` |
+//! | OIDC | `oidc` | `sasl.mechanism=OAUTHBEARER`, `sasl.oauthbearer.method=oidc`, and `sasl.oauthbearer.client.id`, `.client.secret`, `.token.endpoint.url`, `.scope` |
+//! | Kerberos | `kerberos` | `sasl.mechanism=GSSAPI`, and `sasl.kerberos.service.name`, `.principal`, `.keytab` |
+//!
+//! `ssl.ca.location` names a private CA. [`KafkaSourceBuilder::oauth_token`] takes tokens of your own,
+//! for AWS MSK with IAM for example.
 //!
 //! # Memory
 //!
 //! Messages are copied out of librdkafka's buffers, so a message never retains a fetch response.
-//! `docs/decisions/0004-kafka-read-path.md` explains the design.
+//! Beside the engine's budget, expect up to 64 MiB of prefetched messages
+//! (`queued.max.messages.kbytes`), 1 MiB per partition, and one decompressed fetch response per broker.
 //!
 //! # Features
 //!

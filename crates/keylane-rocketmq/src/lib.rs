@@ -34,8 +34,12 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! `docs/rocketmq-wire.md` in the repository describes the observed broker behaviour.
-//! `docs/decisions/0003-rocketmq-client.md` says why this crate has its own client.
+//! # Beside Java's client
+//!
+//! The source locks its queues at the broker as Java's orderly consumer does, so both can share a
+//! group if they have the same subscriptions and allocation strategy. A killed member keeps its
+//! queues until its locks expire, by default after 60 s. RocketMQ stores no commit metadata, so a
+//! restart redelivers everything from the committed offset on.
 //!
 //! # Not supported
 //!

@@ -10,6 +10,22 @@
 //! | position | the next offset to read; it passes offsets without a message: [`Position`] |
 //! | watermark | the position below which everything is finished, and which is committed: [`Watermark`] |
 //!
+//! # Which brokers fit
+//!
+//! A source needs a broker that keeps a log:
+//!
+//! - Each queue is ordered, and its messages have increasing integer offsets. Gaps are allowed.
+//! - Reading does not remove a message, and a queue can be read again from any retained offset.
+//! - Progress is one stored offset per group and queue. The adaptor may keep it outside the broker.
+//! - One member of a group reads a queue at a time, and learns when it must hand it over.
+//!
+//! Kafka, brokers that speak its protocol, and RocketMQ's pull consumers meet these conditions. A
+//! stream whose positions do not fit an [`Offset`] needs a stable mapping to offsets.
+//!
+//! Work queues that acknowledge and redeliver single messages do not fit: Amazon SQS, RabbitMQ's
+//! classic and quorum queues, Kafka's share groups, RocketMQ's POP. They have no offset to return to,
+//! and a redelivery changes the order.
+//!
 //! # A complete source
 //!
 //! One thread drives a [`Source`]. The source reports [`SourceEvent`]s in order, and the engine

@@ -1,4 +1,4 @@
-//! The pipeline. `ARCHITECTURE.md` lists the modules in the order in which a message meets them.
+//! The pipeline. A message passes these stages:
 //!
 //! ```text
 //! source ─► queue ──► router ─► channels ─► worker(shard) ─► listener

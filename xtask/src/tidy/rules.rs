@@ -33,6 +33,10 @@ const MODES: [&str; 3] = [
     "crates/keylane/src/pipeline/route/order/",
 ];
 
+/// The crates that are not published. The packages of the others do not contain `docs/`.
+const UNPUBLISHED: [&str; 4] =
+    ["example-service", "keylane-docs", "keylane-fuzz", "keylane-verify"];
+
 /// Everything that is wrong with this file.
 pub(super) fn check(file: &str, text: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -65,6 +69,9 @@ fn each_line(file: &str, line: &str, found: &mut dyn FnMut(String)) {
             found(format!("machine-specific path: {first}{second}"));
         }
     }
+    if is_published(file) && has_path(line, "docs/") {
+        found("the crate's package has no docs/: state the fact here".to_owned());
+    }
     if !file.ends_with(".rs") {
         return;
     }
@@ -78,6 +85,13 @@ fn each_line(file: &str, line: &str, found: &mut dyn FnMut(String)) {
     if columns > most && !may_be_long(line) {
         found(format!("{columns} columns, {most} at most"));
     }
+}
+
+fn is_published(file: &str) -> bool {
+    let Some((name, _)) = file.strip_prefix("crates/").and_then(|it| it.split_once('/')) else {
+        return false;
+    };
+    !UNPUBLISHED.contains(&name) && (is_production(file) || file.ends_with("/README.md"))
 }
 
 /// Strings, tables and addresses cannot be broken where one likes.
@@ -172,6 +186,14 @@ mod tests {
 
     fn objects_to(file: &str, line: &str) -> bool {
         !check_line(file, line).is_empty()
+    }
+
+    #[test]
+    fn a_published_crate_does_not_refer_to_the_manual() {
+        assert!(objects_to("crates/keylane/src/a.rs", "/// See `docs/a.md`."));
+        assert!(objects_to("crates/keylane/README.md", "See docs/a.md."));
+        assert!(!objects_to("crates/keylane/tests/it/a.rs", "/// See `docs/a.md`."));
+        assert!(!objects_to("crates/keylane-docs/src/lib.rs", "/// See `docs/a.md`."));
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! the lock of the heap that this thread allocates from. Spread over the work on each message, the
 //! reading thread and the fetching one meet at that lock all the time, and whoever has to wait is put
 //! to sleep. Freed in one go, thousands of messages are through while the other sleeps once; freed
-//! elsewhere, they cost the reading thread nothing (`docs/performance.md` has the figures).
+//! elsewhere, they cost the reading thread nothing.
 //!
 //! # Invariants
 //!

@@ -8,7 +8,7 @@
 //! another member's first commit may come at the same time.
 //!
 //! What is left: another member's table that takes the place of this one after the commit was read
-//! back. The queue's next commit makes good for it (`docs/rocketmq-wire.md`, offsets).
+//! back. The queue's next commit makes good for it.
 
 use std::collections::{HashMap, VecDeque};
 

@@ -8,8 +8,8 @@
 //! | `SuspendCurrentQueueAMoment`, panic | this batch is redelivered, and it counts | the same; what was kept stays |
 //!
 //! Whatever is redelivered does so after the suspend time; until then its lane is held back: the key in
-//! key-sharded mode, the queue in queue-locked mode. Where this differs from the Java client, and
-//! why, is in `docs/rocketmq-differences.md`.
+//! key-sharded mode, the queue in queue-locked mode. Unlike in the Java client, `Rollback` redelivers
+//! with `auto_commit` on, and a suspended batch is retried one message at a time.
 
 use std::fmt;
 use std::ops::Range;

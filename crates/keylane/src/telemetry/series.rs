@@ -1,5 +1,4 @@
-//! The series that are exported: names, labels and meanings. `docs/operations.md` has the same table,
-//! with what a bad value says; a test compares the two.
+//! The series that are exported: names, labels and meanings. A test compares them with the manual.
 //!
 //! Names follow Prometheus' conventions: base units, `_total` for counters. All have the label
 //! `consumer`, the option `thread_name`. No label is a key, a queue or an epoch, so there are as many

@@ -21,7 +21,7 @@ use self::visits::goes_away;
 
 /// A thread that has nothing to do lets others run so often before it parks, if messages come
 /// [densely](DENSE). To park and to be woken costs as much as some dozens of messages; meanwhile,
-/// more of them come together (`docs/performance.md`).
+/// more of them come together.
 const YIELDS: usize = 6;
 
 /// Messages come densely while so many waits in a row, and all that follow, are shorter than this. Where

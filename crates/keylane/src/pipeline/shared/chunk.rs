@@ -57,8 +57,7 @@ pub(crate) struct Entry {
 }
 
 /// The engine's own notes on a message. Kept small, as it is moved with it, and of whole words,
-/// because a processor waits for what was just put together from smaller pieces
-/// (`docs/performance.md`).
+/// because a processor waits for what was just put together from smaller pieces.
 #[derive(Debug, Clone)]
 pub(crate) struct Tag {
     /// Only for the few that need it.
