@@ -1,15 +1,13 @@
 //! Real brokers on loopback, each in a folder of its own, usually below the target folder. One that is
 //! stopped keeps what it holds; for an empty one delete the folder.
 
+mod jvm;
 mod kafka;
 mod maven;
 mod ports;
 mod rocketmq;
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::thread;
-use std::time::Duration;
 
 use clap::ValueEnum;
 
@@ -18,7 +16,8 @@ use crate::outcome::{Ended, Failure, say};
 
 pub use kafka::Tls;
 pub use kafka::cluster::{KafkaCluster, KafkaNode};
-pub use rocketmq::Secure;
+pub use maven::peers;
+pub use rocketmq::{RocketmqJars, Secure, check_loopback};
 
 /// Whose broker it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -164,27 +163,18 @@ impl Place {
 
     /// Kills it as a crash would, and starts it again.
     pub fn restart(&self) -> Ended<Running> {
-        let failed = |error: String| self.failed("kill", error);
-        match (self.broker, self.status()?) {
-            (_, None) => {}
-            (Broker::Rocketmq, Some(_)) => rocketmq::kill_broker(&self.folder).map_err(failed)?,
-            (Broker::Kafka, Some(running)) => {
-                let pid = running.pid.to_string();
-                let killed = Command::new("kill").args(["-KILL", &pid]).status();
-                killed.map_err(|error| failed(error.to_string()))?;
-                // Gone when it is reaped; until then its port may not be free.
-                while self.status()?.is_some() {
-                    thread::sleep(Duration::from_millis(20));
-                }
-            }
+        match self.broker {
+            Broker::Kafka => kafka::server(&self.folder).stop("-KILL"),
+            Broker::Rocketmq => rocketmq::kill_broker(&self.folder),
         }
+        .map_err(|error| self.failed("kill", error))?;
         self.up()
     }
 
     /// Stops it, if it runs.
     pub fn down(&self) -> Ended {
         match self.broker {
-            Broker::Kafka => kafka::down(&self.folder),
+            Broker::Kafka => kafka::server(&self.folder).stop("-TERM"),
             Broker::Rocketmq => rocketmq::down(&self.folder),
         }
         .map_err(|error| self.failed("stop", error))

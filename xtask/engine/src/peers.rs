@@ -17,7 +17,6 @@ mod kafka;
 mod kill;
 #[cfg(feature = "kafka")]
 mod latency;
-mod maven;
 mod measured;
 mod member;
 mod report;
@@ -136,7 +135,7 @@ pub(crate) fn run(flags: &PeersFlags) -> Ended {
         return run_on_kafka(flags);
     }
     let mut arena = arena(flags.broker)?;
-    let class_path = maven::build(&maven::project(flags.broker))?;
+    let class_path = class_path(flags.broker)?;
     let rounds = flags.rounds();
     let mut runs = Vec::new();
     for setting in arena.settings(flags.quick) {
@@ -169,7 +168,7 @@ fn run_on_kafka(flags: &PeersFlags) -> Ended {
     #[cfg(feature = "kafka")]
     {
         let arena = kafka::open(&contest::address(flags.broker)?);
-        let class_path = maven::build(&maven::project(flags.broker))?;
+        let class_path = class_path(flags.broker)?;
         match flags.what {
             Compared::Kill => kill::run(&arena, &class_path, flags.quick),
             Compared::Isolation => isolation::run(&arena, &class_path, flags.quick),
@@ -254,6 +253,10 @@ impl Setting {
 fn unique_name(what: &str) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     format!("peers-{what}-{}-{}", now.as_millis(), std::process::id())
+}
+
+fn class_path(broker: Broker) -> Ended<String> {
+    crate::brokers::peers(broker).map_err(|error| Failure::other("build the Java clients", error))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! The jars come from the Maven registry through the ordinary `mvn` client, once, and every broker
 //! shares them. Everything else lives in a broker's own folder (data, configuration, certificate,
-//! log, process id). [`down`] keeps the data, so that [`up`] after it is a restart; for an empty
+//! log, process id). A stop keeps the data, so that [`up`] after it is a restart; for an empty
 //! broker delete the folder.
 //!
 //! It answers in plain text and, on ports of their own, through TLS with a certificate that it has
@@ -13,12 +13,11 @@ use std::fmt;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Duration;
 
+use super::jvm::{Server, check_java, create_folder, read, run, write};
 use super::ports::free_ports;
 use super::{maven, remove};
 
@@ -32,16 +31,12 @@ const PROGRAM: &str = include_str!("kafka/KafkaWithKerberos.java");
 const PROGRAM_NAME: &str = "KafkaWithKerberos.java";
 /// A cluster's id is 16 bytes in base64: "keylane-broker-0".
 const CLUSTER_ID: &str = "a2V5bGFuZS1icm9rZXItMA";
-const JAVA_MIN: u32 = 17;
 /// Who may log in.
 const USER: &str = "keylane";
 /// Theirs, and that of the file with the broker's key, which is worth nothing: Java wants one.
 const PASSWORD: &str = "keylane";
 /// Java's own tool for certificates: it comes with every Java, its launcher does not.
 const KEYTOOL: &str = "java.base/sun.security.tools.keytool.Main";
-const START_TIMEOUT: Duration = Duration::from_secs(300);
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
 /// A broker that runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -115,42 +110,16 @@ pub(super) fn up(dir: &Path, jars: &Path, retention: u32) -> Result<Running, Str
     if let Some(running) = status(dir)? {
         return Ok(running);
     }
-    let made = |dir: &Path| -> Result<PathBuf, String> {
-        fs::create_dir_all(dir).map_err(|e| format!("create {}: {e}", dir.display()))?;
-        fs::canonicalize(dir).map_err(|e| format!("{}: {e}", dir.display()))
-    };
-    let (folder, jars) = (Folder(made(dir)?), Jars(made(jars)?));
+    let (folder, jars) = (Folder(create_folder(dir)?), Jars(create_folder(jars)?));
     check_java()?;
     jars.fetch()?;
     folder.configure(&jars, retention)?;
     folder.start(&jars)
 }
 
-/// Stops the broker of `dir`, by the process id that [`up`] has noted. Where none runs, nothing.
-///
-/// # Errors
-///
-/// The process could not be stopped.
-pub(super) fn down(dir: &Path) -> Result<(), String> {
-    let Some(running) = status(dir)? else { return Ok(()) };
-    let stopped = |wait: Duration| -> Result<bool, String> {
-        let deadline = Instant::now() + wait;
-        while status(dir)?.is_some() {
-            if Instant::now() >= deadline {
-                return Ok(false);
-            }
-            thread::sleep(LOOK_AGAIN);
-        }
-        Ok(true)
-    };
-    signal(running.pid, "-TERM")?;
-    if !stopped(STOP_TIMEOUT)? {
-        signal(running.pid, "-KILL")?;
-        if !stopped(STOP_TIMEOUT)? {
-            return Err(format!("Kafka's process {} does not end", running.pid));
-        }
-    }
-    fs::remove_file(Folder(dir.to_owned()).pid_file()).map_err(|e| format!("forget the pid: {e}"))
+/// The process of the broker in `dir`.
+pub(super) fn server(dir: &Path) -> Server {
+    Server::new(dir, "broker", PROGRAM_NAME)
 }
 
 /// Throws away what the stopped broker of `dir` stored. Its configuration goes first: without it
@@ -176,17 +145,7 @@ pub(super) fn empty(dir: &Path) -> Result<(), String> {
 ///
 /// The folder holds something that is not ours.
 pub(super) fn status(dir: &Path) -> Result<Option<Running>, String> {
-    let folder = Folder(dir.to_owned());
-    let Ok(text) = fs::read_to_string(folder.pid_file()) else { return Ok(None) };
-    let pid: u32 = text
-        .trim()
-        .parse()
-        .map_err(|_| format!("{} holds no process id: {text:?}", folder.pid_file().display()))?;
-    // A process id may belong to somebody else by now.
-    if !command_line(pid)?.is_some_and(|line| line.contains(PROGRAM_NAME)) {
-        return Ok(None);
-    }
-    folder.running(pid).map(Some)
+    server(dir).pid()?.map(|pid| Folder(dir.to_owned()).running(pid)).transpose()
 }
 
 /// Where the broker of `dir` stores its topics, a folder a partition.
@@ -199,17 +158,10 @@ struct Jars(PathBuf);
 
 impl Jars {
     fn fetch(&self) -> Result<(), String> {
-        let (lib, pom) = (self.0.join("lib"), self.0.join("pom.xml"));
-        // The pom is written last: it says which jars are there, and that all of them are.
-        if fs::read_to_string(&pom).is_ok_and(|known| known == POM) {
-            return Ok(());
+        if maven::fetch(&self.0, POM, "Kafka's")? {
+            let _ = fs::remove_file(self.classes());
         }
-        let _ = fs::remove_dir_all(&lib);
-        let _ = fs::remove_file(self.classes());
-        let wanted = self.0.join("wanted.xml");
-        fs::write(&wanted, POM).map_err(|e| format!("write {}: {e}", wanted.display()))?;
-        maven::copy_dependencies(&wanted, &lib, "Kafka's")?;
-        fs::rename(&wanted, &pom).map_err(|e| format!("rename {}: {e}", wanted.display()))
+        Ok(())
     }
 
     /// The broker's classes as Java has them in memory. A broker that finds them answers after two
@@ -230,16 +182,8 @@ impl Jars {
 struct Folder(PathBuf);
 
 impl Folder {
-    fn pid_file(&self) -> PathBuf {
-        self.0.join("broker.pid")
-    }
-
     fn properties(&self) -> PathBuf {
         self.0.join("server.properties")
-    }
-
-    fn log(&self) -> PathBuf {
-        self.0.join("broker.log")
     }
 
     fn keystore(&self) -> PathBuf {
@@ -267,8 +211,7 @@ impl Folder {
         self.make_certificate()?;
         let [broker, tls, login, mutual, controller, kerberos] = free_ports()?;
         let kerberos = kerberos.to_string();
-        fs::write(self.kerberos(), KERBEROS.replace("{kerberos}", &kerberos))
-            .map_err(|e| format!("write {}: {e}", self.kerberos().display()))?;
+        write(&self.kerberos(), &KERBEROS.replace("{kerberos}", &kerberos))?;
         let text = PROPERTIES
             .replace("{port}", &broker.to_string())
             .replace("{tls}", &tls.to_string())
@@ -282,7 +225,7 @@ impl Folder {
             .replace("{password}", PASSWORD)
             .replace("{retention}", &retention.to_string())
             .replace("{data}", &self.data().display().to_string());
-        fs::write(self.0.join("new.properties"), text).map_err(|e| format!("write: {e}"))?;
+        write(&self.0.join("new.properties"), &text)?;
         let mut format = jars.java(128);
         format.current_dir(&self.0);
         format.args(["kafka.tools.StorageTool", "format", "--ignore-formatted"]);
@@ -314,10 +257,8 @@ impl Folder {
     }
 
     fn start(&self, jars: &Jars) -> Result<Running, String> {
-        let log = fs::File::create(self.log()).map_err(|e| format!("create the log: {e}"))?;
-        let errors = log.try_clone().map_err(|e| format!("share the log: {e}"))?;
         let program = self.0.join(PROGRAM_NAME);
-        fs::write(&program, PROGRAM).map_err(|e| format!("write {}: {e}", program.display()))?;
+        write(&program, PROGRAM)?;
         let mut broker = jars.java(256);
         // The first broker that is stopped, and not killed, leaves them.
         let classes = jars.classes();
@@ -325,32 +266,16 @@ impl Folder {
         broker.arg(format!("-XX:{option}={}", classes.display()));
         broker.arg(format!("-Djava.security.krb5.conf={}", self.kerberos().display()));
         broker.arg(program).arg(self.properties()).current_dir(&self.0);
-        // A group of its own: an interrupt at the terminal does not reach it.
-        broker.stdin(Stdio::null()).stdout(log).stderr(errors).process_group(0);
-        let mut child = broker.spawn().map_err(|e| format!("start java: {e}"))?;
-        fs::write(self.pid_file(), child.id().to_string())
-            .map_err(|e| format!("write {}: {e}", self.pid_file().display()))?;
-        let running = self.running(child.id())?;
-        let deadline = Instant::now() + START_TIMEOUT;
-        while !answers(&running.servers) {
-            let log = self.log();
-            if let Ok(Some(status)) = child.try_wait() {
-                return Err(format!("Kafka ended with {status}; its log is {}", log.display()));
-            }
-            if Instant::now() >= deadline {
-                let _ = down(&self.0);
-                return Err(format!("Kafka does not respond; its log is {}", log.display()));
-            }
-            thread::sleep(LOOK_AGAIN);
-        }
-        Ok(running)
+        let (server, address) = (server(&self.0), self.running(0)?.servers);
+        let _ = fs::remove_file(server.log());
+        server.spawn(&mut broker)?;
+        self.running(server.wait_until(|| answers(&address))?)
     }
 
     /// What the configuration says of the broker that runs as this process.
     fn running(&self, pid: u32) -> Result<Running, String> {
         let path = self.properties();
-        let text =
-            fs::read_to_string(&path).map_err(|e| format!("read {}: {e}", path.display()))?;
+        let text = read(&path)?;
         let port = port_of(&text, "PLAINTEXT");
         let port = port.ok_or_else(|| format!("{} names no port", path.display()))?;
         let at = |listener| port_of(&text, listener).map(address);
@@ -376,48 +301,6 @@ fn port_of(properties: &str, listener: &str) -> Option<u16> {
     one.rsplit(':').next()?.trim().parse().ok()
 }
 
-fn check_java() -> Result<(), String> {
-    let mut java = Command::new("java");
-    let output = java.arg("-version").output().map_err(|e| {
-        format!("java cannot be run ({e}): Kafka's broker needs Java {JAVA_MIN} or later")
-    })?;
-    let text = String::from_utf8_lossy(&output.stderr).into_owned();
-    match java_version(&text) {
-        Some(version) if version >= JAVA_MIN => Ok(()),
-        _ => {
-            let first = text.lines().next().unwrap_or_default();
-            Err(format!("Kafka's broker needs Java {JAVA_MIN} or later; `java -version`: {first}"))
-        }
-    }
-}
-
-/// The major version that `java -version` prints: `17.0.15` is 17, `1.8.0_402` is 8.
-fn java_version(text: &str) -> Option<u32> {
-    let quoted = text.split('"').nth(1)?;
-    let mut parts = quoted.split(['.', '_', '-', '+']).map(|part| part.parse::<u32>().ok());
-    match parts.next()?? {
-        1 => parts.next()?,
-        major => Some(major),
-    }
-}
-
-/// Runs to the end; the error carries the last lines of what it printed.
-fn run(command: &mut Command, why: &str) -> Result<(), String> {
-    let name = command.get_program().to_string_lossy().into_owned();
-    let output = command
-        .stdin(Stdio::null())
-        .output()
-        .map_err(|e| format!("{name} cannot be run ({e}): {why}"))?;
-    if output.status.success() {
-        return Ok(());
-    }
-    let printed = [&output.stdout[..], &output.stderr[..]].concat();
-    let printed = String::from_utf8_lossy(&printed).into_owned();
-    let lines: Vec<_> = printed.lines().filter(|line| !line.trim().is_empty()).collect();
-    let last = lines[lines.len().saturating_sub(8)..].join("\n  ");
-    Err(format!("{name} failed with {}: {why}\n  {last}", output.status))
-}
-
 /// Whether a Kafka broker answers there: it is asked which requests it knows.
 fn answers(servers: &str) -> bool {
     let ask = || -> std::io::Result<bool> {
@@ -439,33 +322,9 @@ const API_VERSIONS: [u8; 14] = {
     [0, 0, 0, 10, 0, 18, 0, 0, a, b, c, d, 0xff, 0xff]
 };
 
-fn signal(pid: u32, which: &str) -> Result<(), String> {
-    let mut kill = Command::new("kill");
-    run(kill.args([which, &pid.to_string()]), "stop Kafka's process")
-}
-
-/// What a process was started with; none where there is no such process (a zombie included).
-fn command_line(pid: u32) -> Result<Option<String>, String> {
-    let mut ps = Command::new("ps");
-    let output = ps
-        .args(["-ww", "-o", "command=", "-p", &pid.to_string()])
-        .output()
-        .map_err(|e| format!("ps cannot be run ({e}): it tells whether Kafka runs"))?;
-    let line = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    Ok((!line.is_empty()).then_some(line))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn javas_version_is_the_number_that_people_say() {
-        assert_eq!(java_version("openjdk version \"17.0.15\" 2025-04-15\nOpenJDK"), Some(17));
-        assert_eq!(java_version("java version \"1.8.0_402\""), Some(8));
-        assert_eq!(java_version("openjdk version \"25-ea\""), Some(25));
-        assert_eq!(java_version("command not found"), None);
-    }
 
     #[test]
     fn the_port_is_read_back_from_the_configuration() {
@@ -475,22 +334,5 @@ mod tests {
         let plain = "advertised.listeners=PLAINTEXT://127.0.0.1:9092";
         assert_eq!((port_of(plain, "PLAINTEXT"), port_of(plain, "TLS")), (Some(9_092), None));
         assert_eq!(port_of("listeners=x", "PLAINTEXT"), None);
-    }
-
-    #[test]
-    fn an_empty_folder_has_no_broker_and_needs_no_stop() {
-        let dir = tempfile::tempdir().unwrap();
-        assert_eq!(status(dir.path()), Ok(None));
-        assert_eq!(down(dir.path()), Ok(()));
-    }
-
-    #[test]
-    fn a_process_id_of_somebody_else_is_not_the_broker() {
-        let dir = tempfile::tempdir().unwrap();
-        let folder = Folder(dir.path().to_owned());
-        fs::write(folder.pid_file(), std::process::id().to_string()).unwrap();
-        assert_eq!(status(dir.path()), Ok(None));
-        fs::write(folder.pid_file(), "soon").unwrap();
-        assert!(status(dir.path()).unwrap_err().contains("holds no process id"));
     }
 }

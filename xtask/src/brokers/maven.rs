@@ -7,6 +7,8 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use super::Broker;
+use super::jvm::{create_folder, last_lines, write};
 use crate::outcome::say;
 
 const ATTEMPTS: u32 = 3;
@@ -14,19 +16,70 @@ const ATTEMPTS: u32 = 3;
 const LIMIT: Duration = Duration::from_secs(8 * 60);
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
-/// Copies what this pom depends on, with what that depends on, into a folder. Maven's lines go into
-/// `fetch.log` beside the pom.
-///
-/// # Errors
-///
-/// Maven is missing, or failed as often as it was tried; the last lines of what it printed.
-pub(super) fn copy_dependencies(pom: &Path, into: &Path, whose: &str) -> Result<(), String> {
-    say(&format!("fetches {whose} jars with Maven, once: that takes a minute or two"));
+/// Copies the dependencies of this pom to `lib` in the folder, unless they are there. Returns whether
+/// it did.
+pub(super) fn fetch(folder: &Path, pom: &str, whose: &str) -> Result<bool, String> {
+    // The pom is written last: it says which jars are there, and that all of them are.
+    once(&folder.join("pom.xml"), pom, || {
+        let _ = fs::remove_dir_all(folder.join("lib"));
+        write(&folder.join("wanted.xml"), pom)?;
+        copy_dependencies(&folder.join("wanted.xml"), folder, &[], whose)
+    })
+}
+
+/// Compiles this broker's Java clients in `benches/peers`, and returns their class path.
+pub fn peers(broker: Broker) -> Result<String, String> {
+    let project = crate::folders::root().join("benches/peers").join(broker.name());
+    let sources = sources(&project).map_err(|error| format!("{}: {error}", project.display()))?;
+    let target = create_folder(&project.join("target"))?;
+    once(&target.join("built-from"), &sources, || {
+        copy_dependencies(&project.join("pom.xml"), &target, &["compile"], "the Java clients'")
+    })?;
+    Ok(format!("{0}/classes:{0}/lib/*", target.display()))
+}
+
+/// Runs `make` and writes the stamp, unless it has this text already. Other processes wait meanwhile.
+pub(super) fn once(
+    stamp: &Path,
+    text: &str,
+    make: impl FnOnce() -> Result<(), String>,
+) -> Result<bool, String> {
+    let lock = File::create(stamp.with_extension("lock")).and_then(|it| it.lock().map(|()| it));
+    let _lock = lock.map_err(|error| format!("lock {}: {error}", stamp.display()))?;
+    if fs::read_to_string(stamp).is_ok_and(|known| known == text) {
+        return Ok(false);
+    }
+    let _ = fs::remove_file(stamp);
+    make()?;
+    write(stamp, text).map(|()| true)
+}
+
+/// All that goes into a build: the text of the pom and of each class.
+fn sources(project: &Path) -> std::io::Result<String> {
+    let mut text = fs::read_to_string(project.join("pom.xml"))?;
+    let mut folders = vec![project.join("src")];
+    let mut files = Vec::new();
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(folder)? {
+            let path = entry?.path();
+            if path.is_dir() { folders.push(path) } else { files.push(path) }
+        }
+    }
+    files.sort();
+    for file in files {
+        text.push_str(&fs::read_to_string(file)?);
+    }
+    Ok(text)
+}
+
+/// Runs the goals, and copies the dependencies to `lib` in the folder. Maven logs to `fetch.log` there.
+fn copy_dependencies(pom: &Path, folder: &Path, goals: &[&str], whose: &str) -> Result<(), String> {
+    say(&format!("fetching {whose} jars with Maven, once: that takes a minute or two"));
     let mut failure = String::new();
     for attempt in 1..=ATTEMPTS {
         let mut mvn = Command::new("mvn");
-        mvn.args(["-B", "-q", "-f"]).arg(pom).arg("dependency:copy-dependencies");
-        mvn.arg(format!("-DoutputDirectory={}", into.display()));
+        mvn.args(["-B", "-q", "-f"]).arg(pom).args(goals).arg("dependency:copy-dependencies");
+        mvn.arg(format!("-DoutputDirectory={}", folder.join("lib").display()));
         // The first are for Maven up to 3.8, the others for later ones.
         mvn.args(["-Dmaven.wagon.http.retryHandler.count=3", "-Dmaven.wagon.rto=60000"]);
         mvn.args(["-Daether.connector.http.retryHandler.count=3"]);
@@ -35,7 +88,7 @@ pub(super) fn copy_dependencies(pom: &Path, into: &Path, whose: &str) -> Result<
             // Maven remembers what it could not find, and would not look again today.
             mvn.arg("-U");
         }
-        match run(&mut mvn, &pom.with_file_name("fetch.log"), LIMIT) {
+        match run(&mut mvn, &folder.join("fetch.log"), LIMIT) {
             Ok(()) => return Ok(()),
             Err(Trouble::Missing(why)) => {
                 return Err(format!(
@@ -76,10 +129,7 @@ fn run(command: &mut Command, log: &Path, limit: Duration) -> Result<(), Trouble
             None => thread::sleep(LOOK_AGAIN),
         }
     };
-    let printed = fs::read(log).map_err(failed)?;
-    let printed = String::from_utf8_lossy(&printed).into_owned();
-    let lines: Vec<_> = printed.lines().filter(|line| !line.trim().is_empty()).collect();
-    let last = lines[lines.len().saturating_sub(8)..].join("\n  ");
+    let last = last_lines(&fs::read(log).map_err(failed)?);
     Err(Trouble::Failed(format!("{why}\n  {last}")))
 }
 
@@ -91,6 +141,18 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let mut command = Command::new("sh");
         run(command.args(["-c", script]), &folder.path().join("log"), limit)
+    }
+
+    #[test]
+    fn sources_are_all_of_them_in_the_same_order() {
+        let project = tempfile::tempdir().unwrap();
+        let classes = project.path().join("src").join("peer");
+        fs::create_dir_all(&classes).unwrap();
+        fs::write(project.path().join("pom.xml"), "pom;").unwrap();
+        fs::write(classes.join("B.java"), "b;").unwrap();
+        fs::write(classes.join("A.java"), "a;").unwrap();
+        assert_eq!(sources(project.path()).unwrap(), "pom;a;b;");
+        assert!(sources(&classes).is_err());
     }
 
     #[test]

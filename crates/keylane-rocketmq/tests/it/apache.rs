@@ -9,52 +9,28 @@ use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use keylane_rocketmq::Client;
+use xtask::brokers::{Broker, RocketmqJars, check_loopback};
 
 use crate::real;
-
-#[path = "../../../../xtask/src/brokers/rocketmq/sockets.rs"]
-mod sockets;
 
 /// A start may take this long, on a machine that has other things to do.
 const START: Duration = Duration::from_secs(300);
 const LOOK: Duration = Duration::from_millis(100);
-/// What `cargo xtask brokers` starts, too.
-const POM: &str = include_str!("../../../../xtask/src/brokers/rocketmq/pom.xml");
-const NAMESRV: &str = include_str!("../../../../xtask/src/brokers/rocketmq/namesrv.properties");
-const BROKER: &str = include_str!("../../../../xtask/src/brokers/rocketmq/broker.properties");
-const PROXY: &str = include_str!("../../../../xtask/src/brokers/rocketmq/proxy.json");
-const PROXY_JARS: &str = include_str!("../../../../xtask/src/brokers/rocketmq/proxy.xml");
-const JAVA_BEFORE_5: &str =
-    include_str!("../../../../xtask/src/brokers/rocketmq/java-before-5.options");
-const JAVA_OPTIONS: &str = include_str!("../../../../xtask/src/brokers/rocketmq/java.options");
-const LOOPBACK: &str = include_str!("../../../../xtask/src/brokers/rocketmq/Loopback.java");
 const CONTROLLER: &str = include_str!("apache/controller.properties");
 const REPLICA: &str = include_str!("apache/replica.properties");
 /// These JVMs are too short-lived for the optimizing compiler to pay off.
 const QUICK_START: &str = "-XX:TieredStopAtLevel=1";
 /// The default logging of version 5 is slow to start. The path is relative to a test's folder.
 const LOG_ERRORS_ONLY: &str = "-Drmq.logback.configurationFile=conf/errors.xml";
-const LOGBACK: &str = include_str!("../../../../xtask/src/brokers/rocketmq/logback.xml");
 
 /// Says that a test is skipped, for this reason; a failure where nothing may be skipped.
 pub(crate) fn skip(test: &str, why: &str) {
     assert!(std::env::var("CI").as_deref() != Ok("true"), "{test}: {why}");
     println!("skipped: {test}: {why}");
-}
-
-/// What the jars of this Maven project are, fetched or built once: by the pom's folder, the folder
-/// that they go to, and the goals.
-fn jars(pom: &Path, lib: &Path, goals: &[&str]) -> Result<(), String> {
-    let mut mvn = Command::new("mvn");
-    mvn.args(["-B", "-q", "-f"]).arg(pom).args(goals).arg("dependency:copy-dependencies");
-    mvn.arg(format!("-DoutputDirectory={}", lib.display())).stdin(Stdio::null());
-    let output = mvn.output().map_err(|error| format!("mvn cannot be run: {error}"))?;
-    let printed = String::from_utf8_lossy(&output.stdout);
-    if output.status.success() { Ok(()) } else { Err(format!("mvn: {printed}")) }
 }
 
 /// A folder for what tests keep from run to run.
@@ -64,42 +40,9 @@ fn kept(name: &str) -> PathBuf {
     folder
 }
 
-/// Where Apache's jars are.
-fn apache(has_proxy: bool) -> Result<&'static Path, String> {
-    static LIBS: [OnceLock<Result<PathBuf, String>>; 2] = [const { OnceLock::new() }; 2];
-    let fetched = LIBS[usize::from(has_proxy)].get_or_init(|| {
-        let (suffix, more) = if has_proxy { ("-proxy", PROXY_JARS) } else { ("", "") };
-        let folder = kept(&format!("apache-{}{suffix}", real::version()));
-        let pom = folder.join("pom.xml");
-        let text = POM.replace("{version}", &real::version()).replace("<!--{proxy}-->", more);
-        fs::write(&pom, text).unwrap();
-        build_agent(&folder)?;
-        jars(&pom, &folder.join("lib"), &[]).map(|()| folder.join("lib"))
-    });
-    fetched.as_deref().map_err(Clone::clone)
-}
-
-/// Builds the agent that restricts servers to loopback.
-fn build_agent(folder: &Path) -> Result<(), String> {
-    fs::write(folder.join("Loopback.java"), LOOPBACK).unwrap();
-    // Another test process may be using the jar.
-    let built = format!("{}.jar", std::process::id());
-    let mut java = Command::new("java");
-    let status = java.args([QUICK_START, "Loopback.java", &built]).current_dir(folder).status();
-    let renamed = fs::rename(folder.join(built), folder.join("loopback.jar"));
-    renamed.map_err(|error| format!("the loopback agent needs a JDK: {status:?}, {error}"))
-}
-
 /// The class path of the members that are Java's; see `benches/peers/rocketmq`.
-pub(crate) fn peers() -> Result<&'static str, String> {
-    static CLASS_PATH: OnceLock<Result<String, String>> = OnceLock::new();
-    let built = CLASS_PATH.get_or_init(|| {
-        let project = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../benches/peers/rocketmq");
-        let target = project.join("target");
-        jars(&project.join("pom.xml"), &target.join("lib"), &["compile"])?;
-        Ok(format!("{0}/classes:{0}/lib/*", target.display()))
-    });
-    built.as_deref().map_err(Clone::clone)
+pub(crate) fn peers() -> Result<String, String> {
+    xtask::brokers::peers(Broker::Rocketmq)
 }
 
 /// A Java process that writes nothing into the user's folder.
@@ -115,7 +58,7 @@ pub(crate) fn java(class_path: &str, class: &str) -> Command {
 /// A name server and a broker of a test's own. They end with it.
 pub(crate) struct Apache {
     folder: PathBuf,
-    lib: &'static Path,
+    jars: RocketmqJars,
     lease: Duration,
     port: u16,
     /// By the name of their configuration file.
@@ -152,7 +95,7 @@ impl Apache {
         let masters = || client.route("DefaultCluster").map_or(0, |route| route.masters().count());
         wait("both brokers are registered", || masters() == 2);
         apache.proxy = free_ports(2);
-        let text = PROXY
+        let text = RocketmqJars::PROXY
             .replace("{namesrv}", &apache.port.to_string())
             .replace("{proxy}", &apache.proxy.to_string())
             .replace("{grpc}", &(apache.proxy + 1).to_string());
@@ -171,28 +114,26 @@ impl Apache {
         if !real::is_there(test) {
             return None;
         }
-        let lib = match apache(brokers.iter().any(|(name, _)| *name == "broker-b")) {
-            Ok(lib) => lib,
-            Err(why) => {
-                skip(test, &why);
-                return None;
-            }
-        };
+        let has_proxy = brokers.iter().any(|(name, _)| *name == "broker-b");
+        let jars =
+            kept(&format!("apache-{}{}", real::version(), if has_proxy { "-proxy" } else { "" }));
+        let jars = RocketmqJars::fetch(&jars, &real::version(), has_proxy);
+        let jars = jars.map_err(|why| skip(test, &why)).ok()?;
         // Poisoned by a test that has failed: the next one can go on.
         let alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
         let folder = kept(&format!("broker-{}", std::process::id())).join(test);
         let conf = folder.join("conf");
         fs::create_dir_all(&conf).unwrap();
         for name in ["namesrv", "broker", "tools"] {
-            fs::write(conf.join(format!("logback_{name}.xml")), LOGBACK).unwrap();
+            fs::write(conf.join(format!("logback_{name}.xml")), RocketmqJars::LOGBACK).unwrap();
         }
-        let shaded = LOGBACK.replace("ch.qos", "org.apache.rocketmq.logging.ch.qos");
+        let shaded = RocketmqJars::LOGBACK.replace("ch.qos", "org.apache.rocketmq.logging.ch.qos");
         fs::write(conf.join("errors.xml"), shaded.replace("WARN", "ERROR")).unwrap();
         let port = free_ports(4);
         let (processes, controller) = (BTreeMap::new(), port + 3);
         let mut apache = Self {
             folder,
-            lib,
+            jars,
             lease,
             port,
             processes,
@@ -201,13 +142,14 @@ impl Apache {
             proxy: 0,
             _alone: alone,
         };
-        apache.configure("namesrv", &format!("{NAMESRV}{name_server}"), 0);
+        apache.configure("namesrv", &format!("{}{name_server}", RocketmqJars::NAMESRV), 0);
         // A broker that finds no name server tries again only after half a minute.
         apache.boot("namesrv");
         for (name, settings) in brokers {
             let port = free_ports(4) + 2;
             // What was acknowledged should be there after a kill; 5 s are the default.
-            let text = format!("{BROKER}flushConsumerOffsetInterval=100\n{settings}");
+            let text =
+                format!("{}flushConsumerOffsetInterval=100\n{settings}", RocketmqJars::BROKER);
             apache.configure(name, &text, port);
             apache.brokers.insert(format!("127.0.0.1:{port}"), name);
             apache.boot(name);
@@ -228,14 +170,21 @@ impl Apache {
 
     /// Starts a process, and waits until it is ready.
     pub(crate) fn boot(&mut self, name: &'static str) {
-        self.processes.insert(name, spawn(&self.folder, self.lib, self.lease, name));
+        let lease = self.lease.as_millis();
+        let lease = format!("-Drocketmq.broker.rebalance.lockMaxLiveTime={lease}");
+        let options =
+            ["-Xmx384m", "-XX:MaxDirectMemorySize=256m", QUICK_START, LOG_ERRORS_ONLY, &lease];
+        let mut java = self.jars.command(&self.folder, name, &options.map(str::to_owned));
+        let log = fs::File::create(self.folder.join(format!("{name}.log"))).unwrap();
+        java.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
+        self.processes.insert(name, java.spawn().unwrap());
         let child = self.processes.get_mut(name).unwrap();
         wait(&format!("{name} has started"), || {
             let log = fs::read_to_string(self.folder.join(format!("{name}.log"))).unwrap();
             assert!(child.try_wait().unwrap().is_none(), "{name} has ended: {log}");
-            log.contains("boot success") || log.contains("startup successfully")
+            RocketmqJars::has_booted(&log)
         });
-        self.processes.values().try_for_each(|child| sockets::check_loopback(child.id())).unwrap();
+        self.processes.values().try_for_each(|child| check_loopback(child.id())).unwrap();
     }
 
     pub(crate) fn controller(&self) -> String {
@@ -288,9 +237,8 @@ impl Apache {
 
     /// The operator's tool, with these arguments.
     pub(crate) fn mqadmin(&self, arguments: &[&str]) -> String {
-        let class_path = self.lib.join("*");
         let class = "org.apache.rocketmq.tools.command.MQAdminStartup";
-        let mut mqadmin = java(&class_path.display().to_string(), class);
+        let mut mqadmin = java(&self.jars.class_path(), class);
         mqadmin.env("ROCKETMQ_HOME", &self.folder).current_dir(&self.folder);
         mqadmin.arg(arguments[0]).args(["-n", &self.address()]).args(&arguments[1..]);
         mqadmin.env("JDK_JAVA_OPTIONS", LOG_ERRORS_ONLY);
@@ -330,29 +278,6 @@ fn wait(what: &str, mut is_so: impl FnMut() -> bool) {
         assert!(start.elapsed() < START, "not so after {START:?}: {what}");
         std::thread::sleep(LOOK);
     }
-}
-
-fn spawn(folder: &Path, lib: &Path, lease: Duration, name: &str) -> Child {
-    let (class, option, extension) = match name {
-        "namesrv" => ("namesrv.NamesrvStartup", "-c", "properties"),
-        "proxy" => ("proxy.ProxyStartup", "-pc", "json"),
-        _ => ("broker.BrokerStartup", "-c", "properties"),
-    };
-    let log = fs::File::create(folder.join(format!("{name}.log"))).unwrap();
-    let mut java = Command::new("java");
-    java.args(["-Xms64m", "-Xmx384m", "-XX:MaxDirectMemorySize=256m", QUICK_START]);
-    java.args(JAVA_OPTIONS.lines()).arg(LOG_ERRORS_ONLY);
-    java.arg(format!("-javaagent:{}", lib.with_file_name("loopback.jar").display()));
-    java.arg(format!("-Duser.home={}", folder.display()));
-    java.arg(format!("-Drocketmq.home.dir={}", folder.display()));
-    java.arg(format!("-Drocketmq.broker.rebalance.lockMaxLiveTime={}", lease.as_millis()));
-    if real::is_before_5() {
-        java.args(JAVA_BEFORE_5.lines());
-    }
-    java.arg("-cp").arg(lib.join("*")).arg(format!("org.apache.rocketmq.{class}"));
-    java.arg(option).arg(folder.join(format!("{name}.{extension}")));
-    java.current_dir(folder).stdin(Stdio::null());
-    java.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap()
 }
 
 /// The first of this many neighbouring ports that are free on loopback. They lie below the ephemeral

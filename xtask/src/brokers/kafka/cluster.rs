@@ -3,18 +3,13 @@
 //! Node N keeps its configuration, data, log and `broker.pid` in the subfolder `node-N`. Ports are
 //! chosen once, so a restarted node has its old address. Listeners are plaintext only.
 
-use std::fs::{self, File};
+use std::fs;
 use std::ops::RangeInclusive;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::process::Command;
 
-use super::{
-    CLUSTER_ID, Folder, Jars, LOOK_AGAIN, START_TIMEOUT, STOP_TIMEOUT, answers, check_java,
-    command_line, free_ports, run, signal,
-};
+use super::{CLUSTER_ID, Folder, Jars, answers, free_ports};
+use crate::brokers::jvm::{Server, check_java, create_folder, run, write};
 use crate::brokers::{Place, remove};
 use crate::folders::target_folder;
 use crate::outcome::{Ended, Failure};
@@ -80,18 +75,12 @@ impl KafkaCluster {
     /// Stops the nodes and keeps their data. A single node gets a controlled shutdown. That needs a
     /// controller quorum, so a whole cluster is killed instead.
     pub fn down(&self) -> Ended {
-        if self.selected.len() == 1 && self.signal_and_wait("-TERM", STOP_TIMEOUT)? {
-            return Ok(());
-        }
-        self.kill()
+        self.stop(if self.selected.len() == 1 { "-TERM" } else { "-KILL" })
     }
 
     /// Kills the nodes, as a crash would.
     pub fn kill(&self) -> Ended {
-        if self.signal_and_wait("-KILL", STOP_TIMEOUT)? {
-            return Ok(());
-        }
-        Err(Failure::other("kill the Kafka cluster", "a node is still running"))
+        self.stop("-KILL")
     }
 
     /// Deletes the folder of a stopped cluster.
@@ -116,32 +105,19 @@ impl KafkaCluster {
         Folder(folder.join(format!("node-{id}")))
     }
 
-    fn running(&self, id: u8) -> Result<Option<KafkaNode>, String> {
+    fn server(&self, id: u8) -> Server {
         let node = self.node(id);
-        let pid = fs::read_to_string(node.pid_file()).ok().and_then(|pid| pid.parse().ok());
-        let Some(pid) = pid else { return Ok(None) };
-        // The process id may have been reused.
-        let properties = node.properties().display().to_string();
-        if !command_line(pid)?.is_some_and(|line| line.ends_with(&properties)) {
-            return Ok(None);
-        }
-        Ok(Some(KafkaNode { id, address: node.running(pid)?.servers, pid }))
+        Server::new(&node.0, "broker", &node.properties().display().to_string())
     }
 
-    /// Returns whether the nodes exited in time.
-    fn signal_and_wait(&self, which: &str, timeout: Duration) -> Ended<bool> {
-        for node in self.status()? {
-            // Fails if the node has just exited; the loop below notices every other failure.
-            let _ = signal(node.pid, which);
-        }
-        let deadline = Instant::now() + timeout;
-        while !self.status()?.is_empty() {
-            if Instant::now() >= deadline {
-                return Ok(false);
-            }
-            thread::sleep(LOOK_AGAIN);
-        }
-        Ok(true)
+    fn running(&self, id: u8) -> Result<Option<KafkaNode>, String> {
+        let Some(pid) = self.server(id).pid()? else { return Ok(None) };
+        Ok(Some(KafkaNode { id, address: self.node(id).running(pid)?.servers, pid }))
+    }
+
+    fn stop(&self, signal: &str) -> Ended {
+        let stopped = self.selected.clone().try_for_each(|id| self.server(id).stop(signal));
+        stopped.map_err(|error| Failure::other("stop the Kafka cluster", error))
     }
 
     fn start(&self) -> Result<(), String> {
@@ -153,8 +129,7 @@ impl KafkaCluster {
             return Err("a node cannot start while most others are down; omit --node".to_owned());
         }
         check_java()?;
-        let jars = Jars(Place::kafka_folder());
-        create_folder(&jars.0)?;
+        let jars = Jars(create_folder(&Place::kafka_folder())?);
         jars.fetch()?;
         if !self.folder.join(SIZE_FILE).exists() {
             self.format(&jars)?;
@@ -163,12 +138,17 @@ impl KafkaCluster {
         let mut spawned = Vec::new();
         for id in self.selected.clone() {
             if self.running(id)?.is_none() {
-                spawned.push((self.node(id), spawn(&self.node(id), &jars)?));
+                let (node, mut broker) = (self.node(id), java(&jars));
+                broker.arg("kafka.Kafka").arg(node.properties()).current_dir(&node.0);
+                self.server(id).spawn(&mut broker)?;
+                spawned.push((self.server(id), node.running(0)?.servers));
             }
         }
-        let ready = spawned.iter_mut().try_for_each(|(node, child)| wait_until_ready(node, child));
+        let ready = spawned
+            .iter()
+            .try_for_each(|(server, address)| server.wait_until(|| answers(address)).map(drop));
         if ready.is_err() {
-            spawned.iter_mut().for_each(|(_, child)| drop(child.kill()));
+            spawned.iter().for_each(|(server, _)| drop(server.stop("-KILL")));
         }
         ready
     }
@@ -208,43 +188,6 @@ fn java(jars: &Jars) -> Command {
     java
 }
 
-fn spawn(node: &Folder, jars: &Jars) -> Result<Child, String> {
-    let log = || {
-        let file = File::options().create(true).append(true).open(node.log());
-        file.map_err(|error| format!("open {}: {error}", node.log().display()))
-    };
-    let mut broker = java(jars);
-    broker.arg("kafka.Kafka").arg(node.properties()).current_dir(&node.0);
-    // In its own process group, so that Ctrl-C at the terminal does not reach it.
-    broker.stdin(Stdio::null()).stdout(log()?).stderr(log()?).process_group(0);
-    let child = broker.spawn().map_err(|error| format!("start java: {error}"))?;
-    write(&node.pid_file(), &child.id().to_string())?;
-    Ok(child)
-}
-
-fn wait_until_ready(node: &Folder, child: &mut Child) -> Result<(), String> {
-    let (address, log) = (node.running(child.id())?.servers, node.log());
-    let deadline = Instant::now() + START_TIMEOUT;
-    while !answers(&address) {
-        if let Ok(Some(status)) = child.try_wait() {
-            return Err(format!("a node exited with {status}; see {}", log.display()));
-        }
-        if Instant::now() >= deadline {
-            return Err(format!("startup timed out; see {}", log.display()));
-        }
-        thread::sleep(LOOK_AGAIN);
-    }
-    Ok(())
-}
-
-fn create_folder(path: &Path) -> Result<(), String> {
-    fs::create_dir_all(path).map_err(|error| format!("create {}: {error}", path.display()))
-}
-
-fn write(path: &Path, text: &str) -> Result<(), String> {
-    fs::write(path, text).map_err(|error| format!("write {}: {error}", path.display()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -260,14 +203,5 @@ mod tests {
         assert!(alone.unwrap_err().to_string().contains("most others are down"));
         fs::write(folder.path().join(SIZE_FILE), "3").unwrap();
         assert!(error(cluster(5)).contains("has 3 nodes"));
-    }
-
-    #[test]
-    fn a_reused_process_id_is_not_a_node() {
-        let folder = tempfile::tempdir().unwrap();
-        let cluster = KafkaCluster::new(3, Some(folder.path())).unwrap();
-        create_folder(&cluster.node(1).0).unwrap();
-        write(&cluster.node(1).pid_file(), &std::process::id().to_string()).unwrap();
-        assert_eq!(cluster.status().unwrap(), []);
     }
 }

@@ -1,9 +1,9 @@
-//! Verifies that a process uses loopback only. The adaptor's tests include this file too.
+//! Verifies that a process uses loopback only.
 
 use std::fs;
 
 /// Fails if the process has a TCP socket on another address. Checks nothing without `/proc`.
-pub(crate) fn check_loopback(pid: u32) -> Result<(), String> {
+pub fn check_loopback(pid: u32) -> Result<(), String> {
     let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
     let open: Vec<_> = files.filter_map(|file| fs::read_link(file.path()).ok()).collect();
     for table in ["tcp", "tcp6"] {

@@ -140,7 +140,7 @@ static GROUPS: LazyLock<Mutex<HashMap<String, JavaGroup>>> = LazyLock::new(Mutex
 
 /// One JVM for all tests. It exits when this process closes its input.
 static JVM: LazyLock<Mutex<ChildStdin>> = LazyLock::new(|| {
-    let mut java = apache::java(apache::peers().unwrap(), "peer.Scripted");
+    let mut java = apache::java(&apache::peers().unwrap(), "peer.Scripted");
     let mut child = java.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let input = child.stdin.take().unwrap();
     std::thread::spawn(move || {

@@ -244,7 +244,7 @@ fn a_java_member_and_ours_share_the_queues_without_overlap_or_gap() {
     let handled = || (count(&ours) + count(&theirs)) as u64;
     under_load(&mut filler, handled, || {
         until_handled(&consumer, 200);
-        let mut java = apache::java(class_path, "peer.GroupMember");
+        let mut java = apache::java(&class_path, "peer.GroupMember");
         java.args([&stage.server, &stage.topic, &stage.group, "2"]);
         let mut java = java.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let (output, noted) = (BufReader::new(java.stdout.take().unwrap()), Arc::clone(&theirs));
