@@ -13,26 +13,26 @@
 //! which keeps little more. Such short runs mostly measure how soon all partitions are being read.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
-use std::collections::HashMap;
+mod runner;
+
 use std::error::Error;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use benches::{cpu_time, median};
-use keylane::{Consumer, Outcome, listen};
+use benches::{interleave, measure};
+use keylane::Consumer;
 use keylane_kafka::{KafkaProducer, KafkaSource, Record};
 use rdkafka::consumer::{Consumer as _, StreamConsumer};
 use rdkafka::message::OwnedMessage;
 use rdkafka::producer::{BaseProducer, Producer as _};
 use rdkafka::{ClientConfig, Message as _, Offset, TopicPartitionList};
-use tokio::runtime::{Builder, Runtime};
+use runner::{MS, TaskPerKey, async_listener, finish, measured_or};
+use tokio::runtime::Runtime;
 use tokio::sync::Notify;
-use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 const PARTITIONS: u32 = 8;
 const KEYS: u64 = 1_000;
-const WORK: Duration = Duration::from_millis(1);
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 /// Reads the topic until the handler has had all of its messages.
@@ -56,7 +56,7 @@ struct Handler {
 impl Handler {
     async fn handle<T>(&self, message: T) {
         self.first_at.get_or_init(Instant::now);
-        tokio::time::sleep(WORK).await;
+        tokio::time::sleep(MS).await;
         std::hint::black_box(message);
         if self.finished.fetch_add(1, Ordering::Relaxed) + 1 == self.messages {
             self.last_at.get_or_init(Instant::now);
@@ -70,15 +70,9 @@ impl Handler {
 }
 
 fn main() -> Result<()> {
-    // `cargo test` runs benchmarks once, to see that they work.
-    let is_measured = std::env::args().any(|argument| argument == "--bench");
-    let broker = std::env::var("KEYLANE_KAFKA").ok();
-    let (messages, few, rounds) = match (is_measured, &broker) {
-        (true, Some(_)) => (2_000_000, 1_000, 5),
-        (true, None) => (200_000, 1_000, 5),
-        (false, _) => (2_000, 20, 1),
-    };
-    let runtime = Builder::new_multi_thread().worker_threads(2).enable_time().build()?;
+    let (broker, runtime) = (std::env::var("KEYLANE_KAFKA").ok(), runner::runtime());
+    let messages = if broker.is_some() { 2_000_000 } else { 200_000 };
+    let (messages, few, rounds) = measured_or((messages, 1_000, 5), (2_000, 20, 1));
     let owner: BaseProducer = ClientConfig::new().set("test.mock.num.brokers", "1").create()?;
     let mock = owner.client().mock_cluster().ok_or("there is no mock cluster")?;
     let name = format!("async-{}", SystemTime::UNIX_EPOCH.elapsed()?.as_millis());
@@ -90,27 +84,20 @@ fn main() -> Result<()> {
     }
     fill(&producer, &topic.name, messages)?;
 
-    let ways: [(&str, Way, u64); 3] = [
-        ("one by one", one_by_one, few),
-        ("by hand", by_hand, messages),
-        ("keylane", keylane, messages),
-    ];
-    let mut runs = [const { (Vec::new(), Vec::new()) }; 3];
-    for _ in 0..rounds {
-        for (&(_, way, messages), (rates, cpu)) in ways.iter().zip(&mut runs) {
-            // Leaked, so that no contender pays for a reference count.
-            let handler = Box::leak(Box::new(Handler { messages, ..Handler::default() }));
-            let before = cpu_time().unwrap_or_default();
-            way(&runtime, &topic, handler)?;
-            let used = cpu_time().unwrap_or_default().saturating_sub(before);
-            rates.push(handler.throughput().ok_or("the run did not finish")?);
-            cpu.push(used.as_secs_f64() * 1e6 / messages as f64);
-        }
-    }
+    let run = |way: Way, messages| {
+        // Leaked, so that no contender pays for a reference count.
+        let handler = Box::leak(Box::new(Handler { messages, ..Handler::default() }));
+        let [_, cpu] = measure(messages, || way(&runtime, &topic, handler).expect("it reads"));
+        [handler.throughput().expect("the run has finished"), cpu]
+    };
+    let medians: [f64; 6] = interleave(rounds, || {
+        let runs = [run(one_by_one, few), run(by_hand, messages), run(keylane, messages)];
+        std::array::from_fn(|at| runs[at / 2][at % 2])
+    });
     println!("medians of {rounds} interleaved runs of {messages} messages");
     println!("           |      msg/s |   CPU µs per msg");
-    for ((name, ..), (rates, cpu)) in ways.iter().zip(&mut runs) {
-        println!("{name:10} | {:10.0} | {:16.1}", median(rates), median(cpu));
+    for (name, row) in ["one by one", "by hand", "keylane"].iter().zip(medians.chunks(2)) {
+        println!("{name:10} | {:10.0} | {:16.1}", row[0], row[1]);
     }
     Ok(())
 }
@@ -151,22 +138,11 @@ fn one_by_one(runtime: &Runtime, topic: &Topic, handler: &'static Handler) -> Re
 fn by_hand(runtime: &Runtime, topic: &Topic, handler: &'static Handler) -> Result<()> {
     runtime.block_on(async {
         let consumer = stream_consumer(topic)?;
-        let mut lanes: HashMap<Vec<u8>, UnboundedSender<OwnedMessage>> = HashMap::new();
+        let mut tasks = TaskPerKey::new();
         for _ in 0..handler.messages {
-            let message = consumer.recv().await?.detach();
-            let lane = lanes.entry(message.key().unwrap_or_default().to_vec());
-            let lane = lane.or_insert_with(|| {
-                let (lane, mut waiting) = unbounded_channel();
-                tokio::spawn(async move {
-                    while let Some(message) = waiting.recv().await {
-                        handler.handle(message).await;
-                    }
-                });
-                lane
-            });
-            lane.send(message)?;
+            tasks.send(consumer.recv().await?.detach(), OwnedMessage::key, |it| handler.handle(it));
         }
-        handler.done.notified().await;
+        tasks.join().await;
         Ok(())
     })
 }
@@ -177,15 +153,9 @@ fn keylane(runtime: &Runtime, topic: &Topic, handler: &'static Handler) -> Resul
     let group = format!("{}-{}", topic.name, RUNS.fetch_add(1, Ordering::Relaxed));
     let partitions = (0..PARTITIONS).map(|partition| (&topic.name, partition));
     let source = KafkaSource::builder(&topic.servers, &group).assign(partitions).build()?;
-    let listener = listen::async_each_on(runtime.handle().clone(), move |message, _| async move {
-        handler.handle(message).await;
-        Ok(Outcome::Done)
-    });
+    let listener = async_listener(runtime, 1_000, |message| handler.handle(message));
     let consumer = Consumer::builder(source).start(listener)?;
-    runtime.block_on(async {
-        handler.done.notified().await;
-        let report = consumer.shut_down(Duration::from_secs(10)).await?;
-        assert_eq!((report.unfinished, report.all_committed()), (0, true));
-        Ok(())
-    })
+    runtime.block_on(handler.done.notified());
+    finish(&consumer);
+    Ok(())
 }

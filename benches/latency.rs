@@ -17,18 +17,21 @@
 //! each queue's offsets ascend, and that all was delivered; keylane's, that all was committed.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
+mod runner;
+
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use benches::{median, pull};
+use benches::{interleave, measure, pull};
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use keylane::{Consumer, Context, Handled, Latency, Listener, Message, Outcome, listen};
 use keylane_source::{FetchLimits, QueueId, SeekTo, Source, SourceError, SourceEvent};
 use keylane_testkit::memory::MemoryTopic;
 use keylane_testkit::tap::Tap;
+use runner::{finish, measured_or, nanos, percentiles};
 
 const QUEUES: u32 = 4;
 const SHARDS: usize = 4;
@@ -37,47 +40,28 @@ const PULL: usize = 256;
 const CAPACITY: usize = 1_024;
 
 fn main() {
-    // `cargo test` runs benchmarks once, to see that they work.
-    let once = !std::env::args().any(|argument| argument == "--bench");
-    let (seconds, full, repetitions) = if once { (0.02, 20_000, 1) } else { (1.0, 1_000_000, 7) };
+    let (seconds, full, repetitions) = measured_or((1.0, 1_000_000, 7), (0.02, 20_000, 1));
     let clock = Instant::now();
-    let half = {
-        let mut full_speed = [Vec::new(), Vec::new()];
-        for _ in 0..repetitions {
-            for (rates, way) in full_speed.iter_mut().zip([bare, keylane]) {
-                let began = Instant::now();
-                way(clock, f64::INFINITY, full);
-                rates.push(full as f64 / began.elapsed().as_secs_f64());
-            }
-        }
-        let [bare, keylane] = full_speed.map(|mut rates| median(&mut rates));
-        println!("at full speed: bare {:.2} M/s, keylane {:.2} M/s", bare / 1e6, keylane / 1e6);
-        bare.min(keylane) / 2.0
-    };
+    let [channel, engine] = interleave(repetitions, || {
+        [bare, keylane].map(|way| measure(full, || drop(way(clock, f64::INFINITY, full)))[0])
+    });
+    println!("at full speed: bare {:.2} M/s, keylane {:.2} M/s", channel / 1e6, engine / 1e6);
     println!("{SHARDS} threads, medians of {repetitions} interleaved runs, microseconds");
     println!(
         "      msg/s | bare: p50     p99   p99.9 | keylane: p50     p99   p99.9 | its own metrics: p50 p99 | load average"
     );
-    for rate in [1_000.0, 10_000.0, 100_000.0, half] {
+    for rate in [1_000.0, 10_000.0, 100_000.0, channel.min(engine) / 2.0] {
         let messages = whole(rate * seconds).max(100).next_multiple_of(u64::from(QUEUES));
-        let (mut channel, mut engine, mut own) = (Vec::new(), Vec::new(), Vec::new());
-        for _ in 0..repetitions {
-            channel.push(percentiles(bare(clock, rate, messages).0));
-            let (took, metrics) = keylane(clock, rate, messages);
-            engine.push(percentiles(took));
-            own.extend(metrics);
-        }
-        let [c50, c99, c999] = medians(&channel);
-        let [e50, e99, e999] = medians(&engine);
-        let micros = |at: fn(&Latency) -> Duration| {
-            median(&mut own.iter().map(|own| at(own).as_secs_f64() * 1e6).collect::<Vec<_>>())
-        };
-        println!(
-            "{rate:11.0} | {c50:9.1} {c99:7.1} {c999:7.1} | {e50:12.1} {e99:7.1} {e999:7.1} | {:20.0} {:3.0} | {}",
-            micros(|own| own.p50),
-            micros(|own| own.p99),
-            load()
-        );
+        let [c50, c99, c999, e50, e99, e999, own50, own99] = interleave(repetitions, || {
+            let micros = |took| percentiles(took, [500, 990, 999], 1e3);
+            let [c50, c99, c999] = micros(bare(clock, rate, messages).0);
+            let (took, own) = keylane(clock, rate, messages);
+            let ([e50, e99, e999], own) = (micros(took), own.expect("a consumer has metrics"));
+            let [own50, own99] = [own.p50, own.p99].map(|time| time.as_secs_f64() * 1e6);
+            [c50, c99, c999, e50, e99, e999, own50, own99]
+        });
+        print!("{rate:11.0} | {c50:9.1} {c99:7.1} {c999:7.1} | {e50:12.1} {e99:7.1} {e999:7.1} | ");
+        println!("{own50:20.0} {own99:3.0} | {}", load());
     }
     println!("targets, in the last row and on a machine without other load: p50 20, p99 200");
 }
@@ -88,24 +72,9 @@ fn load() -> String {
     load.split_whitespace().take(2).collect::<Vec<_>>().join(" ")
 }
 
-/// p50, p99 and p99.9, in microseconds.
-fn percentiles(mut nanos: Vec<u64>) -> [f64; 3] {
-    nanos.sort_unstable();
-    [500, 990, 999].map(|per_mille| nanos[nanos.len() * per_mille / 1_000] as f64 / 1e3)
-}
-
-fn medians(runs: &[[f64; 3]]) -> [f64; 3] {
-    [0, 1, 2].map(|at| median(&mut runs.iter().map(|run| run[at]).collect::<Vec<_>>()))
-}
-
 #[expect(clippy::cast_possible_truncation, reason = "a number of messages: of less than 53 bits")]
 fn whole(messages: f64) -> u64 {
     messages as u64
-}
-
-/// Nanoseconds since the benchmark began.
-fn nanos(clock: Instant) -> u64 {
-    u64::try_from(clock.elapsed().as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// Messages that are stamped when they are read.
@@ -128,7 +97,7 @@ fn topic(clock: Instant, messages: u64) -> MemoryTopic {
         Message::new(queue, offset)
             .with_key(keys[place % keys.len()].clone())
             // The field has room for them, and nobody else reads it here.
-            .with_timestamp_ms(i64::try_from(nanos(clock)).unwrap_or(i64::MAX))
+            .with_timestamp_ms(i64::try_from(nanos(clock.elapsed())).unwrap_or(i64::MAX))
     })
 }
 
@@ -156,7 +125,7 @@ impl Note {
 
     fn see(&mut self, message: &Message) {
         let pulled = message.timestamp_ms().and_then(|at| u64::try_from(at).ok());
-        self.took.push(nanos(self.clock) - pulled.expect("each message is stamped"));
+        self.took.push(nanos(self.clock.elapsed()) - pulled.expect("each message is stamped"));
         let next = &mut self.next[message.queue().index() as usize];
         assert!(message.offset().get() >= *next, "{message:?} came after offset {next}");
         *next = message.offset().get() + 1;
@@ -196,8 +165,7 @@ fn keylane(clock: Instant, rate: f64, messages: u64) -> Took {
         thread::park_timeout(Duration::from_millis(5));
     }
     let latency = consumer.metrics().hand_off;
-    let report = consumer.stop(Duration::from_secs(10)).expect("it stops");
-    assert_eq!((report.unfinished, report.all_committed()), (0, true));
+    finish(&consumer);
     // Instances are dropped at the ends of their threads.
     while notes.ended.load(Ordering::Acquire) < SHARDS {
         thread::yield_now();

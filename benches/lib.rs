@@ -1,6 +1,8 @@
 //! What the benchmarks share: messages, a bare reader, interleaved runs, CPU time.
 #![forbid(unsafe_code)]
 
+mod usage;
+
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -8,6 +10,8 @@ use keylane_source::{
     FetchLimits, Message, MessageParts, Offset, QueueId, SeekTo, Source, SourceEvent,
 };
 use keylane_testkit::memory::MemoryTopic;
+
+pub use usage::Usage;
 
 /// How many keys there are, where a benchmark does not say otherwise.
 pub const KEYS: u64 = 10_000;
@@ -111,31 +115,10 @@ pub fn median(values: &mut [f64]) -> f64 {
 /// The CPU time that this process has used so far, to a hundredth of a second; `None` where the
 /// system does not say.
 pub fn cpu_time() -> Option<Duration> {
-    cpu_time_in(&std::fs::read_to_string("/proc/self/stat").ok()?)
+    Usage::own().cpu_time()
 }
 
 /// The same for the running thread of this name.
 pub fn thread_cpu_time(name: &str) -> Option<Duration> {
-    let tasks = std::fs::read_dir("/proc/self/task").ok()?.flatten();
-    let mut stats = tasks.filter_map(|task| std::fs::read_to_string(task.path().join("stat")).ok());
-    cpu_time_in(&stats.find(|stat| stat.contains(&format!("({name})")))?)
-}
-
-fn cpu_time_in(stat: &str) -> Option<Duration> {
-    let fields: Vec<&str> = stat.rsplit(')').next()?.split_whitespace().collect();
-    let ticks = fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;
-    // USER_HZ is 100 on every Linux that there is.
-    Some(Duration::from_millis(ticks * 10))
-}
-
-/// A field of `/proc/self/status`, such as `VmRSS`, in bytes.
-///
-/// # Errors
-///
-/// The system has no such file or field.
-pub fn memory(field: &str) -> std::io::Result<u64> {
-    let status = std::fs::read_to_string("/proc/self/status")?;
-    let line = status.lines().find(|line| line.starts_with(field));
-    let kib = line.and_then(|line| line.split_whitespace().nth(1)?.parse::<u64>().ok());
-    kib.map(|kib| kib << 10).ok_or_else(|| std::io::Error::other(format!("no {field}")))
+    Usage::threads().find(|thread| thread.0 == name)?.1.cpu_time()
 }

@@ -161,7 +161,7 @@ fn measure(kind: &Kind, shape: Shape, listener: &str) -> Result<(u64, u64)> {
 
 /// The child process.
 fn run(kind: &str, at: &str, listener: &str, queues: u32, messages: u64) -> Result<()> {
-    let before = benches::memory("VmRSS")?;
+    let before = benches::Usage::own().resident().ok_or("memory is unknown here")?;
     match kind {
         "log" => consume(log::source(at)?, listener, messages, before),
         #[cfg(feature = "kafka")]
@@ -203,7 +203,8 @@ fn consume(
     if metrics.in_flight_bytes_max > BUDGET {
         return Err(format!("{} bytes in flight", metrics.in_flight_bytes_max).into());
     }
-    let grown = benches::memory("VmHWM")?.saturating_sub(before);
+    let grown =
+        benches::Usage::own().peak().ok_or("memory is unknown here")?.saturating_sub(before);
     println!("{} {grown}", handled.load(Ordering::Relaxed));
     // A call does not return.
     std::process::exit(0)

@@ -29,7 +29,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use benches::{cpu_time, median};
+use benches::{Usage, cpu_time, median};
 use bytes::Bytes;
 use keylane::{Consumer, ConsumerBuilder, Context, Handled, Listener, Message, Outcome, listen};
 use keylane_testkit::memory::{MemorySource, MemoryTopic};
@@ -273,18 +273,7 @@ fn keylane(shape: Shape, messages: u64) -> Cost {
 
 /// Context switches of the threads that live, the main thread's apart.
 fn switches() -> f64 {
-    let main = std::process::id().to_string();
-    let Ok(tasks) = std::fs::read_dir("/proc/self/task") else { return 0.0 };
-    let of_task = |status: String| -> f64 {
-        let switches = status.lines().filter(|line| line.contains("ctxt_switches"));
-        switches.filter_map(|line| line.split_whitespace().nth(1)?.parse::<f64>().ok()).sum()
-    };
-    tasks
-        .flatten()
-        .filter(|task| task.file_name().to_string_lossy() != main)
-        .filter_map(|task| std::fs::read_to_string(task.path().join("status")).ok())
-        .map(of_task)
-        .sum()
+    Usage::threads().filter_map(|(_, thread)| thread.switches()).sum::<u64>() as f64
 }
 
 /// CPU nanoseconds a message of a loop that only pulls.
@@ -377,13 +366,10 @@ fn soak(messages: u64) {
 
 fn print_memory(finished: u64) {
     const MIB: f64 = 1_048_576.0;
-    let resident = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let resident = resident.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = resident.and_then(|line| line.split_whitespace().next()?.parse::<f64>().ok());
     println!(
         "{:17.1} | {:12.1} | {:13.1}",
         finished as f64 / MILLION as f64,
-        kib.unwrap_or_default() / 1_024.0,
+        Usage::own().resident().unwrap_or_default() as f64 / MIB,
         allocated() as f64 / MIB
     );
 }

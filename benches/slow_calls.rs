@@ -15,19 +15,21 @@
 //! messages came in order and one at a time (but for *bare*), and that everything was committed.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
+mod runner;
+
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use benches::{cpu_time, median, pull};
+use benches::{median, pull};
 use keylane::{Consumer, ConsumerBuilder, Message, Mode, Outcome, listen};
 use keylane_testkit::arrivals::{Arrival, Arrivals};
 use keylane_testkit::workload::mix;
+use runner::{MS, finish, has_argument, is_selected, measured_or, nanos, percentiles, share};
 
 const QUEUES: u32 = 16;
 const KEYS: u64 = 100_000;
-const MS: Duration = Duration::from_millis(1);
 
 /// The ways to handle the messages.
 #[derive(Clone, Copy, PartialEq)]
@@ -54,26 +56,20 @@ enum Work {
 }
 
 fn main() {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    // `cargo test` runs benchmarks once, to see that they work.
-    let is_measured = arguments.iter().any(|argument| argument == "--bench");
-    let is_asked = |name: &str| arguments.iter().any(|argument| argument == name);
     let work = match () {
-        () if is_asked("alike") => Work::Alike,
-        () if is_asked("lognormal") => Work::Lognormal,
+        () if has_argument("alike") => Work::Alike,
+        () if has_argument("lognormal") => Work::Lognormal,
         () => Work::OneSlow,
     };
-    let threads: Option<usize> = arguments.iter().find_map(|argument| argument.parse().ok());
-    let one_load =
-        arguments.iter().find_map(|argument| argument.strip_suffix('%')?.parse::<f64>().ok());
-    let (seconds, repetitions) = if is_measured { (2.0, 3) } else { (0.05, 1) };
+    let (seconds, repetitions) = measured_or((2.0, 3), (0.05, 1));
     println!("threads  load       way | p50 / p90 / p99 / p99.9 ms | CPU µs per msg");
     let loads = [(16, 0.3), (16, 0.6), (16, 0.8), (64, 0.3), (64, 0.6), (64, 0.8), (256, 0.23)];
+    let percent = |load: f64| format!("{:.0}%", load * 100.0);
     for (shards, load) in loads {
-        let is_other = one_load.is_some_and(|percent| percent != load * 100.0);
-        if is_other
-            || threads.is_some_and(|threads| threads != shards)
-            || (!is_measured && load != 0.6)
+        let is_load = is_selected(percent(load), loads.map(|row| percent(row.1)));
+        if !(is_load
+            && is_selected(shards, loads.map(|row| row.0))
+            && measured_or(true, load == 0.6))
         {
             continue;
         }
@@ -136,11 +132,14 @@ fn measure(way: Way, shards: usize, work: Work, rate: f64, seconds: f64) -> [f64
     let seen = Arc::new(Seen::new(messages, work, rate));
     let source = Arrivals::new(QUEUES, (0..messages).map(|nth| arrival(nth, rate)).collect());
     let (began, committed) = (source.began(), source.committed());
-    let cpu = cpu_time();
-    if way == Way::Bare {
-        share(source, shards, messages, &seen);
-    } else {
+    let [_, cpu] = benches::measure(messages, || {
         let consumer = match way {
+            Way::Bare => {
+                let handle = |message| seen.handle(&message, &began, false);
+                return share(shards, crossbeam_channel::unbounded(), handle, |send| {
+                    pull(source, messages, 512, |fetched| fetched.into_iter().for_each(send));
+                });
+            }
             Way::QueueLocked => {
                 start(Consumer::in_mode(Mode::QueueLocked, source), shards, &seen, &began)
             }
@@ -152,13 +151,11 @@ fn measure(way: Way, shards: usize, work: Work, rate: f64, seconds: f64) -> [f64
         while committed.load(Ordering::Acquire) < messages {
             thread::sleep(5 * MS);
         }
-        consumer.stop(10_000 * MS).expect("it stops");
-    }
-    let cpu = cpu_time().zip(cpu).map_or(0.0, |(after, before)| (after - before).as_secs_f64());
-    let mut took: Vec<u64> = seen.took.iter().map(|took| took.load(Ordering::Relaxed)).collect();
-    took.sort_unstable();
-    let at = |per_mille: usize| took[took.len() * per_mille / 1_000] as f64 / 1e6;
-    [at(500), at(900), at(990), at(999), cpu * 1e6 / messages as f64]
+        finish(&consumer);
+    });
+    let took = seen.took.iter().map(|took| took.load(Ordering::Relaxed)).collect();
+    let [p50, p90, p99, p999] = percentiles(took, [500, 900, 990, 999], 1e6);
+    [p50, p90, p99, p999, cpu]
 }
 
 fn start<M>(
@@ -187,23 +184,6 @@ fn arrival(nth: u64, rate: f64) -> Arrival {
     let key = mix(&[nth]) % KEYS;
     let queue = u32::try_from(key % u64::from(QUEUES)).expect("few queues");
     Arrival { at: due(nth, rate), queue, key: key.to_le_bytes().to_vec().into() }
-}
-
-/// Threads that share a channel.
-fn share(source: Arrivals, threads: usize, messages: u64, seen: &Arc<Seen>) {
-    let (sender, receiver) = crossbeam_channel::unbounded::<Message>();
-    let began = source.began();
-    let threads = Vec::from_iter((0..threads).map(|_| {
-        let (receiver, seen, began) = (receiver.clone(), Arc::clone(seen), Arc::clone(&began));
-        thread::spawn(move || {
-            receiver.iter().for_each(|message| seen.handle(&message, &began, false))
-        })
-    }));
-    pull(source, messages, 512, |fetched| {
-        fetched.into_iter().for_each(|message| sender.send(message).expect("the threads live"));
-    });
-    drop(sender);
-    threads.into_iter().for_each(|thread| thread.join().expect("no check failed"));
 }
 
 /// What the listener notes.
@@ -237,10 +217,6 @@ impl Seen {
         thread::sleep(self.work.of(nth));
         key.store(2 * nth + 2, Ordering::Release);
     }
-}
-
-fn nanos(time: Duration) -> u64 {
-    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
 fn number(message: &Message) -> u64 {

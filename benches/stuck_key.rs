@@ -55,7 +55,7 @@ fn main() {
             stuck.throughput / control.throughput,
             stuck.spilled_bytes >> 20,
             stuck.drain.as_secs_f64(),
-            benches::memory("VmHWM").unwrap_or(0) >> 20,
+            benches::Usage::own().peak().unwrap_or(0) >> 20,
         );
     }
 }

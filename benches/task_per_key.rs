@@ -11,18 +11,18 @@
 //! Arguments select rows: `sleep`, `yield`, `ready`, `many`, `busy`.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
-use std::collections::HashMap;
+mod runner;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use benches::{interleave, measure, pull};
+use benches::pull;
 use bytes::Bytes;
-use keylane::{Consumer, Outcome, listen};
-use keylane_source::Message;
+use keylane::{Consumer, Message, Outcome, listen};
 use keylane_testkit::memory::MemoryTopic;
-use tokio::runtime::{Builder, Runtime};
-use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use runner::{COMPARED, TaskPerKey, async_listener, compare, consume, measured_or};
+use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 const QUEUES: u32 = 8;
@@ -49,16 +49,9 @@ impl Handler {
 }
 
 fn main() {
-    let arguments: Vec<_> = std::env::args().skip(1).collect();
-    // `cargo test` runs each benchmark once, as a smoke test.
-    let (scale, rounds) =
-        if arguments.iter().any(|it| it == "--bench") { (100, 5) } else { (1, 1) };
-    let runs_all = arguments.iter().all(|it| it.starts_with('-'));
-    let is_selected = |row: &str| runs_all || arguments.iter().any(|it| it == row);
-    let runtime = Builder::new_multi_thread().worker_threads(2).enable_time().build();
-    let runtime = runtime.expect("threads for the runtime");
-    println!("medians of {rounds} interleaved runs");
-    println!("         keys | msg/s: baseline   keylane  ratio | CPU µs: baseline keylane  ratio");
+    let (runtime, scale) = (runner::runtime(), measured_or(100, 1));
+    let is_selected = |row| runner::is_selected(row, ["sleep", "yield", "ready", "many", "busy"]);
+    println!("{COMPARED}");
     let rows = [
         ("sleep", Handler::Sleep, 1_000, 4_000 * scale),
         ("yield", Handler::Yield, 1_000, 8_000 * scale),
@@ -66,17 +59,16 @@ fn main() {
         ("many", Handler::Sleep, 100_000, 4_000 * scale),
     ];
     for (name, handler, keys, messages) in rows.into_iter().filter(|row| is_selected(row.0)) {
-        let [base, ours, ratio, base_cpu, cpu, cpu_ratio] = interleave(rounds, || {
-            let topic = topic(messages, keys, false);
-            let [base, base_cpu] = measure(messages, || match keys > OPEN_MAX {
-                true => bare_tasks(&runtime, messages, handler),
-                false => task_per_key(&runtime, &topic, messages, handler),
-            });
-            let [ours, cpu] = measure(messages, || keylane(&runtime, &topic, handler));
-            [base, ours, ours / base, base_cpu, cpu, cpu / base_cpu]
-        });
-        print!("{name:5} {keys:7} | {base:15.0} {ours:9.0} {ratio:6.2} | ");
-        println!("{base_cpu:16.2} {cpu:7.2} {cpu_ratio:6.2}");
+        // A topic remembers its commits, so each run has its own.
+        let new_topic = || topic(messages, keys, false);
+        let (topic, mut topics) = (new_topic(), [(); 5].map(|()| new_topic()).into_iter());
+        let baseline = || match keys > OPEN_MAX {
+            true => bare_tasks(&runtime, messages, handler),
+            false => task_per_key(&runtime, &topic, messages, handler),
+        };
+        let listener = || async_listener(&runtime, 1_000, move |message| handler.handle(message));
+        let keylane = || consume(&topics.next().expect("five rounds at most"), None, listener());
+        compare(&format!("{name:5} {keys:7}"), messages, baseline, keylane);
     }
     if is_selected("busy") {
         println!("shards | msg/s: busy key  other keys");
@@ -107,25 +99,10 @@ fn topic(messages: u64, keys: u64, has_busy_key: bool) -> MemoryTopic {
 
 fn task_per_key(runtime: &Runtime, topic: &MemoryTopic, messages: u64, handler: Handler) {
     let _entered = runtime.enter();
-    let mut keys: HashMap<Vec<u8>, UnboundedSender<Message>> = HashMap::new();
-    let mut tasks = JoinSet::new();
-    let mut route = |message: Message| {
-        let key = message.key().unwrap_or_default();
-        if let Some(sender) = keys.get(key) {
-            return sender.send(message).expect("the task is running");
-        }
-        let (sender, mut receiver) = unbounded_channel();
-        keys.insert(key.to_vec(), sender);
-        tasks.spawn(async move {
-            handler.handle(message).await;
-            while let Some(message) = receiver.recv().await {
-                handler.handle(message).await;
-            }
-        });
-    };
+    let mut tasks = TaskPerKey::new();
+    let mut route = |message| tasks.send(message, Message::key, move |it| handler.handle(it));
     pull(topic.source(), messages, 512, |fetched| fetched.into_iter().for_each(&mut route));
-    drop(keys);
-    runtime.block_on(tasks.join_all());
+    runtime.block_on(tasks.join());
 }
 
 fn bare_tasks(runtime: &Runtime, messages: u64, handler: Handler) {
@@ -135,21 +112,6 @@ fn bare_tasks(runtime: &Runtime, messages: u64, handler: Handler) {
         }
     };
     runtime.block_on(async { (0..OPEN_MAX).map(task).collect::<JoinSet<_>>().join_all().await });
-}
-
-fn keylane(runtime: &Runtime, topic: &MemoryTopic, handler: Handler) {
-    let listener = listen::async_each_on(runtime.handle().clone(), move |message, _| async move {
-        handler.handle(message).await;
-        Ok(Outcome::Done)
-    });
-    // The run ends with its last commit, so the interval counts against it.
-    let builder = Consumer::builder(topic.source()).commit_interval(Duration::from_millis(10));
-    let consumer = builder.start(listener).expect("the options are valid");
-    while !topic.is_committed() {
-        std::thread::park_timeout(Duration::from_millis(5));
-    }
-    let report = consumer.stop(Duration::from_secs(10)).expect("it stops");
-    assert_eq!((report.unfinished, report.all_committed()), (0, true));
 }
 
 /// Returns the throughput of the other keys and of the busy one, which compete for 64 permits.

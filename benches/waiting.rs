@@ -17,6 +17,8 @@
 //! `-- 64 256`: only these numbers of threads.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
+mod runner;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,25 +31,20 @@ use flate2::read::GzDecoder;
 use keylane::{Consumer, Message, Offset, Outcome, QueueId, listen};
 use keylane_testkit::memory::MemoryTopic;
 use keylane_testkit::workload::{Keys, Prng};
+use runner::{finish, is_selected, measured_or, share, wait_until};
 
 const QUEUES: u32 = 4;
+const THREADS: [usize; 4] = [16, 64, 128, 256];
 const WORK: Duration = Duration::from_millis(1);
 const FLIGHTS: &[u8] = include_bytes!("../xtask/engine/data/flights-2013.csv.gz");
 
 fn main() {
-    // `cargo test` runs benchmarks once, to see that they work.
-    let once = !std::env::args().any(|argument| argument == "--bench");
-    let only: Vec<usize> =
-        std::env::args().skip(1).filter_map(|argument| argument.parse().ok()).collect();
-    let (millis, repetitions) = if once { (50, 1) } else { (3_000, 3) };
+    let (millis, repetitions) = measured_or((3_000, 3), (50, 1));
     println!("medians of {repetitions} interleaved runs of about {millis} ms");
     println!("              throughput in msg/s");
     println!("   N  keys     | best schedule  one channel   keylane | keylane/best");
     let flights = flights();
-    for threads in [16, 64, 128, 256] {
-        if !only.is_empty() && !only.contains(&threads) {
-            continue;
-        }
+    for threads in THREADS.into_iter().filter(|threads| is_selected(*threads, THREADS)) {
         let messages = threads * millis;
         let drawn = |keys: &Keys| {
             let mut draws = Prng::new(1);
@@ -156,15 +153,8 @@ fn messages_of(index: u32, keys: &Numbered) -> (QueueId, Vec<Message>) {
 fn one_channel(threads: usize, keys: &Numbered) -> f64 {
     let messages: Vec<_> = (0..QUEUES).flat_map(|index| messages_of(index, keys).1).collect();
     let (total, began) = (messages.len() as f64, Instant::now());
-    let (sender, receiver) = crossbeam_channel::bounded::<Message>(10_000);
-    thread::scope(|scope| {
-        for _ in 0..threads {
-            let receiver = receiver.clone();
-            scope.spawn(move || receiver.iter().for_each(|_| thread::sleep(WORK)));
-        }
-        messages.into_iter().for_each(|message| sender.send(message).expect("the threads live"));
-        drop(sender);
-    });
+    let feed = |send: &dyn Fn(Message)| messages.into_iter().for_each(send);
+    share(threads, crossbeam_channel::bounded(10_000), |_| thread::sleep(WORK), feed);
     total / began.elapsed().as_secs_f64()
 }
 
@@ -191,12 +181,9 @@ fn keylane(threads: usize, keys: &Arc<Numbered>) -> f64 {
     let began = Instant::now();
     let consumer = Consumer::builder(topic.source()).shards(threads).start(listener);
     let consumer = consumer.expect("the options are right");
-    while done.load(Ordering::Relaxed) < total {
-        thread::sleep(WORK);
-    }
+    wait_until(|| done.load(Ordering::Relaxed) >= total);
     let took = began.elapsed();
-    let report = consumer.stop(Duration::from_secs(10)).expect("it stops");
-    assert_eq!((report.unfinished, report.all_committed()), (0, true));
+    finish(&consumer);
     assert!(topic.is_committed());
     total as f64 / took.as_secs_f64()
 }

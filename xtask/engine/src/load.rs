@@ -25,7 +25,6 @@ mod listener;
 mod progress;
 mod run;
 mod service;
-mod usage;
 mod watch;
 
 // What came of it.

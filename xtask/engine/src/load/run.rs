@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use benches::Usage;
 use hdrhistogram::Histogram;
 use keylane_source::Watermark;
 use keylane_testkit::guarantee::{Scope, Verdict};
@@ -19,7 +20,7 @@ use super::stage::{Producing, Stage, Stored};
 use super::timeline::Timeline;
 use super::watch::Watched;
 use super::workload::Workload;
-use super::{Percentiles, ceiling, usage};
+use super::{Percentiles, ceiling};
 use crate::flags::Mode;
 use crate::outcome::Ended;
 use crate::shape::Shape;
@@ -57,11 +58,11 @@ pub(super) fn run(plan: &Plan, run: RunPlan) -> Ended<RunResult> {
     });
     let threads = threads(plan, run.mode, queues);
     let ceiling_before = ceiling::measure(threads, plan.work);
-    usage::reset_peak();
-    let cpu_before = usage::cpu_seconds();
+    Usage::own().reset_peak();
+    let cpu_before = cpu_seconds();
     let consuming = Consuming { plan, run, workload: &workload, stage: &stage, shared: &shared };
     let mut consumed = consuming.until_done(&before)?;
-    let (cpu_after, peak_bytes) = (usage::cpu_seconds(), usage::peak_bytes());
+    let (cpu_after, peak_bytes) = (cpu_seconds(), Usage::own().peak());
     let tallies = shared.take_tallies();
     let last_done = tallies.iter().filter_map(|tally| tally.last_done).max();
     let others = other_keys(plan, &workload, &tallies, consumed.start);
@@ -98,6 +99,10 @@ pub(super) fn run(plan: &Plan, run: RunPlan) -> Ended<RunResult> {
         samples: consumed.samples,
         trouble: consumed.trouble,
     })
+}
+
+fn cpu_seconds() -> Option<f64> {
+    benches::cpu_time().map(|time| time.as_secs_f64())
 }
 
 fn recorder(plan: &Plan, run: RunPlan, stage: &Stage, queues: usize) -> Recorder {
