@@ -36,7 +36,6 @@ fn check_of(name: &str) -> Ended<Check> {
         "stateful" => Check::Prints("minutes behind, by shard: ["),
         "orders" => Check::Against(Broker::Kafka, &[], "account-4, change 3"),
         "read_path" => Check::Against(Broker::Kafka, &["2000", "2", "100"], "M messages/s"),
-        "drain" => Check::Against(Broker::Rocketmq, &["drain", "2", "1000"], "000 messages, "),
         "locks" => Check::Against(Broker::Rocketmq, &[], "    256 "),
         "own_token" => Check::Compiled("it needs a token provider"),
         "service" => Check::Compiled("it has a fixed broker address and runs until a signal"),

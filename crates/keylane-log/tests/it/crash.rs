@@ -16,6 +16,7 @@ use keylane_log::{Fsync, Log, Options, Record, Retention};
 use keylane_source::{
     Commit, CommitTag, Committed, QueueId, SeekTo, Source, SourceEvent, Watermark,
 };
+use keylane_testkit::workload::Prng;
 
 use crate::support::{LIMITS, assigned};
 
@@ -27,16 +28,11 @@ const RETENTION: &str = "KEYLANE_LOG_CRASH_RETENTION";
 const ROUNDS: u64 = 8;
 const CREATIONS: u64 = 8;
 
-/// SplitMix64: enough to choose moments, and the same for a seed everywhere.
-struct Random(u64);
+struct Random(Prng);
 
 impl Random {
     fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % bound
+        self.0.next_u64() % bound
     }
 }
 
@@ -81,7 +77,7 @@ fn write_until_killed(folder: &Path, seed: u64) -> Result<(), keylane_log::Error
     log.ensure_topic("t", QUEUES)?;
     let producer = log.producer("t")?;
     let mut source = log.source("t", "g")?;
-    let mut random = Random(seed);
+    let mut random = Random(Prng::new(seed));
     let filler = vec![0x5a; 20_000];
     let mut batch = producer.batch();
     let mut events = Vec::new();
@@ -197,7 +193,7 @@ fn seed() -> u64 {
 
 fn kill_in_rounds(retention: Retention) {
     let seed = seed();
-    let mut random = Random(seed);
+    let mut random = Random(Prng::new(seed));
     let folder = tempfile::tempdir().unwrap();
     let mut acknowledged = Acknowledged::default();
     for round in 0..ROUNDS {
@@ -225,7 +221,7 @@ fn the_same_while_records_are_removed() {
 #[test]
 fn a_process_killed_while_it_creates_a_log_leaves_one_or_none() {
     let seed = seed();
-    let mut random = Random(seed);
+    let mut random = Random(Prng::new(seed));
     for round in 0..CREATIONS {
         let folder = tempfile::tempdir().unwrap();
         let mut acknowledged = Acknowledged::default();

@@ -3,27 +3,24 @@
 
 use std::time::Duration;
 
-/// SplitMix64 (Steele et al. 2014): any seed is a good one.
+use keylane_testkit::workload::Prng;
+
+/// Any seed is a good one.
 #[derive(Debug, Clone)]
-pub(crate) struct Random(u64);
+pub(crate) struct Random(Prng);
 
 impl Random {
     pub(crate) fn new(seed: u64) -> Self {
-        Self(seed)
+        Self(Prng::new(seed))
     }
 
     pub(crate) fn number(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        z ^ (z >> 31)
+        self.0.next_u64()
     }
 
     /// At least 0, less than `n`, which is at least 1.
     pub(crate) fn below(&mut self, n: u64) -> u64 {
-        let high = (u128::from(self.number()) * u128::from(n)) >> 64;
-        u64::try_from(high).expect("it is below n")
+        self.0.below(n)
     }
 
     /// An index into something of this length, which is at least 1.
@@ -38,8 +35,7 @@ impl Random {
 
     /// True with this probability.
     pub(crate) fn chance(&mut self, probability: f64) -> bool {
-        // 53 bits are what a float holds exactly.
-        ((self.number() >> 11) as f64) < probability * (1_u64 << 53) as f64
+        self.0.chance(probability)
     }
 
     pub(crate) fn pick<T: Copy>(&mut self, from: &[T]) -> T {
