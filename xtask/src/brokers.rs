@@ -17,6 +17,7 @@ use crate::outcome::{Ended, Failure, say};
 pub use kafka::Tls;
 pub use kafka::cluster::{KafkaCluster, KafkaNode};
 pub use maven::peers;
+pub use ports::free_ports;
 pub use rocketmq::{RocketmqJars, Secure, check_loopback};
 
 /// Whose broker it is.

@@ -16,6 +16,7 @@ mod load;
 mod loom;
 mod memcheck;
 mod oldest;
+mod pages;
 mod planted;
 mod prometheus;
 mod publish;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const PORTS: Range<usize> = 10_000..20_000;
 
 /// Returns consecutive ports that are free on loopback.
-pub(super) fn free_ports<const N: usize>() -> Result<[u16; N], String> {
+pub fn free_ports<const N: usize>() -> Result<[u16; N], String> {
     // The ports are not reserved, so each call and each process starts somewhere else.
     static TRIED: AtomicUsize = AtomicUsize::new(0);
     let start = std::process::id() as usize * 64;

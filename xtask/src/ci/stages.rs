@@ -2,7 +2,8 @@
 
 use super::{
     Depth, Done, benches, code, compat, crash, deny, examples, fuzz, instructions, integration,
-    load, loom, memcheck, oldest, planted, prometheus, publish, semver, sim, site, systems, tests,
+    load, loom, memcheck, oldest, pages, planted, prometheus, publish, semver, sim, site, systems,
+    tests,
 };
 use crate::flags::CiFlags;
 use crate::outcome::{Ended, Failure};
@@ -50,6 +51,7 @@ const STAGES: &[Stage] = &[
     stage(Serial, "crash", "kill -9 and restart", crash::run),
     stage(Broker, "kafka", "tests against real brokers", integration::kafka),
     stage(Broker, "rocketmq", "tests against real brokers", integration::rocketmq),
+    stage(Broker, "pages", "the commands of the tutorial and the guides", pages::run),
     stage(Broker, "prometheus", "dashboard and alerts", prometheus::run),
     stage(Background, "readme", "the README's first command", load::readme),
     stage(Background, "instructions", "counts against the baseline", instructions::run),

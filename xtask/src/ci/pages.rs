@@ -1,0 +1,114 @@
+//! Runs the commands of the manual's guides, and compares their output with what the pages show.
+//!
+//! Each page gets an empty folder beside a link to this checkout, free ports in place of its own, and
+//! a fresh Kafka broker. With `--deep`, cargo builds the reader's project; otherwise a script does.
+
+mod script;
+mod terminal;
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io, thread};
+
+use tempfile::TempDir;
+use xtask::brokers::{Broker, Place, free_ports};
+
+use super::built::{Built, Kind, Library};
+use super::{Depth, Done, is_gate};
+use crate::folders::{root, target_folder};
+use crate::outcome::{Ended, Failure, say};
+use terminal::Terminal;
+
+/// Each page, with the prefix of its service's variables.
+const PAGES: [(&str, &str); 0] = [];
+/// The ports that pages use: probes, admin API, a receiver.
+const PORTS: [&str; 3] = ["9464", "9465", "8400"];
+
+pub(super) fn run(depth: Depth) -> Ended<Done> {
+    let tools = TempDir::new().map_err(|error| Failure::other("create a folder", error))?;
+    let variables = install(tools.path(), depth)?;
+    let folder = target_folder().join("brokers/kafka-pages");
+    let place = Place { folder, ..Place::usual(Broker::Kafka) };
+    place.discard()?;
+    let kafka = match place.up() {
+        Ok(running) => running.address,
+        Err(failure) if is_gate() => return Err(failure),
+        Err(failure) => return Ok(Done::Skipped(failure.to_string())),
+    };
+    let limit = Duration::from_secs(if depth == Depth::Deep { 1_800 } else { 180 });
+    let failures: Vec<String> = thread::scope(|scope| {
+        let (variables, kafka) = (&variables, &kafka);
+        let start = |page| scope.spawn(move || follow(page, variables.clone(), kafka, limit));
+        let ended = PAGES.map(start).map(|it| it.join().unwrap_or(Err("a panic".to_owned())));
+        ended.into_iter().filter_map(Result::err).collect()
+    });
+    place.discard()?;
+    if failures.is_empty() { Ok(Done::Passed) } else { Err(Failure::Broken(failures.join("\n"))) }
+}
+
+/// Puts the programs that pages use into a folder, and returns the variables that select them.
+fn install(tools: &Path, depth: Depth) -> Ended<BTreeMap<String, String>> {
+    let failed = |error: io::Error| Failure::other("install the pages' programs", error);
+    let drill = Built::all(Kind::Example)?.into_iter().filter(|example| example.name == "drill");
+    for built in drill.chain([Built::program("keylane")?]) {
+        symlink(built.command().get_program(), tools.join(&built.name)).map_err(failed)?;
+    }
+    let libraries = tools.join("libraries");
+    if depth == Depth::Short {
+        fs::write(tools.join("cargo"), include_str!("pages/cargo.sh")).map_err(failed)?;
+        fs::set_permissions(tools.join("cargo"), fs::Permissions::from_mode(0o755))
+            .map_err(failed)?;
+        fs::create_dir(&libraries).map_err(failed)?;
+        let others = format!("-Ldependency={}", target_folder().join("debug/deps").display());
+        for Library { name, file } in Library::all()? {
+            let arguments = format!("--extern={name}={}\n{others}\n", file.display());
+            fs::write(libraries.join(name), arguments).map_err(failed)?;
+        }
+    }
+    let variable = |name| std::env::var(name).map_err(|error| Failure::other(name, error));
+    let variables = [
+        ("PATH", format!("{}:{}", tools.display(), variable("PATH")?)),
+        ("REAL_CARGO", variable("CARGO")?),
+        ("LIBRARIES", libraries.display().to_string()),
+        ("CARGO_TARGET_DIR", target_folder().display().to_string()),
+        ("CARGO_TERM_QUIET", "true".to_owned()),
+    ];
+    Ok(variables.map(|(name, value)| (name.to_owned(), value)).into())
+}
+
+fn follow(
+    (page, prefix): (&str, &str),
+    mut variables: BTreeMap<String, String>,
+    kafka: &str,
+    limit: Duration,
+) -> Result<(), String> {
+    let failed = |error: io::Error| format!("{page}: {error}");
+    let folder = TempDir::new().map_err(failed)?;
+    symlink(root(), folder.path().join("keylane")).map_err(failed)?;
+    let ports = free_ports::<{ PORTS.len() }>()?;
+    for (listener, port) in ["PROBES", "ADMIN"].into_iter().zip(ports) {
+        variables.insert(format!("{prefix}_{listener}__ADDRESS"), format!("127.0.0.1:{port}"));
+    }
+    // In two passes, because a free port may contain the digits of another.
+    let mut text = fs::read_to_string(root().join(page)).map_err(failed)?;
+    text =
+        PORTS.iter().zip(0..).fold(text, |text, (port, at)| text.replace(port, &format!("\0{at}")));
+    text = ports
+        .iter()
+        .zip(0..)
+        .fold(text, |text, (port, at)| text.replace(&format!("\0{at}"), &port.to_string()));
+    let steps = script::parse(&text.replace("localhost:9092", kafka));
+    let steps = steps.map_err(|why| format!("{page}: {why}"))?;
+    if steps.is_empty() {
+        return Err(format!("{page} has no commands"));
+    }
+    let mut terminal = Terminal::new(folder.path(), variables, limit);
+    for (line, step) in &steps {
+        let followed = terminal.follow(step);
+        followed.map_err(|why| format!("{page}:{line}: {why}{}", terminal.background_output()))?;
+    }
+    say(&format!("{page}: {} steps", steps.len()));
+    Ok(())
+}
