@@ -71,6 +71,11 @@ pub struct Metrics {
     pub hand_off: Latency,
     /// Duration of listener calls.
     pub call: Latency,
+    /// The distribution behind [`call`](Self::call): the upper bound and the count of each bucket
+    /// that is not empty, ascending. There are four buckets per doubling, with fixed bounds, so the
+    /// difference of two snapshots describes the calls in between.
+    #[cfg_attr(feature = "serde", serde(skip))]
+    pub call_buckets: Vec<(Duration, u64)>,
     /// Commit latency.
     pub commit: Latency,
     /// The keys that took the most listener time in the last minute, the hottest first: at most ten.
@@ -231,6 +236,20 @@ impl Latency {
             p999: at(0.999),
             max: Duration::from_micros(histogram.max()),
         }
+    }
+
+    pub(crate) fn buckets(histogram: &Histogram<u64>) -> Vec<(Duration, u64)> {
+        let mut buckets: Vec<(Duration, u64)> = Vec::new();
+        for value in histogram.iter_recorded() {
+            let micros = value.value_iterated_to().max(1);
+            let width = 1 << micros.ilog2().saturating_sub(2);
+            let bound = Duration::from_micros(micros.next_multiple_of(width));
+            match buckets.last_mut() {
+                Some((last, count)) if *last == bound => *count += value.count_at_value(),
+                _ => buckets.push((bound, value.count_at_value())),
+            }
+        }
+        buckets
     }
 }
 

@@ -8,10 +8,10 @@ use std::time::Instant;
 use keylane_source::Message;
 
 use super::message_trace::{BatchTrace, succeeded};
-use super::{Factory, Futures, IntoListener};
+use super::{Batch, Context, Env, Factory, Futures, IntoListener};
 use crate::error::Error;
 use crate::outcome::{BatchHandled, Handled};
-use crate::pipeline::{AsyncTask, CancelReason, CancelSignal, Ended, Permits};
+use crate::pipeline::{AsyncTask, Call, CancelReason, CancelSignal, Ended, Permits};
 
 /// How many futures are open at a time, where the listener does not say.
 const OPEN_MAX: usize = 1_000;
@@ -79,6 +79,15 @@ impl AsyncContext {
         Self { signal: Arc::new(signal), shard: 0, attempt, deadline: None }
     }
 
+    fn of_call(call: &Call, index: usize, env: Env<'_>) -> Self {
+        Self {
+            signal: Arc::new(CancelSignal::new(env.shared, &call.run(index).epoch)),
+            shard: env.cell.index,
+            attempt: call.attempt(index),
+            deadline: call.deadline(),
+        }
+    }
+
     /// A task reuses its `cached` signal, to avoid reference counts that all threads share.
     fn new(task: &AsyncTask, index: usize, cached: &mut Option<Arc<CancelSignal>>) -> Self {
         let epoch = &task.call().run(index).epoch;
@@ -125,6 +134,21 @@ impl AsyncContext {
     /// Requests a stop within `stop_timeout`. Does not block.
     pub fn request_stop(&self) {
         self.signal.shared.request_stop("requested by a listener");
+    }
+}
+
+/// An owned copy of a blocking call's context, which keeps following its cancellation.
+impl From<&Context<'_>> for AsyncContext {
+    fn from(context: &Context<'_>) -> Self {
+        Self::of_call(context.call, context.index, context.env)
+    }
+}
+
+/// An owned copy of a blocking call's messages and contexts.
+impl From<&Batch<'_>> for AsyncBatch {
+    fn from(batch: &Batch<'_>) -> Self {
+        let context = |index| AsyncContext::of_call(batch.call, index, batch.env);
+        Self { messages: batch.to_vec(), contexts: (0..batch.len()).map(context).collect() }
     }
 }
 

@@ -75,6 +75,7 @@ impl SourceLoop {
             spilled_bytes: sweep.epochs.values().map(|it| it.spilled.bytes as u64).sum(),
             hand_off: Latency::of(&all.hand_off_us),
             call: Latency::of(&all.call_us),
+            call_buckets: Latency::buckets(&all.call_us),
             commit: Latency::of(&self.commit_us),
             hot_keys: self.hot_keys(now),
             flow: FlowMetrics {
