@@ -1,0 +1,1 @@
+fetch("status").then((response) => response.text()).then((text) => { document.getElementById("status").textContent = text; });

@@ -1,0 +1,173 @@
+//! The admin API, the status page and the probes of one consumer, as axum routers.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::DefaultBodyLimit;
+use axum::http::header::CONTENT_TYPE;
+use axum::middleware::from_fn_with_state;
+use axum::routing::{get, post};
+use keylane::Consumer;
+use parking_lot::Mutex;
+
+use crate::Error;
+use crate::rules::Controls;
+use crate::source::Subscription;
+use cache::Cache;
+use guard::Access;
+pub(crate) use probes::install_recorder;
+pub(crate) use status::Member;
+use status::Window;
+
+mod actions;
+mod cache;
+mod guard;
+mod probes;
+mod refusal;
+mod status;
+
+const BODY_BYTES_MAX: usize = 256 << 10;
+const FILE_POLL: Duration = Duration::from_millis(250);
+
+/// What the routes share.
+struct Inner {
+    consumer: Arc<Consumer>,
+    member: Member,
+    controls: Mutex<Controls>,
+    cache: Cache,
+    window: Mutex<Window>,
+}
+
+/// Creates the [admin API](crate#admin-api) and the probes of a consumer, to mount them in your own
+/// server. A [`Service`](crate::Service) serves both by itself.
+///
+/// ```no_run
+/// # async fn serve(consumer: keylane::Consumer) -> Result<(), keylane::BoxError> {
+/// use keylane_service::Admin;
+///
+/// let admin = Admin::new(consumer.into()).rules_file("rules.toml")?;
+/// let listener = tokio::net::TcpListener::bind("127.0.0.1:9465").await?;
+/// axum::serve(listener, admin.router()).await?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+#[must_use]
+pub struct Admin {
+    inner: Arc<Inner>,
+    access: Access,
+}
+
+impl Admin {
+    /// Creates the API of a running consumer. Rules and limits require that the consumer has flow
+    /// control, which any option such as `call_timeout` enables. The API does not know the limits and
+    /// rules that the consumer was built with, and replaces them when it changes any.
+    pub fn new(consumer: Arc<Consumer>) -> Self {
+        Self::of(consumer, Member::new(Subscription::default(), None), Controls::default())
+    }
+
+    pub(crate) fn of(consumer: Arc<Consumer>, member: Member, controls: Controls) -> Self {
+        let (controls, cache, window) = (Mutex::new(controls), Cache::default(), Mutex::default());
+        let inner = Arc::new(Inner { consumer, member, controls, cache, window });
+        Self { inner, access: Access::default() }
+    }
+
+    pub(crate) fn consumer(&self) -> &Arc<Consumer> {
+        &self.inner.consumer
+    }
+
+    /// Requires `Authorization: Bearer` with this token. Without one, serve the
+    /// [router](Self::router) on a loopback address only.
+    pub fn token(mut self, token: impl Into<String>) -> Self {
+        self.access.token = Some(token.into());
+        self
+    }
+
+    /// Accepts this name in the `Host` header, besides `localhost` and IP addresses.
+    pub fn allow_host(mut self, name: impl Into<String>) -> Self {
+        self.access.hosts.push(name.into());
+        self
+    }
+
+    /// Applies a [rules file](crate#rules), watches it, and stores the API's changes in it. The file is
+    /// created if it is missing.
+    ///
+    /// The consumer is already running, so some messages may be delivered before the rules apply. A
+    /// [`Service`](crate::Service) applies them before its first call.
+    ///
+    /// # Errors
+    ///
+    /// The file is unreadable or invalid.
+    pub fn rules_file(self, path: impl Into<PathBuf>) -> Result<Self, Error> {
+        self.inner.controls.lock().open(path.into())?;
+        self.watch().map(|()| self)
+    }
+
+    /// Applies the rules file, if there is one, and polls it on a thread until this API is dropped.
+    pub(crate) fn watch(&self) -> Result<(), Error> {
+        let mut controls = self.inner.controls.lock();
+        if !controls.has_file() {
+            return Ok(());
+        }
+        controls.apply(&self.inner.consumer)?;
+        let inner = Arc::downgrade(&self.inner);
+        let poll = move || {
+            while let Some(inner) = inner.upgrade() {
+                inner.controls.lock().poll(&inner.consumer);
+                drop(inner);
+                std::thread::sleep(FILE_POLL);
+            }
+        };
+        let thread = std::thread::Builder::new().name("keylane-rules".to_owned()).spawn(poll);
+        thread.map(drop).map_err(|error| Error::start("watch the rules file", error))
+    }
+
+    /// Returns the admin API and the status page, with their checks of token, host, origin, size and
+    /// time. If you nest it, open the page with a trailing slash.
+    pub fn router(&self) -> Router {
+        let file =
+            |kind, text: &'static str| get(move || async move { ([(CONTENT_TYPE, kind)], text) });
+        let access = Arc::new(self.access.clone());
+        Router::new()
+            .route("/status", get(status::status))
+            .route("/blocked", get(status::blocked))
+            .route("/health", get(status::health))
+            .route("/metrics", get(status::metrics))
+            .route("/rules", get(status::rules))
+            .route("/rules/add", post(actions::add_rule))
+            .route("/rules/remove", post(actions::remove_rule))
+            .route("/limit", post(actions::limit))
+            .route("/unblock", post(actions::unblock))
+            .route("/pause", post(actions::pause))
+            .route("/resume", post(actions::resume))
+            .route("/seek", post(actions::seek))
+            .route_layer(from_fn_with_state(Arc::clone(&access), guard::authorize))
+            // The page has no data, and asks for the token itself.
+            .route("/", file("text/html; charset=utf-8", include_str!("../page/index.html")))
+            .route(
+                "/page.js",
+                file("text/javascript; charset=utf-8", include_str!("../page/page.js")),
+            )
+            .route("/page.css", file("text/css; charset=utf-8", include_str!("../page/page.css")))
+            .route_layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+            .route_layer(from_fn_with_state(access, guard::protect))
+            .with_state(Arc::clone(&self.inner))
+    }
+
+    /// Returns the routes `/health`, `/health/live`, `/health/ready` and `/metrics`, which show no keys
+    /// and no error texts.
+    ///
+    /// It installs a Prometheus recorder for the `metrics` facade. If the program has installed its own,
+    /// that one gets the metrics and `/metrics` responds with 404.
+    pub fn probes(&self) -> Router {
+        probes::router().with_state(Arc::clone(&self.inner))
+    }
+}
+
+impl fmt::Debug for Admin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Admin").finish_non_exhaustive()
+    }
+}

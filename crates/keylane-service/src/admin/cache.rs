@@ -1,0 +1,43 @@
+//! Reuses responses that are expensive to make, so that polling costs a bounded share of the time.
+//!
+//! A snapshot holds the consumer's locks for a time that grows with the number of blocked keys.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use axum::body::Bytes;
+use parking_lot::Mutex;
+
+/// A response is reused for this many times as long as it took to make.
+const REUSE_FACTOR: u32 = 200;
+const REUSE_MAX: Duration = Duration::from_secs(10);
+const ENTRIES_MAX: usize = 32;
+
+#[derive(Default)]
+pub(super) struct Cache(Mutex<HashMap<String, (Bytes, Instant)>>);
+
+impl Cache {
+    /// The lock is held during `make`, so that concurrent viewers share one snapshot.
+    pub(super) fn get_or_make<E>(
+        &self,
+        key: String,
+        make: impl FnOnce() -> Result<Bytes, E>,
+    ) -> Result<Bytes, E> {
+        let mut entries = self.0.lock();
+        let start = Instant::now();
+        entries.retain(|_, (_, expires)| *expires > start);
+        if let Some((body, _)) = entries.get(&key) {
+            return Ok(body.clone());
+        }
+        let body = make()?;
+        if entries.len() < ENTRIES_MAX {
+            let reuse = (start.elapsed() * REUSE_FACTOR).min(REUSE_MAX);
+            entries.insert(key, (body.clone(), Instant::now() + reuse));
+        }
+        Ok(body)
+    }
+
+    pub(super) fn clear(&self) {
+        self.0.lock().clear();
+    }
+}

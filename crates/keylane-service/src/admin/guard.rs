@@ -1,0 +1,102 @@
+//! Decides who may use the admin API.
+//!
+//! A loopback address keeps other machines out, but not web pages in an operator's browser. A page of
+//! another origin cannot post JSON without a preflight, which is never granted, and a page that
+//! rebinds its own name to the loopback address fails the check of `Host`.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{ConnectInfo, Request, State};
+use axum::http::uri::Authority;
+use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use subtle::ConstantTimeEq;
+
+use super::refusal::Refusal;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
+    img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+#[derive(Clone, Default)]
+pub(super) struct Access {
+    pub(super) token: Option<String>,
+    pub(super) hosts: Vec<String>,
+}
+
+impl Access {
+    fn check(&self, request: &Request) -> Result<(), &'static str> {
+        let peer = request.extensions().get::<ConnectInfo<SocketAddr>>();
+        if peer.is_some_and(|peer| !self.accepts_address(peer.ip())) {
+            return Err("without a token, the admin API serves only the loopback interface");
+        }
+        let text = |name| request.headers().get(name).map(|it| it.to_str().unwrap_or_default());
+        // HTTP/2 has the host in the URI.
+        let host = text("host").or(request.uri().authority().map(Authority::as_str));
+        let host = host.filter(|host| self.accepts_host(host));
+        let host = host.ok_or("this Host is not accepted; add its name to admin.hosts")?;
+        if [Method::GET, Method::HEAD].contains(request.method()) {
+            return Ok(());
+        }
+        let is_ours = |origin: &str| {
+            origin.split_once("://").is_some_and(|(_, origin)| origin.eq_ignore_ascii_case(host))
+        };
+        let is_same_origin = text("origin").is_none_or(is_ours)
+            && text("sec-fetch-site").is_none_or(|site| site == "same-origin");
+        is_same_origin.then_some(()).ok_or("changes are accepted only from the same origin")
+    }
+
+    fn accepts_address(&self, address: IpAddr) -> bool {
+        self.token.is_some() || address.to_canonical().is_loopback()
+    }
+
+    fn accepts_host(&self, host: &str) -> bool {
+        let Ok(authority) = Authority::try_from(host) else { return false };
+        let name = authority.host();
+        let mut names = self.hosts.iter().map(String::as_str).chain(["localhost"]);
+        names.any(|known| known.eq_ignore_ascii_case(name))
+            || name.trim_matches(['[', ']']).parse().is_ok_and(|it| self.accepts_address(it))
+    }
+}
+
+/// Checks peer, host and origin, bounds the time, and adds the security headers.
+pub(super) async fn protect(access: State<Arc<Access>>, request: Request, next: Next) -> Response {
+    let mut response = match access.check(&request) {
+        Err(why) => Refusal(StatusCode::FORBIDDEN, "forbidden", why.to_owned()).into_response(),
+        Ok(()) => {
+            let text = "the request timed out; a change may still take effect";
+            let late = |_| Refusal(StatusCode::REQUEST_TIMEOUT, "timeout", text.to_owned());
+            let response = tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await;
+            response.map_err(late).into_response()
+        }
+    };
+    response.headers_mut().extend([
+        (header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY)),
+        (header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
+        (header::CACHE_CONTROL, HeaderValue::from_static("no-store")),
+    ]);
+    response
+}
+
+pub(super) async fn authorize(
+    access: State<Arc<Access>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let given = request.headers().get(header::AUTHORIZATION).and_then(|value| {
+        let (scheme, token) = value.to_str().ok()?.split_once(' ')?;
+        scheme.eq_ignore_ascii_case("bearer").then_some(token.trim()).filter(|it| !it.is_empty())
+    });
+    let matches =
+        |token: &String| given.is_some_and(|it| it.as_bytes().ct_eq(token.as_bytes()).into());
+    if access.token.as_ref().is_none_or(matches) {
+        return next.run(request).await;
+    }
+    let text = "the admin token is missing or wrong".to_owned();
+    let refusal = Refusal(StatusCode::UNAUTHORIZED, "unauthorized", text);
+    ([(header::WWW_AUTHENTICATE, "Bearer")], refusal).into_response()
+}

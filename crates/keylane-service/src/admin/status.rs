@@ -1,0 +1,298 @@
+//! The routes of the admin API that only read.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, State};
+use axum::http::header::CONTENT_TYPE;
+use axum::response::IntoResponse;
+use keylane::{BlockedKey, Metrics, Offset, QueueMetrics, ShownKey};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::Inner;
+use super::refusal::{Refusal, Responded, assigned, blocking};
+use crate::source::Subscription;
+
+const PROBLEMS_MAX: usize = 100;
+const PAGE_MAX: usize = 1_000;
+const HEX_KEY_MAX: usize = 4 << 10;
+/// The shortest time that `latency.recent` covers.
+const WINDOW_MIN: Duration = Duration::from_secs(1);
+
+/// Identifies this process among the members of its group.
+pub(crate) struct Member {
+    identity: Value,
+    /// Unknown for a plain consumer.
+    has_sink: Option<bool>,
+}
+
+impl Member {
+    pub(crate) fn new(subscription: Subscription, has_sink: Option<bool>) -> Self {
+        let host = std::env::var("HOSTNAME").or_else(|_| std::fs::read_to_string("/etc/hostname"));
+        let identity = json!({
+            "id": format!("{:016x}", RandomState::new().hash_one(std::process::id())),
+            "host": host.as_deref().unwrap_or_default().trim(),
+            "pid": std::process::id(),
+            "group": subscription.group,
+            "topics": subscription.topics,
+            "version": env!("CARGO_PKG_VERSION"),
+            "started_ms": now_ms(),
+        });
+        Self { identity, has_sink }
+    }
+}
+
+fn now_ms() -> u64 {
+    let since = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Turns the engine's cumulative histogram into the latency since an earlier request.
+pub(super) struct Window {
+    since: Instant,
+    before: BTreeMap<Duration, u64>,
+    latest: Value,
+}
+
+impl Default for Window {
+    fn default() -> Self {
+        Self { since: Instant::now(), before: BTreeMap::new(), latest: Value::Null }
+    }
+}
+
+impl Window {
+    fn recent(&mut self, buckets: &[(Duration, u64)], now: Instant) -> Value {
+        let length = now.saturating_duration_since(self.since);
+        if length < WINDOW_MIN && !self.latest.is_null() {
+            return self.latest.clone();
+        }
+        let mut count = 0;
+        let accumulate = |(bound, calls): &(Duration, u64)| {
+            count += calls.saturating_sub(self.before.get(bound).copied().unwrap_or(0));
+            (bound.as_secs_f64(), count)
+        };
+        let cumulative: Vec<_> = buckets.iter().map(accumulate).collect();
+        let at = |percent: u64| {
+            let rank = (count * percent).div_ceil(100).max(1);
+            cumulative.iter().find(|(_, below)| *below >= rank).map(|(bound, _)| *bound)
+        };
+        let seconds = length.as_secs_f64();
+        let latest = json!({ "seconds": seconds, "count": count, "p50": at(50), "p99": at(99), "max": at(100) });
+        *self = Self { since: now, before: buckets.iter().copied().collect(), latest };
+        self.latest.clone()
+    }
+}
+
+/// Responds with JSON, from the cache if the request allows it.
+fn respond(
+    inner: &Inner,
+    cache_key: Option<String>,
+    make: impl FnOnce() -> Result<Value, Refusal>,
+) -> Responded {
+    let make = || make().map(|json| Bytes::from(json.to_string()));
+    let body = match cache_key {
+        Some(key) => inner.cache.get_or_make(key, make)?,
+        None => make()?,
+    };
+    Ok(([(CONTENT_TYPE, "application/json")], body).into_response())
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Freshness {
+    #[serde(default)]
+    cached: bool,
+}
+
+pub(super) async fn status(
+    State(inner): State<Arc<Inner>>,
+    query: Result<Query<Freshness>, QueryRejection>,
+) -> Responded {
+    let key = query?.cached.then(|| "status".to_owned());
+    blocking(inner, |inner| respond(inner, key, || Ok(snapshot(inner)))).await
+}
+
+fn snapshot(inner: &Inner) -> Value {
+    let (metrics, time_ms) = (inner.consumer.metrics(), now_ms());
+    let recent = inner.window.lock().recent(&metrics.call_buckets, Instant::now());
+    let (health, problems_total) = health_with(inner, PROBLEMS_MAX);
+    let (mut status, configured) = {
+        let controls = inner.controls.lock();
+        (controls.describe(), controls.limits())
+    };
+    let mut limits = json!({ "concurrency": metrics.flow.concurrency_limit });
+    configured.into_iter().for_each(|limit| extend(&mut limits, json!(limit)));
+    let Metrics { call, hand_off, commit, flow, .. } = &metrics;
+    let rest = json!({
+        "member": inner.member.identity,
+        "time_ms": time_ms,
+        "health": health,
+        "problems_total": problems_total,
+        "paused": metrics.paused,
+        "dead_letters": inner.member.has_sink,
+        "counters": counters(&metrics),
+        "gauges": gauges(&metrics),
+        "latency": { "recent": recent, "call": call, "hand_off": hand_off, "commit": commit },
+        "breaker": { "state": flow.breaker, "openings": flow.breaker_openings },
+        "limits": limits,
+        "partitions": metrics.queues.iter().map(partition).collect::<Value>(),
+        "hot_keys": metrics.hot_keys,
+        "tenants": [],
+        "tenants_total": 0,
+    });
+    extend(&mut status, rest);
+    status
+}
+
+fn extend(object: &mut Value, more: Value) {
+    if let (Value::Object(object), Value::Object(more)) = (object, more) {
+        object.extend(more);
+    }
+}
+
+fn counters(metrics: &Metrics) -> Value {
+    json!({
+        "pulled": metrics.pulled,
+        "delivered": metrics.delivered,
+        "succeeded": metrics.succeeded,
+        "failed": metrics.failed,
+        "skipped": metrics.skipped,
+        "dead_lettered": metrics.dead_lettered,
+        "postponed": metrics.flow.postponed,
+        "timed_out": metrics.flow.timed_out,
+        "commits": metrics.commits,
+        "commit_failures": metrics.commit_failures,
+    })
+}
+
+fn gauges(metrics: &Metrics) -> Value {
+    json!({
+        "running": metrics.shards.iter().map(|shard| shard.running).sum::<u64>(),
+        "in_flight": metrics.in_flight,
+        "in_flight_bytes": metrics.in_flight_bytes,
+        "parked": metrics.parked,
+        "spilled": metrics.spilled,
+        "keys_waiting": metrics.lanes_held,
+        "lag": metrics.queues.iter().filter_map(|queue| queue.lag).sum::<u64>(),
+        "unfinished": metrics.queues.iter().filter_map(|queue| queue.unfinished).sum::<u64>(),
+    })
+}
+
+fn partition(queue: &QueueMetrics) -> Value {
+    json!({
+        "queue": queue.queue.to_string(),
+        "committed": queue.committed.map(|it| it.get()),
+        "watermark": queue.watermark.map(|it| it.get()),
+        "finished_above": queue.span.saturating_sub(queue.in_flight),
+        "in_flight": queue.in_flight,
+        "end": queue.end.map(|it| it.get()),
+        "lag": queue.lag,
+        "unfinished": queue.unfinished,
+        "oldest": queue.oldest.map(|age| age.as_secs_f64()),
+        "paused": queue.paused_by_request,
+    })
+}
+
+/// Returns the engine's health with the rules file's problem, and the number of all problems.
+fn health_with(inner: &Inner, problems_max: usize) -> (Value, usize) {
+    let health = inner.consumer.health();
+    let of_file = inner.controls.lock().file_error().map(|error| {
+        let what = format!("the previous rules and limits stay in force: {error}");
+        json!({ "kind": "rules_file", "queue": null, "what": what, "lasting": null })
+    });
+    let total = health.problems.len() + of_file.iter().len();
+    let problems = of_file.into_iter().chain(health.problems.iter().map(|it| json!(it)));
+    let mut json = json!(health);
+    json["problems"] = problems.take(problems_max).collect();
+    (json, total)
+}
+
+pub(super) async fn health(State(inner): State<Arc<Inner>>) -> Responded {
+    blocking(inner, |inner| Ok(Json(health_with(inner, usize::MAX).0).into_response())).await
+}
+
+pub(super) async fn metrics(State(inner): State<Arc<Inner>>) -> Responded {
+    blocking(inner, |inner| Ok(Json(inner.consumer.metrics()).into_response())).await
+}
+
+pub(super) async fn rules(State(inner): State<Arc<Inner>>) -> Responded {
+    blocking(inner, |inner| Ok(Json(inner.controls.lock().describe()).into_response())).await
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Page {
+    after_queue: Option<String>,
+    after_offset: Option<u64>,
+    limit: Option<usize>,
+    key: Option<String>,
+    queue: Option<String>,
+    #[serde(default)]
+    cached: bool,
+}
+
+pub(super) async fn blocked(
+    State(inner): State<Arc<Inner>>,
+    query: Result<Query<Page>, QueryRejection>,
+) -> Responded {
+    let Query(page) = query?;
+    let key = page.cached.then(|| format!("{page:?}"));
+    blocking(inner, move |inner| respond(inner, key, || page.list(inner))).await
+}
+
+impl Page {
+    fn list(&self, inner: &Inner) -> Result<Value, Refusal> {
+        let after = match (&self.after_queue, self.after_offset.map(Offset::new)) {
+            (Some(name), Some(Some(offset))) => {
+                Some((assigned(&inner.consumer.metrics(), name)?.queue, offset))
+            }
+            (None, None) => None,
+            _ => return Err(Refusal::invalid("after_queue and after_offset go together")),
+        };
+        let limit = self.limit.unwrap_or(100).min(PAGE_MAX);
+        let is_filtered = self.key.is_some() || self.queue.is_some();
+        let keys = inner.consumer.blocked_keys(after, if is_filtered { usize::MAX } else { limit });
+        let is_wanted = |blocked: &&BlockedKey| {
+            self.key.as_ref().is_none_or(|key| blocked.key.bytes() == Some(key.as_bytes()))
+                && self.queue.as_ref().is_none_or(|queue| blocked.queue.to_string() == *queue)
+        };
+        let describe = |blocked: &BlockedKey| {
+            let mut json = json!(blocked);
+            json["key_hex"] = hex(&blocked.key);
+            json
+        };
+        Ok(keys.iter().filter(is_wanted).take(limit).map(describe).collect())
+    }
+}
+
+/// Returns the exact bytes of a key or tenant, whose text may be shortened or escaped.
+fn hex(key: &ShownKey) -> Value {
+    let bytes = key.bytes().filter(|bytes| bytes.len() <= HEX_KEY_MAX);
+    bytes.map(|it| it.iter().map(|byte| format!("{byte:02x}")).collect::<String>()).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recent_latency_covers_only_the_calls_since_the_previous_request() {
+        let (fast, slow) = (Duration::from_millis(1), Duration::from_secs(2));
+        let mut window = Window::default();
+        let start = window.since;
+        let mut recent = |buckets: &[_], seconds| {
+            let recent = window.recent(buckets, start + Duration::from_secs(seconds));
+            json!([recent["count"], recent["p50"], recent["max"]])
+        };
+        assert_eq!(recent(&[(fast, 1_000)], 1), json!([1_000, 0.001, 0.001]));
+        assert_eq!(recent(&[(fast, 1_001), (slow, 2)], 1), json!([1_000, 0.001, 0.001]));
+        assert_eq!(recent(&[(fast, 1_001), (slow, 2)], 2), json!([3, 2.0, 2.0]));
+        assert_eq!(recent(&[(fast, 1_001), (slow, 2)], 3), json!([0, null, null]));
+    }
+}

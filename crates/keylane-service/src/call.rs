@@ -1,0 +1,266 @@
+//! What a handler gets besides its message.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::ops::Deref;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use keylane::{AsyncContext, CancelReason, Handled, Message, Offset, Outcome, QueueId};
+
+use crate::field::Routing;
+use crate::holds::Holds;
+use crate::rejections::Rejections;
+
+/// The engine derives cancellation from its state and has no notification, so waiters poll.
+const CANCEL_POLL: Duration = Duration::from_millis(50);
+
+/// What all calls of a service share.
+pub(crate) struct Shared<S> {
+    pub(crate) state: S,
+    pub(crate) routing: Arc<Routing>,
+    pub(crate) holds: Holds,
+    pub(crate) rejections: Rejections,
+}
+
+#[derive(Clone)]
+enum Context {
+    Engine(AsyncContext),
+    Test(Option<CancelReason>),
+}
+
+/// The context of one message in a handler. Dereferences to the shared state.
+///
+/// A unit test creates one with [`new`](Self::new) and calls the handler as a function:
+///
+/// ```
+/// use keylane_service::{Call, Outcome};
+///
+/// fn check(cents: u32, call: Call<u32>) -> Outcome {
+///     if cents > *call { Outcome::DeadLetter("over the limit".into()) } else { Outcome::Done }
+/// }
+///
+/// assert_eq!(check(5, Call::new(100)), Outcome::Done);
+/// ```
+pub struct Call<S> {
+    shared: Arc<Shared<S>>,
+    message: Message,
+    context: Context,
+    key: OnceLock<Option<Vec<u8>>>,
+    tenant: OnceLock<Option<Vec<u8>>>,
+}
+
+impl<S> Call<S> {
+    pub(crate) fn of(shared: Arc<Shared<S>>, message: Message, context: AsyncContext) -> Self {
+        let context = Context::Engine(context);
+        Self { shared, message, context, key: OnceLock::new(), tenant: OnceLock::new() }
+    }
+
+    /// Returns the state that all calls share.
+    pub fn state(&self) -> &S {
+        &self.shared.state
+    }
+
+    /// Returns the message, with its queue, offset, headers and undecoded payload.
+    pub fn message(&self) -> &Message {
+        &self.message
+    }
+
+    /// Returns the number of this attempt, from 1.
+    pub fn attempt(&self) -> u32 {
+        match &self.context {
+            Context::Engine(context) => context.attempt(),
+            Context::Test(_) => self.message.attempts().saturating_add(1),
+        }
+    }
+
+    /// Returns the routing key: that of `key_field` or `key_header`, or else the message's own.
+    pub fn key(&self) -> Option<&[u8]> {
+        let find = || self.shared.routing.key(&self.message).map(Cow::into_owned);
+        self.key.get_or_init(find).as_deref()
+    }
+
+    /// Returns the tenant that `tenant_field` or `tenant_header` selects.
+    pub fn tenant(&self) -> Option<&[u8]> {
+        let find = || self.shared.routing.tenant(&self.message).map(Cow::into_owned);
+        self.tenant.get_or_init(find).as_deref()
+    }
+
+    fn cancel_reason(&self) -> Option<CancelReason> {
+        match &self.context {
+            Context::Engine(context) => context.cancel_reason(),
+            Context::Test(reason) => *reason,
+        }
+    }
+
+    /// Returns whether the call should end early: after a stop request, a rebalance or its timeout.
+    /// An error then uses no attempt, except after a timeout.
+    pub fn is_cancelled(&self) -> bool {
+        self.cancel_reason().is_some()
+    }
+
+    /// Completes within 50 ms after the call [is cancelled](Self::is_cancelled). At its timeout, an
+    /// async handler is dropped instead.
+    pub async fn cancelled(&self) -> CancelReason {
+        poll(|| self.cancel_reason()).await
+    }
+
+    /// Dead-letters the message without retries, within `dead_letter_budget`. Return the result from
+    /// the handler.
+    ///
+    /// Use it where a downstream service rejects the message: unlike [`Outcome::DeadLetter`], it cannot
+    /// empty the topic if that service starts to reject everything. Rejections have a budget of their
+    /// own, of the same size as that for exhausted retries.
+    ///
+    /// # Errors
+    ///
+    /// The budget is used up, which makes this a failed attempt.
+    pub fn reject(&self, reason: impl Into<String>) -> Handled {
+        let reason = reason.into();
+        if self.shared.rejections.admit() {
+            return Ok(Outcome::DeadLetter(reason));
+        }
+        Err(format!("{reason} (the dead-letter budget is used up)").into())
+    }
+
+    /// Starts no call for this message's tenant during `delay`, at most a day, and returns the outcome
+    /// that redelivers the message afterwards without using an attempt. If the service has no tenants,
+    /// this is [`hold_all`](Self::hold_all).
+    #[doc(alias = "Retry-After")]
+    pub fn hold_tenant(&self, delay: Duration) -> Outcome {
+        Outcome::TryLater(self.shared.holds.hold_tenant(self.tenant(), delay))
+    }
+
+    /// Like [`hold_tenant`](Self::hold_tenant), for all messages of this process.
+    pub fn hold_all(&self, delay: Duration) -> Outcome {
+        Outcome::TryLater(self.shared.holds.hold_all(delay))
+    }
+}
+
+/// For unit tests of handlers.
+impl<S> Call<S> {
+    /// Creates the first attempt of an empty message.
+    pub fn new(state: S) -> Self {
+        let (routing, holds) = (Arc::default(), Holds::default());
+        Self {
+            shared: Arc::new(Shared { state, routing, holds, rejections: Rejections::new(None) }),
+            message: Message::new(QueueId::new("test", 0), Offset::ZERO),
+            context: Context::Test(None),
+            key: OnceLock::new(),
+            tenant: OnceLock::new(),
+        }
+    }
+
+    /// Sets the message. The attempt is one more than its [`attempts`](Message::with_attempts).
+    #[must_use]
+    pub fn with_message(self, message: Message) -> Self {
+        Self { message, ..self }
+    }
+
+    /// Sets the routing key.
+    #[must_use]
+    pub fn with_key(self, key: impl Into<Vec<u8>>) -> Self {
+        Self { key: Some(key.into()).into(), ..self }
+    }
+
+    /// Sets the tenant.
+    #[must_use]
+    pub fn with_tenant(self, tenant: impl Into<Vec<u8>>) -> Self {
+        Self { tenant: Some(tenant.into()).into(), ..self }
+    }
+
+    /// Makes it a cancelled call.
+    #[must_use]
+    pub fn with_cancel_reason(self, reason: CancelReason) -> Self {
+        Self { context: Context::Test(Some(reason)), ..self }
+    }
+}
+
+impl<S> Clone for Call<S> {
+    fn clone(&self) -> Self {
+        Self {
+            shared: Arc::clone(&self.shared),
+            message: self.message.clone(),
+            context: self.context.clone(),
+            key: self.key.clone(),
+            tenant: self.tenant.clone(),
+        }
+    }
+}
+
+impl<S> Deref for Call<S> {
+    type Target = S;
+
+    fn deref(&self) -> &S {
+        self.state()
+    }
+}
+
+impl<S> fmt::Debug for Call<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Call")
+            .field("queue", &self.message.queue())
+            .field("offset", &self.message.offset())
+            .field("attempt", &self.attempt())
+            .finish_non_exhaustive()
+    }
+}
+
+/// The context of a batch in a handler. Dereferences to the shared state.
+pub struct BatchCall<S>(Vec<Call<S>>);
+
+impl<S> BatchCall<S> {
+    /// Creates a batch, for a unit test. Its state is that of the first call.
+    ///
+    /// # Panics
+    ///
+    /// If there is no call.
+    pub fn new(calls: impl IntoIterator<Item = Call<S>>) -> Self {
+        let calls: Vec<_> = calls.into_iter().collect();
+        assert!(!calls.is_empty(), "a batch needs at least one call");
+        Self(calls)
+    }
+
+    /// Returns the state that all calls share.
+    pub fn state(&self) -> &S {
+        self.0[0].state()
+    }
+
+    /// Returns the context of each value, in the same order. There is at least one.
+    pub fn calls(&self) -> &[Call<S>] {
+        &self.0
+    }
+
+    /// Returns whether any of the calls [is cancelled](Call::is_cancelled).
+    pub fn is_cancelled(&self) -> bool {
+        self.0.iter().any(Call::is_cancelled)
+    }
+
+    /// Completes when any of the calls is [cancelled](Call::cancelled).
+    pub async fn cancelled(&self) -> CancelReason {
+        poll(|| self.0.iter().find_map(Call::cancel_reason)).await
+    }
+}
+
+impl<S> Deref for BatchCall<S> {
+    type Target = S;
+
+    fn deref(&self) -> &S {
+        self.state()
+    }
+}
+
+impl<S> fmt::Debug for BatchCall<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(&self.0).finish()
+    }
+}
+
+async fn poll(reason: impl Fn() -> Option<CancelReason>) -> CancelReason {
+    loop {
+        match reason() {
+            Some(reason) => return reason,
+            None => tokio::time::sleep(CANCEL_POLL).await,
+        }
+    }
+}

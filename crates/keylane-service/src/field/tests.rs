@@ -1,0 +1,64 @@
+use keylane::{Offset, QueueId};
+use proptest::prelude::*;
+use serde_json::Value;
+
+use super::*;
+
+fn find(pointer: &str, json: &[u8]) -> Result<Option<String>, NotJson> {
+    let message = Message::new(QueueId::new("t", 0), Offset::ZERO).with_payload(json.to_vec());
+    let found = Field::json(pointer).find(&message)?;
+    Ok(found.map(|found| String::from_utf8_lossy(&found).into_owned()))
+}
+
+#[test]
+fn the_scan_ends_at_the_field() {
+    assert_eq!(find("id", br#" { "i\u0064" : "\u00e9", truncated"#), Ok(Some("é".into())));
+    assert_eq!(find("/a~1b/1", br#"{"x": {"a/b": 0}, "a/b": [[], 17]}"#), Ok(Some("17".into())));
+    for json in [&b"{}"[..], b"[1]", b"7", br#"{"id": null}"#, br#"{"x": {"id": 1}}"#] {
+        assert_eq!(find("/id", json), Ok(None));
+    }
+    for json in [&b""[..], b"text", b"{", br#"{"id": "a"#, br#"{"a": 1 "id": 2}"#, br#"{"id":}"#] {
+        assert_eq!(find("/id", json), Err(NotJson), "{}", json.escape_ascii());
+    }
+}
+
+#[test]
+fn stored_route_versions_do_not_change() {
+    let version = |field| Routing { key: Some(field), tenant: None }.version();
+    assert_eq!(version(Field::json("id")), version(Field::json("/id")));
+    assert_eq!(
+        [Field::json("/id"), Field::Header("id".into())].map(version),
+        [Some(287_783_757), Some(605_424_194)]
+    );
+}
+
+fn json() -> impl Strategy<Value = Value> {
+    let scalar = prop_oneof![
+        Just(Value::Null),
+        any::<bool>().prop_map(Value::from),
+        any::<i64>().prop_map(Value::from),
+        r#"[a"\\\n,}é]{0,4}"#.prop_map(Value::from),
+    ];
+    scalar.prop_recursive(3, 24, 4, |inner| {
+        prop_oneof![
+            prop::collection::vec(inner.clone(), 0..3).prop_map(Value::from),
+            prop::collection::vec((r#"[ab"1]"#, inner), 0..4).prop_map(Value::from_iter),
+        ]
+    })
+}
+
+proptest! {
+    #[test]
+    fn it_agrees_with_a_full_parse(value in json(), pointer in r#"(/[ab"1]){1,2}"#, cut in 0..60_usize) {
+        let expected = value.pointer(&pointer).filter(|found| !found.is_null());
+        for text in [format!("{value}"), format!("{value:#}")] {
+            let found = find(&pointer, text.as_bytes()).unwrap();
+            let found = found.map(|found| match expected {
+                Some(Value::String(_)) => found.into(),
+                _ => serde_json::from_str::<Value>(&found).unwrap(),
+            });
+            prop_assert_eq!(found.as_ref(), expected);
+            drop(find(&pointer, &text.as_bytes()[..cut.min(text.len())]));
+        }
+    }
+}

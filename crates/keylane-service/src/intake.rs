@@ -1,0 +1,153 @@
+//! The steps between the engine's listener and a handler: holds, decoding and spans.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use keylane::{
+    AsyncBatch, AsyncContext, BatchHandled, BatchOutcome, BoxError, Handled, Message, Outcome,
+};
+use tracing::{Level, Span};
+
+use crate::call::{BatchCall, Call, Shared};
+
+/// Decodes a message, or says why it is malformed.
+pub(crate) type Decode<T> = Box<dyn Fn(&Message) -> Result<T, BoxError> + Send + Sync>;
+
+/// The outcome of a message that its batch did not get to.
+const NOT_CALLED: Outcome = Outcome::TryLater(Duration::from_millis(1));
+
+pub(crate) struct Intake<T, S> {
+    pub(crate) decode: Decode<T>,
+    /// The decoder rejects invalid JSON, so the routing fields need no check of their own.
+    pub(crate) parses_json: bool,
+    pub(crate) shared: Arc<Shared<S>>,
+}
+
+/// For each message of a batch, its outcome if the handler does not get it.
+pub(crate) struct Withheld(Vec<Option<Outcome>>);
+
+impl<T, S> Intake<T, S> {
+    /// Returns a handler's arguments, or the outcome of a message that it must not get.
+    pub(crate) fn message(
+        &self,
+        message: Message,
+        context: AsyncContext,
+    ) -> Result<(T, Call<S>), Outcome> {
+        let call = Call::of(Arc::clone(&self.shared), message, context);
+        Ok((self.value(&call)?, call))
+    }
+
+    fn value(&self, call: &Call<S>) -> Result<T, Outcome> {
+        let Shared { holds, routing, .. } = &*self.shared;
+        if holds.is_active()
+            && let Some(delay) = holds.remaining(call.tenant())
+        {
+            return Err(Outcome::TryLater(delay));
+        }
+        if !self.parses_json && routing.check(call.message()).is_err() {
+            return Err(Outcome::DeadLetter("malformed message: the payload is not JSON".into()));
+        }
+        (self.decode)(call.message())
+            .map_err(|error| Outcome::DeadLetter(format!("malformed message: {error:#}")))
+    }
+
+    /// Returns a batch handler's arguments, unless every message is withheld. A message behind a
+    /// withheld one of its key is withheld too, so that it does not overtake that one.
+    pub(crate) fn batch(&self, batch: &AsyncBatch) -> (Option<(Vec<T>, BatchCall<S>)>, Withheld) {
+        let (mut values, mut calls, mut withheld) = (Vec::new(), Vec::new(), Vec::new());
+        let mut blocked = HashSet::new();
+        for (index, message) in batch.iter().enumerate() {
+            let context = batch.context(index).clone();
+            let call = Call::of(Arc::clone(&self.shared), message.clone(), context);
+            let key = || call.key().map(<[u8]>::to_vec).unwrap_or_default();
+            let is_blocked = !blocked.is_empty() && blocked.contains(&key());
+            match if is_blocked { Err(NOT_CALLED) } else { self.value(&call) } {
+                Ok(value) => {
+                    values.push(value);
+                    calls.push(call);
+                    withheld.push(None);
+                }
+                Err(outcome) => {
+                    blocked.insert(key());
+                    withheld.push(Some(outcome));
+                }
+            }
+        }
+        ((!calls.is_empty()).then(|| (values, BatchCall::new(calls))), Withheld(withheld))
+    }
+}
+
+impl<S> Shared<S> {
+    pub(crate) fn finish_message(&self, handled: Handled) -> Handled {
+        if is_success(&handled) {
+            self.rejections.count_successes(1);
+        }
+        handled
+    }
+
+    /// Turns the handler's result, if it was called, into one for the whole batch.
+    pub(crate) fn finish_batch(
+        &self,
+        handled: Option<BatchHandled>,
+        Withheld(withheld): Withheld,
+    ) -> BatchHandled {
+        let called = withheld.iter().filter(|outcome| outcome.is_none()).count();
+        let outcome = handled.unwrap_or(Ok(BatchOutcome::Done))?;
+        self.rejections.count_successes(match &outcome {
+            BatchOutcome::Done => called,
+            BatchOutcome::DoneFirst(done) | BatchOutcome::FailedAt { index: done, .. } => *done,
+            BatchOutcome::Each(each) => each.iter().filter(|it| is_success(it)).count(),
+            _ => 0,
+        });
+        if called == withheld.len() {
+            return Ok(outcome);
+        }
+        let mut results = per_message(outcome, called)?.into_iter();
+        let result = |own: Option<Outcome>| own.map(Ok).or_else(|| results.next());
+        let all = withheld.into_iter().map(result).map(|it| it.unwrap_or(Ok(NOT_CALLED)));
+        Ok(BatchOutcome::Each(all.collect()))
+    }
+}
+
+fn is_success(handled: &Handled) -> bool {
+    matches!(handled, Ok(Outcome::Done | Outcome::DoneWith(_)))
+}
+
+/// Lists the results of the first messages of a batch; the others were not reached.
+fn per_message(outcome: BatchOutcome, messages: usize) -> Result<Vec<Handled>, BoxError> {
+    let done = |count| (0..count).map(|_| Ok(Outcome::Done));
+    Ok(match outcome {
+        BatchOutcome::Done => done(messages).collect(),
+        BatchOutcome::DoneFirst(count) if (1..=messages).contains(&count) => done(count).collect(),
+        #[expect(deprecated, reason = "still supported")]
+        BatchOutcome::DoneThrough(index) if index < messages => done(index + 1).collect(),
+        BatchOutcome::FailedAt { index, error } if index < messages => {
+            done(index).chain([Err(error)]).collect()
+        }
+        BatchOutcome::Each(each) if each.len() == messages => each,
+        BatchOutcome::TryLater(delay) => {
+            (0..messages).map(|_| Ok(Outcome::TryLater(delay))).collect()
+        }
+        _ => return Err(format!("the handler's result does not fit {messages} messages").into()),
+    })
+}
+
+/// Creates the span of a call. Without the check, tracing's `log` feature would log every span of a
+/// program that has no subscriber.
+pub(crate) fn span(first: &Message, context: &AsyncContext, messages: usize) -> Span {
+    if !tracing::span_enabled!(Level::INFO) {
+        return Span::none();
+    }
+    let (offset, attempt) = (first.offset().get(), context.attempt());
+    tracing::info_span!(parent: None, "call", queue = %first.queue(), offset, attempt, messages)
+}
+
+/// Describes a JSON error without the part of the payload that serde quotes.
+pub(crate) fn without_values(error: &serde_json::Error) -> String {
+    let text = error.to_string();
+    let quoting = ["invalid type", "invalid value", "unknown variant", "unknown field"];
+    let Some(kind) = quoting.into_iter().find(|kind| text.starts_with(kind)) else { return text };
+    let rest = text.rfind(", expected ").or_else(|| text.rfind(" at line "));
+    format!("{kind}{}", rest.map_or("", |at| &text[at..]))
+}

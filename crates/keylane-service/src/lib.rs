@@ -1,0 +1,146 @@
+//! Runs a [Keylane](keylane) consumer as a service: you write a handler, and this crate adds decoding,
+//! settings, safe defaults, probes, metrics, an admin API, a status page and a graceful stop.
+//!
+//! ```no_run
+//! use keylane_service::{Call, Service};
+//!
+//! #[derive(serde::Deserialize)]
+//! struct Hook {
+//!     endpoint: String,
+//! }
+//!
+//! async fn deliver(hook: Hook, call: Call<Client>) -> anyhow::Result<()> {
+//!     call.state().post(&hook.endpoint).await
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> anyhow::Result<()> {
+//!     Service::from_env("HOOKS")? // HOOKS_TOPIC, HOOKS_GROUP, HOOKS_CONFIG, …
+//!         .json::<Hook>()
+//!         .key_field("/endpoint")
+//!         .tenant_field("/customer")
+//!         .run(Client::new(), deliver)
+//!         .await?; // until SIGTERM
+//!     Ok(())
+//! }
+//! # struct Client;
+//! # impl Client {
+//! #     fn new() -> Self { Self }
+//! #     async fn post(&self, _url: &str) -> anyhow::Result<()> { Ok(()) }
+//! # }
+//! ```
+//!
+//! Messages of one key are handled in order, and different keys in parallel. Delivery is at least once,
+//! so make the handler idempotent. An error or a panic is retried while only its key waits.
+//!
+//! [`Service`] lists the decoders and the kinds of handlers, [`Call`] what a handler can ask for, and
+//! [`Reply`] what it may return. The crate logs through the `log` facade, and each call has a `tracing`
+//! span named `call`. Cargo features: `kafka`, `rocketmq`, `tls` and `opentelemetry`.
+//!
+//! # Settings
+//!
+//! [`Settings`] come from a TOML file and the environment. With the prefix `HOOKS`, the variable
+//! `HOOKS_CONFIG` names the file, and `HOOKS_KAFKA__SERVERS` overrides `kafka.servers`. Durations read
+//! `"30s"`, sizes `"64MiB"`, and `false` turns an option off. An unknown name is an error.
+//!
+//! | setting | default | |
+//! | --- | --- | --- |
+//! | `topic`, `group` | required | several topics on Kafka and RocketMQ |
+//! | `dead_letter_topic` | none | without it nothing is dropped; `%DLQ%` and the group on RocketMQ |
+//! | `key_field`, `key_header` | the message's key | see [`Service::key_field`] |
+//! | `tenant_field`, `tenant_header` | no tenants | see [`Service::tenant_field`] |
+//! | `rules_file` | none | see [Rules](#rules) |
+//! | `log.folder`, `log.partitions` | `keylane-data`, 4 | the default source; missing topics are created |
+//! | `kafka.servers`, `.properties_file`, `.properties` | | selects Kafka; a `client.properties` file, and a table of librdkafka properties |
+//! | `rocketmq.servers`, `.filter`, `.access_key`, `.secret_key`, `.security_token`, `.instance`, `.tls`, `.tls_authority`, `.properties` | | selects RocketMQ; properties have Java's names |
+//! | `probes.address` | `0.0.0.0:9464` | `probes = false` turns the listener off |
+//! | `admin.address` | `127.0.0.1:9465` | any other than loopback requires a token |
+//! | `admin.token`, `admin.token_file` | none | a bearer token |
+//! | `admin.hosts` | none | names accepted in `Host`, besides `localhost` and IP addresses |
+//!
+//! Every other name is one of the engine's [`Options`](keylane::Options), such as `open_max` or
+//! `failure.backoff.max`. These defaults differ from the engine's:
+//!
+//! | option | default |
+//! | --- | --- |
+//! | `call_timeout` | `"30s"` |
+//! | `circuit_breaker`, `dead_letter_budget` | `true` |
+//! | `failure.give_up_after` | `"1h"` with a dead-letter topic; otherwise retries never end |
+//!
+//! # Probes
+//!
+//! The probes listener shows no keys and no error texts. `/health/live` fails when only a restart helps,
+//! `/health/ready` until the member has joined its group, and `/health` while there is any problem.
+//! `/metrics` is for Prometheus.
+//!
+//! # Admin API
+//!
+//! The admin listener serves the status page at `/`, and JSON. Each member answers for its own
+//! partitions; the `keylane` command operates a whole group.
+//!
+//! | request | parameters or body |
+//! | --- | --- |
+//! | `GET /status` | `cached=true` accepts a snapshot that is up to 10 s old, for polling |
+//! | `GET /blocked` | `limit`, `after_queue`, `after_offset`, `key`, `queue`, `cached` |
+//! | `GET /rules`, `/health`, `/metrics` | |
+//! | `POST /rules/add` | a [rule](#rules) as JSON; it replaces one with the same `id` |
+//! | `POST /rules/remove` | `{"id": "flood"}` |
+//! | `POST /limit` | `{"rate_limit": {"per_second": 50}}`; also `key_rate_limit`, `concurrency_limit`; `null` removes it |
+//! | `POST /unblock` | `{"queue": "hooks/2", "offset": 17, "action": "skip"}`, with an [`Action`](keylane::Action) |
+//! | `POST /pause`, `/resume` | `{"queue": "hooks/2"}`, or `{}` for the whole member |
+//! | `POST /seek` | `{"queue": "hooks/2", "to": {"offset": 100}, "dry_run": true}`; also `{"timestamp_ms": …}`, `"earliest"`, `"latest"` |
+//!
+//! The response to a change has the header `Keylane-Durable`, which says whether the change survives a
+//! restart. An error has the fields `error` and `code`; the code `not_assigned` means that another member
+//! owns the partition. A change must come from the same origin, with at most 256 KiB of JSON, and a
+//! request may take 10 s. The listener has no TLS.
+//!
+//! # Rules
+//!
+//! The rules file holds rules and limits. Each member reads it before its first call and within a second
+//! of a change. An invalid file prevents the start; later it keeps the previous rules in force and raises
+//! the problem `rules_file`. The admin API writes its changes to this file, if it can.
+//!
+//! ```toml
+//! [limits]  # concurrency_limit, rate_limit, key_rate_limit; these override the settings
+//! rate_limit = { per_second = 500 }
+//!
+//! [[rules]]
+//! tenant = "acme"  # or key; tenant_hex and key_hex for other bytes
+//! action = "limit"  # with rate; for a tenant also concurrency and weight
+//! rate = { per_second = 5 }
+//!
+//! [[rules]]
+//! id = "flood"  # optional
+//! key = "endpoint-7"
+//! action = "dead_letter"  # or skip; pause has no end
+//! until = { timestamp_ms = 1800000000000 }  # or { offsets = { "hooks/2" = 150000 } }; exclusive
+//! ```
+#![forbid(unsafe_code)]
+
+mod admin;
+mod call;
+mod error;
+mod field;
+mod holds;
+mod intake;
+mod launch;
+mod listeners;
+mod options;
+mod rejections;
+mod reply;
+mod rules;
+mod server;
+mod service;
+mod settings;
+mod source;
+
+pub use admin::Admin;
+pub use call::{BatchCall, Call};
+pub use error::Error;
+pub use launch::{Launch, Running};
+pub use reply::Reply;
+pub use service::Service;
+pub use settings::Settings;
+
+pub use keylane::{self, BatchOutcome, BoxError, Bytes, Message, Outcome};

@@ -1,0 +1,137 @@
+//! Reads and edits the rules file, which several processes may share.
+
+use std::collections::HashSet;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+use toml_edit::{DocumentMut, Item};
+
+use super::{Change, Layer, Limits, Rule};
+use crate::{Error, Settings};
+
+const LOCK_RETRY: Duration = Duration::from_millis(10);
+const LOCK_ATTEMPTS: u32 = 500;
+
+pub(super) fn read(path: &Path) -> Result<String, String> {
+    fs::read_to_string(path).map_err(|error| format!("read {}: {error}", path.display()))
+}
+
+/// Creates an empty file if there is none, so that a wrong path fails at the start.
+pub(super) fn create(path: &Path) -> Result<(), String> {
+    match File::create_new(path) {
+        Err(error) if !path.exists() => Err(format!("create {}: {error}", path.display())),
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn parse(text: &str, path: &Path) -> Result<Layer, Error> {
+    #[derive(Default, Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Nothing {}
+
+    let name = path.display().to_string();
+    let mut settings = Settings::new().toml(text, &name)?;
+    let limits = Limits::read(&mut settings, "limits.")?;
+    let written: Vec<Rule> = settings.take("rules")?.unwrap_or_default();
+    settings.rest::<Nothing>(|_| false)?;
+    let (mut rules, mut ids) = (Vec::new(), HashSet::new());
+    for (number, rule) in (1..).zip(written) {
+        let invalid = |problem| Error::settings(format!("{name}, rule {number}: {problem}"));
+        let rule = rule.checked().map_err(invalid)?;
+        if !ids.insert(rule.id.clone()) {
+            return Err(invalid(format!("an earlier rule has the id {}", rule.id)));
+        }
+        rules.push(rule);
+    }
+    Ok(Layer { rules, limits })
+}
+
+/// Returns the text with the change. `stored` is the parsed form of `text`.
+pub(super) fn edit(text: &str, stored: &Layer, change: &Change) -> Result<String, String> {
+    let mut document: DocumentMut = text.parse().map_err(|_| "the file is not TOML")?;
+    if document.is_empty() {
+        // Comments would otherwise move below the new table.
+        let heading = document.trailing().as_str().unwrap_or_default().trim_end().to_owned();
+        if !heading.is_empty() {
+            return Ok(format!("{heading}\n\n{}", edit("", stored, change)?));
+        }
+    }
+    let (id, rule) = match change {
+        Change::Limit(limit) => {
+            let limits = document.entry("limits").or_insert_with(toml_edit::table);
+            let limits = limits.as_table_like_mut().ok_or("limits is not a table")?;
+            for (name, value) in json!(limit).as_object().into_iter().flatten() {
+                limits.insert(name, Item::Value(to_toml(value)));
+            }
+            return Ok(document.to_string());
+        }
+        Change::Add(rule) => (&rule.id, Some(rule)),
+        Change::Remove(id) => (id, None),
+    };
+    let rules = document.remove("rules").and_then(|rules| rules.into_array_of_tables().ok());
+    let mut rules = rules.unwrap_or_default();
+    if let Some(index) = stored.rules.iter().position(|rule| rule.id == *id) {
+        rules.remove(index);
+    }
+    let table = rule.and_then(|rule| Item::Value(to_toml(&json!(rule))).into_table().ok());
+    rules.extend(table);
+    document.insert("rules", Item::ArrayOfTables(rules));
+    Ok(document.to_string())
+}
+
+/// `null` is written as `false`, which turns a limit off.
+fn to_toml(json: &Value) -> toml_edit::Value {
+    match json {
+        Value::Null => false.into(),
+        Value::Bool(flag) => (*flag).into(),
+        Value::String(text) => text.into(),
+        Value::Number(number) => match number.as_i64() {
+            Some(integer) => integer.into(),
+            None => number.as_f64().unwrap_or_default().into(),
+        },
+        Value::Array(all) => all.iter().map(to_toml).collect(),
+        Value::Object(all) => all.iter().map(|(name, json)| (name, to_toml(json))).collect(),
+    }
+}
+
+/// The exclusive right to replace the file. Readers need no lock, because the replacement is atomic.
+pub(super) struct Writer {
+    /// With symbolic links resolved, so that they stay links.
+    path: PathBuf,
+    _lock: File,
+}
+
+impl Writer {
+    pub(super) fn lock(path: &Path) -> io::Result<Self> {
+        let path = path.canonicalize()?;
+        if path.metadata()?.permissions().readonly() {
+            return Err(io::Error::other("the file is read-only"));
+        }
+        let lock = File::create(path.with_added_extension("lock"))?;
+        for _ in 0..LOCK_ATTEMPTS {
+            match lock.try_lock() {
+                Ok(()) => return Ok(Self { path, _lock: lock }),
+                Err(fs::TryLockError::WouldBlock) => std::thread::sleep(LOCK_RETRY),
+                Err(fs::TryLockError::Error(error)) => return Err(error),
+            }
+        }
+        Err(io::Error::other("another process holds its lock"))
+    }
+
+    pub(super) fn replace(&self, text: &str) -> io::Result<()> {
+        let temporary = self.path.with_added_extension("new");
+        let mut file = File::create(&temporary)?;
+        file.set_permissions(self.path.metadata()?.permissions())?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&temporary, &self.path)?;
+        match self.path.parent().filter(|_| cfg!(unix)) {
+            Some(folder) => File::open(folder)?.sync_all(),
+            None => Ok(()),
+        }
+    }
+}

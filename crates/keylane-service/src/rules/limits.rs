@@ -1,0 +1,110 @@
+//! The consumer's limits that can change while it runs.
+
+use keylane::{Consumer, Rate};
+use serde::{Deserialize, Serialize};
+
+use crate::launch::Builder;
+use crate::{Error, Settings};
+
+/// A [`Rate`] that can be written as well as read.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RateSpec {
+    per_second: f64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    burst: Option<u32>,
+}
+
+impl From<RateSpec> for Rate {
+    fn from(rate: RateSpec) -> Self {
+        rate.burst.into_iter().fold(Self::per_second(rate.per_second), Self::burst)
+    }
+}
+
+/// One limit; `None` is no limit.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Limit {
+    #[serde(rename = "concurrency_limit")]
+    Concurrency(Option<usize>),
+    #[serde(rename = "rate_limit")]
+    Rate(Option<RateSpec>),
+    #[serde(rename = "key_rate_limit")]
+    KeyRate(Option<RateSpec>),
+}
+
+impl Limit {
+    fn set(self, consumer: &Consumer) -> Result<(), keylane::Error> {
+        match self {
+            Self::Concurrency(calls) => consumer.set_concurrency_limit(calls),
+            Self::Rate(rate) => consumer.set_rate_limit(rate.map(Rate::from)),
+            Self::KeyRate(rate) => consumer.set_key_rate_limit(rate.map(Rate::from)),
+        }
+    }
+}
+
+/// The limits that one layer sets or removes.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(crate) struct Limits([Option<Limit>; 3]);
+
+impl Limits {
+    const NONE: [Limit; 3] = [Limit::Concurrency(None), Limit::Rate(None), Limit::KeyRate(None)];
+
+    /// Takes the limits whose names start with `table`.
+    pub(crate) fn read(settings: &mut Settings, table: &str) -> Result<Self, Error> {
+        let names = ["concurrency_limit", "rate_limit", "key_rate_limit"];
+        let names = names.map(|name| format!("{table}{name}"));
+        let limits = [
+            Limit::Concurrency(settings.take(&names[0])?),
+            Limit::Rate(settings.take(&names[1])?),
+            Limit::KeyRate(settings.take(&names[2])?),
+        ];
+        let is_set = |name: &str| settings.is_off(name) || settings.layer(name).is_some();
+        Ok(Self(std::array::from_fn(|slot| is_set(&names[slot]).then_some(limits[slot]))))
+    }
+
+    pub(super) fn slot(&mut self, limit: Limit) -> &mut Option<Limit> {
+        &mut self.0[match limit {
+            Limit::Concurrency(_) => 0,
+            Limit::Rate(_) => 1,
+            Limit::KeyRate(_) => 2,
+        }]
+    }
+
+    /// Takes from `lower` what this layer does not mention.
+    pub(super) fn over(self, lower: Self) -> Self {
+        Self(std::array::from_fn(|slot| self.0[slot].or(lower.0[slot])))
+    }
+
+    /// Forgets each limit in which `old` and `new` differ.
+    pub(super) fn without_changed(self, old: Self, new: Self) -> Self {
+        Self(std::array::from_fn(|slot| self.0[slot].filter(|_| old.0[slot] == new.0[slot])))
+    }
+
+    pub(crate) fn all(self) -> [Limit; 3] {
+        std::array::from_fn(|slot| self.0[slot].unwrap_or(Self::NONE[slot]))
+    }
+
+    /// Sets the limits that differ from `current`. An error leaves the consumer at `current`.
+    pub(super) fn apply(self, current: Self, consumer: &Consumer) -> Result<(), keylane::Error> {
+        let pairs = self.all().into_iter().zip(current.all()).zip(self.0.iter().zip(&current.0));
+        let changes: Vec<_> = pairs.filter(|(_, (new, old))| new != old).map(|it| it.0).collect();
+        let applied = changes.iter().try_for_each(|(new, _)| new.set(consumer));
+        if applied.is_err() {
+            changes.iter().for_each(|(_, old)| drop(old.set(consumer)));
+        }
+        applied
+    }
+
+    /// Sets the limits on a builder. It cannot remove one, so this returns only those that it has set.
+    pub(super) fn prepare(self, builder: Builder) -> (Builder, Self) {
+        let set =
+            Self(std::array::from_fn(|slot| self.0[slot].filter(|it| *it != Self::NONE[slot])));
+        let builder = set.0.into_iter().flatten().fold(builder, |builder, limit| match limit {
+            Limit::Concurrency(Some(calls)) => builder.concurrency_limit(calls),
+            Limit::Rate(Some(rate)) => builder.rate_limit(rate.into()),
+            Limit::KeyRate(Some(rate)) => builder.key_rate_limit(rate.into()),
+            _ => builder,
+        });
+        (builder, set)
+    }
+}

@@ -1,0 +1,275 @@
+//! The builder of a service, and the four kinds of handlers.
+
+use std::fmt;
+use std::sync::Arc;
+
+use keylane::source::Source;
+use keylane::{
+    AsyncBatch, AsyncContext, BatchOutcome, BoxError, Bytes, ConsumerBuilder, DeadLetterSink,
+    Message, Outcome, listen,
+};
+use serde::de::DeserializeOwned;
+use tracing::Instrument;
+
+use crate::call::Shared;
+use crate::intake::{Decode, Intake, span, without_values};
+use crate::launch::{Builder, Launch, Parts};
+use crate::source::Sink;
+use crate::{BatchCall, Call, Error, Reply, Settings};
+
+/// Builds a consumer whose handler takes values of type `T`, with its probes and admin API.
+///
+/// Without [`json`](Self::json) or [`decode`](Self::decode), the handler gets the payload's bytes.
+/// A message that cannot be decoded is dead-lettered without retries. If there is no dead-letter topic,
+/// it blocks its key until an operator acts.
+#[must_use]
+pub struct Service<T = Bytes> {
+    parts: Parts,
+    decode: Decode<T>,
+    parses_json: bool,
+    #[cfg(feature = "opentelemetry")]
+    traces: Option<keylane::Traces>,
+}
+
+fn payload(message: &Message) -> Result<&Bytes, BoxError> {
+    let tombstone = "it has no payload, and the service does not accept tombstones";
+    message.payload_bytes().ok_or_else(|| tombstone.into())
+}
+
+impl Service {
+    /// Creates a service. The settings are checked when it starts.
+    pub fn new(settings: Settings) -> Self {
+        Self {
+            parts: Parts {
+                settings,
+                source: None,
+                sink: None,
+                engine: Box::new(|builder| builder),
+            },
+            decode: Box::new(|message| payload(message).cloned()),
+            parses_json: false,
+            #[cfg(feature = "opentelemetry")]
+            traces: None,
+        }
+    }
+
+    /// Creates a service from [`Settings::from_env`].
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Settings::from_env`].
+    pub fn from_env(prefix: &str) -> Result<Self, Error> {
+        Settings::from_env(prefix).map(Self::new)
+    }
+
+    /// Decodes payloads as JSON.
+    pub fn json<T: DeserializeOwned + 'static>(self) -> Service<T> {
+        let parse = |json: &[u8]| serde_json::from_slice(json).map_err(|it| without_values(&it));
+        Service { parses_json: true, ..self.decode(parse) }
+    }
+
+    /// Decodes payloads with a function, such as one for Protobuf or Avro. An error means that the
+    /// message is malformed; a decoder that can fail temporarily belongs in the handler.
+    pub fn decode<T, E: Into<BoxError>>(
+        self,
+        decode: impl Fn(&[u8]) -> Result<T, E> + Send + Sync + 'static,
+    ) -> Service<T> {
+        self.map(|_| Box::new(move |message| decode(payload(message)?).map_err(Into::into)))
+    }
+}
+
+impl<T: 'static> Service<T> {
+    fn map<U>(self, decode: impl FnOnce(Decode<T>) -> Decode<U>) -> Service<U> {
+        Service {
+            parts: self.parts,
+            decode: decode(self.decode),
+            parses_json: self.parses_json,
+            #[cfg(feature = "opentelemetry")]
+            traces: self.traces,
+        }
+    }
+
+    /// Passes a message without a payload to the handler as `None`. Otherwise it is malformed.
+    ///
+    /// A tombstone has no JSON fields, so under [`key_field`](Self::key_field) it is routed by its own
+    /// key, and it has no [`tenant_field`](Self::tenant_field).
+    pub fn tombstones(self) -> Service<Option<T>> {
+        self.map(|decode| {
+            Box::new(move |message| message.payload().map(|_| decode(message)).transpose())
+        })
+    }
+
+    fn set_default(mut self, name: &str, value: &str) -> Self {
+        self.parts.settings = self.parts.settings.set_default(name, value);
+        self
+    }
+
+    /// Keeps order by a field of the JSON payload instead of the message's key. `pointer` is a JSON
+    /// pointer such as `"/user/id"`, or a top-level name. The setting `key_field` overrides it.
+    ///
+    /// A message without the field has no key, and all such messages are handled one at a time. The
+    /// payload is read only up to the field, so put it first. Order holds within a partition.
+    pub fn key_field(self, pointer: &str) -> Self {
+        self.set_default("key_field", pointer)
+    }
+
+    /// Like [`key_field`](Self::key_field), with the last header of this name.
+    pub fn key_header(self, name: &str) -> Self {
+        self.set_default("key_header", name)
+    }
+
+    /// Shares the handler's capacity fairly between the values of a JSON field. All messages of a key
+    /// must have the same tenant. The setting `tenant_field` overrides it.
+    pub fn tenant_field(self, pointer: &str) -> Self {
+        self.set_default("tenant_field", pointer)
+    }
+
+    /// Like [`tenant_field`](Self::tenant_field), with the last header of this name.
+    pub fn tenant_header(self, name: &str) -> Self {
+        self.set_default("tenant_header", name)
+    }
+
+    /// Reads this source instead of one from the settings, for example a log that the program also
+    /// writes. Dead letters then need [`dead_letters`](Self::dead_letters).
+    pub fn source(mut self, source: impl Source + 'static) -> Self {
+        self.parts.source = Some(Box::new(source));
+        self
+    }
+
+    /// Stores dead letters in this sink instead of `dead_letter_topic`.
+    pub fn dead_letters(mut self, sink: impl DeadLetterSink + 'static) -> Self {
+        self.parts.sink = Some(Sink(Box::new(sink)));
+        self
+    }
+
+    /// Changes the engine's builder after the settings were applied, for options that take code, such
+    /// as `observer` or `barrier`. For a value that operators may override, use
+    /// [`Settings::set_default`].
+    ///
+    /// Do not combine the builder's `route_by` with `key_field` or `key_header`; [`Call::key`] does not
+    /// see it. Rules come from the rules file and the admin API, which replace those of the builder.
+    pub fn engine(
+        mut self,
+        change: impl FnOnce(ConsumerBuilder<Box<dyn Source>>) -> ConsumerBuilder<Box<dyn Source>>
+        + Send
+        + 'static,
+    ) -> Self {
+        let earlier = self.parts.engine;
+        self.parts.engine = Box::new(|builder| change(earlier(builder)));
+        self
+    }
+
+    /// Adds an OpenTelemetry span to each call, which continues the trace in the message's headers.
+    #[cfg(feature = "opentelemetry")]
+    pub fn traced(self, traces: keylane::Traces) -> Self {
+        Self { traces: Some(traces), ..self }
+    }
+}
+
+/// Creates the `Launch` of a service, from an expression that makes a listener of its intake.
+macro_rules! launch {
+    ($service:ident, $state:ident, |$intake:ident| $listener:expr) => {
+        Launch::new($service.parts, move |builder: Builder, routing, rejections| {
+            let shared = Shared { state: $state, routing, holds: Default::default(), rejections };
+            let (decode, parses_json) = ($service.decode, $service.parses_json);
+            let $intake = Intake { decode, parses_json, shared: Arc::new(shared) };
+            let listener = $listener;
+            #[cfg(feature = "opentelemetry")]
+            if let Some(traces) = $service.traces {
+                return builder.start(listener.traced(traces));
+            }
+            builder.start(listener)
+        })
+    };
+}
+
+/// Each method takes a state that all calls share, and returns a [`Launch`] to await.
+impl<T: Send + 'static> Service<T> {
+    /// Calls an async handler for each message, up to `open_max` at a time.
+    pub fn run<S, H, F>(self, state: S, handler: H) -> Launch
+    where
+        S: Send + Sync + 'static,
+        H: Fn(T, Call<S>) -> F + Send + Sync + 'static,
+        F: Future<Output: Reply<Outcome>> + Send + 'static,
+    {
+        launch!(self, state, |intake| listen::async_each(move |message, context| {
+            let span = span(&message, &context, 1);
+            let arguments = span.in_scope(|| intake.message(message, context));
+            let future = span.in_scope(|| arguments.map(|(value, call)| handler(value, call)));
+            let shared = Arc::clone(&intake.shared);
+            let handle = async move {
+                match future {
+                    Ok(future) => shared.finish_message(future.await.into_outcome()),
+                    Err(outcome) => Ok(outcome),
+                }
+            };
+            handle.instrument(span)
+        }))
+    }
+
+    /// Calls a blocking handler for each message, on `shards` threads. A timeout cancels the call but
+    /// cannot interrupt it.
+    pub fn run_blocking<S, H, R>(self, state: S, handler: H) -> Launch
+    where
+        S: Send + Sync + 'static,
+        H: Fn(T, Call<S>) -> R + Send + Sync + 'static,
+        R: Reply<Outcome>,
+    {
+        launch!(self, state, |intake| listen::each(move |message, context| {
+            let context = AsyncContext::from(&*context);
+            let _span = span(message, &context, 1).entered();
+            match intake.message(message.clone(), context) {
+                Ok((value, call)) => {
+                    intake.shared.finish_message(handler(value, call).into_outcome())
+                }
+                Err(outcome) => Ok(outcome),
+            }
+        }))
+    }
+
+    /// Calls an async handler with up to `batch_max` messages, which are in order for each key.
+    /// Malformed ones are left out. After an error, the messages are retried one by one.
+    pub fn run_batches<S, H, F>(self, state: S, handler: H) -> Launch
+    where
+        S: Send + Sync + 'static,
+        H: Fn(Vec<T>, BatchCall<S>) -> F + Send + Sync + 'static,
+        F: Future<Output: Reply<BatchOutcome>> + Send + 'static,
+    {
+        launch!(self, state, |intake| listen::async_batches(move |batch| {
+            let span = span(&batch[0], batch.context(0), batch.len());
+            let (arguments, withheld) = span.in_scope(|| intake.batch(&batch));
+            let future = span.in_scope(|| arguments.map(|(values, call)| handler(values, call)));
+            let shared = Arc::clone(&intake.shared);
+            let handle = async move {
+                let handled = match future {
+                    Some(future) => Some(future.await.into_outcome()),
+                    None => None,
+                };
+                shared.finish_batch(handled, withheld)
+            };
+            handle.instrument(span)
+        }))
+    }
+
+    /// Like [`run_batches`](Self::run_batches), with a blocking handler.
+    pub fn run_blocking_batches<S, H, R>(self, state: S, handler: H) -> Launch
+    where
+        S: Send + Sync + 'static,
+        H: Fn(Vec<T>, BatchCall<S>) -> R + Send + Sync + 'static,
+        R: Reply<BatchOutcome>,
+    {
+        launch!(self, state, |intake| listen::batches(move |batch| {
+            let batch = AsyncBatch::from(batch);
+            let _span = span(&batch[0], batch.context(0), batch.len()).entered();
+            let (arguments, withheld) = intake.batch(&batch);
+            let handled = arguments.map(|(values, call)| handler(values, call).into_outcome());
+            intake.shared.finish_batch(handled, withheld)
+        }))
+    }
+}
+
+impl<T> fmt::Debug for Service<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Service").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,163 @@
+//! A tree of settings, in which each value knows where it came from.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use toml_edit::{Document, Item, Value};
+
+/// The precedence of a value, lowest first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Layer {
+    #[default]
+    BuiltIn,
+    Program,
+    File,
+    Environment,
+    Override,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Node {
+    pub(super) content: Content,
+    /// Of a table: the highest layer among its values.
+    pub(super) layer: Layer,
+    pub(super) origin: Arc<str>,
+}
+
+#[derive(Clone)]
+pub(super) enum Content {
+    /// A value whose type the reader decides: a variable, or a number or boolean in a file.
+    Bare(String),
+    Quoted(String),
+    List(Vec<Node>),
+    Table(BTreeMap<String, Node>),
+}
+
+impl Default for Content {
+    fn default() -> Self {
+        Self::Table(BTreeMap::new())
+    }
+}
+
+impl Node {
+    /// Creates a tree with one value.
+    pub(super) fn single(path: &[&str], text: String, layer: Layer, origin: &str) -> Self {
+        let leaf = Self { content: Content::Bare(text), layer, origin: origin.into() };
+        path.iter().rev().fold(leaf, |child, name| Self {
+            layer,
+            origin: Arc::clone(&child.origin),
+            content: Content::Table([((*name).to_owned(), child)].into()),
+        })
+    }
+
+    /// Parses TOML. An error has the line's number and not its text, which may hold a secret.
+    pub(super) fn parse(text: &str, file: &str) -> Result<Self, String> {
+        let breaks: Vec<_> = text.match_indices('\n').map(|(at, _)| at).collect();
+        let origin = |span: Option<std::ops::Range<usize>>| match span {
+            Some(span) => {
+                format!("{file} line {}", breaks.partition_point(|at| *at < span.start) + 1)
+            }
+            None => file.to_owned(),
+        };
+        let document = Document::parse(text)
+            .map_err(|error| format!("{}: {}", origin(error.span()), error.message()))?;
+        Ok(Self::from_toml(document.as_item(), &|item| origin(item.span())))
+    }
+
+    fn from_toml(item: &Item, origin: &impl Fn(&Item) -> String) -> Self {
+        let child = |item: &Item| Self::from_toml(item, origin);
+        let content = match item {
+            Item::Value(Value::String(text)) => Content::Quoted(text.value().clone()),
+            Item::Value(Value::Integer(number)) => Content::Bare(number.value().to_string()),
+            Item::Value(Value::Float(number)) => Content::Bare(number.value().to_string()),
+            Item::Value(Value::Boolean(flag)) => Content::Bare(flag.value().to_string()),
+            Item::Value(Value::Datetime(time)) => Content::Quoted(time.value().to_string()),
+            Item::Value(Value::Array(_)) | Item::ArrayOfTables(_) => {
+                Content::List((0..).map_while(|index: usize| item.get(index)).map(child).collect())
+            }
+            _ => {
+                let entries = item.as_table_like().into_iter().flat_map(|table| table.iter());
+                Content::Table(entries.map(|(name, item)| (name.to_owned(), child(item))).collect())
+            }
+        };
+        Self { content, layer: Layer::File, origin: origin(item).into() }
+    }
+
+    /// Returns a node of the same origin.
+    pub(super) fn with(&self, content: Content) -> Self {
+        Self { content, layer: self.layer, origin: Arc::clone(&self.origin) }
+    }
+
+    /// Returns the list or table that a variable spells in JSON.
+    pub(super) fn expanded(&self) -> Option<Self> {
+        let Content::Bare(text) = &self.content else { return None };
+        let json = serde_json::from_str(text).ok().filter(|_| text.starts_with(['[', '{']))?;
+        Some(self.with_json(json))
+    }
+
+    fn with_json(&self, json: serde_json::Value) -> Self {
+        use serde_json::Value;
+
+        self.with(match json {
+            Value::String(text) => Content::Quoted(text),
+            Value::Array(all) => {
+                Content::List(all.into_iter().map(|json| self.with_json(json)).collect())
+            }
+            Value::Object(all) => {
+                let present = all.into_iter().filter(|(_, json)| !json.is_null());
+                Content::Table(present.map(|(name, json)| (name, self.with_json(json))).collect())
+            }
+            other => Content::Bare(other.to_string()),
+        })
+    }
+
+    /// Merges tables. Otherwise the higher layer wins, or `other` within one layer.
+    pub(super) fn merge(&mut self, other: Self) {
+        match (&mut self.content, other.content) {
+            (Content::Table(ours), Content::Table(theirs)) => {
+                for (name, node) in theirs {
+                    match ours.get_mut(&name) {
+                        Some(existing) => existing.merge(node),
+                        None => drop(ours.insert(name, node)),
+                    }
+                }
+            }
+            (ours, theirs) if other.layer >= self.layer => *ours = theirs,
+            _ => {}
+        }
+        if other.layer >= self.layer {
+            (self.layer, self.origin) = (other.layer, other.origin);
+        }
+    }
+
+    pub(super) fn get(&self, path: &[impl AsRef<str>]) -> Option<&Self> {
+        path.iter().try_fold(self, |node, name| match &node.content {
+            Content::Table(table) => table.get(name.as_ref()),
+            _ => None,
+        })
+    }
+
+    pub(super) fn remove(&mut self, path: &[impl AsRef<str>]) -> Option<Self> {
+        let Content::Table(table) = &mut self.content else { return None };
+        match path {
+            [] => None,
+            [name] => table.remove(name.as_ref()),
+            [name, rest @ ..] => table.get_mut(name.as_ref())?.remove(rest),
+        }
+    }
+
+    /// Removes a value, and the tables that this leaves empty.
+    pub(super) fn prune(&mut self, path: &[&str]) {
+        self.remove(path);
+        for end in (1..path.len()).rev() {
+            let content = self.get(&path[..end]).map(|node| &node.content);
+            if matches!(content, Some(Content::Table(table)) if table.is_empty()) {
+                self.remove(&path[..end]);
+            }
+        }
+    }
+
+    pub(super) fn is_false(&self) -> bool {
+        matches!(&self.content, Content::Bare(text) if text == "false")
+    }
+}

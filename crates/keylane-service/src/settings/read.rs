@@ -1,0 +1,242 @@
+//! Deserializes a tree of settings, converting text to the type that the reader asks for.
+
+use std::fmt;
+use std::sync::Arc;
+
+use serde::de::value::{MapAccessDeserializer, StrDeserializer};
+use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Unexpected, Visitor};
+
+use super::node::{Content, Node};
+
+/// What is wrong with a value, and where it is.
+#[derive(Debug, Default)]
+pub(super) struct Invalid {
+    pub(super) message: String,
+    pub(super) path: Vec<String>,
+    pub(super) origin: Option<Arc<str>>,
+    /// The value is `false` and its type is not boolean. The caller removes it and reads again.
+    pub(super) is_off: bool,
+}
+
+impl Invalid {
+    fn within(mut self, name: impl ToString, node: &Node) -> Self {
+        self.path.insert(0, name.to_string());
+        self.origin.get_or_insert_with(|| Arc::clone(&node.origin));
+        self
+    }
+}
+
+impl fmt::Display for Invalid {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for Invalid {}
+
+impl de::Error for Invalid {
+    fn custom<T: fmt::Display>(message: T) -> Self {
+        Self { message: message.to_string(), ..Self::default() }
+    }
+}
+
+/// Parses an integer with an optional unit of bytes, such as `64MiB` or `1 GB`.
+fn integer(text: &str) -> Option<i128> {
+    const UNITS: [(&str, i128); 5] = [("", 0), ("k", 1), ("m", 2), ("g", 3), ("t", 4)];
+
+    let digits = text.trim_end_matches(char::is_alphabetic);
+    let unit = text[digits.len()..].to_ascii_lowercase();
+    let (prefix, base) = match (unit.strip_suffix("ib"), unit.strip_suffix('b')) {
+        (Some(prefix), _) if !prefix.is_empty() => (prefix, 1_024),
+        (_, Some(prefix)) => (prefix, 1_000),
+        _ => (unit.is_empty().then_some("")?, 1),
+    };
+    let (_, power) = UNITS.into_iter().find(|(name, _)| *name == prefix)?;
+    (0..power).try_fold(digits.trim().parse().ok()?, |number: i128, _| number.checked_mul(base))
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Reader<'a>(pub(super) &'a Node);
+
+impl<'a> Reader<'a> {
+    /// Returns the text of a scalar, for a type that `false` turns off.
+    fn text(self, expected: &dyn de::Expected) -> Result<&'a str, Invalid> {
+        match &self.0.content {
+            _ if self.0.is_false() => Err(Invalid {
+                is_off: true,
+                ..de::Error::invalid_type(Unexpected::Bool(false), expected)
+            }),
+            Content::Bare(text) | Content::Quoted(text) => Ok(text),
+            Content::List(_) => Err(de::Error::invalid_type(Unexpected::Seq, expected)),
+            Content::Table(_) => Err(de::Error::invalid_type(Unexpected::Map, expected)),
+        }
+    }
+
+    fn integer<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Invalid> {
+        let text = self.text(&visitor)?;
+        match integer(text).map(|number| (u64::try_from(number), i64::try_from(number))) {
+            Some((Ok(number), _)) => visitor.visit_u64(number),
+            Some((_, Ok(number))) => visitor.visit_i64(number),
+            _ => {
+                let expected = r#"an integer, or a size such as "64MiB""#;
+                Err(de::Error::invalid_value(Unexpected::Str(text), &expected))
+            }
+        }
+    }
+
+    fn float<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Invalid> {
+        let text = self.text(&visitor)?;
+        let invalid = |_| de::Error::invalid_value(Unexpected::Str(text), &"a number");
+        text.parse().map_err(invalid).and_then(|number| visitor.visit_f64(number))
+    }
+
+    fn string<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Invalid> {
+        let text = self.text(&visitor)?;
+        visitor.visit_str(text)
+    }
+}
+
+macro_rules! forward {
+    ($target:ident: $($method:ident)*) => {$(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Invalid> {
+            self.$target(visitor)
+        }
+    )*};
+}
+
+impl<'de> Deserializer<'de> for Reader<'_> {
+    type Error = Invalid;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Invalid> {
+        match &self.0.content {
+            Content::Quoted(text) => visitor.visit_str(text),
+            Content::List(list) => visitor.visit_seq(Items(list.iter().enumerate())),
+            Content::Table(table) => visitor.visit_map(Entries(table.iter(), None)),
+            Content::Bare(text) => match (text.parse(), text.parse::<i64>(), self.0.expanded()) {
+                (Ok(flag), ..) => visitor.visit_bool(flag),
+                (_, Ok(number), _) if number.to_string() == *text => visitor.visit_i64(number),
+                (.., Some(node)) => Reader(&node).deserialize_any(visitor),
+                _ => visitor.visit_str(text),
+            },
+        }
+    }
+
+    forward!(integer: deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64);
+    forward!(integer: deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64);
+    forward!(float: deserialize_f32 deserialize_f64);
+    forward!(string: deserialize_str deserialize_string deserialize_char deserialize_identifier);
+    serde::forward_to_deserialize_any!(bool bytes byte_buf unit unit_struct tuple tuple_struct ignored_any);
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Invalid> {
+        visitor.visit_some(self)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _name: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Invalid> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    /// A variable separates items by commas, and a string in a file is a list of one.
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Invalid> {
+        let items = match (&self.0.content, self.0.expanded()) {
+            (Content::Quoted(_), _) => vec![self.0.clone()],
+            (Content::Bare(_), None) => {
+                let item = |text: &str| self.0.with(Content::Bare(text.trim().to_owned()));
+                self.text(&visitor)?.split(',').map(item).collect()
+            }
+            _ => return self.deserialize_any(visitor),
+        };
+        visitor.visit_seq(Items(items.iter().enumerate()))
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Invalid> {
+        let expanded = self.0.expanded();
+        if let Content::Table(table) = &expanded.as_ref().unwrap_or(self.0).content {
+            return visitor.visit_map(Entries(table.iter(), None));
+        }
+        self.text(&"a table")?;
+        // Without the text, which may be a secret.
+        Err(de::Error::invalid_type(Unexpected::Other("a single value"), &"a table"))
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _name: &'static str,
+        _fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Invalid> {
+        self.deserialize_map(visitor)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _name: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Invalid> {
+        match &self.0.expanded().as_ref().unwrap_or(self.0).content {
+            Content::Table(table) if table.len() == 1 => {
+                visitor.visit_enum(MapAccessDeserializer::new(Entries(table.iter(), None)))
+            }
+            Content::Table(_) => {
+                Err(de::Error::custom(format!("expected one of {}", variants.join(", "))))
+            }
+            _ => {
+                let text = self.text(&visitor)?;
+                visitor.visit_enum(StrDeserializer::new(text))
+            }
+        }
+    }
+}
+
+struct Items<I>(I);
+
+impl<'de, 'a, I: Iterator<Item = (usize, &'a Node)>> SeqAccess<'de> for Items<I> {
+    type Error = Invalid;
+
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Result<Option<T::Value>, Invalid> {
+        let Some((index, node)) = self.0.next() else { return Ok(None) };
+        seed.deserialize(Reader(node)).map(Some).map_err(|error| error.within(index, node))
+    }
+}
+
+/// The remaining entries of a table, and the one whose key was read last.
+struct Entries<'a, I>(I, Option<(&'a String, &'a Node)>);
+
+impl<'de, 'a, I: Iterator<Item = (&'a String, &'a Node)>> MapAccess<'de> for Entries<'a, I> {
+    type Error = Invalid;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, Invalid> {
+        self.1 = self.0.next();
+        let Some((name, node)) = self.1 else { return Ok(None) };
+        let key = node.with(Content::Quoted(name.clone()));
+        seed.deserialize(Reader(&key)).map(Some).map_err(|error| error.within(name, node))
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Invalid> {
+        let (name, node) = self.1.take().expect("serde reads a key before its value");
+        seed.deserialize(Reader(node)).map_err(|error| error.within(name, node))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::integer;
+
+    #[test]
+    fn sizes_have_binary_and_decimal_units() {
+        let valid = ["7", "-7", "7B", "64MiB", "2 kB", "1tib"].map(integer);
+        assert_eq!(valid, [7, -7, 7, 64 << 20, 2_000, 1 << 40].map(Some));
+        let huge = format!("{}TiB", i128::MAX);
+        assert_eq!(["", "MiB", "64M", "1iB", "1.5GB", "5s", "1é", &huge].map(integer), [None; 8]);
+    }
+}

@@ -1,0 +1,8 @@
+//! The public API, on a scripted source and the embedded log, with HTTP on the loopback interface.
+
+#![expect(clippy::unwrap_used, reason = "helpers of tests are tests, too")]
+
+mod admin;
+mod fixture;
+mod handlers;
+mod settings;

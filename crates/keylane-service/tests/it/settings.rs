@@ -1,0 +1,91 @@
+//! Defaults, the embedded log as the default source, and invalid settings.
+
+use std::net::TcpListener;
+
+use keylane::log::{Log, Record};
+use keylane::{BreakerState, FailurePolicy};
+use keylane_service::{Outcome, Service};
+use keylane_testkit::wait::until;
+
+use crate::fixture::{Member, RUNTIME, Topic, settings, try_start};
+
+#[test]
+fn a_file_configures_the_embedded_log_and_its_dead_letter_topic() {
+    let folder = tempfile::tempdir().unwrap();
+    let (data, file) = (folder.path().join("data"), folder.path().join("hooks.toml"));
+    let text = format!(
+        "topic = 'hooks'\ngroup = 'g'\ndead_letter_topic = 'dead'\nstop_at_end = true\n\
+         in_flight_bytes_max = '1MiB'\nadmin = false\nprobes = false\nlog.folder = {data:?}"
+    );
+    std::fs::write(&file, text).unwrap();
+    {
+        let log = Log::open(&data).unwrap();
+        log.create_topic("hooks", 2).unwrap();
+        let producer = log.producer("hooks").unwrap();
+        for payload in ["1", "one"] {
+            producer.send(&Record::new().with_key("a").with_payload(payload)).unwrap();
+        }
+    }
+    let service = Service::new(settings(&[]).file(&file).unwrap()).json::<u8>();
+    let running = try_start(service.run((), async |_, _| Outcome::Done)).unwrap();
+    assert_eq!((running.admin_address(), running.probes_address()), (None, None));
+    let consumer = std::sync::Arc::clone(running.consumer());
+    RUNTIME.block_on(consumer.stopped()).unwrap();
+    assert_eq!((consumer.metrics().succeeded, consumer.metrics().dead_lettered), (1, 1));
+    assert!(RUNTIME.block_on(running.stop()).unwrap().all_committed());
+}
+
+#[test]
+fn by_default_an_outage_opens_the_breaker_and_dead_letters_nothing() {
+    let topic = Topic::new();
+    (0..50).for_each(|n| topic.send(&n.to_string(), ""));
+    let service = topic.service(&[("failure.attempts_max", "2")]);
+    let member = Member::start(service.run((), async |_, _| Err::<(), _>("unavailable")));
+    until("the breaker", || member.metrics().flow.breaker == BreakerState::Open);
+    assert_eq!(member.stop().unfinished, 50);
+    assert_eq!(topic.dead_offsets(), [0; 0]);
+}
+
+#[test]
+fn retries_have_an_end_only_with_a_sink_and_the_builder_stays_reachable() {
+    // The engine accepts `dead_key_after` only if retries are limited.
+    let starts = |service: Service| try_start(service.run((), async |_, _| Outcome::Done)).is_ok();
+    let probe = ("dead_key_after", "1");
+    assert!(starts(Topic::new().service(&[probe])));
+    assert!(!starts(Topic::new().without_sink(&[probe])));
+    assert!(!starts(Topic::new().service(&[probe, ("failure.give_up_after", "false")])));
+    assert!(!starts(
+        Topic::new().service(&[probe]).engine(|it| it.failure(FailurePolicy::default()))
+    ));
+}
+
+#[test]
+fn an_invalid_setting_is_named_with_its_origin() {
+    let folder = tempfile::tempdir().unwrap();
+    let data = folder.path().display().to_string();
+    let start = |all: &[(&str, &str)]| {
+        let base = settings(all).set_default("log.folder", &data);
+        let service = Service::new(base.set_default("topic", "t").set_default("group", "g"));
+        try_start(service.run((), async |_, _| Outcome::Done)).unwrap_err()
+    };
+    for (all, text) in [
+        (&[("shard", "4")][..], "setting shard, from the test: unknown field"),
+        (&[("shards", "0")], "setting shards, from the test: option shards is 0; allowed"),
+        (&[("span_max", "false")], "setting span_max, from the test: invalid type: boolean"),
+        (&[("call_timeout", "30")], "setting call_timeout, from the test: invalid value"),
+        (&[("concurrency_limit", "1001")], "setting concurrency_limit, from the test: option"),
+        (&[("topic", "false")], "setting topic, from the test: is required"),
+        (&[("dead_letter_topic", "t")], "must not be a consumed topic"),
+        (&[("log.folder", "a"), ("kafka.servers", "b")], "conflicts with log"),
+        (&[("key_field", "a"), ("key_header", "b")], "conflicts with key_field"),
+        (&[("admin.address", "0.0.0.0:0")], "requires admin.token"),
+        (&[("admin.token", " ")], "setting admin.token, from the test: a token is"),
+        (&[("rules_file", "missing/rules.toml")], "rules_file: create missing/rules.toml"),
+    ] {
+        let error = start(all);
+        assert!(error.is_settings() && error.to_string().contains(text), "{error}");
+    }
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let error = start(&[("probes.address", &taken.local_addr().unwrap().to_string())]);
+    assert!(!error.is_settings() && error.to_string().contains("probes.address"), "{error}");
+}
