@@ -17,64 +17,55 @@
 //! | --- | --- | --- |
 //! | `FOLDER` | `orders` | where database and log are |
 //! | `ADDRESS` | `127.0.0.1:8080` | where it listens; with port 0 it takes a free one, and says which |
-//! | `ADMIN_PORT` | `8081` | the loopback port for an operator's actions, listed in `admin.rs` |
-//! | `CONSUMER_…` | | any option: `CONSUMER_CALL_TIMEOUT=5s`, `CONSUMER_FAILURE__ATTEMPTS_MAX=5` |
+//! | `ADMIN_PORT` | `8081` | the loopback port of the status page and the admin API |
+//! | `CONSUMER_…` | | any setting of `keylane-service`: `CONSUMER_CALL_TIMEOUT=5s`, `CONSUMER_FAILURE__ATTEMPTS_MAX=5` |
 //! | `KAFKA` | | the brokers, instead of the log |
 //! | `TRACES` | | `stdout` prints a span for each order |
 #![forbid(unsafe_code)]
 
 mod accounts;
-mod admin;
 mod http;
-mod options;
 mod orders;
 
 use std::path::PathBuf;
-use std::time::Duration;
 
-use keylane::BoxError;
-use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use keylane::{BoxError, Traces};
+use keylane_service::{Call, Settings};
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
 
-use accounts::Accounts;
-use orders::Orders;
+use accounts::{Accounts, CONNECTIONS};
+use orders::{GROUP, Order, Orders};
 
-/// An orchestrator that kills after 30 seconds has to find the service gone.
-const STOP_WITHIN: Duration = Duration::from_secs(25);
+/// An error is retried, while the account's later orders wait.
+async fn apply(order: Order, call: Call<Accounts>) -> Result<(), sqlx::Error> {
+    call.state().apply(&order).await
+}
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("info")).init();
-    let options = options::from_environment()?;
-    let port = variable("ADMIN_PORT").map_or(Ok(8081), |port| port.parse());
-    let admin = admin::bind(port.map_err(|error| format!("ADMIN_PORT: {error}"))?).await;
-    let admin = admin.map_err(|error| format!("bind ADMIN_PORT: {error}"))?;
-    log::info!("admin port: {}", admin.local_addr()?);
+    let settings = settings()?;
     let folder = PathBuf::from(variable("FOLDER").unwrap_or_else(|| "orders".to_owned()));
     std::fs::create_dir_all(&folder)?;
-    let metrics = record_metrics()?;
     let traces = (variable("TRACES").as_deref() == Some("stdout")).then(print_traces);
-
-    let accounts = Accounts::open(&folder.join("accounts.sqlite")).await?;
-    let (orders, consumer) = Orders::open(&folder, variable("KAFKA"), accounts.clone(), options)?;
     let address = variable("ADDRESS").unwrap_or_else(|| "127.0.0.1:8080".to_owned());
     let listener = TcpListener::bind(address).await?;
-    log::info!("listens on {}", listener.local_addr()?);
 
-    let service = http::Service::new(orders, accounts, consumer, metrics);
-    let consumer = service.consumer();
-    let mut terminated = signal(SignalKind::terminate())?;
+    let accounts = Accounts::open(&folder.join("accounts.sqlite")).await?;
+    let kafka = variable("KAFKA");
+    let spans = Traces::new(if kafka.is_some() { "kafka" } else { "log" }, GROUP);
+    let (orders, service) = Orders::open(&folder, kafka, settings)?;
+    let running = service.json().traced(spans).run(accounts.clone(), apply).start()?;
+    running.admin_address().inspect(|address| log::info!("admin port: {address}"));
+
+    let routes = http::routes(orders, accounts).merge(running.admin().probes());
+    let stopped = running.wait();
+    log::info!("listens on {}", listener.local_addr()?);
     tokio::select! {
-        served = axum::serve(listener, http::routes(service)) => served?,
-        served = axum::serve(admin, admin::routes(consumer.clone())) => served?,
-        // After a fatal error, or with the option `stop_at_end`.
-        stopped = consumer.stopped() => drop(stopped?),
-        _ = terminated.recv() => {}
-        _ = tokio::signal::ctrl_c() => {}
+        served = axum::serve(listener, routes) => served?,
+        report = stopped => log::info!("{}", report?),
     }
-    log::info!("{}", consumer.shut_down(STOP_WITHIN).await?);
     traces.map_or(Ok(()), |traces| traces.shutdown())?;
     Ok(())
 }
@@ -83,21 +74,17 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Keeps the metrics of this process for `/metrics`.
-fn record_metrics() -> Result<PrometheusHandle, BoxError> {
-    let keylane = Matcher::Prefix("keylane_".to_owned());
-    let builder = PrometheusBuilder::new().set_buckets_for_metric(keylane, keylane::BUCKETS)?;
-    let metrics = builder.install_recorder()?;
-    let kept = metrics.clone();
-    tokio::spawn(async move {
-        // While no scrape comes, measured durations would pile up.
-        let mut interval = tokio::time::interval(Duration::from_secs(10));
-        loop {
-            interval.tick().await;
-            kept.run_upkeep();
-        }
-    });
-    Ok(metrics)
+fn settings() -> Result<Settings, BoxError> {
+    let port = variable("ADMIN_PORT").map_or(Ok(8081), |port| port.parse::<u16>());
+    let port = port.map_err(|error| format!("ADMIN_PORT: {error}"))?;
+    Ok(Settings::from_env("CONSUMER")?
+        .set_default("admin.address", format!("127.0.0.1:{port}"))
+        .set_default("probes", false) // They share the port of the orders.
+        .set_default("thread_name", GROUP)
+        .set_default("open_max", CONNECTIONS) // More would wait for a connection.
+        .set_default("adaptive_concurrency", true)
+        .set_default("call_timeout", "60s")
+        .set_default("failure.give_up_after", false)) // Only an operator gives up on an order.
 }
 
 /// Prints each span. A real service has an exporter to its collector here.

@@ -1,20 +1,15 @@
-//! The orders on their way: where they wait, and what is done with each.
+//! The topic of orders: its producer, and the source that reads it.
 
 use std::path::Path;
-use std::time::Duration;
 
-use keylane::source::Source;
-use keylane::{
-    Adaptive, BoxError, CircuitBreaker, Consumer, DeadLetterSink, Options, Outcome, Traces, listen,
-};
-use keylane_log::{Log, LogDeadLetters, Record};
+use keylane::BoxError;
+use keylane::log::{Log, LogDeadLetters, Record};
+use keylane_service::{Service, Settings};
 use serde::{Deserialize, Serialize};
-
-use crate::accounts::{Accounts, CONNECTIONS};
 
 const TOPIC: &str = "orders";
 const DEAD_LETTERS: &str = "orders-dead";
-const GROUP: &str = "accounts";
+pub(crate) const GROUP: &str = "accounts";
 /// How many queues the topic has. Order is kept by account, so their number limits nothing.
 const QUEUES: u32 = 4;
 
@@ -29,52 +24,40 @@ pub(crate) struct Order {
 
 /// Where orders are put.
 pub(crate) enum Orders {
-    Log(keylane_log::Producer),
+    Log(keylane::log::Producer),
     #[cfg(feature = "kafka")]
-    Kafka(keylane_kafka::KafkaProducer),
+    Kafka(keylane::kafka::KafkaProducer),
 }
 
 impl Orders {
-    /// Opens the queue, and applies what comes through it.
+    /// Opens the topic, and returns it with a service that reads it.
     pub(crate) fn open(
         folder: &Path,
         kafka: Option<String>,
-        accounts: Accounts,
-        options: Options,
-    ) -> Result<(Self, Consumer), BoxError> {
-        if let Some(servers) = kafka {
-            return Self::open_kafka(&servers, accounts, options);
+        settings: Settings,
+    ) -> Result<(Self, Service), BoxError> {
+        let settings = settings.set_default("topic", TOPIC).set_default("group", GROUP);
+        match kafka {
+            #[cfg(feature = "kafka")]
+            Some(servers) => {
+                let settings = settings.set("kafka.servers", &servers, "KAFKA");
+                let service = Service::new(settings.set_default("dead_letter_topic", DEAD_LETTERS));
+                Ok((Self::Kafka(keylane::kafka::KafkaProducer::builder(servers).build()?), service))
+            }
+            #[cfg(not(feature = "kafka"))]
+            Some(_) => {
+                Err("KAFKA is set, and this program was built without the feature kafka".into())
+            }
+            // A process opens a log once, so producer and consumer share the handle.
+            None => {
+                let log = Log::open(folder.join("log"))?;
+                log.ensure_topic(TOPIC, QUEUES)?;
+                log.ensure_topic(DEAD_LETTERS, 1)?;
+                let sink = LogDeadLetters::new(log.producer(DEAD_LETTERS)?);
+                let service = Service::new(settings).source(log.source(TOPIC, GROUP)?);
+                Ok((Self::Log(log.producer(TOPIC)?), service.dead_letters(sink)))
+            }
         }
-        let log = Log::open(folder.join("log"))?;
-        log.ensure_topic(TOPIC, QUEUES)?;
-        log.ensure_topic(DEAD_LETTERS, 1)?;
-        let sink = LogDeadLetters::new(log.producer(DEAD_LETTERS)?);
-        let consumer = consume(log.source(TOPIC, GROUP)?, sink, "log", accounts, options)?;
-        Ok((Self::Log(log.producer(TOPIC)?), consumer))
-    }
-
-    #[cfg(feature = "kafka")]
-    fn open_kafka(
-        servers: &str,
-        accounts: Accounts,
-        options: Options,
-    ) -> Result<(Self, Consumer), BoxError> {
-        use keylane_kafka::{KafkaDeadLetters, KafkaProducer, KafkaSource};
-
-        let source =
-            KafkaSource::builder(servers, GROUP).subscribe([TOPIC]).headers(true).build()?;
-        let sink = KafkaDeadLetters::new(KafkaProducer::builder(servers).build()?, DEAD_LETTERS);
-        let consumer = consume(source, sink.fresh_timestamp(true), "kafka", accounts, options)?;
-        Ok((Self::Kafka(KafkaProducer::builder(servers).build()?), consumer))
-    }
-
-    #[cfg(not(feature = "kafka"))]
-    fn open_kafka(
-        _servers: &str,
-        _accounts: Accounts,
-        _options: Options,
-    ) -> Result<(Self, Consumer), BoxError> {
-        Err("KAFKA is set, and this program was built without the feature kafka".into())
     }
 
     /// Puts an order into the queue, with the context of the request that brought it. Once this
@@ -95,42 +78,11 @@ impl Orders {
 
                 let parent = traceparent.map(|parent| ("traceparent", Some(parent.to_owned())));
                 let headers = Headers::from_iter(parent);
-                let record = keylane_kafka::Record::to(TOPIC).key(order.account.as_bytes());
+                let record = keylane::kafka::Record::to(TOPIC).key(order.account.as_bytes());
                 producer.send(record.payload(&payload).headers(&headers))?;
-                producer.flush(Duration::from_secs(10))?;
+                producer.flush(std::time::Duration::from_secs(10))?;
             }
         }
         Ok(())
     }
-}
-
-/// Applies each order to its account.
-fn consume<S: Source + 'static>(
-    source: S,
-    sink: impl DeadLetterSink + 'static,
-    system: &'static str,
-    accounts: Accounts,
-    options: Options,
-) -> Result<Consumer, keylane::Error> {
-    let listener = listen::async_each(move |message, _context| {
-        let accounts = accounts.clone();
-        async move {
-            match serde_json::from_slice(message.payload().unwrap_or_default()) {
-                // An error is tried again; the account's later orders wait for it.
-                Ok(order) => accounts.apply(&order).await?,
-                Err(error) => return Ok(Outcome::Skip(format!("no order: {error}"))),
-            }
-            Ok(Outcome::Done)
-        }
-    });
-    // More would wait for a connection.
-    let listener = listener.open_max(CONNECTIONS as usize).traced(Traces::new(system, GROUP));
-    Consumer::builder(source)
-        .thread_name(GROUP)
-        .dead_letters(sink)
-        .call_timeout(Duration::from_secs(60))
-        .circuit_breaker(CircuitBreaker::default())
-        .adaptive_concurrency(Adaptive::default())
-        .options(options)
-        .start(listener)
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use keylane::log::{Log, Record};
 use keylane::{BatchOutcome, BoxError, Consumer, FailurePolicy, Message, Outcome, listen};
-use keylane_log::{Log, Record};
 use sqlx::sqlite::{SqlitePool, SqlitePoolOptions};
 
 const UPDATES: u32 = 600;
