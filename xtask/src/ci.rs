@@ -10,6 +10,7 @@ mod crash;
 mod deny;
 pub(crate) mod examples;
 mod fuzz;
+mod install;
 mod instructions;
 mod integration;
 mod load;

@@ -38,6 +38,7 @@ fn check_of(name: &str) -> Ended<Check> {
         "read_path" => Check::Against(Broker::Kafka, &["2000", "2", "100"], "M messages/s"),
         "locks" => Check::Against(Broker::Rocketmq, &[], "    256 "),
         "own_token" => Check::Compiled("it needs a token provider"),
+        "webhooks" => Check::Compiled("the tests of keylane-service run it"),
         "service" => Check::Compiled("it has a fixed broker address and runs until a signal"),
         _ => return Err(Failure::Broken(format!("example {name} has no check in {}", file!()))),
     })

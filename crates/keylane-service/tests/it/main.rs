@@ -5,4 +5,5 @@
 mod admin;
 mod fixture;
 mod handlers;
+mod process;
 mod settings;

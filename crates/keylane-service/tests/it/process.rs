@@ -1,0 +1,142 @@
+//! Services as processes: signals, kills and restarts. A test starts itself again as the service.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{BufRead, BufReader};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Path as Route, State};
+use axum::{Json, Router, routing::post};
+use keylane::log::{Log, Record};
+use keylane_testkit::wait::until;
+use serde_json::json;
+
+use crate::fixture::{RUNTIME, Seen, request};
+
+#[path = "../../examples/webhooks.rs"]
+mod webhooks;
+
+/// Returns whether this process is a test's service.
+fn is_child() -> bool {
+    std::env::var_os("HOOKS_TOPIC").is_some()
+}
+
+fn command(test: &str, folder: &Path) -> Command {
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["--exact", "--nocapture", &format!("process::{test}")]);
+    command.env_clear().env("RUST_LOG", "info").env("HOOKS_LOG__FOLDER", folder);
+    command.envs([("HOOKS_TOPIC", "hooks"), ("HOOKS_GROUP", "g"), ("HOOKS_SHARDS", "4")]);
+    command.envs(["HOOKS_ADMIN__ADDRESS", "HOOKS_PROBES__ADDRESS"].map(|it| (it, "127.0.0.1:0")));
+    command.current_dir(folder.parent().unwrap()).stdout(Stdio::null()).stderr(Stdio::piped());
+    command
+}
+
+fn fill(folder: &Path, messages: impl Iterator<Item = (String, String)>) {
+    let log = Log::open(folder).unwrap();
+    log.create_topic("hooks", 2).unwrap();
+    let producer = log.producer("hooks").unwrap();
+    for (key, payload) in messages {
+        producer.send(&Record::new().with_key(&key).with_payload(&payload)).unwrap();
+    }
+}
+
+struct Process {
+    child: Child,
+    admin: SocketAddr,
+}
+
+impl Process {
+    fn start(test: &str, folder: &Path) -> Self {
+        let mut child = command(test, folder).spawn().unwrap();
+        let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
+        let admin = lines.find_map(|line| {
+            eprintln!("{line}");
+            line.split_once("admin API: http://")?.1.trim_end_matches('/').parse().ok()
+        });
+        std::thread::spawn(move || lines.for_each(|line| eprintln!("{line}")));
+        Self { child, admin: admin.unwrap() }
+    }
+
+    fn await_idle(&self) {
+        until("an idle topic", || {
+            let status = request(self.admin, "/status", &[], None).json();
+            let is_done = |index: usize| status["partitions"][index]["unfinished"] == 0;
+            status["health"]["ready"] == true && is_done(0) && is_done(1)
+        });
+    }
+
+    fn signal(mut self, name: &str) -> ExitStatus {
+        let kill = format!("kill -{name} {}", self.child.id());
+        assert!(Command::new("sh").args(["-c", &kill]).status().unwrap().success());
+        self.child.wait().unwrap()
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        drop(self.child.kill());
+        drop(self.child.wait());
+    }
+}
+
+#[test]
+fn the_dispatcher_repeats_nothing_after_sigterm_and_loses_nothing_in_a_kill() {
+    const HOOKS: usize = 200;
+
+    if is_child() {
+        return webhooks::main().unwrap();
+    }
+    let seen: Seen<(usize, usize)> = Seen::default();
+    let receive = async |seen: State<Seen<_>>, Route(endpoint), Json(n)| {
+        seen.lock().push((endpoint, n));
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    };
+    let router = Router::new().route("/{endpoint}", post(receive)).with_state(Arc::clone(&seen));
+    let listener = RUNTIME.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    let receiver = listener.local_addr().unwrap();
+    let server = RUNTIME.spawn(axum::serve(listener, router).into_future());
+    let folder = tempfile::tempdir().unwrap();
+    let folder = &folder.path().join("log");
+    let hook = |n: usize| {
+        let (endpoint, customer) = (format!("http://{receiver}/{}", n % 4), n % 2);
+        let json = json!({ "endpoint": endpoint, "customer": customer, "event": n });
+        (endpoint, json.to_string())
+    };
+    fill(folder, (0..HOOKS).map(hook));
+
+    let test = "the_dispatcher_repeats_nothing_after_sigterm_and_loses_nothing_in_a_kill";
+    let first = Process::start(test, folder);
+    until("the first hooks", || seen.lock().len() >= 20);
+    assert!(first.signal("TERM").success());
+    let after_stop = seen.lock().len();
+    let second = Process::start(test, folder);
+    until("more hooks", || seen.lock().len() >= (after_stop + 40).min(HOOKS));
+    assert!(!second.signal("KILL").success());
+    for signal in ["INT", "TERM"] {
+        let process = Process::start(test, folder);
+        process.await_idle();
+        assert!(process.signal(signal).success());
+    }
+    server.abort();
+
+    let seen = seen.lock();
+    assert!(seen[after_stop..].iter().all(|hook| !seen[..after_stop].contains(hook)));
+    let (mut known, mut firsts) = (BTreeSet::new(), BTreeMap::<_, Vec<_>>::new());
+    for (endpoint, n) in seen.iter().filter(|hook| known.insert(**hook)) {
+        firsts.entry(*endpoint).or_default().push(*n);
+    }
+    let expected = (0..4).map(|endpoint| (endpoint, (endpoint..HOOKS).step_by(4).collect()));
+    assert_eq!(firsts, expected.collect());
+}
+
+#[test]
+fn the_dispatcher_has_at_most_20_lines_of_glue() {
+    let code = include_str!("../../examples/webhooks.rs");
+    let is_glue = |item: &&str| !item.contains("struct Hook") && !item.starts_with("fn deliver");
+    let lines = code.split("\n\n").filter(is_glue).flat_map(str::lines);
+    let glue = lines.filter(|line| !line.starts_with("//")).count();
+    assert!(glue <= 20, "{glue}");
+}
