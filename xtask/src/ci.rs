@@ -21,6 +21,7 @@ mod pages;
 mod planted;
 mod prometheus;
 mod publish;
+mod receivers;
 mod runner;
 mod semver;
 pub(crate) mod shell;

@@ -2,8 +2,8 @@
 
 use super::{
     Depth, Done, benches, code, compat, crash, deny, examples, fuzz, install, instructions,
-    integration, load, loom, memcheck, oldest, pages, planted, prometheus, publish, semver, sim,
-    site, systems, tests,
+    integration, load, loom, memcheck, oldest, pages, planted, prometheus, publish, receivers,
+    semver, sim, site, systems, tests,
 };
 use crate::flags::CiFlags;
 use crate::outcome::{Ended, Failure};
@@ -49,6 +49,7 @@ const STAGES: &[Stage] = &[
     stage(Serial, "load", "the load generator, its JSON checked", load::run),
     stage(Serial, "benches", "benchmarks compile and run once", benches::run),
     stage(Serial, "crash", "kill -9 and restart", crash::run),
+    stage(Serial, "receivers", "keylane forward against Python", receivers::run),
     stage(Broker, "kafka", "tests against real brokers", integration::kafka),
     stage(Broker, "rocketmq", "tests against real brokers", integration::rocketmq),
     stage(Broker, "pages", "the commands of the tutorial and the guides", pages::run),

@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The broker's address, and a new name.
 #[expect(clippy::print_stderr, reason = "a skipped test says so")]
-fn broker(variable: &str) -> Option<(String, String)> {
+pub(crate) fn broker(variable: &str) -> Option<(String, String)> {
     let address =
         std::env::var(variable).inspect_err(|_| eprintln!("skipped: {variable} is not set"));
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
@@ -24,7 +24,7 @@ fn broker(variable: &str) -> Option<(String, String)> {
 }
 
 /// Creates a topic and waits until its partitions have leaders.
-fn kafka_topic(servers: &str, topic: &str) -> KafkaTopics {
+pub(crate) fn kafka_topic(servers: &str, topic: &str) -> KafkaTopics {
     KafkaProducer::builder(servers).build().unwrap().create_topic(topic, 2).unwrap();
     wait_for_leaders(servers, topic)
 }

@@ -5,6 +5,8 @@ mod analyze;
 mod append;
 #[cfg(all(feature = "kafka", feature = "rocketmq"))]
 mod brokers;
+#[cfg(feature = "forward")]
+mod forward;
 mod log;
 mod scenario;
 

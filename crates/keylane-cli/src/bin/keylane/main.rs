@@ -4,6 +4,8 @@
 mod analyze;
 mod connection;
 mod dead_letters;
+#[cfg(feature = "forward")]
+mod forward;
 mod log;
 mod output;
 mod table;
@@ -38,17 +40,23 @@ enum Command {
     /// Lists, shows or redrives dead letters
     #[command(subcommand)]
     DeadLetters(dead_letters::Action),
+    /// Posts a topic's messages to an HTTP service, in order per key
+    #[cfg(feature = "forward")]
+    Forward(Box<forward::Flags>),
     /// Fills, checks, repairs or upgrades an embedded log that no process has open
     #[command(subcommand)]
     Log(log::Command),
 }
 
 fn main() -> ExitCode {
-    env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("warn")).init();
+    let filter = env_logger::Env::default().default_filter_or("warn,keylane_service=info");
+    env_logger::Builder::from_env(filter).init();
     let Flags { command, json } = Flags::parse();
     let result = match command {
         Command::Analyze(flags) => analyze::run(&flags, json),
         Command::DeadLetters(action) => dead_letters::run(&action, json),
+        #[cfg(feature = "forward")]
+        Command::Forward(flags) => forward::run(&flags, json),
         Command::Log(action) => log::run(&action, json),
     };
     let Err(failure) = result else { return ExitCode::SUCCESS };

@@ -1,0 +1,244 @@
+//! `keylane forward`: delivers a topic to an HTTP endpoint, in order per key.
+//!
+//! `keylane-service` provides the source, settings, probes, status page and rules. This module maps
+//! flags to its settings, and `endpoint` is its handler.
+
+mod credentials;
+mod endpoint;
+mod event;
+mod statuses;
+mod transport;
+
+use std::num::NonZeroUsize;
+
+use clap::Args;
+use keylane_cli::{Failure, Result};
+use keylane_service::{Error, Service, Settings};
+use serde::de::IgnoredAny;
+use serde_json::json;
+
+use crate::output::print;
+use endpoint::Endpoint;
+
+const SETTINGS: &str = "\
+Options override the variables KEYLANE_FORWARD_*, which override the file of --config. Those two
+also take static request headers (`headers`) and every setting of keylane-service, for example
+KEYLANE_FORWARD_CALL_TIMEOUT=10s. Pass a URL that contains a secret as KEYLANE_FORWARD_TO.";
+
+/// Leaves room below the common limit of 1,024 open files.
+const CONCURRENCY: usize = 512;
+
+#[derive(Debug, Args)]
+#[command(after_help = SETTINGS)]
+pub(crate) struct Flags {
+    /// A TOML file with settings [default: $KEYLANE_FORWARD_CONFIG]
+    #[arg(long, value_name = "FILE")]
+    config: Option<String>,
+    /// The address of the status page and admin API, or false [default: 127.0.0.1:9465]
+    #[arg(long, value_name = "ADDRESS")]
+    admin: Option<String>,
+    /// The address of probes and metrics, or false [default: 0.0.0.0:9464]
+    #[arg(long, value_name = "ADDRESS")]
+    probes: Option<String>,
+    #[command(flatten)]
+    source: SourceFlags,
+    #[command(flatten)]
+    endpoint: EndpointFlags,
+}
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Source")]
+struct SourceFlags {
+    /// Kafka bootstrap servers, separated by commas
+    #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["rocketmq", "log"])]
+    kafka: Option<String>,
+    /// A Kafka client.properties file [default with --kafka: $KEYLANE_KAFKA_PROPERTIES]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["rocketmq", "log"])]
+    properties: Option<String>,
+    /// RocketMQ name servers. Set KEYLANE_ROCKETMQ_KEYS=ACCESS:SECRET to authenticate, and
+    /// KEYLANE_ROCKETMQ_CA=FILE for TLS
+    #[arg(long, value_name = "HOST:PORT", conflicts_with = "log")]
+    rocketmq: Option<String>,
+    /// The folder of an embedded log that no process has open
+    #[arg(long, value_name = "FOLDER")]
+    log: Option<String>,
+    /// The topic; on Kafka and RocketMQ, several separated by commas
+    #[arg(long)]
+    topic: Option<String>,
+    /// The consumer group
+    #[arg(long)]
+    group: Option<String>,
+    /// Receives rejected messages; without it, they are retried and block their key
+    #[arg(long, value_name = "TOPIC")]
+    dead_letter_topic: Option<String>,
+    /// Orders by this JSON field, a name or a JSON pointer [default: the message key]
+    #[arg(long, value_name = "FIELD", conflicts_with = "key_header")]
+    key_field: Option<String>,
+    /// Orders by this message header
+    #[arg(long, value_name = "NAME")]
+    key_header: Option<String>,
+    /// Shares capacity fairly between the values of this JSON field
+    #[arg(long, value_name = "FIELD", conflicts_with = "tenant_header")]
+    tenant_field: Option<String>,
+    /// Shares capacity fairly between the values of this message header
+    #[arg(long, value_name = "NAME")]
+    tenant_header: Option<String>,
+    /// Exits at the end of the topic
+    #[arg(long)]
+    stop_at_end: bool,
+}
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Endpoint")]
+struct EndpointFlags {
+    /// The URL that receives each message as a POST
+    #[arg(long, value_name = "URL")]
+    to: Option<String>,
+    /// The upper bound of the adaptive number of concurrent requests [default: 512]
+    #[arg(long, value_name = "N")]
+    concurrency: Option<NonZeroUsize>,
+    /// Sends CloudEvents JSON batches of up to this many messages
+    #[arg(long, value_name = "N")]
+    batch: Option<NonZeroUsize>,
+    /// Maps a status (409) or class (4xx) to done, dead-letter, retry, later or outage; repeatable
+    #[arg(long, value_name = "STATUS=ACTION", value_parser = mapping)]
+    on: Vec<(String, String)>,
+    /// A file with a bearer token; changes apply within a second
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<String>,
+    /// A file with Standard Webhooks secrets (whsec_...), one per line; each signs every request
+    #[arg(long, value_name = "FILE")]
+    signing_secret_file: Option<String>,
+    /// PEM certificates to trust instead of the system's
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<String>,
+    /// Uses only HTTP/2, also without TLS [default: HTTP/2 if TLS negotiates it]
+    #[arg(long)]
+    http2: bool,
+}
+
+fn mapping(text: &str) -> std::result::Result<(String, String), &'static str> {
+    let (status, action) =
+        text.split_once('=').ok_or("expected STATUS=ACTION, such as 409=done")?;
+    Ok((status.to_owned(), action.to_owned()))
+}
+
+pub(crate) fn run(flags: &Flags, json: bool) -> Result {
+    let runtime = tokio::runtime::Runtime::new();
+    let runtime = runtime.map_err(|error| Failure::other("start the async runtime", error))?;
+    let report = runtime.block_on(async {
+        let mut settings = flags.settings()?;
+        let endpoint = Endpoint::new(&mut settings)?;
+        check_log(settings.clone())?;
+        match settings.take::<NonZeroUsize>("batch")? {
+            None => Service::new(settings).tombstones().run(endpoint, endpoint::deliver).await,
+            Some(size) => {
+                // Otherwise a receiver could apply a message after an earlier one of its key failed.
+                let settings = settings.set("batch_distinct_keys", true, "batch");
+                let service = Service::new(settings.set("batch_max", size, "batch")).tombstones();
+                service.run_batches(endpoint, endpoint::deliver_batch).await
+            }
+        }
+    });
+    // A hanging DNS lookup must not delay the exit.
+    runtime.shutdown_background();
+    let report = report.map_err(|error| match error.is_settings() {
+        true => Failure::Usage(error.to_string()),
+        false => Failure::Other(error.to_string()),
+    })?;
+    print([match json {
+        true => {
+            json!({ "unfinished": report.unfinished, "summary": report.to_string() }).to_string()
+        }
+        false => report.to_string(),
+    }])
+}
+
+/// The service would create a missing log or topic and wait, but nothing else can write to an open log.
+fn check_log(mut settings: Settings) -> std::result::Result<(), Error> {
+    for broker in ["kafka", "rocketmq"] {
+        if settings.take::<IgnoredAny>(broker)?.is_some() {
+            return Ok(());
+        }
+    }
+    let Some(folder) = settings.take::<String>("log.folder")? else {
+        return Err(settings.invalid("log.folder", "select a source: --kafka, --rocketmq or --log"));
+    };
+    let topics = settings.take::<Vec<String>>("topic")?.unwrap_or_default();
+    let log = keylane_log::Options::new().existing_only(true).upgrade(false).open(folder);
+    match log.and_then(|log| topics.iter().try_for_each(|topic| log.topic(topic).map(drop))) {
+        Err(error) if error.is_not_found() => Err(settings.invalid("log.folder", error)),
+        // The service reports other errors.
+        _ => Ok(()),
+    }
+}
+
+impl Flags {
+    fn settings(&self) -> std::result::Result<Settings, Error> {
+        let Self { config, admin, probes, source, endpoint } = self;
+        let mut settings = Settings::from_env("KEYLANE_FORWARD")?
+            .set_default("adaptive_concurrency", true)
+            .set_default("open_max", CONCURRENCY);
+        if let Some(file) = config {
+            settings = settings.file(file)?;
+        }
+        let listener = |address: &Option<String>, off, on| match address.as_deref() {
+            Some("false") => off,
+            _ => on,
+        };
+        let number = |number: Option<NonZeroUsize>| number.map(|number| number.to_string());
+        let switch = |is_on: bool| is_on.then(|| true.to_string());
+        let flags = [
+            (listener(admin, "admin", "admin.address"), admin, "--admin"),
+            (listener(probes, "probes", "probes.address"), probes, "--probes"),
+            ("kafka.servers", &source.kafka, "--kafka"),
+            ("kafka.properties_file", &source.properties, "--properties"),
+            ("rocketmq.servers", &source.rocketmq, "--rocketmq"),
+            ("log.folder", &source.log, "--log"),
+            ("topic", &source.topic, "--topic"),
+            ("group", &source.group, "--group"),
+            ("dead_letter_topic", &source.dead_letter_topic, "--dead-letter-topic"),
+            ("key_field", &source.key_field, "--key-field"),
+            ("key_header", &source.key_header, "--key-header"),
+            ("tenant_field", &source.tenant_field, "--tenant-field"),
+            ("tenant_header", &source.tenant_header, "--tenant-header"),
+            ("stop_at_end", &switch(source.stop_at_end), "--stop-at-end"),
+            ("to", &endpoint.to, "--to"),
+            ("open_max", &number(endpoint.concurrency), "--concurrency"),
+            ("batch", &number(endpoint.batch), "--batch"),
+            ("token_file", &endpoint.token_file, "--token-file"),
+            ("signing_secret_file", &endpoint.signing_secret_file, "--signing-secret-file"),
+            ("ca_file", &endpoint.ca_file, "--ca-file"),
+            ("http2", &switch(endpoint.http2), "--http2"),
+        ];
+        for (name, value, flag) in flags {
+            if let Some(value) = value {
+                settings = settings.set(name, value, flag);
+            }
+        }
+        for (status, action) in &endpoint.on {
+            settings = settings.set(&format!("statuses.{status}"), action, "--on");
+        }
+        Ok(source.with_credentials(settings))
+    }
+}
+
+impl SourceFlags {
+    /// Applies the variables that the other commands read, unless a setting replaces them.
+    fn with_credentials(&self, mut settings: Settings) -> Settings {
+        let variable = |name, source: &Option<_>| source.as_ref().and(std::env::var(name).ok());
+        if let Some(file) = variable("KEYLANE_KAFKA_PROPERTIES", &self.kafka) {
+            settings = settings.set_default("kafka.properties_file", file);
+        }
+        if let Some(keys) = variable("KEYLANE_ROCKETMQ_KEYS", &self.rocketmq) {
+            let (access, secret) = keys.split_once(':').unwrap_or((&keys, ""));
+            settings = settings.set_default("rocketmq.access_key", access);
+            settings = settings.set_default("rocketmq.secret_key", secret);
+        }
+        if let Some(file) = variable("KEYLANE_ROCKETMQ_CA", &self.rocketmq) {
+            settings = settings.set_default("rocketmq.tls", true);
+            settings = settings.set_default("rocketmq.tls_authority", file);
+        }
+        settings
+    }
+}

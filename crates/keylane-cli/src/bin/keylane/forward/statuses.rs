@@ -1,0 +1,111 @@
+//! What a response means for its message.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+
+use serde::Deserialize;
+
+const RETRY_AFTER_MIN: Duration = Duration::from_millis(100);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Action {
+    Done,
+    /// Within the dead-letter budget.
+    #[serde(alias = "dead_letter")]
+    DeadLetter,
+    /// A failed attempt.
+    Retry,
+    /// The endpoint is busy.
+    Later,
+    /// No message can succeed until someone fixes the endpoint, the URL or the credentials.
+    Outage,
+}
+
+/// The user's actions by status (`409`) or class (`4xx`), over the defaults.
+#[derive(Debug, Default, Deserialize)]
+#[serde(transparent)]
+pub(super) struct Statuses(BTreeMap<String, Action>);
+
+impl Statuses {
+    /// A key that is neither a status nor a class.
+    pub(super) fn invalid_key(&self) -> Option<&String> {
+        self.0.keys().find(|key| match key.as_bytes() {
+            [b'2'..=b'5', rest @ ..] => !matches!(rest, b"xx" | [b'0'..=b'9', b'0'..=b'9']),
+            _ => true,
+        })
+    }
+
+    pub(super) fn action(&self, status: u16) -> Action {
+        let default = match status {
+            200..=299 => Action::Done,
+            400 | 413 | 415 | 422 => Action::DeadLetter,
+            429 | 503 => Action::Later,
+            300..=399 | 401 | 403 | 404 | 405 | 410 => Action::Outage,
+            _ => Action::Retry,
+        };
+        if self.0.is_empty() {
+            return default;
+        }
+        // `4xx=dead-letter` must not turn an expired token or a rate limit into dead letters.
+        let class = || self.0.get(&format!("{}xx", status / 100));
+        let class = || class().filter(|_| !matches!(default, Action::Outage | Action::Later));
+        self.0.get(&status.to_string()).or_else(class).copied().unwrap_or(default)
+    }
+}
+
+/// Reads `Retry-After`: seconds or an HTTP date.
+pub(super) fn retry_after(value: &str, now: SystemTime) -> Option<Duration> {
+    let delay = match value.parse::<f64>() {
+        Ok(seconds) if seconds >= 0.0 => {
+            Duration::try_from_secs_f64(seconds).unwrap_or(RETRY_AFTER_MAX)
+        }
+        _ => httpdate::parse_http_date(value).ok()?.duration_since(now).unwrap_or_default(),
+    };
+    Some(delay.clamp(RETRY_AFTER_MIN, RETRY_AFTER_MAX))
+}
+
+/// One message's result in the response to a batch: `200`, or `{"status": 422, "error": "..."}`.
+#[derive(Debug, Deserialize)]
+#[serde(untagged)]
+pub(super) enum Entry {
+    Status(u16),
+    Detailed { status: u16, error: Option<String> },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_status_overrides_its_class_and_a_class_spares_outages() {
+        let parse = |text| serde_json::from_str::<Statuses>(text).unwrap();
+        let actions = |statuses: Statuses| {
+            let all = [204, 302, 400, 401, 404, 409, 418, 429, 500, 503];
+            all.map(|status| format!("{:?}", statuses.action(status))).join(" ")
+        };
+        let defaults = "Done Outage DeadLetter Outage Outage Retry Retry Later Retry Later";
+        assert_eq!(actions(parse("{}")), defaults);
+        assert_eq!(
+            actions(parse(r#"{"4xx": "dead-letter", "409": "done", "404": "retry"}"#)),
+            "Done Outage DeadLetter Outage Retry Done DeadLetter Later Retry Later"
+        );
+        assert_eq!(parse(r#"{"4xx": "done", "599": "done"}"#).invalid_key(), None);
+        for key in ["", "4", "40x", "600", "4000", "100"] {
+            let statuses = Statuses([(key.to_owned(), Action::Done)].into());
+            assert_eq!(statuses.invalid_key().unwrap(), key);
+        }
+    }
+
+    #[test]
+    fn retry_after_is_seconds_or_a_date_and_bounded() {
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(60);
+        let millis = |value| retry_after(value, now).map(|delay| delay.as_millis());
+        assert_eq!(millis("7"), Some(7_000));
+        assert_eq!(millis("Thu, 01 Jan 1970 00:01:30 GMT"), Some(30_000));
+        assert_eq!(["0", "Thu, 01 Jan 1970 00:00:30 GMT"].map(millis), [Some(100); 2]);
+        assert_eq!(millis("99999999999999999999999999"), Some(3_600_000));
+        assert_eq!(["", "-1", "NaN", "soon"].map(millis), [None; 4]);
+    }
+}

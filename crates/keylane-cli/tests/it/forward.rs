@@ -1,0 +1,119 @@
+//! `keylane forward`, against endpoints on loopback.
+
+#[cfg(all(feature = "kafka", feature = "rocketmq"))]
+mod brokers;
+mod endpoint;
+#[cfg(unix)]
+mod receivers;
+mod requests;
+mod responses;
+mod transport;
+
+use std::fs::File;
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+use keylane_log::{Log, Record};
+use keylane_source::Message;
+
+use crate::Shell;
+use crate::scenario::read_all;
+pub(crate) use endpoint::{Endpoint, status};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+#[track_caller]
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting for {what}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+/// Killed when it is dropped.
+pub(crate) struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        _ = self.0.kill();
+        _ = self.0.wait();
+    }
+}
+
+impl Shell {
+    /// Fills the topic `t` of the embedded log.
+    fn fill(&self, partitions: u32, records: &[Record<'_>]) {
+        let log = Log::open(self.path("log")).unwrap();
+        log.ensure_topic("t", partitions).unwrap();
+        let producer = log.producer("t").unwrap();
+        let mut batch = producer.batch();
+        records.iter().for_each(|record| _ = batch.push(record).unwrap());
+        producer.append(&mut batch).unwrap();
+    }
+
+    /// Fills one partition with messages whose payload is their offset, and whose keys take turns.
+    fn fill_numbers(&self, messages: usize, keys: usize) {
+        let all: Vec<_> =
+            (0..messages).map(|n| (format!("k{}", n % keys), n.to_string())).collect();
+        let records = all.iter().map(|(key, n)| Record::new().with_key(key).with_payload(n));
+        self.fill(1, &records.collect::<Vec<_>>());
+    }
+
+    /// Forwards until the end of the topic, and writes its output to the file `output`.
+    pub(crate) fn forwarder(&self, options: &str) -> Command {
+        let mut command =
+            self.command(&format!("forward --stop-at-end --admin false --probes false {options}"));
+        let output = File::options().create(true).append(true).open(self.path("output")).unwrap();
+        command.stdout(output.try_clone().unwrap()).stderr(output);
+        command
+    }
+
+    /// Forwards the embedded log, with these settings in a file.
+    fn start(&self, url: &str, options: &str, settings: &str) -> Process {
+        std::fs::write(self.path("forward.toml"), settings).unwrap();
+        let source = "--log log --topic t --group g --dead-letter-topic dead";
+        let mut command = self.forwarder(&format!("{source} --config forward.toml {options}"));
+        spawn(command.env("KEYLANE_FORWARD_TO", url))
+    }
+
+    /// Waits for a successful exit.
+    #[track_caller]
+    pub(crate) fn finish(&self, mut process: Process) {
+        let start = Instant::now();
+        wait_until("the exit", || {
+            assert!(start.elapsed() < TIMEOUT / 2, "it does not exit: {}", self.output());
+            process.0.try_wait().unwrap().is_some()
+        });
+        assert!(process.0.wait().unwrap().success(), "{}", self.output());
+    }
+
+    #[track_caller]
+    fn forward(&self, url: &str, options: &str, settings: &str) {
+        self.finish(self.start(url, options, settings));
+    }
+
+    fn output(&self) -> String {
+        std::fs::read_to_string(self.path("output")).unwrap()
+    }
+
+    fn letters(&self) -> Vec<Message> {
+        read_all(&mut Log::open(self.path("log")).unwrap(), "dead")
+    }
+
+    /// The payload and the headers of each dead letter, sorted.
+    fn reasons(&self) -> Vec<(String, String)> {
+        let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into();
+        let describe = |letter: &Message| {
+            let values: Vec<String> = letter.headers().iter().map(|it| text(it.1)).collect();
+            (text(letter.payload()), values.join("|"))
+        };
+        let mut all: Vec<_> = self.letters().iter().map(describe).collect();
+        all.sort();
+        all
+    }
+}
+
+pub(crate) fn spawn(command: &mut Command) -> Process {
+    Process(command.spawn().unwrap())
+}

@@ -1,0 +1,62 @@
+//! Forwarding from the brokers in `KEYLANE_KAFKA` and `KEYLANE_ROCKETMQ`; skipped without them.
+
+use keylane_rocketmq::{Client, RocketMqTopics};
+use keylane_source::{Message, Offset, TopicClient};
+
+use super::endpoint::{Request, response};
+use super::{Endpoint, spawn, status, wait_until};
+use crate::Shell;
+use crate::brokers::{broker, kafka_topic};
+use crate::scenario::read_all;
+
+/// Forwards 40 messages of four keys, of which the endpoint rejects one. Returns the first request.
+fn forward(client: &mut dyn TopicClient, source: &str, topic: &str, dead: &str) -> Request {
+    let queues = client.queues(topic).unwrap();
+    let message = |n: usize| {
+        let message = Message::new(queues[n % 2].0, Offset::ZERO).with_key(format!("k{}", n % 4));
+        let headers = [("Team", Some("a b"))].into_iter().collect();
+        message.with_payload(n.to_string()).with_headers(headers)
+    };
+    client.publish(topic, &(0..40).map(message).collect::<Vec<_>>()).unwrap();
+    wait_until("the messages", || read_all(client, topic).len() == 40);
+    let endpoint =
+        Endpoint::start(|it| if it.body == b"9" { response(422, "", "nine") } else { status(200) });
+    let (shell, url) = (Shell::new(), &endpoint.url);
+    let options = format!("{source} --topic {topic} --group {topic} --dead-letter-topic {dead}");
+    shell.finish(spawn(&mut shell.forwarder(&format!("{options} --to {url}"))));
+    let requests = endpoint.requests();
+    for key in 0..4 {
+        let own = requests.iter().filter(|it| it.header("keylane-key") == format!("k{key}"));
+        let numbers = own.map(|it| str::from_utf8(&it.body).unwrap().parse().unwrap());
+        assert_eq!(numbers.collect::<Vec<usize>>(), (key..40).step_by(4).collect::<Vec<_>>());
+    }
+    wait_until("the dead letter", || {
+        client.queues(dead).is_ok() && !read_all(client, dead).is_empty()
+    });
+    let letters = read_all(client, dead);
+    assert_eq!(letters.iter().map(Message::payload).collect::<Vec<_>>(), [Some(&b"9"[..])]);
+    let first = requests.into_iter().find(|request| request.body == b"0").unwrap();
+    assert_eq!((first.header("keylane-topic"), first.offset()), (topic, 0));
+    assert!(first.header("keylane-headers").contains("Team=a%20b"), "{first:?}");
+    first
+}
+
+#[test]
+fn kafka_is_forwarded_in_key_order() {
+    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let dead = format!("{topic}-dead");
+    drop(kafka_topic(&servers, &dead));
+    let first =
+        forward(&mut kafka_topic(&servers, &topic), &format!("--kafka {servers}"), &topic, &dead);
+    assert_eq!(first.header("keylane-partition"), "0");
+}
+
+#[test]
+fn rocketmq_is_forwarded_in_key_order() {
+    let Some((servers, topic)) = broker("KEYLANE_ROCKETMQ") else { return };
+    let client = Client::new([&servers]).unwrap();
+    let queue = client.create_topic(&topic, 2).unwrap().readable()[0];
+    let (source, dead) = (format!("--rocketmq {servers}"), format!("%DLQ%{topic}"));
+    let first = forward(&mut RocketMqTopics::new(client), &source, &topic, &dead);
+    assert_eq!(first.header("keylane-partition"), format!("{}/0", queue.broker().unwrap()));
+}

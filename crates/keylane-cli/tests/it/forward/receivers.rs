@@ -1,0 +1,133 @@
+//! The Python receivers of `tests/receivers`, which the CI stage `receivers` runs.
+
+use std::collections::BTreeMap;
+use std::net::TcpListener;
+use std::os::fd::OwnedFd;
+use std::process::Command;
+
+use keylane_log::Record;
+use serde_json::{Value, json};
+
+use super::requests::{EVENT, HOSTILE, TRACE};
+use super::{Process, spawn, wait_until};
+use crate::{Shell, assert_fields};
+
+struct Python {
+    program: String,
+    listener: TcpListener,
+    url: String,
+}
+
+impl Python {
+    #[expect(clippy::print_stderr, reason = "a skipped test says so")]
+    fn find() -> Option<Self> {
+        let program = std::env::var("KEYLANE_PYTHON");
+        let program =
+            program.inspect_err(|_| eprintln!("skipped: KEYLANE_PYTHON is not set")).ok()?;
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        Some(Self { program, url: format!("http://{}/", listener.local_addr().unwrap()), listener })
+    }
+
+    fn start(&self, shell: &Shell, script: &str, arguments: &[&str]) -> Process {
+        let script = format!("{}/tests/receivers/{script}", env!("CARGO_MANIFEST_DIR"));
+        let mut command = Command::new(&self.program);
+        command.args(["-B", &script]).args(arguments).current_dir(shell.path(""));
+        spawn(command.stdin(OwnedFd::from(self.listener.try_clone().unwrap())))
+    }
+}
+
+fn lines(shell: &Shell, file: &str) -> Vec<String> {
+    let text = std::fs::read_to_string(shell.path(file)).unwrap_or_default();
+    text.lines().map(str::to_owned).collect()
+}
+
+#[test]
+fn libraries_parse_and_verify_the_requests() {
+    let Some(python) = Python::find() else { return };
+    let [old, new, other] = ["A", "B", "C"].map(|letter| format!("whsec_{}", letter.repeat(32)));
+    let record = Record::new().with_timestamp_ms(1_500);
+    let records = [
+        record.with_key("a \"é\" 100%").with_payload(r#"{"amount": 5, "name": "zoë"}"#),
+        record.with_key(b"\xff\r\n").with_payload("text").with_headers(HOSTILE),
+        record.with_key("k").with_payload("own").with_headers(EVENT),
+        record.with_key("deleted"),
+    ];
+    let expected = [
+        json!({"partitionkey": "a \"é\" 100%", "data": {"amount": 5, "name": "zoë"},
+            "time": "1970-01-01 00:00:01.500000+00:00", "source": "/topics/t"}),
+        json!({"partitionkey": null, "data": "text", "type": "keylane.message"}),
+        json!({"id": "order 1", "type": "créé", "source": "/shop", "data": "own"}),
+        json!({"partitionkey": "deleted", "data": null}),
+    ];
+    for (secret, options) in [(&old, ""), (&new, "--batch 4"), (&other, "")] {
+        let shell = Shell::new();
+        shell.fill(1, &records);
+        std::fs::write(shell.path("secrets"), format!("{old}\n{new}\n")).unwrap();
+        let _receiver = python.start(&shell, "sdk.py", &[secret]);
+        let options = format!("--signing-secret-file secrets --concurrency 1 {options}");
+        shell.forward(&python.url, &options, "shards = 1");
+        let reasons = shell.reasons();
+        if *secret == other {
+            assert_eq!(
+                reasons.iter().filter(|it| it.1.contains("No matching signature")).count(),
+                4
+            );
+            continue;
+        }
+        assert_eq!(reasons, []);
+        let events =
+            lines(&shell, "events").into_iter().map(|it| serde_json::from_str(&it).unwrap());
+        let events: Vec<Value> = events.collect();
+        assert_eq!(events.len(), 4);
+        events.iter().zip(&expected).for_each(|(event, it)| assert_fields(event, it.clone()));
+        assert_eq!(events[2]["traceparent"] == TRACE, options.contains("batch"));
+    }
+}
+
+#[test]
+fn kills_of_forwarder_and_receiver_lose_nothing() {
+    const KEYS: usize = 20;
+    const KILLS: usize = 40;
+    const PER_KILL: usize = 40;
+    let Some(python) = Python::find() else { return };
+    let (shell, values) = (Shell::new(), (KILLS + 1) * PER_KILL / KEYS);
+    let all = (0..values * KEYS).map(|n| (format!("k{}", n % KEYS), (n / KEYS).to_string()));
+    let all: Vec<_> = all.collect();
+    let records = all.iter().map(|(key, value)| Record::new().with_key(key).with_payload(value));
+    shell.fill(4, &records.collect::<Vec<_>>());
+    let allow = |count: usize| {
+        std::fs::write(shell.path("next"), count.to_string()).unwrap();
+        std::fs::rename(shell.path("next"), shell.path("limit")).unwrap();
+    };
+    allow(0);
+    let start_receiver = || python.start(&shell, "store.py", &[]);
+    // Commits are frequent, so that a premature one would lose a message.
+    let start_forwarder = || shell.start(&python.url, "", "commit_interval = '5ms'");
+    let (mut receiver, mut forwarder) = (start_receiver(), start_forwarder());
+    for kill in 1..=KILLS {
+        allow(kill * PER_KILL);
+        let count = kill * PER_KILL - kill * 7 % (PER_KILL / 2);
+        wait_until("progress", || {
+            assert!(forwarder.0.try_wait().unwrap().is_none(), "{}", shell.output());
+            lines(&shell, "applied").len() >= count
+        });
+        if kill % 2 == 0 {
+            drop(forwarder);
+            forwarder = start_forwarder();
+        } else {
+            drop(receiver);
+            receiver = start_receiver();
+        }
+    }
+    allow(usize::MAX);
+    shell.finish(forwarder);
+    drop(receiver);
+    // The offset check drops a message that arrives late, so disorder would show as a gap.
+    let mut by_key = BTreeMap::<_, Vec<usize>>::new();
+    for line in lines(&shell, "applied") {
+        let fields: Vec<_> = line.split(' ').collect();
+        by_key.entry(fields[0].to_owned()).or_default().push(fields[3].parse().unwrap());
+    }
+    assert_eq!(by_key.into_values().collect::<Vec<_>>(), vec![Vec::from_iter(0..values); KEYS]);
+    assert_eq!(shell.reasons(), []);
+}

@@ -1,0 +1,123 @@
+//! What each response does to its message.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use super::endpoint::{Request, response};
+use super::{Endpoint, status, wait_until};
+use crate::Shell;
+
+/// Exhausts a message's retries at its second failure.
+const IMPATIENT: &str = "[failure]\nattempts_max = 2\n";
+
+#[test]
+fn rejections_are_dead_lettered_and_other_errors_retried() {
+    const STATUSES: [u16; 9] = [202, 400, 413, 415, 422, 409, 418, 408, 500];
+    let (shell, failures) = (Shell::new(), [const { AtomicUsize::new(0) }; 9]);
+    let endpoint = Endpoint::start(move |request| {
+        match failures[request.offset()].fetch_add(1, Ordering::Relaxed) {
+            0 => response(STATUSES[request.offset()], "", &format!("bad\n{}", "x".repeat(9_000))),
+            _ => status(200),
+        }
+    });
+    shell.fill_numbers(9, 9);
+    shell.forward(&endpoint.url, "--on 409=done", "statuses = { 418 = 'dead-letter' }");
+    let letters = shell.reasons();
+    assert_eq!(letters.iter().map(|it| &it.0).collect::<Vec<_>>(), ["1", "2", "3", "4", "6"]);
+    for (offset, reason) in letters {
+        let expected = format!("HTTP {}: bad\\nxxx", STATUSES[offset.parse::<usize>().unwrap()]);
+        assert!(reason.contains(&expected) && reason.len() < 1_000, "{reason}");
+    }
+    let mut offsets: Vec<_> = endpoint.requests().iter().map(Request::offset).collect();
+    offsets.sort_unstable();
+    assert_eq!(offsets, [0, 1, 2, 3, 4, 5, 6, 7, 7, 8, 8]);
+}
+
+#[test]
+fn rejections_stay_within_the_dead_letter_budget() {
+    let (shell, count) = (Shell::new(), AtomicUsize::new(0));
+    let endpoint = Endpoint::start(move |_| {
+        status(if count.fetch_add(1, Ordering::Relaxed) < 15 { 400 } else { 200 })
+    });
+    shell.fill_numbers(50, 50);
+    shell.forward(&endpoint.url, "", "[dead_letter_budget]\nburst = 3\nshare = 0\ninterval = '1h'");
+    assert_eq!(shell.letters().len(), 3);
+}
+
+#[test]
+fn an_outage_dead_letters_nothing_and_no_redirect_is_followed() {
+    std::thread::scope(|scope| {
+        for (code, keys, options) in
+            [(404, 1, ""), (401, 40, ""), (403, 3, "--batch 4"), (307, 1, ""), (503, 1, "")]
+        {
+            scope.spawn(move || {
+                let (shell, count) = (Shell::new(), AtomicUsize::new(0));
+                let failures = if keys == 40 { 45 } else { keys + 3 };
+                let endpoint =
+                    Endpoint::start(move |_| match count.fetch_add(1, Ordering::Relaxed) {
+                        count if count < failures => response(code, "location: /elsewhere\r\n", ""),
+                        _ => status(200),
+                    });
+                shell.fill_numbers(40, keys);
+                // Without the breaker, only the forwarder protects the messages.
+                let breaker = format!(
+                    "circuit_breaker = {0}\nadaptive_concurrency = {0}\n{IMPATIENT}",
+                    keys == 40
+                );
+                shell.forward(&endpoint.url, options, &breaker);
+                assert_eq!(shell.reasons(), [], "{code}");
+                assert!(endpoint.requests().iter().all(|it| it.line == "POST /hook HTTP/1.1"));
+                assert!(shell.output().contains(&format!("HTTP {code}")), "{}", shell.output());
+            });
+        }
+    });
+}
+
+#[test]
+fn retry_after_holds_every_key_and_uses_no_attempt() {
+    for code in [429, 503] {
+        let (shell, is_first) = (Shell::new(), AtomicBool::new(true));
+        let endpoint = Endpoint::start(move |_| match is_first.swap(false, Ordering::Relaxed) {
+            true => response(code, "retry-after: 2\r\n", ""),
+            false => status(200),
+        });
+        shell.fill_numbers(5, 5);
+        shell.forward(&endpoint.url, "--concurrency 1", "");
+        let requests = endpoint.requests();
+        assert_eq!(requests.len(), 6);
+        assert!(requests[1].at - requests[0].at >= Duration::from_millis(1_990), "{code}");
+        assert!(requests.iter().all(|request| request.header("keylane-attempt") == "1"));
+    }
+}
+
+#[test]
+fn a_body_that_is_huge_or_never_ends_does_not_delay_its_status() {
+    let shell = Shell::new();
+    let endpoint = Endpoint::start(|request| {
+        let (code, sent) = [(200, 1), (200, 200_000), (400, 9)][request.offset()];
+        format!("HTTP/1.1 {code} X\r\ncontent-length: 9000000000\r\n\r\n{}", "x".repeat(sent))
+    });
+    shell.fill_numbers(3, 3);
+    shell.forward(&endpoint.url, "", "");
+    assert_eq!((endpoint.requests().len(), shell.letters().len()), (3, 1));
+}
+
+#[test]
+fn a_timed_out_request_can_overlap_its_retry() {
+    let (shell, is_released) = (Shell::new(), Arc::new(AtomicBool::new(false)));
+    let (release, is_first) = (Arc::clone(&is_released), AtomicBool::new(true));
+    let endpoint = Endpoint::start(move |_| {
+        if is_first.swap(false, Ordering::Relaxed) {
+            wait_until("the end of the test", || is_released.load(Ordering::Relaxed));
+        }
+        status(200)
+    });
+    shell.fill_numbers(1, 1);
+    shell.forward(&endpoint.url, "", "call_timeout = '1s'");
+    release.store(true, Ordering::Relaxed);
+    let requests = endpoint.requests();
+    let [first, .., last] = &requests[..] else { panic!("{requests:?}") };
+    assert_eq!((first.header("ce-id"), first.offset()), (last.header("ce-id"), last.offset()));
+    assert_ne!(first.header("keylane-attempt"), last.header("keylane-attempt"));
+}

@@ -1,0 +1,36 @@
+//! `keylane forward` against Python receivers: with kills of both sides, and in the long form with the
+//! CloudEvents SDK and the Standard Webhooks library.
+
+use std::path::Path;
+use std::time::Duration;
+
+use super::built::Built;
+use super::shell::{must_pass, must_pass_within, program};
+use super::{Depth, Done, is_gate};
+use crate::folders::target_folder;
+use crate::outcome::Ended;
+
+const PYTHON: &str = "python3";
+const REQUIREMENTS: &str = "crates/keylane-cli/tests/receivers/requirements.txt";
+const LIMIT: Duration = Duration::from_secs(600);
+
+pub(super) fn run(depth: Depth) -> Ended<Done> {
+    match must_pass(program(Path::new(PYTHON), &["--version"])) {
+        Ok(()) => {}
+        Err(failure) if is_gate() => return Err(failure),
+        Err(failure) => return Ok(Done::Skipped(failure.to_string())),
+    }
+    let mut tests = Built::tests_of("keylane-cli")?.command();
+    tests.arg("forward::receivers::").env("KEYLANE_PYTHON", PYTHON);
+    if depth == Depth::Deep {
+        let packages = target_folder().join("python");
+        let install = ["-m", "pip", "install", "--quiet", "--upgrade", "--no-deps", "-r"];
+        let mut install = program(Path::new(PYTHON), &install);
+        install.args([REQUIREMENTS, "--target"]).arg(&packages);
+        must_pass(install)?;
+        tests.env("PYTHONPATH", packages);
+    } else {
+        tests.args(["--skip", "libraries"]);
+    }
+    must_pass_within(tests, LIMIT).map(|()| Done::Passed)
+}
