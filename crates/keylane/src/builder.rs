@@ -334,6 +334,19 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
         self
     }
 
+    /// Survives a message that kills the process, by an abort, a stack overflow or exhausting memory.
+    /// Default: off.
+    ///
+    /// After two crashes in a row, calls are recorded before they start, and then run one at a time.
+    /// The fifth start names the message. The sixth dead-letters or skips it, or stops, as
+    /// [`FailurePolicy::then`] says; without a sink, its key is held. Until a crash, this costs one
+    /// commit before a queue's first call.
+    #[doc(alias("poison", "crash_loop"))]
+    pub fn isolate_crashes(mut self, settings: crate::CrashIsolation) -> Self {
+        self.config.isolate_crashes = Some(settings);
+        self
+    }
+
     /// Sets the dead-letter sink, which gets its own thread. Default: none.
     #[doc(alias("dlq"))]
     pub fn dead_letters(mut self, sink: impl DeadLetterSink + 'static) -> Self {

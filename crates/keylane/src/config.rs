@@ -12,11 +12,13 @@ use keylane_source::{Message, SeekTo};
 use crate::error::Error;
 use crate::observer::Observer;
 use crate::outcome::BoxError;
-use crate::pipeline::SLICE;
+use crate::pipeline::{Isolation, SLICE};
 use crate::time::LONGEST;
 
+mod crashes;
 mod flow;
 
+pub use crashes::CrashIsolation;
 pub use flow::{Adaptive, CircuitBreaker, DeadLetterBudget, Rate};
 pub(crate) use flow::{Ceiling, FlowConfig};
 
@@ -251,6 +253,9 @@ pub(crate) struct Config {
     pub(crate) route_by: Option<RouteBy>,
     pub(crate) route_threads: Option<usize>,
     pub(crate) barrier: Option<IsBarrier>,
+    pub(crate) isolate_crashes: Option<CrashIsolation>,
+    /// Set at the start, if that option is on and there is a place for the marks.
+    pub(crate) isolation: Option<Isolation>,
     pub(crate) failure: FailurePolicy,
     pub(crate) refused: Refused,
     pub(crate) flow: FlowConfig,
@@ -299,6 +304,8 @@ impl Default for Config {
             route_by: None,
             route_threads: None,
             barrier: None,
+            isolate_crashes: None,
+            isolation: None,
             failure: FailurePolicy::default(),
             refused: Refused::default(),
             flow: FlowConfig::default(),

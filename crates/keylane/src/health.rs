@@ -111,6 +111,9 @@ pub enum ProblemKind {
     /// Messages have exhausted their retries, and keep retrying because the dead-letter budget is
     /// used up.
     DeadLetterBudget,
+    /// After repeated crashes, a queue's calls are recorded or run alone, or it holds the message that
+    /// caused them.
+    CrashIsolation,
 }
 
 impl Health {

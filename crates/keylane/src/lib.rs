@@ -112,7 +112,7 @@ mod time;
 #[cfg(feature = "serde")]
 pub use builder::Options;
 pub use builder::{ByKey, ConsumerBuilder};
-pub use config::{Adaptive, CircuitBreaker, DeadLetterBudget, Rate};
+pub use config::{Adaptive, CircuitBreaker, CrashIsolation, DeadLetterBudget, Rate};
 pub use config::{Exhausted, FailurePolicy, Mode, NoKey, OutOfRange, Refused, StartFrom};
 pub use consumer::{Consumer, Stopper};
 pub use control::{Action, BlockedKey, ControlError};
@@ -124,7 +124,9 @@ pub use listener::{
     Executor, IntoListener, Listener, OrderlyContext, OrderlyListener, OrderlyStatus, TestCall,
     listen,
 };
-pub use metrics::{BreakerState, FlowMetrics, Latency, Metrics, QueueMetrics, ShardMetrics};
+pub use metrics::{
+    BreakerState, CrashMetrics, FlowMetrics, Latency, Metrics, QueueMetrics, ShardMetrics,
+};
 pub use observer::{Event, HeldBy, Observer};
 pub use outcome::{BatchHandled, BatchOutcome, BoxError, Deferred, Handled, Outcome};
 pub use pipeline::CancelReason;

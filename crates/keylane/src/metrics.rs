@@ -88,6 +88,21 @@ pub struct Metrics {
     pub flow: FlowMetrics,
     /// Whether [`Consumer::pause`](crate::Consumer::pause) is in effect.
     pub paused: bool,
+    /// The search for messages that crash the process.
+    pub crashes: CrashMetrics,
+}
+
+/// The metrics of [`isolate_crashes`](crate::ConsumerBuilder::isolate_crashes).
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+pub struct CrashMetrics {
+    /// Queues whose calls are recorded before they start, or run alone.
+    pub isolated_queues: u64,
+    /// Messages that were running in a crash, and are neither cleared nor blamed yet.
+    pub suspects: u64,
+    /// How often the failure policy was applied to a message for crashing the process.
+    pub blamed: u64,
 }
 
 /// The metrics of flow control.

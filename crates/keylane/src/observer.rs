@@ -186,6 +186,16 @@ pub enum Event {
     /// message longest. Repeated while it lasts.
     #[non_exhaustive]
     StillPostponed { queue: QueueId, offset: Offset, key: ShownKey, keys: u64, lasting: Duration },
+    /// The queue's last owner did not release it, and so many in a row have not. Raised only with
+    /// [`isolate_crashes`](crate::ConsumerBuilder::isolate_crashes).
+    #[non_exhaustive]
+    CrashDetected { queue: QueueId, crashes: u32 },
+    /// This message was running alone in a crash. It is tried once more.
+    #[non_exhaustive]
+    CrashSuspected { queue: QueueId, offset: Offset, key: ShownKey },
+    /// This message was running alone in two crashes. The failure policy applies, without a call.
+    #[non_exhaustive]
+    CrashBlamed { queue: QueueId, offset: Offset, key: ShownKey },
 }
 
 /// The cause of a queue's backpressure.
@@ -244,6 +254,8 @@ impl Event {
             Self::QueueFailed { .. }
             | Self::RevokeTimedOut { .. }
             | Self::NoListener { .. }
+            | Self::CrashSuspected { .. }
+            | Self::CrashBlamed { .. }
             | Self::BreakerExpired { .. }
             | Self::HookPanicked { .. }
             | Self::DeadLetterFailed { again_in: None, .. } => log::Level::Error,
@@ -297,6 +309,18 @@ impl fmt::Display for Event {
                 f,
                 "{queue}: offset {offset}, key {key}: postponed for {lasting:.0?} ({} in all)",
                 counted(*keys, "key")
+            ),
+            Self::CrashDetected { queue, crashes } => {
+                write!(f, "{queue}: its last owner did not release it ({crashes} in a row)")?;
+                f.write_str(if *crashes > 1 { "; recording calls to find the cause" } else { "" })
+            }
+            Self::CrashSuspected { queue, offset, key } => write!(
+                f,
+                "{queue}: offset {offset}, key {key}: was running alone in a crash; it will be tried once more"
+            ),
+            Self::CrashBlamed { queue, offset, key } => write!(
+                f,
+                "{queue}: offset {offset}, key {key}: crashed the process twice while running alone"
             ),
             Self::Ready => f.write_str("ready"),
             Self::NotReady { why } => write!(f, "not ready: {why}"),

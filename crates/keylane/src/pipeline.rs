@@ -23,6 +23,7 @@ pub(crate) use flow::admission::Flow;
 pub use flow::cancel::CancelReason;
 pub(crate) use flow::cancel::CancelSignal;
 pub(crate) use flow::permits::{Permit, Permits};
+pub(crate) use pull::crashes::Isolation;
 pub(crate) use pull::source_loop::SourceLoop;
 pub(crate) use shard::{Call, Verdict, Verdicts};
 pub(crate) use shared::Shared;

@@ -54,8 +54,8 @@ overrides! {
     /// Deserialized options for [`ConsumerBuilder::options`].
     ///
     /// Names are those of the builder's methods, plus `mode` and `open_max`; unknown names are errors.
-    /// Durations are strings with a unit, and enum values are in `snake_case`. `circuit_breaker` and
-    /// `adaptive_concurrency` take `true`, `false` or their settings.
+    /// Durations are strings with a unit, and enum values are in `snake_case`. `circuit_breaker`,
+    /// `adaptive_concurrency` and `isolate_crashes` take `true`, `false` or their settings.
     ///
     /// ```
     /// # let source = keylane_testkit::script::Script::new().source();
@@ -89,6 +89,11 @@ overrides! {
             builder.failure(policy)
         },
         refused_letters: Refused,
+        isolate_crashes: Switch<CrashOptions> => |mut builder, Switch(options)| {
+            let settings = &mut builder.config.isolate_crashes;
+            *settings = options.map(|options| options.apply(settings.take().unwrap_or_default()));
+            builder
+        },
         stall_after: Time,
         call_timeout: Time,
         concurrency_limit: usize,
@@ -169,6 +174,12 @@ overrides! {
 overrides! {
     struct AdaptiveOptions for Adaptive {
         initial: usize,
+    }
+}
+
+overrides! {
+    struct CrashOptions for crate::CrashIsolation {
+        directory: PathBuf => crate::CrashIsolation::directory,
     }
 }
 

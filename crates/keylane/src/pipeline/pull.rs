@@ -2,6 +2,7 @@
 
 pub(crate) mod budget;
 pub(crate) mod condition;
+pub(crate) mod crashes;
 pub(crate) mod listed;
 pub(crate) mod numbers;
 pub(crate) mod queue;

@@ -41,6 +41,7 @@ mod admit;
 mod call;
 mod census;
 mod control;
+mod crashes;
 mod cut;
 mod dispose;
 mod disposition;

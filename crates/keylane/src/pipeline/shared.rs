@@ -22,6 +22,7 @@ pub(crate) mod reports;
 pub(crate) mod scratch;
 pub(crate) mod signals;
 pub(crate) mod timers;
+pub(crate) mod turnstile;
 pub(crate) mod user_code;
 
 use self::effects::{Effects, LetterId};

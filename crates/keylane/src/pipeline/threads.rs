@@ -17,6 +17,7 @@ use super::execute::pool::{Submit, submit_to};
 use super::execute::shard_thread::ShardThread;
 use super::execute::worker::Worker;
 use super::flow::admission::Flow;
+use super::pull::crashes::Isolation;
 use super::pull::source_loop::{SourceLoop, Step};
 use super::route::order::{Order, lay_out, needs_pool};
 use super::shared::gate::GateState;
@@ -59,10 +60,13 @@ impl Threads {
     /// Starts everything, or nothing.
     pub(crate) fn start(
         source: Box<dyn Source>,
-        config: Config,
+        mut config: Config,
         sink: Option<Box<dyn DeadLetterSink>>,
         factory: &Factory,
     ) -> Result<Self, Error> {
+        if let Some(settings) = &config.isolate_crashes {
+            config.isolation = Isolation::open(settings, source.metadata_max())?;
+        }
         let config = Arc::new(config);
         let scratch = create_scratch(&config)?;
         let (runs, ended) = bounded(0);
@@ -143,6 +147,7 @@ impl Threads {
             spawner.spawn(name, None, move || run_sink(sink, &posted, &shared))?;
         }
         let (source_loop, shared) = (Arc::clone(&self.source_loop), Arc::clone(&self.shared));
+        let marks = config.isolation.as_ref().and_then(|isolation| isolation.store.clone());
         spawner.spawn(format!("{}-source", config.thread_name), None, move || {
             mark_own_thread(shared.id);
             shared.signals.set_source_thread(std::thread::current());
@@ -156,6 +161,7 @@ impl Threads {
                 Err(Error::internal(what, StopReport::default()))
             });
             shared.timers.close();
+            marks.inspect(|marks| marks.close());
             // Its threads end with the tasks that were submitted so far: there are no others.
             drop(pool);
             shared.ending.end(result);

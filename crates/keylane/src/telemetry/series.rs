@@ -93,6 +93,9 @@ pub(super) const COUNTERS: &[Series<Count>] = &[
     ("keylane_over_budget_total", "Retries because the dead-letter budget was used up.", |now| {
         now.metrics.flow.over_budget
     }),
+    ("keylane_crash_blamed_total", "Messages blamed for crashing the process.", |now| {
+        now.metrics.crashes.blamed
+    }),
     ("keylane_postponed_messages_total", "Deliveries that the listener postponed.", |now| {
         now.metrics.flow.postponed
     }),
@@ -152,6 +155,12 @@ pub(super) const GAUGES: &[Series<Level>] = &[
         BreakerState::Open => 1.0,
         BreakerState::Expired => 2.0,
     }),
+    ("keylane_crash_isolated_queues", "Queues whose calls are recorded or run alone.", |now| {
+        now.metrics.crashes.isolated_queues as f64
+    }),
+    ("keylane_crash_suspects", "Messages that were running in a crash.", |now| {
+        now.metrics.crashes.suspects as f64
+    }),
     ("keylane_shards", "Shards.", |now| now.metrics.shards.len() as f64),
     ("keylane_running_calls", "Listener calls that run.", |now| {
         now.metrics.shards.iter().map(|shard| shard.running).sum::<u64>() as f64
@@ -190,6 +199,7 @@ pub(super) const PROBLEMS: Labelled<(ProblemKind, &str)> = (
         (ProblemKind::DeadLetter, "dead_letter"),
         (ProblemKind::Retry, "retry"),
         (ProblemKind::CircuitBreaker, "circuit_breaker"),
+        (ProblemKind::CrashIsolation, "crash_isolation"),
         (ProblemKind::Paused, "paused"),
         (ProblemKind::Postponed, "postponed"),
     ],

@@ -17,6 +17,7 @@ mod commits;
 mod concurrent;
 mod config;
 mod control;
+mod crashes;
 mod dead_letters;
 mod delayed;
 mod deprecated;

@@ -28,6 +28,7 @@ mod closing;
 mod commits;
 mod committer;
 mod control;
+mod crashes;
 mod drain;
 mod end;
 mod inspect;
@@ -53,6 +54,7 @@ use self::end::{Ends, Origin};
 use self::lock::QueueLock;
 use super::budget::Parked;
 use super::condition::Condition;
+use super::crashes::evidence::Evidence;
 use super::turn::Turn;
 use crate::observer::Event;
 use crate::pipeline::shard::retry::OWN;
@@ -95,6 +97,8 @@ pub(crate) struct Queue {
     fenced: Vec<Drain>,
     /// Its last epoch may have left a barrier running. This outlasts assignments too.
     ended_at_barrier: bool,
+    /// With crash isolation, from its first epoch on.
+    evidence: Option<Box<Evidence>>,
 }
 
 /// The stage of a queue's life.
@@ -177,6 +181,7 @@ impl Queue {
             ends: None,
             fenced: Vec::new(),
             ended_at_barrier: false,
+            evidence: None,
         }
     }
 
@@ -327,6 +332,7 @@ impl Queue {
         let mut reading = Reading::new(epoch, from, finished_before, turn.numbers.step);
         reading.barriers = Barriers::new(self.ended_at_barrier);
         self.state = State::Reading(reading);
+        self.begin_evidence(from, turn);
         let position = match from {
             SeekTo::Position(position) => Some(position),
             _ => None,

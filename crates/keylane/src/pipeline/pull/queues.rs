@@ -11,6 +11,10 @@ use super::queue::{Queue, State};
 use super::turn::Turn;
 use crate::pipeline::route::router::Recipient;
 
+mod isolator;
+
+pub(crate) use isolator::Isolator;
+
 /// Every queue that was ever assigned, by slot. A queue keeps its slot for the consumer's life.
 #[derive(Default)]
 pub(crate) struct Queues {
@@ -24,6 +28,8 @@ pub(crate) struct Queues {
     uncommitted: Listed,
     /// Queues whose timers are looked at in each step.
     timed: Listed,
+    /// Queues that crash isolation looks at in each step.
+    isolating: Listed,
     /// No lease expires before this. Leases are not in `timed`, which would cost every step.
     leases_due: Option<Instant>,
     /// Queues have come or gone since the budget was divided.
@@ -115,6 +121,9 @@ impl Queues {
         }
         if queue.has_backlog() {
             self.backlogged.add(slot);
+        }
+        if queue.needs_rounds() {
+            self.isolating.add(slot);
         }
         if queue.take_news() {
             self.uncommitted.add(slot);
@@ -250,6 +259,7 @@ impl Queues {
 
     /// Commits every queue; returns whether all of it is stored.
     pub(super) fn commit_all(&mut self, turn: &mut Turn<'_>) -> bool {
+        self.all.iter_mut().for_each(|queue| queue.release_mark(turn));
         (0..self.all.len()).for_each(|slot| self.change(slot, turn, Queue::commit));
         self.all.iter_mut().all(|queue| queue.is_ready_for_handover(turn))
     }

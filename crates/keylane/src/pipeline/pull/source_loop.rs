@@ -26,7 +26,7 @@ use self::source_health::SourceHealth;
 use self::stalls::Stalls;
 use super::budget::{Budget, Used};
 use super::numbers::{Counters, Numbers};
-use super::queues::Queues;
+use super::queues::{Isolator, Queues};
 use super::turn::Turn;
 use crate::config::Config;
 use crate::listener::Factory;
@@ -41,6 +41,7 @@ use crate::pipeline::shared::gate::GateState;
 
 pub(crate) mod at_end;
 mod control;
+mod crashes;
 mod flow_timer;
 mod holds;
 mod inspect;
@@ -89,6 +90,7 @@ pub(crate) struct SourceLoop {
     holds: Holds,
     stalls: Stalls,
     flow: Option<FlowTimer>,
+    isolator: Option<Box<Isolator>>,
     health: SourceHealth,
     /// As it was told last.
     is_ready: bool,
@@ -118,6 +120,7 @@ impl SourceLoop {
         now: Instant,
     ) -> Self {
         let max = Used { messages: config.in_flight_max, bytes: config.in_flight_bytes_max };
+        config.isolation.iter().for_each(|isolation| isolation.floor.join(&shared));
         Self {
             queues: Queues::default(),
             budget: Budget::new(max, config.queue_max()),
@@ -135,6 +138,7 @@ impl SourceLoop {
             holds: Holds::new(config.stall_after),
             stalls: Stalls::new(now + TICK),
             flow: FlowTimer::new(factory),
+            isolator: config.isolation.as_ref().map(|it| Isolator::new(it.floor.clone()).into()),
             health: SourceHealth::new(now),
             is_ready: false,
             stopping: None,
@@ -206,6 +210,7 @@ impl SourceLoop {
         queues.take_finished(&mut turn);
         turn.router.flush_overflow();
         self.sweep(source, now);
+        self.isolate(source, now);
         let (queues, mut turn) = self.turn(source, now);
         queues.admit_backlogs(&mut turn);
         queues.hold_fetches(&mut turn);
@@ -380,7 +385,8 @@ impl SourceLoop {
 
     /// The time at which a shard has to be looked at.
     fn next_timer(&self) -> Option<Instant> {
-        let due = [self.shared.timers.next_due(), self.slow_calls.next_at()];
+        let isolation = self.isolator.as_ref().and_then(|isolator| isolator.next_due());
+        let due = [self.shared.timers.next_due(), self.slow_calls.next_at(), isolation];
         let flow = self.flow.as_ref().and_then(FlowTimer::next_due);
         due.into_iter().flatten().chain(flow).chain(self.parking.next_due()).min()
     }

@@ -136,9 +136,25 @@ impl Shard {
         self.flow.as_ref().is_some_and(|flow| flow.view.limits_keys)
     }
 
-    /// Takes a token of the message's key, or returns when it will have one.
+    /// Takes what the message needs to enter a call, or returns until when it has to wait.
     #[inline]
     pub(super) fn take_token(
+        &self,
+        message: &Message,
+        tag: &Tag,
+        epoch: &Epoch,
+        now: Instant,
+    ) -> Option<Instant> {
+        let throttle = || self.take_key_token(message, tag, epoch, now);
+        if epoch.turnstile.is_open(message.offset()) {
+            return throttle();
+        }
+        epoch.turnstile.enter(message.offset(), self.settings.index, now, throttle)
+    }
+
+    /// Takes a token of the message's key, or returns when it will have one.
+    #[inline]
+    fn take_key_token(
         &self,
         message: &Message,
         tag: &Tag,

@@ -153,7 +153,9 @@ impl Shard {
                 chunk.take(run.len).for_each(drop);
                 continue;
             }
-            if self.lanes.is_empty() && chunk.callable && !looks_at_keys {
+            let is_open = |first: &Entry| run.epoch.turnstile.is_open(first.message.offset());
+            let is_plain = chunk.callable && chunk.first().is_some_and(is_open);
+            if self.lanes.is_empty() && is_plain && !looks_at_keys {
                 let taken = run.len.min(fill.room());
                 fill.call.append(chunk.take(taken), taken, &run);
                 run.len -= taken;
@@ -298,7 +300,9 @@ impl Shard {
     /// A message that no listener is to see: it could not be routed, or it has failed together with
     /// others as often as it may.
     fn is_uncallable(&self, held: &Held) -> bool {
-        held.tag.route() == Route::Unroutable || (held.tag.tried() > 0 && self.is_exhausted(held))
+        held.tag.route() == Route::Unroutable
+            || (held.tag.tried() > 0 && self.is_exhausted(held))
+            || held.epoch.turnstile.is_blamed(held.message.offset())
     }
 
     fn is_exhausted(&self, held: &Held) -> bool {
@@ -308,7 +312,9 @@ impl Shard {
 
     fn fail_uncalled(&mut self, held: Held, fill: &mut Fill<'_>) {
         let error = |otherwise: &str| held.tag.last_error().cloned().unwrap_or(otherwise.into());
-        if held.tag.route() == Route::Unroutable {
+        if held.epoch.turnstile.take_blame(held.message.offset()) {
+            self.fail_blamed(held, fill);
+        } else if held.tag.route() == Route::Unroutable {
             let failure = Failure::of(error("the routing function failed"));
             self.fail(held, failure, fill.now, fill.out);
         } else {

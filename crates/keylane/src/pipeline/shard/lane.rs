@@ -14,6 +14,7 @@ use super::waiting::{SpillPlan, Waiting};
 use crate::pipeline::shared::chunk::LaneName;
 use crate::pipeline::shared::epoch::Phase;
 
+mod crashes;
 mod flow;
 mod purge;
 
@@ -392,7 +393,9 @@ impl Lanes {
                     let head = lane.head.take().expect("a lane with a timer has a head");
                     return Some(Woken::Resend(head, letter));
                 }
-                Reason::Throttled(since) => due.saturating_duration_since(since),
+                Reason::Throttled(since) if !lane.is_at_turnstile() => {
+                    due.saturating_duration_since(since)
+                }
                 _ => Duration::ZERO,
             },
             state => unreachable!("a lane in {state:?} has a timer"),

@@ -80,7 +80,10 @@ impl Shard {
         }
         let [lane] = call.lanes[..] else { return false };
         let is_plain = |next: &Held| {
-            next.tag.route() != Route::Unroutable && next.tag.tried() == 0 && next.epoch.admits(now)
+            next.tag.route() != Route::Unroutable
+                && next.tag.tried() == 0
+                && next.epoch.admits(now)
+                && next.epoch.turnstile.is_open(next.message.offset())
         };
         let Some(next) = self.lanes.pop_successor(lane, is_plain) else { return false };
         let (since, keys) = self.in_flight.finish(call);

@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 use keylane_source::QueueId;
 
 use super::outputs::Outputs;
+use super::turnstile::Turnstile;
 use crate::sync::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 /// See the module's description.
@@ -40,6 +41,7 @@ pub(crate) struct Epoch {
     lease: OnceLock<Lease>,
     done: Done,
     pub(crate) outputs: Outputs,
+    pub(crate) turnstile: Turnstile,
 }
 
 /// A deadline that only grows, and that shards read without contention.
@@ -93,7 +95,17 @@ impl Epoch {
         let phase = AtomicU8::new(Phase::Open as u8);
         let lease = lock.map_or_else(OnceLock::new, |until| Lease::new(until).into());
         let (done, outputs) = (Done::default(), Outputs::new(None));
-        Self { queue, number, slot, salt: 0, phase, lease, done, outputs }
+        Self {
+            queue,
+            number,
+            slot,
+            salt: 0,
+            phase,
+            lease,
+            done,
+            outputs,
+            turnstile: Turnstile::default(),
+        }
     }
 
     /// Lets listeners produce messages of up to this size, for a source that has transactions.

@@ -23,6 +23,7 @@ impl Queue {
     /// Takes a fetch. Nothing is refused: messages without budget wait in the backlog, and the queue is
     /// paused at the source until they have gone.
     pub(super) fn fetched(&mut self, fetch: Fetch, turn: &mut Turn<'_>) {
+        self.find_suspects(&fetch.messages, turn);
         let State::Reading(reading) = &mut self.state else { return };
         if reading.begun_in == turn.numbers.step {
             return; // Fetched before the seek: it does not follow from there.
@@ -86,6 +87,7 @@ impl Queue {
 
     fn admit_within_span(&mut self, turn: &mut Turn<'_>) {
         let (id, slot, is_paused) = (self.id, self.slot, self.is_held_back());
+        let marked_to = self.marked_to();
         let Some(reading) = self.reading_mut() else { return };
         let bytes = reading.used.bytes - reading.output_bytes + reading.used.messages * OVERHEAD;
         let messages = reading.used.messages + reading.parked.resident.messages;
@@ -101,7 +103,7 @@ impl Queue {
         let backlog = reading.backlog.as_slice();
         let limit = barrier.map_or(u64::MAX, |it| reading.barriers.limit(backlog, it, is_idle));
         let mut admission = Admission {
-            limit,
+            limit: limit.min(marked_to),
             epoch: &reading.epoch,
             finished_before: &mut reading.finished_before,
             backlog: &mut reading.backlog,
@@ -167,7 +169,7 @@ struct Admission<'a> {
     router: &'a mut Router,
     counters: &'a mut Counters,
     span_max: u64,
-    /// A barrier holds back the messages from this offset on.
+    /// A barrier or the crash mark holds back the messages from this offset on.
     limit: u64,
     now: Instant,
     /// The backlog's vector, once all its messages are admitted.

@@ -171,6 +171,7 @@ impl Ahead {
 
     /// Reads what was committed together with this watermark. `None`: nothing of ours.
     pub(crate) fn decode(text: &str, watermark: Watermark) -> Option<Self> {
+        let text = text.split(";crash=").next()?; // The crash mark follows the rest.
         let by_key = text.strip_prefix(PREFIX_BY_KEY);
         let bytes = BASE64.decode(by_key.or(text.strip_prefix(PREFIX))?).ok()?;
         let (crc, mut rest) = bytes.split_first_chunk::<CRC>()?;

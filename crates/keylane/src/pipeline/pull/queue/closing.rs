@@ -77,6 +77,7 @@ impl Queue {
         let latest = closing.drain.until().max(turn.now) + closing.commit_time;
         let (until, timed_out) =
             (*closing.commit_until.get_or_insert(latest), closing.drain.has_timed_out());
+        self.release_mark(turn);
         self.commit(turn);
         if !self.is_ready_for_handover(turn) && turn.now < until {
             return;

@@ -80,8 +80,8 @@ impl Queue {
                 None => return,
             }
         };
-        let tag = turn.numbers.next_commit();
-        if let Some(commit) = self.committer.next(watermark, metadata.text, tag, turn.now) {
+        let (tag, text) = (turn.numbers.next_commit(), self.with_mark(metadata.text, turn));
+        if let Some(commit) = self.committer.next(watermark, text, tag, turn.now) {
             (self.finished, self.is_split) = (0, split.is_some());
             turn.counters.commits += 1;
             metadata.truncated_at.into_iter().for_each(|at| self.report_truncation(at, turn));
@@ -144,6 +144,7 @@ impl Queue {
                 self.has_news = true;
             }
         }
+        self.confirm_mark();
         if was_required && self.has_budget() {
             self.admit(turn);
         }
@@ -181,9 +182,9 @@ impl Queue {
     /// Returns whether everything that is finished is stored.
     pub(in crate::pipeline) fn is_stored(&mut self, turn: &Turn<'_>) -> bool {
         let Some(watermark) = self.watermark() else { return true };
-        let metadata = self.metadata(watermark, None, turn);
+        let metadata = self.metadata(watermark, None, turn).map(|it| self.with_mark(it.text, turn));
         !self.committer.lags(watermark)
-            && metadata.is_some_and(|metadata| self.committer.has_metadata(&metadata.text))
+            && metadata.is_some_and(|metadata| self.committer.has_metadata(&metadata))
     }
 
     /// Returns whether it is stored, and no repeated commit keeps its lock from being released.

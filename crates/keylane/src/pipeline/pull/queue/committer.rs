@@ -122,6 +122,11 @@ impl Committer {
         self.acknowledged.and_then(read).unwrap_or_default()
     }
 
+    /// The metadata that the broker has stored with the acknowledged watermark.
+    pub(super) fn metadata(&self) -> &str {
+        &self.metadata
+    }
+
     /// Returns whether the broker has stored this metadata with the acknowledged watermark.
     pub(super) fn has_metadata(&self, metadata: &str) -> bool {
         self.metadata == metadata

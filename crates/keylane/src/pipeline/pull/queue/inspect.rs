@@ -113,6 +113,7 @@ impl Queue {
             }
             State::Gone => return,
         }
+        problems.extend(self.crash_problem().map(|it| problem(ProblemKind::CrashIsolation, it)));
         let paused_for = self.paused_at.map(|at| now.saturating_duration_since(at));
         if let Some(lasting) = paused_for.filter(|lasting| *lasting >= after) {
             let what = format!("{id}: paused on request");

@@ -50,6 +50,7 @@ impl Queue {
     /// Reads the metadata that an epoch starts from. Metadata that is ignored is replaced before the
     /// first call: the release or the client that wrote it would still trust it after a rollback.
     pub(super) fn inherit(&mut self, text: &str, watermark: Watermark, turn: &Turn<'_>) -> Ahead {
+        let text = self.inherit_mark(text, turn);
         match Ahead::decode(text, watermark) {
             Some(ahead) if self.trusts(&ahead, turn.config) => return ahead,
             Some(_) => turn.report(Event::RoutingChanged { queue: self.id }),
@@ -94,7 +95,7 @@ impl Queue {
         split: Option<Position>,
         turn: &Turn<'_>,
     ) -> Option<Metadata> {
-        let (reading, most) = (self.reading()?, turn.source.metadata_max());
+        let (reading, most) = (self.reading()?, self.metadata_room(turn));
         let (tracker, stored) = (reading.tracker.as_ref()?, self.stored(turn.config));
         let (end, version) =
             (split.map_or(u64::MAX, Position::get), turn.config.route_version.unwrap_or(0));

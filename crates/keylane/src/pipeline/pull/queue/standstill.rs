@@ -62,8 +62,8 @@ impl Queue {
     /// since the last look. `tick` is the time between two looks.
     pub(in crate::pipeline) fn watch_backlog(&mut self, tick: Duration, turn: &Turn<'_>) {
         let (queue, end, now) = (self.id, self.end, turn.now);
-        let slot = self.slot;
-        let Some(reading) = self.reading_mut() else { return };
+        let (slot, waits_for_mark) = (self.slot, self.waits_for_mark());
+        let Some(reading) = self.reading_mut().filter(|_| !waits_for_mark) else { return };
         if reading.stands_still() {
             reading.detach_backlog();
         }

@@ -84,6 +84,7 @@ impl SourceLoop {
                 ..self.flow().map(|flow| flow.metrics(now)).unwrap_or_default()
             },
             paused: self.shared.gate.state() == GateState::Paused,
+            crashes: self.crash_metrics(),
             queues,
             shards,
         };

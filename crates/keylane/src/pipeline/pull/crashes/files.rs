@@ -1,0 +1,66 @@
+//! Marks as files, one for each queue. They are not synced: the page cache outlives the process.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use keylane_source::QueueId;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::MarkStore;
+
+#[derive(Debug)]
+pub(super) struct Files {
+    directory: PathBuf,
+    /// Another group would take the marks of the same topic for its own crashes.
+    lock: File,
+}
+
+impl Files {
+    pub(super) fn open(directory: &Path) -> io::Result<Self> {
+        if directory.as_os_str().is_empty() {
+            return Err(io::Error::other("the path is empty"));
+        }
+        fs::create_dir_all(directory)?;
+        let lock = File::create(directory.join("lock"))?;
+        lock.try_lock().map_err(|error| match error {
+            fs::TryLockError::WouldBlock => io::Error::other("in use"),
+            fs::TryLockError::Error(error) => error,
+        })?;
+        Ok(Self { directory: directory.to_owned(), lock })
+    }
+
+    fn path(&self, queue: QueueId) -> PathBuf {
+        let name = format!("{}/{}/{}", queue.topic(), queue.broker().unwrap_or(""), queue.index());
+        let plain = |letter: char| if letter.is_ascii_alphanumeric() { letter } else { '-' };
+        let shown: String = name.chars().take(100).map(plain).collect();
+        self.directory.join(format!("{shown}-{:016x}.mark", xxh3_64(name.as_bytes())))
+    }
+}
+
+impl MarkStore for Files {
+    fn load(&self, queue: QueueId) -> io::Result<String> {
+        match fs::read(self.path(queue)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
+            bytes => Ok(String::from_utf8(bytes?).unwrap_or_default()),
+        }
+    }
+
+    fn save(&self, queue: QueueId, mark: &str) -> io::Result<()> {
+        let path = self.path(queue);
+        let remove = || match fs::remove_file(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            result => result,
+        };
+        if mark.is_empty() {
+            return remove();
+        }
+        let new = path.with_extension("new");
+        // An outdated mark could blame a message for a later crash.
+        fs::write(&new, mark).and_then(|()| fs::rename(&new, &path)).inspect_err(|_| drop(remove()))
+    }
+
+    fn close(&self) {
+        drop(self.lock.unlock()); // Otherwise it ends with the consumer's handle.
+    }
+}

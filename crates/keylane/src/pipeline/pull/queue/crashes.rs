@@ -1,0 +1,227 @@
+//! Connects a queue to its crash [`Evidence`], and stores the mark.
+
+use std::io;
+
+use keylane_source::{Message, SeekTo, SourceError};
+
+use super::{Queue, State};
+use crate::observer::Event;
+use crate::pipeline::pull::crashes::MarkStore;
+use crate::pipeline::pull::crashes::evidence::{Evidence, Progress, Round};
+use crate::pipeline::pull::crashes::mark::{LENGTH_MAX, split};
+use crate::pipeline::pull::turn::Turn;
+use crate::pipeline::shared::turnstile::Turnstile;
+
+/// After this many failed commits in a row, messages are admitted without a mark.
+const FAILURES_MAX: u32 = 3;
+
+fn store<'a>(turn: &Turn<'a>) -> Option<&'a dyn MarkStore> {
+    turn.config.isolation.as_ref()?.store.as_deref()
+}
+
+impl Queue {
+    /// Takes the mark out of inherited commit metadata, and returns the rest.
+    pub(super) fn inherit_mark<'a>(&mut self, metadata: &'a str, turn: &Turn<'_>) -> &'a str {
+        let (rest, mark) = split(metadata);
+        if turn.config.isolation.is_some() && store(turn).is_none() {
+            self.adopt(mark, turn);
+        }
+        rest
+    }
+
+    fn adopt(&mut self, mark: &str, turn: &Turn<'_>) {
+        #[expect(clippy::cast_possible_truncation, reason = "the seed is random")]
+        let (evidence, crashes) = Evidence::inherit(mark, turn.config.seed as u32, turn.now);
+        self.evidence = Some(Box::new(evidence));
+        if let Some(crashes) = crashes {
+            turn.report(Event::CrashDetected { queue: self.id, crashes });
+        }
+    }
+
+    pub(super) fn begin_evidence(&mut self, from: SeekTo, turn: &Turn<'_>) {
+        if turn.config.isolation.is_some() && self.evidence.is_none() {
+            let loaded = store(turn).map_or(Ok(String::new()), |store| store.load(self.id));
+            self.adopt(loaded.as_deref().unwrap_or_default(), turn);
+            self.note_store_result(loaded.map(drop), turn);
+        }
+        let start = match from {
+            SeekTo::Position(position) => Some(position.get()),
+            SeekTo::Earliest => Some(0),
+            _ => None,
+        };
+        self.evidence.iter_mut().for_each(|evidence| evidence.begin_epoch(start));
+    }
+
+    fn note_store_result(&mut self, result: io::Result<()>, turn: &Turn<'_>) {
+        let Some(evidence) = &mut self.evidence else { return };
+        let before = std::mem::replace(&mut evidence.error, result.err().map(|it| it.to_string()));
+        if let Some(error) = evidence.error.as_ref().filter(|_| before.is_none()) {
+            let error = SourceError::retryable(format!("crash mark: {error}"));
+            turn.report(Event::QueueTrouble { queue: self.id, error });
+        }
+    }
+
+    /// Lets the evidence see a fetch before it is admitted.
+    pub(super) fn find_suspects(&mut self, messages: &[Message], turn: &Turn<'_>) {
+        let (Some(evidence), State::Reading(reading)) = (&mut self.evidence, &self.state) else {
+            return;
+        };
+        let events = evidence.fetched(messages, &reading.epoch, turn.config.hide_keys);
+        events.into_iter().for_each(|event| turn.report(event));
+    }
+
+    /// The stored mark allows the messages below this offset to be admitted.
+    pub(super) fn marked_to(&self) -> u64 {
+        let evidence = self.evidence.as_ref().filter(|_| self.committer.failures() < FAILURES_MAX);
+        evidence.map_or(u64::MAX, |evidence| evidence.limit())
+    }
+
+    /// Returns whether the backlog waits for the mark.
+    pub(in crate::pipeline) fn waits_for_mark(&self) -> bool {
+        let first = self.reading().and_then(|reading| reading.backlog.as_slice().first());
+        first.is_some_and(|first| first.offset().get() >= self.marked_to())
+    }
+
+    /// The characters of commit metadata that the mark leaves to the rest.
+    pub(super) fn metadata_room(&self, turn: &Turn<'_>) -> usize {
+        let most = turn.source.metadata_max();
+        if self.evidence.is_none() || store(turn).is_some() {
+            return most;
+        }
+        // With outputs, what an owner without marks has stored must stay covered.
+        let has_outputs = self.reading().is_some_and(|it| it.epoch.outputs.are_possible());
+        let stored = if has_outputs { split(self.committer.metadata()).0.len() } else { 0 };
+        most.saturating_sub(LENGTH_MAX).max(stored).min(most)
+    }
+
+    /// Appends the mark to commit metadata. Without room for it, the queue continues without evidence.
+    pub(super) fn with_mark(&mut self, metadata: String, turn: &Turn<'_>) -> String {
+        let Some(evidence) = self.evidence.as_mut().filter(|_| store(turn).is_none()) else {
+            return metadata;
+        };
+        let mark = evidence.text();
+        if metadata.len() + mark.len() > turn.source.metadata_max() {
+            evidence.stored();
+            return metadata;
+        }
+        metadata + &mark
+    }
+
+    /// Notes whether the broker has the present mark.
+    pub(super) fn confirm_mark(&mut self) {
+        let Some(evidence) = self.evidence.as_mut().filter(|it| it.is_dirty()) else { return };
+        if self.committer.failures() > 0 {
+            self.committer.doubt(); // The failed commit may have replaced it.
+        } else if !self.committer.is_under_way()
+            && split(self.committer.metadata()).1 == evidence.text()
+        {
+            evidence.stored();
+        }
+    }
+
+    /// Stores a changed mark, or starts to.
+    pub(in crate::pipeline) fn store_mark(&mut self, turn: &mut Turn<'_>) {
+        let Some(evidence) = self.evidence.as_mut().filter(|it| it.is_dirty()) else { return };
+        if let Some(store) = store(turn) {
+            let result = store.save(self.id, &evidence.text());
+            evidence.stored();
+            return self.note_store_result(result, turn);
+        }
+        self.confirm_mark();
+        if self.is_mark_pending() {
+            self.commit(turn);
+        }
+    }
+
+    /// Returns whether a changed mark is still to be stored.
+    pub(in crate::pipeline) fn is_mark_pending(&self) -> bool {
+        self.evidence().is_some_and(Evidence::is_dirty)
+            && self.reading().is_some_and(|reading| reading.tracker.is_some())
+    }
+
+    /// The queue leaves this consumer without a crash. The next commit says so.
+    pub(in crate::pipeline) fn release_mark(&mut self, turn: &mut Turn<'_>) {
+        self.evidence.iter_mut().for_each(|evidence| evidence.release());
+        if store(turn).is_some() {
+            self.store_mark(turn);
+        }
+    }
+
+    /// Returns whether crash isolation has to look at it in each step.
+    #[inline]
+    pub(in crate::pipeline) fn needs_rounds(&self) -> bool {
+        self.evidence().is_some_and(|evidence| {
+            let has_backlog = self.reading().is_some_and(|reading| reading.backlog.len() > 0);
+            !evidence.is_at_rest(has_backlog) || !self.is_assigned()
+        })
+    }
+
+    pub(in crate::pipeline) fn evidence(&self) -> Option<&Evidence> {
+        self.evidence.as_deref()
+    }
+
+    pub(in crate::pipeline) fn evidence_mut(&mut self) -> Option<&mut Evidence> {
+        self.evidence.as_deref_mut()
+    }
+
+    /// The turnstile of its epoch, while calls may start.
+    pub(in crate::pipeline) fn turnstile(&self) -> Option<&Turnstile> {
+        self.reading().filter(|it| it.epoch.is_open()).map(|it| &it.epoch.turnstile)
+    }
+
+    /// The evidence and its view of the epoch, while calls may start.
+    pub(in crate::pipeline) fn round<'a>(
+        &'a mut self,
+        turn: &'a Turn<'_>,
+    ) -> Option<(&'a mut Evidence, Round<'a>)> {
+        let State::Reading(reading) = &self.state else { return None };
+        let (epoch, tracker) = (&*reading.epoch, reading.tracker.as_ref()?);
+        let round = Round { epoch, tracker, shards: turn.shards, now: turn.now };
+        Some((self.evidence.as_deref_mut().filter(|_| epoch.is_open())?, round))
+    }
+
+    /// Starts a round of crash isolation.
+    pub(in crate::pipeline) fn review_calls(&mut self, holds: bool, turn: &mut Turn<'_>) {
+        if let Some(reading) = self.reading() {
+            turn.counters.blamed += reading.epoch.turnstile.take_applied();
+            reading.epoch.turnstile.wake_on_request(|| turn.source.waker());
+        }
+        let committed = self.committer.acknowledged().map_or(0, |it| it.get());
+        if !self.is_assigned() {
+            self.release_mark(turn);
+            self.evidence = None;
+        } else if let Some((evidence, round)) = self.round(turn) {
+            evidence.review(holds, (committed, turn.config.stall_after), round);
+        } else {
+            self.evidence.iter_mut().for_each(|evidence| evidence.end_epoch());
+        }
+    }
+
+    /// Ends a round.
+    pub(in crate::pipeline) fn advance_mark(&mut self, turn: &mut Turn<'_>) {
+        if let Some(progress) = self.range_progress(turn)
+            && let Some((evidence, round)) = self.round(turn)
+        {
+            evidence.advance(&progress, round);
+        }
+        self.store_mark(turn);
+    }
+
+    fn range_progress(&mut self, turn: &Turn<'_>) -> Option<Progress> {
+        let watermark = self.watermark()?.get();
+        let reading = self.reading()?;
+        let first = reading.backlog.as_slice().first().map(|first| first.offset().get());
+        Some(Progress {
+            watermark,
+            next: first.unwrap_or(0).max(reading.tracker.as_ref()?.position().get()),
+            has_backlog: first.is_some(),
+            end: self.ends.map(|ends| ends.latest().max(reading.backlog_end).get()),
+            finished: reading.seen.0,
+            commit_interval: turn.config.commit_interval,
+        })
+    }
+
+    pub(super) fn crash_problem(&self) -> Option<String> {
+        self.evidence()?.problem(self.id, self.reading()?.tracker.as_ref())
+    }
+}

@@ -1,0 +1,27 @@
+//! The source loop's part of crash isolation.
+
+use std::time::Instant;
+
+use keylane_source::Source;
+
+use super::SourceLoop;
+use crate::metrics::CrashMetrics;
+
+impl SourceLoop {
+    #[inline]
+    pub(super) fn isolate(&mut self, source: &mut dyn Source, now: Instant) {
+        let Some(mut isolator) = self.isolator.take() else { return };
+        let (queues, mut turn) = self.turn(source, now);
+        isolator.step(queues, &mut turn);
+        self.isolator = Some(isolator);
+    }
+
+    pub(super) fn crash_metrics(&self) -> CrashMetrics {
+        let all = self.queues.iter().filter(|it| it.is_assigned()).filter_map(|it| it.evidence());
+        CrashMetrics {
+            isolated_queues: all.clone().filter(|evidence| evidence.is_isolated()).count() as u64,
+            suspects: all.map(|evidence| evidence.suspects()).sum(),
+            blamed: self.counters.blamed,
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! Crash isolation. Here a scripted broker holds the marks that crashed owners have left.
+
+use keylane::source::Committed;
+use keylane::{Action, CrashIsolation, Event, Exhausted, Mode, ProblemKind};
+use keylane_testkit::script::Script;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use crate::support::*;
+
+mod on_log;
+mod processes;
+
+fn on() -> CrashIsolation {
+    CrashIsolation::default()
+}
+
+/// One queue with 100 messages of 10 keys, whose last owner has left this mark.
+fn inheriting(mode: Mode, mark: &str) -> Rig {
+    let rig = Rig::in_mode(mode, Script::new(), 0);
+    rig.script.keep_metadata(4_096);
+    rig.produce_all(q(0), (0..100).map(|n| (n % 10).to_string()));
+    let metadata = mark.to_owned();
+    rig.script.assign_with(q(0), Committed::At { watermark: watermark(0), metadata });
+    rig
+}
+
+/// The mark of an owner that has crashed in the trial of offset 13, which has this key.
+fn crashed_in_trial(key: &str) -> String {
+    let fingerprint = xxh3_64_with_seed(b"payload", xxh3_64(key.as_bytes())) & 0xFFFF_FFFF;
+    format!(";crash=o,1,4,0,100,100,0,13T{fingerprint:08x}")
+}
+
+fn metadata(script: &Script) -> String {
+    script.look(|state| state.stored(q(0))).unwrap().metadata
+}
+
+#[test]
+fn the_mark_is_stored_before_the_first_call_and_a_stop_or_a_rebalance_removes_it() {
+    let (rig, marks) = (inheriting(Mode::KeySharded, ""), Log::default());
+    let (script, seen) = (rig.script.clone(), marks.clone());
+    script.delay_commits(5);
+    let consumer = Kind::Each.start(&rig, rig.builder().isolate_crashes(on()), move |_| {
+        seen.push(metadata(&script));
+        Step::Done
+    });
+    rig.wait_for_commit(q(0), 100);
+    assert!(marks.all().iter().all(|mark| mark.contains(";crash=o,")), "{:?}", marks.all());
+    rig.script.begin_revoke(q(0));
+    rig.events.wait_for("the revoke", |event| matches!(event, Event::Revoked { .. }));
+    assert_eq!(metadata(&rig.script), "");
+
+    rig.script.assign(q(0));
+    rig.commit_round(q(0), "more");
+    assert!(metadata(&rig.script).contains(";crash=o,"));
+    rig.stop(&consumer);
+    assert_eq!(metadata(&rig.script), "");
+    assert_eq!(rig.events.count(|event| matches!(event, Event::CrashDetected { .. })), 0);
+}
+
+#[test]
+fn after_one_crash_no_call_is_recorded() {
+    let rig = inheriting(Mode::KeySharded, ";crash=o,1,0,0,0,0,0");
+    rig.produce_all(q(0), (0..5_000).map(|n| (n % 10).to_string()));
+    let (script, marks) = (rig.script.clone(), Log::default());
+    let seen = marks.clone();
+    let consumer = Kind::Each.start(&rig, rig.builder().isolate_crashes(on()), move |it| {
+        seen.push((it.offset, metadata(&script)));
+        Step::Done
+    });
+    rig.wait_for_commit(q(0), 5_100);
+    assert_eq!(problems(&consumer), [""; 0]);
+    rig.stop(&consumer);
+    rig.events.wait_for("the crash", |it| matches!(it, Event::CrashDetected { crashes: 1, .. }));
+    for (offset, mark) in marks.all() {
+        let fields: Vec<_> = mark.split_once(";crash=").unwrap().1.split(',').collect();
+        assert!(fields.len() == 7 && offset < fields[4].parse().unwrap(), "{offset}: {mark}");
+    }
+}
+
+#[test]
+fn after_two_crashes_each_call_is_in_the_stored_mark_and_full_speed_returns() {
+    let modes = [(Kind::Each, Mode::Concurrent), (Kind::Each, Mode::QueueLocked)];
+    for (kind, mode) in Kind::ALL.map(|kind| (kind, Mode::KeySharded)).into_iter().chain(modes) {
+        let (rig, calls) = (inheriting(mode, ";crash=o,1,1,0,60,0,0"), Log::default());
+        let (script, seen) = (rig.script.clone(), calls.clone());
+        let builder = rig.mode_builder().failure(no_retry().backoff(MS, MS)).isolate_crashes(on());
+        let consumer = kind.start(&rig, builder, move |it| {
+            let mark = metadata(&script);
+            let entries = mark.split_once(";crash=").unwrap().1.split(',').skip(7);
+            let distances = entries.map(|entry| entry[..entry.len() - 1].parse::<u64>().unwrap());
+            let mut offsets = distances.scan(0, |sum, it| Some(*sum + it).inspect(|it| *sum = *it));
+            seen.push((it.offset, offsets.any(|offset| offset == it.offset)));
+            if it.offset % 25 == 0 && it.attempt == 1 { Step::Fail } else { Step::Done }
+        });
+        rig.wait_for_commit(q(0), 100);
+        eventually("the end of isolation", || consumer.metrics().crashes.isolated_queues == 0);
+        assert_eq!(problems(&consumer), [""; 0]);
+        rig.stop(&consumer);
+        for (offset, is_recorded) in calls.all() {
+            assert_eq!(is_recorded, offset < 60, "{kind:?}, {mode:?}: {offset}");
+        }
+    }
+}
+
+#[test]
+fn without_a_sink_a_blamed_message_holds_its_key_across_restarts_until_an_operator_acts() {
+    let mut rig = inheriting(Mode::KeySharded, &crashed_in_trial("3"));
+    for is_last in [false, true] {
+        let consumer = rig.builder().isolate_crashes(on()).start(rig.done()).unwrap();
+        rig.wait_for_commit(q(0), 13);
+        eventually("the metric", || consumer.metrics().crashes.blamed == 1);
+        eventually("the other keys", || consumer.metrics().queues[0].unfinished == Some(9));
+        let what = "it/0: offset 13, key \"3\": crashed the process, and blocks its key";
+        let problems = consumer.health().problems;
+        let is_it =
+            |it: &keylane::Problem| it.kind == ProblemKind::CrashIsolation && it.what == what;
+        assert!(problems.iter().any(is_it), "{problems:?}");
+        assert_eq!(rig.attempts(q(0), 13), 0);
+        if is_last {
+            consumer.unblock(q(0), offset(13), Action::Retry).unwrap();
+            rig.wait_for_commit(q(0), 100);
+            assert_eq!(rig.attempts(q(0), 13), 1);
+        }
+        consumer.stop(PATIENCE).unwrap();
+        rig = rig.again();
+        rig.script.assign(q(0));
+    }
+}
+
+#[test]
+fn skip_and_stop_apply_to_a_blamed_message() {
+    let start = |exhausted| {
+        let rig = inheriting(Mode::KeySharded, &crashed_in_trial("3"));
+        let builder = rig.builder().failure(no_retry().then(exhausted)).isolate_crashes(on());
+        (builder.start(rig.done()).unwrap(), rig)
+    };
+    let (consumer, rig) = start(Exhausted::Skip);
+    rig.wait_for_commit(q(0), 100);
+    consumer.stop(PATIENCE).unwrap();
+    let skipped = rig.events.wait_for("the skip", |event| matches!(event, Event::Skipped { .. }));
+    assert!(skipped.to_string().ends_with("crashed the process twice while running alone"));
+    assert_eq!(rig.attempts(q(0), 13), 0);
+
+    let (consumer, rig) = start(Exhausted::Stop);
+    rig.events.wait_for("the stop", |event| matches!(event, Event::Stopped { .. }));
+    let error = consumer.stop(PATIENCE).unwrap_err().to_string();
+    assert!(error.contains("offset 13") && error.contains("crashed the process"), "{error}");
+}
+
+#[test]
+fn another_message_at_the_blamed_offset_is_delivered() {
+    let rig = inheriting(Mode::KeySharded, &crashed_in_trial("of a deleted topic"));
+    let consumer = rig.builder().isolate_crashes(on()).start(rig.done()).unwrap();
+    rig.wait_for_commit(q(0), 100);
+    rig.stop(&consumer);
+    assert_eq!(rig.attempts(q(0), 13), 1);
+}
+
+#[test]
+fn a_member_without_the_option_uses_the_rest_of_the_metadata() {
+    let rig = inheriting(Mode::KeySharded, "");
+    let builder = rig.builder().failure(no_retry()).isolate_crashes(on());
+    let fails = |it: &Delivery| if it.offset == 90 { Step::Fail } else { Step::Done };
+    let consumer = Kind::Each.start(&rig, builder, fails);
+    eventually("the others", || consumer.metrics().succeeded == 99);
+    rig.stop_early(&consumer);
+    let metadata = metadata(&rig.script) + ";crash=o,1,0,0,0,0,0";
+
+    let rig = rig.again();
+    rig.script.assign_with(q(0), Committed::At { watermark: watermark(90), metadata });
+    let consumer = rig.builder().start(rig.done()).unwrap();
+    rig.wait_for_commit(q(0), 100);
+    consumer.stop(PATIENCE).unwrap();
+    assert_eq!(rig.offsets(q(0)), [90]);
+}
+
+#[test]
+fn failing_commits_do_not_keep_a_queue_from_starting() {
+    let rig = inheriting(Mode::KeySharded, "");
+    rig.script.fail_commits(10_000, &keylane::source::SourceError::retryable("denied"));
+    let consumer = rig.builder().isolate_crashes(on()).start(rig.done()).unwrap();
+    eventually("the messages", || consumer.metrics().succeeded == 100);
+    consumer.stop(10 * MS).unwrap_err();
+}
+
+#[test]
+fn a_source_without_metadata_uses_a_directory_of_its_own_or_runs_without_isolation() {
+    let folder = tempfile::tempdir().unwrap();
+    let marks = || {
+        let files = std::fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap().path());
+        files.filter(|file| file.extension().is_some_and(|it| it == "mark")).count()
+    };
+    let start = |settings| {
+        let rig = Rig::with_queues(1);
+        rig.script.keep_metadata(0);
+        rig.builder().isolate_crashes(settings).start(rig.done()).map(|consumer| (consumer, rig))
+    };
+    for (settings, expected) in [(on(), 0), (on().directory(folder.path()), 1)] {
+        let (consumer, rig) = start(settings.clone()).unwrap();
+        rig.commit_round(q(0), "key");
+        assert_eq!((marks(), problems(&consumer).len()), (expected, 0));
+        let error = start(settings.clone()).err().map(|error| error.to_string());
+        assert_eq!(usize::from(error.is_some_and(|it| it.contains("in use"))), expected);
+        rig.stop(&consumer);
+        assert_eq!(marks(), 0);
+        drop(start(settings).unwrap());
+    }
+}
