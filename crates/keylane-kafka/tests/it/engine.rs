@@ -5,6 +5,7 @@
 //! | file | what happens under load |
 //! | --- | --- |
 //! | `backfill.rs` | nothing: where a consumer starts and ends, and its lag while it is paused |
+//! | `crashes.rs` | a message aborts the members of a group |
 //! | `expiry.rs` | nothing, for longer than the broker keeps a commit |
 //! | `limits.rs` | long calls in a rebalance, a producer quota, oversized dead letters |
 //! | `outputs.rs` | members are killed, producers fenced, while listeners produce messages |
@@ -33,6 +34,7 @@ use rdkafka::{ClientConfig, TopicPartitionList};
 use crate::real_broker::{Broker, LOOKS_SOON};
 
 mod backfill;
+mod crashes;
 mod expiry;
 mod limits;
 mod outputs;

@@ -4,6 +4,7 @@
 //! | file | what happens |
 //! | --- | --- |
 //! | `controller.rs` | a controller replaces masters that are killed |
+//! | `crashes.rs` | a message aborts the process |
 //! | `flow.rs` | many keys, failures, panics, dead letters; 300,000 real messages |
 //! | `handover.rs` | queues change their owner: locks and handover time, in any topology |
 //! | `members.rs` | members are processes: they join, leave, are killed; one of them is Java's |
@@ -27,6 +28,7 @@ use crate::real::{self, real};
 
 mod control;
 mod controller;
+mod crashes;
 mod flow;
 mod handover;
 mod lossy;

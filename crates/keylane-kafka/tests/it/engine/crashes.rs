@@ -1,0 +1,39 @@
+//! A message aborts one member of a group after the other, until it is isolated.
+
+use keylane_kafka::{KafkaSource, Record};
+
+use self::processes::{Spec, Supervisor};
+use super::{PATIENCE, Stage, is_deep};
+
+#[path = "../../../../keylane/tests/it/crashes/processes.rs"]
+mod processes;
+
+#[test]
+fn a_group_of_three_dead_letters_a_fatal_message_after_five_crashes() {
+    let Some(stage) = Stage::new("crashes", 6, &[]) else { return };
+    let (servers, topic) = (&stage.broker.servers, &stage.broker.topic);
+    let (messages, work) = if is_deep() { (20_000, 10) } else { (3_000, 0) };
+    let spec = format!("servers={servers};topic={topic};attempts=3;work_ms={work}");
+    let mut group = Supervisor::new("engine::crashes::a_member", &spec);
+    let producer = stage.broker.producer();
+    for n in 0..messages {
+        let (key, payload) = ((n % 300).to_string(), if n == 1_501 { "abort" } else { "fine" });
+        let record = Record::to(topic).partition(n % 6).key(key.as_bytes());
+        producer.send(record.payload(payload.as_bytes())).unwrap();
+    }
+    producer.flush(PATIENCE).unwrap();
+    group.finish(3, messages as usize);
+    group.assert_found_within_five_crashes();
+    assert!(!group.folder().join("marks").exists(), "the evidence has to move with the partition");
+}
+
+/// Not a test: what a member does.
+#[test]
+fn a_member() {
+    let Some(spec) = Spec::of_this_process() else { return };
+    let source = KafkaSource::builder(spec.get("servers"), spec.get("topic"))
+        .subscribe([spec.get("topic")])
+        .set("session.timeout.ms", "3000")
+        .set("heartbeat.interval.ms", "300");
+    spec.run(vec![source.build().unwrap()]);
+}
