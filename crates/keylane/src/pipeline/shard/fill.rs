@@ -153,9 +153,9 @@ impl Shard {
                 chunk.take(run.len).for_each(drop);
                 continue;
             }
-            let is_open = |first: &Entry| run.epoch.turnstile.is_open(first.message.offset());
-            let is_plain = chunk.callable && chunk.first().is_some_and(is_open);
-            if self.lanes.is_empty() && is_plain && !looks_at_keys {
+            let must_ask = |first: &Entry| !run.epoch.turnstile.is_open(first.message.offset());
+            let looks_at_keys = looks_at_keys || chunk.first().is_some_and(must_ask);
+            if self.lanes.is_empty() && chunk.callable && !looks_at_keys {
                 let taken = run.len.min(fill.room());
                 fill.call.append(chunk.take(taken), taken, &run);
                 run.len -= taken;

@@ -94,10 +94,12 @@ impl Evidence {
     /// Takes over a stored mark. Also returns the number of crashes, if its owner has crashed.
     pub(crate) fn inherit(stored: &str, owner: u32, now: Instant) -> (Self, Option<u32>) {
         let mut mark = Mark::decode(stored).unwrap_or_default();
+        // Its own mark may still say that a message runs alone.
+        let is_dirty = mark.owner == owner && !mark.is_plain();
         let crashes = mark.inherit(owner).then_some(mark.crashes);
         let evidence = Self {
             mark,
-            is_dirty: false,
+            is_dirty,
             may_add: false,
             is_released: false,
             since: now,
