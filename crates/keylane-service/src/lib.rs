@@ -91,15 +91,15 @@
 //! | `POST /seek` | `{"queue": "hooks/2", "to": {"offset": 100}, "dry_run": true}`; also `{"timestamp_ms": …}`, `"earliest"`, `"latest"` |
 //!
 //! The response to a change has the header `Keylane-Durable`, which says whether the change survives a
-//! restart. An error has the fields `error` and `code`; the code `not_assigned` means that another member
-//! owns the partition. A change must come from the same origin, with at most 256 KiB of JSON, and a
-//! request may take 10 s. The listener has no TLS.
+//! restart. An error has the fields `error` and `code`; the code `not_assigned` means that another
+//! member owns the partition. A change must come from the same origin, with at most 256 KiB of JSON, and
+//! a request may take 10 s. The listener has no TLS.
 //!
 //! # Rules
 //!
 //! The rules file holds rules and limits. Each member reads it before its first call and within a second
-//! of a change. An invalid file prevents the start; later it keeps the previous rules in force and raises
-//! the problem `rules_file`. The admin API writes its changes to this file, if it can.
+//! of a change. An invalid file prevents the start; later it keeps the previous rules in force and
+//! raises the problem `rules_file`. The admin API writes its changes to this file, if it can.
 //!
 //! ```toml
 //! [limits]  # concurrency_limit, rate_limit, key_rate_limit; these override the settings

@@ -125,7 +125,9 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     forward!(integer: deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64);
     forward!(float: deserialize_f32 deserialize_f64);
     forward!(string: deserialize_str deserialize_string deserialize_char deserialize_identifier);
-    serde::forward_to_deserialize_any!(bool bytes byte_buf unit unit_struct tuple tuple_struct ignored_any);
+    serde::forward_to_deserialize_any! {
+        bool bytes byte_buf unit unit_struct tuple tuple_struct ignored_any
+    }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Invalid> {
         visitor.visit_some(self)
