@@ -133,7 +133,8 @@ impl Bench {
         }
         let (warm_up, window) = match name {
             "per partition" => (1, 1),
-            "forward, adaptive" => (6, 3),
+            "forward, adaptive" if delay.is_zero() => (3, 3),
+            "forward, adaptive" => (9, 3),
             _ => (1, 3),
         };
         // Each phase ends early if the topic would run out.

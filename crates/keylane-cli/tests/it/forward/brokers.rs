@@ -13,8 +13,10 @@ use crate::scenario::read_all;
 fn forward(client: &mut dyn TopicClient, source: &str, topic: &str, dead: &str) -> Request {
     let queues = client.queues(topic).unwrap();
     let message = |n: usize| {
-        let message = Message::new(queues[n % 2].0, Offset::ZERO).with_key(format!("k{}", n % 4));
-        let headers = [("Team", Some("a b"))].into_iter().collect();
+        let key = format!("k{}", n % 4);
+        let message = Message::new(queues[n % 2].0, Offset::ZERO).with_key(key.clone());
+        // RocketMQ stores the key as a property.
+        let headers = [("Team", Some("a b".to_owned())), ("KEYS", Some(key))].into_iter().collect();
         message.with_payload(n.to_string()).with_headers(headers)
     };
     client.publish(topic, &(0..40).map(message).collect::<Vec<_>>()).unwrap();
