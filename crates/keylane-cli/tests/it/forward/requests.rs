@@ -224,16 +224,16 @@ fn a_batch_has_a_result_per_message_and_a_rejected_one_is_split() {
                 false => status(200),
             }
         });
-        shell.fill_numbers(60, 20);
+        shell.fill_numbers(60, 5);
         shell.forward(&endpoint.url, "--batch 8 --concurrency 1", "shards = 1");
         let [(payload, reason)] = &shell.reasons()[..] else { panic!("{:?}", shell.reasons()) };
         assert!(payload == "17" && reason.contains("HTTP 422: no such account"), "{reason}");
         let batches: Vec<Vec<_>> =
             endpoint.requests().iter().map(|it| events(it).iter().map(offset).collect()).collect();
         assert_eq!(batches[1..].iter().flatten().collect::<HashSet<_>>().len(), 60);
-        assert!((2..=8).contains(&batches.iter().map(Vec::len).max().unwrap()));
+        assert!((2..=5).contains(&batches.iter().map(Vec::len).max().unwrap()));
         for batch in batches {
-            assert_eq!(batch.iter().map(|it| it % 20).collect::<HashSet<_>>().len(), batch.len());
+            assert_eq!(batch.iter().map(|it| it % 5).collect::<HashSet<_>>().len(), batch.len());
         }
     }
 }

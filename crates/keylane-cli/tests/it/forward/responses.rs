@@ -53,7 +53,7 @@ fn an_outage_dead_letters_nothing_and_no_redirect_is_followed() {
         {
             scope.spawn(move || {
                 let (shell, count) = (Shell::new(), AtomicUsize::new(0));
-                let failures = if keys == 40 { 45 } else { keys + 3 };
+                let failures = if keys == 40 { 30 } else { keys + 3 };
                 let endpoint =
                     Endpoint::start(move |_| match count.fetch_add(1, Ordering::Relaxed) {
                         count if count < failures => response(code, "location: /elsewhere\r\n", ""),
