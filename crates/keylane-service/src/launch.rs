@@ -92,6 +92,9 @@ impl Launch {
         let consumer = (self.start)(builder, options.routing, rejections);
         let consumer = Arc::new(consumer.map_err(|error| explain(error, settings))?);
 
+        if !has_sink {
+            log::info!("without dead_letter_topic, a failing or malformed message blocks its key");
+        }
         let member = Member::new(subscription, Some(has_sink));
         let admin = listeners.restrict(Admin::of(consumer, member, controls));
         admin.watch()?;

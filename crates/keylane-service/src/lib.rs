@@ -15,6 +15,7 @@
 //!
 //! #[tokio::main]
 //! async fn main() -> anyhow::Result<()> {
+//!     env_logger::init(); // Without a logger and RUST_LOG=info, the service is silent.
 //!     Service::from_env("HOOKS")? // HOOKS_TOPIC, HOOKS_GROUP, HOOKS_CONFIG, …
 //!         .json::<Hook>()
 //!         .key_field("/endpoint")
@@ -65,6 +66,7 @@
 //! | --- | --- |
 //! | `call_timeout` | `"30s"` |
 //! | `circuit_breaker`, `dead_letter_budget` | `true` |
+//! | `isolate_crashes` | `true`; on RocketMQ it also needs `isolate_crashes.directory` |
 //! | `failure.give_up_after` | `"1h"` with a dead-letter topic; otherwise retries never end |
 //!
 //! # Probes

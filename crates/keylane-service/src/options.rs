@@ -24,6 +24,7 @@ impl EngineOptions {
         settings.built_in("call_timeout", "30s");
         settings.built_in("circuit_breaker", true);
         settings.built_in("dead_letter_budget", true);
+        settings.built_in("isolate_crashes", true);
         if has_sink {
             settings.built_in("failure.give_up_after", "1h");
         }

@@ -185,7 +185,8 @@ impl Settings {
 
     /// Creates an error that names a setting and its origin, for a check of the program's own.
     pub fn invalid(&self, name: &str, problem: impl fmt::Display) -> Error {
-        let variable = |prefix| format!(" ({prefix}{})", name.replace('.', "__").to_uppercase());
+        let variable =
+            |prefix| format!(" (variable {prefix}{})", name.replace('.', "__").to_uppercase());
         Error::settings(match self.root.get(&path(name)) {
             Some(Node { origin, .. }) => format!("setting {name}, from {origin}: {problem}"),
             None => {

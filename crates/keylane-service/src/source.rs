@@ -51,7 +51,7 @@ impl Subscription {
     }
 
     fn group(&self, settings: &Settings) -> Result<String, Error> {
-        self.group.clone().ok_or_else(|| settings.invalid("group", "is required"))
+        self.group.clone().ok_or_else(|| settings.invalid("group", "a value is required"))
     }
 
     /// Selects the system that has settings in the highest layer, so a flag can override a file.
@@ -63,7 +63,7 @@ impl Subscription {
             return Err(settings.invalid(other, format!("conflicts with {system}; set one source")));
         }
         if self.topics.is_empty() {
-            return Err(settings.invalid("topic", "is required"));
+            return Err(settings.invalid("topic", "a value is required"));
         }
         for other in SYSTEMS.into_iter().filter(|other| *other != system) {
             settings.take::<serde::de::IgnoredAny>(other)?;

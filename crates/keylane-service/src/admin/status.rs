@@ -140,6 +140,7 @@ fn snapshot(inner: &Inner) -> Value {
         "gauges": gauges(&metrics),
         "latency": { "recent": recent, "call": call, "hand_off": hand_off, "commit": commit },
         "breaker": { "state": flow.breaker, "openings": flow.breaker_openings },
+        "crashes": metrics.crashes,
         "limits": limits,
         "partitions": metrics.queues.iter().map(partition).collect::<Value>(),
         "hot_keys": metrics.hot_keys,

@@ -11,10 +11,11 @@ use std::time::Duration;
 use axum::extract::{Path as Route, State};
 use axum::{Json, Router, routing::post};
 use keylane::log::{Log, Record};
+use keylane_service::{Outcome, Service};
 use keylane_testkit::wait::until;
 use serde_json::json;
 
-use crate::fixture::{RUNTIME, Seen, request};
+use crate::fixture::{Member, RUNTIME, Seen, request, settings};
 
 #[path = "../../examples/webhooks.rs"]
 mod webhooks;
@@ -139,4 +140,37 @@ fn the_dispatcher_has_at_most_20_lines_of_glue() {
     let lines = code.split("\n\n").filter(is_glue).flat_map(str::lines);
     let glue = lines.filter(|line| !line.starts_with("//")).count();
     assert!(glue <= 20, "{glue}");
+}
+
+#[test]
+fn by_default_a_message_that_kills_the_process_is_dead_lettered_alone() {
+    if is_child() {
+        let launch = Service::from_env("HOOKS").unwrap().run((), async |payload, _| {
+            if payload == "poison" {
+                std::process::exit(3);
+            }
+            Outcome::Done
+        });
+        return drop(RUNTIME.block_on(launch.into_future()).unwrap());
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let folder = &folder.path().join("log");
+    let message = |n| (format!("key-{n}"), if n == 10 { "poison" } else { "fine" }.to_owned());
+    fill(folder, (0..200).map(message));
+    let mut command =
+        command("by_default_a_message_that_kills_the_process_is_dead_lettered_alone", folder);
+    command.env("HOOKS_DEAD_LETTER_TOPIC", "dead").env("HOOKS_STOP_AT_END", "true");
+    let crashes =
+        (0..20).take_while(|_| command.output().unwrap().status.code() == Some(3)).count();
+    assert!((1..20).contains(&crashes), "{crashes}");
+
+    let seen = Seen::default();
+    let all = [("log.folder", folder.to_str().unwrap()), ("topic", "dead"), ("group", "g")];
+    let letters = Service::new(settings(&all).set_default("stop_at_end", true));
+    let reader = Member::start(letters.run_blocking(Arc::clone(&seen), |payload, call| {
+        call.lock().push(payload);
+        Outcome::Done
+    }));
+    RUNTIME.block_on(reader.0.consumer().stopped()).unwrap();
+    assert_eq!(*seen.lock(), ["poison"]);
 }

@@ -74,7 +74,7 @@ fn an_invalid_setting_is_named_with_its_origin() {
         (&[("span_max", "false")], "setting span_max, from the test: invalid type: boolean"),
         (&[("call_timeout", "30")], "setting call_timeout, from the test: invalid value"),
         (&[("concurrency_limit", "1001")], "setting concurrency_limit, from the test: option"),
-        (&[("topic", "false")], "setting topic, from the test: is required"),
+        (&[("topic", "false")], "setting topic, from the test: a value is required"),
         (&[("dead_letter_topic", "t")], "must not be a consumed topic"),
         (&[("log.folder", "a"), ("kafka.servers", "b")], "conflicts with log"),
         (&[("key_field", "a"), ("key_header", "b")], "conflicts with key_field"),
@@ -88,4 +88,72 @@ fn an_invalid_setting_is_named_with_its_origin() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let error = start(&[("probes.address", &taken.local_addr().unwrap().to_string())]);
     assert!(!error.is_settings() && error.to_string().contains("probes.address"), "{error}");
+}
+
+/// Starts a service on a broker that never responds, and returns the first bytes of its connections.
+#[cfg(any(feature = "kafka", feature = "rocketmq"))]
+fn on_broker(
+    system: &str,
+    all: &[(&str, &str)],
+    connections: usize,
+) -> Result<Vec<String>, String> {
+    use std::io::Read;
+
+    let broker = TcpListener::bind("127.0.0.1:0").unwrap();
+    let servers = broker.local_addr().unwrap();
+    let settings = settings(all).set_default(&format!("{system}.servers"), servers);
+    let settings = settings.set_default("topic", "a,b").set_default("group", "g");
+    let service = Service::new(settings.set_default("stop_timeout", "100ms"));
+    let running =
+        try_start(service.run((), async |_, _| Outcome::Done)).map_err(|it| it.to_string())?;
+    let streams: Vec<_> = broker.incoming().take(connections).map(Result::unwrap).collect();
+    let read = |mut stream: &std::net::TcpStream| {
+        let mut length = [0; 4];
+        stream.read_exact(&mut length).unwrap();
+        let mut frame = vec![0; u32::from_be_bytes(length) as usize];
+        stream.read_exact(&mut frame).unwrap();
+        frame.escape_ascii().to_string()
+    };
+    let requests = streams.iter().map(read).collect();
+    drop(RUNTIME.block_on(running.stop()));
+    Ok(requests)
+}
+
+#[cfg(feature = "kafka")]
+#[test]
+fn kafka_properties_reach_the_consumer_and_the_producer_of_dead_letters() {
+    let all = [
+        ("dead_letter_topic", "dead"),
+        ("kafka.properties.client_id", "from-a-variable"),
+        ("kafka.properties.check.crcs", "false"),
+        ("kafka.properties.session.timeout.ms", "10000"),
+    ];
+    let requests = on_broker("kafka", &all, 2).unwrap();
+    assert!(requests.iter().all(|it| it.contains("from-a-variable")), "{requests:?}");
+    let error = on_broker("kafka", &[("kafka.properties.no_such", "1")], 0).unwrap_err();
+    assert!(
+        error.starts_with("setting kafka, from the test") && error.contains("no.such"),
+        "{error}"
+    );
+}
+
+#[cfg(feature = "rocketmq")]
+#[test]
+fn rocketmq_settings_reach_the_client() {
+    let all = [
+        ("dead_letter_topic", "%DLQ%g"),
+        ("rocketmq.access_key", "the-access-key"),
+        ("rocketmq.secret_key", "secret"),
+        ("rocketmq.properties.pull_batch_size", "64"),
+    ];
+    let requests = on_broker("rocketmq", &all, 1).unwrap();
+    assert!(requests[0].contains("the-access-key"), "{requests:?}");
+    for (setting, text) in [
+        (("dead_letter_topic", "dead"), "must be %DLQ%g"),
+        (("rocketmq.access_key", "key"), "set both"),
+        (("rocketmq.properties.pull_batch_size", "many"), "option pullBatchSize"),
+    ] {
+        let error = on_broker("rocketmq", &[setting], 0).unwrap_err();
+        assert!(error.contains(text), "{error}");
+    }
 }
