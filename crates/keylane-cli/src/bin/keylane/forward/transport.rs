@@ -47,7 +47,7 @@ impl Transport {
         let is_http2_only = settings.take("http2")?.unwrap_or(false);
         let ca_file = settings.take::<String>("ca_file")?;
         let tls = tls(url.scheme_str() == Some("https"), ca_file.as_deref())
-            .map_err(|error| settings.invalid("ca_file", &error.to_string()))?;
+            .map_err(|error| settings.invalid("ca_file", error))?;
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
