@@ -30,7 +30,8 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
         must_pass(install)?;
         tests.env("PYTHONPATH", packages);
     } else {
-        tests.args(["--skip", "libraries"]);
+        // Crash isolation idles for seconds after repeated kills.
+        tests.args(["--skip", "libraries"]).env("KEYLANE_FORWARD_ISOLATE_CRASHES", "false");
     }
     must_pass_within(tests, LIMIT).map(|()| Done::Passed)
 }
