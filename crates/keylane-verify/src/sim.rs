@@ -32,6 +32,7 @@ use parking_lot::Mutex;
 mod barrier;
 mod broker;
 mod calm;
+mod crashes;
 mod faults;
 mod flow;
 mod futures;
@@ -53,6 +54,7 @@ mod watch;
 mod worker;
 mod world;
 
+pub use self::crashes::has_crash_isolation;
 pub use self::flow::has_flow_control;
 use self::plan::{MS, Plan, SECOND};
 use self::process::{Actor, Process};
@@ -201,7 +203,7 @@ impl Simulation {
             .with_isolation(seed)
             .with_service(seed)
             .with_barriers(seed);
-        let plan = Arc::new(plan.with_flow_control(seed));
+        let plan = Arc::new(plan.with_flow_control(seed).with_crashes(seed));
         let start = origin();
         crate::time::Clock.set_unix(start, Duration::ZERO);
         let mut world = World::new(Arc::clone(&plan), random, start, in_words);
@@ -293,6 +295,7 @@ impl Simulation {
                 self.read_time(index, turn);
                 self.processes[index].step(actor);
                 self.check(index);
+                self.check_crashes(index);
             }
         }
         self.bury();

@@ -57,6 +57,7 @@ pub(super) struct Plan {
     pub(super) faults: Faults,
     pub(super) isolation: super::isolation::Isolation,
     pub(super) service: super::service::Service,
+    pub(super) crashes: Option<super::crashes::Crashes>,
     /// The listener is async, and so many futures may be open.
     pub(super) open_max: Option<usize>,
     /// The limit of concurrent calls and tickets, if the listener is not async.
@@ -130,6 +131,7 @@ impl Plan {
             faults: Faults::draw(random),
             isolation: super::isolation::Isolation::default(),
             service: super::service::Service::default(),
+            crashes: None,
             open_max: draw_open_max(seed).filter(|_| orderly.is_none()),
             ready_futures: Random::new(seed.rotate_left(37)).pick(&[0.0, 0.0, 0.9, 0.99]),
             calls_max: Some(1 + Random::new(seed.rotate_left(43)).index(24))
@@ -167,7 +169,7 @@ impl Plan {
              fetch {fetch_max}, in flight {in_flight_max} ({in_flight_bytes_max} bytes, queue \
              {queue_in_flight_max:?}), span {span_max}, commit {commit_interval:?} \
              {commit_count:?}, start {start_from:?}, out of range {out_of_range:?}, no key \
-             {no_key:?}, futures {:?} (ready {}), calls {:?}, metadata {}, transactions {}, outages {}, revoke {revoke_timeout:?}, stop {stop_timeout:?}, {failure:?}\n{faults:?}\n{:?}, service period {:?}, {:?}",
+             {no_key:?}, futures {:?} (ready {}), calls {:?}, metadata {}, transactions {}, outages {}, revoke {revoke_timeout:?}, stop {stop_timeout:?}, {failure:?}\n{faults:?}\n{:?}, service period {:?}, {:?}, {:?}",
             self.open_max,
             self.ready_futures,
             self.calls_max,
@@ -176,7 +178,8 @@ impl Plan {
             self.outages,
             options.flow,
             self.service_period,
-            self.service
+            self.service,
+            self.crashes
         )
     }
 

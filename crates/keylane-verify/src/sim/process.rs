@@ -95,6 +95,7 @@ impl Process {
         let observer = move |event: &Event| observe(&mut told.lock(), member, event);
         let mut config = plan.config(u64::from(member.0), Arc::new(observer));
         world.lock().release(member, &mut config);
+        world.lock().isolate_crashes(&mut config);
         let config = Arc::new(config);
         check(&config, plan.has_sink);
         let source = SimSource::new(world.clone(), member);

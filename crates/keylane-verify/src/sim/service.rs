@@ -13,6 +13,7 @@ use super::process::Process;
 use super::random::Random;
 use super::world::{Desk, World};
 use crate::config::{Config, Mode};
+use crate::pipeline::pull::crashes::mark;
 use crate::report::StopReport;
 
 /// How many calls in a row may be redeliveries while a new message waits: a failed batch, and some.
@@ -102,7 +103,7 @@ impl World {
     /// wrote it would skip the newer messages of the call's key.
     pub(super) fn check_stored_routing(&mut self, member: MemberId, queue: QueueId) {
         let (plan, known) = (Arc::clone(&self.plan), self.broker.queue(queue));
-        let writer = known.writer.filter(|_| !known.metadata.is_empty());
+        let writer = known.writer.filter(|_| !mark::split(&known.metadata).0.is_empty());
         if writer.is_some_and(|writer| plan.route_version(writer) != plan.route_version(member)) {
             self.wrong(format!("{member:?} calls {queue} while metadata of {writer:?} is stored"));
         }

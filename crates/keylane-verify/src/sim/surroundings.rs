@@ -91,6 +91,7 @@ impl Simulation {
         let is_outside = sent.commit.watermark.get() < queue.begin;
         if is_stored {
             world.store_outputs(sent);
+            world.note_commit(sent);
         }
         world.stores(&sent.commit, sent.epoch, is_stored);
         if is_stored && is_outside && world.calm {
@@ -282,7 +283,7 @@ impl Simulation {
     }
 
     /// `kill -9`.
-    fn crash(&mut self, process: usize) {
+    pub(super) fn crash(&mut self, process: usize) {
         let mut process = self.processes.swap_remove(process);
         let mut world = self.world.lock();
         let member = process.member;

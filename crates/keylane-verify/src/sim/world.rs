@@ -56,6 +56,7 @@ pub(super) struct World {
     pub(super) desks: Vec<Desk>,
     pub(super) tickets: Vec<OpenTicket>,
     pub(super) outputs: Outputs,
+    pub(super) crashes: super::crashes::CrashNotes,
     /// Futures that wait for a time. `None`: until the faults end.
     pub(super) sleepers: Vec<(Option<Instant>, Waker)>,
     pub(super) violation: Option<String>,
@@ -177,6 +178,7 @@ impl World {
             desks: Vec::new(),
             tickets: Vec::new(),
             outputs: Outputs::default(),
+            crashes: super::crashes::CrashNotes::default(),
             sleepers: Vec::new(),
             violation: None,
             produced: 0,
@@ -339,6 +341,7 @@ impl World {
         };
         self.check_barriers(member, &item);
         self.note_key(message);
+        self.note_call(&item);
         self.delivered += 1;
         self.check_rates(member, call, message);
         let delivered = Event::Delivered(Delivered {

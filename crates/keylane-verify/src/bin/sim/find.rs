@@ -41,11 +41,11 @@ pub(super) fn run(options: &Options) -> ExitCode {
 fn find(name: &str, seed: u64, seeds: u64) -> Result<String, String> {
     let program = std::env::current_exe().expect("this program is somewhere");
     let (seed, seeds) = (seed.to_string(), seeds.to_string());
-    let needs_flow =
-        FAULTS.iter().any(|it| it.name == name && it.found_by.contains("flow control"));
+    let needs = |what| FAULTS.iter().any(|it| it.name == name && it.found_by.contains(what));
     let output = Command::new(&program)
         .args(["--fault", name, "--seed", &seed, "--seeds", &seeds])
-        .args(needs_flow.then_some("--flow"))
+        .args(needs("flow control").then_some("--flow"))
+        .args(needs("crash isolation").then_some("--crashes"))
         .output()
         .map_err(|error| error.to_string())?;
     let printed = String::from_utf8_lossy(&output.stdout);

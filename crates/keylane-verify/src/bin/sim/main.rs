@@ -1,7 +1,7 @@
 //! Runs seeds of the simulator: `cargo xtask sim` and `cargo xtask faults` build and call it.
 //!
 //! ```text
-//! sim [--seed S] [--seeds N | --seconds T] [--corpus] [--flow] [--fault NAME]
+//! sim [--seed S] [--seeds N | --seconds T] [--corpus] [--flow] [--crashes] [--fault NAME]
 //! sim --find-faults [--fault NAME] [--seed S] [--seeds N]
 //! ```
 //!
@@ -40,6 +40,8 @@ struct Options {
     corpus: bool,
     /// Skips the seeds without flow control.
     flow: bool,
+    /// Skips the seeds without crash isolation.
+    crashes: bool,
     fault: Option<String>,
     find_faults: bool,
 }
@@ -75,6 +77,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
             "--seconds" => options.seconds = Some(value().and_then(number)?),
             "--corpus" => options.corpus = true,
             "--flow" => options.flow = true,
+            "--crashes" => options.crashes = true,
             "--fault" => options.fault = Some(value()?),
             "--find-faults" => options.find_faults = true,
             _ => return Err(format!("{name}: no such option")),
@@ -98,6 +101,7 @@ fn run(options: &Options) -> bool {
     let end = options.seconds.map(|seconds| now() + Duration::from_secs(seconds));
     let running = watchdog(options.fault.clone());
     let (mut tell_at, mut sum) = (now() + PROGRESS, Sum::default());
+    let seeds = seeds.filter(|seed| !options.crashes || sim::has_crash_isolation(*seed));
     for seed in seeds.filter(|seed| !options.flow || sim::has_flow_control(*seed)) {
         if now() >= tell_at {
             println!("{}", sum.in_words());

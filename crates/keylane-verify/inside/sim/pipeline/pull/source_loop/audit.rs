@@ -69,6 +69,12 @@ impl SourceLoop {
         &self.queues
     }
 
+    /// The open epoch of each queue with crash isolation, and the mark that it is about to store.
+    pub(crate) fn crash_marks(&self) -> impl Iterator<Item = (QueueId, u64, String)> {
+        let open = self.queues.iter().filter(|queue| queue.turnstile().is_some());
+        open.filter_map(|it| Some((it.id, it.reading()?.epoch.number, it.evidence()?.text())))
+    }
+
     pub(crate) fn restarts(
         &self,
     ) -> std::collections::BTreeMap<QueueId, Option<keylane_source::SeekTo>> {
@@ -98,7 +104,8 @@ impl SourceLoop {
             && self.budget.total().bytes < config.in_flight_bytes_max / 8;
         for (queue, tracker) in trackers() {
             let is_at_barrier = queue.reading().is_some_and(|it| it.is_at_barrier());
-            if has_room && !is_at_barrier && queue.has_backlog() && tracker.span() < config.span_max
+            let is_held = is_at_barrier || queue.waits_for_mark();
+            if has_room && !is_held && queue.has_backlog() && tracker.span() < config.span_max
             {
                 starved.push(format!("{} is not read beyond {}", queue.id, tracker.position()));
             }

@@ -1,0 +1,175 @@
+//! Draws crash isolation and messages that kill their process. Checks at each call that the stored marks
+//! are true, so that no crash could blame another message than the one that runs.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use keylane_source::QueueId;
+use keylane_testkit::guarantee::MemberId;
+use parking_lot::Mutex;
+
+use super::Simulation;
+use super::broker::SentCommit;
+use super::plan::{Plan, SECOND};
+use super::random::Random;
+use super::world::{Item, World};
+use crate::config::{Config, Exhausted};
+use crate::pipeline::pull::crashes::mark;
+use crate::pipeline::pull::crashes::{Isolation, MarkStore};
+
+/// After this many crashes the listener is fixed: a message without a witness is never blamed.
+const CRASHES_MAX: u32 = 14;
+
+/// What a run with crash isolation draws.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Crashes {
+    /// This offset is fatal, in so many queues.
+    offset: u64,
+    queues: u32,
+}
+
+#[derive(Default)]
+pub(super) struct CrashNotes {
+    /// The messages that were delivered in this step.
+    called: Vec<Item>,
+    /// The stored mark of each queue, with the process and the epoch that have committed it.
+    committed: BTreeMap<QueueId, (MemberId, Option<u64>, String)>,
+    directory: Arc<Directory>,
+    crashes: u32,
+}
+
+#[derive(Debug, Default)]
+struct Directory(Mutex<BTreeMap<QueueId, String>>);
+
+impl MarkStore for Directory {
+    fn load(&self, queue: QueueId) -> io::Result<String> {
+        Ok(self.0.lock().get(&queue).cloned().unwrap_or_default())
+    }
+
+    fn save(&self, queue: QueueId, mark: &str) -> io::Result<()> {
+        self.0.lock().insert(queue, mark.to_owned());
+        Ok(())
+    }
+}
+
+/// The seeds of the corpus keep their meaning.
+fn stream(seed: u64) -> Option<Random> {
+    let mut random = Random::new(seed.rotate_left(11));
+    (random.chance(0.04) && !super::corpus().contains(&seed)).then_some(random)
+}
+
+/// Returns whether this seed draws crash isolation.
+pub fn has_crash_isolation(seed: u64) -> bool {
+    stream(seed).is_some()
+}
+
+impl Plan {
+    /// Draws from a stream of its own, so that other runs stay as they are.
+    pub(super) fn with_crashes(mut self, seed: u64) -> Self {
+        let Some(mut random) = stream(seed) else { return self };
+        self.crashes =
+            Some(Crashes { offset: random.below(60), queues: random.pick(&[0, 1, 1, 2]) });
+        // A held message would wait for an operator, and a stalled call is not in the marks.
+        (self.has_sink, self.options.failure.exhausted) = (true, Exhausted::DeadLetter);
+        self.options.stall_after = 24 * 3_600 * SECOND;
+        if self.uses_directory() {
+            self.processes = 1;
+        }
+        self
+    }
+
+    fn uses_directory(&self) -> bool {
+        self.metadata_max < 2 * mark::LENGTH_MAX
+    }
+}
+
+impl World {
+    pub(super) fn isolate_crashes(&self, config: &mut Config) {
+        let directory = Arc::clone(&self.crashes.directory) as Arc<dyn MarkStore>;
+        let store = self.plan.uses_directory().then_some(directory);
+        config.isolation = self.plan.crashes.map(|_| Isolation { store, floor: Arc::default() });
+    }
+
+    pub(super) fn note_call(&mut self, item: &Item) {
+        self.crashes.called.extend(self.plan.crashes.map(|_| item.clone()));
+    }
+
+    pub(super) fn note_commit(&mut self, sent: &SentCommit) {
+        let mark = mark::split(&sent.commit.metadata).1.to_owned();
+        self.crashes.committed.insert(sent.commit.queue, (sent.member, sent.engine_epoch, mark));
+    }
+
+    /// The stored mark of a queue, if this epoch has written it.
+    fn stored_mark(&self, member: MemberId, queue: QueueId, epoch: u64) -> Option<String> {
+        if self.plan.uses_directory() {
+            let owner = self.plan.options.seed.wrapping_add(member.0.into()) & 0xFFFF_FFFF;
+            let is_own = |mark: &String| mark.split(',').nth(1) == Some(&owner.to_string());
+            return self.crashes.directory.0.lock().get(&queue).cloned().filter(is_own);
+        }
+        let (writer, written_in, text) = self.crashes.committed.get(&queue)?;
+        ((*writer, *written_in) == (member, Some(epoch))).then(|| text.clone())
+    }
+
+    /// The number of messages in the calls and tickets of a process, other than this one.
+    fn others_running(&self, member: MemberId, item: &Item) -> usize {
+        let tickets = self.tickets.iter().filter(|it| it.member == member).map(|it| &it.item);
+        let calls = self.desks[member.0 as usize].calls.values().flat_map(|call| &call.items);
+        calls.chain(tickets).filter(|it| (it.queue, it.offset) != (item.queue, item.offset)).count()
+    }
+}
+
+impl Simulation {
+    /// Checks the calls that this step has started, and kills the process if one is fatal.
+    pub(super) fn check_crashes(&mut self, index: usize) {
+        let (process, mut world) = (&self.processes[index], self.world.lock());
+        let Some(fatal) = world.plan.crashes else { return };
+        let (called, member) = (std::mem::take(&mut world.crashes.called), process.member);
+        if called.is_empty() {
+            return;
+        }
+        for (queue, epoch, own) in process.source_loop.crash_marks() {
+            let Some(stored) = world.stored_mark(member, queue, epoch) else { continue };
+            let recorded_to = own.split(',').nth(5).and_then(|it| it.parse().ok()).unwrap_or(0);
+            for item in &called {
+                let offset = Some(item.offset.get()).filter(|_| item.epoch == epoch);
+                let is_recorded = offset.is_some_and(|offset| offset < recorded_to);
+                let is_alone = world.others_running(member, item) == 0;
+                if let Some(why) = contradiction(&stored, offset, is_recorded, is_alone) {
+                    world.wrong(format!("{member:?} calls {item:?} {why}: {queue} has {stored}"));
+                }
+            }
+        }
+        let is_fatal =
+            |it: &Item| it.offset.get() == fatal.offset && it.queue.index() < fatal.queues;
+        if called.iter().any(is_fatal) && world.crashes.crashes < CRASHES_MAX && process.is_member()
+        {
+            world.crashes.crashes += 1;
+            drop(world);
+            self.crash(index);
+        }
+    }
+}
+
+/// Compares a stored mark with a call that starts. `offset` is set if it belongs to the mark's queue.
+fn contradiction(
+    mark: &str,
+    offset: Option<u64>,
+    is_recorded: bool,
+    is_alone: bool,
+) -> Option<&'static str> {
+    let (mut at, mut stages) = (0, BTreeMap::new());
+    for entry in mark.split(',').skip(7) {
+        let (distance, rest) = entry.split_at(entry.find(char::is_alphabetic).expect("a stage"));
+        at += distance.parse::<u64>().expect("a distance");
+        stages.insert(at, rest.as_bytes()[0].to_ascii_lowercase());
+    }
+    let alone = stages.iter().find(|(_, stage)| matches!(stage, b'l' | b't')).map(|it| *it.0);
+    let is_listed = offset.and_then(|offset| stages.get(&offset)).is_some_and(|it| *it != b's');
+    match alone {
+        _ if mark.starts_with(";crash=i") => Some("while it is marked as idle"),
+        Some(_) if alone != offset || !is_alone => Some("while a message has to run alone"),
+        _ if is_recorded && !is_listed => Some("without a record"),
+        _ => None,
+    }
+}
