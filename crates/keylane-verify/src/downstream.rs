@@ -10,6 +10,7 @@ mod driver;
 mod runtime;
 mod scenarios;
 mod service;
+mod tenants;
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -30,7 +31,7 @@ pub struct Figure(&'static str, f64, RangeInclusive<f64>);
 
 /// All checks.
 pub fn checks() -> impl Iterator<Item = Check> {
-    scenarios::checks().into_iter().chain(adaptive::checks())
+    scenarios::checks().into_iter().chain(adaptive::checks()).chain(tenants::checks())
 }
 
 impl Check {

@@ -48,6 +48,7 @@ mod service;
 mod sink;
 mod source;
 mod surroundings;
+mod tenants;
 #[cfg(test)]
 mod tests;
 mod watch;
@@ -203,7 +204,7 @@ impl Simulation {
             .with_isolation(seed)
             .with_service(seed)
             .with_barriers(seed);
-        let plan = Arc::new(plan.with_flow_control(seed).with_crashes(seed));
+        let plan = Arc::new(plan.with_flow_control(seed).with_tenants(seed).with_crashes(seed));
         let start = origin();
         crate::time::Clock.set_unix(start, Duration::ZERO);
         let mut world = World::new(Arc::clone(&plan), random, start, in_words);
@@ -440,6 +441,7 @@ impl Simulation {
             }
             Phase::Stopping if self.processes.is_empty() => {
                 self.world.lock().verify(Moment::Drained);
+                self.world.lock().check_last_deliveries();
                 self.phase = Phase::Over;
             }
             Phase::Stopping | Phase::Over => {}

@@ -17,13 +17,18 @@ use crate::time::LONGEST;
 
 mod crashes;
 mod flow;
+mod rules;
+mod tenants;
 
 pub use crashes::CrashIsolation;
 pub use flow::{Adaptive, CircuitBreaker, DeadLetterBudget, Rate};
 pub(crate) use flow::{Ceiling, FlowConfig};
+pub use rules::{Effect, Rule, Subject, Until};
+pub use tenants::{Limits, Tenants};
 
-/// Decides a message's routing key, in place of its own key.
 pub(crate) type IsBarrier = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
+
+/// Derives a message's routing key, or its tenant.
 pub(crate) type RouteBy = Arc<dyn Fn(&Message) -> Result<Option<Bytes>, BoxError> + Send + Sync>;
 
 /// Turns a routing key into a number, in place of `ahash`: for tests.
@@ -259,6 +264,9 @@ pub(crate) struct Config {
     pub(crate) failure: FailurePolicy,
     pub(crate) refused: Refused,
     pub(crate) flow: FlowConfig,
+    pub(crate) tenants: Option<Tenants>,
+    /// The rules at the start.
+    pub(crate) rules: Option<Vec<Rule>>,
     pub(crate) revoke_timeout: Duration,
     pub(crate) stop_timeout: Duration,
     pub(crate) stall_after: Duration,
@@ -309,6 +317,8 @@ impl Default for Config {
             failure: FailurePolicy::default(),
             refused: Refused::default(),
             flow: FlowConfig::default(),
+            tenants: None,
+            rules: None,
             revoke_timeout: Duration::from_secs(10),
             // A container usually has 30 s between SIGTERM and SIGKILL.
             stop_timeout: Duration::from_secs(25),
@@ -394,7 +404,16 @@ impl Config {
             let value = "Concurrent with an orderly listener";
             return Err(Error::config("mode", value, "KeySharded, QueueLocked"));
         }
+        self.check_key_options()?;
+        self.tenants.iter().try_for_each(|tenants| tenants.limits.check())?;
+        Rule::check_all(self.rules.as_deref().unwrap_or_default(), self, has_sink)?;
+        self.flow.check(&self.failure)?;
+        self.failure.check(has_sink)
+    }
+
+    fn check_key_options(&self) -> Result<(), Error> {
         let key_options = [
+            ("tenants", self.tenants.is_some()),
             ("route_by", self.route_by.is_some()),
             ("no_key", self.no_key != NoKey::default()),
             ("spill", self.spill.is_some()),
@@ -406,8 +425,17 @@ impl Config {
             let value = format!("set in mode {:?}, which has no routing keys", self.mode);
             return Err(Error::config(option, value, "mode KeySharded"));
         }
-        self.flow.check(&self.failure)?;
-        self.failure.check(has_sink)
+        Ok(())
+    }
+
+    /// Returns whether calls pass an admission step.
+    pub(crate) fn has_flow_control(&self) -> bool {
+        self.flow.is_enabled() || self.tenants.is_some() || self.rules.is_some()
+    }
+
+    /// The version of the tenant function, if commit metadata may name tenants.
+    pub(crate) fn tenant_version(&self) -> Option<u64> {
+        self.tenants.as_ref()?.version
     }
 
     /// Returns whether parked messages leave the count of messages in flight.

@@ -32,14 +32,80 @@ pub struct BlockedKey {
     pub attempts: u32,
     /// Its last error, followed by the `source()` chain.
     pub error: Option<String>,
+    /// Its tenant, if the consumer has [tenants](crate::ConsumerBuilder::tenants).
+    pub tenant: Option<ShownKey>,
 }
 
 impl fmt::Display for BlockedKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { key, queue, offset, state, waiting, age, attempts, error } = self;
+        let Self { key, queue, offset, state, waiting, age, attempts, error, .. } = self;
         write!(f, "key {key}, {queue} offset {offset}: {state} for {age:.1?}, ")?;
         write!(f, "{attempts} failed attempts, {waiting} waiting")?;
         error.iter().try_for_each(|error| write!(f, ": {error:?}"))
+    }
+}
+
+/// A tenant with unfinished messages, from [`Consumer::tenants`](crate::Consumer::tenants).
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+pub struct TenantStatus {
+    /// Its name, which [`hide_keys`](crate::ConsumerBuilder::hide_keys) hides.
+    pub tenant: ShownKey,
+    /// Whether anything holds it back.
+    pub state: TenantState,
+    /// Its fetched messages that wait, in memory or spilled.
+    pub waiting: u64,
+    /// Those in the spill file.
+    pub spilled: u64,
+    /// Its running calls and open tickets.
+    pub running: u64,
+    /// Its [weight](crate::Limits::weight).
+    pub weight: u32,
+    /// How long ago the oldest message that waits for the tenant's turn was fetched.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
+    pub age: Duration,
+    /// Its last error, if it is failing.
+    pub error: Option<String>,
+}
+
+/// What holds a tenant back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
+pub enum TenantState {
+    /// Nothing: it takes turns with the other tenants.
+    Active,
+    /// It has reached its concurrency limit, its rate limit, or its part of the workers.
+    Limited,
+    /// Its listener has returned `TryLater`.
+    Held,
+    /// A rule has paused it.
+    Paused,
+    /// Its circuit breaker is open.
+    Failing,
+}
+
+impl TenantStatus {
+    pub(crate) fn new(tenant: ShownKey) -> Self {
+        let (state, age) = (TenantState::Active, Duration::ZERO);
+        Self { tenant, state, waiting: 0, spilled: 0, running: 0, weight: 1, age, error: None }
+    }
+}
+
+impl fmt::Display for TenantStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { tenant, state, waiting, running, age, error, .. } = self;
+        let state = match state {
+            TenantState::Active => "active",
+            TenantState::Limited => "limited",
+            TenantState::Held => "held by TryLater",
+            TenantState::Paused => "paused",
+            TenantState::Failing => "failing",
+        };
+        write!(f, "tenant {tenant} is {state}: {running} running, ")?;
+        write!(f, "{waiting} waiting for up to {age:.1?}")?;
+        error.iter().try_for_each(|error| write!(f, "; last error: {error:?}"))
     }
 }
 

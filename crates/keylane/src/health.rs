@@ -114,6 +114,10 @@ pub enum ProblemKind {
     /// After repeated crashes, a queue's calls are recorded or run alone, or it holds the message that
     /// caused them.
     CrashIsolation,
+    /// A tenant is failing, or its messages have waited for their turn for ten seconds.
+    Tenant,
+    /// Rules pause, skip or dead-letter messages, or limit a key.
+    Rule,
 }
 
 impl Health {

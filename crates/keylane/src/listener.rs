@@ -291,7 +291,7 @@ impl Factory {
 
     /// Adds the admission step, if an option needs it.
     pub(crate) fn with_flow_control(&self, config: &Config, waker: &SourceWaker) -> Self {
-        if !config.flow.is_enabled() {
+        if !config.has_flow_control() {
             return self.clone();
         }
         let batch_max = if self.per_message { 1 } else { config.batch_max };

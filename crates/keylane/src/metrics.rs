@@ -129,6 +129,10 @@ pub struct FlowMetrics {
     pub postponed: u64,
     /// How often the dead-letter budget has kept a message that had exhausted its retries.
     pub over_budget: u64,
+    /// Tenants with unfinished messages whose circuit breaker is open.
+    pub tenants_failing: u64,
+    /// The number of [rules](crate::Rule) in force.
+    pub rules: u64,
 }
 
 /// The state of the [circuit breaker](crate::CircuitBreaker).

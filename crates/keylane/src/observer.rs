@@ -154,6 +154,16 @@ pub enum Event {
     /// The circuit breaker has exceeded its `open_time_max`: the failure policy applies again.
     #[non_exhaustive]
     BreakerExpired { open_for: Duration },
+    /// A tenant's circuit breaker has opened.
+    #[non_exhaustive]
+    TenantFailing { tenant: ShownKey, error: String },
+    /// A tenant's circuit breaker has closed.
+    #[non_exhaustive]
+    TenantRecovered { tenant: ShownKey, open_for: Duration },
+    /// The consumer has started with rules, or its rules have changed. `summary` describes the
+    /// first few.
+    #[non_exhaustive]
+    RulesChanged { rules: usize, summary: String },
     /// Commit metadata exceeds the source's `limit` of characters. Finished messages from this position
     /// on would be redelivered after a restart, and their outputs wait. At most every five minutes.
     #[non_exhaustive]
@@ -240,6 +250,8 @@ impl Event {
             | Self::SourceRecovered { .. }
             | Self::Idle
             | Self::BreakerClosed { .. }
+            | Self::TenantRecovered { .. }
+            | Self::RulesChanged { .. }
             | Self::Stopping { .. }
             | Self::Stopped { .. } => log::Level::Info,
             Self::Joining { lasting } | Self::Paused { lasting } if lasting.is_zero() => {
@@ -448,6 +460,14 @@ impl fmt::Display for Event {
             Self::BreakerClosed { open_for } => {
                 write!(f, "circuit breaker closed after {open_for:.1?}")
             }
+            Self::TenantFailing { tenant, error } => {
+                write!(f, "tenant {tenant}: circuit breaker opened: {error:?}")
+            }
+            Self::TenantRecovered { tenant, open_for } => {
+                write!(f, "tenant {tenant}: circuit breaker closed after {open_for:.1?}")
+            }
+            Self::RulesChanged { rules: 0, .. } => f.write_str("no rules in force"),
+            Self::RulesChanged { summary, .. } => write!(f, "rules in force: {summary}"),
             Self::BreakerExpired { open_for } => {
                 write!(
                     f,

@@ -119,7 +119,7 @@ pub enum HoldingState {
     BehindItsKey,
     /// It succeeded, and waits for the listener to commit.
     Uncommitted,
-    /// It waits for the rate limit of its key, or the listener has postponed it.
+    /// It waits for a limit or a pause of its key or tenant, or the listener has postponed it.
     Throttled,
 }
 

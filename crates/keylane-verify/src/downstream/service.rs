@@ -34,6 +34,8 @@ pub(super) struct Model {
     pub(super) tenths: u64,
     /// During the outage, calls hang instead of being rejected.
     pub(super) hangs: bool,
+    /// The calls of queue 0 take so many times as long.
+    pub(super) first_queue: u32,
 }
 
 impl Model {
@@ -49,6 +51,7 @@ impl Model {
             outage: 0..0,
             tenths: 10,
             hangs: false,
+            first_queue: 1,
         }
     }
 
@@ -66,6 +69,8 @@ pub(super) struct Tally {
     pub(super) rejected: u64,
     /// The total duration of the successful calls.
     pub(super) latency: Duration,
+    /// The part of it that is of queue 0.
+    pub(super) first_queue: Duration,
     /// Successful messages, by consumer and second.
     pub(super) messages: Vec<Vec<u64>>,
 }
@@ -73,6 +78,7 @@ pub(super) struct Tally {
 struct Request {
     consumer: usize,
     messages: u64,
+    is_first_queue: bool,
     since: Duration,
     succeeds: bool,
     is_over: bool,
@@ -117,8 +123,17 @@ impl Service {
         let is_rejected = is_down || !self.take_token();
         let is_poison = messages.iter().any(|it| self.model.poison.contains(&it.offset().get()));
         let succeeds = !is_rejected && !is_poison && !self.random.chance(self.model.failures);
+        let is_first_queue = messages[0].queue().index() == 0;
         let (messages, since) = (messages.len() as u64, self.now);
-        let request = Request { consumer, messages, since, succeeds, is_over: false, waker: None };
+        let request = Request {
+            consumer,
+            messages,
+            is_first_queue,
+            since,
+            succeeds,
+            is_over: false,
+            waker: None,
+        };
         let id = self.requests.insert(request);
         self.tally.calls += 1;
         self.tally.rejected += u64::from(is_rejected);
@@ -165,6 +180,8 @@ impl Service {
         {
             let (share, times) = self.model.tail;
             let factor = factor * if self.random.chance(share) { times } else { 1 };
+            let factor =
+                factor * if self.requests[id].is_first_queue { self.model.first_queue } else { 1 };
             let work = Duration::from_micros(self.random.between(25_000, 75_000)) * factor;
             let work = work / self.model.speedup;
             self.running.push(Reverse((self.work + work, id)));
@@ -204,6 +221,8 @@ impl Service {
             let second = usize::try_from(self.now.as_secs()).expect("a short run");
             self.tally.successes += 1;
             self.tally.latency += self.now - request.since;
+            self.tally.first_queue +=
+                (self.now - request.since) * u32::from(request.is_first_queue);
             self.tally.messages[request.consumer][second] += request.messages;
         }
     }

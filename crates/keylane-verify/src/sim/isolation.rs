@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read, Seek, SeekFrom, Write};
+use std::ops::Range;
 use std::time::Instant;
 
 use keylane_source::{Message, ResetCause};
@@ -167,8 +168,14 @@ impl Seek for SimDisk {
 }
 
 impl Disk for SimDisk {
-    fn truncate(&mut self) -> io::Result<()> {
-        self.0.get_mut().clear();
+    fn truncate(&mut self, length: u64) -> io::Result<()> {
+        self.0.get_mut().truncate(usize::try_from(length).expect("it is in memory"));
+        Ok(())
+    }
+
+    fn punch_hole(&mut self, range: Range<u64>) -> io::Result<()> {
+        let bytes = (0..).zip(self.0.get_mut());
+        bytes.filter(|(at, _)| range.contains(at)).for_each(|(_, byte)| *byte = 0);
         Ok(())
     }
 }

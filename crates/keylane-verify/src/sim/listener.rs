@@ -84,7 +84,7 @@ impl Answer {
             () if std::mem::take(&mut world.is_stuck) => Self::of_stuck_key(world),
             () if may_defer && world.fault(faults.ticket) => Self::Ticket,
             () if world.is_service_down() || world.fault(faults.fail) => Self::Fail,
-            () if plan.options.flow.is_enabled() && world.fault(faults.retry_after) => {
+            () if plan.options.has_flow_control() && world.fault(faults.retry_after) => {
                 Self::TryLater(world.random.time(Duration::from_micros(1), SECOND))
             }
             () if world.fault(faults.panic) => Self::Panic,

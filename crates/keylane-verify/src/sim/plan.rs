@@ -58,6 +58,7 @@ pub(super) struct Plan {
     pub(super) isolation: super::isolation::Isolation,
     pub(super) service: super::service::Service,
     pub(super) crashes: Option<super::crashes::Crashes>,
+    pub(super) tenancy: super::tenants::Tenancy,
     /// The listener is async, and so many futures may be open.
     pub(super) open_max: Option<usize>,
     /// The limit of concurrent calls and tickets, if the listener is not async.
@@ -132,6 +133,7 @@ impl Plan {
             isolation: super::isolation::Isolation::default(),
             service: super::service::Service::default(),
             crashes: None,
+            tenancy: super::tenants::Tenancy::default(),
             open_max: draw_open_max(seed).filter(|_| orderly.is_none()),
             ready_futures: Random::new(seed.rotate_left(37)).pick(&[0.0, 0.0, 0.9, 0.99]),
             calls_max: Some(1 + Random::new(seed.rotate_left(43)).index(24))
@@ -178,7 +180,7 @@ impl Plan {
             self.outages,
             options.flow,
             self.service_period,
-            self.service,
+            (self.service, self.tenancy),
             self.crashes
         )
     }

@@ -23,7 +23,6 @@ use crate::pipeline::flow::permits::Permits;
 use crate::pipeline::pull::source_loop::at_end::AT_END;
 use crate::pipeline::pull::source_loop::{SourceLoop, Step};
 use crate::pipeline::route::order::needs_pool;
-use crate::pipeline::shard::control::BY_OPERATOR;
 use crate::pipeline::shared::scratch::{Job, Scratch};
 use crate::pipeline::shared::{Posted, Shared};
 use crate::pipeline::threads::{Parts, send_letter};
@@ -96,6 +95,7 @@ impl Process {
         let mut config = plan.config(u64::from(member.0), Arc::new(observer));
         world.lock().release(member, &mut config);
         world.lock().isolate_crashes(&mut config);
+        plan.give_tenants(member, &mut config);
         let config = Arc::new(config);
         check(&config, plan.has_sink);
         let source = SimSource::new(world.clone(), member);
@@ -243,7 +243,7 @@ impl Process {
             Actor::Disk => {
                 let (scratch, jobs) = self.spill.as_mut().expect("it has a job");
                 jobs.try_recv().into_iter().for_each(|job| job(scratch));
-                scratch.trim();
+                scratch.trim(1);
             }
             Actor::Runtime => self.step_runtime(),
             Actor::Ack => {
@@ -260,6 +260,7 @@ impl Process {
         }
         if let Some(flow) = self.source_loop.flow() {
             super::flow::change_limits(flow, &self.world);
+            self.change_rules(&self.world);
         }
     }
 
@@ -423,11 +424,17 @@ fn observe(world: &mut World, member: MemberId, event: &Event) {
             let desk = world.desk(member);
             desk.service.at_end = desk.current.clone();
         }
-        Event::RoutingChanged { queue } if !world.plan.service.changes_routing => {
+        Event::RoutingChanged { queue }
+            if !world.plan.service.changes_routing && !world.plan.tenancy.changes =>
+        {
             world.wrong(format!("{queue}: the routing has not changed"))
         }
         Event::Unblocked { messages, .. } => world.desk(member).may_skip += messages,
-        Event::Skipped { queue, offset, reason, .. } if reason == BY_OPERATOR => {
+        Event::Skipped { queue, offset, reason, .. } if reason == "covered by a rule" => {
+            world.check_ruled(member, *queue, *offset);
+            world.given_up(member, *queue, *offset);
+        }
+        Event::Skipped { queue, offset, reason, .. } if reason == "requested by an operator" => {
             match world.desk(member).may_skip.checked_sub(1) {
                 Some(left) => world.desk(member).may_skip = left,
                 None => world.wrong(format!("{queue} {offset} is skipped without a request")),

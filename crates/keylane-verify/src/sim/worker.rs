@@ -207,6 +207,10 @@ impl SimWorker {
             Look::Call => {
                 let world = &mut *self.world.lock();
                 self.check_locks(world);
+                self.hands
+                    .worker()
+                    .into_iter()
+                    .for_each(|it| world.check_rules(self.member, &it.0.call));
                 let slow = world.plan.faults.slow_start;
                 let pause = if world.fault(slow) { world.latency() } else { Duration::ZERO };
                 State::Announced { next: 0, at: world.now + pause }

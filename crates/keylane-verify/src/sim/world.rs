@@ -57,6 +57,7 @@ pub(super) struct World {
     pub(super) tickets: Vec<OpenTicket>,
     pub(super) outputs: Outputs,
     pub(super) crashes: super::crashes::CrashNotes,
+    pub(super) deliveries: super::tenants::Deliveries,
     /// Futures that wait for a time. `None`: until the faults end.
     pub(super) sleepers: Vec<(Option<Instant>, Waker)>,
     pub(super) violation: Option<String>,
@@ -97,6 +98,7 @@ pub(super) struct Desk {
     pub(super) kept: Kept,
     pub(super) barriers: super::barrier::BarrierNotes,
     pub(super) flow: FlowNotes,
+    pub(super) tenants: super::tenants::TenantNotes,
     pub(super) service: super::service::ServiceNotes,
 }
 
@@ -179,6 +181,7 @@ impl World {
             tickets: Vec::new(),
             outputs: Outputs::default(),
             crashes: super::crashes::CrashNotes::default(),
+            deliveries: HashMap::new(),
             sleepers: Vec::new(),
             violation: None,
             produced: 0,
@@ -342,6 +345,7 @@ impl World {
         self.check_barriers(member, &item);
         self.note_key(message);
         self.note_call(&item);
+        self.check_tenant(member, call, message);
         self.delivered += 1;
         self.check_rates(member, call, message);
         let delivered = Event::Delivered(Delivered {
@@ -358,6 +362,7 @@ impl World {
             self.watch.observe_outsider(&delivered);
         } else {
             self.check_stored_routing(member, queue);
+            self.note_delivery(member, &item);
             self.watch.observe(&delivered);
         }
         item

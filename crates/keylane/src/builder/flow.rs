@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::ConsumerBuilder;
-use crate::config::{Adaptive, CircuitBreaker, DeadLetterBudget, Rate};
+use crate::config::{Adaptive, CircuitBreaker, DeadLetterBudget, Rate, Rule, Tenants};
 
 /// Flow control, for every mode and listener kind. All of it is off by default.
 ///
@@ -78,6 +78,28 @@ impl<S, M> ConsumerBuilder<S, M> {
     /// follows it. Consumers that share a service need clocks that agree within about 100 ms.
     pub fn adaptive_concurrency(mut self, adaptive: Adaptive) -> Self {
         self.config.flow.adaptive = Some(adaptive);
+        self
+    }
+
+    /// Isolates groups of keys, such as customers or endpoints, from each other. Needs the default
+    /// mode.
+    ///
+    /// Tenants share the workers by listener time, and each has its own [limits](crate::Limits) and
+    /// circuit breaker. A call, and so a batch, has messages of one tenant. A key keeps its order
+    /// even if its messages name several tenants.
+    ///
+    /// The consumer is fair among the messages that it has read, so it reads past a tenant's
+    /// backlog: into memory up to about half of `in_flight_bytes_max`, and further with `spill`.
+    #[doc(alias = "fairness", alias = "priority", alias = "noisy_neighbor")]
+    pub fn tenants(mut self, tenants: Tenants) -> Self {
+        self.config.tenants = Some(tenants);
+        self
+    }
+
+    /// Sets the rules that are in force from the first call on. Even an empty list enables
+    /// [`Consumer::set_rules`](crate::Consumer::set_rules).
+    pub fn rules(mut self, rules: impl IntoIterator<Item = Rule>) -> Self {
+        self.config.rules = Some(rules.into_iter().collect());
         self
     }
 }

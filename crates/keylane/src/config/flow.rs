@@ -48,7 +48,7 @@ impl Rate {
         self.check("key_rate_limit.per_second", "key_rate_limit.burst")
     }
 
-    fn check(self, per_second: &'static str, burst: &'static str) -> Result<(), Error> {
+    pub(super) fn check(self, per_second: &'static str, burst: &'static str) -> Result<(), Error> {
         within(per_second, self.per_second, 1e-6, 1e9)?;
         within(burst, self.capacity(), 1, u32::MAX)
     }
@@ -107,7 +107,7 @@ impl CircuitBreaker {
         self
     }
 
-    fn check(self) -> Result<(), Error> {
+    pub(super) fn check(self) -> Result<(), Error> {
         within("circuit_breaker.failures", self.failures, 2, 1_000_000)?;
         time_within("circuit_breaker.probe_interval", Some(self.probe_interval), HOUR)?;
         time_within("circuit_breaker.open_time_max", self.open_time_max, LONGEST)

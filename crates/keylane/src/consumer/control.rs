@@ -3,7 +3,7 @@
 use keylane_source::{Offset, QueueId, SeekTo};
 
 use super::Consumer;
-use crate::control::{Action, BlockedKey, ControlError};
+use crate::control::{Action, BlockedKey, ControlError, TenantStatus};
 
 /// Live control. These methods wait for one step of the source thread, and never for a listener.
 impl Consumer {
@@ -16,13 +16,21 @@ impl Consumer {
         self.threads.source_loop.lock().blocked_keys(after, limit, self.threads.shared.clock.now())
     }
 
+    /// Lists up to `limit` [tenants](crate::ConsumerBuilder::tenants) with unfinished messages:
+    /// first those that are failing, paused, held or limited, then by the number that wait.
+    pub fn tenants(&self, limit: usize) -> Vec<TenantStatus> {
+        let mut tenants = self.threads.source_loop.lock().tenants(self.threads.shared.clock.now());
+        tenants.truncate(limit);
+        tenants
+    }
+
     /// Retries, skips or dead-letters a message from [`blocked_keys`](Self::blocked_keys), and raises
     /// [`Event::Unblocked`](crate::Event::Unblocked).
     ///
     /// # Errors
     ///
     /// If the entry is stale or the message is being processed. To act on a key that is always in a
-    /// call, [`pause`](Self::pause) the consumer first.
+    /// call, or whose messages are not all fetched, use [a rule](Self::set_rules).
     pub fn unblock(
         &self,
         queue: QueueId,

@@ -1,7 +1,7 @@
 //! Changes the limits of a running consumer.
 
 use super::Consumer;
-use crate::config::Rate;
+use crate::config::{Rate, Rule};
 use crate::error::Error;
 use crate::pipeline::Flow;
 
@@ -42,6 +42,28 @@ impl Consumer {
         rate.map_or(Ok(()), Rate::check_for_key)?;
         self.flow("key_rate_limit")?.set_key_rate_limit(rate, self.threads.shared.clock.now());
         Ok(())
+    }
+
+    /// Replaces all [rules](Rule), and raises [`Event::RulesChanged`](crate::Event::RulesChanged).
+    ///
+    /// A rule takes effect for each key when its running call ends. Rules belong to this consumer
+    /// and are not stored: give them to every member of the group, and to
+    /// [the builder](crate::ConsumerBuilder::rules) after a restart.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::is_config`] if a rule is invalid, needs tenants or a dead-letter sink that the
+    /// consumer lacks, or flow control is off. Nothing changes.
+    pub fn set_rules(&self, rules: impl IntoIterator<Item = Rule>) -> Result<(), Error> {
+        let (rules, flow): (Vec<_>, _) = (rules.into_iter().collect(), self.flow("rules")?);
+        Rule::check_all(&rules, &self.threads.config, self.threads.shared.has_sink)?;
+        flow.set_rules(rules, self.threads.shared.clock.now());
+        Ok(())
+    }
+
+    /// Returns the rules that are in force.
+    pub fn rules(&self) -> Vec<Rule> {
+        self.threads.flow.as_ref().map(|flow| flow.rules().all().to_vec()).unwrap_or_default()
     }
 
     fn flow(&self, option: &'static str) -> Result<&Flow, Error> {

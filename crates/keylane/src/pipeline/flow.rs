@@ -10,6 +10,8 @@ mod letter_budget;
 pub(crate) mod permits;
 mod ramp;
 mod rate;
+pub(crate) mod rules;
+pub(crate) mod tenants;
 
 /// The hash of a key, seeded per consumer. Its lowest bits name its [stripe](keys).
 pub(crate) type KeyHash = u64;

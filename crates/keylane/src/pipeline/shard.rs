@@ -14,8 +14,8 @@
 //! [`disposition::decide`] says what follows a result. The shard moves messages between them.
 //!
 //! Why order holds (G1): the messages of a lane stand, from oldest to newest, in *a call, ticket or
-//! letter*, then in *returned*, then in *the lane*, then in *pending*; each step takes the oldest of
-//! the earlier place first:
+//! letter*, then in *returned*, then in *the lane*, then in *one tenant's backlog*, then in *pending*;
+//! each step takes the oldest of the earlier place first:
 //!
 //! 1. A message enters a call only when nothing of its lane is held back ([`Lanes::blocking`]), or as
 //!    the first of its lane. While a lane exists, returned and pending messages are parked at its
@@ -38,6 +38,7 @@ use std::time::{Duration, Instant};
 use keylane_source::QueueId;
 
 mod admit;
+mod by_tenant;
 mod call;
 mod census;
 mod control;
@@ -63,13 +64,14 @@ mod schedule;
 mod scheduler;
 mod settle;
 mod stats;
+mod tenants;
 mod verdict;
 mod waiting;
 
 pub(crate) use call::Call;
 pub(crate) use census::Census;
 pub(crate) use cut::HANGS;
-pub(crate) use inspect::{Found, Postponed, Watched};
+pub(crate) use inspect::{Found, Postponed, TenantLoads, Watched};
 pub(crate) use parked::{Backlogs, Sweep};
 pub(crate) use schedule::{Driver, Next};
 pub(crate) use stats::{ShardStats, latencies, micros};
@@ -84,6 +86,7 @@ use self::no_listener::NoListener;
 use self::pace::Pace;
 use self::retry::Random;
 use self::scheduler::Scheduler;
+use self::tenants::TenantQueues;
 use super::flow::admission::Flow;
 use super::shared::chunk::Chunk;
 use super::shared::effects::Effects;
@@ -126,6 +129,7 @@ pub(crate) struct Shard {
     in_flight: InFlight,
     scheduler: Scheduler,
     flow: Option<Box<ShardFlow>>,
+    tenants: Option<Box<TenantQueues>>,
     pub(crate) driver: Driver,
     /// Queues whose end the listener has not been told of.
     revoked: VecDeque<QueueId>,
@@ -145,6 +149,11 @@ impl Shard {
             in_flight: InFlight::default(),
             scheduler: Scheduler::new(Pace::new(settings.per_message, settings.batch_max)),
             flow: settings.flow.as_ref().map(|flow| ShardFlow::new(flow, settings.index)),
+            tenants: settings
+                .flow
+                .as_ref()
+                .and_then(|it| it.tenants.as_ref())
+                .map(|_| Box::default()),
             driver: Driver::default(),
             revoked: VecDeque::new(),
             draining: false,
@@ -171,11 +180,15 @@ impl Shard {
     pub(crate) fn detach_aged(&mut self, now: Instant, turnover: u64) {
         if self.settings.has_futures && self.intake.age(now, turnover) {
             self.lanes.age();
+            self.tenants.iter_mut().for_each(|tenants| tenants.age());
         }
     }
 
     /// The number of messages that the next call still has room for.
     pub(crate) fn room(&self) -> usize {
+        if self.tenants.is_some() {
+            return usize::MAX; // Another tenant's message may be the last one in the channel.
+        }
         self.scheduler.intake().saturating_sub(self.intake.pending_messages())
     }
 
@@ -188,6 +201,7 @@ impl Shard {
     pub(crate) fn end_epoch(&mut self, epoch: u64, queue: QueueId) {
         self.lanes.drop_epoch(epoch);
         self.intake.drop_epoch(epoch);
+        self.tenants.iter_mut().for_each(|tenants| tenants.drop_epoch(epoch));
         self.revoked.push_back(queue);
     }
 
@@ -200,6 +214,7 @@ impl Shard {
     pub(crate) fn drain(&mut self) {
         self.draining = true;
         self.lanes.stop_waiting();
+        self.tenants.iter_mut().for_each(|tenants| tenants.allow_all());
     }
 
     /// Returns whether the consumer stops.
@@ -213,11 +228,14 @@ impl Shard {
             && !self.has_callable()
             && !self.lanes.has_unscheduled()
             && !self.lanes.has_throttled()
+            && self.tenants.as_ref().is_none_or(|tenants| !tenants.delays_drain())
     }
 
     /// Returns whether a message may be ready for a call.
     fn has_callable(&self) -> bool {
-        !self.intake.is_empty() || self.lanes.has_ready()
+        !self.intake.is_empty()
+            || self.lanes.has_ready()
+            || self.tenants.as_ref().is_some_and(|it| it.has_runnable())
     }
 }
 

@@ -21,6 +21,7 @@ pub(crate) mod page;
 pub(crate) mod reports;
 pub(crate) mod scratch;
 pub(crate) mod signals;
+pub(crate) mod tenant;
 pub(crate) mod timers;
 pub(crate) mod turnstile;
 pub(crate) mod user_code;
@@ -46,6 +47,7 @@ pub(crate) struct Shared {
     pub(crate) reports: Reports,
     pub(crate) ending: Ending,
     pub(crate) scratch: scratch::Jobs,
+    pub(crate) has_sink: bool,
     stop_timeout: Duration,
     /// Queues (by slot) of which messages were finished since the source thread has looked.
     progressed: Mutex<Vec<usize>>,
@@ -96,6 +98,7 @@ impl Shared {
             reports: Reports::new(observer),
             ending: Ending::default(),
             scratch: scratch::Jobs::default(),
+            has_sink: letters.is_some(),
             stop_timeout,
             progressed: Mutex::new(Vec::new()),
             letters: Mutex::new(letters),

@@ -38,6 +38,7 @@ pub(crate) struct Threads {
     pub(crate) source_loop: Arc<Mutex<SourceLoop>>,
     pub(crate) handles: Handles,
     pub(crate) flow: Option<Arc<Flow>>,
+    pub(crate) config: Arc<Config>,
 }
 
 /// The threads of a consumer, to wait for their end.
@@ -85,8 +86,8 @@ impl Threads {
         }
         let handles = Handles { handles: Mutex::default(), ended };
         let flow = source_loop.flow().cloned();
-        let started =
-            Self { shared, source_loop: Arc::new(Mutex::new(source_loop)), handles, flow };
+        let source_loop = Arc::new(Mutex::new(source_loop));
+        let started = Self { shared, source_loop, handles, flow, config: Arc::clone(&config) };
         let all = started.start_spill(&mut spawner, scratch, &config).and_then(|()| {
             started.start_all(
                 &mut spawner,
@@ -255,11 +256,14 @@ impl Parts {
         let factory = &factory.with_flow_control(config, &waker);
         let layout = lay_out(config, has_sink, factory);
         let order = Order::new(config, pool, has_sink, factory);
-        // As many letters as messages in flight at most: each holds its lane.
+        // As many letters as messages in flight at most.
         let (letters, posted) = has_sink.then(unbounded).unzip();
         let (observer, stop_timeout) = (config.observer.clone(), config.stop_timeout);
         let shared = Arc::new(Shared::new(Clock, waker, letters, observer, stop_timeout));
         let cells = || layout.threads.iter().map(|(cell, _)| Arc::clone(cell));
+        if let Some(tenants) = factory.flow.as_ref().and_then(|flow| flow.tenants.as_ref()) {
+            tenants.connect(cells());
+        }
         let helper = layout.asked.clone().map(|asked| Helper { asked, cells: cells().collect() });
         let shard_threads = layout.threads.iter().filter_map(|(cell, bell)| {
             let worker = Worker::new(Arc::clone(&shared), factory.clone());
@@ -330,10 +334,15 @@ fn create_scratch(config: &Config) -> Result<Option<Scratch>, Error> {
 }
 
 fn run_spill(mut scratch: Scratch, jobs: &Receiver<Job>) {
+    /// A busy file returns disk space in steps of this size.
+    const TRIM_BYTES: u64 = 16 << 20;
     loop {
         match jobs.recv_timeout(Duration::from_secs(1)) {
-            Ok(job) => job(&mut scratch),
-            Err(RecvTimeoutError::Timeout) => scratch.trim(),
+            Ok(job) => {
+                job(&mut scratch);
+                scratch.trim(TRIM_BYTES);
+            }
+            Err(RecvTimeoutError::Timeout) => scratch.trim(1),
             Err(RecvTimeoutError::Disconnected) => return,
         }
     }

@@ -133,9 +133,11 @@ pub(super) const GAUGES: &[Series<Level>] = &[
     ("keylane_backlog_messages", "Messages pulled and waiting for budget.", |now| {
         now.metrics.backlog as f64
     }),
-    ("keylane_parked_messages", "Messages in memory that wait behind their own key.", |now| {
-        now.metrics.parked as f64
-    }),
+    (
+        "keylane_parked_messages",
+        "Messages in memory that wait behind their key or tenant.",
+        |now| now.metrics.parked as f64,
+    ),
     ("keylane_spilled_messages", "Messages in the spill file.", |now| now.metrics.spilled as f64),
     ("keylane_spilled_bytes", "Bytes of the messages in the spill file.", |now| {
         now.metrics.spilled_bytes as f64
@@ -161,6 +163,10 @@ pub(super) const GAUGES: &[Series<Level>] = &[
     ("keylane_crash_suspects", "Messages that were running in a crash.", |now| {
         now.metrics.crashes.suspects as f64
     }),
+    ("keylane_failing_tenants", "Tenants whose circuit breaker is open.", |now| {
+        now.metrics.flow.tenants_failing as f64
+    }),
+    ("keylane_rules", "Rules in force.", |now| now.metrics.flow.rules as f64),
     ("keylane_shards", "Shards.", |now| now.metrics.shards.len() as f64),
     ("keylane_running_calls", "Listener calls that run.", |now| {
         now.metrics.shards.iter().map(|shard| shard.running).sum::<u64>() as f64
@@ -202,6 +208,9 @@ pub(super) const PROBLEMS: Labelled<(ProblemKind, &str)> = (
         (ProblemKind::CrashIsolation, "crash_isolation"),
         (ProblemKind::Paused, "paused"),
         (ProblemKind::Postponed, "postponed"),
+        (ProblemKind::DeadLetterBudget, "dead_letter_budget"),
+        (ProblemKind::Tenant, "tenant"),
+        (ProblemKind::Rule, "rule"),
     ],
 );
 

@@ -39,6 +39,7 @@ mod queue_locked;
 mod reset;
 mod retry;
 mod routing;
+mod rules;
 mod scale;
 mod slow_calls;
 mod source;
@@ -49,6 +50,7 @@ mod stoppers;
 mod tasks;
 #[cfg(feature = "metrics")]
 mod telemetry;
+mod tenants;
 mod tickets;
 #[cfg(feature = "opentelemetry")]
 mod traces;

@@ -101,3 +101,9 @@ pub(crate) fn by_number(key: &[u8]) -> u64 {
 pub(crate) fn no_retry() -> keylane::FailurePolicy {
     keylane::FailurePolicy::default().backoff(3_600 * SECOND, 3_600 * SECOND)
 }
+
+/// Tenants for keys that look like `tenant/key`.
+pub(crate) fn by_prefix() -> keylane::Tenants {
+    let prefix = |key: &keylane::Bytes| Some(key.slice(..key.iter().position(|it| *it == b'/')?));
+    keylane::Tenants::by(move |message| Ok(message.key_bytes().and_then(prefix))).version(1)
+}

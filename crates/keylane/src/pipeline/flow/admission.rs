@@ -28,7 +28,9 @@ use super::letter_budget::LetterBudget;
 use super::permits::Permits;
 use super::ramp::Ramp;
 use super::rate::RateLimit;
-use crate::config::{Ceiling, Config, Exhausted, Rate};
+use super::rules::Rules;
+use super::tenants::TenantTable;
+use crate::config::{Ceiling, Config, Effect, Exhausted, Rate, Rule, Subject};
 use crate::health::{Problem, ProblemKind};
 use crate::metrics::FlowMetrics;
 use crate::observer::Event;
@@ -46,6 +48,8 @@ pub(crate) struct Flow {
     pub(crate) ceiling: Ceiling,
     pub(crate) call_timeout: Option<Duration>,
     pub(crate) keys: KeyTable,
+    pub(crate) tenants: Option<TenantTable>,
+    hide_keys: bool,
     batch_max: usize,
     waker: SourceWaker,
     published: Published,
@@ -71,6 +75,7 @@ pub(crate) struct View {
     pub(crate) limits_keys: bool,
     /// Counts the events that invalidate the wake-up times of throttled keys.
     pub(crate) key_rate_changes: u64,
+    pub(crate) rule_changes: u64,
 }
 
 /// The right to start one call.
@@ -93,6 +98,10 @@ struct State {
     rate: Option<RateLimit>,
     limits_keys: bool,
     key_rate_changes: u64,
+    rules: Arc<Rules>,
+    rule_changes: u64,
+    /// Changes of the rules that have not been reported yet.
+    events: Vec<Event>,
     breaker: Option<Breaker>,
     ramp: Option<Ramp>,
     letter_budget: Option<LetterBudget>,
@@ -128,6 +137,9 @@ impl Flow {
             rate: options.rate_limit.map(|rate| RateLimit::new(rate, batch_max, now)),
             limits_keys: options.key_rate_limit.is_some(),
             key_rate_changes: 0,
+            rules: Arc::default(),
+            rule_changes: 0,
+            events: Vec::new(),
             breaker: options.breaker().map(Breaker::new),
             ramp: None,
             letter_budget: budget.map(|budget| LetterBudget::new(budget, now)),
@@ -138,17 +150,20 @@ impl Flow {
             view: View::default(),
             due: None,
         };
+        let table = |tenants| TenantTable::new((config, tenants), batch_max, waker.clone(), now);
         let flow = Self {
             permits: Permits::new(max),
             ceiling,
             call_timeout: options.call_timeout,
             batch_max,
             keys: KeyTable::new(config, now),
+            tenants: config.tenants.as_ref().map(table),
+            hide_keys: config.hide_keys,
             waker,
             published: Published::default(),
             state: Mutex::new(state),
         };
-        flow.update(now, |_| ());
+        flow.set_rules(config.rules.clone().unwrap_or_default(), now);
         flow
     }
 
@@ -251,6 +266,24 @@ impl Flow {
         });
     }
 
+    pub(crate) fn rules(&self) -> Arc<Rules> {
+        Arc::clone(&self.state.lock().rules)
+    }
+
+    pub(crate) fn set_rules(&self, rules: Vec<Rule>, now: Instant) {
+        let rules = Arc::new(Rules::new(rules));
+        self.update(now, |state| {
+            if rules.all() == state.rules.all() {
+                return;
+            }
+            self.tenants.iter().for_each(|tenants| tenants.set_rules(&rules, now));
+            let summary = rules.describe(|_| true, self.hide_keys);
+            state.events.push(Event::RulesChanged { rules: rules.all().len(), summary });
+            state.key_rate_changes += u64::from(state.rules.limits_keys() || rules.limits_keys());
+            (state.rules, state.rule_changes) = (rules, state.rule_changes + 1);
+        });
+    }
+
     /// Throttled messages were dropped with their queue: the others must not wait for their turns.
     pub(crate) fn reset_turns(&self, now: Instant) {
         self.update(now, |state| {
@@ -272,12 +305,16 @@ impl Flow {
         }
         state.due = self.apply_limits(state);
         self.publish(state);
-        state.breaker.as_mut().map(|it| std::mem::take(&mut it.events)).unwrap_or_default()
+        let mut events = std::mem::take(&mut state.events);
+        events.extend(state.breaker.iter_mut().flat_map(|breaker| breaker.events.drain(..)));
+        events.extend(self.tenants.iter().flat_map(|tenants| tenants.tick(now)));
+        events
     }
 
     /// The time of the next [`tick`](Self::tick). An earlier one wakes the source thread.
     pub(crate) fn next_due(&self) -> Option<Instant> {
-        self.state.lock().due
+        let due = self.state.lock().due;
+        due.into_iter().chain(self.tenants.as_ref().and_then(TenantTable::next_due)).min()
     }
 
     pub(crate) fn metrics(&self, now: Instant) -> FlowMetrics {
@@ -285,6 +322,7 @@ impl Flow {
             concurrency_limit: self.limit(state),
             breaker: state.breaker.as_ref().map(Breaker::state).unwrap_or_default(),
             breaker_openings: state.view.openings,
+            rules: state.rules.all().len() as u64,
             ..state.metrics
         })
     }
@@ -293,6 +331,16 @@ impl Flow {
         let (what, since) = self.state.lock().breaker.as_ref()?.problem()?;
         let problem = Problem::new(ProblemKind::CircuitBreaker, None, what);
         Some(problem.lasting(now.saturating_duration_since(since)))
+    }
+
+    /// The rules that are easy to forget. A tenant's limits are configuration, and no problem.
+    pub(crate) fn rule_problem(&self) -> Option<Problem> {
+        let is_temporary = |rule: &Rule| {
+            !matches!((&rule.subject, &rule.effect), (Subject::Tenant(_), Effect::Limit(_)))
+        };
+        let rules = Some(self.rules().describe(is_temporary, self.hide_keys));
+        let what = format!("rules in force: {}", rules.filter(|text| !text.is_empty())?);
+        Some(Problem::new(ProblemKind::Rule, None, what))
     }
 
     /// Applies a change and its consequences.
@@ -324,6 +372,7 @@ impl Flow {
         // Before the permits change: a shard that they deny checks the flag again.
         set(&self.published.is_metered, is_metered);
         set(&self.published.wants_successes, is_metered || wants_successes);
+        self.tenants.iter().for_each(|it| it.set_limit(self.limit(state).unwrap_or(usize::MAX)));
         // Threads cannot exceed their own number.
         let limit = self.limit(state).filter(|_| is_metered || self.ceiling.option != "shards");
         let limit = limit.unwrap_or(usize::MAX).saturating_sub(state.cooldowns.len());
@@ -347,8 +396,9 @@ impl Flow {
             version: state.view.version,
             is_open: state.breaker.as_ref().is_some_and(Breaker::is_open),
             openings: state.breaker.as_ref().map_or(0, |breaker| breaker.openings),
-            limits_keys: state.limits_keys,
+            limits_keys: state.limits_keys || state.rules.limits_keys(),
             key_rate_changes: state.key_rate_changes,
+            rule_changes: state.rule_changes,
         };
         let has_changed = view != state.view;
         if has_changed {

@@ -101,6 +101,14 @@ impl Breaker {
         }
     }
 
+    pub(super) fn set_options(&mut self, options: CircuitBreaker) {
+        self.options = options;
+    }
+
+    pub(super) fn last_error(&self) -> &str {
+        &self.last_error
+    }
+
     pub(super) fn is_open(&self) -> bool {
         matches!(self.state, State::Open { .. })
     }

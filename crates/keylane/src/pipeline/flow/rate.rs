@@ -97,6 +97,10 @@ impl RateLimit {
         (needed <= self.meter.burst).then(|| self.meter.time_of(reading))
     }
 
+    pub(super) fn is_full(&self, now: Instant) -> bool {
+        self.full_at <= self.meter.read(now)
+    }
+
     pub(super) fn take(&mut self, messages: usize, now: Instant) {
         self.full_at = self.full_at.max(self.meter.read(now)) + messages as Tokens * TOKEN;
     }

@@ -50,6 +50,7 @@ mod shutdown;
 mod slow_calls;
 mod source_health;
 pub(crate) mod stalls;
+mod tenants;
 
 use self::shutdown::Stopping;
 

@@ -31,6 +31,7 @@ use crate::time::Clock;
 
 mod keys;
 mod parallel;
+mod tenants;
 
 pub(crate) use parallel::RoutedAhead;
 
@@ -105,7 +106,7 @@ impl Order {
             keys.route_ahead(admission.waiting(), ahead);
         }
         match self {
-            Self::KeySharded(keys) if !ahead.is_empty() => {
+            Self::KeySharded(keys) if !ahead.is_empty() || keys.has_tenants() => {
                 admission.run(|message| keys.target_from(ahead, message));
             }
             Self::KeySharded(keys) => admission.run(

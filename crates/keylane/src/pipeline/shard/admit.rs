@@ -13,6 +13,7 @@ use super::{Call, HANGS, Next, Shard};
 use crate::outcome::TicketId;
 use crate::pipeline::flow::KeyHash;
 use crate::pipeline::flow::admission::{Flow, Latency, View};
+use crate::pipeline::flow::rules::{RuledRates, Rules};
 use crate::pipeline::shared::chunk::{LaneName, Route, Tag};
 use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::epoch::Epoch;
@@ -30,6 +31,8 @@ pub(super) struct ShardFlow {
     /// Of the successes that were not reported.
     pub(super) latency: Latency,
     next_probe: Probe,
+    rules: Arc<Rules>,
+    ruled_rates: RuledRates,
 }
 
 impl ShardFlow {
@@ -37,11 +40,13 @@ impl ShardFlow {
         Box::new(Self {
             shared: Arc::clone(shared),
             shard,
-            view: shared.view(),
+            view: View::default(),
             tickets: HashMap::new(),
             has_tickets: false,
             latency: Latency::default(),
             next_probe: Probe::Newest,
+            rules: Arc::default(),
+            ruled_rates: RuledRates::default(),
         })
     }
 
@@ -66,7 +71,7 @@ impl Shard {
         self.flow.is_some()
     }
 
-    /// Applies an opening of the breaker or a new key rate to the lanes.
+    /// Applies an opening of the breaker, a new key rate or new rules to the lanes.
     pub(super) fn sync_flow(&mut self, now: Instant) {
         let Some(flow) = self.flow.as_mut().filter(|flow| flow.is_stale()) else { return };
         let before = std::mem::replace(&mut flow.view, flow.shared.view());
@@ -74,6 +79,12 @@ impl Shard {
             flow.next_probe = Probe::Newest;
             self.intake.refund();
             self.lanes.refund();
+        }
+        if flow.view.rule_changes != before.rule_changes {
+            flow.rules = flow.shared.rules();
+            flow.ruled_rates.apply(&flow.rules, now);
+            self.lanes.set_rules(Some(Arc::clone(&flow.rules)).filter(|it| it.has_rulings()));
+            self.tenants.iter_mut().for_each(|it| it.rules_changed(flow.rules.has_rulings()));
         }
         if flow.view.key_rate_changes != before.key_rate_changes {
             self.lanes.unthrottle(now, &mut self.random);
@@ -92,6 +103,7 @@ impl Shard {
         let (ready, usual) = (self.lanes.ready_lanes(), self.scheduler.pace().messages());
         if self.flow.as_ref().is_some_and(|flow| flow.view.is_open) {
             self.sort_all(now); // Any key may be probed.
+            self.purge_lanes(now, out);
         }
         let has_new_keys = self.lanes.ready_lanes() > ready;
         let flow = self.flow.as_mut().expect("flow control is on");
@@ -107,10 +119,16 @@ impl Shard {
         let empty = Arc::get_mut(call).expect("the last call was settled");
         empty.deadline = OnceLock::new();
         empty.tokens_until = flow.view.limits_keys.then(|| now + HANGS);
-        let choose = if admission.is_probe { Self::fill_probe } else { Self::fill };
+        let choose = match admission.is_probe {
+            _ if self.tenants.is_some() => Self::fill_by_tenant,
+            true => Self::fill_probe,
+            false => Self::fill,
+        };
         let next = self.start_with(admission.messages, choose, now, call, out);
         // The rest of a batch that a limit has split has lingered already.
-        if call.len() < admission.messages || admission.messages == usual {
+        // So have the other tenants' messages.
+        let is_split = call.len() >= admission.messages && admission.messages < usual;
+        if !is_split && self.tenants.as_ref().is_none_or(|tenants| !tenants.has_runnable()) {
             self.scheduler.stop_lingering();
         }
         let flow = &self.flow.as_ref().expect("flow control is on").shared;
@@ -139,29 +157,35 @@ impl Shard {
     /// Takes what the message needs to enter a call, or returns until when it has to wait.
     #[inline]
     pub(super) fn take_token(
-        &self,
+        &mut self,
         message: &Message,
         tag: &Tag,
         epoch: &Epoch,
         now: Instant,
     ) -> Option<Instant> {
-        let throttle = || self.take_key_token(message, tag, epoch, now);
+        let shard = self.settings.index;
+        let mut throttle = || self.take_key_token(message, tag, epoch, now);
         if epoch.turnstile.is_open(message.offset()) {
             return throttle();
         }
-        epoch.turnstile.enter(message.offset(), self.settings.index, now, throttle)
+        epoch.turnstile.enter(message.offset(), shard, now, throttle)
     }
 
     /// Takes a token of the message's key, or returns when it will have one.
     #[inline]
     fn take_key_token(
-        &self,
+        &mut self,
         message: &Message,
         tag: &Tag,
         epoch: &Epoch,
         now: Instant,
     ) -> Option<Instant> {
-        let flow = self.flow.as_ref().filter(|flow| flow.view.limits_keys)?;
+        let flow = self.flow.as_mut().filter(|flow| flow.view.limits_keys)?;
+        if let LaneName::Key(key) = tag.lane_name(message, epoch)
+            && let Some(until) = flow.ruled_rates.take_token(key, &flow.rules, now)
+        {
+            return until;
+        }
         let takes_turns = tag.route() == Route::Spread;
         flow.shared.keys.take_token(flow.key(message, tag, epoch), takes_turns, now)
     }

@@ -17,6 +17,7 @@ use crate::pipeline::in_memory;
 use crate::pipeline::shared::chunk::{Entry, LaneId, LaneName, Run, Tag};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::gate::Gate;
+use crate::pipeline::shared::tenant::Tenant;
 use crate::time::Clock;
 
 /// How long after its start a call with a timeout may start further messages.
@@ -48,6 +49,8 @@ pub(crate) struct Call {
     pub(super) deadline: OnceLock<Instant>,
     /// Until when the tokens of its keys are valid. A later message could exceed its key's rate.
     pub(super) tokens_until: Option<Instant>,
+    /// The listener time that its tenant has paid in advance.
+    pub(super) charged: Duration,
 }
 
 impl Call {
@@ -186,6 +189,12 @@ impl Call {
         self.routing_key(in_memory(spread) % self.len())
     }
 
+    /// The tenant of all its messages.
+    #[inline]
+    pub(super) fn tenant(&self) -> Option<&Tenant> {
+        self.tags.first()?.tenant()
+    }
+
     pub(super) fn routing_key(&self, index: usize) -> Option<&Bytes> {
         self.tags[index].routing_key(&self.messages[index])
     }
@@ -234,6 +243,7 @@ impl Call {
             lanes: self.lanes.clone(),
             number: self.number,
             place: self.place,
+            charged: self.charged,
             ..Self::default()
         };
         Some((looked_at, all))

@@ -10,6 +10,7 @@ use keylane_source::Offset;
 use super::Shard;
 use crate::pipeline::shared::chunk::LaneName;
 use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::tenant::{Tenancy, stable_hash};
 
 /// The unfinished messages of one epoch that have left their channels.
 #[derive(Debug, Default)]
@@ -21,6 +22,10 @@ pub(crate) struct Census {
     pub(crate) messages: u64,
     /// The offsets of messages for which `route_by` has failed.
     pub(crate) unroutable: BTreeSet<u64>,
+    /// The first offset in each tenant's backlogs, by stable hash. Their keys are not in `keys`.
+    pub(crate) tenants: BTreeMap<u64, u64>,
+    /// The first offset of the backlogs that also have other tenants' messages.
+    pub(crate) mixed_from: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -29,6 +34,7 @@ pub(crate) struct OpenKey {
     pub(crate) offsets: Vec<u64>,
     /// It has further messages from here on.
     pub(crate) more_from: Option<u64>,
+    pub(crate) tenancy: Tenancy,
 }
 
 impl Census {
@@ -59,7 +65,9 @@ impl Shard {
         let returned = self.intake.returned().iter().map(|it| (&it.message, &it.tag, &*it.epoch));
         for (message, tag, _) in in_flight.chain(returned).filter(|it| it.2.number == epoch.number)
         {
-            census.add(hash(tag.lane_name(message, epoch)), message.offset());
+            let hash = hash(tag.lane_name(message, epoch));
+            census.add(hash, message.offset());
+            census.keys.entry(hash).or_default().tenancy.add(tag.tenant());
         }
         for lane in self.lanes.iter().filter(|lane| lane.epoch == epoch.number) {
             let hash = hash(self.lanes.name(lane));
@@ -80,7 +88,24 @@ impl Shard {
                 let more_from = &mut census.keys.entry(hash).or_default().more_from;
                 *more_from = Some(more_from.map_or(next, |other| other.min(next)));
             }
+            census.keys.get_mut(&hash).into_iter().for_each(|key| key.tenancy.merge(&lane.tenancy));
         }
         census.unroutable.extend(unroutable);
+        self.count_backlogs(epoch, census);
+    }
+
+    fn count_backlogs(&self, epoch: &Epoch, census: &mut Census) {
+        let backlogs = self.tenants.iter().flat_map(|tenants| tenants.backlogs());
+        for (queue, backlog) in backlogs.filter(|(_, backlog)| backlog.epoch == epoch.number) {
+            let waiting = backlog.waiting();
+            let Some(first) = waiting.offsets().next().map(Offset::get) else { continue };
+            census.count(waiting.total(), waiting.end());
+            let hash = stable_hash(queue.tenant.name(), epoch.salt);
+            let from = match backlog.has_guests() {
+                true => census.mixed_from.get_or_insert(first),
+                false => census.tenants.entry(hash).or_insert(first),
+            };
+            *from = first.min(*from);
+        }
     }
 }

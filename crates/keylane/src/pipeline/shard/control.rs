@@ -1,15 +1,17 @@
 //! Lists a shard's blocked keys, and applies an operator's actions to them.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::time::{Duration, Instant};
 
 use keylane_source::{DeadLetterReason, Message, Offset, QueueId};
 
 use super::Shard;
-use super::disposition::Fate;
+use super::held::Held;
 use super::in_flight::Active;
 use super::inspect::head_state;
-use super::lane::Lane;
+use super::keys::LaneRef;
+use super::lane::{Lane, LaneState, Letter, Purged, Wait};
 use crate::control::{Action, BlockedKey, ControlError};
 use crate::observer::Event;
 use crate::pipeline::shared::chunk::{LaneName, Tag};
@@ -21,8 +23,9 @@ use crate::report::HoldingState;
 const SLOW: Duration = Duration::from_secs(1);
 const BACKLOG: usize = 1_000;
 
-/// The reason in events and dead letters.
-pub(crate) const BY_OPERATOR: &str = "requested by an operator";
+/// The most dead letters of one lane that the sink gets at a time, and their size.
+const LETTERS_MAX: usize = 256;
+const LETTER_BYTES_MAX: usize = 1 << 20;
 
 /// The first message of a lane.
 struct Head<'a> {
@@ -47,6 +50,7 @@ impl Head<'_> {
     fn is_blocked(&self, now: Instant) -> bool {
         self.tag.last_error().is_some()
             || self.lane.is_some_and(|lane| lane.head.is_some())
+            || self.lane.is_some_and(|it| matches!(it.state, LaneState::Blocked(Wait::Paused)))
             || self.active_since.is_some_and(|since| now >= since + SLOW)
             || self.waiting() >= BACKLOG
     }
@@ -61,11 +65,15 @@ impl Head<'_> {
 impl Shard {
     /// The head of each lane that is not only pending, by epoch and name.
     fn heads(&self) -> HashMap<(u64, LaneName<&[u8]>), Head<'_>> {
-        let mut heads = HashMap::new();
+        let mut heads = HashMap::<_, Head<'_>>::new();
         for Active { message, tag, epoch, since, letter } in self.in_flight.messages() {
             let state = letter.map_or(HoldingState::Running, |_| HoldingState::DeadLettering);
             let head = Head { message, tag, state, active_since: Some(since), lane: None };
-            heads.entry((epoch.number, tag.lane_name(message, epoch))).or_insert(head);
+            // The letters of a lane come in any order.
+            match heads.entry((epoch.number, tag.lane_name(message, epoch))) {
+                Entry::Occupied(other) if other.get().id() < head.id() => {}
+                entry => drop(entry.insert_entry(head)),
+            }
         }
         for lane in self.lanes.iter() {
             let id = (lane.epoch, self.lanes.name(lane));
@@ -99,6 +107,7 @@ impl Shard {
             age: head.since().map_or(Duration::ZERO, |since| now.saturating_duration_since(since)),
             attempts: head.message.attempts().saturating_add(head.tag.tried()),
             error: head.tag.last_error().map(ToString::to_string),
+            tenant: head.tag.tenant().map(|tenant| self.show(Some(tenant.name()))),
         };
         heads.into_iter().take(limit).map(describe).collect()
     }
@@ -132,21 +141,41 @@ impl Shard {
         Ok(())
     }
 
-    /// Skips or dead-letters the messages that an operator has chosen, as far as their lanes allow it.
+    /// Skips or dead-letters what an operator or a rule has chosen, as far as the lanes allow it.
     #[inline]
     pub(super) fn purge_lanes(&mut self, now: Instant, out: &mut Effects) {
-        while let Some((lane, held, dead_letters)) = self.lanes.pop_purged() {
+        while let Some((lane, held, purged)) = self.lanes.pop_purged() {
             let is_open = held.epoch.admits(now);
-            if is_open && dead_letters {
-                let error = held.tag.last_error().map(|error| format!(", last error: {error}"));
-                let reason = format!("{BY_OPERATOR}{}", error.unwrap_or_default());
-                let fate = Fate::DeadLetter(DeadLetterReason::Listener(reason.into()));
-                self.dispose(held, fate, now, out);
+            if is_open && purged.dead_letters {
+                self.send_purged(lane, (held, purged), now, out);
             } else if is_open {
-                self.report_skipped(&held, BY_OPERATOR.to_owned(), out);
+                self.report_skipped(&held, purged.reason.to_owned(), out);
                 self.finish_one(&held, out);
             }
             self.lanes.settled(lane);
+        }
+    }
+
+    /// Sends this letter and those behind it together, so that a backlog does not wait for the sink
+    /// once per message.
+    fn send_purged(
+        &mut self,
+        lane: LaneRef,
+        first: (Held, Purged),
+        now: Instant,
+        out: &mut Effects,
+    ) {
+        let (mut next, mut letters, mut bytes) = (Some(first), 0, 0);
+        while let Some((held, purged)) = next.take() {
+            let error = held.tag.last_error().map(|error| format!(", last error: {error}"));
+            let reason = format!("{}{}", purged.reason, error.unwrap_or_default());
+            let letter = Letter::new(DeadLetterReason::Listener(reason.into()));
+            bytes += held.message.size();
+            self.send_letter(held, (letter, letters > 0), now, out);
+            letters += 1;
+            if letters < LETTERS_MAX && bytes < LETTER_BYTES_MAX {
+                next = self.lanes.pop_next_letter(lane);
+            }
         }
     }
 }

@@ -77,6 +77,10 @@ impl Shard {
                 let delay = delay.clamp(POSTPONE_MIN, LONGEST);
                 self.stats.postponed += 1;
                 held.tag.note_postponement(now);
+                let table = self.flow.as_ref().and_then(|flow| flow.shared.tenants.as_ref());
+                if let Some((table, tenant)) = table.zip(held.tag.tenant()) {
+                    table.postpone(tenant, now + delay, now);
+                }
                 out.events.push(Event::Postponed { queue, offset, key, delay });
                 self.retry(held, Some(Reason::Postponed.until(now + delay)), now, out);
             }
@@ -174,7 +178,7 @@ impl Shard {
             Disposition::Requeue(wait) => self.lanes.requeue(held, wait),
             Disposition::Skip(reason) => self.skip(&held, reason, out),
             Disposition::SendLetter(reason) => {
-                self.send_letter(held, Letter { reason, failures: 0, error: None }, now, out);
+                self.send_letter(held, (Letter::new(reason), false), now, out);
             }
             Disposition::Fail(error) => self.fail(held, Failure::of(error), now, out),
             Disposition::Stop(reason) => {
@@ -189,16 +193,20 @@ impl Shard {
         }
     }
 
+    /// A letter that `follows` is settled together with the one that was sent last.
     pub(super) fn send_letter(
         &mut self,
         held: Held,
-        letter: Letter,
+        (letter, follows): (Letter, bool),
         now: Instant,
         out: &mut Effects,
     ) {
-        let dead = DeadLetter::new(held.message.clone(), held.attempts(), letter.reason.clone());
+        let mut dead =
+            DeadLetter::new(held.message.clone(), held.attempts(), letter.reason.clone());
+        dead.routing_key = held.tag.extra.as_ref().and_then(|extra| extra.key.clone());
+        dead.tenant = held.tag.tenant().map(|it| it.name().clone()).filter(|it| !it.is_empty());
         self.lanes.lend(&held);
-        out.letters.push((self.in_flight.open_letter(held, letter, now), dead));
+        out.letters.push((self.in_flight.open_letter(held, letter, follows, now), dead));
     }
 
     fn skip(&mut self, held: &Held, reason: String, out: &mut Effects) {

@@ -12,6 +12,7 @@ use super::scheduler::Turn;
 use crate::pipeline::shared::chunk::{Chunk, Entry, LaneName, Route, Run};
 use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
 /// A call that is being filled.
 pub(super) struct Fill<'a> {
@@ -20,14 +21,16 @@ pub(super) struct Fill<'a> {
     pub(super) size: usize,
     pub(super) now: Instant,
     pub(super) out: &'a mut Effects,
+    /// The tenant whose turn it is.
+    pub(super) tenant: Option<TenantId>,
 }
 
 impl Fill<'_> {
-    fn room(&self) -> usize {
+    pub(super) fn room(&self) -> usize {
         self.size - self.call.len()
     }
 
-    fn has_lane_of(&self, held: &Held) -> bool {
+    pub(super) fn has_lane_of(&self, held: &Held) -> bool {
         (0..self.call.len()).any(|it| self.call.shares_lane(it, held.lane_name(), &held.epoch))
     }
 }
@@ -65,7 +68,7 @@ impl Shard {
                 self.intake.push_returned(held);
                 return true;
             }
-            self.admit_returned(held, fill);
+            self.admit_held(held, fill);
             self.claim_key(fill.call);
             if alone && !fill.call.is_empty() {
                 return true;
@@ -84,12 +87,16 @@ impl Shard {
         true
     }
 
-    fn fill_from_lane(&mut self, at: LaneRef, fill: &mut Fill<'_>) -> bool {
+    pub(super) fn fill_from_lane(&mut self, at: LaneRef, fill: &mut Fill<'_>) -> bool {
         let (mut began, mut complete, now) = (false, false, fill.now);
         while fill.room() > 0 {
             let Some(held) = self.lanes.take_first(at) else { break };
             if !held.epoch.admits(now) {
                 continue;
+            }
+            if self.is_diverted(&held, fill) {
+                self.lanes.unpark(at, held);
+                break;
             }
             let uncallable = self.is_uncallable(&held);
             if (held.alone && !fill.call.is_empty()) || (uncallable && began) {
@@ -145,8 +152,10 @@ impl Shard {
     }
 
     fn fill_from_chunk(&mut self, chunk: &mut Chunk, fill: &mut Fill<'_>) -> bool {
-        let looks_at_keys =
-            self.settings.one_lane || self.settings.distinct_keys || self.limits_keys();
+        let looks_at_keys = self.settings.one_lane
+            || self.settings.distinct_keys
+            || self.limits_keys()
+            || self.lanes.has_rules();
         while fill.room() > 0 {
             let Some(mut run) = chunk.take_run() else { return false };
             if !run.epoch.admits(fill.now) {
@@ -198,6 +207,8 @@ impl Shard {
             self.lanes.park(lane, self.to_held(entry, run, chunk));
         } else if tag.route() == Route::Unroutable {
             self.fail_uncalled(Held::new(&entry.message, entry.tag, run), fill);
+        } else if self.lanes.ruling(message, tag, epoch).is_some() {
+            self.divert(self.to_held(entry, run, chunk), fill);
         } else if let Some(until) = self.take_token(message, tag, epoch, fill.now) {
             let mut held = Held::new(&entry.message, entry.tag, run);
             held.pulled_at = Some(chunk.pulled_at);
@@ -207,12 +218,14 @@ impl Shard {
         }
     }
 
-    fn admit_returned(&mut self, held: Held, fill: &mut Fill<'_>) {
+    pub(super) fn admit_held(&mut self, held: Held, fill: &mut Fill<'_>) {
         if !held.epoch.admits(fill.now) {
             return;
         }
         if let Some(lane) = self.lanes.blocking(held.lane_name(), held.epoch.number) {
             self.lanes.park(lane, held);
+        } else if self.is_diverted(&held, fill) {
+            self.divert(held, fill);
         } else if self.is_uncallable(&held) {
             self.hold_back(held, None, fill);
         } else if let until @ Some(_) =
@@ -220,7 +233,23 @@ impl Shard {
         {
             self.hold_back(held, until, fill);
         } else {
+            self.stats.unparked(&held, fill.now);
             fill.call.push_held(held);
+        }
+    }
+
+    /// Returns whether a rule covers the message, or it has to wait for another tenant's turn.
+    #[inline]
+    fn is_diverted(&self, held: &Held, fill: &Fill<'_>) -> bool {
+        self.lanes.is_ruled(held)
+            || fill.tenant.is_some_and(|it| held.tag.tenant().map(Tenant::id) != Some(it))
+    }
+
+    /// Gives a message without a lane one, whose state follows from the rules and its tenant.
+    fn divert(&mut self, held: Held, fill: &mut Fill<'_>) {
+        match fill.has_lane_of(&held) {
+            true => fill.call.lanes.push(self.lanes.park_behind_call(held)),
+            false => self.lanes.park_ready(held),
         }
     }
 
@@ -233,7 +262,7 @@ impl Shard {
         }
     }
 
-    fn to_held(&self, entry: Entry, run: &Run, from: &Chunk) -> Held {
+    pub(super) fn to_held(&self, entry: Entry, run: &Run, from: &Chunk) -> Held {
         let mut held = match self.settings.has_futures {
             false if from.is_detached => Held::restored(entry, run, from.pulled_at),
             true => Held::shared(entry, run),
@@ -245,21 +274,21 @@ impl Shard {
 
     /// With the option `batch_distinct_keys`, keeps the key of the call's last message out of its rest.
     #[inline]
-    fn claim_key(&mut self, call: &Call) {
+    pub(super) fn claim_key(&mut self, call: &Call) {
         if self.settings.distinct_keys {
             self.in_flight.claim_last(call, &mut self.lanes);
         }
     }
 
-    /// Moves all messages that are in no call to their lanes.
+    /// Moves all messages that are in no call to their lanes, or their tenants' backlogs.
     pub(super) fn sort_all(&mut self, now: Instant) {
         while let Some(held) = self.intake.pop_returned() {
-            match self.lanes.blocking(held.lane_name(), held.epoch.number) {
-                Some(lane) => self.lanes.park(lane, held),
-                None => self.lanes.park_ready(held),
-            }
+            self.lanes.park_anywhere(held);
         }
-        self.sort_pending(usize::MAX, now);
+        match self.tenants {
+            Some(_) => self.sort_by_tenant(now),
+            None => self.sort_pending(usize::MAX, now),
+        }
     }
 
     /// Moves pending messages to their lanes, in order, with at most `callable` among them that could

@@ -3,11 +3,11 @@
 //! A ticket holds its key from the start. A call holds its keys from the moment that a second call
 //! could start, so a shard that runs one call at a time never hashes a key.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
-use keylane_source::Message;
+use keylane_source::{Message, SourceError};
 use slab::Slab;
 use smallvec::SmallVec;
 
@@ -16,6 +16,7 @@ use super::keys::KeyRef;
 use super::lane::{Lanes, Letter};
 use super::{Call, Verdict};
 use crate::outcome::TicketId;
+use crate::pipeline::in_memory;
 use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::effects::LetterId;
 use crate::pipeline::shared::epoch::{Epoch, Phase};
@@ -35,6 +36,8 @@ pub(super) struct InFlight {
     /// Tickets that were settled before their call returned.
     early: HashMap<TicketId, Verdict>,
     letters: HashMap<LetterId, (Outside, Letter)>,
+    /// The letters that are settled together, by the number of the first.
+    windows: BTreeMap<u64, Window>,
     letters_sent: u64,
 }
 
@@ -61,6 +64,16 @@ impl Keys {
 pub(super) struct Outside {
     pub(super) held: Held,
     pub(super) since: Instant,
+}
+
+/// What the sink has said about one letter.
+pub(super) type Stored = Result<(), SourceError>;
+
+/// Consecutive letters of one lane.
+#[derive(Debug, Default)]
+struct Window {
+    results: SmallVec<[Option<Stored>; 1]>,
+    open: usize,
 }
 
 /// A call that was cut while its runner was inside the listener.
@@ -206,14 +219,44 @@ impl InFlight {
         before - self.early.len()
     }
 
-    pub(super) fn open_letter(&mut self, held: Held, letter: Letter, since: Instant) -> LetterId {
+    /// A letter that `follows` joins the window of the one before it.
+    pub(super) fn open_letter(
+        &mut self,
+        held: Held,
+        letter: Letter,
+        follows: bool,
+        since: Instant,
+    ) -> LetterId {
         self.letters_sent += 1;
         self.letters.insert(LetterId(self.letters_sent), (Outside { held, since }, letter));
+        let first = self.windows.keys().next_back().filter(|_| follows).copied();
+        let window = self.windows.entry(first.unwrap_or(self.letters_sent)).or_default();
+        window.results.push(None);
+        window.open += 1;
         LetterId(self.letters_sent)
     }
 
-    pub(super) fn close_letter(&mut self, id: LetterId) -> Option<(Held, Letter)> {
-        self.letters.remove(&id).map(|(outside, letter)| (outside.held, letter))
+    /// Notes a result. With the last one of its window, returns all letters of that, in order.
+    pub(super) fn close_letter(
+        &mut self,
+        id: LetterId,
+        result: Stored,
+    ) -> Vec<(Held, Letter, Stored)> {
+        let window = self.windows.range_mut(..=id.0).next_back();
+        let Some((&first, window)) = window.filter(|_| self.letters.contains_key(&id)) else {
+            return Vec::new();
+        };
+        window.results[in_memory(id.0 - first)] = Some(result);
+        window.open -= 1;
+        if window.open > 0 {
+            return Vec::new();
+        }
+        let results = self.windows.remove(&first).into_iter().flat_map(|window| window.results);
+        let close = |(number, result): (u64, Option<Stored>)| {
+            let (outside, letter) = self.letters.remove(&LetterId(number))?;
+            Some((outside.held, letter, result?))
+        };
+        (first..).zip(results).filter_map(close).collect()
     }
 
     pub(super) fn calls_started(&self) -> u64 {

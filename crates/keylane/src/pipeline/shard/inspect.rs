@@ -1,5 +1,6 @@
 //! Looking into a shard, also while its thread is in a listener that does not return.
 
+use std::collections::BTreeMap;
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
@@ -9,9 +10,12 @@ use keylane_source::{Message, Offset, QueueId};
 use super::held::Held;
 use super::in_flight::Active;
 use super::lane::{Lane, LaneState, Reason, Wait};
+use super::waiting::Waiting;
 use super::{Shard, ShardStats};
+use crate::control::TenantStatus;
 use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::tenant::{Tenant, TenantId};
 use crate::report::{Abandoned, HoldingState, ShownKey};
 
 /// An unfinished message, as a report describes it.
@@ -50,7 +54,35 @@ pub(crate) struct Postponed {
     pub(crate) key: ShownKey,
 }
 
+/// The waiting messages of each tenant, over all shards.
+pub(crate) type TenantLoads = BTreeMap<TenantId, (Tenant, TenantStatus)>;
+
 impl Shard {
+    /// Adds the tenants that have a call or a waiting message here.
+    pub(crate) fn add_tenants(&self, loads: &mut TenantLoads, now: Instant) {
+        let Some(queues) = &self.tenants else { return };
+        let mut add =
+            |tenant: &Tenant, (waiting, spilled): (usize, usize), oldest: Option<&Held>| {
+                let new = || (tenant.clone(), TenantStatus::new(self.show(Some(tenant.name()))));
+                let (_, status) = loads.entry(tenant.id()).or_insert_with(new);
+                status.waiting += waiting as u64;
+                status.spilled += spilled as u64;
+                let age =
+                    oldest.and_then(|it| it.pulled_at).map(|at| now.saturating_duration_since(at));
+                status.age = status.age.max(age.unwrap_or_default());
+            };
+        let count = |waiting: &Waiting| (waiting.total(), waiting.sizes().1.messages);
+        queues.iter().for_each(|queue| add(&queue.tenant, (0, 0), None));
+        for (queue, backlog) in queues.backlogs() {
+            add(&queue.tenant, count(backlog.waiting()), backlog.front());
+        }
+        for lane in self.lanes.iter() {
+            let Some(tenant) = lane.first().and_then(|first| first.tag.tenant()) else { continue };
+            let (waiting, spilled) = count(&lane.rest);
+            add(tenant, (waiting + usize::from(lane.head.is_some()), spilled), None);
+        }
+    }
+
     /// A message of this queue, of whichever epoch, whose call, ticket or dead letter is under way.
     pub(crate) fn busy_with(&self, queue: QueueId) -> Option<(Offset, ShownKey)> {
         let is_of_queue = |active: &Active<'_>| active.epoch.queue == queue;
@@ -113,10 +145,19 @@ impl Shard {
             let state = letter.map_or(HoldingState::Running, |_| HoldingState::DeadLettering);
             return Some(self.describe(message, tag, state));
         }
+        let backlogs = self.tenants.iter().flat_map(|tenants| tenants.backlogs());
+        for (queue, backlog) in backlogs.filter(|(_, backlog)| backlog.epoch == epoch) {
+            if let Some(held) = backlog.front().filter(|held| held.message.offset() == offset) {
+                let state = queue.denied.map_or(HoldingState::Waiting, |_| HoldingState::Throttled);
+                return Some(self.describe(&held.message, &held.tag, state));
+            }
+        }
         self.lanes.iter().filter(|lane| lane.epoch == epoch).find_map(|lane| {
             let kept = lane.kept.iter().map(|held| (held, HoldingState::Uncommitted));
             let head = lane.head.as_deref().map(|held| (held, head_state(lane)));
             let rest = lane.rest.iter().map(|held| (held, HoldingState::BehindItsKey));
+            let is_paused = matches!(lane.state, LaneState::Blocked(Wait::Paused));
+            let head = head.or(lane.first().filter(|_| is_paused).map(|it| (it, head_state(lane))));
             let (held, state) =
                 kept.chain(head).chain(rest).find(|(held, _)| held.message.offset() == offset)?;
             Some(self.describe(&held.message, &held.tag, state))
@@ -261,6 +302,7 @@ pub(super) fn head_state(lane: &Lane) -> HoldingState {
     match (&lane.state, lane.reason()) {
         _ if lane.has_letter() => HoldingState::DeadLettering,
         (_, Some(Reason::Postponed | Reason::Throttled(_))) => HoldingState::Throttled,
+        (LaneState::Blocked(Wait::Paused), _) => HoldingState::Throttled,
         (LaneState::Blocked(_), _) => HoldingState::BackingOff,
         _ => HoldingState::Waiting,
     }

@@ -3,6 +3,7 @@
 //! Only this module changes a lane: others get a `&Lane` at most.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keylane_source::DeadLetterReason;
@@ -10,15 +11,19 @@ use slab::Slab;
 
 use super::held::Held;
 use super::keys::{KeyRef, KeyTable, LaneRef};
-use super::waiting::{SpillPlan, Waiting};
+use super::waiting::{Reading, SpillPlan, Waiting};
+use crate::pipeline::flow::rules::{Rules, Ruling};
 use crate::pipeline::shared::chunk::LaneName;
 use crate::pipeline::shared::epoch::Phase;
+use crate::pipeline::shared::tenant::Tenancy;
 
 mod crashes;
 mod flow;
 mod purge;
+mod rules;
 
 pub(super) use flow::Probe;
+pub(super) use purge::Purged;
 
 use self::purge::Purge;
 
@@ -41,6 +46,8 @@ pub(super) struct Lane {
     pub(super) head: Option<Box<Held>>,
     pub(super) rest: Waiting,
     purge: Option<Box<Purge>>,
+    /// Of all messages that it has had.
+    pub(super) tenancy: Tenancy,
     pub(super) state: LaneState,
 }
 
@@ -68,7 +75,9 @@ impl Lane {
 
     fn enter(&mut self, state: LaneState) {
         let is_consistent = match &state {
-            LaneState::Ready | LaneState::Purging => self.first().is_some(),
+            LaneState::Ready | LaneState::Purging | LaneState::Blocked(Wait::Paused) => {
+                self.first().is_some()
+            }
             LaneState::Blocked(Wait::Timer { .. } | Wait::Refused) => self.head.is_some(),
             LaneState::Outside => self.head.is_none(),
             LaneState::Loading => self.first().is_none() && self.rest.has_tail(),
@@ -108,6 +117,8 @@ pub(super) enum Wait {
     },
     /// An operator: the sink will never take its dead letter.
     Refused,
+    /// The removal of a rule.
+    Paused,
     /// The end of the consumer.
     Stop,
 }
@@ -148,6 +159,12 @@ pub(super) struct Letter {
     pub(super) error: Option<String>,
 }
 
+impl Letter {
+    pub(super) fn new(reason: DeadLetterReason) -> Self {
+        Self { reason, failures: 0, error: None }
+    }
+}
+
 /// All lanes of a shard that hold something back.
 #[derive(Debug, Default)]
 pub(super) struct Lanes {
@@ -159,6 +176,8 @@ pub(super) struct Lanes {
     timers: BTreeMap<(Instant, u64), LaneRef>,
     timers_made: u64,
     purging: Vec<LaneRef>,
+    /// `None` unless they pause a key, skip or dead-letter.
+    rules: Option<Arc<Rules>>,
     /// The emptied queues of removed lanes, for reuse.
     spare: Vec<VecDeque<Held>>,
 }
@@ -188,15 +207,25 @@ impl Lanes {
     /// Finds the message's lane, or creates it in [`LaneState::Running`].
     fn open(&mut self, held: &Held) -> LaneRef {
         let key = self.keys.find_or_insert(held.lane_name());
-        self.open_for(key, held.epoch.number)
+        let at = self.open_for(key, held.epoch.number);
+        self.lanes[at.slot].tenancy.add(held.tag.tenant());
+        at
     }
 
     fn open_for(&mut self, key: KeyRef, epoch: u64) -> LaneRef {
         let index = self.keys[key].position(epoch).unwrap_or_else(|index| {
             let rest = Waiting::with_buffer(self.spare.pop().unwrap_or_default());
-            let (kept, state) = (Vec::new(), LaneState::Running);
-            let slot =
-                self.lanes.insert(Lane { key, epoch, kept, head: None, rest, purge: None, state });
+            let (kept, tenancy, state) = (Vec::new(), Tenancy::None, LaneState::Running);
+            let slot = self.lanes.insert(Lane {
+                key,
+                epoch,
+                kept,
+                head: None,
+                rest,
+                purge: None,
+                tenancy,
+                state,
+            });
             self.keys[key].lanes.insert(index, LaneRef { epoch, slot });
             index
         });
@@ -238,6 +267,14 @@ impl Lanes {
         self.make_ready(at);
     }
 
+    /// Parks a message in its lane, or in a new one. Running calls must hold their keys.
+    pub(super) fn park_anywhere(&mut self, held: Held) {
+        match self.blocking(held.lane_name(), held.epoch.number) {
+            Some(lane) => self.park(lane, held),
+            None => self.park_ready(held),
+        }
+    }
+
     /// Parks a message behind those of its lane in a call, which has to [settle](Self::settled) the
     /// returned lane.
     pub(super) fn park_behind_call(&mut self, held: Held) -> LaneRef {
@@ -253,6 +290,7 @@ impl Lanes {
 
     fn accept(&mut self, at: LaneRef, held: Held, push: impl FnOnce(&mut Waiting, Held)) {
         let lane = &mut self.lanes[at.slot];
+        lane.tenancy.add(held.tag.tenant());
         if lane.is_stopped() {
             return lane.rest.discard(held);
         }
@@ -272,7 +310,7 @@ impl Lanes {
         let (mut loaded, mut has_grown) = (Vec::new(), false);
         for (slot, lane) in &mut self.lanes {
             let before = lane.rest.len();
-            lane.rest.spill(plan);
+            lane.rest.spill(plan, Reading::Always);
             // This may complete a batch that lingers.
             has_grown |= matches!(lane.state, LaneState::Ready) && lane.rest.len() > before;
             if matches!(lane.state, LaneState::Loading) && !lane.rest.is_empty() {
@@ -298,13 +336,17 @@ impl Lanes {
     }
 
     fn make_ready(&mut self, at: LaneRef) {
+        let ruling = self.ruling_of(at);
         let Some(lane) = self.get_mut(at) else { return };
-        if lane.is_purged() {
+        if lane.is_purged() || ruling > Some(Ruling::Pause) {
             lane.enter(LaneState::Purging);
             return self.purging.push(at);
         }
-        lane.enter(LaneState::Ready);
         lane.purge = None;
+        if ruling.is_some() {
+            return lane.enter(LaneState::Blocked(Wait::Paused));
+        }
+        lane.enter(LaneState::Ready);
         let much_longer = BUSY.max(2 * lane.rest.len());
         // A busy key that skipped a turn gets the next one.
         if self.ready.back().is_some_and(|&last| self.length(last) >= much_longer) {
@@ -328,6 +370,7 @@ impl Lanes {
     /// Makes a message the head of its lane, which is ready or waits.
     pub(super) fn requeue(&mut self, head: Held, wait: Option<Wait>) {
         let at = self.open(&head);
+        let wait = wait.filter(|wait| !self.rule_ends(wait, &head));
         let lane = &mut self.lanes[at.slot];
         debug_assert!(lane.head.is_none(), "the head of {lane:?} would be forgotten");
         lane.head = Some(Box::new(head));
@@ -451,13 +494,24 @@ impl Lanes {
             let (first, last) = (*self.ready.front()?, *self.ready.back()?);
             let latest = !oldest_first && self.length(last) > self.length(first);
             let at = if latest { self.ready.pop_back() } else { self.ready.pop_front() }?;
-            if self.is_callable(at) {
+            if self.claim(at) {
                 return Some(at);
             }
-            if self.get(at).is_some_and(|lane| matches!(lane.state, LaneState::Ready)) {
-                self.wait_for_key(at);
-            }
         }
+    }
+
+    /// Returns whether a lane that was ready may be called. If its key is held, it waits for that.
+    #[inline]
+    pub(super) fn claim(&mut self, at: LaneRef) -> bool {
+        let is_callable = self.is_callable(at);
+        if !is_callable && self.get(at).is_some_and(|lane| matches!(lane.state, LaneState::Ready)) {
+            self.wait_for_key(at);
+        }
+        is_callable
+    }
+
+    pub(super) fn first_of(&self, at: LaneRef) -> Option<&Held> {
+        self.get(at)?.first()
     }
 
     /// Takes the lane's first message, and marks the lane as running.

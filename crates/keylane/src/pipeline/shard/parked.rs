@@ -1,4 +1,5 @@
-//! Counts the parked messages of a shard: those that wait for a retry, or behind their own key.
+//! Counts the parked messages of a shard: those that wait for a retry, behind their own key, or for
+//! their tenant.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -7,12 +8,16 @@ use keylane_source::Offset;
 
 use super::Shard;
 use super::lane::LaneState;
-use super::waiting::{Size, SpillPlan};
+use super::waiting::{Size, SpillPlan, Waiting};
+use crate::pipeline::shared::tenant::Tenant;
 use crate::report::ShownKey;
 
 /// The memory of a key that waits for a retry, beyond its first message and its last error: its lane
 /// and its entries in the tables.
 const LANE_OVERHEAD: usize = 768;
+
+/// The same for a tenant's backlog in one shard.
+const BACKLOG_OVERHEAD: usize = 768;
 
 const HUNG: Duration = Duration::from_secs(1);
 
@@ -27,10 +32,27 @@ pub(crate) struct Sweep {
     squares: u128,
     /// The memory of keys that wait for a retry, which cannot be spilled.
     pub(crate) heads_memory: usize,
+    /// The part of `memory` that is in tenants' backlogs.
+    pub(crate) tenants_memory: usize,
     spilled_lanes: usize,
 }
 
 impl Sweep {
+    fn add(
+        &mut self,
+        epoch: u64,
+        (resident, spilled): (Size, Size),
+        from: &Waiting,
+    ) -> &mut Backlogs {
+        self.memory += resident.memory();
+        self.squares += (resident.memory() as u128).pow(2);
+        self.spilled_lanes += usize::from(from.has_tail());
+        let found = self.epochs.entry(epoch).or_default();
+        found.resident += resident;
+        found.spilled += spilled;
+        found
+    }
+
     /// The number of lanes that share the memory. Short lanes beside long ones count little.
     pub(crate) fn long_lanes(&self) -> usize {
         let effective = (self.memory as u128).pow(2) / self.squares.max(1);
@@ -41,11 +63,13 @@ impl Sweep {
 /// The parked messages of one epoch.
 #[derive(Debug, Default)]
 pub(crate) struct Backlogs {
-    /// Those behind their own key, in memory and on disk.
+    /// Those behind their key or tenant, in memory and on disk.
     pub(crate) resident: Size,
     pub(crate) spilled: Size,
     /// The first messages of keys that wait for a retry.
     pub(crate) heads: Size,
+    /// The memory of tenants' backlogs beyond that of their messages.
+    pub(crate) index: usize,
     pub(crate) longest: Option<Longest>,
 }
 
@@ -60,11 +84,12 @@ impl Shard {
     /// Adds its parked messages to the sweep, and returns their number.
     pub(crate) fn sweep(&self, sweep: &mut Sweep) -> usize {
         sweep.visited += self.lanes.len();
-        let mut parked = 0;
+        let mut parked = self.sweep_tenants(sweep);
         for lane in self.lanes.iter() {
             let (mut resident, spilled) = lane.rest.sizes();
             if matches!(lane.state, LaneState::Ready)
                 && lane.head.is_none()
+                && self.tenants.is_none()
                 && !self.lanes.is_held(lane)
             {
                 lane.rest.front().into_iter().for_each(|runnable| resident -= Size::of(runnable));
@@ -79,12 +104,7 @@ impl Shard {
             if messages == 0 {
                 continue;
             }
-            let found = sweep.epochs.entry(lane.epoch).or_default();
-            found.resident += resident;
-            found.spilled += spilled;
-            sweep.memory += resident.memory();
-            sweep.squares += (resident.memory() as u128).pow(2);
-            sweep.spilled_lanes += usize::from(lane.rest.has_tail());
+            let found = sweep.add(lane.epoch, (resident, spilled), &lane.rest);
             parked += messages;
             if found.longest.as_ref().is_none_or(|longest| longest.messages < messages)
                 && let Some(first) = lane.first()
@@ -96,9 +116,36 @@ impl Shard {
         parked
     }
 
+    fn sweep_tenants(&self, sweep: &mut Sweep) -> usize {
+        let (Some(tenants), mut parked) = (&self.tenants, 0) else { return 0 };
+        for (_, backlog) in tenants.backlogs() {
+            let (resident, spilled) = backlog.waiting().sizes();
+            sweep.add(backlog.epoch, (resident, spilled), backlog.waiting()).index +=
+                BACKLOG_OVERHEAD;
+            (sweep.visited, sweep.tenants_memory) =
+                (sweep.visited + 1, sweep.tenants_memory + resident.memory());
+            parked += resident.messages + spilled.messages;
+        }
+        for (epoch, memory) in tenants.key_memory().filter(|(_, memory)| *memory > 0) {
+            sweep.epochs.entry(epoch).or_default().index += memory;
+        }
+        parked
+    }
+
     /// Moves messages to and from the spill file. Returns whether the shard has to be woken.
     pub(crate) fn spill(&mut self, plan: &mut SpillPlan) -> bool {
-        self.lanes.spill(plan)
+        let has_loaded = self.lanes.spill(plan);
+        let Some(tenants) = &mut self.tenants else { return has_loaded };
+        let blocked = self.lanes.iter().filter_map(|lane| lane.first()?.tag.tenant());
+        tenants.spill(plan, &blocked.map(Tenant::id).collect()) || has_loaded
+    }
+
+    /// Moves pending messages to their tenants' backlogs, if there are tenants. The shard's thread may
+    /// be in a long call.
+    pub(crate) fn park_by_tenant(&mut self, now: Instant) {
+        if self.tenants.is_some() && self.intake.returned().is_empty() {
+            self.sort_by_tenant(now);
+        }
     }
 
     /// Returns whether a blocking call has run for so long that other messages should not wait for it.

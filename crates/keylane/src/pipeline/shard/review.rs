@@ -11,7 +11,7 @@ use super::held::Held;
 use super::{Call, Shard, Verdict, Verdicts};
 use crate::outcome::TicketId;
 use crate::pipeline::flow::KeyHash;
-use crate::pipeline::flow::admission::CallReport;
+use crate::pipeline::flow::admission::{CallReport, Flow};
 use crate::pipeline::flow::breaker::Exhaustion;
 use crate::pipeline::shared::chunk::{Blame, Route, Tag};
 
@@ -70,10 +70,11 @@ impl Shard {
         flow.shared.keys.count_successes(flow.shard, usize::from(verdict.is_success()));
         if verdict.is_success() && !is_late && !flow.shared.wants_successes() {
             flow.latency.add(took);
+            flow.record_tenants_success(std::slice::from_ref(&held.tag), started..now);
             return flow.shared.keys.record_successes([key].into_iter());
         }
         let mut report = CallReport::new(started, took, is_late, &mut flow.latency);
-        add(&mut report, key, &mut held.tag, verdict);
+        add(&flow.shared, &mut report, key, &mut held.tag, verdict);
         if flow.shared.record(report, now) {
             excuse(verdict, &mut held.tag);
         }
@@ -84,7 +85,7 @@ impl Shard {
         let flow = self.flow.as_ref().filter(|_| held.tag.route() != Route::Unroutable);
         let Some(flow) = flow else { return Exhaustion::Confirmed };
         let key = flow.key(&held.message, &held.tag, &held.epoch);
-        let exhaustion = flow.shared.judge(key, held.tag.blame(), &flow.view, now);
+        let exhaustion = flow.shared.judge(key, &held.tag, &flow.view, now);
         let blame = held.tag.blame_mut();
         let is_retried = matches!(exhaustion, Exhaustion::Excused | Exhaustion::OverBudget);
         (blame.is_exhausted, blame.keeps_delay) = (!is_retried, false);
@@ -101,6 +102,15 @@ impl Shard {
 impl ShardFlow {
     fn key_at(&self, call: &Call, index: usize) -> KeyHash {
         self.key(&call.messages[index], &call.tags[index], &call.run(index).epoch)
+    }
+
+    #[inline]
+    fn record_tenants_success(&self, tags: &[Tag], Range { start, end: now }: Range<Instant>) {
+        let Some(table) = &self.shared.tenants else { return };
+        let is_retry = tags.iter().any(|tag| tag.last_error().is_some());
+        if let Some(tenant) = tags.first().and_then(Tag::tenant) {
+            table.record_success(tenant, is_retry, start, now);
+        }
     }
 
     /// Reports these messages of a call, which the listener has handled in so many `calls`.
@@ -121,6 +131,7 @@ impl ShardFlow {
         self.shared.keys.count_successes(self.shard, messages.len() - others);
         if others == 0 && !is_late && !self.shared.wants_successes() {
             self.latency.add(took);
+            self.record_tenants_success(&call.tags[messages.clone()], start..now);
             return self.shared.keys.record_successes(messages.map(|it| self.key_at(call, it)));
         }
         let keys: SmallVec<[_; 1]> = messages.clone().map(|it| self.key_at(call, it)).collect();
@@ -128,7 +139,7 @@ impl ShardFlow {
         report.error = verdicts.whole.as_ref().map(|(error, _)| Arc::clone(error));
         for ((index, key), tag) in messages.clone().zip(keys).zip(&mut call.tags[messages.clone()])
         {
-            add(&mut report, key, tag, verdict(index));
+            add(&self.shared, &mut report, key, tag, verdict(index));
         }
         let is_excused = self.shared.record(report, now);
         share_blame(&mut call.tags, &verdicts.all);
@@ -139,13 +150,23 @@ impl ShardFlow {
     }
 }
 
-fn add<'a>(report: &mut CallReport<'a>, key: KeyHash, tag: &'a mut Tag, verdict: &Verdict) {
+fn add<'a>(
+    flow: &Flow,
+    report: &mut CallReport<'a>,
+    key: KeyHash,
+    tag: &'a mut Tag,
+    verdict: &Verdict,
+) {
+    report.tenant = report.tenant.take().or_else(|| tag.tenant().cloned());
     match verdict {
         Verdict::Done | Verdict::Keep | Verdict::Commit => {
             report.succeeded.push(key);
             report.is_retry |= tag.last_error().is_some();
         }
         Verdict::Failed { error, asked, .. } => {
+            if flow.is_refund_due(tag) {
+                tag.refund();
+            }
             let blame = tag.blame_mut();
             blame.keeps_delay = asked.is_some();
             report.failed.push((key, blame));

@@ -10,6 +10,9 @@ use super::{Call, HANGS, Shard, Verdicts};
 use crate::pipeline::shared::chunk::Route;
 use crate::pipeline::shared::effects::Effects;
 
+/// Tenants' messages are counted up to this, to estimate how many permits a shard could use.
+const DEMAND_MAX: usize = 32;
+
 /// The next thing to do for the shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Next {
@@ -54,9 +57,14 @@ impl Shard {
         if returned == 0 && !self.lanes.has_ready() {
             self.sort_pending(0, now);
         }
-        let demand = returned + self.lanes.ready_lanes() + self.intake.pending_messages();
+        let tenants = self.tenants.as_ref().map_or(0, |it| it.callable_messages(DEMAND_MAX));
+        let demand = returned + self.lanes.ready_lanes() + self.intake.pending_messages() + tenants;
         if demand > 0 && self.flow.is_some() {
             return self.start_admitted(now, call, out, |size| admit(demand.div_ceil(size)));
+        }
+        if self.tenants.is_some() {
+            self.scheduler.stop_lingering();
+            return Next::Wait(self.lanes.next_due());
         }
         if demand > 0 && !admit(demand.div_ceil(self.scheduler.pace().messages())) {
             return Next::Wait(self.lanes.next_due());
@@ -113,6 +121,11 @@ impl Shard {
                     self.cut_call(place, now, out);
                 }
                 self.in_flight.hold_latest(&mut self.lanes);
+                if self.tenants.is_some() {
+                    self.prepare_tenants(now);
+                    self.purge_lanes(now, out);
+                    self.sort_ready_lanes();
+                }
                 // A burst would block the other keys in the channel.
                 if self.scheduler.has_burst() && self.intake.returned().is_empty() {
                     self.sort_pending(usize::MAX, now);
@@ -142,9 +155,10 @@ impl Shard {
         out: &mut Effects,
     ) -> Next {
         let empty = Arc::get_mut(call).expect("the last call was settled");
-        let mut fill = Fill { call: empty, size, now, out };
+        let mut fill = Fill { call: empty, size, now, out, tenant: None };
         choose(self, &mut fill);
         while fill.call.is_empty() {
+            self.purge_lanes(now, fill.out);
             if !self.lanes.has_ready() {
                 return Next::Wait(self.lanes.next_due());
             }
@@ -171,7 +185,7 @@ impl Shard {
         while let Some(woken) = self.lanes.wake(now) {
             match woken {
                 Woken::Ready(throttled) => self.stats.throttled += throttled,
-                Woken::Resend(held, letter) => self.send_letter(*held, *letter, now, out),
+                Woken::Resend(held, letter) => self.send_letter(*held, (*letter, false), now, out),
             }
         }
     }
@@ -217,9 +231,9 @@ impl Shard {
             return false;
         }
         let size = self.scheduler.pace().messages();
-        (1..size).contains(
-            &(self.lanes.callable_messages(size, self.per_lane()) + self.intake.pending_messages()),
-        )
+        let tenants = self.tenants.as_ref().map_or(0, |tenants| tenants.callable_messages(size));
+        let lanes = self.lanes.callable_messages(size, self.per_lane());
+        (1..size).contains(&(lanes + tenants + self.intake.pending_messages()))
     }
 
     /// The time until which an exclusive call or a partial batch delays the next call.
@@ -251,6 +265,9 @@ impl Shard {
             return true;
         }
         if self.flow.as_ref().is_some_and(|flow| flow.is_stale()) {
+            return true;
+        }
+        if self.exclusive_call().is_none() && self.has_tenant_news() {
             return true;
         }
         match self.delayed_until() {

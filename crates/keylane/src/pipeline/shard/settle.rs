@@ -1,7 +1,7 @@
 //! Takes the results of calls, tickets and dead letters, and finishes messages.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use keylane_source::SourceError;
 
@@ -10,7 +10,7 @@ use super::call::Call;
 use super::disposition::Fate;
 use super::held::Held;
 use super::in_flight::Outside;
-use super::lane::Reason;
+use super::lane::{Letter, Reason};
 use super::verdict::{Verdict, Verdicts};
 use crate::observer::Event;
 use crate::outcome::TicketId;
@@ -56,6 +56,7 @@ impl Shard {
         }
         let (since, keys) = self.in_flight.finish(call);
         let call = Arc::get_mut(call).expect("the shard has given its share back");
+        let tenant = call.tenant().cloned();
         // Before the verdicts, which may hold a key again.
         keys.free(&mut self.lanes);
         self.measure(call, verdicts, since, now);
@@ -76,6 +77,7 @@ impl Shard {
             self.lanes.settled(lane);
         }
         self.stats.stale += self.in_flight.drop_early(call.number) as u64;
+        self.end_turn(tenant, call.charged, since, now);
         call.clear();
         verdicts.clear();
     }
@@ -162,10 +164,7 @@ impl Shard {
         // From the newest to the oldest, each in front of the one before: what a call gives back is
         // older than all that waits.
         for held in returned.into_iter().rev().filter(|held| held.epoch.phase() == Phase::Open) {
-            match self.lanes.blocking(held.lane_name(), held.epoch.number) {
-                Some(lane) => self.lanes.unpark(lane, held),
-                None => self.intake.push_returned(held),
-            }
+            self.give_back(held);
         }
     }
 
@@ -190,6 +189,7 @@ impl Shard {
                 return Some(held);
             }
             Verdict::GoesOn => {
+                self.extend_turn(held.tag.tenant().cloned(), now);
                 self.in_flight.start_remainder(held, call.number, &mut self.lanes, now);
             }
             Verdict::Deferred(ticket) => self.defer(ticket, held, now, out),
@@ -224,8 +224,10 @@ impl Shard {
         if held.epoch.phase() == Phase::Open {
             self.lanes.lend(&held);
         }
-        if let Some(early) = self.in_flight.open_ticket(ticket, held, &mut self.lanes, now) {
-            self.resolve_ticket(ticket, early, now, out);
+        let tenant = held.tag.tenant().cloned();
+        match self.in_flight.open_ticket(ticket, held, &mut self.lanes, now) {
+            Some(early) => self.resolve_ticket(ticket, early, now, out),
+            None => self.extend_turn(tenant, now),
         }
     }
 
@@ -241,7 +243,9 @@ impl Shard {
         {
             let took = now.saturating_duration_since(since);
             self.hot_keys.ended(took, now, || held.tag.routing_key(&held.message));
+            let tenant = held.tag.tenant().cloned();
             self.resolve_ticket(ticket, (held, verdict), now, out);
+            self.end_turn(tenant, Duration::ZERO, since, now);
         } else if !self.in_flight.keep_early(ticket, verdict) {
             self.stats.stale += 1;
         }
@@ -267,39 +271,56 @@ impl Shard {
         now: Instant,
         out: &mut Effects,
     ) {
-        let Some((mut held, mut letter)) = self.in_flight.close_letter(id) else { return };
-        let (queue, offset, key) = self.name(&held);
-        match result {
-            Ok(()) => {
-                let (attempts, reason) = (held.attempts(), letter.reason.to_string());
-                out.events.push(Event::DeadLettered { queue, offset, key, attempts, reason });
-                self.stats.dead_lettered += 1;
-                self.finish_one(&held, out);
-                self.lanes.release(&held);
-                if !self.draining {
-                    self.purge_lanes(now, out);
+        let (mut window, mut last) = (self.in_flight.close_letter(id, result).into_iter(), None);
+        while let Some((held, letter, result)) = window.next() {
+            if let Err(error) = result {
+                // Later letters are sent again after this one, even if the sink has stored them.
+                for (later, ..) in window.rev().filter(|it| it.0.epoch.phase() == Phase::Open) {
+                    self.give_back(later);
                 }
+                return self.letter_failed(held, (letter, error), now, out);
             }
-            Err(error) if error.is_fatal() => {
-                let reason = format!("the dead-letter sink refused it: {error}");
-                let again_in = None;
-                out.events.push(Event::DeadLetterFailed { queue, offset, key, error, again_in });
-                held.tag.note_error(reason.as_str().into());
-                self.dispose(held, Fate::LetterRefused(reason), now, out);
-            }
-            Err(error) => {
-                letter.failures = letter.failures.saturating_add(1);
-                letter.error = Some(error.to_string());
-                let delay = self.settings.failure.delay(letter.failures, &mut self.random);
-                let again_in = Some(delay);
-                out.events.push(Event::DeadLetterFailed { queue, offset, key, error, again_in });
-                self.retry(
-                    held,
-                    Some(Reason::Resend(Box::new(letter)).until(now + delay)),
-                    now,
-                    out,
-                );
-            }
+            let (queue, offset, key) = self.name(&held);
+            let (attempts, reason) = (held.attempts(), letter.reason.to_string());
+            out.events.push(Event::DeadLettered { queue, offset, key, attempts, reason });
+            self.stats.dead_lettered += 1;
+            self.finish_one(&held, out);
+            last = Some(held);
+        }
+        last.iter().for_each(|held| self.lanes.release(held));
+        if last.is_some() && !self.draining {
+            self.sync_flow(now);
+            self.purge_lanes(now, out);
+        }
+    }
+
+    fn letter_failed(
+        &mut self,
+        mut held: Held,
+        (mut letter, error): (Letter, SourceError),
+        now: Instant,
+        out: &mut Effects,
+    ) {
+        let (queue, offset, key) = self.name(&held);
+        if error.is_fatal() {
+            let reason = format!("the dead-letter sink refused it: {error}");
+            out.events.push(Event::DeadLetterFailed { queue, offset, key, error, again_in: None });
+            held.tag.note_error(reason.as_str().into());
+            return self.dispose(held, Fate::LetterRefused(reason), now, out);
+        }
+        letter.failures = letter.failures.saturating_add(1);
+        letter.error = Some(error.to_string());
+        let delay = self.settings.failure.delay(letter.failures, &mut self.random);
+        let again_in = Some(delay);
+        out.events.push(Event::DeadLetterFailed { queue, offset, key, error, again_in });
+        self.retry(held, Some(Reason::Resend(Box::new(letter)).until(now + delay)), now, out);
+    }
+
+    /// Puts a message in front of all that wait in its lane.
+    fn give_back(&mut self, held: Held) {
+        match self.lanes.blocking(held.lane_name(), held.epoch.number) {
+            Some(lane) => self.lanes.unpark(lane, held),
+            None => self.intake.push_returned(held),
         }
     }
 }

@@ -11,6 +11,7 @@ use crate::pipeline::shared::chunk::Route;
 mod segment;
 mod spill;
 
+pub(super) use spill::Reading;
 pub(crate) use spill::SpillPlan;
 
 use self::spill::Tail;
@@ -18,7 +19,7 @@ use self::spill::Tail;
 /// Memory beyond a message's bytes: its slot, spare slots, and two allocations.
 pub(crate) const OVERHEAD: usize = size_of::<Held>() * 9 / 8 + 32;
 
-/// The same for each header, and for a key from `route_by`.
+/// The same for each header, and for a key from `route_by` or a tenant.
 const PART_OVERHEAD: usize = 128;
 
 /// A longer queue grows and shrinks in small steps, so that [`OVERHEAD`] holds.
@@ -34,8 +35,11 @@ pub(crate) struct Size {
 
 impl Size {
     pub(super) fn of(held: &Held) -> Self {
-        let parts = held.message.headers().len() + usize::from(held.tag.route() == Route::Custom);
-        Self { messages: 1, bytes: held.message.size(), overhead: OVERHEAD + parts * PART_OVERHEAD }
+        let name = held.tag.tenant().map(|tenant| tenant.name().len());
+        let has_extra = held.tag.route() == Route::Custom || name.is_some();
+        let parts = held.message.headers().len() + usize::from(has_extra);
+        let overhead = OVERHEAD + parts * PART_OVERHEAD + name.unwrap_or(0);
+        Self { messages: 1, bytes: held.message.size(), overhead }
     }
 
     pub(super) fn memory(self) -> usize {
@@ -96,6 +100,10 @@ impl Resident {
 
     fn append(&mut self, mut later: Self) {
         self.size += later.size;
+        if self.messages.is_empty() {
+            self.messages = later.messages;
+            return;
+        }
         self.messages.reserve_exact(later.messages.len());
         self.messages.append(&mut later.messages);
     }

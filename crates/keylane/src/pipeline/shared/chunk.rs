@@ -11,6 +11,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::epoch::Epoch;
 use super::page::Page;
+use super::tenant::Tenant;
 
 /// The routing key of messages that have none.
 pub(crate) const NO_KEY: &[u8] = b"__nokey";
@@ -101,6 +102,7 @@ pub(crate) enum Route {
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Extra {
     pub(crate) key: Option<Bytes>,
+    pub(crate) tenant: Option<Tenant>,
     /// Why its last attempt failed.
     pub(crate) error: Option<Arc<str>>,
     /// The time at which its first one failed.
@@ -352,6 +354,17 @@ impl Tag {
 
     pub(crate) fn last_error(&self) -> Option<&Arc<str>> {
         self.extra.as_ref()?.error.as_ref()
+    }
+
+    /// When the first of its counted attempts failed.
+    pub(crate) fn failed_at(&self) -> Option<Instant> {
+        self.extra.as_ref()?.failed_at
+    }
+
+    /// `None` without the option `tenants`.
+    #[inline]
+    pub(crate) fn tenant(&self) -> Option<&Tenant> {
+        self.extra.as_ref()?.tenant.as_ref()
     }
 
     /// The result of `route_by`, or else the message's own key.

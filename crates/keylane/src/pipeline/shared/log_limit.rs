@@ -72,6 +72,8 @@ fn kind(event: &Event) -> Option<&'static str> {
         Event::Stalled { .. } => "stalled calls",
         Event::BreakerOpened { .. } => "circuit breaker openings",
         Event::BreakerClosed { .. } => "circuit breaker recoveries",
+        Event::TenantFailing { .. } => "failing tenants",
+        Event::TenantRecovered { .. } => "recovered tenants",
         _ => return None,
     })
 }

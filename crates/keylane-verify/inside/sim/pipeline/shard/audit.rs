@@ -9,8 +9,10 @@ use crate::pipeline::shared::effects::LetterId;
 impl Shard {
     pub(crate) fn audit(&self) -> Audited {
         self.intake.audit()?;
+        self.tenants.iter().try_for_each(|tenants| tenants.audit())?;
         self.lanes.audit(
             |id| self.in_flight.calls().any(|(call, _)| call.lanes.contains(&id)),
+            |id| self.tenants.as_ref().is_some_and(|tenants| tenants.lists(id)),
             |name, epoch| {
                 let mut outside = self.in_flight.outside().filter(|it| it.epoch.number == epoch);
                 outside.any(|it| it.tag.lane_name(it.message, it.epoch) == name)
@@ -33,6 +35,7 @@ impl Shard {
         self.intake.pending_messages()
             + self.intake.returned().len()
             + self.lanes.messages()
+            + self.tenants.iter().flat_map(|it| it.backlogs()).map(|it| it.1.waiting().total()).sum::<usize>()
             + self.in_flight.messages().count()
     }
 
@@ -41,8 +44,9 @@ impl Shard {
     pub(crate) fn is_forgotten(&self, now: Instant) -> bool {
         let lingers = !self.settings.linger.is_zero();
         let due = self.lanes.next_due().is_some_and(|due| due <= now);
+        let has_tenant = self.tenants.as_ref().is_some_and(|it| it.has_runnable()) || self.has_tenant_news();
         due || !self.intake.returned().is_empty()
-            || (self.lanes.has_ready() && self.delayed_until().is_none_or(|until| until <= now))
+            || ((self.lanes.has_ready() || has_tenant) && self.delayed_until().is_none_or(|until| until <= now))
             || (!lingers && self.intake.pending_messages() > 0)
     }
 

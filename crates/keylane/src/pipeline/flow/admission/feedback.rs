@@ -11,7 +11,8 @@ use crate::pipeline::flow::KeyHash;
 use crate::pipeline::flow::adaptive::Sample;
 use crate::pipeline::flow::breaker::{Breaker, Exhaustion};
 use crate::pipeline::flow::ramp::Ramp;
-use crate::pipeline::shared::chunk::Blame;
+use crate::pipeline::shared::chunk::{Blame, Tag};
+use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
 /// The number of calls in the moving average of the latency.
 const LATENCY_CALLS: u32 = 256;
@@ -63,6 +64,7 @@ pub(crate) struct CallReport<'a> {
     pub(crate) is_postponed: bool,
     /// A message that succeeded had failed before.
     pub(crate) is_retry: bool,
+    pub(crate) tenant: Option<Tenant>,
 }
 
 impl CallReport<'_> {
@@ -83,27 +85,64 @@ impl CallReport<'_> {
             error: None,
             is_postponed: false,
             is_retry: false,
+            tenant: None,
         }
+    }
+
+    /// Returns whether the call was skipped or cancelled, which says nothing about the service.
+    pub(in crate::pipeline::flow) fn says_nothing(&self) -> bool {
+        self.succeeded.is_empty() && self.error.is_none() && !self.is_postponed
+    }
+
+    /// Records the call, and returns whether the breaker excuses it. A `tenant` that has its own
+    /// breaker counts as one key, and only its own successes make its messages suspects.
+    pub(in crate::pipeline::flow) fn record_in(
+        &mut self,
+        breaker: &mut Breaker,
+        tenant: Option<TenantId>,
+        running: usize,
+        now: Instant,
+    ) -> bool {
+        let started = self.started;
+        if !self.succeeded.is_empty() {
+            breaker.record_success(self.is_retry, started, now);
+        }
+        let mut keys = SmallVec::<[KeyHash; 1]>::new();
+        for (key, blame) in &mut self.failed {
+            let first_failure = *blame.first_failure.get_or_insert(now);
+            breaker.note_first_failure(first_failure);
+            blame.is_suspect |= tenant.is_none()
+                && !breaker.excuses(started)
+                && breaker.worked_since(first_failure);
+            keys.extend((!blame.is_suspect).then_some(tenant.unwrap_or(*key)));
+        }
+        if self.succeeded.is_empty() {
+            breaker.record_failure(&keys, self.error.as_ref(), started, running, now);
+        }
+        breaker.excuses(started)
     }
 }
 
 impl Flow {
     /// Records a call, and updates the blame of its failed messages. Returns whether they are excused.
     pub(crate) fn record(&self, mut report: CallReport<'_>, now: Instant) -> bool {
-        let CallReport { started, took, .. } = report;
+        let took = report.took;
         self.record_keys(&mut report);
         self.update(now, |state| {
             state.metrics.timed_out += u64::from(report.has_timed_out);
             state.latency.merge(report.unreported);
             let was_open = state.breaker.as_ref().is_some_and(Breaker::is_open);
             let running = self.permits.in_use();
-            let Some(breaker) = &mut state.breaker else { return false };
-            if report.succeeded.is_empty() && report.error.is_none() && !report.is_postponed {
-                // It was skipped or cancelled, which says nothing about the service.
+            let own = self.tenants.as_ref().and_then(|it| it.record(&mut report, was_open, now));
+            let is_tenant_down = own == Some(true);
+            let Some(breaker) = &mut state.breaker else { return is_tenant_down };
+            if report.says_nothing() || (is_tenant_down && report.succeeded.is_empty()) {
                 breaker.cancel_probe(state.now);
-                return false;
+                return is_tenant_down;
             }
-            let is_excused = record_in_breaker(breaker, &mut report, started, running, state.now);
+            let tenant = own.and(report.tenant.as_ref()).map(Tenant::id);
+            let is_excused =
+                report.record_in(breaker, tenant, running, state.now) || is_tenant_down;
             let concurrency = running + state.cooldowns.len();
             let sample = Sample { took, succeeded: report.succeeded.len(), concurrency };
             state.record_sample(sample, was_open);
@@ -141,20 +180,31 @@ impl Flow {
         self.update(now, |state| state.has_tickets = true);
     }
 
+    /// Returns whether the message has used attempts before its tenant's breaker opened.
+    pub(crate) fn is_refund_due(&self, tag: &Tag) -> bool {
+        let all = self.tenants.as_ref().zip(tag.tenant()).zip(tag.failed_at());
+        all.is_some_and(|((table, tenant), since)| table.has_opened_since(tenant, since))
+    }
+
     /// Decides about a message that has exhausted its retries, in a shard that has applied `seen`.
-    pub(crate) fn judge(
-        &self,
-        key: KeyHash,
-        blame: Blame,
-        seen: &View,
-        now: Instant,
-    ) -> Exhaustion {
+    pub(crate) fn judge(&self, key: KeyHash, tag: &Tag, seen: &View, now: Instant) -> Exhaustion {
         self.update(now, |state| {
-            let first_failure = blame.first_failure.filter(|_| !blame.is_suspect);
+            let first_failure = tag.blame().first_failure.filter(|_| !tag.blame().is_suspect);
             let exhaustion = match &mut state.breaker {
                 Some(breaker) if breaker.openings != seen.openings => Exhaustion::Excused,
                 Some(breaker) => breaker.judge(first_failure, state.latency.mean, state.now),
                 None => Exhaustion::Confirmed,
+            };
+            let exhaustion = match self.tenants.as_ref().zip(tag.tenant()) {
+                Some((table, tenant)) if exhaustion == Exhaustion::Confirmed => {
+                    let is_refunded = self.is_refund_due(tag) && first_failure.is_some();
+                    if is_refunded {
+                        Exhaustion::Excused
+                    } else {
+                        table.judge(tenant, first_failure, now)
+                    }
+                }
+                _ => exhaustion,
             };
             if exhaustion != Exhaustion::Confirmed {
                 return exhaustion;
@@ -168,29 +218,6 @@ impl Flow {
             exhaustion
         })
     }
-}
-
-fn record_in_breaker(
-    breaker: &mut Breaker,
-    report: &mut CallReport<'_>,
-    started: Instant,
-    running: usize,
-    now: Instant,
-) -> bool {
-    if !report.succeeded.is_empty() {
-        breaker.record_success(report.is_retry, started, now);
-    }
-    let mut keys = SmallVec::<[KeyHash; 1]>::new();
-    for (key, blame) in &mut report.failed {
-        let first_failure = *blame.first_failure.get_or_insert(now);
-        breaker.note_first_failure(first_failure);
-        blame.is_suspect |= !breaker.excuses(started) && breaker.worked_since(first_failure);
-        keys.extend((!blame.is_suspect).then_some(*key));
-    }
-    if report.succeeded.is_empty() {
-        breaker.record_failure(&keys, report.error.as_ref(), started, running, now);
-    }
-    breaker.excuses(started)
 }
 
 impl State {

@@ -18,6 +18,7 @@ use crate::pipeline::route::router::Router;
 use crate::pipeline::shard::OVERHEAD;
 use crate::pipeline::shared::chunk::{Route, Tag, Target};
 use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::tenant::{Tenant, stable_hash};
 
 impl Queue {
     /// Takes a fetch. Nothing is refused: messages without budget wait in the backlog, and the queue is
@@ -254,19 +255,21 @@ impl Admission<'_> {
     #[cold]
     fn is_finished_by_key(&mut self, Target { route, extra, .. }: Target) -> bool {
         let (Some(keys), Some(message)) =
-            (&self.finished_before.keys, self.backlog.as_slice().first())
+            (&mut self.finished_before.keys, self.backlog.as_slice().first())
         else {
             return false;
         };
         if route == Route::Unroutable {
             return false; // Its key is unknown, so the metadata says nothing about it.
         }
-        let hash = Tag::new(route, 0, extra).lane_name(message, self.epoch).stable_hash(keys.salt);
-        if keys.contradicts(message.offset().get(), hash) {
+        let tag = Tag::new(route, 0, extra);
+        let hash = tag.lane_name(message, self.epoch).stable_hash(keys.salt);
+        let tenant = tag.tenant().and_then(Tenant::known_name).map(|it| stable_hash(it, keys.salt));
+        if keys.contradicts(message.offset().get(), hash, tenant) {
             (*self.finished_before, self.is_rerouted) = (Ahead::default(), true);
             return false;
         }
-        keys.is_finished(message.offset().get(), hash)
+        keys.skips(message.offset().get(), hash, tenant)
     }
 }
 

@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | `keylane1:` | watermark, runs |
 //! | `keylane2:` | watermark, routing, salt, distance to the frontier, number of keys, keys, runs |
+//! | `keylane3:` | watermark, version of the tenant function, then as `keylane2:`; a key may be a tenant |
 //!
 //! A run is its distance from the previous one and its length. A last run of length zero carries the
 //! routing version as its distance, and readers without versions ignore it. A [key](ByKey) is twice its
@@ -26,6 +27,7 @@ use super::by_key::{ByKey, Listed};
 /// Names the format.
 const PREFIX: &str = "keylane1:";
 const PREFIX_BY_KEY: &str = "keylane2:";
+const PREFIX_BY_TENANT: &str = "keylane3:";
 /// The bytes of a CRC-32.
 const CRC: usize = 4;
 
@@ -85,7 +87,12 @@ impl Ahead {
 
     /// Like [`has`](Self::has), for a message whose key has this hash.
     pub(crate) fn covers(&mut self, offset: Offset, hash: u64) -> bool {
-        self.has(offset) || self.keys.as_ref().is_some_and(|it| it.is_finished(offset.get(), hash))
+        self.has(offset) || self.by_key().is_some_and(|it| it.is_finished(offset.get(), hash))
+    }
+
+    /// Its statement by key, unless that lists tenants.
+    pub(super) fn by_key(&self) -> Option<&ByKey> {
+        self.keys.as_ref().filter(|keys| keys.tenants.is_none())
     }
 
     /// The number of keys for which `most` characters usually have room.
@@ -164,7 +171,8 @@ impl Ahead {
         }
         let crc = crc32fast::hash(&bytes[CRC..]);
         bytes[..CRC].copy_from_slice(&crc.to_le_bytes());
-        let mut text = keys.map_or(PREFIX, |_| PREFIX_BY_KEY).to_owned();
+        let prefix = |keys: &ByKey| keys.tenants.map_or(PREFIX_BY_KEY, |_| PREFIX_BY_TENANT);
+        let mut text = keys.map_or(PREFIX, prefix).to_owned();
         BASE64.encode_string(&bytes, &mut text);
         text
     }
@@ -172,15 +180,18 @@ impl Ahead {
     /// Reads what was committed together with this watermark. `None`: nothing of ours.
     pub(crate) fn decode(text: &str, watermark: Watermark) -> Option<Self> {
         let text = text.split(";crash=").next()?; // The crash mark follows the rest.
-        let by_key = text.strip_prefix(PREFIX_BY_KEY);
+        let by_tenant = text.strip_prefix(PREFIX_BY_TENANT);
+        let by_key = text.strip_prefix(PREFIX_BY_KEY).or(by_tenant);
         let bytes = BASE64.decode(by_key.or(text.strip_prefix(PREFIX))?).ok()?;
         let (crc, mut rest) = bytes.split_first_chunk::<CRC>()?;
         if *crc != crc32fast::hash(rest).to_le_bytes() || read_number(&mut rest)? != watermark.get()
         {
             return None;
         }
-        let keys =
+        let tenants = if by_tenant.is_some() { Some(read_number(&mut rest)?) } else { None };
+        let mut keys =
             if by_key.is_some() { Some(read_keys(&mut rest, watermark.get())?) } else { None };
+        keys.iter_mut().for_each(|keys| keys.tenants = tenants);
         let (mut runs, mut version) = (Vec::new(), 0);
         let mut end = watermark.get();
         while !rest.is_empty() {
@@ -200,6 +211,7 @@ fn write_keys(bytes: &mut Vec<u8>, keys: &ByKey, watermark: u64) {
         (key.offset, key.is_exact) = (watermark, false);
     }
     listed.sort_unstable();
+    keys.tenants.into_iter().for_each(|version| write_number(bytes, version));
     write_number(bytes, keys.routing);
     bytes.extend(keys.salt.to_le_bytes());
     write_number(bytes, keys.frontier - watermark);

@@ -4,8 +4,16 @@
 //! message below the frontier is finished, except those of each listed key from its offset on.
 //!
 //! An unlisted key counts as finished. A list is therefore shortened only by lowering the frontier.
+//!
+//! A statement may also list tenants: all messages of such a tenant are redelivered from its offset on,
+//! finished or not. So are all later messages of their keys, whatever their tenant is, or a key would
+//! end on an old message. That depends on the watermark, so such a statement is never extended or
+//! merged.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Once so many keys are redelivered for their tenant, all later messages are.
+const REPLAYED_MAX: usize = 100_000;
 
 /// A frontier and the keys that lag behind it. Once true, the statement stays true.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -18,6 +26,10 @@ pub(crate) struct ByKey {
     unfinished: BTreeMap<u64, u64>,
     /// Offsets whose message is known to have this hash. They reveal a change of routing.
     witnesses: BTreeMap<u64, u64>,
+    /// The version of the tenant function, if some of the hashes are tenants'.
+    pub(super) tenants: Option<u64>,
+    /// The keys of which a reader has redelivered a message for its tenant.
+    replayed: BTreeSet<u64>,
 }
 
 /// A listed key.
@@ -36,7 +48,8 @@ impl ByKey {
 
     /// A statement with the same routing and salt.
     pub(super) fn with(&self, frontier: u64, keys: impl IntoIterator<Item = Listed>) -> Self {
-        let mut new = Self { frontier, ..Self::new(self.routing, self.salt) };
+        let mut new =
+            Self { frontier, tenants: self.tenants, ..Self::new(self.routing, self.salt) };
         let mut keys: Vec<_> = keys.into_iter().filter(|key| key.offset < frontier).collect();
         keys.sort_unstable();
         for Listed { offset, hash, is_exact } in keys {
@@ -63,9 +76,25 @@ impl ByKey {
         offset < self.unfinished.get(&hash).copied().unwrap_or(self.frontier)
     }
 
-    /// Returns whether the message at `offset` had another key when this was written.
-    pub(super) fn contradicts(&self, offset: u64, hash: u64) -> bool {
-        self.witnesses.get(&offset).is_some_and(|known| *known != hash)
+    /// Like [`is_finished`](Self::is_finished), with the hash of the message's tenant if that is
+    /// known. To be asked for every message, in order.
+    pub(super) fn skips(&mut self, offset: u64, key: u64, tenant: Option<u64>) -> bool {
+        if self.tenants.is_none() || !self.is_finished(offset, key) {
+            return self.is_finished(offset, key);
+        }
+        if self.replayed.len() >= REPLAYED_MAX {
+            return false;
+        }
+        if !tenant.is_some_and(|tenant| self.is_finished(offset, tenant)) {
+            self.replayed.insert(key);
+        }
+        !self.replayed.contains(&key)
+    }
+
+    /// Returns whether the message at `offset` had another key or tenant when this was written.
+    pub(super) fn contradicts(&self, offset: u64, key: u64, tenant: Option<u64>) -> bool {
+        let may_be_tenants = |known| self.tenants.is_some() && tenant.is_none_or(|it| it == known);
+        self.witnesses.get(&offset).is_some_and(|&known| known != key && !may_be_tenants(known))
     }
 
     pub(super) fn below(&self, end: u64) -> Self {
@@ -74,6 +103,7 @@ impl ByKey {
 
     /// Everything that is finished by either statement. Both have the same salt.
     pub(super) fn union(self, other: Self) -> Self {
+        debug_assert!(self.tenants.or(other.tenants).is_none(), "tenants are never merged");
         let far = if self.frontier >= other.frontier { &self } else { &other };
         let keys = far.unfinished.keys().map(|&hash| self.bound(hash).max(other.bound(hash)));
         far.with(far.frontier, keys)

@@ -1,4 +1,5 @@
-//! Chooses the metadata of a commit: runs of offsets if they fit, otherwise [keys](ByKey).
+//! Chooses the metadata of a commit: runs of offsets if they fit, otherwise [keys](ByKey), or keys
+//! and tenants.
 //!
 //! With outputs, new metadata covers everything that the stored metadata covers: a message that became
 //! uncovered would store its outputs twice.
@@ -18,6 +19,8 @@ use crate::pipeline::pull::tracker::Tracker;
 use crate::pipeline::pull::turn::Turn;
 use crate::pipeline::shard::Census;
 use crate::pipeline::shared::epoch::Phase;
+
+mod by_tenant;
 
 /// How many waiting messages of each key a census lists, if it is used at once.
 const CENSUS_DEPTH: usize = 64;
@@ -65,8 +68,12 @@ impl Queue {
     fn trusts(&self, ahead: &Ahead, config: &Config) -> bool {
         // Without a version, `route_by` may have changed unnoticed.
         let is_known = config.route_by.is_none() || config.route_version.is_some();
-        let matches =
-            |keys: &ByKey| is_known && Some(keys.routing) == config.routing() && !self.is_rerouted;
+        let matches = |keys: &ByKey| {
+            is_known
+                && Some(keys.routing) == config.routing()
+                && !self.is_rerouted
+                && keys.tenants.is_none_or(|version| Some(version) == config.tenant_version())
+        };
         ahead.version == config.route_version.unwrap_or(0)
             && ahead.keys.as_ref().is_none_or(matches)
     }
@@ -84,7 +91,7 @@ impl Queue {
         let own =
             own.flat_map(|(it, at)| it.finished_runs(at.get(), usize::MAX, before.frontier()));
         let mut ahead = Ahead::of(before.runs().chain(own));
-        ahead.keys = union(before.keys.clone(), self.stored(config).keys);
+        ahead.keys = union(before.by_key().cloned(), self.stored(config).by_key().cloned());
         ahead
     }
 
@@ -99,10 +106,13 @@ impl Queue {
         let (tracker, stored) = (reading.tracker.as_ref()?, self.stored(turn.config));
         let (end, version) =
             (split.map_or(u64::MAX, Position::get), turn.config.route_version.unwrap_or(0));
-        let carried = union(stored.keys.clone(), reading.finished_before.keys.clone());
+        let carried = union(stored.by_key().cloned(), reading.finished_before.by_key().cloned());
         let frontier = carried.as_ref().map_or(0, |keys| keys.frontier);
         let encoder = Encoder { reading, tracker, stored, watermark, end, most, version };
 
+        if let Some(inherited) = encoder.inherited_by_tenant() {
+            return Some(inherited);
+        }
         let runs = encoder.runs(watermark.get());
         let replaces_keys = tracker.position().get().min(end) >= frontier;
         let plain = replaces_keys.then(|| encoder.encode(None, &runs, watermark.get())).flatten();
@@ -111,11 +121,17 @@ impl Queue {
             return plain;
         }
         let plain = plain.or_else(|| encoder.encode(carried.clone(), &runs, watermark.get()));
-        let by_key = self.routing(turn.config).filter(|_| most > 0).and_then(|routing| {
-            let fresh = reading.take_census(turn.shards, CENSUS_DEPTH);
-            encoder.by_key(fresh.as_ref().or(reading.census.as_ref())?, routing, carried)
+        let routing = self.routing(turn.config).filter(|_| most > 0);
+        let fresh = routing.and_then(|_| reading.take_census(turn.shards, CENSUS_DEPTH));
+        let census = routing.zip(fresh.as_ref().or(reading.census.as_ref()));
+        let by_key = census.and_then(|(routing, census)| encoder.by_key(census, routing, carried));
+        let tenants =
+            turn.config.tenant_version().filter(|_| !reading.epoch.outputs.are_possible());
+        let by_tenant = census.zip(tenants).and_then(|((routing, census), version)| {
+            encoder.by_tenant(census, routing, version).filter(|it| it.reach() >= frontier)
         });
-        plain.into_iter().chain(by_key).max_by_key(Metadata::reach).or_else(|| {
+        // Of those that reach equally far, the last one redelivers least.
+        by_tenant.into_iter().chain(plain).chain(by_key).max_by_key(Metadata::reach).or_else(|| {
             // Without outputs, uncovering a message only redelivers it.
             let truncated_at = Some(watermark.get());
             let empty = Metadata { text: String::new(), truncated_at };
@@ -204,19 +220,26 @@ impl Encoder<'_> {
         Some(Metadata { text, truncated_at })
     }
 
-    fn by_key(&self, census: &Census, routing: u64, carried: Option<ByKey>) -> Option<Metadata> {
+    /// The offset below which the census has every unfinished message, and its key or tenant is known.
+    fn frontier(&self, census: &Census) -> Option<u64> {
         let (in_transit, unfinished) = self.tracker.first_in_transit(&census.received);
         debug_assert!(unfinished <= census.messages, "the census has missed a message");
         if unfinished > census.messages {
             return None;
         }
-        let first_left_out = self.listed(census).get(Ahead::keys_within(self.most)).copied();
-        let frontier = first_left_out.map_or(in_transit, |key| key.offset.min(in_transit));
+        let frontier = census.mixed_from.map_or(in_transit, |offset| offset.min(in_transit));
         // The next owner may find a key for such a message, and an unlisted key counts as finished.
         let mut unroutable = census.unroutable.iter().copied();
         let unroutable = unroutable.find(|&offset| self.tracker.is_unfinished(offset));
         let frontier = unroutable.map_or(frontier, |offset| offset.min(frontier));
-        let frontier = frontier.min(self.end).max(self.watermark.get());
+        Some(frontier.min(self.end))
+    }
+
+    fn by_key(&self, census: &Census, routing: u64, carried: Option<ByKey>) -> Option<Metadata> {
+        let frontier = census.tenants.values().copied().fold(self.frontier(census)?, u64::min);
+        let first_left_out = self.listed(census).get(Ahead::keys_within(self.most)).copied();
+        let frontier = first_left_out.map_or(frontier, |key| key.offset.min(frontier));
+        let frontier = frontier.max(self.watermark.get());
         // The runs first: the keys then cover the predecessors of every message in a run.
         let runs = self.runs(frontier);
         let listed = self.listed(census);

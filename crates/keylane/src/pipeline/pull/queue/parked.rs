@@ -46,12 +46,17 @@ impl Reading {
         budget.release(&mut self.used, messages, bytes);
     }
 
-    /// Moves parked messages out of the working window. Their number grows only while a worker is idle.
-    fn park(&mut self, found: &Backlogs, is_idle: bool, budget: &mut Budget) {
-        let Backlogs { mut resident, spilled, heads, .. } = *found;
+    /// Moves parked messages out of the working window. Their number grows only if that may find
+    /// work for an idle worker, or another tenant.
+    fn park(&mut self, found: &Backlogs, may_grow: bool, budget: &mut Budget) {
+        let Backlogs { mut resident, mut spilled, heads, index, .. } = *found;
         resident += heads;
+        // Spilled messages cannot return to the window, so their part is always charged.
+        let of_spilled = index / (resident.messages + spilled.messages).max(1) * spilled.messages;
+        (spilled.overhead, resident.overhead) =
+            (spilled.overhead + of_spilled, resident.overhead + index - of_spilled);
         // One message stays: a queue without any is admitted whatever the limits say.
-        let growth = if is_idle { self.used.messages.saturating_sub(1) } else { 0 };
+        let growth = if may_grow { self.used.messages.saturating_sub(1) } else { 0 };
         let allowed = (self.parked.messages() + growth).saturating_sub(spilled.messages);
         let room = budget.free_bytes() + self.parked.overhead + spilled.bytes;
         let room = room.saturating_sub(self.parked.spilled.bytes + spilled.overhead);
@@ -77,7 +82,7 @@ impl Queue {
         let (has_budget, is_blocked) = (self.has_budget(), is_idle && self.has_backlog());
         let Some(reading) = self.reading_mut().filter(|_| has_budget) else { return };
         if turn.config.parks() {
-            reading.park(found, is_idle, turn.budget);
+            reading.park(found, is_idle || turn.config.tenants.is_some(), turn.budget);
         }
         if is_blocked {
             self.note_blocking(found, turn);

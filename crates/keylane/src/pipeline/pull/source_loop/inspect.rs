@@ -7,6 +7,7 @@ use bytes::Bytes;
 use keylane_source::SourceStatus;
 
 use super::SourceLoop;
+use crate::control::TenantState;
 use crate::health::{Health, Problem, ProblemKind, SourceState};
 use crate::metrics::{FlowMetrics, Latency, Metrics, ShardMetrics};
 use crate::pipeline::shard::{ShardStats, Sweep};
@@ -81,6 +82,11 @@ impl SourceLoop {
             flow: FlowMetrics {
                 postponed: all.postponed,
                 key_throttled: all.throttled,
+                tenants_failing: self
+                    .tenants(now)
+                    .iter()
+                    .filter(|it| it.state == TenantState::Failing)
+                    .count() as u64,
                 ..self.flow().map(|flow| flow.metrics(now)).unwrap_or_default()
             },
             paused: self.shared.gate.state() == GateState::Paused,
@@ -174,6 +180,8 @@ impl SourceLoop {
             _ => SourceState::Working,
         };
         problems.extend(self.flow().and_then(|flow| flow.problem(now)));
+        problems.extend(self.flow().and_then(|flow| flow.rule_problem()));
+        problems.extend(self.tenant_problems(now));
         problems.extend(self.holds.problems(now));
         let after = self.config.stall_after;
         self.queues.iter().for_each(|queue| queue.problems(now, after, &mut problems));

@@ -36,6 +36,8 @@ pub(super) struct Parking {
     /// The memory of parked messages, and the number of lanes that share it.
     memory: usize,
     lanes: usize,
+    /// The part of `memory` that is not in tenants' backlogs.
+    lanes_memory: usize,
     /// Messages are on disk, or on their way to or from it.
     is_spilling: bool,
     writes_until: Instant,
@@ -51,6 +53,7 @@ impl Parking {
             next_at,
             memory: 0,
             lanes: 0,
+            lanes_memory: 0,
             is_spilling: false,
             writes_until,
             failure: None,
@@ -81,7 +84,9 @@ impl SourceLoop {
         }
         self.parking.next_at = now + if self.config.parks() { SOON } else { RARELY };
         let mut is_idle = is_scarce && self.has_idle_worker();
-        if !is_idle && !is_active {
+        // A quiet tenant's message may be anywhere behind a busy tenant's backlog.
+        let reads_ahead = is_scarce && self.config.tenants.is_some() && self.shared.gate.admits();
+        if !is_idle && !is_active && !reads_ahead {
             return;
         }
         // An open breaker needs other keys to probe with.
@@ -92,6 +97,7 @@ impl SourceLoop {
                 cell.park_waiting(&self.shared.signals, now);
             }
             let mut shard = cell.shard.lock();
+            shard.park_by_tenant(now);
             let has_loaded = plan.as_mut().is_some_and(|plan| shard.spill(plan));
             shard.sweep(&mut sweep);
             is_idle &= is_probing || !shard.driver.needs_permit;
@@ -117,11 +123,12 @@ impl SourceLoop {
         }
         let items = sweep.visited + self.shards.len() + self.queues.iter().count();
         self.parking.next_at += PER_ITEM * u32::try_from(items).unwrap_or(u32::MAX);
-        if is_idle {
+        if is_idle || reads_ahead {
             // From the next sweep on, which many lanes can delay for longer than this.
             self.parking.writes_until = self.parking.next_at + IDLE_LASTS;
         }
         self.parking.memory = sweep.memory + sweep.heads_memory;
+        self.parking.lanes_memory = self.parking.memory - sweep.tenants_memory;
         self.parking.lanes = sweep.long_lanes();
         plan.into_iter().for_each(|plan| self.submit(plan, now));
     }
@@ -143,6 +150,7 @@ impl SourceLoop {
             quota: (bytes / 32 / self.parking.lanes.max(1)).clamp(1, 1 << 20),
             write_min: writes.then_some(bytes >> 15),
             room: self.budget.free_bytes(),
+            are_lanes_full: self.parking.lanes_memory > bytes / 4,
             ..SpillPlan::default()
         })
     }

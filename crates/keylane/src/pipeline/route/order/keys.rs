@@ -8,6 +8,7 @@ use keylane_source::Message;
 use rayon::ThreadPool;
 
 use super::parallel::{Routed, RoutedAhead, route};
+use super::tenants::{TenantNames, name_tenant};
 use crate::config::{Config, Hasher, NoKey, RouteBy};
 use crate::pipeline::in_memory;
 use crate::pipeline::shared::chunk::{Extra, NO_KEY, Route, Target};
@@ -18,6 +19,7 @@ pub(crate) struct Keys {
     hash: Hash,
     no_key: NoKey,
     route_by: Option<RouteBy>,
+    tenants: Option<(RouteBy, TenantNames)>,
     /// The threads of the option `route_threads`.
     pub(super) pool: Weak<ThreadPool>,
     /// Counts the messages that were spread: each goes to the next shard.
@@ -36,7 +38,12 @@ impl Keys {
             config.hasher.clone().map_or_else(|| Hash::Random(RandomState::new()), Hash::Given);
         let shards = config.shards as u64;
         let (no_key, route_by) = (config.no_key, config.route_by.clone());
-        Self { shards, hash, no_key, route_by, pool: Weak::new(), next_spread: 0 }
+        let tenants = config.tenants.clone().map(|it| (it.name, TenantNames::new(config.seed)));
+        Self { shards, hash, no_key, route_by, tenants, pool: Weak::new(), next_spread: 0 }
+    }
+
+    pub(super) fn has_tenants(&self) -> bool {
+        self.tenants.is_some()
     }
 
     #[inline(always)]
@@ -47,17 +54,26 @@ impl Keys {
         self.by_routed(message, route(route_by, message))
     }
 
-    /// Like [`target`](Self::target), for a message that may be routed already.
+    /// Like [`target`](Self::target), with the tenant, for a message that may be routed already.
     pub(super) fn target_from(&mut self, ahead: &mut RoutedAhead, message: &Message) -> Target {
-        match ahead.take(message.offset()) {
-            Some(routed) => self.by_routed(message, routed),
-            None => self.target(message),
+        let (mut target, name) = match ahead.take(message.offset()) {
+            Some((routed, name)) => (self.by_routed(message, routed), Some(name)),
+            None => (self.target(message), None),
+        };
+        if let Some((function, names)) = &mut self.tenants {
+            let name = name.unwrap_or_else(|| name_tenant(function, message));
+            target.extra.get_or_insert_default().tenant = Some(names.tenant(name.as_deref()));
         }
+        target
     }
 
     pub(super) fn route_ahead(&self, messages: &[Message], ahead: &mut RoutedAhead) {
         if let Some((pool, route_by)) = self.pool.upgrade().zip(self.route_by.as_ref()) {
-            ahead.refill(messages, route_by, &pool);
+            let tenant = self.tenants.as_ref().map(|(function, _)| function);
+            let labels = |message: &Message| {
+                (route(route_by, message), tenant.and_then(|it| name_tenant(it, message)))
+            };
+            ahead.refill(messages, labels, &pool);
         }
     }
 

@@ -19,6 +19,9 @@ const MESSAGES_MIN: usize = 8;
 /// A message's routing key, or why it has none.
 pub(super) type Routed = Result<Option<Bytes>, String>;
 
+/// That, and the name of its tenant.
+type Labels = (Routed, Option<Bytes>);
+
 /// Calls the user's function. Whatever it does, the message has to go somewhere.
 pub(super) fn route(route_by: &RouteBy, message: &Message) -> Routed {
     let describe =
@@ -30,7 +33,7 @@ pub(super) fn route(route_by: &RouteBy, message: &Message) -> Routed {
 
 /// The routing keys of a queue's next messages, in order.
 #[derive(Debug)]
-pub(crate) struct RoutedAhead(Peekable<IntoIter<(Offset, Routed)>>);
+pub(crate) struct RoutedAhead(Peekable<IntoIter<(Offset, Labels)>>);
 
 impl Default for RoutedAhead {
     fn default() -> Self {
@@ -44,17 +47,22 @@ impl RoutedAhead {
     }
 
     /// Routes these messages, unless results for the first of them are left.
-    pub(super) fn refill(&mut self, messages: &[Message], route_by: &RouteBy, pool: &ThreadPool) {
+    pub(super) fn refill(
+        &mut self,
+        messages: &[Message],
+        labels: impl Fn(&Message) -> Labels + Sync,
+        pool: &ThreadPool,
+    ) {
         messages.first().into_iter().for_each(|first| self.skip_to(first.offset()));
         if self.is_empty() && messages.len() >= MESSAGES_MIN {
-            let each = |message: &Message| (message.offset(), route(route_by, message));
+            let each = |message: &Message| (message.offset(), labels(message));
             let all = || messages.par_iter().with_min_len(MESSAGES_MIN / 2).map(each).collect();
             self.0 = pool.install::<_, Vec<_>>(all).into_iter().peekable();
         }
     }
 
     /// Takes the result for this offset, and drops those before it.
-    pub(super) fn take(&mut self, offset: Offset) -> Option<Routed> {
+    pub(super) fn take(&mut self, offset: Offset) -> Option<Labels> {
         self.skip_to(offset);
         self.0.next_if(|(next, _)| *next == offset).map(|(_, routed)| routed)
     }

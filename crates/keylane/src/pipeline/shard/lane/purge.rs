@@ -1,9 +1,10 @@
-//! What an operator's action does to a lane.
+//! Skips or dead-letters a lane's messages without a call, for an operator's action or a rule.
 
 use keylane_source::Offset;
 
 use super::{Held, Lane, LaneName, LaneRef, LaneState, Lanes};
 use crate::control::{Action, ControlError};
+use crate::pipeline::flow::rules::Ruling;
 
 /// The messages of a lane below `end` are skipped or dead-lettered instead of being called.
 #[derive(Debug)]
@@ -12,6 +13,13 @@ pub(super) struct Purge {
     dead_letters: bool,
     /// A later action on one of these messages, and whether it dead-letters that one.
     exception: Option<(Offset, bool)>,
+}
+
+/// What happens to a purged message, and why.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::pipeline::shard) struct Purged {
+    pub(in crate::pipeline::shard) dead_letters: bool,
+    pub(in crate::pipeline::shard) reason: &'static str,
 }
 
 impl Lane {
@@ -56,18 +64,45 @@ impl Lanes {
         !self.purging.is_empty()
     }
 
-    /// Takes the next message to purge: its lane, which the caller has to settle, and whether it is
-    /// to be dead-lettered.
+    /// Decides about the lane's first message.
+    fn purged(&self, at: LaneRef) -> Option<Purged> {
+        let lane = self.get(at)?;
+        let Some(purge) = lane.purge.as_ref().filter(|_| lane.is_purged()) else {
+            let ruling = self.ruling_of(at).filter(|ruling| *ruling > Ruling::Pause)?;
+            let dead_letters = ruling == Ruling::DeadLetter;
+            return Some(Purged { dead_letters, reason: "covered by a rule" });
+        };
+        let offset = lane.first()?.message.offset();
+        let dead_letters =
+            purge.exception.filter(|it| it.0 == offset).map_or(purge.dead_letters, |it| it.1);
+        Some(Purged { dead_letters, reason: "requested by an operator" })
+    }
+
+    /// Takes the next message to purge, with its lane, which the caller has to settle.
     #[inline]
-    pub(in crate::pipeline::shard) fn pop_purged(&mut self) -> Option<(LaneRef, Held, bool)> {
+    pub(in crate::pipeline::shard) fn pop_purged(&mut self) -> Option<(LaneRef, Held, Purged)> {
         while let Some(at) = self.purging.pop() {
-            if self.get(at).is_some_and(|lane| matches!(lane.state, LaneState::Purging)) {
-                let held = self.take_first(at)?;
-                let purge = self.lanes[at.slot].purge.as_ref()?;
-                let exception = purge.exception.filter(|it| it.0 == held.message.offset());
-                return Some((at, held, exception.map_or(purge.dead_letters, |it| it.1)));
+            let Some(lane) = self.get(at).filter(|lane| matches!(lane.state, LaneState::Purging))
+            else {
+                continue;
+            };
+            match self.purged(at) {
+                // The remainder of a cut call may have an earlier message.
+                Some(_) if !lane.is_purged() && self.is_held(lane) => self.wait_for_key(at),
+                Some(purged) => return Some((at, self.take_first(at)?, purged)),
+                None => self.make_ready(at),
             }
         }
         None
+    }
+
+    /// Takes the message behind a dead letter in flight, if it is to be dead-lettered too.
+    pub(in crate::pipeline::shard) fn pop_next_letter(
+        &mut self,
+        at: LaneRef,
+    ) -> Option<(Held, Purged)> {
+        let purged = self.purged(at).filter(|purged| purged.dead_letters)?;
+        let lane = self.get_mut(at).filter(|lane| matches!(lane.state, LaneState::Outside))?;
+        Some((lane.rest.pop_front()?, purged))
     }
 }

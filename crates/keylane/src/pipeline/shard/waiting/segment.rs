@@ -1,4 +1,6 @@
-//! Consecutive messages of one lane, as one blob of the spill file.
+//! The spilled messages of one lane or backlog: a [`Stream`] of segments, each with a header.
+//!
+//! Only the first header is in memory, so the index does not grow with the number of segments.
 
 use std::io;
 use std::sync::Arc;
@@ -11,79 +13,136 @@ use super::{Resident, Size};
 use crate::pipeline::in_memory;
 use crate::pipeline::shard::held::Held;
 use crate::pipeline::shared::chunk::{Entry, Extra, Run, Tag};
-use crate::pipeline::shared::page::Page;
-use crate::pipeline::shared::scratch::{Extent, Scratch};
+use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::scratch::{Scratch, Stream};
+use crate::pipeline::shared::tenant::Tenant;
 
-/// Memory for each page that a segment keeps alive, its entry in the tracker included.
-const PAGE_OVERHEAD: usize = size_of::<Run>() + 4 * size_of::<Page>();
+/// The bytes of an encoded [`Header`], with its own checksum.
+const HEADER: usize = 32;
 
+/// The messages of one queue of waiting messages that are on disk.
 #[derive(Debug)]
-pub(super) struct Segment {
-    extent: Extent,
-    runs: Box<[Run]>,
-    pulled_at: Instant,
-    pub(super) first: Offset,
-    /// The size of its messages in memory.
-    pub(super) size: Size,
+pub(super) struct Segments {
+    stream: Stream,
+    /// `None` if there are no messages.
+    next: Option<Header>,
+    /// The size of all its messages in memory.
+    size: Size,
+    epoch: Arc<Epoch>,
+    /// Times are stored as distances from this one.
+    base: Instant,
 }
 
-impl Segment {
+#[derive(Debug, Clone, Copy)]
+struct Header {
+    first: Offset,
+    /// The size of the segment's messages in memory, and encoded.
+    memory: usize,
+    bytes: usize,
+    crc: u32,
+}
+
+impl Header {
+    fn encode(self, mut into: &mut [u8]) {
+        let mut fields = Vec::with_capacity(HEADER);
+        for word in [self.first.get(), self.memory as u64, self.bytes as u64] {
+            fields.put_u64_le(word);
+        }
+        fields.put_u32_le(self.crc);
+        into.put_slice(&fields);
+        into.put_u32_le(crc32fast::hash(&fields));
+    }
+
+    fn decode(bytes: &[u8]) -> io::Result<Self> {
+        let (mut fields, mut crc) = bytes.split_at(HEADER - size_of::<u32>());
+        verify(fields, crc.get_u32_le())?;
+        let first = Offset::new(fields.get_u64_le()).expect("it was an offset");
+        let (memory, bytes) = (in_memory(fields.get_u64_le()), in_memory(fields.get_u64_le()));
+        Ok(Self { first, memory, bytes, crc: fields.get_u32_le() })
+    }
+}
+
+fn verify(bytes: &[u8], crc: u32) -> io::Result<()> {
+    (crc32fast::hash(bytes) == crc)
+        .then_some(())
+        .ok_or_else(|| io::Error::other("checksum mismatch"))
+}
+
+impl Segments {
+    /// `None` if the message cannot be stored.
+    pub(super) fn starting_with(first: &Held, scratch: &Scratch) -> Option<Self> {
+        let (epoch, base) = (Arc::clone(&first.epoch), first.pulled_at?);
+        Some(Self { stream: scratch.stream(), next: None, size: Size::default(), epoch, base })
+    }
+
     /// Only a message that was never in a call has nothing else to remember.
     pub(super) fn can_store(held: &Held) -> bool {
         held.pulled_at.is_some() && held.tag.last_error().is_none()
     }
 
-    /// Moves messages that take about `most` bytes of memory from the front of `from` to the file.
+    /// The offset of its first message, and the memory of the segment that has it.
+    pub(super) fn next(&self) -> Option<(Offset, usize)> {
+        self.next.map(|header| (header.first, header.memory))
+    }
+
+    pub(super) fn queue(&self) -> QueueId {
+        self.epoch.queue
+    }
+
+    /// Its size while it is stored. Each message adds a byte for its page in the tracker.
+    pub(super) fn on_disk(&self) -> Size {
+        let overhead = 2 * size_of::<Self>() + self.stream.memory() + self.size.messages;
+        Size { overhead: overhead.min(self.size.memory()), ..self.size }
+    }
+
+    /// Moves messages from the front of `from` to the file, in segments of about `most` bytes of memory.
     pub(super) fn write(
+        &mut self,
         from: &mut Resident,
         most: usize,
         scratch: &mut Scratch,
-    ) -> io::Result<Option<Self>> {
-        let first = from.messages.front().filter(|held| Self::can_store(held));
-        let Some((first, pulled_at)) = from.first().zip(first.and_then(|held| held.pulled_at))
-        else {
-            return Ok(None);
-        };
-        let (mut blob, mut runs, mut size) =
-            (Vec::with_capacity(most.min(from.size.memory())), Vec::<Run>::new(), Size::default());
-        for held in from.messages.iter().take_while(|held| Self::can_store(held)) {
-            encode(held, pulled_at, &mut blob);
-            match runs.last_mut().filter(|run| Arc::ptr_eq(&run.page, &held.page)) {
-                Some(run) => run.len += 1,
-                None => runs.push(Run {
-                    epoch: Arc::clone(&held.epoch),
-                    page: Arc::clone(&held.page),
-                    len: 1,
-                }),
+    ) -> io::Result<()> {
+        while let Some(first) = from.messages.front().filter(|held| Self::can_store(held)) {
+            let (first, mut blob, mut size) =
+                (first.message.offset(), vec![0; HEADER], Size::default());
+            for held in from.messages.iter().take_while(|held| Self::can_store(held)) {
+                blob.put_u64_le(scratch.name_page(&held.page));
+                encode(held, self.base, &mut blob);
+                size += Size::of(held);
+                if size.memory() >= most {
+                    break;
+                }
             }
-            size += Size::of(held);
-            if size.memory() >= most {
-                break;
-            }
-        }
-        let extent = scratch.write(&blob)?;
-        (0..size.messages).for_each(|_| drop(from.pop_front()));
-        Ok(Some(Self { extent, runs: runs.into(), pulled_at, first, size }))
-    }
-
-    pub(super) fn read(&self, scratch: &mut Scratch, into: &mut Resident) -> io::Result<()> {
-        let blob = scratch.read(&self.extent)?;
-        let mut rest = &blob[..];
-        for run in &self.runs {
-            (0..run.len).for_each(|_| into.push_back(decode(&mut rest, run, self.pulled_at)));
+            let (bytes, crc) = (blob.len() - HEADER, crc32fast::hash(&blob[HEADER..]));
+            let header = Header { first, memory: size.memory(), bytes, crc };
+            header.encode(&mut blob);
+            scratch.append(&mut self.stream, &blob)?;
+            (0..size.messages).for_each(|_| drop(from.pop_front()));
+            self.next.get_or_insert(header);
+            self.size += size;
         }
         Ok(())
     }
 
-    pub(super) fn queue(&self) -> QueueId {
-        self.runs[0].epoch.queue
-    }
-
-    /// Its size while it is stored. A page that few of its messages use is mostly shared with others.
-    pub(super) fn on_disk(&self) -> Size {
-        let page = |run: &Run| PAGE_OVERHEAD.min(size_of::<Run>() + 8 * run.len);
-        let overhead = 2 * size_of::<Self>() + self.runs.iter().map(page).sum::<usize>();
-        Size { overhead: overhead.min(self.size.memory()), ..self.size }
+    /// Takes as many of the first segments as fit into `most` bytes of memory.
+    pub(super) fn read(&mut self, most: usize, scratch: &mut Scratch) -> io::Result<Resident> {
+        let mut read = Resident::default();
+        while let Some(header) = self.next.filter(|it| read.size.memory() + it.memory <= most) {
+            let length = HEADER + header.bytes;
+            let blob = scratch.peek(&self.stream, length + HEADER)?;
+            let (mut rest, next) = blob[HEADER..].split_at(header.bytes);
+            verify(rest, header.crc)?;
+            self.next = (!next.is_empty()).then(|| Header::decode(next)).transpose()?;
+            self.stream.consume(length);
+            let mut tenant = None;
+            while !rest.is_empty() {
+                let page = scratch.page(rest.get_u64_le());
+                let run = Run { epoch: Arc::clone(&self.epoch), page, len: 1 };
+                read.push_back(decode(&mut rest, &run, self.base, &mut tenant));
+            }
+        }
+        self.size -= read.size;
+        Ok(read)
     }
 }
 
@@ -93,6 +152,11 @@ fn encode(Held { message, tag, pulled_at, .. }: &Held, base: Instant, blob: &mut
     blob.put_u64_le(message.offset().get());
     blob.put_u64_le(tag.packed());
     put_field(blob, tag.extra.as_ref().and_then(|extra| extra.key.as_deref()));
+    blob.put_u8(tag.tenant().is_some().into());
+    if let Some(tenant) = tag.tenant() {
+        blob.put_u64_le(tenant.id());
+        put_field(blob, tenant.known_name());
+    }
     put_field(blob, message.key());
     put_field(blob, message.payload());
     blob.put_u64_le(message.headers().len() as u64);
@@ -105,12 +169,18 @@ fn encode(Held { message, tag, pulled_at, .. }: &Held, base: Instant, blob: &mut
     blob.put_u32_le(message.attempts());
 }
 
-/// The blob's checksum was verified.
-fn decode(blob: &mut &[u8], run: &Run, base: Instant) -> Held {
+/// The blob's checksum was verified. `last` is the previous message's tenant, which it may share.
+fn decode(blob: &mut &[u8], run: &Run, base: Instant, last: &mut Option<Tenant>) -> Held {
     let pulled_at = base + Duration::from_nanos(blob.get_u64_le());
     let offset = Offset::new(blob.get_u64_le()).expect("it was an offset");
-    let packed = blob.get_u64_le();
-    let extra = get_field(blob).map(|key| Box::new(Extra { key: Some(key), ..Extra::default() }));
+    let (packed, key) = (blob.get_u64_le(), get_field(blob));
+    let tenant = (blob.get_u8() == 1).then(|| {
+        let (id, name) = (blob.get_u64_le(), get_field(blob));
+        last.take_if(|last| last.known_name() != name.as_deref());
+        last.get_or_insert_with(|| Tenant::new(name.as_deref(), id)).clone()
+    });
+    let extra = (key.is_some() || tenant.is_some())
+        .then(|| Box::new(Extra { key, tenant, ..Extra::default() }));
     let parts = MessageParts {
         key: get_field(blob),
         payload: get_field(blob),

@@ -1,16 +1,15 @@
-//! Moves the later messages of a lane to the spill file and back.
+//! Moves the later messages of a lane or a backlog to the spill file and back.
 //!
-//! A lane's messages are, in order: `front`, `reading`, `stored`, `writing`, `back`. Sweeps start the
+//! Its messages are, in order: `front`, those on disk, those being written, `back`. Sweeps start the
 //! transfers and collect their results; the I/O happens on the spill thread, outside of the mutex.
 
-use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
 use keylane_source::{Offset, QueueId};
 use parking_lot::Mutex;
 
-use super::segment::Segment;
+use super::segment::Segments;
 use super::{Resident, Size, Waiting};
 use crate::pipeline::shared::scratch::{Job, Scratch};
 
@@ -26,6 +25,8 @@ pub(crate) struct SpillPlan {
     pub(crate) write_min: Option<usize>,
     /// The memory that is left for prefetching.
     pub(crate) room: usize,
+    /// Blocked keys have as much memory as they may get from tenants' backlogs.
+    pub(crate) are_lanes_full: bool,
     pub(crate) jobs: Vec<Job>,
     pub(crate) is_spilling: bool,
     pub(crate) error: Option<String>,
@@ -33,62 +34,67 @@ pub(crate) struct SpillPlan {
     pub(crate) unreadable: Vec<QueueId>,
 }
 
+/// When messages are read back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::pipeline::shard) enum Reading {
+    /// An empty front gets one segment even without room: it may be what frees the budget.
+    Always,
+    WithinRoom,
+    Never,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Tail {
-    reading: Option<Transfer<Result<Resident, (QueueId, io::Error)>>>,
-    stored: VecDeque<Segment>,
-    /// The sum of `stored`.
-    on_disk: Size,
-    writing: Option<Transfer<Written>>,
+    /// `None` while there are none, or the transfer has them.
+    stored: Option<Segments>,
+    transfer: Option<Transfer>,
     pub(super) back: Resident,
 }
 
-/// Messages that a job has.
+/// The messages that a job has. It reads first, and then writes.
 #[derive(Debug)]
-struct Transfer<T> {
-    size: Size,
+struct Transfer {
+    on_disk: Size,
+    writing: Size,
     first: Option<Offset>,
-    result: Arc<Mutex<Option<T>>>,
+    result: Arc<Mutex<Option<Result<Transferred, (QueueId, io::Error)>>>>,
 }
 
 #[derive(Debug)]
-struct Written {
-    segments: Vec<Segment>,
+struct Transferred {
+    read: Resident,
+    stored: Option<Segments>,
     unwritten: Resident,
-    error: Option<io::Error>,
+    write_error: Option<io::Error>,
 }
 
-impl<T: Send + 'static> Transfer<T> {
-    fn start(
-        size: Size,
-        first: Option<Offset>,
-        plan: &mut SpillPlan,
-        run: impl FnOnce(&mut Scratch) -> T + Send + 'static,
-    ) -> Self {
-        let result = Arc::new(Mutex::new(None));
-        let wanted = Arc::downgrade(&result);
-        plan.jobs.push(Box::new(move |scratch| {
-            if let Some(result) = wanted.upgrade() {
-                let value = run(scratch);
-                *result.lock() = Some(value);
-            }
-        }));
-        Self { size, first, result }
-    }
-
-    fn poll(&self) -> Option<T> {
-        self.result.lock().take()
+impl Transferred {
+    fn run(
+        mut self,
+        (reads, most): (usize, usize),
+        scratch: &mut Scratch,
+    ) -> Result<Self, (QueueId, io::Error)> {
+        if let Some(stored) = &mut self.stored {
+            self.read = stored.read(reads, scratch).map_err(|error| (stored.queue(), error))?;
+        }
+        let new = || Segments::starting_with(self.unwritten.messages.front()?, scratch);
+        self.stored = self.stored.take().or_else(new);
+        if let Some(stored) = &mut self.stored {
+            self.write_error = stored.write(&mut self.unwritten, most, scratch).err();
+        }
+        self.stored.take_if(|stored| stored.next().is_none());
+        Ok(self)
     }
 }
 
 impl Waiting {
-    /// Collects finished transfers, and starts the next ones.
-    pub(in crate::pipeline::shard) fn spill(&mut self, plan: &mut SpillPlan) {
+    /// Collects a finished transfer, and starts the next one.
+    pub(in crate::pipeline::shard) fn spill(&mut self, plan: &mut SpillPlan, reading: Reading) {
         let excess = self.front.size.memory().saturating_sub(plan.quota);
         if self.tail.is_none() && self.len() > 1 && plan.write_min.is_some_and(|min| excess > min) {
             let mut back = std::mem::take(&mut self.front);
             while (self.front.size.memory() < plan.quota
-                || !back.messages.front().is_some_and(Segment::can_store))
+                || !back.messages.front().is_some_and(Segments::can_store))
                 && let Some(held) = back.pop_front()
             {
                 self.front.push_back(held);
@@ -96,14 +102,12 @@ impl Waiting {
             self.tail = Some(Box::new(Tail { back, ..Tail::default() }));
         }
         let Some(tail) = &mut self.tail else { return };
-        tail.finish_write(plan);
-        tail.finish_read(&mut self.front, plan);
+        tail.finish_transfer(&mut self.front, plan);
         let is_low = self.front.size.memory() < plan.quota;
-        if is_low && tail.reading.is_none() {
-            tail.start_read(self.front.messages.is_empty(), plan);
-        }
-        if !(is_low && tail.is_resident()) {
-            tail.start_write(plan);
+        if tail.transfer.is_none() && !(is_low && tail.is_resident()) {
+            let is_starved = self.front.messages.is_empty() && reading == Reading::Always;
+            let may_read = is_low && reading != Reading::Never;
+            tail.start_transfer(if may_read { tail.to_read(is_starved, plan) } else { 0 }, plan);
         }
         match self.tail.take_if(|tail| tail.is_resident()) {
             Some(tail) => self.front.append(tail.back),
@@ -115,80 +119,61 @@ impl Waiting {
 impl Tail {
     pub(super) fn sizes(&self) -> (Size, Size) {
         let mut resident = self.back.size;
-        self.reading.iter().for_each(|it| resident += it.size);
-        self.writing.iter().for_each(|it| resident += it.size);
-        (resident, self.on_disk)
+        self.transfer.iter().for_each(|it| resident += it.writing);
+        let on_disk = self.transfer.as_ref().map(|it| it.on_disk);
+        (resident, on_disk.or(self.stored.as_ref().map(Segments::on_disk)).unwrap_or_default())
     }
 
     pub(super) fn first(&self) -> Option<Offset> {
-        let reading = self.reading.as_ref().and_then(|it| it.first);
-        let writing = self.writing.as_ref().and_then(|it| it.first);
-        reading.or(self.stored.front().map(|it| it.first)).or(writing).or(self.back.first())
+        let stored = self.stored.as_ref().and_then(Segments::next).map(|(first, _)| first);
+        stored.or(self.transfer.as_ref().and_then(|it| it.first)).or(self.back.first())
     }
 
     fn is_resident(&self) -> bool {
-        self.reading.is_none() && self.stored.is_empty() && self.writing.is_none()
+        self.stored.is_none() && self.transfer.is_none()
     }
 
-    fn start_write(&mut self, plan: &mut SpillPlan) {
-        let is_worth_it = plan.write_min.is_some_and(|min| self.back.size.memory() > min);
-        let is_plain = self.back.messages.front().is_some_and(Segment::can_store);
-        if self.writing.is_some() || !is_worth_it || !is_plain {
+    /// The memory of the segments to read now.
+    fn to_read(&self, is_starved: bool, plan: &SpillPlan) -> usize {
+        let Some(stored) = &self.stored else { return 0 };
+        let next =
+            stored.next().map(|(_, memory)| memory).filter(|it| *it <= plan.room || is_starved);
+        next.map_or(0, |next| next.max(plan.quota.min(plan.room)))
+    }
+
+    fn start_transfer(&mut self, reads: usize, plan: &mut SpillPlan) {
+        let writes = plan.write_min.is_some_and(|min| self.back.size.memory() > min)
+            && self.back.messages.front().is_some_and(Segments::can_store);
+        if reads == 0 && !writes {
             return;
         }
-        let (unwritten, most) = (std::mem::take(&mut self.back), plan.quota.min(SEGMENT_MAX));
-        self.writing =
-            Some(Transfer::start(unwritten.size, unwritten.first(), plan, move |scratch| {
-                let mut written = Written { segments: Vec::new(), unwritten, error: None };
-                loop {
-                    match Segment::write(&mut written.unwritten, most, scratch) {
-                        Ok(Some(segment)) => written.segments.push(segment),
-                        end => return Written { error: end.err(), ..written },
-                    }
-                }
-            }));
-    }
-
-    fn finish_write(&mut self, plan: &mut SpillPlan) {
-        let Some(written) = self.writing.as_ref().and_then(Transfer::poll) else { return };
-        self.writing = None;
-        written.segments.iter().for_each(|segment| self.on_disk += segment.on_disk());
-        self.stored.extend(written.segments);
-        let newer = std::mem::replace(&mut self.back, written.unwritten);
-        self.back.append(newer);
-        if let Some(error) = written.error {
-            plan.error = Some(format!("cannot write to the spill file: {error}"));
-        }
-    }
-
-    /// A lane that `is_starved` reads one segment even without room: it may be what frees the budget.
-    fn start_read(&mut self, is_starved: bool, plan: &mut SpillPlan) {
-        let (mut segments, mut size) = (Vec::new(), Size::default());
-        while size.memory() < plan.quota
-            && let Some(segment) = self.stored.pop_front_if(|it| {
-                it.size.memory() <= plan.room || (is_starved && segments.is_empty())
-            })
-        {
-            plan.room = plan.room.saturating_sub(segment.size.memory());
-            self.on_disk -= segment.on_disk();
-            size += segment.size;
-            segments.push(segment);
-        }
-        let Some(first) = segments.first().map(|segment| segment.first) else { return };
-        self.reading = Some(Transfer::start(size, Some(first), plan, move |scratch| {
-            let mut read = Resident::default();
-            for segment in segments {
-                segment.read(scratch, &mut read).map_err(|error| (segment.queue(), error))?;
+        plan.room = plan.room.saturating_sub(reads);
+        let (first, (_, mut on_disk)) = (self.first(), self.sizes());
+        on_disk.overhead += reads;
+        let unwritten = if writes { std::mem::take(&mut self.back) } else { Resident::default() };
+        let (writing, result) = (unwritten.size, Arc::new(Mutex::new(None)));
+        let (read, stored) = (Resident::default(), self.stored.take());
+        let job = Transferred { read, stored, unwritten, write_error: None };
+        let (wanted, most) = (Arc::downgrade(&result), plan.quota.min(SEGMENT_MAX));
+        plan.jobs.push(Box::new(move |scratch| {
+            if let Some(result) = wanted.upgrade() {
+                let transferred = job.run((reads, most), scratch);
+                *result.lock() = Some(transferred);
             }
-            Ok(read)
         }));
+        self.transfer = Some(Transfer { on_disk, writing, first, result });
     }
 
-    fn finish_read(&mut self, front: &mut Resident, plan: &mut SpillPlan) {
-        match self.reading.as_ref().and_then(Transfer::poll) {
-            Some(Ok(read)) => {
-                self.reading = None;
+    fn finish_transfer(&mut self, front: &mut Resident, plan: &mut SpillPlan) {
+        match self.transfer.as_ref().and_then(|transfer| transfer.result.lock().take()) {
+            Some(Ok(Transferred { read, stored, unwritten, write_error })) => {
+                (self.transfer, self.stored) = (None, stored);
                 front.append(read);
+                let newer = std::mem::replace(&mut self.back, unwritten);
+                self.back.append(newer);
+                if let Some(error) = write_error {
+                    plan.error = Some(format!("cannot write to the spill file: {error}"));
+                }
             }
             // The transfer stays, so that no later message passes the missing ones.
             Some(Err((queue, error))) => {

@@ -8,6 +8,7 @@ impl Lanes {
     pub(in crate::pipeline::shard) fn audit(
         &self,
         is_in_call: impl Fn(LaneRef) -> bool,
+        is_with_tenant: impl Fn(LaneRef) -> bool,
         is_outside: impl Fn(LaneName<&[u8]>, u64) -> bool,
     ) -> Audited {
         for (slot, lane) in &self.lanes {
@@ -16,7 +17,7 @@ impl Lanes {
             let has_first = lane.head.is_some() || !lane.rest.is_empty();
             let timed = |at| self.timers.iter().any(|((due, _), of)| *due == at && *of == id);
             let comes = match &lane.state {
-                LaneState::Ready => has_first && self.ready.contains(&id),
+                LaneState::Ready => has_first && (self.ready.contains(&id) || is_with_tenant(id)),
                 LaneState::Running => is_in_call(id),
                 LaneState::Blocked(Wait::Timer { at, .. }) => lane.head.is_some() && timed(*at),
                 LaneState::Outside => {
@@ -27,6 +28,7 @@ impl Lanes {
                 LaneState::Purging => has_first && self.purging.contains(&id),
                 LaneState::Idle => !has_first && !lane.kept.is_empty(),
                 LaneState::Blocked(Wait::Refused) => lane.head.is_some(),
+                LaneState::Blocked(Wait::Paused) => has_first && self.has_rules(),
                 LaneState::Blocked(Wait::Stop) => true,
             };
             ensure!(comes, "the lane {id:?} waits for nothing: {lane:?}");

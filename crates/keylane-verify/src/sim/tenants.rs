@@ -1,0 +1,269 @@
+//! Draws tenants and rules, changes the rules at run time, and checks what both promise.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use keylane_source::{Message, Offset, QueueId};
+use keylane_testkit::guarantee::{CallId, Lane, MemberId};
+
+use super::broker::position;
+use super::plan::{MS, Plan, SECOND};
+use super::process::Process;
+use super::random::Random;
+use super::world::{Item, World};
+use crate::config::{
+    CircuitBreaker, Config, Effect, Limits, Mode, Rate, Rule, StartFrom, Subject, Tenants, Until,
+};
+use crate::pipeline::Call;
+use crate::pipeline::shared::chunk::LaneName;
+use crate::time::Clock;
+
+/// What a run draws about tenants and rules.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Tenancy {
+    /// 0: the run has none.
+    tenants: u64,
+    /// Some messages name another tenant than the rest of their key.
+    mixes: bool,
+    /// In every other process, the function fails for some messages.
+    fails: bool,
+    /// Consecutive processes have different functions, or none.
+    pub(super) changes: bool,
+    /// Most keys of one tenant fail until the faults end, and only restarts cause redeliveries.
+    is_down: bool,
+    limits: Limits,
+    holds: bool,
+    rules: f64,
+}
+
+/// What is observed of one process.
+#[derive(Default)]
+pub(super) struct TenantNotes {
+    calls: HashMap<CallId, u64>,
+    rules: Vec<Rule>,
+    /// The highest end of any rule that it has had.
+    ends: HashMap<QueueId, u64>,
+}
+
+/// For each key of a queue: the offsets of its last delivery and its newest.
+pub(super) type Deliveries = HashMap<(QueueId, Lane), (Offset, Offset)>;
+
+impl Tenancy {
+    /// The version of a process's function.
+    fn version(self, member: MemberId) -> Option<u32> {
+        let version = if self.changes { member.0 % 3 } else { 0 };
+        (self.tenants > 0 && version < 2).then_some(version)
+    }
+
+    /// `None`: the function fails.
+    fn of(self, member: MemberId, message: &Message) -> Option<u64> {
+        let offset = message.offset().get();
+        if self.fails && member.0 % 2 == 1 && offset % 29 == 9 {
+            return None;
+        }
+        let guest = u64::from(self.mixes && offset % 41 == 3);
+        Some((number(message) + guest + u64::from(self.version(member)?)) % self.tenants)
+    }
+}
+
+fn number(message: &Message) -> u64 {
+    message.key().unwrap_or_default().iter().map(|byte| u64::from(*byte)).sum()
+}
+
+fn name(tenant: u64) -> Bytes {
+    format!("tenant-{tenant}").into()
+}
+
+impl Plan {
+    /// Draws from a stream of its own, so that other runs stay as they are.
+    pub(super) fn with_tenants(mut self, seed: u64) -> Self {
+        let random = &mut Random::new(seed.rotate_left(11) ^ 0x7E4A);
+        if self.options.mode != Mode::KeySharded || !random.chance(0.25) {
+            return self;
+        }
+        let breaker = CircuitBreaker::default().failures(random.pick(&[2, 20]));
+        let rate = Rate::per_second(random.pick(&[100, 5_000])).burst(random.pick(&[1, 40]));
+        let limits = Limits::default()
+            .concurrency(random.pick(&[None, None, Some(1), Some(2)]))
+            .rate(random.chance(0.2).then_some(rate))
+            .circuit_breaker(random.chance(0.6).then_some(breaker));
+        self.tenancy = Tenancy {
+            tenants: random.pick(&[0, 1, 2, 2, 3, 40]),
+            mixes: random.chance(0.5),
+            fails: random.chance(0.3),
+            // A change of routing stores outputs again.
+            changes: random.chance(0.2) && !self.has_transactions,
+            is_down: random.chance(0.4),
+            limits,
+            holds: random.chance(0.3),
+            rules: random.pick(&[0.0, 0.002, 0.02]),
+        };
+        (self.options.rules, self.calls_max) = (Some(Vec::new()), None);
+        self.tenancy.is_down &= !self.routes && self.orderly.is_none() && self.tenancy.tenants > 1;
+        if self.tenancy.is_down {
+            self.take_tenant_down(random);
+        }
+        self
+    }
+
+    /// Its keys are too many for the commit metadata, and its queues change their owner often.
+    fn take_tenant_down(&mut self, random: &mut Random) {
+        let (options, faults) = (&mut self.options, &mut self.faults);
+        (self.metadata_max, self.hot_key, self.no_key, self.empty_key) = (160, 0.0, 0.0, 0.0);
+        self.keys = (0..60).map(|n| format!("key-{n}").into()).collect();
+        (self.messages, self.queues) = (self.messages.clamp(500, 1_000), self.queues.min(2));
+        (self.chaos, self.processes) = (self.chaos.max(5 * SECOND), self.processes.max(2));
+        (options.in_flight_is_explicit, options.span_is_explicit) = (false, false);
+        (options.in_flight_max, options.queue_in_flight_max) = (options.in_flight_max.max(7), None);
+        (options.span_max, options.fetch_max) =
+            (options.span_max.max(65), options.fetch_max.max(20));
+        (options.fetch_bytes_max, options.start_from) = (1 << 20, Some(StartFrom::Earliest));
+        options.in_flight_bytes_max = random.pick(&[200_000, 1 << 20]);
+        options.spill = random.chance(0.5).then(|| ("".into(), 1 << 30));
+        options.commit_interval = options.commit_interval.min(20 * MS);
+        (options.failure.attempts_max, options.flow.dead_key_after) = (None, None);
+        (self.isolation.compacts, self.isolation.operates, self.tenancy.rules) = (0.0, 0.0, 0.0);
+        (faults.truncates, faults.offset_moved, faults.recreated) = (0.0, 0.0, 0.0);
+        (faults.loses, faults.expels, faults.lock_lost) = (0.0, 0.0, 0.0);
+        faults.moves = faults.moves.max(0.3);
+    }
+
+    /// Gives a process its tenant function.
+    pub(super) fn give_tenants(&self, member: MemberId, config: &mut Config) {
+        let tenancy = self.tenancy;
+        let function = move |message: &Message| match tenancy.of(member, message) {
+            Some(tenant) => Ok(Some(name(tenant))),
+            None => Err("no tenant".into()),
+        };
+        config.tenants = tenancy.version(member).map(|version| {
+            let tenants = Tenants::by(function).version(version).limits(tenancy.limits);
+            tenants.hold_on_try_later(tenancy.holds)
+        });
+    }
+}
+
+impl World {
+    /// A call has one tenant, and that stays within its limit.
+    pub(super) fn check_tenant(&mut self, member: MemberId, call: CallId, message: &Message) {
+        let tenancy = self.plan.tenancy;
+        let is_down = tenancy.is_down && number(message).is_multiple_of(tenancy.tenants);
+        // Some of its keys succeed, and are redelivered with the others.
+        self.is_stuck |= !self.calm && is_down && !number(message).is_multiple_of(5);
+        if tenancy.version(member).is_none() {
+            return;
+        }
+        let tenant = tenancy.of(member, message).unwrap_or(u64::MAX);
+        let desk = &mut self.desks[member.0 as usize];
+        let is_mixed = *desk.tenants.calls.entry(call).or_insert(tenant) != tenant;
+        let tickets = self.tickets.iter().filter(|it| it.member == member).map(|it| it.call);
+        let mut open: Vec<_> =
+            desk.calls.values().map(|it| it.id).chain(tickets).chain([call]).collect();
+        open.retain(|it| desk.tenants.calls.get(it) == Some(&tenant));
+        open.sort_unstable_by_key(|it| it.0);
+        open.dedup();
+        if is_mixed || tenancy.limits.concurrency.flatten().is_some_and(|most| open.len() > most) {
+            self.wrong(format!("{member:?}: tenant {tenant} has {open:?}; mixed: {is_mixed}"));
+        }
+    }
+
+    /// An owner delivers this message.
+    pub(super) fn note_delivery(&mut self, member: MemberId, item: &Item) {
+        let (tenancy, known) = (self.plan.tenancy, self.broker.queue(item.queue));
+        let writer = known.writer.filter(|_| known.metadata.starts_with("keylane3:"));
+        if writer.is_some_and(|writer| tenancy.version(writer) != tenancy.version(member)) {
+            self.wrong(format!("{member:?} calls {} under the tenants of {writer:?}", item.queue));
+        }
+        if tenancy.is_down {
+            let entry = self.deliveries.entry((item.queue, item.lane.clone()));
+            let (last, newest) = entry.or_insert((item.offset, item.offset));
+            (*last, *newest) = (item.offset, item.offset.max(*newest));
+        }
+    }
+
+    /// After all redeliveries, each key has ended on its newest message.
+    pub(super) fn check_last_deliveries(&mut self) {
+        let stale = self.deliveries.iter().filter(|(_, (last, newest))| last < newest);
+        if let Some((queue, (last, newest))) = stale.map(|((queue, _), it)| (*queue, *it)).min() {
+            self.wrong(format!("{queue}: a key ends on {last}, though it has had {newest}"));
+        }
+    }
+
+    /// No call starts with a message that a rule covers.
+    pub(super) fn check_rules(&mut self, member: MemberId, call: &Call) {
+        let tenancy = self.plan.tenancy;
+        for (index, message) in call.messages.iter().enumerate() {
+            let lane = call.tags[index].lane_name(message, &call.run(index).epoch);
+            let covers = |Rule { subject, effect }: &&Rule| {
+                let is_named = match subject {
+                    Subject::Key(key) => lane == LaneName::Key(key),
+                    Subject::Tenant(it) => {
+                        tenancy.of(member, message).map(name).as_ref() == Some(it)
+                    }
+                };
+                is_named
+                    && match effect {
+                        Effect::Skip(Until::Offsets(ends))
+                        | Effect::DeadLetter(Until::Offsets(ends)) => {
+                            ends[0].0 == message.queue() && message.offset().get() < ends[0].1.get()
+                        }
+                        effect => *effect == Effect::Pause,
+                    }
+            };
+            if let Some(rule) = self.desk(member).tenants.rules.iter().find(covers).cloned() {
+                self.wrong(format!(
+                    "{member:?} calls offset {} despite {rule:?}",
+                    message.offset()
+                ));
+            }
+        }
+    }
+
+    /// A rule has skipped this message.
+    pub(super) fn check_ruled(&mut self, member: MemberId, queue: QueueId, offset: Offset) {
+        if self.desk(member).tenants.ends.get(&queue).is_none_or(|end| offset.get() >= *end) {
+            self.wrong(format!("{queue} {offset} is skipped beyond the end of every rule"));
+        }
+    }
+
+    fn draw_rule(&mut self, member: MemberId) -> Rule {
+        let plan = std::sync::Arc::clone(&self.plan);
+        let queue = &self.broker.queues[self.random.index(self.broker.queues.len())];
+        let (queue, end) = (queue.id, self.random.between(queue.begin, queue.end + 20));
+        let names_tenant = plan.tenancy.version(member).is_some() && self.random.chance(0.5);
+        let subject = match names_tenant {
+            true => Subject::Tenant(name(self.random.below(plan.tenancy.tenants.min(3)))),
+            false => Subject::Key(plan.keys[self.random.index(plan.keys.len().min(3))].clone()),
+        };
+        let until = Until::Offsets(vec![(queue, position(end))]);
+        let effect = match self.random.index(5) {
+            0 => Effect::Pause,
+            1 if names_tenant => Effect::Limit(Limits::default().weight(9).concurrency(1)),
+            // No more than the limit that the rule replaces.
+            1 | 2 => Effect::Limit(Limits::default().rate(Rate::per_second(3).burst(1))),
+            3 if plan.has_sink => Effect::DeadLetter(until),
+            _ => Effect::Skip(until),
+        };
+        let highest = self.desk(member).tenants.ends.entry(queue).or_default();
+        *highest = if matches!(effect, Effect::Skip(_)) { end.max(*highest) } else { *highest };
+        Rule::new(subject, effect)
+    }
+}
+
+impl Process {
+    /// Replaces the rules now and then, and removes them when the faults end.
+    pub(super) fn change_rules(&self, world: &super::world::SharedWorld) {
+        let Some(flow) = self.source_loop.flow() else { return };
+        let mut world = world.lock();
+        let (chance, had_rules) =
+            (world.plan.tenancy.rules, !world.desk(self.member).tenants.rules.is_empty());
+        if !(world.fault(chance) || (world.calm && had_rules)) {
+            return;
+        }
+        let count = if world.calm { 0 } else { world.random.index(3) };
+        let rules: Vec<_> = (0..count).map(|_| world.draw_rule(self.member)).collect();
+        world.trace.line(|| format!("{:?} gets {rules:?}", self.member));
+        world.desk(self.member).tenants.rules.clone_from(&rules);
+        drop(world);
+        flow.set_rules(rules, Clock.now());
+    }
+}

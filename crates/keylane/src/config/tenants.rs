@@ -1,0 +1,147 @@
+//! The option `tenants`, and the limits of one tenant.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use keylane_source::Message;
+
+use super::{CircuitBreaker, Rate, RouteBy, within};
+use crate::error::Error;
+use crate::outcome::BoxError;
+
+/// The settings of [`tenants`](crate::ConsumerBuilder::tenants).
+///
+/// ```
+/// use keylane::{Limits, Rate, Tenants};
+///
+/// // Keys look like "customer/order".
+/// let tenants = Tenants::by(|message| {
+///     let key = message.key_bytes();
+///     Ok(key.and_then(|key| Some(key.slice(..key.iter().position(|byte| *byte == b'/')?))))
+/// })
+/// .version(1)
+/// .limits(Limits::default().concurrency(8).rate(Rate::per_second(200)));
+/// ```
+#[derive(Clone)]
+pub struct Tenants {
+    pub(crate) name: RouteBy,
+    pub(crate) version: Option<u64>,
+    pub(crate) limits: Limits,
+    pub(crate) holds_on_try_later: bool,
+}
+
+impl Tenants {
+    /// Derives the tenant's name from a message. If the function returns `None`, fails or panics,
+    /// the message is delivered in key order under the tenant with the empty name.
+    ///
+    /// It runs where [`route_by`](crate::ConsumerBuilder::route_by) does, and must return the same
+    /// name for the same message.
+    pub fn by(
+        name: impl Fn(&Message) -> Result<Option<Bytes>, BoxError> + Send + Sync + 'static,
+    ) -> Self {
+        let (name, limits) = (Arc::new(name), Limits::default());
+        Self { name, version: None, limits, holds_on_try_later: false }
+    }
+
+    /// Makes each topic a tenant, so that [weights](Limits::weight) set priorities between topics.
+    pub fn by_topic() -> Self {
+        let topic = |it: &Message| Ok(Some(Bytes::copy_from_slice(it.queue().topic().as_bytes())));
+        // Outside the range of the versions that users choose.
+        Self { version: Some(1 << u32::BITS), ..Self::by(topic) }
+    }
+
+    /// Identifies the function, which lets commit metadata name whole tenants. A queue can then be
+    /// read beyond `span_max` past a tenant's backlog, and a restart does not repeat the other
+    /// tenants' messages. Default: none.
+    ///
+    /// **Change it whenever the function changes**, or a restart may skip unfinished messages.
+    #[must_use]
+    pub fn version(mut self, version: u32) -> Self {
+        self.version = Some(version.into());
+        self
+    }
+
+    /// Sets the limits of every tenant. A [`Rule`](crate::Rule) overrides them for one.
+    #[must_use]
+    pub fn limits(mut self, limits: Limits) -> Self {
+        self.limits = limits;
+        self
+    }
+
+    /// Lets [`Outcome::TryLater`](crate::Outcome::TryLater) hold all of the tenant's keys for its
+    /// delay, as HTTP's `Retry-After` asks. Default: `false`.
+    #[must_use]
+    pub fn hold_on_try_later(mut self, holds: bool) -> Self {
+        self.holds_on_try_later = holds;
+        self
+    }
+}
+
+impl fmt::Debug for Tenants {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tenants").field("limits", &self.limits).finish_non_exhaustive()
+    }
+}
+
+/// The limits of a tenant in one consumer. A rule inherits what it does not set from
+/// [`Tenants::limits`], and passing `None` removes an inherited limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct Limits {
+    pub(crate) weight: Option<u32>,
+    pub(crate) concurrency: Option<Option<usize>>,
+    pub(crate) rate: Option<Option<Rate>>,
+    pub(crate) circuit_breaker: Option<Option<CircuitBreaker>>,
+}
+
+impl Limits {
+    /// Sets the tenant's share of listener time while tenants compete. Default: 1; 1 to 1,000.
+    ///
+    /// A heavier tenant may also occupy more of the workers, so keep weights small.
+    #[must_use]
+    pub fn weight(mut self, weight: u32) -> Self {
+        self.weight = Some(weight);
+        self
+    }
+
+    /// Limits the tenant's concurrent calls, including open tickets. Default: none; at least 1.
+    #[must_use]
+    pub fn concurrency(mut self, calls: impl Into<Option<usize>>) -> Self {
+        self.concurrency = Some(calls.into());
+        self
+    }
+
+    /// Limits the rate of the tenant's messages. Default: none.
+    #[must_use]
+    pub fn rate(mut self, rate: impl Into<Option<Rate>>) -> Self {
+        self.rate = Some(rate.into());
+        self
+    }
+
+    /// Sets the tenant's own circuit breaker, which suspends its calls and its failure policy while
+    /// none of its calls succeed. Default: the settings of the consumer's breaker, or else the
+    /// default ones.
+    #[must_use]
+    pub fn circuit_breaker(mut self, breaker: impl Into<Option<CircuitBreaker>>) -> Self {
+        self.circuit_breaker = Some(breaker.into());
+        self
+    }
+
+    /// Fills in what is not set.
+    pub(crate) fn or(self, defaults: Self) -> Self {
+        Self {
+            weight: self.weight.or(defaults.weight),
+            concurrency: self.concurrency.or(defaults.concurrency),
+            rate: self.rate.or(defaults.rate),
+            circuit_breaker: self.circuit_breaker.or(defaults.circuit_breaker),
+        }
+    }
+
+    pub(crate) fn check(self) -> Result<(), Error> {
+        within("limits.weight", self.weight.unwrap_or(1), 1, 1_000)?;
+        within("limits.concurrency", self.concurrency.flatten().unwrap_or(1), 1, usize::MAX)?;
+        let check_rate = |it: Rate| it.check("limits.rate.per_second", "limits.rate.burst");
+        self.rate.flatten().map_or(Ok(()), check_rate)?;
+        self.circuit_breaker.flatten().map_or(Ok(()), CircuitBreaker::check)
+    }
+}

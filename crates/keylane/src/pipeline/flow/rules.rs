@@ -1,0 +1,174 @@
+//! The rules in force, indexed by key and tenant.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use ahash::HashMap;
+use bytes::Bytes;
+use keylane_source::{Message, Position, QueueId};
+
+use super::rate::RateLimit;
+use crate::config::{Effect, Limits, Rate, Rule, Subject, Until};
+use crate::pipeline::shared::chunk::{LaneName, Tag};
+use crate::pipeline::shared::epoch::Epoch;
+use crate::report::ShownKey;
+
+/// How many rules a description names.
+const NAMED: usize = 5;
+
+/// What rules do with a message instead of a call. The greater one wins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Ruling {
+    Pause,
+    Skip,
+    DeadLetter,
+}
+
+/// An immutable set of rules.
+#[derive(Debug, Default)]
+pub(crate) struct Rules {
+    all: Vec<Rule>,
+    keys: HashMap<Bytes, Effects>,
+    tenants: HashMap<Bytes, Effects>,
+    has_rulings: bool,
+    limits_keys: bool,
+}
+
+/// All rules of one subject.
+#[derive(Debug, Default)]
+struct Effects {
+    is_paused: bool,
+    limits: Limits,
+    discards: Vec<(Ruling, End)>,
+}
+
+#[derive(Debug)]
+enum End {
+    TimestampMs(i64),
+    Offsets(BTreeMap<QueueId, Position>),
+}
+
+impl Effects {
+    fn discard(&self, message: &Message) -> Option<Ruling> {
+        let covers = |end: &End| match end {
+            End::TimestampMs(end) => message.timestamp_ms().is_some_and(|at| at < *end),
+            End::Offsets(ends) => {
+                ends.get(&message.queue()).is_some_and(|end| message.offset().get() < end.get())
+            }
+        };
+        self.discards.iter().filter(|(_, end)| covers(end)).map(|(ruling, _)| *ruling).max()
+    }
+}
+
+impl Rules {
+    pub(crate) fn new(all: Vec<Rule>) -> Self {
+        let mut rules = Self::default();
+        for Rule { subject, effect } in &all {
+            let (effects, is_key) = match subject {
+                Subject::Key(key) => (rules.keys.entry(key.clone()).or_default(), true),
+                Subject::Tenant(name) => (rules.tenants.entry(name.clone()).or_default(), false),
+            };
+            let end = |until: &Until| match until {
+                Until::TimestampMs(end) => End::TimestampMs(*end),
+                Until::Offsets(ends) => End::Offsets(ends.iter().copied().collect()),
+            };
+            match effect {
+                Effect::Pause => effects.is_paused = true,
+                Effect::Limit(limits) => effects.limits = limits.or(effects.limits),
+                Effect::Skip(until) => effects.discards.push((Ruling::Skip, end(until))),
+                Effect::DeadLetter(it) => effects.discards.push((Ruling::DeadLetter, end(it))),
+            }
+            rules.has_rulings |= !effects.discards.is_empty() || (is_key && effects.is_paused);
+            rules.limits_keys |= is_key && effects.limits.rate.is_some();
+        }
+        Self { all, ..rules }
+    }
+
+    pub(crate) fn all(&self) -> &[Rule] {
+        &self.all
+    }
+
+    /// Returns whether [`ruling`](Self::ruling) can return anything.
+    pub(crate) fn has_rulings(&self) -> bool {
+        self.has_rulings
+    }
+
+    pub(super) fn limits_keys(&self) -> bool {
+        self.limits_keys
+    }
+
+    /// A paused tenant has no ruling: its messages stay in its backlog.
+    pub(crate) fn ruling(&self, message: &Message, tag: &Tag, epoch: &Epoch) -> Option<Ruling> {
+        let key = match tag.lane_name(message, epoch) {
+            LaneName::Key(key) => self.keys.get(key),
+            _ => None,
+        };
+        let tenant = tag.tenant().and_then(|tenant| self.tenants.get(tenant.known_name()?));
+        let discard = key.into_iter().chain(tenant).filter_map(|it| it.discard(message)).max();
+        discard.or(key.is_some_and(|it| it.is_paused).then_some(Ruling::Pause))
+    }
+
+    /// A tenant's own limits, and whether it is paused.
+    pub(super) fn of_tenant(&self, name: &[u8]) -> (Limits, bool) {
+        self.tenants.get(name).map(|it| (it.limits, it.is_paused)).unwrap_or_default()
+    }
+
+    fn key_rate(&self, key: &[u8]) -> Option<Option<Rate>> {
+        self.keys.get(key)?.limits.rate
+    }
+
+    /// Describes the first few rules that `is_wanted`. Empty if there are none.
+    pub(super) fn describe(&self, is_wanted: impl Fn(&Rule) -> bool, hide_keys: bool) -> String {
+        let describe = |Rule { subject, effect }: &Rule| {
+            let (kind, name) = match subject {
+                Subject::Key(key) => ("key", key),
+                Subject::Tenant(name) => ("tenant", name),
+            };
+            let verb = match effect {
+                Effect::Pause => "pause",
+                Effect::Limit(_) => "limit",
+                Effect::Skip(_) => "skip",
+                Effect::DeadLetter(_) => "dead-letter",
+            };
+            format!("{verb} {kind} {}", ShownKey::new(Some(name), hide_keys))
+        };
+        let mut wanted = self.all.iter().filter(|rule| is_wanted(rule));
+        let mut parts: Vec<_> = wanted.by_ref().take(NAMED).map(describe).collect();
+        parts
+            .extend(Some(wanted.count()).filter(|more| *more > 0).map(|n| format!("and {n} more")));
+        parts.join(", ")
+    }
+}
+
+/// The token buckets of one shard's keys whose rate a rule sets.
+#[derive(Debug, Default)]
+pub(crate) struct RuledRates(HashMap<Bytes, RateLimit>);
+
+impl RuledRates {
+    /// Takes a token, or returns when there is one. The outer `None`: no rule sets the key's rate.
+    pub(crate) fn take_token(
+        &mut self,
+        key: &[u8],
+        rules: &Rules,
+        now: Instant,
+    ) -> Option<Option<Instant>> {
+        let Some(rate) = rules.limits_keys.then(|| rules.key_rate(key))?? else {
+            return Some(None);
+        };
+        let bucket = self.0.entry(Bytes::copy_from_slice(key));
+        let bucket = bucket.or_insert_with(|| RateLimit::new(rate, 1, now));
+        if bucket.calls(now) == 0 {
+            return Some(bucket.next_due(now));
+        }
+        bucket.take(1, now);
+        Some(None)
+    }
+
+    /// Buckets that remain keep their deficit.
+    pub(crate) fn apply(&mut self, rules: &Rules, now: Instant) {
+        let convert = |(key, bucket): (Bytes, RateLimit)| {
+            rules.key_rate(&key)?.map(|rate| (key, bucket.with_rate(rate, now)))
+        };
+        self.0 = self.0.drain().filter_map(convert).collect();
+    }
+}

@@ -1,0 +1,309 @@
+//! One tenant's limits and breaker, and the shards that wait for them. A state machine without clock
+//! or I/O.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use super::workers::{Occupant, Workers};
+use crate::config::Limits;
+use crate::control::{TenantState, TenantStatus};
+use crate::observer::Event;
+use crate::pipeline::flow::admission::CallReport;
+use crate::pipeline::flow::breaker::{Breaker, Exhaustion};
+use crate::pipeline::flow::rate::RateLimit;
+use crate::pipeline::flow::rules::Rules;
+use crate::pipeline::shared::tenant::Tenant;
+use crate::report::ShownKey;
+
+/// How long a turn is kept for a shard that has its notice. It may have nothing left to call.
+const TURN_KEPT: Duration = Duration::from_millis(10);
+
+/// While this many calls of a failing tenant hang, its probes are this far apart.
+const HUNG_PROBES: (usize, Duration) = (2, Duration::from_secs(10));
+
+/// The right to start one call.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Grant {
+    pub(crate) messages: usize,
+    pub(crate) is_probe: bool,
+    pub(crate) weight: u32,
+    /// The mean duration of the tenant's calls, if one has ended.
+    pub(crate) estimate: Option<Duration>,
+    pub(super) has_tokens: bool,
+}
+
+/// What a consumer knows about one tenant.
+#[derive(Debug)]
+pub(super) struct Account {
+    tenant: Tenant,
+    limits: Limits,
+    is_paused: bool,
+    occupant: Occupant,
+    started_at: Instant,
+    held_until: Option<Instant>,
+    rate: Option<Box<RateLimit>>,
+    /// Created by the first failure.
+    breaker: Option<Box<Breaker>>,
+    opened_at: Option<Instant>,
+    /// The shards that were denied, oldest first. They take turns, so that none starves.
+    queue: VecDeque<Queued>,
+    /// The reason for the denials has changed, which a drain needs to know.
+    notifies_all: bool,
+    /// Its entries in the table's timers and in its list of crowded tenants.
+    pub(super) due: Option<Instant>,
+    pub(super) is_crowded: bool,
+}
+
+#[derive(Debug)]
+struct Queued {
+    shard: usize,
+    /// Set with its notice.
+    turn_ends: Option<Instant>,
+}
+
+impl Account {
+    pub(super) fn new(
+        tenant: &Tenant,
+        rules: &Rules,
+        defaults: Limits,
+        batch_max: usize,
+        now: Instant,
+    ) -> Self {
+        let mut account = Self {
+            tenant: tenant.clone(),
+            limits: Limits::default(),
+            is_paused: false,
+            occupant: Occupant { id: tenant.id(), weight: 1, running: 0, mean: None },
+            started_at: now,
+            held_until: None,
+            rate: None,
+            breaker: None,
+            opened_at: None,
+            queue: VecDeque::new(),
+            notifies_all: false,
+            due: None,
+            is_crowded: false,
+        };
+        account.configure(rules, defaults, batch_max, now);
+        account
+    }
+
+    pub(super) fn configure(
+        &mut self,
+        rules: &Rules,
+        defaults: Limits,
+        batch_max: usize,
+        now: Instant,
+    ) {
+        let (own, is_paused) = rules.of_tenant(self.tenant.name());
+        self.notifies_all |= is_paused != self.is_paused;
+        (self.limits, self.is_paused) = (own.or(defaults), is_paused);
+        self.occupant.weight = self.limits.weight.unwrap_or(1);
+        self.rate = self.limits.rate.flatten().map(|rate| {
+            Box::new(match self.rate.take() {
+                Some(bucket) => bucket.with_rate(rate, now),
+                None => RateLimit::new(rate, batch_max, now),
+            })
+        });
+        match (self.limits.circuit_breaker.flatten(), &mut self.breaker) {
+            (Some(options), Some(breaker)) => breaker.set_options(options),
+            (_, breaker) => *breaker = None,
+        }
+    }
+
+    pub(super) fn admit(
+        &mut self,
+        shard: usize,
+        messages: usize,
+        workers: &Workers,
+        now: Instant,
+    ) -> Result<Grant, TenantState> {
+        self.expire(now);
+        let place = self.queue.iter().position(|queued| queued.shard == shard);
+        if place.unwrap_or(self.queue.len()) >= self.room(workers, now) {
+            match place {
+                Some(place) => self.queue[place].turn_ends = None,
+                None => self.queue.push_back(Queued { shard, turn_ends: None }),
+            }
+            return Err(self.obstacle(now).unwrap_or(TenantState::Limited));
+        }
+        place.map(|place| self.queue.remove(place));
+        let Occupant { weight, mean: estimate, .. } = self.occupant;
+        let has_tokens = self.rate.is_some();
+        let mut grant = Grant { messages, is_probe: false, weight, estimate, has_tokens };
+        if let Some(breaker) = self.breaker.as_mut().filter(|breaker| breaker.is_open()) {
+            breaker.start_probe(now);
+            (grant.messages, grant.is_probe) = (1, true);
+        }
+        if let Some(rate) = &mut self.rate {
+            grant.messages = grant.messages.min(rate.call_size());
+            rate.take(grant.messages, now);
+        }
+        self.occupant.running += 1;
+        self.started_at = now;
+        Ok(grant)
+    }
+
+    pub(super) fn refund(&mut self, grant: Grant, used: usize, now: Instant) {
+        self.rate.iter_mut().for_each(|rate| rate.refund(grant.messages - used));
+        if used == 0 {
+            self.occupant.running -= 1;
+            self.breaker.iter_mut().filter(|_| grant.is_probe).for_each(|it| it.cancel_probe(now));
+        }
+    }
+
+    pub(super) fn extend(&mut self) {
+        self.occupant.running += 1;
+    }
+
+    pub(super) fn end(&mut self, took: Duration) {
+        self.occupant.running -= 1;
+        self.occupant.mean = Some(self.occupant.mean.map_or(took, |mean| (mean * 7 + took) / 8));
+    }
+
+    pub(super) fn hold(&mut self, until: Instant, now: Instant) {
+        self.notifies_all |= self.held_until.is_none_or(|before| before <= now);
+        self.held_until = self.held_until.max(Some(until));
+    }
+
+    fn expire(&mut self, now: Instant) {
+        self.queue.retain(|queued| queued.turn_ends.is_none_or(|at| now < at));
+        self.breaker.iter_mut().for_each(|breaker| breaker.expire(now));
+    }
+
+    fn probe_at(&self) -> Option<Instant> {
+        let at = self.breaker.as_ref()?.probe_at()?;
+        let is_hung = self.occupant.running >= HUNG_PROBES.0;
+        Some(if is_hung { at.max(self.started_at + HUNG_PROBES.1) } else { at })
+    }
+
+    /// What stops the tenant as a whole, apart from probes.
+    fn obstacle(&self, now: Instant) -> Option<TenantState> {
+        let is_held = self.held_until.is_some_and(|until| now < until);
+        match () {
+            () if self.is_paused => Some(TenantState::Paused),
+            () if self.probe_at().is_some() => Some(TenantState::Failing),
+            () => is_held.then_some(TenantState::Held),
+        }
+    }
+
+    /// How many calls could start now.
+    fn room(&self, workers: &Workers, now: Instant) -> usize {
+        if self.is_paused || self.held_until.is_some_and(|until| now < until) {
+            return 0;
+        }
+        let limits = [
+            self.limits.concurrency.flatten().map(|it| it.saturating_sub(self.occupant.running)),
+            self.rate.as_ref().map(|rate| rate.calls(now)),
+            self.probe_at().map(|at| usize::from(at <= now)),
+        ];
+        limits.into_iter().flatten().fold(workers.room(self.occupant, now), usize::min)
+    }
+
+    pub(super) fn needs_settling(&self) -> bool {
+        !self.queue.is_empty() || self.breaker.as_ref().is_some_and(|it| !it.events.is_empty())
+    }
+
+    /// Notifies the queued shards whose turn it is. Returns when that has to be repeated.
+    pub(super) fn call_shards(
+        &mut self,
+        workers: &Workers,
+        now: Instant,
+        mut notify: impl FnMut(usize),
+    ) -> Option<Instant> {
+        self.expire(now);
+        let notifies_all = std::mem::take(&mut self.notifies_all);
+        self.queue.front()?;
+        let room = if notifies_all { usize::MAX } else { self.room(workers, now) };
+        for queued in self.queue.iter_mut().take(room).filter(|it| it.turn_ends.is_none()) {
+            queued.turn_ends = Some(now + TURN_KEPT);
+            notify(queued.shard);
+        }
+        let awaited = [
+            self.held_until,
+            self.probe_at(),
+            self.breaker.as_ref().and_then(|breaker| breaker.expires_at()),
+            self.rate.as_ref().and_then(|rate| rate.next_due(now)),
+        ];
+        let awaited =
+            awaited.into_iter().flatten().filter(|at| room < self.queue.len() && *at > now);
+        awaited.chain(self.queue.iter().filter_map(|queued| queued.turn_ends)).min()
+    }
+
+    /// Returns whether another tenant's call, when it ends, may give this one room.
+    pub(super) fn waits_for_workers(&self, workers: &Workers, now: Instant) -> bool {
+        !self.queue.is_empty() && workers.room(self.occupant, now) < self.queue.len()
+    }
+
+    pub(super) fn record_success(&mut self, is_retry: bool, started: Instant, now: Instant) {
+        self.breaker.iter_mut().for_each(|it| it.record_success(is_retry, started, now));
+    }
+
+    fn breaker(&mut self) -> Option<&mut Breaker> {
+        let options = self.limits.circuit_breaker.flatten()?;
+        Some(self.breaker.get_or_insert_with(|| Box::new(Breaker::new(options))))
+    }
+
+    /// Returns whether the tenant's breaker excuses the call. `None`: it has no breaker. Failures
+    /// during an outage of the whole service do not open it.
+    pub(super) fn record(
+        &mut self,
+        report: &mut CallReport<'_>,
+        is_outage: bool,
+        now: Instant,
+    ) -> Option<bool> {
+        if self.breaker.is_none() && report.error.is_none() {
+            return self.limits.circuit_breaker.flatten().map(|_| false);
+        }
+        let running = self.occupant.running;
+        let breaker = self.breaker()?;
+        if report.says_nothing() {
+            breaker.cancel_probe(now);
+            return Some(false);
+        }
+        let is_ignored = is_outage && report.succeeded.is_empty() && !breaker.is_open();
+        Some(!is_ignored && report.record_in(breaker, None, running, now))
+    }
+
+    pub(super) fn judge(&mut self, first_failure: Option<Instant>, now: Instant) -> Exhaustion {
+        let latency = self.occupant.mean.unwrap_or_default();
+        self.breaker().map_or(Exhaustion::Confirmed, |it| it.judge(first_failure, latency, now))
+    }
+
+    pub(super) fn has_opened_since(&self, since: Instant) -> bool {
+        self.opened_at.is_some_and(|at| at >= since)
+    }
+
+    pub(super) fn take_events(&mut self, hide_keys: bool, now: Instant) -> Vec<Event> {
+        let tenant = || ShownKey::new(Some(self.tenant.name()), hide_keys);
+        let events = self.breaker.iter_mut().flat_map(|breaker| breaker.events.drain(..));
+        let convert = |event| match event {
+            Event::BreakerOpened { error } => {
+                self.opened_at = Some(now);
+                Some(Event::TenantFailing { tenant: tenant(), error })
+            }
+            Event::BreakerClosed { open_for } => {
+                Some(Event::TenantRecovered { tenant: tenant(), open_for })
+            }
+            _ => None,
+        };
+        events.filter_map(convert).collect()
+    }
+
+    /// Ranks it for eviction. `None`: it is in use.
+    pub(super) fn worth(&self, now: Instant) -> Option<(bool, Instant)> {
+        let is_restricted =
+            self.obstacle(now).is_some() || self.rate.as_ref().is_some_and(|it| !it.is_full(now));
+        (self.occupant.running == 0 && self.queue.is_empty())
+            .then_some((is_restricted, self.started_at))
+    }
+
+    pub(super) fn describe(&self, status: &mut TenantStatus, now: Instant) {
+        let is_limited = self.queue.iter().any(|queued| queued.turn_ends.is_none());
+        let usual = if is_limited { TenantState::Limited } else { TenantState::Active };
+        status.state = self.obstacle(now).unwrap_or(usual);
+        (status.running, status.weight) = (self.occupant.running as u64, self.occupant.weight);
+        let failing = self.breaker.as_ref().filter(|breaker| breaker.is_open());
+        status.error = failing.map(|breaker| breaker.last_error().to_owned());
+    }
+}

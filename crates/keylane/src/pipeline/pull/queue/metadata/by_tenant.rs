@@ -1,0 +1,67 @@
+//! Commit metadata that names whole tenants, whose keys are too many to list.
+
+use std::collections::BTreeMap;
+
+use super::{Ahead, ByKey, Census, Encoder, Listed, Metadata};
+use crate::pipeline::shared::tenant::stable_hash;
+
+impl Encoder<'_> {
+    /// The inherited statement, while it says more than this epoch knows and the watermark is the one
+    /// that it was written for.
+    pub(super) fn inherited_by_tenant(&self) -> Option<Metadata> {
+        let keys = self.reading.finished_before.keys.as_ref().filter(|it| it.tenants.is_some())?;
+        let is_valid = self.watermark.get() == self.reading.start.get()
+            && self.tracker.position().get() < keys.frontier
+            && !self.reading.epoch.outputs.are_possible();
+        self.encode_alone(is_valid.then(|| keys.below(keys.frontier))?)
+    }
+
+    pub(super) fn by_tenant(
+        &self,
+        census: &Census,
+        routing: u64,
+        version: u64,
+    ) -> Option<Metadata> {
+        // The version takes the room of one key at most.
+        let (room, salt) = (Ahead::keys_within(self.most).checked_sub(1)?, self.reading.epoch.salt);
+        let backlog = |(&hash, &offset)| (hash, Listed { offset, hash, is_exact: true });
+        let mut tenants: BTreeMap<_, _> = census.tenants.iter().map(backlog).collect();
+        let (mut listed, mut by_tenant) = (Vec::new(), BTreeMap::<u64, Vec<Listed>>::new());
+        let keys = self.listed(census);
+        let mut entries = keys.len() + tenants.len();
+        for key in keys {
+            match census.keys[&key.hash].tenancy.one() {
+                Some(it) => by_tenant.entry(stable_hash(it.name(), salt)).or_default().push(key),
+                None => listed.push(key),
+            }
+        }
+        let mut by_tenant: Vec<_> = by_tenant.into_iter().collect();
+        by_tenant.sort_by_key(|(_, keys)| std::cmp::Reverse(keys.len()));
+        for (hash, keys) in by_tenant {
+            if entries <= room {
+                listed.extend(keys);
+                continue;
+            }
+            // The tenants with the most keys are listed in their place.
+            entries -= keys.len() - usize::from(!tenants.contains_key(&hash));
+            let first = Listed { hash, ..keys[0] };
+            tenants.entry(hash).and_modify(|it| *it = first.min(*it)).or_insert(first);
+        }
+        tenants.first_key_value()?;
+        listed.extend(tenants.into_values());
+        listed.sort_unstable_by_key(|entry| entry.offset);
+        let first_left_out = listed.get(room).map_or(u64::MAX, |entry| entry.offset);
+        let mut keys = ByKey::new(routing, salt);
+        keys.tenants = Some(version);
+        self.encode_alone(keys.with(self.frontier(census)?.min(first_left_out), listed))
+    }
+
+    /// Without runs: one could skip a message behind a redelivered one of its key.
+    fn encode_alone(&self, keys: ByKey) -> Option<Metadata> {
+        let truncated_at = Some(keys.frontier.max(self.watermark.get()));
+        let mut all = Ahead::default();
+        (all.keys, all.version) = (Some(keys), self.version);
+        let (text, _) = all.encode(self.watermark, self.most, &Ahead::default())?;
+        Some(Metadata { text, truncated_at })
+    }
+}

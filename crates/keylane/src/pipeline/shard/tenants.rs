@@ -1,0 +1,301 @@
+//! The tenants of one shard: what waits for each, and whose turn it is.
+//!
+//! Pending messages move to their tenant's backlog, and ready lanes to the tenant of their first
+//! message. A backlog comes after the lanes and before `pending` in the [order of places](super), so a
+//! flood over many keys is one long queue that can be spilled.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use ahash::{HashMap, HashSet};
+use slab::Slab;
+
+use super::held::Held;
+use super::keys::LaneRef;
+use super::waiting::{Reading, SpillPlan};
+use crate::control::TenantState;
+use crate::pipeline::flow::tenants::Grant;
+use crate::pipeline::shared::tenant::{Tenant, TenantId};
+
+mod backlog;
+mod turns;
+
+pub(super) use backlog::Backlog;
+
+use self::backlog::Hosts;
+use self::turns::{Share, Turns};
+
+/// Refers to a tenant while it has a backlog, a ready lane or a call in this shard.
+pub(super) type Slot = usize;
+
+/// The waiting work of a shard, by tenant.
+#[derive(Debug, Default)]
+pub(super) struct TenantQueues {
+    queues: Slab<TenantQueue>,
+    slots: HashMap<TenantId, Slot>,
+    hosts: Hosts,
+    turns: Turns,
+    /// Tenants at whose backlog's front a rule may apply. Kept only while there are rulings.
+    unchecked: Option<Vec<TenantId>>,
+}
+
+/// The work of one tenant.
+#[derive(Debug)]
+pub(super) struct TenantQueue {
+    pub(super) tenant: Tenant,
+    /// One for each epoch, sorted. They take turns.
+    pub(super) backlogs: Vec<Backlog>,
+    next_backlog: usize,
+    /// An entry may be stale.
+    ready: VecDeque<LaneRef>,
+    lanes_first: bool,
+    running: usize,
+    share: Share,
+    /// Why it was denied. It then waits for a notice.
+    pub(super) denied: Option<TenantState>,
+}
+
+impl TenantQueue {
+    fn has_work(&self) -> bool {
+        !self.ready.is_empty() || self.backlogs.iter().any(|it| it.front().is_some())
+    }
+
+    /// The next backlog that has a message in memory.
+    fn backlog(&self) -> Option<usize> {
+        let all = self.backlogs.len();
+        (0..all)
+            .map(|it| (self.next_backlog + it) % all)
+            .find(|&it| self.backlogs[it].front().is_some())
+    }
+}
+
+impl TenantQueues {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &TenantQueue> {
+        self.queues.iter().map(|(_, queue)| queue)
+    }
+
+    pub(super) fn backlogs(&self) -> impl Iterator<Item = (&TenantQueue, &Backlog)> {
+        self.iter().flat_map(|queue| queue.backlogs.iter().map(move |backlog| (queue, backlog)))
+    }
+
+    /// The memory that keeps this epoch's keys in order across tenants, for each epoch.
+    pub(super) fn key_memory(&self) -> impl Iterator<Item = (u64, usize)> {
+        self.hosts.memory()
+    }
+
+    fn slot(&mut self, tenant: &Tenant) -> Slot {
+        *self.slots.entry(tenant.id()).or_insert_with(|| {
+            self.queues.insert(TenantQueue {
+                tenant: tenant.clone(),
+                backlogs: Vec::new(),
+                next_backlog: 0,
+                ready: VecDeque::new(),
+                lanes_first: true,
+                running: 0,
+                share: Share::default(),
+                denied: None,
+            })
+        })
+    }
+
+    /// Appends a new message: to the backlog that has its key already, or else to its tenant's.
+    pub(super) fn push(&mut self, held: Held, tenant: &Tenant) {
+        let own = || *self.slots.get(&tenant.id()).unwrap_or(&self.queues.vacant_key());
+        let slot = self.hosts.add(&held, own);
+        if !self.queues.contains(slot) {
+            let created = self.slot(tenant);
+            debug_assert_eq!(created, slot, "a host keeps its slot while it has the key");
+        }
+        let (queue, epoch) = (&mut self.queues[slot], held.epoch.number);
+        let found = queue.backlogs.binary_search_by_key(&epoch, |backlog| backlog.epoch);
+        let index = found.unwrap_or_else(|index| {
+            queue.backlogs.insert(index, Backlog::new(epoch));
+            index
+        });
+        let was_empty = queue.backlogs[index].front().is_none();
+        queue.backlogs[index].push(held, queue.tenant.id());
+        if was_empty {
+            self.refresh(slot);
+            self.check_later(slot);
+        }
+    }
+
+    pub(super) fn add_ready(&mut self, lane: LaneRef, tenant: &Tenant) {
+        let slot = self.slot(tenant);
+        self.queues[slot].ready.push_back(lane);
+        self.refresh(slot);
+    }
+
+    pub(super) fn has_runnable(&self) -> bool {
+        self.turns.first().is_some()
+    }
+
+    /// Estimates the messages that could start now, up to `most`.
+    pub(super) fn callable_messages(&self, most: usize) -> usize {
+        let mut count = 0;
+        for queue in self.turns.iter().map(|slot| &self.queues[slot]) {
+            count += queue.ready.len() + queue.backlogs.iter().map(Backlog::len).sum::<usize>();
+            if count >= most {
+                return most;
+            }
+        }
+        count
+    }
+
+    /// The tenant whose turn it is, and whether its lanes go before its backlog. They alternate.
+    pub(super) fn next(&mut self) -> Option<(Slot, Tenant, bool)> {
+        let slot = self.turns.first()?;
+        let queue = &mut self.queues[slot];
+        queue.lanes_first = !queue.lanes_first;
+        queue.next_backlog = queue.backlog().map_or(0, |index| index + 1);
+        Some((slot, queue.tenant.clone(), queue.lanes_first))
+    }
+
+    pub(super) fn pop_ready(&mut self, slot: Slot) -> Option<LaneRef> {
+        self.queues[slot].ready.pop_front()
+    }
+
+    /// Takes the tenant's next message, if it is `wanted`.
+    pub(super) fn pop_if(
+        &mut self,
+        slot: Slot,
+        wanted: impl FnOnce(&Held) -> bool,
+    ) -> Option<Held> {
+        let index = self.queues[slot].backlog()?;
+        self.queues[slot].backlogs[index].front().is_some_and(wanted).then(|| self.pop(slot, index))
+    }
+
+    fn pop(&mut self, slot: Slot, index: usize) -> Held {
+        let queue = &mut self.queues[slot];
+        let held = queue.backlogs[index].pop(queue.tenant.id());
+        if queue.backlogs[index].is_empty() {
+            queue.backlogs.remove(index);
+        }
+        self.hosts.remove(&held);
+        held
+    }
+
+    /// Takes a message that `is_ruled` from the front of any backlog, whatever holds its tenant back.
+    pub(super) fn pop_ruled(&mut self, is_ruled: impl Fn(&Held) -> bool) -> Option<Held> {
+        loop {
+            let id = *self.unchecked.as_ref()?.last()?;
+            if let Some(&slot) = self.slots.get(&id) {
+                let mut backlogs = self.queues[slot].backlogs.iter();
+                if let Some(index) = backlogs.position(|it| it.front().is_some_and(&is_ruled)) {
+                    return Some(self.pop(slot, index));
+                }
+                self.refresh(slot);
+            }
+            self.unchecked.as_mut()?.pop();
+        }
+    }
+
+    pub(super) fn has_unchecked(&self) -> bool {
+        self.unchecked.as_ref().is_some_and(|tenants| !tenants.is_empty())
+    }
+
+    fn check_later(&mut self, slot: Slot) {
+        self.unchecked.iter_mut().for_each(|it| it.push(self.queues[slot].tenant.id()));
+    }
+
+    pub(super) fn rules_changed(&mut self, has_rulings: bool) {
+        self.unchecked = has_rulings.then(|| self.iter().map(|it| it.tenant.id()).collect());
+    }
+
+    pub(super) fn deny(&mut self, slot: Slot, reason: TenantState) {
+        self.queues[slot].denied = Some(reason);
+        self.check_later(slot);
+        self.refresh(slot);
+    }
+
+    /// The tenant has a notice.
+    pub(super) fn allow(&mut self, tenant: TenantId) {
+        let Some(&slot) = self.slots.get(&tenant) else { return };
+        self.queues[slot].denied = None;
+        self.refresh(slot);
+    }
+
+    /// Lets every tenant ask again.
+    pub(super) fn allow_all(&mut self) {
+        let denied = self.iter().filter(|it| it.denied.is_some()).map(|it| it.tenant.id());
+        denied.collect::<Vec<_>>().into_iter().for_each(|tenant| self.allow(tenant));
+    }
+
+    /// A call has started. Returns what it was charged in advance.
+    pub(super) fn start(&mut self, slot: Slot, grant: Grant, is_probe: bool) -> Duration {
+        let queue = &mut self.queues[slot];
+        queue.running += 1;
+        let charged = self.turns.start(slot, &mut queue.share, grant, is_probe);
+        self.refresh(slot);
+        charged
+    }
+
+    /// A ticket or a remainder outlives its call.
+    pub(super) fn extend(&mut self, tenant: &Tenant) {
+        let slot = self.slot(tenant);
+        self.queues[slot].running += 1;
+    }
+
+    pub(super) fn end(&mut self, tenant: &Tenant, charged: Duration, took: Duration) {
+        let slot = self.slots[&tenant.id()];
+        let queue = &mut self.queues[slot];
+        queue.running -= 1;
+        self.turns.end(slot, &mut queue.share, charged, took);
+        self.refresh(slot);
+    }
+
+    /// Brings the tenant's place in the turns up to date, and removes it if nothing of it is left.
+    pub(super) fn refresh(&mut self, slot: Slot) {
+        let queue = &mut self.queues[slot];
+        let is_runnable = queue.denied.is_none() && queue.has_work();
+        self.turns.set_runnable(slot, &mut queue.share, is_runnable, queue.denied.is_some());
+        if queue.backlogs.is_empty() && queue.ready.is_empty() && queue.running == 0 {
+            self.slots.remove(&self.queues.remove(slot).tenant.id());
+        }
+    }
+
+    /// Returns whether a drain has to wait for a tenant: for its limit, or for the disk.
+    pub(super) fn delays_drain(&self) -> bool {
+        let goes_on = |it: &TenantQueue| it.denied.is_none_or(|it| it == TenantState::Limited);
+        self.iter().any(|it| goes_on(it) && !(it.backlogs.is_empty() && it.ready.is_empty()))
+    }
+
+    pub(super) fn drop_epoch(&mut self, epoch: u64) {
+        self.hosts.drop_epoch(epoch);
+        for slot in self.all_slots() {
+            self.queues[slot].backlogs.retain(|backlog| backlog.epoch != epoch);
+            self.queues[slot].ready.retain(|lane| lane.epoch != epoch);
+            self.refresh(slot);
+        }
+    }
+
+    /// [Ages](Held::age) the messages that still share a fetch buffer.
+    pub(super) fn age(&mut self) {
+        self.queues.iter_mut().flat_map(|(_, it)| &mut it.backlogs).for_each(Backlog::age);
+    }
+
+    /// Moves messages to and from the spill file, and returns whether any have arrived. What is read
+    /// for a tenant with blocked lanes may only join them, so it is read only while there is room.
+    pub(super) fn spill(&mut self, plan: &mut SpillPlan, blocked: &HashSet<TenantId>) -> bool {
+        let mut has_loaded = false;
+        for slot in self.all_slots() {
+            let queue = &mut self.queues[slot];
+            let reading = match blocked.contains(&queue.tenant.id()) {
+                true if plan.are_lanes_full => Reading::Never,
+                true => Reading::WithinRoom,
+                false => Reading::Always,
+            };
+            let loaded = queue.backlogs.iter_mut().map(|it| it.spill(plan, reading));
+            if loaded.filter(|has_loaded| *has_loaded).count() > 0 {
+                has_loaded = true;
+                self.refresh(slot);
+                self.check_later(slot);
+            }
+        }
+        has_loaded
+    }
+
+    fn all_slots(&self) -> Vec<Slot> {
+        self.queues.iter().map(|(slot, _)| slot).collect()
+    }
+}

@@ -1,0 +1,127 @@
+//! A tenant's new messages, and the table that keeps a key in order across tenants.
+
+use std::collections::BTreeMap;
+use std::collections::hash_map::Entry;
+
+use ahash::{HashMap, RandomState};
+
+use super::Slot;
+use crate::pipeline::shard::held::Held;
+use crate::pipeline::shard::waiting::{Reading, SpillPlan, Waiting};
+use crate::pipeline::shared::chunk::LaneName;
+use crate::pipeline::shared::tenant::TenantId;
+
+/// The messages of one epoch that wait for a tenant's turn, by offset.
+#[derive(Debug)]
+pub(in crate::pipeline::shard) struct Backlog {
+    pub(in crate::pipeline::shard) epoch: u64,
+    waiting: Waiting,
+    /// The number of its messages whose own tenant is another one, or unknown.
+    guests: usize,
+}
+
+fn is_guest(held: &Held, host: TenantId) -> bool {
+    held.tag.tenant().is_none_or(|own| own.id() != host || own.known_name().is_none())
+}
+
+impl Backlog {
+    pub(super) fn new(epoch: u64) -> Self {
+        Self { epoch, waiting: Waiting::default(), guests: 0 }
+    }
+
+    pub(in crate::pipeline::shard) fn waiting(&self) -> &Waiting {
+        &self.waiting
+    }
+
+    pub(in crate::pipeline::shard) fn has_guests(&self) -> bool {
+        self.guests > 0
+    }
+
+    /// The next message, unless it is on disk.
+    pub(in crate::pipeline::shard) fn front(&self) -> Option<&Held> {
+        self.waiting.front()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty() && !self.waiting.has_tail()
+    }
+
+    pub(super) fn push(&mut self, held: Held, host: TenantId) {
+        self.guests += usize::from(is_guest(&held, host));
+        self.waiting.push_back(held);
+    }
+
+    pub(super) fn pop(&mut self, host: TenantId) -> Held {
+        let held = self.waiting.pop_front().expect("its front was seen");
+        self.guests -= usize::from(is_guest(&held, host));
+        held
+    }
+
+    pub(super) fn age(&mut self) {
+        self.waiting.age();
+    }
+
+    /// Returns whether messages have arrived at its front.
+    pub(super) fn spill(&mut self, plan: &mut SpillPlan, reading: Reading) -> bool {
+        let before = self.len();
+        self.waiting.spill(plan, reading);
+        self.len() > before
+    }
+}
+
+/// For each key with messages in a backlog, the tenant that has them. Later messages of the key join
+/// them there, whatever their own tenant is. Two keys with one hash only share a backlog.
+#[derive(Debug, Default)]
+pub(super) struct Hosts {
+    hasher: RandomState,
+    epochs: BTreeMap<u64, HashMap<u64, Host>>,
+}
+
+#[derive(Debug)]
+struct Host {
+    slot: Slot,
+    messages: usize,
+}
+
+impl Hosts {
+    /// `None` for a message that waits for no other.
+    fn hash(&self, held: &Held) -> Option<u64> {
+        let name = held.lane_name();
+        (!matches!(name, LaneName::Alone(..))).then(|| self.hasher.hash_one(name))
+    }
+
+    /// Counts a message, and returns its host.
+    pub(super) fn add(&mut self, held: &Held, own: impl FnOnce() -> Slot) -> Slot {
+        let Some(hash) = self.hash(held) else { return own() };
+        let keys = self.epochs.entry(held.epoch.number).or_default();
+        let host = keys.entry(hash).or_insert_with(|| Host { slot: own(), messages: 0 });
+        host.messages += 1;
+        host.slot
+    }
+
+    pub(super) fn remove(&mut self, held: &Held) {
+        let Some(hash) = self.hash(held) else { return };
+        let keys = self.epochs.get_mut(&held.epoch.number).expect("its epoch has a backlog");
+        let Entry::Occupied(mut host) = keys.entry(hash) else { unreachable!("it was added") };
+        host.get_mut().messages -= 1;
+        if host.get().messages == 0 {
+            host.remove();
+        }
+        if keys.capacity() > 4 * keys.len() + 32 {
+            keys.shrink_to_fit();
+        }
+    }
+
+    pub(super) fn drop_epoch(&mut self, epoch: u64) {
+        self.epochs.remove(&epoch);
+    }
+
+    /// A table is about half full on average.
+    pub(super) fn memory(&self) -> impl Iterator<Item = (u64, usize)> {
+        self.epochs.iter().map(|(epoch, keys)| (*epoch, 2 * keys.len() * size_of::<(u64, Host)>()))
+    }
+}

@@ -1,0 +1,104 @@
+//! Commit metadata that names tenants.
+
+use std::collections::HashMap;
+
+use keylane::{Bytes, ConsumerBuilder};
+use keylane_testkit::script::ScriptedSource;
+
+use super::*;
+
+type Builder = ConsumerBuilder<ScriptedSource>;
+
+const MESSAGES: u64 = 8_000;
+
+/// Even offsets belong to 2,000 keys of the tenant that is down in the first run.
+fn topic() -> Script {
+    let script = Script::new();
+    script.keep_metadata(4_096);
+    let key =
+        |at: u64| format!("{}/{}", if at.is_multiple_of(2) { "down" } else { "up" }, at % 4_000);
+    script.append(q(0), (0..MESSAGES).map(|at| Message::new(q(0), offset(at)).with_key(key(at))));
+    script
+}
+
+/// Runs until `finished` messages are, while those fail that `is_down`.
+fn run_with_outage(script: &Script, tenants: Tenants, is_down: fn(u64) -> bool, finished: u64) {
+    let builder = Consumer::builder(script.restart()).failure(no_retry()).tenants(tenants);
+    script.assign(q(0));
+    let listener = listen::each(move |message, _| {
+        Ok(if is_down(message.offset().get()) { Outcome::Retry } else { Outcome::Done })
+    });
+    let consumer = builder.commit_interval(5 * MS).start(listener).unwrap();
+    eventually("the healthy messages", || {
+        let metrics = consumer.metrics();
+        metrics.succeeded + metrics.finished_before == finished
+    });
+    consumer.stop(PATIENCE).unwrap();
+    let metadata = script.look(|state| state.stored(q(0))).unwrap().metadata;
+    assert!(metadata.starts_with("keylane3:"), "{metadata}");
+}
+
+/// Finishes the topic, and returns the deliveries.
+fn finish(script: &Script, options: impl FnOnce(Builder) -> Builder) -> Log<(u64, Bytes)> {
+    let (builder, calls) = (Consumer::builder(script.restart()).stop_at_end(true), Log::default());
+    script.assign(q(0));
+    let seen = calls.clone();
+    let listener = listen::each(move |message, _| {
+        seen.push((message.offset().get(), message.key_bytes().cloned().unwrap()));
+        Ok(Outcome::Done)
+    });
+    options(builder).start(listener).unwrap().wait().unwrap();
+    calls
+}
+
+/// Returns how many odd offsets are redelivered.
+fn repeats(script: &Script, options: impl FnOnce(Builder) -> Builder) -> u64 {
+    let calls = finish(script, options);
+    assert_eq!(calls.count(|it| it.0 % 2 == 0) as u64, MESSAGES / 2, "a message was lost");
+    calls.count(|it| it.0 % 2 == 1) as u64
+}
+
+#[test]
+fn restarts_repeat_no_message_of_the_other_tenants() {
+    // Without a breaker, all of the tenant's messages end up in the lanes of their keys.
+    for limits in [Limits::default(), Limits::default().circuit_breaker(None)] {
+        let script = topic();
+        for _ in 0..2 {
+            run_with_outage(&script, by_prefix().limits(limits), |at| at % 2 == 0, MESSAGES / 2);
+        }
+        assert_eq!(repeats(&script, |it| it.tenants(by_prefix())), 0);
+    }
+}
+
+#[test]
+fn another_function_or_none_voids_the_metadata() {
+    let renamed = || Tenants::by(|_| Ok(Some("all".into())));
+    let options: [&dyn Fn(Builder) -> Builder; 4] = [
+        &|it| it,
+        &|it| it.tenants(by_prefix().version(2)),
+        &|it| it.tenants(renamed().version(1)),
+        &|it| it.tenants(Tenants::by(|_| Err("no tenant".into())).version(1)),
+    ];
+    for options in options {
+        let script = topic();
+        run_with_outage(&script, by_prefix(), |at| at % 2 == 0, MESSAGES / 2);
+        // An undeclared change shows only at the first message that is listed for its tenant.
+        assert!(repeats(&script, options) > MESSAGES / 4);
+    }
+}
+
+#[test]
+fn a_key_that_is_replayed_for_one_tenant_ends_on_its_last_message() {
+    // The first 100 odd offsets succeed under the tenant that is down. Their keys go on under another.
+    let tenants = || {
+        let name = |at: u64| if at.is_multiple_of(2) || at < 200 { "down" } else { "up" };
+        let limits = Limits::default().circuit_breaker(None);
+        Tenants::by(move |it| Ok(Some(name(it.offset().get()).into()))).version(1).limits(limits)
+    };
+    let script = topic();
+    run_with_outage(&script, tenants(), |at| at % 2 == 0, MESSAGES / 2);
+    let calls = finish(&script, |it| it.tenants(tenants()));
+    let last: HashMap<_, _> = calls.all().into_iter().map(|(at, key)| (key, at)).collect();
+    assert!(last.values().all(|at| *at >= 4_000), "a key ends on an old message");
+    assert_eq!(calls.count(|it| it.0 % 2 == 1), 200);
+}
