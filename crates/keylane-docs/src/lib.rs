@@ -18,6 +18,7 @@ documents! {
     cli "docs/cli.md"
     failures "docs/failures.md"
     flow_control "docs/flow-control.md"
+    tenants "docs/tenants.md"
     from_orderly_listener "docs/from-orderly-listener.md"
     json "docs/json.md"
     operations "docs/operations.md"

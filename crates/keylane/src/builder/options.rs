@@ -286,7 +286,17 @@ mod tests {
         let others: Vec<_> = methods.filter(|name| !known.contains(&format!("`{name}`"))).collect();
         assert_eq!(
             others,
-            ["route_by", "hasher", "barrier", "dead_letters", "observer", "check", "start", "tenants", "rules"]
+            [
+                "route_by",
+                "hasher",
+                "barrier",
+                "dead_letters",
+                "observer",
+                "check",
+                "start",
+                "tenants",
+                "rules"
+            ]
         );
     }
 

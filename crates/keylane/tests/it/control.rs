@@ -290,7 +290,10 @@ fn a_seek_before_the_first_offset_replays_whatever_out_of_range_says() {
 
 #[test]
 fn an_action_on_one_message_does_not_cancel_one_on_its_whole_key() {
-    for (action, stored) in [(Action::Retry, &[0, 1, 2, 3][..]), (Action::Skip, &[0, 2, 3])] {
+    // The letters that were sent together with the refused one are sent again behind it.
+    for (action, stored) in
+        [(Action::Retry, &[0, 2, 3, 1, 2, 3][..]), (Action::Skip, &[0, 2, 3, 2, 3])]
+    {
         let (rig, letters) = (Rig::with_queues(1), Letters::planned([Plan::Store, Plan::Refuse]));
         rig.produce_all(q(0), ["K"; 4]);
         let builder = rig.builder().failure(no_retry()).dead_letters(letters.clone());

@@ -85,7 +85,8 @@ fn an_outage_of_one_tenant_uses_no_attempts_and_stops_no_other() {
 
 #[test]
 fn a_poison_message_of_a_healthy_tenant_is_dead_lettered_with_its_labels() {
-    let (rig, sink) = (Rig::with_queues(1), keylane_testkit::dead_letters::MemoryDeadLetters::new());
+    let (rig, sink) =
+        (Rig::with_queues(1), keylane_testkit::dead_letters::MemoryDeadLetters::new());
     let policy = FailurePolicy::default().backoff(MS, MS).attempts_max(2);
     let builder = rig.builder().failure(policy).dead_letters(sink.clone()).tenants(by_prefix());
     let builder = builder.route_by(|message| Ok(message.key_bytes().map(|key| key.slice(1..))));
