@@ -32,6 +32,16 @@ impl Field {
         })
     }
 
+    /// Identifies the field in commit metadata, which is void once the field changes. The value is
+    /// stored, so it must stay the same in every release.
+    pub(crate) fn version(&self) -> u32 {
+        let text = match self {
+            Self::Header(name) => format!("header\0{name}"),
+            Self::Json(path) => format!("json\0{}", path.join("\0")),
+        };
+        ((xxhash_rust::xxh3::xxh3_64(text.as_bytes()) >> 32) as u32).max(1)
+    }
+
     /// Returns a string's content, or the text of any other value except `null`.
     fn find<'a>(&self, message: &'a Message) -> Found<'a> {
         match (self, message.payload()) {
@@ -48,6 +58,7 @@ pub(crate) struct Routing {
     /// `None`: the message's own key.
     pub(crate) key: Option<Field>,
     pub(crate) tenant: Option<Field>,
+    pub(crate) topics_are_tenants: bool,
 }
 
 impl Routing {
@@ -61,21 +72,14 @@ impl Routing {
     }
 
     pub(crate) fn tenant<'a>(&self, message: &'a Message) -> Option<Cow<'a, [u8]>> {
-        self.tenant.as_ref()?.find(message).ok()?
+        match &self.tenant {
+            Some(field) => field.find(message).ok()?,
+            None => self.topics_are_tenants.then(|| message.queue().topic().as_bytes().into()),
+        }
     }
 
     pub(crate) fn check(&self, message: &Message) -> Result<(), NotJson> {
         self.key.iter().chain(&self.tenant).try_for_each(|field| field.find(message).map(drop))
-    }
-
-    /// Identifies the key's field in commit metadata, which is void once the field changes. The value
-    /// is stored, so it must stay the same in every release.
-    pub(crate) fn version(&self) -> Option<u64> {
-        let text = match self.key.as_ref()? {
-            Field::Header(name) => format!("header\0{name}"),
-            Field::Json(path) => format!("json\0{}", path.join("\0")),
-        };
-        Some((xxhash_rust::xxh3::xxh3_64(text.as_bytes()) >> 32).max(1))
     }
 }
 

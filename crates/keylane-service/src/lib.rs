@@ -50,6 +50,9 @@
 //! | `dead_letter_topic` | none | without it nothing is dropped; `%DLQ%` and the group on RocketMQ |
 //! | `key_field`, `key_header` | the message's key | see [`Service::key_field`] |
 //! | `tenant_field`, `tenant_header` | no tenants | see [`Service::tenant_field`] |
+//! | `tenants.by_topic` | `false` | makes each topic a tenant |
+//! | `tenants.concurrency`, `.rate`, `.weight`, `.circuit_breaker` | | the [`Limits`](keylane::Limits) of each tenant; the breaker is `true` or `false` |
+//! | `tenants.hold_on_try_later` | `false` | [`Outcome::TryLater`] holds the whole tenant, and parks its backlog |
 //! | `rules_file` | none | see [Rules](#rules) |
 //! | `log.folder`, `log.partitions` | `keylane-data`, 4 | the default source; missing topics are created |
 //! | `kafka.servers`, `.properties_file`, `.properties` | | selects Kafka; a `client.properties` file, and a table of librdkafka properties |

@@ -2,25 +2,41 @@
 
 use std::sync::Arc;
 
-use keylane::Options;
+use keylane::{Options, Tenants};
 
 use crate::field::{Field, Routing, owned};
 use crate::launch::Builder;
+use crate::rules::{RateSpec, tenant_limits};
 use crate::{Error, Settings};
 
 /// The top-level options that are off unless they are set.
 const OPTIONAL: &str = "call_timeout commit_count concurrency_limit dead_key_after key_rate_limit \
     linger queue_in_flight_max rate_limit route_threads route_version spill";
 
+#[derive(Default, serde::Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct TenantsTable {
+    by_topic: bool,
+    weight: Option<u32>,
+    concurrency: Option<usize>,
+    rate: Option<RateSpec>,
+    circuit_breaker: Option<bool>,
+    hold_on_try_later: bool,
+}
+
 pub(crate) struct EngineOptions {
     options: Options,
+    tenants: Option<Tenants>,
     pub(crate) routing: Arc<Routing>,
 }
 
 impl EngineOptions {
     /// Reads all settings that were not taken before.
     pub(crate) fn read(settings: &mut Settings, has_sink: bool) -> Result<Self, Error> {
-        let routing = Routing { key: field(settings, "key")?, tenant: field(settings, "tenant")? };
+        let table: TenantsTable = settings.take("tenants")?.unwrap_or_default();
+        let (key, tenant) = (field(settings, "key")?, field(settings, "tenant")?);
+        let routing = Arc::new(Routing { key, tenant, topics_are_tenants: table.by_topic });
+        let tenants = table.tenants(&routing, settings)?;
         settings.built_in("call_timeout", "30s");
         settings.built_in("circuit_breaker", true);
         settings.built_in("dead_letter_budget", true);
@@ -28,13 +44,15 @@ impl EngineOptions {
         if has_sink {
             settings.built_in("failure.give_up_after", "1h");
         }
-        if let Some(version) = routing.version().filter(|_| !settings.is_off("route_version")) {
+        if let Some(version) =
+            routing.key.as_ref().map(Field::version).filter(|_| !settings.is_off("route_version"))
+        {
             settings.built_in("route_version", version);
             settings.built_in("metadata_by_key", true);
         }
         let can_be_off =
             |name: &str| name.contains('.') || OPTIONAL.split(' ').any(|it| it == name);
-        Ok(Self { options: settings.rest(can_be_off)?, routing: Arc::new(routing) })
+        Ok(Self { options: settings.rest(can_be_off)?, tenants, routing })
     }
 
     pub(crate) fn apply(&self, mut builder: Builder) -> Builder {
@@ -43,7 +61,31 @@ impl EngineOptions {
             let routing = Arc::clone(&self.routing);
             builder = builder.route_by(move |message| Ok(routing.key(message).map(owned)));
         }
-        builder.options(self.options.clone())
+        self.tenants.iter().cloned().fold(builder, Builder::tenants).options(self.options.clone())
+    }
+}
+
+impl TenantsTable {
+    fn tenants(
+        &self,
+        routing: &Arc<Routing>,
+        settings: &Settings,
+    ) -> Result<Option<Tenants>, Error> {
+        let limits = tenant_limits(self.rate, self.concurrency, self.weight);
+        let invalid = |problem| Err(settings.invalid("tenants", problem));
+        let tenants = match (&routing.tenant, self.by_topic) {
+            (Some(_), true) => return invalid("by_topic conflicts with a tenant field or header"),
+            (Some(field), false) => {
+                let routing = Arc::clone(routing);
+                Tenants::by(move |it| Ok(routing.tenant(it).map(owned))).version(field.version())
+            }
+            (None, true) => Tenants::by_topic(),
+            (None, false) if limits == keylane::Limits::default() => return Ok(None),
+            (None, false) => return invalid("limits need tenant_field, tenant_header or by_topic"),
+        };
+        let has_breaker = self.circuit_breaker.unwrap_or(!settings.is_off("circuit_breaker"));
+        let limits = if has_breaker { limits } else { limits.circuit_breaker(None) };
+        Ok(Some(tenants.limits(limits).hold_on_try_later(self.hold_on_try_later)))
     }
 }
 
@@ -67,8 +109,9 @@ pub(crate) fn explain(error: keylane::Error, settings: &Settings) -> Error {
         return Error::engine(error);
     }
     let text = error.to_string();
-    match text.strip_prefix("option ").and_then(|rest| rest.split(' ').next()) {
-        Some(name) if settings.layer(name).is_some() => settings.invalid(name, &text),
+    let name = text.strip_prefix("option ").and_then(|rest| rest.split(' ').next());
+    match name.map(|name| name.replace("limits.", "tenants.")) {
+        Some(name) if settings.layer(&name).is_some() => settings.invalid(&name, &text),
         _ => Error::settings(text),
     }
 }

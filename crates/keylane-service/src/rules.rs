@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use crate::Error;
 use crate::launch::Builder;
-pub(crate) use limits::{Limit, Limits};
-pub(crate) use rule::Rule;
+pub(crate) use limits::{Limit, Limits, RateSpec};
+pub(crate) use rule::{Rule, limits as tenant_limits};
 
 mod file;
 mod limits;
@@ -33,6 +33,10 @@ pub(crate) enum Change {
 impl Layer {
     fn has(&self, id: &str) -> bool {
         self.rules.iter().any(|rule| rule.id == id)
+    }
+
+    fn engine_rules(&self) -> Result<Vec<keylane::Rule>, String> {
+        self.rules.iter().map(Rule::to_engine).collect()
     }
 
     /// Returns this layer without what the change replaces.
@@ -101,9 +105,13 @@ impl Controls {
 
     /// Puts the file's rules and limits in force before the first call.
     pub(crate) fn prepare(&mut self, builder: Builder) -> Result<Builder, Error> {
+        if self.file.is_none() {
+            return Ok(builder);
+        }
         let (builder, limits) = self.stored.limits.prepare(builder);
+        let builder = builder.rules(self.stored.engine_rules().map_err(Error::settings)?);
         builder.check().map_err(|error| self.invalid_file(error))?;
-        self.applied.limits = limits.over(self.configured);
+        self.applied = Layer { limits: limits.over(self.configured), ..self.stored.clone() };
         Ok(builder)
     }
 
@@ -123,10 +131,13 @@ impl Controls {
         let rules = stored.rules.iter().filter(|rule| !local.has(&rule.id)).chain(&local.rules);
         let limits = local.limits.over(stored.limits).over(self.configured);
         let wanted = Layer { rules: rules.cloned().collect(), limits };
-        if wanted.rules != self.applied.rules {
-            return Err("this version of the engine has no rules".into());
-        }
+        let rules =
+            (wanted.rules != self.applied.rules).then(|| wanted.engine_rules()).transpose()?;
         limits.apply(self.applied.limits, consumer).map_err(|error| error.to_string())?;
+        if let Some(Err(error)) = rules.map(|rules| consumer.set_rules(rules)) {
+            drop(self.applied.limits.apply(limits, consumer));
+            return Err(error.to_string());
+        }
         (self.stored, self.local, self.applied) = (stored, local, wanted);
         Ok(())
     }

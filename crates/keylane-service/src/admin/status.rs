@@ -11,7 +11,7 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
-use keylane::{BlockedKey, Metrics, Offset, QueueMetrics, ShownKey};
+use keylane::{BlockedKey, Metrics, Offset, QueueMetrics, ShownKey, TenantStatus};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -20,6 +20,7 @@ use super::refusal::{Refusal, Responded, assigned, blocking};
 use crate::source::Subscription;
 
 const PROBLEMS_MAX: usize = 100;
+const TENANTS_MAX: usize = 100;
 const PAGE_MAX: usize = 1_000;
 const HEX_KEY_MAX: usize = 4 << 10;
 /// The shortest time that `latency.recent` covers.
@@ -128,6 +129,7 @@ fn snapshot(inner: &Inner) -> Value {
     };
     let mut limits = json!({ "concurrency": metrics.flow.concurrency_limit });
     configured.into_iter().for_each(|limit| extend(&mut limits, json!(limit)));
+    let tenants = inner.consumer.tenants(usize::MAX);
     let Metrics { call, hand_off, commit, flow, .. } = &metrics;
     let rest = json!({
         "member": inner.member.identity,
@@ -144,8 +146,8 @@ fn snapshot(inner: &Inner) -> Value {
         "limits": limits,
         "partitions": metrics.queues.iter().map(partition).collect::<Value>(),
         "hot_keys": metrics.hot_keys,
-        "tenants": [],
-        "tenants_total": 0,
+        "tenants": tenants.iter().take(TENANTS_MAX).map(tenant).collect::<Value>(),
+        "tenants_total": tenants.len(),
     });
     extend(&mut status, rest);
     status
@@ -198,6 +200,12 @@ fn partition(queue: &QueueMetrics) -> Value {
         "oldest": queue.oldest.map(|age| age.as_secs_f64()),
         "paused": queue.paused_by_request,
     })
+}
+
+fn tenant(status: &TenantStatus) -> Value {
+    let mut json = json!(status);
+    json["tenant_hex"] = hex(&status.tenant);
+    json
 }
 
 /// Returns the engine's health with the rules file's problem, and the number of all problems.
@@ -266,6 +274,7 @@ impl Page {
         let describe = |blocked: &BlockedKey| {
             let mut json = json!(blocked);
             json["key_hex"] = hex(&blocked.key);
+            json["tenant_hex"] = blocked.tenant.as_ref().map(hex).into();
             json
         };
         Ok(keys.iter().filter(is_wanted).take(limit).map(describe).collect())

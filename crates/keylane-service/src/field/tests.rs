@@ -24,11 +24,11 @@ fn the_scan_ends_at_the_field() {
 
 #[test]
 fn stored_route_versions_do_not_change() {
-    let version = |field| Routing { key: Some(field), tenant: None }.version();
+    let version = |field: Field| field.version();
     assert_eq!(version(Field::json("id")), version(Field::json("/id")));
     assert_eq!(
         [Field::json("/id"), Field::Header("id".into())].map(version),
-        [Some(287_783_757), Some(605_424_194)]
+        [287_783_757, 605_424_194]
     );
 }
 

@@ -52,14 +52,16 @@ pub(super) fn parse(text: &str, path: &Path) -> Result<Layer, Error> {
 
 /// Returns the text with the change. `stored` is the parsed form of `text`.
 pub(super) fn edit(text: &str, stored: &Layer, change: &Change) -> Result<String, String> {
+    // The file's heading would otherwise be removed with the first rule, or move below a new one.
+    let is_comment = |line: &&str| line.trim().is_empty() || line.trim().starts_with('#');
+    let lines = text.split_inclusive('\n').take_while(is_comment);
+    let (heading, body) = text.split_at(lines.map(str::len).sum());
+    let end = if heading.is_empty() || heading.ends_with('\n') { "" } else { "\n" };
+    Ok(format!("{heading}{end}{}", edit_body(body, stored, change)?.trim_start()))
+}
+
+fn edit_body(text: &str, stored: &Layer, change: &Change) -> Result<String, String> {
     let mut document: DocumentMut = text.parse().map_err(|_| "the file is not TOML")?;
-    if document.is_empty() {
-        // Comments would otherwise move below the new table.
-        let heading = document.trailing().as_str().unwrap_or_default().trim_end().to_owned();
-        if !heading.is_empty() {
-            return Ok(format!("{heading}\n\n{}", edit("", stored, change)?));
-        }
-    }
     let (id, rule) = match change {
         Change::Limit(limit) => {
             let limits = document.entry("limits").or_insert_with(toml_edit::table);

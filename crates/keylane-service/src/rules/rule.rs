@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use keylane::{Effect, Limits, Offset, Position, QueueId, Rate, Subject};
 use serde::{Deserialize, Serialize};
 
 use super::limits::RateSpec;
@@ -48,21 +49,11 @@ enum Until {
 }
 
 impl Rule {
-    /// Checks which fields go together, and derives a missing id from the action and the subject.
+    /// Checks the fields, and derives a missing id from the action and the subject.
     pub(crate) fn checked(mut self) -> Result<Self, String> {
-        let (kind, name) = self.subject()?;
-        let has_limit = self.rate.is_some() || self.concurrency.is_some() || self.weight.is_some();
-        if has_limit != (self.action == Action::Limit) {
-            return Err(
-                "rate, concurrency and weight belong to the action limit, which needs one of them"
-                    .into(),
-            );
-        }
-        if self.until.is_some() != matches!(self.action, Action::Skip | Action::DeadLetter) {
-            return Err("until belongs to the actions skip and dead_letter, which need it".into());
-        }
+        self.to_engine()?;
         if self.id.is_empty() {
-            let action = serde_json::json!(self.action);
+            let ((kind, name), action) = (self.subject()?, serde_json::json!(self.action));
             let hash = xxhash_rust::xxh3::xxh3_64(&name) >> 16;
             self.id = format!("{}-{kind}-{hash:012x}", action.as_str().unwrap_or_default());
         }
@@ -71,6 +62,24 @@ impl Rule {
             return Err("an id has up to 100 letters, digits and characters of _.:-".into());
         }
         Ok(self)
+    }
+
+    pub(super) fn to_engine(&self) -> Result<keylane::Rule, String> {
+        let subject = match self.subject()? {
+            ("key", key) => Subject::key(key),
+            (_, tenant) => Subject::tenant(tenant),
+        };
+        let limits = limits(self.rate, self.concurrency, self.weight);
+        let effect = match (self.action, limits != Limits::default(), &self.until) {
+            (Action::Pause, false, None) => Effect::Pause,
+            (Action::Limit, true, None) => Effect::Limit(limits),
+            (Action::Skip, false, Some(until)) => Effect::Skip(until.to_engine()?),
+            (Action::DeadLetter, false, Some(until)) => Effect::DeadLetter(until.to_engine()?),
+            (Action::Pause, ..) => Err("pause takes neither limits nor until")?,
+            (Action::Limit, ..) => Err("limit needs rate, concurrency or weight, and no until")?,
+            _ => Err("skip and dead_letter need until, and take no limits")?,
+        };
+        Ok(keylane::Rule::new(subject, effect))
     }
 
     fn subject(&self) -> Result<(&'static str, Vec<u8>), String> {
@@ -82,6 +91,33 @@ impl Rule {
             _ => Err("a rule needs exactly one of key, key_hex, tenant and tenant_hex".into()),
         }
     }
+}
+
+impl Until {
+    fn to_engine(&self) -> Result<keylane::Until, String> {
+        let offsets = match self {
+            Self::TimestampMs(timestamp) => return Ok(keylane::Until::TimestampMs(*timestamp)),
+            Self::Offsets(offsets) => offsets,
+        };
+        let mut ends = Vec::new();
+        for (name, offset) in offsets {
+            let end = Position::from(Offset::new(*offset).ok_or("an offset is too large")?);
+            let parts =
+                name.rsplit_once('/').and_then(|(topic, it)| Some((topic, it.parse().ok()?)));
+            let (topic, index) = parts.ok_or_else(|| format!("{name:?} is not topic/partition"))?;
+            ends.push((QueueId::new(topic, index), end));
+            // RocketMQ's queues are topic@broker/index, and a topic of the log may contain an @.
+            let on_broker = |(topic, broker)| (QueueId::on_broker(topic, broker, index), end);
+            ends.extend(topic.split_once('@').map(on_broker));
+        }
+        Ok(keylane::Until::Offsets(ends))
+    }
+}
+
+/// Returns a tenant's limits, which inherit what is `None`.
+pub(crate) fn limits(rate: Option<RateSpec>, calls: Option<usize>, weight: Option<u32>) -> Limits {
+    let limits = rate.map(Rate::from).into_iter().fold(Limits::default(), Limits::rate);
+    weight.into_iter().fold(calls.into_iter().fold(limits, Limits::concurrency), Limits::weight)
 }
 
 fn from_hex(hex: &str) -> Result<Vec<u8>, String> {

@@ -42,6 +42,7 @@ fn the_status_shows_an_incident_and_the_probes_show_no_key_or_error() {
     assert_eq!((&status["member"]["group"], &status["dead_letters"]), (&json!("g"), &json!(true)));
     assert_eq!(pick(&status["counters"], "succeeded failed"), json!([2, 2]));
     until("recent calls", || {
+        topic.send("a", "ok");
         member.get("/status?cached=true")["latency"]["recent"]["p50"].is_f64()
     });
 

@@ -175,7 +175,6 @@ fn rejections_stop_at_the_budget_and_successes_refill_it() {
     let topic = Topic::new();
     (0..10).for_each(|n| topic.send(&format!("bad-{n}"), "bad"));
     let budget = [
-        ("dead_letter_budget", r#"false"#),
         ("dead_letter_budget.burst", "3"),
         ("dead_letter_budget.share", "0.5"),
         ("dead_letter_budget.interval", "24h"),

@@ -6,4 +6,5 @@ mod admin;
 mod fixture;
 mod handlers;
 mod process;
+mod rules;
 mod settings;

@@ -79,6 +79,8 @@ fn an_invalid_setting_is_named_with_its_origin() {
         (&[("log.folder", "a"), ("kafka.servers", "b")], "conflicts with log"),
         (&[("key_field", "a"), ("key_header", "b")], "conflicts with key_field"),
         (&[("admin.address", "0.0.0.0:0")], "requires admin.token"),
+        (&[("tenants.weight", "2")], "setting tenants, from the test: limits need"),
+        (&[("tenants.weight", "0"), ("tenants.by_topic", "true")], "setting tenants.weight, from"),
         (&[("admin.token", " ")], "setting admin.token, from the test: a token is"),
         (&[("rules_file", "missing/rules.toml")], "rules_file: create missing/rules.toml"),
     ] {
