@@ -126,6 +126,9 @@ impl<S> Call<S> {
     /// Starts no call for this message's tenant during `delay`, at most a day, and returns the outcome
     /// that redelivers the message afterwards without using an attempt. If the service has no tenants,
     /// this is [`hold_all`](Self::hold_all).
+    ///
+    /// Each held key keeps one message in the consumer's budget. If a tenant has thousands of keys, also
+    /// set `tenants.hold_on_try_later`, which parks its whole backlog instead.
     #[doc(alias = "Retry-After")]
     pub fn hold_tenant(&self, delay: Duration) -> Outcome {
         Outcome::TryLater(self.shared.holds.hold_tenant(self.tenant(), delay))

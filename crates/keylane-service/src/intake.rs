@@ -14,6 +14,9 @@ use crate::call::{BatchCall, Call, Shared};
 /// Decodes a message, or says why it is malformed.
 pub(crate) type Decode<T> = Box<dyn Fn(&Message) -> Result<T, BoxError> + Send + Sync>;
 
+/// The arguments of a batch handler.
+type Arguments<T, S> = (Vec<T>, BatchCall<S>);
+
 /// The outcome of a message that its batch did not get to.
 const NOT_CALLED: Outcome = Outcome::TryLater(Duration::from_millis(1));
 
@@ -54,7 +57,7 @@ impl<T, S> Intake<T, S> {
 
     /// Returns a batch handler's arguments, unless every message is withheld. A message behind a
     /// withheld one of its key is withheld too, so that it does not overtake that one.
-    pub(crate) fn batch(&self, batch: &AsyncBatch) -> (Option<(Vec<T>, BatchCall<S>)>, Withheld) {
+    pub(crate) fn batch(&self, batch: &AsyncBatch) -> (Option<Arguments<T, S>>, Withheld) {
         let (mut values, mut calls, mut withheld) = (Vec::new(), Vec::new(), Vec::new());
         let mut blocked = HashSet::new();
         for (index, message) in batch.iter().enumerate() {

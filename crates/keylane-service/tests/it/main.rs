@@ -1,6 +1,7 @@
 //! The public API, on a scripted source and the embedded log, with HTTP on the loopback interface.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests are tests, too")]
+#![expect(clippy::print_stderr, reason = "a failed test shows the log of its service")]
 
 mod admin;
 mod fixture;
@@ -8,3 +9,4 @@ mod handlers;
 mod process;
 mod rules;
 mod settings;
+mod spans;
