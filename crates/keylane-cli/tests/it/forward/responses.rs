@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use keylane_log::Record;
+
 use super::endpoint::{Request, response};
 use super::{Endpoint, status, wait_until};
 use crate::Shell;
@@ -89,6 +91,26 @@ fn retry_after_holds_every_key_and_uses_no_attempt() {
         assert!(requests[1].at - requests[0].at >= Duration::from_millis(1_990), "{code}");
         assert!(requests.iter().all(|request| request.header("keylane-attempt") == "1"));
     }
+}
+
+#[test]
+fn retry_after_of_a_429_holds_only_its_tenant() {
+    let shell = Shell::new();
+    let endpoint = Endpoint::start(|request| match request.header("keylane-tenant") {
+        "busy" => response(429, "retry-after: 3600\r\n", ""),
+        _ => status(200),
+    });
+    let keys: Vec<_> = (0..40).map(|n| n.to_string()).collect();
+    let payloads = [r#"{"t": "busy"}"#, r#"{"t": "free"}"#].into_iter().cycle();
+    let records =
+        keys.iter().zip(payloads).map(|it| Record::new().with_key(it.0).with_payload(it.1));
+    shell.fill(1, &records.collect::<Vec<_>>());
+    let _forwarder = shell.start(&endpoint.url, "--tenant-field t --concurrency 1", "");
+    let count = |tenant| {
+        endpoint.requests().iter().filter(|it| it.header("keylane-tenant") == tenant).count()
+    };
+    wait_until("the other tenant", || count("free") == 20 && count("busy") > 0);
+    assert_eq!(count("busy"), 1);
 }
 
 #[test]
