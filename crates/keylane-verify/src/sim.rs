@@ -61,6 +61,7 @@ use self::plan::{MS, Plan, SECOND};
 use self::process::{Actor, Process};
 use self::random::Random;
 use self::surroundings::Agenda;
+pub use self::tenants::has_tenants;
 use self::worker::Ready;
 use self::world::{SharedWorld, World};
 use crate::pipeline::execute::cell::ShardCell;

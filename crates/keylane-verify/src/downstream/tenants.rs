@@ -60,8 +60,7 @@ fn slow_calls(mut setup: Setup, seed: u64) -> Vec<Figure> {
     let with = ratio(&setup, seed);
     setup.config.tenants = None;
     vec![
-        // Slow calls may also take less than their share: they leave workers free.
-        Figure("ratio of listener time", with, 0.1..=1.1),
+        Figure("ratio of listener time", with, 0.8..=1.2),
         Figure::at_least("without tenants", ratio(&setup, seed), 5.0),
     ]
 }

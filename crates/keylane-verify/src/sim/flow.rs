@@ -103,7 +103,7 @@ impl World {
         if let Some(rate) = options.rate_limit {
             self.take_token(member, None, rate, all);
         }
-        let key = message.key_bytes().filter(|_| !plan.routes);
+        let key = message.key_bytes().filter(|_| !plan.routes && !plan.tenancy.has_rules());
         if let Some((rate, key)) = options.key_rate_limit.zip(key) {
             let late = if plan.options.mode == Mode::KeySharded { batch } else { all };
             self.take_token(member, Some(key.clone()), rate, late);

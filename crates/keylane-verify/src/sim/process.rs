@@ -441,6 +441,9 @@ fn observe(world: &mut World, member: MemberId, event: &Event) {
             }
             world.given_up(member, *queue, *offset);
         }
+        Event::DeadLettered { queue, offset, reason, .. } if super::sink::is_purged(reason) => {
+            world.count_letter(member, *queue, *offset);
+        }
         Event::LockLost { queue } => world.lock_lost(member, *queue),
         Event::RevokeTimedOut { queue, .. } => world.timed_out(member, *queue),
         Event::Skipped { queue, offset, attempts, reason, .. } if reason != SKIPPED => {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use keylane_source::{Ack, DeadLetter, DeadLetterSink, SourceError};
+use keylane_source::{Ack, DeadLetter, DeadLetterSink, Offset, QueueId, SourceError};
 use keylane_testkit::guarantee::{MemberId, Outcome as Said};
 
 use super::plan::SECOND;
@@ -26,6 +26,13 @@ pub(super) struct Pending {
     /// It fails for good.
     refuses: bool,
     forgets: bool,
+    is_purged: bool,
+}
+
+/// Returns whether a letter with this reason may be sent together with others of its key. It then
+/// counts only once they are stored too.
+pub(super) fn is_purged(reason: &str) -> bool {
+    reason.contains("covered by a rule") || reason.contains("requested by an operator")
 }
 
 impl DeadLetterSink for SimSink {
@@ -47,7 +54,8 @@ impl DeadLetterSink for SimSink {
         let (refuses, forgets) =
             (world.fault(faults.letter_refused), world.fault(faults.letter_dropped));
         world.trace.line(|| format!("{:?} letter {queue} {offset}", self.member));
-        self.pending.push(Pending { due, ack, stores, refuses, forgets });
+        let is_purged = is_purged(&letter.reason.to_string());
+        self.pending.push(Pending { due, ack, stores, refuses, forgets, is_purged });
     }
 }
 
@@ -66,13 +74,13 @@ impl SimSink {
     /// The engine may take it as a reason to call the sink again, but not from in here.
     pub(super) fn acknowledge(&mut self, now: Instant) {
         let Some(due) = self.pending.iter().position(|pending| pending.due <= now) else { return };
-        let Pending { ack, stores, refuses, forgets, .. } = self.pending.remove(due);
+        let Pending { ack, stores, refuses, forgets, is_purged, .. } = self.pending.remove(due);
         // Once the faults have ended, the group takes no queue away for that.
         let refuses = refuses && !self.world.lock().calm;
         match stores {
             _ if refuses => ack.failed(SourceError::fatal("the sink refuses it")),
             Some(item) if !forgets => {
-                self.stored(&mut self.world.lock(), &item);
+                self.stored(&mut self.world.lock(), item, is_purged);
                 ack.done();
             }
             None if !forgets => ack.failed(SourceError::retryable("the sink is full")),
@@ -80,7 +88,24 @@ impl SimSink {
         }
     }
 
-    fn stored(&self, world: &mut World, item: &Item) {
-        world.settle(self.member, None, item, Said::DeadLettered);
+    fn stored(&self, world: &mut World, item: Item, is_purged: bool) {
+        match is_purged {
+            true => world.desk(self.member).stored_letters.push(item),
+            false => world.settle(self.member, None, &item, Said::DeadLettered),
+        }
+    }
+}
+
+impl World {
+    /// The engine counts a letter that was sent together with others.
+    pub(super) fn count_letter(&mut self, member: MemberId, queue: QueueId, offset: Offset) {
+        let stored = &mut self.desk(member).stored_letters;
+        match stored.iter().rposition(|item| (item.queue, item.offset) == (queue, offset)) {
+            Some(index) => {
+                let item = stored.remove(index);
+                self.settle(member, None, &item, Said::DeadLettered);
+            }
+            None => self.wrong(format!("{queue} {offset} counts as a letter, and is not stored")),
+        }
     }
 }

@@ -49,6 +49,11 @@ pub(super) struct TenantNotes {
 pub(super) type Deliveries = HashMap<(QueueId, Lane), (Offset, Offset)>;
 
 impl Tenancy {
+    /// A rule gives its key a token bucket of its own.
+    pub(super) fn has_rules(self) -> bool {
+        self.rules > 0.0
+    }
+
     /// The version of a process's function.
     fn version(self, member: MemberId) -> Option<u32> {
         let version = if self.changes { member.0 % 3 } else { 0 };
@@ -74,13 +79,26 @@ fn name(tenant: u64) -> Bytes {
     format!("tenant-{tenant}").into()
 }
 
+/// A seed of the corpus keeps its meaning, unless its comment says that it has tenants.
+fn stream(seed: u64) -> Option<Random> {
+    let mut random = Random::new(seed.rotate_left(11) ^ 0x7E4A);
+    let is_older = |line: &str| {
+        line.split_whitespace().next() == Some(&seed.to_string()) && !line.contains("tenant")
+    };
+    (random.chance(0.25) && !include_str!("../../seeds.txt").lines().any(is_older))
+        .then_some(random)
+}
+
+/// Returns whether this seed draws tenants or rules.
+pub fn has_tenants(seed: u64) -> bool {
+    stream(seed).is_some()
+        && Plan::draw(seed, &mut Random::new(seed)).options.mode == Mode::KeySharded
+}
+
 impl Plan {
     /// Draws from a stream of its own, so that other runs stay as they are.
     pub(super) fn with_tenants(mut self, seed: u64) -> Self {
-        let random = &mut Random::new(seed.rotate_left(11) ^ 0x7E4A);
-        if self.options.mode != Mode::KeySharded || !random.chance(0.25) {
-            return self;
-        }
+        let Some(random) = &mut stream(seed).filter(|_| has_tenants(seed)) else { return self };
         let breaker = CircuitBreaker::default().failures(random.pick(&[2, 20]));
         let rate = Rate::per_second(random.pick(&[100, 5_000])).burst(random.pick(&[1, 40]));
         let limits = Limits::default()
@@ -238,7 +256,6 @@ impl World {
         let effect = match self.random.index(5) {
             0 => Effect::Pause,
             1 if names_tenant => Effect::Limit(Limits::default().weight(9).concurrency(1)),
-            // No more than the limit that the rule replaces.
             1 | 2 => Effect::Limit(Limits::default().rate(Rate::per_second(3).burst(1))),
             3 if plan.has_sink => Effect::DeadLetter(until),
             _ => Effect::Skip(until),

@@ -78,6 +78,8 @@ pub(super) struct Desk {
     pub(super) starved: super::isolation::Starved,
     /// How many more messages an operator has asked to skip.
     pub(super) may_skip: u64,
+    /// Letters that the sink has stored, and the engine has not counted yet.
+    pub(super) stored_letters: Vec<Item>,
     /// The engine's epochs, and what they are in the whole group.
     epochs: HashMap<u64, Assignment>,
     /// The engine's epoch of each queue that began last.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use keylane_source::{Position, QueueId};
 
-use super::{Config, Limits, Mode};
+use super::{Config, Limits};
 use crate::error::Error;
 
 /// What a consumer does with the messages of one key or tenant, whether or not they are fetched
@@ -87,7 +87,7 @@ impl Rule {
         for (number, Self { subject, effect }) in (1..).zip(rules) {
             let is_key = matches!(subject, Subject::Key(_));
             let (what, allowed) = match effect {
-                _ if config.mode != Mode::KeySharded => ("needs routing keys", "mode KeySharded"),
+                _ if config.routing().is_none() => ("needs routing keys", "mode KeySharded"),
                 _ if !is_key && config.tenants.is_none() => {
                     ("names a tenant", "only together with the option tenants")
                 }

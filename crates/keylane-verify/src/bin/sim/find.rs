@@ -45,6 +45,7 @@ fn find(name: &str, seed: u64, seeds: u64) -> Result<String, String> {
     let output = Command::new(&program)
         .args(["--fault", name, "--seed", &seed, "--seeds", &seeds])
         .args(needs("flow control").then_some("--flow"))
+        .args(needs("tenants").then_some("--tenants"))
         .args(needs("crash isolation").then_some("--crashes"))
         .output()
         .map_err(|error| error.to_string())?;

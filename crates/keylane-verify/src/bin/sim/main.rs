@@ -1,7 +1,8 @@
 //! Runs seeds of the simulator: `cargo xtask sim` and `cargo xtask faults` build and call it.
 //!
 //! ```text
-//! sim [--seed S] [--seeds N | --seconds T] [--corpus] [--flow] [--crashes] [--fault NAME]
+//! sim [--seed S] [--seeds N | --seconds T] [--corpus] [--flow | --crashes | --tenants]
+//!     [--fault NAME]
 //! sim --find-faults [--fault NAME] [--seed S] [--seeds N]
 //! ```
 //!
@@ -42,6 +43,8 @@ struct Options {
     flow: bool,
     /// Skips the seeds without crash isolation.
     crashes: bool,
+    /// Skips the seeds without tenants or rules.
+    tenants: bool,
     fault: Option<String>,
     find_faults: bool,
 }
@@ -77,6 +80,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
             "--seconds" => options.seconds = Some(value().and_then(number)?),
             "--corpus" => options.corpus = true,
             "--flow" => options.flow = true,
+            "--tenants" => options.tenants = true,
             "--crashes" => options.crashes = true,
             "--fault" => options.fault = Some(value()?),
             "--find-faults" => options.find_faults = true,
@@ -102,6 +106,7 @@ fn run(options: &Options) -> bool {
     let running = watchdog(options.fault.clone());
     let (mut tell_at, mut sum) = (now() + PROGRESS, Sum::default());
     let seeds = seeds.filter(|seed| !options.crashes || sim::has_crash_isolation(*seed));
+    let seeds = seeds.filter(|seed| !options.tenants || sim::has_tenants(*seed));
     for seed in seeds.filter(|seed| !options.flow || sim::has_flow_control(*seed)) {
         if now() >= tell_at {
             println!("{}", sum.in_words());

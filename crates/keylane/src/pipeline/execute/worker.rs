@@ -234,6 +234,10 @@ impl Worker {
         self.factory.flow.is_some() && !self.is_async() && cell.thread().is_none()
     }
 
+    pub(super) fn has_tenants(&self) -> bool {
+        self.factory.flow.as_ref().is_some_and(|flow| flow.tenants.is_some())
+    }
+
     /// Returns whether it only spawns async tasks.
     pub(super) fn is_async(&self) -> bool {
         self.factory.futures.is_some()

@@ -24,14 +24,14 @@ use super::breaker::Exhaustion;
 use super::permits::Waiter;
 use super::rules::Rules;
 use crate::config::{Config, Limits, Tenants};
-use crate::control::{TenantState, TenantStatus};
+use crate::control::TenantStatus;
 use crate::observer::Event;
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
 mod account;
 mod workers;
 
-pub(crate) use account::Grant;
+pub(crate) use account::{Denial, Grant};
 
 use self::account::Account;
 use self::workers::Workers;
@@ -138,40 +138,34 @@ impl TenantTable {
         shard: usize,
         messages: usize,
         now: Instant,
-    ) -> Result<Grant, TenantState> {
+    ) -> Result<Grant, Denial> {
         self.update(tenant, now, |account, workers, now| {
             workers.note(tenant.id(), now);
-            let grant = account.admit(shard, messages, workers, now);
-            grant.inspect(|_| workers.start())
+            account.admit(shard, messages, workers, now)
         })
+    }
+
+    /// Takes the shard out of the tenant's queue.
+    pub(crate) fn withdraw(&self, tenant: &Tenant, shard: usize, now: Instant) {
+        self.update(tenant, now, |account, _, _| account.withdraw(shard));
     }
 
     /// Takes back what a call of `used` messages left of its grant. An empty call did not start.
     pub(crate) fn refund(&self, tenant: &Tenant, grant: Grant, used: usize, now: Instant) {
         if used == 0 || (used < grant.messages && grant.has_tokens) {
-            self.update(tenant, now, |account, workers, now| {
-                account.refund(grant, used, now);
-                if used == 0 {
-                    workers.end();
-                }
-            });
+            self.update(tenant, now, |account, _, now| account.refund(grant, used, now));
         }
     }
 
     /// Counts a ticket, or the remainder of a cut call, which outlives its admitted call.
     pub(crate) fn extend(&self, tenant: &Tenant, now: Instant) {
-        self.update(tenant, now, |account, workers, _| {
-            account.extend();
-            workers.start();
-        });
+        self.update(tenant, now, |account, _, _| account.extend());
     }
 
     /// A call or a ticket has ended.
     pub(crate) fn end(&self, tenant: &Tenant, took: Duration, now: Instant) {
         self.change(now, |state| {
-            state.account(tenant).0.end(took);
-            state.workers.end();
-            state.settle(tenant.id());
+            state.update(tenant, |account, _, _| account.end(took));
             if let Some(id) = state.crowded.pop_front() {
                 state.accounts.get_mut(&id).into_iter().for_each(|it| it.is_crowded = false);
                 state.settle(id);
@@ -269,15 +263,7 @@ impl TenantTable {
         now: Instant,
         change: impl FnOnce(&mut Account, &mut Workers, Instant) -> T,
     ) -> T {
-        self.change(now, |state| {
-            let now = state.now;
-            let (account, workers) = state.account(tenant);
-            let result = change(account, workers, now);
-            if account.needs_settling() {
-                state.settle(tenant.id());
-            }
-            result
-        })
+        self.change(now, |state| state.update(tenant, change))
     }
 
     /// Applies a change, then wakes the shards with notices, and the source thread for a timer.
@@ -303,12 +289,23 @@ impl TenantTable {
 }
 
 impl State {
-    fn account(&mut self, tenant: &Tenant) -> (&mut Account, &mut Workers) {
+    fn update<T>(
+        &mut self,
+        tenant: &Tenant,
+        change: impl FnOnce(&mut Account, &mut Workers, Instant) -> T,
+    ) -> T {
         if self.accounts.len() >= self.evict_at {
             self.evict();
         }
         let new = || Account::new(tenant, &self.rules, self.defaults, self.batch_max, self.now);
-        (self.accounts.entry(tenant.id()).or_insert_with(new), &mut self.workers)
+        let account = self.accounts.entry(tenant.id()).or_insert_with(new);
+        let before = account.occupant();
+        let result = change(account, &mut self.workers, self.now);
+        self.workers.replace(before, account.occupant());
+        if account.needs_settling() {
+            self.settle(tenant.id());
+        }
+        result
     }
 
     /// Sends the notices that the tenant has room for, and plans when to do that again.

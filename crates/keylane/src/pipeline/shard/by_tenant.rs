@@ -6,7 +6,7 @@ use super::Shard;
 use super::fill::Fill;
 use super::held::Held;
 use super::tenants::{Slot, TenantQueues};
-use crate::pipeline::flow::tenants::TenantTable;
+use crate::pipeline::flow::tenants::{Denial, TenantTable};
 use crate::pipeline::shared::chunk::Route;
 use crate::pipeline::shared::tenant::Tenant;
 
@@ -45,7 +45,16 @@ impl Shard {
         self.sort_all(now);
         let index = self.settings.index;
         let (queues, table) = self.by_tenant();
-        table.take_notices(index).into_iter().for_each(|tenant| queues.allow(tenant));
+        let notices = table.take_notices(index);
+        notices.iter().for_each(|&tenant| queues.allow(tenant));
+        if !notices.is_empty() {
+            // Its messages have waited already, and its turn is kept only briefly.
+            self.scheduler.end_linger(now.checked_sub(self.settings.linger).unwrap_or(now));
+        }
+        self.take_ruled();
+    }
+
+    fn take_ruled(&mut self) {
         let Self { tenants: Some(queues), lanes, .. } = self else { return };
         while let Some(held) = queues.pop_ruled(|held| lanes.is_ruled(held)) {
             lanes.park_anywhere(held);
@@ -64,14 +73,17 @@ impl Shard {
     pub(super) fn fill_by_tenant(&mut self, fill: &mut Fill<'_>) {
         let (size, index) = (fill.size, self.settings.index);
         let is_outage = self.flow.as_ref().is_some_and(|flow| flow.view.is_open);
+        let mut crowded = Vec::new();
         while fill.call.is_empty() {
             self.sort_ready_lanes();
             let (queues, table) = self.by_tenant();
             let Some((slot, tenant, lanes_first)) = queues.next() else { break };
             let grant = match table.admit(&tenant, index, size, fill.now) {
                 Ok(grant) => grant,
-                Err(reason) => {
+                Err(Denial { reason, is_crowded }) => {
                     queues.deny(slot, reason);
+                    crowded.extend(is_crowded.then_some(tenant));
+                    self.take_ruled();
                     continue;
                 }
             };
@@ -92,6 +104,14 @@ impl Shard {
             }
         }
         fill.size = size;
+        // This thread cannot use a turn while it is in its call, and asks again afterwards anyway.
+        if !fill.call.is_empty() && !self.settings.has_futures {
+            let (queues, table) = self.by_tenant();
+            for tenant in crowded {
+                table.withdraw(&tenant, index, fill.now);
+                queues.allow(tenant.id());
+            }
+        }
     }
 
     // These two return whether the call is complete.

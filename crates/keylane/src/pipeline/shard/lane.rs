@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keylane_source::DeadLetterReason;
 use slab::Slab;
 
 use super::held::Held;
@@ -21,9 +20,11 @@ mod crashes;
 mod flow;
 mod purge;
 mod rules;
+mod state;
 
 pub(super) use flow::Probe;
 pub(super) use purge::Purged;
+pub(super) use state::{LaneState, Letter, Reason, Wait, Woken};
 
 use self::purge::Purge;
 
@@ -86,82 +87,6 @@ impl Lane {
         };
         debug_assert!(is_consistent, "{self:?} cannot become {state:?}");
         self.state = state;
-    }
-}
-
-#[derive(Debug)]
-pub(super) enum LaneState {
-    /// Its first message is the next to be called; the lane stands in `ready`.
-    Ready,
-    /// Some of its messages are in a running call.
-    Running,
-    Blocked(Wait),
-    /// Its head is a ticket's or the sink's.
-    Outside,
-    /// Waits for a call or a ticket that holds its key.
-    Behind,
-    /// Its next message is being read from the spill file.
-    Loading,
-    /// Its next message is to be skipped or dead-lettered; the lane stands in `purging`.
-    Purging,
-    /// Has kept messages and nothing to do.
-    Idle,
-}
-
-/// What the head of a lane waits for.
-#[derive(Debug)]
-pub(super) enum Wait {
-    Timer {
-        at: Instant,
-        reason: Reason,
-    },
-    /// An operator: the sink will never take its dead letter.
-    Refused,
-    /// The removal of a rule.
-    Paused,
-    /// The end of the consumer.
-    Stop,
-}
-
-/// Why a lane waits for a timer.
-#[derive(Debug)]
-pub(super) enum Reason {
-    Backoff,
-    /// Its retries are exhausted, but so is the dead-letter budget.
-    OverBudget,
-    Postponed,
-    /// Its key has had no token since then.
-    Throttled(Instant),
-    /// Its dead letter is to be sent again.
-    Resend(Box<Letter>),
-}
-
-impl Reason {
-    pub(super) fn until(self, at: Instant) -> Wait {
-        Wait::Timer { at, reason: self }
-    }
-}
-
-/// A lane whose timer has expired.
-pub(super) enum Woken {
-    /// It is ready, and was throttled for so long.
-    Ready(Duration),
-    Resend(Box<Held>, Box<Letter>),
-}
-
-/// A dead letter under way.
-#[derive(Debug, Clone)]
-pub(super) struct Letter {
-    pub(super) reason: DeadLetterReason,
-    /// The number of times that the sink has failed to take it.
-    pub(super) failures: u32,
-    /// The sink's last error.
-    pub(super) error: Option<String>,
-}
-
-impl Letter {
-    pub(super) fn new(reason: DeadLetterReason) -> Self {
-        Self { reason, failures: 0, error: None }
     }
 }
 

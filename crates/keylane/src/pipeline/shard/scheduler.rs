@@ -77,6 +77,11 @@ impl Scheduler {
         *self.lingering_since.get_or_insert(now)
     }
 
+    /// Lets partial batches start as if they had been waiting since then.
+    pub(super) fn end_linger(&mut self, since: Instant) {
+        self.lingering_since = Some(since);
+    }
+
     pub(super) fn lingering_since(&self) -> Option<Instant> {
         self.lingering_since
     }

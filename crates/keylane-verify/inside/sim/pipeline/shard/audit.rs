@@ -32,10 +32,11 @@ impl Shard {
 
     /// Every message that is in here, in whichever place.
     pub(crate) fn messages(&self) -> usize {
+        let backlogs = self.tenants.iter().flat_map(|tenants| tenants.backlogs());
         self.intake.pending_messages()
             + self.intake.returned().len()
             + self.lanes.messages()
-            + self.tenants.iter().flat_map(|it| it.backlogs()).map(|it| it.1.waiting().total()).sum::<usize>()
+            + backlogs.map(|(_, backlog)| backlog.waiting().total()).sum::<usize>()
             + self.in_flight.messages().count()
     }
 
@@ -44,9 +45,11 @@ impl Shard {
     pub(crate) fn is_forgotten(&self, now: Instant) -> bool {
         let lingers = !self.settings.linger.is_zero();
         let due = self.lanes.next_due().is_some_and(|due| due <= now);
-        let has_tenant = self.tenants.as_ref().is_some_and(|it| it.has_runnable()) || self.has_tenant_news();
+        let has_tenant =
+            self.tenants.as_ref().is_some_and(|it| it.has_runnable()) || self.has_tenant_news();
         due || !self.intake.returned().is_empty()
-            || ((self.lanes.has_ready() || has_tenant) && self.delayed_until().is_none_or(|until| until <= now))
+            || ((self.lanes.has_ready() || has_tenant)
+                && self.delayed_until().is_none_or(|until| until <= now))
             || (!lingers && self.intake.pending_messages() > 0)
     }
 

@@ -19,12 +19,16 @@ impl ShardThread {
     /// all costs more than it brings.
     pub(super) fn goes_first(&mut self) -> bool {
         let Some(helper) = &self.helper else { return false };
-        let cell = &helper.cells[self.other];
-        if cell.waiting() <= MUCH_MORE * (self.home.waiting() + 1) {
-            self.other = (self.other + 1) % helper.cells.len();
-            return false;
-        }
-        let began = self.begins_at(Arc::clone(cell));
+        let cell = if self.worker.has_tenants() {
+            // Channels say nothing then, and one tenant's flood may leave no thread idle to help.
+            helper.next().filter(|cell| !Arc::ptr_eq(cell, &self.home))
+        } else {
+            let cell = &helper.cells[self.other];
+            let is_busier = cell.waiting() > MUCH_MORE * (self.home.waiting() + 1);
+            self.other = (self.other + usize::from(!is_busier)) % helper.cells.len();
+            is_busier.then(|| Arc::clone(cell))
+        };
+        let began = cell.is_some_and(|cell| self.begins_at(cell));
         if began {
             self.hand_on(&self.home);
         }

@@ -32,6 +32,14 @@ pub(crate) struct Grant {
     pub(super) has_tokens: bool,
 }
 
+/// Why a call may not start.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Denial {
+    pub(crate) reason: TenantState,
+    /// The tenant is within its own limits, and has only used up its part of the workers.
+    pub(crate) is_crowded: bool,
+}
+
 /// What a consumer knows about one tenant.
 #[derive(Debug)]
 pub(super) struct Account {
@@ -117,15 +125,17 @@ impl Account {
         messages: usize,
         workers: &Workers,
         now: Instant,
-    ) -> Result<Grant, TenantState> {
+    ) -> Result<Grant, Denial> {
         self.expire(now);
         let place = self.queue.iter().position(|queued| queued.shard == shard);
-        if place.unwrap_or(self.queue.len()) >= self.room(workers, now) {
+        let ahead = place.unwrap_or(self.queue.len());
+        if ahead >= self.room(workers, now) {
             match place {
                 Some(place) => self.queue[place].turn_ends = None,
                 None => self.queue.push_back(Queued { shard, turn_ends: None }),
             }
-            return Err(self.obstacle(now).unwrap_or(TenantState::Limited));
+            let reason = self.obstacle(now).unwrap_or(TenantState::Limited);
+            return Err(Denial { reason, is_crowded: ahead < self.own_room(now) });
         }
         place.map(|place| self.queue.remove(place));
         let Occupant { weight, mean: estimate, .. } = self.occupant;
@@ -142,6 +152,14 @@ impl Account {
         self.occupant.running += 1;
         self.started_at = now;
         Ok(grant)
+    }
+
+    pub(super) fn withdraw(&mut self, shard: usize) {
+        self.queue.retain(|queued| queued.shard != shard);
+    }
+
+    pub(super) fn occupant(&self) -> Occupant {
+        self.occupant
     }
 
     pub(super) fn refund(&mut self, grant: Grant, used: usize, now: Instant) {
@@ -189,6 +207,11 @@ impl Account {
 
     /// How many calls could start now.
     fn room(&self, workers: &Workers, now: Instant) -> usize {
+        self.own_room(now).min(workers.room(self.occupant, now))
+    }
+
+    /// The same by its own limits.
+    fn own_room(&self, now: Instant) -> usize {
         if self.is_paused || self.held_until.is_some_and(|until| now < until) {
             return 0;
         }
@@ -197,7 +220,7 @@ impl Account {
             self.rate.as_ref().map(|rate| rate.calls(now)),
             self.probe_at().map(|at| usize::from(at <= now)),
         ];
-        limits.into_iter().flatten().fold(workers.room(self.occupant, now), usize::min)
+        limits.into_iter().flatten().fold(usize::MAX, usize::min)
     }
 
     pub(super) fn needs_settling(&self) -> bool {

@@ -1,5 +1,6 @@
 use super::*;
 use crate::config::{Effect, Rate, Rule, Subject};
+use crate::control::TenantState;
 use crate::time::Clock;
 
 const MS: Duration = Duration::from_millis(1);
@@ -38,7 +39,7 @@ fn shards_take_turns_at_a_limit_and_an_unused_turn_passes_on() {
     let ((table, now), one) = (table(Limits::default().concurrency(1)), tenant(1));
     table.admit(&one, 0, 1, now).unwrap();
     for shard in [1, 2] {
-        assert_eq!(table.admit(&one, shard, 1, now).unwrap_err(), TenantState::Limited);
+        assert_eq!(table.admit(&one, shard, 1, now).unwrap_err().reason, TenantState::Limited);
     }
     table.end(&one, MS, now);
     assert!(table.admit(&one, 0, 1, now).is_err(), "shard 1 was first");
@@ -68,5 +69,5 @@ fn many_tenants_leave_a_bounded_table_that_remembers_a_hold() {
         most = table.state.lock().accounts.len().max(most);
     }
     assert!(most <= 2 * IDLE_MAX + 2, "{most}");
-    assert_eq!(table.admit(&tenant(0), 0, 1, now).unwrap_err(), TenantState::Held);
+    assert_eq!(table.admit(&tenant(0), 0, 1, now).unwrap_err().reason, TenantState::Held);
 }

@@ -14,7 +14,8 @@ const ALONE_AFTER: Duration = Duration::from_secs(300);
 /// Calls of this mean duration are slow, and so are those of a tenant that has finished none.
 const SLOW: Duration = Duration::from_millis(250);
 
-/// The multiple for a tenant of weight 1: one such tenant gets 8/9 of the workers, or 2/3 if slow.
+/// The multiples for a tenant of weight 1, of the free workers and of those without a slow call. One
+/// such tenant gets 8/9 of the workers, or 2/3 if it is slow.
 const MULTIPLE: u128 = 8;
 const MULTIPLE_IF_SLOW: u128 = 2;
 
@@ -23,6 +24,8 @@ const MULTIPLE_IF_SLOW: u128 = 2;
 pub(super) struct Workers {
     limit: usize,
     running: usize,
+    /// The part of them that is slow tenants'.
+    slow: usize,
     last: Option<(TenantId, Instant)>,
     /// When a tenant other than the last one was active.
     other_at: Option<Instant>,
@@ -39,12 +42,11 @@ impl Workers {
         }
     }
 
-    pub(super) fn start(&mut self) {
-        self.running += 1;
-    }
-
-    pub(super) fn end(&mut self) {
-        self.running -= 1;
+    /// A tenant's calls or its speed have changed.
+    pub(super) fn replace(&mut self, before: Occupant, after: Occupant) {
+        let slow = |it: Occupant| if it.is_slow() { it.running } else { 0 };
+        self.running = self.running + after.running - before.running;
+        self.slow = self.slow + slow(after) - slow(before);
     }
 
     /// How many more calls a tenant may start. At least one, if it has none.
@@ -53,14 +55,16 @@ impl Workers {
         if other_at.is_none_or(|at| now >= at + ALONE_AFTER) {
             return usize::MAX;
         }
-        let is_slow = tenant.mean.is_none_or(|mean| mean >= SLOW);
-        let multiple =
-            u128::from(tenant.weight) * if is_slow { MULTIPLE_IF_SLOW } else { MULTIPLE };
-        // Whoever asks is a free worker.
-        let free = self.limit.saturating_sub(self.running).max(1);
-        let room = (multiple * free as u128).saturating_sub(tenant.running as u128);
+        let room = |multiple: u128, used: usize| {
+            let multiple = multiple * u128::from(tenant.weight);
+            // Whoever asks is a free worker.
+            let free = self.limit.saturating_sub(used).max(1);
+            let room = (multiple * free as u128).saturating_sub(tenant.running as u128);
+            usize::try_from(room.div_ceil(multiple + 1)).unwrap_or(usize::MAX)
+        };
         let all_but_one = self.limit.saturating_sub(1).max(1).saturating_sub(tenant.running);
-        usize::try_from(room.div_ceil(multiple + 1)).unwrap_or(usize::MAX).min(all_but_one)
+        let if_slow = if tenant.is_slow() { room(MULTIPLE_IF_SLOW, self.slow) } else { usize::MAX };
+        room(MULTIPLE, self.running).min(if_slow).min(all_but_one)
     }
 }
 
@@ -72,4 +76,10 @@ pub(super) struct Occupant {
     pub(super) running: usize,
     /// The moving average of its calls' durations.
     pub(super) mean: Option<Duration>,
+}
+
+impl Occupant {
+    fn is_slow(self) -> bool {
+        self.mean.is_none_or(|mean| mean >= SLOW)
+    }
 }

@@ -14,7 +14,7 @@ const CHARGE_MIN: Duration = Duration::from_micros(10);
 /// The price of probing the consumer's breaker, which makes tenants take turns at it.
 const PROBE_CHARGE: Duration = Duration::from_secs(1);
 /// A tenant that was denied keeps its claim to this many typical calls.
-const CREDIT_CALLS: u32 = 4;
+const CREDIT_CALLS: u32 = 8;
 
 /// Virtual time, in nanoseconds at weight 1.
 type Time = u128;
