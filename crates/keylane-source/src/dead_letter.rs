@@ -92,6 +92,9 @@ impl fmt::Display for DeadLetterReason {
 /// failure is retried with backoff. After a fatal one, the engine's option `refused_letters`
 /// applies.
 ///
+/// When an operator dead-letters a key's backlog, up to 256 of its letters are sent without waiting for
+/// acknowledgements. Store them in the order of the calls.
+///
 /// ```
 /// use keylane_source::{Ack, DeadLetter, DeadLetterSink};
 ///
