@@ -3,6 +3,7 @@
 //! A stage is a function in a file below `ci/`. `stages.rs` lists them, and `runner.rs` schedules them.
 
 mod benches;
+mod browser;
 pub(crate) mod built;
 mod code;
 mod compat;

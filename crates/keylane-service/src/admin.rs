@@ -150,6 +150,10 @@ impl Admin {
                 "/page.js",
                 file("text/javascript; charset=utf-8", include_str!("../page/page.js")),
             )
+            .route(
+                "/widgets.js",
+                file("text/javascript; charset=utf-8", include_str!("../page/widgets.js")),
+            )
             .route("/page.css", file("text/css; charset=utf-8", include_str!("../page/page.css")))
             .route_layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
             .route_layer(from_fn_with_state(access, guard::protect))

@@ -1,9 +1,9 @@
 //! The stages in their order, and which of them a command line selects.
 
 use super::{
-    Depth, Done, benches, code, compat, crash, deny, examples, fuzz, install, instructions,
-    integration, load, loom, memcheck, oldest, pages, planted, prometheus, publish, receivers,
-    semver, sim, site, systems, tests,
+    Depth, Done, benches, browser, code, compat, crash, deny, examples, fuzz, install,
+    instructions, integration, load, loom, memcheck, oldest, pages, planted, prometheus, publish,
+    receivers, semver, sim, site, systems, tests,
 };
 use crate::flags::CiFlags;
 use crate::outcome::{Ended, Failure};
@@ -62,6 +62,7 @@ const STAGES: &[Stage] = &[
     stage(Background, "publish", "the crates as they would be published", publish::run),
     stage(Long, "site", "the documentation site", site::run),
     stage(Long, "install", "a project that depends on the git URL", install::run),
+    stage(Long, "browser", "the status page in headless Chromium", browser::run),
     stage(Long, "semver", "the public API against the releases", semver::run),
     stage(Long, "memcheck", "memory shared with C code", memcheck::run),
     stage(Long, "fuzz", "parsers of untrusted input", fuzz::run),
