@@ -32,7 +32,7 @@ const SHARED: Selection = &[
 const SECURE: Selection = &["tls::", "login::"];
 const EXPIRY: Selection = &["expiry::"];
 const KILLS: Selection = &["restart::"];
-const COMMANDS: Selection = &["brokers::kafka"];
+const COMMANDS: Selection = &["brokers::kafka", "group::kafka"];
 
 const VARIABLE: &str = "KEYLANE_KAFKA";
 pub(super) const SUITES: &[Suite] = &[

@@ -7,6 +7,7 @@ mod append;
 mod brokers;
 #[cfg(feature = "forward")]
 mod forward;
+mod group;
 mod log;
 mod scenario;
 
@@ -32,6 +33,7 @@ impl Shell {
         let mut command = Command::new(env!("CARGO_BIN_EXE_keylane"));
         command.args(arguments.split_whitespace()).current_dir(&self.0);
         command.env_remove("KEYLANE_KAFKA_PROPERTIES");
+        command.env_remove("KEYLANE_ADMIN").env_remove("KEYLANE_ADMIN_TOKEN");
         command
     }
 

@@ -6,6 +6,7 @@ mod connection;
 mod dead_letters;
 #[cfg(feature = "forward")]
 mod forward;
+mod group;
 mod log;
 mod output;
 mod table;
@@ -18,11 +19,11 @@ use clap::{Parser, Subcommand};
 const EXIT_STATUS: &str = "\
 Exit status:
   0  success
-  1  the log is damaged, or some dead letters cannot be redriven
+  1  a member did not respond or refused, the log is damaged, or some dead letters cannot be redriven
   2  invalid options
   3  another error, such as an unreadable file or an unavailable broker";
 
-/// Analyzes topics, redrives dead letters and repairs the embedded log
+/// Operates consumer groups, analyzes topics, redrives dead letters and repairs the embedded log
 #[derive(Debug, Parser)]
 #[command(name = "keylane", version, after_help = EXIT_STATUS)]
 struct Flags {
@@ -35,6 +36,8 @@ struct Flags {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    #[command(flatten)]
+    Group(group::Command),
     /// Reports a topic's key distribution, and predicts the speed-up over per-partition ordering
     Analyze(analyze::Flags),
     /// Lists, shows or redrives dead letters
@@ -53,6 +56,7 @@ fn main() -> ExitCode {
     env_logger::Builder::from_env(filter).init();
     let Flags { command, json } = Flags::parse();
     let result = match command {
+        Command::Group(command) => group::run(&command, json),
         Command::Analyze(flags) => analyze::run(&flags, json),
         Command::DeadLetters(action) => dead_letters::run(&action, json),
         #[cfg(feature = "forward")]

@@ -1,0 +1,49 @@
+//! The commands that operate a running group through its members' admin APIs.
+
+mod address;
+mod blocked;
+mod cell;
+mod change;
+mod client;
+mod limit;
+mod members;
+mod partitions;
+mod rules;
+mod status;
+
+use clap::Subcommand;
+use keylane_cli::Result;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Shows a group's members, problems, tenants and rules
+    Status(status::Flags),
+    /// Lists the keys that make no progress
+    Blocked(blocked::ListFlags),
+    /// Retries, skips or dead-letters the message that blocks a key
+    Unblock(blocked::UnblockFlags),
+    /// Pauses, limits, skips or dead-letters a key or a tenant on every member
+    #[command(subcommand)]
+    Rules(rules::Command),
+    /// Pauses a partition or all members, until they restart
+    Pause(partitions::PauseFlags),
+    /// Ends a pause
+    Resume(partitions::PauseFlags),
+    /// Continues a partition at another offset
+    Seek(partitions::SeekFlags),
+    /// Changes a limit of every member
+    Limit(limit::Flags),
+}
+
+pub(crate) fn run(command: &Command, json: bool) -> Result {
+    match command {
+        Command::Status(flags) => status::run(flags, json),
+        Command::Blocked(flags) => blocked::list(flags, json),
+        Command::Unblock(flags) => blocked::unblock(flags, json),
+        Command::Rules(command) => rules::run(command, json),
+        Command::Pause(flags) => partitions::pause(flags, json),
+        Command::Resume(flags) => partitions::resume(flags, json),
+        Command::Seek(flags) => partitions::seek(flags, json),
+        Command::Limit(flags) => limit::run(flags, json),
+    }
+}

@@ -1,0 +1,114 @@
+//! `keylane pause`, `resume` and `seek`.
+
+use clap::{ArgGroup, Args};
+use keylane_cli::{Failure, Result};
+use serde_json::{Value, json};
+
+use super::cell::text;
+use super::change::{Change, ChangeFlags, Route};
+use crate::output::print;
+use crate::table::print_json;
+use crate::value;
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("scope").args(["partition", "all"]).required(true))]
+pub(crate) struct PauseFlags {
+    /// One partition, such as orders/2
+    #[arg(long)]
+    partition: Option<String>,
+    /// Every member as a whole, which is independent of the pauses of single partitions
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    change: ChangeFlags,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct SeekFlags {
+    /// The partition, such as orders/2
+    #[arg(long)]
+    partition: String,
+    /// earliest, latest, an offset, a time such as 2026-03-01T14:30Z, or an age such as 2h
+    #[arg(long, value_name = "POSITION", value_parser = position)]
+    to: Value,
+    #[command(flatten)]
+    change: ChangeFlags,
+}
+
+fn position(text: &str) -> std::result::Result<Value, &'static str> {
+    match (text, text.parse::<u64>(), value::time_ms(text)) {
+        ("earliest" | "latest", ..) => Ok(text.into()),
+        (_, Ok(offset), _) => Ok(json!({"offset": offset})),
+        (.., Ok(time_ms)) => Ok(json!({"timestamp_ms": time_ms})),
+        _ => Err("expected earliest, latest, an offset, a time (2026-03-01T14:30Z) or an age (2h)"),
+    }
+}
+
+pub(super) fn pause(flags: &PauseFlags, json: bool) -> Result {
+    let group = flags.change.connect()?;
+    let route = |volatile| Route { path: "pause", needless: None, volatile: Some(volatile) };
+    let Some(name) = &flags.partition else {
+        let change = ("pause the member".to_owned(), json!({}));
+        return flags.change.send_to_all(&group, route("until it restarts"), change, json);
+    };
+    let (member, partition) = group.owner(name)?;
+    let queue = &partition["queue"];
+    let (what, body) = (format!("pause {}", text(queue)), json!({"queue": queue}));
+    let route = route("until it moves to another member or this one restarts");
+    flags.change.send(&group, route, &[Change { member, what, body }], json)
+}
+
+/// A former owner remembers a pause, and would apply it if the partition returned: all are told.
+pub(super) fn resume(flags: &PauseFlags, json: bool) -> Result {
+    let group = flags.change.connect()?;
+    let change = match &flags.partition {
+        None => ("resume the member".to_owned(), json!({})),
+        Some(name) => {
+            let queue = &group.owner(name)?.1["queue"];
+            (format!("resume {}", text(queue)), json!({"queue": queue}))
+        }
+    };
+    let route = Route { path: "resume", needless: Some("not_assigned"), volatile: None };
+    flags.change.send_to_all(&group, route, change, json)
+}
+
+pub(super) fn seek(flags: &SeekFlags, json: bool) -> Result {
+    let group = flags.change.connect()?;
+    let (member, partition) = group.owner(&flags.partition)?;
+    let (queue, address) = (&partition["queue"], &member.address);
+    let request = |dry_run: bool| json!({"queue": queue, "to": flags.to, "dry_run": dry_run});
+    let mut plan = match group.client.post(address, "seek", &request(true)) {
+        Ok(reply) if reply.body.is_object() => reply.body,
+        Ok(_) => {
+            return Err(Failure::Other(format!("{address}: unexpected response to a dry run")));
+        }
+        Err(it) => return Err(Failure::Check(format!("{address}: seek {}: {it}", text(queue)))),
+    };
+    let what = describe(&plan, &flags.to);
+    if !flags.change.dry_run {
+        let route =
+            Route { path: "seek", needless: None, volatile: Some("durable once committed") };
+        let change = Change { member, what, body: request(false) };
+        return flags.change.send(&group, route, &[change], json);
+    }
+    (plan["address"], plan["dry_run"]) = (address.to_string().into(), true.into());
+    match json {
+        true => print_json([plan]),
+        false => print([format!("{address}: dry run: would {what}")]),
+    }
+}
+
+fn describe(plan: &Value, to: &Value) -> String {
+    let target = match (plan["to"].as_u64(), to["timestamp_ms"].as_i64()) {
+        (Some(offset), _) => offset.to_string(),
+        (None, Some(time_ms)) => format!("the first message since {}", super::rules::time(time_ms)),
+        (None, None) => format!("the {} offset", text(to)),
+    };
+    let effect = match (plan["skipped"].as_u64(), plan["replayed"].as_u64()) {
+        (Some(skipped @ 1..), _) => format!("skips {skipped} offsets"),
+        (_, Some(replayed)) => format!("replays {replayed} offsets"),
+        _ => "only the broker knows that offset".to_owned(),
+    };
+    let [queue, from, end] = ["queue", "from", "end"].map(|name| text(&plan[name]));
+    format!("move {queue} from {from} to {target} ({effect}; the end is {end})")
+}

@@ -1,0 +1,247 @@
+//! `keylane rules`. A change goes to every member, so that it holds wherever a partition moves.
+
+use std::collections::BTreeMap;
+
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use jiff::{SignedDuration, Span, Timestamp};
+use keylane_cli::{Failure, Result};
+use serde_json::{Map, Value, json};
+
+use super::cell::{items, text};
+use super::change::{ChangeFlags, Route};
+use super::members::{Group, GroupFlags};
+use crate::output::note;
+use crate::table::{hex, print_json, print_table};
+use crate::value;
+
+const VOLATILE: Option<&str> = Some("until the member restarts");
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Lists the rules, and how many members have each
+    List(ListFlags),
+    /// Adds a rule, or replaces the one with the same id; it takes effect when the running call ends
+    Add(AddFlags),
+    /// Removes a rule
+    Remove(RemoveFlags),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ListFlags {
+    #[command(flatten)]
+    group: GroupFlags,
+}
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("target").args(["key", "key_hex", "tenant"]).required(true))]
+pub(crate) struct AddFlags {
+    /// What to do with the messages
+    action: Action,
+    /// The key: the routing key, if the consumer has one
+    #[arg(long, allow_negative_numbers = true)]
+    key: Option<String>,
+    /// A binary key
+    #[arg(long, value_name = "HEX", value_parser = value::hex)]
+    key_hex: Option<Box<[u8]>>,
+    /// The tenant
+    #[arg(long, allow_negative_numbers = true)]
+    tenant: Option<String>,
+    /// For limit: messages per second on each member
+    #[arg(long, value_parser = super::limit::rate, required_if_eq("action", "limit"))]
+    rate: Option<f64>,
+    /// For skip and dead-letter: covers messages with a timestamp before `now`, +10m or
+    /// 2026-03-01T14:30Z, or those below each partition's current `end`
+    #[arg(long, value_parser = until, required_if_eq_any([("action", "skip"), ("action", "dead-letter")]))]
+    until: Option<Until>,
+    /// The rule's name [default: derived from the action and the key or tenant]
+    #[arg(long)]
+    id: Option<String>,
+    #[command(flatten)]
+    change: ChangeFlags,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RemoveFlags {
+    /// The rule's id, as `keylane rules list` shows it
+    id: String,
+    #[command(flatten)]
+    change: ChangeFlags,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Action {
+    /// Keeps them waiting
+    Pause,
+    /// Slows them to --rate
+    Limit,
+    /// Drops them
+    Skip,
+    /// Sends them to the dead-letter topic, in order
+    DeadLetter,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Until {
+    TimeMs(i64),
+    End,
+}
+
+/// A duration needs its `+`, because other options read `10m` as ten minutes ago.
+fn until(text: &str) -> std::result::Result<Until, &'static str> {
+    let now = Timestamp::now();
+    let later = |duration: &str| now.checked_add(duration.parse::<SignedDuration>().ok()?).ok();
+    let time_ms = match text {
+        "end" => return Ok(Until::End),
+        // The end is exclusive.
+        "now" => Some(now.as_millisecond() + 1),
+        _ if text.starts_with('+') => later(text).map(|time| time.as_millisecond()),
+        _ if text.parse::<Span>().is_ok() => None,
+        _ => value::time_ms(text).ok(),
+    };
+    time_ms.map(Until::TimeMs).ok_or("expected now, end, +10m, +24h or a time (2026-03-01T14:30Z)")
+}
+
+pub(super) fn run(command: &Command, json: bool) -> Result {
+    match command {
+        Command::List(flags) => list(&flags.group.connect()?, json),
+        Command::Add(flags) => add(flags, json),
+        Command::Remove(flags) => remove(flags, json),
+    }
+}
+
+fn list(group: &Group, json: bool) -> Result {
+    let rules = merged(group);
+    note(&format!("rules: {}", rules.len()));
+    match json {
+        true => print_json(rules)?,
+        false => print_rules(group, &rules)?,
+    }
+    for member in &group.members {
+        if let Some(error) = member.status["rules_file"]["error"].as_str() {
+            note(&format!("{}: the rules file is not applied: {error}", member.address));
+        }
+    }
+    group.require_all("their rules are unknown")
+}
+
+/// Each distinct rule once, with the `members` that have it. It is `durable` if it is on all of those.
+pub(super) fn merged(group: &Group) -> Vec<Value> {
+    let mut merged = BTreeMap::new();
+    for member in &group.members {
+        for rule in items(&member.status["rules"]).iter().filter(|rule| rule.is_object()) {
+            let (_, addresses, is_durable) = merged
+                .entry((text(&rule["id"]), describe(rule), rule["until"].to_string()))
+                .or_insert((rule.clone(), Vec::new(), true));
+            addresses.push(member.address.to_string());
+            *is_durable &= rule["durable"] == true;
+        }
+    }
+    let rules = merged.into_values().map(|(mut rule, addresses, is_durable)| {
+        (rule["members"], rule["durable"]) = (addresses.into(), is_durable.into());
+        rule
+    });
+    rules.collect()
+}
+
+pub(super) fn print_rules(group: &Group, rules: &[Value]) -> Result {
+    let cells = |rule: &Value| {
+        let members = format!("{} of {}", items(&rule["members"]).len(), group.members.len());
+        let durable = if rule["durable"] == true { "yes" } else { "no" };
+        [text(&rule["id"]), members, durable.to_owned(), describe(rule)]
+    };
+    print_table(["RULE", "MEMBERS", "DURABLE", "EFFECT"], &[], rules.iter().map(cells))
+}
+
+fn add(flags: &AddFlags, json: bool) -> Result {
+    let (action, has_rate, has_end) = match flags.action {
+        Action::Pause => ("pause", false, false),
+        Action::Limit => ("limit", true, false),
+        Action::Skip => ("skip", false, true),
+        Action::DeadLetter => ("dead_letter", false, true),
+    };
+    if flags.rate.is_some() != has_rate || flags.until.is_some() != has_end {
+        let text = "--rate is only for limit, and --until only for skip and dead-letter";
+        return Err(Failure::Usage(text.to_owned()));
+    }
+    let group = flags.change.connect()?;
+    let until = match flags.until {
+        None => Value::Null,
+        Some(Until::TimeMs(time_ms)) => json!({"timestamp_ms": time_ms}),
+        Some(Until::End) => json!({"offsets": ends(&group)?}),
+    };
+    let fields = [
+        ("id", json!(flags.id)),
+        ("key", json!(flags.key)),
+        ("key_hex", json!(flags.key_hex.as_deref().map(hex))),
+        ("tenant", json!(flags.tenant)),
+        ("action", json!(action)),
+        ("rate", json!(flags.rate.map(|rate| json!({"per_second": rate})))),
+        ("until", until),
+    ];
+    let rule: Value = fields.into_iter().filter(|(_, value)| !value.is_null()).collect();
+    let route = Route { path: "rules/add", needless: None, volatile: VOLATILE };
+    flags.change.send_to_all(&group, route, (describe(&rule), rule), json)
+}
+
+/// A partition without an end would silently be left out of the rule.
+fn ends(group: &Group) -> Result<Map<String, Value>> {
+    let advice = "nothing was changed; try again, or use --until now";
+    group.require_all(advice)?;
+    let unknown = |what| Failure::Check(format!("the end of {what} is not known; {advice}"));
+    if let Some(member) = group.members.iter().find(|it| it.status["health"]["ready"] != true) {
+        return Err(unknown(format!("the partitions of {}", member.address)));
+    }
+    let end = |(_, partition): (_, &Value)| match partition["queue"].as_str() {
+        Some(queue) if partition["end"].is_u64() => Ok((queue.into(), partition["end"].clone())),
+        _ => Err(unknown(text(&partition["queue"]))),
+    };
+    group.partitions().into_iter().map(end).collect()
+}
+
+fn remove(flags: &RemoveFlags, json: bool) -> Result {
+    let group = flags.change.connect()?;
+    if flags.change.dry_run && !merged(&group).iter().any(|rule| rule["id"] == *flags.id) {
+        return Err(Failure::Check(format!("no member has a rule {:?}", flags.id)));
+    }
+    // Of the members that share a rules file, only the first finds the rule.
+    let route = Route { path: "rules/remove", needless: Some("no_rule"), volatile: None };
+    let change = (format!("remove rule {}", flags.id), json!({"id": flags.id}));
+    flags.change.send_to_all(&group, route, change, json)
+}
+
+fn describe(rule: &Value) -> String {
+    let mut words = vec![text(&rule["action"]).replace('_', "-")];
+    for field in ["key", "key_hex", "tenant", "tenant_hex"] {
+        words.extend(rule.get(field).map(|it| format!("{} {}", field.replace('_', "-"), text(it))));
+    }
+    words.extend(rule["rate"]["per_second"].as_f64().map(|rate| format!("to {rate} msg/s")));
+    for field in ["concurrency", "weight"] {
+        words.extend(rule[field].as_u64().map(|number| format!("with {field} {number}")));
+    }
+    let until = &rule["until"];
+    words.extend(until["timestamp_ms"].as_i64().map(|ms| format!("before {}", time(ms))));
+    if let Some(offsets) = until["offsets"].as_object() {
+        words.push(format!("below the given offsets of {} partitions", offsets.len()));
+    }
+    words.join(" ")
+}
+
+pub(super) fn time(time_ms: i64) -> String {
+    Timestamp::from_millisecond(time_ms)
+        .map_or_else(|_| time_ms.to_string(), |it| format!("{it:.3}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_of_a_rule_is_unambiguous() {
+        assert_eq!(until("1970-01-02"), Ok(Until::TimeMs(86_400_000)));
+        let Ok(Until::TimeMs(later)) = until("+24h") else { panic!("not a time") };
+        assert_eq!((later - Timestamp::now().as_millisecond() + 1_800_000) / 3_600_000, 24);
+        for ambiguous in ["10m", "-10m", "150000", "+", "2026-03-01T14:30", ""] {
+            assert!(until(ambiguous).is_err(), "{ambiguous}");
+        }
+    }
+}

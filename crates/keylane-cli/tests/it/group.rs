@@ -1,0 +1,162 @@
+//! The group commands, against members that are processes of `keylane-service`.
+
+#[cfg(all(feature = "kafka", feature = "rocketmq"))]
+mod kafka;
+mod member;
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+
+use keylane_log::{Log, Record};
+use serde_json::{Value, json};
+
+use crate::{Shell, assert_fields};
+use member::{Member, hook, until};
+
+const TOKEN: &str = "a-token-that-is-long-enough";
+const HOSTILE: &str = "broken\u{1b}[2J\u{9b}";
+
+/// A member with a log of its own, whose one partition has two messages for each endpoint.
+fn log_member(shell: &Shell, topic: &str, group: &str, endpoints: &[String]) -> Member {
+    let log = Log::open(shell.path(topic)).unwrap();
+    log.ensure_topic(topic, 1).unwrap();
+    let producer = log.producer(topic).unwrap();
+    for (n, endpoint) in endpoints.iter().chain(endpoints).enumerate() {
+        producer.send(&Record::new().with_payload(hook(endpoint, n).as_bytes())).unwrap();
+    }
+    drop((producer, log));
+    let settings = [
+        ("TOPIC", topic),
+        ("GROUP", group),
+        ("LOG__FOLDER", topic),
+        ("DEAD_LETTER_TOPIC", "dead"),
+        ("ADMIN__TOKEN", TOKEN),
+        ("CIRCUIT_BREAKER", "false"),
+        ("FAILURE__BACKOFF__FIRST", "30m"),
+        ("FAILURE__BACKOFF__MAX", "30m"),
+    ];
+    std::fs::write(shell.path("token"), format!("{TOKEN}\n")).unwrap();
+    Member::start(shell, topic, &settings)
+}
+
+fn flags(addresses: &[&str]) -> String {
+    format!("--token-file token --admin {}", addresses.join(","))
+}
+
+fn field(objects: &[Value], name: &str) -> Value {
+    objects.iter().map(|object| object[name].clone()).collect()
+}
+
+#[test]
+fn blocked_keys_are_listed_in_pages_and_unblocked_on_their_owner() {
+    if member::is_this_process() {
+        return member::serve();
+    }
+    let shell = &Shell::new();
+    let many: Vec<_> = (0..1_200).map(|n| format!("broken-{n}")).collect();
+    let a = log_member(shell, "a", "g", &many);
+    let b = log_member(shell, "b", "g", &[HOSTILE.into(), "broken/b c&d".into(), "broken".into()]);
+    let group = flags(&[&a.address, &b.address, &format!("http://{}/", a.address)]);
+    let blocked = |options: &str| shell.json(&format!("blocked {group} {options}"));
+    let every = || blocked("--limit 2000");
+    let all = until("every key is blocked", || Some(every()).filter(|all| all.len() == 1_203));
+    assert_eq!(field(&all, "offset"), (0..1_200).chain(0..3).collect::<Value>());
+    assert_eq!(shell.json(&format!("status {group}")).len(), 2);
+    shell.fails(&format!("blocked {group}"), 0, "more than 100");
+    until("a tenant's key is listed", || {
+        (blocked("--tenant of-broken-1199").len() == 1).then_some(())
+    });
+
+    let table = until("the hostile key and its error are listed", || {
+        let [table, _] = shell.run(&format!("blocked {group} --partition b/0"), 0);
+        table.contains(r"broken\u{1b}[2J\u{9b} returned 500").then_some(table)
+    });
+    let status = until("the status has the problem", || {
+        let [status, _] = shell.run(&format!("status {group} --partitions"), 0);
+        status.contains("returned 500").then_some(status)
+    });
+    let [lines, _] = shell.run(&format!("blocked {group} --partition b/0 --json"), 0);
+    assert!(status.contains("degraded") && status.contains("b/0"), "{status}");
+    for text in [table, status, lines] {
+        assert!(!text.contains(['\u{1b}', '\u{9b}']), "{text}");
+    }
+
+    // A message is refused until its first call has ended.
+    let unblock = |options: &[&str]| {
+        let run = || shell.command(&format!("unblock {group}")).args(options).output().unwrap();
+        until("it is unblocked", || run().status.success().then_some(()));
+    };
+    unblock(&["skip", "--key", "broken/b c&d"]);
+    unblock(&["dead-letter", "--partition", "b/0", "--offset", "2"]);
+    let offsets = || field(&blocked("--partition b/0"), "offset");
+    until("both keys have moved on", || (offsets() == json!([0, 4, 5])).then_some(()));
+    let status = shell.json(&format!("status {}", flags(&[&b.address]))).remove(0);
+    assert_fields(&status["counters"], json!({"skipped": 1, "dead_lettered": 1}));
+    shell.fails(&format!("unblock retry {group} --key nobody"), 1, "not blocked");
+    shell.fails(&format!("unblock skip {group} --partition b/0 --offset 2"), 1, "not blocking");
+    shell.fails(&format!("pause {group} --partition 0"), 2, "name it in full");
+    shell.fails(&format!("pause {group} --partition c/0"), 1, "none of these members owns");
+}
+
+#[test]
+fn changes_reach_the_members_that_respond_and_name_the_others() {
+    if member::is_this_process() {
+        return member::serve();
+    }
+    let shell = &Shell::new();
+    let [a, b] = ["a", "b"].map(|topic| log_member(shell, topic, "g", &["fine".into()]));
+    let group = flags(&[&a.address, &b.address]);
+    let rules = || shell.json(&format!("rules list {group}"));
+    let statuses = || shell.json(&format!("status {group}"));
+
+    shell.run(&format!("rules add pause --key k --dry-run {group}"), 0);
+    assert_eq!(field(&rules(), "id"), json!([]));
+    let stranger = stranger();
+    let partial = flags(&[&a.address, &stranger]);
+    let add = "rules add limit --tenant acme --rate 2.5 --id slow";
+    let [done, errors] = shell.run(&format!("{add} {partial}"), 1);
+    assert_eq!(
+        done,
+        format!("{}: limit tenant acme to 2.5 msg/s: done as rule slow, durable\n", a.address)
+    );
+    assert!(errors.contains(&format!("no status from {stranger}: unexpected")), "{errors}");
+    assert_fields(&rules()[0], json!({"id": "slow", "members": [a.address], "durable": true}));
+    shell.fails(&format!("rules add skip --key k --until end {partial}"), 1, "nothing was changed");
+    shell.fails(&format!("status {partial}"), 1, "1 of 2 members did not respond");
+    shell.run(&format!("{add} {group}"), 0);
+    assert!(shell.run(&format!("rules list {group}"), 0)[0].contains("slow  2 of 2"));
+    shell.run(&format!("rules remove slow {}", flags(&[&b.address])), 0);
+    shell.run(&format!("rules remove slow {group}"), 0);
+    shell.fails(&format!("rules remove slow {group}"), 1, "2 of 2 requests failed");
+
+    for (verb, is_paused) in [("pause", true), ("resume", false)] {
+        shell.run(&format!("{verb} --all {group}"), 0);
+        assert_eq!(field(&statuses(), "paused"), json!([is_paused, is_paused]));
+    }
+    for (value, expected) in [("50", json!(50.0)), ("off", Value::Null)] {
+        shell.run(&format!("limit rate {value} {group}"), 0);
+        assert!(statuses().iter().all(|it| it["limits"]["rate_limit"]["per_second"] == expected));
+    }
+
+    let other = log_member(shell, "c", "another", &[]);
+    shell.fails(&format!("pause --all {}", flags(&[&a.address, &other.address])), 2, "one group");
+    assert_eq!(field(&statuses(), "paused"), json!([false, false]));
+    shell.fails(&format!("status --admin {}", a.address), 3, "the token is missing or wrong");
+    shell.fails("status", 2, "--admin");
+    shell.fails(&format!("rules add skip --key k {group}"), 2, "--until");
+    shell.fails(&format!("rules add pause --key k --until now {group}"), 2, "only for skip");
+}
+
+/// A server that is not a member, and responds to every request with a page.
+fn stranger() -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            lines.take_while(|line| !line.is_empty()).for_each(drop);
+            _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n<p>");
+        }
+    });
+    address
+}

@@ -1,0 +1,134 @@
+//! A webhook dispatcher as a process: this test program, started again for the current test.
+
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use keylane_service::{Call, Service};
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::Shell;
+
+/// The member's name, with which its files start.
+const NAME: &str = "TEST_MEMBER";
+/// While this file exists, endpoints that are called `broken…` succeed.
+pub(super) const FIXED: &str = "fixed";
+
+pub(super) struct Member {
+    process: Child,
+    /// Of its admin API.
+    pub(super) address: String,
+    calls: PathBuf,
+}
+
+#[derive(Deserialize)]
+struct Hook {
+    endpoint: String,
+    n: u64,
+}
+
+/// A payload. Each endpoint has a tenant of its own.
+pub(super) fn hook(endpoint: &str, n: usize) -> String {
+    json!({"endpoint": endpoint, "customer": format!("of-{endpoint}"), "n": n}).to_string()
+}
+
+/// Polls until there is a result. The limit is generous, for a loaded machine.
+#[track_caller]
+pub(super) fn until<T>(what: &str, mut result: impl FnMut() -> Option<T>) -> T {
+    let start = Instant::now();
+    loop {
+        if let Some(result) = result() {
+            return result;
+        }
+        assert!(start.elapsed() < Duration::from_secs(120), "timed out until {what}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+impl Member {
+    /// A member of the same name continues with the same files.
+    pub(super) fn start(shell: &Shell, name: &str, settings: &[(&str, &str)]) -> Self {
+        let (address, rules) = (shell.path(&format!("{name}.address")), format!("{name}.toml"));
+        _ = fs::remove_file(&address);
+        File::options().append(true).create(true).open(shell.path(&rules)).unwrap();
+        let own = [("ADMIN__ADDRESS", "127.0.0.1:0"), ("PROBES", "false"), ("RULES_FILE", &rules)];
+        let variables = own.iter().chain(settings).map(|(name, it)| (format!("HOOKS_{name}"), it));
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["--exact", std::thread::current().name().unwrap(), "--nocapture"]);
+        command.env(NAME, name).envs(variables).current_dir(shell.path(""));
+        let process = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+        let calls = shell.path(&format!("{name}.calls"));
+        let mut member = Self { process, address: String::new(), calls };
+        member.address = until("the member listens", || {
+            assert_eq!(member.process.try_wait().unwrap(), None, "the member has exited");
+            Some(fs::read_to_string(&address).ok()?.strip_suffix('\n')?.to_owned())
+        });
+        member
+    }
+
+    /// The numbers of an endpoint's messages, once for each call that has started.
+    #[cfg_attr(
+        not(all(feature = "kafka", feature = "rocketmq")),
+        expect(dead_code, reason = "for Kafka")
+    )]
+    pub(super) fn calls(&self, endpoint: &str) -> Vec<u64> {
+        let text = fs::read_to_string(&self.calls).unwrap();
+        let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+        let calls = lines.filter_map(|line| line.split_once(' '));
+        calls.filter(|(_, name)| *name == endpoint).map(|(n, _)| n.parse().unwrap()).collect()
+    }
+
+    /// Stops it gracefully.
+    #[cfg_attr(
+        not(all(feature = "kafka", feature = "rocketmq")),
+        expect(dead_code, reason = "for Kafka")
+    )]
+    pub(super) fn stop(&mut self) {
+        drop(self.process.stdin.take());
+        assert!(self.process.wait().unwrap().success());
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        _ = self.process.kill();
+        _ = self.process.wait();
+    }
+}
+
+pub(super) fn is_this_process() -> bool {
+    std::env::var_os(NAME).is_some()
+}
+
+/// Runs until standard input closes, so a member never outlives its test.
+pub(super) fn serve() {
+    let name = std::env::var(NAME).unwrap();
+    let calls = File::options().append(true).create(true).open(format!("{name}.calls")).unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
+    let _entered = runtime.enter();
+    let service = Service::from_env("HOOKS").unwrap().json::<Hook>();
+    let service = service.key_field("/endpoint").tenant_field("/customer");
+    let running = service.run(calls, deliver).start().unwrap();
+    let address = running.admin_address().unwrap();
+    fs::write(format!("{name}.address"), format!("{address}\n")).unwrap();
+    std::io::stdin().read_to_end(&mut Vec::new()).unwrap();
+    runtime.block_on(running.stop()).unwrap();
+}
+
+async fn deliver(Hook { endpoint, n }: Hook, call: Call<File>) -> Result<(), String> {
+    call.state().write_all(format!("{n} {endpoint}\n").as_bytes()).unwrap();
+    if endpoint == "hanging" {
+        call.cancelled().await;
+        return Err("no response".to_owned());
+    }
+    if endpoint == "flood" {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    match endpoint.starts_with("broken") && !fs::exists(FIXED).unwrap() {
+        true => Err(format!("{endpoint} returned 500")),
+        false => Ok(()),
+    }
+}
