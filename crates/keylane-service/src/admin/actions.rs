@@ -124,8 +124,10 @@ pub(super) async fn seek(inner: Handle, body: Body<Seek>) -> Responded {
 
 /// Counts the offsets that a seek would skip or replay, if its target is known without the broker.
 fn preview(queue: &QueueMetrics, to: SeekTo) -> Result<Value, Refusal> {
-    let from = queue.watermark.ok_or(ControlError::NotAssigned)?.get();
     let end = queue.end.map(Position::get);
+    // A queue that has never had a message has no watermark.
+    let from = queue.watermark.map(|it| it.get()).or(end.filter(|end| *end == 0));
+    let from = from.ok_or(ControlError::NotAssigned)?;
     let to = match to {
         SeekTo::Position(position) => Some(position.get()),
         SeekTo::Latest => end,

@@ -115,6 +115,23 @@ fn an_operator_unblocks_pauses_and_seeks() {
 }
 
 #[test]
+fn a_dry_run_works_on_a_paused_partition_and_on_an_empty_one() {
+    let topic = Topic::new();
+    topic.script.assign(queue(1));
+    topic.send("a", "ok");
+    let member = start(&topic, &[]);
+    topic.await_commit(1);
+    assert_eq!(member.post("/pause", json!({ "queue": "hooks/0" })).status, 204);
+    for (queue, expected) in [("hooks/0", [1, 0, 1]), ("hooks/1", [0, 0, 0])] {
+        until(queue, || {
+            let seek = json!({ "queue": queue, "to": { "offset": 0 }, "dry_run": true });
+            pick(&member.post("/seek", seek).json(), "from to replayed") == json!(expected)
+        });
+    }
+    member.stop();
+}
+
+#[test]
 fn host_origin_type_and_size_are_checked() {
     let member = start(&Topic::new(), &[("admin.hosts", "hooks.internal")]);
     let post = |headers: &[_]| request(member.address(), "/resume", headers, Some("{}")).status;

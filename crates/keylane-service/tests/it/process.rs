@@ -61,11 +61,12 @@ impl Process {
         Self { child, admin: admin.unwrap() }
     }
 
-    fn await_idle(&self) {
+    fn await_idle(&self, messages: usize) {
         until("an idle topic", || {
             let status = request(self.admin, "/status", &[], None).json();
-            let is_done = |index: usize| status["partitions"][index]["unfinished"] == 0;
-            status["health"]["ready"] == true && is_done(0) && is_done(1)
+            let finished = |index: usize| status["partitions"][index]["watermark"].as_u64();
+            let finished: u64 = (0..2).filter_map(finished).sum();
+            status["health"]["ready"] == true && finished == messages as u64
         });
     }
 
@@ -104,7 +105,7 @@ fn the_dispatcher_repeats_nothing_after_sigterm_and_loses_nothing_in_a_kill() {
     let hook = |n: usize| {
         let (endpoint, customer) = (format!("http://{receiver}/{}", n % 4), n % 2);
         let json = json!({ "endpoint": endpoint, "customer": customer, "event": n });
-        (endpoint, json.to_string())
+        ("one partition stays empty".to_owned(), json.to_string())
     };
     fill(folder, (0..HOOKS).map(hook));
 
@@ -118,7 +119,7 @@ fn the_dispatcher_repeats_nothing_after_sigterm_and_loses_nothing_in_a_kill() {
     assert!(!second.signal("KILL").success());
     for signal in ["INT", "TERM"] {
         let process = Process::start(test, folder);
-        process.await_idle();
+        process.await_idle(HOOKS);
         assert!(process.signal(signal).success());
     }
     server.abort();
