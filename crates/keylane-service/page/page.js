@@ -65,7 +65,7 @@ const STATE_TONES = { backing_off: "warn", dead_lettering: "bad", running: "" };
 
 const blockedTable = new Table($("#blocked"), (it) => `${it.queue} ${it.key_hex ?? it.offset}`, [
   { label: "Key", kind: "key", text: keyName },
-  { label: "Tenant", kind: "name", text: (it) => it.tenant || NONE, shown: () => status.tenants_total > 0 },
+  { label: "Tenant", kind: "name", text: (it) => it.tenant || NONE, shown: () => !$("#tenants").hidden },
   { label: "Message", kind: "name", text: (it) => `${it.queue} @ ${it.offset}` },
   { label: "State", text: (it) => words(it.state), tone: (it) => STATE_TONES[it.state] ?? "plain" },
   number("For", (it) => it.age, duration),
@@ -91,7 +91,7 @@ const tenantTable = new Table($("#tenants"), (it, n) => it.tenant_hex ?? n, [
   { label: "State", text: (it) => words(it.state), tone: (it) => ({ active: "", failing: "bad" })[it.state] ?? "warn" },
   number("Waiting", (it) => it.waiting),
   number("Running", (it) => it.running),
-  number("Oldest", (it) => it.age, duration),
+  number("Oldest", (it) => it.age || null, duration),
   number("Weight", (it) => it.weight),
   { label: "Last error", kind: "wide", text: (it) => it.error },
   button(() => "Actions", actOnTenant),
@@ -235,9 +235,10 @@ function render() {
   renderPartitions();
   renderFlow();
   const { tenants, tenants_total: total, rules } = status;
-  $("#tenants").hidden = tenants.length === 0;
+  // Only tenants with unfinished messages are listed. The section stays, so that the page does not jump.
+  if (tenants.length > 0) $("#tenants").hidden = false;
   setText($("#tenants .count"), total > tenants.length ? `${tenants.length} of ${count(total)}` : total);
-  tenantTable.showAll(tenants, "");
+  tenantTable.showAll(tenants, "No tenant has unfinished messages.");
   setText($("#rules .count"), rules.length || "");
   ruleTable.showAll(rules, "No rules. A rule pauses, limits, skips or dead-letters a key or a tenant.");
   hotTable.showAll(status.hot_keys.slice(0, 5), "No key stands out.");
