@@ -19,7 +19,7 @@ use clap::{Parser, Subcommand};
 const EXIT_STATUS: &str = "\
 Exit status:
   0  success
-  1  a member did not respond or refused, the log is damaged, or some dead letters cannot be redriven
+  1  a member did not respond or refused, the log is damaged, or letters cannot be shown or redriven
   2  invalid options
   3  another error, such as an unreadable file or an unavailable broker";
 
