@@ -8,6 +8,7 @@
 //! | module | guarantee |
 //! | --- | --- |
 //! | [`order`] | G1: a lane's messages are delivered in order |
+//! | [`barriers`] | G1: a barrier runs alone in its queue |
 //! | [`exclusion`] | G2: two calls of a key never overlap |
 //! | [`at_least_once`] | G3: nothing is lost |
 //! | [`watermark`] | G3: no commit passes an unfinished message |
@@ -43,6 +44,7 @@
 //! ```
 
 pub mod at_least_once;
+pub mod barriers;
 pub mod bounded;
 mod checkers;
 pub mod commits;
