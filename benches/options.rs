@@ -7,6 +7,9 @@
 //! of the CPU time limits the number of cores that a consumer can use.
 //!
 //! `barriers`: 1 ms calls on 64 threads, with one barrier in 10,000 messages of one queue.
+//!
+//! `crashes`: `isolate_crashes` after none, one and two crashes, with an empty listener and with 1 ms
+//! calls on 16 threads. After two, every call is recorded. Commits take no time here.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
 use std::hint::black_box;
@@ -14,8 +17,10 @@ use std::time::{Duration, Instant};
 
 use benches::{cpu_time, interleave, thread_cpu_time, topic_of};
 use bytes::Bytes;
-use keylane::{BoxError, CircuitBreaker, Consumer, Message, Outcome, Rate, listen};
+use keylane::source::{Committed, FetchLimits, Source, SourceError, SourceEvent, Watermark};
+use keylane::{BoxError, CircuitBreaker, Consumer, CrashIsolation, Message, Outcome, Rate, listen};
 use keylane_testkit::memory::MemoryTopic;
+use keylane_testkit::tap::Tap;
 use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
 
@@ -55,6 +60,9 @@ fn main() {
         };
         let [without, share] = interleave(rounds, round);
         println!("without barriers {without:.0} msg/s; share with them {share:.2}");
+    }
+    if runs_all || arguments.iter().any(|it| it == "crashes") {
+        crashes(scale, rounds);
     }
 }
 
@@ -167,6 +175,70 @@ fn barriers(has_barriers: bool, messages: u64) -> f64 {
     let began = Instant::now();
     let consumer = builder.shards(64).start(listen::each(|_, _| {
         std::thread::sleep(Duration::from_millis(1));
+        Ok(Outcome::Done)
+    }));
+    let consumer = consumer.expect("the options are valid");
+    wait_for(&topic);
+    let rate = messages as f64 / began.elapsed().as_secs_f64();
+    consumer.stop(Duration::from_secs(10)).expect("it stops");
+    rate
+}
+
+fn crashes(scale: u64, rounds: usize) {
+    println!("call | msg/s without | share: no crash, one crash, two crashes");
+    for (millis, messages) in [(0, 1_600 * scale), (1, 16 * scale)] {
+        let round = || {
+            let [off, none, one, two] = [None, Some(0), Some(1), Some(2)].map(|crashes| {
+                let messages = if crashes == Some(2) { 16 * scale } else { messages };
+                after_crashes(crashes, Duration::from_millis(millis), messages)
+            });
+            [off, none / off, one / off, two / off]
+        };
+        let [off, none, one, two] = interleave(rounds, round);
+        println!("{millis} ms | {off:13.0} | {none:15.2} {one:10.2} {two:12.2}");
+    }
+}
+
+/// Gives a source commit metadata, with the mark that so many crashes would have left.
+struct Crashed(u32);
+
+impl Tap for Crashed {
+    fn metadata_max(&self, _: &dyn Source) -> usize {
+        4_096
+    }
+
+    fn poll(
+        &mut self,
+        source: &mut dyn Source,
+        limits: FetchLimits,
+        wait: Duration,
+        events: &mut Vec<SourceEvent>,
+    ) -> Result<(), SourceError> {
+        let polled = source.poll(limits, wait, events);
+        for event in events {
+            if let (SourceEvent::Assigned { committed, .. }, 1..) = (event, self.0) {
+                let horizon = if self.0 > 1 { u32::MAX } else { 0 };
+                let metadata = format!(";crash=o,1,{},0,{horizon},0,0", self.0 - 1);
+                *committed = Committed::At { watermark: Watermark::ZERO, metadata };
+            }
+        }
+        polled
+    }
+}
+
+/// `None`: without the option.
+fn after_crashes(crashes: Option<u32>, call: Duration, messages: u64) -> f64 {
+    let topic = topic_of(QUEUES, messages, 100_000);
+    let source = Crashed(crashes.unwrap_or(0)).on(topic.source());
+    let mut builder = Consumer::builder(source).commit_interval(Duration::from_millis(5));
+    if crashes.is_some() {
+        builder = builder.isolate_crashes(CrashIsolation::default());
+    }
+    let began = Instant::now();
+    let consumer = builder.start(listen::each(move |_, _| {
+        if !call.is_zero() {
+            std::thread::sleep(call);
+        }
         Ok(Outcome::Done)
     }));
     let consumer = consumer.expect("the options are valid");
