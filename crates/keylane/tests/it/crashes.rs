@@ -148,6 +148,25 @@ fn skip_and_stop_apply_to_a_blamed_message() {
 }
 
 #[test]
+fn a_suspect_waits_for_the_calls_of_the_other_consumers_of_the_process() {
+    let (other, latch) = (inheriting(Mode::KeySharded, ""), Latch::new());
+    let listener = other.passing(&latch, |message| message.offset().get() == 0);
+    let busy = other.builder().isolate_crashes(on()).start(listener).unwrap();
+    latch.wait_for_arrivals(1);
+    let rig = inheriting(Mode::KeySharded, ";crash=o,1,2,0,100,100,0,3r");
+    let consumer = rig.builder().isolate_crashes(on()).start(rig.done()).unwrap();
+    eventually("the suspect", || consumer.metrics().admitted == 100);
+    let polls = rig.script.look(|state| state.polls());
+    rig.script.wait_for("enough steps to run it", |state| state.polls() > polls + 30);
+    assert_eq!((rig.attempts(q(0), 3), consumer.metrics().crashes.suspects), (0, 1));
+    latch.open();
+    for (rig, consumer) in [(rig, consumer), (other, busy)] {
+        rig.wait_for_commit(q(0), 100);
+        rig.stop(&consumer);
+    }
+}
+
+#[test]
 fn another_message_at_the_blamed_offset_is_delivered() {
     let rig = inheriting(Mode::KeySharded, &crashed_in_trial("of a deleted topic"));
     let consumer = rig.builder().isolate_crashes(on()).start(rig.done()).unwrap();

@@ -3,7 +3,7 @@
 use keylane::log::{Log, Record};
 
 use super::processes::{Spec, Supervisor};
-use crate::support::MS;
+use crate::support::{MS, spawn};
 
 /// Not a test: what a process does.
 #[test]
@@ -33,7 +33,30 @@ fn fill(it: &Supervisor, topic: &str, (messages, keys): (u32, u32), special: &[(
     producer.append(&mut batch).unwrap();
 }
 
+/// The scenarios mostly wait, so they share one of the test runner's threads.
 #[test]
+fn fatal_messages_are_found_and_healthy_ones_are_not_blamed() {
+    let scenarios: [(&str, fn()); 5] = [
+        (
+            "one in 20,000",
+            one_fatal_message_in_20_000_is_named_by_the_fifth_start_and_dead_lettered_by_the_sixth,
+        ),
+        ("batches", two_fatal_messages_inside_batches_are_both_found),
+        (
+            "stuck keys",
+            a_fatal_message_is_found_behind_stuck_keys_and_behind_retries_of_its_own_key,
+        ),
+        ("two consumers", the_other_consumer_of_the_process_blames_nothing),
+        (
+            "outside causes",
+            neither_100_kills_nor_a_release_in_which_every_call_aborts_blame_a_message,
+        ),
+    ];
+    let running = scenarios.map(|(name, scenario)| (name, spawn(name, scenario)));
+    let failed = running.into_iter().filter_map(|(name, it)| it.join().is_err().then_some(name));
+    assert_eq!(failed.collect::<Vec<_>>(), [""; 0]);
+}
+
 fn one_fatal_message_in_20_000_is_named_by_the_fifth_start_and_dead_lettered_by_the_sixth() {
     let is_deep = std::env::var_os("KEYLANE_DEEP").is_some_and(|deep| deep == "1");
     let mut it = supervisor(if is_deep { "attempts=3;work_ms=10" } else { "attempts=3" });
@@ -44,7 +67,6 @@ fn one_fatal_message_in_20_000_is_named_by_the_fifth_start_and_dead_lettered_by_
     assert!(it.texts("isolated").contains(&"problem=true metric=true".to_owned()));
 }
 
-#[test]
 fn two_fatal_messages_inside_batches_are_both_found() {
     let mut it = supervisor("batches=true");
     fill(&it, "a", (2_000, 100), &[(501, "overflow"), (502, "abort")]);
@@ -55,7 +77,6 @@ fn two_fatal_messages_inside_batches_are_both_found() {
     assert_eq!(letters.len(), 2);
 }
 
-#[test]
 fn a_fatal_message_is_found_behind_stuck_keys_and_behind_retries_of_its_own_key() {
     let mut it = supervisor("stall_ms=1000");
     fill(&it, "a", (4_000, 100), &[(1, "fail"), (5, "hang"), (3_309, "flaky"), (3_409, "abort")]);
@@ -65,7 +86,6 @@ fn a_fatal_message_is_found_behind_stuck_keys_and_behind_retries_of_its_own_key(
     assert!(it.texts("letter")[0].starts_with(&it.texts("fatal")[0]), "{}", it.describe());
 }
 
-#[test]
 fn the_other_consumer_of_the_process_blames_nothing() {
     let mut it = supervisor("work_ms=2");
     fill(&it, "a", (1_000, 100), &[(300, "abort")]);
@@ -74,7 +94,6 @@ fn the_other_consumer_of_the_process_blames_nothing() {
     it.assert_found_within_five_crashes();
 }
 
-#[test]
 #[expect(clippy::disallowed_methods, reason = "the time of a kill is the subject")]
 fn neither_100_kills_nor_a_release_in_which_every_call_aborts_blame_a_message() {
     let mut it = supervisor("work_ms=10;broken=true");
