@@ -17,11 +17,9 @@ documents! {
     readme_of_log "crates/keylane-log/README.md"
     cli "docs/cli.md"
     failures "docs/failures.md"
-    flow_control "docs/flow-control.md"
     tenants "docs/tenants.md"
     from_orderly_listener "docs/from-orderly-listener.md"
     json "docs/json.md"
-    operations "docs/operations.md"
     kafka_login "docs/kafka-login.md"
     listeners "docs/listeners.md"
     order "docs/order.md"
@@ -30,4 +28,5 @@ documents! {
     start_kafka "docs/start-kafka.md"
     start_log "docs/start-log.md"
     start_rocketmq "docs/start-rocketmq.md"
+    tutorial "docs/tutorial.md"
 }

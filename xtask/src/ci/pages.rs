@@ -22,7 +22,11 @@ use crate::outcome::{Ended, Failure, say};
 use terminal::Terminal;
 
 /// Each page, with the prefix of its service's variables.
-const PAGES: [(&str, &str); 0] = [];
+const PAGES: [(&str, &str); 3] = [
+    ("docs/tutorial.md", "BILLING"),
+    ("docs/runbook.md", "HOOKS"),
+    ("docs/forward.md", "KEYLANE_FORWARD"),
+];
 /// The ports that pages use: probes, admin API, a receiver.
 const PORTS: [&str; 3] = ["9464", "9465", "8400"];
 
@@ -91,6 +95,7 @@ fn follow(
     for (listener, port) in ["PROBES", "ADMIN"].into_iter().zip(ports) {
         variables.insert(format!("{prefix}_{listener}__ADDRESS"), format!("127.0.0.1:{port}"));
     }
+    variables.insert("HOSTNAME".to_owned(), format!("{}-0", prefix.to_lowercase()));
     // In two passes, because a free port may contain the digits of another.
     let mut text = fs::read_to_string(root().join(page)).map_err(failed)?;
     text =

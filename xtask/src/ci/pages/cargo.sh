@@ -7,6 +7,7 @@ add)
     shift
     while (($#)); do
         case $1 in
+        -q) ;;
         --features) shift ;;
         --path) test -f "$2/Cargo.toml" ;;
         *) name=${1##*/} && cat "$LIBRARIES/${name//-/_}" >> libraries ;;
@@ -14,18 +15,18 @@ add)
         shift
     done
     ;;
-run | build)
-    action=$1 name=${PWD##*/} source=src/main.rs
+run)
+    name=${PWD##*/} source=src/main.rs
     shift
-    if [[ ${1:-} == --bin ]]; then
-        [[ $2 == "$name" ]] || name=$2 source=src/bin/$2.rs
+    [[ ${1:-} != -q ]] || shift
+    if [[ ${1:-} == --example ]]; then
+        name=$2 source=examples/$2.rs
         shift 2
     fi
-    [[ ${1:-} != -- ]] || shift
     if [[ ! $name -nt $source ]]; then
         rustc --edition=2024 -Dwarnings --crate-name "$name" -o "$name" @libraries "$source"
     fi
-    [[ $action == build ]] || exec "./$name" "$@"
+    exec "./$name"
     ;;
 *) exec "$REAL_CARGO" "$@" ;;
 esac

@@ -100,7 +100,7 @@ impl Shown {
             rest = rest[at..].trim_start_matches(|c: char| c.is_ascii_digit() || ".,".contains(c));
             let ends_word = |it: &&str| !it.starts_with(char::is_alphabetic);
             let after = |unit| rest.trim_start().strip_prefix(unit).filter(ends_word);
-            rest = ["ns", "µs", "ms", "s", "min"].into_iter().find_map(after).unwrap_or(rest);
+            rest = ["ns", "µs", "ms", "s", "m", "h"].into_iter().find_map(after).unwrap_or(rest);
         }
         normal + rest
     }

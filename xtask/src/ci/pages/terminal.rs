@@ -13,10 +13,12 @@ use tempfile::NamedTempFile;
 use super::script::{Shown, Step};
 use crate::ci::shell::program;
 
-/// Commands that change nothing. They are repeated until the service has reached the state shown.
-const QUERIES: [&str; 8] = [
+/// Commands that are safe to repeat. They are repeated until the service has reached the state shown.
+const REPEATED: [&str; 10] = [
     "keylane status",
     "keylane blocked",
+    "keylane unblock",
+    "keylane seek",
     "keylane rules list",
     "keylane dead-letters list",
     "keylane dead-letters show",
@@ -86,7 +88,7 @@ impl Terminal {
                 Ok(()) => status.to_string(),
                 Err(why) => why,
             };
-            if Instant::now() >= deadline || !QUERIES.iter().any(|it| command.starts_with(it)) {
+            if Instant::now() >= deadline || !REPEATED.iter().any(|it| command.starts_with(it)) {
                 return Err(process.explain(&why).into());
             }
             thread::sleep(POLL);

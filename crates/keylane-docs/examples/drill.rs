@@ -1,0 +1,92 @@
+//! Rehearses the incidents of the runbook on Kafka.
+//!
+//! Without an argument it is a service that consumes the topic `hooks`, and feeds it healthy messages.
+//! With the name of an incident it produces the messages that cause it.
+//! `HOOKS_KAFKA__SERVERS` names the broker.
+
+use std::time::Duration;
+
+use keylane::kafka::{KafkaProducer, Record};
+use keylane_service::{BoxError, Call, Service, Settings};
+use serde::{Deserialize, Serialize};
+
+#[derive(Serialize, Deserialize)]
+struct Hook {
+    customer: String,
+    effect: Effect,
+}
+
+/// What the handler does with a message.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+enum Effect {
+    Succeeds,
+    IsSlow,
+    Fails,
+    IsRefused,
+    Aborts,
+}
+
+async fn deliver(hook: Hook, _: Call<()>) -> Result<(), &'static str> {
+    match hook.effect {
+        Effect::Succeeds => {}
+        Effect::IsSlow => tokio::time::sleep(Duration::from_millis(200)).await,
+        Effect::Fails => return Err("unknown currency"),
+        Effect::IsRefused => return Err("connection refused"),
+        Effect::Aborts => std::process::abort(),
+    }
+    Ok(())
+}
+
+fn send(
+    producer: &KafkaProducer,
+    shop: u32,
+    customer: &str,
+    effect: Effect,
+) -> Result<(), BoxError> {
+    let payload = serde_json::to_vec(&Hook { customer: customer.to_owned(), effect })?;
+    let key = format!("shop-{shop}");
+    Ok(producer.send(Record::to("hooks").key(key.as_bytes()).payload(&payload))?)
+}
+
+fn cause(incident: &str, producer: &KafkaProducer) -> Result<(), BoxError> {
+    let send = |shop, customer, effect| send(producer, shop, customer, effect);
+    match incident {
+        "poison" => send(7, "globex", Effect::Fails)?,
+        "endpoint" => (0..2_000).try_for_each(|_| send(9, "globex", Effect::IsRefused))?,
+        "tenant" => (1_000..21_000).try_for_each(|shop| send(shop, "acme", Effect::IsSlow))?,
+        "crash" => send(3, "globex", Effect::Aborts)?,
+        "lag" => (0..20_000).try_for_each(|n| send(100 + n % 900, "globex", Effect::IsSlow))?,
+        _ => return Err("the incidents are poison, endpoint, tenant, crash and lag".into()),
+    }
+    Ok(producer.flush(Duration::from_secs(60))?)
+}
+
+/// Produces the healthy traffic around the incidents.
+fn keep_sending(producer: &KafkaProducer) -> Result<(), BoxError> {
+    (0..20).cycle().try_for_each(|shop| {
+        std::thread::sleep(Duration::from_millis(50));
+        send(producer, shop, "globex", Effect::Succeeds)
+    })
+}
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    env_logger::Builder::from_env(env_logger::Env::new().default_filter_or("warn")).init();
+    let servers = std::env::var("HOOKS_KAFKA__SERVERS").unwrap_or("localhost:9092".to_owned());
+    let producer = KafkaProducer::builder(&servers).build()?;
+    producer.create_topic("hooks", 2)?;
+    producer.create_topic("hooks-dead", 1)?;
+    if let Some(incident) = std::env::args().nth(1) {
+        return cause(&incident, &producer);
+    }
+    std::thread::spawn(move || keep_sending(&producer));
+    let settings = Settings::from_env("HOOKS")?
+        .set_default("kafka.servers", servers)
+        .set_default("kafka.properties.group_instance_id", "drill") // It restarts without a wait.
+        .set_default("topic", "hooks")
+        .set_default("group", "dispatcher")
+        .set_default("dead_letter_topic", "hooks-dead")
+        .set_default("concurrency_limit", 16);
+    Service::new(settings).json().tenant_field("/customer").run((), deliver).await?;
+    Ok(())
+}
