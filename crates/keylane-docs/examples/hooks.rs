@@ -1,0 +1,26 @@
+//! The service of the README.
+#![expect(clippy::print_stdout, reason = "it stands for a request")]
+
+use keylane_service::{BoxError, Call, Service};
+
+#[derive(serde::Deserialize)]
+struct Hook {
+    endpoint: String,
+}
+
+async fn deliver(hook: Hook, _call: Call<()>) -> Result<(), BoxError> {
+    println!("POST {}", hook.endpoint); // After an error it is retried, and only its key waits.
+    Ok(())
+}
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    env_logger::init();
+    Service::from_env("HOOKS")? // HOOKS_TOPIC, HOOKS_GROUP, HOOKS_KAFKA__SERVERS, …
+        .json::<Hook>()
+        .key_field("/endpoint") // Each endpoint in order.
+        .tenant_field("/customer") // Customers share the workers fairly.
+        .run((), deliver) // Until SIGTERM.
+        .await?;
+    Ok(())
+}
