@@ -9,7 +9,7 @@ struct Hook {
 }
 
 async fn deliver(hook: Hook, _call: Call<()>) -> Result<(), BoxError> {
-    println!("POST {}", hook.endpoint); // After an error it is retried, and only its key waits.
+    println!("POST {}", hook.endpoint); // On an error, only this key waits.
     Ok(())
 }
 
