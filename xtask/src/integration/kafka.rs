@@ -57,6 +57,9 @@ fn test_at(running: &Running, depth: Depth) -> Ended {
     pass_kills(tests, depth)?;
     let mut cli = super::tests("keylane-cli", running)?;
     cli.args(COMMANDS);
+    if let Depth::Deep = depth {
+        cli.env("KEYLANE_DEEP", "1");
+    }
     must_pass_within(cli, LIMIT)?;
     examples::run_against(running)
 }

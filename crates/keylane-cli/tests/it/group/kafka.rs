@@ -12,7 +12,6 @@ use crate::brokers::{broker, kafka_topic};
 use crate::scenario::read_all;
 use crate::{Shell, assert_fields};
 
-const FLOOD: usize = 150_000;
 const BACKLOG: usize = 2_000;
 
 /// A topic with two partitions, its dead-letter topic, and two members with a rules file each.
@@ -82,18 +81,19 @@ impl Incidents {
     }
 
     fn a_flood_is_skipped_beyond_what_was_fetched(&mut self) {
-        self.produce(1, "flood", FLOOD);
+        let flood = if std::env::var_os("KEYLANE_DEEP").is_some() { 150_000 } else { 30_000 };
+        self.produce(1, "flood", flood);
         until("the flood is listed", || self.run("blocked --key flood").pop());
-        assert!(self.total("pulled") < FLOOD as u64, "part of the flood is not yet fetched");
+        assert!(self.total("pulled") < flood as u64, "part of the flood is not yet fetched");
         self.run("rules add skip --key flood --until now");
         let started = self.calls("flood").len();
-        self.wait_for(1, "committed", 3 + FLOOD);
+        self.wait_for(1, "committed", 3 + flood);
         let calls = self.calls("flood").len();
         // A call may have been admitted before the rule, and recorded after it.
         assert!(calls <= started + 1, "{calls} calls, {started} before the rule");
-        assert!(self.total("skipped") >= (FLOOD - calls) as u64);
+        assert!(self.total("skipped") >= (flood - calls) as u64);
         self.produce(1, "flood", 1);
-        self.wait_for(1, "committed", 4 + FLOOD);
+        self.wait_for(1, "committed", 4 + flood);
         assert_eq!(self.calls("flood").len(), calls + 1, "a later message is delivered");
     }
 
@@ -135,7 +135,7 @@ impl Incidents {
             ("GROUP", &self.topic),
             ("DEAD_LETTER_TOPIC", &dead),
             ("CALL_TIMEOUT", "5s"),
-            ("IN_FLIGHT_BYTES_MAX", "8MiB"),
+            ("IN_FLIGHT_BYTES_MAX", "4MiB"),
         ];
         self.members = ["a", "b"].map(|name| Member::start(&self.shell, name, &settings)).into();
         let has_one = |status: &Value| {
