@@ -1,0 +1,136 @@
+//! **Does one tenant's flood, slowness or outage affect the others, and what does the option cost?**
+//!
+//! Each row runs with and without `tenants`, on 16 threads. A key is `tenant/number`. In-memory
+//! sources store commit metadata as Kafka does. Arguments select rows by name.
+//!
+//! With `--features kafka` and `KEYLANE_KAFKA=host:port`, `flood`, `slow`, `outage` and `letters`
+//! also run on that broker, in new topics.
+#![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
+
+#[path = "tenants/backlog.rs"]
+mod backlog;
+#[path = "tenants/cost.rs"]
+mod cost;
+#[cfg(feature = "kafka")]
+#[path = "tenants/kafka.rs"]
+mod kafka;
+#[path = "tenants/letters.rs"]
+mod letters;
+#[path = "tenants/open_loop.rs"]
+mod open_loop;
+mod runner;
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use keylane::{Consumer, ConsumerBuilder, Tenants};
+use keylane_source::{Commit, Committed, FetchLimits, QueueId, Source, SourceError, SourceEvent};
+use keylane_testkit::tap::Tap;
+use runner::{is_selected, measured_or};
+use tempfile::TempDir;
+
+const QUEUES: u32 = 4;
+const THREADS: usize = 16;
+const SECOND: Duration = Duration::from_secs(1);
+/// A smoke test divides counts and durations by this.
+const SMOKE: u32 = 500;
+
+type Builder = ConsumerBuilder<Box<dyn Source>>;
+
+const ROWS: [(&str, fn()); 12] = [
+    ("flood", open_loop::flood),
+    ("slow", open_loop::slow),
+    ("mixed", open_loop::mixed),
+    ("outage", open_loop::outage),
+    ("blocked", open_loop::blocked),
+    ("down", backlog::down),
+    ("stuck", backlog::stuck),
+    ("large", backlog::large),
+    ("lone", cost::lone),
+    ("weights", cost::weights),
+    ("million", cost::million),
+    ("letters", letters::run),
+];
+
+fn main() {
+    if cost::run_as_child() {
+        return;
+    }
+    for (name, row) in ROWS.into_iter().filter(|row| is_selected(row.0, ROWS.map(|it| it.0))) {
+        let started = Instant::now();
+        print!("{name}: ");
+        row();
+        let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
+        let load = load.split(' ').next().unwrap_or_default();
+        println!("({:.0} s, load average {load})\n", started.elapsed().as_secs_f64());
+    }
+}
+
+fn scaled(count: u32) -> u32 {
+    measured_or(count, count.div_ceil(SMOKE))
+}
+
+fn seconds(count: u32) -> Duration {
+    count * SECOND / measured_or(1, SMOKE)
+}
+
+fn builder(source: impl Source + 'static) -> Builder {
+    Consumer::builder(Box::new(source) as Box<dyn Source>).shards(THREADS)
+}
+
+/// The tenant is the key up to its first slash.
+fn by_prefix() -> Tenants {
+    let tenants = Tenants::by(|message| {
+        let prefix = |key: &keylane::Bytes| {
+            key.slice(..key.iter().position(|byte| *byte == b'/').unwrap_or(0))
+        };
+        Ok(message.key_bytes().map(prefix))
+    });
+    tenants.version(1)
+}
+
+/// A named set of options.
+type Contender = (&'static str, fn(Builder) -> Builder);
+
+const WITHOUT_AND_WITH: [Contender; 2] =
+    [("without tenants", |it| it), ("with tenants", |it| it.tenants(by_prefix()))];
+
+/// On the disk of the target folder, because the system's temporary directory may be memory.
+fn directory() -> TempDir {
+    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory")
+}
+
+/// Stores commit metadata for an in-memory source, with Kafka's limit. Clones share it.
+#[derive(Clone, Default)]
+struct Metadata(Arc<Mutex<HashMap<QueueId, String>>>);
+
+impl Tap for Metadata {
+    fn metadata_max(&self, _: &dyn Source) -> usize {
+        4_096
+    }
+
+    fn commit(&mut self, source: &mut dyn Source, commit: Commit) {
+        self.0.lock().expect("no panic").insert(commit.queue, commit.metadata.clone());
+        source.commit(commit);
+    }
+
+    fn poll(
+        &mut self,
+        source: &mut dyn Source,
+        limits: FetchLimits,
+        wait: Duration,
+        events: &mut Vec<SourceEvent>,
+    ) -> Result<(), SourceError> {
+        source.poll(limits, wait, events)?;
+        for event in events {
+            if let SourceEvent::Assigned { queue, committed: Committed::At { metadata, .. } } =
+                event
+            {
+                *metadata =
+                    self.0.lock().expect("no panic").get(queue).cloned().unwrap_or_default();
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,69 @@
+//! The throughput of a dead-letter rule on the backlog of one key.
+
+use std::thread;
+use std::time::Instant;
+
+use keylane::{DeadLetterSink, Effect, Outcome, Rule, Subject, Until, listen};
+use keylane_log::{Log, LogDeadLetters, Record};
+use keylane_source::Source;
+
+use crate::runner::{MS, finish};
+use crate::{builder, directory, scaled};
+
+const KEY: &str = "acme/1";
+
+fn messages() -> u64 {
+    scaled(200_000).into()
+}
+
+fn payloads() -> impl Iterator<Item = String> {
+    (0..messages()).map(|number| format!("{number:100}"))
+}
+
+pub(crate) fn run() {
+    println!("a rule dead-letters 200,000 messages of one key; the letters are read back in order");
+    let folder = directory();
+    let log = Log::open(folder.path()).expect("a log");
+    let [input, dead] = ["in", "dead"].map(|topic| {
+        log.create_topic(topic, 1).expect("a topic");
+        log.producer(topic).expect("a producer")
+    });
+    for payload in payloads() {
+        input.send(&Record::new().with_key(KEY).with_payload(&payload)).expect("it is stored");
+    }
+    let source = |topic| log.source(topic, "bench").expect("a source");
+    dead_letter("log", source("in"), LogDeadLetters::new(dead));
+    check_order(source("dead"));
+
+    #[cfg(feature = "kafka")]
+    if let [Some(input), Some(dead)] = [1, 1].map(crate::kafka::Topic::create) {
+        payloads().for_each(|payload| input.send(0, KEY.as_bytes(), payload.as_bytes()));
+        input.flush();
+        dead_letter("Kafka", input.source(), dead.sink());
+        check_order(dead.source());
+    }
+}
+
+/// Timed from the consumer's start to the last acknowledged letter.
+fn dead_letter(name: &str, source: impl Source + 'static, sink: impl DeadLetterSink + 'static) {
+    let rule = Rule::new(Subject::key(KEY), Effect::DeadLetter(Until::TimestampMs(i64::MAX)));
+    let listener = listen::each(|_, _| Ok(Outcome::Stop("the rule missed a message".to_owned())));
+    let (builder, started) = (builder(source).rules([rule]).dead_letters(sink), Instant::now());
+    let consumer = builder.start(listener).expect("valid options");
+    while consumer.metrics().dead_lettered < messages() {
+        let health = consumer.health();
+        assert!(health.live && started.elapsed().as_secs() < 300, "{health}");
+        thread::sleep(20 * MS);
+    }
+    println!("{name:6} | {:7.0} msg/s", messages() as f64 / started.elapsed().as_secs_f64());
+    finish(&consumer);
+}
+
+fn check_order(letters: impl Source) {
+    let mut expected = payloads();
+    benches::pull(letters, messages(), 1_000, |letters| {
+        for letter in letters {
+            assert_eq!(letter.payload(), expected.next().as_deref().map(str::as_bytes));
+        }
+    });
+}
