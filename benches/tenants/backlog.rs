@@ -135,7 +135,9 @@ impl World {
             metrics.in_flight_bytes >> 20,
         );
         if metrics.succeeded < others {
-            println!("{:15} | stalled: {}", "", consumer.health());
+            let problems = consumer.health().problems;
+            let shown = problems.iter().filter(|it| !it.what.starts_with("shard "));
+            shown.take(3).for_each(|problem| println!("{:15} | stalled: {problem}", ""));
         }
     }
 

@@ -50,38 +50,48 @@ pub(crate) fn weights() {
         let rule = Rule::new(Subject::tenant("high"), Effect::Limit(Limits::default().weight(9)));
         builder.tenants(Tenants::by_topic()).rules([rule])
     }
-    println!("two topics with a backlog of 400,000 messages each; calls in 5 s, after 1 s");
-    println!("call | options         |   high |    low | ratio");
-    let contenders: [Contender; 2] = [("without tenants", |it| it), ("weights 9 : 1", weighted)];
+    println!("two topics with a backlog of 400,000 messages each; 1 ms calls; ratio per 4 s");
+    let contenders: [Contender; 3] = [
+        ("without tenants", |it| it),
+        ("weights 9 : 1", weighted),
+        ("and spill", |it| weighted(it).spill(env!("CARGO_TARGET_TMPDIR"), 1 << 30)),
+    ];
+    for (name, options) in contenders {
+        let (windows, waiting) = count_calls(options);
+        let ratios = windows.map(|[high, low]| format!("{:5.2}", high as f64 / low as f64));
+        println!("{name:15} | {} | fetched and waiting at the end: {waiting:?}", ratios.join(" "));
+    }
+}
+
+/// Returns the calls of the two topics in consecutive windows, and what waits at the end. The last
+/// windows begin after the messages that were read ahead at the start are used up.
+fn count_calls(options: fn(Builder) -> Builder) -> ([[u64; 2]; 5], [u64; 2]) {
     let message = |topic, nth: u32| {
         let offset = Offset::new((nth / 2).into()).expect("it is small");
-        Message::new(QueueId::new(topic, nth % 2), offset)
-            .with_key(format!("{topic}/{}", nth % 10_000))
+        let key = format!("{topic}/{}", nth % 10_000);
+        Message::new(QueueId::new(topic, nth % 2), offset).with_key(key)
     };
-    for call in [MS, 4 * MS] {
-        for (name, options) in contenders {
-            let messages = |topic| (0..scaled(400_000)).map(move |nth| message(topic, nth));
-            let topics = MemoryTopic::from_messages(messages("high").chain(messages("low")));
-            let calls = Arc::new([const { AtomicU64::new(0) }; 2]);
-            let counted = Arc::clone(&calls);
-            let listener = listen::each(move |message: &Message, _| {
-                thread::sleep(call);
-                counted[usize::from(message.queue().topic() == "low")].fetch_add(1, Relaxed);
-                Ok(Outcome::Done)
-            });
-            let consumer =
-                options(builder(topics.source())).start(listener).expect("valid options");
-            let [_, [high, low]] = [seconds(1), seconds(5)].map(|time| {
-                thread::sleep(time);
-                calls.each_ref().map(|calls| calls.swap(0, Relaxed))
-            });
-            consumer.stop(60 * SECOND).expect("it stops");
-            println!(
-                "{call:4?} | {name:15} | {high:6} | {low:6} | {:5.2}",
-                high as f64 / low as f64
-            );
-        }
-    }
+    let messages = |topic| (0..scaled(400_000)).map(move |nth| message(topic, nth));
+    let topics = MemoryTopic::from_messages(messages("high").chain(messages("low")));
+    let calls = Arc::new([const { AtomicU64::new(0) }; 2]);
+    let counted = Arc::clone(&calls);
+    let listener = listen::each(move |message: &Message, _| {
+        thread::sleep(MS);
+        counted[usize::from(message.queue().topic() == "low")].fetch_add(1, Relaxed);
+        Ok(Outcome::Done)
+    });
+    let consumer = options(builder(topics.source())).start(listener).expect("valid options");
+    let calls = std::array::from_fn(|_| {
+        thread::sleep(seconds(4));
+        calls.each_ref().map(|calls| calls.swap(0, Relaxed))
+    });
+    let tenants = consumer.tenants(2);
+    let waiting = ["high", "low"].map(|name| {
+        let tenant = tenants.iter().find(|it| it.tenant.bytes() == Some(name.as_bytes()));
+        tenant.map_or(0, |it| it.waiting)
+    });
+    consumer.stop(60 * SECOND).expect("it stops");
+    (calls, waiting)
 }
 
 /// Each runs in a process of its own, so that the peak is its own.

@@ -137,7 +137,8 @@ struct Run {
 impl Scenario {
     fn compare(&self, contenders: &[Contender]) {
         println!(
-            "source | options         | quiet p50 ms |    p99 ms |    max ms | dead letters | took s"
+            "source | options         | quiet p50 ms |    p99 ms |    max ms | dead letters | \
+             breaker openings | took s"
         );
         let start = |contender: &Contender| {
             let source = Arrivals::new(QUEUES, self.arrivals.clone());
@@ -226,11 +227,12 @@ impl Scenario {
             thread::sleep(seconds(1));
         }
         let took = run.began.get().map(Instant::elapsed).unwrap_or_default().as_secs_f64();
-        let letters = run.consumer.metrics().dead_lettered;
+        let metrics = run.consumer.metrics();
+        let (letters, openings) = (metrics.dead_lettered, metrics.flow.breaker_openings);
         run.consumer.stop(PATIENCE).expect("it stops");
         let latencies = std::mem::take(&mut run.seen.lock().expect("no panic").quiet_latencies);
         let max = latencies.iter().max().map_or(0.0, |max| *max as f64 / 1e6);
         let [p50, p99] = percentiles(latencies, [500, 990], 1e6);
-        format!("{p50:12.1} | {p99:9.1} | {max:9.1} | {letters:12} | {took:6.0}")
+        format!("{p50:12.1} | {p99:9.1} | {max:9.1} | {letters:12} | {openings:16} | {took:6.0}")
     }
 }
