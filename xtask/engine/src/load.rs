@@ -22,6 +22,7 @@ mod timeline;
 pub(crate) mod ceiling;
 mod consume;
 mod listener;
+mod noisy;
 mod progress;
 mod run;
 mod service;
@@ -87,6 +88,9 @@ pub(crate) fn figures(flags: &LoadFlags) -> Ended<Figures> {
 /// The task.
 pub(crate) fn run(flags: &LoadFlags) -> Ended {
     let plan = Plan::new(flags)?;
+    if flags.noisy_tenant {
+        return noisy::run(&plan, flags.quick);
+    }
     #[cfg(not(feature = "watch"))]
     if plan.watch && watch::has_screen() {
         return Err(crate::again::with("watch"));

@@ -83,6 +83,15 @@ pub(crate) struct LoadFlags {
     #[arg(conflicts_with_all = ["shape", "work", "input", "dir", "quick"])]
     pub(crate) outage: Option<u64>,
 
+    /// Measures quiet tenants' latency during another tenant's flood, without and with the option
+    /// `tenants`. The workload is fixed: only --quick, --json and --report apply
+    #[arg(long, conflicts_with_all = [
+        "mode", "source", "input", "key", "queue", "queues", "keys", "skew", "hot_key", "shape",
+        "outage", "payload", "messages", "shards", "batch", "in_flight", "spill", "work", "rate",
+        "fail_rate", "panic_rate", "seed", "full", "watch", "dir", "break_on_purpose",
+    ])]
+    pub(crate) noisy_tenant: bool,
+
     /// The size of synthetic payloads, 0 to 16 MiB [default: 100]
     #[arg(long, value_name = "BYTES")]
     #[arg(value_parser = clap::value_parser!(u32).range(0..=16 << 20))]

@@ -48,3 +48,21 @@ fn an_outage_loses_nothing_and_its_report_plots_the_limit() {
     assert!(run.object()["failed_attempts"].as_u64() > Some(0));
     assert!(std::fs::read_to_string(report).unwrap().contains("service capacity"));
 }
+
+#[test]
+fn a_noisy_tenant_loses_nothing_and_its_report_plots_both_runs() {
+    let folder = tempfile::tempdir().unwrap();
+    let report = folder.path().join("load.html");
+    let run =
+        Run::new(&format!("load --json --noisy-tenant --quick --report {}", report.display()));
+    assert_eq!(run.status(), 0, "{}", run.errors());
+    let (object, report) = (run.object(), std::fs::read_to_string(report).unwrap());
+    for name in ["without_tenants", "with_tenants"] {
+        let run = &object[name];
+        assert_eq!([&run["delivered"], &run["quiet_delivered"]], [5_000, 1_000], "{run}");
+        assert!(run["guarantees_held"] == true && run["quiet_latency_us"]["p99"].is_u64(), "{run}");
+        let legend = name.replace('_', " ");
+        assert_eq!(report.split("<svg").skip(1).filter(|it| it.contains(&legend)).count(), 2);
+    }
+    assert_eq!(Run::new("load --noisy-tenant --source kafka").status(), 2);
+}
