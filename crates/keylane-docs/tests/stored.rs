@@ -1,5 +1,6 @@
 //! Commit metadata and dead-letter headers that release 3 wrote with `samples/write.rs`.
 //!
+//! `samples/write_by_tenant.rs` wrote the metadata by tenant, which is newer.
 //! `docs/upgrading.md` promises that they stay readable. The samples of the embedded log and of the
 //! redrive journal are in `keylane-log` and `keylane-cli`.
 #![expect(clippy::unwrap_used, reason = "tests")]
@@ -8,8 +9,10 @@ use std::sync::{Arc, Mutex};
 
 use keylane::redrive::Letter;
 use keylane::source::{Committed, Watermark};
-use keylane::{Consumer, Message, Offset, Outcome, QueueId, listen};
-use keylane_testkit::script::Script;
+use keylane::{Consumer, ConsumerBuilder, Message, Offset, Outcome, QueueId, Tenants, listen};
+use keylane_testkit::script::{Script, ScriptedSource};
+
+type Builder = ConsumerBuilder<ScriptedSource>;
 
 fn sample(name: &str) -> impl Iterator<Item = &'static str> {
     let lines = include_str!("samples/release-3.txt").lines();
@@ -17,18 +20,20 @@ fn sample(name: &str) -> impl Iterator<Item = &'static str> {
 }
 
 /// The offsets that a consumer handles if it starts from this metadata.
-fn handled(metadata: &str, messages: u64, version: Option<u32>) -> Vec<u64> {
+fn handled(
+    metadata: &str,
+    messages: u64,
+    keys: u64,
+    options: impl FnOnce(Builder) -> Builder,
+) -> Vec<u64> {
     let (script, queue) = (Script::new(), QueueId::new("orders", 0));
     script.keep_metadata(512);
-    let message = |at| Message::new(queue, Offset::new(at).unwrap()).with_key((at % 4).to_string());
+    let message =
+        |at| Message::new(queue, Offset::new(at).unwrap()).with_key((at % keys).to_string());
     script.append(queue, (0..messages).map(message));
     let committed = Committed::At { watermark: Watermark::ZERO, metadata: metadata.to_owned() };
     script.assign_with(queue, committed);
-    let mut builder = Consumer::builder(script.source()).stop_at_end(true);
-    if let Some(version) = version {
-        builder = builder.route_by(|it| Ok(it.key_bytes().cloned()));
-        builder = builder.route_version(version).metadata_by_key(true);
-    }
+    let builder = options(Consumer::builder(script.source()).stop_at_end(true));
     let offsets = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&offsets);
     let listener = listen::each(move |message, _| {
@@ -41,6 +46,12 @@ fn handled(metadata: &str, messages: u64, version: Option<u32>) -> Vec<u64> {
     offsets
 }
 
+fn routed(builder: Builder, version: Option<u32>) -> Builder {
+    let Some(version) = version else { return builder };
+    let builder = builder.route_by(|it| Ok(it.key_bytes().cloned()));
+    builder.route_version(version).metadata_by_key(true)
+}
+
 #[test]
 fn commit_metadata_skips_exactly_the_finished_messages() {
     for (name, prefix, messages, version) in [
@@ -51,10 +62,29 @@ fn commit_metadata_skips_exactly_the_finished_messages() {
         let metadata = sample(name).next().unwrap();
         assert!(metadata.starts_with(prefix), "{name}");
         let even: Vec<_> = (0..messages).step_by(2).collect();
-        assert_eq!(handled(metadata, messages, version), even, "{name}");
+        assert_eq!(handled(metadata, messages, 4, |it| routed(it, version)), even, "{name}");
         let all: Vec<_> = (0..messages).collect();
-        assert_eq!(handled(metadata, messages, Some(8)), all, "{name} with another version");
+        assert_eq!(
+            handled(metadata, messages, 4, |it| routed(it, Some(8))),
+            all,
+            "{name} with another version"
+        );
     }
+}
+
+#[test]
+fn commit_metadata_by_tenant_skips_exactly_the_other_tenant() {
+    let metadata = include_str!("samples/by-tenant.txt").trim_end();
+    assert!(metadata.starts_with("keylane3:"));
+    let tenants = |version| {
+        let name = |it: &Message| ["down", "up"][usize::from(it.offset().get() % 2 == 1)];
+        Tenants::by(move |it| Ok(Some(name(it).into()))).version(version)
+    };
+    let even: Vec<_> = (0..2_000).step_by(2).collect();
+    assert_eq!(handled(metadata, 2_000, 1_000, |it| it.tenants(tenants(7))), even);
+    let all: Vec<_> = (0..2_000).collect();
+    assert_eq!(handled(metadata, 2_000, 1_000, |it| it.tenants(tenants(8))), all);
+    assert_eq!(handled(metadata, 2_000, 1_000, |it| it), all);
 }
 
 #[test]
