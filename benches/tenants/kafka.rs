@@ -32,7 +32,7 @@ impl Topic {
     /// All partitions, in a new group.
     pub(crate) fn source(&self) -> KafkaSource {
         let partitions = (0..self.partitions).map(|partition| (&self.name, partition));
-        let source = KafkaSource::builder(&self.servers, &unique_name()).assign(partitions);
+        let source = KafkaSource::builder(&self.servers, unique_name()).assign(partitions);
         source.build().expect("a source")
     }
 
