@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use keylane::{
-    Adaptive, CircuitBreaker, Consumer, ConsumerBuilder, Exhausted, FailurePolicy, Mode, NoKey,
-    OutOfRange, Outcome, Rate, StartFrom, listen,
+    Adaptive, CircuitBreaker, Consumer, ConsumerBuilder, Exhausted, FailurePolicy, Limits, Mode,
+    NoKey, OutOfRange, Outcome, Rate, StartFrom, Tenants, listen,
 };
 use keylane_testkit::memory::{MemorySource, MemoryTopic};
 
@@ -165,7 +165,7 @@ impl Given<'_> {
         &mut self,
         builder: ConsumerBuilder<MemorySource>,
     ) -> ConsumerBuilder<MemorySource> {
-        let (name, builder) = match self.byte().unwrap_or_default() % 8 {
+        let (name, builder) = match self.byte().unwrap_or_default() % 9 {
             0 => ("route_by", builder.route_by(|message| Ok(message.key_bytes().cloned()))),
             1 => ("pin_shards", builder.pin_shards(true)),
             2 => ("no_key", builder.no_key(NoKey::ByQueue)),
@@ -178,10 +178,27 @@ impl Given<'_> {
             }
             5 => ("route_version", builder.route_version(self.count())),
             6 => ("metadata_by_key", builder.metadata_by_key(self.pick(&[true, false]))),
+            8 => ("tenants", builder.tenants(self.tenants())),
             _ => ("batch_distinct_keys", builder.batch_distinct_keys(true)),
         };
         self.set.push(name);
         builder
+    }
+
+    fn tenants(&mut self) -> Tenants {
+        self.set.push("limits.");
+        let limits = match self.byte().unwrap_or_default() % 4 {
+            0 => Limits::default().weight(self.count()),
+            1 => Limits::default().concurrency(self.size()),
+            2 => Limits::default().rate(self.rate()),
+            _ => {
+                self.set.push("circuit_breaker");
+                let breaker = CircuitBreaker::default().failures(self.count());
+                Limits::default().circuit_breaker(breaker.probe_interval(self.duration()))
+            }
+        };
+        let tenants = Tenants::by(|message| Ok(message.key_bytes().cloned())).limits(limits);
+        if self.pick(&[false, true]) { tenants.version(self.count()) } else { tenants }
     }
 
     /// Sets an option of flow control.

@@ -24,6 +24,7 @@ pub(crate) fn commit_metadata(bytes: &[u8]) {
         String::from_utf8_lossy(bytes).into_owned(),
         format!("keylane1:{sealed}"),
         format!("keylane2:{sealed}"),
+        format!("keylane3:{sealed}"),
     ] {
         let Some(ahead) = Ahead::decode(&text, watermark) else { continue };
         assert!(ahead.runs().all(|run| watermark.get() <= run.start && run.start < run.end));
