@@ -167,6 +167,20 @@ fn a_suspect_waits_for_the_calls_of_the_other_consumers_of_the_process() {
 }
 
 #[test]
+fn the_mark_follows_the_age_of_a_long_call_that_runs_alone() {
+    let (rig, latch) = (inheriting(Mode::KeySharded, ";crash=o,1,2,0,100,100,0,3r"), Latch::new());
+    let listener = rig.passing(&latch, |message| message.offset().get() == 3);
+    let consumer = rig.builder().isolate_crashes(on()).start(listener).unwrap();
+    latch.wait_for_arrivals(1);
+    let delay_ms = || metadata(&rig.script).split(',').nth(6).unwrap().parse::<u32>().unwrap();
+    let at_start = delay_ms();
+    eventually("a later delay", || delay_ms() > at_start);
+    latch.open();
+    rig.wait_for_commit(q(0), 100);
+    rig.stop(&consumer);
+}
+
+#[test]
 fn another_message_at_the_blamed_offset_is_delivered() {
     let rig = inheriting(Mode::KeySharded, &crashed_in_trial("of a deleted topic"));
     let consumer = rig.builder().isolate_crashes(on()).start(rig.done()).unwrap();

@@ -40,8 +40,10 @@ pub(super) fn run(options: &Options) -> ExitCode {
 /// What has found the fault.
 fn find(name: &str, seed: u64, seeds: u64) -> Result<String, String> {
     let program = std::env::current_exe().expect("this program is somewhere");
-    let (seed, seeds) = (seed.to_string(), seeds.to_string());
     let needs = |what| FAULTS.iter().any(|it| it.name == name && it.found_by.contains(what));
+    // Few seeds draw crash isolation, and the others are skipped.
+    let seeds = if needs("crash isolation") { seeds.saturating_mul(10) } else { seeds };
+    let (seed, seeds) = (seed.to_string(), seeds.to_string());
     let output = Command::new(&program)
         .args(["--fault", name, "--seed", &seed, "--seeds", &seeds])
         .args(needs("flow control").then_some("--flow"))

@@ -235,7 +235,7 @@ impl Evidence {
             };
             let withdraws = must_yield || round.now >= granted_at + PASS_LASTS;
             match turnstile.used_by(offset, withdraws).map(|it| round.running_for(it, offset)) {
-                Some(Some(time)) if time < stall_after => {}
+                Some(Some(time)) if time < stall_after => self.note_age(offset, round.now),
                 Some(_) => self.end_call(offset, true, round),
                 None if withdraws => self.end_call(offset, false, round),
                 None => {}
@@ -259,6 +259,7 @@ impl Evidence {
         self.is_dirty = true;
         let calls = self.seen.get_mut(&offset).map_or(0, |seen| {
             seen.calls = seen.calls.saturating_add(was_called.into());
+            seen.is_due &= !was_called;
             seen.calls
         });
         let is_cleared = calls >= CALLS_MAX || (was_called && round.is_finished(offset));

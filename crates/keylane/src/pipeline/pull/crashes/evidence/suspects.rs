@@ -74,6 +74,17 @@ impl Evidence {
         (self.alone, self.is_dirty) = (Some(offset), true);
     }
 
+    /// Keeps the stored delay above half of the queue's age while a suspect runs alone. Otherwise a
+    /// kill at a fixed age would hit a long call again after the idle time.
+    pub(super) fn note_age(&mut self, offset: u64, now: Instant) {
+        let is_alone = self.mark.entries.get(&offset).is_some_and(|it| it.stage == Stage::Alone);
+        let age = now.saturating_duration_since(self.since);
+        if is_alone && age > Duration::from_secs(1).max(self.delay() * 3 / 2) {
+            self.mark.delay_ms = u32::try_from(age.as_millis()).unwrap_or(u32::MAX);
+            self.is_dirty = true;
+        }
+    }
+
     pub(crate) fn runs_alone(&self) -> bool {
         self.alone.is_some()
     }
