@@ -49,10 +49,12 @@ fn test_at(running: &Running, depth: Depth) -> Ended {
     // Most of the time is waiting for sessions to end: more at a time than there are cores.
     let mut tests = tests("keylane-kafka", running)?;
     tests.args(SHARED).arg("--test-threads=4").env("KEYLANE_KAFKA_JARS", Place::kafka_jars());
-    if let Depth::Deep = depth
-        && let Some(member) = released::build_member()?
-    {
-        tests.env("KEYLANE_KAFKA_RELEASED_MEMBER", member);
+    for (variable, release, source) in released::MEMBERS {
+        if let Depth::Deep = depth
+            && let Some(member) = released::build_member(release, source)?
+        {
+            tests.env(variable, member);
+        }
     }
     pass_kills(tests, depth)?;
     let mut cli = super::tests("keylane-cli", running)?;

@@ -14,6 +14,7 @@
 //! | `resets.rs` | records are deleted, a topic is recreated |
 //! | `restart.rs` | the broker is killed and comes back |
 //! | `topics.rs` | partitions are added, offsets reset, transactions aborted, a topic is compacted |
+//! | `upgrade.rs` | members of release 3 join and leave while a tenant is down |
 //! | `volume.rs` | 200,000 keyed messages, a million with `KEYLANE_DEEP=1`; a listener slower than the poll limit |
 //!
 //! A run is over when the broker itself says that the group has committed every partition to its
@@ -43,6 +44,7 @@ mod repeats;
 mod resets;
 mod restart;
 mod topics;
+mod upgrade;
 mod volume;
 
 /// How long a run may take before it has failed.

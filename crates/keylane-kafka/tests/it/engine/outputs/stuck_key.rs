@@ -1,11 +1,12 @@
 //! A failing key has a tenth of a partition, more gaps than commit metadata can list by offset.
 
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use keylane::{Consumer, Message, Outcome, listen};
 use keylane_kafka::{KafkaProducer, KafkaSource, KafkaSourceBuilder, Record};
 
+use super::super::upgrade::Released;
 use super::{Flow, PARTITIONS, PATIENCE, STOP, copy, until};
 use crate::member::Member;
 use crate::observed::{Shared, wait_for};
@@ -72,17 +73,6 @@ fn a_failing_key_delays_no_other_output_and_a_restart_repeats_nothing() {
     flow.verdict(50_000);
     second.stop(STOP).unwrap();
     assert_eq!(*finished.lock(), Vec::from_iter((0..50_000).step_by(10)));
-}
-
-/// A process of `released_member.rs`. Dropping it stops it gracefully.
-struct Released(Child);
-
-impl Drop for Released {
-    fn drop(&mut self) {
-        // Closes its standard input first.
-        let status = self.0.wait().unwrap();
-        assert!(status.success() || std::thread::panicking(), "{status}");
-    }
 }
 
 /// Follows the steps of `docs/upgrading.md`.

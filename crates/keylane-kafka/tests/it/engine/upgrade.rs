@@ -1,0 +1,162 @@
+//! A group in which release 3 meets commit metadata by tenant, which it cannot read.
+
+use std::collections::{HashMap, HashSet};
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::Write;
+use std::process::{Child, Command, Stdio};
+
+use keylane::{Consumer, Message, Outcome, Tenants, listen};
+use keylane_kafka::Record;
+use tempfile::NamedTempFile;
+
+use super::{PATIENCE, STOP, Stage, until, until_assigned};
+
+const PARTITIONS: u32 = 2;
+/// Per partition. Even keys belong to the tenant that is down, and are too many to list.
+const KEYS: u64 = 1_000;
+/// Messages per partition and step, with more gaps than commit metadata can list by offset.
+const STEP: u64 = 4_000;
+
+/// A process of a `released_member.rs`. Dropping it stops it gracefully.
+pub(super) struct Released(pub(super) Child);
+
+impl Drop for Released {
+    fn drop(&mut self) {
+        // Closes its standard input first.
+        let status = self.0.wait().unwrap();
+        assert!(status.success() || std::thread::panicking(), "{status}");
+    }
+}
+
+struct Group {
+    stage: Stage,
+    program: OsString,
+    /// Every member appends its id, the partition and the offset of each successful call.
+    effects: NamedTempFile,
+    /// Of each partition.
+    end: u64,
+}
+
+impl Group {
+    fn released(&self, id: &str, state: &str) -> Released {
+        let mut member = Command::new(&self.program);
+        member
+            .args([&self.stage.broker.servers, &self.stage.broker.topic])
+            .arg(self.effects.path());
+        Released(member.args([id, state]).stdin(Stdio::piped()).spawn().unwrap())
+    }
+
+    fn current(&self, id: &'static str) -> Consumer {
+        let effects = File::options().append(true).open(self.effects.path()).unwrap();
+        let listener = listen::each(move |message: &Message, _| {
+            if message.key().unwrap().starts_with(b"down") {
+                return Ok(Outcome::Retry);
+            }
+            let line = format!("{id} {} {}\n", message.queue().index(), message.offset());
+            (&effects).write_all(line.as_bytes())?;
+            Ok(Outcome::Done)
+        });
+        let tenants = Tenants::by(|message| Ok(message.key_bytes().map(|key| key.slice(..4))));
+        let source = self.stage.broker.source().set("session.timeout.ms", "45000");
+        let builder = Consumer::builder(source.build().unwrap()).shards(2);
+        builder.tenants(tenants.version(1)).start(listener).unwrap()
+    }
+
+    /// The partition and offset of each effect of the members whose id starts with this.
+    fn effects(&self, id: &str) -> Vec<(u32, u64)> {
+        let text = fs::read_to_string(self.effects.path()).unwrap();
+        let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+        let effect = |line: &str| {
+            let fields: Vec<_> = line.split(' ').collect();
+            (fields[1].parse().unwrap(), fields[2].parse().unwrap())
+        };
+        lines.filter(|line| line.starts_with(id)).map(effect).collect()
+    }
+
+    /// Produces more, and waits until the healthy tenant is finished.
+    fn advance(&mut self) {
+        let (producer, topic) = (self.stage.broker.producer(), &self.stage.broker.topic);
+        for offset in self.end..self.end + STEP {
+            let tenant = if offset % 2 == 0 { "down" } else { "well" };
+            for partition in 0..PARTITIONS {
+                let key = format!("{tenant}/{partition}/{}", offset % KEYS);
+                producer.send(Record::to(topic).partition(partition).key(key.as_bytes())).unwrap();
+            }
+        }
+        producer.flush(PATIENCE).unwrap();
+        self.end += STEP;
+        until("the healthy tenant is finished", || {
+            let handled = HashSet::<_>::from_iter(self.effects("")).len() as u64;
+            let expected = self.end / 2 * u64::from(PARTITIONS);
+            (handled == expected).then_some(()).ok_or_else(|| format!("{handled} of {expected}"))
+        });
+    }
+
+    fn until_stored_by_tenant(&self, partitions: usize) {
+        until("metadata lists the tenant", || {
+            let metadata = |at| self.stage.commit_of(at).elements()[0].metadata().to_owned();
+            let all = [0, 1].map(metadata);
+            let count = all.iter().filter(|it| it.starts_with("keylane3:")).count();
+            (count == partitions).then_some(()).ok_or_else(|| format!("{all:?}"))
+        });
+    }
+
+    /// Every key's effects skip no message, and end on its last one.
+    fn assert_complete_and_in_order(&self) {
+        let mut next = HashMap::new();
+        for (partition, offset) in self.effects("") {
+            let (highest, last) = next.entry((partition, offset % KEYS)).or_insert((0, 0));
+            assert!(offset / KEYS <= *highest, "{partition}: {offset} overtakes a message");
+            *last = offset / KEYS + 1;
+            *highest = (*highest).max(*last);
+        }
+        assert_eq!(next.len() as u64, KEYS * u64::from(PARTITIONS));
+        for (key, (_, last)) in next {
+            assert_eq!(last, self.end / KEYS, "{key:?} ends on an old message");
+        }
+    }
+}
+
+#[test]
+fn a_rolling_upgrade_and_a_rollback_lose_nothing_of_a_tenant_that_is_down() {
+    let Some(program) = std::env::var_os("KEYLANE_KAFKA_RELEASE_3_MEMBER") else {
+        return println!("skipped: needs KEYLANE_KAFKA_RELEASE_3_MEMBER, which --deep builds");
+    };
+    let Some(stage) = Stage::new("upgrade-tenants", PARTITIONS.cast_signed(), &[]) else { return };
+    let mut group = Group { stage, program, effects: NamedTempFile::new().unwrap(), end: 0 };
+
+    let old = group.released("old", "down");
+    group.advance();
+    let new = group.current("upgraded");
+    until_assigned(&new, 1);
+    group.advance();
+    group.until_stored_by_tenant(1);
+    drop(old);
+    until_assigned(&new, 2);
+    group.advance();
+    new.stop(STOP).unwrap();
+    group.until_stored_by_tenant(2);
+
+    let (new, restarted_at) = (group.current("restarted"), group.end);
+    group.advance();
+    let first = group.effects("restarted").into_iter().map(|(_, offset)| offset).min();
+    assert_eq!(first, Some(restarted_at + 1), "the restart repeats a healthy message");
+
+    let old = group.released("rolled-back", "down");
+    until_assigned(&new, 1);
+    group.advance();
+    let first = group.effects("rolled-back").into_iter().map(|(_, offset)| offset).min();
+    assert_eq!(first, Some(1), "release 3 redelivers from the committed offset");
+    drop(old);
+
+    // A rollback of the whole group, after the outage.
+    until_assigned(&new, 2);
+    group.advance();
+    new.stop(STOP).unwrap();
+    group.until_stored_by_tenant(2);
+    let repaired = group.released("repaired", "up");
+    group.stage.until_committed(PARTITIONS);
+    drop(repaired);
+    group.assert_complete_and_in_order();
+}
