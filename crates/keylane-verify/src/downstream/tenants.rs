@@ -30,7 +30,7 @@ pub(super) fn checks() -> Vec<Check> {
             setup.config.tenants = Some(by(|message| message.queue().index().into()));
             let name = format!("tenants, {name}, {kind:?}");
             let check = Check::new(name, move |seed| scenario(setup.clone(), seed));
-            checks.push(if kind == Kind::Each { check } else { check.slow() });
+            checks.push(if kind == Kind::Batches { check } else { check.slow() });
         }
     }
     checks
@@ -52,6 +52,7 @@ fn ratio(setup: &Setup, seed: u64) -> f64 {
 
 fn weights(mut setup: Setup, seed: u64) -> Vec<Figure> {
     limit_first(&mut setup, Limits::default().weight(9));
+    setup.seconds = 180; // Until the backlog has gathered on the shards with the most keys.
     vec![Figure("ratio of listener time", ratio(&setup, seed), 8.1..=9.9)]
 }
 

@@ -29,9 +29,11 @@ use crate::observer::Event;
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
 mod account;
+mod fairness;
 mod workers;
 
-pub(crate) use account::{Denial, Grant};
+pub(crate) use account::{Denial, Grant, Request};
+pub(crate) use fairness::Time;
 
 use self::account::Account;
 use self::workers::Workers;
@@ -131,17 +133,16 @@ impl TenantTable {
         std::mem::take(&mut state.notices[shard])
     }
 
-    /// Admits a call of up to `messages`, or queues the shard and returns why.
+    /// Admits a call, unless another tenant goes first, or the shard has to queue.
     pub(crate) fn admit(
         &self,
         tenant: &Tenant,
-        shard: usize,
-        messages: usize,
+        request: Request,
         now: Instant,
     ) -> Result<Grant, Denial> {
         self.update(tenant, now, |account, workers, now| {
             workers.note(tenant.id(), now);
-            account.admit(shard, messages, workers, now)
+            account.admit(request, workers, now)
         })
     }
 
@@ -162,15 +163,17 @@ impl TenantTable {
         self.update(tenant, now, |account, _, _| account.extend());
     }
 
-    /// A call or a ticket has ended.
-    pub(crate) fn end(&self, tenant: &Tenant, took: Duration, now: Instant) {
+    /// A call or a ticket has ended. Returns the tenant's time.
+    pub(crate) fn end(&self, tenant: &Tenant, charged: Time, took: Duration, now: Instant) -> Time {
         self.change(now, |state| {
-            state.update(tenant, |account, _, _| account.end(took));
+            let time =
+                state.update(tenant, |account, workers, _| account.end(charged, took, workers));
             if let Some(id) = state.crowded.pop_front() {
                 state.accounts.get_mut(&id).into_iter().for_each(|it| it.is_crowded = false);
                 state.settle(id);
             }
-        });
+            time
+        })
     }
 
     /// The listener has postponed a message of the tenant.

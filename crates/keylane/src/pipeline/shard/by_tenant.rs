@@ -1,12 +1,12 @@
 //! Fills a shard's calls one tenant at a time, and accounts for them.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::Shard;
 use super::fill::Fill;
 use super::held::Held;
 use super::tenants::{Slot, TenantQueues};
-use crate::pipeline::flow::tenants::{Denial, TenantTable};
+use crate::pipeline::flow::tenants::{Denial, Request, TenantTable, Time};
 use crate::pipeline::shared::chunk::Route;
 use crate::pipeline::shared::tenant::Tenant;
 
@@ -77,16 +77,22 @@ impl Shard {
         while fill.call.is_empty() {
             self.sort_ready_lanes();
             let (queues, table) = self.by_tenant();
-            let Some((slot, tenant, lanes_first)) = queues.next() else { break };
-            let grant = match table.admit(&tenant, index, size, fill.now) {
+            let Some((slot, tenant, rival)) = queues.next() else { break };
+            let request = Request { shard: index, messages: size, rival, is_outage };
+            let grant = match table.admit(&tenant, request, fill.now) {
                 Ok(grant) => grant,
-                Err(Denial { reason, is_crowded }) => {
+                Err(Denial::Ahead(time)) => {
+                    queues.set_time(slot, time);
+                    continue;
+                }
+                Err(Denial::Queued { reason, is_crowded }) => {
                     queues.deny(slot, reason);
                     crowded.extend(is_crowded.then_some(tenant));
                     self.take_ruled();
                     continue;
                 }
             };
+            let lanes_first = queues.begin_turn(slot);
             (fill.size, fill.tenant) = (grant.messages, Some(tenant.id()));
             let most = if grant.is_probe || is_outage { PARKED_BY_PROBE_MAX } else { PARKED_MAX };
             if !(lanes_first && self.fill_from_tenants_lanes(slot, fill)) {
@@ -100,8 +106,9 @@ impl Shard {
             table.refund(&tenant, grant, fill.call.len(), fill.now);
             match fill.call.is_empty() {
                 true => queues.refresh(slot),
-                false => fill.call.charged = queues.start(slot, grant, is_outage),
+                false => queues.start(slot, grant),
             }
+            fill.call.charged = grant.charged;
         }
         fill.size = size;
         // This thread cannot use a turn while it is in its call, and asks again afterwards anyway.
@@ -151,14 +158,13 @@ impl Shard {
     pub(super) fn end_turn(
         &mut self,
         tenant: Option<Tenant>,
-        charged: Duration,
+        charged: Time,
         since: Instant,
         now: Instant,
     ) {
         let Some(tenant) = tenant else { return };
         let (took, (queues, table)) = (now.saturating_duration_since(since), self.by_tenant());
-        queues.end(&tenant, charged, took);
-        table.end(&tenant, took, now);
+        queues.end(&tenant, table.end(&tenant, charged, took, now));
     }
 
     /// Returns whether a notice or a rule gives the shard something to do.

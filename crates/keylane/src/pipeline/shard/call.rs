@@ -13,6 +13,7 @@ use super::keys::LaneRef;
 use super::progress::Progress;
 use crate::pipeline::flow::admission::Flow;
 use crate::pipeline::flow::cancel::{Abort, CancelReason};
+use crate::pipeline::flow::tenants::Time;
 use crate::pipeline::in_memory;
 use crate::pipeline::shared::chunk::{Entry, LaneId, LaneName, Run, Tag};
 use crate::pipeline::shared::epoch::Epoch;
@@ -50,7 +51,7 @@ pub(crate) struct Call {
     /// Until when the tokens of its keys are valid. A later message could exceed its key's rate.
     pub(super) tokens_until: Option<Instant>,
     /// The listener time that its tenant has paid in advance.
-    pub(super) charged: Duration,
+    pub(super) charged: Time,
 }
 
 impl Call {

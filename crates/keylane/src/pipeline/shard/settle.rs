@@ -1,7 +1,7 @@
 //! Takes the results of calls, tickets and dead letters, and finishes messages.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use keylane_source::SourceError;
 
@@ -245,7 +245,7 @@ impl Shard {
             self.hot_keys.ended(took, now, || held.tag.routing_key(&held.message));
             let tenant = held.tag.tenant().cloned();
             self.resolve_ticket(ticket, (held, verdict), now, out);
-            self.end_turn(tenant, Duration::ZERO, since, now);
+            self.end_turn(tenant, 0, since, now);
         } else if !self.in_flight.keep_early(ticket, verdict) {
             self.stats.stale += 1;
         }

@@ -5,7 +5,6 @@
 //! flood over many keys is one long queue that can be spilled.
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use ahash::{HashMap, HashSet};
 use slab::Slab;
@@ -14,7 +13,7 @@ use super::held::Held;
 use super::keys::LaneRef;
 use super::waiting::{Reading, SpillPlan};
 use crate::control::TenantState;
-use crate::pipeline::flow::tenants::Grant;
+use crate::pipeline::flow::tenants::{Grant, Time};
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
 mod backlog;
@@ -23,7 +22,7 @@ mod turns;
 pub(super) use backlog::Backlog;
 
 use self::backlog::Hosts;
-use self::turns::{Share, Turns};
+use self::turns::{Place, Turns};
 
 /// Refers to a tenant while it has a backlog, a ready lane or a call in this shard.
 pub(super) type Slot = usize;
@@ -50,7 +49,7 @@ pub(super) struct TenantQueue {
     ready: VecDeque<LaneRef>,
     lanes_first: bool,
     running: usize,
-    share: Share,
+    place: Place,
     /// Why it was denied. It then waits for a notice.
     pub(super) denied: Option<TenantState>,
 }
@@ -92,7 +91,7 @@ impl TenantQueues {
                 ready: VecDeque::new(),
                 lanes_first: true,
                 running: 0,
-                share: Share::default(),
+                place: Place::default(),
                 denied: None,
             })
         })
@@ -127,7 +126,7 @@ impl TenantQueues {
     }
 
     pub(super) fn has_runnable(&self) -> bool {
-        self.turns.first().is_some()
+        self.turns.iter().next().is_some()
     }
 
     /// Estimates the messages that could start now, up to `most`.
@@ -142,13 +141,23 @@ impl TenantQueues {
         count
     }
 
-    /// The tenant whose turn it is, and whether its lanes go before its backlog. They alternate.
-    pub(super) fn next(&mut self) -> Option<(Slot, Tenant, bool)> {
-        let slot = self.turns.first()?;
+    /// The tenant whose turn it seems to be, and the time of the one after it.
+    pub(super) fn next(&self) -> Option<(Slot, Tenant, Option<Time>)> {
+        let slot = self.turns.iter().next()?;
+        Some((slot, self.queues[slot].tenant.clone(), self.turns.rival()))
+    }
+
+    /// Begins the tenant's turn. Returns whether its lanes go before its backlog: they alternate.
+    pub(super) fn begin_turn(&mut self, slot: Slot) -> bool {
         let queue = &mut self.queues[slot];
-        queue.lanes_first = !queue.lanes_first;
         queue.next_backlog = queue.backlog().map_or(0, |index| index + 1);
-        Some((slot, queue.tenant.clone(), queue.lanes_first))
+        queue.lanes_first = !queue.lanes_first;
+        queue.lanes_first
+    }
+
+    pub(super) fn set_time(&mut self, slot: Slot, time: Time) {
+        self.turns.set_time(slot, &mut self.queues[slot].place, time);
+        self.refresh(slot);
     }
 
     pub(super) fn pop_ready(&mut self, slot: Slot) -> Option<LaneRef> {
@@ -221,13 +230,10 @@ impl TenantQueues {
         denied.collect::<Vec<_>>().into_iter().for_each(|tenant| self.allow(tenant));
     }
 
-    /// A call has started. Returns what it was charged in advance.
-    pub(super) fn start(&mut self, slot: Slot, grant: Grant, is_probe: bool) -> Duration {
-        let queue = &mut self.queues[slot];
-        queue.running += 1;
-        let charged = self.turns.start(slot, &mut queue.share, grant, is_probe);
-        self.refresh(slot);
-        charged
+    pub(super) fn start(&mut self, slot: Slot, grant: Grant) {
+        self.queues[slot].running += 1;
+        self.turns.set_floor(grant.floor);
+        self.set_time(slot, grant.time);
     }
 
     /// A ticket or a remainder outlives its call.
@@ -236,19 +242,17 @@ impl TenantQueues {
         self.queues[slot].running += 1;
     }
 
-    pub(super) fn end(&mut self, tenant: &Tenant, charged: Duration, took: Duration) {
+    pub(super) fn end(&mut self, tenant: &Tenant, time: Time) {
         let slot = self.slots[&tenant.id()];
-        let queue = &mut self.queues[slot];
-        queue.running -= 1;
-        self.turns.end(slot, &mut queue.share, charged, took);
-        self.refresh(slot);
+        self.queues[slot].running -= 1;
+        self.set_time(slot, time);
     }
 
     /// Brings the tenant's place in the turns up to date, and removes it if nothing of it is left.
     pub(super) fn refresh(&mut self, slot: Slot) {
         let queue = &mut self.queues[slot];
         let is_runnable = queue.denied.is_none() && queue.has_work();
-        self.turns.set_runnable(slot, &mut queue.share, is_runnable, queue.denied.is_some());
+        self.turns.set_runnable(slot, &mut queue.place, is_runnable);
         if queue.backlogs.is_empty() && queue.ready.is_empty() && queue.running == 0 {
             self.slots.remove(&self.queues.remove(slot).tenant.id());
         }

@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use super::fairness::Time;
 use super::workers::{Occupant, Workers};
 use crate::config::Limits;
 use crate::control::{TenantState, TenantStatus};
@@ -21,23 +22,43 @@ const TURN_KEPT: Duration = Duration::from_millis(10);
 /// While this many calls of a failing tenant hang, its probes are this far apart.
 const HUNG_PROBES: (usize, Duration) = (2, Duration::from_secs(10));
 
+/// The price of probing the consumer's breaker, which makes tenants take turns at it.
+const PROBE_PRICE: Time = Duration::from_secs(1).as_nanos();
+
+/// A shard's request to start one call.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Request {
+    pub(crate) shard: usize,
+    pub(crate) messages: usize,
+    /// The time of the shard's next tenant, as far as it knows.
+    pub(crate) rival: Option<Time>,
+    /// The consumer's breaker is open.
+    pub(crate) is_outage: bool,
+}
+
 /// The right to start one call.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Grant {
     pub(crate) messages: usize,
     pub(crate) is_probe: bool,
-    pub(crate) weight: u32,
-    /// The mean duration of the tenant's calls, if one has ended.
-    pub(crate) estimate: Option<Duration>,
+    /// What the call has paid in advance, the tenant's time after that, and a new tenant's.
+    pub(crate) charged: Time,
+    pub(crate) time: Time,
+    pub(crate) floor: Time,
     pub(super) has_tokens: bool,
 }
 
 /// Why a call may not start.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Denial {
-    pub(crate) reason: TenantState,
-    /// The tenant is within its own limits, and has only used up its part of the workers.
-    pub(crate) is_crowded: bool,
+pub(crate) enum Denial {
+    /// The tenant has reached this time on other shards, so the rival may go first.
+    Ahead(Time),
+    /// The shard will get a notice.
+    Queued {
+        reason: TenantState,
+        /// The tenant is within its own limits, and has only used up its part of the workers.
+        is_crowded: bool,
+    },
 }
 
 /// What a consumer knows about one tenant.
@@ -47,6 +68,7 @@ pub(super) struct Account {
     limits: Limits,
     is_paused: bool,
     occupant: Occupant,
+    time: Time,
     started_at: Instant,
     held_until: Option<Instant>,
     rate: Option<Box<RateLimit>>,
@@ -82,6 +104,7 @@ impl Account {
             limits: Limits::default(),
             is_paused: false,
             occupant: Occupant { id: tenant.id(), weight: 1, running: 0, mean: None },
+            time: 0,
             started_at: now,
             held_until: None,
             rate: None,
@@ -121,11 +144,13 @@ impl Account {
 
     pub(super) fn admit(
         &mut self,
-        shard: usize,
-        messages: usize,
-        workers: &Workers,
+        Request { shard, messages, rival, is_outage }: Request,
+        workers: &mut Workers,
         now: Instant,
     ) -> Result<Grant, Denial> {
+        if rival.is_some_and(|rival| self.time > rival.max(workers.fairness.floor())) {
+            return Err(Denial::Ahead(self.time));
+        }
         self.expire(now);
         let place = self.queue.iter().position(|queued| queued.shard == shard);
         let ahead = place.unwrap_or(self.queue.len());
@@ -135,12 +160,14 @@ impl Account {
                 None => self.queue.push_back(Queued { shard, turn_ends: None }),
             }
             let reason = self.obstacle(now).unwrap_or(TenantState::Limited);
-            return Err(Denial { reason, is_crowded: ahead < self.own_room(now) });
+            return Err(Denial::Queued { reason, is_crowded: ahead < self.own_room(now) });
         }
         place.map(|place| self.queue.remove(place));
-        let Occupant { weight, mean: estimate, .. } = self.occupant;
-        let has_tokens = self.rate.is_some();
-        let mut grant = Grant { messages, is_probe: false, weight, estimate, has_tokens };
+        let charged =
+            workers.fairness.start(&mut self.time, self.occupant.weight, self.occupant.mean);
+        self.time += if is_outage { PROBE_PRICE } else { 0 };
+        let (time, floor, has_tokens) = (self.time, workers.fairness.floor(), self.rate.is_some());
+        let mut grant = Grant { messages, is_probe: false, charged, time, floor, has_tokens };
         if let Some(breaker) = self.breaker.as_mut().filter(|breaker| breaker.is_open()) {
             breaker.start_probe(now);
             (grant.messages, grant.is_probe) = (1, true);
@@ -165,6 +192,7 @@ impl Account {
     pub(super) fn refund(&mut self, grant: Grant, used: usize, now: Instant) {
         self.rate.iter_mut().for_each(|rate| rate.refund(grant.messages - used));
         if used == 0 {
+            self.time = self.time.saturating_sub(grant.charged);
             self.occupant.running -= 1;
             self.breaker.iter_mut().filter(|_| grant.is_probe).for_each(|it| it.cancel_probe(now));
         }
@@ -174,9 +202,11 @@ impl Account {
         self.occupant.running += 1;
     }
 
-    pub(super) fn end(&mut self, took: Duration) {
+    pub(super) fn end(&mut self, charged: Time, took: Duration, workers: &mut Workers) -> Time {
+        workers.fairness.end(&mut self.time, self.occupant.weight, charged, took);
         self.occupant.running -= 1;
         self.occupant.mean = Some(self.occupant.mean.map_or(took, |mean| (mean * 7 + took) / 8));
+        self.time
     }
 
     pub(super) fn hold(&mut self, until: Instant, now: Instant) {

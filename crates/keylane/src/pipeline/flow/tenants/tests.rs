@@ -16,8 +16,17 @@ fn tenant(id: u64) -> Tenant {
     Tenant::new(Some(id.to_string().as_bytes()), id)
 }
 
+fn from(shard: usize) -> Request {
+    Request { shard, messages: 1, rival: None, is_outage: false }
+}
+
+fn reason(admitted: Result<Grant, Denial>) -> Option<TenantState> {
+    let Err(Denial::Queued { reason, .. }) = admitted else { return None };
+    Some(reason)
+}
+
 fn fill(table: &TenantTable, id: u64, now: Instant) -> usize {
-    (0..16).take_while(|_| table.admit(&tenant(id), 0, 1, now).is_ok()).count()
+    (0..16).take_while(|_| table.admit(&tenant(id), from(0), now).is_ok()).count()
 }
 
 #[test]
@@ -25,29 +34,32 @@ fn a_tenant_gets_every_worker_only_while_it_is_alone() {
     for (took, idle, expected) in [(MS, 0, 15), (5_000 * MS, 0, 11), (5_000 * MS, 300, 16)] {
         let (table, now) = table(Limits::default());
         for id in [1, 2] {
-            table.admit(&tenant(id), 0, 1, now).unwrap();
-            table.end(&tenant(id), took, now);
+            table.admit(&tenant(id), from(0), now).unwrap();
+            table.end(&tenant(id), 0, took, now);
         }
         let later = now + Duration::from_secs(idle);
         assert_eq!(fill(&table, 2, later), expected, "{took:?}");
-        assert!(table.admit(&tenant(3), 1, 1, later).is_ok(), "a tenant without calls may start");
+        assert!(
+            table.admit(&tenant(3), from(1), later).is_ok(),
+            "a tenant without calls may start"
+        );
     }
 }
 
 #[test]
 fn shards_take_turns_at_a_limit_and_an_unused_turn_passes_on() {
     let ((table, now), one) = (table(Limits::default().concurrency(1)), tenant(1));
-    table.admit(&one, 0, 1, now).unwrap();
+    table.admit(&one, from(0), now).unwrap();
     for shard in [1, 2] {
-        assert_eq!(table.admit(&one, shard, 1, now).unwrap_err().reason, TenantState::Limited);
+        assert_eq!(reason(table.admit(&one, from(shard), now)), Some(TenantState::Limited));
     }
-    table.end(&one, MS, now);
-    assert!(table.admit(&one, 0, 1, now).is_err(), "shard 1 was first");
+    table.end(&one, 0, MS, now);
+    assert!(table.admit(&one, from(0), now).is_err(), "shard 1 was first");
     assert_eq!((table.take_notices(1), table.take_notices(2)), (vec![1], vec![]));
     let due = table.next_due().unwrap();
     table.tick(due);
     assert_eq!(table.take_notices(2), [1]);
-    assert!(table.admit(&one, 2, 1, due).is_ok());
+    assert!(table.admit(&one, from(2), due).is_ok());
 }
 
 #[test]
@@ -64,10 +76,23 @@ fn many_tenants_leave_a_bounded_table_that_remembers_a_hold() {
     table.update(&tenant(0), now, |account, _, now| account.hold(now + 1_000 * MS, now));
     let mut most = 0;
     for id in 1..=120_000 {
-        table.admit(&tenant(id), 0, 1, now).unwrap();
-        table.end(&tenant(id), MS, now);
+        table.admit(&tenant(id), from(0), now).unwrap();
+        table.end(&tenant(id), 0, MS, now);
         most = table.state.lock().accounts.len().max(most);
     }
     assert!(most <= 2 * IDLE_MAX + 2, "{most}");
-    assert_eq!(table.admit(&tenant(0), 0, 1, now).unwrap_err().reason, TenantState::Held);
+    assert_eq!(reason(table.admit(&tenant(0), from(0), now)), Some(TenantState::Held));
+}
+
+#[test]
+fn new_tenants_without_end_do_not_starve_an_old_one() {
+    let ((table, now), old) = (table(Limits::default()), tenant(0));
+    let call = |tenant: &Tenant, rival| {
+        let grant = table.admit(tenant, Request { rival, ..from(0) }, now).ok()?;
+        Some(table.end(tenant, grant.charged, MS, now))
+    };
+    (0..1_000).for_each(|_| _ = call(&old, None));
+    let turns =
+        (1..20_000).filter(|&id| call(&tenant(id), None).and(call(&old, Some(0))).is_some());
+    assert!((30..80).contains(&turns.count()));
 }

@@ -6,6 +6,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::fairness::Fairness;
 use crate::pipeline::shared::tenant::TenantId;
 
 /// A tenant is alone, and may use every worker, when no other has been active for this long.
@@ -22,6 +23,7 @@ const MULTIPLE_IF_SLOW: u128 = 2;
 /// The calls of all tenants, and who has been active.
 #[derive(Debug, Default)]
 pub(super) struct Workers {
+    pub(super) fairness: Fairness,
     limit: usize,
     running: usize,
     /// The part of them that is slow tenants'.
