@@ -43,7 +43,7 @@ pub(crate) struct ShardThread {
     pub(crate) at: Arc<ShardCell>,
     /// Its last call was a long one at home: the next may be at a shard where much more waits.
     may_go: bool,
-    /// The shard whose channel is compared with ours then.
+    /// The shard whose channel is compared with ours then. With tenants, it alternates two choices.
     other: usize,
     /// The number of short waits in a row.
     short_waits: u32,

@@ -13,6 +13,7 @@ use super::cell::{Hook, ShardCell};
 use crate::listener::{Env, Factory, Work};
 use crate::observer::Event;
 use crate::pipeline::flow::permits::{Permit, Permits};
+use crate::pipeline::flow::tenants::TenantTable;
 use crate::pipeline::shard::{Call, Driver, Next, Shard, Verdicts};
 use crate::pipeline::shared::Shared;
 use crate::pipeline::shared::effects::Effects;
@@ -234,8 +235,8 @@ impl Worker {
         self.factory.flow.is_some() && !self.is_async() && cell.thread().is_none()
     }
 
-    pub(super) fn has_tenants(&self) -> bool {
-        self.factory.flow.as_ref().is_some_and(|flow| flow.tenants.is_some())
+    pub(super) fn tenants(&self) -> Option<&TenantTable> {
+        self.factory.flow.as_ref()?.tenants.as_ref()
     }
 
     /// Returns whether it only spawns async tasks.

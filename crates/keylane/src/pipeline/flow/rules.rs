@@ -103,7 +103,7 @@ impl Rules {
             LaneName::Key(key) => self.keys.get(key),
             _ => None,
         };
-        let tenant = tag.tenant().and_then(|tenant| self.tenants.get(tenant.known_name()?));
+        let tenant = tag.tenant().and_then(|tenant| self.tenants.get(tenant.name()));
         let discard = key.into_iter().chain(tenant).filter_map(|it| it.discard(message)).max();
         discard.or(key.is_some_and(|it| it.is_paused).then_some(Ruling::Pause))
     }

@@ -51,6 +51,8 @@ pub(crate) struct TenantTable {
     shards: OnceLock<Box<[Weak<dyn Waiter>]>>,
     /// The consumer's current limit on concurrent calls.
     limit: AtomicUsize,
+    /// A shard with more work for a tenant that is behind, or `usize::MAX`. Only a hint.
+    behind: AtomicUsize,
     waker: SourceWaker,
     holds_on_try_later: bool,
 }
@@ -105,6 +107,7 @@ impl TenantTable {
             has_notices: (0..config.shards).map(|_| AtomicBool::new(false)).collect(),
             shards: OnceLock::new(),
             limit: AtomicUsize::new(usize::MAX),
+            behind: AtomicUsize::new(usize::MAX),
             waker,
             holds_on_try_later: tenants.holds_on_try_later,
         }
@@ -117,6 +120,15 @@ impl TenantTable {
 
     pub(super) fn set_limit(&self, calls: usize) {
         self.limit.store(calls, Ordering::Relaxed);
+    }
+
+    /// Asks other threads to work at this shard: a tenant's backlog may have gathered there.
+    pub(crate) fn set_behind(&self, shard: usize) {
+        self.behind.store(shard, Ordering::Relaxed);
+    }
+
+    pub(crate) fn take_behind(&self) -> Option<usize> {
+        Some(self.behind.swap(usize::MAX, Ordering::Relaxed)).filter(|shard| *shard < usize::MAX)
     }
 
     pub(crate) fn has_notices(&self, shard: usize) -> bool {
@@ -314,11 +326,11 @@ impl State {
     /// Sends the notices that the tenant has room for, and plans when to do that again.
     fn settle(&mut self, id: TenantId) {
         let Some(account) = self.accounts.get_mut(&id) else { return };
+        self.events.extend(account.take_events(self.hide_keys, self.now));
         let due = account.call_shards(&self.workers, self.now, |shard| {
             self.notices[shard].push(id);
             self.woken.push(shard);
         });
-        self.events.extend(account.take_events(self.hide_keys, self.now));
         if let Some(due) = due.filter(|due| account.due.is_none_or(|planned| *due < planned)) {
             account.due.replace(due).map(|planned| self.timers.remove(&(planned, id)));
             self.timers.insert((due, id));

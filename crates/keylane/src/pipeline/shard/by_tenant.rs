@@ -108,6 +108,9 @@ impl Shard {
                 true => queues.refresh(slot),
                 false => queues.start(slot, grant),
             }
+            if grant.is_behind && queues.is_runnable(tenant.id()) {
+                table.set_behind(index);
+            }
             fill.call.charged = grant.charged;
         }
         fill.size = size;

@@ -22,9 +22,10 @@ pub(crate) struct Census {
     pub(crate) messages: u64,
     /// The offsets of messages for which `route_by` has failed.
     pub(crate) unroutable: BTreeSet<u64>,
-    /// The first offset in each tenant's backlogs, by stable hash. Their keys are not in `keys`.
-    pub(crate) tenants: BTreeMap<u64, u64>,
-    /// The first offset of the backlogs that also have other tenants' messages.
+    /// By stable hash: from where backlogs have a tenant's messages, and whether the one at that offset
+    /// is known to be its own. Their keys are not in `keys`.
+    pub(crate) tenants: BTreeMap<u64, (u64, bool)>,
+    /// The first offset of the backlogs whose tenants are not all known.
     pub(crate) mixed_from: Option<u64>,
 }
 
@@ -100,12 +101,15 @@ impl Shard {
             let waiting = backlog.waiting();
             let Some(first) = waiting.offsets().next().map(Offset::get) else { continue };
             census.count(waiting.total(), waiting.end());
-            let hash = stable_hash(queue.tenant.name(), epoch.salt);
-            let from = match backlog.has_guests() {
-                true => census.mixed_from.get_or_insert(first),
-                false => census.tenants.entry(hash).or_insert(first),
+            let Some(guests) = backlog.guests() else {
+                census.mixed_from = Some(census.mixed_from.map_or(first, |it| it.min(first)));
+                continue;
             };
-            *from = first.min(*from);
+            let from = (first, guests.len() == 0);
+            for tenant in guests.chain([&queue.tenant]) {
+                let listed = census.tenants.entry(stable_hash(tenant.name(), epoch.salt));
+                listed.and_modify(|it| *it = from.min(*it)).or_insert(from);
+            }
         }
     }
 }

@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use ahash::HashMap;
 use keylane_source::Offset;
 
 use super::Shard;
+use super::in_flight::Active;
 use super::lane::LaneState;
 use super::waiting::{Size, SpillPlan, Waiting};
-use crate::pipeline::shared::tenant::Tenant;
 use crate::report::ShownKey;
 
 /// The memory of a key that waits for a retry, beyond its first message and its last error: its lane
@@ -34,6 +35,8 @@ pub(crate) struct Sweep {
     pub(crate) heads_memory: usize,
     /// The part of `memory` that is in tenants' backlogs.
     pub(crate) tenants_memory: usize,
+    /// With tenants, the memory of messages that wait for a ticket or the sink.
+    pub(crate) outside_memory: usize,
     spilled_lanes: usize,
 }
 
@@ -78,6 +81,10 @@ pub(crate) struct Longest {
     pub(crate) messages: usize,
     pub(crate) key: ShownKey,
     pub(crate) offset: Offset,
+}
+
+fn outside_memory(active: Active<'_>) -> usize {
+    active.message.size() + LANE_OVERHEAD
 }
 
 impl Shard {
@@ -126,6 +133,7 @@ impl Shard {
                 (sweep.visited + 1, sweep.tenants_memory + resident.memory());
             parked += resident.messages + spilled.messages;
         }
+        sweep.outside_memory += self.in_flight.outside().map(outside_memory).sum::<usize>();
         for (epoch, memory) in tenants.key_memory().filter(|(_, memory)| *memory > 0) {
             sweep.epochs.entry(epoch).or_default().index += memory;
         }
@@ -136,8 +144,17 @@ impl Shard {
     pub(crate) fn spill(&mut self, plan: &mut SpillPlan) -> bool {
         let has_loaded = self.lanes.spill(plan);
         let Some(tenants) = &mut self.tenants else { return has_loaded };
-        let blocked = self.lanes.iter().filter_map(|lane| lane.first()?.tag.tenant());
-        tenants.spill(plan, &blocked.map(Tenant::id).collect()) || has_loaded
+        let lanes = self.lanes.iter().filter_map(|lane| {
+            let head = lane.head.as_deref().map_or(0, |head| Size::of(head).memory());
+            Some((&lane.first()?.tag, LANE_OVERHEAD + head + lane.rest.sizes().0.memory()))
+        });
+        let mut blocked = HashMap::default();
+        for (tag, memory) in
+            lanes.chain(self.in_flight.outside().map(|it| (it.tag, outside_memory(it))))
+        {
+            tag.tenant().into_iter().for_each(|it| *blocked.entry(it.id()).or_default() += memory);
+        }
+        tenants.spill(plan, &blocked) || has_loaded
     }
 
     /// Moves pending messages to their tenants' backlogs, if there are tenants. The shard's thread may

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use ahash::{HashMap, HashSet};
+use ahash::HashMap;
 use slab::Slab;
 
 use super::held::Held;
@@ -52,6 +52,8 @@ pub(super) struct TenantQueue {
     place: Place,
     /// Why it was denied. It then waits for a notice.
     pub(super) denied: Option<TenantState>,
+    /// Its blocked keys hold so much memory that its spilled messages stay on disk.
+    is_full: bool,
 }
 
 impl TenantQueue {
@@ -93,6 +95,7 @@ impl TenantQueues {
                 running: 0,
                 place: Place::default(),
                 denied: None,
+                is_full: false,
             })
         })
     }
@@ -127,6 +130,10 @@ impl TenantQueues {
 
     pub(super) fn has_runnable(&self) -> bool {
         self.turns.iter().next().is_some()
+    }
+
+    pub(super) fn is_runnable(&self, tenant: TenantId) -> bool {
+        self.slots.get(&tenant).is_some_and(|&slot| self.queues[slot].has_work())
     }
 
     /// Estimates the messages that could start now, up to `most`.
@@ -261,7 +268,8 @@ impl TenantQueues {
     /// Returns whether a drain has to wait for a tenant: for its limit, or for the disk.
     pub(super) fn delays_drain(&self) -> bool {
         let goes_on = |it: &TenantQueue| it.denied.is_none_or(|it| it == TenantState::Limited);
-        self.iter().any(|it| goes_on(it) && !(it.backlogs.is_empty() && it.ready.is_empty()))
+        self.iter()
+            .any(|it| goes_on(it) && (it.has_work() || !(it.backlogs.is_empty() || it.is_full)))
     }
 
     pub(super) fn drop_epoch(&mut self, epoch: u64) {
@@ -278,17 +286,26 @@ impl TenantQueues {
         self.queues.iter_mut().flat_map(|(_, it)| &mut it.backlogs).for_each(Backlog::age);
     }
 
-    /// Moves messages to and from the spill file, and returns whether any have arrived. What is read
-    /// for a tenant with blocked lanes may only join them, so it is read only while there is room.
-    pub(super) fn spill(&mut self, plan: &mut SpillPlan, blocked: &HashSet<TenantId>) -> bool {
+    /// Moves messages to and from the spill file, and returns whether the shard has to look again.
+    /// What is read for a tenant may only join the memory that it has `blocked` in lanes, tickets and
+    /// letters, so that limits it.
+    pub(super) fn spill(
+        &mut self,
+        plan: &mut SpillPlan,
+        blocked: &HashMap<TenantId, usize>,
+    ) -> bool {
         let mut has_loaded = false;
         for slot in self.all_slots() {
             let queue = &mut self.queues[slot];
-            let reading = match blocked.contains(&queue.tenant.id()) {
-                true if plan.are_lanes_full => Reading::Never,
-                true => Reading::WithinRoom,
-                false => Reading::Always,
+            let reading = match blocked.get(&queue.tenant.id()) {
+                Some(memory) if plan.blocked_max.is_some_and(|most| *memory > most) => {
+                    Reading::Never
+                }
+                Some(_) => Reading::WithinRoom,
+                None => Reading::Always,
             };
+            let is_full = reading == Reading::Never;
+            has_loaded |= std::mem::replace(&mut queue.is_full, is_full) != is_full;
             let loaded = queue.backlogs.iter_mut().map(|it| it.spill(plan, reading));
             if loaded.filter(|has_loaded| *has_loaded).count() > 0 {
                 has_loaded = true;

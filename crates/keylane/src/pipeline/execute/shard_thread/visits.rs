@@ -19,9 +19,12 @@ impl ShardThread {
     /// all costs more than it brings.
     pub(super) fn goes_first(&mut self) -> bool {
         let Some(helper) = &self.helper else { return false };
-        let cell = if self.worker.has_tenants() {
+        let cell = if let Some(tenants) = self.worker.tenants() {
             // Channels say nothing then, and one tenant's flood may leave no thread idle to help.
-            helper.next().filter(|cell| !Arc::ptr_eq(cell, &self.home))
+            self.other ^= 1;
+            let behind = (self.other & 1 == 0).then(|| tenants.take_behind()).flatten();
+            let behind = behind.map(|shard| Arc::clone(&helper.cells[shard]));
+            behind.or_else(|| helper.next()).filter(|cell| !Arc::ptr_eq(cell, &self.home))
         } else {
             let cell = &helper.cells[self.other];
             let is_busier = cell.waiting() > MUCH_MORE * (self.home.waiting() + 1);

@@ -45,6 +45,8 @@ pub(crate) struct Grant {
     pub(crate) charged: Time,
     pub(crate) time: Time,
     pub(crate) floor: Time,
+    /// The tenant has had clearly less than its share.
+    pub(crate) is_behind: bool,
     pub(super) has_tokens: bool,
 }
 
@@ -167,7 +169,9 @@ impl Account {
             workers.fairness.start(&mut self.time, self.occupant.weight, self.occupant.mean);
         self.time += if is_outage { PROBE_PRICE } else { 0 };
         let (time, floor, has_tokens) = (self.time, workers.fairness.floor(), self.rate.is_some());
-        let mut grant = Grant { messages, is_probe: false, charged, time, floor, has_tokens };
+        let is_behind = workers.fairness.is_behind(time);
+        let mut grant =
+            Grant { messages, is_probe: false, charged, time, floor, is_behind, has_tokens };
         if let Some(breaker) = self.breaker.as_mut().filter(|breaker| breaker.is_open()) {
             breaker.start_probe(now);
             (grant.messages, grant.is_probe) = (1, true);
@@ -332,7 +336,7 @@ impl Account {
         let events = self.breaker.iter_mut().flat_map(|breaker| breaker.events.drain(..));
         let convert = |event| match event {
             Event::BreakerOpened { error } => {
-                self.opened_at = Some(now);
+                (self.opened_at, self.notifies_all) = (Some(now), true);
                 Some(Event::TenantFailing { tenant: tenant(), error })
             }
             Event::BreakerClosed { open_for } => {

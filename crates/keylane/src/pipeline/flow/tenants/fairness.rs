@@ -31,13 +31,20 @@ impl Fairness {
         self.floor
     }
 
+    fn credit(&self) -> Time {
+        (self.typical.max(CHARGE_MIN) * CREDIT_CALLS).as_nanos()
+    }
+
+    pub(super) fn is_behind(&self, time: Time) -> bool {
+        time < self.floor + self.credit() / 2
+    }
+
     /// Charges a tenant for a call, and returns the amount.
     pub(super) fn start(&mut self, time: &mut Time, weight: u32, mean: Option<Duration>) -> Time {
         let (start, estimate) =
             (self.floor.max(*time), mean.unwrap_or(self.typical).max(CHARGE_MIN));
-        let credit = (self.typical.max(CHARGE_MIN) * CREDIT_CALLS).as_nanos();
-        self.floor =
-            (self.floor + estimate.as_nanos() / TENANTS_MAX).max(start.saturating_sub(credit));
+        self.floor = (self.floor + estimate.as_nanos() / TENANTS_MAX)
+            .max(start.saturating_sub(self.credit()));
         let charged = estimate.as_nanos() / Time::from(weight);
         *time = start + charged;
         charged

@@ -236,7 +236,8 @@ impl Encoder<'_> {
     }
 
     fn by_key(&self, census: &Census, routing: u64, carried: Option<ByKey>) -> Option<Metadata> {
-        let frontier = census.tenants.values().copied().fold(self.frontier(census)?, u64::min);
+        let frontier =
+            census.tenants.values().map(|it| it.0).fold(self.frontier(census)?, u64::min);
         let first_left_out = self.listed(census).get(Ahead::keys_within(self.most)).copied();
         let frontier = first_left_out.map_or(frontier, |key| key.offset.min(frontier));
         let frontier = frontier.max(self.watermark.get());

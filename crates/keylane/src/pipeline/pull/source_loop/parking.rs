@@ -36,7 +36,7 @@ pub(super) struct Parking {
     /// The memory of parked messages, and the number of lanes that share it.
     memory: usize,
     lanes: usize,
-    /// The part of `memory` that is not in tenants' backlogs.
+    /// The memory of blocked keys, which is not in tenants' backlogs.
     lanes_memory: usize,
     /// Messages are on disk, or on their way to or from it.
     is_spilling: bool,
@@ -128,7 +128,8 @@ impl SourceLoop {
             self.parking.writes_until = self.parking.next_at + IDLE_LASTS;
         }
         self.parking.memory = sweep.memory + sweep.heads_memory;
-        self.parking.lanes_memory = self.parking.memory - sweep.tenants_memory;
+        self.parking.lanes_memory =
+            self.parking.memory - sweep.tenants_memory + sweep.outside_memory;
         self.parking.lanes = sweep.long_lanes();
         plan.into_iter().for_each(|plan| self.submit(plan, now));
     }
@@ -150,7 +151,8 @@ impl SourceLoop {
             quota: (bytes / 32 / self.parking.lanes.max(1)).clamp(1, 1 << 20),
             write_min: writes.then_some(bytes >> 15),
             room: self.budget.free_bytes(),
-            are_lanes_full: self.parking.lanes_memory > bytes / 4,
+            blocked_max: (self.parking.lanes_memory > bytes / 4)
+                .then(|| bytes / 32 / self.shards.len()),
             ..SpillPlan::default()
         })
     }

@@ -9,32 +9,39 @@ use super::Slot;
 use crate::pipeline::shard::held::Held;
 use crate::pipeline::shard::waiting::{Reading, SpillPlan, Waiting};
 use crate::pipeline::shared::chunk::LaneName;
-use crate::pipeline::shared::tenant::TenantId;
+use crate::pipeline::shared::tenant::{Tenant, TenantId};
+
+const GUESTS_MAX: usize = 8;
 
 /// The messages of one epoch that wait for a tenant's turn, by offset.
 #[derive(Debug)]
 pub(in crate::pipeline::shard) struct Backlog {
     pub(in crate::pipeline::shard) epoch: u64,
     waiting: Waiting,
-    /// The number of its messages whose own tenant is another one, or unknown.
-    guests: usize,
+    /// How many of its messages have another tenant of their own, for the first few such tenants.
+    guests: Vec<(Tenant, usize)>,
+    /// The same for all further and all unknown tenants.
+    strangers: usize,
 }
 
-fn is_guest(held: &Held, host: TenantId) -> bool {
-    held.tag.tenant().is_none_or(|own| own.id() != host || own.known_name().is_none())
+fn known_tenant(held: &Held) -> Option<&Tenant> {
+    held.tag.tenant().filter(|tenant| tenant.known_name().is_some())
 }
 
 impl Backlog {
     pub(super) fn new(epoch: u64) -> Self {
-        Self { epoch, waiting: Waiting::default(), guests: 0 }
+        Self { epoch, waiting: Waiting::default(), guests: Vec::new(), strangers: 0 }
     }
 
     pub(in crate::pipeline::shard) fn waiting(&self) -> &Waiting {
         &self.waiting
     }
 
-    pub(in crate::pipeline::shard) fn has_guests(&self) -> bool {
-        self.guests > 0
+    /// The other tenants that it has messages of. `None`: they are not all known.
+    pub(in crate::pipeline::shard) fn guests(
+        &self,
+    ) -> Option<impl ExactSizeIterator<Item = &Tenant>> {
+        (self.strangers == 0).then(|| self.guests.iter().map(|(tenant, _)| tenant))
     }
 
     /// The next message, unless it is on disk.
@@ -50,14 +57,30 @@ impl Backlog {
         self.waiting.is_empty() && !self.waiting.has_tail()
     }
 
+    fn guest(&self, tenant: Option<&Tenant>) -> Option<usize> {
+        self.guests.iter().position(|(guest, _)| Some(guest.id()) == tenant.map(Tenant::id))
+    }
+
     pub(super) fn push(&mut self, held: Held, host: TenantId) {
-        self.guests += usize::from(is_guest(&held, host));
+        match (known_tenant(&held), self.guest(known_tenant(&held))) {
+            (Some(own), _) if own.id() == host => {}
+            (_, Some(index)) => self.guests[index].1 += 1,
+            (Some(own), None) if self.guests.len() < GUESTS_MAX => {
+                self.guests.push((own.clone(), 1))
+            }
+            _ => self.strangers += 1,
+        }
         self.waiting.push_back(held);
     }
 
     pub(super) fn pop(&mut self, host: TenantId) -> Held {
         let held = self.waiting.pop_front().expect("its front was seen");
-        self.guests -= usize::from(is_guest(&held, host));
+        match (known_tenant(&held), self.guest(known_tenant(&held))) {
+            (Some(own), _) if own.id() == host => {}
+            (_, Some(index)) if self.guests[index].1 > 1 => self.guests[index].1 -= 1,
+            (_, Some(index)) => drop(self.guests.remove(index)),
+            (_, None) => self.strangers -= 1,
+        }
         held
     }
 

@@ -25,8 +25,8 @@ pub(crate) struct SpillPlan {
     pub(crate) write_min: Option<usize>,
     /// The memory that is left for prefetching.
     pub(crate) room: usize,
-    /// Blocked keys have as much memory as they may get from tenants' backlogs.
-    pub(crate) are_lanes_full: bool,
+    /// Set while blocked keys have much memory: the most that one tenant's may have in a shard.
+    pub(crate) blocked_max: Option<usize>,
     pub(crate) jobs: Vec<Job>,
     pub(crate) is_spilling: bool,
     pub(crate) error: Option<String>,
@@ -57,8 +57,10 @@ struct Transfer {
     on_disk: Size,
     writing: Size,
     first: Option<Offset>,
-    result: Arc<Mutex<Option<Result<Transferred, (QueueId, io::Error)>>>>,
+    result: Arc<Mutex<Option<TransferResult>>>,
 }
+
+type TransferResult = Result<Transferred, (QueueId, io::Error)>;
 
 #[derive(Debug)]
 struct Transferred {

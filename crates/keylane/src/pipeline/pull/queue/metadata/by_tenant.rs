@@ -24,7 +24,7 @@ impl Encoder<'_> {
     ) -> Option<Metadata> {
         // The version takes the room of one key at most.
         let (room, salt) = (Ahead::keys_within(self.most).checked_sub(1)?, self.reading.epoch.salt);
-        let backlog = |(&hash, &offset)| (hash, Listed { offset, hash, is_exact: true });
+        let backlog = |(&hash, &(offset, is_exact))| (hash, Listed { offset, hash, is_exact });
         let mut tenants: BTreeMap<_, _> = census.tenants.iter().map(backlog).collect();
         let (mut listed, mut by_tenant) = (Vec::new(), BTreeMap::<u64, Vec<Listed>>::new());
         let keys = self.listed(census);
