@@ -30,12 +30,14 @@ use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
 mod account;
 mod fairness;
+mod laggard;
 mod workers;
 
 pub(crate) use account::{Denial, Grant, Request};
 pub(crate) use fairness::Time;
 
 use self::account::Account;
+use self::laggard::Laggard;
 use self::workers::Workers;
 
 /// Idle tenants are forgotten when the table has doubled, and is at least this large.
@@ -51,8 +53,7 @@ pub(crate) struct TenantTable {
     shards: OnceLock<Box<[Weak<dyn Waiter>]>>,
     /// The consumer's current limit on concurrent calls.
     limit: AtomicUsize,
-    /// A shard with more work for a tenant that is behind, or `usize::MAX`. Only a hint.
-    behind: AtomicUsize,
+    laggard: Laggard,
     waker: SourceWaker,
     holds_on_try_later: bool,
 }
@@ -107,7 +108,7 @@ impl TenantTable {
             has_notices: (0..config.shards).map(|_| AtomicBool::new(false)).collect(),
             shards: OnceLock::new(),
             limit: AtomicUsize::new(usize::MAX),
-            behind: AtomicUsize::new(usize::MAX),
+            laggard: Laggard::default(),
             waker,
             holds_on_try_later: tenants.holds_on_try_later,
         }
@@ -122,13 +123,8 @@ impl TenantTable {
         self.limit.store(calls, Ordering::Relaxed);
     }
 
-    /// Asks other threads to work at this shard: a tenant's backlog may have gathered there.
-    pub(crate) fn set_behind(&self, shard: usize) {
-        self.behind.store(shard, Ordering::Relaxed);
-    }
-
-    pub(crate) fn take_behind(&self) -> Option<usize> {
-        Some(self.behind.swap(usize::MAX, Ordering::Relaxed)).filter(|shard| *shard < usize::MAX)
+    pub(crate) fn laggard(&self) -> &Laggard {
+        &self.laggard
     }
 
     pub(crate) fn has_notices(&self, shard: usize) -> bool {

@@ -108,9 +108,8 @@ impl Shard {
                 true => queues.refresh(slot),
                 false => queues.start(slot, grant),
             }
-            if grant.is_behind && queues.is_runnable(tenant.id()) {
-                table.set_behind(index);
-            }
+            let waiting = if grant.is_behind { queues.waiting(tenant.id()) } else { 0 };
+            table.laggard().report(index, waiting);
             fill.call.charged = grant.charged;
         }
         fill.size = size;

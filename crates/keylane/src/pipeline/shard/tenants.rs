@@ -61,6 +61,11 @@ impl TenantQueue {
         !self.ready.is_empty() || self.backlogs.iter().any(|it| it.front().is_some())
     }
 
+    /// Counts each ready lane as one message.
+    fn waiting(&self) -> usize {
+        self.ready.len() + self.backlogs.iter().map(Backlog::len).sum::<usize>()
+    }
+
     /// The next backlog that has a message in memory.
     fn backlog(&self) -> Option<usize> {
         let all = self.backlogs.len();
@@ -132,15 +137,15 @@ impl TenantQueues {
         self.turns.iter().next().is_some()
     }
 
-    pub(super) fn is_runnable(&self, tenant: TenantId) -> bool {
-        self.slots.get(&tenant).is_some_and(|&slot| self.queues[slot].has_work())
+    pub(super) fn waiting(&self, tenant: TenantId) -> usize {
+        self.slots.get(&tenant).map_or(0, |&slot| self.queues[slot].waiting())
     }
 
     /// Estimates the messages that could start now, up to `most`.
     pub(super) fn callable_messages(&self, most: usize) -> usize {
         let mut count = 0;
         for queue in self.turns.iter().map(|slot| &self.queues[slot]) {
-            count += queue.ready.len() + queue.backlogs.iter().map(Backlog::len).sum::<usize>();
+            count += queue.waiting();
             if count >= most {
                 return most;
             }

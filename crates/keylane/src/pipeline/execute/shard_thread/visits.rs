@@ -22,18 +22,22 @@ impl ShardThread {
         let cell = if let Some(tenants) = self.worker.tenants() {
             // Channels say nothing then, and one tenant's flood may leave no thread idle to help.
             self.other ^= 1;
-            let behind = (self.other & 1 == 0).then(|| tenants.take_behind()).flatten();
-            let behind = behind.map(|shard| Arc::clone(&helper.cells[shard]));
-            behind.or_else(|| helper.next()).filter(|cell| !Arc::ptr_eq(cell, &self.home))
+            let laggard = tenants.laggard().shard().filter(|_| self.other & 1 == 0);
+            let laggard = laggard.map(|shard| Arc::clone(&helper.cells[shard]));
+            laggard.or_else(|| helper.next()).filter(|cell| !Arc::ptr_eq(cell, &self.home))
         } else {
             let cell = &helper.cells[self.other];
             let is_busier = cell.waiting() > MUCH_MORE * (self.home.waiting() + 1);
             self.other = (self.other + usize::from(!is_busier)) % helper.cells.len();
             is_busier.then(|| Arc::clone(cell))
         };
-        let began = cell.is_some_and(|cell| self.begins_at(cell));
+        let Some(cell) = cell else { return false };
+        let shard = cell.index;
+        let began = self.begins_at(cell);
         if began {
             self.hand_on(&self.home);
+        } else if let Some(tenants) = self.worker.tenants() {
+            tenants.laggard().report(shard, 0);
         }
         began
     }
