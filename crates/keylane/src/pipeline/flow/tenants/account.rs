@@ -156,7 +156,10 @@ impl Account {
         self.expire(now);
         let place = self.queue.iter().position(|queued| queued.shard == shard);
         let ahead = place.unwrap_or(self.queue.len());
-        if ahead >= self.room(workers, now) {
+        // A queued shard can only take its turn with an idle worker. Waiting for one that has none would
+        // give this worker to another tenant, whatever their weights.
+        let able = ahead.min(workers.idle());
+        if ahead >= self.own_room(now) || able >= workers.room(self.occupant, now) {
             match place {
                 Some(place) => self.queue[place].turn_ends = None,
                 None => self.queue.push_back(Queued { shard, turn_ends: None }),

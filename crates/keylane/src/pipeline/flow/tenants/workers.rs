@@ -51,6 +51,11 @@ impl Workers {
         self.slow = self.slow + slow(after) - slow(before);
     }
 
+    /// The free workers, apart from the one that asks.
+    pub(super) fn idle(&self) -> usize {
+        self.limit.saturating_sub(self.running + 1)
+    }
+
     /// How many more calls a tenant may start. At least one, if it has none.
     pub(super) fn room(&self, tenant: Occupant, now: Instant) -> usize {
         let other_at = self.last.filter(|it| it.0 != tenant.id).map(|it| it.1).or(self.other_at);
