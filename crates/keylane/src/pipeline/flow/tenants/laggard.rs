@@ -27,6 +27,6 @@ impl Laggard {
     }
 
     fn unpack(packed: u64) -> Option<usize> {
-        (packed >> 32 > 0).then_some(packed as u32 as usize)
+        usize::try_from(packed & u64::from(u32::MAX)).ok().filter(|_| packed >> 32 > 0)
     }
 }

@@ -105,8 +105,7 @@ impl SourceLoop {
         for (queue, tracker) in trackers() {
             let is_at_barrier = queue.reading().is_some_and(|it| it.is_at_barrier());
             let is_held = is_at_barrier || queue.waits_for_mark();
-            if has_room && !is_held && queue.has_backlog() && tracker.span() < config.span_max
-            {
+            if has_room && !is_held && queue.has_backlog() && tracker.span() < config.span_max {
                 starved.push(format!("{} is not read beyond {}", queue.id, tracker.position()));
             }
         }
