@@ -18,6 +18,9 @@ pub(super) const DEBUG_CONTEXTS: &str = "cgrp,consumer";
 /// A client is stuck if it makes no progress during this many metadata responses (6 to 9 s).
 const STUCK_AFTER: u32 = 3;
 
+/// How often librdkafka repeats a request (`RD_KAFKA_REQUEST_DEFAULT_RETRIES`).
+const REPEATS: u32 = 2;
+
 /// A line of librdkafka's log that concerns the membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Line<'a> {
@@ -35,6 +38,8 @@ pub(super) enum Line<'a> {
     Accepted,
     /// A KIP-848 heartbeat has failed in a way that librdkafka recovers from.
     Refused,
+    /// The same, because the coordinator is loading. It is repeated without a `Request` line.
+    Loading,
     Coordinator {
         is_connected: bool,
     },
@@ -67,7 +72,8 @@ impl<'a> Line<'a> {
                 Some(Self::Accepted)
             }
             "HEARTBEAT" if text.contains("ConsumerGroupHeartbeat failed due to") => {
-                Some(Self::Refused)
+                let is_loading = text.contains(") loading in progress: ");
+                Some(if is_loading { Self::Loading } else { Self::Refused })
             }
             _ => None,
         }
@@ -82,8 +88,9 @@ pub(super) struct Membership {
     rebalance_timeout: Duration,
     /// The heartbeat without a result: when it was sent, and whether it is full.
     heartbeat: Option<(Instant, bool)>,
-    /// That heartbeat has failed at least once, so no response of it is lost.
+    /// That heartbeat has failed for the last time, so no response of it is lost.
     is_refused: bool,
+    repeats: u32,
     sync_sent_at: Option<Instant>,
     /// When the last accepted request was sent.
     confirmed_at: Option<Instant>,
@@ -119,6 +126,7 @@ impl Membership {
             rebalance_timeout: poll_interval.max(session),
             heartbeat: None,
             is_refused: false,
+            repeats: 0,
             sync_sent_at: None,
             confirmed_at: None,
             settled_at: None,
@@ -152,10 +160,10 @@ impl Membership {
                 if self.heartbeat.replace((logged_at, is_full)).is_some() && !self.is_refused {
                     self.assignment = Assignment::Doubtful;
                 }
-                self.is_refused = false;
+                (self.is_refused, self.repeats) = (false, 0);
             }
-            // librdkafka may repeat the request without another line.
-            Line::Refused => self.is_refused = true,
+            Line::Loading if self.repeats < REPEATS => self.repeats += 1,
+            Line::Refused | Line::Loading => self.is_refused = true,
             Line::Accepted => {
                 let Some((sent_at, is_full)) = self.heartbeat.take() else { return };
                 self.has_seen_heartbeat = true;
@@ -217,7 +225,7 @@ impl Membership {
 
 #[cfg(test)]
 mod tests {
-    use super::Line::{Accepted, Heartbeat, HeartbeatFailed, JoinState, Refused, Request};
+    use super::Line::{Accepted, Heartbeat, HeartbeatFailed, JoinState, Loading, Refused, Request};
     use super::*;
 
     const FULL: Line<'_> = Request { is_full: true };
@@ -269,6 +277,9 @@ mod tests {
         assert!(!is_stale(&[PARTIAL, PARTIAL]), "a new client could not join either");
         assert!(!is_stale(&[PARTIAL, FULL, Accepted, PARTIAL, Accepted]));
         assert!(!is_stale(&[PARTIAL, Refused, PARTIAL, Accepted]));
+        assert!(is_stale(&[PARTIAL, Loading, PARTIAL, Accepted]), "its repetition is lost");
+        assert!(!is_stale(&[PARTIAL, Loading, Accepted, PARTIAL, Accepted]));
+        assert!(!is_stale(&[PARTIAL, Loading, Loading, Loading, PARTIAL, Accepted]));
     }
 
     #[test]
