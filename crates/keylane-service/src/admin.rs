@@ -1,5 +1,6 @@
 //! The admin API, the status page and the probes of one consumer, as axum routers.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use axum::extract::DefaultBodyLimit;
 use axum::http::header::CONTENT_TYPE;
 use axum::middleware::from_fn_with_state;
 use axum::routing::{get, post};
-use keylane::Consumer;
+use keylane::{Consumer, QueueId};
 use parking_lot::Mutex;
 
 use crate::Error;
@@ -39,6 +40,8 @@ struct Inner {
     controls: Mutex<Controls>,
     cache: Cache,
     window: Mutex<Window>,
+    /// The queues that this API has ever paused, by name. A pause outlasts the assignment.
+    paused: Mutex<HashMap<String, QueueId>>,
 }
 
 /// Creates the [admin API](crate#admin-api) and the probes of a consumer, to mount them in your own
@@ -47,10 +50,12 @@ struct Inner {
 /// ```no_run
 /// # async fn serve(consumer: keylane::Consumer) -> Result<(), keylane::BoxError> {
 /// use keylane_service::Admin;
+/// use std::net::SocketAddr;
 ///
 /// let admin = Admin::new(consumer.into()).rules_file("rules.toml")?;
 /// let listener = tokio::net::TcpListener::bind("127.0.0.1:9465").await?;
-/// axum::serve(listener, admin.router()).await?;
+/// let service = admin.router().into_make_service_with_connect_info::<SocketAddr>();
+/// axum::serve(listener, service).await?;
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
@@ -70,7 +75,8 @@ impl Admin {
 
     pub(crate) fn of(consumer: Arc<Consumer>, member: Member, controls: Controls) -> Self {
         let (controls, cache, window) = (Mutex::new(controls), Cache::default(), Mutex::default());
-        let inner = Arc::new(Inner { consumer, member, controls, cache, window });
+        let paused = Mutex::default();
+        let inner = Arc::new(Inner { consumer, member, controls, cache, window, paused });
         Self { inner, access: Access::default() }
     }
 
@@ -91,8 +97,8 @@ impl Admin {
         self
     }
 
-    /// Applies a [rules file](crate#rules), watches it, and stores the API's changes in it. The file is
-    /// created if it is missing.
+    /// Applies a [rules file](crate#rules), watches it, and stores the API's changes in it. A missing
+    /// file means no rules, and the first change creates it.
     ///
     /// The consumer is already running, so some messages may be delivered before the rules apply. A
     /// [`Service`](crate::Service) applies them before its first call.
@@ -126,6 +132,9 @@ impl Admin {
 
     /// Returns the admin API and the status page, with their checks of token, host, origin, size and
     /// time. If you nest it, open the page with a trailing slash.
+    ///
+    /// Without a [token](Self::token), it refuses changes unless it is served with
+    /// [`Router::into_make_service_with_connect_info`], which lets it refuse remote clients.
     pub fn router(&self) -> Router {
         let file =
             |kind, text: &'static str| get(move || async move { ([(CONTENT_TYPE, kind)], text) });

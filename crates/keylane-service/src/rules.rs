@@ -75,6 +75,24 @@ struct Watched {
     /// The result of the latest read, and whether it was applied or rejected already.
     seen: (Result<String, String>, bool),
     error: Option<String>,
+    /// Once it has, a change must not create it anew, which would drop the rules that it had.
+    has_existed: bool,
+}
+
+impl Watched {
+    /// Takes the text that is in force, or `None` if the file does not exist yet.
+    fn new(path: PathBuf, text: Option<String>) -> Self {
+        let has_existed = text.is_some();
+        let seen = text.ok_or_else(String::new);
+        Self { path, seen: (seen, true), error: None, has_existed }
+    }
+
+    /// Returns `None` if the file does not exist yet.
+    fn read(&self) -> Result<Option<String>, String> {
+        (self.has_existed || !file::is_missing(&self.path))
+            .then(|| file::read(&self.path))
+            .transpose()
+    }
 }
 
 #[derive(Default)]
@@ -96,10 +114,14 @@ impl Controls {
 
     /// Reads the file. [`prepare`](Self::prepare) or [`apply`](Self::apply) must follow.
     pub(crate) fn open(&mut self, path: PathBuf) -> Result<(), Error> {
-        let text = file::create(&path).and_then(|()| file::read(&path));
+        // Creating a shared file here would make the running members drop their rules.
+        let text = (!file::is_missing(&path)).then(|| file::read(&path)).transpose();
         let text = text.map_err(|error| Error::settings(format!("rules_file: {error}")))?;
-        self.stored = file::parse(&text, &path)?;
-        self.file = Some(Watched { path, seen: (Ok(text), true), error: None });
+        if text.is_none() {
+            log::warn!("the rules file {} is missing; starting without rules", path.display());
+        }
+        self.stored = file::parse(text.as_deref().unwrap_or_default(), &path)?;
+        self.file = Some(Watched::new(path, text));
         Ok(())
     }
 
@@ -146,7 +168,8 @@ impl Controls {
     /// before it writes must not lift a pause in between.
     pub(crate) fn poll(&mut self, consumer: &Consumer) {
         let Some(watched) = &mut self.file else { return };
-        let text = file::read(&watched.path);
+        let Some(text) = watched.read().transpose() else { return };
+        watched.has_existed |= text.is_ok();
         if text != watched.seen.0 {
             watched.seen = (text, false);
             return;
@@ -201,11 +224,13 @@ impl Controls {
 
     /// Writes a change to the file, and returns whether the file needed it.
     fn store(&mut self, consumer: &Consumer, change: &Change) -> Result<bool, String> {
-        let path = self.file.as_ref().ok_or("no rules file is configured")?.path.clone();
+        let watched = self.file.as_ref().ok_or("no rules file is configured")?;
+        let path = watched.path.clone();
         let unwritable = |error| format!("write {}: {error}", path.display());
         let writer = file::Writer::lock(&path).map_err(unwritable)?;
         // Another member or an operator may have changed the file since the last poll.
-        let mut text = file::read(&path)?;
+        let text = watched.read()?;
+        let (exists, mut text) = (text.is_some(), text.unwrap_or_default());
         let mut stored = file::parse(&text, &path).map_err(|error| error.to_string())?;
         let is_needed = match change {
             Change::Add(rule) => !stored.rules.contains(rule),
@@ -222,7 +247,7 @@ impl Controls {
             self.enforce(consumer, before.0, before.1)?;
             return Err(unwritable(error));
         }
-        self.file = Some(Watched { path, seen: (Ok(text), true), error: None });
+        self.file = Some(Watched::new(path, (exists || is_needed).then_some(text)));
         Ok(is_needed)
     }
 

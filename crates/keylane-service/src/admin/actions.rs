@@ -65,9 +65,13 @@ pub(super) struct Scope {
 }
 
 pub(super) async fn pause(inner: Handle, body: Body<Scope>) -> Responded {
-    change(inner, body, |Inner { consumer, .. }, scope| {
+    change(inner, body, |Inner { consumer, paused, .. }, scope| {
         match scope.queue {
-            Some(name) => consumer.pause_queue(assigned(&consumer.metrics(), &name)?.queue)?,
+            Some(name) => {
+                let queue = assigned(&consumer.metrics(), &name)?.queue;
+                paused.lock().insert(name, queue);
+                consumer.pause_queue(queue)?;
+            }
             None => consumer.pause(),
         }
         done(false)
@@ -76,9 +80,13 @@ pub(super) async fn pause(inner: Handle, body: Body<Scope>) -> Responded {
 }
 
 pub(super) async fn resume(inner: Handle, body: Body<Scope>) -> Responded {
-    change(inner, body, |Inner { consumer, .. }, scope| {
+    change(inner, body, |Inner { consumer, paused, .. }, scope| {
         match scope.queue {
-            Some(name) => consumer.resume_queue(assigned(&consumer.metrics(), &name)?.queue)?,
+            Some(name) => {
+                let known = paused.lock().get(&name).copied();
+                let find = || assigned(&consumer.metrics(), &name).map(|it| it.queue);
+                consumer.resume_queue(known.map_or_else(find, Ok)?)?;
+            }
             None => consumer.resume(),
         }
         done(false)

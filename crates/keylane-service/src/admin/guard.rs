@@ -42,6 +42,11 @@ impl Access {
         if [Method::GET, Method::HEAD].contains(request.method()) {
             return Ok(());
         }
+        // Any client can send `Host: localhost`.
+        if peer.is_none() && self.token.is_none() {
+            return Err("the client's address is unknown; to allow changes, set Admin::token or \
+                serve the router with into_make_service_with_connect_info::<SocketAddr>()");
+        }
         let is_ours = |origin: &str| {
             origin.split_once("://").is_some_and(|(_, origin)| origin.eq_ignore_ascii_case(host))
         };

@@ -20,12 +20,10 @@ pub(super) fn read(path: &Path) -> Result<String, String> {
     fs::read_to_string(path).map_err(|error| format!("read {}: {error}", path.display()))
 }
 
-/// Creates an empty file if there is none, so that a wrong path fails at the start.
-pub(super) fn create(path: &Path) -> Result<(), String> {
-    match File::create_new(path) {
-        Err(error) if !path.exists() => Err(format!("create {}: {error}", path.display())),
-        _ => Ok(()),
-    }
+/// Returns whether only the file is missing. A missing folder or a dangling link is a wrong path.
+pub(super) fn is_missing(path: &Path) -> bool {
+    path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+        && std::path::absolute(path).is_ok_and(|path| path.parent().is_some_and(Path::is_dir))
 }
 
 pub(super) fn parse(text: &str, path: &Path) -> Result<Layer, Error> {
@@ -109,8 +107,8 @@ pub(super) struct Writer {
 
 impl Writer {
     pub(super) fn lock(path: &Path) -> io::Result<Self> {
-        let path = path.canonicalize()?;
-        if path.metadata()?.permissions().readonly() {
+        let path = if is_missing(path) { std::path::absolute(path) } else { path.canonicalize() }?;
+        if path.metadata().is_ok_and(|it| it.permissions().readonly()) {
             return Err(io::Error::other("the file is read-only"));
         }
         let lock = File::create(path.with_added_extension("lock"))?;
@@ -127,7 +125,9 @@ impl Writer {
     pub(super) fn replace(&self, text: &str) -> io::Result<()> {
         let temporary = self.path.with_added_extension("new");
         let mut file = File::create(&temporary)?;
-        file.set_permissions(self.path.metadata()?.permissions())?;
+        if !is_missing(&self.path) {
+            file.set_permissions(self.path.metadata()?.permissions())?;
+        }
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
         fs::rename(&temporary, &self.path)?;

@@ -1,7 +1,7 @@
 //! The admin API, its guards, and the probes.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -215,7 +215,9 @@ fn the_routers_serve_a_plain_consumer_in_the_programs_own_server() {
     let router = Router::new().nest("/admin/", admin.router()).merge(admin.probes());
     let listener = RUNTIME.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
     let address = listener.local_addr().unwrap();
-    let server = RUNTIME.spawn(axum::serve(listener, router).into_future());
+    let service = router.into_make_service_with_connect_info::<SocketAddr>();
+    let server = RUNTIME.spawn(axum::serve(listener, service).into_future());
+    assert_eq!(request(address, "/admin/resume", &[], Some("{}")).status, 204);
     let get = |path| request(address, path, &[], None);
     until("the status", || get("/admin/status").json()["counters"]["succeeded"] == 1);
     assert_eq!(get("/admin/status").json()["partitions"][0]["queue"], queue(0).to_string());
@@ -223,4 +225,40 @@ fn the_routers_serve_a_plain_consumer_in_the_programs_own_server() {
     consumer.stop(Duration::from_secs(30)).unwrap();
     assert_eq!(get("/health/live").status, 503);
     server.abort();
+}
+
+#[test]
+fn a_change_needs_a_token_or_the_clients_address() {
+    let member = start(&Topic::new(), &[]);
+    let pause = |admin: Admin| {
+        let listener = RUNTIME.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+        let address = listener.local_addr().unwrap();
+        let server = RUNTIME.spawn(axum::serve(listener, admin.router()).into_future());
+        let response = request(address, "/pause", &[("authorization", "Bearer t")], Some("{}"));
+        server.abort();
+        response
+    };
+    let refused = pause(member.0.admin().clone());
+    assert_eq!((refused.status, member.metrics().paused), (403, false));
+    assert!(refused.text.contains("Admin::token") && refused.text.contains("with_connect_info"));
+    assert_eq!(pause(member.0.admin().clone().token("t")).status, 204);
+    member.stop();
+}
+
+#[test]
+fn a_former_owner_resumes_a_partition_that_it_paused() {
+    let topic = Topic::new();
+    topic.send("a", "ok");
+    let member = start(&topic, &[]);
+    topic.await_commit(1);
+    let post = |path| member.post(path, json!({ "queue": "hooks/0" })).status;
+    assert_eq!(post("/pause"), 204);
+    topic.script.begin_revoke(queue(0));
+    topic.script.wait_for("the release", |state| state.is_released(queue(0)));
+    until("the partition is gone", || member.metrics().queues.is_empty());
+    assert_eq!([post("/resume"), post("/resume")], [204, 404]);
+    topic.script.assign(queue(0));
+    topic.send("a", "ok");
+    topic.await_commit(2);
+    member.stop();
 }

@@ -227,3 +227,23 @@ fn a_tenants_rule_covers_all_of_its_keys_and_shows_in_the_status() {
     topic.await_commit(3);
     member.stop();
 }
+
+#[test]
+fn a_missing_file_is_created_only_by_a_change_on_a_member_that_never_saw_it() {
+    let file = RulesFile::new(PAUSE_A);
+    let running = file.start(&Topic::new());
+    fs::remove_file(&file.path).unwrap();
+    let new = file.start(&Topic::new());
+    assert_eq!(new.post("/rules/remove", json!({ "id": "p" })).summary(), "404 no_rule");
+    let add = |member: &Member, id| {
+        member.post("/rules/add", json!({ "id": id, "key": id, "action": "pause" })).summary()
+    };
+    assert_eq!(add(&running, "q"), "200 durable=false");
+    assert!(!file.path.exists());
+    assert_eq!((rules(&running), rules(&new)), (json!([["p", true], ["q", false]]), json!([])));
+    assert_eq!(new.get("/rules")["rules_file"]["error"], Value::Null);
+    assert_eq!(add(&new, "r"), "200 durable=true");
+    until("the new file", || rules(&running) == json!([["r", true], ["q", false]]));
+    running.stop();
+    new.stop();
+}

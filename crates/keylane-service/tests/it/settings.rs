@@ -82,7 +82,7 @@ fn an_invalid_setting_is_named_with_its_origin() {
         (&[("tenants.weight", "2")], "setting tenants, from the test: limits need"),
         (&[("tenants.weight", "0"), ("tenants.by_topic", "true")], "setting tenants.weight, from"),
         (&[("admin.token", " ")], "setting admin.token, from the test: a token is"),
-        (&[("rules_file", "missing/rules.toml")], "rules_file: create missing/rules.toml"),
+        (&[("rules_file", "missing/rules.toml")], "rules_file: read missing/rules.toml"),
     ] {
         let error = start(all);
         assert!(error.is_settings() && error.to_string().contains(text), "{error}");
