@@ -143,3 +143,21 @@ fn a_timed_out_request_can_overlap_its_retry() {
     assert_eq!((first.header("ce-id"), first.offset()), (last.header("ce-id"), last.offset()));
     assert_ne!(first.header("keylane-attempt"), last.header("keylane-attempt"));
 }
+
+#[test]
+fn an_error_status_that_means_done_does_not_finish_a_whole_batch() {
+    let offsets = |request: &Request| -> Vec<usize> {
+        let events: Vec<serde_json::Value> = serde_json::from_slice(&request.body).unwrap();
+        events.iter().map(|it| it["keylaneoffset"].as_str().unwrap().parse().unwrap()).collect()
+    };
+    let shell = Shell::new();
+    let endpoint =
+        Endpoint::start(move |it| status(if offsets(it).contains(&5) { 409 } else { 200 }));
+    shell.fill_numbers(8, 8);
+    shell.forward(&endpoint.url, "--batch 100 --concurrency 1 --on 409=done", "");
+    let batches = endpoint.requests().iter().map(offsets).collect::<Vec<_>>();
+    let settled = batches.iter().filter(|batch| batch.len() == 1 || !batch.contains(&5));
+    let mut settled: Vec<_> = settled.flatten().copied().collect();
+    settled.sort_unstable();
+    assert_eq!((settled, shell.letters().len()), ((0..8).collect(), 0), "{batches:?}");
+}

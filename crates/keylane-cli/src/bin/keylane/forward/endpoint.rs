@@ -84,6 +84,10 @@ pub(super) async fn deliver_batch(
             Action::DeadLetter | Action::Retry if calls.len() > 1 => {
                 return Err(batch.describe(&request, &reply).into());
             }
+            // A status such as 409 may be about one message, while the others were not processed.
+            Action::Done if calls.len() > 1 && reply.status >= 300 => {
+                return Err(batch.describe(&request, &reply).into());
+            }
             _ => calls.iter().map(|call| outcome(call, &request, &reply)).collect(),
         },
     };
