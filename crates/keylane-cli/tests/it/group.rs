@@ -67,6 +67,12 @@ fn blocked_keys_are_listed_in_pages_and_unblocked_on_their_owner() {
         (blocked("--tenant of-broken-1199").len() == 1).then_some(())
     });
 
+    until("a tenant whose text is escaped is found", || {
+        let mut command = shell.command(&format!("blocked {group} --json --tenant"));
+        let output = command.arg(format!("of-{HOSTILE}")).output().unwrap();
+        (!output.stdout.is_empty()).then_some(())
+    });
+
     let table = until("the hostile key and its error are listed", || {
         let [table, _] = shell.run(&format!("blocked {group} --partition b/0"), 0);
         table.contains(r"broken\u{1b}[2J\u{9b} returned 500").then_some(table)
@@ -122,6 +128,11 @@ fn changes_reach_the_members_that_respond_and_name_the_others() {
     assert!(errors.contains(&format!("no status from {stranger}: unexpected")), "{errors}");
     assert_fields(&rules()[0], json!({"id": "slow", "members": [a.address], "durable": true}));
     shell.fails(&format!("rules add skip --key k --until end {partial}"), 1, "nothing was changed");
+    until("the ends are listed", || {
+        let add = format!("rules add skip --key k --until end --dry-run {group}");
+        let notes = String::from_utf8(shell.command(&add).output().unwrap().stderr).unwrap();
+        notes.contains("covers only a/0 below 2, b/0 below 2").then_some(())
+    });
     shell.fails(&format!("status {partial}"), 1, "1 of 2 members did not respond");
     shell.run(&format!("{add} {group}"), 0);
     assert!(shell.run(&format!("rules list {group}"), 0)[0].contains("slow  2 of 2"));

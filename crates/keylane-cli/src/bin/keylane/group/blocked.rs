@@ -9,7 +9,7 @@ use super::change::{Change, ChangeFlags, Route};
 use super::client::Refusal;
 use super::members::{Group, GroupFlags, Member, in_parallel, queue_order};
 use crate::output::note;
-use crate::table::{print_json, print_table};
+use crate::table::{hex, print_json, print_table};
 use crate::value;
 
 /// The largest page that the API returns.
@@ -200,7 +200,12 @@ impl Search<'_> {
             let page = group.client.get(&member.address, "blocked", &[query, &after].concat())?;
             let page = page.as_array().filter(|page| page.iter().all(Value::is_object));
             let page = page.ok_or_else(Refusal::unexpected)?;
-            let is_selected = |entry: &&Value| self.tenant.is_none_or(|it| entry["tenant"] == it);
+            // The text may be escaped or cut.
+            let is_selected = |entry: &&Value| {
+                self.tenant.is_none_or(|it| {
+                    entry["tenant"] == it || entry["tenant_hex"] == hex(it.as_bytes())
+                })
+            };
             found.extend(page.iter().filter(is_selected).cloned());
             let Some(last) = page.get(PAGE - 1).filter(|_| found.len() < self.enough) else {
                 return Ok(found);

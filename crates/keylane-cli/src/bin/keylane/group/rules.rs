@@ -1,6 +1,6 @@
 //! `keylane rules`. A change goes to every member, so that it holds wherever a partition moves.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use jiff::{SignedDuration, Span, Timestamp};
@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use super::cell::{items, text};
 use super::change::{ChangeFlags, Route};
-use super::members::{Group, GroupFlags};
+use super::members::{Group, GroupFlags, queue_order};
 use crate::output::note;
 use crate::table::{hex, print_json, print_table};
 use crate::value;
@@ -195,7 +195,27 @@ fn ends(group: &Group) -> Result<Map<String, Value>> {
         Some(queue) if partition["end"].is_u64() => Ok((queue.into(), partition["end"].clone())),
         _ => Err(unknown(text(&partition["queue"]))),
     };
-    group.partitions().into_iter().map(end).collect()
+    let partitions = group.partitions();
+    if let Some(what) = uncovered(partitions.iter().map(|(_, it)| queue_order(it)).collect()) {
+        let advice = "nothing was changed; name every member, or use --until now";
+        return Err(Failure::Check(format!("none of these members owns {what}; {advice}")));
+    }
+    let ends = partitions.into_iter().map(end).collect::<Result<Vec<(String, Value)>>>()?;
+    let list: Vec<_> =
+        ends.iter().map(|(queue, end)| format!("{} below {end}", text(&json!(queue)))).collect();
+    note(&format!("the rule covers only {}", list.join(", ")));
+    Ok(ends.into_iter().collect())
+}
+
+/// Names what is evidently missing. Members do not report how many partitions a topic has, so the
+/// absence of its last ones goes unnoticed.
+fn uncovered(owned: BTreeSet<(&str, u32)>) -> Option<String> {
+    if owned.is_empty() {
+        return Some("a partition".to_owned());
+    }
+    let mut previous = owned.iter().filter_map(|(topic, it)| Some((*topic, it.checked_sub(1)?)));
+    let (topic, index) = previous.find(|it| !owned.contains(it))?;
+    Some(format!("partition {}/{index}", text(&json!(topic))))
 }
 
 fn remove(flags: &RemoveFlags, json: bool) -> Result {
@@ -234,6 +254,14 @@ pub(super) fn time(time_ms: i64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ends_need_a_partition_and_no_gap() {
+        assert_eq!(uncovered([].into()).unwrap(), "a partition");
+        assert_eq!(uncovered([("a", 0), ("a", 2)].into()).unwrap(), "partition a/1");
+        assert_eq!(uncovered([("a", 0), ("b", 1)].into()).unwrap(), "partition b/0");
+        assert_eq!(uncovered([("a", 0), ("a", 1), ("b", 0)].into()), None);
+    }
 
     #[test]
     fn the_end_of_a_rule_is_unambiguous() {
