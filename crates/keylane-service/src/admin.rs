@@ -97,8 +97,8 @@ impl Admin {
         self
     }
 
-    /// Applies a [rules file](crate#rules), watches it, and stores the API's changes in it. A missing
-    /// file means no rules, and the first change creates it.
+    /// Applies a [rules file](crate#rules), watches it, and stores the API's changes in it.
+    /// A missing file means no rules, and the first change creates it.
     ///
     /// The consumer is already running, so some messages may be delivered before the rules apply. A
     /// [`Service`](crate::Service) applies them before its first call.

@@ -54,8 +54,8 @@ fn blocked_keys_are_listed_in_pages_and_unblocked_on_their_owner() {
     }
     let shell = &Shell::new();
     let many: Vec<_> = (0..1_200).map(|n| format!("broken-{n}")).collect();
-    let a = log_member(shell, "a", "g", &many);
-    let b = log_member(shell, "b", "g", &[HOSTILE.into(), "broken/b c&d".into(), "broken".into()]);
+    let (a, long) = (log_member(shell, "a", "g", &many), "broken".repeat(100));
+    let b = log_member(shell, "b", "g", &[HOSTILE.into(), "broken/b c&d".into(), long.clone()]);
     let group = flags(&[&a.address, &b.address, &format!("http://{}/", a.address)]);
     let blocked = |options: &str| shell.json(&format!("blocked {group} {options}"));
     let every = || blocked("--limit 2000");
@@ -67,11 +67,7 @@ fn blocked_keys_are_listed_in_pages_and_unblocked_on_their_owner() {
         (blocked("--tenant of-broken-1199").len() == 1).then_some(())
     });
 
-    until("a tenant whose text is escaped is found", || {
-        let mut command = shell.command(&format!("blocked {group} --json --tenant"));
-        let output = command.arg(format!("of-{HOSTILE}")).output().unwrap();
-        (!output.stdout.is_empty()).then_some(())
-    });
+    until("a tenant whose text is cut is found", || blocked(&format!("--tenant of-{long}")).pop());
 
     let table = until("the hostile key and its error are listed", || {
         let [table, _] = shell.run(&format!("blocked {group} --partition b/0"), 0);
