@@ -118,7 +118,7 @@ fn a_spilled_backlog_stays_on_disk_while_the_sink_hangs() {
     let letters = Letters::planned([Plan::Keep; 6_000]);
     rig.produce_all(q(0), (0..3_000).map(|key| format!("t/{key}")));
     let rule = |effect| [Rule::new(Subject::tenant("t"), effect)];
-    let builder = rig.builder().in_flight_max(100).in_flight_bytes_max(512 << 10);
+    let builder = rig.builder().in_flight_bytes_max(512 << 10);
     let builder = builder.spill(directory.path(), 1 << 30).dead_letters(letters.clone());
     let consumer =
         builder.tenants(by_prefix()).rules(rule(Effect::Pause)).start(rig.done()).unwrap();
