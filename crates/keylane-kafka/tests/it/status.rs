@@ -42,9 +42,11 @@ fn a_broker_that_is_down_is_trouble_until_it_is_back() {
     let mut member = Member::joined(cluster.source(), 1);
     assert!(works(&member));
     cluster.mock().broker_down(1).unwrap();
-    member.until("there is trouble", |m| trouble(m).is_some());
+    // The first error may be that of the coordinator's connection, which has no address.
+    let servers = cluster.servers();
+    member.until("the broker is named", |m| trouble(m).is_some_and(|it| it.contains(&servers)));
     let text = trouble(&member).unwrap();
-    assert!(text.starts_with("kafka group g: ") && text.contains(&cluster.servers()), "{text}");
+    assert!(text.starts_with("kafka group g: "), "{text}");
     cluster.mock().broker_up(1).unwrap();
     member.until("it is over", works);
     member.close().unwrap();
