@@ -116,13 +116,14 @@ fn a_rule_empties_a_backlog_behind_an_open_breaker() {
 fn a_spilled_backlog_stays_on_disk_while_the_sink_hangs() {
     let (rig, directory) = (Rig::with_queues(1), tempfile::tempdir().unwrap());
     let letters = Letters::planned([Plan::Keep; 6_000]);
-    rig.produce_all(q(0), (0..3_000).map(|key| format!("t/{key}")));
+    rig.produce_all(q(0), (0..3_000).map(|key| format!("t/{key:01000}")));
     let rule = |effect| [Rule::new(Subject::tenant("t"), effect)];
-    let builder = rig.builder().in_flight_bytes_max(512 << 10);
+    let builder = rig.builder().in_flight_bytes_max(1 << 20);
     let builder = builder.spill(directory.path(), 1 << 30).dead_letters(letters.clone());
     let consumer =
         builder.tenants(by_prefix()).rules(rule(Effect::Pause)).start(rig.done()).unwrap();
     eventually("the spill", || consumer.metrics().admitted == 3_000);
+    assert!(consumer.tenants(1)[0].spilled >= 2_000);
     consumer.set_rules(rule(Effect::DeadLetter(below(3_000)))).unwrap();
     letters.sent.wait_for_len(1);
     for _ in 0..100 {
@@ -133,7 +134,7 @@ fn a_spilled_backlog_stays_on_disk_while_the_sink_hangs() {
     assert!(letters.sent.len() < 1_500, "{}", letters.sent.len());
     eventually("the rest", || {
         letters.kept().into_iter().for_each(keylane::Ack::done);
-        consumer.metrics().dead_lettered == 3_000
+        consumer.metrics().dead_lettered == 3_000 // No call starts between the two rules.
     });
     consumer.stop(PATIENCE).unwrap();
 }

@@ -10,7 +10,7 @@
 //! Lock order: shard → flow → this table.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -54,6 +54,8 @@ pub(crate) struct TenantTable {
     /// The consumer's current limit on concurrent calls.
     limit: AtomicUsize,
     laggard: Laggard,
+    /// Counts as the flow's view does, but earlier. Written under the lock.
+    rule_changes: AtomicU64,
     waker: SourceWaker,
     holds_on_try_later: bool,
 }
@@ -109,6 +111,7 @@ impl TenantTable {
             shards: OnceLock::new(),
             limit: AtomicUsize::new(usize::MAX),
             laggard: Laggard::default(),
+            rule_changes: AtomicU64::new(0),
             waker,
             holds_on_try_later: tenants.holds_on_try_later,
         }
@@ -121,6 +124,11 @@ impl TenantTable {
 
     pub(super) fn set_limit(&self, calls: usize) {
         self.limit.store(calls, Ordering::Relaxed);
+    }
+
+    /// After an admission, this counts at least the rules that it was based on.
+    pub(crate) fn rule_changes(&self) -> u64 {
+        self.rule_changes.load(Ordering::Relaxed)
     }
 
     pub(crate) fn laggard(&self) -> &Laggard {
@@ -230,6 +238,7 @@ impl TenantTable {
     pub(super) fn set_rules(&self, rules: &Arc<Rules>, now: Instant) {
         self.change(now, |state| {
             state.rules = Arc::clone(rules);
+            self.rule_changes.fetch_add(1, Ordering::Relaxed);
             let mut ids: Vec<_> = state.accounts.keys().copied().collect();
             ids.sort_unstable();
             for id in ids {

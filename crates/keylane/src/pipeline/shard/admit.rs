@@ -71,6 +71,15 @@ impl Shard {
         self.flow.is_some()
     }
 
+    /// Applies the rules under which a tenant was just admitted. The change that has ended its pause may
+    /// also skip its messages, and reaches the tenant table before the view.
+    pub(super) fn await_rules(&mut self, rule_changes: u64, now: Instant) {
+        if let Some(flow) = self.flow.as_ref().filter(|it| it.view.rule_changes < rule_changes) {
+            drop(flow.shared.rules()); // The change holds this lock until the view has it.
+            self.sync_flow(now);
+        }
+    }
+
     /// Applies an opening of the breaker, a new key rate or new rules to the lanes.
     pub(super) fn sync_flow(&mut self, now: Instant) {
         let Some(flow) = self.flow.as_mut().filter(|flow| flow.is_stale()) else { return };

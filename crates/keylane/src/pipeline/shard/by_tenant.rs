@@ -92,7 +92,8 @@ impl Shard {
                     continue;
                 }
             };
-            let lanes_first = queues.begin_turn(slot);
+            let (lanes_first, rule_changes) = (queues.begin_turn(slot), table.rule_changes());
+            self.await_rules(rule_changes, fill.now);
             (fill.size, fill.tenant) = (grant.messages, Some(tenant.id()));
             let most = if grant.is_probe || is_outage { PARKED_BY_PROBE_MAX } else { PARKED_MAX };
             if !(lanes_first && self.fill_from_tenants_lanes(slot, fill)) {
