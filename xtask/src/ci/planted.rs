@@ -5,6 +5,6 @@ use crate::faults::{FaultsFlags, run as find_faults};
 use crate::outcome::Ended;
 
 pub(super) fn run(_: Depth) -> Ended<Done> {
-    find_faults(&FaultsFlags { only: None, seed: 1, seeds: 5_000 })?;
+    find_faults(&FaultsFlags { only: None, seed: 1, seeds: 10_000 })?;
     Ok(Done::Passed)
 }
