@@ -84,7 +84,7 @@ fn settings() -> Result<Settings, BoxError> {
         .set_default("open_max", CONNECTIONS) // More would wait for a connection.
         .set_default("adaptive_concurrency", true)
         .set_default("call_timeout", "60s")
-        .set_default("failure.give_up_after", false)) // Only an operator gives up on an order.
+        .set_default("failure.give_up_after", false)) // Only an operator dead-letters an order.
 }
 
 /// Prints each span. A real service has an exporter to its collector here.

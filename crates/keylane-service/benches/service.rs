@@ -5,7 +5,7 @@
 //!
 //! `polling`: throughput while a client polls as the status page does, as a share of that without it, in
 //! alternating periods of one consumer. `incident`: the same with 1,000 partitions and 100,000 blocked
-//! keys. The time that the responses took bounds how long the consumer was held up.
+//! keys. The time that the responses took bounds how long the consumer stalled.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
 use std::hint::black_box;

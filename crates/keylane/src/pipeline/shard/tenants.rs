@@ -291,7 +291,7 @@ impl TenantQueues {
         self.queues.iter_mut().flat_map(|(_, it)| &mut it.backlogs).for_each(Backlog::age);
     }
 
-    /// Moves messages to and from the spill file, and returns whether the shard has to look again.
+    /// Moves messages to and from the spill file, and returns whether the shard has to be woken.
     /// What is read for a tenant may only join the memory that it has `blocked` in lanes, tickets and
     /// letters, so that limits it.
     pub(super) fn spill(

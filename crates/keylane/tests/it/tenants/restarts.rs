@@ -89,7 +89,7 @@ fn another_function_or_none_voids_the_metadata() {
 
 #[test]
 fn a_key_that_is_replayed_for_one_tenant_ends_on_its_last_message() {
-    // The first 100 odd offsets succeed under the tenant that is down. Their keys go on under another.
+    // The first 100 odd offsets succeed under the tenant that is down. Their keys then change tenant.
     let tenants = || {
         let name = |at: u64| if at.is_multiple_of(2) || at < 200 { "down" } else { "up" };
         let limits = Limits::default().circuit_breaker(None);

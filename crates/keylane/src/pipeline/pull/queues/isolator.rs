@@ -165,7 +165,7 @@ impl Isolator {
         }
     }
 
-    /// Returns the most urgent candidate. Ends the idle time if it is over, or no longer needed.
+    /// Returns the most urgent candidate. Ends the idle time if it has elapsed or is no longer needed.
     fn choose(
         &mut self,
         queues: &mut Queues,
