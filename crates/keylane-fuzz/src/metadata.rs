@@ -7,6 +7,8 @@ mod ahead;
 #[path = "../../keylane/src/pipeline/pull/queue/by_key.rs"]
 #[expect(dead_code, reason = "the engine needs more than the codec")]
 mod by_key;
+#[path = "../../keylane/src/pipeline/pull/queue/note.rs"]
+mod note;
 
 use ahead::Ahead;
 use base64::Engine as _;
@@ -28,6 +30,11 @@ pub(crate) fn commit_metadata(bytes: &[u8]) {
     ] {
         let Some(ahead) = Ahead::decode(&text, watermark) else { continue };
         assert!(ahead.runs().all(|run| watermark.get() <= run.start && run.start < run.end));
+        if let Some((plain, found)) = note::detach(&text) {
+            let again = note::attach(&plain, &found).expect("it is ours");
+            assert!(again.len() <= plain.len() + note::room_for(found.len()), "{text}");
+            assert_eq!(note::detach(&again), Some((plain, found)));
+        }
         let reencode = |limit| {
             let (text, _) = ahead.encode(watermark, limit, &Ahead::default())?;
             assert!(text.len() <= limit, "{text}");

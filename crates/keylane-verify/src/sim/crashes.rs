@@ -96,7 +96,7 @@ impl World {
     }
 
     pub(super) fn note_commit(&mut self, sent: &SentCommit) {
-        let mark = mark::split(&sent.commit.metadata).1.to_owned();
+        let mark = mark::split(&sent.commit.metadata).1;
         self.crashes.committed.insert(sent.commit.queue, (sent.member, sent.engine_epoch, mark));
     }
 

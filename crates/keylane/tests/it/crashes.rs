@@ -1,5 +1,7 @@
 //! Crash isolation. Here a scripted broker holds the marks that crashed owners have left.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use keylane::source::Committed;
 use keylane::{Action, CrashIsolation, Event, Exhausted, Mode, ProblemKind};
 use keylane_testkit::script::Script;
@@ -30,8 +32,18 @@ fn crashed_in_trial(key: &str) -> String {
     format!(";crash=o,1,4,0,100,100,0,13T{fingerprint:08x}")
 }
 
-fn metadata(script: &Script) -> String {
+fn stored(script: &Script) -> String {
     script.look(|state| state.stored(q(0))).unwrap().metadata
+}
+
+/// The stored metadata, or the mark in its runs of length zero.
+fn metadata(script: &Script) -> String {
+    let stored = stored(script);
+    let Some(sealed) = stored.strip_prefix("keylane1:") else { return stored };
+    let bytes = URL_SAFE_NO_PAD.decode(sealed).unwrap();
+    let numbers: Vec<_> = bytes[4..].split_inclusive(|byte| *byte < 0x80).skip(1).collect();
+    let empty = numbers.chunks(2).filter(|run| run[1] == [0] && run[0] != [0]);
+    empty.flat_map(|run| run[0]).map(|byte| char::from(byte & 0x7F)).collect()
 }
 
 #[test]
@@ -190,21 +202,44 @@ fn another_message_at_the_blamed_offset_is_delivered() {
 }
 
 #[test]
-fn a_member_without_the_option_uses_the_rest_of_the_metadata() {
-    let rig = inheriting(Mode::KeySharded, "");
-    let builder = rig.builder().failure(no_retry()).isolate_crashes(on());
-    let fails = |it: &Delivery| if it.offset == 90 { Step::Fail } else { Step::Done };
-    let consumer = Kind::Each.start(&rig, builder, fails);
-    eventually("the others", || consumer.metrics().succeeded == 99);
-    rig.stop_early(&consumer);
-    let metadata = metadata(&rig.script) + ";crash=o,1,0,0,0,0,0";
+fn a_mark_inside_other_metadata_is_read_with_the_option_and_skipped_without_it() {
+    // Watermark 90, offsets 91 to 99 finished, and ";crash=o,1,0,0,0,0,0".
+    let metadata = "keylane1:1pxCOloBCbvj8mEA8-i9bwCssawwAKywrDAArLCsMAAAAA";
+    for is_on in [false, true] {
+        let rig = Rig::in_mode(Mode::KeySharded, Script::new(), 0);
+        rig.script.keep_metadata(4_096);
+        rig.produce_all(q(0), (0..100).map(|n| (n % 10).to_string()));
+        let committed = Committed::At { watermark: watermark(90), metadata: metadata.to_owned() };
+        rig.script.assign_with(q(0), committed);
+        let builder = if is_on { rig.builder().isolate_crashes(on()) } else { rig.builder() };
+        let consumer = builder.start(rig.done()).unwrap();
+        rig.wait_for_commit(q(0), 100);
+        consumer.stop(PATIENCE).unwrap();
+        assert_eq!(rig.offsets(q(0)), [90]);
+        let crashes = rig.events.count(|event| matches!(event, Event::CrashDetected { .. }));
+        assert_eq!(crashes, usize::from(is_on));
+    }
+}
 
-    let rig = rig.again();
-    rig.script.assign_with(q(0), Committed::At { watermark: watermark(90), metadata });
-    let consumer = rig.builder().start(rig.done()).unwrap();
-    rig.wait_for_commit(q(0), 100);
-    consumer.stop(PATIENCE).unwrap();
-    assert_eq!(rig.offsets(q(0)), [90]);
+#[test]
+fn a_suspect_has_its_trial_although_the_only_other_messages_keep_failing() {
+    // It has crashed while running alone, in a process in which another message had succeeded.
+    let rig = inheriting(Mode::KeySharded, &crashed_in_trial("3").replace("13T", "3L"));
+    let (script, marks, started) = (rig.script.clone(), Log::default(), now());
+    let seen = marks.clone();
+    let builder = rig.builder().failure(no_retry().backoff(50 * MS, 50 * MS));
+    let consumer = Kind::Each.start(&rig, builder.isolate_crashes(on()), move |it| {
+        if it.offset != 3 {
+            return Step::Fail;
+        }
+        seen.push(metadata(&script));
+        Step::Done
+    });
+    eventually("most of its wait for a success", || now() > started + 19 * SECOND);
+    eventually("its call", || !marks.all().is_empty());
+    rig.stop_early(&consumer);
+    let mark = &marks.all()[0];
+    assert!(mark.contains('T'), "a crash would not be attributed: {mark}");
 }
 
 #[test]

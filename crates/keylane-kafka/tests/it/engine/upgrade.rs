@@ -1,4 +1,4 @@
-//! A group in which release 3 meets commit metadata by tenant, which it cannot read.
+//! A group in which release 3 meets newer commit metadata: by tenant, or with a crash mark.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
@@ -6,8 +6,9 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::process::{Child, Command, Stdio};
 
-use keylane::{Consumer, Message, Outcome, Tenants, listen};
+use keylane::{Consumer, CrashIsolation, Message, Outcome, Tenants, listen};
 use keylane_kafka::Record;
+use rdkafka::consumer::{CommitMode, Consumer as _};
 use tempfile::NamedTempFile;
 
 use super::{PATIENCE, STOP, Stage, until, until_assigned};
@@ -39,6 +40,15 @@ struct Group {
 }
 
 impl Group {
+    fn new(name: &str) -> Option<Self> {
+        let Some(program) = std::env::var_os("KEYLANE_KAFKA_RELEASE_3_MEMBER") else {
+            println!("skipped: needs KEYLANE_KAFKA_RELEASE_3_MEMBER, which --deep builds");
+            return None;
+        };
+        let stage = Stage::new(name, PARTITIONS.cast_signed(), &[])?;
+        Some(Self { stage, program, effects: NamedTempFile::new().unwrap(), end: 0 })
+    }
+
     fn released(&self, id: &str, state: &str) -> Released {
         let mut member = Command::new(&self.program);
         member
@@ -47,6 +57,7 @@ impl Group {
         Released(member.args([id, state]).stdin(Stdio::piped()).spawn().unwrap())
     }
 
+    /// The member "isolating" has crash isolation, and the others have tenants.
     fn current(&self, id: &'static str) -> Consumer {
         let effects = File::options().append(true).open(self.effects.path()).unwrap();
         let listener = listen::each(move |message: &Message, _| {
@@ -60,7 +71,11 @@ impl Group {
         let tenants = Tenants::by(|message| Ok(message.key_bytes().map(|key| key.slice(..4))));
         let source = self.stage.broker.source().set("session.timeout.ms", "45000");
         let builder = Consumer::builder(source.build().unwrap()).shards(2);
-        builder.tenants(tenants.version(1)).start(listener).unwrap()
+        let builder = match id {
+            "isolating" => builder.isolate_crashes(CrashIsolation::default()),
+            _ => builder.tenants(tenants.version(1)),
+        };
+        builder.start(listener).unwrap()
     }
 
     /// The partition and offset of each effect of the members whose id starts with this.
@@ -120,11 +135,7 @@ impl Group {
 
 #[test]
 fn a_rolling_upgrade_and_a_rollback_lose_nothing_of_a_tenant_that_is_down() {
-    let Some(program) = std::env::var_os("KEYLANE_KAFKA_RELEASE_3_MEMBER") else {
-        return println!("skipped: needs KEYLANE_KAFKA_RELEASE_3_MEMBER, which --deep builds");
-    };
-    let Some(stage) = Stage::new("upgrade-tenants", PARTITIONS.cast_signed(), &[]) else { return };
-    let mut group = Group { stage, program, effects: NamedTempFile::new().unwrap(), end: 0 };
+    let Some(mut group) = Group::new("upgrade-tenants") else { return };
 
     let old = group.released("old", "down");
     group.advance();
@@ -158,5 +169,30 @@ fn a_rolling_upgrade_and_a_rollback_lose_nothing_of_a_tenant_that_is_down() {
     let repaired = group.released("repaired", "up");
     group.stage.until_committed(PARTITIONS);
     drop(repaired);
+    group.assert_complete_and_in_order();
+}
+
+#[test]
+fn release_3_uses_the_metadata_of_a_member_that_has_crashed_with_a_mark() {
+    let Some(mut group) = Group::new("upgrade-crashes") else { return };
+    let new = group.current("isolating");
+    group.advance();
+    let commits = || [0, 1].map(|partition| group.stage.commit_of(partition));
+    until("the metadata is full", || {
+        let lengths = commits().map(|commit| commit.elements()[0].metadata().len());
+        lengths.iter().all(|it| *it > 3_000).then_some(()).ok_or_else(|| format!("{lengths:?}"))
+    });
+    let with_marks = commits();
+    new.stop(STOP).unwrap();
+    // A crash would have left these commits.
+    for commit in &with_marks {
+        group.stage.outsider.commit(commit, CommitMode::Sync).unwrap();
+    }
+
+    let repaired = group.released("repaired", "up");
+    group.stage.until_committed(PARTITIONS);
+    drop(repaired);
+    let repeated = group.effects("repaired").into_iter().filter(|(_, offset)| offset % 2 == 1);
+    assert!(repeated.map(|(_, offset)| offset).all(|offset| offset > 500), "it has ignored them");
     group.assert_complete_and_in_order();
 }

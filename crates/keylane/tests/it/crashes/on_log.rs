@@ -10,6 +10,12 @@ use crate::support::{MS, spawn};
 fn a_process() {
     let Some(spec) = Spec::of_this_process() else { return };
     let log = Log::open("log").unwrap();
+    if spec.get("traffic") == "true" {
+        let producer = log.producer("a").unwrap();
+        let mut batch = producer.batch();
+        batch.push(&Record::new().with_key("new").to_queue(0)).unwrap();
+        producer.append(&mut batch).unwrap();
+    }
     let topics = log.topics().into_iter();
     spec.run(topics.map(|topic| log.source(&topic.name, "group").unwrap()).collect());
 }
@@ -78,10 +84,12 @@ fn two_fatal_messages_inside_batches_are_both_found() {
 }
 
 fn a_fatal_message_is_found_behind_stuck_keys_and_behind_retries_of_its_own_key() {
-    let mut it = supervisor("stall_ms=1000");
+    // Each start gets a new message, because nothing is blamed unless another one succeeds.
+    let mut it = supervisor("stall_ms=1000;traffic=true");
     fill(&it, "a", (4_000, 100), &[(1, "fail"), (5, "hang"), (3_309, "flaky"), (3_409, "abort")]);
     // A thread that is starved for a second counts as stalled, which may take further starts.
-    it.run_until(1, |it| it.count("done") + it.count("letter") == 4_000 - 2 * 40);
+    let done = |it: &Supervisor| it.texts("done").iter().filter(|it| !it.contains("new")).count();
+    it.run_until(1, |it| done(it) + it.count("letter") == 4_000 - 2 * 40);
     assert_eq!(it.count("letter"), 1, "{}", it.describe());
     assert!(it.texts("letter")[0].starts_with(&it.texts("fatal")[0]), "{}", it.describe());
 }

@@ -5,8 +5,7 @@
 //! offset, the letter of its stage (upper case if it is vouched for), and for a named message its
 //! fingerprint in hexadecimal.
 //!
-//! It follows the rest of the commit metadata. A release without marks takes the whole text for
-//! damaged, and redelivers from the committed offset.
+//! It is a [note] inside the commit metadata, or all of the metadata if there is nothing else.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -14,10 +13,13 @@ use std::fmt::Write as _;
 use keylane_source::Message;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use crate::pipeline::pull::queue::note;
+
 const PREFIX: &str = ";crash=";
 
-/// The characters of commit metadata that are reserved for a mark.
 pub(crate) const LENGTH_MAX: usize = 512;
+/// The characters of commit metadata that are reserved for a mark.
+pub(crate) const RESERVED: usize = note::room_for(LENGTH_MAX);
 /// No call is added to a longer mark. The rest is for fields that grow.
 const LENGTH_WITH_CALLS: usize = 440;
 /// Named messages leave room for some calls.
@@ -109,8 +111,16 @@ impl Stage {
 }
 
 /// Splits commit metadata into the rest and the mark. Either may be empty.
-pub(crate) fn split(metadata: &str) -> (&str, &str) {
-    metadata.split_at(metadata.find(PREFIX).unwrap_or(metadata.len()))
+pub(crate) fn split(metadata: &str) -> (String, String) {
+    if metadata.starts_with(PREFIX) {
+        return (String::new(), metadata.to_owned());
+    }
+    note::detach(metadata).unwrap_or_else(|| (metadata.to_owned(), String::new()))
+}
+
+/// The reverse of [`split`].
+pub(crate) fn join(rest: &str, mark: String) -> String {
+    note::attach(rest, &mark).unwrap_or(mark)
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "any 32 bits of the hash will do")]

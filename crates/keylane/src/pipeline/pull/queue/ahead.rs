@@ -12,7 +12,8 @@
 //!
 //! A run is its distance from the previous one and its length. A last run of length zero carries the
 //! routing version as its distance, and readers without versions ignore it. A [key](ByKey) is twice its
-//! distance from the previous one, plus one if it is exact, and its hash.
+//! distance from the previous one, plus one if it is exact, and its hash. Earlier runs of length zero
+//! carry a note (`note.rs`).
 //!
 //! A text that is foreign, damaged or of another watermark is ignored: its messages are redelivered.
 
@@ -29,7 +30,7 @@ const PREFIX: &str = "keylane1:";
 const PREFIX_BY_KEY: &str = "keylane2:";
 const PREFIX_BY_TENANT: &str = "keylane3:";
 /// The bytes of a CRC-32.
-const CRC: usize = 4;
+pub(super) const CRC: usize = 4;
 
 /// Runs of offsets, ascending, with at least one offset between two of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -169,31 +170,16 @@ impl Ahead {
             write_number(&mut bytes, self.version.into());
             write_number(&mut bytes, 0);
         }
-        let crc = crc32fast::hash(&bytes[CRC..]);
-        bytes[..CRC].copy_from_slice(&crc.to_le_bytes());
         let prefix = |keys: &ByKey| keys.tenants.map_or(PREFIX_BY_KEY, |_| PREFIX_BY_TENANT);
-        let mut text = keys.map_or(PREFIX, prefix).to_owned();
-        BASE64.encode_string(&bytes, &mut text);
-        text
+        seal(keys.map_or(PREFIX, prefix), bytes)
     }
 
     /// Reads what was committed together with this watermark. `None`: nothing of ours.
     pub(crate) fn decode(text: &str, watermark: Watermark) -> Option<Self> {
-        let text = text.split(";crash=").next()?; // The crash mark follows the rest.
-        let by_tenant = text.strip_prefix(PREFIX_BY_TENANT);
-        let by_key = text.strip_prefix(PREFIX_BY_KEY).or(by_tenant);
-        let bytes = BASE64.decode(by_key.or(text.strip_prefix(PREFIX))?).ok()?;
-        let (crc, mut rest) = bytes.split_first_chunk::<CRC>()?;
-        if *crc != crc32fast::hash(rest).to_le_bytes() || read_number(&mut rest)? != watermark.get()
-        {
-            return None;
-        }
-        let tenants = if by_tenant.is_some() { Some(read_number(&mut rest)?) } else { None };
-        let mut keys =
-            if by_key.is_some() { Some(read_keys(&mut rest, watermark.get())?) } else { None };
-        keys.iter_mut().for_each(|keys| keys.tenants = tenants);
+        let (prefix, bytes) = unseal(text)?;
+        let mut rest = &bytes[CRC..];
+        let (mut end, keys) = read_head(prefix, &mut rest).filter(|it| it.0 == watermark.get())?;
         let (mut runs, mut version) = (Vec::new(), 0);
-        let mut end = watermark.get();
         while !rest.is_empty() {
             let (distance, length) = (read_number(&mut rest)?, read_number(&mut rest)?);
             version = if length == 0 { u32::try_from(distance).ok()? } else { 0 };
@@ -203,6 +189,36 @@ impl Ahead {
         }
         Some(Self { keys, version, ..Self::of(runs) })
     }
+}
+
+/// `bytes` begin with room for the CRC.
+pub(super) fn seal(prefix: &str, mut bytes: Vec<u8>) -> String {
+    let crc = crc32fast::hash(&bytes[CRC..]);
+    bytes[..CRC].copy_from_slice(&crc.to_le_bytes());
+    let mut text = prefix.to_owned();
+    BASE64.encode_string(&bytes, &mut text);
+    text
+}
+
+/// Returns the prefix and the bytes, if their CRC is right.
+pub(super) fn unseal(text: &str) -> Option<(&'static str, Vec<u8>)> {
+    let prefix =
+        [PREFIX, PREFIX_BY_KEY, PREFIX_BY_TENANT].into_iter().find(|it| text.starts_with(it))?;
+    let bytes = BASE64.decode(&text[prefix.len()..]).ok()?;
+    let (crc, rest) = bytes.split_first_chunk::<CRC>()?;
+    (*crc == crc32fast::hash(rest).to_le_bytes()).then_some((prefix, bytes))
+}
+
+/// Reads the fields before the runs: the watermark and the keys.
+pub(super) fn read_head(prefix: &str, bytes: &mut &[u8]) -> Option<(u64, Option<ByKey>)> {
+    let watermark = read_number(bytes)?;
+    if prefix == PREFIX {
+        return Some((watermark, None));
+    }
+    let tenants = if prefix == PREFIX_BY_TENANT { Some(read_number(bytes)?) } else { None };
+    let mut keys = read_keys(bytes, watermark)?;
+    keys.tenants = tenants;
+    Some((watermark, Some(keys)))
 }
 
 fn write_keys(bytes: &mut Vec<u8>, keys: &ByKey, watermark: u64) {
@@ -244,7 +260,7 @@ fn read_word(bytes: &mut &[u8]) -> Option<u64> {
 }
 
 /// Seven bits a byte, the lowest first.
-fn write_number(bytes: &mut Vec<u8>, mut number: u64) {
+pub(super) fn write_number(bytes: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         bytes.push(number.to_le_bytes()[0] | 0x80);
         number >>= 7;
@@ -252,7 +268,7 @@ fn write_number(bytes: &mut Vec<u8>, mut number: u64) {
     bytes.push(number.to_le_bytes()[0]);
 }
 
-fn read_number(bytes: &mut &[u8]) -> Option<u64> {
+pub(super) fn read_number(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
         let (&byte, rest) = bytes.split_first()?;

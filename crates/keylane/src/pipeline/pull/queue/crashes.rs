@@ -8,7 +8,7 @@ use super::{Queue, State};
 use crate::observer::Event;
 use crate::pipeline::pull::crashes::MarkStore;
 use crate::pipeline::pull::crashes::evidence::{Evidence, Progress, Round};
-use crate::pipeline::pull::crashes::mark::{LENGTH_MAX, split};
+use crate::pipeline::pull::crashes::mark::{RESERVED, join, split};
 use crate::pipeline::pull::turn::Turn;
 use crate::pipeline::shared::turnstile::Turnstile;
 
@@ -21,10 +21,10 @@ fn store<'a>(turn: &Turn<'a>) -> Option<&'a dyn MarkStore> {
 
 impl Queue {
     /// Takes the mark out of inherited commit metadata, and returns the rest.
-    pub(super) fn inherit_mark<'a>(&mut self, metadata: &'a str, turn: &Turn<'_>) -> &'a str {
+    pub(super) fn inherit_mark(&mut self, metadata: &str, turn: &Turn<'_>) -> String {
         let (rest, mark) = split(metadata);
         if turn.config.isolation.is_some() && store(turn).is_none() {
-            self.adopt(mark, turn);
+            self.adopt(&mark, turn);
         }
         rest
     }
@@ -91,20 +91,20 @@ impl Queue {
         // With outputs, what an owner without marks has stored must stay covered.
         let has_outputs = self.reading().is_some_and(|it| it.epoch.outputs.are_possible());
         let stored = if has_outputs { split(self.committer.metadata()).0.len() } else { 0 };
-        most.saturating_sub(LENGTH_MAX).max(stored).min(most)
+        most.saturating_sub(RESERVED).max(stored).min(most)
     }
 
-    /// Appends the mark to commit metadata. Without room for it, the queue continues without evidence.
+    /// Adds the mark to commit metadata. Without room for it, the queue continues without evidence.
     pub(super) fn with_mark(&mut self, metadata: String, turn: &Turn<'_>) -> String {
         let Some(evidence) = self.evidence.as_mut().filter(|_| store(turn).is_none()) else {
             return metadata;
         };
-        let mark = evidence.text();
-        if metadata.len() + mark.len() > turn.source.metadata_max() {
+        let marked = join(&metadata, evidence.text());
+        if marked.len() > turn.source.metadata_max() {
             evidence.stored();
             return metadata;
         }
-        metadata + &mark
+        marked
     }
 
     /// Notes whether the broker has the present mark.

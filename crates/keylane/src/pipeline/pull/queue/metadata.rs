@@ -54,7 +54,7 @@ impl Queue {
     /// first call: the release or the client that wrote it would still trust it after a rollback.
     pub(super) fn inherit(&mut self, text: &str, watermark: Watermark, turn: &Turn<'_>) -> Ahead {
         let text = self.inherit_mark(text, turn);
-        match Ahead::decode(text, watermark) {
+        match Ahead::decode(&text, watermark) {
             Some(ahead) if self.trusts(&ahead, turn.config) => return ahead,
             Some(_) => turn.report(Event::RoutingChanged { queue: self.id }),
             None => {}

@@ -6,8 +6,9 @@ use super::Evidence;
 use crate::pipeline::pull::crashes::mark::{Stage, State};
 use crate::pipeline::shared::turnstile::Turnstile;
 
-/// An accused message waits this long for another one to succeed. Then it runs without being blamed for
-/// a crash: all keys may be accused, after a release in which every call aborted.
+/// An accused message waits this long for another one to succeed; the others may only fail or hang.
+/// Then it has its trial if it is vouched for. Otherwise it runs without being blamed for a crash: all
+/// keys may be accused, after a release in which every call aborted.
 const WAITS_FOR_SUCCESS: Duration = Duration::from_secs(20);
 
 /// What a message needs next, in ascending order of priority.
@@ -37,15 +38,19 @@ impl Evidence {
         witness: Witness,
         now: Instant,
     ) -> Option<(Need, u64)> {
+        let has_waited = now >= self.since + WAITS_FOR_SUCCESS;
         let candidates = self.mark.entries.iter().filter_map(|(&offset, entry)| {
-            let is_witnessed =
-                witness == Witness::Succeeded || (witness == Witness::None && entry.is_vouched);
+            let is_witnessed = match witness {
+                Witness::Succeeded => true,
+                Witness::Pending => entry.is_vouched && has_waited,
+                Witness::None => entry.is_vouched,
+            };
             let need = match entry.stage {
                 // A blamed message asks only after an operator has requested a retry.
                 Stage::Suspect | Stage::Blamed => Need::Call,
                 Stage::Accused if is_witnessed && self.seen.get(&offset)?.is_due => Need::Trial,
                 Stage::Accused if is_witnessed => Need::Idle,
-                Stage::Accused if now >= self.since + WAITS_FOR_SUCCESS => Need::Call,
+                Stage::Accused if has_waited => Need::Call,
                 _ => return None,
             };
             turnstile.is_requested(offset).then_some((need, offset))
