@@ -151,7 +151,7 @@ fn a_queue_that_stands_still_behind_a_failure_is_a_warning_and_a_problem() {
     assert!(health.live && health.ready, "a restart would not help: {health}");
     let kinds: Vec<_> = health.problems.iter().map(|problem| problem.kind).collect();
     assert_eq!(kinds, [ProblemKind::Standstill, ProblemKind::Retry], "{health}");
-    assert_eq!(health.problems[0].what, expected);
+    assert_eq!(health.problems[0].what, format!("{expected}; backpressure from span_max"));
     eventually("the rest is done", || consumer.metrics().succeeded == 9);
     rig.stop_early(&consumer);
 }

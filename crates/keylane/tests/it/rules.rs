@@ -116,16 +116,20 @@ fn a_rule_empties_a_backlog_behind_an_open_breaker() {
 fn a_spilled_backlog_stays_on_disk_while_the_sink_hangs() {
     let (rig, directory) = (Rig::with_queues(1), tempfile::tempdir().unwrap());
     let letters = Letters::planned([Plan::Keep; 6_000]);
-    rig.produce_all(q(0), (0..3_000).map(|key| format!("t/{key:01000}")));
+    rig.produce_all(q(0), (0..3_000).map(|key| format!("t/{key:04000}")));
     let rule = |effect| [Rule::new(Subject::tenant("t"), effect)];
-    let builder = rig.builder().in_flight_bytes_max(1 << 20);
+    // More letters wait for the sink than the window holds.
+    let builder = rig.builder().in_flight_max(100).in_flight_bytes_max(4 << 20);
     let builder = builder.spill(directory.path(), 1 << 30).dead_letters(letters.clone());
     let consumer =
         builder.tenants(by_prefix()).rules(rule(Effect::Pause)).start(rig.done()).unwrap();
-    eventually("the spill", || consumer.metrics().admitted == 3_000);
+    eventually("the spill", || {
+        let metrics = consumer.metrics();
+        metrics.admitted == 3_000 && metrics.in_flight_bytes < 1_200_000
+    });
     assert!(consumer.tenants(1)[0].spilled >= 2_000);
     consumer.set_rules(rule(Effect::DeadLetter(below(3_000)))).unwrap();
-    letters.sent.wait_for_len(1);
+    letters.sent.wait_for_len(101);
     for _ in 0..100 {
         let before = consumer.metrics().succeeded;
         rig.produce(q(0), "u/K");

@@ -63,7 +63,8 @@ pub(crate) struct TenantTable {
 struct State {
     /// The latest time that any thread has passed in.
     now: Instant,
-    accounts: HashMap<TenantId, Account>,
+    /// Boxed, because any thread may reallocate the table, and its allocator keeps the old one.
+    accounts: HashMap<TenantId, Box<Account>>,
     evict_at: usize,
     defaults: Limits,
     rules: Arc<Rules>,
@@ -318,7 +319,7 @@ impl State {
             self.evict();
         }
         let new = || Account::new(tenant, &self.rules, self.defaults, self.batch_max, self.now);
-        let account = self.accounts.entry(tenant.id()).or_insert_with(new);
+        let account = self.accounts.entry(tenant.id()).or_insert_with(|| Box::new(new()));
         let before = account.occupant();
         let result = change(account, &mut self.workers, self.now);
         self.workers.replace(before, account.occupant());

@@ -69,7 +69,7 @@ pub(crate) struct Backlogs {
     /// Those behind their key or tenant, in memory and on disk.
     pub(crate) resident: Size,
     pub(crate) spilled: Size,
-    /// The first messages of keys that wait for a retry.
+    /// The first messages of keys that wait for a retry and, with tenants, letters in the sink.
     pub(crate) heads: Size,
     /// The memory of tenants' backlogs beyond that of their messages.
     pub(crate) index: usize,
@@ -133,7 +133,15 @@ impl Shard {
                 (sweep.visited + 1, sweep.tenants_memory + resident.memory());
             parked += resident.messages + spilled.messages;
         }
-        sweep.outside_memory += self.in_flight.outside().map(outside_memory).sum::<usize>();
+        for active in self.in_flight.outside() {
+            // A slow sink must not keep other tenants out of the window.
+            if active.letter.is_some() {
+                let size =
+                    Size { messages: 1, bytes: active.message.size(), overhead: LANE_OVERHEAD };
+                sweep.epochs.entry(active.epoch.number).or_default().heads += size;
+            }
+            sweep.outside_memory += outside_memory(active);
+        }
         for (epoch, memory) in tenants.key_memory().filter(|(_, memory)| *memory > 0) {
             sweep.epochs.entry(epoch).or_default().index += memory;
         }

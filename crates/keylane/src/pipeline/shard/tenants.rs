@@ -27,6 +27,9 @@ use self::turns::{Place, Turns};
 /// Refers to a tenant while it has a backlog, a ready lane or a call in this shard.
 pub(super) type Slot = usize;
 
+/// A shard without work keeps memory for this many tenants.
+const SLOTS_KEPT: usize = 256;
+
 /// The waiting work of a shard, by tenant.
 #[derive(Debug, Default)]
 pub(super) struct TenantQueues {
@@ -116,6 +119,7 @@ impl TenantQueues {
         let (queue, epoch) = (&mut self.queues[slot], held.epoch.number);
         let found = queue.backlogs.binary_search_by_key(&epoch, |backlog| backlog.epoch);
         let index = found.unwrap_or_else(|index| {
+            queue.backlogs.reserve_exact(1);
             queue.backlogs.insert(index, Backlog::new(epoch));
             index
         });
@@ -267,6 +271,10 @@ impl TenantQueues {
         self.turns.set_runnable(slot, &mut queue.place, is_runnable);
         if queue.backlogs.is_empty() && queue.ready.is_empty() && queue.running == 0 {
             self.slots.remove(&self.queues.remove(slot).tenant.id());
+            // Each shard in turn may have had most of the budget.
+            if self.queues.is_empty() && self.queues.capacity() > SLOTS_KEPT {
+                (self.queues, self.slots) = Default::default();
+            }
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use keylane::{Bytes, ConsumerBuilder};
+use keylane::{Bytes, ConsumerBuilder, Effect, Rate, Rule, Subject};
 use keylane_testkit::script::ScriptedSource;
 
 use super::*;
@@ -101,4 +101,29 @@ fn a_key_that_is_replayed_for_one_tenant_ends_on_its_last_message() {
     let last: HashMap<_, _> = calls.all().into_iter().map(|(at, key)| (key, at)).collect();
     assert!(last.values().all(|at| *at >= 4_000), "a key ends on an old message");
     assert_eq!(calls.count(|it| it.0 % 2 == 1), 200);
+}
+
+#[test]
+fn a_message_that_waits_in_the_backlog_of_another_tenant_is_not_lost() {
+    // Offset 4,000 has the key of offset 0, and so waits with the tenant that is down.
+    let tenants = || {
+        let name = |at: u64| if at.is_multiple_of(2) && at != 4_000 { "down" } else { "up" };
+        Tenants::by(move |it| Ok(Some(name(it.offset().get()).into()))).version(1)
+    };
+    let (script, rule) = (topic(), |effect| [Rule::new(Subject::tenant("down"), effect)]);
+    let builder = Consumer::builder(script.restart()).shards(1).tenants(tenants());
+    script.assign(q(0));
+    let listener = listen::each(|_, _| Ok(Outcome::Done));
+    let consumer = builder.rules(rule(Effect::Pause)).start(listener).unwrap();
+    eventually("the other tenant", || consumer.metrics().succeeded == MESSAGES / 2);
+    let only_one = Limits::default().rate(Rate::per_second(0.001).burst(1));
+    consumer.set_rules(rule(Effect::Limit(only_one))).unwrap();
+    eventually("offset 0", || consumer.metrics().succeeded > MESSAGES / 2);
+    consumer.set_rules(rule(Effect::Pause)).unwrap();
+    consumer.stop(PATIENCE).unwrap();
+    let metadata = script.look(|state| state.stored(q(0))).unwrap().metadata;
+    assert!(metadata.starts_with("keylane3:"), "{metadata}");
+
+    let calls = finish(&script, |it| it.tenants(tenants()));
+    assert_eq!(calls.count(|it| it.0 == 4_000), 1);
 }

@@ -17,7 +17,7 @@ pub(super) struct Standstill {
     /// The first unfinished message; `None` where nothing is in flight.
     behind: Option<Offset>,
     condition: Condition,
-    /// The cause, and the last event in words.
+    /// The cause, and the last event in words with the limit that was reached.
     told: Option<(HeldBy, String)>,
 }
 
@@ -99,7 +99,12 @@ impl Queue {
             }
         };
         let event = Event::Held { queue, by, offset, key, lag, lasting };
-        standstill.told = Some((by, event.to_string()));
+        let what = match (by, is_full) {
+            (HeldBy::Failure, true) => format!("{event}; {}", HeldBy::Span),
+            (HeldBy::Failure, false) => format!("{event}; {}", HeldBy::Budget),
+            _ => event.to_string(),
+        };
+        standstill.told = Some((by, what));
         turn.report(event);
     }
 }

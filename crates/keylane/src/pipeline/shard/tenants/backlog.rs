@@ -1,7 +1,7 @@
 //! A tenant's new messages, and the table that keeps a key in order across tenants.
 
-use std::collections::BTreeMap;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
 
 use ahash::{HashMap, RandomState};
 
@@ -30,7 +30,9 @@ fn known_tenant(held: &Held) -> Option<&Tenant> {
 
 impl Backlog {
     pub(super) fn new(epoch: u64) -> Self {
-        Self { epoch, waiting: Waiting::default(), guests: Vec::new(), strangers: 0 }
+        // With very many tenants, most have one message.
+        let waiting = Waiting::with_buffer(VecDeque::with_capacity(1));
+        Self { epoch, waiting, guests: Vec::new(), strangers: 0 }
     }
 
     pub(in crate::pipeline::shard) fn waiting(&self) -> &Waiting {
