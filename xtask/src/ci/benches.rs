@@ -6,7 +6,7 @@ use super::{Depth, Done};
 use crate::outcome::{Ended, say};
 
 /// They read what a real broker stores.
-const NEED_A_BROKER: [&str; 3] = ["forward", "kafka", "outputs"];
+const NEED_A_BROKER: [&str; 4] = ["fetch_size", "forward", "kafka", "outputs"];
 
 pub(super) fn run(_: Depth) -> Ended<Done> {
     for bench in Built::all(Kind::Bench)? {
