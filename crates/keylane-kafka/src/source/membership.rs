@@ -96,6 +96,8 @@ pub(super) struct Membership {
     confirmed_at: Option<Instant>,
     /// The same, outside of rebalances.
     settled_at: Option<Instant>,
+    /// Since when the lease has not expired.
+    unbroken_since: Option<Instant>,
     is_revoking: bool,
     has_seen_heartbeat: bool,
     assignment: Assignment,
@@ -130,6 +132,7 @@ impl Membership {
             sync_sent_at: None,
             confirmed_at: None,
             settled_at: None,
+            unbroken_since: None,
             is_revoking: false,
             has_seen_heartbeat: false,
             assignment: Assignment::Known,
@@ -185,6 +188,9 @@ impl Membership {
     }
 
     fn confirm(&mut self, sent_at: Instant, is_settled: bool) {
+        if self.lease().is_none_or(|until| until <= sent_at) {
+            self.unbroken_since = Some(sent_at);
+        }
         self.confirmed_at = self.confirmed_at.max(Some(sent_at));
         self.settled_at = self.settled_at.max(is_settled.then_some(sent_at));
     }
@@ -200,6 +206,13 @@ impl Membership {
     pub(super) fn lease(&self) -> Option<Instant> {
         let end = self.confirmed_at? + self.session;
         Some(end.min(self.settled_at? + self.rebalance_timeout) - self.session / 50)
+    }
+
+    /// Whether the coordinator has accepted this member for a quarter of a session, and still does.
+    /// No join that was sent before its own can then be under way.
+    pub(super) fn is_established(&self, now: Instant) -> bool {
+        self.lease().is_some_and(|until| now < until)
+            && self.confirmed_at >= self.unbroken_since.map(|since| since + self.session / 4)
     }
 
     pub(super) fn has_seen_heartbeat(&self) -> bool {
@@ -238,6 +251,18 @@ mod tests {
         (0..).zip(lines).for_each(|(n, line)| membership.on_line(*line, start + seconds(n)));
         let lease = membership.lease().map(|until| (until - start).as_secs());
         (membership, lease)
+    }
+
+    #[test]
+    fn a_member_is_established_after_a_quarter_of_a_session_without_an_expiry() {
+        let (start, seconds) = (Instant::now(), Duration::from_secs);
+        let mut membership = Membership::new(seconds(40), seconds(60));
+        for (at, expected) in [(0, false), (9, false), (10, true), (60, false), (70, true)] {
+            let now = start + seconds(at);
+            [FULL, Accepted].into_iter().for_each(|line| membership.on_line(line, now));
+            assert_eq!(membership.is_established(now), expected, "after {at} s");
+            assert!(!membership.is_established(now + seconds(40)));
+        }
     }
 
     #[test]

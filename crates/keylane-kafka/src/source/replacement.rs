@@ -22,6 +22,9 @@ const RUN_MIN: Duration = Duration::from_secs(10);
 /// A longer pause between two refusals is an outage, after which the coordinator restarts sessions.
 const REFUSALS_APART_MAX: Duration = Duration::from_secs(15);
 
+/// A member that is fenced more often before it is established has a twin.
+const FENCES_MAX: u32 = 3;
+
 /// Why a client is replaced.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Cause {
@@ -56,12 +59,14 @@ pub(super) struct Replacement {
     backoff: Duration,
     /// The first and the last time that the coordinator reported the instance id as in use.
     refusals: Option<(Instant, Instant)>,
+    /// How often its clients were fenced since one was established.
+    fences: u32,
 }
 
 impl Replacement {
     pub(super) fn new(now: Instant) -> Self {
         let (stage, backoff) = (Stage::Running, Duration::ZERO);
-        Self { stage, failure: None, joined_at: now, backoff, refusals: None }
+        Self { stage, failure: None, joined_at: now, backoff, refusals: None, fences: 0 }
     }
 
     pub(super) fn on_failure(&mut self, text: String) {
@@ -74,6 +79,16 @@ impl Replacement {
         let first = ongoing.filter(|_| !was_member).map_or(now, |(first, _)| first);
         self.refusals = Some((first, now));
         now - first
+    }
+
+    /// Counts the fencing of a member that is not established. Returns whether it should rejoin.
+    pub(super) fn on_early_fence(&mut self) -> bool {
+        self.fences = self.fences.saturating_add(1);
+        self.fences <= FENCES_MAX
+    }
+
+    pub(super) fn on_established(&mut self) {
+        self.fences = 0;
     }
 
     /// `is_idle`: no partition is being revoked, and the previous client has left.

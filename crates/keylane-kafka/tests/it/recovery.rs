@@ -89,12 +89,33 @@ fn a_static_member_that_is_fenced_during_its_session_stops() {
     for request in [RDKafkaApiKey::Heartbeat, RDKafkaApiKey::OffsetCommit] {
         let cluster = Cluster::new(1);
         let source = cluster.source().set("group.instance.id", "pod-3");
-        let mut member = Member::joined(source.set("session.timeout.ms", "30000"), 1);
+        let mut member = Member::joined(source.set("session.timeout.ms", "16000"), 1);
+        let first = member.leases[&queue(0)];
+        member.until("it is established", |m| m.leases[&queue(0)] > first + Duration::from_secs(4));
         cluster.fail(request, &[FENCED]);
         member.source.commit(commit(queue(0), 0, ""));
         member.until("it fails", |m| m.errors.iter().any(|error| error.is_fatal()));
         let error = member.errors.last().unwrap().to_string();
         assert!(error.contains("another member uses group.instance.id \"pod-3\""), "{error}");
+    }
+}
+
+/// Kafka does that when it processes a join of a closed connection after its repetition.
+#[test]
+fn a_static_member_that_is_fenced_while_it_joins_rejoins_three_times() {
+    for (request, fences) in [(RDKafkaApiKey::JoinGroup, 4), (RDKafkaApiKey::Heartbeat, 1)] {
+        let cluster = Cluster::new(1);
+        cluster.fail(request, &vec![FENCED; fences]);
+        let source = cluster.source().set("group.instance.id", "pod-3");
+        let mut member = Member::new(source);
+        let is_fatal = |m: &Member| m.errors.iter().any(|error| error.is_fatal());
+        let has_rejoined = std::cell::Cell::new(false);
+        member.until("it is back, or fails", |m| {
+            has_rejoined.set(has_rejoined.get() || trouble(m).contains("must rejoin"));
+            has_rejoined.get() && m.owned.len() == 1 || is_fatal(m)
+        });
+        assert!(has_rejoined.get(), "{request:?}: {:?}", member.errors);
+        assert_eq!(is_fatal(&member), fences == 4, "{request:?}: {:?}", member.errors);
     }
 }
 
