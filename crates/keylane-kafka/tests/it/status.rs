@@ -2,7 +2,7 @@
 //! over.
 
 use std::io::{Read, Write};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use keylane::{Consumer, Outcome, Problem, ProblemKind, SourceState, listen};
@@ -62,14 +62,30 @@ fn a_broker_that_no_longer_answers_is_trouble() {
     assert!(text.contains(&cluster.servers()), "{text}");
 }
 
+/// An address that refuses connections. The streams keep its port from being used by others.
+fn closed_port() -> (String, [TcpStream; 2]) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let client = TcpStream::connect(address).unwrap();
+    (address.to_string(), [client, listener.accept().unwrap().0])
+}
+
+fn source_at(servers: &str, topic: &str) -> KafkaSourceBuilder {
+    KafkaSource::builder(servers, "g").subscribe([topic])
+}
+
+/// An IPv4 address does not resolve as IPv6, and no name server is asked.
+fn unresolvable(address: &str) -> KafkaSourceBuilder {
+    source_at(address, "t").set("broker.address.family", "v6")
+}
+
 #[test]
 fn addresses_that_lead_nowhere_are_named() {
-    let source = |servers: &str| KafkaSource::builder(servers, "g").subscribe(["t"]);
-    // No process listens at the port for "discard".
-    let text = first_trouble(source("127.0.0.1:9"));
-    assert!(text.contains("127.0.0.1:9") && text.contains("refused"), "{text}");
-    let text = first_trouble(source("no-such-host.invalid:9092"));
-    assert!(text.contains("no-such-host.invalid:9092"), "{text}");
+    let (closed, _streams) = closed_port();
+    let text = first_trouble(source_at(&closed, "t"));
+    assert!(text.contains(&closed) && text.contains("refused"), "{text}");
+    let text = first_trouble(unresolvable(&closed));
+    assert!(text.contains(&format!("Failed to resolve '{closed}'")), "{text}");
 }
 
 #[test]
@@ -125,15 +141,16 @@ fn health_says_what_is_wrong_with_the_address_or_the_topic() {
     let topic = rdkafka::types::RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_TOPIC_OR_PART;
     cluster.mock().topic_error("missing", topic).unwrap();
     let for_tls = std::env::var("KEYLANE_KAFKA_TLS").unwrap_or_else(|_| port_for_tls());
+    let (closed, _streams) = closed_port();
+    let missing = "topic missing: Broker: Unknown topic or partition".to_owned();
     let cases = [
-        ("127.0.0.1:9".to_owned(), "t", "127.0.0.1:9/bootstrap: Connect to"),
-        ("no-such-host.invalid:9092".to_owned(), "t", "Failed to resolve 'no-such-host.invalid"),
-        (for_tls.clone(), "t", for_tls.as_str()),
-        (cluster.servers(), "missing", "topic missing: Broker: Unknown topic or partition"),
+        (source_at(&closed, "t"), format!("{closed}/bootstrap: Connect to")),
+        (unresolvable(&closed), format!("Failed to resolve '{closed}'")),
+        (source_at(&for_tls, "t"), for_tls),
+        (source_at(&cluster.servers(), "missing"), missing),
     ];
-    let consumers = cases.map(|(servers, topic, says)| {
-        let source = KafkaSource::builder(servers, "g").subscribe([topic]).build().unwrap();
-        let consumer = Consumer::builder(source).shards(1);
+    let consumers = cases.map(|(source, says)| {
+        let consumer = Consumer::builder(source.build().unwrap()).shards(1);
         (consumer.start(listen::each(|_, _| Ok(Outcome::Done))).unwrap(), says)
     });
     let start = Instant::now();
