@@ -4,6 +4,8 @@
 //! One build has all of them (`crates/keylane-verify/faults.txt`). A fault that is not found is a hole
 //! in the checks, and fails the task.
 
+use std::process::Command;
+
 use clap::Args;
 
 use crate::outcome::{EXIT_STATUS, Ended};
@@ -26,11 +28,15 @@ pub(crate) struct FaultsFlags {
 
 /// The task.
 pub(crate) fn run(flags: &FaultsFlags) -> Ended {
+    finish(command(flags), "a planted fault was not found")
+}
+
+pub(crate) fn command(flags: &FaultsFlags) -> Command {
     let mut command = program("sim");
     command.args(["--find-faults", "--seed", &flags.seed.to_string()]);
     command.args(["--seeds", &flags.seeds.to_string()]);
     if let Some(only) = &flags.only {
         command.args(["--fault", only]);
     }
-    finish(command, "a planted fault was not found")
+    command
 }

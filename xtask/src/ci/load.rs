@@ -23,10 +23,12 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
     Ok(Done::Passed)
 }
 
-/// The README's first command, in the optimized build that users get.
+/// The README's first command. The short form builds it without optimization, which saves minutes.
 pub(super) fn readme(depth: Depth) -> Ended<Done> {
     let mut load = cargo(&["xtask", "load"]);
-    load.args((depth == Depth::Short).then_some("--quick"));
+    if depth == Depth::Short {
+        load.arg("--quick").env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "0");
+    }
     must_pass(load).map(|()| Done::Passed)
 }
 
