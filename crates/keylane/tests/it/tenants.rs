@@ -156,7 +156,8 @@ fn a_key_with_several_tenants_or_none_keeps_its_order_and_a_batch_has_one_tenant
     for kind in Kind::ALL {
         let rig = Rig::with_queues(2);
         for queue in [q(0), q(1)] {
-            rig.produce_all(queue, (0..600).map(|at| (at % 7).to_string()));
+            // Keys and tenants repeat after 105 messages. Each message costs a thread switch.
+            rig.produce_all(queue, (0..210).map(|at| (at % 7).to_string()));
         }
         let builder =
             rig.builder().tenants(tenants.clone().limits(Limits::default().concurrency(1)));
@@ -164,7 +165,7 @@ fn a_key_with_several_tenants_or_none_keeps_its_order_and_a_batch_has_one_tenant
             (0, 1) => Step::Fail,
             _ => Step::Done,
         });
-        [q(0), q(1)].into_iter().for_each(|queue| rig.wait_for_commit(queue, 600));
+        [q(0), q(1)].into_iter().for_each(|queue| rig.wait_for_commit(queue, 210));
         rig.stop(&consumer);
     }
     let (rig, sizes) = (Rig::with_queues(1), Log::default());

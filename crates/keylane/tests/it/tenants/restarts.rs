@@ -33,6 +33,11 @@ fn run_with_outage(script: &Script, tenants: Tenants, is_down: fn(u64) -> bool, 
         let metrics = consumer.metrics();
         metrics.succeeded + metrics.finished_before == finished
     });
+    // The metadata ends at the first message that its shard has not received yet.
+    eventually("the failing messages", || {
+        let waiting = consumer.tenants(usize::MAX).into_iter().map(|it| it.waiting);
+        waiting.sum::<u64>() == MESSAGES - finished
+    });
     consumer.stop(PATIENCE).unwrap();
     let metadata = script.look(|state| state.stored(q(0))).unwrap().metadata;
     assert!(metadata.starts_with("keylane3:"), "{metadata}");
