@@ -23,8 +23,6 @@ use std::time::{Duration, Instant};
 use benches::{cpu_time, median};
 use keylane::{Consumer, Handled, Listener, Message, Outcome, listen};
 use keylane_kafka::{KafkaProducer, KafkaSource, Record};
-use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
-use rdkafka::client::DefaultClientContext;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::{ClientConfig, TopicPartitionList};
 
@@ -112,12 +110,8 @@ impl Topic {
         if there != 0 {
             return Err(format!("topic {} has {there} messages: delete it", topic.name).into());
         }
-        let admin: AdminClient<DefaultClientContext> = topic.config().create()?;
-        let count = i32::try_from(partitions)?;
-        let new = NewTopic::new(&topic.name, count, TopicReplication::Fixed(1));
-        // Refused where it is there and empty, which is as good.
-        let _ = pollster::block_on(admin.create_topics(&[new], &AdminOptions::new()))?;
         let producer = KafkaProducer::builder(servers).set("linger.ms", "50").build()?;
+        producer.create_topic(&topic.name, partitions)?; // It may exist and be empty.
         for n in 0..messages {
             let key = format!("key-{}", n.wrapping_mul(7_919) % KEYS);
             let record =

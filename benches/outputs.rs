@@ -17,9 +17,6 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use benches::{cpu_time, median};
 use keylane::{Consumer, Message, Outcome, Output, listen};
 use keylane_kafka::{KafkaProducer, KafkaSource, Record};
-use rdkafka::ClientConfig;
-use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
-use rdkafka::client::DefaultClientContext;
 
 const PARTITIONS: u32 = 8;
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -63,15 +60,10 @@ impl Topics {
     fn make(servers: &str, messages: u64) -> Result<Self> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
         let [input, output] = ["in", "out"].map(|name| format!("keylane-bench-{name}-{now}"));
-        let mut config = ClientConfig::new();
-        let admin: AdminClient<DefaultClientContext> =
-            config.set("bootstrap.servers", servers).create()?;
-        let partitions = i32::try_from(PARTITIONS)?;
-        let new =
-            [&input, &output].map(|n| NewTopic::new(n, partitions, TopicReplication::Fixed(1)));
-        let made = pollster::block_on(admin.create_topics(&new, &AdminOptions::new()))?;
-        made.into_iter().try_for_each(|one| one.map(drop).map_err(|(_, code)| code))?;
         let producer = KafkaProducer::builder(servers).set("linger.ms", "50").build()?;
+        for name in [&input, &output] {
+            assert!(producer.create_topic(name, PARTITIONS)?, "{name} exists");
+        }
         for n in 0..messages {
             let key = (n.wrapping_mul(7_919) % 10_000).to_le_bytes();
             let record = Record::to(&input).partition(u32::try_from(n % u64::from(PARTITIONS))?);

@@ -30,3 +30,9 @@ pub const LOAD_FIELDS: [&str; 20] = [
     "rss_peak_bytes",
     "seed",
 ];
+
+/// A seed for a task that was given none.
+pub fn random_seed() -> u64 {
+    let since = std::time::UNIX_EPOCH.elapsed();
+    since.map_or(1, |time| u64::from(time.subsec_nanos()) ^ time.as_secs() << 20)
+}

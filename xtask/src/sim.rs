@@ -1,7 +1,6 @@
 //! `cargo xtask sim`: runs the simulator, in a profile of its own: optimised, with every assertion.
 
 use std::process::Command;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 
@@ -51,7 +50,7 @@ pub(crate) fn run(flags: &SimFlags) -> Ended {
         command.arg("--corpus");
         return finish(command, FOUND);
     }
-    command.args(["--seed", &flags.seed.unwrap_or_else(drawn).to_string()]);
+    command.args(["--seed", &flags.seed.unwrap_or_else(xtask::random_seed).to_string()]);
     let minutes = match (flags.minutes, flags.seed, flags.seeds) {
         (None, None, None) => Some(1),
         (minutes, ..) => minutes,
@@ -81,10 +80,4 @@ pub(crate) fn finish(mut command: Command, broken: &str) -> Ended {
         return Ok(());
     }
     Err(Failure::Broken(format!("{broken} ({status})")))
-}
-
-/// A seed that nobody has chosen.
-fn drawn() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(1, |time| u64::from(time.subsec_nanos()) ^ time.as_secs() << 20)
 }

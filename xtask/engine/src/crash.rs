@@ -16,7 +16,7 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use clap::Args;
 use keylane_testkit::guarantee::MemberId;
@@ -85,7 +85,7 @@ fn payload(queue: u32, offset: u64) -> String {
 
 /// The task.
 pub(crate) fn run(flags: &CrashFlags) -> Ended {
-    let seed = flags.seed.unwrap_or_else(drawn);
+    let seed = flags.seed.unwrap_or_else(xtask::random_seed);
     let temporary = match &flags.dir {
         Some(dir) => {
             claim(dir)?;
@@ -111,12 +111,6 @@ pub(crate) fn run(flags: &CrashFlags) -> Ended {
         }
         other => other,
     })
-}
-
-/// A seed that nobody has chosen.
-fn drawn() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(1, |time| u64::from(time.subsec_nanos()) ^ time.as_secs() << 20)
 }
 
 fn temporary() -> Ended<TempDir> {

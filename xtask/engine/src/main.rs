@@ -22,8 +22,6 @@ mod again;
 mod cli;
 mod flags;
 mod shape;
-#[cfg(feature = "kafka")]
-mod topic;
 
 use std::process::ExitCode;
 

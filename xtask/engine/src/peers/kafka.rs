@@ -8,13 +8,11 @@ use std::time::Duration;
 use keylane_kafka::{KafkaProducer, KafkaSource, Record};
 use keylane_source::Source;
 use keylane_testkit::workload::{Keys, Prng};
-use rdkafka::config::ClientConfig;
 
 use super::{Arena, Entry, Setting, contest, unique_name};
 use crate::brokers::Broker;
 use crate::flags::Mode;
 use crate::outcome::{Ended, Failure};
-use crate::topic::create_kafka_topic;
 
 pub(super) const JAVA: &str = "Confluent Parallel Consumer, KEY";
 pub(super) const OURS: &str = "Keylane, key-sharded";
@@ -98,18 +96,20 @@ impl Kafka {
 
     pub(super) fn empty_topic(&self, partitions: u32) -> Ended<String> {
         let topic = unique_name("t");
-        let mut config = ClientConfig::new();
-        config.set("bootstrap.servers", &self.servers);
-        let created = create_kafka_topic(&config, &topic, partitions);
-        created.map_err(failed("create the topic"))?;
-        Ok(topic)
+        match self.producer()?.create_topic(&topic, partitions).map_err(failed("prepare"))? {
+            true => Ok(topic),
+            false => Err(failed(&topic)("the topic exists")),
+        }
+    }
+
+    fn producer(&self) -> Ended<KafkaProducer> {
+        let producer = KafkaProducer::builder(&self.servers).set("linger.ms", "50").build();
+        producer.map_err(failed("create a producer"))
     }
 
     /// A key's messages are in one partition, the one that Java's producer would choose too.
     fn write(&self, topic: &str, setting: &Setting) -> Ended {
-        let producer = KafkaProducer::builder(&self.servers).set("linger.ms", "50").build();
-        let producer = producer.map_err(failed("create a producer"))?;
-        let keys = contest::keys(setting);
+        let (producer, keys) = (self.producer()?, contest::keys(setting));
         let mut drawn = Prng::new(1);
         for _ in 0..setting.messages {
             let key = Keys::name(keys.pick(drawn.next_u64()));

@@ -15,7 +15,6 @@ use super::{Producing, Stored, Writer};
 use crate::brokers::Broker;
 use crate::load::workload::Workload;
 use crate::outcome::{Ended, Failure};
-use crate::topic::create_kafka_topic;
 
 const VARIABLE: &str = "KEYLANE_KAFKA";
 /// The path of a `client.properties` file.
@@ -71,15 +70,22 @@ impl KafkaStage {
         let mut config = ClientConfig::new();
         config.extend(properties.consumer().map(|(name, value)| (name.into(), value.into())));
         config.set("bootstrap.servers", &servers);
-        create_kafka_topic(&config, &name, partitions).map_err(failed("prepare the run"))?;
         let lookup = config.set("group.id", &name).create().map_err(failed("connect"))?;
-        Ok(Self { servers, properties, name, partitions, lookup })
+        let stage = Self { servers, properties, name, partitions, lookup };
+        match stage.producer()?.create_topic(&stage.name, partitions) {
+            Ok(true) => Ok(stage),
+            Ok(false) => Err(failed(&stage.name)("the topic exists")),
+            Err(error) => Err(failed("prepare the run")(error)),
+        }
+    }
+
+    fn producer(&self) -> Ended<KafkaProducer> {
+        let producer = KafkaProducer::builder(&self.servers).properties(&self.properties);
+        producer.build().map_err(failed("create a producer"))
     }
 
     pub(super) fn writer(&self) -> Ended<Box<dyn Writer>> {
-        let producer = KafkaProducer::builder(&self.servers).properties(&self.properties);
-        let producer = producer.build().map_err(failed("create a producer"))?;
-        let ends = vec![0; self.partitions as usize];
+        let (producer, ends) = (self.producer()?, vec![0; self.partitions as usize]);
         Ok(Box::new(KafkaWriter { producer, topic: self.name.clone(), ends }))
     }
 
