@@ -93,16 +93,16 @@ impl KafkaSource {
         let was_member = self.membership.lease().is_some();
         let twin = || Some(format!("another member uses group.instance.id {id:?}: {text}"));
         let failure = match code {
-            // After an outage a member can fence itself: librdkafka sends a waiting commit without a
-            // member id, or the coordinator processes an abandoned join after the one that counts.
-            Code::FENCED_INSTANCE => {
-                let is_established =
-                    self.membership.is_established(now) && self.client.has_member_id();
-                if is_established || !self.replacement.on_early_fence() {
-                    return twin();
-                }
-                format!("must rejoin the group: a request has replaced group.instance.id {id:?}")
+            // After a session timeout, librdkafka sends a waiting commit without a member id.
+            Code::FENCED_INSTANCE if was_member && !self.client.has_member_id() => {
+                "must rejoin the group: its session has timed out".to_owned()
             }
+            Code::FENCED_INSTANCE if self.membership.is_established(now) => return twin(),
+            // After an outage, the coordinator can process an abandoned join after its repetition.
+            Code::FENCED_INSTANCE if self.replacement.on_early_fence() => {
+                format!("must rejoin the group: another join has replaced group.instance.id {id:?}")
+            }
+            Code::FENCED_INSTANCE => return twin(),
             // The holder may be this member's previous process or client.
             Code::INSTANCE_IN_USE => {
                 if self.replacement.on_instance_in_use(was_member, now)

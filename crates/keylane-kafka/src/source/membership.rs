@@ -96,7 +96,7 @@ pub(super) struct Membership {
     confirmed_at: Option<Instant>,
     /// The same, outside of rebalances.
     settled_at: Option<Instant>,
-    /// Since when the lease has not expired.
+    /// Since when it has neither joined nor let the lease expire.
     unbroken_since: Option<Instant>,
     is_revoking: bool,
     has_seen_heartbeat: bool,
@@ -179,6 +179,7 @@ impl Membership {
                 if let Some(sent_at) = synced.filter(|_| to != "init") {
                     self.confirm(sent_at, true);
                 }
+                self.unbroken_since.take_if(|_| to == "wait-join");
                 self.sync_sent_at = (to == "wait-sync").then_some(logged_at);
                 self.is_revoking = to.contains("unassign");
                 self.awaits_metadata = (to == "wait-metadata").then_some(0);
@@ -188,9 +189,8 @@ impl Membership {
     }
 
     fn confirm(&mut self, sent_at: Instant, is_settled: bool) {
-        if self.lease().is_none_or(|until| until <= sent_at) {
-            self.unbroken_since = Some(sent_at);
-        }
+        let has_expired = self.lease().is_none_or(|until| until <= sent_at);
+        self.unbroken_since = self.unbroken_since.filter(|_| !has_expired).or(Some(sent_at));
         self.confirmed_at = self.confirmed_at.max(Some(sent_at));
         self.settled_at = self.settled_at.max(is_settled.then_some(sent_at));
     }
@@ -209,10 +209,12 @@ impl Membership {
     }
 
     /// Whether the coordinator has accepted this member for a quarter of a session, and still does.
-    /// No join that was sent before its own can then be under way.
+    /// An abandoned join of its own is then unlikely to be under way.
     pub(super) fn is_established(&self, now: Instant) -> bool {
         self.lease().is_some_and(|until| now < until)
-            && self.confirmed_at >= self.unbroken_since.map(|since| since + self.session / 4)
+            && self
+                .unbroken_since
+                .is_some_and(|it| self.confirmed_at >= Some(it + self.session / 4))
     }
 
     pub(super) fn has_seen_heartbeat(&self) -> bool {
@@ -263,6 +265,8 @@ mod tests {
             assert_eq!(membership.is_established(now), expected, "after {at} s");
             assert!(!membership.is_established(now + seconds(40)));
         }
+        membership.on_line(JoinState { from: "init", to: "wait-join" }, start + seconds(71));
+        assert!(!membership.is_established(start + seconds(71)));
     }
 
     #[test]

@@ -80,7 +80,7 @@ impl Plan {
     }
 
     fn uses_directory(&self) -> bool {
-        self.metadata_max < 2 * mark::LENGTH_MAX
+        self.metadata_max < 2 * mark::RESERVED
     }
 }
 

@@ -59,7 +59,7 @@ impl Isolation {
         metadata_max: usize,
     ) -> Result<Option<Self>, Error> {
         let store: Option<Arc<dyn MarkStore>> = match &settings.directory {
-            _ if metadata_max >= 2 * mark::LENGTH_MAX => None,
+            _ if metadata_max >= 2 * mark::RESERVED => None,
             Some(path) => Some(Arc::new(Files::open(path).map_err(|error| {
                 let allowed = "a writable directory that no other consumer uses";
                 Error::config("isolate_crashes.directory", format!("{path:?} ({error})"), allowed)

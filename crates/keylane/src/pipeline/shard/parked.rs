@@ -141,6 +141,7 @@ impl Shard {
                 sweep.epochs.entry(active.epoch.number).or_default().heads += size;
             }
             sweep.outside_memory += outside_memory(active);
+            sweep.visited += 1;
         }
         for (epoch, memory) in tenants.key_memory().filter(|(_, memory)| *memory > 0) {
             sweep.epochs.entry(epoch).or_default().index += memory;

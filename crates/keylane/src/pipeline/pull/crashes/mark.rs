@@ -17,7 +17,7 @@ use crate::pipeline::pull::queue::note;
 
 const PREFIX: &str = ";crash=";
 
-pub(crate) const LENGTH_MAX: usize = 512;
+const LENGTH_MAX: usize = 512;
 /// The characters of commit metadata that are reserved for a mark.
 pub(crate) const RESERVED: usize = note::room_for(LENGTH_MAX);
 /// No call is added to a longer mark. The rest is for fields that grow.

@@ -91,7 +91,7 @@ impl Queue {
         // With outputs, what an owner without marks has stored must stay covered.
         let has_outputs = self.reading().is_some_and(|it| it.epoch.outputs.are_possible());
         let stored = if has_outputs { split(self.committer.metadata()).0.len() } else { 0 };
-        most.saturating_sub(RESERVED).max(stored).min(most)
+        (most - RESERVED.min(most / 2)).max(stored).min(most)
     }
 
     /// Adds the mark to commit metadata. Without room for it, the queue continues without evidence.

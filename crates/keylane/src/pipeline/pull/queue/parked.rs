@@ -77,13 +77,12 @@ impl Queue {
         &mut self,
         found: &Backlogs,
         is_idle: bool,
-        seeks_tenants: bool,
         turn: &mut Turn<'_>,
     ) {
         let (has_budget, is_blocked) = (self.has_budget(), is_idle && self.has_backlog());
         let Some(reading) = self.reading_mut().filter(|_| has_budget) else { return };
         if turn.config.parks() {
-            reading.park(found, is_idle || seeks_tenants, turn.budget);
+            reading.park(found, is_idle || turn.config.tenants.is_some(), turn.budget);
         }
         if is_blocked {
             self.note_blocking(found, turn);

@@ -31,6 +31,8 @@ pub(crate) struct Isolator {
     engaged: Option<usize>,
     idles_until: Option<Instant>,
     has_success: bool,
+    /// A call has returned.
+    has_result: bool,
     next_due: Option<Instant>,
 }
 
@@ -46,6 +48,7 @@ impl Isolator {
             engaged: None,
             idles_until: None,
             has_success: false,
+            has_result: false,
             next_due: None,
         }
     }
@@ -107,7 +110,11 @@ impl Isolator {
         let has_suspects =
             |&slot: &usize| queues.all[slot].evidence().is_some_and(|it| it.suspects() > 0);
         if !self.has_success && (active > 0 || slots.iter().any(has_suspects)) {
-            self.has_success = turn.shards.iter().any(|it| it.shard.lock().stats().succeeded > 0);
+            for cell in turn.shards.iter() {
+                let shard = cell.shard.lock();
+                self.has_success |= shard.stats().succeeded > 0;
+                self.has_result |= !shard.stats().call_us.is_empty();
+            }
         }
         let mut turnstiles = queues.all.iter().filter_map(|queue| queue.turnstile());
         if self.has_success {
@@ -117,7 +124,7 @@ impl Isolator {
             || turnstiles.any(|it| !it.requests(1).is_empty())
             || has_running(turn)
         {
-            Witness::Pending
+            if self.has_result { Witness::Failing } else { Witness::Pending }
         } else {
             Witness::None
         }

@@ -15,10 +15,6 @@ use crate::pipeline::execute::thread_state::ThreadState;
 use crate::pipeline::flow::permits::Permits;
 use crate::pipeline::shard::{Backlogs, SpillPlan, Sweep};
 
-mod turnover;
-
-use self::turnover::Turnover;
-
 const SOON: Duration = Duration::from_millis(1);
 
 /// The interval of sweeps that only look for head-of-line blocking.
@@ -47,7 +43,6 @@ pub(super) struct Parking {
     writes_until: Instant,
     /// The last disk error, and the end of its backoff.
     failure: Option<(String, Instant)>,
-    turnover: Turnover,
 }
 
 impl Parking {
@@ -62,7 +57,6 @@ impl Parking {
             is_spilling: false,
             writes_until,
             failure: None,
-            turnover: Turnover::new(now),
         }
     }
 
@@ -89,13 +83,9 @@ impl SourceLoop {
             return;
         }
         self.parking.next_at = now + if self.config.parks() { SOON } else { RARELY };
-        let finished =
-            self.counters.admitted.saturating_sub(self.budget.in_flight().messages as u64);
-        let is_fast = self.config.tenants.is_some() && self.parking.turnover.is_fast(finished, now);
-        let mut is_idle = is_scarce && !is_fast && self.has_idle_worker();
+        let mut is_idle = is_scarce && self.has_idle_worker();
         // A quiet tenant's message may be anywhere behind a busy tenant's backlog.
-        let seeks_tenants = self.config.tenants.is_some() && !is_fast;
-        let reads_ahead = is_scarce && seeks_tenants && self.shared.gate.admits();
+        let reads_ahead = is_scarce && self.config.tenants.is_some() && self.shared.gate.admits();
         if !is_idle && !is_active && !reads_ahead {
             return;
         }
@@ -122,7 +112,7 @@ impl SourceLoop {
         let has_parked = is_active || !sweep.epochs.is_empty();
         for queue in queues.iter_mut().take_while(|_| has_parked) {
             let found = queue.reading().and_then(|it| sweep.epochs.get(&it.epoch.number));
-            queue.swept(found.unwrap_or(&nothing), is_idle, seeks_tenants, &mut turn);
+            queue.swept(found.unwrap_or(&nothing), is_idle, &mut turn);
             if found.is_some_and(|found| queue.occupies_reserves(found, &turn)) {
                 evicted = Some(queue.id);
             }

@@ -6,7 +6,7 @@ use super::Evidence;
 use crate::pipeline::pull::crashes::mark::{Stage, State};
 use crate::pipeline::shared::turnstile::Turnstile;
 
-/// An accused message waits this long for another one to succeed; the others may only fail or hang.
+/// An accused message waits this long for another one to succeed; the others may only fail.
 /// Then it has its trial if it is vouched for. Otherwise it runs without being blamed for a crash: all
 /// keys may be accused, after a release in which every call aborted.
 const WAITS_FOR_SUCCESS: Duration = Duration::from_secs(20);
@@ -26,6 +26,8 @@ pub(crate) enum Witness {
     Succeeded,
     /// Others are running or waiting.
     Pending,
+    /// The same, and some have returned without success.
+    Failing,
     None,
 }
 
@@ -42,7 +44,8 @@ impl Evidence {
         let candidates = self.mark.entries.iter().filter_map(|(&offset, entry)| {
             let is_witnessed = match witness {
                 Witness::Succeeded => true,
-                Witness::Pending => entry.is_vouched && has_waited,
+                Witness::Pending => false,
+                Witness::Failing => entry.is_vouched && has_waited,
                 Witness::None => entry.is_vouched,
             };
             let need = match entry.stage {
