@@ -21,6 +21,8 @@ mod rule;
 struct Layer {
     rules: Vec<Rule>,
     limits: Limits,
+    /// When the admin API created the file, if it did. The text sorts by time.
+    created: Option<String>,
 }
 
 pub(crate) enum Change {
@@ -37,6 +39,24 @@ impl Layer {
 
     fn engine_rules(&self) -> Result<Vec<keylane::Rule>, String> {
         self.rules.iter().map(Rule::to_engine).collect()
+    }
+
+    /// Parses the next version of this layer's file.
+    ///
+    /// A member that starts while the file is missing does not know the rules that it had. The file that
+    /// such a member creates must not lift them on the members that do.
+    fn next(&self, text: &str, path: &Path) -> Result<Self, String> {
+        let next = file::parse(text, path).map_err(|error| error.to_string())?;
+        let is_complete = self.rules.iter().all(|rule| next.has(&rule.id))
+            && next.limits.over(self.limits) == next.limits;
+        if next.created > self.created && !is_complete {
+            let advice = "add them, or delete its first line to drop them";
+            Err(format!(
+                "{} was created anew without earlier rules or limits; {advice}",
+                path.display()
+            ))?;
+        }
+        Ok(next)
     }
 
     /// Returns this layer without what the change replaces.
@@ -108,7 +128,7 @@ pub(crate) struct Controls {
 
 impl Controls {
     pub(crate) fn new(configured: Limits) -> Self {
-        let applied = Layer { rules: Vec::new(), limits: configured };
+        let applied = Layer { limits: configured, ..Layer::default() };
         Self { configured, applied, ..Self::default() }
     }
 
@@ -152,7 +172,7 @@ impl Controls {
     fn enforce(&mut self, consumer: &Consumer, stored: Layer, local: Layer) -> Result<(), String> {
         let rules = stored.rules.iter().filter(|rule| !local.has(&rule.id)).chain(&local.rules);
         let limits = local.limits.over(stored.limits).over(self.configured);
-        let wanted = Layer { rules: rules.cloned().collect(), limits };
+        let wanted = Layer { rules: rules.cloned().collect(), limits, created: None };
         let rules =
             (wanted.rules != self.applied.rules).then(|| wanted.engine_rules()).transpose()?;
         limits.apply(self.applied.limits, consumer).map_err(|error| error.to_string())?;
@@ -178,8 +198,7 @@ impl Controls {
             return;
         }
         let path = watched.path.clone();
-        let stored = text.and_then(|text| file::parse(&text, &path).map_err(|it| it.to_string()));
-        let applied = stored.and_then(|stored| {
+        let applied = text.and_then(|text| self.stored.next(&text, &path)).and_then(|stored| {
             let local = self.local_beside(&stored);
             self.enforce(consumer, stored, local).map_err(|it| self.invalid_file(it).to_string())
         });
@@ -197,6 +216,7 @@ impl Controls {
         Layer {
             rules: self.local.rules.iter().filter(|it| !new.contains(&&it.id)).cloned().collect(),
             limits: self.local.limits.without_changed(self.stored.limits, stored.limits),
+            created: None,
         }
     }
 
@@ -230,8 +250,8 @@ impl Controls {
         let writer = file::Writer::lock(&path).map_err(unwritable)?;
         // Another member or an operator may have changed the file since the last poll.
         let text = watched.read()?;
-        let (exists, mut text) = (text.is_some(), text.unwrap_or_default());
-        let mut stored = file::parse(&text, &path).map_err(|error| error.to_string())?;
+        let (exists, mut text) = (text.is_some(), text.unwrap_or_else(file::new_text));
+        let mut stored = self.stored.next(&text, &path)?;
         let is_needed = match change {
             Change::Add(rule) => !stored.rules.contains(rule),
             _ => stored.with(change) != stored,
@@ -240,6 +260,8 @@ impl Controls {
             text = file::edit(&text, &stored, change)?;
             stored = file::parse(&text, &path).map_err(|error| error.to_string())?;
         }
+        // A file that is not created has no time of creation.
+        stored.created.take_if(|_| !exists && !is_needed);
         let before = (self.stored.clone(), self.local.clone());
         let local = self.local_beside(&stored).without(change);
         self.enforce(consumer, stored, local).map_err(|it| self.invalid_file(it).to_string())?;

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -15,6 +15,11 @@ use crate::{Error, Settings};
 
 const LOCK_RETRY: Duration = Duration::from_millis(10);
 const LOCK_ATTEMPTS: u32 = 500;
+const CREATED: &str = "# Created by the admin API at ";
+
+pub(super) fn new_text() -> String {
+    format!("{CREATED}{}\n", humantime::format_rfc3339_millis(SystemTime::now()))
+}
 
 pub(super) fn read(path: &Path) -> Result<String, String> {
     fs::read_to_string(path).map_err(|error| format!("read {}: {error}", path.display()))
@@ -45,7 +50,8 @@ pub(super) fn parse(text: &str, path: &Path) -> Result<Layer, Error> {
         }
         rules.push(rule);
     }
-    Ok(Layer { rules, limits })
+    let created = text.lines().next().and_then(|line| line.strip_prefix(CREATED)).map(Into::into);
+    Ok(Layer { rules, limits, created })
 }
 
 /// Returns the text with the change. `stored` is the parsed form of `text`.

@@ -229,11 +229,11 @@ fn a_tenants_rule_covers_all_of_its_keys_and_shows_in_the_status() {
 }
 
 #[test]
-fn a_missing_file_is_created_only_by_a_change_on_a_member_that_never_saw_it() {
+fn a_file_that_a_new_member_creates_takes_no_rules_from_the_others() {
     let file = RulesFile::new(PAUSE_A);
     let running = file.start(&Topic::new());
     fs::remove_file(&file.path).unwrap();
-    let new = file.start(&Topic::new());
+    let [new, peer] = [(); 2].map(|()| file.start(&Topic::new()));
     assert_eq!(new.post("/rules/remove", json!({ "id": "p" })).summary(), "404 no_rule");
     let add = |member: &Member, id| {
         member.post("/rules/add", json!({ "id": id, "key": id, "action": "pause" })).summary()
@@ -243,7 +243,29 @@ fn a_missing_file_is_created_only_by_a_change_on_a_member_that_never_saw_it() {
     assert_eq!((rules(&running), rules(&new)), (json!([["p", true], ["q", false]]), json!([])));
     assert_eq!(new.get("/rules")["rules_file"]["error"], Value::Null);
     assert_eq!(add(&new, "r"), "200 durable=true");
-    until("the new file", || rules(&running) == json!([["r", true], ["q", false]]));
-    running.stop();
-    new.stop();
+    until("the new file", || rules(&peer) == json!([["r", true]]));
+    let error = || running.get("/rules")["rules_file"]["error"].to_string();
+    until("the problem", || error().contains("was created anew"));
+    assert_eq!(add(&running, "s"), "200 durable=false");
+    assert_eq!(rules(&running), json!([["p", true], ["q", false], ["s", false]]));
+
+    file.write(&format!("{}{PAUSE_A}", file.text()));
+    until("the restored rule", || error() == "null");
+    assert_eq!(new.post("/rules/remove", json!({ "id": "p" })).summary(), "200 durable=true");
+    until("its removal", || rules(&running) == json!([["r", true], ["q", false], ["s", false]]));
+    _ = [running, new, peer].map(Member::stop);
+}
+
+#[test]
+fn a_new_file_drops_the_limits_of_a_deleted_one_only_without_its_first_line() {
+    let file = RulesFile::new("limits.concurrency_limit = 3");
+    let running = file.start(&Topic::new());
+    fs::remove_file(&file.path).unwrap();
+    let new = file.start(&Topic::new());
+    new.post("/limit", json!({ "rate_limit": { "per_second": 5 } }));
+    until("the problem", || running.get("/health").to_string().contains("was created anew"));
+    assert_eq!(running.metrics().flow.concurrency_limit, Some(3));
+    file.write(file.text().split_once('\n').unwrap().1);
+    until("the new limits", || running.metrics().flow.concurrency_limit == Some(1_000));
+    _ = [running, new].map(Member::stop);
 }
