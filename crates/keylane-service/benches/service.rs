@@ -3,20 +3,25 @@
 //! `routing`: throughput with `key_field`, as a share of that with the message's key. The field comes
 //! first in 1 kB. One handler decodes the JSON; the other does nothing, which is the worst case.
 //!
-//! `polling`: throughput while a client polls as the status page does, as a share of that without it, in
-//! alternating periods of one consumer. `incident`: the same with 1,000 partitions and 100,000 blocked
-//! keys. The time that the responses took bounds how long the consumer stalled.
+//! `polling`: the share of the throughput that is lost to a client that polls as the status page does.
+//! `incident`: the same with 1,000 partitions and 100,000 blocked keys. Throughput drifts by more than a
+//! poll costs, so only the short window of each poll is compared, with the windows before and after it.
+//! The control is the same figure for windows without a poll, and shows the noise.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
 use std::hint::black_box;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use keylane_service::{Bytes, Message, Outcome, Running, Service, Settings};
+use keylane_service::{Bytes, Message, Outcome, Service, Settings};
 use keylane_testkit::memory::MemoryTopic;
 use tokio::runtime::Runtime;
 
 const KEYS: usize = 10_000;
+
+/// Counted here, because reading the consumer's metrics is part of what a poll costs.
+static HANDLED: AtomicU64 = AtomicU64::new(0);
 
 #[derive(serde::Deserialize)]
 #[expect(dead_code, reason = "decoding is the work")]
@@ -48,10 +53,10 @@ fn main() {
         routing(&runtime, size(400_000, 800), size(7, 1));
     }
     if runs("polling") {
-        polling(&runtime, (8, 0), second, (2, size(11, 1)));
+        polling(&runtime, (8, 0), second, size(10, 1));
     }
     if runs("incident") {
-        polling(&runtime, (size(1_000, 10), 100), second, (10, size(3, 1)));
+        polling(&runtime, (size(1_000, 10), 100), second, size(18, 1));
     }
 }
 
@@ -119,8 +124,7 @@ fn done<T>(value: &T) -> Outcome {
     Outcome::Done
 }
 
-fn polling(runtime: &Runtime, shape: (u32, u32), second: Duration, periods: (u32, u32)) {
-    let ((queues, stuck), (seconds, rounds)) = (shape, periods);
+fn polling(runtime: &Runtime, (queues, stuck): (u32, u32), second: Duration, polls: u32) {
     let blocked = u64::from(queues * stuck);
     let topic = topic(queues, 1 << 40, stuck.into());
     let settings = settings().set_default("in_flight_max", 10_000 + 3 * blocked);
@@ -128,43 +132,56 @@ fn polling(runtime: &Runtime, shape: (u32, u32), second: Duration, periods: (u32
         Service::new(settings.set_default("span_max", 1_u64 << 32)).source(topic.source());
     let launch = service.run((), async |payload, _| match payload.is_empty() {
         true => Outcome::TryLater(Duration::from_secs(3_600)),
-        false => done(&serde_json::from_slice::<Event>(&payload).ok()),
+        false => {
+            HANDLED.fetch_add(1, Ordering::Relaxed);
+            done(&serde_json::from_slice::<Event>(&payload).ok())
+        }
     });
     let running = launch.start().expect("the settings are valid");
     while running.consumer().metrics().flow.postponed < blocked {
         sleep(second / 10);
     }
-    let (mut rates, mut shares, mut waits) = (Vec::new(), Vec::new(), Vec::new());
-    for _ in 0..rounds {
-        let (without, _) = period(&running, false, second * 2, seconds / 2);
-        let (with, wait) = period(&running, true, second * 2, seconds / 2);
-        rates.push(without);
-        shares.push(with / without);
-        waits.push(wait * 100.0);
+    let address = running.admin_address().expect("the admin API is on");
+    let client = ureq::Agent::config_builder().proxy(None).build().new_agent();
+    let poll = || {
+        for path in ["status?cached=true", "blocked?cached=true"] {
+            let response = client.get(format!("http://{address}/{path}")).call();
+            black_box(response.and_then(|mut it| it.body_mut().read_to_vec()).expect("a response"));
+        }
+    };
+    sleep(second);
+    let (first, began) = (HANDLED.load(Ordering::Relaxed), Instant::now());
+    let (mut lost, mut noise) = (0.0, 0.0);
+    for round in 1..=polls {
+        lost += seconds_lost(second, poll);
+        noise += seconds_lost(second, || ());
+        sleep((2 * second * round).saturating_sub(began.elapsed()));
     }
-    let (rate, share, wait) = (median(rates), median(shares), median(waits));
+    let seconds = began.elapsed().as_secs_f64();
+    let rate = (HANDLED.load(Ordering::Relaxed) - first) as f64 / seconds;
+    let [lost, noise] = [lost, noise].map(|it| 100.0 * it / seconds);
     println!(
-        "{queues} partitions, {blocked} blocked keys: {rate:.0} msg/s; share while polled {share:.3}; \
-         responses took {wait:.2} % of the time"
+        "{queues} partitions, {blocked} blocked keys: {rate:.0} msg/s; \
+         polling costs {lost:.2} %; control {noise:.2} %"
     );
     runtime.block_on(running.stop()).expect("it stops");
 }
 
-/// Returns the throughput, and the share of the time that requests took.
-fn period(running: &Running, polls: bool, interval: Duration, intervals: u32) -> (f64, f64) {
-    let address = running.admin_address().expect("the admin API is on");
-    let client = ureq::Agent::config_builder().proxy(None).build().new_agent();
-    let succeeded = || running.consumer().metrics().succeeded;
-    let (before, began, mut waited) = (succeeded(), Instant::now(), Duration::ZERO);
-    for _ in 0..intervals {
-        let asked = Instant::now();
-        for path in ["status?cached=true", "blocked?cached=true"].into_iter().filter(|_| polls) {
-            let response = client.get(format!("http://{address}/{path}")).call();
-            black_box(response.and_then(|mut it| it.body_mut().read_to_vec()).expect("a response"));
-        }
-        waited += asked.elapsed();
-        sleep(interval.saturating_sub(asked.elapsed()));
-    }
-    let took = began.elapsed();
-    ((succeeded() - before) as f64 / took.as_secs_f64(), waited.div_duration_f64(took))
+/// Returns how many seconds of the consumer's work an action costs, its aftermath included.
+fn seconds_lost(second: Duration, action: impl FnOnce()) -> f64 {
+    let before = window(|| sleep(second / 4));
+    let (handled, seconds) = window(|| {
+        action();
+        sleep(second / 20);
+    });
+    let after = window(|| sleep(second / 4));
+    let usual = (before.0 + after.0) / (before.1 + after.1);
+    seconds - handled / usual
+}
+
+/// Returns the number of messages that were handled during `wait`, and its length in seconds.
+fn window(wait: impl FnOnce()) -> (f64, f64) {
+    let (first, began) = (HANDLED.load(Ordering::Relaxed), Instant::now());
+    wait();
+    ((HANDLED.load(Ordering::Relaxed) - first) as f64, began.elapsed().as_secs_f64())
 }
