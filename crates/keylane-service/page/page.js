@@ -94,7 +94,7 @@ const tenantTable = new Table($("#tenants"), (it, n) => it.tenant_hex ?? n, [
   number("Oldest", (it) => it.age || null, duration),
   number("Weight", (it) => it.weight),
   { label: "Last error", kind: "wide", text: (it) => it.error },
-  button(() => "Actions", actOnTenant),
+  button(() => "Actions", (it) => actOnName(it, "tenant", "Tenant", tenantName(it))),
 ], render);
 
 const ruleTable = new Table($("#rules"), (it) => it.id, [
@@ -108,7 +108,7 @@ const ruleTable = new Table($("#rules"), (it) => it.id, [
 const hotTable = new Table($("#hot"), (it, n) => n, [
   { label: "Key", kind: "key", text: keyName },
   number("Handler time", (it) => it.busy, duration),
-  button(() => "Actions", (it) => confirmRule("key", it.key)),
+  button(() => "Actions", (it) => actOnName(it, "key", "Key", keyName(it))),
 ], render);
 
 function finishedAbove({ committed, watermark, finished_above }) {
@@ -391,24 +391,23 @@ function ruleChoices(target) {
   ].filter(Boolean);
 }
 
-/** Asks for the rule's key or tenant, starting with `name`. */
-function confirmRule(kind, name) {
+/** Asks for the rule's key or tenant. */
+function confirmRule(kind) {
   $("#target-kind").value = kind;
-  $("#target-name").value = name ?? "";
+  $("#target-name").value = "";
   openDialog({ title: "Add a rule", asksTarget: true, choices: ruleChoices() });
 }
 
-/** The displayed name of a key or tenant is exact only if it is short text. */
+/** The displayed name of a key or tenant is exact only if it is short text. The API refuses look-alikes. */
 function exactTarget(entry, kind) {
   const [name, hex] = [entry[kind], entry[`${kind}_hex`]];
   const bytes = Array.from(new TextEncoder().encode(name ?? ""), (byte) => byte.toString(16).padStart(2, "0"));
-  return bytes.join("") === hex ? { [kind]: name ?? "" } : { [`${kind}_hex`]: hex };
+  return bytes.join("") === hex && !/[\\…(]/.test(name) ? { [kind]: name ?? "" } : { [`${kind}_hex`]: hex };
 }
 
-function actOnTenant(entry) {
-  if (entry.tenant_hex == null) return confirmRule("tenant", entry.tenant);
-  const choices = ruleChoices(exactTarget(entry, "tenant"));
-  openDialog({ title: "Tenant", subject: tenantName(entry), detail: entry.error, choices });
+function actOnName(entry, kind, title, subject) {
+  if (entry[`${kind}_hex`] == null) return confirmRule(kind);
+  openDialog({ title, subject, detail: entry.error, choices: ruleChoices(exactTarget(entry, kind)) });
 }
 
 function actOnKey(entry) {

@@ -86,7 +86,7 @@
 //! | request | parameters or body |
 //! | --- | --- |
 //! | `GET /status` | `cached=true` accepts a snapshot that is up to 10 s old, for polling |
-//! | `GET /blocked` | `limit`, `after_queue`, `after_offset`, `key`, `queue`, `cached` |
+//! | `GET /blocked` | `limit`, `after_queue`, `after_offset`, `key`, `key_hex`, `queue`, `cached` |
 //! | `GET /rules`, `/health`, `/metrics` | |
 //! | `POST /rules/add` | a [rule](#rules) as JSON; it replaces one with the same `id` |
 //! | `POST /rules/remove` | `{"id": "flood"}` |
@@ -106,12 +106,15 @@
 //! of a change. An invalid file prevents the start; later it keeps the previous rules in force and
 //! raises the problem `rules_file`. The admin API writes its changes to this file, if it can.
 //!
+//! If the file is missing at the start, the first change creates it. A member that has rules or limits
+//! from an earlier file treats the new one as invalid until it includes them, or its first line is deleted.
+//!
 //! ```toml
 //! [limits]  # concurrency_limit, rate_limit, key_rate_limit; these override the settings
 //! rate_limit = { per_second = 500 }
 //!
 //! [[rules]]
-//! tenant = "acme"  # or key; tenant_hex and key_hex for other bytes
+//! tenant = "acme"  # or key; tenant_hex and key_hex for a name that is shown escaped or cut
 //! action = "limit"  # with rate; for a tenant also concurrency and weight
 //! rate = { per_second = 5 }
 //!

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::Error;
 use crate::launch::Builder;
 pub(crate) use limits::{Limit, Limits, RateSpec};
-pub(crate) use rule::{Rule, limits as tenant_limits};
+pub(crate) use rule::{Rule, from_hex, limits as tenant_limits};
 
 mod file;
 mod limits;

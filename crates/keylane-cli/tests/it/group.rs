@@ -67,7 +67,9 @@ fn blocked_keys_are_listed_in_pages_and_unblocked_on_their_owner() {
         (blocked("--tenant of-broken-1199").len() == 1).then_some(())
     });
 
-    until("a tenant whose text is cut is found", || blocked(&format!("--tenant of-{long}")).pop());
+    let find_long = || blocked(&format!("--tenant of-{long}")).pop();
+    let hex = until("a tenant whose text is cut is found", find_long)["tenant_hex"].take();
+    assert_eq!(blocked(&format!("--tenant-hex {}", hex.as_str().unwrap())).len(), 1);
 
     let table = until("the hostile key and its error are listed", || {
         let [table, _] = shell.run(&format!("blocked {group} --partition b/0"), 0);
@@ -127,7 +129,8 @@ fn changes_reach_the_members_that_respond_and_name_the_others() {
     until("the ends are listed", || {
         let add = format!("rules add skip --key k --until end --dry-run {group}");
         let notes = String::from_utf8(shell.command(&add).output().unwrap().stderr).unwrap();
-        notes.contains("covers only a/0 below 2, b/0 below 2").then_some(())
+        let covered = notes.contains("covers only a/0 below 2, b/0 below 2");
+        covered.then(|| assert!(notes.contains("such as a/1 or b/1, is not covered"), "{notes}"))
     });
     shell.fails(&format!("status {partial}"), 1, "1 of 2 members did not respond");
     shell.run(&format!("{add} {group}"), 0);
@@ -152,6 +155,51 @@ fn changes_reach_the_members_that_respond_and_name_the_others() {
     shell.fails("status", 2, "--admin");
     shell.fails(&format!("rules add skip --key k {group}"), 2, "--until");
     shell.fails(&format!("rules add pause --key k --until now {group}"), 2, "only for skip");
+}
+
+#[test]
+fn a_binary_or_long_key_is_selected_by_its_hex_form_and_not_by_its_text() {
+    if member::is_this_process() {
+        return member::serve();
+    }
+    let shell = &Shell::new();
+    let long = "k".repeat(600);
+    let keys = [&b"\xff\x00id"[..], long.as_bytes(), b"two\nlines", b" padded", br"a\x41", br"a\n"];
+    let log = Log::open(shell.path("log")).unwrap();
+    log.ensure_topic("t", 1).unwrap();
+    for key in keys.iter().chain(&keys) {
+        // Without a dead-letter topic, a malformed message blocks its key.
+        log.producer("t").unwrap().send(&Record::new().with_key(key).with_payload(b"?")).unwrap();
+    }
+    drop(log);
+    let settings = [
+        ("TOPIC", "t"),
+        ("GROUP", "g"),
+        ("LOG__FOLDER", "log"),
+        ("CIRCUIT_BREAKER", "false"),
+        ("FAILURE__BACKOFF__FIRST", "30m"),
+        ("FAILURE__BACKOFF__MAX", "30m"),
+    ];
+    let member = Member::start(shell, member::BY_MESSAGE_KEY, &settings);
+    let group = format!("--admin {}", member.address);
+    let blocked = |options: &str| shell.json(&format!("blocked {group} {options}"));
+    until("every key is blocked", || (blocked("").len() == keys.len()).then_some(()));
+
+    let [table, _] = shell.run(&format!("blocked {group}"), 0);
+    let rows: Vec<_> = table.lines().skip(1).collect();
+    for (offset, row) in rows[..5].iter().enumerate() {
+        let (text, hex) = (row.split("  ").next().unwrap(), row.rsplit(' ').next().unwrap());
+        for command in ["blocked", "unblock skip", "rules add pause"] {
+            let mut command = shell.command(&format!("{command} {group} --key"));
+            let errors = String::from_utf8(command.arg(text).output().unwrap().stderr).unwrap();
+            assert!(errors.contains("use --key-hex"), "{text}: {errors}");
+        }
+        assert_eq!(field(&blocked(&format!("--key-hex {hex}")), "offset"), json!([offset]));
+        shell.run(&format!("unblock skip {group} --key-hex {hex}"), 0);
+        shell.run(&format!("rules add skip {group} --key-hex {hex} --until +1h"), 0);
+    }
+    until("one key is left", || (field(&blocked(""), "offset") == json!([5])).then_some(()));
+    assert_eq!(blocked(r"--key a\n").len(), 1, "a backslash alone is ordinary text");
 }
 
 /// A server that is not a member, and responds to every request with a page.

@@ -11,18 +11,21 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
-use keylane::{BlockedKey, Metrics, Offset, QueueMetrics, ShownKey, TenantStatus};
+use keylane::{BlockedKey, HotKey, Metrics, Offset, QueueMetrics, ShownKey, TenantStatus};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Inner;
 use super::refusal::{Refusal, Responded, assigned, blocking};
+use crate::rules::from_hex;
 use crate::source::Subscription;
 
 const PROBLEMS_MAX: usize = 100;
 const TENANTS_MAX: usize = 100;
 const PAGE_MAX: usize = 1_000;
 const HEX_KEY_MAX: usize = 4 << 10;
+/// The engine reports only this much of a hot key.
+const HOT_KEY_MAX: usize = 256;
 /// The shortest time that `latency.recent` covers.
 const WINDOW_MIN: Duration = Duration::from_secs(1);
 
@@ -96,7 +99,7 @@ fn respond(
     cache_key: Option<String>,
     make: impl FnOnce() -> Result<Value, Refusal>,
 ) -> Responded {
-    let make = || make().map(|json| Bytes::from(json.to_string()));
+    let make = || make().map(|json| Bytes::from(serde_json::to_vec(&json).unwrap_or_default()));
     let body = match cache_key {
         Some(key) => inner.cache.get_or_make(key, make)?,
         None => make()?,
@@ -134,7 +137,6 @@ fn snapshot(inner: &Inner) -> Value {
     let rest = json!({
         "member": inner.member.identity,
         "time_ms": time_ms,
-        "health": health,
         "problems_total": problems_total,
         "paused": metrics.paused,
         "dead_letters": inner.member.has_sink,
@@ -144,12 +146,14 @@ fn snapshot(inner: &Inner) -> Value {
         "breaker": { "state": flow.breaker, "openings": flow.breaker_openings },
         "crashes": metrics.crashes,
         "limits": limits,
-        "partitions": metrics.queues.iter().map(partition).collect::<Value>(),
-        "hot_keys": metrics.hot_keys,
+        "hot_keys": metrics.hot_keys.iter().map(hot_key).collect::<Value>(),
         "tenants": tenants.iter().take(TENANTS_MAX).map(tenant).collect::<Value>(),
         "tenants_total": tenants.len(),
     });
     extend(&mut status, rest);
+    // `json!` would copy these large values.
+    status["partitions"] = metrics.queues.iter().map(partition).collect();
+    status["health"] = health;
     status
 }
 
@@ -202,23 +206,30 @@ fn partition(queue: &QueueMetrics) -> Value {
     })
 }
 
+fn hot_key(HotKey { key, busy, .. }: &HotKey) -> Value {
+    let is_cut = key.bytes().is_some_and(|bytes| bytes.len() >= HOT_KEY_MAX);
+    let (text, hex) =
+        if is_cut { (json!(format!("{key}…")), None) } else { (json!(key), hex(key)) };
+    json!({ "key": text, "key_hex": hex, "busy": busy.as_secs_f64() })
+}
+
 fn tenant(status: &TenantStatus) -> Value {
     let mut json = json!(status);
-    json["tenant_hex"] = hex(&status.tenant);
+    json["tenant_hex"] = hex(&status.tenant).into();
     json
 }
 
 /// Returns the engine's health with the rules file's problem, and the number of all problems.
 fn health_with(inner: &Inner, problems_max: usize) -> (Value, usize) {
-    let health = inner.consumer.health();
+    let mut health = inner.consumer.health();
     let of_file = inner.controls.lock().file_error().map(|error| {
         let what = format!("the previous rules and limits stay in force: {error}");
         json!({ "kind": "rules_file", "queue": null, "what": what, "lasting": null })
     });
     let total = health.problems.len() + of_file.iter().len();
-    let problems = of_file.into_iter().chain(health.problems.iter().map(|it| json!(it)));
+    let problems = std::mem::take(&mut health.problems).into_iter().map(|it| json!(it));
     let mut json = json!(health);
-    json["problems"] = problems.take(problems_max).collect();
+    json["problems"] = of_file.into_iter().chain(problems).take(problems_max).collect();
     (json, total)
 }
 
@@ -240,7 +251,9 @@ pub(super) struct Page {
     after_queue: Option<String>,
     after_offset: Option<u64>,
     limit: Option<usize>,
+    /// The key, or the text that is shown in its place.
     key: Option<String>,
+    key_hex: Option<String>,
     queue: Option<String>,
     #[serde(default)]
     cached: bool,
@@ -265,16 +278,20 @@ impl Page {
             _ => return Err(Refusal::invalid("after_queue and after_offset go together")),
         };
         let limit = self.limit.unwrap_or(100).min(PAGE_MAX);
-        let is_filtered = self.key.is_some() || self.queue.is_some();
+        let is_filtered = self.key.is_some() || self.key_hex.is_some() || self.queue.is_some();
         let keys = inner.consumer.blocked_keys(after, if is_filtered { usize::MAX } else { limit });
-        let is_wanted = |blocked: &&BlockedKey| {
-            self.key.as_ref().is_none_or(|key| blocked.key.bytes() == Some(key.as_bytes()))
-                && self.queue.as_ref().is_none_or(|queue| blocked.queue.to_string() == *queue)
+        let exact = self.key_hex.as_deref().map(from_hex).transpose().map_err(Refusal::invalid)?;
+        let is_wanted = |BlockedKey { key, queue, .. }: &&BlockedKey| {
+            let is_shown_as = |text: &str| text.starts_with('"') && json!(key) == text;
+            let is_named = |it: &String| key.bytes() == Some(it.as_bytes()) || is_shown_as(it);
+            self.key.as_ref().is_none_or(is_named)
+                && exact.as_deref().is_none_or(|exact| key.bytes() == Some(exact))
+                && self.queue.as_ref().is_none_or(|name| queue.to_string() == *name)
         };
         let describe = |blocked: &BlockedKey| {
             let mut json = json!(blocked);
-            json["key_hex"] = hex(&blocked.key);
-            json["tenant_hex"] = blocked.tenant.as_ref().map(hex).into();
+            json["key_hex"] = hex(&blocked.key).into();
+            json["tenant_hex"] = blocked.tenant.as_ref().and_then(hex).into();
             json
         };
         Ok(keys.iter().filter(is_wanted).take(limit).map(describe).collect())
@@ -282,9 +299,9 @@ impl Page {
 }
 
 /// Returns the exact bytes of a key or tenant, whose text may be shortened or escaped.
-fn hex(key: &ShownKey) -> Value {
+fn hex(key: &ShownKey) -> Option<String> {
     let bytes = key.bytes().filter(|bytes| bytes.len() <= HEX_KEY_MAX);
-    bytes.map(|it| it.iter().map(|byte| format!("{byte:02x}")).collect::<String>()).into()
+    bytes.map(|it| it.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 #[cfg(test)]

@@ -84,6 +84,9 @@ impl Rule {
 
     fn subject(&self) -> Result<(&'static str, Vec<u8>), String> {
         match (&self.key, &self.key_hex, &self.tenant, &self.tenant_hex) {
+            (Some(name), ..) | (_, _, Some(name), _) if is_stand_in(name) => Err(format!(
+                "{name:?} is how an escaped, cut or hidden name is shown; use key_hex or tenant_hex"
+            )),
             (Some(key), None, None, None) => Ok(("key", key.clone().into_bytes())),
             (None, Some(hex), None, None) => Ok(("key", from_hex(hex)?)),
             (None, None, Some(tenant), None) => Ok(("tenant", tenant.clone().into_bytes())),
@@ -120,7 +123,16 @@ pub(crate) fn limits(rate: Option<RateSpec>, calls: Option<usize>, weight: Optio
     weight.into_iter().fold(calls.into_iter().fold(limits, Limits::concurrency), Limits::weight)
 }
 
-fn from_hex(hex: &str) -> Result<Vec<u8>, String> {
+/// Returns whether this looks like the text that is shown in place of a name, which matches no message.
+fn is_stand_in(name: &str) -> bool {
+    let is_byte = |rest: &str| rest.get(..2).is_some_and(|it| from_hex(it).is_ok());
+    name.split(r"\x").skip(1).any(is_byte)
+        || [r"\u{", "… ("].iter().any(|mark| name.contains(mark))
+        || name.ends_with('…')
+        || ["(hidden)", "(no key)"].contains(&name)
+}
+
+pub(crate) fn from_hex(hex: &str) -> Result<Vec<u8>, String> {
     let digit = |byte: u8| u8::try_from(char::from(byte).to_digit(16)?).ok();
     let byte = |pair: &[u8]| Some(digit(pair[0])? << 4 | digit(*pair.get(1)?)?);
     let bytes: Option<_> = hex.as_bytes().chunks(2).map(byte).collect();

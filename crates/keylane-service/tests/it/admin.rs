@@ -262,3 +262,22 @@ fn a_former_owner_resumes_a_partition_that_it_paused() {
     topic.await_commit(2);
     member.stop();
 }
+
+#[test]
+fn a_hot_key_has_its_exact_bytes_unless_it_may_be_cut() {
+    let topic = Topic::new();
+    ["a\n", &"b".repeat(300)].into_iter().for_each(|key| topic.send(key, ""));
+    let member = Member::start(topic.service(&[]).run((), async |_, call| {
+        call.cancelled().await;
+        Outcome::Done
+    }));
+    let keys = || -> Vec<Value> {
+        let status = member.get("/status");
+        status["hot_keys"].as_array().unwrap().iter().map(|it| pick(it, "key key_hex")).collect()
+    };
+    until("both keys", || keys().len() == 2);
+    for expected in [json!(["a\n", "610a"]), json!([format!("\"{}\"…", "b".repeat(256)), null])] {
+        assert!(keys().contains(&expected), "{:?}", keys());
+    }
+    member.stop();
+}

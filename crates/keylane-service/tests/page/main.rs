@@ -153,6 +153,9 @@ fn keys_tenants_and_errors_stay_text() {
         assert!(dispatcher.consumer().rules().contains(&rule), "the rule names the exact key");
     }
     browser.until_text("#rules", shown);
+    let cut = browser.eval("text('#blocked tr:nth-child(2) td.key')");
+    browser.fill("#blocked input", cut.as_str().unwrap());
+    browser.until("$$('#blocked td.key').length == 1");
     assert_eq!(browser.eval("$$('img').length"), 0);
     screenshots(browser, "text");
 }

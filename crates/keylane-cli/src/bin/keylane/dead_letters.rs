@@ -118,6 +118,9 @@ impl Selection {
             note(
                 "no match; letters that record no routing key or tenant match only by message key",
             );
+            note(
+                "for a key that is shown escaped or cut, use --key-hex with the value from --json",
+            );
         }
         Ok((client, letters))
     }

@@ -7,6 +7,7 @@ mod change;
 mod client;
 mod limit;
 mod members;
+mod name;
 mod partitions;
 mod rules;
 mod status;

@@ -16,6 +16,8 @@ use crate::Shell;
 const NAME: &str = "TEST_MEMBER";
 /// While this file exists, endpoints that are called `broken…` succeed.
 pub(super) const FIXED: &str = "fixed";
+/// The name of a member that does not route by the payload's fields.
+pub(super) const BY_MESSAGE_KEY: &str = "plain";
 
 pub(super) struct Member {
     process: Child,
@@ -110,7 +112,10 @@ pub(super) fn serve() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let _entered = runtime.enter();
     let service = Service::from_env("HOOKS").unwrap().json::<Hook>();
-    let service = service.key_field("/endpoint").tenant_field("/customer");
+    let service = match &*name {
+        BY_MESSAGE_KEY => service,
+        _ => service.key_field("/endpoint").tenant_field("/customer"),
+    };
     let running = service.run(calls, deliver).start().unwrap();
     let address = running.admin_address().unwrap();
     fs::write(format!("{name}.address"), format!("{address}\n")).unwrap();

@@ -8,8 +8,9 @@ use super::cell::{cut, duration, text, words};
 use super::change::{Change, ChangeFlags, Route};
 use super::client::Refusal;
 use super::members::{Group, GroupFlags, Member, in_parallel, queue_order};
+use super::name::{self, KeyFlags, TenantFlags};
 use crate::output::note;
-use crate::table::{hex, print_json, print_table};
+use crate::table::{print_json, print_table};
 use crate::value;
 
 /// The largest page that the API returns.
@@ -17,12 +18,10 @@ const PAGE: usize = 1_000;
 
 #[derive(Debug, Args)]
 pub(crate) struct ListFlags {
-    /// Selects this key: the routing key, if the consumer has one
-    #[arg(long, allow_negative_numbers = true)]
-    key: Option<String>,
-    /// Selects this tenant
-    #[arg(long, allow_negative_numbers = true)]
-    tenant: Option<String>,
+    #[command(flatten)]
+    key: KeyFlags,
+    #[command(flatten)]
+    tenant: TenantFlags,
     /// Selects this partition, such as orders/2
     #[arg(long)]
     partition: Option<String>,
@@ -34,13 +33,12 @@ pub(crate) struct ListFlags {
 }
 
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("message").args(["key", "offset"]).required(true))]
+#[command(group = ArgGroup::new("message").args(["key", "key_hex", "offset"]).required(true))]
 pub(crate) struct UnblockFlags {
     /// What to do with the message
     action: Action,
-    /// Selects the message that blocks this key now, in each partition
-    #[arg(long, allow_negative_numbers = true)]
-    key: Option<String>,
+    #[command(flatten)]
+    key: KeyFlags,
     /// The message's partition, such as orders/2
     #[arg(long)]
     partition: Option<String>,
@@ -62,8 +60,8 @@ enum Action {
 }
 
 struct Search<'a> {
-    key: Option<&'a str>,
-    tenant: Option<&'a str>,
+    key: &'a KeyFlags,
+    tenant_hex: Option<String>,
     partition: Option<&'a str>,
     /// A member is asked for no further page once it has this many matches.
     enough: usize,
@@ -74,9 +72,8 @@ type Found<'a> = (Vec<(&'a Member, Value)>, bool);
 
 pub(super) fn list(flags: &ListFlags, json: bool) -> Result {
     let (group, limit) = (flags.group.connect()?, flags.limit as usize);
-    let [key, tenant, partition] =
-        [&flags.key, &flags.tenant, &flags.partition].map(Option::as_deref);
-    let search = Search { key, tenant, partition, enough: limit.saturating_add(1) };
+    let (key, tenant_hex, partition) = (&flags.key, flags.tenant.hex(), flags.partition.as_deref());
+    let search = Search { key, tenant_hex, partition, enough: limit.saturating_add(1) };
     let (mut found, is_complete) = search.run(&group)?;
     let summary = match found.len() {
         count if count > limit => format!("more than {limit}; select some, or raise --limit"),
@@ -100,8 +97,10 @@ pub(super) fn list(flags: &ListFlags, json: bool) -> Result {
                 "WAITING",
                 "ATTEMPTS",
                 "ERROR",
+                "TENANT-HEX",
+                "KEY-HEX",
             ],
-            &["TENANT"],
+            &["TENANT", "TENANT-HEX", "KEY-HEX"],
             found.iter().map(|(_, entry)| cells(entry)),
         )?;
     }
@@ -113,10 +112,10 @@ pub(super) fn list(flags: &ListFlags, json: bool) -> Result {
     }
 }
 
-fn cells(entry: &Value) -> [String; 9] {
+fn cells(entry: &Value) -> [String; 11] {
     [
-        text(&entry["key"]),
-        text(&entry["tenant"]),
+        name::cell(&entry["key"]),
+        name::cell(&entry["tenant"]),
         text(&entry["queue"]),
         text(&entry["offset"]),
         words(&entry["state"]),
@@ -124,18 +123,20 @@ fn cells(entry: &Value) -> [String; 9] {
         text(&entry["waiting"]),
         text(&entry["attempts"]),
         cut(&entry["error"], 200),
+        name::hex_cell(entry, "tenant"),
+        name::hex_cell(entry, "key"),
     ]
 }
 
 pub(super) fn unblock(flags: &UnblockFlags, json: bool) -> Result {
     let group = flags.change.connect()?;
-    let (key, partition) = (flags.key.as_deref(), flags.partition.as_deref());
+    let (key, partition) = (&flags.key, flags.partition.as_deref());
     let (found, is_complete) = match partition.zip(flags.offset) {
         Some((partition, offset)) => {
             let (owner, partition) = group.owner(partition)?;
             (vec![(owner, json!({"queue": partition["queue"], "offset": offset}))], true)
         }
-        None => Search { key, tenant: None, partition, enough: usize::MAX }.run(&group)?,
+        None => Search { key, tenant_hex: None, partition, enough: usize::MAX }.run(&group)?,
     };
     let action = match flags.action {
         Action::Retry => "retry",
@@ -163,7 +164,8 @@ pub(super) fn unblock(flags: &UnblockFlags, json: bool) -> Result {
 impl Search<'_> {
     fn run<'a>(&self, group: &'a Group) -> Result<Found<'a>> {
         let mut query = vec![("limit", self.enough.min(PAGE).to_string())];
-        query.extend(self.key.map(|key| ("key", key.to_owned())));
+        query.extend(self.key.key.clone().map(|key| ("key", key)));
+        query.extend(self.key.key_hex.clone().map(|hex| ("key_hex", hex)));
         let members = match self.partition.map(|name| group.owner(name)).transpose()? {
             None => group.members.iter().collect(),
             Some((owner, partition)) => {
@@ -171,7 +173,7 @@ impl Search<'_> {
                 vec![owner]
             }
         };
-        if self.tenant.is_some() {
+        if self.tenant_hex.is_some() {
             query[0].1 = PAGE.to_string();
         }
         let results = in_parallel(&members, |member| self.pages(group, member, &query));
@@ -200,11 +202,8 @@ impl Search<'_> {
             let page = group.client.get(&member.address, "blocked", &[query, &after].concat())?;
             let page = page.as_array().filter(|page| page.iter().all(Value::is_object));
             let page = page.ok_or_else(Refusal::unexpected)?;
-            // The text may be escaped or cut.
             let is_selected = |entry: &&Value| {
-                self.tenant.is_none_or(|it| {
-                    entry["tenant"] == it || entry["tenant_hex"] == hex(it.as_bytes())
-                })
+                self.tenant_hex.as_ref().is_none_or(|it| entry["tenant_hex"] == *it)
             };
             found.extend(page.iter().filter(is_selected).cloned());
             let Some(last) = page.get(PAGE - 1).filter(|_| found.len() < self.enough) else {

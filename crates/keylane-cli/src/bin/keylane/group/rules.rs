@@ -10,8 +10,9 @@ use serde_json::{Map, Value, json};
 use super::cell::{items, text};
 use super::change::{ChangeFlags, Route};
 use super::members::{Group, GroupFlags, queue_order};
+use super::name::{KeyFlags, TenantFlags};
 use crate::output::note;
-use crate::table::{hex, print_json, print_table};
+use crate::table::{print_json, print_table};
 use crate::value;
 
 const VOLATILE: Option<&str> = Some("until the member restarts");
@@ -33,19 +34,14 @@ pub(crate) struct ListFlags {
 }
 
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("target").args(["key", "key_hex", "tenant"]).required(true))]
+#[command(group = ArgGroup::new("target").args(["key", "key_hex", "tenant", "tenant_hex"]).required(true))]
 pub(crate) struct AddFlags {
     /// What to do with the messages
     action: Action,
-    /// The key: the routing key, if the consumer has one
-    #[arg(long, allow_negative_numbers = true)]
-    key: Option<String>,
-    /// A binary key
-    #[arg(long, value_name = "HEX", value_parser = value::hex)]
-    key_hex: Option<Box<[u8]>>,
-    /// The tenant
-    #[arg(long, allow_negative_numbers = true)]
-    tenant: Option<String>,
+    #[command(flatten)]
+    key: KeyFlags,
+    #[command(flatten)]
+    tenant: TenantFlags,
     /// For limit: messages per second on each member
     #[arg(long, value_parser = super::limit::rate, required_if_eq("action", "limit"))]
     rate: Option<f64>,
@@ -171,9 +167,10 @@ fn add(flags: &AddFlags, json: bool) -> Result {
     };
     let fields = [
         ("id", json!(flags.id)),
-        ("key", json!(flags.key)),
-        ("key_hex", json!(flags.key_hex.as_deref().map(hex))),
-        ("tenant", json!(flags.tenant)),
+        ("key", json!(flags.key.key)),
+        ("key_hex", json!(flags.key.key_hex)),
+        ("tenant", json!(flags.tenant.tenant)),
+        ("tenant_hex", json!(flags.tenant.tenant_hex)),
         ("action", json!(action)),
         ("rate", json!(flags.rate.map(|rate| json!({"per_second": rate})))),
         ("until", until),
@@ -196,7 +193,8 @@ fn ends(group: &Group) -> Result<Map<String, Value>> {
         _ => Err(unknown(text(&partition["queue"]))),
     };
     let partitions = group.partitions();
-    if let Some(what) = uncovered(partitions.iter().map(|(_, it)| queue_order(it)).collect()) {
+    let owned: BTreeSet<_> = partitions.iter().map(|(_, it)| queue_order(it)).collect();
+    if let Some(what) = uncovered(&owned) {
         let advice = "nothing was changed; name every member, or use --until now";
         return Err(Failure::Check(format!("none of these members owns {what}; {advice}")));
     }
@@ -204,12 +202,19 @@ fn ends(group: &Group) -> Result<Map<String, Value>> {
     let list: Vec<_> =
         ends.iter().map(|(queue, end)| format!("{} below {end}", text(&json!(queue)))).collect();
     note(&format!("the rule covers only {}", list.join(", ")));
+    let next = owned.iter().map(|(topic, it)| (*topic, it + 1)).filter(|it| !owned.contains(it));
+    let next: Vec<_> = next.map(|(topic, it)| format!("{}/{it}", text(&json!(topic)))).collect();
+    note(&format!(
+        "any other partition, such as {}, is not covered; if one exists, repeat this with every \
+         member's address, or use --until now",
+        next.join(" or ")
+    ));
     Ok(ends.into_iter().collect())
 }
 
 /// Names what is evidently missing. Members do not report how many partitions a topic has, so the
-/// absence of its last ones goes unnoticed.
-fn uncovered(owned: BTreeSet<(&str, u32)>) -> Option<String> {
+/// absence of its last ones can only be warned of.
+fn uncovered(owned: &BTreeSet<(&str, u32)>) -> Option<String> {
     if owned.is_empty() {
         return Some("a partition".to_owned());
     }
@@ -257,10 +262,10 @@ mod tests {
 
     #[test]
     fn ends_need_a_partition_and_no_gap() {
-        assert_eq!(uncovered([].into()).unwrap(), "a partition");
-        assert_eq!(uncovered([("a", 0), ("a", 2)].into()).unwrap(), "partition a/1");
-        assert_eq!(uncovered([("a", 0), ("b", 1)].into()).unwrap(), "partition b/0");
-        assert_eq!(uncovered([("a", 0), ("a", 1), ("b", 0)].into()), None);
+        assert_eq!(uncovered(&[].into()).unwrap(), "a partition");
+        assert_eq!(uncovered(&[("a", 0), ("a", 2)].into()).unwrap(), "partition a/1");
+        assert_eq!(uncovered(&[("a", 0), ("b", 1)].into()).unwrap(), "partition b/0");
+        assert_eq!(uncovered(&[("a", 0), ("a", 1), ("b", 0)].into()), None);
     }
 
     #[test]

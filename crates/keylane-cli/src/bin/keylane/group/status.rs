@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::cell::{cut, duration, items, text, words};
 use super::members::{Group, GroupFlags, Member};
-use super::rules;
+use super::{name, rules};
 use crate::output::print;
 use crate::table::{print_json, print_table};
 
@@ -126,8 +126,8 @@ fn print_tenants(group: &Group) -> Result {
     for Member { address, status } in &group.members {
         let (shown, more) = first(&status["tenants"], &status["tenants_total"]);
         rows.extend(shown.iter().map(|it| {
-            let [tenant, waiting, running] =
-                ["tenant", "waiting", "running"].map(|name| text(&it[name]));
+            let tenant = name::cell(&it["tenant"]);
+            let [waiting, running] = ["waiting", "running"].map(|name| text(&it[name]));
             let (state, age) = (words(&it["state"]), duration(&it["age"]));
             [address.to_string(), tenant, state, waiting, running, age, cut(&it["error"], 200)]
         }));
