@@ -4,7 +4,7 @@
 //! sources store commit metadata as Kafka does. Arguments select rows by name.
 //!
 //! With `--features kafka` and `KEYLANE_KAFKA=host:port`, `flood`, `slow`, `outage` and `letters`
-//! also run on that broker, in new topics.
+//! also run on that broker, in new topics. With `KEYLANE_ROCKETMQ=host:port`, `letters` also runs there.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
 #[path = "tenants/backlog.rs"]

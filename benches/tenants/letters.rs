@@ -1,10 +1,11 @@
 //! The throughput of a dead-letter rule on the backlog of one key.
 
 use std::thread;
-use std::time::Instant;
+use std::time::{Instant, UNIX_EPOCH};
 
 use keylane::{DeadLetterSink, Effect, Outcome, Rule, Subject, Until, listen};
 use keylane_log::{Log, LogDeadLetters, Record};
+use keylane_rocketmq::{Client, Config, Outgoing, RocketMqDeadLetters, RocketMqSource};
 use keylane_source::Source;
 
 use crate::runner::{MS, finish};
@@ -42,6 +43,26 @@ pub(crate) fn run() {
         dead_letter("Kafka", input.source(), dead.sink());
         check_order(dead.source());
     }
+    if let Ok(server) = std::env::var("KEYLANE_ROCKETMQ") {
+        rocketmq(&server);
+    }
+}
+
+fn rocketmq(server: &str) {
+    let name = format!("bench-{}", UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos());
+    let client = Client::new([server]).expect("a client");
+    let queue = client.create_topic(&name, 1).expect("a topic").writable()[0];
+    let all: Vec<_> = payloads().map(|payload| Outgoing::new(payload).key(KEY)).collect();
+    for batch in all.chunks(1_000) {
+        client.send_batch(queue, batch).expect("it is stored");
+    }
+    let source = |group: &str, topic: &str| {
+        let config = Config::new([server], group).subscribe(topic, "*").retries(false);
+        RocketMqSource::new(config).expect("a source")
+    };
+    let sink = RocketMqDeadLetters::new([server], &name).expect("a sink");
+    dead_letter("RocketMQ", source(&name, &name), sink);
+    check_order(source(&format!("{name}-check"), &format!("%DLQ%{name}")));
 }
 
 /// Timed from the consumer's start to the last acknowledged letter.
@@ -55,7 +76,7 @@ fn dead_letter(name: &str, source: impl Source + 'static, sink: impl DeadLetterS
         assert!(health.live && started.elapsed().as_secs() < 300, "{health}");
         thread::sleep(20 * MS);
     }
-    println!("{name:6} | {:7.0} msg/s", messages() as f64 / started.elapsed().as_secs_f64());
+    println!("{name:8} | {:7.0} msg/s", messages() as f64 / started.elapsed().as_secs_f64());
     finish(&consumer);
 }
 

@@ -1,18 +1,22 @@
 //! Dead letters, stored where Java's consumers store them.
 
-use bytes::Bytes;
-use keylane_source::{Ack, DeadLetter, DeadLetterSink, Message, QueueId};
+use std::thread::{self, JoinHandle};
 
-use crate::client::{Client, now_ms};
-use crate::config::{check_name, retry_topic};
+use bytes::Bytes;
+use crossbeam_channel::Sender;
+use keylane_source::{Ack, DeadLetter, DeadLetterSink, Message};
+
+use crate::client::Client;
+use crate::config::check_name;
 use crate::source::pull::{FLAG, MESSAGE_ID};
 use crate::wire::properties::{
     DELAY, DLQ_ORIGIN_ID, DLQ_ORIGIN_TOPIC, MAX_RECONSUME_TIMES, ORIGIN_ID, RECONSUME_TIME,
     RETRY_TOPIC, TRANSACTION_PREPARED, UNIQUE_ID, is_plain,
 };
-use crate::wire::reply;
-use crate::wire::request::{self, Place, Tries};
-use crate::{Access, Error, Outgoing, Route};
+use crate::{Access, Error, Outgoing};
+use writer::{WAITING_MAX, Writer};
+
+mod writer;
 
 /// Why a message was given up, as a property of the dead letter.
 const REASON: &str = "keylane.reason";
@@ -26,7 +30,8 @@ const REASON_MAX: usize = 1024;
 /// As in Java's orderly consumer, a letter is sent to the group's retry topic with its retries
 /// exhausted, and the broker moves it to the dead-letter topic, which it creates if necessary. It
 /// goes to the message's own broker, or to another broker of the topic if that fails, and is
-/// acknowledged once it is stored.
+/// acknowledged once it is stored. Letters that wait behind it follow as one batch, directly to the
+/// dead-letter topic; if the broker refuses that, they are sent one by one.
 ///
 /// All properties are kept. `RETRY_TOPIC` and `DLQ_ORIGIN_TOPIC` name the topic,
 /// `ORIGIN_MESSAGE_ID` and `DLQ_ORIGIN_MESSAGE_ID` the message, and `keylane.reason` the reason.
@@ -44,9 +49,8 @@ const REASON_MAX: usize = 1024;
 #[doc(alias("dlq"))]
 #[derive(Debug)]
 pub struct RocketMqDeadLetters {
-    client: Client,
-    group: String,
-    topic: String,
+    /// The thread that stores letters, and its input; `None` once the sink is closed.
+    writer: Option<(Sender<(DeadLetter, Ack)>, JoinHandle<()>)>,
 }
 
 impl RocketMqDeadLetters {
@@ -62,7 +66,8 @@ impl RocketMqDeadLetters {
         Self::with_access(name_servers, group, Access::new())
     }
 
-    /// Like [`new`](Self::new), with credentials or TLS. Requires SUB on the group.
+    /// Like [`new`](Self::new), with credentials or TLS. Requires SUB on the group, and for
+    /// batches PUB on the dead-letter topic.
     ///
     /// # Errors
     ///
@@ -74,71 +79,35 @@ impl RocketMqDeadLetters {
     ) -> Result<Self, Error> {
         let group = group.into();
         check_name("group", &group, crate::config::GROUP_MAX)?;
-        let client = Client::with_access(name_servers, access)?;
-        Ok(Self { client, topic: retry_topic(&group), group })
+        let writer = Writer::new(Client::with_access(name_servers, access)?, group);
+        let (sender, letters) = crossbeam_channel::bounded(WAITING_MAX);
+        let thread = thread::Builder::new().name("keylane-rocketmq-letters".to_owned());
+        let thread = thread.spawn(move || writer.run(&letters));
+        let failed = |error| Error::unreachable(format!("start the dead-letter thread: {error}"));
+        Ok(Self { writer: Some((sender, thread.map_err(failed)?)) })
     }
-
-    /// Stores it where the brokers were last, or where they are now.
-    fn store(&self, letter: &DeadLetter) -> Result<(), Error> {
-        let topic = letter.message.queue().topic();
-        let known = self.client.known_route(topic)?;
-        let Err(failure) = self.store_at(&known, letter) else { return Ok(()) };
-        match self.client.route(topic) {
-            Ok(route) if route != known => self.store_at(&route, letter),
-            _ if failure.code().is_some() && self.lacks_retry_queues() => {
-                Err(failure.doing(format_args!(
-                    "dead letters pass through {}, which has no writable queue; set the group's \
-                     retryQueueNums and that topic's queue count to at least 1",
-                    self.topic
-                )))
-            }
-            _ => Err(failure),
-        }
-    }
-
-    fn lacks_retry_queues(&self) -> bool {
-        self.client.route(&self.topic).is_ok_and(|route| route.writable().is_empty())
-    }
-
-    fn store_at(&self, route: &Route, letter: &DeadLetter) -> Result<(), Error> {
-        let queue = letter.message.queue();
-        let message = outgoing(letter);
-        // One more than is allowed, on every version.
-        let made = letter.attempts.max(1);
-        let tries = Tries { made, max: made - 1 };
-        let mut failure = None;
-        for (broker, address) in brokers(route, queue) {
-            let place = Place { topic: &self.topic, broker, queue: None };
-            let request = request::send(&self.group, place, &message, Some(tries), now_ms());
-            match self.client.invoke(address, request, reply::sent) {
-                Ok(_) => return Ok(()),
-                Err(error) => {
-                    log::warn!("dead letter {queue} at {}: {error}", letter.message.offset());
-                    failure = Some(error.doing(address));
-                }
-            }
-        }
-        Err(failure.unwrap_or_else(|| Error::unreachable("no broker of the topic has a master")))
-    }
-}
-
-/// The queue's own broker, then the others of its topic: names and addresses.
-fn brokers(route: &Route, queue: QueueId) -> Vec<(&str, &str)> {
-    let mut brokers: Vec<_> = route.masters().collect();
-    brokers.sort_by_key(|(name, _)| Some(*name) != queue.broker());
-    brokers
 }
 
 impl DeadLetterSink for RocketMqDeadLetters {
     fn send(&mut self, letter: DeadLetter, ack: Ack) {
-        match self.store(&letter) {
-            Ok(()) => ack.done(),
-            Err(error) => {
-                let (queue, offset) = (letter.message.queue(), letter.message.offset());
-                let place = format!("store dead letter {queue} at {offset}");
-                ack.failed(error.doing(place).into());
-            }
+        // Without a writer the acknowledgement is dropped, which reports a failure.
+        if let Some((sender, _)) = &self.writer {
+            drop(sender.send((letter, ack)));
         }
+    }
+
+    /// Waits until every letter is acknowledged.
+    fn close(&mut self) {
+        if let Some((sender, thread)) = self.writer.take() {
+            drop(sender);
+            drop(thread.join());
+        }
+    }
+}
+
+impl Drop for RocketMqDeadLetters {
+    fn drop(&mut self) {
+        self.close();
     }
 }
 
@@ -211,7 +180,7 @@ fn text(bytes: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use keylane_source::{DeadLetterReason, Headers, Offset};
+    use keylane_source::{DeadLetterReason, Headers, Offset, QueueId};
 
     fn letter(headers: &[(&'static str, &'static str)], reason: &str) -> DeadLetter {
         let headers: Headers = headers.iter().map(|(name, value)| (*name, Some(*value))).collect();

@@ -112,7 +112,7 @@ impl Client {
         messages: &[Outgoing],
     ) -> Result<Receipt, Error> {
         check(queue, messages)?;
-        let request = request::send_batch(PRODUCER_GROUP, queue.into(), messages, now_ms())
+        let request = request::send_batch(PRODUCER_GROUP, queue.into(), messages, 0, now_ms())
             .map_err(|error| Error::from(error).doing(format_args!("send to {queue}")))?;
         Ok(stored(queue, self.at_queue(queue, request, reply::sent)?))
     }

@@ -213,13 +213,14 @@ pub(crate) fn send_batch(
     group: &str,
     place: Place<'_>,
     messages: &[Outgoing],
+    attempts: u32,
     now_ms: i64,
 ) -> Result<Request, super::WireError> {
     let body = super::message::encode_batch(messages)?;
     Ok(send_header(code::SEND_BATCH_MESSAGE, group, place, now_ms)
         .with("h", 0)
         .with("i", "")
-        .with("j", 0)
+        .with("j", attempts)
         .with("m", true)
         .with_body(body))
 }

@@ -134,6 +134,58 @@ fn a_dead_letter_is_acknowledged_only_when_it_is_stored() {
     assert_eq!((dead_letters(&cluster, "a"), dead_letters(&cluster, "b")), (0, 1));
 }
 
+/// Sends letters while the sink is busy with an earlier one, and returns which of them it has stored.
+fn store_backlog(cluster: &Cluster, letters: Vec<DeadLetter>) -> Vec<bool> {
+    let mut sink = RocketMqDeadLetters::new([cluster.name_server.clone()], "g").unwrap();
+    let ((busy, is_busy), (release, released)) = (mpsc::channel(), mpsc::channel());
+    let hold = move |_| {
+        busy.send(()).unwrap();
+        _ = released.recv_timeout(std::time::Duration::from_secs(30));
+    };
+    sink.send(letter("first"), Ack::new(hold));
+    is_busy.recv().unwrap();
+    let (sender, results) = mpsc::channel();
+    for letter in letters {
+        let sender = sender.clone();
+        sink.send(letter, Ack::new(move |result| sender.send(result.is_ok()).unwrap()));
+    }
+    _ = release.send(());
+    sink.close();
+    results.try_iter().collect()
+}
+
+/// The body and the attempts of each letter behind the first.
+fn backlog(cluster: &Cluster) -> Vec<(String, i32)> {
+    let state = cluster.state();
+    let log = &state.brokers["a"].topics["%DLQ%g"][0];
+    let letters = (1..log.end()).map(|offset| log.get(offset).unwrap());
+    letters.map(|it| (String::from_utf8(it.body.clone()).unwrap(), it.reconsume_times)).collect()
+}
+
+#[test]
+fn waiting_dead_letters_with_equal_attempts_are_one_batch() {
+    let cluster = member::cluster(1);
+    let all = [("a", 4), ("b", 4), ("c", 4), ("d", 1), ("e", 1), ("f", 1), ("g", 2)];
+    let letters = all.map(|(body, attempts)| {
+        let mut letter = letter(body);
+        letter.attempts = attempts;
+        letter
+    });
+    assert_eq!(store_backlog(&cluster, letters.into()), [true; 7]);
+    assert_eq!(backlog(&cluster), all.map(|(body, it)| (body.to_owned(), it.cast_signed())));
+    assert_eq!([310, 320].map(|code| cluster.count("a", code)), [3, 2]);
+}
+
+#[test]
+fn the_dead_letters_of_a_refused_batch_are_stored_one_by_one() {
+    let cluster = member::cluster(1);
+    cluster.fault("a", 320, 1, What::Refuse(16));
+    let bodies = ["a", "b", "c", "d"];
+    assert_eq!(store_backlog(&cluster, bodies.map(letter).into()), [true; 4]);
+    assert_eq!(backlog(&cluster), bodies.map(|body| (body.to_owned(), 4)));
+    assert_eq!([310, 320].map(|code| cluster.count("a", code)), [5, 1]);
+}
+
 #[test]
 fn a_dead_letter_without_a_body_says_so_as_brokers_take_none() {
     let cluster = Cluster::start(&["a"]);

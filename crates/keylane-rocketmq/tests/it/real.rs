@@ -15,7 +15,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use keylane_rocketmq::{Access, Client, Config, Outgoing, RocketMqDeadLetters, Route};
 use keylane_source::{
     Ack, Committed, DeadLetter, DeadLetterReason, DeadLetterSink, EndOffset, LockReply, LockTag,
-    QueueId, ResetCause, SeekTo, Source, SourceEvent,
+    Message, Offset, QueueId, ResetCause, SeekTo, Source, SourceEvent,
 };
 
 use crate::broker::frame::Frame;
@@ -455,6 +455,36 @@ fn a_dead_letter_is_in_the_dead_letter_topic_once() {
     assert_eq!(header("RETRY_TOPIC"), real.topic);
     assert_eq!(header("ORIGIN_MESSAGE_ID").as_bytes(), name);
     assert_eq!(header("keylane.reason"), "attempts exhausted, last error: no such account");
+    assert!(reader.close().1.is_ok());
+}
+
+#[test]
+fn a_backlog_of_dead_letters_is_stored_in_order() {
+    let Some(real) = real("a_backlog_of_dead_letters_is_stored_in_order", 1) else { return };
+    let server = [real.server.clone()];
+    let mut sink = RocketMqDeadLetters::with_access(server, real.group.clone(), access()).unwrap();
+    let bodies: Vec<_> = (0..300).map(|number| format!("letter {number}")).collect();
+    let (sender, receiver) = mpsc::channel();
+    for body in &bodies {
+        let message = Message::new(real.queue(0), Offset::ZERO).with_payload(body.clone());
+        let letter = DeadLetter::new(message, 3, DeadLetterReason::Listener("no".into()));
+        let sender = sender.clone();
+        sink.send(letter, Ack::new(move |result| sender.send(result).unwrap()));
+    }
+    receiver.iter().take(bodies.len()).for_each(Result::unwrap);
+    let config = real.config_of(&format!("{}-dlq", real.group)).retries(false);
+    let mut reader = Member::join(config.subscribe(format!("%DLQ%{}", real.group), "*"));
+    let dlq = *reader.assigned(1).keys().next().unwrap();
+    reader.source.seek(dlq, SeekTo::Earliest);
+    let mut letters = Vec::new();
+    while letters.len() < bodies.len() {
+        letters.extend(reader.fetch().messages);
+    }
+    assert!(letters.iter().map(Message::payload).eq(bodies.iter().map(|it| Some(it.as_bytes()))));
+    for letter in letters {
+        let topic = letter.headers().get("DLQ_ORIGIN_TOPIC").flatten();
+        assert_eq!((letter.attempts(), topic), (3, Some(real.topic.as_bytes())));
+    }
     assert!(reader.close().1.is_ok());
 }
 

@@ -351,6 +351,7 @@ impl Broker {
             puts.push(Put {
                 body: rest[20..20 + body].to_vec(),
                 properties: String::from_utf8(rest[22 + body..total].to_vec()).unwrap(),
+                reconsume_times: i32::try_from(request.number("j")).unwrap(),
                 stored_ms: request.number("g"),
                 ..Put::default()
             });
