@@ -402,7 +402,8 @@ function confirmRule(kind) {
 function exactTarget(entry, kind) {
   const [name, hex] = [entry[kind], entry[`${kind}_hex`]];
   const bytes = Array.from(new TextEncoder().encode(name ?? ""), (byte) => byte.toString(16).padStart(2, "0"));
-  return bytes.join("") === hex && !/[\\…(]/.test(name) ? { [kind]: name ?? "" } : { [`${kind}_hex`]: hex };
+  const isLookAlike = /\\[xu]|…|^\((hidden|no key)\)$/.test(name);
+  return bytes.join("") === hex && !isLookAlike ? { [kind]: name ?? "" } : { [`${kind}_hex`]: hex };
 }
 
 function actOnName(entry, kind, title, subject) {

@@ -136,8 +136,9 @@ impl Admin {
     /// Without a [token](Self::token), it refuses changes unless it is served with
     /// [`Router::into_make_service_with_connect_info`], which lets it refuse remote clients.
     pub fn router(&self) -> Router {
-        let file =
-            |kind, text: &'static str| get(move || async move { ([(CONTENT_TYPE, kind)], text) });
+        let file = |kind: &'static str, text: &'static str| {
+            get(move || async move { ([(CONTENT_TYPE, format!("{kind}; charset=utf-8"))], text) })
+        };
         let access = Arc::new(self.access.clone());
         Router::new()
             .route("/status", get(status::status))
@@ -154,16 +155,10 @@ impl Admin {
             .route("/seek", post(actions::seek))
             .route_layer(from_fn_with_state(Arc::clone(&access), guard::authorize))
             // The page has no data, and asks for the token itself.
-            .route("/", file("text/html; charset=utf-8", include_str!("../page/index.html")))
-            .route(
-                "/page.js",
-                file("text/javascript; charset=utf-8", include_str!("../page/page.js")),
-            )
-            .route(
-                "/widgets.js",
-                file("text/javascript; charset=utf-8", include_str!("../page/widgets.js")),
-            )
-            .route("/page.css", file("text/css; charset=utf-8", include_str!("../page/page.css")))
+            .route("/", file("text/html", include_str!("../page/index.html")))
+            .route("/page.js", file("text/javascript", include_str!("../page/page.js")))
+            .route("/widgets.js", file("text/javascript", include_str!("../page/widgets.js")))
+            .route("/page.css", file("text/css", include_str!("../page/page.css")))
             .route_layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
             .route_layer(from_fn_with_state(access, guard::protect))
             .with_state(Arc::clone(&self.inner))
