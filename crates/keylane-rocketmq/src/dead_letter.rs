@@ -14,7 +14,7 @@ use crate::wire::properties::{
     RETRY_TOPIC, TRANSACTION_PREPARED, UNIQUE_ID, is_plain,
 };
 use crate::{Access, Error, Outgoing};
-use writer::{WAITING_MAX, Writer};
+use writer::{Pending, WAITING_MAX, Writer};
 
 mod writer;
 
@@ -50,7 +50,7 @@ const REASON_MAX: usize = 1024;
 #[derive(Debug)]
 pub struct RocketMqDeadLetters {
     /// The thread that stores letters, and its input; `None` once the sink is closed.
-    writer: Option<(Sender<(DeadLetter, Ack)>, JoinHandle<()>)>,
+    writer: Option<(Sender<Pending>, JoinHandle<()>)>,
 }
 
 impl RocketMqDeadLetters {

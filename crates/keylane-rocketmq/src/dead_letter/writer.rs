@@ -18,6 +18,8 @@ pub(super) const WAITING_MAX: usize = 256;
 /// With the added properties, a batch stays below a broker's default limit of 4 MiB.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
+pub(super) type Pending = (DeadLetter, Ack);
+
 /// The name and the address of a broker.
 type Broker = (String, String);
 
@@ -34,7 +36,7 @@ impl Writer {
     }
 
     /// Returns when the channel is closed and empty.
-    pub(super) fn run(&self, letters: &Receiver<(DeadLetter, Ack)>) {
+    pub(super) fn run(&self, letters: &Receiver<Pending>) {
         let mut next = None;
         while let Some((first, ack)) = next.take().or_else(|| letters.recv().ok()) {
             let Some(broker) = self.store_one(&first, ack) else { continue };
@@ -75,7 +77,7 @@ impl Writer {
     }
 
     /// Returns whether all letters were stored. After a timeout they may be, although it returns false.
-    fn store_batch(&self, (broker, address): &Broker, batch: &[(DeadLetter, Ack)]) -> bool {
+    fn store_batch(&self, (broker, address): &Broker, batch: &[Pending]) -> bool {
         let topic = format!("%DLQ%{}", self.group);
         let place = Place { topic: &topic, broker, queue: Some(0) };
         let messages: Vec<Outgoing> = batch.iter().map(|(letter, _)| outgoing(letter)).collect();
