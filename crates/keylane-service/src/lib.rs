@@ -107,7 +107,8 @@
 //! raises the problem `rules_file`. The admin API writes its changes to this file, if it can.
 //!
 //! If the file is missing at the start, the first change creates it. A member that has rules or limits
-//! from an earlier file treats the new one as invalid until it includes them, or its first line is deleted.
+//! from an earlier file treats the new one as invalid until it includes them, or its first line is
+//! deleted.
 //!
 //! ```toml
 //! [limits]  # concurrency_limit, rate_limit, key_rate_limit; these override the settings

@@ -1,6 +1,6 @@
 //! Stores dead letters in order, with one request at a time: a broker runs concurrent ones in any order.
 //!
-//! Brokers refuse a batch for a retry topic, so a batch goes directly to the dead-letter topic. It always
+//! Brokers refuse a batch for a retry topic, so it goes directly to the dead-letter topic. It always
 //! follows a single letter, which has found a working broker and made it create that topic.
 
 use crossbeam_channel::Receiver;

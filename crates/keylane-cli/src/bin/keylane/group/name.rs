@@ -1,6 +1,6 @@
 //! Keys and tenants as cells and as options.
 //!
-//! A cell is either the exact name, or a stand-in that the options refuse because it would match nothing.
+//! A cell is the exact name, or a stand-in that the options refuse because it would match nothing.
 
 use clap::Args;
 use serde_json::Value;
