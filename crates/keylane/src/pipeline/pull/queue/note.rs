@@ -91,7 +91,7 @@ mod tests {
             note in "[ -~]{1,512}",
         ) {
             let watermark = Watermark::new(50).unwrap();
-            let mut ahead = Ahead::of(runs.into_iter().map(|(start, length)| start..start + length));
+            let mut ahead = Ahead::of(runs.into_iter().map(|(at, length)| at..at + length));
             ahead.version = version;
             ahead.keys = hash.map(|hash| {
                 let mut keys = ByKey::new(1, 2);
