@@ -210,7 +210,7 @@ impl FailurePolicy {
     /// Sets how long a message is retried after its first failure. The last delay is shortened, so that
     /// the last attempt starts at this deadline. Default: never; 1 ms to 100 years.
     ///
-    /// Attempts in earlier processes do not count. A call that runs is not interrupted.
+    /// Earlier processes and postponements do not count. A call that runs is not interrupted.
     #[must_use]
     pub fn give_up_after(mut self, time: Duration) -> Self {
         self.give_up_after = Some(time);

@@ -171,3 +171,22 @@ fn futures_that_wait_for_a_blocked_runtime_are_not_reported_as_stalled_calls() {
     rig.wait_for_commit(q(0), 2);
     consumer.stop(PATIENCE).unwrap();
 }
+
+#[test]
+fn the_time_of_a_postponement_does_not_count_toward_give_up_after() {
+    let (rig, calls) = (Rig::with_queues(1), AtomicU64::new(0));
+    rig.produce(q(0), "key");
+    let listener = listen::each(move |_, _| {
+        Ok(match calls.fetch_add(1, Ordering::Relaxed) {
+            0 | 2 => Outcome::Retry,
+            1 => Outcome::TryLater(5 * SECOND),
+            _ => Outcome::Done,
+        })
+    });
+    let policy = no_retry().backoff(MS, MS).give_up_after(5 * SECOND);
+    let consumer = rig.builder().failure(policy.then(keylane::Exhausted::Skip));
+    let consumer = consumer.start(listener).unwrap();
+    rig.wait_for_commit(q(0), 1);
+    consumer.stop(PATIENCE).unwrap();
+    assert_eq!((consumer.metrics().succeeded, consumer.metrics().skipped), (1, 0));
+}

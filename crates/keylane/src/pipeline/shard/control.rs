@@ -1,9 +1,9 @@
 //! Lists a shard's blocked keys, and applies an operator's actions to them.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::time::{Duration, Instant};
 
+use ahash::HashMap;
 use keylane_source::{DeadLetterReason, Message, Offset, QueueId};
 
 use super::Shard;
@@ -14,7 +14,7 @@ use super::keys::LaneRef;
 use super::lane::{Lane, LaneState, Letter, Purged, Wait};
 use crate::control::{Action, BlockedKey, ControlError};
 use crate::observer::Event;
-use crate::pipeline::shared::chunk::{LaneName, Tag};
+use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::epoch::Epoch;
 use crate::report::HoldingState;
@@ -63,28 +63,29 @@ impl Head<'_> {
 }
 
 impl Shard {
-    /// The head of each lane that is not only pending, by epoch and name.
-    fn heads(&self) -> HashMap<(u64, LaneName<&[u8]>), Head<'_>> {
-        let mut heads = HashMap::<_, Head<'_>>::new();
+    /// The head of each lane that is not only pending, with its epoch.
+    fn heads(&self) -> Vec<(u64, Head<'_>)> {
+        let mut active = HashMap::<_, Head<'_>>::default();
         for Active { message, tag, epoch, since, letter } in self.in_flight.messages() {
             let state = letter.map_or(HoldingState::Running, |_| HoldingState::DeadLettering);
             let head = Head { message, tag, state, active_since: Some(since), lane: None };
             // The letters of a lane come in any order.
-            match heads.entry((epoch.number, tag.lane_name(message, epoch))) {
+            match active.entry((epoch.number, tag.lane_name(message, epoch))) {
                 Entry::Occupied(other) if other.get().id() < head.id() => {}
                 entry => drop(entry.insert_entry(head)),
             }
         }
+        let mut heads = Vec::with_capacity(self.lanes.len() + active.len());
         for lane in self.lanes.iter() {
-            let id = (lane.epoch, self.lanes.name(lane));
-            if let Some(head) = heads.get_mut(&id) {
+            if let Some(head) = active.get_mut(&(lane.epoch, self.lanes.name(lane))) {
                 head.lane = Some(lane);
             } else if let Some(held) = lane.first() {
                 let (message, tag, state) = (&held.message, &held.tag, head_state(lane));
-                heads
-                    .insert(id, Head { message, tag, state, active_since: None, lane: Some(lane) });
+                let head = Head { message, tag, state, active_since: None, lane: Some(lane) };
+                heads.push((lane.epoch, head));
             }
         }
+        heads.extend(active.into_iter().map(|((epoch, _), head)| (epoch, head)));
         heads
     }
 
@@ -95,9 +96,14 @@ impl Shard {
         limit: usize,
         now: Instant,
     ) -> Vec<BlockedKey> {
-        let mut heads: Vec<_> = self.heads().into_values().collect();
+        let mut heads: Vec<_> = self.heads().into_iter().map(|(_, head)| head).collect();
         heads.retain(|head| head.is_blocked(now) && Some(head.id()) > after);
-        heads.sort_unstable_by_key(|head| (head.id(), head.active_since));
+        let order = |head: &Head<'_>| (head.id(), head.active_since);
+        if limit < heads.len() {
+            heads.select_nth_unstable_by_key(limit, order);
+            heads.truncate(limit);
+        }
+        heads.sort_unstable_by_key(order);
         let describe = |head: Head<'_>| BlockedKey {
             key: self.show(head.tag.routing_key(head.message)),
             queue: head.message.queue(),
@@ -109,7 +115,7 @@ impl Shard {
             error: head.tag.last_error().map(ToString::to_string),
             tenant: head.tag.tenant().map(|tenant| self.show(Some(tenant.name()))),
         };
-        heads.into_iter().take(limit).map(describe).collect()
+        heads.into_iter().map(describe).collect()
     }
 
     pub(crate) fn unblock(
@@ -125,7 +131,7 @@ impl Shard {
         if found().any(|(_, head)| head.active_since.is_some()) {
             return Err(ControlError::Running);
         }
-        let found = found().find(|(id, head)| id.0 == epoch.number && head.is_blocked(now));
+        let found = found().find(|(of, head)| *of == epoch.number && head.is_blocked(now));
         let (_, head) = found.filter(|_| epoch.admits(now)).ok_or(ControlError::NotBlocked)?;
         let dead_letters = matches!(action, Action::DeadLetter | Action::DeadLetterAll);
         if dead_letters && !self.settings.has_sink {

@@ -106,10 +106,10 @@ impl Shard {
         let Failure { error, asked, panicked } = failure;
         held.tag.count_attempt();
         held.alone = false;
+        let failing_for = now.saturating_duration_since(held.tag.failing_since(now));
         held.tag.note_error(Arc::clone(&error));
         self.stats.failed += 1;
         self.stats.panicked(panicked);
-        let failing_for = now.saturating_duration_since(held.tag.failing_since(now));
         let (attempts, shard) = (held.attempts(), self.settings.index);
         let delay = match self.settings.failure.next(attempts, failing_for, asked, &mut self.random)
         {

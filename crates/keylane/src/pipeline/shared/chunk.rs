@@ -347,9 +347,12 @@ impl Tag {
         self.extra.as_ref()?.postponed_at
     }
 
-    /// Since when its attempts have failed: this one is the first, or there was one before.
+    /// Since when its attempts have failed, not counting the time in which it was postponed. Call this
+    /// before [`note_error`](Self::note_error), which ends a postponement.
     pub(crate) fn failing_since(&mut self, now: Instant) -> Instant {
-        *self.extra.get_or_insert_default().failed_at.get_or_insert(now)
+        let extra = self.extra.get_or_insert_default();
+        let postponed = now.saturating_duration_since(extra.postponed_at.unwrap_or(now));
+        *extra.failed_at.insert(extra.failed_at.map_or(now, |at| at + postponed))
     }
 
     pub(crate) fn last_error(&self) -> Option<&Arc<str>> {
