@@ -51,6 +51,7 @@ impl ShardFlow {
     }
 
     /// Hashes the routing key; in a mode without one, the message's key; without that, its lane.
+    #[inline(always)]
     pub(super) fn key(&self, message: &Message, tag: &Tag, epoch: &Epoch) -> KeyHash {
         match (tag.lane_name(message, epoch), message.key()) {
             (name @ LaneName::Key(_), _) => self.shared.keys.hash(name, Some(self.shard)),

@@ -75,6 +75,7 @@ impl Call {
     }
 
     /// Adds an entry of a run (of which more entries may follow).
+    #[inline(always)]
     pub(super) fn push(&mut self, entry: Entry, run: &Run) {
         match self.runs.last_mut() {
             Some(last) if Arc::ptr_eq(&last.page, &run.page) => last.len += 1,

@@ -99,6 +99,7 @@ pub(super) struct Active<'a> {
 
 impl InFlight {
     /// Holds the key of the last message of a call that is being filled.
+    #[inline(never)]
     pub(super) fn claim_last(&mut self, call: &Call, lanes: &mut Lanes) {
         if call.len() > self.claimed.0.len() {
             self.claimed.0.extend(lanes.hold_key(call.lane_name(call.len() - 1), None));
