@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use keylane::source::Committed;
 use keylane::{Bytes, ConsumerBuilder, Effect, Rate, Rule, Subject};
 use keylane_testkit::script::ScriptedSource;
 
@@ -131,4 +132,41 @@ fn a_message_that_waits_in_the_backlog_of_another_tenant_is_not_lost() {
 
     let calls = finish(&script, |it| it.tenants(tenants()));
     assert_eq!(calls.count(|it| it.0 == 4_000), 1);
+}
+
+#[test]
+fn a_key_whose_tenant_is_unknown_leaves_the_stored_metadata_before_it_is_replayed() {
+    let script = topic();
+    run_with_outage(&script, by_prefix(), |at| at % 2 == 0, MESSAGES / 2);
+
+    // The function fails once, for offset 1. The process crashes in that call.
+    let tenants = Tenants::by(|it| match it.offset().get() {
+        1 => Err("no tenant".into()),
+        at => Ok(Some(if at.is_multiple_of(2) { "down" } else { "up" }.into())),
+    });
+    let (builder, at_crash) = (Consumer::builder(script.restart()), Log::default());
+    script.assign(q(0));
+    let (broker, seen) = (script.clone(), at_crash.clone());
+    let listener = listen::each(move |message, _| {
+        if message.offset().get() == 1 {
+            seen.push(broker.look(|state| state.stored(q(0))).unwrap().metadata);
+        }
+        Ok(Outcome::Retry)
+    });
+    let builder = builder.failure(no_retry()).commit_interval(3_600 * SECOND);
+    let consumer = builder.tenants(tenants.version(1)).start(listener).unwrap();
+    at_crash.wait_for_len(1);
+    consumer.stop(PATIENCE).unwrap();
+
+    let (script, metadata) = (topic(), at_crash.all().remove(0));
+    let builder = Consumer::builder(script.restart()).stop_at_end(true).tenants(by_prefix());
+    script.assign_with(q(0), Committed::At { watermark: watermark(0), metadata });
+    let calls = Log::<u64>::default();
+    let seen = calls.clone();
+    let listener = listen::each(move |message, _| {
+        seen.push(message.offset().get());
+        Ok(Outcome::Done)
+    });
+    builder.start(listener).unwrap().wait().unwrap();
+    assert_eq!(calls.all().into_iter().filter(|at| at % 2 == 1).collect::<Vec<_>>(), [1, 4_001]);
 }

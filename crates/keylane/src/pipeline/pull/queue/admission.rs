@@ -117,12 +117,13 @@ impl Queue {
             now: turn.now,
             emptied: Vec::new(),
             is_rerouted: false,
+            is_amended: false,
             skipped_bytes: 0,
         };
         if may_admit {
             turn.order.admit(slot, &mut admission, &mut reading.routed);
         }
-        let Admission { is_rerouted, skipped_bytes, .. } = admission;
+        let Admission { is_rerouted, is_amended, skipped_bytes, .. } = admission;
         if admission.emptied.capacity() > 0 {
             turn.source.recycle(admission.emptied);
         }
@@ -131,9 +132,11 @@ impl Queue {
         }
         turn.counters.in_flight(turn.budget.in_flight());
         turn.count_finished(skipped_bytes);
+        if is_rerouted || is_amended {
+            self.committer.require();
+        }
         if is_rerouted {
             self.is_rerouted = true;
-            self.committer.require();
             turn.report(Event::RoutingChanged { queue: self.id });
         }
     }
@@ -177,6 +180,8 @@ struct Admission<'a> {
     emptied: Vec<Message>,
     /// A message has another key than the inherited metadata says.
     is_rerouted: bool,
+    /// The inherited metadata covers less than the stored one.
+    is_amended: bool,
     /// Of messages that were finished or admitted before.
     skipped_bytes: usize,
 }
@@ -220,7 +225,7 @@ impl Admission<'_> {
             } else if message.offset().get() < self.finished_before.frontier() {
                 let (offset, target) = (message.offset().get(), target(message));
                 if !self.is_finished_by_key(target) {
-                    if self.is_rerouted {
+                    if self.is_rerouted || self.is_amended {
                         return 0;
                     }
                     finished_from = offset + 1;
@@ -269,6 +274,7 @@ impl Admission<'_> {
             (*self.finished_before, self.is_rerouted) = (Ahead::default(), true);
             return false;
         }
+        self.is_amended = tenant.is_none() && keys.exclude(message.offset().get(), hash);
         keys.skips(message.offset().get(), hash, tenant)
     }
 }

@@ -15,6 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Once so many keys are redelivered for their tenant, all later messages are.
 const REPLAYED_MAX: usize = 100_000;
 
+/// A reader lists no further key in a statement that has this many.
+const AMENDED_MAX: usize = 512;
+
 /// A frontier and the keys that lag behind it. Once true, the statement stays true.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ByKey {
@@ -77,7 +80,7 @@ impl ByKey {
     }
 
     /// Like [`is_finished`](Self::is_finished), with the hash of the message's tenant if that is
-    /// known. To be asked for every message, in order.
+    /// known. To be called for every message, in order.
     pub(super) fn skips(&mut self, offset: u64, key: u64, tenant: Option<u64>) -> bool {
         if self.tenants.is_none() || !self.is_finished(offset, key) {
             return self.is_finished(offset, key);
@@ -89,6 +92,22 @@ impl ByKey {
             self.replayed.insert(key);
         }
         !self.replayed.contains(&key)
+    }
+
+    /// Stops covering the key of a message whose tenant is unknown, because it is redelivered. Returns
+    /// whether the statement has changed. It must then be stored before that call: the next reader may
+    /// know the tenant, and would leave the key on an old message.
+    pub(super) fn exclude(&mut self, offset: u64, key: u64) -> bool {
+        if self.tenants.is_none() || !self.is_finished(offset, key) || self.replayed.contains(&key)
+        {
+            return false;
+        }
+        if self.unfinished.len() < AMENDED_MAX {
+            self.unfinished.insert(key, offset);
+        } else {
+            *self = self.below(offset);
+        }
+        true
     }
 
     /// Returns whether the message at `offset` had another key or tenant when this was written.
