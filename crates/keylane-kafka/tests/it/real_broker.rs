@@ -71,7 +71,9 @@ impl Broker {
     }
 
     pub(crate) fn create(&self, topic: &str, partitions: i32, settings: &[(&str, &str)]) {
+        // Tests write old timestamps, which the broker's next retention check would delete.
         let new = NewTopic::new(topic, partitions, TopicReplication::Fixed(1));
+        let new = new.set("retention.ms", "-1");
         let new = settings.iter().fold(new, |new, (name, value)| new.set(name, value));
         let made = block_on(self.admin.create_topics(&[new], &AdminOptions::new())).unwrap();
         made.into_iter().for_each(|one| drop(one.unwrap()));
