@@ -71,7 +71,7 @@ use crate::pipeline::shared::user_code::panic_text;
 const STANDSTILL: (Duration, u64) = (Duration::from_secs(600), 2_000_000);
 /// How many steps somebody may be busy with, while nothing comes of it.
 const BUSY_STEPS_MAX: u64 = 10_000;
-/// How many steps a run may take in all.
+/// How many steps a run may take after the faults without committing further than before.
 const STEPS_MAX: u64 = 5_000_000;
 /// How many steps there are faults.
 const CHAOS_STEPS_MAX: u64 = 100_000;
@@ -151,6 +151,8 @@ struct Simulation {
     topped_up: bool,
     /// What had been handled when somebody had last done something, and the step.
     busy_since: (u64, u64),
+    /// The greatest sum of committed offsets since the faults ended, and the step that reached it.
+    furthest: (u64, u64),
     ready: Vec<Turn>,
     /// The watermark of each process's queues, with its epoch.
     marks: std::collections::BTreeMap<(u32, keylane_source::QueueId), (u64, u64)>,
@@ -175,6 +177,8 @@ enum Phase {
 struct Progress {
     /// Messages delivered and commits stored.
     handled: u64,
+    /// The sum of the committed offsets.
+    committed: u64,
     at: Instant,
     step: u64,
 }
@@ -182,7 +186,10 @@ struct Progress {
 impl Progress {
     fn of(world: &World) -> Self {
         let stored: u64 = world.broker.queues.iter().map(|queue| queue.stores).sum();
-        Self { handled: world.delivered + stored, at: world.now, step: world.trace.steps() }
+        let offsets = world.broker.queues.iter().filter_map(|queue| queue.stored);
+        let committed = offsets.fold(0, |sum: u64, offset| sum.wrapping_add(offset.get()));
+        let (at, step) = (world.now, world.trace.steps());
+        Self { handled: world.delivered + stored, committed, at, step }
     }
 
     fn stands_still_since(&self, before: &Self) -> bool {
@@ -229,6 +236,7 @@ impl Simulation {
             phase: Phase::Chaos(start + plan.chaos),
             topped_up: false,
             busy_since: (0, 0),
+            furthest: (0, 0),
             ready: Vec::new(),
             marks: std::collections::BTreeMap::new(),
             read_at: std::collections::BTreeMap::new(),
@@ -430,7 +438,10 @@ impl Simulation {
                     return;
                 }
                 let progress = Progress::of(&self.world.lock());
-                if progress.step > STEPS_MAX {
+                if progress.committed > self.furthest.0 {
+                    self.furthest = (progress.committed, progress.step);
+                }
+                if progress.step > self.furthest.1 + STEPS_MAX {
                     let holding = self.holding();
                     self.world.lock().wrong(format!("it comes to no end: {holding}"));
                 } else if progress.handled != before.handled {
