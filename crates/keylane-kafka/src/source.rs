@@ -265,6 +265,7 @@ impl KafkaSource {
                 Event::TokenWanted => self.client.refresh_token(),
                 Event::Log { level, facility, text } => {
                     self.detect_recreation(&text);
+                    self.membership.expire_heartbeat(self.options.socket_timeout, now);
                     self.track_membership(&facility, &text, since);
                     // A connection that the broker closes is only logged, as a warning or a notice.
                     if facility == "FAIL" && (4..=6).contains(&level) {

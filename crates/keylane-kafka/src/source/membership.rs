@@ -188,6 +188,15 @@ impl Membership {
         }
     }
 
+    /// If `socket.timeout.ms` is below the heartbeat interval, librdkafka repeats a heartbeat that has
+    /// timed out without a `Request` line. Call this before each line; `now` may be late, never early.
+    pub(super) fn expire_heartbeat(&mut self, socket_timeout: Duration, now: Instant) {
+        let is_late = self.heartbeat.is_some_and(|(sent_at, _)| sent_at + socket_timeout <= now);
+        if is_late && !self.is_refused && self.assignment == Assignment::Known {
+            self.assignment = Assignment::Doubtful;
+        }
+    }
+
     fn confirm(&mut self, sent_at: Instant, is_settled: bool) {
         let has_expired = self.lease().is_none_or(|until| until <= sent_at);
         self.unbroken_since = self.unbroken_since.filter(|_| !has_expired).or(Some(sent_at));
@@ -309,6 +318,21 @@ mod tests {
         assert!(is_stale(&[PARTIAL, Loading, PARTIAL, Accepted]), "its repetition is lost");
         assert!(!is_stale(&[PARTIAL, Loading, Accepted, PARTIAL, Accepted]));
         assert!(!is_stale(&[PARTIAL, Loading, Loading, Loading, PARTIAL, Accepted]));
+    }
+
+    #[test]
+    fn a_response_after_the_socket_timeout_belongs_to_a_repeated_heartbeat() {
+        let is_stale = |request, millis| {
+            let (start, (mut membership, _)) = (Instant::now(), after(&[]));
+            let now = start + Duration::from_millis(millis);
+            membership.on_line(request, start);
+            membership.expire_heartbeat(Duration::from_secs(2), now);
+            membership.on_line(Accepted, now);
+            membership.is_assignment_stale()
+        };
+        assert!(is_stale(PARTIAL, 2_000));
+        assert!(!is_stale(PARTIAL, 1_999));
+        assert!(!is_stale(FULL, 2_000));
     }
 
     #[test]

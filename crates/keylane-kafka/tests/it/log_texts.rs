@@ -1,12 +1,12 @@
-//! Every text of librdkafka that the crate matches, checked against the linked library.
+//! The texts of librdkafka on which the crate bases decisions, checked against the linked library.
 //!
 //! The tests of each feature provoke these lines too, but some need a real broker or a rare fault.
 
-/// In `texts`, `§` stands for `%` and `_` for a space, so that they cannot be their own match.
+/// In `texts`, `§` stands for `%`, `_` for a space and `~` for `-`, so that none matches itself.
 fn assert_linked(texts: &[&str]) {
     let program = std::fs::read(std::env::current_exe().unwrap()).unwrap();
     let program = String::from_utf8_lossy(&program);
-    let texts = texts.iter().map(|text| text.replace('§', "%").replace('_', " "));
+    let texts = texts.iter().map(|text| text.replace('§', "%").replace('_', " ").replace('~', "-"));
     let missing: Vec<_> = texts.filter(|text| !program.contains(text)).collect();
     assert!(missing.is_empty(), "{missing:#?}");
 }
@@ -32,7 +32,11 @@ fn librdkafka_has_the_texts_about_membership() {
         "ConsumerGroupHeartbeat_of_member_id_\"§s\"",
         "subscribed_topics_\"§s\",_subscribed_topic_regex_\"§s\"",
         "ConsumerGroupHeartbeat_response_received_for_member_id_\"§.*s\"",
-        "ConsumerGroupHeartbeat_failed_due_to_coordinator_(§s)_loading",
+        "ConsumerGroupHeartbeat_failed_due_to_coordinator_(§s)_loading_in_progress:_",
+        "\0wait~join\0",
+        "\0wait~sync\0",
+        "\0wait~metadata\0",
+        "\0wait~unassign~call\0",
     ]);
 }
 
