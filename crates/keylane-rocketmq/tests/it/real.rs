@@ -185,7 +185,16 @@ impl Real {
     /// A proxy does not create groups; see docs/rocketmq-wire.md.
     fn create_group(&self, name: &str) {
         let group = serde_json::json!({"groupName": name}).to_string();
-        assert_eq!(self.ask(&Frame::request(200).with_body(group)).code, 0);
+        // A broker that has just started can take longer than the client waits.
+        for (broker, _) in self.route.masters() {
+            let address = self.route.master(broker).unwrap();
+            until("the group is created", || {
+                match self.client.operate(address, 200, Vec::new(), group.clone().into()) {
+                    Ok((0, _)) => Ok(()),
+                    other => Err(format!("{other:?}")),
+                }
+            });
+        }
     }
 
     fn queue(&self, index: usize) -> QueueId {
