@@ -106,6 +106,7 @@ impl Scheduler {
         if is_interrupted && (has_futures || settings.flow.is_some()) {
             self.pace.note_interruption();
         }
+        debug_assert!((1..=settings.batch_max).contains(&self.pace.messages()), "{self:?}");
         // Threads that steal work park a burst anyway. They choose a shard by the length of its channel,
         // so one that emptied it into lanes would get no help and fall behind.
         let is_stolen_from = is_helped && self.pace.is_slow();
