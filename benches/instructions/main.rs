@@ -9,16 +9,22 @@
 //! `cargo test` runs each case once, without valgrind.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
+mod tasks;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::hint::black_box;
 use std::path::Path;
 use std::process::{Command, ExitCode};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use benches::topic_of;
 use keylane_testkit::memory::MemorySource;
-use keylane_verify::parts::{Committing, FlowOptions, Inline, Tracking};
+use keylane_verify::parts::{Committing, Inline, Options, Tracking};
 use keylane_verify::{Message, Outcome, listen};
+
+use self::tasks::{Tasks, yield_times};
 
 /// Compilers and C libraries differ a little, the same ones do not.
 const TOLERANCE: f64 = 1.05;
@@ -38,11 +44,16 @@ type Run = Box<dyn FnMut()>;
 type SetUp = fn() -> Run;
 
 /// The last ones take minutes to set up in valgrind: `-- --deep`.
-const CASES: [(&str, SetUp); 15] = [
-    ("router: from the source to the channels", router),
-    ("shard: from a channel to finished", || shard(FlowOptions::None)),
-    ("shard, with breaker and timeout", || shard(FlowOptions::Breaker)),
-    ("shard, with a key rate too", || shard(FlowOptions::KeyRate)),
+const CASES: [(&str, SetUp); 20] = [
+    ("router: from the source to the channels", || router(Options::None)),
+    ("router, with route_by", || router(Options::RouteBy)),
+    ("shard: from a channel to finished", || shard(Options::None)),
+    ("shard, with breaker and timeout", || shard(Options::Breaker)),
+    ("shard, with a key rate too", || shard(Options::KeyRate)),
+    ("async: ready at once", || futures(Options::None, 0)),
+    ("async, with breaker and timeout", || futures(Options::Breaker, 0)),
+    ("async, with a key rate too", || futures(Options::KeyRate, 0)),
+    ("async: yields once", || futures(Options::None, 1)),
     ("tracker: registered, finished, watermark", tracker),
     ("committer: a commit and its answer", committer),
     ("engine: 1 queue", || turns(1, 10_000, 20_000, PULL)),
@@ -58,7 +69,7 @@ const CASES: [(&str, SetUp); 15] = [
 const DEEP: usize = 2;
 
 /// An engine whose source has been looked at, with a listener that does nothing.
-fn engine(queues: u32, keys: u64, in_flight: usize, pull: usize, flow: FlowOptions) -> Engine {
+fn engine(queues: u32, keys: u64, in_flight: usize, pull: usize, flow: Options) -> Engine {
     let messages = (in_flight as u64 + 2 * COUNTED).max(u64::from(queues) * 1_024);
     let topic = topic_of(queues, messages.next_multiple_of(u64::from(queues)), keys);
     let nothing = listen::each(|message: &Message, _| {
@@ -70,15 +81,37 @@ fn engine(queues: u32, keys: u64, in_flight: usize, pull: usize, flow: FlowOptio
     engine
 }
 
-fn router() -> Run {
-    let mut engine = engine(4, 10_000, 1 << 20, PULL, FlowOptions::None);
+fn router(options: Options) -> Run {
+    let mut engine = engine(4, 10_000, 1 << 20, PULL, options);
     Box::new(move || engine.pull_messages(COUNTED))
 }
 
-fn shard(flow: FlowOptions) -> Run {
+fn shard(flow: Options) -> Run {
     let mut engine = engine(4, 10_000, 1 << 20, PULL, flow);
     engine.pull_messages(COUNTED);
     Box::new(move || engine.handle(usize::MAX))
+}
+
+fn futures(options: Options, yields: u32) -> Run {
+    let (tasks, handled) = (Tasks::default(), Arc::new(AtomicU64::new(0)));
+    let counter = Arc::clone(&handled);
+    let listener = listen::async_each_on(tasks.clone(), move |message: Message, _| {
+        counter.fetch_add(1, Relaxed);
+        async move {
+            black_box(message.payload());
+            yield_times(yields).await;
+            Ok(Outcome::Done)
+        }
+    });
+    let source = topic_of(4, COUNTED, 10_000).source();
+    let mut engine = Inline::new(source, SHARDS, 1 << 20, PULL, options, listener);
+    engine.pull_messages(COUNTED);
+    Box::new(move || {
+        while handled.load(Relaxed) < COUNTED {
+            engine.handle(usize::MAX);
+            tasks.run();
+        }
+    })
 }
 
 fn tracker() -> Run {
@@ -97,7 +130,7 @@ fn committer() -> Run {
 
 /// As many messages in flight as there may be; each turn handles some and pulls as many.
 fn turns(queues: u32, keys: u64, in_flight: usize, pull: usize) -> Run {
-    let mut engine = engine(queues, keys, in_flight, pull, FlowOptions::None);
+    let mut engine = engine(queues, keys, in_flight, pull, Options::None);
     // A look at the source brings a fetch of each of eight queues at most.
     let full = in_flight as u64 - pull as u64 * u64::from(queues.min(8));
     while engine.in_flight() < full {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{CommitTag, Offset, Position, QueueId, Source, SourceEvent, Watermark};
 
-use crate::config::{CircuitBreaker, Config, FlowConfig, Rate};
+use crate::config::{CircuitBreaker, Config, FlowConfig, Rate, RouteBy};
 use crate::listener::IntoListener;
 use crate::pipeline::execute::shard_thread::ShardThread;
 use crate::pipeline::execute::worker::Look;
@@ -24,15 +24,17 @@ const PULL: usize = 256;
 /// The time that passes with each message that is pulled: counts do not depend on the machine's speed.
 const PACE: Duration = Duration::from_micros(1);
 
-/// The flow control of an [`Inline`] engine. No limit is reached.
+/// The options of an [`Inline`] engine. No limit is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FlowOptions {
+pub enum Options {
     /// No option.
     None,
     /// The circuit breaker and `call_timeout`.
     Breaker,
     /// The same, and `key_rate_limit`.
     KeyRate,
+    /// Only `route_by`, which returns the message's key.
+    RouteBy,
 }
 
 /// The whole engine on the caller's thread: the source thread's turn, then each shard's.
@@ -54,18 +56,20 @@ impl<S: Source> Inline<S> {
         shards: usize,
         in_flight: usize,
         pull: usize,
-        flow: FlowOptions,
+        options: Options,
         listener: impl IntoListener,
     ) -> Self {
-        let has_breaker = flow != FlowOptions::None;
+        let has_breaker = matches!(options, Options::Breaker | Options::KeyRate);
         let flow = FlowConfig {
             circuit_breaker: has_breaker.then(CircuitBreaker::default),
             call_timeout: has_breaker.then(|| Duration::from_secs(10)),
-            key_rate_limit: (flow == FlowOptions::KeyRate).then(|| Rate::per_second(1_000)),
+            key_rate_limit: (options == Options::KeyRate).then(|| Rate::per_second(1_000)),
             ..FlowConfig::default()
         };
         let hasher = ahash::RandomState::with_seeds(1, 2, 3, 4);
+        let route_by: RouteBy = Arc::new(|message| Ok(message.key_bytes().cloned()));
         let config = Config {
+            route_by: (options == Options::RouteBy).then_some(route_by),
             shards,
             flow,
             in_flight_max: in_flight,
