@@ -51,19 +51,6 @@ const DEFAULTS: &[(&str, &str)] = &[
 /// The number of the last line.
 const QUEUED_KBYTES: usize = 16_384;
 
-/// The default of `fetch.max.bytes`. librdkafka expands a whole response in memory, whatever its
-/// limit on prefetching.
-const FETCH_MAX_BYTES: &str = "2097152";
-/// With any of these, librdkafka derives `fetch.max.bytes` itself, and rejects one that conflicts.
-const FETCH_SIZES: [&str; 6] = [
-    "fetch.max.bytes",
-    "fetch.min.bytes",
-    "fetch.message.max.bytes",
-    "max.partition.fetch.bytes",
-    "message.max.bytes",
-    "queued.max.messages.kbytes",
-];
-
 /// The settings that always hold.
 pub(crate) const FIXED: &[(&str, &str)] = &[
     ("enable.auto.commit", "false"),
@@ -193,9 +180,6 @@ impl KafkaSourceBuilder {
     /// These defaults differ from librdkafka's:
     ///
     /// - `client.id` is `keylane`.
-    /// - `fetch.max.bytes` is 2 MiB unless you set another size of fetches, messages or the prefetch
-    ///   queue, because a response is decompressed as a whole. Raise it for a distant broker.
-    ///
     /// - `fetch.queue.backoff.ms` is 10, because 1000 cuts throughput once the fetch queue has been
     ///   full.
     ///
@@ -505,9 +489,6 @@ impl KafkaSourceBuilder {
     pub(crate) fn client_config(&self) -> ClientConfig {
         let mut config = self.properties.config(DEFAULTS, FIXED);
         config.set("bootstrap.servers", &self.servers).set("group.id", &self.group);
-        if FETCH_SIZES.iter().all(|name| self.properties.get(name).is_none()) {
-            config.set("fetch.max.bytes", FETCH_MAX_BYTES);
-        }
         // A classic heartbeat is known to be accepted only when the next one is sent.
         let interval = self.limit("heartbeat.interval.ms", 3_000).ok();
         if let Some((interval, session)) = interval.zip(self.session().ok())

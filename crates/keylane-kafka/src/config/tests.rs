@@ -94,11 +94,3 @@ fn a_session_has_at_least_four_heartbeats() {
     };
     assert_eq!([interval("6000"), interval("12000")], [Some("1500".to_owned()), None]);
 }
-
-#[test]
-fn the_default_fetch_size_conflicts_with_no_larger_message_size() {
-    assert_eq!(builder().client_config().get("fetch.max.bytes"), Some(FETCH_MAX_BYTES));
-    let large = builder().set("message.max.bytes", "50000000");
-    assert_eq!(large.client_config().get("fetch.max.bytes"), None);
-    large.build().unwrap();
-}

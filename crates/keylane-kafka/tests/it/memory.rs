@@ -68,7 +68,7 @@ fn a_reader_that_is_full() {
 }
 
 #[test]
-fn a_compressed_backlog_takes_less_memory_than_with_librdkafkas_fetch_size() {
+fn a_compressed_backlog_takes_less_memory_with_a_lower_fetch_size() {
     let Some(broker) = Broker::with_topic("compressed", 24, &[]) else { return };
     let producer = KafkaProducer::builder(&broker.servers).set("compression.type", "zstd");
     let producer = producer.set("linger.ms", "200").build().unwrap();
@@ -82,7 +82,7 @@ fn a_compressed_backlog_takes_less_memory_than_with_librdkafkas_fetch_size() {
         producer.send(record).unwrap();
     }
     producer.flush(Duration::from_secs(60)).unwrap();
-    let [default, large] = ["", "16777216"].map(|size| {
+    let [small, default] = ["2097152", ""].map(|size| {
         let child = Command::new(std::env::current_exe().unwrap())
             .args(["memory::a_reader_that_stops", "--exact", "--nocapture"])
             .env(FETCHER, format!("{} {size}", broker.topic))
@@ -93,9 +93,9 @@ fn a_compressed_backlog_takes_less_memory_than_with_librdkafkas_fetch_size() {
             printed.split_once("MiB: ").and_then(|(_, rest)| rest.lines().next()?.parse().ok());
         mib.unwrap_or_else(|| panic!("{printed}{}", String::from_utf8_lossy(&child.stderr)))
     });
-    let (default, large): (u64, u64) = (default, large);
-    println!("{default} MiB, and {large} MiB with fetches of 16 MiB");
-    assert!(default * 4 < large * 3, "{default} MiB against {large} MiB");
+    let (small, default): (u64, u64) = (small, default);
+    println!("{default} MiB, and {small} MiB with fetches of 2 MiB");
+    assert!(small * 4 < default * 3, "{small} MiB against {default} MiB");
 }
 
 /// Not a test of its own: it reads once, and prints its memory when prefetching has stopped.
