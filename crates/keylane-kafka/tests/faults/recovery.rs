@@ -146,7 +146,7 @@ fn partitions_whose_grant_timed_out_are_read() {
     delay_a_grant("60000");
 }
 
-/// With a socket timeout below the heartbeat interval, librdkafka repeats the request without a log line.
+/// With a socket timeout below the heartbeat interval, librdkafka repeats the request silently.
 #[test]
 fn partitions_whose_grant_timed_out_are_read_after_a_silent_repeat() {
     if !crate::is_deep() {
