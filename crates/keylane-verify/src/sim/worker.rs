@@ -152,7 +152,12 @@ impl SimWorker {
 
     /// Whether a listener has a call of it.
     pub(super) fn is_in_call(&self) -> bool {
-        matches!(self.state, State::Announced { .. } | State::InListener { .. } | State::Settle)
+        match self.state {
+            State::Announced { .. } | State::InListener { .. } => true,
+            // Once a task has the call, the runtime counts it.
+            State::Settle => self.hands.worker().is_some_and(|(worker, _)| !worker.call.is_empty()),
+            _ => false,
+        }
     }
 
     pub(super) fn step(&mut self) {
