@@ -471,7 +471,8 @@ impl Source for SimSource {
         let (generation, incarnation) = (reading.generation, reading.incarnation);
         let is_owner = known.generation == generation;
         // A commit of the epoch before may have been stored since the look-up.
-        let since = known.stored.filter(|_| known.stores > reading.stores);
+        let is_moved = matches!(known.untold, Some(ResetCause::Moved { .. }));
+        let since = known.stored.filter(|_| known.stores > reading.stores && !is_moved);
         let epoch = if is_owner { world.watch.next_epoch(queue) } else { Epoch(0) };
         if is_owner {
             let (member, found) = (self.member, reading.found);
