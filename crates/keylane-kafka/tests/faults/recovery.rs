@@ -194,7 +194,7 @@ fn a_replacement_after_a_heartbeat_timeout_repeats_no_message() {
     let stage = Stage::new();
     let member = stage.start(StaticKip848);
     produce(&stage.queues, 5, "before");
-    member.wait("the backlog is read", |it| it.count("before") >= 15);
+    member.wait("the backlog is read", |it| it.count("before") == 15);
     // By chance, librdkafka can follow a timeout with a full heartbeat, which needs no replacement.
     let mut next_timeout = Instant::now();
     retry("await the replacement", || {
@@ -223,7 +223,7 @@ fn a_recreated_topic_is_read_although_its_leader_epochs_are_lower() {
     let members = [member, Member::start(fixed, proxy, |_| (), |_| Outcome::Done)];
     (0..3).for_each(|partition| CLUSTER.move_leader(&stage.name, partition));
     produce(&stage.queues, 50, "old");
-    members.iter().for_each(|member| member.wait("read", |it| it.count("old") >= 150));
+    members.iter().for_each(|member| member.wait("read", |it| it.count("old") == 150));
     stage.await_commits(50);
     stage.recreate();
     produce(&stage.queues, 100, "new");
@@ -308,7 +308,7 @@ fn a_twin_stops_one_member_with_an_error_that_names_the_instance() {
         let error = members[stopped].consumer.wait().unwrap_err().to_string();
         assert!(error.contains("another member uses group.instance.id \"instance-7\""), "{error}");
         produce(&stage.queues, 1, "after");
-        members[1 - stopped].wait("the other continues", |it| it.count("after") >= 3);
+        members[1 - stopped].wait("the other continues", |it| it.count("after") == 3);
     };
     std::thread::scope(|scope| {
         [StaticEager, StaticKip848].into_iter().for_each(|it| _ = scope.spawn(move || test(it)));
@@ -326,7 +326,7 @@ fn a_static_member_waits_for_the_session_of_its_killed_process() {
     let restarted = stage.start(StaticKip848);
     restarted.wait("it reports the wait", |it| it.has_problem("group.instance.id \"instance-7\""));
     produce(&stage.queues, 1, "after");
-    restarted.wait("it takes over", |it| it.count("after") >= 3);
+    restarted.wait("it takes over", |it| it.count("after") == 3);
     restarted.consumer.stop(STOP).unwrap();
     _ = killed.consumer.stop(Duration::from_millis(100));
 }
@@ -343,11 +343,6 @@ fn a_member_is_ready_while_a_quota_or_a_long_fetch_delays_its_probe() {
     let waiting = idle.start_with(Cooperative, |source| source.set("fetch.wait.max.ms", "10000"));
     throttled.wait("it reads", |it| !it.payloads.lock().is_empty());
     waiting.wait("it has partitions", |it| it.consumer.metrics().queues.len() == 3);
-    // The start competes with that of all other tests.
-    for member in [&throttled, &waiting] {
-        member.wait("it is ready", |it| it.consumer.health().ready);
-        member.events.lock().retain(|it| !matches!(it, Event::NotReady { .. }));
-    }
     sleep(Duration::from_secs(22));
     assert!(throttled.payloads.lock().len() < 12, "the quota had no effect");
     for member in [throttled, waiting] {
