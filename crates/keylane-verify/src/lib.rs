@@ -24,3 +24,5 @@ pub mod parts;
 pub mod schedule;
 #[cfg(all(feature = "sim", not(feature = "models")))]
 pub mod sim;
+#[cfg(all(feature = "sim", not(feature = "models")))]
+mod stepped;

@@ -4,11 +4,10 @@ use std::future::poll_fn;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Poll, Waker};
+use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, unbounded};
-use keylane_source::{Message, Source, SourceWaker};
+use keylane_source::Message;
 use keylane_testkit::memory::{MemorySource, MemoryTopic};
 use parking_lot::Mutex;
 
@@ -19,13 +18,10 @@ use crate::config::Config;
 use crate::listener::{Factory, IntoListener, listen};
 use crate::metrics::Metrics;
 use crate::outcome::{BatchOutcome, BoxError, Outcome};
-use crate::pipeline::execute::pool::{self, Submit};
-use crate::pipeline::execute::worker::Look;
-use crate::pipeline::pull::source_loop::Step;
+use crate::pipeline::Flow;
 use crate::pipeline::shared::gate::GateState;
-use crate::pipeline::threads::Parts;
-use crate::pipeline::{Flow, ShardCell};
 use crate::sim::random::Random;
+use crate::stepped::{Calls, Costs, Stepped};
 use crate::time::Clock;
 
 /// A listener kind. Queue-locked mode needs an async one here.
@@ -105,18 +101,22 @@ impl Setup {
             service.lock().advance(now - start);
             if starts.next_if(|at| *at <= now).is_some() {
                 let clock = (start, unix + Duration::from_micros(random.below(20_000)));
-                let client = Client { service: Arc::clone(&service), index: members.len() };
+                let (service, index) = (Arc::clone(&service), members.len());
+                let client = Client { service, index, response: Arc::default() };
                 members.push(Member::start(self, client, &runtime, clock, random.number()));
             }
             if let Some(change) = change.take_if(|_| now >= start + SECOND * self.seconds / 2) {
-                change(members[0].parts.source_loop.flow().expect("flow control is on"), now);
+                change(
+                    members[0].consumer.parts.source_loop.flow().expect("flow control is on"),
+                    now,
+                );
             }
             while runtime.step() || members.iter_mut().any(|member| member.step(now)) {}
-            let due = members.iter().map(Member::next_due).chain(starts.peek().copied());
+            let due = members.iter().map(|it| it.consumer.next_due()).chain(starts.peek().copied());
             let due = due.chain(service.lock().next_due().map(|due| start + due));
             now = due.min().expect("there is a consumer");
         }
-        let metrics = members[0].parts.source_loop.metrics(now);
+        let metrics = members[0].consumer.parts.source_loop.metrics(now);
         members.iter().for_each(Member::abort);
         while runtime.step() {}
         Clock.set_virtual(None);
@@ -129,6 +129,8 @@ impl Setup {
 struct Client {
     service: Arc<Mutex<Service>>,
     index: usize,
+    /// The response to the blocking call that has just ended.
+    response: Arc<AtomicBool>,
 }
 
 /// Cancels a call whose future is dropped.
@@ -149,11 +151,11 @@ impl Client {
         is_ok
     }
 
-    /// A blocking listener runs once the response is there, and finds it in `response`.
-    fn listener(self, kind: Kind, runtime: Runtime, response: Arc<AtomicBool>) -> Factory {
+    fn listener(self, kind: Kind, runtime: Runtime) -> Factory {
         fn result<T>(is_ok: bool, done: T) -> Result<T, BoxError> {
             if is_ok { Ok(done) } else { Err("the service failed".into()) }
         }
+        let response = Arc::clone(&self.response);
         let is_ok = move || response.load(Ordering::Relaxed);
         let factory = match kind {
             Kind::Each => listen::each(move |_, _| result(is_ok(), Outcome::Done)).into_factory(),
@@ -175,22 +177,26 @@ impl Client {
     }
 }
 
-#[derive(Clone, Copy)]
-enum Thread {
-    Waiting(Option<Instant>),
-    InCall(usize),
+impl Calls for Client {
+    type Call = usize;
+
+    fn start(&mut self, messages: &[Message], _: Instant) -> usize {
+        self.service.lock().call(self.index, messages)
+    }
+
+    fn has_ended(&mut self, id: usize, _: Instant) -> bool {
+        let response = self.service.lock().poll(id, Waker::noop());
+        response.map(|is_ok| self.response.store(is_ok, Ordering::Relaxed)).is_ready()
+    }
+
+    fn end(_: usize) -> Option<Instant> {
+        None
+    }
 }
 
-/// One consumer.
+/// One consumer, with its own wall clock.
 struct Member {
-    parts: Parts,
-    threads: Vec<Thread>,
-    submitted: Receiver<Arc<ShardCell>>,
-    source: MemorySource,
-    source_due: Instant,
-    is_woken: Arc<AtomicBool>,
-    client: Client,
-    response: Arc<AtomicBool>,
+    consumer: Stepped<MemorySource, Client>,
     clock: (Instant, Duration),
 }
 
@@ -212,88 +218,22 @@ impl Member {
             Random::new(seed ^ u64::from_le_bytes(key.try_into().expect("8 bytes"))).number()
         };
         let config = Config { hasher: Some(Arc::new(hasher)), seed, ..setup.config.clone() };
-        let (response, is_woken) = (Arc::default(), Arc::new(AtomicBool::new(false)));
-        let factory = client.clone().listener(setup.kind, runtime.clone(), Arc::clone(&response));
-        let (wakes, (submit, submitted)) = (Arc::clone(&is_woken), unbounded());
-        let waker = SourceWaker::new(move || wakes.store(true, Ordering::Relaxed));
-        let pool: Submit = Arc::new(move |cell| drop(submit.send(cell)));
+        let factory = client.clone().listener(setup.kind, runtime.clone());
+        let costs = Costs { timer: MS / 20, ..Costs::default() };
         Clock.set_unix(clock.0, clock.1);
-        let parts = Parts::new(&Arc::new(config), waker, true, &factory, Some(pool));
-        let (source, source_due) = (topic.source(), Clock.now());
-        let threads = vec![Thread::Waiting(Some(source_due)); parts.shard_threads.len()];
-        Self { parts, threads, submitted, source, source_due, is_woken, client, response, clock }
+        Self { consumer: Stepped::new(config, &factory, topic.source(), client, costs), clock }
     }
 
-    fn next_due(&self) -> Instant {
-        self.threads.iter().fold(self.source_due, |due, thread| match thread {
-            Thread::Waiting(Some(until)) => due.min(*until),
-            _ => due,
-        })
-    }
-
-    /// Returns whether anything ran.
     fn step(&mut self, now: Instant) -> bool {
-        let mut steps = (0..self.threads.len()).filter(|&it| self.step_thread(it, now)).count();
-        steps += self.submitted.try_iter().inspect(pool::run).count();
-        for letter in self.parts.posted.iter().flat_map(Receiver::try_iter) {
-            letter.cell.settle_letter(&self.parts.shared, letter.id, Ok(()));
-            steps += 1;
-        }
-        self.step_source(now) || steps > 0
-    }
-
-    fn step_thread(&mut self, index: usize, now: Instant) -> bool {
-        let (thread, service) = (&mut self.parts.shard_threads[index], &self.client.service);
-        match self.threads[index] {
-            Thread::Waiting(until) if thread.is_woken() || until.is_some_and(|at| at <= now) => {
-                thread.end_wait(0);
-            }
-            Thread::Waiting(_) => return false,
-            Thread::InCall(id) => {
-                let Poll::Ready(is_ok) = service.lock().poll(id, Waker::noop()) else {
-                    return false;
-                };
-                self.response.store(is_ok, Ordering::Relaxed);
-                thread.worker.call(&thread.at);
-            }
-        }
-        self.threads[index] = match thread.look() {
-            Look::Call if thread.worker.begin_future(&thread.at) => Thread::Waiting(Some(now)),
-            Look::Call => {
-                Thread::InCall(service.lock().call(self.client.index, &thread.worker.call.messages))
-            }
-            Look::Wait(until) => {
-                thread.begin_wait();
-                Thread::Waiting(until)
-            }
-            Look::Over => unreachable!("nothing stops the consumer"),
-        };
-        true
-    }
-
-    fn step_source(&mut self, now: Instant) -> bool {
-        if !self.is_woken.swap(false, Ordering::Relaxed) && now < self.source_due {
-            return false;
-        }
         Clock.set_unix(self.clock.0, self.clock.1);
-        let (source_loop, mut events) = (&mut self.parts.source_loop, Vec::new());
-        loop {
-            let step = source_loop.step(&mut self.source, &mut events, Ok(()), now);
-            self.parts.shared.reports.flush();
-            let polled = self.source.poll(source_loop.limits(), Duration::ZERO, &mut events);
-            polled.expect("it does not fail");
-            if let (Step::Poll(wait), []) = (step, &events[..]) {
-                // Real timers are late, too.
-                self.source_due = now + wait + MS / 20;
-                return true;
-            }
-        }
+        self.consumer.step(now)
     }
 
     /// Ends the tasks, which would otherwise keep the consumer's memory alive.
     fn abort(&self) {
-        self.parts.shared.gate.move_to(GateState::Closed);
-        self.parts.shared.timers.close();
-        self.parts.source_loop.shards().iter().for_each(|cell| cell.abort_futures(|_| true));
+        let parts = &self.consumer.parts;
+        parts.shared.gate.move_to(GateState::Closed);
+        parts.shared.timers.close();
+        parts.source_loop.shards().iter().for_each(|cell| cell.abort_futures(|_| true));
     }
 }

@@ -1,0 +1,172 @@
+//! A consumer whose threads run in simulated time, from one event to the next, each as if it had its
+//! own core.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, unbounded};
+use keylane_source::{Message, Source, SourceEvent, SourceWaker};
+
+use crate::config::Config;
+use crate::listener::Factory;
+use crate::pipeline::ShardCell;
+use crate::pipeline::execute::pool::{self, Submit};
+use crate::pipeline::execute::worker::Look;
+use crate::pipeline::pull::source_loop::Step;
+use crate::pipeline::threads::Parts;
+use crate::time::Clock;
+
+/// Decides when the calls of a blocking listener end. The listener itself runs at that time.
+pub(crate) trait Calls {
+    type Call: Copy;
+
+    fn start(&mut self, messages: &[Message], now: Instant) -> Self::Call;
+
+    fn has_ended(&mut self, call: Self::Call, now: Instant) -> bool;
+
+    /// `None` if the owner of the consumer steps it when the call ends.
+    fn end(call: Self::Call) -> Option<Instant>;
+}
+
+/// The simulated time that the engine's own steps take.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Costs {
+    /// To wake a thread.
+    pub(crate) wake: Duration,
+    /// A step of the source thread, and each message in it.
+    pub(crate) step: Duration,
+    pub(crate) message: Duration,
+    /// How late the source thread's timer fires.
+    pub(crate) timer: Duration,
+}
+
+#[derive(Clone, Copy)]
+enum Thread<Call> {
+    Waiting(Option<Instant>),
+    Waking(Instant),
+    InCall(Call),
+}
+
+pub(crate) struct Stepped<S, C: Calls> {
+    pub(crate) parts: Parts,
+    pub(crate) source: S,
+    pub(crate) calls: C,
+    costs: Costs,
+    threads: Vec<Thread<C::Call>>,
+    submitted: Receiver<Arc<ShardCell>>,
+    events: Vec<SourceEvent>,
+    /// The end of the source thread's last step, and the start of its next.
+    source_free: Instant,
+    source_due: Instant,
+    is_woken: Arc<AtomicBool>,
+}
+
+impl<S: Source, C: Calls> Stepped<S, C> {
+    pub(crate) fn new(
+        config: Config,
+        factory: &Factory,
+        source: S,
+        calls: C,
+        costs: Costs,
+    ) -> Self {
+        let (is_woken, (submit, submitted)) = (Arc::new(AtomicBool::new(false)), unbounded());
+        let wakes = Arc::clone(&is_woken);
+        let waker = SourceWaker::new(move || wakes.store(true, Ordering::Relaxed));
+        let pool: Submit = Arc::new(move |cell| drop(submit.send(cell)));
+        let parts = Parts::new(&Arc::new(config), waker, true, factory, Some(pool));
+        let (source_free, source_due, events) = (Clock.now(), Clock.now(), Vec::new());
+        let threads = vec![Thread::Waiting(Some(source_due)); parts.shard_threads.len()];
+        Self {
+            parts,
+            source,
+            calls,
+            costs,
+            threads,
+            submitted,
+            events,
+            source_free,
+            source_due,
+            is_woken,
+        }
+    }
+
+    pub(crate) fn next_due(&self) -> Instant {
+        let due = self.threads.iter().filter_map(|thread| match *thread {
+            Thread::Waiting(until) => until,
+            Thread::Waking(at) => Some(at),
+            Thread::InCall(call) => C::end(call),
+        });
+        due.fold(self.source_due, Instant::min)
+    }
+
+    /// Ends the source thread's wait at this time, unless it ends earlier.
+    pub(crate) fn wake_source(&mut self, at: Instant) {
+        self.source_due = self.source_due.min(at.max(self.source_free));
+    }
+
+    /// Returns whether anything ran.
+    pub(crate) fn step(&mut self, now: Instant) -> bool {
+        let mut steps = (0..self.threads.len()).filter(|&it| self.step_thread(it, now)).count();
+        steps += self.submitted.try_iter().inspect(pool::run).count();
+        for letter in self.parts.posted.iter().flat_map(Receiver::try_iter) {
+            letter.cell.settle_letter(&self.parts.shared, letter.id, Ok(()));
+            steps += 1;
+        }
+        self.step_source(now) || steps > 0
+    }
+
+    fn step_thread(&mut self, index: usize, now: Instant) -> bool {
+        let thread = &mut self.parts.shard_threads[index];
+        match self.threads[index] {
+            Thread::Waiting(Some(until)) if until <= now => thread.end_wait(0),
+            Thread::Waiting(_) if thread.is_woken() => {
+                thread.end_wait(0);
+                if !self.costs.wake.is_zero() {
+                    self.threads[index] = Thread::Waking(now + self.costs.wake);
+                    return false;
+                }
+            }
+            Thread::Waking(at) if at <= now => {}
+            Thread::InCall(call) if self.calls.has_ended(call, now) => {
+                thread.worker.call(&thread.at)
+            }
+            _ => return false,
+        }
+        self.threads[index] = match thread.look() {
+            Look::Call if thread.worker.begin_future(&thread.at) => Thread::Waiting(Some(now)),
+            Look::Call => Thread::InCall(self.calls.start(&thread.worker.call.messages, now)),
+            Look::Wait(until) => {
+                thread.begin_wait();
+                Thread::Waiting(until)
+            }
+            Look::Over => unreachable!("nothing stops the consumer"),
+        };
+        true
+    }
+
+    fn step_source(&mut self, now: Instant) -> bool {
+        if self.is_woken.swap(false, Ordering::Relaxed) {
+            self.wake_source(now + self.costs.wake);
+        }
+        let is_due = self.source_due <= now;
+        while self.source_due <= now {
+            let fetched = self.events.iter().map(|event| match event {
+                SourceEvent::Fetched(fetch) => fetch.messages.len(),
+                _ => 0,
+            });
+            let fetched = u32::try_from(fetched.sum::<usize>()).expect("few messages");
+            let source_loop = &mut self.parts.source_loop;
+            let step = source_loop.step(&mut self.source, &mut self.events, Ok(()), now);
+            self.parts.shared.reports.flush();
+            let polled = self.source.poll(source_loop.limits(), Duration::ZERO, &mut self.events);
+            polled.expect("it does not fail");
+            self.source_free = now + self.costs.step + self.costs.message * fetched;
+            self.source_due = match (step, &self.events[..]) {
+                (Step::Poll(wait), []) => self.source_free.max(now + wait + self.costs.timer),
+                _ => self.source_free,
+            };
+        }
+        is_due
+    }
+}
