@@ -61,15 +61,9 @@ fn main() {
             [c50, c99, c999, e50, e99, e999, own50, own99]
         });
         print!("{rate:11.0} | {c50:9.1} {c99:7.1} {c999:7.1} | {e50:12.1} {e99:7.1} {e999:7.1} | ");
-        println!("{own50:20.0} {own99:3.0} | {}", load());
+        println!("{own50:20.0} {own99:3.0} | {}", benches::load_average());
     }
     println!("targets, in the last row and on a machine without other load: p50 20, p99 200");
-}
-
-/// How many wanted to run, over the last one and five minutes: in this, the benchmark is itself.
-fn load() -> String {
-    let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    load.split_whitespace().take(2).collect::<Vec<_>>().join(" ")
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "a number of messages: of less than 53 bits")]

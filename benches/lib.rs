@@ -11,7 +11,7 @@ use keylane_source::{
 };
 use keylane_testkit::memory::MemoryTopic;
 
-pub use usage::Usage;
+pub use usage::{Usage, load_average};
 
 /// How many keys there are, where a benchmark does not say otherwise.
 pub const KEYS: u64 = 10_000;

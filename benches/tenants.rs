@@ -61,8 +61,7 @@ fn main() {
         let started = Instant::now();
         print!("{name}: ");
         row();
-        let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-        let load = load.split(' ').next().unwrap_or_default();
+        let load = benches::load_average();
         println!("({:.0} s, load average {load})\n", started.elapsed().as_secs_f64());
     }
 }

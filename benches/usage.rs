@@ -14,6 +14,11 @@ impl Usage {
         Self::of("self")
     }
 
+    /// The calling thread.
+    pub fn thread() -> Self {
+        Self::of("thread-self")
+    }
+
     /// The process with this id.
     pub fn of(pid: impl ToString) -> Self {
         Self(Path::new("/proc").join(pid.to_string()))
@@ -65,6 +70,12 @@ impl Usage {
     fn read(&self, file: &str) -> Option<String> {
         Some(fs::read_to_string(self.0.join(file)).ok()?.trim_end().to_owned())
     }
+}
+
+/// The load averages over one and five minutes, which include this process; empty outside Linux.
+pub fn load_average() -> String {
+    let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    load.split_whitespace().take(2).collect::<Vec<_>>().join(" ")
 }
 
 /// CPU time, and whether the process is a zombie.

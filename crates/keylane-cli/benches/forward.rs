@@ -189,11 +189,9 @@ impl Bench {
         lines.find(|line| line.contains("cannot connect")).ok_or("the forwarder has exited")?;
         std::thread::spawn(|| lines.count());
         sleep(5 * self.unit);
-        let Ok(status) = std::fs::read_to_string(format!("/proc/{}/status", process.0.id())) else {
+        let Some(peak) = benches::Usage::of(process.0.id()).peak().map(|bytes| bytes >> 20) else {
             return Ok(());
         };
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).ok_or("no VmHWM")?;
-        let peak = peak.trim_end_matches("kB").trim().parse::<u64>()? >> 10;
         let backlog = (self.messages * PAYLOAD_BYTES as u64) >> 20;
         println!(
             "endpoint down, backlog of {backlog} MiB: peak {peak} MiB, bound {MEMORY_BOUND_MIB} MiB"

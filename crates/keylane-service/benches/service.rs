@@ -85,11 +85,6 @@ fn settings() -> Settings {
     Settings::new().set_default("admin.address", "127.0.0.1:0").set_default("probes", false)
 }
 
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
-}
-
 fn routing(runtime: &Runtime, messages: u32, rounds: u32) {
     let throughput = |decodes: bool, by_field: bool| {
         let topic = topic(8, u64::from(messages) / 8, 0);
@@ -112,9 +107,9 @@ fn routing(runtime: &Runtime, messages: u32, rounds: u32) {
     };
     for (name, decodes) in [("decodes JSON", true), ("does nothing", false)] {
         let round = |_| (throughput(decodes, false), throughput(decodes, true));
-        let (by_key, shares) =
+        let (mut by_key, mut shares): (Vec<_>, Vec<_>) =
             (0..rounds).map(round).map(|(key, field)| (key, field / key)).unzip();
-        let (by_key, share) = (median(by_key), median(shares));
+        let (by_key, share) = (benches::median(&mut by_key), benches::median(&mut shares));
         println!("handler that {name}: by key {by_key:.0} msg/s; share by field {share:.2}");
     }
 }

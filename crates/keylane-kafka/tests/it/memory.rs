@@ -122,8 +122,5 @@ fn a_reader_that_stops() {
 }
 
 fn resident_mib() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kbytes = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-    kbytes.map_or(0, |kbytes| kbytes / 1024)
+    benches::Usage::own().resident().unwrap_or(0) >> 20
 }

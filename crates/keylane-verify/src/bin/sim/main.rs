@@ -160,19 +160,13 @@ impl Sum {
         let Self { seeds, delivered, steps, virtual_time, began, .. } = self;
         let took = now() - *began;
         // What the machine does besides is not the simulator's.
-        let busy = busy_time().unwrap_or(took);
+        let busy = benches::Usage::thread().cpu_time().filter(|it| !it.is_zero()).unwrap_or(took);
         let rate = *delivered as f64 / busy.as_secs_f64().max(1e-9);
         format!(
             "{seeds} seeds, {delivered} messages, {steps} steps, {virtual_time:.0?} in {took:.1?}, \
              {busy:.1?} of a core: {rate:.0} messages/s"
         )
     }
-}
-
-/// How long this thread has run on a core so far, where the system says so.
-fn busy_time() -> Option<Duration> {
-    let said = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
-    said.split_whitespace().next()?.parse().ok().map(Duration::from_nanos)
 }
 
 fn report(failure: &Failure, seeds: u64, fault: Option<&str>) {
