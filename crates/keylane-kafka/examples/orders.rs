@@ -28,6 +28,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             .shards(8)
             .failure(FailurePolicy::default().attempts_max(3))
             .circuit_breaker(CircuitBreaker::default())
+            .dead_letter_budget(keylane::DeadLetterBudget::default())
             .dead_letters(KafkaDeadLetters::new(producer, "orders-dead").fresh_timestamp(true))
             .start(listen::each(move |message, context| {
                 let account = str::from_utf8(message.key().unwrap_or_default())?;

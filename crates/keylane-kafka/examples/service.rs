@@ -1,5 +1,5 @@
-//! An async service on Kafka, from its start to SIGTERM: `cargo run -p keylane-kafka --example service`
-//! consumes the topic `orders` of a broker on this machine.
+//! The engine alone on Kafka, with an async listener; `keylane-service` adds settings and probes.
+//! `cargo run -p keylane-kafka --example service` consumes the topic `orders` of a local broker.
 #![expect(clippy::print_stdout, reason = "a program for the terminal")]
 
 use keylane::kafka::KafkaSource;

@@ -118,8 +118,9 @@ impl<T: 'static> Service<T> {
         self.set_default("key_header", name)
     }
 
-    /// Shares the handler's capacity fairly between the values of a JSON field. All messages of a key
-    /// must have the same tenant. The setting `tenant_field` overrides it.
+    /// Shares the handler's capacity fairly between the values of a JSON field. A key that appears under
+    /// several tenants keeps its order, so one of them can then delay the other. The setting
+    /// `tenant_field` overrides it.
     pub fn tenant_field(self, pointer: &str) -> Self {
         self.set_default("tenant_field", pointer)
     }

@@ -24,6 +24,7 @@ fn main() -> Result<(), BoxError> {
     let consumer = Consumer::builder(log.source("changes", "billing")?)
         .failure(FailurePolicy::default().backoff(Duration::from_millis(5), WAIT).attempts_max(3))
         .circuit_breaker(CircuitBreaker::default()) // An outage dead-letters nothing.
+        .dead_letter_budget(keylane::DeadLetterBudget::default()) // Limits a partial outage.
         .dead_letters(LogDeadLetters::new(log.producer("changes-dead")?))
         .start(listen::each(move |message, _context| {
             let text = str::from_utf8(message.payload().unwrap_or_default())?;
