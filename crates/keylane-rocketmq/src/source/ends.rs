@@ -5,10 +5,11 @@
 
 use std::time::{Duration, Instant};
 
-use keylane_source::{EndOffset, QueueId};
+use keylane_source::{EndOffset, Position, QueueId};
 
 use super::Member;
 use super::incoming::Incoming;
+use crate::Error;
 use crate::wire::{reply, request};
 
 pub(super) const POLL_EVERY: Duration = Duration::from_secs(4);
@@ -24,11 +25,16 @@ impl Member {
             let (queue, outbox) = (known.id, self.outbox.clone());
             let Some(address) = self.group.master_of(queue) else { continue };
             self.client.ask(address, request::max_offset(queue), reply::offset, move |answer| {
-                match answer {
-                    Ok(end) => drop(outbox.send(Incoming::End { queue, end: EndOffset::At(end) })),
-                    Err(error) => log::debug!("look up the end of {queue}: {error}"),
-                }
+                let _ = outbox.send(Incoming::End { queue, answer });
             });
+        }
+    }
+
+    pub(super) fn end_came(&mut self, queue: QueueId, end: Result<Position, Error>, now: Instant) {
+        self.note_reachability(queue, end.as_ref().err(), now);
+        match end {
+            Ok(end) => self.report_end(queue, EndOffset::At(end)),
+            Err(error) => log::debug!("look up the end of {queue}: {error}"),
         }
     }
 

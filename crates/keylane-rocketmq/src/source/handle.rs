@@ -19,6 +19,9 @@ use crate::{Error, Route};
 
 impl Member {
     pub(super) fn handle(&mut self, incoming: Incoming, now: Instant) {
+        if let Some((error, queues)) = incoming.failure() {
+            queues.into_iter().for_each(|queue| self.note_reachability(queue, Some(error), now));
+        }
         match incoming {
             Incoming::Woken => {}
             Incoming::Notified => self.group.notified(now),
@@ -36,7 +39,7 @@ impl Member {
             Incoming::MembersPolled { address, members } => {
                 self.group.members_polled(&address, members.as_deref(), now);
             }
-            Incoming::End { queue, end } => self.report_end(queue, end),
+            Incoming::End { queue, answer } => self.end_came(queue, answer, now),
             Incoming::Members { topic, address, answer } => {
                 match self.group.members_came(&topic, &address, answer, now) {
                     Verdict::Allocated { queues, twin } => {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use crossbeam_channel::Sender;
-use keylane_source::{Commit, EndOffset, Position, QueueId, ResetCause};
+use keylane_source::{Commit, Position, QueueId, ResetCause};
 
 use super::locking::LockRequest;
 use super::past_end::PastEnd;
@@ -51,7 +51,7 @@ pub(crate) enum Incoming {
     },
     End {
         queue: QueueId,
-        end: EndOffset,
+        answer: Result<Position, Error>,
     },
     Members {
         topic: String,
@@ -120,6 +120,25 @@ pub(crate) enum Incoming {
     Unregistered {
         answer: Result<(), Error>,
     },
+}
+
+impl Incoming {
+    /// The error and the queues of a failed request about offsets or an unlock.
+    ///
+    /// A success proves less: a proxy acknowledges some of these before it forwards them.
+    pub(super) fn failure(&self) -> Option<(&Error, Vec<QueueId>)> {
+        match self {
+            Self::LookedUp { queue, answer: Err(error), .. }
+            | Self::Sought { queue, answer: Err(error), .. } => Some((error, vec![*queue])),
+            Self::Committed { commit, answer: Err(error) }
+            | Self::ReadBack { commit, answer: Err(error) } => Some((error, vec![commit.queue])),
+            Self::Unlocked { queues, answer: Err(error) } => Some((error, queues.clone())),
+            Self::Settled { asked, answer: Err(error) } => {
+                Some((error, asked.iter().map(Asked::queue).collect()))
+            }
+            _ => None,
+        }
+    }
 }
 
 /// Which look-up of a queue's offset it is. What an earlier one says is not to be believed: it was

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use keylane_source::{EndOffset, LockReply, LockTag, QueueId, Source, SourceEvent};
+use keylane_source::{EndOffset, LockReply, LockTag, QueueId, SeekTo, Source, SourceEvent};
 
 use crate::broker::proxy::{PROXY, Topology};
 use crate::broker::{Cluster, Put, What};
@@ -98,6 +98,54 @@ fn locks_are_restored_after_a_timeout_behind_a_proxy() {
     cluster.state().brokers.get_mut("b").unwrap().locks.clear();
     cluster.fault("b", 11, 1, What::Ignore);
     member.until_so("the lock is restored", |_| locked(&cluster) == queues[2..3]);
+}
+
+/// A queue that is starting or paused sends no pull that could fail.
+#[test]
+fn any_request_that_the_proxy_cannot_forward_restores_the_locks() {
+    type Request = fn(&Cluster, &mut Member, QueueId);
+    let requests: [(&str, Request); 5] = [
+        ("seek", |_, member, id| {
+            member.source.seek(id, SeekTo::Earliest);
+            member.queue_error();
+        }),
+        ("lookup", |_, member, id| {
+            member.source.look_up_committed(id);
+            member.until("a result", |it| matches!(it, SourceEvent::LookedUp { .. }).then_some(()));
+        }),
+        ("start", |_, member, id| {
+            // The owner of the first queue resolves the start of all.
+            member.source.settle_start(queue("a", 0), SeekTo::Latest);
+            member.source.settle_start(id, SeekTo::Latest);
+            member.until("a result", |it| matches!(it, SourceEvent::LookedUp { .. }).then_some(()));
+        }),
+        ("commit", |_, member, id| {
+            member.source.commit(commit(id, 0, 1));
+            member.commit_result().1.unwrap_err();
+        }),
+        ("end", |cluster, member, _| {
+            // Each round asks for two queues, so the third request follows a failed round.
+            let before = cluster.count("b", 30);
+            member.until_so("two rounds", |_| cluster.count("b", 30) >= before + 3);
+        }),
+    ];
+    let check = |(name, request): (&str, Request)| {
+        let (cluster, queues) = two_brokers(Topology::Proxied);
+        let mut member = Member::join(config(&cluster).lock_lease(Duration::from_secs(600)));
+        member.assigned(4);
+        lock_all(&mut member, &queues[2..3]);
+        cluster.down("b");
+        request(&cluster, &mut member, queues[2]);
+        cluster.up("b");
+        assert_eq!(locked(&cluster), [], "{name}");
+        member.source.seek(queues[2], SeekTo::Earliest);
+        member.until_so(name, |_| locked(&cluster) == queues[2..3]);
+    };
+    std::thread::scope(|scope| {
+        for request in requests {
+            scope.spawn(move || check(request));
+        }
+    });
 }
 
 #[test]
