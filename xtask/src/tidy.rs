@@ -15,7 +15,7 @@ mod links;
 mod readme;
 mod rules;
 
-/// The most words of the README and the pages in `docs/`, as `wc -w` counts them.
+/// The most words of the top-level pages and those in `docs/`, as `wc -w` counts them.
 const MANUAL_WORDS_MAX: usize = 46_000;
 
 /// Something that is not as it should be.
@@ -69,8 +69,7 @@ pub(crate) fn run() -> Ended {
 }
 
 fn check_length(pages: &BTreeMap<&str, String>) -> Option<Finding> {
-    let manual =
-        pages.iter().filter(|(file, _)| **file == "README.md" || file.starts_with("docs/"));
+    let manual = pages.iter().filter(|(file, _)| !file.contains('/') || file.starts_with("docs/"));
     let words: usize = manual.map(|(_, text)| text.split_whitespace().count()).sum();
     let what = format!("the manual has {words} words, {MANUAL_WORDS_MAX} at most");
     (words > MANUAL_WORDS_MAX).then(|| Finding { file: "docs".to_owned(), line: 0, what })
@@ -103,10 +102,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_readme_and_the_pages_share_a_word_limit() {
+    fn the_top_level_pages_and_the_manual_share_a_word_limit() {
         let half = "word\n".repeat(MANUAL_WORDS_MAX / 2);
         let mut pages =
-            BTreeMap::from(["README.md", "docs/a.md", "b.md"].map(|it| (it, half.clone())));
+            BTreeMap::from(["CHANGELOG.md", "docs/a.md", "b/c.md"].map(|it| (it, half.clone())));
         assert_eq!(check_length(&pages), None);
         pages.insert("docs/c.md", "word".to_owned());
         assert_eq!(check_length(&pages).unwrap().what, "the manual has 46001 words, 46000 at most");

@@ -15,8 +15,6 @@ macro_rules! documents {
 documents! {
     readme "crates/keylane/README.md"
     readme_of_log "crates/keylane-log/README.md"
-    cli "docs/cli.md"
-    failures "docs/failures.md"
     tenants "docs/tenants.md"
     from_orderly_listener "docs/from-orderly-listener.md"
     json "docs/json.md"
@@ -24,7 +22,6 @@ documents! {
     listeners "docs/listeners.md"
     order "docs/order.md"
     outputs "docs/outputs.md"
-    service "docs/service.md"
     start_kafka "docs/start-kafka.md"
     start_log "docs/start-log.md"
     start_rocketmq "docs/start-rocketmq.md"
