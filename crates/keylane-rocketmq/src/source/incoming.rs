@@ -125,7 +125,7 @@ pub(crate) enum Incoming {
 impl Incoming {
     /// The error and the queues of a failed request about offsets or an unlock.
     ///
-    /// A success proves less: a proxy acknowledges some of these before it forwards them.
+    /// `Settled` does not say which broker failed; its queues' ends are polled meanwhile.
     pub(super) fn failure(&self) -> Option<(&Error, Vec<QueueId>)> {
         match self {
             Self::LookedUp { queue, answer: Err(error), .. }
@@ -133,9 +133,6 @@ impl Incoming {
             Self::Committed { commit, answer: Err(error) }
             | Self::ReadBack { commit, answer: Err(error) } => Some((error, vec![commit.queue])),
             Self::Unlocked { queues, answer: Err(error) } => Some((error, queues.clone())),
-            Self::Settled { asked, answer: Err(error) } => {
-                Some((error, asked.iter().map(Asked::queue).collect()))
-            }
             _ => None,
         }
     }

@@ -37,12 +37,6 @@ pub(crate) struct Asked {
     start: SeekTo,
 }
 
-impl Asked {
-    pub(super) fn queue(&self) -> QueueId {
-        self.queue
-    }
-}
-
 #[derive(Debug, Default)]
 pub(crate) struct Starts {
     asked: BTreeMap<&'static str, Vec<Asked>>,

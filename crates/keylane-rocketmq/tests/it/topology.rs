@@ -104,19 +104,13 @@ fn locks_are_restored_after_a_timeout_behind_a_proxy() {
 #[test]
 fn any_request_that_the_proxy_cannot_forward_restores_the_locks() {
     type Request = fn(&Cluster, &mut Member, QueueId);
-    let requests: [(&str, Request); 5] = [
+    let requests: [(&str, Request); 4] = [
         ("seek", |_, member, id| {
             member.source.seek(id, SeekTo::Earliest);
             member.queue_error();
         }),
         ("lookup", |_, member, id| {
             member.source.look_up_committed(id);
-            member.until("a result", |it| matches!(it, SourceEvent::LookedUp { .. }).then_some(()));
-        }),
-        ("start", |_, member, id| {
-            // The owner of the first queue resolves the start of all.
-            member.source.settle_start(queue("a", 0), SeekTo::Latest);
-            member.source.settle_start(id, SeekTo::Latest);
             member.until("a result", |it| matches!(it, SourceEvent::LookedUp { .. }).then_some(()));
         }),
         ("commit", |_, member, id| {
