@@ -189,6 +189,9 @@ impl Bench {
         lines.find(|line| line.contains("cannot connect")).ok_or("the forwarder has exited")?;
         std::thread::spawn(|| lines.count());
         sleep(5 * self.unit);
+        if process.0.try_wait()?.is_some() {
+            return Err("the forwarder has exited".into());
+        }
         let Some(peak) = benches::Usage::of(process.0.id()).peak().map(|bytes| bytes >> 20) else {
             return Ok(());
         };
