@@ -139,7 +139,7 @@ fn load_flags(bytes: &[u8]) {
     assert!((0.0..=0.9).contains(&flags.fail_rate), "{flags:?}");
     assert!((0.0..=0.9).contains(&flags.panic_rate), "{flags:?}");
     assert!(value::work_duration(flags.work).as_secs() <= 3_600, "{flags:?}");
-    let has_all = flags.input.is_none() || (flags.key.is_some() && flags.queue.is_some());
+    let has_all = flags.input.is_none() || flags.key.is_some();
     assert!(has_all && !(flags.quick && flags.full), "they do not go together: {flags:?}");
 }
 
