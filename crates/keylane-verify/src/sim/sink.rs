@@ -37,6 +37,7 @@ pub(super) fn is_purged(reason: &str) -> bool {
 
 impl DeadLetterSink for SimSink {
     fn send(&mut self, letter: DeadLetter, ack: Ack) {
+        let ack = self.noting_epoch(ack);
         let mut world = self.world.lock();
         let plan = std::sync::Arc::clone(&world.plan);
         let faults = &plan.faults;
@@ -60,6 +61,18 @@ impl DeadLetterSink for SimSink {
 }
 
 impl SimSink {
+    /// The engine reports letters from within their acknowledgement, but without their epoch.
+    fn noting_epoch(&self, ack: Ack) -> Ack {
+        let (world, member, epoch) = (self.world.clone(), self.member, self.epoch);
+        Ack::new(move |result| {
+            world.lock().desk(member).acknowledged_epoch = epoch;
+            match result {
+                Ok(()) => ack.done(),
+                Err(error) => ack.failed(error),
+            }
+        })
+    }
+
     /// When something has to be acknowledged.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.pending.iter().map(|pending| pending.due).min()
@@ -99,8 +112,9 @@ impl SimSink {
 impl World {
     /// The engine counts a letter that was sent together with others.
     pub(super) fn count_letter(&mut self, member: MemberId, queue: QueueId, offset: Offset) {
-        let stored = &mut self.desk(member).stored_letters;
-        match stored.iter().rposition(|item| (item.queue, item.offset) == (queue, offset)) {
+        let desk = self.desk(member);
+        let (stored, wanted) = (&mut desk.stored_letters, (queue, offset, desk.acknowledged_epoch));
+        match stored.iter().rposition(|it| (it.queue, it.offset, Some(it.epoch)) == wanted) {
             Some(index) => {
                 let item = stored.remove(index);
                 self.settle(member, None, &item, Said::DeadLettered);

@@ -80,6 +80,8 @@ pub(super) struct Desk {
     pub(super) may_skip: u64,
     /// Letters that the sink has stored, and the engine has not counted yet.
     pub(super) stored_letters: Vec<Item>,
+    /// The epoch of the letter that the sink acknowledged last.
+    pub(super) acknowledged_epoch: Option<u64>,
     /// The engine's epochs, and what they are in the whole group.
     epochs: HashMap<u64, Assignment>,
     /// The engine's epoch of each queue that began last.
