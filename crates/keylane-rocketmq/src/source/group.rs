@@ -222,9 +222,9 @@ impl Group {
         route.master(queue.broker()?)
     }
 
-    /// When the queue's broker last changed its master or lost its connection.
-    pub(crate) fn locks_lost_at(&self, queue: QueueId) -> Option<Instant> {
-        self.topics.get(queue.topic())?.masters.locks_lost_at(queue.broker()?)
+    /// When the queue's broker last changed its master or lost its connection, and how.
+    pub(crate) fn lock_loss(&self, queue: QueueId) -> Option<&(Instant, Error)> {
+        self.topics.get(queue.topic())?.masters.lock_loss(queue.broker()?)
     }
 
     /// The brokers that know of this member, or may do so.
@@ -328,15 +328,20 @@ impl Group {
     }
 
     /// Records whether a proxy reached the queue's broker, and returns whether that has changed.
-    pub(crate) fn set_reachable(&mut self, queue: QueueId, reachable: bool, now: Instant) -> bool {
+    pub(crate) fn set_reachable(
+        &mut self,
+        queue: QueueId,
+        error: Option<&Error>,
+        now: Instant,
+    ) -> bool {
         let route = self.topics.get(queue.topic()).and_then(|topic| topic.route.as_ref());
         let Some((route, name)) = route.zip(queue.broker()) else { return false };
         let broker = route.master(name).and_then(|address| self.brokers.get_mut(address));
         let proxy = broker.and_then(|broker| broker.proxy.as_mut());
-        let has_changed = proxy.is_some_and(|proxy| proxy.set_reachable(name, reachable));
-        if has_changed && !reachable {
+        let has_changed = proxy.is_some_and(|proxy| proxy.set_reachable(name, error.is_none()));
+        if let Some(error) = error.filter(|_| has_changed) {
             for topic in self.topics.values_mut() {
-                topic.masters.unreachable(name, now);
+                topic.masters.unreachable(name, error, now);
                 topic.route_due.pull_in(now);
             }
         }
@@ -381,10 +386,10 @@ impl Group {
 
     /// The connection to a broker is lost, and with it the membership there.
     pub(crate) fn disconnected(&mut self, address: &str, error: Error, now: Instant) {
+        self.topics.values_mut().for_each(|topic| topic.masters.disconnected(address, &error, now));
         if let Some(broker) = self.brokers.get_mut(address) {
             broker.disconnected(error, now);
         }
-        self.topics.values_mut().for_each(|topic| topic.masters.disconnected(address, now));
         self.doubt_routes_to(address, now);
     }
 

@@ -86,10 +86,12 @@ impl Member {
         let (address, lease) = (self.master_of(queue)?, self.config.lock_lease);
         if self.holds_lock(queue, now) {
             self.group.doubt_route(queue.topic(), now);
-        } else if self.group.locks_lost_at(queue).is_some_and(|at| now < at + lease) {
+        } else if let Some((at, cause)) = self.group.lock_loss(queue)
+            && now < *at + lease
+        {
             return Err(Error::unreachable(format!(
-                "{address}: after a lost connection or a master change, waiting {lease:?} \
-                 (lock_lease) for earlier locks to expire"
+                "{address}: waiting {lease:?} (lock_lease) for earlier locks to expire, because \
+                 the broker may have lost them: {cause}"
             )));
         }
         Ok(address)
@@ -121,7 +123,7 @@ impl Member {
         now: Instant,
     ) {
         if error.is_some_and(|error| !error.is_forwarding_failure())
-            || !self.group.set_reachable(queue, error.is_none(), now)
+            || !self.group.set_reachable(queue, error, now)
         {
             return;
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use crate::Route;
+use crate::{Error, Route};
 
 /// By broker name. An entry outlives the route, because its broker may return.
 #[derive(Default)]
@@ -12,7 +12,8 @@ pub(super) struct Masters(BTreeMap<&'static str, Master>);
 struct Master {
     /// The last known address.
     address: Option<String>,
-    locks_lost_at: Option<Instant>,
+    /// When it may last have lost its locks, and the evidence for that.
+    lock_loss: Option<(Instant, Error)>,
 }
 
 impl Masters {
@@ -20,10 +21,11 @@ impl Masters {
     pub(super) fn update(&mut self, route: &Route, now: Instant) -> Vec<String> {
         let mut changed = Vec::new();
         for (name, address) in route.brokers() {
-            let first = || Master { address: address.map(Into::into), locks_lost_at: None };
+            let first = || Master { address: address.map(Into::into), lock_loss: None };
             let master = self.0.entry(name).or_insert_with(first);
             if let Some(address) = address.filter(|_| master.address.as_deref() != address) {
-                *master = Master { address: Some(address.into()), locks_lost_at: Some(now) };
+                let cause = Error::unreachable(format!("{name} has a new master"));
+                *master = Master { address: Some(address.into()), lock_loss: Some((now, cause)) };
                 changed.push(address.into());
             }
         }
@@ -31,20 +33,20 @@ impl Masters {
     }
 
     /// A lost connection may be a restart.
-    pub(super) fn disconnected(&mut self, address: &str, now: Instant) {
+    pub(super) fn disconnected(&mut self, address: &str, error: &Error, now: Instant) {
         for master in self.0.values_mut().filter(|m| m.address.as_deref() == Some(address)) {
-            master.locks_lost_at = Some(now);
+            master.lock_loss = Some((now, error.clone()));
         }
     }
 
     /// A proxy could not reach this broker, which may be a restart too.
-    pub(super) fn unreachable(&mut self, broker: &str, now: Instant) {
+    pub(super) fn unreachable(&mut self, broker: &str, error: &Error, now: Instant) {
         if let Some(master) = self.0.get_mut(broker) {
-            master.locks_lost_at = Some(now);
+            master.lock_loss = Some((now, error.clone()));
         }
     }
 
-    pub(super) fn locks_lost_at(&self, broker: &str) -> Option<Instant> {
-        self.0.get(broker)?.locks_lost_at
+    pub(super) fn lock_loss(&self, broker: &str) -> Option<&(Instant, Error)> {
+        self.0.get(broker)?.lock_loss.as_ref()
     }
 }
