@@ -54,6 +54,7 @@ fn faults_lose_nothing_and_show_in_health() {
         Case::new(Locks, Stop, Target::Cluster, Delay),
         Case::new(Proxied, Steady, Target::Cluster, Delay),
         Case::new(Proxied, Rebalance, next("Lock"), LostResponse),
+        Case::new(Proxied, Rebalance, every("Lock"), Delay),
         Case::new(Idle, Revoke, next("Unlock"), Disconnect),
         Case::new(ProxiedIdle, Reconnect, next("Heartbeat"), Disconnect),
     ]);
