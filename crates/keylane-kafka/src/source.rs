@@ -32,6 +32,7 @@ mod clients;
 mod close;
 mod commits;
 mod deletions;
+mod first_lookups;
 mod group;
 mod leader_epochs;
 mod leaders;
@@ -53,6 +54,7 @@ use catalog::Catalog;
 use clients::Clients;
 use commits::Pending;
 use deletions::Deletions;
+use first_lookups::FirstLookups;
 use group::Revoke;
 use leaders::Leaders;
 use membership::Membership;
@@ -116,6 +118,7 @@ pub struct KafkaSource {
     ranges: Vec<Range>,
     /// Lookups that the engine has requested and that are not sent yet.
     committed_lookups: HashMap<QueueId, Epoch>,
+    first_lookups: FirstLookups,
     requests: HashMap<Tag, Request>,
     last_tag: Tag,
     /// `last_tag` at each recent tick, oldest first, which dates the requests.
@@ -195,6 +198,7 @@ impl KafkaSource {
             seeks: BTreeSet::new(),
             ranges: Vec::new(),
             committed_lookups: HashMap::new(),
+            first_lookups: FirstLookups::default(),
             requests: HashMap::new(),
             last_tag: 0,
             tags_at_ticks: VecDeque::new(),
@@ -213,6 +217,7 @@ impl KafkaSource {
             closed: false,
             runs: Vec::new(),
         };
+        source.warn_of_short_poll_interval();
         source.subscribe().map(|()| source)
     }
 
@@ -486,7 +491,9 @@ impl Source for KafkaSource {
     fn status(&self) -> SourceStatus {
         let status = self.reach.status();
         let refusal = || self.outgoing.as_ref()?.refusal();
-        match (refusal().or_else(|| self.describe_expiry(Instant::now())), status) {
+        let now = Instant::now();
+        let problem = refusal().or_else(|| self.describe_expiry(now));
+        match (problem.or_else(|| self.describe_first_lookups(now)), status) {
             (_, trouble @ SourceStatus::Trouble(_)) => trouble,
             (Some(text), _) => SourceStatus::Trouble(SourceError::retryable(format!(
                 "kafka group {}: {text}",

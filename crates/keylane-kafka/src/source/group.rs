@@ -174,6 +174,9 @@ impl KafkaSource {
     fn give_back(&mut self, queues: &[QueueId]) {
         self.hold_positions();
         if self.expelled || self.client.assignment_lost() {
+            if self.membership.has_lost_response() {
+                self.reach.on_session_timeout("a heartbeat has timed out".to_owned());
+            }
             self.reach.on_assignment_lost();
         } else if !self.client.is_incremental() {
             self.reach.joining();

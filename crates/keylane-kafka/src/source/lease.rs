@@ -4,9 +4,10 @@ use std::time::Instant;
 
 use keylane_source::SourceEvent;
 
-use super::membership::Line;
+use super::membership::{Line, rebalance_timeout_min};
 use super::queues::Phase;
 use super::{KafkaSource, Topics};
+use crate::config::Options;
 use crate::native::{Code, is_tested_version};
 
 impl KafkaSource {
@@ -20,6 +21,18 @@ impl KafkaSource {
             }
             Some(line) => self.membership.on_line(line, logged_at),
             None => {}
+        }
+    }
+
+    pub(super) fn warn_of_short_poll_interval(&self) {
+        let Options { group, poll_interval, session, topics, .. } = &self.options;
+        if matches!(topics, Topics::Subscribe(_))
+            && *poll_interval < rebalance_timeout_min(*session)
+        {
+            log::warn!(
+                "kafka group {group}: max.poll.interval.ms ({poll_interval:?}) is below half of the \
+                 session ({session:?}), so two members may work on one key after a slow rebalance"
+            );
         }
     }
 
@@ -62,7 +75,7 @@ impl KafkaSource {
         Some(format!(
             "calls are suspended: the coordinator at {} has accepted no heartbeat for {:?}: {}",
             self.options.servers,
-            self.options.session,
+            self.membership.timeout(),
             self.leaders.describe_coordinator(Code::TIMED_OUT, now)
         ))
     }

@@ -21,6 +21,11 @@ const STUCK_AFTER: u32 = 3;
 /// How often librdkafka repeats a request (`RD_KAFKA_REQUEST_DEFAULT_RETRIES`).
 const REPEATS: u32 = 2;
 
+/// The shortest `max.poll.interval.ms` that the lease follows. It must outlast a heartbeat interval.
+pub(super) fn rebalance_timeout_min(session: Duration) -> Duration {
+    session / 2
+}
+
 /// A line of librdkafka's log that concerns the membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Line<'a> {
@@ -98,7 +103,10 @@ pub(super) struct Membership {
     settled_at: Option<Instant>,
     /// Since when it has neither joined nor let the lease expire.
     unbroken_since: Option<Instant>,
-    is_revoking: bool,
+    /// librdkafka acknowledges a KIP-848 revocation only after it has left these states.
+    is_reconciling: bool,
+    /// Whether the heartbeat without a result was sent in one of them.
+    was_reconciling: bool,
     has_seen_heartbeat: bool,
     assignment: Assignment,
     /// Metadata responses since the join began to wait for one.
@@ -124,8 +132,7 @@ impl Membership {
     pub(super) fn new(session: Duration, poll_interval: Duration) -> Self {
         Self {
             session,
-            // A shorter one could expire between two heartbeats.
-            rebalance_timeout: poll_interval.max(session),
+            rebalance_timeout: poll_interval.max(rebalance_timeout_min(session)),
             heartbeat: None,
             is_refused: false,
             repeats: 0,
@@ -133,7 +140,8 @@ impl Membership {
             confirmed_at: None,
             settled_at: None,
             unbroken_since: None,
-            is_revoking: false,
+            is_reconciling: false,
+            was_reconciling: false,
             has_seen_heartbeat: false,
             assignment: Assignment::Known,
             awaits_metadata: None,
@@ -164,13 +172,17 @@ impl Membership {
                     self.assignment = Assignment::Doubtful;
                 }
                 (self.is_refused, self.repeats) = (false, 0);
+                self.was_reconciling = self.is_reconciling;
             }
             Line::Loading if self.repeats < REPEATS => self.repeats += 1,
             Line::Refused | Line::Loading => self.is_refused = true,
             Line::Accepted => {
                 let Some((sent_at, is_full)) = self.heartbeat.take() else { return };
                 self.has_seen_heartbeat = true;
-                self.confirm(sent_at, !self.is_revoking);
+                // A lost response may have begun a revocation.
+                let may_revoke =
+                    self.is_reconciling || self.was_reconciling || self.has_lost_response();
+                self.confirm(sent_at, !may_revoke);
                 let is_known = is_full || self.assignment == Assignment::Known;
                 self.assignment = if is_known { Assignment::Known } else { Assignment::Stale };
             }
@@ -181,7 +193,7 @@ impl Membership {
                 }
                 self.unbroken_since.take_if(|_| to == "wait-join");
                 self.sync_sent_at = (to == "wait-sync").then_some(logged_at);
-                self.is_revoking = to.contains("unassign");
+                self.is_reconciling = to.contains("assign");
                 self.awaits_metadata = (to == "wait-metadata").then_some(0);
                 self.awaits_group = matches!(to, "wait-join" | "wait-sync");
             }
@@ -224,6 +236,16 @@ impl Membership {
             && self
                 .unbroken_since
                 .is_some_and(|it| self.confirmed_at >= Some(it + self.session / 4))
+    }
+
+    /// How long the lease lasts without an accepted request.
+    pub(super) fn timeout(&self) -> Duration {
+        self.session.min(self.rebalance_timeout)
+    }
+
+    /// Whether a KIP-848 heartbeat got no response, and no full one has been accepted since.
+    pub(super) fn has_lost_response(&self) -> bool {
+        self.assignment != Assignment::Known
     }
 
     pub(super) fn has_seen_heartbeat(&self) -> bool {
@@ -305,6 +327,39 @@ mod tests {
             vec![FULL, Accepted, JoinState { from: "steady", to: "wait-unassign-call" }];
         lines.extend([PARTIAL, Accepted].repeat(20));
         assert_eq!(after(&lines).1, Some(59));
+    }
+
+    #[test]
+    fn only_a_heartbeat_that_is_sent_after_a_revocation_ends_its_timeout() {
+        let state = |to| JoinState { from: "", to };
+        let lease = |end: &[Line<'_>]| {
+            let mut lines = vec![FULL, Accepted, state("wait-unassign-call")];
+            lines.extend([PARTIAL, Accepted].repeat(20));
+            after(&[&lines, end].concat()).1
+        };
+        assert_eq!(lease(&[PARTIAL, state("steady"), Accepted]), Some(59));
+        assert_eq!(lease(&[state("wait-assign-call"), PARTIAL, Accepted]), Some(59));
+        assert_eq!(lease(&[state("steady"), PARTIAL, Accepted]), Some(93));
+    }
+
+    #[test]
+    fn a_lost_response_may_have_started_the_rebalance_timeout() {
+        let mut lines = vec![FULL, Accepted, PARTIAL];
+        lines.extend([PARTIAL, Accepted].repeat(20));
+        lines.extend([FULL, Accepted]);
+        assert_eq!(after(&lines).1, Some(59));
+        lines.extend([PARTIAL, Accepted]);
+        assert_eq!(after(&lines).1, Some(94));
+    }
+
+    #[test]
+    fn a_poll_interval_below_the_session_shortens_the_lease_by_up_to_half() {
+        let (start, seconds) = (Instant::now(), Duration::from_secs);
+        for (poll_interval, lease) in [(300, 49), (30, 29), (3, 24)] {
+            let mut membership = Membership::new(seconds(50), seconds(poll_interval));
+            [FULL, Accepted].into_iter().for_each(|line| membership.on_line(line, start));
+            assert_eq!(membership.lease(), Some(start + seconds(lease)));
+        }
     }
 
     #[test]

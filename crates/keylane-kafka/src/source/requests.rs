@@ -206,6 +206,9 @@ impl KafkaSource {
             Some(Request::Outcome(commits)) => return self.on_outcome(commits, result, now),
             _ => return,
         };
+        if result.is_ok() {
+            self.first_lookups.on_success();
+        }
         for (queue, epoch) in asked {
             let current = self.queues.get_mut(queue).filter(|state| state.epoch == epoch);
             let Some(state) = current else { continue };

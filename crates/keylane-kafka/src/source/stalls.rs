@@ -103,6 +103,7 @@ impl KafkaSource {
         self.next_tick = now + TICK;
         self.count_membership(TICK);
         self.retry_fetches();
+        self.first_lookups.tick(self.queues.iter().any(|(_, it)| it.phase == Phase::LookingUp));
         // A probe waits behind the fetch on its connection.
         let stalled_after = STALLED_AFTER
             + 2 * self.options.fetch_wait.as_secs()
@@ -129,6 +130,15 @@ impl KafkaSource {
             }
         }
         self.ask_ends(probes);
+    }
+
+    /// Describes why this member has no partition to read, if its lookups are the cause.
+    pub(super) fn describe_first_lookups(&self, now: Instant) -> Option<String> {
+        let has_none = || self.queues.iter().all(|(_, state)| state.phase == Phase::LookingUp);
+        (self.first_lookups.are_failing() && has_none()).then(|| {
+            let cause = self.leaders.describe_coordinator(Code::TIMED_OUT, now);
+            format!("look up the committed offsets of assigned partitions: {cause}")
+        })
     }
 
     /// Describes each overdue commit. librdkafka holds one for up to a session while it has no
