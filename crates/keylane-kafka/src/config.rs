@@ -261,10 +261,11 @@ impl KafkaSourceBuilder {
     /// With KIP-848, the broker's `group.consumer.session.timeout.ms`, which it does not send to
     /// clients. Default: 45 s, the least that a broker allows by default; 1 s to 24 h.
     ///
-    /// No call starts once the coordinator has accepted no heartbeat for this long. If the broker's
-    /// timeout is shorter, calls can start after another member has taken over. If it is longer, a
-    /// static restart and `stop_at_end` wait too briefly for a killed member. The classic protocol
-    /// uses the property `session.timeout.ms`, and rejects this option.
+    /// No call starts once the coordinator has accepted no heartbeat for this long, or for
+    /// `max.poll.interval.ms` if that is shorter (but at least half as long). If the broker's timeout
+    /// is shorter, calls can start after another member has taken over. If it is longer, a static
+    /// restart and `stop_at_end` wait too briefly for a killed member. The classic protocol uses the
+    /// property `session.timeout.ms`, and rejects this option.
     #[must_use]
     pub fn broker_session_timeout(mut self, timeout: Duration) -> Self {
         self.broker_session_timeout = Some(timeout);

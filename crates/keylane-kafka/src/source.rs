@@ -41,6 +41,7 @@ mod membership;
 mod outputs;
 mod queues;
 mod reach;
+mod reconciliation;
 mod recreation;
 mod replacement;
 mod requests;
@@ -270,7 +271,9 @@ impl KafkaSource {
                 Event::TokenWanted => self.client.refresh_token(),
                 Event::Log { level, facility, text } => {
                     self.detect_recreation(&text);
-                    self.membership.expire_heartbeat(self.options.socket_timeout, now);
+                    if self.options.new_protocol {
+                        self.membership.expire_heartbeat(self.options.socket_timeout, now);
+                    }
                     self.track_membership(&facility, &text, since);
                     // A connection that the broker closes is only logged, as a warning or a notice.
                     if facility == "FAIL" && (4..=6).contains(&level) {

@@ -72,11 +72,12 @@ impl KafkaSource {
     pub(super) fn describe_expiry(&self, now: Instant) -> Option<String> {
         self.lease(now).filter(|until| *until <= now)?;
         self.queues.iter().find(|(_, state)| state.is_open())?;
-        Some(format!(
-            "calls are suspended: the coordinator at {} has accepted no heartbeat for {:?}: {}",
-            self.options.servers,
-            self.membership.timeout(),
-            self.leaders.describe_coordinator(Code::TIMED_OUT, now)
-        ))
+        let Options { servers, session, .. } = &self.options;
+        let missing = match self.membership.is_session_over(now) {
+            true => format!("has accepted no heartbeat for {session:?}"),
+            false => "has not confirmed the assignment within max.poll.interval.ms".to_owned(),
+        };
+        let cause = self.leaders.describe_coordinator(Code::TIMED_OUT, now);
+        Some(format!("calls are suspended: the coordinator at {servers} {missing}: {cause}"))
     }
 }

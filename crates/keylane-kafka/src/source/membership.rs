@@ -12,6 +12,8 @@
 
 use std::time::{Duration, Instant};
 
+use super::reconciliation::Reconciliation;
+
 /// The values of librdkafka's `debug` that [`Line::parse`] needs.
 pub(super) const DEBUG_CONTEXTS: &str = "cgrp,consumer";
 
@@ -21,7 +23,7 @@ const STUCK_AFTER: u32 = 3;
 /// How often librdkafka repeats a request (`RD_KAFKA_REQUEST_DEFAULT_RETRIES`).
 const REPEATS: u32 = 2;
 
-/// The shortest `max.poll.interval.ms` that the lease follows. It must outlast a heartbeat interval.
+/// The shortest `max.poll.interval.ms` that the lease follows; it could expire between heartbeats.
 pub(super) fn rebalance_timeout_min(session: Duration) -> Duration {
     session / 2
 }
@@ -103,10 +105,7 @@ pub(super) struct Membership {
     settled_at: Option<Instant>,
     /// Since when it has neither joined nor let the lease expire.
     unbroken_since: Option<Instant>,
-    /// librdkafka acknowledges a KIP-848 revocation only after it has left these states.
-    is_reconciling: bool,
-    /// Whether the heartbeat without a result was sent in one of them.
-    was_reconciling: bool,
+    reconciliation: Reconciliation,
     has_seen_heartbeat: bool,
     assignment: Assignment,
     /// Metadata responses since the join began to wait for one.
@@ -140,8 +139,7 @@ impl Membership {
             confirmed_at: None,
             settled_at: None,
             unbroken_since: None,
-            is_reconciling: false,
-            was_reconciling: false,
+            reconciliation: Reconciliation::default(),
             has_seen_heartbeat: false,
             assignment: Assignment::Known,
             awaits_metadata: None,
@@ -172,17 +170,18 @@ impl Membership {
                     self.assignment = Assignment::Doubtful;
                 }
                 (self.is_refused, self.repeats) = (false, 0);
-                self.was_reconciling = self.is_reconciling;
+                self.reconciliation.on_request();
             }
             Line::Loading if self.repeats < REPEATS => self.repeats += 1,
-            Line::Refused | Line::Loading => self.is_refused = true,
+            Line::Refused | Line::Loading => {
+                self.is_refused = true;
+                self.reconciliation.on_failure();
+            }
             Line::Accepted => {
                 let Some((sent_at, is_full)) = self.heartbeat.take() else { return };
                 self.has_seen_heartbeat = true;
-                // A lost response may have begun a revocation.
-                let may_revoke =
-                    self.is_reconciling || self.was_reconciling || self.has_lost_response();
-                self.confirm(sent_at, !may_revoke);
+                let is_settled = self.reconciliation.on_accepted(self.has_lost_response());
+                self.confirm(sent_at, is_settled);
                 let is_known = is_full || self.assignment == Assignment::Known;
                 self.assignment = if is_known { Assignment::Known } else { Assignment::Stale };
             }
@@ -193,7 +192,7 @@ impl Membership {
                 }
                 self.unbroken_since.take_if(|_| to == "wait-join");
                 self.sync_sent_at = (to == "wait-sync").then_some(logged_at);
-                self.is_reconciling = to.contains("assign");
+                self.reconciliation.on_join_state(to);
                 self.awaits_metadata = (to == "wait-metadata").then_some(0);
                 self.awaits_group = matches!(to, "wait-join" | "wait-sync");
             }
@@ -217,8 +216,7 @@ impl Membership {
     }
 
     pub(super) fn on_metadata(&mut self, now: Instant) {
-        let is_expired = self.lease().is_some_and(|until| until <= now);
-        let is_silent = is_expired && self.has_coordinator && !self.awaits_group;
+        let is_silent = self.is_session_over(now) && self.has_coordinator && !self.awaits_group;
         self.since_expiry = if is_silent { self.since_expiry.saturating_add(1) } else { 0 };
         self.awaits_metadata = self.awaits_metadata.map(|count| count.saturating_add(1));
     }
@@ -238,9 +236,9 @@ impl Membership {
                 .is_some_and(|it| self.confirmed_at >= Some(it + self.session / 4))
     }
 
-    /// How long the lease lasts without an accepted request.
-    pub(super) fn timeout(&self) -> Duration {
-        self.session.min(self.rebalance_timeout)
+    /// Whether the coordinator has accepted no request for a session.
+    pub(super) fn is_session_over(&self, now: Instant) -> bool {
+        self.confirmed_at.is_some_and(|at| at + self.session - self.session / 50 <= now)
     }
 
     /// Whether a KIP-848 heartbeat got no response, and no full one has been accepted since.
@@ -330,26 +328,15 @@ mod tests {
     }
 
     #[test]
-    fn only_a_heartbeat_that_is_sent_after_a_revocation_ends_its_timeout() {
-        let state = |to| JoinState { from: "", to };
-        let lease = |end: &[Line<'_>]| {
-            let mut lines = vec![FULL, Accepted, state("wait-unassign-call")];
-            lines.extend([PARTIAL, Accepted].repeat(20));
-            after(&[&lines, end].concat()).1
-        };
-        assert_eq!(lease(&[PARTIAL, state("steady"), Accepted]), Some(59));
-        assert_eq!(lease(&[state("wait-assign-call"), PARTIAL, Accepted]), Some(59));
-        assert_eq!(lease(&[state("steady"), PARTIAL, Accepted]), Some(93));
-    }
-
-    #[test]
     fn a_lost_response_may_have_started_the_rebalance_timeout() {
-        let mut lines = vec![FULL, Accepted, PARTIAL];
-        lines.extend([PARTIAL, Accepted].repeat(20));
-        lines.extend([FULL, Accepted]);
-        assert_eq!(after(&lines).1, Some(59));
-        lines.extend([PARTIAL, Accepted]);
-        assert_eq!(after(&lines).1, Some(94));
+        for loss in [&[PARTIAL][..], &[PARTIAL, Refused]] {
+            let mut lines = vec![FULL, Accepted, JoinState { from: "init", to: "steady" }];
+            lines.extend(loss.repeat(20 / loss.len()));
+            lines.extend([FULL, Accepted]);
+            assert_eq!(after(&lines).1, Some(59));
+            lines.extend([PARTIAL, Accepted]);
+            assert_eq!(after(&lines).1, Some(74));
+        }
     }
 
     #[test]
@@ -402,6 +389,10 @@ mod tests {
         assert!(is_silent(&[up, FULL, Accepted], 60));
         assert!(!is_silent(&[up, FULL, Accepted], 0));
         assert!(!is_silent(&[up, FULL, Accepted, down], 60));
+        let mut revoking =
+            vec![up, FULL, Accepted, JoinState { from: "", to: "wait-unassign-call" }];
+        revoking.extend([PARTIAL, Accepted].repeat(20));
+        assert!(!is_silent(&revoking, 70), "only its rebalance timeout is over");
         let join = JoinState { from: "init", to: "wait-join" };
         assert!(!is_silent(&[up, Heartbeat, Heartbeat, join], 60));
     }

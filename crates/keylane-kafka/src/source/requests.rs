@@ -206,12 +206,12 @@ impl KafkaSource {
             Some(Request::Outcome(commits)) => return self.on_outcome(commits, result, now),
             _ => return,
         };
-        if result.is_ok() {
-            self.first_lookups.on_success();
-        }
         for (queue, epoch) in asked {
             let current = self.queues.get_mut(queue).filter(|state| state.epoch == epoch);
             let Some(state) = current else { continue };
+            if result.is_ok() {
+                self.first_lookups.on_success();
+            }
             let committed = committed_of(queue, &self.options.group, result);
             let mut is_stale = false;
             if let Committed::At { watermark, .. } = committed {

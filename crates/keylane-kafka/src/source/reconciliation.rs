@@ -1,0 +1,86 @@
+//! Whether a KIP-848 coordinator may be waiting for a revocation. A state machine without clock or I/O.
+//!
+//! The coordinator's rebalance timeout runs from the heartbeat whose response takes a partition away
+//! until one acknowledges that. Other heartbeats renew only the session. A heartbeat is *settled* if no
+//! such timeout can have begun before it.
+
+/// librdkafka's join state.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// It owns no partition, and each heartbeat says so.
+    #[default]
+    Init,
+    /// A revocation that arrives now is postponed until this assignment is acknowledged.
+    Assigning,
+    Revoking,
+    /// Only here does it send acknowledgements.
+    Steady,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Reconciliation {
+    stage: Stage,
+    /// The stage in which the last heartbeat was sent.
+    sent_in: Stage,
+    /// A revocation may have begun, and would show only after the next accepted heartbeat.
+    may_be_hidden: bool,
+}
+
+impl Reconciliation {
+    pub(super) fn on_join_state(&mut self, state: &str) {
+        self.stage = match state {
+            "init" => Stage::Init,
+            "steady" => Stage::Steady,
+            "wait-assign-call" => Stage::Assigning,
+            _ => Stage::Revoking,
+        };
+    }
+
+    pub(super) fn on_request(&mut self) {
+        self.sent_in = self.stage;
+    }
+
+    /// The response may have been lost with its connection.
+    pub(super) fn on_failure(&mut self) {
+        self.may_be_hidden = true;
+    }
+
+    /// Returns whether the accepted heartbeat is settled.
+    pub(super) fn on_accepted(&mut self, has_lost_response: bool) -> bool {
+        let stages = [self.sent_in, self.stage];
+        let is_hidden = self.may_be_hidden || has_lost_response;
+        self.may_be_hidden = stages.contains(&Stage::Assigning);
+        self.sent_in == Stage::Init || (stages == [Stage::Steady; 2] && !is_hidden)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Join states, requests (`>`), failures (`x`), and acceptances (`<`; `?` after a lost response).
+    #[test]
+    fn a_heartbeat_is_settled_only_if_no_revocation_can_have_preceded_it() {
+        let cases: [(&str, &[bool]); 7] = [
+            ("> x > ? wait-assign-call steady > <", &[true, true]),
+            ("steady > < wait-unassign-call > < steady > <", &[true, false, true]),
+            ("wait-unassign-call > steady < > <", &[false, true]),
+            ("steady > x > < > <", &[false, true]),
+            ("steady > > ? > <", &[false, true]),
+            ("wait-assign-call > < steady > < > <", &[false, false, true]),
+            ("steady > x wait-unassign-call init > <", &[true]),
+        ];
+        for (history, expected) in cases {
+            let (mut state, mut settled) = (Reconciliation::default(), Vec::new());
+            for step in history.split(' ') {
+                match step {
+                    ">" => state.on_request(),
+                    "x" => state.on_failure(),
+                    "<" | "?" => settled.push(state.on_accepted(step == "?")),
+                    join_state => state.on_join_state(join_state),
+                }
+            }
+            assert_eq!(settled, expected, "{history}");
+        }
+    }
+}
