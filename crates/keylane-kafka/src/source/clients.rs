@@ -192,6 +192,9 @@ impl KafkaSource {
                 return self.replacement.on_replaced(Some(error), now);
             }
         };
+        if self.membership.is_assignment_stale() {
+            self.count_rejoin();
+        }
         self.reader = reader;
         let old = std::mem::replace(&mut self.client, client);
         self.clients.retire(old, self.revoke.take().is_some(), now);

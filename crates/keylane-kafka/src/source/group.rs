@@ -174,10 +174,7 @@ impl KafkaSource {
     fn give_back(&mut self, queues: &[QueueId]) {
         self.hold_positions();
         if self.expelled || self.client.assignment_lost() {
-            if self.membership.has_lost_response() {
-                self.reach.on_session_timeout("a heartbeat has timed out".to_owned());
-            }
-            self.reach.on_assignment_lost();
+            self.count_rejoin();
         } else if !self.client.is_incremental() {
             self.reach.joining();
         } else if !self.options.new_protocol {
@@ -188,6 +185,14 @@ impl KafkaSource {
             self.trouble.push_back(SourceError::retryable(text));
         }
         self.wake_fetchers();
+    }
+
+    /// Lets health report a lost assignment, with a heartbeat timeout as its cause if there was one.
+    pub(super) fn count_rejoin(&mut self) {
+        if self.membership.has_lost_response() {
+            self.reach.on_session_timeout("a heartbeat has timed out".to_owned());
+        }
+        self.reach.on_assignment_lost();
     }
 
     /// Moves every queue that stays to where it was read to: see above.
