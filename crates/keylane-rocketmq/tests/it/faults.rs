@@ -58,7 +58,11 @@ fn flow_control_is_no_trouble() {
     cluster.fault("a", 11, 3, What::Refuse(215));
     let mut member = Member::reading(config(&cluster), &[queue]);
     assert_eq!(member.read(1)[&queue], ["0"]);
-    assert_eq!(cluster.count("a", 11), 4);
+    member.until_so("the next pull", |_| cluster.count("a", 11) >= 5);
+    let seen = cluster.state().seen.clone();
+    let pulls = seen.iter().filter(|(_, code, _)| *code == 11);
+    let offsets: Vec<_> = pulls.map(|(.., fields)| &fields["queueOffset"]).take(5).collect();
+    assert_eq!(offsets, ["0", "0", "0", "0", "1"]);
     assert!(!member.events.iter().any(is_error), "{:?}", member.events);
 }
 
