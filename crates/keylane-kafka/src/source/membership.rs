@@ -23,7 +23,8 @@ const STUCK_AFTER: u32 = 3;
 /// How often librdkafka repeats a request (`RD_KAFKA_REQUEST_DEFAULT_RETRIES`).
 const REPEATS: u32 = 2;
 
-/// The shortest `max.poll.interval.ms` that the lease follows; it could expire between heartbeats.
+/// The shortest `max.poll.interval.ms` that the lease follows. With a shorter one, the lease could
+/// expire between two heartbeats.
 pub(super) fn rebalance_timeout_min(session: Duration) -> Duration {
     session / 2
 }
@@ -221,10 +222,15 @@ impl Membership {
         self.awaits_metadata = self.awaits_metadata.map(|count| count.saturating_add(1));
     }
 
-    /// Until when the coordinator keeps this member, less 2 % for clock drift and starting calls.
+    /// Until when the coordinator keeps this member, less a margin.
     pub(super) fn lease(&self) -> Option<Instant> {
         let end = self.confirmed_at? + self.session;
-        Some(end.min(self.settled_at? + self.rebalance_timeout) - self.session / 50)
+        Some(end.min(self.settled_at? + self.rebalance_timeout) - self.margin())
+    }
+
+    /// For clock drift and starting calls.
+    fn margin(&self) -> Duration {
+        self.session / 50
     }
 
     /// Whether the coordinator has accepted this member for a quarter of a session, and still does.
@@ -238,7 +244,7 @@ impl Membership {
 
     /// Whether the coordinator has accepted no request for a session.
     pub(super) fn is_session_over(&self, now: Instant) -> bool {
-        self.confirmed_at.is_some_and(|at| at + self.session - self.session / 50 <= now)
+        self.confirmed_at.is_some_and(|at| at + self.session - self.margin() <= now)
     }
 
     /// Whether a KIP-848 heartbeat got no response, and no full one has been accepted since.
