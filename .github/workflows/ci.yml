@@ -1,12 +1,11 @@
-# Each job runs some CI stages. `cargo xtask ci --list` names them, and they run the same locally.
+# The checks of each change: the short run of `cargo xtask ci`, and the short form of those deep stages
+# that take minutes. `cargo xtask ci --list` names the stages, and they run the same locally.
 name: ci
 
 on:
   push:
     branches: [main]
   pull_request:
-  schedule:
-    - cron: "23 3 * * 1"
 
 permissions:
   contents: read
@@ -15,42 +14,53 @@ concurrency:
   group: ${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: true
 
+env:
+  CARGO_INCREMENTAL: 0
+
 jobs:
-  gate:
-    name: ${{ matrix.name }}
-    runs-on: ubuntu-latest
+  short:
+    name: short run, ${{ matrix.rust }} Rust
+    runs-on: ubuntu-24.04
     timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
-        include:
-          - { name: "lint", stages: "format,tidy,clippy,docs,site,deny" }
-          - { name: "test", stages: "test,compat,examples,load,benches,readme" }
-          - { name: "proof", stages: "loom,sim,planted,crash" }
-          - { name: "counts", stages: "instructions,memcheck,prometheus" }
-          - { name: "fuzz", stages: "fuzz" }
-          - { name: "kafka", stages: "kafka" }
-          - { name: "rocketmq", stages: "rocketmq" }
-          - { name: "publish", stages: "publish,semver" }
-          - { name: "other systems", stages: "systems", options: "--deep" }
-          - { name: "oldest versions", stages: "oldest", options: "--deep" }
+        rust: [pinned, stable]
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
-      - uses: actions/setup-java@v4
-        if: contains(fromJSON('["kafka", "rocketmq"]'), matrix.name)
+      - uses: ./.github/actions/setup
         with:
-          distribution: temurin
-          java-version: 17
-      - run: sudo apt-get update && sudo apt-get install -y valgrind
-        if: matrix.name == 'counts'
-      - uses: actions/cache@v4
+          cache: short-${{ matrix.rust }}
+      - if: matrix.rust == 'pinned'
+        run: cargo xtask ci
+      # Formatting and lints change with each release of Rust, so only the pinned one decides them.
+      - if: matrix.rust == 'stable'
+        run: |
+          rustup toolchain install stable --profile minimal
+          RUSTUP_TOOLCHAIN=stable cargo xtask ci --from test
+
+  samples:
+    name: ${{ matrix.stages }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        stages:
+          - site,deny,advisories,semver
+          - readme,loom,instructions,memcheck
+          - kafka-tls,kafka-acls,kafka-expiry,kafka-restarts
+          - kafka-faults,kafka-recovery,kafka-chaos
+          - rocketmq-5.3-secure,rocketmq-5.3-proxy
+    steps:
+      - uses: actions/checkout@v4
         with:
-          path: |
-            ~/.cargo/registry
-            ~/.m2/repository
-            target/tools
-          key: ${{ matrix.name }}-${{ hashFiles('Cargo.lock') }}
-          restore-keys: ${{ matrix.name }}-
-      - run: cargo xtask ci --only "${{ matrix.stages }}" ${{ matrix.options }}
+          fetch-depth: 0
+      - uses: ./.github/actions/setup
+        with:
+          cache: ${{ matrix.stages }}
+      - run: cargo xtask ci --only "$STAGES"
+        env:
+          STAGES: ${{ matrix.stages }}

@@ -1,4 +1,4 @@
-//! `cargo xtask ci`: every check that a change must pass. The first failure ends the run.
+//! `cargo xtask ci`: every check that a change must pass.
 //!
 //! A stage is a function in a file below `ci/`. `stages.rs` lists them, and `runner.rs` schedules them.
 
@@ -12,9 +12,9 @@ mod crash;
 mod deny;
 pub(crate) mod examples;
 mod fuzz;
+pub(crate) mod harness;
 mod install;
 mod instructions;
-mod integration;
 mod load;
 mod loom;
 mod memcheck;
@@ -24,6 +24,7 @@ mod planted;
 mod prometheus;
 mod publish;
 mod receivers;
+mod record;
 mod runner;
 mod semver;
 pub(crate) mod shell;
@@ -37,10 +38,13 @@ pub(crate) mod tools;
 use std::time::Instant;
 
 use crate::flags::CiFlags;
-use crate::outcome::{Ended, say};
+use crate::outcome::{Ended, Failure, say};
+use record::Record;
+use runner::Runner;
+use stages::{Group, Stage};
 
 /// How a stage ended, unless it failed.
-enum Done {
+pub(crate) enum Done {
     Passed,
     /// It could not be done here, for this reason.
     Skipped(String),
@@ -55,19 +59,45 @@ pub(crate) enum Depth {
 
 /// The task.
 pub(crate) fn run(flags: &CiFlags) -> Ended {
-    let depth = if flags.deep { Depth::Deep } else { Depth::Short };
     if let Some(name) = &flags.child {
-        return runner::run_as_child(stages::named(name)?, depth);
+        return runner::run_as_child(stages::named(name)?, flags.depth());
     }
     let stages = stages::select(flags)?;
     if flags.list {
-        stages.iter().for_each(|stage| say(&format!("{:<14} {}", stage.name, stage.what)));
+        for Stage { name, group, what, .. } in stages {
+            say(&format!("{name:<20} {:<7} {what}", group.label()));
+        }
         return Ok(());
     }
+    run_stages(&stages, flags, !is_gate())
+}
+
+/// Like [`run`], but a stage that is skipped for lack of a tool has failed.
+pub(crate) fn run_without_skips(flags: &CiFlags) -> Ended {
+    run_stages(&stages::select(flags)?, flags, false)
+}
+
+/// `cargo xtask search`.
+pub(crate) fn search() -> Ended {
+    let flags = CiFlags { deep: true, ..CiFlags::default() };
+    run_stages(&stages::of_group(Group::Search), &flags, !is_gate())
+}
+
+fn run_stages(stages: &[&Stage], flags: &CiFlags, allows_skips: bool) -> Ended {
+    let depth = flags.depth();
+    let record = Record::open(depth);
+    if flags.resume && record.is_none() {
+        return Err(Failure::usage("--resume: results are kept by commit; commit your changes"));
+    }
+    let runner = Runner { depth, record, resumes: flags.resume, fails_fast: flags.fail_fast };
     let start = Instant::now();
-    let results = runner::run(&stages, depth);
-    say(&runner::summary(&stages, &results, start.elapsed()));
-    results.into_iter().try_for_each(|result| result.outcome.map(drop))
+    let results = runner.run(stages);
+    say(&runner::summary(stages, &results, start.elapsed()));
+    say(&match &runner.record {
+        Some(record) => format!("recorded in {}, for --resume", record.folder().display()),
+        None => "not recorded: there are uncommitted changes".to_owned(),
+    });
+    runner::outcome(results, allows_skips)
 }
 
 /// Whether this is the gate, where nothing may be skipped for want of a tool.

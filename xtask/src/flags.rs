@@ -7,6 +7,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use xtask::brokers::{Access, Broker, RocketmqVersion};
 use xtask::outcome::{EXIT_STATUS, Ended, Failure};
 
+use crate::ci::Depth;
 use crate::faults::FaultsFlags;
 use crate::integration::IntegrationFlags;
 use crate::sim::SimFlags;
@@ -36,6 +37,9 @@ pub(crate) enum Task {
     #[command(after_help = EXIT_STATUS)]
     Site,
     Ci(CiFlags),
+    /// Searches for new faults with fresh seeds and fuzzing, for about an hour
+    #[command(after_help = EXIT_STATUS)]
+    Search,
     Sim(SimFlags),
     #[command(alias = "bugs")]
     Faults(FaultsFlags),
@@ -44,7 +48,7 @@ pub(crate) enum Task {
     Integration(IntegrationFlags),
     /// Compares Keylane with Parallel Consumer or RocketMQ's Java client on the same broker
     Peers(Passed),
-    /// Prepares a release: runs the checks, lists what is missing, and uploads nothing
+    /// Prepares a release: lists what is missing, completes the deep check, and uploads nothing
     #[command(after_help = EXIT_STATUS)]
     Release,
 }
@@ -133,11 +137,11 @@ pub(crate) enum BrokersAction {
     Restart,
 }
 
-/// Runs every check that a change must pass, and stops at the first that fails
+/// Runs every check that a change must pass, and ends with a table of results and times
 #[derive(Debug, Default, Args)]
 #[command(after_help = EXIT_STATUS)]
 pub(crate) struct CiFlags {
-    /// Runs the long forms, too: more seeds, more rounds, fuzzing, licences
+    /// Runs every stage that a release needs, one at a time and in its long form
     #[arg(long)]
     pub(crate) deep: bool,
     /// Runs only the stages whose names contain this, or one of these, separated by commas
@@ -146,13 +150,25 @@ pub(crate) struct CiFlags {
     /// Runs only the stages that need neither a broker nor an optimized build
     #[arg(long, conflicts_with_all = ["deep", "only"])]
     pub(crate) quick: bool,
-    /// Resumes at this stage
+    /// Starts at this stage
     #[arg(long, value_name = "STAGE")]
     pub(crate) from: Option<String>,
+    /// Leaves out the stages that have passed on this commit
+    #[arg(long)]
+    pub(crate) resume: bool,
+    /// Starts no stage after one has failed
+    #[arg(long)]
+    pub(crate) fail_fast: bool,
     /// Runs this one stage on behalf of another `xtask ci`
     #[arg(long, hide = true)]
     pub(crate) child: Option<String>,
     /// Prints the names of the stages
     #[arg(long)]
     pub(crate) list: bool,
+}
+
+impl CiFlags {
+    pub(crate) fn depth(&self) -> Depth {
+        if self.deep { Depth::Deep } else { Depth::Short }
+    }
 }

@@ -1,24 +1,27 @@
-//! `cargo xtask integration`: the tests that need a real broker. It is started unless it runs, the
-//! suites run, and it is stopped if it was started for them. What kills its broker, or wants it as
-//! this version configures it, has one of its own, empty at first: how soon a killed broker is back
-//! depends on how much it holds.
+//! The tests that need a real broker. Each suite is a stage of `cargo xtask ci`, and
+//! `cargo xtask integration` runs the long form of one broker's stages.
+//!
+//! The shared suites use the usual broker, which is started unless it runs. A suite that kills or
+//! reconfigures its broker has one of its own, empty at first: how soon a killed broker is back depends
+//! on how much it holds.
 
-mod kafka;
-mod rocketmq;
+pub(crate) mod kafka;
+pub(crate) mod rocketmq;
 mod selection;
 
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use clap::Args;
 
 use crate::ci::built::Built;
-use crate::ci::{Depth, is_gate};
-use crate::flags::VersionFlag;
-use crate::outcome::{EXIT_STATUS, Ended, Failure, say};
-pub(crate) use selection::Skipped;
+use crate::ci::shell::program;
+use crate::ci::{self, Done, is_gate};
+use crate::flags::{CiFlags, VersionFlag};
+use crate::outcome::{EXIT_STATUS, Ended, say};
 use selection::Suite;
-use xtask::brokers::{Broker, Place, Running};
+use xtask::brokers::{Broker, Place, RocketmqVersion, Running};
 
 /// What a suite may take on a busy machine; what it takes to compile it does not count.
 const LIMIT: Duration = Duration::from_secs(15 * 60);
@@ -38,10 +41,16 @@ pub(crate) struct IntegrationFlags {
 /// The task.
 pub(crate) fn run(flags: &IntegrationFlags) -> Ended {
     let brokers = flags.broker.map_or_else(|| vec![Broker::Kafka, Broker::Rocketmq], |b| vec![b]);
-    brokers.into_iter().try_for_each(|broker| {
-        let place = Place::of_version(broker, flags.version.of(broker)?);
-        test(start(place)?, Depth::Deep)
-    })
+    let stages_of = |broker| {
+        Ok(match (broker, flags.version.of(broker)?) {
+            (Broker::Kafka, _) => "kafka",
+            (_, RocketmqVersion::Before5) => "rocketmq-4.9",
+            (_, RocketmqVersion::Latest) => "rocketmq-5.3,rocketmq-mock",
+            (_, RocketmqVersion::V5_5) => "rocketmq-5.5",
+        })
+    };
+    let only = brokers.into_iter().map(stages_of).collect::<Ended<Vec<_>>>()?.join(",");
+    ci::run_without_skips(&CiFlags { deep: true, only: Some(only), ..CiFlags::default() })
 }
 
 /// What the broker stages select. Every test that needs a broker must be among it.
@@ -49,41 +58,29 @@ pub(crate) fn suites() -> impl Iterator<Item = &'static Suite> {
     kafka::SUITES.iter().chain(rocketmq::SUITES)
 }
 
-/// A broker that answers.
-pub(crate) struct Started {
-    place: Place,
-    running: Running,
-    /// Whether it ran already: then it goes on.
-    ran_before: bool,
-}
-
-/// Starts the broker, or finds the one that runs.
-pub(crate) fn start(place: Place) -> Ended<Started> {
-    let ran_before = place.status()?.is_some();
-    let running = place.up()?;
-    say(&running.to_string());
-    Ok(Started { place, running, ran_before })
-}
-
-/// Runs the broker's suites, and stops what was started for them.
-pub(crate) fn test(started: Started, depth: Depth) -> Ended {
-    let Started { place, running, ran_before } = started;
-    let tested = match place.broker {
-        Broker::Kafka => kafka::test(&running, depth),
-        Broker::Rocketmq => rocketmq::test_at(&running, &place, depth)
-            .and_then(|()| rocketmq::test_apart(&place, depth)),
-    };
-    if ran_before {
-        return tested.map_err(|failure| match failure {
-            Failure::Broken(why) => Failure::Broken(format!("{why} ({:?} goes on)", place.broker)),
-            other => other,
-        });
+/// Runs a suite that starts brokers, unless the machine lacks Java or Maven.
+pub(crate) fn with_java(suite: impl FnOnce() -> Ended) -> Ended<Done> {
+    let is_missing = |name: &&str| program(Path::new(name), &["--version"]).output().is_err();
+    match ["java", "mvn"].into_iter().find(is_missing) {
+        Some(name) => Ok(Done::Skipped(format!("there is no {name} on PATH"))),
+        None => suite().map(|()| Done::Passed),
     }
-    let stopped = place.down();
-    tested?;
-    stopped?;
-    // There nobody asks for what it stored again, and it is most of a gigabyte.
-    if is_gate() { place.empty() } else { Ok(()) }
+}
+
+/// Runs a suite on this broker, and stops the broker if it was started for that.
+fn with_shared_broker(place: &Place, suite: impl FnOnce(&Running) -> Ended) -> Ended<Done> {
+    with_java(|| {
+        let ran_before = place.status()?.is_some();
+        let running = place.up()?;
+        say(&running.to_string());
+        let tested = suite(&running);
+        if ran_before {
+            return tested;
+        }
+        tested.and(place.down())?;
+        // Nothing reads its data again in CI, and it is most of a gigabyte.
+        if is_gate() { place.empty() } else { Ok(()) }
+    })
 }
 
 /// The tests of a package, built, with the broker; arguments of the test program may follow.

@@ -34,6 +34,7 @@ fn main() -> ExitCode {
         Task::Tidy => tidy::run(),
         Task::Site => site::run(),
         Task::Ci(flags) => ci::run(&flags),
+        Task::Search => ci::search(),
         Task::Sim(flags) => sim::run(&flags),
         Task::Faults(flags) => faults::run(&flags),
         Task::Integration(flags) => integration::run(&flags),

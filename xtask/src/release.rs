@@ -48,7 +48,7 @@ pub(crate) fn run() -> Ended {
         missing.iter().for_each(|what| say(&format!("- {what}")));
         return Err(Failure::Broken(format!("{} release blockers", missing.len())));
     }
-    ci::run(&CiFlags { deep: true, ..CiFlags::default() })?;
+    ci::run_without_skips(&CiFlags { deep: true, resume: true, ..CiFlags::default() })?;
     let version = metadata.packages.first().map_or("", |package| package.version.as_str());
     say(&format!(
         "Ready to release. Run:\n\n  git tag v{version}\n  git push --tags\n  \

@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::built::Built;
-use super::shell::{must_pass, must_pass_within, output, program};
+use super::harness::must_pass_within;
+use super::shell::{must_pass, output, program};
 use super::{Depth, Done, is_gate};
 use crate::folders::target_folder;
 use crate::outcome::{Ended, Failure};

@@ -1,4 +1,5 @@
-//! Every benchmark, compiled and run once: without the argument `--bench` they only show that they work.
+//! Every benchmark is compiled, and in the long form run once: without the argument `--bench` they only
+//! show that they work. The short form runs only the one that checks the bound on memory.
 
 use super::built::{Built, Kind};
 use super::shell::must_pass;
@@ -8,7 +9,7 @@ use crate::outcome::{Ended, say};
 /// They read what a real broker stores.
 const NEED_A_BROKER: [&str; 4] = ["fetch_size", "forward", "kafka", "outputs"];
 
-pub(super) fn run(_: Depth) -> Ended<Done> {
+pub(super) fn run(depth: Depth) -> Ended<Done> {
     for bench in Built::all(Kind::Bench)? {
         if NEED_A_BROKER.contains(&bench.name.as_str()) {
             say(&format!("skipped: {} needs a broker", bench.name));
@@ -17,6 +18,8 @@ pub(super) fn run(_: Depth) -> Ended<Done> {
         let mut command = bench.command();
         if bench.name == "memory" {
             command.arg("--check"); // What is promised of memory has to hold.
+        } else if depth == Depth::Short {
+            continue;
         }
         must_pass(command)?;
     }

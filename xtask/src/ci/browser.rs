@@ -1,13 +1,16 @@
 //! The service's status page, in headless Chromium.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use super::built::Built;
+use super::harness::must_pass_within;
 use super::shell::{must_pass, program};
 use super::{Depth, Done, is_gate};
 use crate::outcome::{Ended, Failure};
 
 const NAMES: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
+const LIMIT: Duration = Duration::from_secs(900);
 
 pub(super) fn run(_: Depth) -> Ended<Done> {
     // Chromium needs many system libraries, so only CI installs it.
@@ -23,7 +26,7 @@ pub(super) fn run(_: Depth) -> Ended<Done> {
     let mut test = Built::test("keylane-service", "page")?.command();
     // One test keeps every core busy, and another draws latencies.
     test.arg("--test-threads=1").env("KEYLANE_CHROMIUM", browser);
-    must_pass(test).map(|()| Done::Passed)
+    must_pass_within(test, LIMIT).map(|()| Done::Passed)
 }
 
 fn find() -> Option<PathBuf> {

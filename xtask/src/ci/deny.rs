@@ -1,5 +1,4 @@
-//! Licences, bans and sources of all dependencies, with cargo-deny. (Its advisories come from a
-//! repository that the gate may not reach: they are left out.)
+//! Licences, bans, sources and security advisories of all dependencies, with cargo-deny.
 
 use super::shell::{cargo, must_pass, program};
 use super::tools::Tool;
@@ -9,6 +8,15 @@ use crate::outcome::Ended;
 const DENY: Tool = Tool { name: "cargo-deny", version: "0.20.2", options: &[] };
 
 pub(super) fn run(_: Depth) -> Ended<Done> {
+    check(&["--offline", "check", "licenses", "bans", "sources"])
+}
+
+/// It downloads the RustSec database, so its result can change without a commit.
+pub(super) fn advisories(_: Depth) -> Ended<Done> {
+    check(&["check", "advisories"])
+}
+
+fn check(arguments: &[&str]) -> Ended<Done> {
     let deny = match DENY.path() {
         Ok(deny) => deny,
         Err(failure) if is_gate() => return Err(failure),
@@ -16,6 +24,5 @@ pub(super) fn run(_: Depth) -> Ended<Done> {
     };
     // Also of what only other systems and settings build, which nothing has fetched so far.
     must_pass(cargo(&["fetch", "--locked"]))?;
-    let check = ["--offline", "check", "licenses", "bans", "sources"];
-    must_pass(program(&deny, &check)).map(|()| Done::Passed)
+    must_pass(program(&deny, arguments)).map(|()| Done::Passed)
 }

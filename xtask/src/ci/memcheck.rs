@@ -1,8 +1,11 @@
 //! The unit tests of the module that speaks to librdkafka, which is written in C, under valgrind: memory
 //! that is used after its end, or given back twice, ends the stage.
 
+use std::time::Duration;
+
 use super::built::{Built, Kind};
-use super::shell::{must_pass, no_valgrind};
+use super::harness::must_pass_within;
+use super::shell::no_valgrind;
 use super::{Depth, Done};
 use crate::outcome::{Ended, Failure};
 
@@ -16,5 +19,5 @@ pub(super) fn run(_: Depth) -> Ended<Done> {
     let watched = ["--quiet", "--error-exitcode=1", "--fair-sched=yes"];
     let mut valgrind = tests.command_under("valgrind", &watched);
     valgrind.arg("native::");
-    must_pass(valgrind).map(|()| Done::Passed)
+    must_pass_within(valgrind, Duration::from_secs(3_600)).map(|()| Done::Passed)
 }

@@ -1,12 +1,16 @@
 //! The dashboard and the alerts, against a real Prometheus that scrapes the example service.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use super::built::Built;
+use super::harness::must_pass_within;
 use super::shell::{must_pass, program};
 use super::{Depth, Done, is_gate};
 use crate::folders::target_folder;
 use crate::outcome::{Ended, Failure};
+
+const LIMIT: Duration = Duration::from_secs(600);
 
 pub(super) fn run(_: Depth) -> Ended<Done> {
     let programs = match programs() {
@@ -17,7 +21,7 @@ pub(super) fn run(_: Depth) -> Ended<Done> {
     let mut test = Built::tests_of("example-service")?.command();
     test.args(["--nocapture", "dashboard"]);
     test.env("KEYLANE_PROMETHEUS", programs);
-    must_pass(test).map(|()| Done::Passed)
+    must_pass_within(test, LIMIT).map(|()| Done::Passed)
 }
 
 /// The folder with `prometheus` and `promtool`, taken from Debian's package. It is unpacked and not

@@ -1,9 +1,11 @@
-//! Runs stages and reports their times.
+//! Runs stages and reports their results and times.
 //!
-//! Broker suites mostly wait, so the background stages run beside them: in child processes at a low
-//! priority, whose output is printed when they end.
+//! The short run saves time by running the background stages beside the broker stages, which mostly
+//! wait: in child processes at a low priority, whose output is printed when they end. In a deep run,
+//! some suites measure time, so every stage has the machine to itself.
 
 use std::fs::{self, File};
+use std::panic::resume_unwind;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -11,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
+use super::record::{Record, Verdict};
 use super::shell::{copy_this_program, must_pass, program};
 use super::stages::{Group, Stage};
 use super::{Depth, Done, is_gate};
@@ -27,33 +30,68 @@ const OWN_FOLDERS: [(&str, &str); 3] =
 pub(super) struct StageResult {
     name: &'static str,
     took: Duration,
-    pub(super) outcome: Ended<Done>,
+    /// It passed in an earlier run.
+    is_recorded: bool,
+    outcome: Ended<Done>,
 }
 
-/// Runs the stages. None starts after one has failed.
-pub(super) fn run(stages: &[&Stage], depth: Depth) -> Vec<StageResult> {
-    let failed = AtomicBool::new(false);
-    let run_group = |group: Group, run: fn(&Stage, Depth) -> Ended<Done>| -> Vec<StageResult> {
-        let timed = |stage: &&Stage| {
-            let start = Instant::now();
-            let outcome = run(stage, depth).map_err(|failure| in_stage(stage, failure));
-            failed.fetch_or(outcome.is_err(), Ordering::Relaxed);
-            StageResult { name: stage.name, took: start.elapsed(), outcome }
+/// How stages are run.
+pub(super) struct Runner {
+    pub(super) depth: Depth,
+    pub(super) record: Option<Record>,
+    /// Whether stages that have passed according to the record are left out.
+    pub(super) resumes: bool,
+    /// Whether no stage starts after one has failed.
+    pub(super) fails_fast: bool,
+}
+
+impl Runner {
+    pub(super) fn run(&self, stages: &[&Stage]) -> Vec<StageResult> {
+        let stopped = AtomicBool::new(false);
+        let run_all = |stages: &[&Stage], run| -> Vec<StageResult> {
+            let stages = stages.iter().take_while(|_| !stopped.load(Ordering::Relaxed));
+            let results = stages.map(|stage| self.run_one(stage, run));
+            let stop = |it: &StageResult| {
+                stopped.fetch_or(self.fails_fast && it.outcome.is_err(), Ordering::Relaxed);
+            };
+            results.inspect(stop).collect()
         };
-        let stages = stages.iter().filter(|stage| stage.group == group);
-        stages.take_while(|_| !failed.load(Ordering::Relaxed)).map(timed).collect()
-    };
-    let mut results = run_group(Group::Quick, run_here);
-    results.extend(run_group(Group::Serial, run_here));
-    let overlaps = stages.iter().any(|stage| stage.group == Group::Broker);
-    let run_background = if overlaps { run_in_child } else { run_here };
-    thread::scope(|scope| {
-        let background = scope.spawn(|| run_group(Group::Background, run_background));
-        results.extend(run_group(Group::Broker, run_here));
-        results.extend(background.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
-    });
-    results.extend(run_group(Group::Long, run_here));
-    results
+        let of = |is_meant: fn(Group) -> bool| -> Vec<&Stage> {
+            stages.iter().copied().filter(|stage| is_meant(stage.group)).collect()
+        };
+        let brokers = of(|group| group == Group::Broker);
+        if self.depth == Depth::Deep || brokers.is_empty() {
+            return run_all(stages, run_here);
+        }
+        let mut results = run_all(&of(|group| group < Group::Broker), run_here);
+        thread::scope(|scope| {
+            let background = of(|group| group == Group::Background);
+            let background = scope.spawn(move || run_all(&background, run_in_child));
+            results.extend(run_all(&brokers, run_here));
+            results.extend(background.join().unwrap_or_else(|panic| resume_unwind(panic)));
+        });
+        results.extend(run_all(&of(|group| group > Group::Background), run_here));
+        results
+    }
+
+    fn run_one(&self, stage: &Stage, run: fn(&Stage, Depth) -> Ended<Done>) -> StageResult {
+        let name = stage.name;
+        if self.resumes
+            && let Some(took) = self.record.as_ref().and_then(|record| record.passed(name))
+        {
+            return StageResult { name, took, is_recorded: true, outcome: Ok(Done::Passed) };
+        }
+        let start = Instant::now();
+        let outcome = run(stage, self.depth);
+        let took = start.elapsed();
+        if let Err(failure) = &outcome {
+            say(&format!("stage {name} FAILED: {failure}"));
+        }
+        if let Some(record) = &self.record {
+            record.save(name, Verdict::from(&outcome), took);
+        }
+        StageResult { name, took, is_recorded: false, outcome }
+    }
 }
 
 fn run_here(stage: &Stage, depth: Depth) -> Ended<Done> {
@@ -95,30 +133,37 @@ pub(super) fn run_as_child(stage: &Stage, depth: Depth) -> Ended {
     Ok(())
 }
 
-fn in_stage(stage: &Stage, mut failure: Failure) -> Failure {
-    let (Failure::Broken(why) | Failure::Usage(why) | Failure::Other(why)) = &mut failure;
-    *why = format!("stage {}: {why}", stage.name);
-    failure
+/// The time and result of each stage.
+pub(super) fn summary(stages: &[&Stage], results: &[StageResult], total: Duration) -> String {
+    let line = |stage: &&Stage| {
+        let Some(result) = results.iter().find(|result| result.name == stage.name) else {
+            return format!("\n  {:<20} {:>12}  not run", stage.name, "");
+        };
+        let note = match &result.outcome {
+            Ok(Done::Passed) if result.is_recorded => "passed earlier".to_owned(),
+            Ok(Done::Passed) => "passed".to_owned(),
+            Ok(Done::Skipped(why)) => format!("skipped: {why}"),
+            Err(_) => "FAILED".to_owned(),
+        };
+        format!("\n  {:<20} {:>12}  {note}", result.name, minutes(result.took))
+    };
+    let lines: String = stages.iter().map(line).collect();
+    let passed = results.iter().filter(|it| matches!(it.outcome, Ok(Done::Passed))).count();
+    format!("{lines}\n{passed} of {} stages passed in {}", stages.len(), minutes(total))
 }
 
-/// The time and outcome of each stage that ran, and where to resume after a failure.
-pub(super) fn summary(stages: &[&Stage], results: &[StageResult], total: Duration) -> String {
-    let line = |result: &StageResult| {
-        let note = match &result.outcome {
-            Ok(Done::Passed) => String::new(),
-            Ok(Done::Skipped(why)) => format!("  skipped: {why}"),
-            Err(_) => "  FAILED".to_owned(),
-        };
-        format!("\n  {:<14} {:>11}{note}", result.name, minutes(result.took))
-    };
-    let (lines, total): (String, _) = (results.iter().map(line).collect(), minutes(total));
-    let passed = |name| results.iter().any(|it| it.name == name && it.outcome.is_ok());
-    match stages.iter().find(|stage| !passed(stage.name)) {
-        None => format!("{lines}\nall stages passed in {total}"),
-        Some(stage) => {
-            format!("{lines}\nfailed after {total}; resume with --from {:?}", stage.name)
-        }
-    }
+/// The failures of all stages, with the exit status of the first.
+pub(super) fn outcome(results: Vec<StageResult>, allows_skips: bool) -> Ended {
+    let mut failures = results.into_iter().filter_map(|result| match result.outcome {
+        Ok(Done::Skipped(why)) if !allows_skips => Some((result.name, Failure::Other(why))),
+        Ok(_) => None,
+        Err(failure) => Some((result.name, failure)),
+    });
+    let Some((name, mut first)) = failures.next() else { return Ok(()) };
+    let others: String = failures.map(|(name, why)| format!("\nstage {name}: {why}")).collect();
+    let (Failure::Broken(why) | Failure::Usage(why) | Failure::Other(why)) = &mut first;
+    *why = format!("stage {name}: {why}{others}");
+    Err(first)
 }
 
 fn minutes(time: Duration) -> String {
@@ -130,21 +175,56 @@ mod tests {
     use super::*;
     use crate::ci::stages::stage;
 
-    #[test]
-    fn a_failure_ends_the_run_and_is_in_the_summary() {
-        let stages = [
-            &stage(Group::Quick, "first", "", |_| Ok(Done::Passed)),
-            &stage(Group::Background, "second", "", |_| Err(Failure::Broken("no".to_owned()))),
-            &stage(Group::Long, "third", "", |_| Ok(Done::Passed)),
-        ];
-        let mut results = run(&stages, Depth::Short);
+    const FIRST: Stage = stage(Group::Quick, "first", "", |_| Ok(Done::Passed));
+    const SECOND: Stage =
+        stage(Group::Broker, "second", "", |_| Err(Failure::Broken("no".to_owned())));
+    const THIRD: Stage = stage(Group::Long, "third", "", |_| Ok(Done::Skipped("why".to_owned())));
+    const RUNNER: Runner =
+        Runner { depth: Depth::Deep, record: None, resumes: false, fails_fast: false };
+
+    fn table(runner: &Runner, stages: &[&Stage]) -> Vec<String> {
+        let mut results = runner.run(stages);
         results.iter_mut().for_each(|result| result.took = Duration::from_secs(61));
-        let expected = [
-            "",
-            "  first           1 min 01 s",
-            "  second          1 min 01 s  FAILED",
-            "failed after 2 min 02 s; resume with --from \"second\"",
+        let summary = summary(stages, &results, Duration::from_secs(122));
+        let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+        summary.trim().lines().map(words).collect()
+    }
+
+    #[test]
+    fn a_run_continues_after_a_failure_unless_it_fails_fast() {
+        let mut expected = [
+            "first 1 min 01 s passed",
+            "second 1 min 01 s FAILED",
+            "third 1 min 01 s skipped: why",
+            "1 of 3 stages passed in 2 min 02 s",
         ];
-        assert_eq!(summary(&stages, &results, Duration::from_secs(122)), expected.join("\n"));
+        let stages = [&FIRST, &SECOND, &THIRD];
+        for depth in [Depth::Short, Depth::Deep] {
+            assert_eq!(table(&Runner { depth, ..RUNNER }, &stages), expected);
+        }
+        expected[2] = "third not run";
+        assert_eq!(table(&Runner { fails_fast: true, ..RUNNER }, &stages), expected);
+    }
+
+    #[test]
+    fn a_resumed_run_repeats_only_what_has_not_passed() {
+        let folder = tempfile::tempdir().unwrap();
+        let record = || Record::open_in(folder.path(), Depth::Deep, || Some("a".to_owned()));
+        Runner { record: record(), ..RUNNER }.run(&[&FIRST, &SECOND]);
+        let stages = [&Stage { run: SECOND.run, ..FIRST }, &Stage { run: FIRST.run, ..SECOND }];
+        let resumed = table(&Runner { record: record(), resumes: true, ..RUNNER }, &stages);
+        assert_eq!(resumed[..2], ["first 1 min 01 s passed earlier", "second 1 min 01 s passed"]);
+        let repeated = table(&Runner { record: record(), ..RUNNER }, &stages);
+        assert_eq!(repeated[0], "first 1 min 01 s FAILED");
+    }
+
+    #[test]
+    fn every_failure_is_reported_and_a_skip_can_be_one() {
+        let error = |stages: &[&Stage], allows_skips| {
+            outcome(RUNNER.run(stages), allows_skips).err().map(|failure| failure.to_string())
+        };
+        assert_eq!(error(&[&FIRST, &THIRD], true), None);
+        assert_eq!(error(&[&SECOND, &THIRD], true).unwrap(), "stage second: no");
+        assert_eq!(error(&[&SECOND, &THIRD], false).unwrap(), "stage second: no\nstage third: why");
     }
 }

@@ -32,7 +32,7 @@ pub(crate) fn must_pass(mut command: Command) -> Ended {
 }
 
 /// Runs it for at most so long, then ends it, which is a failed check too.
-pub(crate) fn must_pass_within(mut command: Command, limit: Duration) -> Ended {
+fn must_pass_within(mut command: Command, limit: Duration) -> Ended {
     let shown = shown(&command);
     say(&format!("$ {shown}"));
     let mut child = command.spawn().map_err(|error| Failure::other(&shown, error))?;
@@ -63,7 +63,11 @@ pub(crate) fn output_within(mut command: Command, limit: Duration) -> Ended<Stri
 }
 
 /// Like [`must_pass`], and passes each line of its output and its errors to `each` as it appears.
-pub(crate) fn must_pass_line_by_line(mut command: Command, mut each: impl FnMut(&str)) -> Ended {
+pub(crate) fn must_pass_line_by_line(
+    mut command: Command,
+    limit: Option<Duration>,
+    mut each: impl FnMut(&str),
+) -> Ended {
     let shown = shown(&command);
     say(&format!("$ {shown}"));
     let failed = |error| Failure::other(&shown, error);
@@ -72,12 +76,21 @@ pub(crate) fn must_pass_line_by_line(mut command: Command, mut each: impl FnMut(
     let writer = || file.as_file().try_clone().map_err(failed);
     let mut child = command.stdout(writer()?).stderr(writer()?).spawn().map_err(failed)?;
     let (mut reader, mut line) = (BufReader::new(file.reopen().map_err(failed)?), Vec::new());
+    let start = Instant::now();
     loop {
-        let status = child.try_wait().map_err(failed)?;
+        let mut status = child.try_wait().map_err(failed)?;
+        let exceeded = limit.filter(|limit| status.is_none() && start.elapsed() >= *limit);
+        if exceeded.is_some() {
+            drop(child.kill());
+            status = Some(child.wait().map_err(failed)?);
+        }
         while reader.read_until(b'\n', &mut line).map_err(failed)? > 0 {
             if line.ends_with(b"\n") || status.is_some() {
                 each(String::from_utf8_lossy(&std::mem::take(&mut line)).trim_end());
             }
+        }
+        if let Some(limit) = exceeded {
+            return Err(Failure::Broken(format!("{shown}: still running after {limit:?}")));
         }
         match status {
             Some(status) if status.success() => return Ok(()),

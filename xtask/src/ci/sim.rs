@@ -1,6 +1,5 @@
-//! The simulator: the seeds that have found something, and others. In the short form always the same
-//! ones, so that what fails was broken by the change; in the long form new ones. And the schedule, which
-//! must stay near the best one.
+//! The simulator. CI runs the seeds that have found something and a fixed range of others, so that what
+//! fails was broken by the change; and the schedule, which must stay near the best one.
 
 use super::{Depth, Done};
 use crate::outcome::Ended;
@@ -10,20 +9,25 @@ use crate::sim::{SimFlags, run as simulate};
 const SEEDS: u64 = 1_000;
 /// The same with incidents. The first ones are the fixed scenarios.
 const INCIDENT_SEEDS: u64 = 200;
+/// How many times as many seeds the long form runs.
+const DEEP_FACTOR: u64 = 5;
 
 pub(super) fn run(depth: Depth) -> Ended<Done> {
     simulate(&SimFlags { corpus: true, ..SimFlags::default() })?;
     simulate(&SimFlags { schedule: true, ..SimFlags::default() })?;
     let seeds = matches!(depth, Depth::Deep).then_some(3);
     simulate(&SimFlags { downstream: true, seeds, ..SimFlags::default() })?;
-    simulate(&match depth {
-        Depth::Short => SimFlags { seed: Some(1), seeds: Some(SEEDS), ..SimFlags::default() },
-        Depth::Deep => SimFlags { minutes: Some(15), ..SimFlags::default() },
-    })?;
-    let incidents = SimFlags { incidents: true, ..SimFlags::default() };
-    simulate(&SimFlags { seed: Some(1), seeds: Some(INCIDENT_SEEDS), ..incidents })?;
-    if depth == Depth::Deep {
-        simulate(&SimFlags { minutes: Some(10), ..incidents })?;
+    let factor = if depth == Depth::Deep { DEEP_FACTOR } else { 1 };
+    for (incidents, seeds) in [(false, SEEDS), (true, INCIDENT_SEEDS)] {
+        let (seed, seeds) = (Some(1), Some(seeds * factor));
+        simulate(&SimFlags { seed, seeds, incidents, ..SimFlags::default() })?;
     }
     Ok(Done::Passed)
+}
+
+/// Searches from a random seed.
+pub(super) fn search(_: Depth) -> Ended<Done> {
+    let plain = simulate(&SimFlags { minutes: Some(15), ..SimFlags::default() });
+    let incidents = SimFlags { minutes: Some(10), incidents: true, ..SimFlags::default() };
+    plain.and(simulate(&incidents)).map(|()| Done::Passed)
 }

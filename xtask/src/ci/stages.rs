@@ -1,13 +1,16 @@
 //! The stages in their order, and which of them a command line selects.
 
+use xtask::brokers::RocketmqVersion::{Before5, Latest, V5_5};
+
 use super::{
     Depth, Done, balancers, benches, browser, code, compat, crash, deny, examples, fuzz, install,
-    instructions, integration, load, loom, memcheck, oldest, pages, planted, prometheus, publish,
-    receivers, semver, sim, site, systems, tests,
+    instructions, load, loom, memcheck, oldest, pages, planted, prometheus, publish, receivers,
+    semver, sim, site, systems, tests,
 };
 use crate::flags::CiFlags;
+use crate::integration::{kafka::stages as kafka, rocketmq::stages as rocketmq};
 use crate::outcome::{Ended, Failure};
-use Group::{Background, Broker, Long, Quick, Serial};
+use Group::{Background, Broker, Long, Named, Quick, Search, Serial};
 
 type Run = fn(Depth) -> Ended<Done>;
 
@@ -19,8 +22,9 @@ pub(super) struct Stage {
     pub(super) run: Run,
 }
 
-/// When a stage runs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// When a stage runs. The short run has those before `Long`, and must take less than 35 minutes from a
+/// cold build on two cores.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Group {
     /// First, and with `--quick`.
     Quick,
@@ -28,10 +32,26 @@ pub(super) enum Group {
     Serial,
     /// Mostly waits for a server.
     Broker,
-    /// Mostly compiles, and does not depend on timing: runs beside the broker stages.
+    /// Mostly compiles, and does not depend on timing: the short run has it beside the broker stages.
     Background,
-    /// Last, and only with `--deep` or by name.
+    /// Only with `--deep` or by name.
     Long,
+    /// Draws new input each time, so a failure may be older than the change: `cargo xtask search`.
+    Search,
+    /// Only by name.
+    Named,
+}
+
+impl Group {
+    pub(super) fn label(self) -> &'static str {
+        match self {
+            Quick => "quick",
+            Serial | Broker | Background => "short",
+            Long => "deep",
+            Search => "search",
+            Named => "by name",
+        }
+    }
 }
 
 pub(super) const fn stage(group: Group, name: &'static str, what: &'static str, run: Run) -> Stage {
@@ -47,30 +67,55 @@ const STAGES: &[Stage] = &[
     stage(Quick, "compat", "programs and names of the releases", compat::run),
     stage(Serial, "examples", "each example, its output checked", examples::run),
     stage(Serial, "load", "the load generator, its JSON checked", load::run),
-    stage(Serial, "benches", "benchmarks compile and run once", benches::run),
+    stage(Serial, "benches", "benchmarks compile, and memory is bounded", benches::run),
     stage(Serial, "crash", "kill -9 and restart", crash::run),
     stage(Serial, "receivers", "keylane forward against Python", receivers::run),
-    stage(Broker, "kafka", "tests against real brokers", integration::kafka),
-    stage(Broker, "rocketmq", "tests against real brokers", integration::rocketmq),
+    stage(Broker, "kafka-shared", "adaptor, engine and command on one broker", kafka::shared),
+    stage(Broker, "rocketmq-5.3-shared", "the same", |depth| rocketmq::shared(Latest, depth)),
     stage(Broker, "pages", "the commands of the tutorial and the guides", pages::run),
     stage(Broker, "prometheus", "dashboard and alerts", prometheus::run),
-    stage(Background, "readme", "the README's first command", load::readme),
-    stage(Background, "instructions", "counts against the baseline", instructions::run),
-    stage(Background, "loom", "models of what threads share", loom::run),
-    stage(Background, "sim", "the simulator: the corpus, and other seeds", sim::run),
+    stage(Background, "sim", "the simulator: the corpus, and fixed seeds", sim::run),
     stage(Background, "planted faults", "each is found", planted::run),
     stage(Background, "publish", "the crates as they would be published", publish::run),
+    stage(Long, "readme", "the README's first command", load::readme),
+    stage(Long, "instructions", "counts against the baseline", instructions::run),
+    stage(Long, "loom", "models of what threads share", loom::run),
+    stage(Long, "kafka-tls", "TLS, SASL, OIDC and Kerberos", kafka::tls),
+    stage(Long, "kafka-acls", "least privilege", kafka::acls),
+    stage(Long, "kafka-expiry", "commits of quiet partitions", kafka::expiry),
+    stage(Long, "kafka-restarts", "the broker is killed", kafka::restarts),
+    stage(Long, "kafka-kfake", "a second implementation of the broker", kafka::kfake),
+    stage(Long, "kafka-mock-faults", "the fault matrix on the mock cluster", kafka::mock_faults),
+    stage(Long, "kafka-faults", "the fault matrix on three nodes", kafka::faults),
+    stage(Long, "kafka-slow-requests", "each request type stays slow", kafka::slow_requests),
+    stage(Long, "kafka-recovery", "takeovers, twins, recreated topics", kafka::recovery),
+    stage(Long, "kafka-chaos", "a fixed schedule of faults", kafka::chaos),
+    stage(Long, "rocketmq-mock-faults", "the fault matrix on mock brokers", rocketmq::mock_faults),
+    stage(Long, "rocketmq-5.3-secure", "TLS and ACLs", |depth| rocketmq::secure(Latest, depth)),
+    stage(Long, "rocketmq-5.3-proxy", "two brokers", |depth| rocketmq::proxy(Latest, depth)),
+    stage(Long, "rocketmq-4.9-shared", "one broker", |depth| rocketmq::shared(Before5, depth)),
+    stage(Long, "rocketmq-4.9-secure", "TLS and ACLs", |depth| rocketmq::secure(Before5, depth)),
+    stage(Long, "rocketmq-5.5-shared", "one broker", |depth| rocketmq::shared(V5_5, depth)),
+    stage(Long, "rocketmq-5.5-secure", "TLS and ACLs", |depth| rocketmq::secure(V5_5, depth)),
+    stage(Long, "rocketmq-5.5-proxy", "two brokers", |depth| rocketmq::proxy(V5_5, depth)),
     stage(Long, "site", "the documentation site", site::run),
     stage(Long, "install", "a project that depends on the git URL", install::run),
     stage(Long, "browser", "the status page in headless Chromium", browser::run),
     stage(Long, "balancers", "keylane forward behind nginx and HAProxy", balancers::run),
     stage(Long, "semver", "the public API against the releases", semver::run),
     stage(Long, "memcheck", "memory shared with C code", memcheck::run),
-    stage(Long, "fuzz", "parsers of untrusted input", fuzz::run),
     stage(Long, "deny", "licences, bans, sources", deny::run),
     stage(Long, "systems", "compiled for Windows and macOS", systems::run),
     stage(Long, "oldest", "the oldest Rust and dependencies", oldest::run),
+    stage(Search, "fresh-seeds", "the simulator, from a random seed", sim::search),
+    stage(Search, "fresh-chaos", "a random schedule of faults on Kafka", kafka::fresh_chaos),
+    stage(Search, "fuzz", "parsers of untrusted input", fuzz::run),
+    stage(Named, "advisories", "known vulnerabilities of dependencies", deny::advisories),
 ];
+
+pub(super) fn of_group(group: Group) -> Vec<&'static Stage> {
+    STAGES.iter().filter(|stage| stage.group == group).collect()
+}
 
 /// The first stage whose name starts with `name`.
 pub(super) fn named(name: &str) -> Ended<&'static Stage> {
@@ -87,7 +132,7 @@ pub(super) fn select(flags: &CiFlags) -> Ended<Vec<&'static Stage>> {
     let is_selected = |stage: &&Stage| match stage.group {
         _ if !only.is_empty() => only.iter().any(|part| stage.name.contains(part)),
         group if flags.quick => group == Quick,
-        group => group != Long || flags.deep || flags.list,
+        group => group < Long || (group == Long && flags.deep) || flags.list,
     };
     let rest = STAGES.iter().skip_while(|stage| stage.name != first.name);
     let selected: Vec<_> = rest.filter(is_selected).collect();
@@ -116,7 +161,24 @@ mod selection {
     fn flags_select_stages() {
         assert_eq!(names(false, Some("planted"), None).unwrap(), ["planted faults", "publish"]);
         assert_eq!(names(false, None, Some("fuzz,tidy")).unwrap(), ["tidy", "fuzz"]);
-        assert!(!names(true, None, None).unwrap().contains(&"kafka"));
+        assert!(!names(true, None, None).unwrap().contains(&"kafka-shared"));
+    }
+
+    #[test]
+    fn a_deep_run_draws_no_fresh_seeds() {
+        let stages = select(&CiFlags { deep: true, ..CiFlags::default() }).unwrap();
+        assert_eq!(stages.last().unwrap().name, "oldest");
+        assert!(STAGES.is_sorted_by_key(|stage| stage.group));
+    }
+
+    #[test]
+    fn the_workflow_runs_every_stage() {
+        let workflow = crate::folders::root().join(".github/workflows/deep.yml");
+        let workflow = std::fs::read_to_string(workflow).unwrap();
+        let jobs = workflow.split_once("stages:\n").unwrap().1.lines();
+        let jobs: Vec<_> = jobs.map_while(|line| line.trim().strip_prefix("- ")).collect();
+        let selected = names(false, None, Some(&jobs.join(","))).unwrap();
+        assert_eq!(selected, STAGES.iter().map(|stage| stage.name).collect::<Vec<_>>());
     }
 
     #[test]

@@ -4,6 +4,7 @@ mod acls;
 mod faults;
 mod kfake;
 mod released;
+pub(crate) mod stages;
 
 use std::fs;
 use std::path::Path;
@@ -11,11 +12,11 @@ use std::process::Command;
 
 use super::selection::{Selection, Suite};
 use super::{DEEP_LIMIT, LIMIT, tests, variable};
-use crate::ci::shell::{cargo, copy_this_program, must_pass, must_pass_within};
+use crate::ci::harness::must_pass_within;
+use crate::ci::shell::{cargo, copy_this_program, must_pass};
 use crate::ci::{Depth, examples};
-use crate::folders::target_folder;
-use crate::outcome::{Ended, Failure, say};
-use xtask::brokers::{Broker, Place, Running};
+use crate::outcome::{Ended, Failure};
+use xtask::brokers::{Place, Running};
 
 /// How often members that produce, and their broker, are killed where there is time.
 const DEEP_KILLS: &str = "200";
@@ -31,6 +32,8 @@ const SHARED: Selection = &[
     "memory::",
     "--skip",
     "restart::",
+    "--skip",
+    "expiry::",
 ];
 const SECURE: Selection = &["tls::", "login::"];
 const ACLS: Selection = &["acls::"];
@@ -70,36 +73,9 @@ fn test_at(running: &Running, depth: Depth) -> Ended {
     examples::run_against(running)
 }
 
-/// Runs all suites. Those that kill or reconfigure a broker get their own.
-pub(super) fn test(shared: &Running, depth: Depth) -> Ended {
-    let folder = target_folder().join("brokers").join("kafka-apart");
-    // As short as it can be: what is not repeated is gone while a test looks.
-    let place = Place { folder, retention: 1, ..Place::usual(Broker::Kafka) };
-    place.down()?;
-    if place.folder.exists() {
-        let removed = fs::remove_dir_all(&place.folder);
-        removed.map_err(|error| Failure::other(place.folder.display(), error))?;
-    }
-    let running = place.up()?;
-    say(&running.to_string());
-    let tested = test_tls(&running, depth)
-        .and_then(|()| test_expiry_beside(&running, || test_at(shared, depth)))
-        .and_then(|()| beside(acls::test, || test_kills(&running, &place, depth)));
-    let stopped = place.down();
-    tested?;
-    stopped?;
-    place.empty()?;
-    if let Depth::Deep = depth {
-        kfake::test()?;
-    }
-    faults::test(depth)
-}
-
-fn test_tls(running: &Running, depth: Depth) -> Ended {
-    let (Some(at), Some(features)) = (&running.tls, tls_features(depth)) else {
-        say("skipped: TLS and authentication, which run with --deep");
-        return Ok(());
-    };
+fn test_tls(running: &Running) -> Ended {
+    let at = running.tls.as_ref().ok_or_else(|| Failure::Other("it has no TLS port".to_owned()))?;
+    let features = tls_features();
     let of_package = ["test", "-p", "keylane-kafka", "--test", "it", "--features", features];
     must_pass(cargo(&[&of_package[..], &["--locked", "--no-run"]].concat()))?;
     let mut tests = cargo(&[&of_package[..], &["--locked", "--"]].concat());
@@ -114,30 +90,14 @@ fn test_tls(running: &Running, depth: Depth) -> Ended {
     must_pass_within(tests, LIMIT)
 }
 
-/// The features for TLS and authentication. The short form has none: they compile librdkafka again.
-fn tls_features(depth: Depth) -> Option<&'static str> {
+/// The features for TLS and authentication, which compile librdkafka again.
+fn tls_features() -> &'static str {
     let found = Command::new("pkg-config").args(["--exists", "openssl"]).status();
-    let found = found.is_ok_and(|status| status.success());
-    match (found || std::env::var_os("OPENSSL_DIR").is_some(), depth) {
-        (true, Depth::Deep) => Some("oidc-vendored,kerberos-vendored"),
-        (false, Depth::Deep) => Some("tls-vendored,oidc-vendored,kerberos-vendored"),
-        (_, Depth::Short) => None,
+    if found.is_ok_and(|status| status.success()) || std::env::var_os("OPENSSL_DIR").is_some() {
+        "oidc-vendored,kerberos-vendored"
+    } else {
+        "tls-vendored,oidc-vendored,kerberos-vendored"
     }
-}
-
-/// Waits for more than a minute until the broker expires a commit, and runs `other` meanwhile.
-fn test_expiry_beside(running: &Running, other: impl FnOnce() -> Ended) -> Ended {
-    let mut tests = tests("keylane-kafka", running)?;
-    tests.env("KEYLANE_KAFKA_EXPIRY", "1").args(EXPIRY);
-    beside(|| must_pass_within(tests, LIMIT), other)
-}
-
-/// Runs both at once, for suites that mostly wait.
-fn beside(first: impl FnOnce() -> Ended + Send, second: impl FnOnce() -> Ended) -> Ended {
-    std::thread::scope(|scope| {
-        let first = scope.spawn(first);
-        second().and(first.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-    })
 }
 
 /// One at a time: each kills the broker.
@@ -176,6 +136,8 @@ fn restart_command(program: &Path, place: &Place) -> String {
 
 #[cfg(test)]
 mod tests {
+    use xtask::brokers::Broker;
+
     use super::*;
 
     #[test]

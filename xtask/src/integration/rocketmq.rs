@@ -1,14 +1,15 @@
 //! The suites that need a real RocketMQ broker.
 
+pub(crate) mod stages;
+
 use std::process::Command;
 
 use super::selection::{Selection, Suite};
 use super::{DEEP_LIMIT, LIMIT, tests};
-use crate::ci::built::Built;
-use crate::ci::shell::must_pass_within;
+use crate::ci::harness::must_pass_within;
 use crate::ci::{Depth, examples};
 use crate::outcome::{Ended, say};
-use xtask::brokers::{Access, Place, RocketmqVersion, Running};
+use xtask::brokers::{Access, Place, Running};
 
 /// What runs on the usual broker. Some of these tests start brokers of their own.
 const USUAL: Selection = &[
@@ -85,28 +86,6 @@ pub(super) fn test_at(running: &Running, place: &Place, depth: Depth) -> Ended {
     cli.args(COMMANDS);
     must_pass_within(cli, LIMIT)?;
     examples::run_against(running)
-}
-
-/// With TLS, keys and permissions; and two brokers with a proxy, which came with version 5. Only the
-/// deep run repeats the plain broker's suites in full.
-pub(super) fn test_apart(place: &Place, depth: Depth) -> Ended {
-    if matches!((depth, place.version), (Depth::Deep, RocketmqVersion::Latest)) {
-        // The full fault matrix uses mock brokers, so one version's run is enough.
-        let mut faults = Built::test("keylane-rocketmq", "faults")?.command();
-        faults.env("KEYLANE_DEEP", "1").args(["--nocapture", "--test-threads=1"]);
-        must_pass_within(faults, DEEP_LIMIT)?;
-    }
-    let repeated = match depth {
-        Depth::Short => "real::members_share",
-        Depth::Deep => "real::",
-    };
-    with_own_cluster(place, Access::Secure, |running, place| {
-        must_pass_within(repeat(running, place, &[repeated, SECURE])?, LIMIT)
-    })?;
-    if place.version == RocketmqVersion::Before5 {
-        return Ok(());
-    }
-    with_own_cluster(place, Access::Proxy, |running, place| test_topologies(running, place, depth))
 }
 
 /// Two brokers: through their proxy, then directly.

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use crate::ci::harness::Skipped;
+
 /// The arguments with which a stage selects tests of a package's program `it`: name filters, and
 /// `--skip` with a filter.
 pub(crate) type Selection = &'static [&'static str];
@@ -17,14 +19,6 @@ pub(crate) struct Suite {
     pub(crate) variable: &'static str,
     /// All selections of the broker's stage, including those that only `--deep` runs.
     pub(crate) selections: &'static [Selection],
-}
-
-/// A test that skipped itself, and the line that says why.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Skipped {
-    pub(crate) package: String,
-    pub(crate) test: String,
-    pub(crate) line: String,
 }
 
 impl Suite {

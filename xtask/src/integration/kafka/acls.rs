@@ -2,7 +2,7 @@
 
 use super::ACLS;
 use crate::ci::built::Built;
-use crate::ci::shell::must_pass_within;
+use crate::ci::harness::must_pass_within;
 use crate::folders::target_folder;
 use crate::integration::LIMIT;
 use crate::outcome::Ended;

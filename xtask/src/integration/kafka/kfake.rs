@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use super::VARIABLE;
+use crate::ci::Done;
 use crate::ci::built::Built;
-use crate::ci::is_gate;
-use crate::ci::shell::{must_pass, must_pass_within, program};
+use crate::ci::harness::must_pass_within;
+use crate::ci::shell::{must_pass, program};
 use crate::folders::{root, target_folder};
 use crate::integration::LIMIT;
 use crate::integration::selection::Selection;
@@ -35,8 +36,10 @@ const TESTS: Selection = &[
     "a_topic_is_created_once",
 ];
 
-pub(super) fn test() -> Ended {
-    let Some(kfake) = build()? else { return Ok(()) };
+pub(super) fn test() -> Ended<Done> {
+    let Some(kfake) = build()? else {
+        return Ok(Done::Skipped("there is no go on PATH".to_owned()));
+    };
     let mut tests = Built::tests_of("keylane-kafka")?.command();
     let failed = |error| Failure::other("run kfake", error);
     let mut broker = Command::new(kfake);
@@ -50,14 +53,13 @@ pub(super) fn test() -> Ended {
     // Waiting closes its input first.
     let ended = broker.wait();
     tested?;
-    ended.map(drop).map_err(failed)
+    ended.map(|_| Done::Passed).map_err(failed)
 }
 
-/// Returns the program, or `None` without Go, which CI must have.
+/// Returns the program, or `None` without Go.
 fn build() -> Ended<Option<PathBuf>> {
     let go = |arguments: &[&str]| program(Path::new("go"), arguments);
-    if !is_gate() && go(&["version"]).output().is_err() {
-        say("skipped: the tests on kfake, which need Go");
+    if go(&["version"]).output().is_err() {
         return Ok(None);
     }
     let kfake = target_folder().join("tools").join("bin").join("kfake");
