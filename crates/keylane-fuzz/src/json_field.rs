@@ -16,6 +16,9 @@ pub(crate) fn json_field(bytes: &[u8]) {
         let path: Vec<_> = pointer.split('/').skip(1).map(String::from).collect();
         let found = scanner::find(bytes, &path);
         let Some(parsed) = &parsed else { continue };
+        let other = ["a".to_owned()];
+        let each = [found.clone(), scanner::find(bytes, &other)];
+        assert_eq!(scanner::find_both(bytes, [&path, &other]), each);
         let expected = parsed.pointer(pointer).filter(|value| !value.is_null());
         let found = found.expect("the text is JSON").map(|text| match expected {
             Some(Value::String(_)) => String::from_utf8(text.into_owned()).expect("UTF-8").into(),

@@ -2,11 +2,16 @@
 
 use std::borrow::Cow;
 
-use keylane::{Bytes, Message};
+use keylane::Message;
 
 use crate::{Error, Settings};
-use scanner::{Found, NotJson};
+pub(crate) use labels::{key_of, tenant_of};
+use payload::Payload;
+pub(crate) use scanner::Found;
+use scanner::NotJson;
 
+mod labels;
+mod payload;
 mod scanner;
 
 /// Separates the parts of a composite key.
@@ -86,13 +91,9 @@ impl Field {
 
     /// Returns a string's content, or the text of any other value except `null`.
     pub(crate) fn find<'a>(&self, message: &'a Message) -> Found<'a> {
-        match (self, message.payload()) {
+        match (self, Payload::of(message)) {
             (Self::Header(name), _) => Ok(message.headers().last(name).flatten().map(Cow::from)),
-            (Self::Json(alternatives), Some(payload)) => {
-                let payload = without_byte_order_mark(payload);
-                let mut found = alternatives.iter().map(|parts| find_composite(payload, parts));
-                found.find_map(Result::transpose).transpose()
-            }
+            (Self::Json(alternatives), Some(payload)) => find_any(payload, alternatives, None),
             (Self::Json(_), None) => Ok(None),
         }
     }
@@ -107,16 +108,27 @@ fn join(
     alternatives.iter().map(composite).collect::<Vec<_>>().join(or)
 }
 
-fn find_composite<'a>(json: &'a [u8], parts: &[Path]) -> Found<'a> {
-    let mut joined: Option<Cow<'a, [u8]>> = None;
-    for part in parts {
-        let Some(value) = scanner::find(json, part)? else { return Ok(None) };
-        match &mut joined {
-            None => joined = Some(value),
-            Some(joined) => joined.to_mut().extend([SEPARATOR].iter().chain(&*value)),
+/// Returns the first alternative that is complete. `first` is the value of the very first path, if it
+/// was looked up already.
+fn find_any<'a>(
+    payload: Payload<'a>,
+    alternatives: &[Vec<Path>],
+    mut first: Option<Found<'a>>,
+) -> Found<'a> {
+    'alternatives: for parts in alternatives {
+        let mut joined: Option<Cow<'a, [u8]>> = None;
+        for part in parts {
+            let Some(value) = first.take().unwrap_or_else(|| payload.find(part))? else {
+                continue 'alternatives;
+            };
+            match &mut joined {
+                None => joined = Some(value),
+                Some(joined) => joined.to_mut().extend([SEPARATOR].iter().chain(&*value)),
+            }
         }
+        return Ok(joined);
     }
-    Ok(joined)
+    Ok(None)
 }
 
 /// Some producers, mostly on Windows, put one before JSON.
@@ -156,13 +168,22 @@ impl Routing {
     }
 
     pub(crate) fn check(&self, message: &Message) -> Result<(), NotJson> {
+        if let Some([key, tenant]) = self.find_both(message) {
+            return key.and(tenant).map(drop);
+        }
         self.key.iter().chain(&self.tenant).try_for_each(|field| field.find(message).map(drop))
     }
-}
 
-/// Copies a key, because a slice would keep the whole fetch buffer in memory while the key waits.
-pub(crate) fn owned(found: Cow<'_, [u8]>) -> Bytes {
-    found.into_owned().into()
+    /// Finds key and tenant in one scan, if both are fields of the payload. Further alternatives and
+    /// parts of a composite need scans of their own.
+    fn find_both<'a>(&self, message: &'a Message) -> Option<[Found<'a>; 2]> {
+        let (Some(Field::Json(key)), Some(Field::Json(tenant))) = (&self.key, &self.tenant) else {
+            return None;
+        };
+        let payload = Payload::of(message)?;
+        let [of_key, of_tenant] = payload.find_both([&key[0][0], &tenant[0][0]]);
+        Some([find_any(payload, key, Some(of_key)), find_any(payload, tenant, Some(of_tenant))])
+    }
 }
 
 /// JSON in a variable, or a list in a file, gives alternatives. Any other text is taken as it is.

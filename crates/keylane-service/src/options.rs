@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use keylane::{Options, Tenants};
 
-use crate::field::{Field, Routing, owned, take_json};
+use crate::field::{Field, Routing, take_json, tenant_of};
 use crate::keys::KeyWatch;
 use crate::launch::Builder;
 use crate::rules::{RateSpec, tenant_limits};
@@ -59,7 +59,7 @@ impl EngineOptions {
         if self.routing.key.is_some() {
             // Never an error, which the engine would retry: the intake dead-letters the message.
             let watch = Arc::clone(watch);
-            builder = builder.route_by(move |message| Ok(watch.route(message).map(owned)));
+            builder = builder.route_by(move |message| Ok(watch.route(message)));
         }
         if let Some(barrier) = watch.keys().barrier.clone() {
             builder = builder.barrier(move |message| barrier(message));
@@ -80,7 +80,7 @@ impl TenantsTable {
             (Some(_), true) => return invalid("by_topic conflicts with a tenant field or header"),
             (Some(field), false) => {
                 let routing = Arc::clone(routing);
-                Tenants::by(move |it| Ok(routing.tenant(it).map(owned))).version(field.version())
+                Tenants::by(move |it| Ok(tenant_of(&routing, it))).version(field.version())
             }
             (None, true) => Tenants::by_topic(),
             (None, false) if limits == keylane::Limits::default() => return Ok(None),

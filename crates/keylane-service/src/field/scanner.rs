@@ -1,4 +1,4 @@
-//! Finds one value in a JSON text.
+//! Finds one or two values in a JSON text.
 //!
 //! The source thread runs this for every message, so the scan ends at the field and does not validate
 //! the rest of the payload. The fuzzer compiles this file, which therefore uses nothing of its crate.
@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use serde::de::IgnoredAny;
 
 /// The payload is not JSON, up to the field.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct NotJson;
 
 pub(crate) type Found<'a> = Result<Option<Cow<'a, [u8]>>, NotJson>;
@@ -18,24 +18,34 @@ pub(crate) fn find<'a>(json: &'a [u8], path: &[String]) -> Found<'a> {
     Scanner(json).find(path)
 }
 
+/// Like [`find`] for each path, in one scan up to the later value.
+pub(crate) fn find_both<'a>(json: &'a [u8], paths: [&[String]; 2]) -> [Found<'a>; 2] {
+    Scanner(json).find_both(paths)
+}
+
 /// The unread part of a JSON text.
+#[derive(Clone, Copy)]
 struct Scanner<'a>(&'a [u8]);
+
+/// What selects a value of an object or an array.
+enum Member<'a> {
+    Name(Cow<'a, [u8]>),
+    Index(usize),
+}
+
+impl Member<'_> {
+    fn is(&self, segment: &str) -> bool {
+        match self {
+            Self::Name(name) => **name == *segment.as_bytes(),
+            Self::Index(index) => segment.parse() == Ok(*index),
+        }
+    }
+}
 
 impl<'a> Scanner<'a> {
     fn find(mut self, path: &[String]) -> Found<'a> {
         for segment in path {
-            let is_found = if self.eat(b'{') {
-                self.seek(b'}', |scanner, _| {
-                    let name = scanner.string()?;
-                    scanner.eat(b':').then(|| *name == *segment.as_bytes()).ok_or(NotJson)
-                })?
-            } else if self.eat(b'[') {
-                let wanted = segment.parse().ok();
-                self.seek(b']', |_, index| Ok(Some(index) == wanted))?
-            } else {
-                self.value().map(|_| false)?
-            };
-            if !is_found {
+            if !self.seek(|member, _| member.is(segment))? {
                 return Ok(None);
             }
         }
@@ -45,24 +55,57 @@ impl<'a> Scanner<'a> {
         Ok(Some(self.value()?).filter(|text| *text != b"null").map(Cow::from))
     }
 
-    /// Moves to the first value of an object or array that `is_wanted` accepts.
+    fn find_both(mut self, paths: [&[String]; 2]) -> [Found<'a>; 2] {
+        let [[first, first_rest @ ..], [second, second_rest @ ..]] = paths else {
+            return paths.map(|path| self.find(path));
+        };
+        if first == second {
+            return match self.seek(|member, _| member.is(first)) {
+                Ok(true) => self.find_both([first_rest, second_rest]),
+                missing => [(); 2].map(|()| missing.map(|_| None)),
+            };
+        }
+        let wanted = [(first, first_rest), (second, second_rest)];
+        let mut found = [None, None];
+        let sought = self.seek(|member, value| {
+            for (found, (segment, rest)) in found.iter_mut().zip(wanted) {
+                if found.is_none() && member.is(segment) {
+                    *found = Some(value.find(rest));
+                }
+            }
+            found.iter().all(Option::is_some)
+        });
+        found.map(|found| found.unwrap_or(sought.map(|_| None)))
+    }
+
+    /// Moves to the first value of an object or array that `is_wanted` accepts. Any other value has none.
     fn seek(
         &mut self,
-        close: u8,
-        mut is_wanted: impl FnMut(&mut Self, usize) -> Result<bool, NotJson>,
+        mut is_wanted: impl FnMut(&Member<'a>, Self) -> bool,
     ) -> Result<bool, NotJson> {
+        let close = match () {
+            () if self.eat(b'{') => b'}',
+            () if self.eat(b'[') => b']',
+            () => return self.value().map(|_| false),
+        };
         let mut index = 0;
         while !self.eat(close) {
             if index > 0 && !self.eat(b',') {
                 return Err(NotJson);
             }
-            if is_wanted(self, index)? {
+            let member = if close == b']' { Member::Index(index) } else { self.name()? };
+            if is_wanted(&member, *self) {
                 return Ok(true);
             }
             self.value()?;
             index += 1;
         }
         Ok(false)
+    }
+
+    fn name(&mut self) -> Result<Member<'a>, NotJson> {
+        let name = self.string()?;
+        self.eat(b':').then_some(Member::Name(name)).ok_or(NotJson)
     }
 
     fn eat(&mut self, byte: u8) -> bool {

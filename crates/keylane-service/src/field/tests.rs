@@ -61,6 +61,36 @@ proptest! {
             drop(find(&pointer, &text.as_bytes()[..cut.min(text.len())]));
         }
     }
+
+    #[test]
+    fn one_scan_finds_what_two_do(
+        value in json(),
+        pointers in [r#"(/[ab"1]){1,2}(, /a| \+ /b)?"#, r#"(/[ab"1]){1,3}"#],
+        cut in 0..120_usize,
+    ) {
+        let [key, tenant] = pointers.map(|pointer| Some(Field::json(&pointer)));
+        let routing = Routing { key, tenant, topics_are_tenants: false };
+        let mut text = value.to_string().into_bytes();
+        text.truncate(cut);
+        let message = Message::new(QueueId::new("t", 0), Offset::ZERO).with_payload(text);
+        let each = [&routing.key, &routing.tenant].map(|it| it.as_ref().unwrap().find(&message));
+        prop_assert_eq!(routing.find_both(&message), Some(each));
+    }
+}
+
+#[test]
+fn labels_are_slices_of_the_payload_and_belong_to_their_message() {
+    let field = |pointer| Some(Field::json(pointer));
+    let routing = Routing { key: field("/k"), tenant: field("/t"), topics_are_tenants: false };
+    let [first, second] = [(0, "a"), (1, "b")].map(|(offset, tenant)| {
+        let message = Message::new(QueueId::new("t", 0), Offset::new(offset).unwrap());
+        message.with_payload(format!(r#"{{"t":"{tenant}","k":"key"}}"#))
+    });
+    let key = key_of(&routing, &first, Result::unwrap).unwrap();
+    assert_eq!(key.as_ptr_range(), first.payload().unwrap()[14..17].as_ptr_range());
+    assert_eq!(tenant_of(&routing, &first).unwrap(), "a");
+    key_of(&routing, &first, Result::unwrap);
+    assert_eq!(tenant_of(&routing, &second).unwrap(), "b");
 }
 
 #[test]

@@ -9,12 +9,13 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use keylane::Message;
+use keylane::{Bytes, Message};
 use parking_lot::Mutex;
 
 use super::Keys;
 use super::topic::{Repeats, Share};
 use crate::admin::Problem;
+use crate::field::{Found, key_of};
 
 /// The messages of one topic that are examined per second.
 const EXAMINED_MAX: usize = 1_000;
@@ -62,8 +63,12 @@ impl KeyWatch {
     }
 
     /// Finds the key field or header, and counts a message that lacks it.
-    pub(crate) fn route<'a>(&self, message: &'a Message) -> Option<Cow<'a, [u8]>> {
-        let key = self.keys.routing.find_key(message).ok()?;
+    pub(crate) fn route(&self, message: &Message) -> Option<Bytes> {
+        key_of(&self.keys.routing, message, |found| self.count_missing(message, found))
+    }
+
+    fn count_missing<'a>(&self, message: &Message, found: Found<'a>) -> Option<Cow<'a, [u8]>> {
+        let key = found.ok()?;
         if key.is_none() && !self.keys.is_barrier(message) {
             self.missing.fetch_add(1, Ordering::Relaxed);
             let latest = (Instant::now(), message.queue(), message.offset());

@@ -1,0 +1,53 @@
+//! The functions from which the engine gets a message's key and tenant.
+//!
+//! The engine calls one right after the other, on the same thread. So the first finds both values in
+//! one scan, and leaves the tenant for the second.
+
+use std::borrow::Cow;
+use std::cell::Cell;
+
+use keylane::{Bytes, Message, Offset, QueueId};
+
+use super::{Found, Routing};
+
+thread_local! {
+    /// The tenant of the message that this thread has routed last.
+    static TENANT: Cell<Option<(QueueId, Offset, Option<Bytes>)>> = const { Cell::new(None) };
+}
+
+/// Finds the routing key. `accept` sees the result first, and drops an error.
+pub(crate) fn key_of<'a>(
+    routing: &Routing,
+    message: &'a Message,
+    accept: impl FnOnce(Found<'a>) -> Option<Cow<'a, [u8]>>,
+) -> Option<Bytes> {
+    let (key, tenant) = match routing.find_both(message) {
+        Some([key, tenant]) => (key, Some(tenant.ok().flatten())),
+        None => (routing.find_key(message), None),
+    };
+    let label = |name: Option<Cow<'_, [u8]>>| name.map(|name| to_bytes(name, message));
+    TENANT.set(tenant.map(|name| (message.queue(), message.offset(), label(name))));
+    label(accept(key))
+}
+
+pub(crate) fn tenant_of(routing: &Routing, message: &Message) -> Option<Bytes> {
+    match TENANT.take() {
+        Some((queue, offset, name)) if (queue, offset) == (message.queue(), message.offset()) => {
+            name
+        }
+        _ => routing.tenant(message).map(|name| to_bytes(name, message)),
+    }
+}
+
+/// A part of the payload is not copied. The engine keeps only its position, or copies it if it waits.
+fn to_bytes(value: Cow<'_, [u8]>, message: &Message) -> Bytes {
+    let range = value.as_ptr_range();
+    let has_value = |payload: &&Bytes| {
+        let all = payload.as_ptr_range();
+        all.start <= range.start && range.end <= all.end
+    };
+    match message.payload_bytes().filter(has_value) {
+        Some(payload) => payload.slice_ref(&value),
+        None => value.into_owned().into(),
+    }
+}
