@@ -28,7 +28,7 @@ jobs:
           - test,compat,examples,load,benches,readme,crash,memcheck
           - receivers,balancers,browser,pages,prometheus
           - loom,sim,planted
-          - kafka-shared,kafka-kfake
+          - kafka-shared,kafka-kfake,schemas
           - kafka-tls,kafka-acls,kafka-expiry,kafka-restarts
           - kafka-mock-faults
           - kafka-faults

@@ -19,6 +19,12 @@ mod flags;
 mod json_field;
 mod metadata;
 mod pipeline;
+#[path = "../../keylane-service/src/schema"]
+mod schema {
+    pub(crate) mod codec;
+    pub(crate) mod frame;
+}
+mod schema_data;
 mod targets;
 #[path = "../../../xtask/engine/src/flags/value.rs"]
 mod value;

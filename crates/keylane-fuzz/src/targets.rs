@@ -15,7 +15,7 @@ use crate::value;
 pub(crate) type Target = fn(&[u8]);
 
 /// All of them.
-pub(crate) const TARGETS: [(&str, Target); 17] = [
+pub(crate) const TARGETS: [(&str, Target); 18] = [
     ("log-block", keylane_log::fuzz_block),
     ("log-records", keylane_log::fuzz_records),
     ("log-frames", keylane_log::fuzz_frames),
@@ -23,6 +23,7 @@ pub(crate) const TARGETS: [(&str, Target); 17] = [
     ("commit-metadata", crate::metadata::commit_metadata),
     ("crash-mark", crate::pipeline::crash_mark),
     ("json-field", crate::json_field::json_field),
+    ("schema-data", crate::schema_data::schema_data),
     ("rocketmq-frames", keylane_rocketmq::fuzz::frames),
     ("rocketmq-messages", keylane_rocketmq::fuzz::messages),
     ("rocketmq-pull", keylane_rocketmq::fuzz::pull),

@@ -1,10 +1,8 @@
-//! Logs in with tokens that a command prints, as AWS MSK with IAM and vaults give them out.
+//! Logs in with tokens that a command prints, as a vault gives them out.
 //!
 //! `cargo run -p keylane-kafka --features tls --example own_token -- SERVERS TOPIC COMMAND`
 //!
-//! The command prints a token that is good for 15 minutes, for example
-//! `python3 -c 'from aws_msk_iam_sasl_signer import MSKAuthTokenProvider as P;
-//! print(P.generate_auth_token("eu-central-1")[0])'`.
+//! The command prints a token that is good for 15 minutes.
 #![expect(clippy::print_stdout, reason = "a program for the terminal")]
 
 use std::error::Error;

@@ -368,8 +368,9 @@ impl KafkaSourceBuilder {
     ///
     /// Names the property or argument and what is allowed. A value that may be secret is never shown.
     pub fn build(self) -> Result<KafkaSource, Error> {
-        let options = self.options()?;
-        let (tokens, outputs) = (self.properties.tokens(), self.outputs.clone());
+        let mut options = self.options()?;
+        options.properties = self.properties.for_client(&self.servers)?;
+        let (tokens, outputs) = (options.properties.tokens(), self.outputs.clone());
         let opened = KafkaSource::open(&self.client_config(), options, tokens, outputs);
         opened.map_err(|error| self.properties.name_files(error))
     }

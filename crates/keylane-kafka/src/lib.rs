@@ -27,10 +27,12 @@
 //! | PLAIN, SCRAM | `tls` | `sasl.mechanism` (`PLAIN`, `SCRAM-SHA-256` or `SCRAM-SHA-512`), `sasl.username`, `sasl.password` |
 //! | mutual TLS | `tls` | `security.protocol=ssl`, `ssl.certificate.location`, `ssl.key.location`, `ssl.key.password` |
 //! | OIDC | `oidc` | `sasl.mechanism=OAUTHBEARER`, `sasl.oauthbearer.method=oidc`, and `sasl.oauthbearer.client.id`, `.client.secret`, `.token.endpoint.url`, `.scope` |
+//! | Amazon MSK with IAM | `tls`, `msk-iam` | `sasl.mechanism=AWS_MSK_IAM`; optionally `sasl.aws.region`, `.profile`, `.role.arn` |
+//! | a token in a file | `tls` | `sasl.oauthbearer.token.file` |
 //! | Kerberos | `kerberos` | `sasl.mechanism=GSSAPI`, and `sasl.kerberos.service.name`, `.principal`, `.keytab` |
 //!
-//! `ssl.ca.location` names a private CA. [`KafkaSourceBuilder::oauth_token`] takes tokens of your own,
-//! for AWS MSK with IAM for example.
+//! `ssl.ca.location` names a private CA. [`KafkaSourceBuilder::oauth_token`] takes tokens from a
+//! function.
 //!
 //! # Memory
 //!
@@ -44,6 +46,7 @@
 //! | --- | --- | --- |
 //! | `tls` | TLS, SCRAM, and OAUTHBEARER with tokens of your own; needs OpenSSL's development files | OpenSSL; needs Perl |
 //! | `oidc` | OAUTHBEARER with tokens from an OIDC provider; needs libcurl's too | libcurl |
+//! | `msk-iam` | nothing; it signs tokens for Amazon MSK, and needs `tls` too | |
 //! | `kerberos` | GSSAPI; needs those of Cyrus SASL too | Cyrus SASL and Kerberos |
 //!
 //! A property that needs a missing feature is rejected with the feature's name. `cmake-build`,
@@ -60,6 +63,7 @@ mod error;
 mod event_hubs;
 #[doc(hidden)]
 pub mod fuzz;
+mod login;
 #[expect(unsafe_code, reason = "the batched read, forwarded queues and commit results need it")]
 mod native;
 mod producer;

@@ -115,14 +115,15 @@ impl KafkaProducerBuilder {
         let failures = Arc::new(Mutex::new(Failures::default()));
         let idempotence = config.get("enable.idempotence").unwrap_or_default().to_lowercase();
         let is_idempotent = matches!(idempotence.trim(), "true" | "t" | "1");
-        let inner = match self.properties.tokens() {
+        let properties = self.properties.for_client(&self.servers)?;
+        let inner = match properties.tokens() {
             None => start::<false>(
                 config,
-                Deliveries::new(&failures, &self.properties, is_idempotent, activity),
+                Deliveries::new(&failures, &properties, is_idempotent, activity),
             ),
             Some(_) => start::<true>(
                 config,
-                Deliveries::new(&failures, &self.properties, is_idempotent, activity),
+                Deliveries::new(&failures, &properties, is_idempotent, activity),
             ),
         };
         let inner = inner.map_err(|error| {

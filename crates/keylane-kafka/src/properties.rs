@@ -10,8 +10,8 @@ use std::sync::LazyLock;
 
 use rdkafka::ClientConfig;
 
-use crate::Error;
 use crate::token::Tokens;
+use crate::{Error, login};
 
 mod file;
 mod redaction;
@@ -51,6 +51,15 @@ impl Properties {
 
     pub(crate) fn tokens(&self) -> Option<Tokens> {
         self.tokens.clone()
+    }
+
+    /// Prepares the tokens of one client. The user's function overrides IAM.
+    pub(crate) fn for_client(&self, servers: &str) -> Result<Self, Error> {
+        let tokens = match &self.tokens {
+            Some(tokens) => Some(tokens.for_new_client()),
+            None => login::tokens(self, servers)?,
+        };
+        Ok(Self { set: self.set.clone(), tokens })
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
@@ -101,19 +110,30 @@ impl Properties {
         let is = |name: &str, wanted: &str| set(name).is_some_and(|(_, value)| value == wanted);
         let fetched = is("sasl.oauthbearer.method", "oidc");
         let made_up = is("enable.sasl.oauthbearer.unsecure.jwt", "true");
-        let text = match (&self.tokens, set("sasl.mechanisms")) {
-            (Some(_), _) if !built_in("sasl_oauthbearer") => {
-                "oauth_token: this build has no TLS; enable the feature `tls` of keylane-kafka"
-                    .to_owned()
+        let selector = login::selector(self)?;
+        let origin = selector.or(self.tokens.as_ref().map(|_| "oauth_token"));
+        let two_places =
+            |a, b| format!("{a} and {b} exclude each other: tokens come from one place");
+        let text = match (origin, set("sasl.mechanisms")) {
+            (Some(origin), _) if !built_in("sasl_oauthbearer") => {
+                format!(
+                    "{origin}: this build has no TLS; enable the feature `tls` of keylane-kafka"
+                )
             }
-            (Some(_), Some((name, value))) if value != "oauthbearer" => {
-                format!("{name} is {value:?}: oauth_token is for OAUTHBEARER alone")
+            (Some(origin), Some((name, value)))
+                if value != "oauthbearer" && origin != login::IAM =>
+            {
+                format!("{name} is {value:?}: {origin} is for OAUTHBEARER alone")
             }
-            (Some(_), _) if fetched => "oauth_token and sasl.oauthbearer.method exclude each \
-                                        other: tokens come from one place"
-                .to_owned(),
+            (Some(origin), _) if fetched => two_places(origin, "sasl.oauthbearer.method"),
+            (Some(login::TOKEN_FILE), _) if self.tokens.is_some() => {
+                two_places("oauth_token", login::TOKEN_FILE)
+            }
             (None, Some((name, value))) if value == "oauthbearer" && !fetched && !made_up => {
-                format!("{name} is {value:?}: set oauth_token, or sasl.oauthbearer.method to oidc")
+                format!(
+                    "{name} is {value:?}: set oauth_token, or {}, or sasl.oauthbearer.method to oidc",
+                    login::TOKEN_FILE
+                )
             }
             _ => return Ok(()),
         };
@@ -129,11 +149,13 @@ impl Properties {
         for (name, value) in defaults.iter().filter(|(name, _)| !is_set(name)) {
             config.set(*name, *value);
         }
-        if self.tokens.is_some() && !is_set("sasl.mechanisms") {
+        let has_tokens = self.tokens.is_some() || self.get(login::TOKEN_FILE).is_some();
+        if has_tokens && !is_set("sasl.mechanisms") {
             config.set("sasl.mechanisms", "OAUTHBEARER");
         }
-        for (name, value) in &self.set {
-            config.set(name, value);
+        for (name, value) in self.set.iter().filter(|(name, _)| !login::is_own_property(name)) {
+            let is_iam = property(name) == "sasl.mechanisms" && login::is_iam(self);
+            config.set(name, if is_iam { "OAUTHBEARER" } else { value });
         }
         for (name, value) in fixed {
             config.set(*name, *value);

@@ -516,6 +516,12 @@ impl Source for KafkaSource {
         let status = self.reach.status();
         let refusal = || self.outgoing.as_ref()?.refusal();
         let now = Instant::now();
+        // It explains any other trouble, and outlasts librdkafka's report.
+        if let Some(reason) = self.options.properties.tokens().and_then(|tokens| tokens.failure()) {
+            let text =
+                format!("kafka group {}: no token for the login: {reason}", self.options.group);
+            return SourceStatus::Trouble(SourceError::retryable(text));
+        }
         let problem = refusal().or_else(|| self.describe_expiry(now));
         match (problem.or_else(|| self.describe_first_lookups(now)), status) {
             (_, trouble @ SourceStatus::Trouble(_)) => trouble,

@@ -1,10 +1,12 @@
-//! Tokens for OAUTHBEARER that come from a function of the user's.
+//! Tokens for OAUTHBEARER that come from a function: the user's, or one of `login`.
 
 use std::error::Error;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::SystemTime;
+
+use parking_lot::Mutex;
 
 /// A token for SASL's mechanism OAUTHBEARER.
 ///
@@ -56,24 +58,47 @@ pub type TokenResult = Result<OauthToken, Box<dyn Error + Send + Sync>>;
 
 /// Where tokens come from.
 #[derive(Clone)]
-pub(crate) struct Tokens(Arc<dyn Fn() -> TokenResult + Send + Sync>);
+pub(crate) struct Tokens {
+    function: Arc<dyn Fn() -> TokenResult + Send + Sync>,
+    failure: Arc<Mutex<Option<String>>>,
+}
 
 impl Tokens {
     pub(crate) fn new(next: impl Fn() -> TokenResult + Send + Sync + 'static) -> Self {
-        Self(Arc::new(next))
+        Self { function: Arc::new(next), failure: Arc::default() }
+    }
+
+    /// The same function for another source or producer, which has its own failures.
+    pub(crate) fn for_new_client(&self) -> Self {
+        Self { function: Arc::clone(&self.function), failure: Arc::default() }
+    }
+
+    /// Why the latest request has failed. Connections may work for a while without a new token.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.failure.lock().clone()
     }
 
     /// The next token, or a reason that is not empty and has no zero byte.
     ///
     /// librdkafka requests another token only after it has accepted one or the other.
     pub(crate) fn next(&self) -> Result<OauthToken, String> {
-        let result = catch_unwind(AssertUnwindSafe(|| (self.0)().map_err(|it| it.to_string())));
+        let result = self.call();
+        *self.failure.lock() = result.as_ref().err().cloned();
+        result
+    }
+
+    fn call(&self) -> Result<OauthToken, String> {
+        let call = AssertUnwindSafe(|| (self.function)().map_err(|it| it.to_string()));
+        let result = catch_unwind(call);
         match result.map_err(|_| "the token function panicked")? {
             Err(reason) if reason.is_empty() => Err("the token function failed".to_owned()),
             Err(reason) => Err(reason.replace('\0', " ")),
             // librdkafka's own error would quote the token.
             Ok(token) if token.value.contains(|c| !matches!(c, ' '..='~' | '\t' | '\r' | '\n')) => {
                 Err("the token has a character that is not printable ASCII".to_owned())
+            }
+            Ok(token) if token.expires_at <= SystemTime::now() => {
+                Err("the token has expired".to_owned())
             }
             Ok(token) => Ok(token),
         }

@@ -163,8 +163,15 @@ impl Inspection {
         use std::ops::ControlFlow;
 
         let mut tally = Tally::new(topic, self.watch.keys(), &self.verify);
+        let mut registry_error = None;
         let read = client.queues(topic).and_then(|queues| {
             let visit = |partition, message| {
+                if let Some(registry) = &self.watch.keys().routing.registry
+                    && let Err(error) = registry.fetch(&message)
+                {
+                    registry_error = Some(error);
+                    return ControlFlow::Break(());
+                }
                 tally.add(partition, &message);
                 if Instant::now() < deadline {
                     ControlFlow::Continue(())
@@ -175,6 +182,10 @@ impl Inspection {
             keylane::source::analysis::read_sample(client, queues, SAMPLE_MAX, false, visit)
         });
         let mut findings = Vec::from_iter(read.err().map(|error| unsampled(topic, &error)));
+        findings.extend(registry_error.map(|error| {
+            let fix = "correct the settings in schema_registry";
+            Finding::fault("schema_registry", format!("{topic}: {error}"), fix)
+        }));
         if findings.is_empty() || !tally.is_empty() {
             findings.extend(tally.findings(self.concurrency));
         }

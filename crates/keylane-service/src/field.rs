@@ -1,14 +1,14 @@
-//! Finds a message's key or tenant in a header or a JSON field.
+//! Finds a message's key or tenant in a header or a field of the payload.
 
 use std::borrow::Cow;
 
 use keylane::Message;
 
+use crate::schema::{self, SchemaRegistry};
 use crate::{Error, Settings};
 pub(crate) use labels::{key_of, tenant_of};
-use payload::Payload;
-pub(crate) use scanner::Found;
-use scanner::NotJson;
+pub(crate) use payload::Payload;
+pub(crate) use scanner::{Found, NotJson};
 
 mod labels;
 mod payload;
@@ -24,6 +24,8 @@ type Path = Vec<String>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Field {
     Header(String),
+    /// The message's own key, decoded with its schema.
+    Key,
     /// Alternatives, each with the parts of a composite value. The first complete one applies.
     Json(Vec<Vec<Path>>),
 }
@@ -44,7 +46,7 @@ fn split<'a>(text: &'a str, separator: &str) -> Vec<&'a str> {
 }
 
 /// Parses a JSON pointer (RFC 6901), or the name of a top-level member.
-fn path(pointer: &str) -> Path {
+pub(crate) fn path(pointer: &str) -> Path {
     let unescape = |segment: &str| segment.replace("~1", "/").replace("~0", "~");
     match pointer.strip_prefix('/') {
         Some(rest) => rest.split('/').map(unescape).collect(),
@@ -70,6 +72,7 @@ impl Field {
     pub(crate) fn version(&self) -> u32 {
         let text = match self {
             Self::Header(name) => format!("header\0{name}"),
+            Self::Key => "key\0".to_owned(),
             Self::Json(all) => {
                 format!("json\0{}", join(all, ["\u{2}", "\u{1}"], |it| it.join("\0")))
             }
@@ -85,13 +88,22 @@ impl Field {
         };
         match self {
             Self::Header(name) => format!("{of}_header {name}"),
+            Self::Key => "message key".to_owned(),
             Self::Json(all) => format!("{of}_field {}", join(all, [", ", " + "], pointer)),
         }
     }
 
     /// Returns a string's content, or the text of any other value except `null`.
-    pub(crate) fn find<'a>(&self, message: &'a Message) -> Found<'a> {
-        match (self, Payload::of(message)) {
+    pub(crate) fn find<'a>(
+        &self,
+        message: &'a Message,
+        registry: Option<&SchemaRegistry>,
+    ) -> Found<'a> {
+        match (self, Payload::of(message, registry)) {
+            (Self::Key, _) => match registry {
+                Some(registry) => registry.key(message).map_err(|_| NotJson),
+                None => Ok(message.key().map(Cow::from)),
+            },
             (Self::Header(name), _) => Ok(message.headers().last(name).flatten().map(Cow::from)),
             (Self::Json(alternatives), Some(payload)) => find_any(payload, alternatives, None),
             (Self::Json(_), None) => Ok(None),
@@ -111,7 +123,7 @@ fn join(
 /// Returns the first alternative that is complete. `first` is the value of the very first path, if it
 /// was looked up already.
 fn find_any<'a>(
-    payload: Payload<'a>,
+    payload: Payload<'a, '_>,
     alternatives: &[Vec<Path>],
     mut first: Option<Found<'a>>,
 ) -> Found<'a> {
@@ -143,16 +155,21 @@ pub(crate) struct Routing {
     pub(crate) key: Option<Field>,
     pub(crate) tenant: Option<Field>,
     pub(crate) topics_are_tenants: bool,
+    pub(crate) registry: Option<SchemaRegistry>,
 }
 
 impl Routing {
     /// A tombstone has no fields, so it is routed by its own key.
     pub(crate) fn find_key<'a>(&self, message: &'a Message) -> Found<'a> {
         match &self.key {
-            Some(Field::Json(_)) if message.payload().is_none() => Ok(message.key().map(Cow::from)),
-            Some(field) => field.find(message),
+            Some(Field::Json(_)) if message.payload().is_none() => self.find(&Field::Key, message),
+            Some(field) => self.find(field, message),
             None => Ok(message.key().map(Cow::from)),
         }
+    }
+
+    pub(crate) fn find<'a>(&self, field: &Field, message: &'a Message) -> Found<'a> {
+        field.find(message, self.registry.as_ref())
     }
 
     /// A malformed message has no key.
@@ -162,16 +179,25 @@ impl Routing {
 
     pub(crate) fn tenant<'a>(&self, message: &'a Message) -> Option<Cow<'a, [u8]>> {
         match &self.tenant {
-            Some(field) => field.find(message).ok()?,
+            Some(field) => self.find(field, message).ok()?,
             None => self.topics_are_tenants.then(|| message.queue().topic().as_bytes().into()),
         }
     }
 
-    pub(crate) fn check(&self, message: &Message) -> Result<(), NotJson> {
-        if let Some([key, tenant]) = self.find_both(message) {
-            return key.and(tenant).map(drop);
-        }
-        self.key.iter().chain(&self.tenant).try_for_each(|field| field.find(message).map(drop))
+    /// Says why a key or a tenant cannot be looked up.
+    pub(crate) fn check(&self, message: &Message) -> Result<(), String> {
+        let found = match self.find_both(message) {
+            Some([key, tenant]) => key.and(tenant).map(drop),
+            None => self.find_key(message).and_then(|_| {
+                self.tenant.iter().try_for_each(|field| self.find(field, message).map(drop))
+            }),
+        };
+        found.map_err(|NotJson| schema::why_undecodable(message, self.registry.as_ref()))
+    }
+
+    /// Whether a message's own key can be malformed.
+    pub(crate) fn decodes_keys(&self) -> bool {
+        self.registry.as_ref().is_some_and(SchemaRegistry::decodes_keys)
     }
 
     /// Finds key and tenant in one scan, if both are fields of the payload. Further alternatives and
@@ -180,7 +206,7 @@ impl Routing {
         let (Some(Field::Json(key)), Some(Field::Json(tenant))) = (&self.key, &self.tenant) else {
             return None;
         };
-        let payload = Payload::of(message)?;
+        let payload = Payload::of(message, self.registry.as_ref())?;
         let [of_key, of_tenant] = payload.find_both([&key[0][0], &tenant[0][0]]);
         Some([find_any(payload, key, Some(of_key)), find_any(payload, tenant, Some(of_tenant))])
     }

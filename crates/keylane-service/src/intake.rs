@@ -42,8 +42,11 @@ impl<T, S> Intake<T, S> {
     }
 
     pub(crate) fn value(&self, message: &Message) -> Result<T, Outcome> {
-        if !self.parses_json && self.shared.routing.check(message).is_err() {
-            return Err(Outcome::Malformed("malformed message: the payload is not JSON".into()));
+        let routing = &self.shared.routing;
+        if (!self.parses_json || routing.decodes_keys())
+            && let Err(reason) = routing.check(message)
+        {
+            return Err(Outcome::Malformed(format!("malformed message: {reason}")));
         }
         (self.decode)(message)
             .map_err(|error| Outcome::Malformed(format!("malformed message: {error:#}")))

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use keylane::Message;
 
 use crate::field::{Field, Routing, take_json};
+use crate::schema::SchemaRegistry;
 use crate::{Error, Settings};
 pub(crate) use watch::KeyWatch;
 
@@ -26,11 +27,15 @@ pub(crate) struct KeySettings {
 }
 
 impl KeySettings {
-    pub(crate) fn read(settings: &mut Settings, barrier: Option<Barrier>) -> Result<Self, Error> {
+    pub(crate) fn read(
+        settings: &mut Settings,
+        barrier: Option<Barrier>,
+        registry: Option<SchemaRegistry>,
+    ) -> Result<Self, Error> {
         let mode: Option<keylane::Mode> = settings.get("mode")?;
         let ignores_keys = mode.is_some_and(|mode| mode != keylane::Mode::KeySharded);
         Ok(Self {
-            barrier: read_barrier(settings)?.or(barrier),
+            barrier: read_barrier(settings, registry)?.or(barrier),
             allows_keyless: ignores_keys || settings.layer("no_key").is_some(),
             allows_unique: settings.take_unclaimed("unique_keys")? == Some(true) || ignores_keys,
         })
@@ -57,7 +62,10 @@ impl KeySettings {
 }
 
 /// Reads the table `barrier`, which marks the messages in which a field has one of some values.
-fn read_barrier(settings: &mut Settings) -> Result<Option<Barrier>, Error> {
+fn read_barrier(
+    settings: &mut Settings,
+    registry: Option<SchemaRegistry>,
+) -> Result<Option<Barrier>, Error> {
     #[derive(serde::Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Table {
@@ -77,7 +85,7 @@ fn read_barrier(settings: &mut Settings) -> Result<Option<Barrier>, Error> {
         _ => return Err(settings.invalid("barrier", "set values, and either field or header")),
     };
     Ok(Some(Arc::new(move |message| {
-        let found = field.find(message).ok().flatten();
+        let found = field.find(message, registry.as_ref()).ok().flatten();
         found.is_some_and(|found| values.iter().any(|value| *found == *value.as_bytes()))
     })))
 }
@@ -109,7 +117,7 @@ impl Keys {
         if message.payload().is_none() && matches!(field, Field::Json(_)) {
             return None;
         }
-        let is_missing = field.find(message).ok()?.is_none();
+        let is_missing = self.routing.find(field, message).ok()?.is_none();
         (!is_missing || !self.is_barrier(message)).then_some(is_missing)
     }
 
@@ -127,7 +135,7 @@ impl Keys {
                 "correct key_field, or list alternatives as in \"/after/id, /before/id\""
             }
             Some(Field::Header(_)) => "correct key_header",
-            None => "select a key with key_field or key_header",
+            Some(Field::Key) | None => "select a key with key_field or key_header",
         };
         format!("{fix}; if such messages are expected, set no_key to one_lane, by_queue or spread")
     }

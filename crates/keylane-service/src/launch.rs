@@ -17,6 +17,7 @@ use crate::field::Routing;
 use crate::keys::Barrier;
 use crate::options::explain;
 use crate::reply::Replies;
+use crate::schema::Schemas;
 use crate::source::{Observed, Sink};
 use crate::{Error, Settings};
 pub(crate) use plan::{Origin, Plan};
@@ -35,6 +36,7 @@ pub(crate) struct Parts {
     pub(crate) sink: Option<Sink>,
     pub(crate) engine: Option<Customize>,
     pub(crate) barrier: Option<Barrier>,
+    pub(crate) schemas: Schemas,
 }
 
 /// What runs a handler's calls.
@@ -111,6 +113,9 @@ impl Launch {
             }
         };
         let replies = Replies { stores_outputs: source.transactions().is_some() };
+        if let Some(registry) = &engine.watch.keys().routing.registry {
+            source = registry.gate(source)?;
+        }
         let watch = Arc::clone(&engine.watch);
         let source = Observed::new(source, move |messages| watch.observe(messages));
         let builder = engine.builder(Box::new(source), sink)?;

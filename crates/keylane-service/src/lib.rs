@@ -36,7 +36,8 @@
 //!
 //! [`Service`] lists the decoders and the kinds of handlers, [`Call`] what a handler can ask for, and
 //! [`Reply`] what it may return. The crate logs through the `log` facade, and each call has a `tracing`
-//! span named `call`. Cargo features: `kafka`, `rocketmq`, `tls` and `opentelemetry`.
+//! span named `call`. Cargo features: `kafka`, `rocketmq`, `tls`, `schemas`, `opentelemetry`, and
+//! the Kafka logins `msk-iam`, `oidc` and `kerberos`.
 //!
 //! # Settings
 //!
@@ -52,6 +53,7 @@
 //! | `dead_letter_topic` | none | without it nothing is dropped |
 //! | `key_field`, `key_header` | the message's key | see [`Service::key_field`] |
 //! | `tenant_field`, `tenant_header` | no tenants | see [`Service::tenant_field`] |
+//! | `schema_registry.url` | none | decodes Avro, Protobuf and JSON Schema, with the feature `schemas` |
 //! | `rules_file` | none | see [Rules](#rules) |
 //! | `check` | `false` | `true` or `json` runs [`Launch::check`] and exits |
 //! | `log.folder` | `keylane-data` | the default source; missing topics are created |
@@ -69,7 +71,7 @@
 //! | --- | --- |
 //! | `call_timeout` | `"30s"` |
 //! | `circuit_breaker`, `dead_letter_budget` | `true` |
-//! | `isolate_crashes` | `true`; on RocketMQ it also needs `isolate_crashes.directory` |
+//! | `isolate_crashes` | `true`; on RocketMQ and Event Hubs it also needs `isolate_crashes.directory` |
 //! | `failure.give_up_after` | `"1h"` with a dead-letter topic; otherwise retries never end |
 //!
 //! # Probes
@@ -146,6 +148,7 @@ mod options;
 mod rejected;
 mod reply;
 mod rules;
+mod schema;
 mod server;
 mod service;
 mod settings;
@@ -158,6 +161,8 @@ pub use error::Error;
 pub use launch::{Launch, Running};
 pub use rejected::Rejected;
 pub use reply::Reply;
+#[cfg(feature = "schemas")]
+pub use schema::SchemaRegistry;
 pub use service::Service;
 pub use settings::Settings;
 

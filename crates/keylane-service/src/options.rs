@@ -8,6 +8,7 @@ use crate::field::{Field, Routing, take_json, tenant_of};
 use crate::keys::KeyWatch;
 use crate::launch::Builder;
 use crate::rules::{RateSpec, tenant_limits};
+use crate::schema::SchemaRegistry;
 use crate::{Error, Settings, defaults};
 
 /// The top-level options that are off unless they are set.
@@ -33,10 +34,17 @@ pub(crate) struct EngineOptions {
 
 impl EngineOptions {
     /// Reads all settings that were not taken before.
-    pub(crate) fn read(settings: &mut Settings, has_sink: bool) -> Result<Self, Error> {
+    pub(crate) fn read(
+        settings: &mut Settings,
+        has_sink: bool,
+        registry: Option<SchemaRegistry>,
+    ) -> Result<Self, Error> {
         let table: TenantsTable = settings.take("tenants")?.unwrap_or_default();
         let (key, tenant) = (field(settings, "key")?, field(settings, "tenant")?);
-        let routing = Arc::new(Routing { key, tenant, topics_are_tenants: table.by_topic });
+        let decodes_keys = registry.as_ref().is_some_and(SchemaRegistry::decodes_keys);
+        let key = key.or(decodes_keys.then_some(Field::Key));
+        let routing =
+            Arc::new(Routing { key, tenant, topics_are_tenants: table.by_topic, registry });
         let tenants = table.tenants(&routing, settings)?;
         let with_sink = if has_sink { defaults::WITH_SINK } else { &[] };
         for (name, value) in defaults::ALWAYS.iter().chain(with_sink) {

@@ -12,9 +12,9 @@ use serde::de::DeserializeOwned;
 use tracing::Instrument;
 
 use crate::call::Shared;
-use crate::field::without_byte_order_mark;
-use crate::intake::{Decode, Intake, span, without_values};
+use crate::intake::{Decode, Intake, span};
 use crate::launch::{Builder, Concurrency, Launch, Parts};
+use crate::schema::Schemas;
 use crate::source::Sink;
 use crate::{BatchCall, Call, Error, Reply, Settings};
 
@@ -41,7 +41,14 @@ impl Service {
     /// Creates a service. The settings are checked when it starts.
     pub fn new(settings: Settings) -> Self {
         Self {
-            parts: Parts { settings, source: None, sink: None, engine: None, barrier: None },
+            parts: Parts {
+                settings,
+                source: None,
+                sink: None,
+                engine: None,
+                barrier: None,
+                schemas: Schemas::default(),
+            },
             decode: Box::new(|message| payload(message).cloned()),
             parses_json: false,
             #[cfg(feature = "opentelemetry")]
@@ -58,16 +65,16 @@ impl Service {
         Settings::from_env(prefix).map(Self::new)
     }
 
-    /// Decodes payloads as JSON.
-    pub fn json<T: DeserializeOwned + 'static>(self) -> Service<T> {
-        let parse = |json: &[u8]| {
-            serde_json::from_slice(without_byte_order_mark(json)).map_err(|it| without_values(&it))
-        };
-        Service { parses_json: true, ..self.decode(parse) }
+    /// Decodes payloads as JSON. With the setting `schema_registry`, it also decodes Avro, Protobuf and
+    /// JSON Schema in Confluent's wire format.
+    pub fn json<T: DeserializeOwned + 'static>(mut self) -> Service<T> {
+        let decoder = self.parts.schemas.decoder();
+        let parse = move |message: &Message| decoder.parse(message, payload(message)?);
+        Service { parses_json: true, ..self.decode_message(parse) }
     }
 
-    /// Decodes payloads with a function, such as one for Protobuf or Avro. An error means that the
-    /// message is malformed; a decoder that can fail temporarily belongs in the handler.
+    /// Decodes payloads with a function, for any other format. An error means that the message is
+    /// malformed; a decoder that can fail temporarily belongs in the handler.
     pub fn decode<T, E: Into<BoxError>>(
         self,
         decode: impl Fn(&[u8]) -> Result<T, E> + Send + Sync + 'static,
@@ -160,6 +167,13 @@ impl<T: 'static> Service<T> {
     /// writes. Dead letters then need [`dead_letters`](Self::dead_letters).
     pub fn source(mut self, source: impl Source + 'static) -> Self {
         self.parts.source = Some(Box::new(source));
+        self
+    }
+
+    /// Uses this registry instead of one from the settings, so that a decoder can share its schemas.
+    #[cfg(feature = "schemas")]
+    pub fn schema_registry(mut self, registry: crate::SchemaRegistry) -> Self {
+        self.parts.schemas.provide(registry);
         self
     }
 

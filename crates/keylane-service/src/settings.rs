@@ -129,10 +129,15 @@ impl Settings {
         &mut self,
         name: &str,
     ) -> Result<Option<T>, Error> {
-        if self.taken.iter().any(|taken| path(taken)[0] == name) {
+        if self.is_claimed(name) {
             return Ok(None);
         }
         self.take(name)
+    }
+
+    /// Whether this top-level setting, or a part of it, was taken.
+    pub(crate) fn is_claimed(&self, name: &str) -> bool {
+        self.taken.iter().any(|taken| path(taken)[0] == name)
     }
 
     /// Reads a value without claiming it.

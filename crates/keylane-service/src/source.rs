@@ -9,8 +9,10 @@ use keylane::{Ack, BoxError, DeadLetter, DeadLetterSink, Position, QueueId};
 
 use crate::check::Finding;
 use crate::{Error, Settings};
+pub(crate) use forward::forward_source;
 pub(crate) use observed::Observed;
 
+mod forward;
 #[cfg(feature = "kafka")]
 mod kafka;
 mod log;

@@ -15,7 +15,7 @@ use crate::folders::{root, target_folder};
 use crate::outcome::{Ended, Failure, say};
 
 /// As `crates/keylane-fuzz/src/targets.rs` names them.
-const TARGETS: [&str; 17] = [
+const TARGETS: [&str; 18] = [
     "log-block",
     "log-records",
     "log-frames",
@@ -23,6 +23,7 @@ const TARGETS: [&str; 17] = [
     "commit-metadata",
     "crash-mark",
     "json-field",
+    "schema-data",
     "rocketmq-frames",
     "rocketmq-messages",
     "rocketmq-pull",

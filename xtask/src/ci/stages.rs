@@ -5,7 +5,7 @@ use xtask::brokers::RocketmqVersion::{Before5, Latest, V5_5};
 use super::{
     Depth, Done, balancers, benches, browser, code, compat, crash, deny, examples, fuzz, install,
     instructions, load, loom, memcheck, oldest, pages, planted, prometheus, publish, receivers,
-    semver, sim, site, systems, tests,
+    schemas, semver, sim, site, systems, tests,
 };
 use crate::flags::CiFlags;
 use crate::integration::{kafka::stages as kafka, rocketmq::stages as rocketmq};
@@ -80,7 +80,7 @@ const STAGES: &[Stage] = &[
     stage(Long, "readme", "the README's first command", load::readme),
     stage(Long, "instructions", "counts against the baseline", instructions::run),
     stage(Long, "loom", "models of what threads share", loom::run),
-    stage(Long, "kafka-tls", "TLS, SASL, OIDC and Kerberos", kafka::tls),
+    stage(Long, "kafka-tls", "TLS, SASL, OIDC, IAM and Kerberos", kafka::tls),
     stage(Long, "kafka-acls", "least privilege", kafka::acls),
     stage(Long, "kafka-expiry", "commits of quiet partitions", kafka::expiry),
     stage(Long, "kafka-restarts", "the broker is killed", kafka::restarts),
@@ -102,6 +102,7 @@ const STAGES: &[Stage] = &[
     stage(Long, "install", "a project that depends on the git URL", install::run),
     stage(Long, "browser", "the status page in headless Chromium", browser::run),
     stage(Long, "balancers", "keylane forward behind nginx and HAProxy", balancers::run),
+    stage(Long, "schemas", "Confluent's serializers, and a fake registry", schemas::run),
     stage(Long, "semver", "the public API against the releases", semver::run),
     stage(Long, "memcheck", "memory shared with C code", memcheck::run),
     stage(Long, "deny", "licences, bans, sources", deny::run),

@@ -86,6 +86,14 @@ fn test_tls(running: &Running) -> Ended {
     // For Kerberos: a file where the test puts the key of its choice, and nothing that outlives it.
     tests.env("KEYLANE_KAFKA_KEYTABS", &at.keytabs).env("KRB5_CONFIG", &at.kerberos);
     tests.env("KRB5_CLIENT_KTNAME", at.keytabs.join("used")).env("KRB5CCNAME", "MEMORY:tests");
+    // For IAM: a profile that the test writes, and no request for an instance's credentials.
+    tests.env("AWS_CONFIG_FILE", at.keytabs.join("aws")).env("AWS_EC2_METADATA_DISABLED", "true");
+    for (name, _) in std::env::vars_os() {
+        let is_ours = name == "AWS_CONFIG_FILE" || name == "AWS_EC2_METADATA_DISABLED";
+        if name.to_string_lossy().starts_with("AWS_") && !is_ours {
+            tests.env_remove(name);
+        }
+    }
     tests.args(SECURE);
     must_pass_within(tests, LIMIT)
 }
@@ -94,9 +102,9 @@ fn test_tls(running: &Running) -> Ended {
 fn tls_features() -> &'static str {
     let found = Command::new("pkg-config").args(["--exists", "openssl"]).status();
     if found.is_ok_and(|status| status.success()) || std::env::var_os("OPENSSL_DIR").is_some() {
-        "oidc-vendored,kerberos-vendored"
+        "oidc-vendored,kerberos-vendored,msk-iam"
     } else {
-        "tls-vendored,oidc-vendored,kerberos-vendored"
+        "tls-vendored,oidc-vendored,kerberos-vendored,msk-iam"
     }
 }
 

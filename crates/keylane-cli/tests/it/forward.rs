@@ -15,6 +15,7 @@ mod receivers;
 mod requests;
 mod responses;
 mod routes;
+mod schemas;
 mod server;
 mod telemetry;
 mod transport;

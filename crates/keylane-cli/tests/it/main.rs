@@ -67,3 +67,11 @@ fn assert_fields(object: &Value, expected: Value) {
         assert_eq!(&object[field], value, "{field} of {object}");
     }
 }
+
+#[test]
+fn completions_know_the_commands_and_their_options() {
+    for name in ["bash", "fish", "zsh"] {
+        let [script, _] = Shell::new().run(&format!("completions {name}"), 0);
+        assert!(script.contains("dead-letters") && script.contains("handler-time"), "{name}");
+    }
+}

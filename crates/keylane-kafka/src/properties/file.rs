@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use keylane_source::SeekTo;
+use parking_lot::Mutex;
 
 use super::Properties;
 use crate::Error;
@@ -21,8 +22,8 @@ const PRODUCER_ONLY: &str = "acks batch. compression. delivery. enable.idempoten
 
 /// The settings of a `client.properties` file, written for the Java client or for librdkafka.
 ///
-/// `sasl.jaas.config` (PLAIN and SCRAM) and PEM stores are translated. Serializers, schema registry
-/// settings, Java-only tuning and the properties that Keylane manages are [ignored](Self::ignored).
+/// `sasl.jaas.config` (PLAIN, SCRAM and IAM) and PEM stores are translated. Serializers, Java-only
+/// tuning and the properties that Keylane manages are [ignored](Self::ignored).
 /// `auto.offset.reset=latest` starts a new group at the end, unless the consumer sets `start_from`.
 ///
 /// ```no_run
@@ -40,6 +41,7 @@ pub struct ClientProperties {
     group: Option<String>,
     start: Option<SeekTo>,
     settings: Properties,
+    registry: Properties,
     ignored: Vec<String>,
 }
 
@@ -65,11 +67,21 @@ impl ClientProperties {
     /// store that needs converting.
     pub fn parse(text: &str) -> Result<Self, Error> {
         let parsed = translate::translate(&syntax::entries(text)?)?;
-        if !parsed.ignored.is_empty() {
-            let names = parsed.ignored.join(", ");
+        // A service reads its file for the broker and for the schema registry.
+        static REPORTED: Mutex<String> = Mutex::new(String::new());
+        let names = parsed.ignored().filter(|name| parsed.registry.get(name).is_none());
+        let names = names.collect::<Vec<_>>().join(", ");
+        if !names.is_empty() && std::mem::replace(&mut *REPORTED.lock(), names.clone()) != names {
             log::warn!("ignored Kafka properties that are Java-only or set by Keylane: {names}");
         }
         Ok(parsed)
+    }
+
+    /// Sets a librdkafka property, as a builder's `set` does. It is checked when a client is built.
+    #[must_use]
+    pub fn set(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.settings.set(name.into(), value.into());
+        self
     }
 
     /// The value of `bootstrap.servers`.
@@ -87,7 +99,13 @@ impl ClientProperties {
         self.start
     }
 
-    /// The names of the properties that have no effect.
+    /// The lines for a schema registry, including secrets: `schema.registry.*`, `basic.auth.*` and
+    /// `bearer.auth.*`.
+    pub fn schema_registry(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.registry.set.iter().map(|(name, value)| (name.as_str(), value.as_str()))
+    }
+
+    /// The names of the properties that have no effect on a Kafka client.
     pub fn ignored(&self) -> impl Iterator<Item = &str> {
         self.ignored.iter().map(String::as_str)
     }

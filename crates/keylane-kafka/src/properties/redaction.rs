@@ -20,8 +20,9 @@ const PRINTABLE: &str = "\
     queue.buffering.max.kbytes queue.buffering.max.messages queue.buffering.max.ms \
     queued.max.messages.kbytes queued.min.messages receive.message.max.bytes \
     reconnect.backoff.max.ms reconnect.backoff.ms request.required.acks request.timeout.ms \
-    retry.backoff.max.ms retry.backoff.ms sasl.kerberos.keytab sasl.kerberos.principal \
-    sasl.kerberos.service.name sasl.mechanisms sasl.oauthbearer.method security.protocol \
+    retry.backoff.max.ms retry.backoff.ms sasl.aws.profile sasl.aws.region sasl.aws.role.arn \
+    sasl.aws.sts.region sasl.kerberos.keytab sasl.kerberos.principal sasl.kerberos.service.name \
+    sasl.mechanisms sasl.oauthbearer.method sasl.oauthbearer.token.file security.protocol \
     session.timeout.ms socket.keepalive.enable socket.timeout.ms ssl.ca.location \
     ssl.certificate.location ssl.crl.location ssl.endpoint.identification.algorithm \
     ssl.engine.location ssl.key.location ssl.keystore.location transaction.timeout.ms";

@@ -13,6 +13,7 @@ use crate::real_broker::Broker;
 
 #[cfg(feature = "oidc")]
 mod oidc;
+mod renewal;
 
 const USER: &str = "keylane";
 const PASSWORD: &str = "keylane";
@@ -123,8 +124,12 @@ fn a_client_with_a_certificate() {
 
 /// A token without a signature, which the tests' broker takes; good for ten minutes.
 fn token() -> String {
+    token_for(600)
+}
+
+fn token_for(seconds: u64) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-    let claims = format!(r#"{{"sub":"{USER}","iat":{now},"exp":{}}}"#, now + 600);
+    let claims = format!(r#"{{"sub":"{USER}","iat":{now},"exp":{}}}"#, now + seconds);
     format!("{}.{}.", base64(br#"{"alg":"none"}"#), base64(claims.as_bytes()))
 }
 

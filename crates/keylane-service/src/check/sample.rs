@@ -87,9 +87,7 @@ impl<'a> Tally<'a> {
     pub(super) fn add(&mut self, partition: u16, message: &Message) {
         let routing = &self.keys.routing;
         let error = match catch_unwind(AssertUnwindSafe(|| (self.verify)(message))) {
-            Ok(Ok(())) => {
-                routing.check(message).err().map(|_| ": the payload is not JSON".to_owned())
-            }
+            Ok(Ok(())) => routing.check(message).err().map(|reason| format!(": {reason}")),
             Ok(Err(error)) => Some(format!(": {error:#}")),
             Err(_) => Some(": the decoder has panicked".to_owned()),
         };

@@ -4,23 +4,39 @@ use keylane::Message;
 
 use super::scanner::{self, Found};
 use super::without_byte_order_mark;
+use crate::schema::{self, SchemaRegistry};
 
 /// A payload whose fields can be looked up by the segments of a pointer.
 #[derive(Clone, Copy)]
-pub(super) struct Payload<'a>(&'a [u8]);
+pub(crate) enum Payload<'a, 'r> {
+    Json(&'a [u8]),
+    /// The payload of this message names a schema.
+    Registered(&'a Message, &'r SchemaRegistry),
+}
 
-impl<'a> Payload<'a> {
+impl<'a, 'r> Payload<'a, 'r> {
     /// `None` for a tombstone.
-    pub(super) fn of(message: &'a Message) -> Option<Self> {
-        message.payload().map(without_byte_order_mark).map(Self)
+    pub(crate) fn of(message: &'a Message, registry: Option<&'r SchemaRegistry>) -> Option<Self> {
+        match registry {
+            Some(registry) if schema::is_named_by(message) => {
+                Some(Self::Registered(message, registry))
+            }
+            _ => message.payload().map(without_byte_order_mark).map(Self::Json),
+        }
     }
 
-    pub(super) fn find(self, path: &[String]) -> Found<'a> {
-        scanner::find(self.0, path)
+    pub(crate) fn find(self, path: &[String]) -> Found<'a> {
+        match self {
+            Self::Json(json) => scanner::find(json, path),
+            Self::Registered(message, registry) => registry.find(message, path),
+        }
     }
 
-    /// Like [`find`](Self::find) for each path, but reads the payload once.
+    /// Like [`find`](Self::find) for each path, but reads JSON once.
     pub(super) fn find_both(self, paths: [&[String]; 2]) -> [Found<'a>; 2] {
-        scanner::find_both(self.0, paths)
+        match self {
+            Self::Json(json) => scanner::find_both(json, paths),
+            Self::Registered(..) => paths.map(|path| self.find(path)),
+        }
     }
 }

@@ -6,7 +6,7 @@ use super::*;
 
 fn find(pointer: &str, json: &[u8]) -> Result<Option<String>, NotJson> {
     let message = Message::new(QueueId::new("t", 0), Offset::ZERO).with_payload(json.to_vec());
-    let found = Field::json(pointer).find(&message)?;
+    let found = Field::json(pointer).find(&message, None)?;
     Ok(found.map(|found| String::from_utf8_lossy(&found).into_owned()))
 }
 
@@ -69,11 +69,11 @@ proptest! {
         cut in 0..120_usize,
     ) {
         let [key, tenant] = pointers.map(|pointer| Some(Field::json(&pointer)));
-        let routing = Routing { key, tenant, topics_are_tenants: false };
+        let routing = Routing { key, tenant, ..Routing::default() };
         let mut text = value.to_string().into_bytes();
         text.truncate(cut);
         let message = Message::new(QueueId::new("t", 0), Offset::ZERO).with_payload(text);
-        let each = [&routing.key, &routing.tenant].map(|it| it.as_ref().unwrap().find(&message));
+        let each = [&routing.key, &routing.tenant].map(|it| it.as_ref().unwrap().find(&message, None));
         prop_assert_eq!(routing.find_both(&message), Some(each));
     }
 }
@@ -81,7 +81,7 @@ proptest! {
 #[test]
 fn labels_are_slices_of_the_payload_and_belong_to_their_message() {
     let field = |pointer| Some(Field::json(pointer));
-    let routing = Routing { key: field("/k"), tenant: field("/t"), topics_are_tenants: false };
+    let routing = Routing { key: field("/k"), tenant: field("/t"), ..Routing::default() };
     let [first, second] = [(0, "a"), (1, "b")].map(|(offset, tenant)| {
         let message = Message::new(QueueId::new("t", 0), Offset::new(offset).unwrap());
         message.with_payload(format!(r#"{{"t":"{tenant}","k":"key"}}"#))

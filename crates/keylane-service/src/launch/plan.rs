@@ -50,7 +50,7 @@ pub(crate) struct EnginePlan {
 
 impl Plan {
     pub(crate) fn read(parts: Parts, concurrency: Concurrency) -> Result<Self, Error> {
-        let Parts { mut settings, source, sink, engine: customize, barrier } = parts;
+        let Parts { mut settings, source, sink, engine: customize, barrier, schemas } = parts;
         let mut subscription = Subscription::read(&mut settings)?;
         let has_sink = sink.is_some() || subscription.dead_letter_topic.is_some();
         let origin = match source {
@@ -64,8 +64,9 @@ impl Plan {
         let is_rocketmq = matches!(&origin, Origin::Settings(it) if it.name().kind == "rocketmq");
         let listeners = Listeners::read(&mut settings)?;
         let rules_file: Option<PathBuf> = settings.take("rules_file")?;
-        let keys = KeySettings::read(&mut settings, barrier)?;
-        let options = EngineOptions::read(&mut settings, has_sink)?;
+        let registry = schemas.open(&mut settings)?;
+        let keys = KeySettings::read(&mut settings, barrier, registry.clone())?;
+        let options = EngineOptions::read(&mut settings, has_sink, registry)?;
         let keys = keys.with(Arc::clone(&options.routing), is_rocketmq, customize.is_some());
         let stop_timeout = settings.duration("stop_timeout")?.unwrap_or(STOP_TIMEOUT);
         let workers = match concurrency {

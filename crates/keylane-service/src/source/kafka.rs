@@ -202,6 +202,12 @@ impl Kafka {
         }
     }
 
+    fn connection_properties(&self) -> ClientProperties {
+        self.connection.iter().fold(ClientProperties::default(), |all, (name, value)| {
+            all.set(if name == "sasl.mechanisms" { "sasl.mechanism" } else { name }, value)
+        })
+    }
+
     fn sink(&self, topic: &str) -> Result<Sink, keylane::kafka::Error> {
         let LettersTable { fresh_timestamp, whole_only, close_timeout } = self.letters;
         let sink = KafkaDeadLetters::new(self.producer.clone().build()?, topic);
@@ -233,24 +239,26 @@ impl Broker for Kafka {
         reader::probe(self, deadline)
     }
 
-    /// `KafkaTopics` takes its properties only in the form of a file.
     fn client(&self) -> Result<Box<dyn TopicClient>, BoxError> {
-        let mut lines = std::collections::BTreeMap::from([("bootstrap.servers", &self.servers)]);
-        for (name, value) in &self.connection {
-            let name = if name == "sasl.mechanisms" { "sasl.mechanism" } else { name };
-            lines.insert(name, value);
-        }
-        let mut text = String::new();
-        for (name, value) in lines {
-            text.extend([name, "="]);
-            text.extend(value.encode_utf16().map(|unit| format!("\\u{unit:04x}")));
-            text.push('\n');
-        }
-        let properties = ClientProperties::parse(&text)?;
+        let properties = self.connection_properties();
         Ok(Box::new(KafkaTopics::new(&self.servers, &properties)?.group(&self.group)))
     }
 
     fn locate(&self, queue: QueueId, timestamp_ms: Option<i64>) -> Result<Position, BoxError> {
         reader::locate(self, queue, timestamp_ms)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_outside_the_group_gets_the_login_unchanged() {
+        let all = [("topic", "t"), ("group", "g"), ("kafka.properties.sasl_password", r"é\u0041")];
+        let mut settings = all.iter().fold(Settings::new(), |it, (a, b)| it.set(a, b, "test"));
+        let kafka = Kafka::read(&mut Subscription::read(&mut settings).unwrap(), &mut settings);
+        let properties = kafka.unwrap().connection_properties();
+        assert_eq!(Vec::from_iter(properties.consumer()), [("sasl.password", r"é\u0041")]);
     }
 }

@@ -13,6 +13,8 @@ mod process;
 mod reference;
 mod released;
 mod rules;
+#[cfg(feature = "schemas")]
+mod schemas;
 mod seek;
 mod settings;
 mod spans;

@@ -14,6 +14,8 @@ const TABLES: &[(&str, &str)] = &[
     ("probes", "listeners.rs"),
     ("tenants", "options.rs"),
     ("barrier", "keys.rs"),
+    #[cfg(feature = "schemas")]
+    ("schema_registry", "schema/registry/table.rs"),
     ("log", "source/log.rs"),
     #[cfg(feature = "kafka")]
     ("kafka", "source/kafka.rs"),
@@ -160,7 +162,9 @@ fn the_manual_lists_every_setting_and_no_other() {
     };
     let is_built = |name: &str| {
         let is_off = |system, is_on: bool| !is_on && name.starts_with(system);
-        !is_off("kafka", cfg!(feature = "kafka")) && !is_off("rocketmq", cfg!(feature = "rocketmq"))
+        !is_off("kafka", cfg!(feature = "kafka"))
+            && !is_off("rocketmq", cfg!(feature = "rocketmq"))
+            && !is_off("schema_registry.", cfg!(feature = "schemas"))
     };
     let unlisted: Vec<_> = known.iter().filter(|name| !is_listed(name)).collect();
     assert!(

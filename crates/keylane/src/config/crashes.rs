@@ -17,9 +17,9 @@ pub struct CrashIsolation {
 }
 
 impl CrashIsolation {
-    /// Sets where the evidence is kept if the source has less than 1,024 characters of commit metadata,
-    /// as on RocketMQ. Other sources ignore it. Default: none, and such a source runs without isolation
-    /// after a warning.
+    /// Sets where the evidence is kept if the source has less than 1,712 characters of commit metadata,
+    /// as on RocketMQ and Event Hubs. Other sources ignore it. Default: none, and such a source runs
+    /// without isolation after a warning.
     ///
     /// The directory has to outlive the process. It is created if necessary, and serves one consumer.
     #[must_use]

@@ -62,6 +62,9 @@ pub(crate) struct Flags {
     queues: Option<u32>,
     #[command(flatten)]
     connection: Connection,
+    #[cfg(feature = "schemas")]
+    #[command(flatten)]
+    schemas: crate::schemas::SchemaFlags,
 }
 
 #[derive(Debug)]
@@ -138,11 +141,33 @@ pub(crate) fn run(flags: &Flags, json: bool) -> Result {
     Ok(())
 }
 
+/// Only keys are analyzed, so naming a registry means that they have schemas.
+#[cfg(feature = "schemas")]
+fn key_decoder(flags: &Flags) -> Result<Option<input::DecodeKey>> {
+    if !flags.schemas.is_given() {
+        return Ok(None);
+    }
+    let registry = flags.schemas.open(&flags.connection, true)?;
+    Ok(registry.map(|registry| -> input::DecodeKey {
+        Box::new(move |message| {
+            registry.fetch(message).map_err(|error| Failure::Other(error.to_string()))?;
+            Ok(registry.key(message).ok().flatten().map(Vec::from))
+        })
+    }))
+}
+
+#[cfg(not(feature = "schemas"))]
+fn key_decoder(_: &Flags) -> Result<Option<input::DecodeKey>> {
+    Ok(None)
+}
+
 fn read(flags: &Flags) -> Result<(String, Sample)> {
     let (Some(path), Some(key)) = (&flags.input, &flags.key) else {
         let (topic, limit) =
             (flags.topic.clone().unwrap_or_default(), flags.messages.unwrap_or(1_000_000));
-        let sample = input::topic(&mut *flags.connection.open()?, &topic, limit, flags.from_start)?;
+        let decode = key_decoder(flags)?;
+        let mut client = flags.connection.open()?;
+        let sample = input::topic(&mut *client, &topic, limit, flags.from_start, decode)?;
         return Ok((topic, sample));
     };
     let queue = QueueBy::new(flags.queue.clone(), flags.queues);

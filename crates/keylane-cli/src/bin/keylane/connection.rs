@@ -56,12 +56,18 @@ impl Connection {
         }
     }
 
+    /// The `client.properties` file, if the source is Kafka.
+    #[cfg(any(feature = "kafka", feature = "schemas"))]
+    pub(crate) fn properties_file(&self) -> Option<PathBuf> {
+        let variable = || self.kafka.as_ref().and(std::env::var_os("KEYLANE_KAFKA_PROPERTIES"));
+        self.properties.clone().or_else(|| variable().map(PathBuf::from))
+    }
+
     #[cfg(feature = "kafka")]
     fn open_kafka(&self) -> Result<Box<dyn TopicClient>> {
         use keylane_kafka::{ClientProperties, KafkaTopics};
 
-        let variable = || std::env::var_os("KEYLANE_KAFKA_PROPERTIES").map(PathBuf::from);
-        let properties = self.properties.clone().or_else(variable).map(ClientProperties::read);
+        let properties = self.properties_file().map(ClientProperties::read);
         let properties = properties.transpose().map_err(usage)?.unwrap_or_default();
         let mut topics =
             KafkaTopics::new(self.kafka.clone().unwrap_or_default(), &properties).map_err(usage)?;

@@ -1,6 +1,7 @@
 //! `keylane dead-letters`: the command line of [`keylane_source::redrive`].
 
 mod contents;
+mod decoded;
 mod journal;
 mod listing;
 
@@ -17,6 +18,7 @@ use crate::connection::Connection;
 use crate::output::{Progress, note, print};
 use crate::table::print_json;
 use crate::value;
+use decoded::Decoded;
 use journal::Journal;
 
 /// More rejected letters than this are listed only in JSON.
@@ -79,6 +81,9 @@ pub(crate) struct ShowFlags {
     raw: bool,
     #[command(flatten)]
     selection: Selection,
+    #[cfg(feature = "schemas")]
+    #[command(flatten)]
+    schemas: crate::schemas::SchemaFlags,
 }
 
 #[derive(Debug, Args)]
@@ -164,7 +169,9 @@ fn show(flags: &ShowFlags, json: bool) -> Result {
     }
     let sent = journal::read(&flags.selection.journal)?;
     let (_, letters) = flags.selection.read()?;
-    let object = |letter| contents::object(letter, sent.contains(letter, None));
+    let decoded = || Decoded::all(flags, &letters);
+    let object = |(letter, it)| contents::object(letter, &it, sent.contains(letter, None));
+    let lines = |(letter, it)| contents::lines(letter, &it);
     match &letters[..] {
         [] => Err(Failure::Check("no dead letter matches".to_owned())),
         [letter] if flags.raw => contents::write_payload(letter),
@@ -172,8 +179,8 @@ fn show(flags: &ShowFlags, json: bool) -> Result {
             "--raw needs one letter, and {} match; add --partition and --offset",
             letters.len()
         ))),
-        _ if json => print_json(letters.iter().map(object)),
-        _ => print(letters.iter().flat_map(contents::lines)),
+        _ if json => print_json(letters.iter().zip(decoded()?).map(object)),
+        _ => print(letters.iter().zip(decoded()?).flat_map(lines)),
     }
 }
 

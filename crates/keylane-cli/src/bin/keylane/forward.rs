@@ -16,6 +16,7 @@ mod media_type;
 mod meters;
 mod oauth;
 mod path;
+mod payloads;
 mod reloaded;
 mod routes;
 mod selection;
@@ -29,12 +30,13 @@ use std::num::NonZeroUsize;
 
 use clap::Args;
 use keylane_cli::{Failure, Result};
-use keylane_service::{Error, Service, Settings};
+use keylane_service::{Error, Settings};
 use serde::de::IgnoredAny;
 use serde_json::json;
 
 use crate::output::print;
 use endpoint::Endpoint;
+use payloads::Payloads;
 
 const SETTINGS: &str = "\
 Options override the variables KEYLANE_FORWARD_*, which override the file of --config. Those two
@@ -152,6 +154,16 @@ struct MessageFlags {
     /// Sends only messages with header:NAME=VALUE or field:POINTER=VALUE; also !=; repeatable
     #[arg(long, value_name = "CONDITION")]
     filter: Vec<String>,
+    /// The URL of a schema registry, for Avro, Protobuf and JSON Schema. Set
+    /// KEYLANE_FORWARD_SCHEMA_REGISTRY__USERNAME and __PASSWORD, or __TOKEN, to authenticate
+    #[arg(long, value_name = "URL")]
+    schema_registry: Option<String>,
+    /// Decodes message keys that name a schema
+    #[arg(long)]
+    schema_keys: bool,
+    /// Sends a payload that names a schema as json or raw [default with --schema-registry: json]
+    #[arg(long, value_name = "FORMAT")]
+    payload_format: Option<String>,
     /// Skips messages without a payload
     #[arg(long)]
     skip_tombstones: bool,
@@ -226,14 +238,15 @@ fn forward(mut settings: Settings, json: bool) -> Result {
     let runtime = tokio::runtime::Runtime::new();
     let runtime = runtime.map_err(|error| Failure::other("start the async runtime", error))?;
     let report = runtime.block_on(async {
-        let endpoint = Endpoint::new(&mut settings)?;
+        let payloads = Payloads::new(&mut settings)?;
+        let endpoint = Endpoint::new(&mut settings, payloads.registry())?;
         let mut settings = require_source(settings)?;
         match settings.take::<NonZeroUsize>("batch")? {
-            None => Service::new(settings).tombstones().run(endpoint, endpoint::deliver).await,
+            None => payloads.service(settings).run(endpoint, endpoint::deliver).await,
             Some(size) => {
                 // Otherwise a receiver could apply a message after an earlier one of its key failed.
                 let settings = settings.set("batch_distinct_keys", true, "batch");
-                let service = Service::new(settings.set("batch_max", size, "batch")).tombstones();
+                let service = payloads.service(settings.set("batch_max", size, "batch"));
                 service.run_batches(endpoint, batch::deliver).await
             }
         }
@@ -331,6 +344,9 @@ impl Flags {
             ("token_file", &endpoint.token_file, "--token-file"),
             ("signing_secret_file", &endpoint.signing_secret_file, "--signing-secret-file"),
             ("filter", &list(&messages.filter), "--filter"),
+            ("schema_registry.url", &messages.schema_registry, "--schema-registry"),
+            ("schema_registry.keys", &switch(messages.schema_keys), "--schema-keys"),
+            ("payload_format", &messages.payload_format, "--payload-format"),
             ("skip_tombstones", &switch(messages.skip_tombstones), "--skip-tombstones"),
             ("keep_headers", &list(&messages.keep_headers), "--keep-headers"),
             ("drop_headers", &list(&messages.drop_headers), "--drop-headers"),

@@ -9,12 +9,14 @@ mod forward;
 mod group;
 mod log;
 mod output;
+#[cfg(feature = "schemas")]
+mod schemas;
 mod table;
 mod value;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 const EXIT_STATUS: &str = "\
 Exit status:
@@ -40,6 +42,11 @@ enum Command {
     Group(group::Command),
     /// Reports a topic's key distribution, and predicts the speed-up over per-partition ordering
     Analyze(analyze::Flags),
+    /// Prints a script that completes this command in a shell
+    Completions {
+        /// The shell that will read the script
+        shell: clap_complete::Shell,
+    },
     /// Lists, shows or redrives dead letters
     #[command(subcommand)]
     DeadLetters(dead_letters::Action),
@@ -65,6 +72,7 @@ fn main() -> ExitCode {
     let result = match command {
         Command::Group(command) => group::run(&command, json),
         Command::Analyze(flags) => analyze::run(&flags, json),
+        Command::Completions { shell } => completions(shell),
         Command::DeadLetters(action) => dead_letters::run(&action, json),
         #[cfg(feature = "forward")]
         Command::Forward(flags) => forward::run(&flags, json),
@@ -73,4 +81,11 @@ fn main() -> ExitCode {
     let Err(failure) = result else { return ExitCode::SUCCESS };
     output::note(&format!("error: {failure}"));
     ExitCode::from(failure.status())
+}
+
+fn completions(shell: clap_complete::Shell) -> keylane_cli::Result {
+    // The generator panics if it cannot write, as to a closed pipe.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Flags::command(), "keylane", &mut script);
+    output::print([String::from_utf8_lossy(&script)])
 }

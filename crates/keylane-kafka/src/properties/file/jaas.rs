@@ -1,36 +1,38 @@
 //! Extracts the credentials from `sasl.jaas.config`: `Module flag name="value" ...;`.
 
 use super::syntax::escaped;
+use crate::login;
 
 const MALFORMED: &str = "expected one login module: Module required username=\"...\" \
     password=\"...\"; (a line that continues must end with a backslash)";
 
-pub(super) struct Login {
-    pub(super) is_scram: bool,
-    pub(super) username: String,
-    pub(super) password: String,
+pub(super) enum Login {
+    Password {
+        is_scram: bool,
+        username: String,
+        password: String,
+    },
+    /// Amazon MSK, with Keylane's properties for its options.
+    Iam(Vec<(&'static str, String)>),
 }
 
-pub(super) fn parse(mut text: &str) -> Result<Login, &'static str> {
+/// `has_iam_handler`: the file names one of the callback classes for Amazon MSK.
+pub(super) fn parse(mut text: &str, has_iam_handler: bool) -> Result<Login, &'static str> {
     let is_scram = match token(&mut text)?.rsplit('.').next() {
         Some("PlainLoginModule") => false,
         Some("ScramLoginModule") => true,
-        Some("IAMLoginModule") => return Err("AWS IAM needs oauth_token instead"),
+        Some("IAMLoginModule") => return iam(options(text)?),
+        Some("OAuthBearerLoginModule") if has_iam_handler => return iam(options(text)?),
         Some("Krb5LoginModule") => return Err("set sasl.kerberos.principal and .keytab instead"),
         Some("OAuthBearerLoginModule") => {
-            return Err("set sasl.oauthbearer.method=oidc, or use oauth_token instead");
+            return Err("set sasl.oauthbearer.method=oidc or sasl.oauthbearer.token.file instead");
         }
-        _ => return Err("only PlainLoginModule and ScramLoginModule are supported"),
+        _ => {
+            return Err("only PlainLoginModule, ScramLoginModule and IAMLoginModule are supported");
+        }
     };
-    let flag = token(&mut text)?.to_ascii_lowercase();
-    if !["required", "requisite", "sufficient", "optional"].contains(&&*flag) {
-        return Err(MALFORMED);
-    }
     let (mut username, mut password) = (None, None);
-    while !matches!(text.trim(), "" | ";") {
-        let name = token(&mut text)?;
-        text = text.trim_start().strip_prefix('=').ok_or(MALFORMED)?;
-        let value = token(&mut text)?;
+    for (name, value) in options(text)? {
         match &*name {
             "username" => username = Some(value),
             "password" => password = Some(value),
@@ -39,7 +41,43 @@ pub(super) fn parse(mut text: &str) -> Result<Login, &'static str> {
         }
     }
     let (username, password) = username.zip(password).ok_or(MALFORMED)?;
-    Ok(Login { is_scram, username, password })
+    Ok(Login::Password { is_scram, username, password })
+}
+
+fn iam(options: Vec<(String, String)>) -> Result<Login, &'static str> {
+    let mut properties = Vec::new();
+    for (name, value) in options {
+        let property = match &*name {
+            "awsProfileName" => login::AWS_PROFILE,
+            "awsRoleArn" => login::AWS_ROLE,
+            "awsRoleSessionName" => login::AWS_SESSION_NAME,
+            "awsRoleExternalId" => login::AWS_EXTERNAL_ID,
+            "awsStsRegion" => login::AWS_STS_REGION,
+            // They do not change who logs in.
+            "awsDebugCreds" | "awsMaxRetries" | "awsMaxBackOffTimeMs" => continue,
+            _ => {
+                return Err("only the options awsProfileName, awsRoleArn, awsRoleSessionName, \
+                    awsRoleExternalId and awsStsRegion are supported; put keys into a profile");
+            }
+        };
+        properties.push((property, value));
+    }
+    Ok(Login::Iam(properties))
+}
+
+/// Parses what follows the module's name.
+fn options(mut text: &str) -> Result<Vec<(String, String)>, &'static str> {
+    let flag = token(&mut text)?.to_ascii_lowercase();
+    if !["required", "requisite", "sufficient", "optional"].contains(&&*flag) {
+        return Err(MALFORMED);
+    }
+    let mut options = Vec::new();
+    while !matches!(text.trim(), "" | ";") {
+        let name = token(&mut text)?;
+        text = text.trim_start().strip_prefix('=').ok_or(MALFORMED)?;
+        options.push((name, token(&mut text)?));
+    }
+    Ok(options)
 }
 
 /// Consumes a word or a quoted string.

@@ -6,8 +6,8 @@ use crate::properties::property;
 
 /// Secrets and paths that only librdkafka has. Its files have no escapes, so a backslash is literal.
 const LITERAL: &str = "sasl.username sasl.password sasl.kerberos.keytab sasl.oauthbearer.config \
-    sasl.oauthbearer.client.secret ssl.ca.location ssl.certificate.location ssl.crl.location \
-    ssl.key.location https.ca.location";
+    sasl.oauthbearer.client.secret sasl.oauthbearer.token.file ssl.ca.location \
+    ssl.certificate.location ssl.crl.location ssl.key.location https.ca.location";
 
 pub(super) struct Entry {
     line: usize,

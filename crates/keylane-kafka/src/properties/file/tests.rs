@@ -155,3 +155,34 @@ fn an_unsupported_store_is_refused_with_the_command_that_converts_it() {
         assert!(!error.contains("hunter2"), "{error}");
     }
 }
+
+#[test]
+fn both_forms_of_an_msk_file_select_iam() {
+    let library = "software.amazon.msk.auth.iam";
+    let native = format!(
+        "security.protocol=SASL_SSL\nsasl.mechanism=AWS_MSK_IAM\n\
+         sasl.jaas.config={library}.IAMLoginModule required awsProfileName=\"shop\";\n\
+         sasl.client.callback.handler.class={library}.IAMClientCallbackHandler"
+    );
+    let bearer = format!(
+        "security.protocol=SASL_SSL\nsasl.mechanism=OAUTHBEARER\n\
+         sasl.jaas.config=a.OAuthBearerLoginModule required awsProfileName=shop;\n\
+         sasl.login.callback.handler.class={library}.IAMOAuthBearerLoginCallbackHandler\n\
+         sasl.client.callback.handler.class={library}.IAMOAuthBearerLoginCallbackHandler"
+    );
+    let expected = "sasl.aws.profile=shop|sasl.mechanism=AWS_MSK_IAM|security.protocol=SASL_SSL";
+    for text in [&native, &bearer, &expected.replace('|', "\n")] {
+        let file = ClientProperties::parse(text).unwrap();
+        assert_eq!(joined(file.producer()), expected);
+        let config = KafkaSource::builder("h:1", "g").properties(&file).client_config();
+        let seen = ["sasl.mechanism", "sasl.aws.profile"].map(|name| config.get(name));
+        assert_eq!(seen, [Some("OAUTHBEARER"), None]);
+    }
+    for (from, to, expected) in [
+        ("AWS_MSK_IAM", "PLAIN", "IAM needs sasl.mechanism"),
+        ("awsProfileName", "awsRoleSecretAccessKey", "put keys into a profile"),
+    ] {
+        let error = ClientProperties::parse(&native.replace(from, to)).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}

@@ -11,16 +11,25 @@ use rdkafka::types::RDKafkaConfRes::RD_KAFKA_CONF_UNKNOWN;
 use super::syntax::Entry;
 use super::{ClientProperties, has_prefix, jaas, stores};
 use crate::properties::property;
-use crate::{Error, config, producer};
+use crate::{Error, config, login, producer};
 
-/// Name prefixes of serializers, schema registries, and tuning that librdkafka lacks.
+/// Name prefixes of serializers, and of tuning that librdkafka lacks.
 const JAVA_ONLY: &str = "key.serializer key.deserializer value.serializer value.deserializer \
     key.converter value.converter key.subject. value.subject. default.key.serde \
-    default.value.serde schema. basic.auth. bearer.auth. apicurio. auto.register.schemas \
+    default.value.serde schema. apicurio. auto.register.schemas \
     normalize.schemas use.latest. latest.compatibility. specific. avro. json. spring.json. \
     buffer.memory default.api.timeout.ms exclude.internal.topics interceptor.classes max.block.ms \
     max.poll.records max.request.size metadata.max.idle.ms metric.reporters metrics. \
     receive.buffer.bytes send.buffer.bytes socket.connection.setup.timeout.max.ms";
+
+/// The name prefixes of the lines for a schema registry.
+const REGISTRY: &str = "schema.registry. basic.auth. bearer.auth.";
+
+/// Whether a line names a callback class of Amazon's library for MSK.
+fn is_iam_handler(name: &str, value: &str) -> bool {
+    matches!(name, "sasl.client.callback.handler.class" | "sasl.login.callback.handler.class")
+        && value.starts_with("software.amazon.msk.auth.iam.")
+}
 
 pub(super) fn translate(entries: &[Entry]) -> Result<ClientProperties, Error> {
     if entries.is_empty() {
@@ -63,8 +72,19 @@ impl Translation<'_> {
             "auto.offset.reset" if start_position(value).is_some() => {
                 self.result.start = start_position(value);
             }
+            _ if has_prefix(name, REGISTRY) => {
+                self.result.ignored.push(name.into());
+                self.result.registry.set(name.to_owned(), value.to_owned());
+            }
             _ if is_owned || has_prefix(name, JAVA_ONLY) => self.result.ignored.push(name.into()),
-            "sasl.jaas.config" => self.add_login(&jaas::parse(filled_in(value)?)?)?,
+            _ if is_iam_handler(name, value) => self.add_iam(&[])?,
+            "sasl.jaas.config" => match jaas::parse(filled_in(value)?, self.has_iam_handler())? {
+                jaas::Login::Iam(properties) => self.add_iam(&properties)?,
+                jaas::Login::Password { is_scram, username, password } => {
+                    self.add_password(is_scram, &username, &password)?;
+                }
+            },
+            "sasl.mechanism" | "sasl.mechanisms" if self.has_iam_handler() => self.add_iam(&[])?,
             "sasl.mechanism" | "sasl.mechanisms" => self.set(name, &value.to_ascii_uppercase())?,
             // The spellings that a redrive overrides.
             "request.required.acks" => self.set("acks", value)?,
@@ -78,8 +98,25 @@ impl Translation<'_> {
         Ok(())
     }
 
-    fn add_login(&mut self, login: &jaas::Login) -> Result<(), String> {
-        match (login.is_scram, self.uppercase("sasl.mechanisms").as_deref()) {
+    fn has_iam_handler(&self) -> bool {
+        self.entries.iter().any(|entry| is_iam_handler(&entry.name, &entry.value))
+    }
+
+    /// Java has IAM under two mechanisms. A login module and a handler both select it.
+    fn add_iam(&mut self, properties: &[(&str, String)]) -> Result<(), String> {
+        match self.uppercase("sasl.mechanisms").as_deref() {
+            None | Some(login::IAM) => {}
+            Some("OAUTHBEARER") if self.has_iam_handler() => {}
+            Some(_) => return Err(format!("IAM needs sasl.mechanism={}", login::IAM)),
+        }
+        if self.result.settings.find("sasl.mechanisms").is_none() {
+            self.set("sasl.mechanism", login::IAM)?;
+        }
+        properties.iter().try_for_each(|(name, value)| self.set(name, value))
+    }
+
+    fn add_password(&mut self, is_scram: bool, name: &str, password: &str) -> Result<(), String> {
+        match (is_scram, self.uppercase("sasl.mechanisms").as_deref()) {
             (false, None) => self.set("sasl.mechanism", "PLAIN")?,
             (false, Some("PLAIN")) | (true, Some("SCRAM-SHA-256" | "SCRAM-SHA-512")) => {}
             (false, _) => return Err("its module needs sasl.mechanism=PLAIN".to_owned()),
@@ -87,8 +124,8 @@ impl Translation<'_> {
                 return Err("its module needs sasl.mechanism=SCRAM-SHA-256 or -512".to_owned());
             }
         }
-        self.set("sasl.username", &login.username)?;
-        self.set("sasl.password", &login.password)
+        self.set("sasl.username", name)?;
+        self.set("sasl.password", password)
     }
 
     fn add_tls(&mut self, name: &str, value: &str) -> Result<(), String> {
@@ -142,7 +179,9 @@ impl Translation<'_> {
 
     fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
         let probe = ClientConfig::new().set(name, "").create_native_config();
-        if let Err(KafkaError::ClientConfig(RD_KAFKA_CONF_UNKNOWN, ..)) = probe {
+        if let Err(KafkaError::ClientConfig(RD_KAFKA_CONF_UNKNOWN, ..)) = probe
+            && !login::is_own_property(name)
+        {
             let is_security = has_prefix(name, "sasl. security. ssl.");
             let kind = if is_security { "security setting" } else { "property" };
             return Err(format!("librdkafka has no such {kind}"));

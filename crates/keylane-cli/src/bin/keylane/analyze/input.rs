@@ -5,13 +5,16 @@ use std::ops::ControlFlow;
 
 use keylane_cli::csv::Rows;
 use keylane_cli::{Failure, Result};
-use keylane_source::TopicClient;
 use keylane_source::analysis::{Sample, read_sample};
+use keylane_source::{Message, TopicClient};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::output::Progress;
 
 const PROGRESS_EVERY: usize = 4_096;
+
+/// Returns a message's key as its schema shows it, or `None` to take its bytes.
+pub(super) type DecodeKey = Box<dyn Fn(&Message) -> Result<Option<Vec<u8>>>>;
 
 pub(super) fn csv(mut rows: Rows, limit: u32) -> Result<Sample> {
     let (mut sample, mut progress) = (Sample::default(), Progress::start("reading"));
@@ -36,20 +39,28 @@ pub(super) fn topic(
     topic: &str,
     limit: u32,
     from_start: bool,
+    decode: Option<DecodeKey>,
 ) -> Result<Sample> {
     let (mut sample, mut progress) = (Sample::default(), Progress::start("sampling"));
     let queues = client.queues(topic)?;
     let lengths = queues.iter().map(|(_, range)| range.start.distance_to(range.end));
     let expected = lengths.fold(0, u64::saturating_add).min(limit.into());
+    let mut failure = None;
     let is_partial = read_sample(client, queues, limit, from_start, |partition, message| {
-        sample.push(partition, message.key(), message.size());
+        match decode.as_ref().map_or(Ok(None), |decode| decode(&message)) {
+            Ok(key) => sample.push(partition, key.as_deref().or(message.key()), message.size()),
+            Err(error) => {
+                failure = Some(error);
+                return ControlFlow::Break(());
+            }
+        }
         if sample.len().is_multiple_of(PROGRESS_EVERY) {
             progress.update(sample.len() as u64, Some(expected));
         }
         ControlFlow::Continue(())
     })?;
     sample.is_partial = is_partial;
-    Ok(sample)
+    failure.map_or(Ok(sample), Err)
 }
 
 fn partition(index: usize) -> Result<u16> {

@@ -7,21 +7,26 @@ use keylane_cli::{Failure, Result};
 use keylane_source::redrive::Letter;
 use serde_json::{Value, json};
 
-use super::listing;
+use super::{Decoded, listing};
 use crate::table::hex;
 
 /// The letter's name, its headers and its payload, then an empty line.
-pub(super) fn lines(letter: &Letter) -> Vec<String> {
+pub(super) fn lines(letter: &Letter, decoded: &Decoded) -> Vec<String> {
     let (message, text) = (letter.message(), |bytes| printable(bytes, usize::MAX));
     let mut lines = vec![printable(listing::name(letter).as_bytes(), usize::MAX)];
     for (name, value) in message.headers().iter() {
         lines.push(format!("  {}: {}", text(name), value.map_or("(none)".to_owned(), text)));
     }
+    for (name, value) in [("decoded key", &decoded.key), ("not decoded", &decoded.error)] {
+        lines.extend(value.as_ref().map(|value| format!("  {name}: {}", text(value.as_bytes()))));
+    }
     match (letter.payload_left_out(), message.payload()) {
         (Some(size), _) => lines.push(format!("  payload: {}", left_out(size))),
         (None, None) => lines.push("  payload: (none)".to_owned()),
         (None, Some(payload)) => {
-            lines.push(format!("  payload, {} bytes:", payload.len()));
+            let form = if decoded.json.is_some() { ", as JSON" } else { "" };
+            lines.push(format!("  payload, {} bytes{form}:", payload.len()));
+            let payload = decoded.json.as_ref().map_or(payload, String::as_bytes);
             // The indentation keeps a payload from imitating another letter.
             let parts = payload.split(|byte| *byte == b'\n');
             lines.extend(parts.map(|line| format!("    {}", text(line))));
@@ -32,7 +37,7 @@ pub(super) fn lines(letter: &Letter) -> Vec<String> {
 }
 
 /// The fields of a listing, the headers, and the payload as text or else as hex.
-pub(super) fn object(letter: &Letter, is_sent: bool) -> Value {
+pub(super) fn object(letter: &Letter, decoded: &Decoded, is_sent: bool) -> Value {
     let (message, mut object) = (letter.message(), listing::object(letter, is_sent));
     let lossy = String::from_utf8_lossy;
     let headers = message.headers().iter().map(|(name, it)| json!([lossy(name), it.map(lossy)]));
@@ -41,6 +46,12 @@ pub(super) fn object(letter: &Letter, is_sent: bool) -> Value {
     object["headers"] = headers.collect();
     object["payload"] = json!(text);
     object["payload_hex"] = json!(payload.filter(|_| text.is_none()).map(hex));
+    let Decoded { key, json, error } = decoded;
+    for (name, text) in [("decoded_key", key), ("decoded_payload", json), ("decode_error", error)] {
+        if let Some(text) = text {
+            object[name] = json!(text);
+        }
+    }
     object
 }
 

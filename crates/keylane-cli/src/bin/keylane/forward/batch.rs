@@ -7,10 +7,11 @@
 use std::time::{Duration, Instant};
 
 use keylane_service::keylane::{BatchHandled, Handled};
-use keylane_service::{BatchCall, BatchOutcome, BoxError, Bytes, Call, Outcome};
+use keylane_service::{BatchCall, BatchOutcome, BoxError, Call, Outcome};
 
 use super::endpoint::{CONTENT_TOO_LARGE, Endpoint, Reply, Request, outcome, withhold};
 use super::event::{Encoded, Event};
+use super::payloads::Decoded;
 use super::routes::Target;
 use super::statuses::Action;
 use super::transport::NoResponse;
@@ -21,7 +22,7 @@ const MULTI_STATUS: u16 = 207;
 const NOT_SENT: Outcome = Outcome::TryLater(Duration::from_millis(1));
 
 /// An error for the whole batch makes the engine send its messages one by one.
-pub(super) async fn deliver(_: Vec<Option<Bytes>>, batch: BatchCall<Endpoint>) -> BatchHandled {
+pub(super) async fn deliver(decoded: Vec<Decoded>, batch: BatchCall<Endpoint>) -> BatchHandled {
     let calls = batch.calls();
     let targets: Vec<_> = calls.iter().map(|call| batch.target(call)).collect();
     let mut results: Vec<Option<Handled>> = calls.iter().map(|_| None).collect();
@@ -30,7 +31,9 @@ pub(super) async fn deliver(_: Vec<Option<Bytes>>, batch: BatchCall<Endpoint>) -
             |index: &usize| targets[*index].as_ref().is_ok_and(|it| it.is_same(target));
         let indexes: Vec<_> = (0..calls.len()).filter(is_selected).collect();
         let selected: Vec<_> = indexes.iter().map(|index| &calls[*index]).collect();
-        for (index, result) in indexes.iter().zip(send(&batch, target, &selected).await?) {
+        let decoded: Vec<_> = indexes.iter().map(|index| &decoded[*index]).collect();
+        for (index, result) in indexes.iter().zip(send(&batch, target, &selected, &decoded).await?)
+        {
             results[*index] = Some(result);
         }
     }
@@ -52,10 +55,11 @@ async fn send(
     endpoint: &Endpoint,
     target: &Target<'_>,
     mut calls: &[&Call<Endpoint>],
+    decoded: &[&Decoded],
 ) -> Result<Vec<Handled>, BoxError> {
     let limit = &target.route.batch_limit;
     loop {
-        let events = fill(endpoint, calls, limit.bytes(Instant::now()));
+        let events = fill(endpoint, calls, decoded, limit.bytes(Instant::now()));
         calls = &calls[..events.len()];
         let encoded = Encoded::batch(&events);
         drop(events);
@@ -80,11 +84,16 @@ async fn send(
     }
 }
 
-fn fill(endpoint: &Endpoint, calls: &[&Call<Endpoint>], bytes_max: usize) -> Vec<Event> {
+fn fill(
+    endpoint: &Endpoint,
+    calls: &[&Call<Endpoint>],
+    decoded: &[&Decoded],
+    bytes_max: usize,
+) -> Vec<Event> {
     let mut events = Vec::new();
     let mut bytes = Event::BATCH_BYTES;
-    for call in calls {
-        let event = endpoint.encoder.event(call);
+    for (call, decoded) in calls.iter().zip(decoded) {
+        let event = endpoint.encoder.event(call, decoded);
         bytes += event.bytes();
         if bytes > bytes_max && !events.is_empty() {
             break;

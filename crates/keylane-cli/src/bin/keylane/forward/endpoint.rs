@@ -4,12 +4,13 @@ use std::time::{Duration, SystemTime};
 
 use keylane_cli::text::printable;
 use keylane_service::keylane::Handled;
-use keylane_service::{Bytes, Call, Error, Outcome, Settings};
+use keylane_service::{Call, Error, Outcome, SchemaRegistry, Settings};
 
 use super::credentials::Proof;
 use super::event::{Encoded, Encoder};
-use super::filter::{Filter, NotJson};
+use super::filter::Filter;
 use super::meters::End;
+use super::payloads::Decoded;
 use super::routes::{Route, Routes, Target, peek};
 use super::statuses::{Action, Entry, Statuses, retry_after};
 use super::tls::Tls;
@@ -55,12 +56,12 @@ pub(super) enum Withheld {
     Invalid(String),
 }
 
-pub(super) async fn deliver(_: Option<Bytes>, call: Call<Endpoint>) -> Handled {
+pub(super) async fn deliver(decoded: Decoded, call: Call<Endpoint>) -> Handled {
     let target = match call.target(&call) {
         Ok(target) => target,
         Err(reason) => return withhold(&call, reason),
     };
-    let encoded = match call.encoder.single(&call) {
+    let encoded = match call.encoder.single(&call, decoded) {
         Ok(encoded) => encoded,
         Err(error) => return call.reject(error),
     };
@@ -103,9 +104,12 @@ pub(super) fn outcome(call: &Call<Endpoint>, request: &Request<'_>, reply: &Repl
 
 impl Endpoint {
     /// Takes the settings that `keylane-service` does not know.
-    pub(super) fn new(settings: &mut Settings) -> Result<Self, Error> {
+    pub(super) fn new(
+        settings: &mut Settings,
+        registry: Option<SchemaRegistry>,
+    ) -> Result<Self, Error> {
         let encoder = Encoder::new(settings)?;
-        let filter = Filter::new(settings)?;
+        let filter = Filter::new(settings, registry)?;
         let statuses = settings.take::<Statuses>("statuses")?.unwrap_or_default();
         if let Some(key) = statuses.invalid_key() {
             let problem = "is not a status from 200 to 599, or a class such as 4xx";
@@ -122,9 +126,9 @@ impl Endpoint {
         match self.filter.passes(call.message()) {
             Ok(true) => self.routes.target(call).map_err(Withheld::Invalid),
             Ok(false) => Err(Withheld::Filtered),
-            Err(NotJson) => Err(Withheld::Invalid(
-                "the filter names a field, but the payload is not JSON".into(),
-            )),
+            Err(reason) => {
+                Err(Withheld::Invalid(format!("the filter names a field, but {reason}")))
+            }
         }
     }
 

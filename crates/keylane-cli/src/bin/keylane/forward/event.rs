@@ -18,6 +18,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::fields::{COMPONENT, Fields, Value, Writer};
 use super::media_type;
+use super::payloads::Decoded;
 use super::selection::Selection;
 
 /// What the CloudEvents HTTP binding encodes in a header value, besides non-ASCII bytes.
@@ -121,10 +122,10 @@ impl Encoder {
     }
 
     /// Fails if the message's key and headers are too large for HTTP.
-    pub(super) fn single<S>(&self, call: &Call<S>) -> Result<Encoded, String> {
+    pub(super) fn single<S>(&self, call: &Call<S>, decoded: Decoded) -> Result<Encoded, String> {
         let message = call.message();
         let id = id(message);
-        let content_type = self.content_type(message);
+        let content_type = self.content_type(message, decoded.is_some());
         let mut fields = Writer::new();
         // In structured mode, the payload has the attributes.
         if !content_type.is_some_and(|it| has_prefix(it, "application/cloudevents")) {
@@ -140,13 +141,14 @@ impl Encoder {
             let largest = self.largest_part(call);
             return Err(format!("the key and headers exceed 64 KiB as HTTP headers; {largest}"));
         }
-        Ok(Encoded { id, fields, body: message.payload_bytes().cloned().unwrap_or_default() })
+        let body = decoded.or_else(|| message.payload_bytes().cloned());
+        Ok(Encoded { id, fields, body: body.unwrap_or_default() })
     }
 
-    pub(super) fn event<S>(&self, call: &Call<S>) -> Event {
+    pub(super) fn event<S>(&self, call: &Call<S>, decoded: &Decoded) -> Event {
         let message = call.message();
         let id = id(message);
-        let content_type = self.content_type(message);
+        let content_type = self.content_type(message, decoded.is_some());
         let mut fields = Writer::new();
         self.add_attributes(&mut fields, call, &id, Mode::Batch);
         self.add_trace_context(&mut fields, message);
@@ -164,10 +166,12 @@ impl Encoder {
             attributes.iter().map(|(name, value)| format!("\"{name}\":{}", json!(value))).collect();
         members.extend(delivery);
         let is_json = content_type.is_some_and(media_type::is_json);
-        members.extend(message.payload().map(|payload| match as_json(payload) {
-            // Not parsed and printed, which would change numbers and the order of members.
-            Some(text) if is_json => format!("\"data\":{text}"),
-            _ => format!("\"data_base64\":\"{}\"", STANDARD.encode(payload)),
+        members.extend(decoded.as_deref().or(message.payload()).map(|payload| {
+            match as_json(payload) {
+                // Not parsed and printed, which would change numbers and the order of members.
+                Some(text) if is_json => format!("\"data\":{text}"),
+                _ => format!("\"data_base64\":\"{}\"", STANDARD.encode(payload)),
+            }
         }));
         Event { id, attempt: call.attempt(), json: format!("{{{}}}", members.join(",")) }
     }
@@ -285,7 +289,7 @@ impl Encoder {
         }
     }
 
-    fn content_type<'a>(&'a self, message: &'a Message) -> Option<&'a str> {
+    fn content_type<'a>(&'a self, message: &'a Message, is_decoded: bool) -> Option<&'a str> {
         let payload = message.payload()?;
         // A payload must not pose as a batch, whose events state their own offsets.
         let is_usable = |text: &&str| {
@@ -293,6 +297,11 @@ impl Encoder {
                 && !has_prefix(text.trim_start(), "application/cloudevents-batch")
         };
         let own = self.header(message, "content-type").filter(is_usable);
+        if is_decoded {
+            // Any other type describes the original bytes.
+            let mut types = own.into_iter().chain(self.content_type.as_deref());
+            return types.find(|it| media_type::is_json(it)).or(Some("application/json"));
+        }
         own.or(self.content_type.as_deref()).or_else(|| {
             let is_json = matches!(payload.trim_ascii_start(), [b'{' | b'[', ..])
                 && as_json(payload).is_some();

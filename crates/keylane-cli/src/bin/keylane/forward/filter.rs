@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use keylane_service::{Error, Message, Outcome, Settings};
+use keylane_service::{Error, Message, Outcome, SchemaRegistry, Settings};
 use serde_json::value::RawValue;
 
 use super::meters::FilterMeter;
@@ -14,14 +14,15 @@ pub(super) struct Filter {
     /// Headers come first, so that a payload is parsed only if they pass.
     conditions: BTreeMap<Subject, Condition>,
     skips_tombstones: bool,
+    registry: Option<SchemaRegistry>,
     meter: FilterMeter,
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Subject {
     Header(String),
-    /// The segments of a JSON pointer.
-    Field(Vec<String>),
+    /// The segments of a JSON pointer, and its text.
+    Field(Vec<String>, String),
 }
 
 #[derive(Default)]
@@ -32,11 +33,13 @@ struct Condition {
 }
 
 /// A condition names a field, and the payload has none to compare.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct NotJson;
+struct NotJson;
 
 impl Filter {
-    pub(super) fn new(settings: &mut Settings) -> Result<Self, Error> {
+    pub(super) fn new(
+        settings: &mut Settings,
+        registry: Option<SchemaRegistry>,
+    ) -> Result<Self, Error> {
         let mut conditions = BTreeMap::<_, Condition>::new();
         for text in settings.take::<Vec<String>>("filter")?.unwrap_or_default() {
             let parsed = parse(&text).ok_or_else(|| settings.invalid("filter", SYNTAX));
@@ -46,19 +49,25 @@ impl Filter {
             values.push(value.to_owned());
         }
         let skips_tombstones = settings.take("skip_tombstones")?.unwrap_or(false);
-        Ok(Self { conditions, skips_tombstones, meter: FilterMeter::default() })
+        Ok(Self { conditions, skips_tombstones, registry, meter: FilterMeter::default() })
     }
 
-    pub(super) fn passes(&self, message: &Message) -> Result<bool, NotJson> {
+    /// An error says why the payload's fields cannot be read.
+    pub(super) fn passes(&self, message: &Message) -> Result<bool, String> {
         if self.skips_tombstones && message.payload().is_none() {
             return Ok(false);
         }
         for (subject, condition) in &self.conditions {
             let value = match (subject, message.payload()) {
                 (Subject::Header(name), _) => message.headers().last(name).flatten().map(Cow::from),
-                (Subject::Field(pointer), Some(payload)) => field(payload, pointer)?,
+                (Subject::Field(segments, pointer), Some(payload)) => match &self.registry {
+                    Some(registry) => {
+                        registry.field(message, pointer).map_err(|it| it.to_string())?
+                    }
+                    None => field(payload, segments).map_err(|NotJson| why_not_json(payload))?,
+                },
                 // A deletion has no fields, and must reach a receiver that has the entity.
-                (Subject::Field(_), None) => continue,
+                (Subject::Field(..), None) => continue,
             };
             let is_in =
                 |all: &[String]| all.iter().any(|it| Some(it.as_bytes()) == value.as_deref());
@@ -91,13 +100,25 @@ fn parse(text: &str) -> Option<(Subject, bool, &str)> {
     let subject = match subject.split_once(':')? {
         (_, "") => return None,
         ("header", name) => Subject::Header(name.to_owned()),
-        ("field", name) => Subject::Field(match name.strip_prefix('/') {
-            Some(pointer) => pointer.split('/').map(unescape).collect(),
-            None => vec![name.to_owned()],
-        }),
+        ("field", name) => {
+            let pointer = match name.starts_with('/') {
+                true => name.to_owned(),
+                false => format!("/{}", name.replace('~', "~0").replace('/', "~1")),
+            };
+            Subject::Field(pointer.split('/').skip(1).map(unescape).collect(), pointer)
+        }
         _ => return None,
     };
     Some((subject, is_negated, value))
+}
+
+fn why_not_json(payload: &[u8]) -> &'static str {
+    match payload {
+        [0, _, _, _, _, ..] => {
+            "the payload seems to be in Confluent's wire format; set schema_registry.url"
+        }
+        _ => "the payload is not JSON",
+    }
 }
 
 /// Returns a string's content, or the text of any other value except `null`, as `key_field` does.
@@ -131,8 +152,9 @@ mod tests {
 
     use super::*;
 
-    fn passes(conditions: &str, payload: &'static str) -> Result<bool, NotJson> {
-        let filter = Filter::new(&mut Settings::new().set("filter", conditions, "test")).unwrap();
+    fn passes(conditions: &str, payload: &'static str) -> Result<bool, String> {
+        let filter =
+            Filter::new(&mut Settings::new().set("filter", conditions, "test"), None).unwrap();
         let message = Message::new(QueueId::new("t", 0), Offset::ZERO).with_payload(payload);
         filter.passes(&message.with_headers([("type", Some("a=b"))].into_iter().collect()))
     }
@@ -151,7 +173,7 @@ mod tests {
         ] {
             assert_eq!(passes(conditions, json), Ok(expected), "{conditions}");
         }
-        assert_eq!(passes("field:n=1", "{"), Err(NotJson));
+        assert_eq!(passes("field:n=1", "{"), Err("the payload is not JSON".to_owned()));
         assert_eq!(passes("field:n=1,header:type=x", "{"), Ok(false));
     }
 

@@ -1,0 +1,43 @@
+//! What a schema registry makes of dead letters.
+
+use keylane_cli::Result;
+use keylane_source::redrive::Letter;
+
+use super::ShowFlags;
+
+/// The parts of a letter that name a schema, as text.
+#[derive(Default)]
+pub(super) struct Decoded {
+    pub(super) key: Option<String>,
+    pub(super) json: Option<String>,
+    /// Why a part is missing here. A dead letter is often malformed.
+    pub(super) error: Option<String>,
+}
+
+impl Decoded {
+    /// Without the registry the letters are still shown, with their bytes.
+    #[cfg(feature = "schemas")]
+    pub(super) fn all(flags: &ShowFlags, letters: &[Letter]) -> Result<Vec<Self>> {
+        let mut registry = flags.schemas.open(&flags.selection.connection, false)?;
+        let decode = |letter: &Letter| {
+            let message = letter.message();
+            if let Some(Err(error)) = registry.as_ref().map(|it| it.fetch(message)) {
+                crate::output::note(&format!("payloads are not decoded: {error}"));
+                registry = None;
+            }
+            let Some(registry) = &registry else { return Self::default() };
+            let (key, json) = (registry.key(message), registry.json(message));
+            let error = json.as_ref().err().or(key.as_ref().err()).map(ToString::to_string);
+            let key = key.ok().flatten().filter(|key| Some(&**key) != message.key());
+            let [key, json] = [key, json.ok().flatten()]
+                .map(|part| part.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()));
+            Self { key, json, error }
+        };
+        Ok(letters.iter().map(decode).collect())
+    }
+
+    #[cfg(not(feature = "schemas"))]
+    pub(super) fn all(_: &ShowFlags, letters: &[Letter]) -> Result<Vec<Self>> {
+        Ok(letters.iter().map(|_| Self::default()).collect())
+    }
+}

@@ -1,0 +1,66 @@
+//! Turns payloads that name a schema into the JSON that the endpoint gets.
+
+use keylane_service::{Bytes, Error, SchemaRegistry, Service, Settings};
+use serde::de::IgnoredAny;
+
+use super::routes::peek;
+
+/// A message's payload as JSON, if that is sent instead of its bytes.
+pub(super) type Decoded = Option<Bytes>;
+
+#[derive(Clone, Copy, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Format {
+    Json,
+    Raw,
+}
+
+pub(super) struct Payloads {
+    /// `None` if nothing would use it.
+    registry: Option<SchemaRegistry>,
+    format: Format,
+}
+
+impl Payloads {
+    pub(super) fn new(settings: &mut Settings) -> Result<Self, Error> {
+        let format = settings.take::<Format>("payload_format")?;
+        let filters = peek::<Vec<String>>(settings, "filter")?.unwrap_or_default();
+        let mut is_needed = filters.iter().any(|filter| filter.starts_with("field:"));
+        for name in ["key_field", "tenant_field", "barrier.field"] {
+            is_needed |= peek::<IgnoredAny>(settings, name)?.is_some();
+        }
+        let is_named = peek::<IgnoredAny>(settings, "schema_registry")?.is_some();
+        let registry = SchemaRegistry::from_settings(settings)?;
+        // The lines of a client.properties file alone must not change what an endpoint receives.
+        let default = if is_named || is_needed { Format::Json } else { Format::Raw };
+        match (&registry, format, default) {
+            (None, Some(Format::Json), _) => {
+                return Err(settings.invalid("payload_format", "json needs schema_registry.url"));
+            }
+            (Some(_), None, Format::Raw) => log::warn!(
+                "the properties file names a schema registry, but payloads are sent unchanged; set \
+                 --payload-format to json or raw"
+            ),
+            _ => {}
+        }
+        let is_used = default == Format::Json || format == Some(Format::Json);
+        Ok(Self { registry: registry.filter(|_| is_used), format: format.unwrap_or(default) })
+    }
+
+    pub(super) fn registry(&self) -> Option<SchemaRegistry> {
+        self.registry.clone()
+    }
+
+    /// A message that does not fit its schema is malformed, so it counts against the dead-letter budget.
+    pub(super) fn service(self, settings: Settings) -> Service<Decoded> {
+        let service =
+            self.registry().into_iter().fold(Service::new(settings), Service::schema_registry);
+        let registry = self.registry.filter(|_| self.format == Format::Json);
+        service.decode_message(move |message| match &registry {
+            Some(registry) => {
+                registry.json(message).map(|json| json.map(|it| it.into_owned().into()))
+            }
+            None => Ok(None),
+        })
+    }
+}

@@ -1,0 +1,50 @@
+//! Messages whose schemas are in a registry.
+//!
+//! `frame` finds a message's schema id, `registry` fetches and caches schemas, and `codec` reads data
+//! with them. Routing must not block, so `gate` holds each queue until its schemas are cached.
+//! Without the feature `schemas`, only the format is recognized, for a helpful error.
+
+use keylane::Message;
+
+use frame::{Frame, Part};
+#[cfg(not(feature = "schemas"))]
+pub(crate) use missing::SchemaRegistry;
+#[cfg(feature = "schemas")]
+pub use registry::SchemaRegistry;
+pub(crate) use setup::Schemas;
+
+#[cfg(feature = "schemas")]
+mod codec;
+#[cfg_attr(not(feature = "schemas"), expect(dead_code, reason = "only the id is read"))]
+mod frame;
+#[cfg(feature = "schemas")]
+mod gate;
+#[cfg(not(feature = "schemas"))]
+mod missing;
+#[cfg(feature = "schemas")]
+mod registry;
+mod setup;
+
+/// Whether the payload is in Confluent's wire format, which JSON never resembles.
+pub(crate) fn is_named_by(message: &Message) -> bool {
+    Frame::of(message, Part::Payload).is_some()
+}
+
+/// Explains why a message's key or fields cannot be read.
+pub(crate) fn why_undecodable(message: &Message, registry: Option<&SchemaRegistry>) -> String {
+    let reason = match registry {
+        Some(registry) => registry.first_error(message).map(|error| error.to_string()),
+        None => hint(message),
+    };
+    reason.unwrap_or_else(|| "the payload is not JSON".to_owned())
+}
+
+/// Says what to do about a payload that names a schema, in a service that has no registry.
+fn hint(message: &Message) -> Option<String> {
+    let id = Frame::of(message, Part::Payload)?.id;
+    let feature = if cfg!(feature = "schemas") { "" } else { ", and enable the feature schemas" };
+    Some(format!(
+        "the payload seems to be in Confluent's wire format, with schema {id}; set \
+         schema_registry.url{feature}"
+    ))
+}

@@ -1,0 +1,285 @@
+//! Reads Avro's binary encoding with the writer's schema.
+
+use super::calendar::{self, DateTime, Fraction, TimeOfDay};
+use super::input::Input;
+use super::output::{self, Output};
+use super::{Fault, Located, Style, decimal, deeper};
+
+mod compile;
+
+/// Above this, a JavaScript number cannot hold every integer.
+const SAFE_INTEGER_MAX: u64 = (1 << 53) - 1;
+
+/// An index into [`Schema::types`].
+type TypeId = usize;
+
+#[derive(Debug)]
+pub(crate) struct Schema {
+    types: Vec<Type>,
+    root: TypeId,
+}
+
+#[derive(Debug)]
+enum Type {
+    Null,
+    Boolean,
+    /// `int` or `long`, which have the same encoding.
+    Integer(Meaning),
+    Float,
+    Double,
+    String,
+    /// `bytes`, or `fixed` with its size.
+    Binary(Option<usize>, Content),
+    /// The symbols as JSON strings.
+    Enum(Vec<String>),
+    Array(TypeId),
+    Map(TypeId),
+    Union(Vec<TypeId>),
+    Record(Vec<Field>),
+}
+
+/// The logical type of an integer. Times have their ticks per second.
+#[derive(Debug, Clone, Copy)]
+enum Meaning {
+    Number,
+    Date,
+    TimeOfDay(i64),
+    Timestamp(i64),
+    LocalTimestamp(i64),
+}
+
+/// The logical type of bytes.
+#[derive(Debug, Clone, Copy)]
+enum Content {
+    Opaque,
+    Decimal { scale: i64 },
+    BigDecimal,
+    Uuid,
+    Duration,
+}
+
+#[derive(Debug)]
+struct Field {
+    name: String,
+    label: Box<str>,
+    type_id: TypeId,
+}
+
+impl Schema {
+    pub(super) fn to_json(&self, data: &[u8], style: Style) -> Result<Vec<u8>, Fault> {
+        let mut out = Output::new(data);
+        // Confluent's serializers write a schema of plain bytes without its length.
+        if matches!(self.types[self.root], Type::Binary(None, Content::Opaque)) {
+            out.base64(data);
+            return Ok(out.finish());
+        }
+        let mut reader = self.reader(data, style);
+        reader.write(self.root, 0, &mut out)?;
+        match reader.input.is_empty() {
+            true => Ok(out.finish()),
+            false => Err("bytes are left after the last field"),
+        }
+    }
+
+    pub(super) fn locate<'a, 'p>(
+        &self,
+        data: &'a [u8],
+        mut path: &'p [String],
+    ) -> Result<Located<'a, 'p>, Fault> {
+        if matches!(self.types[self.root], Type::Binary(None, Content::Opaque)) {
+            return Ok(Located::Within(self.to_json(data, Style::Serde)?.into(), path));
+        }
+        let mut reader = self.reader(data, Style::Serde);
+        let mut type_id = self.root;
+        // Terminates because a union consumes data, and a record a segment.
+        loop {
+            match (&self.types[type_id], path) {
+                (Type::Null, _) => return Ok(Located::Absent),
+                (Type::String, []) => return reader.bytes().map(Located::Text),
+                (Type::Union(branches), _) => type_id = *reader.choose(branches)?,
+                (Type::Record(fields), [segment, rest @ ..]) => {
+                    let Some(index) = fields.iter().position(|it| it.name == *segment) else {
+                        return Ok(Located::Absent);
+                    };
+                    fields[..index].iter().try_for_each(|it| reader.skip(it.type_id, 0))?;
+                    type_id = fields[index].type_id;
+                    path = rest;
+                }
+                _ => {
+                    let mut out = Output::for_field(data);
+                    reader.write(type_id, 0, &mut out)?;
+                    return Ok(Located::Within(out.finish().into(), path));
+                }
+            }
+        }
+    }
+
+    fn reader<'a>(&self, data: &'a [u8], style: Style) -> Reader<'_, 'a> {
+        let skips_left = output::size_max(data) / 2;
+        Reader { types: &self.types, input: Input::new(data), style, skips_left }
+    }
+}
+
+struct Reader<'s, 'a> {
+    types: &'s [Type],
+    input: Input<'a>,
+    style: Style,
+    /// Values such as `null` take no bytes, so the input's length alone does not end a skip.
+    skips_left: usize,
+}
+
+impl<'a> Reader<'_, 'a> {
+    #[inline]
+    fn bytes(&mut self) -> Result<&'a [u8], Fault> {
+        let length = self.input.zigzag()?;
+        self.input.take(length)
+    }
+
+    fn binary(&mut self, size: Option<usize>) -> Result<&'a [u8], Fault> {
+        match size {
+            Some(size) => self.input.take(size),
+            None => self.bytes(),
+        }
+    }
+
+    fn choose<'t, T>(&mut self, choices: &'t [T]) -> Result<&'t T, Fault> {
+        let index = usize::try_from(self.input.zigzag()?).ok();
+        index.and_then(|index| choices.get(index)).ok_or("a union or an enum has no such index")
+    }
+
+    /// Visits the items of an array or a map, which come in blocks.
+    fn items(
+        &mut self,
+        mut visit: impl FnMut(&mut Self) -> Result<(), Fault>,
+    ) -> Result<(), Fault> {
+        loop {
+            let count = self.input.zigzag()?;
+            if count == 0 {
+                return Ok(());
+            }
+            if count < 0 {
+                self.input.zigzag()?; // The block's size in bytes.
+            }
+            (0..count.unsigned_abs()).try_for_each(|_| visit(self))?;
+        }
+    }
+
+    fn skip(&mut self, type_id: TypeId, depth: usize) -> Result<(), Fault> {
+        self.skips_left = self.skips_left.checked_sub(1).ok_or(output::TOO_LARGE)?;
+        match &self.types[type_id] {
+            Type::Null => Ok(()),
+            Type::Boolean => self.input.take(1).map(drop),
+            Type::Integer(_) | Type::Enum(_) => self.input.varint().map(drop),
+            Type::Float => self.input.take(4).map(drop),
+            Type::Double => self.input.take(8).map(drop),
+            Type::String => self.bytes().map(drop),
+            Type::Binary(size, _) => self.binary(*size).map(drop),
+            Type::Array(item) => self.items(|it| it.skip(*item, deeper(depth)?)),
+            Type::Map(value) => self.items(|it| it.bytes().and(it.skip(*value, deeper(depth)?))),
+            Type::Union(branches) => {
+                let branch = *self.choose(branches)?;
+                self.skip(branch, depth)
+            }
+            Type::Record(fields) => {
+                let depth = deeper(depth)?;
+                fields.iter().try_for_each(|field| self.skip(field.type_id, depth))
+            }
+        }
+    }
+
+    fn write(&mut self, type_id: TypeId, depth: usize, out: &mut Output) -> Result<(), Fault> {
+        out.check_size()?;
+        match &self.types[type_id] {
+            Type::Null => out.raw("null"),
+            Type::Boolean => match self.input.array()? {
+                [byte @ (0 | 1)] => out.value(&(byte == 1)),
+                _ => return Err("a boolean is neither 0 nor 1"),
+            },
+            Type::Integer(meaning) => meaning.write(self.input.zigzag()?, self.style, out),
+            Type::Float => out.float(f32::from_le_bytes(self.input.array()?)),
+            Type::Double => out.float(f64::from_le_bytes(self.input.array()?)),
+            Type::String => out.string(self.bytes()?)?,
+            Type::Binary(size, content) => content.write(self.binary(*size)?, out)?,
+            Type::Enum(symbols) => out.raw(self.choose(symbols)?),
+            Type::Array(item) => {
+                out.byte(b'[');
+                self.items(|reader| {
+                    out.item();
+                    reader.write(*item, deeper(depth)?, out)
+                })?;
+                out.byte(b']');
+            }
+            Type::Map(value) => {
+                out.byte(b'{');
+                self.items(|reader| {
+                    out.item();
+                    out.string(reader.bytes()?)?;
+                    out.byte(b':');
+                    reader.write(*value, deeper(depth)?, out)
+                })?;
+                out.byte(b'}');
+            }
+            // A branch is never a union, so this recursion needs no limit of its own.
+            Type::Union(branches) => {
+                let branch = *self.choose(branches)?;
+                self.write(branch, depth, out)?;
+            }
+            Type::Record(fields) => {
+                let depth = deeper(depth)?;
+                out.byte(b'{');
+                for field in fields {
+                    out.item();
+                    out.raw(&field.label);
+                    self.write(field.type_id, depth, out)?;
+                }
+                out.byte(b'}');
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Meaning {
+    /// A time that ISO 8601 cannot express stays a number, such as the largest `long` for "never".
+    fn write(self, value: i64, style: Style, out: &mut Output) {
+        let date_time = |per_second| DateTime::new(calendar::split(value, per_second));
+        let written = match self {
+            Self::Number => None,
+            Self::Date => calendar::day(value).map(|day| out.quoted(day)),
+            Self::TimeOfDay(per_second) => {
+                TimeOfDay::new(calendar::split(value, per_second)).map(|time| out.quoted(time))
+            }
+            Self::Timestamp(per_second) => {
+                date_time(per_second).map(|time| out.quoted(format_args!("{time}Z")))
+            }
+            Self::LocalTimestamp(per_second) => date_time(per_second).map(|time| out.quoted(time)),
+        };
+        if written.is_none() {
+            out.integer(&value, style == Style::Web && value.unsigned_abs() > SAFE_INTEGER_MAX);
+        }
+    }
+}
+
+impl Content {
+    fn write(self, bytes: &[u8], out: &mut Output) -> Result<(), Fault> {
+        let mut input = Input::new(bytes);
+        match self {
+            Self::Opaque => out.base64(bytes),
+            Self::Decimal { scale } => out.quoted(decimal::format(bytes, scale)?),
+            Self::BigDecimal => {
+                let length = input.zigzag()?;
+                let unscaled = input.take(length)?;
+                out.quoted(decimal::format(unscaled, input.zigzag()?)?);
+            }
+            // A GUID has the same text.
+            Self::Uuid => out.quoted(super::super::frame::SchemaId::Guid(input.array()?)),
+            Self::Duration => {
+                let mut next = || input.array().map(u32::from_le_bytes);
+                let [months, days, millis] = [next()?, next()?, next()?];
+                let (seconds, nanos) = calendar::split(millis.into(), 1_000);
+                out.quoted(format_args!("P{months}M{days}DT{seconds}{}S", Fraction(nanos)));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,206 @@
+//! Reads Protobuf's binary encoding with the writer's schema.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+
+use super::super::frame::Frame;
+use super::input::Input;
+use super::output::Output;
+use super::{Fault, Located, Style};
+use wire::{Occurrence, Wire};
+use writer::{Writer, last_or_zero};
+
+mod compile;
+mod well_known;
+mod wire;
+mod writer;
+
+/// An index into [`Schema::messages`].
+type MessageId = usize;
+
+#[derive(Debug)]
+pub(crate) struct Schema {
+    messages: Vec<MessageType>,
+    /// For each enum, its names as JSON strings in the order of declaration.
+    enums: Vec<Vec<(i32, String)>>,
+    by_name: HashMap<String, MessageId>,
+    /// The messages at the top of the schema's own file.
+    roots: Vec<MessageId>,
+}
+
+#[derive(Debug, Default)]
+struct MessageType {
+    /// By ascending number.
+    fields: Vec<Field>,
+    nested: Vec<MessageId>,
+    has_oneof: bool,
+    /// Set if it has a JSON form of its own.
+    special: Option<well_known::Special>,
+}
+
+#[derive(Debug)]
+struct Field {
+    number: u32,
+    name: String,
+    json_name: String,
+    /// `"name":` and `"jsonName":`.
+    labels: [Box<str>; 2],
+    kind: Kind,
+    shape: Shape,
+    oneof: Option<i32>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Shape {
+    /// Absent is the same as the default value.
+    Implicit,
+    /// Absent differs from every value.
+    Explicit,
+    Repeated,
+    /// Its kind is the message of an entry.
+    Map,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Bool,
+    Int32,
+    Int64,
+    Uint32,
+    Uint64,
+    Sint32,
+    Sint64,
+    Fixed32,
+    Fixed64,
+    Sfixed32,
+    Sfixed64,
+    Float,
+    Double,
+    String,
+    Bytes,
+    Enum(usize),
+    /// The enum `google.protobuf.NullValue`.
+    Null,
+    Message(MessageId),
+    /// No file defines its type. That is a fault only in data that has the field.
+    Undefined,
+}
+
+impl Schema {
+    pub(super) fn to_json(&self, frame: Frame<'_>, style: Style) -> Result<Vec<u8>, Fault> {
+        let (message, data) = self.select(frame)?;
+        let mut out = Output::new(data);
+        Writer::new(self, style, &mut out).message(message, data, 0)?;
+        Ok(out.finish())
+    }
+
+    /// A segment may be a field's name in the schema, or its JSON name.
+    pub(super) fn locate<'a, 'p>(
+        &self,
+        frame: Frame<'a>,
+        mut path: &'p [String],
+    ) -> Result<Located<'a, 'p>, Fault> {
+        let (mut message, mut data) = self.select(frame)?;
+        let mut out = Output::for_field(data);
+        while let ([segment, rest @ ..], None) = (path, self.messages[message].special) {
+            let fields = &self.messages[message].fields;
+            let named = |field: &&Field| field.name == *segment || field.json_name == *segment;
+            let Some(field) = fields.iter().find(named) else { return Ok(Located::Absent) };
+            let values = wire::values_of(field, &self.messages[message], data)?;
+            path = rest;
+            match (field.shape, field.kind, &values[..]) {
+                (Shape::Explicit, _, []) => return Ok(Located::Absent),
+                (Shape::Implicit | Shape::Explicit, Kind::String, [.., last])
+                    if path.is_empty() =>
+                {
+                    return last.value.bytes().map(Located::Text);
+                }
+                (Shape::Explicit, Kind::Message(inner), [only]) => {
+                    message = inner;
+                    data = only.value.bytes()?;
+                }
+                (Shape::Repeated | Shape::Map, Kind::Message(inner), _)
+                    if let [segment, rest @ ..] = path
+                        && let Some(item) = self.item_type(field.shape, inner) =>
+                {
+                    let found = match field.shape {
+                        Shape::Map => self.map_value(inner, &values, segment)?,
+                        _ => segment.parse().ok().and_then(|at: usize| Some(values.get(at)?.value)),
+                    };
+                    let Some(value) = found else { return Ok(Located::Absent) };
+                    (message, data, path) = (item, value.bytes()?, rest);
+                }
+                _ => {
+                    Writer::new(self, Style::Serde, &mut out).field(field, &values, 0)?;
+                    return Ok(Located::Within(out.finish().into(), path));
+                }
+            }
+        }
+        Writer::new(self, Style::Serde, &mut out).message(message, data, 0)?;
+        Ok(Located::Within(out.finish().into(), path))
+    }
+
+    /// The type of a list's items or a map's values, if those are messages.
+    fn item_type(&self, shape: Shape, inner: MessageId) -> Option<MessageId> {
+        match (shape, &self.messages[inner].fields[..]) {
+            (Shape::Map, [_, Field { kind: Kind::Message(item), shape: Shape::Explicit, .. }]) => {
+                Some(*item)
+            }
+            (Shape::Map, _) => None,
+            _ => Some(inner),
+        }
+    }
+
+    /// Finds the last entry whose key has this text.
+    fn map_value<'a>(
+        &self,
+        entry: MessageId,
+        entries: &[Occurrence<'a>],
+        wanted: &str,
+    ) -> Result<Option<Wire<'a>>, Fault> {
+        let entry = &self.messages[entry];
+        let [key, value] = &entry.fields[..] else { return Err(wire::MISMATCH) };
+        for data in entries.iter().rev().map(|it| it.value.bytes()) {
+            let data = data?;
+            let keys = wire::values_of(key, entry, data)?;
+            let is_wanted = match key.kind {
+                Kind::String => last_or_zero(key.kind, &keys).bytes()? == wanted.as_bytes(),
+                _ => {
+                    let mut out = Output::for_field(data);
+                    Writer::new(self, Style::Serde, &mut out).field(key, &keys, 0)?;
+                    out.finish() == wanted.as_bytes()
+                }
+            };
+            if is_wanted {
+                return Ok(Some(last_or_zero(value.kind, &wire::values_of(value, entry, data)?)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads the indexes that say which message of the schema the data is.
+    fn select<'a>(&self, frame: Frame<'a>) -> Result<(MessageId, &'a [u8]), Fault> {
+        const NO_MESSAGE: Fault = "its schema has no message at these indexes";
+        let mut indexes = Input::new(frame.header_rest.unwrap_or(frame.rest));
+        let count = if frame.header_rest == Some(&[]) { 0 } else { indexes.zigzag()? };
+        let mut message = self.roots.first().filter(|_| count >= 0).ok_or(NO_MESSAGE)?;
+        let mut choices = &self.roots;
+        for _ in 0..count {
+            let index = usize::try_from(indexes.zigzag()?).ok();
+            message = index.and_then(|index| choices.get(index)).ok_or(NO_MESSAGE)?;
+            choices = &self.messages[*message].nested;
+        }
+        Ok((*message, if frame.header_rest.is_some() { frame.rest } else { indexes.rest() }))
+    }
+}
+
+/// Returns the data of a message field. Several occurrences merge, as their concatenation does.
+fn merged<'a>(values: &[Occurrence<'a>]) -> Result<Cow<'a, [u8]>, Fault> {
+    match values {
+        [only] => only.value.bytes().map(Cow::Borrowed),
+        _ => {
+            let parts = values.iter().map(|it| it.value).map(Wire::bytes);
+            Ok(parts.collect::<Result<Vec<_>, _>>()?.concat().into())
+        }
+    }
+}

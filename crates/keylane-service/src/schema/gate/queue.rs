@@ -1,0 +1,315 @@
+//! One queue at the gate: its held messages, and the schemas of its messages in flight.
+//! No thread, no clock, no I/O.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use keylane::source::{EndOffset, Fetch, FetchLimits};
+use keylane::{Message, Position, QueueId};
+
+use super::super::SchemaRegistry;
+use super::super::codec::Codec;
+use super::super::frame::SchemaId;
+use super::lookups::{Lookups, Standing};
+
+/// A queue is read this far past a message that waits, to find one with a known schema.
+const HELD_MAX: usize = 4_096;
+const HELD_BYTES_MAX: usize = 1 << 20;
+/// How long an unknown id waits if no known one follows it in its queue.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// So many messages at the end of a queue can be strays. More of them are a new format.
+const STRAYS_MAX: usize = 20;
+/// So many messages without a schema for each one with an unknown id show that those are strays.
+const PLAIN_PER_STRAY: usize = 100;
+/// Within this time, a known id in another queue shows that the topic has more than unknown ones.
+const RECENT: Duration = Duration::from_secs(10);
+
+/// What the decision about a message depends on, besides its queue.
+pub(super) struct Evidence<'a> {
+    pub(super) registry: &'a SchemaRegistry,
+    pub(super) lookups: &'a Lookups,
+    /// When a message of the topic last passed with known schemas.
+    pub(super) topic_known_at: Option<Instant>,
+    pub(super) now: Instant,
+}
+
+pub(super) struct Queue {
+    held: VecDeque<Message>,
+    held_bytes: usize,
+    /// Behind the held messages.
+    position: Position,
+    end: EndOffset,
+    /// Keeps each schema cached until the committed offset reaches its position.
+    pins: HashMap<SchemaId, (Arc<Codec>, Position)>,
+    /// Behind the last message that passed without its schema.
+    missed_below: Position,
+    /// It has had a payload that names no schema.
+    has_plain: bool,
+}
+
+/// What the held messages are.
+#[derive(Default)]
+struct Survey {
+    /// The last one whose schemas are cached.
+    last_known: Option<Position>,
+    unknown: usize,
+    plain: usize,
+}
+
+/// What has passed.
+#[derive(Default)]
+pub(super) struct Passed {
+    pub(super) has_known: bool,
+}
+
+impl Default for Queue {
+    fn default() -> Self {
+        Self {
+            held: VecDeque::new(),
+            held_bytes: 0,
+            position: Position::ZERO,
+            end: EndOffset::Unknown,
+            pins: HashMap::new(),
+            missed_below: Position::ZERO,
+            has_plain: false,
+        }
+    }
+}
+
+impl Queue {
+    pub(super) fn first_held(&self) -> Option<Position> {
+        self.held.front().map(|message| message.offset().into())
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.held.len() >= HELD_MAX || self.held_bytes >= HELD_BYTES_MAX
+    }
+
+    pub(super) fn missed_below(&self) -> Position {
+        self.missed_below
+    }
+
+    pub(super) fn set_end(&mut self, end: EndOffset) {
+        self.end = end;
+    }
+
+    /// Drops the held messages. Reading continues at this position, or at an unknown one.
+    pub(super) fn rewind(&mut self, to: Position) {
+        self.held.clear();
+        self.held_bytes = 0;
+        self.position = Position::ZERO;
+        self.missed_below = self.missed_below.min(to);
+    }
+
+    pub(super) fn committed(&mut self, position: Position) {
+        if self.held.is_empty() {
+            self.pins.retain(|_, (_, until)| *until > position);
+        }
+    }
+
+    /// Keeps a schema that was just fetched, if a held message needs it.
+    pub(super) fn offer(&mut self, id: SchemaId, codec: &Arc<Codec>, registry: &SchemaRegistry) {
+        let mut users = self.held.iter().filter(|it| registry.ids(it).any(|used| used == id));
+        if let Some(last) = users.next_back() {
+            self.pins.insert(id, (Arc::clone(codec), last.offset().next()));
+        }
+    }
+
+    /// Pins the message's schemas, and returns the first that is not cached. `Ok(false)`: it has none.
+    fn pin(&mut self, message: &Message, registry: &SchemaRegistry) -> Result<bool, SchemaId> {
+        let mut has_schema = false;
+        for id in registry.ids(message) {
+            let until = message.offset().next();
+            match self.pins.get_mut(&id) {
+                Some((_, known)) => *known = until.max(*known),
+                None => _ = self.pins.insert(id, (registry.cache().get(id).ok_or(id)?, until)),
+            }
+            has_schema = true;
+        }
+        self.has_plain |= !has_schema && message.payload().is_some();
+        Ok(has_schema)
+    }
+
+    /// Takes from a fetch the first message whose schema is not cached, and all behind it.
+    pub(super) fn admit(&mut self, fetch: &mut Fetch, registry: &SchemaRegistry) -> Passed {
+        let mut passed = Passed::default();
+        let mut count = 0;
+        if self.held.is_empty() {
+            for message in &fetch.messages {
+                let Ok(has_schema) = self.pin(message, registry) else { break };
+                passed.has_known |= has_schema;
+                count += 1;
+            }
+        }
+        for message in fetch.messages.drain(count..) {
+            self.held_bytes += message.size();
+            self.held.push_back(message);
+        }
+        self.position = self.position.max(fetch.position);
+        self.end = fetch.end;
+        fetch.position = self.first_held().unwrap_or(fetch.position);
+        passed
+    }
+
+    /// Returns the held messages that may pass now.
+    pub(super) fn release(
+        &mut self,
+        queue: QueueId,
+        limits: FetchLimits,
+        evidence: &Evidence<'_>,
+    ) -> Option<(Fetch, Passed)> {
+        let (mut messages, mut bytes, mut passed) = (Vec::new(), 0, Passed::default());
+        let mut survey = None;
+        while messages.len() < limits.messages
+            && bytes < limits.bytes
+            && let Some(message) = self.held.pop_front()
+        {
+            match self.pin(&message, evidence.registry) {
+                Ok(has_schema) => passed.has_known |= has_schema,
+                Err(id) if self.is_stray(&message, id, &mut survey, evidence) => {
+                    self.missed_below = message.offset().next();
+                }
+                Err(_) => {
+                    self.held.push_front(message);
+                    break;
+                }
+            }
+            bytes += message.size();
+            self.held_bytes -= message.size();
+            messages.push(message);
+        }
+        if messages.is_empty() {
+            return None;
+        }
+        let position = self.first_held().unwrap_or(self.position);
+        Some((Fetch { queue, messages, position, end: self.end }, passed))
+    }
+
+    /// Whether a message with an unusable schema is the exception, and so malformed. Otherwise the
+    /// registry is wrong or behind, and the message waits. `survey` is made at most once.
+    fn is_stray(
+        &self,
+        message: &Message,
+        id: SchemaId,
+        survey: &mut Option<Survey>,
+        evidence: &Evidence<'_>,
+    ) -> bool {
+        let Evidence { registry, lookups, topic_known_at, now } = *evidence;
+        let Standing::Unusable(_, lasted) = lookups.standing(id, now) else { return false };
+        let survey = survey.get_or_insert_with(|| self.survey(registry));
+        // This message is no longer among the held ones.
+        let strays = survey.unknown + 1;
+        if survey.last_known > Some(message.offset().into())
+            || survey.plain >= strays * PLAIN_PER_STRAY
+        {
+            return true;
+        }
+        let has_had_good = topic_known_at.is_some() || self.has_plain || survey.plain > 0;
+        let is_recent = topic_known_at.is_some_and(|at| now < at + RECENT);
+        lasted >= PATIENCE && (is_recent || (has_had_good && strays <= STRAYS_MAX))
+    }
+
+    fn survey(&self, registry: &SchemaRegistry) -> Survey {
+        let mut survey = Survey::default();
+        for message in &self.held {
+            let mut ids = registry.ids(message).peekable();
+            if ids.peek().is_none() {
+                survey.plain += usize::from(message.payload().is_some());
+            } else if ids.all(|id| registry.cache().get(id).is_some()) {
+                survey.last_known = Some(message.offset().into());
+            } else {
+                survey.unknown += 1;
+            }
+        }
+        survey
+    }
+
+    /// The schemas that held messages wait for, in their order and with repeats.
+    pub(super) fn wanted<'a>(
+        &'a self,
+        registry: &'a SchemaRegistry,
+    ) -> impl Iterator<Item = SchemaId> + 'a {
+        let mut previous = [None; 2];
+        let ids = self.held.iter().flat_map(|message| registry.ids(message));
+        // Most messages have the key's and the payload's schema of the one before.
+        ids.filter(move |id| {
+            let is_new = !previous.contains(&Some(*id));
+            if is_new {
+                previous = [Some(*id), previous[0]];
+            }
+            is_new && registry.cache().get(*id).is_none()
+        })
+    }
+
+    /// Says why the first held message waits, unless its schema is still being requested.
+    pub(super) fn problem(&self, evidence: &Evidence<'_>) -> Option<String> {
+        let Evidence { registry, lookups, now, .. } = *evidence;
+        let message = self.held.front()?;
+        let id = registry.ids(message).find(|id| registry.cache().get(*id).is_none())?;
+        let waits = format!("offset {} waits for schema {id}", message.offset());
+        match lookups.standing(id, now) {
+            Standing::Undecided => None,
+            Standing::Unavailable(reason) => Some(format!("{waits}: {reason}")),
+            Standing::Unusable(reason, _) => Some(format!(
+                "{waits}: {reason}. Check that schema_registry.url is the producers' registry, or \
+                 seek past these messages"
+            )),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use keylane::Offset;
+
+    use super::super::super::registry::{Compiled, Failure};
+    use super::*;
+    use crate::Settings;
+
+    const LIMITS: FetchLimits = FetchLimits { messages: 10_000, bytes: 1 << 30 };
+
+    /// Returns how many messages have passed after the registry has lacked a schema for so many seconds.
+    /// The letters stand for a known id, an unknown one, and plain JSON.
+    fn passed(kinds: &str, seconds: u64) -> usize {
+        let mut settings = Settings::new().set("schema_registry.url", "http://127.0.0.1:1", "test");
+        let registry = SchemaRegistry::from_settings(&mut settings).unwrap().unwrap();
+        let known = Compiled { codec: Codec::Json, text_bytes: 0 };
+        registry.cache().insert(SchemaId::Number(b'k'.into()), known, Vec::new());
+        let id = QueueId::new("t", 0);
+        let message = |(offset, kind)| {
+            let payload = if kind == b'p' { b"{}".to_vec() } else { vec![0, 0, 0, 0, kind] };
+            Message::new(id, Offset::new(offset).unwrap()).with_payload(payload)
+        };
+        let messages: Vec<_> = (0..).zip(kinds.bytes()).map(message).collect();
+        let position = messages.last().unwrap().offset().next();
+        let mut fetch = Fetch { queue: id, messages, position, end: EndOffset::Unknown };
+        let (mut queue, start) = (Queue::default(), Instant::now());
+        let topic_known_at = queue.admit(&mut fetch, &registry).has_known.then_some(start);
+        let (mut lookups, now) = (Lookups::new(start), start + Duration::from_secs(seconds));
+        for at in [start, now] {
+            lookups.start(SchemaId::Number(b'u'.into()));
+            lookups.finish(Some(Failure::Unusable(String::new())), at);
+        }
+        let evidence = Evidence { registry: &registry, lookups: &lookups, topic_known_at, now };
+        let released = queue.release(id, LIMITS, &evidence);
+        fetch.messages.len() + released.map_or(0, |(fetch, _)| fetch.messages.len())
+    }
+
+    #[test]
+    fn an_unknown_id_passes_only_if_other_messages_show_that_it_is_the_exception() {
+        let [many_unknown, many_plain] = [("u", 21), ("p", 100)].map(|(it, n)| it.repeat(n));
+        for (kinds, expected) in [
+            ("uuku", [0, 3, 3]),
+            ("ku", [1, 1, 2]),
+            ("uu", [0, 0, 0]),
+            ("pu", [1, 1, 2]),
+            ("up", [0, 0, 2]),
+            (&format!("u{many_plain}"), [0, 101, 101]),
+            (&format!("k{many_unknown}"), [1, 1, 1]),
+            (&format!("{many_unknown}{many_plain}"), [0, 0, 0]),
+        ] {
+            assert_eq!([0, 1, 30].map(|seconds| passed(kinds, seconds)), expected, "{kinds}");
+        }
+    }
+}

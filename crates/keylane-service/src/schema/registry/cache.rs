@@ -1,0 +1,116 @@
+//! The compiled schemas. One that a message in flight needs is never evicted.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use keylane::{Message, Position, QueueId};
+use parking_lot::RwLock;
+
+use super::super::codec::Codec;
+use super::super::frame::SchemaId;
+use super::Compiled;
+
+/// The cache keeps 1,024 small schemas, or this much text of large ones.
+const WEIGHT_MAX: usize = 32 << 20;
+const WEIGHT_MIN: usize = 32 << 10;
+
+#[derive(Default)]
+pub(in super::super) struct Cache(RwLock<Entries>);
+
+#[derive(Default)]
+struct Entries {
+    by_id: HashMap<SchemaId, Entry>,
+    oldest_first: VecDeque<SchemaId>,
+    weight: usize,
+}
+
+struct Entry {
+    /// Whoever holds a clone keeps the entry.
+    codec: Arc<Codec>,
+    weight: usize,
+    /// Below these positions, messages with this id were routed without it. They stay malformed,
+    /// because they could otherwise run after later messages of their keys.
+    missed: Vec<(QueueId, Position)>,
+}
+
+impl Cache {
+    pub(in super::super) fn get(&self, id: SchemaId) -> Option<Arc<Codec>> {
+        self.0.read().by_id.get(&id).map(|entry| Arc::clone(&entry.codec))
+    }
+
+    pub(super) fn for_message(&self, id: SchemaId, message: &Message) -> Option<Arc<Codec>> {
+        let entries = self.0.read();
+        let entry = entries.by_id.get(&id)?;
+        let is_missed = |(queue, below): &(QueueId, Position)| {
+            *queue == message.queue() && Position::from(message.offset()) < *below
+        };
+        (!entry.missed.iter().any(is_missed)).then(|| Arc::clone(&entry.codec))
+    }
+
+    pub(in super::super) fn insert(
+        &self,
+        id: SchemaId,
+        compiled: Compiled,
+        missed: Vec<(QueueId, Position)>,
+    ) -> Arc<Codec> {
+        let mut entries = self.0.write();
+        if let Some(known) = entries.by_id.get(&id) {
+            return Arc::clone(&known.codec);
+        }
+        let codec = Arc::new(compiled.codec);
+        let weight = compiled.text_bytes.max(WEIGHT_MIN);
+        entries.by_id.insert(id, Entry { codec: Arc::clone(&codec), weight, missed });
+        entries.oldest_first.push_back(id);
+        entries.weight += weight;
+        entries.evict();
+        codec
+    }
+
+    /// The queue is read again from this position, so its messages are routed again.
+    pub(in super::super) fn rewind(&self, queue: QueueId, to: Position) {
+        if self.0.read().by_id.values().all(|entry| entry.missed.is_empty()) {
+            return;
+        }
+        for entry in self.0.write().by_id.values_mut() {
+            for (_, below) in entry.missed.iter_mut().filter(|(known, _)| *known == queue) {
+                *below = to.min(*below);
+            }
+            entry.missed.retain(|(_, below)| *below > Position::ZERO);
+        }
+    }
+}
+
+impl Entries {
+    fn evict(&mut self) {
+        let Self { by_id, oldest_first, weight } = self;
+        oldest_first.retain(|id| {
+            let entry = &by_id[id];
+            if *weight <= WEIGHT_MAX || Arc::strong_count(&entry.codec) > 1 {
+                return true;
+            }
+            *weight -= entry.weight;
+            by_id.remove(id);
+            false
+        });
+        debug_assert_eq!(by_id.len(), oldest_first.len());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_unused_schemas_are_evicted() {
+        let cache = Cache::default();
+        let insert = |number| {
+            let compiled = Compiled { codec: Codec::Json, text_bytes: 2 };
+            cache.insert(SchemaId::Number(number), compiled, Vec::new())
+        };
+        let _in_use = insert(0);
+        (1..3_000).for_each(|number| drop(insert(number)));
+        let cached: Vec<_> =
+            (0..3_000).filter(|n| cache.get(SchemaId::Number(*n)).is_some()).collect();
+        assert_eq!((cached.len(), cached[0], cached[1]), (1_024, 0, 1_977));
+    }
+}

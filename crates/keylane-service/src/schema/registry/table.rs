@@ -1,0 +1,138 @@
+//! The settings `[schema_registry]`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use percent_encoding::percent_decode_str;
+use ureq::http::Uri;
+
+use super::client::{Client, Login, bearer, secret};
+use super::{properties, tls};
+use crate::settings::Time;
+use crate::{Error, Settings};
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The name of a setting in the table, and what is wrong with it.
+pub(super) type Invalid = (&'static str, String);
+
+#[derive(Default, serde::Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(super) struct Table {
+    pub(super) url: Vec<String>,
+    pub(super) username: Option<String>,
+    pub(super) password: Option<String>,
+    pub(super) token: Option<String>,
+    pub(super) token_file: Option<PathBuf>,
+    pub(super) logical_cluster: Option<String>,
+    pub(super) identity_pool: Option<String>,
+    pub(super) ca_file: Option<PathBuf>,
+    pub(super) client_cert_file: Option<PathBuf>,
+    pub(super) client_key_file: Option<PathBuf>,
+    timeout: Option<Time>,
+    keys: bool,
+}
+
+/// Returns the client, and whether keys have schemas.
+pub(super) fn read(settings: &mut Settings) -> Result<Option<(Client, bool)>, Error> {
+    // `false` turns it off, and so does a program that has a setting of this name.
+    let is_claimed = settings.is_claimed("schema_registry");
+    let table: Option<Table> = settings.take_unclaimed("schema_registry")?;
+    if is_claimed || settings.is_off("schema_registry") {
+        return Ok(None);
+    }
+    let lines = properties::lines(settings);
+    let Some(mut table) = table else {
+        // These lines were once ignored, so a mistake in them must not prevent a start.
+        let mut table = Table::default();
+        let client = properties::apply(&lines, &mut table).and_then(|()| table.client());
+        let warn = |(_, problem): Invalid| {
+            log::warn!("the schema registry of kafka.properties_file is not used: {problem}");
+        };
+        return Ok(client.map_err(warn).ok().flatten().map(|client| (client, false)));
+    };
+    let invalid = |(name, problem): Invalid| match name {
+        "" => settings.invalid("kafka.properties_file", problem),
+        _ => settings.invalid(&format!("schema_registry.{name}"), problem),
+    };
+    // The file's credentials are for the file's registry.
+    if table.url.is_empty() || properties::names(&lines, &table.url) {
+        properties::apply(&lines, &mut table).map_err(invalid)?;
+    }
+    let client = table.client().map_err(invalid)?;
+    let client = client.ok_or_else(|| invalid(("url", "a value is required".to_owned())))?;
+    Ok(Some((client, table.keys)))
+}
+
+impl Table {
+    pub(super) fn has_login(&self) -> bool {
+        self.username.is_some() || self.token.is_some() || self.token_file.is_some()
+    }
+
+    fn client(&self) -> Result<Option<Client>, Invalid> {
+        let parsed = self.url.iter().map(|url| parse_url(url.trim()));
+        let (urls, users): (Vec<_>, Vec<_>) = parsed.collect::<Result<_, _>>()?;
+        if urls.is_empty() {
+            return Ok(None);
+        }
+        let login = self.login(users.into_iter().flatten().next())?;
+        let mut headers = Vec::new();
+        for (setting, name, value) in [
+            ("logical_cluster", "target-sr-cluster", &self.logical_cluster),
+            ("identity_pool", "confluent-identity-pool-id", &self.identity_pool),
+        ] {
+            let value = value.as_deref().map(secret).transpose().map_err(|it| (setting, it))?;
+            headers.extend(value.map(|value| (name, value)));
+        }
+        // A redirect or a proxy from the environment would take the credentials elsewhere.
+        let mut agent = ureq::Agent::config_builder()
+            .proxy(None)
+            .max_redirects(0)
+            .http_status_as_error(false)
+            .accept("application/vnd.schemaregistry.v1+json, application/json")
+            .user_agent("keylane")
+            .timeout_global(Some(self.timeout.map_or(TIMEOUT, |time| time.0)));
+        if urls.iter().any(|url: &String| url.starts_with("https:")) {
+            agent = agent.tls_config(tls::config(self)?);
+        }
+        Ok(Some(Client::new(agent.build().new_agent(), urls, login, headers)))
+    }
+
+    /// `in_url` is the `user:password` of a URL.
+    fn login(&self, in_url: Option<String>) -> Result<Login, Invalid> {
+        let basic = |pair: &str| {
+            let value = secret(&format!("Basic {}", STANDARD.encode(pair)));
+            Ok(Login::Fixed(value.expect("Base64 is printable")))
+        };
+        match (&self.username, &self.password, &self.token, &self.token_file) {
+            (None, None, None, None) => in_url.as_deref().map_or(Ok(Login::None), basic),
+            (Some(name), Some(password), None, None) => basic(&format!("{name}:{password}")),
+            (None, None, Some(token), None) => {
+                bearer(token).map(Login::Fixed).map_err(|problem| ("token", problem))
+            }
+            (None, None, None, Some(path)) => {
+                let login = Login::TokenFile(path.clone());
+                login.header().map_err(|problem| ("token_file", format!("it {problem}")))?;
+                Ok(login)
+            }
+            _ => Err(("username", "set username and password, or token, or token_file".to_owned())),
+        }
+    }
+}
+
+/// Returns the URL without its credentials, and those. An error does not quote it.
+fn parse_url(text: &str) -> Result<(String, Option<String>), Invalid> {
+    let invalid = || ("url", "expected a URL such as https://registry.example.com:8081".to_owned());
+    let (scheme, rest) = text.split_once("://").ok_or_else(invalid)?;
+    // At the last @, because the secrets of API keys contain slashes that nobody encodes.
+    let (user, rest) = rest.rsplit_once('@').map_or((None, rest), |(user, it)| (Some(user), it));
+    let scheme = scheme.to_ascii_lowercase();
+    let url = format!("{scheme}://{}", rest.trim_end_matches('/'));
+    let has_host = url.parse::<Uri>().is_ok_and(|it| it.host().is_some_and(|it| !it.is_empty()));
+    if !has_host || !matches!(&*scheme, "http" | "https") || url.contains(['?', '#']) {
+        return Err(invalid());
+    }
+    Ok((url, user.map(|user| percent_decode_str(user).decode_utf8_lossy().into_owned())))
+}

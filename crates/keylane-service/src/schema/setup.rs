@@ -1,0 +1,68 @@
+//! Decides whether a service uses a registry, and gives that to the decoder of `Service::json`.
+
+use std::sync::{Arc, OnceLock};
+
+use keylane::{BoxError, Message};
+use serde::de::DeserializeOwned;
+
+use super::SchemaRegistry;
+use crate::field::without_byte_order_mark;
+use crate::intake::without_values;
+use crate::{Error, Settings};
+
+/// With one of these settings, a service reads payloads whatever its decoder is.
+const READERS: [&str; 4] = ["schema_registry", "key_field", "tenant_field", "barrier.field"];
+
+/// What a service's builder knows about schemas.
+#[derive(Default)]
+pub(crate) struct Schemas {
+    provided: Option<SchemaRegistry>,
+    decoder: Option<Decoder>,
+}
+
+/// It is made before the settings are read, and gets its registry then.
+#[derive(Clone, Default)]
+pub(crate) struct Decoder(Arc<OnceLock<SchemaRegistry>>);
+
+impl Schemas {
+    #[cfg(feature = "schemas")]
+    pub(crate) fn provide(&mut self, registry: SchemaRegistry) {
+        self.provided = Some(registry);
+    }
+
+    pub(crate) fn decoder(&mut self) -> Decoder {
+        self.decoder.get_or_insert_default().clone()
+    }
+
+    /// A service that only passes bytes on does not depend on the registry in `client.properties`.
+    pub(crate) fn open(self, settings: &mut Settings) -> Result<Option<SchemaRegistry>, Error> {
+        let is_set = |name| settings.layer(name).is_some() || settings.is_off(name);
+        let reads_payloads = self.decoder.is_some() || READERS.into_iter().any(is_set);
+        let registry = match self.provided {
+            None if reads_payloads => SchemaRegistry::from_settings(settings)?,
+            provided => provided,
+        };
+        if let (Some(Decoder(slot)), Some(registry)) = (&self.decoder, &registry) {
+            slot.get_or_init(|| registry.clone());
+        }
+        Ok(registry)
+    }
+}
+
+impl Decoder {
+    pub(crate) fn parse<T: DeserializeOwned>(
+        &self,
+        message: &Message,
+        payload: &[u8],
+    ) -> Result<T, BoxError> {
+        let registry = self.0.get();
+        let decoded = registry.map(|it| it.for_serde(message)).transpose()?.flatten();
+        let json = without_byte_order_mark(decoded.as_deref().unwrap_or(payload));
+        serde_json::from_slice(json).map_err(|error| {
+            // JSON whose schema id is in a header needs no registry.
+            let needs_registry = registry.is_none() && !error.is_data();
+            let hint = if needs_registry { super::hint(message) } else { None };
+            hint.unwrap_or_else(|| without_values(&error)).into()
+        })
+    }
+}

@@ -1,0 +1,77 @@
+//! The methods that a wrapper of a source passes on unchanged.
+
+/// Implements every method of `Source` except `poll`, `seek`, `pause`, `resume` and `release`, by
+/// calling the source in the named field.
+macro_rules! forward_source {
+    ($source:ident) => {
+        fn commit(&mut self, commit: keylane::source::Commit) {
+            self.$source.commit(commit);
+        }
+
+        fn look_up_committed(&mut self, queue: keylane::QueueId) {
+            self.$source.look_up_committed(queue);
+        }
+
+        fn settle_start(&mut self, queue: keylane::QueueId, start: keylane::SeekTo) {
+            self.$source.settle_start(queue, start);
+        }
+
+        fn default_start(&self) -> keylane::SeekTo {
+            self.$source.default_start()
+        }
+
+        fn confirm_end(&mut self) -> Result<bool, keylane::source::SourceError> {
+            self.$source.confirm_end()
+        }
+
+        fn status(&self) -> keylane::source::SourceStatus {
+            self.$source.status()
+        }
+
+        fn revoke_time(&mut self, wanted: std::time::Duration) -> std::time::Duration {
+            self.$source.revoke_time(wanted)
+        }
+
+        fn waker(&self) -> keylane::source::SourceWaker {
+            self.$source.waker()
+        }
+
+        fn recycle(&mut self, emptied: Vec<keylane::Message>) {
+            self.$source.recycle(emptied);
+        }
+
+        fn metadata_max(&self) -> usize {
+            self.$source.metadata_max()
+        }
+
+        fn begin_position(&self, queue: keylane::QueueId) -> Option<keylane::Position> {
+            self.$source.begin_position(queue)
+        }
+
+        fn end_position(&self, queue: keylane::QueueId) -> Option<keylane::Position> {
+            self.$source.end_position(queue)
+        }
+
+        fn locks(&mut self) -> Option<&mut dyn keylane::source::QueueLocks> {
+            self.$source.locks()
+        }
+
+        fn tracer(&self) -> Option<std::sync::Arc<dyn keylane::source::MessageTracer>> {
+            self.$source.tracer()
+        }
+
+        fn transactions(&mut self) -> Option<&mut dyn keylane::source::Transactions> {
+            self.$source.transactions()
+        }
+
+        fn close(
+            &mut self,
+            timeout: std::time::Duration,
+            events: &mut Vec<keylane::source::SourceEvent>,
+        ) -> Result<(), keylane::source::SourceError> {
+            self.$source.close(timeout, events)
+        }
+    };
+}
+
+pub(crate) use forward_source;
