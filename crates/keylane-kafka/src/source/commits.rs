@@ -93,8 +93,11 @@ impl KafkaSource {
         }
         self.answer_needless_commits();
         // A later commit must not overtake one that waits for its retry.
-        if self.commit_pace.may_send(now) && self.refused.is_empty() {
-            self.send_start_commit(now);
+        if !self.commit_pace.may_send(now) || !self.refused.is_empty() {
+            return;
+        }
+        let may_follow = self.send_start_commit(now);
+        if may_follow {
             self.flush_commits(now);
         }
     }

@@ -237,7 +237,7 @@ impl KafkaSource {
     fn on_committed(&mut self, tag: Tag, result: &Result<Vec<Partition>, String>, now: Instant) {
         let (asked, first) = match self.requests.remove(&tag) {
             Some(Request::Committed { asked, first }) => (asked, first),
-            Some(Request::Start(start)) => return self.on_start_offsets(start, result, now),
+            Some(Request::Start(start)) => return self.on_start_lookup(tag, start, result, now),
             Some(Request::Outcome(commits)) => return self.on_outcome(commits, result, now),
             _ => return,
         };

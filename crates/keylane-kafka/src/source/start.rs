@@ -9,13 +9,16 @@
 //! The steps of a settlement, each one request: which partitions there are, what the group has
 //! committed for them, where the start lies, the commit. Whatever fails is answered as failed, and
 //! the engine asks again.
+//!
+//! The commit covers other members' partitions, and Kafka has no conditional commit. So one that was
+//! delayed reads the group's offsets again when its turn comes, and omits those that exist by then.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use keylane_source::{Committed, QueueId, SeekTo, SourceError, SourceEvent, Watermark};
 
-use super::queues::{Epoch, Phase};
+use super::queues::{Epoch, Phase, Queues};
 use super::requests::{LOOK_UP_TIMEOUT, Request};
 use super::{KafkaSource, Topics};
 use crate::acl;
@@ -24,6 +27,9 @@ use crate::native::{Code, Partition, Tag, Topic, list_at};
 /// For how long the others wait for the member with the first partition. Another client's may
 /// never settle anything.
 const WAIT_MAX: Duration = Duration::from_secs(30);
+/// For how long a start trusts a lookup that found no committed offsets. This, and the duration of
+/// the requests, bounds how much of another member's progress its commit can overwrite.
+const TRUST_FOR: Duration = Duration::from_millis(500);
 
 /// A start on its way to being settled.
 #[derive(Debug)]
@@ -33,12 +39,24 @@ pub(super) struct Start {
     /// Who asked.
     waiting: Vec<(QueueId, Epoch)>,
     step: Step,
+    /// When its partitions were found to have no committed offsets.
+    checked_at: Option<Instant>,
 }
 
 impl Start {
     pub(super) fn committing(&self) -> Vec<QueueId> {
         let waiting = self.waiting.iter().map(|(queue, _)| *queue);
-        waiting.filter(|_| matches!(self.step, Step::Stored(_))).collect()
+        waiting.filter(|_| matches!(self.step, Step::Stored(_) | Step::Recheck(_))).collect()
+    }
+
+    fn is_stale(&self, now: Instant) -> bool {
+        self.checked_at.is_none_or(|at| now >= at + TRUST_FOR)
+    }
+
+    /// Whether this member still owns a partition that waits for the start.
+    fn is_awaited(&self, queues: &Queues) -> bool {
+        let epoch = |queue| queues.get(queue).map(|state| state.epoch);
+        self.waiting.iter().any(|(queue, asked_in)| epoch(*queue) == Some(*asked_in))
     }
 }
 
@@ -50,7 +68,10 @@ enum Step {
     Committed(Vec<QueueId>),
     /// Where these begin.
     Places(Vec<QueueId>),
+    /// The commit of these offsets, which may still wait for its turn.
     Stored(Vec<(QueueId, i64)>),
+    /// Whether these partitions are still uncommitted. No commit is sent meanwhile.
+    Recheck(Vec<(QueueId, i64)>),
 }
 
 /// What follows from what the group has committed.
@@ -101,7 +122,7 @@ impl KafkaSource {
                 continue;
             }
             let waiting = vec![(queue, epoch)];
-            let start = Start { topic, wanted, waiting, step: Step::Partitions };
+            let start = Start { topic, wanted, waiting, step: Step::Partitions, checked_at: None };
             let tag = self.note(Request::Start(start));
             self.client.ask_topics(vec![topic.to_owned()], LOOK_UP_TIMEOUT, tag);
         }
@@ -132,7 +153,7 @@ impl KafkaSource {
         let step = std::mem::replace(&mut start.step, Step::Partitions);
         let asked = match &step {
             Step::Committed(all) | Step::Places(all) => all.clone(),
-            Step::Partitions | Step::Stored(_) => return,
+            Step::Partitions | Step::Stored(_) | Step::Recheck(_) => return,
         };
         let found = match offsets_of(&asked, result) {
             Ok(found) => found,
@@ -145,21 +166,17 @@ impl KafkaSource {
         match step {
             Step::Committed(_) => self.on_start_committed(start, &found, now),
             Step::Places(_) => self.store_start(start, found),
-            Step::Partitions | Step::Stored(_) => {}
+            Step::Partitions | Step::Stored(_) | Step::Recheck(_) => {}
         }
     }
 
     fn on_start_committed(&mut self, mut start: Start, committed: &[(QueueId, i64)], now: Instant) {
-        // Settled meanwhile: by another member, or by a start that this one waited for.
-        let unsettled = open(committed);
-        let (waiting, settled): (Vec<_>, Vec<_>) =
-            start.waiting.drain(..).partition(|(queue, _)| unsettled.contains(queue));
-        self.answer_start(&settled, committed);
-        if waiting.is_empty() {
+        self.answer_settled(&mut start, committed);
+        if start.waiting.is_empty() {
             self.starts.waiting_since.remove(start.topic);
             return;
         }
-        start.waiting = waiting;
+        start.checked_at = Some(now);
         let since = *self.starts.waiting_since.entry(start.topic).or_insert(now);
         let first = committed.first().map(|(queue, _)| *queue);
         let decides = matches!(self.options.topics, Topics::Assign(_))
@@ -178,6 +195,14 @@ impl KafkaSource {
         }
     }
 
+    /// Responds for the partitions that another member, or an earlier start, has settled meanwhile.
+    fn answer_settled(&mut self, start: &mut Start, committed: &[(QueueId, i64)]) {
+        let unsettled = open(committed);
+        let is_settled = |(queue, _): &mut (QueueId, Epoch)| !unsettled.contains(queue);
+        let settled: Vec<_> = start.waiting.extract_if(.., is_settled).collect();
+        self.answer_start(&settled, committed);
+    }
+
     fn look_up_start(&mut self, mut start: Start, queues: Vec<QueueId>, to: SeekTo) {
         if let SeekTo::Position(at) = to {
             let places = queues.into_iter().map(|queue| (queue, at.to_i64())).collect();
@@ -194,22 +219,65 @@ impl KafkaSource {
         self.starts.unsent.push_back(tag);
     }
 
-    /// Sends the commit of one start. Topics do not share a request, because one could fail the others.
-    pub(super) fn send_start_commit(&mut self, now: Instant) {
+    /// Sends the commit of one start, or its recheck. Topics do not share a request, because one could
+    /// fail the others. Returns whether other commits may follow now.
+    pub(super) fn send_start_commit(&mut self, now: Instant) -> bool {
         while let Some(tag) = self.starts.unsent.pop_front() {
             // A replacement of the client has ended the request.
-            let Some(Request::Start(start)) = self.requests.get(&tag) else { continue };
-            let is_ours = |(queue, epoch): &(QueueId, Epoch)| {
-                self.queues.get(*queue).is_some_and(|state| state.epoch == *epoch)
-            };
-            match &start.step {
-                Step::Stored(places) if start.waiting.iter().any(is_ours) => {
-                    return self.send_commit_request(tag, list_at(places), now);
-                }
+            let Some(Request::Start(start)) = self.requests.get_mut(&tag) else { continue };
+            let places = match &start.step {
+                Step::Stored(places) if start.is_awaited(&self.queues) => places,
                 // The next owner may have committed since.
-                _ => _ = self.requests.remove(&tag),
+                _ => {
+                    self.requests.remove(&tag);
+                    continue;
+                }
+            };
+            if !start.is_stale(now) {
+                let offsets = list_at(places);
+                self.send_commit_request(tag, offsets, now);
+                return true;
             }
+            let queues: Vec<_> = places.iter().map(|(queue, _)| *queue).collect();
+            start.step = Step::Recheck(places.clone());
+            // It keeps the turn. Behind another slow commit, its result would be stale again.
+            self.commit_pace.on_request(tag);
+            self.look_up(&queues, tag);
+            return false;
         }
+        true
+    }
+
+    /// Handles the group's offsets, for the first lookup or for the recheck.
+    pub(super) fn on_start_lookup(
+        &mut self,
+        tag: Tag,
+        mut start: Start,
+        result: &Result<Vec<Partition>, String>,
+        now: Instant,
+    ) {
+        let Step::Recheck(places) = &mut start.step else {
+            return self.on_start_offsets(start, result, now);
+        };
+        let mut places = std::mem::take(places);
+        self.commit_pace.on_response(tag, now);
+        let queues: Vec<_> = places.iter().map(|(queue, _)| *queue).collect();
+        match offsets_of(&queues, result) {
+            Ok(committed) => {
+                self.answer_settled(&mut start, &committed);
+                if start.is_awaited(&self.queues) {
+                    let unsettled: HashSet<_> = open(&committed).into_iter().collect();
+                    places.retain(|(queue, _)| unsettled.contains(queue));
+                    let offsets = list_at(&places);
+                    start.step = Step::Stored(places);
+                    let tag = self.note(Request::Start(start));
+                    self.send_commit_request(tag, offsets, now);
+                }
+            }
+            Err(text) => self.fail_start(&start, &text),
+        }
+        // They share the turn, so that many starts cannot starve them.
+        self.flush_commits(now);
     }
 
     pub(super) fn on_start_stored(
@@ -293,32 +361,4 @@ fn decide(start: &Start, committed: &[(QueueId, i64)], decides: bool) -> Decisio
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn queue(index: u32) -> QueueId {
-        QueueId::new("t", index)
-    }
-
-    fn start(waiting: &[u32]) -> Start {
-        let waiting = waiting.iter().map(|index| (queue(*index), 1)).collect();
-        Start { topic: "t", wanted: SeekTo::Latest, waiting, step: Step::Partitions }
-    }
-
-    #[test]
-    fn a_topic_that_was_never_read_begins_in_all_partitions_at_once() {
-        let none = [(queue(0), -1), (queue(1), -1), (queue(2), -1)];
-        let all = vec![queue(0), queue(1), queue(2)];
-        assert_eq!(decide(&start(&[0]), &none, true), Decision::Begin(all, SeekTo::Latest));
-        assert_eq!(decide(&start(&[1, 2]), &none, false), Decision::Wait);
-    }
-
-    #[test]
-    fn a_partition_that_was_added_later_begins_at_its_first_message() {
-        let some = [(queue(0), 7), (queue(1), 0), (queue(2), -1), (queue(3), -1)];
-        for decides in [false, true] {
-            let added = Decision::Begin(vec![queue(3)], SeekTo::Earliest);
-            assert_eq!(decide(&start(&[3]), &some, decides), added);
-        }
-    }
-}
+mod tests;
