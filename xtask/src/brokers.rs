@@ -16,9 +16,9 @@ use crate::outcome::{Ended, Failure, say};
 
 pub use kafka::Tls;
 pub use kafka::cluster::{KafkaCluster, KafkaNode};
-pub use maven::peers;
+pub use maven::{grpc_peer, peers};
 pub use ports::free_ports;
-pub use rocketmq::{RocketmqJars, Secure, check_loopback};
+pub use rocketmq::{RocketmqJars, Secure, check_loopback, grpc_address};
 
 /// Whose broker it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -64,6 +64,14 @@ pub enum Access {
     Secure,
     /// Two brokers, through a proxy as in managed clusters, or directly.
     Proxy,
+    /// The same, with brokers that also serve gRPC consumers, at the cost of more threads and files.
+    Grpc,
+}
+
+impl Access {
+    fn has_proxy(self) -> bool {
+        matches!(self, Self::Proxy | Self::Grpc)
+    }
 }
 
 /// A broker that answers.
@@ -141,6 +149,7 @@ impl Place {
             (Broker::Kafka, _) | (_, Access::Plain) => return self,
             (_, Access::Secure) => "secure",
             (_, Access::Proxy) => "proxy",
+            (_, Access::Grpc) => "grpc",
         };
         let usual = self.folder.file_name().unwrap_or_default().to_string_lossy();
         let name = format!("{usual}-{name}");

@@ -29,7 +29,16 @@ pub(super) fn fetch(folder: &Path, pom: &str, whose: &str) -> Result<bool, Strin
 
 /// Compiles this broker's Java clients in `benches/peers`, and returns their class path.
 pub fn peers(broker: Broker) -> Result<String, String> {
-    let project = crate::folders::root().join("benches/peers").join(broker.name());
+    compile(broker.name())
+}
+
+/// Compiles RocketMQ's gRPC client, and returns its class path. Few runs need its 27 MB.
+pub fn grpc_peer() -> Result<String, String> {
+    compile("rocketmq-grpc")
+}
+
+fn compile(name: &str) -> Result<String, String> {
+    let project = crate::folders::root().join("benches/peers").join(name);
     let sources = sources(&project).map_err(|error| format!("{}: {error}", project.display()))?;
     let target = create_folder(&project.join("target"))?;
     once(&target.join("built-from"), &sources, || {

@@ -63,7 +63,7 @@ pub(super) struct Running {
 ///
 /// A sentence: what is missing (Java, Maven), or what failed and where its log lies.
 pub(super) fn up(dir: &Path, version: RocketmqVersion, access: Access) -> Result<Running, String> {
-    if (version, access) == (RocketmqVersion::Before5, Access::Proxy) {
+    if version == RocketmqVersion::Before5 && access.has_proxy() {
         return Err(format!("version {} has no proxy", version.name()));
     }
     if let Some(running) = status(dir)? {
@@ -71,7 +71,7 @@ pub(super) fn up(dir: &Path, version: RocketmqVersion, access: Access) -> Result
     }
     let folder = Folder(create_folder(dir)?);
     check_java()?;
-    let jars = RocketmqJars::fetch(dir, version.name(), access == Access::Proxy)?;
+    let jars = RocketmqJars::fetch(dir, version.name(), access.has_proxy())?;
     folder.configure(version, access)?;
     // A broker that finds no name server tries again only after half a minute.
     for process in folder.processes() {
@@ -153,6 +153,12 @@ pub(super) fn status(dir: &Path) -> Result<Option<Running>, String> {
     Ok(Some(Running { name_server, name_server_pid, broker_pid, secure, proxy }))
 }
 
+/// The gRPC address of a local proxy, given its remoting address: the next port.
+pub fn grpc_address(proxy: &str) -> Option<String> {
+    let (host, port) = proxy.rsplit_once(':')?;
+    Some(format!("{host}:{}", port.parse::<u16>().ok()?.checked_add(1)?))
+}
+
 /// The folder that everything lives in.
 struct Folder(PathBuf);
 
@@ -190,13 +196,16 @@ impl Folder {
                 .replace("{ha}", &(ports + 3).to_string())
         };
         write(&self.configuration(NAME_SERVER), &fill(RocketmqJars::NAMESRV))?;
-        if access == Access::Proxy || self.has_proxy() {
+        // Of two lines with the same key, the later one applies.
+        let pop = if access == Access::Grpc { RocketmqJars::POP } else { "" };
+        let settings = format!("{}{pop}", RocketmqJars::BROKER);
+        if access.has_proxy() || self.has_proxy() {
             let ports = self.port(PROXY).or_else(|_| free_ports().map(|[first, _]| first))?;
             let text = fill(RocketmqJars::PROXY).replace("{proxy}", &ports.to_string());
             write(&self.configuration(PROXY), &text.replace("{grpc}", &(ports + 1).to_string()))?;
             let port =
                 self.port(SECOND_BROKER).or_else(|_| free_ports().map(|[_, _, at, _]| at))?;
-            let text = RocketmqJars::BROKER
+            let text = settings
                 .replace("broker-a", SECOND_BROKER)
                 .replace("/store", "/store-b")
                 .replace("{broker}", &port.to_string())
@@ -211,7 +220,7 @@ impl Folder {
         }
         let secure = access == Access::Secure || secure::found(&self.0).is_some();
         let more = if secure { secure::configure(&self.0, version)? } else { "" };
-        write(&broker, &format!("{}{more}", fill(RocketmqJars::BROKER)))
+        write(&broker, &format!("{}{more}", fill(&settings)))
     }
 
     /// Starts a process unless it is running, and waits until it is ready.

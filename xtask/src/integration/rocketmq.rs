@@ -19,6 +19,7 @@ const USUAL: Selection = &[
     "differential::",
     "trace::mqadmin",
     "trace::a_real",
+    "outsiders::real_broker",
     COPIES,
 ];
 

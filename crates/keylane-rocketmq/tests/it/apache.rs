@@ -87,9 +87,10 @@ impl Apache {
         Self::launch(test, lease, CONTROLLER, &[("first", REPLICA), ("second", REPLICA)])
     }
 
-    /// The masters `broker-a` and `broker-b`, and a proxy.
-    pub(crate) fn proxied(test: &str) -> Option<Self> {
-        let brokers = [("broker", ""), ("broker-b", "brokerName=broker-b\n")];
+    /// The masters `broker-a` and `broker-b` with additional settings, and a proxy.
+    pub(crate) fn proxied(test: &str, settings: &str) -> Option<Self> {
+        let second = format!("brokerName=broker-b\n{settings}");
+        let brokers = [("broker", settings), ("broker-b", &second)];
         let mut apache = Self::launch(test, Duration::from_secs(600), "", &brokers)?;
         let client = Client::new([apache.address()]).unwrap();
         let masters = || client.route("DefaultCluster").map_or(0, |route| route.masters().count());

@@ -1,11 +1,19 @@
 //! Another consumer reads this member's queues without their locks, as a gRPC consumer does.
 
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
+use keylane::{Consumer, Message, Outcome, listen};
+use keylane_rocketmq::{Config, Outgoing, RocketMqSource};
 use keylane_source::{Source, SourceEvent};
+use serde_json::json;
+use xtask::brokers::{RocketmqJars, grpc_address, grpc_peer};
 
+use crate::apache::{self, Apache};
 use crate::broker::{Cluster, What};
+use crate::engine::until;
 use crate::member::{Member, cluster, commit, config, on_broker, queue};
+use crate::real;
 
 fn reading(cluster: &Cluster) -> Member {
     let config = config(cluster).check_every(Duration::from_millis(50));
@@ -60,4 +68,56 @@ fn own_commits_that_fail_but_take_effect_are_no_problem() {
     }
     member.none("a reset", |event| matches!(event, SourceEvent::Reset { .. }));
     assert_eq!(member.status(), "working");
+}
+
+struct Killed(Child);
+
+impl Drop for Killed {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// The member connects directly, so no member list shows the gRPC consumer.
+#[test]
+fn real_broker_a_grpc_fifo_consumer_in_the_group_is_a_problem() {
+    let test = "a_grpc_fifo_consumer_in_the_group";
+    if real::is_before_5() || !real::is_deep(test) {
+        return;
+    }
+    let Some(cluster) = Apache::proxied(test, RocketmqJars::POP) else { return };
+    let class_path = grpc_peer().unwrap();
+    let real = real::real_at(cluster.address(), 2);
+    real.configure_group(&json!({"groupName": real.group, "consumeMessageOrderly": true}));
+    let config = Config::new([cluster.address()], &real.group).subscribe(&real.topic, "*");
+    let member = Consumer::builder(RocketMqSource::new(config).unwrap());
+    let member = member.start(listen::each(|_: &Message, _| Ok(Outcome::Done))).unwrap();
+    let produce = || {
+        for queue in real.route.readable() {
+            real.send(*queue, &[Outgoing::new("x").sharding_key(queue.to_string())]);
+        }
+    };
+    let is_reported = || {
+        let problems = member.health().problems;
+        problems.iter().any(|problem| problem.what.contains("another consumer commits offsets"))
+    };
+
+    // Long enough for several commits and samples of each queue.
+    until("the member consumes alone", || {
+        produce();
+        assert!(!is_reported());
+        let succeeded = member.metrics().succeeded;
+        if succeeded >= 600 { Ok(()) } else { Err(succeeded.to_string()) }
+    });
+
+    let mut java = apache::java(&class_path, "peer.FifoPeer");
+    java.args([&grpc_address(&cluster.proxy()).unwrap(), &real.topic, &real.group]);
+    java.args(["1000000", "4", "0", "300", "false"]).stdout(Stdio::null());
+    let mut grpc = Killed(java.spawn().unwrap());
+    until("the gRPC consumer is reported", || {
+        produce();
+        assert_eq!(grpc.0.try_wait().unwrap(), None, "the gRPC consumer has ended");
+        if is_reported() { Ok(()) } else { Err(format!("{:?}", member.health().problems)) }
+    });
 }

@@ -184,7 +184,12 @@ impl Real {
 
     /// A proxy does not create groups; see docs/rocketmq-wire.md.
     fn create_group(&self, name: &str) {
-        let group = serde_json::json!({"groupName": name}).to_string();
+        self.configure_group(&serde_json::json!({"groupName": name}));
+    }
+
+    /// Creates or replaces a group on each broker of the topic.
+    pub(crate) fn configure_group(&self, settings: &serde_json::Value) {
+        let group = settings.to_string();
         // A broker that has just started can take longer than the client waits.
         for (broker, _) in self.route.masters() {
             let address = self.route.master(broker).unwrap();

@@ -28,6 +28,8 @@ impl RocketmqJars {
     pub const NAMESRV: &str = include_str!("namesrv.properties");
     /// A broker's.
     pub const BROKER: &str = include_str!("broker.properties");
+    /// What a broker needs besides for gRPC consumers: it refuses their POP requests otherwise.
+    pub const POP: &str = "timerWheelEnable=true\n";
     /// The proxy's.
     pub const PROXY: &str = include_str!("proxy.json");
     /// The logging configuration, which versions before 5.0 require.

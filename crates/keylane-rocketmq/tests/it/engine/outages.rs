@@ -43,7 +43,8 @@ fn until_reported(member: &Consumer, text: &str) {
 
 /// Two brokers and a proxy, a topic on both, and the configuration of a member behind the proxy.
 fn proxied(test: &str) -> Option<(Apache, Stage, Config)> {
-    let apache = (!real::is_before_5() && real::is_deep(test)).then(|| Apache::proxied(test))??;
+    let runs = !real::is_before_5() && real::is_deep(test);
+    let apache = runs.then(|| Apache::proxied(test, ""))??;
     let stage = Stage::at(apache.address(), 4, Scope::key());
     assert_eq!(stage.queues[2].broker(), Some("broker-b"));
     let config = Config::new([apache.proxy()], &stage.group).subscribe(&stage.topic, "*");
