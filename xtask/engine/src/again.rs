@@ -11,6 +11,7 @@ pub(crate) fn with(feature: &str) -> Failure {
         ("kafka", cfg!(feature = "kafka")),
         ("kafka-tls", cfg!(feature = "kafka-tls")),
         ("rocketmq", cfg!(feature = "rocketmq")),
+        ("service", cfg!(feature = "service")),
         ("upgrade", cfg!(feature = "upgrade")),
         ("watch", cfg!(feature = "watch")),
     ];

@@ -15,6 +15,7 @@ mod peers;
 #[cfg(not(all(
     feature = "kafka-tls",
     feature = "rocketmq",
+    feature = "service",
     feature = "upgrade",
     feature = "watch"
 )))]

@@ -9,6 +9,8 @@
 
 #[cfg(any(feature = "kafka", feature = "rocketmq"))]
 mod contest;
+#[cfg(feature = "rocketmq")]
+mod fifo;
 #[cfg(feature = "kafka")]
 mod isolation;
 #[cfg(feature = "kafka")]
@@ -22,6 +24,8 @@ mod member;
 mod report;
 #[cfg(feature = "rocketmq")]
 mod rocketmq;
+#[cfg(feature = "service")]
+mod service;
 mod tally;
 mod timed;
 
@@ -69,6 +73,10 @@ pub(crate) enum Compared {
     Kill,
     /// Head-of-line blocking by a burst, sorted runs and poison messages; one round (Kafka only)
     Isolation,
+    /// Speed of the README's service at its defaults, with JSON keys and tenants (Kafka only)
+    Service,
+    /// Speed beside the gRPC client's FIFO accelerator, on a temporary cluster (RocketMQ only)
+    Fifo,
 }
 
 /// What all contestants get in a run.
@@ -96,8 +104,17 @@ trait Arena {
     /// Who consumes it, in the order of the table.
     fn contestants(&self, setting: &Setting) -> Vec<String>;
 
-    /// Consumes the topic once, as the only member of this group. `class_path` is what the broker's
-    /// Maven project was built to.
+    /// Creates what a new group needs before it can consume the topic.
+    fn prepare(&self, _: &Entry<'_>) -> Ended {
+        Ok(())
+    }
+
+    /// Builds the Java contestants, and returns their class path.
+    fn build_java(&self, broker: Broker) -> Ended<String> {
+        class_path(broker)
+    }
+
+    /// Consumes the topic once, as the only member of this group.
     fn command(&self, contestant: &str, entry: &Entry<'_>, class_path: &str) -> Command;
 }
 
@@ -131,11 +148,13 @@ struct Printed {
 
 /// The task.
 pub(crate) fn run(flags: &PeersFlags) -> Ended {
-    if flags.what != Compared::Speed {
-        return run_on_kafka(flags);
-    }
-    let mut arena = arena(flags.broker)?;
-    let class_path = class_path(flags.broker)?;
+    let mut arena = match flags.what {
+        Compared::Speed => arena(flags.broker)?,
+        Compared::Fifo => fifo_arena(flags.broker)?,
+        Compared::Service => service_arena(flags.broker)?,
+        Compared::Latency | Compared::Kill | Compared::Isolation => return run_on_kafka(flags),
+    };
+    let class_path = arena.build_java(flags.broker)?;
     let rounds = flags.rounds();
     let mut runs = Vec::new();
     for setting in arena.settings(flags.quick) {
@@ -146,6 +165,7 @@ pub(crate) fn run(flags: &PeersFlags) -> Ended {
                 let group = unique_name("g");
                 let within = patience(&setting);
                 let entry = Entry { setting: &setting, topic: &topic, group: &group, within };
+                arena.prepare(&entry)?;
                 let (broker, command) =
                     (flags.broker, arena.command(&contestant, &entry, &class_path));
                 let measured = entry.run(&contestant, command)?;
@@ -163,7 +183,7 @@ pub(crate) fn run(flags: &PeersFlags) -> Ended {
 /// The comparisons that only Kafka has.
 fn run_on_kafka(flags: &PeersFlags) -> Ended {
     if flags.broker != Broker::Kafka || flags.json {
-        return Err(Failure::usage("only --what speed supports rocketmq and --json"));
+        return Err(Failure::usage("--what latency, kill and isolation need kafka, and no --json"));
     }
     #[cfg(feature = "kafka")]
     {
@@ -211,6 +231,26 @@ fn arena(broker: Broker) -> Ended<Box<dyn Arena>> {
         #[cfg(not(all(feature = "kafka", feature = "rocketmq")))]
         missing => Err(crate::again::with(missing.name())),
     }
+}
+
+fn fifo_arena(broker: Broker) -> Ended<Box<dyn Arena>> {
+    if broker != Broker::Rocketmq {
+        return Err(Failure::usage("--what fifo needs rocketmq"));
+    }
+    #[cfg(feature = "rocketmq")]
+    return Ok(Box::new(fifo::open()?));
+    #[cfg(not(feature = "rocketmq"))]
+    Err(crate::again::with("rocketmq"))
+}
+
+fn service_arena(broker: Broker) -> Ended<Box<dyn Arena>> {
+    if broker != Broker::Kafka {
+        return Err(Failure::usage("--what service needs kafka"));
+    }
+    #[cfg(feature = "service")]
+    return Ok(Box::new(service::open(&contest::address(broker)?)));
+    #[cfg(not(feature = "service"))]
+    Err(crate::again::with("service"))
 }
 
 /// How long a run may take: ten times what the slowest mode needs, and time to join a group.

@@ -16,7 +16,7 @@ use crate::outcome::{Ended, Failure};
 
 pub(super) const JAVA: &str = "Confluent Parallel Consumer, KEY";
 pub(super) const OURS: &str = "Keylane, key-sharded";
-const PARTITIONS: u32 = 8;
+pub(super) const PARTITIONS: u32 = 8;
 const KEYS: u32 = 1_000;
 /// The top key of a thousand has 13 % of the messages.
 const SKEW: f64 = 1.0;
@@ -67,7 +67,7 @@ impl Arena for Kafka {
             return Ok(topic.clone());
         }
         let topic = self.empty_topic(setting.queues)?;
-        self.write(&topic, setting)?;
+        self.write(&topic, setting, |_| PAYLOAD.to_vec())?;
         self.topics.insert(written, topic.clone());
         Ok(topic)
     }
@@ -108,12 +108,19 @@ impl Kafka {
     }
 
     /// A key's messages are in one partition, the one that Java's producer would choose too.
-    fn write(&self, topic: &str, setting: &Setting) -> Ended {
+    /// `payload` gets the number of the key.
+    pub(super) fn write(
+        &self,
+        topic: &str,
+        setting: &Setting,
+        payload: impl Fn(u64) -> Vec<u8>,
+    ) -> Ended {
         let (producer, keys) = (self.producer()?, contest::keys(setting));
         let mut drawn = Prng::new(1);
         for _ in 0..setting.messages {
-            let key = Keys::name(keys.pick(drawn.next_u64()));
-            let record = Record::to(topic).key(&key).payload(&PAYLOAD);
+            let number = keys.pick(drawn.next_u64());
+            let (key, payload) = (Keys::name(number), payload(number));
+            let record = Record::to(topic).key(&key).payload(&payload);
             producer.send(record).map_err(failed("send"))?;
         }
         producer.flush(FLUSH).map_err(failed("send"))

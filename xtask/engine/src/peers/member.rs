@@ -9,12 +9,15 @@ use keylane::{Consumer, Outcome, listen};
 use keylane_source::Source;
 use keylane_testkit::workload::Work;
 
-use super::tally::Tally;
+use super::tally::{Tally, Total};
 use super::timed::Notes;
 use super::{Printed, measured};
 use crate::brokers::Broker;
 use crate::flags::Mode;
 use crate::outcome::{Ended, Failure};
+
+#[cfg(feature = "service")]
+mod service;
 
 const STOP_WITHIN: Duration = Duration::from_secs(10);
 
@@ -45,10 +48,18 @@ pub(crate) struct MemberFlags {
     /// After so many seconds it ends, finished or not
     #[arg(long)]
     seconds: u64,
+    /// Runs the README's service, which ignores --mode and --threads
+    #[cfg(feature = "service")]
+    #[arg(long)]
+    service: bool,
 }
 
 /// The task.
 pub(crate) fn run(flags: &MemberFlags) -> Ended {
+    #[cfg(feature = "service")]
+    if flags.service {
+        return service::run(flags);
+    }
     let (tally, all) = Tally::new(flags.queues, flags.messages);
     let tally = Arc::new(tally);
     let work = match flags.work {
@@ -91,6 +102,10 @@ pub(crate) fn run(flags: &MemberFlags) -> Ended {
         }
         _ => {}
     }
+    print(total, cpu_s, waits_us)
+}
+
+fn print(total: Total, cpu_s: f64, waits_us: Vec<u64>) -> Ended {
     let printed = Printed {
         delivered: total.delivered,
         elapsed_s: total.elapsed.as_secs_f64(),

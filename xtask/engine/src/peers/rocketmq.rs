@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use keylane_rocketmq::{Client, Config, Error, Outgoing, RocketMqSource};
-use keylane_source::{Message, Offset, Source};
+use keylane_source::{Message, Offset, QueueId, Source};
 
 use super::report::OURS;
 use super::{Arena, Entry, Setting, contest, unique_name};
@@ -18,7 +18,7 @@ const JAVA: &str = "Java, MessageListenerOrderly";
 const MODES: [Mode; 2] = [Mode::QueueLocked, Mode::KeySharded];
 /// The same for all: many more than there are queues.
 const THREADS: u32 = 64;
-const KEYS: u32 = 10_000;
+pub(super) const KEYS: u32 = 10_000;
 /// Messages that are sent in one request.
 const BATCH: usize = 500;
 
@@ -29,7 +29,7 @@ pub(super) struct RocketMq {
     topics: HashMap<(u32, u64), String>,
 }
 
-fn failed(doing: &str) -> impl Fn(Error) -> Failure {
+pub(super) fn failed(doing: &str) -> impl Fn(Error) -> Failure {
     move |error| Failure::other(format!("RocketMQ: {doing}"), error)
 }
 
@@ -84,38 +84,53 @@ impl Arena for RocketMq {
         if let Some(mode) = ours {
             return contest::keylane(Broker::Rocketmq, &self.address, mode, entry);
         }
-        let Entry { setting, topic, group, within } = entry;
-        let mut java = Command::new("java");
-        // Its logs would go into the user's own folder.
-        let home = crate::folders::target_folder().join("peers");
-        java.arg(format!("-Duser.home={}", home.display()));
-        java.args(["-cp", class_path, "peer.OrderlyPeer", &self.address, topic, group]);
-        java.args([setting.messages.to_string(), setting.threads.to_string()]);
-        java.args([setting.work.as_micros().to_string(), within.as_secs().to_string()]);
-        java
+        java(class_path, "peer.OrderlyPeer", &self.address, entry)
     }
+}
+
+/// A Java client, with the arguments that all of them take.
+pub(super) fn java(class_path: &str, class: &str, address: &str, entry: &Entry<'_>) -> Command {
+    let Entry { setting, topic, group, within } = entry;
+    let mut java = Command::new("java");
+    // Its logs would go into the user's own folder.
+    let home = crate::folders::target_folder().join("peers");
+    java.arg(format!("-Duser.home={}", home.display()));
+    java.args(["-cp", class_path, class, address, topic, group]);
+    java.args([setting.messages.to_string(), setting.threads.to_string()]);
+    java.args([setting.work.as_micros().to_string(), within.as_secs().to_string()]);
+    java
 }
 
 impl RocketMq {
     fn write(&self, topic: &str, setting: &Setting) -> Ended {
         let route = self.client.create_topic(topic, setting.queues);
         let route = route.map_err(failed("create the topic"))?;
-        let workload = contest::workload(setting, topic);
-        for queue in route.readable() {
-            let mut messages = (0..workload.messages_of(queue.index()))
-                .filter_map(Offset::new)
-                .map(|offset| outgoing(&workload.message(*queue, offset)))
-                .peekable();
-            while messages.peek().is_some() {
-                let batch: Vec<Outgoing> = messages.by_ref().take(BATCH).collect();
-                self.client.send_batch(*queue, &batch).map_err(failed("send"))?;
-            }
-        }
-        Ok(())
+        fill(&self.client, route.readable(), setting, Outgoing::key)
     }
 }
 
-fn outgoing(message: &Message) -> Outgoing {
-    let key = String::from_utf8_lossy(message.key().unwrap_or_default()).into_owned();
-    Outgoing::new(message.payload_bytes().cloned().unwrap_or_default()).key(key)
+/// Writes a setting's messages to the queues of one topic. `with_key` chooses the key's properties.
+pub(super) fn fill(
+    client: &Client,
+    queues: &[QueueId],
+    setting: &Setting,
+    with_key: fn(Outgoing, String) -> Outgoing,
+) -> Ended {
+    let outgoing = |message: Message| {
+        let key = String::from_utf8_lossy(message.key().unwrap_or_default()).into_owned();
+        with_key(Outgoing::new(message.payload_bytes().cloned().unwrap_or_default()), key)
+    };
+    let Some(first) = queues.first() else { return Ok(()) };
+    let workload = contest::workload(setting, first.topic());
+    for queue in queues {
+        let mut messages = (0..workload.messages_of(queue.index()))
+            .filter_map(Offset::new)
+            .map(|offset| outgoing(workload.message(*queue, offset)))
+            .peekable();
+        while messages.peek().is_some() {
+            let batch: Vec<Outgoing> = messages.by_ref().take(BATCH).collect();
+            client.send_batch(*queue, &batch).map_err(failed("send"))?;
+        }
+    }
+    Ok(())
 }
