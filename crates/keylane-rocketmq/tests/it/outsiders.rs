@@ -1,6 +1,8 @@
 //! Another consumer reads this member's queues without their locks, as a gRPC consumer does.
 
 use std::process::{Child, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use keylane::{Consumer, Message, Outcome, listen};
@@ -79,7 +81,8 @@ impl Drop for Killed {
     }
 }
 
-/// The member connects directly, so no member list shows the gRPC consumer.
+/// The member connects directly, so no member list shows the gRPC consumer. That consumer's offsets
+/// show only when it is ahead of the member, so the member's handler fails while it runs.
 #[test]
 fn real_broker_a_grpc_fifo_consumer_in_the_group_is_a_problem() {
     let test = "a_grpc_fifo_consumer_in_the_group";
@@ -91,8 +94,13 @@ fn real_broker_a_grpc_fifo_consumer_in_the_group_is_a_problem() {
     let real = real::real_at(cluster.address(), 2);
     real.configure_group(&json!({"groupName": real.group, "consumeMessageOrderly": true}));
     let config = Config::new([cluster.address()], &real.group).subscribe(&real.topic, "*");
-    let member = Consumer::builder(RocketMqSource::new(config).unwrap());
-    let member = member.start(listen::each(|_: &Message, _| Ok(Outcome::Done))).unwrap();
+    let config = config.check_every(Duration::from_millis(200));
+    let is_failing = Arc::new(AtomicBool::new(false));
+    let fails = Arc::clone(&is_failing);
+    let listener = listen::each(move |_: &Message, _| {
+        if fails.load(Ordering::Relaxed) { Err("down".into()) } else { Ok(Outcome::Done) }
+    });
+    let member = Consumer::builder(RocketMqSource::new(config).unwrap()).start(listener).unwrap();
     let produce = || {
         for queue in real.route.readable() {
             real.send(*queue, &[Outgoing::new("x").sharding_key(queue.to_string())]);
@@ -108,9 +116,10 @@ fn real_broker_a_grpc_fifo_consumer_in_the_group_is_a_problem() {
         produce();
         assert!(!is_reported());
         let succeeded = member.metrics().succeeded;
-        if succeeded >= 600 { Ok(()) } else { Err(succeeded.to_string()) }
+        if succeeded >= 200 { Ok(()) } else { Err(succeeded.to_string()) }
     });
 
+    is_failing.store(true, Ordering::Relaxed);
     let mut java = apache::java(&class_path, "peer.FifoPeer");
     java.args([&grpc_address(&cluster.proxy()).unwrap(), &real.topic, &real.group]);
     java.args(["1000000", "4", "0", "300", "false"]).stdout(Stdio::null());
