@@ -87,6 +87,17 @@ impl Queues {
         }
     }
 
+    /// A poll can have a commit's result before the loss of its queue. No commit may follow that result.
+    pub(super) fn note_losses(&mut self, events: &[SourceEvent]) {
+        for event in events {
+            if let SourceEvent::Lost { queue } = event
+                && let Some(&slot) = self.slots.get(queue)
+            {
+                self.all[slot].abandon_split();
+            }
+        }
+    }
+
     /// Makes a slot for a queue, and the shard that it needs where each queue has one.
     fn add(&mut self, id: QueueId, turn: &mut Turn<'_>) -> usize {
         let slot = self.all.len();

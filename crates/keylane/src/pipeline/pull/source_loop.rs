@@ -203,6 +203,7 @@ impl SourceLoop {
         let backs_off = self.polled(source, polled, now).filter(|_| events.is_empty());
         let is_full = self.is_full(events);
         let (queues, mut turn) = self.turn(source, now);
+        queues.note_losses(events);
         for event in events.drain(..) {
             queues.handle(event, &mut turn);
         }

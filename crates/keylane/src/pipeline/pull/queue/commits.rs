@@ -163,6 +163,11 @@ impl Queue {
         }
     }
 
+    /// The rest of a split commit is not sent when its first part is stored.
+    pub(in crate::pipeline) fn abandon_split(&mut self) {
+        self.is_split = false;
+    }
+
     /// The broker may have forgotten what it has acknowledged.
     pub(in crate::pipeline) fn doubt_commit(&mut self) {
         if matches!(self.state, State::Reading(_)) {
