@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{CommitTag, Offset, Position, QueueId, Source, SourceEvent, Watermark};
 
-use crate::config::{CircuitBreaker, Config, FlowConfig, Rate, RouteBy};
+use crate::config::{CircuitBreaker, Config, FlowConfig, Rate, RouteBy, Tenants};
 use crate::listener::IntoListener;
 use crate::pipeline::execute::shard_thread::ShardThread;
 use crate::pipeline::execute::worker::Look;
@@ -35,6 +35,9 @@ pub enum Options {
     KeyRate,
     /// Only `route_by`, which returns the message's key.
     RouteBy,
+    /// As the README's service: breaker and timeout, with a key and a tenant from the payload. The
+    /// payload has to start with the key, whose last two bytes are the tenant.
+    Tenants,
 }
 
 /// The whole engine on the caller's thread: the source thread's turn, then each shard's.
@@ -59,7 +62,7 @@ impl<S: Source> Inline<S> {
         options: Options,
         listener: impl IntoListener,
     ) -> Self {
-        let has_breaker = matches!(options, Options::Breaker | Options::KeyRate);
+        let has_breaker = matches!(options, Options::Breaker | Options::KeyRate | Options::Tenants);
         let flow = FlowConfig {
             circuit_breaker: has_breaker.then(CircuitBreaker::default),
             call_timeout: has_breaker.then(|| Duration::from_secs(10)),
@@ -68,8 +71,18 @@ impl<S: Source> Inline<S> {
         };
         let hasher = ahash::RandomState::with_seeds(1, 2, 3, 4);
         let route_by: RouteBy = Arc::new(|message| Ok(message.key_bytes().cloned()));
+        let part = |range: std::ops::Range<usize>| {
+            move |it: &keylane_source::Message| {
+                Ok(it.payload_bytes().map(|it| it.slice(range.clone())))
+            }
+        };
         let config = Config {
-            route_by: (options == Options::RouteBy).then_some(route_by),
+            route_by: match options {
+                Options::RouteBy => Some(route_by),
+                Options::Tenants => Some(Arc::new(part(0..12))),
+                _ => None,
+            },
+            tenants: (options == Options::Tenants).then(|| Tenants::by(part(10..12))),
             shards,
             flow,
             in_flight_max: in_flight,

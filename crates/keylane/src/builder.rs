@@ -200,7 +200,8 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// Sets how long a batch that is not full waits for more messages. Default: not at all; at most
     /// 1 h.
     ///
-    /// This adds latency to every partial batch.
+    /// This adds latency to every partial batch. Without it, an async batch still waits up to 20 ms
+    /// while about 128 others are running, because further small ones would only queue downstream.
     pub fn linger(mut self, linger: Duration) -> Self {
         self.config.linger = linger;
         self

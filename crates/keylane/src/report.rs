@@ -21,7 +21,7 @@ enum Shown {
 }
 
 impl ShownKey {
-    pub(crate) fn new(key: Option<&Bytes>, hide: bool) -> Self {
+    pub(crate) fn new(key: Option<&[u8]>, hide: bool) -> Self {
         Self(match key {
             None => Shown::None,
             Some(_) if hide => Shown::Hidden,

@@ -22,6 +22,11 @@ impl Scenario {
             }
         };
         let latency = random.time(MS, 2 * SECOND);
+        // A separate generator, so that the other draws of a seed stay the same.
+        let variant = &mut Random::new(seed ^ 0x313D);
+        let is_instant =
+            product == Product::Service && kind == Kind::AsyncEach && variant.chance(0.4);
+        let latency = if is_instant { Duration::ZERO } else { latency };
         let rate: f64 = random.pick(&[0.5, 2.0, 2.0, 5.0, 5.0, 20.0]);
         let rate = rate.min(BUSY_WORKERS / latency.as_secs_f64());
         let mut scenario = Self {
@@ -31,6 +36,7 @@ impl Scenario {
             has_metadata: random.chance(0.8),
             tenants: random.pick(&[0, 1, 5, 20, 20, 500, 10_000]),
             is_skewed: random.chance(0.7),
+            mixes_batches: variant.chance(0.5),
             keys: random.pick(&[50, 200, 4_000]),
             rate,
             backlog: whole(rate * random.pick(&[0.0, 0.0, 10.0])),

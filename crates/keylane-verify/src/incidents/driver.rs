@@ -150,6 +150,7 @@ impl Driver {
         world.is_aborting = false;
         world.lease = None;
         world.known_slow.clear();
+        world.slow_call_ends.clear();
         drop(world);
         let receiver = Receiver::new(&self.scenario, &self.world, seed);
         let runtime = Runtime::default();

@@ -1,4 +1,7 @@
-//! The fixed scenarios: incidents that have harmed healthy messages in a release.
+//! The fixed scenarios: incidents that have harmed healthy messages in a release, or that seeds rarely
+//! draw.
+
+use std::time::Duration;
 
 use super::scenario::{Incident, MS, NEVER, Product, SECOND, Scenario, What, Who};
 use crate::config::{Config, Rate};
@@ -25,6 +28,8 @@ const EXAMPLES: &[fn() -> Scenario] = &[
     tenant_is_down_for_an_hour,
     outage_with_a_long_retry_after,
     crashes_expire_behind_a_stuck_key,
+    mixed_batches_beside_a_hanging_tenant,
+    instant_calls_beside_a_hanging_tenant,
 ];
 
 /// Seed 1 is the first one.
@@ -40,6 +45,7 @@ fn service(incidents: impl IntoIterator<Item = Incident>) -> Scenario {
         has_metadata: true,
         tenants: 0,
         is_skewed: false,
+        mixes_batches: false,
         keys: 200,
         rate: 30.0,
         backlog: 0,
@@ -204,4 +210,30 @@ fn crashes_expire_behind_a_stuck_key() -> Scenario {
         length: 170 * SECOND,
         ..service(kills.into_iter().chain([stuck]))
     }
+}
+
+/// Batches linger, so that nearly all of them have several tenants.
+fn mixed_batches_beside_a_hanging_tenant() -> Scenario {
+    let incidents = [Incident::new(What::Hangs(30 * SECOND), Who::Tenants(0..1), 5..100)];
+    let options = |config: &mut Config| {
+        config.shards = 2;
+        config.linger = 200 * MS;
+    };
+    Scenario {
+        kind: Kind::AsyncBatches,
+        tenants: 50,
+        mixes_batches: true,
+        length: 180 * SECOND,
+        options: Some(options),
+        ..service(incidents)
+    }
+}
+
+/// The flood's first calls bypass fair queuing. It has more keys than the service has futures.
+fn instant_calls_beside_a_hanging_tenant() -> Scenario {
+    let incidents = [
+        Incident::new(What::Hangs(30 * SECOND), Who::Tenants(0..1), 20..60),
+        Incident::new(What::Floods(1_500), Who::Tenants(0..1), 20..21),
+    ];
+    Scenario { tenants: 11, backlog: 2_000, latency: Duration::ZERO, ..service(incidents) }
 }

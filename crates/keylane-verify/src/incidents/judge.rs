@@ -45,9 +45,12 @@ pub(super) fn compare(scenario: &Scenario, run: &World, control: &World) -> Verd
     }
     let fatal_key = run.records.iter().find(|it| it.is_fatal).map(|it| (it.tenant, it.key));
     let stragglers = tenants_that_count_as_slow(scenario, run);
+    let delayed = run.records.iter().filter(|record| record.was_in_slow_batch);
+    let delayed_keys: BTreeSet<_> = delayed.map(|record| (record.tenant, record.key)).collect();
     let is_healthy = |record: &Record| {
         let is_concerned = scenario.has(|incident| concerns(incident, record))
-            || stragglers.contains(&record.tenant);
+            || stragglers.contains(&record.tenant)
+            || delayed_keys.contains(&(record.tenant, record.key));
         !record.is_undecodable && !is_concerned && Some((record.tenant, record.key)) != fatal_key
     };
     let pairs = run.records.iter().zip(&control.records).filter(|(record, _)| is_healthy(record));

@@ -37,7 +37,8 @@ impl Options {
         config.failure.give_up_after = scenario.give_up_after.or(config.failure.give_up_after);
         if scenario.tenants > 0 {
             let tenant = |message: &Message| Ok(message.key_bytes().map(|key| key.slice(..4)));
-            config.tenants = Some(Tenants::by(tenant).version(1));
+            config.tenants =
+                Some(Tenants::by(tenant).version(1).mix_batches(scenario.mixes_batches));
         }
         if let Some(change) = scenario.options {
             change(config);

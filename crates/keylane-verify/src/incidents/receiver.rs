@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use keylane_source::Message;
 use parking_lot::Mutex;
 
-use super::scenario::{MS, NEVER, Scenario, What, Who};
+use super::scenario::{Incident, MS, NEVER, SECOND, Scenario, What, Who};
 use super::world::{Record, SharedWorld, World};
 use crate::downstream::driver::Kind;
 use crate::downstream::runtime::Runtime;
@@ -92,8 +92,8 @@ impl Receiver {
         let world = &mut *self.world.0.lock();
         let state = &mut *self.state.lock();
         let instance = u32::try_from(state.random.below(1 << 30)).expect("it is below");
-        let usual =
-            self.scenario.latency.mul_f64(state.random.between(50, 150) as f64 / 100.0).max(MS);
+        let usual = self.scenario.latency.mul_f64(state.random.between(50, 150) as f64 / 100.0);
+        let usual = if usual.is_zero() { usual } else { usual.max(MS) };
         if world.lease.is_some_and(|until| world.now >= until) {
             world.wrong("G2: a call starts after the lease has expired".to_owned());
         }
@@ -109,7 +109,7 @@ impl Receiver {
                 Some(_) => MS,
                 None => usual,
             };
-            if own > usual && own >= 8 * self.scenario.latency {
+            if own > usual.max(MS) && own >= 8 * self.scenario.latency {
                 slow_tenant = Some(record.tenant);
             }
             duration = duration.max(own);
@@ -122,11 +122,37 @@ impl Receiver {
             self.check_threads(tenant, state, world);
         }
         let end = world.now + duration;
+        if let Some(tenant) = slow_tenant.filter(|_| self.scenario.has_mixed_batches()) {
+            self.check_slow_batch(tenant, messages, end.min(world.now + TIMEOUT), world);
+        }
         for message in messages {
             let number = world.number(message.queue(), message.offset());
             world.records[number as usize].calls.push(world.now..end.min(world.now + TIMEOUT));
         }
         Request { number: world.calls, start: world.now, end, ends_at: world.start + end, instance }
+    }
+
+    /// *Served*, with mixed batches: a tenant that stays slow delays others only until its first slow
+    /// call has ended.
+    fn check_slow_batch(
+        &self,
+        tenant: u32,
+        messages: &[Message],
+        end: Duration,
+        world: &mut World,
+    ) {
+        let numbers: Vec<_> =
+            messages.iter().map(|it| world.number(it.queue(), it.offset()) as usize).collect();
+        let is_mixed = numbers.iter().any(|number| world.records[*number].tenant != tenant);
+        for number in numbers {
+            world.records[number].was_in_slow_batch |= is_mixed;
+        }
+        // Between two incidents, the tenant may recover.
+        let [Incident { who: Who::Tenants(_), .. }] = self.scenario.incidents[..] else { return };
+        let known_from = *world.slow_call_ends.entry(tenant).or_insert(end);
+        if is_mixed && world.now > known_from + SECOND {
+            world.wrong(format!("Served: tenant {tenant} is known to be slow, and shares a batch"));
+        }
     }
 
     /// *Served*, on threads: tenants that are known to be slow leave a third of them to the others.

@@ -27,13 +27,14 @@ pub(super) struct Scenario {
     pub(super) tenants: u32,
     /// The tenants have Zipf sizes instead of equal ones.
     pub(super) is_skewed: bool,
+    pub(super) mixes_batches: bool,
     /// For each tenant.
     pub(super) keys: u32,
     /// Messages per second.
     pub(super) rate: f64,
     /// The messages that wait at the start.
     pub(super) backlog: u32,
-    /// The mean duration of a healthy call.
+    /// The mean duration of a healthy call. With zero, calls can bypass fair queuing.
     pub(super) latency: Duration,
     /// Messages arrive until shortly before this time.
     pub(super) length: Duration,
@@ -140,6 +141,10 @@ impl Scenario {
 
     pub(super) fn is_async(&self) -> bool {
         matches!(self.kind, Kind::AsyncEach | Kind::AsyncBatches)
+    }
+
+    pub(super) fn has_mixed_batches(&self) -> bool {
+        self.mixes_batches && matches!(self.kind, Kind::Batches | Kind::AsyncBatches)
     }
 
     pub(super) fn has(&self, is_it: impl Fn(&Incident) -> bool) -> bool {

@@ -36,6 +36,8 @@ pub(super) struct Record {
     pub(super) succeeded_at: Option<Duration>,
     pub(super) dead_lettered_at: Option<Duration>,
     pub(super) failures: u32,
+    /// It was in a mixed batch with a message that was slow or hung.
+    pub(super) was_in_slow_batch: bool,
     /// The times of its calls, as long as each would take in a process that lives on.
     pub(super) calls: Vec<Range<Duration>>,
 }
@@ -106,6 +108,8 @@ pub(super) struct World {
     pub(super) lease: Option<Duration>,
     /// The tenants of which a slow call has ended in this process.
     pub(super) known_slow: BTreeSet<u32>,
+    /// When the first call ends that a tenant has made slow in this process.
+    pub(super) slow_call_ends: BTreeMap<u32, Duration>,
     pub(super) samples: Vec<Sample>,
     /// What the run itself has found to be wrong.
     pub(super) violation: Option<String>,
@@ -148,6 +152,7 @@ impl World {
             is_aborting: false,
             lease: None,
             known_slow: BTreeSet::new(),
+            slow_call_ends: BTreeMap::new(),
             samples: Vec::new(),
             violation: None,
             calls: 0,

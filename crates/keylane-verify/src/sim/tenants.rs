@@ -1,12 +1,14 @@
 //! Draws tenants and rules, changes the rules at run time, and checks what both promise.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
 
 use bytes::Bytes;
 use keylane_source::{Message, Offset, QueueId};
 use keylane_testkit::guarantee::{CallId, Lane, MemberId};
 
 use super::broker::position;
+use super::faults::Faults;
 use super::plan::{MS, Plan, SECOND};
 use super::process::Process;
 use super::random::Random;
@@ -33,13 +35,14 @@ pub(super) struct Tenancy {
     is_down: bool,
     limits: Limits,
     holds: bool,
+    mixes_batches: bool,
     rules: f64,
 }
 
 /// What is observed of one process.
 #[derive(Default)]
 pub(super) struct TenantNotes {
-    calls: HashMap<CallId, u64>,
+    calls: HashMap<CallId, BTreeSet<u64>>,
     rules: Vec<Rule>,
     /// The highest end of any rule that it has had.
     ends: HashMap<QueueId, u64>,
@@ -115,13 +118,35 @@ impl Plan {
             limits,
             holds: random.chance(0.3),
             rules: random.pick(&[0.0, 0.002, 0.02]),
+            mixes_batches: Random::new(seed ^ 0x313D).chance(0.5),
         };
         (self.options.rules, self.calls_max) = (Some(Vec::new()), None);
         self.tenancy.is_down &= !self.routes && self.orderly.is_none() && self.tenancy.tenants > 1;
-        if self.tenancy.is_down {
+        if seed % 4 == 1 && self.orderly.is_none() {
+            self.make_calls_cheap();
+        } else if self.tenancy.is_down {
             self.take_tenant_down(random);
         }
         self
+    }
+
+    /// Calls bypass fair queuing, and return to it now and then.
+    fn make_calls_cheap(&mut self) {
+        self.per_message = true;
+        self.call = (Duration::from_micros(1), Duration::from_micros(5));
+        self.ready_futures = 0.99;
+        self.tenancy.is_down = false;
+        self.tenancy.limits = self.tenancy.limits.concurrency(None).rate(None);
+        self.tenancy.rules /= 10.0;
+        let options = &mut self.options;
+        options.batch_max = options.batch_max.max(5);
+        options.fetch_max = options.fetch_max.max(20);
+        options.in_flight_max = options.in_flight_max.max(30);
+        let Faults { slow, hang, fail, panic, retry_after, ticket, slow_start, starves, .. } =
+            &mut self.faults;
+        for fault in [slow, hang, fail, panic, retry_after, ticket, slow_start, starves] {
+            *fault /= 20.0;
+        }
     }
 
     /// Its keys are too many for the commit metadata, and its queues change their owner often.
@@ -155,13 +180,13 @@ impl Plan {
         };
         config.tenants = tenancy.version(member).map(|version| {
             let tenants = Tenants::by(function).version(version).limits(tenancy.limits);
-            tenants.hold_on_try_later(tenancy.holds)
+            tenants.hold_on_try_later(tenancy.holds).mix_batches(tenancy.mixes_batches)
         });
     }
 }
 
 impl World {
-    /// A call has one tenant, and that stays within its limit.
+    /// A batch has one tenant unless mixing is on, and each tenant stays within its limit.
     pub(super) fn check_tenant(&mut self, member: MemberId, call: CallId, message: &Message) {
         let tenancy = self.plan.tenancy;
         let is_down = tenancy.is_down && number(message).is_multiple_of(tenancy.tenants);
@@ -172,11 +197,16 @@ impl World {
         }
         let tenant = tenancy.of(member, message).unwrap_or(u64::MAX);
         let desk = &mut self.desks[member.0 as usize];
-        let is_mixed = *desk.tenants.calls.entry(call).or_insert(tenant) != tenant;
+        let of_call = desk.tenants.calls.entry(call).or_default();
+        of_call.insert(tenant);
+        // A listener of single messages cannot tell which of them share a call.
+        let may_mix =
+            self.plan.orderly.is_none() && (self.plan.per_message || tenancy.mixes_batches);
+        let is_mixed = of_call.len() > 1 && !may_mix;
         let tickets = self.tickets.iter().filter(|it| it.member == member).map(|it| it.call);
         let mut open: Vec<_> =
             desk.calls.values().map(|it| it.id).chain(tickets).chain([call]).collect();
-        open.retain(|it| desk.tenants.calls.get(it) == Some(&tenant));
+        open.retain(|it| desk.tenants.calls.get(it).is_some_and(|all| all.contains(&tenant)));
         open.sort_unstable_by_key(|it| it.0);
         open.dedup();
         if is_mixed || tenancy.limits.concurrency.flatten().is_some_and(|most| open.len() > most) {

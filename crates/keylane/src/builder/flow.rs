@@ -85,8 +85,9 @@ impl<S, M> ConsumerBuilder<S, M> {
     /// mode.
     ///
     /// Tenants share the workers by listener time, and each has its own [limits](crate::Limits) and
-    /// circuit breaker. A call, and so a batch, has messages of one tenant. A key keeps its order
-    /// even if its messages name several tenants.
+    /// circuit breaker. A batch has messages of one tenant, unless you
+    /// [mix batches](Tenants::mix_batches). A key keeps its order even if its messages name several
+    /// tenants.
     ///
     /// The consumer is fair among the messages that it has read, so it reads past a tenant's
     /// backlog: into memory up to about half of `in_flight_bytes_max`, and further with `spill`.

@@ -94,11 +94,11 @@ impl Rule {
     pub(crate) fn covers(
         &self,
         message: &Message,
-        key: Option<&Bytes>,
+        key: Option<&[u8]>,
         tenant: Option<&Bytes>,
     ) -> bool {
         let is_subject = match &self.subject {
-            Subject::Key(name) => key == Some(name),
+            Subject::Key(name) => key == Some(&name[..]),
             Subject::Tenant(name) => tenant == Some(name),
         };
         let queue = message.queue();

@@ -29,6 +29,7 @@ pub struct Tenants {
     pub(crate) version: Option<u64>,
     pub(crate) limits: Limits,
     pub(crate) holds_on_try_later: bool,
+    pub(crate) mixes_batches: bool,
 }
 
 impl Tenants {
@@ -41,7 +42,7 @@ impl Tenants {
         name: impl Fn(&Message) -> Result<Option<Bytes>, BoxError> + Send + Sync + 'static,
     ) -> Self {
         let (name, limits) = (Arc::new(name), Limits::default());
-        Self { name, version: None, limits, holds_on_try_later: false }
+        Self { name, version: None, limits, holds_on_try_later: false, mixes_batches: false }
     }
 
     /// Makes each topic a tenant, so that [weights](Limits::weight) set priorities between topics.
@@ -74,6 +75,18 @@ impl Tenants {
     #[must_use]
     pub fn hold_on_try_later(mut self, holds: bool) -> Self {
         self.holds_on_try_later = holds;
+        self
+    }
+
+    /// Lets a batch have messages of several tenants. Default: `false`, so many small tenants mean
+    /// small batches. It has no effect on listeners of single messages and on orderly listeners.
+    ///
+    /// Each tenant is charged its part of the call's time, and its limits still apply. A tenant that
+    /// fails or is slow gets batches of its own until it has recovered. If a mixed batch fails as a
+    /// whole, its messages are retried singly, and only those calls count for a tenant's breaker.
+    #[must_use]
+    pub fn mix_batches(mut self, mixes: bool) -> Self {
+        self.mixes_batches = mixes;
         self
     }
 }

@@ -38,7 +38,9 @@ use std::time::{Duration, Instant};
 use keylane_source::QueueId;
 
 mod admit;
+mod billing;
 mod by_tenant;
+mod bypass;
 mod call;
 mod census;
 mod clearance;
@@ -112,6 +114,8 @@ pub(crate) struct ShardSettings {
     /// Other threads steal its work during long calls.
     pub(crate) is_helped: bool,
     pub(crate) linger: Duration,
+    /// With this many running calls, a partial batch lingers even if `linger` is zero.
+    pub(crate) crowded_from: usize,
     pub(crate) failure: FailurePolicy,
     pub(crate) refused: Refused,
     pub(crate) has_sink: bool,

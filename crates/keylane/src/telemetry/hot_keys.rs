@@ -10,6 +10,7 @@
 //! grows with the number of concurrent calls, because a key that is never idle has only one of them.
 //! A key is reported with the time charged since it entered the table, so none is blamed for another's.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -101,7 +102,7 @@ impl HotKeys {
         &mut self,
         took: Duration,
         now: Instant,
-        key: impl FnOnce() -> Option<&'a Bytes>,
+        key: impl FnOnce() -> Option<&'a [u8]>,
     ) {
         self.uncharged += took;
         if self.uncharged < self.enough {
@@ -128,7 +129,7 @@ impl HotKeys {
     pub(crate) fn last_minute(
         &self,
         now: Instant,
-    ) -> impl Iterator<Item = (Option<&Bytes>, Duration)> {
+    ) -> impl Iterator<Item = (Option<&[u8]>, Duration)> {
         let passed =
             self.since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since));
         // Of the window before, so much is still in the last minute; of this one, all or nothing.
@@ -141,7 +142,7 @@ impl HotKeys {
 }
 
 impl Window {
-    fn charge(&mut self, key: Option<&Bytes>, time: Duration) {
+    fn charge(&mut self, key: Option<&[u8]>, time: Duration) {
         let Some(key) = key.map(start) else {
             self.keyless += time;
             return;
@@ -168,25 +169,25 @@ impl Window {
         });
     }
 
-    fn iter(&self) -> impl Iterator<Item = (Option<&Bytes>, Duration)> {
-        let keys = self.keys.iter().map(|(key, charged)| (Some(key), charged.time));
+    fn iter(&self) -> impl Iterator<Item = (Option<&[u8]>, Duration)> {
+        let keys = self.keys.iter().map(|(key, charged)| (Some(&key[..]), charged.time));
         keys.chain([(None, self.keyless)])
     }
 }
 
 /// The part of a key that is kept.
-fn start(key: &Bytes) -> &[u8] {
+fn start(key: &[u8]) -> &[u8] {
     &key[..key.len().min(KEY_MAX)]
 }
 
-fn is_same(kept: Option<&Bytes>, key: Option<&Bytes>) -> bool {
+fn is_same(kept: Option<&[u8]>, key: Option<&[u8]>) -> bool {
     kept.map(start) == key.map(start)
 }
 
 /// The time that one of the keys took.
 pub(crate) fn time_of<'a>(
-    key: Option<&Bytes>,
-    charged: impl Iterator<Item = (Option<&'a Bytes>, Duration)>,
+    key: Option<&[u8]>,
+    charged: impl Iterator<Item = (Option<&'a [u8]>, Duration)>,
 ) -> Duration {
     let its_own = charged.filter(|(other, _)| is_same(*other, key));
     its_own.map(|(_, time)| time).sum::<Duration>().min(WINDOW)
@@ -195,18 +196,21 @@ pub(crate) fn time_of<'a>(
 /// The hottest keys of all shards, the hottest first. A key may be in several: in the modes without
 /// an order over all queues.
 pub(crate) fn hottest<'a>(
-    charged: impl Iterator<Item = (Option<&'a Bytes>, Duration)>,
+    charged: impl Iterator<Item = (Option<&'a [u8]>, Duration)>,
     hide_keys: bool,
 ) -> Vec<HotKey> {
-    let mut keys: HashMap<Option<&[u8]>, (Option<&Bytes>, Duration)> = HashMap::new();
+    let mut keys: HashMap<Option<&[u8]>, Duration, ahash::RandomState> = HashMap::default();
     for (key, time) in charged {
-        keys.entry(key.map(start)).or_insert((key, Duration::ZERO)).1 += time;
+        *keys.entry(key.map(start)).or_default() += time;
     }
-    let mut keys: Vec<_> = keys.into_values().filter(|(_, time)| *time >= CHARGE).collect();
-    keys.sort_by(|(key, time), (other, less)| less.cmp(time).then_with(|| key.cmp(other)));
-    keys.truncate(REPORTED);
-    let shown = |(key, time): (Option<&Bytes>, Duration)| HotKey {
-        key: ShownKey::new(key.map(|key| key.slice(..start(key).len())).as_ref(), hide_keys),
+    let mut keys: Vec<_> = keys.into_iter().filter(|(_, time)| *time >= CHARGE).collect();
+    if keys.len() > REPORTED {
+        keys.select_nth_unstable_by_key(REPORTED, |&(key, time)| (Reverse(time), key));
+        keys.truncate(REPORTED);
+    }
+    keys.sort_unstable_by_key(|&(key, time)| (Reverse(time), key));
+    let shown = |(key, time): (Option<&[u8]>, Duration)| HotKey {
+        key: ShownKey::new(key, hide_keys),
         busy: time.min(WINDOW),
     };
     keys.into_iter().map(shown).collect()

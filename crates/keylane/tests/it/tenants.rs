@@ -11,6 +11,7 @@ use keylane_testkit::script::Script;
 
 use crate::support::*;
 
+mod batches;
 mod restarts;
 
 fn keys(tenant: &'static str, count: u64) -> impl Iterator<Item = String> {

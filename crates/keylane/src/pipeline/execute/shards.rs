@@ -116,7 +116,7 @@ impl Shards {
 
     /// The listener time that a key took in the last minute, in this shard.
     pub(crate) fn key_busy(&self, shard: usize, key: Option<&Bytes>, now: Instant) -> Duration {
-        time_of(key, self.cells[shard].shard.lock().hot_keys(now))
+        time_of(key.map(AsRef::as_ref), self.cells[shard].shard.lock().hot_keys(now))
     }
 
     /// Wakes every shard.

@@ -28,23 +28,27 @@ use crate::config::{Config, Limits, Tenants};
 use crate::control::TenantStatus;
 use crate::observer::Event;
 use crate::pipeline::shared::tenant::{Tenant, TenantId, id_hasher};
-use crate::report::ShownKey;
 
 mod account;
+mod bypass;
 mod fairness;
+mod holds;
 mod laggard;
 mod outage;
 mod running;
 mod stragglers;
+mod sweep;
+mod turn;
 mod usage;
 mod workers;
 
 pub(super) use account::Standing;
-pub(crate) use account::{Denial, Grant, Request};
 pub(crate) use fairness::Time;
+pub(crate) use turn::{Denial, Ended, Grant, Request, Role, Success};
 pub(crate) use workers::WorkerLimits;
 
 use self::account::{Account, Surroundings};
+use self::bypass::{Bypass, Restrictions};
 use self::laggard::Laggard;
 use self::outage::Peers;
 use self::stragglers::Stuck;
@@ -54,8 +58,6 @@ use self::workers::Workers;
 const EVICT_MIN: usize = 1_024;
 /// The most idle tenants that an eviction keeps.
 const IDLE_MAX: usize = 25_000;
-/// The interval at which running calls are checked for their age.
-const SWEEP: Duration = Duration::from_millis(100);
 
 /// The accounts of a consumer's tenants.
 pub(crate) struct TenantTable {
@@ -66,10 +68,12 @@ pub(crate) struct TenantTable {
     exchange: Exchange,
     hasher: ahash::RandomState,
     laggard: Laggard,
+    bypass: Bypass,
     /// Counts as the flow's view does, but earlier. Written under the lock.
     rule_changes: AtomicU64,
     waker: SourceWaker,
     holds_on_try_later: bool,
+    mixes_batches: bool,
 }
 
 /// What the table and the consumer's flow control tell each other without the table's lock. Each value
@@ -100,6 +104,7 @@ struct State {
     give_up_after: Option<Duration>,
     workers: Workers,
     peers: Peers,
+    restrictions: Restrictions,
     /// The tenants that have had a call since the last sweep, and the time of the next one.
     busy: Vec<TenantId>,
     sweep_at: Option<Instant>,
@@ -124,7 +129,7 @@ impl TenantTable {
         now: Instant,
     ) -> Self {
         let breaker = config.flow.breaker().unwrap_or_default();
-        let state = State {
+        let mut state = State {
             now,
             accounts: HashMap::default(),
             evict_at: EVICT_MIN,
@@ -139,6 +144,7 @@ impl TenantTable {
                 .filter(|_| config.failure.exhausted != crate::Exhausted::Stop),
             workers: Workers::default(),
             peers: Peers::default(),
+            restrictions: Restrictions::default(),
             busy: Vec::new(),
             sweep_at: None,
             stuck: Stuck::default(),
@@ -149,6 +155,7 @@ impl TenantTable {
             woken: SmallVec::new(),
             events: Vec::new(),
         };
+        state.configure_restrictions();
         let table = Self {
             state: Mutex::new(state),
             has_notices: (0..config.shards).map(|_| AtomicBool::new(false)).collect(),
@@ -156,9 +163,11 @@ impl TenantTable {
             exchange: Exchange::default(),
             hasher: id_hasher(config.seed),
             laggard: Laggard::default(),
+            bypass: Bypass::default(),
             rule_changes: AtomicU64::new(0),
             waker,
             holds_on_try_later: tenants.holds_on_try_later,
+            mixes_batches: tenants.mixes_batches,
         };
         table.set_limits(WorkerLimits::all(usize::MAX));
         table
@@ -200,6 +209,14 @@ impl TenantTable {
 
     pub(crate) fn laggard(&self) -> &Laggard {
         &self.laggard
+    }
+
+    pub(crate) fn bypass(&self) -> &Bypass {
+        &self.bypass
+    }
+
+    pub(crate) fn mixes_batches(&self) -> bool {
+        self.mixes_batches
     }
 
     pub(crate) fn has_notices(&self, shard: usize) -> bool {
@@ -248,50 +265,34 @@ impl TenantTable {
 
     /// Counts a ticket, or the remainder of a cut call, which outlives its admitted call.
     pub(crate) fn extend(&self, tenant: &Tenant, now: Instant) {
-        self.update(tenant, now, |account, _, _| account.usage.start_call());
-    }
-
-    /// A call or a ticket has ended. Returns the tenant's time.
-    pub(crate) fn end(&self, tenant: &Tenant, charged: Time, took: Duration, now: Instant) -> Time {
-        self.change(now, |state| {
-            let time = state
-                .update(tenant, |account, workers, _| account.end(charged, took, workers, now));
-            state.serve_next_crowded();
-            time
-        })
-    }
-
-    /// The listener has postponed a message of the tenant.
-    pub(crate) fn postpone(&self, tenant: &Tenant, delay: Duration, now: Instant) {
-        if self.holds_on_try_later {
-            self.hold(tenant, delay, now);
-        }
-    }
-
-    pub(crate) fn hold(&self, tenant: &Tenant, delay: Duration, now: Instant) {
-        self.change(now, |state| {
-            if let Some(delay) = state.update(tenant, |account, _, now| account.hold(delay, now)) {
-                let tenant = Some(ShownKey::new(Some(tenant.name()), state.hide_keys));
-                state.events.push(Event::HoldStarted { tenant, delay });
-            }
+        self.update(tenant, now, |account, workers, now| {
+            workers.note(tenant.id(), now);
+            account.usage.start_call();
         });
     }
 
-    /// Ends the hold of one tenant, or of all. Returns how many were held.
-    pub(super) fn release_holds(&self, name: Option<&[u8]>, now: Instant) -> usize {
+    /// Records a sample of the successful calls that have taken the bypass.
+    pub(crate) fn record_bypassed(&self, tenant: TenantId, started: Instant, now: Instant) {
         self.change(now, |state| {
-            let ids = name.map_or_else(|| state.sorted_ids(), |name| vec![self.named(name).id()]);
-            let mut released = 0;
-            for id in ids {
-                let Some(account) = state.accounts.get_mut(&id) else { continue };
-                if account.release(state.now) {
-                    released += 1;
-                    let tenant = Some(account.shown(state.hide_keys));
-                    state.events.push(Event::HoldReleased { tenant });
-                    state.settle(id);
-                }
+            state.workers.note(tenant, state.now);
+            state.note_success(started, now);
+        });
+    }
+
+    /// A call or a ticket has ended. Returns the tenant's time.
+    pub(crate) fn end(&self, tenant: &Tenant, ended: Ended, now: Instant) -> Time {
+        self.change(now, |state| {
+            if let Some(success) = ended.success {
+                state.note_success(success.started, now);
             }
-            released
+            let time = state.update(tenant, |account, workers, latest| {
+                if let Some(Success { started, is_retry }) = ended.success {
+                    account.record_success(is_retry, started, latest);
+                }
+                account.end(ended, workers, now)
+            });
+            state.serve_next_crowded();
+            time
         })
     }
 
@@ -353,10 +354,13 @@ impl TenantTable {
     pub(super) fn set_rules(&self, rules: &Arc<Rules>, now: Instant) {
         self.change(now, |state| {
             state.rules = Arc::clone(rules);
+            state.configure_restrictions();
             self.rule_changes.fetch_add(1, Ordering::Relaxed);
             for id in state.sorted_ids() {
                 let account = state.accounts.get_mut(&id).expect("it was listed");
                 account.configure(rules, state.defaults, state.batch_max, state.now);
+                let is_troubled = account.is_troubled();
+                state.restrictions.count(&mut account.is_counted, is_troubled);
                 state.settle(id);
             }
         });
@@ -406,13 +410,16 @@ impl TenantTable {
     fn change<T>(&self, now: Instant, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock();
         state.now = state.now.max(now);
-        state.workers.set_limits(WorkerLimits {
+        let limits = WorkerLimits {
             base: self.exchange.base.load(Ordering::Relaxed),
             total: self.exchange.total.load(Ordering::Relaxed),
-        });
+        };
+        state.workers.set_limits(limits, self.bypass.running());
         let result = change(&mut state);
         state.serve_first_straggler();
         self.publish_stuck(&mut state);
+        let is_restricted = state.restrictions.apply(state.now);
+        self.bypass.allow(if is_restricted { 0 } else { state.workers.room_for_bypass() });
         let due = if state.events.is_empty() { state.next_timer() } else { Some(state.now) };
         let wakes = due.is_some_and(|due| state.due.is_none_or(|planned| due < planned));
         state.due = if wakes { due } else { state.due };
@@ -445,6 +452,12 @@ impl State {
         ids
     }
 
+    fn configure_restrictions(&mut self) {
+        let Limits { concurrency, rate, .. } = self.defaults;
+        let has_limits = concurrency.flatten().is_some() || rate.flatten().is_some();
+        self.restrictions.configure(has_limits || !self.rules.all().is_empty());
+    }
+
     fn next_timer(&self) -> Option<Instant> {
         self.timers.first().map(|(at, _)| *at).into_iter().chain(self.sweep_at).min()
     }
@@ -452,50 +465,6 @@ impl State {
     fn note_success(&mut self, started: Instant, ended: Instant) {
         self.peers.record_success(started);
         self.workers.stragglers.record_success(ended.saturating_duration_since(started), self.now);
-    }
-
-    /// Finds the calls that have become overdue, and moves the stragglers' line.
-    fn sweep(&mut self) {
-        let threshold = self.workers.stragglers.threshold();
-        self.busy.retain(|id| {
-            let account = self.accounts.get_mut(id).expect("a busy tenant is not evicted");
-            let before = account.occupant();
-            account.usage.sweep(threshold, self.now);
-            self.workers.replace(before, account.occupant(), self.now);
-            account.is_swept = before.running > 0;
-            account.is_swept
-        });
-        for id in self.workers.next_stragglers(self.now).collect::<Vec<_>>() {
-            let account = self.accounts.get_mut(&id).expect("a tenant in line is not evicted");
-            account.usage.call_from_line(&mut self.workers.stragglers);
-            self.settle(id);
-        }
-        // The limit may have risen, which no end of a call would tell them.
-        self.serve_next_crowded();
-        if !self.busy.is_empty() || self.workers.stragglers.has_line() {
-            self.plan_sweep();
-        }
-    }
-
-    fn serve_next_crowded(&mut self) {
-        if let Some(id) = self.crowded.pop_front() {
-            self.accounts.get_mut(&id).into_iter().for_each(|it| it.is_crowded = false);
-            self.settle(id);
-        }
-    }
-
-    fn plan_sweep(&mut self) {
-        self.sweep_at.get_or_insert(self.now + SWEEP);
-    }
-
-    /// Its admission is the next change, which serves the one behind it.
-    fn serve_first_straggler(&mut self) {
-        if !self.workers.stragglers.has_line() {
-            return;
-        }
-        self.plan_sweep();
-        let first = self.workers.next_stragglers(self.now).next();
-        first.into_iter().for_each(|id| self.settle(id));
     }
 
     fn update<T>(
@@ -512,6 +481,8 @@ impl State {
         let result = change(account, &mut self.workers, self.now);
         let after = account.occupant();
         self.workers.replace(before, after, self.now);
+        let is_troubled = account.is_troubled();
+        self.restrictions.count(&mut account.is_counted, is_troubled);
         let needs_settling = account.needs_settling();
         if after.running > 0 && !std::mem::replace(&mut account.is_swept, true) {
             self.busy.push(tenant.id());
@@ -548,7 +519,10 @@ impl State {
         let mut idle: Vec<_> = idle.collect();
         idle.sort_unstable();
         let surplus = idle.len().saturating_sub(IDLE_MAX);
-        idle[..surplus].iter().for_each(|(_, id)| drop(self.accounts.remove(id)));
+        for (_, id) in &idle[..surplus] {
+            let mut account = self.accounts.remove(id).expect("it was listed");
+            self.restrictions.count(&mut account.is_counted, false);
+        }
         self.evict_at = EVICT_MIN.max(2 * self.accounts.len());
         self.accounts.shrink_to(self.evict_at);
     }

@@ -37,6 +37,11 @@ pub(crate) use parallel::RoutedAhead;
 
 use self::keys::Keys;
 
+/// Beyond so many open async batches, further ones probably queue for a connection. Small ones would
+/// divide the window among them, and lower the throughput.
+const OPEN_BATCHES: usize = 128;
+const OPEN_BATCHES_PER_SHARD: usize = 8;
+
 /// See the module's description.
 pub(crate) enum Order {
     KeySharded(Keys),
@@ -169,6 +174,10 @@ fn shard_settings(
         parks: config.parks(),
         is_helped: false,
         linger: config.linger,
+        crowded_from: match factory.futures.is_some() && !factory.per_message {
+            true => OPEN_BATCHES.div_ceil(config.shards).max(OPEN_BATCHES_PER_SHARD),
+            false => usize::MAX,
+        },
         failure: config.failure,
         refused: config.refused,
         has_sink,

@@ -81,8 +81,7 @@ impl Router {
 
     /// Notes where a registered message goes; [`collect`](Self::collect) brings it.
     pub(crate) fn place(&mut self, target: Target, bit: u16) {
-        let Target { outbox, route, extra } = target;
-        self.placed.push((outbox, Tag::new(route, bit, extra)));
+        self.placed.push((target.outbox, target.into_tag(bit)));
     }
 
     /// Collects messages for their shards: those that were [placed](Self::place) since the last time,
@@ -273,7 +272,7 @@ mod tests {
         let mut offsets = (0..).map(|at| Offset::new(at).unwrap());
         let mut send = |messages: u16| {
             (0..messages).for_each(|bit| {
-                router.place(Target { outbox: 0, route: Route::NoKey, extra: None }, bit);
+                router.place(Target::new(0, Route::NoKey), bit);
             });
             let messages = offsets.by_ref().take(messages.into()).map(|at| Message::new(queue, at));
             router.collect(messages, &epoch, &Arc::default(), now);

@@ -135,7 +135,7 @@ impl Shard {
         empty.deadline = OnceLock::new();
         empty.tokens_until = flow.view.limits_keys.then(|| now + HANGS);
         let choose = match admission.is_probe {
-            _ if self.tenants.is_some() => Self::fill_by_tenant,
+            _ if self.tenants.is_some() => Self::fill_with_tenants,
             true => Self::fill_probe,
             false => Self::fill,
         };

@@ -1,21 +1,26 @@
-//! Fills a shard's calls one tenant at a time, and accounts for them.
+//! Fills a shard's calls tenant by tenant, and accounts for them.
 
+use std::ops::Range;
 use std::time::Instant;
 
-use super::Shard;
+use super::billing::Joined;
 use super::fill::Fill;
 use super::held::Held;
 use super::tenants::{Slot, TenantQueues};
-use crate::pipeline::flow::tenants::{Denial, Request, TenantTable, Time};
+use super::{Call, Shard};
+use crate::pipeline::flow::tenants::{Denial, Ended, Grant, Request, Role, Success, TenantTable};
 use crate::pipeline::shared::chunk::Route;
-use crate::pipeline::shared::tenant::Tenant;
+use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
 /// The most messages that one call moves from a backlog to blocked lanes, and the same for a probe.
 const PARKED_MAX: usize = 1_024;
 const PARKED_BY_PROBE_MAX: usize = 64;
 
+/// A mixed batch starts as it is after so many tenants could not add to it.
+const MISSES_MAX: usize = 256;
+
 impl Shard {
-    fn by_tenant(&mut self) -> (&mut TenantQueues, &TenantTable) {
+    pub(super) fn by_tenant(&mut self) -> (&mut TenantQueues, &TenantTable) {
         let table = self.flow.as_ref().and_then(|flow| flow.shared.tenants.as_ref());
         self.tenants.as_deref_mut().zip(table).expect("the consumer has tenants")
     }
@@ -30,12 +35,11 @@ impl Shard {
                 let is_open = run.epoch.admits(now);
                 for _ in 0..run.len {
                     let Some(entry) = chunk.take(1).next().filter(|_| is_open) else { continue };
-                    let tenant = entry.tag.tenant().cloned().expect("each message has a tenant");
                     let held = self.to_held(entry, &run, &chunk);
                     match held.tag.route() {
                         // Its key is unknown, and commit metadata finds such messages in lanes.
                         Route::Unroutable => self.lanes.park_ready(held),
-                        _ => self.by_tenant().0.push(held, &tenant),
+                        _ => self.by_tenant().0.push(held),
                     }
                 }
             }
@@ -45,14 +49,17 @@ impl Shard {
     /// Gives each tenant its new work, and takes from it what rules cover. Running calls must hold
     /// their keys.
     pub(super) fn prepare_tenants(&mut self, now: Instant) {
-        self.sort_all(now);
+        self.sort_returned();
+        if !self.prefers_bypass() {
+            self.sort_by_tenant(now);
+        }
         let index = self.settings.index;
         let (queues, table) = self.by_tenant();
         let notices = table.take_notices(index);
         notices.iter().for_each(|&tenant| queues.allow(tenant));
         if !notices.is_empty() {
             // Its messages have waited already, and its turn is kept only briefly.
-            self.scheduler.end_linger(now.checked_sub(self.settings.linger).unwrap_or(now));
+            self.scheduler.end_linger(now.checked_sub(self.linger()).unwrap_or(now));
         }
         self.take_ruled();
     }
@@ -72,52 +79,36 @@ impl Shard {
         }
     }
 
-    /// Fills the call for the first tenant that is admitted and has something to call.
+    /// Fills the call for the first tenant that is admitted and has something to call. With mixed
+    /// batches, further tenants fill the rest.
     pub(super) fn fill_by_tenant(&mut self, fill: &mut Fill<'_>) {
         let (size, index) = (fill.size, self.settings.index);
-        let is_outage = self.flow.as_ref().is_some_and(|flow| flow.view.is_open);
         let mut crowded = Vec::new();
+        let mut may_mix = false;
         while fill.call.is_empty() {
-            self.sort_ready_lanes();
-            let (queues, table) = self.by_tenant();
-            let Some((slot, tenant, rival)) = queues.next() else { break };
-            let request = Request { shard: index, messages: size, rival, is_outage };
-            let grant = match table.admit(&tenant, request, fill.now) {
-                Ok(grant) => grant,
-                Err(Denial::Ahead(time)) => {
-                    queues.set_time(slot, time);
-                    continue;
+            let Some((slot, tenant, admitted)) = self.ask_for_turn(size, false, fill.now) else {
+                break;
+            };
+            match admitted {
+                Ok(grant) => {
+                    self.take_turn(slot, &tenant, grant, fill);
+                    may_mix = grant.may_mix;
+                    if !fill.call.is_empty() {
+                        fill.call.billing.charged = grant.charged;
+                    }
                 }
-                Err(Denial::Queued { reason, is_crowded }) => {
-                    queues.deny(slot, reason);
+                Err(Denial::Queued { is_crowded, .. }) => {
                     crowded.extend(is_crowded.then_some(tenant));
                     self.take_ruled();
-                    continue;
                 }
-            };
-            let (lanes_first, rule_changes) = (queues.begin_turn(slot), table.rule_changes());
-            self.await_rules(rule_changes, fill.now);
-            (fill.size, fill.tenant) = (grant.messages, Some(tenant.id()));
-            fill.is_probe = grant.is_probe;
-            let most = if grant.is_probe || is_outage { PARKED_BY_PROBE_MAX } else { PARKED_MAX };
-            if !(lanes_first && self.fill_from_tenants_lanes(slot, fill)) {
-                let is_complete = self.fill_from_backlog(slot, most, fill);
-                if !is_complete && !lanes_first && (fill.call.is_empty() || !self.settings.one_lane)
-                {
-                    self.fill_from_tenants_lanes(slot, fill);
-                }
+                Err(Denial::Ahead(_) | Denial::Alone) => {}
             }
-            let (queues, table) = self.by_tenant();
-            table.refund(&tenant, grant, fill.call.len(), fill.now);
-            match fill.call.is_empty() {
-                true => queues.refresh(slot),
-                false => queues.start(slot, grant),
-            }
-            let waiting = if grant.is_behind { queues.waiting(tenant.id()) } else { 0 };
-            table.laggard().report(index, waiting);
-            fill.call.charged = grant.charged;
         }
-        fill.size = size;
+        let takes_batches = !self.settings.per_message && !self.settings.one_lane;
+        if may_mix && takes_batches && self.by_tenant().1.mixes_batches() {
+            self.mix(size, fill);
+        }
+        (fill.size, fill.tenant) = (size, None);
         // This thread cannot use a turn while it is in its call, and asks again afterwards anyway.
         if !fill.call.is_empty() && !self.settings.has_futures {
             let (queues, table) = self.by_tenant();
@@ -125,6 +116,93 @@ impl Shard {
                 table.withdraw(&tenant, index, fill.now);
                 queues.allow(tenant.id());
             }
+        }
+    }
+
+    /// Adds further tenants to a batch, each at most once, until it has `size` messages.
+    fn mix(&mut self, size: usize, fill: &mut Fill<'_>) {
+        let Some(first) = fill.call.tenant().map(Tenant::id) else { return };
+        let mut passed: Vec<TenantId> = vec![first];
+        self.by_tenant().0.set_aside(first, true);
+        let mut misses = 0;
+        while fill.call.len() < size && !fill.is_closed && misses < MISSES_MAX {
+            let start = fill.call.len();
+            let Some((slot, tenant, admitted)) = self.ask_for_turn(size - start, true, fill.now)
+            else {
+                break;
+            };
+            match admitted {
+                Ok(grant) => self.take_turn(slot, &tenant, grant, fill),
+                Err(Denial::Alone) => {}
+                Err(Denial::Ahead(_) | Denial::Queued { .. }) => continue,
+            }
+            self.by_tenant().0.set_aside(tenant.id(), true);
+            passed.push(tenant.id());
+            match admitted {
+                Ok(Grant { charged, .. }) if fill.call.len() > start => {
+                    let messages = start..fill.call.len();
+                    fill.call.billing.joined.push(Joined { tenant, messages, charged });
+                }
+                _ => misses += 1,
+            }
+        }
+        let queues = self.by_tenant().0;
+        passed.into_iter().for_each(|tenant| queues.set_aside(tenant, false));
+    }
+
+    /// Asks the table about the tenant whose turn it seems to be, and applies a denial to the turns.
+    fn ask_for_turn(
+        &mut self,
+        messages: usize,
+        joins: bool,
+        now: Instant,
+    ) -> Option<(Slot, Tenant, Result<Grant, Denial>)> {
+        self.sort_ready_lanes();
+        let (shard, is_outage) = (self.settings.index, self.is_outage());
+        let (queues, table) = self.by_tenant();
+        let (slot, tenant, rival) = queues.next()?;
+        let admitted =
+            table.admit(&tenant, Request { shard, messages, rival, is_outage, joins }, now);
+        match admitted {
+            Err(Denial::Ahead(time)) => queues.set_time(slot, time),
+            Err(Denial::Queued { reason, .. }) => queues.deny(slot, reason),
+            Ok(_) | Err(Denial::Alone) => {}
+        }
+        Some((slot, tenant, admitted))
+    }
+
+    fn is_outage(&self) -> bool {
+        self.flow.as_ref().is_some_and(|flow| flow.view.is_open)
+    }
+
+    /// Adds an admitted tenant's messages to the call. Its grant is refunded if none can run.
+    fn take_turn(&mut self, slot: Slot, tenant: &Tenant, grant: Grant, fill: &mut Fill<'_>) {
+        let (start, index) = (fill.call.len(), self.settings.index);
+        let is_probe = grant.is_probe || self.is_outage();
+        let (queues, table) = self.by_tenant();
+        let (lanes_first, rule_changes) = (queues.begin_turn(slot), table.rule_changes());
+        self.await_rules(rule_changes, fill.now);
+        (fill.size, fill.tenant) = (start + grant.messages, Some(tenant.id()));
+        fill.is_probe = grant.is_probe;
+        let most = if is_probe { PARKED_BY_PROBE_MAX } else { PARKED_MAX };
+        if !(lanes_first && self.fill_from_tenants_lanes(slot, fill)) {
+            let is_complete = self.fill_from_backlog(slot, most, fill);
+            if !is_complete && !lanes_first && (fill.call.is_empty() || !self.settings.one_lane) {
+                self.fill_from_tenants_lanes(slot, fill);
+            }
+        }
+        let (queues, table) = self.by_tenant();
+        let used = fill.call.len() - start;
+        table.refund(tenant, grant, used, fill.now);
+        match used {
+            0 => queues.refresh(slot),
+            _ => queues.start(slot, grant),
+        }
+        // Only blocking listeners steal work.
+        if !self.settings.has_futures {
+            let (queues, table) = self.by_tenant();
+            let waiting = if grant.is_behind { queues.waiting(tenant.id()) } else { 0 };
+            table.laggard().report(index, waiting);
         }
     }
 
@@ -161,17 +239,47 @@ impl Shard {
         table.extend(&tenant, now);
     }
 
-    #[inline]
-    pub(super) fn end_turn(
+    /// Charges the tenants of a call that has ended. `first` is that of its first message.
+    #[inline(never)]
+    pub(super) fn end_turns(
         &mut self,
-        tenant: Option<Tenant>,
-        charged: Time,
+        first: &Tenant,
+        call: &mut Call,
         since: Instant,
         now: Instant,
     ) {
-        let Some(tenant) = tenant else { return };
-        let (took, (queues, table)) = (now.saturating_duration_since(since), self.by_tenant());
-        queues.end(&tenant, table.end(&tenant, charged, took, now));
+        let billing = std::mem::take(&mut call.billing);
+        if billing.is_bypass {
+            let (queues, table) = self.by_tenant();
+            table.bypass().leave();
+            if let Some(started) = billing.unrecorded_success
+                && let Some(tenant) = queues.bypassing.sample(&call.tags, now)
+            {
+                table.record_bypassed(tenant, started, now);
+            }
+            return;
+        }
+        let took = now.saturating_duration_since(since);
+        let used = |part: &Range<usize>| took.mul_f64(part.len() as f64 / call.len() as f64);
+        let ended = |charged, role, part: Range<usize>| {
+            let success = billing.unrecorded_success.map(|started| {
+                let is_retry = call.tags[part].iter().any(|tag| tag.last_error().is_some());
+                Success { started, is_retry }
+            });
+            Ended { charged, took, role, success }
+        };
+        let part = billing.first_part(call.len());
+        let role = if billing.is_mixed() { Role::First(used(&part)) } else { Role::Sole };
+        self.end_turn(first, ended(billing.charged, role, part), now);
+        for Joined { tenant, messages, charged } in &billing.joined {
+            let role = Role::Joined(used(messages));
+            self.end_turn(tenant, ended(*charged, role, messages.clone()), now);
+        }
+    }
+
+    pub(super) fn end_turn(&mut self, tenant: &Tenant, ended: Ended, now: Instant) {
+        let (queues, table) = self.by_tenant();
+        queues.end(tenant, table.end(tenant, ended, now));
     }
 
     /// Returns whether a notice or a rule gives the shard something to do.

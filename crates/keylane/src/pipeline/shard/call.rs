@@ -4,16 +4,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use keylane_source::Message;
 use smallvec::SmallVec;
 
+use super::billing::Billing;
 use super::held::Held;
 use super::keys::LaneRef;
 use super::progress::Progress;
 use crate::pipeline::flow::admission::Flow;
 use crate::pipeline::flow::cancel::{Abort, CancelReason};
-use crate::pipeline::flow::tenants::Time;
 use crate::pipeline::in_memory;
 use crate::pipeline::shared::chunk::{Entry, LaneId, LaneName, Run, Tag};
 use crate::pipeline::shared::epoch::Epoch;
@@ -50,8 +49,7 @@ pub(crate) struct Call {
     pub(super) deadline: OnceLock<Instant>,
     /// Until when the tokens of its keys are valid. A later message could exceed its key's rate.
     pub(super) tokens_until: Option<Instant>,
-    /// The listener time that its tenant has paid in advance.
-    pub(super) charged: Time,
+    pub(super) billing: Billing,
 }
 
 impl Call {
@@ -185,19 +183,19 @@ impl Call {
     }
 
     /// The key of one of its messages: of several, another one each time.
-    pub(super) fn any_key(&self) -> Option<&Bytes> {
+    pub(super) fn any_key(&self) -> Option<&[u8]> {
         // Numbers of calls, spread out: messages often have a pattern.
         let spread = self.number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         self.routing_key(in_memory(spread) % self.len())
     }
 
-    /// The tenant of all its messages.
+    /// The tenant of its first message.
     #[inline]
     pub(super) fn tenant(&self) -> Option<&Tenant> {
         self.tags.first()?.tenant()
     }
 
-    pub(super) fn routing_key(&self, index: usize) -> Option<&Bytes> {
+    pub(super) fn routing_key(&self, index: usize) -> Option<&[u8]> {
         self.tags[index].routing_key(&self.messages[index])
     }
 
@@ -245,7 +243,7 @@ impl Call {
             lanes: self.lanes.clone(),
             number: self.number,
             place: self.place,
-            charged: self.charged,
+            billing: self.billing.clone(),
             ..Self::default()
         };
         Some((looked_at, all))

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use keylane_source::{DeadLetter, DeadLetterReason, Offset, QueueId};
 
 use super::disposition::{Disposition, Fate, Policy, decide};
@@ -246,7 +247,7 @@ impl Shard {
     ) {
         let mut dead =
             DeadLetter::new(held.message.clone(), held.attempts(), letter.reason.clone());
-        dead.routing_key = held.tag.extra.as_ref().and_then(|extra| extra.key.clone());
+        dead.routing_key = held.tag.custom_key(&held.message).map(Bytes::copy_from_slice);
         dead.tenant = held.tag.tenant().map(|it| it.name().clone()).filter(|it| !it.is_empty());
         self.lanes.lend(&held);
         out.letters.push((self.in_flight.open_letter(held, letter, follows, now), dead));
@@ -266,6 +267,6 @@ impl Shard {
 
     /// How events name a message.
     pub(super) fn name(&self, held: &Held) -> (QueueId, Offset, ShownKey) {
-        (held.epoch.queue, held.message.offset(), self.show(held.message.key_bytes()))
+        (held.epoch.queue, held.message.offset(), self.show(held.message.key()))
     }
 }

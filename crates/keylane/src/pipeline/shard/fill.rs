@@ -25,6 +25,8 @@ pub(super) struct Fill<'a> {
     pub(super) tenant: Option<TenantId>,
     /// The call is a probe of that tenant's breaker.
     pub(super) is_probe: bool,
+    /// The call has a message that has to be alone in it.
+    pub(super) is_closed: bool,
 }
 
 impl Fill<'_> {
@@ -133,7 +135,7 @@ impl Shard {
         complete || (began && self.settings.one_lane)
     }
 
-    fn fill_from_pending(&mut self, fill: &mut Fill<'_>) {
+    pub(super) fn fill_from_pending(&mut self, fill: &mut Fill<'_>) {
         while fill.room() > 0 {
             let Some(mut chunk) = self.intake.pop_chunk() else { return };
             let (waited, room) = (fill.now.saturating_duration_since(chunk.pulled_at), fill.room());
@@ -226,6 +228,7 @@ impl Shard {
         if fill.is_probe && held.pulled_at.is_some() {
             held.tag.blame_mut().fetched_at = held.pulled_at;
         }
+        fill.is_closed |= held.alone;
         self.stats.unparked(&held, fill.now);
         fill.call.push_held(held);
     }
@@ -264,12 +267,16 @@ impl Shard {
 
     /// Moves all messages that are in no call to their lanes, or their tenants' backlogs.
     pub(super) fn sort_all(&mut self, now: Instant) {
-        while let Some(held) = self.intake.pop_returned() {
-            self.lanes.park_anywhere(held);
-        }
+        self.sort_returned();
         match self.tenants {
             Some(_) => self.sort_by_tenant(now),
             None => self.sort_pending(usize::MAX, now),
+        }
+    }
+
+    pub(super) fn sort_returned(&mut self) {
+        while let Some(held) = self.intake.pop_returned() {
+            self.lanes.park_anywhere(held);
         }
     }
 

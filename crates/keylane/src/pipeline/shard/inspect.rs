@@ -90,7 +90,7 @@ impl Shard {
         let Active { message, .. } = self.in_flight.called().find(is_of_queue).or_else(|| {
             self.in_flight.outside().filter(is_of_queue).min_by_key(|it| it.message.offset())
         })?;
-        Some((message.offset(), self.show(message.key_bytes())))
+        Some((message.offset(), self.show(message.key())))
     }
 
     /// Returns whether a call, a ticket or a dead letter is under way.
@@ -106,7 +106,7 @@ impl Shard {
         over.filter_map(|call| call.abort.set()).collect()
     }
 
-    pub(super) fn show(&self, key: Option<&Bytes>) -> ShownKey {
+    pub(super) fn show(&self, key: Option<&[u8]>) -> ShownKey {
         ShownKey::new(key, self.settings.hide_keys)
     }
 
@@ -127,10 +127,7 @@ impl Shard {
     }
 
     /// The listener time that keys took in the last minute; of calls that run, until now.
-    pub(crate) fn hot_keys(
-        &self,
-        now: Instant,
-    ) -> impl Iterator<Item = (Option<&Bytes>, Duration)> {
+    pub(crate) fn hot_keys(&self, now: Instant) -> impl Iterator<Item = (Option<&[u8]>, Duration)> {
         let running = self.in_flight.calls().map(move |(call, since)| {
             (call.routing_key(call.cursor()), now.saturating_duration_since(since))
         });
@@ -169,11 +166,11 @@ impl Shard {
         let running = u32::from(state == HoldingState::Running);
         Found {
             state,
-            key: self.show(message.key_bytes()),
+            key: self.show(message.key()),
             attempts: message.attempts().saturating_add(tag.tried()).saturating_add(running),
             last_error: tag.last_error().map(ToString::to_string),
             routing_key: self.show(tag.routing_key(message)),
-            raw_key: tag.routing_key(message).cloned(),
+            raw_key: tag.routing_key(message).map(Bytes::copy_from_slice),
             timestamp_ms: message.timestamp_ms(),
         }
     }
@@ -220,7 +217,7 @@ impl Shard {
             queue: message.queue(),
             offset: message.offset(),
             shard: self.settings.index,
-            key: self.show(message.key_bytes()),
+            key: self.show(message.key()),
             running_for: now.saturating_duration_since(since),
         };
         self.in_flight.messages().map(describe).collect()

@@ -10,6 +10,9 @@ const CALL_TARGET: Duration = Duration::from_micros(500);
 /// a fiftieth of that.
 const SLOW: Duration = Duration::from_micros(250);
 
+/// Below this mean time, a message costs little more than reading past it would.
+const CHEAP: Duration = Duration::from_micros(10);
+
 /// The number of messages that the mean is of. Slow ones count as often as they come: where one in
 /// a hundred takes 100 ms, a call gets one message, and no other stands behind a slow one in its
 /// call.
@@ -47,6 +50,11 @@ impl Pace {
 
     pub(super) fn is_slow(&self) -> bool {
         self.mean >= SLOW.as_secs_f64()
+    }
+
+    /// Returns whether messages share calls, hardly ever wait or fail, and take next to no time.
+    pub(super) fn is_cheap(&self) -> bool {
+        self.per_message && self.messages > 1 && self.mean < CHEAP.as_secs_f64()
     }
 
     /// Returns whether parking a message costs little compared to handling it.

@@ -17,8 +17,9 @@ use crate::report::ShownKey;
 /// and its entries in the tables.
 const LANE_OVERHEAD: usize = 768;
 
-/// The same for a tenant's backlog in one shard.
-const BACKLOG_OVERHEAD: usize = 768;
+/// The same for a tenant in one shard, and for each of its backlogs there.
+const TENANT_OVERHEAD: usize = 512;
+const BACKLOG_OVERHEAD: usize = 256;
 
 const HUNG: Duration = Duration::from_secs(1);
 
@@ -37,6 +38,8 @@ pub(crate) struct Sweep {
     pub(crate) tenants_memory: usize,
     /// With tenants, the memory of messages that wait for a ticket or the sink.
     pub(crate) outside_memory: usize,
+    /// The tenants with a backlog, counted once in each shard.
+    pub(crate) tenants: usize,
     spilled_lanes: usize,
 }
 
@@ -125,13 +128,16 @@ impl Shard {
 
     fn sweep_tenants(&self, sweep: &mut Sweep) -> usize {
         let (Some(tenants), mut parked) = (&self.tenants, 0) else { return 0 };
-        for (_, backlog) in tenants.backlogs() {
-            let (resident, spilled) = backlog.waiting().sizes();
-            sweep.add(backlog.epoch, (resident, spilled), backlog.waiting()).index +=
-                BACKLOG_OVERHEAD;
-            (sweep.visited, sweep.tenants_memory) =
-                (sweep.visited + 1, sweep.tenants_memory + resident.memory());
-            parked += resident.messages + spilled.messages;
+        for queue in tenants.iter().filter(|queue| !queue.backlogs.is_empty()) {
+            let overhead = BACKLOG_OVERHEAD + TENANT_OVERHEAD / queue.backlogs.len();
+            for backlog in &queue.backlogs {
+                let (resident, spilled) = backlog.waiting().sizes();
+                sweep.add(backlog.epoch, (resident, spilled), backlog.waiting()).index += overhead;
+                sweep.tenants_memory += resident.memory();
+                parked += resident.messages + spilled.messages;
+            }
+            sweep.tenants += 1;
+            sweep.visited += queue.backlogs.len();
         }
         for active in self.in_flight.outside() {
             // A slow sink must not keep other tenants out of the window.
@@ -169,7 +175,7 @@ impl Shard {
     /// Moves pending messages to their tenants' backlogs, if there are tenants. The shard's thread may
     /// be in a long call.
     pub(crate) fn park_by_tenant(&mut self, now: Instant) {
-        if self.tenants.is_some() && self.intake.returned().is_empty() {
+        if self.tenants.is_some() && self.intake.returned().is_empty() && !self.prefers_bypass() {
             self.sort_by_tenant(now);
         }
     }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use keylane_source::DeadLetterReason;
 use smallvec::SmallVec;
@@ -16,6 +16,22 @@ use crate::pipeline::flow::KeyHash;
 use crate::pipeline::flow::admission::{CallReport, Flow};
 use crate::pipeline::flow::breaker::Exhaustion;
 use crate::pipeline::shared::chunk::{Blame, Route, Tag};
+
+/// When a call started and ended, how long each message took, and whether it has timed out.
+#[derive(Clone, Copy)]
+struct Timing {
+    start: Instant,
+    took: Duration,
+    is_late: bool,
+    now: Instant,
+}
+
+/// Whether the messages of a report stand for their call.
+#[derive(Clone, Copy)]
+enum Part {
+    Main { other_successes: usize },
+    Other,
+}
 
 impl Shard {
     #[inline(never)]
@@ -155,15 +171,65 @@ impl ShardFlow {
         self.shared.keys.count_successes(self.shard, messages.len() - others);
         if others == 0 && !is_late && !self.shared.wants_successes() {
             self.latency.add(took);
-            self.record_tenants_success(&call.tags[messages.clone()], start..now);
+            if self.shared.tenants.is_some() && verdicts.all_done() {
+                // The end of the tenant's turn takes the table's lock anyway.
+                call.billing.unrecorded_success = Some(start);
+            } else {
+                self.record_tenants_success(&call.tags[messages.clone()], start..now);
+            }
             return self.shared.keys.record_successes(messages.map(|it| self.key_at(call, it)));
         }
+        let timing = Timing { start, took, is_late, now };
+        if call.billing.is_mixed() && verdicts.whole.is_none() {
+            return self.record_mixed(call, verdicts, timing);
+        }
+        self.record(call, verdicts, messages, Part::Main { other_successes: 0 }, timing);
+    }
+
+    /// Records a mixed batch tenant by tenant. One part stands for the call in the consumer's breaker
+    /// and limits: one with a success, or else one with a result.
+    #[cold]
+    fn record_mixed(&mut self, call: &mut Call, verdicts: &mut Verdicts, timing: Timing) {
+        let verdict = |index| verdicts.all.get(index).unwrap_or(&Verdict::Done);
+        let successes = |part: Range<usize>| part.filter(|&it| verdict(it).is_success()).count();
+        let is_failure = |it| matches!(verdict(it), Verdict::Failed { .. } | Verdict::Refused(_));
+        let is_postponed = |it| matches!(verdict(it), Verdict::Postponed(_) | Verdict::Held(..));
+        let mut parts: Vec<_> = call.billing.parts(call.len()).collect();
+        parts.sort_by_cached_key(|part| {
+            let has = |result: &dyn Fn(usize) -> bool| part.clone().any(result);
+            (successes(part.clone()) > 0, has(&is_failure), has(&is_postponed))
+        });
+        let main = parts.pop().expect("a call has a part");
+        let other_successes = parts.iter().cloned().map(successes).sum();
+        for messages in parts {
+            self.record(call, verdicts, messages, Part::Other, Timing { is_late: false, ..timing });
+        }
+        self.record(call, verdicts, main, Part::Main { other_successes }, timing);
+    }
+
+    /// Records these messages of a call, and excuses their failures if a breaker is open.
+    fn record(
+        &mut self,
+        call: &mut Call,
+        verdicts: &mut Verdicts,
+        messages: Range<usize>,
+        part: Part,
+        Timing { start, took, is_late, now }: Timing,
+    ) {
         let keys: SmallVec<[_; 1]> = messages.clone().map(|it| self.key_at(call, it)).collect();
         let mut report = CallReport::new(start, took, is_late, &mut self.latency);
+        match part {
+            Part::Main { other_successes } => report.other_successes = other_successes,
+            Part::Other => report.is_part = true,
+        }
         report.error = verdicts.whole.as_ref().map(|(error, _)| Arc::clone(error));
-        for ((index, key), tag) in messages.clone().zip(keys).zip(&mut call.tags[messages.clone()])
-        {
-            add(&self.shared, &mut report, key, tag, verdict(index));
+        let tags = &mut call.tags[messages.clone()];
+        for ((index, key), tag) in messages.clone().zip(keys).zip(tags) {
+            let verdict = verdicts.all.get(index).unwrap_or(&Verdict::Done);
+            add(&self.shared, &mut report, key, tag, verdict);
+        }
+        if call.billing.is_mixed() && verdicts.whole.is_some() {
+            report.tenant = None; // The retries will show whose fault it was.
         }
         let is_excused = self.shared.record(report, now);
         share_blame(&mut call.tags, &verdicts.all);

@@ -1,7 +1,7 @@
 //! Decides whether a shard starts a call now, and when to check again.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::clearance::is_fresh;
 use super::fill::Fill;
@@ -12,6 +12,9 @@ use crate::pipeline::shared::effects::Effects;
 
 /// Tenants' messages are counted up to this, to estimate how many permits a shard could use.
 const DEMAND_MAX: usize = 32;
+
+/// The linger of a shard with [many running batches](super::ShardSettings::crowded_from).
+const CROWDED_LINGER: Duration = Duration::from_millis(20);
 
 /// The next thing to do for the shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,7 +57,8 @@ impl Shard {
             return wait;
         }
         let returned = self.intake.returned().len();
-        if returned == 0 && !self.lanes.has_ready() {
+        // With tenants, a backlog may have older messages of the same keys.
+        if returned == 0 && !self.lanes.has_ready() && self.tenants.is_none() {
             self.sort_pending(0, now);
         }
         let tenants = self.tenants.as_ref().map_or(0, |it| it.callable_messages(DEMAND_MAX));
@@ -127,9 +131,8 @@ impl Shard {
                     self.prepare_tenants(now);
                     self.purge_lanes(now, out);
                     self.sort_ready_lanes();
-                }
-                // A burst would block the other keys in the channel.
-                if self.scheduler.has_burst() && self.intake.returned().is_empty() {
+                } else if self.scheduler.has_burst() && self.intake.returned().is_empty() {
+                    // A burst would block the other keys in the channel.
                     self.sort_pending(usize::MAX, now);
                 }
                 self.lingers(now)?
@@ -157,7 +160,8 @@ impl Shard {
         out: &mut Effects,
     ) -> Next {
         let empty = Arc::get_mut(call).expect("the last call was settled");
-        let mut fill = Fill { call: empty, size, now, out, tenant: None, is_probe: false };
+        let mut fill =
+            Fill { call: empty, size, now, out, tenant: None, is_probe: false, is_closed: false };
         choose(self, &mut fill);
         while fill.call.is_empty() {
             self.purge_lanes(now, fill.out);
@@ -208,7 +212,7 @@ impl Shard {
         if !self.has_partial_batch() {
             return None;
         }
-        let until = self.scheduler.linger(now) + self.settings.linger;
+        let until = self.scheduler.linger(now) + self.linger();
         (now < until).then_some(until)
     }
 
@@ -217,8 +221,19 @@ impl Shard {
         if self.settings.distinct_keys { 1 } else { usize::MAX }
     }
 
+    /// How long a partial batch waits for more messages.
+    #[inline]
+    pub(super) fn linger(&self) -> Duration {
+        let is_crowded = self.running() >= self.settings.crowded_from;
+        if is_crowded && self.settings.linger.is_zero() {
+            CROWDED_LINGER
+        } else {
+            self.settings.linger
+        }
+    }
+
     fn may_linger(&self) -> bool {
-        !self.settings.linger.is_zero() && !self.draining && self.intake.returned().is_empty()
+        !self.linger().is_zero() && !self.draining && self.intake.returned().is_empty()
     }
 
     /// Returns whether the listener takes batches that span lanes.
@@ -246,7 +261,7 @@ impl Shard {
         }
         let since = self.scheduler.lingering_since()?;
         let lingers = !self.driver.needs_permit && self.may_linger() && self.has_partial_batch();
-        lingers.then(|| since + self.settings.linger)
+        lingers.then(|| since + self.linger())
     }
 
     /// The time at which the shard has something to call, even if nothing more is offered.

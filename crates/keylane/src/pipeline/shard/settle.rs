@@ -14,6 +14,7 @@ use super::lane::{Letter, Reason};
 use super::verdict::{Verdict, Verdicts};
 use crate::observer::Event;
 use crate::outcome::TicketId;
+use crate::pipeline::flow::tenants::Ended;
 use crate::pipeline::shared::effects::{Effects, LetterId};
 use crate::pipeline::shared::epoch::{Epoch, Phase};
 use crate::pipeline::shared::page::{Finished, Page};
@@ -77,7 +78,9 @@ impl Shard {
             self.lanes.settled(lane);
         }
         self.stats.stale += self.in_flight.drop_early(call.number) as u64;
-        self.end_turn(tenant, call.charged, since, now);
+        if let Some(tenant) = tenant {
+            self.end_turns(&tenant, call, since, now);
+        }
         call.clear();
         verdicts.clear();
     }
@@ -245,7 +248,9 @@ impl Shard {
             self.hot_keys.ended(took, now, || held.tag.routing_key(&held.message));
             let tenant = held.tag.tenant().cloned();
             self.resolve_ticket(ticket, (held, verdict), now, out);
-            self.end_turn(tenant, 0, since, now);
+            if let Some(tenant) = tenant {
+                self.end_turn(&tenant, Ended::sole(0, took), now);
+            }
         } else if !self.in_flight.keep_early(ticket, verdict) {
             self.stats.stale += 1;
         }

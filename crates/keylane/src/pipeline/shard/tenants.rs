@@ -9,14 +9,15 @@ use std::collections::VecDeque;
 use ahash::HashMap;
 use slab::Slab;
 
+use super::bypass::Bypassing;
 use super::held::Held;
 use super::keys::LaneRef;
-use super::waiting::{Reading, SpillPlan};
 use crate::control::TenantState;
 use crate::pipeline::flow::tenants::{Grant, Time};
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
 mod backlog;
+mod spill;
 mod turns;
 
 pub(super) use backlog::Backlog;
@@ -30,6 +31,9 @@ pub(super) type Slot = usize;
 /// A shard without work keeps memory for this many tenants.
 const SLOTS_KEPT: usize = 256;
 
+/// How many emptied backlogs and lists of them a shard keeps. A small tenant needs one for each message.
+const SPARE_MAX: usize = 64;
+
 /// The waiting work of a shard, by tenant.
 #[derive(Debug, Default)]
 pub(super) struct TenantQueues {
@@ -39,6 +43,12 @@ pub(super) struct TenantQueues {
     turns: Turns,
     /// Tenants at whose backlog's front a rule may apply. Kept only while there are rulings.
     unchecked: Option<Vec<TenantId>>,
+    /// The number of backlogs, and whether one of them had messages on disk at the last sweep.
+    backlogs: usize,
+    has_spilled: bool,
+    spare_buffers: Vec<VecDeque<Held>>,
+    spare_lists: Vec<Vec<Backlog>>,
+    pub(super) bypassing: Bypassing,
 }
 
 /// The work of one tenant.
@@ -57,6 +67,8 @@ pub(super) struct TenantQueue {
     pub(super) denied: Option<TenantState>,
     /// Its blocked keys hold so much memory that its spilled messages stay on disk.
     is_full: bool,
+    /// It has had its turn in the batch that is being filled.
+    is_aside: bool,
 }
 
 impl TenantQueue {
@@ -96,7 +108,7 @@ impl TenantQueues {
         *self.slots.entry(tenant.id()).or_insert_with(|| {
             self.queues.insert(TenantQueue {
                 tenant: tenant.clone(),
-                backlogs: Vec::new(),
+                backlogs: self.spare_lists.pop().unwrap_or_default(),
                 next_backlog: 0,
                 ready: VecDeque::new(),
                 lanes_first: true,
@@ -104,12 +116,14 @@ impl TenantQueues {
                 place: Place::default(),
                 denied: None,
                 is_full: false,
+                is_aside: false,
             })
         })
     }
 
     /// Appends a new message: to the backlog that has its key already, or else to its tenant's.
-    pub(super) fn push(&mut self, held: Held, tenant: &Tenant) {
+    pub(super) fn push(&mut self, held: Held) {
+        let tenant = held.tag.tenant().expect("each message has a tenant");
         let own = || *self.slots.get(&tenant.id()).unwrap_or(&self.queues.vacant_key());
         let slot = self.hosts.add(&held, own);
         if !self.queues.contains(slot) {
@@ -120,7 +134,8 @@ impl TenantQueues {
         let found = queue.backlogs.binary_search_by_key(&epoch, |backlog| backlog.epoch);
         let index = found.unwrap_or_else(|index| {
             queue.backlogs.reserve_exact(1);
-            queue.backlogs.insert(index, Backlog::new(epoch));
+            queue.backlogs.insert(index, Backlog::new(epoch, self.spare_buffers.pop()));
+            self.backlogs += 1;
             index
         });
         let was_empty = queue.backlogs[index].front().is_none();
@@ -141,12 +156,30 @@ impl TenantQueues {
         self.turns.iter().next().is_some()
     }
 
+    pub(super) fn has_backlogs(&self) -> bool {
+        self.backlogs > 0
+    }
+
+    pub(super) fn has_spilled(&self) -> bool {
+        self.has_spilled && self.has_backlogs()
+    }
+
+    /// Takes a tenant out of the turns while a batch is filled, or puts it back.
+    pub(super) fn set_aside(&mut self, tenant: TenantId, is_aside: bool) {
+        let Some(&slot) = self.slots.get(&tenant) else { return };
+        self.queues[slot].is_aside = is_aside;
+        self.refresh(slot);
+    }
+
     pub(super) fn waiting(&self, tenant: TenantId) -> usize {
         self.slots.get(&tenant).map_or(0, |&slot| self.queues[slot].waiting())
     }
 
     /// Estimates the messages that could start now, up to `most`.
     pub(super) fn callable_messages(&self, most: usize) -> usize {
+        if self.turns.len() >= most {
+            return most;
+        }
         let mut count = 0;
         for queue in self.turns.iter().map(|slot| &self.queues[slot]) {
             count += queue.waiting();
@@ -194,7 +227,9 @@ impl TenantQueues {
         let queue = &mut self.queues[slot];
         let held = queue.backlogs[index].pop(queue.tenant.id());
         if queue.backlogs[index].is_empty() {
-            queue.backlogs.remove(index);
+            let buffer = queue.backlogs.remove(index).into_small_buffer();
+            self.spare_buffers.extend(buffer.filter(|_| self.spare_buffers.len() < SPARE_MAX));
+            self.backlogs -= 1;
         }
         self.hosts.remove(&held);
         held
@@ -267,10 +302,14 @@ impl TenantQueues {
     /// Brings the tenant's place in the turns up to date, and removes it if nothing of it is left.
     pub(super) fn refresh(&mut self, slot: Slot) {
         let queue = &mut self.queues[slot];
-        let is_runnable = queue.denied.is_none() && queue.has_work();
+        let is_runnable = queue.denied.is_none() && !queue.is_aside && queue.has_work();
         self.turns.set_runnable(slot, &mut queue.place, is_runnable);
         if queue.backlogs.is_empty() && queue.ready.is_empty() && queue.running == 0 {
-            self.slots.remove(&self.queues.remove(slot).tenant.id());
+            let TenantQueue { tenant, backlogs, .. } = self.queues.remove(slot);
+            self.slots.remove(&tenant.id());
+            if backlogs.capacity() == 1 && self.spare_lists.len() < SPARE_MAX {
+                self.spare_lists.push(backlogs);
+            }
             // Each shard in turn may have had most of the budget.
             if self.queues.is_empty() && self.queues.capacity() > SLOTS_KEPT {
                 (self.queues, self.slots) = Default::default();
@@ -292,41 +331,12 @@ impl TenantQueues {
             self.queues[slot].ready.retain(|lane| lane.epoch != epoch);
             self.refresh(slot);
         }
+        self.backlogs = self.backlogs().count();
     }
 
     /// [Ages](Held::age) the messages that still share a fetch buffer.
     pub(super) fn age(&mut self) {
         self.queues.iter_mut().flat_map(|(_, it)| &mut it.backlogs).for_each(Backlog::age);
-    }
-
-    /// Moves messages to and from the spill file, and returns whether the shard has to be woken.
-    /// What is read for a tenant may only join the memory that it has `blocked` in lanes, tickets and
-    /// letters, so that limits it.
-    pub(super) fn spill(
-        &mut self,
-        plan: &mut SpillPlan,
-        blocked: &HashMap<TenantId, usize>,
-    ) -> bool {
-        let mut has_loaded = false;
-        for slot in self.all_slots() {
-            let queue = &mut self.queues[slot];
-            let reading = match blocked.get(&queue.tenant.id()) {
-                Some(memory) if plan.blocked_max.is_some_and(|most| *memory > most) => {
-                    Reading::Never
-                }
-                Some(_) => Reading::WithinRoom,
-                None => Reading::Always,
-            };
-            let is_full = reading == Reading::Never;
-            has_loaded |= std::mem::replace(&mut queue.is_full, is_full) != is_full;
-            let loaded = queue.backlogs.iter_mut().map(|it| it.spill(plan, reading));
-            if loaded.filter(|has_loaded| *has_loaded).count() > 0 {
-                has_loaded = true;
-                self.refresh(slot);
-                self.check_later(slot);
-            }
-        }
-        has_loaded
     }
 
     fn all_slots(&self) -> Vec<Slot> {

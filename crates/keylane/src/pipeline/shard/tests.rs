@@ -55,6 +55,7 @@ impl Rig {
                 is_helped: false,
                 has_futures: false,
                 linger,
+                crowded_from: usize::MAX,
                 failure,
                 refused: Refused::Hold,
                 has_sink,

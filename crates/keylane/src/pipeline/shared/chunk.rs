@@ -10,7 +10,8 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::epoch::Epoch;
-use super::page::Page;
+use super::key_span::KeySpan;
+use super::page::{PAGE_MESSAGES, Page};
 use super::tenant::Tenant;
 
 /// The routing key of messages that have none.
@@ -61,23 +62,35 @@ pub(crate) struct Entry {
 /// because a processor waits for what was just put together from smaller pieces.
 #[derive(Debug, Clone)]
 pub(crate) struct Tag {
-    /// Only for the few that need it.
-    pub(crate) extra: Option<Box<Extra>>,
-    /// Failed attempts, route, place in the page: 32, 16 and 16 bits.
+    /// Only for those that need it. A tenant's messages share one, until something is written to it.
+    pub(crate) extra: Option<Arc<Extra>>,
+    /// Failed attempts, [`KeySpan`], route, place in the page: 32, 20, 3 and 9 bits.
     packed: u64,
 }
+
+const ROUTE_SHIFT: u32 = 9;
+const SPAN_SHIFT: u32 = ROUTE_SHIFT + 3;
+const _: () = assert!(PAGE_MESSAGES <= 1 << ROUTE_SHIFT);
+const _: () = assert!(SPAN_SHIFT + KeySpan::BITS == u32::BITS);
 
 /// The destination of a message.
 pub(crate) struct Target {
     /// The router's outbox; in key-sharded mode also the shard.
     pub(crate) outbox: usize,
     pub(crate) route: Route,
-    pub(crate) extra: Option<Box<Extra>>,
+    pub(crate) span: KeySpan,
+    pub(crate) extra: Option<Arc<Extra>>,
 }
 
 impl Target {
     pub(crate) fn new(outbox: usize, route: Route) -> Self {
-        Self { outbox, route, extra: None }
+        Self { outbox, route, span: KeySpan::NONE, extra: None }
+    }
+
+    #[inline]
+    pub(crate) fn into_tag(self, bit: u16) -> Tag {
+        let Tag { extra, packed } = Tag::new(self.route, bit, self.extra);
+        Tag { extra, packed: packed | self.span.bits() << SPAN_SHIFT }
     }
 }
 
@@ -93,7 +106,7 @@ pub(crate) enum Route {
     NoKeyOfQueue,
     /// It has none, and waits for nobody.
     Spread,
-    /// [`Extra::key`], from the user's function.
+    /// From the user's function: a [`KeySpan`], or else [`Extra::key`].
     Custom,
     /// The user's function failed; the error is in [`Extra::error`].
     Unroutable,
@@ -272,15 +285,16 @@ impl Route {
 
 impl Tag {
     /// Of a message that was not tried yet.
-    pub(crate) fn new(route: Route, bit: u16, extra: Option<Box<Extra>>) -> Self {
-        Self { extra, packed: (route as u64) << 16 | u64::from(bit) }
+    pub(crate) fn new(route: Route, bit: u16, extra: Option<Arc<Extra>>) -> Self {
+        debug_assert!(usize::from(bit) < PAGE_MESSAGES, "{bit} is no place in a page");
+        Self { extra, packed: (route as u64) << ROUTE_SHIFT | u64::from(bit) }
     }
 
     pub(crate) fn packed(&self) -> u64 {
         self.packed
     }
 
-    pub(crate) fn from_packed(packed: u64, extra: Option<Box<Extra>>) -> Self {
+    pub(crate) fn from_packed(packed: u64, extra: Option<Arc<Extra>>) -> Self {
         Self { extra, packed }
     }
 
@@ -296,18 +310,22 @@ impl Tag {
 
     /// The routing key may be a part of the message's memory.
     pub(crate) fn detach(&mut self) {
-        if let Some(key) = self.extra.as_mut().and_then(|extra| extra.key.as_mut()) {
-            *key = Bytes::copy_from_slice(key);
+        if let Some(key) = self.extra.as_ref().and_then(|extra| extra.key.as_deref()) {
+            self.extra_mut().key = Some(Bytes::copy_from_slice(key));
         }
+    }
+
+    fn extra_mut(&mut self) -> &mut Extra {
+        Arc::make_mut(self.extra.get_or_insert_default())
     }
 
     /// Its place in the page.
     pub(crate) fn bit(&self) -> u16 {
-        (self.packed & 0xFFFF) as u16
+        (self.packed & 0xFFFF) as u16 % (1 << ROUTE_SHIFT)
     }
 
     pub(crate) fn route(&self) -> Route {
-        Route::ALL[usize::from((self.packed >> 16 & 0xFF) as u8)]
+        Route::ALL[usize::from((self.packed >> ROUTE_SHIFT & 0b111) as u8)]
     }
 
     /// Failed attempts in this epoch.
@@ -326,7 +344,7 @@ impl Tag {
     }
 
     pub(crate) fn blame_mut(&mut self) -> &mut Blame {
-        self.extra.get_or_insert_default().blame.get_or_insert_default()
+        self.extra_mut().blame.get_or_insert_default()
     }
 
     /// Refunds the attempts and the retry time that an outage has used, except to a suspect.
@@ -335,7 +353,9 @@ impl Tag {
             return;
         }
         self.packed &= u64::from(u32::MAX);
-        if let Some(extra) = &mut self.extra {
+        let has_failed =
+            |extra: &&mut Arc<Extra>| extra.failed_at.is_some() || extra.blame.is_some();
+        if let Some(extra) = self.extra.as_mut().filter(has_failed).map(Arc::make_mut) {
             extra.failed_at = None;
             extra.blame.iter_mut().for_each(|blame| blame.is_exhausted = false);
         }
@@ -346,12 +366,12 @@ impl Tag {
     }
 
     pub(crate) fn note_error(&mut self, error: Arc<str>) {
-        let extra = self.extra.get_or_insert_default();
+        let extra = self.extra_mut();
         (extra.error, extra.postponed_at) = (Some(error), None);
     }
 
     pub(crate) fn note_postponement(&mut self, now: Instant) {
-        self.extra.get_or_insert_default().postponed_at.get_or_insert(now);
+        self.extra_mut().postponed_at.get_or_insert(now);
     }
 
     pub(crate) fn postponed_at(&self) -> Option<Instant> {
@@ -361,7 +381,7 @@ impl Tag {
     /// Since when its attempts have failed, not counting the time in which it was postponed. Call this
     /// before [`note_error`](Self::note_error), which ends a postponement.
     pub(crate) fn failing_since(&mut self, now: Instant) -> Instant {
-        let extra = self.extra.get_or_insert_default();
+        let extra = self.extra_mut();
         let postponed = now.saturating_duration_since(extra.postponed_at.unwrap_or(now));
         *extra.failed_at.insert(extra.failed_at.map_or(now, |at| at + postponed))
     }
@@ -381,40 +401,45 @@ impl Tag {
         self.extra.as_ref()?.tenant.as_ref()
     }
 
+    /// The result of `route_by`.
+    #[inline]
+    pub(crate) fn custom_key<'a>(&'a self, message: &'a Message) -> Option<&'a [u8]> {
+        let in_payload = KeySpan::from_bits(self.packed >> SPAN_SHIFT).key(message);
+        in_payload.or_else(|| self.extra.as_ref()?.key.as_deref())
+    }
+
     /// The result of `route_by`, or else the message's own key.
-    pub(crate) fn routing_key<'a>(&'a self, message: &'a Message) -> Option<&'a Bytes> {
-        let custom = self.extra.as_ref().and_then(|extra| extra.key.as_ref());
+    pub(crate) fn routing_key<'a>(&'a self, message: &'a Message) -> Option<&'a [u8]> {
+        let custom = self.custom_key(message);
         match self.route() {
-            Route::NoKey => custom.or(message.key_bytes().filter(|key| key.is_empty())),
-            _ => custom.or(message.key_bytes()),
+            Route::NoKey => custom.or(message.key().filter(|key| key.is_empty())),
+            _ => custom.or(message.key()),
         }
     }
 
     /// The lane of this message.
     pub(crate) fn lane(&self, message: &Message, epoch: &Epoch) -> LaneId {
-        LaneId { epoch: epoch.number, name: self.name(message, epoch).map(Bytes::clone) }
+        let own = message.key_bytes().filter(|_| self.route() == Route::Key);
+        let owned = |key| own.map_or_else(|| Bytes::copy_from_slice(key), Bytes::clone);
+        LaneId { epoch: epoch.number, name: self.lane_name(message, epoch).map(owned) }
     }
 
     /// The name of this message's lane, borrowed for a lookup.
+    #[inline]
     pub(crate) fn lane_name<'a>(
         &'a self,
         message: &'a Message,
         epoch: &Epoch,
     ) -> LaneName<&'a [u8]> {
-        self.name(message, epoch).map(AsRef::as_ref)
-    }
-
-    fn name<'a>(&'a self, message: &'a Message, epoch: &Epoch) -> LaneName<&'a Bytes> {
-        static KEYLESS: Bytes = Bytes::from_static(NO_KEY);
         let key = match self.route() {
-            Route::Key => message.key_bytes(),
+            Route::Key => message.key(),
             Route::NoKey => None,
             Route::NoKeyOfQueue => return LaneName::NoKeyOf(epoch.queue),
             Route::Spread => return LaneName::Alone(epoch.queue, message.offset()),
             Route::Unroutable => return LaneName::Unroutable(epoch.queue, message.offset()),
-            Route::Custom => self.extra.as_ref().and_then(|extra| extra.key.as_ref()),
+            Route::Custom => self.custom_key(message),
         };
-        LaneName::Key(key.unwrap_or(&KEYLESS))
+        LaneName::Key(key.unwrap_or(NO_KEY))
     }
 }
 
@@ -477,12 +502,12 @@ mod tests {
 
     #[test]
     fn a_tag_keeps_its_parts_apart() {
-        let mut tag = Tag::new(Route::Unroutable, u16::MAX, None);
+        let mut tag = Tag::new(Route::Unroutable, 511, None);
         (0..3).for_each(|_| tag.count_attempt());
-        assert_eq!((tag.tried(), tag.route(), tag.bit()), (3, Route::Unroutable, u16::MAX));
+        assert_eq!((tag.tried(), tag.route(), tag.bit()), (3, Route::Unroutable, 511));
         tag.packed |= u64::from(u32::MAX) << 32;
         tag.count_attempt();
-        assert_eq!((tag.tried(), tag.route(), tag.bit()), (u32::MAX, Route::Unroutable, u16::MAX));
+        assert_eq!((tag.tried(), tag.route(), tag.bit()), (u32::MAX, Route::Unroutable, 511));
         for (number, route) in (0..).zip(Route::ALL) {
             assert_eq!((route as u8, Tag::new(route, 0, None).route()), (number, route));
         }

@@ -43,7 +43,7 @@ impl Shard {
     /// Whether there is something to call, or whose time has come, that no wake-up is to be awaited
     /// for.
     pub(crate) fn is_forgotten(&self, now: Instant) -> bool {
-        let lingers = !self.settings.linger.is_zero();
+        let lingers = !self.linger().is_zero();
         let due = self.lanes.next_due().is_some_and(|due| due <= now);
         let has_tenant =
             self.tenants.as_ref().is_some_and(|it| it.has_runnable()) || self.has_tenant_news();
@@ -74,7 +74,7 @@ impl Shard {
     /// The number of the next call, if there are messages for it.
     pub(crate) fn possible_call(&self) -> Option<u64> {
         let has_messages = self.lanes.callable_messages(1, 1) + self.intake.pending_messages() > 0;
-        (has_messages && self.settings.linger.is_zero()).then_some(self.in_flight.calls_started())
+        (has_messages && self.linger().is_zero()).then_some(self.in_flight.calls_started())
     }
 
     /// The number of calls so far, and a value that changes whenever a new message advances. `None`:

@@ -39,8 +39,8 @@ pub(in crate::pipeline::flow) enum Attribution {
     /// A tenant with its own breaker. It counts as one key, and only its own successes make its
     /// messages suspects.
     Tenant(TenantId),
-    /// Nobody: its tenant is known to be down, so the failure says nothing about the service.
-    DownTenant,
+    /// Its tenant is known to be down, or the call is counted with another tenant's part.
+    Nobody,
 }
 
 /// The moving average of the latency of successful calls.
@@ -93,6 +93,10 @@ pub(crate) struct CallReport<'a> {
     /// A message that succeeded had failed before.
     pub(crate) is_retry: bool,
     pub(crate) tenant: Option<Tenant>,
+    /// It is one tenant's part of a mixed batch, and another part stands for the call.
+    pub(crate) is_part: bool,
+    /// The successes in the other parts of a mixed batch.
+    pub(crate) other_successes: usize,
 }
 
 impl CallReport<'_> {
@@ -116,6 +120,8 @@ impl CallReport<'_> {
             retry_after: None,
             is_retry: false,
             tenant: None,
+            is_part: false,
+            other_successes: 0,
         }
     }
 
@@ -147,7 +153,7 @@ impl CallReport<'_> {
                     keys.extend((!blame.is_suspect).then_some(*key));
                 }
                 Attribution::Tenant(tenant) => keys.extend((!blame.is_suspect).then_some(tenant)),
-                Attribution::DownTenant => {}
+                Attribution::Nobody => {}
             }
         }
         if self.succeeded.is_empty() {
@@ -196,6 +202,9 @@ impl Flow {
     ) -> bool {
         let Some(breaker) = &mut state.breaker else { return false };
         report.find_witnesses(breaker, state.now);
+        if report.is_part {
+            return report.record_in(breaker, Attribution::Nobody, 0, state.now);
+        }
         let is_tenants_probe = tenant == Some(Standing::Excused) && report.succeeded.is_empty();
         if report.says_nothing() || is_tenants_probe {
             breaker.cancel_probe(state.now);
@@ -204,7 +213,7 @@ impl Flow {
         let was_open = breaker.is_open();
         let running = self.permits.in_use();
         let attribution = match (tenant, &report.tenant) {
-            (Some(Standing::Down), _) => Attribution::DownTenant,
+            (Some(Standing::Down), _) => Attribution::Nobody,
             (Some(_), Some(tenant)) => Attribution::Tenant(tenant.id()),
             _ => Attribution::Keys,
         };
@@ -226,7 +235,7 @@ impl Flow {
         let raised = raised.map_or(0, |(limits, estimate)| limits.total.saturating_sub(estimate));
         Sample {
             took: report.took,
-            succeeded: report.succeeded.len(),
+            succeeded: report.succeeded.len() + report.other_successes,
             concurrency: (running + state.cooldowns.len()).saturating_sub(raised).max(1),
             is_crowded: self.tenants.as_ref().is_some_and(TenantTable::take_crowded),
         }

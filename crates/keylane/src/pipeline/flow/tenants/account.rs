@@ -4,8 +4,9 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use super::fairness::Time;
+use super::fairness::{Fairness, Time};
 use super::outage::{Outage, Peers};
+use super::turn::{Denial, Ended, Grant, Request, Role};
 use super::usage::Usage;
 use super::workers::{Occupant, Workers};
 use crate::config::Limits;
@@ -27,44 +28,6 @@ const HUNG_PROBES: (usize, Duration) = (2, Duration::from_secs(10));
 
 /// The price of probing the consumer's breaker, which makes tenants take turns at it.
 const PROBE_PRICE: Time = Duration::from_secs(1).as_nanos();
-
-/// A shard's request to start one call.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Request {
-    pub(crate) shard: usize,
-    pub(crate) messages: usize,
-    /// The time of the shard's next tenant, as far as it knows.
-    pub(crate) rival: Option<Time>,
-    /// The consumer's breaker is open.
-    pub(crate) is_outage: bool,
-}
-
-/// The right to start one call.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Grant {
-    pub(crate) messages: usize,
-    pub(crate) is_probe: bool,
-    /// What the call has paid in advance, the tenant's time after that, and a new tenant's.
-    pub(crate) charged: Time,
-    pub(crate) time: Time,
-    pub(crate) floor: Time,
-    /// The tenant has had clearly less than its share.
-    pub(crate) is_behind: bool,
-    pub(super) has_tokens: bool,
-}
-
-/// Why a call may not start.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Denial {
-    /// The tenant has reached this time on other shards, so the rival may go first.
-    Ahead(Time),
-    /// The shard will get a notice.
-    Queued {
-        reason: TenantState,
-        /// The tenant is within its own limits, and has only used up its part of the workers.
-        is_crowded: bool,
-    },
-}
 
 /// What a call's tenant, which has a breaker, says about the call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,6 +73,8 @@ pub(super) struct Account {
     pub(super) due: Option<Instant>,
     pub(super) is_crowded: bool,
     pub(super) is_swept: bool,
+    /// The table counts it as [troubled](Self::is_troubled).
+    pub(super) is_counted: bool,
 }
 
 #[derive(Debug)]
@@ -144,6 +109,7 @@ impl Account {
             due: None,
             is_crowded: false,
             is_swept: false,
+            is_counted: false,
         };
         account.configure(rules, defaults, batch_max, now);
         account
@@ -174,7 +140,7 @@ impl Account {
 
     pub(super) fn admit(
         &mut self,
-        Request { shard, messages, rival, is_outage }: Request,
+        Request { shard, messages, rival, is_outage, joins }: Request,
         workers: &mut Workers,
         now: Instant,
     ) -> Result<Grant, Denial> {
@@ -186,13 +152,17 @@ impl Account {
             return Err(Denial::Ahead(self.time));
         }
         self.expire(now);
+        // A tenant that starts to hang must not take all workers with it.
+        if joins && (!self.may_mix() || self.usage.running() >= workers.unattributed_max()) {
+            return Err(Denial::Alone);
+        }
         let place = self.queue.iter().position(|queued| queued.shard == shard);
         let ahead = place.unwrap_or(self.queue.len());
         // A queued shard can only take its turn with an idle worker. Waiting for one that has none would
         // give this worker to another tenant, whatever their weights.
         let able = ahead.min(workers.idle());
         let occupant = self.occupant();
-        if ahead >= self.own_room(now) || able >= workers.room(occupant, now) {
+        if ahead >= self.own_room(now) || (!joins && able >= workers.room(occupant, now)) {
             match place {
                 Some(place) => self.queue[place].turn_ends = None,
                 None => self.queue.push_back(Queued { shard, turn_ends: None }),
@@ -202,12 +172,25 @@ impl Account {
         }
         place.map(|place| self.queue.remove(place));
         self.usage.leave_line(&mut workers.stragglers);
-        let charged = workers.fairness.start(&mut self.time, occupant.weight, occupant.mean);
+        let charged = if joins {
+            self.usage.join_call();
+            workers.fairness.join(&mut self.time, occupant.weight)
+        } else {
+            self.usage.start_call();
+            workers.fairness.start(&mut self.time, occupant.weight, occupant.mean)
+        };
         self.time += if is_outage { PROBE_PRICE } else { 0 };
-        let (time, floor, has_tokens) = (self.time, workers.fairness.floor(), self.rate.is_some());
-        let is_behind = workers.fairness.is_behind(time);
-        let mut grant =
-            Grant { messages, is_probe: false, charged, time, floor, is_behind, has_tokens };
+        let mut grant = Grant {
+            messages,
+            is_probe: false,
+            charged,
+            time: self.time,
+            floor: workers.fairness.floor(),
+            is_behind: workers.fairness.is_behind(self.time),
+            may_mix: self.may_mix(),
+            joins,
+            has_tokens: self.rate.is_some(),
+        };
         if let Some(breaker) = self.breaker.as_mut().filter(|breaker| breaker.is_open()) {
             breaker.start_probe(now);
             (grant.messages, grant.is_probe) = (1, true);
@@ -216,9 +199,23 @@ impl Account {
             grant.messages = grant.messages.min(rate.call_size());
             rate.take(grant.messages, now);
         }
-        self.usage.start_call();
         self.started_at = now;
         Ok(grant)
+    }
+
+    /// A tenant that fails or is slow would fail or delay the others in its batch.
+    fn may_mix(&self) -> bool {
+        let is_open = self.breaker.as_ref().is_some_and(|breaker| breaker.is_open());
+        self.outage.is_none() && !is_open && self.usage.is_usual()
+    }
+
+    /// Returns whether the result of its next call matters, even if that is a quick success.
+    pub(super) fn is_troubled(&self) -> bool {
+        !self.may_mix() || self.breaker.as_ref().is_some_and(|breaker| breaker.needs_successes())
+    }
+
+    pub(super) fn held_until(&self, now: Instant) -> Option<Instant> {
+        self.hold.until(now)
     }
 
     pub(super) fn withdraw(&mut self, shard: usize) {
@@ -233,21 +230,35 @@ impl Account {
         self.rate.iter_mut().for_each(|rate| rate.refund(grant.messages - used));
         if used == 0 {
             self.time = self.time.saturating_sub(grant.charged);
-            self.usage.cancel_call(now);
+            match grant.joins {
+                true => self.usage.leave_call(false),
+                false => self.usage.cancel_call(now),
+            }
             self.breaker.iter_mut().filter(|_| grant.is_probe).for_each(|it| it.cancel_probe(now));
         }
     }
 
-    pub(super) fn end(
-        &mut self,
-        charged: Time,
-        took: Duration,
-        workers: &mut Workers,
-        now: Instant,
-    ) -> Time {
+    pub(super) fn end(&mut self, ended: Ended, workers: &mut Workers, now: Instant) -> Time {
+        let Ended { charged, took, role, .. } = ended;
+        let threshold = workers.stragglers.threshold();
+        let used = match role {
+            Role::Sole => {
+                workers.fairness.record_call(took);
+                self.usage.end_call(took, self.outage.is_some(), threshold, now);
+                took
+            }
+            Role::First(used) => {
+                workers.fairness.record_call(took);
+                self.usage.end_mixed_call(took, threshold, now);
+                used
+            }
+            Role::Joined(used) => {
+                self.usage.leave_call(took >= threshold);
+                used
+            }
+        };
         let weight = self.occupant().weight;
-        workers.fairness.end(&mut self.time, weight, charged, took);
-        self.usage.end_call(took, self.outage.is_some(), workers.stragglers.threshold(), now);
+        Fairness::correct(&mut self.time, weight, charged, used);
         self.time
     }
 

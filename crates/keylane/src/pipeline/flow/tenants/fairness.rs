@@ -14,6 +14,9 @@ const CREDIT_CALLS: u32 = 32;
 /// therefore cannot starve an old one.
 const TENANTS_MAX: Time = 256;
 
+/// A tenant that joins a batch pays this fraction of a typical call in advance.
+const JOIN_PARTS: u32 = 64;
+
 /// Virtual time, in nanoseconds at weight 1.
 pub(crate) type Time = u128;
 
@@ -50,14 +53,27 @@ impl Fairness {
             (self.floor.max(*time), mean.unwrap_or(self.typical).max(CHARGE_MIN));
         self.floor = (self.floor + estimate.as_nanos() / TENANTS_MAX)
             .max(start.saturating_sub(self.credit()));
-        let charged = estimate.as_nanos() / Time::from(weight);
+        let charged = weighted(estimate, weight);
         *time = start + charged;
         charged
     }
 
-    pub(super) fn end(&mut self, time: &mut Time, weight: u32, charged: Time, took: Duration) {
-        let took = took.max(CHARGE_MIN);
-        self.typical = (self.typical * 15 + took) / 16;
-        *time = (*time + took.as_nanos() / Time::from(weight)).saturating_sub(charged);
+    /// Like [`start`](Self::start), for a part of another tenant's batch.
+    pub(super) fn join(&mut self, time: &mut Time, weight: u32) -> Time {
+        self.start(time, weight, Some(self.typical / JOIN_PARTS))
     }
+
+    pub(super) fn record_call(&mut self, took: Duration) {
+        self.typical = (self.typical * 15 + took.max(CHARGE_MIN)) / 16;
+    }
+
+    /// Replaces what a tenant was `charged` in advance with the time that it has `used`.
+    pub(super) fn correct(time: &mut Time, weight: u32, charged: Time, used: Duration) {
+        *time = (*time + weighted(used.max(CHARGE_MIN), weight)).saturating_sub(charged);
+    }
+}
+
+/// Avoids a division of 128 bits for the usual weight.
+fn weighted(duration: Duration, weight: u32) -> Time {
+    if weight == 1 { duration.as_nanos() } else { duration.as_nanos() / Time::from(weight) }
 }

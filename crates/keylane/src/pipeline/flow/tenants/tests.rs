@@ -17,7 +17,7 @@ fn tenant(id: u64) -> Tenant {
 }
 
 fn from(shard: usize) -> Request {
-    Request { shard, messages: 1, rival: None, is_outage: false }
+    Request { shard, messages: 1, rival: None, is_outage: false, joins: false }
 }
 
 fn reason(admitted: Result<Grant, Denial>) -> Option<TenantState> {
@@ -35,7 +35,7 @@ fn a_tenant_gets_every_worker_only_while_it_is_alone() {
         let (table, now) = table(Limits::default());
         for id in [1, 2] {
             table.admit(&tenant(id), from(0), now).unwrap();
-            table.end(&tenant(id), 0, took, now);
+            table.end(&tenant(id), Ended::sole(0, took), now);
         }
         let later = now + Duration::from_secs(idle);
         assert_eq!(fill(&table, 2, later), expected, "{took:?}");
@@ -53,7 +53,7 @@ fn shards_take_turns_at_a_limit_and_an_unused_turn_passes_on() {
     for shard in [1, 2] {
         assert_eq!(reason(table.admit(&one, from(shard), now)), Some(TenantState::Limited));
     }
-    table.end(&one, 0, MS, now);
+    table.end(&one, Ended::sole(0, MS), now);
     assert!(table.admit(&one, from(0), now).is_err(), "shard 1 was first");
     assert_eq!((table.take_notices(1), table.take_notices(2)), (vec![1], vec![]));
     let due = table.next_due().unwrap();
@@ -78,7 +78,7 @@ fn many_tenants_leave_a_bounded_table_that_remembers_a_hold() {
     for id in 1..=120_000 {
         let now = now + MS * u32::try_from(id).unwrap();
         table.admit(&tenant(id), from(0), now).unwrap();
-        table.end(&tenant(id), 0, MS, now);
+        table.end(&tenant(id), Ended::sole(0, MS), now);
         table.tick(now);
         most = table.state.lock().accounts.len().max(most);
     }
@@ -91,10 +91,80 @@ fn new_tenants_without_end_do_not_starve_an_old_one() {
     let ((table, now), old) = (table(Limits::default()), tenant(0));
     let call = |tenant: &Tenant, rival| {
         let grant = table.admit(tenant, Request { rival, ..from(0) }, now).ok()?;
-        Some(table.end(tenant, grant.charged, MS, now))
+        Some(table.end(tenant, Ended::sole(grant.charged, MS), now))
     };
     (0..1_000).for_each(|_| _ = call(&old, None));
     let turns =
         (1..20_000).filter(|&id| call(&tenant(id), None).and(call(&old, Some(0))).is_some());
     assert!((30..80).contains(&turns.count()));
+}
+
+fn joining() -> Request {
+    Request { joins: true, ..from(0) }
+}
+
+#[test]
+fn a_joined_batch_counts_for_the_tenants_limits_and_takes_no_worker() {
+    let (table, now) = table(Limits::default());
+    table.admit(&tenant(0), from(0), now).unwrap();
+    let joined = (0..16).take_while(|_| table.admit(&tenant(1), joining(), now).is_ok());
+    assert_eq!(joined.count(), 10, "two thirds of the workers");
+    assert_eq!(table.state.lock().workers.idle(), 14);
+
+    let (table, now) = self::table(Limits::default().concurrency(1));
+    table.admit(&tenant(1), joining(), now).unwrap();
+    assert_eq!(reason(table.admit(&tenant(1), from(1), now)), Some(TenantState::Limited));
+    table.end(&tenant(1), Ended { role: Role::Joined(MS), ..Ended::sole(0, MS) }, now);
+    assert_eq!(table.take_notices(1), [1]);
+}
+
+#[test]
+fn a_mixed_batch_charges_each_tenant_its_part() {
+    let (table, now) = table(Limits::default());
+    let turns = [(1, from(0), Role::First(30 * MS)), (2, joining(), Role::Joined(10 * MS))];
+    let times = turns.map(|(id, request, role)| {
+        let grant = table.admit(&tenant(id), request, now).unwrap();
+        let time =
+            table.end(&tenant(id), Ended { role, ..Ended::sole(grant.charged, 40 * MS) }, now);
+        time - (grant.time - grant.charged)
+    });
+    assert_eq!(times, [30, 10].map(|used| (used * MS).as_nanos()));
+}
+
+#[test]
+fn a_tenant_of_a_slow_batch_is_mixed_again_after_a_fast_call_of_its_own() {
+    let ((table, now), one) = (table(Limits::default()), tenant(1));
+    table.admit(&one, joining(), now).unwrap();
+    table.end(&one, Ended { role: Role::Joined(MS), ..Ended::sole(0, 5_000 * MS) }, now);
+    assert!(matches!(table.admit(&one, joining(), now), Err(Denial::Alone)));
+    assert!(!table.admit(&one, from(0), now).unwrap().may_mix);
+    table.end(&one, Ended::sole(0, MS), now);
+    assert!(table.admit(&one, joining(), now).is_ok());
+}
+
+#[test]
+fn the_bypass_leaves_workers_to_admitted_calls_and_closes_for_any_restriction() {
+    let (table, now) = table(Limits::default());
+    table.admit(&tenant(1), from(0), now).unwrap();
+    assert_eq!((0..16).take_while(|_| table.bypass().enter()).count(), 9);
+    assert_eq!(fill(&table, 2, now), 4, "two of the sixteen stay free");
+
+    let (table, now) = self::table(Limits::default());
+    table.hold(&tenant(1), 10 * MS, now);
+    assert!(!table.bypass().is_open());
+    table.tick(now + 10 * MS);
+    assert!(table.bypass().is_open());
+    table.admit(&tenant(2), from(0), now).unwrap();
+    table.end(&tenant(2), Ended::sole(0, 5_000 * MS), now);
+    assert!(!table.bypass().is_open(), "a tenant is slow");
+    table.admit(&tenant(2), from(0), now).unwrap();
+    table.end(&tenant(2), Ended::sole(0, MS), now);
+    assert!(table.bypass().is_open());
+    let pause = Rule::new(Subject::tenant("1"), Effect::Pause);
+    table.set_rules(&Arc::new(Rules::new(vec![pause])), now);
+    assert!(!table.bypass().is_open());
+
+    let (table, now) = self::table(Limits::default().concurrency(8));
+    table.tick(now);
+    assert!(!table.bypass().is_open());
 }

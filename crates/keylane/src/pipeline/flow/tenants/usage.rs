@@ -13,6 +13,10 @@ pub(super) struct Usage {
     id: TenantId,
     weight: u32,
     calls: RunningCalls,
+    /// The running batches of other tenants that it has joined.
+    joined: usize,
+    /// It was in a mixed batch that was slow, and has had no call of its own since.
+    is_suspect: bool,
     mean: Option<Duration>,
     speed: Speed,
     fast_call_ended_at: Option<Instant>,
@@ -33,6 +37,8 @@ impl Usage {
             id,
             weight: 1,
             calls: RunningCalls::default(),
+            joined: 0,
+            is_suspect: false,
             mean: None,
             speed: Speed::Usual,
             fast_call_ended_at: None,
@@ -46,6 +52,7 @@ impl Usage {
             id: self.id,
             weight: self.weight,
             running: self.calls.all(),
+            joined: self.joined,
             mean: self.mean,
             overdue: self.calls.overdue(),
             speed: self.speed,
@@ -53,8 +60,35 @@ impl Usage {
         }
     }
 
+    /// The calls that have messages of it.
     pub(super) fn running(&self) -> usize {
-        self.calls.all()
+        self.calls.all() + self.joined
+    }
+
+    /// Returns whether nothing suggests that its calls take longer than the others'.
+    pub(super) fn is_usual(&self) -> bool {
+        self.speed == Speed::Usual && self.calls.overdue() == 0 && !self.is_suspect
+    }
+
+    pub(super) fn join_call(&mut self) {
+        self.joined += 1;
+    }
+
+    pub(super) fn leave_call(&mut self, was_slow: bool) {
+        self.joined -= 1;
+        self.is_suspect |= was_slow;
+    }
+
+    /// A batch that others have joined has ended. If it was slow, that may be due to any of them.
+    pub(super) fn end_mixed_call(&mut self, took: Duration, threshold: Duration, now: Instant) {
+        if took < threshold {
+            let is_suspect = self.is_suspect;
+            self.end_call(took, false, threshold, now);
+            self.is_suspect = is_suspect;
+        } else {
+            self.calls.end(now.checked_sub(took).unwrap_or(now));
+            self.is_suspect = true;
+        }
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -83,6 +117,7 @@ impl Usage {
     ) {
         let started = now.checked_sub(took).unwrap_or(now);
         self.calls.end(started);
+        self.is_suspect = false;
         self.mean = Some(self.mean.map_or(took, |mean| (mean * 7 + took) / 8));
         self.fails_slowly = took >= threshold && is_failing;
         if took < threshold {

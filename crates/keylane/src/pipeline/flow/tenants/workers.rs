@@ -68,8 +68,10 @@ pub(super) struct Workers {
 }
 
 impl Workers {
-    pub(super) fn set_limits(&mut self, limits: WorkerLimits) {
-        self.limits = limits;
+    /// `bypassing` workers run calls that were not admitted.
+    pub(super) fn set_limits(&mut self, limits: WorkerLimits, bypassing: usize) {
+        let total = limits.total.saturating_sub(bypassing).max(1);
+        self.limits = WorkerLimits { total, ..limits };
     }
 
     pub(super) fn note(&mut self, tenant: TenantId, now: Instant) {
@@ -89,6 +91,16 @@ impl Workers {
     /// The free workers, apart from the one that asks.
     pub(super) fn idle(&self) -> usize {
         self.limits.total.saturating_sub(self.running + 1)
+    }
+
+    /// How many calls may hang without harm if nobody knows in advance whose they are: two thirds.
+    pub(super) fn unattributed_max(&self) -> usize {
+        Stragglers::allowance(self.limits.base, 1)
+    }
+
+    /// How many calls may run without admission, beside the admitted ones.
+    pub(super) fn room_for_bypass(&self) -> usize {
+        self.unattributed_max().saturating_sub(self.running)
     }
 
     /// The calls that an estimated limit should leave out. A lone tenant is the whole service, and the
@@ -132,14 +144,15 @@ impl Workers {
         if self.is_alone(tenant.id, now) {
             return usize::MAX;
         }
+        let calls = tenant.running + tenant.joined;
         let room = |multiple: u128, used: usize| {
             let multiple = multiple * u128::from(tenant.weight);
             // Whoever asks is a free worker.
             let free = self.limits.total.saturating_sub(used).max(1);
-            let room = (multiple * free as u128).saturating_sub(tenant.running as u128);
+            let room = (multiple * free as u128).saturating_sub(calls as u128);
             usize::try_from(room.div_ceil(multiple + 1)).unwrap_or(usize::MAX)
         };
-        let all_but_one = self.limits.total.saturating_sub(1).max(1).saturating_sub(tenant.running);
+        let all_but_one = self.limits.total.saturating_sub(1).max(1).saturating_sub(calls);
         let if_slow = if tenant.is_slow() { room(MULTIPLE_IF_SLOW, self.slow) } else { usize::MAX };
         let own = room(MULTIPLE, self.running).min(if_slow).min(all_but_one);
         own.min(self.room_among_stragglers(tenant, now))
@@ -162,6 +175,8 @@ pub(super) struct Occupant {
     pub(super) id: TenantId,
     pub(super) weight: u32,
     pub(super) running: usize,
+    /// The batches of other tenants that it has joined. They take no further worker.
+    pub(super) joined: usize,
     /// The moving average of its calls' durations.
     pub(super) mean: Option<Duration>,
     pub(super) overdue: usize,

@@ -193,7 +193,7 @@ impl Evidence {
                 self.is_dirty = true;
                 return false;
             }
-            let key = ShownKey::new(message.key_bytes(), hide);
+            let key = ShownKey::new(message.key(), hide);
             let seen = Seen { key: key.clone(), is_due: false };
             let is_new = self.seen.insert(at, seen).is_none();
             match entry.stage {

@@ -16,7 +16,7 @@ use crate::pipeline::pull::turn::Turn;
 use crate::pipeline::route::order::Admit;
 use crate::pipeline::route::router::Router;
 use crate::pipeline::shard::OVERHEAD;
-use crate::pipeline::shared::chunk::{Route, Tag, Target};
+use crate::pipeline::shared::chunk::{Route, Target};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::tenant::{Tenant, stable_hash};
 
@@ -262,16 +262,16 @@ impl Admission<'_> {
 
     /// Checks the first message of the backlog against inherited metadata by key.
     #[cold]
-    fn is_finished_by_key(&mut self, Target { route, extra, .. }: Target) -> bool {
+    fn is_finished_by_key(&mut self, target: Target) -> bool {
         let (Some(keys), Some(message)) =
             (&mut self.finished_before.keys, self.backlog.as_slice().first())
         else {
             return false;
         };
-        if route == Route::Unroutable {
+        if target.route == Route::Unroutable {
             return false; // Its key is unknown, so the metadata says nothing about it.
         }
-        let tag = Tag::new(route, 0, extra);
+        let tag = target.into_tag(0);
         let hash = tag.lane_name(message, self.epoch).stable_hash(keys.salt);
         let tenant = tag.tenant().and_then(Tenant::known_name).map(|it| stable_hash(it, keys.salt));
         if keys.contradicts(message.offset().get(), hash, tenant) {

@@ -93,7 +93,7 @@ impl Queue {
             // A queue with nothing in flight may have any message that there is room for.
             None => {
                 let Some(message) = reading.backlog.as_slice().first() else { return };
-                let key = ShownKey::new(message.key_bytes(), turn.config.hide_keys);
+                let key = ShownKey::new(message.key(), turn.config.hide_keys);
                 let by = if is_at_barrier { HeldBy::Barrier } else { HeldBy::Size };
                 (by, message.offset(), Some(key))
             }

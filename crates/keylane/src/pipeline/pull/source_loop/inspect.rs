@@ -116,9 +116,17 @@ impl SourceLoop {
     pub(super) fn hot_keys(&self, now: Instant) -> Vec<HotKey> {
         let mut keys: Vec<(Option<Bytes>, Duration)> = Vec::new();
         for cell in self.shards.iter() {
-            keys.extend(cell.shard.lock().hot_keys(now).map(|(key, time)| (key.cloned(), time)));
+            let shard = cell.shard.lock();
+            let copy = |(key, time): (Option<&[u8]>, _)| (key.map(Bytes::copy_from_slice), time);
+            if self.config.routing().is_some() {
+                // A routing key has one shard, so only the hottest of each can be reported.
+                let own = hottest(shard.hot_keys(now), false);
+                keys.extend(own.iter().map(|hot| copy((hot.key.bytes(), hot.busy))));
+            } else {
+                keys.extend(shard.hot_keys(now).map(copy));
+            }
         }
-        let keys = keys.iter().map(|(key, time)| (key.as_ref(), *time));
+        let keys = keys.iter().map(|(key, time)| (key.as_deref(), *time));
         hottest(keys, self.config.hide_keys)
     }
 

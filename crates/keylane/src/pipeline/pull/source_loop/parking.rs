@@ -36,11 +36,15 @@ pub(super) struct Parking {
     /// The memory of parked messages, and the number of lanes that share it.
     memory: usize,
     lanes: usize,
+    /// The tenants with a backlog, counted once in each shard.
+    tenants: usize,
     /// The memory of blocked keys, which is not in tenants' backlogs.
     lanes_memory: usize,
     /// Messages are on disk, or on their way to or from it.
     is_spilling: bool,
     writes_until: Instant,
+    /// The last sweep found a reason to write. The next one does, however late it comes.
+    wants_writes: bool,
     /// The last disk error, and the end of its backoff.
     failure: Option<(String, Instant)>,
 }
@@ -53,9 +57,11 @@ impl Parking {
             next_at,
             memory: 0,
             lanes: 0,
+            tenants: 0,
             lanes_memory: 0,
             is_spilling: false,
             writes_until,
+            wants_writes: false,
             failure: None,
         }
     }
@@ -123,14 +129,15 @@ impl SourceLoop {
         }
         let items = sweep.visited + self.shards.len() + self.queues.iter().count();
         self.parking.next_at += PER_ITEM * u32::try_from(items).unwrap_or(u32::MAX);
-        if is_idle || reads_ahead {
-            // From the next sweep on, which many lanes can delay for longer than this.
+        self.parking.wants_writes = is_idle || reads_ahead;
+        if self.parking.wants_writes {
             self.parking.writes_until = self.parking.next_at + IDLE_LASTS;
         }
         self.parking.memory = sweep.memory + sweep.heads_memory;
         self.parking.lanes_memory =
             self.parking.memory - sweep.tenants_memory + sweep.outside_memory;
         self.parking.lanes = sweep.long_lanes();
+        self.parking.tenants = sweep.tenants;
         plan.into_iter().for_each(|plan| self.submit(plan, now));
     }
 
@@ -145,10 +152,11 @@ impl SourceLoop {
         self.config.spill.as_ref()?;
         let bytes = self.config.in_flight_bytes_max;
         let backs_off = self.parking.failure.as_ref().is_some_and(|(_, until)| now < *until);
-        let writes =
-            self.parking.memory > bytes / 8 && !backs_off && now < self.parking.writes_until;
+        let is_wanted = self.parking.wants_writes || now < self.parking.writes_until;
+        let writes = self.parking.memory > bytes / 8 && !backs_off && is_wanted;
         Some(SpillPlan {
             quota: (bytes / 32 / self.parking.lanes.max(1)).clamp(1, 1 << 20),
+            tenant_quota: bytes / 16 / self.parking.tenants.max(1),
             write_min: writes.then_some(bytes >> 15),
             room: self.budget.free_bytes(),
             blocked_max: (self.parking.lanes_memory > bytes / 4)

@@ -1,6 +1,6 @@
 //! From message to routing key to shard.
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
 use ahash::RandomState;
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use super::tenants::{TenantNames, name_tenant};
 use crate::config::{Config, Hasher, NoKey, RouteBy};
 use crate::pipeline::in_memory;
 use crate::pipeline::shared::chunk::{Extra, NO_KEY, Route, Target};
+use crate::pipeline::shared::key_span::KeySpan;
 
 /// Decides the routing key of a message, and the shard of a key.
 pub(crate) struct Keys {
@@ -62,7 +63,11 @@ impl Keys {
         };
         if let Some((function, names)) = &mut self.tenants {
             let name = name.unwrap_or_else(|| name_tenant(function, message));
-            target.extra.get_or_insert_default().tenant = Some(names.tenant(name.as_deref()));
+            let label = names.label(name.as_deref());
+            match &mut target.extra {
+                Some(extra) => Arc::make_mut(extra).tenant.clone_from(&label.tenant),
+                None => target.extra = Some(label),
+            }
         }
         target
     }
@@ -81,7 +86,12 @@ impl Keys {
         match routed {
             Ok(Some(key)) => {
                 let mut target = self.by_key(message, Some(&key), Route::Custom);
-                target.extra = Some(Box::new(Extra { key: Some(key), ..Extra::default() }));
+                match KeySpan::of(&key, message) {
+                    Some(span) => target.span = span,
+                    None => {
+                        target.extra = Some(Arc::new(Extra { key: Some(key), ..Extra::default() }));
+                    }
+                }
                 target
             }
             Ok(None) => self.by_key(message, None, Route::Custom),
@@ -103,14 +113,14 @@ impl Keys {
                 (self.nth_shard(self.next_spread), Route::Spread)
             }
         };
-        Target { outbox, route, extra: None }
+        Target::new(outbox, route)
     }
 
     fn unroutable(&mut self, error: &str) -> Target {
-        let extra = Some(Box::new(Extra { error: Some(error.into()), ..Extra::default() }));
+        let extra = Some(Arc::new(Extra { error: Some(error.into()), ..Extra::default() }));
         self.next_spread += 1;
         let outbox = self.nth_shard(self.next_spread);
-        Target { outbox, route: Route::Unroutable, extra }
+        Target { extra, ..Target::new(outbox, Route::Unroutable) }
     }
 
     /// Any hash value gives a shard, and the same one each time.

@@ -29,10 +29,15 @@ fn known_tenant(held: &Held) -> Option<&Tenant> {
 }
 
 impl Backlog {
-    pub(super) fn new(epoch: u64) -> Self {
+    pub(super) fn new(epoch: u64, buffer: Option<VecDeque<Held>>) -> Self {
         // With very many tenants, most have one message.
-        let waiting = Waiting::with_buffer(VecDeque::with_capacity(1));
+        let waiting = Waiting::with_buffer(buffer.unwrap_or_else(|| VecDeque::with_capacity(1)));
         Self { epoch, waiting, guests: Vec::new(), strangers: 0 }
+    }
+
+    /// The buffer of an emptied backlog, if it is small enough for a tenant with one message.
+    pub(super) fn into_small_buffer(self) -> Option<VecDeque<Held>> {
+        Some(self.waiting.into_buffer()).filter(|buffer| (1..=4).contains(&buffer.capacity()))
     }
 
     pub(in crate::pipeline::shard) fn waiting(&self) -> &Waiting {

@@ -29,6 +29,10 @@ impl Turns {
         self.order.iter().map(|(.., slot)| *slot)
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.order.len()
+    }
+
     /// The time of the second tenant.
     pub(super) fn rival(&self) -> Option<Time> {
         self.order.iter().nth(1).map(|(time, ..)| *time)

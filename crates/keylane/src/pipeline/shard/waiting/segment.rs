@@ -180,7 +180,7 @@ fn decode(blob: &mut &[u8], run: &Run, base: Instant, last: &mut Option<Tenant>)
         last.get_or_insert_with(|| Tenant::new(name.as_deref(), id)).clone()
     });
     let extra = (key.is_some() || tenant.is_some())
-        .then(|| Box::new(Extra { key, tenant, ..Extra::default() }));
+        .then(|| Arc::new(Extra { key, tenant, ..Extra::default() }));
     let parts = MessageParts {
         key: get_field(blob),
         payload: get_field(blob),

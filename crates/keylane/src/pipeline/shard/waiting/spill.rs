@@ -21,6 +21,8 @@ const SEGMENT_MAX: usize = 128 << 10;
 pub(crate) struct SpillPlan {
     /// The memory that each lane keeps in front, and reads at a time.
     pub(crate) quota: usize,
+    /// The memory that all backlogs of a tenant in one shard keep in front.
+    pub(crate) tenant_quota: usize,
     /// The least memory that is worth a write. `None`: nothing is written.
     pub(crate) write_min: Option<usize>,
     /// The memory that is left for prefetching.
@@ -41,6 +43,8 @@ pub(in crate::pipeline::shard) enum Reading {
     Always,
     WithinRoom,
     Never,
+    /// Never, and the front is written too if nothing is on disk yet.
+    Evict,
 }
 
 #[derive(Debug, Default)]
@@ -56,6 +60,8 @@ pub(super) struct Tail {
 struct Transfer {
     on_disk: Size,
     writing: Size,
+    /// The most memory that it reads.
+    reads: usize,
     first: Option<Offset>,
     result: Arc<Mutex<Option<TransferResult>>>,
 }
@@ -90,12 +96,21 @@ impl Transferred {
 }
 
 impl Waiting {
+    /// The memory that stays in front with this quota, or is being read: at least one message's.
+    pub(in crate::pipeline::shard) fn front_cost(&self, quota: usize) -> usize {
+        let first = self.front().map_or(0, |held| Size::of(held).memory());
+        let transfer = self.tail.as_ref().and_then(|tail| tail.transfer.as_ref());
+        self.front.size.memory().min(quota).max(first) + transfer.map_or(0, |it| it.reads)
+    }
+
     /// Collects a finished transfer, and starts the next one.
     pub(in crate::pipeline::shard) fn spill(&mut self, plan: &mut SpillPlan, reading: Reading) {
-        let excess = self.front.size.memory().saturating_sub(plan.quota);
-        if self.tail.is_none() && self.len() > 1 && plan.write_min.is_some_and(|min| excess > min) {
+        let quota = if reading == Reading::Evict { 0 } else { plan.quota };
+        let excess = self.front.size.memory().saturating_sub(quota);
+        let has_spare = self.len() > usize::from(quota > 0);
+        if self.tail.is_none() && has_spare && plan.write_min.is_some_and(|min| excess > min) {
             let mut back = std::mem::take(&mut self.front);
-            while (self.front.size.memory() < plan.quota
+            while (self.front.size.memory() < quota
                 || !back.messages.front().is_some_and(Segments::can_store))
                 && let Some(held) = back.pop_front()
             {
@@ -105,7 +120,7 @@ impl Waiting {
         }
         let Some(tail) = &mut self.tail else { return };
         tail.finish_transfer(&mut self.front, plan);
-        let is_low = self.front.size.memory() < plan.quota;
+        let is_low = self.front.size.memory() < quota;
         if tail.transfer.is_none() && !(is_low && tail.is_resident()) {
             let is_starved = self.front.messages.is_empty() && reading == Reading::Always;
             let may_read = is_low && reading != Reading::Never;
@@ -163,7 +178,7 @@ impl Tail {
                 *result.lock() = Some(transferred);
             }
         }));
-        self.transfer = Some(Transfer { on_disk, writing, first, result });
+        self.transfer = Some(Transfer { on_disk, writing, reads, first, result });
     }
 
     fn finish_transfer(&mut self, front: &mut Resident, plan: &mut SpillPlan) {

@@ -10,6 +10,8 @@ impl TenantQueues {
             let has_turn = self.turns.iter().any(|it| it == slot);
             ensure!(is_runnable == has_turn, "runnable {is_runnable}, turn {has_turn}: {queue:?}");
         }
+        let backlogs = self.backlogs().count();
+        ensure!(self.backlogs == backlogs, "{} backlogs are counted as {backlogs}", self.backlogs);
         Ok(())
     }
 

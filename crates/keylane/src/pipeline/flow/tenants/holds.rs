@@ -1,0 +1,51 @@
+//! Starts and ends the holds of tenants.
+
+use std::time::{Duration, Instant};
+
+use super::TenantTable;
+use crate::observer::Event;
+use crate::pipeline::shared::tenant::Tenant;
+use crate::report::ShownKey;
+
+impl TenantTable {
+    /// The listener has postponed a message of the tenant.
+    pub(crate) fn postpone(&self, tenant: &Tenant, delay: Duration, now: Instant) {
+        if self.holds_on_try_later {
+            self.hold(tenant, delay, now);
+        }
+    }
+
+    pub(crate) fn hold(&self, tenant: &Tenant, delay: Duration, now: Instant) {
+        self.change(now, |state| {
+            if let Some(delay) = state.update(tenant, |account, _, now| account.hold(delay, now)) {
+                let tenant = Some(ShownKey::new(Some(tenant.name()), state.hide_keys));
+                state.events.push(Event::HoldStarted { tenant, delay });
+            }
+            state.restrictions.hold(state.accounts[&tenant.id()].held_until(state.now));
+        });
+    }
+
+    /// Ends the hold of one tenant, or of all. Returns how many were held.
+    pub(in crate::pipeline::flow) fn release_holds(
+        &self,
+        name: Option<&[u8]>,
+        now: Instant,
+    ) -> usize {
+        self.change(now, |state| {
+            let ids = name.map_or_else(|| state.sorted_ids(), |name| vec![self.named(name).id()]);
+            let mut released = 0;
+            for id in ids {
+                let Some(account) = state.accounts.get_mut(&id) else { continue };
+                if account.release(state.now) {
+                    released += 1;
+                    let tenant = Some(account.shown(state.hide_keys));
+                    state.events.push(Event::HoldReleased { tenant });
+                    state.settle(id);
+                }
+            }
+            let holds = state.accounts.values().filter_map(|it| it.held_until(state.now));
+            state.restrictions.set_held_until(holds.max());
+            released
+        })
+    }
+}

@@ -1,0 +1,56 @@
+//! Finds overdue calls, and serves the tenants that wait for workers.
+
+use std::time::Duration;
+
+use super::State;
+
+/// The interval at which running calls are checked for their age.
+const SWEEP: Duration = Duration::from_millis(100);
+
+impl State {
+    /// Finds the calls that have become overdue, and moves the stragglers' line.
+    pub(super) fn sweep(&mut self) {
+        let threshold = self.workers.stragglers.threshold();
+        self.busy.retain(|id| {
+            let account = self.accounts.get_mut(id).expect("a busy tenant is not evicted");
+            let before = account.occupant();
+            account.usage.sweep(threshold, self.now);
+            self.workers.replace(before, account.occupant(), self.now);
+            let is_troubled = account.is_troubled();
+            self.restrictions.count(&mut account.is_counted, is_troubled);
+            account.is_swept = before.running > 0;
+            account.is_swept
+        });
+        for id in self.workers.next_stragglers(self.now).collect::<Vec<_>>() {
+            let account = self.accounts.get_mut(&id).expect("a tenant in line is not evicted");
+            account.usage.call_from_line(&mut self.workers.stragglers);
+            self.settle(id);
+        }
+        // The limit may have risen, which no end of a call would tell them.
+        self.serve_next_crowded();
+        if !self.busy.is_empty() || self.workers.stragglers.has_line() {
+            self.plan_sweep();
+        }
+    }
+
+    pub(super) fn serve_next_crowded(&mut self) {
+        if let Some(id) = self.crowded.pop_front() {
+            self.accounts.get_mut(&id).into_iter().for_each(|it| it.is_crowded = false);
+            self.settle(id);
+        }
+    }
+
+    pub(super) fn plan_sweep(&mut self) {
+        self.sweep_at.get_or_insert(self.now + SWEEP);
+    }
+
+    /// Its admission is the next change, which serves the one behind it.
+    pub(super) fn serve_first_straggler(&mut self) {
+        if !self.workers.stragglers.has_line() {
+            return;
+        }
+        self.plan_sweep();
+        let first = self.workers.next_stragglers(self.now).next();
+        first.into_iter().for_each(|id| self.settle(id));
+    }
+}
