@@ -24,6 +24,7 @@ struct TenantsTable {
     rate: Option<RateSpec>,
     circuit_breaker: Option<bool>,
     hold_on_try_later: bool,
+    mix_batches: bool,
 }
 
 pub(crate) struct EngineOptions {
@@ -96,7 +97,8 @@ impl TenantsTable {
         };
         let has_breaker = self.circuit_breaker.unwrap_or(!settings.is_off("circuit_breaker"));
         let limits = if has_breaker { limits } else { limits.circuit_breaker(None) };
-        Ok(Some(tenants.limits(limits).hold_on_try_later(self.hold_on_try_later)))
+        let tenants = tenants.limits(limits).hold_on_try_later(self.hold_on_try_later);
+        Ok(Some(tenants.mix_batches(self.mix_batches)))
     }
 }
 

@@ -137,6 +137,9 @@ struct EndpointFlags {
     /// Limits the body of a batch, such as 100kB [default: what the endpoint accepts without a 413]
     #[arg(long, value_name = "SIZE")]
     batch_bytes_max: Option<String>,
+    /// Lets a batch have messages of several tenants
+    #[arg(long)]
+    mix_batches: bool,
     /// Maps a status (409) or class (4xx) to done, dead-letter, retry, later or outage; repeatable
     #[arg(long, value_name = "STATUS=ACTION", value_parser = mapping)]
     on: Vec<(String, String)>,
@@ -341,6 +344,7 @@ impl Flags {
             ("open_max", &number(endpoint.concurrency), "--concurrency"),
             ("batch", &number(endpoint.batch), "--batch"),
             ("batch_bytes_max", &endpoint.batch_bytes_max, "--batch-bytes-max"),
+            ("tenants.mix_batches", &switch(endpoint.mix_batches), "--mix-batches"),
             ("token_file", &endpoint.token_file, "--token-file"),
             ("signing_secret_file", &endpoint.signing_secret_file, "--signing-secret-file"),
             ("filter", &list(&messages.filter), "--filter"),

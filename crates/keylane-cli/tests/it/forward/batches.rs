@@ -7,7 +7,7 @@ use keylane_log::Record;
 use serde_json::{Value, json};
 
 use super::endpoint::{Request, response};
-use super::{Endpoint, status};
+use super::{Endpoint, status, wait_until};
 use crate::Shell;
 
 /// Makes batches full.
@@ -108,4 +108,28 @@ fn a_webhook_id_has_one_body() {
     assert_eq!((ids.len(), bodies.len()), (3, 3));
     let first: Value = serde_json::from_slice(&requests[0].body).unwrap();
     assert_eq!(first[0]["keylaneid"], requests[0].header("webhook-id"));
+}
+
+#[test]
+fn a_throttled_tenant_does_not_hold_the_others_of_its_mixed_batch() {
+    let tenants = |request: &Request| -> Vec<String> {
+        let events: Vec<Value> = serde_json::from_slice(&request.body).unwrap();
+        events.iter().map(|it| it["keylanetenant"].as_str().unwrap().to_owned()).collect()
+    };
+    let is_throttled = move |request: &Request| tenants(request).iter().any(|it| it == "0");
+    let endpoint = Endpoint::start(move |request| match is_throttled(request) {
+        true => response(429, "retry-after: 3600\r\n", ""),
+        false => status(200),
+    });
+    let shell = Shell::new();
+    let all: Vec<_> = (0..10).map(|n| (n.to_string(), format!(r#"{{"t": {n}}}"#))).collect();
+    let records = all.iter().map(|(key, json)| Record::new().with_key(key).with_payload(json));
+    shell.fill(1, &records.collect::<Vec<_>>());
+    let _forwarder = shell.start(&endpoint.url, "--tenant-field t --batch 10 --mix-batches", FULL);
+    wait_until("the first request", || !endpoint.requests().is_empty());
+    assert_eq!(tenants(&endpoint.requests()[0]).len(), 10);
+    wait_until("the other tenants", || {
+        let requests = endpoint.requests();
+        requests.iter().filter(|it| !is_throttled(it)).flat_map(offsets).count() == 9
+    });
 }

@@ -183,6 +183,8 @@ fn invalid_routes_filters_and_connection_settings_are_named() {
         ("--to URL --path /{key} --batch 2", "", "{key} conflicts with batch"),
         ("--to URL --path /{tenant}", "", "setting tenant_field"),
         ("--to URL --batch-bytes-max 1kB", "", "needs batch"),
+        ("--to URL --mix-batches", "", "--mix-batches: needs batch"),
+        ("--to URL --mix-batches --batch 2 --path /{topic}", "", "routes and paths by tenant"),
         ("--to URL --filter type=a", "", "--filter: expected header:NAME=VALUE"),
         ("--to URL --drop-headers a*b", "", "only at its end"),
         ("--to URL --http1", "http2 = true", "conflicts with http2"),

@@ -118,7 +118,9 @@ fn results(
         Action::DeadLetter | Action::Retry => true,
         // A status such as 409 may be about one message, while the others were not processed.
         Action::Done => reply.status >= 300,
-        Action::Later | Action::Outage => false,
+        // One tenant's throttling or outage must not delay the others.
+        Action::Later => calls.iter().any(|call| call.tenant() != calls[0].tenant()),
+        Action::Outage => false,
     };
     if may_concern_one_message && calls.len() > 1 {
         return Err(request.describe(calls[0], reply).into());

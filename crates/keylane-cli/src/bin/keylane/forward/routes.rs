@@ -112,6 +112,7 @@ impl Routes {
             routes.check_inheritance(&shared, settings)?;
         }
         routes.align_tenants(settings)?;
+        routes.check_mixing(settings)?;
         routes.check_topics(settings)?;
         routes.needs_payload = routes.uses(Variable::Tenant) && has_tenant_field(settings)?;
         Ok(routes)
@@ -233,6 +234,22 @@ impl Routes {
         }
         if self.uses(Variable::Topic) && !has_own {
             *settings = std::mem::take(settings).set_default("tenants.by_topic", true);
+        }
+        Ok(())
+    }
+
+    /// A request has one URL, so its batch cannot mix tenants that choose the URL.
+    fn check_mixing(&self, settings: &Settings) -> Result<(), Error> {
+        const NAME: &str = "tenants.mix_batches";
+        if peek::<bool>(settings, NAME)? != Some(true) {
+            return Ok(());
+        }
+        if peek::<NonZeroUsize>(settings, "batch")?.is_none() {
+            return Err(settings.invalid(NAME, "needs batch"));
+        }
+        let by_topic = peek::<bool>(settings, "tenants.by_topic")? == Some(true);
+        if self.uses(Variable::Tenant) || (by_topic && self.uses(Variable::Topic)) {
+            return Err(settings.invalid(NAME, "conflicts with routes and paths by tenant"));
         }
         Ok(())
     }
