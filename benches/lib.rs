@@ -21,10 +21,9 @@ const BLOCK: usize = 256;
 const KEY: usize = "key-01234567".len();
 const PAYLOAD: usize = 100;
 
-/// `messages` messages in `queues` queues, with payloads of 100 bytes. Keys and payloads are slices
-/// of blocks of 256 messages, as they are in what a broker answers to a fetch; the blocks stand in
-/// memory already, and come again after 10,240 messages: what it costs to make them is not what is
-/// measured.
+/// `messages` messages in `queues` queues, with payloads of 100 bytes that start with the key. Keys and
+/// payloads are slices of blocks of 256 messages, as in a broker's response to a fetch. The blocks are
+/// prepared in advance and repeat after 10,240 messages, so making them is not measured.
 pub fn topic(queues: u32, messages: u64) -> MemoryTopic {
     topic_of(queues, messages, KEYS)
 }
@@ -37,8 +36,8 @@ pub fn topic_of(queues: u32, messages: u64, keys: u64) -> MemoryTopic {
         for place in places.by_ref().take(BLOCK) {
             // A step that is prime to the number of keys: each comes about as often as any other,
             // not one after another.
-            block.extend(format!("key-{:08}", place * 7_919 % keys).bytes());
-            block.extend([b'x'; PAYLOAD]);
+            let key = format!("key-{:08}", place * 7_919 % keys);
+            block.extend(format!("{key}{key:x<PAYLOAD$}").bytes());
         }
         (!block.is_empty()).then(|| block.into())
     };

@@ -9,6 +9,8 @@
 
 #[path = "tenants/backlog.rs"]
 mod backlog;
+#[path = "tenants/batches.rs"]
+mod batches;
 #[path = "tenants/cost.rs"]
 mod cost;
 #[cfg(feature = "kafka")]
@@ -38,16 +40,18 @@ const SMOKE: u32 = 500;
 
 type Builder = ConsumerBuilder<Box<dyn Source>>;
 
-const ROWS: [(&str, fn()); 12] = [
+const ROWS: [(&str, fn()); 14] = [
     ("flood", open_loop::flood),
     ("slow", open_loop::slow),
     ("mixed", open_loop::mixed),
     ("outage", open_loop::outage),
     ("blocked", open_loop::blocked),
     ("down", backlog::down),
+    ("wide", backlog::wide),
     ("stuck", backlog::stuck),
     ("large", backlog::large),
     ("lone", cost::lone),
+    ("batches", batches::run),
     ("weights", cost::weights),
     ("million", cost::million),
     ("letters", letters::run),

@@ -44,9 +44,10 @@ type Run = Box<dyn FnMut()>;
 type SetUp = fn() -> Run;
 
 /// The last ones take minutes to set up in valgrind: `-- --deep`.
-const CASES: [(&str, SetUp); 20] = [
+const CASES: [(&str, SetUp); 23] = [
     ("router: from the source to the channels", || router(Options::None)),
     ("router, with route_by", || router(Options::RouteBy)),
+    ("router, with a service's key and tenant", || router(Options::Tenants)),
     ("shard: from a channel to finished", || shard(Options::None)),
     ("shard, with breaker and timeout", || shard(Options::Breaker)),
     ("shard, with a key rate too", || shard(Options::KeyRate)),
@@ -54,6 +55,8 @@ const CASES: [(&str, SetUp); 20] = [
     ("async, with breaker and timeout", || futures(Options::Breaker, 0)),
     ("async, with a key rate too", || futures(Options::KeyRate, 0)),
     ("async: yields once", || futures(Options::None, 1)),
+    ("async, 100 tenants: ready at once", || futures(Options::Tenants, 0)),
+    ("async, 100 tenants: yields once", || futures(Options::Tenants, 1)),
     ("tracker: registered, finished, watermark", tracker),
     ("committer: a commit and its answer", committer),
     ("engine: 1 queue", || turns(1, 10_000, 20_000, PULL)),

@@ -22,6 +22,7 @@ struct Shape {
     /// Messages per queue: a multiple of ten.
     each: u64,
     down_of_ten: u64,
+    down_tenants: u64,
     /// Per queue.
     down_keys: u64,
     payload: usize,
@@ -36,7 +37,12 @@ impl Shape {
     /// The key's number in its queue.
     fn key(self, offset: Offset) -> u64 {
         let round = offset.get() / 10;
-        if self.is_down(offset) { round % self.down_keys } else { self.down_keys + round % UP_KEYS }
+        let nth = if self.down_tenants > 1 {
+            round * self.down_of_ten + offset.get() % 10
+        } else {
+            round
+        };
+        if self.is_down(offset) { nth % self.down_keys } else { self.down_keys + round % UP_KEYS }
     }
 
     fn keys(self) -> u64 {
@@ -49,7 +55,7 @@ impl Shape {
 
     fn topic(self) -> MemoryTopic {
         let name = |key: u64| match key % self.keys() < self.down_keys {
-            true => Bytes::from(format!("down/{key}")),
+            true => Bytes::from(format!("down-{}/{key}", key % self.down_tenants)),
             false => Bytes::from(format!("up-{}/{key}", key % 50)),
         };
         let keys: Vec<_> = (0..u64::from(self.queues) * self.keys()).map(name).collect();
@@ -162,6 +168,7 @@ pub(crate) fn down() {
         queues: QUEUES,
         each: scaled(500_000).into(),
         down_of_ten: 1,
+        down_tenants: 1,
         down_keys: (scaled(5_000) / QUEUES).into(),
         payload: 1_000,
         spill_max: 64 << 30,
@@ -176,11 +183,41 @@ pub(crate) fn down() {
     }
 }
 
+pub(crate) fn wide() {
+    println!(
+        "20 tenants with 5,000 keys each and half of 200,000 10 kB messages are down; 64 queues"
+    );
+    let shape = Shape {
+        queues: 64,
+        each: measured_or(3_120, 10),
+        down_of_ten: 5,
+        down_tenants: 20,
+        down_keys: 1_560,
+        payload: 10_000,
+        spill_max: 64 << 30,
+    };
+    let (name, options) = WITHOUT_AND_WITH[1];
+    let world = World::new(shape);
+    let consumer = world.start(options);
+    world.report_outage(name, &consumer);
+    let started = Instant::now();
+    world.recover(&consumer, || ());
+    println!("{:15} | drained in {:.1} s", "", started.elapsed().as_secs_f64());
+}
+
 pub(crate) fn stuck() {
     println!("200 stuck keys have 2.7 million 1 kB messages in one partition; spill of 2 GiB");
     let each = scaled(3_000_000).into();
     let (down_keys, spill_max) = (200, 2 << 30);
-    fill_and_drain(Shape { queues: 1, each, down_of_ten: 9, down_keys, payload: 1_000, spill_max });
+    fill_and_drain(Shape {
+        queues: 1,
+        each,
+        down_of_ten: 9,
+        down_tenants: 1,
+        down_keys,
+        payload: 1_000,
+        spill_max,
+    });
 }
 
 pub(crate) fn large() {
@@ -191,6 +228,7 @@ pub(crate) fn large() {
         queues: 1,
         each,
         down_of_ten: 9,
+        down_tenants: 1,
         down_keys,
         payload: 10_000,
         spill_max,

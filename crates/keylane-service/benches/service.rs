@@ -1,4 +1,9 @@
-//! **What do routing by a JSON field and an open status page cost?**
+//! **What does a service cost, beside the engine?**
+//!
+//! `readme`: the README's service, the engine and a hand-written task per key, with handlers that parse
+//! JSON and sleep 0, 1 or 10 ms. With `--features kafka` and `KEYLANE_KAFKA` they read from that broker.
+//!
+//! `batches`: the mean batch of `run_batches` behind a pool of eight connections.
 //!
 //! `routing`: throughput with `key_field`, as a share of that with the message's key. The field comes
 //! first in 1 kB. One handler decodes the JSON; the other does nothing, which is the worst case.
@@ -8,6 +13,13 @@
 //! poll costs, so only the short window of each poll is compared, with the windows before and after it.
 //! The control is the same figure for windows without a poll, and shows the noise.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
+
+#[path = "service/batches.rs"]
+mod batches;
+#[path = "service/hooks.rs"]
+mod hooks;
+#[path = "service/readme.rs"]
+mod readme;
 
 use std::hint::black_box;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -49,6 +61,15 @@ fn main() {
     let _context = runtime.enter();
     let size = |real, smoke| if is_real { real } else { smoke };
     let second = Duration::from_millis(size(1_000, 5).into());
+    if arguments.first().is_some_and(|it| it == "one") {
+        return readme::run_one(&runtime, &arguments[1..]);
+    }
+    if runs("readme") {
+        readme::compare(size(1_000_000, 1_000).into(), size(3, 1));
+    }
+    if runs("batches") {
+        batches::compare(&runtime, second);
+    }
     if runs("routing") {
         routing(&runtime, size(400_000, 800), size(7, 1));
     }

@@ -1,0 +1,172 @@
+//! The README's service beside the bare engine and a hand-written task per key.
+//!
+//! Each run is a process of its own: a service installs a metrics recorder for good, and memory that one
+//! run has allocated would count for the next. `KEYLANE_BASELINE` names this benchmark's program from
+//! another commit, whose runs then alternate with this one's.
+
+use std::collections::HashMap;
+use std::hint::black_box;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use benches::{Usage, cpu_time, median, thread_cpu_time};
+use keylane::source::Source;
+use keylane::{Consumer, Message, Outcome, listen};
+use keylane_service::Service;
+use tokio::runtime::Runtime;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+
+use crate::hooks::{self, Hook};
+use crate::settings;
+
+const CONTENDERS: [&str; 5] = ["by-hand", "engine", "service", "key_field", "readme"];
+/// The milliseconds that the handler sleeps, and the thousandths of the messages that it gets.
+const HANDLERS: [(u64, u64); 3] = [(0, 1_000), (1, 600), (10, 200)];
+
+/// Counts the messages of a run, and times it from the first to the last.
+struct Handler {
+    wait: Duration,
+    messages: u64,
+    finished: AtomicU64,
+    first_at: OnceLock<Instant>,
+    last_at: OnceLock<Instant>,
+}
+
+impl Handler {
+    async fn handle(&self, hook: Hook) -> Outcome {
+        self.first_at.get_or_init(Instant::now);
+        if !self.wait.is_zero() {
+            tokio::time::sleep(self.wait).await;
+        }
+        black_box(hook);
+        if self.finished.fetch_add(1, Ordering::Relaxed) + 1 == self.messages {
+            self.last_at.get_or_init(Instant::now);
+        }
+        Outcome::Done
+    }
+
+    async fn parse(&self, message: &Message) -> Outcome {
+        let hook = serde_json::from_slice(message.payload().unwrap_or_default());
+        self.handle(hook.expect("the input is valid")).await
+    }
+
+    /// Waits for the last message, and prints the figures of the run.
+    fn report(&self, cpu_before: Duration) {
+        while self.last_at.get().is_none() {
+            sleep(Duration::from_millis(5));
+        }
+        let took = *self.last_at.wait() - *self.first_at.wait();
+        let cpu = (cpu_time().unwrap_or_default() - cpu_before).as_secs_f64();
+        let source = thread_cpu_time("keylane-source").unwrap_or_default().as_secs_f64();
+        let messages = self.messages as f64;
+        let peak = Usage::own().peak().unwrap_or_default() >> 20;
+        let (rate, share) = (messages / took.as_secs_f64(), source / cpu.max(0.01));
+        println!("{rate:.0} {:.2} {share:.3} {peak}", cpu * 1e6 / messages);
+    }
+}
+
+/// Runs one contender in this process. The arguments are those that [`measure`] passes.
+pub(crate) fn run_one(runtime: &Runtime, arguments: &[String]) {
+    let number = |at: usize| arguments[at].parse::<u64>().expect("a number");
+    let (contender, messages) = (arguments[0].as_str(), number(2));
+    // Leaked, so that no contender pays for a reference count.
+    let handler: &'static Handler = Box::leak(Box::new(Handler {
+        wait: Duration::from_millis(number(1)),
+        messages,
+        finished: AtomicU64::new(0),
+        first_at: OnceLock::new(),
+        last_at: OnceLock::new(),
+    }));
+    let source = hooks::source(arguments.get(3).map(String::as_str), messages);
+    let cpu_before = cpu_time().unwrap_or_default();
+    if contender == "by-hand" {
+        task_per_key(source, handler);
+        return handler.report(cpu_before);
+    }
+    if contender == "engine" {
+        let listener =
+            listen::async_each(move |message, _| async move { Ok(handler.parse(&message).await) });
+        let consumer = Consumer::builder(source).start(listener).expect("the options are valid");
+        handler.report(cpu_before);
+        return drop(consumer.stop(Duration::from_secs(10)).expect("it stops"));
+    }
+    let service = Service::new(settings()).source(source).json::<Hook>();
+    let service = match contender {
+        "service" => service,
+        "key_field" => service.key_field("/endpoint"),
+        _ => service.key_field("/endpoint").tenant_field("/customer"),
+    };
+    let running = service.run((), move |hook, _| handler.handle(hook)).start();
+    let running = running.expect("the settings are valid");
+    handler.report(cpu_before);
+    runtime.block_on(running.stop()).expect("it stops");
+}
+
+/// A task per key behind an unbounded channel, without backpressure, retries or commits.
+fn task_per_key(source: Box<dyn Source>, handler: &'static Handler) {
+    let mut keys = HashMap::<Vec<u8>, UnboundedSender<Message>>::new();
+    let mut route = |message: Message| {
+        let key = message.key().unwrap_or_default();
+        if !keys.contains_key(key) {
+            let (sender, mut receiver) = unbounded_channel();
+            keys.insert(key.to_vec(), sender);
+            tokio::spawn(async move {
+                while let Some(message) = receiver.recv().await {
+                    _ = handler.parse(&message).await;
+                }
+            });
+        }
+        keys[key].send(message).expect("the task is running");
+    };
+    benches::pull(source, handler.messages, 512, |all| all.into_iter().for_each(&mut route));
+}
+
+/// Returns messages per second, CPU µs per message, the source thread's share of that, and peak MiB.
+fn measure(
+    program: &Path,
+    contender: &str,
+    (wait, messages): (u64, u64),
+    topic: Option<&str>,
+) -> Vec<f64> {
+    let mut command = Command::new(program);
+    command.args(["one", contender, &wait.to_string(), &messages.to_string()]).args(topic);
+    let output = command.output().expect("the benchmark starts itself");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let figures = String::from_utf8_lossy(&output.stdout);
+    figures.split_whitespace().map(|figure| figure.parse().expect("a number")).collect()
+}
+
+/// Prints the medians of interleaved runs.
+pub(crate) fn compare(messages: u64, rounds: u32) {
+    let own = std::env::current_exe().expect("the benchmark has a path");
+    let mut rows: Vec<_> = CONTENDERS.map(|name| (name.to_owned(), name, own.clone())).into();
+    if let Some(baseline) = std::env::var_os("KEYLANE_BASELINE").map(PathBuf::from) {
+        let row = |name| (format!("baseline {name}"), name, baseline.clone());
+        rows.extend(["engine", "readme"].map(row));
+    }
+    println!("sleep | contender       |     msg/s  of engine |  CPU µs  source thread | peak MiB");
+    for (wait, per_mille) in HANDLERS {
+        let size = (wait, messages * per_mille / 1_000);
+        let topic = hooks::kafka::fill(size.1);
+        let round = |_| -> Vec<_> {
+            let run = |(_, name, program): &(String, &str, PathBuf)| {
+                measure(program, name, size, topic.as_deref())
+            };
+            rows.iter().map(run).collect()
+        };
+        let rounds: Vec<_> = (0..rounds).map(round).collect();
+        for (row, (label, ..)) in rows.iter().enumerate() {
+            let middle = |figure: &dyn Fn(&[Vec<f64>]) -> f64| {
+                median(&mut rounds.iter().map(|round| figure(round)).collect::<Vec<_>>())
+            };
+            let [rate, cpu, source, peak] = [0, 1, 2, 3].map(|at| middle(&|round| round[row][at]));
+            let share = middle(&|round| round[row][0] / round[1][0]);
+            print!("{wait:2} ms | {label:15} | {rate:9.0} {share:10.2} | ");
+            println!("{cpu:7.2} {:12.0} % | {peak:8.0}", 100.0 * source);
+        }
+    }
+}
