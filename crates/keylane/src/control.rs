@@ -77,6 +77,28 @@ pub struct TenantStatus {
     pub held_for: Option<Duration>,
 }
 
+/// A tenant's recent activity, from
+/// [`Consumer::take_tenant_usage`](crate::Consumer::take_tenant_usage).
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct TenantUsage {
+    /// Its name, even with [`hide_keys`](crate::ConsumerBuilder::hide_keys).
+    pub name: bytes::Bytes,
+    /// Its messages that were admitted to calls. Exact only while it has a rate limit or a cap.
+    pub admitted: u64,
+    /// Whether its messages wait for a limit or a worker.
+    pub is_waiting: bool,
+    /// The time that is left of its [hold](crate::Outcome::HoldTenant).
+    pub held_for: Option<Duration>,
+}
+
+/// Leaves out the name, which may have to stay hidden.
+impl fmt::Debug for TenantUsage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TenantUsage").field("admitted", &self.admitted).finish_non_exhaustive()
+    }
+}
+
 /// What holds a tenant back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]

@@ -116,7 +116,7 @@ pub use config::{Adaptive, CircuitBreaker, CrashIsolation, DeadLetterBudget, Rat
 pub use config::{Effect, Limits, Rule, Subject, Tenants, Until};
 pub use config::{Exhausted, FailurePolicy, Mode, NoKey, OutOfRange, Refused, StartFrom};
 pub use consumer::{Consumer, Stopper};
-pub use control::{Action, BlockedKey, ControlError, TenantState, TenantStatus};
+pub use control::{Action, BlockedKey, ControlError, TenantState, TenantStatus, TenantUsage};
 pub use delayed::Delayed;
 pub use error::Error;
 pub use health::{Health, Problem, ProblemKind, SourceState};

@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::Consumer;
-use crate::config::{Rate, Rule};
+use crate::config::{Limits, Rate, Rule};
+use crate::control::TenantUsage;
 use crate::error::Error;
 use crate::pipeline::Flow;
 
@@ -50,6 +53,37 @@ impl Consumer {
         rate.map_or(Ok(()), Rate::check_for_key)?;
         self.flow("key_rate_limit")?.set_key_rate_limit(rate, self.threads.shared.clock.now());
         Ok(())
+    }
+
+    /// Caps the rate of each `named` tenant, and that of all `others`, in place of the previous caps. A
+    /// tenant's own rate limit applies if it is lower. Unlike a rule, a cap raises no event, so it suits
+    /// a share of a larger limit that changes often.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::is_config`] if a rate is out of range or the consumer has no tenants. Nothing changes.
+    pub fn cap_tenant_rates(
+        &self,
+        named: impl IntoIterator<Item = (Bytes, Rate)>,
+        others: Option<Rate>,
+    ) -> Result<(), Error> {
+        let named: ahash::HashMap<_, _> = named.into_iter().collect();
+        named.values().chain(&others).try_for_each(|it| Limits::default().rate(*it).check())?;
+        let no_tenants = || Error::config("tenants", "capped", "a consumer with tenants");
+        let table = self.flow("tenants")?.tenants.as_ref().ok_or_else(no_tenants)?;
+        table.set_caps(named, others, self.threads.shared.clock.now());
+        Ok(())
+    }
+
+    /// Returns the tenants that wait, are held, or have had a call since this was last called.
+    pub fn take_tenant_usage(&self) -> Vec<TenantUsage> {
+        let table = self.threads.flow.as_ref().and_then(|flow| flow.tenants.as_ref());
+        table.map(|table| table.take_usage(self.threads.shared.clock.now())).unwrap_or_default()
+    }
+
+    /// Returns whether [`hide_keys`](crate::ConsumerBuilder::hide_keys) is set.
+    pub fn hides_keys(&self) -> bool {
+        self.threads.config.hide_keys
     }
 
     /// Replaces all [rules](Rule), and raises [`Event::RulesChanged`](crate::Event::RulesChanged).

@@ -16,6 +16,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use ahash::HashMap;
+use bytes::Bytes;
 use keylane_source::SourceWaker;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -24,8 +25,8 @@ use super::admission::CallReport;
 use super::breaker::Exhaustion;
 use super::permits::Waiter;
 use super::rules::Rules;
-use crate::config::{Config, Limits, Tenants};
-use crate::control::TenantStatus;
+use crate::config::{Config, Limits, Rate, Tenants};
+use crate::control::{TenantStatus, TenantUsage};
 use crate::observer::Event;
 use crate::pipeline::shared::tenant::{Tenant, TenantId, id_hasher};
 
@@ -91,6 +92,13 @@ struct Exchange {
     is_crowded: AtomicBool,
 }
 
+/// Upper bounds of the tenants' rates.
+#[derive(Default)]
+struct Caps {
+    named: HashMap<Bytes, Rate>,
+    others: Option<Rate>,
+}
+
 struct State {
     /// The latest time that any thread has passed in.
     now: Instant,
@@ -99,6 +107,7 @@ struct State {
     evict_at: usize,
     defaults: Limits,
     rules: Arc<Rules>,
+    caps: Caps,
     batch_max: usize,
     hide_keys: bool,
     give_up_after: Option<Duration>,
@@ -135,6 +144,7 @@ impl TenantTable {
             evict_at: EVICT_MIN,
             defaults: tenants.limits.or(Limits::default().circuit_breaker(breaker)),
             rules: Arc::default(),
+            caps: Caps::default(),
             batch_max,
             hide_keys: config.hide_keys,
             // One tenant's outage must not stop the others.
@@ -366,6 +376,23 @@ impl TenantTable {
         });
     }
 
+    pub(crate) fn set_caps(&self, named: HashMap<Bytes, Rate>, others: Option<Rate>, now: Instant) {
+        self.change(now, |state| {
+            state.caps = Caps { named, others };
+            state.configure_restrictions();
+            for id in state.sorted_ids() {
+                let account = state.accounts.get_mut(&id).expect("it was listed");
+                if account.set_cap(&state.caps, state.batch_max, state.now) {
+                    state.settle(id);
+                }
+            }
+        });
+    }
+
+    pub(crate) fn take_usage(&self, now: Instant) -> Vec<TenantUsage> {
+        self.state.lock().accounts.values_mut().filter_map(|it| it.take_usage(now)).collect()
+    }
+
     /// Does what is due, and returns the events to report.
     pub(super) fn tick(&self, now: Instant) -> Vec<Event> {
         self.change(now, |state| {
@@ -475,7 +502,11 @@ impl State {
         if self.accounts.len() >= self.evict_at {
             self.evict();
         }
-        let new = || Account::new(tenant, &self.rules, self.defaults, self.batch_max, self.now);
+        let new = || {
+            let mut new = Account::new(tenant, &self.rules, self.defaults, self.batch_max, self.now);
+            new.set_cap(&self.caps, self.batch_max, self.now);
+            new
+        };
         let account = self.accounts.entry(tenant.id()).or_insert_with(|| Box::new(new()));
         let before = account.occupant();
         let result = change(account, &mut self.workers, self.now);

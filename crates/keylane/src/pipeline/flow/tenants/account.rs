@@ -9,8 +9,8 @@ use super::outage::{Outage, Peers};
 use super::turn::{Denial, Ended, Grant, Request, Role};
 use super::usage::Usage;
 use super::workers::{Occupant, Workers};
-use crate::config::Limits;
-use crate::control::{TenantState, TenantStatus};
+use crate::config::{Limits, Rate};
+use crate::control::{TenantState, TenantStatus, TenantUsage};
 use crate::observer::Event;
 use crate::pipeline::flow::admission::{Attribution, CallReport};
 use crate::pipeline::flow::breaker::{Breaker, Exhaustion};
@@ -62,6 +62,10 @@ pub(super) struct Account {
     hold: Hold,
     outage: Option<Outage>,
     rate: Option<Box<RateLimit>>,
+    /// Applies if it is below the rate in `limits`.
+    cap: Option<Rate>,
+    /// The messages that were admitted since the usage was last taken.
+    admitted: u64,
     /// Created by the first failure.
     breaker: Option<Box<Breaker>>,
     opened_at: Option<Instant>,
@@ -102,6 +106,8 @@ impl Account {
             hold: Hold::default(),
             outage: None,
             rate: None,
+            cap: None,
+            admitted: 0,
             breaker: None,
             opened_at: None,
             queue: VecDeque::new(),
@@ -126,16 +132,40 @@ impl Account {
         self.notifies_all |= is_paused != self.is_paused;
         (self.limits, self.is_paused) = (own.or(defaults), is_paused);
         self.usage.set_weight(self.limits.weight.unwrap_or(1));
-        self.rate = self.limits.rate.flatten().map(|rate| {
+        self.configure_rate(batch_max, now);
+        match (self.limits.circuit_breaker.flatten(), &mut self.breaker) {
+            (Some(options), Some(breaker)) => breaker.set_options(options),
+            (_, breaker) => *breaker = None,
+        }
+    }
+
+    fn configure_rate(&mut self, batch_max: usize, now: Instant) {
+        let rates = self.limits.rate.flatten().into_iter().chain(self.cap);
+        self.rate = rates.min_by(|a, b| a.per_second.total_cmp(&b.per_second)).map(|rate| {
             Box::new(match self.rate.take() {
                 Some(bucket) => bucket.with_rate(rate, now),
                 None => RateLimit::new(rate, batch_max, now),
             })
         });
-        match (self.limits.circuit_breaker.flatten(), &mut self.breaker) {
-            (Some(options), Some(breaker)) => breaker.set_options(options),
-            (_, breaker) => *breaker = None,
+    }
+
+    /// Returns whether the cap has changed.
+    pub(super) fn set_cap(&mut self, caps: &super::Caps, batch_max: usize, now: Instant) -> bool {
+        let cap = caps.named.get(self.tenant.name()).copied().or(caps.others);
+        let has_changed = std::mem::replace(&mut self.cap, cap) != cap;
+        if has_changed {
+            self.configure_rate(batch_max, now);
         }
+        has_changed
+    }
+
+    /// `None` if the tenant has been idle.
+    pub(super) fn take_usage(&mut self, now: Instant) -> Option<TenantUsage> {
+        let admitted = std::mem::take(&mut self.admitted);
+        let is_waiting = !self.queue.is_empty() && self.obstacle(now).is_none();
+        let held_for = self.hold.left(now);
+        let usage = || TenantUsage { name: self.tenant.name().clone(), admitted, is_waiting, held_for };
+        (admitted > 0 || is_waiting || held_for.is_some()).then(usage)
     }
 
     pub(super) fn admit(
@@ -199,6 +229,7 @@ impl Account {
             grant.messages = grant.messages.min(rate.call_size());
             rate.take(grant.messages, now);
         }
+        self.admitted += grant.messages as u64;
         self.started_at = now;
         Ok(grant)
     }
@@ -228,6 +259,7 @@ impl Account {
 
     pub(super) fn refund(&mut self, grant: Grant, used: usize, now: Instant) {
         self.rate.iter_mut().for_each(|rate| rate.refund(grant.messages - used));
+        self.admitted = self.admitted.saturating_sub((grant.messages - used) as u64);
         if used == 0 {
             self.time = self.time.saturating_sub(grant.charged);
             match grant.joins {
