@@ -69,6 +69,13 @@ pub(crate) fn to_describe_configs(code: Code, group: &str) -> String {
     }
 }
 
+pub(crate) fn to_describe_topic_configs(code: Code, topic: &str) -> String {
+    match code {
+        Code::TOPIC_DENIED => needs("DescribeConfigs", "topic", topic),
+        _ => String::new(),
+    }
+}
+
 /// Whether the error has one of these suffixes.
 pub(crate) fn is_named_by(error: &SourceError) -> bool {
     error.to_string().contains(NEEDS)

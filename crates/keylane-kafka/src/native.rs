@@ -52,10 +52,11 @@ pub(crate) use batch::{Reader, Run, Tail, Trouble};
 pub(crate) use create::create_topic;
 pub(crate) use event::{Code, Event, Partition};
 pub(crate) use group::{Group, commit_transaction, flush};
+pub(crate) use group_config::topic_setting;
 pub(crate) use list::{list_at, list_committing};
 use list::{list_of, partition_of, set_leader_epochs};
 use lookup::Lookups;
-pub(crate) use lookup::{Reply, watermarks};
+pub(crate) use lookup::{Reply, locate, watermarks};
 pub(crate) use topics::Topic;
 pub(crate) use version::{is_tested_version, version_name};
 

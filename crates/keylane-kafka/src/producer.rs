@@ -373,6 +373,25 @@ impl KafkaProducer {
         self.inner.watermarks(queue, timeout)
     }
 
+    /// The offset at which a seek would continue.
+    pub(crate) fn locate(
+        &self,
+        queue: QueueId,
+        to: keylane_source::SeekTo,
+        timeout: Duration,
+    ) -> Result<i64, Code> {
+        self.inner.locate(queue, to, timeout)
+    }
+
+    pub(crate) fn topic_setting(
+        &self,
+        topic: &str,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<String, Code> {
+        self.inner.topic_setting(topic, name, timeout)
+    }
+
     /// Starts over if librdkafka has had a fatal error, after which every send fails. A broker that
     /// has lost acknowledged messages causes one. Not for a transactional producer.
     pub(crate) fn replace_if_failed(&mut self) {

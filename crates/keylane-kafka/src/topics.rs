@@ -1,5 +1,6 @@
 //! Reads and produces without joining a consumer group.
 
+mod offsets;
 mod publish;
 
 use std::collections::{HashMap, HashSet};
@@ -9,11 +10,12 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{
     EndOffset, Fetch, FetchLimits, Message, Position, QueueId, ResetCause, SeekTo, Source,
-    SourceError, SourceEvent, SourceStatus, TopicClient,
+    SourceError, SourceEvent, SourceStatus, TopicClient, Watermark,
 };
 
 use crate::native::Code;
 use crate::{ClientProperties, Error, KafkaProducer, KafkaProducerBuilder, KafkaSource, acl};
+use offsets::GroupOffsets;
 use publish::Publisher;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -79,16 +81,37 @@ impl KafkaTopics {
         Ok(count)
     }
 
-    fn open_reader(&mut self, topic: &'static str) -> Result<Reader, SourceError> {
+    /// Reuses the reader, or opens one.
+    fn with_reader(
+        &mut self,
+        topic: &'static str,
+        follows: bool,
+        read: impl FnOnce(&mut Reader) -> Result<Fetch, SourceError>,
+    ) -> Result<Fetch, SourceError> {
+        let reader = self.reader.take().filter(|it| it.topic == topic && it.follows == follows);
+        let mut reader = reader.map_or_else(|| self.open_reader(topic, follows), Ok)?;
+        let fetch = read(&mut reader)?;
+        self.reader = Some(reader);
+        Ok(fetch)
+    }
+
+    fn group_offsets(&self, group: &str, queues: &[QueueId]) -> Result<GroupOffsets, SourceError> {
+        let builder = KafkaSource::builder(&self.servers, group).properties(&self.properties);
+        GroupOffsets::open(builder, queues)
+    }
+
+    fn open_reader(&mut self, topic: &'static str, follows: bool) -> Result<Reader, SourceError> {
         let partitions = (0..self.partition_count(topic)?).map(|index| (topic, index));
         let source = KafkaSource::builder(&self.servers, &self.group)
             .properties(&self.properties)
-            // A fetch that waits at the end of one partition delays the next partition.
-            .set("fetch.wait.max.ms", "10")
+            // A fetch that waits at the end of one partition delays the next partition. A follower
+            // stays at the end, where so short a wait would mean 100 requests per second.
+            .set("fetch.wait.max.ms", if follows { "250" } else { "10" })
             .assign(partitions)
             .without_committed_offsets()
             .build();
-        Ok(Reader { source: source.map_err(fatal)?, topic, assigned: HashSet::new(), next: None })
+        let source = source.map_err(fatal)?;
+        Ok(Reader { source, topic, follows, assigned: HashSet::new(), next: None })
     }
 }
 
@@ -110,11 +133,7 @@ impl TopicClient for KafkaTopics {
     }
 
     fn read(&mut self, queue: QueueId, from: Position) -> Result<Fetch, SourceError> {
-        let reader = self.reader.take().filter(|reader| reader.topic == queue.topic());
-        let mut reader = reader.map_or_else(|| self.open_reader(queue.topic()), Ok)?;
-        let fetch = reader.read(queue, from)?;
-        self.reader = Some(reader);
-        Ok(fetch)
+        self.with_reader(queue.topic(), false, |reader| reader.read(queue, from, TIMEOUT))
     }
 
     fn publish(&mut self, topic: &str, messages: &[Message]) -> Result<(), SourceError> {
@@ -122,25 +141,84 @@ impl TopicClient for KafkaTopics {
         self.reader = None;
         self.publisher.publish(topic, count, messages)
     }
+
+    fn queue_ids(&mut self, topic: &str) -> Result<Vec<QueueId>, SourceError> {
+        self.partitions.remove(topic);
+        self.reader = None;
+        Ok((0..self.partition_count(topic)?).map(|index| QueueId::new(topic, index)).collect())
+    }
+
+    fn follow(
+        &mut self,
+        queue: QueueId,
+        from: Position,
+        wait: Duration,
+    ) -> Result<Fetch, SourceError> {
+        self.with_reader(queue.topic(), true, |reader| reader.read(queue, from, wait))
+    }
+
+    fn locate(&mut self, queue: QueueId, to: SeekTo) -> Result<Position, SourceError> {
+        let failed = |code| SourceError::retryable(format!("look up an offset of {queue}: {code}"));
+        let offset = self.lookup.locate(queue, to, LOOKUP_TIMEOUT).map_err(failed)?;
+        Position::from_i64(offset).ok_or_else(|| failed(Code::MISSING))
+    }
+
+    fn committed(
+        &mut self,
+        group: &str,
+        queues: &[QueueId],
+    ) -> Result<Vec<Option<Watermark>>, SourceError> {
+        if queues.is_empty() {
+            return Ok(Vec::new());
+        }
+        let offsets = self.group_offsets(group, queues)?;
+        Ok(queues.iter().map(|queue| offsets.committed(*queue)).collect())
+    }
+
+    fn commit(&mut self, group: &str, offsets: &[(QueueId, Watermark)]) -> Result<(), SourceError> {
+        if offsets.is_empty() {
+            return Ok(());
+        }
+        let queues: Vec<_> = offsets.iter().map(|(queue, _)| *queue).collect();
+        self.group_offsets(group, &queues)?.commit(offsets)
+    }
+
+    fn topic_setting(&mut self, topic: &str, name: &str) -> Result<Option<String>, SourceError> {
+        self.lookup.topic_setting(topic, name, LOOKUP_TIMEOUT).map(Some).map_err(|code| {
+            let acl = acl::to_describe_topic_configs(code, topic);
+            SourceError::retryable(format!("read {name} of topic {topic:?}: {code}{acl}"))
+        })
+    }
 }
 
 /// A source with all partitions of a topic, of which it fetches one at a time.
 struct Reader {
     source: KafkaSource,
     topic: &'static str,
+    /// It may stand at the partition's end, so a read without a message is no error.
+    follows: bool,
     assigned: HashSet<QueueId>,
     /// Where reading continues without a seek.
     next: Option<(QueueId, Position)>,
 }
 
 impl Reader {
-    fn read(&mut self, queue: QueueId, from: Position) -> Result<Fetch, SourceError> {
+    fn read(
+        &mut self,
+        queue: QueueId,
+        from: Position,
+        wait: Duration,
+    ) -> Result<Fetch, SourceError> {
         let mut fetch =
             Fetch { queue, messages: Vec::new(), position: from, end: EndOffset::Unknown };
         let (start, mut events, mut last_error) = (Instant::now(), Vec::new(), None);
         while fetch.position <= from {
-            if start.elapsed() > TIMEOUT {
-                return Err(self.timed_out(&fetch, last_error));
+            if start.elapsed() > wait {
+                return if self.follows {
+                    Ok(fetch)
+                } else {
+                    Err(self.timed_out(&fetch, last_error))
+                };
             }
             if self.assigned.contains(&queue) && self.next != Some((queue, from)) {
                 if let Some((previous, _)) = self.next.replace((queue, from)) {

@@ -3,7 +3,9 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
-use keylane_source::{EndOffset, Fetch, Message, Position, QueueId, SourceError, TopicClient};
+use keylane_source::{
+    EndOffset, Fetch, Message, Position, QueueId, SeekTo, SourceError, TopicClient, Watermark,
+};
 
 use crate::client::{PRODUCER_GROUP, Transfers, now_ms};
 use crate::dead_letter::revived;
@@ -150,4 +152,54 @@ impl TopicClient for RocketMqTopics {
         }
         Ok(())
     }
+
+    fn queue_ids(&mut self, topic: &str) -> Result<Vec<QueueId>, SourceError> {
+        Ok(self.client.route(topic).map_err(lasting)?.readable().to_vec())
+    }
+
+    fn locate(&mut self, queue: QueueId, to: SeekTo) -> Result<Position, SourceError> {
+        let position = match to {
+            SeekTo::Position(position) => Ok(position),
+            SeekTo::Earliest => self.client.min_offset(queue),
+            SeekTo::Latest => self.client.max_offset(queue),
+            SeekTo::TimestampMs(timestamp_ms) => self.client.search_offset(queue, timestamp_ms),
+            other => return Err(SourceError::fatal(format!("unknown position {other:?}"))),
+        };
+        position.map_err(lasting)
+    }
+
+    fn committed(
+        &mut self,
+        group: &str,
+        queues: &[QueueId],
+    ) -> Result<Vec<Option<Watermark>>, SourceError> {
+        queues.iter().map(|queue| self.client.committed(group, *queue).map_err(lasting)).collect()
+    }
+
+    fn commit(&mut self, group: &str, offsets: &[(QueueId, Watermark)]) -> Result<(), SourceError> {
+        let commit = |&(queue, watermark)| self.client.commit(group, queue, watermark);
+        offsets.iter().try_for_each(commit).map_err(lasting)
+    }
+
+    fn members(&mut self, group: &str, queue: QueueId) -> Result<Vec<String>, SourceError> {
+        match self.client.members(group, queue) {
+            Err(error) if is_empty_group(&error) => Ok(Vec::new()),
+            members => members.map_err(lasting),
+        }
+    }
+}
+
+/// A missing topic or permission is fatal: a retry helps only after someone has acted.
+fn lasting(error: Error) -> SourceError {
+    match error.is_denied() || error.code() == Some(answer::TOPIC_NOT_EXIST) {
+        true => SourceError::fatal(error.to_string()),
+        false => error.into(),
+    }
+}
+
+/// An empty group is an error with the general code. A broker says so, and a proxy fails on a null.
+fn is_empty_group(error: &Error) -> bool {
+    let text = error.to_string();
+    let signs = ["no consumer for this group", "NullPointerException", "getAllClientId"];
+    error.code().is_some() && signs.iter().any(|sign| text.contains(sign))
 }

@@ -1,10 +1,11 @@
 //! Direct access to topics, for tools.
 
 use std::ops::Range;
+use std::time::Duration;
 
-use crate::{Fetch, Message, Position, QueueId, SourceError};
+use crate::{Fetch, Message, Position, QueueId, SeekTo, SourceError, Watermark};
 
-/// Reads and writes topics without joining a consumer group or committing.
+/// Reads and writes topics without joining a consumer group.
 ///
 /// `Log`, `KafkaTopics` and `RocketMqTopics` implement it. Every call blocks for a bounded time, and
 /// none creates a topic.
@@ -35,6 +36,98 @@ pub trait TopicClient {
     /// Some messages are not confirmed. Each queue may have stored a prefix of its messages. The error
     /// is fatal if a message will never be accepted.
     fn publish(&mut self, topic: &str, messages: &[Message]) -> Result<(), SourceError>;
+
+    /// Returns the topic's queues without their offsets, which may take fewer requests.
+    ///
+    /// # Errors
+    ///
+    /// As [`queues`](Self::queues).
+    fn queue_ids(&mut self, topic: &str) -> Result<Vec<QueueId>, SourceError> {
+        Ok(self.queues(topic)?.into_iter().map(|(queue, _)| queue).collect())
+    }
+
+    /// Like [`read`](Self::read), but `from` may be the queue's end. It then waits for up to `wait`, or
+    /// not at all, and may return no message and the position `from`. Default: `read`.
+    ///
+    /// # Errors
+    ///
+    /// As [`read`](Self::read).
+    fn follow(
+        &mut self,
+        queue: QueueId,
+        from: Position,
+        _wait: Duration,
+    ) -> Result<Fetch, SourceError> {
+        self.read(queue, from)
+    }
+
+    /// Returns the position at which a seek would continue. The default cannot look up a time.
+    ///
+    /// # Errors
+    ///
+    /// As [`queues`](Self::queues).
+    fn locate(&mut self, queue: QueueId, to: SeekTo) -> Result<Position, SourceError> {
+        let found = self.queues(queue.topic())?.into_iter().find(|(it, _)| *it == queue);
+        let (_, range) =
+            found.ok_or_else(|| SourceError::fatal(format!("{queue} does not exist")))?;
+        match to {
+            SeekTo::Position(position) => Ok(position),
+            SeekTo::Earliest => Ok(range.start),
+            SeekTo::Latest => Ok(range.end),
+            SeekTo::TimestampMs(_) => Err(unsupported("look up a time")),
+        }
+    }
+
+    /// Returns a group's committed offset in each of these queues, or `None` where it has none.
+    ///
+    /// # Errors
+    ///
+    /// The broker is unavailable or denies access, or the client cannot do this, as by default.
+    fn committed(
+        &mut self,
+        _group: &str,
+        _queues: &[QueueId],
+    ) -> Result<Vec<Option<Watermark>>, SourceError> {
+        Err(unsupported("read committed offsets"))
+    }
+
+    /// Stores a group's offsets, without metadata. Kafka refuses this while the group has members;
+    /// RocketMQ does not, so check its [`members`](Self::members) first.
+    ///
+    /// # Errors
+    ///
+    /// As [`committed`](Self::committed). Some of the offsets may have been stored.
+    fn commit(
+        &mut self,
+        _group: &str,
+        _offsets: &[(QueueId, Watermark)],
+    ) -> Result<(), SourceError> {
+        Err(unsupported("commit offsets"))
+    }
+
+    /// Returns the client ids of a group's members, as the queue's broker lists them. Only RocketMQ's
+    /// client can.
+    ///
+    /// # Errors
+    ///
+    /// As [`committed`](Self::committed).
+    fn members(&mut self, _group: &str, _queue: QueueId) -> Result<Vec<String>, SourceError> {
+        Err(unsupported("list a group's members"))
+    }
+
+    /// Returns one of the topic's settings, such as Kafka's `cleanup.policy`. `None`, the default: the
+    /// broker has no such settings.
+    ///
+    /// # Errors
+    ///
+    /// As [`queues`](Self::queues).
+    fn topic_setting(&mut self, _topic: &str, _name: &str) -> Result<Option<String>, SourceError> {
+        Ok(None)
+    }
+}
+
+fn unsupported(operation: &str) -> SourceError {
+    SourceError::fatal(format!("this client cannot {operation}"))
 }
 
 /// Iterates over the messages in an offset range of one queue. It ends after an error.

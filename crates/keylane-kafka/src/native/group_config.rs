@@ -1,4 +1,4 @@
-//! Reads a setting of a consumer group. The call blocks: see [`lookup`](super::lookup).
+//! Reads a setting of a consumer group or a topic. The call blocks: see [`lookup`](super::lookup).
 //!
 //! Only the admin API offers this. The request goes to any broker, so the API's faults with
 //! coordinators do not apply.
@@ -7,7 +7,7 @@ use std::ffi::CString;
 use std::time::Duration;
 
 use rdkafka_sys as sys;
-use sys::rd_kafka_ResourceType_t::RD_KAFKA_RESOURCE_GROUP;
+use sys::rd_kafka_ResourceType_t::{RD_KAFKA_RESOURCE_GROUP, RD_KAFKA_RESOURCE_TOPIC};
 use sys::rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_DESCRIBECONFIGS;
 
 use super::event::{raw, text_at};
@@ -20,11 +20,33 @@ pub(super) fn read(
     setting: &str,
     timeout: Duration,
 ) -> Result<String, Code> {
-    let (rk, timeout) = (client.raw.as_ptr(), millis(timeout));
-    let group = CString::new(group).map_err(|_| Code::INVALID)?;
+    // SAFETY: the client is alive.
+    unsafe { describe(client.raw.as_ptr(), (RD_KAFKA_RESOURCE_GROUP, group), setting, timeout) }
+}
+
+pub(crate) fn topic_setting<C: rdkafka::ClientContext>(
+    client: &rdkafka::client::Client<C>,
+    topic: &str,
+    setting: &str,
+    timeout: Duration,
+) -> Result<String, Code> {
+    // SAFETY: the client is alive.
+    unsafe { describe(client.native_ptr(), (RD_KAFKA_RESOURCE_TOPIC, topic), setting, timeout) }
+}
+
+/// # Safety
+///
+/// The client is alive.
+unsafe fn describe(
+    rk: *mut sys::rd_kafka_t,
+    (kind, name): (sys::rd_kafka_ResourceType_t, &str),
+    setting: &str,
+    timeout: Duration,
+) -> Result<String, Code> {
+    let timeout = millis(timeout);
+    let name = CString::new(name).map_err(|_| Code::INVALID)?;
     // SAFETY: the name is copied; gives a value of ours, or NULL for an empty name.
-    let mut resource =
-        unsafe { sys::rd_kafka_ConfigResource_new(RD_KAFKA_RESOURCE_GROUP, group.as_ptr()) };
+    let mut resource = unsafe { sys::rd_kafka_ConfigResource_new(kind, name.as_ptr()) };
     if resource.is_null() {
         return Err(Code::INVALID);
     }

@@ -189,13 +189,40 @@ pub(crate) fn watermarks<C: ClientContext>(
     timeout: Duration,
 ) -> Result<(i64, i64), Code> {
     let deadline = Instant::now() + timeout;
-    let offset = |bound| {
-        // SAFETY: the client is alive.
-        let found = unsafe { list_offsets(client.native_ptr(), &[(queue, bound)], deadline) }?;
-        let one = found.first().ok_or(Code::MISSING)?;
-        one.accepted().map(|()| one.offset)
-    };
-    Ok((offset(BEGIN)?, offset(END)?))
+    Ok((offset_at(client, queue, BEGIN, deadline)?, offset_at(client, queue, END, deadline)?))
+}
+
+/// The offset at which a seek in one partition would continue. See [`resolve`] for a timestamp.
+pub(crate) fn locate<C: ClientContext>(
+    client: &rdkafka::client::Client<C>,
+    queue: QueueId,
+    to: SeekTo,
+    timeout: Duration,
+) -> Result<i64, Code> {
+    let deadline = Instant::now() + timeout;
+    let offset = |bound| offset_at(client, queue, bound, deadline);
+    match to {
+        SeekTo::Position(position) => Ok(position.to_i64()),
+        SeekTo::Earliest => offset(BEGIN),
+        SeekTo::Latest => offset(END),
+        SeekTo::TimestampMs(timestamp) => {
+            let end = offset(END)?;
+            offset(timestamp.max(0)).map(|found| if found == NO_MATCH { end } else { found })
+        }
+        _ => Err(Code::INVALID),
+    }
+}
+
+fn offset_at<C: ClientContext>(
+    client: &rdkafka::client::Client<C>,
+    queue: QueueId,
+    bound: i64,
+    deadline: Instant,
+) -> Result<i64, Code> {
+    // SAFETY: the client is alive.
+    let found = unsafe { list_offsets(client.native_ptr(), &[(queue, bound)], deadline) }?;
+    let one = found.first().ok_or(Code::MISSING)?;
+    one.accepted().map(|()| one.offset)
 }
 
 /// # Safety

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use keylane_source::{QueueId, SourceError};
+use keylane_source::{QueueId, SeekTo, SourceError};
 use parking_lot::Mutex;
 use rdkafka::client::{ClientContext, OAuthToken};
 use rdkafka::config::RDKafkaLogLevel;
@@ -84,6 +84,8 @@ pub(super) trait Sends: Send + Sync {
     fn root_cause(&self, error: KafkaError) -> KafkaError;
     fn metadata(&self, topic: &str, timeout: Duration) -> Result<Metadata, KafkaError>;
     fn watermarks(&self, queue: QueueId, timeout: Duration) -> Result<(i64, i64), Code>;
+    fn locate(&self, queue: QueueId, to: SeekTo, timeout: Duration) -> Result<i64, Code>;
+    fn topic_setting(&self, topic: &str, name: &str, timeout: Duration) -> Result<String, Code>;
     fn step(&self, step: Step<'_>) -> Result<(), Failure>;
     fn create_topic(&self, name: &CStr, partitions: c_int) -> Result<(), (Code, String)>;
 }
@@ -129,6 +131,12 @@ impl<const TOKENS: bool> Sends for ThreadedProducer<Deliveries<TOKENS>> {
     }
     fn watermarks(&self, queue: QueueId, timeout: Duration) -> Result<(i64, i64), Code> {
         native::watermarks(self.client(), queue, timeout)
+    }
+    fn locate(&self, queue: QueueId, to: SeekTo, timeout: Duration) -> Result<i64, Code> {
+        native::locate(self.client(), queue, to, timeout)
+    }
+    fn topic_setting(&self, topic: &str, name: &str, timeout: Duration) -> Result<String, Code> {
+        native::topic_setting(self.client(), topic, name, timeout)
     }
     fn step(&self, step: Step<'_>) -> Result<(), Failure> {
         let done = match step {
