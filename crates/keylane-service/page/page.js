@@ -1,8 +1,9 @@
-// The status page of one member. It polls the admin API, and draws a bounded number of rows.
+// The status page of one member, or of its group. It polls the admin API, and draws a bounded number of rows.
 
 import {
   HISTORY_MS, NONE, PAGE_ROWS, Table, compact, count, drawChart, duration, element, perSecond, setText, utc, words,
 } from "./widgets.js";
+import { adopt, changed, expiry, history, memberName, renderGroup, withEnd } from "./group.js";
 
 const POLL_MS = 2000;
 const TIMEOUT_MS = 15000;
@@ -38,7 +39,17 @@ const cursors = [null];
 /** A plain consumer does not say; it refuses a dead letter if it has no sink. */
 const hasSink = () => status.dead_letters !== false;
 
+/** With a state topic, the page shows and changes the whole group. */
+const isGroup = () => status?.members != null;
+/** Sends a request that only this member of the group can serve. */
+const requestOf = (member, route, body) => (isGroup() ? request("group/call", { member, route, body }) : request(route, body));
+
 function record(next) {
+  if (next.members) {
+    adopt(next);
+    samples = history(next);
+    return;
+  }
   const previous = status?.member.id === next.member.id ? status : null;
   if (!previous) samples = [];
   if (previous && next.time_ms <= previous.time_ms) return;
@@ -61,12 +72,15 @@ const number = (label, value, format = count) => ({ label, kind: "number", text:
 const button = (text, act) => ({ label: "", kind: "action", text, act });
 const keyName = (entry) => entry.key ?? "(no key)";
 const tenantName = (entry) => entry.tenant || "(no tenant)";
+const keyColumn = { label: "Key", kind: "key", title: keyName, text: (it) => (isGroup() ? withEnd(keyName(it), it.key_hex) : keyName(it)) };
+const ownerColumn = { label: "Owner", kind: "name", text: (it) => memberName(it.member), tone: (it) => it.member == null && "bad", shown: isGroup };
 const STATE_TONES = { backing_off: "warn", dead_lettering: "bad", running: "" };
 
 const blockedTable = new Table($("#blocked"), (it) => `${it.queue} ${it.key_hex ?? it.offset}`, [
-  { label: "Key", kind: "key", text: keyName },
+  keyColumn,
   { label: "Tenant", kind: "name", text: (it) => it.tenant || NONE, shown: () => !$("#tenants").hidden },
   { label: "Message", kind: "name", text: (it) => `${it.queue} @ ${it.offset}` },
+  ownerColumn,
   { label: "State", text: (it) => words(it.state), tone: (it) => STATE_TONES[it.state] ?? "plain" },
   number("For", (it) => it.age, duration),
   number("Waiting", (it) => it.waiting),
@@ -77,6 +91,7 @@ const blockedTable = new Table($("#blocked"), (it) => `${it.queue} ${it.key_hex 
 
 const partitionTable = new Table($("#partitions"), (it) => it.queue, [
   { label: "Partition", kind: "name", text: (it) => it.queue + (it.paused ? " (paused)" : ""), tone: (it) => it.paused && "warn" },
+  ownerColumn,
   number("Committed", (it) => it.committed),
   { label: "From the commit to the end", kind: "wide", draw: drawProgress },
   number("End", (it) => it.end),
@@ -101,12 +116,14 @@ const ruleTable = new Table($("#rules"), (it) => it.id, [
   { label: "Applies to", kind: "key", text: ruleTarget },
   { label: "Effect", kind: "prose", text: (rule) => ruleEffect(rule) + (rule.spent ? " (spent)" : "") },
   { label: "Id", kind: "name", text: (it) => it.id },
-  { label: "Lasts", text: (it) => (it.durable ? "Durable" : "Until a restart"), tone: (it) => !it.durable && "warn" },
+  { label: "Lasts", text: (it) => expiry(it) || (it.durable ? "Durable" : "Until a restart"), tone: (it) => !it.durable && "warn" },
+  { label: "Changed", text: changed, shown: isGroup },
+  { label: "Reason", kind: "prose", text: (it) => it.reason ?? NONE, shown: isGroup },
   button(() => "Remove", confirmRemoval),
 ], render);
 
 const hotTable = new Table($("#hot"), (it, n) => n, [
-  { label: "Key", kind: "key", text: keyName },
+  keyColumn,
   number("Handler time", (it) => it.busy, duration),
   button(() => "Actions", (it) => actOnName(it, "key", "Key", keyName(it))),
 ], render);
@@ -156,9 +173,10 @@ function showState(text, tone) {
 function renderHeader() {
   const { member, health, paused } = status;
   const uptime = `up ${duration(Math.max(1, (status.time_ms - member.started_ms) / 1000))}`;
+  const identity = isGroup() ? [`all members, as ${memberName(member.id)} sees them`] : [member.host, `pid ${member.pid}`, uptime];
   setText($("#group"), member.group ?? "Keylane");
-  setText($("#member"), [member.topics.join(", "), member.source && `${member.source.kind} ${member.source.address}`, member.host, `pid ${member.pid}`, uptime].filter(Boolean).join(" · "));
-  setText($("#pause-member"), paused ? "Resume member" : "Pause member");
+  setText($("#member"), [member.topics.join(", "), member.source && `${member.source.kind} ${member.source.address}`, ...identity].filter(Boolean).join(" · "));
+  setText($("#pause-member"), `${paused ? "Resume" : "Pause"} ${isGroup() ? "group" : "member"}`);
   $("#release").hidden = status.held_for == null && status.tenants.every((it) => it.held_for == null);
   if (!health.live) showState(health.source === "closed" ? "Stopped" : "Not live", "bad");
   else if (!health.ready) showState(health.source === "joining" ? "Joining" : "Not ready", "bad");
@@ -209,11 +227,12 @@ const byName = new Intl.Collator("en", { numeric: true });
 function renderPartitions() {
   const filter = $("#partitions input").value.trim();
   const weight = $("#partitions select").value === "name" ? () => 0 : (it) => it.unfinished ?? 0;
-  const partitions = status.partitions.filter((it) => it.queue.includes(filter));
-  partitions.sort((a, b) => weight(b) - weight(a) || byName.compare(a.queue, b.queue));
+  const partitions = status.partitions.filter((it) => it.queue.includes(filter) || (isGroup() && memberName(it.member).includes(filter)));
+  const isUnowned = (it) => it.member === null;
+  partitions.sort((a, b) => isUnowned(b) - isUnowned(a) || weight(b) - weight(a) || byName.compare(a.queue, b.queue));
   barScale = partitions.reduce((most, it) => Math.max(most, extent(it)), 1000);
   setText($("#partitions .count"), count(status.partitions.length));
-  partitionTable.showAll(partitions, filter ? "No partition matches." : "This member has no partitions.");
+  partitionTable.showAll(partitions, filter ? "No partition matches." : `This ${isGroup() ? "group" : "member"} has no partitions.`);
 }
 
 function renderFlow() {
@@ -236,6 +255,7 @@ function render() {
   renderProblems();
   renderPartitions();
   renderFlow();
+  if (isGroup()) renderGroup();
   const { tenants, tenants_total: total, rules } = status;
   // Only tenants with unfinished messages are listed. The section stays, so that the page does not jump.
   if (tenants.length > 0) $("#tenants").hidden = false;
@@ -250,9 +270,24 @@ function render() {
 
 let blockedRequests = 0;
 
+async function loadBlockedOfGroup(turn) {
+  const [skip, contains] = [blockedTable.page * PAGE_ROWS, $("#blocked input").value];
+  const query = { skip, limit: PAGE_ROWS, cached: true, ...(contains && { contains }) };
+  const { keys, total, is_complete: isComplete } = await request(`group/blocked?${new URLSearchParams(query)}`);
+  if (turn !== blockedRequests) return;
+  if (keys.length === 0 && skip > 0) {
+    blockedTable.page = 0;
+    return loadBlocked();
+  }
+  const more = isComplete ? "" : " or more; search to find the others";
+  const emptyText = !isComplete ? "A member did not respond." : contains ? "No blocked key has this part." : "No key is blocked.";
+  blockedTable.show(keys, emptyText, `${count(skip + 1)}–${count(skip + keys.length)} of ${count(total)}${more}`, skip + PAGE_ROWS < total);
+}
+
 /** Requests one row more than a page, to learn whether there is a next one. */
 async function loadBlocked() {
   const turn = ++blockedRequests;
+  if (isGroup()) return loadBlockedOfGroup(turn);
   blockedTable.page = Math.max(0, Math.min(blockedTable.page, cursors.length - 1));
   const [page, key] = [blockedTable.page, $("#blocked input").value];
   const query = { limit: PAGE_ROWS + 1, cached: true, ...cursors[page], ...(key && { key }) };
@@ -271,7 +306,8 @@ async function loadBlocked() {
 
 async function refresh() {
   try {
-    const next = await request("status?cached=true");
+    let next = await request(isGroup() ? "group?cached=true" : "status?cached=true");
+    if (next.state_topic && !next.members) next = await request("group?cached=true");
     record(next);
     status = next;
     $("#login").hidden = $("#offline").hidden = true;
@@ -328,11 +364,13 @@ function openDialog({ title, subject, detail, asksTarget, choices }) {
   setText($("#detail"), detail);
   select.replaceChildren(...choices.map((choice) => element("option", "", choice.label)));
   showFields("#target-fields", asksTarget);
+  $("#reason").value = $("#expires").value = "";
   showFields("#action-fields", choices.length > 1);
   select.onchange = () => {
     const choice = choices[select.selectedIndex];
     showFields("#rate-fields", choice.asksRate);
     showFields("#until-fields", choice.asksUntil);
+    showFields("#note-fields", choice.asksNote && isGroup());
     setText($("#consequence"), choice.consequence);
     setText($("#scope"), choice.scope);
     setText(confirm, choice.verb);
@@ -365,23 +403,27 @@ async function submit(choice) {
   await refresh();
 }
 
+/** What the state topic stores with a change. */
+const note = () => (isGroup() ? { reason: $("#reason").value || null, expires_in: Number($("#expires").value) || null } : {});
+
 function ruleScope() {
+  if (isGroup()) return "This changes every member of the group, and survives their restarts.";
   const reach = status.rules_file ? "this member and those that share its rules file" : "only this member";
   return `This changes ${reach}. The command “keylane rules” changes the whole group.`;
 }
 
 function ruleChoices(target) {
   const choice = (action, label, verb, consequence, more) => ({
-    label, verb, consequence, scope: ruleScope(), ...more,
+    label, verb, consequence, scope: ruleScope(), asksNote: true, ...more,
     async run() {
       const rule = { ...(target ?? { [$("#target-kind").value]: $("#target-name").value }), action };
       if (this.asksRate) rule.rate = { per_second: $("#rate").valueAsNumber };
       // The member's clock is closer to the producers' than the browser's is.
       if (this.asksUntil) rule.until = { timestamp_ms: (await request("status")).time_ms + 1 + $("#until").value * 1000 };
       const { matches, warnings } = await request("rules/check", rule);
-      const { durable, why } = await request("rules/add", rule);
-      const added = durable ? "Rule added to the rules file." : `Rule added until this member restarts: ${why}.`;
-      const unmatched = matches === 0 && "It matches no unfinished message on this member.";
+      const { durable, why } = await request("rules/add", { ...rule, ...note() });
+      const added = durable ? `Rule added to the ${isGroup() ? "state topic" : "rules file"}.` : `Rule added until this member restarts: ${why}.`;
+      const unmatched = matches === 0 && !isGroup() && "It matches no unfinished message on this member.";
       return [added, unmatched, ...warnings.map((warning) => `Warning: ${warning}.`)].filter(Boolean).join(" ");
     },
   });
@@ -420,38 +462,44 @@ function actOnKey(entry) {
   const { queue, offset } = entry;
   const choice = (action, verb, consequence, drops) => ({
     label: `${verb} the blocking message`, verb, consequence, drops,
-    run: () => request("unblock", { queue, offset, action }).then(() => `${verb}: ${queue} @ ${offset}.`),
+    run: () => requestOf(entry.member, "unblock", { queue, offset, action }).then(() => `${verb}: ${queue} @ ${offset}.`),
   });
   const message = `The message at ${queue} @ ${offset}`;
-  const single = [
+  const single = isGroup() && entry.member == null ? [] : [
     choice("retry", "Retry", `${message} is attempted again now.`),
     hasSink() && choice("dead_letter", "Dead-letter", `${message} goes to the dead-letter topic, and its key continues.`, true),
     choice("skip", "Skip", `${message} is dropped, and its key continues. This cannot be undone.`, true),
   ];
   const rules = entry.key_hex == null ? [] : ruleChoices(exactTarget(entry, "key"));
   const choices = (entry.state === "backing_off" ? [...single, ...rules] : [...rules, ...single]).filter(Boolean);
+  if (choices.length === 0) return confirmRule("key");
   openDialog({ title: "Blocked key", subject: keyName(entry), detail: entry.error, choices });
 }
 
 function confirmRemoval(rule) {
   const run = () => request("rules/remove", { id: rule.id }).then(() => "Rule removed.");
   const consequence = "The messages that it still covers are delivered normally.";
-  const choices = [{ verb: "Remove", consequence, scope: ruleScope(), run }];
+  const choices = [{ verb: "Remove", consequence, scope: isGroup() && !rule.stored_in ? "This changes the rules file of this member." : ruleScope(), run }];
   openDialog({ title: "Remove this rule?", subject: ruleTarget(rule), detail: ruleEffect(rule), choices });
 }
 
 function confirmPause(isPaused, queue) {
-  const [verb, what] = [isPaused ? "Resume" : "Pause", queue ? "partition" : "member"];
-  const run = () => request(verb.toLowerCase(), { queue }).then(() => `${verb}d ${queue ?? "this member"}.`);
+  const [verb, what] = [isPaused ? "Resume" : "Pause", queue ? "partition" : isGroup() ? "group" : "member"];
+  const run = () => request(verb.toLowerCase(), { queue, ...note() }).then(() => `${verb}d ${queue ?? `this ${what}`}.`);
   const consequence = isPaused ? "Its messages are delivered again." : "No further call starts. Nothing is lost.";
-  const scope = isPaused ? "" : "The pause does not survive a restart, and does not move with a partition.";
-  openDialog({ title: `${verb} this ${what}?`, subject: queue, choices: [{ verb, consequence, scope, run }] });
+  const scope = isPaused ? "" : isGroup() ? ruleScope() : "The pause does not survive a restart, and does not move with a partition.";
+  openDialog({ title: `${verb} this ${what}?`, subject: queue, choices: [{ verb, consequence, scope, asksNote: !isPaused, run }] });
 }
 
 function confirmRelease() {
-  const run = () => request("release", {}).then(({ released }) => `Holds released: ${released}.`);
+  // Tenants' holds end on every member by themselves, but not a hold of all its messages.
+  const others = (status.members ?? []).filter((it) => it.held_for != null && it.member.id !== status.member.id);
+  const run = async () => {
+    const replies = await Promise.all([request("release", {}), ...others.map((it) => requestOf(it.member.id, "release", {}))]);
+    return isGroup() ? "Holds released." : `Holds released: ${replies[0].released}.`;
+  };
   const consequence = "Calls start again at once, although the downstream service asked for a delay.";
-  openDialog({ title: "Release all holds of this member?", choices: [{ verb: "Release", consequence, run }] });
+  openDialog({ title: `Release all holds of this ${isGroup() ? "group" : "member"}?`, choices: [{ verb: "Release", consequence, run }] });
 }
 
 // Start

@@ -4,6 +4,7 @@
 
 export const PAGE_ROWS = 10;
 export const HISTORY_MS = 10 * 60 * 1000;
+const GROUP_HISTORY_MS = 15 * 60 * 1000;
 export const NONE = "–";
 
 // Text
@@ -44,7 +45,7 @@ export function duration(seconds) {
 
 /**
  * A table with a pager. A column has a `label`, a `kind` (its class), and `text` or `draw`; `tone` adds
- * a colour, `shown` can hide it, and `act` makes it a button.
+ * a colour, `title` a tooltip, `shown` can hide it, and `act` makes it a button.
  */
 export class Table {
   #section; #columns; #identify; #headers;
@@ -135,7 +136,7 @@ export class Table {
       if (column.draw) return column.draw(cell, item);
       setText(column.act ? cell.firstChild : cell, column.text(item));
       if (column.act) cell.firstChild.ariaLabel = `${cell.textContent}: ${row.cells[0].textContent}`;
-      else if (/key|name|wide/.test(cell.className)) cell.title = cell.textContent;
+      else if (/key|name|wide/.test(cell.className)) cell.title = column.title?.(item) ?? cell.textContent;
     });
     return row;
   }
@@ -162,7 +163,7 @@ export function drawChart(section, samples, series, format, floor) {
   const [left, right, top, bottom] = [58, chart.clientWidth - 16, 8, chart.clientHeight - 26];
   const last = samples.at(-1) ?? { time: 0 };
   const age = last.time - (samples[0]?.time ?? 0);
-  const span = [60e3, 120e3, 240e3].find((span) => span >= age) ?? HISTORY_MS;
+  const span = [60e3, 120e3, 240e3, HISTORY_MS].find((span) => span >= age) ?? GROUP_HISTORY_MS;
   const most = ceiling(Math.max(floor, ...samples.flatMap((it) => series.map(([field]) => it[field] ?? 0))));
   const x = (time) => right - ((last.time - time) / span) * (right - left);
   const y = (value) => bottom - (value / most) * (bottom - top);

@@ -20,7 +20,7 @@ use cache::Cache;
 use guard::Access;
 pub(crate) use guard::is_origin;
 pub(crate) use health::Problem;
-pub(crate) use member::Member;
+pub(crate) use member::{Member, host};
 pub(crate) use probes::install_recorder;
 use status::Window;
 pub(crate) use token::Token;
@@ -28,6 +28,7 @@ pub(crate) use token::Token;
 mod actions;
 mod cache;
 mod client;
+mod group;
 mod guard;
 mod health;
 mod member;
@@ -36,6 +37,7 @@ mod refusal;
 mod seek;
 mod status;
 mod token;
+mod unowned;
 mod upkeep;
 
 const BODY_BYTES_MAX: usize = 256 << 10;
@@ -152,6 +154,19 @@ impl Admin {
         upkeep::start(&self.inner).map_err(|error| Error::start("watch the rules", error))
     }
 
+    /// Starts to follow the state topic, if there is one. It needs a tokio runtime.
+    pub(crate) fn join_group(&self) -> Result<(), Error> {
+        group::start(&self.inner).map_err(|error| Error::start("follow the state topic", error))
+    }
+
+    /// Awaits the consumer's stop, and then tells the other members.
+    pub(crate) async fn leave_group<T>(&self, stop: impl Future<Output = T>) -> T {
+        match &self.inner.member.group {
+            Some(group) => group.leave(stop).await,
+            None => stop.await,
+        }
+    }
+
     /// Returns the admin API and the status page, with their checks of token, host, origin, size and
     /// time. If you nest it, open the page with a trailing slash.
     ///
@@ -162,26 +177,32 @@ impl Admin {
             get(move || async move { ([(CONTENT_TYPE, format!("{kind}; charset=utf-8"))], text) })
         };
         let access = Arc::new(self.access.clone());
-        Router::new()
+        let changes = match self.inner.member.group {
+            Some(_) => group::router(),
+            None => Router::new()
+                .route("/rules/add", post(actions::add_rule))
+                .route("/rules/remove", post(actions::remove_rule))
+                .route("/limit", post(actions::limit))
+                .route("/pause", post(actions::pause))
+                .route("/resume", post(actions::resume))
+                .route("/release", post(actions::release)),
+        };
+        changes
             .route("/status", get(status::status))
             .route("/blocked", get(status::blocked))
             .route("/health", get(status::health))
             .route("/metrics", get(status::metrics))
             .route("/rules", get(status::rules))
-            .route("/rules/add", post(actions::add_rule))
             .route("/rules/check", post(actions::check_rule))
-            .route("/rules/remove", post(actions::remove_rule))
-            .route("/limit", post(actions::limit))
             .route("/unblock", post(actions::unblock))
-            .route("/pause", post(actions::pause))
-            .route("/resume", post(actions::resume))
-            .route("/release", post(actions::release))
+            .route("/unowned", post(unowned::unowned))
             .route("/seek", post(seek::seek))
             .route_layer(from_fn_with_state(Arc::clone(&access), guard::authorize))
             // The page has no data, and asks for the token itself.
             .route("/", file("text/html", include_str!("../page/index.html")))
             .route("/page.js", file("text/javascript", include_str!("../page/page.js")))
             .route("/widgets.js", file("text/javascript", include_str!("../page/widgets.js")))
+            .route("/group.js", file("text/javascript", include_str!("../page/group.js")))
             .route("/page.css", file("text/css", include_str!("../page/page.css")))
             .route_layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
             .route_layer(from_fn_with_state(access, guard::protect))

@@ -70,6 +70,7 @@ pub(crate) fn run(parts: Parts, concurrency: Concurrency, verify: Verify) -> Che
     let limit = engine.settings.get::<usize>("concurrency_limit").ok().flatten();
     let inspection = Inspection {
         broker,
+        state: engine.state,
         topics: engine.subscription.topics,
         watch: engine.watch,
         verify,
@@ -83,6 +84,7 @@ pub(crate) fn run(parts: Parts, concurrency: Concurrency, verify: Verify) -> Che
 /// The part of the check that needs the broker.
 struct Inspection {
     broker: Arc<dyn Broker>,
+    state: crate::state::plan::StatePlan,
     topics: Vec<String>,
     watch: Arc<KeyWatch>,
     verify: Verify,
@@ -137,6 +139,7 @@ impl Inspection {
         let is_open = |topic: &&String| !probed.iter().any(|finding| finding.blocks(topic));
         let topics: Vec<_> = self.topics.iter().filter(is_open).collect();
         probed.into_iter().for_each(report);
+        self.state.probe().into_iter().for_each(report);
 
         let mut client = None;
         for (index, topic) in topics.iter().enumerate() {

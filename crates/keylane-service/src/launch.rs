@@ -30,6 +30,7 @@ type Started = Result<Consumer, keylane::Error>;
 type Start = Box<dyn FnOnce(Builder, Arc<Routing>, ConsumerSlot, Replies) -> Started + Send>;
 
 /// The parts of a service that do not depend on its handler.
+#[derive(Default)]
 pub(crate) struct Parts {
     pub(crate) settings: Settings,
     pub(crate) source: Option<Box<dyn Source>>,
@@ -37,6 +38,7 @@ pub(crate) struct Parts {
     pub(crate) engine: Option<Customize>,
     pub(crate) barrier: Option<Barrier>,
     pub(crate) schemas: Schemas,
+    pub(crate) clients: Option<crate::state::Clients>,
 }
 
 /// What runs a handler's calls.
@@ -113,6 +115,7 @@ impl Launch {
             }
         };
         let replies = Replies { stores_outputs: source.transactions().is_some() };
+        let (mut source, membership) = engine.state.start(source)?;
         if let Some(registry) = &engine.watch.keys().routing.registry {
             source = registry.gate(source)?;
         }
@@ -130,8 +133,10 @@ impl Launch {
         }
         let member =
             Member::of_service(&engine.subscription, engine.has_sink, broker, engine.watch);
+        let member = member.in_group(engine.state.survey(), membership);
         let admin = listeners.restrict(Admin::of(consumer, member, engine.controls));
         admin.watch()?;
+        admin.join_group()?;
         let mut servers = JoinSet::new();
         let (admin_address, probes_address) = listeners.serve(&admin, &mut servers);
         Ok(Running { admin, admin_address, probes_address, stop_timeout, servers })
@@ -218,7 +223,7 @@ impl Running {
     /// Calls were still running at the timeout, the last commit failed, or the consumer had stopped with
     /// an error. Unfinished messages are redelivered in every case.
     pub async fn stop(mut self) -> Result<StopReport, Error> {
-        let stopped = self.consumer().shut_down(self.stop_timeout).await;
+        let stopped = self.admin.leave_group(self.consumer().shut_down(self.stop_timeout)).await;
         self.servers.shutdown().await;
         stopped.map_err(Error::engine)
     }

@@ -55,6 +55,7 @@
 //! | `tenant_field`, `tenant_header` | no tenants | see [`Service::tenant_field`] |
 //! | `schema_registry.url` | none | decodes Avro, Protobuf and JSON Schema, with the feature `schemas` |
 //! | `rules_file` | none | see [Rules](#rules) |
+//! | `state_topic` | none | see [The state topic](#the-state-topic) |
 //! | `check` | `false` | `true` or `json` runs [`Launch::check`] and exits |
 //! | `log.folder` | `keylane-data` | the default source; missing topics are created |
 //! | `kafka.servers`, `.properties_file`, `.properties` | | selects Kafka; a `client.properties` file, and a table of librdkafka properties |
@@ -71,7 +72,7 @@
 //! | --- | --- |
 //! | `call_timeout` | `"30s"` |
 //! | `circuit_breaker`, `dead_letter_budget` | `true` |
-//! | `isolate_crashes` | `true`; on RocketMQ and Event Hubs it also needs `isolate_crashes.directory` |
+//! | `isolate_crashes` | `true`; RocketMQ also needs `state_topic` or `isolate_crashes.directory`, and Event Hubs the latter |
 //! | `failure.give_up_after` | `"1h"` with a dead-letter topic; otherwise retries never end |
 //!
 //! # Probes
@@ -88,7 +89,7 @@
 //! | request | parameters or body |
 //! | --- | --- |
 //! | `GET /status` | `cached=true` accepts a snapshot that is up to 10 s old, for polling |
-//! | `GET /blocked` | `limit`, `after_queue`, `after_offset`, `key`, `key_hex`, `queue`, `cached` |
+//! | `GET /blocked` | `limit`, `after_queue`, `after_offset`, `key`, `key_hex`, `contains`, `queue`, `cached` |
 //! | `GET /rules`, `/health`, `/metrics` | |
 //! | `POST /rules/add` | a [rule](#rules) as JSON; it replaces one with the same `id` |
 //! | `POST /rules/check` | the same; it changes nothing, and returns the number of fetched messages that `matches`, and `warnings` |
@@ -97,6 +98,7 @@
 //! | `POST /unblock` | `{"queue": "hooks/2", "offset": 17, "action": "skip"}`, with an [`Action`](keylane::Action) |
 //! | `POST /pause`, `/resume` | `{"queue": "hooks/2"}`, or `{}` for the whole member |
 //! | `POST /release` | `{"tenant": "shop-9"}` or `tenant_hex`, or `{}` for every [hold](Call::hold_all); it returns the number `released` |
+//! | `POST /unowned` | `{"owned": ["hooks/0"]}`; it changes nothing, and returns the other partitions as `unowned` |
 //! | `POST /seek` | `{"queue": "hooks/2", "to": {"offset": 100}, "dry_run": true}`; also `{"timestamp_ms": …}`, `"earliest"`, `"latest"`; `"no_skip": true` refuses to move forward |
 //!
 //! The response to a change has the header `Keylane-Durable`, which says whether the change survives a
@@ -132,6 +134,14 @@
 //! # Exclusive. Also { timestamp_ms = 1800000000000 } or { offsets = { "hooks/2" = 150000 } }.
 //! until = 2027-01-15T08:00:00Z
 //! ```
+//!
+//! # The state topic
+//!
+//! With `state_topic`, the members of a group on Kafka or RocketMQ share a topic with one partition. The
+//! admin API then stores rules, limits and pauses there, and they apply to every member and override the
+//! rules file. `GET /group` and the status page show the whole group, and the settings
+//! `group_rate_limit` and `group_tenant_rate_limit` limit it as a whole. A starting member joins its
+//! group only when it has read the topic. The manual's page *The state topic* has the details.
 #![forbid(unsafe_code)]
 
 mod admin;
@@ -153,6 +163,7 @@ mod server;
 mod service;
 mod settings;
 mod source;
+mod state;
 
 pub use admin::Admin;
 pub use call::{BatchCall, Call};
@@ -165,5 +176,7 @@ pub use reply::Reply;
 pub use schema::SchemaRegistry;
 pub use service::Service;
 pub use settings::Settings;
+#[doc(hidden)]
+pub use state::operator;
 
 pub use keylane::{self, BatchOutcome, BoxError, Bytes, Message, Outcome, Output};

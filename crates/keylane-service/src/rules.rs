@@ -1,4 +1,5 @@
-//! The rules and limits in force: those of the settings, of the rules file, and of this process only.
+//! The rules and limits in force: those of the settings, the rules file, the state topic, and of this
+//! process only. A later one of these overrides an earlier one.
 //!
 //! Every change is validated by applying it to the engine, which rejects it as a whole. Only then is it
 //! written to the file, so the admin API never stores a file that would prevent a restart.
@@ -18,6 +19,7 @@ use watched::Watched;
 mod file;
 mod limits;
 mod rule;
+mod shared;
 mod spent;
 mod until;
 mod watched;
@@ -103,6 +105,8 @@ pub(crate) enum Refusal {
 pub(crate) struct Controls {
     configured: Limits,
     stored: Layer,
+    /// What the group has stored in its state topic.
+    shared: shared::Shared,
     /// Changes that could not be stored. They override the file.
     local: Layer,
     /// What the engine has.
@@ -157,10 +161,13 @@ impl Controls {
 
     /// Replaces both layers, or changes nothing.
     fn enforce(&mut self, consumer: &Consumer, stored: Layer, local: Layer) -> Result<(), String> {
-        let rules = stored.rules.iter().filter(|rule| !local.has(&rule.id)).chain(&local.rules);
+        let shared = self.shared.layer();
+        let rules = stored.rules.iter().filter(|rule| !shared.has(&rule.id)).chain(&shared.rules);
+        let rules = rules.filter(|rule| !local.has(&rule.id)).chain(&local.rules);
         // The file outlives a deployment, and other members may have more workers.
         let of_file = stored.limits.capped(consumer.concurrency_max());
-        let limits = local.limits.over(of_file).over(self.configured);
+        let of_group = shared.limits.capped(consumer.concurrency_max());
+        let limits = local.limits.over(of_group).over(of_file).over(self.configured);
         let wanted = Layer { rules: rules.cloned().collect(), limits, created: None };
         let rules =
             (wanted.rules != self.applied.rules).then(|| wanted.engine_rules()).transpose()?;
@@ -183,6 +190,7 @@ impl Controls {
         new.for_each(|warning| log::warn!("{warning}"));
         self.warnings = warnings;
         (self.stored, self.local, self.applied) = (stored, local, wanted);
+        self.shared.cap_rate(consumer, limits);
         Ok(())
     }
 

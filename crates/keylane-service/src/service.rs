@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use keylane::source::Source;
+use keylane::source::{Source, TopicClient};
 use keylane::{
     AsyncBatch, AsyncContext, BatchOutcome, BoxError, Bytes, ConsumerBuilder, DeadLetterSink,
     Message, Outcome, listen,
@@ -14,7 +14,6 @@ use tracing::Instrument;
 use crate::call::Shared;
 use crate::intake::{Decode, Intake, span};
 use crate::launch::{Builder, Concurrency, Launch, Parts};
-use crate::schema::Schemas;
 use crate::source::Sink;
 use crate::{BatchCall, Call, Error, Reply, Settings};
 
@@ -41,14 +40,7 @@ impl Service {
     /// Creates a service. The settings are checked when it starts.
     pub fn new(settings: Settings) -> Self {
         Self {
-            parts: Parts {
-                settings,
-                source: None,
-                sink: None,
-                engine: None,
-                barrier: None,
-                schemas: Schemas::default(),
-            },
+            parts: Parts { settings, ..Parts::default() },
             decode: Box::new(|message| payload(message).cloned()),
             parses_json: false,
             #[cfg(feature = "opentelemetry")]
@@ -174,6 +166,18 @@ impl<T: 'static> Service<T> {
     #[cfg(feature = "schemas")]
     pub fn schema_registry(mut self, registry: crate::SchemaRegistry) -> Self {
         self.parts.schemas.provide(registry);
+        self
+    }
+
+    /// Reaches the [state topic](crate#the-state-topic) through the clients that this function creates,
+    /// for a program that provides its own [`source`](Self::source). They also list the partitions of
+    /// the setting `topic`. The function is called on several threads, and again after an error.
+    pub fn state_client<C: TopicClient + 'static>(
+        mut self,
+        connect: impl Fn() -> Result<C, BoxError> + Send + Sync + 'static,
+    ) -> Self {
+        self.parts.clients =
+            Some(Arc::new(move || Ok(Box::new(connect()?) as Box<dyn TopicClient>)));
         self
     }
 

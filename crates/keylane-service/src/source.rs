@@ -80,6 +80,9 @@ pub(crate) struct Subscription {
     pub(crate) topics: Vec<String>,
     pub(crate) group: Option<String>,
     pub(crate) dead_letter_topic: Option<String>,
+    /// Ends the client id of a RocketMQ member that stores commit metadata in a state topic.
+    #[cfg_attr(not(feature = "rocketmq"), allow(dead_code, reason = "only RocketMQ reads it"))]
+    pub(crate) member_mark: Option<String>,
 }
 
 impl Subscription {
@@ -89,7 +92,7 @@ impl Subscription {
         if dead_letter_topic.as_ref().is_some_and(|topic| topics.contains(topic)) {
             return Err(settings.invalid("dead_letter_topic", "must not be a consumed topic"));
         }
-        Ok(Self { topics, group: settings.take("group")?, dead_letter_topic })
+        Ok(Self { topics, group: settings.take("group")?, dead_letter_topic, member_mark: None })
     }
 
     fn group(&self, settings: &Settings) -> Result<String, Error> {

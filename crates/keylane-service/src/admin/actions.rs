@@ -29,7 +29,7 @@ pub(super) async fn change<T: Send + 'static>(
     blocking(inner, |inner| run(inner, body).inspect(|_| inner.cache.clear())).await
 }
 
-fn durable(is_durable: bool) -> [(&'static str, String); 1] {
+pub(super) fn durable(is_durable: bool) -> [(&'static str, String); 1] {
     [("keylane-durable", is_durable.to_string())]
 }
 
@@ -63,7 +63,7 @@ pub(super) async fn unblock(inner: Handle, client: Client, body: Body<Unblock>) 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Scope {
-    queue: Option<String>,
+    pub(super) queue: Option<String>,
 }
 
 pub(super) async fn pause(inner: Handle, client: Client, body: Body<Scope>) -> Responded {
@@ -112,14 +112,19 @@ pub(super) struct Held {
     tenant_hex: Option<String>,
 }
 
+impl Held {
+    pub(super) fn tenant(&self) -> Result<Option<Vec<u8>>, Refusal> {
+        match (&self.tenant, &self.tenant_hex) {
+            (name, None) => Ok(name.clone().map(String::into_bytes)),
+            (None, Some(hex)) => from_hex(hex).map(Some).map_err(Refusal::invalid),
+            (Some(_), Some(_)) => Err(Refusal::invalid("give tenant or tenant_hex, not both")),
+        }
+    }
+}
+
 pub(super) async fn release(inner: Handle, client: Client, body: Body<Held>) -> Responded {
     change(inner, body, move |Inner { consumer, .. }, held| {
-        let tenant = match (held.tenant, held.tenant_hex) {
-            (name, None) => name.map(String::into_bytes),
-            (None, Some(hex)) => Some(from_hex(&hex).map_err(Refusal::invalid)?),
-            (Some(_), Some(_)) => Err(Refusal::invalid("give tenant or tenant_hex, not both"))?,
-        };
-        let released = consumer.release_holds(tenant.as_deref());
+        let released = consumer.release_holds(held.tenant()?.as_deref());
         client.log(format_args!("released {released} holds"));
         Ok((durable(false), Json(json!({ "released": released }))).into_response())
     })
@@ -158,7 +163,7 @@ pub(super) async fn add_rule(inner: Handle, client: Client, body: Body<Rule>) ->
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Id {
-    id: String,
+    pub(super) id: String,
 }
 
 pub(super) async fn remove_rule(inner: Handle, client: Client, body: Body<Id>) -> Responded {
@@ -168,7 +173,12 @@ pub(super) async fn remove_rule(inner: Handle, client: Client, body: Body<Id>) -
     .await
 }
 
-fn change_rule(inner: &Inner, client: &Client, id: String, change: &Change) -> Responded {
+pub(super) fn change_rule(
+    inner: &Inner,
+    client: &Client,
+    id: String,
+    change: &Change,
+) -> Responded {
     let why = inner.controls.lock().change(&inner.consumer, change)?;
     let verb = if matches!(change, Change::Remove(_)) { "removed" } else { "added" };
     client.log(format_args!("{verb} the rule {id}"));

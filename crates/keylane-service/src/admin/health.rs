@@ -24,6 +24,7 @@ impl Inner {
             Problem { kind: "rules_file", what }
         });
         let of_keys = self.member.watch.iter().flat_map(|watch| watch.problems());
-        (health, of_file.into_iter().chain(of_keys).collect())
+        let of_group = self.member.group.iter().flat_map(|group| group.problems());
+        (health, of_file.into_iter().chain(of_group).chain(of_keys).collect())
     }
 }

@@ -2,12 +2,15 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use serde_json::{Value, json};
 
+use super::group::Group;
 use crate::keys::KeyWatch;
 use crate::source::{Broker, Subscription};
+pub(super) use crate::state::now_ms;
+use crate::state::plan::Membership;
+use crate::state::survey::Survey;
 
 /// The optional parts are unknown for a plain consumer.
 pub(crate) struct Member {
@@ -17,12 +20,16 @@ pub(crate) struct Member {
     /// Also unknown if the program provides the source.
     pub(super) broker: Option<Arc<dyn Broker>>,
     pub(super) watch: Option<Arc<KeyWatch>>,
+    /// Finds the partitions that nobody owns.
+    pub(super) survey: Option<Survey>,
+    /// `None` without a state topic.
+    pub(super) group: Option<Group>,
 }
 
 impl Member {
     pub(super) fn of_consumer() -> Self {
         let identity = identity(&Subscription::default(), None);
-        Self { identity, has_sink: None, broker: None, watch: None }
+        Self { identity, has_sink: None, broker: None, watch: None, survey: None, group: None }
     }
 
     pub(crate) fn of_service(
@@ -32,7 +39,15 @@ impl Member {
         watch: Arc<KeyWatch>,
     ) -> Self {
         let identity = identity(subscription, broker.as_deref());
-        Self { identity, has_sink: Some(has_sink), broker, watch: Some(watch) }
+        let (has_sink, watch) = (Some(has_sink), Some(watch));
+        Self { identity, has_sink, broker, watch, survey: None, group: None }
+    }
+
+    pub(crate) fn in_group(mut self, survey: Option<Survey>, state: Option<Membership>) -> Self {
+        if let Some(state) = &state {
+            self.identity["id"] = state.link.id().into();
+        }
+        Self { survey, group: state.map(Group::new), ..self }
     }
 
     /// Returns the number of messages without the key field or header.
@@ -42,10 +57,9 @@ impl Member {
 }
 
 fn identity(subscription: &Subscription, broker: Option<&dyn Broker>) -> Value {
-    let host = std::env::var("HOSTNAME").or_else(|_| std::fs::read_to_string("/etc/hostname"));
     json!({
         "id": format!("{:016x}", RandomState::new().hash_one(std::process::id())),
-        "host": host.as_deref().unwrap_or_default().trim(),
+        "host": host(),
         "pid": std::process::id(),
         "source": broker.map(Broker::name),
         "group": subscription.group,
@@ -55,7 +69,7 @@ fn identity(subscription: &Subscription, broker: Option<&dyn Broker>) -> Value {
     })
 }
 
-pub(super) fn now_ms() -> i64 {
-    let since = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
+pub(crate) fn host() -> String {
+    let host = std::env::var("HOSTNAME").or_else(|_| std::fs::read_to_string("/etc/hostname"));
+    host.as_deref().unwrap_or_default().trim().to_owned()
 }

@@ -101,5 +101,6 @@ fn metrics(inner: &Inner) -> Responded {
     for ((name, kind), help, value) in own {
         text += &format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n");
     }
+    text.extend(inner.member.group.as_ref().map(|group| group.metrics()));
     Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
 }

@@ -18,6 +18,7 @@ use super::Inner;
 use super::member::now_ms;
 use super::refusal::{Refusal, Responded, assigned, blocking};
 use crate::rules::from_hex;
+use crate::state::directory::contains;
 
 const PROBLEMS_MAX: usize = 100;
 const TENANTS_MAX: usize = 100;
@@ -42,7 +43,7 @@ impl Default for Window {
 }
 
 impl Window {
-    fn recent(&mut self, buckets: &[(Duration, u64)], now: Instant) -> Value {
+    pub(super) fn recent(&mut self, buckets: &[(Duration, u64)], now: Instant) -> Value {
         let length = now.saturating_duration_since(self.since);
         if length < WINDOW_MIN && !self.latest.is_null() {
             return self.latest.clone();
@@ -65,7 +66,7 @@ impl Window {
 }
 
 /// Responds with JSON, from the cache if the request allows it.
-fn respond(
+pub(super) fn respond(
     inner: &Inner,
     cache_key: Option<String>,
     make: impl FnOnce() -> Result<Value, Refusal>,
@@ -82,7 +83,7 @@ fn respond(
 #[serde(deny_unknown_fields)]
 pub(super) struct Freshness {
     #[serde(default)]
-    cached: bool,
+    pub(super) cached: bool,
 }
 
 pub(super) async fn status(
@@ -93,7 +94,7 @@ pub(super) async fn status(
     blocking(inner, |inner| respond(inner, key, || Ok(snapshot(inner)))).await
 }
 
-fn snapshot(inner: &Inner) -> Value {
+pub(super) fn snapshot(inner: &Inner) -> Value {
     let (metrics, time_ms) = (inner.consumer.metrics(), now_ms());
     let recent = inner.window.lock().recent(&metrics.call_buckets, Instant::now());
     let (health, problems_total) = health_with(inner, PROBLEMS_MAX);
@@ -126,6 +127,7 @@ fn snapshot(inner: &Inner) -> Value {
     // `json!` would copy these large values.
     status["partitions"] = metrics.queues.iter().map(partition).collect();
     status["health"] = health;
+    inner.member.group.iter().for_each(|group| group.describe(&mut status));
     status
 }
 
@@ -217,12 +219,14 @@ pub(super) async fn metrics(State(inner): State<Arc<Inner>>) -> Responded {
 
 pub(super) async fn rules(State(inner): State<Arc<Inner>>) -> Responded {
     blocking(inner, |inner| {
-        Ok(Json(inner.controls.lock().describe(&inner.spent.lock())).into_response())
+        let mut rules = inner.controls.lock().describe(&inner.spent.lock());
+        inner.member.group.iter().for_each(|group| group.describe(&mut rules));
+        Ok(Json(rules).into_response())
     })
     .await
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Page {
     after_queue: Option<String>,
@@ -231,6 +235,8 @@ pub(super) struct Page {
     /// The key, or the text that is shown in its place.
     key: Option<String>,
     key_hex: Option<String>,
+    /// A part of the key.
+    contains: Option<String>,
     queue: Option<String>,
     #[serde(default)]
     cached: bool,
@@ -246,7 +252,11 @@ pub(super) async fn blocked(
 }
 
 impl Page {
-    fn list(&self, inner: &Inner) -> Result<Value, Refusal> {
+    pub(super) fn first(limit: usize, contains: Option<String>) -> Self {
+        Self { limit: Some(limit), contains, ..Self::default() }
+    }
+
+    pub(super) fn list(&self, inner: &Inner) -> Result<Value, Refusal> {
         let after = match (&self.after_queue, self.after_offset.map(Offset::new)) {
             (Some(name), Some(Some(offset))) => {
                 Some((assigned(&inner.consumer.metrics(), name)?.queue, offset))
@@ -255,13 +265,16 @@ impl Page {
             _ => return Err(Refusal::invalid("after_queue and after_offset go together")),
         };
         let limit = self.limit.unwrap_or(100).min(PAGE_MAX);
-        let is_filtered = self.key.is_some() || self.key_hex.is_some() || self.queue.is_some();
+        let filters = [&self.key, &self.key_hex, &self.contains, &self.queue];
+        let is_filtered = filters.iter().any(|filter| filter.is_some());
         let keys = inner.consumer.blocked_keys(after, if is_filtered { usize::MAX } else { limit });
         let exact = self.key_hex.as_deref().map(from_hex).transpose().map_err(Refusal::invalid)?;
         let is_wanted = |BlockedKey { key, queue, .. }: &&BlockedKey| {
             let is_shown_as = |text: &str| text.starts_with('"') && json!(key) == text;
             let is_named = |it: &String| key.bytes() == Some(it.as_bytes()) || is_shown_as(it);
+            let has_part = |part: &String| contains(key.bytes().unwrap_or_default(), part);
             self.key.as_ref().is_none_or(is_named)
+                && self.contains.as_ref().is_none_or(has_part)
                 && exact.as_deref().is_none_or(|exact| key.bytes() == Some(exact))
                 && self.queue.as_ref().is_none_or(|name| queue.to_string() == *name)
         };

@@ -13,6 +13,7 @@ use crate::listeners::Listeners;
 use crate::options::{EngineOptions, explain};
 use crate::rules::{Controls, Limits};
 use crate::source::{Broker, Sink, Subscription};
+use crate::state::plan::{StatePlan, StateSettings};
 use crate::{Error, Settings};
 
 /// The engine's defaults.
@@ -41,6 +42,7 @@ pub(crate) struct EnginePlan {
     pub(crate) has_sink: bool,
     pub(crate) watch: Arc<KeyWatch>,
     pub(crate) controls: Controls,
+    pub(crate) state: StatePlan,
     /// `open_max` or `shards`, unless the program changes it in the builder.
     pub(crate) workers: usize,
     options: EngineOptions,
@@ -50,9 +52,10 @@ pub(crate) struct EnginePlan {
 
 impl Plan {
     pub(crate) fn read(parts: Parts, concurrency: Concurrency) -> Result<Self, Error> {
-        let Parts { mut settings, source, sink, engine: customize, barrier, schemas } = parts;
+        let Parts { mut settings, source, sink, engine: customize, barrier, schemas, clients } = parts;
         let mut subscription = Subscription::read(&mut settings)?;
         let has_sink = sink.is_some() || subscription.dead_letter_topic.is_some();
+        let state = StateSettings::read(&mut settings, &mut subscription)?;
         let origin = match source {
             None => Origin::Settings(subscription.broker(&mut settings)?),
             Some(_) if has_sink && sink.is_none() => {
@@ -62,6 +65,8 @@ impl Plan {
             Some(source) => Origin::Program(source),
         };
         let is_rocketmq = matches!(&origin, Origin::Settings(it) if it.name().kind == "rocketmq");
+        let broker = if let Origin::Settings(broker) = &origin { Some(broker) } else { None };
+        let state = StatePlan::new(state, (&settings, &subscription), broker, clients)?;
         let listeners = Listeners::read(&mut settings)?;
         let rules_file: Option<PathBuf> = settings.take("rules_file")?;
         let registry = schemas.open(&mut settings)?;
@@ -82,6 +87,7 @@ impl Plan {
             has_sink,
             watch,
             controls,
+            state,
             workers,
             options,
             sink,
@@ -100,7 +106,7 @@ impl EnginePlan {
     ) -> Result<Builder, Error> {
         let mut builder = self.options.apply(Consumer::builder(source), &self.watch);
         if let Some(sink) = self.sink.take().or(sink) {
-            builder = builder.dead_letters(sink);
+            builder = builder.dead_letters(self.state.watch_sink(sink));
         }
         let mut certain_workers = self.workers;
         if let Some(customize) = self.customize.take() {

@@ -1,5 +1,7 @@
 //! The consumer's limits that can change while it runs.
 
+use std::ops::RangeInclusive;
+
 use keylane::{Consumer, Rate};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -11,9 +13,24 @@ use crate::{Error, Settings};
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RateSpec {
-    pub(super) per_second: f64,
+    pub(crate) per_second: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    burst: Option<u32>,
+    pub(crate) burst: Option<u32>,
+}
+
+impl RateSpec {
+    /// The rates that the engine accepts.
+    pub(crate) const RANGE: RangeInclusive<f64> = 1e-6..=1e9;
+
+    /// Checks what any consumer would refuse.
+    pub(crate) fn check(self) -> Result<(), String> {
+        match Self::RANGE.contains(&self.per_second) && self.burst != Some(0) {
+            true => Ok(()),
+            false => {
+                Err("a rate is from 0.000001 to 1e9 per second, and a burst at least 1".into())
+            }
+        }
+    }
 }
 
 impl From<RateSpec> for Rate {
@@ -34,6 +51,15 @@ pub(crate) enum Limit {
 }
 
 impl Limit {
+    /// Checks what any consumer would refuse.
+    pub(crate) fn check(self) -> Result<(), String> {
+        match self {
+            Self::Concurrency(Some(0)) => Err("concurrency_limit is at least 1".to_owned()),
+            Self::Rate(Some(rate)) | Self::KeyRate(Some(rate)) => rate.check(),
+            _ => Ok(()),
+        }
+    }
+
     fn set(self, consumer: &Consumer) -> Result<(), keylane::Error> {
         match self {
             Self::Concurrency(calls) => consumer.set_concurrency_limit(calls),
@@ -61,6 +87,10 @@ impl Limits {
         ];
         let is_set = |name: &str| settings.is_off(name) || settings.layer(name).is_some();
         Ok(Self(std::array::from_fn(|slot| is_set(&names[slot]).then_some(limits[slot]))))
+    }
+
+    pub(crate) fn set(&mut self, limit: Limit) {
+        *self.slot(limit) = Some(limit);
     }
 
     pub(super) fn slot(&mut self, limit: Limit) -> &mut Option<Limit> {

@@ -63,6 +63,11 @@ impl Rule {
         Ok(self)
     }
 
+    /// Checks that this consumer would accept the rule.
+    pub(crate) fn check_on(&self, consumer: &keylane::Consumer) -> Result<(), String> {
+        consumer.count_matches(&self.to_engine()?).map(drop).map_err(|error| error.to_string())
+    }
+
     pub(crate) fn to_engine(&self) -> Result<keylane::Rule, String> {
         let subject = match self.subject()? {
             ("key", key) => Subject::key(key),

@@ -53,6 +53,9 @@ impl RocketMq {
             }
             Some(topic) => Some(Letters::Topic(topic.clone())),
         };
+        if let Some(mark) = &subscription.member_mark {
+            table.mark_client_id(mark);
+        }
         let access = table.access(settings)?;
         let config = Config::new(&table.servers, &group).access(access.clone());
         let config = table.subscribe(config, &subscription.topics, settings)?;

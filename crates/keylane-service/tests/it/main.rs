@@ -19,4 +19,5 @@ mod seek;
 mod settings;
 mod spans;
 mod spelling;
+mod state;
 mod streams;

@@ -32,9 +32,18 @@ struct Hook {
 
 impl Dispatcher {
     pub(crate) fn start(partitions: u32, more: &[(&str, &str)]) -> Self {
+        Self::start_with(("hooks", partitions), more, |service| service)
+    }
+
+    /// Members of one group have their own logs, so each reads a topic of its own.
+    pub(crate) fn start_with(
+        (topic, partitions): (&str, u32),
+        more: &[(&str, &str)],
+        change: impl FnOnce(Service) -> Service,
+    ) -> Self {
         let folder = TempDir::new().unwrap();
         let log = Log::open(folder.path().join("log")).unwrap();
-        log.ensure_topic("hooks", partitions).unwrap();
+        log.ensure_topic(topic, partitions).unwrap();
         log.ensure_topic("hooks-dead", 1).unwrap();
         let rules = folder.path().join("rules.toml");
         std::fs::write(&rules, "").unwrap();
@@ -51,13 +60,13 @@ impl Dispatcher {
             settings.set(name, value, "the test")
         };
         let service = Service::new(usual.iter().chain(more).fold(Settings::new(), set));
-        let service = service.source(log.source("hooks", "webhook-dispatcher").unwrap());
+        let service = change(service.source(log.source(topic, "webhook-dispatcher").unwrap()));
         let service =
             service.dead_letters(LogDeadLetters::new(log.producer("hooks-dead").unwrap()));
         let (runtime, has_incident) = (Runtime::new().unwrap(), Arc::new(AtomicBool::new(false)));
         let launch = service.json().run(Arc::clone(&has_incident), deliver);
         let running = Some(runtime.block_on(async { launch.start() }).unwrap());
-        let producer = log.producer("hooks").unwrap();
+        let producer = log.producer(topic).unwrap();
         Self { running, producer, has_incident, runtime, _folder: folder }
     }
 

@@ -5,6 +5,7 @@
 
 mod browser;
 mod dispatcher;
+mod group;
 
 use keylane_service::keylane::{Effect, Rule, Subject};
 use serde_json::json;

@@ -482,7 +482,8 @@ impl State {
     fn configure_restrictions(&mut self) {
         let Limits { concurrency, rate, .. } = self.defaults;
         let has_limits = concurrency.flatten().is_some() || rate.flatten().is_some();
-        self.restrictions.configure(has_limits || !self.rules.all().is_empty());
+        let has_caps = !self.caps.named.is_empty() || self.caps.others.is_some();
+        self.restrictions.configure(has_limits || has_caps || !self.rules.all().is_empty());
     }
 
     fn next_timer(&self) -> Option<Instant> {

@@ -1,0 +1,144 @@
+//! Measures what the consumer does, and applies its shares of the group's limits and tenants' holds.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use keylane::{Bytes, Consumer, Metrics, Rate};
+use serde_json::json;
+
+use super::{Group, Inner};
+use crate::admin::status::Window;
+use crate::rules::RateSpec;
+use crate::state::controls::{self, Edit, GroupLimits, Note};
+use crate::state::holds::{Holds, Step, tenant_id};
+use crate::state::link::Link;
+use crate::state::pacer::{Pace, Pacer, Round, Use};
+use crate::state::record::Pulse;
+use crate::state::{millis, now_ms};
+
+/// A member that has not written for this long no longer takes part in the division of a limit.
+const PEER_SILENT_MS: i64 = 5_000;
+
+pub(super) struct Meter {
+    pacer: Pacer,
+    holds: Holds,
+    latency: Window,
+    /// When this round began, and the metrics then.
+    since: Instant,
+    before: Metrics,
+    /// What each tenant has used in this round.
+    tenants: HashMap<Bytes, Use>,
+    has_caps: bool,
+}
+
+fn small(count: u64) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
+
+impl Meter {
+    pub(super) fn new(since: Instant) -> Self {
+        let (pacer, holds, latency, before, tenants) = Default::default();
+        Self { pacer, holds, latency, since, before, tenants, has_caps: false }
+    }
+
+    /// Takes the tenants' usage, and exchanges holds with the group.
+    pub(super) fn collect(&mut self, inner: &Inner, group: &Group) {
+        let (consumer, link) = (&inner.consumer, group.link());
+        let mut active = Vec::new();
+        for usage in consumer.take_tenant_usage() {
+            if self.has_caps {
+                let used = self.tenants.entry(usage.name.clone()).or_default();
+                used.admitted += usage.admitted;
+                used.has_waited |= usage.is_waiting;
+            }
+            active.push((usage.name, usage.held_for.map_or(0, millis)));
+        }
+        let now_ms = now_ms();
+        let stored = controls::holds(&link.view().entries.in_force(now_ms));
+        for step in self.holds.reconcile(&stored, &active, now_ms) {
+            take_step(step, consumer, link);
+        }
+    }
+
+    /// Applies the next shares, and returns the pulse of the round that has ended.
+    pub(super) fn finish_round(&mut self, inner: &Inner, group: &Group, now: &Metrics) -> Pulse {
+        let limits = group.shown.lock().limits;
+        let is_limited = limits != GroupLimits::default();
+        let span = std::mem::replace(&mut self.since, Instant::now()).elapsed();
+        let before = std::mem::replace(&mut self.before, now.clone());
+        let added = |count: fn(&Metrics) -> u64| count(now).saturating_sub(count(&before));
+        // RocketMQ's retry topic is not among the topics that are counted.
+        let partitions = now.queues.iter().filter(|it| !it.queue.topic().starts_with('%'));
+        let partitions = small(partitions.count() as u64);
+        let link = group.link();
+        let peers = (is_limited && link.is_current()).then(|| peers(link));
+        let survey = inner.member.survey.as_ref().filter(|_| is_limited);
+        let round = Round {
+            seconds: span.as_secs_f64(),
+            total: Use {
+                admitted: added(|it| it.delivered),
+                has_waited: now.flow.throttled > before.flow.throttled,
+            },
+            tenants: self.tenants.drain().collect(),
+            own_partitions: partitions,
+            all_partitions: survey.and_then(|survey| survey.count()),
+            peers: peers.as_deref(),
+        };
+        let pace = self.pacer.finish_round(limits, &round);
+        self.apply(&pace, inner, group);
+        let latency = self.latency.recent(&now.call_buckets, Instant::now());
+        Pulse {
+            member: link.id().to_owned(),
+            time_ms: now_ms(),
+            span_ms: small(millis(span).unsigned_abs()),
+            left: false,
+            partitions,
+            succeeded: small(added(|it| it.succeeded)),
+            failed: small(added(|it| it.failed)),
+            dropped: small(added(|it| it.skipped + it.dead_lettered)),
+            p50: latency["p50"].as_f64(),
+            p99: latency["p99"].as_f64(),
+            demand: pace.demand,
+            tenants: pace.tenant_demands,
+        }
+    }
+
+    fn apply(&mut self, pace: &Pace, inner: &Inner, group: &Group) {
+        let consumer = &inner.consumer;
+        let had_share = std::mem::replace(&mut group.shown.lock().share, pace.total).is_some();
+        if had_share || pace.total.is_some() {
+            inner.controls.lock().set_share(consumer, pace.total);
+        }
+        let had_caps = std::mem::replace(&mut self.has_caps, pace.other_tenants.is_some());
+        if had_caps || self.has_caps {
+            let rate = |share: f64| Rate::per_second(share.max(*RateSpec::RANGE.start()));
+            let named = pace.tenants.iter().map(|(name, share)| (name.clone(), rate(*share)));
+            let capped = consumer.cap_tenant_rates(named, pace.other_tenants.map(rate));
+            let error = capped.err().filter(|_| self.has_caps);
+            group.shown.lock().uncapped = error.map(|it| format!("group_tenant_rate_limit: {it}"));
+        }
+    }
+}
+
+fn peers(link: &Link) -> Vec<Pulse> {
+    let (view, since_ms) = (link.view(), now_ms() - PEER_SILENT_MS);
+    let others = view.roster.members().filter(|(id, _)| *id != link.id());
+    others.filter(|(_, it)| it.was_seen_since(since_ms)).map(|(_, it)| it.pulse.clone()).collect()
+}
+
+fn take_step(step: Step, consumer: &Consumer, link: &Link) {
+    let duration = |left_ms: i64| Duration::from_millis(left_ms.max(0).unsigned_abs());
+    match step {
+        // It fails only in a consumer without tenants, which has nothing to hold.
+        Step::Hold(name, left_ms) => _ = consumer.hold(Some(&name), duration(left_ms)),
+        Step::Release(name) => _ = consumer.release_holds(Some(&name)),
+        Step::Publish(name, left_ms) if link.is_current() => {
+            let is_shown = !consumer.hides_keys() && name.len() <= 256;
+            let hex = || name.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+            let value = json!({ "tenant_hex": is_shown.then(hex) });
+            let edit = Edit::hold(&tenant_id(&name), Some(value));
+            link.send(&edit.to_record(link, &Note::expiring(duration(left_ms))));
+        }
+        Step::Publish(..) => {}
+    }
+}

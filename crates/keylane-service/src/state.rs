@@ -1,0 +1,69 @@
+//! The state topic, through which the members of a group share controls, status and rate limits.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`plan`] | reads the settings, and starts the rest |
+//! | [`record`] | the format |
+//! | [`view`] | what the records add up to: [`entries`], [`roster`] and [`history`] |
+//! | [`link`] | the threads that read and write the topic |
+//! | [`controls`] | which entry a request writes, and what the entries put in force |
+//! | [`pacer`], [`holds`] | a member's [`shares`] of the group's rate limits, and tenants' holds |
+//! | [`gate`] | keeps the source closed until the state is applied, and pauses partitions |
+//! | [`handover`] | commit metadata for RocketMQ |
+//! | [`directory`], [`survey`] | the members' reports, and the partitions that nobody owns |
+//! | [`letters`] | counts dead letters for the reports |
+//!
+//! The thread that connects these to a running consumer is in `admin/group/agent.rs`.
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use keylane::BoxError;
+use keylane::source::TopicClient;
+
+pub(crate) mod controls;
+pub(crate) mod directory;
+pub(crate) mod entries;
+pub(crate) mod gate;
+pub(crate) mod handover;
+pub(crate) mod history;
+pub(crate) mod holds;
+pub(crate) mod letters;
+pub(crate) mod link;
+pub mod operator;
+pub(crate) mod pacer;
+pub(crate) mod plan;
+pub(crate) mod record;
+pub(crate) mod roster;
+pub(crate) mod shares;
+pub(crate) mod survey;
+pub(crate) mod view;
+
+/// Creates clients. Each thread makes its own, because a client need not be `Send`.
+pub(crate) type Clients = Arc<dyn Fn() -> Result<Box<dyn TopicClient>, BoxError> + Send + Sync>;
+
+/// Where a group's state is.
+#[derive(Debug, Clone)]
+pub(crate) struct Location {
+    pub(crate) topic: String,
+    pub(crate) group: String,
+    /// `kafka` or `rocketmq` if that is known, for advice in errors.
+    pub(crate) system: &'static str,
+}
+
+pub(crate) fn now_ms() -> i64 {
+    millis(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
+}
+
+pub(crate) fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
+}
+
+pub(crate) fn random() -> u64 {
+    RandomState::new().hash_one(std::process::id())
+}
+
+pub(crate) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
+    std::thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
+}

@@ -1,0 +1,248 @@
+//! The part of the state topic that runs on the source thread.
+//!
+//! The source is not polled, and so does not join its group, until the stored state is in force. A
+//! paused partition is paused before its first fetch.
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use keylane::source::{
+    Commit, FetchLimits, MessageTracer, QueueLocks, Source, SourceError, SourceEvent, SourceStatus,
+    SourceWaker, Transactions,
+};
+use keylane::{Consumer, Message, Position, QueueId, SeekTo};
+use parking_lot::Mutex;
+
+use super::handover::{Handover, METADATA_MAX};
+
+/// A closed source cannot be woken, so it waits in steps of this length.
+const CLOSED_POLL: Duration = Duration::from_millis(20);
+
+pub(crate) struct Gate {
+    is_open: AtomicBool,
+    /// Why it is still closed. A fatal error stops the consumer.
+    obstacle: Mutex<Option<SourceError>>,
+    /// The partitions to pause, until the source thread has taken them.
+    pauses: Mutex<Option<(BTreeSet<String>, Weak<Consumer>)>>,
+    waker: SourceWaker,
+}
+
+impl Gate {
+    pub(crate) fn new(waker: SourceWaker) -> Self {
+        let (obstacle, pauses) = (Mutex::default(), Mutex::default());
+        Self { is_open: AtomicBool::new(false), obstacle, pauses, waker }
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.is_open.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn open(&self) {
+        self.is_open.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn set_obstacle(&self, error: SourceError) {
+        *self.obstacle.lock() = Some(error);
+    }
+
+    /// Pauses exactly these partitions, now or whenever they are assigned.
+    pub(crate) fn set_paused(&self, queues: BTreeSet<String>, consumer: &Arc<Consumer>) {
+        *self.pauses.lock() = Some((queues, Arc::downgrade(consumer)));
+        self.waker.wake();
+    }
+}
+
+/// Follows the pauses of partitions.
+#[derive(Default)]
+struct Pauses {
+    wanted: BTreeSet<String>,
+    consumer: Weak<Consumer>,
+    assigned: HashSet<QueueId>,
+    /// The engine keeps a pause when the partition is revoked.
+    applied: HashSet<QueueId>,
+    is_outdated: bool,
+}
+
+impl Pauses {
+    /// Returns whether it may have paused a partition.
+    ///
+    /// The engine holds no lock while it polls, and it has seen every earlier `Assigned`.
+    fn enforce(&mut self) -> bool {
+        if !std::mem::take(&mut self.is_outdated) {
+            return false;
+        }
+        let Some(consumer) = self.consumer.upgrade() else { return false };
+        let is_wanted = |queue: &QueueId| self.wanted.contains(&queue.to_string());
+        for queue in self.applied.extract_if(|queue| !is_wanted(queue)) {
+            // It fails only if someone else has resumed it, or the consumer is stopping.
+            _ = consumer.resume_queue(queue);
+        }
+        for queue in self.assigned.iter().filter(|queue| is_wanted(queue)) {
+            if consumer.pause_queue(*queue).is_ok() {
+                self.applied.insert(*queue);
+            }
+        }
+        !self.applied.is_empty()
+    }
+
+    fn observe(&mut self, event: &SourceEvent) {
+        match event {
+            SourceEvent::Assigned { queue, .. } => {
+                self.assigned.insert(*queue);
+                self.is_outdated = true;
+            }
+            SourceEvent::Lost { queue } => _ = self.assigned.remove(queue),
+            _ => {}
+        }
+    }
+}
+
+pub(crate) struct Gated {
+    source: Box<dyn Source>,
+    gate: Arc<Gate>,
+    pauses: Pauses,
+    handover: Option<Handover>,
+}
+
+impl Gated {
+    pub(crate) fn new(
+        source: Box<dyn Source>,
+        gate: Arc<Gate>,
+        handover: Option<Handover>,
+    ) -> Self {
+        Self { source, gate, pauses: Pauses::default(), handover }
+    }
+}
+
+#[deny(clippy::missing_trait_methods, reason = "a default would hide the source's own method")]
+impl Source for Gated {
+    fn poll(
+        &mut self,
+        limits: FetchLimits,
+        wait: Duration,
+        events: &mut Vec<SourceEvent>,
+    ) -> Result<(), SourceError> {
+        if !self.gate.is_open() {
+            std::thread::sleep(wait.min(CLOSED_POLL));
+            return match &*self.gate.obstacle.lock() {
+                Some(error) if error.is_fatal() => Err(error.clone()),
+                _ => Ok(()),
+            };
+        }
+        let next = self.gate.pauses.lock().take();
+        if let Some((wanted, consumer)) = next {
+            (self.pauses.wanted, self.pauses.consumer) = (wanted, consumer);
+            self.pauses.is_outdated = true;
+        }
+        // The engine has to act on a new pause before it gets a fetch of that partition.
+        if self.pauses.enforce() {
+            return Ok(());
+        }
+        let before = events.len();
+        let polled = match &mut self.handover {
+            Some(handover) => handover.poll(&mut *self.source, limits, wait, events),
+            None => self.source.poll(limits, wait, events),
+        };
+        events[before..].iter().for_each(|event| self.pauses.observe(event));
+        polled
+    }
+
+    fn commit(&mut self, commit: Commit) {
+        match &mut self.handover {
+            Some(handover) => handover.commit(commit),
+            None => self.source.commit(commit),
+        }
+    }
+
+    fn look_up_committed(&mut self, queue: QueueId) {
+        self.handover.iter_mut().for_each(|handover| handover.expect_lookup(queue));
+        self.source.look_up_committed(queue);
+    }
+
+    fn settle_start(&mut self, queue: QueueId, start: SeekTo) {
+        self.handover.iter_mut().for_each(|handover| handover.expect_lookup(queue));
+        self.source.settle_start(queue, start);
+    }
+
+    fn release(&mut self, queue: QueueId) {
+        self.pauses.assigned.remove(&queue);
+        self.handover.iter_mut().for_each(|handover| handover.release(queue));
+        self.source.release(queue);
+    }
+
+    fn confirm_end(&mut self) -> Result<bool, SourceError> {
+        if self.gate.is_open() { self.source.confirm_end() } else { Ok(false) }
+    }
+
+    fn status(&self) -> SourceStatus {
+        if self.gate.is_open() {
+            return self.source.status();
+        }
+        self.gate.obstacle.lock().clone().map_or(SourceStatus::Joining, SourceStatus::Trouble)
+    }
+
+    fn metadata_max(&self) -> usize {
+        if self.handover.is_some() { METADATA_MAX } else { self.source.metadata_max() }
+    }
+
+    fn close(
+        &mut self,
+        timeout: Duration,
+        events: &mut Vec<SourceEvent>,
+    ) -> Result<(), SourceError> {
+        match self.handover.as_mut().filter(|_| self.gate.is_open()) {
+            Some(handover) => handover.close(&mut *self.source, timeout, events),
+            None => self.source.close(timeout, events),
+        }
+    }
+
+    fn seek(&mut self, queue: QueueId, to: SeekTo) {
+        self.source.seek(queue, to);
+    }
+
+    fn pause(&mut self, queue: QueueId) {
+        self.source.pause(queue);
+    }
+
+    fn resume(&mut self, queue: QueueId) {
+        self.source.resume(queue);
+    }
+
+    fn default_start(&self) -> SeekTo {
+        self.source.default_start()
+    }
+
+    fn revoke_time(&mut self, wanted: Duration) -> Duration {
+        self.source.revoke_time(wanted)
+    }
+
+    fn waker(&self) -> SourceWaker {
+        self.source.waker()
+    }
+
+    fn recycle(&mut self, emptied: Vec<Message>) {
+        self.source.recycle(emptied);
+    }
+
+    fn begin_position(&self, queue: QueueId) -> Option<Position> {
+        self.source.begin_position(queue)
+    }
+
+    fn end_position(&self, queue: QueueId) -> Option<Position> {
+        self.source.end_position(queue)
+    }
+
+    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
+        self.source.locks()
+    }
+
+    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
+        self.source.tracer()
+    }
+
+    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
+        self.source.transactions()
+    }
+}

@@ -1,0 +1,457 @@
+//! Checks the handover in a model of one queue, its broker, the topic, an engine and its rivals.
+//!
+//! The keeper, the ledger and the decision are the real ones. A seed chooses the order of all steps, and
+//! the faults. A new owner may skip a message only if it was finished in this very queue, and has not
+//! been repeated or asked for again since. Each planted fault removes a safeguard, and must be caught.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use keylane::source::{Commit, CommitTag, Committed, EndOffset, Fetch, SourceError, SourceEvent};
+use keylane::{Message, Offset, Position, QueueId, Watermark};
+
+use super::keeper::{Action, Keeper};
+use super::ledger::{Evidence, Ledger, QueueRecord, Records, Token, Witness, inherit};
+use crate::state::view::Place;
+
+const MESSAGES: u64 = 8;
+const MAX_AGE_MS: i64 = 600_000;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Planted {
+    SlotIsNotWritten,
+    SlotIsNotRead,
+    PresentOutsiderIsMissed,
+    PastOutsiderIsMissed,
+    RecordsNeverExpire,
+    WitnessIsNotChecked,
+    OffsetIsNotCompared,
+    ResetKeepsTheSlot,
+}
+
+/// What the engine guarantees: it repeats nothing that stored metadata may list.
+#[derive(Default)]
+struct Engine {
+    watermark: u64,
+    /// Finished, or skipped because the inherited list has them.
+    finished: BTreeSet<u64>,
+    in_flight: Option<Commit>,
+    /// After a seek: a commit must be sent, and then confirmed, before anything runs.
+    withdrawal: Option<bool>,
+}
+
+struct Owner {
+    keeper: Keeper,
+    engine: Option<Engine>,
+    /// The worker's jobs, the writer's and the source's. Each keeps its order.
+    lanes: [VecDeque<Action>; 3],
+}
+
+#[derive(Default)]
+struct World {
+    planted: Option<Planted>,
+    random: u64,
+    now_ms: i64,
+    /// Counts the recreations of the topic.
+    incarnation: u8,
+    offset: u64,
+    slot: u64,
+    ledger: Ledger,
+    /// Records that are on their way, though their writers have given up or died.
+    late: Vec<QueueRecord>,
+    is_topic_down: bool,
+    has_outsider: bool,
+    owner: Option<Owner>,
+    /// The truth: the messages that need not be delivered again.
+    done: BTreeSet<u64>,
+    /// Whether faults happen.
+    is_rough: bool,
+    skipped: usize,
+}
+
+fn queue() -> QueueId {
+    QueueId::on_broker("orders", "a", 0)
+}
+
+fn failure() -> SourceError {
+    SourceError::retryable("no response")
+}
+
+impl Evidence for World {
+    fn slot(&mut self) -> Result<Token, SourceError> {
+        let latest = self.ledger.get(&queue().to_string()).map(|it| it.latest.token);
+        match latest {
+            _ if self.fails() => Err(failure()),
+            Some(token) if self.planted == Some(Planted::SlotIsNotRead) => Ok(token),
+            _ => Ok(self.slot.into()),
+        }
+    }
+
+    fn has_only_insiders(&mut self) -> bool {
+        !self.has_outsider || self.planted == Some(Planted::PresentOutsiderIsMissed)
+    }
+
+    fn records(&mut self) -> (Option<Records>, bool) {
+        let mut records = self.ledger.get(&queue().to_string());
+        if let (Some(records), Some(Planted::OffsetIsNotCompared)) = (&mut records, self.planted) {
+            records.latest.offset = self.offset;
+        }
+        (records, !self.is_topic_down)
+    }
+
+    fn is_recent(&mut self, time_ms: i64) -> bool {
+        self.now_ms - time_ms <= MAX_AGE_MS || self.planted == Some(Planted::RecordsNeverExpire)
+    }
+
+    fn has(&mut self, witness: Witness) -> bool {
+        Witness::of(&self.message(witness.offset)) == witness
+            || self.planted == Some(Planted::WitnessIsNotChecked)
+    }
+}
+
+impl World {
+    fn draw(&mut self, below: u64) -> u64 {
+        self.random = self.random.wrapping_add(1);
+        xxhash_rust::xxh3::xxh3_64(&self.random.to_le_bytes()) % below
+    }
+
+    fn fails(&mut self) -> bool {
+        self.is_rough && self.draw(10) == 0
+    }
+
+    fn message(&self, offset: u64) -> Message {
+        Message::new(queue(), Offset::new(offset).unwrap()).with_payload(vec![self.incarnation])
+    }
+
+    fn look_up(&self, keeper: &mut Keeper) {
+        let committed = Committed::at(Watermark::new(self.offset).unwrap());
+        keeper.observe(SourceEvent::LookedUp { queue: queue(), committed });
+    }
+
+    fn start_owner(&mut self) {
+        let mut keeper = Keeper::new(self.draw(u64::MAX));
+        keeper.set_outsider(self.has_outsider);
+        self.look_up(&mut keeper);
+        self.owner = Some(Owner { keeper, engine: None, lanes: Default::default() });
+    }
+
+    /// The records that it was writing may still arrive.
+    fn kill_owner(&mut self) {
+        for action in self.owner.take().into_iter().flat_map(|owner| owner.lanes).flatten() {
+            if let Action::Publish(record) = action {
+                self.late.push(record);
+            }
+        }
+    }
+
+    /// Carries out the next job of one of the owner's threads.
+    fn work(&mut self, owner: &mut Owner, lane: usize) {
+        let keeper = &mut owner.keeper;
+        match owner.lanes[lane].pop_front() {
+            Some(Action::Inspect(lookup)) => {
+                let result = inherit(lookup.committed.map(|it| it.get()), self);
+                keeper.inspected(lookup, result, self.now_ms);
+            }
+            Some(Action::Publish(record)) => {
+                keeper.published(&record.queue, record.token);
+                match self.is_topic_down || self.fails() {
+                    true if self.draw(2) == 0 => self.late.push(record),
+                    true => {}
+                    false => self.ledger.add(record, Place::default()),
+                }
+            }
+            Some(Action::Commit(commit)) => {
+                let fails = self.fails();
+                if !fails || self.draw(2) == 0 {
+                    self.offset = commit.watermark.get();
+                }
+                let result = if fails { Err(failure()) } else { Ok(()) };
+                keeper.observe(SourceEvent::CommitResult { commit, result });
+            }
+            Some(Action::Seal(queue, token)) if keeper.wants_seal(queue, token) => {
+                let fails = self.fails();
+                let is_dropped = self.planted == Some(Planted::SlotIsNotWritten) && self.slot != 0;
+                if (!fails || self.draw(2) == 0) && !is_dropped {
+                    self.slot = token.into();
+                }
+                keeper.sealed(queue, token, if fails { Err(failure()) } else { Ok(()) });
+            }
+            _ => {}
+        }
+    }
+
+    fn deliver(&mut self, owner: &mut Owner) -> Result<(), String> {
+        while let Some(action) = owner.keeper.next_action() {
+            match action {
+                Action::Publish(_) => owner.lanes[1].push_back(action),
+                Action::Commit(_) => owner.lanes[2].push_back(action),
+                Action::Emit(SourceEvent::LookedUp { committed, .. }) => match committed {
+                    Committed::At { watermark, metadata } => {
+                        self.start_engine(owner, watermark, &metadata)?
+                    }
+                    _ => self.look_up(&mut owner.keeper),
+                },
+                Action::Emit(SourceEvent::CommitResult { result, .. }) => {
+                    let engine = owner.engine.as_mut().unwrap();
+                    engine.in_flight = None;
+                    if engine.withdrawal == Some(true) && result.is_ok() {
+                        engine.withdrawal = None;
+                        // The operator has asked for these again.
+                        self.done.retain(|offset| *offset < engine.watermark);
+                    }
+                }
+                Action::Emit(_) => {}
+                _ => owner.lanes[0].push_back(action),
+            }
+        }
+        Ok(())
+    }
+
+    fn start_engine(&mut self, owner: &mut Owner, at: Watermark, list: &str) -> Result<(), String> {
+        let finished: BTreeSet<u64> =
+            list.split_whitespace().map(|it| it.parse().unwrap()).collect();
+        if !finished.is_subset(&self.done) {
+            return Err(format!("it skips {finished:?}, but only {:?} are done", self.done));
+        }
+        self.skipped += finished.len();
+        owner.engine = Some(Engine { watermark: at.get(), finished, ..Engine::default() });
+        let (messages, position) =
+            (vec![self.message(MESSAGES - 1)], Position::new(MESSAGES).unwrap());
+        let fetch = Fetch { queue: queue(), messages, position, end: EndOffset::Unknown };
+        owner.keeper.observe(SourceEvent::Fetched(fetch));
+        Ok(())
+    }
+
+    /// A key's later messages must follow one that is delivered, again if they were done. The first
+    /// message of the queue has a key of its own, and the others share one.
+    fn handle(&mut self, offset: u64) {
+        if offset > 0 {
+            self.done.retain(|other| *other < offset);
+        }
+        self.done.insert(offset);
+    }
+
+    fn run_engine(&mut self, owner: &mut Owner) {
+        let Some(engine) = &mut owner.engine else { return };
+        match self.draw(12) {
+            0..=5 if engine.withdrawal.is_none() => {
+                let is_open = |offset: &u64| !engine.finished.contains(offset);
+                let next = (engine.watermark.max(1)..MESSAGES).find(is_open);
+                let stuck = Some(0).filter(|it| engine.watermark == 0 && is_open(it));
+                if let Some(offset) = stuck.filter(|_| self.draw(12) == 0).or(next) {
+                    self.handle(offset);
+                    engine.finished.insert(offset);
+                }
+                while engine.finished.remove(&engine.watermark) {
+                    engine.watermark += 1;
+                }
+            }
+            6..=10 => Self::commit(owner, self.now_ms),
+            11 if engine.in_flight.is_none() && self.is_rough => {
+                *engine = Engine { withdrawal: Some(false), ..Engine::default() };
+            }
+            _ => {}
+        }
+    }
+
+    fn commit(owner: &mut Owner, now_ms: i64) {
+        let Some(engine) = owner.engine.as_mut().filter(|it| it.in_flight.is_none()) else {
+            return;
+        };
+        let metadata = engine.finished.iter().map(|offset| format!("{offset} ")).collect();
+        let (watermark, tag) =
+            (Watermark::new(engine.watermark).unwrap(), CommitTag(now_ms.unsigned_abs()));
+        let commit = Commit { queue: queue(), watermark, metadata, tag };
+        engine.withdrawal = engine.withdrawal.map(|_| true);
+        owner.keeper.commit(engine.in_flight.insert(commit).clone(), now_ms);
+    }
+
+    /// What can happen to a queue while no member with the state topic has it.
+    fn disturb(&mut self) {
+        match self.draw(8) {
+            // A Java member or an older release repeats a part, and moves no offset.
+            kind @ 0..=2 => {
+                self.handle(self.offset.clamp(1, MESSAGES - 1));
+                match kind {
+                    0 => self.has_outsider = true,
+                    // It has left, and a member has seen it. Its record follows those of earlier owners.
+                    1 if self.planted != Some(Planted::PastOutsiderIsMissed) => {
+                        self.record_outsider()
+                    }
+                    1 => {}
+                    // Nobody has seen it: the whole group was rolled back for a while.
+                    _ => self.now_ms += MAX_AGE_MS + 1,
+                }
+            }
+            // `keylane reset`, perhaps to the same offset.
+            3 => {
+                (self.offset, self.done) = (0, BTreeSet::new());
+                self.slot *= u64::from(self.planted == Some(Planted::ResetKeepsTheSlot));
+            }
+            // Another tool resets the offset, to one that no commit in flight has named.
+            4 if self.offset > 1 && self.late.is_empty() && self.is_settled() => {
+                (self.offset, self.done) = (0, BTreeSet::new());
+                self.now_ms += 1;
+            }
+            5 if self.offset == 0 && self.late.is_empty() && self.is_settled() => {
+                (self.offset, self.done) = (1, BTreeSet::new());
+            }
+            // The topic is recreated, and the broker keeps the group's offsets.
+            6 => (self.incarnation, self.done) = (self.incarnation + 1, BTreeSet::new()),
+            _ => {}
+        }
+    }
+
+    /// Whether the latest record is that of the committed offset, and complete.
+    fn is_settled(&self) -> bool {
+        let latest = self.ledger.get(&queue().to_string()).map(|it| it.latest);
+        latest.is_some_and(|it| it.token == self.slot.into() && it.offset == self.offset)
+    }
+
+    fn record_outsider(&mut self) {
+        self.late.clear();
+        self.ledger.clear();
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        self.now_ms += 10;
+        if self.draw(40) == 0 {
+            self.is_topic_down = self.is_rough && !self.is_topic_down;
+        }
+        if self.has_outsider && self.draw(20) == 0 {
+            self.has_outsider = false;
+            self.owner.iter_mut().for_each(|owner| owner.keeper.set_outsider(false));
+            self.record_outsider();
+        }
+        if !self.late.is_empty() && !self.is_topic_down && self.draw(6) == 0 {
+            self.ledger.add(self.late.swap_remove(0), Place::default());
+        }
+        let Some(mut owner) = self.owner.take() else {
+            if self.is_rough && self.draw(3) == 0 {
+                self.disturb();
+            }
+            self.start_owner();
+            return Ok(());
+        };
+        match usize::try_from(self.draw(5)).unwrap() {
+            lane @ 0..=2 => self.work(&mut owner, lane),
+            _ => self.run_engine(&mut owner),
+        }
+        self.deliver(&mut owner)?;
+        self.owner = Some(owner);
+        if self.is_rough && self.draw(50) == 0 {
+            self.kill_owner();
+        }
+        Ok(())
+    }
+
+    /// Completes all that is in flight.
+    fn settle(&mut self, owner: &mut Owner) {
+        for step in 0..30 {
+            self.deliver(owner).unwrap();
+            self.work(owner, step % 3);
+        }
+    }
+}
+
+/// Returns how many messages new owners have skipped, or the first violation.
+fn check(planted: Option<Planted>, seeds: u64) -> Result<usize, String> {
+    let mut skipped = 0;
+    for seed in 0..seeds {
+        let mut world = World { planted, random: seed << 32, is_rough: true, ..World::default() };
+        (0..600).try_for_each(|_| world.step()).map_err(|why| format!("seed {seed}: {why}"))?;
+        skipped += world.skipped;
+    }
+    Ok(skipped)
+}
+
+#[test]
+fn a_new_owner_skips_only_what_is_done() {
+    let seeds = if std::env::var_os("KEYLANE_DEEP").is_some() { 30_000 } else { 1_000 };
+    let skipped = check(None, seeds).unwrap();
+    assert!(skipped > 1_000, "only {skipped} messages were skipped, so little was checked");
+}
+
+#[test]
+fn each_planted_fault_is_caught() {
+    let all = [
+        Planted::SlotIsNotWritten,
+        Planted::SlotIsNotRead,
+        Planted::PresentOutsiderIsMissed,
+        Planted::PastOutsiderIsMissed,
+        Planted::RecordsNeverExpire,
+        Planted::WitnessIsNotChecked,
+        Planted::OffsetIsNotCompared,
+        Planted::ResetKeepsTheSlot,
+    ];
+    let missed: Vec<_> = all.into_iter().filter(|it| check(Some(*it), 2_000).is_ok()).collect();
+    assert_eq!(missed, []);
+}
+
+#[test]
+fn a_clean_handover_repeats_nothing_despite_a_former_owners_late_record() {
+    for seed in 0..50 {
+        let mut world = World { random: seed << 32, ..World::default() };
+        let mut of_former_owner = None;
+        for _ in 0..3 {
+            (0..40).try_for_each(|_| world.step()).unwrap();
+            let mut owner = world.owner.take().unwrap();
+            world.settle(&mut owner);
+            World::commit(&mut owner, world.now_ms + 1);
+            world.settle(&mut owner);
+            let latest = world.ledger.get(&queue().to_string()).unwrap().latest;
+            if let Some(late) = of_former_owner.replace(latest) {
+                world.ledger.add(late, Place::default());
+            }
+            world.start_owner();
+            let mut next = world.owner.take().unwrap();
+            world.settle(&mut next);
+            let [before, after] = [&owner, &next].map(|it| it.engine.as_ref().unwrap());
+            assert_eq!((after.watermark, &after.finished), (before.watermark, &before.finished));
+            world.owner = Some(next);
+        }
+    }
+}
+
+#[test]
+fn an_owner_that_dies_within_a_commit_leaves_the_old_or_the_new_metadata() {
+    for (steps, expected) in [(0, (0, "2 ")), (1, (0, "2 ")), (2, (1, "3 ")), (3, (1, "3 "))] {
+        let mut world = World { done: (0..MESSAGES).collect(), ..World::default() };
+        world.start_owner();
+        let mut owner = world.owner.take().unwrap();
+        world.settle(&mut owner);
+        owner.engine.as_mut().unwrap().finished = [2].into();
+        World::commit(&mut owner, 1);
+        world.settle(&mut owner);
+        owner.engine = Some(Engine { watermark: 1, finished: [3].into(), ..Engine::default() });
+        World::commit(&mut owner, 2);
+        for lane in [1, 2, 0].into_iter().take(steps) {
+            world.deliver(&mut owner).unwrap();
+            world.work(&mut owner, lane);
+        }
+        let record = inherit(Some(world.offset), &mut world).unwrap().record.unwrap();
+        assert_eq!((record.offset, &*record.metadata), expected, "after {steps} steps");
+    }
+}
+
+#[test]
+fn an_offset_that_waits_for_its_record_does_not_undo_a_reset() {
+    let mut world = World::default();
+    world.start_owner();
+    let mut owner = world.owner.take().unwrap();
+    world.settle(&mut owner);
+    owner.engine.as_mut().unwrap().watermark = 5;
+    World::commit(&mut owner, 1);
+    let cause = keylane::source::ResetCause::Moved { to: Position::ZERO };
+    owner.keeper.observe(SourceEvent::Reset { queue: queue(), cause });
+    world.settle(&mut owner);
+    assert_eq!((world.offset, owner.engine.unwrap().in_flight), (0, None));
+}
+
+#[test]
+fn a_queue_starts_without_a_write_to_an_unused_slot() {
+    let mut world = World::default();
+    world.start_owner();
+    let mut owner = world.owner.take().unwrap();
+    world.settle(&mut owner);
+    assert_eq!((owner.engine.is_some(), world.slot), (true, 0));
+}

@@ -1,0 +1,349 @@
+//! Takes a queue's commits through their three steps, and starts each tenure with a commit of its own. A
+//! state machine without clock or I/O.
+//!
+//! Invariants:
+//!
+//! - The engine gets a queue's committed offset only after the slot has a new token, or none. Whatever
+//!   this member does not trust, and so repeats, is void by then.
+//! - The engine gets a successful result only after the slot has the commit's token.
+//! - An offset is not sent once its queue was reset or has left this member.
+
+use std::collections::{HashMap, VecDeque};
+use std::time::Duration;
+
+use keylane::source::{Commit, Committed, SourceError, SourceEvent};
+use keylane::{QueueId, Watermark};
+
+use super::ledger::{Inheritance, QueueRecord, Token, Witness};
+use crate::state::millis;
+
+/// A commit continues without its record after this time.
+pub(super) const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(super) enum Action {
+    /// Gathers the evidence, and calls [`Keeper::inspected`].
+    Inspect(Lookup),
+    /// Writes the record, and calls [`Keeper::published`] whatever the result.
+    Publish(QueueRecord),
+    Commit(Commit),
+    /// Writes the slot if [`Keeper::wants_seal`] still, and calls [`Keeper::sealed`].
+    Seal(QueueId, Token),
+    /// Looks for outsiders, one of which may be why a queue is revoked.
+    CheckMembers,
+    Emit(SourceEvent),
+}
+
+impl Action {
+    /// Whether it lets the engine start to read this queue.
+    pub(super) fn starts(&self, queue: QueueId) -> bool {
+        matches!(self, Self::Emit(SourceEvent::LookedUp { queue: of, .. }) if *of == queue)
+    }
+}
+
+/// A committed offset on its way to the engine.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Lookup {
+    pub(super) queue: QueueId,
+    pub(super) committed: Option<Watermark>,
+    number: u64,
+}
+
+/// The time from a lookup under the queue's lock until the queue or its lock is gone.
+#[derive(Debug)]
+struct Tenure {
+    /// What the slot is known to hold.
+    slot: Token,
+    /// The tokens that were last used for a record, and for the slot.
+    published: Token,
+    sealed: Token,
+    witness: Option<Witness>,
+}
+
+#[derive(Debug)]
+enum Purpose {
+    Commit(Commit),
+    Start(Committed),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Stage {
+    Publishing { until_ms: i64 },
+    Committing,
+    Sealing,
+}
+
+#[derive(Debug)]
+struct Pending {
+    queue: QueueId,
+    token: Token,
+    purpose: Purpose,
+    stage: Stage,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Keeper {
+    lookups: HashMap<QueueId, Lookup>,
+    tenures: HashMap<QueueId, Tenure>,
+    /// In the order of their tokens, for each queue.
+    pending: Vec<Pending>,
+    actions: VecDeque<Action>,
+    /// While an outsider is in the group, records list nothing.
+    has_outsider: bool,
+    /// Counts from a random start.
+    numbers: u64,
+}
+
+impl Keeper {
+    pub(super) fn new(seed: u64) -> Self {
+        Self { numbers: seed, ..Self::default() }
+    }
+
+    pub(super) fn next_action(&mut self) -> Option<Action> {
+        self.actions.pop_front()
+    }
+
+    pub(super) fn set_outsider(&mut self, is_present: bool) {
+        self.has_outsider = is_present;
+    }
+
+    pub(super) fn has_commits(&self) -> bool {
+        self.pending.iter().any(|pending| matches!(pending.purpose, Purpose::Commit(_)))
+    }
+
+    /// Takes an event of the source.
+    pub(super) fn observe(&mut self, mut event: SourceEvent) {
+        let queue = event.queue();
+        match &mut event {
+            SourceEvent::Assigned { committed, .. } => {
+                self.end_tenure(queue);
+                // The previous owner may still have the lock. The engine looks again once it has it.
+                *committed =
+                    Committed::Failed(SourceError::retryable("the queue is not locked yet"));
+            }
+            SourceEvent::LookedUp { committed: Committed::At { watermark, .. }, .. } => {
+                return self.look_up(queue, Some(*watermark));
+            }
+            SourceEvent::LookedUp { committed: Committed::None, .. } => {
+                return self.look_up(queue, None);
+            }
+            SourceEvent::Fetched(fetch) => {
+                if let (Some(tenure), Some(last)) =
+                    (self.tenures.get_mut(&queue), fetch.messages.last())
+                    && tenure.witness.is_none_or(|known| known.offset < last.offset().get())
+                {
+                    tenure.witness = Some(Witness::of(last));
+                }
+            }
+            SourceEvent::Revoking { .. } => self.actions.push_back(Action::CheckMembers),
+            SourceEvent::Lost { .. } | SourceEvent::Lock { tag: None, .. } => {
+                self.end_tenure(queue)
+            }
+            SourceEvent::Reset { .. } => self.fail(queue, "the queue was reset", |stage| {
+                // The source protects a reset only from the commits that it has.
+                matches!(stage, Stage::Publishing { .. })
+            }),
+            SourceEvent::CommitResult { commit, result } => {
+                let is_it = |it: &Pending| match &it.purpose {
+                    Purpose::Commit(own) => own.tag == commit.tag,
+                    Purpose::Start(_) => false,
+                };
+                if let Some(index) = self.pending.iter().position(is_it) {
+                    return match result.clone() {
+                        Ok(()) => self.seal(index),
+                        failed => self.finish(index, failed),
+                    };
+                }
+                // It has been reported as failed already.
+                return;
+            }
+            _ => {}
+        }
+        self.actions.push_back(Action::Emit(event));
+    }
+
+    fn look_up(&mut self, queue: QueueId, committed: Option<Watermark>) {
+        self.end_tenure(queue);
+        self.numbers = self.numbers.wrapping_add(1);
+        let lookup = Lookup { queue, committed, number: self.numbers };
+        self.lookups.insert(queue, lookup);
+        self.actions.push_back(Action::Inspect(lookup));
+    }
+
+    pub(super) fn inspected(
+        &mut self,
+        lookup: Lookup,
+        result: Result<Inheritance, SourceError>,
+        now_ms: i64,
+    ) {
+        let queue = lookup.queue;
+        if self.lookups.get(&queue) != Some(&lookup) {
+            return;
+        }
+        self.lookups.remove(&queue);
+        let Inheritance { slot, highest, record } = match result {
+            Ok(inheritance) => inheritance,
+            Err(error) => return self.emit_lookup(queue, Committed::Failed(error)),
+        };
+        let (metadata, witness) = record.map(|it| (it.metadata, it.witness)).unwrap_or_default();
+        let first = highest.successor(xxhash_rust::xxh3::xxh3_64(&lookup.number.to_le_bytes()));
+        self.tenures.insert(queue, Tenure { slot, published: first, sealed: first, witness });
+        let at = |watermark| Committed::At { watermark, metadata: metadata.clone() };
+        let start = Purpose::Start(lookup.committed.map_or(Committed::None, at));
+        self.publish(queue, (lookup.committed.map_or(0, |it| it.get()), metadata), start, now_ms);
+    }
+
+    /// Takes a commit of the engine.
+    pub(super) fn commit(&mut self, commit: Commit, now_ms: i64) {
+        if !self.tenures.contains_key(&commit.queue) {
+            let result = Err(SourceError::retryable("the queue is no longer read by this member"));
+            return self
+                .actions
+                .push_back(Action::Emit(SourceEvent::CommitResult { commit, result }));
+        }
+        let stored = (commit.watermark.get(), commit.metadata.clone());
+        self.publish(commit.queue, stored, Purpose::Commit(commit), now_ms);
+    }
+
+    fn publish(&mut self, queue: QueueId, stored: (u64, String), purpose: Purpose, now_ms: i64) {
+        let tenure = self.tenures.get_mut(&queue).expect("the caller has checked");
+        tenure.published = tenure.published.next();
+        let (token, (offset, metadata)) = (tenure.published, stored);
+        self.actions.push_back(Action::Publish(QueueRecord {
+            queue: queue.to_string(),
+            time_ms: now_ms,
+            token,
+            follows: tenure.slot,
+            offset,
+            metadata: if self.has_outsider { String::new() } else { metadata },
+            witness: tenure.witness,
+        }));
+        let stage = Stage::Publishing { until_ms: now_ms + millis(PUBLISH_TIMEOUT) };
+        self.pending.push(Pending { queue, token, purpose, stage });
+    }
+
+    /// Also continues the queue's earlier commits, so that its offsets are sent in order.
+    pub(super) fn published(&mut self, queue: &str, token: Token) {
+        let is_it = |it: &&Pending| it.token == token && it.queue.to_string() == queue;
+        let Some(queue) = self.pending.iter().find(is_it).map(|it| it.queue) else { return };
+        self.continue_where(|it, _| it.queue == queue && it.token <= token);
+    }
+
+    pub(super) fn tick(&mut self, now_ms: i64) {
+        // A clock that was set back must not extend the wait.
+        let waits =
+            |until_ms: i64| (now_ms + 1..=now_ms + millis(PUBLISH_TIMEOUT)).contains(&until_ms);
+        self.continue_where(|_, until_ms| !waits(until_ms));
+    }
+
+    fn continue_where(&mut self, is_due: impl Fn(&Pending, i64) -> bool) {
+        let is_next = |it: &Pending| match it.stage {
+            Stage::Publishing { until_ms } => is_due(it, until_ms),
+            _ => false,
+        };
+        while let Some(index) = self.pending.iter().position(is_next) {
+            let pending = &mut self.pending[index];
+            match &pending.purpose {
+                Purpose::Commit(commit) => {
+                    self.actions.push_back(Action::Commit(commit.clone()));
+                    pending.stage = Stage::Committing;
+                }
+                // An unused slot has nothing to void. Behind a proxy it cannot be written either,
+                // because a broker creates a new group only at its first pull.
+                Purpose::Start(_) if self.tenures[&pending.queue].slot == Token::NONE => {
+                    self.finish(index, Ok(()));
+                }
+                Purpose::Start(_) => self.seal(index),
+            }
+        }
+    }
+
+    fn seal(&mut self, index: usize) {
+        let Pending { queue, token, .. } = self.pending[index];
+        let tenure = self.tenures.get_mut(&queue).expect("its commits end with a tenure");
+        if token < tenure.sealed {
+            // Its token would make its list valid again.
+            return self
+                .finish(index, Err(SourceError::retryable("a later commit has replaced it")));
+        }
+        tenure.sealed = token;
+        self.pending[index].stage = Stage::Sealing;
+        self.actions.push_back(Action::Seal(queue, token));
+    }
+
+    pub(super) fn wants_seal(&self, queue: QueueId, token: Token) -> bool {
+        self.pending.iter().any(|pending| pending.queue == queue && pending.token == token)
+    }
+
+    pub(super) fn sealed(&mut self, queue: QueueId, token: Token, result: Result<(), SourceError>) {
+        let is_it = |pending: &Pending| pending.queue == queue && pending.token == token;
+        let Some(index) = self.pending.iter().position(is_it) else { return };
+        if let (Ok(()), Some(tenure)) = (&result, self.tenures.get_mut(&queue)) {
+            tenure.slot = token;
+        }
+        self.finish(index, result);
+    }
+
+    fn finish(&mut self, index: usize, result: Result<(), SourceError>) {
+        let Pending { queue, purpose, .. } = self.pending.remove(index);
+        match (purpose, result) {
+            (Purpose::Commit(commit), result) => {
+                self.actions.push_back(Action::Emit(SourceEvent::CommitResult { commit, result }));
+            }
+            (Purpose::Start(committed), Ok(())) => self.emit_lookup(queue, committed),
+            (Purpose::Start(_), Err(error)) => self.emit_lookup(queue, Committed::Failed(error)),
+        }
+    }
+
+    fn emit_lookup(&mut self, queue: QueueId, committed: Committed) {
+        self.actions.push_back(Action::Emit(SourceEvent::LookedUp { queue, committed }));
+    }
+
+    /// Fails the queue's commits in these stages, and those whose offset is just about to be sent.
+    fn fail(&mut self, queue: QueueId, why: &str, in_stage: impl Fn(Stage) -> bool) {
+        let mut unsent = Vec::new();
+        self.actions.retain(|action| match action {
+            Action::Commit(commit) if commit.queue == queue => {
+                unsent.push(commit.tag);
+                false
+            }
+            _ => true,
+        });
+        let is_failed = |it: &Pending| match &it.purpose {
+            Purpose::Commit(commit) => {
+                it.queue == queue && (in_stage(it.stage) || unsent.contains(&commit.tag))
+            }
+            Purpose::Start(_) => false,
+        };
+        while let Some(index) = self.pending.iter().position(is_failed) {
+            self.finish(index, Err(SourceError::retryable(why)));
+        }
+    }
+
+    /// The queue or its lock is gone.
+    pub(super) fn end_tenure(&mut self, queue: QueueId) {
+        self.fail(queue, "the queue is no longer read by this member", |_| true);
+        self.pending.retain(|pending| pending.queue != queue);
+        self.actions.retain(|action| !action.starts(queue));
+        self.lookups.remove(&queue);
+        self.tenures.remove(&queue);
+    }
+
+    /// Sends the offsets that still wait for their records. The source reports their results itself;
+    /// nothing is repeated after them, so they need not void anything.
+    pub(super) fn close(&mut self) {
+        for pending in std::mem::take(&mut self.pending) {
+            match (pending.purpose, pending.stage) {
+                (Purpose::Commit(commit), Stage::Publishing { .. }) => {
+                    self.actions.push_back(Action::Commit(commit));
+                }
+                (Purpose::Commit(commit), Stage::Sealing) => {
+                    let event = SourceEvent::CommitResult { commit, result: Ok(()) };
+                    self.actions.push_back(Action::Emit(event));
+                }
+                _ => {}
+            }
+        }
+        self.lookups.clear();
+    }
+}

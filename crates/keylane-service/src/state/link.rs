@@ -1,0 +1,231 @@
+//! A process's connection to the state topic: one thread reads it into a [`View`], and one writes.
+//!
+//! No method waits for the broker without a timeout, so an outage of the topic delays nothing else.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
+use std::time::{Duration, Instant};
+
+use keylane::QueueId;
+use keylane::source::SourceError;
+use parking_lot::{Condvar, Mutex, MutexGuard};
+
+use super::record::{Record, Reply, Request};
+use super::view::View;
+use super::{Clients, Location, random, spawn};
+pub(crate) use reader::{connect, validate};
+use writer::{Outbox, Outgoing};
+
+mod reader;
+mod writer;
+
+/// The view is current while this process reads its own records back within this time.
+const CURRENT: Duration = Duration::from_secs(3);
+/// After this time, it is a problem.
+const STALLED: Duration = Duration::from_secs(10);
+/// Further requests to this member are dropped, and time out.
+const REQUESTS_MAX: usize = 64;
+
+/// What a waiting caller gets: the reply to its request, or nothing for its own record.
+type Awaited = Result<Option<Reply>, SourceError>;
+
+/// Dropping it ends the threads, once their calls to the broker have returned.
+pub(crate) struct Link {
+    shared: Arc<Shared>,
+    requests: Mutex<Option<Receiver<(String, Request)>>>,
+}
+
+struct Shared {
+    location: Location,
+    /// Names this process. The ids of its records start with it.
+    id: String,
+    records: AtomicU64,
+    view: Mutex<View>,
+    /// With `view`: an entry has changed, or the topic was read to its end.
+    changed: Condvar,
+    condition: Mutex<Condition>,
+    outbox: Outbox,
+    /// By the id of a record.
+    waiting: Mutex<HashMap<String, Sender<Awaited>>>,
+    requests: SyncSender<(String, Request)>,
+    is_closed: AtomicBool,
+}
+
+#[derive(Default)]
+struct Condition {
+    /// The topic's only queue, while the reader follows its end.
+    queue: Option<QueueId>,
+    read_error: Option<SourceError>,
+    write_error: Option<SourceError>,
+    /// When the first record was written that no record of this process has followed back.
+    unconfirmed_since: Option<Instant>,
+}
+
+impl Link {
+    pub(crate) fn open(clients: Clients, location: Location) -> std::io::Result<Self> {
+        let (requests, receiver) = mpsc::sync_channel(REQUESTS_MAX);
+        let shared = Arc::new(Shared {
+            location,
+            id: format!("{:016x}", random()),
+            records: AtomicU64::new(0),
+            view: Mutex::default(),
+            changed: Condvar::new(),
+            condition: Mutex::default(),
+            outbox: Outbox::default(),
+            waiting: Mutex::default(),
+            requests,
+            is_closed: AtomicBool::new(false),
+        });
+        let link = Self { shared: Arc::clone(&shared), requests: Mutex::new(Some(receiver)) };
+        let for_reader = (Arc::clone(&shared), Arc::clone(&clients));
+        spawn("keylane-state-in", move || reader::run(&for_reader.0, &for_reader.1))?;
+        spawn("keylane-state-out", move || writer::run(&shared, &clients))?;
+        Ok(link)
+    }
+
+    pub(crate) fn id(&self) -> &str {
+        &self.shared.id
+    }
+
+    pub(crate) fn location(&self) -> &Location {
+        &self.shared.location
+    }
+
+    /// The last known state.
+    pub(crate) fn view(&self) -> MutexGuard<'_, View> {
+        self.shared.view.lock()
+    }
+
+    /// Returns early when an entry changes.
+    pub(crate) fn wait_for_change(&self, timeout: Duration) {
+        self.shared.changed.wait_for(&mut self.view(), timeout);
+    }
+
+    /// The requests to this member, each with its id. There is one receiver.
+    pub(crate) fn take_requests(&self) -> Option<Receiver<(String, Request)>> {
+        self.requests.lock().take()
+    }
+
+    /// Whether the topic has been read to its end, and is being followed.
+    pub(crate) fn is_loaded(&self) -> bool {
+        self.shared.condition.lock().queue.is_some()
+    }
+
+    /// Whether this process reads the other members, and they read it, without a notable delay.
+    pub(crate) fn is_current(&self) -> bool {
+        self.trouble().is_none() && self.shared.unconfirmed_for() < CURRENT
+    }
+
+    pub(crate) fn trouble(&self) -> Option<SourceError> {
+        let Condition { queue, read_error, write_error, .. } = &*self.shared.condition.lock();
+        let loading = || self.shared.error("is still being read");
+        let known = read_error.clone().or_else(|| queue.is_none().then(loading));
+        known.or_else(|| write_error.clone())
+    }
+
+    /// Like [`trouble`](Self::trouble), but a long silence counts too.
+    pub(crate) fn problem(&self) -> Option<SourceError> {
+        let silent = || self.shared.error("does not respond");
+        self.trouble().or_else(|| (self.shared.unconfirmed_for() >= STALLED).then(silent))
+    }
+
+    /// Writes a record without waiting. In an outage it is dropped.
+    pub(crate) fn send(&self, record: &Record) {
+        self.send_then(record, STALLED, drop);
+    }
+
+    /// Calls `done`, which must not block, once the broker has stored the record or has failed to. The
+    /// record is dropped if it cannot be sent within `timeout`.
+    pub(crate) fn send_then(
+        &self,
+        record: &Record,
+        timeout: Duration,
+        done: impl FnOnce(Result<(), SourceError>) + Send + 'static,
+    ) {
+        self.enqueue(record, &self.next_id(), timeout, Box::new(done));
+    }
+
+    /// Writes a record, and waits until the view has it.
+    pub(crate) fn store(&self, record: &Record, timeout: Duration) -> Result<(), SourceError> {
+        let deadline = Instant::now() + timeout;
+        let pending = self.begin(record, timeout);
+        self.finish(pending, deadline, "did not confirm a write in time").map(drop)
+    }
+
+    /// Sends the requests at once, and waits for their replies.
+    pub(crate) fn ask(
+        &self,
+        requests: Vec<Request>,
+        timeout: Duration,
+    ) -> Vec<Result<Reply, SourceError>> {
+        let deadline = Instant::now() + timeout;
+        let begin = |request| self.begin(&Record::Request(request), timeout);
+        let pending: Vec<_> = requests.into_iter().map(begin).collect();
+        let finish = |pending| {
+            let late = "brought no reply from the member in time";
+            self.finish(pending, deadline, late)?.ok_or_else(|| self.shared.error(late))
+        };
+        pending.into_iter().map(finish).collect()
+    }
+
+    fn next_id(&self) -> String {
+        format!("{}-{}", self.shared.id, self.shared.records.fetch_add(1, Ordering::Relaxed))
+    }
+
+    fn begin(&self, record: &Record, timeout: Duration) -> (String, Receiver<Awaited>) {
+        let (id, (sender, receiver)) = (self.next_id(), mpsc::channel());
+        self.shared.waiting.lock().insert(id.clone(), sender.clone());
+        let report_failure = move |result: Result<(), SourceError>| {
+            if let Err(error) = result {
+                _ = sender.send(Err(error));
+            }
+        };
+        self.enqueue(record, &id, timeout, Box::new(report_failure));
+        (id, receiver)
+    }
+
+    fn finish(
+        &self,
+        pending: (String, Receiver<Awaited>),
+        deadline: Instant,
+        late: &str,
+    ) -> Awaited {
+        let (id, receiver) = pending;
+        let received = receiver.recv_timeout(deadline.saturating_duration_since(Instant::now()));
+        self.shared.waiting.lock().remove(&id);
+        received.unwrap_or_else(|_| Err(self.trouble().unwrap_or_else(|| self.shared.error(late))))
+    }
+
+    fn enqueue(&self, record: &Record, id: &str, timeout: Duration, done: writer::Done) {
+        let (now, group) = (Instant::now(), &self.shared.location.group);
+        let (key, payload) = (record.key(group), record.encode(group, id));
+        if payload.len() > super::record::BYTES_MAX {
+            return done(Err(self.shared.error("cannot take a record of this size")));
+        }
+        self.shared.condition.lock().unconfirmed_since.get_or_insert(now);
+        let outgoing = Outgoing { key, payload, deadline: now + timeout, done };
+        self.shared.outbox.push(outgoing, &self.shared);
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        self.shared.is_closed.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Shared {
+    fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
+    }
+
+    fn unconfirmed_for(&self) -> Duration {
+        self.condition.lock().unconfirmed_since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    fn error(&self, what: &str) -> SourceError {
+        SourceError::retryable(format!("the state topic {} {what}", self.location.topic))
+    }
+}

@@ -1,0 +1,102 @@
+//! The thread that writes records to the state topic, in the order in which they were sent.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use keylane::source::{SourceError, TopicClient};
+use keylane::{Message, Offset};
+use parking_lot::{Condvar, Mutex};
+
+use super::Shared;
+use crate::state::Clients;
+
+/// The interval at which an idle writer checks whether its link was dropped.
+const IDLE: Duration = Duration::from_millis(250);
+
+pub(super) type Done = Box<dyn FnOnce(Result<(), SourceError>) + Send>;
+
+pub(super) struct Outgoing {
+    pub(super) key: String,
+    pub(super) payload: Vec<u8>,
+    /// It is not sent after this time, when its sender no longer expects it to be.
+    pub(super) deadline: Instant,
+    pub(super) done: Done,
+}
+
+#[derive(Default)]
+pub(super) struct Outbox {
+    queue: Mutex<VecDeque<Outgoing>>,
+    filled: Condvar,
+}
+
+impl Outbox {
+    /// Also drops what has expired, which bounds the queue while a write hangs.
+    pub(super) fn push(&self, outgoing: Outgoing, shared: &Shared) {
+        let mut queue = self.queue.lock();
+        let now = Instant::now();
+        let expired = queue.iter().take_while(|it| it.deadline < now).count();
+        let expired: Vec<_> = queue.drain(..expired).collect();
+        queue.push_back(outgoing);
+        drop(queue);
+        self.filled.notify_one();
+        expire(expired, shared);
+    }
+
+    fn take(&self) -> VecDeque<Outgoing> {
+        let mut queue = self.queue.lock();
+        if queue.is_empty() {
+            self.filled.wait_for(&mut queue, IDLE);
+        }
+        std::mem::take(&mut queue)
+    }
+}
+
+fn expire(all: Vec<Outgoing>, shared: &Shared) {
+    all.into_iter().for_each(|it| (it.done)(Err(shared.error("does not respond"))));
+}
+
+pub(super) fn run(shared: &Shared, clients: &Clients) {
+    let mut client = None;
+    while !shared.is_closed() {
+        let taken = shared.outbox.take();
+        let now = Instant::now();
+        let (batch, expired): (Vec<_>, _) = taken.into_iter().partition(|it| now <= it.deadline);
+        expire(expired, shared);
+        if !batch.is_empty() {
+            let result = publish(shared, clients, &mut client, &batch);
+            batch.into_iter().for_each(|outgoing| (outgoing.done)(result.clone()));
+        }
+    }
+}
+
+fn publish(
+    shared: &Shared,
+    clients: &Clients,
+    client: &mut Option<Box<dyn TopicClient>>,
+    batch: &[Outgoing],
+) -> Result<(), SourceError> {
+    // Only the reader checks the topic, and nothing is written to one that has failed the check.
+    let queue = {
+        let condition = shared.condition.lock();
+        let unread = || shared.error("is still being read");
+        condition.queue.ok_or_else(|| condition.read_error.clone().unwrap_or_else(unread))?
+    };
+    let message = |it: &Outgoing| {
+        Message::new(queue, Offset::ZERO).with_key(it.key.clone()).with_payload(it.payload.clone())
+    };
+    let messages: Vec<_> = batch.iter().map(message).collect();
+    let topic = &shared.location.topic;
+    let opened = client.take().map_or_else(|| super::reader::connect(clients), Ok);
+    let result = opened.and_then(|mut opened| {
+        opened.publish(topic, &messages)?;
+        *client = Some(opened);
+        Ok(())
+    });
+    let result = result.map_err(|error| {
+        let fix = "if the broker is up, check the permission to write to it";
+        let text = format!("the state topic {topic} cannot be written: {error}; {fix}");
+        if error.is_fatal() { SourceError::fatal(text) } else { SourceError::retryable(text) }
+    });
+    shared.condition.lock().write_error = result.clone().err();
+    result
+}

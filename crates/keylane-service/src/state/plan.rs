@@ -1,0 +1,168 @@
+//! Reads the settings of the state topic, and connects a starting service to it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use keylane::source::Source;
+
+use super::controls::{GroupLimit, GroupLimits};
+use super::gate::{Gate, Gated};
+use super::handover::{self, Handover};
+use super::letters::Tally;
+use super::link::{self, Link};
+use super::survey::Survey;
+use super::{Clients, Location};
+use crate::check::Finding;
+use crate::rules::RateSpec;
+use crate::settings::Time;
+use crate::source::{Broker, Sink, Subscription};
+use crate::{Error, Settings};
+
+/// Long enough for a deployment, and for Kubernetes' longest restart backoff.
+const HANDOVER_MAX_AGE: Duration = Duration::from_secs(600);
+
+/// The settings of a service that has a state topic.
+#[derive(Debug, Clone)]
+pub(crate) struct StateSettings {
+    topic: String,
+    /// How long a starting member waits for the topic. `None`: indefinitely.
+    pub(crate) wait_max: Option<Duration>,
+    /// `None` turns the handover off.
+    handover_max_age: Option<Duration>,
+    pub(crate) limits: GroupLimits,
+}
+
+impl StateSettings {
+    /// Also gives the subscription its [mark](Subscription::member_mark), so it precedes the broker.
+    pub(crate) fn read(
+        settings: &mut Settings,
+        subscription: &mut Subscription,
+    ) -> Result<Option<Self>, Error> {
+        let topic: Option<String> = settings.take_unclaimed("state_topic")?;
+        let wait_max: Option<Time> = settings.take_unclaimed("state_wait_max")?;
+        let max_age: Option<Time> = settings.take_unclaimed("handover_max_age")?;
+        let total: Option<RateSpec> = settings.take_unclaimed("group_rate_limit")?;
+        let tenant: Option<RateSpec> = settings.take_unclaimed("group_tenant_rate_limit")?;
+        for (name, rate) in [("group_rate_limit", total), ("group_tenant_rate_limit", tenant)] {
+            GroupLimit::Total(rate).check().map_err(|problem| settings.invalid(name, problem))?;
+            if rate.is_some() && topic.is_none() {
+                return Err(settings.invalid(name, "needs state_topic"));
+            }
+        }
+        let Some(topic) = topic else { return Ok(None) };
+        // Without locks, two members can read a queue at once, and neither's list would be true.
+        let is_off = settings.is_off("handover_max_age") || settings.is_off("queue_locks");
+        let handover_max_age = (!is_off).then(|| max_age.map_or(HANDOVER_MAX_AGE, |time| time.0));
+        subscription.member_mark = handover_max_age.map(|_| handover::member_mark(&topic));
+        let (wait_max, limits) = (wait_max.map(|time| time.0), GroupLimits { total, tenant });
+        Ok(Some(Self { topic, wait_max, handover_max_age, limits }))
+    }
+}
+
+/// What a service needs to know of its group beyond its own partitions. Nothing is connected yet.
+#[derive(Clone, Default)]
+pub(crate) struct StatePlan {
+    survey: Option<Survey>,
+    topic: Option<TopicPlan>,
+}
+
+#[derive(Clone)]
+struct TopicPlan {
+    settings: StateSettings,
+    clients: Clients,
+    location: Location,
+    consumed: Vec<String>,
+    letters: Arc<Tally>,
+}
+
+/// A member's connection to its state topic.
+pub(crate) struct Membership {
+    pub(crate) settings: StateSettings,
+    pub(crate) link: Arc<Link>,
+    pub(crate) gate: Arc<Gate>,
+    pub(crate) letters: Arc<Tally>,
+}
+
+impl StatePlan {
+    /// `own_clients` are the program's, and replace the broker's.
+    pub(crate) fn new(
+        state: Option<StateSettings>,
+        (settings, subscription): (&Settings, &Subscription),
+        broker: Option<&Arc<dyn Broker>>,
+        own_clients: Option<Clients>,
+    ) -> Result<Self, Error> {
+        let system = broker.map_or("", |broker| broker.name().kind);
+        // An embedded log has one member, and cannot be opened a second time.
+        let of_broker = broker.filter(|_| system != "log").cloned();
+        let of_broker = of_broker.map(|broker| Arc::new(move || broker.client()) as Clients);
+        let (clients, group) = (own_clients.or(of_broker), subscription.group.clone());
+        let consumed = subscription.topics.clone();
+        // A group with fixed partitions may leave others unread on purpose.
+        let is_assigned = system == "kafka" && settings.layer("kafka.assign").is_some();
+        let survey = match (&clients, &group) {
+            (Some(clients), Some(group)) if !is_assigned && !consumed.is_empty() => {
+                Some(Survey::new(Arc::clone(clients), group.clone(), consumed.clone()))
+            }
+            _ => None,
+        };
+        let Some(state) = state else { return Ok(Self { survey, topic: None }) };
+        let invalid = |problem| settings.invalid("state_topic", problem);
+        if consumed.iter().chain(&subscription.dead_letter_topic).any(|it| *it == state.topic) {
+            return Err(invalid("must be neither a consumed topic nor the dead-letter topic"));
+        }
+        let clients = clients.ok_or_else(|| match broker {
+            Some(_) => invalid("needs Kafka or RocketMQ; on the embedded log, set rules_file"),
+            None => invalid("a program that provides its own source must call state_client, too"),
+        })?;
+        let group = group.ok_or_else(|| settings.invalid("group", "state_topic needs a value"))?;
+        let location = Location { topic: state.topic.clone(), group, system };
+        let topic =
+            TopicPlan { settings: state, clients, location, consumed, letters: Arc::default() };
+        Ok(Self { survey, topic: Some(topic) })
+    }
+
+    pub(crate) fn survey(&self) -> Option<Survey> {
+        self.survey.clone()
+    }
+
+    /// Counts the sink's letters, if there is a topic to report them to.
+    pub(crate) fn watch_sink(&self, sink: Sink) -> Sink {
+        match &self.topic {
+            Some(topic) => topic.letters.watch(sink),
+            None => sink,
+        }
+    }
+
+    /// Starts to read the topic, if there is one. The source then stays closed until its gate is opened.
+    pub(crate) fn start(
+        &self,
+        source: Box<dyn Source>,
+    ) -> Result<(Box<dyn Source>, Option<Membership>), Error> {
+        let Some(TopicPlan { settings, clients, location, consumed, letters }) = self.topic.clone()
+        else {
+            return Ok((source, None));
+        };
+        let failed = |error| Error::start("read the state topic", error);
+        let max_age = settings.handover_max_age.filter(|_| location.system == "rocketmq");
+        let link = Arc::new(Link::open(Arc::clone(&clients), location).map_err(failed)?);
+        let waker = source.waker();
+        let start = |age| Handover::start(Arc::clone(&link), clients, &consumed, age, waker);
+        let handover = max_age.map(start).transpose().map_err(failed)?;
+        let gate = Arc::new(Gate::new(source.waker()));
+        let source = Gated::new(source, Arc::clone(&gate), handover);
+        Ok((Box::new(source), Some(Membership { settings, link, gate, letters })))
+    }
+
+    /// Checks that the topic exists and is fit. It blocks.
+    pub(crate) fn probe(&self) -> Option<Finding> {
+        let TopicPlan { clients, location, .. } = self.topic.as_ref()?;
+        let checked = link::connect(clients).and_then(|mut it| link::validate(&mut *it, location));
+        Some(match checked {
+            Ok((_, None)) => Finding::passed("state_topic", format!("{} is fit", location.topic)),
+            Ok((_, Some(doubt))) => {
+                Finding::warning("state_topic", doubt, "make sure that cleanup.policy is compact")
+            }
+            Err(error) => Finding::fault("state_topic", error, "correct that, or state_topic"),
+        })
+    }
+}

@@ -1,0 +1,225 @@
+//! The format of the state topic.
+//!
+//! A record is one JSON object: `keylane` is the format's version, `group` the group's name, `id` is
+//! unique, and `kind` says what `body` is. Readers ignore unknown fields and kinds, so a new version is
+//! needed only when an old reader would misunderstand a record.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use super::entries::Entry;
+use super::handover::QueueRecord;
+use super::history::Sample;
+use super::shares::Demand;
+
+const VERSION: u64 = 1;
+/// Below Kafka's default limit of 1 MiB.
+pub(crate) const BYTES_MAX: usize = 900 << 10;
+
+#[derive(Debug, Serialize)]
+#[serde(tag = "kind", content = "body", rename_all = "snake_case")]
+pub(crate) enum Record {
+    Entry(Entry),
+    Snapshot(Snapshot),
+    Pulse(Pulse),
+    Report(Report),
+    Request(Request),
+    Reply(Reply),
+    Queue(QueueRecord),
+    /// A member of the group takes no part in the handover. Earlier queue records are void.
+    Outsider {},
+    /// Has no effect. A writer that has read it back has read everything that was stored before.
+    Marker {},
+}
+
+/// Lets a reader start near the end of the topic, and outlasts the retention of earlier records.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Snapshot {
+    pub(crate) time_ms: i64,
+    /// Reports and queue records below this offset are no longer needed.
+    pub(crate) from: u64,
+    /// `entries` and `history` cover the records below this offset.
+    pub(crate) through: u64,
+    pub(crate) entries: Vec<Entry>,
+    pub(crate) history: Vec<Sample>,
+}
+
+/// A member's sign of life, with what it has done during the last `span_ms`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Pulse {
+    pub(crate) member: String,
+    pub(crate) time_ms: i64,
+    pub(crate) span_ms: u32,
+    /// The member has stopped.
+    pub(crate) left: bool,
+    pub(crate) partitions: u32,
+    pub(crate) succeeded: u32,
+    pub(crate) failed: u32,
+    /// Skipped or dead-lettered.
+    pub(crate) dropped: u32,
+    /// Call latency in seconds.
+    pub(crate) p50: Option<f64>,
+    pub(crate) p99: Option<f64>,
+    pub(crate) demand: Demand,
+    /// By [tenant id](super::holds::tenant_id).
+    pub(crate) tenants: BTreeMap<String, Demand>,
+}
+
+/// A member's status. It is large, and parsed only when someone looks at it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Report {
+    pub(crate) member: String,
+    pub(crate) status: Box<RawValue>,
+}
+
+/// A request to the admin API of one member.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Request {
+    pub(crate) member: String,
+    pub(crate) route: String,
+    pub(crate) body: Value,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Reply {
+    /// The id of the request's record.
+    pub(crate) request: String,
+    /// As in HTTP.
+    pub(crate) status: u16,
+    pub(crate) body: Value,
+}
+
+/// Why a record is ignored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Ignored {
+    Damaged,
+    Oversized,
+    /// Of another group or another program.
+    Foreign,
+    /// Of a later version or an unknown kind.
+    Future,
+}
+
+#[derive(Deserialize)]
+struct Envelope<'a> {
+    keylane: Option<u64>,
+    #[serde(borrow)]
+    group: Option<&'a RawValue>,
+    #[serde(borrow)]
+    id: Option<&'a RawValue>,
+    #[serde(borrow)]
+    kind: Option<&'a RawValue>,
+    #[serde(borrow)]
+    body: Option<&'a RawValue>,
+}
+
+fn parse<'a, T: Deserialize<'a>>(field: Option<&'a RawValue>) -> Result<T, Ignored> {
+    field.and_then(|raw| serde_json::from_str(raw.get()).ok()).ok_or(Ignored::Damaged)
+}
+
+impl Record {
+    /// Returns the record and its id.
+    pub(crate) fn decode(bytes: &[u8], group: &str) -> Result<(Self, String), Ignored> {
+        if bytes.len() > BYTES_MAX {
+            return Err(Ignored::Oversized);
+        }
+        let envelope: Envelope<'_> = serde_json::from_slice(bytes).map_err(|_| Ignored::Damaged)?;
+        match envelope.keylane {
+            None => return Err(Ignored::Foreign),
+            Some(VERSION) => {}
+            Some(_) => return Err(Ignored::Future),
+        }
+        if parse::<Cow<'_, str>>(envelope.group)? != group {
+            return Err(Ignored::Foreign);
+        }
+        let body = envelope.body;
+        let record = match &*parse::<Cow<'_, str>>(envelope.kind)? {
+            "entry" => Self::Entry(parse(body)?),
+            "snapshot" => Self::Snapshot(parse(body)?),
+            "pulse" => Self::Pulse(parse(body)?),
+            "report" => Self::Report(parse(body)?),
+            "request" => Self::Request(parse(body)?),
+            "reply" => Self::Reply(parse(body)?),
+            "queue" => Self::Queue(parse(body)?),
+            "outsider" => Self::Outsider {},
+            "marker" => Self::Marker {},
+            _ => return Err(Ignored::Future),
+        };
+        Ok((record, parse(envelope.id)?))
+    }
+
+    pub(crate) fn encode(&self, group: &str, id: &str) -> Vec<u8> {
+        let (group, id) = (Value::from(group), Value::from(id));
+        let own = serde_json::to_string(self).expect("a record has only text keys");
+        format!(r#"{{"keylane":{VERSION},"group":{group},"id":{id},{}"#, &own[1..]).into_bytes()
+    }
+
+    /// The key under which Kafka compacts it. What matters only for seconds shares one key, so that
+    /// members that are gone leave nothing behind.
+    pub(crate) fn key(&self, group: &str) -> String {
+        match self {
+            Self::Entry(entry) if entry.is_hold() => format!("{group}/hold"),
+            Self::Entry(entry) => format!("{group}/entry/{}", entry.name),
+            Self::Snapshot(_) => format!("{group}/snapshot"),
+            Self::Report(_) => format!("{group}/report"),
+            _ => format!("{group}/transient"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Never change this file: later releases must read it.
+    const SAMPLE: &str = include_str!("../../tests/samples/state-topic-1.jsonl");
+
+    #[test]
+    fn every_kind_of_version_1_is_read_and_written_as_in_the_sample() {
+        let mut kinds = std::collections::HashSet::new();
+        for line in SAMPLE.lines() {
+            let (record, id) = Record::decode(line.as_bytes(), "hooks").expect(line);
+            let written: Value = serde_json::from_slice(&record.encode("hooks", &id)).unwrap();
+            assert_eq!(written, serde_json::from_str::<Value>(line).unwrap());
+            kinds.insert(std::mem::discriminant(&record));
+        }
+        assert_eq!(kinds.len(), 9);
+    }
+
+    #[test]
+    fn unusable_records_are_told_apart() {
+        let large = format!(r#"{{"keylane":1,"pad":"{}"}}"#, "x".repeat(BYTES_MAX));
+        let rows = [
+            ("", Ignored::Damaged),
+            (r#"{"keylane":1,"group":"g","id":"a","kind":"entry","body":{}}"#, Ignored::Damaged),
+            (r#"{"order":7,"kind":3}"#, Ignored::Foreign),
+            (r#"{"keylane":1,"group":"other","id":"a","kind":"marker"}"#, Ignored::Foreign),
+            (r#"{"keylane":2,"group":["g"]}"#, Ignored::Future),
+            (r#"{"keylane":1,"group":"g","id":"a","kind":"new","body":1}"#, Ignored::Future),
+            (&large, Ignored::Oversized),
+        ];
+        for (text, expected) in rows {
+            assert_eq!(Record::decode(text.as_bytes(), "g").unwrap_err(), expected, "{text:.80}");
+        }
+        let extended =
+            r#"{"keylane":1,"group":"g","id":"a","kind":"pulse","body":{"new":1},"x":2}"#;
+        assert!(Record::decode(extended.as_bytes(), "g").is_ok());
+    }
+
+    proptest! {
+        #[test]
+        fn a_cut_record_is_damaged(line in 0..9_usize, at in any::<prop::sample::Index>()) {
+            let line = SAMPLE.lines().nth(line).unwrap().as_bytes();
+            let cut = Record::decode(&line[..at.index(line.len())], "hooks");
+            prop_assert_eq!(cut.unwrap_err(), Ignored::Damaged);
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Divides a rate limit among members by their demand. Every member computes the same from the same
+//! pulses.
+
+use serde::{Deserialize, Serialize};
+
+/// A member that gets all it needs may exceed its last use by this factor,
+const HEADROOM: f64 = 1.25;
+/// plus this part of an even share. The others are not charged for it, because it is rarely used.
+const HEADROOM_OF_EVEN: f64 = 0.1;
+
+/// What a member has made of its share during the last round.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Demand {
+    /// Messages per second.
+    pub(crate) used: f64,
+    /// It has used its share up, and messages were waiting.
+    pub(crate) hungry: bool,
+}
+
+/// Returns each member's share. The shares are max-min fair: a member that wants less than the others
+/// get has what it wants, and the rest is divided evenly.
+pub(crate) fn divide(limit: f64, demands: &[Demand]) -> Vec<f64> {
+    let even = limit / demands.len() as f64;
+    // How much a hungry member wants is unknown. Doubling finds out without starving the others.
+    let want = |demand: &Demand| {
+        let used = demand.used.clamp(0.0, limit);
+        if demand.hungry { (2.0 * used).max(even / 2.0) } else { used }
+    };
+    let mut order: Vec<_> = demands.iter().map(want).enumerate().collect();
+    order.sort_by(|(_, one), (_, other)| one.total_cmp(other));
+    let (mut shares, mut left) = (vec![0.0; demands.len()], limit);
+    for (served, &(member, wanted)) in order.iter().enumerate() {
+        shares[member] = wanted.min(left / (demands.len() - served) as f64);
+        left = (left - shares[member]).max(0.0);
+    }
+    let hungry = demands.iter().filter(|demand| demand.hungry).count();
+    for (share, demand) in shares.iter_mut().zip(demands) {
+        if demand.hungry {
+            *share += left / hungry as f64;
+        } else if *share >= want(demand) {
+            let spare = if hungry == 0 { left / demands.len() as f64 } else { 0.0 };
+            let with_headroom = *share * HEADROOM + even * HEADROOM_OF_EVEN;
+            *share = (*share + spare).max(with_headroom).min(limit);
+        }
+    }
+    shares
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const LIMIT: f64 = 100.0;
+
+    fn any_demands() -> impl Strategy<Value = Vec<Demand>> {
+        let used = prop_oneof![Just(0.0), 0.0..10.0, 0.0..200.0, Just(-1.0), Just(1e300)];
+        let one = (used, any::<bool>()).prop_map(|(used, hungry)| Demand { used, hungry });
+        prop::collection::vec(one, 1..50)
+    }
+
+    proptest! {
+        #[test]
+        fn members_that_go_on_as_before_stay_within_the_limit(demands in any_demands()) {
+            let shares = divide(LIMIT, &demands);
+            let taken = |(share, it): (&f64, &Demand)| match it.hungry {
+                true => *share,
+                false => share.min(it.used.max(0.0)),
+            };
+            let total: f64 = shares.iter().zip(&demands).map(taken).sum();
+            prop_assert!(total <= LIMIT + 1e-6, "{total}");
+            if demands.iter().any(|it| it.hungry) {
+                prop_assert!(total >= LIMIT - 1e-6, "{total}: a part is wasted");
+            }
+            prop_assert!(shares.iter().sum::<f64>() <= 1.35 * LIMIT + 1e-6);
+            prop_assert!(shares.iter().all(|share| *share > 0.0), "nobody starves: {shares:?}");
+        }
+
+        #[test]
+        fn the_order_of_the_members_does_not_matter(demands in any_demands()) {
+            let reversed: Vec<_> = demands.iter().rev().copied().collect();
+            let backwards = divide(LIMIT, &reversed).into_iter().rev();
+            let pairs = divide(LIMIT, &demands).into_iter().zip(backwards);
+            for (one, other) in pairs {
+                prop_assert!((one - other).abs() < 1e-6, "{one} and {other}");
+            }
+        }
+
+        #[test]
+        fn a_member_below_an_even_share_gets_what_it_has_used(demands in any_demands()) {
+            let even = LIMIT / demands.len() as f64;
+            for (share, demand) in divide(LIMIT, &demands).into_iter().zip(&demands) {
+                prop_assert!(share >= demand.used.min(even) - 1e-6);
+            }
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! What the records of a state topic add up to. A state machine without clock or I/O.
+
+use std::collections::BTreeMap;
+
+use super::entries::Entries;
+use super::handover::Ledger;
+use super::history::History;
+use super::record::{Ignored, Record, Snapshot};
+use super::roster::{Roster, SILENT_MS};
+
+/// A snapshot is due after this many records, bytes or milliseconds, which bounds what a start reads.
+const SNAPSHOT_EVERY: (u64, u64, i64) = (2_000, 4 << 20, 10 * 60_000);
+/// How far before a snapshot a reader may have to start, in records and bytes.
+const REACH: Place = Place { offset: 20_000, bytes: 32 << 20 };
+
+/// A position in the topic.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Place {
+    pub(crate) offset: u64,
+    /// What this reader has read before it.
+    pub(crate) bytes: u64,
+}
+
+impl Place {
+    pub(crate) fn reaches(self, earlier: Self) -> bool {
+        self.offset.saturating_sub(earlier.offset) <= REACH.offset
+            && self.bytes.saturating_sub(earlier.bytes) <= REACH.bytes
+    }
+}
+
+/// A record on its way into the view.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Arrival {
+    pub(crate) offset: u64,
+    pub(crate) size: usize,
+    pub(crate) now_ms: i64,
+    /// It was written just now, unlike those that a start reads.
+    pub(crate) is_fresh: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct View {
+    pub(crate) entries: Entries,
+    pub(crate) roster: Roster,
+    pub(crate) history: History,
+    pub(crate) ledger: Ledger,
+    pub(crate) ignored: BTreeMap<Ignored, u64>,
+    /// After the last record.
+    end: Place,
+    /// The history already has the pulses below this offset.
+    history_through: u64,
+    /// Where and when the latest snapshot was written. `None`: one is due.
+    snapshot: Option<(Place, i64)>,
+}
+
+impl View {
+    /// The view before the records from the snapshot's `from` on.
+    pub(crate) fn starting_at(snapshot: Snapshot) -> Self {
+        let Snapshot { from, through, entries, history, .. } = snapshot;
+        let mut view = Self { history: History::of(history), ..Self::default() };
+        (view.end.offset, view.history_through) = (from, through);
+        entries.into_iter().for_each(|entry| view.entries.merge(entry));
+        view
+    }
+
+    /// Takes over from a view that was read anew. The topic may have been recreated or truncated, so
+    /// entries that it lacks are kept, and a snapshot is due that stores them again.
+    pub(crate) fn replace(&mut self, mut next: Self, keeps_entries: bool) {
+        let (mut entries, read) =
+            (std::mem::take(&mut self.entries), std::mem::take(&mut next.entries));
+        if keeps_entries {
+            entries.merge_all(read);
+            (next.snapshot, next.ignored) = (None, std::mem::take(&mut self.ignored));
+        } else {
+            entries.replace(read);
+        }
+        *self = Self { entries, ..next };
+    }
+
+    pub(crate) fn apply(&mut self, record: Result<Record, Ignored>, arrival: Arrival) {
+        let Arrival { offset, size, now_ms, is_fresh } = arrival;
+        let place = Place { offset, bytes: self.end.bytes };
+        self.end = Place { offset: offset + 1, bytes: place.bytes + size as u64 };
+        // Only an old record is dated by its writer's clock.
+        let arrived = |written_ms: i64| if is_fresh { now_ms } else { written_ms.min(now_ms) };
+        match record {
+            Err(why) => *self.ignored.entry(why).or_default() += 1,
+            Ok(Record::Entry(entry)) => self.entries.merge(entry),
+            Ok(Record::Snapshot(snapshot)) => {
+                self.snapshot = Some((self.end, arrived(snapshot.time_ms)));
+                snapshot.entries.into_iter().for_each(|entry| self.entries.merge(entry));
+                self.entries.prune(now_ms);
+                self.roster.prune(now_ms);
+                self.ledger.prune(self.end);
+            }
+            Ok(Record::Pulse(pulse)) => {
+                if offset >= self.history_through {
+                    self.history.add(&pulse, now_ms);
+                }
+                let seen_ms = arrived(pulse.time_ms);
+                self.roster.pulse(pulse, seen_ms);
+            }
+            Ok(Record::Report(report)) => self.roster.report(report, place),
+            Ok(Record::Queue(record)) => self.ledger.add(record, place),
+            Ok(Record::Outsider {}) => self.ledger.clear(),
+            Ok(Record::Request(_) | Record::Reply(_) | Record::Marker {}) => {}
+        }
+    }
+
+    /// Returns a snapshot if one is due from this member. The first member by id writes them, and the
+    /// others step in if it does not.
+    pub(crate) fn due_snapshot(&self, member: &str, now_ms: i64) -> Option<Snapshot> {
+        let live = || self.roster.members().filter(|it| it.1.was_seen_since(now_ms - SILENT_MS));
+        if let Some((place, time_ms)) = self.snapshot {
+            let patience: u8 = if live().any(|(id, _)| **id < *member) { 2 } else { 1 };
+            let (records, bytes, age_ms) = SNAPSHOT_EVERY;
+            let is_due = self.end.offset.saturating_sub(place.offset)
+                >= records * u64::from(patience)
+                || self.end.bytes - place.bytes >= bytes * u64::from(patience)
+                || now_ms.saturating_sub(time_ms) >= age_ms * i64::from(patience);
+            if !is_due {
+                return None;
+            }
+        }
+        let reports = live().filter_map(|(_, member)| Some(member.report.as_ref()?.1));
+        let needed = reports.chain(self.ledger.places()).filter(|it| self.end.reaches(*it));
+        Some(Snapshot {
+            time_ms: now_ms,
+            from: needed.map(|place| place.offset).fold(self.end.offset, u64::min),
+            through: self.end.offset,
+            entries: self.entries.to_snapshot(now_ms),
+            history: self.history.samples(),
+        })
+    }
+}
