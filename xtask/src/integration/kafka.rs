@@ -40,6 +40,8 @@ const ACLS: Selection = &["acls::"];
 const EXPIRY: Selection = &["expiry::"];
 const KILLS: Selection = &["restart::"];
 const COMMANDS: Selection = &["brokers::kafka", "group::kafka"];
+/// Processes with a state topic. They take minutes, and one measures a rate.
+const STATE_TOPIC: Selection = &["group::state::kafka"];
 
 const VARIABLE: &str = "KEYLANE_KAFKA";
 pub(super) const SUITES: &[Suite] = &[
@@ -48,7 +50,7 @@ pub(super) const SUITES: &[Suite] = &[
         variable: VARIABLE,
         selections: &[SHARED, SECURE, ACLS, EXPIRY, KILLS],
     },
-    Suite { package: "keylane-cli", variable: VARIABLE, selections: &[COMMANDS] },
+    Suite { package: "keylane-cli", variable: VARIABLE, selections: &[COMMANDS, STATE_TOPIC] },
 ];
 
 /// The suites that share the usual broker.
@@ -70,6 +72,11 @@ fn test_at(running: &Running, depth: Depth) -> Ended {
         cli.env("KEYLANE_DEEP", "1");
     }
     must_pass_within(cli, LIMIT)?;
+    if let Depth::Deep = depth {
+        let mut group = super::tests("keylane-cli", running)?;
+        group.args(STATE_TOPIC).arg("--test-threads=1");
+        must_pass_within(group, DEEP_LIMIT)?;
+    }
     examples::run_against(running)
 }
 

@@ -3,6 +3,8 @@
 #[cfg(all(feature = "kafka", feature = "rocketmq"))]
 mod kafka;
 pub(crate) mod member;
+#[cfg(all(unix, feature = "kafka", feature = "rocketmq"))]
+mod state;
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -153,6 +155,9 @@ fn changes_reach_the_members_that_respond_and_name_the_others() {
     assert_eq!(field(&statuses(), "paused"), json!([false, false]));
     shell.fails(&format!("status --admin {}", a.address), 3, "the token is missing or wrong");
     shell.fails("status", 2, "--admin");
+    shell.fails("status --state-topic s", 2, "--group");
+    shell.fails(&format!("limit group-rate 5 {group}"), 2, "state_topic");
+    shell.fails(&format!("pause --all --expires-in 1h {group}"), 2, "state_topic");
     shell.fails(&format!("rules add skip --key k {group}"), 2, "--until");
     shell.fails(&format!("rules add pause --key k --until now {group}"), 2, "only for skip");
 }

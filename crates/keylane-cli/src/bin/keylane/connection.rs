@@ -6,7 +6,7 @@ use clap::Args;
 use keylane_cli::{Failure, Result};
 use keylane_source::TopicClient;
 
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Source")]
 pub(crate) struct Connection {
     /// Kafka bootstrap servers, separated by commas
@@ -32,6 +32,14 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
+    pub(crate) fn of_broker(
+        kafka: Option<String>,
+        properties: Option<PathBuf>,
+        rocketmq: Option<String>,
+    ) -> Self {
+        Self { kafka, properties, rocketmq, key_property: None, group: None, log: None }
+    }
+
     pub(crate) fn open(&self) -> Result<Box<dyn TopicClient>> {
         if let Some(folder) = &self.log {
             // A migration would lock out the older release that owns the log.

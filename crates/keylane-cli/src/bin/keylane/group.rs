@@ -1,7 +1,8 @@
-//! The commands that operate a running group through its members' admin APIs.
+//! The commands that operate a group, through its members' admin APIs or through its broker.
 
 mod address;
 mod blocked;
+mod broker;
 mod cell;
 mod change;
 mod client;
@@ -10,8 +11,11 @@ mod limit;
 mod members;
 mod name;
 mod partitions;
+mod reset;
 mod rules;
+mod shared;
 mod status;
+mod unowned;
 
 use clap::Subcommand;
 use keylane_cli::Result;
@@ -27,7 +31,7 @@ pub(crate) enum Command {
     /// Pauses, limits, skips or dead-letters a key or a tenant on every member
     #[command(subcommand)]
     Rules(rules::Command),
-    /// Pauses a partition or all members, until they restart
+    /// Pauses a partition or all members; without a state topic, until they restart
     Pause(partitions::PauseFlags),
     /// Ends a pause
     Resume(partitions::PauseFlags),
@@ -35,7 +39,9 @@ pub(crate) enum Command {
     Release(holds::Flags),
     /// Continues a partition at another offset
     Seek(partitions::SeekFlags),
-    /// Changes a limit of every member
+    /// Moves the committed offsets of a stopped group
+    Reset(reset::Flags),
+    /// Changes a limit of every member, or of the group as a whole
     Limit(limit::Flags),
 }
 
@@ -49,6 +55,7 @@ pub(crate) fn run(command: &Command, json: bool) -> Result {
         Command::Resume(flags) => partitions::resume(flags, json),
         Command::Release(flags) => holds::release(flags, json),
         Command::Seek(flags) => partitions::seek(flags, json),
+        Command::Reset(flags) => reset::run(flags, json),
         Command::Limit(flags) => limit::run(flags, json),
     }
 }

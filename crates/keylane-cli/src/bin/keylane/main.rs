@@ -21,7 +21,8 @@ use clap::{CommandFactory, Parser, Subcommand};
 const EXIT_STATUS: &str = "\
 Exit status:
   0  success
-  1  a member did not respond or refused, the log is damaged, or letters cannot be shown or redriven
+  1  a member did not respond or refused, a partition has no owner, the log is damaged, or letters
+     cannot be shown or redriven
   2  invalid options
   3  another error, such as an unreadable file or an unavailable broker";
 

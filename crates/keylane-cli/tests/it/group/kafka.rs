@@ -141,7 +141,14 @@ impl Incidents {
         let has_one = |status: &Value| {
             status["health"]["ready"] == true && status["partitions"].as_array().unwrap().len() == 1
         };
-        until("the group is balanced", || self.run("status").iter().all(has_one).then_some(()));
+        // Until then, a partition has no owner, which is exit status 1.
+        let status = format!("status {} --timeout 120s --json", self.admin());
+        until("the group is balanced", || {
+            let output = self.shell.command(&status).output().unwrap();
+            let lines = str::from_utf8(&output.stdout).unwrap().lines();
+            let mut rows = lines.map(|line| serde_json::from_str::<Value>(line).unwrap());
+            (output.status.success() && rows.all(|row| has_one(&row))).then_some(())
+        });
     }
 
     fn queue(&self, index: u32) -> String {

@@ -108,6 +108,7 @@ pub(super) fn is_this_process() -> bool {
 /// Runs until standard input closes, so a member never outlives its test.
 pub(super) fn serve() {
     let name = std::env::var(NAME).unwrap();
+    env_logger::init_from_env(env_logger::Env::default().default_filter_or("off"));
     let calls = File::options().append(true).create(true).open(format!("{name}.calls")).unwrap();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let _entered = runtime.enter();

@@ -11,11 +11,14 @@ pub(super) struct Name {
     prefix: String,
 }
 
-/// One member's API. Requests name the IP address as their host, which every member accepts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Address {
-    socket: SocketAddr,
-    prefix: String,
+pub(super) enum Address {
+    /// One member's API. Requests name the IP address as their host, which every member accepts.
+    Http { socket: SocketAddr, prefix: String },
+    /// A member that is reached through the state topic.
+    Member { label: String, id: String },
+    /// The state topic itself.
+    Topic(String),
 }
 
 impl Name {
@@ -44,7 +47,10 @@ impl Name {
         if sockets.iter().any(SocketAddr::is_ipv4) {
             sockets.retain(SocketAddr::is_ipv4);
         }
-        sockets.into_iter().map(|socket| Address { socket, prefix: self.prefix.clone() }).collect()
+        sockets
+            .into_iter()
+            .map(|socket| Address::Http { socket, prefix: self.prefix.clone() })
+            .collect()
     }
 }
 
@@ -56,7 +62,10 @@ impl fmt::Display for Name {
 
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", self.socket, self.prefix)
+        match self {
+            Self::Http { socket, prefix } => write!(f, "{socket}{prefix}"),
+            Self::Member { label, .. } | Self::Topic(label) => f.write_str(label),
+        }
     }
 }
 

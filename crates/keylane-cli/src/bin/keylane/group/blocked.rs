@@ -10,7 +10,7 @@ use super::client::Refusal;
 use super::members::{Group, GroupFlags, Member, in_parallel, queue_order};
 use super::name::{self, KeyFlags, TenantFlags};
 use crate::output::note;
-use crate::table::{print_json, print_table};
+use crate::table::{hex, print_json, print_table};
 use crate::value;
 
 /// The largest page that the API returns.
@@ -74,17 +74,20 @@ pub(super) fn list(flags: &ListFlags, json: bool) -> Result {
     let (group, limit) = (flags.group.connect()?, flags.limit as usize);
     let (key, tenant_hex, partition) = (&flags.key, flags.tenant.hex(), flags.partition.as_deref());
     let search = Search { key, tenant_hex, partition, enough: limit.saturating_add(1) };
-    let (mut found, is_complete) = search.run(&group)?;
+    let (found, is_complete) = search.run(&group)?;
+    let with_address = |(member, mut entry): (&Member, Value)| {
+        entry["address"] = member.address.to_string().into();
+        entry
+    };
+    let mut found: Vec<_> = found.into_iter().map(with_address).collect();
+    found.extend(search.orphaned(&group));
     let summary = match found.len() {
         count if count > limit => format!("more than {limit}; select some, or raise --limit"),
         count => count.to_string(),
     };
     found.truncate(limit);
     if json {
-        print_json(found.into_iter().map(|(member, mut entry)| {
-            entry["address"] = member.address.to_string().into();
-            entry
-        }))?;
+        print_json(found)?;
     } else {
         print_table(
             [
@@ -101,14 +104,14 @@ pub(super) fn list(flags: &ListFlags, json: bool) -> Result {
                 "KEY-HEX",
             ],
             &["TENANT", "TENANT-HEX", "KEY-HEX"],
-            found.iter().map(|(_, entry)| cells(entry)),
+            found.iter().map(cells),
         )?;
     }
     note(&format!("blocked keys: {summary}"));
     match (is_complete, partition) {
         (false, _) => Err(Failure::Check("the list is incomplete".to_owned())),
         (true, Some(_)) => Ok(()),
-        (true, None) => group.require_all("the list is incomplete"),
+        (true, None) => group.require_owners(&group.unowned(), "the list is incomplete"),
     }
 }
 
@@ -156,12 +159,30 @@ pub(super) fn unblock(flags: &UnblockFlags, json: bool) -> Result {
     }
     match (is_complete, found.is_empty()) {
         (false, _) => Err(Failure::Check(format!("a member did not respond; {elsewhere}"))),
-        (true, true) => Err(Failure::Check("that key is not blocked".to_owned())),
+        (true, true) => {
+            group.require_owners(&group.unowned(), elsewhere)?;
+            Err(Failure::Check("that key is not blocked".to_owned()))
+        }
         (true, false) => Ok(()),
     }
 }
 
 impl Search<'_> {
+    /// The matching keys that former owners have reported.
+    fn orphaned(&self, group: &Group) -> Vec<Value> {
+        let key_hex = self.key.key.as_ref().map(|key| hex(key.as_bytes()));
+        let key_hex = key_hex.or_else(|| self.key.key_hex.clone());
+        let is_selected = |entry: &&Value| {
+            self.partition.is_none()
+                && key_hex.as_ref().is_none_or(|it| entry["key_hex"] == *it)
+                && self.tenant_hex.as_ref().is_none_or(|it| entry["tenant_hex"] == *it)
+        };
+        let all = group.shared.iter().flat_map(|shared| shared.orphaned_keys());
+        let mut found: Vec<_> = all.filter(is_selected).cloned().collect();
+        found.iter_mut().for_each(|entry| entry["state"] = "no_owner".into());
+        found
+    }
+
     fn run<'a>(&self, group: &'a Group) -> Result<Found<'a>> {
         let mut query = vec![("limit", self.enough.min(PAGE).to_string())];
         query.extend(self.key.key.clone().map(|key| ("key", key)));

@@ -44,7 +44,7 @@ impl ChangeFlags {
     pub(super) fn connect(&self) -> Result<Group> {
         let group = self.group.connect()?;
         let name = |member: &Member| member.status["member"]["group"].clone();
-        let first = name(&group.members[0]);
+        let first = group.members.first().map(name).unwrap_or_default();
         match group.members.iter().find(|member| name(member) != first) {
             None => Ok(group),
             Some(other) => Err(Failure::Usage(format!(
@@ -56,6 +56,22 @@ impl ChangeFlags {
         }
     }
 
+    /// Stores a change in the group's state topic, or without one, sends it to every member.
+    pub(super) fn store(
+        &self,
+        group: &Group,
+        route: Route,
+        (what, body): (String, Value),
+        json: bool,
+    ) -> Result {
+        match &group.shared {
+            Some(shared) => {
+                self.send(group, route, &[Change::new(&shared.writer, what, body)], json)
+            }
+            None => self.send_to_all(group, route, (what, body), json),
+        }
+    }
+
     /// Sends the same change to every member that responded, and fails if that is not all of them.
     pub(super) fn send_to_all(
         &self,
@@ -64,6 +80,9 @@ impl ChangeFlags {
         (what, body): (String, Value),
         json: bool,
     ) -> Result {
+        if group.members.is_empty() {
+            return Err(Failure::Check(format!("cannot {what}: no member is running")));
+        }
         let change = |member| Change::new(member, what.clone(), body.clone());
         self.send(group, route, &group.members.iter().map(change).collect::<Vec<_>>(), json)?;
         group.require_all("repeat the command when they are back")

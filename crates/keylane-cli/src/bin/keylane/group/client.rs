@@ -3,8 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use serde_json::Value;
-use ureq::http::Response;
+use keylane_service::operator::Operator;
+use serde_json::{Value, json};
+use ureq::http::{Response, StatusCode};
 use ureq::{Agent, Body, RequestBuilder};
 
 use super::address::Address;
@@ -15,6 +16,14 @@ const RESPONSE_BYTES_MAX: u64 = 64 << 20;
 pub(super) struct Client {
     agent: Agent,
     token: Option<String>,
+    relay: Option<Relay>,
+}
+
+/// The way to members that have no known address.
+pub(super) enum Relay {
+    Topic(Operator),
+    /// This member passes requests on.
+    Member(Address),
 }
 
 /// A successful response.
@@ -38,7 +47,11 @@ impl Client {
         let config = Agent::config_builder().proxy(None).max_redirects(0);
         // A member may close an idle connection just as a change is sent on it.
         let config = config.max_idle_connections(0).http_status_as_error(false);
-        Self { agent: config.timeout_global(Some(timeout)).build().into(), token }
+        Self { agent: config.timeout_global(Some(timeout)).build().into(), token, relay: None }
+    }
+
+    pub(super) fn with_relay(self, relay: Relay) -> Self {
+        Self { relay: Some(relay), ..self }
     }
 
     pub(super) fn get(
@@ -47,6 +60,15 @@ impl Client {
         route: &str,
         query: &[(&str, String)],
     ) -> Result<Value, Refusal> {
+        if !matches!(address, Address::Http { .. }) {
+            let typed = |(name, text): &(&str, String)| match text.parse::<u64>() {
+                Ok(number) if ["limit", "after_offset"].contains(name) => {
+                    (name.to_string(), json!(number))
+                }
+                _ => (name.to_string(), json!(text)),
+            };
+            return self.post(address, route, &query.iter().map(typed).collect()).map(|it| it.body);
+        }
         let request = self.authorize(self.agent.get(format!("http://{address}/{route}")));
         let request = query.iter().fold(request, |request, (name, it)| request.query(name, it));
         read(request.call()?).map(|reply| reply.body)
@@ -58,8 +80,21 @@ impl Client {
         route: &str,
         body: &Value,
     ) -> Result<Reply, Refusal> {
-        let request = self.authorize(self.agent.post(format!("http://{address}/{route}")));
-        read(request.content_type("application/json").send(body.to_string())?)
+        let (status, body) = match (address, &self.relay) {
+            (Address::Topic(_), Some(Relay::Topic(topic))) => topic.change(route, body.clone()),
+            (Address::Member { id, .. }, Some(Relay::Topic(topic))) => {
+                topic.call(id, route, body.clone())
+            }
+            (Address::Member { id, .. }, Some(Relay::Member(via))) => {
+                let call = json!({"member": id, "route": route, "body": body});
+                return self.post(via, "group/call", &call);
+            }
+            _ => {
+                let request = self.authorize(self.agent.post(format!("http://{address}/{route}")));
+                return read(request.content_type("application/json").send(body.to_string())?);
+            }
+        };
+        judge(StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY), body, false)
     }
 
     fn authorize<B>(&self, request: RequestBuilder<B>) -> RequestBuilder<B> {
@@ -73,10 +108,13 @@ impl Client {
 fn read(mut response: Response<Body>) -> Result<Reply, Refusal> {
     let status = response.status();
     let bytes = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec()?;
-    let body: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+    let is_durable = response.headers().get("keylane-durable").is_some_and(|value| value == "true");
+    judge(status, serde_json::from_slice(&bytes).unwrap_or_default(), is_durable)
+}
+
+fn judge(status: StatusCode, body: Value, is_durable: bool) -> Result<Reply, Refusal> {
     if status.is_success() {
-        let header = response.headers().get("keylane-durable");
-        let is_durable = body["durable"] == true || header.is_some_and(|value| value == "true");
+        let is_durable = is_durable || body["durable"] == true;
         return Ok(Reply { body, is_durable });
     }
     let text = match (status.as_u16(), body["error"].as_str()) {

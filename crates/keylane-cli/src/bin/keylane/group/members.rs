@@ -10,8 +10,10 @@ use keylane_cli::{Failure, Result};
 use serde_json::Value;
 
 use super::address::{Address, Name};
+use super::broker::{Broker, BrokerFlags};
 use super::cell::items;
-use super::client::{Client, Refusal};
+use super::client::{Client, Refusal, Relay};
+use super::shared::Shared;
 use crate::output::note;
 use crate::value;
 
@@ -31,14 +33,23 @@ pub(super) struct GroupFlags {
     /// How long to wait for each response
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = value::handler_time)]
     timeout: Duration,
+    /// The group's state topic, in place of --admin; it needs --group and the broker
+    #[arg(long, value_name = "TOPIC", conflicts_with = "admin")]
+    state_topic: Option<String>,
+    #[command(flatten)]
+    broker: BrokerFlags,
 }
 
-/// The members that responded, at least one, and those that did not.
+/// The members that responded, and those that did not. Only through the broker can there be none.
 pub(super) struct Group {
     pub(super) client: Client,
     pub(super) members: Vec<Member>,
     /// Addresses or names, each with its error.
     pub(super) missing: Vec<(String, String)>,
+    /// `None` unless all members have the same state topic.
+    pub(super) shared: Option<Shared>,
+    /// `None` if the members were named.
+    pub(super) broker: Option<Broker>,
 }
 
 pub(super) struct Member {
@@ -48,8 +59,32 @@ pub(super) struct Member {
 }
 
 impl GroupFlags {
-    /// Requests every member's status, and reports those that do not respond on standard error.
     pub(super) fn connect(&self) -> Result<Group> {
+        match (self.broker.read()?, &self.state_topic) {
+            (None, None) => self.ask_members().map(Group::with_other_members),
+            (Some(broker), Some(topic)) => self.read_topic(broker, topic),
+            _ => Err(Failure::Usage(
+                "--state-topic goes together with --group and the broker; without one, use --admin"
+                    .to_owned(),
+            )),
+        }
+    }
+
+    fn read_topic(&self, broker: Broker, topic: &str) -> Result<Group> {
+        let (operator, mut members) = (broker.read_state(topic, self.timeout)?, Vec::new());
+        let shared = Shared::new(operator.overview(), Address::Topic(topic.into()), &mut members);
+        let client = Client::new(None, self.timeout).with_relay(Relay::Topic(operator));
+        Ok(Group {
+            client,
+            members,
+            missing: Vec::new(),
+            shared: Some(shared),
+            broker: Some(broker),
+        })
+    }
+
+    /// Requests every member's status, and reports those that do not respond on standard error.
+    fn ask_members(&self) -> Result<Group> {
         let client = Client::new(self.token()?, self.timeout);
         let (mut addresses, mut missing) = (BTreeSet::new(), Vec::new());
         for name in self.names()? {
@@ -76,7 +111,7 @@ impl GroupFlags {
         missing.iter().for_each(|(name, error)| note(&format!("no status from {name}: {error}")));
         match members.is_empty() {
             true => Err(Failure::Other("no member responded".to_owned())),
-            false => Ok(Group { client, members, missing }),
+            false => Ok(Group { client, members, missing, shared: None, broker: None }),
         }
     }
 
@@ -85,7 +120,9 @@ impl GroupFlags {
             return Ok(self.admin.clone());
         }
         let Some(text) = env::var("KEYLANE_ADMIN").ok().filter(|text| !text.is_empty()) else {
-            return Err(Failure::Usage("name the members with --admin or KEYLANE_ADMIN".into()));
+            return Err(Failure::Usage(
+                "name the members with --admin or KEYLANE_ADMIN, or use --state-topic".into(),
+            ));
         };
         let invalid = |error| Failure::Usage(format!("KEYLANE_ADMIN={text}: {error}"));
         text.split(',').map(|name| Name::parse(name).map_err(invalid)).collect()
@@ -103,6 +140,27 @@ impl GroupFlags {
 }
 
 impl Group {
+    /// Asks a member for the others, if all have the same state topic.
+    fn with_other_members(mut self) -> Self {
+        let place = |it: &Member| {
+            (it.status["state_topic"]["name"].clone(), it.status["member"]["group"].clone())
+        };
+        let first = place(&self.members[0]);
+        if first.0.is_null() || self.members.iter().any(|member| place(member) != first) {
+            return self;
+        }
+        let is_connected = |it: &&Member| it.status["state_topic"]["available"] == true;
+        let via =
+            self.members.iter().find(is_connected).unwrap_or(&self.members[0]).address.clone();
+        match self.client.get(&via, "group/members", &[]) {
+            Ok(overview) => {
+                self.shared = Some(Shared::new(overview, via.clone(), &mut self.members))
+            }
+            Err(refusal) => note(&format!("no list of the other members from {via}: {refusal}")),
+        }
+        Self { client: self.client.with_relay(Relay::Member(via)), ..self }
+    }
+
     /// Fails if a member did not respond; `consequence` says what that means for the result.
     pub(super) fn require_all(&self, consequence: &str) -> Result {
         let (missing, total) = (self.missing.len(), self.missing.len() + self.members.len());

@@ -6,6 +6,8 @@ use serde_json::{Value, json};
 
 use super::cell::text;
 use super::change::{Change, ChangeFlags, Route};
+use super::members::Group;
+use super::shared::NoteFlags;
 use crate::output::print;
 use crate::table::print_json;
 use crate::value;
@@ -19,6 +21,8 @@ pub(crate) struct PauseFlags {
     /// Every member as a whole, which is independent of the pauses of single partitions
     #[arg(long)]
     all: bool,
+    #[command(flatten)]
+    note: NoteFlags,
     #[command(flatten)]
     change: ChangeFlags,
 }
@@ -38,7 +42,7 @@ pub(crate) struct SeekFlags {
     change: ChangeFlags,
 }
 
-fn position(text: &str) -> std::result::Result<Value, &'static str> {
+pub(super) fn position(text: &str) -> std::result::Result<Value, &'static str> {
     match (text, text.parse::<u64>(), value::time_ms(text)) {
         ("earliest" | "latest", ..) => Ok(text.into()),
         (_, Ok(offset), _) => Ok(json!({"offset": offset})),
@@ -47,8 +51,29 @@ fn position(text: &str) -> std::result::Result<Value, &'static str> {
     }
 }
 
+impl PauseFlags {
+    /// Stores the change in the state topic, from where it follows a partition to any member.
+    fn store(&self, group: &Group, verb: &'static str, json: bool) -> Result {
+        let queue = self.partition.as_deref().map(|name| group.queue(name)).transpose()?;
+        let what = format!("{verb} {}", queue.as_ref().map_or("the group".to_owned(), text));
+        let mut body = json!({"queue": queue});
+        self.note.add_to(&mut body, group)?;
+        let route = Route { path: verb, needless: None, volatile: None };
+        self.change.store(group, route, (what, body), json)
+    }
+
+    /// Refuses the options that need a state topic, if there is none.
+    fn connect(&self) -> Result<Group> {
+        let group = self.change.connect()?;
+        self.note.add_to(&mut json!({}), &group).map(|()| group)
+    }
+}
+
 pub(super) fn pause(flags: &PauseFlags, json: bool) -> Result {
-    let group = flags.change.connect()?;
+    let group = flags.connect()?;
+    if group.shared.is_some() {
+        return flags.store(&group, "pause", json);
+    }
     let route = |volatile| Route { path: "pause", needless: None, volatile: Some(volatile) };
     let Some(name) = &flags.partition else {
         let change = ("pause the member".to_owned(), json!({}));
@@ -63,7 +88,10 @@ pub(super) fn pause(flags: &PauseFlags, json: bool) -> Result {
 
 /// A former owner remembers a pause, and would apply it if the partition returned: all are told.
 pub(super) fn resume(flags: &PauseFlags, json: bool) -> Result {
-    let group = flags.change.connect()?;
+    let group = flags.connect()?;
+    if group.shared.is_some() {
+        return flags.store(&group, "resume", json);
+    }
     let change = match &flags.partition {
         None => ("resume the member".to_owned(), json!({})),
         Some(name) => {

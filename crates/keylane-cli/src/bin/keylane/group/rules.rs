@@ -1,4 +1,5 @@
-//! `keylane rules`. A change goes to every member, so that it holds wherever a partition moves.
+//! `keylane rules`. A change goes to the state topic or to every member, so that it holds wherever a
+//! partition moves.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +12,7 @@ use super::cell::{items, text};
 use super::change::{Change, ChangeFlags, Route};
 use super::members::{Group, GroupFlags, in_parallel, queue_order};
 use super::name::{KeyFlags, TenantFlags};
+use super::shared::{NoteFlags, note_cells};
 use crate::output::note;
 use crate::table::{print_json, print_table};
 use crate::value;
@@ -55,6 +57,8 @@ pub(crate) struct AddFlags {
     /// The rule's name [default: derived from the action and the key or tenant]
     #[arg(long)]
     id: Option<String>,
+    #[command(flatten)]
+    note: NoteFlags,
     #[command(flatten)]
     change: ChangeFlags,
 }
@@ -135,19 +139,21 @@ pub(super) fn note_warnings(group: &Group) {
 
 /// Each distinct rule once, with the `members` that have it. It is `durable` or `spent` if it is on all.
 pub(super) fn merged(group: &Group) -> Vec<Value> {
-    let mut merged = BTreeMap::new();
+    let identity = |rule: &Value| (text(&rule["id"]), describe(rule), rule["until"].to_string());
+    let stored = group.shared.iter().flat_map(|shared| shared.stored("rules"));
+    let stored = stored.map(|rule| (identity(rule), (rule.clone(), Vec::new(), true, true)));
+    let mut merged: BTreeMap<_, _> = stored.collect();
     for member in &group.members {
         for rule in items(&member.status["rules"]).iter().filter(|rule| rule.is_object()) {
-            let (_, addresses, is_durable, is_spent) = merged
-                .entry((text(&rule["id"]), describe(rule), rule["until"].to_string()))
-                .or_insert((rule.clone(), Vec::new(), true, true));
+            let (_, addresses, is_durable, is_spent) =
+                merged.entry(identity(rule)).or_insert((rule.clone(), Vec::new(), true, true));
             addresses.push(member.address.to_string());
             *is_durable &= rule["durable"] == true;
             *is_spent &= rule["spent"] == true;
         }
     }
     let rules = merged.into_values().map(|(mut rule, addresses, is_durable, is_spent)| {
-        rule["spent"] = is_spent.into();
+        rule["spent"] = (is_spent && !addresses.is_empty()).into();
         (rule["members"], rule["durable"]) = (addresses.into(), is_durable.into());
         rule
     });
@@ -159,9 +165,12 @@ pub(super) fn print_rules(group: &Group, rules: &[Value]) -> Result {
         let members = format!("{} of {}", items(&rule["members"]).len(), group.members.len());
         let durable = if rule["durable"] == true { "yes" } else { "no" };
         let spent = if rule["spent"] == true { " (spent)" } else { "" };
-        [text(&rule["id"]), members, durable.to_owned(), describe(rule) + spent]
+        let [changed, expires, reason] = note_cells(rule);
+        let effect = describe(rule) + spent;
+        [text(&rule["id"]), members, durable.to_owned(), effect, changed, expires, reason]
     };
-    print_table(["RULE", "MEMBERS", "DURABLE", "EFFECT"], &[], rules.iter().map(cells))
+    let header = ["RULE", "MEMBERS", "DURABLE", "EFFECT", "CHANGED", "EXPIRES", "REASON"];
+    print_table(header, &header[4..], rules.iter().map(cells))
 }
 
 fn add(flags: &AddFlags, json: bool) -> Result {
@@ -194,9 +203,22 @@ fn add(flags: &AddFlags, json: bool) -> Result {
     ];
     let rule: Value = fields.into_iter().filter(|(_, value)| !value.is_null()).collect();
     let route = Route { path: "rules/add", needless: None, volatile: VOLATILE };
+    let mut body = rule.clone();
+    flags.note.add_to(&mut body, &group)?;
     let changes = preview(&group, &rule, flags.change.dry_run)?;
-    flags.change.send(&group, route, &changes, json)?;
-    group.require_all("repeat the command when they are back")
+    let Some(shared) = &group.shared else {
+        flags.change.send(&group, route, &changes, json)?;
+        return group.require_all("repeat the command when they are back");
+    };
+    let matches: u64 = changes.iter().filter_map(|it| it.facts["matches"].as_u64()).sum();
+    let what = describe_change(&rule, flags.change.dry_run.then_some(matches));
+    let change = Change { member: &shared.writer, what, body, facts: json!({"matches": matches}) };
+    flags.change.send(&group, route, &[change], json)
+}
+
+fn describe_change(rule: &Value, matches: Option<u64>) -> String {
+    let matches = matches.map(|count| format!(" (matches {count} fetched messages)"));
+    describe(rule) + &matches.unwrap_or_default()
 }
 
 /// Asks each member what the rule would cover, and prints the warnings. Returns each one's change.
@@ -205,11 +227,11 @@ fn preview<'a>(group: &'a Group, rule: &Value, is_dry_run: bool) -> Result<Vec<C
         in_parallel(&group.members, |it| group.client.post(&it.address, "rules/check", rule));
     let mut changes = Vec::new();
     let mut warnings = BTreeSet::new();
-    let mut is_unmatched = group.missing.is_empty();
+    let mut is_unmatched = group.missing.is_empty() && !group.members.is_empty();
     for (member, reply) in group.members.iter().zip(replies) {
         let reply = match reply {
             Ok(reply) => reply.body,
-            Err(refusal) if is_dry_run && refusal.is("invalid") => {
+            Err(refusal) if (is_dry_run || group.shared.is_some()) && refusal.is("invalid") => {
                 return Err(Failure::Check(format!("{}: {refusal}", member.address)));
             }
             // An older member lacks the route. Any other error shows when the rule is added.
@@ -218,10 +240,7 @@ fn preview<'a>(group: &'a Group, rule: &Value, is_dry_run: bool) -> Result<Vec<C
         let matches = reply["matches"].as_u64();
         is_unmatched &= matches == Some(0);
         warnings.extend(items(&reply["warnings"]).iter().map(text));
-        let mut what = describe(rule);
-        if let Some(matches) = matches.filter(|_| is_dry_run) {
-            what += &format!(" (matches {matches} fetched messages)");
-        }
+        let what = describe_change(rule, matches.filter(|_| is_dry_run));
         let facts = json!({"matches": matches, "warnings": reply["warnings"]});
         changes.push(Change { member, what, body: rule.clone(), facts });
     }
@@ -242,12 +261,15 @@ fn ends(group: &Group) -> Result<Map<String, Value>> {
     if let Some(member) = group.members.iter().find(|it| it.status["health"]["ready"] != true) {
         return Err(unknown(format!("the partitions of {}", member.address)));
     }
-    let end = |(_, partition): (_, &Value)| match partition["queue"].as_str() {
+    let end = |partition: &Value| match partition["queue"].as_str() {
         Some(queue) if partition["end"].is_u64() => Ok((queue.into(), partition["end"].clone())),
         _ => Err(unknown(text(&partition["queue"]))),
     };
-    let partitions = group.partitions();
-    let owned: BTreeSet<_> = partitions.iter().map(|(_, it)| queue_order(it)).collect();
+    // A stored rule also reaches whoever gets a partition later.
+    let unowned = if group.shared.is_some() { group.unowned() } else { Vec::new() };
+    let partitions = group.partitions().into_iter().map(|(_, partition)| partition);
+    let partitions: Vec<_> = partitions.chain(&unowned).collect();
+    let owned: BTreeSet<_> = partitions.iter().map(|it| queue_order(it)).collect();
     if let Some(what) = uncovered(&owned) {
         let advice = "nothing was changed; name every member, or use --until now";
         return Err(Failure::Check(format!("none of these members owns {what}; {advice}")));
@@ -285,7 +307,12 @@ fn remove(flags: &RemoveFlags, json: bool) -> Result {
     // Of the members that share a rules file, only the first finds the rule.
     let route = Route { path: "rules/remove", needless: Some("no_rule"), volatile: None };
     let change = (format!("remove rule {}", flags.id), json!({"id": flags.id}));
-    flags.change.send_to_all(&group, route, change, json)
+    let is_in_a_file = |rule: &Value| rule["id"] == *flags.id && rule["stored_in"].is_null();
+    let mut stored = group.shared.iter().flat_map(|shared| shared.stored("rules"));
+    match stored.any(|rule| rule["id"] == *flags.id) || !merged(&group).iter().any(is_in_a_file) {
+        true => flags.change.store(&group, route, change, json),
+        false => flags.change.send_to_all(&group, route, change, json),
+    }
 }
 
 fn describe(rule: &Value) -> String {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::cell::{cut, duration, items, text, words};
 use super::members::{Group, GroupFlags, Member};
-use super::{name, rules};
+use super::{name, rules, unowned};
 use crate::output::print;
 use crate::table::{print_json, print_table};
 
@@ -24,6 +24,7 @@ pub(crate) struct Flags {
 
 pub(super) fn run(flags: &Flags, json: bool) -> Result {
     let group = flags.group.connect()?;
+    let unowned = group.unowned();
     if json {
         let found = group.members.iter().map(|member| {
             let mut status = member.status.clone();
@@ -31,7 +32,8 @@ pub(super) fn run(flags: &Flags, json: bool) -> Result {
             status
         });
         let missing = group.missing.iter().map(|(at, why)| json!({"address": at, "error": why}));
-        print_json(found.chain(missing))?;
+        let without_owner = unowned.iter().map(|it| json!({"error": "no owner", "partition": it}));
+        print_json(found.chain(missing).chain(without_owner))?;
     } else {
         print_members(&group)?;
         print_problems(&group)?;
@@ -40,16 +42,18 @@ pub(super) fn run(flags: &Flags, json: bool) -> Result {
         separate(&rules)?;
         rules::print_rules(&group, &rules)?;
         print_limits(&group)?;
+        group.shared.iter().try_for_each(|shared| shared.print_limits_and_pauses())?;
         rules::note_warnings(&group);
         if flags.partitions {
             print_partitions(&group)?;
         }
+        unowned::print(&unowned)?;
     }
-    group.require_all("the status is incomplete")
+    group.require_owners(&unowned, "the status is incomplete")
 }
 
 /// Prints an empty line before a table that has rows.
-fn separate<T>(rows: &[T]) -> Result {
+pub(super) fn separate<T>(rows: &[T]) -> Result {
     print(rows.first().map(|_| ""))
 }
 
@@ -102,24 +106,27 @@ fn source(source: &Value) -> String {
     }
 }
 
-/// Lists the limits that override the settings, and are easy to forget.
-fn print_limits(group: &Group) -> Result {
-    let value = |limit: &Value| match limit["per_second"].as_f64() {
+pub(super) fn limit_value(limit: &Value) -> String {
+    match limit["per_second"].as_f64() {
         Some(rate) => format!("{rate} msg/s"),
         None if limit.is_null() => "off".to_owned(),
         None => text(limit),
-    };
+    }
+}
+
+/// Lists the limits that override the settings, and are easy to forget.
+fn print_limits(group: &Group) -> Result {
     let mut rows = Vec::new();
     for Member { address, status } in &group.members {
         for (field, origin) in
             [("stored_limits", "the rules file"), ("local_limits", "this process")]
         {
             for (name, limit) in status[field].as_object().into_iter().flatten() {
-                let in_force = value(&status["limits"][name]);
+                let in_force = limit_value(&status["limits"][name]);
                 rows.push([
                     address.to_string(),
                     text(&json!(name)),
-                    value(limit),
+                    limit_value(limit),
                     origin.to_owned(),
                     in_force,
                 ]);
