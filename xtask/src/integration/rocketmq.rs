@@ -59,6 +59,8 @@ const NOT_REPEATED: Selection = &["--skip", "its_lock_expires", "--skip", "first
 
 const SECURE: &str = "secure::";
 const COMMANDS: Selection = &["brokers::rocketmq"];
+/// Processes with a state topic. They take minutes, and one measures a rate.
+const STATE_TOPIC: Selection = &["group::state::rocketmq"];
 
 const VARIABLE: &str = "KEYLANE_ROCKETMQ";
 pub(super) const SUITES: &[Suite] = &[
@@ -67,7 +69,7 @@ pub(super) const SUITES: &[Suite] = &[
         variable: VARIABLE,
         selections: &[USUAL, TOPOLOGY, &[SECURE]],
     },
-    Suite { package: "keylane-cli", variable: VARIABLE, selections: &[COMMANDS] },
+    Suite { package: "keylane-cli", variable: VARIABLE, selections: &[COMMANDS, STATE_TOPIC] },
 ];
 
 /// The suites that share the usual broker. Tests that kill a broker start their own.
@@ -105,6 +107,10 @@ fn test_topologies(proxied: &Running, place: &Place, depth: Depth) -> Ended {
         timed.args([HANDOVER, "--test-threads=1", "--nocapture"]);
         timed.env("KEYLANE_HANDOVER_MS", "2000");
         must_pass_within(timed, LIMIT)?;
+        let mut group = tests("keylane-cli", running)?;
+        group.args(STATE_TOPIC).arg("--test-threads=1");
+        group.envs(running.proxy.iter().map(|proxy| ("KEYLANE_ROCKETMQ_PROXY", proxy)));
+        must_pass_within(group, DEEP_LIMIT)?;
     }
     Ok(())
 }

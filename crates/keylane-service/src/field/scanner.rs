@@ -78,7 +78,7 @@ impl<'a> Scanner<'a> {
         found.map(|found| found.unwrap_or(sought.map(|_| None)))
     }
 
-    /// Moves to the first value of an object or array that `is_wanted` accepts. Any other value has none.
+    /// Moves to the first value of an object or array that `is_wanted` accepts. Other values have none.
     fn seek(
         &mut self,
         mut is_wanted: impl FnMut(&Member<'a>, Self) -> bool,

@@ -73,7 +73,8 @@ proptest! {
         let mut text = value.to_string().into_bytes();
         text.truncate(cut);
         let message = Message::new(QueueId::new("t", 0), Offset::ZERO).with_payload(text);
-        let each = [&routing.key, &routing.tenant].map(|it| it.as_ref().unwrap().find(&message, None));
+        let fields = [&routing.key, &routing.tenant];
+        let each = fields.map(|it| it.as_ref().unwrap().find(&message, None));
         prop_assert_eq!(routing.find_both(&message), Some(each));
     }
 }

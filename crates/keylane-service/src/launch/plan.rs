@@ -52,7 +52,8 @@ pub(crate) struct EnginePlan {
 
 impl Plan {
     pub(crate) fn read(parts: Parts, concurrency: Concurrency) -> Result<Self, Error> {
-        let Parts { mut settings, source, sink, engine: customize, barrier, schemas, clients } = parts;
+        let Parts { mut settings, source, sink, engine: customize, barrier, schemas, clients } =
+            parts;
         let mut subscription = Subscription::read(&mut settings)?;
         let has_sink = sink.is_some() || subscription.dead_letter_topic.is_some();
         let state = StateSettings::read(&mut settings, &mut subscription)?;

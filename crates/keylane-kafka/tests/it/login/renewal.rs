@@ -23,8 +23,9 @@ fn pass_one(stage: &Stage, producer: &KafkaProducer, member: &mut Member) {
 }
 
 fn await_problem(member: &mut Member, text: &str) {
-    member.until(text, |it| {
-        matches!(it.source.status(), SourceStatus::Trouble(error) if error.to_string().contains(text))
+    member.until(text, |it| match it.source.status() {
+        SourceStatus::Trouble(error) => error.to_string().contains(text),
+        _ => false,
     });
 }
 

@@ -504,7 +504,8 @@ impl State {
             self.evict();
         }
         let new = || {
-            let mut new = Account::new(tenant, &self.rules, self.defaults, self.batch_max, self.now);
+            let mut new =
+                Account::new(tenant, &self.rules, self.defaults, self.batch_max, self.now);
             new.set_cap(&self.caps, self.batch_max, self.now);
             new
         };

@@ -164,7 +164,8 @@ impl Account {
         let admitted = std::mem::take(&mut self.admitted);
         let is_waiting = !self.queue.is_empty() && self.obstacle(now).is_none();
         let held_for = self.hold.left(now);
-        let usage = || TenantUsage { name: self.tenant.name().clone(), admitted, is_waiting, held_for };
+        let usage =
+            || TenantUsage { name: self.tenant.name().clone(), admitted, is_waiting, held_for };
         (admitted > 0 || is_waiting || held_for.is_some()).then(usage)
     }
 
