@@ -414,8 +414,25 @@ impl Lanes {
     /// Counts the messages of callable lanes, up to `most`. A retry does not wait for a batch to
     /// fill, so it counts as `most`.
     pub(super) fn callable_messages(&self, most: usize, per_lane: usize) -> usize {
+        self.callable_in(&self.ready, most, per_lane)
+    }
+
+    /// Returns whether one of these lanes should not wait for a batch to fill: it has a retry, enough
+    /// messages for a batch, or a busy key that gets only one message into each batch.
+    pub(super) fn is_pressing(
+        &self,
+        lanes: &VecDeque<LaneRef>,
+        size: usize,
+        per_lane: usize,
+    ) -> bool {
+        let is_busy = |&at: &LaneRef| self.is_callable(at) && self.length(at) >= BUSY;
+        self.callable_in(lanes, size, per_lane) == size
+            || (per_lane == 1 && lanes.iter().any(is_busy))
+    }
+
+    fn callable_in(&self, lanes: &VecDeque<LaneRef>, most: usize, per_lane: usize) -> usize {
         let mut count = 0;
-        for at in self.ready.iter().filter(|&&at| self.is_callable(at)) {
+        for at in lanes.iter().filter(|&&at| self.is_callable(at)) {
             let lane = &self.lanes[at.slot];
             count += lane.rest.len().min(per_lane);
             if count >= most || lane.head.is_some() || lane.rest.front().is_some_and(|it| it.alone)

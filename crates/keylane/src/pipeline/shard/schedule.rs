@@ -251,7 +251,9 @@ impl Shard {
         let size = self.scheduler.pace().messages();
         let tenants = self.tenants.as_ref().map_or(0, |tenants| tenants.callable_messages(size));
         let lanes = self.lanes.callable_messages(size, self.per_lane());
+        let mut of_tenants = self.tenants.iter().flat_map(|tenants| tenants.ready_lanes());
         (1..size).contains(&(lanes + tenants + self.intake.pending_messages()))
+            && !of_tenants.any(|ready| self.lanes.is_pressing(ready, size, self.per_lane()))
     }
 
     /// The time until which an exclusive call or a partial batch delays the next call.

@@ -190,6 +190,11 @@ impl TenantQueues {
         count
     }
 
+    /// The ready lanes of each tenant that could start now.
+    pub(super) fn ready_lanes(&self) -> impl Iterator<Item = &VecDeque<LaneRef>> {
+        self.turns.iter().map(|slot| &self.queues[slot].ready)
+    }
+
     /// The tenant whose turn it seems to be, and the time of the one after it.
     pub(super) fn next(&self) -> Option<(Slot, Tenant, Option<Time>)> {
         let slot = self.turns.iter().next()?;

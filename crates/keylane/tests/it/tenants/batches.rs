@@ -74,3 +74,20 @@ fn a_failing_tenant_leaves_the_mixed_batches_and_only_its_breaker_opens() {
         consumer.stop(PATIENCE).unwrap();
     }
 }
+
+#[test]
+fn a_tenants_retry_does_not_wait_for_a_batch_to_fill() {
+    let topic = MemoryTopic::from_messages(
+        (0..2)
+            .map(|nth| Message::new(q(0), Offset::new(nth).unwrap()).with_key(format!("a/{nth}"))),
+    );
+    let listener = listen::batches(|batch| match batch.len() {
+        2 => Ok(BatchOutcome::Each(vec![Err("once".into()), Ok(Outcome::Done)])),
+        _ => Ok(BatchOutcome::Done),
+    });
+    let builder = Consumer::builder(topic.source()).shards(1).batch_max(2).linger(PATIENCE * 2);
+    let builder = builder.failure(FailurePolicy::default().backoff(MS, MS));
+    let consumer = builder.tenants(by_prefix()).start(listener).unwrap();
+    eventually("the retry", || consumer.metrics().succeeded == 2);
+    consumer.stop(PATIENCE).unwrap();
+}

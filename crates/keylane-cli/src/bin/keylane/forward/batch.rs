@@ -119,7 +119,10 @@ fn results(
         // A status such as 409 may be about one message, while the others were not processed.
         Action::Done => reply.status >= 300,
         // One tenant's throttling or outage must not delay the others.
-        Action::Later => calls.iter().any(|call| call.tenant() != calls[0].tenant()),
+        Action::Later => {
+            let first = calls[0].tenant().unwrap_or_default();
+            calls.iter().any(|call| call.tenant().unwrap_or_default() != first)
+        }
         Action::Outage => false,
     };
     if may_concern_one_message && calls.len() > 1 {
