@@ -128,6 +128,19 @@ impl TopicClient for RocketMqTopics {
         Ok(fetch.map_err(|error| error.doing(format_args!("read {queue} at offset {from}")))?)
     }
 
+    /// A damaged message is returned [as it is stored](Unreadable::AsStored), so that it can be passed.
+    fn follow(
+        &mut self,
+        queue: QueueId,
+        from: Position,
+        _: std::time::Duration,
+    ) -> Result<Fetch, SourceError> {
+        let usual = std::mem::replace(&mut self.reading.unreadable, Unreadable::AsStored);
+        let fetch = self.read(queue, from);
+        self.reading.unreadable = usual;
+        fetch
+    }
+
     fn publish(&mut self, topic: &str, messages: &[Message]) -> Result<(), SourceError> {
         let route = self.client.known_route(topic)?;
         for message in messages {

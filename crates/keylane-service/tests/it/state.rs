@@ -92,6 +92,15 @@ impl Pod {
             response.summary().ends_with("durable=true")
         });
     }
+
+    /// A removal that was not confirmed may still be stored, so only a refused one is repeated.
+    fn remove_rule(&self, id: &str) {
+        until("the removal is sent", || {
+            let response = self.member.post("/rules/remove", json!({ "id": id }));
+            assert!(matches!(response.status, 200 | 204 | 408 | 503 | 504), "{}", response.text);
+            response.status != 503
+        });
+    }
 }
 
 fn pause_of(tenant: &str) -> Value {
@@ -117,7 +126,7 @@ fn a_rule_reaches_every_member_and_precedes_the_first_call_of_their_replacement(
     let shown = &new.member.get("/rules")["rules"][0];
     assert_eq!((&shown["reason"], &shown["durable"]), (&json!("ticket 4711"), &json!(true)));
     assert!(shown["changed_ms"].is_i64(), "{shown}");
-    new.store("/rules/remove", json!({"id": "acme"}));
+    new.remove_rule("acme");
     until("the backlog is delivered", || new.calls("acme") == 50);
     assert_eq!(new.member.post("/rules/remove", json!({"id": "acme"})).summary(), "404 no_rule");
 }
@@ -158,8 +167,8 @@ fn the_topic_overrides_the_rules_file_until_its_entry_is_removed() {
     pod.store("/rules/add", pause_of("acme"));
     assert_eq!(in_force(), json!([9, null, 1]));
     pod.store("/limit", json!({"concurrency_limit": "default"}));
-    pod.store("/rules/remove", json!({"id": "acme"}));
-    assert_eq!(in_force(), json!([5, "of-file", 1]));
+    pod.remove_rule("acme");
+    until("the file applies again", || in_force() == json!([5, "of-file", 1]));
     assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
     for invalid in [
         json!({"concurrency_limit": 0}),

@@ -87,8 +87,8 @@ impl Agent {
                 return true;
             }
             // RocketMQ reports a topic as missing while its broker is down.
-            Some(_) => SourceError::retryable(error.to_string()),
-            None => error,
+            None if link.location().system != "rocketmq" => error,
+            _ => SourceError::retryable(error.to_string()),
         };
         if obstacle.is_fatal() || waited >= SLOW_START {
             group.membership.gate.set_obstacle(obstacle);

@@ -11,7 +11,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-use keylane::source::{Commit, Committed, SourceError, SourceEvent};
+use keylane::source::{Commit, Committed, ResetCause, SourceError, SourceEvent};
 use keylane::{QueueId, Watermark};
 
 use super::ledger::{Inheritance, QueueRecord, Token, Witness};
@@ -58,6 +58,15 @@ struct Tenure {
     published: Token,
     sealed: Token,
     witness: Option<Witness>,
+    /// How far the queue was read. A filter can take this past the last message.
+    position: u64,
+}
+
+impl Tenure {
+    /// Whether a list from this offset can name messages that the witness does not vouch for.
+    fn is_beyond_witness(&self, offset: u64) -> bool {
+        self.position > self.witness.map_or(offset, |it| offset.max(it.offset + 1))
+    }
 }
 
 #[derive(Debug)]
@@ -128,12 +137,20 @@ impl Keeper {
                 return self.look_up(queue, None);
             }
             SourceEvent::Fetched(fetch) => {
-                if let (Some(tenure), Some(last)) =
-                    (self.tenures.get_mut(&queue), fetch.messages.last())
-                    && tenure.witness.is_none_or(|known| known.offset < last.offset().get())
-                {
-                    tenure.witness = Some(Witness::of(last));
+                if let Some(tenure) = self.tenures.get_mut(&queue) {
+                    tenure.position = tenure.position.max(fetch.position.get());
+                    if let Some(last) = fetch.messages.last()
+                        && tenure.witness.is_none_or(|known| known.offset < last.offset().get())
+                    {
+                        tenure.witness = Some(Witness::of(last));
+                    }
                 }
+            }
+            // The engine ignores a reset until it has the offset, and would then commit over it.
+            SourceEvent::Reset { cause: ResetCause::Moved { to }, .. }
+                if self.is_starting(queue) =>
+            {
+                return self.look_up(queue, Some(Watermark::from(*to)));
             }
             SourceEvent::Revoking { .. } => self.actions.push_back(Action::CheckMembers),
             SourceEvent::Lost { .. } | SourceEvent::Lock { tag: None, .. } => {
@@ -162,6 +179,14 @@ impl Keeper {
         self.actions.push_back(Action::Emit(event));
     }
 
+    /// Whether the queue's committed offset is on its way to the engine.
+    fn is_starting(&self, queue: QueueId) -> bool {
+        let is_start = |it: &Pending| it.queue == queue && matches!(it.purpose, Purpose::Start(_));
+        self.lookups.contains_key(&queue)
+            || self.pending.iter().any(is_start)
+            || self.actions.iter().any(|action| action.starts(queue))
+    }
+
     fn look_up(&mut self, queue: QueueId, committed: Option<Watermark>) {
         self.end_tenure(queue);
         self.numbers = self.numbers.wrapping_add(1);
@@ -187,7 +212,8 @@ impl Keeper {
         };
         let (metadata, witness) = record.map(|it| (it.metadata, it.witness)).unwrap_or_default();
         let first = highest.successor(xxhash_rust::xxh3::xxh3_64(&lookup.number.to_le_bytes()));
-        self.tenures.insert(queue, Tenure { slot, published: first, sealed: first, witness });
+        self.tenures
+            .insert(queue, Tenure { slot, published: first, sealed: first, witness, position: 0 });
         let at = |watermark| Committed::At { watermark, metadata: metadata.clone() };
         let start = Purpose::Start(lookup.committed.map_or(Committed::None, at));
         self.publish(queue, (lookup.committed.map_or(0, |it| it.get()), metadata), start, now_ms);
@@ -209,13 +235,14 @@ impl Keeper {
         let tenure = self.tenures.get_mut(&queue).expect("the caller has checked");
         tenure.published = tenure.published.next();
         let (token, (offset, metadata)) = (tenure.published, stored);
+        let is_in_doubt = self.has_outsider || tenure.is_beyond_witness(offset);
         self.actions.push_back(Action::Publish(QueueRecord {
             queue: queue.to_string(),
             time_ms: now_ms,
             token,
             follows: tenure.slot,
             offset,
-            metadata: if self.has_outsider { String::new() } else { metadata },
+            metadata: if is_in_doubt { String::new() } else { metadata },
             witness: tenure.witness,
         }));
         let stage = Stage::Publishing { until_ms: now_ms + millis(PUBLISH_TIMEOUT) };
@@ -347,3 +374,6 @@ impl Keeper {
         self.lookups.clear();
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -64,17 +64,20 @@ impl Worker {
     }
 
     pub(super) fn run(mut self, jobs: &Receiver<Job>) {
-        let mut check_at = Instant::now();
+        let (mut check_at, mut has_failed) = (Instant::now(), false);
         loop {
             match jobs.recv_timeout(check_at.saturating_duration_since(Instant::now())) {
                 Ok(Job::Inspect(lookup, locked_at)) => self.inspect(lookup, locked_at),
                 Ok(Job::Seal(queue, token)) => self.seal(queue, token),
+                // Each check of a hung broker would delay the commits of all other queues.
+                Ok(Job::CheckMembers) if has_failed => {}
                 Ok(Job::CheckMembers) => check_at = Instant::now(),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
             if Instant::now() >= check_at {
-                let pause = if self.watch().is_ok() { CHECK_EVERY } else { CHECK_AFTER_FAILURE };
+                has_failed = self.watch().is_err();
+                let pause = if has_failed { CHECK_AFTER_FAILURE } else { CHECK_EVERY };
                 check_at = Instant::now() + pause;
             }
         }
@@ -123,7 +126,8 @@ impl Worker {
         if let (Some(id), false) = (outsider, self.has_outsider) {
             log::warn!(
                 "the member {id:?} does not use this state topic; while it is in the group, a \
-                 restart or rebalance repeats all messages from the committed offset"
+                 restart or rebalance repeats all messages from the committed offset, and no \
+                 crash is counted"
             );
         }
         self.has_outsider = outsider.is_some();

@@ -49,7 +49,12 @@ pub(crate) fn validate(
     };
     let unfit = |what: String| SourceError::fatal(format!("the state topic {topic} {what}"));
     let queues = client.queue_ids(topic).map_err(|error| match error.is_fatal() {
-        true => unfit(format!("is unusable: {error}; create it with one partition{create}{allow}")),
+        true => {
+            let unless = if *system == "rocketmq" { "unless its broker is down, " } else { "" };
+            unfit(format!(
+                "is unusable: {error}; {unless}create it with one partition{create}{allow}"
+            ))
+        }
         false => unreadable(topic, &error),
     })?;
     let [queue] = queues[..] else {
@@ -206,6 +211,10 @@ impl Reader<'_> {
     }
 
     fn decode(&self, message: &Message) -> Result<(Record, String), Ignored> {
+        // RocketMQ's client marks a body that fails its checksum.
+        if message.headers().last("keylane.unreadable").is_some() {
+            return Err(Ignored::Damaged);
+        }
         Record::decode(message.payload().unwrap_or_default(), &self.shared.location.group)
     }
 

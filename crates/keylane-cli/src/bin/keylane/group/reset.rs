@@ -117,7 +117,16 @@ fn commit(moves: &[Move], broker: &Broker, client: &mut dyn TopicClient) -> Resu
     client.commit(&broker.group, &offsets).map_err(|error| {
         let partly = "some offsets may be stored, which --dry-run shows";
         Failure::Check(format!("{error}; if the group has members, {advice}; {partly}"))
-    })
+    })?;
+    // RocketMQ 5 confirms a commit and ignores it while a reset of its own waits for the next pull.
+    let stored = client.committed(&broker.group, &queues)?;
+    match offsets.iter().zip(stored).find(|((_, wanted), stored)| *stored != Some(*wanted)) {
+        Some(((queue, _), _)) => Err(Failure::Check(format!(
+            "the broker has not kept the offset of {queue}; if another tool has reset the group, \
+             correct it with that tool"
+        ))),
+        None => Ok(()),
+    }
 }
 
 impl Move {

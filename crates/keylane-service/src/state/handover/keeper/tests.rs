@@ -1,0 +1,79 @@
+//! Sequences that the checker's model lacks: filters, and resets that the broker reports.
+
+use keylane::source::{CommitTag, EndOffset, Fetch};
+use keylane::{Message, Offset, Position};
+
+use super::*;
+
+fn queue() -> QueueId {
+    QueueId::new("t", 0)
+}
+
+fn at(offset: u64) -> Watermark {
+    Watermark::new(offset).unwrap()
+}
+
+/// Returns a keeper whose source has just reported the committed offset 10.
+fn keeper() -> Keeper {
+    let mut keeper = Keeper::new(1);
+    let committed = Committed::At { watermark: at(10), metadata: String::new() };
+    keeper.observe(SourceEvent::LookedUp { queue: queue(), committed });
+    keeper
+}
+
+/// Completes all actions, and returns the offsets that the engine gets and the published metadata.
+fn settle(keeper: &mut Keeper) -> (Vec<u64>, String) {
+    let (mut offsets, mut lists) = (Vec::new(), String::new());
+    while let Some(action) = keeper.next_action() {
+        match action {
+            Action::Inspect(lookup) => {
+                let none = Token::NONE;
+                keeper.inspected(
+                    lookup,
+                    Ok(Inheritance { slot: none, highest: none, record: Err(None) }),
+                    0,
+                );
+            }
+            Action::Publish(record) => {
+                lists += &record.metadata;
+                keeper.published(&record.queue, record.token);
+            }
+            Action::Emit(SourceEvent::LookedUp {
+                committed: Committed::At { watermark, .. },
+                ..
+            }) => {
+                offsets.push(watermark.get());
+            }
+            _ => {}
+        }
+    }
+    (offsets, lists)
+}
+
+#[test]
+fn a_reset_during_the_inspection_replaces_the_offset() {
+    let mut keeper = keeper();
+    let cause = ResetCause::Moved { to: at(2).into() };
+    keeper.observe(SourceEvent::Reset { queue: queue(), cause });
+    assert_eq!(settle(&mut keeper).0, [2]);
+}
+
+#[test]
+fn nothing_is_listed_while_a_filter_has_read_past_the_witness() {
+    let mut keeper = keeper();
+    settle(&mut keeper);
+    for (last, position, expected) in [(20, 21, "list"), (21, 30, ""), (30, 31, "list")] {
+        keeper.observe(SourceEvent::Fetched(Fetch {
+            queue: queue(),
+            messages: vec![Message::new(queue(), Offset::new(last).unwrap())],
+            position: Position::new(position).unwrap(),
+            end: EndOffset::Unknown,
+        }));
+        let metadata = "list".to_owned();
+        keeper.commit(
+            Commit { queue: queue(), watermark: at(10), metadata, tag: CommitTag(last) },
+            0,
+        );
+        assert_eq!(settle(&mut keeper).1, expected, "{position}");
+    }
+}
