@@ -29,6 +29,7 @@ pub(crate) enum Assignment {
 
 /// The session timeout of brokers and of librdkafka, unless it is configured.
 pub(crate) const DEFAULT_SESSION: Duration = Duration::from_secs(45);
+pub(crate) const SHARDS: usize = 2;
 
 impl Assignment {
     fn is_classic(self) -> bool {
@@ -138,7 +139,7 @@ impl Options<'_> {
             source = source.outputs(producer.clone(), format!("{}-{}", self.group, self.member));
         }
         let mut builder =
-            Consumer::builder(source.build().unwrap()).shards(2).start_from(self.from);
+            Consumer::builder(source.build().unwrap()).shards(SHARDS).start_from(self.from);
         if let Some(batch_max) = self.batch_max {
             builder = builder.batch_max(batch_max);
         }

@@ -319,11 +319,21 @@ fn a_twin_stops_one_member_with_an_error_that_names_the_instance() {
 fn a_static_member_waits_for_the_session_of_its_killed_process() {
     let Some(_cluster) = cluster::share() else { return };
     let stage = Stage::new();
-    let killed = stage.start(StaticKip848);
+    // On a busy machine, the cluster's short session can end before the second member has joined.
+    let (session, broker) = (SESSION * 3, CLUSTER.addresses()[0]);
+    let millis = session.as_millis().to_string();
+    retry("lengthen the session", || {
+        wire::configure_group(broker, &stage.name, "consumer.session.timeout.ms", &millis)
+    });
+    let start = || {
+        let configure = |source| StaticKip848.configure(source, session, session, "instance-7");
+        stage.start_with(StaticKip848, configure)
+    };
+    let killed = start();
     produce(&stage.queues, 1, "before");
     stage.await_commits(1);
     killed.proxy.inject(Target::Cluster, Fault::Drop);
-    let restarted = stage.start(StaticKip848);
+    let restarted = start();
     restarted.wait("it reports the wait", |it| it.has_problem("group.instance.id \"instance-7\""));
     produce(&stage.queues, 1, "after");
     restarted.wait("it takes over", |it| it.count("after") == 3);
@@ -369,14 +379,20 @@ fn a_kip_848_member_that_is_cut_off_stops_within_the_brokers_session() {
 fn a_member_is_ready_while_a_quota_or_a_long_fetch_delays_its_probe() {
     let Some(_cluster) = cluster::share() else { return };
     let stage = Stage::new();
-    wire::limit_fetches(CLUSTER.addresses()[0], &stage.name, 20_000.0).unwrap();
+    retry("set the quota", || wire::limit_fetches(CLUSTER.addresses()[0], &stage.name, 20_000.0));
+    // Nodes apply metadata in order, so one that knows this topic has the quota too.
+    let idle = Stage::new();
     // One batch each: the broker never sends one that exceeds ten seconds of the quota.
     (0..12).for_each(|_| produce(&stage.queues[..1], 1, &"x".repeat(150_000)));
     let throttled = stage.start_with(Eager, |source| source.set("client.id", &stage.name));
-    let idle = Stage::new();
     let waiting = idle.start_with(Cooperative, |source| source.set("fetch.wait.max.ms", "10000"));
     throttled.wait("it reads", |it| !it.payloads.lock().is_empty());
     waiting.wait("it has partitions", |it| it.consumer.metrics().queues.len() == 3);
+    for member in [&throttled, &waiting] {
+        // On a busy machine, a member is rightly not ready while it starts.
+        member.wait("it is ready", |it| it.consumer.health().ready);
+        member.events.lock().retain(|event| !matches!(event, Event::NotReady { .. }));
+    }
     sleep(Duration::from_secs(22));
     assert!(throttled.payloads.lock().len() < 12, "the quota had no effect");
     for member in [throttled, waiting] {

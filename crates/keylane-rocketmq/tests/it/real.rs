@@ -165,6 +165,13 @@ fn divide_topic(client: &Client, cluster: &Route, topic: &str, queues: u32) -> A
     route.unwrap()
 }
 
+/// Without this, the broker creates the topic while it handles the first letter, under a lock that all
+/// tests' new topics share. On a busy machine that letter is then refused, or times out although it is
+/// stored. The tests in `differential` leave the creation to the broker.
+pub(crate) fn create_dead_letter_topic(client: &Client, group: &str) -> QueueId {
+    create_topic(client, &format!("%DLQ%{group}"), 1).readable()[0]
+}
+
 pub(crate) fn until_readable(client: &Client, queue: QueueId, end: u64) {
     until("the messages are readable", || match client.max_offset(queue) {
         Ok(found) if found.get() >= end => Ok(()),
@@ -431,6 +438,7 @@ fn positions_that_do_not_exist_and_offsets_that_an_operator_moves() {
 fn a_dead_letter_is_in_the_dead_letter_topic_once() {
     let Some(real) = real("a_dead_letter_is_in_the_dead_letter_topic_once", 1) else { return };
     let queue = real.queue(0);
+    let dead_letters = create_dead_letter_topic(&real.client, &real.group);
     real.client.send(queue, &Outgoing::new("withdraw 5").key("account-9")).unwrap();
     let mut member = Member::reading(real.config().retries(true), &[queue]);
     let message = loop {
@@ -449,6 +457,7 @@ fn a_dead_letter_is_in_the_dead_letter_topic_once() {
     let letter = DeadLetter::new(message, 3, reason);
     sink.send(letter, Ack::new(move |result| sender.send(result).unwrap()));
     receiver.recv().unwrap().unwrap();
+    until_readable(&real.client, dead_letters, 1);
     assert!(member.close().1.is_ok());
     let config = real
         .config_of(&format!("{}-dlq", real.group))
@@ -475,6 +484,7 @@ fn a_dead_letter_is_in_the_dead_letter_topic_once() {
 #[test]
 fn a_backlog_of_dead_letters_is_stored_in_order() {
     let Some(real) = real("a_backlog_of_dead_letters_is_stored_in_order", 1) else { return };
+    create_dead_letter_topic(&real.client, &real.group);
     let server = [real.server.clone()];
     let mut sink = RocketMqDeadLetters::with_access(server, real.group.clone(), access()).unwrap();
     let bodies: Vec<_> = (0..300).map(|number| format!("letter {number}")).collect();

@@ -13,7 +13,7 @@ use keylane_testkit::faults::{HealthCheck, HealthSample, Ledger, Proxy};
 use super::Frozen;
 use super::member::{self, Identity, REPORTS_FILE, Report};
 use crate::cluster::{self, CLUSTER};
-use crate::consumer::{DEFAULT_SESSION, Setup, servers_of};
+use crate::consumer::{DEFAULT_SESSION, SHARDS, Setup, servers_of};
 use crate::topics::{Offsets, check_outputs, output_topic, retry};
 use crate::wire::{self, Kafka};
 
@@ -62,6 +62,41 @@ struct Process {
     child: Child,
     proxy: Proxy,
     health: HealthSample,
+    freeze: FreezeAllowance,
+}
+
+/// The calls of a frozen member that may seem to begin after its successor's.
+///
+/// A thread that is stopped between the check of its lease and the listener's reading of the clock
+/// reads it only after the freeze, which G2 allows. A thread that is stopped inside a call gets no such
+/// allowance, so with long calls the check is almost always exact.
+#[derive(Default)]
+struct FreezeAllowance {
+    /// When the member's latest calls began.
+    latest: Vec<SystemTime>,
+    /// When it was frozen, and how many later calls are still allowed.
+    allowed: Option<(SystemTime, usize)>,
+}
+
+impl FreezeAllowance {
+    /// The process was stopped no later than `at`, and each of its calls takes at least `call`.
+    fn on_freeze(&mut self, at: SystemTime, call: Duration) {
+        let inside_a_call = self.latest.iter().filter(|began| **began + call > at).count();
+        self.allowed = Some((at, SHARDS - inside_a_call));
+    }
+
+    /// Returns whether the call may have passed its check before the freeze.
+    fn on_call(&mut self, began: SystemTime) -> bool {
+        self.latest.insert(0, began);
+        self.latest.truncate(SHARDS);
+        match &mut self.allowed {
+            Some((at, left @ 1..)) if began > *at => {
+                *left -= 1;
+                true
+            }
+            _ => false,
+        }
+    }
 }
 
 impl Process {
@@ -130,7 +165,8 @@ impl Group {
         let (identity, settings) =
             (Identity { id, instance, servers: servers_of(&proxy) }, (self.setup, self.timing));
         let child = member::spawn(&self.folder, settings, &self.name, &self.topics, &identity);
-        self.members.push(Process { id, instance, child, proxy, health: HealthSample::default() });
+        let (health, freeze) = (HealthSample::default(), FreezeAllowance::default());
+        self.members.push(Process { id, instance, child, proxy, health, freeze });
     }
 
     /// Alternates between one member and two.
@@ -172,7 +208,13 @@ impl Group {
 
     pub(super) fn freeze_oldest(&mut self) -> Frozen {
         self.ensure_two();
-        Frozen::new(self.members[0].child.id())
+        let (id, frozen) = (self.members[0].id, Frozen::new(self.members[0].child.id()));
+        let at = SystemTime::now();
+        self.poll();
+        if let Some(member) = self.members.iter_mut().find(|member| member.id == id) {
+            member.freeze.on_freeze(at, Duration::from_millis(self.timing.call_ms));
+        }
+        frozen
     }
 
     /// Reads new reports. Panics on an order violation, or if a member has crashed.
@@ -182,10 +224,12 @@ impl Group {
         let lines: Vec<_> = self.unparsed.drain(..complete).collect();
         for (id, report) in String::from_utf8_lossy(&lines).lines().filter_map(member::parse) {
             match (report, self.members.iter_mut().find(|member| member.id == id)) {
-                (Report::Handled { epoch, queue, offset, began }, _) => {
+                (Report::Handled { epoch, queue, offset, began }, member) => {
                     *self.calls.entry(id).or_default() += 1;
                     self.last_calls.insert(queue, began);
-                    self.ledger.began(id, epoch, queue, began);
+                    if !member.is_some_and(|member| member.freeze.on_call(began)) {
+                        self.ledger.began(id, epoch, queue, began);
+                    }
                     self.ledger.handled(id, epoch, queue, offset);
                 }
                 (Report::Health(health), Some(member)) => member.health = health,

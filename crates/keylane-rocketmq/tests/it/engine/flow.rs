@@ -57,6 +57,7 @@ fn orderly_retries_past_the_limit_end_in_the_dead_letter_topic() {
     let name = "orderly_retries_past_the_limit_end_in_the_dead_letter_topic";
     for (mode, scope) in [(Mode::KeySharded, Scope::key()), (Mode::QueueLocked, Scope::Queue)] {
         let Some(stage) = Stage::shared(name, 4, scope) else { return };
+        crate::real::create_dead_letter_topic(&stage.client, &stage.group);
         let mut poison = BTreeSet::new();
         for (index, queue) in stage.queues.iter().enumerate() {
             let body = |n: u64| match n {
