@@ -49,7 +49,7 @@ jobs:
       fail-fast: false
       matrix:
         stages:
-          - site,deny,advisories,semver
+          - site,deploy,deny,advisories,semver
           - readme,loom,instructions,memcheck
           - kafka-tls,kafka-acls,kafka-expiry,kafka-restarts
           - kafka-faults,kafka-recovery,kafka-chaos

@@ -34,6 +34,7 @@ jobs:
           - kafka-faults
           - kafka-slow-requests,kafka-recovery
           - kafka-chaos
+          - dist,deploy
           - rocketmq-mock-faults
           - rocketmq-4.9
           - rocketmq-5.3

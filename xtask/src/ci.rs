@@ -9,7 +9,9 @@ pub(crate) mod built;
 mod code;
 mod compat;
 mod crash;
+pub(crate) mod debian;
 mod deny;
+pub(crate) mod dist;
 pub(crate) mod examples;
 mod fuzz;
 pub(crate) mod go;
@@ -24,6 +26,7 @@ mod pages;
 mod planted;
 mod prometheus;
 mod publish;
+pub(crate) mod python;
 mod receivers;
 mod record;
 mod runner;
@@ -50,6 +53,16 @@ pub(crate) enum Done {
     Passed,
     /// It could not be done here, for this reason.
     Skipped(String),
+}
+
+impl Done {
+    /// For a caller that has asked for the check itself, a skip is a failure.
+    pub(crate) fn required(self) -> Ended {
+        match self {
+            Self::Passed => Ok(()),
+            Self::Skipped(why) => Err(Failure::Other(why)),
+        }
+    }
 }
 
 /// How long the checks may take.

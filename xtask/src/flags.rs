@@ -8,6 +8,7 @@ use xtask::brokers::{Access, Broker, RocketmqVersion};
 use xtask::outcome::{EXIT_STATUS, Ended, Failure};
 
 use crate::ci::Depth;
+use crate::dist::DistFlags;
 use crate::faults::FaultsFlags;
 use crate::integration::IntegrationFlags;
 use crate::sim::SimFlags;
@@ -48,6 +49,7 @@ pub(crate) enum Task {
     Integration(IntegrationFlags),
     /// Compares Keylane with Parallel Consumer or RocketMQ's Java client on the same broker
     Peers(Passed),
+    Dist(DistFlags),
     /// Prepares a release: lists what is missing, completes the deep check, and uploads nothing
     #[command(after_help = EXIT_STATUS)]
     Release,

@@ -6,6 +6,7 @@
 
 // What everybody runs.
 mod broker_task;
+mod dist;
 mod flags;
 mod site;
 mod tidy;
@@ -38,6 +39,7 @@ fn main() -> ExitCode {
         Task::Sim(flags) => sim::run(&flags),
         Task::Faults(flags) => faults::run(&flags),
         Task::Integration(flags) => integration::run(&flags),
+        Task::Dist(flags) => dist::run(&flags),
         Task::Release => release::run(),
     };
     outcome::exit(ended)

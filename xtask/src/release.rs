@@ -52,7 +52,8 @@ pub(crate) fn run() -> Ended {
     let version = metadata.packages.first().map_or("", |package| package.version.as_str());
     say(&format!(
         "Ready to release. Run:\n\n  git tag v{version}\n  git push --tags\n  \
-         cargo publish --workspace"
+         cargo publish --workspace\n\nThe tag starts the release workflow, which drafts a release \
+         with the packages of each platform."
     ));
     Ok(())
 }

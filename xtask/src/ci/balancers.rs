@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::built::Built;
 use super::harness::must_pass_within;
-use super::shell::{must_pass, output, program};
-use super::{Depth, Done, is_gate};
+use super::shell::{output, program};
+use super::{Depth, Done, debian, is_gate};
 use crate::folders::target_folder;
 use crate::outcome::{Ended, Failure};
 
@@ -25,40 +25,18 @@ pub(super) fn run(_: Depth) -> Ended<Done> {
     must_pass_within(tests, LIMIT).map(|()| Done::Passed)
 }
 
-/// The folder with Debian's packages of both programs, and of the libraries that the system lacks. They
-/// are unpacked and not installed: nothing is started, and nothing of the system is changed.
+/// The folder with Debian's packages of both programs, and of the libraries that the system lacks.
 fn programs() -> Ended<PathBuf> {
     let folder = target_folder().join("balancers");
     let marker = folder.join("complete");
     if marker.exists() {
         return Ok(folder);
     }
-    let failed = |error| Failure::other(folder.display(), error);
-    std::fs::create_dir_all(&folder).map_err(failed)?;
-    if download(&folder).is_err() {
-        must_pass(program(Path::new("apt-get"), &["update"]))?;
-        download(&folder)?;
-    }
-    for entry in std::fs::read_dir(&folder).map_err(failed)? {
-        let path = entry.map_err(failed)?.path();
-        if path.extension().is_some_and(|extension| extension == "deb") {
-            let mut unpack = program(Path::new("dpkg-deb"), &["--extract"]);
-            unpack.arg(path).arg(&folder);
-            must_pass(unpack)?;
-        }
-    }
-    std::fs::write(marker, "").map_err(failed)?;
-    Ok(folder)
-}
-
-fn download(folder: &Path) -> Ended {
-    let mut plan =
-        program(Path::new("apt-get"), &["install", "--simulate", "--no-install-recommends"]);
-    plan.args(PROGRAMS);
-    let plan = output(plan)?;
+    let plan = [&["install", "--simulate", "--no-install-recommends"], &PROGRAMS[..]].concat();
+    let plan = debian::with_lists(|| output(program(Path::new("apt-get"), &plan)))?;
     let missing = plan.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
-    let mut download = program(Path::new("apt-get"), &["download"]);
-    download.args(PROGRAMS).args(missing.filter(|name| name.starts_with("lib")));
-    download.current_dir(folder);
-    must_pass(download)
+    let libraries = missing.filter(|name| name.starts_with("lib"));
+    debian::unpack(&PROGRAMS.into_iter().chain(libraries).collect::<Vec<_>>(), &folder)?;
+    std::fs::write(marker, "").map_err(|error| Failure::other(folder.display(), error))?;
+    Ok(folder)
 }

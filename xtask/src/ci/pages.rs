@@ -22,11 +22,9 @@ use crate::outcome::{Ended, Failure, say};
 use terminal::Terminal;
 
 /// Each page, with the prefix of its service's variables.
-const PAGES: [(&str, &str); 3] = [
-    ("docs/tutorial.md", "BILLING"),
-    ("docs/runbook.md", "HOOKS"),
-    ("docs/forward.md", "KEYLANE_FORWARD"),
-];
+const PAGES: [(&str, &str); 3] =
+    [("docs/tutorial.md", "BILLING"), ("docs/runbook.md", "HOOKS"), FORWARD];
+pub(super) const FORWARD: (&str, &str) = ("docs/forward.md", "KEYLANE_FORWARD");
 /// The ports that pages use: probes, admin API, a receiver.
 const PORTS: [&str; 3] = ["9464", "9465", "8400"];
 
@@ -82,7 +80,7 @@ fn install(tools: &Path, depth: Depth) -> Ended<BTreeMap<String, String>> {
     Ok(variables.map(|(name, value)| (name.to_owned(), value)).into())
 }
 
-fn follow(
+pub(super) fn follow(
     (page, prefix): (&str, &str),
     mut variables: BTreeMap<String, String>,
     kafka: &str,

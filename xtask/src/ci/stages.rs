@@ -3,9 +3,9 @@
 use xtask::brokers::RocketmqVersion::{Before5, Latest, V5_5};
 
 use super::{
-    Depth, Done, balancers, benches, browser, code, compat, crash, deny, examples, fuzz, install,
-    instructions, load, loom, memcheck, oldest, pages, planted, prometheus, publish, receivers,
-    schemas, semver, sim, site, systems, tests,
+    Depth, Done, balancers, benches, browser, code, compat, crash, deny, dist, examples, fuzz,
+    install, instructions, load, loom, memcheck, oldest, pages, planted, prometheus, publish,
+    receivers, schemas, semver, sim, site, systems, tests,
 };
 use crate::flags::CiFlags;
 use crate::integration::{kafka::stages as kafka, rocketmq::stages as rocketmq};
@@ -100,6 +100,8 @@ const STAGES: &[Stage] = &[
     stage(Long, "rocketmq-5.5-proxy", "two brokers", |depth| rocketmq::proxy(V5_5, depth)),
     stage(Long, "site", "the documentation site", site::run),
     stage(Long, "install", "a project that depends on the git URL", install::run),
+    stage(Long, "dist", "the tarball, the wheel and the image, without Rust", dist::run),
+    stage(Long, "deploy", "the example deployments against Kubernetes' schemas", dist::deploy),
     stage(Long, "browser", "the status page in headless Chromium", browser::run),
     stage(Long, "balancers", "keylane forward behind nginx and HAProxy", balancers::run),
     stage(Long, "schemas", "Confluent's serializers, and a fake registry", schemas::run),

@@ -1,0 +1,35 @@
+//! Packages of Debian or Ubuntu. They are unpacked and not installed: nothing is started, and nothing of
+//! the system is changed.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::shell::{must_pass, program};
+use crate::outcome::{Ended, Failure};
+
+/// Downloads the packages into the folder and unpacks them there. Returns the file of each.
+pub(crate) fn unpack(packages: &[&str], folder: &Path) -> Ended<Vec<PathBuf>> {
+    let failed = |error| Failure::other(folder.display(), error);
+    fs::create_dir_all(folder).map_err(failed)?;
+    with_lists(|| {
+        let mut download = program(Path::new("apt-get"), &["download"]);
+        download.args(packages).current_dir(folder);
+        must_pass(download)
+    })?;
+    let entries = fs::read_dir(folder).and_then(|it| it.map(|it| Ok(it?.file_name())).collect());
+    let files: Vec<std::ffi::OsString> = entries.map_err(failed)?;
+    let unpack_one = |name: &&str| {
+        let file = files.iter().find(|it| it.to_string_lossy().starts_with(&format!("{name}_")));
+        let file =
+            file.ok_or_else(|| Failure::Other(format!("apt-get did not download {name}")))?;
+        let mut unpack = program(Path::new("dpkg-deb"), &["--extract"]);
+        unpack.arg(folder.join(file)).arg(folder);
+        must_pass(unpack).map(|()| folder.join(file))
+    };
+    packages.iter().map(unpack_one).collect()
+}
+
+/// Repeats a failed use of apt after an update of its lists, which a new machine may lack.
+pub(super) fn with_lists<T>(apt: impl Fn() -> Ended<T>) -> Ended<T> {
+    apt().or_else(|_| must_pass(program(Path::new("apt-get"), &["update"])).and_then(|()| apt()))
+}
