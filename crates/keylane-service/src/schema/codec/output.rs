@@ -102,10 +102,13 @@ impl Output {
     }
 
     pub(super) fn integer(&mut self, value: &impl serde::Serialize, is_quoted: bool) {
-        let quote = if is_quoted { "\"" } else { "" };
-        self.raw(quote);
-        self.value(value);
-        self.raw(quote);
+        if is_quoted {
+            self.byte(b'"');
+            self.value(value);
+            self.byte(b'"');
+        } else {
+            self.value(value);
+        }
     }
 
     /// JSON has no number for infinity or NaN, so they are strings, as in Protobuf's mapping.

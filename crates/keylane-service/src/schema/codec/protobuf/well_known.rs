@@ -98,7 +98,9 @@ fn any(writer: &mut Writer<'_, '_>, values: &[Occurrence<'_>], depth: usize) -> 
         match name.and_then(|name| schema.by_name.get(name)).map(|id| (*id, &schema.messages[*id]))
         {
             Some((_, message @ MessageType { special: None, .. })) => {
-                writer.members(message, &wire::all_values(message, data)?, depth)?;
+                let mut values = wire::Occurrences::new();
+                wire::all_values(message, data, &mut values)?;
+                writer.members(message, &values, depth)?;
             }
             Some((id, _)) => {
                 writer.out.raw(",\"value\":");

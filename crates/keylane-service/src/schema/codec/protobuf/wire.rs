@@ -38,6 +38,7 @@ impl<'a> Wire<'a> {
     }
 
     /// Reads a value with the same encoding as this one.
+    #[inline(always)]
     pub(super) fn read_alike(self, input: &mut Input<'a>) -> Result<Self, Fault> {
         Ok(match self {
             Self::Varint(_) => Self::Varint(input.varint()?),
@@ -57,7 +58,7 @@ impl<'a> Wire<'a> {
 
 const END_OF_GROUP: u64 = 4;
 
-#[inline]
+#[inline(always)]
 fn next<'a>(input: &mut Input<'a>, depth: usize) -> Result<Occurrence<'a>, Fault> {
     let tag = input.varint()?;
     let number = u32::try_from(tag >> 3).ok().filter(|number| *number > 0);
@@ -94,14 +95,16 @@ impl MessageType {
     }
 }
 
-/// Returns all values by field number, and in their order within a field. Of a oneof, only the field
-/// that was set last remains.
+/// Collects all values by field number, and in their order within a field. Of a oneof, only the field
+/// that was set last remains. The caller owns the list, because moving it costs as much as a small
+/// message.
 pub(super) fn all_values<'a>(
     message: &MessageType,
     data: &'a [u8],
-) -> Result<Occurrences<'a>, Fault> {
+    values: &mut Occurrences<'a>,
+) -> Result<(), Fault> {
+    debug_assert!(values.is_empty());
     let mut input = Input::new(data);
-    let mut values = Occurrences::new();
     while !input.is_empty() {
         values.push(next(&mut input, 0)?);
     }
@@ -123,7 +126,7 @@ pub(super) fn all_values<'a>(
     if !values.is_sorted_by_key(|value| value.number) {
         values.sort_by_key(|value| value.number);
     }
-    Ok(values)
+    Ok(())
 }
 
 /// Returns the values of one field, as [`all_values`] does.
@@ -153,4 +156,17 @@ pub(super) fn with_number<'v, 'a>(
     let start = values.partition_point(|value| value.number < number);
     let length = values[start..].partition_point(|value| value.number == number);
     &values[start..start + length]
+}
+
+/// Like [`with_number`], for ascending numbers. It removes the field's values and all before them.
+#[inline]
+pub(super) fn take_number<'v, 'a>(
+    values: &mut &'v [Occurrence<'a>],
+    number: u32,
+) -> &'v [Occurrence<'a>] {
+    let start = values.iter().take_while(|value| value.number < number).count();
+    let length = values[start..].iter().take_while(|value| value.number == number).count();
+    let (taken, rest) = values[start..].split_at(length);
+    *values = rest;
+    taken
 }

@@ -3,7 +3,7 @@
 use super::super::input::{Input, unzigzag};
 use super::super::output::Output;
 use super::super::{Fault, Style, deeper};
-use super::wire::{self, MISMATCH, Occurrence, Wire};
+use super::wire::{self, MISMATCH, Occurrence, Occurrences, Wire};
 use super::{Field, Kind, MessageId, MessageType, Schema, Shape, merged, well_known};
 
 pub(super) struct Writer<'s, 'o> {
@@ -25,7 +25,8 @@ impl<'s, 'o> Writer<'s, 'o> {
     ) -> Result<(), Fault> {
         let message = &self.schema.messages[id];
         let depth = deeper(depth)?;
-        let values = wire::all_values(message, data)?;
+        let mut values = Occurrences::new();
+        wire::all_values(message, data, &mut values)?;
         if let Some(special) = message.special {
             return well_known::write(self, special, message, &values, depth);
         }
@@ -39,12 +40,12 @@ impl<'s, 'o> Writer<'s, 'o> {
     pub(super) fn members(
         &mut self,
         message: &MessageType,
-        values: &[Occurrence<'_>],
+        mut values: &[Occurrence<'_>],
         depth: usize,
     ) -> Result<(), Fault> {
         let is_canonical = self.style == Style::Web;
         for field in &message.fields {
-            let values = wire::with_number(values, field.number);
+            let values = wire::take_number(&mut values, field.number);
             let is_left_out = match (field.shape, values.last()) {
                 (Shape::Explicit, last) => last.is_none(),
                 (Shape::Implicit, Some(last)) => {
@@ -55,7 +56,12 @@ impl<'s, 'o> Writer<'s, 'o> {
             if !is_left_out {
                 self.out.item();
                 self.out.raw(&field.labels[usize::from(is_canonical)]);
-                self.field(field, values, depth)?;
+                match (field.shape, values) {
+                    (Shape::Implicit | Shape::Explicit, [only]) => {
+                        self.value(field.kind, only.value, depth)?;
+                    }
+                    _ => self.field(field, values, depth)?,
+                }
             }
         }
         Ok(())
@@ -104,7 +110,8 @@ impl<'s, 'o> Writer<'s, 'o> {
     fn entry(&mut self, id: MessageId, data: &[u8], depth: usize) -> Result<(), Fault> {
         let entry = &self.schema.messages[id];
         let [key, value] = &entry.fields[..] else { return Err(MISMATCH) };
-        let values = wire::all_values(entry, data)?;
+        let mut values = Occurrences::new();
+        wire::all_values(entry, data, &mut values)?;
         let name = last_or_zero(key.kind, wire::with_number(&values, key.number));
         self.out.item();
         if key.kind == Kind::String {
