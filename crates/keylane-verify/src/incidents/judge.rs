@@ -55,8 +55,7 @@ pub(super) fn compare(scenario: &Scenario, run: &World, control: &World) -> Verd
     };
     let pairs = run.records.iter().zip(&control.records).filter(|(record, _)| is_healthy(record));
     let healthy = pairs.filter_map(|(record, other)| Some((record, other.succeeded_at?))).collect();
-    let disturbed = scenario.incidents.iter().filter_map(|it| disturbs(it, scenario));
-    let disturbed = disturbed.chain(filled_by_hanging_keys(scenario, run)).collect();
+    let disturbed = scenario.incidents.iter().filter_map(|it| disturbs(it, scenario)).collect();
     let judge = Judge { scenario, run, control, healthy, disturbed };
     judge.reports_only_real_crashes()?;
     judge.keeps_healthy_messages().map_err(|what| format!("Kept: {what}"))?;
@@ -100,15 +99,6 @@ fn disturbs(incident: &Incident, scenario: &Scenario) -> Option<Range<Duration>>
         }
         _ => None,
     }
-}
-
-/// Without several tenants, calls that hang count against the adaptive limit, and can fill it.
-fn filled_by_hanging_keys(scenario: &Scenario, run: &World) -> Vec<Range<Duration>> {
-    let hangs = |it: &Incident| matches!((&it.who, it.what), (Who::Keys(_), What::Hangs(_)));
-    let applies =
-        scenario.product == Product::Forwarder && scenario.tenants <= 1 && scenario.has(hangs);
-    let full = run.samples.iter().filter(|sample| applies && sample.running >= sample.limit);
-    full.map(|sample| sample.time.saturating_sub(LONG_WAIT)..sample.time + LONG_WAIT).collect()
 }
 
 fn ensure(holds: bool, violation: impl FnOnce() -> String) -> Verdict {

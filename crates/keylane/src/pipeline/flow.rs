@@ -5,6 +5,7 @@ pub(crate) mod admission;
 pub(crate) mod breaker;
 pub(crate) mod cancel;
 mod dead_keys;
+mod hanging;
 mod hold;
 mod keys;
 mod letter_budget;

@@ -38,6 +38,7 @@ use std::time::{Duration, Instant};
 use keylane_source::QueueId;
 
 mod admit;
+mod arrival_order;
 mod billing;
 mod by_tenant;
 mod bypass;

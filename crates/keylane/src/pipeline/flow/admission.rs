@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 
 use super::adaptive::AdaptiveLimit;
 use super::breaker::Breaker;
+use super::hanging::Hanging;
 use super::hold::Hold;
 use super::keys::KeyTable;
 use super::letter_budget::LetterBudget;
@@ -113,6 +114,7 @@ struct State {
     events: Vec<Event>,
     breaker: Option<Breaker>,
     ramp: Option<Ramp>,
+    hanging: Hanging,
     letter_budget: Option<LetterBudget>,
     /// Until when failed calls still count against the limit.
     cooldowns: BinaryHeap<Reverse<Instant>>,
@@ -151,6 +153,7 @@ impl Flow {
             events: Vec::new(),
             breaker: options.breaker().map(Breaker::new),
             ramp: None,
+            hanging: Hanging::default(),
             letter_budget: budget.map(|budget| LetterBudget::new(budget, now)),
             cooldowns: BinaryHeap::new(),
             latency: Latency::default(),
@@ -324,6 +327,20 @@ impl Flow {
         events
     }
 
+    /// The duration from which a call [hangs](Hanging). `None`: no limit depends on that.
+    pub(crate) fn hangs_after(&self) -> Option<Duration> {
+        if !self.is_metered() {
+            return None;
+        }
+        let state = self.state.lock();
+        state.estimated_capacity().map(|_| state.hanging.threshold())
+    }
+
+    /// So many calls hang. The next [`tick`](Self::tick) applies that.
+    pub(crate) fn set_hanging(&self, calls: usize) {
+        self.state.lock().hanging.set_calls(calls);
+    }
+
     /// The time of the next [`tick`](Self::tick). An earlier one wakes the source thread.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         let due = self.state.lock().due;
@@ -382,10 +399,8 @@ impl Flow {
         let Some(estimate) = state.estimated_capacity() else {
             return fixed.map(WorkerLimits::all);
         };
-        let limits = match &self.tenants {
-            Some(tenants) => tenants.limits_around(estimate),
-            None => WorkerLimits::all(estimate),
-        };
+        let of_tenants = self.tenants.as_ref().map(TenantTable::stuck).filter(|it| it.overdue > 0);
+        let limits = WorkerLimits::around(estimate, of_tenants.unwrap_or(state.hanging.stuck()));
         Some(limits.at_most(fixed.unwrap_or(self.ceiling.calls)))
     }
 

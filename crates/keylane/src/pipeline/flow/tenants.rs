@@ -25,7 +25,7 @@ use super::admission::CallReport;
 use super::breaker::Exhaustion;
 use super::permits::Waiter;
 use super::rules::Rules;
-use crate::config::{Config, Limits, Rate, Tenants};
+use crate::config::{Config, Effect, Limits, Rate, Rule, Tenants};
 use crate::control::{TenantStatus, TenantUsage};
 use crate::observer::Event;
 use crate::pipeline::shared::tenant::{Tenant, TenantId, id_hasher};
@@ -45,6 +45,7 @@ mod workers;
 
 pub(super) use account::Standing;
 pub(crate) use fairness::Time;
+pub(super) use stragglers::Stuck;
 pub(crate) use turn::{Denial, Ended, Grant, Request, Role, Success};
 pub(crate) use workers::WorkerLimits;
 
@@ -52,7 +53,6 @@ use self::account::{Account, Surroundings};
 use self::bypass::{Bypass, Restrictions};
 use self::laggard::Laggard;
 use self::outage::Peers;
-use self::stragglers::Stuck;
 use self::workers::Workers;
 
 /// Idle tenants are forgotten when the table has doubled, and is at least this large.
@@ -75,6 +75,10 @@ pub(crate) struct TenantTable {
     waker: SourceWaker,
     holds_on_try_later: bool,
     mixes_batches: bool,
+    /// With a spill file, a consumer can read past a flood of any length.
+    spills: bool,
+    /// A tenant has a weight, or all have a limit. Written under the lock.
+    needs_fair_order: AtomicBool,
 }
 
 /// What the table and the consumer's flow control tell each other without the table's lock. Each value
@@ -166,6 +170,7 @@ impl TenantTable {
             events: Vec::new(),
         };
         state.configure_restrictions();
+        let needs_fair_order = AtomicBool::new(state.needs_fair_order());
         let table = Self {
             state: Mutex::new(state),
             has_notices: (0..config.shards).map(|_| AtomicBool::new(false)).collect(),
@@ -178,6 +183,8 @@ impl TenantTable {
             waker,
             holds_on_try_later: tenants.holds_on_try_later,
             mixes_batches: tenants.mixes_batches,
+            spills: config.spill.is_some(),
+            needs_fair_order,
         };
         table.set_limits(WorkerLimits::all(usize::MAX));
         table
@@ -197,14 +204,13 @@ impl TenantTable {
         self.exchange.total.store(limits.total, Ordering::Relaxed);
     }
 
-    /// See [`WorkerLimits::around`].
-    pub(super) fn limits_around(&self, estimate: usize) -> WorkerLimits {
-        let stuck = Stuck {
+    /// There are none unless several tenants are active.
+    pub(super) fn stuck(&self) -> Stuck {
+        Stuck {
             overdue: self.exchange.overdue.load(Ordering::Relaxed),
             hung: self.exchange.hung.load(Ordering::Relaxed),
             proven: self.exchange.proven.load(Ordering::Relaxed),
-        };
-        WorkerLimits::around(estimate, stuck)
+        }
     }
 
     /// Returns whether a healthy tenant was denied a worker since the last call.
@@ -227,6 +233,13 @@ impl TenantTable {
 
     pub(crate) fn mixes_batches(&self) -> bool {
         self.mixes_batches
+    }
+
+    /// The numbers of workers and shards, if those may serve short calls in order of arrival.
+    pub(crate) fn workers_in_arrival_order(&self) -> Option<(usize, usize)> {
+        let workers = self.exchange.total.load(Ordering::Relaxed);
+        let is_fair = self.spills || self.needs_fair_order.load(Ordering::Relaxed);
+        (workers::are_many(workers) && !is_fair).then_some((workers, self.has_notices.len()))
     }
 
     pub(crate) fn has_notices(&self, shard: usize) -> bool {
@@ -365,6 +378,7 @@ impl TenantTable {
         self.change(now, |state| {
             state.rules = Arc::clone(rules);
             state.configure_restrictions();
+            self.needs_fair_order.store(state.needs_fair_order(), Ordering::Relaxed);
             self.rule_changes.fetch_add(1, Ordering::Relaxed);
             for id in state.sorted_ids() {
                 let account = state.accounts.get_mut(&id).expect("it was listed");
@@ -479,9 +493,19 @@ impl State {
         ids
     }
 
-    fn configure_restrictions(&mut self) {
+    fn has_default_limits(&self) -> bool {
         let Limits { concurrency, rate, .. } = self.defaults;
-        let has_limits = concurrency.flatten().is_some() || rate.flatten().is_some();
+        concurrency.flatten().is_some() || rate.flatten().is_some()
+    }
+
+    fn needs_fair_order(&self) -> bool {
+        let is_weight =
+            |rule: &Rule| matches!(rule.effect, Effect::Limit(it) if it.weight.is_some());
+        self.has_default_limits() || self.rules.all().iter().any(is_weight)
+    }
+
+    fn configure_restrictions(&mut self) {
+        let has_limits = self.has_default_limits();
         let has_caps = !self.caps.named.is_empty() || self.caps.others.is_some();
         self.restrictions.configure(has_limits || has_caps || !self.rules.all().is_empty());
     }
@@ -517,7 +541,7 @@ impl State {
         let is_troubled = account.is_troubled();
         self.restrictions.count(&mut account.is_counted, is_troubled);
         let needs_settling = account.needs_settling();
-        if after.running > 0 && !std::mem::replace(&mut account.is_swept, true) {
+        if after.running + after.joined > 0 && !std::mem::replace(&mut account.is_swept, true) {
             self.busy.push(tenant.id());
             self.plan_sweep();
         }

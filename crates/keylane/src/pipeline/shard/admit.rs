@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use keylane_source::Message;
 
@@ -186,6 +186,13 @@ impl Shard {
         }
         let takes_turns = tag.route() == Route::Spread;
         flow.shared.keys.take_token(flow.key(message, tag, epoch), takes_turns, now)
+    }
+
+    /// Counts the calls and tickets that have run for at least this long.
+    pub(crate) fn calls_older_than(&self, age: Duration, now: Instant) -> usize {
+        let tickets = self.in_flight.outside().filter(|it| it.letter.is_none()).map(|it| it.since);
+        let starts = self.in_flight.calls().map(|(_, since)| since).chain(tickets);
+        starts.filter(|since| now >= *since + age).count()
     }
 
     /// Aborts the futures whose deadline has passed, and returns the next deadline. The caller wakes

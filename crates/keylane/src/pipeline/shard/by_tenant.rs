@@ -27,13 +27,22 @@ impl Shard {
 
     /// Moves pending messages to their tenants' backlogs.
     pub(super) fn sort_by_tenant(&mut self, now: Instant) {
+        self.sort_some_by_tenant(usize::MAX, now);
+    }
+
+    /// The same for the oldest ones only.
+    pub(super) fn sort_some_by_tenant(&mut self, mut most: usize, now: Instant) {
         if self.intake.pending_messages() > 0 {
             self.flow.iter_mut().for_each(|flow| flow.has_arrivals = true);
         }
-        while let Some(mut chunk) = self.intake.pop_chunk() {
-            while let Some(run) = chunk.take_run() {
-                let is_open = run.epoch.admits(now);
-                for _ in 0..run.len {
+        while most > 0
+            && let Some(mut chunk) = self.intake.pop_chunk()
+        {
+            while most > 0
+                && let Some(mut run) = chunk.take_run()
+            {
+                let (is_open, count) = (run.epoch.admits(now), run.len.min(most));
+                for _ in 0..count {
                     let Some(entry) = chunk.take(1).next().filter(|_| is_open) else { continue };
                     let held = self.to_held(entry, &run, &chunk);
                     match held.tag.route() {
@@ -42,7 +51,13 @@ impl Shard {
                         _ => self.by_tenant().0.push(held),
                     }
                 }
+                most -= count;
+                run.len -= count;
+                if run.len > 0 {
+                    chunk.return_run(run);
+                }
             }
+            self.intake.put_back(chunk);
         }
     }
 
@@ -50,7 +65,8 @@ impl Shard {
     /// their keys.
     pub(super) fn prepare_tenants(&mut self, now: Instant) {
         self.sort_returned();
-        if !self.prefers_bypass() {
+        self.check_arrival_order(now);
+        if self.reads_ahead() {
             self.sort_by_tenant(now);
         }
         let index = self.settings.index;
@@ -278,8 +294,10 @@ impl Shard {
     }
 
     pub(super) fn end_turn(&mut self, tenant: &Tenant, ended: Ended, now: Instant) {
+        let has_futures = self.settings.has_futures;
         let (queues, table) = self.by_tenant();
-        queues.end(tenant, table.end(tenant, ended, now));
+        // The task that has run this call can take the room that it leaves, without a notice.
+        queues.end(tenant, table.end(tenant, ended, now), has_futures);
     }
 
     /// Returns whether a notice or a rule gives the shard something to do.

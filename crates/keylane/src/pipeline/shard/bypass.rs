@@ -58,6 +58,11 @@ impl Shard {
             && flow.shared.tenants.as_ref().is_some_and(|table| table.bypass().is_open())
     }
 
+    /// Returns whether pending messages should move to the backlogs before a call needs them.
+    pub(super) fn reads_ahead(&self) -> bool {
+        !self.serves_in_arrival_order() && !self.prefers_bypass()
+    }
+
     /// Fills the call of a consumer with tenants.
     pub(super) fn fill_with_tenants(&mut self, fill: &mut Fill<'_>) {
         if self.prefers_bypass() {
@@ -68,6 +73,8 @@ impl Shard {
             if !fill.call.is_empty() {
                 return;
             }
+        } else if self.serves_in_arrival_order() {
+            return self.fill_in_arrival_order(fill);
         }
         self.sort_by_tenant(fill.now);
         self.fill_by_tenant(fill);

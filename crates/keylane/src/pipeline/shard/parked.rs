@@ -175,7 +175,7 @@ impl Shard {
     /// Moves pending messages to their tenants' backlogs, if there are tenants. The shard's thread may
     /// be in a long call.
     pub(crate) fn park_by_tenant(&mut self, now: Instant) {
-        if self.tenants.is_some() && self.intake.returned().is_empty() && !self.prefers_bypass() {
+        if self.tenants.is_some() && self.intake.returned().is_empty() && self.reads_ahead() {
             self.sort_by_tenant(now);
         }
     }

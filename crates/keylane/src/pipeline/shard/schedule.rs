@@ -135,7 +135,7 @@ impl Shard {
                     // A burst would block the other keys in the channel.
                     self.sort_pending(usize::MAX, now);
                 }
-                self.lingers(now)?
+                self.awaits_own_calls().or_else(|| self.lingers(now))?
             }
         };
         Some(Next::Wait(Some(self.lanes.next_due().map_or(until, |due| due.min(until)))))
@@ -256,9 +256,12 @@ impl Shard {
             && !of_tenants.any(|ready| self.lanes.is_pressing(ready, size, self.per_lane()))
     }
 
-    /// The time until which an exclusive call or a partial batch delays the next call.
+    /// The time until which running calls or a partial batch delay the next call.
     pub(super) fn delayed_until(&self) -> Option<Instant> {
         if let Some((_, until)) = self.exclusive_call() {
+            return Some(until);
+        }
+        if let Some(until) = self.awaits_own_calls() {
             return Some(until);
         }
         let since = self.scheduler.lingering_since()?;

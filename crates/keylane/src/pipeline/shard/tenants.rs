@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use ahash::HashMap;
 use slab::Slab;
 
+use super::arrival_order::ArrivalOrder;
 use super::bypass::Bypassing;
 use super::held::Held;
 use super::keys::LaneRef;
@@ -49,6 +50,7 @@ pub(super) struct TenantQueues {
     spare_buffers: Vec<VecDeque<Held>>,
     spare_lists: Vec<Vec<Backlog>>,
     pub(super) bypassing: Bypassing,
+    pub(super) arrival_order: ArrivalOrder,
 }
 
 /// The work of one tenant.
@@ -298,9 +300,12 @@ impl TenantQueues {
         self.queues[slot].running += 1;
     }
 
-    pub(super) fn end(&mut self, tenant: &Tenant, time: Time) {
+    /// With `tries_again`, a tenant that has only reached a limit no longer waits for a notice.
+    pub(super) fn end(&mut self, tenant: &Tenant, time: Time, tries_again: bool) {
         let slot = self.slots[&tenant.id()];
-        self.queues[slot].running -= 1;
+        let queue = &mut self.queues[slot];
+        queue.running -= 1;
+        queue.denied.take_if(|reason| tries_again && *reason == TenantState::Limited);
         self.set_time(slot, time);
     }
 

@@ -277,6 +277,7 @@ impl State {
         let cooldown = latency.saturating_sub(sample.took).min(COOLDOWN_MAX);
         if sample.succeeded > 0 {
             self.latency.add(sample.took);
+            self.hanging.record_success(sample.took, self.now);
         } else if cooldown >= COOLDOWN_MIN && !was_open {
             // Otherwise a service that rejects calls quickly would get many times its usual load.
             self.cooldowns.push(Reverse(self.now + cooldown));

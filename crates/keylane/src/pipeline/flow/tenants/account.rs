@@ -23,6 +23,10 @@ use crate::report::ShownKey;
 /// How long a turn is kept for a shard that has its notice. It may have nothing left to call.
 const TURN_KEPT: Duration = Duration::from_millis(10);
 
+/// A busy tenant's shards get notices for [little room](Workers::room_worth_a_notice) at most this often.
+/// Meanwhile, a shard whose call ends takes the room itself.
+const NOTICE_INTERVAL: Duration = Duration::from_millis(4);
+
 /// While this many calls of a failing tenant hang, its probes are this far apart.
 const HUNG_PROBES: (usize, Duration) = (2, Duration::from_secs(10));
 
@@ -73,6 +77,7 @@ pub(super) struct Account {
     queue: VecDeque<Queued>,
     /// The reason for the denials has changed, which a drain needs to know.
     notifies_all: bool,
+    notified_at: Instant,
     /// Its entries in the table's timers, and in its lists of crowded and busy tenants.
     pub(super) due: Option<Instant>,
     pub(super) is_crowded: bool,
@@ -112,6 +117,7 @@ impl Account {
             opened_at: None,
             queue: VecDeque::new(),
             notifies_all: false,
+            notified_at: now,
             due: None,
             is_crowded: false,
             is_swept: false,
@@ -179,7 +185,8 @@ impl Account {
             // A tenant that has not failed yet is the better probe.
             self.time = workers.fairness.front() + PROBE_PRICE;
         }
-        if rival.is_some_and(|rival| self.time > rival.max(workers.fairness.floor())) {
+        let latest = |rival: Time| rival.max(workers.fairness.floor()) + workers.tolerance();
+        if rival.is_some_and(|rival| self.time > latest(rival)) {
             return Err(Denial::Ahead(self.time));
         }
         self.expire(now);
@@ -264,7 +271,7 @@ impl Account {
         if used == 0 {
             self.time = self.time.saturating_sub(grant.charged);
             match grant.joins {
-                true => self.usage.leave_call(false),
+                true => self.usage.leave_call(Duration::ZERO, false, now),
                 false => self.usage.cancel_call(now),
             }
             self.breaker.iter_mut().filter(|_| grant.is_probe).for_each(|it| it.cancel_probe(now));
@@ -286,7 +293,7 @@ impl Account {
                 used
             }
             Role::Joined(used) => {
-                self.usage.leave_call(took >= threshold);
+                self.usage.leave_call(took, took >= threshold, now);
                 used
             }
         };
@@ -366,8 +373,16 @@ impl Account {
         let notifies_all = std::mem::take(&mut self.notifies_all);
         self.queue.front()?;
         let room = if notifies_all { usize::MAX } else { self.room(workers, now) };
+        let is_little = (1..workers.room_worth_a_notice()).contains(&room);
+        if is_little && self.usage.running() > 0 && room < self.own_room(now) {
+            let next_at = self.notified_at + NOTICE_INTERVAL;
+            if now < next_at {
+                return Some(next_at);
+            }
+        }
         for queued in self.queue.iter_mut().take(room).filter(|it| it.turn_ends.is_none()) {
             queued.turn_ends = Some(now + TURN_KEPT);
+            self.notified_at = now;
             notify(queued.shard);
         }
         let awaited = [

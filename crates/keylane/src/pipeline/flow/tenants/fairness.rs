@@ -34,7 +34,7 @@ impl Fairness {
         self.floor
     }
 
-    fn credit(&self) -> Time {
+    pub(super) fn credit(&self) -> Time {
         (self.typical.max(CHARGE_MIN) * CREDIT_CALLS).as_nanos()
     }
 

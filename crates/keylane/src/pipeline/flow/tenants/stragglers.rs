@@ -33,12 +33,12 @@ pub(super) struct Share {
 
 /// The calls that keep permits without being load, as far as that is known.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Stuck {
-    pub(super) overdue: usize,
+pub(in crate::pipeline::flow) struct Stuck {
+    pub(in crate::pipeline::flow) overdue: usize,
     /// Those of them that will probably not succeed.
-    pub(super) hung: usize,
+    pub(in crate::pipeline::flow) hung: usize,
     /// So many were overdue when a fast call last succeeded, so overload does not explain them.
-    pub(super) proven: usize,
+    pub(in crate::pipeline::flow) proven: usize,
 }
 
 /// A tenant's place in the line.

@@ -18,7 +18,7 @@ impl State {
             self.workers.replace(before, account.occupant(), self.now);
             let is_troubled = account.is_troubled();
             self.restrictions.count(&mut account.is_counted, is_troubled);
-            account.is_swept = before.running > 0;
+            account.is_swept = account.usage.running() > 0;
             account.is_swept
         });
         for id in self.workers.next_stragglers(self.now).collect::<Vec<_>>() {

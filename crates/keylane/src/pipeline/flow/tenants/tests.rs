@@ -1,5 +1,5 @@
 use super::*;
-use crate::config::{Effect, Rate, Rule, Subject};
+use crate::config::Subject;
 use crate::control::TenantState;
 use crate::time::Clock;
 
@@ -167,4 +167,24 @@ fn the_bypass_leaves_workers_to_admitted_calls_and_closes_for_any_restriction() 
     let (table, now) = self::table(Limits::default().concurrency(8));
     table.tick(now);
     assert!(!table.bypass().is_open());
+}
+
+#[test]
+fn a_tenant_joins_no_further_batch_while_one_of_its_batches_hangs() {
+    let ((table, now), one) = (table(Limits::default()), tenant(1));
+    table.admit(&one, joining(), now).unwrap();
+    (1..=6).for_each(|sweep| drop(table.tick(now + 100 * MS * sweep)));
+    assert!(matches!(table.admit(&one, joining(), now + 600 * MS), Err(Denial::Alone)));
+}
+
+#[test]
+fn with_many_workers_little_room_is_announced_at_intervals() {
+    let ((table, now), one) = (table(Limits::default()), tenant(1));
+    table.set_limits(WorkerLimits::all(1_000));
+    table.admit(&tenant(2), from(0), now).unwrap();
+    while table.admit(&one, from(0), now).is_ok() {}
+    table.end(&one, Ended::sole(0, 1_000 * MS), now);
+    assert!(table.take_notices(0).is_empty());
+    table.tick(table.next_due().unwrap());
+    assert_eq!(table.take_notices(0), [1]);
 }

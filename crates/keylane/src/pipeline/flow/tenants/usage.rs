@@ -14,7 +14,7 @@ pub(super) struct Usage {
     weight: u32,
     calls: RunningCalls,
     /// The running batches of other tenants that it has joined.
-    joined: usize,
+    joined: RunningCalls,
     /// It was in a mixed batch that was slow, and has had no call of its own since.
     is_suspect: bool,
     mean: Option<Duration>,
@@ -37,7 +37,7 @@ impl Usage {
             id,
             weight: 1,
             calls: RunningCalls::default(),
-            joined: 0,
+            joined: RunningCalls::default(),
             is_suspect: false,
             mean: None,
             speed: Speed::Usual,
@@ -52,7 +52,7 @@ impl Usage {
             id: self.id,
             weight: self.weight,
             running: self.calls.all(),
-            joined: self.joined,
+            joined: self.joined.all(),
             mean: self.mean,
             overdue: self.calls.overdue(),
             speed: self.speed,
@@ -62,20 +62,21 @@ impl Usage {
 
     /// The calls that have messages of it.
     pub(super) fn running(&self) -> usize {
-        self.calls.all() + self.joined
+        self.calls.all() + self.joined.all()
     }
 
     /// Returns whether nothing suggests that its calls take longer than the others'.
     pub(super) fn is_usual(&self) -> bool {
-        self.speed == Speed::Usual && self.calls.overdue() == 0 && !self.is_suspect
+        let has_overdue = self.calls.overdue() > 0 || self.joined.overdue() > 0;
+        self.speed == Speed::Usual && !has_overdue && !self.is_suspect
     }
 
     pub(super) fn join_call(&mut self) {
-        self.joined += 1;
+        self.joined.start();
     }
 
-    pub(super) fn leave_call(&mut self, was_slow: bool) {
-        self.joined -= 1;
+    pub(super) fn leave_call(&mut self, took: Duration, was_slow: bool, now: Instant) {
+        self.joined.end(now.checked_sub(took).unwrap_or(now));
         self.is_suspect |= was_slow;
     }
 
@@ -130,6 +131,7 @@ impl Usage {
     }
 
     pub(super) fn sweep(&mut self, threshold: Duration, now: Instant) {
+        self.joined.sweep(threshold, now);
         if self.calls.sweep(threshold, now) {
             self.speed = match self.speed {
                 Speed::Usual => Speed::Doubtful,

@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::fairness::Fairness;
+use super::fairness::{Fairness, Time};
 use super::stragglers::{Share, Stragglers, Stuck};
 use crate::pipeline::shared::tenant::TenantId;
 
@@ -21,6 +21,15 @@ const SLOW: Duration = Duration::from_millis(250);
 /// such tenant gets 8/9 of the workers, or 2/3 if it is slow.
 const MULTIPLE: u128 = 8;
 const MULTIPLE_IF_SLOW: u128 = 2;
+
+/// From this many workers on, a few idle ones or a few calls out of turn cost less than exactness: each
+/// exact hand-over ends a task on one shard and wakes another.
+const MANY: usize = 128;
+
+/// Tickets without a limit count as `usize::MAX` workers, less those in the bypass.
+pub(super) fn are_many(workers: usize) -> bool {
+    (MANY..usize::MAX / 2).contains(&workers)
+}
 
 /// A consumer's limits on concurrent calls.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -41,7 +50,7 @@ impl WorkerLimits {
     /// Calls that hang come on top, or they would leave nothing to the healthy tenants. Overload makes
     /// calls overdue as well, so without new evidence the limit at most doubles. One further call
     /// can always start, because its success is that evidence.
-    pub(super) fn around(estimate: usize, stuck: Stuck) -> Self {
+    pub(in crate::pipeline::flow) fn around(estimate: usize, stuck: Stuck) -> Self {
         let most = stuck.proven + estimate;
         let base = estimate + stuck.hung.min(most);
         let total = base.max(stuck.overdue.min(most) + estimate.div_ceil(3));
@@ -91,6 +100,16 @@ impl Workers {
     /// The free workers, apart from the one that asks.
     pub(super) fn idle(&self) -> usize {
         self.limits.total.saturating_sub(self.running + 1)
+    }
+
+    /// The room that is worth waking a shard for at once. Less can wait for a moment.
+    pub(super) fn room_worth_a_notice(&self) -> usize {
+        if are_many(self.limits.total) { self.limits.total / 64 } else { 0 }
+    }
+
+    /// How far a tenant may be ahead of its rival, and still go first.
+    pub(super) fn tolerance(&self) -> Time {
+        if are_many(self.limits.total) { self.fairness.credit() / 4 } else { 0 }
     }
 
     /// How many calls may hang without harm if nobody knows in advance whose they are: two thirds.

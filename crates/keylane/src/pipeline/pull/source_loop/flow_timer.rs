@@ -14,6 +14,9 @@ use crate::pipeline::shared::gate::GateState;
 /// One scan serves all deadlines within this time, or within 1/32 of the timeout if that is shorter.
 const TIMEOUT_SLACK: Duration = Duration::from_millis(50);
 
+/// How often calls that hang are counted, while a limit depends on them.
+const COUNT_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Drives a [`Flow`] through time.
 pub(crate) struct FlowTimer {
     pub(super) flow: Arc<Flow>,
@@ -23,6 +26,8 @@ pub(crate) struct FlowTimer {
     ended_epochs: u64,
     /// When futures are next checked for their deadline.
     scan_at: Option<Instant>,
+    /// When calls that hang are next counted.
+    count_at: Option<Instant>,
     /// The shard that is dealt the next chunk.
     next_shard: usize,
 }
@@ -31,11 +36,12 @@ impl FlowTimer {
     pub(crate) fn new(factory: &Factory) -> Option<Self> {
         let flow = factory.flow.clone()?;
         let (has_futures, view) = (factory.futures.is_some(), flow.view());
-        Some(Self { flow, has_futures, view, ended_epochs: 0, scan_at: None, next_shard: 0 })
+        let (scan_at, count_at) = (None, None);
+        Some(Self { flow, has_futures, view, ended_epochs: 0, scan_at, count_at, next_shard: 0 })
     }
 
     pub(super) fn next_due(&self) -> Option<Instant> {
-        self.flow.next_due().into_iter().chain(self.scan_at).min()
+        self.flow.next_due().into_iter().chain(self.scan_at).chain(self.count_at).min()
     }
 
     pub(super) fn tick(&mut self, shards: &Shards, shared: &Shared, is_idle: bool) {
@@ -43,6 +49,9 @@ impl FlowTimer {
         let (now, unix) = (shared.clock.now(), shared.clock.unix());
         if std::mem::replace(&mut self.ended_epochs, shards.ended_epochs) != shards.ended_epochs {
             self.flow.reset_turns(now);
+        }
+        if self.count_at.is_none_or(|at| at <= now) {
+            self.count_hanging(shards, is_idle, now);
         }
         self.flow
             .tick(now, unix, is_idle)
@@ -57,6 +66,18 @@ impl FlowTimer {
         } else if self.view.is_open && shared.gate.state() == GateState::Open {
             self.deal_shared_channel(shards, shared);
         }
+    }
+
+    fn count_hanging(&mut self, shards: &Shards, is_idle: bool, now: Instant) {
+        let Some(age) = self.flow.hangs_after().filter(|_| !is_idle) else {
+            if self.count_at.take().is_some() {
+                self.flow.set_hanging(0);
+            }
+            return;
+        };
+        let calls = shards.iter().map(|cell| cell.shard.lock().calls_older_than(age, now));
+        self.flow.set_hanging(calls.sum());
+        self.count_at = Some(now + COUNT_INTERVAL);
     }
 
     fn time_out_futures(&mut self, shards: &Shards, now: Instant) {
