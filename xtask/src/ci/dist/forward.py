@@ -25,7 +25,8 @@ received = defaultdict(list)
 class Receiver(BaseHTTPRequestHandler):
     def do_POST(self):
         body = self.rfile.read(int(self.headers["content-length"]))
-        received[self.headers["keylane-key"]].append(int(body))
+        if self.path == "/":
+            received[self.headers["keylane-key"]].append(int(body))
         self.send_response(204)
         self.end_headers()
 
@@ -183,6 +184,9 @@ def forward(arguments, url):
 
 
 def measure(url):
+    append = ["keylane", "log", "append", "log", "--topic", "orders", "--key", "order"]
+    Path("orders.csv").write_text("order\nA\n")
+    subprocess.run([*append, "--input", "orders.csv"], check=True, capture_output=True)
     options = ["forward", "--log", "log", "--topic", "orders", "--group", "billing", "--to", url]
     settings = {"KEYLANE_FORWARD_ADMIN__ADDRESS": "127.0.0.1:0", "RUST_LOG": "warn"}
     times = []
@@ -213,7 +217,7 @@ def main():
         os.chdir(folder)
         forward(arguments, url)
         if arguments.measure:
-            measure(url)
+            measure(url + "ignored")
 
 
 if __name__ == "__main__":
