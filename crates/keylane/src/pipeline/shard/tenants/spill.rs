@@ -6,7 +6,6 @@
 use ahash::HashMap;
 
 use super::{TenantQueue, TenantQueues};
-use crate::control::TenantState;
 use crate::pipeline::shard::waiting::{Reading, SpillPlan};
 use crate::pipeline::shared::tenant::TenantId;
 
@@ -50,9 +49,6 @@ impl TenantQueue {
         let all = self.backlogs.len();
         // Backlogs of small messages stay within their quotas, and so within this.
         let allowance = plan.tenant_quota.max(2 * all * plan.quota);
-        // A tenant that is down or paused needs only a message to probe with.
-        let is_stopped = self.denied.is_some_and(|reason| reason != TenantState::Limited);
-        let allowance = if is_stopped { 0 } else { allowance };
         // The file has no room before spilled messages, so what is in front of them has to stay.
         let staying = self.backlogs.iter().map(|it| it.waiting()).filter(|it| it.has_tail());
         let mut used: usize = staying.map(|it| it.front_cost(plan.quota)).sum();
