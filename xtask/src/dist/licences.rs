@@ -29,8 +29,8 @@ const BUNDLED: [(&str, &str); 5] = [
 const INTRODUCTION: &str = "\
 The keylane command is built from the packages below, and from Rust's standard library
 (MIT OR Apache-2.0, copyright The Rust Project Developers). Some are used only during the build.
-Where a package offers a choice of licences, it is used under a permissive one; Zstandard, for example,
-under its BSD licence. The licence texts follow the list, each with the files that contain it.
+Where a package offers a choice of licences, it is used under a permissive one; Zstandard, for
+example, under its BSD licence. The licence texts follow the list, each with the files that have it.
 ";
 
 /// The part of `cargo metadata` that is used.

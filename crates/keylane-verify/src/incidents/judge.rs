@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::options::Options;
-use super::scenario::{Incident, Product, RECOVERY, SECOND, Scenario, What, Who};
+use super::scenario::{Incident, RECOVERY, SECOND, Scenario, What, Who};
 use super::world::{Record, Sample, TAIL, World};
 use crate::health::ProblemKind;
 

@@ -23,8 +23,8 @@ use crate::report::ShownKey;
 /// How long a turn is kept for a shard that has its notice. It may have nothing left to call.
 const TURN_KEPT: Duration = Duration::from_millis(10);
 
-/// A busy tenant's shards get notices for [little room](Workers::room_worth_a_notice) at most this often.
-/// Meanwhile, a shard whose call ends takes the room itself.
+/// A busy tenant's shards get notices for [little room](Workers::room_worth_a_notice) at most this
+/// often. Meanwhile, a shard whose call ends takes the room itself.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(4);
 
 /// While this many calls of a failing tenant hang, its probes are this far apart.
