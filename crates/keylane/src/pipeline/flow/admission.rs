@@ -399,7 +399,7 @@ impl Flow {
         let Some(estimate) = state.estimated_capacity() else {
             return fixed.map(WorkerLimits::all);
         };
-        let of_tenants = self.tenants.as_ref().map(TenantTable::stuck).filter(|it| it.overdue > 0);
+        let of_tenants = self.tenants.as_ref().and_then(TenantTable::stuck);
         let limits = WorkerLimits::around(estimate, of_tenants.unwrap_or(state.hanging.stuck()));
         Some(limits.at_most(fixed.unwrap_or(self.ceiling.calls)))
     }

@@ -88,7 +88,8 @@ struct Exchange {
     /// The [`WorkerLimits`].
     base: AtomicUsize,
     total: AtomicUsize,
-    /// The [`Stuck`] calls.
+    /// The [`Stuck`] calls, which are known only while several tenants are active.
+    are_several: AtomicBool,
     overdue: AtomicUsize,
     hung: AtomicUsize,
     proven: AtomicUsize,
@@ -122,7 +123,7 @@ struct State {
     busy: Vec<TenantId>,
     sweep_at: Option<Instant>,
     /// The calls that flow control knows to be stuck.
-    stuck: Stuck,
+    stuck: Option<Stuck>,
     /// Tenants that wait for free workers. Each end of a call settles the next one.
     crowded: VecDeque<TenantId>,
     timers: BTreeSet<(Instant, TenantId)>,
@@ -161,7 +162,7 @@ impl TenantTable {
             restrictions: Restrictions::default(),
             busy: Vec::new(),
             sweep_at: None,
-            stuck: Stuck::default(),
+            stuck: None,
             crowded: VecDeque::new(),
             timers: BTreeSet::new(),
             due: None,
@@ -204,13 +205,13 @@ impl TenantTable {
         self.exchange.total.store(limits.total, Ordering::Relaxed);
     }
 
-    /// There are none unless several tenants are active.
-    pub(super) fn stuck(&self) -> Stuck {
-        Stuck {
+    /// `None` unless several tenants are active.
+    pub(super) fn stuck(&self) -> Option<Stuck> {
+        self.exchange.are_several.load(Ordering::Relaxed).then(|| Stuck {
             overdue: self.exchange.overdue.load(Ordering::Relaxed),
             hung: self.exchange.hung.load(Ordering::Relaxed),
             proven: self.exchange.proven.load(Ordering::Relaxed),
-        }
+        })
     }
 
     /// Returns whether a healthy tenant was denied a worker since the last call.
@@ -478,6 +479,8 @@ impl TenantTable {
     fn publish_stuck(&self, state: &mut State) {
         let stuck = state.workers.stuck(state.now);
         if std::mem::replace(&mut state.stuck, stuck) != stuck {
+            self.exchange.are_several.store(stuck.is_some(), Ordering::Relaxed);
+            let stuck = stuck.unwrap_or_default();
             self.exchange.overdue.store(stuck.overdue, Ordering::Relaxed);
             self.exchange.hung.store(stuck.hung, Ordering::Relaxed);
             self.exchange.proven.store(stuck.proven, Ordering::Relaxed);

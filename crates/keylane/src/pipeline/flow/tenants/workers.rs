@@ -122,11 +122,11 @@ impl Workers {
         self.unattributed_max().saturating_sub(self.running)
     }
 
-    /// The calls that an estimated limit should leave out. A lone tenant is the whole service, and the
-    /// estimate applies to all of its calls.
-    pub(super) fn stuck(&self, now: Instant) -> Stuck {
+    /// The calls that an estimated limit should leave out. `None`: a lone tenant is the whole service,
+    /// and there is no other to compare it with.
+    pub(super) fn stuck(&self, now: Instant) -> Option<Stuck> {
         let are_several = self.other_at.is_some_and(|at| now < at + ALONE_AFTER);
-        if are_several { self.stragglers.stuck(now) } else { Stuck::default() }
+        are_several.then(|| self.stragglers.stuck(now))
     }
 
     fn is_alone(&self, tenant: TenantId, now: Instant) -> bool {
