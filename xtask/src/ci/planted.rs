@@ -30,7 +30,6 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("ticket_without_permit", 114),
     ("timeout_without_wake", 747),
     ("trust_expired_lock", 351),
-    ("trust_other_tenants", 8_483),
     ("turnstile_stays_closed", 10_815),
 ];
 

@@ -31,6 +31,8 @@ pub(super) struct Tenancy {
     fails: bool,
     /// Consecutive processes have different functions, or none.
     pub(super) changes: bool,
+    /// They all have one, so each handover meets metadata of the other function.
+    alternates: bool,
     /// Most keys of one tenant fail until the faults end, and only restarts cause redeliveries.
     is_down: bool,
     limits: Limits,
@@ -59,7 +61,8 @@ impl Tenancy {
 
     /// The version of a process's function.
     fn version(self, member: MemberId) -> Option<u32> {
-        let version = if self.changes { member.0 % 3 } else { 0 };
+        let variants = if self.alternates { 2 } else { 3 };
+        let version = if self.changes { member.0 % variants } else { 0 };
         (self.tenants > 0 && version < 2).then_some(version)
     }
 
@@ -114,6 +117,7 @@ impl Plan {
             fails: random.chance(0.3),
             // A change of routing stores outputs again.
             changes: random.chance(0.2) && !self.has_transactions,
+            alternates: false,
             is_down: random.chance(0.4),
             limits,
             holds: random.chance(0.3),
@@ -126,6 +130,9 @@ impl Plan {
             self.make_calls_cheap();
         } else if self.tenancy.is_down {
             self.take_tenant_down(random);
+            if Random::new(seed ^ 0xA17E).chance(0.4) && !self.has_transactions {
+                (self.tenancy.changes, self.tenancy.alternates) = (true, true);
+            }
         }
         self
     }
