@@ -55,6 +55,34 @@ fn a_quiet_tenant_passes_a_spilled_flood_whose_calls_hang() {
     }
 }
 
+/// Short calls on many futures are served in order of arrival, without reading ahead.
+#[test]
+fn a_quiet_tenant_passes_a_flood_whose_short_calls_start_to_hang() {
+    const SHORT: u64 = 300;
+    const FLOOD: u64 = 1_500;
+    let (rig, latch) = (Rig::with_queues(1), Latch::new());
+    let builder = rig.builder().shards(2).tenants(by_prefix());
+    rig.produce_all(q(0), keys("quiet", 1).chain(keys("flood", FLOOD)).chain(keys("quiet", 1)));
+    let (runtime, release) = (tokio::runtime::Runtime::new().unwrap(), latch.clone());
+    let _entered = runtime.enter();
+    let listener = listen::async_each(move |message: Message, _| {
+        let hangs = (SHORT..=FLOOD).contains(&message.offset().get());
+        let release = release.clone();
+        async move {
+            tokio::time::sleep(MS).await;
+            while hangs && !release.is_open() {
+                tokio::time::sleep(50 * MS).await;
+            }
+            Ok(Outcome::Done)
+        }
+    });
+    let consumer = builder.start(listener.open_max(256)).unwrap();
+    eventually("the quiet tenant", || consumer.metrics().succeeded == SHORT + 1);
+    latch.open();
+    rig.wait_for_commit(q(0), FLOOD + 2);
+    consumer.stop(PATIENCE).unwrap();
+}
+
 #[test]
 fn an_outage_of_one_tenant_uses_no_attempts_and_stops_no_other() {
     for kind in Kind::ALL {

@@ -62,6 +62,11 @@ impl Shard {
         if other > 0 {
             flow.report(call, verdicts, (0..other, other), started..now);
         }
+        let is_returned = |it: &Verdict| matches!(it, Verdict::Returned { .. });
+        // A call can be cut just before it returns the message that remains. In an open epoch, no
+        // other message is returned alone.
+        let is_unstarted =
+            call.cut_from.is_some() && is_returned(&verdicts.all[0]) && call.run(0).epoch.is_open();
         match verdicts.all[other] {
             Verdict::Deferred(ticket) => {
                 flow.tickets.insert(ticket, started);
@@ -72,8 +77,8 @@ impl Shard {
             Verdict::GoesOn | Verdict::Returned { .. } if call.len() > 1 => {}
             _ => flow.report(call, verdicts, (other..other + 1, 1), started..now),
         }
-        let is_returned = |&it: &usize| matches!(verdicts.all[it], Verdict::Returned { .. });
-        for index in all.skip(1).filter(|_| flow.view.limits_keys).filter(is_returned) {
+        let refunded = all.skip(usize::from(!is_unstarted)).filter(|_| flow.view.limits_keys);
+        for index in refunded.filter(|&it| is_returned(&verdicts.all[it])) {
             flow.shared.keys.return_token(flow.key_at(call, index));
         }
     }
