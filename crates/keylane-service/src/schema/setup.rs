@@ -58,7 +58,12 @@ impl Decoder {
         let registry = self.0.get();
         let decoded = registry.map(|it| it.for_serde(message)).transpose()?.flatten();
         let json = without_byte_order_mark(decoded.as_deref().unwrap_or(payload));
-        serde_json::from_slice(json).map_err(|error| {
+        // One check of the whole text costs less than one for each string.
+        let parsed = match str::from_utf8(json) {
+            Ok(text) => serde_json::from_str(text),
+            Err(_) => serde_json::from_slice(json),
+        };
+        parsed.map_err(|error| {
             // JSON whose schema id is in a header needs no registry.
             let needs_registry = registry.is_none() && !error.is_data();
             let hint = if needs_registry { super::hint(message) } else { None };

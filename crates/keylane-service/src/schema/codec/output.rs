@@ -31,7 +31,10 @@ pub(super) struct Output {
 impl Output {
     /// For all of this data.
     pub(super) fn new(data: &[u8]) -> Self {
-        Self { json: Vec::with_capacity(data.len() * 2 + 64), size_max: size_max(data) }
+        Self {
+            json: Vec::with_capacity(data.len().min(1 << 16) * 2 + data.len() + 64),
+            size_max: size_max(data),
+        }
     }
 
     /// For one value within this data.
