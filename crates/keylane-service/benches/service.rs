@@ -5,6 +5,8 @@
 //!
 //! `batches`: the mean batch of `run_batches` behind a pool of eight connections.
 //!
+//! `state`: what a state topic on `KEYLANE_KAFKA` or `KEYLANE_ROCKETMQ` costs, with the broker's feature.
+//!
 //! `routing`: throughput with `key_field`, as a share of that with the message's key. The field comes
 //! first in 1 kB. One handler decodes the JSON; the other does nothing, which is the worst case.
 //!
@@ -20,6 +22,8 @@ mod batches;
 mod hooks;
 #[path = "service/readme.rs"]
 mod readme;
+#[path = "service/state.rs"]
+mod state;
 
 use std::hint::black_box;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -69,6 +73,9 @@ fn main() {
     }
     if runs("batches") {
         batches::compare(&runtime, second);
+    }
+    if runs("state") && is_real {
+        state::measure(&runtime);
     }
     if runs("routing") {
         routing(&runtime, size(400_000, 800), size(7, 1));

@@ -5,7 +5,7 @@ use keylane::{Bytes, Message};
 use keylane_testkit::memory::MemoryTopic;
 use keylane_testkit::workload::{Keys, Prng};
 
-const PARTITIONS: u32 = 8;
+pub(crate) const PARTITIONS: u32 = 8;
 const KEYS: u64 = 10_000;
 const TENANTS: u64 = 500;
 /// Messages that share a buffer, as those of a fetch do.
