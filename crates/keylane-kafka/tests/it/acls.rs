@@ -276,3 +276,30 @@ fn creating_a_topic_needs_create_on_it() {
     user.allow(Create, Topic, &topic);
     assert!(producer.create_topic(&topic, 1).unwrap());
 }
+
+/// The requests of a service with a state topic, with the ACLs of `docs/state-topic.md`.
+#[test]
+fn a_member_can_use_its_state_topic() {
+    for_each(&[true, false], |user, may_describe| {
+        let state = &user.sink;
+        user.allow_consuming();
+        [Read, Write].into_iter().for_each(|operation| user.allow(operation, Topic, state));
+        if may_describe {
+            user.allow(DescribeConfigs, Topic, state);
+        }
+        let mut topics = KafkaTopics::new("", &user.properties).unwrap();
+        let log = topics.queue_ids(state).unwrap()[0];
+        // A denial must not look like a policy, which would stop the member.
+        let policy = topics.topic_setting(state, "cleanup.policy").ok().flatten();
+        assert_eq!(policy.as_deref(), may_describe.then_some("delete"));
+        topics.publish(state, &[Message::new(log, Offset::ZERO).with_payload("rule")]).unwrap();
+        let (_, stored) = topics.queues(state).unwrap().remove(0);
+        until("the record is read", || {
+            let read = topics.follow(log, stored.start, Duration::from_secs(1)).unwrap().messages;
+            let payloads: Vec<_> = read.iter().filter_map(Message::payload).collect();
+            (payloads == [b"rule"]).then_some(()).ok_or_else(|| format!("{payloads:?}"))
+        });
+        let queues = topics.queue_ids(&user.topic).unwrap();
+        assert_eq!(topics.committed(&user.group, &queues).unwrap(), [None, None]);
+    });
+}

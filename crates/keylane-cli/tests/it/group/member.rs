@@ -65,8 +65,11 @@ impl Member {
         let calls = shell.path(&format!("{name}.calls"));
         let mut member = Self { process, address: String::new(), calls };
         member.address = until("the member listens", || {
-            assert_eq!(member.process.try_wait().unwrap(), None, "the member has exited");
-            Some(fs::read_to_string(&address).ok()?.strip_suffix('\n')?.to_owned())
+            let exited = member.process.try_wait().unwrap();
+            let written = fs::read_to_string(&address).unwrap_or_default();
+            let address = written.strip_suffix('\n');
+            assert!(address.is_some() || exited.is_none(), "the member has exited");
+            address.map(str::to_owned)
         });
         member
     }
@@ -81,6 +84,14 @@ impl Member {
         let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
         let calls = lines.filter_map(|line| line.split_once(' '));
         calls.filter(|(_, name)| *name == endpoint).map(|(n, _)| n.parse().unwrap()).collect()
+    }
+
+    #[cfg_attr(
+        not(all(feature = "kafka", feature = "rocketmq")),
+        expect(dead_code, reason = "for Kafka")
+    )]
+    pub(super) fn has_exited(&mut self) -> bool {
+        self.process.try_wait().unwrap().is_some()
     }
 
     /// Stops it gracefully.
@@ -129,6 +140,9 @@ async fn deliver(Hook { endpoint, n }: Hook, call: Call<File>) -> Result<(), Str
     if endpoint == "hanging" {
         call.cancelled().await;
         return Err("no response".to_owned());
+    }
+    if endpoint == "fatal" {
+        std::process::exit(70); // Unlike an abort, it writes no core file.
     }
     if endpoint == "flood" {
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -33,12 +33,17 @@ fn rocketmq_controls_and_status_outlive_the_members() {
 
 #[test]
 fn kafka_members_share_a_rate_limit() {
-    play(KAFKA, 6, shared_rate);
+    play(KAFKA, 6, |group| shared_rate(group, "GROUP_RATE_LIMIT", 50));
+}
+
+#[test]
+fn kafka_members_share_a_tenants_rate_limit() {
+    play(KAFKA, 6, |group| shared_rate(group, "GROUP_TENANT_RATE_LIMIT", 1));
 }
 
 #[test]
 fn rocketmq_members_share_a_rate_limit() {
-    play(ROCKETMQ, 6, shared_rate);
+    play(ROCKETMQ, 6, |group| shared_rate(group, "GROUP_RATE_LIMIT", 50));
 }
 
 #[test]
@@ -54,6 +59,11 @@ fn rocketmq_repeats_nothing_beside_a_dead_tenant() {
 #[test]
 fn rocketmq_repeats_after_an_outsider_or_a_reset() {
     play(ROCKETMQ, 1, outsider_and_reset);
+}
+
+#[test]
+fn rocketmq_isolates_a_crash_without_a_directory() {
+    play(ROCKETMQ, 1, fatal_message);
 }
 
 #[test]
@@ -128,10 +138,10 @@ fn controls_and_status(group: &mut Cluster) {
 }
 
 /// The load is twice the limit, and skewed 80 : 15 : 5 among three members.
-fn shared_rate(group: &mut Cluster) {
+fn shared_rate(group: &mut Cluster, setting: &str, tenants: u32) {
     const LIMIT: f64 = 100.0;
 
-    let limit = [("GROUP_RATE_LIMIT", "100")];
+    let limit = [(setting, "100")];
     let owned = group.start(&["a", "b", "c"], &limit);
     let (start, mut samples, mut sent) = (Instant::now(), Vec::new(), [0; 3]);
     let mut events = [20.0, 32.0].into_iter().peekable();
@@ -143,7 +153,7 @@ fn shared_rate(group: &mut Cluster) {
             while f64::from(sent[member]) < seconds * 2.0 * LIMIT * part {
                 sent[member] += 1;
             }
-            let hook = |n: u32| (format!("shop-{}", n % 50), n as usize);
+            let hook = |n: u32| (format!("shop-{}", n % tenants), n as usize);
             group.produce(owned[member], (from..sent[member]).map(hook));
         }
         match events.next_if(|at| seconds >= *at) {
@@ -224,4 +234,31 @@ fn outsider_and_reset(group: &mut Cluster) {
     ));
     group.start(&["b"], &[]);
     assert_eq!(calls_after(group, "b"), 4, "a reset to the same offset replays");
+}
+
+/// Only the state topic has the evidence: the members have no directory.
+fn fatal_message(group: &mut Cluster) {
+    let hooks = ["fine", "fatal", "fine"].map(str::to_owned);
+    group.produce(0, hooks.into_iter().zip(0..));
+    let mut sent = 3;
+    for start in 1..=8 {
+        group.spawn("a", &[]);
+        let blocked = format!("blocked --key fatal --admin {}", group.members["a"].address);
+        let is_isolated = until("the member crashes or blocks the key", || {
+            // A verdict needs another message to succeed.
+            group.produce(0, [("fine".to_owned(), sent)].into_iter());
+            sent += 1;
+            let is_blamed = |row: &Value| row.to_string().contains("crashed the process");
+            let is_isolated = group.try_run(&blocked).1.iter().any(is_blamed);
+            let has_exited = group.members.get_mut("a").unwrap().has_exited();
+            (is_isolated || has_exited).then_some(is_isolated)
+        });
+        if is_isolated {
+            eprintln!("the message was isolated at start {start}");
+            let is_served = |calls: Vec<usize>| (0..sent).all(|n| n == 1 || calls.contains(&n));
+            until("the others are served", || is_served(group.calls("fine")).then_some(()));
+            return group.stop("a");
+        }
+    }
+    panic!("the member still crashes");
 }

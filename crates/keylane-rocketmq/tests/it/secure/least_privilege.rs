@@ -7,7 +7,7 @@ use keylane_rocketmq::{
     Access, Client, Config, Outgoing, RocketMqDeadLetters, RocketMqSource, RocketMqTopics,
 };
 use keylane_source::redrive::{Query, Redrive};
-use keylane_source::{SourceError, Watermark};
+use keylane_source::{Offset, Position, QueueId, SourceError, TopicClient, Watermark};
 
 use super::{secure, user};
 use crate::engine::until;
@@ -149,4 +149,36 @@ fn dead_letters_in_an_ordinary_topic_are_stored_and_redriven() {
     let access = account(&real, "SUB", &[topic(&dead, "PUB")]);
     let sink = RocketMqDeadLetters::to_topic([&real.server], &dead, access.clone());
     dead_letters_are_redriven(&real, access, sink.unwrap(), &dead);
+}
+
+/// The requests of a service with a state topic, with the permissions of `docs/state-topic.md`.
+#[test]
+fn a_member_can_use_its_state_topic() {
+    let Some(real) = secure("a_member_can_use_its_state_topic", 1) else { return };
+    let state = format!("{}-state", real.topic);
+    real::create_topic(&real.client, &state, 1);
+    let tools = ("Group:TOOLS_CONSUMER".to_owned(), "SUB");
+    let access = account(&real, "SUB", &[topic(&state, "PUB|SUB|GET"), tools]);
+    fill(&real, "good");
+    let member = start(builder(&real, access.clone()));
+    until_committed(&real, &member, 5);
+    let mut topics = RocketMqTopics::new(Client::with_access([&real.server], access).unwrap());
+
+    let log = topics.queue_ids(&state).unwrap()[0];
+    topics.publish(&state, &[Message::new(log, Offset::ZERO).with_payload("rule")]).unwrap();
+    real::until_readable(&real.client, log, 1);
+    let (_, stored) = topics.queues(&state).unwrap().remove(0);
+    let read = topics.follow(log, stored.start, Duration::ZERO).unwrap().messages;
+    assert_eq!(read[0].payload(), Some(&b"rule"[..]));
+
+    // A handover lists the members, reads a message again, and stores a token under an unused queue id.
+    let queue = topics.queue_ids(&real.topic).unwrap()[0];
+    assert_eq!(topics.members(&real.group, queue).unwrap().len(), 1);
+    assert_eq!(topics.read(queue, Position::ZERO).unwrap().messages.len(), 5);
+    let slot = QueueId::on_broker(queue.topic(), queue.broker().unwrap(), 1 << 20);
+    assert_eq!(topics.committed(&real.group, &[slot]).map(|it| it.len()).unwrap(), 1);
+    let token = Watermark::new(7).unwrap();
+    topics.commit(&real.group, &[(slot, token)]).unwrap();
+    assert_eq!(topics.committed(&real.group, &[slot]).unwrap(), [Some(token)]);
+    stop_healthy(&real, member);
 }

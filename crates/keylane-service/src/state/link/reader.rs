@@ -43,7 +43,7 @@ pub(crate) fn validate(
         ),
         "rocketmq" => (
             format!(" on one broker (mqadmin updateTopic -b BROKER -t {topic} -r 1 -w 1)"),
-            ", and allow PUB and SUB on it and SUB on the group TOOLS_CONSUMER",
+            ", and allow PUB, SUB and GET on it and SUB on the group TOOLS_CONSUMER",
         ),
         _ => (String::new(), ""),
     };
