@@ -80,7 +80,7 @@ impl Shard {
         self.take_ruled();
     }
 
-    fn take_ruled(&mut self) {
+    pub(super) fn take_ruled(&mut self) {
         let Self { tenants: Some(queues), lanes, .. } = self else { return };
         while let Some(held) = queues.pop_ruled(|held| lanes.is_ruled(held)) {
             lanes.park_anywhere(held);

@@ -65,7 +65,8 @@ impl Shard {
 
     /// Fills the call of a consumer with tenants.
     pub(super) fn fill_with_tenants(&mut self, fill: &mut Fill<'_>) {
-        if self.prefers_bypass() {
+        let prefers_bypass = self.prefers_bypass();
+        if prefers_bypass {
             self.fill_by_bypass(fill);
             if fill.call.is_empty() {
                 self.fill_by_tenant(fill);
@@ -73,11 +74,17 @@ impl Shard {
             if !fill.call.is_empty() {
                 return;
             }
-        } else if self.serves_in_arrival_order() {
-            return self.fill_in_arrival_order(fill);
         }
-        self.sort_by_tenant(fill.now);
-        self.fill_by_tenant(fill);
+        if self.serves_in_arrival_order() && !prefers_bypass {
+            self.fill_in_arrival_order(fill);
+        } else {
+            self.sort_by_tenant(fill.now);
+            self.fill_by_tenant(fill);
+        }
+        if fill.call.is_empty() {
+            // The shard is about to wait, and rules have not seen what was sorted just now.
+            self.take_ruled();
+        }
     }
 
     fn fill_by_bypass(&mut self, fill: &mut Fill<'_>) {
