@@ -20,7 +20,7 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("finish_unstarted_batch", 152),
     ("forget_discarded_keys", 442),
     ("frontier_passes_unroutable", 220),
-    ("list_mixed_key_by_tenant", 1_108),
+    ("list_mixed_key_by_tenant", 1_503),
     ("postponed_keys_go_first", 206),
     ("repeat_slow_outputs", 265),
     ("skip_unknown_tenant", 740),
@@ -30,7 +30,7 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("ticket_without_permit", 114),
     ("timeout_without_wake", 747),
     ("trust_expired_lock", 351),
-    ("turnstile_stays_closed", 10_815),
+    ("turnstile_stays_closed", 4_216),
 ];
 
 pub(super) fn run(depth: Depth) -> Ended<Done> {
