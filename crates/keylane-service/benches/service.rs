@@ -5,7 +5,7 @@
 //!
 //! `batches`: the mean batch of `run_batches` behind a pool of eight connections.
 //!
-//! `state`: what a state topic on `KEYLANE_KAFKA` or `KEYLANE_ROCKETMQ` costs, with the broker's feature.
+//! `state`: what a state topic costs on `KEYLANE_KAFKA` or `KEYLANE_ROCKETMQ`, with that feature.
 //!
 //! `routing`: throughput with `key_field`, as a share of that with the message's key. The field comes
 //! first in 1 kB. One handler decodes the JSON; the other does nothing, which is the worst case.
