@@ -65,7 +65,12 @@ fn a_quiet_tenant_passes_a_flood_whose_short_calls_start_to_hang() {
     rig.produce_all(q(0), keys("quiet", 1).chain(keys("flood", FLOOD)).chain(keys("quiet", 1)));
     let (runtime, release) = (tokio::runtime::Runtime::new().unwrap(), latch.clone());
     let _entered = runtime.enter();
+    let quiet = Latch::new();
+    let served = quiet.clone();
     let listener = listen::async_each(move |message: Message, _| {
+        if message.offset().get() > FLOOD {
+            served.open();
+        }
         let hangs = (SHORT..=FLOOD).contains(&message.offset().get());
         let release = release.clone();
         async move {
@@ -77,7 +82,7 @@ fn a_quiet_tenant_passes_a_flood_whose_short_calls_start_to_hang() {
         }
     });
     let consumer = builder.start(listener.open_max(256)).unwrap();
-    eventually("the quiet tenant", || consumer.metrics().succeeded == SHORT + 1);
+    eventually("the quiet tenant", || quiet.is_open());
     latch.open();
     rig.wait_for_commit(q(0), FLOOD + 2);
     consumer.stop(PATIENCE).unwrap();
