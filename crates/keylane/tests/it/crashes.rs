@@ -11,6 +11,7 @@ use crate::support::*;
 
 mod on_log;
 mod processes;
+mod slow_commits;
 
 fn on() -> CrashIsolation {
     CrashIsolation::default()
@@ -38,7 +39,10 @@ fn stored(script: &Script) -> String {
 
 /// The stored metadata, or the mark in its runs of length zero.
 fn metadata(script: &Script) -> String {
-    let stored = stored(script);
+    mark_in(stored(script))
+}
+
+fn mark_in(stored: String) -> String {
     let Some(sealed) = stored.strip_prefix("keylane1:") else { return stored };
     let bytes = URL_SAFE_NO_PAD.decode(sealed).unwrap();
     let numbers: Vec<_> = bytes[4..].split_inclusive(|byte| *byte < 0x80).skip(1).collect();

@@ -74,7 +74,7 @@ pub(super) enum Stage {
     /// Running, perhaps with others.
     Called,
     Suspect,
-    /// A suspect that is running again. It was started alone, and others may have followed.
+    /// A suspect that is running again. It was started alone, unless the pause was used up.
     Alone,
     Accused,
     /// Running alone.

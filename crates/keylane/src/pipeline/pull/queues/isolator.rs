@@ -15,6 +15,12 @@ use crate::pipeline::pull::turn::Turn;
 /// The most recorded calls of the consumer, and of one queue. A crash makes them all suspects.
 const CALLS_MAX: (usize, usize) = (128, 64);
 
+/// The most suspects that start together once the pause is used up. A crash accuses them all, and the
+/// next process must have time for their trials.
+const UNPAUSED_MAX: usize = 4;
+/// For how long such a suspect counts. Its call may hang, and the next suspect's key is waiting.
+const UNPAUSED_TURN: Duration = Duration::from_millis(250);
+
 /// The bounds of the wait for a change that wakes nobody.
 const POLL: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
 
@@ -240,7 +246,7 @@ impl Isolator {
     }
 
     /// Returns the most urgent candidate, and its share of the pause. Those for which no pause is left
-    /// run together with the other messages.
+    /// run together with the other messages, a few at a time.
     fn choose(
         &self,
         queues: &mut Queues,
@@ -266,8 +272,13 @@ impl Isolator {
             if self.pause.is_on() {
                 return None; // A pause would withdraw its pass.
             }
+            let starting =
+                evidence_of(queues, slots).map(|it| it.starting_suspects(UNPAUSED_TURN, turn.now));
+            if starting.sum::<usize>() >= UNPAUSED_MAX {
+                return None; // Recorded calls are polled, so another round follows.
+            }
             // Terminates because a recorded message is no candidate.
-            queues.all[slot].evidence_mut()?.record_call(offset);
+            queues.all[slot].evidence_mut()?.record_call(offset, circumstances.witness, turn.now);
         }
     }
 }

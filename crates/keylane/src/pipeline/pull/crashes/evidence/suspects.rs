@@ -116,19 +116,13 @@ impl Evidence {
         witness: Witness,
         now: Instant,
     ) {
-        let has_room = self.mark.has_room_for_fingerprint();
         let Some(entry) = self.mark.entries.get_mut(&offset) else { return };
         debug_assert!(self.alone.is_none() && self.mark.state == State::Open);
-        entry.is_vouched |= witness == Witness::Succeeded;
-        if entry.stage == Stage::Suspect && has_room {
-            entry.stage = Stage::Alone;
-            let delay = now.saturating_duration_since(self.since).as_millis();
-            self.mark.delay_ms = u32::try_from(delay).unwrap_or(u32::MAX);
-        } else if need == Need::Trial {
+        if need == Need::Trial {
             entry.stage = Stage::Trial;
         }
         self.alone = Some(offset);
-        self.record_call(offset);
+        self.record_call(offset, witness, now);
     }
 
     /// For how long the message whose turn it is has had its pass. `None`: its call has ended.
@@ -146,15 +140,28 @@ impl Evidence {
         }
     }
 
-    /// Lets a message run together with the others, because no pause is left for it.
-    pub(crate) fn record_call(&mut self, offset: u64) {
-        if let Some(entry) =
-            self.mark.entries.get_mut(&offset).filter(|it| it.stage == Stage::Suspect)
-        {
-            entry.stage = Stage::Called;
+    /// Records the call of a candidate, with or without a pause. A crash during it accuses a suspect.
+    pub(crate) fn record_call(&mut self, offset: u64, witness: Witness, now: Instant) {
+        let has_room = self.mark.has_room_for_fingerprint();
+        if let Some(entry) = self.mark.entries.get_mut(&offset) {
+            entry.is_vouched |= witness == Witness::Succeeded;
+            if entry.stage == Stage::Suspect && has_room {
+                entry.stage = Stage::Alone;
+                let delay = now.saturating_duration_since(self.since).as_millis();
+                self.mark.delay_ms = u32::try_from(delay).unwrap_or(u32::MAX);
+            } else if entry.stage == Stage::Suspect {
+                entry.stage = Stage::Called;
+            }
         }
         self.calls.insert(offset, None);
         self.is_dirty = true;
+    }
+
+    /// The number of suspects whose call is recorded, and has not yet had its pass for `age`.
+    pub(crate) fn starting_suspects(&self, age: Duration, now: Instant) -> usize {
+        let running = self.mark.entries.iter().filter(|(_, entry)| entry.stage == Stage::Alone);
+        let passes = running.filter_map(|(offset, _)| self.calls.get(offset));
+        passes.filter(|granted_at| granted_at.is_none_or(|at| now < at + age)).count()
     }
 
     /// Returns whether a message is running that was running in an earlier crash.
