@@ -187,7 +187,8 @@ fn a_thousand_partitions_and_a_hundred_thousand_blocked_keys_stay_usable() {
         assert_ne!(browser.eval("text('#blocked td.key')"), first);
     }
     browser.fill("#partitions input", "/999");
-    browser.until("$$('#partitions td.name').map((it) => it.innerText).join() == 'hooks/999'");
+    let names = "$$('#partitions td.name:first-child').map((it) => it.innerText)";
+    browser.until(&format!("{names}.join() == 'hooks/999'"));
 
     open_actions(browser, "unknown-99999");
     browser.press("Escape");
