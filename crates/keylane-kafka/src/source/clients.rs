@@ -20,6 +20,10 @@ use crate::token::Tokens;
 const LEAVE_MAX: Duration = Duration::from_secs(5);
 /// How often a replacement is checked: the end of a close raises no signal.
 pub(super) const CHECK_EVERY: Duration = Duration::from_millis(50);
+/// An instance id that is in use for more sessions than this belongs to a running member. A dead
+/// holder can last several: each new coordinator restarts its session, and the restart of a broker
+/// moves the coordinator twice.
+const IN_USE_SESSIONS_MAX: u32 = 4;
 
 const NO_KIP_848: &str = "the broker does not support group.protocol=consumer (KIP-848), which \
     needs Kafka 4.0 or later with that protocol enabled; use group.protocol=classic with \
@@ -110,7 +114,7 @@ impl KafkaSource {
             // The holder may be this member's previous process or client.
             Code::INSTANCE_IN_USE => {
                 if self.replacement.on_instance_in_use(was_member, now)
-                    > self.options.session / 2 * 3
+                    > self.options.session.saturating_mul(IN_USE_SESSIONS_MAX)
                 {
                     return twin();
                 }

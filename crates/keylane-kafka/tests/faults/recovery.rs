@@ -341,6 +341,27 @@ fn a_static_member_waits_for_the_session_of_its_killed_process() {
     _ = killed.consumer.stop(Duration::from_millis(100));
 }
 
+/// Each new coordinator gives the killed process a whole session again.
+#[test]
+fn a_static_member_waits_for_its_previous_session_across_a_coordinator_move() {
+    let Some(_cluster) = cluster::reserve() else { return };
+    let stage = Stage::new();
+    let killed = stage.start(StaticKip848);
+    produce(&stage.queues, 1, "before");
+    stage.await_commits(1);
+    killed.proxy.inject(Target::Cluster, Fault::Drop);
+    let killed_at = Instant::now();
+    let restarted = stage.start(StaticKip848);
+    for moves in 1..=3 {
+        sleep((killed_at + SESSION / 2 * moves).saturating_duration_since(Instant::now()));
+        CLUSTER.move_leader(OFFSETS_TOPIC, 0);
+    }
+    produce(&stage.queues, 1, "after");
+    restarted.wait("it takes over", |it| it.count("after") == 3);
+    restarted.consumer.stop(STOP).unwrap();
+    _ = killed.consumer.stop(Duration::from_millis(100));
+}
+
 #[test]
 fn a_kip_848_member_that_is_cut_off_stops_within_the_brokers_session() {
     let Some(_cluster) = cluster::share() else { return };
