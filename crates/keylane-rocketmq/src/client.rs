@@ -21,6 +21,7 @@ use crate::{Access, Error};
 mod calls;
 mod denials;
 mod link;
+mod pool;
 mod route;
 mod send;
 mod stream;
@@ -33,6 +34,7 @@ pub(crate) use calls::Reply;
 use denials::{Asked, Denials};
 use link::{Alive, Link};
 pub(crate) use link::{Listen, Responder};
+use pool::Pool;
 pub use route::Route;
 pub(crate) use send::PRODUCER_GROUP;
 pub use send::{Durability, Receipt, Sent};
@@ -61,12 +63,28 @@ pub struct Client(Arc<Inner>);
 pub(crate) struct WeakClient(Weak<Inner>);
 
 impl WeakClient {
-    pub(crate) fn call(&self, address: &str, request: Request, timeout: Duration, reply: Reply) {
+    pub(crate) fn call_on(
+        &self,
+        connection: Connection,
+        address: &str,
+        request: Request,
+        timeout: Duration,
+        reply: Reply,
+    ) {
         // A dropped reply reports that the client is closed.
         if let Some(inner) = self.0.upgrade() {
-            Client(inner).call(address, request, timeout, reply);
+            Client(inner).call_on(connection, address, request, timeout, reply);
         }
     }
+}
+
+/// Which connection to an address carries a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Connection {
+    /// The one on which a member is registered.
+    Shared,
+    /// One that carries nothing else until the response has arrived: see [`pool`].
+    Exclusive,
 }
 
 struct Inner {
@@ -80,6 +98,7 @@ struct Inner {
     listen: Arc<dyn Listen>,
     /// `None` once closed.
     links: Mutex<Option<HashMap<String, Arc<Link>>>>,
+    pool: Pool,
     /// By topic, with the time of the last refresh.
     routes: Mutex<HashMap<String, (Instant, Arc<Route>)>>,
     alive: Mutex<Option<Alive>>,
@@ -141,6 +160,7 @@ impl Client {
             denials: Arc::default(),
             listen,
             links: Mutex::new(Some(HashMap::new())),
+            pool: Pool::default(),
             routes: Mutex::new(HashMap::new()),
             alive: Mutex::new(Some(alive)),
             threads,
@@ -149,17 +169,42 @@ impl Client {
 
     /// Sends a request to an address; `reply` runs on a thread of its connection. Does not wait.
     pub(crate) fn call(&self, address: &str, request: Request, timeout: Duration, reply: Reply) {
+        self.call_on(Connection::Shared, address, request, timeout, reply);
+    }
+
+    fn call_on(
+        &self,
+        connection: Connection,
+        address: &str,
+        request: Request,
+        timeout: Duration,
+        reply: Reply,
+    ) {
         let asked = Asked::new(address, &request);
         if let Some(error) = self.0.denials.known(&asked, Instant::now()) {
             return reply.give(Err(error));
         }
         let denials = Arc::clone(&self.0.denials);
         let look = move |answer| denials.look(asked, answer, Instant::now());
-        let reply = Reply::new(move |answer| reply.give(answer.and_then(look)));
-        match self.link(address) {
-            Ok(link) => link.call(self.0.access.sign(request), timeout, reply),
-            Err(error) => reply.give(Err(error)),
-        }
+        let link = match connection {
+            Connection::Shared => self.link(address).map(|link| (link, None)),
+            Connection::Exclusive => {
+                // Servers close idle connections, which says nothing about the membership.
+                let open = || self.open_link(address, Arc::new(Deaf));
+                let reserved = self.0.pool.reserve(address, open);
+                reserved.map(|(link, reservation)| (link, Some(reservation)))
+            }
+        };
+        let (link, reservation) = match link {
+            Ok(found) => found,
+            Err(error) => return reply.give(Err(error)),
+        };
+        let reply = Reply::new(move |answer| {
+            // First, so that the request that follows from this response can reuse the link.
+            drop(reservation);
+            reply.give(answer.and_then(look));
+        });
+        link.call(self.0.access.sign(request), timeout, reply);
     }
 
     pub(crate) fn downgrade(&self) -> WeakClient {
@@ -247,14 +292,16 @@ impl Client {
         if let Some(link) = links.get(address) {
             return Ok(Arc::clone(link));
         }
+        let link = Arc::new(self.open_link(address, Arc::clone(&self.0.listen))?);
+        links.insert(address.to_owned(), Arc::clone(&link));
+        Ok(link)
+    }
+
+    fn open_link(&self, address: &str, listen: Arc<dyn Listen>) -> Result<Link, Error> {
         let alive = self.0.alive.lock().clone().ok_or_else(Error::closed)?;
         // Half of a call's time: the other half is for the answer.
         let connect_timeout = self.0.timeout / 2;
-        let (security, listen) = (self.0.security.clone(), Arc::clone(&self.0.listen));
-        let link = Link::new(address, connect_timeout, security, listen, alive)?;
-        let link = Arc::new(link);
-        links.insert(address.to_owned(), Arc::clone(&link));
-        Ok(link)
+        Link::new(address, connect_timeout, self.0.security.clone(), listen, alive)
     }
 
     /// Ends all connections, and waits until their threads have ended or `deadline` has come.
@@ -262,6 +309,8 @@ impl Client {
     pub(crate) fn close(&self, deadline: Instant) -> Result<(), Error> {
         *self.0.links.lock() = None;
         *self.0.alive.lock() = None;
+        // Only now, because no further link can be opened.
+        self.0.pool.clear();
         match self.0.threads.recv_deadline(deadline) {
             Err(crossbeam_channel::RecvTimeoutError::Timeout) => {
                 Err(Error::timeout("close: a thread is still connecting or writing; it ends later"))

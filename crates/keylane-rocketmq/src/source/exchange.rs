@@ -8,6 +8,9 @@
 //! - With a filter, the pull is inline. Before its messages are delivered, a registered pull at the
 //!   end of the queue verifies access.
 //! - Brokers ignore an inline SQL filter that does not compile, so it is checked first.
+//!
+//! A proxy discards responses behind a large one. There, a pull of a backlog has a connection to
+//! itself, and a long poll on the shared connection requests only a few bytes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,7 +24,7 @@ use super::incoming::Incoming;
 use super::pull::{Found, Gaps, Pulled, Reading, reset_to};
 use super::queue::PullPlan;
 use crate::Error;
-use crate::client::{Reply, WeakClient};
+use crate::client::{Connection, Reply, WeakClient};
 use crate::wire::Frame;
 use crate::wire::body::SubscriptionData;
 use crate::wire::code::answer;
@@ -30,6 +33,8 @@ use crate::wire::request::{self, Request};
 
 /// Brokers expire long polls at this interval, so one may last this much longer than requested.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
+/// What a long poll requests from a proxy. It gets at least one message, and the rest is a backlog.
+const PROXY_POLL_BYTES: usize = 2_048;
 /// The remark of a broker without `enablePropertyFilter`.
 const SQL_DISABLED: &str = "does not support consumer to filter";
 
@@ -42,13 +47,21 @@ impl Member {
             Err(error) => return drop(self.outbox.send(outcome(queue, plan, now, Err(error)))),
         };
         let messages_max = if plan.is_check { 1 } else { self.config.pull_messages };
+        let bytes_max = self.limits.bytes.clamp(1, self.config.pull_bytes);
+        let (connection, bytes_requested) = match self.group.is_proxy(&address) {
+            true if plan.fetches => (Connection::Exclusive, bytes_max),
+            true => (Connection::Shared, bytes_max.min(PROXY_POLL_BYTES)),
+            false => (Connection::Shared, bytes_max),
+        };
         let exchange = Arc::new(Exchange {
             client: self.client.downgrade(),
             outbox: self.outbox.clone(),
             begins: self.begins.clone(),
             group: self.config.group.clone(),
             messages_max: self.limits.messages.clamp(1, messages_max),
-            bytes_max: self.limits.bytes.clamp(1, self.config.pull_bytes),
+            bytes_max,
+            bytes_requested,
+            connection,
             hold: if plan.hold { self.config.hold } else { Duration::ZERO },
             timeout: self.config.call_timeout,
             sent: now,
@@ -68,6 +81,9 @@ impl Member {
             exchange.check_filter();
         } else if reading.is_filtered() || plan.gaps != Gaps::AskAgain || self.mismatch.is_some() {
             exchange.pull_inline();
+        } else if connection == Connection::Exclusive {
+            // A load balancer may choose a proxy that does not know the registered filter yet.
+            exchange.pull_inline();
         } else {
             exchange.pull_registered();
         }
@@ -85,7 +101,11 @@ struct Exchange {
     queue: QueueId,
     plan: PullPlan,
     messages_max: usize,
+    /// Limits what is decompressed at a time.
     bytes_max: usize,
+    bytes_requested: usize,
+    /// Carries the inline pull.
+    connection: Connection,
     hold: Duration,
     timeout: Duration,
     sent: Instant,
@@ -126,7 +146,7 @@ impl Exchange {
             result => this.finish(result),
         });
         let pull = request::Pull { inline: Some(&self.subscription), ..self.pull() };
-        self.call(request::pull(pull), self.hold, reply);
+        self.call_on(self.connection, request::pull(pull), self.hold, reply);
     }
 
     fn verify_access(self: &Arc<Self>, found: Found) {
@@ -152,15 +172,19 @@ impl Exchange {
             queue: self.queue,
             from: self.plan.from,
             messages_max: self.messages_max,
-            bytes_max: self.bytes_max,
+            bytes_max: self.bytes_requested,
             hold_ms: u64::try_from(self.hold.as_millis()).unwrap_or(u64::MAX),
             inline: None,
         }
     }
 
     fn call(&self, request: Request, hold: Duration, reply: Reply) {
+        self.call_on(Connection::Shared, request, hold, reply);
+    }
+
+    fn call_on(&self, connection: Connection, request: Request, hold: Duration, reply: Reply) {
         let held = if hold.is_zero() { hold } else { hold + EXPIRY_INTERVAL };
-        self.client.call(&self.address, request, held + self.timeout, reply);
+        self.client.call_on(connection, &self.address, request, held + self.timeout, reply);
     }
 
     /// Continues with `next`, unless the request fails or is denied.

@@ -324,6 +324,20 @@ fn a_message_that_arrives_ends_the_brokers_hold() {
     assert!(member.close().1.is_ok());
 }
 
+/// A proxy discards the responses that follow a large one on the same connection.
+#[test]
+fn no_pull_of_a_backlog_times_out() {
+    let Some(real) = real("no_pull_of_a_backlog_times_out", 8) else { return };
+    let batch: Vec<_> = (0..500).map(|_| Outgoing::new("x".repeat(1_000))).collect();
+    for index in 0..24 {
+        real.send(real.queue(index % 8), &batch);
+    }
+    let config = real.config().call_timeout(Duration::from_secs(20));
+    let mut member = Member::reading(config, real.route.readable());
+    member.read(12_000);
+    member.none("failed pull", |event| matches!(event, SourceEvent::QueueError { .. }));
+}
+
 #[test]
 fn members_share_and_take_over_with_locks() {
     let Some(real) = real("members_share_and_take_over_with_locks", 4) else { return };
