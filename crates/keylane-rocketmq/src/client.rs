@@ -1,8 +1,8 @@
 //! A client of name servers and brokers: calls that do not wait, for the source, and calls that
 //! do, for everybody else.
 //!
-//! One connection an address, shared by all calls; answers come in any order. No global state: a
-//! client's connections and threads end with it.
+//! Calls to an address share one connection, except those in [`pool`]; answers come in any order.
+//! No global state: a client's connections and threads end with it.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -98,7 +98,7 @@ struct Inner {
     listen: Arc<dyn Listen>,
     /// `None` once closed.
     links: Mutex<Option<HashMap<String, Arc<Link>>>>,
-    pool: Pool,
+    pool: Mutex<Pool<Link>>,
     /// By topic, with the time of the last refresh.
     routes: Mutex<HashMap<String, (Instant, Arc<Route>)>>,
     alive: Mutex<Option<Alive>>,
@@ -160,7 +160,7 @@ impl Client {
             denials: Arc::default(),
             listen,
             links: Mutex::new(Some(HashMap::new())),
-            pool: Pool::default(),
+            pool: Mutex::new(Pool::new()),
             routes: Mutex::new(HashMap::new()),
             alive: Mutex::new(Some(alive)),
             threads,
@@ -191,7 +191,7 @@ impl Client {
             Connection::Exclusive => {
                 // Servers close idle connections, which says nothing about the membership.
                 let open = || self.open_link(address, Arc::new(Deaf));
-                let reserved = self.0.pool.reserve(address, open);
+                let reserved = self.0.pool.lock().reserve(address, Instant::now(), open);
                 reserved.map(|(link, reservation)| (link, Some(reservation)))
             }
         };
@@ -205,6 +205,11 @@ impl Client {
             reply.give(answer.and_then(look));
         });
         link.call(self.0.access.sign(request), timeout, reply);
+    }
+
+    /// How many requests to this address have a connection to themselves.
+    pub(crate) fn exclusive_requests(&self, address: &str) -> usize {
+        self.0.pool.lock().reserved(address)
     }
 
     pub(crate) fn downgrade(&self) -> WeakClient {
@@ -310,7 +315,7 @@ impl Client {
         *self.0.links.lock() = None;
         *self.0.alive.lock() = None;
         // Only now, because no further link can be opened.
-        self.0.pool.clear();
+        self.0.pool.lock().clear();
         match self.0.threads.recv_deadline(deadline) {
             Err(crossbeam_channel::RecvTimeoutError::Timeout) => {
                 Err(Error::timeout("close: a thread is still connecting or writing; it ends later"))

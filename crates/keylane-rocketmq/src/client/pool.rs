@@ -5,58 +5,90 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-
-use super::link::Link;
 use crate::Error;
 
+/// A link is not reused after this long, because a NAT gateway may have dropped it silently.
+const IDLE_MAX: Duration = Duration::from_secs(30);
+
 /// Grows to the number of concurrent requests, which the callers limit.
-#[derive(Default)]
-pub(super) struct Pool {
+pub(super) struct Pool<L> {
     /// By address. The pool also owns the links in use, so that `clear` ends their requests.
-    slots: Mutex<HashMap<String, Vec<Slot>>>,
+    slots: HashMap<String, Vec<Slot<L>>>,
 }
 
-struct Slot {
-    link: Arc<Link>,
+struct Slot<L> {
+    link: Arc<L>,
     reservation: Reservation,
+    reserved_at: Instant,
 }
 
 /// Keeps other requests off a link until it is dropped.
-#[derive(Clone, Default)]
 pub(super) struct Reservation(Arc<()>);
 
-impl Slot {
+impl<L> Slot<L> {
     fn is_free(&self) -> bool {
         Arc::strong_count(&self.reservation.0) == 1
     }
 
-    fn reserve(&self) -> (Arc<Link>, Reservation) {
+    fn reserve(&mut self, now: Instant) -> (Arc<L>, Reservation) {
         debug_assert!(self.is_free());
-        (Arc::clone(&self.link), self.reservation.clone())
+        self.reserved_at = now;
+        (Arc::clone(&self.link), Reservation(Arc::clone(&self.reservation.0)))
     }
 }
 
-impl Pool {
+impl<L> Pool<L> {
+    pub(super) fn new() -> Self {
+        Self { slots: HashMap::new() }
+    }
+
+    /// How many links to this address are reserved.
+    pub(super) fn reserved(&self, address: &str) -> usize {
+        self.slots.get(address).into_iter().flatten().filter(|slot| !slot.is_free()).count()
+    }
+
     /// Reserves a free link to this address, or a new one from `open`.
     pub(super) fn reserve(
-        &self,
+        &mut self,
         address: &str,
-        open: impl FnOnce() -> Result<Link, Error>,
-    ) -> Result<(Arc<Link>, Reservation), Error> {
-        let mut slots = self.slots.lock();
-        let slots = slots.entry(address.to_owned()).or_default();
-        if let Some(slot) = slots.iter().find(|slot| slot.is_free()) {
-            return Ok(slot.reserve());
+        now: Instant,
+        open: impl FnOnce() -> Result<L, Error>,
+    ) -> Result<(Arc<L>, Reservation), Error> {
+        self.slots.retain(|_, slots| {
+            slots.retain(|slot| !slot.is_free() || now < slot.reserved_at + IDLE_MAX);
+            !slots.is_empty()
+        });
+        let slots = self.slots.entry(address.to_owned()).or_default();
+        if let Some(slot) = slots.iter_mut().find(|slot| slot.is_free()) {
+            return Ok(slot.reserve(now));
         }
-        let slot = Slot { link: Arc::new(open()?), reservation: Reservation::default() };
-        let reserved = slot.reserve();
+        let (link, reservation) = (Arc::new(open()?), Reservation(Arc::default()));
+        let mut slot = Slot { link, reservation, reserved_at: now };
+        let reserved = slot.reserve(now);
         slots.push(slot);
         Ok(reserved)
     }
 
-    pub(super) fn clear(&self) {
-        self.slots.lock().clear();
+    pub(super) fn clear(&mut self) {
+        self.slots.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_free_and_recently_used_link_is_reused() {
+        let (mut pool, start) = (Pool::new(), Instant::now());
+        let mut reserve = |after, new| pool.reserve("a", start + after, || Ok(new)).unwrap();
+        let _held = reserve(Duration::ZERO, 1);
+        assert_eq!(*reserve(Duration::ZERO, 2).0, 2);
+        assert_eq!(*reserve(IDLE_MAX / 2, 3).0, 2);
+        assert_eq!(*reserve(IDLE_MAX, 4).0, 2);
+        assert_eq!(*reserve(IDLE_MAX * 2, 5).0, 5);
+        assert_eq!((pool.reserved("a"), pool.reserved("b")), (1, 0));
     }
 }

@@ -35,6 +35,8 @@ use crate::wire::request::{self, Request};
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 /// What a long poll requests from a proxy. It gets at least one message, and the rest is a backlog.
 const PROXY_POLL_BYTES: usize = 2_048;
+/// While this many connections to a proxy are reserved, checks use the shared one.
+const PROXY_CHECKS_MAX: usize = 64;
 /// The remark of a broker without `enablePropertyFilter`.
 const SQL_DISABLED: &str = "does not support consumer to filter";
 
@@ -48,8 +50,17 @@ impl Member {
         };
         let messages_max = if plan.is_check { 1 } else { self.config.pull_messages };
         let bytes_max = self.limits.bytes.clamp(1, self.config.pull_bytes);
-        let (connection, bytes_requested) = match self.group.is_proxy(&address) {
-            true if plan.fetches => (Connection::Exclusive, bytes_max),
+        let is_proxy = self.group.is_proxy(&address);
+        // A proxy makes every pull inline, so a registered one would verify nothing.
+        let plan = PullPlan { verifies_access: plan.verifies_access && !is_proxy, ..plan };
+        // Such a check returns a whole message.
+        let checks_backlog = || {
+            plan.is_check
+                && self.queues.get(&queue).is_some_and(|known| known.has_backlog())
+                && self.client.exclusive_requests(&address) < PROXY_CHECKS_MAX
+        };
+        let (connection, bytes_requested) = match is_proxy {
+            true if plan.fetches || checks_backlog() => (Connection::Exclusive, bytes_max),
             true => (Connection::Shared, bytes_max.min(PROXY_POLL_BYTES)),
             false => (Connection::Shared, bytes_max),
         };

@@ -22,6 +22,8 @@ use crate::broker::frame::Frame;
 use crate::engine::until;
 use crate::member::{Member, at, commit};
 
+mod backlog;
+
 const PROXY: &str = "KEYLANE_ROCKETMQ_PROXY";
 pub(crate) const KEYS: &str = "KEYLANE_ROCKETMQ_KEYS";
 #[cfg(feature = "tls")]
@@ -322,20 +324,6 @@ fn a_message_that_arrives_ends_the_brokers_hold() {
         assert_eq!(member.read(1)[&queue], numbers(number..number + 1));
     }
     assert!(member.close().1.is_ok());
-}
-
-/// A proxy discards the responses that follow a large one on the same connection.
-#[test]
-fn no_pull_of_a_backlog_times_out() {
-    let Some(real) = real("no_pull_of_a_backlog_times_out", 8) else { return };
-    let batch: Vec<_> = (0..500).map(|_| Outgoing::new("x".repeat(1_000))).collect();
-    for index in 0..24 {
-        real.send(real.queue(index % 8), &batch);
-    }
-    let config = real.config().call_timeout(Duration::from_secs(20));
-    let mut member = Member::reading(config, real.route.readable());
-    member.read(12_000);
-    member.none("failed pull", |event| matches!(event, SourceEvent::QueueError { .. }));
 }
 
 #[test]

@@ -1,0 +1,46 @@
+//! A proxy discards the responses that follow a large one on the same connection.
+
+use std::time::{Duration, Instant};
+
+use keylane_rocketmq::Outgoing;
+use keylane_source::{Source, SourceEvent};
+
+use super::real;
+use crate::member::{Member, commit};
+
+/// Long enough that only a discarded response times out.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+#[test]
+fn no_pull_of_a_backlog_times_out() {
+    let Some(real) = real("no_pull_of_a_backlog_times_out", 8) else { return };
+    let batch: Vec<_> = (0..500).map(|_| Outgoing::new("x".repeat(1_000))).collect();
+    for index in 0..24 {
+        real.send(real.queue(index % 8), &batch);
+    }
+    let mut member = Member::reading(real.config().call_timeout(TIMEOUT), real.route.readable());
+    member.read(12_000);
+    member.none("failed pull", |event| matches!(event, SourceEvent::QueueError { .. }));
+}
+
+/// Each check for an offset reset returns the paused queue's next message.
+#[test]
+fn no_commit_times_out_while_large_messages_are_paused() {
+    let test = "no_commit_times_out_while_large_messages_are_paused";
+    let Some(real) = real(test, 8) else { return };
+    let batch: Vec<_> = (0..4).map(|_| Outgoing::new("x".repeat(500_000))).collect();
+    for index in 0..16 {
+        real.send(real.queue(index % 8), &batch);
+    }
+    let queues = real.route.readable();
+    let mut member = Member::reading(real.config().call_timeout(TIMEOUT), queues);
+    for _ in queues {
+        let queue = member.fetch().queue;
+        member.source.pause(queue);
+    }
+    let start = Instant::now();
+    for tag in (1..).take_while(|_| start.elapsed() < Duration::from_secs(5)) {
+        member.source.commit(commit(real.queue(0), 0, tag));
+        member.commit_result().1.unwrap();
+    }
+}
