@@ -50,7 +50,7 @@ jobs:
       matrix:
         stages:
           - site,deploy,deny,advisories,semver
-          - readme,loom,instructions,memcheck
+          - planted,readme,loom,instructions,memcheck
           - kafka-tls,kafka-acls,kafka-expiry,kafka-restarts
           - kafka-faults,kafka-recovery,kafka-chaos
           - rocketmq-5.3-secure,rocketmq-5.3-proxy

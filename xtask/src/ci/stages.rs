@@ -75,8 +75,8 @@ const STAGES: &[Stage] = &[
     stage(Broker, "pages", "the commands of the tutorial and the guides", pages::run),
     stage(Broker, "prometheus", "dashboard and alerts", prometheus::run),
     stage(Background, "sim", "the simulator: the corpus, and fixed seeds", sim::run),
-    stage(Background, "planted faults", "each is found", planted::run),
     stage(Background, "publish", "the crates as they would be published", publish::run),
+    stage(Long, "planted faults", "each is found", planted::run),
     stage(Long, "readme", "the README's first command", load::readme),
     stage(Long, "instructions", "counts against the baseline", instructions::run),
     stage(Long, "loom", "models of what threads share", loom::run),
@@ -163,7 +163,7 @@ mod selection {
 
     #[test]
     fn flags_select_stages() {
-        assert_eq!(names(false, Some("planted"), None).unwrap(), ["planted faults", "publish"]);
+        assert_eq!(names(false, Some("sim"), None).unwrap(), ["sim", "publish"]);
         assert_eq!(names(false, None, Some("fuzz,tidy")).unwrap(), ["tidy", "fuzz"]);
         assert!(!names(true, None, None).unwrap().contains(&"kafka-shared"));
     }
