@@ -20,7 +20,11 @@ fn no_pull_of_a_backlog_times_out() {
     }
     let mut member = Member::reading(real.config().call_timeout(TIMEOUT), real.route.readable());
     member.read(12_000);
-    member.none("failed pull", |event| matches!(event, SourceEvent::QueueError { .. }));
+    // A first pull may also be refused and retried, if it overtakes the heartbeat to its broker.
+    member.none("timeout", |event| match event {
+        SourceEvent::QueueError { error, .. } => error.to_string().contains("no response within"),
+        _ => false,
+    });
 }
 
 /// Each check for an offset reset returns the paused queue's next message.
