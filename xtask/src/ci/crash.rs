@@ -18,7 +18,8 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
     upgrade.args(["--lib", "--test", "it", "--", "upgrade::", "formats::", "operator::"]);
     must_pass(upgrade)?;
     if depth == Depth::Deep {
-        let mut lives = cargo(&["test", "-p", "keylane-log", "--lib", "--"]);
+        // This profile is optimized, and keeps every assertion.
+        let mut lives = cargo(&["test", "--profile", "sim", "-p", "keylane-log", "--lib", "--"]);
         lives.args(["tests::model", "tests::repair"]);
         lives.env("KEYLANE_LOG_LIVES", LIVES).env("KEYLANE_LOG_REPAIRS", REPAIRS);
         must_pass(lives)?;
