@@ -21,12 +21,13 @@ use super::pull::{MasterId, reset_to};
 use super::queue::{History, Turn};
 use crate::Error;
 use crate::client::Client;
+use crate::wire::code::answer;
 use crate::wire::{Frame, message, reply, request};
 
 /// The major version since which brokers delete offsets with their topic.
 const DELETES_OFFSETS_SINCE: u32 = 5;
 /// A broker that has just recovered may be slow. The retries are shared by a batch.
-const RETRIES: u32 = 10;
+const RETRIES: u32 = 20;
 const BACKOFF: Duration = Duration::from_millis(250);
 
 /// A queue whose position is past its end.
@@ -73,7 +74,6 @@ impl Member {
             (cases.clone(), self.config.group.clone(), self.outbox.clone());
         let started = self.client.apart("rocketmq-range", move |client| {
             let mut retries = 0..RETRIES;
-            let is_transient = |error: &Error| error.is_timeout() || error.is_unreachable();
             for case in batch {
                 let mut result = case.examine(client, &group);
                 while result.as_ref().is_err_and(is_transient) && retries.next().is_some() {
@@ -103,6 +103,13 @@ impl Member {
             _ => {}
         }
     }
+}
+
+/// For its first second, a broker fails the request for its start time with a system error.
+fn is_transient(error: &Error) -> bool {
+    error.is_timeout()
+        || error.is_unreachable()
+        || matches!(error.code(), Some(answer::SYSTEM_ERROR | answer::SYSTEM_BUSY))
 }
 
 impl PastEnd {

@@ -81,6 +81,7 @@ pub(crate) fn permission(code: i32, topic: &str, group: &str) -> String {
 pub(crate) mod answer {
     pub(crate) const SUCCESS: i32 = 0;
     pub(crate) const SYSTEM_ERROR: i32 = 1;
+    pub(crate) const SYSTEM_BUSY: i32 = 2;
     pub(crate) const REQUEST_CODE_NOT_SUPPORTED: i32 = 3;
     pub(crate) const FLUSH_DISK_TIMEOUT: i32 = 10;
     pub(crate) const SLAVE_NOT_AVAILABLE: i32 = 11;

@@ -164,6 +164,15 @@ fn a_transient_error_causes_no_replay() {
 }
 
 #[test]
+fn a_broker_that_has_no_statistics_yet_causes_no_replay() {
+    let cluster = cluster(1);
+    rewrite(&cluster, 0, 1_000..1_500);
+    cluster.fault("a", 28, 2, What::Refuse(1));
+    cluster.fault("a", 28, 1, What::Refuse(2));
+    Run::on(cluster, 501, V5, 0, None).delivers(0..0, 500);
+}
+
+#[test]
 fn an_explicit_out_of_range_policy_wins() {
     Run::start(501, V5, 0, Some(OutOfRange::Earliest)).delivers(1_000..1_500, 500);
 }
