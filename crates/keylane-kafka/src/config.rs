@@ -201,6 +201,9 @@ impl KafkaSourceBuilder {
     ///
     /// - `log.connection.close` is `true`, so that a disconnect has a reason.
     ///
+    /// - `metadata.recovery.strategy` is `none`, because librdkafka's rebootstrap can deadlock a
+    ///   consumer. Unless you set it, the source returns to the bootstrap servers itself.
+    ///
     /// - `queued.max.messages.kbytes` is 16384. It limits prefetching across all partitions; the
     ///   source buffers as much again for paused ones.
     ///

@@ -243,6 +243,13 @@ impl Client {
         Reader::new(Arc::clone(&self.messages), headers)
     }
 
+    /// Adds bootstrap servers, unless they are there. The next metadata response removes them.
+    pub(crate) fn add_servers(&self, servers: &str) {
+        let Ok(servers) = CString::new(servers) else { return };
+        // SAFETY: the client is alive, and copies the list.
+        unsafe { sys::rd_kafka_brokers_add(self.rk(), servers.as_ptr()) };
+    }
+
     pub(crate) fn subscribe(&self, topics: &[String]) -> Result<(), Code> {
         let mut list = TopicPartitionList::with_capacity(topics.len());
         for topic in topics {

@@ -44,6 +44,7 @@ mod membership;
 mod outputs;
 mod queues;
 mod reach;
+mod rebootstrap;
 mod reconciliation;
 mod recreation;
 mod replacement;
@@ -175,7 +176,8 @@ impl KafkaSource {
         let (clients, now) = (Clients::new(config, tokens, Arc::clone(&signal)), Instant::now());
         let (client, reader) = clients.create(&options)?;
         let needs_stable = outputs.is_some() && !options.read_committed;
-        let stable = needs_stable.then(|| clients.create_with("isolation.level", "read_committed"));
+        let stable =
+            needs_stable.then(|| clients.create_with([("isolation.level", "read_committed")]));
         let stable = stable.transpose()?;
         let outgoing = match outputs {
             None => None,

@@ -101,6 +101,8 @@ impl Code {
     pub(crate) const MISSING: Self = Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR__PARTIAL as i32);
     pub(crate) const WRONG_STATE: Self = Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR__STATE as i32);
     pub(crate) const UNKNOWN: Self = Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN as i32);
+    pub(crate) const REBOOTSTRAP_REQUIRED: Self =
+        Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR_REBOOTSTRAP_REQUIRED as i32);
     pub(crate) const UNKNOWN_PARTITION: Self =
         Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR__UNKNOWN_PARTITION as i32);
     pub(crate) const UNKNOWN_TOPIC: Self =

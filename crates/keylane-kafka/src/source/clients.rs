@@ -8,6 +8,7 @@ use rdkafka::ClientConfig;
 
 use super::membership::{self, Membership};
 use super::queues::Phase;
+use super::rebootstrap::{Rebootstrap, Recovery};
 use super::replacement::{Action, Cause};
 use super::{KafkaSource, Topics};
 use crate::Error;
@@ -32,6 +33,7 @@ const NO_KIP_848: &str = "the broker does not support group.protocol=consumer (K
 /// Creates clients, and keeps a replaced one until it has left.
 pub(super) struct Clients {
     config: ClientConfig,
+    rebootstrap: Rebootstrap,
     tokens: Option<Tokens>,
     signal: Arc<Signal>,
     leaving: Option<(Client, Instant)>,
@@ -39,12 +41,19 @@ pub(super) struct Clients {
 
 impl Clients {
     pub(super) fn new(config: &ClientConfig, tokens: Option<Tokens>, signal: Arc<Signal>) -> Self {
-        Self { config: config.clone(), tokens, signal, leaving: None }
+        let rebootstrap = Rebootstrap::new(config);
+        Self { config: config.clone(), rebootstrap, tokens, signal, leaving: None }
     }
 
-    pub(super) fn create_with(&self, name: &str, value: &str) -> Result<Client, Error> {
-        let (signal, tokens) = (Arc::clone(&self.signal), self.tokens.clone());
-        Client::new(self.config.clone().set(name, value), signal, tokens)
+    pub(super) fn create_with<'a>(
+        &self,
+        properties: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) -> Result<Client, Error> {
+        let mut config = self.config.clone();
+        for (name, value) in properties {
+            config.set(name, value);
+        }
+        Client::new(&config, Arc::clone(&self.signal), self.tokens.clone())
     }
 
     pub(super) fn create(&self, options: &Options) -> Result<(Client, Reader), Error> {
@@ -53,7 +62,9 @@ impl Clients {
         let contexts = self.config.get("debug").filter(|debug| !debug.trim().is_empty());
         let contexts = contexts.into_iter().chain(["metadata"]);
         let contexts = contexts.chain(is_member.then_some(membership::DEBUG_CONTEXTS));
-        let client = self.create_with("debug", &contexts.collect::<Vec<_>>().join(","))?;
+        let contexts = contexts.collect::<Vec<_>>().join(",");
+        let properties = [Some(("debug", contexts.as_str())), self.rebootstrap.property()];
+        let client = self.create_with(properties.into_iter().flatten())?;
         let reader = client
             .reader(options.headers)
             .map_err(|error| Error::new(format!("start a thread beside librdkafka's: {error}")))?;
@@ -130,6 +141,18 @@ impl KafkaSource {
         self.replacement.on_failure(failure);
         self.signal.activity();
         None
+    }
+
+    pub(super) fn on_metadata_error(&mut self, code: Code) {
+        match self.clients.rebootstrap.after(code) {
+            None => {}
+            Some(Recovery::AddServers(servers)) => self.client.add_servers(servers),
+            Some(Recovery::ReplaceClient) => {
+                let text = "must reconnect: the cluster requires a new bootstrap";
+                self.replacement.on_failure(text.to_owned());
+                self.signal.activity();
+            }
+        }
     }
 
     fn cause_to_replace(&self) -> Option<Cause> {

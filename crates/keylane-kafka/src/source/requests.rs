@@ -178,7 +178,12 @@ impl KafkaSource {
             self.client.next_reply().or_else(|| self.stable.as_ref()?.next_reply())
         {
             match reply {
-                Reply::Topics(result) => self.on_topics(tag, result.map_err(text)),
+                Reply::Topics(result) => {
+                    if let Err(code) = result {
+                        self.on_metadata_error(code);
+                    }
+                    self.on_topics(tag, result.map_err(text));
+                }
                 Reply::Listing(result) => self.on_listing(tag, result.ok()),
                 Reply::Committed(result) => {
                     let result = result.map_err(|code| {

@@ -20,6 +20,7 @@ mod consumer;
 mod fixture;
 mod matrix;
 mod mock;
+mod rebootstrap;
 mod recovery;
 mod rejoin;
 mod topics;
