@@ -143,12 +143,12 @@ impl KafkaSource {
         None
     }
 
-    pub(super) fn on_metadata_error(&mut self, code: Code) {
-        match self.clients.rebootstrap.after(code) {
+    pub(super) fn rebootstrap_after(&mut self, error: Option<Code>, now: Instant) {
+        match self.clients.rebootstrap.after(error, now) {
             None => {}
             Some(Recovery::AddServers(servers)) => self.client.add_servers(servers),
             Some(Recovery::ReplaceClient) => {
-                let text = "must reconnect: the cluster requires a new bootstrap";
+                let text = "must reconnect: the known brokers provide no metadata";
                 self.replacement.on_failure(text.to_owned());
                 self.signal.activity();
             }

@@ -4,24 +4,31 @@
 //! opposite order to a failed validation of a leader epoch, which can deadlock the client (librdkafka
 //! issue 5476). Adding the bootstrap servers beside the known brokers removes none.
 
+use std::time::{Duration, Instant};
+
 use rdkafka::ClientConfig;
 
 use crate::native::Code;
 
 const STRATEGY: &str = "metadata.recovery.strategy";
+const TRIGGER: &str = "metadata.recovery.rebootstrap.trigger.ms";
+const TRIGGER_DEFAULT_MS: u64 = 300_000;
 
 /// Who returns a fetching client to the bootstrap servers.
 #[derive(Debug)]
 pub(super) struct Rebootstrap {
     /// `None` if it is left to librdkafka.
     servers: Option<String>,
+    /// For how long connected brokers may fail metadata requests.
+    trigger: Duration,
+    failing_since: Option<Instant>,
 }
 
 /// What the source has to do after a failed metadata request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Recovery<'a> {
     AddServers(&'a str),
-    /// The known brokers still respond, so the client would keep using them (KIP-1102).
+    /// A known broker is still connected, so the client would not try added servers.
     ReplaceClient,
 }
 
@@ -30,7 +37,10 @@ impl Rebootstrap {
         // Servers that are added later are not resolved to their canonical names.
         let needs_names = config.get("client.dns.lookup").is_some_and(|it| it != "use_all_dns_ips");
         let is_ours = config.get(STRATEGY).is_none() && !needs_names;
-        Self { servers: config.get("bootstrap.servers").filter(|_| is_ours).map(str::to_owned) }
+        let servers = config.get("bootstrap.servers").filter(|_| is_ours).map(str::to_owned);
+        let trigger_ms = config.get(TRIGGER).and_then(|ms| ms.parse().ok());
+        let trigger = Duration::from_millis(trigger_ms.unwrap_or(TRIGGER_DEFAULT_MS));
+        Self { servers, trigger, failing_since: None }
     }
 
     /// The property that turns librdkafka's rebootstrap off.
@@ -38,11 +48,18 @@ impl Rebootstrap {
         self.servers.is_some().then_some((STRATEGY, "none"))
     }
 
-    pub(super) fn after(&self, error: Code) -> Option<Recovery<'_>> {
-        self.servers.as_deref().map(|servers| match error {
-            Code::REBOOTSTRAP_REQUIRED => Recovery::ReplaceClient,
-            _ => Recovery::AddServers(servers),
-        })
+    /// Takes the result of a metadata request.
+    pub(super) fn after(&mut self, error: Option<Code>, now: Instant) -> Option<Recovery<'_>> {
+        let since = self.failing_since.take().unwrap_or(now);
+        let (servers, error) = self.servers.as_deref().zip(error)?;
+        // Without a connection, a new client would lose the partitions for nothing.
+        if error != Code::TRANSPORT {
+            if error == Code::REBOOTSTRAP_REQUIRED || now - since >= self.trigger {
+                return Some(Recovery::ReplaceClient);
+            }
+            self.failing_since = Some(since);
+        }
+        Some(Recovery::AddServers(servers))
     }
 }
 
@@ -56,13 +73,29 @@ mod tests {
 
     #[test]
     fn the_source_recovers_unless_a_property_needs_librdkafka() {
-        let ours = with("client.dns.lookup", "use_all_dns_ips");
+        let now = Instant::now();
+        let mut ours = with("client.dns.lookup", "use_all_dns_ips");
         assert_eq!(ours.property(), Some((STRATEGY, "none")));
-        assert_eq!(ours.after(Code::ALL_DOWN), Some(Recovery::AddServers("a:1")));
-        assert_eq!(ours.after(Code::REBOOTSTRAP_REQUIRED), Some(Recovery::ReplaceClient));
+        assert_eq!(ours.after(Some(Code::TRANSPORT), now), Some(Recovery::AddServers("a:1")));
+        assert_eq!(
+            ours.after(Some(Code::REBOOTSTRAP_REQUIRED), now),
+            Some(Recovery::ReplaceClient)
+        );
         let canonical = with("client.dns.lookup", "resolve_canonical_bootstrap_servers_only");
-        for theirs in [with(STRATEGY, "rebootstrap"), with(STRATEGY, "none"), canonical] {
-            assert_eq!((theirs.property(), theirs.after(Code::ALL_DOWN)), (None, None));
+        for mut theirs in [with(STRATEGY, "rebootstrap"), with(STRATEGY, "none"), canonical] {
+            assert_eq!((theirs.property(), theirs.after(Some(Code::TRANSPORT), now)), (None, None));
         }
+    }
+
+    #[test]
+    fn only_connected_brokers_that_keep_failing_cause_a_replacement() {
+        let (mut rebootstrap, start) = (with(TRIGGER, "2000"), Instant::now());
+        let (empty, down) = (Some(Code::MISSING), Some(Code::TRANSPORT));
+        let results = [down, down, down, empty, empty, None, empty, empty, empty, empty];
+        let replaced = (0..).zip(results).filter(|&(second, error)| {
+            let now = start + Duration::from_secs(second);
+            rebootstrap.after(error, now) == Some(Recovery::ReplaceClient)
+        });
+        assert_eq!(replaced.collect::<Vec<_>>(), [(8, empty)]);
     }
 }

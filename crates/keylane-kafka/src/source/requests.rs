@@ -179,9 +179,7 @@ impl KafkaSource {
         {
             match reply {
                 Reply::Topics(result) => {
-                    if let Err(code) = result {
-                        self.on_metadata_error(code);
-                    }
+                    self.rebootstrap_after(result.as_ref().err().copied(), now);
                     self.on_topics(tag, result.map_err(text));
                 }
                 Reply::Listing(result) => self.on_listing(tag, result.ok()),
