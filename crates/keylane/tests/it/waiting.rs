@@ -88,7 +88,7 @@ fn a_pause_is_logged_measured_and_becomes_a_problem() {
     let is_repeated =
         |it: &Event| matches!(it, Event::Paused { lasting, .. } if !lasting.is_zero());
     rig.events.wait_for("the warning", is_repeated);
-    assert!(kinds(&consumer).contains(&ProblemKind::Paused));
+    eventually("the problem", || kinds(&consumer).contains(&ProblemKind::Paused));
     consumer.resume();
     rig.events.wait_for("the end", |it| matches!(it, Event::Resumed { .. }));
     assert!(!consumer.metrics().paused && !kinds(&consumer).contains(&ProblemKind::Paused));
@@ -110,7 +110,7 @@ fn a_long_postponement_is_logged_and_is_a_problem_until_it_ends() {
     let consumer = rig.builder().shards(1).stall_after(50 * MS).start(listener).unwrap();
     let event = rig.events.wait_for("it", |it| matches!(it, Event::StillPostponed { keys: 2, .. }));
     assert!(event.to_string().starts_with("it/0: offset 0, key \"A\": postponed for"), "{event}");
-    assert!(kinds(&consumer).contains(&ProblemKind::Postponed));
+    eventually("the problem", || kinds(&consumer).contains(&ProblemKind::Postponed));
     latch.open();
     eventually("its end", || !kinds(&consumer).contains(&ProblemKind::Postponed));
     rig.wait_for_commit(q(0), 2);
