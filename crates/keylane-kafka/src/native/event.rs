@@ -117,6 +117,12 @@ impl Code {
         Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_ALREADY_EXISTS as i32);
     pub(crate) const INVALID: Self = Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR__INVALID_ARG as i32);
     pub(crate) const TIMED_OUT: Self = Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR__TIMED_OUT as i32);
+    /// The group's coordinator is moving, starting or loading its groups.
+    pub(super) const NO_COORDINATOR: [Self; 3] = [
+        Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_COORDINATOR as i32),
+        Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR_COORDINATOR_NOT_AVAILABLE as i32),
+        Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR_COORDINATOR_LOAD_IN_PROGRESS as i32),
+    ];
     /// The coordinator takes no commits until the group's members have joined again.
     pub(crate) const REBALANCING: Self =
         Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR_REBALANCE_IN_PROGRESS as i32);

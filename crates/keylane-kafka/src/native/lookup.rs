@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::thread::Builder;
+use std::thread::{Builder, sleep};
 use std::time::{Duration, Instant};
 
 use keylane_source::{QueueId, SeekTo};
@@ -19,6 +19,10 @@ use super::event::{partitions, raw};
 use super::list::{entries, list_at, list_of, set_leader_epochs};
 use super::{Client, Code, Handle, Partition, Tag, Topic, group_config, millis, topics};
 
+/// How long a lookup waits for a coordinator that moves or loads its groups. It is shorter than the
+/// deadline of a service's check, so that the check can still report the broker's error.
+const COORDINATOR_WAIT: Duration = Duration::from_secs(4);
+const COORDINATOR_BACKOFF: Duration = Duration::from_millis(100);
 /// The timestamps that stand for the start and the end of a log in `ListOffsets`.
 const BEGIN: i64 = -2;
 const END: i64 = -1;
@@ -118,7 +122,25 @@ impl Client {
     }
 }
 
+/// librdkafka returns `NOT_COORDINATOR` without a retry, and a new cluster responds with it while it
+/// creates its offsets topic.
 fn committed(
+    client: &Handle,
+    queues: &[QueueId],
+    timeout: Duration,
+) -> Result<Vec<Partition>, Code> {
+    let start = Instant::now();
+    loop {
+        let result = committed_once(client, queues, timeout.saturating_sub(start.elapsed()));
+        let is_transient = result.as_ref().is_err_and(|code| Code::NO_COORDINATOR.contains(code));
+        if !is_transient || start.elapsed() + COORDINATOR_BACKOFF >= COORDINATOR_WAIT.min(timeout) {
+            return result;
+        }
+        sleep(COORDINATOR_BACKOFF);
+    }
+}
+
+fn committed_once(
     client: &Handle,
     queues: &[QueueId],
     timeout: Duration,

@@ -122,6 +122,23 @@ fn a_failed_look_up_is_neither_a_commit_nor_none() {
     member.close().unwrap();
 }
 
+/// A check and the commands for offsets use the first result, also on a cluster that has just started.
+#[test]
+fn the_first_lookup_waits_for_a_coordinator_that_moves_or_loads() {
+    let cluster = Cluster::new(1);
+    Member::joined(cluster.assigned(1), 1).commit(commit(queue(0), 7, "m")).unwrap();
+    for code in [
+        RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_COORDINATOR,
+        RDKafkaRespErr::RD_KAFKA_RESP_ERR_COORDINATOR_NOT_AVAILABLE,
+        RDKafkaRespErr::RD_KAFKA_RESP_ERR_COORDINATOR_LOAD_IN_PROGRESS,
+    ] {
+        // More errors than librdkafka retries by itself.
+        cluster.fail(RDKafkaApiKey::OffsetFetch, &[code; 4]);
+        let member = Member::joined(cluster.assigned(1), 1);
+        assert_at(&member.owned[&queue(0)], 7, "m");
+    }
+}
+
 #[test]
 fn commits_that_are_asked_for_together_are_each_answered() {
     let cluster = Cluster::new(4);
