@@ -69,13 +69,16 @@ fn with_outage(setup: Setup) -> Setup {
 
 fn outage(setup: Setup, failure: FailurePolicy, seed: u64) -> Vec<Figure> {
     let mut setup = with_breaker(with_outage(setup), failure);
+    // The breaker stays closed while calls from before the outage still succeed, so the count depends
+    // on the seed: about 1,100 to 1,400, and 1,200 to 1,600 with async batches.
+    let failed_max = if setup.kind == Kind::AsyncBatches { 1_700.0 } else { 1_500.0 };
     if setup.kind == Kind::AsyncBatches {
         setup.messages *= 2; // Or the topic would end before the throughput is measured.
     }
     let ran = setup.run(seed);
     vec![
         Figure::exactly("dead letters", ran.metrics.dead_lettered, 0),
-        Figure::at_most("failed calls", ran.tally.rejected as f64, 1_500.0),
+        Figure::at_most("failed calls", ran.tally.rejected as f64, failed_max),
         Figure::at_most("seconds to 90 %", ran.seconds_to_reach(ran.goodput(0..1), 61), 5.0),
         Figure::exactly("openings", ran.metrics.flow.breaker_openings, 1),
     ]
