@@ -129,15 +129,18 @@ fn committed(
     queues: &[QueueId],
     timeout: Duration,
 ) -> Result<Vec<Partition>, Code> {
-    let start = Instant::now();
-    loop {
-        let result = committed_once(client, queues, timeout.saturating_sub(start.elapsed()));
-        let is_transient = result.as_ref().is_err_and(|code| Code::NO_COORDINATOR.contains(code));
-        if !is_transient || start.elapsed() + COORDINATOR_BACKOFF >= COORDINATOR_WAIT.min(timeout) {
-            return result;
-        }
+    let deadline = Instant::now() + COORDINATOR_WAIT.min(timeout);
+    let mut result = committed_once(client, queues, timeout);
+    while result.as_ref().is_err_and(|code| Code::NO_COORDINATOR.contains(code))
+        && let Some(left) = deadline.checked_duration_since(Instant::now() + COORDINATOR_BACKOFF)
+    {
         sleep(COORDINATOR_BACKOFF);
+        match committed_once(client, queues, left) {
+            Err(Code::TIMED_OUT) => break, // The broker's error is more specific.
+            retried => result = retried,
+        }
     }
+    result
 }
 
 fn committed_once(

@@ -140,6 +140,17 @@ fn the_first_lookup_waits_for_a_coordinator_that_moves_or_loads() {
 }
 
 #[test]
+fn a_coordinator_that_stays_unavailable_fails_the_lookup_with_its_error() {
+    let cluster = Cluster::new(1);
+    let moved = RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_COORDINATOR;
+    cluster.fail(RDKafkaApiKey::OffsetFetch, &[moved; 50]);
+    let member = Member::joined(cluster.assigned(1), 1);
+    let committed = &member.owned[&queue(0)];
+    let Committed::Failed(error) = committed else { panic!("{committed:?}") };
+    assert!(error.to_string().contains("Not coordinator"), "{error}");
+}
+
+#[test]
 fn commits_that_are_asked_for_together_are_each_answered() {
     let cluster = Cluster::new(4);
     let mut member = Member::joined(cluster.source(), 4);

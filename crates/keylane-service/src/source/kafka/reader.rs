@@ -153,17 +153,24 @@ fn probe_topics(kafka: &Kafka, queues: &[QueueId], deadline: Instant) -> Vec<Fin
     let group = &kafka.group;
     let finding = |queue: &QueueId| {
         let topic = queue.topic();
-        let (kind, error) = match reader.reached.get(queue) {
+        let error = match reader.reached.get(queue) {
             Some(Reached::At(_)) => {
                 return Finding::passed("permissions", format!("group {group} can read {topic}"));
             }
-            Some(Reached::NoGroup(error)) => ("permissions", error.to_string()),
-            Some(Reached::Unreadable(error)) => ("topic", error.to_string()),
-            None => ("topic", reader.silence()),
+            Some(Reached::NoGroup(error)) => {
+                let fix = format!(
+                    "allow Read on the topic and on the group {group}, or wait until the group's \
+                     coordinator is available"
+                );
+                return Finding::fault("permissions", format!("{topic}: {error}"), fix)
+                    .blocking(topic);
+            }
+            Some(Reached::Unreadable(error)) => error.to_string(),
+            None => reader.silence(),
         };
         let fix =
             format!("create or correct the topic, and allow Read on it and on the group {group}");
-        Finding::fault(kind, format!("{topic}: {error}"), fix).blocking(topic)
+        Finding::fault("topic", format!("{topic}: {error}"), fix).blocking(topic)
     };
     let login = Finding::passed("login", format!("Kafka at {} accepts the login", kafka.servers));
     [login].into_iter().chain(queues.iter().map(finding)).collect()
