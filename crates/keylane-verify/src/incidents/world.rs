@@ -69,6 +69,7 @@ impl Record {
 struct KeySuccesses {
     all: BTreeSet<u64>,
     last: u64,
+    last_at: Duration,
 }
 
 /// What an operator would see at one time.
@@ -167,13 +168,19 @@ impl World {
     }
 
     /// Checks G1 across restarts: a key may go back to an earlier message, but then skips none.
+    /// A message that succeeded before may be dead-lettered when it is redelivered, which finishes it.
     pub(super) fn record_success(&mut self, number: u32) {
         let record = &mut self.records[number as usize];
         record.succeeded_at.get_or_insert(self.now);
-        let offset = record.offset;
+        let (queue, offset) = (&self.queues[record.queue as usize], record.offset);
         let key = self.successes.entry((record.tenant, record.key)).or_default();
         let last = std::mem::replace(&mut key.last, offset);
-        let skipped = key.all.range(..offset).next_back().copied().filter(|before| *before > last);
+        let last_at = std::mem::replace(&mut key.last_at, self.now);
+        let mut between = key.all.range(..offset).rev().copied().take_while(|it| *it > last);
+        let skipped = between.find(|offset| {
+            let number = queue[usize::try_from(*offset).expect("few messages")];
+            self.records[number as usize].dead_lettered_at.is_none_or(|at| at < last_at)
+        });
         key.all.insert(offset);
         if let Some(skipped) = skipped {
             self.wrong(format!("G1: a key was set back to offset {last}, and skips {skipped}"));
