@@ -201,6 +201,7 @@ impl Filler {
         // After a broker restart, a stored message may be unconfirmed. The verdicts count them all.
         if let Err(error) = self.producer.flush(PATIENCE) {
             assert!(error.to_string().ends_with("did not confirm it"), "{error}");
+            println!("{error}");
         }
     }
 }

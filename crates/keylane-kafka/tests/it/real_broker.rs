@@ -18,6 +18,7 @@ use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
+use crate::engine::until;
 use crate::fetch::COOPERATIVE;
 use crate::member::{Member, both_until, commit, position};
 
@@ -77,6 +78,20 @@ impl Broker {
         let new = settings.iter().fold(new, |new, (name, value)| new.set(name, value));
         let made = block_on(self.admin.create_topics(&[new], &AdminOptions::new())).unwrap();
         made.into_iter().for_each(|one| drop(one.unwrap()));
+        self.await_leaders(topic, partitions);
+    }
+
+    /// The broker announces a partition before it accepts writes. A producer whose first batch is
+    /// rejected, and whose second one is stored, does not send the first one again.
+    fn await_leaders(&self, topic: &str, partitions: i32) {
+        let client: BaseConsumer =
+            ClientConfig::new().set("bootstrap.servers", &self.servers).create().unwrap();
+        for partition in 0..partitions {
+            until("the partition has a leader", || {
+                let offsets = client.fetch_watermarks(topic, partition, Duration::from_secs(2));
+                offsets.map(drop).map_err(|error| error.to_string())
+            });
+        }
     }
 
     /// A source of the test's topic, in a group of the same name.
