@@ -10,12 +10,13 @@ use crate::config::{CircuitBreaker, Effect, FailurePolicy, Limits, Rate, Rule, S
 type Scenario = fn(Setup, u64) -> Vec<Figure>;
 
 pub(super) fn checks() -> Vec<Check> {
-    let scenarios: [(&str, Scenario); 5] = [
+    let scenarios: [(&str, Scenario); 6] = [
         ("weights 9 : 1", weights),
         ("calls of 10 times the duration", slow_calls),
         ("alone", alone),
         ("rate and concurrency limits", limits),
         ("30 % of the keys are down", outage),
+        ("180 of 181 are down", most_are_down),
     ];
     let mut checks = Vec::new();
     for (name, scenario) in scenarios {
@@ -100,4 +101,19 @@ fn outage(mut setup: Setup, seed: u64) -> Vec<Figure> {
         Figure::at_most("failed calls", ran.tally.rejected as f64, 300.0),
         Figure::at_least("others' msg/s", ran.goodput(5..20), 250.0),
     ]
+}
+
+/// Their failures take as long as a success, so their probes alone could occupy all 16 workers.
+fn most_are_down(mut setup: Setup, seed: u64) -> Vec<Figure> {
+    setup.model.poison = 0..900;
+    (setup.queues, setup.key, setup.config.batch_max) = (1, |offset| offset, 1);
+    setup.config.tenants = Some(by(|message| match message.offset().get() {
+        offset @ 0..900 => offset % 180,
+        _ => 180,
+    }));
+    setup.config.failure = FailurePolicy::default().attempts_max(1_000);
+    setup.config.flow.circuit_breaker = Some(CircuitBreaker::default());
+    setup.config.flow.concurrency_limit = Some(16);
+    let ran = setup.run(seed);
+    vec![Figure::at_least("the healthy one's msg/s", ran.goodput(15..30), 40.0)]
 }

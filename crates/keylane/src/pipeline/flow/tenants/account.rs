@@ -62,6 +62,8 @@ pub(super) struct Account {
     is_paused: bool,
     pub(super) usage: Usage,
     time: Time,
+    /// Its last call was charged the [`PROBE_PRICE`], which a success refunds.
+    has_probed: bool,
     started_at: Instant,
     hold: Hold,
     outage: Option<Outage>,
@@ -107,6 +109,7 @@ impl Account {
             is_paused: false,
             usage: Usage::new(tenant.id()),
             time: 0,
+            has_probed: false,
             started_at: now,
             hold: Hold::default(),
             outage: None,
@@ -218,6 +221,7 @@ impl Account {
             workers.fairness.start(&mut self.time, occupant.weight, occupant.mean)
         };
         self.time += if is_outage { PROBE_PRICE } else { 0 };
+        self.has_probed = is_outage;
         let mut grant = Grant {
             messages,
             is_probe: false,
@@ -283,12 +287,12 @@ impl Account {
         let threshold = workers.stragglers.threshold();
         let used = match role {
             Role::Sole => {
-                workers.fairness.record_call(took);
+                workers.fairness.record_call(took, self.is_down());
                 self.usage.end_call(took, self.outage.is_some(), threshold, now);
                 took
             }
             Role::First(used) => {
-                workers.fairness.record_call(took);
+                workers.fairness.record_call(took, self.is_down());
                 self.usage.end_mixed_call(took, threshold, now);
                 used
             }
@@ -299,6 +303,9 @@ impl Account {
         };
         let weight = self.occupant().weight;
         Fairness::correct(&mut self.time, weight, charged, used);
+        if self.is_down() {
+            workers.fairness.postpone(&mut self.time, weight, used);
+        }
         self.time
     }
 
@@ -410,8 +417,16 @@ impl Account {
     }
 
     pub(super) fn record_success(&mut self, is_retry: bool, started: Instant, now: Instant) {
-        self.outage = None;
+        self.end_outage();
         self.breaker.iter_mut().for_each(|it| it.record_success(is_retry, started, now));
+    }
+
+    /// Without the refund, the tenant that closes the consumer's breaker would wait for all others.
+    fn end_outage(&mut self) {
+        self.outage = None;
+        if std::mem::take(&mut self.has_probed) {
+            self.time = self.time.saturating_sub(PROBE_PRICE);
+        }
     }
 
     fn breaker(&mut self) -> Option<&mut Breaker> {
@@ -433,7 +448,7 @@ impl Account {
             let outage = self.outage.get_or_insert_with(|| Outage::new(now));
             outage.record_failure(error, is_outage, peers, now);
         } else if !report.succeeded.is_empty() {
-            self.outage = None;
+            self.end_outage();
         }
         let is_excused = self.record_in_breaker(report, is_outage, now)?;
         let limit = give_up_after.filter(|_| is_excused && !is_outage);

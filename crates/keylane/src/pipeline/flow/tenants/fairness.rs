@@ -17,6 +17,11 @@ const TENANTS_MAX: Time = 256;
 /// A tenant that joins a batch pays this fraction of a typical call in advance.
 const JOIN_PARTS: u32 = 64;
 
+/// A tenant that is down lets each other tenant have at most this many calls before its next one.
+const YIELD_CALLS: f64 = 64.0;
+/// The number of calls in the moving average of the share of such tenants.
+const SHARE_CALLS: f64 = 64.0;
+
 /// Virtual time, in nanoseconds at weight 1.
 pub(crate) type Time = u128;
 
@@ -27,6 +32,8 @@ pub(super) struct Fairness {
     floor: Time,
     /// The moving average of the duration of all calls.
     typical: Duration,
+    /// The share of recent calls whose tenant was [down](super::outage), from 0 to 1.
+    down_share: f64,
 }
 
 impl Fairness {
@@ -63,8 +70,20 @@ impl Fairness {
         self.start(time, weight, Some(self.typical / JOIN_PARTS))
     }
 
-    pub(super) fn record_call(&mut self, took: Duration) {
+    pub(super) fn record_call(&mut self, took: Duration, is_down: bool) {
         self.typical = (self.typical * 15 + took.max(CHARGE_MIN)) / 16;
+        let share = self.down_share + (f64::from(is_down) - self.down_share) / SHARE_CALLS;
+        // It would otherwise decay to a subnormal number, with which arithmetic is slow.
+        self.down_share = if share < f64::EPSILON { 0.0 } else { share };
+    }
+
+    /// Postpones the next turn of a tenant that is down. With equal shares, hundreds of them would
+    /// leave almost nothing to a healthy one. The delay is negligible while they have few of the calls,
+    /// and does not add up, so that a tenant is served soon after its recovery.
+    pub(super) fn postpone(&self, time: &mut Time, weight: u32, took: Duration) {
+        let calls = YIELD_CALLS * self.down_share * self.down_share;
+        let delay = weighted(took.min(self.typical).mul_f64(calls), weight);
+        *time = (*time).max(self.front().min(*time) + delay);
     }
 
     /// Replaces what a tenant was `charged` in advance with the time that it has `used`.

@@ -188,3 +188,14 @@ fn with_many_workers_little_room_is_announced_at_intervals() {
     table.tick(table.next_due().unwrap());
     assert_eq!(table.take_notices(0), [1]);
 }
+
+#[test]
+fn a_tenant_whose_probe_has_succeeded_keeps_its_turn() {
+    let (table, now) = table(Limits::default());
+    let success = Success { started: now, is_retry: false };
+    let times = [(1, Some(success)), (2, None)].map(|(id, success)| {
+        let grant = table.admit(&tenant(id), Request { is_outage: true, ..from(0) }, now).unwrap();
+        table.end(&tenant(id), Ended { success, ..Ended::sole(grant.charged, MS) }, now)
+    });
+    assert_eq!(times.map(|time| time / MS.as_nanos()), [1, 1_001]);
+}
