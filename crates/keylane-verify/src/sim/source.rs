@@ -123,6 +123,16 @@ impl SimSource {
         Some(last.unwrap_or(world.now))
     }
 
+    /// Returns whether this ends an assignment that the member has not received yet. Delivered first,
+    /// it would be ignored, and the member would keep the queue indefinitely.
+    fn overtakes(&self, letter: &Letter) -> bool {
+        let (News::Lost { queue, generation } | News::Revoking { queue, generation }) = letter.what
+        else {
+            return false;
+        };
+        self.mailbox.iter().any(|other| other.what.assigns(queue, generation))
+    }
+
     /// Turns what was told to the member into an event, unless it has no meaning any more.
     fn open(&mut self, world: &mut World, news: News) -> Option<SourceEvent> {
         let queue = news.queue();
@@ -394,7 +404,9 @@ impl Source for SimSource {
             let again = letter.what.is_look_up() && looked_up.contains(&queue);
             letter.at <= now && !lost.contains(&queue) && !again
         };
-        while let Some(index) = self.mailbox.iter().position(|it| due(it, &lost, &looked_up)) {
+        while let Some(index) =
+            self.mailbox.iter().position(|it| due(it, &lost, &looked_up) && !self.overtakes(it))
+        {
             let news = self.mailbox.remove(index).what;
             if matches!(news, News::Lost { .. }) {
                 lost.push(news.queue());

@@ -62,6 +62,11 @@ impl News {
         matches!(self, Self::Assigned { .. } | Self::LookedUp { .. } | Self::Settled { .. })
     }
 
+    pub(super) fn assigns(&self, queue: QueueId, generation: u64) -> bool {
+        self.queue() == queue
+            && matches!(self, Self::Assigned { generation: of, .. } if *of == generation)
+    }
+
     /// Whether it belongs to a membership, and may not be told after its end.
     pub(super) fn ends_with(&self, generation: u64) -> bool {
         match self {
