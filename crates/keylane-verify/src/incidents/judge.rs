@@ -97,6 +97,14 @@ fn disturbs(incident: &Incident, scenario: &Scenario) -> Option<Range<Duration>>
         (Who::Tenants(tenants), What::Hangs(time) | What::Slow(time)) if !scenario.is_async() => {
             (tenants.len() > 3).then(|| start..start + 2 * time + LONG_WAIT)
         }
+        // The probe after an outage may reach this instance, whose `Retry-After` then prolongs it.
+        (Who::Calls(_), What::Unavailable(Some(_))) => {
+            let is_prolonged = |it: &Incident| {
+                let is_outage = it.who == Who::All && matches!(it.what, What::Unavailable(_));
+                is_outage && it.time.start < end && start < it.time.end + RECOVERY
+            };
+            scenario.has(is_prolonged).then(|| end..end + RECOVERY)
+        }
         _ => None,
     }
 }

@@ -175,6 +175,9 @@ impl Receiver {
         let number = world.number(message.queue(), message.offset());
         let record = &mut world.records[number as usize];
         let incident = self.incident(record, request.start, request.instance);
+        if !matches!(incident, Some(What::Hangs(_) | What::Slow(_))) {
+            world.known_slow.remove(&record.tenant);
+        }
         let handled = match incident {
             _ if record.is_undecodable => Ok(Outcome::Malformed("not JSON".to_owned())),
             Some(What::Fails | What::Hangs(_)) => Err("HTTP 500".into()),

@@ -107,7 +107,7 @@ pub(super) struct World {
     pub(super) is_aborting: bool,
     /// The end of the member's lease, as it was told.
     pub(super) lease: Option<Duration>,
-    /// The tenants of which a slow call has ended in this process.
+    /// The tenants of which a slow call has ended in this process, and no fast one since.
     pub(super) known_slow: BTreeSet<u32>,
     /// When the first call ends that a tenant has made slow in this process.
     pub(super) slow_call_ends: BTreeMap<u32, Duration>,
