@@ -168,9 +168,11 @@ fn queues_whose_first_messages_expired_and_a_broker_without_sql() {
     for (run, queue) in runs().flat_map(|run| run.queues().into_iter().map(move |q| (run, q))) {
         until("messages expire", || equal(run.real.client.min_offset(queue).unwrap().get(), 10));
     }
-    pairs[0].run(|run| run.store_offsets(3));
+    pairs[1].run(|run| run.store_offsets(3));
+    // A 4.9 broker starts at the message nearest in time, even an earlier one. The first pair's message
+    // 20 is sent soonest after the timestamp, and its message 19 longest before it.
     for (pair, (options, first)) in
-        pairs.iter().zip([(LATEST, 10), (ALL, 10), (by_time, 20), (LATEST, 30)])
+        pairs.iter().zip([(by_time, 20), (LATEST, 10), (ALL, 10), (LATEST, 30)])
     {
         assert_eq!(pair.same(|run| run.consume_then(options, 30..35)), expect(first..35, 35));
     }
