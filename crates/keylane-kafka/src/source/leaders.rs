@@ -27,15 +27,14 @@ impl Leaders {
         }
     }
 
-    /// Attributes an error to the broker that its text names as `host:port/id`.
+    /// Attributes an error to the broker that its text names as `host:port/id`. librdkafka may connect
+    /// to a broker before the first [`update`](Self::update) lists it.
     pub(super) fn on_connection_error(&mut self, text: &str, now: Instant) {
         if let Some((_, error)) = text.split_once("GroupCoordinator: ") {
             self.coordinator_error = Some((error.to_owned(), now));
         }
-        for (id, address) in &self.addresses {
-            if let Some((_, error)) = text.split_once(&format!("{address}/{id}: ")) {
-                self.errors.insert(*id, (error.to_owned(), now));
-            }
+        if let Some((id, error)) = split_at_broker(text) {
+            self.errors.insert(id, (error.to_owned(), now));
         }
     }
 
@@ -84,7 +83,38 @@ impl Leaders {
     }
 }
 
+/// Returns the id in the first `host:port/id: `, and the text after it.
+fn split_at_broker(text: &str) -> Option<(i32, &str)> {
+    text.match_indices(": ").find_map(|(at, separator)| {
+        let (address, id) = text[..at].rsplit_once('/')?;
+        address.rsplit_once(':')?.1.parse::<u16>().ok()?;
+        Some((id.parse().ok()?, &text[at + separator.len()..]))
+    })
+}
+
 fn if_recent(error: Option<&(String, Instant)>, now: Instant) -> String {
     let recent = error.filter(|(_, at)| now < *at + ERROR_AGE_MAX);
     recent.map(|(error, _)| format!("; last connection error: {error}")).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_before_the_first_metadata_is_kept_for_its_broker() {
+        let (mut leaders, now) = (Leaders::default(), Instant::now());
+        for text in [
+            "[thrd:kafka:9092/1]: kafka:9092/1: Disconnected: reset",
+            "sasl_ssl://[::1]:9093/2: Connect failed",
+            "kafka:9092/bootstrap: Disconnected",
+            "GroupCoordinator/3: Timed out",
+            "3/3 brokers are down",
+        ] {
+            leaders.on_connection_error(text, now);
+        }
+        let errors: BTreeSet<_> =
+            leaders.errors.iter().map(|(id, (error, _))| (*id, error.as_str())).collect();
+        assert_eq!(errors, [(1, "Disconnected: reset"), (2, "Connect failed")].into());
+    }
 }
