@@ -30,6 +30,8 @@ const EXAMPLES: &[fn() -> Scenario] = &[
     crashes_expire_behind_a_stuck_key,
     mixed_batches_beside_a_hanging_tenant,
     instant_calls_beside_a_hanging_tenant,
+    tenants_hang_after_recovering,
+    tenants_hang_after_their_holds,
 ];
 
 /// Seed 1 is the first one.
@@ -236,4 +238,22 @@ fn instant_calls_beside_a_hanging_tenant() -> Scenario {
         Incident::new(What::Floods(1_500), Who::Tenants(0..1), 20..21),
     ];
     Scenario { tenants: 11, backlog: 2_000, latency: Duration::ZERO, ..service(incidents) }
+}
+
+/// Tenants that have recovered are not limited as slow ones until their calls are overdue again.
+fn tenants_hang_after_recovering() -> Scenario {
+    let incidents = [
+        Incident::new(What::Slow(SECOND), Who::Tenants(0..4), 5..7),
+        Incident::new(What::Hangs(5 * SECOND), Who::Tenants(0..4), 30..40),
+    ];
+    Scenario { kind: Kind::Each, tenants: 10, rate: 100.0, latency: 4 * MS, ..service(incidents) }
+}
+
+/// Their holds end at about the same time, and each has a backlog by then.
+fn tenants_hang_after_their_holds() -> Scenario {
+    let incidents = [
+        Incident::new(What::Throttles(10 * SECOND), Who::Tenants(0..2), 5..10),
+        Incident::new(What::Hangs(30 * SECOND), Who::Tenants(0..2), 10..40),
+    ];
+    Scenario { kind: Kind::Each, tenants: 5, rate: 60.0, latency: 10 * MS, ..service(incidents) }
 }

@@ -312,6 +312,7 @@ impl Account {
     /// Returns the delay if it should be reported.
     pub(super) fn hold(&mut self, delay: Duration, now: Instant) -> Option<Duration> {
         self.notifies_all |= self.hold.until(now).is_none();
+        self.usage.note_hold(now);
         self.hold.extend(delay, now)
     }
 

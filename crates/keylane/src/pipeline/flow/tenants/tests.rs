@@ -199,3 +199,17 @@ fn a_tenant_whose_probe_has_succeeded_keeps_its_turn() {
     });
     assert_eq!(times.map(|time| time / MS.as_nanos()), [1, 1_001]);
 }
+
+#[test]
+fn tenants_leave_workers_free_after_a_hold_until_a_call_has_ended() {
+    let (table, now) = table(Limits::default());
+    for id in [1, 2] {
+        table.admit(&tenant(id), from(0), now).unwrap();
+        table.hold(&tenant(id), 1_000 * MS, now + MS);
+        table.end(&tenant(id), Ended::sole(0, MS), now + MS);
+    }
+    let later = now + 2_000 * MS;
+    assert_eq!([1, 2].map(|id| fill(&table, id, later)), [10, 1]);
+    table.end(&tenant(1), Ended::sole(0, MS), later + MS);
+    assert_eq!([2, 1].map(|id| fill(&table, id, later + MS)), [0, 5]);
+}

@@ -174,7 +174,17 @@ impl Workers {
         let all_but_one = self.limits.total.saturating_sub(1).max(1).saturating_sub(calls);
         let if_slow = if tenant.is_slow() { room(MULTIPLE_IF_SLOW, self.slow) } else { usize::MAX };
         let own = room(MULTIPLE, self.running).min(if_slow).min(all_but_one);
-        own.min(self.room_among_stragglers(tenant, now))
+        own.min(self.room_after_hold(tenant)).min(self.room_among_stragglers(tenant, now))
+    }
+
+    /// A hold builds a backlog for a service that is in trouble. If that service hangs next, a few such
+    /// backlogs would take every worker before their first call is overdue.
+    fn room_after_hold(&self, tenant: Occupant) -> usize {
+        if !tenant.is_resuming {
+            return usize::MAX;
+        }
+        let shared = self.unattributed_max().saturating_sub(self.running);
+        shared.max(usize::from(tenant.running == tenant.overdue))
     }
 }
 
@@ -202,6 +212,8 @@ pub(super) struct Occupant {
     pub(super) speed: Speed,
     /// Its last call to end was slow, and has failed.
     pub(super) fails_slowly: bool,
+    /// It was held, and no call has shown its speed since.
+    pub(super) is_resuming: bool,
 }
 
 impl Occupant {
