@@ -123,14 +123,9 @@ impl SimSource {
         Some(last.unwrap_or(world.now))
     }
 
-    /// Returns whether this ends an assignment that the member has not received yet. Delivered first,
-    /// it would be ignored, and the member would keep the queue indefinitely.
+    /// The end of an assignment that is delivered before the assignment would be ignored.
     fn overtakes(&self, letter: &Letter) -> bool {
-        let (News::Lost { queue, generation } | News::Revoking { queue, generation }) = letter.what
-        else {
-            return false;
-        };
-        self.mailbox.iter().any(|other| other.what.assigns(queue, generation))
+        self.mailbox.iter().any(|other| letter.what.ends(&other.what))
     }
 
     /// Turns what was told to the member into an event, unless it has no meaning any more.

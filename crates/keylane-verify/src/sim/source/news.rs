@@ -62,9 +62,15 @@ impl News {
         matches!(self, Self::Assigned { .. } | Self::LookedUp { .. } | Self::Settled { .. })
     }
 
-    pub(super) fn assigns(&self, queue: QueueId, generation: u64) -> bool {
-        self.queue() == queue
-            && matches!(self, Self::Assigned { generation: of, .. } if *of == generation)
+    /// Returns whether `other` is an assignment, and this revokes it or reports its loss.
+    pub(super) fn ends(&self, other: &Self) -> bool {
+        match (self, other) {
+            (
+                Self::Lost { generation, .. } | Self::Revoking { generation, .. },
+                Self::Assigned { queue, generation: assigned },
+            ) => self.queue() == *queue && generation == assigned,
+            _ => false,
+        }
     }
 
     /// Whether it belongs to a membership, and may not be told after its end.
