@@ -248,13 +248,17 @@ impl Account {
 
     /// A tenant that fails or is slow would fail or delay the others in its batch.
     fn may_mix(&self) -> bool {
+        self.is_healthy() && !self.occupant().is_resuming
+    }
+
+    fn is_healthy(&self) -> bool {
         let is_open = self.breaker.as_ref().is_some_and(|breaker| breaker.is_open());
         self.outage.is_none() && !is_open && self.usage.is_usual()
     }
 
     /// Returns whether the result of its next call matters, even if that is a quick success.
     pub(super) fn is_troubled(&self) -> bool {
-        !self.may_mix() || self.breaker.as_ref().is_some_and(|breaker| breaker.needs_successes())
+        !self.is_healthy() || self.breaker.as_ref().is_some_and(|breaker| breaker.needs_successes())
     }
 
     pub(super) fn held_until(&self, now: Instant) -> Option<Instant> {
@@ -312,14 +316,20 @@ impl Account {
     /// Returns the delay if it should be reported.
     pub(super) fn hold(&mut self, delay: Duration, now: Instant) -> Option<Duration> {
         self.notifies_all |= self.hold.until(now).is_none();
-        self.usage.note_hold(now);
-        self.hold.extend(delay, now)
+        let reported = self.hold.extend(delay, now);
+        if let Some(end) = self.hold.until(now) {
+            self.usage.resume_at(end);
+        }
+        reported
     }
 
     /// Returns whether it was held.
     pub(super) fn release(&mut self, now: Instant) -> bool {
         let was_held = self.hold.release(now);
         self.notifies_all |= was_held;
+        if was_held {
+            self.usage.resume_at(now);
+        }
         was_held
     }
 

@@ -213,3 +213,17 @@ fn tenants_leave_workers_free_after_a_hold_until_a_call_has_ended() {
     table.end(&tenant(1), Ended::sole(0, MS), later + MS);
     assert_eq!([2, 1].map(|id| fill(&table, id, later + MS)), [0, 5]);
 }
+
+#[test]
+fn a_held_tenant_is_mixed_again_after_a_call_that_follows_its_release() {
+    let ((table, now), one) = (table(Limits::default()), tenant(1));
+    table.hold(&one, 1_000 * MS, now);
+    table.extend(&one, now + MS);
+    table.end(&one, Ended::sole(0, MS), now + 2 * MS);
+    let released = now + 3 * MS;
+    table.release_holds(None, released);
+    assert!(matches!(table.admit(&one, joining(), released), Err(Denial::Alone)));
+    assert!(!table.admit(&one, from(0), released).unwrap().may_mix);
+    table.end(&one, Ended::sole(0, MS), released + MS);
+    assert!(table.admit(&one, joining(), released + MS).is_ok());
+}

@@ -21,8 +21,8 @@ pub(super) struct Usage {
     speed: Speed,
     fast_call_ended_at: Option<Instant>,
     fails_slowly: bool,
-    /// When it was last held, until a call that started later has ended.
-    held_at: Option<Instant>,
+    /// The end of its last hold, until a call that started later has ended.
+    resumes_at: Option<Instant>,
     in_line: Option<InLine>,
 }
 
@@ -45,7 +45,7 @@ impl Usage {
             speed: Speed::Usual,
             fast_call_ended_at: None,
             fails_slowly: false,
-            held_at: None,
+            resumes_at: None,
             in_line: None,
         }
     }
@@ -60,7 +60,7 @@ impl Usage {
             overdue: self.calls.overdue(),
             speed: self.speed,
             fails_slowly: self.fails_slowly,
-            is_resuming: self.held_at.is_some(),
+            is_resuming: self.resumes_at.is_some(),
         }
     }
 
@@ -104,8 +104,8 @@ impl Usage {
         self.weight = weight;
     }
 
-    pub(super) fn note_hold(&mut self, now: Instant) {
-        self.held_at = Some(now);
+    pub(super) fn resume_at(&mut self, at: Instant) {
+        self.resumes_at = Some(at);
     }
 
     pub(super) fn start_call(&mut self) {
@@ -126,7 +126,7 @@ impl Usage {
     ) {
         let started = now.checked_sub(took).unwrap_or(now);
         self.calls.end(started);
-        self.held_at.take_if(|at| *at < started);
+        self.resumes_at.take_if(|at| *at <= started);
         self.is_suspect = false;
         self.mean = Some(self.mean.map_or(took, |mean| (mean * 7 + took) / 8));
         self.fails_slowly = took >= threshold && is_failing;

@@ -212,7 +212,7 @@ pub(super) struct Occupant {
     pub(super) speed: Speed,
     /// Its last call to end was slow, and has failed.
     pub(super) fails_slowly: bool,
-    /// It was held, and no call has shown its speed since.
+    /// It was held, and no call from after the hold has ended.
     pub(super) is_resuming: bool,
 }
 
