@@ -73,6 +73,9 @@ impl Activity {
             if facility == "FAIL" {
                 *self.connection_error.lock() = Some((error.clone(), Instant::now()));
             }
+            // A request also times out while it waits for a connection.
+            let error =
+                if facility == "REQTMOUT" { self.with_connection_error(&error) } else { error };
             *self.last_error.lock() = Some(error);
         }
     }
@@ -104,6 +107,11 @@ impl Activity {
         if let Some(error) = &*self.last_error.lock() {
             return format!("{failure}; last error: {error}");
         }
+        self.with_connection_error(failure)
+    }
+
+    /// Appends the last connection error, if it may still apply.
+    fn with_connection_error(&self, failure: &str) -> String {
         match &*self.connection_error.lock() {
             Some((error, at)) if at.elapsed() < RELOGGED_WITHIN => {
                 format!("{failure}; earlier error: {error}")
@@ -147,5 +155,18 @@ mod tests {
         activity.clear_error();
         assert!(!activity.has_error());
         assert_eq!(activity.with_cause("x"), "x; earlier error: h:1: Disconnected");
+    }
+
+    #[test]
+    fn timeouts_do_not_hide_the_connection_error_that_causes_them() {
+        let (activity, properties) = (Activity::default(), Properties::default());
+        activity.on_log("FAIL", false, "h:1: Disconnected", &properties);
+        activity.on_log("REQTMOUT", false, "Timed out 1", &properties);
+        activity.on_log("REQTMOUT", false, "Timed out 2", &properties);
+        let expected = "x; last error: Timed out 2; earlier error: h:1: Disconnected";
+        assert_eq!(activity.with_cause("x"), expected);
+
+        activity.on_log("ADDPARTS", true, "Broker: Not coordinator", &properties);
+        assert_eq!(activity.with_cause("x"), "x; last error: Broker: Not coordinator");
     }
 }
