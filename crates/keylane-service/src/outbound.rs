@@ -1,0 +1,1 @@
+//! TLS and proxy settings of outgoing HTTP requests. Shared with the `keylane` command; not API.
