@@ -155,6 +155,9 @@ mod keys;
 mod launch;
 mod listeners;
 mod options;
+#[cfg(feature = "schemas")]
+#[doc(hidden)]
+pub mod outbound;
 mod rejected;
 mod reply;
 mod rules;
