@@ -47,6 +47,8 @@ mod dead_letter;
 mod emptied;
 mod error;
 mod event;
+#[doc(hidden)]
+pub mod hold_back;
 mod lock;
 mod message;
 mod output;
