@@ -18,6 +18,8 @@ pub(crate) use report::{Finding, Format};
 use sample::Tally;
 
 mod inert;
+#[allow(unreachable_pub, reason = "it is about to be exported")]
+pub mod rehearsal;
 mod report;
 mod sample;
 

@@ -1,0 +1,1 @@
+//! Lets the `keylane` command take part in the check; not API.
