@@ -51,9 +51,9 @@ pub(crate) enum Concurrency {
 /// A service that is ready to start. Awaiting it starts it and [waits](Running::wait) until it stops.
 #[must_use = "a service does nothing until it is awaited or started"]
 pub struct Launch {
-    parts: Parts,
-    concurrency: Concurrency,
-    verify: Verify,
+    pub(crate) parts: Parts,
+    pub(crate) concurrency: Concurrency,
+    pub(crate) verify: Verify,
     start: Start,
 }
 

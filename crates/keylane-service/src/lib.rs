@@ -171,6 +171,8 @@ mod state;
 pub use admin::Admin;
 pub use call::{BatchCall, Call};
 pub use check::Check;
+#[doc(hidden)]
+pub use check::rehearsal;
 pub use error::Error;
 pub use launch::{Launch, Running};
 pub use rejected::Rejected;
