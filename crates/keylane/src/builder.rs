@@ -85,6 +85,25 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
         route: impl Fn(&Message) -> Result<Option<Bytes>, BoxError> + Send + Sync + 'static,
     ) -> Self {
         self.config.route_by = Some(Arc::new(route));
+        self.config.order_by = None;
+        self
+    }
+
+    /// Orders several routing keys as one, for an entity whose key has several encodings.
+    ///
+    /// The function gets a message and its routing key, and returns the key to order it by, or `None` for
+    /// the routing key itself. Rules, reports and dead letters keep the routing key. Like
+    /// [`route_by`](Self::route_by), it must be pure and must not block, and a panic is a failed attempt.
+    ///
+    /// Change `version` whenever a message may get another result: commit metadata that lists keys is
+    /// read only under the version that wrote it. A later call of `route_by` removes this function, and
+    /// modes without routing keys ignore it.
+    pub fn order_by(
+        mut self,
+        version: u32,
+        order: impl Fn(&Message, &[u8]) -> Option<Vec<u8>> + Send + Sync + 'static,
+    ) -> Self {
+        self.config.order_by = Some((version, Arc::new(order)));
         self
     }
 

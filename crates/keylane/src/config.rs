@@ -31,6 +31,7 @@ pub(crate) type IsDecodable = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
 
 /// Derives a message's routing key, or its tenant.
 pub(crate) type RouteBy = Arc<dyn Fn(&Message) -> Result<Option<Bytes>, BoxError> + Send + Sync>;
+pub(crate) type OrderBy = Arc<dyn Fn(&Message, &[u8]) -> Option<Vec<u8>> + Send + Sync>;
 
 /// Turns a routing key into a number, in place of `ahash`: for tests.
 pub(crate) type Hasher = Arc<dyn Fn(&[u8]) -> u64 + Send + Sync>;
@@ -257,6 +258,8 @@ pub(crate) struct Config {
     pub(crate) out_of_range_is_explicit: bool,
     pub(crate) no_key: NoKey,
     pub(crate) route_by: Option<RouteBy>,
+    /// With its version.
+    pub(crate) order_by: Option<(u32, OrderBy)>,
     pub(crate) route_threads: Option<usize>,
     pub(crate) barrier: Option<IsBarrier>,
     pub(crate) decodable: Option<IsDecodable>,
@@ -312,6 +315,7 @@ impl Default for Config {
             out_of_range_is_explicit: false,
             no_key: NoKey::default(),
             route_by: None,
+            order_by: None,
             route_threads: None,
             barrier: None,
             decodable: None,
@@ -453,7 +457,9 @@ impl Config {
             NoKey::ByQueue => 2,
             NoKey::Spread => 4,
         };
-        (self.mode == Mode::KeySharded).then_some(no_key | u64::from(self.route_by.is_some()))
+        let order = self.order_by.as_ref().map_or(0, |(version, _)| 8 | u64::from(*version) << 4);
+        (self.mode == Mode::KeySharded)
+            .then_some(order | no_key | u64::from(self.route_by.is_some()))
     }
 
     /// How many messages of one queue may be in flight.

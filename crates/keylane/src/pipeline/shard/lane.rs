@@ -274,7 +274,9 @@ impl Lanes {
             lane.enter(LaneState::Purging);
             return self.purging.push(at);
         }
-        lane.purge = None;
+        if !lane.is_within_purge() {
+            lane.purge = None;
+        }
         if ruling.is_some() {
             return lane.enter(LaneState::Blocked(Wait::Paused));
         }

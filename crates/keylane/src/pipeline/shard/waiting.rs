@@ -36,9 +36,12 @@ pub(crate) struct Size {
 impl Size {
     pub(super) fn of(held: &Held) -> Self {
         let name = held.tag.tenant().map(|tenant| tenant.name().len());
-        let has_extra = held.tag.route() == Route::Custom || name.is_some();
+        let has_extra = matches!(held.tag.route(), Route::Custom | Route::Merged) || name.is_some();
         let parts = held.message.headers().len() + usize::from(has_extra);
-        let overhead = OVERHEAD + parts * PART_OVERHEAD + name.unwrap_or(0);
+        let overhead = OVERHEAD
+            + parts * PART_OVERHEAD
+            + name.unwrap_or(0)
+            + held.tag.merged_lane().map_or(0, <[u8]>::len);
         Self { messages: 1, bytes: held.message.size(), overhead }
     }
 

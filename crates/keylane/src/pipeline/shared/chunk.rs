@@ -110,11 +110,15 @@ pub(crate) enum Route {
     Custom,
     /// The user's function failed; the error is in [`Extra::error`].
     Unroutable,
+    /// As `Key` or `Custom`, but its lane is that of [`Extra::lane`].
+    Merged,
 }
 
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Extra {
     pub(crate) key: Option<Bytes>,
+    /// The result of `order_by`.
+    pub(crate) lane: Option<Box<[u8]>>,
     pub(crate) tenant: Option<Tenant>,
     /// Why its last attempt failed.
     pub(crate) error: Option<Arc<str>>,
@@ -279,8 +283,15 @@ impl Chunk {
 
 impl Route {
     /// By number.
-    const ALL: [Self; 6] =
-        [Self::Key, Self::NoKey, Self::NoKeyOfQueue, Self::Spread, Self::Custom, Self::Unroutable];
+    const ALL: [Self; 7] = [
+        Self::Key,
+        Self::NoKey,
+        Self::NoKeyOfQueue,
+        Self::Spread,
+        Self::Custom,
+        Self::Unroutable,
+        Self::Merged,
+    ];
 }
 
 impl Tag {
@@ -417,6 +428,25 @@ impl Tag {
         }
     }
 
+    /// The result of `order_by`.
+    #[inline]
+    pub(crate) fn merged_lane(&self) -> Option<&[u8]> {
+        self.extra.as_ref()?.lane.as_deref()
+    }
+
+    /// The name that its lane would have without `order_by`. Rules and operators select by it.
+    #[inline]
+    pub(crate) fn own_name<'a>(
+        &'a self,
+        message: &'a Message,
+        epoch: &Epoch,
+    ) -> LaneName<&'a [u8]> {
+        match self.route() {
+            Route::Merged => LaneName::Key(self.routing_key(message).unwrap_or(NO_KEY)),
+            _ => self.lane_name(message, epoch),
+        }
+    }
+
     /// The lane of this message.
     pub(crate) fn lane(&self, message: &Message, epoch: &Epoch) -> LaneId {
         let own = message.key_bytes().filter(|_| self.route() == Route::Key);
@@ -438,6 +468,7 @@ impl Tag {
             Route::Spread => return LaneName::Alone(epoch.queue, message.offset()),
             Route::Unroutable => return LaneName::Unroutable(epoch.queue, message.offset()),
             Route::Custom => self.custom_key(message),
+            Route::Merged => self.merged_lane(),
         };
         LaneName::Key(key.unwrap_or(NO_KEY))
     }

@@ -1,5 +1,6 @@
 //! From message to routing key to shard.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
 
 use ahash::RandomState;
@@ -9,10 +10,11 @@ use rayon::ThreadPool;
 
 use super::parallel::{Routed, RoutedAhead, route};
 use super::tenants::{TenantNames, name_tenant};
-use crate::config::{Config, Hasher, NoKey, RouteBy};
+use crate::config::{Config, Hasher, NoKey, OrderBy, RouteBy};
 use crate::pipeline::in_memory;
 use crate::pipeline::shared::chunk::{Extra, NO_KEY, Route, Target};
 use crate::pipeline::shared::key_span::KeySpan;
+use crate::pipeline::shared::user_code::panic_text;
 
 /// Decides the routing key of a message, and the shard of a key.
 pub(crate) struct Keys {
@@ -20,6 +22,9 @@ pub(crate) struct Keys {
     hash: Hash,
     no_key: NoKey,
     route_by: Option<RouteBy>,
+    order_by: Option<OrderBy>,
+    /// Neither function is set, which the fast path learns in one test.
+    is_plain: bool,
     tenants: Option<(RouteBy, TenantNames)>,
     /// The threads of the option `route_threads`.
     pub(super) pool: Weak<ThreadPool>,
@@ -40,7 +45,19 @@ impl Keys {
         let shards = config.shards as u64;
         let (no_key, route_by) = (config.no_key, config.route_by.clone());
         let tenants = config.tenants.clone().map(|it| (it.name, TenantNames::new(config.seed)));
-        Self { shards, hash, no_key, route_by, tenants, pool: Weak::new(), next_spread: 0 }
+        let order_by = config.order_by.clone().map(|(_, function)| function);
+        let is_plain = route_by.is_none() && order_by.is_none();
+        Self {
+            shards,
+            hash,
+            no_key,
+            route_by,
+            order_by,
+            is_plain,
+            tenants,
+            pool: Weak::new(),
+            next_spread: 0,
+        }
     }
 
     pub(super) fn has_tenants(&self) -> bool {
@@ -49,10 +66,13 @@ impl Keys {
 
     #[inline(always)]
     pub(super) fn target(&mut self, message: &Message) -> Target {
-        let Some(route_by) = &self.route_by else {
+        if self.is_plain {
             return self.by_key(message, message.key_bytes(), Route::Key);
-        };
-        self.by_routed(message, route(route_by, message))
+        }
+        match &self.route_by {
+            Some(route_by) => self.by_routed(message, route(route_by, message)),
+            None => self.by_order(message, message.key_bytes(), Route::Key),
+        }
     }
 
     /// Like [`target`](Self::target), with the tenant, for a message that may be routed already.
@@ -85,17 +105,32 @@ impl Keys {
     fn by_routed(&mut self, message: &Message, routed: Routed) -> Target {
         match routed {
             Ok(Some(key)) => {
-                let mut target = self.by_key(message, Some(&key), Route::Custom);
+                let mut target = self.by_order(message, Some(&key), Route::Custom);
                 match KeySpan::of(&key, message) {
                     Some(span) => target.span = span,
-                    None => {
-                        target.extra = Some(Arc::new(Extra { key: Some(key), ..Extra::default() }));
-                    }
+                    None => Arc::make_mut(target.extra.get_or_insert_default()).key = Some(key),
                 }
                 target
             }
             Ok(None) => self.by_key(message, None, Route::Custom),
             Err(error) => self.unroutable(&error),
+        }
+    }
+
+    #[inline]
+    fn by_order(&mut self, message: &Message, key: Option<&Bytes>, route: Route) -> Target {
+        let ordered = self.order_by.as_ref().zip(key.filter(|key| !key.is_empty()));
+        match ordered.map(|(order, key)| catch_unwind(AssertUnwindSafe(|| order(message, key)))) {
+            None | Some(Ok(None)) => self.by_key(message, key, route),
+            Some(Ok(Some(lane))) => {
+                let lane: Box<[u8]> = if lane.is_empty() { NO_KEY.into() } else { lane.into() };
+                let target = Target::new(self.shard(&lane), Route::Merged);
+                let extra = Extra { lane: Some(lane), ..Extra::default() };
+                Target { extra: Some(Arc::new(extra)), ..target }
+            }
+            Some(Err(panic)) => {
+                self.unroutable(&format!("order_by panicked: {}", panic_text(panic)))
+            }
         }
     }
 

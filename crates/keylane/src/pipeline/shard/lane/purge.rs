@@ -10,6 +10,8 @@ use crate::pipeline::flow::rules::Ruling;
 #[derive(Debug)]
 pub(super) struct Purge {
     end: u64,
+    /// With `order_by`, other keys can share the lane, and the action does not cover them.
+    key: Option<LaneName<Vec<u8>>>,
     dead_letters: bool,
     /// A later action on one of these messages, and whether it dead-letters that one.
     exception: Option<(Offset, bool)>,
@@ -25,6 +27,13 @@ pub(in crate::pipeline::shard) struct Purged {
 impl Lane {
     #[inline]
     pub(super) fn is_purged(&self) -> bool {
+        let Some(purge) = &self.purge else { return false };
+        let key = self.first().map(|held| held.tag.own_name(&held.message, &held.epoch));
+        self.is_within_purge() && key == purge.key.as_ref().map(LaneName::borrowed)
+    }
+
+    #[inline]
+    pub(super) fn is_within_purge(&self) -> bool {
         let Some(purge) = &self.purge else { return false };
         self.first().is_some_and(|held| held.message.offset().get() < purge.end)
     }
@@ -47,12 +56,13 @@ impl Lanes {
         let dead_letters = matches!(action, Action::DeadLetter | Action::DeadLetterAll);
         let is_for_all = matches!(action, Action::SkipAll | Action::DeadLetterAll);
         let end = offset.next().get().max(if is_for_all { lane.rest.end() } else { 0 });
-        match lane.purge.as_mut().filter(|purge| !is_for_all && end < purge.end) {
+        let key = lane.first().map(|it| it.tag.own_name(&it.message, &it.epoch).map(Vec::from));
+        match lane.purge.as_mut().filter(|it| !is_for_all && end < it.end && it.key == key) {
             // An earlier action on the whole key stays in force for the later messages.
             Some(_) if action == Action::Retry => {}
             Some(purge) => purge.exception = Some((offset, dead_letters)),
             None if action == Action::Retry => lane.purge = None,
-            None => lane.purge = Some(Box::new(Purge { end, dead_letters, exception: None })),
+            None => lane.purge = Some(Box::new(Purge { end, key, dead_letters, exception: None })),
         }
         self.ready.retain(|other| *other != at);
         self.timers.retain(|_, other| *other != at);

@@ -12,7 +12,7 @@ use keylane_source::{Message, MessageParts, Offset, QueueId};
 use super::{Resident, Size};
 use crate::pipeline::in_memory;
 use crate::pipeline::shard::held::Held;
-use crate::pipeline::shared::chunk::{Entry, Extra, Run, Tag};
+use crate::pipeline::shared::chunk::{Entry, Extra, Route, Run, Tag};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::scratch::{Scratch, Stream};
 use crate::pipeline::shared::tenant::Tenant;
@@ -152,6 +152,9 @@ fn encode(Held { message, tag, pulled_at, .. }: &Held, base: Instant, blob: &mut
     blob.put_u64_le(message.offset().get());
     blob.put_u64_le(tag.packed());
     put_field(blob, tag.extra.as_ref().and_then(|extra| extra.key.as_deref()));
+    if tag.route() == Route::Merged {
+        put_field(blob, tag.merged_lane());
+    }
     blob.put_u8(tag.tenant().is_some().into());
     if let Some(tenant) = tag.tenant() {
         blob.put_u64_le(tenant.id());
@@ -174,13 +177,15 @@ fn decode(blob: &mut &[u8], run: &Run, base: Instant, last: &mut Option<Tenant>)
     let pulled_at = base + Duration::from_nanos(blob.get_u64_le());
     let offset = Offset::new(blob.get_u64_le()).expect("it was an offset");
     let (packed, key) = (blob.get_u64_le(), get_field(blob));
+    let is_merged = Tag::from_packed(packed, None).route() == Route::Merged;
+    let lane = is_merged.then(|| get_field(blob).as_deref().map(Box::from)).flatten();
     let tenant = (blob.get_u8() == 1).then(|| {
         let (id, name) = (blob.get_u64_le(), get_field(blob));
         last.take_if(|last| last.known_name() != name.as_deref());
         last.get_or_insert_with(|| Tenant::new(name.as_deref(), id)).clone()
     });
-    let extra = (key.is_some() || tenant.is_some())
-        .then(|| Arc::new(Extra { key, tenant, ..Extra::default() }));
+    let extra = (key.is_some() || is_merged || tenant.is_some())
+        .then(|| Arc::new(Extra { key, lane, tenant, ..Extra::default() }));
     let parts = MessageParts {
         key: get_field(blob),
         payload: get_field(blob),
