@@ -115,7 +115,7 @@ impl Rules {
 
     /// A paused tenant has no ruling: its messages stay in its backlog.
     pub(crate) fn ruling(&self, message: &Message, tag: &Tag, epoch: &Epoch) -> Option<Ruling> {
-        let key = match tag.lane_name(message, epoch) {
+        let key = match tag.own_name(message, epoch) {
             LaneName::Key(key) => self.keys.get(key),
             _ => None,
         };

@@ -179,7 +179,7 @@ impl Shard {
         now: Instant,
     ) -> Option<Instant> {
         let flow = self.flow.as_mut().filter(|flow| flow.view.limits_keys)?;
-        if let LaneName::Key(key) = tag.lane_name(message, epoch)
+        if let LaneName::Key(key) = tag.own_name(message, epoch)
             && let Some(until) = flow.ruled_rates.take_token(key, &flow.rules, now)
         {
             return until;
