@@ -22,8 +22,20 @@ pub(crate) const AWS_ROLE: &str = "sasl.aws.role.arn";
 pub(crate) const AWS_SESSION_NAME: &str = "sasl.aws.role.session.name";
 pub(crate) const AWS_EXTERNAL_ID: &str = "sasl.aws.role.external.id";
 pub(crate) const AWS_STS_REGION: &str = "sasl.aws.sts.region";
-const OF_IAM: [&str; 6] =
-    [AWS_REGION, AWS_PROFILE, AWS_ROLE, AWS_SESSION_NAME, AWS_EXTERNAL_ID, AWS_STS_REGION];
+pub(crate) const AWS_DEFAULT_PROVIDERS: &str = "sasl.aws.default.providers";
+pub(crate) const AWS_FIPS: &str = "sasl.aws.sts.fips";
+pub(crate) const AWS_PROFILE_FIRST: &str = "sasl.aws.profile.first";
+const OF_IAM: [&str; 9] = [
+    AWS_REGION,
+    AWS_PROFILE,
+    AWS_ROLE,
+    AWS_SESSION_NAME,
+    AWS_EXTERNAL_ID,
+    AWS_STS_REGION,
+    AWS_DEFAULT_PROVIDERS,
+    AWS_FIPS,
+    AWS_PROFILE_FIRST,
+];
 
 /// librdkafka requests the next token after 80 % of this time. It keeps using a token until it has
 /// another, and only the broker knows when a file's token expires.

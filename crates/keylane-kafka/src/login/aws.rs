@@ -2,28 +2,25 @@
 
 use std::time::Duration;
 
-use reqsign_aws_v4::{
-    AssumeRoleCredentialProvider, Credential, DefaultCredentialProvider, RequestSigner,
-};
+use parking_lot::Mutex;
+use reqsign_core::Context;
 use reqsign_core::time::Timestamp;
-use reqsign_core::{Context, ProvideCredential};
 
-use super::{AWS_EXTERNAL_ID, AWS_PROFILE, AWS_REGION, AWS_ROLE, AWS_SESSION_NAME, AWS_STS_REGION};
+use super::AWS_REGION;
 use crate::properties::Properties;
 use crate::{Error, OauthToken, TokenResult};
+use credentials::Credentials;
 pub(super) use system::context;
 
+mod credentials;
 mod presign;
 mod system;
 
 const LIFETIME: Duration = Duration::from_secs(900);
-const NO_CREDENTIALS: &str = "IAM: no AWS credentials in the variables, the profile, the web \
-    identity, the container or the instance; the log says why a source has failed";
 
 pub(super) struct Signer {
-    context: Context,
     region: String,
-    properties: Properties,
+    credentials: Mutex<Credentials>,
 }
 
 impl Signer {
@@ -42,48 +39,17 @@ impl Signer {
                 "IAM needs the cluster's region, such as eu-west-1: set {AWS_REGION} or AWS_REGION"
             )));
         };
-        Ok(Self { context, region, properties: properties.clone() })
+        let credentials = Mutex::new(Credentials::new(properties, &region, context)?);
+        Ok(Self { region, credentials })
     }
 
     /// Blocks while it gets the current credentials. The token expires no later than they do.
     pub(super) fn token(&self) -> TokenResult {
-        let credential = self.credential().map_err(|reason| format!("IAM: {reason}"))?;
-        let credential = credential.ok_or(NO_CREDENTIALS)?;
+        let credential = self.credentials.lock().current().map_err(|it| format!("IAM: {it}"))?;
         let now = Timestamp::now();
         let expiry = credential.expires_in.map_or(now + LIFETIME, |it| it.min(now + LIFETIME));
-        if expiry <= now {
-            return Err(format!("IAM: the AWS credentials expired at {expiry}").into());
-        }
         let token = presign::token(&credential, &self.region, now);
         Ok(OauthToken::new(token, expiry.as_system_time()))
-    }
-
-    /// The providers are made anew, because reqsign would keep keys without an expiry indefinitely.
-    fn credential(&self) -> reqsign_core::Result<Option<Credential>> {
-        let get = |name| get(&self.properties, name);
-        let chain = match get(AWS_PROFILE) {
-            // As in the Java client, a named profile overrides the keys in variables.
-            Some(name) => DefaultCredentialProvider::builder().no_env().with_profile(name).build(),
-            None => DefaultCredentialProvider::new(),
-        };
-        let Some(role) = get(AWS_ROLE) else {
-            return pollster::block_on(chain.provide_credential(&self.context));
-        };
-        let region = get(AWS_STS_REGION).unwrap_or(&self.region);
-        let sts = reqsign_core::Signer::new(
-            self.context.clone(),
-            chain,
-            RequestSigner::new("sts", region),
-        );
-        let provider = AssumeRoleCredentialProvider::new(role.to_owned(), sts)
-            .with_region(region.to_owned())
-            .with_regional_sts_endpoint()
-            .with_role_session_name(get(AWS_SESSION_NAME).unwrap_or("keylane").to_owned());
-        let provider = match get(AWS_EXTERNAL_ID) {
-            Some(id) => provider.with_external_id(id.to_owned()),
-            None => provider,
-        };
-        pollster::block_on(provider.provide_credential(&self.context))
     }
 }
 

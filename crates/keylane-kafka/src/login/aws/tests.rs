@@ -7,6 +7,7 @@ use std::time::SystemTime;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use reqsign_aws_v4::Credential;
 use reqsign_core::StaticEnv;
 
 use super::*;
@@ -118,28 +119,33 @@ fn a_token_ends_with_a_containers_credentials() {
         )
     };
     let (address, _) = serve(vec![
+        body("STALE", "2020-01-01T00:00:00Z"),
         body("FIRST", &soon.to_string()),
         body("STALE", "2020-01-01T00:00:00Z"),
         body("SECOND", "2999-01-01T00:00:00Z"),
     ]);
     let signer = signer("", SERVER, &[("AWS_CONTAINER_CREDENTIALS_FULL_URI", &address)]).unwrap();
-    assert_eq!(signer.token().unwrap().expires_at, soon.as_system_time());
     assert!(signer.token().unwrap_err().to_string().contains("expired at 2020"));
+    // The second renewal fails, so the first credentials remain.
+    for _ in 0..2 {
+        assert_eq!(signer.token().unwrap().expires_at, soon.as_system_time());
+    }
     let token = signer.token().unwrap();
     assert!(url(&token.value).contains("=SECOND%2F"));
     assert!(token.expires_at <= SystemTime::now() + LIFETIME);
 }
 
-#[test]
-fn a_role_is_assumed_with_the_chain_or_a_web_identity() {
-    let response = |action: &str| {
-        format!(
-            "<{action}Response><{action}Result><Credentials><AccessKeyId>ASIAOFTHEROLE1234567\
+fn response(action: &str) -> String {
+    format!(
+        "<{action}Response><{action}Result><Credentials><AccessKeyId>ASIAOFTHEROLE1234567\
              </AccessKeyId><SecretAccessKey>s</SecretAccessKey><SessionToken>t</SessionToken>\
              <Expiration>2999-01-01T00:00:00Z</Expiration></Credentials></{action}Result>\
              </{action}Response>"
-        )
-    };
+    )
+}
+
+#[test]
+fn a_role_is_assumed_with_the_chain_or_a_web_identity() {
     let (sts, heads) = serve(["AssumeRole", "AssumeRoleWithWebIdentity"].map(response).into());
     let (endpoint, role) = (("AWS_ENDPOINT_URL_STS", &*sts), "arn:aws:iam::123456789012:role/shop");
     let by_option =
@@ -152,4 +158,69 @@ fn a_role_is_assumed_with_the_chain_or_a_web_identity() {
     let file = ("AWS_WEB_IDENTITY_TOKEN_FILE", identity.path().to_str().unwrap());
     let by_identity = signer("", SERVER, &[file, ("AWS_ROLE_ARN", role), endpoint]);
     assert!(url(&by_identity.unwrap().token().unwrap().value).contains("=ASIAOFTHEROLE"));
+}
+
+const ROLE: &str = "arn:aws:iam::123456789012:role/shop";
+
+fn file_with(text: &str) -> tempfile::NamedTempFile {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, text).unwrap();
+    file
+}
+
+/// The access key that the next token is signed with, or the error.
+fn access_key(signer: &Signer) -> Result<String, String> {
+    let url = url(&signer.token().map_err(|error| error.to_string())?.value);
+    Ok(url.split_once("Credential=").unwrap().1.split_once("%2F").unwrap().0.to_owned())
+}
+
+#[test]
+fn a_web_identity_precedes_the_profile_is_cached_and_has_no_fallback() {
+    let valid = response("AssumeRoleWithWebIdentity");
+    let (sts, heads) = serve(vec!["broken".to_owned(), valid.clone(), valid]);
+    let identity = file_with("a.b.c");
+    let profile = file_with("[default]\naws_access_key_id=PROFILE\naws_secret_access_key=s\n");
+    let variables = [
+        ("AWS_WEB_IDENTITY_TOKEN_FILE", identity.path().to_str().unwrap()),
+        ("AWS_SHARED_CREDENTIALS_FILE", profile.path().to_str().unwrap()),
+        ("AWS_ROLE_ARN", ROLE),
+        ("AWS_ENDPOINT_URL_STS", &sts),
+    ];
+    let signer = signer("", SERVER, &variables).unwrap();
+    assert!(access_key(&signer).unwrap_err().contains(&format!("the web identity {ROLE:?}: ")));
+    for _ in 0..2 {
+        assert_eq!(access_key(&signer).unwrap(), "ASIAOFTHEROLE1234567");
+    }
+    assert_eq!(heads.try_iter().count(), 2);
+}
+
+#[test]
+fn the_options_of_a_java_file_select_the_identity_that_they_do_there() {
+    let (sts, _) = serve(vec![response("AssumeRole")]);
+    let profile = file_with("[shop]\naws_access_key_id=PROFILE\naws_secret_access_key=s\n");
+    let file = ("AWS_SHARED_CREDENTIALS_FILE", profile.path().to_str().unwrap());
+    let variables = [KEYS[0], KEYS[1], file, ("AWS_ENDPOINT_URL_STS", &sts)];
+    for (options, expected) in [
+        (&*format!("awsProfileName=shop awsRoleArn=\"{ROLE}\""), Ok("PROFILE")),
+        (&format!("awsProfileName=none awsRoleArn=\"{ROLE}\""), Ok("ASIAOFTHEROLE1234567")),
+        ("awsShouldUseFips=true awsMskRegionProvider=\"a.B?c=d;e=f\"", Ok("FROMENV")),
+        (
+            "awsProfileName=none awsAddDefaultProviders=false",
+            Err("IAM: no AWS credentials in the profile \"none\""),
+        ),
+    ] {
+        let key = access_key(&signer(options, SERVER, &variables).unwrap());
+        assert_eq!(key.as_deref().map_err(String::as_str), expected, "{options}");
+    }
+    for invalid in ["awsAddDefaultProviders=false", "awsShouldUseFips=yes"] {
+        assert!(signer(invalid, SERVER, &variables).is_err(), "{invalid}");
+    }
+}
+
+/// It requests no token, so the endpoint is not contacted.
+#[test]
+fn fips_selects_another_endpoint() {
+    let signer = signer("awsShouldUseFips=true awsStsRegion=us-east-2", SERVER, &[]).unwrap();
+    let endpoint = signer.credentials.lock().sts_endpoint.clone();
+    assert_eq!(endpoint.as_deref(), Some("https://sts-fips.us-east-2.amazonaws.com"));
 }

@@ -53,14 +53,28 @@ fn iam(options: Vec<(String, String)>) -> Result<Login, &'static str> {
             "awsRoleSessionName" => login::AWS_SESSION_NAME,
             "awsRoleExternalId" => login::AWS_EXTERNAL_ID,
             "awsStsRegion" => login::AWS_STS_REGION,
+            "awsAddDefaultProviders" => login::AWS_DEFAULT_PROVIDERS,
+            "awsShouldUseFips" => login::AWS_FIPS,
+            "awsMskRegionProvider" => {
+                log::warn!(
+                    "awsMskRegionProvider names a Java class, and is ignored: the region comes from \
+                     sasl.aws.region, a server's name or AWS_REGION"
+                );
+                continue;
+            }
             // They do not change who logs in.
             "awsDebugCreds" | "awsMaxRetries" | "awsMaxBackOffTimeMs" => continue,
             _ => {
                 return Err("only the options awsProfileName, awsRoleArn, awsRoleSessionName, \
-                    awsRoleExternalId and awsStsRegion are supported; put keys into a profile");
+                    awsRoleExternalId, awsStsRegion, awsAddDefaultProviders and awsShouldUseFips \
+                    are supported; put keys into a profile");
             }
         };
         properties.push((property, value));
+    }
+    let has = |wanted| properties.iter().any(|(name, _)| *name == wanted);
+    if has(login::AWS_PROFILE) && has(login::AWS_ROLE) {
+        properties.push((login::AWS_PROFILE_FIRST, "true".to_owned()));
     }
     Ok(Login::Iam(properties))
 }
