@@ -23,7 +23,7 @@ const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 
 /// Writes dead letters to a topic: key, payload, timestamp and headers unchanged, plus the headers
 /// `keylane-origin-topic`, `keylane-origin-partition`, `keylane-origin-offset`, `keylane-attempts`,
-/// `keylane-given-up-at` (all as text) and `keylane-reason`, and the
+/// `keylane-origin-timestamp`, `keylane-given-up-at` (all as text) and `keylane-reason`, and the
 /// [routing key and tenant](DeadLetter::label_headers). Headers of these names from an earlier
 /// dead-lettering are kept, and come first.
 ///
@@ -132,8 +132,7 @@ impl KafkaDeadLetters {
     ) {
         let message = &letter.message;
         let left_out = message.payload().filter(|_| !whole).map(<[u8]>::len);
-        let replaced = message.timestamp_ms().filter(|_| self.fresh_timestamp);
-        let headers = headers_of(letter, left_out, replaced);
+        let headers = headers_of(letter, left_out);
         let mut record = Record::to(&self.topic).headers(&headers);
         if let Some(key) = message.key() {
             record = record.key(key);
@@ -218,11 +217,7 @@ impl DeadLetterSink for KafkaDeadLetters {
 }
 
 /// The letter's headers; `left_out`: the size of a payload that does not come along.
-fn headers_of(
-    letter: &DeadLetter,
-    left_out: Option<usize>,
-    replaced_timestamp: Option<i64>,
-) -> Headers {
+fn headers_of(letter: &DeadLetter, left_out: Option<usize>) -> Headers {
     let message = &letter.message;
     let queue = message.queue();
     let own = [
@@ -236,7 +231,8 @@ fn headers_of(
     let own = own
         .into_iter()
         .chain(letter.label_headers())
-        .chain(replaced_timestamp.map(|ms| (DeadLetter::ORIGIN_TIMESTAMP, ms.to_string())))
+        // Always, because a topic with `LogAppendTime` replaces the timestamp too.
+        .chain([(DeadLetter::ORIGIN_TIMESTAMP, message.timestamp_ms().unwrap_or(-1).to_string())])
         .chain(left_out.map(|size| (DeadLetter::PAYLOAD_LEFT_OUT, size.to_string())))
         .map(|(name, value)| (Bytes::from_static(name.as_bytes()), Some(Bytes::from(value))));
     let kept = message

@@ -37,7 +37,7 @@ impl DeadLetter {
     pub const ORIGIN_PARTITION: &str = "keylane-origin-partition";
     /// The header with its offset.
     pub const ORIGIN_OFFSET: &str = "keylane-origin-offset";
-    /// The header with its timestamp, if that was replaced.
+    /// The header with its timestamp, or -1 for none. Without it, that is the letter's timestamp.
     pub const ORIGIN_TIMESTAMP: &str = "keylane-origin-timestamp";
     /// The header with the number of attempts.
     pub const ATTEMPTS: &str = "keylane-attempts";

@@ -106,6 +106,7 @@ fn a_dead_letter_is_the_message_and_where_it_came_from() {
             "keylane-origin-offset=41",
             "keylane-attempts=4",
             "keylane-reason=attempts exhausted, last error: no such account",
+            "keylane-origin-timestamp=1700000000000",
         ]
     );
     member.close().unwrap();
