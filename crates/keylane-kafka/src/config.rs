@@ -12,7 +12,7 @@ use rdkafka::ClientConfig;
 use crate::producer::KafkaProducerBuilder;
 use crate::properties::{Properties, check_no_nul};
 use crate::token::Tokens;
-use crate::{ClientProperties, Error, KafkaSource, TokenResult, event_hubs};
+use crate::{ClientProperties, Error, KafkaSource, TokenResult, connections, event_hubs};
 
 /// Properties of a consumer that are not the user's to set, and why.
 pub(crate) const OWNED: &[(&str, &str)] = &[
@@ -156,7 +156,7 @@ impl KafkaSourceBuilder {
     /// Joins the group, and reads the assigned partitions of these topics.
     ///
     /// Partitions that are added to a topic later are found at the next refresh of metadata
-    /// (`topic.metadata.refresh.interval.ms`, default 5 minutes).
+    /// (`topic.metadata.refresh.interval.ms`, default 20 s).
     #[must_use]
     pub fn subscribe<T: Into<String>>(mut self, topics: impl IntoIterator<Item = T>) -> Self {
         self.topics.push(Topics::Subscribe(topics.into_iter().map(Into::into).collect()));
@@ -523,6 +523,10 @@ impl KafkaSourceBuilder {
         }
         let mut config = self.properties.config(&defaults, FIXED);
         config.set("bootstrap.servers", &self.servers).set("group.id", &self.group);
+        // A join waits for the other members, for up to the poll interval.
+        let join_max = self.limit("max.poll.interval.ms", 300_000).unwrap_or_default();
+        connections::limit_idleness(&mut config, join_max);
+        connections::refresh_often(&mut config);
         // A classic heartbeat is known to be accepted only when the next one is sent.
         let interval = self.limit("heartbeat.interval.ms", 3_000).ok();
         if let Some((interval, session)) = interval.zip(self.session().ok())

@@ -17,8 +17,7 @@ pub(crate) const COMMIT_PAUSE: Duration = Duration::from_millis(250);
 
 /// A connection that is idle for 240 s is dropped. librdkafka allows for that only if a server's name
 /// contains "azure".
-pub(crate) const CLIENT_DEFAULTS: &[(&str, &str)] =
-    &[("socket.keepalive.enable", "true"), ("connections.max.idle.ms", "180000")];
+pub(crate) const CLIENT_DEFAULTS: &[(&str, &str)] = &[("connections.max.idle.ms", "180000")];
 
 /// A request above 1,046,528 bytes closes the connection without an error, and would be retried.
 pub(crate) const PRODUCER_DEFAULTS: &[(&str, &str)] = &[("message.max.bytes", "1000000")];
@@ -58,7 +57,7 @@ mod tests {
             let idle = source.client_config().get("connections.max.idle.ms").map(str::to_owned);
             (options.metadata_max, options.commit_pause.as_millis(), idle)
         };
-        assert_eq!(limits(source("localhost:9092")), (4_096, 0, None));
+        assert_eq!(limits(source("localhost:9092")), (4_096, 0, Some("310000".to_owned())));
         assert_eq!(limits(source(NAMESPACE)), (1_024, 250, Some("180000".to_owned())));
         let own = source(NAMESPACE).metadata_max(4_096).set("connections.max.idle.ms", "1");
         assert_eq!(limits(own), (4_096, 250, Some("1".to_owned())));

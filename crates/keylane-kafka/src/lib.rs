@@ -58,6 +58,7 @@
 
 mod acl;
 mod config;
+mod connections;
 mod dead_letter;
 mod error;
 mod event_hubs;

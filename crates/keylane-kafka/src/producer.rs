@@ -197,10 +197,11 @@ impl KafkaProducerBuilder {
         self.properties.check(OWNED)?;
         let mut defaults = DEFAULTS.to_vec();
         if event_hubs::is_named_by(&self.servers) {
-            defaults.extend([event_hubs::CLIENT_DEFAULTS, event_hubs::PRODUCER_DEFAULTS].concat());
+            defaults.extend(event_hubs::PRODUCER_DEFAULTS);
         }
         let mut config = self.properties.config(&defaults, &[]);
         config.set("bootstrap.servers", &self.servers);
+        crate::connections::limit_idleness(&mut config, Duration::ZERO);
         // Dead letters and redrives wait for the report of each success.
         if config.get("delivery.report.only.error").is_some() {
             config.set("delivery.report.only.error", "false");

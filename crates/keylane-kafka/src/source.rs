@@ -37,6 +37,7 @@ mod commits;
 mod deletions;
 mod first_lookups;
 mod group;
+mod growth;
 mod leader_epochs;
 mod leaders;
 mod lease;
@@ -291,6 +292,7 @@ impl KafkaSource {
                 Event::TokenWanted => self.client.refresh_token(),
                 Event::Log { level, facility, text } => {
                     self.detect_recreation(&text);
+                    growth::warn(&facility, &text);
                     if self.options.new_protocol {
                         self.membership.expire_heartbeat(self.options.socket_timeout, now);
                     }

@@ -7,6 +7,10 @@
 //!
 //! Commits name the topic, so an old offset can land on the new one. With `commit_topic_ids`, their
 //! metadata ends with the id that the offset belongs to, and the next owner compares it.
+//!
+//! A mirror behind the same address has other topic ids too. The log has each response's cluster id
+//! before its topics. No position is valid on another cluster, so the source starts there as a new
+//! process would, from that cluster's commits.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
@@ -59,9 +63,36 @@ pub(super) struct Recreations {
     /// ignores a partition whose new epoch is lower.
     recreated: HashSet<String>,
     has_stalled: bool,
+    cluster_id: Option<String>,
+    /// Topic ids of earlier clusters, which mirrored commits may carry.
+    foreign_ids: HashSet<String>,
+    /// The partitions that were lost with the previous cluster, and have not been looked up since.
+    moved: HashSet<QueueId>,
 }
 
 impl Recreations {
+    /// Returns the previous cluster's id if a log line reports another one, and forgets its topics.
+    fn on_cluster(&mut self, line: &str) -> Option<String> {
+        let (id, _) = line.split_once(": ClusterId: ")?.1.rsplit_once(", ControllerId: ")?;
+        if id.is_empty() || self.cluster_id.as_deref() == Some(id) {
+            return None;
+        }
+        let previous = self.cluster_id.replace(id.to_owned())?;
+        let Self { cluster_id, mut foreign_ids, seen_ids, moved, .. } = std::mem::take(self);
+        foreign_ids.extend(seen_ids);
+        *self = Self { cluster_id, foreign_ids, moved, ..Self::default() };
+        Some(previous)
+    }
+
+    pub(super) fn is_of_this_cluster(&self, topic_id: &str) -> bool {
+        self.seen_ids.contains(topic_id) || !self.foreign_ids.contains(topic_id)
+    }
+
+    /// Returns whether the partition was last read on another cluster, once.
+    pub(super) fn take_moved(&mut self, queue: QueueId) -> bool {
+        self.moved.remove(&queue)
+    }
+
     /// Returns the topic if a log line reports its first id or a new one.
     fn on_log<'a>(&mut self, line: &'a str) -> Option<&'a str> {
         let (before, ids) = line.split_once(" changed id from ")?;
@@ -115,6 +146,15 @@ impl Recreations {
 
 impl KafkaSource {
     pub(super) fn detect_recreation(&mut self, log_line: &str) {
+        if let Some(previous) = self.recreations.on_cluster(log_line) {
+            let queues: Vec<_> = self.queues.iter().map(|(queue, _)| queue).collect();
+            self.lose(&queues);
+            self.recreations.moved.extend(queues);
+            self.replacement.on_failure(format!(
+                "must rejoin the group: its servers now belong to another cluster than {previous:?}"
+            ));
+            return self.signal.activity();
+        }
         let Some(topic) = self.recreations.on_log(log_line) else { return };
         let affected = self.queues.iter().filter(|(queue, state)| {
             queue.topic() == topic && matches!(state.phase, Phase::Open | Phase::Revoking)

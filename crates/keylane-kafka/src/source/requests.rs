@@ -251,13 +251,17 @@ impl KafkaSource {
                 self.first_lookups.on_success();
             }
             let committed = committed_of(queue, &self.options.group, result);
-            let mut is_stale = false;
+            // A cluster without the group's commit is no mirror of it, so all of the topic is new.
+            let mut is_stale = !matches!(committed, Committed::Failed(_))
+                && self.recreations.take_moved(queue)
+                && !matches!(committed, Committed::At { .. });
             if let Committed::At { watermark, .. } = committed {
                 let found = result.iter().flatten().find(|one| one.queue == queue);
                 state
                     .leader_epochs
                     .record(watermark.into(), found.and_then(|one| one.leader_epoch));
-                match found.and_then(|one| split_topic_id(&one.metadata).1) {
+                let id = found.and_then(|one| split_topic_id(&one.metadata).1);
+                match id.filter(|id| self.recreations.is_of_this_cluster(id)) {
                     Some(id) if self.options.commit_topic_ids => state.topic_id = Some(id.into()),
                     _ => is_stale = self.recreations.is_stale(queue, watermark, now),
                 }

@@ -15,6 +15,8 @@ fn assert_linked(texts: &[&str]) {
 fn librdkafka_has_the_texts_about_recreation_and_truncation() {
     assert_linked(&[
         "Topic_§s_changed_id_from_§s_to_§s",
+        "ClusterId:_§.*s,_ControllerId:_§d",
+        "Topic_§s_(id_§s)_partition_count_changed_from_§d_to_§d",
         "log_truncation_detected_at_§s:_broker_end_offset_is_§",
         "offset_§s_(leader_epoch_§d)",
         "Broker:_Offset_out_of_range\0",

@@ -26,6 +26,7 @@ mod lookups;
 mod member;
 #[cfg(target_os = "linux")]
 mod memory;
+mod mirror;
 mod observed;
 mod protocols;
 mod real_broker;

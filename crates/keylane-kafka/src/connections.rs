@@ -1,0 +1,56 @@
+//! Defaults that keep a client's connections and metadata current.
+
+use std::time::Duration;
+
+use rdkafka::ClientConfig;
+
+/// Gateways forget an idle connection without closing it, Azure's after 240 s. The next request on it
+/// would wait for its timeout.
+const IDLE_MAX: Duration = Duration::from_secs(180);
+/// librdkafka subtracts up to 2 s of jitter from the limit.
+const MARGIN: Duration = Duration::from_secs(10);
+
+const REFRESH: &str = "topic.metadata.refresh.interval.ms";
+
+/// librdkafka also closes a connection whose request is pending, which may take `request_max`.
+pub(crate) fn limit_idleness(config: &mut ClientConfig, request_max: Duration) {
+    let idle_ms = IDLE_MAX.max(request_max + MARGIN).as_millis().min(i32::MAX as u128);
+    set_default(config, "connections.max.idle.ms", &idle_ms.to_string());
+    set_default(config, "socket.keepalive.enable", "true");
+}
+
+/// A classic group assigns new partitions only at a refresh, which librdkafka does every 5 minutes.
+pub(crate) fn refresh_often(config: &mut ClientConfig) {
+    if config.get(REFRESH).is_none() {
+        config.set(REFRESH, "20000");
+        // Otherwise it is three intervals, and a short outage would empty the cache.
+        set_default(config, "metadata.max.age.ms", "900000");
+    }
+}
+
+fn set_default(config: &mut ClientConfig, name: &str, value: &str) {
+    if config.get(name).is_none() {
+        config.set(name, value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{KafkaProducer, KafkaSource};
+
+    fn values(config: &ClientConfig) -> [&str; 4] {
+        ["socket.keepalive.enable", "connections.max.idle.ms", REFRESH, "metadata.max.age.ms"]
+            .map(|name| config.get(name).unwrap_or("-"))
+    }
+
+    #[test]
+    fn every_client_has_them_unless_the_user_sets_others() {
+        let producer = KafkaProducer::builder("localhost:1").client_config().unwrap();
+        assert_eq!(values(&producer), ["true", "180000", "-", "-"]);
+        let source = KafkaSource::builder("localhost:1", "g");
+        assert_eq!(values(&source.client_config()), ["true", "310000", "20000", "900000"]);
+        let own = source.set("connections.max.idle.ms", "0").set(REFRESH, "5");
+        assert_eq!(values(&own.client_config()), ["true", "0", "5", "-"]);
+    }
+}

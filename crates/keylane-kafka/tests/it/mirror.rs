@@ -1,0 +1,58 @@
+//! The servers of a running consumer start to lead to another cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use keylane::{Consumer, Message, Outcome, listen};
+use keylane_kafka::KafkaSource;
+use keylane_testkit::wait::until;
+use parking_lot::Mutex;
+use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
+use rdkafka::{ClientConfig, Offset, TopicPartitionList};
+
+use crate::cluster::Cluster;
+
+/// Consumes the payloads 0 to 199, and switches to a cluster that has those from `first` to 209.
+/// Returns the payloads that are delivered there.
+fn after_switch(first: u64, committed: Option<i64>) -> Vec<u64> {
+    let [primary, mirror] = [(); 2].map(|()| Cluster::new(1));
+    primary.fill(0, 0..200);
+    mirror.fill(0, first..210);
+    if let Some(offset) = committed {
+        let mut config = ClientConfig::new();
+        config.set("bootstrap.servers", mirror.servers()).set("group.id", "g");
+        let mut offsets = TopicPartitionList::new();
+        offsets.add_partition_offset("t", 0, Offset::Offset(offset)).unwrap();
+        config.create::<BaseConsumer>().unwrap().commit(&offsets, CommitMode::Sync).unwrap();
+    }
+    mirror.mock().broker_down(1).unwrap();
+    let source = KafkaSource::builder(format!("{},{}", primary.servers(), mirror.servers()), "g")
+        .subscribe(["t"])
+        .set("session.timeout.ms", "4000")
+        .set("reconnect.backoff.max.ms", "200");
+    let seen = Arc::<Mutex<Vec<u64>>>::default();
+    let shared = Arc::clone(&seen);
+    let listener = listen::each(move |message: &Message, _| {
+        shared.lock().push(str::from_utf8(message.payload().unwrap())?.parse()?);
+        Ok(Outcome::Done)
+    });
+    let builder = Consumer::builder(source.build().unwrap());
+    let _consumer = builder.commit_interval(Duration::from_millis(10)).start(listener).unwrap();
+    until("the primary's messages", || seen.lock().last() == Some(&199));
+    primary.mock().broker_down(1).unwrap();
+    seen.lock().clear();
+    mirror.mock().broker_up(1).unwrap();
+    until("the mirror's messages", || seen.lock().last() == Some(&209));
+    seen.lock().clone()
+}
+
+#[test]
+fn the_consumer_continues_at_that_clusters_commit() {
+    std::thread::scope(|scope| {
+        for (first, committed, from) in [(0, Some(200), 200), (150, Some(45), 195), (5, None, 5)] {
+            scope.spawn(move || {
+                assert_eq!(after_switch(first, committed), Vec::from_iter(from..210))
+            });
+        }
+    });
+}
