@@ -2,7 +2,7 @@
 
 use keylane::{Message, Offset, QueueId};
 
-use crate::schema::codec::{Codec, Language, Located, Style};
+use crate::schema::codec::{Codec, Indexes, Language, Located, Style};
 use crate::schema::frame::{Frame, Part};
 
 const SEPARATOR: u8 = b'|';
@@ -19,7 +19,8 @@ pub(crate) fn schema_data(bytes: &[u8]) {
         .with_headers([("__value_schema_id", Some(header))].into_iter().collect());
     let texts = [String::from_utf8_lossy(&schema).into_owned()];
     for language in [Language::Avro, Language::Protobuf, Language::Json] {
-        let Ok(codec) = Codec::compile(language, &texts) else { continue };
+        let Ok(codec) = Codec::compile(language, &texts, Indexes::Detect) else { continue };
+        assert!(codec.defaults().len() <= schema.len());
         for frame in [Part::Key, Part::Payload].into_iter().filter_map(|it| Frame::of(&message, it))
         {
             assert!(frame.id.to_string().len() <= 36);
@@ -31,7 +32,8 @@ pub(crate) fn schema_data(bytes: &[u8]) {
 fn check(codec: &Codec, frame: Frame<'_>, is_unchecked: bool) {
     let is_json =
         |json: &[u8]| is_unchecked || serde_json::from_slice::<serde::de::IgnoredAny>(json).is_ok();
-    let converted = [Style::Serde, Style::Web].map(|style| codec.to_json(frame, style));
+    let converted = [Style::Serde, Style::Web, Style::Key].map(|style| codec.to_json(frame, style));
+    _ = codec.type_name(frame);
     for json in converted.iter().flatten() {
         assert!(is_json(json), "{}", String::from_utf8_lossy(json));
     }

@@ -9,6 +9,9 @@ use std::time::Duration;
 use keylane::{AsyncContext, CancelReason, Consumer, Handled, Message, Offset, Outcome, QueueId};
 
 use crate::field::Routing;
+use crate::schema::{Frame, Part};
+
+mod origin;
 
 /// The engine derives cancellation from its state and has no notification, so waiters poll.
 const CANCEL_POLL: Duration = Duration::from_millis(50);
@@ -66,12 +69,25 @@ pub struct Call<S> {
     context: Context,
     key: OnceLock<Option<Vec<u8>>>,
     tenant: OnceLock<Option<Vec<u8>>>,
+    test_schema: Option<Arc<TestSchema>>,
+}
+
+struct TestSchema {
+    id: String,
+    type_name: String,
 }
 
 impl<S> Call<S> {
     pub(crate) fn of(shared: Arc<Shared<S>>, message: Message, context: AsyncContext) -> Self {
         let context = Context::Engine(context);
-        Self { shared, message, context, key: OnceLock::new(), tenant: OnceLock::new() }
+        Self {
+            shared,
+            message,
+            context,
+            key: OnceLock::new(),
+            tenant: OnceLock::new(),
+            test_schema: None,
+        }
     }
 
     /// Returns the state that all calls share.
@@ -96,6 +112,44 @@ impl<S> Call<S> {
     pub fn key(&self) -> Option<&[u8]> {
         let find = || self.shared.routing.key(&self.message).map(Cow::into_owned);
         self.key.get_or_init(find).as_deref()
+    }
+
+    /// Returns the bytes by which the message is ordered. They are equal for all messages of an entity,
+    /// also where a schema change or a tombstone gives it another [`key`](Self::key).
+    ///
+    /// Use them to group the messages of a batch. Do not store them: two entities can share them, and
+    /// they can differ between releases.
+    pub fn ordering_key(&self) -> Option<Cow<'_, [u8]>> {
+        self.key().map(|key| self.shared.routing.identity(&self.message, key))
+    }
+
+    /// Returns an id that the message keeps across retries, restarts, seeks, dead-lettering and redrives:
+    /// 32 hexadecimal digits, which fit a `uuid` column. To apply each message once, store the id in the
+    /// transaction that applies it.
+    ///
+    /// It is a hash of the message's key and payload, and of the topic, partition, offset and timestamp
+    /// that it had first. So a recreated topic has new ids, as does a mirror with other offsets.
+    #[doc(alias("idempotency_key", "message_id"))]
+    pub fn origin_id(&self) -> String {
+        origin::id(&self.message)
+    }
+
+    /// Returns the full name of the payload's Avro or Protobuf type, or the title of its JSON Schema.
+    /// It is `None` without a schema registry.
+    pub fn type_name(&self) -> Option<String> {
+        match &self.test_schema {
+            Some(schema) => Some(schema.type_name.clone()),
+            None => self.shared.routing.registry.as_ref()?.type_name(&self.message),
+        }
+    }
+
+    /// Returns the id of the payload's schema, a number or a GUID. It is `None` without a schema registry.
+    pub fn schema_id(&self) -> Option<String> {
+        if let Some(schema) = &self.test_schema {
+            return Some(schema.id.clone());
+        }
+        self.shared.routing.registry.as_ref()?;
+        Some(Frame::of(&self.message, Part::Payload)?.id.to_string())
     }
 
     /// Returns the tenant that `tenant_field` or `tenant_header` selects.
@@ -183,6 +237,7 @@ impl<S> Call<S> {
             context: Context::Test(None),
             key: OnceLock::new(),
             tenant: OnceLock::new(),
+            test_schema: None,
         }
     }
 
@@ -204,6 +259,13 @@ impl<S> Call<S> {
         Self { tenant: Some(tenant.into()).into(), ..self }
     }
 
+    /// Sets the schema id and the type name.
+    #[must_use]
+    pub fn with_schema(self, id: impl Into<String>, type_name: impl Into<String>) -> Self {
+        let schema = TestSchema { id: id.into(), type_name: type_name.into() };
+        Self { test_schema: Some(Arc::new(schema)), ..self }
+    }
+
     /// Makes it a cancelled call.
     #[must_use]
     pub fn with_cancel_reason(self, reason: CancelReason) -> Self {
@@ -219,6 +281,7 @@ impl<S> Clone for Call<S> {
             context: self.context.clone(),
             key: self.key.clone(),
             tenant: self.tenant.clone(),
+            test_schema: self.test_schema.clone(),
         }
     }
 }

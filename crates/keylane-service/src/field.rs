@@ -8,10 +8,13 @@ use crate::schema::{self, SchemaRegistry};
 use crate::{Error, Settings};
 pub(crate) use labels::{key_of, tenant_of};
 pub(crate) use payload::Payload;
+pub(crate) use record::Record;
 pub(crate) use scanner::{Found, NotJson};
 
+mod identity;
 mod labels;
 mod payload;
+mod record;
 mod scanner;
 
 /// Separates the parts of a composite key.
@@ -77,7 +80,7 @@ impl Field {
                 format!("json\0{}", join(all, ["\u{2}", "\u{1}"], |it| it.join("\0")))
             }
         };
-        ((xxhash_rust::xxh3::xxh3_64(text.as_bytes()) >> 32) as u32).max(1)
+        stored_hash(&text)
     }
 
     /// Names the setting of a key or a tenant with its value, as in `key_field /after/id`.
@@ -109,6 +112,10 @@ impl Field {
             (Self::Json(_), None) => Ok(None),
         }
     }
+}
+
+fn stored_hash(text: &str) -> u32 {
+    ((xxhash_rust::xxh3::xxh3_64(text.as_bytes()) >> 32) as u32).max(1)
 }
 
 fn join(
@@ -156,10 +163,37 @@ pub(crate) struct Routing {
     pub(crate) tenant: Option<Field>,
     pub(crate) topics_are_tenants: bool,
     pub(crate) registry: Option<SchemaRegistry>,
+    /// How the source derives a message's own key, if it has a choice.
+    pub(crate) source_key: Option<String>,
+    /// Keys are ordered by their bytes.
+    pub(crate) has_exact_keys: bool,
 }
 
 impl Routing {
-    /// A tombstone has no fields, so it is routed by its own key.
+    /// The engine's `route_version`: where keys come from. After a change, all is redelivered.
+    pub(crate) fn version(&self) -> Option<u32> {
+        match (&self.key, &self.source_key) {
+            (None | Some(Field::Key), Some(_)) => Some(self.fingerprint()),
+            (key, _) => key.as_ref().map(Field::version),
+        }
+    }
+
+    /// Covers everything that decides a message's lane. Commit metadata that lists keys or tenants is
+    /// read only under the same fingerprint, whatever `route_version` is.
+    pub(crate) fn fingerprint(&self) -> u32 {
+        // Exhaustive, so that a new setting cannot be forgotten. The engine stores the tenants' source.
+        let Self { key, registry, source_key, has_exact_keys, tenant: _, topics_are_tenants: _ } =
+            self;
+        stored_hash(&format!(
+            "{}\0{}\0{}\0{}\0{has_exact_keys}",
+            identity::VERSION,
+            key.as_ref().map_or(0, Field::version),
+            registry.as_ref().map(SchemaRegistry::decoding).unwrap_or_default(),
+            source_key.as_deref().unwrap_or_default(),
+        ))
+    }
+
+    /// Finds the key that users see. A tombstone has no fields, so it shows its own key.
     pub(crate) fn find_key<'a>(&self, message: &'a Message) -> Found<'a> {
         match &self.key {
             Some(Field::Json(_)) if message.payload().is_none() => self.find(&Field::Key, message),

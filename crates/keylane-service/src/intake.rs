@@ -60,7 +60,7 @@ impl<T, S> Intake<T, S> {
         for (index, message) in batch.iter().enumerate() {
             let context = batch.context(index).clone();
             let call = Call::of(Arc::clone(&self.shared), message.clone(), context);
-            let key = || call.key().map(<[u8]>::to_vec).unwrap_or_default();
+            let key = || call.ordering_key().map(Vec::from).unwrap_or_default();
             let is_blocked = !blocked.is_empty() && blocked.contains(&key());
             match if is_blocked { Err(NOT_CALLED) } else { self.value(call.message()) } {
                 Ok(value) => {

@@ -9,8 +9,10 @@ use keylane::Message;
 use crate::field::{Field, Routing, take_json};
 use crate::schema::SchemaRegistry;
 use crate::{Error, Settings};
+pub(crate) use doubts::Doubts;
 pub(crate) use watch::KeyWatch;
 
+mod doubts;
 mod topic;
 mod watch;
 

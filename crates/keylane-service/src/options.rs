@@ -44,18 +44,24 @@ impl EngineOptions {
         let (key, tenant) = (field(settings, "key")?, field(settings, "tenant")?);
         let decodes_keys = registry.as_ref().is_some_and(SchemaRegistry::decodes_keys);
         let key = key.or(decodes_keys.then_some(Field::Key));
-        let routing =
-            Arc::new(Routing { key, tenant, topics_are_tenants: table.by_topic, registry });
+        let routing = Arc::new(Routing {
+            key,
+            tenant,
+            topics_are_tenants: table.by_topic,
+            registry,
+            source_key: source_key(settings)?,
+            has_exact_keys: settings.take_unclaimed("exact_keys")? == Some(true),
+        });
         let tenants = table.tenants(&routing, settings)?;
         let with_sink = if has_sink { defaults::WITH_SINK } else { &[] };
         for (name, value) in defaults::ALWAYS.iter().chain(with_sink) {
             settings.built_in(name, value);
         }
-        if let Some(version) =
-            routing.key.as_ref().map(Field::version).filter(|_| !settings.is_off("route_version"))
-        {
+        if let Some(version) = routing.version().filter(|_| !settings.is_off("route_version")) {
             settings.built_in("route_version", version);
-            settings.built_in("metadata_by_key", true);
+            if routing.key.is_some() {
+                settings.built_in("metadata_by_key", true);
+            }
         }
         let can_be_off =
             |name: &str| name.contains('.') || OPTIONAL.split(' ').any(|it| it == name);
@@ -70,8 +76,14 @@ impl EngineOptions {
             let watch = Arc::clone(watch);
             builder = builder.route_by(move |message| Ok(watch.route(message)));
         }
-        if let Some(barrier) = watch.keys().barrier.clone() {
-            builder = builder.barrier(move |message| barrier(message));
+        let routing = Arc::clone(&self.routing);
+        builder = builder.order_by(routing.fingerprint(), move |message, key| {
+            let identity = routing.identity(message, key);
+            (*identity != *key).then(|| identity.into_owned())
+        });
+        if watch.keys().barrier.is_some() || self.routing.places_tombstones() {
+            let watch = Arc::clone(watch);
+            builder = builder.barrier(move |message| watch.is_barrier(message));
         }
         self.tenants.iter().cloned().fold(builder, Builder::tenants).options(self.options.clone())
     }
@@ -102,6 +114,16 @@ impl TenantsTable {
     }
 }
 
+/// Only RocketMQ has a choice of keys. Its table was validated before.
+fn source_key(settings: &Settings) -> Result<Option<String>, Error> {
+    let [rocketmq, kafka, log] = ["rocketmq", "kafka", "log"].map(|it| settings.layer(it));
+    if rocketmq <= kafka.max(log) {
+        return Ok(None);
+    }
+    let key: Option<serde_json::Value> = settings.get("rocketmq.key")?;
+    Ok(Some(key.unwrap_or_else(|| "sharding_key_or_keys".into()).to_string()))
+}
+
 /// Reads `key_field` and `key_header`, or the tenant's. The one in the higher layer applies.
 fn field(settings: &mut Settings, of: &str) -> Result<Option<Field>, Error> {
     let (field, header) = (format!("{of}_field"), format!("{of}_header"));
@@ -126,5 +148,32 @@ pub(crate) fn explain(error: keylane::Error, settings: &Settings) -> Error {
     match name.map(|name| name.replace("limits.", "tenants.")) {
         Some(name) if settings.layer(&name).is_some() => settings.invalid(&name, &text),
         _ => Error::settings(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The version and the fingerprint of a service on RocketMQ.
+    fn stored(setting: (&str, &str)) -> (Option<u32>, u32) {
+        let settings = Settings::new().set("rocketmq.servers", "127.0.0.1:1", "test");
+        let mut settings = settings.set(setting.0, setting.1, "test");
+        settings.take::<serde::de::IgnoredAny>("rocketmq").unwrap();
+        let routing = EngineOptions::read(&mut settings, false, None).unwrap().routing;
+        (settings.get("route_version").unwrap(), routing.fingerprint())
+    }
+
+    #[test]
+    fn each_of_rocketmqs_keys_has_its_own_version_and_fingerprint() {
+        let names = ["sharding_key_or_keys", "sharding_key_or_queue", "keys", "first_key"];
+        let mut all = names.map(|name| stored(("rocketmq.key", name))).to_vec();
+        all.extend(["a", "b"].map(|name| stored(("rocketmq.key.property", name))));
+        assert_eq!(stored(("shards", "2")), all[0]);
+        for (index, one) in all.iter().enumerate() {
+            assert!(all[..index].iter().all(|other| one.0 != other.0 && one.1 != other.1));
+            // Earlier releases stored no version, whatever the key was.
+            assert!(one.0.is_some());
+        }
     }
 }

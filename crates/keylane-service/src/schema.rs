@@ -6,7 +6,7 @@
 
 use keylane::Message;
 
-use frame::{Frame, Part};
+pub(crate) use frame::{Frame, Part, SchemaId};
 #[cfg(not(feature = "schemas"))]
 pub(crate) use missing::SchemaRegistry;
 #[cfg(feature = "schemas")]
@@ -15,7 +15,7 @@ pub(crate) use setup::Schemas;
 
 #[cfg(feature = "schemas")]
 mod codec;
-#[cfg_attr(not(feature = "schemas"), expect(dead_code, reason = "only the id is read"))]
+#[cfg_attr(not(feature = "schemas"), allow(dead_code, reason = "only the id is read"))]
 mod frame;
 #[cfg(feature = "schemas")]
 mod gate;
@@ -30,17 +30,33 @@ pub(crate) fn is_named_by(message: &Message) -> bool {
     Frame::of(message, Part::Payload).is_some()
 }
 
+/// Recognizes Apicurio's own format, whose data can start as Confluent's does, and says what to do.
+fn foreign_format(message: &Message, part: Part) -> Option<&'static str> {
+    let headers = match part {
+        Part::Key => ["apicurio.key.globalId", "apicurio.key.contentId"],
+        Part::Payload => ["apicurio.value.globalId", "apicurio.value.contentId"],
+    };
+    headers.iter().any(|name| message.headers().get(name).is_some()).then_some(
+        "it is in Apicurio's own format, which is not supported; set the producer's \
+         apicurio.registry.as-confluent=true, .use-id=contentId and .headers.enabled=false",
+    )
+}
+
 /// Explains why a message's key or fields cannot be read.
 pub(crate) fn why_undecodable(message: &Message, registry: Option<&SchemaRegistry>) -> String {
     let reason = match registry {
         Some(registry) => registry.first_error(message).map(|error| error.to_string()),
         None => hint(message),
     };
-    reason.unwrap_or_else(|| "the payload is not JSON".to_owned())
+    let otherwise = foreign_format(message, Part::Payload).unwrap_or("the payload is not JSON");
+    reason.unwrap_or_else(|| otherwise.to_owned())
 }
 
 /// Says what to do about a payload that names a schema, in a service that has no registry.
 fn hint(message: &Message) -> Option<String> {
+    if let Some(reason) = foreign_format(message, Part::Payload) {
+        return Some(reason.to_owned());
+    }
     let id = Frame::of(message, Part::Payload)?.id;
     let feature = if cfg!(feature = "schemas") { "" } else { ", and enable the feature schemas" };
     Some(format!(

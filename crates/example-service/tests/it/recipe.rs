@@ -12,7 +12,8 @@ const UPDATES: u32 = 600;
 
 /// The page's SQL blocks: the table, then the update.
 fn statement(index: usize) -> &'static str {
-    let mut blocks = include_str!("../../../../docs/order.md").split("```sql").skip(1);
+    let page = include_str!("../../../../docs/order.md");
+    let mut blocks = page.split_once("### With offsets").unwrap().1.split("```sql").skip(1);
     blocks.nth(index).unwrap().split_once("```").unwrap().0
 }
 

@@ -8,7 +8,7 @@ use keylane::source::analysis::{KeyStats, Sample, predict};
 use serde_json::json;
 
 use super::{Finding, Verify};
-use crate::keys::{Keys, REPEAT_SAMPLE_MIN, hardly_repeat};
+use crate::keys::{Doubts, Keys, REPEAT_SAMPLE_MIN, hardly_repeat};
 
 /// Fewer keys without a repeat are not worth a warning.
 const REPEAT_WARNING_MIN: usize = 20;
@@ -65,6 +65,7 @@ pub(super) struct Tally<'a> {
     undecodable: Lacking,
     keyless: Lacking,
     tenantless: Lacking,
+    doubts: Doubts,
 }
 
 impl<'a> Tally<'a> {
@@ -77,6 +78,7 @@ impl<'a> Tally<'a> {
             undecodable: Lacking::default(),
             keyless: Lacking::default(),
             tenantless: Lacking::default(),
+            doubts: Doubts::default(),
         }
     }
 
@@ -95,14 +97,19 @@ impl<'a> Tally<'a> {
 
         let key = routing.find_key(message);
         match &key {
-            Ok(Some(_)) => self.keyless.add(message, None),
+            Ok(Some(key)) => {
+                self.keyless.add(message, None);
+                self.doubts.add(routing, message, key);
+            }
             Ok(None) if !self.keys.is_barrier(message) => self.keyless.add(message, Some("")),
             _ => {}
         }
         if let Some(is_lacking) = self.keys.lacks_tenant(message) {
             self.tenantless.add(message, is_lacking.then_some(""));
         }
-        self.sample.push(partition, key.ok().flatten().as_deref(), message.size());
+        let key = key.ok().flatten();
+        let identity = key.as_ref().map(|key| routing.identity(message, key));
+        self.sample.push(partition, identity.as_deref(), message.size());
     }
 
     pub(super) fn findings(self, concurrency: usize) -> Vec<Finding> {
@@ -114,6 +121,9 @@ impl<'a> Tally<'a> {
         let mut findings = vec![self.decoding()];
         findings.extend(self.tenants());
         let mut of_keys = Vec::from_iter(self.key_presence());
+        of_keys.extend(self.doubts.list().map(|doubt| {
+            Finding::warning(doubt.kind, format!("{topic}: {}", doubt.what), doubt.fix)
+        }));
         let concurrency = u32::try_from(concurrency).unwrap_or(u32::MAX).max(1);
         let prediction = predict(&self.sample, &[concurrency], HANDLER_TIME)[0];
         let stats = KeyStats::new(self.sample);

@@ -12,15 +12,15 @@ use std::time::{Duration, Instant};
 use keylane::{Bytes, Message};
 use parking_lot::Mutex;
 
-use super::Keys;
 use super::topic::{Repeats, Share};
+use super::{Doubts, Keys};
 use crate::admin::Problem;
 use crate::field::{Found, key_of};
 
 /// The messages of one topic that are examined per second.
 const EXAMINED_MAX: usize = 1_000;
 const TOPICS_MAX: usize = 32;
-/// A message without the key field is a problem for this long.
+/// A message without the key field, or a new doubt about keys, is a problem for this long.
 const MISSING_LASTS: Duration = Duration::from_secs(15 * 60);
 
 pub(crate) struct KeyWatch {
@@ -38,6 +38,9 @@ struct Topic {
     keyless: Share,
     tenantless: Share,
     repeats: Repeats,
+    doubts: Doubts,
+    /// When each kind of doubt arose.
+    doubted_at: BTreeMap<&'static str, Instant>,
     /// The kinds of problems that were logged.
     logged: BTreeSet<&'static str>,
 }
@@ -67,6 +70,26 @@ impl KeyWatch {
         key_of(&self.keys.routing, message, |found| self.count_missing(message, found))
     }
 
+    /// A tombstone whose entity is unknown is a barrier too, which orders it with every entity.
+    pub(crate) fn is_barrier(&self, message: &Message) -> bool {
+        self.keys.is_barrier(message) || self.is_unplaced_tombstone(message)
+    }
+
+    fn is_unplaced_tombstone(&self, message: &Message) -> bool {
+        let routing = &self.keys.routing;
+        if !routing.lacks_fields(message) || message.key().is_none() {
+            return false;
+        }
+        let has_identity = routing.identity_by_own_key(message).is_some();
+        let (name, mut topics) = (message.queue().topic(), self.topics.lock());
+        let Some(topic) = topics.get_mut(name) else { return !has_identity };
+        let is_placed = topic.doubts.add_tombstone(has_identity);
+        if !is_placed {
+            topic.note_doubts(name, Instant::now());
+        }
+        !is_placed
+    }
+
     fn count_missing<'a>(&self, message: &Message, found: Found<'a>) -> Option<Cow<'a, [u8]>> {
         let key = found.ok()?;
         if key.is_none() && !self.keys.is_barrier(message) {
@@ -94,6 +117,7 @@ impl KeyWatch {
             return;
         }
         messages[..count].iter().for_each(|message| self.examine(topic, message));
+        topic.note_doubts(name, now);
         for problem in self.topic_problems(name, topic) {
             if topic.logged.insert(problem.kind) {
                 log::warn!("{}", problem.what);
@@ -106,6 +130,9 @@ impl KeyWatch {
             Ok(Some(key)) => {
                 let place = self.hasher.hash_one((message.queue(), message.offset()));
                 topic.repeats.add(self.hasher.hash_one(&*key), place);
+                if self.keys.is_known {
+                    topic.doubts.add(&self.keys.routing, message, &key);
+                }
                 topic.keyless.add(false);
             }
             Ok(None) if !self.keys.is_barrier(message) => topic.keyless.add(true),
@@ -121,6 +148,12 @@ impl KeyWatch {
             Vec::from_iter(self.missing_problem().filter(|_| !self.keys.is_customized));
         for (name, topic) in &*self.topics.lock() {
             problems.extend(self.topic_problems(name, topic));
+            for doubt in topic.doubts.list().filter(|doubt| doubt.is_problem) {
+                if topic.doubted_at.get(doubt.kind).is_none_or(|at| at.elapsed() < MISSING_LASTS) {
+                    let what = format!("{name}: {}: {}", doubt.what, doubt.fix);
+                    problems.push(Problem { kind: doubt.kind, what });
+                }
+            }
         }
         problems
     }
@@ -183,7 +216,18 @@ impl Topic {
             keyless: Share::default(),
             tenantless: Share::default(),
             repeats: Repeats::default(),
+            doubts: Doubts::default(),
+            doubted_at: BTreeMap::new(),
             logged: BTreeSet::new(),
+        }
+    }
+
+    fn note_doubts(&mut self, name: &str, now: Instant) {
+        for doubt in self.doubts.list() {
+            self.doubted_at.entry(doubt.kind).or_insert_with(|| {
+                log::warn!("{name}: {}: {}", doubt.what, doubt.fix);
+                now
+            });
         }
     }
 

@@ -11,6 +11,7 @@ mod avro;
 mod calendar;
 mod decimal;
 mod input;
+mod json;
 mod output;
 mod protobuf;
 
@@ -37,6 +38,22 @@ pub(crate) enum Style {
     Serde,
     /// Any language: integers that JavaScript would round are strings, and Protobuf is canonical.
     Web,
+    /// The identity of a key: as for serde, but without what a compatible schema can change. Avro's
+    /// times and Protobuf's enums are numbers.
+    Key,
+}
+
+/// Whether a producer's Protobuf message indexes count the entry types that `map<>` fields imply.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Indexes {
+    /// Whichever gives a type that the data fits.
+    #[default]
+    Detect,
+    /// They do not, as in Confluent's Java serializer.
+    Java,
+    /// They do, as in serializers that use the descriptor, such as Python's.
+    Descriptor,
 }
 
 /// Where the search for a field has ended.
@@ -54,18 +71,40 @@ pub(crate) enum Located<'a, 'p> {
 pub(crate) enum Codec {
     Avro(avro::Schema),
     /// The data is JSON already. It is not validated against the schema.
-    Json,
+    Json(json::Schema),
     Protobuf(protobuf::Schema),
 }
 
 impl Codec {
     /// Compiles the last of these texts. Each may refer to those before it.
-    pub(crate) fn compile(language: Language, texts: &[String]) -> Result<Self, String> {
+    pub(crate) fn compile(
+        language: Language,
+        texts: &[String],
+        indexes: Indexes,
+    ) -> Result<Self, String> {
         assert!(!texts.is_empty(), "a schema has a text");
         match language {
             Language::Avro => avro::Schema::compile(texts).map(Self::Avro),
-            Language::Json => Ok(Self::Json),
-            Language::Protobuf => protobuf::Schema::compile(texts).map(Self::Protobuf),
+            Language::Json => Ok(Self::Json(json::Schema::compile(&texts[texts.len() - 1]))),
+            Language::Protobuf => protobuf::Schema::compile(texts, indexes).map(Self::Protobuf),
+        }
+    }
+
+    /// The full name of the data's type, or the title of a JSON Schema.
+    pub(crate) fn type_name(&self, frame: Frame<'_>) -> Option<&str> {
+        match self {
+            Self::Avro(schema) => schema.type_name(frame.rest),
+            Self::Json(schema) => schema.title(),
+            Self::Protobuf(schema) => schema.type_name(frame),
+        }
+    }
+
+    /// The names of the fields that declare a default, at any depth, each with that value.
+    pub(crate) fn defaults(&self) -> &[(String, serde_json::Value)] {
+        match self {
+            Self::Avro(schema) => schema.defaults(),
+            Self::Json(schema) => schema.defaults(),
+            Self::Protobuf(_) => &[],
         }
     }
 
@@ -76,7 +115,7 @@ impl Codec {
     ) -> Result<Cow<'a, [u8]>, Fault> {
         match self {
             Self::Avro(schema) => schema.to_json(frame.rest, style).map(Cow::Owned),
-            Self::Json => Ok(Cow::Borrowed(frame.rest)),
+            Self::Json(_) => Ok(Cow::Borrowed(frame.rest)),
             Self::Protobuf(schema) => schema.to_json(frame, style).map(Cow::Owned),
         }
     }
@@ -89,7 +128,7 @@ impl Codec {
     ) -> Result<Located<'a, 'p>, Fault> {
         match self {
             Self::Avro(schema) => schema.locate(frame.rest, path),
-            Self::Json => Ok(Located::Within(frame.rest.into(), path)),
+            Self::Json(_) => Ok(Located::Within(frame.rest.into(), path)),
             Self::Protobuf(schema) => schema.locate(frame, path),
         }
     }

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use keylane::source::Source;
 use keylane::{BoxError, Message};
 
-use crate::field::Found;
+use crate::field::{Found, Record};
 use crate::{Error, Settings};
 
 /// There is no value of this type.
@@ -24,6 +24,26 @@ impl SchemaRegistry {
     }
 
     pub(crate) fn decodes_keys(&self) -> bool {
+        match *self {}
+    }
+
+    pub(crate) fn decoding(&self) -> String {
+        match *self {}
+    }
+
+    pub(crate) fn type_name(&self, _: &Message) -> Option<String> {
+        match *self {}
+    }
+
+    pub(crate) fn key_record(&self, _: &Message) -> Option<Record> {
+        match *self {}
+    }
+
+    pub(crate) fn field_record(&self, _: &Message, _: &[u8]) -> Option<Record> {
+        match *self {}
+    }
+
+    pub(crate) fn as_string(&self, _: &[u8]) -> Option<Vec<u8>> {
         match *self {}
     }
 

@@ -5,6 +5,8 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use keylane::source::Source;
 use keylane::{BoxError, Message};
 use parking_lot::Mutex;
@@ -12,7 +14,7 @@ use parking_lot::Mutex;
 use super::codec::{Codec, Located, Style};
 use super::frame::{Frame, Part, SchemaId};
 use super::gate::Gate;
-use crate::field::{self, Found, NotJson, Payload};
+use crate::field::{self, Found, NotJson, Payload, Record};
 use crate::{Error, Settings};
 pub(super) use cache::Cache;
 pub(super) use client::{Client, Compiled, Failure};
@@ -113,7 +115,7 @@ impl SchemaRegistry {
         self.decode(message, Part::Payload, |codec, frame| {
             let json = codec.to_json(frame, Style::Web)?;
             match codec {
-                Codec::Json if !is_json(&json) => Err("it is not JSON"),
+                Codec::Json(_) if !is_json(&json) => Err("it is not JSON"),
                 _ => Ok(json),
             }
         })
@@ -152,6 +154,40 @@ impl SchemaRegistry {
 
     pub(crate) fn decodes_keys(&self) -> bool {
         self.0.decodes_keys
+    }
+
+    /// The settings that decide what a message decodes to. The text is part of a stored fingerprint.
+    pub(crate) fn decoding(&self) -> String {
+        let Shared { client, decodes_keys, cache: _, unknown: _ } = &*self.0;
+        format!("keys={decodes_keys} indexes={}", client.indexes() as u8)
+    }
+
+    pub(crate) fn type_name(&self, message: &Message) -> Option<String> {
+        let name = |codec: &Codec, frame| Ok(codec.type_name(frame).map(str::to_owned));
+        self.decode(message, Part::Payload, name).ok()??
+    }
+
+    /// Decodes the message's key for ordering. `None`: it is not decoded, or malformed.
+    pub(crate) fn key_record(&self, message: &Message) -> Option<Record> {
+        let read = |codec: &Codec, frame| {
+            Ok(Record::parse(&codec.to_json(frame, Style::Key)?, codec.defaults()))
+        };
+        self.decodes_keys().then(|| self.decode(message, Part::Key, read).ok()??)?
+    }
+
+    /// Parses a field of the payload, with the defaults of the payload's schema.
+    pub(crate) fn field_record(&self, message: &Message, json: &[u8]) -> Option<Record> {
+        let read = |codec: &Codec, _| Ok(Record::parse(json, codec.defaults()));
+        self.decode(message, Part::Payload, read).ok()??
+    }
+
+    /// Returns the string that this is the Base64 of. A schema can change `string` to `bytes`.
+    pub(crate) fn as_string(&self, text: &[u8]) -> Option<Vec<u8>> {
+        let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/=".contains(byte);
+        if text.is_empty() || !text.len().is_multiple_of(4) || !text.iter().all(is_digit) {
+            return None;
+        }
+        STANDARD.decode(text).ok().filter(|it| str::from_utf8(it).is_ok())
     }
 
     /// Returns a source whose messages have their schemas cached, or are known to have none.
@@ -202,6 +238,9 @@ impl SchemaRegistry {
         let Some(frame) = Frame::of(message, part) else { return Ok(None) };
         let (id, name) = (frame.id, if part == Part::Key { "key" } else { "payload" });
         let Some(codec) = self.0.cache.for_message(id, message) else {
+            if let Some(reason) = super::foreign_format(message, part) {
+                return Err(reason.into());
+            }
             let reason = self.0.unknown.lock().get(&id).cloned();
             let reason = reason.unwrap_or_else(|| format!("{} has no usable one", self.0.client));
             return Err(format!("the {name} names schema {id}: {reason}").into());

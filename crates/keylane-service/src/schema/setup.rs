@@ -65,7 +65,7 @@ impl Decoder {
         };
         parsed.map_err(|error| {
             // JSON whose schema id is in a header needs no registry.
-            let needs_registry = registry.is_none() && !error.is_data();
+            let needs_registry = decoded.is_none() && !error.is_data();
             let hint = if needs_registry { super::hint(message) } else { None };
             hint.unwrap_or_else(|| without_values(&error)).into()
         })

@@ -1,16 +1,24 @@
 //! Keys from several fields, and the problems of keys that are missing or never repeat.
 
+mod identity;
+mod origin;
+
 use std::sync::Arc;
 
-use keylane_service::Outcome;
+use keylane_service::{BoxError, Outcome, Service};
 use keylane_testkit::wait::until;
 
 use crate::fixture::{Member, Seen, Topic, queue};
 
+/// The default decoder takes a tombstone for malformed.
+pub(crate) fn with_tombstones(service: Service) -> Service<()> {
+    service.decode_message(|_| Ok::<_, BoxError>(()))
+}
+
 /// Handles all of a topic's messages.
 fn consume(topic: &Topic, all: &[(&str, &str)], messages: u64) -> Member {
     let service = topic.service(&[&[("commit_interval", "5ms")], all].concat());
-    let member = Member::start(service.run((), async |_, _| Outcome::Done));
+    let member = Member::start(with_tombstones(service).run((), async |_, _| Outcome::Done));
     topic.await_commit(messages);
     member
 }

@@ -1,5 +1,7 @@
 //! A service with a schema registry. The command's tests have the data of other implementations.
 
+mod evolution;
+mod forms;
 mod limits;
 mod registry;
 
@@ -179,7 +181,7 @@ fn a_wrong_registry_empties_no_topic_and_is_not_flooded() {
 #[test]
 fn an_unknown_id_among_good_messages_is_malformed_and_keeps_its_bytes() {
     let rig = Rig::new();
-    let payloads = [hook(9, 9), hook(1, 0), framed(1, &[2, 99]), hook(1, 1)];
+    let payloads = [hook(900_000_000, 9), hook(1, 0), framed(1, &[2, 99]), hook(1, 1)];
     payloads.iter().for_each(|payload| rig.send(0, payload.clone()));
     let _member = rig.start();
     rig.topic.await_commit(4);
@@ -193,6 +195,18 @@ fn an_unknown_id_among_good_messages_is_malformed_and_keeps_its_bytes() {
         reasons.contains("names schema 9") && reasons.contains("not fit schema 1"),
         "{reasons}"
     );
+}
+
+#[test]
+fn a_new_id_that_the_registry_lacks_for_seconds_loses_nothing() {
+    let rig = Rig::new();
+    (0..6).for_each(|n| rig.send(0, hook(1 + u32::from(n % 2), n)));
+    let _member = rig.start();
+    let lookups = || rig.registry.requests().iter().filter(|it| it.contains("ids/2 ")).count();
+    until("three lookups", || lookups() >= 3 || !rig.topic.dead_offsets().is_empty());
+    assert_eq!(rig.topic.dead_offsets(), [0; 0]);
+    rig.registry.add(2, SECOND);
+    rig.await_seen(&[0, 1, 2, 3, 4, 5]);
 }
 
 #[test]

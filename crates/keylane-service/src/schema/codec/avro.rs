@@ -1,5 +1,9 @@
 //! Reads Avro's binary encoding with the writer's schema.
 
+use std::collections::HashMap;
+
+use serde_json::Value;
+
 use super::calendar::{self, DateTime, Fraction, TimeOfDay};
 use super::input::Input;
 use super::output::{self, Output};
@@ -17,6 +21,8 @@ type TypeId = usize;
 pub(crate) struct Schema {
     types: Vec<Type>,
     root: TypeId,
+    full_names: HashMap<TypeId, String>,
+    defaults: Vec<(String, Value)>,
 }
 
 #[derive(Debug)]
@@ -61,11 +67,26 @@ enum Content {
 #[derive(Debug)]
 struct Field {
     name: String,
+    /// Its names in earlier versions.
+    aliases: Vec<String>,
     label: Box<str>,
     type_id: TypeId,
 }
 
 impl Schema {
+    /// A topic with several types has a union at the root.
+    pub(super) fn type_name(&self, data: &[u8]) -> Option<&str> {
+        let type_id = match &self.types[self.root] {
+            Type::Union(branches) => self.reader(data, Style::Serde).choose(branches).ok()?,
+            _ => &self.root,
+        };
+        self.full_names.get(type_id).map(String::as_str)
+    }
+
+    pub(super) fn defaults(&self) -> &[(String, Value)] {
+        &self.defaults
+    }
+
     pub(super) fn to_json(&self, data: &[u8], style: Style) -> Result<Vec<u8>, Fault> {
         let mut out = Output::new(data);
         // Confluent's serializers write a schema of plain bytes without its length.
@@ -98,7 +119,9 @@ impl Schema {
                 (Type::String, []) => return reader.bytes().map(Located::Text),
                 (Type::Union(branches), _) => type_id = *reader.choose(branches)?,
                 (Type::Record(fields), [segment, rest @ ..]) => {
-                    let Some(index) = fields.iter().position(|it| it.name == *segment) else {
+                    let named = fields.iter().position(|it| it.name == *segment);
+                    let renamed = || fields.iter().position(|it| it.aliases.contains(segment));
+                    let Some(index) = named.or_else(renamed) else {
                         return Ok(Located::Absent);
                     };
                     fields[..index].iter().try_for_each(|it| reader.skip(it.type_id, 0))?;
@@ -244,6 +267,7 @@ impl Meaning {
     fn write(self, value: i64, style: Style, out: &mut Output) {
         let date_time = |per_second| DateTime::new(calendar::split(value, per_second));
         let written = match self {
+            _ if style == Style::Key => None,
             Self::Number => None,
             Self::Date => calendar::day(value).map(|day| out.quoted(day)),
             Self::TimeOfDay(per_second) => {

@@ -4,13 +4,13 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 
 use super::super::frame::Frame;
-use super::input::Input;
 use super::output::Output;
-use super::{Fault, Located, Style};
+use super::{Fault, Indexes, Located, Style};
 use wire::{Occurrence, Wire};
 use writer::{Writer, last_or_zero};
 
 mod compile;
+mod select;
 mod well_known;
 mod wire;
 mod writer;
@@ -26,16 +26,28 @@ pub(crate) struct Schema {
     by_name: HashMap<String, MessageId>,
     /// The messages at the top of the schema's own file.
     roots: Vec<MessageId>,
+    indexes: Indexes,
 }
 
 #[derive(Debug, Default)]
 struct MessageType {
+    full_name: String,
+    entry: Option<MapEntry>,
     /// By ascending number.
     fields: Vec<Field>,
     nested: Vec<MessageId>,
     has_oneof: bool,
     /// Set if it has a JSON form of its own.
     special: Option<well_known::Special>,
+}
+
+/// How a schema declares the type of a map's entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum MapEntry {
+    /// By a `map<>` field.
+    Implied,
+    /// As a message with `option map_entry = true`, which is how Confluent's registry prints a map.
+    Written,
 }
 
 #[derive(Debug)]
@@ -87,6 +99,10 @@ enum Kind {
 }
 
 impl Schema {
+    pub(super) fn type_name(&self, frame: Frame<'_>) -> Option<&str> {
+        Some(&self.messages[self.select(frame).ok()?.0].full_name)
+    }
+
     pub(super) fn to_json(&self, frame: Frame<'_>, style: Style) -> Result<Vec<u8>, Fault> {
         let (message, data) = self.select(frame)?;
         let mut out = Output::new(data);
@@ -176,21 +192,6 @@ impl Schema {
             }
         }
         Ok(None)
-    }
-
-    /// Reads the indexes that say which message of the schema the data is.
-    fn select<'a>(&self, frame: Frame<'a>) -> Result<(MessageId, &'a [u8]), Fault> {
-        const NO_MESSAGE: Fault = "its schema has no message at these indexes";
-        let mut indexes = Input::new(frame.header_rest.unwrap_or(frame.rest));
-        let count = if frame.header_rest == Some(&[]) { 0 } else { indexes.zigzag()? };
-        let mut message = self.roots.first().filter(|_| count >= 0).ok_or(NO_MESSAGE)?;
-        let mut choices = &self.roots;
-        for _ in 0..count {
-            let index = usize::try_from(indexes.zigzag()?).ok();
-            message = index.and_then(|index| choices.get(index)).ok_or(NO_MESSAGE)?;
-            choices = &self.messages[*message].nested;
-        }
-        Ok((*message, if frame.header_rest.is_some() { frame.rest } else { indexes.rest() }))
     }
 }
 

@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 use super::super::frame::SchemaId;
 use super::super::registry::Failure;
 
-/// After a burst, failed requests are this far apart: 20 a second.
-const PACE: Duration = Duration::from_millis(50);
-const BURST: u32 = 100;
+/// After a burst, failed lookups are this far apart. Each takes up to two requests.
+const PACE: Duration = Duration::from_millis(100);
+const BURST: u32 = 50;
 /// A new schema may take this long to reach every instance of a registry.
 const REPLICATION: Duration = Duration::from_secs(1);
 const RETRY_FIRST: Duration = Duration::from_millis(250);
 const RETRY_LONGEST: Duration = Duration::from_secs(5);
 /// An older response does not show that a schema is still missing.
 const FRESH: Duration = Duration::from_secs(10);
-/// At this many failures, those older than two minutes are forgotten. The pace allows 2,500 newer ones.
+/// At this many failures, those older than two minutes are forgotten. The pace allows 1,250 newer ones.
 const FAILED_MAX: usize = 8_192;
 const FORGET_AFTER: Duration = Duration::from_secs(120);
 
@@ -105,9 +105,11 @@ impl Lookups {
 
 #[cfg(test)]
 mod tests {
+    use super::super::super::frame::{Part, Subject};
     use super::*;
 
-    const ID: SchemaId = SchemaId::Number(7);
+    const SUBJECT: Subject = Part::Payload.in_topic("t");
+    const ID: SchemaId = SchemaId::Number(7, SUBJECT);
 
     fn fail(lookups: &mut Lookups, id: SchemaId, failure: fn(String) -> Failure, now: Instant) {
         lookups.start(id);
@@ -132,17 +134,17 @@ mod tests {
     }
 
     #[test]
-    fn distinct_unknown_ids_are_requested_20_times_a_second_and_forgotten() {
+    fn distinct_unknown_ids_are_looked_up_10_times_a_second_and_forgotten() {
         let start = Instant::now();
         let mut lookups = Lookups::new(start);
         let mut requests = 0;
-        for now in (0..100_000).map(|tick| start + Duration::from_millis(tick * 5)) {
+        for now in (0..100_000).map(|tick| start + Duration::from_millis(tick * 10)) {
             if lookups.can_start(now) {
                 requests += 1;
-                fail(&mut lookups, SchemaId::Number(requests), Failure::Unusable, now);
+                fail(&mut lookups, SchemaId::Number(requests, SUBJECT), Failure::Unusable, now);
             }
         }
-        assert_eq!(requests, 100 + 500 * 20);
+        assert_eq!(requests, 50 + 1_000 * 10);
         assert!(lookups.failed.len() <= FAILED_MAX, "{}", lookups.failed.len());
     }
 }

@@ -1,22 +1,24 @@
 //! One queue at the gate: its held messages, and the schemas of its messages in flight.
 //! No thread, no clock, no I/O.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use keylane::source::hold_back::HoldBack;
 use keylane::source::{EndOffset, Fetch, FetchLimits};
 use keylane::{Message, Position, QueueId};
 
 use super::super::SchemaRegistry;
 use super::super::codec::Codec;
-use super::super::frame::SchemaId;
+use super::super::frame::{Part, SchemaId};
 use super::lookups::{Lookups, Standing};
 
 /// A queue is read this far past a message that waits, to find one with a known schema.
 const HELD_MAX: usize = 4_096;
 const HELD_BYTES_MAX: usize = 1 << 20;
-/// How long an unknown id waits if no known one follows it in its queue.
+/// How long an unknown id waits, because a registry's replica or cache can be behind. Known ids among
+/// the later messages do not rule that out: they come from producers with an older schema.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// So many messages at the end of a queue can be strays. More of them are a new format.
 const STRAYS_MAX: usize = 20;
@@ -35,11 +37,7 @@ pub(super) struct Evidence<'a> {
 }
 
 pub(super) struct Queue {
-    held: VecDeque<Message>,
-    held_bytes: usize,
-    /// Behind the held messages.
-    position: Position,
-    end: EndOffset,
+    held: HoldBack,
     /// Keeps each schema cached until the committed offset reaches its position.
     pins: HashMap<SchemaId, (Arc<Codec>, Position)>,
     /// Behind the last message that passed without its schema.
@@ -66,10 +64,7 @@ pub(super) struct Passed {
 impl Default for Queue {
     fn default() -> Self {
         Self {
-            held: VecDeque::new(),
-            held_bytes: 0,
-            position: Position::ZERO,
-            end: EndOffset::Unknown,
+            held: HoldBack::default(),
             pins: HashMap::new(),
             missed_below: Position::ZERO,
             has_plain: false,
@@ -79,11 +74,11 @@ impl Default for Queue {
 
 impl Queue {
     pub(super) fn first_held(&self) -> Option<Position> {
-        self.held.front().map(|message| message.offset().into())
+        self.held.first_position()
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.held.len() >= HELD_MAX || self.held_bytes >= HELD_BYTES_MAX
+        self.held.messages().len() >= HELD_MAX || self.held.bytes() >= HELD_BYTES_MAX
     }
 
     pub(super) fn missed_below(&self) -> Position {
@@ -91,14 +86,12 @@ impl Queue {
     }
 
     pub(super) fn set_end(&mut self, end: EndOffset) {
-        self.end = end;
+        self.held.set_end(end);
     }
 
     /// Drops the held messages. Reading continues at this position, or at an unknown one.
     pub(super) fn rewind(&mut self, to: Position) {
         self.held.clear();
-        self.held_bytes = 0;
-        self.position = Position::ZERO;
         self.missed_below = self.missed_below.min(to);
     }
 
@@ -110,7 +103,7 @@ impl Queue {
 
     /// Keeps a schema that was just fetched, if a held message needs it.
     pub(super) fn offer(&mut self, id: SchemaId, codec: &Arc<Codec>, registry: &SchemaRegistry) {
-        let mut users = self.held.iter().filter(|it| registry.ids(it).any(|used| used == id));
+        let mut users = self.held.messages().filter(|it| registry.ids(it).any(|used| used == id));
         if let Some(last) = users.next_back() {
             self.pins.insert(id, (Arc::clone(codec), last.offset().next()));
         }
@@ -142,13 +135,7 @@ impl Queue {
                 count += 1;
             }
         }
-        for message in fetch.messages.drain(count..) {
-            self.held_bytes += message.size();
-            self.held.push_back(message);
-        }
-        self.position = self.position.max(fetch.position);
-        self.end = fetch.end;
-        fetch.position = self.first_held().unwrap_or(fetch.position);
+        self.held.hold(fetch, count, |_| ());
         passed
     }
 
@@ -163,27 +150,19 @@ impl Queue {
         let mut survey = None;
         while messages.len() < limits.messages
             && bytes < limits.bytes
-            && let Some(message) = self.held.pop_front()
+            && let Some(((), message)) = self.held.first().cloned()
         {
             match self.pin(&message, evidence.registry) {
                 Ok(has_schema) => passed.has_known |= has_schema,
                 Err(id) if self.is_stray(&message, id, &mut survey, evidence) => {
                     self.missed_below = message.offset().next();
                 }
-                Err(_) => {
-                    self.held.push_front(message);
-                    break;
-                }
+                Err(_) => break,
             }
             bytes += message.size();
-            self.held_bytes -= message.size();
-            messages.push(message);
+            messages.extend(self.held.pop());
         }
-        if messages.is_empty() {
-            return None;
-        }
-        let position = self.first_held().unwrap_or(self.position);
-        Some((Fetch { queue, messages, position, end: self.end }, passed))
+        Some((self.held.fetch(queue, messages)?, passed))
     }
 
     /// Whether a message with an unusable schema is the exception, and so malformed. Otherwise the
@@ -197,9 +176,11 @@ impl Queue {
     ) -> bool {
         let Evidence { registry, lookups, topic_known_at, now } = *evidence;
         let Standing::Unusable(_, lasted) = lookups.standing(id, now) else { return false };
+        if lasted < PATIENCE && registry.cache().is_plausible(id) {
+            return false;
+        }
         let survey = survey.get_or_insert_with(|| self.survey(registry));
-        // This message is no longer among the held ones.
-        let strays = survey.unknown + 1;
+        let strays = survey.unknown;
         if survey.last_known > Some(message.offset().into())
             || survey.plain >= strays * PLAIN_PER_STRAY
         {
@@ -212,7 +193,7 @@ impl Queue {
 
     fn survey(&self, registry: &SchemaRegistry) -> Survey {
         let mut survey = Survey::default();
-        for message in &self.held {
+        for message in self.held.messages() {
             let mut ids = registry.ids(message).peekable();
             if ids.peek().is_none() {
                 survey.plain += usize::from(message.payload().is_some());
@@ -231,7 +212,7 @@ impl Queue {
         registry: &'a SchemaRegistry,
     ) -> impl Iterator<Item = SchemaId> + 'a {
         let mut previous = [None; 2];
-        let ids = self.held.iter().flat_map(|message| registry.ids(message));
+        let ids = self.held.messages().flat_map(|message| registry.ids(message));
         // Most messages have the key's and the payload's schema of the one before.
         ids.filter(move |id| {
             let is_new = !previous.contains(&Some(*id));
@@ -245,8 +226,12 @@ impl Queue {
     /// Says why the first held message waits, unless its schema is still being requested.
     pub(super) fn problem(&self, evidence: &Evidence<'_>) -> Option<String> {
         let Evidence { registry, lookups, now, .. } = *evidence;
-        let message = self.held.front()?;
+        let ((), message) = self.held.first()?;
         let id = registry.ids(message).find(|id| registry.cache().get(*id).is_none())?;
+        let foreign = |part| super::super::foreign_format(message, part);
+        if let Some(reason) = foreign(Part::Payload).or_else(|| foreign(Part::Key)) {
+            return Some(format!("offset {} cannot be read: {reason}", message.offset()));
+        }
         let waits = format!("offset {} waits for schema {id}", message.offset());
         match lookups.standing(id, now) {
             Standing::Undecided => None,
@@ -270,15 +255,21 @@ mod tests {
     const LIMITS: FetchLimits = FetchLimits { messages: 10_000, bytes: 1 << 30 };
 
     /// Returns how many messages have passed after the registry has lacked a schema for so many seconds.
-    /// The letters stand for a known id, an unknown one, and plain JSON.
+    /// The letters stand for a known id, an unknown one, an implausible one (x), and plain JSON.
     fn passed(kinds: &str, seconds: u64) -> usize {
         let mut settings = Settings::new().set("schema_registry.url", "http://127.0.0.1:1", "test");
         let registry = SchemaRegistry::from_settings(&mut settings).unwrap().unwrap();
-        let known = Compiled { codec: Codec::Json, text_bytes: 0 };
-        registry.cache().insert(SchemaId::Number(b'k'.into()), known, Vec::new());
+        let number = |kind| if kind == b'x' { 1 << 30 } else { u32::from(kind) };
+        let schema = |kind| SchemaId::Number(number(kind), Part::Payload.in_topic("t"));
+        let known = Compiled { codec: Codec::Json(Default::default()), text_bytes: 0 };
+        registry.cache().insert(schema(b'k'), known, Vec::new());
         let id = QueueId::new("t", 0);
         let message = |(offset, kind)| {
-            let payload = if kind == b'p' { b"{}".to_vec() } else { vec![0, 0, 0, 0, kind] };
+            let payload = if kind == b'p' {
+                b"{}".to_vec()
+            } else {
+                [&[0], &number(kind).to_be_bytes()[..]].concat()
+            };
             Message::new(id, Offset::new(offset).unwrap()).with_payload(payload)
         };
         let messages: Vec<_> = (0..).zip(kinds.bytes()).map(message).collect();
@@ -288,8 +279,10 @@ mod tests {
         let topic_known_at = queue.admit(&mut fetch, &registry).has_known.then_some(start);
         let (mut lookups, now) = (Lookups::new(start), start + Duration::from_secs(seconds));
         for at in [start, now] {
-            lookups.start(SchemaId::Number(b'u'.into()));
-            lookups.finish(Some(Failure::Unusable(String::new())), at);
+            for kind in *b"ux" {
+                lookups.start(schema(kind));
+                lookups.finish(Some(Failure::Unusable(String::new())), at);
+            }
         }
         let evidence = Evidence { registry: &registry, lookups: &lookups, topic_known_at, now };
         let released = queue.release(id, LIMITS, &evidence);
@@ -300,12 +293,14 @@ mod tests {
     fn an_unknown_id_passes_only_if_other_messages_show_that_it_is_the_exception() {
         let [many_unknown, many_plain] = [("u", 21), ("p", 100)].map(|(it, n)| it.repeat(n));
         for (kinds, expected) in [
-            ("uuku", [0, 3, 3]),
+            ("uuku", [0, 0, 3]),
+            ("xxkx", [0, 3, 3]),
             ("ku", [1, 1, 2]),
             ("uu", [0, 0, 0]),
             ("pu", [1, 1, 2]),
             ("up", [0, 0, 2]),
-            (&format!("u{many_plain}"), [0, 101, 101]),
+            (&format!("u{many_plain}"), [0, 0, 101]),
+            (&format!("x{many_plain}"), [0, 101, 101]),
             (&format!("k{many_unknown}"), [1, 1, 1]),
             (&format!("{many_unknown}{many_plain}"), [0, 0, 0]),
         ] {

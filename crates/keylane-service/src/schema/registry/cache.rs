@@ -13,6 +13,8 @@ use super::Compiled;
 /// The cache keeps 1,024 small schemas, or this much text of large ones.
 const WEIGHT_MAX: usize = 32 << 20;
 const WEIGHT_MIN: usize = 32 << 10;
+/// More schemas than a registry holds. Few random numbers are this close to a known id.
+const NUMBERS_AHEAD_MAX: u32 = 1_000_000;
 
 #[derive(Default)]
 pub(in super::super) struct Cache(RwLock<Entries>);
@@ -22,6 +24,7 @@ struct Entries {
     by_id: HashMap<SchemaId, Entry>,
     oldest_first: VecDeque<SchemaId>,
     weight: usize,
+    highest_number: u32,
 }
 
 struct Entry {
@@ -36,6 +39,12 @@ struct Entry {
 impl Cache {
     pub(in super::super) fn get(&self, id: SchemaId) -> Option<Arc<Codec>> {
         self.0.read().by_id.get(&id).map(|entry| Arc::clone(&entry.codec))
+    }
+
+    /// Whether the registry can have assigned this id. It counts upwards from 1.
+    pub(in super::super) fn is_plausible(&self, id: SchemaId) -> bool {
+        let SchemaId::Number(number, _) = id else { return true };
+        (1..self.0.read().highest_number + NUMBERS_AHEAD_MAX).contains(&number)
     }
 
     pub(super) fn for_message(&self, id: SchemaId, message: &Message) -> Option<Arc<Codec>> {
@@ -61,6 +70,9 @@ impl Cache {
         let weight = compiled.text_bytes.max(WEIGHT_MIN);
         entries.by_id.insert(id, Entry { codec: Arc::clone(&codec), weight, missed });
         entries.oldest_first.push_back(id);
+        if let SchemaId::Number(number, _) = id {
+            entries.highest_number = entries.highest_number.max(number);
+        }
         entries.weight += weight;
         entries.evict();
         codec
@@ -82,7 +94,7 @@ impl Cache {
 
 impl Entries {
     fn evict(&mut self) {
-        let Self { by_id, oldest_first, weight } = self;
+        let Self { by_id, oldest_first, weight, .. } = self;
         oldest_first.retain(|id| {
             let entry = &by_id[id];
             if *weight <= WEIGHT_MAX || Arc::strong_count(&entry.codec) > 1 {
@@ -98,19 +110,20 @@ impl Entries {
 
 #[cfg(test)]
 mod tests {
+    use super::super::super::frame::Part;
     use super::*;
 
     #[test]
     fn the_oldest_unused_schemas_are_evicted() {
         let cache = Cache::default();
+        let id = |number| SchemaId::Number(number, Part::Payload.in_topic("t"));
         let insert = |number| {
-            let compiled = Compiled { codec: Codec::Json, text_bytes: 2 };
-            cache.insert(SchemaId::Number(number), compiled, Vec::new())
+            let compiled = Compiled { codec: Codec::Json(Default::default()), text_bytes: 2 };
+            cache.insert(id(number), compiled, Vec::new())
         };
         let _in_use = insert(0);
         (1..3_000).for_each(|number| drop(insert(number)));
-        let cached: Vec<_> =
-            (0..3_000).filter(|n| cache.get(SchemaId::Number(*n)).is_some()).collect();
+        let cached: Vec<_> = (0..3_000).filter(|n| cache.get(id(*n)).is_some()).collect();
         assert_eq!((cached.len(), cached[0], cached[1]), (1_024, 0, 1_977));
     }
 }

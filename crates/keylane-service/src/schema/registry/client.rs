@@ -9,7 +9,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use ureq::http::HeaderValue;
 
-use super::super::codec::{Codec, Language};
+use super::super::codec::{Codec, Indexes, Language};
 use super::super::frame::SchemaId;
 
 /// The limits of one schema with its references.
@@ -31,6 +31,7 @@ pub(in super::super) struct Client {
     preferred: AtomicUsize,
     login: Login,
     headers: Vec<(&'static str, HeaderValue)>,
+    indexes: Indexes,
 }
 
 pub(super) enum Login {
@@ -58,6 +59,8 @@ pub(in super::super) enum Failure {
 #[derive(Deserialize)]
 struct Registered {
     schema: String,
+    /// With its context, as in `:.staging:orders-value`. Older registries leave it out.
+    subject: Option<String>,
     #[serde(rename = "schemaType")]
     language: Option<String>,
     references: Option<Vec<Reference>>,
@@ -87,16 +90,36 @@ impl Client {
         headers: Vec<(&'static str, HeaderValue)>,
     ) -> Self {
         assert!(!urls.is_empty(), "a registry has a URL");
-        Self { agent, urls, preferred: AtomicUsize::new(0), login, headers }
+        Self {
+            agent,
+            urls,
+            preferred: AtomicUsize::new(0),
+            login,
+            headers,
+            indexes: Indexes::Detect,
+        }
+    }
+
+    pub(super) fn with_indexes(self, indexes: Indexes) -> Self {
+        Self { indexes, ..self }
+    }
+
+    pub(super) fn indexes(&self) -> Indexes {
+        self.indexes
     }
 
     pub(in super::super) fn fetch(&self, id: SchemaId) -> Result<Compiled, Failure> {
-        let route = if matches!(id, SchemaId::Number(_)) { "ids" } else { "guids" };
-        let path = format!("/schemas/{route}/{id}");
+        let path = match id {
+            SchemaId::Number(_, subject) => {
+                let subject = subject.to_string();
+                format!("/schemas/ids/{id}?subject={}", utf8_percent_encode(&subject, SEGMENT))
+            }
+            SchemaId::Guid(_) => format!("/schemas/guids/{id}"),
+        };
         let mut texts = Texts::default();
         loop {
             let language = self.collect(&path, &mut texts, 0)?;
-            match Codec::compile(language, &texts.all) {
+            match Codec::compile(language, &texts.all, self.indexes) {
                 Ok(codec) => return Ok(Compiled { codec, text_bytes: texts.bytes }),
                 // Our parser lacks newer syntax, such as editions. Not every registry has this format.
                 Err(_) if language == Language::Protobuf && !texts.is_serialized => {
@@ -113,8 +136,17 @@ impl Client {
     fn collect(&self, path: &str, texts: &mut Texts, depth: usize) -> Result<Language, Failure> {
         let query = [(depth > 0, "deleted=true"), (texts.is_serialized, "format=serialized")];
         let query: Vec<_> = query.into_iter().filter_map(|(is, it)| is.then_some(it)).collect();
-        let separator = if query.is_empty() { "" } else { "?" };
-        let Some(registered) = self.get(&format!("{path}{separator}{}", query.join("&")))? else {
+        let get = |path: &str| {
+            let separator = if path.contains('?') { "&" } else { "?" };
+            self.get(format!("{path}{separator}{}", query.join("&")).trim_end_matches(separator))
+        };
+        // The subject is a guess, since producers can name theirs otherwise. Confluent's registry then
+        // falls back to the default context, but another may take the subject for a filter.
+        let found = match (get(path)?, path.split_once('?')) {
+            (None, Some((without_subject, _))) => get(without_subject)?,
+            (found, _) => found,
+        };
+        let Some(registered) = found else {
             return Err(match depth {
                 0 => self.unusable("does not have it"),
                 _ => self.unusable(format_args!("lacks its reference {path}")),
@@ -130,6 +162,7 @@ impl Client {
         // JSON is read without its schema.
         let references = registered.references.filter(|_| language != Language::Json);
         for Reference { subject, version } in references.unwrap_or_default() {
+            let subject = in_context_of(registered.subject.as_deref(), subject);
             let subject = utf8_percent_encode(&subject, SEGMENT);
             let path = format!("/subjects/{subject}/versions/{version}");
             if !texts.requested.insert(path.clone()) {
@@ -207,6 +240,14 @@ impl Client {
 
     fn unusable(&self, why: impl fmt::Display) -> Failure {
         Failure::Unusable(format!("{self} {why}"))
+    }
+}
+
+/// A reference that names no context is in that of the schema which has it.
+fn in_context_of(parent: Option<&str>, subject: String) -> String {
+    match parent.and_then(|it| it.strip_prefix(":.")?.split_once(':')) {
+        Some((context, _)) if !subject.starts_with(":.") => format!(":.{context}:{subject}"),
+        _ => subject,
     }
 }
 

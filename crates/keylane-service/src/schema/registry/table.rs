@@ -8,6 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use percent_encoding::percent_decode_str;
 use ureq::http::Uri;
 
+use super::super::codec::Indexes;
 use super::client::{Client, Login, bearer, secret};
 use super::{properties, tls};
 use crate::settings::Time;
@@ -33,6 +34,7 @@ pub(super) struct Table {
     pub(super) client_key_file: Option<PathBuf>,
     timeout: Option<Time>,
     keys: bool,
+    protobuf_indexes: Indexes,
 }
 
 /// Returns the client, and whether keys have schemas.
@@ -63,7 +65,7 @@ pub(super) fn read(settings: &mut Settings) -> Result<Option<(Client, bool)>, Er
     }
     let client = table.client().map_err(invalid)?;
     let client = client.ok_or_else(|| invalid(("url", "a value is required".to_owned())))?;
-    Ok(Some((client, table.keys)))
+    Ok(Some((client.with_indexes(table.protobuf_indexes), table.keys)))
 }
 
 impl Table {

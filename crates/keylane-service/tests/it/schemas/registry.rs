@@ -61,7 +61,8 @@ impl Registry {
 impl State {
     fn respond(&mut self, head: String) -> (u16, String) {
         let path = head.split([' ', '?']).nth(1).unwrap_or_default();
-        let response = match (self.outage, self.by_path.get(path)) {
+        let with_query = self.by_path.get(head.split(' ').nth(1).unwrap_or_default());
+        let response = match (self.outage, with_query.or(self.by_path.get(path))) {
             // As some proxies do, it echoes the request with its credentials.
             (Some(status), _) => (status, head.clone()),
             (None, Some(response)) => (200, response.to_string()),

@@ -1,7 +1,6 @@
 //! Compiles Avro's schema language.
 //!
-//! The registry has validated the schema, so this checks only what reading depends on. Defaults and
-//! aliases concern a reader's schema, and are ignored.
+//! The registry has validated the schema, so this checks only what reading depends on.
 
 use std::collections::HashMap;
 
@@ -21,7 +20,8 @@ impl Schema {
             let json = serde_json::from_str(text).map_err(|it| format!("it is not JSON: {it}"))?;
             root = compiler.any(&json, "")?;
         }
-        Ok(Self { types: compiler.types, root })
+        let Compiler { types, full_names, defaults, .. } = compiler;
+        Ok(Self { types, root, full_names, defaults })
     }
 }
 
@@ -30,6 +30,8 @@ struct Compiler {
     types: Vec<Type>,
     /// By full name.
     named: HashMap<String, TypeId>,
+    full_names: HashMap<TypeId, String>,
+    defaults: Vec<(String, Value)>,
 }
 
 impl Compiler {
@@ -86,6 +88,7 @@ impl Compiler {
         // A record's fields may refer to the record.
         let type_id = self.add(Type::Null);
         self.named.insert(name.clone(), type_id);
+        self.full_names.insert(type_id, name.clone());
         self.types[type_id] = match kind {
             "enum" => {
                 let symbols = list(object, "symbols")?.iter();
@@ -109,7 +112,10 @@ impl Compiler {
         let object = json.as_object().ok_or("a field is not an object")?;
         let name = text(member(object, "name")?)?;
         let type_id = self.any(member(object, "type")?, namespace)?;
-        Ok(Field { name: name.to_owned(), label: output::label(name), type_id })
+        let aliases = object.get("aliases").and_then(Value::as_array).into_iter().flatten();
+        let aliases = aliases.filter_map(Value::as_str).map(str::to_owned).collect();
+        self.defaults.extend(object.get("default").map(|it| (name.to_owned(), it.clone())));
+        Ok(Field { name: name.to_owned(), aliases, label: output::label(name), type_id })
     }
 }
 

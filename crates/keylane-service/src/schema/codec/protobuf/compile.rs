@@ -14,29 +14,49 @@ use prost_types::{
     DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorProto,
 };
 
-use super::super::{DEPTH_MAX, output};
+use super::super::{DEPTH_MAX, Indexes, output};
 use super::well_known::{Special, camel_case};
-use super::{Field, Kind, MessageId, MessageType, Schema, Shape};
+use super::{Field, Kind, MapEntry, MessageId, MessageType, Schema, Shape};
 
-/// The types that Confluent's serializers use without registering them.
+/// The files that Confluent's serializers import without registering them.
 static BUILT_IN: LazyLock<Vec<FileDescriptorProto>> = LazyLock::new(|| {
+    // The program may have added its own files to this pool.
+    let pool = prost_reflect::DescriptorPool::global();
+    let upstream = pool.file_descriptor_protos().filter(|it| it.package() == "google.protobuf");
     let texts = include_str!("built_in.proto").split("// ----").skip(1);
-    texts.map(|text| parse(text).expect("the built-in types are valid")).collect()
+    let listed = texts.map(|text| parse(text).expect("the built-in types are valid"));
+    upstream.cloned().chain(listed).collect()
 });
 
+/// These are large and rare, so a schema has them only if it imports one of them.
+fn is_for_reflection(file: &str) -> bool {
+    let name = file.strip_prefix("google/protobuf/").and_then(|it| it.strip_suffix(".proto"));
+    matches!(name, Some("api" | "descriptor" | "source_context" | "type"))
+}
+
 impl Schema {
-    pub(in super::super) fn compile(texts: &[String]) -> Result<Self, String> {
+    pub(in super::super) fn compile(texts: &[String], indexes: Indexes) -> Result<Self, String> {
         let files = texts.iter().map(|text| parse(text)).collect::<Result<Vec<_>, _>>()?;
+        let reflects = files.iter().flat_map(|it| &it.dependency).any(|it| is_for_reflection(it));
         let mut declared = Declared::default();
+        let built_in = BUILT_IN.iter().filter(|it| reflects || !is_for_reflection(it.name()));
+        let built_in: HashMap<_, _> = built_in.map(|it| (it.name(), declared.file(it))).collect();
         let mut roots = Vec::new();
-        for file in BUILT_IN.iter().chain(&files) {
-            let is_proto3 = file.syntax() == "proto3";
-            roots = declared.add(file.package(), &file.message_type, &file.enum_type, is_proto3);
+        for file in &files {
+            let own = declared.file(file);
+            roots = match (&own[..], &file.dependency[..], &file.public_dependency[..]) {
+                // It stands for the file that it re-exports. A registered one directly precedes it.
+                ([], [import], [_]) if roots.is_empty() => {
+                    built_in.get(&**import).cloned().unwrap_or_default()
+                }
+                ([], [_], [_]) => roots,
+                _ => own,
+            };
         }
         let messages = declared.messages.iter().map(|message| declared.resolve(message));
         let messages = messages.collect::<Result<_, _>>()?;
         let by_name = declared.messages.into_iter().map(|it| it.full_name).zip(0..).collect();
-        Ok(Self { messages, enums: declared.enums, by_name, roots })
+        Ok(Self { messages, enums: declared.enums, by_name, roots, indexes })
     }
 }
 
@@ -92,6 +112,11 @@ struct Declaration<'a> {
 }
 
 impl<'a> Declared<'a> {
+    /// Returns the messages at the top of the file.
+    fn file(&mut self, file: &'a FileDescriptorProto) -> Vec<MessageId> {
+        self.add(file.package(), &file.message_type, &file.enum_type, file.syntax() == "proto3")
+    }
+
     fn add(
         &mut self,
         scope: &str,
@@ -136,11 +161,13 @@ impl<'a> Declared<'a> {
             use Kind::{Bytes, Double, Enum, Float, Message};
             !matches!(kind, Bytes | Double | Enum(_) | Float | Message(_))
         };
-        if is_map_entry(message.descriptor) && !matches!(&fields[..], [key, _] if is_key(key.kind))
-        {
+        let entry = map_entry(message.descriptor);
+        if entry.is_some() && !matches!(&fields[..], [key, _] if is_key(key.kind)) {
             return Err(format!("{:?} is not a valid map", message.full_name));
         }
         Ok(MessageType {
+            full_name: message.full_name.clone(),
+            entry,
             has_oneof: fields.iter().any(|field| field.oneof.is_some()),
             fields,
             nested: message.nested.clone(),
@@ -157,7 +184,9 @@ impl<'a> Declared<'a> {
             type_name => self.look_up(type_name, &of.full_name),
         };
         let shape = match (field.label(), kind) {
-            (Label::Repeated, Kind::Message(id)) if is_map_entry(self.messages[id].descriptor) => {
+            (Label::Repeated, Kind::Message(id))
+                if map_entry(self.messages[id].descriptor).is_some() =>
+            {
                 Shape::Map
             }
             (Label::Repeated, _) => Shape::Repeated,
@@ -185,8 +214,14 @@ fn qualify(scope: &str, name: &str) -> String {
     if scope.is_empty() { name.to_owned() } else { format!("{scope}.{name}") }
 }
 
-fn is_map_entry(message: &DescriptorProto) -> bool {
-    message.options.as_ref().is_some_and(prost_types::MessageOptions::map_entry)
+fn map_entry(message: &DescriptorProto) -> Option<MapEntry> {
+    let options = message.options.as_ref()?;
+    // The parser leaves the options of the text uninterpreted.
+    let is_written = options.uninterpreted_option.iter().any(|option| {
+        matches!(&option.name[..], [name] if name.name_part == "map_entry" && !name.is_extension)
+            && option.identifier_value() == "true"
+    });
+    is_written.then_some(MapEntry::Written).or(options.map_entry().then_some(MapEntry::Implied))
 }
 
 fn scalar(declared: Type) -> Kind {

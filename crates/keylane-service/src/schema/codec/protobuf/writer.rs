@@ -150,6 +150,9 @@ impl<'s, 'o> Writer<'s, 'o> {
             (Kind::Float, Wire::Bits32(bits)) => out.float(f32::from_bits(bits)),
             (Kind::Double, Wire::Bits64(bits)) => out.float(f64::from_bits(bits)),
             (Kind::Null, Wire::Varint(_)) => out.raw("null"),
+            (Kind::Enum(_), Wire::Varint(bits)) if self.style == Style::Key => {
+                out.value(&(bits as i32))
+            }
             (Kind::Enum(id), Wire::Varint(bits)) => {
                 match self.schema.enums[id].iter().find(|(number, _)| *number == bits as i32) {
                     Some((_, name)) => out.raw(name),

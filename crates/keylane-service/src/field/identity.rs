@@ -1,0 +1,140 @@
+//! Reduces a key to its identity: the bytes that all messages of an entity share, and are ordered by.
+//!
+//! A compatible schema change can rename, reorder and widen fields, and add some with defaults. So the
+//! identity is the sorted list of the values that differ from their defaults. Two entities can share
+//! one, which costs only parallelism. It is a pure function of the message, as commit metadata needs.
+
+use std::borrow::Cow;
+
+use keylane::Message;
+
+use super::record::{Leaf, without_envelope};
+use super::{Field, Path, Record, Routing, SEPARATOR, scanner};
+use crate::schema::{Frame, Part, SchemaId};
+
+/// Part of the stored fingerprint. Raise it whenever a message can get another identity.
+pub(super) const VERSION: u32 = 1;
+
+/// Parsing a longer key would hold up the source thread.
+const RECORD_BYTES_MAX: usize = 64 << 10;
+
+impl Routing {
+    /// `key` is the result of [`find_key`](Self::find_key).
+    pub(crate) fn identity<'a>(&self, message: &'a Message, key: &'a [u8]) -> Cow<'a, [u8]> {
+        if self.has_exact_keys {
+            return key.into();
+        }
+        if self.lacks_fields(message) {
+            return self.identity_by_own_key(message).map_or(key.into(), Cow::Owned);
+        }
+        match (self.record(message, key), self.undecoded_key(message)) {
+            (Some(record), _) => self.reduce(&record).into(),
+            (None, Some(frame)) => frame.rest.into(),
+            (None, None) => self.canonical(key),
+        }
+    }
+
+    /// Whether this is a tombstone, and the key is a field of the payload.
+    pub(crate) fn lacks_fields(&self, message: &Message) -> bool {
+        message.payload().is_none() && self.places_tombstones()
+    }
+
+    pub(crate) fn places_tombstones(&self) -> bool {
+        matches!(self.key, Some(Field::Json(_))) && !self.has_exact_keys
+    }
+
+    /// Returns the routing key if it names a schema and is not decoded.
+    pub(crate) fn undecoded_key<'a>(&self, message: &'a Message) -> Option<Frame<'a>> {
+        match &self.key {
+            None => key_frame(message),
+            Some(Field::Header(name)) => {
+                Frame::prefixed(message.headers().last(name)??, message, Part::Key).filter(is_key)
+            }
+            Some(Field::Key | Field::Json(_)) => None,
+        }
+    }
+
+    /// Returns the fields of a routing key that is JSON or has a schema.
+    pub(crate) fn record(&self, message: &Message, key: &[u8]) -> Option<Record> {
+        let key = self.undecoded_key(message).map_or(key, |frame| frame.rest);
+        let with_schema = self.registry.as_ref().and_then(|registry| match self.key {
+            Some(Field::Key) => registry.key_record(message),
+            Some(Field::Json(_)) if is_record(key) => registry.field_record(message, key),
+            _ => None,
+        });
+        with_schema.or_else(|| is_record(key).then(|| Record::parse(key, &[]))?)
+    }
+
+    /// Returns the identity that a tombstone with this message's key has under `key_field`, or `None` if
+    /// the key does not reveal it.
+    pub(crate) fn identity_by_own_key(&self, message: &Message) -> Option<Vec<u8>> {
+        let Some(Field::Json(alternatives)) = &self.key else { return None };
+        let key = match key_frame(message).filter(|_| !self.decodes_keys()) {
+            Some(frame) => Some(frame.rest).filter(|it| it.starts_with(b"{"))?.into(),
+            None => self.find(&Field::Key, message).ok()??,
+        };
+        let value = match without_envelope(&key) {
+            json @ [b'{', ..] => alternatives.iter().find_map(|it| composite(json, it))?.into(),
+            json @ [b'"', ..] => scanner::find(json, &[]).ok()??,
+            text => str::from_utf8(text).ok().filter(|it| !it.contains('\0'))?.as_bytes().into(),
+        };
+        let record = is_record(&value).then(|| Record::parse(&value, &[])).flatten();
+        Some(record.map_or_else(|| self.canonical(&value).into_owned(), |it| self.reduce(&it)))
+    }
+
+    /// Returns a field's value, unless a key without that field means the same.
+    pub(crate) fn significant<'a>(&self, leaf: &'a Leaf) -> Option<Cow<'a, [u8]>> {
+        let value = self.canonical(leaf.value.as_ref()?.as_bytes());
+        let default = leaf.default.as_ref().map(|it| self.canonical(it.as_bytes()));
+        (*value != *b"0" && default.as_ref() != Some(&value)).then_some(value)
+    }
+
+    /// A record with one value has the identity of that value alone.
+    fn reduce(&self, record: &Record) -> Vec<u8> {
+        let leaves = record.leaves().iter();
+        let mut values: Vec<_> = leaves.filter_map(|leaf| self.significant(leaf)).collect();
+        values.sort_unstable();
+        if values.is_empty() { b"0".to_vec() } else { values.join(&0) }
+    }
+
+    /// Undoes the promotions that change a value's text, in each part of a composite.
+    fn canonical<'a>(&self, text: &'a [u8]) -> Cow<'a, [u8]> {
+        let as_string = |part| self.registry.as_ref()?.as_string(part);
+        let parts = || text.split(|byte| *byte == SEPARATOR);
+        if parts().all(|part| as_integer(part).is_none() && as_string(part).is_none()) {
+            return text.into();
+        }
+        // Terminates because decoding shortens the text.
+        let convert = |part| match as_string(part) {
+            Some(string) => self.canonical(&string).into_owned(),
+            None => as_integer(part).unwrap_or(part).to_vec(),
+        };
+        parts().map(convert).collect::<Vec<_>>().join(&SEPARATOR).into()
+    }
+}
+
+fn key_frame(message: &Message) -> Option<Frame<'_>> {
+    Frame::of(message, Part::Key).filter(is_key)
+}
+
+/// No registry assigns the id 0, with which every small big-endian integer starts.
+fn is_key(frame: &Frame<'_>) -> bool {
+    !matches!(frame.id, SchemaId::Number(0, _)) && !frame.rest.is_empty()
+}
+
+fn is_record(key: &[u8]) -> bool {
+    matches!(key, [b'{' | b'"', ..]) && key.len() <= RECORD_BYTES_MAX
+}
+
+/// Returns `7` for `7.0` or `7.00`.
+fn as_integer(text: &[u8]) -> Option<&[u8]> {
+    let last = text.strip_suffix(b"0")?.iter().rposition(|byte| *byte != b'0')?;
+    let whole = text[..=last].strip_suffix(b".")?;
+    whole.iter().all(|byte| byte.is_ascii_digit() || *byte == b'-').then_some(whole)
+}
+
+/// Finds fields of the payload in a key, which has them less deeply: `/after/id` is its `/id`.
+fn composite(key: &[u8], parts: &[Path]) -> Option<Vec<u8>> {
+    let find = |path: &Path| (0..path.len()).find_map(|at| scanner::find(key, &path[at..]).ok()?);
+    Some(parts.iter().map(find).collect::<Option<Vec<_>>>()?.join(&SEPARATOR))
+}
