@@ -1,62 +1,120 @@
-//! The certificates for a registry.
+//! The HTTP agents of a registry, with their certificates and proxies.
+#![allow(dead_code, reason = "the client does not use `Agents` yet")]
 
-use std::path::Path;
-use std::sync::Arc;
+use std::time::Duration;
 
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::sign::CertifiedKey;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use rustls::pki_types::CertificateDer;
 use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 
 use super::table::{Invalid, Table};
+use crate::outbound::{Certificates, Identity, Proxies, Proxy, Roots, TlsClient, provider};
 
-#[expect(deprecated, reason = "the post-quantum provider takes ten times as long to build")]
+/// An agent for each URL of a registry.
+pub(super) struct Agents {
+    all: Vec<(String, Agent)>,
+    hint: String,
+}
+
+enum Agent {
+    Plain(ureq::Agent),
+    Tls(TlsClient<ureq::Agent>),
+}
+
+impl Agents {
+    pub(super) fn new(
+        table: &Table,
+        urls: &[String],
+        proxies: &Proxies,
+        timeout: Duration,
+    ) -> Result<Self, Invalid> {
+        let (mut all, mut hint) = (Vec::new(), proxies.hint().to_owned());
+        for url in urls {
+            let proxy = url.parse().ok().and_then(|url| proxies.select(&url));
+            if let Some(proxy) = &proxy {
+                hint = format!(" (through the {proxy})");
+            }
+            let proxy = proxy.as_ref().map(proxy_config).transpose();
+            let proxy = proxy.map_err(|error| ("url", format!("its proxy is invalid: {error}")))?;
+            // A redirect would take the credentials elsewhere.
+            let builder = move || {
+                ureq::Agent::config_builder()
+                    .proxy(proxy.clone())
+                    .max_redirects(0)
+                    .http_status_as_error(false)
+                    .accept("application/vnd.schemaregistry.v1+json, application/json")
+                    .user_agent("keylane")
+                    .timeout_global(Some(timeout))
+            };
+            let agent = if url.starts_with("https:") {
+                let (roots, identity) = certificates(table)?;
+                Agent::Tls(TlsClient::new(roots, identity, move |certificates| {
+                    builder().tls_config(tls_config(certificates)).build().new_agent()
+                }))
+            } else {
+                Agent::Plain(builder().build().new_agent())
+            };
+            all.push((url.clone(), agent));
+        }
+        Ok(Self { all, hint })
+    }
+
+    /// Returns the agent for one of the registry's URLs.
+    pub(super) fn of(&self, url: &str) -> ureq::Agent {
+        match &self.all.iter().find(|known| known.0 == url).expect("each URL has an agent").1 {
+            Agent::Plain(agent) => agent.clone(),
+            Agent::Tls(client) => client.get(),
+        }
+    }
+
+    /// Describes a failed request, and names the proxy or its setting.
+    pub(super) fn explain(&self, error: &ureq::Error) -> String {
+        format!("{error}{}", self.hint)
+    }
+}
+
 pub(super) fn config(table: &Table) -> Result<TlsConfig, Invalid> {
-    let provider = rustls::crypto::ring::default_provider();
-    let roots = match &table.ca_file {
-        Some(path) => certificates(path).map_err(|problem| ("ca_file", problem))?,
-        None => rustls_native_certs::load_native_certs().certs,
-    };
-    let identity = match (&table.client_cert_file, &table.client_key_file) {
+    let (roots, identity) = certificates(table)?;
+    Ok(TlsClient::new(roots, identity, tls_config).get())
+}
+
+fn certificates(table: &Table) -> Result<(Roots, Option<Identity>), Invalid> {
+    let roots = Roots::load("schema_registry.ca_file", table.ca_file.as_deref());
+    let roots = roots.map_err(|problem| ("ca_file", problem))?;
+    let identity = match (&table.client_cert_file, table.client_key_file.as_deref()) {
         (Some(chain), key) => {
-            let identity = identity(chain, key.as_ref().unwrap_or(chain), &provider);
+            let identity = Identity::load("schema_registry.client_cert_file", chain, key);
             Some(identity.map_err(|problem| ("client_cert_file", problem))?)
         }
         (None, Some(_)) => return Err(("client_key_file", "it needs client_cert_file".to_owned())),
         (None, None) => None,
     };
-    Ok(TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(Arc::new(provider))
-        .root_certs(RootCerts::new_with_certs(&for_ureq(&roots)))
+    Ok((roots, identity))
+}
+
+fn tls_config(certificates: &Certificates) -> TlsConfig {
+    let convert = |all: &[CertificateDer<'_>]| -> Vec<_> {
+        all.iter().map(|der| Certificate::from_der(der).to_owned()).collect()
+    };
+    let identity = certificates.identity().and_then(|(chain, key)| {
+        Some(ClientCert::new_with_certs(&convert(chain), PrivateKey::from_pem(key).ok()?))
+    });
+    TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(provider())
+        .root_certs(RootCerts::new_with_certs(&convert(certificates.roots())))
         .client_cert(identity)
-        .build())
+        .build()
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, String> {
-    std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))
-}
-
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let all = CertificateDer::pem_slice_iter(&read(path)?).collect::<Result<Vec<_>, _>>();
-    let all = all.ok().filter(|all| !all.is_empty());
-    all.ok_or_else(|| format!("{} has no PEM certificate; convert a Java store", path.display()))
-}
-
-fn identity(
-    chain: &Path,
-    key_path: &Path,
-    provider: &rustls::crypto::CryptoProvider,
-) -> Result<ClientCert, String> {
-    let chain = certificates(chain)?;
-    let pem = read(key_path)?;
-    let no_key = || format!("{} has no unencrypted PEM key", key_path.display());
-    // ureq panics on a key that does not fit.
-    let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|_| no_key())?;
-    CertifiedKey::from_der(chain.clone(), key, provider).map_err(|error| error.to_string())?;
-    let key = PrivateKey::from_pem(&pem).map_err(|_| no_key())?;
-    Ok(ClientCert::new_with_certs(&for_ureq(&chain), key))
-}
-
-fn for_ureq(all: &[CertificateDer<'_>]) -> Vec<Certificate<'static>> {
-    all.iter().map(|der| Certificate::from_der(der).to_owned()).collect()
+fn proxy_config(proxy: &Proxy) -> Result<ureq::Proxy, ureq::Error> {
+    let builder = ureq::Proxy::builder(ureq::ProxyProtocol::Http);
+    let builder = builder.host(proxy.host()).port(proxy.port()).resolve_target(false);
+    let login = proxy.authorization().and_then(|value| {
+        String::from_utf8(STANDARD.decode(value.as_bytes().strip_prefix(b"Basic ")?).ok()?).ok()
+    });
+    match login.as_deref().and_then(|login| login.split_once(':')) {
+        Some((user, password)) => builder.username(user).password(password).build(),
+        None => builder.build(),
+    }
 }

@@ -1,0 +1,183 @@
+//! The settings `proxy` and `no_proxy`. No error quotes a proxy's URL, which can have a password.
+
+use std::fmt;
+
+use hyper::Uri;
+use hyper::header::HeaderValue;
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+
+use crate::{Error, Settings};
+
+const SYNTAX: &str = "a URL such as http://user:password@proxy:3128, with special characters \
+                      percent-encoded; https:// and SOCKS proxies are not supported";
+
+/// Selects the proxy for a URL. The default is to use none, whatever the environment says.
+#[derive(Default)]
+pub struct Proxies {
+    matcher: Option<Matcher>,
+    hint: &'static str,
+}
+
+/// An HTTP proxy. It is displayed without its credentials.
+#[derive(Clone)]
+pub struct Proxy(Intercept);
+
+impl Proxies {
+    /// Takes `proxy` and `no_proxy`.
+    pub fn read(settings: &mut Settings) -> Result<Self, Error> {
+        Self::with_variables(settings, |name| std::env::var(name).ok())
+    }
+
+    /// Leaves both names to a program that has a `proxy` setting of its own.
+    pub fn read_unclaimed(settings: &mut Settings) -> Result<Self, Error> {
+        if settings.is_claimed("proxy") { Ok(Self::default()) } else { Self::read(settings) }
+    }
+
+    fn with_variables(
+        settings: &mut Settings,
+        get: impl Fn(&str) -> Option<String>,
+    ) -> Result<Self, Error> {
+        // Lower case comes first, as in curl.
+        let variable = |name: &str| {
+            [name.to_owned(), name.to_uppercase()].into_iter().find_map(|name| {
+                let value = get(&name)?.trim().to_owned();
+                (!value.is_empty()).then_some((name, value))
+            })
+        };
+        let variables = ["http_proxy", "https_proxy"]
+            .map(|name| variable(name).or_else(|| variable("all_proxy")));
+        let mut excluded = settings.take::<Vec<String>>("no_proxy")?.unwrap_or_default();
+        let proxy = settings.take::<String>("proxy")?.filter(|_| !settings.is_off("proxy"));
+        let [http, https] = match proxy {
+            None if settings.is_off("proxy") => return Ok(Self::default()),
+            None => {
+                let hint = match variables.iter().any(Option::is_some) {
+                    true => "; the environment names a proxy, so try setting proxy to env",
+                    false => "; if this network needs a proxy, see the setting proxy",
+                };
+                return Ok(Self { matcher: None, hint });
+            }
+            Some(word) if word == "env" => {
+                if let Some((name, _)) = variables.iter().flatten().find(|it| !is_valid(&it.1)) {
+                    return Err(settings.invalid("proxy", format!("{name} must be {SYNTAX}")));
+                }
+                excluded.extend(variable("no_proxy").map(|(_, list)| list));
+                variables.map(|variable| variable.unwrap_or_default().1)
+            }
+            // Without a colon, a word such as `true` would be taken for a host.
+            Some(url) if url.contains(':') && is_valid(&url) => [url.clone(), url],
+            Some(_) => return Err(settings.invalid("proxy", format!("expected env or {SYNTAX}"))),
+        };
+        let matcher = Matcher::builder().http(http).https(https).no(exclusions(&excluded)).build();
+        Ok(Self { matcher: Some(matcher), hint: "" })
+    }
+
+    /// Returns `None` for a direct connection.
+    pub fn select(&self, url: &Uri) -> Option<Proxy> {
+        self.matcher.as_ref()?.intercept(url).map(Proxy)
+    }
+
+    /// Text to append to a connection error. It is empty if `proxy` is set.
+    pub fn hint(&self) -> &'static str {
+        self.hint
+    }
+}
+
+/// The matcher ignores an invalid URL, and would connect directly.
+fn is_valid(url: &str) -> bool {
+    let Ok(uri) = url.parse::<Uri>() else { return false };
+    let Some(authority) = uri.authority() else { return false };
+    matches!(uri.scheme_str(), None | Some("http"))
+        && matches!(uri.path(), "" | "/")
+        && !url.contains(['?', '#'])
+        && url.matches('@').count() <= 1
+        && !authority.host().is_empty()
+        && (authority.port_u16().is_some() || authority.as_str().ends_with(authority.host()))
+}
+
+/// Rewrites the common spellings that the matcher lacks.
+fn exclusions(lists: &[String]) -> String {
+    let entries = lists.iter().flat_map(|list| list.split([',', ' '])).map(|entry| match entry {
+        "*" => "*,0.0.0.0/0,::/0",
+        _ => entry.trim_start_matches('*').trim_matches(['[', ']']),
+    });
+    entries.collect::<Vec<_>>().join(",")
+}
+
+impl Proxy {
+    /// A name or an IP address. An IPv6 address is in brackets.
+    pub fn host(&self) -> &str {
+        self.0.uri().host().unwrap_or_default()
+    }
+
+    /// The URL's port, or else 80.
+    pub fn port(&self) -> u16 {
+        self.0.uri().port_u16().unwrap_or(80)
+    }
+
+    /// The value of `Proxy-Authorization`, in the Basic scheme.
+    pub fn authorization(&self) -> Option<&HeaderValue> {
+        self.0.basic_auth()
+    }
+}
+
+impl fmt::Display for Proxy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "proxy {}:{}", self.host(), self.port())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Settings and variables are `name=value`, separated by spaces.
+    fn select(settings: &str, variables: &str, url: &str) -> Result<String, String> {
+        let pairs = settings.split(' ').filter_map(|pair| pair.split_once('='));
+        let mut settings = pairs.fold(Settings::new(), |all, (name, it)| all.set(name, it, "test"));
+        let get = |name: &str| {
+            variables.split(' ').find_map(|it| Some(it.strip_prefix(&format!("{name}="))?.into()))
+        };
+        let proxies = Proxies::with_variables(&mut settings, get).map_err(|it| it.to_string())?;
+        Ok(proxies.select(&url.parse().unwrap()).map_or("direct".to_owned(), |it| it.to_string()))
+    }
+
+    #[test]
+    fn variables_apply_only_on_request_and_exclusions_always() {
+        let all = "http_proxy=a:1 HTTP_PROXY=b:2 https_proxy= ALL_PROXY=http://c NO_PROXY=.svc";
+        for (settings, url, expected) in [
+            ("", "http://x", "direct"),
+            ("proxy=false", "http://x", "direct"),
+            ("proxy=env", "http://x", "proxy a:1"),
+            ("proxy=env", "https://x", "proxy c:80"),
+            ("proxy=env no_proxy=x", "http://y.svc", "direct"),
+            ("proxy=env no_proxy=x", "http://x", "direct"),
+            ("proxy=http://me:secret@[::1]:3/", "https://y.svc", "proxy [::1]:3"),
+            ("proxy=p:3 no_proxy=*.x,10.0.0.0/8", "http://y.x", "direct"),
+            ("proxy=p:3 no_proxy=*.x,10.0.0.0/8", "http://yx", "proxy p:3"),
+            ("proxy=p:3 no_proxy=*.x,10.0.0.0/8", "http://10.1.2.3:8", "direct"),
+            ("proxy=p:3 no_proxy=*", "http://[::1]", "direct"),
+        ] {
+            assert_eq!(select(settings, all, url).unwrap(), expected, "{settings} {url}");
+        }
+    }
+
+    #[test]
+    fn an_invalid_proxy_is_an_error_without_its_password() {
+        for url in [
+            "socks5://me:hunter2@p:1",
+            "https://me:hunter2@p",
+            "http://me:1/hunter2@p",
+            "http://me:1#hunter2@p",
+            "http://me:a@hunter2@p",
+            "http://me:hunter2@p:99999",
+        ] {
+            for (setting, expected) in [(url, "expected env"), ("env", "HTTPS_PROXY must be")] {
+                let (settings, variables) =
+                    (format!("proxy={setting}"), format!("HTTPS_PROXY={url}"));
+                let error = select(&settings, &variables, "https://x").unwrap_err();
+                assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
+            }
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Trusted roots and client certificates, which are reloaded so that they can be renewed.
+//!
+//! Errors omit paths and parse errors, because either can quote a key.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rustls::RootCertStore;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+
+use super::reloaded::{Reloaded, read_file};
+
+/// The system's store can have hundreds of files.
+const SYSTEM_RELOAD_AFTER: Duration = Duration::from_secs(60);
+
+type Chain = Vec<CertificateDer<'static>>;
+
+/// The certificates that a client trusts.
+pub struct Roots(Reloaded<Chain>);
+
+/// A client certificate with its key.
+#[derive(Clone)]
+pub struct Identity(Arc<Reloaded<KeyPair>>);
+
+#[derive(PartialEq)]
+struct KeyPair {
+    chain: Chain,
+    key_pem: Vec<u8>,
+}
+
+/// The roots and the client certificate at one moment.
+#[derive(PartialEq)]
+pub struct Certificates {
+    roots: Arc<Chain>,
+    identity: Option<Arc<KeyPair>>,
+}
+
+/// A client that is rebuilt when its certificates change. That also discards its TLS sessions, whose
+/// resumption would bypass the new certificates.
+pub struct TlsClient<T> {
+    roots: Roots,
+    identity: Option<Identity>,
+    build: Box<dyn Fn(&Certificates) -> T + Send + Sync>,
+    built: Mutex<Option<(Certificates, T)>>,
+}
+
+/// The cryptography of all clients.
+#[expect(deprecated, reason = "the post-quantum provider takes ten times as long to build")]
+pub fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+impl Roots {
+    /// Reads a PEM file, or else the system's store. Warnings about a reload name `setting`.
+    pub fn load(setting: &str, file: Option<&Path>) -> Result<Self, String> {
+        let roots = match file.map(Path::to_owned) {
+            Some(file) => Reloaded::new(setting, move || trusted(read_chain(&file)?))?,
+            None => {
+                let load = || trusted(rustls_native_certs::load_native_certs().certs);
+                Reloaded::new(setting, load)?.every(SYSTEM_RELOAD_AFTER)
+            }
+        };
+        Ok(Self(roots))
+    }
+}
+
+impl Identity {
+    /// Without `key_file`, the key is in `chain_file`. Warnings about a reload name `setting`.
+    pub fn load(setting: &str, chain_file: &Path, key_file: Option<&Path>) -> Result<Self, String> {
+        let key_file = key_file.unwrap_or(chain_file).to_owned();
+        let chain_file = chain_file.to_owned();
+        let pair = Reloaded::new(setting, move || read_key_pair(&chain_file, &key_file))?;
+        Ok(Self(Arc::new(pair)))
+    }
+}
+
+impl Certificates {
+    /// At least one of them is valid.
+    pub fn roots(&self) -> &[CertificateDer<'static>] {
+        &self.roots
+    }
+
+    /// The client's chain, and PEM text with a valid key that matches it.
+    pub fn identity(&self) -> Option<(&[CertificateDer<'static>], &[u8])> {
+        self.identity.as_ref().map(|pair| (&pair.chain[..], &pair.key_pem[..]))
+    }
+}
+
+impl<T: Clone> TlsClient<T> {
+    /// `build` is called on first use, and after each change.
+    pub fn new(
+        roots: Roots,
+        identity: Option<Identity>,
+        build: impl Fn(&Certificates) -> T + Send + Sync + 'static,
+    ) -> Self {
+        Self { roots, identity, build: Box::new(build), built: Mutex::default() }
+    }
+
+    /// Returns the client for the current certificates.
+    pub fn get(&self) -> T {
+        let mut built = self.built.lock();
+        let identity = self.identity.as_ref().map(|identity| identity.0.get());
+        let current = Certificates { roots: self.roots.0.get(), identity };
+        let client = match built.take() {
+            Some((certificates, client)) if certificates == current => client,
+            _ => (self.build)(&current),
+        };
+        *built = Some((current, client.clone()));
+        client
+    }
+}
+
+/// Empty if the file is not valid PEM, as while it is being written.
+fn read_chain(file: &Path) -> Result<Chain, String> {
+    let chain = CertificateDer::pem_slice_iter(&read_file(file)?).collect::<Result<_, _>>();
+    Ok(chain.unwrap_or_default())
+}
+
+fn trusted(roots: Chain) -> Result<Chain, String> {
+    match roots.iter().any(|root| RootCertStore::empty().add(root.clone()).is_ok()) {
+        true => Ok(roots),
+        false => Err("found no certificate to trust; name a PEM file, not a Java store".to_owned()),
+    }
+}
+
+fn read_key_pair(chain_file: &Path, key_file: &Path) -> Result<KeyPair, String> {
+    let chain = read_chain(chain_file)?;
+    if chain.is_empty() {
+        return Err("the file must contain a PEM certificate".to_owned());
+    }
+    let key_pem = read_file(key_file).map_err(|error| format!("client_key_file: {error}"))?;
+    let key = PrivateKeyDer::from_pem_slice(&key_pem)
+        .map_err(|_| "found no unencrypted PEM key; name its file with client_key_file")?;
+    // During a renewal, one of the files is replaced before the other.
+    CertifiedKey::from_der(chain.clone(), key, &provider())
+        .map_err(|error| format!("the certificate does not match the key: {error}"))?;
+    Ok(KeyPair { chain, key_pem })
+}
