@@ -77,7 +77,7 @@ fn test_at(running: &Running, depth: Depth) -> Ended {
     if let Depth::Deep = depth {
         cli.env("KEYLANE_DEEP", "1").args(SCHEMA_CRASH);
     }
-    must_pass_within(cli, LIMIT)?;
+    must_pass_within(cli, if let Depth::Deep = depth { DEEP_LIMIT } else { LIMIT })?;
     if let Depth::Deep = depth {
         let mut group = super::tests("keylane-cli", running)?;
         group.args(STATE_TOPIC).arg("--test-threads=1");

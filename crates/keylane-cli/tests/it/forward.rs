@@ -8,8 +8,12 @@ mod brokers;
 mod check;
 mod connections;
 mod endpoint;
+mod hot_keys;
 mod incidents;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod names;
 mod oauth;
+mod proxies;
 #[cfg(unix)]
 mod receivers;
 mod requests;
@@ -28,6 +32,7 @@ use std::time::{Duration, Instant};
 
 use keylane_log::{Log, Record};
 use keylane_source::Message;
+use tokio::net::TcpSocket;
 
 use crate::Shell;
 use crate::scenario::read_all;
@@ -36,6 +41,22 @@ pub(crate) use endpoint::{Endpoint, status};
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// The setting that starts at the full concurrency.
 const FIXED: &str = "adaptive_concurrency = false\n";
+/// Whether the server uses HTTP/2, and the forwarder's option for that.
+const PROTOCOLS: [(bool, &str); 2] = [(false, ""), (true, "--http2")];
+
+/// Runs the test for each of [`PROTOCOLS`], side by side.
+fn over_both_protocols(test: impl Fn(bool, &str) + Sync) {
+    let test = &test;
+    std::thread::scope(|scope| _ = PROTOCOLS.map(|it| scope.spawn(move || test(it.0, it.1))));
+}
+
+/// Holds a port, which refuses connections until a server binds it too.
+fn reserve() -> TcpSocket {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    socket
+}
 
 #[track_caller]
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {

@@ -14,15 +14,15 @@ mod filter;
 mod logging;
 mod media_type;
 mod meters;
+mod network;
 mod oauth;
 mod path;
 mod payloads;
-mod reloaded;
+mod replies;
 mod routes;
 mod selection;
 mod size_limit;
 mod statuses;
-mod tls;
 mod transport;
 mod url;
 
@@ -97,6 +97,18 @@ struct SourceFlags {
     /// Receives rejected messages; without it, they are retried and block their key
     #[arg(long, value_name = "TOPIC")]
     dead_letter_topic: Option<String>,
+    /// Shares rules, limits and pauses between the members of the group; it has one partition
+    #[arg(long, value_name = "TOPIC")]
+    state_topic: Option<String>,
+    /// Receives the body of each successful response exactly once; needs Kafka and --transactional-id
+    #[arg(long, value_name = "TOPIC")]
+    reply_topic: Option<String>,
+    /// A larger reply fails its attempt [default: 1MB]
+    #[arg(long, value_name = "SIZE")]
+    reply_bytes_max: Option<String>,
+    /// Names this instance in Kafka's transactions; keep it across restarts
+    #[arg(long, value_name = "ID", conflicts_with_all = ["rocketmq", "log"])]
+    transactional_id: Option<String>,
     /// Orders by this JSON field, a name or a JSON pointer; "/a,/b" takes the first that is present,
     /// and "/a + /b" both [default: the message key]
     #[arg(long, value_name = "FIELD", conflicts_with = "key_header")]
@@ -181,7 +193,14 @@ struct MessageFlags {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Connections")]
 struct ConnectionFlags {
-    /// PEM certificates to trust instead of the system's
+    /// An HTTP proxy for endpoints, token servers and the registry, or env to follow HTTPS_PROXY,
+    /// HTTP_PROXY and NO_PROXY. Pass a URL with a password as KEYLANE_FORWARD_PROXY
+    #[arg(long, value_name = "URL")]
+    proxy: Option<String>,
+    /// Domains, IP addresses and CIDR ranges to reach without the proxy; separated by commas
+    #[arg(long, value_name = "HOSTS")]
+    no_proxy: Option<String>,
+    /// PEM certificates to trust instead of the system's; changes apply to new connections
     #[arg(long, value_name = "FILE")]
     ca_file: Option<String>,
     /// A PEM client certificate with its chain; changes apply to new connections
@@ -248,7 +267,7 @@ fn forward(mut settings: Settings, json: bool) -> Result {
             None => payloads.service(settings).run(endpoint, endpoint::deliver).await,
             Some(size) => {
                 // Otherwise a receiver could apply a message after an earlier one of its key failed.
-                let settings = settings.set("batch_distinct_keys", true, "batch");
+                let settings = settings.set_default("batch_distinct_keys", true);
                 let service = payloads.service(settings.set("batch_max", size, "batch"));
                 service.run_batches(endpoint, batch::deliver).await
             }
@@ -305,15 +324,21 @@ fn check_log(mut settings: Settings) -> std::result::Result<(), Error> {
 
 impl Flags {
     fn settings(&self) -> std::result::Result<Settings, Error> {
-        let Self { config, admin, probes, log_format, source, endpoint, messages, connections } =
-            self;
         let mut settings = Settings::from_env("KEYLANE_FORWARD")?;
         for (name, value) in defaults::settings() {
             settings = settings.set_default(name, value);
         }
-        if let Some(file) = config {
+        if let Some(file) = &self.config {
             settings = settings.file(file)?;
         }
+        for (status, action) in &self.endpoint.on {
+            settings = settings.set(&format!("statuses.{status}"), action, "--on");
+        }
+        Ok(self.source.with_credentials(self.override_values(settings)))
+    }
+
+    fn override_values(&self, mut settings: Settings) -> Settings {
+        let Self { admin, probes, log_format, source, endpoint, messages, connections, .. } = self;
         let listener = |address: &Option<String>, off, on| match address.as_deref() {
             Some("false") => off,
             _ => on,
@@ -334,6 +359,10 @@ impl Flags {
             ("topic", &source.topic, "--topic"),
             ("group", &source.group, "--group"),
             ("dead_letter_topic", &source.dead_letter_topic, "--dead-letter-topic"),
+            ("state_topic", &source.state_topic, "--state-topic"),
+            ("reply_topic", &source.reply_topic, "--reply-topic"),
+            ("reply_bytes_max", &source.reply_bytes_max, "--reply-bytes-max"),
+            ("kafka.transactional_id", &source.transactional_id, "--transactional-id"),
             ("key_field", &source.key_field, "--key-field"),
             ("key_header", &source.key_header, "--key-header"),
             ("tenant_field", &source.tenant_field, "--tenant-field"),
@@ -354,6 +383,8 @@ impl Flags {
             ("skip_tombstones", &switch(messages.skip_tombstones), "--skip-tombstones"),
             ("keep_headers", &list(&messages.keep_headers), "--keep-headers"),
             ("drop_headers", &list(&messages.drop_headers), "--drop-headers"),
+            ("proxy", &connections.proxy, "--proxy"),
+            ("no_proxy", &connections.no_proxy, "--no-proxy"),
             ("ca_file", &connections.ca_file, "--ca-file"),
             ("client_cert_file", &connections.client_cert_file, "--client-cert-file"),
             ("client_key_file", &connections.client_key_file, "--client-key-file"),
@@ -368,10 +399,7 @@ impl Flags {
                 settings = settings.set(name, value, flag);
             }
         }
-        for (status, action) in &endpoint.on {
-            settings = settings.set(&format!("statuses.{status}"), action, "--on");
-        }
-        Ok(source.with_credentials(settings))
+        settings
     }
 }
 

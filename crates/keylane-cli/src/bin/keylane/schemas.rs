@@ -36,7 +36,9 @@ impl SchemaFlags {
         for (variable, value) in std::env::vars_os() {
             let (variable, value) = (variable.to_string_lossy(), value.to_string_lossy());
             if let Some(name) = variable.strip_prefix(PREFIX).filter(|_| !value.is_empty()) {
-                let name = format!("schema_registry.{}", name.to_ascii_lowercase());
+                let table =
+                    if matches!(name, "PROXY" | "NO_PROXY") { "" } else { "schema_registry." };
+                let name = format!("{table}{}", name.to_ascii_lowercase());
                 settings = settings.set(&name, value, &variable);
             }
         }

@@ -10,21 +10,33 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use keylane_log::Record;
-use tokio::net::TcpSocket;
 use tokio::time::sleep;
 
 use super::server::{Options, Seen, Server, certificate};
-use super::{FIXED, Process, spawn, wait_until};
+use super::{FIXED, PROTOCOLS, Process, reserve, spawn, wait_until};
 use crate::Shell;
-
-const PROTOCOLS: [(bool, &str); 2] = [(false, ""), (true, "--http2")];
 
 /// The folder into which the packages are unpacked.
 struct Programs(PathBuf);
 
 struct Balancer {
     url: String,
-    _process: Process,
+    process: Process,
+}
+
+impl Balancer {
+    fn signal(&self, name: &str) {
+        let kill = format!("kill -s {name} {}", self.process.0.id());
+        _ = Command::new("sh").args(["-c", &kill]).status();
+    }
+}
+
+impl Drop for Balancer {
+    /// A killed nginx would leave its worker running.
+    fn drop(&mut self) {
+        self.signal("TERM");
+        _ = self.process.0.wait();
+    }
 }
 
 impl Programs {
@@ -66,7 +78,7 @@ impl Programs {
         let mut command = self.command("haproxy", shell);
         // It inherits the listener, so the test need not wait for it with a connection of its own.
         command.stdin(OwnedFd::from(listener)).stderr(Stdio::null());
-        Balancer { url, _process: spawn(command.args(["-db", "-f", "haproxy.cfg"])) }
+        Balancer { url, process: spawn(command.args(["-db", "-f", "haproxy.cfg"])) }
     }
 
     /// Terminates TLS and offers HTTP/2, with the default limits of streams and headers.
@@ -75,7 +87,7 @@ impl Programs {
         let address = reserved.local_addr().unwrap();
         let folders = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
         let config = format!(
-            "daemon off; master_process off; pid nginx.pid; events {{ worker_connections 4096; }}
+            "daemon off; pid nginx.pid; events {{ worker_connections 4096; }}
              http {{ access_log off; {} server {{
                  listen {address} ssl http2; ssl_certificate {:?}; ssl_certificate_key {:?};
                  location / {{ proxy_pass http://127.0.0.1:{port}; }}
@@ -89,16 +101,8 @@ impl Programs {
         let process =
             spawn(command.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(shell.path("")));
         wait_until("nginx", || TcpStream::connect(address).is_ok());
-        Balancer { url: format!("https://{address}/"), _process: process }
+        Balancer { url: format!("https://{address}/"), process }
     }
-}
-
-/// Holds a port, which refuses connections until a server binds it too.
-fn reserve() -> TcpSocket {
-    let socket = TcpSocket::new_v4().unwrap();
-    socket.set_reuseaddr(true).unwrap();
-    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    socket
 }
 
 fn listen() -> TcpListener {
@@ -296,4 +300,42 @@ fn a_header_that_nginx_refuses_affects_only_its_message() {
     assert!(instance.offsets(200) == expected, "{} requests", instance.count());
     let [(_, reason)] = &shell.reasons()[..] else { panic!("{:?}", shell.reasons()) };
     assert!(reason.contains("the message header \"trace\""), "{reason}");
+}
+
+#[test]
+fn a_configured_host_passes_nginx() {
+    let Some(programs) = Programs::find() else { return };
+    for flag in ["", "--http1"] {
+        let instance = Server::start(Options::default(), |_| async { 200 });
+        let shell = Shell::with_certificates();
+        let balancer = programs.nginx(&shell, instance.address.port());
+        shell.fill_numbers(20, 4);
+        shell.forward(
+            &balancer.url,
+            &format!("--ca-file ca.pem {flag}"),
+            "headers.host = 'billing.example'",
+        );
+        assert_eq!(instance.offsets(200), Vec::from_iter(0..20));
+    }
+}
+
+#[test]
+fn reloads_of_nginx_cause_no_failure() {
+    const KEYS: usize = 64;
+
+    let Some(programs) = Programs::find() else { return };
+    for flag in ["", "--http1"] {
+        let (shell, store) = (Shell::with_certificates(), Store::default());
+        let instance = store.instance(0, false, Duration::from_millis(50));
+        let balancer = programs.nginx(&shell, instance.address.port());
+        shell.fill_numbers(7_000, KEYS);
+        let forwarder = shell.start(&balancer.url, &format!("--ca-file ca.pem {flag}"), FIXED);
+        for reload in 1..=5 {
+            wait_for(reload * 1_000, || instance.count());
+            balancer.signal("HUP");
+        }
+        shell.finish(forwarder);
+        assert_eq!(store.check(KEYS), 7_000);
+        assert!(!shell.output().contains("the endpoint"), "{flag}: {}", shell.output());
+    }
 }

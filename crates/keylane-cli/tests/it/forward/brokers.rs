@@ -1,5 +1,7 @@
 //! Forwarding from the brokers in `KEYLANE_KAFKA` and `KEYLANE_ROCKETMQ`; skipped without them.
 
+mod kafka_replies;
+
 use keylane_rocketmq::{Client, RocketMqTopics};
 use keylane_source::{Message, Offset, TopicClient};
 

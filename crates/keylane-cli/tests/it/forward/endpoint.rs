@@ -33,7 +33,7 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    /// The script returns the response. An empty one closes the connection.
+    /// The script returns the response. An empty one, or one in HTTP/1.0, closes the connection.
     pub(crate) fn start(script: impl Fn(&Request) -> String + Send + Sync + 'static) -> Self {
         Self::on(TcpListener::bind("127.0.0.1:0").unwrap(), script)
     }
@@ -77,6 +77,7 @@ fn serve(
         all.lock().unwrap().push(request.clone());
         match script(&request) {
             response if response.is_empty() => break,
+            last if last.starts_with("HTTP/1.0") => return stream.write_all(last.as_bytes()),
             response => stream.write_all(response.as_bytes())?,
         }
     }

@@ -34,6 +34,21 @@ impl Python {
         command.args(["-B", &script]).args(arguments).current_dir(shell.path(""));
         spawn(command.stdin(OwnedFd::from(self.listener.try_clone().unwrap())))
     }
+
+    fn start_guide(&self, shell: &Shell) -> Process {
+        let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/forward.md");
+        let guide = std::fs::read_to_string(guide).unwrap();
+        let (script, _) = guide.split_once("```python\n").unwrap().1.split_once("```").unwrap();
+        // The server takes over the listener instead of binding the guide's port.
+        let adopt = "import socket, socketserver
+def adopt(server): server.socket = socket.socket(fileno=0)
+socketserver.TCPServer.server_bind = adopt";
+        let mut command = Command::new(&self.program);
+        command.args(["-c", &format!("{adopt}\n{script}")]).current_dir(shell.path(""));
+        spawn(
+            command.stdin(OwnedFd::from(self.listener.try_clone().unwrap())).stderr(Stdio::null()),
+        )
+    }
 }
 
 fn lines(shell: &Shell, file: &str) -> Vec<String> {
@@ -134,7 +149,7 @@ fn kills_of_forwarder_and_receiver_lose_nothing() {
 
 #[test]
 fn the_guides_receiver_applies_each_unordered_keyless_message_once() {
-    let Some(Python { program, listener, url }) = Python::find() else { return };
+    let Some(python) = Python::find() else { return };
     let (shell, endpoint) = (Shell::new(), Endpoint::start(|_| status(200)));
     let orders: Vec<_> =
         (0..10).map(|n| json!({"order": n, "status": "new"}).to_string()).collect();
@@ -143,21 +158,13 @@ fn the_guides_receiver_applies_each_unordered_keyless_message_once() {
     let mut requests = endpoint.requests();
     requests.sort_by_key(|request| std::cmp::Reverse(request.offset()));
 
-    let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/forward.md");
-    let guide = std::fs::read_to_string(guide).unwrap();
-    let (script, _) = guide.split_once("```python\n").unwrap().1.split_once("```").unwrap();
-    // The server takes over the listener instead of binding the guide's port.
-    let adopt = "import socket, socketserver
-def adopt(server): server.socket = socket.socket(fileno=0)
-socketserver.TCPServer.server_bind = adopt";
-    let mut command = Command::new(program);
-    command.args(["-c", &format!("{adopt}\n{script}")]).current_dir(shell.path(""));
-    let _receiver = spawn(command.stdin(OwnedFd::from(listener)).stderr(Stdio::null()));
+    let _receiver = python.start_guide(&shell);
     let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
     for status in ["new", "duplicate"] {
         for request in &requests {
             let ours = request.headers.iter().filter(|(name, _)| name.starts_with("keylane-"));
-            let post = ours.fold(agent.post(&url), |post, (name, value)| post.header(name, value));
+            let post =
+                ours.fold(agent.post(&python.url), |post, (name, value)| post.header(name, value));
             let body = String::from_utf8_lossy(&request.body).replace("new", status);
             post.header("connection", "close").send(body).unwrap();
         }
@@ -165,4 +172,27 @@ socketserver.TCPServer.server_bind = adopt";
     let applied: BTreeMap<u32, String> =
         serde_json::from_str(&lines(&shell, "orders.json")[0]).unwrap();
     assert_eq!(applied, (0..10).map(|order| (order, "new".to_owned())).collect());
+}
+
+#[test]
+fn the_guides_receiver_applies_a_mirrors_messages_and_ignores_a_redrive() {
+    let Some(python) = Python::find() else { return };
+    let (original, mirror) = (Shell::new(), Shell::new());
+    let _receiver = python.start_guide(&original);
+    let deliver = |shell: &Shell, statuses: &[&str]| {
+        for status in statuses {
+            let order = json!({"order": "A", "status": status}).to_string();
+            shell.fill(1, &[Record::new().with_key("A").with_payload(&order)]);
+        }
+        shell.forward(&python.url, "", "");
+        lines(&original, "orders.json").concat()
+    };
+    assert_eq!(deliver(&original, &["placed", "paid"]), r#"{"A": "paid"}"#);
+    // Another group rejects the first message, and redrives it into the shared topic.
+    let url = Endpoint::start(|it| status(if it.offset() == 0 { 422 } else { 200 })).url;
+    let other = format!("--log log --topic t --group other --dead-letter-topic dead --to {url}");
+    original.finish(spawn(&mut original.forwarder(&other)));
+    original.run("dead-letters redrive --log log --topic dead", 0);
+    assert_eq!(deliver(&original, &[]), r#"{"A": "paid"}"#);
+    assert_eq!(deliver(&mirror, &["shipped"]), r#"{"A": "shipped"}"#);
 }

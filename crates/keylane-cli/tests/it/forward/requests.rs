@@ -47,13 +47,47 @@ fn forward(records: &[Record<'_>], options: &str, settings: &str) -> Vec<Request
 
 /// Without the headers that every request has.
 fn headers(request: &Request) -> Vec<String> {
-    let usual = "host user-agent keylane-id keylane-topic keylane-partition keylane-attempt";
+    let usual = "host user-agent keylane-id keylane-origin-id keylane-topic keylane-partition keylane-attempt";
     let all = request.headers.iter().filter(|(name, _)| !usual.split(' ').any(|it| it == name));
     let id = request.header("keylane-id");
     let mut all: Vec<_> =
         all.map(|(name, it)| format!("{name}: {}", it.replace(id, "ID"))).collect();
     all.sort();
     all
+}
+
+#[test]
+fn a_redriven_message_keeps_its_origin_id() {
+    let shell = Shell::new();
+    let endpoint = Endpoint::start(|it| status(if it.body == b"0" { 422 } else { 200 }));
+    shell.fill_numbers(2, 1);
+    shell.forward(&endpoint.url, "", "");
+    shell.run("dead-letters redrive --log log --topic dead", 0);
+    shell.forward(&endpoint.url, "--batch 2", "");
+    let [first, second, batch] = &endpoint.requests()[..] else { panic!("{}", shell.output()) };
+    let [first, second] = [first, second].map(|request| request.header("keylane-origin-id"));
+    assert!(first.len() == 32 && first != second, "{first} {second}");
+    let events: Value = serde_json::from_slice(&batch.body).unwrap();
+    assert_eq!([&events[0]["keylaneoriginid"], &events[0]["keylaneoffset"]], [first, "2"]);
+}
+
+#[test]
+fn a_request_names_its_schema_and_record_type() {
+    let schema = r#"{"type": "record", "name": "Deposited", "namespace": "bank", "fields": []}"#;
+    let registered = serde_json::json!({ "schema": schema }).to_string();
+    let registry = Endpoint::start(move |_| response(200, "", &registered)).url;
+    let (shell, endpoint) = (Shell::new(), Endpoint::start(|_| status(200)));
+    for options in ["", "--batch 2"] {
+        shell.fill(1, &[Record::new().with_key("k").with_payload(&[0_u8, 0, 0, 0, 7])]);
+        shell.forward(&endpoint.url, &format!("--schema-registry {registry} {options}"), "");
+    }
+    let [single, batch] = &endpoint.requests()[..] else { panic!("{}", shell.output()) };
+    let events: Value = serde_json::from_slice(&batch.body).unwrap();
+    for (name, expected) in [("keylane-schema-id", "7"), ("keylane-record-type", "bank.Deposited")]
+    {
+        assert_eq!(single.header(name), expected);
+        assert_eq!(events[0][name.replace('-', "")], expected);
+    }
 }
 
 #[test]

@@ -1,12 +1,16 @@
 //! An endpoint with HTTP/2 and TLS, whose script knows each request's connection.
 
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
-use http_body_util::{BodyExt, Empty};
-use hyper::body::Incoming;
+use http_body_util::BodyExt;
+use hyper::body::{Body, Bytes, Frame, Incoming};
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Response, Version};
@@ -18,10 +22,59 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;
+use tokio::time::{Sleep, sleep};
 use tokio_rustls::TlsAcceptor;
 
 /// As a script's status: closes the connection, with all its requests.
 pub(super) const CLOSE: u16 = 0;
+/// As a script's status: refuses the HTTP/2 stream.
+pub(super) const REFUSE: u16 = 1;
+
+/// Returns the body of a response.
+pub(super) type Answer = fn(&Seen) -> Vec<Part>;
+
+#[cfg_attr(
+    not(all(feature = "kafka", feature = "rocketmq")),
+    expect(dead_code, reason = "replies need Kafka")
+)]
+pub(super) enum Part {
+    /// This many bytes.
+    Data(usize),
+    Pause(Duration),
+    Abort,
+}
+
+struct Parts {
+    rest: VecDeque<Part>,
+    pause: Option<Pin<Box<Sleep>>>,
+}
+
+impl Body for Parts {
+    type Data = Bytes;
+    type Error = &'static str;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        if let Some(pause) = &mut self.pause {
+            ready!(pause.as_mut().poll(context));
+        }
+        Poll::Ready(match self.rest.pop_front() {
+            Some(Part::Data(size)) => Some(Ok(Frame::data(vec![b'x'; size].into()))),
+            Some(Part::Pause(time)) => {
+                self.pause = Some(Box::pin(sleep(time)));
+                return self.poll_frame(context);
+            }
+            Some(Part::Abort) => Some(Err("aborted")),
+            None => None,
+        })
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.rest.is_empty()
+    }
+}
 
 pub(super) fn certificate(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../xtask/src/brokers/rocketmq/tls").join(name)
@@ -29,6 +82,8 @@ pub(super) fn certificate(name: &str) -> PathBuf {
 
 #[derive(Clone, Copy, Default)]
 pub(super) struct Options {
+    /// The last byte of the loopback address; 1 by default.
+    pub(super) host: Option<u8>,
     /// Any free one by default.
     pub(super) port: u16,
     /// The name of the server's certificate, for TLS.
@@ -39,6 +94,11 @@ pub(super) struct Options {
     pub(super) streams_max: Option<u32>,
     /// Later connections are accepted and never served.
     pub(super) connections_max: Option<usize>,
+    /// This many connections are closed as soon as they are accepted.
+    pub(super) connections_dropped: usize,
+    /// Responds without reading the body. After a 202 it reads it later, and otherwise never.
+    pub(super) is_early: bool,
+    pub(super) answer: Option<Answer>,
 }
 
 #[derive(Debug, Clone)]
@@ -46,6 +106,7 @@ pub(super) struct Seen {
     /// Counted from 0.
     pub(super) connection: usize,
     pub(super) version: Version,
+    pub(super) uri: hyper::Uri,
     pub(super) headers: HeaderMap,
 }
 
@@ -80,7 +141,7 @@ impl Server {
         let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
         let socket = TcpSocket::new_v4().unwrap();
         socket.set_reuseaddr(true).unwrap();
-        socket.bind(([127, 0, 0, 1], options.port).into()).unwrap();
+        socket.bind(([127, 0, 0, options.host.unwrap_or(1)], options.port).into()).unwrap();
         let address = socket.local_addr().unwrap();
         let listener = runtime.block_on(async { socket.listen(1_024) }).unwrap();
         let acceptor = options.certificate.map(|name| acceptor(name, options));
@@ -90,6 +151,9 @@ impl Server {
         runtime.spawn(async move {
             for number in 0.. {
                 let (stream, _) = listener.accept().await.unwrap();
+                if number < options.connections_dropped {
+                    continue;
+                }
                 let (shared, script) = (Arc::clone(&server_shared), script.clone());
                 let connection = Connection { number, options, shared, script };
                 tokio::spawn(connection.accept(stream, acceptor.clone()));
@@ -163,20 +227,40 @@ where
         let close = Arc::new(Notify::new());
         let service = service_fn(|request: hyper::Request<Incoming>| {
             let (head, body) = request.into_parts();
-            let seen =
-                Seen { connection: self.number, version: head.version, headers: head.headers };
+            let seen = Seen {
+                connection: self.number,
+                version: head.version,
+                uri: head.uri,
+                headers: head.headers,
+            };
             let (script, shared) = (self.script.clone(), Arc::clone(&self.shared));
             let close = Arc::clone(&close);
+            let Options { is_early, answer, .. } = self.options;
             async move {
-                body.collect().await?;
+                let unread = if is_early {
+                    Some(body)
+                } else {
+                    body.collect().await.map(|_| None).map_err(|_| h2::Reason::CANCEL)?
+                };
                 let status = script(seen.clone()).await;
-                shared.responses.lock().unwrap().push((seen, status));
+                let rest = answer.map(|answer| answer(&seen)).unwrap_or_default().into();
+                let record = move || shared.responses.lock().unwrap().push((seen, status));
+                match unread {
+                    None => record(),
+                    Some(body) => drop(tokio::spawn(async move {
+                        sleep(Duration::from_millis(if status == 202 { 100 } else { 3_600_000 }))
+                            .await;
+                        body.collect().await.map(|_| record())
+                    })),
+                }
                 if status == CLOSE {
                     close.notify_one();
                     std::future::pending::<()>().await;
                 }
-                let response = Response::builder().status(status).body(Empty::<&[u8]>::new());
-                Ok::<_, hyper::Error>(response.unwrap())
+                if status == REFUSE {
+                    return Err(h2::Error::from(h2::Reason::REFUSED_STREAM));
+                }
+                Ok(Response::builder().status(status).body(Parts { rest, pause: None }).unwrap())
             }
         });
         let io = TokioIo::new(io);

@@ -1,47 +1,53 @@
 //! Connections, TLS, credentials and invalid settings.
 
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex};
+
 use hyper::Version;
-use tokio::net::TcpSocket;
-use tokio::runtime::Runtime;
+use keylane_log::Record;
 
 use super::endpoint::response;
-use super::server::{Options, Server, certificate};
-use super::{Endpoint, spawn, status, wait_until};
+use super::server::{CLOSE, Options, Server, certificate};
+use super::{Endpoint, over_both_protocols, reserve, spawn, status, wait_until};
 use crate::Shell;
 
 #[test]
 fn a_connection_that_closes_under_a_request_is_no_failure() {
-    let shell = Shell::new();
-    let endpoint = Endpoint::start(|it| if it.earlier == 0 { status(200) } else { String::new() });
-    shell.fill_numbers(40, 2);
-    shell.forward(&endpoint.url, "", "");
-    let requests = endpoint.requests();
-    assert!(requests.len() > 40, "no connection was reused");
-    assert_eq!(requests.iter().filter(|request| request.earlier == 0).count(), 40);
-    assert!(requests.iter().all(|request| request.header("keylane-attempt") == "1"));
+    over_both_protocols(|is_http2, flag| {
+        let (shell, used) = (Shell::new(), Arc::new(Mutex::new(HashSet::new())));
+        let server = Server::start(Options { is_http2, ..Options::default() }, move |it| {
+            std::future::ready(if used.lock().unwrap().insert(it.connection) { 200 } else { CLOSE })
+        });
+        // With HTTP/2, a close would also end the other key's request.
+        shell.fill_numbers(40, if is_http2 { 1 } else { 2 });
+        shell.forward(&server.url, flag, "");
+        assert!(server.count() > 40, "no connection was reused");
+        assert_eq!(server.offsets(200), Vec::from_iter(0..40));
+        assert!(server.responses().iter().all(|(it, _)| it.headers["keylane-attempt"] == "1"));
+    });
 }
 
 #[test]
 fn a_refused_connection_is_an_outage() {
-    let (shell, socket) = (Shell::new(), TcpSocket::new_v4().unwrap());
-    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    shell.fill_numbers(3, 1);
-    let url = format!("http://{}/?key=hunter2", socket.local_addr().unwrap());
-    let forwarder = shell.start(
-        &url,
-        "",
-        "circuit_breaker = false\nadaptive_concurrency = false\n[failure]\nattempts_max = 2",
-    );
-    wait_until("more failures than attempts", || {
-        shell.output().matches("cannot connect").count() > 2
+    over_both_protocols(|is_http2, flag| {
+        let (shell, socket) = (Shell::new(), reserve());
+        shell.fill_numbers(3, 1);
+        let url = format!("http://{}/?key=hunter2", socket.local_addr().unwrap());
+        let forwarder = shell.start(
+            &url,
+            flag,
+            "circuit_breaker = false\nadaptive_concurrency = false\n[failure]\nattempts_max = 2",
+        );
+        wait_until("more failures than attempts", || {
+            shell.output().matches("cannot connect").count() > 2
+        });
+        let port = socket.local_addr().unwrap().port();
+        let server =
+            Server::start(Options { port, is_http2, ..Options::default() }, |_| async { 200 });
+        shell.finish(forwarder);
+        assert_eq!(server.count(), 3);
+        assert!(shell.output().contains("cannot connect") && !shell.output().contains("hunter2"));
     });
-    let listener =
-        Runtime::new().unwrap().block_on(async { socket.listen(16)?.into_std() }).unwrap();
-    listener.set_nonblocking(false).unwrap();
-    let endpoint = Endpoint::on(listener, |_| status(200));
-    shell.finish(forwarder);
-    assert_eq!(endpoint.requests().len(), 3);
-    assert!(shell.output().contains("cannot connect") && !shell.output().contains("hunter2"));
 }
 
 /// A server that accepts everything, and a folder with six messages and certificates.
@@ -72,13 +78,15 @@ fn both_http_versions_work_with_given_and_system_roots() {
 
 #[test]
 fn a_wrong_certificate_gets_no_request() {
-    for (name, roots) in [("broker", "stranger.pem"), ("elsewhere", "ca.pem")] {
-        let (server, shell) =
-            start(Options { certificate: Some(name), is_http2: true, ..Options::default() });
-        let _forwarder = shell.start(&server.url, &format!("--ca-file {roots}"), "");
-        wait_until("an error", || shell.output().contains("invalid peer certificate"));
-        assert_eq!(server.count(), 0);
-    }
+    over_both_protocols(|is_http2, flag| {
+        for (name, roots) in [("broker", "stranger.pem"), ("elsewhere", "ca.pem")] {
+            let (server, shell) =
+                start(Options { certificate: Some(name), is_http2, ..Options::default() });
+            let _forwarder = shell.start(&server.url, &format!("{flag} --ca-file {roots}"), "");
+            wait_until("an error", || shell.output().contains("invalid peer certificate"));
+            assert_eq!(server.count(), 0);
+        }
+    });
 }
 
 #[test]
@@ -155,6 +163,8 @@ fn invalid_settings_are_named_without_their_values() {
         (format!("--to https://{address} --ca-file secret"), "", "no certificate"),
         (format!("{to} --on 40=done"), "", "is not a status"),
         (format!("{to} --on 409=drop"), "", "dead-letter"),
+        (format!("{to} --proxy socks5://me:hunter2@{address}"), "", "--proxy: expected env or"),
+        (to.clone(), "headers.host = 'a/hunter2'", "must be a host"),
         (to.clone(), "headers = { Content-Length = '0' }", "is reserved"),
         (to.clone(), "headers = { a = \"hunter2\\r\\nb: c\" }", "is not valid in HTTP"),
         (to.clone(), "headers = { 'a: hunter2' = '' }", "invalid header name"),
@@ -215,5 +225,72 @@ fn invalid_routes_filters_and_connection_settings_are_named() {
         let [_, errors] =
             shell.run(&format!("forward {usual} --log log --topic t --group g {options}"), 2);
         assert!(errors.contains(expected) && !errors.contains("hunter2"), "{options}: {errors}");
+    }
+}
+
+#[test]
+fn a_configured_host_is_the_only_authority() {
+    over_both_protocols(|is_http2, flag| {
+        let (server, shell) = start(Options { is_http2, ..Options::default() });
+        shell.forward(&format!("{}a?b", server.url), flag, "headers.host = 'billing.example'");
+        let (request, _) = &server.responses()[0];
+        let host = request.headers.get("host").map(|host| host.to_str().unwrap());
+        let expected = if is_http2 {
+            ("http://billing.example/a?b", None)
+        } else {
+            ("/a?b", Some("billing.example"))
+        };
+        assert_eq!((&*request.uri.to_string(), host), expected);
+    });
+}
+
+#[test]
+#[ignore = "the registry does not use the shared settings yet"]
+fn every_client_reloads_its_roots() {
+    let oauth = "client_id = 'a', client_secret = 'b'";
+    for settings in [
+        "routes.a = { topics = 't', to = 'URL' }\nca_file = 'stranger.pem'",
+        &format!("oauth2 = {{ token_url = 'URL', ca_file = 'stranger.pem', {oauth} }}"),
+        "schema_registry = { url = 'URL', ca_file = 'stranger.pem' }",
+    ] {
+        over_both_protocols(|is_http2, _| {
+            let options = Options { certificate: Some("broker"), is_http2, ..Options::default() };
+            let (shell, server) =
+                (Shell::with_certificates(), Server::start(options, |_| async { 200 }));
+            shell.fill(1, &[Record::new().with_key("k").with_payload(&[0_u8, 0, 0, 0, 1, 14])]);
+            let plain = Endpoint::start(|_| status(200));
+            let _forwarder = shell.start(&plain.url, "", &settings.replace("URL", &server.url));
+            wait_until("an error", || shell.output().contains("invalid peer certificate"));
+            // A bundle as large as a system's, with the new root last.
+            let [old, new] =
+                ["stranger.pem", "ca.pem"].map(|it| std::fs::read(certificate(it)).unwrap());
+            std::fs::write(shell.path("stranger.pem"), [old.repeat(200), new].concat()).unwrap();
+            wait_until(settings, || server.count() > 0);
+        });
+    }
+}
+
+#[test]
+fn replies_refuse_loops_and_unsupported_settings() {
+    let (shell, closed) = (Shell::new(), reserve());
+    let address = closed.local_addr().unwrap();
+    for (options, settings, expected) in [
+        ("KAFKA --topic t,out", "", "in a loop"),
+        ("KAFKA --topic ^o.*", "", "in a loop"),
+        ("KAFKA", "kafka.topic_pattern = 'in|out'", "in a loop"),
+        ("KAFKA", "kafka.assign = ['out/1']", "in a loop"),
+        ("KAFKA --topic t --dead-letter-topic out", "", "must differ"),
+        ("KAFKA --topic t --state-topic out", "", "must differ"),
+        ("KAFKA --topic t --batch 2", "", "conflicts with batch"),
+        ("KAFKA --topic t", "mode = 'concurrent'", "order per key"),
+        ("--kafka ADDRESS --topic t", "", "needs kafka.transactional_id"),
+        ("--rocketmq ADDRESS --topic t", "", "needs Kafka"),
+        ("--log log --topic t", "kafka.transactional_id = 'a'", "needs Kafka"),
+    ] {
+        std::fs::write(shell.path("forward.toml"), settings).unwrap();
+        let options = options.replace("KAFKA", "--kafka ADDRESS --transactional-id a");
+        let usual = "--check --config forward.toml --group g --to http://ADDRESS --reply-topic out";
+        let command = format!("forward {usual} {options}").replace("ADDRESS", &address.to_string());
+        shell.fails(&command, 2, expected);
     }
 }

@@ -1,15 +1,16 @@
 //! The handler of batches.
 //!
 //! A call sends one request, so that its timeout and the concurrency limit mean the same as without
-//! batches. Messages that do not fit into it go back to the engine. Their keys are distinct, so it does
-//! not matter which of them are sent first.
+//! batches. Messages that do not fit into it go back to the engine. A key can have several
+//! messages in a batch, so one that is left out keeps the later ones of its key out too.
 
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use keylane_service::keylane::{BatchHandled, Handled};
 use keylane_service::{BatchCall, BatchOutcome, BoxError, Call, Outcome};
 
-use super::endpoint::{CONTENT_TOO_LARGE, Endpoint, Reply, Request, outcome, withhold};
+use super::endpoint::{CONTENT_TOO_LARGE, Endpoint, Reply, Request, Withheld, outcome, withhold};
 use super::event::{Encoded, Event};
 use super::payloads::Decoded;
 use super::routes::Target;
@@ -26,10 +27,7 @@ pub(super) async fn deliver(decoded: Vec<Decoded>, batch: BatchCall<Endpoint>) -
     let calls = batch.calls();
     let targets: Vec<_> = calls.iter().map(|call| batch.target(call)).collect();
     let mut results: Vec<Option<Handled>> = calls.iter().map(|_| None).collect();
-    if let Some(target) = targets.iter().flatten().next() {
-        let is_selected =
-            |index: &usize| targets[*index].as_ref().is_ok_and(|it| it.is_same(target));
-        let indexes: Vec<_> = (0..calls.len()).filter(is_selected).collect();
+    if let Some((target, indexes)) = select(calls, &targets) {
         let selected: Vec<_> = indexes.iter().map(|index| &calls[*index]).collect();
         let decoded: Vec<_> = indexes.iter().map(|index| &decoded[*index]).collect();
         for (index, result) in indexes.iter().zip(send(&batch, target, &selected, &decoded).await?)
@@ -38,9 +36,15 @@ pub(super) async fn deliver(decoded: Vec<Decoded>, batch: BatchCall<Endpoint>) -
         }
     }
     // Only now, because a batch that fails as a whole is redelivered with these messages.
-    for (index, target) in targets.into_iter().enumerate() {
-        if let Err(reason) = target {
-            results[index] = Some(withhold(&calls[index], reason));
+    let mut held = HeldKeys::default();
+    for ((call, target), result) in calls.iter().zip(targets).zip(&mut results) {
+        if let Err(reason) = target
+            && !held.contains(call)
+        {
+            *result = Some(withhold(call, reason));
+        }
+        if !matches!(result, Some(Ok(Outcome::Done | Outcome::Skip(_)))) {
+            held.insert(call);
         }
     }
     let done = results.iter().take_while(|it| matches!(it, Some(Ok(Outcome::Done)))).count();
@@ -48,6 +52,38 @@ pub(super) async fn deliver(decoded: Vec<Decoded>, batch: BatchCall<Endpoint>) -
         return Ok(BatchOutcome::DoneFirst(done));
     }
     Ok(BatchOutcome::Each(results.into_iter().map(|it| it.unwrap_or(Ok(NOT_SENT))).collect()))
+}
+
+/// The keys with an unfinished message earlier in the batch.
+#[derive(Default)]
+struct HeldKeys(HashSet<Vec<u8>>);
+
+impl HeldKeys {
+    fn insert(&mut self, call: &Call<Endpoint>) {
+        self.0.insert(call.ordering_key().unwrap_or_default().into_owned());
+    }
+
+    fn contains(&self, call: &Call<Endpoint>) -> bool {
+        !self.0.is_empty() && self.0.contains(&*call.ordering_key().unwrap_or_default())
+    }
+}
+
+/// Returns the target of the request, and the indexes of the messages that may be in it.
+fn select<'a>(
+    calls: &[Call<Endpoint>],
+    targets: &'a [Result<Target<'a>, Withheld>],
+) -> Option<(&'a Target<'a>, Vec<usize>)> {
+    let (mut chosen, mut indexes, mut held) = (None, Vec::new(), HeldKeys::default());
+    for (index, (call, target)) in calls.iter().zip(targets).enumerate() {
+        match target {
+            Err(Withheld::Filtered) => {}
+            Ok(target) if !held.contains(call) && chosen.get_or_insert(target).is_same(target) => {
+                indexes.push(index);
+            }
+            _ => held.insert(call),
+        }
+    }
+    chosen.map(|target| (target, indexes))
 }
 
 /// Sends as many of the first messages as fit, at least one, and returns their results.

@@ -9,14 +9,15 @@ use std::time::SystemTime;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use hyper::HeaderMap;
-use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue, USER_AGENT};
+use hyper::header::{AUTHORIZATION, HOST, HeaderName, HeaderValue, USER_AGENT};
+use hyper::http::uri::Authority;
+use keylane_service::outbound::Reloaded;
 use keylane_service::{Error, Settings};
 use ring::hmac;
 
 use super::event::Encoded;
+use super::network::Network;
 use super::oauth::{self, TokenSource};
-use super::reloaded::Reloaded;
-use super::tls::Tls;
 
 pub(super) const AGENT: HeaderValue =
     HeaderValue::from_static(concat!("keylane/", env!("CARGO_PKG_VERSION")));
@@ -73,7 +74,7 @@ impl Credentials {
     /// Errors name the settings with `prefix`.
     pub(super) fn new(
         spec: Spec,
-        tls: &Tls,
+        network: &Network,
         settings: &Settings,
         prefix: &str,
     ) -> Result<Self, Error> {
@@ -91,6 +92,11 @@ impl Credentials {
             }
             let value =
                 sensitive(&value).ok_or_else(|| invalid(&setting, "is not valid in HTTP"))?;
+            let is_host =
+                || Authority::try_from(value.as_bytes()).is_ok_and(|it| !it.as_str().contains('@'));
+            if header == HOST && !is_host() {
+                return Err(invalid(&setting, "must be a host with an optional port"));
+            }
             headers.insert(header, value);
         }
         let has_authorization = headers.contains_key(AUTHORIZATION);
@@ -106,7 +112,7 @@ impl Credentials {
                 Some(Token::File(file.map_err(|error| invalid("token_file", &error))?))
             }
             (None, Some(spec)) => {
-                Some(Token::OAuth(TokenSource::new(spec, tls, settings, &name("oauth2"))?))
+                Some(Token::OAuth(TokenSource::new(spec, network, settings, &name("oauth2"))?))
             }
         };
         let open = |path| Reloaded::file(&name("signing_secret_file"), path, keys);
@@ -145,6 +151,10 @@ impl Credentials {
         for (name, value) in proof.signature.iter().flatten() {
             headers.insert(*name, value.clone());
         }
+    }
+
+    pub(super) fn sets_host(&self) -> bool {
+        self.headers.contains_key(HOST)
     }
 
     /// Reports a 401.

@@ -10,11 +10,12 @@ use super::credentials::Proof;
 use super::event::{Encoded, Encoder};
 use super::filter::Filter;
 use super::meters::End;
+use super::network::Network;
 use super::payloads::Decoded;
+use super::replies::Replies;
 use super::routes::{Route, Routes, Target, peek};
 use super::statuses::{Action, Entry, Statuses, retry_after};
-use super::tls::Tls;
-use super::transport::{NoResponse, Post, Transport};
+use super::transport::{Content, Needed, NoResponse, Post, Transport};
 
 /// The delay of a postponed message, if the endpoint names none.
 const DELAY: Duration = Duration::from_secs(1);
@@ -31,6 +32,7 @@ pub(super) struct Endpoint {
     routes: Routes,
     transport: Transport,
     statuses: Statuses,
+    replies: Option<Replies>,
 }
 
 /// What an error text needs to know about a request.
@@ -38,6 +40,8 @@ pub(super) struct Request<'a> {
     route: &'a Route,
     proof: Proof,
     has_large_headers: bool,
+    /// Present if the response's body was read in full.
+    content: Option<Content>,
     /// The valid results per message, if the response has the status that was named for them.
     pub(super) results: Option<Vec<Reply>>,
 }
@@ -66,7 +70,12 @@ pub(super) async fn deliver(decoded: Decoded, call: Call<Endpoint>) -> Handled {
         Err(error) => return call.reject(error),
     };
     match call.send(&target, &encoded, None).await {
-        Ok((request, reply)) => outcome(&call, &request, &reply),
+        Ok((request, reply)) => match (&call.replies, &request.content, reply.action) {
+            (Some(replies), Some(content), Action::Done) => {
+                replies.outcome(&call, &call.encoder, content, reply.body)
+            }
+            _ => outcome(&call, &request, &reply),
+        },
         Err(NoResponse::Unreachable(error)) => Ok(Outcome::unavailable(error, None)),
         Err(NoResponse::Broken(error)) if has_large_headers(&encoded) => {
             Err(format!("{error} ({})", call.encoder.largest_part(&call)).into())
@@ -115,11 +124,11 @@ impl Endpoint {
             let problem = "is not a status from 200 to 599, or a class such as 4xx";
             return Err(settings.invalid(&format!("statuses.{key}"), problem));
         }
-        let tls = Tls::new(settings)?;
-        let routes = Routes::new(settings, &tls)?;
+        let network = Network::new(settings)?;
+        let routes = Routes::new(settings, &network)?;
         let concurrency = peek(settings, "open_max")?.unwrap_or(super::defaults::OPEN_MAX);
-        let transport = Transport::new(settings, routes.origins(), &tls, concurrency)?;
-        Ok(Self { encoder, filter, routes, transport, statuses })
+        let transport = Transport::new(settings, routes.origins(), &network, concurrency)?;
+        Ok(Self { encoder, filter, routes, transport, statuses, replies: Replies::new(settings)? })
     }
 
     pub(super) fn target(&self, call: &Call<Self>) -> Result<Target<'_>, Withheld> {
@@ -169,7 +178,9 @@ impl Endpoint {
             headers,
             body: &encoded.body,
             is_risky: encoded.fields.size() + target.url.target().len() > LARGE_HEAD_BYTES,
-            result_status,
+            needed: result_status
+                .map(Needed::status)
+                .or(self.replies.as_ref().map(Replies::needed)),
         };
         let mut response = self.transport.post(post).await.map_err(|failure| match failure {
             NoResponse::Unreachable(error) => {
@@ -193,7 +204,11 @@ impl Endpoint {
         if matches!(results, Some(None)) || all().any(Reply::casts_doubt_on_connection) {
             response.distrust_connection();
         }
-        Ok((Request { route, proof, has_large_headers, results: results.flatten() }, reply))
+        let content = response.content.take();
+        Ok((
+            Request { route, proof, has_large_headers, content, results: results.flatten() },
+            reply,
+        ))
     }
 }
 

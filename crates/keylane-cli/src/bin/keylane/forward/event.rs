@@ -157,7 +157,10 @@ impl Encoder {
         let mut delivery = Vec::new();
         for (name, value) in fields.iter() {
             match name.strip_prefix("keylane-") {
-                Some(name) => delivery.push(format!("\"keylane{name}\":{}", json!(value))),
+                // The name of an attribute has only letters and digits.
+                Some(name) => {
+                    delivery.push(format!("\"keylane{}\":{}", name.replace('-', ""), json!(value)))
+                }
                 None => _ = attributes.insert(name.strip_prefix("ce-").unwrap_or(name), value),
             }
         }
@@ -249,6 +252,7 @@ impl Encoder {
         let message = call.message();
         let queue = message.queue();
         fields.add(name!("keylane-id"), |value| value.text(id));
+        fields.add(name!("keylane-origin-id"), |value| value.text(&call.origin_id()));
         fields.add(name!("keylane-topic"), |it| it.encoded(queue.topic().as_bytes(), COMPONENT));
         fields.add(name!("keylane-partition"), |value| match queue.broker() {
             Some(name) => value.encoded(name.as_bytes(), COMPONENT).text("/").number(queue.index()),
@@ -261,6 +265,12 @@ impl Encoder {
         }
         if let Some(tenant) = call.tenant() {
             fields.add(name!("keylane-tenant"), |value| value.encoded(tenant, COMPONENT));
+        }
+        if let Some(id) = call.schema_id() {
+            fields.add(name!("keylane-schema-id"), |value| value.encoded(id.as_bytes(), COMPONENT));
+        }
+        if let Some(name) = call.type_name() {
+            fields.add(name!("keylane-record-type"), |it| it.encoded(name.as_bytes(), COMPONENT));
         }
         // A query string keeps what separate HTTP headers would lose: case, order and arbitrary names.
         let mut listed = self.selection.listed(message).enumerate();
@@ -310,7 +320,7 @@ impl Encoder {
     }
 
     /// The last header of this name, if HTTP can carry it unchanged.
-    fn header<'a>(&'a self, message: &'a Message, name: &str) -> Option<&'a str> {
+    pub(super) fn header<'a>(&'a self, message: &'a Message, name: &str) -> Option<&'a str> {
         let all = self.selection.visible(message);
         let last = all.filter(|it| it.0.eq_ignore_ascii_case(name.as_bytes())).last();
         attribute(last?.1?).filter(|value| value.is_ascii())

@@ -12,6 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::HeaderMap;
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue, USER_AGENT};
 use keylane_cli::text::printable;
+use keylane_service::outbound::Reloaded;
 use keylane_service::{Bytes, Error, Settings};
 use parking_lot::Mutex;
 use percent_encoding::utf8_percent_encode;
@@ -20,9 +21,8 @@ use serde_json::Value;
 
 use super::credentials::{AGENT, bearer, sensitive};
 use super::fields::COMPONENT;
-use super::reloaded::Reloaded;
-use super::tls::{Protocols, Tls};
-use super::transport::{NoResponse, Post, Transport};
+use super::network::Network;
+use super::transport::{Needed, NoResponse, Post, Transport};
 use super::url::Url;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -83,16 +83,16 @@ impl TokenSource {
     /// `table` is the name of the settings.
     pub(super) fn new(
         spec: Spec,
-        tls: &Tls,
+        network: &Network,
         settings: &Settings,
         table: &str,
     ) -> Result<Arc<Self>, Error> {
         let name = |name: &str| format!("{table}.{name}");
         let invalid = |setting, problem: &str| settings.invalid(&name(setting), problem);
         let url = Url::parse(&spec.token_url).map_err(|problem| invalid("token_url", problem))?;
-        let origin = url.origin();
-        let tls = tls.connector(origin.is_https, spec.ca_file.as_deref(), Protocols::Negotiated);
-        let tls = tls.map_err(|error| invalid("ca_file", &error.to_string()))?;
+        let ca_file = (&*name("ca_file"), spec.ca_file.as_deref());
+        let transport = Transport::occasional(url.origin(), network, ca_file, CONNECT_TIMEOUT);
+        let transport = transport.map_err(|error| invalid("ca_file", &error))?;
         let setting = name("client_secret_file");
         let secret = match (spec.client_secret, spec.client_secret_file) {
             (Some(secret), None) => Reloaded::new(&setting, move || Ok(secret.clone())),
@@ -110,7 +110,7 @@ impl TokenSource {
         }
         let server = Server {
             url,
-            transport: Transport::occasional(origin, &tls, CONNECT_TIMEOUT),
+            transport,
             form,
             client_id: spec.client_id,
             secret,
@@ -188,7 +188,7 @@ impl Server {
             headers: || headers.clone(),
             body: &Bytes::from(form),
             is_risky: false,
-            result_status: Some(200),
+            needed: Some(Needed::status(200)),
         };
         match self.transport.post(post).await {
             Ok(response) => parse(response.status, &response.body),

@@ -13,10 +13,10 @@ use serde::Deserialize;
 
 use super::credentials::{self, Credentials};
 use super::meters::RouteMeters;
+use super::network::Network;
 use super::oauth;
 use super::path::{Template, Variable};
 use super::size_limit::SizeLimit;
-use super::tls::Tls;
 use super::url::{Origin, Url};
 
 /// The name of the route of the top-level `to`.
@@ -79,13 +79,13 @@ struct Draft<'a> {
 
 impl Routes {
     /// Makes topics the tenants if the routes need that.
-    pub(super) fn new(settings: &mut Settings, tls: &Tls) -> Result<Self, Error> {
+    pub(super) fn new(settings: &mut Settings, network: &Network) -> Result<Self, Error> {
         let to = settings.take::<String>("to")?;
         let path = settings.take::<String>("path")?;
         let specs = settings.take::<BTreeMap<String, Spec>>("routes")?.unwrap_or_default();
         let top_level = credentials::Spec::read(settings)?;
         let has_credentials = !top_level.is_empty();
-        let shared = Arc::new(Credentials::new(top_level, tls, settings, "")?);
+        let shared = Arc::new(Credentials::new(top_level, network, settings, "")?);
         let mut routes = Self {
             all: Vec::new(),
             origins: Vec::new(),
@@ -106,7 +106,7 @@ impl Routes {
             None => {}
         }
         for (name, spec) in specs {
-            routes.add_named(&name, spec, &shared, tls, settings)?;
+            routes.add_named(&name, spec, &shared, network, settings)?;
         }
         if has_credentials {
             routes.check_inheritance(&shared, settings)?;
@@ -123,7 +123,7 @@ impl Routes {
         name: &str,
         spec: Spec,
         shared: &Arc<Credentials>,
-        tls: &Tls,
+        network: &Network,
         settings: &mut Settings,
     ) -> Result<(), Error> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
@@ -147,7 +147,7 @@ impl Routes {
         let own = credentials::Spec { headers, token_file, oauth2, signing_secret_file };
         let credentials = match own.is_empty() {
             true => Arc::clone(shared),
-            false => Arc::new(Credentials::new(own, tls, settings, &prefix)?),
+            false => Arc::new(Credentials::new(own, network, settings, &prefix)?),
         };
         let draft = Draft { name, prefix: &prefix, to: &to, path: path.as_deref(), credentials };
         let index = self.add(draft, settings)?;
@@ -269,8 +269,11 @@ impl Routes {
         Ok(())
     }
 
-    pub(super) fn origins(&self) -> Vec<Origin> {
-        self.origins.clone()
+    /// Each origin, and whether one of its routes sets the `Host` header.
+    pub(super) fn origins(&self) -> Vec<(Origin, bool)> {
+        let sets_host =
+            |index| self.all.iter().any(|it| it.origin == index && it.credentials.sets_host());
+        self.origins.iter().cloned().zip((0..).map(sets_host)).collect()
     }
 
     /// Fails if the message has no route, or does not fit into the route's path.

@@ -1,24 +1,32 @@
-//! The HTTP client: fixed origins, no redirects, no proxy, and bounded connections and responses.
+//! The HTTP client: fixed origins, no redirects, and bounded connections and responses.
 
+mod body;
 mod connection;
 mod connector;
+mod errors;
 mod pool;
+mod race;
+mod resolver;
 mod table;
+mod tunnel;
 
 use std::num::NonZeroUsize;
+use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hyper::HeaderMap;
-use hyper::header::{CONTENT_LENGTH, HeaderValue, RETRY_AFTER};
+use hyper::header::{CONTENT_LENGTH, HeaderValue, RETRY_AFTER, TRANSFER_ENCODING};
 use keylane_service::{Bytes, Error, Settings};
-use tokio_rustls::TlsConnector;
+use tokio::time::timeout;
 
 use super::meters::ConnectionMeters;
-use super::tls::{Protocols, Tls};
+use super::network::{Network, Protocols};
 use super::url::{Origin, Url};
-use connection::{Body, FailureKind};
-use connector::Connector;
+pub(super) use body::Incomplete;
+use body::{Body, Upload};
+use connection::FailureKind;
+use connector::{Connector, Options};
 use pool::{Lease, Pool};
 use table::{Limits, OPENING_MAX, Verdict, Want};
 
@@ -30,10 +38,12 @@ const DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// A body is read so that its connection can be reused, but not beyond this size and time.
 const BODY_BYTES_MAX: usize = 64 << 10;
 const BODY_TIME_MAX: Duration = Duration::from_secs(1);
-/// The size limit of a body that the caller needs.
+/// The size limit of a token, and of the results of a batch.
 const RESULT_BYTES_MAX: usize = 1 << 20;
-/// A request that this many connections did not process is treated as if one had broken.
-const UNPROCESSED_MAX: usize = 4;
+/// How long a request is still sent after the server has accepted it.
+const UPLOAD_TIME_MAX: Duration = Duration::from_secs(10);
+/// The server counts as unreachable once this many new connections have not processed a request.
+const UNPROCESSED_MAX: usize = 3;
 
 pub(super) struct Transport(Arc<Pool>);
 
@@ -47,14 +57,32 @@ pub(super) struct Post<'a, H> {
     pub(super) body: &'a Bytes,
     /// The server may close the connection over this request, so no other request shares it.
     pub(super) is_risky: bool,
-    /// The status whose body the caller needs in full.
-    pub(super) result_status: Option<u16>,
+    pub(super) needed: Option<Needed>,
+}
+
+/// The responses whose body the caller needs in full. Only the caller limits the time for those.
+pub(super) struct Needed {
+    pub(super) statuses: Range<u16>,
+    pub(super) bytes_max: usize,
+}
+
+impl Needed {
+    pub(super) fn status(status: u16) -> Self {
+        Self { statuses: status..status + 1, bytes_max: RESULT_BYTES_MAX }
+    }
+}
+
+/// Describes the body of a response that is [`Needed`].
+pub(super) struct Content {
+    pub(super) headers: HeaderMap,
+    pub(super) incomplete: Option<Incomplete>,
 }
 
 pub(super) struct Response {
     pub(super) status: u16,
     pub(super) retry_after: Option<HeaderValue>,
     pub(super) body: Vec<u8>,
+    pub(super) content: Option<Content>,
     /// The connection is free for other requests once this is dropped.
     lease: Lease,
 }
@@ -79,17 +107,17 @@ impl Transport {
     /// The client of the endpoints, which sends at most `concurrency` requests at a time.
     pub(super) fn new(
         settings: &mut Settings,
-        origins: Vec<Origin>,
-        tls: &Tls,
+        origins: Vec<(Origin, bool)>,
+        network: &Network,
         concurrency: usize,
     ) -> Result<Self, Error> {
         let protocols = Protocols::read(settings)?;
         let ca_file = settings.take::<String>("ca_file")?;
-        let is_https = origins.iter().any(|origin| origin.is_https);
-        if tls.has_identity() && !is_https {
+        let is_https = origins.iter().any(|(origin, _)| origin.is_https);
+        if network.has_identity() && !is_https {
             return Err(settings.invalid("client_cert_file", "needs an https:// URL"));
         }
-        let tls = tls.connector(is_https, ca_file.as_deref(), protocols);
+        let tls = network.tls(is_https, ("ca_file", ca_file.as_deref()), protocols);
         let tls = tls.map_err(|error| settings.invalid("ca_file", error))?;
         let timeout = duration(settings, "connect_timeout")?.unwrap_or(CONNECT_TIMEOUT);
         let lifetime = duration(settings, "connection_lifetime")?.unwrap_or(LIFETIME_MAX);
@@ -101,16 +129,24 @@ impl Transport {
             silence_max: timeout,
         };
         let is_http2_only = protocols == Protocols::Http2;
-        let connector = |origin| Connector::new(origin, &tls, is_http2_only, timeout);
+        let options = Options { tls, proxies: network.proxies(), is_http2_only, timeout };
+        let connector = |(origin, sets_host)| Connector::new(origin, sets_host, &options);
         let connectors = origins.into_iter().map(connector).collect();
         Ok(Self(Pool::new(connectors, limits, lifetime, Some(ConnectionMeters))))
     }
 
-    /// A client for occasional requests to one origin, one at a time.
-    pub(super) fn occasional(origin: Origin, tls: &TlsConnector, timeout: Duration) -> Self {
+    /// A client for occasional requests to one origin, one at a time. Errors are about `ca_file`.
+    pub(super) fn occasional(
+        origin: Origin,
+        network: &Network,
+        ca_file: (&str, Option<&str>),
+        timeout: Duration,
+    ) -> Result<Self, String> {
+        let tls = network.tls(origin.is_https, ca_file, Protocols::Negotiated)?;
+        let options = Options { tls, proxies: network.proxies(), is_http2_only: false, timeout };
         let limits = Limits { per_origin: 2, total: 2, silence_max: timeout };
-        let connectors = vec![Connector::new(origin, tls, false, timeout)];
-        Self(Pool::new(connectors, limits, Duration::ZERO, None))
+        let connectors = vec![Connector::new(origin, false, &options)];
+        Ok(Self(Pool::new(connectors, limits, Duration::ZERO, None)))
     }
 
     /// A server can close an idle connection just as a request is written to it. So a request that
@@ -121,6 +157,7 @@ impl Transport {
     ) -> Result<Response, NoResponse> {
         let mut want = if post.is_risky { Want::Alone } else { Want::Any };
         let mut unprocessed = 0;
+        let mut failed_at = None;
         let mut is_resent = false;
         loop {
             let lease = self.0.lease(post.origin, want).await;
@@ -130,25 +167,32 @@ impl Transport {
             let mut headers = (post.headers)();
             // hyper omits it for an empty body, which some servers refuse.
             headers.insert(CONTENT_LENGTH, post.body.len().into());
-            let failure = match lease.connection().post(post.url, headers, post.body.clone()).await
-            {
-                Ok(response) => return Ok(receive(response, lease, post.result_status).await),
+            let (body, upload) = Upload::track(post.body.clone());
+            let failure = match lease.connection().post(post.url, headers, body).await {
+                Ok(response) => return Ok(receive(response, upload, lease, post.needed).await),
                 Err(failure) => failure,
             };
             match failure.kind {
-                FailureKind::Unprocessed if !lease.is_first() && unprocessed < UNPROCESSED_MAX => {
-                    unprocessed += 1;
-                    continue;
+                FailureKind::Unprocessed => {
+                    // A reload closes all connections at once, so only one that was opened after the
+                    // last counted failure says more. Terminates because each failure retires one.
+                    if failed_at < Some(lease.connection().opened_at()) {
+                        failed_at = Some(Instant::now());
+                        unprocessed += 1;
+                    }
+                    if unprocessed > UNPROCESSED_MAX {
+                        return Err(NoResponse::Unreachable(failure.text));
+                    }
                 }
-                FailureKind::Unprocessed | FailureKind::Broken if !is_resent => is_resent = true,
-                FailureKind::Broken => return Err(NoResponse::Broken(failure.text)),
-                FailureKind::Unprocessed | FailureKind::Denied => {
-                    return Err(NoResponse::Unreachable(failure.text));
+                FailureKind::Denied => return Err(NoResponse::Unreachable(failure.text)),
+                FailureKind::Broken if is_resent => return Err(NoResponse::Broken(failure.text)),
+                FailureKind::Broken => {
+                    is_resent = true;
+                    // HTTP/2 announces the close of an idle connection, so any other one will do.
+                    if !lease.connection().is_http2() {
+                        want = Want::Fresh;
+                    }
                 }
-            }
-            // HTTP/2 announces the close of an idle connection, so any other one will do.
-            if !lease.connection().is_http2() {
-                want = Want::Fresh;
             }
         }
     }
@@ -157,26 +201,41 @@ impl Transport {
 /// The status stands, whatever becomes of the body.
 async fn receive(
     response: hyper::Response<Body>,
+    upload: Option<Upload>,
     mut lease: Lease,
-    result_status: Option<u16>,
+    needed: Option<Needed>,
 ) -> Response {
-    let survives = lease.connection().survives(&response);
+    let connection = lease.connection();
+    let survives = connection.survives(&response);
     let (mut head, mut stream) = response.into_parts();
-    let status = head.status.as_u16();
+    let (status, is_accepted) = (head.status.as_u16(), head.status.is_success());
+    let needed = needed.filter(|needed| needed.statuses.contains(&status));
+    let is_unframed = stream.has_unknown_length() && !head.headers.contains_key(TRANSFER_ENCODING);
     let mut body = Vec::new();
-    let is_complete = if stream.is_empty() {
-        true
-    } else if result_status == Some(status) {
-        stream.read(&mut body, RESULT_BYTES_MAX).await
-    } else {
-        let read = stream.read(&mut body, BODY_BYTES_MAX);
-        tokio::time::timeout(BODY_TIME_MAX, read).await.unwrap_or(false)
+    let read = match &needed {
+        _ if stream.is_empty() => Ok(()),
+        Some(needed) => stream.read(&mut body, needed.bytes_max).await,
+        None => timeout(BODY_TIME_MAX, stream.read(&mut body, BODY_BYTES_MAX))
+            .await
+            .unwrap_or_else(|late| Err(Incomplete::Interrupted(late.to_string()))),
     };
     // 421 says that this connection is the wrong one. HTTP/2 can abandon a body, and HTTP/1.1 cannot.
-    if survives && status != 421 && (is_complete || lease.connection().is_http2()) {
+    let is_reusable = survives && status != 421 && (read.is_ok() || connection.is_http2());
+    let is_sent = match upload {
+        None => true,
+        // A server may acknowledge first and read afterwards. The key's next request must not overtake
+        // this one.
+        Some(upload) if is_accepted => timeout(UPLOAD_TIME_MAX, upload.finish()).await.is_ok(),
+        // Buffers on the way can hold a whole body that the server will never read.
+        Some(_) => false,
+    };
+    if is_reusable && is_sent && connection.becomes_ready().await {
         lease.verdict = Verdict::Good;
     }
-    Response { status, retry_after: head.headers.remove(RETRY_AFTER), body, lease }
+    let retry_after = head.headers.remove(RETRY_AFTER);
+    let incomplete = read.err().or(is_unframed.then_some(Incomplete::Unframed));
+    let content = needed.map(|_| Content { headers: head.headers, incomplete });
+    Response { status, retry_after, body, content, lease }
 }
 
 fn duration(settings: &mut Settings, name: &str) -> Result<Option<Duration>, Error> {

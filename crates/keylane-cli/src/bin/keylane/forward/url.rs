@@ -13,6 +13,20 @@ pub(super) struct Origin {
     pub(super) port: u16,
 }
 
+impl Origin {
+    /// The host and the port.
+    pub(super) fn authority(&self) -> String {
+        let Self { host, port, .. } = self;
+        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    }
+
+    pub(super) fn uri(&self) -> Uri {
+        let scheme = if self.is_https { "https" } else { "http" };
+        // Only a host that cannot be resolved either, such as `[]`, does not parse again.
+        format!("{scheme}://{}", self.authority()).parse().unwrap_or_default()
+    }
+}
+
 #[derive(Clone)]
 pub(super) struct Url {
     uri: Uri,
@@ -69,6 +83,13 @@ impl Url {
 
     pub(super) fn absolute_form(&self) -> Uri {
         self.uri.clone()
+    }
+
+    /// The absolute form with the value of a `Host` header. `None`: that is invalid.
+    pub(super) fn with_authority(&self, host: &HeaderValue) -> Option<Uri> {
+        let mut parts = self.uri.clone().into_parts();
+        parts.authority = Some(host.as_bytes().try_into().ok()?);
+        Uri::from_parts(parts).ok()
     }
 
     pub(super) fn origin_form(&self) -> Uri {

@@ -2,22 +2,26 @@
 
 use std::error::Error;
 use std::future::poll_fn;
+use std::io;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use http_body_util::{BodyExt, Full};
-use hyper::body::{Body as _, Incoming};
+use http_body_util::Full;
 use hyper::client::conn::http1;
-use hyper::header::{CONNECTION, HOST};
+use hyper::header::{CONNECTION, HOST, PROXY_AUTHORIZATION};
 use hyper::{HeaderMap, Method, Request, Response, Version};
 use hyper_util::rt::TokioIo;
+use keylane_service::outbound::Proxy;
 use keylane_service::{BoxError, Bytes};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
+use super::body::Body;
+use super::errors::{causes, is_tls_alert};
+use super::tunnel::{LOGIN_REQUIRED, Refusal};
 use crate::forward::url::Url;
 
 /// Detects a dead HTTP/2 connection before its requests time out, and if they have no timeout.
@@ -25,10 +29,15 @@ const PING_INTERVAL: Duration = Duration::from_secs(20);
 /// The time for an orderly close, which a peer that reads nothing would block indefinitely.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
 const RESPONSE_HEADER_BYTES_MAX: u32 = 16 << 10;
+/// With the protocol's default of 64 KiB, a large reply would take many round trips.
+const WINDOW_BYTES: u32 = 2 << 20;
+/// hyper normally asks for the next request as soon as it has read a response.
+const READY_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// Dropping it closes the connection.
 pub(super) struct Connection {
     sender: Sender,
+    opened_at: Instant,
     /// The error that ended the connection. A request that finds it closed gets none of its own.
     failure: Arc<OnceLock<Failure>>,
     /// Dropped after `sender`, so that the driver finds the connection unused when this wakes it.
@@ -37,7 +46,7 @@ pub(super) struct Connection {
 
 enum Sender {
     /// The table grants it to one request at a time, so the lock is never contended.
-    Http1(Mutex<http1::SendRequest<Full<Bytes>>>),
+    Http1(Mutex<http1::SendRequest<Full<Bytes>>>, Option<Box<Proxy>>),
     Http2(h2::client::SendRequest<Bytes>),
 }
 
@@ -60,28 +69,30 @@ pub(super) struct Failure {
 pub(super) enum FailureKind {
     /// The server has not processed the request.
     Unprocessed,
-    /// The server refuses the TLS session. With TLS 1.3, the client learns only after the handshake
-    /// that its certificate is missing or not accepted.
+    /// A proxy refuses the login, or the server the TLS session. With TLS 1.3, the client learns only
+    /// after the handshake that its certificate is missing or not accepted.
     Denied,
     Broken,
 }
 
-pub(super) enum Body {
-    Http1(Incoming),
-    Http2(h2::RecvStream),
+pub(super) enum Protocol {
+    /// With the proxy that forwards its requests, if any.
+    Http1(Option<Box<Proxy>>),
+    Http2,
 }
 
 pub(super) async fn open(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    is_http2: bool,
+    protocol: Protocol,
 ) -> Result<Opened, BoxError> {
-    if !is_http2 {
+    if let Protocol::Http1(proxy) = protocol {
         let (sender, driver) = http1::handshake(TokioIo::new(stream)).await?;
         let driver = async { driver.await.map_err(BoxError::from) };
-        return Ok(Opened::new(Sender::Http1(Mutex::new(sender)), 1, driver));
+        return Ok(Opened::new(Sender::Http1(Mutex::new(sender), proxy), 1, driver));
     }
     let mut builder = h2::client::Builder::new();
     builder.enable_push(false).max_header_list_size(RESPONSE_HEADER_BYTES_MAX);
+    builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
     let (sender, mut driver) = builder.handshake(stream).await?;
     let mut pings = driver.ping_pong().expect("it is taken once");
     // The reply proves that a server has accepted the connection, and follows that server's settings.
@@ -89,7 +100,8 @@ pub(super) async fn open(
         biased;
         ended = &mut driver => {
             ended?;
-            return Err("the server closed the connection during the HTTP/2 handshake".into());
+            let text = "the server closed the connection during the HTTP/2 handshake";
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, text).into());
         }
         pong = pings.ping(h2::Ping::opaque()) => pong.map(|_| ())?,
     }
@@ -117,8 +129,12 @@ impl Opened {
     ) -> Self {
         let (is_needed, unneeded) = oneshot::channel();
         let failure = Arc::new(OnceLock::new());
-        let connection =
-            Connection { sender, failure: Arc::clone(&failure), _is_needed: is_needed };
+        let connection = Connection {
+            sender,
+            opened_at: Instant::now(),
+            failure: Arc::clone(&failure),
+            _is_needed: is_needed,
+        };
         let driver = async move {
             let mut protocol = pin!(protocol);
             tokio::select! {
@@ -150,13 +166,20 @@ impl Connection {
         *request.method_mut() = Method::POST;
         *request.headers_mut() = headers;
         match &self.sender {
-            Sender::Http1(sender) => {
-                *request.uri_mut() = url.origin_form();
+            Sender::Http1(sender, proxy) => {
+                *request.uri_mut() =
+                    if proxy.is_some() { url.absolute_form() } else { url.origin_form() };
+                if let Some(login) = proxy.as_deref().and_then(Proxy::authorization) {
+                    request.headers_mut().insert(PROXY_AUTHORIZATION, login.clone());
+                }
                 request.headers_mut().entry(HOST).or_insert_with(|| url.host_header());
                 let ready = poll_fn(|context| sender.lock().poll_ready(context)).await;
                 ready.map_err(|error| self.unprocessed(&error))?;
                 let response = sender.lock().try_send_request(request.map(|()| Full::new(body)));
                 match response.await {
+                    Ok(response) if proxy.is_some() && response.status() == LOGIN_REQUIRED => {
+                        Err(Failure::new(FailureKind::Denied, &Refusal(LOGIN_REQUIRED)))
+                    }
                     Ok(response) => Ok(response.map(Body::Http1)),
                     Err(mut error) => Err(match error.take_message() {
                         Some(_) => self.unprocessed(&error.into_error()),
@@ -165,7 +188,9 @@ impl Connection {
                 }
             }
             Sender::Http2(sender) => {
-                *request.uri_mut() = url.absolute_form();
+                // Servers refuse a `Host` that differs from `:authority`.
+                let own = request.headers_mut().remove(HOST).and_then(|it| url.with_authority(&it));
+                *request.uri_mut() = own.unwrap_or_else(|| url.absolute_form());
                 *request.version_mut() = Version::HTTP_2;
                 // HTTP/2 forbids it. The other headers of this kind cannot be configured.
                 request.headers_mut().remove("proxy-connection");
@@ -182,6 +207,18 @@ impl Connection {
                 }
             }
         }
+    }
+
+    pub(super) fn opened_at(&self) -> Instant {
+        self.opened_at
+    }
+
+    /// Whether it takes another request, now that a response was read. hyper never does if it has read
+    /// the response before it finished writing the request.
+    pub(super) async fn becomes_ready(&self) -> bool {
+        let Sender::Http1(sender, _) = &self.sender else { return true };
+        let ready = poll_fn(|context| sender.lock().poll_ready(context));
+        matches!(timeout(READY_TIME_MAX, ready).await, Ok(Ok(())))
     }
 
     /// Whether the connection can carry another request after this response.
@@ -217,49 +254,7 @@ fn is_unprocessed(error: &h2::Error) -> bool {
 
 impl Failure {
     fn new(kind: FailureKind, error: &(dyn Error + 'static)) -> Self {
-        let is_alert = |cause: &(dyn Error + 'static)| {
-            let inner = cause.downcast_ref::<std::io::Error>().and_then(|it| it.get_ref());
-            matches!(inner.and_then(|it| it.downcast_ref()), Some(rustls::Error::AlertReceived(_)))
-        };
-        let is_denied = chain(error).any(is_alert);
-        Self { kind: if is_denied { FailureKind::Denied } else { kind }, text: causes(error) }
+        let kind = if is_tls_alert(error) { FailureKind::Denied } else { kind };
+        Self { kind, text: causes(error) }
     }
-}
-
-impl Body {
-    pub(super) fn is_empty(&self) -> bool {
-        match self {
-            Self::Http1(body) => body.is_end_stream(),
-            Self::Http2(body) => body.is_end_stream(),
-        }
-    }
-
-    /// Appends the body to `bytes`, up to `limit`. Returns whether it has reached the end.
-    pub(super) async fn read(&mut self, bytes: &mut Vec<u8>, limit: usize) -> bool {
-        while bytes.len() < limit {
-            let data = match self {
-                Self::Http1(body) => match body.frame().await {
-                    Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
-                    end => return end.is_none(),
-                },
-                Self::Http2(body) => match body.data().await {
-                    Some(Ok(data)) => {
-                        _ = body.flow_control().release_capacity(data.len());
-                        data
-                    }
-                    end => return end.is_none(),
-                },
-            };
-            bytes.extend(&data[..data.len().min(limit - bytes.len())]);
-        }
-        false
-    }
-}
-
-fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    std::iter::successors(Some(error), |cause| (*cause).source())
-}
-
-pub(super) fn causes(error: &(dyn Error + 'static)) -> String {
-    chain(error).map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }

@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 
 use super::connection::{Connection, Opened};
 use super::connector::Connector;
+use super::errors::ConnectError;
 use super::table::{Effect, Effects, Grant, Limits, Table, Verdict, Want};
 use crate::forward::meters::ConnectionMeters;
 
@@ -38,10 +39,6 @@ pub(super) struct Lease {
 impl Lease {
     pub(super) fn connection(&self) -> &Connection {
         &self.grant.connection
-    }
-
-    pub(super) fn is_first(&self) -> bool {
-        self.grant.is_first
     }
 }
 
@@ -131,7 +128,7 @@ impl Pool {
                 driver.await;
                 self.update(|table, effects| table.closed(id, effects));
             }
-            Err(error) => {
+            Err(ConnectError { text: error, .. }) => {
                 let mut effects = Vec::new();
                 let is_serving = self.table.lock().failed(origin, Instant::now(), &mut effects);
                 self.carry_out(effects, &error);

@@ -57,7 +57,6 @@ pub(super) enum Verdict {
 pub(super) struct Grant<C> {
     pub(super) id: usize,
     pub(super) connection: C,
-    pub(super) is_first: bool,
 }
 
 pub(super) enum Effect<C, W> {
@@ -148,7 +147,7 @@ impl<C: Clone, W> Table<C, W> {
         let id = state.available.remove(position)?;
         let entry = &mut self.entries[id];
         debug_assert!(entry.is_available());
-        let grant = Grant { id, connection: entry.connection.clone()?, is_first: !entry.is_used };
+        let grant = Grant { id, connection: entry.connection.clone()? };
         entry.is_used = true;
         entry.is_exclusive = want != Want::Any;
         entry.load += 1;

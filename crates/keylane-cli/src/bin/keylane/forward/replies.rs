@@ -1,0 +1,138 @@
+//! Turns successful responses into outputs, which Kafka stores in the transaction of their message.
+
+use std::num::NonZeroUsize;
+
+use keylane_service::keylane::{Handled, Mode, NoKey};
+use keylane_service::{Bytes, Call, Error, Outcome, Output, Settings};
+use serde::de::IgnoredAny;
+
+use super::event::Encoder;
+use super::routes::peek;
+use super::transport::{Content, Incomplete, Needed};
+
+const TOPIC: &str = "reply_topic";
+const BYTES_MAX: &str = "reply_bytes_max";
+/// Leaves room for the key and the headers within Kafka's default limit of 1 MiB.
+const BYTES_MAX_DEFAULT: usize = 1_000_000;
+const TOPIC_BYTES_MAX: usize = 249;
+
+pub(super) struct Replies {
+    topic: std::sync::Arc<str>,
+    bytes_max: usize,
+    /// Order is by a field or header, so only that key keeps an entity's replies in one partition.
+    has_derived_key: bool,
+}
+
+impl Replies {
+    pub(super) fn new(settings: &mut Settings) -> Result<Option<Self>, Error> {
+        let bytes_max = settings.take::<NonZeroUsize>(BYTES_MAX)?;
+        let Some(topic) = settings.take::<String>(TOPIC)? else {
+            return bytes_max
+                .map_or(Ok(None), |_| Err(settings.invalid(BYTES_MAX, "needs reply_topic")));
+        };
+        if let Some(problem) = unsuitable_topic(&topic, settings)?.or(unsupported(settings)?) {
+            return Err(settings.invalid(TOPIC, problem));
+        }
+        // A reply is stored once a commit lists its message, and the list by offset overflows behind
+        // a stuck key.
+        if peek::<NoKey>(settings, "no_key")? != Some(NoKey::Spread) {
+            *settings = std::mem::take(settings).set_default("metadata_by_key", true);
+        }
+        Ok(Some(Self {
+            topic: topic.into(),
+            bytes_max: bytes_max.map_or(BYTES_MAX_DEFAULT, NonZeroUsize::get),
+            has_derived_key: peek::<Vec<String>>(settings, "key_field")?.is_some()
+                || peek::<String>(settings, "key_header")?.is_some(),
+        }))
+    }
+
+    pub(super) fn needed(&self) -> Needed {
+        Needed { statuses: 200..300, bytes_max: self.bytes_max }
+    }
+
+    /// An incomplete body is a failed attempt.
+    pub(super) fn outcome<S>(
+        &self,
+        call: &Call<S>,
+        encoder: &Encoder,
+        content: &Content,
+        body: Vec<u8>,
+    ) -> Handled {
+        match &content.incomplete {
+            Some(why @ Incomplete::TooLarge(_)) => {
+                return Err(format!("the reply {why}, the limit of {BYTES_MAX}").into());
+            }
+            Some(why) => return Err(format!("the reply {why}").into()),
+            None if body.is_empty() => return Ok(Outcome::Done),
+            None => {}
+        }
+        let of_response = |name| content.headers.get(name).map(|value| value.as_bytes());
+        // The trace state belongs to its parent, so both come from one place.
+        let trace = |name| match of_response("traceparent") {
+            Some(_) => of_response(name),
+            None => encoder.header(call.message(), name).map(str::as_bytes),
+        };
+        let origin_id = call.origin_id();
+        let headers = [
+            ("content-type", of_response("content-type")),
+            ("content-encoding", of_response("content-encoding")),
+            ("keylane-origin-id", Some(origin_id.as_bytes())),
+            ("traceparent", trace("traceparent")),
+            ("tracestate", trace("tracestate")),
+        ];
+        // Copies, so that a reply that waits for its commit retains no larger buffer.
+        let copy = Bytes::copy_from_slice;
+        let headers = headers.into_iter().filter_map(|(name, it)| Some((name, Some(copy(it?)))));
+        let key = if self.has_derived_key { call.key() } else { call.message().key() };
+        let output = Output::to(self.topic.clone()).with_headers(headers.collect());
+        let output = key.map(copy).into_iter().fold(output, Output::with_key);
+        Ok(Outcome::DoneWith(vec![output.with_payload(body.into_boxed_slice())]))
+    }
+}
+
+fn unsuitable_topic(topic: &str, settings: &Settings) -> Result<Option<&'static str>, Error> {
+    let list = |name| peek::<Vec<String>>(settings, name).map(Option::unwrap_or_default);
+    let is = |name| peek::<String>(settings, name).map(|it| it.as_deref() == Some(topic));
+    let mut consumed = list("topic")?;
+    consumed.extend(peek::<String>(settings, "kafka.topic_pattern")?.map(|it| format!("^{it}")));
+    consumed
+        .extend(list("kafka.assign")?.iter().filter_map(|it| Some(it.rsplit_once('/')?.0.into())));
+    for name in consumed {
+        let is_consumed = match name.starts_with('^').then(|| regex_lite::Regex::new(&name)) {
+            None => name == topic,
+            Some(Ok(pattern)) => pattern.is_match(topic),
+            Some(Err(_)) => return Ok(Some("needs a simpler topic pattern, to rule out a loop")),
+        };
+        if is_consumed {
+            return Ok(Some("is a consumed topic, so replies would be forwarded in a loop"));
+        }
+    }
+    let is_valid = (1..=TOPIC_BYTES_MAX).contains(&topic.len())
+        && topic.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    Ok(if !is_valid {
+        Some("must be the name of one Kafka topic")
+    } else if is("dead_letter_topic")? || is("state_topic")? {
+        Some("must differ from dead_letter_topic and state_topic")
+    } else {
+        None
+    })
+}
+
+fn unsupported(settings: &Settings) -> Result<Option<&'static str>, Error> {
+    let is_other_source = peek::<String>(settings, "log.folder")?.is_some()
+        || peek::<Vec<String>>(settings, "rocketmq.servers")?.is_some();
+    Ok(if is_other_source || peek::<IgnoredAny>(settings, "kafka")?.is_none() {
+        Some("needs Kafka as the only source, because replies are stored in its transactions")
+    } else if peek::<NonZeroUsize>(settings, "batch")?.is_some() {
+        Some("conflicts with batch, whose response is for several messages")
+    } else if peek::<Mode>(settings, "mode")?.is_some_and(|mode| mode != Mode::KeySharded) {
+        Some("needs the default mode, which keeps order per key")
+    } else if peek::<String>(settings, "kafka.transactional_id")?.is_none() {
+        Some(
+            "needs kafka.transactional_id (--transactional-id), which differs for each instance and \
+             stays the same across its restarts",
+        )
+    } else {
+        None
+    })
+}

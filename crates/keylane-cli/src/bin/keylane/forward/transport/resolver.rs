@@ -1,0 +1,162 @@
+//! The addresses of one name, and the order in which connections try them.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::timeout_at;
+
+/// The system's resolver reports no time to live.
+const RESOLVE_AFTER: Duration = Duration::from_secs(5);
+/// How long connections wait for a lookup while earlier addresses can be used instead.
+const REFRESH_WAIT: Duration = Duration::from_millis(250);
+/// An address that has failed is tried last for this long.
+const PENALTY: Duration = Duration::from_secs(10);
+
+pub(super) struct Resolver {
+    name: (String, u16),
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    addresses: Addresses,
+    /// The end of the last lookup, once there are addresses.
+    resolved_at: Option<Instant>,
+    /// The start of the running lookup, and a channel that closes at its end.
+    lookup: Option<(Instant, watch::Receiver<()>)>,
+    error: Option<String>,
+}
+
+impl Resolver {
+    pub(super) fn new(host: &str, port: u16) -> Self {
+        Self { name: (host.trim_matches(['[', ']']).to_owned(), port), state: Arc::default() }
+    }
+
+    /// Returns at least one address, in the order in which the next connection tries them.
+    pub(super) async fn addresses(&self) -> Result<Vec<SocketAddr>, String> {
+        if let Some((started_at, mut ended)) = self.refresh() {
+            let has_earlier = self.state.lock().resolved_at.is_some();
+            match has_earlier {
+                true => _ = timeout_at((started_at + REFRESH_WAIT).into(), ended.changed()).await,
+                false => _ = ended.changed().await,
+            }
+        }
+        let mut state = self.state.lock();
+        let order = state.addresses.next_order(Instant::now());
+        if order.is_empty() {
+            return Err(state.error.clone().unwrap_or_else(|| "the name has no address".into()));
+        }
+        Ok(order)
+    }
+
+    pub(super) fn penalize(&self, address: SocketAddr) {
+        self.state.lock().addresses.penalize(address, Instant::now());
+    }
+
+    /// Starts a lookup if one is due, and returns the running one. It has its own task, so that its
+    /// result is used however late it arrives.
+    fn refresh(&self) -> Option<(Instant, watch::Receiver<()>)> {
+        let mut state = self.state.lock();
+        let is_due = state.resolved_at.is_none_or(|at| at.elapsed() >= RESOLVE_AFTER);
+        if is_due && state.lookup.is_none() {
+            let (running, ended) = watch::channel(());
+            state.lookup = Some((Instant::now(), ended));
+            let (name, shared) = (self.name.clone(), Arc::clone(&self.state));
+            tokio::spawn(async move {
+                let found = tokio::net::lookup_host(name).await;
+                let mut state = shared.lock();
+                match found {
+                    Ok(found) => state.addresses.replace(found.collect()),
+                    // The earlier addresses stay in use.
+                    Err(error) => state.error = Some(error.to_string()),
+                }
+                state.resolved_at = (!state.addresses.all.is_empty()).then(Instant::now);
+                state.lookup = None;
+                drop(running);
+            });
+        }
+        state.lookup.clone()
+    }
+}
+
+/// The addresses of a name, each with the end of its penalty.
+#[derive(Default)]
+struct Addresses {
+    all: Vec<(SocketAddr, Option<Instant>)>,
+    turn: usize,
+}
+
+impl Addresses {
+    fn replace(&mut self, mut found: Vec<SocketAddr>) {
+        // Resolvers reorder their answers, which would disturb the turns.
+        found.sort_unstable();
+        found.dedup();
+        if self.all.is_empty() {
+            // Otherwise every forwarder of a group would start with the same instance.
+            self.turn = usize::from(fastrand::u16(..));
+        }
+        let penalty = |address| self.all.iter().find(|known| known.0 == address)?.1;
+        self.all = found.into_iter().map(|address| (address, penalty(address))).collect();
+    }
+
+    /// The order in which the next connection tries the addresses.
+    fn next_order(&mut self, now: Instant) -> Vec<SocketAddr> {
+        self.turn = self.turn.wrapping_add(1);
+        let mut order = Vec::new();
+        for is_penalized in [false, true] {
+            let start = order.len();
+            let group = self.all.iter().filter(|(_, until)| (*until > Some(now)) == is_penalized);
+            order.extend(group.map(|(address, _)| *address));
+            if let Some(first) = self.turn.checked_rem(order.len() - start) {
+                let group = &mut order[start..];
+                group.rotate_left(first);
+                // A whole address family can be unreachable, so the other one comes second.
+                if let Some(other) = group.iter().position(|it| it.is_ipv4() != group[0].is_ipv4())
+                {
+                    group[1..=other].rotate_right(1);
+                }
+            }
+        }
+        order
+    }
+
+    fn penalize(&mut self, address: SocketAddr, now: Instant) {
+        if let Some((_, until)) = self.all.iter_mut().find(|known| known.0 == address) {
+            *until = Some(now + PENALTY);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_address_comes_last_until_its_penalty_ends() {
+        let [a, b, c] = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let (mut addresses, now) = (Addresses::default(), Instant::now());
+        addresses.replace(vec![c, a, b, a]);
+        addresses.penalize(b, now);
+        addresses.replace(vec![b, c, a]);
+        let mut orders = [(); 2].map(|()| addresses.next_order(now));
+        orders.sort();
+        assert_eq!(orders, [[a, c, b], [c, a, b]]);
+        let mut firsts = [(); 3].map(|()| addresses.next_order(now + PENALTY)[0]);
+        firsts.sort();
+        assert_eq!(firsts, [a, b, c]);
+    }
+
+    #[test]
+    fn the_second_address_is_of_the_other_family() {
+        let all = ["127.0.0.1:1", "127.0.0.1:2", "[::1]:1", "[::1]:2", "[::1]:3"];
+        let mut addresses = Addresses::default();
+        addresses.replace(all.map(|address| address.parse().unwrap()).into());
+        for _ in all {
+            let order = addresses.next_order(Instant::now());
+            assert_ne!(order[0].is_ipv4(), order[1].is_ipv4(), "{order:?}");
+        }
+    }
+}
