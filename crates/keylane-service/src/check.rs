@@ -12,13 +12,13 @@ use keylane::{BoxError, Message};
 use crate::keys::KeyWatch;
 use crate::launch::{Concurrency, Origin, Parts, Plan};
 use crate::source::{Broker, Sink};
-use crate::{Error, Settings};
+use crate::{Call, Error, Settings};
+use rehearsal::{Fate, Fates, Rehearsal};
 pub use report::Check;
 pub(crate) use report::{Finding, Format};
 use sample::Tally;
 
 mod inert;
-#[allow(unreachable_pub, reason = "it is about to be exported")]
 pub mod rehearsal;
 mod report;
 mod sample;
@@ -44,6 +44,15 @@ pub(crate) fn requested(settings: &mut Settings) -> Result<Option<Format>, Error
 }
 
 pub(crate) fn run(parts: Parts, concurrency: Concurrency, verify: Verify) -> Check {
+    run_with(parts, concurrency, verify, None)
+}
+
+fn run_with(
+    parts: Parts,
+    concurrency: Concurrency,
+    verify: Verify,
+    rehearsal: Option<Arc<dyn Rehearsal>>,
+) -> Check {
     let start = Instant::now();
     let warning = |text: &String| Finding::warning("settings", text, "correct the variable");
     let mut findings: Vec<_> = parts.settings.warnings().iter().map(warning).collect();
@@ -76,6 +85,7 @@ pub(crate) fn run(parts: Parts, concurrency: Concurrency, verify: Verify) -> Che
         topics: engine.subscription.topics,
         watch: engine.watch,
         verify,
+        rehearsal,
         concurrency: limit.unwrap_or(engine.workers),
         start,
     };
@@ -90,6 +100,7 @@ struct Inspection {
     topics: Vec<String>,
     watch: Arc<KeyWatch>,
     verify: Verify,
+    rehearsal: Option<Arc<dyn Rehearsal>>,
     concurrency: usize,
     start: Instant,
 }
@@ -140,7 +151,10 @@ impl Inspection {
         let probed = self.broker.probe(self.start + PROBED);
         let is_open = |topic: &&String| !probed.iter().any(|finding| finding.blocks(topic));
         let topics: Vec<_> = self.topics.iter().filter(is_open).collect();
+        let is_reachable = !probed.iter().any(Finding::blocks_all);
         probed.into_iter().for_each(report);
+        let output = self.rehearsal.as_deref().and_then(Rehearsal::output_topic);
+        output.filter(|_| is_reachable).into_iter().for_each(|it| report(self.probe_output(it)));
         self.state.probe().into_iter().for_each(report);
 
         let mut client = None;
@@ -159,6 +173,27 @@ impl Inspection {
         _ = sender.send(Progress::Complete);
     }
 
+    /// Whether the producer may write would show only by writing.
+    fn probe_output(&self, topic: &str) -> Finding {
+        match self.broker.client().and_then(|mut client| Ok(client.queues(topic)?)) {
+            Ok(_) => Finding::passed("outputs", format!("the output topic {topic} exists")),
+            Err(error) => {
+                let fix = format!("create {topic}, and allow Write on it");
+                Finding::fault("outputs", format!("the output {error}"), fix)
+            }
+        }
+    }
+
+    fn rehearse(&self, message: &Message) -> Option<Fate> {
+        let (rehearsal, routing) = (self.rehearsal.as_ref()?, &self.watch.keys().routing);
+        if routing.check(message).is_err() || (self.verify)(message).is_err() {
+            return Some(Fate::Rejected("it is malformed".to_owned()));
+        }
+        let call = Call::new(()).with_message(message.clone());
+        let call = call.with_key(routing.key(message).unwrap_or_default());
+        Some(rehearsal.fate(&routing.tenant(message).into_iter().fold(call, Call::with_tenant)))
+    }
+
     fn sample(
         &self,
         client: &mut dyn keylane::source::TopicClient,
@@ -168,6 +203,7 @@ impl Inspection {
         use std::ops::ControlFlow;
 
         let mut tally = Tally::new(topic, self.watch.keys(), &self.verify);
+        let mut fates = Fates::default();
         let mut registry_error = None;
         let read = client.queues(topic).and_then(|queues| {
             let visit = |partition, message| {
@@ -177,7 +213,11 @@ impl Inspection {
                     registry_error = Some(error);
                     return ControlFlow::Break(());
                 }
-                tally.add(partition, &message);
+                let fate = self.rehearse(&message);
+                if fate != Some(Fate::Filtered) {
+                    tally.add(partition, &message);
+                }
+                fate.into_iter().for_each(|fate| fates.add(fate));
                 if Instant::now() < deadline {
                     ControlFlow::Continue(())
                 } else {
@@ -191,6 +231,7 @@ impl Inspection {
             let fix = "correct the settings in schema_registry";
             Finding::fault("schema_registry", format!("{topic}: {error}"), fix)
         }));
+        findings.extend(fates.finding(topic));
         if findings.is_empty() || !tally.is_empty() {
             findings.extend(tally.findings(self.concurrency));
         }

@@ -32,7 +32,7 @@ enum Blocks {
 
 /// One result. Its JSON fields may be added to, but not changed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub(crate) struct Finding {
+pub struct Finding {
     level: Level,
     kind: &'static str,
     what: String,
@@ -45,7 +45,8 @@ pub(crate) struct Finding {
 }
 
 impl Finding {
-    pub(crate) fn passed(kind: &'static str, what: impl Display) -> Self {
+    /// Something that works.
+    pub fn passed(kind: &'static str, what: impl Display) -> Self {
         let what = printable(&what.to_string());
         Self {
             level: Level::Ok,
@@ -57,12 +58,14 @@ impl Finding {
         }
     }
 
-    pub(crate) fn warning(kind: &'static str, what: impl Display, fix: impl Display) -> Self {
+    /// A doubt, with which the check still passes.
+    pub fn warning(kind: &'static str, what: impl Display, fix: impl Display) -> Self {
         let fix = Some(printable(&fix.to_string()));
         Self { level: Level::Warning, fix, ..Self::passed(kind, what) }
     }
 
-    pub(crate) fn fault(kind: &'static str, what: impl Display, fix: impl Display) -> Self {
+    /// A mistake that fails the check.
+    pub fn fault(kind: &'static str, what: impl Display, fix: impl Display) -> Self {
         Self { level: Level::Fault, ..Self::warning(kind, what, fix) }
     }
 
@@ -129,6 +132,10 @@ impl Check {
             }
         }
         Self { source, findings }
+    }
+
+    pub(super) fn and(self, more: Vec<Finding>) -> Self {
+        Self::new(self.source, [self.findings, more].concat())
     }
 
     /// Returns whether it found no fault. There may be warnings.

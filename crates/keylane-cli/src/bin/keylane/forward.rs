@@ -5,6 +5,7 @@
 //! its URL from `routes`, is encoded by `event`, and is sent by `transport`.
 
 mod batch;
+mod check;
 mod credentials;
 mod defaults;
 mod endpoint;
@@ -14,6 +15,7 @@ mod filter;
 mod logging;
 mod media_type;
 mod meters;
+mod misses;
 mod network;
 mod oauth;
 mod path;
@@ -30,12 +32,13 @@ use std::num::NonZeroUsize;
 
 use clap::Args;
 use keylane_cli::{Failure, Result};
-use keylane_service::{Error, Settings};
+use keylane_service::{Error, Launch, Settings, rehearsal};
 use serde::de::IgnoredAny;
 use serde_json::json;
 
 use crate::output::print;
 use endpoint::Endpoint;
+use misses::Mismatch;
 use payloads::Payloads;
 
 const SETTINGS: &str = "\
@@ -125,8 +128,8 @@ struct SourceFlags {
     /// Exits at the end of the topic
     #[arg(long)]
     stop_at_end: bool,
-    /// Checks the settings, the login, the topics and a sample of their messages, and exits with 1 on a
-    /// fault. It joins no group and posts nothing
+    /// Checks the settings, the login, the topics, a sample of their messages and the connections, and
+    /// exits with 1 on a fault. It joins no group and posts no message
     #[arg(long)]
     check: bool,
 }
@@ -259,20 +262,22 @@ fn failure(error: Error) -> Failure {
 fn forward(mut settings: Settings, json: bool) -> Result {
     let runtime = tokio::runtime::Runtime::new();
     let runtime = runtime.map_err(|error| Failure::other("start the async runtime", error))?;
-    let report = runtime.block_on(async {
-        let payloads = Payloads::new(&mut settings)?;
-        let endpoint = Endpoint::new(&mut settings, payloads.registry())?;
-        let mut settings = require_source(settings)?;
-        match settings.take::<NonZeroUsize>("batch")? {
-            None => payloads.service(settings).run(endpoint, endpoint::deliver).await,
-            Some(size) => {
-                // Otherwise a receiver could apply a message after an earlier one of its key failed.
-                let settings = settings.set_default("batch_distinct_keys", true);
-                let service = payloads.service(settings.set("batch_max", size, "batch"));
-                service.run_batches(endpoint, batch::deliver).await
-            }
-        }
-    });
+    let context = runtime.enter();
+    let payloads = Payloads::new(&mut settings).map_err(failure)?;
+    let endpoint = Endpoint::new(&mut settings, payloads.registry()).map_err(failure)?;
+    let mut settings = require_source(settings).map_err(failure)?;
+    let batch = settings.take::<NonZeroUsize>("batch").map_err(failure)?;
+    let check = rehearsal::requested(&mut settings).map_err(failure)?;
+    let launch = launch(settings, payloads, endpoint.clone(), batch);
+    if let Some(is_json) = check {
+        let check = check::run(launch, endpoint, batch.is_some());
+        // The exit status has the result, even if nobody reads the output.
+        _ = print([if is_json { check.to_json() } else { check.to_string() }]);
+        std::process::exit(i32::from(!check.passed()));
+    }
+    drop(context);
+    let report = runtime.block_on(launch.into_future());
+    endpoint.filter.mismatches(1).into_iter().filter(|it| it.is_loss).for_each(Mismatch::log);
     // A hanging DNS lookup must not delay the exit.
     runtime.shutdown_background();
     let report = report.map_err(failure)?;
@@ -282,6 +287,24 @@ fn forward(mut settings: Settings, json: bool) -> Result {
         }
         false => report.to_string(),
     }])
+}
+
+fn launch(
+    mut settings: Settings,
+    payloads: Payloads,
+    endpoint: Endpoint,
+    batch: Option<NonZeroUsize>,
+) -> Launch {
+    if let Some(size) = batch {
+        // Otherwise a receiver could apply a message after an earlier one of its key failed.
+        settings =
+            settings.set_default("batch_distinct_keys", true).set("batch_max", size, "batch");
+    }
+    let service = payloads.service(settings);
+    match batch {
+        None => service.run(endpoint, endpoint::deliver),
+        Some(_) => service.run_batches(endpoint, batch::deliver),
+    }
 }
 
 /// The service would create a missing log or topic and wait, but nothing else can write to an open log.

@@ -65,6 +65,10 @@ fn serve(
     script: &impl Fn(&Request) -> String,
 ) -> io::Result<()> {
     let mut reader = BufReader::new(stream);
+    if reader.fill_buf()?.first().is_some_and(|byte| !byte.is_ascii_uppercase()) {
+        // A TLS handshake.
+        return stream.write_all(status(400).as_bytes());
+    }
     for earlier in 0.. {
         let lines = reader.by_ref().lines().map_while(Result::ok);
         let mut lines = lines.take_while(|line| !line.is_empty());

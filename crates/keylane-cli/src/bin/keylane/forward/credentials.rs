@@ -157,6 +157,13 @@ impl Credentials {
         self.headers.contains_key(HOST)
     }
 
+    pub(super) fn token_source(&self) -> Option<Arc<TokenSource>> {
+        match &self.token {
+            Some(Token::OAuth(source)) => Some(Arc::clone(source)),
+            _ => None,
+        }
+    }
+
     /// Reports a 401.
     pub(super) fn refused(&self, proof: &Proof) {
         if let (Some(Token::OAuth(source)), Some(token)) = (&self.token, &proof.token) {

@@ -1,5 +1,6 @@
 //! Sends a request, and turns its response into an outcome. Also the handler of single messages.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use keylane_cli::text::printable;
@@ -26,13 +27,15 @@ const EXCERPT_CHARS: usize = 256;
 /// Shorter values, such as those of `?v=1`, would match all over a response.
 const SECRET_BYTES_MIN: usize = 4;
 
+/// The service owns one handle, and the check and the final report use another.
+#[derive(Clone)]
 pub(super) struct Endpoint {
-    pub(super) encoder: Encoder,
-    filter: Filter,
-    routes: Routes,
-    transport: Transport,
-    statuses: Statuses,
-    replies: Option<Replies>,
+    pub(super) encoder: Arc<Encoder>,
+    pub(super) filter: Arc<Filter>,
+    pub(super) routes: Arc<Routes>,
+    pub(super) transport: Transport,
+    statuses: Arc<Statuses>,
+    pub(super) replies: Option<Arc<Replies>>,
 }
 
 /// What an error text needs to know about a request.
@@ -128,10 +131,17 @@ impl Endpoint {
         let routes = Routes::new(settings, &network)?;
         let concurrency = peek(settings, "open_max")?.unwrap_or(super::defaults::OPEN_MAX);
         let transport = Transport::new(settings, routes.origins(), &network, concurrency)?;
-        Ok(Self { encoder, filter, routes, transport, statuses, replies: Replies::new(settings)? })
+        Ok(Self {
+            encoder: encoder.into(),
+            filter: filter.into(),
+            routes: routes.into(),
+            transport,
+            statuses: statuses.into(),
+            replies: Replies::new(settings)?.map(Arc::new),
+        })
     }
 
-    pub(super) fn target(&self, call: &Call<Self>) -> Result<Target<'_>, Withheld> {
+    pub(super) fn target<S>(&self, call: &Call<S>) -> Result<Target<'_>, Withheld> {
         match self.filter.passes(call.message()) {
             Ok(true) => self.routes.target(call).map_err(Withheld::Invalid),
             Ok(false) => Err(Withheld::Filtered),
@@ -180,7 +190,7 @@ impl Endpoint {
             is_risky: encoded.fields.size() + target.url.target().len() > LARGE_HEAD_BYTES,
             needed: result_status
                 .map(Needed::status)
-                .or(self.replies.as_ref().map(Replies::needed)),
+                .or(self.replies.as_deref().map(Replies::needed)),
         };
         let mut response = self.transport.post(post).await.map_err(|failure| match failure {
             NoResponse::Unreachable(error) => {

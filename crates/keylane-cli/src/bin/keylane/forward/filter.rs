@@ -1,5 +1,7 @@
 //! Which messages are skipped instead of sent.
 
+mod advice;
+
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
@@ -7,6 +9,7 @@ use keylane_service::{Error, Message, Outcome, SchemaRegistry, Settings};
 use serde_json::value::RawValue;
 
 use super::meters::FilterMeter;
+use super::misses::{Mismatch, Misses, REPORT_AFTER};
 
 const SYNTAX: &str = "expected header:NAME=VALUE or field:POINTER=VALUE, or the same with !=";
 
@@ -16,6 +19,7 @@ pub(super) struct Filter {
     skips_tombstones: bool,
     registry: Option<SchemaRegistry>,
     meter: FilterMeter,
+    passed: Misses,
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,6 +34,8 @@ struct Condition {
     /// Empty if any value passes, and also the lack of one.
     one_of: Vec<String>,
     none_of: Vec<String>,
+    /// Whether messages have the subject.
+    present: Misses,
 }
 
 /// A condition names a field, and the payload has none to compare.
@@ -49,7 +55,13 @@ impl Filter {
             values.push(value.to_owned());
         }
         let skips_tombstones = settings.take("skip_tombstones")?.unwrap_or(false);
-        Ok(Self { conditions, skips_tombstones, registry, meter: FilterMeter::default() })
+        Ok(Self {
+            conditions,
+            skips_tombstones,
+            registry,
+            meter: FilterMeter::default(),
+            passed: Misses::default(),
+        })
     }
 
     /// An error says why the payload's fields cannot be read.
@@ -57,6 +69,7 @@ impl Filter {
         if self.skips_tombstones && message.payload().is_none() {
             return Ok(false);
         }
+        let (mut passes, mut should_report) = (true, false);
         for (subject, condition) in &self.conditions {
             let value = match (subject, message.payload()) {
                 (Subject::Header(name), _) => message.headers().last(name).flatten().map(Cow::from),
@@ -69,15 +82,25 @@ impl Filter {
                 // A deletion has no fields, and must reach a receiver that has the entity.
                 (Subject::Field(..), None) => continue,
             };
+            should_report |=
+                condition.present.record(value.is_some(), || self.names(subject, message));
             let is_in =
                 |all: &[String]| all.iter().any(|it| Some(it.as_bytes()) == value.as_deref());
             if is_in(&condition.none_of)
                 || !(condition.one_of.is_empty() || is_in(&condition.one_of))
             {
-                return Ok(false);
+                passes = false;
+                break;
             }
         }
-        Ok(true)
+        // A tombstone passes every condition on a field, even a wrong one.
+        if message.payload().is_some() || !passes {
+            should_report |= self.passed.record(passes, Vec::new);
+        }
+        if should_report {
+            self.mismatches(REPORT_AFTER).into_iter().for_each(Mismatch::log);
+        }
+        Ok(passes)
     }
 
     /// Counts a message that has not passed. It is no success, which would close a circuit breaker.

@@ -22,7 +22,7 @@ use serde_json::Value;
 use super::credentials::{AGENT, bearer, sensitive};
 use super::fields::COMPONENT;
 use super::network::Network;
-use super::transport::{Needed, NoResponse, Post, Transport};
+use super::transport::{ConnectError, Needed, NoResponse, Post, Transport};
 use super::url::Url;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -148,12 +148,22 @@ impl TokenSource {
         self.cache.lock().refused(token);
     }
 
+    /// Fetches a token for the check, and discards it.
+    pub(super) async fn probe(&self) -> Result<&'static str, ConnectError> {
+        match self.server.fetch().await {
+            Ok(_) => Ok("issues a token"),
+            Err(error) if error.is_misconfigured => Err(error),
+            Err(error) => self.server.transport.probe(0).await.and(Err(error)),
+        }
+    }
+
     async fn renew(&self) {
         let asked_at = Instant::now();
         if !self.cache.lock().is_due(asked_at) {
             return;
         }
         let fetched = tokio::time::timeout(FETCH_TIME_MAX, self.server.fetch()).await;
+        let fetched = fetched.map(|result| result.map_err(|error| error.text));
         match fetched.unwrap_or_else(|_| Err(format!("no response within {FETCH_TIME_MAX:?}"))) {
             Ok((token, lifetime)) => self.cache.lock().store(token, asked_at, lifetime),
             Err(error) => {
@@ -166,7 +176,7 @@ impl TokenSource {
 }
 
 impl Server {
-    async fn fetch(&self) -> Result<(HeaderValue, Duration), String> {
+    async fn fetch(&self) -> Result<(HeaderValue, Duration), ConnectError> {
         let mut headers = HeaderMap::from_iter([
             (USER_AGENT, AGENT),
             (ACCEPT, HeaderValue::from_static("application/json")),
@@ -191,8 +201,13 @@ impl Server {
             needed: Some(Needed::status(200)),
         };
         match self.transport.post(post).await {
-            Ok(response) => parse(response.status, &response.body),
-            Err(NoResponse::Unreachable(error) | NoResponse::Broken(error)) => Err(error),
+            Ok(response) => parse(response.status, &response.body).map_err(|text| ConnectError {
+                text,
+                is_misconfigured: !matches!(response.status, 408 | 429 | 500..),
+            }),
+            Err(NoResponse::Unreachable(error) | NoResponse::Broken(error)) => {
+                Err(ConnectError::temporary(error))
+            }
         }
     }
 }

@@ -46,6 +46,10 @@ impl Replies {
         }))
     }
 
+    pub(super) fn topic(&self) -> &str {
+        &self.topic
+    }
+
     pub(super) fn needed(&self) -> Needed {
         Needed { statuses: 200..300, bytes_max: self.bytes_max }
     }

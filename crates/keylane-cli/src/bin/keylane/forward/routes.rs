@@ -13,6 +13,7 @@ use serde::Deserialize;
 
 use super::credentials::{self, Credentials};
 use super::meters::RouteMeters;
+use super::misses::{Mismatch, Misses, REPORT_AFTER};
 use super::network::Network;
 use super::oauth;
 use super::path::{Template, Variable};
@@ -21,6 +22,8 @@ use super::url::{Origin, Url};
 
 /// The name of the route of the top-level `to`.
 const DEFAULT: &str = "default";
+pub(super) const UNUSED_ROUTE: &str =
+    "correct the topics or tenants in routes, unless they are quiet";
 
 /// One table of `routes`.
 #[derive(Deserialize)]
@@ -47,6 +50,9 @@ pub(super) struct Routes {
     by_name: HashMap<Vec<u8>, usize>,
     /// Routes select by a field of the payload, which a tombstone does not have.
     needs_payload: bool,
+    /// Whether any route besides the default one is in use.
+    selected: Misses,
+    hides_names: bool,
 }
 
 pub(super) struct Route {
@@ -93,6 +99,8 @@ impl Routes {
             selector: None,
             by_name: HashMap::new(),
             needs_payload: false,
+            selected: Misses::default(),
+            hides_names: peek(settings, "hide_keys")? == Some(true),
         };
         match &to {
             Some(to) => {
@@ -276,6 +284,19 @@ impl Routes {
         self.origins.iter().cloned().zip((0..).map(sets_host)).collect()
     }
 
+    pub(super) fn all(&self) -> &[Route] {
+        &self.all
+    }
+
+    /// Reports that no route has selected any of at least `min` messages.
+    pub(super) fn mismatch(&self, min: u64) -> Option<Mismatch> {
+        let count = self.selected.at_least(min)?;
+        let wanted = String::from_utf8_lossy(self.by_name.keys().min()?);
+        let what =
+            format!("no route selects any of {count} messages{}", self.selected.suggest(&wanted));
+        Some(Mismatch { what, fix: UNUSED_ROUTE, is_loss: false })
+    }
+
     /// Fails if the message has no route, or does not fit into the route's path.
     pub(super) fn target<S>(&self, call: &Call<S>) -> Result<Target<'_>, String> {
         if self.needs_payload && call.message().payload().is_none() {
@@ -288,7 +309,15 @@ impl Routes {
             Some(_) => Some(call.tenant().unwrap_or_default()),
             None => None,
         };
-        let index = name.and_then(|name| self.by_name.get(name).copied()).or(self.default);
+        let index = name.and_then(|name| self.by_name.get(name).copied());
+        if let Some(name) = name {
+            let names =
+                || Vec::from_iter((!self.hides_names && !name.is_empty()).then(|| name.to_vec()));
+            if self.selected.record(index.is_some(), names) {
+                self.mismatch(REPORT_AFTER).into_iter().for_each(Mismatch::log);
+            }
+        }
+        let index = index.or(self.default);
         let route = &self.all[index.ok_or("no route selects the message, and there is no `to`")?];
         let Some(path) = &route.path else {
             return Ok(Target { route, url: Cow::Borrowed(&route.url) });

@@ -27,6 +27,7 @@ pub(super) use body::Incomplete;
 use body::{Body, Upload};
 use connection::FailureKind;
 use connector::{Connector, Options};
+pub(super) use errors::ConnectError;
 use pool::{Lease, Pool};
 use table::{Limits, OPENING_MAX, Verdict, Want};
 
@@ -45,6 +46,7 @@ const UPLOAD_TIME_MAX: Duration = Duration::from_secs(10);
 /// The server counts as unreachable once this many new connections have not processed a request.
 const UNPROCESSED_MAX: usize = 3;
 
+#[derive(Clone)]
 pub(super) struct Transport(Arc<Pool>);
 
 /// A POST.
@@ -147,6 +149,11 @@ impl Transport {
         let limits = Limits { per_origin: 2, total: 2, silence_max: timeout };
         let connectors = vec![Connector::new(origin, false, &options)];
         Ok(Self(Pool::new(connectors, limits, Duration::ZERO, None)))
+    }
+
+    /// Opens a connection without sending a request, and says what that has shown.
+    pub(super) async fn probe(&self, origin: usize) -> Result<&'static str, ConnectError> {
+        self.0.connector(origin).probe().await
     }
 
     /// A server can close an idle connection just as a request is written to it. So a request that

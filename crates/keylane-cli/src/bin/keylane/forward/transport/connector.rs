@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keylane_service::BoxError;
-use keylane_service::outbound::{Proxies, Proxy, TlsClient};
+use keylane_service::outbound::{Proxies, Proxy, TlsClient, provider};
 use rustls::pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::connection::{self, Opened, Protocol};
-use super::errors::{ConnectError, is_closed_by_peer};
+use super::errors::{ConnectError, is_closed_by_peer, tls_error};
 use super::resolver::Resolver;
 use super::{race, tunnel};
 use crate::forward::url::Origin;
@@ -23,6 +23,8 @@ use crate::forward::url::Origin;
 const ADDRESS_TIME_MIN: Duration = Duration::from_secs(2);
 /// Keeps a gateway from forgetting a connection that is idle or waits for a slow response.
 const KEEPALIVE: Duration = Duration::from_secs(20);
+/// How long a probe waits for a response that a correct server need not send.
+const PROBE_WAIT: Duration = Duration::from_secs(1);
 
 /// What the connectors of one transport have in common.
 pub(super) struct Options<'a> {
@@ -83,6 +85,42 @@ impl Connector {
             };
             ConnectError { text, is_misconfigured }
         })
+    }
+
+    pub(super) async fn probe(&self) -> Result<&'static str, ConnectError> {
+        let misconfigured = |text| Err(ConnectError { text, is_misconfigured: true });
+        let Opened { connection, driver, .. } = self.connect().await?;
+        if connection.is_http2() {
+            return Ok("completes the HTTP/2 handshake");
+        }
+        if self.origin.is_https {
+            // With TLS 1.3, the refusal of a client certificate follows the handshake.
+            _ = timeout(PROBE_WAIT, driver).await;
+            return connection.denial().map_or(Ok("completes the TLS handshake"), misconfigured);
+        }
+        drop((connection, driver));
+        match self.path {
+            Path::Forwarded(_) => Ok("was not contacted, but its proxy accepts connections"),
+            Path::Direct { .. }
+                if timeout(PROBE_WAIT, self.offers_tls()).await == Ok(Some(true)) =>
+            {
+                misconfigured("it uses TLS, and the URL starts with http://".to_owned())
+            }
+            _ => Ok("accepts connections"),
+        }
+    }
+
+    /// Plain HTTP/1.1 has no handshake that would reveal a TLS port. This one trusts no certificate,
+    /// so it ends as soon as the server presents one.
+    async fn offers_tls(&self) -> Option<bool> {
+        let stream = TcpStream::connect(&self.resolver.addresses().await.ok()?[..]).await.ok()?;
+        let config = rustls::ClientConfig::builder_with_provider(provider());
+        let config = config.with_safe_default_protocol_versions().ok()?;
+        let config =
+            config.with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth();
+        let name = ServerName::try_from(self.origin.host.clone()).ok()?;
+        let error = TlsConnector::from(Arc::new(config)).connect(name, stream).await.err()?;
+        Some(matches!(tls_error(&error)?, rustls::Error::InvalidCertificate(_)))
     }
 
     async fn try_addresses(&self) -> Result<Opened, ConnectError> {

@@ -27,8 +27,9 @@ impl ConnectError {
             _ if is_not_http2 => "; the server may not use HTTP/2 on this port",
             _ => "",
         };
+        // Errors of TLS have the kind `InvalidData`, which is all that h2 keeps of them.
         let is_misconfigured = is_not_http2
-            || tls_error(error).is_some()
+            || io_error(error).is_some_and(|it| it.kind() == ErrorKind::InvalidData)
             || matches!(error.downcast_ref(), Some(Refusal(400..=407)));
         Self { text: format!("{address}: {}{hint}", causes(error)), is_misconfigured }
     }
@@ -47,7 +48,7 @@ fn io_error(error: &Cause) -> Option<&io::Error> {
         .find_map(|it| it.downcast_ref().or_else(|| it.downcast_ref::<h2::Error>()?.get_io()))
 }
 
-fn tls_error(error: &Cause) -> Option<&rustls::Error> {
+pub(super) fn tls_error(error: &Cause) -> Option<&rustls::Error> {
     io_error(error)?.get_ref()?.downcast_ref()
 }
 

@@ -60,6 +60,10 @@ impl Pool {
         Arc::new(Self { connectors, table, lifetime_max, meters, timer: Once::new() })
     }
 
+    pub(super) fn connector(&self, origin: usize) -> &Connector {
+        &self.connectors[origin]
+    }
+
     /// Waits for a connection. The error says why none could be opened.
     pub(super) async fn lease(
         self: &Arc<Self>,

@@ -1,0 +1,137 @@
+//! The forwarder's part of `--check`: filters, routes, connections and tokens. It posts no message.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use keylane_service::rehearsal::{self, Fate, Finding, Rehearsal};
+use keylane_service::{Call, Check, Launch};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+
+use super::endpoint::{Endpoint, Withheld};
+use super::misses::Mismatch;
+use super::routes::UNUSED_ROUTE;
+use super::transport::ConnectError;
+
+/// Connections are tried while the service reads its sample, which takes at most as long.
+const TIME_MAX: Duration = Duration::from_secs(8);
+
+struct DryRun {
+    endpoint: Endpoint,
+    is_batched: bool,
+    /// The labels of the routes that a message has selected.
+    used: Mutex<HashSet<String>>,
+}
+
+impl Rehearsal for DryRun {
+    fn fate(&self, call: &Call<()>) -> Fate {
+        match self.endpoint.target(call) {
+            Ok(target) => _ = self.used.lock().insert(target.route.label.clone()),
+            Err(Withheld::Filtered) => return Fate::Filtered,
+            Err(Withheld::Invalid(reason)) => return Fate::Rejected(reason),
+        }
+        match self.is_batched {
+            true => Fate::Delivered,
+            false => self
+                .endpoint
+                .encoder
+                .single(call, None)
+                .map_or_else(Fate::Rejected, |_| Fate::Delivered),
+        }
+    }
+
+    fn output_topic(&self) -> Option<&str> {
+        self.endpoint.replies.as_ref().map(|replies| replies.topic())
+    }
+}
+
+/// Blocks, in the context of a runtime.
+pub(super) fn run(launch: Launch, endpoint: Endpoint, is_batched: bool) -> Check {
+    let dry_run = Arc::new(DryRun { endpoint, is_batched, used: Mutex::default() });
+    let probes = start_probes(&dry_run.endpoint);
+    rehearsal::check(launch, Arc::<DryRun>::clone(&dry_run), || {
+        let mut probed = Handle::current().block_on(probes.join_all());
+        probed.sort_by_key(|(position, _)| *position);
+        dry_run.selectors().into_iter().chain(probed.into_iter().map(|it| it.1)).collect()
+    })
+}
+
+impl DryRun {
+    fn selectors(&self) -> Vec<Finding> {
+        let Endpoint { filter, routes, .. } = &self.endpoint;
+        let finding = |kind, Mismatch { what, fix, is_loss }| match is_loss {
+            true => Finding::fault(kind, what, fix),
+            false => Finding::warning(kind, what, fix),
+        };
+        let mut findings: Vec<_> =
+            filter.mismatches(1).into_iter().map(|it| finding("filter", it)).collect();
+        let used = self.used.lock();
+        if let Some(mismatch) = routes.mismatch(1) {
+            findings.push(finding("routes", mismatch));
+        } else if !used.is_empty() {
+            let labels = routes.all().iter().map(|route| &route.label);
+            findings.extend(labels.filter(|it| !it.is_empty() && !used.contains(*it)).map(
+                |label| {
+                    Finding::warning(
+                        "routes",
+                        format!("{label}it selects no sampled message"),
+                        UNUSED_ROUTE,
+                    )
+                },
+            ));
+        }
+        findings
+    }
+}
+
+/// Tries each origin and each token source once. A finding comes with its position in the report.
+fn start_probes(endpoint: &Endpoint) -> JoinSet<(usize, Finding)> {
+    let mut probes = JoinSet::new();
+    let (mut origins, mut sources) = (HashSet::new(), HashSet::new());
+    for route in endpoint.routes.all() {
+        let (label, origin, transport) = (&route.label, route.origin, endpoint.transport.clone());
+        if origins.insert(origin) {
+            let subject = format!("{label}the endpoint {}", route.url.origin().authority());
+            let fix = "correct the URL, the certificates, http2 or proxy";
+            spawn(
+                &mut probes,
+                ("endpoint", subject, fix),
+                async move { transport.probe(origin).await },
+            );
+        }
+        if let Some(source) = route.credentials.token_source()
+            && sources.insert(Arc::as_ptr(&source))
+        {
+            let about =
+                ("oauth2", format!("{label}the token server"), "correct the settings in oauth2");
+            spawn(&mut probes, about, async move { source.probe().await });
+        }
+    }
+    probes
+}
+
+fn spawn(
+    probes: &mut JoinSet<(usize, Finding)>,
+    (kind, subject, fix): (&'static str, String, &'static str),
+    probe: impl Future<Output = Result<&'static str, ConnectError>> + Send + 'static,
+) {
+    let position = probes.len();
+    probes.spawn(async move {
+        let late = |_| Err(ConnectError::temporary(format!("no response within {TIME_MAX:?}")));
+        let finding = match tokio::time::timeout(TIME_MAX, probe).await.unwrap_or_else(late) {
+            Ok(result) => Finding::passed(kind, format!("{subject} {result}")),
+            Err(ConnectError { text, is_misconfigured: true }) => {
+                Finding::fault(kind, format!("{subject} cannot be used: {text}"), fix)
+            }
+            // A check in an init container runs before its endpoint starts.
+            Err(ConnectError { text, .. }) => Finding::warning(
+                kind,
+                format!("{subject} is unavailable: {text}"),
+                format!("start it, or {fix}"),
+            ),
+        };
+        (position, finding)
+    });
+}
