@@ -1,12 +1,13 @@
 //! A source whose messages come later.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use keylane_source::hold_back::{HoldBack, translate_reset};
 use keylane_source::{
-    Commit, DeadLetter, EndOffset, Fetch, FetchLimits, Message, MessageTracer, Position, QueueId,
-    QueueLocks, SeekTo, Source, SourceError, SourceEvent, SourceStatus, SourceWaker, Transactions,
+    Commit, DeadLetter, Fetch, FetchLimits, Message, MessageTracer, Position, QueueId, QueueLocks,
+    SeekTo, Source, SourceError, SourceEvent, SourceStatus, SourceWaker, Transactions,
 };
 
 use crate::time::Clock;
@@ -42,30 +43,12 @@ pub struct Delayed<S> {
     queues: BTreeMap<QueueId, Held>,
 }
 
-/// What is known of a queue.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Held {
-    /// Fetched messages with their due times. The queue is paused while there are any.
-    messages: VecDeque<(Duration, Message)>,
-    /// Behind them.
-    position: Position,
-    end: EndOffset,
+    /// With their due times. The source's queue is paused while there are any.
+    messages: HoldBack<Duration>,
     /// The engine has paused the queue.
     is_paused: bool,
-}
-
-impl Default for Held {
-    fn default() -> Self {
-        let (messages, position) = (VecDeque::new(), Position::ZERO);
-        Self { messages, position, end: EndOffset::Unknown, is_paused: false }
-    }
-}
-
-impl Held {
-    /// Where the next message is given out, or the next fetch begins.
-    fn next(&self) -> Position {
-        self.messages.front().map_or(self.position, |(_, message)| message.offset().into())
-    }
 }
 
 /// The Unix time at which a message that was fetched at `now` reaches `age`.
@@ -89,51 +72,77 @@ impl<S: Source> Delayed<S> {
     fn next_wait(&self, now: Duration) -> Option<Duration> {
         let queues = self.queues.values().filter(|held| !held.is_paused);
         queues
-            .filter_map(|held| held.messages.front())
+            .filter_map(|held| held.messages.first())
             .map(|(due, _)| due.saturating_sub(now))
             .min()
     }
 
     /// Keeps those messages of a fetch that are too young, and all behind them.
-    fn look(&mut self, fetch: &mut Fetch, now: Duration) {
+    fn hold_young(&mut self, fetch: &mut Fetch, now: Duration) {
         let due_at = |message: &Message| due_time(message, self.age, now);
-        let due = fetch.messages.iter().take_while(|it| due_at(it) <= now).count();
-        let held = self.queues.entry(fetch.queue).or_default();
-        let due = if held.messages.is_empty() { due } else { 0 };
-        held.messages.extend(fetch.messages.drain(due..).map(|it| (due_at(&it), it)));
-        (held.position, held.end) = (held.position.max(fetch.position), fetch.end);
-        if !held.messages.is_empty() {
-            fetch.position = held.next();
+        let held = &mut self.queues.entry(fetch.queue).or_default().messages;
+        let due =
+            fetch.messages.iter().take_while(|it| held.is_empty() && due_at(it) <= now).count();
+        held.hold(fetch, due, due_at);
+        if !held.is_empty() {
             self.source.pause(fetch.queue);
         }
     }
 
-    /// Gives out what is old enough by now.
-    fn give(&mut self, limits: FetchLimits, events: &mut Vec<SourceEvent>) {
+    /// Passes on the messages that are old enough by now.
+    fn release_due(&mut self, limits: FetchLimits, events: &mut Vec<SourceEvent>) {
         let now = Clock.unix();
-        let due = |(_, held): &(&QueueId, &Held)| {
-            !held.is_paused && held.messages.front().is_some_and(|(due, _)| *due <= now)
-        };
-        let queues: Vec<_> = self.queues.iter().filter(due).map(|(queue, _)| *queue).collect();
-        for queue in queues {
+        for (queue, held) in self.queues.iter_mut().filter(|(_, held)| !held.is_paused) {
             let (mut messages, mut bytes) = (Vec::new(), 0);
-            while let Some(held) = self.queues.get(&queue)
-                && let Some((due, next)) = held.messages.front()
+            while let Some((due, next)) = held.messages.first()
                 && *due <= now
                 && messages.len() < limits.messages
                 && (messages.is_empty() || bytes + next.size() <= limits.bytes)
             {
                 bytes += next.size();
-                let next = self.queues.get_mut(&queue).and_then(|it| it.messages.pop_front());
-                messages.extend(next.map(|(_, message)| message));
+                messages.extend(held.messages.pop());
             }
-            let Some(held) = self.queues.get(&queue) else { continue };
+            let Some(fetch) = held.messages.fetch(*queue, messages) else { continue };
             if held.messages.is_empty() {
-                self.source.resume(queue);
+                self.source.resume(*queue);
             }
-            let (position, end) = (held.next(), held.end);
-            events.push(SourceEvent::Fetched(Fetch { queue, messages, position, end }));
+            events.push(SourceEvent::Fetched(fetch));
         }
+    }
+
+    /// Adapts one of the source's events, and returns whether the engine gets it.
+    fn intercept(&mut self, event: &mut SourceEvent, now: Duration) -> bool {
+        let queue = event.queue();
+        match event {
+            SourceEvent::Fetched(fetch) => self.hold_young(fetch, now),
+            SourceEvent::Assigned { .. } | SourceEvent::Lost { .. } => {
+                _ = self.queues.remove(&queue)
+            }
+            SourceEvent::End { end, .. } => {
+                self.queues.entry(queue).or_default().messages.set_end(*end)
+            }
+            SourceEvent::Reset { cause, .. } => {
+                let first = self.queues.get(&queue).and_then(|it| it.messages.first_position());
+                if let Some(first) = first
+                    && !translate_reset(cause, first)
+                {
+                    self.seek(queue, SeekTo::Position(first));
+                    return false;
+                }
+                self.drop_held(queue);
+            }
+            _ => {}
+        }
+        true
+    }
+
+    /// Also ends the pause that the held messages have caused.
+    fn drop_held(&mut self, queue: QueueId) {
+        let Some(held) = self.queues.get_mut(&queue) else { return };
+        if !held.messages.is_empty() && !held.is_paused {
+            self.source.resume(queue);
+        }
+        held.messages.clear();
     }
 }
 
@@ -146,46 +155,23 @@ impl<S: Source> Source for Delayed<S> {
         events: &mut Vec<SourceEvent>,
     ) -> Result<(), SourceError> {
         let before = events.len();
-        self.give(limits, events);
+        self.release_due(limits, events);
         let is_over = events.len() > before;
         let wait = if is_over { Duration::ZERO } else { wait };
         let wait = self.next_wait(Clock.unix()).map_or(wait, |next| next.min(wait));
         let from = events.len();
         let polled = self.source.poll(limits, wait, events);
         let now = Clock.unix();
-        for event in &mut events[from..] {
-            match event {
-                SourceEvent::Fetched(fetch) => self.look(fetch, now),
-                SourceEvent::Assigned { queue, .. } => {
-                    self.queues.insert(*queue, Held::default());
-                }
-                SourceEvent::End { queue, end } => {
-                    self.queues.get_mut(queue).into_iter().for_each(|held| held.end = *end);
-                }
-                SourceEvent::Lost { queue } => {
-                    self.queues.remove(queue);
-                }
-                SourceEvent::Reset { queue, .. } => {
-                    self.queues.entry(*queue).or_default().messages.clear();
-                }
-                _ => {}
-            }
-        }
+        events.extract_if(from.., |event| !self.intercept(event, now)).for_each(drop);
         if events.len() == before && polled.is_ok() {
-            self.give(limits, events);
+            self.release_due(limits, events);
         }
         polled
     }
 
     fn seek(&mut self, queue: QueueId, to: SeekTo) {
-        let held = self.queues.entry(queue).or_default();
-        let was_held = !held.messages.is_empty();
-        let is_paused = held.is_paused;
-        *held = Held { is_paused, ..Held::default() };
         self.source.seek(queue, to);
-        if was_held && !is_paused {
-            self.source.resume(queue);
-        }
+        self.drop_held(queue);
     }
 
     fn pause(&mut self, queue: QueueId) {

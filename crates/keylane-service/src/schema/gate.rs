@@ -9,6 +9,7 @@ use std::ops::Bound;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::{Duration, Instant};
 
+use keylane::source::hold_back::translate_reset;
 use keylane::source::{FetchLimits, ResetCause, Source, SourceError, SourceEvent};
 use keylane::{Position, QueueId, SeekTo};
 
@@ -212,15 +213,9 @@ impl Gate {
         let Some(first) = self.queues.get(&id).and_then(|it| it.queue.first_held()) else {
             return true;
         };
-        match cause {
-            ResetCause::Truncated { to: intact } | ResetCause::PastEnd { resume: intact, .. }
-                if *intact >= first =>
-            {
-                self.seek(id, SeekTo::Position(first));
-                return false;
-            }
-            ResetCause::OutOfRange { asked, begin, .. } if *asked < *begin => *asked = first,
-            _ => {}
+        if !translate_reset(cause, first) {
+            self.seek(id, SeekTo::Position(first));
+            return false;
         }
         self.rewind(id, first);
         true
