@@ -41,6 +41,13 @@ pub struct BlockedKey {
     pub tenant: Option<ShownKey>,
 }
 
+impl BlockedKey {
+    /// Its error as a [cause](crate::Problem::cause), to group keys by.
+    pub fn cause(&self) -> Option<String> {
+        self.error.as_deref().map(crate::health::cause_of)
+    }
+}
+
 impl fmt::Display for BlockedKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { key, queue, offset, state, waiting, age, attempts, error, .. } = self;

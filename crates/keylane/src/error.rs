@@ -109,6 +109,14 @@ impl Error {
         matches!(*self.0, Kind::Config { .. })
     }
 
+    /// For a configuration error: the option's name, its value, and what is allowed.
+    pub fn invalid_option(&self) -> Option<(&str, &str, &str)> {
+        match &*self.0 {
+            Kind::Config { option, value, allowed } => Some((option, value, allowed)),
+            _ => None,
+        }
+    }
+
     /// The source reported a fatal error.
     pub fn is_source(&self) -> bool {
         matches!(*self.0, Kind::Source { .. })

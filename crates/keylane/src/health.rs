@@ -75,6 +75,9 @@ pub struct Problem {
     /// Its duration, if known.
     #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub lasting: Option<Duration>,
+    /// The listener's error behind it, without the words that look like ids. Problems with the same
+    /// cause are one incident, also on different members.
+    pub cause: Option<String>,
 }
 
 /// Kinds of [`Problem`]s, to be counted and routed.
@@ -149,12 +152,23 @@ impl Health {
 
 impl Problem {
     pub(crate) fn new(kind: ProblemKind, queue: Option<QueueId>, what: String) -> Self {
-        Self { kind, queue, what, lasting: None }
+        Self { kind, queue, what, lasting: None, cause: None }
     }
 
     pub(crate) fn lasting(self, lasting: Duration) -> Self {
         Self { lasting: Some(lasting), ..self }
     }
+}
+
+/// Masks the words with digits, which usually differ from message to message, except HTTP statuses.
+pub(crate) fn cause_of(error: &str) -> String {
+    const WORDS_MAX: usize = 30;
+    let is_id = |word: &str| {
+        let bare = word.trim_matches(|c: char| c.is_ascii_punctuation());
+        word.contains(|c: char| c.is_ascii_digit()) && !matches!(bare.parse::<u16>(), Ok(400..600))
+    };
+    let words = error.split_whitespace().take(WORDS_MAX);
+    words.map(|word| if is_id(word) { "…" } else { word }).collect::<Vec<_>>().join(" ")
 }
 
 impl fmt::Display for Health {

@@ -90,6 +90,9 @@ pub struct Metrics {
     pub paused: bool,
     /// The search for messages that crash the process.
     pub crashes: CrashMetrics,
+    /// An estimate of the messages that more workers could serve now: scale on this one. It leaves out
+    /// those that wait for their own key, a retry, a pause, a hold, a rate limit or a circuit breaker.
+    pub runnable: u64,
 }
 
 /// The metrics of [`isolate_crashes`](crate::ConsumerBuilder::isolate_crashes).
@@ -204,9 +207,12 @@ pub struct QueueMetrics {
     /// Whether [`Consumer::pause_queue`](crate::Consumer::pause_queue) has paused it.
     pub paused_by_request: bool,
     /// The work that is left: messages in flight or parked, plus the offsets not yet admitted. Unlike
-    /// [`lag`](Self::lag), it leaves out what is finished behind a stuck key, so scale on this one.
+    /// [`lag`](Self::lag), it leaves out what is finished behind a stuck key.
     /// `None` while the end or the position is unknown.
     pub unfinished: Option<u64>,
+    /// Every message below it is admitted or finished.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
+    pub admitted_to: Option<Position>,
 }
 
 /// One shard.
@@ -220,6 +226,8 @@ pub struct ShardMetrics {
     pub delivered: u64,
     /// Messages in its channel, parked or spilled.
     pub waiting: u64,
+    /// Those among them that are parked or spilled.
+    pub parked: u64,
     /// Messages in front of its channel.
     pub overflow: u64,
     /// How many calls run, or are on their way to the listener.

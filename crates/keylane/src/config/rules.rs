@@ -28,6 +28,8 @@ pub struct Rule {
     pub effect: Effect,
     /// The only topic that it covers, if it names one.
     pub topic: Option<String>,
+    /// See [`as_of_ms`](Self::as_of_ms()).
+    pub as_of_ms: Option<i64>,
 }
 
 /// Whose messages a [`Rule`] covers.
@@ -80,7 +82,7 @@ impl Subject {
 impl Rule {
     /// Creates a rule.
     pub fn new(subject: Subject, effect: Effect) -> Self {
-        Self { subject, effect, topic: None }
+        Self { subject, effect, topic: None, as_of_ms: None }
     }
 
     /// Restricts the rule to one topic, for keys that several topics have in common. A limit, and the
@@ -88,6 +90,13 @@ impl Rule {
     #[must_use]
     pub fn in_topic(self, topic: impl Into<String>) -> Self {
         Self { topic: Some(topic.into()), ..self }
+    }
+
+    /// Says when the offsets of [`Until::Offsets`] were taken, in Unix milliseconds. The rule then covers
+    /// no message with a later timestamp, such as those of a recreated topic, whose offsets start again.
+    #[must_use]
+    pub fn as_of_ms(self, time_ms: i64) -> Self {
+        Self { as_of_ms: Some(time_ms), ..self }
     }
 
     /// Returns whether the rule applies to a message with this routing key and tenant.
@@ -111,6 +120,7 @@ impl Rule {
                 Until::TimestampMs(end) => message.timestamp_ms().is_some_and(|at| at < *end),
                 Until::Offsets(ends) => {
                     ends.iter().any(|(of, end)| *of == queue && message.offset().get() < end.get())
+                        && self.as_of_ms.is_none_or(|time| message.timestamp_ms() <= Some(time))
                 }
             },
         }
@@ -119,7 +129,7 @@ impl Rule {
     /// Rejects rules that this consumer cannot apply. The error names a rule by its place, because
     /// keys may be hidden.
     pub(crate) fn check_all(rules: &[Self], config: &Config, has_sink: bool) -> Result<(), Error> {
-        for (number, Self { subject, effect, topic }) in (1..).zip(rules) {
+        for (number, Self { subject, effect, topic, .. }) in (1..).zip(rules) {
             let is_key = matches!(subject, Subject::Key(_));
             let (what, allowed) = match effect {
                 _ if config.routing().is_none() => ("needs routing keys", "mode KeySharded"),

@@ -80,3 +80,11 @@ impl Consumer {
         self.threads.source_loop.lock().seek(queue, to, self.threads.shared.clock.now())
     }
 }
+
+impl Consumer {
+    /// Returns the option [`thread_name`](crate::ConsumerBuilder::thread_name), which exported metrics
+    /// have as their label `consumer`.
+    pub fn thread_name(&self) -> &str {
+        &self.threads.config.thread_name
+    }
+}

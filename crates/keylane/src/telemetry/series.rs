@@ -127,6 +127,9 @@ pub(super) const GAUGES: &[Series<Level>] = &[
     ("keylane_in_flight_messages", "Messages admitted and not finished.", |now| {
         now.metrics.in_flight as f64
     }),
+    ("keylane_runnable_messages", "Messages that more workers could serve now.", |now| {
+        now.metrics.runnable as f64
+    }),
     ("keylane_in_flight_bytes", "Bytes of the messages admitted and not finished.", |now| {
         now.metrics.in_flight_bytes as f64
     }),

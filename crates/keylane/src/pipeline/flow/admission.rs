@@ -364,6 +364,11 @@ impl Flow {
         Some(problem.lasting(now.saturating_duration_since(since)))
     }
 
+    /// Whether messages wait for the consumer's rate limit.
+    pub(crate) fn is_throttled(&self) -> bool {
+        self.state.lock().is_throttled
+    }
+
     /// The rules that are easy to forget. A tenant's limits are configuration, and no problem.
     pub(crate) fn rule_problem(&self) -> Option<Problem> {
         let is_temporary = |rule: &Rule| {

@@ -48,15 +48,17 @@ struct Effects {
 #[derive(Debug)]
 enum End {
     TimestampMs(i64),
-    Offsets(BTreeMap<QueueId, Position>),
+    /// With the time at which they were taken, if that is known.
+    Offsets(BTreeMap<QueueId, Position>, Option<i64>),
 }
 
 impl Effects {
     fn discard(&self, message: &Message) -> Option<Ruling> {
         let covers = |end: &End| match end {
             End::TimestampMs(end) => message.timestamp_ms().is_some_and(|at| at < *end),
-            End::Offsets(ends) => {
+            End::Offsets(ends, as_of_ms) => {
                 ends.get(&message.queue()).is_some_and(|end| message.offset().get() < end.get())
+                    && as_of_ms.is_none_or(|time| message.timestamp_ms() <= Some(time))
             }
         };
         let is_in = |topic: &String| topic == message.queue().topic();
@@ -73,14 +75,14 @@ impl Effects {
 impl Rules {
     pub(crate) fn new(all: Vec<Rule>) -> Self {
         let mut rules = Self::default();
-        for Rule { subject, effect, topic } in &all {
+        for Rule { subject, effect, topic, as_of_ms } in &all {
             let (effects, is_key) = match subject {
                 Subject::Key(key) => (rules.keys.entry(key.clone()).or_default(), true),
                 Subject::Tenant(name) => (rules.tenants.entry(name.clone()).or_default(), false),
             };
             let end = |until: &Until| match until {
                 Until::TimestampMs(end) => End::TimestampMs(*end),
-                Until::Offsets(ends) => End::Offsets(ends.iter().copied().collect()),
+                Until::Offsets(ends) => End::Offsets(ends.iter().copied().collect(), *as_of_ms),
             };
             match effect {
                 Effect::Pause if topic.is_some() => effects.paused_in.extend(topic.clone()),
@@ -135,7 +137,7 @@ impl Rules {
 
     /// Describes the first few rules that `is_wanted`. Empty if there are none.
     pub(super) fn describe(&self, is_wanted: impl Fn(&Rule) -> bool, hide_keys: bool) -> String {
-        let describe = |Rule { subject, effect, topic }: &Rule| {
+        let describe = |Rule { subject, effect, topic, .. }: &Rule| {
             let (kind, name) = match subject {
                 Subject::Key(key) => ("key", key),
                 Subject::Tenant(name) => ("tenant", name),

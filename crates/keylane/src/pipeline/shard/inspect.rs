@@ -13,10 +13,26 @@ use super::lane::{Lane, LaneState, Reason, Wait, Watch};
 use super::waiting::Waiting;
 use super::{Shard, ShardStats};
 use crate::control::TenantStatus;
+use crate::health::cause_of;
 use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
 use crate::report::{Abandoned, HoldingState, ShownKey};
+
+mod runnable;
+
+/// How many different errors of a shard are examined for their cause, under its lock.
+const ERRORS_MAX: usize = 1_000;
+
+/// Keys that wait for a retry, with the description and the error of one of them.
+#[derive(Debug)]
+pub(crate) struct Retries {
+    /// Unknown if there are too many errors.
+    pub(crate) cause: Option<String>,
+    pub(crate) keys: usize,
+    pub(crate) example: String,
+    pub(crate) error: String,
+}
 
 /// An unfinished message, as a report describes it.
 #[derive(Debug)]
@@ -283,8 +299,8 @@ impl Shard {
         Some((lanes.count(), format!("{place}: {error}")))
     }
 
-    /// Lanes that wait for another attempt, with the last error of one of them.
-    pub(crate) fn backing_off(&self) -> (usize, Option<String>) {
+    /// The lanes that wait for another attempt, by cause.
+    pub(crate) fn backing_off(&self) -> Vec<Retries> {
         let heads = self.lanes.iter().filter_map(|lane| match lane.reason()? {
             Reason::Backoff | Reason::Watching(Watch::RetryAfter { .. }) => {
                 Some((lane.head.as_deref()?, None))
@@ -296,7 +312,7 @@ impl Shard {
             | Reason::Throttled(_)
             | Reason::Isolation => None,
         });
-        let example = heads.clone().next().map(|(head, sink_error)| {
+        let describe = |head: &Held, sink_error: Option<&String>| {
             let (place, attempts) = (self.place(&head.message, &head.tag), head.attempts());
             let mut text = match attempts {
                 0 => format!("{place}, refused by the service"),
@@ -305,8 +321,23 @@ impl Shard {
             text.extend(head.tag.last_error().map(|error| format!(": {error}")));
             text.extend(sink_error.map(|error| format!(": dead-letter sink: {error}")));
             text
-        });
-        (heads.count(), example)
+        };
+        let (mut all, mut by_error, mut by_cause) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
+        for (head, sink_error) in heads {
+            let error =
+                sink_error.map_or(head.tag.last_error().map_or("", |it| &it[..]), String::as_str);
+            let examined = (by_error.len() < ERRORS_MAX || by_error.contains_key(&Some(error)))
+                .then_some(error);
+            let index = *by_error.entry(examined).or_insert_with(|| {
+                *by_cause.entry(examined.map(cause_of)).or_insert_with_key(|cause| {
+                    let (example, error) = (describe(head, sink_error), error.to_owned());
+                    all.push(Retries { cause: cause.clone(), keys: 0, example, error });
+                    all.len() - 1
+                })
+            });
+            all[index].keys += 1;
+        }
+        all
     }
 }
 

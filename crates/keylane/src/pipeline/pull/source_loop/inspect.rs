@@ -7,7 +7,7 @@ use bytes::Bytes;
 use keylane_source::SourceStatus;
 
 use super::SourceLoop;
-use crate::control::TenantState;
+use crate::control::{TenantState, TenantStatus};
 use crate::health::{Health, Problem, ProblemKind, SourceState};
 use crate::metrics::{FlowMetrics, Latency, Metrics, ShardMetrics};
 use crate::pipeline::shard::{ShardStats, Sweep};
@@ -16,6 +16,9 @@ use crate::report::{Holding, HoldingState};
 #[cfg(feature = "metrics")]
 use crate::telemetry::Exported;
 use crate::telemetry::{HotKey, hottest};
+
+mod causes;
+mod runnable;
 
 /// A group join that takes this long is a problem, unless `stall_after` is shorter.
 const OVERDUE: Duration = Duration::from_secs(10);
@@ -39,6 +42,7 @@ impl SourceLoop {
                 shard: cell.index,
                 delivered: shard.delivered(),
                 waiting: (cell.waiting() + shard.waiting() + parked) as u64,
+                parked: parked as u64,
                 overflow: self.router.overflow_of(cell.index) as u64,
                 running: shard.running() as u64,
                 lanes_held: shard.lanes_held() as u64,
@@ -49,7 +53,9 @@ impl SourceLoop {
         let assigned = self.queues.iter_mut().filter(|queue| queue.is_assigned());
         let mut queues: Vec<_> = assigned.map(|queue| queue.metrics(&sweep, now, unix)).collect();
         queues.sort_by_key(|queue| queue.queue);
-        let metrics = Metrics {
+        let tenants = self.tenant_loads(now);
+        let is_failing = |(_, it): &&(_, TenantStatus)| it.state == TenantState::Failing;
+        let mut metrics = Metrics {
             pulled: self.counters.pulled,
             repeated: self.counters.repeated,
             finished_before: self.counters.finished_before,
@@ -83,18 +89,16 @@ impl SourceLoop {
             flow: FlowMetrics {
                 postponed: all.postponed,
                 key_throttled: all.throttled,
-                tenants_failing: self
-                    .tenants(now)
-                    .iter()
-                    .filter(|it| it.state == TenantState::Failing)
-                    .count() as u64,
+                tenants_failing: tenants.values().filter(is_failing).count() as u64,
                 ..self.flow().map(|flow| flow.metrics(now)).unwrap_or_default()
             },
             paused: self.shared.gate.state() == GateState::Paused,
             crashes: self.crash_metrics(),
+            runnable: 0,
             queues,
             shards,
         };
+        metrics.runnable = self.runnable(&metrics, &tenants);
         (metrics, all)
     }
 
@@ -203,14 +207,7 @@ impl SourceLoop {
             let shard = cell.shard.lock();
             problems.extend(shard.listener_trouble().map(problem(ProblemKind::Listener)));
             problems.extend(shard.refused_letters().map(problem(ProblemKind::DeadLetter)));
-            if let (lanes @ 1.., Some(example)) = shard.backing_off() {
-                let shard = cell.index;
-                let keys = if lanes == 1 { "key waits" } else { "keys wait" };
-                let what = format!(
-                    "shard {shard}: {lanes} {keys} for a retry: {example} (`keylane unblock` ends the wait)"
-                );
-                problems.push(Problem::new(ProblemKind::Retry, None, what));
-            }
+
             let letter = shard.overdue_letter(now, overdue.min(LETTER_OVERDUE));
             problems.extend(letter.map(problem(ProblemKind::Retry)));
         }
@@ -222,6 +219,7 @@ impl SourceLoop {
             );
             problems.push(Problem::new(ProblemKind::DeadLetterBudget, None, what));
         }
+        self.add_retry_problems(&mut problems);
         let ready = self.why_not_ready().is_none();
         Health { live: true, ready, source, source_for, problems }
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::SourceLoop;
 use crate::control::{TenantState, TenantStatus};
-use crate::health::{Problem, ProblemKind};
+use crate::health::{Problem, ProblemKind, cause_of};
 use crate::observer::LONG_HOLD;
 use crate::pipeline::shard::TenantLoads;
 
@@ -18,18 +18,18 @@ const NAMED: usize = 5;
 impl SourceLoop {
     /// The tenants with unfinished messages, the worst first.
     pub(crate) fn tenants(&self, now: Instant) -> Vec<TenantStatus> {
-        let Some(table) = self.flow().and_then(|flow| flow.tenants.as_ref()) else {
-            return Vec::new();
-        };
-        let mut loads = TenantLoads::new();
-        self.shards.iter().for_each(|cell| cell.shard.lock().add_tenants(&mut loads, now));
-        let describe = |(tenant, mut status)| {
-            table.describe(&tenant, &mut status, now);
-            status
-        };
-        let mut tenants: Vec<_> = loads.into_values().map(describe).collect();
+        let mut tenants: Vec<_> = self.tenant_loads(now).into_values().map(|it| it.1).collect();
         tenants.sort_by_key(|status| Reverse((status.state, status.waiting)));
         tenants
+    }
+
+    pub(super) fn tenant_loads(&self, now: Instant) -> TenantLoads {
+        let mut loads = TenantLoads::new();
+        if let Some(table) = self.flow().and_then(|flow| flow.tenants.as_ref()) {
+            self.shards.iter().for_each(|cell| cell.shard.lock().add_tenants(&mut loads, now));
+            loads.values_mut().for_each(|(tenant, status)| table.describe(tenant, status, now));
+        }
+        loads
     }
 
     pub(super) fn tenant_problems(&self, now: Instant) -> Vec<Problem> {
@@ -37,12 +37,31 @@ impl SourceLoop {
         let mut tenants = self.tenants(now);
         tenants.retain(|status| {
             let is_held_long = status.held_for.is_some_and(|left| left >= LONG_HOLD);
-            status.state == TenantState::Failing || status.age >= after || is_held_long
+            // An active tenant's old messages wait for their own key or for a worker, like any other.
+            let is_held_back = status.state != TenantState::Active && status.age >= after;
+            status.state == TenantState::Failing || is_held_back || is_held_long
         });
-        let more = tenants.len().checked_sub(NAMED).filter(|more| *more > 0);
-        let more = more.map(|more| format!("{more} more tenants are failing or backlogged"));
-        let named = tenants.iter().take(NAMED).map(describe);
-        named.chain(more).map(|what| Problem::new(ProblemKind::Tenant, None, what)).collect()
+        let (mut named, mut more) = (Vec::<(Problem, usize)>::new(), 0);
+        for status in &tenants {
+            let error = status.error.as_deref().filter(|_| status.state == TenantState::Failing);
+            let cause = error.map(cause_of);
+            match named.iter().position(|(it, _)| cause.is_some() && it.cause == cause) {
+                Some(index) => named[index].1 += 1,
+                None if named.len() == NAMED => more += 1,
+                None => {
+                    let problem = Problem::new(ProblemKind::Tenant, None, describe(status));
+                    named.push((Problem { cause, ..problem }, 0));
+                }
+            }
+        }
+        let named = named.into_iter().map(|(mut problem, alike)| {
+            problem
+                .what
+                .extend((alike > 0).then(|| format!("; other tenants with this error: {alike}")));
+            problem
+        });
+        let more = (more > 0).then(|| format!("{more} more tenants are failing or backlogged"));
+        named.chain(more.map(|what| Problem::new(ProblemKind::Tenant, None, what))).collect()
     }
 }
 

@@ -1,0 +1,57 @@
+//! Reports retries once for each cause, however many shards and keys it affects.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use super::SourceLoop;
+use crate::health::{Problem, ProblemKind};
+
+/// Further causes share one problem.
+const NAMED: usize = 5;
+
+impl SourceLoop {
+    /// Also gives the other problems their cause, if they quote one of the errors.
+    pub(super) fn add_retry_problems(&self, problems: &mut Vec<Problem>) {
+        let mut by_cause = BTreeMap::new();
+        for cell in self.shards.iter() {
+            let found = cell.shard.lock().backing_off();
+            for retries in found {
+                match by_cause.entry(retries.cause.clone()) {
+                    Entry::Vacant(entry) => _ = entry.insert((Some(cell.index), retries)),
+                    Entry::Occupied(entry) => {
+                        let (only_shard, known) = entry.into_mut();
+                        *only_shard = None;
+                        known.keys += retries.keys;
+                    }
+                }
+            }
+        }
+        let mut causes: Vec<_> = by_cause.into_values().collect();
+        causes.sort_by_key(|(_, retries)| Reverse(retries.keys));
+        let others: usize = causes.iter().skip(NAMED).map(|(_, retries)| retries.keys).sum();
+        for (shard, retries) in causes.into_iter().take(NAMED) {
+            let quotes =
+                [format!("error: {}", retries.error), format!("error: {:?}", retries.error)];
+            for problem in problems.iter_mut().filter(|it| it.cause.is_none()) {
+                if !retries.error.is_empty() && quotes.iter().any(|it| problem.what.contains(it)) {
+                    problem.cause.clone_from(&retries.cause);
+                }
+            }
+            let shard = shard.map(|shard| format!("shard {shard}: ")).unwrap_or_default();
+            let (keys, example) = (retries.keys, retries.example);
+            let wait = if keys == 1 { "key waits" } else { "keys wait" };
+            let what = format!(
+                "{shard}{keys} {wait} for a retry: {example} (`keylane unblock` ends the wait)"
+            );
+            problems.push(Problem {
+                cause: retries.cause,
+                ..Problem::new(ProblemKind::Retry, None, what)
+            });
+        }
+        if others > 0 {
+            let what = format!("keys that wait for a retry after other errors: {others}");
+            problems.push(Problem::new(ProblemKind::Retry, None, what));
+        }
+    }
+}

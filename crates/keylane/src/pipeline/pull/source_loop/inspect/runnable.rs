@@ -1,0 +1,36 @@
+//! Estimates how many messages more workers could serve.
+
+use super::SourceLoop;
+use crate::control::TenantState;
+use crate::metrics::{BreakerState, Metrics};
+use crate::pipeline::shard::TenantLoads;
+use crate::pipeline::shared::tenant::Tenant;
+
+impl SourceLoop {
+    pub(super) fn runnable(&self, metrics: &Metrics, tenants: &TenantLoads) -> u64 {
+        if metrics.paused
+            || metrics.flow.held_for.is_some()
+            || metrics.flow.breaker != BreakerState::Closed
+            || self.flow().is_some_and(|flow| flow.is_throttled())
+        {
+            return 0;
+        }
+        // While most workers are idle, it is not their number that limits a tenant.
+        let running: u64 = metrics.shards.iter().map(|shard| shard.running).sum();
+        let is_busy = metrics.flow.concurrency_limit.is_some_and(|it| 2 * running >= it as u64);
+        let is_served = |tenant: &Tenant| match tenants.get(&tenant.id()).map(|(_, it)| it.state) {
+            None | Some(TenantState::Active) => true,
+            Some(TenantState::Limited) => is_busy,
+            Some(TenantState::Held | TenantState::Paused | TenantState::Failing) => false,
+        };
+        let of_shards = self.shards.iter().map(|cell| {
+            let incoming = cell.waiting() + self.router.overflow_of(cell.index);
+            cell.shard.lock().runnable(incoming, self.config.routing().is_some(), is_served) as u64
+        });
+        let admitted = of_shards.sum::<u64>().min(metrics.in_flight);
+        let read = metrics.queues.iter().filter(|queue| !queue.paused_by_request);
+        let ahead: u64 = read.filter_map(|it| it.unfinished?.checked_sub(it.in_flight)).sum();
+        // The keys of the messages that are not admitted yet are unknown: assume the same mix.
+        admitted + ahead.saturating_mul(admitted) / metrics.in_flight.max(1)
+    }
+}
