@@ -179,6 +179,7 @@ fn with_origin(dead: Outgoing, message: &Message) -> Outgoing {
         .property(DeadLetter::ORIGIN_BROKER, queue.broker().unwrap_or_default())
         .property(DeadLetter::ORIGIN_PARTITION, queue.index().to_string())
         .property(DeadLetter::ORIGIN_OFFSET, message.offset().to_string())
+        .property(DeadLetter::ORIGIN_TIMESTAMP, message.timestamp_ms().unwrap_or(-1).to_string())
 }
 
 /// A stored message as a new one, without the marks of a dead letter or of scheduled delivery.

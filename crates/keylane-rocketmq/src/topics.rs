@@ -19,6 +19,8 @@ use crate::{Client, Durability, Error, KeyFrom, Unreadable};
 
 const PULL_MESSAGES: usize = 1_024;
 const PULL_BYTES: usize = 4 << 20;
+/// The most messages in a batch, and the largest of them: a quarter of a broker's default limit.
+const BATCH: (usize, usize) = (128, 8 << 10);
 
 /// A [`TopicClient`] for RocketMQ, to sample a topic or [redrive](keylane_source::redrive) dead letters.
 ///
@@ -78,6 +80,39 @@ impl RocketMqTopics {
         };
         let invoke = |request| self.client.at_queue(queue, request, reply::stored);
         self.transfers.send(queue.topic(), request, invoke)
+    }
+
+    /// Returns `false` if the broker has refused the batch. It may still accept its messages.
+    fn publish_batch(&self, messages: &[Message]) -> Result<bool, SourceError> {
+        let (queue, batch) = (messages[0].queue(), Vec::from_iter(messages.iter().map(revived)));
+        let request = request::send_batch(PRODUCER_GROUP, queue.into(), &batch, 0, now_ms());
+        match self.client.at_queue(queue, request.map_err(Error::from)?, reply::stored) {
+            Ok(durability) => require_durable(queue, durability).map(|()| true),
+            Err(error) if error.code().is_some() => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn publish_each(&self, topic: &str, messages: &[Message]) -> Result<(), SourceError> {
+        let route = self.client.known_route(topic)?;
+        for message in messages {
+            let key = String::from_utf8_lossy(message.key().unwrap_or_default());
+            let own = Some(message.queue()).filter(|queue| route.writable().contains(queue));
+            if own.is_none() && route.readable().contains(&message.queue()) {
+                // In another queue it could overtake letters that were redriven earlier.
+                return Err(SourceError::retryable(format!("{} is read-only", message.queue())));
+            }
+            let queue = own.or_else(|| route.queue_for(&key)).ok_or_else(|| {
+                SourceError::retryable(format!("send to {topic}: no queue is writable"))
+            })?;
+            let durability = self.send(queue, message).map_err(|error| match error.code() {
+                // For example a message that is too large. A retry cannot help.
+                Some(answer::MESSAGE_ILLEGAL) => SourceError::fatal(error.to_string()),
+                _ => error.into(),
+            })?;
+            require_durable(queue, durability)?;
+        }
+        Ok(())
     }
 
     fn pull(&self, queue: QueueId, from: Position, gaps: Gaps) -> Result<Fetch, Error> {
@@ -144,24 +179,16 @@ impl TopicClient for RocketMqTopics {
 
     fn publish(&mut self, topic: &str, messages: &[Message]) -> Result<(), SourceError> {
         let route = self.client.known_route(topic)?;
-        for message in messages {
-            let key = String::from_utf8_lossy(message.key().unwrap_or_default());
-            let own = Some(message.queue()).filter(|queue| route.writable().contains(queue));
-            if own.is_none() && route.readable().contains(&message.queue()) {
-                // In another queue it could overtake letters that were redriven earlier.
-                return Err(SourceError::retryable(format!("{} is read-only", message.queue())));
-            }
-            let queue = own.or_else(|| route.queue_for(&key)).ok_or_else(|| {
-                SourceError::retryable(format!("send to {topic}: no queue is writable"))
-            })?;
-            let durability = self.send(queue, message).map_err(|error| match error.code() {
-                // For example a message that is too large. A retry cannot help.
-                Some(answer::MESSAGE_ILLEGAL) => SourceError::fatal(error.to_string()),
-                _ => error.into(),
-            })?;
-            if durability != Durability::AsConfigured {
-                let text = format!("send to {queue}: not durable: {durability:?}");
-                return Err(SourceError::retryable(text));
+        // Properties can give a message a type that a batch must not have.
+        let is_plain = |it: &Message| {
+            it.headers().is_empty()
+                && it.size() <= BATCH.1
+                && route.writable().contains(&it.queue())
+        };
+        let runs = messages.chunk_by(|a, b| a.queue() == b.queue() && is_plain(a) && is_plain(b));
+        for batch in runs.flat_map(|run| run.chunks(BATCH.0)) {
+            if batch.len() == 1 || !self.publish_batch(batch)? {
+                self.publish_each(topic, batch)?;
             }
         }
         Ok(())
@@ -221,6 +248,13 @@ fn is_empty_group(error: &Error) -> bool {
     let signs = ["no consumer for this group", "NullPointerException", "getAllClientId"];
     let is_silent = error.code() == Some(answer::SYSTEM_ERROR) && text.ends_with(NO_REMARK);
     is_silent || (error.code().is_some() && signs.iter().any(|sign| text.contains(sign)))
+}
+
+fn require_durable(queue: QueueId, durability: Durability) -> Result<(), SourceError> {
+    match durability {
+        Durability::AsConfigured => Ok(()),
+        _ => Err(SourceError::retryable(format!("send to {queue}: not durable: {durability:?}"))),
+    }
 }
 
 #[cfg(test)]
