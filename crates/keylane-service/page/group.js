@@ -23,7 +23,10 @@ export function adopt(next) {
   names = new Map(next.members.map(({ member: { id, host } }) => [id, isUnique(host) ? host : `${host} ${id.slice(0, 6)}`]));
   const paused = new Set(next.state_topic.pauses.map((it) => it.queue));
   next.partitions = next.partitions.map((it) => ({ finished_above: 0, in_flight: 0, ...it, paused: paused.has(it.queue) || it.paused }));
-  for (const problem of next.health.problems) if (problem.member) problem.what = `${memberName(problem.member)}: ${problem.what}`;
+  for (const incident of next.incidents ?? []) {
+    const { members, what } = incident;
+    if (members.length) incident.what = `${members.length > 1 ? `${members.length} members` : memberName(members[0])}: ${what}`;
+  }
 }
 
 export function history({ history }) {

@@ -35,6 +35,8 @@ let status = null;
 let samples = [];
 /** Where each page of blocked keys starts, up to the next one. */
 const cursors = [null];
+/** The id of the cause whose blocked keys are listed, or null for all. */
+let cause = null;
 
 /** A plain consumer does not say; it refuses a dead letter if it has no sink. */
 const hasSink = () => status.dead_letters !== false;
@@ -88,6 +90,33 @@ const blockedTable = new Table($("#blocked"), (it) => `${it.queue} ${it.key_hex 
   { label: "Last error", kind: "wide", text: (it) => it.error },
   button(() => "Actions", actOnKey),
 ], () => loadBlocked().catch(showFailure));
+
+const causeTable = new Table($("#causes"), (it) => it.id, [
+  { label: "Such as", kind: "key", text: keyName },
+  { label: "Tenant", kind: "name", text: (it) => (it.tenant == null ? "Several" : tenantName(it)), shown: () => status.has_tenants },
+  { label: "State", text: (it) => (it.tenant_state ? `Tenant ${it.tenant_state}` : words(it.state)), tone: (it) => (it.tenant_state === "failing" ? "bad" : STATE_TONES[it.state] ?? "plain") },
+  number("Keys", (it) => it.keys),
+  number("Waiting", (it) => it.waiting),
+  { label: "Last error", kind: "wide", text: (it) => it.error },
+  button((it) => (it.id === cause ? "Show all" : "Show keys"), selectCause),
+], render);
+
+function selectCause({ id }) {
+  cause = id === cause ? null : id;
+  blockedTable.page = 0;
+  renderCauses();
+  loadBlocked().catch(showFailure);
+}
+
+function renderCauses() {
+  const causes = status.blocked_by;
+  if (!causes.some((it) => it.id === cause)) cause = null;
+  // With one key for each cause, it would only repeat the list of keys.
+  $("#causes").hidden = cause == null && causes.every((it) => it.keys === 1);
+  setText($("#causes .count"), count(causes.length));
+  setText($("#blocked .count"), cause && "of the selected cause");
+  causeTable.showAll(causes, "");
+}
 
 const partitionTable = new Table($("#partitions"), (it) => it.queue, [
   { label: "Partition", kind: "name", text: (it) => it.queue + (it.paused ? " (paused)" : ""), tone: (it) => it.paused && "warn" },
@@ -160,7 +189,7 @@ function ruleEffect({ action, rate, concurrency, weight, until }) {
   const name = words(action).replace(" ", "-");
   const limits = [rate && `${rate.per_second}/s`, concurrency && `${concurrency} calls`, weight && `weight ${weight}`];
   if (limits.some(Boolean)) return `${name} to ${limits.filter(Boolean).join(", ")}`;
-  if (until?.offsets) return `${name} below the given offsets of ${Object.keys(until.offsets).length} partitions`;
+  if (until?.offsets) return `${name} below the given offsets of ${Object.keys(until.offsets).filter((it) => !it.startsWith("(")).length} partitions`;
   return until ? `${name} messages before ${utc(until.timestamp_ms)}` : name;
 }
 
@@ -190,12 +219,12 @@ function renderSummary() {
   const { counters, gauges } = status;
   const now = samples.at(-1) ?? {};
   const tiles = {
-    throughput: [perSecond(now.succeeded), `${compact(counters.succeeded)} in total`],
+    throughput: [perSecond(now.succeeded), `${compact(counters.succeeded)} delivered${counters.filtered ? `, ${compact(counters.filtered)} filtered` : ""}`],
     failed: [perSecond(now.failed), `${compact(counters.failed)} in total`],
     latency: [duration(now.p99), `median ${duration(now.p50)}`],
-    unfinished: [compact(gauges.unfinished), `lag ${compact(gauges.lag)}`],
+    unfinished: [compact(gauges.unfinished), `${compact(gauges.runnable)} runnable, lag ${compact(gauges.lag)}`],
     keys: [compact(gauges.keys_waiting), `${compact(gauges.parked + gauges.spilled)} messages parked`],
-    dead: [hasSink() ? compact(counters.dead_lettered) : "Off", `${compact(counters.skipped)} skipped`],
+    dead: [hasSink() ? compact(counters.dead_lettered) : "Off", `${compact(counters.skipped - counters.filtered)} skipped`],
   };
   for (const [name, [value, note]] of Object.entries(tiles)) {
     setText($(`#tile-${name}`), value);
@@ -209,17 +238,19 @@ function renderSummary() {
 function renderProblems() {
   const [section, list, toggle] = [$("#problems"), $("#problems ul"), $("#problems button")];
   const isOpen = section.classList.contains("open");
-  const problems = status.health.problems.slice(0, isOpen ? undefined : PROBLEMS_SHOWN);
+  const incidents = status.incidents ?? [];
+  const problems = incidents.slice(0, isOpen ? undefined : PROBLEMS_SHOWN);
   section.hidden = problems.length === 0;
-  setText($("#problems .count"), count(status.problems_total));
+  setText($("#problems .count"), count(incidents.length));
   setText(toggle, isOpen ? "Show less" : "Show more");
   toggle.ariaExpanded = isOpen;
   while (list.children.length > problems.length) list.lastChild.remove();
-  problems.forEach(({ what, lasting }, n) => {
+  problems.forEach(({ what: first, lasting, problems: alike }, n) => {
+    const what = alike > 1 ? `${first} (and ${count(alike - 1)} more with this cause)` : first;
     setText(list.children[n] ?? list.appendChild(element("li")), lasting ? `${what}, for ${duration(lasting)}` : what);
   });
   const isCut = [...list.children].some((item) => item.scrollWidth > item.clientWidth);
-  toggle.hidden = !isOpen && !isCut && status.problems_total <= PROBLEMS_SHOWN;
+  toggle.hidden = !isOpen && !isCut && incidents.length <= PROBLEMS_SHOWN;
 }
 
 const byName = new Intl.Collator("en", { numeric: true });
@@ -253,6 +284,7 @@ function render() {
   renderHeader();
   renderSummary();
   renderProblems();
+  renderCauses();
   renderPartitions();
   renderFlow();
   if (isGroup()) renderGroup();
@@ -272,7 +304,7 @@ let blockedRequests = 0;
 
 async function loadBlockedOfGroup(turn) {
   const [skip, contains] = [blockedTable.page * PAGE_ROWS, $("#blocked input").value];
-  const query = { skip, limit: PAGE_ROWS, cached: true, ...(contains && { contains }) };
+  const query = { skip, limit: PAGE_ROWS, cached: true, ...(contains && { contains }), ...(cause && { cause }) };
   const { keys, total, is_complete: isComplete } = await request(`group/blocked?${new URLSearchParams(query)}`);
   if (turn !== blockedRequests) return;
   if (keys.length === 0 && skip > 0) {
@@ -290,7 +322,7 @@ async function loadBlocked() {
   if (isGroup()) return loadBlockedOfGroup(turn);
   blockedTable.page = Math.max(0, Math.min(blockedTable.page, cursors.length - 1));
   const [page, key] = [blockedTable.page, $("#blocked input").value];
-  const query = { limit: PAGE_ROWS + 1, cached: true, ...cursors[page], ...(key && { key }) };
+  const query = { limit: PAGE_ROWS + 1, cached: true, ...cursors[page], ...(key && { key }), ...(cause && { cause }) };
   const found = await request(`blocked?${new URLSearchParams(query)}`);
   if (turn !== blockedRequests) return;
   if (found.length === 0 && page > 0) {
@@ -485,7 +517,8 @@ function confirmRemoval(rule) {
 
 function confirmPause(isPaused, queue) {
   const [verb, what] = [isPaused ? "Resume" : "Pause", queue ? "partition" : isGroup() ? "group" : "member"];
-  const run = () => request(verb.toLowerCase(), { queue, ...note() }).then(() => `${verb}d ${queue ?? `this ${what}`}.`);
+  const run = () => request(verb.toLowerCase(), { queue, ...note() })
+    .then(({ warnings = [] }) => [`${verb}d ${queue ?? `this ${what}`}.`, ...warnings.map((it) => `Warning: ${it}.`)].join(" "));
   const consequence = isPaused ? "Its messages are delivered again." : "No further call starts. Nothing is lost.";
   const scope = isPaused ? "" : isGroup() ? ruleScope() : "The pause does not survive a restart, and does not move with a partition.";
   openDialog({ title: `${verb} this ${what}?`, subject: queue, choices: [{ verb, consequence, scope, asksNote: !isPaused, run }] });

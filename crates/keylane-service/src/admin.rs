@@ -1,60 +1,32 @@
 //! The admin API, the status page and the probes of one consumer, as axum routers.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::header::CONTENT_TYPE;
 use axum::middleware::from_fn_with_state;
-use axum::routing::{get, post};
-use keylane::{Consumer, QueueId};
-use parking_lot::Mutex;
+use axum::routing::get;
+use keylane::Consumer;
 
 use crate::Error;
-use crate::rules::{Controls, Spent};
-use cache::Cache;
+pub(crate) use crate::control::problems::Problem;
+use crate::control::{Member, Node, group, upkeep};
+use crate::rules::Controls;
+use crate::source::Subscription;
 use guard::Access;
 pub(crate) use guard::is_origin;
-pub(crate) use health::Problem;
-pub(crate) use member::{Member, host};
-pub(crate) use probes::install_recorder;
-use status::Window;
 pub(crate) use token::Token;
 
-mod actions;
-mod cache;
 mod client;
-mod group;
 mod guard;
-mod health;
-mod member;
 mod probes;
-mod refusal;
-mod seek;
-mod status;
+mod routes;
 mod token;
-mod unowned;
-mod upkeep;
 
 const BODY_BYTES_MAX: usize = 256 << 10;
-
-/// What the routes share.
-struct Inner {
-    consumer: Arc<Consumer>,
-    member: Member,
-    controls: Mutex<Controls>,
-    /// May be locked while `controls` is.
-    spent: Mutex<Spent>,
-    has_upkeep: AtomicBool,
-    cache: Cache,
-    window: Mutex<Window>,
-    /// The queues that this API has ever paused, by name. A pause outlasts the assignment.
-    paused: Mutex<HashMap<String, QueueId>>,
-}
 
 /// Creates the [admin API](crate#admin-api) and the probes of a consumer, to mount them in your own
 /// server. A [`Service`](crate::Service) serves both by itself.
@@ -73,7 +45,7 @@ struct Inner {
 #[derive(Clone)]
 #[must_use]
 pub struct Admin {
-    inner: Arc<Inner>,
+    node: Arc<Node>,
     access: Access,
 }
 
@@ -82,7 +54,11 @@ impl Admin {
     /// control, which any option such as `call_timeout` enables. The API does not know the limits and
     /// rules that the consumer was built with, and replaces them when it changes any.
     pub fn new(consumer: Arc<Consumer>) -> Self {
-        let admin = Self::of(consumer, Member::of_consumer(), Controls::default());
+        let admin = Self::of(
+            consumer,
+            Member::new(&Subscription::default(), None, None),
+            Controls::default(),
+        );
         if let Err(error) = admin.watch() {
             log::warn!("{error}");
         }
@@ -90,21 +66,12 @@ impl Admin {
     }
 
     pub(crate) fn of(consumer: Arc<Consumer>, member: Member, controls: Controls) -> Self {
-        let inner = Arc::new(Inner {
-            consumer,
-            member,
-            controls: Mutex::new(controls),
-            spent: Mutex::default(),
-            has_upkeep: AtomicBool::new(false),
-            cache: Cache::default(),
-            window: Mutex::default(),
-            paused: Mutex::default(),
-        });
-        Self { inner, access: Access::default() }
+        let node = Arc::new(Node::new(consumer, member, controls));
+        Self { node, access: Access::default() }
     }
 
     pub(crate) fn consumer(&self) -> &Arc<Consumer> {
-        &self.inner.consumer
+        &self.node.consumer
     }
 
     /// Requires `Authorization: Bearer` with this token. Without one, serve the
@@ -141,28 +108,28 @@ impl Admin {
     ///
     /// The file is unreadable or invalid.
     pub fn rules_file(self, path: impl Into<PathBuf>) -> Result<Self, Error> {
-        self.inner.controls.lock().open(path.into())?;
+        self.node.controls.lock().open(path.into())?;
         self.watch().map(|()| self)
     }
 
     /// Applies the rules file, if there is one, and polls it on a thread until this API is dropped.
     pub(crate) fn watch(&self) -> Result<(), Error> {
-        let mut controls = self.inner.controls.lock();
+        let mut controls = self.node.controls.lock();
         if controls.has_file() {
-            controls.apply(&self.inner.consumer)?;
+            controls.apply(&self.node.consumer)?;
         }
-        upkeep::start(&self.inner).map_err(|error| Error::start("watch the rules", error))
+        upkeep::start(&self.node).map_err(|error| Error::start("watch the rules", error))
     }
 
-    /// Starts to follow the state topic, if there is one. It needs a tokio runtime.
+    /// Opens the source, once the state topic is in force if there is one.
     pub(crate) fn join_group(&self) -> Result<(), Error> {
-        group::start(&self.inner).map_err(|error| Error::start("follow the state topic", error))
+        group::join(&self.node).map_err(|error| Error::start("follow the state topic", error))
     }
 
     /// Awaits the consumer's stop, and then tells the other members.
     pub(crate) async fn leave_group<T>(&self, stop: impl Future<Output = T>) -> T {
-        match &self.inner.member.group {
-            Some(group) => group.leave(stop).await,
+        match &self.node.member.group {
+            Some(group) => group.leave(&self.node, stop).await,
             None => stop.await,
         }
     }
@@ -177,26 +144,7 @@ impl Admin {
             get(move || async move { ([(CONTENT_TYPE, format!("{kind}; charset=utf-8"))], text) })
         };
         let access = Arc::new(self.access.clone());
-        let changes = match self.inner.member.group {
-            Some(_) => group::router(),
-            None => Router::new()
-                .route("/rules/add", post(actions::add_rule))
-                .route("/rules/remove", post(actions::remove_rule))
-                .route("/limit", post(actions::limit))
-                .route("/pause", post(actions::pause))
-                .route("/resume", post(actions::resume))
-                .route("/release", post(actions::release)),
-        };
-        changes
-            .route("/status", get(status::status))
-            .route("/blocked", get(status::blocked))
-            .route("/health", get(status::health))
-            .route("/metrics", get(status::metrics))
-            .route("/rules", get(status::rules))
-            .route("/rules/check", post(actions::check_rule))
-            .route("/unblock", post(actions::unblock))
-            .route("/unowned", post(unowned::unowned))
-            .route("/seek", post(seek::seek))
+        routes::router(self.node.member.group.is_some())
             .route_layer(from_fn_with_state(Arc::clone(&access), guard::authorize))
             // The page has no data, and asks for the token itself.
             .route("/", file("text/html", include_str!("../page/index.html")))
@@ -206,7 +154,7 @@ impl Admin {
             .route("/page.css", file("text/css", include_str!("../page/page.css")))
             .route_layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
             .route_layer(from_fn_with_state(access, guard::protect))
-            .with_state(Arc::clone(&self.inner))
+            .with_state(Arc::clone(&self.node))
     }
 
     /// Returns the routes `/health`, `/health/live`, `/health/ready` and `/metrics`, which show no keys
@@ -215,7 +163,7 @@ impl Admin {
     /// It installs a Prometheus recorder for the `metrics` facade. If the program has installed its own,
     /// that one gets the metrics and `/metrics` responds with 404.
     pub fn probes(&self) -> Router {
-        probes::router().with_state(Arc::clone(&self.inner))
+        probes::router().with_state(Arc::clone(&self.node))
     }
 }
 

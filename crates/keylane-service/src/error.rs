@@ -4,6 +4,17 @@ use std::fmt;
 
 use keylane::{BoxError, StopReport};
 
+use crate::Settings;
+
+/// The builder's options whose settings have other names.
+const SETTINGS: [(&str, &str); 5] = [
+    ("the option dead_letters", "the setting dead_letter_topic"),
+    ("the option tenants", "the setting tenant_field, tenant_header or tenants.by_topic"),
+    ("the option ", "the setting "),
+    ("route_by", "key_field or key_header"),
+    ("limits.", "tenants."),
+];
+
 /// Why a service did not start, or did not stop cleanly.
 pub struct Error(Kind);
 
@@ -72,5 +83,30 @@ impl std::error::Error for Error {
             Kind::Start { cause, .. } => cause.source(),
             Kind::Engine(error) => error.source(),
         }
+    }
+}
+
+fn with_setting_names(text: &str) -> String {
+    SETTINGS.iter().fold(text.to_owned(), |text, (option, setting)| text.replace(option, setting))
+}
+
+/// Describes an error of the engine with the names of settings.
+pub(crate) fn in_settings(error: &keylane::Error) -> String {
+    let Some((option, value, allowed)) = error.invalid_option() else { return error.to_string() };
+    with_setting_names(&match option {
+        "rules" => format!("{value}; allowed: {allowed}"),
+        "dead_letters" => format!("dead_letter_topic is {value}; allowed: {allowed}"),
+        _ => format!("{option} is {value}; allowed: {allowed}"),
+    })
+}
+
+/// Also names the origin of the setting, if a configuration error of the engine is about one.
+pub(crate) fn explain(error: keylane::Error, settings: &Settings) -> Error {
+    match error.invalid_option().map(|(option, ..)| with_setting_names(option)) {
+        Some(name) if settings.layer(&name).is_some() => {
+            settings.invalid(&name, in_settings(&error))
+        }
+        Some(_) => Error::settings(in_settings(&error)),
+        None => Error::engine(error),
     }
 }

@@ -6,19 +6,24 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keylane::source::Source;
+use keylane::source::{Source, SourceEvent};
 use keylane::{Consumer, ConsumerBuilder, StopReport};
 use tokio::task::JoinSet;
 
-use crate::admin::{Admin, Member, install_recorder};
+use crate::admin::Admin;
 use crate::call::ConsumerSlot;
 use crate::check::{self, Check, Verify};
+use crate::control::fetches::Fetches;
+use crate::control::group::Group;
+use crate::control::meters::install_recorder;
+use crate::control::{Member, Reports};
+use crate::error::explain;
 use crate::field::Routing;
 use crate::keys::Barrier;
-use crate::options::explain;
 use crate::reply::Replies;
 use crate::schema::Schemas;
 use crate::source::{Observed, Sink};
+use crate::state::gate::Gate;
 use crate::{Error, Settings};
 pub(crate) use plan::{Origin, Plan};
 
@@ -26,6 +31,7 @@ mod plan;
 
 pub(crate) type Builder = ConsumerBuilder<Box<dyn Source>>;
 pub(crate) type Customize = Box<dyn FnOnce(Builder) -> Builder + Send>;
+type OnStart = Box<dyn FnOnce(&Arc<Consumer>) + Send>;
 type Started = Result<Consumer, keylane::Error>;
 type Start = Box<dyn FnOnce(Builder, Arc<Routing>, ConsumerSlot, Replies) -> Started + Send>;
 
@@ -39,6 +45,8 @@ pub(crate) struct Parts {
     pub(crate) barrier: Option<Barrier>,
     pub(crate) schemas: Schemas,
     pub(crate) clients: Option<crate::state::Clients>,
+    pub(crate) reports: Reports,
+    pub(crate) on_start: Option<OnStart>,
 }
 
 /// What runs a handler's calls.
@@ -98,7 +106,16 @@ impl Launch {
         self.consume().map_err(|error| error.with_warnings(&warnings))
     }
 
-    fn consume(self) -> Result<Running, Error> {
+    /// Calls a function with the consumer once it has started. For the `keylane` command.
+    #[doc(hidden)]
+    pub fn on_start(mut self, started: impl FnOnce(&Arc<Consumer>) + Send + 'static) -> Self {
+        self.parts.on_start = Some(Box::new(started));
+        self
+    }
+
+    fn consume(mut self) -> Result<Running, Error> {
+        let (reports, on_start) =
+            (std::mem::take(&mut self.parts.reports), self.parts.on_start.take());
         tokio::runtime::Handle::try_current()
             .map_err(|error| Error::start("start the service", error))?;
         let Plan { origin, listeners, stop_timeout, mut engine } =
@@ -115,25 +132,41 @@ impl Launch {
             }
         };
         let replies = Replies { stores_outputs: source.transactions().is_some() };
-        let (mut source, membership) = engine.state.start(source)?;
+        let source = engine.subscription.without_own_topics(source);
+        let gate = Arc::new(Gate::new(source.waker()));
+        let (mut source, membership) = engine.state.start(source, Arc::clone(&gate))?;
         if let Some(registry) = &engine.watch.keys().routing.registry {
             source = registry.gate(source)?;
         }
-        let watch = Arc::clone(&engine.watch);
-        let source = Observed::new(source, move |messages| watch.observe(messages));
+        let fetches = Arc::new(Fetches::default());
+        let (watch, observer) = (Arc::clone(&engine.watch), Arc::clone(&fetches));
+        let source = Observed::new(source, move |event| {
+            observer.observe(event);
+            if let SourceEvent::Fetched(fetch) = event {
+                watch.observe(&fetch.messages);
+            }
+        });
         let builder = engine.builder(Box::new(source), sink)?;
         let routing = Arc::clone(&engine.watch.keys().routing);
         let slot = ConsumerSlot::default();
         let consumer = (self.start)(builder, routing, slot.clone(), replies);
         let consumer = Arc::new(consumer.map_err(|error| explain(error, &engine.settings))?);
         slot.fill(&consumer);
+        on_start.into_iter().for_each(|started| started(&consumer));
 
         if !engine.has_sink {
             log::info!("without dead_letter_topic, a failing or malformed message blocks its key");
         }
-        let member =
-            Member::of_service(&engine.subscription, engine.has_sink, broker, engine.watch);
-        let member = member.in_group(engine.state.survey(), membership);
+        let group = membership.map(|membership| Group::new(membership, Arc::clone(&gate)));
+        let member = Member {
+            has_sink: Some(engine.has_sink),
+            watch: Some(engine.watch),
+            gate: Some(gate),
+            fetches: Some(fetches),
+            survey: engine.state.survey(),
+            reports,
+            ..Member::new(&engine.subscription, broker, group)
+        };
         let admin = listeners.restrict(Admin::of(consumer, member, engine.controls));
         admin.watch()?;
         admin.join_group()?;

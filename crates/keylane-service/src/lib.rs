@@ -89,15 +89,16 @@
 //! | request | parameters or body |
 //! | --- | --- |
 //! | `GET /status` | `cached=true` accepts a snapshot that is up to 10 s old, for polling |
-//! | `GET /blocked` | `limit`, `after_queue`, `after_offset`, `key`, `key_hex`, `contains`, `queue`, `cached` |
+//! | `GET /blocked` | `limit`, `after_queue`, `after_offset`, `key`, `key_hex`, `contains`, `queue`, `cause`, `cached` |
 //! | `GET /rules`, `/health`, `/metrics` | |
 //! | `POST /rules/add` | a [rule](#rules) as JSON; it replaces one with the same `id` |
 //! | `POST /rules/check` | the same; it changes nothing, and returns the number of fetched messages that `matches`, and `warnings` |
 //! | `POST /rules/remove` | `{"id": "flood"}` |
-//! | `POST /limit` | `{"rate_limit": {"per_second": 50}}`; also `key_rate_limit`, `concurrency_limit`; `null` removes it |
+//! | `POST /limit` | `{"rate_limit": {"per_second": 50}}`; also `key_rate_limit`, `concurrency_limit`; `null` turns it off, and `"default"` restores the settings' |
 //! | `POST /unblock` | `{"queue": "hooks/2", "offset": 17, "action": "skip"}`, with an [`Action`](keylane::Action) |
 //! | `POST /pause`, `/resume` | `{"queue": "hooks/2"}`, or `{}` for the whole member |
 //! | `POST /release` | `{"tenant": "shop-9"}` or `tenant_hex`, or `{}` for every [hold](Call::hold_all); it returns the number `released` |
+//! | `POST /acknowledge` | `{}`; it ends the problem `state_lost` |
 //! | `POST /unowned` | `{"owned": ["hooks/0"]}`; it changes nothing, and returns the other partitions as `unowned` |
 //! | `POST /seek` | `{"queue": "hooks/2", "to": {"offset": 100}, "dry_run": true}`; also `{"timestamp_ms": …}`, `"earliest"`, `"latest"`; `"no_skip": true` refuses to move forward |
 //!
@@ -147,6 +148,7 @@
 mod admin;
 mod call;
 mod check;
+mod control;
 mod defaults;
 mod error;
 mod field;
@@ -154,10 +156,14 @@ mod intake;
 mod keys;
 mod launch;
 mod listeners;
+#[doc(hidden)]
+pub mod operator;
 mod options;
 #[cfg(feature = "schemas")]
 #[doc(hidden)]
 pub mod outbound;
+#[doc(hidden)]
+mod protocol;
 mod rejected;
 mod reply;
 mod rules;
@@ -181,7 +187,5 @@ pub use reply::Reply;
 pub use schema::SchemaRegistry;
 pub use service::Service;
 pub use settings::Settings;
-#[doc(hidden)]
-pub use state::operator;
 
 pub use keylane::{self, BatchOutcome, BoxError, Bytes, Message, Outcome, Output};

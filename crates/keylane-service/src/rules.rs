@@ -6,22 +6,24 @@
 
 use std::path::{Path, PathBuf};
 
-use keylane::Consumer;
-use serde_json::{Value, json};
+use keylane::{Consumer, QueueId};
 
 use crate::Error;
+use crate::error::in_settings;
 use crate::launch::Builder;
-pub(crate) use limits::{Limit, Limits, RateSpec};
-pub(crate) use rule::{Rule, from_hex, limits as tenant_limits};
+use crate::protocol::{Limit, Refusal, Rule, RuleStatus, RulesFile, RulesStatus};
+pub(crate) use crate::protocol::{RateSpec, tenant_limits};
+pub(crate) use limits::Limits;
+use outdated::Outdated;
 pub(crate) use spent::Spent;
 use watched::Watched;
 
 mod file;
 mod limits;
-mod rule;
+mod outdated;
 mod shared;
 mod spent;
-mod until;
+mod warnings;
 mod watched;
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -37,6 +39,8 @@ pub(crate) enum Change {
     Add(Rule),
     Remove(String),
     Limit(Limit),
+    /// Removes the limit of this kind.
+    Default(Limit),
 }
 
 impl Layer {
@@ -77,7 +81,7 @@ impl Layer {
             Change::Add(Rule { id, .. }) | Change::Remove(id) => {
                 layer.rules.retain(|rule| rule.id != *id);
             }
-            Change::Limit(limit) => *layer.limits.slot(*limit) = None,
+            Change::Limit(limit) | Change::Default(limit) => *layer.limits.slot(*limit) = None,
         }
         layer
     }
@@ -86,19 +90,11 @@ impl Layer {
         let mut layer = self.without(change);
         match change {
             Change::Add(rule) => layer.rules.push(rule.clone()),
-            Change::Remove(_) => {}
+            Change::Remove(_) | Change::Default(_) => {}
             Change::Limit(limit) => *layer.limits.slot(*limit) = Some(*limit),
         }
         layer
     }
-}
-
-/// Why a change was not made.
-pub(crate) enum Refusal {
-    Invalid(String),
-    NoRule,
-    /// The rule to remove is in a file that cannot be changed.
-    File(String),
 }
 
 #[derive(Default)]
@@ -114,6 +110,7 @@ pub(crate) struct Controls {
     /// What is in force differently from how it was written.
     warnings: Vec<String>,
     file: Option<Watched>,
+    outdated: Outdated,
 }
 
 impl Controls {
@@ -143,7 +140,7 @@ impl Controls {
         }
         let (builder, limits) = self.stored.limits.capped(Some(workers)).prepare(builder);
         let builder = builder.rules(self.stored.engine_rules().map_err(Error::settings)?);
-        builder.check().map_err(|error| self.invalid_file(error))?;
+        builder.check().map_err(|error| self.invalid_file(in_settings(&error)))?;
         self.applied = Layer { limits: limits.over(self.configured), ..self.stored.clone() };
         Ok(builder)
     }
@@ -169,14 +166,15 @@ impl Controls {
         let of_group = shared.limits.capped(consumer.concurrency_max());
         let limits = local.limits.over(of_group).over(of_file).over(self.configured);
         let wanted = Layer { rules: rules.cloned().collect(), limits, created: None };
-        let rules =
-            (wanted.rules != self.applied.rules).then(|| wanted.engine_rules()).transpose()?;
-        limits.apply(self.applied.limits, consumer).map_err(|error| error.to_string())?;
+        let rules = (wanted.rules != self.applied.rules)
+            .then(|| self.outdated.engine_rules(&wanted.rules))
+            .transpose()?;
+        limits.apply(self.applied.limits, consumer).map_err(|error| in_settings(&error))?;
         if let Some(Err(error)) = rules.map(|rules| consumer.set_rules(rules)) {
             drop(self.applied.limits.apply(limits, consumer));
-            return Err(error.to_string());
+            return Err(in_settings(&error));
         }
-        let mut warnings = rule::warnings(&wanted.rules, limits);
+        let mut warnings = warnings::warnings(&wanted.rules, limits);
         if let (Some(written), Some(max)) = (stored.limits.concurrency(), of_file.concurrency())
             && written != max
         {
@@ -186,6 +184,14 @@ impl Controls {
                  or shards, {max}"
             ));
         }
+        if let (Some(written), Some(max)) = (shared.limits.concurrency(), of_group.concurrency())
+            && written != max
+        {
+            warnings.push(format!(
+                "the group's concurrency_limit of {written} is capped at {max} here"
+            ));
+        }
+        self.outdated.retain(&wanted.rules);
         let new = warnings.iter().filter(|warning| !self.warnings.contains(warning));
         new.for_each(|warning| log::warn!("{warning}"));
         self.warnings = warnings;
@@ -234,17 +240,22 @@ impl Controls {
     ) -> Result<Option<String>, Refusal> {
         let before = (self.stored.clone(), self.local.clone());
         self.enforce(consumer, before.0.clone(), before.1.with(change))
-            .map_err(Refusal::Invalid)?;
+            .map_err(Refusal::invalid)?;
         let result = self.store(consumer, change);
-        let Change::Remove(id) = change else { return Ok(result.err()) };
+        if matches!(change, Change::Add(_) | Change::Limit(_)) {
+            return Ok(result.err());
+        }
+        let has_it = |layer: &Layer| layer.without(change) != *layer;
         match result {
-            Err(why) if before.0.has(id) => {
-                self.enforce(consumer, before.0, before.1).map_err(Refusal::Invalid)?;
-                Err(Refusal::File(why))
+            Err(why) if has_it(&before.0) => {
+                self.enforce(consumer, before.0, before.1).map_err(Refusal::invalid)?;
+                Err(Refusal::new(409, "rules_file", why))
             }
             Ok(true) => Ok(None),
-            _ if before.0.has(id) || before.1.has(id) => Ok(None),
-            _ => Err(Refusal::NoRule),
+            _ if matches!(change, Change::Default(_)) || has_it(&before.0) || has_it(&before.1) => {
+                Ok(None)
+            }
+            _ => Err(Refusal::new(404, "no_rule", "no rule has this id")),
         }
     }
 
@@ -295,30 +306,51 @@ impl Controls {
         self.applied.limits.all()
     }
 
-    /// The response of `GET /rules`.
-    pub(crate) fn describe(&self, spent: &Spent) -> Value {
-        let rule = |rule: &Rule| {
-            let mut json = json!(rule);
-            json["durable"] = (!self.local.has(&rule.id)).into();
-            json["spent"] = rule.to_engine().is_ok_and(|rule| spent.has(&rule)).into();
-            json
+    pub(crate) fn rules(&self) -> &[Rule] {
+        &self.applied.rules
+    }
+
+    /// Stops applying the offsets that the present rules have for a partition whose topic was recreated.
+    pub(crate) fn forget_offsets(&mut self, consumer: &Consumer, queue: QueueId) {
+        if self.outdated.add(&self.applied.rules, queue) {
+            log::warn!("{queue} was recreated; the offsets that rules have for it no longer apply");
+            let rules = self.outdated.engine_rules(&self.applied.rules);
+            let applied = rules.is_ok_and(|rules| consumer.set_rules(rules).is_ok());
+            debug_assert!(applied, "these rules were valid with more offsets");
+        }
+    }
+
+    pub(crate) fn describe(&self, spent: &Spent) -> RulesStatus {
+        let rule = |rule: &Rule| RuleStatus {
+            durable: !self.local.has(&rule.id),
+            spent: self.outdated.engine_rule(rule).is_ok_and(|rule| spent.has(&rule)),
+            ..RuleStatus::of(rule)
         };
-        let file =
-            |it: &Watched| json!({ "path": it.path().display().to_string(), "error": it.error });
-        json!({
-            "rules": self.applied.rules.iter().map(rule).collect::<Value>(),
-            "rules_file": self.file.as_ref().map(file),
-            "stored_limits": self.stored.limits.to_json(),
-            "local_limits": self.local.limits.to_json(),
-            "warnings": self.warnings,
-        })
+        let file = |it: &Watched| RulesFile {
+            path: it.path().display().to_string(),
+            error: it.error.clone(),
+            ..RulesFile::default()
+        };
+        RulesStatus {
+            rules: self.applied.rules.iter().map(rule).collect(),
+            rules_file: self.file.as_ref().map(file),
+            stored_limits: self.stored.limits.by_name(),
+            local_limits: self.local.limits.by_name(),
+            warnings: self.warnings.iter().cloned().chain(self.outdated.warnings()).collect(),
+            state_topic: None,
+        }
     }
 
     /// Returns the warnings that adding this rule would raise.
     pub(crate) fn warnings_for(&self, rule: &Rule) -> Vec<String> {
         let layer = self.applied.with(&Change::Add(rule.clone()));
-        let mut warnings = rule::warnings(&layer.rules, layer.limits);
+        let mut warnings = warnings::warnings(&layer.rules, layer.limits);
         warnings.retain(|warning| warning.split(' ').any(|word| word == rule.id));
         warnings
     }
+}
+
+/// Counts the fetched messages that a rule covers, if this consumer accepts it.
+pub(crate) fn count_matches(consumer: &Consumer, rule: &Rule) -> Result<u64, String> {
+    consumer.count_matches(&rule.to_engine()?).map_err(|error| in_settings(&error))
 }

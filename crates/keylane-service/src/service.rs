@@ -181,6 +181,23 @@ impl<T: 'static> Service<T> {
         self
     }
 
+    /// Shows this many of the skipped messages as filtered. For the `keylane` command.
+    #[doc(hidden)]
+    pub fn count_filtered(mut self, count: Arc<std::sync::atomic::AtomicU64>) -> Self {
+        self.parts.reports.filtered = count;
+        self
+    }
+
+    /// Reports each of the returned texts as a problem of the kind `selector`. For the `keylane` command.
+    #[doc(hidden)]
+    pub fn watch_selectors(
+        mut self,
+        problems: impl Fn() -> Vec<String> + Send + Sync + 'static,
+    ) -> Self {
+        self.parts.reports.selectors = Some(Box::new(problems));
+        self
+    }
+
     /// Stores dead letters in this sink instead of `dead_letter_topic`.
     pub fn dead_letters(mut self, sink: impl DeadLetterSink + 'static) -> Self {
         self.parts.sink = Some(Sink(Box::new(sink)));

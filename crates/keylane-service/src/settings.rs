@@ -143,7 +143,7 @@ impl Settings {
     /// Reads a value without claiming it.
     pub(crate) fn get<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
         let Some(node) = self.root.get(&path(name)) else { return Ok(None) };
-        read(node.clone(), &path(name), |_| true)
+        read(node.clone(), &path(name), &[], |_| true)
     }
 
     pub(crate) fn duration(&self, name: &str) -> Result<Option<Duration>, Error> {
@@ -158,7 +158,7 @@ impl Settings {
     ) -> Result<T, Error> {
         let mut root = self.root.clone();
         self.taken.iter().for_each(|name| root.prune(&path(name)));
-        read(root, &[], can_be_off).map(Option::unwrap_or_default)
+        read(root, &[], &self.taken, can_be_off).map(Option::unwrap_or_default)
     }
 
     pub(crate) fn is_off(&self, name: &str) -> bool {
@@ -188,7 +188,10 @@ impl Settings {
             Some(Node { origin, .. }) => format!("setting {name}, from {origin}: {problem}"),
             None => {
                 let variable = self.prefix.as_ref().map(variable).unwrap_or_default();
-                format!("setting {name}{variable}: {problem}")
+                let unread = self.root.names().filter(|it| !self.is_claimed(it));
+                let hint =
+                    nearest(name, unread).map(|it| format!("; is {it} a misspelling of it?"));
+                format!("setting {name}{variable}: {problem}{}", hint.unwrap_or_default())
             }
         })
     }
@@ -200,6 +203,7 @@ impl Settings {
 fn read<T: DeserializeOwned>(
     mut node: Node,
     at: &[&str],
+    taken: &[String],
     can_be_off: fn(&str) -> bool,
 ) -> Result<Option<T>, Error> {
     let mut before_respelling: Option<Invalid> = None;
@@ -221,9 +225,25 @@ fn read<T: DeserializeOwned>(
         }
         let error = before_respelling.filter(|it| it.path == error.path).unwrap_or(error);
         let origin = error.origin.as_ref().unwrap_or(&node.origin);
-        let hint = variables::suggest(&error, origin).unwrap_or_default();
+        let hint = variables::suggest(&error, origin).or_else(|| {
+            let siblings = taken.iter().map(|it| path(it)[0]).filter(|_| error.path.len() == 1);
+            let meant = nearest(error.path.last()?, error.known?.iter().copied().chain(siblings))?;
+            Some(format!("; did you mean {meant}?"))
+        });
+        // The list of all names would bury the one that was meant.
+        let error = match &hint {
+            Some(_) => format!("unknown field `{}`", error.path.last().map_or("", |it| it)),
+            None => error.to_string(),
+        };
+        let hint = hint.unwrap_or_default();
         return Err(Error::settings(format!("setting {name}, from {origin}: {error}{hint}")));
     }
+}
+
+/// Returns the most similar name, if about one letter in four differs at most.
+fn nearest<'a>(name: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let (distance, nearest) = names.map(|it| (strsim::osa_distance(name, it), it)).min()?;
+    (1..=(name.len() / 4).max(1)).contains(&distance).then_some(nearest)
 }
 
 /// A duration with a unit, such as `"30s"`.

@@ -12,6 +12,7 @@ use crate::{Error, Settings};
 pub(crate) use forward::forward_source;
 pub(crate) use observed::Observed;
 
+mod excluding;
 mod forward;
 #[cfg(feature = "kafka")]
 mod kafka;
@@ -80,6 +81,9 @@ pub(crate) struct Subscription {
     pub(crate) topics: Vec<String>,
     pub(crate) group: Option<String>,
     pub(crate) dead_letter_topic: Option<String>,
+    pub(crate) state_topic: Option<String>,
+    /// The forwarder's, which it reads from the same settings.
+    reply_topic: Option<String>,
     /// Ends the client id of a RocketMQ member that stores commit metadata in a state topic.
     #[cfg_attr(not(feature = "rocketmq"), allow(dead_code, reason = "only RocketMQ reads it"))]
     pub(crate) member_mark: Option<String>,
@@ -92,7 +96,20 @@ impl Subscription {
         if dead_letter_topic.as_ref().is_some_and(|topic| topics.contains(topic)) {
             return Err(settings.invalid("dead_letter_topic", "must not be a consumed topic"));
         }
-        Ok(Self { topics, group: settings.take("group")?, dead_letter_topic, member_mark: None })
+        let (group, reply_topic) =
+            (settings.take("group")?, settings.get("reply_topic").ok().flatten());
+        Ok(Self { topics, group, dead_letter_topic, reply_topic, ..Self::default() })
+    }
+
+    /// Keeps a pattern from consuming the topics that the service writes to.
+    pub(crate) fn without_own_topics(&self, source: Box<dyn Source>) -> Box<dyn Source> {
+        if !self.topics.iter().any(|topic| topic.starts_with('^')) {
+            return source;
+        }
+        let own =
+            [&self.dead_letter_topic, &self.state_topic, &self.reply_topic].into_iter().flatten();
+        let own = own.filter(|topic| !self.topics.contains(topic));
+        Box::new(excluding::Excluding::new(source, own.cloned().collect()))
     }
 
     fn group(&self, settings: &Settings) -> Result<String, Error> {

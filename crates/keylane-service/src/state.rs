@@ -11,9 +11,10 @@
 //! | [`gate`] | keeps the source closed until the state is applied, and pauses partitions |
 //! | [`handover`] | commit metadata for RocketMQ |
 //! | [`directory`], [`survey`] | the members' reports, and the partitions that nobody owns |
+//! | [`cadence`] | how often and how much a member of a large group writes |
 //! | [`letters`] | counts dead letters for the reports |
 //!
-//! The thread that connects these to a running consumer is in `admin/group/agent.rs`.
+//! The thread that connects these to a running consumer is in `control/agent.rs`.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use std::time::{Duration, SystemTime};
 use keylane::BoxError;
 use keylane::source::TopicClient;
 
+pub(crate) mod cadence;
 pub(crate) mod controls;
 pub(crate) mod directory;
 pub(crate) mod entries;
@@ -31,7 +33,7 @@ pub(crate) mod history;
 pub(crate) mod holds;
 pub(crate) mod letters;
 pub(crate) mod link;
-pub mod operator;
+
 pub(crate) mod pacer;
 pub(crate) mod plan;
 pub(crate) mod record;
@@ -66,4 +68,9 @@ pub(crate) fn random() -> u64 {
 
 pub(crate) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
     std::thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
+}
+
+pub(crate) fn host() -> String {
+    let host = std::env::var("HOSTNAME").or_else(|_| std::fs::read_to_string("/etc/hostname"));
+    host.as_deref().unwrap_or_default().trim().to_owned()
 }

@@ -60,6 +60,12 @@ pub(super) fn check(file: &str, text: &str) -> Vec<Finding> {
     if file.starts_with("crates/keylane/src/") && is_production(file) {
         engine(file, text, &mut found);
     }
+    let module = file.strip_prefix("crates/keylane-service/src/");
+    if module.is_some_and(|it| !it.starts_with("admin") && it != "server.rs") {
+        for (index, _) in code(text).filter(|(_, line)| has_word(line, "axum")) {
+            found(index + 1, "axum: only admin and server.rs speak HTTP".to_owned());
+        }
+    }
     findings
 }
 
@@ -280,5 +286,12 @@ mod tests {
         assert!(objects_to("crates/keylane/src/pipeline/route/router.rs", line));
         assert!(!objects_to("crates/keylane/src/pipeline/route/order/keys.rs", line));
         assert!(!objects_to("crates/keylane/src/pipeline/route/order.rs", line));
+    }
+
+    #[test]
+    fn only_the_http_modules_of_the_service_use_axum() {
+        let objects =
+            |file| objects_to(&format!("crates/keylane-service/src/{file}"), "use axum::Json;");
+        assert_eq!(["control/execute.rs", "admin/routes.rs"].map(objects), [true, false]);
     }
 }

@@ -13,18 +13,6 @@ pub(super) struct Client {
     address: Option<SocketAddr>,
     /// What a proxy says about its own client. Anyone can send it, so it never replaces the address.
     forwarded_for: Option<String>,
-    is_state_topic: bool,
-}
-
-impl Client {
-    /// The sender of a request that came through the state topic.
-    pub(super) fn of_state_topic() -> Self {
-        Self { address: None, forwarded_for: None, is_state_topic: true }
-    }
-
-    pub(super) fn log(&self, change: impl fmt::Display) {
-        log::info!("admin API, from {self}: {change}");
-    }
 }
 
 impl<S: Sync> FromRequestParts<S> for Client {
@@ -35,7 +23,6 @@ impl<S: Sync> FromRequestParts<S> for Client {
         Ok(Self {
             address: parts.extensions.get::<ConnectInfo<SocketAddr>>().map(|info| info.0),
             forwarded_for: forwarded.map(|text| text.chars().take(FORWARDED_CHARS_MAX).collect()),
-            is_state_topic: false,
         })
     }
 }
@@ -44,7 +31,7 @@ impl fmt::Display for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.address {
             Some(address) => write!(f, "{address}")?,
-            None if self.is_state_topic => f.write_str("the state topic")?,
+
             None => f.write_str("an unknown address")?,
         }
         self.forwarded_for.iter().try_for_each(|client| write!(f, " for {client:?}"))

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::uri::Authority;
-use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
 use super::Token;
-use super::refusal::Refusal;
+use crate::protocol::Refusal;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -91,10 +91,10 @@ impl Access {
 /// Checks peer, host and origin, bounds the time, and adds the security headers.
 pub(super) async fn protect(access: State<Arc<Access>>, request: Request, next: Next) -> Response {
     let mut response = match access.check(&request) {
-        Err(why) => Refusal(StatusCode::FORBIDDEN, "forbidden", why.to_owned()).into_response(),
+        Err(why) => Refusal::new(403, "forbidden", why).into_response(),
         Ok(()) => {
             let text = "the request timed out; a change may still take effect";
-            let late = |_| Refusal(StatusCode::REQUEST_TIMEOUT, "timeout", text.to_owned());
+            let late = |_| Refusal::new(408, "timeout", text);
             let response = tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await;
             response.map_err(late).into_response()
         }
@@ -125,6 +125,6 @@ pub(super) async fn authorize(
         return next.run(request).await;
     }
     let text = "the admin token is missing or wrong".to_owned();
-    let refusal = Refusal(StatusCode::UNAUTHORIZED, "unauthorized", text);
+    let refusal = Refusal::new(401, "unauthorized", text);
     ([(header::WWW_AUTHENTICATE, "Bearer")], refusal).into_response()
 }

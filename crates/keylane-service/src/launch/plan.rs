@@ -8,9 +8,10 @@ use keylane::Consumer;
 use keylane::source::Source;
 
 use super::{Builder, Concurrency, Customize, Parts};
+use crate::error::explain;
 use crate::keys::{KeySettings, KeyWatch};
 use crate::listeners::Listeners;
-use crate::options::{EngineOptions, explain};
+use crate::options::EngineOptions;
 use crate::rules::{Controls, Limits};
 use crate::source::{Broker, Sink, Subscription};
 use crate::state::plan::{StatePlan, StateSettings};
@@ -52,8 +53,9 @@ pub(crate) struct EnginePlan {
 
 impl Plan {
     pub(crate) fn read(parts: Parts, concurrency: Concurrency) -> Result<Self, Error> {
-        let Parts { mut settings, source, sink, engine: customize, barrier, schemas, clients } =
-            parts;
+        let Parts {
+            mut settings, source, sink, engine: customize, barrier, schemas, clients, ..
+        } = parts;
         let mut subscription = Subscription::read(&mut settings)?;
         let has_sink = sink.is_some() || subscription.dead_letter_topic.is_some();
         let state = StateSettings::read(&mut settings, &mut subscription)?;

@@ -90,6 +90,12 @@ fn edit_body(text: &str, stored: &Layer, change: &Change) -> Result<String, Stri
             }
             return Ok(document.to_string());
         }
+        Change::Default(limit) => {
+            if let Some(limits) = document.get_mut("limits").and_then(Item::as_table_like_mut) {
+                limits.remove(limit.name());
+            }
+            return Ok(document.to_string());
+        }
         Change::Add(rule) => (&rule.id, Some(rule)),
         Change::Remove(id) => (id, None),
     };

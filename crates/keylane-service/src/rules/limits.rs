@@ -1,65 +1,14 @@
 //! The consumer's limits that can change while it runs.
 
-use std::ops::RangeInclusive;
+use std::collections::BTreeMap;
 
 use keylane::{Consumer, Rate};
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use crate::launch::Builder;
+use crate::protocol::{Limit, LimitValue, RateSpec};
 use crate::{Error, Settings};
 
-/// A [`Rate`] that can be written as well as read.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct RateSpec {
-    pub(crate) per_second: f64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) burst: Option<u32>,
-}
-
-impl RateSpec {
-    /// The rates that the engine accepts.
-    pub(crate) const RANGE: RangeInclusive<f64> = 1e-6..=1e9;
-
-    /// Checks what any consumer would refuse.
-    pub(crate) fn check(self) -> Result<(), String> {
-        match Self::RANGE.contains(&self.per_second) && self.burst != Some(0) {
-            true => Ok(()),
-            false => {
-                Err("a rate is from 0.000001 to 1e9 per second, and a burst at least 1".into())
-            }
-        }
-    }
-}
-
-impl From<RateSpec> for Rate {
-    fn from(rate: RateSpec) -> Self {
-        rate.burst.into_iter().fold(Self::per_second(rate.per_second), Self::burst)
-    }
-}
-
-/// One limit; `None` is no limit.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub(crate) enum Limit {
-    #[serde(rename = "concurrency_limit")]
-    Concurrency(Option<usize>),
-    #[serde(rename = "rate_limit")]
-    Rate(Option<RateSpec>),
-    #[serde(rename = "key_rate_limit")]
-    KeyRate(Option<RateSpec>),
-}
-
 impl Limit {
-    /// Checks what any consumer would refuse.
-    pub(crate) fn check(self) -> Result<(), String> {
-        match self {
-            Self::Concurrency(Some(0)) => Err("concurrency_limit is at least 1".to_owned()),
-            Self::Rate(Some(rate)) | Self::KeyRate(Some(rate)) => rate.check(),
-            _ => Ok(()),
-        }
-    }
-
     fn set(self, consumer: &Consumer) -> Result<(), keylane::Error> {
         match self {
             Self::Concurrency(calls) => consumer.set_concurrency_limit(calls),
@@ -127,10 +76,9 @@ impl Limits {
         self
     }
 
-    /// The limits that this layer mentions, as a JSON object.
-    pub(super) fn to_json(self) -> Value {
-        let objects = self.0.into_iter().flatten().map(|limit| json!(limit));
-        objects.flat_map(|object| object.as_object().cloned().unwrap_or_default()).collect()
+    /// The limits that this layer mentions, by name.
+    pub(super) fn by_name(self) -> BTreeMap<String, Option<LimitValue>> {
+        self.0.into_iter().flatten().map(|it| (it.name().to_owned(), it.value())).collect()
     }
 
     pub(crate) fn all(self) -> [Limit; 3] {

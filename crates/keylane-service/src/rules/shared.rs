@@ -52,7 +52,7 @@ impl Controls {
         }
         let mut refused = Vec::new();
         self.shared.layer.rules.retain(|rule| {
-            let Err(why) = rule.check_on(consumer) else { return true };
+            let Err(why) = super::count_matches(consumer, rule) else { return true };
             refused.push(format!("rule {}: {why}", rule.id));
             false
         });

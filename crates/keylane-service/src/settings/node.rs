@@ -148,6 +148,12 @@ impl Node {
         })
     }
 
+    /// The names in a table.
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        let table = if let Content::Table(table) = &self.content { Some(table) } else { None };
+        table.into_iter().flat_map(BTreeMap::keys).map(String::as_str)
+    }
+
     pub(super) fn remove(&mut self, path: &[impl AsRef<str>]) -> Option<Self> {
         let Content::Table(table) = &mut self.content else { return None };
         match path {

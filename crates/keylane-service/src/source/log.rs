@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Instant;
 
 use keylane::log::{Fsync, Log, LogDeadLetters, Options, Retention};
-use keylane::source::TopicClient;
-use keylane::{BoxError, Message, Position, QueueId};
+use keylane::source::{SourceEvent, TopicClient};
+use keylane::{BoxError, Position, QueueId};
 
 use super::{Broker, Observed, Opened, Sink, SourceName, Subscription};
 use crate::check::Finding;
@@ -109,7 +109,7 @@ impl Embedded {
         }
         let source = Box::new(log.source(&self.topic, &self.group)?);
         self.opened.get_or_init(|| Arc::downgrade(&log));
-        let keep_open = move |_: &[Message]| _ = &log;
+        let keep_open = move |_: &SourceEvent| _ = &log;
         Ok((Box::new(Observed::new(source, keep_open)), sink))
     }
 

@@ -1,26 +1,26 @@
-//! A source that shows its fetches to the service before the engine gets them.
+//! A source that shows its events to the service before the engine gets them.
 
 use std::time::Duration;
 
 use keylane::source::{FetchLimits, Source, SourceError, SourceEvent};
-use keylane::{Message, QueueId, SeekTo};
+use keylane::{QueueId, SeekTo};
 
 use super::forward_source;
 
 pub(crate) struct Observed<F> {
     source: Box<dyn Source>,
-    /// Runs on the source thread, with the messages of one fetch.
+    /// Runs on the source thread.
     observe: F,
 }
 
-impl<F: FnMut(&[Message]) + Send> Observed<F> {
+impl<F: FnMut(&SourceEvent) + Send> Observed<F> {
     pub(crate) fn new(source: Box<dyn Source>, observe: F) -> Self {
         Self { source, observe }
     }
 }
 
 #[deny(clippy::missing_trait_methods, reason = "a default would hide the source's own method")]
-impl<F: FnMut(&[Message]) + Send> Source for Observed<F> {
+impl<F: FnMut(&SourceEvent) + Send> Source for Observed<F> {
     fn poll(
         &mut self,
         limits: FetchLimits,
@@ -29,11 +29,7 @@ impl<F: FnMut(&[Message]) + Send> Source for Observed<F> {
     ) -> Result<(), SourceError> {
         let before = events.len();
         let polled = self.source.poll(limits, wait, events);
-        for event in &events[before..] {
-            if let SourceEvent::Fetched(fetch) = event {
-                (self.observe)(&fetch.messages);
-            }
-        }
+        events[before..].iter().for_each(&mut self.observe);
         polled
     }
 

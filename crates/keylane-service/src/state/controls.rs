@@ -6,24 +6,27 @@
 //! | `limit/NAME` | an object with that limit, as `POST /limit` takes it |
 //! | `pause/QUEUE`, `pause/*` | `true` |
 //! | `hold/ID` | an object with `tenant_hex`, unless keys are hidden; the hold ends when it expires |
+//! | `notice/lost` | `true`, from the loss of the group's records until an operator acknowledges it |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use keylane::source::SourceError;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::entries::{CONTROL_BYTES_MAX, Entry};
+use super::entries::{CONTROL_BYTES_MAX, Entry, LOST};
 use super::holds::Hold;
 use super::link::Link;
 use super::record::Record;
-use super::{millis, now_ms};
-use crate::rules::{Limit, Limits, RateSpec, Rule, from_hex};
+use super::{host, millis, now_ms};
+use crate::protocol::{
+    GroupLimit, LimitChange, Note, RateSpec, Refusal, Rule, RuleStatus, Stamp, StoredLimit,
+    StoredPause, TopicStatus, from_hex,
+};
+use crate::rules::Limits;
 
 /// The name of the pause of the whole group, in place of a queue's.
 pub(crate) const ALL: &str = "*";
-const REASON_BYTES_MAX: usize = 1_000;
 
 /// The rate limits of the group as a whole.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -33,64 +36,10 @@ pub(crate) struct GroupLimits {
     pub(crate) tenant: Option<RateSpec>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub(crate) enum GroupLimit {
-    #[serde(rename = "group_rate_limit")]
-    Total(Option<RateSpec>),
-    #[serde(rename = "group_tenant_rate_limit")]
-    Tenant(Option<RateSpec>),
-}
-
-/// The body of `POST /limit`.
-#[derive(Debug, Clone)]
-pub(crate) enum LimitRequest {
-    Member(Limit),
-    Group(GroupLimit),
-    /// Removes the stored limit of this name, so that the rules file or the settings apply again.
-    Default(String),
-}
-
-impl LimitRequest {
-    pub(crate) fn parse(body: Value) -> Result<Self, serde_json::Error> {
-        let (name, value) = body.as_object().and_then(|all| all.iter().next()).unzip();
-        match name {
-            Some(name) if value.is_some_and(|it| it == "default") => {
-                Self::parse(json!({ name: null })).map(|_| Self::Default(name.clone()))
-            }
-            Some(name) if name.starts_with("group_") => {
-                serde_json::from_value(body).map(Self::Group)
-            }
-            _ => serde_json::from_value(body).map(Self::Member),
-        }
-    }
-}
-
-/// What a change may say besides its effect.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Note {
-    reason: Option<String>,
-    expires_in: Option<Duration>,
-}
-
-impl Note {
-    /// Removes the fields `reason` and `expires_in` from a request.
-    pub(crate) fn take(body: &mut Value) -> Result<Self, String> {
-        let mut take = |name| body.as_object_mut()?.remove(name).filter(|it| !it.is_null());
-        let reason = match take("reason") {
-            None => None,
-            Some(Value::String(text)) if text.len() <= REASON_BYTES_MAX => Some(text),
-            Some(_) => Err(format!("a reason is a text of up to {REASON_BYTES_MAX} bytes"))?,
-        };
-        let duration = |seconds: Value| {
-            let duration = seconds.as_f64().and_then(|it| Duration::try_from_secs_f64(it).ok());
-            duration.filter(|it| !it.is_zero()).ok_or("expires_in is a positive number of seconds")
-        };
-        Ok(Self { reason, expires_in: take("expires_in").map(duration).transpose()? })
-    }
-
-    pub(crate) fn expiring(expires_in: Duration) -> Self {
-        Self { reason: None, expires_in: Some(expires_in) }
-    }
+/// The value of a hold.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Held {
+    pub(crate) tenant_hex: Option<String>,
 }
 
 /// A change of one entry.
@@ -99,44 +48,6 @@ pub(crate) struct Edit {
     name: String,
     /// `None` removes it.
     value: Option<Value>,
-}
-
-/// Why an edit is not stored.
-#[derive(Debug)]
-pub(crate) enum NotStored {
-    Full,
-    Unavailable(SourceError),
-    /// It may still arrive.
-    Unconfirmed(SourceError),
-}
-
-impl NotStored {
-    /// The HTTP status.
-    pub(crate) fn status(&self) -> u16 {
-        match self {
-            Self::Full => 409,
-            Self::Unavailable(_) => 503,
-            Self::Unconfirmed(_) => 504,
-        }
-    }
-
-    /// The error code of the admin API.
-    pub(crate) fn code(&self) -> &'static str {
-        match self {
-            Self::Full => "full",
-            Self::Unavailable(_) => "state_topic",
-            Self::Unconfirmed(_) => "timeout",
-        }
-    }
-}
-
-impl std::fmt::Display for NotStored {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Full => f.write_str("the state topic holds 512 KiB of rules; remove some first"),
-            Self::Unavailable(why) | Self::Unconfirmed(why) => write!(f, "{why}"),
-        }
-    }
 }
 
 impl Edit {
@@ -148,16 +59,12 @@ impl Edit {
         Self { name: format!("rule/{id}"), value: None }
     }
 
-    pub(crate) fn limit(request: &LimitRequest) -> Result<Self, String> {
-        let value = match request {
-            LimitRequest::Default(name) => {
-                return Ok(Self { name: format!("limit/{name}"), value: None });
-            }
-            LimitRequest::Member(limit) => limit.check().map(|()| json!(limit))?,
-            LimitRequest::Group(limit) => limit.check().map(|()| json!(limit))?,
-        };
-        let name = value.as_object().and_then(|all| all.keys().next()).expect("a limit has a name");
-        Ok(Self { name: format!("limit/{name}"), value: Some(value) })
+    pub(crate) fn limit(change: LimitChange) -> Self {
+        Self { name: format!("limit/{}", change.name()), value: change.stored() }
+    }
+
+    pub(crate) fn acknowledge() -> Self {
+        Self { name: LOST.to_owned(), value: None }
     }
 
     /// Takes a queue's name, or [`ALL`].
@@ -166,8 +73,8 @@ impl Edit {
     }
 
     /// `None` releases the hold.
-    pub(crate) fn hold(tenant_id: &str, value: Option<Value>) -> Self {
-        Self { name: format!("hold/{tenant_id}"), value }
+    pub(crate) fn hold(tenant_id: &str, held: Option<Held>) -> Self {
+        Self { name: format!("hold/{tenant_id}"), value: held.map(|it| json!(it)) }
     }
 
     /// Whether it removes an entry that is not there.
@@ -180,22 +87,19 @@ impl Edit {
         Record::Entry(Entry {
             name: self.name.clone(),
             at_ms: link.view().entries.next_time(&self.name, now_ms),
-            by: crate::admin::host(),
+            by: host(),
             value: self.value.clone(),
             reason: note.reason.clone(),
             expires_ms: note.expires_in.map(|it| now_ms.saturating_add(millis(it))),
+            lasts_ms: note.expires_in.map(millis),
+            ends_ms: None,
         })
     }
 
     /// Writes the entry, and waits until it has been read back.
-    pub(crate) fn store(
-        &self,
-        link: &Link,
-        note: &Note,
-        timeout: Duration,
-    ) -> Result<(), NotStored> {
+    pub(crate) fn store(&self, link: &Link, note: &Note, timeout: Duration) -> Result<(), Refusal> {
         if let Some(problem) = link.problem() {
-            return Err(NotStored::Unavailable(problem));
+            return Err(Refusal::new(503, "state_topic", problem));
         }
         if let Some(value) = &self.value {
             let view = link.view();
@@ -203,20 +107,12 @@ impl Edit {
             let others = others.filter(|it| !it.is_hold() && it.name != self.name);
             if others.map(Entry::size).sum::<usize>() + value.to_string().len() > CONTROL_BYTES_MAX
             {
-                return Err(NotStored::Full);
+                let text = "the state topic holds 512 KiB of rules; remove some first";
+                return Err(Refusal::new(409, "full", text));
             }
         }
-        link.store(&self.to_record(link, note), timeout).map_err(NotStored::Unconfirmed)
-    }
-}
-
-impl GroupLimit {
-    pub(crate) fn check(self) -> Result<(), String> {
-        let (Self::Total(rate) | Self::Tenant(rate)) = self;
-        if rate.is_some_and(|rate| rate.burst.is_some()) {
-            return Err("a limit of the group takes no burst".to_owned());
-        }
-        rate.map_or(Ok(()), RateSpec::check)
+        link.store(&self.to_record(link, note), timeout)
+            .map_err(|it| Refusal::new(504, "timeout", it))
     }
 }
 
@@ -230,6 +126,7 @@ pub(crate) struct Wanted {
     pub(crate) paused: BTreeSet<String>,
     /// The entries that this release cannot apply, each with the reason.
     pub(crate) invalid: Vec<String>,
+    pub(crate) is_lost: bool,
 }
 
 impl Wanted {
@@ -252,16 +149,17 @@ impl Wanted {
                 self.rules.push(rule.ok_or("the rule has another id")?);
             }
             Some(("limit", _)) => {
-                let request = LimitRequest::parse(value).map_err(|it| it.to_string())?;
-                Edit::limit(&request)?;
+                let request = LimitChange::parse(value).map_err(|it| it.to_string())?;
+                request.check()?;
                 match request {
-                    LimitRequest::Member(limit) => self.limits.set(limit),
-                    LimitRequest::Group(GroupLimit::Total(it)) => self.group_limits.total = it,
-                    LimitRequest::Group(GroupLimit::Tenant(it)) => self.group_limits.tenant = it,
-                    LimitRequest::Default(_) => {}
+                    LimitChange::Member(limit) => self.limits.set(limit),
+                    LimitChange::Group(GroupLimit::Total(it)) => self.group_limits.total = it,
+                    LimitChange::Group(GroupLimit::Tenant(it)) => self.group_limits.tenant = it,
+                    LimitChange::MemberDefault(_) | LimitChange::GroupDefault(_) => {}
                 }
             }
             Some(("pause", queue)) => _ = self.paused.insert(queue.to_owned()),
+            _ if entry.name == LOST => self.is_lost = true,
             _ => return Err("this release does not know its kind".to_owned()),
         }
         Ok(())
@@ -271,41 +169,64 @@ impl Wanted {
 /// The holds among the entries, by tenant id.
 pub(crate) fn holds(entries: &[&Entry]) -> BTreeMap<String, Hold> {
     let hold = |entry: &&Entry| {
-        let name = entry.value.as_ref()?["tenant_hex"].as_str().and_then(|it| from_hex(it).ok());
-        let hold = Hold { until_ms: entry.expires_ms?, name: name.map(Into::into) };
+        let name = Held::deserialize(entry.value.as_ref()?)
+            .ok()?
+            .tenant_hex
+            .and_then(|it| from_hex(&it).ok());
+        let hold = Hold { until_ms: entry.end_ms()?, name: name.map(Into::into) };
         Some((entry.name.strip_prefix("hold/")?.to_owned(), hold))
     };
     entries.iter().filter_map(hold).collect()
 }
 
-/// The topic, and its `rules`, `limits` and `pauses`, as the admin API shows them.
-pub(crate) fn describe(link: &Link) -> Value {
+/// The topic with its rules, limits and pauses.
+pub(crate) fn describe(link: &Link) -> TopicStatus {
+    let mut topic = TopicStatus {
+        name: link.location().topic.clone(),
+        available: link.problem().is_none(),
+        ..TopicStatus::default()
+    };
     let view = link.view();
-    let (mut rules, mut limits, mut pauses) = (Vec::new(), Vec::new(), Vec::new());
+    topic.ignored =
+        view.ignored.iter().map(|(why, count)| (why.name().to_owned(), *count)).collect();
     for entry in view.entries.in_force(now_ms()) {
-        let value = entry.value.clone().unwrap_or_default();
-        let (list, mut object) = match entry.name.split_once('/') {
-            Some(("rule", _)) if value.is_object() => (&mut rules, value),
-            Some(("limit", name)) => (&mut limits, json!({ "name": name, "value": value[name] })),
-            Some(("pause", ALL)) => (&mut pauses, json!({ "queue": null })),
-            Some(("pause", queue)) => (&mut pauses, json!({ "queue": queue })),
-            _ => continue,
-        };
-        annotate(&mut object, entry);
-        list.push(object);
+        let (stamp, durable) = (Some(stamp(entry)), true);
+        match entry.name.split_once('/') {
+            Some(("rule", id)) => topic.rules.push(RuleStatus {
+                id: id.to_owned(),
+                durable,
+                stamp,
+                ..RuleStatus::of(&entry.value)
+            }),
+            Some(("limit", name)) => {
+                let value =
+                    entry.value.as_ref().and_then(|it| Option::deserialize(it.get(name)?).ok()?);
+                topic.limits.push(StoredLimit {
+                    name: name.to_owned(),
+                    value,
+                    durable,
+                    stamp,
+                    ..Default::default()
+                });
+            }
+            Some(("pause", queue)) => {
+                let queue = (queue != ALL).then(|| queue.to_owned());
+                topic.pauses.push(StoredPause { queue, durable, stamp, ..Default::default() });
+            }
+            _ => topic.is_lost |= entry.name == LOST,
+        }
     }
-    let (name, ignored) = (&link.location().topic, &view.ignored);
-    json!({ "name": name, "ignored": ignored, "rules": rules, "limits": limits, "pauses": pauses })
+    topic
 }
 
-/// Adds where, when and why an entry was stored.
-pub(crate) fn annotate(object: &mut Value, entry: &Entry) {
-    object["durable"] = true.into();
-    object["stored_in"] = "state_topic".into();
-    object["changed_ms"] = entry.at_ms.into();
-    object["changed_by"] = entry.by.clone().into();
-    object["reason"] = entry.reason.clone().into();
-    object["expires_ms"] = entry.expires_ms.into();
+fn stamp(entry: &Entry) -> Stamp {
+    Stamp {
+        stored_in: "state_topic".to_owned(),
+        changed_ms: entry.at_ms,
+        changed_by: entry.by.clone(),
+        reason: entry.reason.clone(),
+        expires_ms: entry.end_ms(),
+    }
 }
 
 #[cfg(test)]

@@ -1,139 +1,126 @@
-//! What the members have reported, and requests to them. The admin API and the command share this.
+//! What the members have reported, and commands to them.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
-use serde_json::{Value, json};
-
+use super::cadence::REPORT_MAX;
 use super::link::Link;
-use super::record::{Reply, Request};
-use super::{controls, now_ms, survey};
-use crate::rules::from_hex;
-
-pub(crate) fn items(array: &Value) -> &[Value] {
-    array.as_array().map_or(&[], Vec::as_slice)
-}
+use super::record::Request;
+use super::{controls, millis, now_ms, survey};
+use crate::protocol::{BlockedKey, Command, MemberStatus, Members, Refusal, Reply};
 
 /// The names of the partitions in these statuses.
-pub(crate) fn owned<'a>(statuses: impl IntoIterator<Item = &'a Value>) -> HashSet<String> {
-    let partitions = statuses.into_iter().flat_map(|status| items(&status["partitions"]));
-    partitions.filter_map(|partition| Some(partition["queue"].as_str()?.to_owned())).collect()
+pub(crate) fn owned<'a>(all: impl IntoIterator<Item = &'a MemberStatus>) -> HashSet<String> {
+    all.into_iter().flat_map(|it| &it.partitions).map(|it| it.queue.clone()).collect()
 }
 
 /// The members' latest reports.
 pub(crate) struct Directory {
-    /// The statuses of those that respond, by id.
-    pub(crate) members: Vec<Value>,
-    /// Those of members that have stopped or fallen silent, the latest first.
-    former: Vec<Value>,
+    /// Of those that respond, by id.
+    pub(crate) members: Vec<MemberStatus>,
+    /// Of those that have stopped or fallen silent, the latest first.
+    former: Vec<MemberStatus>,
 }
 
 impl Directory {
     /// A member responds if it has written since this time. `own` replaces this process's report.
-    pub(crate) fn read(link: &Link, seen_since_ms: i64, own: Option<Value>) -> Self {
+    pub(crate) fn read(link: &Link, seen_since_ms: i64, own: Option<MemberStatus>) -> Self {
         let view = link.view();
         let others = view.roster.members().filter(|(id, _)| *id != link.id());
         let mut reports: Vec<_> = others
             .filter_map(|(id, it)| {
-                let (report, _) = it.report.clone()?;
-                Some((id.clone(), it.was_seen_since(seen_since_ms), it.seen_ms, report))
+                Some((it.report.clone()?, id.clone(), it.was_seen_since(seen_since_ms), it.seen_ms))
             })
             .collect();
         drop(view);
-        reports.sort_by_key(|(_, _, seen_ms, _)| std::cmp::Reverse(*seen_ms));
+        reports.sort_by_key(|((_, place), ..)| std::cmp::Reverse(place.offset));
         let (mut members, mut former) = (Vec::from_iter(own), Vec::new());
-        for (id, responds, seen_ms, report) in reports {
-            let status = serde_json::from_str::<Value>(report.get()).ok();
-            let Some(mut status) = status.filter(|it| it["member"]["id"] == id) else { continue };
-            status["silent_for"] = (now_ms().saturating_sub(seen_ms).max(0) as f64 / 1e3).into();
+        for ((report, _), id, responds, seen_ms) in reports {
+            let status = serde_json::from_str::<MemberStatus>(report.get()).ok();
+            let Some(mut status) = status.filter(|it| it.member.id == id) else { continue };
+            // Compaction keeps a member's report longer than its pulses.
+            let seen_ms = if seen_ms == 0 { status.time_ms } else { seen_ms };
+            status.silent_for = Some(now_ms().saturating_sub(seen_ms).max(0) as f64 / 1e3);
             if responds { members.push(status) } else { former.push(status) }
         }
-        members.sort_by_cached_key(|status| status["member"]["id"].to_string());
+        members.sort_by(|one, other| one.member.id.cmp(&other.member.id));
         Self { members, former }
     }
 
+    /// The members whose settings count: those that run, or else the last one that ran.
+    pub(crate) fn latest(&self) -> impl Iterator<Item = &MemberStatus> {
+        self.members.iter().chain(self.former.first().filter(|_| self.members.is_empty()))
+    }
+
     /// The keys that were blocked in partitions that have no owner now, as last reported.
-    pub(crate) fn orphaned_keys(&self) -> Vec<Value> {
+    pub(crate) fn orphaned_keys(&self) -> Vec<BlockedKey> {
         let (mut taken, mut keys) = (owned(&self.members), Vec::new());
         for status in &self.former {
-            let is_orphaned =
-                |it: &&Value| it["queue"].as_str().is_some_and(|it| !taken.contains(it));
-            for mut key in items(&status["blocked"]).iter().filter(is_orphaned).cloned() {
-                key["reported_ago"] = status["silent_for"].clone();
-                keys.push(key);
-            }
+            let orphaned = status.blocked.iter().flatten().filter(|it| !taken.contains(&it.queue));
+            keys.extend(
+                orphaned.map(|it| BlockedKey { reported_ago: status.silent_for, ..it.clone() }),
+            );
             taken.extend(owned([status]));
         }
         keys
     }
 
     /// The topics that the group should be reading, by the latest member that says so.
-    fn topics(&self) -> BTreeSet<String> {
-        let reporting = || self.members.iter().chain(self.former.first());
-        let latest = reporting().next().filter(|status| status["reads_whole_topics"] == true);
-        let subscribed = latest.map_or(&[][..], |status| items(&status["member"]["topics"]));
-        survey::topics_of(subscribed.iter().filter_map(Value::as_str), &owned(reporting()))
+    pub(crate) fn topics(&self) -> BTreeSet<String> {
+        let latest = self.latest().next().filter(|it| it.reads_whole_topics == Some(true));
+        let subscribed = latest.into_iter().flat_map(|status| &status.member.topics);
+        survey::topics_of(
+            subscribed.map(String::as_str),
+            &owned(self.members.iter().chain(self.former.first())),
+        )
     }
 
-    /// The response of `GET /group/members`.
-    pub(crate) fn to_json(&self, link: &Link) -> Value {
-        let without_keys = |status: &Value| {
-            let mut status = status.clone();
-            status.as_object_mut().map(|fields| fields.remove("blocked"));
-            status
-        };
-        let members: Value = self.members.iter().map(without_keys).collect();
-        json!({
-            "members": members,
-            "orphaned_keys": self.orphaned_keys(),
-            "topics": self.topics(),
-            "state_topic": controls::describe(link),
-        })
+    pub(crate) fn into_members(self, link: &Link) -> Members {
+        Members {
+            orphaned_keys: self.orphaned_keys(),
+            topics: self.topics(),
+            state_topic: controls::describe(link),
+            members: self
+                .members
+                .into_iter()
+                .map(|it| MemberStatus { blocked: None, ..it })
+                .collect(),
+            ..Members::default()
+        }
     }
 }
 
-/// Whether a key's bytes have this text in them.
-pub(crate) fn contains(key: &[u8], part: &str) -> bool {
-    part.is_empty() || key.windows(part.len()).any(|window| window == part.as_bytes())
+/// Answers a search for blocked keys from the member's report, if that is recent and has all of them.
+fn from_report(link: &Link, member: &str, command: &Command) -> Option<Reply> {
+    let Command::Blocked(search) = command else { return None };
+    let member = link.view().roster.get(member)?.clone();
+    let status: MemberStatus = serde_json::from_str(member.report?.0.get()).ok()?;
+    let is_recent = member.pulse.time_ms.saturating_sub(status.time_ms) <= millis(REPORT_MAX);
+    let selected = status.blocked?.into_iter().filter(|entry| search.selects(entry));
+    let found: Vec<_> = selected.take(search.page_size()).collect();
+    let suffices = status.blocked_is_complete == Some(true) || found.len() == search.page_size();
+    (is_recent && suffices && search.after_queue.is_none()).then_some(Reply::Keys(found))
 }
 
-/// Whether a reported blocked key is among those that the parameters of `GET /blocked` select.
-pub(crate) fn is_selected(entry: &Value, query: &Value) -> bool {
-    let key = entry["key_hex"].as_str().and_then(|hex| from_hex(hex).ok());
-    let key = key.or_else(|| entry["key"].as_str().map(Into::into)).unwrap_or_default();
-    let given = |name: &str| query[name].as_str();
-    given("key").is_none_or(|it| key == it.as_bytes() || entry["key"] == it)
-        && given("key_hex").is_none_or(|hex| from_hex(hex).is_ok_and(|it| it == key))
-        && given("contains").is_none_or(|part| contains(&key, part))
-        && given("queue").is_none_or(|queue| entry["queue"] == queue)
-}
-
-/// Answers a request for blocked keys from the member's report, if that has all that it asks for.
-fn from_report(link: &Link, request: &Request) -> Option<Reply> {
-    let query = Some(&request.body).filter(|_| request.route == "blocked")?;
-    let (report, _) = link.view().roster.get(&request.member)?.report.clone()?;
-    let status: Value = serde_json::from_str(report.get()).ok()?;
-    let limit = usize::try_from(query["limit"].as_u64().unwrap_or(100)).ok()?;
-    let selected = items(&status["blocked"]).iter().filter(|entry| is_selected(entry, query));
-    let found: Vec<_> = selected.take(limit).cloned().collect();
-    let suffices = status["blocked_is_complete"] == true || found.len() == limit;
-    (suffices && query["after_queue"].is_null()).then(|| Reply {
-        request: String::new(),
-        status: 200,
-        body: found.into(),
-    })
-}
-
-/// Sends requests to other members, and returns a reply for each.
-pub(crate) fn call(link: &Link, requests: Vec<Request>, timeout: Duration) -> Vec<Reply> {
-    let known: Vec<_> = requests.iter().map(|request| from_report(link, request)).collect();
-    let open = requests.into_iter().zip(&known).filter(|(_, reply)| reply.is_none());
-    let mut replies = link.ask(open.map(|(request, _)| request).collect(), timeout).into_iter();
-    let mut next = || {
-        replies.next().expect("each request has a result").unwrap_or_else(|error| {
-            let body = json!({ "code": "timeout", "error": error.to_string() });
-            Reply { request: String::new(), status: 504, body }
-        })
+/// Sends a command to these members at once, and returns the result of each.
+pub(crate) fn call(
+    link: &Link,
+    members: &[&str],
+    command: &Command,
+    timeout: Duration,
+) -> Vec<Result<Reply, Refusal>> {
+    let known: Vec<_> = members.iter().map(|member| from_report(link, member, command)).collect();
+    let (route, body) = command.encode();
+    let open = members.iter().zip(&known).filter(|(_, reply)| reply.is_none());
+    let requests = open.map(|(member, _)| Request {
+        member: (*member).to_owned(),
+        route: route.to_owned(),
+        body: body.clone(),
+    });
+    let mut replies = link.ask(requests.collect(), timeout).into_iter();
+    let mut next = || match replies.next().expect("each request has a result") {
+        Ok(reply) => Reply::decode(command, reply.status, reply.body),
+        Err(error) => Err(Refusal::new(504, "timeout", error)),
     };
-    known.into_iter().map(|reply| reply.unwrap_or_else(&mut next)).collect()
+    known.into_iter().map(|reply| reply.map_or_else(&mut next, Ok)).collect()
 }

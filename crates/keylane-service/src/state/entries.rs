@@ -17,7 +17,10 @@ pub(crate) const CONTROL_BYTES_MAX: usize = 512 << 10;
 /// The same with holds and removals.
 const BYTES_MAX: usize = 800 << 10;
 
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+/// The name of the entry that says that retention has deleted the others.
+pub(crate) const LOST: &str = "notice/lost";
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Entry {
     pub(crate) name: String,
     /// When it was written, but later than the entry that it replaces.
@@ -31,15 +34,46 @@ pub(crate) struct Entry {
     pub(crate) reason: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) expires_ms: Option<i64>,
+    /// The time from writing to `expires_ms`, which does not depend on the writer's clock.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) lasts_ms: Option<i64>,
+    /// `expires_ms` by this process's clock.
+    #[serde(skip)]
+    pub(crate) ends_ms: Option<i64>,
 }
 
 impl Entry {
+    /// It is older than any acknowledgement, so a reader that notices the loss later does not undo one.
+    pub(crate) fn lost() -> Self {
+        Self { name: LOST.to_owned(), value: Some(true.into()), ..Self::default() }
+    }
+
+    /// Converts the expiry to the reader's clock. An entry that `is_fresh` was written just now. Of any
+    /// other, the reader knows only that it was not written in the future.
+    pub(crate) fn received(mut self, now_ms: i64, is_fresh: bool) -> Self {
+        self.ends_ms = self.expires_ms.map(|expires_ms| {
+            // Earlier releases do not write `lasts_ms`.
+            let lasts_ms = self.lasts_ms.unwrap_or(expires_ms.saturating_sub(self.at_ms));
+            let latest = now_ms.saturating_add(lasts_ms);
+            match self.lasts_ms {
+                Some(_) if is_fresh => latest,
+                None if lasts_ms <= 0 => expires_ms,
+                _ => latest.min(expires_ms),
+            }
+        });
+        self
+    }
+
+    pub(crate) fn end_ms(&self) -> Option<i64> {
+        self.ends_ms.or(self.expires_ms)
+    }
+
     pub(crate) fn is_hold(&self) -> bool {
         self.name.starts_with("hold/")
     }
 
     fn is_in_force(&self, now_ms: i64) -> bool {
-        self.value.is_some() && self.expires_ms.is_none_or(|at| now_ms < at)
+        self.value.is_some() && self.end_ms().is_none_or(|at| now_ms < at)
     }
 
     fn text(&self) -> String {
@@ -70,8 +104,15 @@ pub(crate) struct Entries {
 }
 
 impl Entries {
-    pub(crate) fn merge(&mut self, entry: Entry) {
-        if self.by_name.get(&entry.name).is_none_or(|known| entry.supersedes(known)) {
+    pub(crate) fn merge(&mut self, mut entry: Entry) {
+        let known = self.by_name.get(&entry.name);
+        if known.is_none_or(|known| entry.supersedes(known)) {
+            // The copy in an earlier release's snapshot lacks `lasts_ms`, and must not start the time anew.
+            if let Some(known) =
+                known.filter(|it| (it.at_ms, it.expires_ms) == (entry.at_ms, entry.expires_ms))
+            {
+                entry.ends_ms = known.ends_ms;
+            }
             self.by_name.insert(entry.name.clone(), entry);
             self.changes += 1;
         }
@@ -133,7 +174,7 @@ mod tests {
 
     fn entry(name: &str, at_ms: i64, value: Option<u8>) -> Entry {
         let (name, value) = (name.to_owned(), value.map(Value::from));
-        Entry { name, at_ms, by: String::new(), value, reason: None, expires_ms: None }
+        Entry { name, at_ms, value, ..Entry::default() }
     }
 
     fn merged(all: impl IntoIterator<Item = Entry>) -> Entries {

@@ -1,4 +1,4 @@
-//! The part of the state topic that runs on the source thread.
+//! The part of the control plane that runs on the source thread, with or without a state topic.
 //!
 //! The source is not polled, and so does not join its group, until the stored state is in force. A
 //! paused partition is paused before its first fetch.

@@ -13,7 +13,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::mpsc::{self, Sender};
+
 use std::time::{Duration, Instant};
 
 use keylane::source::{
@@ -24,15 +24,17 @@ use parking_lot::Mutex;
 
 use super::link::Link;
 use super::record::Record;
-use super::{Clients, now_ms, random, spawn};
+use super::{Clients, now_ms, random};
 use keeper::{Action, Keeper, PUBLISH_TIMEOUT};
 pub(crate) use ledger::{Ledger, QueueRecord, Token};
-use worker::{Job, Worker};
+use pool::Pool;
+use worker::{Context, Job};
 
 #[cfg(test)]
 mod checker;
 mod keeper;
 mod ledger;
+mod pool;
 mod worker;
 
 /// As much as Kafka stores by default.
@@ -73,6 +75,7 @@ struct Shared {
     keeper: Mutex<Keeper>,
     /// The keeper's actions are carried out by the source thread.
     waker: SourceWaker,
+    link: Arc<Link>,
 }
 
 impl Shared {
@@ -80,13 +83,28 @@ impl Shared {
         change(&mut self.keeper.lock());
         self.waker.wake();
     }
+
+    fn publish(self: &Arc<Self>, record: QueueRecord) {
+        // The link keeps the callback, so a strong reference would keep the link open.
+        let (shared, queue, token) = (Arc::downgrade(self), record.queue.clone(), record.token);
+        let done = move || {
+            shared
+                .upgrade()
+                .iter()
+                .for_each(|it| it.update(|keeper| keeper.published(&queue, token)))
+        };
+        // An outage of the topic must not delay commits.
+        match self.link.problem() {
+            Some(_) => done(),
+            None => self.link.send_then(&Record::Queue(record), PUBLISH_TIMEOUT, move |_| done()),
+        }
+    }
 }
 
 /// Connects a [`Keeper`] to the source, the topic and the worker.
 pub(crate) struct Handover {
     shared: Arc<Shared>,
-    link: Arc<Link>,
-    jobs: Sender<Job>,
+    workers: Pool,
     polled: Vec<SourceEvent>,
     /// Actions that wait for the next poll, because they need the source or its events.
     deferred: Vec<Action>,
@@ -102,15 +120,11 @@ impl Handover {
         max_age: Duration,
         waker: SourceWaker,
     ) -> std::io::Result<Self> {
-        let shared = Arc::new(Shared { keeper: Mutex::new(Keeper::new(random())), waker });
-        let (jobs, receiver) = mpsc::channel();
-        let parts = (Arc::clone(&shared), Arc::clone(&link));
+        let shared = Arc::new(Shared { keeper: Mutex::new(Keeper::new(random())), waker, link });
         let topic = topics.first().cloned().unwrap_or_default();
-        spawn("keylane-handover", move || {
-            Worker::new(parts, clients, topic, max_age).run(&receiver)
-        })?;
+        let workers = Pool::start(Context::new(Arc::clone(&shared), clients, max_age), topic)?;
         let (polled, deferred, awaited) = Default::default();
-        Ok(Self { shared, link, jobs, polled, deferred, awaited })
+        Ok(Self { shared, workers, polled, deferred, awaited })
     }
 
     pub(crate) fn poll(
@@ -177,8 +191,11 @@ impl Handover {
             let Some(action) = self.shared.keeper.lock().next_action() else { return };
             let job = match action {
                 Action::Publish(record) => {
-                    self.publish(record);
+                    self.shared.publish(record);
                     continue;
+                }
+                Action::PublishWithWitness(queue, record, offset) => {
+                    Job::Witness(queue, record, offset)
                 }
                 Action::Commit(_) | Action::Emit(_) => {
                     self.deferred.push(action);
@@ -188,7 +205,7 @@ impl Handover {
                 Action::Seal(queue, token) => Job::Seal(queue, token),
                 Action::CheckMembers => Job::CheckMembers,
             };
-            self.jobs.send(job).expect("the worker runs until this sender is dropped");
+            self.workers.send(job);
         }
     }
 
@@ -205,16 +222,6 @@ impl Handover {
                 }
                 _ => unreachable!("no other action is deferred"),
             }
-        }
-    }
-
-    fn publish(&self, record: QueueRecord) {
-        let (shared, queue, token) = (Arc::clone(&self.shared), record.queue.clone(), record.token);
-        let done = move || shared.update(|keeper| keeper.published(&queue, token));
-        // An outage of the topic must not delay commits.
-        match self.link.problem() {
-            Some(_) => done(),
-            None => self.link.send_then(&Record::Queue(record), PUBLISH_TIMEOUT, move |_| done()),
         }
     }
 }

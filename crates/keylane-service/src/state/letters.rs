@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use keylane::{Ack, DeadLetter, DeadLetterSink};
 use parking_lot::Mutex;
-use serde_json::{Value, json};
 
+use crate::protocol::Letters;
 use crate::source::Sink;
 
 /// Reasons can contain ids, so further kinds of letters share one row.
@@ -31,10 +31,15 @@ impl Tally {
         *counts.entry(kind).or_default() += 1;
     }
 
-    pub(crate) fn to_json(&self, hides_tenants: bool) -> Value {
+    pub(crate) fn rows(&self, hides_tenants: bool) -> Vec<Letters> {
         let row = |((reason, tenant), count): (&Kind, &u64)| {
             let tenant = tenant.as_deref().map(|it| if hides_tenants { "(hidden)" } else { it });
-            json!({ "reason": reason, "tenant": tenant, "count": count })
+            Letters {
+                reason: reason.clone(),
+                tenant: tenant.map(str::to_owned),
+                count: *count,
+                ..Letters::default()
+            }
         };
         self.0.lock().iter().map(row).collect()
     }

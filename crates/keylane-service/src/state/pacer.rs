@@ -66,8 +66,11 @@ impl Share {
         let admitted = used.admitted as f64;
         // One message more, because a share may allow less than one in a round.
         let is_used_up = admitted + 1.0 >= USED_UP * self.applied * seconds;
-        let per_second = (admitted / seconds.max(0.1) * 100.0).round() / 100.0;
-        Demand { used: per_second, hungry: used.has_waited && is_used_up }
+        let hungry = used.has_waited && is_used_up;
+        // At a share of less than a message a round, the count jumps between none and several times the
+        // share. The shares would follow, and lose a round with each rise.
+        let per_second = if hungry { self.applied } else { admitted / seconds.max(0.1) };
+        Demand { used: (per_second * 1e4).round() / 1e4, hungry }
     }
 
     fn move_to(&mut self, target: f64, limit: f64) -> f64 {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use keylane::source::Source;
 
-use super::controls::{GroupLimit, GroupLimits};
+use super::controls::GroupLimits;
 use super::gate::{Gate, Gated};
 use super::handover::{self, Handover};
 use super::letters::Tally;
@@ -13,7 +13,7 @@ use super::link::{self, Link};
 use super::survey::Survey;
 use super::{Clients, Location};
 use crate::check::Finding;
-use crate::rules::RateSpec;
+use crate::protocol::{GroupLimit, RateSpec};
 use crate::settings::Time;
 use crate::source::{Broker, Sink, Subscription};
 use crate::{Error, Settings};
@@ -50,6 +50,7 @@ impl StateSettings {
             }
         }
         let Some(topic) = topic else { return Ok(None) };
+        subscription.state_topic = Some(topic.clone());
         // Without locks, two members can read a queue at once, and neither's list would be true.
         let is_off = settings.is_off("handover_max_age") || settings.is_off("queue_locks");
         let handover_max_age = (!is_off).then(|| max_age.map_or(HANDOVER_MAX_AGE, |time| time.0));
@@ -79,7 +80,7 @@ struct TopicPlan {
 pub(crate) struct Membership {
     pub(crate) settings: StateSettings,
     pub(crate) link: Arc<Link>,
-    pub(crate) gate: Arc<Gate>,
+
     pub(crate) letters: Arc<Tally>,
 }
 
@@ -133,14 +134,15 @@ impl StatePlan {
         }
     }
 
-    /// Starts to read the topic, if there is one. The source then stays closed until its gate is opened.
+    /// Starts to read the topic, if there is one. The source stays closed until its gate is opened.
     pub(crate) fn start(
         &self,
         source: Box<dyn Source>,
+        gate: Arc<Gate>,
     ) -> Result<(Box<dyn Source>, Option<Membership>), Error> {
         let Some(TopicPlan { settings, clients, location, consumed, letters }) = self.topic.clone()
         else {
-            return Ok((source, None));
+            return Ok((Box::new(Gated::new(source, gate, None)), None));
         };
         let failed = |error| Error::start("read the state topic", error);
         let max_age = settings.handover_max_age.filter(|_| location.system == "rocketmq");
@@ -148,9 +150,9 @@ impl StatePlan {
         let waker = source.waker();
         let start = |age| Handover::start(Arc::clone(&link), clients, &consumed, age, waker);
         let handover = max_age.map(start).transpose().map_err(failed)?;
-        let gate = Arc::new(Gate::new(source.waker()));
-        let source = Gated::new(source, Arc::clone(&gate), handover);
-        Ok((Box::new(source), Some(Membership { settings, link, gate, letters })))
+
+        let source = Gated::new(source, gate, handover);
+        Ok((Box::new(source), Some(Membership { settings, link, letters })))
     }
 
     /// Checks that the topic exists and is fit. It blocks.

@@ -55,6 +55,9 @@ pub(crate) struct Pulse {
     pub(crate) member: String,
     pub(crate) time_ms: i64,
     pub(crate) span_ms: u32,
+    /// The time until its next pulse. Earlier releases leave it out, and expect one every second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) next_ms: Option<u32>,
     /// The member has stopped.
     pub(crate) left: bool,
     pub(crate) partitions: u32,
@@ -75,6 +78,9 @@ pub(crate) struct Pulse {
 pub(crate) struct Report {
     pub(crate) member: String,
     pub(crate) status: Box<RawValue>,
+    /// The member's first partition, under which compaction keeps the report.
+    #[serde(skip)]
+    pub(crate) partition: String,
 }
 
 /// A request to the admin API of one member.
@@ -95,8 +101,7 @@ pub(crate) struct Reply {
 }
 
 /// Why a record is ignored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Ignored {
     Damaged,
     Oversized,
@@ -104,6 +109,19 @@ pub(crate) enum Ignored {
     Foreign,
     /// Of a later version or an unknown kind.
     Future,
+}
+
+impl Ignored {
+    pub(crate) const ALL: [Self; 4] = [Self::Damaged, Self::Oversized, Self::Foreign, Self::Future];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Damaged => "damaged",
+            Self::Oversized => "oversized",
+            Self::Foreign => "foreign",
+            Self::Future => "future",
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -154,6 +172,13 @@ impl Record {
         Ok((record, parse(envelope.id)?))
     }
 
+    /// The group of a record that only a member writes.
+    pub(crate) fn group_of_member(bytes: &[u8]) -> Option<String> {
+        let envelope: Envelope<'_> = serde_json::from_slice(bytes).ok()?;
+        let is_of_member = matches!(parse(envelope.kind), Ok("snapshot" | "pulse" | "report"));
+        parse(envelope.group).ok().filter(|_| is_of_member && envelope.keylane.is_some())
+    }
+
     pub(crate) fn encode(&self, group: &str, id: &str) -> Vec<u8> {
         let (group, id) = (Value::from(group), Value::from(id));
         let own = serde_json::to_string(self).expect("a record has only text keys");
@@ -167,7 +192,7 @@ impl Record {
             Self::Entry(entry) if entry.is_hold() => format!("{group}/hold"),
             Self::Entry(entry) => format!("{group}/entry/{}", entry.name),
             Self::Snapshot(_) => format!("{group}/snapshot"),
-            Self::Report(_) => format!("{group}/report"),
+            Self::Report(report) => format!("{group}/report/{}", report.partition),
             _ => format!("{group}/transient"),
         }
     }

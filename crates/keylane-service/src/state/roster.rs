@@ -22,8 +22,10 @@ pub(crate) struct Member {
 }
 
 impl Member {
+    /// A member that has announced a longer interval than a second may also miss one pulse.
     pub(crate) fn was_seen_since(&self, time_ms: i64) -> bool {
-        !self.pulse.left && self.seen_ms >= time_ms
+        let longer_ms = self.pulse.next_ms.unwrap_or(0).saturating_sub(1_000);
+        !self.pulse.left && self.seen_ms + 2 * i64::from(longer_ms) >= time_ms
     }
 }
 

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use keylane::source::{SourceError, TopicClient};
 use keylane::{QueueId, SeekTo};
 use parking_lot::Mutex;
-use serde_json::{Value, json};
 
 use super::{Clients, link, spawn};
+use crate::protocol::Unowned;
 
 /// How long a result is reused, and the same while a partition has no owner.
 const REUSE: Duration = Duration::from_secs(30);
@@ -21,12 +21,12 @@ const ENDS_TIME: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Partitions {
     pub(crate) all: Vec<QueueId>,
-    /// Objects with `queue`, and with `committed`, `end` and `lag` as far as they are known.
-    pub(crate) unowned: Vec<Value>,
+
+    pub(crate) unowned: Vec<Unowned>,
 }
 
 /// Lists the partitions of these topics, with the offsets of those that are not `owned`.
-pub(crate) fn look_up(
+fn look_up(
     client: &mut dyn TopicClient,
     group: &str,
     topics: &BTreeSet<String>,
@@ -49,7 +49,13 @@ pub(crate) fn look_up(
         let stored = committed.get(index).map(|it| it.map(|watermark| watermark.get()));
         let from = stored.and_then(|stored| stored.or_else(|| locate(SeekTo::Earliest)));
         let lag = end.zip(from).map(|(end, from)| end.saturating_sub(from));
-        json!({ "queue": queue.to_string(), "committed": stored.flatten(), "end": end, "lag": lag })
+        Unowned {
+            queue: queue.to_string(),
+            committed: stored.flatten(),
+            end,
+            lag,
+            ..Unowned::default()
+        }
     };
     let unowned = unowned.iter().enumerate().map(describe).collect();
     Ok(Partitions { all, unowned })
@@ -103,11 +109,11 @@ impl Survey {
     }
 
     /// The partitions that are not `owned`, by the last lookup. It does not block.
-    pub(crate) fn unowned(&self, owned: &HashSet<String>) -> Vec<Value> {
+    pub(crate) fn unowned(&self, owned: &HashSet<String>) -> Vec<Unowned> {
         let known = self.latest.lock().partitions.clone().unwrap_or_default();
         let describe = |name: String| {
-            let found = known.unowned.iter().find(|it| it["queue"] == name).cloned();
-            found.unwrap_or_else(|| json!({ "queue": name }))
+            let found = known.unowned.iter().find(|it| it.queue == name).cloned();
+            found.unwrap_or_else(|| Unowned { queue: name, ..Unowned::default() })
         };
         let names = known.all.iter().map(QueueId::to_string);
         let unowned: Vec<_> = names.filter(|name| !owned.contains(name)).map(describe).collect();

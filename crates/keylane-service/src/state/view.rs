@@ -1,6 +1,6 @@
 //! What the records of a state topic add up to. A state machine without clock or I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::entries::Entries;
 use super::handover::Ledger;
@@ -45,6 +45,8 @@ pub(crate) struct View {
     pub(crate) history: History,
     pub(crate) ledger: Ledger,
     pub(crate) ignored: BTreeMap<Ignored, u64>,
+    /// Some of the other groups whose members have written to the topic.
+    pub(crate) other_groups: BTreeSet<String>,
     /// After the last record.
     end: Place,
     /// The history already has the pulses below this offset.
@@ -55,11 +57,11 @@ pub(crate) struct View {
 
 impl View {
     /// The view before the records from the snapshot's `from` on.
-    pub(crate) fn starting_at(snapshot: Snapshot) -> Self {
+    pub(crate) fn starting_at(snapshot: Snapshot, now_ms: i64) -> Self {
         let Snapshot { from, through, entries, history, .. } = snapshot;
         let mut view = Self { history: History::of(history), ..Self::default() };
         (view.end.offset, view.history_through) = (from, through);
-        entries.into_iter().for_each(|entry| view.entries.merge(entry));
+        entries.into_iter().for_each(|entry| view.entries.merge(entry.received(now_ms, false)));
         view
     }
 
@@ -85,10 +87,13 @@ impl View {
         let arrived = |written_ms: i64| if is_fresh { now_ms } else { written_ms.min(now_ms) };
         match record {
             Err(why) => *self.ignored.entry(why).or_default() += 1,
-            Ok(Record::Entry(entry)) => self.entries.merge(entry),
+            Ok(Record::Entry(entry)) => self.entries.merge(entry.received(now_ms, is_fresh)),
             Ok(Record::Snapshot(snapshot)) => {
                 self.snapshot = Some((self.end, arrived(snapshot.time_ms)));
-                snapshot.entries.into_iter().for_each(|entry| self.entries.merge(entry));
+                snapshot
+                    .entries
+                    .into_iter()
+                    .for_each(|it| self.entries.merge(it.received(now_ms, false)));
                 self.entries.prune(now_ms);
                 self.roster.prune(now_ms);
                 self.ledger.prune(self.end);
@@ -105,6 +110,11 @@ impl View {
             Ok(Record::Outsider {}) => self.ledger.clear(),
             Ok(Record::Request(_) | Record::Reply(_) | Record::Marker {}) => {}
         }
+    }
+
+    /// Whether a member of this group has ever written to the topic.
+    pub(crate) fn has_had_members(&self) -> bool {
+        self.snapshot.is_some() || self.roster.members().next().is_some()
     }
 
     /// Returns a snapshot if one is due from this member. The first member by id writes them, and the

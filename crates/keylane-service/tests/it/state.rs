@@ -136,7 +136,7 @@ fn a_pause_follows_its_partition_and_a_change_can_expire() {
     let broker = &Broker::default();
     let a = Pod::ready(broker, 0, &[]);
     a.store("/pause", json!({"queue": "hooks/1"}));
-    let unknown = || a.member.post("/pause", json!({"queue": "hooks/2"})).summary();
+    let unknown = || a.member.post("/pause", json!({"queue": "other/2"})).summary();
     until("an unknown partition is refused", || unknown() == "404 not_assigned");
     let b = Pod::start(broker, 1, &["acme"], &[]);
     until("it is paused", || b.member.metrics().queues.iter().any(|it| it.paused_by_request));

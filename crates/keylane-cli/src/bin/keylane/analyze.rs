@@ -22,7 +22,7 @@ use advice::Advice;
 #[derive(Debug, Args)]
 pub(crate) struct Flags {
     /// The topic to sample, without joining a group or committing
-    #[arg(long, required_unless_present = "input", conflicts_with_all = ["input", "key", "queue", "queues"])]
+    #[arg(long,  conflicts_with_all = ["input", "key", "queue", "queues"])]
     topic: Option<String>,
     /// The average time that your handler waits per message
     #[arg(long, value_name = "TIME", default_value = "10ms", value_parser = value::handler_time)]
@@ -163,8 +163,10 @@ fn key_decoder(_: &Flags) -> Result<Option<input::DecodeKey>> {
 
 fn read(flags: &Flags) -> Result<(String, Sample)> {
     let (Some(path), Some(key)) = (&flags.input, &flags.key) else {
-        let (topic, limit) =
-            (flags.topic.clone().unwrap_or_default(), flags.messages.unwrap_or(1_000_000));
+        let (topic, limit) = (
+            flags.topic.clone().map_or_else(crate::process::topic, Ok)?,
+            flags.messages.unwrap_or(1_000_000),
+        );
         let decode = key_decoder(flags)?;
         let mut client = flags.connection.open()?;
         let sample = input::topic(&mut *client, &topic, limit, flags.from_start, decode)?;

@@ -50,7 +50,16 @@ impl Connection {
             (Some(_), _) => "rocketmq",
             (None, true) => "kafka",
             (None, false) => {
-                return Err(usage("select a source: --kafka, --properties, --rocketmq or --log"));
+                let missing = || {
+                    usage("select a source: --kafka, --properties, --rocketmq, --log or --config")
+                };
+                let deployment = crate::process::deployment()?.ok_or_else(missing)?;
+                if self.key_property.is_some() {
+                    return Err(usage(
+                        "--key-property needs --rocketmq; with --config, set rocketmq.key",
+                    ));
+                }
+                return deployment.client().map_err(|error| Failure::Other(error.to_string()));
             }
         };
         match feature {

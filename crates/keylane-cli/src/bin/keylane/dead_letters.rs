@@ -10,6 +10,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use keylane_cli::{Failure, Result};
+use keylane_service::operator::split_queue;
 use keylane_source::redrive::{Letter, Query, Redrive};
 use keylane_source::{SourceError, TopicClient};
 use serde_json::{Value, json};
@@ -51,12 +52,15 @@ pub(crate) struct Selection {
     /// Selects this tenant; can be repeated
     #[arg(long, allow_negative_numbers = true)]
     tenant: Vec<String>,
+    /// Selects this binary tenant; can be repeated
+    #[arg(long, value_name = "HEX", value_parser = value::hex)]
+    tenant_hex: Vec<Box<[u8]>>,
     /// Selects reasons that contain this text; can be repeated
     #[arg(long, value_name = "TEXT")]
     reason: Vec<String>,
-    /// Selects what failed in this partition; can be repeated
-    #[arg(long, value_name = "INDEX")]
-    partition: Vec<u32>,
+    /// Selects what failed in this partition, such as orders/4 or 4; can be repeated
+    #[arg(long, value_parser = partition)]
+    partition: Vec<String>,
     /// Selects what failed at this offset, or in a range with both ends such as 100-199; can be repeated
     #[arg(long, value_parser = offsets)]
     offset: Vec<RangeInclusive<u64>>,
@@ -116,8 +120,16 @@ impl Selection {
         }
         let progress = Progress::start("reading dead letters");
         let mut client = self.connection.open()?;
-        let letters = self.query().list(&mut *client)?;
+        let mut letters = self.query().list(&mut *client)?;
         drop(progress);
+        let is_in = |letter: &Letter, name: &String| {
+            letter
+                .origin()
+                .is_some_and(|(it, _)| it.to_string() == *name || name.parse() == Ok(it.index()))
+        };
+        letters.retain(|it| {
+            self.partition.is_empty() || self.partition.iter().any(|name| is_in(it, name))
+        });
         let names = [&self.key, &self.routing_key, &self.tenant];
         if letters.is_empty() && names.iter().any(|names| !names.is_empty()) {
             note(
@@ -138,11 +150,16 @@ impl Selection {
         let query = self.routing_key.iter().cloned().fold(query, Query::routing_key);
         let query = self.tenant.iter().cloned().fold(query, Query::tenant);
         let query = self.reason.iter().fold(query, Query::reason);
-        let query = self.partition.iter().copied().fold(query, Query::origin_partition);
+        let query = self.tenant_hex.iter().map(|it| it.to_vec()).fold(query, Query::tenant);
         let query = self.offset.iter().cloned().fold(query, Query::origin_offsets);
         let query = self.since.into_iter().fold(query, Query::since_ms);
         self.until.into_iter().fold(query, Query::until_ms)
     }
+}
+
+fn partition(text: &str) -> std::result::Result<String, &'static str> {
+    let is_valid = text.parse::<u32>().is_ok() || split_queue(text).is_some();
+    is_valid.then(|| text.to_owned()).ok_or("expected a partition such as orders/4, or its index")
 }
 
 fn offsets(text: &str) -> std::result::Result<RangeInclusive<u64>, &'static str> {
@@ -153,7 +170,15 @@ fn offsets(text: &str) -> std::result::Result<RangeInclusive<u64>, &'static str>
 
 fn list(selection: &Selection, json: bool) -> Result {
     let sent = journal::read(&selection.journal)?;
-    let (_, letters) = selection.read()?;
+    let (_, mut letters) = selection.read()?;
+    let others =
+        letters.extract_if(.., |it| it.reason().is_none() && it.origin_topic().is_none()).count();
+    if others > 0 {
+        note(&format!(
+            "left out {others} messages that are not dead letters; is {} the dead-letter topic?",
+            selection.topic
+        ));
+    }
     let is_sent = |letter: &Letter| sent.contains(letter, None);
     match json {
         true => print_json(letters.iter().map(|letter| listing::object(letter, is_sent(letter))))?,

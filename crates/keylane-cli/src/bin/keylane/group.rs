@@ -10,9 +10,10 @@ mod holds;
 mod limit;
 mod members;
 mod name;
-mod partitions;
+mod pause;
 mod reset;
 mod rules;
+mod seek;
 mod shared;
 mod status;
 mod unowned;
@@ -31,18 +32,20 @@ pub(crate) enum Command {
     /// Pauses, limits, skips or dead-letters a key or a tenant on every member
     #[command(subcommand)]
     Rules(rules::Command),
-    /// Pauses a partition or all members; without a state topic, until they restart
-    Pause(partitions::PauseFlags),
+    /// Pauses a partition, a tenant, a key or all members
+    Pause(pause::Flags),
     /// Ends a pause
-    Resume(partitions::PauseFlags),
+    Resume(pause::Flags),
     /// Ends the holds that a handler or a Retry-After header has started
     Release(holds::Flags),
     /// Continues a partition at another offset
-    Seek(partitions::SeekFlags),
+    Seek(seek::Flags),
     /// Moves the committed offsets of a stopped group
     Reset(reset::Flags),
     /// Changes a limit of every member, or of the group as a whole
     Limit(limit::Flags),
+    /// Confirms that the rules which the state topic has lost are restored, and ends that problem
+    Acknowledge(change::ChangeFlags),
 }
 
 pub(crate) fn run(command: &Command, json: bool) -> Result {
@@ -51,11 +54,12 @@ pub(crate) fn run(command: &Command, json: bool) -> Result {
         Command::Blocked(flags) => blocked::list(flags, json),
         Command::Unblock(flags) => blocked::unblock(flags, json),
         Command::Rules(command) => rules::run(command, json),
-        Command::Pause(flags) => partitions::pause(flags, json),
-        Command::Resume(flags) => partitions::resume(flags, json),
+        Command::Pause(flags) => pause::pause(flags, json),
+        Command::Resume(flags) => pause::resume(flags, json),
         Command::Release(flags) => holds::release(flags, json),
-        Command::Seek(flags) => partitions::seek(flags, json),
+        Command::Seek(flags) => seek::run(flags, json),
         Command::Reset(flags) => reset::run(flags, json),
         Command::Limit(flags) => limit::run(flags, json),
+        Command::Acknowledge(flags) => shared::acknowledge(flags, json),
     }
 }

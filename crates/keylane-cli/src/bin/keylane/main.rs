@@ -9,6 +9,7 @@ mod forward;
 mod group;
 mod log;
 mod output;
+mod process;
 #[cfg(feature = "schemas")]
 mod schemas;
 mod table;
@@ -16,7 +17,7 @@ mod value;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 const EXIT_STATUS: &str = "\
 Exit status:
@@ -35,6 +36,8 @@ struct Flags {
     /// Prints JSON on standard output, one object per line
     #[arg(long, global = true)]
     json: bool,
+    #[command(flatten)]
+    process: process::ProcessFlags,
 }
 
 #[derive(Debug, Subcommand)]
@@ -60,8 +63,21 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let Flags { command, json } = Flags::parse();
+    let Err(failure) = run() else { return ExitCode::SUCCESS };
+    output::note(&format!("error: {failure}"));
+    ExitCode::from(failure.status())
+}
+
+fn run() -> keylane_cli::Result {
+    let matches = process::load(Flags::command())?.get_matches();
+    let Flags { command, json, .. } =
+        Flags::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     match command {
+        #[cfg(feature = "forward")]
+        Command::Forward(_) if matches.contains_id("env_prefix") => {
+            let text = "the forwarder takes no --env-prefix: it reads KEYLANE_FORWARD_*";
+            return Err(keylane_cli::Failure::Usage(text.to_owned()));
+        }
         // Its settings choose the format.
         #[cfg(feature = "forward")]
         Command::Forward(_) => {}
@@ -70,7 +86,7 @@ fn main() -> ExitCode {
             env_logger::Builder::from_env(filter).init();
         }
     }
-    let result = match command {
+    match command {
         Command::Group(command) => group::run(&command, json),
         Command::Analyze(flags) => analyze::run(&flags, json),
         Command::Completions { shell } => completions(shell),
@@ -78,10 +94,7 @@ fn main() -> ExitCode {
         #[cfg(feature = "forward")]
         Command::Forward(flags) => forward::run(&flags, json),
         Command::Log(action) => log::run(&action, json),
-    };
-    let Err(failure) = result else { return ExitCode::SUCCESS };
-    output::note(&format!("error: {failure}"));
-    ExitCode::from(failure.status())
+    }
 }
 
 fn completions(shell: clap_complete::Shell) -> keylane_cli::Result {

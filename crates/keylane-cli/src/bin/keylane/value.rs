@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Span, Timestamp};
+use jiff::{Span, SpanRelativeTo, Timestamp};
 
 pub(crate) fn handler_time(text: &str) -> Result<Duration, &'static str> {
-    let time = text.parse::<SignedDuration>().ok().and_then(|time| Duration::try_from(time).ok());
+    let time =
+        text.parse::<Span>().and_then(|it| it.to_duration(SpanRelativeTo::days_are_24_hours()));
+    let time = time.ok().and_then(|time| Duration::try_from(time).ok());
     time.filter(|time| !time.is_zero())
-        .ok_or("expected a positive duration such as 500us, 20ms or 1.5s")
+        .ok_or("expected a positive duration such as 500us, 20ms, 1.5s, 2h or 1d")
 }
 
 pub(crate) fn count(text: &str) -> Result<u32, &'static str> {
@@ -19,19 +21,21 @@ pub(crate) fn count(text: &str) -> Result<u32, &'static str> {
 
 /// Milliseconds since 1970. A time of day needs an offset, because a guess would select other letters.
 pub(crate) fn time_ms(text: &str) -> Result<i64, &'static str> {
+    if text == "now" {
+        // As an exclusive end, it includes the current millisecond.
+        return Ok(Timestamp::now().as_millisecond() + 1);
+    }
     let date = || {
         let date = text.parse::<Date>().ok().filter(|date| date.to_string() == text)?;
         date.to_zoned_datetime(TimeZone::UTC).ok()
     };
     let age = || {
-        Timestamp::now()
-            .to_zoned_datetime(TimeZone::UTC)
-            .checked_sub(text.parse::<Span>().ok()?.abs())
-            .ok()
+        let span = text.parse::<Span>().ok()?.abs();
+        Timestamp::now().to_zoned_datetime(TimeZone::UTC).checked_sub(span).ok()
     };
     let time = text.parse::<Timestamp>().ok().or_else(|| Some(date().or_else(age)?.timestamp()));
     time.map(|time| time.as_millisecond()).ok_or(
-        "expected a time with an offset (2026-03-01T14:30Z), a UTC date (2026-03-01) or an age (2h, 7d)",
+        "expected now, a time with an offset (2026-03-01T14:30Z), a UTC date (2026-03-01) or an age (2h, 7d)",
     )
 }
 
@@ -59,6 +63,7 @@ mod tests {
     #[test]
     fn durations_and_hex_keys_are_validated() {
         assert_eq!(handler_time("1.5ms"), Ok(Duration::from_micros(1_500)));
+        assert_eq!(handler_time("1d"), Ok(Duration::from_secs(86_400)));
         assert!(["0s", "-1s", "5"].iter().all(|text| handler_time(text).is_err()));
         assert_eq!(hex("00fF"), Ok([0, 255].into()));
         assert!(["f", "+1", "é"].iter().all(|text| hex(text).is_err()));

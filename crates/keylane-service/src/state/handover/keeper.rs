@@ -26,6 +26,9 @@ pub(super) enum Action {
     Inspect(Lookup),
     /// Writes the record, and calls [`Keeper::published`] whatever the result.
     Publish(QueueRecord),
+    /// The same for a list that a filter has taken past its witness. The message at this offset becomes
+    /// the witness, and goes to [`Keeper::witnessed`]. If it cannot be read, the list is left out.
+    PublishWithWitness(QueueId, QueueRecord, u64),
     Commit(Commit),
     /// Writes the slot if [`Keeper::wants_seal`] still, and calls [`Keeper::sealed`].
     Seal(QueueId, Token),
@@ -235,18 +238,32 @@ impl Keeper {
         let tenure = self.tenures.get_mut(&queue).expect("the caller has checked");
         tenure.published = tenure.published.next();
         let (token, (offset, metadata)) = (tenure.published, stored);
-        let is_in_doubt = self.has_outsider || tenure.is_beyond_witness(offset);
-        self.actions.push_back(Action::Publish(QueueRecord {
+        let record = QueueRecord {
             queue: queue.to_string(),
             time_ms: now_ms,
             token,
             follows: tenure.slot,
             offset,
-            metadata: if is_in_doubt { String::new() } else { metadata },
+            metadata: if self.has_outsider { String::new() } else { metadata },
             witness: tenure.witness,
-        }));
+        };
+        let needs_witness = !record.metadata.is_empty() && tenure.is_beyond_witness(offset);
+        self.actions.push_back(match needs_witness {
+            true => Action::PublishWithWitness(queue, record, tenure.position - 1),
+            false => Action::Publish(record),
+        });
         let stage = Stage::Publishing { until_ms: now_ms + millis(PUBLISH_TIMEOUT) };
         self.pending.push(Pending { queue, token, purpose, stage });
+    }
+
+    /// Keeps the witness of this commit for the next ones.
+    pub(super) fn witnessed(&mut self, queue: QueueId, token: Token, witness: Witness) {
+        if self.wants_seal(queue, token)
+            && let Some(tenure) = self.tenures.get_mut(&queue)
+            && tenure.witness.is_none_or(|known| known.offset < witness.offset)
+        {
+            tenure.witness = Some(witness);
+        }
     }
 
     /// Also continues the queue's earlier commits, so that its offsets are sent in order.

@@ -1,19 +1,21 @@
-//! The thread that makes the handover's requests to the brokers, and watches the group for outsiders.
+//! A thread that makes the handover's requests to the brokers, and watches the group for outsiders.
 //!
 //! An *outsider* is a member that takes no part in the handover: a Java client, an older release, or a
 //! member without this state topic. It repeats messages without voiding their record.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use keylane::source::{SourceError, TopicClient};
 use keylane::{Position, QueueId};
+use parking_lot::Mutex;
 
 use super::keeper::Lookup;
-use super::ledger::{self, Evidence, Records, Token, Witness};
+use super::ledger::{self, Evidence, QueueRecord, Records, Token, Witness};
 use super::{Shared, member_mark, read_slot, write_slot};
-use crate::state::link::Link;
+
 use crate::state::record::Record;
 use crate::state::{Clients, millis, now_ms};
 
@@ -27,48 +29,67 @@ pub(super) enum Job {
     /// With the time at which the member had the lock.
     Inspect(Lookup, Instant),
     Seal(QueueId, Token),
+    /// Publishes the record with the message at this offset as its witness.
+    Witness(QueueId, QueueRecord, u64),
     CheckMembers,
 }
 
-pub(super) struct Worker {
+impl Job {
+    pub(super) fn queue(&self) -> Option<QueueId> {
+        match self {
+            Self::Inspect(Lookup { queue, .. }, _)
+            | Self::Seal(queue, _)
+            | Self::Witness(queue, ..) => Some(*queue),
+            Self::CheckMembers => None,
+        }
+    }
+}
+
+/// What the workers share. They hold its locks during a request, so that one request serves them all.
+pub(super) struct Context {
     shared: Arc<Shared>,
-    link: Arc<Link>,
-    client: Result<Box<dyn TopicClient>, SourceError>,
-    /// A consumed topic, and the queue of it whose broker is asked for the members.
-    watched: (String, Option<QueueId>),
+    clients: Clients,
     max_age: Duration,
-    has_outsider: bool,
-    /// An outsider was seen, and the topic has no record of that from after it has left.
-    owes_sighting: bool,
+    outsiders: Mutex<Outsiders>,
     /// When the latest attempt to read the topic to its end began, and whether it succeeded.
-    synced: Option<(Instant, bool)>,
+    synced: Mutex<Option<(Instant, bool)>>,
+}
+
+#[derive(Default)]
+struct Outsiders {
+    is_present: bool,
+    /// One was seen, and the topic has no record of that from after it has left.
+    owes_sighting: bool,
+    /// By broker: when the latest successful check began.
+    checked_at: HashMap<Option<&'static str>, Instant>,
+}
+
+impl Context {
+    pub(super) fn new(shared: Arc<Shared>, clients: Clients, max_age: Duration) -> Self {
+        Self { shared, clients, max_age, outsiders: Mutex::default(), synced: Mutex::default() }
+    }
+}
+
+pub(super) struct Worker {
+    context: Arc<Context>,
+    client: Result<Box<dyn TopicClient>, SourceError>,
+    /// The queue whose broker is asked for the members.
+    watched: Option<QueueId>,
 }
 
 impl Worker {
-    pub(super) fn new(
-        (shared, link): (Arc<Shared>, Arc<Link>),
-        clients: Clients,
-        topic: String,
-        max_age: Duration,
-    ) -> Self {
-        Self {
-            shared,
-            link,
-            client: clients().map_err(|error| SourceError::retryable(error.to_string())),
-            watched: (topic, None),
-            max_age,
-            has_outsider: false,
-            owes_sighting: false,
-            synced: None,
-        }
+    pub(super) fn new(context: Arc<Context>) -> Self {
+        let client = (context.clients)().map_err(|error| SourceError::retryable(error.to_string()));
+        Self { context, client, watched: None }
     }
 
-    pub(super) fn run(mut self, jobs: &Receiver<Job>) {
+    pub(super) fn run(mut self, jobs: &Receiver<Job>, watched_topic: Option<String>) {
         let (mut check_at, mut has_failed) = (Instant::now(), false);
         loop {
             match jobs.recv_timeout(check_at.saturating_duration_since(Instant::now())) {
                 Ok(Job::Inspect(lookup, locked_at)) => self.inspect(lookup, locked_at),
                 Ok(Job::Seal(queue, token)) => self.seal(queue, token),
+                Ok(Job::Witness(queue, record, offset)) => self.publish(queue, record, offset),
                 // Each check of a hung broker would delay the commits of all other queues.
                 Ok(Job::CheckMembers) if has_failed => {}
                 Ok(Job::CheckMembers) => check_at = Instant::now(),
@@ -76,7 +97,7 @@ impl Worker {
                 Err(RecvTimeoutError::Disconnected) => return,
             }
             if Instant::now() >= check_at {
-                has_failed = self.watch().is_err();
+                has_failed = watched_topic.as_ref().is_some_and(|it| self.watch(it).is_err());
                 let pause = if has_failed { CHECK_AFTER_FAILURE } else { CHECK_EVERY };
                 check_at = Instant::now() + pause;
             }
@@ -88,7 +109,7 @@ impl Worker {
         call: impl FnOnce(&mut dyn TopicClient, &str) -> Result<T, SourceError>,
     ) -> Result<T, SourceError> {
         let client = self.client.as_mut().map_err(|error| error.clone())?;
-        call(&mut **client, &self.link.location().group)
+        call(&mut **client, &self.context.shared.link.location().group)
     }
 
     fn inspect(&mut self, lookup: Lookup, locked_at: Instant) {
@@ -97,48 +118,83 @@ impl Worker {
         if let Ok(Err(Some(why))) = result.as_ref().map(|it| it.record.as_ref()) {
             log::info!("{}: repeating all messages from the committed offset: {why}", lookup.queue);
         }
-        self.shared.update(|keeper| keeper.inspected(lookup, result.map_err(advise), now_ms()));
+        self.context
+            .shared
+            .update(|keeper| keeper.inspected(lookup, result.map_err(advise), now_ms()));
     }
 
     fn seal(&mut self, queue: QueueId, token: Token) {
-        if self.shared.keeper.lock().wants_seal(queue, token) {
+        if self.context.shared.keeper.lock().wants_seal(queue, token) {
             let result = self.with_client(|client, group| write_slot(client, group, queue, token));
-            self.shared.update(|keeper| keeper.sealed(queue, token, result.map_err(advise)));
+            self.context
+                .shared
+                .update(|keeper| keeper.sealed(queue, token, result.map_err(advise)));
         }
     }
 
-    fn watch(&mut self) -> Result<(), SourceError> {
-        let (topic, known) = (self.watched.0.clone(), self.watched.1.take());
+    fn read_witness(&mut self, queue: QueueId, offset: u64) -> Option<Witness> {
+        let from = Position::new(offset)?;
+        let fetch = self.with_client(|client, _| client.read(queue, from));
+        let fetch = fetch.inspect_err(|error| log::warn!("check the record of {queue}: {error}"));
+        fetch.ok()?.messages.first().map(Witness::of).filter(|it| it.offset == offset)
+    }
+
+    fn publish(&mut self, queue: QueueId, mut record: QueueRecord, offset: u64) {
+        let witness = self.read_witness(queue, offset);
+        // Read second: if the listed messages are still there, the new witness is of the same queue.
+        let earlier = record.witness.filter(|it| it.offset >= record.offset);
+        let is_intact = earlier.is_none_or(|it| self.read_witness(queue, it.offset) == Some(it));
+        if let Some(witness) = witness.filter(|_| is_intact) {
+            record.witness = Some(witness);
+            self.context.shared.keeper.lock().witnessed(queue, record.token, witness);
+        } else {
+            log::warn!("{queue}: committing without metadata: offset {offset} is unverified");
+            record.metadata.clear();
+        }
+        self.context.shared.publish(record);
+    }
+
+    fn watch(&mut self, topic: &str) -> Result<(), SourceError> {
+        let known = self.watched.take();
         let first = |client: &mut dyn TopicClient, _: &str| {
-            let queue = client.queue_ids(&topic)?.first().copied();
+            let queue = client.queue_ids(topic)?.first().copied();
             queue.ok_or_else(|| SourceError::retryable("the topic has no queue"))
         };
         let queue = known.map_or_else(|| self.with_client(first), Ok)?;
-        self.check_members(queue)?;
-        self.watched.1 = Some(queue);
+        self.check_members(queue, Instant::now())?;
+        self.watched = Some(queue);
         Ok(())
     }
 
-    fn check_members(&mut self, queue: QueueId) -> Result<(), SourceError> {
+    /// Returns whether the group has only insiders, by a check that began after `since`.
+    fn check_members(&mut self, queue: QueueId, since: Instant) -> Result<bool, SourceError> {
+        let context = Arc::clone(&self.context);
+        let mut outsiders = context.outsiders.lock();
+        if outsiders.checked_at.get(&queue.broker()).is_some_and(|at| *at >= since) {
+            return Ok(!outsiders.owes_sighting);
+        }
+        let started_at = Instant::now();
         let members = self.with_client(|client, group| client.members(group, queue))?;
-        let mark = member_mark(&self.link.location().topic);
+        let mark = member_mark(&self.context.shared.link.location().topic);
         let outsider = members.iter().find(|id| !id.ends_with(&mark));
-        if let (Some(id), false) = (outsider, self.has_outsider) {
+        if let (Some(id), false) = (outsider, outsiders.is_present) {
             log::warn!(
                 "the member {id:?} does not use this state topic; while it is in the group, a \
                  restart or rebalance repeats all messages from the committed offset, and no \
                  crash is counted"
             );
         }
-        self.has_outsider = outsider.is_some();
-        self.shared.keeper.lock().set_outsider(self.has_outsider);
-        if self.has_outsider {
-            self.owes_sighting = true;
-            self.link.send(&Record::Outsider {});
-        } else if self.owes_sighting && self.link.problem().is_none() {
-            self.owes_sighting = self.link.store(&Record::Outsider {}, CHECK_EVERY).is_err();
+        outsiders.is_present = outsider.is_some();
+        self.context.shared.keeper.lock().set_outsider(outsiders.is_present);
+        if outsiders.is_present {
+            outsiders.owes_sighting = true;
+            self.context.shared.link.send(&Record::Outsider {});
+        } else if outsiders.owes_sighting && self.context.shared.link.problem().is_none() {
+            outsiders.owes_sighting =
+                self.context.shared.link.store(&Record::Outsider {}, CHECK_EVERY).is_err();
         }
-        Ok(())
+        outsiders.checked_at.insert(queue.broker(), started_at);
+        Ok(!outsiders.owes_sighting)
     }
 }
 
@@ -160,13 +216,15 @@ impl Evidence for Inspection<'_> {
     }
 
     fn has_only_insiders(&mut self) -> bool {
-        self.worker.check_members(self.queue).is_ok() && !self.worker.owes_sighting
+        self.worker.check_members(self.queue, self.locked_at).unwrap_or(false)
     }
 
     fn records(&mut self) -> (Option<Records>, bool) {
-        let Worker { link, synced, .. } = &mut *self.worker;
+        let (link, mut synced) =
+            (&self.worker.context.shared.link, self.worker.context.synced.lock());
+        let latest = *synced;
         // One marker serves all queues that were locked before it was written.
-        let (_, is_complete) = *synced.insert(match *synced {
+        let (_, is_complete) = *synced.insert(match latest {
             Some(earlier) if earlier.0 >= self.locked_at => earlier,
             _ => {
                 let stored = || link.store(&Record::Marker {}, SYNC_TIMEOUT).is_ok();
@@ -177,13 +235,10 @@ impl Evidence for Inspection<'_> {
     }
 
     fn is_recent(&mut self, time_ms: i64) -> bool {
-        now_ms().abs_diff(time_ms) <= millis(self.worker.max_age).unsigned_abs()
+        now_ms().abs_diff(time_ms) <= millis(self.worker.context.max_age).unsigned_abs()
     }
 
     fn has(&mut self, witness: Witness) -> bool {
-        let (queue, Some(from)) = (self.queue, Position::new(witness.offset)) else { return false };
-        let fetch = self.worker.with_client(|client, _| client.read(queue, from));
-        let fetch = fetch.inspect_err(|error| log::warn!("check the record of {queue}: {error}"));
-        fetch.is_ok_and(|fetch| fetch.messages.first().map(Witness::of) == Some(witness))
+        self.worker.read_witness(self.queue, witness.offset) == Some(witness)
     }
 }

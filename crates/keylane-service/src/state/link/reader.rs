@@ -9,7 +9,7 @@ use keylane::source::{SourceError, TopicClient};
 use keylane::{Message, Position, QueueId};
 
 use super::Shared;
-use crate::state::entries::REMOVALS_KEPT_MS;
+use crate::state::entries::{Entry, REMOVALS_KEPT_MS};
 use crate::state::record::{Ignored, Record, Snapshot};
 use crate::state::view::{Arrival, View};
 use crate::state::{Clients, Location, now_ms};
@@ -23,6 +23,8 @@ const RETRY: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(15);
 /// The first and the largest number of offsets that one step of the search for a snapshot reads.
 const SEARCH: (u64, u64) = (512, 16_384);
+
+const OTHER_GROUPS_MAX: usize = 10;
 
 pub(crate) fn connect(clients: &Clients) -> Result<Box<dyn TopicClient>, SourceError> {
     clients().map_err(|error| SourceError::fatal(error.to_string()))
@@ -114,17 +116,24 @@ impl Reader<'_> {
             found.ok_or_else(|| SourceError::retryable("its partition has changed"))?;
         let (begin, end) = (stored.start.get(), stored.end.get());
         let snapshot = self.find_snapshot(begin..end)?;
-        if snapshot.is_none() && begin > 0 && followed_ms.is_none() {
-            log::warn!("retention has deleted the start of {topic}, and any rules that it had");
-        }
+        let keeps_entries =
+            followed_ms.is_some_and(|time_ms| now_ms() - time_ms < REMOVALS_KEPT_MS / 2);
+        let is_lost = snapshot.is_none() && begin > 0 && !keeps_entries;
         let snapshot = snapshot.unwrap_or_default();
         let from = snapshot.from.max(begin);
-        let mut view = View::starting_at(snapshot);
+        let mut view = View::starting_at(snapshot, now_ms());
+        if is_lost {
+            // The next snapshot stores it for all members.
+            view.entries.merge(Entry::lost());
+        }
         self.scan(from..end, |record, message| {
+            if matches!(record, Err(Ignored::Foreign)) && view.other_groups.len() < OTHER_GROUPS_MAX
+            {
+                view.other_groups.extend(message.payload().and_then(Record::group_of_member));
+            }
             view.apply(record.map(|(record, _)| record), arrival(message, false));
         })?;
-        let remembers_removals = |time_ms| now_ms() - time_ms < REMOVALS_KEPT_MS / 2;
-        self.shared.view.lock().replace(view, followed_ms.is_some_and(remembers_removals));
+        self.shared.view.lock().replace(view, keeps_entries);
         let mut condition = self.shared.condition.lock();
         (condition.queue, condition.read_error) = (Some(self.queue), None);
         self.shared.changed.notify_all();

@@ -129,7 +129,7 @@ fn a_start_reads_only_the_end_and_rules_outlast_retention_and_a_recreated_topic(
     let before = broker.lock().served;
     let since = broker.lock().records.len() - end;
     let operator = Operator::connect(connect, ("", STATE, "g"), Duration::from_secs(120)).unwrap();
-    assert_eq!(operator.overview()["state_topic"]["rules"][0]["id"], "acme");
+    assert_eq!(operator.members().state_topic.rules[0].id, "acme");
     let served = broker.lock().served - before;
     assert!(served < 5_000 + 5 * since, "{served} records were read");
     drop(operator);

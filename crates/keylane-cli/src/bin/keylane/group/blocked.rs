@@ -2,19 +2,22 @@
 
 use clap::{ArgGroup, Args, ValueEnum};
 use keylane_cli::{Failure, Result};
-use serde_json::{Value, json};
+use keylane_service::operator::{
+    BlockedKey, Cause, Command, Refusal, Reply, Search, Unblock, Unblocking,
+};
+use serde_json::json;
 
-use super::cell::{cut, duration, text, words};
-use super::change::{Change, ChangeFlags, Route};
-use super::client::Refusal;
-use super::members::{Group, GroupFlags, Member, in_parallel, queue_order};
+use super::cell::{cut, duration, joined, optional, text, words};
+use super::change::{Change, ChangeFlags};
+use super::members::{Group, GroupFlags, Member, in_parallel};
 use super::name::{self, KeyFlags, TenantFlags};
+use super::status::separate;
 use crate::output::note;
-use crate::table::{hex, print_json, print_table};
+use crate::table::{print_json, print_table};
 use crate::value;
 
-/// The largest page that the API returns.
-const PAGE: usize = 1_000;
+/// The most keys of one cause in a table that has several causes, unless keys are selected.
+const PER_CAUSE: usize = 10;
 
 #[derive(Debug, Args)]
 pub(crate) struct ListFlags {
@@ -25,6 +28,9 @@ pub(crate) struct ListFlags {
     /// Selects this partition, such as orders/2
     #[arg(long)]
     partition: Option<String>,
+    /// Selects the keys of one cause, by the id that `status` and `blocked` show
+    #[arg(long, value_name = "ID")]
+    cause: Option<String>,
     /// The most keys to list, by partition and offset
     #[arg(long, default_value = "100", value_parser = value::count)]
     limit: u32,
@@ -56,105 +62,173 @@ enum Action {
     /// Drops it
     Skip,
     /// Sends it to the dead-letter topic
+    #[value(alias = "dead_letter")]
     DeadLetter,
 }
 
-struct Search<'a> {
-    key: &'a KeyFlags,
+#[derive(Clone)]
+struct Selection {
+    search: Search,
     tenant_hex: Option<String>,
-    partition: Option<&'a str>,
     /// A member is asked for no further page once it has this many matches.
     enough: usize,
 }
 
 /// Blocked keys by partition and offset, and whether every member that was asked responded.
-type Found<'a> = (Vec<(&'a Member, Value)>, bool);
+type Found<'a> = (Vec<(&'a Member, BlockedKey)>, bool);
 
 pub(super) fn list(flags: &ListFlags, json: bool) -> Result {
     let (group, limit) = (flags.group.connect()?, flags.limit as usize);
-    let (key, tenant_hex, partition) = (&flags.key, flags.tenant.hex(), flags.partition.as_deref());
-    let search = Search { key, tenant_hex, partition, enough: limit.saturating_add(1) };
-    let (found, is_complete) = search.run(&group)?;
-    let with_address = |(member, mut entry): (&Member, Value)| {
-        entry["address"] = member.address.to_string().into();
-        entry
-    };
-    let mut found: Vec<_> = found.into_iter().map(with_address).collect();
-    found.extend(search.orphaned(&group));
+    let search = Search { cause: flags.cause.clone(), ..search(&flags.key, &flags.partition) };
+    let selection =
+        Selection { search, tenant_hex: flags.tenant.hex(), enough: limit.saturating_add(1) };
+    let (found, is_complete) = selection.run(&group)?;
+    let mut found: Vec<_> =
+        found.into_iter().map(|(member, key)| (Some(&member.address), key)).collect();
+    found.extend(selection.orphaned(&group).map(|key| (None, key)));
     let summary = match found.len() {
         count if count > limit => format!("more than {limit}; select some, or raise --limit"),
         count => count.to_string(),
     };
     found.truncate(limit);
     if json {
-        print_json(found)?;
-    } else {
-        print_table(
-            [
-                "KEY",
-                "TENANT",
-                "PARTITION",
-                "OFFSET",
-                "STATE",
-                "FOR",
-                "WAITING",
-                "ATTEMPTS",
-                "ERROR",
-                "TENANT-HEX",
-                "KEY-HEX",
-            ],
-            &["TENANT", "TENANT-HEX", "KEY-HEX"],
-            found.iter().map(cells),
+        print_json(
+            found
+                .iter()
+                .map(|(at, key)| joined(key, at.map(|at| json!({"address": at.to_string()})))),
         )?;
+    } else {
+        let keys = found.into_iter().map(|(_, key)| key).collect();
+        match selection.is_everything() && causes(&group).len() > 1 {
+            true => print_by_cause(&group, &selection, keys)?,
+            false => print_keys(&keys, false)?,
+        }
     }
     note(&format!("blocked keys: {summary}"));
-    match (is_complete, partition) {
+    match (is_complete, &flags.partition) {
         (false, _) => Err(Failure::Check("the list is incomplete".to_owned())),
         (true, Some(_)) => Ok(()),
         (true, None) => group.require_owners(&group.unowned(), "the list is incomplete"),
     }
 }
 
-fn cells(entry: &Value) -> [String; 11] {
-    [
-        name::cell(&entry["key"]),
-        name::cell(&entry["tenant"]),
-        text(&entry["queue"]),
-        text(&entry["offset"]),
-        words(&entry["state"]),
-        duration(&entry["age"]),
-        text(&entry["waiting"]),
-        text(&entry["attempts"]),
-        cut(&entry["error"], 200),
-        name::hex_cell(entry, "tenant"),
-        name::hex_cell(entry, "key"),
-    ]
+/// Lists some keys of each cause, the rarest first, so that an outage does not bury a poison message.
+fn print_by_cause(group: &Group, all: &Selection, mut others: Vec<BlockedKey>) -> Result {
+    let (causes, mut keys) = (causes(group), Vec::new());
+    for cause in causes.iter().rev() {
+        let mut own: Vec<_> =
+            others.extract_if(.., |it| it.cause.as_ref() == Some(&cause.id)).collect();
+        if own.is_empty() {
+            let search = Search { cause: Some(cause.id.clone()), ..Search::default() };
+            let (found, _) = Selection { search, enough: PER_CAUSE, ..all.clone() }.run(group)?;
+            own.extend(found.into_iter().map(|(_, key)| key));
+        }
+        keys.extend(own.into_iter().take(PER_CAUSE));
+    }
+    keys.append(&mut others);
+    keys.truncate(all.enough - 1);
+    print_keys(&keys, true)?;
+    print_causes(group)?;
+    if causes.iter().any(|cause| cause.keys > PER_CAUSE as u64) {
+        note(&format!(
+            "at most {PER_CAUSE} keys of each cause are listed; --cause ID lists the others"
+        ));
+    }
+    Ok(())
+}
+
+fn causes(group: &Group) -> Vec<Cause> {
+    Cause::merge(group.members.iter().flat_map(|member| member.status.blocked_by.clone()))
+}
+
+pub(super) fn print_causes(group: &Group) -> Result {
+    let cells = |it: &Cause| {
+        [
+            text(&it.id),
+            text(it.keys),
+            text(it.waiting),
+            name::cell(&it.tenant),
+            words(
+                &it.tenant_state
+                    .as_ref()
+                    .map_or(it.state.clone(), |state| format!("tenant {state}")),
+            ),
+            name::cell(&it.key),
+            cut(it.error.as_ref(), 200),
+        ]
+    };
+    let causes = causes(group);
+    separate(&causes)?;
+    let header = ["CAUSE", "BLOCKED-KEYS", "WAITING", "TENANT", "STATE", "SUCH-AS", "ERROR"];
+    print_table(header, &["TENANT", "ERROR"], causes.iter().map(cells))
+}
+
+fn print_keys(keys: &[BlockedKey], has_causes: bool) -> Result {
+    let cells = |it: &BlockedKey| {
+        [
+            name::cell(&it.key),
+            name::cell(&it.tenant),
+            text(&it.queue),
+            text(it.offset),
+            words(&it.state),
+            duration(it.age),
+            text(it.waiting),
+            text(it.attempts),
+            optional(it.cause.as_ref().filter(|_| has_causes)),
+            cut(it.error.as_ref(), 200),
+            name::hex_cell(&it.tenant, &it.tenant_hex),
+            name::hex_cell(&it.key, &it.key_hex),
+        ]
+    };
+    let header = [
+        "KEY",
+        "TENANT",
+        "PARTITION",
+        "OFFSET",
+        "STATE",
+        "FOR",
+        "WAITING",
+        "ATTEMPTS",
+        "CAUSE",
+        "ERROR",
+        "TENANT-HEX",
+        "KEY-HEX",
+    ];
+    print_table(header, &["TENANT", "CAUSE", "TENANT-HEX", "KEY-HEX"], keys.iter().map(cells))
 }
 
 pub(super) fn unblock(flags: &UnblockFlags, json: bool) -> Result {
     let group = flags.change.connect()?;
-    let (key, partition) = (&flags.key, flags.partition.as_deref());
-    let (found, is_complete) = match partition.zip(flags.offset) {
+    let (found, is_complete) = match flags.partition.as_ref().zip(flags.offset) {
         Some((partition, offset)) => {
             let (owner, partition) = group.owner(partition)?;
-            (vec![(owner, json!({"queue": partition["queue"], "offset": offset}))], true)
+            (
+                vec![(
+                    owner,
+                    BlockedKey { queue: partition.queue.clone(), offset, ..BlockedKey::default() },
+                )],
+                true,
+            )
         }
-        None => Search { key, tenant_hex: None, partition, enough: usize::MAX }.run(&group)?,
+        None => Selection {
+            search: search(&flags.key, &flags.partition),
+            tenant_hex: None,
+            enough: usize::MAX,
+        }
+        .run(&group)?,
     };
-    let action = match flags.action {
-        Action::Retry => "retry",
-        Action::Skip => "skip",
-        Action::DeadLetter => "dead_letter",
+    let (verb, action) = match flags.action {
+        Action::Retry => ("retry", Unblocking::Retry),
+        Action::Skip => ("skip", Unblocking::Skip),
+        Action::DeadLetter => ("dead-letter", Unblocking::DeadLetter),
     };
-    let changes = found.iter().map(|(member, entry)| {
-        let (queue, offset) = (&entry["queue"], &entry["offset"]);
-        let what = format!("{} {} offset {offset}", action.replace('_', "-"), text(queue));
-        Change::new(member, what, json!({"queue": queue, "offset": offset, "action": action}))
+    let changes = found.iter().map(|(member, BlockedKey { queue, offset, .. })| {
+        let command = Command::Unblock(Unblock { queue: queue.clone(), offset: *offset, action });
+        Change::new(&member.address, &format!("{verb} {queue} offset {offset}"), command)
     });
-    let route = Route { path: "unblock", needless: None, volatile: None };
-    flags.change.send(&group, route, &changes.collect::<Vec<_>>(), json)?;
+    flags.change.send(&group, &changes.collect::<Vec<_>>(), json)?;
     let elsewhere = "the key may be blocked there";
-    if partition.is_none() {
+    if flags.partition.is_none() {
         group.require_all(elsewhere)?;
     }
     match (is_complete, found.is_empty()) {
@@ -167,37 +241,48 @@ pub(super) fn unblock(flags: &UnblockFlags, json: bool) -> Result {
     }
 }
 
-impl Search<'_> {
+fn search(key: &KeyFlags, partition: &Option<String>) -> Search {
+    Search {
+        key: key.key.clone(),
+        key_hex: key.key_hex.clone(),
+        queue: partition.clone(),
+        ..Search::default()
+    }
+}
+
+impl Selection {
+    fn is_everything(&self) -> bool {
+        !self.search.is_filtered() && self.tenant_hex.is_none()
+    }
+
+    fn has_tenant(&self, key: &BlockedKey) -> bool {
+        self.tenant_hex.is_none() || self.tenant_hex == key.tenant_hex
+    }
+
     /// The matching keys that former owners have reported.
-    fn orphaned(&self, group: &Group) -> Vec<Value> {
-        let key_hex = self.key.key.as_ref().map(|key| hex(key.as_bytes()));
-        let key_hex = key_hex.or_else(|| self.key.key_hex.clone());
-        let is_selected = |entry: &&Value| {
-            self.partition.is_none()
-                && key_hex.as_ref().is_none_or(|it| entry["key_hex"] == *it)
-                && self.tenant_hex.as_ref().is_none_or(|it| entry["tenant_hex"] == *it)
-        };
-        let all = group.shared.iter().flat_map(|shared| shared.orphaned_keys());
-        let mut found: Vec<_> = all.filter(is_selected).cloned().collect();
-        found.iter_mut().for_each(|entry| entry["state"] = "no_owner".into());
-        found
+    fn orphaned(&self, group: &Group) -> impl Iterator<Item = BlockedKey> {
+        let all = group.shared.iter().flat_map(|shared| &shared.orphaned_keys);
+        let selected = all.filter(|key| self.search.selects(key) && self.has_tenant(key));
+        selected.map(|key| BlockedKey { state: "no_owner".to_owned(), ..key.clone() })
     }
 
     fn run<'a>(&self, group: &'a Group) -> Result<Found<'a>> {
-        let mut query = vec![("limit", self.enough.min(PAGE).to_string())];
-        query.extend(self.key.key.clone().map(|key| ("key", key)));
-        query.extend(self.key.key_hex.clone().map(|hex| ("key_hex", hex)));
-        let members = match self.partition.map(|name| group.owner(name)).transpose()? {
-            None => group.members.iter().collect(),
+        let limit = if self.tenant_hex.is_some() { usize::MAX } else { self.enough };
+        let mut search =
+            Search { limit: Some(limit.min(Search::LIMIT_MAX)), ..self.search.clone() };
+        let members = match self.search.queue.as_ref().map(|name| group.owner(name)).transpose()? {
+            // An older member reports no causes, and refuses to search for one.
+            None => group
+                .members
+                .iter()
+                .filter(|it| search.cause.is_none() || !it.status.blocked_by.is_empty())
+                .collect(),
             Some((owner, partition)) => {
-                query.push(("queue", partition["queue"].as_str().unwrap_or_default().to_owned()));
+                search.queue = Some(partition.queue.clone());
                 vec![owner]
             }
         };
-        if self.tenant_hex.is_some() {
-            query[0].1 = PAGE.to_string();
-        }
-        let results = in_parallel(&members, |member| self.pages(group, member, &query));
+        let results = in_parallel(&members, |member| self.pages(group, member, search.clone()));
         let (mut found, mut is_complete) = (Vec::new(), true);
         for (member, result) in members.into_iter().zip(results) {
             match result {
@@ -208,7 +293,7 @@ impl Search<'_> {
                 }
             }
         }
-        found.sort_by(|(_, a), (_, b)| queue_order(a).cmp(&queue_order(b)));
+        found.sort_by(|(_, one), (_, other)| one.place().cmp(&other.place()));
         Ok((found, is_complete))
     }
 
@@ -216,22 +301,22 @@ impl Search<'_> {
         &self,
         group: &Group,
         member: &Member,
-        query: &[(&str, String)],
-    ) -> std::result::Result<Vec<Value>, Refusal> {
-        let (mut found, mut after) = (Vec::new(), Vec::new());
+        mut search: Search,
+    ) -> std::result::Result<Vec<BlockedKey>, Refusal> {
+        let mut found = Vec::new();
         loop {
-            let page = group.client.get(&member.address, "blocked", &[query, &after].concat())?;
-            let page = page.as_array().filter(|page| page.iter().all(Value::is_object));
-            let page = page.ok_or_else(Refusal::unexpected)?;
-            let is_selected = |entry: &&Value| {
-                self.tenant_hex.as_ref().is_none_or(|it| entry["tenant_hex"] == *it)
+            let Reply::Keys(page) =
+                group.client.send(&member.address, &Command::Blocked(search.clone()))?
+            else {
+                return Err(Refusal::unexpected());
             };
-            found.extend(page.iter().filter(is_selected).cloned());
-            let Some(last) = page.get(PAGE - 1).filter(|_| found.len() < self.enough) else {
+            found.extend(page.iter().filter(|key| self.has_tenant(key)).cloned());
+            let Some(last) = page.get(Search::LIMIT_MAX - 1).filter(|_| found.len() < self.enough)
+            else {
                 return Ok(found);
             };
-            let queue = last["queue"].as_str().unwrap_or_default().to_owned();
-            after = vec![("after_queue", queue), ("after_offset", last["offset"].to_string())];
+            (search.after_queue, search.after_offset) =
+                (Some(last.queue.clone()), Some(last.offset));
         }
     }
 }

@@ -8,6 +8,8 @@ use keylane_cli::{Failure, Result};
 use keylane_service::operator::Operator;
 
 use crate::connection::Connection;
+use crate::output::note;
+use crate::process;
 
 #[derive(Debug, Args)]
 pub(super) struct BrokerFlags {
@@ -25,6 +27,9 @@ pub(super) struct BrokerFlags {
     /// The consumer group, with --kafka, --properties or --rocketmq
     #[arg(long = "group", value_name = "NAME")]
     group_name: Option<String>,
+    /// Accepts a --group that has never run, which is otherwise taken for a misspelling
+    #[arg(long)]
+    new_group: bool,
 }
 
 /// A group on a broker.
@@ -32,27 +37,40 @@ pub(super) struct Broker {
     pub(super) connection: Connection,
     pub(super) group: String,
     pub(super) is_rocketmq: bool,
+    /// Its name needs no confirmation by the broker.
+    pub(super) may_be_new: bool,
 }
 
 impl BrokerFlags {
-    /// `None` if none of these options is given.
-    pub(super) fn read(&self) -> Result<Option<Broker>> {
-        let Self { kafka, properties, rocketmq, group_name } = self;
-        match (kafka.is_some() || properties.is_some() || rocketmq.is_some(), group_name) {
-            (false, None) => Ok(None),
-            (true, Some(group)) => Ok(Some(Broker {
-                connection: Connection::of_broker(
-                    kafka.clone(),
-                    properties.clone(),
-                    rocketmq.clone(),
-                ),
-                group: group.clone(),
-                is_rocketmq: rocketmq.is_some(),
-            })),
-            _ => Err(Failure::Usage(
-                "--group goes together with --kafka, --properties or --rocketmq".to_owned(),
-            )),
-        }
+    fn names_broker(&self) -> bool {
+        self.kafka.is_some() || self.properties.is_some() || self.rocketmq.is_some()
+    }
+
+    pub(super) fn is_given(&self) -> bool {
+        self.names_broker() || self.group_name.is_some()
+    }
+
+    /// Takes what the options leave out from the settings of the process.
+    pub(super) fn read(&self) -> Result<Broker> {
+        let Self { kafka, properties, rocketmq, group_name, new_group } = self;
+        let deployment = if self.names_broker() { None } else { process::deployment()? };
+        let deployment = deployment.filter(|it| it.system() != "log");
+        let group = match (group_name, &deployment) {
+            (Some(name), _) => Some(name.clone()),
+            (None, Some(deployment)) => deployment.group.clone(),
+            (None, None) => process::get("group")?,
+        };
+        let Some(group) = group.filter(|_| self.names_broker() || deployment.is_some()) else {
+            let text = "--group goes together with --kafka, --properties or --rocketmq; --config can provide both";
+            return Err(Failure::Usage(text.to_owned()));
+        };
+        Ok(Broker {
+            connection: Connection::of_broker(kafka.clone(), properties.clone(), rocketmq.clone()),
+            group,
+            is_rocketmq: rocketmq.is_some()
+                || deployment.is_some_and(|it| it.system() == "rocketmq"),
+            may_be_new: *new_group || group_name.is_none(),
+        })
     }
 }
 
@@ -63,7 +81,20 @@ impl Broker {
         let connection = self.connection.clone();
         let clients = move || connection.open().map_err(|failure| failure.to_string().into());
         let system = if self.is_rocketmq { "rocketmq" } else { "kafka" };
-        Operator::connect(clients, (system, topic, &self.group), timeout)
-            .map_err(|error| Failure::Other(error.to_string()))
+        let operator = Operator::connect(clients, (system, topic, &self.group), timeout)
+            .map_err(|error| Failure::Other(error.to_string()))?;
+        match operator.knows_group() {
+            Ok(true) => {}
+            Err(refusal) if !self.may_be_new => return Err(unknown_group(refusal)),
+            _ => note(&format!(
+                "warning: {topic} has no record of a member of group {:?}",
+                self.group
+            )),
+        }
+        Ok(operator)
     }
+}
+
+pub(super) fn unknown_group(evidence: impl std::fmt::Display) -> Failure {
+    Failure::Check(format!("{evidence}; correct --group, or add --new-group if it has never run"))
 }

@@ -1,37 +1,72 @@
-//! Values of the admin API as printable cells. An absent or unknown value is `-`.
+//! Values as printable cells. An absent or unknown value is `-`.
 
+use std::fmt::Display;
+
+use jiff::Timestamp;
 use keylane_cli::text::printable;
-use serde_json::Value;
+use keylane_service::operator::{LimitValue, Stamp};
+use serde::Serialize;
+use serde_json::{Value, json};
 
-pub(super) fn items(array: &Value) -> &[Value] {
-    array.as_array().map_or(&[], Vec::as_slice)
-}
-
-/// A string, cut after `chars_max` characters, or a number.
-pub(super) fn cut(value: &Value, chars_max: usize) -> String {
-    match value {
-        Value::Null => "-".to_owned(),
-        Value::String(text) => printable(text.as_bytes(), chars_max),
-        other => printable(other.to_string().as_bytes(), chars_max),
-    }
+pub(super) fn cut(value: Option<impl Display>, chars_max: usize) -> String {
+    value.map_or("-".to_owned(), |it| printable(it.to_string().as_bytes(), chars_max))
 }
 
 /// Long enough for every key that the API shows as text, so that it can be copied.
-pub(super) fn text(value: &Value) -> String {
+pub(super) fn optional(value: Option<impl Display>) -> String {
     cut(value, 300)
 }
 
-/// A name such as `backing_off`, in words.
-pub(super) fn words(value: &Value) -> String {
-    text(value).replace('_', " ")
+pub(super) fn text(value: impl Display) -> String {
+    optional(Some(value))
 }
 
-pub(super) fn duration(seconds: &Value) -> String {
-    match seconds.as_f64() {
+/// A name such as `backing_off`, in words.
+pub(super) fn words(name: &str) -> String {
+    text(name).replace('_', " ")
+}
+
+pub(super) fn duration(seconds: impl Into<Option<f64>>) -> String {
+    match seconds.into() {
         None => "-".to_owned(),
         Some(seconds @ ..1.0) => format!("{:.1}ms", seconds * 1e3),
         Some(seconds @ ..120.0) => format!("{seconds:.1}s"),
         Some(seconds @ ..7_200.0) => format!("{:.0}m", seconds / 60.0),
         Some(seconds) => format!("{:.1}h", seconds / 3_600.0),
     }
+}
+
+pub(super) fn time(time_ms: i64) -> String {
+    Timestamp::from_millisecond(time_ms)
+        .map_or_else(|_| time_ms.to_string(), |it| format!("{it:.3}"))
+}
+
+pub(super) fn limit(limit: &Option<LimitValue>) -> String {
+    match limit {
+        None => "off".to_owned(),
+        Some(LimitValue::Rate(rate)) => format!("{} msg/s", rate.per_second),
+        Some(other) => text(json!(other)),
+    }
+}
+
+/// When an entry of the state topic was changed, when it expires, and why.
+pub(super) fn stamp(stamp: &Option<Stamp>) -> [String; 3] {
+    match stamp {
+        Some(it) => {
+            [time(it.changed_ms), optional(it.expires_ms.map(time)), cut(it.reason.as_ref(), 200)]
+        }
+        None => ["-"; 3].map(String::from),
+    }
+}
+
+/// The fields of two objects in one, for `--json`.
+pub(super) fn joined(object: impl Serialize, more: impl Serialize) -> Value {
+    #[derive(Serialize)]
+    struct Both<A, B> {
+        #[serde(flatten)]
+        object: A,
+        #[serde(flatten)]
+        more: B,
+    }
+    json!(Both { object, more })
 }

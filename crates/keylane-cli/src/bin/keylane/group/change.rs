@@ -1,17 +1,21 @@
 //! Sends changes to members, and reports the result of each.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
 use keylane_cli::text::printable;
 use keylane_cli::{Failure, Result};
+use keylane_service::operator::{Command, Done, Operator, Refusal, Reply};
 use serde_json::{Value, json};
 
-use super::client::{Refusal, Reply};
+use super::address::Address;
+use super::cell::joined;
 use super::members::{Group, GroupFlags, Member, in_parallel};
 use crate::output::{note, print};
 use crate::table::print_json;
 
 #[derive(Debug, Args)]
-pub(super) struct ChangeFlags {
+pub(crate) struct ChangeFlags {
     /// Shows what would be done on which member, and changes nothing
     #[arg(long)]
     pub(super) dry_run: bool,
@@ -19,36 +23,26 @@ pub(super) struct ChangeFlags {
     group: GroupFlags,
 }
 
-/// One request to one member.
+/// One command to one member, or to the state topic.
 pub(super) struct Change<'a> {
-    pub(super) member: &'a Member,
+    pub(super) to: &'a Address,
     /// What it does, in the imperative.
     pub(super) what: String,
-    pub(super) body: Value,
+    pub(super) command: Command,
     /// An object with what is known about its effect, for `--json`.
     pub(super) facts: Value,
-}
-
-/// A kind of change.
-#[derive(Clone, Copy)]
-pub(super) struct Route {
-    pub(super) path: &'static str,
-    /// The error code of a member that has nothing to change. It is a failure only if all say so.
-    pub(super) needless: Option<&'static str>,
-    /// What to say about a change that a restart would undo; `None` if that does not apply.
-    pub(super) volatile: Option<&'static str>,
 }
 
 impl ChangeFlags {
     /// Connects, and makes sure that the addresses belong to one group.
     pub(super) fn connect(&self) -> Result<Group> {
         let group = self.group.connect()?;
-        let name = |member: &Member| member.status["member"]["group"].clone();
+        let name = |member: &Member| member.status.member.group.clone().unwrap_or_default();
         let first = group.members.first().map(name).unwrap_or_default();
         match group.members.iter().find(|member| name(member) != first) {
             None => Ok(group),
             Some(other) => Err(Failure::Usage(format!(
-                "{} is in group {first} and {} in group {}; name the members of one group",
+                "{} is in group {first:?} and {} in group {:?}; name the members of one group",
                 group.members[0].address,
                 other.address,
                 name(other)
@@ -57,18 +51,10 @@ impl ChangeFlags {
     }
 
     /// Stores a change in the group's state topic, or without one, sends it to every member.
-    pub(super) fn store(
-        &self,
-        group: &Group,
-        route: Route,
-        (what, body): (String, Value),
-        json: bool,
-    ) -> Result {
+    pub(super) fn store(&self, group: &Group, what: &str, command: Command, json: bool) -> Result {
         match &group.shared {
-            Some(shared) => {
-                self.send(group, route, &[Change::new(&shared.writer, what, body)], json)
-            }
-            None => self.send_to_all(group, route, (what, body), json),
+            Some(shared) => self.send(group, &[Change::new(&shared.writer, what, command)], json),
+            None => self.send_to_all(group, what, &command, json),
         }
     }
 
@@ -76,47 +62,42 @@ impl ChangeFlags {
     pub(super) fn send_to_all(
         &self,
         group: &Group,
-        route: Route,
-        (what, body): (String, Value),
+        what: &str,
+        command: &Command,
         json: bool,
     ) -> Result {
         if group.members.is_empty() {
             return Err(Failure::Check(format!("cannot {what}: no member is running")));
         }
-        let change = |member| Change::new(member, what.clone(), body.clone());
-        self.send(group, route, &group.members.iter().map(change).collect::<Vec<_>>(), json)?;
+        let changes =
+            group.members.iter().map(|it| Change::new(&it.address, what, command.clone()));
+        self.send(group, &changes.collect::<Vec<_>>(), json)?;
         group.require_all("repeat the command when they are back")
     }
 
-    pub(super) fn send(
-        &self,
-        group: &Group,
-        route: Route,
-        changes: &[Change<'_>],
-        json: bool,
-    ) -> Result {
-        if self.dry_run {
-            let object = |change: &Change<'_>| change.object(json!({"dry_run": true}));
-            let line = |it: &Change<'_>| it.line(&format!("dry run: would {}", it.what));
-            return match json {
-                true => print_json(changes.iter().map(object)),
-                false => print(changes.iter().map(line)),
-            };
-        }
-        let post = |it: &Change<'_>| group.client.post(&it.member.address, route.path, &it.body);
-        let results = in_parallel(changes, post);
+    pub(super) fn send(&self, group: &Group, changes: &[Change<'_>], json: bool) -> Result {
+        let results = in_parallel(changes, |change| {
+            change.validate(group)?;
+            (!self.dry_run).then(|| group.client.send(change.to, &change.command)).transpose()
+        });
         let is_any_done = results.iter().any(|result| result.is_ok());
-        let mut failed = 0;
+        let (mut failed, mut warnings) = (0, BTreeSet::new());
         for (change, result) in changes.iter().zip(results) {
             match result {
-                Ok(reply) => change.report_done(route, &reply, json)?,
-                Err(it) if is_any_done && route.needless.is_some_and(|code| it.is(code)) => {}
+                Ok(Some(Reply::Done(done))) => {
+                    change.report_done(&done, json)?;
+                    warnings.extend(done.warnings);
+                }
+                Ok(_) if json => print_json([change.object(json!({"dry_run": true}))])?,
+                Ok(_) => print([change.line(&format!("dry run: would {}", change.what))])?,
+                Err(refusal) if is_any_done && change.was_needless(&refusal) => {}
                 Err(refusal) => {
                     failed += 1;
                     change.report_failed(&refusal, json)?;
                 }
             }
         }
+        warnings.iter().for_each(|warning| note(&format!("warning: {warning}")));
         match failed {
             0 => Ok(()),
             _ => Err(Failure::Check(format!("{failed} of {} requests failed", changes.len()))),
@@ -125,28 +106,46 @@ impl ChangeFlags {
 }
 
 impl<'a> Change<'a> {
-    pub(super) fn new(member: &'a Member, what: String, body: Value) -> Self {
-        Self { member, what, body, facts: json!({}) }
+    pub(super) fn new(to: &'a Address, what: &str, command: Command) -> Self {
+        Self { to, what: what.to_owned(), command, facts: json!({}) }
     }
 
-    fn report_done(&self, route: Route, reply: &Reply, json: bool) -> Result {
-        let (id, why) = (&reply.body["id"], &reply.body["why"]);
-        let released = reply.body["released"].as_u64();
-        if json {
-            let mut result =
-                json!({"done": true, "durable": reply.is_durable, "id": id, "why": why});
-            released.into_iter().for_each(|count| result["released"] = count.into());
-            return print_json([self.object(result)]);
+    /// Checks it against every member that it will reach.
+    fn validate(&self, group: &Group) -> std::result::Result<(), Refusal> {
+        let reached =
+            group.members.iter().filter(|it| group.shared.is_some() || it.address == *self.to);
+        let of_members = || reached.map(|member| member.status.abilities()).collect();
+        self.command.validate(group.client.operator().map_or_else(of_members, Operator::abilities))
+    }
+
+    /// Whether this member had nothing to change. That is a failure only if no member had.
+    fn was_needless(&self, refusal: &Refusal) -> bool {
+        match self.command {
+            // Of the members that share a rules file, only the first finds the rule.
+            Command::RemoveRule(..) => refusal.is("no_rule"),
+            Command::Resume(..) => refusal.is("not_assigned") || refusal.is("still_paused"),
+            Command::Release(_) => refusal.is("still_paused"),
+            _ => false,
         }
-        let id = id.as_str().filter(|_| self.body.get("action").is_some());
+    }
+
+    fn report_done(&self, done: &Done, json: bool) -> Result {
+        if json {
+            return print_json([self.object(joined(done, json!({"done": true, "id": done.id})))]);
+        }
+        let id = done.id.as_ref().filter(|_| matches!(self.command, Command::AddRule(..)));
         let id = id.map(|id| format!(" as rule {id}")).unwrap_or_default();
-        let why = why.as_str().map(|why| format!(" ({why})")).unwrap_or_default();
-        let lasts = match route.volatile {
-            _ if reply.is_durable => ", durable".to_owned(),
-            Some(volatile) => format!(", {volatile}{why}"),
-            None => released.map(|count| format!(", {count} released")).unwrap_or_default(),
+        let lasts = match self.command {
+            _ if done.durable => ", durable",
+            Command::AddRule(..) | Command::Limit(..) => ", until the member restarts",
+            Command::Pause(None, _) => ", until it restarts",
+            Command::Pause(..) => ", until it moves to another member or this one restarts",
+            Command::Seek(_) => ", durable once committed",
+            _ => "",
         };
-        print([self.line(&format!("{}: done{id}{lasts}", self.what))])
+        let why = done.why.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
+        let released = done.released.map(|count| format!(", {count} released")).unwrap_or_default();
+        print([self.line(&format!("{}: done{id}{lasts}{why}{released}", self.what))])
     }
 
     fn report_failed(&self, refusal: &Refusal, json: bool) -> Result {
@@ -157,20 +156,15 @@ impl<'a> Change<'a> {
             Some(_) => "",
         };
         note(&self.line(&format!("cannot {}: {refusal}{advice}", self.what)));
-        let result = json!({"done": false, "error": refusal.to_string(), "code": refusal.code});
-        print_json(json.then(|| self.object(result)))
+        print_json(json.then(|| self.object(joined(refusal, json!({"done": false})))))
     }
 
     fn line(&self, text: &str) -> String {
-        format!("{}: {}", self.member.address, printable(text.as_bytes(), 4_000))
+        format!("{}: {}", self.to, printable(text.as_bytes(), 4_000))
     }
 
-    fn object(&self, mut result: Value) -> Value {
-        result["address"] = self.member.address.to_string().into();
-        result["request"] = self.body.clone();
-        for (name, fact) in self.facts.as_object().into_iter().flatten() {
-            result[name] = fact.clone();
-        }
-        result
+    fn object(&self, result: Value) -> Value {
+        let sent = json!({"address": self.to.to_string(), "request": self.command.encode().1});
+        joined(joined(result, sent), &self.facts)
     }
 }

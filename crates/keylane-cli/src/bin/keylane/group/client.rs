@@ -1,11 +1,11 @@
 //! Requests to one member.
 
-use std::fmt;
 use std::time::Duration;
 
-use keylane_service::operator::Operator;
+use keylane_service::operator::{Command, Operator, Refusal, Reply};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use ureq::http::{Response, StatusCode};
+use ureq::http::Response;
 use ureq::{Agent, Body, RequestBuilder};
 
 use super::address::Address;
@@ -26,21 +26,6 @@ pub(super) enum Relay {
     Member(Address),
 }
 
-/// A successful response.
-pub(super) struct Reply {
-    /// Null if there is none.
-    pub(super) body: Value,
-    /// Whether a change survives a restart.
-    pub(super) is_durable: bool,
-}
-
-/// Why a request failed.
-pub(super) struct Refusal {
-    /// The API's error code. Without one, a change may have been applied nevertheless.
-    pub(super) code: Option<String>,
-    text: String,
-}
-
 impl Client {
     pub(super) fn new(token: Option<String>, timeout: Duration) -> Self {
         // The token goes to the named members only: not to a proxy, and not along a redirect.
@@ -54,47 +39,55 @@ impl Client {
         Self { relay: Some(relay), ..self }
     }
 
-    pub(super) fn get(
-        &self,
-        address: &Address,
-        route: &str,
-        query: &[(&str, String)],
-    ) -> Result<Value, Refusal> {
-        if !matches!(address, Address::Http { .. }) {
-            let typed = |(name, text): &(&str, String)| match text.parse::<u64>() {
-                Ok(number) if ["limit", "after_offset"].contains(name) => {
-                    (name.to_string(), json!(number))
-                }
-                _ => (name.to_string(), json!(text)),
-            };
-            return self.post(address, route, &query.iter().map(typed).collect()).map(|it| it.body);
-        }
-        let request = self.authorize(self.agent.get(format!("http://{address}/{route}")));
-        let request = query.iter().fold(request, |request, (name, it)| request.query(name, it));
-        read(request.call()?).map(|reply| reply.body)
+    pub(super) fn operator(&self) -> Option<&Operator> {
+        if let Some(Relay::Topic(operator)) = &self.relay { Some(operator) } else { None }
     }
 
-    pub(super) fn post(
+    /// Reads a status over HTTP.
+    pub(super) fn get<T: DeserializeOwned>(
         &self,
         address: &Address,
         route: &str,
-        body: &Value,
-    ) -> Result<Reply, Refusal> {
-        let (status, body) = match (address, &self.relay) {
-            (Address::Topic(_), Some(Relay::Topic(topic))) => topic.change(route, body.clone()),
-            (Address::Member { id, .. }, Some(Relay::Topic(topic))) => {
-                topic.call(id, route, body.clone())
-            }
-            (Address::Member { id, .. }, Some(Relay::Member(via))) => {
-                let call = json!({"member": id, "route": route, "body": body});
-                return self.post(via, "group/call", &call);
-            }
-            _ => {
-                let request = self.authorize(self.agent.post(format!("http://{address}/{route}")));
-                return read(request.content_type("application/json").send(body.to_string())?);
-            }
+    ) -> Result<T, Refusal> {
+        let request = self.authorize(self.agent.get(format!("http://{address}/{route}")));
+        let (status, body) = read(request.call().map_err(unanswered)?)?;
+        serde_json::from_value(Refusal::check(status, body)?).map_err(|_| Refusal::unexpected())
+    }
+
+    pub(super) fn send(&self, address: &Address, command: &Command) -> Result<Reply, Refusal> {
+        let (route, body) = command.encode();
+        let post = |url: String, body: Value| {
+            self.authorize(self.agent.post(url))
+                .content_type("application/json")
+                .send(body.to_string())
         };
-        judge(StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY), body, false)
+        let response = match (address, &self.relay) {
+            (Address::Topic(_), Some(Relay::Topic(topic))) => return topic.execute(command),
+            (Address::Member { id, .. }, Some(Relay::Topic(topic))) => {
+                return topic.call(id, command);
+            }
+            (Address::Member { id, .. }, Some(Relay::Member(via))) => post(
+                format!("http://{via}/group/call"),
+                json!({"member": id, "route": route, "body": body}),
+            ),
+            _ if matches!(command, Command::Blocked(_)) => {
+                let text = |it: &Value| it.as_str().map_or_else(|| it.to_string(), str::to_owned);
+                let query =
+                    body.as_object().into_iter().flatten().map(|(name, it)| (name, text(it)));
+                self.authorize(self.agent.get(format!("http://{address}/{route}")))
+                    .query_pairs(query)
+                    .call()
+            }
+            _ => post(format!("http://{address}/{route}"), body),
+        };
+        let response = response.map_err(unanswered)?;
+        let is_durable = response.headers().get("keylane-durable").is_some_and(|it| it == "true");
+        let (status, body) = read(response)?;
+        let mut reply = Reply::decode(command, status, body)?;
+        if let Reply::Done(done) = &mut reply {
+            done.durable |= is_durable;
+        }
+        Ok(reply)
     }
 
     fn authorize<B>(&self, request: RequestBuilder<B>) -> RequestBuilder<B> {
@@ -105,49 +98,21 @@ impl Client {
     }
 }
 
-fn read(mut response: Response<Body>) -> Result<Reply, Refusal> {
-    let status = response.status();
-    let bytes = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec()?;
-    let is_durable = response.headers().get("keylane-durable").is_some_and(|value| value == "true");
-    judge(status, serde_json::from_slice(&bytes).unwrap_or_default(), is_durable)
+/// Returns the status, and the body or null.
+fn read(mut response: Response<Body>) -> Result<(u16, Value), Refusal> {
+    let status = response.status().as_u16();
+    if status == 401 {
+        let error = "the token is missing or wrong; set KEYLANE_ADMIN_TOKEN or --token-file".into();
+        return Err(Refusal { status, code: Some("unauthorized".to_owned()), error });
+    }
+    let bytes = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec();
+    Ok((status, serde_json::from_slice(&bytes.map_err(unanswered)?).unwrap_or_default()))
 }
 
-fn judge(status: StatusCode, body: Value, is_durable: bool) -> Result<Reply, Refusal> {
-    if status.is_success() {
-        let is_durable = is_durable || body["durable"] == true;
-        return Ok(Reply { body, is_durable });
-    }
-    let text = match (status.as_u16(), body["error"].as_str()) {
-        (401, _) => "the token is missing or wrong; set KEYLANE_ADMIN_TOKEN or --token-file".into(),
-        (_, Some(text)) => text.to_owned(),
-        (_, None) => format!("HTTP {status}; is this the admin address?"),
-    };
-    Err(Refusal { code: body["code"].as_str().map(str::to_owned), text })
-}
-
-impl Refusal {
-    pub(super) fn unexpected() -> Self {
-        Self { code: None, text: "unexpected response; is this the admin address?".to_owned() }
-    }
-
-    pub(super) fn is(&self, code: &str) -> bool {
-        self.code.as_deref() == Some(code)
-    }
-}
-
-impl From<ureq::Error> for Refusal {
-    fn from(error: ureq::Error) -> Self {
-        let text = match error {
-            ureq::Error::Timeout(_) => "no response within --timeout".to_owned(),
-            ureq::Error::Io(error) => error.to_string(),
-            error => error.to_string(),
-        };
-        Self { code: None, text }
-    }
-}
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
+fn unanswered(error: ureq::Error) -> Refusal {
+    match error {
+        ureq::Error::Timeout(_) => Refusal::unanswered("no response within --timeout"),
+        ureq::Error::Io(error) => Refusal::unanswered(error),
+        error => Refusal::unanswered(error),
     }
 }

@@ -2,9 +2,9 @@
 
 use clap::Args;
 use keylane_cli::Result;
-use serde_json::json;
+use keylane_service::operator::Command;
 
-use super::change::{ChangeFlags, Route};
+use super::change::ChangeFlags;
 use super::name::TenantFlags;
 
 #[derive(Debug, Args)]
@@ -18,10 +18,8 @@ pub(crate) struct Flags {
 
 pub(super) fn release(flags: &Flags, json: bool) -> Result {
     let group = flags.change.connect()?;
-    let change = match flags.tenant.hex() {
-        Some(hex) => ("release the tenant's hold".to_owned(), json!({"tenant_hex": hex})),
-        None => ("release all holds".to_owned(), json!({})),
-    };
-    let route = Route { path: "release", needless: None, volatile: None };
-    flags.change.send_to_all(&group, route, change, json)
+    let tenant =
+        flags.tenant.hex().map(|hex| crate::value::hex(&hex).expect("it was checked").to_vec());
+    let what = if tenant.is_some() { "release the tenant's hold" } else { "release all holds" };
+    flags.change.send_to_all(&group, what, &Command::Release(tenant), json)
 }

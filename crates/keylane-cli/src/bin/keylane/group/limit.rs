@@ -2,9 +2,9 @@
 
 use clap::{Args, ValueEnum};
 use keylane_cli::{Failure, Result};
-use serde_json::{Value, json};
+use keylane_service::operator::{self, Command, GroupLimit, LimitChange, RateSpec};
 
-use super::change::{ChangeFlags, Route};
+use super::change::ChangeFlags;
 use super::shared::NoteFlags;
 use crate::value;
 
@@ -12,7 +12,7 @@ use crate::value;
 pub(crate) struct Flags {
     /// The limit, which applies to each member separately unless it starts with `group`
     limit: Limit,
-    /// A number or `off`; `default` removes the limit from the state topic
+    /// A number or `off`; `default` removes the stored limit, so that the settings apply again
     value: String,
     #[command(flatten)]
     note: NoteFlags,
@@ -23,46 +23,48 @@ pub(crate) struct Flags {
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Limit {
     /// Concurrent calls
+    #[value(alias = "concurrency_limit")]
     Concurrency,
     /// Messages per second
+    #[value(alias = "rate_limit")]
     Rate,
     /// Messages per second of each key
+    #[value(alias = "key_rate_limit")]
     KeyRate,
     /// Messages per second of all members together; needs a state topic
+    #[value(alias = "group_rate_limit")]
     GroupRate,
     /// Messages per second of each tenant, on all members together; needs a state topic
+    #[value(alias = "group_tenant_rate_limit")]
     GroupTenantRate,
 }
 
-pub(super) fn rate(text: &str) -> std::result::Result<f64, &'static str> {
-    let rate = text.replace('_', "").parse().ok();
+pub(super) fn rate(text: &str) -> std::result::Result<RateSpec, &'static str> {
+    let rate =
+        text.trim_end_matches("/s").trim_end_matches("msg").trim().replace('_', "").parse().ok();
     rate.filter(|rate: &f64| rate.is_finite() && *rate > 0.0)
+        .map(|per_second| RateSpec { per_second, burst: None })
         .ok_or("expected a positive number of messages per second")
 }
 
 pub(super) fn run(flags: &Flags, json: bool) -> Result {
-    let text = &flags.value;
-    let value = match flags.limit {
-        _ if text == "off" => Ok(Value::Null),
-        _ if text == "default" => Ok(text.clone().into()),
-        Limit::Concurrency => value::count(text).map(Value::from),
-        _ => rate(text).map(|rate| json!({"per_second": rate})),
+    let text = &*flags.value;
+    let number = Some(text).filter(|text| !["off", "false", "default"].contains(text));
+    let (calls, rate) = (number.map(value::count).transpose(), number.map(rate).transpose());
+    let change = match flags.limit {
+        Limit::Concurrency => calls
+            .map(|it| LimitChange::Member(operator::Limit::Concurrency(it.map(|it| it as usize)))),
+        Limit::Rate => rate.map(operator::Limit::Rate).map(LimitChange::Member),
+        Limit::KeyRate => rate.map(operator::Limit::KeyRate).map(LimitChange::Member),
+        Limit::GroupRate => rate.map(GroupLimit::Total).map(LimitChange::Group),
+        Limit::GroupTenantRate => rate.map(GroupLimit::Tenant).map(LimitChange::Group),
     };
-    let value = value.map_err(|error| Failure::Usage(format!("{text:?}: {error}, or `off`")))?;
-    let name = match flags.limit {
-        Limit::Concurrency => "concurrency_limit",
-        Limit::Rate => "rate_limit",
-        Limit::KeyRate => "key_rate_limit",
-        Limit::GroupRate => "group_rate_limit",
-        Limit::GroupTenantRate => "group_tenant_rate_limit",
-    };
-    let route =
-        Route { path: "limit", needless: None, volatile: Some("until the member restarts") };
-    let (group, what) = (flags.change.connect()?, format!("set {name} to {text}"));
-    if name.starts_with("group_") || text == "default" {
-        group.require_shared(&format!("{name} {text}"))?;
+    let change = change.map_err(|error| Failure::Usage(format!("{text:?}: {error}, or `off`")))?;
+    let (group, name) = (flags.change.connect()?, change.name());
+    if matches!(change, LimitChange::Group(_)) {
+        group.require_shared(name)?;
     }
-    let mut body = json!({name: value});
-    flags.note.add_to(&mut body, &group)?;
-    flags.change.store(&group, route, (what, body), json)
+    let change = if text == "default" { change.to_default() } else { change };
+    let command = Command::Limit(change, flags.note.read(&group)?);
+    flags.change.store(&group, &format!("set {name} to {text}"), command, json)
 }

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use clap::Args;
 use keylane_cli::{Failure, Result};
-use serde_json::Value;
+use keylane_service::operator::{MemberStatus, Partition, Refusal, split_queue};
 
 use super::address::{Address, Name};
-use super::broker::{Broker, BrokerFlags};
-use super::cell::items;
-use super::client::{Client, Refusal, Relay};
+use super::broker::BrokerFlags;
+
+use super::client::{Client, Relay};
 use super::shared::Shared;
 use crate::output::note;
-use crate::value;
+use crate::{process, value};
 
 /// The most requests at a time.
 const THREADS: usize = 64;
@@ -48,46 +48,48 @@ pub(super) struct Group {
     pub(super) missing: Vec<(String, String)>,
     /// `None` unless all members have the same state topic.
     pub(super) shared: Option<Shared>,
-    /// `None` if the members were named.
-    pub(super) broker: Option<Broker>,
 }
 
 pub(super) struct Member {
     pub(super) address: Address,
     /// Its response to `GET /status`.
-    pub(super) status: Value,
+    pub(super) status: MemberStatus,
 }
 
 impl GroupFlags {
+    /// Options come first, then the process that they name, `KEYLANE_ADMIN`, and the forwarder's variables.
     pub(super) fn connect(&self) -> Result<Group> {
-        match (self.broker.read()?, &self.state_topic) {
-            (None, None) => self.ask_members().map(Group::with_other_members),
-            (Some(broker), Some(topic)) => self.read_topic(broker, topic),
-            _ => Err(Failure::Usage(
+        let variable =
+            env::var("KEYLANE_ADMIN").ok().filter(|it| !it.is_empty() && !process::is_named());
+        let topic = match &self.state_topic {
+            None if self.admin.is_empty() && (variable.is_none() || self.broker.is_given()) => {
+                process::get("state_topic")?
+            }
+            topic => topic.clone(),
+        };
+        match topic {
+            Some(topic) => self.read_topic(&topic),
+            None if self.broker.is_given() => Err(Failure::Usage(
                 "--state-topic goes together with --group and the broker; without one, use --admin"
                     .to_owned(),
             )),
+            None => self.ask_members(self.names(variable)?).map(Group::with_other_members),
         }
     }
 
-    fn read_topic(&self, broker: Broker, topic: &str) -> Result<Group> {
-        let (operator, mut members) = (broker.read_state(topic, self.timeout)?, Vec::new());
-        let shared = Shared::new(operator.overview(), Address::Topic(topic.into()), &mut members);
+    fn read_topic(&self, topic: &str) -> Result<Group> {
+        let (operator, mut members) =
+            (self.broker.read()?.read_state(topic, self.timeout)?, Vec::new());
+        let shared = Shared::new(operator.members(), Address::Topic(topic.into()), &mut members);
         let client = Client::new(None, self.timeout).with_relay(Relay::Topic(operator));
-        Ok(Group {
-            client,
-            members,
-            missing: Vec::new(),
-            shared: Some(shared),
-            broker: Some(broker),
-        })
+        Ok(Group { client, members, missing: Vec::new(), shared: Some(shared) })
     }
 
     /// Requests every member's status, and reports those that do not respond on standard error.
-    fn ask_members(&self) -> Result<Group> {
+    fn ask_members(&self, names: Vec<Name>) -> Result<Group> {
         let client = Client::new(self.token()?, self.timeout);
         let (mut addresses, mut missing) = (BTreeSet::new(), Vec::new());
-        for name in self.names()? {
+        for name in names {
             match name.resolve() {
                 Ok(found) => addresses.extend(found),
                 Err(error) => missing.push((name.to_string(), error.to_string())),
@@ -95,13 +97,13 @@ impl GroupFlags {
         }
         let addresses = Vec::from_iter(addresses);
         let statuses = in_parallel(&addresses, |address| {
-            let status = client.get(address, "status", &[])?;
-            status["member"]["id"].is_string().then_some(status).ok_or_else(Refusal::unexpected)
+            let status: MemberStatus = client.get(address, "status")?;
+            (!status.member.id.is_empty()).then_some(status).ok_or_else(Refusal::unexpected)
         });
         let (mut members, mut ids) = (Vec::new(), HashSet::new());
         for (address, status) in addresses.into_iter().zip(statuses) {
             match status {
-                Ok(status) if ids.insert(status["member"]["id"].to_string()) => {
+                Ok(status) if ids.insert(status.member.id.clone()) => {
                     members.push(Member { address, status });
                 }
                 Ok(_) => {}
@@ -111,48 +113,81 @@ impl GroupFlags {
         missing.iter().for_each(|(name, error)| note(&format!("no status from {name}: {error}")));
         match members.is_empty() {
             true => Err(Failure::Other("no member responded".to_owned())),
-            false => Ok(Group { client, members, missing, shared: None, broker: None }),
+            false => Ok(Group { client, members, missing, shared: None }),
         }
     }
 
-    fn names(&self) -> Result<Vec<Name>> {
+    fn names(&self, variable: Option<String>) -> Result<Vec<Name>> {
         if !self.admin.is_empty() {
             return Ok(self.admin.clone());
         }
-        let Some(text) = env::var("KEYLANE_ADMIN").ok().filter(|text| !text.is_empty()) else {
-            return Err(Failure::Usage(
-                "name the members with --admin or KEYLANE_ADMIN, or use --state-topic".into(),
-            ));
-        };
+        let Some(text) = variable else { return Ok(vec![configured_address()?]) };
         let invalid = |error| Failure::Usage(format!("KEYLANE_ADMIN={text}: {error}"));
         text.split(',').map(|name| Name::parse(name).map_err(invalid)).collect()
     }
 
     fn token(&self) -> Result<Option<String>> {
-        let token = match &self.token_file {
-            None => env::var("KEYLANE_ADMIN_TOKEN").unwrap_or_default(),
-            Some(path) => std::fs::read_to_string(path).map_err(|error| {
-                Failure::other(format!("--token-file {}", path.display()), error)
-            })?,
+        let read = |path: &PathBuf| {
+            std::fs::read_to_string(path).map_err(|error| {
+                Failure::other(format!("the token file {}", path.display()), error)
+            })
+        };
+        let variable = env::var("KEYLANE_ADMIN_TOKEN").ok().filter(|token| !token.is_empty());
+        let token = match (&self.token_file, variable) {
+            (Some(path), _) => read(path)?,
+            (None, Some(token)) => token,
+            (None, None) => match process::get("admin.token_file")? {
+                Some(path) => read(&path)?,
+                None => process::get("admin.token")?.unwrap_or_default(),
+            },
         };
         Ok(Some(token.trim().to_owned()).filter(|token| !token.is_empty()))
     }
+}
+
+/// The admin listener of the process, as seen from its own machine.
+fn configured_address() -> Result<Name> {
+    let usage = |text: &str| Failure::Usage(text.to_owned());
+    if matches!(process::get("admin"), Ok(Some(false))) {
+        return Err(usage("the settings have neither an admin listener nor a state_topic"));
+    }
+    let address = match process::get::<String>("admin.address")? {
+        Some(address) => address,
+        None if process::is_named() || process::get::<String>("group")?.is_some() => {
+            "127.0.0.1:9465".to_owned()
+        }
+        None => {
+            return Err(usage(
+                "name the members with --admin or KEYLANE_ADMIN, or use --config or --state-topic",
+            ));
+        }
+    };
+    let local = match address.rsplit_once(':') {
+        Some(("0.0.0.0", port)) => format!("127.0.0.1:{port}"),
+        Some(("[::]", port)) => format!("[::1]:{port}"),
+        _ => address,
+    };
+    Name::parse(&local).map_err(|error| usage(&format!("admin.address: {error}")))
 }
 
 impl Group {
     /// Asks a member for the others, if all have the same state topic.
     fn with_other_members(mut self) -> Self {
         let place = |it: &Member| {
-            (it.status["state_topic"]["name"].clone(), it.status["member"]["group"].clone())
+            (
+                it.status.controls.state_topic.as_ref().map(|it| it.name.clone()),
+                it.status.member.group.clone(),
+            )
         };
         let first = place(&self.members[0]);
-        if first.0.is_null() || self.members.iter().any(|member| place(member) != first) {
+        if first.0.is_none() || self.members.iter().any(|member| place(member) != first) {
             return self;
         }
-        let is_connected = |it: &&Member| it.status["state_topic"]["available"] == true;
+        let is_connected =
+            |it: &&Member| it.status.controls.state_topic.iter().any(|it| it.available);
         let via =
             self.members.iter().find(is_connected).unwrap_or(&self.members[0]).address.clone();
-        match self.client.get(&via, "group/members", &[]) {
+        match self.client.get(&via, "group/members") {
             Ok(overview) => {
                 self.shared = Some(Shared::new(overview, via.clone(), &mut self.members))
             }
@@ -173,16 +208,17 @@ impl Group {
     }
 
     /// Every partition of every member, by topic and index.
-    pub(super) fn partitions(&self) -> Vec<(&Member, &Value)> {
-        let of = |member| std::iter::repeat(member).zip(Member::partitions(member));
-        let mut all: Vec<_> = self.members.iter().flat_map(of).collect();
-        all.sort_by_key(|(_, partition)| queue_order(partition));
+    pub(super) fn partitions(&self) -> Vec<(&Member, &Partition)> {
+        let all =
+            self.members.iter().flat_map(|it| std::iter::repeat(it).zip(&it.status.partitions));
+        let mut all: Vec<_> = all.collect();
+        all.sort_by_key(|(_, partition)| split_queue(&partition.queue));
         all
     }
 
     /// The member that reads a partition, and the partition's status. `name` is `topic/index`, or an
     /// index alone.
-    pub(super) fn owner(&self, name: &str) -> Result<(&Member, &Value)> {
+    pub(super) fn owner(&self, name: &str) -> Result<(&Member, &Partition)> {
         let mut found = self.partitions();
         found.retain(|(_, partition)| is_named(partition, name));
         match found[..] {
@@ -191,7 +227,7 @@ impl Group {
                 "none of these members owns partition {name}; `keylane status --partitions` lists theirs"
             ))),
             [] => Err(Failure::Check(format!("no member that responded owns partition {name}"))),
-            [(_, first), ..] if found.iter().all(|(_, it)| it["queue"] == first["queue"]) => {
+            [(_, first), ..] if found.iter().all(|(_, it)| it.queue == first.queue) => {
                 Err(Failure::Check(format!(
                     "{} members report partition {name}; try again after the rebalance",
                     found.len()
@@ -199,26 +235,15 @@ impl Group {
             }
             [(_, first), ..] => Err(Failure::Usage(format!(
                 "several topics or brokers have a partition {name}; name it in full, such as {}",
-                first["queue"]
+                first.queue
             ))),
         }
     }
 }
 
-impl Member {
-    pub(super) fn partitions(&self) -> &[Value] {
-        items(&self.status["partitions"])
-    }
-}
-
-/// Sorts objects with a field `queue`, so that partition 10 comes after 9.
-pub(super) fn queue_order(object: &Value) -> (&str, u32) {
-    let name = object["queue"].as_str().unwrap_or_default();
-    name.rsplit_once('/').map_or((name, 0), |(topic, index)| (topic, index.parse().unwrap_or(0)))
-}
-
-fn is_named(partition: &Value, name: &str) -> bool {
-    partition["queue"] == name || name.parse() == Ok(queue_order(partition).1)
+fn is_named(partition: &Partition, name: &str) -> bool {
+    partition.queue == name
+        || split_queue(&partition.queue).is_some_and(|it| name.parse() == Ok(it.1))
 }
 
 /// Maps the items on threads, so that unresponsive members cost one timeout and not one each.

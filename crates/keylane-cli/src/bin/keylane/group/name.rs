@@ -3,9 +3,9 @@
 //! A cell is the exact name, or a stand-in that the options refuse because it would match nothing.
 
 use clap::Args;
-use serde_json::Value;
+use keylane_service::operator::{Action, Rule, is_stand_in};
 
-use super::cell::text;
+use super::cell::{cut, text};
 use crate::table::hex;
 use crate::value;
 
@@ -50,28 +50,30 @@ fn exact(name: &str, kind: &str) -> Result<String, String> {
     }
 }
 
-/// The admin API refuses the same names in rules.
-fn is_stand_in(name: &str) -> bool {
-    let is_byte = |rest: &str| rest.get(..2).is_some_and(|it| value::hex(it).is_ok());
-    name.split(r"\x").skip(1).any(is_byte)
-        || [r"\u{", "… ("].iter().any(|mark| name.contains(mark))
-        || name.ends_with('…')
-        || ["(hidden)", "(no key)"].contains(&name)
-}
-
 /// Escapes control characters, and spaces that a table would hide, in a way that marks a stand-in.
-pub(super) fn cell(name: &Value) -> String {
-    let Some(name) = name.as_str() else { return text(name) };
+pub(super) fn cell(name: &Option<String>) -> String {
+    let Some(name) = name else { return "-".to_owned() };
     let is_padded = name.trim() != name;
     let escape = |c: char| match c.is_control() || (is_padded && c.is_whitespace()) {
         true => c.escape_unicode().to_string(),
         false => c.to_string(),
     };
-    text(&name.chars().map(escape).collect::<String>().into())
+    text(name.chars().map(escape).collect::<String>())
 }
 
-/// The hex form of the field `kind`, if its [`cell`] cannot be used as an option.
-pub(super) fn hex_cell(entry: &Value, kind: &str) -> String {
-    let hex = entry[format!("{kind}_hex")].as_str();
-    hex.filter(|_| is_stand_in(&cell(&entry[kind]))).unwrap_or("-").to_owned()
+/// The hex form, if the name's [`cell`] cannot be used as an option.
+pub(super) fn hex_cell(name: &Option<String>, hex: &Option<String>) -> String {
+    cut(hex.as_ref().filter(|_| is_stand_in(&cell(name))), usize::MAX)
+}
+
+/// A rule for the selected key or tenant.
+pub(super) fn rule(key: &KeyFlags, tenant: &TenantFlags, action: Action) -> Rule {
+    Rule {
+        key: key.key.clone(),
+        key_hex: key.key_hex.clone(),
+        tenant: tenant.tenant.clone(),
+        tenant_hex: tenant.tenant_hex.clone(),
+        action,
+        ..Rule::default()
+    }
 }

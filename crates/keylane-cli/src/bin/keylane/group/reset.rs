@@ -1,27 +1,35 @@
 //! `keylane reset`: moves the committed offsets of a group that has no members.
 
+use std::time::Duration;
+
 use clap::Args;
 use keylane_cli::{Failure, Result};
-use keylane_service::operator;
+use keylane_service::operator::{self, SeekTarget, split_queue};
 use keylane_source::{Position, QueueId, SeekTo, TopicClient, Watermark};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 
-use super::broker::{Broker, BrokerFlags};
-use super::cell::text;
+use super::broker::{Broker, BrokerFlags, unknown_group};
+use super::cell::{optional, text};
 use crate::output::note;
 use crate::table::{print_json, print_table};
 
+const STATE_TIMEOUT: Duration = Duration::from_secs(30);
+
 #[derive(Debug, Args)]
 pub(crate) struct Flags {
-    /// The topic
+    /// The topic [default: that of --partition or --config]
     #[arg(long)]
-    topic: String,
+    topic: Option<String>,
+    /// The group's state topic, which must then know the group
+    #[arg(long, value_name = "TOPIC")]
+    state_topic: Option<String>,
     /// One partition, such as orders/2 [default: all of the topic]
     #[arg(long)]
     partition: Option<String>,
     /// earliest, latest, an offset, a time such as 2026-03-01T14:30Z, or an age such as 2h
-    #[arg(long, value_name = "POSITION", value_parser = super::partitions::position)]
-    to: Value,
+    #[arg(long, value_name = "POSITION", value_parser = super::seek::position)]
+    to: SeekTarget,
     /// Refuses to move forward, which drops unfinished messages. A time can lie ahead of a stuck key
     #[arg(long)]
     no_skip: bool,
@@ -42,8 +50,10 @@ struct Move {
 }
 
 pub(super) fn run(flags: &Flags, json: bool) -> Result {
-    let missing = || Failure::Usage("name the group with --group, and its broker".to_owned());
-    let broker = flags.broker.read()?.ok_or_else(missing)?;
+    let broker = flags.broker.read()?;
+    if let Some(topic) = &flags.state_topic {
+        broker.read_state(topic, STATE_TIMEOUT)?;
+    }
     let mut client = broker.connection.open()?;
     let moves = plan(flags, &broker, &mut *client)?;
     if let Some(it) = moves.iter().find(|it| flags.no_skip && it.to.get() > it.from) {
@@ -54,19 +64,39 @@ pub(super) fn run(flags: &Flags, json: bool) -> Result {
     if !flags.dry_run {
         commit(&moves, &broker, &mut *client)?;
     }
-    let rows = moves.iter().map(|it| it.to_json(flags.dry_run));
+    let rows = moves.iter().map(|it| it.row(flags.dry_run));
     if json {
-        return print_json(rows);
+        return print_json(rows.map(|row| json!(row)));
     }
-    let fields = ["queue", "committed", "to", "end", "skipped", "replayed"];
+    let cells = |it: Row| {
+        [
+            text(it.queue),
+            optional(it.committed),
+            text(it.to),
+            text(it.end),
+            text(it.skipped),
+            text(it.replayed),
+        ]
+    };
     let header = ["PARTITION", "FROM", "TO", "END", "SKIPS", "REPLAYS"];
-    print_table(header, &[], rows.map(|row| fields.map(|name| text(&row[name]))))?;
+    print_table(header, &[], rows.map(cells))?;
     note(if flags.dry_run { "dry run: nothing was changed" } else { "the offsets are committed" });
     Ok(())
 }
 
 fn plan(flags: &Flags, broker: &Broker, client: &mut dyn TopicClient) -> Result<Vec<Move>> {
-    let mut found = client.queues(&flags.topic)?;
+    let of_partition =
+        flags.partition.as_deref().and_then(split_queue).and_then(|it| it.0.split('@').next());
+    let topic = flags
+        .topic
+        .clone()
+        .or(of_partition.map(str::to_owned))
+        .map_or_else(crate::process::topic, Ok)?;
+    let mut found = client.queues(&topic)?;
+    let all: Vec<_> = found.iter().map(|(queue, _)| *queue).collect();
+    if !broker.may_be_new && client.committed(&broker.group, &all)?.iter().all(Option::is_none) {
+        return Err(unknown_group(format!("group {:?} has no offset in {topic}", broker.group)));
+    }
     if let Some(name) = &flags.partition {
         found.retain(|(queue, _)| queue.to_string() == *name || name.parse() == Ok(queue.index()));
         if found.len() != 1 {
@@ -74,17 +104,17 @@ fn plan(flags: &Flags, broker: &Broker, client: &mut dyn TopicClient) -> Result<
             return Err(Failure::Usage(text));
         }
     }
-    let target = match (flags.to["offset"].as_u64(), flags.to["timestamp_ms"].as_i64()) {
-        (Some(_), _) if found.len() > 1 => {
+    let target = match flags.to {
+        SeekTarget::Offset(_) if found.len() > 1 => {
             return Err(Failure::Usage("an offset needs --partition".to_owned()));
         }
-        (Some(offset), _) => SeekTo::Position(
+        SeekTarget::Offset(offset) => SeekTo::Position(
             Position::new(offset)
                 .ok_or_else(|| Failure::Usage("the offset is too large".into()))?,
         ),
-        (None, Some(time_ms)) => SeekTo::TimestampMs(time_ms),
-        (None, None) if flags.to == "latest" => SeekTo::Latest,
-        (None, None) => SeekTo::Earliest,
+        SeekTarget::TimestampMs(time_ms) => SeekTo::TimestampMs(time_ms),
+        SeekTarget::Latest => SeekTo::Latest,
+        SeekTarget::Earliest => SeekTo::Earliest,
     };
     let queues: Vec<_> = found.iter().map(|(queue, _)| *queue).collect();
     let committed = client.committed(&broker.group, &queues)?;
@@ -129,16 +159,27 @@ fn commit(moves: &[Move], broker: &Broker, client: &mut dyn TopicClient) -> Resu
     }
 }
 
+#[derive(Serialize)]
+struct Row {
+    queue: String,
+    committed: Option<u64>,
+    to: u64,
+    end: u64,
+    skipped: u64,
+    replayed: u64,
+    dry_run: bool,
+}
+
 impl Move {
-    fn to_json(&self, is_dry_run: bool) -> Value {
-        json!({
-            "queue": self.queue.to_string(),
-            "committed": self.committed.map(Watermark::get),
-            "to": self.to.get(),
-            "end": self.end.get(),
-            "skipped": self.to.get().saturating_sub(self.from),
-            "replayed": self.from.saturating_sub(self.to.get()),
-            "dry_run": is_dry_run,
-        })
+    fn row(&self, dry_run: bool) -> Row {
+        Row {
+            queue: self.queue.to_string(),
+            committed: self.committed.map(Watermark::get),
+            to: self.to.get(),
+            end: self.end.get(),
+            skipped: self.to.get().saturating_sub(self.from),
+            replayed: self.from.saturating_sub(self.to.get()),
+            dry_run,
+        }
     }
 }

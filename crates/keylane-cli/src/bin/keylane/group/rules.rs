@@ -4,20 +4,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
-use jiff::{SignedDuration, Span, Timestamp};
+use jiff::Timestamp;
 use keylane_cli::{Failure, Result};
-use serde_json::{Map, Value, json};
+use keylane_service::operator::{self, Note, RateSpec, Reply, Rule, RuleStatus, split_queue};
+use serde::Serialize;
+use serde_json::json;
 
-use super::cell::{items, text};
-use super::change::{Change, ChangeFlags, Route};
-use super::members::{Group, GroupFlags, in_parallel, queue_order};
-use super::name::{KeyFlags, TenantFlags};
-use super::shared::{NoteFlags, note_cells};
+use super::cell::{self, text, time};
+use super::change::{Change, ChangeFlags};
+use super::members::{Group, GroupFlags, in_parallel};
+use super::name::{self, KeyFlags, TenantFlags};
+use super::shared::NoteFlags;
 use crate::output::note;
 use crate::table::{print_json, print_table};
 use crate::value;
-
-const VOLATILE: Option<&str> = Some("until the member restarts");
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -49,8 +49,8 @@ pub(crate) struct AddFlags {
     topic: Option<String>,
     /// For limit: messages per second on each member
     #[arg(long, value_parser = super::limit::rate, required_if_eq("action", "limit"))]
-    rate: Option<f64>,
-    /// For skip and dead-letter: covers messages with a timestamp before `now`, +10m or
+    rate: Option<RateSpec>,
+    /// For skip and dead-letter: covers messages with a timestamp before `now`, +10m, 2h (ago) or
     /// 2026-03-01T14:30Z, or those below each partition's current `end`
     #[arg(long, value_parser = until, required_if_eq_any([("action", "skip"), ("action", "dead-letter")]))]
     until: Option<Until>,
@@ -80,6 +80,7 @@ enum Action {
     /// Drops them
     Skip,
     /// Sends them to the dead-letter topic, in order
+    #[value(alias = "dead_letter")]
     DeadLetter,
 }
 
@@ -89,26 +90,24 @@ enum Until {
     End,
 }
 
-/// A duration needs its `+`, because other options read `10m` as ten minutes ago.
+/// A later time needs its `+`, because every option reads `10m` as ten minutes ago.
 fn until(text: &str) -> std::result::Result<Until, &'static str> {
-    let now = Timestamp::now();
-    let later = |duration: &str| now.checked_add(duration.parse::<SignedDuration>().ok()?).ok();
+    let later = |duration| Timestamp::now().checked_add(value::handler_time(duration).ok()?).ok();
     let time_ms = match text {
-        "end" => return Ok(Until::End),
-        // The end is exclusive.
-        "now" => Some(now.as_millisecond() + 1),
+        "end" | "latest" => return Ok(Until::End),
         _ if text.starts_with('+') => later(text).map(|time| time.as_millisecond()),
-        _ if text.parse::<Span>().is_ok() => None,
         _ => value::time_ms(text).ok(),
     };
-    time_ms.map(Until::TimeMs).ok_or("expected now, end, +10m, +24h or a time (2026-03-01T14:30Z)")
+    time_ms
+        .map(Until::TimeMs)
+        .ok_or("expected now, end, +10m, +1d, an age (2h) or a time (2026-03-01T14:30Z)")
 }
 
 pub(super) fn run(command: &Command, json: bool) -> Result {
     match command {
         Command::List(flags) => list(&flags.group.connect()?, json),
-        Command::Add(flags) => add(flags, json),
-        Command::Remove(flags) => remove(flags, json),
+        Command::Add(flags) => add_from(flags, json),
+        Command::Remove(flags) => remove(&flags.change.connect()?, &flags.id, &flags.change, json),
     }
 }
 
@@ -116,11 +115,13 @@ fn list(group: &Group, json: bool) -> Result {
     let rules = merged(group);
     note(&format!("rules: {}", rules.len()));
     match json {
-        true => print_json(rules)?,
+        true => print_json(rules.iter().map(|rule| json!(rule)))?,
         false => print_rules(group, &rules)?,
     }
     for member in &group.members {
-        if let Some(error) = member.status["rules_file"]["error"].as_str() {
+        if let Some(error) =
+            member.status.controls.rules_file.as_ref().and_then(|it| it.error.as_ref())
+        {
             note(&format!("{}: the rules file is not applied: {error}", member.address));
         }
     }
@@ -130,55 +131,66 @@ fn list(group: &Group, json: bool) -> Result {
 
 /// Prints what the members say about their rules and limits, such as conflicts.
 pub(super) fn note_warnings(group: &Group) {
+    if group.shared.iter().any(|shared| shared.topic.is_lost) {
+        note(
+            "warning: the state topic has lost its records; restore the rules and pauses, then run `keylane acknowledge`",
+        );
+    }
     for member in &group.members {
-        for warning in items(&member.status["warnings"]) {
+        for warning in &member.status.controls.warnings {
             note(&format!("{}: warning: {}", member.address, text(warning)));
         }
     }
 }
 
-/// Each distinct rule once, with the `members` that have it. It is `durable` or `spent` if it is on all.
-pub(super) fn merged(group: &Group) -> Vec<Value> {
-    let identity = |rule: &Value| (text(&rule["id"]), describe(rule), rule["until"].to_string());
-    let stored = group.shared.iter().flat_map(|shared| shared.stored("rules"));
-    let stored = stored.map(|rule| (identity(rule), (rule.clone(), Vec::new(), true, true)));
-    let mut merged: BTreeMap<_, _> = stored.collect();
-    for member in &group.members {
-        for rule in items(&member.status["rules"]).iter().filter(|rule| rule.is_object()) {
-            let (_, addresses, is_durable, is_spent) =
-                merged.entry(identity(rule)).or_insert((rule.clone(), Vec::new(), true, true));
-            addresses.push(member.address.to_string());
-            *is_durable &= rule["durable"] == true;
-            *is_spent &= rule["spent"] == true;
-        }
-    }
-    let rules = merged.into_values().map(|(mut rule, addresses, is_durable, is_spent)| {
-        rule["spent"] = (is_spent && !addresses.is_empty()).into();
-        (rule["members"], rule["durable"]) = (addresses.into(), is_durable.into());
-        rule
-    });
-    rules.collect()
+/// A rule with the members that have it. It is `durable` or `spent` if it is on all of them.
+#[derive(Serialize)]
+pub(super) struct Merged {
+    #[serde(flatten)]
+    pub(super) status: RuleStatus,
+    members: Vec<String>,
 }
 
-pub(super) fn print_rules(group: &Group, rules: &[Value]) -> Result {
-    let cells = |rule: &Value| {
-        let members = format!("{} of {}", items(&rule["members"]).len(), group.members.len());
-        let durable = if rule["durable"] == true { "yes" } else { "no" };
-        let spent = if rule["spent"] == true { " (spent)" } else { "" };
-        let [changed, expires, reason] = note_cells(rule);
-        let effect = describe(rule) + spent;
-        [text(&rule["id"]), members, durable.to_owned(), effect, changed, expires, reason]
+/// Each distinct rule once.
+pub(super) fn merged(group: &Group) -> Vec<Merged> {
+    let stored =
+        group.shared.iter().flat_map(|shared| &shared.topic.rules).map(|rule| (rule, None));
+    let applied = group
+        .members
+        .iter()
+        .flat_map(|it| it.status.controls.rules.iter().map(|rule| (rule, Some(&it.address))));
+    let mut all = BTreeMap::new();
+    for (rule, address) in stored.chain(applied) {
+        let new = || Merged { status: rule.clone(), members: Vec::new() };
+        let Merged { status, members } =
+            all.entry((&rule.id, json!(rule.rule()).to_string())).or_insert_with(new);
+        status.durable &= rule.durable;
+        status.spent = rule.spent && (status.spent || members.is_empty());
+        members.extend(address.map(ToString::to_string));
+    }
+    all.into_values().collect()
+}
+
+pub(super) fn print_rules(group: &Group, rules: &[Merged]) -> Result {
+    let cells = |Merged { status, members }: &Merged| {
+        let members = format!("{} of {}", members.len(), group.members.len());
+        let durable = if status.durable { "yes" } else { "no" };
+        let spent = if status.spent { " (spent)" } else { "" };
+        let [changed, expires, reason] = cell::stamp(&status.stamp);
+        let effect =
+            status.rule().map_or_else(|| text(json!(status.other)), |it| describe(&it)) + spent;
+        [text(&status.id), members, durable.to_owned(), effect, changed, expires, reason]
     };
     let header = ["RULE", "MEMBERS", "DURABLE", "EFFECT", "CHANGED", "EXPIRES", "REASON"];
     print_table(header, &header[4..], rules.iter().map(cells))
 }
 
-fn add(flags: &AddFlags, json: bool) -> Result {
+fn add_from(flags: &AddFlags, json: bool) -> Result {
     let (action, has_rate, has_end) = match flags.action {
-        Action::Pause => ("pause", false, false),
-        Action::Limit => ("limit", true, false),
-        Action::Skip => ("skip", false, true),
-        Action::DeadLetter => ("dead_letter", false, true),
+        Action::Pause => (operator::Action::Pause, false, false),
+        Action::Limit => (operator::Action::Limit, true, false),
+        Action::Skip => (operator::Action::Skip, false, true),
+        Action::DeadLetter => (operator::Action::DeadLetter, false, true),
     };
     if flags.rate.is_some() != has_rate || flags.until.is_some() != has_end {
         let text = "--rate is only for limit, and --until only for skip and dead-letter";
@@ -186,106 +198,118 @@ fn add(flags: &AddFlags, json: bool) -> Result {
     }
     let group = flags.change.connect()?;
     let until = match flags.until {
-        None => Value::Null,
-        Some(Until::TimeMs(time_ms)) => json!({"timestamp_ms": time_ms}),
-        Some(Until::End) => json!({"offsets": ends(&group)?}),
+        None => None,
+        Some(Until::TimeMs(time_ms)) => Some(operator::Until::time(time_ms)),
+        Some(Until::End) => Some(operator::Until::ends(ends(&group)?, latest_time(&group))),
     };
-    let fields = [
-        ("id", json!(flags.id)),
-        ("key", json!(flags.key.key)),
-        ("key_hex", json!(flags.key.key_hex)),
-        ("tenant", json!(flags.tenant.tenant)),
-        ("tenant_hex", json!(flags.tenant.tenant_hex)),
-        ("topic", json!(flags.topic)),
-        ("action", json!(action)),
-        ("rate", json!(flags.rate.map(|rate| json!({"per_second": rate})))),
-        ("until", until),
-    ];
-    let rule: Value = fields.into_iter().filter(|(_, value)| !value.is_null()).collect();
-    let route = Route { path: "rules/add", needless: None, volatile: VOLATILE };
-    let mut body = rule.clone();
-    flags.note.add_to(&mut body, &group)?;
-    let changes = preview(&group, &rule, flags.change.dry_run)?;
-    let Some(shared) = &group.shared else {
-        flags.change.send(&group, route, &changes, json)?;
-        return group.require_all("repeat the command when they are back");
+    let rule = Rule {
+        id: flags.id.clone().unwrap_or_default(),
+        topic: flags.topic.clone(),
+        rate: flags.rate,
+        until,
+        ..name::rule(&flags.key, &flags.tenant, action)
     };
-    let matches: u64 = changes.iter().filter_map(|it| it.facts["matches"].as_u64()).sum();
-    let what = describe_change(&rule, flags.change.dry_run.then_some(matches));
-    let change = Change { member: &shared.writer, what, body, facts: json!({"matches": matches}) };
-    flags.change.send(&group, route, &[change], json)
+    add(&group, (rule, flags.note.read(&group)?), &flags.change, json)
 }
 
-fn describe_change(rule: &Value, matches: Option<u64>) -> String {
-    let matches = matches.map(|count| format!(" (matches {count} fetched messages)"));
-    describe(rule) + &matches.unwrap_or_default()
+/// No message that exists now should have a later timestamp, whichever clock is ahead.
+fn latest_time(group: &Group) -> i64 {
+    let of_members = group
+        .members
+        .iter()
+        .map(|it| it.status.time_ms.max(it.status.newest_timestamp_ms.unwrap_or(0)));
+    of_members.fold(Timestamp::now().as_millisecond(), i64::max)
 }
 
-/// Asks each member what the rule would cover, and prints the warnings. Returns each one's change.
-fn preview<'a>(group: &'a Group, rule: &Value, is_dry_run: bool) -> Result<Vec<Change<'a>>> {
-    let replies =
-        in_parallel(&group.members, |it| group.client.post(&it.address, "rules/check", rule));
-    let mut changes = Vec::new();
-    let mut warnings = BTreeSet::new();
-    let mut is_unmatched = group.missing.is_empty() && !group.members.is_empty();
-    for (member, reply) in group.members.iter().zip(replies) {
-        let reply = match reply {
-            Ok(reply) => reply.body,
-            Err(refusal) if (is_dry_run || group.shared.is_some()) && refusal.is("invalid") => {
-                return Err(Failure::Check(format!("{}: {refusal}", member.address)));
-            }
-            // An older member lacks the route. Any other error shows when the rule is added.
-            Err(_) => Value::Null,
-        };
-        let matches = reply["matches"].as_u64();
-        is_unmatched &= matches == Some(0);
-        warnings.extend(items(&reply["warnings"]).iter().map(text));
-        let what = describe_change(rule, matches.filter(|_| is_dry_run));
-        let facts = json!({"matches": matches, "warnings": reply["warnings"]});
-        changes.push(Change { member, what, body: rule.clone(), facts });
+pub(super) fn add(
+    group: &Group,
+    (rule, note): (Rule, Note),
+    flags: &ChangeFlags,
+    json: bool,
+) -> Result {
+    let checked = preview(group, &rule, flags.dry_run)?;
+    let change = |to, matches: Option<u64>, facts| {
+        let matches = matches
+            .filter(|_| flags.dry_run)
+            .map(|count| format!(" (matches {count} fetched messages)"));
+        let what = describe(&rule) + &matches.unwrap_or_default();
+        Change { to, what, command: operator::Command::AddRule(rule.clone(), note.clone()), facts }
+    };
+    if let Some(shared) = &group.shared {
+        let matches: u64 = checked.iter().flatten().map(|it| it.matches).sum();
+        return flags.send(
+            group,
+            &[change(&shared.writer, Some(matches), json!({"matches": matches}))],
+            json,
+        );
     }
+    let changes = group.members.iter().zip(checked).map(|(member, checked)| {
+        let (matches, warnings) = checked.map(|it| (it.matches, it.warnings)).unzip();
+        change(&member.address, matches, json!({"matches": matches, "warnings": warnings}))
+    });
+    flags.send(group, &changes.collect::<Vec<_>>(), json)?;
+    group.require_all("repeat the command when they are back")
+}
+
+/// Asks each member what the rule would cover, and prints the warnings.
+fn preview(group: &Group, rule: &Rule, is_dry_run: bool) -> Result<Vec<Option<operator::Checked>>> {
+    let check = operator::Command::CheckRule(rule.clone());
+    let replies = in_parallel(&group.members, |it| match group.client.send(&it.address, &check) {
+        Ok(Reply::Checked(checked)) => Ok(Some(checked)),
+        Err(refusal) if (is_dry_run || group.shared.is_some()) && refusal.is("invalid") => {
+            Err(Failure::Check(format!("{}: {refusal}", it.address)))
+        }
+        // An older member lacks the route. Any other error shows when the rule is added.
+        _ => Ok(None),
+    });
+    let all = replies.into_iter().collect::<Result<Vec<_>>>()?;
+    let warnings: BTreeSet<_> = all.iter().flatten().flat_map(|it| &it.warnings).collect();
     warnings.iter().for_each(|warning| note(&format!("warning: {warning}")));
-    if is_unmatched {
+    let is_unmatched = all.iter().all(|it| it.as_ref().is_some_and(|it| it.matches == 0));
+    if is_unmatched && group.missing.is_empty() && !all.is_empty() {
         note(
             "warning: the rule matches no fetched, unfinished message; if you expected some, check its spelling",
         );
     }
-    Ok(changes)
+    Ok(all)
 }
 
 /// A partition without an end would silently be left out of the rule.
-fn ends(group: &Group) -> Result<Map<String, Value>> {
+fn ends(group: &Group) -> Result<BTreeMap<String, u64>> {
     let advice = "nothing was changed; try again, or use --until now";
     group.require_all(advice)?;
     let unknown = |what| Failure::Check(format!("the end of {what} is not known; {advice}"));
-    if let Some(member) = group.members.iter().find(|it| it.status["health"]["ready"] != true) {
+    if let Some(member) = group.members.iter().find(|it| !it.status.health.ready) {
         return Err(unknown(format!("the partitions of {}", member.address)));
     }
-    let end = |partition: &Value| match partition["queue"].as_str() {
-        Some(queue) if partition["end"].is_u64() => Ok((queue.into(), partition["end"].clone())),
-        _ => Err(unknown(text(&partition["queue"]))),
-    };
-    // A stored rule also reaches whoever gets a partition later.
-    let unowned = if group.shared.is_some() { group.unowned() } else { Vec::new() };
-    let partitions = group.partitions().into_iter().map(|(_, partition)| partition);
-    let partitions: Vec<_> = partitions.chain(&unowned).collect();
-    let owned: BTreeSet<_> = partitions.iter().map(|it| queue_order(it)).collect();
+    let mut known: BTreeMap<_, _> =
+        group.partitions().into_iter().map(|(_, it)| (it.queue.clone(), it.end)).collect();
+    // A stored rule also reaches whoever gets a partition later, and a member's report may be old.
+    for partition in
+        group.shared.iter().flat_map(|_| group.look_up([]).into_iter().chain(group.unowned()))
+    {
+        let end = known.entry(partition.queue).or_default();
+        *end = partition.end.max(*end);
+    }
+    let owned: BTreeSet<_> = known.keys().filter_map(|queue| split_queue(queue)).collect();
     if let Some(what) = uncovered(&owned) {
         let advice = "nothing was changed; name every member, or use --until now";
         return Err(Failure::Check(format!("none of these members owns {what}; {advice}")));
     }
-    let ends = partitions.into_iter().map(end).collect::<Result<Vec<(String, Value)>>>()?;
+    let ends =
+        known.iter().map(|(it, end)| Ok((it.clone(), end.ok_or_else(|| unknown(text(it)))?)));
+    let ends = ends.collect::<Result<BTreeMap<_, _>>>()?;
     let list: Vec<_> =
-        ends.iter().map(|(queue, end)| format!("{} below {end}", text(&json!(queue)))).collect();
+        ends.iter().map(|(queue, end)| format!("{} below {end}", text(queue))).collect();
     note(&format!("the rule covers only {}", list.join(", ")));
     let next = owned.iter().map(|(topic, it)| (*topic, it + 1)).filter(|it| !owned.contains(it));
-    let next: Vec<_> = next.map(|(topic, it)| format!("{}/{it}", text(&json!(topic)))).collect();
+    let next: Vec<_> = next.map(|(topic, it)| format!("{}/{it}", text(topic))).collect();
     note(&format!(
         "any other partition, such as {}, is not covered; if one exists, repeat this with every \
          member's address, or use --until now",
         next.join(" or ")
     ));
-    Ok(ends.into_iter().collect())
+    Ok(ends)
 }
 
 /// Names what is evidently missing. Members do not report how many partitions a topic has, so the
@@ -296,46 +320,49 @@ fn uncovered(owned: &BTreeSet<(&str, u32)>) -> Option<String> {
     }
     let mut previous = owned.iter().filter_map(|(topic, it)| Some((*topic, it.checked_sub(1)?)));
     let (topic, index) = previous.find(|it| !owned.contains(it))?;
-    Some(format!("partition {}/{index}", text(&json!(topic))))
+    Some(format!("partition {}/{index}", text(topic)))
 }
 
-fn remove(flags: &RemoveFlags, json: bool) -> Result {
-    let group = flags.change.connect()?;
-    if flags.change.dry_run && !merged(&group).iter().any(|rule| rule["id"] == *flags.id) {
-        return Err(Failure::Check(format!("no member has a rule {:?}", flags.id)));
+pub(super) fn remove(group: &Group, id: &str, flags: &ChangeFlags, json: bool) -> Result {
+    let found: Vec<_> = merged(group).into_iter().filter(|rule| rule.status.id == id).collect();
+    if flags.dry_run && found.is_empty() {
+        return Err(Failure::Check(format!("no member has a rule {id:?}")));
     }
-    // Of the members that share a rules file, only the first finds the rule.
-    let route = Route { path: "rules/remove", needless: Some("no_rule"), volatile: None };
-    let change = (format!("remove rule {}", flags.id), json!({"id": flags.id}));
-    let is_in_a_file = |rule: &Value| rule["id"] == *flags.id && rule["stored_in"].is_null();
-    let mut stored = group.shared.iter().flat_map(|shared| shared.stored("rules"));
-    match stored.any(|rule| rule["id"] == *flags.id) || !merged(&group).iter().any(is_in_a_file) {
-        true => flags.change.store(&group, route, change, json),
-        false => flags.change.send_to_all(&group, route, change, json),
+    let (what, command) = (
+        format!("remove rule {id}"),
+        operator::Command::RemoveRule(id.to_owned(), Note::default()),
+    );
+    match found.is_empty() || found.iter().any(|rule| rule.status.stamp.is_some()) {
+        true => flags.store(group, &what, command, json),
+        false => flags.send_to_all(group, &what, &command, json),
     }
 }
 
-fn describe(rule: &Value) -> String {
-    let mut words = vec![text(&rule["action"]).replace('_', "-")];
-    for field in ["key", "key_hex", "tenant", "tenant_hex"] {
-        words.extend(rule.get(field).map(|it| format!("{} {}", field.replace('_', "-"), text(it))));
-    }
-    words.extend(rule.get("topic").map(|topic| format!("in {}", text(topic))));
-    words.extend(rule["rate"]["per_second"].as_f64().map(|rate| format!("to {rate} msg/s")));
-    for field in ["concurrency", "weight"] {
-        words.extend(rule[field].as_u64().map(|number| format!("with {field} {number}")));
-    }
-    let until = &rule["until"];
-    words.extend(until["timestamp_ms"].as_i64().map(|ms| format!("before {}", time(ms))));
-    if let Some(offsets) = until["offsets"].as_object() {
-        words.push(format!("below the given offsets of {} partitions", offsets.len()));
-    }
+fn describe(rule: &Rule) -> String {
+    let mut words = vec![text(match rule.action {
+        operator::Action::Pause => "pause",
+        operator::Action::Limit => "limit",
+        operator::Action::Skip => "skip",
+        operator::Action::DeadLetter => "dead-letter",
+    })];
+    let names = [
+        ("key", &rule.key),
+        ("key-hex", &rule.key_hex),
+        ("tenant", &rule.tenant),
+        ("tenant-hex", &rule.tenant_hex),
+        ("in", &rule.topic),
+    ];
+    words.extend(
+        names.iter().filter_map(|(kind, it)| Some(format!("{kind} {}", text(it.as_ref()?)))),
+    );
+    words.extend(rule.rate.map(|rate| format!("to {} msg/s", rate.per_second)));
+    words.extend(rule.concurrency.map(|calls| format!("with concurrency {calls}")));
+    words.extend(rule.weight.map(|weight| format!("with weight {weight}")));
+    words.extend(rule.until.as_ref().map(|until| match until.timestamp_ms() {
+        Some(time_ms) => format!("before {}", time(time_ms)),
+        None => format!("below the given offsets of {} partitions", until.partitions().count()),
+    }));
     words.join(" ")
-}
-
-pub(super) fn time(time_ms: i64) -> String {
-    Timestamp::from_millisecond(time_ms)
-        .map_or_else(|_| time_ms.to_string(), |it| format!("{it:.3}"))
 }
 
 #[cfg(test)]
@@ -353,9 +380,12 @@ mod tests {
     #[test]
     fn the_end_of_a_rule_is_unambiguous() {
         assert_eq!(until("1970-01-02"), Ok(Until::TimeMs(86_400_000)));
-        let Ok(Until::TimeMs(later)) = until("+24h") else { panic!("not a time") };
+        let Ok(Until::TimeMs(later)) = until("+1d") else { panic!("not a time") };
         assert_eq!((later - Timestamp::now().as_millisecond() + 1_800_000) / 3_600_000, 24);
-        for ambiguous in ["10m", "-10m", "150000", "+", "2026-03-01T14:30", ""] {
+        assert!(
+            matches!(until("2h"), Ok(Until::TimeMs(it)) if it < Timestamp::now().as_millisecond())
+        );
+        for ambiguous in ["150000", "+", "2026-03-01T14:30", ""] {
             assert!(until(ambiguous).is_err(), "{ambiguous}");
         }
     }

@@ -4,21 +4,23 @@ use std::time::Duration;
 
 use clap::Args;
 use keylane_cli::{Failure, Result};
-use serde_json::{Value, json};
+use keylane_service::operator::{
+    BlockedKey, Command, MemberStatus, Members, Note, RuleStatus, TopicStatus,
+};
 
 use super::address::Address;
-use super::cell::{cut, items, text};
+use super::cell::{self, text};
+use super::change::ChangeFlags;
 use super::members::{Group, Member};
-use super::rules::time;
-use super::status::{limit_value, separate};
+use super::status::separate;
 use crate::table::print_table;
 use crate::value;
 
 pub(super) struct Shared {
-    /// The response of `GET /group/members`, without its members.
-    overview: Value,
-    /// Stores changes. It is the topic itself, or a member without its status.
-    pub(super) writer: Member,
+    pub(super) topic: TopicStatus,
+    pub(super) orphaned_keys: Vec<BlockedKey>,
+    /// Stores changes: the topic itself, or a member.
+    pub(super) writer: Address,
 }
 
 /// What the state topic stores with a change.
@@ -27,90 +29,70 @@ pub(super) struct NoteFlags {
     /// Why the change is made; needs a state topic
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
-    /// Removes the change after this time, such as 30m or 24h; needs a state topic
+    /// Removes the change after this time, such as 30m or 1d; needs a state topic
     #[arg(long, value_name = "DURATION", value_parser = value::handler_time)]
     expires_in: Option<Duration>,
 }
 
 impl NoteFlags {
-    pub(super) fn add_to(&self, body: &mut Value, group: &Group) -> Result {
-        if let Some(reason) = &self.reason {
-            group.require_shared("--reason")?;
-            body["reason"] = reason.clone().into();
-        }
-        if let Some(duration) = self.expires_in {
-            group.require_shared("--expires-in")?;
-            body["expires_in"] = duration.as_secs_f64().into();
-        }
-        Ok(())
+    pub(super) fn read(&self, group: &Group) -> Result<Note> {
+        self.reason.iter().try_for_each(|_| group.require_shared("--reason"))?;
+        self.expires_in.iter().try_for_each(|_| group.require_shared("--expires-in"))?;
+        Ok(Note { reason: self.reason.clone(), expires_in: self.expires_in })
     }
 }
 
 impl Shared {
-    /// Adds the members of the overview that are not among `members` yet.
-    pub(super) fn new(mut overview: Value, writer: Address, members: &mut Vec<Member>) -> Self {
-        let reports = overview.get_mut("members").map(Value::take).unwrap_or_default();
-        let shared = Self { overview, writer: Member { address: writer, status: Value::Null } };
-        for report in items(&reports) {
-            let id = &report["member"]["id"];
-            if id.is_string() && members.iter().all(|it| it.status["member"]["id"] != *id) {
-                members.push(shared.member(report.clone()));
+    /// Adds the reported members that are not among `members` yet.
+    pub(super) fn new(reported: Members, writer: Address, members: &mut Vec<Member>) -> Self {
+        let shared =
+            Self { topic: reported.state_topic, orphaned_keys: reported.orphaned_keys, writer };
+        for report in reported.members {
+            if members.iter().all(|it| it.status.member.id != report.member.id) {
+                members.push(shared.member(report));
             }
         }
         shared
     }
 
     /// A report has only the ids of the topic's rules.
-    fn member(&self, mut status: Value) -> Member {
-        let in_force = |rule: &Value| {
-            let mut rule = rule.clone();
-            rule["spent"] = status["state_topic"]["spent"].get(rule["id"].as_str()?)?.clone();
-            Some(rule)
-        };
-        let stored = self.stored("rules").iter().filter_map(in_force);
-        status["rules"] = items(&status["rules"]).iter().cloned().chain(stored).collect();
-        let id = status["member"]["id"].as_str().unwrap_or_default().to_owned();
-        let label = text(&id.chars().take(8).collect::<String>().into());
+    fn member(&self, mut status: MemberStatus) -> Member {
+        let spent = status.controls.state_topic.as_ref().and_then(|topic| topic.spent.as_ref());
+        let in_force =
+            |rule: &RuleStatus| Some(RuleStatus { spent: *spent?.get(&rule.id)?, ..rule.clone() });
+        status.controls.rules.extend(self.topic.rules.iter().filter_map(in_force));
+        let id = status.member.id.clone();
+        let label = text(id.chars().take(8).collect::<String>());
         Member { address: Address::Member { label, id }, status }
     }
 
-    /// The topic's `rules`, `limits` or `pauses`.
-    pub(super) fn stored(&self, list: &str) -> &[Value] {
-        items(&self.overview["state_topic"][list])
-    }
-
-    /// The keys that were last reported as blocked in partitions that have no owner now.
-    pub(super) fn orphaned_keys(&self) -> &[Value] {
-        items(&self.overview["orphaned_keys"])
-    }
-
-    /// The topics that the group should be reading.
-    pub(super) fn topics(&self) -> Vec<String> {
-        items(&self.overview["topics"]).iter().filter_map(|it| Some(it.as_str()?.into())).collect()
-    }
-
     pub(super) fn print_limits_and_pauses(&self) -> Result {
-        let row = |what: String, entry: &Value| {
-            let [changed, expires, reason] = note_cells(entry);
-            [what, changed, expires, reason]
+        let row = |what: String, stamp| {
+            let [changed, expires, reason] = cell::stamp(stamp);
+            [text(what), changed, expires, reason]
         };
-        let limit =
-            |it: &Value| row(format!("{} {}", text(&it["name"]), limit_value(&it["value"])), it);
-        let pause = |it: &Value| match &it["queue"] {
-            Value::Null => row("pause the group".to_owned(), it),
-            queue => row(format!("pause {}", text(queue)), it),
-        };
-        let limits = self.stored("limits").iter().map(limit);
-        let rows: Vec<_> = limits.chain(self.stored("pauses").iter().map(pause)).collect();
+        let limits = self
+            .topic
+            .limits
+            .iter()
+            .map(|it| row(format!("{} {}", it.name, cell::limit(&it.value)), &it.stamp));
+        let pauses = self.topic.pauses.iter().map(|it| {
+            row(format!("pause {}", it.queue.as_deref().unwrap_or("the group")), &it.stamp)
+        });
+        let rows: Vec<_> = limits.chain(pauses).collect();
         separate(&rows)?;
         print_table(["STORED", "CHANGED", "EXPIRES", "REASON"], &["EXPIRES", "REASON"], rows)
     }
 }
 
-/// When an entry of the topic was changed, when it expires, and why.
-pub(super) fn note_cells(entry: &Value) -> [String; 3] {
-    let at = |name: &str| entry[name].as_i64().map_or("-".to_owned(), time);
-    [at("changed_ms"), at("expires_ms"), cut(&entry["reason"], 200)]
+/// `keylane acknowledge`.
+pub(super) fn acknowledge(flags: &ChangeFlags, json: bool) -> Result {
+    let group = flags.connect()?;
+    group.require_shared("acknowledge")?;
+    if !group.shared.iter().any(|shared| shared.topic.is_lost) {
+        return Err(Failure::Check("the state topic has lost nothing to acknowledge".to_owned()));
+    }
+    flags.store(&group, "acknowledge the lost state", Command::Acknowledge, json)
 }
 
 impl Group {
@@ -120,20 +102,6 @@ impl Group {
             None => Err(Failure::Usage(format!(
                 "{what} needs a group whose members all have the setting state_topic"
             ))),
-        }
-    }
-
-    /// The full name of a partition. With a state topic, it need not have an owner.
-    pub(super) fn queue(&self, name: &str) -> Result<Value> {
-        let failure = match self.owner(name) {
-            Ok((_, partition)) => return Ok(partition["queue"].clone()),
-            Err(failure) => failure,
-        };
-        let Some(shared) = &self.shared else { return Err(failure) };
-        let is_in = |list: &[Value]| list.iter().any(|it| it["queue"] == name);
-        match is_in(shared.stored("pauses")) || is_in(&self.unowned()) {
-            true => Ok(json!(name)),
-            false => Err(failure),
         }
     }
 }

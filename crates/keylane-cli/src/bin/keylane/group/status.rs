@@ -2,15 +2,16 @@
 
 use clap::Args;
 use keylane_cli::Result;
-use serde_json::{Value, json};
+use keylane_service::operator::{Incident, MemberStatus, Partition, Problem};
+use serde_json::json;
 
-use super::cell::{cut, duration, items, text, words};
+use super::cell::{self, cut, duration, joined, optional, text, words};
 use super::members::{Group, GroupFlags, Member};
-use super::{name, rules, unowned};
+use super::{blocked, name, rules, unowned};
 use crate::output::print;
 use crate::table::{print_json, print_table};
 
-/// The most problems and tenants that are printed for each member. JSON has more.
+/// The most incidents that are printed, and the most tenants of each member. JSON has more.
 const SHOWN: usize = 10;
 
 #[derive(Debug, Args)]
@@ -26,17 +27,17 @@ pub(super) fn run(flags: &Flags, json: bool) -> Result {
     let group = flags.group.connect()?;
     let unowned = group.unowned();
     if json {
-        let found = group.members.iter().map(|member| {
-            let mut status = member.status.clone();
-            status["address"] = member.address.to_string().into();
-            status
-        });
+        let found = group
+            .members
+            .iter()
+            .map(|it| joined(&it.status, json!({"address": it.address.to_string()})));
         let missing = group.missing.iter().map(|(at, why)| json!({"address": at, "error": why}));
         let without_owner = unowned.iter().map(|it| json!({"error": "no owner", "partition": it}));
         print_json(found.chain(missing).chain(without_owner))?;
     } else {
         print_members(&group)?;
         print_problems(&group)?;
+        blocked::print_causes(&group)?;
         print_tenants(&group)?;
         let rules = rules::merged(&group);
         separate(&rules)?;
@@ -58,25 +59,29 @@ pub(super) fn separate<T>(rows: &[T]) -> Result {
 }
 
 fn print_members(group: &Group) -> Result {
-    let cells = |member: &Member| {
-        let status = &member.status;
+    let cells = |Member { address, status }: &Member| {
+        let MemberStatus { member, gauges, counters, .. } = status;
+        let unless_zero = |count: u64| optional(Some(count).filter(|count| *count > 0));
         [
-            member.address.to_string(),
-            text(&status["member"]["host"]),
-            text(&status["member"]["group"]),
+            address.to_string(),
+            text(&member.host),
+            optional(member.group.as_ref()),
             state(status).to_owned(),
-            member.partitions().len().to_string(),
-            text(&status["gauges"]["unfinished"]),
-            text(&status["gauges"]["running"]),
-            text(&status["counters"]["failed"]),
-            text(&status["counters"]["dead_lettered"]),
-            words(&status["breaker"]["state"]),
-            source(&status["member"]["source"]),
+            text(status.partitions.len()),
+            text(gauges.unfinished),
+            text(gauges.running),
+            text(counters.succeeded),
+            unless_zero(counters.filtered),
+            unless_zero(counters.skipped.saturating_sub(counters.filtered)),
+            text(counters.failed),
+            text(counters.dead_lettered),
+            words(&status.breaker.state),
+            cut(member.source.as_ref().map(|it| format!("{} {}", it.kind, it.address)), 70),
         ]
     };
     let missing = group.missing.iter().map(|(address, _)| {
-        let mut row = ["-"; 11].map(String::from);
-        (row[0], row[3]) = (text(&json!(address)), "no response".to_owned());
+        let mut row = ["-"; 14].map(String::from);
+        (row[0], row[3]) = (text(address), "no response".to_owned());
         row
     });
     let header = [
@@ -87,6 +92,9 @@ fn print_members(group: &Group) -> Result {
         "PARTITIONS",
         "UNFINISHED",
         "RUNNING",
+        "DELIVERED",
+        "FILTERED",
+        "SKIPPED",
         "FAILED",
         "DEAD-LETTERED",
         "BREAKER",
@@ -94,39 +102,25 @@ fn print_members(group: &Group) -> Result {
     ];
     print_table(
         header,
-        &["HOST", "GROUP", "SOURCE"],
+        &["HOST", "GROUP", "FILTERED", "SKIPPED", "SOURCE"],
         group.members.iter().map(cells).chain(missing),
     )
-}
-
-fn source(source: &Value) -> String {
-    match source.is_object() {
-        true => format!("{} {}", text(&source["kind"]), cut(&source["address"], 60)),
-        false => "-".to_owned(),
-    }
-}
-
-pub(super) fn limit_value(limit: &Value) -> String {
-    match limit["per_second"].as_f64() {
-        Some(rate) => format!("{rate} msg/s"),
-        None if limit.is_null() => "off".to_owned(),
-        None => text(limit),
-    }
 }
 
 /// Lists the limits that override the settings, and are easy to forget.
 fn print_limits(group: &Group) -> Result {
     let mut rows = Vec::new();
     for Member { address, status } in &group.members {
-        for (field, origin) in
-            [("stored_limits", "the rules file"), ("local_limits", "this process")]
-        {
-            for (name, limit) in status[field].as_object().into_iter().flatten() {
-                let in_force = limit_value(&status["limits"][name]);
+        for (limits, origin) in [
+            (&status.controls.stored_limits, "the rules file"),
+            (&status.controls.local_limits, "this process"),
+        ] {
+            for (name, limit) in limits {
+                let in_force = cell::limit(status.limits.get(name).unwrap_or(&None));
                 rows.push([
                     address.to_string(),
-                    text(&json!(name)),
-                    limit_value(limit),
+                    text(name),
+                    cell::limit(limit),
                     origin.to_owned(),
                     in_force,
                 ]);
@@ -137,50 +131,74 @@ fn print_limits(group: &Group) -> Result {
     print_table(["MEMBER", "LIMIT", "VALUE", "STORED-IN", "IN-FORCE"], &[], rows)
 }
 
-fn state(status: &Value) -> &'static str {
-    let health = &status["health"];
-    match health["source"].as_str() {
-        Some("closed") => "stopped",
-        _ if health["live"] != true => "not live",
-        Some("joining") => "joining",
-        _ if health["ready"] != true => "not ready",
-        _ if status["paused"] == true => "paused",
-        _ if !status["held_for"].is_null() => "held",
-        _ if !items(&health["problems"]).is_empty() => "degraded",
-        Some("idle") => "idle",
+fn state(status: &MemberStatus) -> &'static str {
+    let health = &status.health;
+    match &*health.source {
+        "closed" => "stopped",
+        _ if !health.live => "not live",
+        "joining" => "joining",
+        _ if !health.ready => "not ready",
+        _ if status.paused => "paused",
+        _ if status.held_for.is_some() => "held",
+        _ if !health.problems.is_empty() => "degraded",
+        "idle" => "idle",
         _ => "healthy",
     }
 }
 
-/// The first entries of a member's list, and a remark on the others.
-fn first<'a>(list: &'a Value, total: &Value) -> (&'a [Value], Option<String>) {
-    let shown = &items(list)[..items(list).len().min(SHOWN)];
-    let more = total.as_u64().unwrap_or(0).saturating_sub(shown.len() as u64);
-    (shown, (more > 0).then(|| format!("and {more} more")))
+/// A remark on the rows that are left out.
+fn more(total: u64, shown: usize) -> Option<String> {
+    total.checked_sub(shown as u64).filter(|more| *more > 0).map(|more| format!("and {more} more"))
 }
 
 fn print_problems(group: &Group) -> Result {
-    let mut rows = Vec::new();
-    for Member { address, status } in &group.members {
-        let (shown, more) = first(&status["health"]["problems"], &status["problems_total"]);
-        let row =
-            |it: &Value| [address.to_string(), duration(&it["lasting"]), cut(&it["what"], 500)];
-        rows.extend(shown.iter().map(row));
-        rows.extend(more.map(|more| [address.to_string(), "-".to_owned(), more]));
-    }
+    let mut incidents =
+        Incident::group(group.members.iter().flat_map(|Member { address, status }| {
+            status
+                .health
+                .problems
+                .iter()
+                .map(|it| Problem { member: Some(address.to_string()), ..it.clone() })
+        }));
+    incidents.truncate(SHOWN);
+    let row = |it: &Incident| {
+        let members = match it.members.len() {
+            1 => optional(it.members.first()),
+            count => format!("{count} members"),
+        };
+        let kinds = text(Vec::from_iter(it.kinds.clone()).join(","));
+        let alike = more(it.problems as u64, 1).map(|more| format!(" ({more} with this cause)"));
+        [
+            members,
+            kinds,
+            duration(it.lasting),
+            cut(Some(&it.what), 500) + &alike.unwrap_or_default(),
+        ]
+    };
+    let mut rows: Vec<_> = incidents.iter().map(row).collect();
+    let total =
+        group.members.iter().map(|it| it.status.problems_total).fold(0, u64::saturating_add);
+    let others = more(total, incidents.iter().map(|it| it.problems).sum());
+    rows.extend(others.map(|more| ["-", "-", "-", &more].map(String::from)));
     separate(&rows)?;
-    print_table(["MEMBER", "FOR", "PROBLEM"], &["FOR"], rows)
+    print_table(["MEMBER", "KIND", "FOR", "PROBLEM"], &["FOR"], rows)
 }
 
 fn print_tenants(group: &Group) -> Result {
     let mut rows = Vec::new();
     for Member { address, status } in &group.members {
-        let (shown, more) = first(&status["tenants"], &status["tenants_total"]);
-        rows.extend(shown.iter().map(|it| {
-            let tenant = name::cell(&it["tenant"]);
-            let [waiting, running] = ["waiting", "running"].map(|name| text(&it[name]));
-            let (state, age) = (words(&it["state"]), duration(&it["age"]));
-            [address.to_string(), tenant, state, waiting, running, age, cut(&it["error"], 200)]
+        let shown = status.tenants.iter().take(SHOWN);
+        let more = more(status.tenants_total, shown.len());
+        rows.extend(shown.map(|it| {
+            [
+                address.to_string(),
+                name::cell(&it.tenant),
+                words(&it.state),
+                text(it.waiting),
+                text(it.running),
+                duration(it.age),
+                cut(it.error.as_ref(), 200),
+            ]
         }));
         rows.extend(more.map(|more| {
             let mut row = ["-"; 7].map(String::from);
@@ -195,16 +213,16 @@ fn print_tenants(group: &Group) -> Result {
 
 fn print_partitions(group: &Group) -> Result {
     let partitions = group.partitions();
-    let cells = |(member, it): &(&Member, &Value)| {
+    let cells = |(member, it): &(&Member, &Partition)| {
         [
-            text(&it["queue"]),
+            text(&it.queue),
             member.address.to_string(),
-            text(&it["committed"]),
-            text(&it["finished_above"]),
-            text(&it["end"]),
-            text(&it["unfinished"]),
-            duration(&it["oldest"]),
-            if it["paused"] == true { "yes" } else { "-" }.to_owned(),
+            optional(it.committed),
+            text(it.finished_above),
+            optional(it.end),
+            optional(it.unfinished),
+            duration(it.oldest),
+            if it.paused { "yes" } else { "-" }.to_owned(),
         ]
     };
     let header = [

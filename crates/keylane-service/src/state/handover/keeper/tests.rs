@@ -34,6 +34,11 @@ fn settle(keeper: &mut Keeper) -> (Vec<u64>, String) {
                     0,
                 );
             }
+            Action::PublishWithWitness(queue, record, offset) => {
+                lists += &format!("{} after reading {offset}", record.metadata);
+                keeper.witnessed(queue, record.token, Witness { offset, fingerprint: 0 });
+                keeper.published(&record.queue, record.token);
+            }
             Action::Publish(record) => {
                 lists += &record.metadata;
                 keeper.published(&record.queue, record.token);
@@ -59,10 +64,12 @@ fn a_reset_during_the_inspection_replaces_the_offset() {
 }
 
 #[test]
-fn nothing_is_listed_while_a_filter_has_read_past_the_witness() {
+fn a_list_gets_a_new_witness_once_a_filter_has_read_past_the_last_message() {
     let mut keeper = keeper();
     settle(&mut keeper);
-    for (last, position, expected) in [(20, 21, "list"), (21, 30, ""), (30, 31, "list")] {
+    for (last, position, expected) in
+        [(20, 21, "list"), (21, 30, "list after reading 29"), (22, 30, "list"), (30, 31, "list")]
+    {
         keeper.observe(SourceEvent::Fetched(Fetch {
             queue: queue(),
             messages: vec![Message::new(queue(), Offset::new(last).unwrap())],

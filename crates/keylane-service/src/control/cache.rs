@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use axum::body::Bytes;
+use keylane::Bytes;
 use parking_lot::Mutex;
 
 /// A response is reused for this many times as long as it took to make.
@@ -14,11 +14,11 @@ const REUSE_MAX: Duration = Duration::from_secs(10);
 const ENTRIES_MAX: usize = 32;
 
 #[derive(Default)]
-pub(super) struct Cache(Mutex<HashMap<String, (Bytes, Instant)>>);
+pub(crate) struct Cache(Mutex<HashMap<String, (Bytes, Instant)>>);
 
 impl Cache {
     /// The lock is held during `make`, so that concurrent viewers share one snapshot.
-    pub(super) fn get_or_make<E>(
+    pub(crate) fn get_or_make<E>(
         &self,
         key: String,
         make: impl FnOnce() -> Result<Bytes, E>,

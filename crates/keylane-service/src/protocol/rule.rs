@@ -1,43 +1,42 @@
 //! A rule as the rules file and the admin API spell it.
 
-use std::collections::HashMap;
-
-use keylane::{Effect, Limits, Rate, Subject};
+use keylane::{Effect, Limits, Rate};
 use serde::{Deserialize, Serialize};
 
-use super::limits::RateSpec;
+use super::limit::RateSpec;
 use super::until::Until;
 
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Rule {
+pub struct Rule {
     /// Empty until [`checked`](Self::checked) derives it.
-    #[serde(default)]
-    pub(crate) id: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub id: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
+    pub key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    key_hex: Option<String>,
+    pub key_hex: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    tenant_hex: Option<String>,
+    pub tenant_hex: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    topic: Option<String>,
-    action: Action,
+    pub topic: Option<String>,
+    pub action: Action,
     #[serde(skip_serializing_if = "Option::is_none")]
-    rate: Option<RateSpec>,
+    pub rate: Option<RateSpec>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    concurrency: Option<usize>,
+    pub concurrency: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    weight: Option<u32>,
+    pub weight: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    until: Option<Until>,
+    pub until: Option<Until>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Action {
+pub enum Action {
+    #[default]
     Pause,
     Limit,
     Skip,
@@ -45,12 +44,22 @@ enum Action {
     DeadLetter,
 }
 
+/// Whose messages a rule covers.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum Subject {
+    Key(Vec<u8>),
+    Tenant(Vec<u8>),
+}
+
 impl Rule {
     /// Checks the fields, and derives a missing id from the action and the subject.
-    pub(crate) fn checked(mut self) -> Result<Self, String> {
+    pub fn checked(mut self) -> Result<Self, String> {
         self.to_engine()?;
         if self.id.is_empty() {
-            let (kind, mut name) = self.subject()?;
+            let (kind, mut name) = match self.subject()? {
+                Subject::Key(name) => ("key", name),
+                Subject::Tenant(name) => ("tenant", name),
+            };
             let action = serde_json::json!(self.action);
             name.extend(self.topic.iter().flat_map(|topic| [0].into_iter().chain(topic.bytes())));
             let hash = xxhash_rust::xxh3::xxh3_64(&name) >> 16;
@@ -63,15 +72,15 @@ impl Rule {
         Ok(self)
     }
 
-    /// Checks that this consumer would accept the rule.
-    pub(crate) fn check_on(&self, consumer: &keylane::Consumer) -> Result<(), String> {
-        consumer.count_matches(&self.to_engine()?).map(drop).map_err(|error| error.to_string())
+    /// Whether it pauses this key or tenant, in any topic.
+    pub fn pauses(&self, subject: &Subject) -> bool {
+        self.action == Action::Pause && self.subject().as_ref() == Ok(subject)
     }
 
     pub(crate) fn to_engine(&self) -> Result<keylane::Rule, String> {
         let subject = match self.subject()? {
-            ("key", key) => Subject::key(key),
-            (_, tenant) => Subject::tenant(tenant),
+            Subject::Key(key) => keylane::Subject::key(key),
+            Subject::Tenant(name) => keylane::Subject::tenant(name),
         };
         let limits = limits(self.rate, self.concurrency, self.weight);
         let effect = match (self.action, limits != Limits::default(), &self.until) {
@@ -83,7 +92,8 @@ impl Rule {
             (Action::Limit, ..) => Err("limit needs rate, concurrency or weight, and no until")?,
             _ => Err("skip and dead_letter need until, and take no limits")?,
         };
-        let rule = keylane::Rule::new(subject, effect);
+        let mut rule = keylane::Rule::new(subject, effect);
+        rule.as_of_ms = self.until.as_ref().and_then(Until::as_of_ms);
         match self.topic.as_deref() {
             Some(topic) if topic.is_empty() || !topic.bytes().all(|it| it.is_ascii_graphic()) => {
                 Err(format!("{topic:?} is not the name of a topic"))
@@ -93,7 +103,7 @@ impl Rule {
     }
 
     /// Names the limits that both rules set, to different values.
-    fn conflicts(&self, other: &Self) -> impl Iterator<Item = &'static str> {
+    pub(crate) fn conflicts(&self, other: &Self) -> impl Iterator<Item = &'static str> {
         fn differ<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
             one.zip(other).is_some_and(|(one, other)| one != other)
         }
@@ -106,53 +116,18 @@ impl Rule {
         all.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name)
     }
 
-    fn subject(&self) -> Result<(&'static str, Vec<u8>), String> {
+    pub fn subject(&self) -> Result<Subject, String> {
         match (&self.key, &self.key_hex, &self.tenant, &self.tenant_hex) {
             (Some(name), ..) | (_, _, Some(name), _) if is_stand_in(name) => Err(format!(
                 "{name:?} is how an escaped, cut or hidden name is shown; use key_hex or tenant_hex"
             )),
-            (Some(key), None, None, None) => Ok(("key", key.clone().into_bytes())),
-            (None, Some(hex), None, None) => Ok(("key", from_hex(hex)?)),
-            (None, None, Some(tenant), None) => Ok(("tenant", tenant.clone().into_bytes())),
-            (None, None, None, Some(hex)) => Ok(("tenant", from_hex(hex)?)),
+            (Some(key), None, None, None) => Ok(Subject::Key(key.clone().into_bytes())),
+            (None, Some(hex), None, None) => Ok(Subject::Key(from_hex(hex)?)),
+            (None, None, Some(tenant), None) => Ok(Subject::Tenant(tenant.clone().into_bytes())),
+            (None, None, None, Some(hex)) => Ok(Subject::Tenant(from_hex(hex)?)),
             _ => Err("a rule needs exactly one of key, key_hex, tenant and tenant_hex".into()),
         }
     }
-}
-
-/// Describes the rules that contradict an earlier one or a limit, or probably have a wrong unit.
-pub(super) fn warnings(rules: &[Rule], limits: super::Limits) -> Vec<String> {
-    let mut warnings = Vec::new();
-    let mut limiting: HashMap<_, Vec<&Rule>> = HashMap::new();
-    for rule in rules {
-        let id = &rule.id;
-        if rule.until.as_ref().is_some_and(Until::is_in_seconds) {
-            warnings.push(format!("rule {id} covers nothing: its timestamp_ms is in seconds"));
-        }
-        if rule.action != Action::Limit {
-            continue;
-        }
-        let earlier = limiting.entry(rule.subject()).or_default();
-        for other in &*earlier {
-            let conflict = |name| format!("rule {id} overrides the {name} of rule {}", other.id);
-            warnings.extend(rule.conflicts(other).map(conflict));
-        }
-        earlier.push(rule);
-        if let (Some(own), Some(total)) = (rule.rate, limits.rate())
-            && own.per_second > total.per_second
-        {
-            let total = total.per_second;
-            warnings.push(format!("rule {id} allows more than the member's rate_limit of {total}"));
-        }
-        if let (Some(own), Some(total)) = (rule.concurrency, limits.concurrency())
-            && own > total
-        {
-            warnings.push(format!(
-                "rule {id} allows more than the member's concurrency_limit of {total}"
-            ));
-        }
-    }
-    warnings
 }
 
 /// Returns a tenant's limits, which inherit what is `None`.
@@ -162,7 +137,7 @@ pub(crate) fn limits(rate: Option<RateSpec>, calls: Option<usize>, weight: Optio
 }
 
 /// Returns whether this looks like the text that is shown in place of a name, which matches no message.
-fn is_stand_in(name: &str) -> bool {
+pub fn is_stand_in(name: &str) -> bool {
     let is_byte = |rest: &str| rest.get(..2).is_some_and(|it| from_hex(it).is_ok());
     name.split(r"\x").skip(1).any(is_byte)
         || [r"\u{", "… ("].iter().any(|mark| name.contains(mark))
@@ -175,4 +150,8 @@ pub(crate) fn from_hex(hex: &str) -> Result<Vec<u8>, String> {
     let byte = |pair: &[u8]| Some(digit(pair[0])? << 4 | digit(*pair.get(1)?)?);
     let bytes: Option<_> = hex.as_bytes().chunks(2).map(byte).collect();
     bytes.ok_or_else(|| "key_hex and tenant_hex need two hexadecimal digits per byte".into())
+}
+
+pub(crate) fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -14,9 +14,13 @@ use serde::{Deserialize, Deserializer, Serialize};
 /// The years 2001 to 2103, in seconds since 1970.
 const THIS_CENTURY: Range<i64> = 1_000_000_000..4_200_000_000;
 
+/// The entry of `offsets` that says when they were taken. It has the form of a partition, because earlier
+/// releases reject a rule with an unknown field, and the whole rules file with it.
+const AS_OF: &str = "(as_of_ms)/0";
+
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(transparent)]
-pub(super) struct Until(End);
+pub struct Until(End);
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -26,7 +30,32 @@ enum End {
 }
 
 impl Until {
-    pub(super) fn to_engine(&self) -> Result<keylane::Until, String> {
+    pub fn time(timestamp_ms: i64) -> Self {
+        Self(End::TimestampMs(timestamp_ms))
+    }
+
+    /// The ends that partitions had at this time.
+    pub fn ends(mut offsets: BTreeMap<String, u64>, as_of_ms: i64) -> Self {
+        offsets.insert(AS_OF.to_owned(), as_of_ms.max(0).unsigned_abs());
+        Self(End::Offsets(offsets))
+    }
+
+    pub fn timestamp_ms(&self) -> Option<i64> {
+        if let End::TimestampMs(timestamp) = self.0 { Some(timestamp) } else { None }
+    }
+
+    /// The names of the partitions that have an offset.
+    pub fn partitions(&self) -> impl Iterator<Item = &String> {
+        let offsets = if let End::Offsets(offsets) = &self.0 { Some(offsets) } else { None };
+        offsets.into_iter().flat_map(BTreeMap::keys).filter(|name| *name != AS_OF)
+    }
+
+    pub(crate) fn as_of_ms(&self) -> Option<i64> {
+        let End::Offsets(offsets) = &self.0 else { return None };
+        i64::try_from(*offsets.get(AS_OF)?).ok()
+    }
+
+    pub(crate) fn to_engine(&self) -> Result<keylane::Until, String> {
         match &self.0 {
             End::TimestampMs(timestamp) => {
                 // Such a rule would drop everything for thousands of years.
@@ -47,14 +76,14 @@ impl Until {
     }
 
     /// Such a rule covers nothing, which is harmless but not what was meant.
-    pub(super) fn is_in_seconds(&self) -> bool {
+    pub(crate) fn is_in_seconds(&self) -> bool {
         matches!(self.0, End::TimestampMs(timestamp) if THIS_CENTURY.contains(&timestamp))
     }
 }
 
 fn ends(offsets: &BTreeMap<String, u64>) -> Result<Vec<(QueueId, Position)>, String> {
     let mut ends = Vec::new();
-    for (name, offset) in offsets {
+    for (name, offset) in offsets.iter().filter(|(name, _)| *name != AS_OF) {
         let end = Position::from(Offset::new(*offset).ok_or("an offset is too large")?);
         let parts = name.rsplit_once('/').and_then(|(topic, it)| Some((topic, it.parse().ok()?)));
         let (topic, index) = parts.ok_or_else(|| format!("{name:?} is not topic/partition"))?;

@@ -1,15 +1,16 @@
 //! Measures what the consumer does, and applies its shares of the group's limits and tenants' holds.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use keylane::{Bytes, Consumer, Metrics, Rate};
-use serde_json::json;
 
-use super::{Group, Inner};
-use crate::admin::status::Window;
-use crate::rules::RateSpec;
-use crate::state::controls::{self, Edit, GroupLimits, Note};
+use super::Node;
+use super::group::Group;
+use super::status::Window;
+use crate::protocol::{Note, RateSpec, to_hex};
+use crate::state::controls::{self, Edit, GroupLimits, Held};
 use crate::state::holds::{Holds, Step, tenant_id};
 use crate::state::link::Link;
 use crate::state::pacer::{Pace, Pacer, Round, Use};
@@ -42,8 +43,8 @@ impl Meter {
     }
 
     /// Takes the tenants' usage, and exchanges holds with the group.
-    pub(super) fn collect(&mut self, inner: &Inner, group: &Group) {
-        let (consumer, link) = (&inner.consumer, group.link());
+    pub(super) fn collect(&mut self, node: &Node, group: &Group) {
+        let (consumer, link) = (&node.consumer, group.link());
         let mut active = Vec::new();
         for usage in consumer.take_tenant_usage() {
             if self.has_caps {
@@ -61,10 +62,16 @@ impl Meter {
     }
 
     /// Applies the next shares, and returns the pulse of the round that has ended.
-    pub(super) fn finish_round(&mut self, inner: &Inner, group: &Group, now: &Metrics) -> Pulse {
+    pub(super) fn finish_round(
+        &mut self,
+        node: &Node,
+        group: &Group,
+        now: &Metrics,
+        next: Range<Instant>,
+    ) -> Pulse {
         let limits = group.shown.lock().limits;
         let is_limited = limits != GroupLimits::default();
-        let span = std::mem::replace(&mut self.since, Instant::now()).elapsed();
+        let span = next.start - std::mem::replace(&mut self.since, next.start);
         let before = std::mem::replace(&mut self.before, now.clone());
         let added = |count: fn(&Metrics) -> u64| count(now).saturating_sub(count(&before));
         // RocketMQ's retry topic is not among the topics that are counted.
@@ -72,7 +79,7 @@ impl Meter {
         let partitions = small(partitions.count() as u64);
         let link = group.link();
         let peers = (is_limited && link.is_current()).then(|| peers(link));
-        let survey = inner.member.survey.as_ref().filter(|_| is_limited);
+        let survey = node.member.survey.as_ref().filter(|_| is_limited);
         let round = Round {
             seconds: span.as_secs_f64(),
             total: Use {
@@ -85,29 +92,30 @@ impl Meter {
             peers: peers.as_deref(),
         };
         let pace = self.pacer.finish_round(limits, &round);
-        self.apply(&pace, inner, group);
-        let latency = self.latency.recent(&now.call_buckets, Instant::now());
+        self.apply(&pace, node, group);
+        let latency = self.latency.recent(&now.call_buckets, next.start);
         Pulse {
             member: link.id().to_owned(),
             time_ms: now_ms(),
             span_ms: small(millis(span).unsigned_abs()),
+            next_ms: Some(small(millis(next.end - next.start).unsigned_abs())),
             left: false,
             partitions,
             succeeded: small(added(|it| it.succeeded)),
             failed: small(added(|it| it.failed)),
             dropped: small(added(|it| it.skipped + it.dead_lettered)),
-            p50: latency["p50"].as_f64(),
-            p99: latency["p99"].as_f64(),
+            p50: latency.p50,
+            p99: latency.p99,
             demand: pace.demand,
             tenants: pace.tenant_demands,
         }
     }
 
-    fn apply(&mut self, pace: &Pace, inner: &Inner, group: &Group) {
-        let consumer = &inner.consumer;
+    fn apply(&mut self, pace: &Pace, node: &Node, group: &Group) {
+        let consumer = &node.consumer;
         let had_share = std::mem::replace(&mut group.shown.lock().share, pace.total).is_some();
         if had_share || pace.total.is_some() {
-            inner.controls.lock().set_share(consumer, pace.total);
+            node.controls.lock().set_share(consumer, pace.total);
         }
         let had_caps = std::mem::replace(&mut self.has_caps, pace.other_tenants.is_some());
         if had_caps || self.has_caps {
@@ -134,10 +142,9 @@ fn take_step(step: Step, consumer: &Consumer, link: &Link) {
         Step::Release(name) => _ = consumer.release_holds(Some(&name)),
         Step::Publish(name, left_ms) if link.is_current() => {
             let is_shown = !consumer.hides_keys() && name.len() <= 256;
-            let hex = || name.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-            let value = json!({ "tenant_hex": is_shown.then(hex) });
-            let edit = Edit::hold(&tenant_id(&name), Some(value));
-            link.send(&edit.to_record(link, &Note::expiring(duration(left_ms))));
+            let held = Held { tenant_hex: is_shown.then(|| to_hex(&name)) };
+            let note = Note { reason: None, expires_in: Some(duration(left_ms)) };
+            link.send(&Edit::hold(&tenant_id(&name), Some(held)).to_record(link, &note));
         }
         Step::Publish(..) => {}
     }

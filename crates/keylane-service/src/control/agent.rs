@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 use keylane::QueueId;
 use keylane::source::SourceError;
 
-use super::meter::Meter;
-use super::{Group, Inner, report};
+use super::group::{self, Group};
+use super::pulse::Meter;
+use super::{Node, report};
+use crate::state::cadence::{Cadence, REPORT_MAX};
 use crate::state::record::Record;
-use crate::state::roster::SILENT_MS;
 use crate::state::{now_ms, spawn};
 
 const TICK: Duration = Duration::from_millis(250);
@@ -20,10 +21,7 @@ const TICK_MIN: Duration = Duration::from_millis(20);
 const ROUND: Duration = Duration::from_secs(1);
 /// A start that has read the topic for longer is in trouble.
 const SLOW_START: Duration = Duration::from_secs(3);
-/// The interval between reports grows with the group, because every member reads them all.
-const REPORT_MIN: Duration = Duration::from_secs(2);
-const REPORT_MAX: Duration = Duration::from_secs(10);
-const REPORT_PER_MEMBER: Duration = Duration::from_millis(200);
+
 /// A report holds the consumer's locks, so the next one waits this many times as long as it took.
 const REPORT_PAUSE_FACTOR: u32 = 200;
 
@@ -31,27 +29,29 @@ struct Agent {
     started_at: Instant,
     meter: Meter,
     round_at: Instant,
+    pulse_at: Instant,
     report_at: Instant,
     /// What the latest report has seen: the enforced generation, and the partitions with their pauses.
     reported: (u64, Vec<(QueueId, bool)>),
     had_problem: bool,
 }
 
-pub(super) fn start(inner: &Arc<Inner>) -> std::io::Result<()> {
+pub(super) fn start(node: &Arc<Node>) -> std::io::Result<()> {
     let (weak, link, now) =
-        (Arc::downgrade(inner), Arc::clone(super::of(inner).link()), Instant::now());
+        (Arc::downgrade(node), Arc::clone(group::of(node).link()), Instant::now());
     let mut agent = Agent {
         started_at: now,
         meter: Meter::new(now),
         round_at: now,
+        pulse_at: now,
         report_at: now,
         reported: Default::default(),
         had_problem: false,
     };
     spawn("keylane-group", move || {
-        while let Some(inner) = weak.upgrade() {
-            agent.step(&inner, super::of(&inner));
-            drop(inner);
+        while let Some(node) = weak.upgrade() {
+            agent.step(&node, group::of(&node), Instant::now());
+            drop(node);
             std::thread::sleep(TICK_MIN);
             link.wait_for_change(TICK - TICK_MIN);
         }
@@ -59,24 +59,23 @@ pub(super) fn start(inner: &Arc<Inner>) -> std::io::Result<()> {
 }
 
 impl Agent {
-    fn step(&mut self, inner: &Inner, group: &Group) {
-        let gate = &group.membership.gate;
-        if !gate.is_open() && !self.may_start(group) {
+    fn step(&mut self, node: &Node, group: &Group, now: Instant) {
+        let gate = &group.gate;
+        if !gate.is_open() && !self.may_start(group, now) {
             return;
         }
-        let generation = group.enforce(inner);
-        self.meter.collect(inner, group);
-        let now = Instant::now();
+        let generation = group.enforce(node);
+        self.meter.collect(node, group);
         if now >= self.round_at {
             self.round_at = now + ROUND;
-            self.finish_round(inner, group, generation);
+            self.finish_round(node, group, generation, now);
         }
         // Only now are the rules and this member's first shares in force.
         gate.open();
     }
 
-    fn may_start(&self, group: &Group) -> bool {
-        let (link, waited) = (group.link(), self.started_at.elapsed());
+    fn may_start(&self, group: &Group, now: Instant) -> bool {
+        let (link, waited) = (group.link(), now - self.started_at);
         if link.is_loaded() {
             return true;
         }
@@ -91,48 +90,35 @@ impl Agent {
             _ => SourceError::retryable(error.to_string()),
         };
         if obstacle.is_fatal() || waited >= SLOW_START {
-            group.membership.gate.set_obstacle(obstacle);
+            group.gate.set_obstacle(obstacle);
         }
         false
     }
 
-    fn finish_round(&mut self, inner: &Inner, group: &Group, generation: u64) {
-        let (link, metrics) = (group.link(), inner.consumer.metrics());
-        let pulse = self.meter.finish_round(inner, group, &metrics);
+    fn finish_round(&mut self, node: &Node, group: &Group, generation: u64, now: Instant) {
+        let (link, metrics) = (group.link(), node.consumer.metrics());
+        let cadence = Cadence::of(&link.view().roster, now_ms());
+        let partitions = metrics.queues.iter().map(|it| (it.queue, it.paused_by_request));
+        let seen = (generation, partitions.collect());
+        let has_changed = seen != self.reported;
+        let pulse = (has_changed || now >= self.pulse_at).then(|| {
+            self.pulse_at = now + cadence.pulse_interval();
+            self.meter.finish_round(node, group, &metrics, now..self.pulse_at)
+        });
         self.log_outage(group);
         if !link.is_loaded() {
             return;
         }
-        let partitions = metrics.queues.iter().map(|it| (it.queue, it.paused_by_request));
-        let seen = (generation, partitions.collect());
-        let is_due = seen != self.reported || Instant::now() >= self.report_at;
-        if is_due {
-            self.report(inner, group);
+        if has_changed || now >= self.report_at {
+            self.report_at = now + send_report(node, group, cadence) - TICK;
             self.reported = seen;
         }
-        link.send(&Record::Pulse(pulse));
+        pulse.into_iter().for_each(|pulse| link.send(&Record::Pulse(pulse)));
         // A view that may be behind would let readers start after records that it lacks.
         if link.is_current() {
             let snapshot = link.view().due_snapshot(link.id(), now_ms());
             snapshot.into_iter().for_each(|snapshot| link.send(&Record::Snapshot(snapshot)));
         }
-    }
-
-    fn report(&mut self, inner: &Inner, group: &Group) {
-        let start = Instant::now();
-        let record = report::record(inner, group);
-        // Checked afterwards, because a stop that has begun meanwhile may have emptied it.
-        if !group.is_stopping.load(Ordering::SeqCst) {
-            group.link().send(&record);
-        }
-        let since_ms = now_ms() - SILENT_MS;
-        let members = {
-            let view = group.link().view();
-            view.roster.members().filter(|(_, it)| it.was_seen_since(since_ms)).count()
-        };
-        let for_group = REPORT_PER_MEMBER * u32::try_from(members).unwrap_or(u32::MAX);
-        let pause = for_group.max(start.elapsed() * REPORT_PAUSE_FACTOR);
-        self.report_at = start + pause.clamp(REPORT_MIN, REPORT_MAX) - TICK;
     }
 
     fn log_outage(&mut self, group: &Group) {
@@ -143,4 +129,16 @@ impl Agent {
             _ => {}
         }
     }
+}
+
+/// Returns the time until the next one.
+fn send_report(node: &Node, group: &Group, cadence: Cadence) -> Duration {
+    let start = Instant::now();
+    let report = report::encode(report::now(node), cadence.report_bytes());
+    let interval = cadence.report_interval(report.status.get().len());
+    // Checked afterwards, because a stop that has begun meanwhile may have emptied it.
+    if !group.is_stopping.load(Ordering::SeqCst) {
+        group.link().send(&Record::Report(report));
+    }
+    interval.max((start.elapsed() * REPORT_PAUSE_FACTOR).min(REPORT_MAX))
 }

@@ -1,0 +1,85 @@
+//! The control plane of one member. HTTP and the state topic are only its transports.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`execute`](mod@execute) | carries out a command, with [`seek`] and [`blocked`] |
+//! | [`store`] | keeps a change in the process, the rules file or the state topic |
+//! | [`status`], [`problems`], [`meters`] | the member's snapshot, its problems, and its own metrics |
+//! | [`upkeep`], [`fetches`] | follow the rules file and the source |
+//! | [`group`] | puts the state topic in force |
+//! | [`agent`] | the group's round, with [`pulse`] and [`report`] |
+//! | [`overview`], [`calls`] | the whole group's status, and commands between members |
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use keylane::{Consumer, Effect, Metrics, QueueMetrics, Rule, Subject};
+use parking_lot::Mutex;
+
+use crate::protocol::{Abilities, Refusal};
+use crate::rules::{Controls, Spent};
+pub(crate) use execute::{Target, execute};
+pub(crate) use member::{Member, Reports};
+
+mod agent;
+mod blocked;
+mod cache;
+pub(crate) mod calls;
+mod execute;
+pub(crate) mod fetches;
+pub(crate) mod group;
+mod member;
+pub(crate) mod meters;
+pub(crate) mod overview;
+pub(crate) mod problems;
+mod pulse;
+mod report;
+mod seek;
+pub(crate) mod status;
+mod store;
+pub(crate) mod upkeep;
+
+/// A running consumer, with all that operators can see of it and do to it.
+pub(crate) struct Node {
+    pub(crate) consumer: Arc<Consumer>,
+    pub(crate) member: Member,
+    pub(crate) controls: Mutex<Controls>,
+    pub(crate) cache: cache::Cache,
+    abilities: Abilities,
+    /// May be locked while `controls` is.
+    spent: Mutex<Spent>,
+    has_upkeep: AtomicBool,
+    window: Mutex<status::Window>,
+    pauses: Mutex<store::Pauses>,
+}
+
+impl Node {
+    pub(crate) fn new(consumer: Arc<Consumer>, member: Member, controls: Controls) -> Self {
+        let of_tenant = Rule::new(Subject::tenant(""), Effect::Pause);
+        let abilities = Abilities {
+            concurrency_max: consumer.concurrency_max(),
+            has_tenants: Some(consumer.count_matches(&of_tenant).is_ok()),
+            has_sink: member.has_sink,
+            has_state_topic: Some(member.group.is_some()),
+        };
+        let (cache, spent, has_upkeep, window, pauses) = Default::default();
+        let controls = Mutex::new(controls);
+        Self { consumer, member, controls, cache, abilities, spent, has_upkeep, window, pauses }
+    }
+}
+
+/// Finds an assigned queue. A `QueueId` made from a request would keep its name in memory.
+fn assigned(metrics: &Metrics, name: &str) -> Result<QueueMetrics, Refusal> {
+    let found = metrics.queues.iter().find(|it| it.queue.to_string() == name).cloned();
+    let text = || format!("queue {name:?} is not assigned to this member");
+    found.ok_or_else(|| Refusal::new(404, "not_assigned", text()))
+}
+
+fn too_large() -> Refusal {
+    Refusal::invalid("the offset is too large")
+}
+
+/// The text as which the engine serializes a state, a kind or a key.
+fn text(value: impl serde::Serialize) -> Option<String> {
+    serde_json::to_value(value).and_then(serde_json::from_value).ok()
+}

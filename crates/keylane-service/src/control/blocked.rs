@@ -1,0 +1,92 @@
+//! Lists a member's blocked keys, and groups them by cause.
+
+use std::collections::HashMap;
+
+use keylane::{Offset, ShownKey, TenantState, TenantStatus};
+
+use super::{Node, assigned, text};
+use crate::protocol::{BlockedKey, Cause, Refusal, Search, from_hex, to_hex};
+
+const HEX_KEY_MAX: usize = 4 << 10;
+const CAUSES_MAX: usize = 20;
+
+/// Returns the exact bytes of a key or tenant, whose text may be shortened or escaped.
+pub(super) fn hex(key: &ShownKey) -> Option<String> {
+    key.bytes().filter(|bytes| bytes.len() <= HEX_KEY_MAX).map(to_hex)
+}
+
+/// The tenants that are stopped as a whole. Their keys would otherwise bury those of other tenants that
+/// fail with the same error.
+struct Stopped<'a>(HashMap<&'a [u8], TenantState>);
+
+impl<'a> Stopped<'a> {
+    fn among(tenants: &'a [TenantStatus]) -> Self {
+        let stopped = tenants.iter().filter(|it| it.state > TenantState::Limited);
+        Self(stopped.filter_map(|it| Some((it.tenant.bytes()?, it.state))).collect())
+    }
+
+    fn state(&self, key: &keylane::BlockedKey) -> Option<TenantState> {
+        self.0.get(key.tenant.as_ref()?.bytes()?).copied()
+    }
+
+    fn cause_id(&self, key: &keylane::BlockedKey) -> String {
+        let cause = key.cause().unwrap_or_else(|| key.state.to_string());
+        let seed = u64::from(self.state(key).is_some());
+        format!("{:08x}", xxhash_rust::xxh3::xxh3_64_with_seed(cause.as_bytes(), seed) >> 32)
+    }
+}
+
+pub(super) fn list(node: &Node, search: &Search) -> Result<Vec<BlockedKey>, Refusal> {
+    let after = match (&search.after_queue, search.after_offset.map(Offset::new)) {
+        (Some(name), Some(Some(offset))) => {
+            Some((assigned(&node.consumer.metrics(), name)?.queue, offset))
+        }
+        (None, None) => None,
+        _ => return Err(Refusal::invalid("after_queue and after_offset go together")),
+    };
+    search.key_hex.as_deref().map(from_hex).transpose().map_err(Refusal::invalid)?;
+    let limit = search.page_size();
+    let keys =
+        node.consumer.blocked_keys(after, if search.is_filtered() { usize::MAX } else { limit });
+    let tenants = node.consumer.tenants(usize::MAX);
+    let stopped = Stopped::among(&tenants);
+    let describe = |it: &keylane::BlockedKey| BlockedKey {
+        key: text(&it.key),
+        key_hex: hex(&it.key),
+        queue: it.queue.to_string(),
+        offset: it.offset.get(),
+        state: text(it.state).unwrap_or_default(),
+        waiting: it.waiting,
+        age: it.age.as_secs_f64(),
+        attempts: it.attempts,
+        error: it.error.clone(),
+        tenant: text(&it.tenant),
+        tenant_hex: it.tenant.as_ref().and_then(hex),
+        cause: Some(stopped.cause_id(it)),
+        ..BlockedKey::default()
+    };
+    let named = keys.iter().filter(|it| search.selects_key(it.key.bytes(), || text(&it.key)));
+    Ok(named.map(describe).filter(|it| search.selects_rest(it)).take(limit).collect())
+}
+
+pub(super) fn causes(node: &Node, tenants: &[TenantStatus]) -> Vec<Cause> {
+    let (stopped, keys) = (Stopped::among(tenants), node.consumer.blocked_keys(None, usize::MAX));
+    let mut by_id = HashMap::<_, Vec<_>>::new();
+    keys.iter().for_each(|key| by_id.entry(stopped.cause_id(key)).or_default().push(key));
+    let mut causes = Cause::merge(by_id.into_iter().map(|(id, keys)| {
+        let first = keys[0];
+        Cause {
+            id,
+            keys: keys.len() as u64,
+            waiting: keys.iter().map(|it| it.waiting).sum(),
+            tenant_state: text(stopped.state(first)),
+            tenant: text(&first.tenant).filter(|_| keys.iter().all(|it| it.tenant == first.tenant)),
+            key: text(&first.key),
+            state: text(first.state).unwrap_or_default(),
+            error: first.error.clone(),
+            ..Cause::default()
+        }
+    }));
+    causes.truncate(CAUSES_MAX);
+    causes
+}

@@ -1,0 +1,251 @@
+//! Carries out a command, whichever transport has brought it and wherever its effect is stored.
+
+use std::collections::HashSet;
+use std::fmt::Display;
+use std::time::Duration;
+
+use keylane::Offset;
+
+use super::store::Store;
+use super::{Node, assigned, blocked, overview, seek, too_large};
+use crate::protocol::{
+    Abilities, Action, Checked, Command, Done, MemberStatus, Note, Refusal, Reply, Rule, Subject,
+    split_queue,
+};
+use crate::rules::count_matches;
+use crate::state::controls;
+use crate::state::directory::{Directory, owned};
+use crate::state::link::Link;
+use crate::state::survey::Survey;
+
+/// Within the time that an HTTP request may take.
+const TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Where a command is carried out.
+#[derive(Clone, Copy)]
+pub(crate) enum Target<'a> {
+    Member(&'a Node),
+    /// In the `keylane` command, which knows the members only by their reports.
+    Topic {
+        link: &'a Link,
+        members: &'a Directory,
+        survey: Option<&'a Survey>,
+        timeout: Duration,
+    },
+}
+
+/// `sender` is for the log.
+pub(crate) fn execute(
+    target: Target<'_>,
+    command: &Command,
+    sender: &dyn Display,
+) -> Result<Reply, Refusal> {
+    command.validate(target.abilities())?;
+    let store = target.store();
+    let (done, what) = match command {
+        Command::Blocked(search) => return blocked::list(target.node()?, search).map(Reply::Keys),
+        Command::CheckRule(rule) => return check_rule(target.node()?, rule).map(Reply::Checked),
+        Command::Unowned(owned) => return target.unowned(owned),
+        Command::Seek(it) if it.dry_run => return seek::plan(target.node()?, it).map(Reply::Plan),
+        Command::Seek(it) => seek::run(target.node()?, it)?,
+        Command::Unblock(it) => {
+            let consumer = &target.node()?.consumer;
+            let queue = assigned(&consumer.metrics(), &it.queue)?.queue;
+            let offset = Offset::new(it.offset).ok_or_else(too_large)?;
+            consumer.unblock(queue, offset, it.action.into())?;
+            (Done::default(), format!("unblocked {queue} offset {offset} with {:?}", it.action))
+        }
+        Command::AddRule(rule, note) => {
+            let rule = rule.clone().checked().map_err(Refusal::invalid)?;
+            if let Target::Member(node) = target {
+                check_rule(node, &rule)?;
+            }
+            let what = format!("added the rule {}", rule.id);
+            (Done { id: Some(rule.id.clone()), ..store.add_rule(rule, note)? }, what)
+        }
+        Command::RemoveRule(id, note) => {
+            let done = Done { id: Some(id.clone()), ..store.remove_rule(id, note)? };
+            (done, format!("removed the rule {}", id.escape_debug()))
+        }
+        Command::Limit(limit, note) => {
+            (store.set_limit(*limit, note)?, format!("set {}", command.encode().1))
+        }
+        Command::Pause(queue, note) => target.pause(queue.as_deref(), note)?,
+        Command::Resume(queue, note) => target.resume(queue.as_deref(), note)?,
+        Command::Release(tenant) => target.release(tenant.as_deref())?,
+        Command::Acknowledge => (store.acknowledge()?, "acknowledged the lost state".to_owned()),
+    };
+    if let Target::Member(node) = target {
+        node.cache.clear();
+        let scope = if done.stored_in.is_some() { " for the group" } else { "" };
+        log::info!("admin API, from {sender}: {what}{scope}");
+    }
+    Ok(Reply::Done(done))
+}
+
+fn check_rule(node: &Node, rule: &Rule) -> Result<Checked, Refusal> {
+    let rule = rule.clone().checked().map_err(Refusal::invalid)?;
+    let matches = count_matches(&node.consumer, &rule).map_err(Refusal::invalid)?;
+    let warnings = node.controls.lock().warnings_for(&rule);
+    Ok(Checked { id: rule.id, matches, warnings, ..Checked::default() })
+}
+
+/// A change, and its description for the log.
+type Changed = Result<(Done, String), Refusal>;
+
+impl<'a> Target<'a> {
+    fn node(self) -> Result<&'a Node, Refusal> {
+        match self {
+            Self::Member(node) => Ok(node),
+            Self::Topic { .. } => Err(Refusal::invalid("this command needs a running member")),
+        }
+    }
+
+    fn store(self) -> Store<'a> {
+        match self {
+            Self::Member(node) => match &node.member.group {
+                Some(group) => {
+                    Store::Topic { link: group.link(), node: Some(node), timeout: TIMEOUT }
+                }
+                None => Store::Local(node),
+            },
+            Self::Topic { link, timeout, .. } => Store::Topic { link, node: None, timeout },
+        }
+    }
+
+    fn abilities(self) -> Vec<Abilities> {
+        match self {
+            Self::Member(node) => vec![node.abilities],
+            Self::Topic { members, .. } => members.latest().map(MemberStatus::abilities).collect(),
+        }
+    }
+
+    fn survey(self) -> Option<(&'a Survey, Duration)> {
+        match self {
+            Self::Member(node) => Some((node.member.survey.as_ref()?, TIMEOUT)),
+            Self::Topic { survey, timeout, .. } => Some((survey?, timeout)),
+        }
+    }
+
+    fn unowned(self, owned: &HashSet<String>) -> Result<Reply, Refusal> {
+        let found = self.survey().map(|(survey, timeout)| survey.now(owned.clone(), timeout));
+        Ok(Reply::Unowned {
+            unowned: found.transpose().map_err(Refusal::broker)?.map(|it| it.unowned),
+        })
+    }
+
+    /// Whether the group has this partition. If not, it is one that a topic of the group may get.
+    fn has_partition(self, name: &str) -> Result<bool, Refusal> {
+        let mut known = match self {
+            Self::Member(node) => overview::owned_partitions(node),
+            Self::Topic { members, .. } => owned(members.latest()),
+        };
+        if known.contains(name) {
+            return Ok(true);
+        }
+        let unknown =
+            || Refusal::new(404, "not_assigned", format!("no partition {name:?} is known here"));
+        let (survey, timeout) = self.survey().ok_or_else(unknown)?;
+        let found = survey.now(known.clone(), timeout / 2).map_err(Refusal::broker)?;
+        known.extend(found.all.iter().map(ToString::to_string));
+        // Pauses are matched by name, so `orders/04` would never apply.
+        let parts = split_queue(name).filter(|(topic, index)| format!("{topic}/{index}") == name);
+        let (topic, _) = parts.ok_or_else(unknown)?;
+        let is_consumed = known.iter().filter_map(|it| split_queue(it)).any(|it| it.0 == topic);
+        is_consumed.then(|| known.contains(name)).ok_or_else(unknown)
+    }
+
+    fn pause(self, queue: Option<&str>, note: &Note) -> Changed {
+        let exists = queue.map_or(Ok(true), |name| self.has_partition(name))?;
+        let mut done = self.store().pause(queue, exists, note)?;
+        let name = self.scope(queue);
+        done.warnings
+            .extend((!exists).then(|| format!("{name} does not exist yet; it will start paused")));
+        Ok((done, format!("paused {name}")))
+    }
+
+    fn resume(self, queue: Option<&str>, note: &Note) -> Changed {
+        let was_paused = self.store().is_paused(queue);
+        // The pause of a partition that is gone can still be removed.
+        if let Some(name) = queue.filter(|_| !was_paused)
+            && !self.has_partition(name)?
+        {
+            return Err(Refusal::new(
+                404,
+                "not_assigned",
+                format!("{name:?} does not exist, and is not paused"),
+            ));
+        }
+        let remains = match queue {
+            Some(_) => self.pause_of_all(),
+            None => self.pausing_rules(|rule| rule.action == Action::Pause),
+        };
+        let mut warnings = require_effect(was_paused, remains)?;
+        let done = self.store().resume(queue, note)?;
+        let others = self.store().paused_partitions();
+        if queue.is_none() && !others.is_empty() {
+            warnings.push(format!(
+                "still paused, until `keylane resume --partition`: {}",
+                others.join(", ")
+            ));
+        }
+        Ok((Done { warnings, ..done }, format!("resumed {}", self.scope(queue))))
+    }
+
+    /// Ends tenants' holds on every member, and a hold of all messages on this one.
+    fn release(self, tenant: Option<&[u8]>) -> Changed {
+        let released = self.node()?.consumer.release_holds(tenant);
+        let was_stored = self.store().release(tenant)?;
+        let subject = tenant.map(|name| Subject::Tenant(name.to_vec()));
+        let remains = subject.and_then(|it| self.pausing_rules(|rule| rule.pauses(&it)));
+        let warnings =
+            require_effect(released > 0 || was_stored, remains.or_else(|| self.pause_of_all()))?;
+        Ok((
+            Done { released: Some(released), warnings, ..Done::default() },
+            format!("released {released} holds"),
+        ))
+    }
+
+    fn scope(self, queue: Option<&str>) -> String {
+        match (queue, self.store()) {
+            (Some(name), _) => name.escape_debug().to_string(),
+            (None, Store::Local(_)) => "the member".to_owned(),
+            (None, Store::Topic { .. }) => "everything".to_owned(),
+        }
+    }
+
+    fn pause_of_all(self) -> Option<String> {
+        self.store()
+            .is_paused(None)
+            .then(|| "everything is still paused, until `keylane resume --all`".to_owned())
+    }
+
+    fn pausing_rules(self, is_wanted: impl Fn(&Rule) -> bool) -> Option<String> {
+        let rules: Vec<_> = match self {
+            Self::Member(node) => node.controls.lock().rules().to_vec(),
+            Self::Topic { link, members, .. } => {
+                let of_files = members.members.iter().flat_map(|it| &it.controls.rules);
+                controls::describe(link)
+                    .rules
+                    .iter()
+                    .chain(of_files)
+                    .filter_map(|it| it.rule())
+                    .collect()
+            }
+        };
+        let mut ids: Vec<_> = rules.into_iter().filter(is_wanted).map(|rule| rule.id).collect();
+        ids.sort_unstable();
+        ids.dedup();
+        let remedy = "`keylane resume` with --tenant or --key ends that";
+        (!ids.is_empty()).then(|| format!("still paused by rule {}; {remedy}", ids.join(", ")))
+    }
+}
+
+/// A command that was meant to let messages run must not report success if it has ended nothing, and
+/// something else keeps them waiting. Returns the warnings.
+fn require_effect(has_effect: bool, remains: Option<String>) -> Result<Vec<String>, Refusal> {
+    match remains {
+        Some(why) if !has_effect => Err(Refusal::new(409, "still_paused", why)),
+        remains => Ok(Vec::from_iter(remains)),
+    }
+}

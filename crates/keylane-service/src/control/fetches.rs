@@ -1,0 +1,53 @@
+//! Watches the source for what ties a rule's offsets to their topic.
+
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+
+use keylane::Message;
+use keylane::source::{ResetCause, SourceEvent};
+
+use super::Node;
+
+#[derive(Default)]
+pub(crate) struct Fetches {
+    newest_ms: AtomicI64,
+    /// Set before the source is first polled.
+    node: OnceLock<Weak<Node>>,
+}
+
+impl Fetches {
+    pub(super) fn attach(&self, node: &Arc<Node>) {
+        self.node.get_or_init(|| Arc::downgrade(node));
+    }
+
+    /// The latest timestamp of a fetched message. A producer's clock may be ahead of ours.
+    pub(super) fn newest_ms(&self) -> Option<i64> {
+        Some(self.newest_ms.load(Ordering::Relaxed)).filter(|time| *time > 0)
+    }
+
+    /// Runs on the source thread before the engine gets the event, and so before it gets a message of a
+    /// recreated topic.
+    pub(crate) fn observe(&self, event: &SourceEvent) {
+        match event {
+            SourceEvent::Fetched(fetch) => {
+                let newest = fetch.messages.iter().filter_map(Message::timestamp_ms).max();
+                self.newest_ms.fetch_max(newest.unwrap_or(0), Ordering::Relaxed);
+            }
+            SourceEvent::Reset { queue, cause } if is_recreation(cause) => {
+                if let Some(node) = self.node.get().and_then(Weak::upgrade) {
+                    node.controls.lock().forget_offsets(&node.consumer, *queue);
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+fn is_recreation(cause: &ResetCause) -> bool {
+    match cause {
+        ResetCause::Recreated { .. } => true,
+        // The only sign on a broker without topic ids.
+        ResetCause::OutOfRange { asked, end, .. } => asked > end,
+        _ => false,
+    }
+}

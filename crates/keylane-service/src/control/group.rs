@@ -1,0 +1,173 @@
+//! Puts a member's state topic in force.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::problems::Problem;
+use super::{Node, agent, calls, report};
+use crate::protocol::{RulesStatus, TopicStatus};
+use crate::state::controls::{self, ALL, GroupLimits, Wanted};
+use crate::state::gate::Gate;
+use crate::state::link::Link;
+use crate::state::now_ms;
+use crate::state::plan::Membership;
+use crate::state::record::{Pulse, Record};
+
+const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
+
+const LOST: &str = "retention has deleted the group's records from the state topic, with any rules, \
+    limits and pauses; add those again, and then run `keylane acknowledge`";
+
+pub(crate) struct Group {
+    pub(super) membership: Membership,
+    pub(super) gate: Arc<Gate>,
+    /// Locked before the controls and the view.
+    enforced: Mutex<Enforced>,
+    /// Probes read it, so it is never held while another lock is taken.
+    pub(super) shown: Mutex<Shown>,
+    pub(super) is_stopping: AtomicBool,
+}
+
+#[derive(Default)]
+struct Enforced {
+    /// The number of changes to the entries, and of those in force, which an expiry lowers.
+    version: Option<(u64, usize)>,
+    wanted: Wanted,
+    /// Counts the changes of `wanted`.
+    generation: u64,
+}
+
+#[derive(Default, Clone)]
+pub(super) struct Shown {
+    pub(super) limits: GroupLimits,
+    /// Of `limits.total`.
+    pub(super) share: Option<f64>,
+    /// The entries that this member cannot apply.
+    refused: Vec<String>,
+    is_lost: bool,
+    /// Why `limits.tenant` is not applied.
+    pub(super) uncapped: Option<String>,
+}
+
+/// Lets the source join its group: at once, or when the state topic is in force. The threads for that
+/// end when the node is dropped.
+pub(crate) fn join(node: &Arc<Node>) -> std::io::Result<()> {
+    node.member.fetches.iter().for_each(|fetches| fetches.attach(node));
+    if node.member.group.is_some() {
+        return calls::serve(node).and_then(|()| agent::start(node));
+    }
+    node.member.gate.iter().for_each(|gate| gate.open());
+    Ok(())
+}
+
+/// For the routes and threads that exist only with a state topic.
+pub(super) fn of(node: &Node) -> &Group {
+    node.member.group.as_ref().expect("the member has a state topic")
+}
+
+impl Group {
+    pub(crate) fn new(membership: Membership, gate: Arc<Gate>) -> Self {
+        let (enforced, shown, is_stopping) = Default::default();
+        Self { membership, gate, enforced, shown, is_stopping }
+    }
+
+    pub(super) fn link(&self) -> &Arc<Link> {
+        &self.membership.link
+    }
+
+    /// Puts the topic's entries in force. Returns a number that rises whenever that changes something.
+    pub(super) fn enforce(&self, node: &Node) -> u64 {
+        let mut enforced = self.enforced.lock();
+        let wanted = {
+            let view = self.link().view();
+            let entries = view.entries.in_force(now_ms());
+            let version = Some((view.entries.changes(), entries.len()));
+            if std::mem::replace(&mut enforced.version, version) == version {
+                return enforced.generation;
+            }
+            Wanted::of(&entries, self.membership.settings.limits)
+        };
+        if wanted == enforced.wanted {
+            return enforced.generation;
+        }
+        let consumer = &node.consumer;
+        let (rules, limits) = (wanted.rules.clone(), wanted.limits);
+        let mut refused = node.controls.lock().set_shared(consumer, rules, limits);
+        refused.extend(wanted.invalid.iter().cloned());
+        match (enforced.wanted.paused.contains(ALL), wanted.paused.contains(ALL)) {
+            (false, true) => consumer.pause(),
+            (true, false) => consumer.resume(),
+            _ => {}
+        }
+        self.gate.set_paused(wanted.paused.clone(), consumer);
+        let (topic, rules) = (&self.link().location().topic, wanted.rules.len());
+        log::info!("applied {topic}: {rules} rules, {} pauses", wanted.paused.len());
+        refused.iter().for_each(|why| log::error!("not applied from {topic}: {why:?}"));
+        {
+            let mut shown = self.shown.lock();
+            (shown.limits, shown.refused) = (wanted.group_limits, refused);
+            shown.is_lost = wanted.is_lost;
+        }
+        if wanted.is_lost && !enforced.wanted.is_lost {
+            log::error!("{LOST}");
+        }
+        node.cache.clear();
+        enforced.wanted = wanted;
+        enforced.generation += 1;
+        enforced.generation
+    }
+
+    pub(super) fn problems(&self) -> Vec<Problem> {
+        let Shown { refused, uncapped, is_lost, .. } = self.shown.lock().clone();
+        let outage = self.link().problem().map(|error| match self.gate.is_open() {
+            true => format!("the last known rules and limits stay in force: {error}"),
+            false => format!("this member waits for its rules: {error}"),
+        });
+        let refused = refused.iter().chain(&uncapped);
+        let refused = refused.map(|why| format!("not applied from the state topic: {why}"));
+        outage
+            .into_iter()
+            .chain(refused)
+            .map(|what| Problem { kind: "state_topic", what })
+            .chain(is_lost.then(|| Problem { kind: "state_lost", what: LOST.to_owned() }))
+            .collect()
+    }
+
+    /// Adds the topic, and says which of the rules are stored there.
+    pub(super) fn describe(&self, status: &mut RulesStatus) {
+        let Shown { limits, share, .. } = self.shown.lock().clone();
+        let topic = TopicStatus {
+            group_rate_limit: limits.total,
+            group_tenant_rate_limit: limits.tenant,
+            rate_share: share,
+            ..controls::describe(self.link())
+        };
+        let stamps: HashMap<_, _> = topic.rules.iter().map(|it| (&it.id, &it.stamp)).collect();
+        for rule in &mut status.rules {
+            rule.stamp = stamps.get(&rule.id).and_then(|stamp| (*stamp).clone());
+        }
+        status.state_topic = Some(topic);
+    }
+
+    /// Leaves an unshortened report from before the stop, because it names the keys that were blocked.
+    pub(crate) async fn leave<T>(&self, node: &Arc<Node>, stop: impl Future<Output = T>) -> T {
+        self.is_stopping.store(true, Ordering::SeqCst);
+        let node = Arc::clone(node);
+        let last_report = tokio::task::spawn_blocking(move || report::send_last(&node));
+        _ = tokio::time::timeout(FAREWELL_TIMEOUT, last_report).await;
+        let stopped = stop.await;
+        let link = Arc::clone(self.link());
+        if link.is_current() {
+            let member = link.id().to_owned();
+            let pulse = Pulse { member, time_ms: now_ms(), left: true, ..Pulse::default() };
+            // Without it, the others notice after ten seconds.
+            let say = move || link.store(&Record::Pulse(pulse), FAREWELL_TIMEOUT);
+            _ = tokio::task::spawn_blocking(say).await;
+        }
+        stopped
+    }
+}

@@ -1,0 +1,73 @@
+//! What the control plane knows about its process, besides the consumer.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::fetches::Fetches;
+use super::group::Group;
+use crate::keys::KeyWatch;
+use crate::protocol::{Identity, SourceName};
+use crate::source::{Broker, Subscription};
+use crate::state::gate::Gate;
+use crate::state::survey::Survey;
+use crate::state::{host, now_ms, random};
+
+/// The optional parts are unknown for a plain consumer.
+#[derive(Default)]
+pub(crate) struct Member {
+    pub(crate) identity: Identity,
+    pub(crate) has_sink: Option<bool>,
+    /// Also unknown if the program provides the source.
+    pub(crate) broker: Option<Arc<dyn Broker>>,
+    pub(crate) watch: Option<Arc<KeyWatch>>,
+    pub(crate) gate: Option<Arc<Gate>>,
+    pub(crate) fetches: Option<Arc<Fetches>>,
+    /// Finds the partitions that nobody owns.
+    pub(crate) survey: Option<Survey>,
+    /// `None` without a state topic.
+    pub(crate) group: Option<Group>,
+    pub(crate) reports: Reports,
+}
+
+/// What the forwarder knows, and the service does not.
+#[derive(Default)]
+pub(crate) struct Reports {
+    pub(crate) filtered: Arc<AtomicU64>,
+    pub(crate) selectors: Option<Box<dyn Fn() -> Vec<String> + Send + Sync>>,
+}
+
+impl Member {
+    pub(crate) fn new(
+        subscription: &Subscription,
+        broker: Option<Arc<dyn Broker>>,
+        group: Option<Group>,
+    ) -> Self {
+        let source = broker.as_ref().map(|it| it.name()).map(|name| SourceName {
+            kind: name.kind.to_owned(),
+            address: name.address,
+            ..SourceName::default()
+        });
+        let id = group.as_ref().map(|group| group.link().id().to_owned());
+        let identity = Identity {
+            id: id.unwrap_or_else(|| format!("{:016x}", random())),
+            host: host(),
+            pid: std::process::id(),
+            source,
+            group: subscription.group.clone(),
+            topics: subscription.topics.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            started_ms: now_ms(),
+            ..Identity::default()
+        };
+        Self { identity, broker, group, ..Self::default() }
+    }
+
+    /// Returns the number of messages without the key field or header.
+    pub(super) fn keys_missing(&self) -> u64 {
+        self.watch.as_ref().map_or(0, |watch| watch.missing())
+    }
+
+    pub(super) fn filtered(&self) -> u64 {
+        self.reports.filtered.load(Ordering::Relaxed)
+    }
+}

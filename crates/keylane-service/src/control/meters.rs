@@ -1,0 +1,96 @@
+//! The process's Prometheus recorder, and the metrics that the service adds to the engine's.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use metrics::{counter, describe_counter, describe_gauge, gauge};
+use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+
+use super::{Node, problems};
+use crate::state::record::Ignored;
+
+/// Without upkeep, samples would pile up while nobody scrapes.
+const UPKEEP: Duration = Duration::from_secs(10);
+
+/// Installs the process's recorder once. `None`: the program has its own.
+pub(crate) fn install_recorder() -> Option<&'static PrometheusHandle> {
+    static RECORDER: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
+
+    let install = || {
+        let ours = Matcher::Prefix("keylane_".to_owned());
+        let builder = PrometheusBuilder::new().set_buckets_for_metric(ours, keylane::BUCKETS);
+        let recorder = builder.and_then(PrometheusBuilder::install_recorder).ok()?;
+        let kept = recorder.clone();
+        let upkeep = move || {
+            loop {
+                std::thread::sleep(UPKEEP);
+                kept.run_upkeep();
+            }
+        };
+        let thread = std::thread::Builder::new().name("keylane-metrics".to_owned()).spawn(upkeep);
+        thread.err().inspect(|error| log::warn!("start the upkeep of metrics: {error}"));
+        Some(recorder)
+    };
+    RECORDER.get_or_init(install).as_ref()
+}
+
+fn set_problems(node: &Node, kind: &'static str, count: usize) {
+    let consumer = node.consumer.thread_name().to_owned();
+    gauge!("keylane_problems", "consumer" => consumer, "kind" => kind).set(count as f64);
+}
+
+/// Adds the service's problems to the engine's gauge, in whichever recorder the process has.
+pub(super) fn export_problems(node: &Node) -> Vec<problems::Problem> {
+    let all = problems::of_service(node);
+    for kind in problems::KINDS {
+        set_problems(node, kind, all.iter().filter(|it| it.kind == kind).count());
+    }
+    all
+}
+
+/// In Prometheus' text format. `None`: the program has its own recorder.
+pub(crate) fn render(node: &Node) -> Option<String> {
+    let of_process = install_recorder()?;
+    let is_file_invalid = export_problems(node).iter().any(|it| it.kind == "rules_file");
+    // The engine does not know which rules are spent.
+    if node.spent.lock().covers_all_temporary(&node.consumer.rules()) {
+        set_problems(node, "rule", 0);
+    }
+    // These series have no label that would tell the members of one process apart.
+    let of_member = PrometheusBuilder::new().build_recorder();
+    metrics::with_local_recorder(&of_member, || record(node, is_file_invalid));
+    Some(of_process.render() + &of_member.handle().render())
+}
+
+fn record(node: &Node, is_file_invalid: bool) {
+    let set = |name: &'static str, help: &'static str, value: usize| {
+        describe_gauge!(name, help);
+        gauge!(name).set(value as f64);
+    };
+    set(
+        "keylane_rules_file_invalid",
+        "Whether the rules file is unreadable or invalid.",
+        is_file_invalid.into(),
+    );
+    set(
+        "keylane_key_problems",
+        "Problems with keys or tenants that are missing or never repeat.",
+        node.member.watch.as_ref().map_or(0, |watch| watch.problems().len()),
+    );
+    let missing = "keylane_keys_missing_total";
+    describe_counter!(missing, "Messages without the key field or header.");
+    counter!(missing).absolute(node.member.keys_missing());
+
+    let Some(link) = node.member.group.as_ref().map(|group| group.link()) else { return };
+    set(
+        "keylane_state_topic_available",
+        "Whether this member reads and writes the state topic.",
+        link.problem().is_none().into(),
+    );
+    let ignored = "keylane_state_records_ignored_total";
+    describe_counter!(ignored, "Records of the state topic that this member cannot use.");
+    for why in Ignored::ALL {
+        let count = link.view().ignored.get(&why).copied().unwrap_or(0);
+        counter!(ignored, "reason" => why.name()).absolute(count);
+    }
+}

@@ -1,0 +1,166 @@
+//! Keeps a valid change, and puts it in force.
+
+use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
+
+use keylane::QueueId;
+
+use super::{Node, assigned, group};
+use crate::protocol::{Done, LimitChange, Note, Refusal, Rule};
+use crate::rules::Change;
+use crate::state::controls::{self, ALL, Edit};
+use crate::state::holds::tenant_id;
+use crate::state::link::Link;
+use crate::state::now_ms;
+
+#[derive(Clone, Copy)]
+pub(super) enum Store<'a> {
+    /// Rules and limits go to the rules file if that can be written. The rest stays in the process.
+    Local(&'a Node),
+    Topic {
+        link: &'a Link,
+        node: Option<&'a Node>,
+        timeout: Duration,
+    },
+}
+
+/// The partitions that are paused in this process.
+#[derive(Default)]
+pub(super) struct Pauses {
+    /// The engine keeps such a pause when the partition is revoked.
+    assigned: HashMap<String, QueueId>,
+    /// Those that did not exist. The gate pauses them when they are assigned.
+    future: BTreeSet<String>,
+}
+
+impl Store<'_> {
+    pub(super) fn add_rule(self, rule: Rule, note: &Note) -> Result<Done, Refusal> {
+        match self {
+            Self::Local(node) => change(node, &Change::Add(rule)),
+            Self::Topic { .. } => self.write(&Edit::add_rule(&rule), note),
+        }
+    }
+
+    pub(super) fn remove_rule(self, id: &str, note: &Note) -> Result<Done, Refusal> {
+        let edit = Edit::remove_rule(id);
+        match self {
+            Self::Topic { link, .. } if !edit.is_needless(link) => self.write(&edit, note),
+            Self::Local(node) | Self::Topic { node: Some(node), .. } => {
+                change(node, &Change::Remove(id.to_owned()))
+            }
+            Self::Topic { node: None, .. } => {
+                let text = "the state topic has no rule with this id; one in a rules file is removed there";
+                Err(Refusal::new(404, "no_rule", text))
+            }
+        }
+    }
+
+    pub(super) fn set_limit(self, limit: LimitChange, note: &Note) -> Result<Done, Refusal> {
+        match (self, limit) {
+            (Self::Local(node), LimitChange::Member(it)) => change(node, &Change::Limit(it)),
+            (Self::Local(node), LimitChange::MemberDefault(it)) => {
+                change(node, &Change::Default(it))
+            }
+            _ => self.write(&Edit::limit(limit), note),
+        }
+    }
+
+    pub(super) fn acknowledge(self) -> Result<Done, Refusal> {
+        self.write(&Edit::acknowledge(), &Note::default())
+    }
+
+    pub(super) fn is_paused(self, queue: Option<&str>) -> bool {
+        match (self, queue) {
+            (_, Some(name)) => self.paused_partitions().iter().any(|paused| paused == name),
+            (Self::Local(node), None) => node.consumer.metrics().paused,
+            (Self::Topic { link, .. }, None) => !Edit::pause(ALL, false).is_needless(link),
+        }
+    }
+
+    pub(super) fn paused_partitions(self) -> Vec<String> {
+        match self {
+            Self::Local(node) => {
+                let pauses = node.pauses.lock();
+                pauses.assigned.keys().chain(&pauses.future).cloned().collect()
+            }
+            Self::Topic { link, .. } => {
+                controls::describe(link).pauses.into_iter().filter_map(|it| it.queue).collect()
+            }
+        }
+    }
+
+    pub(super) fn pause(
+        self,
+        queue: Option<&str>,
+        exists: bool,
+        note: &Note,
+    ) -> Result<Done, Refusal> {
+        let Self::Local(node) = self else {
+            return self.write(&Edit::pause(queue.unwrap_or(ALL), true), note);
+        };
+        let mut pauses = node.pauses.lock();
+        match (queue, &node.member.gate) {
+            (None, _) => node.consumer.pause(),
+            (Some(name), Some(gate)) if !exists => {
+                pauses.future.insert(name.to_owned());
+                gate.set_paused(pauses.future.clone(), &node.consumer);
+            }
+            (Some(name), _) => {
+                let queue = assigned(&node.consumer.metrics(), name)?.queue;
+                node.consumer.pause_queue(queue)?;
+                pauses.assigned.insert(name.to_owned(), queue);
+            }
+        }
+        Ok(Done::default())
+    }
+
+    pub(super) fn resume(self, queue: Option<&str>, note: &Note) -> Result<Done, Refusal> {
+        let Self::Local(node) = self else {
+            return self.write(&Edit::pause(queue.unwrap_or(ALL), false), note);
+        };
+        let Some(name) = queue else {
+            node.consumer.resume();
+            return Ok(Done::default());
+        };
+        let mut pauses = node.pauses.lock();
+        let known = pauses.assigned.remove(name);
+        if let Some(gate) = &node.member.gate
+            && pauses.future.remove(name)
+        {
+            gate.set_paused(pauses.future.clone(), &node.consumer);
+        } else {
+            let find = || assigned(&node.consumer.metrics(), name).map(|it| it.queue);
+            node.consumer.resume_queue(known.map_or_else(find, Ok)?)?;
+        }
+        Ok(Done::default())
+    }
+
+    /// Removes the group's holds of this tenant or of all, and returns whether there were any.
+    pub(super) fn release(self, tenant: Option<&[u8]>) -> Result<bool, Refusal> {
+        let Self::Topic { link, .. } = self else { return Ok(false) };
+        let stored = controls::holds(&link.view().entries.in_force(now_ms()));
+        let ids = stored.keys().filter(|id| tenant.is_none_or(|name| tenant_id(name) == **id));
+        let edits: Vec<_> = ids.map(|id| Edit::hold(id, None)).collect();
+        let Some((last, others)) = edits.split_last() else { return Ok(false) };
+        // Records are stored in order, so the last confirms them all.
+        others.iter().for_each(|edit| link.send(&edit.to_record(link, &Note::default())));
+        self.write(last, &Note::default()).map(|_| true)
+    }
+
+    /// Returns once the broker has the entry, and it is in force on this member.
+    fn write(self, edit: &Edit, note: &Note) -> Result<Done, Refusal> {
+        let Self::Topic { link, node, timeout } = self else {
+            unreachable!("validation refuses what needs a state topic")
+        };
+        edit.store(link, note, timeout)?;
+        if let Some(node) = node {
+            group::of(node).enforce(node);
+        }
+        Ok(Done { durable: true, stored_in: Some("state_topic".to_owned()), ..Done::default() })
+    }
+}
+
+fn change(node: &Node, change: &Change) -> Result<Done, Refusal> {
+    let why = node.controls.lock().change(&node.consumer, change)?;
+    Ok(Done { durable: why.is_none(), why, ..Done::default() })
+}

@@ -1,0 +1,58 @@
+//! The thread that follows the rules file, notices when rules are spent, and exports problems.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use keylane::{Metrics, Rule, Subject};
+
+use super::{Node, meters};
+use crate::rules::Spent;
+use crate::state::now_ms;
+
+const TICK: Duration = Duration::from_millis(250);
+/// A snapshot of the partitions holds the consumer's locks, so the next one waits this many times as
+/// long as it took.
+const PAUSE_FACTOR: u32 = 200;
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// Starts the thread, unless it runs. It ends when the API is dropped.
+pub(crate) fn start(node: &Arc<Node>) -> std::io::Result<()> {
+    if node.has_upkeep.swap(true, Ordering::Relaxed) {
+        return Ok(());
+    }
+    let weak = Arc::downgrade(node);
+    let run = move || {
+        let mut next_review = Instant::now();
+        while let Some(node) = weak.upgrade() {
+            node.controls.lock().poll(&node.consumer);
+            let start = Instant::now();
+            if start >= next_review {
+                review_rules(&node);
+                meters::export_problems(&node);
+                next_review = Instant::now() + (start.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
+            }
+            drop(node);
+            std::thread::sleep(TICK);
+        }
+    };
+    let spawned = std::thread::Builder::new().name("keylane-rules".to_owned()).spawn(run);
+    node.has_upkeep.store(spawned.is_ok(), Ordering::Relaxed);
+    spawned.map(drop)
+}
+
+fn review_rules(node: &Node) {
+    let rules = node.consumer.rules();
+    let is_needed = rules.iter().any(Spent::can_be_spent);
+    let metrics = if is_needed { node.consumer.metrics() } else { Metrics::default() };
+    // The keys in the spilled part of a tenant's backlog are unknown.
+    let hides_keys = metrics.spilled > 0 && node.abilities.has_tenants == Some(true);
+    let has_matches = |rule: &Rule| {
+        (hides_keys && matches!(rule.subject, Subject::Key(_)))
+            || !matches!(node.consumer.count_matches(rule), Ok(0))
+    };
+    // On a copy: counting waits for the source thread, and a probe must not.
+    let mut spent = node.spent.lock().clone();
+    spent.review(rules, (&metrics, now_ms()), has_matches);
+    *node.spent.lock() = spent;
+}

@@ -1,0 +1,141 @@
+//! What the `keylane` command needs to operate a group. It is not a stable API.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use keylane::source::{SourceError, TopicClient};
+use keylane::{BoxError, QueueId};
+
+use crate::control::{Target, execute};
+pub use crate::protocol::*;
+use crate::state::directory::{self, Directory};
+use crate::state::link::Link;
+use crate::state::roster::SILENT_MS;
+use crate::state::survey::Survey;
+use crate::state::{Clients, Location, handover, now_ms};
+pub use deployment::Deployment;
+
+mod deployment;
+
+const POLL: Duration = Duration::from_millis(20);
+/// A member that runs writes at least once in this time, unless it has announced a longer one.
+const PULSE_WAIT: Duration = Duration::from_secs(4);
+/// A member whose last pulse is older by its own clock is not waited for.
+const CLOCK_SKEW_MS: i64 = 5 * 60_000;
+
+/// A reader of a state topic that is not a member of the group.
+pub struct Operator {
+    link: Link,
+    clients: Clients,
+    timeout: Duration,
+    /// The members that have written since then respond.
+    loaded_ms: i64,
+}
+
+impl Operator {
+    /// Reads the topic, and waits until each member that may be running has shown that it is.
+    ///
+    /// # Errors
+    ///
+    /// The topic is unfit, or cannot be read within the timeout.
+    pub fn connect(
+        clients: impl Fn() -> Result<Box<dyn TopicClient>, BoxError> + Send + Sync + 'static,
+        (system, topic, group): (&'static str, &str, &str),
+        timeout: Duration,
+    ) -> Result<Self, BoxError> {
+        let location = Location { topic: topic.to_owned(), group: group.to_owned(), system };
+        let clients: Clients = Arc::new(clients);
+        let (link, start) = (Link::open(Arc::clone(&clients), location)?, Instant::now());
+        while let Some(error) = link.trouble() {
+            if error.is_fatal() || start.elapsed() > timeout {
+                return Err(error.into());
+            }
+            std::thread::sleep(POLL);
+        }
+        let (loaded_ms, start) = (now_ms() + 1, Instant::now());
+        let is_awaited = || {
+            let view = link.view();
+            let mut members = view.roster.members().map(|(_, member)| member);
+            // One that had fallen silent before the others' latest pulses is gone.
+            let latest_ms = view.roster.members().map(|(_, it)| it.seen_ms).max().unwrap_or(0);
+            let since_ms = (latest_ms - 2 * SILENT_MS).max(loaded_ms - CLOCK_SKEW_MS);
+            members.any(|it| it.was_seen_since(since_ms) && !it.was_seen_since(loaded_ms))
+        };
+        while is_awaited() && start.elapsed() < PULSE_WAIT {
+            std::thread::sleep(POLL);
+        }
+        Ok(Self { link, clients, timeout, loaded_ms })
+    }
+
+    /// Whether a member of the group has written to the topic.
+    ///
+    /// # Errors
+    ///
+    /// Only members of other groups have, so the name is probably wrong.
+    pub fn knows_group(&self) -> Result<bool, Refusal> {
+        let (view, Location { topic, group, .. }) = (self.link.view(), self.link.location());
+        if view.has_had_members() || view.other_groups.is_empty() {
+            return Ok(view.has_had_members());
+        }
+        let others: Vec<_> = view.other_groups.iter().map(|name| format!("{name:?}")).collect();
+        let text = format!("{topic} has no group {group:?}, only {}", others.join(", "));
+        Err(Refusal::new(404, "no_group", text))
+    }
+
+    pub fn members(&self) -> Members {
+        self.directory().into_members(&self.link)
+    }
+
+    /// What the members can do, or the last one if none runs.
+    pub fn abilities(&self) -> Vec<Abilities> {
+        self.directory().latest().map(MemberStatus::abilities).collect()
+    }
+
+    /// Sends a command to one member.
+    pub fn call(&self, member: &str, command: &Command) -> Result<Reply, Refusal> {
+        directory::call(&self.link, &[member], command, self.timeout).remove(0)
+    }
+
+    /// Carries out a command that needs no running member.
+    pub fn execute(&self, command: &Command) -> Result<Reply, Refusal> {
+        let (link, members) = (&self.link, &self.directory());
+        let (group, topics) = (link.location().group.clone(), Vec::from_iter(members.topics()));
+        let survey =
+            (!topics.is_empty()).then(|| Survey::new(Arc::clone(&self.clients), group, topics));
+        execute(
+            Target::Topic { link, members, survey: survey.as_ref(), timeout: self.timeout },
+            command,
+            &"the command",
+        )
+    }
+
+    fn directory(&self) -> Directory {
+        Directory::read(&self.link, self.loaded_ms, None)
+    }
+}
+
+impl fmt::Debug for Operator {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Operator").finish_non_exhaustive()
+    }
+}
+
+/// Voids what the state topic lists as finished in these RocketMQ queues, before their offsets are
+/// reset.
+///
+/// # Errors
+///
+/// The broker is unavailable or denies access.
+pub fn withdraw(
+    client: &mut dyn TopicClient,
+    group: &str,
+    queues: &[QueueId],
+) -> Result<(), SourceError> {
+    for queue in queues.iter().filter(|queue| queue.broker().is_some()) {
+        if handover::read_slot(client, group, *queue)? != handover::Token::NONE {
+            handover::write_slot(client, group, *queue, handover::Token::NONE)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,60 @@
+//! Reads from a service's own settings how to reach its broker.
+
+use std::fmt;
+use std::sync::Arc;
+
+use keylane::BoxError;
+use keylane::source::TopicClient;
+
+use crate::source::{Broker, Subscription};
+use crate::{Error, Settings};
+
+/// The source of a service. Settings that are not about it are ignored.
+#[derive(Clone)]
+pub struct Deployment {
+    broker: Arc<dyn Broker>,
+    /// It may come from Kafka's properties file.
+    pub group: Option<String>,
+}
+
+impl Deployment {
+    /// Returns `None` if the settings name no source.
+    pub fn read(settings: &Settings) -> Result<Option<Self>, Error> {
+        const UNNAMED: &str = "keylane";
+        if ["kafka", "rocketmq", "log"].iter().all(|system| settings.layer(system).is_none()) {
+            return Ok(None);
+        }
+        let read = |mut settings: Settings| {
+            let mut subscription = Subscription::read(&mut settings)?;
+            Ok::<_, Error>(Self {
+                broker: subscription.broker(&mut settings)?,
+                group: subscription.group,
+            })
+        };
+        // The process may get its topic and group from flags, and a client needs neither.
+        let mut settings = settings.clone();
+        if settings.layer("kafka.assign").is_none() {
+            settings.built_in("topic", UNNAMED);
+        }
+        let unnamed = |_| {
+            read(settings.clone().set_default("group", UNNAMED))
+                .map(|it| Self { group: None, ..it })
+        };
+        read(settings.clone()).or_else(unnamed).map(Some)
+    }
+
+    /// `kafka`, `rocketmq` or `log`.
+    pub fn system(&self) -> &'static str {
+        self.broker.name().kind
+    }
+
+    pub fn client(&self) -> Result<Box<dyn TopicClient>, BoxError> {
+        self.broker.client()
+    }
+}
+
+impl fmt::Debug for Deployment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Deployment").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,49 @@
+//! The vocabulary of the control plane, for members and the `keylane` command. It has no I/O.
+//!
+//! The JSON forms are API, over HTTP and in the state topic, and members of different releases read each
+//! other's. So a reader defaults the fields that are missing, and passes on those that it does not know.
+
+/// Declares a JSON object that older and newer releases can read and pass on.
+macro_rules! object {
+    ($(#[$meta:meta])* struct $name:ident { $($(#[$of:meta])* $field:ident: $kind:ty,)* }) => {
+        $(#[$meta])*
+        #[derive(Debug, Clone, Default, serde::Serialize, serde::Deserialize)]
+        #[serde(default)]
+        pub struct $name {
+            $($(#[$of])* pub $field: $kind,)*
+            #[serde(flatten)]
+            pub other: serde_json::Map<String, serde_json::Value>,
+        }
+    };
+}
+
+mod blocked;
+mod command;
+mod controls;
+mod group;
+mod limit;
+mod refusal;
+mod reply;
+mod rule;
+mod status;
+mod until;
+mod validate;
+
+pub use blocked::{BlockedKey, Cause, Search};
+pub use command::{Command, Note, Seek, SeekTarget, Unblock, Unblocking};
+pub use controls::{
+    RuleStatus, RulesFile, RulesStatus, Stamp, StoredLimit, StoredPause, TopicStatus,
+};
+pub(crate) use group::GroupStatus;
+pub use group::{Incident, Members};
+pub use limit::{GroupLimit, Limit, LimitChange, LimitValue, RateSpec};
+pub use refusal::Refusal;
+pub use reply::{Checked, Done, Reply, SeekPlan};
+pub use rule::{Action, Rule, Subject, is_stand_in};
+pub(crate) use rule::{from_hex, limits as tenant_limits, to_hex};
+pub use status::{
+    Breaker, Counters, Gauges, Health, HotKey, Identity, Latencies, Letters, MemberStatus,
+    Partition, Problem, Recent, SourceName, Tenant, Unowned, split_queue,
+};
+pub use until::Until;
+pub use validate::Abilities;

@@ -1,0 +1,234 @@
+//! What an operator can ask for. On every transport, a command is a route and a JSON body.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, from_value, json};
+
+use super::{LimitChange, Refusal, Rule, Search, from_hex, to_hex};
+
+const REASON_BYTES_MAX: usize = 1_000;
+
+#[derive(Debug, Clone)]
+pub enum Command {
+    /// Replaces a rule with the same id.
+    AddRule(Rule, Note),
+    RemoveRule(String, Note),
+    Limit(LimitChange, Note),
+    /// Of a partition, or of everything.
+    Pause(Option<String>, Note),
+    Resume(Option<String>, Note),
+    /// Ends the hold of a tenant, or every hold.
+    Release(Option<Vec<u8>>),
+    /// Ends the problem `state_lost`.
+    Acknowledge,
+    Unblock(Unblock),
+    Seek(Seek),
+    /// The dry run of `AddRule`. With a route of its own, no older member takes it for a change.
+    CheckRule(Rule),
+    Blocked(Search),
+    /// Lists the group's partitions other than these.
+    Unowned(HashSet<String>),
+}
+
+/// What the state topic stores with a change.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Note {
+    pub reason: Option<String>,
+    pub expires_in: Option<Duration>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Unblock {
+    pub queue: String,
+    pub offset: u64,
+    pub action: Unblocking,
+}
+
+/// A [`keylane::Action`] that can be written as well as read.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Unblocking {
+    Retry,
+    Skip,
+    #[serde(alias = "dead-letter")]
+    DeadLetter,
+    SkipAll,
+    DeadLetterAll,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Seek {
+    pub queue: String,
+    pub to: SeekTarget,
+    #[serde(default)]
+    pub dry_run: bool,
+    /// Refuses to move forward. An older member refuses the field, so it is sent only if it is set.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_skip: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SeekTarget {
+    Earliest,
+    Latest,
+    Offset(u64),
+    TimestampMs(i64),
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Scope {
+    queue: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Id {
+    id: String,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Held {
+    tenant: Option<String>,
+    tenant_hex: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Owned {
+    owned: HashSet<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Nothing {}
+
+impl Command {
+    /// The routes of the changes that are stored, and take a [`Note`].
+    pub(crate) const STORED: [&str; 5] = ["rules/add", "rules/remove", "limit", "pause", "resume"];
+    /// The other routes that take a body over HTTP.
+    pub(crate) const POSTED: [&str; 6] =
+        ["release", "acknowledge", "unblock", "seek", "rules/check", "unowned"];
+
+    /// A body of the wrong shape is refused with the status `malformed`.
+    pub fn parse(route: &str, mut body: Value, malformed: u16) -> Result<Self, Refusal> {
+        let note = Self::STORED.contains(&route).then(|| Note::take(&mut body));
+        let note = note.transpose().map_err(Refusal::invalid)?.unwrap_or_default();
+        let malformed = |error| Refusal::new(malformed, "invalid", error);
+        let command = match route {
+            "rules/add" => from_value(body).map(|rule| Self::AddRule(rule, note)),
+            "rules/remove" => from_value(body).map(|Id { id }| Self::RemoveRule(id, note)),
+            "limit" => LimitChange::parse(body).map(|limit| Self::Limit(limit, note)),
+            "pause" => from_value(body).map(|Scope { queue }| Self::Pause(queue, note)),
+            "resume" => from_value(body).map(|Scope { queue }| Self::Resume(queue, note)),
+            "release" => Ok(Self::Release(from_value::<Held>(body).map_err(malformed)?.tenant()?)),
+            "acknowledge" => from_value(body).map(|Nothing {}| Self::Acknowledge),
+            "unblock" => from_value(body).map(Self::Unblock),
+            "seek" => from_value(body).map(Self::Seek),
+            "rules/check" => from_value(body).map(Self::CheckRule),
+            "blocked" => from_value(body).map(Self::Blocked),
+            "unowned" => from_value(body).map(|Owned { owned }| Self::Unowned(owned)),
+            _ => return Err(Refusal::invalid(format!("{route:?} is not a command"))),
+        };
+        command.map_err(malformed)
+    }
+
+    /// Returns the route and the body.
+    pub fn encode(&self) -> (&'static str, Value) {
+        let (route, mut body) = match self {
+            Self::AddRule(rule, _) => ("rules/add", json!(rule)),
+            Self::RemoveRule(id, _) => ("rules/remove", json!({ "id": id })),
+            Self::Limit(limit, _) => {
+                ("limit", limit.stored().unwrap_or_else(|| json!({ limit.name(): "default" })))
+            }
+            Self::Pause(queue, _) => ("pause", json!({ "queue": queue })),
+            Self::Resume(queue, _) => ("resume", json!({ "queue": queue })),
+            Self::Release(Some(tenant)) => ("release", json!({ "tenant_hex": to_hex(tenant) })),
+            Self::Release(None) => ("release", json!({})),
+            Self::Acknowledge => ("acknowledge", json!({})),
+            Self::Unblock(unblock) => ("unblock", json!(unblock)),
+            Self::Seek(seek) => ("seek", json!(seek)),
+            Self::CheckRule(rule) => ("rules/check", json!(rule)),
+            Self::Blocked(search) => ("blocked", json!(search)),
+            Self::Unowned(owned) => ("unowned", json!({ "owned": owned })),
+        };
+        if let (Some(note), Some(fields)) = (self.note(), body.as_object_mut()) {
+            fields.extend(note.reason.clone().map(|text| ("reason".into(), text.into())));
+            fields.extend(note.expires_in.map(|it| ("expires_in".into(), it.as_secs_f64().into())));
+        }
+        (route, body)
+    }
+
+    pub(crate) fn note(&self) -> Option<&Note> {
+        match self {
+            Self::AddRule(_, note)
+            | Self::RemoveRule(_, note)
+            | Self::Limit(_, note)
+            | Self::Pause(_, note)
+            | Self::Resume(_, note) => Some(note),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_change(&self) -> bool {
+        match self {
+            Self::CheckRule(_) | Self::Blocked(_) | Self::Unowned(_) => false,
+            Self::Seek(seek) => !seek.dry_run,
+            _ => true,
+        }
+    }
+}
+
+impl Note {
+    /// Removes the fields `reason` and `expires_in` from a body.
+    fn take(body: &mut Value) -> Result<Self, &'static str> {
+        let mut take = |name| body.as_object_mut()?.remove(name).filter(|it| !it.is_null());
+        let reason =
+            take("reason").map(from_value).transpose().map_err(|_| "a reason is a text")?;
+        let duration = |value: Value| {
+            let seconds = value.as_f64().and_then(|it| Duration::try_from_secs_f64(it).ok());
+            let duration = seconds.or_else(|| humantime::parse_duration(value.as_str()?).ok());
+            let expected =
+                r#"expires_in is a positive number of seconds, or a duration such as "2h""#;
+            duration.filter(|it| !it.is_zero()).ok_or(expected)
+        };
+        Ok(Self { reason, expires_in: take("expires_in").map(duration).transpose()? })
+    }
+
+    pub(super) fn check(&self) -> Result<(), String> {
+        match &self.reason {
+            Some(text) if text.len() > REASON_BYTES_MAX => {
+                Err(format!("a reason is a text of up to {REASON_BYTES_MAX} bytes"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Held {
+    fn tenant(self) -> Result<Option<Vec<u8>>, Refusal> {
+        match (self.tenant, self.tenant_hex) {
+            (name, None) => Ok(name.map(String::into_bytes)),
+            (None, Some(hex)) => from_hex(&hex).map(Some).map_err(Refusal::invalid),
+            (Some(_), Some(_)) => Err(Refusal::invalid("give tenant or tenant_hex, not both")),
+        }
+    }
+}
+
+impl From<Unblocking> for keylane::Action {
+    fn from(action: Unblocking) -> Self {
+        match action {
+            Unblocking::Retry => Self::Retry,
+            Unblocking::Skip => Self::Skip,
+            Unblocking::DeadLetter => Self::DeadLetter,
+            Unblocking::SkipAll => Self::SkipAll,
+            Unblocking::DeadLetterAll => Self::DeadLetterAll,
+        }
+    }
+}

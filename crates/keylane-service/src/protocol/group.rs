@@ -1,0 +1,202 @@
+//! The status of a whole group, from those of its members.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+
+use super::{
+    BlockedKey, Breaker, Cause, Counters, Gauges, Health, HotKey, Identity, Letters, MemberStatus,
+    Partition, Problem, Tenant, TopicStatus, Unowned,
+};
+
+/// The most rows in each list, except for members and partitions.
+const ROWS_MAX: usize = 100;
+/// A tenant's state in the group is the last of these that a member reports.
+const TENANT_STATES: [&str; 5] = ["active", "limited", "held", "paused", "failing"];
+
+object! {
+    /// The response of `GET /group/members`.
+    struct Members {
+        members: Vec<MemberStatus>,
+        /// The keys that were last reported as blocked in partitions that have no owner now.
+        orphaned_keys: Vec<BlockedKey>,
+        /// What the group should be reading.
+        topics: BTreeSet<String>,
+        state_topic: TopicStatus,
+    }
+}
+
+object! {
+    /// The problems that have one cause.
+    struct Incident {
+        /// The first of them. Health lists the widest first, such as an open circuit breaker.
+        what: String,
+        kinds: BTreeSet<String>,
+        problems: usize,
+        members: BTreeSet<String>,
+        lasting: Option<f64>,
+    }
+}
+
+/// The response of `GET /group`, apart from its history.
+#[derive(Debug, Serialize)]
+pub(crate) struct GroupStatus {
+    #[serde(flatten)]
+    total: MemberStatus,
+    members: Vec<Summary>,
+}
+
+#[derive(Debug, Serialize)]
+struct Summary {
+    member: Identity,
+    /// Without its problems.
+    health: Health,
+    problems_total: u64,
+    paused: bool,
+    held_for: Option<f64>,
+    breaker: Breaker,
+    partitions: usize,
+    gauges: Gauges,
+    rate_share: Option<f64>,
+    time_ms: i64,
+}
+
+impl Incident {
+    /// A problem without a known cause joins those that differ from it only in partition and member.
+    pub fn group(problems: impl IntoIterator<Item = Problem>) -> Vec<Self> {
+        let (mut all, mut places) = (Vec::new(), BTreeMap::new());
+        for Problem { kind, queue, what, lasting, cause, member, .. } in problems {
+            let cause = cause.unwrap_or_else(|| what.replace(&queue.unwrap_or_default(), ""));
+            let place = *places.entry(cause).or_insert_with(|| {
+                all.push(Self { what, ..Self::default() });
+                all.len() - 1
+            });
+            let incident = &mut all[place];
+            incident.problems += 1;
+            incident.kinds.insert(kind);
+            incident.members.extend(member);
+            incident.lasting = incident.lasting.into_iter().chain(lasting).reduce(f64::max);
+        }
+        all
+    }
+}
+
+impl GroupStatus {
+    /// Replaces the numbers and lists in `total`, the status of the member that was asked.
+    pub(crate) fn merge(
+        mut total: MemberStatus,
+        members: &[MemberStatus],
+        unowned: Vec<Unowned>,
+    ) -> Self {
+        let lag = unowned.iter().filter_map(|it| it.lag).fold(0, u64::saturating_add);
+        let unread = Gauges { lag, unfinished: lag, ..Gauges::default() };
+        total.gauges = members.iter().map(|it| &it.gauges).fold(unread, Gauges::plus);
+        total.counters =
+            members.iter().map(|it| &it.counters).fold(Counters::default(), Counters::plus);
+        total.held_for = members.iter().filter_map(|it| it.held_for).reduce(f64::max);
+
+        let mut problems = Vec::from_iter((!unowned.is_empty()).then(|| Problem {
+            kind: "no_owner".to_owned(),
+            what: format!("partitions without an owner: {}", unowned.len()),
+            ..Problem::default()
+        }));
+        total.problems_total = members
+            .iter()
+            .map(|it| it.problems_total)
+            .fold(problems.len() as u64, u64::saturating_add);
+        problems.extend(
+            rows(members, |it| &it.health.problems).map(|(member, it)| Problem { member, ..it }),
+        );
+        total.incidents = first(Incident::group(problems.clone()));
+        total.health.problems = first(problems);
+
+        let tenants = tenants(members);
+        total.tenants_total =
+            members.iter().map(|it| it.tenants_total).fold(tenants.len() as u64, u64::max);
+        total.tenants = first(tenants);
+        let mut hot_keys: Vec<_> =
+            rows(members, |it| &it.hot_keys).map(|(member, it)| HotKey { member, ..it }).collect();
+        hot_keys.sort_by(|one, other| other.busy.total_cmp(&one.busy));
+        total.hot_keys = first(hot_keys);
+        total.blocked_by = first(Cause::merge(members.iter().flat_map(|it| it.blocked_by.clone())));
+        total.dead_letters_by = Some(first(dead_letters(members)));
+        total.partitions = partitions(members, unowned);
+        Self { total, members: members.iter().map(summary).collect() }
+    }
+}
+
+fn first<T>(mut rows: Vec<T>) -> Vec<T> {
+    rows.truncate(ROWS_MAX);
+    rows
+}
+
+/// The rows of one list of every member, each with that member's id.
+fn rows<'a, T: Clone + 'a>(
+    members: impl IntoIterator<Item = &'a MemberStatus>,
+    list: fn(&MemberStatus) -> &Vec<T>,
+) -> impl Iterator<Item = (Option<String>, T)> {
+    members
+        .into_iter()
+        .flat_map(move |it| list(it).iter().map(|row| (Some(it.member.id.clone()), row.clone())))
+}
+
+fn summary(status: &MemberStatus) -> Summary {
+    Summary {
+        member: status.member.clone(),
+        health: Health { problems: Vec::new(), ..status.health.clone() },
+        problems_total: status.problems_total,
+        paused: status.paused,
+        held_for: status.held_for,
+        breaker: status.breaker.clone(),
+        partitions: status.partitions.len(),
+        gauges: status.gauges.clone(),
+        rate_share: status.controls.state_topic.as_ref().and_then(|it| it.rate_share),
+        time_ms: status.time_ms,
+    }
+}
+
+fn partitions(members: &[MemberStatus], unowned: Vec<Unowned>) -> Vec<Partition> {
+    // During a rebalance two reports can have a partition. The later one counts.
+    let mut members: Vec<_> = members.iter().collect();
+    members.sort_by_key(|member| member.time_ms);
+    let unowned = unowned.into_iter().map(|Unowned { queue, committed, end, lag, .. }| {
+        (None, Partition { queue, committed, end, lag, unfinished: lag, ..Partition::default() })
+    });
+    let all = rows(members, |it| &it.partitions).chain(unowned);
+    let by_name =
+        all.map(|(owner, it)| (it.queue.clone(), Partition { member: Some(owner), ..it }));
+    by_name.collect::<BTreeMap<_, _>>().into_values().collect()
+}
+
+/// Those in trouble first, and then by the messages that wait.
+fn tenants(members: &[MemberStatus]) -> Vec<Tenant> {
+    let rank = |tenant: &Tenant| TENANT_STATES.iter().position(|state| tenant.state == *state);
+    let mut by_name = BTreeMap::<_, Tenant>::new();
+    for (index, part) in members.iter().flat_map(|it| &it.tenants).enumerate() {
+        // Hidden names cannot be matched.
+        let known = by_name.entry(part.tenant_hex.as_ref().ok_or(index)).or_default();
+        let worst = if rank(part) >= rank(known) { part } else { &*known };
+        *known = Tenant {
+            waiting: known.waiting.saturating_add(part.waiting),
+            running: known.running.saturating_add(part.running),
+            spilled: known.spilled.saturating_add(part.spilled),
+            age: known.age.max(part.age),
+            ..worst.clone()
+        };
+    }
+    let mut all: Vec<_> = by_name.into_values().collect();
+    all.sort_by_key(|tenant| Reverse((rank(tenant), tenant.waiting)));
+    all
+}
+
+fn dead_letters(members: &[MemberStatus]) -> Vec<Letters> {
+    let mut by_kind = BTreeMap::<_, Letters>::new();
+    for row in members.iter().filter_map(|it| it.dead_letters_by.as_ref()).flatten() {
+        let known = by_kind.entry((&row.reason, &row.tenant)).or_default();
+        *known = Letters { count: known.count.saturating_add(row.count), ..row.clone() };
+    }
+    let mut all: Vec<_> = by_kind.into_values().collect();
+    all.sort_by_key(|row| Reverse(row.count));
+    all
+}

@@ -1,0 +1,61 @@
+//! How often and how much a member writes. Every member reads every record, so without these bounds the
+//! traffic would grow with the square of the group's size.
+
+use std::time::Duration;
+
+use super::roster::{Roster, SILENT_MS};
+
+/// The pulses that a whole group writes per second, at most.
+const PULSES_PER_SECOND: u32 = 50;
+/// The bytes of reports that all members together read per second.
+const REPORTS_READ: u32 = 900_000;
+/// What a group may write per second even so, or a large one would hardly report at all.
+const REPORTS_WRITTEN: u32 = 18_000;
+pub(crate) const REPORT_BYTES_MAX: usize = 256 << 10;
+const REPORT_MIN: Duration = Duration::from_secs(2);
+/// Only a report that cannot be shortened enough is rarer.
+pub(crate) const REPORT_MAX: Duration = Duration::from_secs(10);
+const REPORT_PER_MEMBER: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Cadence {
+    members: u32,
+    /// A member of an earlier release would take one with rarer pulses for dead.
+    has_earlier_release: bool,
+}
+
+impl Cadence {
+    pub(crate) fn of(roster: &Roster, now_ms: i64) -> Self {
+        let live =
+            || roster.members().map(|it| it.1).filter(|it| it.was_seen_since(now_ms - SILENT_MS));
+        Self {
+            members: u32::try_from(live().count().max(1)).unwrap_or(u32::MAX),
+            has_earlier_release: live().any(|member| member.pulse.next_ms.is_none()),
+        }
+    }
+
+    pub(crate) fn pulse_interval(self) -> Duration {
+        let seconds =
+            if self.has_earlier_release { 1 } else { self.members.div_ceil(PULSES_PER_SECOND) };
+        Duration::from_secs(seconds.into())
+    }
+
+    /// The size to which a report is shortened.
+    pub(crate) fn report_bytes(self) -> usize {
+        let bytes = (self.usual_interval() * self.bytes_per_second()).as_secs();
+        usize::try_from(bytes).unwrap_or(usize::MAX).min(REPORT_BYTES_MAX)
+    }
+
+    /// The time after a report of this size.
+    pub(crate) fn report_interval(self, bytes: usize) -> Duration {
+        self.usual_interval().max(Duration::from_secs(bytes as u64) / self.bytes_per_second())
+    }
+
+    fn usual_interval(self) -> Duration {
+        (REPORT_PER_MEMBER * self.members).clamp(REPORT_MIN, REPORT_MAX)
+    }
+
+    fn bytes_per_second(self) -> u32 {
+        ((REPORTS_READ / self.members).max(REPORTS_WRITTEN) / self.members).max(1)
+    }
+}

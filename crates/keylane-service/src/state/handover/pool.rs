@@ -1,0 +1,55 @@
+//! Spreads the handover's requests over threads, because each one waits for a round trip.
+//!
+//! A queue keeps its thread, so the writes to its slot stay in order.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::mpsc::{self, Sender};
+
+use keylane::QueueId;
+
+use super::worker::{Context, Job, Worker};
+use crate::state::spawn;
+
+const QUEUES_PER_WORKER: usize = 8;
+const WORKERS_MAX: usize = 16;
+
+pub(super) struct Pool {
+    context: Arc<Context>,
+    /// The first one also watches the group for outsiders.
+    workers: Vec<Sender<Job>>,
+    by_queue: HashMap<QueueId, usize>,
+}
+
+impl Pool {
+    pub(super) fn start(context: Context, watched_topic: String) -> std::io::Result<Self> {
+        let mut pool =
+            Self { context: Arc::new(context), workers: Vec::new(), by_queue: HashMap::new() };
+        pool.add_worker(Some(watched_topic)).map(|()| pool)
+    }
+
+    fn add_worker(&mut self, watched_topic: Option<String>) -> std::io::Result<()> {
+        let (context, (sender, jobs)) = (Arc::clone(&self.context), mpsc::channel());
+        spawn("keylane-handover", move || Worker::new(context).run(&jobs, watched_topic))?;
+        self.workers.push(sender);
+        Ok(())
+    }
+
+    pub(super) fn send(&mut self, job: Job) {
+        let index = job.queue().map_or(0, |queue| self.worker_of(queue));
+        self.workers[index].send(job).expect("a worker runs until its sender is dropped");
+    }
+
+    fn worker_of(&mut self, queue: QueueId) -> usize {
+        if let Some(index) = self.by_queue.get(&queue) {
+            return *index;
+        }
+        let wanted = self.by_queue.len() / QUEUES_PER_WORKER % WORKERS_MAX;
+        if wanted == self.workers.len()
+            && let Err(error) = self.add_worker(None)
+        {
+            log::warn!("start another thread for the handover: {error}");
+        }
+        *self.by_queue.entry(queue).or_insert(wanted % self.workers.len())
+    }
+}
