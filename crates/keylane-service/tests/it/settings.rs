@@ -70,7 +70,7 @@ fn an_invalid_setting_is_named_with_its_origin() {
     };
     for (all, text) in [
         (&[("shard", "4")][..], "setting shard, from the test: unknown field"),
-        (&[("shards", "0")], "setting shards, from the test: option shards is 0; allowed"),
+        (&[("shards", "0")], "setting shards, from the test: shards is 0; allowed"),
         (&[("span_max", "false")], "setting span_max, from the test: invalid type: boolean"),
         (&[("call_timeout", "30")], "setting call_timeout, from the test: invalid value"),
         (&[("concurrency_limit", "1001")], "setting concurrency_limit, from the test: option"),
