@@ -9,7 +9,7 @@ tests:
     input_series:
       - {series: 'keylane_live{consumer="c",instance="i"}', values: 1x60}
       - {series: 'keylane_polls_total{consumer="c",instance="i"}', values: 0+60x60}
-      - {series: 'keylane_lag_messages{consumer="c",instance="i",topic="t"}', values: 50000-500x60}
+      - {series: 'keylane_runnable_messages{consumer="c",instance="i"}', values: 50000-500x60}
       - {series: 'keylane_oldest_unfinished_seconds{consumer="c",instance="i",topic="t"}', values: 30x60}
       - {series: 'keylane_problems{consumer="c",instance="i",kind="standstill"}', values: 0x20 1x2 0x38}
       - {series: 'keylane_problems{consumer="c",instance="i",kind="commits"}', values: 0x60}
@@ -24,7 +24,13 @@ tests:
     input_series:
       - {series: 'keylane_live{consumer="stopped",instance="i"}', values: 0x30}
       - {series: 'keylane_polls_total{consumer="hangs",instance="i"}', values: 7x30}
-      - {series: 'keylane_lag_messages{consumer="slow",instance="i",topic="t"}', values: 2000+100x30}
+      - {series: 'keylane_runnable_messages{consumer="slow",instance="i"}', values: 2000+100x30}
+      - {series: 'keylane_unfinished_messages{consumer="slow",instance="i",topic="t"}', values: 2000+100x30}
+      - {series: 'keylane_unfinished_messages{consumer="hot",instance="i",topic="t"}', values: 2000+100x30}
+      - {series: 'keylane_problems{consumer="c",instance="i",kind="dead_letter"}', values: 1x30}
+      - {series: 'keylane_problems{consumer="c",instance="i",kind="key_missing"}', values: 1x30}
+      - {series: 'keylane_problems{consumer="c",instance="i",kind="rules_file"}', values: 1x30}
+      - {series: 'keylane_problems{consumer="c",instance="i",kind="state_lost"}', values: 1x30}
       - {series: 'keylane_problems{consumer="still",instance="i",kind="standstill"}', values: 1x30}
       - {series: 'keylane_problems{consumer="commits",instance="i",kind="commits"}', values: 1x30}
       - {series: 'keylane_oldest_unfinished_seconds{consumer="stuck",instance="i",topic="t"}', values: 0+60x30}
@@ -48,3 +54,8 @@ tests:
           - {labels: '{alertname="KeylaneHeldBack",consumer="forgotten"}', value: 1}
           - {labels: '{alertname="KeylaneRetentionApproaches",consumer="old"}', value: 1}
           - {labels: '{alertname="KeylaneOverBudget",consumer="format"}', value: 1}
+          - {labels: '{alertname="KeylaneBacklogGrows",consumer="hot"}', value: 1}
+          - {labels: '{alertname="KeylaneDegraded",consumer="c"}', value: 1}
+          - {labels: '{alertname="KeylaneMisconfigured",consumer="c"}', value: 1}
+          - {labels: '{alertname="KeylaneControlsFail",consumer="c"}', value: 1}
+          - {labels: '{alertname="KeylaneStateLost",consumer="c"}', value: 1}

@@ -14,13 +14,24 @@ groups:
 
       - alert: KeylaneLagGrows
         expr: >
-          sum by (consumer, topic) (keylane_lag_messages) > 1000
-          and sum by (consumer, topic) (deriv(keylane_lag_messages[10m])) > 0
+          sum by (consumer) (keylane_runnable_messages) > 1000
+          and sum by (consumer) (deriv(keylane_runnable_messages[10m])) > 0
         for: 10m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.consumer }} falls behind on {{ $labels.topic }}: {{ $value }} messages"
-          description: "All calls busy: more shards, or a faster listener. One key hot: a finer key."
+          summary: "{{ $labels.consumer }} falls behind: {{ $value }} messages wait for a worker"
+          description: "Raise open_max or shards, add members, or make the handler faster."
+
+      - alert: KeylaneBacklogGrows
+        expr: >
+          sum by (consumer, topic) (keylane_unfinished_messages) > 1000
+          and sum by (consumer, topic) (deriv(keylane_unfinished_messages[10m])) > 0
+          unless on (consumer) sum by (consumer) (keylane_runnable_messages) > 1000
+        for: 15m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.consumer }} falls behind on {{ $labels.topic }}, and more workers would not help"
+          description: "Look for a hot key with `keylane blocked`, and for a limit with `keylane status`."
 
       - alert: KeylaneQueueStandsStill
         expr: keylane_problems{kind=~"standstill|queue"} > 0
@@ -85,3 +96,35 @@ groups:
         annotations:
           summary: "{{ $labels.consumer }} on {{ $labels.instance }} has been {{ $labels.kind }} for 15 minutes"
           description: "Resume it, or see in its health which key the listener keeps postponing."
+
+      - alert: KeylaneDegraded
+        expr: keylane_problems{kind=~"dead_letter|listener|spill|crash_isolation|rejections"} > 0
+        for: 10m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.consumer }} on {{ $labels.instance }} has the problem {{ $labels.kind }}"
+          description: "Health has the details."
+
+      - alert: KeylaneMisconfigured
+        expr: keylane_problems{kind=~"key_missing|keys_never_repeat|key_changed|keys_merged|tombstones_unordered|tenant_missing|selector"} > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.consumer }} on {{ $labels.instance }} has settings that do not fit its messages: {{ $labels.kind }}"
+          description: "Order may not be kept. `keylane status` names the setting."
+
+      - alert: KeylaneControlsFail
+        expr: keylane_problems{kind=~"rules_file|state_topic"} > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.consumer }} on {{ $labels.instance }} cannot use its {{ $labels.kind }}"
+          description: "The last rules stay in force, but a restart would fail or wait."
+
+      - alert: KeylaneStateLost
+        expr: keylane_problems{kind=~"state_lost"} > 0
+        for: 0m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.consumer }} on {{ $labels.instance }} has lost its rules, limits and pauses"
+          description: "Add them again, and run `keylane acknowledge`."
