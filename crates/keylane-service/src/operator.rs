@@ -87,6 +87,11 @@ impl Operator {
         self.directory().into_members(&self.link)
     }
 
+    #[deprecated(note = "use `members`")]
+    pub fn overview(&self) -> serde_json::Value {
+        serde_json::json!(self.members())
+    }
+
     /// What the members can do, or the last one if none runs.
     pub fn abilities(&self) -> Vec<Abilities> {
         self.directory().latest().map(MemberStatus::abilities).collect()

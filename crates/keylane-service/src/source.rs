@@ -20,6 +20,8 @@ mod log;
 mod observed;
 #[cfg(feature = "rocketmq")]
 mod rocketmq;
+#[cfg(test)]
+mod tests;
 
 const SYSTEMS: [&str; 3] = ["log", "kafka", "rocketmq"];
 

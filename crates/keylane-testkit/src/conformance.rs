@@ -69,8 +69,10 @@ mod taking;
 #[cfg(test)]
 mod tests;
 mod waking;
+mod wrapped;
 
 pub use fixture::{Capabilities, Capability, Fixture, Record};
+pub use wrapped::{Wrapped, Wrapper};
 
 /// The rules, one function each. Each creates its own fixture, and panics on a violation.
 pub mod rules {

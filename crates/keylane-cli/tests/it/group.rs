@@ -3,6 +3,7 @@
 #[cfg(all(feature = "kafka", feature = "rocketmq"))]
 mod kafka;
 pub(crate) mod member;
+mod spellings;
 #[cfg(all(unix, feature = "kafka", feature = "rocketmq"))]
 mod state;
 

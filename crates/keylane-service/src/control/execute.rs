@@ -166,8 +166,10 @@ impl<'a> Target<'a> {
 
     fn resume(self, queue: Option<&str>, note: &Note) -> Changed {
         let was_paused = self.store().is_paused(queue);
-        // The pause of a partition that is gone can still be removed.
-        if let Some(name) = queue.filter(|_| !was_paused)
+        // The pause of a partition that is gone can still be removed. Without a state topic, a member
+        // can only resume its own, and need not ask the broker.
+        let needs_lookup = !was_paused && matches!(self.store(), Store::Topic { .. });
+        if let Some(name) = queue.filter(|_| needs_lookup)
             && !self.has_partition(name)?
         {
             return Err(Refusal::new(

@@ -59,3 +59,42 @@ impl Cadence {
         ((REPORTS_READ / self.members).max(REPORTS_WRITTEN) / self.members).max(1)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::record::Pulse;
+
+    fn roster(members: u32, next_ms: Option<u32>) -> Roster {
+        let mut roster = Roster::default();
+        (0..members).for_each(|n| {
+            roster.pulse(Pulse { member: n.to_string(), next_ms, ..Pulse::default() }, 0)
+        });
+        roster
+    }
+
+    #[test]
+    fn what_a_group_reads_is_bounded_whatever_the_size_of_its_reports() {
+        // With a pulse's part of a snapshot.
+        const PULSE_BYTES: f64 = 380.0 + 15.0;
+        for (members, bound) in [(3, 2e6), (50, 2e6), (500, 20e6)] {
+            for bytes in [2_000, 6_000, 54_000] {
+                let cadence = Cadence::of(&roster(members, Some(1_000)), 0);
+                let reports = (bytes + 200) as f64 / cadence.report_interval(bytes).as_secs_f64();
+                let read = (reports + PULSE_BYTES / cadence.pulse_interval().as_secs_f64())
+                    * f64::from(members * members);
+                assert!(read < bound, "{members} members read {read} B/s with reports of {bytes}");
+            }
+        }
+    }
+
+    #[test]
+    fn pulses_become_rarer_only_if_every_member_allows_for_that() {
+        let seconds =
+            |next_ms, now_ms| Cadence::of(&roster(500, next_ms), now_ms).pulse_interval().as_secs();
+        assert_eq!(
+            [seconds(None, 0), seconds(Some(10_000), 25_000), seconds(Some(10_000), 30_000)],
+            [1, 10, 1]
+        );
+    }
+}

@@ -35,6 +35,8 @@ mod checker;
 mod keeper;
 mod ledger;
 mod pool;
+#[cfg(test)]
+mod tests;
 mod worker;
 
 /// As much as Kafka stores by default.

@@ -5,6 +5,7 @@
 
 mod admin;
 mod check;
+mod control;
 mod feedback;
 mod fixture;
 mod handlers;

@@ -73,7 +73,10 @@ fn an_invalid_setting_is_named_with_its_origin() {
         (&[("shards", "0")], "setting shards, from the test: shards is 0; allowed"),
         (&[("span_max", "false")], "setting span_max, from the test: invalid type: boolean"),
         (&[("call_timeout", "30")], "setting call_timeout, from the test: invalid value"),
-        (&[("concurrency_limit", "1001")], "setting concurrency_limit, from the test: option"),
+        (
+            &[("concurrency_limit", "1001")],
+            "setting concurrency_limit, from the test: concurrency_limit is",
+        ),
         (&[("topic", "false")], "setting topic, from the test: a value is required"),
         (&[("dead_letter_topic", "t")], "must not be a consumed topic"),
         (&[("log.folder", "a"), ("kafka.servers", "b")], "conflicts with log"),

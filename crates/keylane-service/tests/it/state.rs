@@ -1,7 +1,10 @@
 //! Members on scripted sources that share a state topic in memory.
 
 mod broker;
+mod commands;
 mod faults;
+mod network;
+mod released;
 mod whole;
 
 use std::time::{Duration, Instant};

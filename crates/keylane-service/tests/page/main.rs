@@ -202,3 +202,21 @@ fn a_thousand_partitions_and_a_hundred_thousand_blocked_keys_stay_usable() {
     browser.until_text("#blocked", "This key is not blocked");
     browser.until_text("#note-dead", "1 skipped");
 }
+
+#[test]
+fn two_incidents_are_told_apart_by_their_causes() {
+    let Some(browser) = &mut Browser::start() else { return };
+    let dispatcher = Dispatcher::start(6, &[TENANTS, ("circuit_breaker", "false")]);
+    dispatcher.send((0..50).map(|n| format!("unknown-{n}")));
+    dispatcher.start_traffic();
+    dispatcher.start_incident();
+    sign_in(browser, &dispatcher);
+    for text in ["no route", "503 Service Unavailable"] {
+        browser.until_text("#causes", text);
+        browser.until_text("#problems", text);
+    }
+    browser.eval("$$('#causes tr').find((it) => it.innerText.includes('503 S')).querySelector('button').focus()");
+    browser.press("Enter");
+    browser.until("text('#blocked').includes('503 S') && !text('#blocked').includes('no route')");
+    screenshots(browser, "causes");
+}

@@ -28,6 +28,10 @@ pub(crate) struct ProcessFlags {
 /// Reads the settings, and makes them the defaults of the options that would otherwise be required.
 pub(crate) fn load(command: Command) -> Result<Command> {
     let given = command.clone().ignore_errors(true).try_get_matches().unwrap_or_default();
+    // It reads the file itself, which may be a pipe.
+    if given.subcommand_name() == Some("forward") {
+        return Ok(command);
+    }
     let option = |name| given.try_get_one::<String>(name).ok().flatten();
     let (config, prefix) = (option("config"), option("env_prefix"));
     let loaded = Settings::from_env(prefix.map_or(FORWARDER, |prefix| prefix));

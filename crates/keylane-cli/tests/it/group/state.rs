@@ -4,6 +4,8 @@
 
 mod chaos;
 mod cluster;
+#[cfg(feature = "forward")]
+mod mixed;
 
 use std::time::{Duration, Instant};
 
@@ -76,11 +78,63 @@ fn rocketmq_survives_chaos() {
     play(ROCKETMQ, 2, chaos::run);
 }
 
+#[cfg(feature = "forward")]
+#[test]
+fn kafka_members_of_two_releases_form_one_group() {
+    play(KAFKA, 2, mixed::run);
+}
+
+#[cfg(feature = "forward")]
+#[test]
+fn rocketmq_members_of_two_releases_form_one_group() {
+    play(ROCKETMQ, 2, mixed::run);
+}
+
+#[test]
+fn rocketmq_isolates_a_crash_behind_a_filter() {
+    play(ROCKETMQ, 1, |group| {
+        group.has_filter = true;
+        fatal_message(group);
+    });
+}
+
+#[test]
+fn rocketmq_repeats_nothing_behind_a_filter() {
+    play(ROCKETMQ, 1, |group| {
+        group.has_filter = true;
+        group.produce(0, [("broken".to_owned(), 0)].into_iter());
+        for sent in [0..856, 856..857] {
+            group.produce(0, sent.clone().map(|n| ("fine".to_owned(), n)));
+            group.start(&["a"], &[]);
+            until("the last message", || {
+                group.calls("fine").contains(&(sent.end - 1)).then_some(())
+            });
+            group.stop("a");
+            assert_eq!(group.calls("fine").len(), sent.end);
+        }
+    });
+}
+
 fn controls_and_status(group: &mut Cluster) {
     let queues = group.queues.len();
     let missing = format!("{} --state-topic {}-missing", group.broker_flags(), group.topic);
     group.shell.fails(&format!("status {missing}"), 3, "create it with one partition");
     group.start(&["a"], &[]);
+    let (misspelled, topic) = (group.broker_flags() + "x", &group.topic);
+    for command in ["pause --all", "rules add pause --key k"] {
+        group.shell.fails(
+            &format!("{command} {misspelled} --state-topic {topic}-state"),
+            1,
+            "correct --group",
+        );
+    }
+    // RocketMQ 4 reports the offset 0 for an unknown group, so only the state topic can tell.
+    let state = if group.is_kafka { String::new() } else { format!("--state-topic {topic}-state") };
+    group.shell.fails(
+        &format!("reset --topic {topic} --to latest {misspelled} {state}"),
+        1,
+        "correct --group",
+    );
     let start = Instant::now();
     let added = group.run("rules add pause --tenant of-acme --id acme --reason ticket-4711");
     assert_eq!(field(&added, "durable"), json!([true]));

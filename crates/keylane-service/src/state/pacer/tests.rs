@@ -182,3 +182,32 @@ fn an_idle_member_leaves_its_share_to_a_busy_one_and_gets_it_back() {
     group.assert_bounded(10);
     assert!(group.members[1].rate > 0.45 * LIMIT, "{}", group.members[1].rate);
 }
+
+/// Each member has a bucket of one token, and admits whole messages.
+#[test]
+fn six_busy_members_use_a_limit_of_two_messages_a_second() {
+    let limits =
+        GroupLimits { total: Some(RateSpec { per_second: 2.0, burst: None }), tenant: None };
+    let mut pulses = vec![Pulse { partitions: 1, ..Pulse::default() }; 6];
+    let mut members: Vec<_> = (0..6).map(|n| (Pacer::default(), 0.0, f64::from(n) / 7.0)).collect();
+    let mut total = 0;
+    for index in (0..6).cycle().take(6 * 100) {
+        let (pacer, rate, tokens) = &mut members[index];
+        let mut admitted = 0;
+        *tokens += *rate;
+        while *tokens >= 1.0 {
+            (*tokens, admitted) = (*tokens - 1.0, admitted + 1);
+        }
+        let peers = [&pulses[..index], &pulses[index + 1..]].concat();
+        let round = Round {
+            seconds: 1.0,
+            total: Use { admitted, has_waited: true },
+            own_partitions: 1,
+            peers: Some(&peers),
+            ..Round::default()
+        };
+        let pace = pacer.finish_round(limits, &round);
+        (*rate, pulses[index].demand, total) = (pace.total.unwrap(), pace.demand, total + admitted);
+    }
+    assert!((180..=210).contains(&total), "{total} messages in 100 s");
+}

@@ -51,9 +51,27 @@ impl Broker {
     }
 
     pub(crate) fn append(&self, payload: impl Into<Vec<u8>>) {
+        self.store(&[], payload.into());
+    }
+
+    fn store(&self, key: &[u8], payload: Vec<u8>) {
         let records = &mut self.lock().records;
         let offset = Offset::new(records.len() as u64).unwrap();
-        records.push(Message::new(QueueId::new(STATE, 0), offset).with_payload(payload.into()));
+        records.push(
+            Message::new(QueueId::new(STATE, 0), offset)
+                .with_key(key.to_vec())
+                .with_payload(payload),
+        );
+    }
+
+    /// Empties all records but the last of each key.
+    pub(crate) fn compact(&self) {
+        let mut keys = std::collections::HashSet::new();
+        for record in self.lock().records.iter_mut().rev() {
+            if !keys.insert(record.key_bytes().cloned()) {
+                *record = record.clone().with_payload("{}");
+            }
+        }
     }
 
     fn reach(&self) -> Result<MutexGuard<'_, Stored>, SourceError> {
@@ -86,7 +104,7 @@ impl TopicClient for Broker {
 
     fn publish(&mut self, _: &str, messages: &[Message]) -> Result<(), SourceError> {
         drop(self.reach()?);
-        messages.iter().for_each(|message| self.append(message.payload().unwrap()));
+        messages.iter().for_each(|it| self.store(it.key().unwrap(), it.payload().unwrap().into()));
         Ok(())
     }
 

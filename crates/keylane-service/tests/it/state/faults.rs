@@ -5,7 +5,7 @@ use keylane_service::operator::Operator;
 use super::*;
 use crate::fixture::{RUNTIME, Topic, on_log, try_start};
 
-fn record(kind: &str, body: Value) -> String {
+pub(super) fn record(kind: &str, body: Value) -> String {
     json!({"keylane": 1, "group": "g", "id": "x", "kind": kind, "body": body}).to_string()
 }
 

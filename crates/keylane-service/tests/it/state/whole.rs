@@ -3,7 +3,7 @@
 use super::*;
 use crate::fixture::Topic;
 
-const STUCK: [(&str, &str); 3] = [
+pub(super) const STUCK: [(&str, &str); 3] = [
     ("failure.backoff.first", "30m"),
     ("failure.backoff.max", "30m"),
     ("circuit_breaker", "false"),

@@ -25,6 +25,8 @@ pub(super) struct Cluster {
     pub(super) members: BTreeMap<&'static str, Member>,
     pub(super) shell: Shell,
     pub(super) is_kafka: bool,
+    /// On RocketMQ: members select a tag, and the last message of a queue has another.
+    pub(super) has_filter: bool,
     /// Also the name of the group.
     pub(super) topic: String,
     pub(super) queues: Vec<QueueId>,
@@ -82,7 +84,16 @@ impl Cluster {
         let proxy = std::env::var("KEYLANE_ROCKETMQ_PROXY").ok().filter(|_| !is_kafka);
         let (servers, shell) = (proxy.unwrap_or(servers), Shell::new());
         std::fs::write(shell.path(CALLS), "").unwrap();
-        Some(Self { members: BTreeMap::new(), shell, is_kafka, topic, queues, servers, producer })
+        Some(Self {
+            members: BTreeMap::new(),
+            shell,
+            is_kafka,
+            has_filter: false,
+            topic,
+            queues,
+            servers,
+            producer,
+        })
     }
 
     /// Sends one message for each endpoint and number.
@@ -98,7 +109,9 @@ impl Cluster {
                         .unwrap();
                 }
                 Producer::RocketMq(client) => {
-                    let batch: Vec<_> = payloads.map(Outgoing::new).collect();
+                    let mut batch: Vec<_> =
+                        payloads.map(|it| Outgoing::new(it).tag("hook")).collect();
+                    batch.extend(self.has_filter.then(|| Outgoing::new("?").tag("other")));
                     until("the batch is stored", || client.send_batch(queue, &batch).ok());
                 }
             }
@@ -122,7 +135,11 @@ impl Cluster {
                 ("KAFKA__PROPERTIES__GROUP_INSTANCE_ID", name),
                 ("KAFKA__PROPERTIES__SESSION_TIMEOUT_MS", "20000"),
             ],
-            false => vec![("ROCKETMQ__SERVERS", servers), ("ROCKETMQ__CLIENT_ID", name)],
+            false => vec![
+                ("ROCKETMQ__SERVERS", servers),
+                ("ROCKETMQ__CLIENT_ID", name),
+                ("ROCKETMQ__TAGS", if self.has_filter { "hook" } else { "" }),
+            ],
         };
         let settings = [&usual[..], &of_broker, more].concat();
         self.members.insert(name, Member::start(&self.shell, name, &settings));
