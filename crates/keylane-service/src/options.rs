@@ -138,19 +138,6 @@ fn field(settings: &mut Settings, of: &str) -> Result<Option<Field>, Error> {
     }
 }
 
-/// Adds the origin of the option that a configuration error of the engine names.
-pub(crate) fn explain(error: keylane::Error, settings: &Settings) -> Error {
-    if !error.is_config() {
-        return Error::engine(error);
-    }
-    let text = error.to_string();
-    let name = text.strip_prefix("option ").and_then(|rest| rest.split(' ').next());
-    match name.map(|name| name.replace("limits.", "tenants.")) {
-        Some(name) if settings.layer(&name).is_some() => settings.invalid(&name, &text),
-        _ => Error::settings(text),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -24,7 +24,7 @@ const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'
 const REASON_CHARS_MAX: usize = 200;
 
 pub(in super::super) struct Client {
-    agent: ureq::Agent,
+    agents: super::tls::Agents,
     /// Without credentials, and without a slash at the end.
     urls: Vec<String>,
     /// The index of the URL that responded last.
@@ -84,14 +84,14 @@ struct Texts {
 
 impl Client {
     pub(super) fn new(
-        agent: ureq::Agent,
+        agents: super::tls::Agents,
         urls: Vec<String>,
         login: Login,
         headers: Vec<(&'static str, HeaderValue)>,
     ) -> Self {
         assert!(!urls.is_empty(), "a registry has a URL");
         Self {
-            agent,
+            agents,
             urls,
             preferred: AtomicUsize::new(0),
             login,
@@ -207,8 +207,10 @@ impl Client {
         }
 
         let unavailable = |why: &dyn fmt::Display| Failure::Unavailable(format!("{self} {why}"));
-        let broken = |error: ureq::Error| unavailable(&format_args!("is unavailable: {error}"));
-        let mut request = self.agent.get(format!("{url}{path}"));
+        let broken = |error: ureq::Error| {
+            unavailable(&format_args!("is unavailable: {}", self.agents.explain(&error)))
+        };
+        let mut request = self.agents.of(url).get(format!("{url}{path}"));
         let login = self.login.header().map_err(|error| unavailable(&error))?;
         for (name, value) in self.headers.iter().chain(&login.map(|it| ("authorization", it))) {
             request = request.header(*name, value);

@@ -11,6 +11,7 @@ use ureq::http::Uri;
 use super::super::codec::Indexes;
 use super::client::{Client, Login, bearer, secret};
 use super::{properties, tls};
+use crate::outbound::Proxies;
 use crate::settings::Time;
 use crate::{Error, Settings};
 
@@ -45,11 +46,12 @@ pub(super) fn read(settings: &mut Settings) -> Result<Option<(Client, bool)>, Er
     if is_claimed || settings.is_off("schema_registry") {
         return Ok(None);
     }
+    let proxies = Proxies::read_unclaimed(settings)?;
     let lines = properties::lines(settings);
     let Some(mut table) = table else {
         // These lines were once ignored, so a mistake in them must not prevent a start.
         let mut table = Table::default();
-        let client = properties::apply(&lines, &mut table).and_then(|()| table.client());
+        let client = properties::apply(&lines, &mut table).and_then(|()| table.client(&proxies));
         let warn = |(_, problem): Invalid| {
             log::warn!("the schema registry of kafka.properties_file is not used: {problem}");
         };
@@ -63,7 +65,7 @@ pub(super) fn read(settings: &mut Settings) -> Result<Option<(Client, bool)>, Er
     if table.url.is_empty() || properties::names(&lines, &table.url) {
         properties::apply(&lines, &mut table).map_err(invalid)?;
     }
-    let client = table.client().map_err(invalid)?;
+    let client = table.client(&proxies).map_err(invalid)?;
     let client = client.ok_or_else(|| invalid(("url", "a value is required".to_owned())))?;
     Ok(Some((client.with_indexes(table.protobuf_indexes), table.keys)))
 }
@@ -73,7 +75,7 @@ impl Table {
         self.username.is_some() || self.token.is_some() || self.token_file.is_some()
     }
 
-    fn client(&self) -> Result<Option<Client>, Invalid> {
+    fn client(&self, proxies: &Proxies) -> Result<Option<Client>, Invalid> {
         let parsed = self.url.iter().map(|url| parse_url(url.trim()));
         let (urls, users): (Vec<_>, Vec<_>) = parsed.collect::<Result<_, _>>()?;
         if urls.is_empty() {
@@ -88,18 +90,9 @@ impl Table {
             let value = value.as_deref().map(secret).transpose().map_err(|it| (setting, it))?;
             headers.extend(value.map(|value| (name, value)));
         }
-        // A redirect or a proxy from the environment would take the credentials elsewhere.
-        let mut agent = ureq::Agent::config_builder()
-            .proxy(None)
-            .max_redirects(0)
-            .http_status_as_error(false)
-            .accept("application/vnd.schemaregistry.v1+json, application/json")
-            .user_agent("keylane")
-            .timeout_global(Some(self.timeout.map_or(TIMEOUT, |time| time.0)));
-        if urls.iter().any(|url: &String| url.starts_with("https:")) {
-            agent = agent.tls_config(tls::config(self)?);
-        }
-        Ok(Some(Client::new(agent.build().new_agent(), urls, login, headers)))
+        let timeout = self.timeout.map_or(TIMEOUT, |time| time.0);
+        let agents = tls::Agents::new(self, &urls, proxies, timeout)?;
+        Ok(Some(Client::new(agents, urls, login, headers)))
     }
 
     /// `in_url` is the `user:password` of a URL.
