@@ -30,6 +30,7 @@ jobs:
           - loom,sim,planted
           - kafka-shared,kafka-kfake,schemas
           - kafka-tls,kafka-acls,kafka-expiry,kafka-restarts
+          - pipeline
           - kafka-mock-faults
           - kafka-faults
           - kafka-slow-requests,kafka-recovery

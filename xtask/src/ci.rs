@@ -24,6 +24,7 @@ mod loom;
 mod memcheck;
 mod oldest;
 mod pages;
+mod pipelines;
 mod planted;
 mod prometheus;
 mod publish;

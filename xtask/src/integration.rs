@@ -68,7 +68,10 @@ pub(crate) fn with_java(suite: impl FnOnce() -> Ended) -> Ended<Done> {
 }
 
 /// Runs a suite on this broker, and stops the broker if it was started for that.
-fn with_shared_broker(place: &Place, suite: impl FnOnce(&Running) -> Ended) -> Ended<Done> {
+pub(crate) fn with_shared_broker(
+    place: &Place,
+    suite: impl FnOnce(&Running) -> Ended,
+) -> Ended<Done> {
     with_java(|| {
         let ran_before = place.status()?.is_some();
         let running = place.up()?;

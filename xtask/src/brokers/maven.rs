@@ -27,6 +27,11 @@ pub(super) fn fetch(folder: &Path, pom: &str, whose: &str) -> Result<bool, Strin
     })
 }
 
+/// Provides the dependencies of this pom in `lib` in the folder, which it creates.
+pub fn jars(folder: &Path, pom: &str, whose: &str) -> Result<(), String> {
+    fetch(&create_folder(folder)?, pom, whose).map(drop)
+}
+
 /// Compiles this broker's Java clients in `benches/peers`, and returns their class path.
 pub fn peers(broker: Broker) -> Result<String, String> {
     compile(broker.name())

@@ -4,8 +4,8 @@ use xtask::brokers::RocketmqVersion::{Before5, Latest, V5_5};
 
 use super::{
     Depth, Done, balancers, benches, browser, code, compat, crash, deny, dist, examples, features,
-    fuzz, install, instructions, load, loom, memcheck, oldest, pages, planted, prometheus, publish,
-    receivers, schemas, semver, sim, site, systems, tests,
+    fuzz, install, instructions, load, loom, memcheck, oldest, pages, pipelines, planted,
+    prometheus, publish, receivers, schemas, semver, sim, site, systems, tests,
 };
 use crate::flags::CiFlags;
 use crate::integration::{kafka::stages as kafka, rocketmq::stages as rocketmq};
@@ -105,6 +105,9 @@ const STAGES: &[Stage] = &[
     stage(Long, "browser", "the status page in headless Chromium", browser::run),
     stage(Long, "balancers", "keylane forward behind nginx and HAProxy", balancers::run),
     stage(Long, "schemas", "Confluent's serializers, and a fake registry", schemas::run),
+    stage(Long, "pipeline-cdc", "Debezium to a replica, as JSON and Avro", pipelines::cdc),
+    stage(Long, "pipeline-effects", "each message once in PostgreSQL", pipelines::effects),
+    stage(Long, "pipeline-growth", "partitions are added behind a backlog", pipelines::growth),
     stage(Long, "semver", "the public API against the releases", semver::run),
     stage(Long, "memcheck", "memory shared with C code", memcheck::run),
     stage(Long, "deny", "licences, bans, sources", deny::run),

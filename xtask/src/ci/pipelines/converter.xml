@@ -1,0 +1,15 @@
+<project xmlns="http://maven.apache.org/POM/4.0.0">
+  <!-- Apicurio's Avro converter. It follows Kafka Connect on the class path, which has newer libraries. -->
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>keylane</groupId>
+  <artifactId>converter</artifactId>
+  <version>1</version>
+  <packaging>pom</packaging>
+  <dependencies>
+    <dependency>
+      <groupId>io.apicurio</groupId>
+      <artifactId>apicurio-registry-utils-converter</artifactId>
+      <version>2.6.13.Final</version>
+    </dependency>
+  </dependencies>
+</project>
