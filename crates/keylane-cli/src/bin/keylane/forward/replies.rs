@@ -12,7 +12,7 @@ use super::transport::{Content, Incomplete, Needed};
 
 const TOPIC: &str = "reply_topic";
 const BYTES_MAX: &str = "reply_bytes_max";
-/// Leaves room for the key and the headers within Kafka's default limit of 1 MiB.
+/// The producer's default `message.max.bytes`.
 const BYTES_MAX_DEFAULT: usize = 1_000_000;
 const TOPIC_BYTES_MAX: usize = 249;
 

@@ -209,11 +209,6 @@ impl Connection {
         }
     }
 
-    /// The error of a connection that the server has ended with a TLS alert.
-    pub(super) fn denial(&self) -> Option<String> {
-        self.failure.get().filter(|it| it.kind == FailureKind::Denied).map(|it| it.text.clone())
-    }
-
     pub(super) fn opened_at(&self) -> Instant {
         self.opened_at
     }

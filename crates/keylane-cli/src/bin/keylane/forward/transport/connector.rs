@@ -9,6 +9,7 @@ use keylane_service::BoxError;
 use keylane_service::outbound::{Proxies, Proxy, TlsClient, provider};
 use rustls::pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
+use tokio::io::AsyncBufReadExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -45,6 +46,12 @@ pub(super) struct Connector {
     timeout: Duration,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Requests,
+    Probe,
+}
+
 enum Path {
     Direct {
         hint: &'static str,
@@ -74,8 +81,8 @@ impl Connector {
     }
 
     /// The timeout covers the lookup and all handshakes.
-    pub(super) async fn connect(&self) -> Result<Opened, ConnectError> {
-        self.try_addresses().await.map_err(|ConnectError { text, is_misconfigured }| {
+    pub(super) async fn connect(&self, purpose: Purpose) -> Result<Opened, ConnectError> {
+        self.try_addresses(purpose).await.map_err(|ConnectError { text, is_misconfigured }| {
             let text = match &self.path {
                 Path::Direct { .. } if is_misconfigured => text,
                 Path::Direct { hint } => format!("{text}{hint}"),
@@ -89,17 +96,10 @@ impl Connector {
 
     pub(super) async fn probe(&self) -> Result<&'static str, ConnectError> {
         let misconfigured = |text| Err(ConnectError { text, is_misconfigured: true });
-        let Opened { connection, driver, .. } = self.connect().await?;
-        if connection.is_http2() {
-            return Ok("completes the HTTP/2 handshake");
-        }
-        if self.origin.is_https {
-            // With TLS 1.3, the refusal of a client certificate follows the handshake.
-            _ = timeout(PROBE_WAIT, driver).await;
-            return connection.denial().map_or(Ok("completes the TLS handshake"), misconfigured);
-        }
-        drop((connection, driver));
+        let is_http2 = self.connect(Purpose::Probe).await?.connection.is_http2();
         match self.path {
+            _ if is_http2 => Ok("completes the HTTP/2 handshake"),
+            _ if self.origin.is_https => Ok("completes the TLS handshake"),
             Path::Forwarded(_) => Ok("was not contacted, but its proxy accepts connections"),
             Path::Direct { .. }
                 if timeout(PROBE_WAIT, self.offers_tls()).await == Ok(Some(true)) =>
@@ -123,7 +123,7 @@ impl Connector {
         Some(matches!(tls_error(&error)?, rustls::Error::InvalidCertificate(_)))
     }
 
-    async fn try_addresses(&self) -> Result<Opened, ConnectError> {
+    async fn try_addresses(&self, purpose: Purpose) -> Result<Opened, ConnectError> {
         let deadline = Instant::now() + self.timeout;
         let left = || deadline.saturating_duration_since(Instant::now());
         let resolved = timeout(self.timeout, self.resolver.addresses()).await;
@@ -140,7 +140,7 @@ impl Connector {
             };
             let share = left().div_f64((addresses.len() + 1) as f64);
             let limit = share.max(ADDRESS_TIME_MIN).min(left());
-            let error = match timeout(limit, self.handshake(stream)).await {
+            let error = match timeout(limit, self.handshake(stream, purpose)).await {
                 Ok(Ok(opened)) => return Ok(opened),
                 // A server that reloads closes the connections that have no request yet.
                 Ok(Err(error)) if may_repeat && is_closed_by_peer(&*error) => {
@@ -159,7 +159,7 @@ impl Connector {
         }
     }
 
-    async fn handshake(&self, mut stream: TcpStream) -> Result<Opened, BoxError> {
+    async fn handshake(&self, mut stream: TcpStream, purpose: Purpose) -> Result<Opened, BoxError> {
         stream.set_nodelay(true)?;
         // The connection also works without it.
         _ = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE));
@@ -171,7 +171,15 @@ impl Connector {
         }
         let Some(tls) = &self.tls else { return connection::open(stream, protocol).await };
         let name = ServerName::try_from(self.origin.host.clone())?;
-        let stream = tls.get().connect(name, stream).await?;
+        let mut stream = tls.get().connect(name, stream).await?;
+        // With TLS 1.3, the refusal of a client certificate follows the handshake. A write would race
+        // with it, and could report only a broken pipe.
+        if purpose == Purpose::Probe
+            && let Ok(Err(error)) =
+                timeout(PROBE_WAIT.min(self.timeout / 4), stream.fill_buf()).await
+        {
+            return Err(error.into());
+        }
         if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
             protocol = Protocol::Http2;
         }

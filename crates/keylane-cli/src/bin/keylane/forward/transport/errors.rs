@@ -27,7 +27,7 @@ impl ConnectError {
             _ if is_not_http2 => "; the server may not use HTTP/2 on this port",
             _ => "",
         };
-        // Errors of TLS have the kind `InvalidData`, which is all that h2 keeps of them.
+        // Errors of TLS have the kind `InvalidData`, and h2 keeps only the kind.
         let is_misconfigured = is_not_http2
             || io_error(error).is_some_and(|it| it.kind() == ErrorKind::InvalidData)
             || matches!(error.downcast_ref(), Some(Refusal(400..=407)));

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::connection::{Connection, Opened};
-use super::connector::Connector;
+use super::connector::{Connector, Purpose};
 use super::errors::ConnectError;
 use super::table::{Effect, Effects, Grant, Limits, Table, Verdict, Want};
 use crate::forward::meters::ConnectionMeters;
@@ -117,7 +117,7 @@ impl Pool {
     }
 
     async fn run_connection(self: Arc<Self>, origin: usize) {
-        let opened = self.connectors[origin].connect().await;
+        let opened = self.connectors[origin].connect(Purpose::Requests).await;
         if let Some(meters) = &self.meters {
             meters.count_handshake(opened.is_ok());
         }
