@@ -56,7 +56,7 @@ fn a_sample_shows_wrong_keys_fields_and_decoders() {
             "0 of 600 messages (0 %) have the key_field /afer/id",
         ),
         (&[both, ("tenant_field", "shp")], &["fault tenant"], "tenant_field /shp"),
-        (&[both, ("shards", "0")], &["fault settings"], "option shards is 0"),
+        (&[both, ("shards", "0")], &["fault settings"], "shards is 0"),
         (&[both, ("topic", "hoks")], &["warning topic"], "it would be created empty"),
     ] {
         let (found, report) = check(service(folder, all).json::<Value>());

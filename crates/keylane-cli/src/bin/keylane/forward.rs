@@ -29,16 +29,18 @@ mod transport;
 mod url;
 
 use std::num::NonZeroUsize;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, mpsc};
 
 use clap::Args;
 use keylane_cli::{Failure, Result};
+use keylane_service::keylane::{Metrics, StopReport};
 use keylane_service::{Error, Launch, Settings, rehearsal};
 use serde::de::IgnoredAny;
 use serde_json::json;
 
 use crate::output::print;
 use endpoint::Endpoint;
-use misses::Mismatch;
 use payloads::Payloads;
 
 const SETTINGS: &str = "\
@@ -276,17 +278,32 @@ fn forward(mut settings: Settings, json: bool) -> Result {
         std::process::exit(i32::from(!check.passed()));
     }
     drop(context);
+    let (started, consumer) = mpsc::channel();
+    let launch = launch.on_start(move |consumer| _ = started.send(Arc::clone(consumer)));
     let report = runtime.block_on(launch.into_future());
-    endpoint.filter.mismatches(1).into_iter().filter(|it| it.is_loss).for_each(Mismatch::log);
+    endpoint.filter.problems(1).iter().for_each(|problem| log::warn!("{problem}"));
     // A hanging DNS lookup must not delay the exit.
     runtime.shutdown_background();
     let report = report.map_err(failure)?;
-    print([match json {
-        true => {
-            json!({ "unfinished": report.unfinished, "summary": report.to_string() }).to_string()
-        }
-        false => report.to_string(),
-    }])
+    let metrics = consumer.try_recv().expect("a service that has stopped had started").metrics();
+    print([summary(&report, &metrics, endpoint.filter.filtered().load(Ordering::Relaxed), json)])
+}
+
+fn summary(report: &StopReport, metrics: &Metrics, filtered: u64, json: bool) -> String {
+    // The engine counts filtered messages as skipped.
+    let skipped = metrics.skipped.saturating_sub(filtered);
+    let Metrics { succeeded: delivered, dead_lettered, .. } = metrics;
+    if !json {
+        return format!(
+            "{report}\n{delivered} delivered, {filtered} filtered, {dead_lettered} dead-lettered, \
+             {skipped} skipped"
+        );
+    }
+    json!({
+        "unfinished": report.unfinished, "summary": report.to_string(), "delivered": delivered,
+        "filtered": filtered, "dead_lettered": dead_lettered, "skipped": skipped,
+    })
+    .to_string()
 }
 
 fn launch(
@@ -300,7 +317,9 @@ fn launch(
         settings =
             settings.set_default("batch_distinct_keys", true).set("batch_max", size, "batch");
     }
-    let service = payloads.service(settings);
+    let filter = Arc::clone(&endpoint.filter);
+    let service = payloads.service(settings).count_filtered(filter.filtered());
+    let service = service.watch_selectors(move || filter.problems(misses::REPORT_AFTER));
     match batch {
         None => service.run(endpoint, endpoint::deliver),
         Some(_) => service.run_batches(endpoint, batch::deliver),

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use keylane_cli::{Failure, Result};
-use keylane_service::{SchemaRegistry, Settings};
+use keylane_service::SchemaRegistry;
 
 use crate::connection::Connection;
 
@@ -32,7 +32,7 @@ impl SchemaFlags {
         source: &Connection,
         needs_keys: bool,
     ) -> Result<Option<SchemaRegistry>> {
-        let mut settings = Settings::new();
+        let mut settings = crate::process::settings()?;
         for (variable, value) in std::env::vars_os() {
             let (variable, value) = (variable.to_string_lossy(), value.to_string_lossy());
             if let Some(name) = variable.strip_prefix(PREFIX).filter(|_| !value.is_empty()) {

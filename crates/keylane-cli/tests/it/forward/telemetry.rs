@@ -3,8 +3,29 @@
 use keylane_log::Record;
 use serde_json::Value;
 
-use super::{Endpoint, spawn, status, wait_until};
+use super::{Endpoint, Process, spawn, status, wait_until};
 use crate::Shell;
+
+/// Also returns a function that gets a path from the probes.
+fn start_with_probes(
+    shell: &Shell,
+    command: &mut std::process::Command,
+) -> (Process, impl Fn(&str) -> String) {
+    let output = std::fs::File::create(shell.path("output")).unwrap();
+    let forwarder = spawn(command.env_remove("RUST_LOG").stderr(output));
+    let port = || {
+        let output = shell.output();
+        let (_, rest) = output.split_once("127.0.0.1:")?;
+        Some(rest[..rest.find(|c: char| !c.is_ascii_digit())?].to_owned())
+    };
+    wait_until("the address of the probes", || port().is_some());
+    let url = format!("http://127.0.0.1:{}", port().unwrap());
+    let agent =
+        ureq::Agent::config_builder().proxy(None).http_status_as_error(false).build().new_agent();
+    (forwarder, move |path| {
+        agent.get(format!("{url}/{path}")).call().unwrap().body_mut().read_to_string().unwrap()
+    })
+}
 
 #[test]
 fn metrics_count_requests_by_route_and_status() {
@@ -20,16 +41,7 @@ fn metrics_count_requests_by_route_and_status() {
          --admin false --probes 127.0.0.1:0 --tenant-field t --filter field:t!=c \
          --connection-lifetime 1h",
     );
-    let output = std::fs::File::create(shell.path("output")).unwrap();
-    let _forwarder = spawn(command.env_remove("RUST_LOG").stderr(output));
-    let port = || {
-        let output = shell.output();
-        let (_, rest) = output.split_once("127.0.0.1:")?;
-        Some(rest[..rest.find(|c: char| !c.is_ascii_digit())?].to_owned())
-    };
-    wait_until("the address of the probes", || port().is_some());
-    let url = format!("http://127.0.0.1:{}/metrics", port().unwrap());
-    let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
+    let (_forwarder, get) = start_with_probes(&shell, &mut command);
     for line in [
         r#"keylane_forward_requests_total{route="own",status="422"} 1"#,
         r#"keylane_forward_requests_total{route="own",status="204"} 2"#,
@@ -39,10 +51,7 @@ fn metrics_count_requests_by_route_and_status() {
         r#"keylane_forward_handshakes_total{result="opened"} 1"#,
         "keylane_forward_connections 1",
     ] {
-        wait_until(line, || {
-            let text = agent.get(&url).call().unwrap().body_mut().read_to_string().unwrap();
-            text.lines().any(|it| it == line)
-        });
+        wait_until(line, || get("metrics").lines().any(|it| it == line));
     }
 }
 
@@ -66,4 +75,35 @@ fn the_log_can_be_json_lines() {
         assert!(line["target"].as_str().unwrap().starts_with("keylane"));
         line["time"].as_str().unwrap().parse::<jiff::Timestamp>().unwrap();
     }
+}
+
+#[test]
+fn a_filter_that_passes_nothing_is_a_problem() {
+    let (shell, url) = (Shell::new(), Endpoint::start(|_| status(200)).url);
+    shell.fill_numbers(100, 4);
+    let mut command = shell.command(&format!(
+        "forward --log log --topic t --group g --admin false --probes 127.0.0.1:0 --to {url} \
+         --filter header:typ=paid"
+    ));
+    let (_forwarder, get) = start_with_probes(&shell, &mut command);
+    wait_until("the problem", || get("health").contains("selector"));
+    wait_until("the warning", || shell.output().contains("passed none of 100 messages"));
+}
+
+#[test]
+fn the_summary_counts_each_result() {
+    let endpoint = Endpoint::start(|it| status(if it.offset() == 0 { 422 } else { 204 }));
+    let shell = Shell::new();
+    shell.fill_numbers(4, 1);
+    shell.fill(1, &[Record::new().with_key("deleted"); 2]);
+    let command = format!(
+        "forward --log log --topic t --dead-letter-topic dead --admin false --probes false \
+         --stop-at-end --skip-tombstones --to {}",
+        endpoint.url
+    );
+    let [text, _] = shell.run(&format!("{command} --group a"), 0);
+    assert!(text.ends_with("3 delivered, 2 filtered, 1 dead-lettered, 0 skipped\n"), "{text}");
+    let expected =
+        serde_json::json!({"delivered": 3, "filtered": 2, "dead_lettered": 1, "skipped": 0});
+    crate::assert_fields(&shell.json(&format!("{command} --group b"))[0], expected);
 }

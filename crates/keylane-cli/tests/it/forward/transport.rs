@@ -276,8 +276,6 @@ fn replies_refuse_loops_and_unsupported_settings() {
     let address = closed.local_addr().unwrap();
     for (options, settings, expected) in [
         ("KAFKA --topic t,out", "", "in a loop"),
-        ("KAFKA --topic ^o.*", "", "in a loop"),
-        ("KAFKA", "kafka.topic_pattern = 'in|out'", "in a loop"),
         ("KAFKA", "kafka.assign = ['out/1']", "in a loop"),
         ("KAFKA --topic t --dead-letter-topic out", "", "must differ"),
         ("KAFKA --topic t --state-topic out", "", "must differ"),

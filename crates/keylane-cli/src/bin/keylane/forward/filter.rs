@@ -4,6 +4,8 @@ mod advice;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use keylane_service::{Error, Message, Outcome, SchemaRegistry, Settings};
 use serde_json::value::RawValue;
@@ -19,6 +21,7 @@ pub(super) struct Filter {
     skips_tombstones: bool,
     registry: Option<SchemaRegistry>,
     meter: FilterMeter,
+    filtered: Arc<AtomicU64>,
     passed: Misses,
 }
 
@@ -60,6 +63,7 @@ impl Filter {
             skips_tombstones,
             registry,
             meter: FilterMeter::default(),
+            filtered: Arc::default(),
             passed: Misses::default(),
         })
     }
@@ -103,9 +107,15 @@ impl Filter {
         Ok(passes)
     }
 
+    /// The number of messages that it has skipped.
+    pub(super) fn filtered(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.filtered)
+    }
+
     /// Counts a message that has not passed. It is no success, which would close a circuit breaker.
     pub(super) fn skip(&self) -> Outcome {
         self.meter.count();
+        self.filtered.fetch_add(1, Ordering::Relaxed);
         Outcome::Skip(String::new())
     }
 }

@@ -97,24 +97,15 @@ impl Replies {
 fn unsuitable_topic(topic: &str, settings: &Settings) -> Result<Option<&'static str>, Error> {
     let list = |name| peek::<Vec<String>>(settings, name).map(Option::unwrap_or_default);
     let is = |name| peek::<String>(settings, name).map(|it| it.as_deref() == Some(topic));
-    let mut consumed = list("topic")?;
-    consumed.extend(peek::<String>(settings, "kafka.topic_pattern")?.map(|it| format!("^{it}")));
-    consumed
-        .extend(list("kafka.assign")?.iter().filter_map(|it| Some(it.rsplit_once('/')?.0.into())));
-    for name in consumed {
-        let is_consumed = match name.starts_with('^').then(|| regex_lite::Regex::new(&name)) {
-            None => name == topic,
-            Some(Ok(pattern)) => pattern.is_match(topic),
-            Some(Err(_)) => return Ok(Some("needs a simpler topic pattern, to rule out a loop")),
-        };
-        if is_consumed {
-            return Ok(Some("is a consumed topic, so replies would be forwarded in a loop"));
-        }
-    }
+    // The service keeps a pattern from consuming it.
+    let is_consumed = list("topic")?.iter().any(|name| name == topic)
+        || list("kafka.assign")?.iter().any(|queue| queue.split('/').next() == Some(topic));
     let is_valid = (1..=TOPIC_BYTES_MAX).contains(&topic.len())
         && topic.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     Ok(if !is_valid {
         Some("must be the name of one Kafka topic")
+    } else if is_consumed {
+        Some("is a consumed topic, so replies would be forwarded in a loop")
     } else if is("dead_letter_topic")? || is("state_topic")? {
         Some("must differ from dead_letter_topic and state_topic")
     } else {

@@ -206,3 +206,18 @@ fn kills_rebalances_and_a_stuck_key_leave_each_reply_once_and_in_order() {
     let answered = endpoint.requests().iter().filter(|request| request.body != b"0").count();
     assert!(kills == 1 || answered > messages, "no kill has caused a duplicate request");
 }
+
+#[test]
+fn a_pattern_does_not_consume_the_replies() {
+    let endpoint = Endpoint::start(|_| response(200, "", "reply"));
+    let Some(mut pipeline) = Pipeline::new(&endpoint.url, "") else { return };
+    pipeline.options =
+        pipeline.options.replace("--topic ", "--topic ^").replace(" --group", ".* --group");
+    // The second run starts with a reply in the topic.
+    for number in 0..2 {
+        pipeline.publish(number..number + 1, 1, 1);
+        pipeline.shell.finish(pipeline.member(0, "--stop-at-end"));
+    }
+    pipeline.read(2);
+    assert_eq!((endpoint.requests().len(), pipeline.replies.len()), (2, 2));
+}

@@ -29,6 +29,11 @@ impl Filter {
         vec![Mismatch { what, fix: "correct the filter", is_loss: true }]
     }
 
+    /// Reports a filter that has skipped all of at least `min` messages.
+    pub(in crate::forward) fn problems(&self, min: u64) -> Vec<String> {
+        self.mismatches(min).iter().filter(|it| it.is_loss).map(Mismatch::at_run_time).collect()
+    }
+
     /// The names of the message's headers, or the pointers of its fields.
     pub(super) fn names(&self, subject: &Subject, message: &Message) -> Vec<Vec<u8>> {
         if let Subject::Header(_) = subject {

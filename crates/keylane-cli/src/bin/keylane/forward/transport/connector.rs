@@ -95,22 +95,21 @@ impl Connector {
     }
 
     pub(super) async fn probe(&self) -> Result<&'static str, ConnectError> {
-        let misconfigured = |text| Err(ConnectError { text, is_misconfigured: true });
-        let is_http2 = self.connect(Purpose::Probe).await?.connection.is_http2();
-        match self.path {
-            _ if is_http2 => Ok("completes the HTTP/2 handshake"),
-            _ if self.origin.is_https => Ok("completes the TLS handshake"),
-            Path::Forwarded(_) => Ok("was not contacted, but its proxy accepts connections"),
-            Path::Direct { .. }
-                if timeout(PROBE_WAIT, self.offers_tls()).await == Ok(Some(true)) =>
-            {
-                misconfigured("it uses TLS, and the URL starts with http://".to_owned())
-            }
-            _ => Ok("accepts connections"),
+        let is_plain = !self.origin.is_https && matches!(self.path, Path::Direct { .. });
+        if is_plain && timeout(PROBE_WAIT, self.offers_tls()).await == Ok(Some(true)) {
+            let text = "it uses TLS, and the URL starts with http://".to_owned();
+            return Err(ConnectError { text, is_misconfigured: true });
         }
+        let is_http2 = self.connect(Purpose::Probe).await?.connection.is_http2();
+        Ok(match self.path {
+            _ if is_http2 => "completes the HTTP/2 handshake",
+            _ if self.origin.is_https => "completes the TLS handshake",
+            Path::Forwarded(_) => "was not contacted, but its proxy accepts connections",
+            _ => "accepts connections",
+        })
     }
 
-    /// Plain HTTP/1.1 has no handshake that would reveal a TLS port. This one trusts no certificate,
+    /// Only a TLS handshake reliably reveals a TLS port. This one trusts no certificate,
     /// so it ends as soon as the server presents one.
     async fn offers_tls(&self) -> Option<bool> {
         let stream = TcpStream::connect(&self.resolver.addresses().await.ok()?[..]).await.ok()?;
