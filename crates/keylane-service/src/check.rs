@@ -11,6 +11,7 @@ use keylane::{BoxError, Message};
 
 use crate::keys::KeyWatch;
 use crate::launch::{Concurrency, Origin, Parts, Plan};
+use crate::schema::{Frame, Part};
 use crate::source::{Broker, Sink};
 use crate::{Call, Error, Settings};
 use rehearsal::{Fate, Fates, Rehearsal};
@@ -190,7 +191,12 @@ impl Inspection {
             return Some(Fate::Rejected("it is malformed".to_owned()));
         }
         let call = Call::new(()).with_message(message.clone());
-        let call = call.with_key(routing.key(message).unwrap_or_default());
+        let mut call = call.with_key(routing.key(message).unwrap_or_default());
+        if let Some(name) = routing.registry.as_ref().and_then(|it| it.type_name(message))
+            && let Some(frame) = Frame::of(message, Part::Payload)
+        {
+            call = call.with_schema(frame.id.to_string(), name);
+        }
         Some(rehearsal.fate(&routing.tenant(message).into_iter().fold(call, Call::with_tenant)))
     }
 

@@ -44,8 +44,11 @@ impl Proxies {
                 (!value.is_empty()).then_some((name, value))
             })
         };
-        let variables = ["http_proxy", "https_proxy"]
-            .map(|name| variable(name).or_else(|| variable("all_proxy")));
+        let specific = ["http_proxy", "https_proxy"].map(variable);
+        // Beside those, it often names a SOCKS proxy for other protocols.
+        let general =
+            variable("all_proxy").filter(|it| is_valid(&it.1) || specific == [None, None]);
+        let variables = specific.map(|variable| variable.or_else(|| general.clone()));
         let mut excluded = settings.take::<Vec<String>>("no_proxy")?.unwrap_or_default();
         let proxy = settings.take::<String>("proxy")?.filter(|_| !settings.is_off("proxy"));
         let [http, https] = match proxy {
@@ -160,6 +163,8 @@ mod tests {
         ] {
             assert_eq!(select(settings, all, url).unwrap(), expected, "{settings} {url}");
         }
+        let with_socks = "https_proxy=p:1 all_proxy=socks5://p:2";
+        assert_eq!(select("proxy=env", with_socks, "https://x").unwrap(), "proxy p:1");
     }
 
     #[test]

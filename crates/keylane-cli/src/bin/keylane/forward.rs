@@ -20,6 +20,7 @@ mod network;
 mod oauth;
 mod path;
 mod payloads;
+mod preview;
 mod replies;
 mod routes;
 mod selection;
@@ -108,7 +109,7 @@ struct SourceFlags {
     /// Receives the body of each successful response exactly once; needs Kafka and --transactional-id
     #[arg(long, value_name = "TOPIC")]
     reply_topic: Option<String>,
-    /// A larger reply fails its attempt [default: 1MB]
+    /// A larger reply fails its attempt [default: 990kB]
     #[arg(long, value_name = "SIZE")]
     reply_bytes_max: Option<String>,
     /// Names this instance in Kafka's transactions; keep it across restarts
@@ -134,6 +135,9 @@ struct SourceFlags {
     /// exits with 1 on a fault. It joins no group and posts no message
     #[arg(long)]
     check: bool,
+    /// With --check, prints the first request, with its payload and without credentials
+    #[arg(long, requires = "check")]
+    show_request: bool,
 }
 
 #[derive(Debug, Args)]
@@ -244,7 +248,7 @@ pub(crate) fn run(flags: &Flags, json: bool) -> Result {
     if flags.source.check {
         settings = settings.set("check", if json { "json" } else { "true" }, "--check");
     }
-    match forward(settings, json) {
+    match forward(settings, flags.source.show_request, json) {
         // The caller would print it as text.
         Err(failure) if format == logging::Format::Json => {
             log::error!("{failure}");
@@ -261,7 +265,7 @@ fn failure(error: Error) -> Failure {
     }
 }
 
-fn forward(mut settings: Settings, json: bool) -> Result {
+fn forward(mut settings: Settings, shows_request: bool, json: bool) -> Result {
     let runtime = tokio::runtime::Runtime::new();
     let runtime = runtime.map_err(|error| Failure::other("start the async runtime", error))?;
     let context = runtime.enter();
@@ -270,12 +274,13 @@ fn forward(mut settings: Settings, json: bool) -> Result {
     let mut settings = require_source(settings).map_err(failure)?;
     let batch = settings.take::<NonZeroUsize>("batch").map_err(failure)?;
     let check = rehearsal::requested(&mut settings).map_err(failure)?;
+    let preview = shows_request.then(|| preview::Preview::new(payloads.clone()));
     let launch = launch(settings, payloads, endpoint.clone(), batch);
     if let Some(is_json) = check {
-        let check = check::run(launch, endpoint, batch.is_some());
+        let (report, has_passed) = check::run(launch, endpoint, batch.is_some(), preview, is_json);
         // The exit status has the result, even if nobody reads the output.
-        _ = print([if is_json { check.to_json() } else { check.to_string() }]);
-        std::process::exit(i32::from(!check.passed()));
+        _ = print([report]);
+        std::process::exit(i32::from(!has_passed));
     }
     drop(context);
     let (started, consumer) = mpsc::channel();

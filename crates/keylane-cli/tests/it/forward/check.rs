@@ -66,6 +66,7 @@ fn a_check_passes_its_sample_through_filters_and_routes() {
         ("field:$.after.status=paid", "FAULT", "(nearest: /after/status, /id)"),
         ("field:/after/status=placed,paid", "FAULT", "repeat the condition"),
         ("field:/after/status=\"paid\"", "FAULT", "omit quotes"),
+        ("header:type=refund", "warning", "the filter has passed none of 161 messages"),
         ("header:test!=true", "warning", "no message has the header \"test\""),
         ("field:/after/status=paid", "ok", "121 sampled messages would be delivered, 40 filtered"),
         ("header:type=order --key-field id", "ok", "have the key_field"),
@@ -126,6 +127,7 @@ fn a_check_fetches_the_token_of_a_route() {
             server.url
         );
         expect(&shell, "", &settings, level, text);
+        expect(&shell, &format!("--proxy {}", Proxy::start().address), &settings, "FAULT", "407");
         assert_eq!(server.requests().len(), 1);
     }
 }
@@ -142,4 +144,22 @@ fn a_run_without_a_check_warns_of_what_matches_nothing() {
         shell.forward(&url, options, settings);
         assert!(shell.output().contains(expected), "{}", shell.output());
     }
+}
+
+#[test]
+fn a_check_shows_the_request_that_a_run_sends() {
+    let (shell, endpoint) = (shop(), Endpoint::start(|_| status(200)));
+    std::fs::write(shell.path("token"), "hunter2").unwrap();
+    let url = format!("{}/hunter2-in-the-path?key=hunter2", endpoint.url);
+    let options = "--token-file token --tenant-header shop --path /{key}";
+    shell.forward(&url, options, "headers.x-api-key = 'hunter2'");
+    let check = "forward --check --show-request --log log --topic t --group other";
+    let report = shell.json(&format!("{check} --config forward.toml --to {url} {options}"));
+    let sent = endpoint.requests().into_iter().find(|request| request.offset() == 0).unwrap();
+    let headers = sent.headers.iter().filter(|(name, _)| name != "host");
+    let headers: String = headers
+        .map(|(name, it)| format!("{name}: {}\n", if it.contains("hunter2") { "***" } else { it }))
+        .collect();
+    let body = String::from_utf8_lossy(&sent.body);
+    assert_eq!(report[0]["request"], format!("POST {}/***/1?***\n{headers}\n{body}", endpoint.url));
 }

@@ -252,3 +252,17 @@ fn a_server_that_refuses_every_stream_is_an_outage() {
     let _forwarder = shell.start(&server.url, "--http2", "call_timeout = false");
     wait_until("the outage", || shell.output().contains("cannot connect"));
 }
+
+#[test]
+fn a_success_stands_if_its_request_is_never_read() {
+    over_both_protocols(|is_http2, flag| {
+        let server =
+            Server::start(Options { is_http2, is_early: true, ..Options::default() }, |_| async {
+                200
+            });
+        let shell = Shell::new();
+        shell.fill(1, &[Record::new().with_key("k").with_payload(&vec![b'x'; 8_000_000])]);
+        shell.forward(&server.url, flag, "call_timeout = '2s'");
+        assert!(shell.output().contains("1 delivered"), "{}", shell.output());
+    });
+}

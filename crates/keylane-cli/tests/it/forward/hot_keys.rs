@@ -80,3 +80,13 @@ fn a_message_that_is_left_out_holds_back_its_key_unless_it_is_filtered() {
     assert_eq!(batches, [vec![0, 3, 5], vec![4]]);
     assert_eq!(shell.reasons().len(), 1);
 }
+
+#[test]
+fn a_request_has_one_spelling_of_each_key() {
+    let (shell, endpoint) = (Shell::new(), Endpoint::start(|_| status(200)));
+    let [old, new] = [r#"{"id":7}"#, r#"{"id":7,"region":null}"#];
+    shell.fill(1, &[old, old, new, old].map(|key| Record::new().with_key(key).with_payload("{}")));
+    shell.forward(&endpoint.url, "--batch 4", &format!("{REPEATED}linger = '200ms'"));
+    let batches: Vec<_> = endpoint.requests().iter().map(offsets).collect();
+    assert_eq!(batches, [vec![0, 1], vec![2], vec![3]]);
+}

@@ -158,7 +158,6 @@ fn a_refused_login_is_an_outage_and_shows_no_password() {
 }
 
 #[test]
-#[ignore = "the registry does not use the shared settings yet"]
 fn the_token_server_and_the_registry_use_the_same_proxy() {
     let (shell, proxy, endpoint) = (Shell::new(), Proxy::start(), Endpoint::start(|_| status(200)));
     let [tokens, registry] = [r#"{"access_token": "a"}"#, r#"{"schema": "\"int\""}"#]
@@ -172,4 +171,13 @@ fn the_token_server_and_the_registry_use_the_same_proxy() {
     shell.forward(&proxy.hide(&endpoint.url), "", &settings);
     let [request] = &endpoint.requests()[..] else { panic!("{:?}", shell.reasons()) };
     assert_eq!((request.header("authorization"), &request.body[..]), ("Bearer a", &b"7"[..]));
+}
+
+#[test]
+fn a_response_that_echoes_the_login_is_masked() {
+    let (shell, proxy) = (Shell::new(), Proxy::start());
+    let endpoint = Endpoint::start(|it| response(400, "", it.header("proxy-authorization")));
+    shell.fill_numbers(1, 1);
+    shell.forward(&proxy.hide(&endpoint.url), &format!("--proxy {}", proxy.url()), "");
+    assert!(shell.reasons()[0].1.contains("HTTP 400: Basic ***"), "{:?}", shell.reasons());
 }

@@ -245,7 +245,6 @@ fn a_configured_host_is_the_only_authority() {
 }
 
 #[test]
-#[ignore = "the registry does not use the shared settings yet"]
 fn every_client_reloads_its_roots() {
     let oauth = "client_id = 'a', client_secret = 'b'";
     for settings in [

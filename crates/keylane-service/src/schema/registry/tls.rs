@@ -1,5 +1,4 @@
 //! The HTTP agents of a registry, with their certificates and proxies.
-#![allow(dead_code, reason = "the client does not use `Agents` yet")]
 
 use std::time::Duration;
 
@@ -72,11 +71,6 @@ impl Agents {
     pub(super) fn explain(&self, error: &ureq::Error) -> String {
         format!("{error}{}", self.hint)
     }
-}
-
-pub(super) fn config(table: &Table) -> Result<TlsConfig, Invalid> {
-    let (roots, identity) = certificates(table)?;
-    Ok(TlsClient::new(roots, identity, tls_config).get())
 }
 
 fn certificates(table: &Table) -> Result<(Roots, Option<Identity>), Invalid> {

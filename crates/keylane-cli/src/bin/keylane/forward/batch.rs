@@ -4,7 +4,7 @@
 //! batches. Messages that do not fit into it go back to the engine. A key can have several
 //! messages in a batch, so one that is left out keeps the later ones of its key out too.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use keylane_service::keylane::{BatchHandled, Handled};
@@ -70,14 +70,25 @@ impl HeldKeys {
 
 /// Returns the target of the request, and the indexes of the messages that may be in it.
 fn select<'a>(
-    calls: &[Call<Endpoint>],
+    calls: &'a [Call<Endpoint>],
     targets: &'a [Result<Target<'a>, Withheld>],
 ) -> Option<(&'a Target<'a>, Vec<usize>)> {
     let (mut chosen, mut indexes, mut held) = (None, Vec::new(), HeldKeys::default());
+    // A receiver cannot tell that two spellings of a key are one entity, so a request has only one.
+    let mut spellings = HashMap::new();
+    let mut is_respelled = |call: &'a Call<Endpoint>| {
+        call.repeats_keys
+            && *spellings.entry(call.ordering_key().unwrap_or_default()).or_insert(call.key())
+                != call.key()
+    };
     for (index, (call, target)) in calls.iter().zip(targets).enumerate() {
         match target {
             Err(Withheld::Filtered) => {}
-            Ok(target) if !held.contains(call) && chosen.get_or_insert(target).is_same(target) => {
+            Ok(target)
+                if !held.contains(call)
+                    && !is_respelled(call)
+                    && chosen.get_or_insert(target).is_same(target) =>
+            {
                 indexes.push(index);
             }
             _ => held.insert(call),

@@ -5,13 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keylane_service::rehearsal::{self, Fate, Finding, Rehearsal};
-use keylane_service::{Call, Check, Launch};
+use keylane_service::{Call, Launch};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
 use super::endpoint::{Endpoint, Withheld};
-use super::misses::Mismatch;
+use super::event::Encoded;
+use super::misses::{Level, Mismatch};
+use super::preview::Preview;
 use super::routes::UNUSED_ROUTE;
 use super::transport::ConnectError;
 
@@ -21,25 +23,35 @@ const TIME_MAX: Duration = Duration::from_secs(8);
 struct DryRun {
     endpoint: Endpoint,
     is_batched: bool,
+    preview: Option<Preview>,
     /// The labels of the routes that a message has selected.
     used: Mutex<HashSet<String>>,
 }
 
 impl Rehearsal for DryRun {
     fn fate(&self, call: &Call<()>) -> Fate {
-        match self.endpoint.target(call) {
-            Ok(target) => _ = self.used.lock().insert(target.route.label.clone()),
+        let target = match self.endpoint.target(call) {
+            Ok(target) => target,
             Err(Withheld::Filtered) => return Fate::Filtered,
             Err(Withheld::Invalid(reason)) => return Fate::Rejected(reason),
+        };
+        self.used.lock().insert(target.route.label.clone());
+        let encoder = &self.endpoint.encoder;
+        if !self.is_batched
+            && let Err(reason) = encoder.single(call, None)
+        {
+            return Fate::Rejected(reason);
         }
-        match self.is_batched {
-            true => Fate::Delivered,
-            false => self
-                .endpoint
-                .encoder
-                .single(call, None)
-                .map_or_else(Fate::Rejected, |_| Fate::Delivered),
+        if let Some(preview) = &self.preview {
+            preview.offer(&target, |payloads| {
+                let decoded = payloads.decode(call.message()).ok()?;
+                match self.is_batched {
+                    true => Some(Encoded::batch(&[encoder.event(call, &decoded)])),
+                    false => encoder.single(call, decoded).ok(),
+                }
+            });
         }
+        Fate::Delivered
     }
 
     fn output_topic(&self) -> Option<&str> {
@@ -47,21 +59,40 @@ impl Rehearsal for DryRun {
     }
 }
 
-/// Blocks, in the context of a runtime.
-pub(super) fn run(launch: Launch, endpoint: Endpoint, is_batched: bool) -> Check {
-    let dry_run = Arc::new(DryRun { endpoint, is_batched, used: Mutex::default() });
+/// Returns the report, and whether the check has passed. It blocks, in the context of a runtime.
+pub(super) fn run(
+    launch: Launch,
+    endpoint: Endpoint,
+    is_batched: bool,
+    preview: Option<Preview>,
+    is_json: bool,
+) -> (String, bool) {
+    let dry_run = Arc::new(DryRun { endpoint, is_batched, preview, used: Mutex::default() });
     let probes = start_probes(&dry_run.endpoint);
-    rehearsal::check(launch, Arc::<DryRun>::clone(&dry_run), || {
+    let check = rehearsal::check(launch, Arc::<DryRun>::clone(&dry_run), || {
         let mut probed = Handle::current().block_on(probes.join_all());
         probed.sort_by_key(|(position, _)| *position);
         dry_run.selectors().into_iter().chain(probed.into_iter().map(|it| it.1)).collect()
-    })
+    });
+    let report = match (dry_run.preview.as_ref().map(Preview::text), is_json) {
+        (None, false) => check.to_string(),
+        (None, true) => check.to_json(),
+        (Some(request), false) => {
+            format!("{}\n\n{check}", request.unwrap_or("no sampled message would be sent"))
+        }
+        (Some(request), true) => {
+            let mut json: serde_json::Value = check.to_json().parse().expect("it is JSON");
+            json["request"] = request.into();
+            json.to_string()
+        }
+    };
+    (report, check.passed())
 }
 
 impl DryRun {
     fn selectors(&self) -> Vec<Finding> {
         let Endpoint { filter, routes, .. } = &self.endpoint;
-        let finding = |kind, Mismatch { what, fix, is_loss }| match is_loss {
+        let finding = |kind, Mismatch { what, fix, level }| match level == Level::Mistake {
             true => Finding::fault(kind, what, fix),
             false => Finding::warning(kind, what, fix),
         };
@@ -104,8 +135,11 @@ fn start_probes(endpoint: &Endpoint) -> JoinSet<(usize, Finding)> {
         if let Some(source) = route.credentials.token_source()
             && sources.insert(Arc::as_ptr(&source))
         {
-            let about =
-                ("oauth2", format!("{label}the token server"), "correct the settings in oauth2");
+            let about = (
+                "oauth2",
+                format!("{label}the token server"),
+                "correct the settings in oauth2, or proxy",
+            );
             spawn(&mut probes, about, async move { source.probe().await });
         }
     }

@@ -153,6 +153,16 @@ impl Credentials {
         }
     }
 
+    /// Like [`add_to`](Self::add_to), with a placeholder for each value that may be a secret.
+    pub(super) fn add_hidden(&self, headers: &mut HeaderMap) {
+        let hidden = || HeaderValue::from_static(super::preview::HIDDEN);
+        let signature = self.keys.as_ref().map(|_| {
+            ["webhook-id", "webhook-timestamp", "webhook-signature"].map(|name| (name, hidden()))
+        });
+        self.add_to(headers, &Proof { token: self.token.as_ref().map(|_| hidden()), signature });
+        headers.values_mut().filter(|value| value.is_sensitive()).for_each(|it| *it = hidden());
+    }
+
     pub(super) fn sets_host(&self) -> bool {
         self.headers.contains_key(HOST)
     }

@@ -36,6 +36,8 @@ pub(super) struct Endpoint {
     pub(super) transport: Transport,
     statuses: Arc<Statuses>,
     pub(super) replies: Option<Arc<Replies>>,
+    /// A batch can have several messages of one key.
+    pub(super) repeats_keys: bool,
 }
 
 /// What an error text needs to know about a request.
@@ -138,6 +140,7 @@ impl Endpoint {
             transport,
             statuses: statuses.into(),
             replies: Replies::new(settings)?.map(Arc::new),
+            repeats_keys: peek(settings, "batch_distinct_keys")? == Some(false),
         })
     }
 
@@ -254,6 +257,7 @@ impl Request<'_> {
         }
         let mut body = String::from_utf8_lossy(reply.body.trim_ascii()).into_owned();
         let secrets = self.route.credentials.secrets(&self.proof).chain(self.route.url.secrets());
+        let secrets = secrets.chain(call.transport.proxy_secret(self.route.origin));
         let mut secrets: Vec<_> = secrets.filter(|it| it.len() >= SECRET_BYTES_MIN).collect();
         // One may contain another.
         secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));

@@ -24,8 +24,17 @@ pub(super) struct Misses {
 pub(super) struct Mismatch {
     pub(super) what: String,
     pub(super) fix: &'static str,
-    /// Every message is skipped.
-    pub(super) is_loss: bool,
+    pub(super) level: Level,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Level {
+    /// No message is lost.
+    Harmless,
+    /// Every message is skipped, which is right if the wanted ones are rare.
+    Doubt,
+    /// Every message is skipped, because of a wrong name or syntax.
+    Mistake,
 }
 
 impl Misses {
@@ -71,7 +80,12 @@ impl Mismatch {
     pub(super) fn at_run_time(&self) -> String {
         let replay = "; to replay the skipped messages, stop the group and run `keylane reset --topic \
                       TOPIC --to TIME` with its broker and group";
-        format!("{}; {}{}", self.what, self.fix, if self.is_loss { replay } else { "" })
+        format!(
+            "{}; {}{}",
+            self.what,
+            self.fix,
+            if self.level == Level::Harmless { "" } else { replay }
+        )
     }
 
     pub(super) fn log(self) {

@@ -22,7 +22,7 @@ use serde_json::Value;
 use super::credentials::{AGENT, bearer, sensitive};
 use super::fields::COMPONENT;
 use super::network::Network;
-use super::transport::{ConnectError, Needed, NoResponse, Post, Transport};
+use super::transport::{ConnectError, Needed, Post, Transport};
 use super::url::Url;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -205,9 +205,7 @@ impl Server {
                 text,
                 is_misconfigured: !matches!(response.status, 408 | 429 | 500..),
             }),
-            Err(NoResponse::Unreachable(error) | NoResponse::Broken(error)) => {
-                Err(ConnectError::temporary(error))
-            }
+            Err(failure) => Err(failure.into()),
         }
     }
 }

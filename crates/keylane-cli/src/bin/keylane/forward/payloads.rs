@@ -1,6 +1,6 @@
 //! Turns payloads that name a schema into the JSON that the endpoint gets.
 
-use keylane_service::{Bytes, Error, SchemaRegistry, Service, Settings};
+use keylane_service::{BoxError, Bytes, Error, Message, SchemaRegistry, Service, Settings};
 use serde::de::IgnoredAny;
 
 use super::routes::peek;
@@ -15,6 +15,7 @@ enum Format {
     Raw,
 }
 
+#[derive(Clone)]
 pub(super) struct Payloads {
     /// `None` if nothing would use it.
     registry: Option<SchemaRegistry>,
@@ -55,12 +56,13 @@ impl Payloads {
     pub(super) fn service(self, settings: Settings) -> Service<Decoded> {
         let service =
             self.registry().into_iter().fold(Service::new(settings), Service::schema_registry);
-        let registry = self.registry.filter(|_| self.format == Format::Json);
-        service.decode_message(move |message| match &registry {
-            Some(registry) => {
-                registry.json(message).map(|json| json.map(|it| it.into_owned().into()))
-            }
+        service.decode_message(move |message| self.decode(message))
+    }
+
+    pub(super) fn decode(&self, message: &Message) -> Result<Decoded, BoxError> {
+        match self.registry.as_ref().filter(|_| self.format == Format::Json) {
+            Some(registry) => Ok(registry.json(message)?.map(|json| json.into_owned().into())),
             None => Ok(None),
-        })
+        }
     }
 }

@@ -12,15 +12,21 @@ use super::transport::{Content, Incomplete, Needed};
 
 const TOPIC: &str = "reply_topic";
 const BYTES_MAX: &str = "reply_bytes_max";
-/// The producer's default `message.max.bytes`.
-const BYTES_MAX_DEFAULT: usize = 1_000_000;
+/// Leaves room for the key and the headers within the producer's default `message.max.bytes`.
+const BYTES_MAX_DEFAULT: usize = 990_000;
 const TOPIC_BYTES_MAX: usize = 249;
 
 pub(super) struct Replies {
     topic: std::sync::Arc<str>,
     bytes_max: usize,
-    /// Order is by a field or header, so only that key keeps an entity's replies in one partition.
-    has_derived_key: bool,
+    key: KeySource,
+}
+
+/// What messages are ordered by. Only that key keeps an entity's replies in one partition.
+enum KeySource {
+    Message,
+    Header,
+    Field,
 }
 
 impl Replies {
@@ -41,8 +47,14 @@ impl Replies {
         Ok(Some(Self {
             topic: topic.into(),
             bytes_max: bytes_max.map_or(BYTES_MAX_DEFAULT, NonZeroUsize::get),
-            has_derived_key: peek::<Vec<String>>(settings, "key_field")?.is_some()
-                || peek::<String>(settings, "key_header")?.is_some(),
+            key: match (
+                peek::<Vec<String>>(settings, "key_field")?,
+                peek::<String>(settings, "key_header")?,
+            ) {
+                (Some(_), _) => KeySource::Field,
+                (None, Some(_)) => KeySource::Header,
+                (None, None) => KeySource::Message,
+            },
         }))
     }
 
@@ -87,9 +99,16 @@ impl Replies {
         // Copies, so that a reply that waits for its commit retains no larger buffer.
         let copy = Bytes::copy_from_slice;
         let headers = headers.into_iter().filter_map(|(name, it)| Some((name, Some(copy(it?)))));
-        let key = if self.has_derived_key { call.key() } else { call.message().key() };
+        let key = match self.key {
+            KeySource::Message => call.message().key().map(copy),
+            // A tombstone is ordered by the field's value in its message key.
+            KeySource::Field if call.message().payload().is_none() => {
+                call.ordering_key().map(|key| Bytes::copy_from_slice(&key))
+            }
+            KeySource::Field | KeySource::Header => call.key().map(copy),
+        };
         let output = Output::to(self.topic.clone()).with_headers(headers.collect());
-        let output = key.map(copy).into_iter().fold(output, Output::with_key);
+        let output = key.into_iter().fold(output, Output::with_key);
         Ok(Outcome::DoneWith(vec![output.with_payload(body.into_boxed_slice())]))
     }
 }

@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use super::credentials::{self, Credentials};
 use super::meters::RouteMeters;
-use super::misses::{Mismatch, Misses, REPORT_AFTER};
+use super::misses::{Level, Mismatch, Misses, REPORT_AFTER};
 use super::network::Network;
 use super::oauth;
 use super::path::{Template, Variable};
@@ -294,7 +294,7 @@ impl Routes {
         let wanted = String::from_utf8_lossy(self.by_name.keys().min()?);
         let what =
             format!("no route selects any of {count} messages{}", self.selected.suggest(&wanted));
-        Some(Mismatch { what, fix: UNUSED_ROUTE, is_loss: false })
+        Some(Mismatch { what, fix: UNUSED_ROUTE, level: Level::Harmless })
     }
 
     /// Fails if the message has no route, or does not fit into the route's path.

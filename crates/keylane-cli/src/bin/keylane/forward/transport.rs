@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_LENGTH, HeaderValue, RETRY_AFTER, TRANSFER_ENCODING};
 use keylane_service::{Bytes, Error, Settings};
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 
 use super::meters::ConnectionMeters;
 use super::network::{Network, Protocols};
@@ -47,7 +47,11 @@ const UPLOAD_TIME_MAX: Duration = Duration::from_secs(10);
 const UNPROCESSED_MAX: usize = 3;
 
 #[derive(Clone)]
-pub(super) struct Transport(Arc<Pool>);
+pub(super) struct Transport {
+    pool: Arc<Pool>,
+    /// From the start of a request. It ends before the call times out, which would discard the status.
+    upload_time_max: Duration,
+}
 
 /// A POST.
 pub(super) struct Post<'a, H> {
@@ -96,6 +100,13 @@ pub(super) enum NoResponse {
     Broken(String),
 }
 
+impl From<NoResponse> for ConnectError {
+    fn from(failure: NoResponse) -> Self {
+        let (NoResponse::Unreachable(text) | NoResponse::Broken(text)) = failure;
+        Self { is_misconfigured: text == tunnel::LOGIN_REFUSED, text }
+    }
+}
+
 impl Response {
     /// Retires the connection, so that a retry can reach another instance.
     pub(super) fn distrust_connection(&mut self) {
@@ -134,7 +145,14 @@ impl Transport {
         let options = Options { tls, proxies: network.proxies(), is_http2_only, timeout };
         let connector = |(origin, sets_host)| Connector::new(origin, sets_host, &options);
         let connectors = origins.into_iter().map(connector).collect();
-        Ok(Self(Pool::new(connectors, limits, lifetime, Some(ConnectionMeters))))
+        // The service reports an invalid value.
+        let call_timeout = duration(&mut settings.clone(), "call_timeout").ok().flatten();
+        let upload_time_max =
+            call_timeout.map_or(UPLOAD_TIME_MAX, |it| UPLOAD_TIME_MAX.min(it / 2));
+        Ok(Self {
+            pool: Pool::new(connectors, limits, lifetime, Some(ConnectionMeters)),
+            upload_time_max,
+        })
     }
 
     /// A client for occasional requests to one origin, one at a time. Errors are about `ca_file`.
@@ -148,12 +166,20 @@ impl Transport {
         let options = Options { tls, proxies: network.proxies(), is_http2_only: false, timeout };
         let limits = Limits { per_origin: 2, total: 2, silence_max: timeout };
         let connectors = vec![Connector::new(origin, false, &options)];
-        Ok(Self(Pool::new(connectors, limits, Duration::ZERO, None)))
+        Ok(Self {
+            pool: Pool::new(connectors, limits, Duration::ZERO, None),
+            upload_time_max: timeout,
+        })
+    }
+
+    /// The proxy's credentials, if requests carry them so that a response can echo them.
+    pub(super) fn proxy_secret(&self, origin: usize) -> Option<&str> {
+        self.pool.connector(origin).proxy_secret()
     }
 
     /// Opens a connection without sending a request, and says what that has shown.
     pub(super) async fn probe(&self, origin: usize) -> Result<&'static str, ConnectError> {
-        self.0.connector(origin).probe().await
+        self.pool.connector(origin).probe().await
     }
 
     /// A server can close an idle connection just as a request is written to it. So a request that
@@ -164,10 +190,11 @@ impl Transport {
     ) -> Result<Response, NoResponse> {
         let mut want = if post.is_risky { Want::Alone } else { Want::Any };
         let mut unprocessed = 0;
+        let upload_deadline = Instant::now() + self.upload_time_max;
         let mut failed_at = None;
         let mut is_resent = false;
         loop {
-            let lease = self.0.lease(post.origin, want).await;
+            let lease = self.pool.lease(post.origin, want).await;
             let mut lease = lease.map_err(NoResponse::Unreachable)?;
             // This stands if the call times out: the instance may hang.
             lease.verdict = Verdict::Unusable;
@@ -176,7 +203,9 @@ impl Transport {
             headers.insert(CONTENT_LENGTH, post.body.len().into());
             let (body, upload) = Upload::track(post.body.clone());
             let failure = match lease.connection().post(post.url, headers, body).await {
-                Ok(response) => return Ok(receive(response, upload, lease, post.needed).await),
+                Ok(response) => {
+                    return Ok(receive(response, upload, upload_deadline, lease, post.needed).await);
+                }
                 Err(failure) => failure,
             };
             match failure.kind {
@@ -209,6 +238,7 @@ impl Transport {
 async fn receive(
     response: hyper::Response<Body>,
     upload: Option<Upload>,
+    upload_deadline: Instant,
     mut lease: Lease,
     needed: Option<Needed>,
 ) -> Response {
@@ -228,16 +258,19 @@ async fn receive(
     };
     // 421 says that this connection is the wrong one. HTTP/2 can abandon a body, and HTTP/1.1 cannot.
     let is_reusable = survives && status != 421 && (read.is_ok() || connection.is_http2());
+    // Buffers on the way can hold a whole body that the server will never read.
+    let may_be_unread = upload.is_some() && !is_accepted;
     let is_sent = match upload {
         None => true,
         // A server may acknowledge first and read afterwards. The key's next request must not overtake
         // this one.
-        Some(upload) if is_accepted => timeout(UPLOAD_TIME_MAX, upload.finish()).await.is_ok(),
-        // Buffers on the way can hold a whole body that the server will never read.
-        Some(_) => false,
+        Some(upload) if is_accepted => {
+            timeout_at(upload_deadline.into(), upload.finish()).await.is_ok()
+        }
+        Some(mut upload) => upload.is_finished(),
     };
     if is_reusable && is_sent && connection.becomes_ready().await {
-        lease.verdict = Verdict::Good;
+        lease.verdict = if may_be_unread { Verdict::Suspect } else { Verdict::Good };
     }
     let retry_after = head.headers.remove(RETRY_AFTER);
     let incomplete = read.err().or(is_unframed.then_some(Incomplete::Unframed));

@@ -159,8 +159,11 @@ fn kills_rebalances_and_a_stuck_key_leave_each_reply_once_and_in_order() {
     const SETTINGS: &str = "commit_interval = '50ms'\nfailure.backoff.max = '1s'
         kafka.properties = { session.timeout.ms = 6000, heartbeat.interval.ms = 500 }";
 
-    let (messages, kills) =
-        if std::env::var_os("KEYLANE_DEEP").is_some() { (100_000, 20) } else { (2_000, 1) };
+    let (messages, kills) = if std::env::var("KEYLANE_DEEP").is_ok_and(|it| it != "0") {
+        (100_000, 20)
+    } else {
+        (2_000, 1)
+    };
     let is_stuck = Arc::new(AtomicBool::new(true));
     // The highest number that has got a reply, per partition.
     let reached = Arc::new([0, 0].map(AtomicUsize::new));
@@ -213,11 +216,23 @@ fn a_pattern_does_not_consume_the_replies() {
     let Some(mut pipeline) = Pipeline::new(&endpoint.url, "") else { return };
     pipeline.options =
         pipeline.options.replace("--topic ", "--topic ^").replace(" --group", ".* --group");
-    // The second run starts with a reply in the topic.
+    let _member = pipeline.member(0, "");
     for number in 0..2 {
         pipeline.publish(number..number + 1, 1, 1);
-        pipeline.shell.finish(pipeline.member(0, "--stop-at-end"));
+        pipeline.read(number + 1);
     }
-    pipeline.read(2);
     assert_eq!((endpoint.requests().len(), pipeline.replies.len()), (2, 2));
+}
+
+#[test]
+fn a_tombstones_reply_has_the_key_of_its_entity() {
+    let endpoint = Endpoint::start(|_| response(200, "", "reply"));
+    let Some(mut pipeline) = Pipeline::new(&endpoint.url, "") else { return };
+    let queue = pipeline.client.queues(&pipeline.topic).unwrap()[0].0;
+    let tombstone = Message::new(queue, Offset::ZERO).with_key(r#"{"id":7}"#);
+    let row = tombstone.clone().with_payload(r#"{"after":{"id":7}}"#);
+    pipeline.client.publish(&pipeline.topic, &[row, tombstone]).unwrap();
+    pipeline.shell.finish(pipeline.member(0, "--stop-at-end --key-field /after/id"));
+    pipeline.read(2);
+    assert_eq!(Vec::from_iter(pipeline.replies.iter().map(|it| text(it.key()))), ["7", "7"]);
 }

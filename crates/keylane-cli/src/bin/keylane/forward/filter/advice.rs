@@ -4,34 +4,42 @@ use keylane_service::Message;
 use serde_json::Value;
 
 use super::{Condition, Filter, Subject};
-use crate::forward::misses::Mismatch;
+use crate::forward::misses::{Level, Mismatch};
 
 impl Filter {
     /// Reports what none of at least `min` messages has matched.
     pub(in crate::forward) fn mismatches(&self, min: u64) -> Vec<Mismatch> {
+        let fix = "correct the filter, unless such messages are rare";
         let conditions = self.conditions.iter();
         let Some(count) = self.passed.at_least(min) else {
             // Nothing is lost, and a header that marks exceptions may be rare.
-            let fix = "correct the filter, unless such messages are rare";
             let absent = conditions.filter_map(|(subject, it)| it.absence(subject, min));
-            return absent.map(|what| Mismatch { what, fix, is_loss: false }).collect();
+            return absent.map(|what| Mismatch { what, fix, level: Level::Harmless }).collect();
         };
-        let mut what = format!("the filter has passed none of {count} messages");
-        for (subject, condition) in conditions {
+        let mut causes = String::new();
+        for (subject, condition) in conditions.filter(|(_, it)| !it.one_of.is_empty()) {
             let is_list =
                 condition.one_of.iter().any(|value| value.contains([',', '"', '\'', '|', '*']));
             if let Some(absence) = condition.absence(subject, 1) {
-                what += &format!("; {absence}");
+                causes += &format!("; {absence}");
             } else if is_list {
-                what += "; values are literal, so omit quotes and repeat the condition for each alternative";
+                causes += "; values are literal, so omit quotes and repeat the condition for each alternative";
             }
         }
-        vec![Mismatch { what, fix: "correct the filter", is_loss: true }]
+        let what = format!("the filter has passed none of {count} messages{causes}");
+        vec![match causes.is_empty() {
+            true => Mismatch { what, fix, level: Level::Doubt },
+            false => Mismatch { what, fix: "correct the filter", level: Level::Mistake },
+        }]
     }
 
     /// Reports a filter that has skipped all of at least `min` messages.
     pub(in crate::forward) fn problems(&self, min: u64) -> Vec<String> {
-        self.mismatches(min).iter().filter(|it| it.is_loss).map(Mismatch::at_run_time).collect()
+        self.mismatches(min)
+            .iter()
+            .filter(|it| it.level != Level::Harmless)
+            .map(Mismatch::at_run_time)
+            .collect()
     }
 
     /// The names of the message's headers, or the pointers of its fields.

@@ -36,6 +36,10 @@ impl Upload {
         (Bytes::from_owner(Tracked { body, _is_unwritten: sender }), Some(Self(receiver)))
     }
 
+    pub(super) fn is_finished(&mut self) -> bool {
+        self.0.try_recv() != Err(oneshot::error::TryRecvError::Empty)
+    }
+
     pub(super) async fn finish(self) {
         _ = self.0.await;
     }

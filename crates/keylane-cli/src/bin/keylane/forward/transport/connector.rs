@@ -94,6 +94,11 @@ impl Connector {
         })
     }
 
+    pub(super) fn proxy_secret(&self) -> Option<&str> {
+        let Path::Forwarded(proxy) = &self.path else { return None };
+        proxy.authorization()?.to_str().ok()?.strip_prefix("Basic ")
+    }
+
     pub(super) async fn probe(&self) -> Result<&'static str, ConnectError> {
         let is_plain = !self.origin.is_https && matches!(self.path, Path::Direct { .. });
         if is_plain && timeout(PROBE_WAIT, self.offers_tls()).await == Ok(Some(true)) {

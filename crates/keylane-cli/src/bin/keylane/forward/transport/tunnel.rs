@@ -12,6 +12,7 @@ use crate::forward::url::Origin;
 
 const HEAD_BYTES_MAX: usize = 16 << 10;
 pub(super) const LOGIN_REQUIRED: u16 = 407;
+pub(super) const LOGIN_REFUSED: &str = "the proxy needs valid credentials in its URL: HTTP 407";
 
 /// The status with which a proxy has refused a request.
 #[derive(Debug)]
@@ -53,7 +54,7 @@ pub(super) async fn open(
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            LOGIN_REQUIRED => f.write_str("the proxy needs valid credentials in its URL: HTTP 407"),
+            LOGIN_REQUIRED => f.write_str(LOGIN_REFUSED),
             status => write!(f, "the proxy refuses the tunnel: HTTP {status}"),
         }
     }
