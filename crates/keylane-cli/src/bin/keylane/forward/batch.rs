@@ -119,7 +119,9 @@ async fn send(
         };
         if (200..300).contains(&reply.status) {
             limit.accepted(encoded.body.len());
-        } else if reply.status == CONTENT_TOO_LARGE && reply.action != Action::Later {
+        } else if reply.status == CONTENT_TOO_LARGE
+            && !matches!(reply.action, Action::Later | Action::Hold)
+        {
             limit.refused(encoded.body.len(), calls.len(), Instant::now());
             if calls.len() > 1 {
                 // Ends the loop even if another call resets the limit meanwhile.
@@ -166,7 +168,7 @@ fn results(
         // A status such as 409 may be about one message, while the others were not processed.
         Action::Done => reply.status >= 300,
         // One tenant's throttling or outage must not delay the others.
-        Action::Later => {
+        Action::Later | Action::Hold => {
             let first = calls[0].tenant().unwrap_or_default();
             calls.iter().any(|call| call.tenant().unwrap_or_default() != first)
         }

@@ -18,8 +18,6 @@ use super::routes::{Route, Routes, Target, peek};
 use super::statuses::{Action, Entry, Statuses, retry_after};
 use super::transport::{Content, Needed, NoResponse, Post, Transport};
 
-/// The delay of a postponed message, if the endpoint names none.
-const DELAY: Duration = Duration::from_secs(1);
 /// Servers refuse request heads from about this size on. With HTTP/2, some close the connection.
 const LARGE_HEAD_BYTES: usize = 4 << 10;
 pub(super) const CONTENT_TOO_LARGE: u16 = 413;
@@ -97,23 +95,11 @@ pub(super) fn withhold(call: &Call<Endpoint>, reason: Withheld) -> Handled {
 }
 
 pub(super) fn outcome(call: &Call<Endpoint>, request: &Request<'_>, reply: &Reply) -> Handled {
-    let error = || request.describe(call, reply);
-    match (reply.action, reply.retry_after) {
-        (Action::Done, _) => Ok(Outcome::Done),
-        (Action::DeadLetter, _) => call.reject(error()),
-        (Action::Retry, _) => Err(error().into()),
-        // It concerns the size of this request, not the endpoint.
-        (Action::Later, Some(delay)) if reply.status == CONTENT_TOO_LARGE => {
-            Ok(Outcome::TryLater(delay))
-        }
-        // It may come from one instance of several, so it holds no other message.
-        (Action::Later, delay) if reply.status >= 500 => Ok(Outcome::unavailable(error(), delay)),
-        // No tenant spans two routes.
-        (Action::Later, Some(delay)) => Ok(Outcome::HoldTenant(delay)),
-        (Action::Later, None) => Ok(Outcome::TryLater(DELAY)),
+    reply.action.outcome(reply.status, reply.retry_after, || match reply.action {
         // The body of an authentication error may quote parts of a credential.
-        (Action::Outage, _) => Ok(Outcome::unavailable(request.summarize(reply), None)),
-    }
+        Action::Outage => request.summarize(reply),
+        _ => request.describe(call, reply),
+    })
 }
 
 impl Endpoint {
@@ -235,8 +221,10 @@ impl Reply {
     fn casts_doubt_on_connection(&self) -> bool {
         match self.action {
             Action::Retry | Action::Outage => true,
-            Action::Later if self.status >= 500 => true,
-            Action::Later | Action::Done | Action::DeadLetter => self.status == CONTENT_TOO_LARGE,
+            Action::Later | Action::Hold if self.status >= 500 => true,
+            Action::Later | Action::Hold | Action::Done | Action::DeadLetter => {
+                self.status == CONTENT_TOO_LARGE
+            }
         }
     }
 }

@@ -4,8 +4,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
-use serde::Deserialize;
+use keylane_service::keylane::{Handled, Outcome};
+use serde::{Deserialize, Deserializer};
 use serde_json::Value;
+
+mod actions;
+
+pub(super) use actions::Action;
 
 const RETRY_AFTER_MIN: Duration = Duration::from_millis(100);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
@@ -13,18 +18,21 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 const EPOCH_SECONDS: Range<f64> = 1e9..1e11;
 const EPOCH_MILLIS: Range<f64> = 1e12..1e14;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(super) enum Action {
+impl<'de> Deserialize<'de> for Action {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        ActionName::deserialize(deserializer)
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(remote = "Action", rename = "Action", rename_all = "kebab-case")]
+enum ActionName {
     Done,
-    /// Within the dead-letter budget.
     #[serde(alias = "dead_letter")]
     DeadLetter,
-    /// A failed attempt.
     Retry,
-    /// The endpoint is busy.
     Later,
-    /// No message can succeed until someone fixes the endpoint, the URL or the credentials.
+    Hold,
     Outage,
 }
 
@@ -43,15 +51,7 @@ impl Statuses {
     }
 
     pub(super) fn action(&self, status: u16, has_retry_after: bool) -> Action {
-        let default = match status {
-            200..=299 => Action::Done,
-            // RFC 9110, section 15.5.14: the condition is temporary.
-            413 if has_retry_after => Action::Later,
-            400 | 413 | 414 | 415 | 422 | 431 => Action::DeadLetter,
-            429 | 503 => Action::Later,
-            300..=399 | 401 | 403 | 404 | 405 | 410 => Action::Outage,
-            _ => Action::Retry,
-        };
+        let default = Action::default_for(status, has_retry_after);
         if self.0.is_empty() {
             return default;
         }
