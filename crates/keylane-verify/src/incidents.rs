@@ -3,14 +3,18 @@
 //! The other checks pass a consumer that stops entirely. Here a seed draws a workload and up to three
 //! incidents, and runs twice in simulated time: with them and without. The options are the defaults of a
 //! service or of the forwarder. [`judge`] compares the two runs.
+//!
+//! Both runs have the same protections, so what those cost is judged against an [`opponent`].
 
 mod broker;
 mod draw;
 mod driver;
 mod examples;
 mod judge;
+pub mod opponent;
 mod options;
 mod receiver;
+mod sample;
 mod scenario;
 mod world;
 

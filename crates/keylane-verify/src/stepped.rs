@@ -14,6 +14,7 @@ use crate::pipeline::ShardCell;
 use crate::pipeline::execute::pool::{self, Submit};
 use crate::pipeline::execute::worker::Look;
 use crate::pipeline::pull::source_loop::Step;
+use crate::pipeline::shared::gate::GateState;
 use crate::pipeline::threads::Parts;
 use crate::time::Clock;
 
@@ -70,11 +71,22 @@ impl<S: Source, C: Calls> Stepped<S, C> {
         calls: C,
         costs: Costs,
     ) -> Self {
+        Self::with_sink(true, config, factory, source, calls, costs)
+    }
+
+    pub(crate) fn with_sink(
+        has_sink: bool,
+        config: Config,
+        factory: &Factory,
+        source: S,
+        calls: C,
+        costs: Costs,
+    ) -> Self {
         let (is_woken, (submit, submitted)) = (Arc::new(AtomicBool::new(false)), unbounded());
         let wakes = Arc::clone(&is_woken);
         let waker = SourceWaker::new(move || wakes.store(true, Ordering::Relaxed));
         let pool: Submit = Arc::new(move |cell| drop(submit.send(cell)));
-        let parts = Parts::new(&Arc::new(config), waker, true, factory, Some(pool));
+        let parts = Parts::new(&Arc::new(config), waker, has_sink, factory, Some(pool));
         let (source_free, source_due, events) = (Clock.now(), Clock.now(), Vec::new());
         let threads = vec![Thread::Waiting(Some(source_due)); parts.shard_threads.len()];
         Self {
@@ -89,6 +101,14 @@ impl<S: Source, C: Calls> Stepped<S, C> {
             source_due,
             is_woken,
         }
+    }
+
+    /// Aborts the tasks, which would otherwise keep the consumer's memory alive. Their runtime has to
+    /// poll them once more.
+    pub(crate) fn abort(&self) {
+        self.parts.shared.gate.move_to(GateState::Closed);
+        self.parts.shared.timers.close();
+        self.parts.source_loop.shards().iter().for_each(|cell| cell.abort_futures(|_| true));
     }
 
     pub(crate) fn next_due(&self) -> Instant {

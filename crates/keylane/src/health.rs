@@ -125,6 +125,10 @@ pub enum ProblemKind {
     Rule,
     /// The broker's retention is about to delete a blocked message, or has deleted it.
     Retention,
+    /// The adaptive concurrency limit has kept messages waiting for ten seconds.
+    AdaptiveLimit,
+    /// More than 1 % of the messages are rejected and dead-lettered.
+    Rejections,
 }
 
 impl Health {

@@ -9,14 +9,12 @@ use parking_lot::Mutex;
 use super::broker::{Connection, Storage};
 use super::options::Options;
 use super::receiver::Receiver;
+use super::sample::Sample;
 use super::scenario::{Incident, MS, SECOND, Scenario, What, Who};
-use super::world::{EPOCH, Sample, SharedWorld, World};
+use super::world::{EPOCH, SharedWorld, World};
 use crate::config::{Effect, Rule, Subject};
-use crate::control::TenantState;
 use crate::downstream::runtime::Runtime;
-use crate::metrics::BreakerState;
 use crate::pipeline::pull::crashes::{Isolation, MarkStore};
-use crate::pipeline::shared::gate::GateState;
 use crate::sim::random::Random;
 use crate::stepped::{Costs, Stepped};
 use crate::time::Clock;
@@ -166,11 +164,7 @@ impl Driver {
         let Some(Process { mut consumer, runtime, .. }) = self.process.take() else { return };
         self.restart_at = now + RESTART;
         consumer.source.disconnect();
-        // Ends the tasks, which would otherwise keep the consumer's memory alive.
-        let parts = &consumer.parts;
-        parts.shared.gate.move_to(GateState::Closed);
-        parts.shared.timers.close();
-        parts.source_loop.shards().iter().for_each(|cell| cell.abort_futures(|_| true));
+        consumer.abort();
         while runtime.step() {}
         consumer.calls.forget_sleepers();
     }
@@ -229,22 +223,7 @@ impl Driver {
 
     fn sample(&mut self, now: Duration) {
         let Some(Process { consumer, .. }) = &self.process else { return };
-        let source_loop = &consumer.parts.source_loop;
-        let at = self.start + now;
-        let flow = source_loop.flow().expect("flow control is on").metrics(at);
-        let is_restricted = |state| matches!(state, TenantState::Failing | TenantState::Held);
-        let tenants =
-            source_loop.tenants(at).into_iter().filter(|tenant| is_restricted(tenant.state));
-        let tenants =
-            tenants.filter_map(|it| Some(u32::from_be_bytes(it.tenant.bytes()?.try_into().ok()?)));
-        let sample = Sample {
-            time: now,
-            problems: source_loop.health(at).problems,
-            running: source_loop.shards().iter().map(|cell| cell.shard.lock().running()).sum(),
-            limit: flow.concurrency_limit.unwrap_or(usize::MAX),
-            is_restricted: flow.breaker != BreakerState::Closed || flow.held_for.is_some(),
-            restricted_tenants: tenants.collect(),
-        };
+        let sample = Sample::take(&consumer.parts.source_loop, self.start, now);
         self.world.0.lock().samples.push(sample);
     }
 }

@@ -39,7 +39,7 @@ pub(super) fn of_seed(seed: u64) -> Option<Scenario> {
     EXAMPLES.get(usize::try_from(seed.checked_sub(1)?).ok()?).map(|example| example())
 }
 
-fn service(incidents: impl IntoIterator<Item = Incident>) -> Scenario {
+pub(super) fn service(incidents: impl IntoIterator<Item = Incident>) -> Scenario {
     Scenario {
         product: Product::Service,
         kind: Kind::AsyncEach,

@@ -15,16 +15,17 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::options::Options;
+use super::sample::Sample;
 use super::scenario::{Incident, RECOVERY, SECOND, Scenario, What, Who};
-use super::world::{Record, Sample, TAIL, World};
+use super::world::{Record, TAIL, World};
 use crate::health::ProblemKind;
 
-const BURST: usize = 20;
+pub(super) const BURST: usize = 20;
 const WINDOW: Duration = Duration::from_secs(30);
 /// The longest pause for crash isolation, and the time to catch up afterwards.
 const PAUSE: Duration = Duration::from_secs(15 + 3);
 /// Ten seconds, and the time that health needs to notice.
-const LONG_WAIT: Duration = Duration::from_secs(10 + 2);
+pub(super) const LONG_WAIT: Duration = Duration::from_secs(10 + 2);
 /// The longest time between two probes, whatever `Retry-After` asks for.
 const PROBE_DELAY_MAX: Duration = Duration::from_secs(30);
 /// The default of `revoke_timeout`.
@@ -109,6 +110,18 @@ fn disturbs(incident: &Incident, scenario: &Scenario) -> Option<Range<Duration>>
         }
         _ => None,
     }
+}
+
+/// Returns whether health names the reason for which this incident delays other messages.
+fn names(sample: &Sample, incident: &Incident) -> bool {
+    let kinds: &[ProblemKind] = match incident.what {
+        What::Pause => &[ProblemKind::Paused],
+        What::Kill | What::Fatal { .. } => &[ProblemKind::CrashIsolation],
+        What::CutOff | What::Handover => &[ProblemKind::Queue],
+        What::Undecodable => &[ProblemKind::DeadLetterBudget],
+        _ => &[],
+    };
+    incident.time.start <= sample.time && kinds.iter().any(|kind| sample.has(*kind))
 }
 
 fn ensure(holds: bool, violation: impl FnOnce() -> String) -> Verdict {
@@ -353,10 +366,10 @@ impl Judge<'_> {
                     && is_first_of_key(record)
             });
             let Some((record, _)) = waiting else { continue };
-            // Settings and commands are in backticks. Nothing but the broker can renew a lease.
-            let mut problems = sample.problems.iter();
-            let is_explained =
-                problems.any(|it| it.what.contains('`') || it.kind == ProblemKind::Queue);
+            let of_key = &by_key[&(record.tenant, record.key)];
+            let has_failed = of_key.iter().any(|it| it.failures > 0 || it.calls.len() > 1);
+            let is_explained = sample.explains(record.tenant, has_failed)
+                || self.scenario.has(|incident| names(sample, incident));
             ensure(is_explained, || {
                 format!("at {:?}, {record:?} waits; health has {:?}", sample.time, sample.problems)
             })?;
@@ -396,7 +409,7 @@ impl Judge<'_> {
         for sample in self.run.samples.iter().filter(|sample| normal.contains(&sample.time)) {
             let time = sample.time;
             // On a quiet topic, messages that keep failing open the breaker until the next healthy one.
-            ensure(!sample.is_restricted || permanent().count() > 0, || {
+            ensure(!sample.is_restricted() || permanent().count() > 0, || {
                 format!("at {time:?} all calls are still restricted")
             })?;
             let tenant = sample.restricted_tenants.iter().find(|tenant| !is_permanent(tenant));

@@ -9,8 +9,8 @@ use keylane_source::{Message, Offset, QueueId};
 use parking_lot::Mutex;
 
 use super::draw::whole;
+use super::sample::Sample;
 use super::scenario::{SECOND, Scenario, What, Who};
-use crate::health::Problem;
 use crate::observer::{Event, Observer};
 use crate::sim::random::Random;
 
@@ -70,18 +70,6 @@ struct KeySuccesses {
     all: BTreeSet<u64>,
     last: u64,
     last_at: Duration,
-}
-
-/// What an operator would see at one time.
-#[derive(Debug)]
-pub(super) struct Sample {
-    pub(super) time: Duration,
-    pub(super) problems: Vec<Problem>,
-    pub(super) running: usize,
-    pub(super) limit: usize,
-    /// The consumer's breaker is open, or it holds all calls.
-    pub(super) is_restricted: bool,
-    pub(super) restricted_tenants: Vec<u32>,
 }
 
 /// The state of a run, and in the end its result.

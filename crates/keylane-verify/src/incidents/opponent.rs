@@ -1,0 +1,58 @@
+//! Judges the defaults against the loop that a user would write.
+//!
+//! A seed draws a [case](case). The [engine](engine) and a [plain loop](plain) then deliver the same
+//! messages to the same [endpoint](endpoint), and the [judge](judge) compares them.
+
+mod case;
+mod endpoint;
+mod engine;
+mod examples;
+mod judge;
+mod plain;
+mod tally;
+
+pub use tally::Tally;
+
+use self::case::Case;
+use self::endpoint::Endpoint;
+use self::judge::Judgement;
+use super::world::World;
+use crate::time::Clock;
+
+/// The seeds from 1 to this one are fixed cases.
+pub const EXAMPLES: u64 = examples::ALL.len() as u64;
+
+/// The result of one seed.
+#[derive(Debug)]
+pub struct Comparison {
+    seed: u64,
+    case: Case,
+    judgement: Judgement,
+    /// What the consumer has reported over time.
+    pub trace: Vec<String>,
+}
+
+/// Runs a seed.
+pub fn run(seed: u64) -> Comparison {
+    let case = examples::of_seed(seed).unwrap_or_else(|| Case::draw(seed));
+    let world = World::new(&case.workload, seed, Clock.now());
+    let endpoint = Endpoint::new(&case, &world.records, seed);
+    let plain = plain::run(&case.loop_settings(seed), &world.records, endpoint.clone());
+    let (world, engine) = engine::run(&case, world, endpoint, seed);
+    let world = &*world.0.lock();
+    let judgement = judge::compare(&case, world, &engine, &plain);
+    Comparison { seed, case, judgement, trace: world.trace() }
+}
+
+impl Comparison {
+    /// Returns whether every property holds.
+    pub fn passes(&self) -> bool {
+        self.judgement.violation.is_none()
+    }
+}
+
+impl std::fmt::Display for Comparison {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "seed {}: {}: {}", self.seed, self.case, self.judgement)
+    }
+}

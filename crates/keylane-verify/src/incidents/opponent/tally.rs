@@ -1,0 +1,122 @@
+//! Counts the cases and the failures in each cell, and the messages that each exemption removes.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use super::case::{Capacity, What};
+use super::judge::{Exemption, Property};
+use super::{Comparison, EXAMPLES};
+
+/// How many cells of *what*, *whom* and endpoint are shown.
+const WORST: usize = 5;
+
+/// The results of many seeds.
+#[derive(Debug, Default)]
+pub struct Tally {
+    all: Count,
+    /// By dimension, then by rank and value.
+    dimensions: BTreeMap<&'static str, BTreeMap<(u128, String), Count>>,
+    cells: BTreeMap<String, Count>,
+    violations: BTreeMap<Property, u64>,
+    messages: BTreeMap<Option<Exemption>, u64>,
+    is_broken: bool,
+}
+
+#[derive(Debug, Default, Clone, Copy)]
+struct Count {
+    cases: u32,
+    failed: u32,
+}
+
+impl Count {
+    fn add(&mut self, passes: bool) {
+        self.cases += 1;
+        self.failed += u32::from(!passes);
+    }
+
+    fn passing_percent(self) -> f64 {
+        100.0 - 100.0 * f64::from(self.failed) / f64::from(self.cases.max(1))
+    }
+}
+
+impl Tally {
+    /// Counts one seed.
+    pub fn add(&mut self, comparison: &Comparison) {
+        let (Comparison { seed, case, judgement, .. }, passes) = (comparison, comparison.passes());
+        let what = match case.what {
+            What::Slow(_) => "slow".to_owned(),
+            What::Hangs => "hangs".to_owned(),
+            What::Status(status, _) => status.to_string(),
+        };
+        let endpoint = match case.capacity {
+            Capacity::Unlimited => "unlimited",
+            Capacity::Pool(_) => "pool",
+            Capacity::Collapsing(_) => "collapsing",
+            Capacity::Quota(..) => "quota",
+        };
+        self.all.add(passes);
+        self.cells.entry(format!("{what}, {:?}, {endpoint}", case.whom)).or_default().add(passes);
+        let load =
+            [1, 10, 50].into_iter().find(|it| case.load() <= f64::from(*it)).unwrap_or(200_u8);
+        let latency = case.workload.latency;
+        for (dimension, rank, value) in [
+            ("what", 0, what),
+            ("whom", 0, format!("{:?}", case.whom)),
+            ("share", 0, case.share.to_string()),
+            ("call time", latency.as_millis(), format!("{latency:?}")),
+            ("load", load.into(), format!("≤{load}")),
+            ("endpoint", 0, endpoint.to_owned()),
+            ("product", 0, format!("{:?}", case.workload.product)),
+        ] {
+            let values = self.dimensions.entry(dimension).or_default();
+            values.entry((rank, value)).or_default().add(passes);
+        }
+        for exemption in &judgement.exemptions {
+            *self.messages.entry(*exemption).or_default() += 1;
+        }
+        if let Some((property, _)) = judgement.violation {
+            *self.violations.entry(property).or_default() += 1;
+            self.is_broken |= property <= Property::Kept || (1..=EXAMPLES).contains(seed);
+        }
+    }
+
+    /// Returns whether a fixed case has failed, or any case has broken loss, order or *kept*.
+    pub fn is_broken(&self) -> bool {
+        self.is_broken
+    }
+
+    /// The number of cases in which a property does not hold.
+    pub fn failed(&self) -> u64 {
+        self.all.failed.into()
+    }
+}
+
+impl fmt::Display for Count {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.failed, self.cases)
+    }
+}
+
+impl fmt::Display for Tally {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "failed cases / all cases:")?;
+        for (dimension, values) in &self.dimensions {
+            let values: Vec<_> = values.iter().map(|((_, it), n)| format!("{it} {n}")).collect();
+            writeln!(f, "  {dimension}: {}", values.join(", "))?;
+        }
+        let mut cells: Vec<_> = self.cells.iter().collect();
+        cells.sort_by(|a, b| a.1.passing_percent().total_cmp(&b.1.passing_percent()));
+        let fewest = cells.iter().map(|(_, count)| count.cases).min().unwrap_or(0);
+        writeln!(f, "{} cells have at least {fewest} cases each; the worst:", cells.len())?;
+        for (cell, count) in cells.iter().take(WORST).filter(|(_, count)| count.failed > 0) {
+            writeln!(f, "  {cell}: {count}")?;
+        }
+        let all: u64 = self.messages.values().sum();
+        for (exemption, messages) in &self.messages {
+            let label = exemption.map_or("judged".to_owned(), |it| format!("exempt, {it:?}"));
+            writeln!(f, "{label}: {:.1} % of the messages", 100.0 * *messages as f64 / all as f64)?;
+        }
+        let (percent, cases) = (self.all.passing_percent(), self.all.cases);
+        write!(f, "{percent:.2} % of {cases} cases pass; violations: {:?}", self.violations)
+    }
+}
