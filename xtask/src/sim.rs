@@ -36,6 +36,12 @@ pub(crate) struct SimFlags {
     /// Runs a service and the forwarder through incidents, and judges their healthy messages
     #[arg(long, conflicts_with_all = ["corpus", "schedule", "downstream"])]
     pub(crate) incidents: bool,
+    /// Compares the defaults with a plain task-per-key loop [default: 1,000 seeds]
+    #[arg(long, conflicts_with_all = ["minutes", "corpus", "schedule", "downstream", "incidents"])]
+    pub(crate) plain_loop: bool,
+    /// How many seeds may lose to the loop [default: 0.5 % of them]
+    #[arg(long, value_name = "N", requires = "plain_loop")]
+    pub(crate) losses: Option<u64>,
 }
 
 /// The task.
@@ -47,6 +53,13 @@ pub(crate) fn run(flags: &SimFlags) -> Ended {
         let mut command = program("downstream");
         command.args(flags.seeds.map(|seeds| seeds.to_string()));
         return finish(command, "flow control missed a target");
+    }
+    if flags.plain_loop {
+        let seeds = flags.seeds.unwrap_or(if flags.seed.is_some() { 1 } else { 1_000 });
+        let numbers = [flags.seed.unwrap_or_else(xtask::random_seed), seeds];
+        let mut command = program("opponent");
+        command.args(numbers.into_iter().chain(flags.losses).map(|number| number.to_string()));
+        return finish(command, "the defaults lose to the plain loop; --seed replays a case");
     }
     let mut command = program("sim");
     if flags.corpus {

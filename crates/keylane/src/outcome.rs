@@ -74,6 +74,13 @@ pub enum Outcome {
     ///
     /// A consumer without any flow-control option postpones only this message.
     HoldAll(Duration),
+    /// The downstream service has asked for this delay without saying whom it concerns, as with an
+    /// HTTP 429 and `Retry-After`.
+    ///
+    /// This is [`TryLater`](Self::TryLater) as long as other calls succeed. Once the first calls of three
+    /// keys in a row are throttled, the tenant is [held](Self::HoldTenant) for up to a second, and for
+    /// the whole delay if further keys agree.
+    Throttled(Duration),
 }
 
 impl Outcome {
@@ -165,6 +172,7 @@ impl fmt::Display for Outcome {
             Self::Malformed(reason) => write!(f, "malformed: {reason}"),
             Self::Unavailable(Unavailable { error, .. }) => write!(f, "unavailable: {error}"),
             Self::HoldTenant(delay) => write!(f, "hold the tenant for {delay:?}"),
+            Self::Throttled(delay) => write!(f, "throttled for {delay:?}"),
             Self::HoldAll(delay) => write!(f, "hold all calls for {delay:?}"),
         }
     }

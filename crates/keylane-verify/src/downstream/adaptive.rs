@@ -1,8 +1,10 @@
 //! Adaptive concurrency, compared with the best fixed limit on the same engine and service.
 
+use std::time::Duration;
+
 use super::driver::{Ran, Setup};
 use super::service::Model;
-use super::{Check, Figure};
+use super::{Check, Figure, SECOND};
 use crate::config::Adaptive;
 
 /// A further target.
@@ -42,7 +44,16 @@ pub(super) fn checks() -> Vec<Check> {
     // The forwarder's ceiling, and an endpoint that takes 200 ms.
     let mut remote = of(Model { pools: vec![(0, usize::MAX, 4)], outage: 60..90, ..pool(0) });
     (remote.seconds, remote.config.flow.concurrency_limit) = (160, Some(512));
+    // Calls of 2 s, which are too slow for the wave to check the first growth.
+    let slow_group = |stagger| {
+        let model = Model { pools: vec![(0, 128, 40)], ..pool(0) };
+        let mut setup = Setup { consumers: 8, stagger, seconds: 900, ..of(model) };
+        setup.config.flow.call_timeout = Some(30 * SECOND);
+        setup
+    };
     vec![
+        check("8 members start together", slow_group(Duration::ZERO), (16, 90.0, 2.0), &[]),
+        check("8 members start in turn", slow_group(30 * SECOND), (16, 90.0, 2.0), &[]),
         check("200 ms", remote, (512, 85.0, 1.1), &[Ramps(0, 15.0), Ramps(90, 15.0)]).slow(),
         check("pool 8", of(pool(8)), (8, 94.0, 1.3), STARTS),
         check("an hour of pool 8", hour, (8, 94.0, 1.3), STARTS).slow(),

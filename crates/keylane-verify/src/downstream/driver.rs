@@ -39,8 +39,10 @@ pub(super) struct Setup {
     pub(super) model: Model,
     pub(super) config: Config,
     pub(super) kind: Kind,
-    /// They start 5 s apart, and their clocks differ by up to ±10 ms.
+    /// Their clocks differ by up to ±10 ms.
     pub(super) consumers: u32,
+    /// The time between their starts.
+    pub(super) stagger: Duration,
     pub(super) queues: u32,
     /// Per queue.
     pub(super) messages: u64,
@@ -80,6 +82,7 @@ impl Setup {
             config: Config { shards: 2, span_max: 1 << 32, ..Config::default() },
             kind: Kind::AsyncEach,
             consumers: 1,
+            stagger: 5 * SECOND,
             queues: 1,
             messages: 1 << 40,
             key: |offset| offset % 5_000,
@@ -94,7 +97,7 @@ impl Setup {
         let service = Service::new(self.model.clone(), consumers, seconds, seed);
         let (service, runtime) = (Arc::new(Mutex::new(service)), Runtime::default());
         let unix = Duration::from_millis(1_700_000_000_000 + random.below(1 << 32));
-        let mut starts = (0..self.consumers).map(|index| start + 5 * SECOND * index).peekable();
+        let mut starts = (0..self.consumers).map(|index| start + self.stagger * index).peekable();
         let (mut members, mut change, mut now) = (Vec::<Member>::new(), self.change, start);
         while now < start + SECOND * self.seconds {
             Clock.set_virtual(Some(now));

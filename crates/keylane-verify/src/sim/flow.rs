@@ -63,11 +63,11 @@ impl Plan {
         };
         self.calls_max = None;
         self.service_period = random.chance(0.7).then(|| self.chaos / random.pick(&[1, 3, 20]));
-        self.options.flow.dead_letter_budget = random.chance(0.4).then(|| DeadLetterBudget {
-            malformed: true,
-            share: random.pick(&[0.0, 0.1]),
-            burst: random.pick(&[1, 20]),
-            interval: random.time(MS, 100 * MS),
+        self.options.flow.dead_letter_budget = random.chance(0.4).then(|| {
+            DeadLetterBudget::default()
+                .share(random.pick(&[0.0, 0.1]))
+                .burst(random.pick(&[1, 20]))
+                .interval(random.time(MS, 100 * MS))
         });
         self
     }

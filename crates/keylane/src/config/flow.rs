@@ -129,7 +129,7 @@ impl Default for Adaptive {
 impl Adaptive {
     /// Sets the limit to start from; the ceiling still applies. Default: 16; 1 to 1,000,000.
     ///
-    /// With calls that take seconds, the limit needs minutes to move far from it.
+    /// It doubles once per call duration while messages wait and latency does not rise.
     #[must_use]
     pub fn initial(mut self, calls: usize) -> Self {
         self.initial = calls;
@@ -150,6 +150,7 @@ impl Adaptive {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct DeadLetterBudget {
     pub(crate) share: f64,
+    pub(crate) rejected_share: f64,
     pub(crate) burst: u32,
     pub(crate) interval: Duration,
     pub(crate) malformed: bool,
@@ -157,15 +158,22 @@ pub struct DeadLetterBudget {
 
 impl Default for DeadLetterBudget {
     fn default() -> Self {
-        Self { share: 0.01, burst: 20, interval: Duration::from_secs(10), malformed: true }
+        Self {
+            share: 0.01,
+            rejected_share: 1.0,
+            burst: 20,
+            interval: Duration::from_secs(10),
+            malformed: true,
+        }
     }
 }
 
 impl DeadLetterBudget {
-    /// Sets the tokens that each successful message adds. Default: 0.01; 0 to 1.
+    /// Sets the tokens that each successful message adds to each bucket: 0 to 1. Default: 0.01, and 1
+    /// for rejected messages.
     #[must_use]
     pub fn share(mut self, share: f64) -> Self {
-        self.share = share;
+        (self.share, self.rejected_share) = (share, share);
         self
     }
 

@@ -2,15 +2,15 @@
 
 mod adaptive;
 pub(crate) mod admission;
+mod agreement;
 pub(crate) mod breaker;
 pub(crate) mod cancel;
 mod dead_keys;
-mod hanging;
+pub(crate) mod evidence;
 mod hold;
 mod keys;
 mod letter_budget;
 pub(crate) mod permits;
-mod ramp;
 mod rate;
 pub(crate) mod rules;
 pub(crate) mod tenants;

@@ -2,7 +2,7 @@
 //!
 //! | input | effect |
 //! | --- | --- |
-//! | concurrency limit, adaptive limit, ramp, cooldowns | how many permits may be in use |
+//! | concurrency limit, adaptive limit, cooldowns | how many permits may be in use |
 //! | rate limit, open breaker, hold | how many more calls may start: the *quota* |
 //!
 //! So a shard waits for all of them in one fair queue. Time is an argument; the source thread calls
@@ -21,25 +21,25 @@ use std::time::{Duration, Instant};
 use keylane_source::SourceWaker;
 use parking_lot::Mutex;
 
-use super::adaptive::AdaptiveLimit;
+use super::adaptive::{AdaptiveLimit, Bounds};
+use super::agreement::Agreement;
 use super::breaker::Breaker;
-use super::hanging::Hanging;
-use super::hold::Hold;
+use super::evidence::RunningCall;
+use super::hold::{Hold, Releases};
 use super::keys::KeyTable;
 use super::letter_budget::LetterBudget;
 use super::permits::Permits;
-use super::ramp::Ramp;
 use super::rate::RateLimit;
 use super::rules::Rules;
 use super::tenants::{TenantTable, WorkerLimits};
-use crate::config::{Ceiling, Config, Effect, Exhausted, Rate, Rule, Subject};
-use crate::health::{Problem, ProblemKind};
+use crate::config::{Ceiling, Config, Exhausted, Rate, Rule};
 use crate::metrics::FlowMetrics;
 use crate::observer::Event;
 
 mod feedback;
 mod give_up;
 mod holds;
+mod problems;
 
 pub(super) use feedback::Attribution;
 pub(crate) use feedback::{CallReport, Latency, RETRY_AFTER_MAX};
@@ -58,6 +58,7 @@ pub(crate) struct Flow {
     pub(crate) judges_malformed: bool,
     /// The failure policy finishes exhausted messages, instead of stopping the consumer.
     gives_up: bool,
+    is_adaptive: bool,
     hide_keys: bool,
     batch_max: usize,
     waker: SourceWaker,
@@ -85,6 +86,7 @@ pub(crate) struct View {
     /// Counts the events that invalidate the wake-up times of throttled keys.
     pub(crate) key_rate_changes: u64,
     pub(crate) rule_changes: u64,
+    pub(crate) releases: Releases,
 }
 
 /// The right to start one call.
@@ -103,6 +105,7 @@ struct State {
     concurrency_limit: Option<usize>,
     /// Tickets need no thread, so only an explicit limit applies to them.
     has_tickets: bool,
+    /// Without the option, it exists only while the service recovers from an outage.
     adaptive: Option<AdaptiveLimit>,
     rate: Option<RateLimit>,
     limits_keys: bool,
@@ -110,16 +113,20 @@ struct State {
     rules: Arc<Rules>,
     rule_changes: u64,
     hold: Hold,
+    agreement: Agreement,
+    releases: Releases,
     /// Changes of the rules and the hold that have not been reported yet.
     events: Vec<Event>,
     breaker: Option<Breaker>,
-    ramp: Option<Ramp>,
-    hanging: Hanging,
     letter_budget: Option<LetterBudget>,
     /// Until when failed calls still count against the limit.
     cooldowns: BinaryHeap<Reverse<Instant>>,
     latency: Latency,
     is_throttled: bool,
+    /// Shards wait for the concurrency limit, and for nothing else.
+    lacks_permits: bool,
+    /// Since when flow control has delayed messages without a break, for whichever reasons.
+    waiting_since: Option<Instant>,
     metrics: FlowMetrics,
     view: View,
     /// The source thread ticks by then.
@@ -143,21 +150,28 @@ impl Flow {
             wall_clock: (now, unix),
             concurrency_limit: options.concurrency_limit,
             has_tickets: false,
-            adaptive: options.adaptive.map(|it| AdaptiveLimit::new(it.initial, max, unix)),
+            adaptive: options.adaptive.map(|it| {
+                AdaptiveLimit::new(
+                    Bounds { initial: it.initial, max, timeout: options.call_timeout },
+                    now,
+                )
+            }),
             rate: options.rate_limit.map(|rate| RateLimit::new(rate, batch_max, now)),
             limits_keys: options.key_rate_limit.is_some(),
             key_rate_changes: 0,
             rules: Arc::default(),
             rule_changes: 0,
             hold: Hold::default(),
+            agreement: Agreement::default(),
+            releases: Releases::default(),
             events: Vec::new(),
             breaker: options.breaker().map(Breaker::new),
-            ramp: None,
-            hanging: Hanging::default(),
             letter_budget: budget.map(|budget| LetterBudget::new(budget, now)),
             cooldowns: BinaryHeap::new(),
             latency: Latency::default(),
             is_throttled: false,
+            lacks_permits: false,
+            waiting_since: None,
             metrics: FlowMetrics::default(),
             view: View::default(),
             due: None,
@@ -172,6 +186,7 @@ impl Flow {
             tenants: config.tenants.as_ref().map(table),
             judges_malformed: budget.is_some_and(|budget| budget.malformed),
             gives_up: config.failure.exhausted != Exhausted::Stop,
+            is_adaptive: options.adaptive.is_some(),
             hide_keys: config.hide_keys,
             waker,
             published: Published::default(),
@@ -224,6 +239,7 @@ impl Flow {
             if !acquire(messages) {
                 return None;
             }
+            state.agreement.start_call(state.now);
             let mut admission = Admission { messages, is_probe: false, is_metered: true };
             if let Some(breaker) = state.breaker.as_mut().filter(|breaker| breaker.is_open()) {
                 breaker.start_probe(state.now);
@@ -247,6 +263,9 @@ impl Flow {
             if let Some(rate) = &mut state.rate {
                 rate.refund(admission.messages - used);
             }
+            if used == 0 {
+                state.agreement.cancel_call(state.now);
+            }
             if let Some(breaker) = state.breaker.as_mut().filter(|_| admission.is_probe) {
                 breaker.cancel_probe(state.now);
             }
@@ -255,10 +274,10 @@ impl Flow {
 
     pub(crate) fn set_concurrency_limit(&self, limit: Option<usize>, now: Instant) {
         self.update(now, |state| {
-            (state.concurrency_limit, state.ramp) = (limit, None);
-            let unix = state.unix();
+            state.concurrency_limit = limit;
+            state.adaptive.take_if(|_| !self.is_adaptive);
             if let Some(adaptive) = &mut state.adaptive {
-                adaptive.set_max(limit.unwrap_or(self.ceiling.calls), unix);
+                adaptive.set_max(limit.unwrap_or(self.ceiling.calls), state.now);
             }
         });
     }
@@ -317,9 +336,8 @@ impl Flow {
         if let Some(breaker) = state.breaker.as_mut().filter(|_| is_idle) {
             breaker.reset(state.now);
         }
-        // First, because calls that turn out to hang change the limit.
-        let of_tenants = self.tenants.as_ref().map(|tenants| tenants.tick(now));
         state.due = self.apply_limits(state);
+        let of_tenants = self.tenants.as_ref().map(|tenants| tenants.tick(now));
         self.publish(state);
         let mut events = std::mem::take(&mut state.events);
         events.extend(state.breaker.iter_mut().flat_map(|breaker| breaker.events.drain(..)));
@@ -327,18 +345,24 @@ impl Flow {
         events
     }
 
-    /// The duration from which a call [hangs](Hanging). `None`: no limit depends on that.
-    pub(crate) fn hangs_after(&self) -> Option<Duration> {
-        if !self.is_metered() {
-            return None;
-        }
-        let state = self.state.lock();
-        state.estimated_capacity().map(|_| state.hanging.threshold())
+    /// Returns whether a limit depends on [surveys](Self::survey).
+    pub(crate) fn needs_surveys(&self) -> bool {
+        self.is_metered() && self.state.lock().adaptive.is_some()
     }
 
-    /// So many calls hang. The next [`tick`](Self::tick) applies that.
-    pub(crate) fn set_hanging(&self, calls: usize) {
-        self.state.lock().hanging.set_calls(calls);
+    /// Shows the running calls to the adaptive limit.
+    pub(crate) fn survey(&self, calls: &[RunningCall], now: Instant) {
+        self.update(now, |state| {
+            self.apply_limits(state);
+            let is_crowded = || self.tenants.as_ref().is_some_and(TenantTable::is_crowded);
+            let has_demand = state.lacks_permits || is_crowded();
+            let clocks = (state.now, state.unix());
+            state
+                .adaptive
+                .iter_mut()
+                .for_each(|it| it.survey(calls, has_demand, state.latency.mean(), clocks));
+            state.adaptive.take_if(|it| !self.is_adaptive && it.has_caught_up());
+        });
     }
 
     /// The time of the next [`tick`](Self::tick). An earlier one wakes the source thread.
@@ -358,28 +382,9 @@ impl Flow {
         })
     }
 
-    pub(crate) fn problem(&self, now: Instant) -> Option<Problem> {
-        let (what, since) = self.state.lock().breaker.as_ref()?.problem()?;
-        let problem = Problem::new(ProblemKind::CircuitBreaker, None, what);
-        Some(problem.lasting(now.saturating_duration_since(since)))
-    }
-
     /// Whether messages wait for the consumer's rate limit.
     pub(crate) fn is_throttled(&self) -> bool {
         self.state.lock().is_throttled
-    }
-
-    /// The rules that are easy to forget. A tenant's limits are configuration, and no problem.
-    pub(crate) fn rule_problem(&self) -> Option<Problem> {
-        let is_temporary = |rule: &Rule| {
-            !matches!((&rule.subject, &rule.effect), (Subject::Tenant(_), Effect::Limit(_)))
-        };
-        let rules = Some(self.rules().describe(is_temporary, self.hide_keys));
-        let what = format!(
-            "rules in force: {} (`keylane rules remove` ends one)",
-            rules.filter(|text| !text.is_empty())?
-        );
-        Some(Problem::new(ProblemKind::Rule, None, what))
     }
 
     /// Applies a change and its consequences.
@@ -401,19 +406,16 @@ impl Flow {
     /// The limits on concurrent calls. `None`: there is none.
     fn limits(&self, state: &State) -> Option<WorkerLimits> {
         let fixed = state.concurrency_limit.or((!state.has_tickets).then_some(self.ceiling.calls));
-        let Some(estimate) = state.estimated_capacity() else {
-            return fixed.map(WorkerLimits::all);
-        };
-        let of_tenants = self.tenants.as_ref().and_then(TenantTable::stuck);
-        let limits = WorkerLimits::around(estimate, of_tenants.unwrap_or(state.hanging.stuck()));
-        Some(limits.at_most(fixed.unwrap_or(self.ceiling.calls)))
+        let Some(adaptive) = &state.adaptive else { return fixed.map(WorkerLimits::all) };
+        Some(WorkerLimits { ceiling: fixed.unwrap_or(self.ceiling.calls), total: adaptive.limit() })
     }
 
     /// Sets the limit and the quota of the permits. Returns when that has to be repeated.
     fn apply_limits(&self, state: &mut State) -> Option<Instant> {
         let now = state.now;
         let is_metered = state.is_metered();
-        let wants_successes = state.breaker.as_ref().is_some_and(Breaker::needs_successes);
+        let wants_successes = state.breaker.as_ref().is_some_and(Breaker::needs_successes)
+            || state.agreement.needs_successes();
         // Before the permits change: a shard that they deny checks the flag again.
         set(&self.published.is_metered, is_metered);
         set(&self.published.wants_successes, is_metered || wants_successes);
@@ -426,13 +428,21 @@ impl Flow {
         let tokens = state.rate.as_ref().map_or(usize::MAX, |rate| rate.calls(now));
         let probe_at = state.breaker.as_ref().and_then(Breaker::probe_at);
         let probes = probe_at.map_or(usize::MAX, |at| usize::from(at <= now));
+        let (agreed, agreed_until) = state.agreement.quota(now).unzip();
+        let probes = probes.min(agreed.unwrap_or(usize::MAX));
         let held_until = state.hold.until(now);
         let quota = if held_until.is_some() { 0 } else { tokens.min(probes) };
         let queue = self.permits.set_limits(limit, quota);
         state.is_throttled = queue.has_waiters && tokens <= queue.granted;
+        state.lacks_permits = queue.has_waiters && quota > queue.granted;
+        let is_waiting = queue.has_waiters
+            || probe_at.or(held_until).is_some()
+            || state.adaptive.as_ref().is_some_and(AdaptiveLimit::has_demand);
+        state.waiting_since = is_waiting.then(|| state.waiting_since.unwrap_or(now));
         let awaited = [
             state.rate.as_ref().filter(|_| state.is_throttled).and_then(|rate| rate.next_due(now)),
             probe_at.filter(|at| *at > now),
+            agreed_until,
             state.cooldowns.peek().map(|until| until.0),
         ];
         let awaited = awaited.into_iter().flatten().filter(|_| queue.has_waiters);
@@ -448,6 +458,7 @@ impl Flow {
             limits_keys: state.limits_keys || state.rules.limits_keys(),
             key_rate_changes: state.key_rate_changes,
             rule_changes: state.rule_changes,
+            releases: state.releases,
         };
         let has_changed = view != state.view;
         if has_changed {
@@ -469,17 +480,11 @@ impl State {
     fn is_metered(&self) -> bool {
         self.concurrency_limit.is_some()
             || self.adaptive.is_some()
-            || self.ramp.is_some()
             || self.rate.is_some()
             || !self.cooldowns.is_empty()
+            || self.agreement.quota(self.now).is_some()
             || self.hold.until(self.now).is_some()
             || self.breaker.as_ref().is_some_and(Breaker::is_open)
-    }
-
-    /// How many concurrent calls the service seems to take, according to the adaptive limit or the ramp.
-    fn estimated_capacity(&self) -> Option<usize> {
-        let adaptive = self.adaptive.as_ref().map(AdaptiveLimit::limit);
-        adaptive.into_iter().chain(self.ramp.as_ref().map(Ramp::limit)).min()
     }
 
     fn advance(&mut self, now: Instant) {

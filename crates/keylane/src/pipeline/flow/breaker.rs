@@ -60,6 +60,15 @@ struct Streak {
     spans_keys: bool,
 }
 
+/// The calls that run when one fails.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Others {
+    /// Including the one that has failed.
+    pub(super) running: usize,
+    /// The time that a healthy one needs to succeed.
+    pub(super) patience: Duration,
+}
+
 /// The breaker's state machine.
 #[derive(Debug)]
 pub(super) struct Breaker {
@@ -72,8 +81,6 @@ pub(super) struct Breaker {
     closed_at: Option<Instant>,
     /// The last outage that ended before the breaker opened.
     short_outage: Option<Range<Instant>>,
-    /// The service has asked for no call before this time. It delays probes.
-    retry_at: Option<Instant>,
     last_error: Arc<str>,
     pub(super) openings: u64,
     /// Transitions that have not been reported yet.
@@ -89,7 +96,6 @@ impl Breaker {
             failed_at: None,
             closed_at: None,
             short_outage: None,
-            retry_at: None,
             last_error: Arc::default(),
             openings: 0,
             events: Vec::new(),
@@ -112,6 +118,11 @@ impl Breaker {
         matches!(self.state, State::Open { .. })
     }
 
+    pub(super) fn open_since(&self) -> Option<Instant> {
+        let State::Open { since, .. } = self.state else { return None };
+        Some(since)
+    }
+
     /// Describes the breaker and says when it opened, unless it is closed.
     pub(super) fn problem(&self) -> Option<(String, Instant)> {
         let (state, since) = match self.state {
@@ -127,12 +138,7 @@ impl Breaker {
     /// When the next probe may start, if the breaker is open.
     pub(super) fn probe_at(&self) -> Option<Instant> {
         let State::Open { probe_at, .. } = self.state else { return None };
-        Some(self.retry_at.map_or(probe_at, |retry_at| retry_at.max(probe_at)))
-    }
-
-    /// The service has named the time of its recovery.
-    pub(super) fn delay_probes(&mut self, until: Instant) {
-        self.retry_at = Some(until);
+        Some(probe_at)
     }
 
     pub(super) fn start_probe(&mut self, now: Instant) {
@@ -153,12 +159,6 @@ impl Breaker {
         if let State::Open { probe_at, .. } = &mut self.state {
             *probe_at = latest.min(*probe_at);
         }
-    }
-
-    /// Lets the next probe start now, whatever the service has asked for.
-    pub(super) fn hurry_probe(&mut self, now: Instant) {
-        self.retry_at = None;
-        self.cancel_probe(now);
     }
 
     pub(super) fn expires_at(&self) -> Option<Instant> {
@@ -183,7 +183,6 @@ impl Breaker {
     }
 
     pub(super) fn record_success(&mut self, is_retry: bool, started: Instant, now: Instant) {
-        self.retry_at = None;
         // A probe that succeeds with a message that had failed proves an outage, which may resume.
         if !(is_retry && self.is_open()) {
             self.worked_at = self.worked_at.max(Some(started));
@@ -214,7 +213,7 @@ impl Breaker {
         keys: &[KeyHash],
         error: Option<&Arc<str>>,
         started: Instant,
-        running: usize,
+        Others { running, patience }: Others,
         now: Instant,
     ) {
         if let Some(error) = error {
@@ -237,7 +236,8 @@ impl Breaker {
                 streak.spans_keys |= keys.iter().any(|key| *key != streak.first_key);
                 // Of many calls that start together, the few that fail usually end first.
                 let needed = (self.options.failures as usize).max(running / 4);
-                if streak.spans_keys && streak.calls >= needed {
+                let may_be_refuted = running > 1 && now < streak.since + patience;
+                if streak.spans_keys && streak.calls >= needed && !may_be_refuted {
                     self.open(now);
                 }
             }

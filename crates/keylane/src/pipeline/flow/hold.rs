@@ -3,7 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-const DELAY_MAX: Duration = Duration::from_secs(24 * 3_600);
+use crate::pipeline::shared::tenant::TenantId;
+
+pub(super) const DELAY_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 /// The hold of one tenant, or of a whole consumer.
 #[derive(Debug, Default)]
@@ -13,7 +15,6 @@ pub(super) struct Hold {
 
 #[derive(Debug, Clone, Copy)]
 struct Period {
-    since: Instant,
     until: Instant,
     /// The end as it was last reported.
     reported: Instant,
@@ -28,7 +29,7 @@ impl Hold {
         let delay = delay.min(DELAY_MAX);
         let until = now + delay;
         let Some(period) = self.period.as_mut().filter(|period| now < period.until) else {
-            self.period = Some(Period { since: now, until, reported: until });
+            self.period = Some(Period { until, reported: until });
             return Some(delay);
         };
         period.until = period.until.max(until);
@@ -53,10 +54,23 @@ impl Hold {
     pub(super) fn left(&self, now: Instant) -> Option<Duration> {
         self.until(now).map(|until| until - now)
     }
+}
 
-    /// For how long it has been in force.
-    pub(super) fn lasting(&self, now: Instant) -> Duration {
-        self.period.map_or(Duration::ZERO, |period| now.saturating_duration_since(period.since))
+/// Counts an operator's releases.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Releases {
+    count: u64,
+    last_tenant: Option<TenantId>,
+}
+
+impl Releases {
+    pub(super) fn add(&mut self, tenant: Option<TenantId>) {
+        *self = Self { count: self.count + 1, last_tenant: tenant };
+    }
+
+    /// `None` if the releases since then may concern any tenant.
+    pub(crate) fn only_tenant_since(self, before: Self) -> Option<TenantId> {
+        self.last_tenant.filter(|_| self.count == before.count + 1)
     }
 }
 

@@ -10,12 +10,17 @@
 //! Time refills the buckets, but only a success renews the burst. So an endpoint that rejects
 //! everything, or a new format, costs one burst however long it lasts.
 
-use std::time::Instant;
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
 
 use keylane_source::Message;
 
 use crate::config::DeadLetterBudget;
 use crate::pipeline::shared::readable::Readable;
+
+/// The share of rejections is taken over so many of them, and reported for this long after the last.
+const RECENT_REJECTIONS: usize = 20;
+const REPORTED_FOR: Duration = Duration::from_secs(60);
 
 /// The budget of one consumer. In its methods, `successes` counts the messages since the start.
 #[derive(Debug)]
@@ -27,11 +32,15 @@ pub(super) struct LetterBudget {
     burst_used: u32,
     /// The number of successes when `burst_used` was last reset.
     burst_since: u64,
+    /// The time and the number of successes at each of the latest dead-lettered rejections.
+    rejections: VecDeque<(Instant, u64)>,
 }
 
 #[derive(Debug)]
 struct Bucket {
     tokens: f64,
+    /// The tokens that a success adds.
+    share: f64,
     /// The time and the number of successes up to which tokens were added.
     filled: (Instant, u64),
 }
@@ -47,7 +56,7 @@ impl Bucket {
     ) -> bool {
         let (since, before) = std::mem::replace(&mut self.filled, (now, successes));
         let by_time = now.saturating_duration_since(since).div_duration_f64(options.interval);
-        let added = options.share * successes.saturating_sub(before) as f64 + by_time;
+        let added = self.share * successes.saturating_sub(before) as f64 + by_time;
         self.tokens = (self.tokens + added).min(options.burst.into());
         let has_token = self.tokens >= 1.0 + f64::from(reserve);
         if has_token {
@@ -59,8 +68,15 @@ impl Bucket {
 
 impl LetterBudget {
     pub(super) fn new(options: DeadLetterBudget, now: Instant) -> Self {
-        let full = || Bucket { tokens: options.burst.into(), filled: (now, 0) };
-        Self { options, exhausted: full(), rejected: full(), burst_used: 0, burst_since: 0 }
+        let full = |share| Bucket { share, tokens: options.burst.into(), filled: (now, 0) };
+        Self {
+            options,
+            exhausted: full(options.share),
+            rejected: full(options.rejected_share),
+            burst_used: 0,
+            burst_since: 0,
+            rejections: VecDeque::new(),
+        }
     }
 
     /// The messages of a tenant that is down leave half of the bucket to the others. They never run
@@ -78,8 +94,24 @@ impl LetterBudget {
     pub(super) fn admit_rejected(&mut self, successes: u64, now: Instant) -> bool {
         let is_admitted =
             self.has_burst(successes) && self.rejected.take(self.options, 0, successes, now);
-        self.burst_used += u32::from(is_admitted);
+        if is_admitted {
+            self.burst_used += 1;
+            if self.rejections.len() == RECENT_REJECTIONS {
+                self.rejections.pop_front();
+            }
+            self.rejections.push_back((now, successes));
+        }
         is_admitted
+    }
+
+    /// The recent rejections and the messages among which they were, if they exceed the `share` that
+    /// applies to exhausted messages. A user who has set that share expects it.
+    pub(super) fn many_rejections(&self, now: Instant) -> Option<(u64, u64)> {
+        let (&(_, first), &(at, last)) =
+            (self.rejections.front()?, self.rejections.get(RECENT_REJECTIONS - 1)?);
+        let (rejected, successes) = (RECENT_REJECTIONS as u64, last.saturating_sub(first));
+        let is_high = rejected as f64 > self.options.share * successes as f64;
+        (is_high && now < at + REPORTED_FOR).then_some((rejected, rejected + successes))
     }
 
     /// Old messages of other queues may keep succeeding, so each queue has only one burst as well.
@@ -161,6 +193,20 @@ mod tests {
         assert_eq!(admitted(|_| budget.admit_rejected(0, next_day)), 0);
         assert_eq!(admitted(|offset| budget.admit_malformed(&message(offset), &queue, 0)), 0);
         assert_eq!(admitted(|_| budget.admit_rejected(1, next_day)), 20);
+    }
+
+    #[test]
+    fn each_success_admits_a_rejection_unless_the_share_is_set() {
+        let (now, default) = (Clock.now(), DeadLetterBudget::default());
+        for (options, letters) in [(default, 100), (default.share(0.01), 20)] {
+            let mut budget = LetterBudget::new(options, now);
+            assert_eq!(admitted(|successes| budget.admit_rejected(successes, now)), letters);
+            assert_eq!(budget.many_rejections(now), Some((20, 39)));
+            assert_eq!(budget.many_rejections(now + REPORTED_FOR), None);
+        }
+        let mut budget = LetterBudget::new(default, now);
+        assert_eq!(admitted(|nth| budget.admit_rejected(200 * nth, now)), 100);
+        assert_eq!(budget.many_rejections(now), None, "0.5 % is not many");
     }
 
     #[test]

@@ -45,7 +45,6 @@ mod workers;
 
 pub(super) use account::Standing;
 pub(crate) use fairness::Time;
-pub(super) use stragglers::Stuck;
 pub(crate) use turn::{Denial, Ended, Grant, Request, Role, Success};
 pub(crate) use workers::WorkerLimits;
 
@@ -81,20 +80,11 @@ pub(crate) struct TenantTable {
     needs_fair_order: AtomicBool,
 }
 
-/// What the table and the consumer's flow control tell each other without the table's lock. Each value
-/// is a hint that the next call corrects.
+/// The [`WorkerLimits`], which flow control sets without the table's lock.
 #[derive(Default)]
 struct Exchange {
-    /// The [`WorkerLimits`].
-    base: AtomicUsize,
+    ceiling: AtomicUsize,
     total: AtomicUsize,
-    /// The [`Stuck`] calls, which are known only while several tenants are active.
-    are_several: AtomicBool,
-    overdue: AtomicUsize,
-    hung: AtomicUsize,
-    proven: AtomicUsize,
-    /// A healthy tenant was denied a worker.
-    is_crowded: AtomicBool,
 }
 
 /// Upper bounds of the tenants' rates.
@@ -122,8 +112,6 @@ struct State {
     /// The tenants that have had a call since the last sweep, and the time of the next one.
     busy: Vec<TenantId>,
     sweep_at: Option<Instant>,
-    /// The calls that flow control knows to be stuck.
-    stuck: Option<Stuck>,
     /// Tenants that wait for free workers. Each end of a call settles the next one.
     crowded: VecDeque<TenantId>,
     timers: BTreeSet<(Instant, TenantId)>,
@@ -162,7 +150,6 @@ impl TenantTable {
             restrictions: Restrictions::default(),
             busy: Vec::new(),
             sweep_at: None,
-            stuck: None,
             crowded: VecDeque::new(),
             timers: BTreeSet::new(),
             due: None,
@@ -201,22 +188,15 @@ impl TenantTable {
     }
 
     pub(super) fn set_limits(&self, limits: WorkerLimits) {
-        self.exchange.base.store(limits.base, Ordering::Relaxed);
+        self.exchange.ceiling.store(limits.ceiling, Ordering::Relaxed);
         self.exchange.total.store(limits.total, Ordering::Relaxed);
     }
 
-    /// `None` unless several tenants are active.
-    pub(super) fn stuck(&self) -> Option<Stuck> {
-        self.exchange.are_several.load(Ordering::Relaxed).then(|| Stuck {
-            overdue: self.exchange.overdue.load(Ordering::Relaxed),
-            hung: self.exchange.hung.load(Ordering::Relaxed),
-            proven: self.exchange.proven.load(Ordering::Relaxed),
-        })
-    }
-
-    /// Returns whether a healthy tenant was denied a worker since the last call.
-    pub(super) fn take_crowded(&self) -> bool {
-        self.exchange.is_crowded.swap(false, Ordering::Relaxed)
+    /// Returns whether a healthy tenant waits for the workers that are kept free for others.
+    pub(super) fn is_crowded(&self) -> bool {
+        let state = self.state.lock();
+        let mut crowded = state.crowded.iter().filter_map(|id| state.accounts.get(id));
+        crowded.any(|account| account.lacks_workers(&state.workers, state.now))
     }
 
     /// After an admission, this counts at least the rules that it was based on.
@@ -266,12 +246,7 @@ impl TenantTable {
     ) -> Result<Grant, Denial> {
         self.update(tenant, now, |account, workers, now| {
             workers.note(tenant.id(), now);
-            let admitted = account.admit(request, workers, now);
-            let is_crowded = matches!(admitted, Err(Denial::Queued { is_crowded: true, .. }));
-            if is_crowded && !account.is_failing() && account.occupant().overdue == 0 {
-                self.exchange.is_crowded.store(true, Ordering::Relaxed);
-            }
-            admitted
+            account.admit(request, workers, now)
         })
     }
 
@@ -453,13 +428,12 @@ impl TenantTable {
         let mut state = self.state.lock();
         state.now = state.now.max(now);
         let limits = WorkerLimits {
-            base: self.exchange.base.load(Ordering::Relaxed),
+            ceiling: self.exchange.ceiling.load(Ordering::Relaxed),
             total: self.exchange.total.load(Ordering::Relaxed),
         };
         state.workers.set_limits(limits, self.bypass.running());
         let result = change(&mut state);
         state.serve_first_straggler();
-        self.publish_stuck(&mut state);
         let is_restricted = state.restrictions.apply(state.now);
         self.bypass.allow(if is_restricted { 0 } else { state.workers.room_for_bypass() });
         let due = if state.events.is_empty() { state.next_timer() } else { Some(state.now) };
@@ -474,17 +448,6 @@ impl TenantTable {
             self.waker.wake();
         }
         result
-    }
-
-    fn publish_stuck(&self, state: &mut State) {
-        let stuck = state.workers.stuck(state.now);
-        if std::mem::replace(&mut state.stuck, stuck) != stuck {
-            self.exchange.are_several.store(stuck.is_some(), Ordering::Relaxed);
-            let stuck = stuck.unwrap_or_default();
-            self.exchange.overdue.store(stuck.overdue, Ordering::Relaxed);
-            self.exchange.hung.store(stuck.hung, Ordering::Relaxed);
-            self.exchange.proven.store(stuck.proven, Ordering::Relaxed);
-        }
     }
 }
 
@@ -519,7 +482,7 @@ impl State {
 
     fn note_success(&mut self, started: Instant, ended: Instant) {
         self.peers.record_success(started);
-        self.workers.stragglers.record_success(ended.saturating_duration_since(started), self.now);
+        self.workers.stragglers.record_success(started, ended);
     }
 
     fn update<T>(

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use keylane_source::Message;
 
@@ -13,6 +13,7 @@ use super::{Call, HANGS, Next, Shard};
 use crate::outcome::TicketId;
 use crate::pipeline::flow::KeyHash;
 use crate::pipeline::flow::admission::{Flow, Latency, View};
+use crate::pipeline::flow::evidence::RunningCall;
 use crate::pipeline::flow::rules::{RuledRates, Rules};
 use crate::pipeline::shared::chunk::{LaneName, Route, Tag};
 use crate::pipeline::shared::effects::Effects;
@@ -84,7 +85,7 @@ impl Shard {
         }
     }
 
-    /// Applies an opening of the breaker, a new key rate or new rules to the lanes.
+    /// Applies an opening of the breaker, a release, a new key rate or new rules to the lanes.
     pub(super) fn sync_flow(&mut self, now: Instant) {
         let Some(flow) = self.flow.as_mut().filter(|flow| flow.is_stale()) else { return };
         let before = std::mem::replace(&mut flow.view, flow.shared.view());
@@ -98,6 +99,9 @@ impl Shard {
             flow.ruled_rates.apply(&flow.rules, now);
             self.lanes.set_rules(Some(Arc::clone(&flow.rules)).filter(|it| it.has_rulings()));
             self.tenants.iter_mut().for_each(|it| it.rules_changed(flow.rules.has_rulings()));
+        }
+        if flow.view.releases != before.releases {
+            self.lanes.release_throttled(flow.view.releases.only_tenant_since(before.releases));
         }
         if flow.view.key_rate_changes != before.key_rate_changes {
             self.lanes.unthrottle(now, &mut self.random);
@@ -188,11 +192,15 @@ impl Shard {
         flow.shared.keys.take_token(flow.key(message, tag, epoch), takes_turns, now)
     }
 
-    /// Counts the calls and tickets that have run for at least this long.
-    pub(crate) fn calls_older_than(&self, age: Duration, now: Instant) -> usize {
-        let tickets = self.in_flight.outside().filter(|it| it.letter.is_none()).map(|it| it.since);
-        let starts = self.in_flight.calls().map(|(_, since)| since).chain(tickets);
-        starts.filter(|since| now >= *since + age).count()
+    /// The calls and tickets that have not ended.
+    pub(crate) fn running_calls(&self) -> impl Iterator<Item = RunningCall> {
+        let tickets = self.in_flight.outside().filter(|it| it.letter.is_none());
+        let tickets = tickets.map(|it| (Some(it.tag), it.since));
+        let calls = self.in_flight.calls().map(|(call, since)| (call.tags.first(), since));
+        calls.chain(tickets).map(|(tag, started)| RunningCall {
+            started,
+            failed_at: tag.and_then(|tag| tag.blame().first_failure),
+        })
     }
 
     /// Aborts the futures whose deadline has passed, and returns the next deadline. The caller wakes

@@ -15,6 +15,8 @@ pub(super) struct Billing {
     pub(super) joined: Vec<Joined>,
     /// The call has taken the [bypass](super::bypass).
     pub(super) is_bypass: bool,
+    /// It probes its tenant's open breaker.
+    pub(super) is_probe: bool,
     /// The call's start, if it has succeeded and the table does not know that yet.
     pub(super) unrecorded_success: Option<Instant>,
 }

@@ -140,6 +140,7 @@ impl Shard {
                     may_mix = grant.may_mix;
                     if !fill.call.is_empty() {
                         fill.call.billing.charged = grant.charged;
+                        fill.call.billing.is_probe = grant.is_probe;
                     }
                 }
                 Err(Denial::Queued { is_crowded, .. }) => {

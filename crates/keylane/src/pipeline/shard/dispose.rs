@@ -107,12 +107,13 @@ impl Shard {
         if let Some(flow) = self.flow.as_ref().map(|flow| &flow.shared) {
             let tenant = flow.tenants.as_ref().zip(held.tag.tenant());
             match (scope, tenant) {
-                (None, None) => {}
+                (None, None) | (Some(Scope::Unknown), _) => {}
                 (None, Some((table, tenant))) => table.postpone(tenant, delay, now),
                 (Some(Scope::Tenant), Some((table, tenant))) => table.hold(tenant, delay, now),
                 (Some(_), _) => flow.hold_all(delay, now),
             }
-            if scope.is_some() {
+            held.tag.blame_mut().is_throttled = matches!(scope, Some(Scope::Unknown));
+            if matches!(scope, Some(Scope::Tenant | Scope::All)) {
                 own_delay = POSTPONE_MIN; // The hold keeps it, so that a release frees it too.
             }
         }

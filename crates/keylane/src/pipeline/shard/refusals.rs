@@ -56,12 +56,12 @@ impl Shard {
             Cause::Unavailable { retry_after } => {
                 out.events.push(Event::Excused { queue, offset, key, error, panicked: false });
                 match retry_after {
-                    // An open breaker paces the retry, and knows the service's delay.
-                    _ if is_excused => None,
+                    // Meanwhile, an open breaker probes with other messages.
                     Some(delay) => {
                         let watch = Watch::RetryAfter { until: now + delay };
                         Some(Reason::Watching(watch).until(now + backoff))
                     }
+                    None if is_excused => None,
                     None => Some(Reason::Backoff.until(now + backoff)),
                 }
             }

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use super::admit::ShardFlow;
 use super::held::Held;
-use super::verdict::Cause;
+use super::verdict::{Cause, Scope};
 use super::{Call, Shard, Verdict, Verdicts};
 use crate::outcome::TicketId;
 use crate::pipeline::flow::KeyHash;
@@ -174,7 +174,7 @@ impl ShardFlow {
         let others = verdicts.all.get(messages.clone()).unwrap_or_default().iter();
         let others = others.filter(|verdict| !verdict.is_success()).count();
         self.shared.keys.count_successes(self.shard, messages.len() - others);
-        if others == 0 && !is_late && !self.shared.wants_successes() {
+        if others == 0 && !is_late && !call.billing.is_probe && !self.shared.wants_successes() {
             self.latency.add(took);
             if self.shared.tenants.is_some() && verdicts.all_done() {
                 // The end of the tenant's turn takes the table's lock anyway.
@@ -266,6 +266,9 @@ fn add<'a>(
     verdict: &Verdict,
 ) {
     report.tenant = report.tenant.take().or_else(|| tag.tenant().cloned());
+    let is_untried = tag.last_error().is_none() && tag.postponed_at().is_none();
+    report.has_untried |= is_untried;
+    report.was_suspect |= tag.blame().is_suspect;
     match verdict {
         Verdict::Done | Verdict::Keep | Verdict::Commit => {
             report.succeeded.push(key);
@@ -281,16 +284,17 @@ fn add<'a>(
             report.error = Some(Arc::clone(error));
         }
         Verdict::Refused(refusal) => {
-            if let Cause::Unavailable { retry_after } = refusal.cause {
-                report.is_unavailable = true;
-                report.retry_after = report.retry_after.max(retry_after);
-            }
+            report.is_unavailable |= matches!(refusal.cause, Cause::Unavailable { .. });
             let blame = tag.blame_mut();
             blame.keeps_delay = false;
             report.failed.push((key, blame));
             report.error = Some(Arc::clone(&refusal.error));
         }
         Verdict::DeadLetter(_) | Verdict::Malformed(_) => report.dead_letters.push(key),
+        Verdict::Held(Scope::Unknown, delay) => {
+            report.is_postponed = true;
+            report.throttled_for = report.throttled_for.max(Some(*delay));
+        }
         Verdict::Postponed(_) | Verdict::Held(..) => report.is_postponed = true,
         Verdict::Rollback(_) => {
             report.succeeded.clear();

@@ -74,6 +74,8 @@ pub(crate) enum Verdict {
 /// The messages that a hold covers.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Scope {
+    /// Its key, and more if other keys agree.
+    Unknown,
     Tenant,
     All,
 }
@@ -111,6 +113,7 @@ impl Verdict {
             }
             Ok(Outcome::TryLater(delay)) => Self::Postponed(delay),
             Ok(Outcome::HoldTenant(delay)) => Self::Held(Scope::Tenant, delay),
+            Ok(Outcome::Throttled(delay)) => Self::Held(Scope::Unknown, delay),
             Ok(Outcome::HoldAll(delay)) => Self::Held(Scope::All, delay),
             Ok(Outcome::Reject(reason)) => Self::Rejected(capped(reason).into()),
             Ok(Outcome::Malformed(reason)) => Self::Malformed(capped(reason).into()),

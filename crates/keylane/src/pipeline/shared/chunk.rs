@@ -147,6 +147,8 @@ pub(crate) struct Blame {
     pub(crate) fetched_at: Option<Instant>,
     /// It has waited for `give_up_after` while its tenant was down and others worked.
     pub(crate) is_abandoned: bool,
+    /// The service has asked for its last postponement, which a release ends.
+    pub(crate) is_throttled: bool,
 }
 
 /// The name of a lane inside its epoch. Messages of the same lane wait for each other.

@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 use smallvec::SmallVec;
 
 use super::{Flow, State};
+use crate::config::Adaptive;
 use crate::pipeline::flow::KeyHash;
-use crate::pipeline::flow::adaptive::Sample;
-use crate::pipeline::flow::breaker::Breaker;
-use crate::pipeline::flow::ramp::Ramp;
-use crate::pipeline::flow::tenants::{Standing, TenantTable};
+use crate::pipeline::flow::adaptive::{AdaptiveLimit, Bounds, Sample};
+use crate::pipeline::flow::agreement::Agreement;
+use crate::pipeline::flow::breaker::{Breaker, Others};
+use crate::pipeline::flow::tenants::Standing;
 use crate::pipeline::shared::chunk::Blame;
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
@@ -23,6 +24,9 @@ const COOLDOWN_MIN: Duration = Duration::from_millis(1);
 const COOLDOWN_MAX: Duration = Duration::from_secs(2);
 /// The assumed call latency before the first success.
 const LATENCY_GUESS: Duration = Duration::from_millis(50);
+
+/// After an outage of this length, concurrency rises gradually.
+const LONG_OUTAGE: Duration = Duration::from_secs(2);
 
 /// While probes find tenants that had not failed yet, they are at most this far apart. Otherwise a
 /// healthy tenant among hundreds that are down would wait for minutes.
@@ -61,6 +65,11 @@ impl Latency {
         self.mean
     }
 
+    /// The time within which most calls succeed. Zero before the first one has.
+    fn of_healthy_call(&self) -> Duration {
+        if self.calls == 0 { Duration::ZERO } else { self.mean * 3 / 2 }
+    }
+
     pub(crate) fn add(&mut self, took: Duration) {
         self.merge(Self { mean: took, calls: 1 });
     }
@@ -78,6 +87,8 @@ pub(crate) struct CallReport<'a> {
     pub(in crate::pipeline::flow) started: Instant,
     took: Duration,
     has_timed_out: bool,
+    /// How much longer a healthy call may take.
+    patience: Duration,
     /// Of the shard's successes since its last report.
     unreported: Latency,
     pub(crate) succeeded: SmallVec<[KeyHash; 1]>,
@@ -88,8 +99,14 @@ pub(crate) struct CallReport<'a> {
     pub(crate) is_postponed: bool,
     /// The listener has reported that the service is unavailable.
     pub(crate) is_unavailable: bool,
-    /// The delay that an unavailable service has asked for.
-    pub(crate) retry_after: Option<Duration>,
+    /// The delay that the service has asked for.
+    pub(crate) throttled_for: Option<Duration>,
+    /// It was the first call of one of its messages.
+    pub(crate) has_untried: bool,
+    /// One of its messages had already failed while the service worked.
+    pub(crate) was_suspect: bool,
+    /// It has closed a breaker, which had opened at this time.
+    pub(in crate::pipeline::flow) ends_outage_from: Option<Instant>,
     /// A message that succeeded had failed before.
     pub(crate) is_retry: bool,
     pub(crate) tenant: Option<Tenant>,
@@ -110,6 +127,7 @@ impl CallReport<'_> {
             started,
             took,
             has_timed_out,
+            patience: Duration::ZERO,
             unreported: std::mem::take(unreported),
             succeeded: SmallVec::new(),
             failed: SmallVec::new(),
@@ -117,7 +135,10 @@ impl CallReport<'_> {
             error: None,
             is_postponed: false,
             is_unavailable: false,
-            retry_after: None,
+            throttled_for: None,
+            has_untried: false,
+            was_suspect: false,
+            ends_outage_from: None,
             is_retry: false,
             tenant: None,
             is_part: false,
@@ -157,13 +178,28 @@ impl CallReport<'_> {
             }
         }
         if self.succeeded.is_empty() {
-            breaker.record_failure(&keys, self.error.as_ref(), started, running, now);
-            // One tenant's delay must not keep the others from probing.
-            if let (Some(delay), Attribution::Keys) = (self.retry_after, attribution) {
-                breaker.delay_probes(now + delay);
-            }
+            breaker.record_failure(
+                &keys,
+                self.error.as_ref(),
+                started,
+                Others { running, patience: self.patience },
+                now,
+            );
         }
         breaker.excuses(started)
+    }
+
+    /// Records a call without a success. Returns the length of the hold that it confirms.
+    pub(in crate::pipeline::flow) fn record_in_agreement(
+        &self,
+        agreement: &mut Agreement,
+        now: Instant,
+    ) -> Option<Duration> {
+        match self.throttled_for.filter(|_| self.has_untried) {
+            Some(delay) => return agreement.record_throttled(delay, self.started, now),
+            None => agreement.cancel_call(self.started),
+        }
+        None
     }
 
     /// Notes for each failed message whether the service has worked since its previous failure.
@@ -185,6 +221,8 @@ impl Flow {
         self.update(now, |state| {
             state.metrics.timed_out += u64::from(report.has_timed_out);
             state.latency.merge(report.unreported);
+            report.patience = state.latency.of_healthy_call().saturating_sub(report.took);
+            self.infer_hold(state, &report);
             let is_outage = state.breaker.as_ref().is_some_and(|it| it.excuses(report.started));
             let tenant =
                 self.tenants.as_ref().and_then(|it| it.record(&mut report, is_outage, now));
@@ -210,7 +248,8 @@ impl Flow {
             breaker.cancel_probe(state.now);
             return false;
         }
-        let was_open = breaker.is_open();
+        let open_since = breaker.open_since();
+        let was_open = open_since.is_some();
         let running = self.permits.in_use();
         let attribution = match (tenant, &report.tenant) {
             (Some(Standing::Down), _) => Attribution::Nobody,
@@ -221,40 +260,68 @@ impl Flow {
         if was_open && tenant == Some(Standing::NewlyFailing) {
             breaker.advance_probe(state.now + TENANT_PROBE_INTERVAL);
         }
+        if was_open && !breaker.is_open() {
+            report.ends_outage_from = open_since;
+        }
         if tenant != Some(Standing::Down) {
-            let sample = self.sample(state, report, running);
-            state.record_sample(sample, was_open);
-            self.record_in_ramp(state, report, was_open);
+            self.record_in_limits(state, report, running, was_open);
         }
         is_excused
     }
 
-    fn sample(&self, state: &State, report: &CallReport<'_>, running: usize) -> Sample {
-        // The limit is raised for calls that hang, so they are no part of the load that it measures.
-        let raised = self.limits(state).zip(state.estimated_capacity());
-        let raised = raised.map_or(0, |(limits, estimate)| limits.total.saturating_sub(estimate));
-        Sample {
-            took: report.took,
-            succeeded: report.succeeded.len() + report.other_successes,
-            concurrency: (running + state.cooldowns.len()).saturating_sub(raised).max(1),
-            is_crowded: self.tenants.as_ref().is_some_and(TenantTable::take_crowded),
+    fn record_in_limits(
+        &self,
+        state: &mut State,
+        report: &CallReport<'_>,
+        running: usize,
+        was_open: bool,
+    ) {
+        let &CallReport { started, took, has_timed_out, .. } = report;
+        let succeeded = report.succeeded.len() + report.other_successes;
+        let concurrency = running + state.cooldowns.len();
+        let sample = Sample {
+            started,
+            took,
+            has_timed_out,
+            succeeded,
+            concurrency,
+            is_retry: !report.has_untried,
+        };
+        // A message that fails again says nothing new about the service, and its backoff paces it. At
+        // saturation its first retry still counts, or retries would crowd out the evidence of a quota.
+        // A delay that the service names concerns the rate of calls, not their concurrency.
+        let is_saturated = state.adaptive.as_ref().is_some_and(AdaptiveLimit::is_saturated);
+        let is_news = succeeded > 0
+            || (report.throttled_for.is_none()
+                && (report.has_untried || (is_saturated && !report.was_suspect)));
+        let (now, unix, latency) = (state.now, state.unix(), state.latency.mean);
+        let cooldown = latency.saturating_sub(took).min(COOLDOWN_MAX);
+        if succeeded > 0 {
+            state.latency.add(took);
+        } else if is_news && cooldown >= COOLDOWN_MIN && !was_open {
+            // Otherwise a service that rejects calls quickly would get many times its usual load.
+            state.cooldowns.push(Reverse(now + cooldown));
         }
-    }
-
-    fn record_in_ramp(&self, state: &mut State, report: &CallReport<'_>, was_open: bool) {
-        let Some(timeout) = self.call_timeout.filter(|_| state.adaptive.is_none()) else { return };
-        let has_opened = !was_open && state.breaker.as_ref().is_some_and(Breaker::is_open);
-        match &mut state.ramp {
-            ramp if has_opened && report.has_timed_out => {
-                *ramp = Some(Ramp::new(timeout, state.now))
+        let is_open = state.breaker.as_ref().is_some_and(Breaker::is_open);
+        let has_recovered =
+            report.ends_outage_from.is_some_and(|since| started >= since + LONG_OUTAGE);
+        match (&mut state.adaptive, was_open, is_open) {
+            (Some(adaptive), false, false) if is_news => adaptive.record(sample, unix),
+            // Poison messages fail within the usual time.
+            (Some(adaptive), false, true) if has_timed_out || took > 2 * latency => {
+                adaptive.back_off(now)
             }
-            Some(ramp) if report.has_timed_out => ramp.record_timeout(report.started, state.now),
-            Some(ramp) if !report.succeeded.is_empty() => ramp.record_success(report.took),
+            (Some(adaptive), true, false) => adaptive.resume(now),
+            // If all keys resumed at once, the backlog could overload the service.
+            (none @ None, ..) if has_recovered || (!was_open && is_open && has_timed_out) => {
+                let max = state.concurrency_limit.unwrap_or(self.ceiling.calls);
+                let initial =
+                    Adaptive::default().initial.max(if is_open { 0 } else { 2 * running });
+                let bounds = Bounds { initial, max, timeout: self.call_timeout };
+                *none = Some(AdaptiveLimit::for_recovery(bounds, now));
+            }
             _ => {}
         }
-        // It ends where the limit that it replaces begins.
-        let most = state.concurrency_limit.unwrap_or(self.ceiling.calls);
-        state.ramp.take_if(|ramp| ramp.limit() >= most);
     }
 
     fn record_keys(&self, report: &mut CallReport<'_>) {
@@ -268,28 +335,5 @@ impl Flow {
     /// Notes that the listener uses tickets.
     pub(crate) fn allow_tickets(&self, now: Instant) {
         self.update(now, |state| state.has_tickets = true);
-    }
-}
-
-impl State {
-    fn record_sample(&mut self, sample: Sample, was_open: bool) {
-        let latency = self.latency.mean;
-        let cooldown = latency.saturating_sub(sample.took).min(COOLDOWN_MAX);
-        if sample.succeeded > 0 {
-            self.latency.add(sample.took);
-            self.hanging.record_success(sample.took, self.now);
-        } else if cooldown >= COOLDOWN_MIN && !was_open {
-            // Otherwise a service that rejects calls quickly would get many times its usual load.
-            self.cooldowns.push(Reverse(self.now + cooldown));
-        }
-        let (unix, is_open) = (self.unix(), self.breaker.as_ref().is_some_and(Breaker::is_open));
-        let Some(adaptive) = &mut self.adaptive else { return };
-        match (was_open, is_open) {
-            (false, false) => adaptive.record(sample, unix),
-            // Poison messages fail within the usual time.
-            (false, true) if sample.took > 2 * latency => adaptive.back_off(),
-            (true, false) => adaptive.restart(unix),
-            (_, true) => {}
-        }
     }
 }

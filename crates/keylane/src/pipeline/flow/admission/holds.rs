@@ -2,23 +2,39 @@
 
 use std::time::{Duration, Instant};
 
-use super::Flow;
+use super::{CallReport, Flow, State};
 use crate::control::RELEASE;
 use crate::health::{Problem, ProblemKind};
 use crate::observer::{Event, LONG_HOLD};
+use crate::pipeline::flow::agreement::Agreement;
 
 impl Flow {
     pub(crate) fn hold_all(&self, delay: Duration, now: Instant) {
-        self.update(now, |state| {
-            if let Some(delay) = state.hold.extend(delay, state.now) {
-                state.events.push(Event::HoldStarted { tenant: None, delay });
-            }
-        });
+        self.update(now, |state| state.hold_all(delay));
+    }
+
+    /// Holds the call's tenant, or all calls, if enough throttled keys agree.
+    pub(super) fn infer_hold(&self, state: &mut State, report: &CallReport<'_>) {
+        if !report.succeeded.is_empty() {
+            state.agreement.record_success(&mut state.hold, report.started, state.now);
+        } else if let Some(table) = &self.tenants {
+            table.infer_hold(report, state.now);
+        } else if let Some(delay) = report.record_in_agreement(&mut state.agreement, state.now) {
+            state.hold_all(delay);
+        }
     }
 
     /// Ends the hold of one tenant, or all holds. Returns their number.
     pub(crate) fn release_holds(&self, tenant: Option<&[u8]>, now: Instant) -> usize {
         self.update(now, |state| {
+            match (tenant, &self.tenants) {
+                (None, _) => {
+                    state.releases.add(None);
+                    state.agreement = Agreement::default();
+                }
+                (Some(name), Some(table)) => state.releases.add(Some(table.named(name).id())),
+                (Some(_), None) => {}
+            }
             let was_held = tenant.is_none() && state.hold.release(state.now);
             if was_held {
                 state.events.push(Event::HoldReleased { tenant: None });
@@ -28,15 +44,24 @@ impl Flow {
         })
     }
 
-    pub(crate) fn hold_problem(&self, now: Instant) -> Option<Problem> {
+    pub(super) fn hold_problem(&self, now: Instant) -> Option<Problem> {
         let state = self.state.lock();
-        let left = state.hold.left(now)?;
-        let lasting = state.hold.lasting(now);
+        let left = state.hold.left(now).or_else(|| Some(state.agreement.quota(now)?.1 - now))?;
+        let waited = state.waiting_since.map(|since| now.saturating_duration_since(since));
+        let lasting = waited.unwrap_or_default();
         if lasting + left < LONG_HOLD {
             return None;
         }
         let what =
             format!("the listener holds all calls; the hold ends in {left:.0?}, or with {RELEASE}");
         Some(Problem::new(ProblemKind::Postponed, None, what).lasting(lasting))
+    }
+}
+
+impl State {
+    fn hold_all(&mut self, delay: Duration) {
+        if let Some(delay) = self.hold.extend(delay, self.now) {
+            self.events.push(Event::HoldStarted { tenant: None, delay });
+        }
     }
 }

@@ -13,6 +13,7 @@ use crate::config::{Limits, Rate};
 use crate::control::{TenantState, TenantStatus, TenantUsage};
 use crate::observer::Event;
 use crate::pipeline::flow::admission::{Attribution, CallReport};
+use crate::pipeline::flow::agreement::Agreement;
 use crate::pipeline::flow::breaker::{Breaker, Exhaustion};
 use crate::pipeline::flow::hold::Hold;
 use crate::pipeline::flow::rate::RateLimit;
@@ -66,6 +67,7 @@ pub(super) struct Account {
     has_probed: bool,
     started_at: Instant,
     hold: Hold,
+    pub(super) agreement: Agreement,
     outage: Option<Outage>,
     rate: Option<Box<RateLimit>>,
     /// Applies if it is below the rate in `limits`.
@@ -112,6 +114,7 @@ impl Account {
             has_probed: false,
             started_at: now,
             hold: Hold::default(),
+            agreement: Agreement::default(),
             outage: None,
             rate: None,
             cap: None,
@@ -242,6 +245,7 @@ impl Account {
             rate.take(grant.messages, now);
         }
         self.admitted += grant.messages as u64;
+        self.agreement.start_call(now);
         self.started_at = now;
         Ok(grant)
     }
@@ -258,7 +262,9 @@ impl Account {
 
     /// Returns whether the result of its next call matters, even if that is a quick success.
     pub(super) fn is_troubled(&self) -> bool {
-        !self.is_healthy() || self.breaker.as_ref().is_some_and(|breaker| breaker.needs_successes())
+        !self.is_healthy()
+            || self.agreement.needs_successes()
+            || self.breaker.as_ref().is_some_and(|breaker| breaker.needs_successes())
     }
 
     pub(super) fn held_until(&self, now: Instant) -> Option<Instant> {
@@ -277,6 +283,7 @@ impl Account {
         self.rate.iter_mut().for_each(|rate| rate.refund(grant.messages - used));
         self.admitted = self.admitted.saturating_sub((grant.messages - used) as u64);
         if used == 0 {
+            self.agreement.cancel_call(now);
             self.time = self.time.saturating_sub(grant.charged);
             match grant.joins {
                 true => self.usage.leave_call(Duration::ZERO, false, now),
@@ -292,7 +299,7 @@ impl Account {
         let used = match role {
             Role::Sole => {
                 workers.fairness.record_call(took, self.is_down());
-                self.usage.end_call(took, self.outage.is_some(), threshold, now);
+                self.usage.end_call(took, threshold, now);
                 took
             }
             Role::First(used) => {
@@ -325,6 +332,7 @@ impl Account {
 
     /// Returns whether it was held.
     pub(super) fn release(&mut self, now: Instant) -> bool {
+        self.agreement = Agreement::default();
         let was_held = self.hold.release(now);
         self.notifies_all |= was_held;
         if was_held {
@@ -371,6 +379,7 @@ impl Account {
         let limits = [
             self.limits.concurrency.flatten().map(|it| it.saturating_sub(self.usage.running())),
             self.rate.as_ref().map(|rate| rate.calls(now)),
+            self.agreement.quota(now).map(|(calls, _)| calls),
             self.probe_at().map(|at| usize::from(at <= now)),
         ];
         limits.into_iter().flatten().fold(usize::MAX, usize::min)
@@ -406,6 +415,7 @@ impl Account {
         let awaited = [
             self.hold.until(now),
             self.probe_at(),
+            self.agreement.quota(now).map(|(_, until)| until),
             self.breaker.as_ref().and_then(|breaker| breaker.expires_at()),
             self.rate.as_ref().and_then(|rate| rate.next_due(now)),
         ];
@@ -429,6 +439,7 @@ impl Account {
 
     pub(super) fn record_success(&mut self, is_retry: bool, started: Instant, now: Instant) {
         self.end_outage();
+        self.agreement.record_success(&mut self.hold, started, now);
         self.breaker.iter_mut().for_each(|it| it.record_success(is_retry, started, now));
     }
 
@@ -460,8 +471,13 @@ impl Account {
             outage.record_failure(error, is_outage, peers, now);
         } else if !report.succeeded.is_empty() {
             self.end_outage();
+            self.agreement.record_success(&mut self.hold, report.started, now);
         }
+        let was_open = self.probe_at().is_some();
         let is_excused = self.record_in_breaker(report, is_outage, now)?;
+        if was_open && self.probe_at().is_none() {
+            report.ends_outage_from = self.opened_at;
+        }
         let limit = give_up_after.filter(|_| is_excused && !is_outage);
         let is_abandoned = self.abandon(report, limit, peers, now);
         Some(if is_excused && !is_abandoned {
@@ -518,8 +534,11 @@ impl Account {
         is_due
     }
 
-    pub(super) fn is_failing(&self) -> bool {
-        self.outage.is_some()
+    /// Returns whether it only lacks free workers.
+    pub(super) fn lacks_workers(&self, workers: &Workers, now: Instant) -> bool {
+        workers.room_among_stragglers(self.occupant(), now) > 0
+            && self.own_room(now) > 0
+            && self.waits_for_workers(workers, now)
     }
 
     fn is_down(&self) -> bool {
@@ -527,7 +546,7 @@ impl Account {
     }
 
     pub(super) fn probe_at_once(&mut self, now: Instant) {
-        self.breaker.iter_mut().for_each(|breaker| breaker.hurry_probe(now));
+        self.breaker.iter_mut().for_each(|breaker| breaker.cancel_probe(now));
     }
 
     pub(super) fn judge(&mut self, first_failure: Option<Instant>, now: Instant) -> Exhaustion {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::TenantTable;
+use super::{CallReport, TenantTable};
 use crate::observer::Event;
 use crate::pipeline::shared::tenant::Tenant;
 use crate::report::ShownKey;
@@ -13,6 +13,15 @@ impl TenantTable {
         if self.holds_on_try_later {
             self.hold(tenant, delay, now);
         }
+    }
+
+    /// Holds the call's tenant if enough throttled keys agree.
+    pub(in crate::pipeline::flow) fn infer_hold(&self, report: &CallReport<'_>, now: Instant) {
+        let Some(tenant) = &report.tenant else { return };
+        let inferred = self.update(tenant, now, |account, _, now| {
+            report.record_in_agreement(&mut account.agreement, now)
+        });
+        inferred.into_iter().for_each(|delay| self.hold(tenant, delay, now));
     }
 
     pub(crate) fn hold(&self, tenant: &Tenant, delay: Duration, now: Instant) {
@@ -40,8 +49,8 @@ impl TenantTable {
                     released += 1;
                     let tenant = Some(account.shown(state.hide_keys));
                     state.events.push(Event::HoldReleased { tenant });
-                    state.settle(id);
                 }
+                state.settle(id);
             }
             let holds = state.accounts.values().filter_map(|it| it.held_until(state.now));
             state.restrictions.set_held_until(holds.max());

@@ -8,89 +8,50 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use crate::pipeline::flow::evidence::Evidence;
 use crate::pipeline::shared::tenant::TenantId;
 
-/// A call is slow if it takes this long, and this multiple of the usual duration.
-const SLOW_MIN: Duration = Duration::from_millis(250);
-const SLOW_MULTIPLE: u32 = 4;
-
 /// After this time without a fast success, a slow one defines the usual duration: the whole service has
-/// become slower. Slow successes are remembered for as long.
+/// become slower.
 const MEMORY: Duration = Duration::from_secs(30);
 
 /// If the allowance has been full for this long, its calls may never end. The line then moves anyway.
 const PATIENCE: Duration = Duration::from_secs(60);
-
-/// One tenant's part of the totals, or their sum.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Share {
-    /// All calls of stragglers, and the overdue ones of other tenants.
-    pub(super) slow: usize,
-    pub(super) overdue: usize,
-    /// The overdue calls of tenants whose last slow call has failed.
-    pub(super) failing: usize,
-}
-
-/// The calls that keep permits without being load, as far as that is known.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(in crate::pipeline::flow) struct Stuck {
-    pub(in crate::pipeline::flow) overdue: usize,
-    /// Those of them that will probably not succeed.
-    pub(in crate::pipeline::flow) hung: usize,
-    /// So many were overdue when a fast call last succeeded, so overload does not explain them.
-    pub(in crate::pipeline::flow) proven: usize,
-}
 
 /// A tenant's place in the line.
 pub(super) type Place = (Instant, TenantId);
 
 #[derive(Debug, Default)]
 pub(super) struct Stragglers {
-    usual: Option<Usual>,
-    slow_success_at: Option<Instant>,
-    totals: Share,
-    proven: usize,
+    evidence: Evidence,
+    /// All calls of stragglers, and the overdue ones of other tenants.
+    slow: usize,
     /// The stragglers that wait for the allowance, oldest first.
     line: BTreeSet<Place>,
     /// When the number of slow calls last changed.
     changed_at: Option<Instant>,
 }
 
-/// A low quantile of the durations of fast, successful calls.
-#[derive(Debug, Clone, Copy)]
-struct Usual {
-    duration: Duration,
-    seen_at: Instant,
-}
-
 impl Stragglers {
     /// The duration from which a call is slow.
     pub(super) fn threshold(&self) -> Duration {
-        self.usual.map_or(SLOW_MIN, |usual| SLOW_MIN.max(usual.duration * SLOW_MULTIPLE))
+        self.evidence.overdue_after()
     }
 
-    pub(super) fn record_success(&mut self, took: Duration, now: Instant) {
-        let duration = match self.usual.filter(|usual| now < usual.seen_at + MEMORY) {
-            None => took,
-            Some(_) if took >= self.threshold() => {
-                self.slow_success_at = Some(now);
-                return;
-            }
-            Some(Usual { duration, .. }) if took < duration => duration - (duration - took) / 4,
-            Some(Usual { duration, .. }) => duration + (took - duration) / 16,
-        };
-        self.usual = Some(Usual { duration, seen_at: now });
-        self.proven = self.totals.overdue;
+    pub(super) fn record_success(&mut self, started: Instant, ended: Instant) {
+        let took = ended.saturating_duration_since(started);
+        if self.evidence.worked_at().is_none_or(|at| started >= at + MEMORY) {
+            self.evidence = Evidence::default();
+        } else if took >= self.threshold() {
+            return; // Stragglers may have most of the calls.
+        }
+        self.evidence.record_success(started, took);
     }
 
-    /// A tenant's calls have changed.
-    pub(super) fn replace(&mut self, before: Share, after: Share, now: Instant) {
-        let Share { slow, overdue, failing } = &mut self.totals;
-        *slow = *slow + after.slow - before.slow;
-        *overdue = *overdue + after.overdue - before.overdue;
-        *failing = *failing + after.failing - before.failing;
-        debug_assert!(failing <= overdue && overdue <= slow, "{:?}", self.totals);
-        if before.slow != after.slow {
+    /// The number of a tenant's slow calls has changed.
+    pub(super) fn replace(&mut self, before: usize, after: usize, now: Instant) {
+        self.slow = self.slow + after - before;
+        if before != after {
             self.changed_at = Some(now);
         }
     }
@@ -104,7 +65,7 @@ impl Stragglers {
 
     /// How many calls a straggler may start, after those ahead of it in the line.
     pub(super) fn room(&self, tenant: TenantId, allowance: usize, now: Instant) -> usize {
-        if self.usual.is_none() {
+        if self.evidence.worked_at().is_none() {
             return usize::MAX; // No tenant is known to be faster.
         }
         let free = self.free(allowance, now);
@@ -114,7 +75,7 @@ impl Stragglers {
 
     fn free(&self, allowance: usize, now: Instant) -> usize {
         let is_stuck = self.changed_at.is_some_and(|at| now >= at + PATIENCE);
-        allowance.saturating_sub(self.totals.slow).max(usize::from(is_stuck))
+        allowance.saturating_sub(self.slow).max(usize::from(is_stuck))
     }
 
     /// The tenants at the front of the line that there is room for.
@@ -137,13 +98,5 @@ impl Stragglers {
     pub(super) fn leave(&mut self, place: Place) {
         let was_in_line = self.line.remove(&place);
         debug_assert!(was_in_line, "{place:?} leaves the line once");
-    }
-
-    pub(super) fn stuck(&self, now: Instant) -> Stuck {
-        let Share { overdue, failing, .. } = self.totals;
-        // Where slow calls succeed, an overdue one may just be slow, and is load like any other.
-        let may_succeed = self.slow_success_at.is_some_and(|at| now < at + MEMORY);
-        let hung = if may_succeed { failing } else { overdue };
-        Stuck { overdue, hung, proven: self.proven }
     }
 }

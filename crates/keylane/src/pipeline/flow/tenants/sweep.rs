@@ -27,7 +27,7 @@ impl State {
             self.settle(id);
         }
         // The limit may have risen, which no end of a call would tell them.
-        self.serve_next_crowded();
+        (0..self.crowded.len()).for_each(|_| self.serve_next_crowded());
         if !self.busy.is_empty() || self.workers.stragglers.has_line() {
             self.plan_sweep();
         }

@@ -20,7 +20,8 @@ pub(super) struct Usage {
     mean: Option<Duration>,
     speed: Speed,
     fast_call_ended_at: Option<Instant>,
-    fails_slowly: bool,
+    /// A later call has overtaken its overdue ones, so their keys are slow, and not the tenant.
+    has_slow_keys: bool,
     /// The end of its last hold, until a call that started later has ended.
     resumes_at: Option<Instant>,
     in_line: Option<InLine>,
@@ -44,7 +45,7 @@ impl Usage {
             mean: None,
             speed: Speed::Usual,
             fast_call_ended_at: None,
-            fails_slowly: false,
+            has_slow_keys: false,
             resumes_at: None,
             in_line: None,
         }
@@ -59,7 +60,6 @@ impl Usage {
             mean: self.mean,
             overdue: self.calls.overdue(),
             speed: self.speed,
-            fails_slowly: self.fails_slowly,
             is_resuming: self.resumes_at.is_some(),
         }
     }
@@ -88,7 +88,7 @@ impl Usage {
     pub(super) fn end_mixed_call(&mut self, took: Duration, threshold: Duration, now: Instant) {
         if took < threshold {
             let is_suspect = self.is_suspect;
-            self.end_call(took, false, threshold, now);
+            self.end_call(took, threshold, now);
             self.is_suspect = is_suspect;
         } else {
             self.calls.end(now.checked_sub(took).unwrap_or(now));
@@ -117,22 +117,16 @@ impl Usage {
         self.calls.end(now);
     }
 
-    pub(super) fn end_call(
-        &mut self,
-        took: Duration,
-        is_failing: bool,
-        threshold: Duration,
-        now: Instant,
-    ) {
+    pub(super) fn end_call(&mut self, took: Duration, threshold: Duration, now: Instant) {
         let started = now.checked_sub(took).unwrap_or(now);
         self.calls.end(started);
         self.resumes_at.take_if(|at| *at <= started);
         self.is_suspect = false;
         self.mean = Some(self.mean.map_or(took, |mean| (mean * 7 + took) / 8));
-        self.fails_slowly = took >= threshold && is_failing;
         if took < threshold {
             self.speed = Speed::Usual;
             self.fast_call_ended_at = Some(now);
+            self.has_slow_keys = self.calls.overdue() > 0;
         } else if self.fast_call_ended_at.is_none_or(|at| at < started + threshold) {
             // If other calls had gone on as usual meanwhile, it would be the key that is slow.
             self.speed = Speed::Straggler;
@@ -144,6 +138,7 @@ impl Usage {
         if self.calls.sweep(threshold, now) {
             self.speed = match self.speed {
                 Speed::Usual => Speed::Doubtful,
+                Speed::Doubtful if self.has_slow_keys => Speed::Doubtful,
                 Speed::Doubtful | Speed::Straggler => Speed::Straggler,
             };
         }

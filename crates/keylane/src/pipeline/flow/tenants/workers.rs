@@ -8,7 +8,7 @@
 use std::time::{Duration, Instant};
 
 use super::fairness::{Fairness, Time};
-use super::stragglers::{Share, Stragglers, Stuck};
+use super::stragglers::Stragglers;
 use crate::pipeline::shared::tenant::TenantId;
 
 /// A tenant is alone, and may use every worker, when no other has been active for this long.
@@ -35,30 +35,14 @@ pub(super) fn are_many(workers: usize) -> bool {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct WorkerLimits {
     /// The number of workers of which stragglers get their allowance.
-    pub(super) base: usize,
-    /// At least `base`.
+    pub(crate) ceiling: usize,
+    /// Less than the ceiling under an adaptive limit.
     pub(crate) total: usize,
 }
 
 impl WorkerLimits {
     pub(crate) fn all(calls: usize) -> Self {
-        Self { base: calls, total: calls }
-    }
-
-    /// The limits for a service that seems to take `estimate` concurrent calls.
-    ///
-    /// Calls that hang come on top, or they would leave nothing to the healthy tenants. Overload makes
-    /// calls overdue as well, so without new evidence the limit at most doubles. One further call
-    /// can always start, because its success is that evidence.
-    pub(in crate::pipeline::flow) fn around(estimate: usize, stuck: Stuck) -> Self {
-        let most = stuck.proven + estimate;
-        let base = estimate + stuck.hung.min(most);
-        let total = base.max(stuck.overdue.min(most) + estimate.div_ceil(3));
-        Self { base, total: total.max(stuck.overdue + 1) }
-    }
-
-    pub(crate) fn at_most(self, calls: usize) -> Self {
-        Self { base: self.base.min(calls), total: self.total.min(calls) }
+        Self { ceiling: calls, total: calls }
     }
 }
 
@@ -68,6 +52,7 @@ pub(super) struct Workers {
     pub(super) fairness: Fairness,
     pub(super) stragglers: Stragglers,
     limits: WorkerLimits,
+    bypassing: usize,
     running: usize,
     /// The part of them that is slow tenants'.
     slow: usize,
@@ -80,6 +65,7 @@ impl Workers {
     /// `bypassing` workers run calls that were not admitted.
     pub(super) fn set_limits(&mut self, limits: WorkerLimits, bypassing: usize) {
         let total = limits.total.saturating_sub(bypassing).max(1);
+        self.bypassing = limits.total.saturating_sub(total);
         self.limits = WorkerLimits { total, ..limits };
     }
 
@@ -94,7 +80,7 @@ impl Workers {
         let slow = |it: Occupant| if it.is_slow() { it.running } else { 0 };
         self.running = self.running + after.running - before.running;
         self.slow = self.slow + slow(after) - slow(before);
-        self.stragglers.replace(before.share(), after.share(), now);
+        self.stragglers.replace(before.slow_calls(), after.slow_calls(), now);
     }
 
     /// The free workers, apart from the one that asks.
@@ -114,19 +100,12 @@ impl Workers {
 
     /// How many calls may hang without harm if nobody knows in advance whose they are: two thirds.
     pub(super) fn unattributed_max(&self) -> usize {
-        Stragglers::allowance(self.limits.base, 1)
+        Stragglers::allowance(self.limits.total + self.bypassing, 1)
     }
 
     /// How many calls may run without admission, beside the admitted ones.
     pub(super) fn room_for_bypass(&self) -> usize {
         self.unattributed_max().saturating_sub(self.running)
-    }
-
-    /// The calls that an estimated limit should leave out. `None`: a lone tenant is the whole service,
-    /// and there is no other to compare it with.
-    pub(super) fn stuck(&self, now: Instant) -> Option<Stuck> {
-        let are_several = self.other_at.is_some_and(|at| now < at + ALONE_AFTER);
-        are_several.then(|| self.stragglers.stuck(now))
     }
 
     fn is_alone(&self, tenant: TenantId, now: Instant) -> bool {
@@ -136,7 +115,7 @@ impl Workers {
 
     /// The stragglers at the front of their line that there is room for.
     pub(super) fn next_stragglers(&self, now: Instant) -> impl Iterator<Item = TenantId> {
-        self.stragglers.next_in_line(Stragglers::allowance(self.limits.base, 1), now)
+        self.stragglers.next_in_line(Stragglers::allowance(self.limits.ceiling, 1), now)
     }
 
     /// How many more calls a tenant may start within the stragglers' allowance.
@@ -145,7 +124,7 @@ impl Workers {
         if is_usual || self.is_alone(tenant.id, now) {
             return usize::MAX;
         }
-        let allowance = Stragglers::allowance(self.limits.base, tenant.weight);
+        let allowance = Stragglers::allowance(self.limits.ceiling, tenant.weight);
         let room = self.stragglers.room(tenant.id, allowance, now);
         // If only some of its keys hang, its last call is usually a fast one.
         let has_many_overdue = tenant.overdue >= (allowance / 2).max(2);
@@ -163,7 +142,10 @@ impl Workers {
         if self.is_alone(tenant.id, now) {
             return usize::MAX;
         }
-        let calls = tenant.running + tenant.joined;
+        // An adaptive limit makes room for the overdue calls of a tenant whose other keys are healthy.
+        let is_adaptive = self.limits.total + self.bypassing < self.limits.ceiling;
+        let exempt = if is_adaptive && !tenant.is_straggler() { tenant.overdue } else { 0 };
+        let calls = tenant.running + tenant.joined - exempt;
         let room = |multiple: u128, used: usize| {
             let multiple = multiple * u128::from(tenant.weight);
             // Whoever asks is a free worker.
@@ -210,19 +192,17 @@ pub(super) struct Occupant {
     pub(super) mean: Option<Duration>,
     pub(super) overdue: usize,
     pub(super) speed: Speed,
-    /// Its last call to end was slow, and has failed.
-    pub(super) fails_slowly: bool,
     /// It was held, and no call from after the hold has ended.
     pub(super) is_resuming: bool,
 }
 
 impl Occupant {
-    fn share(self) -> Share {
-        Share {
-            slow: if self.speed == Speed::Straggler { self.running } else { self.overdue },
-            overdue: self.overdue,
-            failing: if self.fails_slowly { self.overdue } else { 0 },
-        }
+    pub(super) fn is_straggler(self) -> bool {
+        self.speed == Speed::Straggler
+    }
+
+    fn slow_calls(self) -> usize {
+        if self.is_straggler() { self.running } else { self.overdue }
     }
 
     fn is_slow(self) -> bool {

@@ -101,7 +101,8 @@ impl SourceLoop {
         if !gives_up || expires || self.shared.gate.state() != GateState::Open {
             return None;
         }
-        let breaker = flow.problem(now).filter(|it| it.lasting >= Some(config.stall_after))?;
+        let breaker =
+            flow.breaker_problem(now).filter(|it| it.lasting >= Some(config.stall_after))?;
         if !self.queues.iter().all(|queue| queue.is_admitted_to_end() || queue.is_at_barrier()) {
             return None;
         }

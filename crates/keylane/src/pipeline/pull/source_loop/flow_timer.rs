@@ -14,8 +14,8 @@ use crate::pipeline::shared::gate::GateState;
 /// One scan serves all deadlines within this time, or within 1/32 of the timeout if that is shorter.
 const TIMEOUT_SLACK: Duration = Duration::from_millis(50);
 
-/// How often calls that hang are counted, while a limit depends on them.
-const COUNT_INTERVAL: Duration = Duration::from_millis(100);
+/// How often running calls are surveyed, while a limit depends on them.
+const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Drives a [`Flow`] through time.
 pub(crate) struct FlowTimer {
@@ -26,8 +26,8 @@ pub(crate) struct FlowTimer {
     ended_epochs: u64,
     /// When futures are next checked for their deadline.
     scan_at: Option<Instant>,
-    /// When calls that hang are next counted.
-    count_at: Option<Instant>,
+    /// When running calls are next surveyed.
+    survey_at: Option<Instant>,
     /// The shard that is dealt the next chunk.
     next_shard: usize,
 }
@@ -36,12 +36,12 @@ impl FlowTimer {
     pub(crate) fn new(factory: &Factory) -> Option<Self> {
         let flow = factory.flow.clone()?;
         let (has_futures, view) = (factory.futures.is_some(), flow.view());
-        let (scan_at, count_at) = (None, None);
-        Some(Self { flow, has_futures, view, ended_epochs: 0, scan_at, count_at, next_shard: 0 })
+        let (scan_at, survey_at) = (None, None);
+        Some(Self { flow, has_futures, view, ended_epochs: 0, scan_at, survey_at, next_shard: 0 })
     }
 
     pub(super) fn next_due(&self) -> Option<Instant> {
-        self.flow.next_due().into_iter().chain(self.scan_at).chain(self.count_at).min()
+        self.flow.next_due().into_iter().chain(self.scan_at).chain(self.survey_at).min()
     }
 
     pub(super) fn tick(&mut self, shards: &Shards, shared: &Shared, is_idle: bool) {
@@ -50,8 +50,8 @@ impl FlowTimer {
         if std::mem::replace(&mut self.ended_epochs, shards.ended_epochs) != shards.ended_epochs {
             self.flow.reset_turns(now);
         }
-        if self.count_at.is_none_or(|at| at <= now) {
-            self.count_hanging(shards, is_idle, now);
+        if self.survey_at.is_none_or(|at| at <= now) {
+            self.survey(shards, is_idle, now);
         }
         self.flow
             .tick(now, unix, is_idle)
@@ -68,16 +68,15 @@ impl FlowTimer {
         }
     }
 
-    fn count_hanging(&mut self, shards: &Shards, is_idle: bool, now: Instant) {
-        let Some(age) = self.flow.hangs_after().filter(|_| !is_idle) else {
-            if self.count_at.take().is_some() {
-                self.flow.set_hanging(0);
-            }
+    fn survey(&mut self, shards: &Shards, is_idle: bool, now: Instant) {
+        let was_busy = self.survey_at.take().is_some();
+        if (is_idle && !was_busy) || !self.flow.needs_surveys() {
             return;
-        };
-        let calls = shards.iter().map(|cell| cell.shard.lock().calls_older_than(age, now));
-        self.flow.set_hanging(calls.sum());
-        self.count_at = Some(now + COUNT_INTERVAL);
+        }
+        let mut calls = Vec::new();
+        shards.iter().for_each(|cell| calls.extend(cell.shard.lock().running_calls()));
+        self.flow.survey(&calls, now);
+        self.survey_at = (!is_idle).then(|| now + SURVEY_INTERVAL);
     }
 
     fn time_out_futures(&mut self, shards: &Shards, now: Instant) {

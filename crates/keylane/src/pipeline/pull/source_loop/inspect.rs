@@ -192,9 +192,7 @@ impl SourceLoop {
             _ if self.queues.iter().all(|queue| queue.is_gone()) => SourceState::Idle,
             _ => SourceState::Working,
         };
-        problems.extend(self.flow().and_then(|flow| flow.problem(now)));
-        problems.extend(self.flow().and_then(|flow| flow.hold_problem(now)));
-        problems.extend(self.flow().and_then(|flow| flow.rule_problem()));
+        problems.extend(self.flow().into_iter().flat_map(|flow| flow.problems(now)));
         problems.extend(self.tenant_problems(now));
         problems.extend(self.holds.problems(now));
         let after = self.config.stall_after;

@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 use super::{Lane, LaneState, Lanes, Reason, Wait};
 use crate::pipeline::shard::held::Held;
 use crate::pipeline::shard::retry::Random;
+use crate::pipeline::shared::chunk::Tag;
+use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
 /// A new key rate applies to throttled lanes within this many milliseconds.
 const UNTHROTTLE_MS: usize = 200;
@@ -69,6 +71,17 @@ impl Lanes {
                 && blame.is_some_and(|it| {
                     it.first_failure.is_some() && !it.is_suspect && !it.keeps_delay
                 })
+        });
+    }
+
+    /// Ends the delays that the service has asked for, of one tenant or of all.
+    pub(in crate::pipeline::shard) fn release_throttled(&mut self, tenant: Option<TenantId>) {
+        let is_released = |tag: &Tag| {
+            tag.blame().is_throttled && (tenant.is_none() || tag.tenant().map(Tenant::id) == tenant)
+        };
+        self.wake_early(|lane| {
+            matches!(lane.reason(), Some(Reason::Postponed))
+                && lane.head.as_ref().is_some_and(|head| is_released(&head.tag))
         });
     }
 

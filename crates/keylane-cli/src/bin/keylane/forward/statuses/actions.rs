@@ -54,7 +54,7 @@ impl Action {
             (_, delay) if status >= 500 => Outcome::unavailable(error(), delay),
             // It concerns the size of this request, not the endpoint.
             (Self::Later, Some(delay)) if status == 413 => Outcome::TryLater(delay),
-            (Self::Later, Some(delay)) => Outcome::HoldTenant(delay),
+            (Self::Later, Some(delay)) => Outcome::Throttled(delay),
             (Self::Later | Self::Hold, None) => Outcome::TryLater(DELAY),
         })
     }

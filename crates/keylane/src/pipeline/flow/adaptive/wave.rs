@@ -1,0 +1,228 @@
+//! Tracks the capacity of a saturated service: alternates a higher and a lower limit, and checks whether
+//! goodput follows.
+//!
+//! A consumer with a backlog never sees its service idle, so there is no baseline latency to compare
+//! with. Instead, two consecutive windows give the *elasticity* of goodput with respect to concurrency.
+//! By Little's law it is 1 if the service has spare capacity, and 0 if further calls only queue.
+//!
+//! Windows follow the wall clock, so that the consumers of one service probe together. One that probed
+//! alone would gain at the expense of the others, and all would rise to their ceiling.
+
+use std::time::Duration;
+
+use super::{Bounds, Sample};
+
+/// The factor by which the limit lies above or below the level.
+const AMPLITUDE: f64 = 1.15;
+/// The level settles where the elasticity has this value.
+const TARGET: f64 = 0.25;
+/// Above this elasticity in its first pairs of windows, the wave returns control to growth.
+const SPARE: f64 = 0.7;
+const EARLY_PAIRS: u8 = 2;
+const WINDOW_MIN: Duration = Duration::from_millis(500);
+/// The longest window, in seconds, that a minority of long calls can cause.
+const LONG_CALLS_WINDOW_MAX: f64 = 2.0;
+
+#[derive(Debug, Default, Clone, Copy)]
+struct Totals {
+    calls: f64,
+    successes: f64,
+    messages: f64,
+    /// The sum of the durations of successful calls, and of their squares.
+    seconds: f64,
+    squares: f64,
+    peak: usize,
+    has_demand: bool,
+}
+
+/// A period with one limit, and the calls that started and ended in it.
+#[derive(Debug, Default, Clone, Copy)]
+struct Window {
+    number: u128,
+    since: Duration,
+    limit: usize,
+    totals: Totals,
+}
+
+/// The controller. Times are Unix times.
+#[derive(Debug)]
+pub(super) struct Wave {
+    level: f64,
+    max: usize,
+    length: Duration,
+    current: Window,
+    /// The first window of the pair, while the second one runs.
+    first: Option<Window>,
+    /// All calls since `length` was chosen.
+    recent: Totals,
+    /// The calls under the lower and the higher limit.
+    early: [Totals; 2],
+    adjustments: u8,
+    /// The level falls quickly towards this one, until goodput first depends on it.
+    provisional_above: Option<f64>,
+}
+
+/// The Thue-Morse sequence: each pair has both limits, in an order that no periodic load shares.
+fn is_high(window: u128) -> bool {
+    window.count_ones() % 2 == 1
+}
+
+impl Totals {
+    /// The squared relative error of the [cost](Self::cost).
+    fn variance(&self) -> f64 {
+        (self.squares / self.seconds.powi(2) - 1.0 / self.calls).max(0.0)
+    }
+
+    fn add(&mut self, sample: Sample) {
+        self.calls += 1.0;
+        self.peak = self.peak.max(sample.concurrency);
+        if sample.succeeded > 0 {
+            self.successes += 1.0;
+            self.messages += sample.succeeded as f64;
+            self.seconds += sample.took.as_secs_f64();
+            self.squares += sample.took.as_secs_f64().powi(2);
+        }
+    }
+
+    /// The permit time per successful message. A failed call counts as long as a successful one.
+    fn cost(&self) -> f64 {
+        self.seconds / self.successes * self.calls / self.messages
+    }
+}
+
+impl Wave {
+    pub(super) fn new(
+        level: usize,
+        Bounds { initial, max, .. }: Bounds,
+        latency: Duration,
+        unix: Duration,
+    ) -> Self {
+        let mut limit = Self {
+            level: level.min(max) as f64,
+            max,
+            length: WINDOW_MIN,
+            current: Window::default(),
+            first: None,
+            recent: Totals::default(),
+            early: Default::default(),
+            adjustments: 0,
+            provisional_above: Some(initial as f64),
+        };
+        limit.set_length(8.0 * latency.as_secs_f64());
+        limit.start_window(unix);
+        limit
+    }
+
+    pub(super) fn limit(&self) -> usize {
+        self.current.limit
+    }
+
+    /// Messages wait for the limit, although it may keep workers free for other tenants.
+    pub(super) fn note_demand(&mut self) {
+        self.current.totals.has_demand = true;
+    }
+
+    /// Returns false if the first windows show spare capacity. They must do so beyond their error, unless
+    /// the answer `is_due`.
+    pub(super) fn may_be_saturated(&self, is_due: bool) -> bool {
+        let [low, high] = &self.early;
+        if self.adjustments >= EARLY_PAIRS {
+            return true;
+        }
+        // A window that is only a few calls old has seen neither its long calls nor its queue.
+        if low.successes.min(high.successes) < 5.0 * self.level {
+            return !is_due;
+        }
+        let scale = 2.0 * AMPLITUDE.ln();
+        let elasticity = 1.0 - (high.cost() / low.cost()).ln() / scale;
+        let error = (low.variance() + high.variance()).sqrt() / scale;
+        elasticity < SPARE + if is_due { 0.0 } else { error }
+    }
+
+    pub(super) fn record(&mut self, sample: Sample, unix: Duration) {
+        self.recent.add(sample);
+        if unix >= self.current.since + sample.took {
+            self.current.totals.add(sample);
+            self.early[usize::from(is_high(self.current.number))].add(sample);
+        }
+        let (number, ended) = (self.number(unix), self.current);
+        if number == ended.number {
+            return;
+        }
+        if let Some(first) = self.first.take() {
+            self.adjust(&first, &ended);
+            self.adjustments =
+                self.adjustments.saturating_add(u8::from(ended.totals.successes > 0.0));
+        }
+        if ended.number.is_multiple_of(2) && number == ended.number + 1 {
+            self.first = Some(ended);
+        } else {
+            self.choose_length();
+        }
+        self.start_window(unix);
+    }
+
+    fn number(&self, unix: Duration) -> u128 {
+        unix.as_nanos() / self.length.as_nanos()
+    }
+
+    #[expect(clippy::cast_possible_truncation, reason = "the level is at most 1.05 × `max`")]
+    fn start_window(&mut self, unix: Duration) {
+        let number = self.number(unix);
+        let limit = match is_high(number) {
+            true => (self.level * AMPLITUDE).ceil(),
+            false => (self.level / AMPLITUDE).floor(),
+        };
+        let limit = (limit as usize).clamp(1, self.max);
+        self.current = Window { number, since: unix, limit, totals: Totals::default() };
+    }
+
+    fn adjust(&mut self, first: &Window, second: &Window) {
+        let is_full =
+            |window: &Window| window.totals.peak >= window.limit || window.totals.has_demand;
+        let (before, after) = (&first.totals, &second.totals);
+        let is_flat = before.peak == after.peak && after.successes > 0.0;
+        if is_flat || (!is_full(first) && !is_full(second)) {
+            return;
+        }
+        let growth = (after.peak as f64 / before.peak as f64).ln();
+        let elasticity = 1.0 - (after.cost() / before.cost()).ln() / growth;
+        if !elasticity.is_finite() {
+            return;
+        }
+        // Growth cannot see a queue that other consumers share, so its result is provisional.
+        self.provisional_above.take_if(|floor| elasticity >= TARGET || self.level <= *floor);
+        if self.provisional_above.is_some() {
+            let pairs = 1 + i32::from(self.adjustments.min(EARLY_PAIRS));
+            return self.set_level(self.level / AMPLITUDE.powi(2 * pairs));
+        }
+        let level = self.level * (0.3 * (elasticity - TARGET).clamp(-1.5, 1.5)).exp() + 0.25;
+        if level < self.level || (is_full(first) && is_full(second)) {
+            self.set_level(level);
+        }
+    }
+
+    /// At the upper bound, the lower limit still lies below `max`.
+    fn set_level(&mut self, level: f64) {
+        self.level = level.clamp(1.0, 1.05 * self.max as f64);
+    }
+
+    /// A window lasts for at least 8 call durations, 40 calls, and two of the calls that take most of
+    /// the time.
+    fn choose_length(&mut self) {
+        let Totals { seconds, squares, successes, .. } = std::mem::take(&mut self.recent);
+        if successes > 0.0 {
+            let needed = seconds / successes * (40.0 / self.level).max(8.0);
+            // A call that spans windows is not sampled, so a few long ones would go unseen.
+            let needed = needed.max((2.0 * squares / seconds).min(LONG_CALLS_WINDOW_MAX));
+            self.set_length(needed);
+        }
+    }
+
+    fn set_length(&mut self, seconds: f64) {
+        self.length = WINDOW_MIN;
+        while self.length.as_secs_f64() < seconds {
+            self.length *= 2;
+        }
+    }
+}

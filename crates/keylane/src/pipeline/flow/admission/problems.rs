@@ -1,0 +1,71 @@
+//! Names the parts of flow control that keep messages waiting, or that dead-letter many.
+
+use std::time::{Duration, Instant};
+
+use super::Flow;
+use crate::config::{Effect, Rule, Subject};
+use crate::health::{Problem, ProblemKind};
+
+/// A shorter wait for the adaptive limit is no problem.
+const LONG_WAIT: Duration = Duration::from_secs(10);
+
+impl Flow {
+    pub(crate) fn problems(&self, now: Instant) -> impl Iterator<Item = Problem> {
+        let all = [
+            self.breaker_problem(now),
+            self.hold_problem(now),
+            self.rule_problem(),
+            self.limit_problem(now),
+            self.rejection_problem(now),
+        ];
+        all.into_iter().flatten()
+    }
+
+    pub(crate) fn breaker_problem(&self, now: Instant) -> Option<Problem> {
+        let (what, since) = self.state.lock().breaker.as_ref()?.problem()?;
+        let problem = Problem::new(ProblemKind::CircuitBreaker, None, what);
+        Some(problem.lasting(now.saturating_duration_since(since)))
+    }
+
+    /// The rules that are easy to forget. A tenant's limits are configuration, and no problem.
+    fn rule_problem(&self) -> Option<Problem> {
+        let is_temporary = |rule: &Rule| {
+            !matches!((&rule.subject, &rule.effect), (Subject::Tenant(_), Effect::Limit(_)))
+        };
+        let rules = Some(self.rules().describe(is_temporary, self.hide_keys));
+        let what = format!(
+            "rules in force: {} (`keylane rules remove` ends one)",
+            rules.filter(|text| !text.is_empty())?
+        );
+        Some(Problem::new(ProblemKind::Rule, None, what))
+    }
+
+    fn limit_problem(&self, now: Instant) -> Option<Problem> {
+        let state = self.state.lock();
+        let adaptive = state
+            .adaptive
+            .as_ref()
+            .filter(|it| it.is_below_ceiling() && (it.has_demand() || state.lacks_permits))?;
+        let lasting = now.saturating_duration_since(state.waiting_since?);
+        let (name, remedy) = match self.is_adaptive {
+            true => {
+                ("adaptive limit", "add capacity downstream, or turn `adaptive_concurrency` off")
+            }
+            false => ("limit that follows an outage", "`keylane limit concurrency` replaces it"),
+        };
+        let what =
+            format!("messages wait for the {name}, now {} calls ({remedy})", adaptive.limit());
+        let problem = Problem::new(ProblemKind::AdaptiveLimit, None, what);
+        (lasting >= LONG_WAIT || !self.is_adaptive).then(|| problem.lasting(lasting))
+    }
+
+    fn rejection_problem(&self, now: Instant) -> Option<Problem> {
+        let state = self.state.lock();
+        let (rejected, all) = state.letter_budget.as_ref()?.many_rejections(now)?;
+        let what = format!(
+            "{rejected} of the last {all} messages were rejected and dead-lettered \
+             (`keylane dead-letters list` shows why; `dead_letter_budget.share` limits them)"
+        );
+        Some(Problem::new(ProblemKind::Rejections, None, what))
+    }
+}

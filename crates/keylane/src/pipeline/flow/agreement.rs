@@ -1,0 +1,188 @@
+//! Decides whom the delay of a [throttled](crate::Outcome::Throttled) call concerns. A state machine
+//! without clock or I/O.
+//!
+//! It concerns only its own key until three untried keys agree. That often happens by chance, so a few
+//! probes follow while all other calls wait. If they agree too, a hold begins. The success of any call
+//! that started during the delay refutes the agreement.
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use super::hold::{DELAY_MAX, Hold};
+
+/// The untried keys in a row that make an agreement: at first, and after a refutation.
+const QUORUM: usize = 3;
+const QUORUM_IF_REFUTED: usize = 20;
+/// So many probes may start, and as many again in each further round, in case they hang. Each round is
+/// longer than all earlier ones, so that slow responses catch up.
+const PROBES: usize = 8;
+const ROUND: Duration = Duration::from_secs(1);
+
+/// What the throttled calls of a tenant, or of a whole consumer, have shown.
+#[derive(Debug, Default)]
+pub(super) struct Agreement(Option<Box<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// The untried keys since the last success.
+    keys: usize,
+    /// The oldest delay that is not refuted.
+    delay: Option<Range<Instant>>,
+    refuted_until: Option<Instant>,
+    probes: Option<Probes>,
+}
+
+#[derive(Debug)]
+struct Probes {
+    time: Range<Instant>,
+    round_ends: Instant,
+    in_round: usize,
+    started: usize,
+    throttled: usize,
+    held_until: Option<Instant>,
+}
+
+impl Agreement {
+    /// How many calls may start, and when that changes. `None`: any number.
+    pub(super) fn quota(&self, now: Instant) -> Option<(usize, Instant)> {
+        let probes = self.0.as_ref()?.probes.as_ref().filter(|it| now < it.time.end)?;
+        Some(match now < probes.round_ends {
+            true => {
+                (PROBES.saturating_sub(probes.in_round), probes.round_ends.min(probes.time.end))
+            }
+            false => (PROBES, probes.time.end),
+        })
+    }
+
+    pub(super) fn start_call(&mut self, now: Instant) {
+        let Some(probes) = self.probes_at(now) else { return };
+        if now >= probes.round_ends {
+            (probes.round_ends, probes.in_round) = (now + ROUND + (now - probes.time.start), 0);
+        }
+        probes.in_round += 1;
+        probes.started += 1;
+    }
+
+    /// The call has not shown whether untried messages are throttled.
+    pub(super) fn cancel_call(&mut self, started: Instant) {
+        let Some(probes) = self.probes_at(started) else { return };
+        probes.in_round = probes.in_round.saturating_sub(1);
+        probes.started = probes.started.saturating_sub(1);
+    }
+
+    fn probes_at(&mut self, time: Instant) -> Option<&mut Probes> {
+        self.0.as_mut()?.probes.as_mut().filter(|probes| probes.time.contains(&time))
+    }
+
+    /// An untried message was throttled. Returns the length of the hold that this confirms.
+    pub(super) fn record_throttled(
+        &mut self,
+        delay: Duration,
+        started: Instant,
+        now: Instant,
+    ) -> Option<Duration> {
+        let state = self.0.get_or_insert_default();
+        let until = now + delay.min(DELAY_MAX);
+        state.keys += 1;
+        state.delay.take_if(|delay| delay.end <= now);
+        state.probes.take_if(|probes| probes.time.end <= now);
+        // One key's long delay must not hold the others for longer than their own.
+        let end = state.delay.get_or_insert(now..until).end.min(until);
+        let is_refuted = state.refuted_until.is_some_and(|until| now < until);
+        let quorum = if is_refuted { QUORUM_IF_REFUTED } else { QUORUM };
+        match &mut state.probes {
+            Some(probes) if started >= probes.time.start => {
+                probes.throttled += 1;
+                if probes.throttled >= probes.started.max(PROBES) {
+                    probes.held_until = probes.held_until.max(Some(end));
+                    return Some(end - now);
+                }
+            }
+            None if state.keys >= quorum => {
+                let time = now..end;
+                state.probes = Some(Probes {
+                    time,
+                    round_ends: now,
+                    in_round: 0,
+                    started: 0,
+                    throttled: 0,
+                    held_until: None,
+                });
+            }
+            _ => {}
+        }
+        None
+    }
+
+    /// Ends the hold if it rests only on an agreement that this success refutes.
+    pub(super) fn record_success(&mut self, hold: &mut Hold, started: Instant, now: Instant) {
+        let Some(state) = &mut self.0 else { return };
+        state.keys = 0;
+        let Some(Range { start, end }) = state.delay.take_if(|delay| delay.start <= started) else {
+            return;
+        };
+        let held_until = state.probes.take().and_then(|probes| probes.held_until);
+        if hold.until(now) == held_until {
+            hold.release(now);
+        }
+        if started < end {
+            // The next refutation takes a call duration too.
+            state.refuted_until =
+                Some(now + (end - start) + 2 * now.saturating_duration_since(start));
+        }
+    }
+
+    pub(super) fn needs_successes(&self) -> bool {
+        self.0.as_ref().is_some_and(|state| state.delay.is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::time::Clock;
+
+    const MS: Duration = Duration::from_millis(1);
+    const DELAY: Duration = Duration::from_secs(20);
+
+    /// Throttles one call in each of these milliseconds. Returns the first hold, and when it begins.
+    fn throttle(
+        agreement: &mut Agreement,
+        start: Instant,
+        mut times: Range<u32>,
+    ) -> Option<(u32, Duration)> {
+        times.find_map(|time| {
+            let now = start + MS * time;
+            agreement.start_call(now);
+            Some((time, agreement.record_throttled(DELAY, now, now)?))
+        })
+    }
+
+    #[test]
+    fn three_keys_leave_only_probes_and_those_confirm_the_hold() {
+        let (mut agreement, start) = (Agreement::default(), Clock.now());
+        throttle(&mut agreement, start, 0..2);
+        assert_eq!(agreement.quota(start + 2 * MS), None);
+        throttle(&mut agreement, start, 2..3);
+        assert_eq!(agreement.quota(start + 3 * MS), Some((8, start + DELAY)));
+        assert_eq!(throttle(&mut agreement, start, 3..99), Some((10, DELAY - 10 * MS)));
+    }
+
+    #[test]
+    fn only_a_later_success_refutes_it_and_a_listeners_hold_stays() {
+        for (own_hold, left) in [(MS, None), (2 * DELAY, Some(2 * DELAY))] {
+            let (mut agreement, mut hold, start) =
+                (Agreement::default(), Hold::default(), Clock.now());
+            let (time, delay) = throttle(&mut agreement, start, 1..99).unwrap();
+            let now = start + MS * time;
+            hold.extend(delay, now);
+            hold.extend(own_hold, now);
+            agreement.record_success(&mut hold, start, now);
+            assert!(hold.left(now) >= Some(delay));
+            agreement.record_success(&mut hold, start + 5 * MS, now);
+            assert_eq!(hold.left(now), left);
+            throttle(&mut agreement, start, 20..39);
+            assert_eq!(agreement.quota(start + 40 * MS), None, "19 keys no longer suffice");
+        }
+    }
+}
