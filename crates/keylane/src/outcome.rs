@@ -78,8 +78,8 @@ pub enum Outcome {
     /// HTTP 429 and `Retry-After`.
     ///
     /// This is [`TryLater`](Self::TryLater) as long as other calls succeed. Once the first calls of three
-    /// keys in a row are throttled, the tenant is [held](Self::HoldTenant) for up to a second, and for
-    /// the whole delay if further keys agree.
+    /// keys in a row are throttled, only a few probes of the tenant start. If those are throttled too,
+    /// it is [held](Self::HoldTenant) for the rest of the delay.
     Throttled(Duration),
 }
 

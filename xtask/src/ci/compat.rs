@@ -23,7 +23,7 @@ const CRATES: [(&str, &str); 7] = [
     ("keylane-log", ""),
     ("keylane-kafka", ""),
     ("keylane-rocketmq", "tls"),
-    ("keylane-service", "kafka,opentelemetry,rocketmq"),
+    ("keylane-service", "kafka,opentelemetry,rocketmq,schemas"),
     ("keylane-testkit", ""),
 ];
 

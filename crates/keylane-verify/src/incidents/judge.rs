@@ -26,8 +26,6 @@ const WINDOW: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_secs(15 + 3);
 /// Ten seconds, and the time that health needs to notice.
 pub(super) const LONG_WAIT: Duration = Duration::from_secs(10 + 2);
-/// The longest time between two probes, whatever `Retry-After` asks for.
-const PROBE_DELAY_MAX: Duration = Duration::from_secs(30);
 /// The default of `revoke_timeout`.
 const REVOKE: Duration = Duration::from_secs(10);
 
@@ -99,14 +97,6 @@ fn disturbs(incident: &Incident, scenario: &Scenario) -> Option<Range<Duration>>
         // Nothing tells a tenant's first slow call from a healthy one, and each keeps a thread.
         (Who::Tenants(tenants), What::Hangs(time) | What::Slow(time)) if !scenario.is_async() => {
             (tenants.len() > 3).then(|| start..start + 2 * time + LONG_WAIT)
-        }
-        // The probe after an outage may reach this instance, whose `Retry-After` then prolongs it.
-        (Who::Calls(_), What::Unavailable(Some(delay))) => {
-            let is_prolonged = |it: &Incident| {
-                let is_outage = it.who == Who::All && matches!(it.what, What::Unavailable(_));
-                is_outage && it.time.start < end && start < it.time.end + PROBE_DELAY_MAX
-            };
-            scenario.has(is_prolonged).then(|| start..end + 2 * delay.min(PROBE_DELAY_MAX))
         }
         _ => None,
     }

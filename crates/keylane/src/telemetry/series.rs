@@ -215,6 +215,8 @@ pub(super) const PROBLEMS: Labelled<(ProblemKind, &str)> = (
         (ProblemKind::Tenant, "tenant"),
         (ProblemKind::Rule, "rule"),
         (ProblemKind::Retention, "retention"),
+        (ProblemKind::AdaptiveLimit, "adaptive_limit"),
+        (ProblemKind::Rejections, "rejections"),
     ],
 );
 

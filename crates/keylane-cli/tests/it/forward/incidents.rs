@@ -150,7 +150,8 @@ fn a_hold_is_logged_shown_and_released() {
             false => status(200),
         });
         fill_tenants(&shell, 5, |_| "shop".into());
-        let member = Member::start(&shell, &endpoint, &format!("--concurrency 1 {options}"));
+        let member =
+            Member::start(&shell, &endpoint, &format!("--concurrency 1 --on 429=hold {options}"));
         member.wait_for_problem(&["keylane release"]);
         wait_until("the log line", || shell.output().contains("held for"));
         let admin = format!("--admin {}", member.admin);

@@ -79,14 +79,14 @@ fn an_outage_dead_letters_nothing_and_no_redirect_is_followed() {
 #[test]
 fn retry_after_is_followed_and_uses_no_attempt() {
     // The success of another key would end the delay of a 503.
-    for (code, keys) in [(429, 5), (503, 1)] {
+    for (code, keys, mapping) in [(429, 1, ""), (429, 5, "--on 429=hold"), (503, 1, "")] {
         let (shell, is_first) = (Shell::new(), AtomicBool::new(true));
         let endpoint = Endpoint::start(move |_| match is_first.swap(false, Ordering::Relaxed) {
             true => response(code, "retry-after: 2\r\n", ""),
             false => status(200),
         });
         shell.fill_numbers(5, keys);
-        shell.forward(&endpoint.url, "--concurrency 1", "");
+        shell.forward(&endpoint.url, &format!("--concurrency 1 {mapping}"), "");
         let requests = endpoint.requests();
         assert_eq!(requests.len(), 6);
         assert!(requests[1].at - requests[0].at >= Duration::from_millis(1_990), "{code}");
@@ -110,8 +110,21 @@ fn retry_after_of_a_429_holds_only_its_tenant() {
     let count = |tenant| {
         endpoint.requests().iter().filter(|it| it.header("keylane-tenant") == tenant).count()
     };
-    wait_until("the other tenant", || count("free") == 20 && count("busy") > 0);
-    assert_eq!(count("busy"), 1);
+    wait_until("the other tenant", || count("free") == 20 && count("busy") > 10);
+    assert_eq!(count("busy"), 3 + 8, "the keys that agree, and the probes");
+}
+
+#[test]
+fn retry_after_for_one_message_delays_no_other_key() {
+    let shell = Shell::new();
+    let endpoint = Endpoint::start(|request| match request.offset() {
+        0 => response(429, "retry-after: 3600\r\n", ""),
+        _ => status(200),
+    });
+    shell.fill_numbers(50, 50);
+    let _forwarder = shell.start(&endpoint.url, "--concurrency 1", "");
+    wait_until("the other keys", || endpoint.requests().len() >= 50);
+    assert_eq!(endpoint.requests().iter().filter(|it| it.offset() == 0).count(), 1);
 }
 
 #[test]

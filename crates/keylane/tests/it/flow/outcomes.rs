@@ -321,6 +321,45 @@ fn a_hold_of_all_calls_is_reported_survives_a_rebalance_and_can_be_released() {
 }
 
 #[test]
+fn throttled_keys_that_agree_hold_all_calls_until_a_release() {
+    for via in ALL {
+        let (topic, is_over) = (Topic::new(), Arc::new(AtomicBool::new(false)));
+        topic.send("a", 50);
+        let seen = Arc::clone(&is_over);
+        let outcome = move |_: &str| match seen.load(Ordering::Relaxed) {
+            true => Outcome::Done,
+            false => Outcome::Throttled(HOUR),
+        };
+        let consumer = topic.start(via, |it| it.shards(1).batch_max(1), outcome);
+        topic.events.wait_for("the hold", |it| matches!(it, Event::HoldStarted { .. }));
+        assert_eq!(consumer.metrics().flow.postponed, 3 + 8, "{via:?}");
+        is_over.store(true, Ordering::Relaxed);
+        assert_eq!(consumer.release_holds(None), 1);
+        topic.await_commit(50);
+        consumer.stop(PATIENCE).unwrap();
+    }
+}
+
+#[test]
+fn many_rejections_among_successes_block_no_key_and_are_a_problem() {
+    for via in ALL {
+        let topic = Topic::new();
+        topic.send("a", 500);
+        let outcome = |key: &str| match key.ends_with('0') {
+            true => Outcome::Reject("HTTP 400".to_owned()),
+            false => Outcome::Done,
+        };
+        let options =
+            |it: Builder| it.dead_letter_budget(DeadLetterBudget::default()).batch_max(10);
+        let consumer = topic.start(via, options, outcome);
+        topic.await_commit(500);
+        assert_eq!(consumer.metrics().dead_lettered, 50, "{via:?}");
+        assert!(problem(&consumer, ProblemKind::Rejections).starts_with("20 of the last "));
+        consumer.stop(PATIENCE).unwrap();
+    }
+}
+
+#[test]
 fn a_held_tenant_gets_no_call_and_is_shown_until_it_is_released() {
     for via in ALL {
         let topic = Topic::new();
