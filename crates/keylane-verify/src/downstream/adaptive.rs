@@ -48,6 +48,8 @@ pub(super) fn checks() -> Vec<Check> {
     let slow_group = |stagger| {
         let model = Model { pools: vec![(0, 128, 40)], ..pool(0) };
         let mut setup = Setup { consumers: 8, stagger, seconds: 900, ..of(model) };
+        (setup.key, setup.config.in_flight_max) = (|offset| offset, 1_200);
+        setup.config.flow.concurrency_limit = Some(512);
         setup.config.flow.call_timeout = Some(30 * SECOND);
         setup
     };

@@ -123,6 +123,10 @@ impl Answer {
             Self::Panic => panic_quietly(),
             Self::Retry => Ok(Outcome::Retry),
             Self::RetryAfter(delay) => Ok(Outcome::RetryAfter(delay)),
+            // Decided without a further draw, so that the corpus keeps its meaning.
+            Self::TryLater(delay) if delay.subsec_micros() % 2 == 1 => {
+                Ok(Outcome::Throttled(delay))
+            }
             Self::TryLater(delay) => Ok(Outcome::TryLater(delay)),
             Self::Skip => Ok(Outcome::Skip(SKIPPED.to_owned())),
             Self::DeadLetter => Ok(Outcome::DeadLetter("the simulation gives up".to_owned())),

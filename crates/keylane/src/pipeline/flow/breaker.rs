@@ -29,7 +29,7 @@ const PROBE_PATIENCE: Duration = Duration::from_secs(1);
 const GRACE: Duration = Duration::from_secs(1);
 const GRACE_STEP: Duration = Duration::from_millis(20);
 /// Failures of several keys, and no success for this long, are an outage even without an opening.
-const OUTAGE_MIN: Duration = Duration::from_millis(100);
+pub(super) const OUTAGE_MIN: Duration = Duration::from_millis(100);
 
 /// What happens to a message that has exhausted its retries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

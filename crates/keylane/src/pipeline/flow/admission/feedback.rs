@@ -11,7 +11,7 @@ use crate::config::Adaptive;
 use crate::pipeline::flow::KeyHash;
 use crate::pipeline::flow::adaptive::{AdaptiveLimit, Bounds, Sample};
 use crate::pipeline::flow::agreement::Agreement;
-use crate::pipeline::flow::breaker::{Breaker, Others};
+use crate::pipeline::flow::breaker::{Breaker, OUTAGE_MIN, Others};
 use crate::pipeline::flow::tenants::Standing;
 use crate::pipeline::shared::chunk::Blame;
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
@@ -65,9 +65,9 @@ impl Latency {
         self.mean
     }
 
-    /// The time within which most calls succeed. Zero before the first one has.
+    /// The time within which calls usually succeed. Zero if a probe would show that about as soon.
     fn of_healthy_call(&self) -> Duration {
-        if self.calls == 0 { Duration::ZERO } else { self.mean * 3 / 2 }
+        if self.mean < OUTAGE_MIN { Duration::ZERO } else { self.mean * 3 / 2 }
     }
 
     pub(crate) fn add(&mut self, took: Duration) {
