@@ -72,6 +72,7 @@ fn request(message: &impl Message, url: &Uri) -> Result<Request<Full<Bytes>>> {
         .header("ce-time", time.to_string())
         .header("ce-partitionkey", key)
         .header("keylane-id", id)
+        .header("keylane-origin-id", format!("{offset:032x}"))
         .header("keylane-topic", topic)
         .header("keylane-partition", partition)
         .header("keylane-offset", offset)

@@ -247,10 +247,16 @@ where
                 let record = move || shared.responses.lock().unwrap().push((seen, status));
                 match unread {
                     None => record(),
-                    Some(body) => drop(tokio::spawn(async move {
+                    Some(mut body) => drop(tokio::spawn(async move {
                         sleep(Duration::from_millis(if status == 202 { 100 } else { 3_600_000 }))
                             .await;
-                        body.collect().await.map(|_| record())
+                        // Not `collect`: after an early response, hyper signals a body's end only with
+                        // the next request.
+                        while !body.is_end_stream() {
+                            body.frame().await?.ok()?;
+                        }
+                        record();
+                        Some(())
                     })),
                 }
                 if status == CLOSE {
