@@ -1,8 +1,10 @@
 //! The released commits, from the table in `docs/upgrading.md`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use crate::ci::shell::{must_pass, program};
+use crate::ci::shell::{cargo, must_pass, program};
+use crate::folders::target_folder;
+use crate::outcome::{Ended, Failure, say};
 
 const PAGE: &str = include_str!("../../docs/upgrading.md");
 
@@ -28,6 +30,26 @@ pub(crate) fn compatible() -> impl Iterator<Item = &'static str> {
 /// Whether this clone has the commit; a shallow one may not.
 pub(crate) fn is_in_history(commit: &str) -> bool {
     must_pass(program(Path::new("git"), &["cat-file", "-e", commit])).is_ok()
+}
+
+/// Builds the command of the first release with a state topic, for a group of two releases. Returns the
+/// variable that names it to the tests, or `None` in a shallow clone.
+pub(crate) fn build_command() -> Ended<Option<(&'static str, PathBuf)>> {
+    const COMMIT: &str = "953a369b";
+    if !is_in_history(COMMIT) {
+        say(&format!("skipped: a group of two releases; this clone's history lacks {COMMIT}"));
+        return Ok(None);
+    }
+    let folder = target_folder().join("released-command");
+    std::fs::create_dir_all(&folder).map_err(|error| Failure::other(folder.display(), error))?;
+    let archive = folder.join("release.tar").to_string_lossy().into_owned();
+    must_pass(program(Path::new("git"), &["archive", "--output", &archive, COMMIT]))?;
+    must_pass(program(Path::new("tar"), &["-xf", &archive, "-C", &folder.to_string_lossy()]))?;
+    // Its own target folder: Cargo would confuse the two versions of the workspace's crates.
+    let mut build = cargo(&["build", "--locked", "-p", "keylane-cli", "--target-dir", "target"]);
+    build.current_dir(&folder);
+    must_pass(build)?;
+    Ok(Some(("KEYLANE_RELEASED", folder.join("target/debug/keylane"))))
 }
 
 #[cfg(test)]

@@ -117,7 +117,7 @@ fn test_topologies(proxied: &Running, place: &Place, depth: Depth) -> Ended {
         timed.env("KEYLANE_HANDOVER_MS", "2000");
         must_pass_within(timed, LIMIT)?;
         let mut group = tests("keylane-cli", running)?;
-        group.args(STATE_TOPIC).arg("--test-threads=1");
+        group.args(STATE_TOPIC).arg("--test-threads=1").envs(crate::releases::build_command()?);
         group.envs(running.proxy.iter().map(|proxy| ("KEYLANE_ROCKETMQ_PROXY", proxy)));
         must_pass_within(group, DEEP_LIMIT)?;
     }

@@ -35,9 +35,10 @@ impl Source for Excluding {
             |event: &mut SourceEvent| self.topics.iter().any(|it| it == event.queue().topic());
         for event in events.extract_if(before.., is_own) {
             match event {
-                // Nothing is fetched before a seek.
+                // Nothing is fetched before a seek, but a backfill would wait for an unpaused one.
                 SourceEvent::Assigned { queue, .. } => {
-                    log::info!("not reading {queue}, which this service writes to")
+                    log::info!("not reading {queue}, which this service writes to");
+                    self.source.pause(queue);
                 }
                 SourceEvent::Revoking { queue } => self.source.release(queue),
                 _ => {}

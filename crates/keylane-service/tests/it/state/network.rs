@@ -135,6 +135,7 @@ fn a_pattern_does_not_consume_the_state_topic() {
         service.state_client(move || Ok(broker.clone())).run((), async |_, _| Outcome::Done),
     );
     topic.await_commit(1);
+    assert!(topic.script.look(|state| state.is_paused(own)), "stop_at_end would wait for it");
     topic.script.begin_revoke(own);
     topic.script.wait_for("a rebalance does not wait for it", |state| state.is_released(own));
     assert_eq!(member.metrics().pulled, 1);
