@@ -303,6 +303,21 @@ fn a_queue_that_waits_for_its_lock_is_in_the_report() {
 }
 
 #[test]
+fn a_stop_fails_if_a_silent_broker_has_left_finished_messages_uncommitted() {
+    let rig = rig(30 * SECOND);
+    rig.script.store(q(0), watermark(0));
+    rig.script.assign(q(0));
+    rig.produce(q(0), "K");
+    let consumer = rig.builder().commit_interval(3_600 * SECOND).start(rig.done()).unwrap();
+    eventually("it is done", || consumer.metrics().succeeded == 1);
+    rig.script.answer_locks(q(0), LockAnswer::Silence);
+    rig.script.lose_lock(q(0));
+    rig.events.wait_for("the loss", |event| matches!(event, Event::LockLost { .. }));
+    let error = consumer.stop(10 * SECOND).unwrap_err();
+    assert!(error.to_string().contains("its lock or lease had expired"), "{error}");
+}
+
+#[test]
 fn locks_may_be_left_unused() {
     let rig = rig(30 * SECOND);
     rig.script.answer_locks(q(0), LockAnswer::Refuse);

@@ -164,11 +164,14 @@ impl Queue {
             State::Failed(error) => (Some(format!("it had failed: {error}")), true),
         };
         let Left { watermark, unfinished, finished_above } = self.progress();
-        // What a queue has finished that waits to be read again is not ours to commit.
-        let lags = is_started && watermark.is_some_and(|watermark| self.committer.lags(watermark));
+        // After a lost lock or lease, what was finished is another member's to repeat only if there is one.
+        let has_progress = watermark.is_some_and(|watermark| watermark.get() > 0);
+        let is_ours = is_started || (has_progress && !self.is_locked_elsewhere());
+        let lags = is_ours && watermark.is_some_and(|watermark| self.committer.lags(watermark));
         let commit_error = lags.then(|| match (self.committer.last_error(), &self.state) {
             (Some(error), _) => error.to_string(),
             (None, State::Failed(_)) => "the queue had already failed".to_owned(),
+            (None, State::Starting(_)) => "its lock or lease had expired".to_owned(),
             (None, _) => "no response before the source was closed".to_owned(),
         });
         Some(QueueReport {

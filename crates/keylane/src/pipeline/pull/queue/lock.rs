@@ -14,6 +14,8 @@ use crate::pipeline::shared::epoch::Phase;
 /// A lock that was refused is asked for again after this time.
 const AGAIN: Duration = Duration::from_secs(1);
 
+const TAKEN: &str = "another member holds it";
+
 /// The lock of one queue, and the requests for it.
 #[derive(Debug, Default)]
 pub(super) struct QueueLock {
@@ -90,7 +92,7 @@ impl Queue {
         match reply {
             LockReply::Held => self.lock_held(asked_at, turn),
             LockReply::Refused if waits => {
-                self.retry_lock(SourceError::retryable("another member holds it"), turn.now);
+                self.retry_lock(SourceError::retryable(TAKEN), turn.now);
                 turn.report(Event::LockRefused { queue, error: None });
             }
             LockReply::Failed(error) => {
@@ -109,6 +111,12 @@ impl Queue {
         if let State::Starting(starting) = &mut self.state {
             starting.last_error = Some(error);
         }
+    }
+
+    /// Whether the broker's last response was that another member has the lock.
+    pub(super) fn is_locked_elsewhere(&self) -> bool {
+        let State::Starting(starting) = &self.state else { return false };
+        starting.last_error.as_ref().is_some_and(|error| error.to_string() == TAKEN)
     }
 
     fn waits_for_lock(&self) -> bool {
