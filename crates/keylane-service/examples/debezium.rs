@@ -106,7 +106,7 @@ pub(crate) fn launch(service: Service, replica: Arc<Replica>) -> Launch {
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
-    env_logger::init();
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     launch(Service::from_env("REPLICA")?, Arc::default()).await?;
     Ok(())
 }

@@ -35,7 +35,7 @@ fn deliver(hook: Hook, call: Call<Agent>) -> Result<Outcome, BoxError> {
 
 #[tokio::main]
 pub(crate) async fn main() -> Result<(), BoxError> {
-    env_logger::init();
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     let client = Agent::config_builder().timeout_global(Some(Duration::from_secs(15)));
     let client = client.http_status_as_error(false).max_redirects(0).build().new_agent();
     Service::from_env("HOOKS")?

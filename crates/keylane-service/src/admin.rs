@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::DefaultBodyLimit;
+use axum::extract::{DefaultBodyLimit, OriginalUri};
 use axum::http::header::CONTENT_TYPE;
 use axum::middleware::from_fn_with_state;
+use axum::response::{Html, IntoResponse, Redirect, Response};
 use axum::routing::get;
 use keylane::Consumer;
 
@@ -26,6 +27,7 @@ mod probes;
 mod routes;
 mod token;
 
+const PAGE: &str = include_str!("../page/index.html");
 const BODY_BYTES_MAX: usize = 256 << 10;
 
 /// Creates the [admin API](crate#admin-api) and the probes of a consumer, to mount them in your own
@@ -135,7 +137,7 @@ impl Admin {
     }
 
     /// Returns the admin API and the status page, with their checks of token, host, origin, size and
-    /// time. If you nest it, open the page with a trailing slash.
+    /// time. It can be nested under any path.
     ///
     /// Without a [token](Self::token), it refuses changes unless it is served with
     /// [`Router::into_make_service_with_connect_info`], which lets it refuse remote clients.
@@ -147,7 +149,8 @@ impl Admin {
         routes::router(self.node.member.group.is_some())
             .route_layer(from_fn_with_state(Arc::clone(&access), guard::authorize))
             // The page has no data, and asks for the token itself.
-            .route("/", file("text/html", include_str!("../page/index.html")))
+            .route("/", get(page))
+            .route("/index.html", file("text/html", PAGE))
             .route("/page.js", file("text/javascript", include_str!("../page/page.js")))
             .route("/widgets.js", file("text/javascript", include_str!("../page/widgets.js")))
             .route("/group.js", file("text/javascript", include_str!("../page/group.js")))
@@ -164,6 +167,14 @@ impl Admin {
     /// that one gets the metrics and `/metrics` responds with 404.
     pub fn probes(&self) -> Router {
         probes::router().with_state(Arc::clone(&self.node))
+    }
+}
+
+/// The page's links are relative. A router that is nested at `/ops` has no route `/ops/` to send it to.
+async fn page(OriginalUri(uri): OriginalUri) -> Response {
+    match uri.path().rsplit('/').next() {
+        None | Some("") => Html(PAGE).into_response(),
+        Some(last) => Redirect::temporary(&format!("./{last}/index.html")).into_response(),
     }
 }
 

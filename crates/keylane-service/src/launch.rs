@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use crate::admin::Admin;
 use crate::call::ConsumerSlot;
-use crate::check::{self, Check, Verify};
+use crate::check::{self, Check, Format, Verify};
 use crate::control::fetches::Fetches;
 use crate::control::group::Group;
 use crate::control::meters::install_recorder;
@@ -27,6 +27,8 @@ use crate::state::gate::Gate;
 use crate::{Error, Settings};
 pub(crate) use plan::{Origin, Plan};
 
+mod checks;
+mod name;
 mod plan;
 
 pub(crate) type Builder = ConsumerBuilder<Box<dyn Source>>;
@@ -91,7 +93,8 @@ impl Launch {
     /// handler, and blocks while it opens the source.
     ///
     /// With the setting `check`, it prints the result of [`check`](Self::check) and **ends the
-    /// process** instead, with status 1 if that has found a fault.
+    /// process** instead, with status 1 if that has found a fault. For several services, use
+    /// [`start_all`](Self::start_all).
     ///
     /// # Errors
     ///
@@ -99,11 +102,32 @@ impl Launch {
     /// there is no runtime.
     pub fn start(mut self) -> Result<Running, Error> {
         if let Some(format) = check::requested(&mut self.parts.settings)? {
-            self.check().print_and_exit(format);
+            checks::defer(self, format);
+            checks::run_and_exit();
         }
         let warnings = self.parts.settings.warnings().to_vec();
         warnings.iter().for_each(|warning| log::warn!("{warning}"));
         self.consume().map_err(|error| error.with_warnings(&warnings))
+    }
+
+    /// [Starts](Self::start) several services in this order. If any has the setting `check`, all of
+    /// them are checked instead, and the process ends.
+    ///
+    /// # Errors
+    ///
+    /// The first error of `start`. The services that have started by then are asked to stop.
+    pub fn start_all<const N: usize>(all: [Self; N]) -> Result<[Running; N], Error> {
+        if let Some(format) = all.iter().find_map(Self::requested_check) {
+            all.into_iter().for_each(|launch| checks::defer(launch, format));
+            checks::run_and_exit();
+        }
+        let running: Vec<_> = all.into_iter().map(Self::start).collect::<Result<_, _>>()?;
+        Ok(running.try_into().expect("each has started"))
+    }
+
+    /// `start` reports an invalid value.
+    fn requested_check(&self) -> Option<Format> {
+        check::requested(&mut self.parts.settings.clone()).ok().flatten()
     }
 
     /// Calls a function with the consumer once it has started. For the `keylane` command.
@@ -118,10 +142,14 @@ impl Launch {
             (std::mem::take(&mut self.parts.reports), self.parts.on_start.take());
         tokio::runtime::Handle::try_current()
             .map_err(|error| Error::start("start the service", error))?;
+        let name = name::Name::claim(&mut self.parts.settings)?;
         let Plan { origin, listeners, stop_timeout, mut engine } =
             Plan::read(self.parts, self.concurrency)?;
         let listeners = listeners.bind(&engine.settings)?;
-        install_recorder();
+        // A process has one recorder. Without a listener for ours, the place is left to the program.
+        if engine.settings.layer("probes.address").is_some() {
+            install_recorder();
+        }
 
         let (mut source, sink, broker) = match origin {
             Origin::Program(source) => (source, None, None),
@@ -172,7 +200,7 @@ impl Launch {
         admin.join_group()?;
         let mut servers = JoinSet::new();
         let (admin_address, probes_address) = listeners.serve(&admin, &mut servers);
-        Ok(Running { admin, admin_address, probes_address, stop_timeout, servers })
+        Ok(Running { admin, admin_address, probes_address, stop_timeout, servers, _name: name })
     }
 }
 
@@ -181,6 +209,10 @@ impl IntoFuture for Launch {
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
+        if let Some(format) = self.requested_check() {
+            checks::defer(self, format);
+            return Box::pin(async { checks::run_and_exit() });
+        }
         Box::pin(async {
             // First, so that a signal during the start still leads to a graceful stop.
             let signal = termination()?;
@@ -205,6 +237,7 @@ pub struct Running {
     probes_address: Option<SocketAddr>,
     stop_timeout: Duration,
     servers: JoinSet<()>,
+    _name: name::Name,
 }
 
 impl Running {

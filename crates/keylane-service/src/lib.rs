@@ -15,7 +15,8 @@
 //!
 //! #[tokio::main]
 //! async fn main() -> anyhow::Result<()> {
-//!     env_logger::init(); // Without a logger and RUST_LOG=info, the service is silent.
+//!     // Without a logger that shows warnings, the service is silent.
+//!     env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
 //!     Service::from_env("HOOKS")? // HOOKS_TOPIC, HOOKS_GROUP, HOOKS_CONFIG, …
 //!         .json::<Hook>()
 //!         .key_field("/endpoint")
@@ -44,6 +45,7 @@
 //! [`Settings`] come from a TOML file and the environment. With the prefix `HOOKS`, the variable
 //! `HOOKS_CONFIG` names the file, and `HOOKS_KAFKA__SERVERS` overrides `kafka.servers`. Durations read
 //! `"30s"`, sizes `"64MiB"`, and `false` turns an option off. An unknown name is an error.
+//! Only a variable that resembles no setting is left to the program, with a warning.
 //!
 //! These are the most common ones. The manual's page *Settings* lists all of them.
 //!

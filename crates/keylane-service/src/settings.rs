@@ -58,7 +58,9 @@ impl Settings {
     ///
     /// Two underscores stand for a dot: `HOOKS_KAFKA__SERVERS` sets `kafka.servers`. A list is
     /// separated by commas. Empty variables and Kubernetes' service links are ignored, but an empty
-    /// variable of a broker keeps the service from falling back to the embedded log.
+    /// variable of a broker keeps the service from falling back to the embedded log. A variable that
+    /// resembles no setting, such as `HOOKS_DATABASE_URL`, only causes a warning; [`take`](Self::take)
+    /// claims it.
     ///
     /// # Errors
     ///
@@ -143,7 +145,7 @@ impl Settings {
     /// Reads a value without claiming it.
     pub(crate) fn get<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
         let Some(node) = self.root.get(&path(name)) else { return Ok(None) };
-        read(node.clone(), &path(name), &[], |_| true)
+        read(node.clone(), &path(name), self, |_| true)
     }
 
     pub(crate) fn duration(&self, name: &str) -> Result<Option<Duration>, Error> {
@@ -158,7 +160,7 @@ impl Settings {
     ) -> Result<T, Error> {
         let mut root = self.root.clone();
         self.taken.iter().for_each(|name| root.prune(&path(name)));
-        read(root, &[], &self.taken, can_be_off).map(Option::unwrap_or_default)
+        read(root, &[], self, can_be_off).map(Option::unwrap_or_default)
     }
 
     pub(crate) fn is_off(&self, name: &str) -> bool {
@@ -203,7 +205,7 @@ impl Settings {
 fn read<T: DeserializeOwned>(
     mut node: Node,
     at: &[&str],
-    taken: &[String],
+    settings: &Settings,
     can_be_off: fn(&str) -> bool,
 ) -> Result<Option<T>, Error> {
     let mut before_respelling: Option<Invalid> = None;
@@ -223,13 +225,26 @@ fn read<T: DeserializeOwned>(
             before_respelling = Some(error);
             continue;
         }
-        let error = before_respelling.filter(|it| it.path == error.path).unwrap_or(error);
+        let error = before_respelling.take().filter(|it| it.path == error.path).unwrap_or(error);
         let origin = error.origin.as_ref().unwrap_or(&node.origin);
         let hint = variables::suggest(&error, origin).or_else(|| {
-            let siblings = taken.iter().map(|it| path(it)[0]).filter(|_| error.path.len() == 1);
+            let siblings = settings
+                .taken
+                .iter()
+                .map(|it| path(it)[0])
+                .filter(|_| at.is_empty() && error.path.len() == 1);
             let meant = nearest(error.path.last()?, error.known?.iter().copied().chain(siblings))?;
             Some(format!("; did you mean {meant}?"))
         });
+        // The program may have variables of its own with this prefix. The forwarder has none.
+        let is_shared = settings.prefix.as_ref().is_some_and(|it| !it.starts_with("KEYLANE_"));
+        let is_variable = node.get(&error.path).is_some_and(|it| it.layer == Layer::Environment);
+        let is_unlike_any = error.known.is_some() && hint.is_none() && !name.contains('.');
+        if is_shared && is_variable && is_unlike_any {
+            log::warn!("ignoring {origin}, which is not a setting");
+            node.remove(&error.path);
+            continue;
+        }
         // The list of all names would bury the one that was meant.
         let error = match &hint {
             Some(_) => format!("unknown field `{}`", error.path.last().map_or("", |it| it)),

@@ -29,7 +29,7 @@ fn main() -> Result<(), BoxError> {
         .start(listen::each(move |message, _context| {
             let text = str::from_utf8(message.payload().unwrap_or_default())?;
             if text.contains("drop") {
-                return Ok(Outcome::DeadLetter("no need to try that again".to_owned()));
+                return Ok(Outcome::Reject("no need to try that again".to_owned()));
             }
             let change: i64 = text.parse()?; // An error is a failed attempt.
             finished.send(change)?;

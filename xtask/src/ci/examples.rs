@@ -40,7 +40,7 @@ fn check_of(name: &str) -> Ended<Check> {
         "drill" => Check::Compiled("the stage pages runs it"),
         "hooks" => Check::Compiled("it runs until a signal, like the tutorial's service"),
         "own_token" => Check::Compiled("it needs a token provider"),
-        "debezium" | "invoices" | "webhooks" => {
+        "application" | "debezium" | "invoices" | "webhooks" => {
             Check::Compiled("the tests of keylane-service run it")
         }
         "service" => Check::Compiled("it has a fixed broker address and runs until a signal"),

@@ -3,8 +3,9 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use metrics::{counter, describe_counter, describe_gauge, gauge};
+use metrics::{Label, counter, describe_counter, describe_gauge, gauge};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use parking_lot::Mutex;
 
 use super::{Node, problems};
 use crate::state::record::Ignored;
@@ -12,10 +13,11 @@ use crate::state::record::Ignored;
 /// Without upkeep, samples would pile up while nobody scrapes.
 const UPKEEP: Duration = Duration::from_secs(10);
 
+static INSTALLING: Mutex<()> = Mutex::new(());
+static RECORDER: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
+
 /// Installs the process's recorder once. `None`: the program has its own.
 pub(crate) fn install_recorder() -> Option<&'static PrometheusHandle> {
-    static RECORDER: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
-
     let install = || {
         let ours = Matcher::Prefix("keylane_".to_owned());
         let builder = PrometheusBuilder::new().set_buckets_for_metric(ours, keylane::BUCKETS);
@@ -31,6 +33,7 @@ pub(crate) fn install_recorder() -> Option<&'static PrometheusHandle> {
         thread.err().inspect(|error| log::warn!("start the upkeep of metrics: {error}"));
         Some(recorder)
     };
+    let _installing = INSTALLING.lock();
     RECORDER.get_or_init(install).as_ref()
 }
 
@@ -39,33 +42,47 @@ fn set_problems(node: &Node, kind: &'static str, count: usize) {
     gauge!("keylane_problems", "consumer" => consumer, "kind" => kind).set(count as f64);
 }
 
-/// Adds the service's problems to the engine's gauge, in whichever recorder the process has.
-pub(super) fn export_problems(node: &Node) -> Vec<problems::Problem> {
+/// Hands the service's metrics to the program's own recorder, which does not call [`render`].
+pub(super) fn export(node: &Node) {
+    let is_file_invalid = export_problems(node);
+    // A race with the installation of ours would leave the series in both parts of its text.
+    let _installing = INSTALLING.lock();
+    if !matches!(RECORDER.get(), Some(Some(_))) {
+        record(
+            node,
+            is_file_invalid,
+            vec![Label::new("consumer", node.consumer.thread_name().to_owned())],
+        );
+    }
+}
+
+/// Adds the service's problems to the engine's gauge. Returns whether the rules file is one of them.
+fn export_problems(node: &Node) -> bool {
     let all = problems::of_service(node);
     for kind in problems::KINDS {
         set_problems(node, kind, all.iter().filter(|it| it.kind == kind).count());
     }
-    all
+    all.iter().any(|it| it.kind == "rules_file")
 }
 
 /// In Prometheus' text format. `None`: the program has its own recorder.
 pub(crate) fn render(node: &Node) -> Option<String> {
     let of_process = install_recorder()?;
-    let is_file_invalid = export_problems(node).iter().any(|it| it.kind == "rules_file");
+    let is_file_invalid = export_problems(node);
     // The engine does not know which rules are spent.
     if node.spent.lock().covers_all_temporary(&node.consumer.rules()) {
         set_problems(node, "rule", 0);
     }
     // These series have no label that would tell the members of one process apart.
     let of_member = PrometheusBuilder::new().build_recorder();
-    metrics::with_local_recorder(&of_member, || record(node, is_file_invalid));
+    metrics::with_local_recorder(&of_member, || record(node, is_file_invalid, Vec::new()));
     Some(of_process.render() + &of_member.handle().render())
 }
 
-fn record(node: &Node, is_file_invalid: bool) {
+fn record(node: &Node, is_file_invalid: bool, labels: Vec<Label>) {
     let set = |name: &'static str, help: &'static str, value: usize| {
         describe_gauge!(name, help);
-        gauge!(name).set(value as f64);
+        gauge!(name, labels.clone()).set(value as f64);
     };
     set(
         "keylane_rules_file_invalid",
@@ -79,7 +96,7 @@ fn record(node: &Node, is_file_invalid: bool) {
     );
     let missing = "keylane_keys_missing_total";
     describe_counter!(missing, "Messages without the key field or header.");
-    counter!(missing).absolute(node.member.keys_missing());
+    counter!(missing, labels.clone()).absolute(node.member.keys_missing());
 
     let Some(link) = node.member.group.as_ref().map(|group| group.link()) else { return };
     set(
@@ -91,6 +108,7 @@ fn record(node: &Node, is_file_invalid: bool) {
     describe_counter!(ignored, "Records of the state topic that this member cannot use.");
     for why in Ignored::ALL {
         let count = link.view().ignored.get(&why).copied().unwrap_or(0);
-        counter!(ignored, "reason" => why.name()).absolute(count);
+        let labels = [&labels[..], &[Label::new("reason", why.name())]].concat();
+        counter!(ignored, labels).absolute(count);
     }
 }

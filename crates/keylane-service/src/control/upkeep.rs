@@ -1,4 +1,4 @@
-//! The thread that follows the rules file, notices when rules are spent, and exports problems.
+//! The thread that follows the rules file, notices when rules are spent, and exports metrics.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,6 +14,7 @@ const TICK: Duration = Duration::from_millis(250);
 /// A snapshot of the partitions holds the consumer's locks, so the next one waits this many times as
 /// long as it took.
 const PAUSE_FACTOR: u32 = 200;
+const EXPORT_EVERY: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// Starts the thread, unless it runs. It ends when the API is dropped.
@@ -24,13 +25,18 @@ pub(crate) fn start(node: &Arc<Node>) -> std::io::Result<()> {
     let weak = Arc::downgrade(node);
     let run = move || {
         let mut next_review = Instant::now();
+        let mut next_export = next_review;
         while let Some(node) = weak.upgrade() {
             node.controls.lock().poll(&node.consumer);
             let start = Instant::now();
             if start >= next_review {
                 review_rules(&node);
-                meters::export_problems(&node);
+
                 next_review = Instant::now() + (start.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
+            }
+            if start >= next_export {
+                meters::export(&node);
+                next_export = start + EXPORT_EVERY;
             }
             drop(node);
             std::thread::sleep(TICK);

@@ -8,7 +8,15 @@ use super::read::Invalid;
 use crate::Error;
 
 /// The service's own tables. The engine's options do not list them among their known names.
-const TABLES: [&str; 7] = ["admin", "barrier", "kafka", "log", "probes", "rocketmq", "tenants"];
+const TABLES: [&str; 8] =
+    ["schema_registry", "admin", "barrier", "kafka", "log", "probes", "rocketmq", "tenants"];
+
+/// Programs often have variables of their own that start like these tables, such as `LOG_LEVEL`. Only
+/// these continuations are the service's.
+const COMMON: [(&str, &[&str]); 2] = [
+    ("admin", &["address", "token", "hosts", "origins"]),
+    ("log", &["folder", "partitions", "fsync", "retention", "existing_only", "repair", "upgrade"]),
+];
 
 impl Settings {
     pub(super) fn from_variables(
@@ -89,6 +97,10 @@ pub(super) fn suggest(error: &Invalid, origin: &str) -> Option<String> {
     let tables = error.known?.iter().chain(&TABLES);
     let tables = tables.filter(|table| name.starts_with(&format!("{table}_")));
     let table = tables.max_by_key(|table| table.len())?;
+    let is_field = |field: &&str| name[table.len() + 1..].starts_with(field);
+    if COMMON.iter().any(|(common, fields)| common == table && !fields.iter().any(is_field)) {
+        return None;
+    }
     // Fails for an origin that is not a variable.
     let (head, tail) = origin.rsplit_once(&name.to_uppercase())?;
     let meant = format!("{table}_{}", &name[table.len()..]).to_uppercase();

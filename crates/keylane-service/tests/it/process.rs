@@ -17,6 +17,9 @@ use serde_json::json;
 
 use crate::fixture::{Member, RUNTIME, Seen, request, settings};
 
+#[path = "../../examples/application.rs"]
+mod application;
+mod guest;
 #[path = "../../examples/webhooks.rs"]
 mod webhooks;
 
@@ -51,11 +54,16 @@ struct Process {
 
 impl Process {
     fn start(test: &str, folder: &Path) -> Self {
-        let mut child = command(test, folder).spawn().unwrap();
+        Self::spawn(&mut command(test, folder), "admin API: http://")
+    }
+
+    /// Waits until it logs an address after this text.
+    fn spawn(command: &mut Command, before: &str) -> Self {
+        let mut child = command.spawn().unwrap();
         let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
         let admin = lines.find_map(|line| {
             eprintln!("{line}");
-            line.split_once("admin API: http://")?.1.trim_end_matches('/').parse().ok()
+            line.split_once(before)?.1.trim_end_matches('/').parse().ok()
         });
         std::thread::spawn(move || lines.for_each(|line| eprintln!("{line}")));
         Self { child, admin: admin.unwrap() }
@@ -201,6 +209,8 @@ fn mistakes_in_variables_are_named_and_the_check_sets_the_exit_status() {
             0,
             r#""passed":true,"source":{"address":"keylane-data","kind":"log"}"#,
         ),
+        (&[("HOOKS_KEY_FEILD", "a")], 101, "did you mean key_field?"),
+        (&[("HOOKS_ADMIN_TOKEN", "a")], 101, "did you mean HOOKS_ADMIN__TOKEN?"),
         (&[("HOOKS_KAFKA_SERVERS", "a:1")], 101, "did you mean HOOKS_KAFKA__SERVERS?"),
         (&[("HOOKS_FAILURE_ATTEMPTS_MAX", "3")], 101, "did you mean HOOKS_FAILURE__ATTEMPTS_MAX?"),
         (&[("HOOKS_GROUP", ""), ("hooks_group", "g")], 101, "hooks_group is ignored"),
