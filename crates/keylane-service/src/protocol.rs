@@ -22,6 +22,7 @@ mod command;
 mod controls;
 mod group;
 mod limit;
+mod paused;
 mod refusal;
 mod reply;
 mod rule;
@@ -37,6 +38,7 @@ pub use controls::{
 pub(crate) use group::GroupStatus;
 pub use group::{Incident, Members};
 pub use limit::{GroupLimit, Limit, LimitChange, LimitValue, RateSpec};
+pub use paused::Paused;
 pub use refusal::Refusal;
 pub use reply::{Checked, Done, Reply, SeekPlan};
 pub use rule::{Action, Rule, Subject, is_stand_in};

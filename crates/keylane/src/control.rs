@@ -82,6 +82,9 @@ pub struct TenantStatus {
     /// The time that is left of its [hold](crate::Outcome::HoldTenant).
     #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub held_for: Option<Duration>,
+    /// It has reached a limit of its own, as opposed to its part of the workers.
+    #[cfg_attr(feature = "serde", serde(skip))]
+    pub(crate) is_at_own_limit: bool,
 }
 
 /// A tenant's recent activity, from
@@ -135,6 +138,7 @@ impl TenantStatus {
             age: Duration::ZERO,
             error: None,
             held_for: None,
+            is_at_own_limit: false,
         }
     }
 }

@@ -9,7 +9,7 @@ use keylane::Offset;
 use super::store::Store;
 use super::{Node, assigned, blocked, overview, seek, too_large};
 use crate::protocol::{
-    Abilities, Action, Checked, Command, Done, MemberStatus, Note, Refusal, Reply, Rule, Subject,
+    Abilities, Checked, Command, Done, MemberStatus, Note, Paused, Refusal, Reply, Rule,
     split_queue,
 };
 use crate::rules::count_matches;
@@ -71,8 +71,8 @@ pub(crate) fn execute(
             (store.set_limit(*limit, note)?, format!("set {}", command.encode().1))
         }
         Command::Pause(queue, note) => target.pause(queue.as_deref(), note)?,
-        Command::Resume(queue, note) => target.resume(queue.as_deref(), note)?,
-        Command::Release(tenant) => target.release(tenant.as_deref())?,
+        Command::Resume(queue, note) => target.resume(command, queue.as_deref(), note)?,
+        Command::Release(tenant) => target.release(command, tenant.as_deref())?,
         Command::Acknowledge => (store.acknowledge()?, "acknowledged the lost state".to_owned()),
     };
     if let Target::Member(node) = target {
@@ -164,8 +164,9 @@ impl<'a> Target<'a> {
         Ok((done, format!("paused {name}")))
     }
 
-    fn resume(self, queue: Option<&str>, note: &Note) -> Changed {
-        let was_paused = self.store().is_paused(queue);
+    fn resume(self, command: &Command, queue: Option<&str>, note: &Note) -> Changed {
+        let paused = self.paused();
+        let was_paused = paused.is_ended_by(command);
         // The pause of a partition that is gone can still be removed. Without a state topic, a member
         // can only resume its own, and need not ask the broker.
         let needs_lookup = !was_paused && matches!(self.store(), Store::Topic { .. });
@@ -178,30 +179,16 @@ impl<'a> Target<'a> {
                 format!("{name:?} does not exist, and is not paused"),
             ));
         }
-        let remains = match queue {
-            Some(_) => self.pause_of_all(),
-            None => self.pausing_rules(|rule| rule.action == Action::Pause),
-        };
-        let mut warnings = require_effect(was_paused, remains)?;
+        let warnings = paused.judge(command, was_paused)?;
         let done = self.store().resume(queue, note)?;
-        let others = self.store().paused_partitions();
-        if queue.is_none() && !others.is_empty() {
-            warnings.push(format!(
-                "still paused, until `keylane resume --partition`: {}",
-                others.join(", ")
-            ));
-        }
         Ok((Done { warnings, ..done }, format!("resumed {}", self.scope(queue))))
     }
 
     /// Ends tenants' holds on every member, and a hold of all messages on this one.
-    fn release(self, tenant: Option<&[u8]>) -> Changed {
+    fn release(self, command: &Command, tenant: Option<&[u8]>) -> Changed {
         let released = self.node()?.consumer.release_holds(tenant);
         let was_stored = self.store().release(tenant)?;
-        let subject = tenant.map(|name| Subject::Tenant(name.to_vec()));
-        let remains = subject.and_then(|it| self.pausing_rules(|rule| rule.pauses(&it)));
-        let warnings =
-            require_effect(released > 0 || was_stored, remains.or_else(|| self.pause_of_all()))?;
+        let warnings = self.paused().judge(command, released > 0 || was_stored)?;
         Ok((
             Done { released: Some(released), warnings, ..Done::default() },
             format!("released {released} holds"),
@@ -216,13 +203,7 @@ impl<'a> Target<'a> {
         }
     }
 
-    fn pause_of_all(self) -> Option<String> {
-        self.store()
-            .is_paused(None)
-            .then(|| "everything is still paused, until `keylane resume --all`".to_owned())
-    }
-
-    fn pausing_rules(self, is_wanted: impl Fn(&Rule) -> bool) -> Option<String> {
+    fn paused(self) -> Paused {
         let rules: Vec<_> = match self {
             Self::Member(node) => node.controls.lock().rules().to_vec(),
             Self::Topic { link, members, .. } => {
@@ -235,19 +216,6 @@ impl<'a> Target<'a> {
                     .collect()
             }
         };
-        let mut ids: Vec<_> = rules.into_iter().filter(is_wanted).map(|rule| rule.id).collect();
-        ids.sort_unstable();
-        ids.dedup();
-        let remedy = "`keylane resume` with --tenant or --key ends that";
-        (!ids.is_empty()).then(|| format!("still paused by rule {}; {remedy}", ids.join(", ")))
-    }
-}
-
-/// A command that was meant to let messages run must not report success if it has ended nothing, and
-/// something else keeps them waiting. Returns the warnings.
-fn require_effect(has_effect: bool, remains: Option<String>) -> Result<Vec<String>, Refusal> {
-    match remains {
-        Some(why) if !has_effect => Err(Refusal::new(409, "still_paused", why)),
-        remains => Ok(Vec::from_iter(remains)),
+        Paused { rules, ..self.store().paused() }
     }
 }

@@ -2,11 +2,19 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use keylane::Message;
 use keylane::source::{ResetCause, SourceEvent};
 
 use super::Node;
+use crate::rules::Spent;
+use crate::state::now_ms;
+
+/// A later timestamp is a producer's mistake, and would extend a rule to the messages of a new topic.
+const CLOCK_SKEW_MS: i64 = 60_000;
+/// The controls are locked while the rules file is read, which can hang.
+const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(crate) struct Fetches {
@@ -30,12 +38,24 @@ impl Fetches {
     pub(crate) fn observe(&self, event: &SourceEvent) {
         match event {
             SourceEvent::Fetched(fetch) => {
-                let newest = fetch.messages.iter().filter_map(Message::timestamp_ms).max();
+                let latest_ms = now_ms() + CLOCK_SKEW_MS;
+                let times = fetch.messages.iter().filter_map(Message::timestamp_ms);
+                let newest = times.filter(|time| *time <= latest_ms).max();
                 self.newest_ms.fetch_max(newest.unwrap_or(0), Ordering::Relaxed);
             }
             SourceEvent::Reset { queue, cause } if is_recreation(cause) => {
-                if let Some(node) = self.node.get().and_then(Weak::upgrade) {
-                    node.controls.lock().forget_offsets(&node.consumer, *queue);
+                let Some(node) = self.node.get().and_then(Weak::upgrade) else { return };
+                if !node.consumer.rules().iter().any(Spent::can_be_spent) {
+                    return;
+                }
+                match node.controls.try_lock_for(PATIENCE) {
+                    Some(mut controls) => controls.forget_offsets(&node.consumer, *queue),
+                    None => {
+                        log::error!(
+                            "pausing the recreated {queue}: the rules file hangs, so old rules may cover it"
+                        );
+                        _ = node.consumer.pause_queue(*queue);
+                    }
                 }
             }
             _ => {}

@@ -62,6 +62,7 @@ impl Window {
 pub(crate) fn rules(node: &Node) -> RulesStatus {
     let mut rules = node.controls.lock().describe(&node.spent.lock());
     node.member.group.iter().for_each(|group| group.describe(&mut rules));
+    rules.warnings.extend(node.pauses.lock().warnings());
     rules
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use keylane::QueueId;
 
 use super::{Node, assigned, group};
-use crate::protocol::{Done, LimitChange, Note, Refusal, Rule};
+use crate::protocol::{Done, LimitChange, Note, Paused, Refusal, Rule};
 use crate::rules::Change;
 use crate::state::controls::{self, ALL, Edit};
 use crate::state::holds::tenant_id;
@@ -31,6 +31,14 @@ pub(super) struct Pauses {
     assigned: HashMap<String, QueueId>,
     /// Those that did not exist. The gate pauses them when they are assigned.
     future: BTreeSet<String>,
+}
+
+impl Pauses {
+    pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
+        self.future
+            .iter()
+            .map(|name| format!("{name} is paused in advance, until this member restarts"))
+    }
 }
 
 impl Store<'_> {
@@ -69,23 +77,28 @@ impl Store<'_> {
         self.write(&Edit::acknowledge(), &Note::default())
     }
 
-    pub(super) fn is_paused(self, queue: Option<&str>) -> bool {
-        match (self, queue) {
-            (_, Some(name)) => self.paused_partitions().iter().any(|paused| paused == name),
-            (Self::Local(node), None) => node.consumer.metrics().paused,
-            (Self::Topic { link, .. }, None) => !Edit::pause(ALL, false).is_needless(link),
-        }
-    }
-
-    pub(super) fn paused_partitions(self) -> Vec<String> {
+    /// Without the rules.
+    pub(super) fn paused(self) -> Paused {
         match self {
             Self::Local(node) => {
+                let metrics = node.consumer.metrics();
+                // The program may have paused some through the consumer's handle.
+                let of_engine = metrics
+                    .queues
+                    .iter()
+                    .filter(|it| it.paused_by_request)
+                    .map(|it| it.queue.to_string());
                 let pauses = node.pauses.lock();
-                pauses.assigned.keys().chain(&pauses.future).cloned().collect()
+                let partitions = pauses
+                    .assigned
+                    .keys()
+                    .chain(&pauses.future)
+                    .cloned()
+                    .chain(of_engine)
+                    .collect();
+                Paused { all: metrics.paused, partitions, rules: Vec::new() }
             }
-            Self::Topic { link, .. } => {
-                controls::describe(link).pauses.into_iter().filter_map(|it| it.queue).collect()
-            }
+            Self::Topic { link, .. } => controls::describe(link).paused(),
         }
     }
 

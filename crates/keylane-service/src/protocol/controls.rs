@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{LimitValue, RateSpec, Rule};
+use super::{LimitValue, Paused, RateSpec, Rule};
 
 /// The response of `GET /rules`, and a part of a member's status.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -104,5 +104,16 @@ impl RuleStatus {
         }
         let Known { rule } = Known::deserialize(&self.other).ok()?;
         Some(Rule { id: self.id.clone(), ..rule })
+    }
+}
+
+impl TopicStatus {
+    /// Its pauses, without the rules.
+    pub fn paused(&self) -> Paused {
+        Paused {
+            all: self.pauses.iter().any(|it| it.queue.is_none()),
+            partitions: self.pauses.iter().filter_map(|it| it.queue.clone()).collect(),
+            rules: Vec::new(),
+        }
     }
 }

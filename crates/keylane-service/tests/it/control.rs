@@ -90,13 +90,14 @@ fn a_rules_offsets_do_not_apply_to_messages_from_after_they_were_taken() {
     let member = start(&topic, &[]);
     let until = json!({"offsets": {"hooks/0": 200, "(as_of_ms)/0": 5_000}});
     member.post("/rules/add", json!({"key": "k", "action": "skip", "until": until}));
-    for time in [4_999, 5_000, 5_001] {
+    for time in [4_999, 5_000, 5_001, i64::MAX] {
         let fill =
             |it: Message| it.with_key("k").with_payload(r#"{"do":""}"#).with_timestamp_ms(time);
         topic.script.produce_with(queue(0), fill);
     }
-    topic.await_commit(3);
-    assert_eq!((member.metrics().skipped, member.metrics().succeeded), (2, 1));
+    topic.await_commit(4);
+    assert_eq!(member.get("/status")["newest_timestamp_ms"], 5_001, "an absurd one is ignored");
+    assert_eq!((member.metrics().skipped, member.metrics().succeeded), (2, 2));
 }
 
 #[test]

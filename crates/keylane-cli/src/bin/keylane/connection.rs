@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use keylane_cli::{Failure, Result};
+use keylane_service::operator::Deployment;
 use keylane_source::TopicClient;
 
 #[derive(Debug, Clone, Args)]
@@ -46,6 +47,9 @@ impl Connection {
             let options = keylane_log::Options::new().existing_only(true).upgrade(false);
             return Ok(Box::new(options.open(folder)?));
         }
+        if let Some(deployment) = self.redirected()? {
+            return deployment.client().map_err(|error| Failure::Other(error.to_string()));
+        }
         let feature = match (&self.rocketmq, self.kafka.is_some() || self.properties.is_some()) {
             (Some(_), _) => "rocketmq",
             (None, true) => "kafka",
@@ -71,6 +75,30 @@ impl Connection {
                 "this build lacks that client; install it with `--features {feature}`"
             ))),
         }
+    }
+
+    /// The named process's broker at another address, with the same login.
+    fn redirected(&self) -> Result<Option<Deployment>> {
+        let (system, servers) = match (&self.kafka, &self.rocketmq) {
+            _ if !crate::process::is_named()
+                || self.properties.is_some()
+                || self.key_property.is_some() =>
+            {
+                return Ok(None);
+            }
+            (Some(servers), _) => ("kafka", servers),
+            (_, Some(servers)) => ("rocketmq", servers),
+            _ => return Ok(None),
+        };
+        if crate::process::get::<serde::de::IgnoredAny>(system)?.is_none() {
+            return Ok(None);
+        }
+        let settings = crate::process::settings()?.set(
+            &format!("{system}.servers"),
+            servers,
+            &format!("--{system}"),
+        );
+        Deployment::read(&settings).map_err(usage)
     }
 
     /// The `client.properties` file, if the source is Kafka.

@@ -151,6 +151,8 @@ impl Selection {
         let query = self.tenant.iter().cloned().fold(query, Query::tenant);
         let query = self.reason.iter().fold(query, Query::reason);
         let query = self.tenant_hex.iter().map(|it| it.to_vec()).fold(query, Query::tenant);
+        let index = |name: &String| name.rsplit('/').next()?.parse().ok();
+        let query = self.partition.iter().filter_map(index).fold(query, Query::origin_partition);
         let query = self.offset.iter().cloned().fold(query, Query::origin_offsets);
         let query = self.since.into_iter().fold(query, Query::since_ms);
         self.until.into_iter().fold(query, Query::until_ms)

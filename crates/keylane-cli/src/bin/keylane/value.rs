@@ -30,7 +30,7 @@ pub(crate) fn time_ms(text: &str) -> Result<i64, &'static str> {
         date.to_zoned_datetime(TimeZone::UTC).ok()
     };
     let age = || {
-        let span = text.parse::<Span>().ok()?.abs();
+        let span = text.parse::<Span>().ok().filter(|_| !text.starts_with('+'))?.abs();
         Timestamp::now().to_zoned_datetime(TimeZone::UTC).checked_sub(span).ok()
     };
     let time = text.parse::<Timestamp>().ok().or_else(|| Some(date().or_else(age)?.timestamp()));
@@ -55,7 +55,7 @@ mod tests {
         assert_eq!(time_ms("1970-01-01T02:00+01:00"), Ok(3_600_000));
         let week_ago = time_ms("7d").unwrap();
         assert_eq!((Timestamp::now().as_millisecond() - week_ago + 1_000) / 3_600_000, 168);
-        for ambiguous in ["2026-03-01T14:30", "01/02/2026", "1700000000", ""] {
+        for ambiguous in ["2026-03-01T14:30", "01/02/2026", "1700000000", "+2h", ""] {
             assert!(time_ms(ambiguous).is_err(), "{ambiguous}");
         }
     }

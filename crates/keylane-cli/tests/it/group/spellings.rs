@@ -60,6 +60,14 @@ fn a_settings_file_or_variables_are_enough_for_every_command() {
             shell.command(&format!("rules list {options}")).env(variable, "f.toml").output();
         assert!(output.as_ref().unwrap().status.success(), "{output:?}");
     }
+    for (options, variable) in [
+        ("--config f.toml", "KEYLANE_ADMIN_TOKEN"),
+        (&flags(&[&member.address]), "KEYLANE_FORWARD_CONFIG"),
+    ] {
+        let output =
+            shell.command(&format!("rules list {options}")).env(variable, "wrong").output();
+        assert!(output.as_ref().unwrap().status.success(), "{output:?}");
+    }
     shell.fails("status --config missing.toml", 2, "missing.toml");
 
     for scope in ["--key k", "--tenant acme"] {
@@ -68,6 +76,18 @@ fn a_settings_file_or_variables_are_enough_for_every_command() {
         run(&format!("resume {scope}"));
         shell.fails(&format!("resume {scope} --config f.toml"), 1, "no rule pauses it");
     }
+    for scope in ["--tenant acme", "--partition a/0"] {
+        run(&format!("pause {scope}"));
+    }
+    for (command, status) in [
+        ("release", 1),
+        ("resume --all --dry-run", 1),
+        ("resume --tenant acme", 0),
+        ("resume --all", 1),
+    ] {
+        shell.fails(&format!("{command} --config f.toml"), status, "still paused");
+    }
+    run("resume --partition a/0");
     until("the key is blocked", || run("blocked").pop().filter(|it| it["state"] == "backing_off"));
     for command in [
         "seek --partition a/0 --to now",

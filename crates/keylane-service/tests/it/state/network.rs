@@ -113,6 +113,7 @@ fn a_partition_can_be_paused_before_it_exists() {
             })
         };
         post("/pause");
+        assert!(pod.member.get("/rules").to_string().contains("hooks/2"), "it can be verified");
         send(&pod.script, 2, "new", false);
         pod.script.assign(queue(2));
         until("it is paused", || pod.member.metrics().queues.iter().any(|it| it.paused_by_request));

@@ -69,7 +69,7 @@ impl BrokerFlags {
             group,
             is_rocketmq: rocketmq.is_some()
                 || deployment.is_some_and(|it| it.system() == "rocketmq"),
-            may_be_new: *new_group || group_name.is_none(),
+            may_be_new: *new_group,
         })
     }
 }

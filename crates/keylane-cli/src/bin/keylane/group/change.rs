@@ -81,7 +81,23 @@ impl ChangeFlags {
             (!self.dry_run).then(|| group.client.send(change.to, &change.command)).transpose()
         });
         let is_any_done = results.iter().any(|result| result.is_ok());
-        let (mut failed, mut warnings) = (0, BTreeSet::new());
+        // For the whole group: an older member does not judge, and a dry run asks none.
+        let remaining =
+            changes.first().filter(|_| is_any_done).map(|Change { command, .. }| {
+                let paused = group.paused();
+                let has_effect = |result: &std::result::Result<_, _>| match result {
+                    Ok(Some(Reply::Done(done))) => {
+                        done.released > Some(0) || !done.warnings.is_empty()
+                    }
+                    Ok(_) => matches!(command, Command::Release(_)),
+                    Err(_) => false,
+                };
+                paused.judge(command, paused.is_ended_by(command) || results.iter().any(has_effect))
+            });
+        let remaining = remaining
+            .transpose()
+            .map_err(|it| Failure::Check(format!("cannot {}: {it}", changes[0].what)))?;
+        let (mut failed, mut warnings) = (0, BTreeSet::from_iter(remaining.unwrap_or_default()));
         for (change, result) in changes.iter().zip(results) {
             match result {
                 Ok(Some(Reply::Done(done))) => {

@@ -133,13 +133,17 @@ impl GroupFlags {
             })
         };
         let variable = env::var("KEYLANE_ADMIN_TOKEN").ok().filter(|token| !token.is_empty());
-        let token = match (&self.token_file, variable) {
-            (Some(path), _) => read(path)?,
-            (None, Some(token)) => token,
-            (None, None) => match process::get("admin.token_file")? {
-                Some(path) => read(&path)?,
-                None => process::get("admin.token")?.unwrap_or_default(),
-            },
+        // Faulty variables of a process that was not named must not stop the command.
+        let setting = |name| {
+            process::get::<String>(name)
+                .ok()
+                .flatten()
+                .filter(|_| variable.is_none() || process::is_named())
+        };
+        let token = match self.token_file.clone().or(setting("admin.token_file").map(PathBuf::from))
+        {
+            Some(path) => read(&path)?,
+            None => setting("admin.token").or(variable).unwrap_or_default(),
         };
         Ok(Some(token.trim().to_owned()).filter(|token| !token.is_empty()))
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use clap::{ArgGroup, Args};
 use keylane_cli::{Failure, Result};
-use keylane_service::operator::{Action, Command, Rule, split_queue};
+use keylane_service::operator::{Action, Command, Paused, Rule, split_queue};
 
 use super::change::{Change, ChangeFlags};
 use super::members::{Group, Member};
@@ -41,14 +41,32 @@ impl Flags {
     fn partition<'a>(&self, group: &'a Group) -> Result<(Option<String>, Option<&'a Member>)> {
         let Some(name) = &self.partition else { return Ok((None, None)) };
         let is_plausible = |(topic, _): (&str, u32)| {
-            let mut owned =
-                group.partitions().into_iter().filter_map(|it| split_queue(&it.1.queue));
-            group.shared.is_some() || owned.any(|(known, _)| known == topic)
+            let has_topic = |queue: &String| split_queue(queue).is_some_and(|it| it.0 == topic);
+            // A group with fixed partitions has no topics to look up, so the topic's reader decides.
+            group.partitions().iter().any(|it| has_topic(&it.1.queue))
+                || group.paused().partitions.contains(name)
+                || group.unowned().iter().any(|it| has_topic(&it.queue))
+                || (group.members.is_empty() && !self.change.dry_run)
         };
         match group.owner(name) {
             Ok((owner, partition)) => Ok((Some(partition.queue.clone()), Some(owner))),
             Err(_) if split_queue(name).is_some_and(is_plausible) => Ok((Some(name.clone()), None)),
             Err(failure) => Err(failure),
+        }
+    }
+}
+
+impl Group {
+    pub(super) fn paused(&self) -> Paused {
+        let rules = rules::merged(self).into_iter().filter_map(|it| it.status.rule()).collect();
+        if let Some(shared) = &self.shared {
+            return Paused { rules, ..shared.topic.paused() };
+        }
+        let partitions = self.partitions().into_iter().filter(|(_, it)| it.paused);
+        Paused {
+            all: self.members.iter().any(|member| member.status.paused),
+            partitions: partitions.map(|(_, it)| it.queue.clone()).collect(),
+            rules,
         }
     }
 }
@@ -93,5 +111,7 @@ pub(super) fn resume(flags: &Flags, json: bool) -> Result {
             "no rule pauses it; `keylane release` ends a hold, and `keylane unblock` a backoff";
         return Err(Failure::Check(text.to_owned()));
     }
-    ids.iter().try_for_each(|id| rules::remove(&group, id, &flags.change, json))
+    ids.iter().try_for_each(|id| rules::remove(&group, id, &flags.change, json))?;
+    group.paused().around(&subject).for_each(|it| crate::output::note(&format!("warning: {it}")));
+    Ok(())
 }

@@ -51,7 +51,10 @@ struct Move {
 
 pub(super) fn run(flags: &Flags, json: bool) -> Result {
     let broker = flags.broker.read()?;
-    if let Some(topic) = &flags.state_topic {
+    // RocketMQ 4 reports the offset 0 for an unknown group.
+    let needs_topic = broker.is_rocketmq && !broker.may_be_new;
+    let configured = crate::process::get("state_topic").ok().flatten().filter(|_| needs_topic);
+    if let Some(topic) = &flags.state_topic.clone().or(configured) {
         broker.read_state(topic, STATE_TIMEOUT)?;
     }
     let mut client = broker.connection.open()?;

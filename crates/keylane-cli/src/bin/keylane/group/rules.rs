@@ -200,7 +200,11 @@ fn add_from(flags: &AddFlags, json: bool) -> Result {
     let until = match flags.until {
         None => None,
         Some(Until::TimeMs(time_ms)) => Some(operator::Until::time(time_ms)),
-        Some(Until::End) => Some(operator::Until::ends(ends(&group)?, latest_time(&group))),
+        Some(Until::End) => {
+            let (ends, as_of_ms) = (ends(&group)?, latest_time(&group));
+            note(&format!("it covers no message with a timestamp after {}", time(as_of_ms)));
+            Some(operator::Until::ends(ends, as_of_ms))
+        }
     };
     let rule = Rule {
         id: flags.id.clone().unwrap_or_default(),
@@ -302,6 +306,9 @@ fn ends(group: &Group) -> Result<BTreeMap<String, u64>> {
     let list: Vec<_> =
         ends.iter().map(|(queue, end)| format!("{} below {end}", text(queue))).collect();
     note(&format!("the rule covers only {}", list.join(", ")));
+    if group.shared.is_some() {
+        return Ok(ends);
+    }
     let next = owned.iter().map(|(topic, it)| (*topic, it + 1)).filter(|it| !owned.contains(it));
     let next: Vec<_> = next.map(|(topic, it)| format!("{}/{it}", text(topic))).collect();
     note(&format!(

@@ -15,13 +15,10 @@ impl SourceLoop {
         {
             return 0;
         }
-        // While most workers are idle, it is not their number that limits a tenant.
-        let running: u64 = metrics.shards.iter().map(|shard| shard.running).sum();
-        let is_busy = metrics.flow.concurrency_limit.is_some_and(|it| 2 * running >= it as u64);
-        let is_served = |tenant: &Tenant| match tenants.get(&tenant.id()).map(|(_, it)| it.state) {
-            None | Some(TenantState::Active) => true,
-            Some(TenantState::Limited) => is_busy,
-            Some(TenantState::Held | TenantState::Paused | TenantState::Failing) => false,
+        let is_served = |tenant: &Tenant| {
+            tenants
+                .get(&tenant.id())
+                .is_none_or(|(_, it)| it.state <= TenantState::Limited && !it.is_at_own_limit)
         };
         let of_shards = self.shards.iter().map(|cell| {
             let incoming = cell.waiting() + self.router.overflow_of(cell.index);
