@@ -158,6 +158,7 @@ mod intake;
 mod keys;
 mod launch;
 mod listeners;
+mod memory;
 #[doc(hidden)]
 pub mod operator;
 mod options;

@@ -8,6 +8,7 @@ use keylane::source::{Source, TopicClient};
 use keylane::{Ack, BoxError, DeadLetter, DeadLetterSink, Position, QueueId};
 
 use crate::check::Finding;
+use crate::memory::Budgets;
 use crate::{Error, Settings};
 pub(crate) use forward::forward_source;
 pub(crate) use observed::Observed;
@@ -84,6 +85,7 @@ pub(crate) struct Subscription {
     pub(crate) group: Option<String>,
     pub(crate) dead_letter_topic: Option<String>,
     pub(crate) state_topic: Option<String>,
+    pub(crate) budgets: Budgets,
     /// The forwarder's, which it reads from the same settings.
     reply_topic: Option<String>,
     /// Ends the client id of a RocketMQ member that stores commit metadata in a state topic.

@@ -11,6 +11,7 @@ use super::{Builder, Concurrency, Customize, Parts};
 use crate::error::explain;
 use crate::keys::{KeySettings, KeyWatch};
 use crate::listeners::Listeners;
+use crate::memory::Budgets;
 use crate::options::EngineOptions;
 use crate::rules::{Controls, Limits};
 use crate::source::{Broker, Sink, Subscription};
@@ -57,6 +58,7 @@ impl Plan {
             mut settings, source, sink, engine: customize, barrier, schemas, clients, ..
         } = parts;
         let mut subscription = Subscription::read(&mut settings)?;
+        subscription.budgets = Budgets::read(&mut settings)?;
         let has_sink = sink.is_some() || subscription.dead_letter_topic.is_some();
         let state = StateSettings::read(&mut settings, &mut subscription)?;
         let origin = match source {
@@ -67,6 +69,7 @@ impl Plan {
             }
             Some(source) => Origin::Program(source),
         };
+        subscription.budgets.fit_engine(&mut settings);
         let is_rocketmq = matches!(&origin, Origin::Settings(it) if it.name().kind == "rocketmq");
         let broker = if let Origin::Settings(broker) = &origin { Some(broker) } else { None };
         let state = StatePlan::new(state, (&settings, &subscription), broker, clients)?;

@@ -166,7 +166,12 @@ impl Kafka {
         let mut producer = KafkaProducer::builder(&servers).properties(&file);
         let shared = file.consumer().filter(|(name, _)| has_prefix(name, CONNECTION));
         let mut connection: Vec<_> = shared.map(|(name, it)| (name.into(), it.into())).collect();
-        for (name, value) in dotted(table.properties) {
+        let properties: Vec<_> = dotted(table.properties).collect();
+        let explicit = file.consumer().chain(properties.iter().map(|it| (&*it.0, &*it.1)));
+        for (name, value) in subscription.budgets.fit_kafka(explicit) {
+            consumer = consumer.set(name, value);
+        }
+        for (name, value) in properties {
             if has_prefix(&name, PRODUCER) {
                 producer = producer.set(name, value);
                 continue;
