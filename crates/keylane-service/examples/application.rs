@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::routing::get;
+use keylane_service::keylane::BUCKETS;
 use keylane_service::{BoxError, Call, Launch, Outcome, Service, Settings};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
@@ -42,9 +43,7 @@ fn consumer(name: &str, sign: i64, balance: Arc<AtomicI64>) -> Result<Launch, Bo
 pub(crate) async fn main() -> Result<(), BoxError> {
     env_logger::init_from_env(env_logger::Env::new().default_filter_or("info"));
     let shutdown = shutdown_signal()?;
-    let recorder = PrometheusBuilder::new()
-        .set_buckets(keylane_service::keylane::BUCKETS)?
-        .install_recorder()?;
+    let recorder = PrometheusBuilder::new().set_buckets(BUCKETS)?.install_recorder()?;
     let upkeep = recorder.clone();
     tokio::spawn(async move {
         loop {

@@ -238,7 +238,9 @@ fn read<T: DeserializeOwned>(
         });
         // The program may have variables of its own with this prefix. The forwarder has none.
         let is_shared = settings.prefix.as_ref().is_some_and(|it| !it.starts_with("KEYLANE_"));
-        let is_variable = node.get(&error.path).is_some_and(|it| it.layer == Layer::Environment);
+        let is_variable = node
+            .get(&error.path)
+            .is_some_and(|it| it.layer == Layer::Environment && it.names().next().is_none());
         let is_unlike_any = error.known.is_some() && hint.is_none() && !name.contains('.');
         if is_shared && is_variable && is_unlike_any {
             log::warn!("ignoring {origin}, which is not a setting");
