@@ -25,7 +25,7 @@ use crate::schema::Schemas;
 use crate::source::{Observed, Sink};
 use crate::state::gate::Gate;
 use crate::{Error, Settings};
-pub(crate) use plan::{Origin, Plan};
+pub(crate) use plan::{EnginePlan, Origin, Plan};
 
 mod checks;
 mod name;

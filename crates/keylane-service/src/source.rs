@@ -54,6 +54,12 @@ pub(crate) trait Broker: Send + Sync {
     /// Creates a client that reads topics outside the group.
     fn client(&self) -> Result<Box<dyn TopicClient>, BoxError>;
 
+    /// The settings of the group's source, if this is Kafka.
+    #[cfg(feature = "kafka")]
+    fn kafka_member(&self) -> Option<keylane::kafka::KafkaSourceBuilder> {
+        None
+    }
+
     /// Returns whether a [client](Self::client) also reads messages that the group filters out.
     fn has_filter(&self) -> bool {
         false

@@ -249,6 +249,10 @@ impl Broker for Kafka {
         Ok(Box::new(KafkaTopics::new(&self.servers, &properties)?.group(&self.group)))
     }
 
+    fn kafka_member(&self) -> Option<KafkaSourceBuilder> {
+        Some(self.member())
+    }
+
     fn locate(&self, queue: QueueId, timestamp_ms: Option<i64>) -> Result<Position, BoxError> {
         reader::locate(self, queue, timestamp_ms)
     }

@@ -127,7 +127,7 @@ pub(super) fn probe(kafka: &Kafka, deadline: Instant) -> Vec<Finding> {
 
 /// Whether the producer may write would show only by writing.
 fn probe_dead_letters(kafka: &Kafka, topic: &str) -> Finding {
-    match kafka.client().and_then(|mut client| Ok(client.queues(topic)?)) {
+    match kafka.client().and_then(|mut client| Ok(client.queue_ids(topic)?)) {
         Ok(_) => Finding::passed("dead_letters", format!("the dead-letter topic {topic} exists")),
         Err(error) => {
             let fix = format!("create {topic} or correct dead_letter_topic, and allow Write on it");
