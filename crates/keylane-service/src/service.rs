@@ -188,7 +188,7 @@ impl<T: 'static> Service<T> {
         self
     }
 
-    /// Reports each of the returned texts as a problem of the kind `selector`. For the `keylane` command.
+    /// Reports each returned text as a problem of the kind `selector`. For the `keylane` command.
     #[doc(hidden)]
     pub fn watch_selectors(
         mut self,

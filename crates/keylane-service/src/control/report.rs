@@ -9,6 +9,8 @@ use crate::state::record::{Record, Report};
 
 /// The member is asked if more of its blocked keys are needed.
 pub(super) const BLOCKED_MAX: usize = 100;
+/// A status page lists only reported keys, so even the shortest report shows a small incident.
+const BLOCKED_MIN: usize = 5;
 /// The lengths to which the lists of a report are cut, until it fits.
 const LENGTHS: [usize; 4] = [50, 20, 5, 2];
 
@@ -43,8 +45,9 @@ pub(super) fn encode(mut report: MemberStatus, bytes_max: usize) -> Report {
         if status.get().len() <= bytes_max {
             break;
         }
-        if let Some(blocked) = report.blocked.as_mut().filter(|it| it.len() > length) {
-            blocked.truncate(length);
+        let keys = length.max(BLOCKED_MIN);
+        if let Some(blocked) = report.blocked.as_mut().filter(|it| it.len() > keys) {
+            blocked.truncate(keys);
             report.blocked_is_complete = Some(false);
         }
         report.hot_keys.truncate(length);

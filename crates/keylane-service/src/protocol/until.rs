@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 /// The years 2001 to 2103, in seconds since 1970.
 const THIS_CENTURY: Range<i64> = 1_000_000_000..4_200_000_000;
 
-/// The entry of `offsets` that says when they were taken. It has the form of a partition, because earlier
+/// The entry of `offsets` that says when they were taken. It looks like a partition, because earlier
 /// releases reject a rule with an unknown field, and the whole rules file with it.
 const AS_OF: &str = "(as_of_ms)/0";
 

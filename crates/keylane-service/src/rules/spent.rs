@@ -17,7 +17,7 @@ struct Progress {
     rule: Rule,
     /// For a rule that ends at a time: each partition's end when that time had passed.
     ends: HashMap<QueueId, Position>,
-    /// Once everything up to the rule's end is admitted: for each shard, the number of deliveries by which
+    /// Once everything up to the rule's end is admitted: per shard, the number of deliveries by which
     /// it will have received all of that. Until then, matches in its channel cannot be counted.
     received_at: Option<Vec<u64>>,
     is_spent: bool,

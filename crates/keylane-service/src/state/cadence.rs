@@ -78,7 +78,7 @@ mod tests {
         // With a pulse's part of a snapshot.
         const PULSE_BYTES: f64 = 380.0 + 15.0;
         for (members, bound) in [(3, 2e6), (50, 2e6), (500, 20e6)] {
-            for bytes in [2_000, 6_000, 54_000] {
+            for bytes in [2_000, 7_000, 54_000] {
                 let cadence = Cadence::of(&roster(members, Some(1_000)), 0);
                 let reports = (bytes + 200) as f64 / cadence.report_interval(bytes).as_secs_f64();
                 let read = (reports + PULSE_BYTES / cadence.pulse_interval().as_secs_f64())

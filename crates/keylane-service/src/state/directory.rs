@@ -96,7 +96,7 @@ fn from_report(link: &Link, member: &str, command: &Command) -> Option<Reply> {
     let member = link.view().roster.get(member)?.clone();
     let status: MemberStatus = serde_json::from_str(member.report?.0.get()).ok()?;
     let is_recent = member.pulse.time_ms.saturating_sub(status.time_ms) <= millis(REPORT_MAX);
-    let selected = status.blocked?.into_iter().filter(|entry| search.selects(entry));
+    let selected = status.blocked.into_iter().flatten().filter(|entry| search.selects(entry));
     let found: Vec<_> = selected.take(search.page_size()).collect();
     let suffices = status.blocked_is_complete == Some(true) || found.len() == search.page_size();
     (is_recent && suffices && search.after_queue.is_none()).then_some(Reply::Keys(found))

@@ -107,7 +107,7 @@ impl Entries {
     pub(crate) fn merge(&mut self, mut entry: Entry) {
         let known = self.by_name.get(&entry.name);
         if known.is_none_or(|known| entry.supersedes(known)) {
-            // The copy in an earlier release's snapshot lacks `lasts_ms`, and must not start the time anew.
+            // The copy in an earlier release's snapshot lacks `lasts_ms`, and must not reset the time.
             if let Some(known) =
                 known.filter(|it| (it.at_ms, it.expires_ms) == (entry.at_ms, entry.expires_ms))
             {

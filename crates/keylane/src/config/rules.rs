@@ -92,7 +92,7 @@ impl Rule {
         Self { topic: Some(topic.into()), ..self }
     }
 
-    /// Says when the offsets of [`Until::Offsets`] were taken, in Unix milliseconds. The rule then covers
+    /// When the offsets of [`Until::Offsets`] were taken, in Unix milliseconds. The rule then covers
     /// no message with a later timestamp, such as those of a recreated topic, whose offsets start again.
     #[must_use]
     pub fn as_of_ms(self, time_ms: i64) -> Self {

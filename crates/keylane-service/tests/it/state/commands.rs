@@ -6,7 +6,7 @@ use keylane_service::operator::{Command, Operator};
 use super::whole::STUCK;
 use super::*;
 
-/// In order: a route, its body, the result, and a part of the status afterwards. The member has no tenants.
+/// In order: a route, its body, the result, and a part of the status afterwards. There are no tenants.
 const PLAIN: &str = r#"
 limit {"concurrency_limit":100000} invalid /limits/concurrency_limit=null
 limit {"concurrency_limit":"default","rate_limit":{"per_second":5}} invalid /limits/rate_limit=null

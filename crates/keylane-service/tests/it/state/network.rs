@@ -93,7 +93,7 @@ fn a_member_of_a_large_group_writes_little_and_still_finds_every_key() {
     until("a report follows the change", || report().is_some());
     let ((report, _), (size, pulse)) = (report().unwrap(), written(broker, "pulse").pop().unwrap());
     // The sizes that the test of `Cadence` assumes.
-    assert!(report < 6_000 && size < 380, "{report} and {size} bytes");
+    assert!(report < 7_000 && size < 380, "{report} and {size} bytes");
     assert_eq!(pulse["next_ms"], 10_000);
     let other = Pod::ready(broker, 1, &[]);
     until("a search asks the member", || {

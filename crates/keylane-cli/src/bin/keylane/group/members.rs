@@ -57,7 +57,7 @@ pub(super) struct Member {
 }
 
 impl GroupFlags {
-    /// Options come first, then the process that they name, `KEYLANE_ADMIN`, and the forwarder's variables.
+    /// In order: the options, the process they name, `KEYLANE_ADMIN`, and the forwarder's variables.
     pub(super) fn connect(&self) -> Result<Group> {
         let variable =
             env::var("KEYLANE_ADMIN").ok().filter(|it| !it.is_empty() && !process::is_named());

@@ -164,7 +164,7 @@ impl Queue {
             State::Failed(error) => (Some(format!("it had failed: {error}")), true),
         };
         let Left { watermark, unfinished, finished_above } = self.progress();
-        // After a lost lock or lease, what was finished is another member's to repeat only if there is one.
+        // After a lost lock or lease, finished work is another member's to repeat only if there is one.
         let has_progress = watermark.is_some_and(|watermark| watermark.get() > 0);
         let is_ours = is_started || (has_progress && !self.is_locked_elsewhere());
         let lags = is_ours && watermark.is_some_and(|watermark| self.committer.lags(watermark));
