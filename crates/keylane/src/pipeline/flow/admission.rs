@@ -239,7 +239,7 @@ impl Flow {
             if !acquire(messages) {
                 return None;
             }
-            state.agreement.start_call(state.now);
+            let messages = state.agreement.start_call(messages, state.now);
             let mut admission = Admission { messages, is_probe: false, is_metered: true };
             if let Some(breaker) = state.breaker.as_mut().filter(|breaker| breaker.is_open()) {
                 breaker.start_probe(state.now);

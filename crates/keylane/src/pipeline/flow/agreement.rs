@@ -8,7 +8,7 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use super::hold::{DELAY_MAX, Hold};
+use super::hold::DELAY_MAX;
 
 /// The untried keys in a row that make an agreement: at first, and after a refutation.
 const QUORUM: usize = 3;
@@ -39,7 +39,6 @@ struct Probes {
     in_round: usize,
     started: usize,
     throttled: usize,
-    held_until: Option<Instant>,
 }
 
 impl Agreement {
@@ -54,13 +53,15 @@ impl Agreement {
         })
     }
 
-    pub(super) fn start_call(&mut self, now: Instant) {
-        let Some(probes) = self.probes_at(now) else { return };
+    /// Returns how many of these messages the call may have. In a batch, one would speak for all.
+    pub(super) fn start_call(&mut self, messages: usize, now: Instant) -> usize {
+        let Some(probes) = self.probes_at(now) else { return messages };
         if now >= probes.round_ends {
             (probes.round_ends, probes.in_round) = (now + ROUND + (now - probes.time.start), 0);
         }
         probes.in_round += 1;
         probes.started += 1;
+        1
     }
 
     /// The call has not shown whether untried messages are throttled.
@@ -94,42 +95,32 @@ impl Agreement {
             Some(probes) if started >= probes.time.start => {
                 probes.throttled += 1;
                 if probes.throttled >= probes.started.max(PROBES) {
-                    probes.held_until = probes.held_until.max(Some(end));
                     return Some(end - now);
                 }
             }
             None if state.keys >= quorum => {
                 let time = now..end;
-                state.probes = Some(Probes {
-                    time,
-                    round_ends: now,
-                    in_round: 0,
-                    started: 0,
-                    throttled: 0,
-                    held_until: None,
-                });
+                state.probes =
+                    Some(Probes { time, round_ends: now, in_round: 0, started: 0, throttled: 0 });
             }
             _ => {}
         }
         None
     }
 
-    /// Ends the hold if it rests only on an agreement that this success refutes.
-    pub(super) fn record_success(&mut self, hold: &mut Hold, started: Instant, now: Instant) {
-        let Some(state) = &mut self.0 else { return };
+    /// Returns whether the success ends an agreement.
+    pub(super) fn record_success(&mut self, started: Instant, now: Instant) -> bool {
+        let Some(state) = &mut self.0 else { return false };
         state.keys = 0;
         let Some(Range { start, end }) = state.delay.take_if(|delay| delay.start <= started) else {
-            return;
+            return false;
         };
-        let held_until = state.probes.take().and_then(|probes| probes.held_until);
-        if hold.until(now) == held_until {
-            hold.release(now);
-        }
         if started < end {
             // The next refutation takes a call duration too.
             state.refuted_until =
                 Some(now + (end - start) + 2 * now.saturating_duration_since(start));
         }
+        state.probes.take().is_some()
     }
 
     pub(super) fn needs_successes(&self) -> bool {
@@ -153,7 +144,7 @@ mod tests {
     ) -> Option<(u32, Duration)> {
         times.find_map(|time| {
             let now = start + MS * time;
-            agreement.start_call(now);
+            agreement.start_call(1, now);
             Some((time, agreement.record_throttled(DELAY, now, now)?))
         })
     }
@@ -169,20 +160,12 @@ mod tests {
     }
 
     #[test]
-    fn only_a_later_success_refutes_it_and_a_listeners_hold_stays() {
-        for (own_hold, left) in [(MS, None), (2 * DELAY, Some(2 * DELAY))] {
-            let (mut agreement, mut hold, start) =
-                (Agreement::default(), Hold::default(), Clock.now());
-            let (time, delay) = throttle(&mut agreement, start, 1..99).unwrap();
-            let now = start + MS * time;
-            hold.extend(delay, now);
-            hold.extend(own_hold, now);
-            agreement.record_success(&mut hold, start, now);
-            assert!(hold.left(now) >= Some(delay));
-            agreement.record_success(&mut hold, start + 5 * MS, now);
-            assert_eq!(hold.left(now), left);
-            throttle(&mut agreement, start, 20..39);
-            assert_eq!(agreement.quota(start + 40 * MS), None, "19 keys no longer suffice");
-        }
+    fn only_a_later_success_refutes_it() {
+        let (mut agreement, start) = (Agreement::default(), Clock.now());
+        throttle(&mut agreement, start, 1..5);
+        assert!(!agreement.record_success(start, start + 9 * MS));
+        assert!(agreement.record_success(start + 2 * MS, start + 9 * MS));
+        throttle(&mut agreement, start, 20..39);
+        assert_eq!(agreement.quota(start + 40 * MS), None, "19 keys no longer suffice");
     }
 }

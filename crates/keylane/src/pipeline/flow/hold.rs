@@ -11,6 +11,8 @@ pub(super) const DELAY_MAX: Duration = Duration::from_secs(24 * 3_600);
 #[derive(Debug, Default)]
 pub(super) struct Hold {
     period: Option<Period>,
+    /// The end of the hold that throttled keys have [agreed](super::agreement) on.
+    inferred_until: Option<Instant>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -40,14 +42,26 @@ impl Hold {
         Some(delay)
     }
 
+    /// Holds for `delay`, unless that is refuted. Returns whether this begins a hold.
+    pub(super) fn infer(&mut self, delay: Duration, now: Instant) -> bool {
+        let begins = self.until(now).is_none();
+        self.inferred_until = self.inferred_until.max(Some(now + delay));
+        begins
+    }
+
+    /// Ends only an inferred hold. Returns whether it was in force.
+    pub(super) fn refute(&mut self, now: Instant) -> bool {
+        self.inferred_until.take().is_some_and(|until| now < until)
+    }
+
     /// Returns whether it was in force.
     pub(super) fn release(&mut self, now: Instant) -> bool {
-        self.period.take().is_some_and(|period| now < period.until)
+        std::mem::take(self).until(now).is_some()
     }
 
     /// Its end, if it is in force.
     pub(super) fn until(&self, now: Instant) -> Option<Instant> {
-        self.period.map(|period| period.until).filter(|until| now < *until)
+        self.period.map(|period| period.until).max(self.inferred_until).filter(|until| now < *until)
     }
 
     /// The time that is left of it, if it is in force.
@@ -80,6 +94,16 @@ mod tests {
     use crate::time::Clock;
 
     const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn a_refutation_leaves_the_listeners_own_hold() {
+        let (mut hold, now) = (Hold::default(), Clock.now());
+        assert!(hold.infer(60 * SECOND, now));
+        hold.extend(30 * SECOND, now);
+        assert_eq!(hold.left(now), Some(60 * SECOND));
+        assert!(hold.refute(now));
+        assert_eq!(hold.left(now), Some(30 * SECOND));
+    }
 
     #[test]
     fn the_longest_hold_applies_and_only_news_is_reported() {

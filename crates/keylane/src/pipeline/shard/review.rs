@@ -293,7 +293,10 @@ fn add<'a>(
         Verdict::DeadLetter(_) | Verdict::Malformed(_) => report.dead_letters.push(key),
         Verdict::Held(Scope::Unknown, delay) => {
             report.is_postponed = true;
-            report.throttled_for = report.throttled_for.max(Some(*delay));
+            report.is_throttled = true;
+            // A postponement behind another message of its batch was no call.
+            let is_first = tag.last_error().is_none() && !tag.blame().is_throttled;
+            report.throttled_for = report.throttled_for.max(is_first.then_some(*delay));
         }
         Verdict::Postponed(_) | Verdict::Held(..) => report.is_postponed = true,
         Verdict::Rollback(_) => {

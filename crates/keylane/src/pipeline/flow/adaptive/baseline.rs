@@ -14,11 +14,12 @@ pub(super) struct Baseline {
     seconds: f64,
     calls: usize,
     concurrency: usize,
+    batch: f64,
 }
 
 impl Baseline {
     pub(super) fn of(cost: Cost) -> Self {
-        Self { seconds: cost.seconds, calls: cost.calls, concurrency: cost.peak }
+        Self { seconds: cost.seconds, calls: cost.calls, concurrency: cost.peak, batch: cost.batch }
     }
 
     /// The concurrency at which it was measured.
@@ -30,10 +31,12 @@ impl Baseline {
         cost.seconds / self.seconds
     }
 
-    /// Returns whether the cost is higher beyond doubt, or has used half of the margin to the timeout.
+    /// Returns whether the cost is higher beyond doubt, or has used much of the margin to the timeout.
     pub(super) fn is_exceeded(self, cost: Cost, timeout: Option<Duration>) -> bool {
+        let share = if 2 * cost.calls >= PRECISE { 0.25 } else { 0.5 };
         let is_near = |timeout: Duration| {
-            2.0 * cost.latency.as_secs_f64() >= self.seconds + timeout.as_secs_f64()
+            cost.latency.as_secs_f64() - self.seconds
+                >= share * (timeout.as_secs_f64() - self.seconds)
         };
         let tolerance = if cost.is_fast() { CHANGE } else { self.tolerance(cost) };
         self.rise(cost) > tolerance || timeout.is_some_and(is_near)
@@ -46,14 +49,16 @@ impl Baseline {
 
     /// Follows the costs that our own load cannot have raised. `is_idle`: half of the limit is unused.
     /// Following all would let a queue that builds slowly carry the baseline with it.
-    pub(super) fn update(&mut self, cost: Cost, is_idle: bool) {
+    pub(super) fn update(&mut self, cost: Cost, is_idle: bool, was_saturated: bool) {
         let (rise, tolerance) = (self.rise(cost), self.tolerance(cost));
-        let is_same_load = cost.peak as f64 <= CHANGE * self.concurrency as f64;
-        if rise * tolerance < 1.0 || (is_same_load && rise > tolerance) {
+        let is_same_load = !was_saturated && cost.peak as f64 <= CHANGE * self.concurrency as f64;
+        let has_larger_batches = cost.batch > CHANGE * self.batch;
+        if has_larger_batches || rise * tolerance < 1.0 || (is_same_load && rise > tolerance) {
             *self = Self::of(cost);
         } else if is_idle || (self.calls < PRECISE && rise < CHANGE) {
             let weight = cost.calls as f64 / (self.calls.min(PRECISE) + cost.calls) as f64;
             self.seconds += weight.min(0.5) * (cost.seconds - self.seconds);
+            self.batch += weight.min(0.5) * (cost.batch - self.batch);
             self.calls = self.calls.saturating_add(cost.calls);
             self.concurrency = if is_idle { cost.peak } else { self.concurrency };
         }

@@ -1,7 +1,8 @@
 //! Doubles the limit, once per call duration, while messages wait and latency does not rise.
 //!
 //! If latency rises, the limit is halved to find out why. If that helps, the service is saturated, and
-//! growth ends near its capacity. Otherwise it has become slower by itself, and growth resumes.
+//! growth ends near its capacity. Otherwise other clients share the queue, or the service has become
+//! slower by itself, and growth resumes.
 
 use std::time::{Duration, Instant};
 
@@ -28,6 +29,8 @@ pub(super) struct Growth {
     phase: Phase,
     /// How often the limit had to be lowered since it was last idle.
     misses: u32,
+    /// No step has passed since the limit was doubled.
+    is_unproven: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -53,7 +56,14 @@ pub(super) enum Finding {
 
 impl Growth {
     pub(super) fn new(limit: usize, now: Instant) -> Self {
-        Self { limit, step: Step::new(now), baseline: None, phase: Phase::Doubling, misses: 0 }
+        Self {
+            limit,
+            step: Step::new(now),
+            baseline: None,
+            phase: Phase::Doubling,
+            misses: 0,
+            is_unproven: false,
+        }
     }
 
     pub(super) fn limit(&self) -> usize {
@@ -72,6 +82,7 @@ impl Growth {
     /// Continues from this limit, and discards the current step.
     pub(super) fn restart(&mut self, limit: usize, now: Instant) {
         debug_assert!(limit > 0);
+        self.is_unproven = self.misses > 0;
         (self.limit, self.step, self.phase) = (limit, Step::new(now), Phase::Doubling);
     }
 
@@ -92,9 +103,13 @@ impl Growth {
         cost.peak = cost.peak.min(self.limit);
         self.step = Step::new(now);
         let is_idle = !has_demand && 2 * cost.peak <= self.limit;
-        self.baseline.iter_mut().for_each(|baseline| baseline.update(cost, is_idle));
+        if !self.is_lowering() {
+            self.baseline
+                .iter_mut()
+                .for_each(|baseline| baseline.update(cost, is_idle, self.misses > 0));
+        }
         let baseline = *self.baseline.get_or_insert(Baseline::of(cost));
-        let mut finding = Finding::Open;
+        let (mut finding, before) = (Finding::Open, self.limit);
         match std::mem::replace(&mut self.phase, Phase::Doubling) {
             _ if is_idle => {
                 self.limit -= self.limit.saturating_sub(bounds.initial.max(2 * cost.peak)) / 16;
@@ -121,6 +136,9 @@ impl Growth {
             _ => self.limit += running.len().clamp(self.limit, 2 * self.limit),
         }
         self.limit = self.limit.min(bounds.max);
+        if matches!(self.phase, Phase::Doubling | Phase::AtCeiling { .. }) {
+            self.is_unproven = self.limit > before;
+        }
         finding
     }
 
@@ -136,11 +154,12 @@ impl Growth {
         baseline: Baseline,
     ) -> Finding {
         let (gain, rise) = (above.seconds / cost.seconds, baseline.rise(cost));
-        let is_slower_anyway = gain < CHANGE && rise > CHANGE * CHANGE;
+        // A rise that has followed a doubling may be that of members that double at the same time.
+        let is_slower_anyway = !self.is_unproven && gain < CHANGE && rise > CHANGE * CHANGE;
         if is_first
             && !above.is_fast()
             && self.misses < MISSES_MAX
-            && (is_slower_anyway || self.may_be_chance(above, cost))
+            && (is_slower_anyway || self.may_be_chance(above, cost, rise))
         {
             (self.baseline, self.limit) = (Some(Baseline::of(cost)), 2 * self.limit);
             return Finding::Open;
@@ -151,7 +170,8 @@ impl Growth {
             self.halve(cost, false);
             return Finding::Open;
         }
-        self.limit = if is_first && gain < OWN_QUEUE && (cost.is_fast() || rise > CHANGE.sqrt()) {
+        let has_queue = (is_first && cost.is_fast()) || rise > CHANGE.sqrt();
+        self.limit = if gain < OWN_QUEUE && has_queue && (is_first || rise > CHANGE) {
             // Growth has only taken the share of other clients.
             (self.limit / 4).max(baseline.concurrency().min(self.limit))
         } else {
@@ -163,11 +183,11 @@ impl Growth {
 
     /// Ending growth by mistake costs minutes with slow calls. So a miss is tried again if it rests
     /// on few calls, or on failures, which an incident may have caused.
-    fn may_be_chance(&self, above: Cost, cost: Cost) -> bool {
+    fn may_be_chance(&self, above: Cost, cost: Cost, rise: f64) -> bool {
         let gain = above.latency.div_duration_f64(cost.latency);
         let is_from_failures =
             gain < CHANGE && above.seconds > CHANGE * above.latency.as_secs_f64();
-        let is_from_few = self.limit <= 2 * CALLS_MAX && gain < CHANGE * CHANGE;
+        let is_from_few = self.limit <= 2 * CALLS_MAX && gain < CHANGE * CHANGE && rise < 2.0;
         is_from_failures || (is_from_few && self.misses == 1)
     }
 }

@@ -21,6 +21,8 @@ pub(super) struct Cost {
     pub(super) seconds: f64,
     pub(super) latency: Duration,
     pub(super) calls: usize,
+    /// The mean number of messages in a call.
+    pub(super) batch: f64,
     /// The highest concurrency.
     pub(super) peak: usize,
 }
@@ -40,12 +42,13 @@ pub(super) struct Step {
     /// The first attempts that have not failed, and those that have.
     untried: usize,
     failures: usize,
+    messages: usize,
     peak: usize,
 }
 
 impl Step {
     pub(super) fn new(since: Instant) -> Self {
-        Self { since, durations: Vec::new(), untried: 0, failures: 0, peak: 0 }
+        Self { since, durations: Vec::new(), untried: 0, failures: 0, messages: 0, peak: 0 }
     }
 
     pub(super) fn record(&mut self, sample: Sample) {
@@ -55,6 +58,7 @@ impl Step {
         }
         if sample.succeeded > 0 || sample.has_timed_out {
             self.durations.push(sample.took.max(RESOLUTION));
+            self.messages += sample.succeeded.max(1);
             self.untried += usize::from(!sample.is_retry);
         } else {
             self.failures += 1;
@@ -79,6 +83,7 @@ impl Step {
                     seconds: duration.as_secs_f64() * attempts,
                     latency: *duration,
                     calls: known,
+                    batch: self.messages as f64 / self.durations.len() as f64,
                     peak: self.peak,
                 };
                 return (known + self.failures.min(known) >= calls).then_some(cost);

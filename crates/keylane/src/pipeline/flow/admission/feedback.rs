@@ -99,7 +99,8 @@ pub(crate) struct CallReport<'a> {
     pub(crate) is_postponed: bool,
     /// The listener has reported that the service is unavailable.
     pub(crate) is_unavailable: bool,
-    /// The delay that the service has asked for.
+    pub(crate) is_throttled: bool,
+    /// The delay that the service has named for an untried message.
     pub(crate) throttled_for: Option<Duration>,
     /// It was the first call of one of its messages.
     pub(crate) has_untried: bool,
@@ -135,6 +136,7 @@ impl CallReport<'_> {
             error: None,
             is_postponed: false,
             is_unavailable: false,
+            is_throttled: false,
             throttled_for: None,
             has_untried: false,
             was_suspect: false,
@@ -195,7 +197,7 @@ impl CallReport<'_> {
         agreement: &mut Agreement,
         now: Instant,
     ) -> Option<Duration> {
-        match self.throttled_for.filter(|_| self.has_untried) {
+        match self.throttled_for {
             Some(delay) => return agreement.record_throttled(delay, self.started, now),
             None => agreement.cancel_call(self.started),
         }
@@ -292,7 +294,7 @@ impl Flow {
         // A delay that the service names concerns the rate of calls, not their concurrency.
         let is_saturated = state.adaptive.as_ref().is_some_and(AdaptiveLimit::is_saturated);
         let is_news = succeeded > 0
-            || (report.throttled_for.is_none()
+            || (!report.is_throttled
                 && (report.has_untried || (is_saturated && !report.was_suspect)));
         let (now, unix, latency) = (state.now, state.unix(), state.latency.mean);
         let cooldown = latency.saturating_sub(took).min(COOLDOWN_MAX);
@@ -315,8 +317,9 @@ impl Flow {
             // If all keys resumed at once, the backlog could overload the service.
             (none @ None, ..) if has_recovered || (!was_open && is_open && has_timed_out) => {
                 let max = state.concurrency_limit.unwrap_or(self.ceiling.calls);
+                let usual = Adaptive::default().initial;
                 let initial =
-                    Adaptive::default().initial.max(if is_open { 0 } else { 2 * running });
+                    if is_open { usual.min(max.div_ceil(2)) } else { usual.max(2 * running) };
                 let bounds = Bounds { initial, max, timeout: self.call_timeout };
                 *none = Some(AdaptiveLimit::for_recovery(bounds, now));
             }

@@ -10,17 +10,26 @@ use crate::pipeline::flow::agreement::Agreement;
 
 impl Flow {
     pub(crate) fn hold_all(&self, delay: Duration, now: Instant) {
-        self.update(now, |state| state.hold_all(delay));
+        self.update(now, |state| {
+            if let Some(delay) = state.hold.extend(delay, state.now) {
+                state.events.push(Event::HoldStarted { tenant: None, delay });
+            }
+        });
     }
 
     /// Holds the call's tenant, or all calls, if enough throttled keys agree.
     pub(super) fn infer_hold(&self, state: &mut State, report: &CallReport<'_>) {
         if !report.succeeded.is_empty() {
-            state.agreement.record_success(&mut state.hold, report.started, state.now);
+            let is_refuted = state.agreement.record_success(report.started, state.now);
+            if is_refuted && state.hold.refute(state.now) && state.hold.until(state.now).is_none() {
+                state.events.push(Event::HoldReleased { tenant: None });
+            }
         } else if let Some(table) = &self.tenants {
             table.infer_hold(report, state.now);
-        } else if let Some(delay) = report.record_in_agreement(&mut state.agreement, state.now) {
-            state.hold_all(delay);
+        } else if let Some(delay) = report.record_in_agreement(&mut state.agreement, state.now)
+            && state.hold.infer(delay, state.now)
+        {
+            state.events.push(Event::HoldStarted { tenant: None, delay });
         }
     }
 
@@ -46,7 +55,8 @@ impl Flow {
 
     pub(super) fn hold_problem(&self, now: Instant) -> Option<Problem> {
         let state = self.state.lock();
-        let left = state.hold.left(now).or_else(|| Some(state.agreement.quota(now)?.1 - now))?;
+        let probing_until = state.waiting_since.and(state.agreement.quota(now));
+        let left = state.hold.left(now).or(probing_until.map(|(_, until)| until - now))?;
         let waited = state.waiting_since.map(|since| now.saturating_duration_since(since));
         let lasting = waited.unwrap_or_default();
         if lasting + left < LONG_HOLD {
@@ -55,13 +65,5 @@ impl Flow {
         let what =
             format!("the listener holds all calls; the hold ends in {left:.0?}, or with {RELEASE}");
         Some(Problem::new(ProblemKind::Postponed, None, what).lasting(lasting))
-    }
-}
-
-impl State {
-    fn hold_all(&mut self, delay: Duration) {
-        if let Some(delay) = self.hold.extend(delay, self.now) {
-            self.events.push(Event::HoldStarted { tenant: None, delay });
-        }
     }
 }

@@ -21,6 +21,8 @@ use crate::pipeline::flow::rules::Rules;
 use crate::pipeline::shared::tenant::Tenant;
 use crate::report::ShownKey;
 
+mod holds;
+
 /// How long a turn is kept for a shard that has its notice. It may have nothing left to call.
 const TURN_KEPT: Duration = Duration::from_millis(10);
 
@@ -67,7 +69,7 @@ pub(super) struct Account {
     has_probed: bool,
     started_at: Instant,
     hold: Hold,
-    pub(super) agreement: Agreement,
+    agreement: Agreement,
     outage: Option<Outage>,
     rate: Option<Box<RateLimit>>,
     /// Applies if it is below the rate in `limits`.
@@ -226,7 +228,7 @@ impl Account {
         self.time += if is_outage { PROBE_PRICE } else { 0 };
         self.has_probed = is_outage;
         let mut grant = Grant {
-            messages,
+            messages: self.agreement.start_call(messages, now),
             is_probe: false,
             charged,
             time: self.time,
@@ -245,7 +247,6 @@ impl Account {
             rate.take(grant.messages, now);
         }
         self.admitted += grant.messages as u64;
-        self.agreement.start_call(now);
         self.started_at = now;
         Ok(grant)
     }
@@ -318,27 +319,6 @@ impl Account {
             workers.fairness.postpone(&mut self.time, weight, used);
         }
         self.time
-    }
-
-    /// Returns the delay if it should be reported.
-    pub(super) fn hold(&mut self, delay: Duration, now: Instant) -> Option<Duration> {
-        self.notifies_all |= self.hold.until(now).is_none();
-        let reported = self.hold.extend(delay, now);
-        if let Some(end) = self.hold.until(now) {
-            self.usage.resume_at(end);
-        }
-        reported
-    }
-
-    /// Returns whether it was held.
-    pub(super) fn release(&mut self, now: Instant) -> bool {
-        self.agreement = Agreement::default();
-        let was_held = self.hold.release(now);
-        self.notifies_all |= was_held;
-        if was_held {
-            self.usage.resume_at(now);
-        }
-        was_held
     }
 
     pub(super) fn shown(&self, hide_keys: bool) -> ShownKey {
@@ -439,7 +419,7 @@ impl Account {
 
     pub(super) fn record_success(&mut self, is_retry: bool, started: Instant, now: Instant) {
         self.end_outage();
-        self.agreement.record_success(&mut self.hold, started, now);
+        self.refute_hold(started, now);
         self.breaker.iter_mut().for_each(|it| it.record_success(is_retry, started, now));
     }
 
@@ -471,7 +451,7 @@ impl Account {
             outage.record_failure(error, is_outage, peers, now);
         } else if !report.succeeded.is_empty() {
             self.end_outage();
-            self.agreement.record_success(&mut self.hold, report.started, now);
+            self.refute_hold(report.started, now);
         }
         let was_open = self.probe_at().is_some();
         let is_excused = self.record_in_breaker(report, is_outage, now)?;

@@ -18,10 +18,15 @@ impl TenantTable {
     /// Holds the call's tenant if enough throttled keys agree.
     pub(in crate::pipeline::flow) fn infer_hold(&self, report: &CallReport<'_>, now: Instant) {
         let Some(tenant) = &report.tenant else { return };
-        let inferred = self.update(tenant, now, |account, _, now| {
-            report.record_in_agreement(&mut account.agreement, now)
+        // The bypass stays closed, because the tenant is troubled until its next success.
+        self.change(now, |state| {
+            if let Some(delay) =
+                state.update(tenant, |account, _, now| account.infer_hold(report, now))
+            {
+                let tenant = Some(ShownKey::new(Some(tenant.name()), state.hide_keys));
+                state.events.push(Event::HoldStarted { tenant, delay });
+            }
         });
-        inferred.into_iter().for_each(|delay| self.hold(tenant, delay, now));
     }
 
     pub(crate) fn hold(&self, tenant: &Tenant, delay: Duration, now: Instant) {
