@@ -15,7 +15,7 @@ async fn deliver(hook: Hook, _call: Call<()>) -> Result<(), BoxError> {
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
-    env_logger::init();
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     Service::from_env("HOOKS")? // HOOKS_TOPIC, HOOKS_GROUP, HOOKS_KAFKA__SERVERS, …
         .json::<Hook>()
         .key_field("/endpoint") // Each endpoint in order.

@@ -77,9 +77,9 @@ pub enum Outcome {
     /// The downstream service has asked for this delay without saying whom it concerns, as with an
     /// HTTP 429 and `Retry-After`.
     ///
-    /// This is [`TryLater`](Self::TryLater) as long as other calls succeed. Once the first calls of three
-    /// keys in a row are throttled, only a few probes of the tenant start. If those are throttled too,
-    /// it is [held](Self::HoldTenant) for the rest of the delay.
+    /// This is [`TryLater`](Self::TryLater) as long as other calls succeed. Once the first calls of
+    /// three keys in a row are throttled, only a few probes of the tenant start. If those are throttled
+    /// too, it is [held](Self::HoldTenant) for the rest of the delay.
     Throttled(Duration),
 }
 

@@ -58,7 +58,7 @@ impl Rate {
 ///
 /// The breaker opens when calls for more than one key fail with no success in between. While it is
 /// open, single messages probe the service, no attempt is counted and no retries are exhausted. The
-/// first successful probe closes it. After timeouts or an outage of 2 s, concurrency then rises in steps.
+/// first successful probe closes it. After timeouts or an outage of 2 s, concurrency rises in steps.
 ///
 /// ```
 /// # use std::time::Duration;

@@ -188,7 +188,8 @@ impl AdaptiveLimit {
         self.wave = Some(Wave::new(self.growth.limit(), self.bounds, latency, unix));
     }
 
-    /// Looks at the running calls. `has_demand`: messages wait for a permit. `latency` is the recent mean.
+    /// Looks at the running calls. `has_demand`: messages wait for a permit. `latency` is the
+    /// recent mean.
     pub(super) fn survey(
         &mut self,
         calls: &[RunningCall],

@@ -122,8 +122,8 @@ impl Wave {
         self.current.totals.has_demand = true;
     }
 
-    /// Returns false if the first windows show spare capacity. They must do so beyond their error, unless
-    /// the answer `is_due`.
+    /// Returns false if the first windows show spare capacity. They must do so beyond their error,
+    /// unless the answer `is_due`.
     pub(super) fn may_be_saturated(&self, is_due: bool) -> bool {
         let [low, high] = &self.early;
         if self.adjustments >= EARLY_PAIRS {

@@ -574,5 +574,6 @@ impl Account {
         status.weight = self.occupant().weight;
         status.error = self.outage.as_ref().map(|outage| outage.last_error().to_owned());
         status.held_for = self.hold.left(now);
+        status.is_at_own_limit = self.own_room(now) == 0;
     }
 }
