@@ -13,6 +13,7 @@ use keylane::{Consumer, Message, Outcome, listen};
 use keylane_kafka::{KafkaSource, OauthToken};
 
 fn main() -> Result<(), Box<dyn Error>> {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     let arguments: Vec<_> = std::env::args().skip(1).collect();
     let [servers, topic, command] = &arguments[..] else {
         return Err("SERVERS, TOPIC and COMMAND are needed".into());

@@ -7,6 +7,7 @@ use keylane::{BoxError, Consumer, Outcome, listen};
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     let source = KafkaSource::builder("localhost:9092", "billing").subscribe(["orders"]).build()?;
     let listener = listen::async_each(|message, _context| async move {
         println!("{message:?}"); // Await your database here.
