@@ -44,6 +44,7 @@ mod group;
 mod group_config;
 mod list;
 mod lookup;
+mod poller;
 pub(crate) mod token;
 mod topics;
 mod version;
@@ -57,6 +58,7 @@ pub(crate) use list::{list_at, list_committing};
 use list::{list_of, partition_of, set_leader_epochs};
 use lookup::Lookups;
 pub(crate) use lookup::{Reply, locate, watermarks};
+pub(crate) use poller::PolledProducer;
 pub(crate) use topics::Topic;
 pub(crate) use version::{is_tested_version, version_name};
 
@@ -103,7 +105,7 @@ impl Drop for Handle {
 
 /// Raises the signal whose address was given to `rd_kafka_queue_cb_event_enable`.
 extern "C" fn on_activity(_client: *mut sys::rd_kafka_t, signal: *mut c_void) {
-    // SAFETY: the address of the Signal in the handle's Arc, which outlives its queues.
+    // SAFETY: the address of a Signal that outlives the queue's callback.
     let signal = unsafe { &*signal.cast::<Signal>() };
     signal.activity();
 }

@@ -13,11 +13,11 @@ use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::DeliveryResult;
 use rdkafka::metadata::Metadata;
-use rdkafka::producer::{BaseRecord, Producer, ProducerContext, ThreadedProducer};
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer, ProducerContext};
 use rdkafka::{ClientConfig, Message as _, Offset};
 
 use super::{CREATE_TIMEOUT, NotStored};
-use crate::native::{self, Code};
+use crate::native::{self, Code, PolledProducer};
 use crate::properties::Properties;
 use crate::transactions::{Activity, Failure, STEP_TIMEOUT, Step};
 
@@ -96,22 +96,24 @@ pub(super) fn start<const TOKENS: bool>(
     config: &ClientConfig,
     context: Deliveries<TOKENS>,
 ) -> Result<Box<dyn Sends>, KafkaError> {
-    let producer: ThreadedProducer<_> = config.create_with_context(context)?;
+    let producer = PolledProducer::start(config.create_with_context(context)?)
+        .map_err(|error| KafkaError::ClientCreation(format!("start a thread: {error}")))?;
     Ok(Box::new(producer))
 }
 
-impl<const TOKENS: bool> Sends for ThreadedProducer<Deliveries<TOKENS>> {
+impl<const TOKENS: bool> Sends for PolledProducer<Deliveries<TOKENS>> {
     fn send(&self, record: Raw<'_>) -> Result<(), (KafkaError, Box<Delivery>)> {
-        Self::send(self, record).map_err(|(error, refused)| (error, refused.delivery_opaque))
+        BaseProducer::send(self, record)
+            .map_err(|(error, refused)| (error, refused.delivery_opaque))
     }
     fn poll(&self, timeout: Duration) {
-        Self::poll(self, timeout);
+        BaseProducer::poll(self, timeout);
     }
     fn flush(&self, timeout: Duration) -> Result<(), KafkaError> {
-        Producer::flush(self, timeout)
+        Producer::flush(&**self, timeout)
     }
     fn in_flight_count(&self) -> i32 {
-        Producer::in_flight_count(self)
+        Producer::in_flight_count(&**self)
     }
     fn has_fatal_error(&self) -> bool {
         self.client().fatal_error().is_some()

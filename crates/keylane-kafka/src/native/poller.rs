@@ -1,0 +1,96 @@
+//! A producer with a thread that sleeps until there is an event to serve.
+//!
+//! `rdkafka`'s `ThreadedProducer` wakes ten times a second, and spins through the last millisecond of
+//! each poll because librdkafka's timeouts are whole milliseconds.
+
+use std::ffi::c_void;
+use std::ops::Deref;
+use std::ptr::{self, NonNull};
+use std::sync::Arc;
+use std::thread::{Builder, JoinHandle};
+use std::time::{Duration, Instant};
+
+use rdkafka::producer::{BaseProducer, Producer, ProducerContext};
+use rdkafka_sys as sys;
+
+use super::on_activity;
+use crate::signal::Signal;
+
+/// How long a drop waits for messages that were sent and not flushed.
+const LINGER: Duration = Duration::from_millis(100);
+const SLEEP_MAX: Duration = Duration::from_secs(5);
+
+pub(crate) struct PolledProducer<C: ProducerContext> {
+    producer: Arc<BaseProducer<C>>,
+    /// A wake ends the thread.
+    signal: Arc<Signal>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl<C: ProducerContext + 'static> PolledProducer<C> {
+    pub(crate) fn start(producer: BaseProducer<C>) -> std::io::Result<Self> {
+        let (producer, signal) = (Arc::new(producer), Arc::new(Signal::default()));
+        let shared = (Arc::clone(&producer), Arc::clone(&signal));
+        let thread = Builder::new().name("kafka-producer".to_owned());
+        let thread = thread.spawn(move || Events::watch(&shared.0, &shared.1).serve())?;
+        Ok(Self { producer, signal, thread: Some(thread) })
+    }
+}
+
+impl<C: ProducerContext> Deref for PolledProducer<C> {
+    type Target = BaseProducer<C>;
+
+    fn deref(&self) -> &BaseProducer<C> {
+        &self.producer
+    }
+}
+
+impl<C: ProducerContext> Drop for PolledProducer<C> {
+    fn drop(&mut self) {
+        self.signal.wake();
+        if let Some(Err(_)) = self.thread.take().map(JoinHandle::join) {
+            log::error!("kafka: the producer's thread panicked");
+        }
+    }
+}
+
+/// A producer's main queue, which raises the signal whenever it stops being empty.
+struct Events<'a, C: ProducerContext> {
+    raw: NonNull<sys::rd_kafka_queue_t>,
+    producer: &'a BaseProducer<C>,
+    signal: &'a Signal,
+}
+
+impl<'a, C: ProducerContext> Events<'a, C> {
+    fn watch(producer: &'a BaseProducer<C>, signal: &'a Signal) -> Self {
+        // SAFETY: the client is alive for `'a`.
+        let raw = unsafe { sys::rd_kafka_queue_get_main(producer.client().native_ptr()) };
+        let raw = NonNull::new(raw).expect("every client has a main queue");
+        let opaque = ptr::from_ref(signal).cast_mut().cast::<c_void>();
+        // SAFETY: the signal is alive until Drop has removed the callback, under the queue's lock.
+        unsafe { sys::rd_kafka_queue_cb_event_enable(raw.as_ptr(), Some(on_activity), opaque) }
+        Self { raw, producer, signal }
+    }
+
+    fn serve(&self) {
+        while !self.signal.take_woken() {
+            // SAFETY: the queue is alive until Drop.
+            match unsafe { sys::rd_kafka_queue_length(self.raw.as_ptr()) } {
+                // An event that arrives in between has raised the signal, which ends the wait.
+                0 => self.signal.wait_until(Instant::now() + SLEEP_MAX),
+                _ => self.producer.poll(Duration::ZERO),
+            }
+        }
+        // What remains is reported as purged when the producer is dropped.
+        _ = self.producer.flush(LINGER);
+    }
+}
+
+impl<C: ProducerContext> Drop for Events<'_, C> {
+    fn drop(&mut self) {
+        // SAFETY: the queue is ours until the next line.
+        unsafe { sys::rd_kafka_queue_cb_event_enable(self.raw.as_ptr(), None, ptr::null_mut()) }
+        // SAFETY: our reference is given back once, while the client is alive.
+        unsafe { sys::rd_kafka_queue_destroy(self.raw.as_ptr()) }
+    }
+}
