@@ -1,0 +1,72 @@
+//! A service's memory while keys and tenants never stop changing.
+//!
+//! Every message has a new key, and every tenth a new tenant. The run fails unless the heap has reached
+//! a plateau by its middle. The argument is the number of messages; the default is ten million.
+#![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
+
+use std::alloc::System;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use benches::{Usage, median};
+use keylane::{BoxError, Message};
+use keylane_service::{Call, Service, Settings};
+use keylane_testkit::memory::MemoryTopic;
+use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
+
+#[global_allocator]
+static ALLOCATED: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+static HANDLED: AtomicU64 = AtomicU64::new(0);
+
+const QUEUES: u32 = 8;
+const MIB: f64 = 1_048_576.0;
+/// Covers the variation of what is in flight. In a full run, it is 8 bytes for each new tenant.
+const GROWTH_MAX_MIB: f64 = 4.0;
+
+fn main() -> Result<(), BoxError> {
+    let is_bench = std::env::args().any(|argument| argument == "--bench");
+    let asked = std::env::args().find_map(|argument| argument.parse().ok());
+    let messages: u64 = asked.unwrap_or(if is_bench { 10_000_000 } else { 8_000 });
+    let each = messages.div_ceil(QUEUES.into());
+    let topic = MemoryTopic::generate("soak", QUEUES, each, move |queue, offset| {
+        let id = u64::from(queue.index()) * each + offset.get();
+        let payload = format!(r#"{{"tenant":"tenant-{}"}}"#, id / 10);
+        Message::new(queue, offset).with_key(format!("key-{id}")).with_payload(payload)
+    });
+
+    let runtime = tokio::runtime::Runtime::new()?;
+    let _entered = runtime.enter();
+    let settings = Settings::new().set_default("admin", false).set_default("probes", false);
+    // Reading ahead with the default budget would hide what else grows.
+    let settings = settings.set_default("in_flight_bytes_max", "256KiB");
+    let service = Service::new(settings).source(topic.source()).tenant_field("/tenant");
+    // A handler that returns at once would bypass the tenants' table.
+    let handler = |_, _: Call<()>| async {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        HANDLED.fetch_add(1, Relaxed);
+        Ok::<_, BoxError>(())
+    };
+    let running = service.run((), handler).start()?;
+
+    println!("      keys | resident MiB | heap MiB");
+    let tenths = (1..=10).map(|tenth| measure(topic.messages() * tenth / 10));
+    let heaps: Vec<_> = tenths.collect();
+    runtime.block_on(running.stop())?;
+    assert!(topic.is_committed());
+    let growth = heaps[9] - heaps[..5].iter().copied().fold(0.0, f64::max);
+    assert!(!is_bench || growth <= GROWTH_MAX_MIB, "the second half added {growth:.1} MiB");
+    Ok(())
+}
+
+/// Prints a row once this many messages have succeeded. Returns the median heap until then, in MiB.
+fn measure(until: u64) -> f64 {
+    let mut heaps = Vec::new();
+    while heaps.is_empty() || HANDLED.load(Relaxed) < until {
+        std::thread::sleep(Duration::from_millis(100));
+        let stats = ALLOCATED.stats();
+        heaps.push(stats.bytes_allocated.saturating_sub(stats.bytes_deallocated) as f64 / MIB);
+    }
+    let (heap, resident) = (median(&mut heaps), Usage::own().resident().unwrap_or(0) as f64 / MIB);
+    println!("{until:10} | {resident:12.1} | {heap:8.1}");
+    heap
+}
