@@ -19,7 +19,7 @@ const STEPS: u64 = 16;
 struct Budget {
     name: &'static str,
     default: u64,
-    /// The bytes that one unit of the setting can take; see "Memory" in `docs/operations.md`.
+    /// The bytes that one unit of the setting can take at worst.
     weight: u64,
     explicit: Option<u64>,
 }
