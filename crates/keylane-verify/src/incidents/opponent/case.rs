@@ -33,6 +33,8 @@ pub(super) struct Case {
     pub(super) has_slow_errors: bool,
     /// One healthy message, in the middle of the run, takes this long.
     pub(super) outlier: Option<Duration>,
+    /// The engine's process stalls for up to this long at a time, as on an overloaded machine.
+    pub(super) stalls: Option<Duration>,
     /// The engine may have at most this share of the loop's failed calls.
     pub(super) advantage: Option<f64>,
 }
@@ -119,6 +121,7 @@ impl Case {
             time: start..start + arrivals.mul_f64(random.pick(&[0.2, 0.7])),
             has_slow_errors: random.chance(0.3),
             outlier: None,
+            stalls: None,
             advantage: None,
         }
     }

@@ -23,6 +23,7 @@ use crate::incidents::world::{EPOCH, SharedWorld, World};
 use crate::listener::{Factory, IntoListener, listen};
 use crate::outcome::{BatchOutcome, Handled, Outcome};
 use crate::pipeline::pull::crashes::Isolation;
+use crate::sim::random::Random;
 use crate::stepped::{Calls, Costs, Stepped};
 use crate::time::Clock;
 
@@ -66,10 +67,19 @@ pub(super) fn run(
     let runtime = Runtime::default();
     let mut consumer = start_consumer(case, &client, &runtime, seed);
     let (mut now, mut sample_at) = (Duration::ZERO, SAMPLE_INTERVAL);
+    let (mut stall, random) = (now..now, &mut Random::new(seed));
     while now < case.end() {
         Clock.set_virtual(Some(start + now));
         world.0.lock().now = now;
         client.link.lock().advance(now);
+        if let Some(longest) = case.stalls.filter(|_| now >= stall.end) {
+            let from = now + random.time(20 * MS, 300 * MS);
+            stall = from..from + random.time(20 * MS, longest);
+        }
+        if stall.contains(&now) {
+            now = client.link.lock().endpoint.next_due().map_or(stall.end, |it| it.min(stall.end));
+            continue;
+        }
         while runtime.step() || consumer.step(start + now) {}
         if now >= sample_at {
             sample_at += SAMPLE_INTERVAL;

@@ -22,6 +22,9 @@ pub(super) const ALL: &[fn() -> Case] = &[
     || wins(0.3, Capacity::Quota(200, 10 * SECOND), 100 * MS),
     || outage(What::Status(503, None)),
     || outage(What::Status(429, Some(20 * SECOND))),
+    || errors_on_a_busy_machine(300 * MS),
+    || errors_on_a_busy_machine(600 * MS),
+    || errors_on_a_busy_machine(1_000 * MS),
 ];
 
 /// Seed 1 is the first one.
@@ -42,6 +45,7 @@ fn healthy(rate: f64, latency: Duration) -> Case {
         time: 10 * SECOND..130 * SECOND,
         has_slow_errors: false,
         outlier: None,
+        stalls: None,
         advantage: None,
     }
 }
@@ -63,6 +67,12 @@ fn with_tenants(case: Case) -> Case {
 fn run_of_unavailable_messages() -> Case {
     let mut case = incident(What::Status(503, Some(30 * SECOND)), Whom::Messages(25), 0.0);
     case.workload.rate = 10.0;
+    case
+}
+
+fn errors_on_a_busy_machine(stalls: Duration) -> Case {
+    let mut case = incident(What::Status(500, None), Whom::EventType, 0.3);
+    (case.workload.keys, case.spread, case.stalls) = (1_000_000, Spread::Constant, Some(stalls));
     case
 }
 

@@ -145,6 +145,10 @@ impl AdaptiveLimit {
         (self.wave, self.check_ends) = (None, None);
     }
 
+    pub(super) fn note_stall(&mut self, stall: Duration) {
+        self.growth.note_stall(stall);
+    }
+
     pub(super) fn record(&mut self, mut sample: Sample, unix: Duration) {
         sample.concurrency = sample.concurrency.saturating_sub(self.extra).max(1);
         let is_overtaken = sample.took >= self.evidence.overdue_after()

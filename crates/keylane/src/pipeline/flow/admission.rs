@@ -350,6 +350,11 @@ impl Flow {
         self.is_metered() && self.state.lock().adaptive.is_some()
     }
 
+    /// This process has not run for up to this long, which makes its calls look slower.
+    pub(crate) fn note_stall(&self, stall: Duration) {
+        self.state.lock().adaptive.iter_mut().for_each(|adaptive| adaptive.note_stall(stall));
+    }
+
     /// Shows the running calls to the adaptive limit.
     pub(crate) fn survey(&self, calls: &[RunningCall], now: Instant) {
         self.update(now, |state| {

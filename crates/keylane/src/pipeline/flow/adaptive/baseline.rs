@@ -27,6 +27,12 @@ impl Baseline {
         self.concurrency
     }
 
+    /// Removes the part of a rise that a stall of this process can explain.
+    pub(super) fn without_stall(self, cost: Cost) -> Cost {
+        let rest = cost.latency.saturating_sub(cost.stall).div_duration_f64(cost.latency);
+        Cost { seconds: (cost.seconds * rest).max(self.seconds.min(cost.seconds)), ..cost }
+    }
+
     pub(super) fn rise(self, cost: Cost) -> f64 {
         cost.seconds / self.seconds
     }

@@ -86,6 +86,10 @@ impl Growth {
         (self.limit, self.step, self.phase) = (limit, Step::new(now), Phase::Doubling);
     }
 
+    pub(super) fn note_stall(&mut self, stall: Duration) {
+        self.step.note_stall(stall);
+    }
+
     pub(super) fn record(&mut self, sample: Sample) {
         self.step.record(sample);
     }
@@ -101,6 +105,9 @@ impl Growth {
         let calls = (self.limit / 2).clamp(CALLS_MIN, CALLS_MAX);
         let Some(mut cost) = self.step.cost(running, calls, now) else { return Finding::Open };
         cost.peak = cost.peak.min(self.limit);
+        if let Some(baseline) = self.baseline {
+            cost = baseline.without_stall(cost);
+        }
         self.step = Step::new(now);
         let is_idle = !has_demand && 2 * cost.peak <= self.limit;
         if !self.is_lowering() {

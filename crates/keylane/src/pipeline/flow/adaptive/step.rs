@@ -20,6 +20,8 @@ pub(super) struct Cost {
     /// Per success. A failed call counts as long as a successful one, so a quota looks like a queue.
     pub(super) seconds: f64,
     pub(super) latency: Duration,
+    /// The longest time for which this process did not run.
+    pub(super) stall: Duration,
     pub(super) calls: usize,
     /// The mean number of messages in a call.
     pub(super) batch: f64,
@@ -43,12 +45,25 @@ pub(super) struct Step {
     untried: usize,
     failures: usize,
     messages: usize,
+    stall: Duration,
     peak: usize,
 }
 
 impl Step {
     pub(super) fn new(since: Instant) -> Self {
-        Self { since, durations: Vec::new(), untried: 0, failures: 0, messages: 0, peak: 0 }
+        Self {
+            since,
+            durations: Vec::new(),
+            untried: 0,
+            failures: 0,
+            messages: 0,
+            stall: Duration::ZERO,
+            peak: 0,
+        }
+    }
+
+    pub(super) fn note_stall(&mut self, stall: Duration) {
+        self.stall = self.stall.max(stall);
     }
 
     pub(super) fn record(&mut self, sample: Sample) {
@@ -82,6 +97,7 @@ impl Step {
                 let cost = Cost {
                     seconds: duration.as_secs_f64() * attempts,
                     latency: *duration,
+                    stall: self.stall,
                     calls: known,
                     batch: self.messages as f64 / self.durations.len() as f64,
                     peak: self.peak,
