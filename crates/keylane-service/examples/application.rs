@@ -79,8 +79,14 @@ pub(crate) async fn main() -> Result<(), BoxError> {
         }
     };
     let server = axum::serve(listener, app.into_make_service_with_connect_info::<SocketAddr>());
-    server.with_graceful_shutdown(end).await?;
+    let (drain, draining) = tokio::sync::oneshot::channel::<()>();
+    let server = server.with_graceful_shutdown(async move { _ = draining.await });
+    let server = tokio::spawn(server.into_future());
+    end.await;
+    // The consumers stop meanwhile, so that a long request cannot delay their last commit.
+    drop(drain);
     let (orders, refunds) = tokio::join!(orders.stop(), refunds.stop());
+    server.await??;
     let (orders, refunds) = (orders?, refunds?);
     log::info!("orders: {orders}; refunds: {refunds}");
     Ok(())

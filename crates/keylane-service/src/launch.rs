@@ -101,7 +101,7 @@ impl Launch {
     /// A setting or the rules file is invalid, an address is in use, the source cannot be opened, or
     /// there is no runtime.
     pub fn start(mut self) -> Result<Running, Error> {
-        if let Some(format) = check::requested(&mut self.parts.settings)? {
+        if let Some(format) = check::requested(&mut self.parts.settings)?.or_else(checks::pending) {
             checks::defer(self, format);
             checks::run_and_exit();
         }

@@ -242,7 +242,7 @@ fn read<T: DeserializeOwned>(
             .get(&error.path)
             .is_some_and(|it| it.layer == Layer::Environment && it.names().next().is_none());
         let is_unlike_any = error.known.is_some() && hint.is_none() && !name.contains('.');
-        if is_shared && is_variable && is_unlike_any {
+        if is_shared && is_variable && is_unlike_any && !is_about_consuming(&name) {
             log::warn!("ignoring {origin}, which is not a setting");
             node.remove(&error.path);
             continue;
@@ -255,6 +255,12 @@ fn read<T: DeserializeOwned>(
         let hint = hint.unwrap_or_default();
         return Err(Error::settings(format!("setting {name}, from {origin}: {error}{hint}")));
     }
+}
+
+/// Ignoring such a name could mean the wrong key, no dead letters, or the embedded log for a broker.
+fn is_about_consuming(name: &str) -> bool {
+    matches!(name.split('_').next(), Some("key" | "dlq" | "dead" | "topic" | "group" | "bootstrap"))
+        || matches!(name, "servers" | "broker" | "brokers")
 }
 
 /// Returns the most similar name, if about one letter in four differs at most.

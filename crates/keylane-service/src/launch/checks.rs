@@ -14,6 +14,11 @@ pub(super) fn defer(launch: Launch, format: Format) {
     AWAITED.lock().push((launch, format));
 }
 
+/// The format of a check that is about to end the process. No service may start then.
+pub(super) fn pending() -> Option<Format> {
+    AWAITED.lock().first().map(|(_, format)| *format)
+}
+
 /// Checks the deferred services, and exits with 1 if any has a fault.
 pub(super) fn run_and_exit() -> ! {
     // Another thread that gets here waits for the exit, after it has deferred its service.

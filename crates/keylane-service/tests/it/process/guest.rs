@@ -60,11 +60,12 @@ fn the_check_covers_both_services() {
                 .json::<serde_json::Value>()
                 .run((), async |_, _| Outcome::Done)
         };
-        return drop(RUNTIME.block_on(async { tokio::join!(launch("REFUNDS"), launch("ORDERS")) }));
+        return drop(RUNTIME.block_on(async { tokio::join!(launch("ORDERS"), launch("REFUNDS")) }));
     } else if is_child() {
         return application::main().unwrap();
     }
-    for variables in [&["ORDERS_CHECK"][..], &["ORDERS_CHECK", "REFUNDS_CHECK"]] {
+    for variables in [&["ORDERS_CHECK"][..], &["ORDERS_CHECK", "REFUNDS_CHECK"], &["REFUNDS_CHECK"]]
+    {
         let folder = tempfile::tempdir().unwrap();
         let mut command =
             two_services("the_check_covers_both_services", folder.path(), "malformed");
@@ -119,4 +120,20 @@ fn an_example_reports_malformed_input_without_rust_log() {
         .env_remove("RUST_LOG");
     let log = String::from_utf8(command.output().unwrap().stderr).unwrap();
     assert!(log.contains("malformed"), "{log}");
+}
+
+#[test]
+fn a_variable_that_was_meant_for_the_consumer_is_not_ignored() {
+    if is_child() {
+        return application::main().unwrap();
+    }
+    for variable in ["ORDERS_KEY", "ORDERS_DLQ_TOPIC", "ORDERS_BOOTSTRAP_SERVERS"] {
+        let folder = tempfile::tempdir().unwrap();
+        let test = "a_variable_that_was_meant_for_the_consumer_is_not_ignored";
+        let mut command = two_services(test, folder.path(), r#"{"cents":30}"#);
+        command.envs([(variable, "x"), ("ORDERS_CHECK", "true")]).stdout(Stdio::piped());
+        let output = command.output().unwrap();
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(!output.status.success() && text.contains(variable), "{output:?}");
+    }
 }
