@@ -25,6 +25,8 @@ const SEPARATE_FROM: usize = 1024;
 const BLOCK: usize = 64 * 1024;
 /// The most messages that one read brings.
 const READ_MAX: usize = 4096;
+/// The bytes that one read aims to stay below, since it holds both the originals and the copies.
+const READ_BYTES: usize = 4 << 20;
 
 /// Reads the queue that the partitions are forwarded to. One thread, and no seek, pause or
 /// rebalance beside it: `&mut` and the owning source see to that.
@@ -34,6 +36,9 @@ pub(crate) struct Reader {
     batch: Vec<Option<Raw>>,
     block: BytesMut,
     headers: bool,
+    /// The mean size of the payloads that were read last.
+    payload_size: usize,
+    was_drained: bool,
     /// Given back, to be filled again.
     pub(crate) emptied: Emptied,
     destroyer: Destroyer,
@@ -71,12 +76,21 @@ impl Reader {
         let destroyer = Destroyer::new()?;
         let (batch, block, emptied) =
             (Vec::with_capacity(READ_MAX), BytesMut::new(), Emptied::default());
-        Ok(Self { queue, batch, block, headers, emptied, destroyer })
+        Ok(Self {
+            queue,
+            batch,
+            block,
+            headers,
+            payload_size: 0,
+            was_drained: false,
+            emptied,
+            destroyer,
+        })
     }
 
     /// Takes up to `max` messages (and at most [`READ_MAX`]) that are there already. Never waits.
     pub(crate) fn read(&mut self, max: usize, runs: &mut Vec<Run>) {
-        let max = max.clamp(1, READ_MAX);
+        let max = max.min(READ_BYTES / self.payload_size.max(1)).clamp(1, READ_MAX);
         self.batch.clear();
         let queue = self.queue.raw.as_ptr();
         // An `Option<Raw>` is a pointer that may be NULL.
@@ -88,6 +102,11 @@ impl Reader {
         // SAFETY: so many were written, and are ours to destroy. Behind them there may be others: those
         // that were outdated before the call had ended, which librdkafka has destroyed itself.
         unsafe { self.batch.set_len(read) };
+        self.was_drained |= read < max;
+        let messages = self.batch.iter().flatten().filter(|raw| raw.code().accepted().is_ok());
+        let (count, bytes) =
+            messages.fold((0, 0), |sum, raw| (sum.0 + 1, sum.1 + raw.fields().len));
+        self.payload_size = bytes.checked_div(count).unwrap_or(self.payload_size);
         let mut rest = 0..read;
         while let Some(first) = rest.next() {
             let mut end = first + 1;
@@ -102,6 +121,11 @@ impl Reader {
             runs.extend(self.run(first, end));
         }
         self.destroyer.destroy(&mut self.batch, &self.queue.client);
+    }
+
+    /// Whether a read has emptied the queue since the last call.
+    pub(crate) fn take_drained(&mut self) -> bool {
+        std::mem::take(&mut self.was_drained)
     }
 
     /// Topic handle and partition of a raw message. All messages of a batch, and with them their

@@ -38,6 +38,10 @@ impl Leaders {
         }
     }
 
+    pub(super) fn of(&self, queue: QueueId) -> Option<i32> {
+        self.leaders.get(&queue).copied()
+    }
+
     /// Groups by leader, so that an unavailable broker fails only its own partitions.
     pub(super) fn group<T>(&self, items: Vec<T>, queue: impl Fn(&T) -> QueueId) -> Vec<Vec<T>> {
         let mut groups = HashMap::<_, Vec<T>>::new();

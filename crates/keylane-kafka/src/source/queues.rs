@@ -22,6 +22,7 @@ use std::collections::{HashMap, VecDeque};
 use keylane_source::{FetchLimits, Message, Position, QueueId, ResetCause, SeekTo, Watermark};
 
 use super::leader_epochs::LeaderEpochs;
+use super::seeks::{CatchUp, Turn};
 use super::stalls::Progress;
 
 /// Tells one assignment of a queue from the next, for answers that come late.
@@ -88,6 +89,8 @@ pub(crate) struct Queue {
     pub(crate) paused: bool,
     /// librdkafka fetches nothing until the backlog is empty and the queue is not paused.
     pub(crate) parked: bool,
+    /// `None` unless it fetches or is about to.
+    pub(crate) turn: Option<Turn>,
     /// Where the last seek went.
     pub(crate) moved_to: Position,
     /// Behind the last message read from librdkafka, or the end that it reported.
@@ -117,6 +120,7 @@ pub(crate) struct Queues {
     all: HashMap<QueueId, Queue>,
     ready: VecDeque<QueueId>,
     epochs: Epoch,
+    pub(super) catch_up: CatchUp,
 }
 
 impl Queues {
@@ -161,6 +165,7 @@ impl Queues {
             end: None,
             paused: false,
             parked: false,
+            turn: None,
             moved_to: Position::ZERO,
             read: None,
             told: None,
@@ -185,7 +190,9 @@ impl Queues {
         if !state.is_fetching() {
             return;
         }
+        let (count, before) = (messages.len(), state.backlog_bytes);
         state.push(messages);
+        self.catch_up.on_read(queue, count, state.backlog_bytes - before);
         if let Some(end) = end.and_then(Position::from_i64) {
             state.read = state.read.max(Some(end));
             state.news = state.read != state.told;
@@ -229,7 +236,9 @@ impl Queues {
             let is_last_copy = matches!(state.halt, Some(Halt::Checking(_) | Halt::Draining(_)));
             if state.paused && state.has_backlog() && !is_last_copy {
                 state.keep_half();
-                state.parked = true;
+                (state.parked, state.turn) = (true, None);
+                // A pending seek would skip what was just dropped.
+                state.seek = None;
                 parked.push(*queue);
             }
         }

@@ -3,18 +3,23 @@
 
 use std::collections::HashSet;
 use std::process::Command;
+use std::sync::Once;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
+use keylane::{Consumer, Message, Outcome, listen};
 use keylane_kafka::{KafkaProducer, KafkaSource, Record};
-use keylane_source::{SeekTo, Source};
+use keylane_source::Source;
 
-use crate::member::{Member, position};
+use crate::member::Member;
 use crate::real_broker::Broker;
 
 const CHILD: &str = "KEYLANE_KAFKA_MEMORY";
 const FETCHER: &str = "KEYLANE_KAFKA_FETCHER";
 const PARTITIONS: u32 = 48;
 const MESSAGES: u32 = 40_000;
+/// The messages in each partition of the compressed topic.
+const COMPRESSED: u32 = 2_000;
 /// Three times what it takes; a queue of its own for each paused partition takes 800 MiB.
 const MIB_MAX: u64 = 400;
 
@@ -67,58 +72,47 @@ fn a_reader_that_is_full() {
     assert!(resident - before <= MIB_MAX, "{} MiB", resident - before);
 }
 
+/// One response with all partitions would expand to the whole topic, 370 MiB.
 #[test]
-fn a_compressed_backlog_takes_less_memory_with_a_lower_fetch_size() {
-    let Some(broker) = Broker::with_topic("compressed", 24, &[]) else { return };
-    let producer = KafkaProducer::builder(&broker.servers).set("compression.type", "zstd");
+fn a_compressed_backlog_is_read_whole_in_bounded_memory() {
+    let Some(broker) = Broker::with_topic("compressed", 16, &[]) else { return };
+    let producer = KafkaProducer::builder(&broker.servers).set("compression.type", "lz4");
     let producer = producer.set("linger.ms", "200").build().unwrap();
-    for n in 0..480_000_u32 {
-        let payload = format!(
-            r#"{{"order":{n},"hash":{},"note":"{:200}"}}"#,
-            n.wrapping_mul(2_654_435_761),
-            ""
-        );
-        let record = Record::to(&broker.topic).partition(n % 24).payload(payload.as_bytes());
-        producer.send(record).unwrap();
+    for n in 0..16 * COMPRESSED {
+        let record = Record::to(&broker.topic).partition(n / COMPRESSED);
+        producer.send(record.payload(&[7; 12_000])).unwrap();
     }
     producer.flush(Duration::from_secs(60)).unwrap();
-    let [small, default] = ["2097152", ""].map(|size| {
-        let child = Command::new(std::env::current_exe().unwrap())
-            .args(["memory::a_reader_that_stops", "--exact", "--nocapture"])
-            .env(FETCHER, format!("{} {size}", broker.topic))
-            .output()
-            .unwrap();
-        let printed = String::from_utf8_lossy(&child.stdout);
-        let mib =
-            printed.split_once("MiB: ").and_then(|(_, rest)| rest.lines().next()?.parse().ok());
-        mib.unwrap_or_else(|| panic!("{printed}{}", String::from_utf8_lossy(&child.stderr)))
-    });
-    let (small, default): (u64, u64) = (small, default);
-    println!("{default} MiB, and {small} MiB with fetches of 2 MiB");
-    assert!(small * 4 < default * 3, "{small} MiB against {default} MiB");
+    let child = Command::new(std::env::current_exe().unwrap())
+        .args(["memory::a_consumer_that_starts_late", "--exact", "--nocapture"])
+        .env(FETCHER, &broker.topic)
+        .output()
+        .unwrap();
+    assert!(child.status.success(), "{}", String::from_utf8_lossy(&child.stderr));
 }
 
-/// Not a test of its own: it reads once, and prints its memory when prefetching has stopped.
+/// Not a test of its own. Its listener blocks at first, so prefetching reaches its limit, and
+/// partitions lose their turns with messages unread.
 #[test]
-fn a_reader_that_stops() {
-    let (Ok(spec), Ok(servers)) = (std::env::var(FETCHER), std::env::var("KEYLANE_KAFKA")) else {
+fn a_consumer_that_starts_late() {
+    let (Ok(topic), Ok(servers)) = (std::env::var(FETCHER), std::env::var("KEYLANE_KAFKA")) else {
         return;
     };
-    let (topic, size) = spec.split_once(' ').unwrap();
-    let source = KafkaSource::builder(servers, "g").assign((0..24).map(|index| (topic, index)));
-    let source = if size.is_empty() { source } else { source.set("fetch.max.bytes", size) };
-    let mut member = Member::new(source);
-    member.starts = false;
-    member.until("all are assigned", |m| m.owned.len() == 24);
-    member.owned.keys().for_each(|queue| member.source.seek(*queue, SeekTo::Position(position(0))));
-    member.until("a fetch arrives", |m| m.count() > 0);
-    let (mut resident, mut steady) = (0, 0);
-    while steady < 30 {
-        std::thread::sleep(Duration::from_millis(100));
-        let now = resident_mib();
-        (steady, resident) = (if now <= resident { steady + 1 } else { 0 }, now.max(resident));
-    }
-    println!("MiB: {resident}");
+    static NEXT: [AtomicU64; 16] = [const { AtomicU64::new(0) }; 16];
+    static START: Once = Once::new();
+    let listener = listen::each(|message: &Message, _| {
+        START.call_once(|| std::thread::sleep(Duration::from_secs(3)));
+        let (next, offset) = (&NEXT[message.queue().index() as usize], message.offset().get());
+        // A gap or a repetition spoils the count for good.
+        next.store(if next.load(SeqCst) == offset { offset + 1 } else { u64::MAX }, SeqCst);
+        Ok(Outcome::Done)
+    });
+    let source = KafkaSource::builder(servers, &topic).subscribe([&topic]).build().unwrap();
+    let builder = Consumer::builder(source).in_flight_bytes_max(8 << 20).stop_at_end(true);
+    builder.start(listener).unwrap().wait().unwrap();
+    assert_eq!(NEXT.each_ref().map(|next| next.load(SeqCst)), [u64::from(COMPRESSED); 16]);
+    let peak = benches::Usage::own().peak().unwrap_or(0) >> 20;
+    assert!(peak < 256, "{peak} MiB");
 }
 
 fn resident_mib() -> u64 {

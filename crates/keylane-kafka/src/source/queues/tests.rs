@@ -130,3 +130,14 @@ fn a_new_epoch_starts_empty() {
     assert!(!queues.has_ready());
     assert_eq!(queues.get(queue()).unwrap().read, None);
 }
+
+#[test]
+fn parking_withdraws_a_seek_past_the_dropped_messages() {
+    let mut queues = started();
+    queues.read(queue(), messages(0..6), None);
+    let state = queues.get_mut(queue()).unwrap();
+    (state.paused, state.seek) = (true, Some(SeekTo::Position(state.resume_at())));
+    queues.make_room();
+    let state = queues.get(queue()).unwrap();
+    assert_eq!((state.seek, state.resume_at().get()), (None, 3));
+}
