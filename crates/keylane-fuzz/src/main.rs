@@ -22,6 +22,7 @@ mod pipeline;
 #[path = "../../keylane-service/src/schema"]
 mod schema {
     pub(crate) mod codec;
+    pub(crate) mod declared;
     pub(crate) mod frame;
 }
 mod schema_data;

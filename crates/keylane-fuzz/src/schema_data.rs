@@ -20,7 +20,7 @@ pub(crate) fn schema_data(bytes: &[u8]) {
     let texts = [String::from_utf8_lossy(&schema).into_owned()];
     for language in [Language::Avro, Language::Protobuf, Language::Json] {
         let Ok(codec) = Codec::compile(language, &texts, Indexes::Detect) else { continue };
-        assert!(codec.defaults().len() <= schema.len());
+        assert!(codec.declared().len() <= schema.len());
         for frame in [Part::Key, Part::Payload].into_iter().filter_map(|it| Frame::of(&message, it))
         {
             assert!(frame.id.to_string().len() <= 36);

@@ -365,6 +365,13 @@ impl KafkaSourceBuilder {
         self
     }
 
+    /// The same settings for a client that reads these partitions, and changes nothing at the broker.
+    pub(crate) fn outside_group(&self, partitions: Vec<(String, u32)>) -> Self {
+        let topics = vec![Topics::Assign(partitions)];
+        let builder = Self { topics, outputs: None, uses_group: false, ..self.clone() };
+        builder.set("allow.auto.create.topics", "false")
+    }
+
     /// Validates the configuration and creates the client, which joins the group when it is polled.
     ///
     /// # Errors

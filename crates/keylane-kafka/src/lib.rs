@@ -64,6 +64,8 @@ mod error;
 mod event_hubs;
 #[doc(hidden)]
 pub mod fuzz;
+#[doc(hidden)]
+pub mod inspect;
 mod login;
 #[expect(unsafe_code, reason = "the batched read, forwarded queues and commit results need it")]
 mod native;

@@ -21,6 +21,7 @@ use crate::transactions::{Activity, DEBUG_CONTEXTS, Failure, Step};
 use crate::{Error, acl, event_hubs};
 
 mod client;
+pub(crate) mod groups;
 mod idempotence;
 
 use client::{Deliveries, Delivery, Failures, Raw, Sends, start};

@@ -24,6 +24,20 @@ impl TopicClient for Log {
     fn publish(&mut self, topic: &str, messages: &[Message]) -> Result<(), SourceError> {
         publish(self, topic, messages).map_err(source_error)
     }
+
+    fn committed(
+        &mut self,
+        group: &str,
+        queues: &[QueueId],
+    ) -> Result<Vec<Option<keylane_source::Watermark>>, SourceError> {
+        let mut offsets = Vec::new();
+        for queues in queues.chunk_by(|one, other| one.topic() == other.topic()) {
+            let groups = self.groups(queues[0].topic()).map_err(source_error)?;
+            let own = groups.iter().find(|it| it.group == group);
+            offsets.extend(queues.iter().map(|it| own?.queues.get(it.index() as usize)?.committed));
+        }
+        Ok(offsets)
+    }
 }
 
 fn read(log: &Log, queue: QueueId, mut position: u64) -> Result<Fetch, Error> {

@@ -123,7 +123,7 @@ impl<S> Call<S> {
         self.key().map(|key| self.shared.routing.identity(&self.message, key))
     }
 
-    /// Returns an id that the message keeps across retries, restarts, seeks, dead-lettering and redrives:
+    /// Returns an id that stays the same across retries, restarts, seeks, dead-lettering and redrives:
     /// 32 hexadecimal digits, which fit a `uuid` column. To apply each message once, store the id in the
     /// transaction that applies it.
     ///
@@ -143,7 +143,7 @@ impl<S> Call<S> {
         }
     }
 
-    /// Returns the id of the payload's schema, a number or a GUID. It is `None` without a schema registry.
+    /// Returns the id of the payload's schema, a number or a GUID. It is `None` without a registry.
     pub fn schema_id(&self) -> Option<String> {
         if let Some(schema) = &self.test_schema {
             return Some(schema.id.clone());
@@ -220,6 +220,15 @@ impl<S> Call<S> {
             Context::Engine(_) => outcome(delay),
             Context::Test(_) => Outcome::TryLater(delay.min(HOLD_MAX)),
         }
+    }
+}
+
+impl Call<()> {
+    /// The call that a run would make for this message, for the check.
+    pub(crate) fn rehearsed(routing: &Arc<Routing>, message: Message) -> Self {
+        let shared =
+            Shared { state: (), routing: Arc::clone(routing), consumer: ConsumerSlot::default() };
+        Self { shared: Arc::new(shared), message, ..Self::new(()) }
     }
 }
 

@@ -57,6 +57,10 @@ pub(crate) fn path(pointer: &str) -> Path {
     }
 }
 
+pub(crate) fn pointer(path: &[String]) -> String {
+    path.iter().map(|it| format!("/{}", it.replace('~', "~0").replace('/', "~1"))).collect()
+}
+
 impl Field {
     /// Takes a pointer or a name. Commas separate alternative pointers, and ` + ` those of a composite.
     pub(crate) fn json(text: &str) -> Self {
@@ -85,14 +89,10 @@ impl Field {
 
     /// Names the setting of a key or a tenant with its value, as in `key_field /after/id`.
     pub(crate) fn describe(&self, of: &str) -> String {
-        let pointer = |path: &Path| {
-            let escape = |segment: &String| segment.replace('~', "~0").replace('/', "~1");
-            path.iter().map(|segment| format!("/{}", escape(segment))).collect()
-        };
         match self {
             Self::Header(name) => format!("{of}_header {name}"),
             Self::Key => "message key".to_owned(),
-            Self::Json(all) => format!("{of}_field {}", join(all, [", ", " + "], pointer)),
+            Self::Json(all) => format!("{of}_field {}", join(all, [", ", " + "], |it| pointer(it))),
         }
     }
 

@@ -1,6 +1,6 @@
 //! The steps between the engine's listener and a handler: decoding and spans.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,14 +54,21 @@ impl<T, S> Intake<T, S> {
 
     /// Returns a batch handler's arguments, unless every message is withheld. A message behind a
     /// withheld one of its key is withheld too, so that it does not overtake that one.
+    ///
+    /// Handlers group a batch by the key that they see, so an entity has only one in each batch.
     pub(crate) fn batch(&self, batch: &AsyncBatch) -> (Option<Arguments<T, S>>, Withheld) {
         let (mut values, mut calls, mut withheld) = (Vec::new(), Vec::new(), Vec::new());
         let mut blocked = HashSet::new();
+        let has_merged = batch.iter().any(|message| self.shared.routing.may_be_merged(message));
+        let mut shown_keys = HashMap::new();
         for (index, message) in batch.iter().enumerate() {
             let context = batch.context(index).clone();
             let call = Call::of(Arc::clone(&self.shared), message.clone(), context);
             let key = || call.ordering_key().map(Vec::from).unwrap_or_default();
-            let is_blocked = !blocked.is_empty() && blocked.contains(&key());
+            let shown = || call.key().map(Vec::from);
+            let is_blocked = (!blocked.is_empty() && blocked.contains(&key()))
+                || (has_merged
+                    && shown_keys.entry(key()).or_insert_with(shown).as_deref() != call.key());
             match if is_blocked { Err(NOT_CALLED) } else { self.value(call.message()) } {
                 Ok(value) => {
                     values.push(value);

@@ -9,9 +9,11 @@ use keylane::Message;
 use crate::field::{Field, Routing, take_json};
 use crate::schema::SchemaRegistry;
 use crate::{Error, Settings};
+pub(crate) use absence::Absence;
 pub(crate) use doubts::Doubts;
 pub(crate) use watch::KeyWatch;
 
+mod absence;
 mod doubts;
 mod topic;
 mod watch;
@@ -24,8 +26,10 @@ pub(crate) type Barrier = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
 /// The settings about keys, except those that select them.
 pub(crate) struct KeySettings {
     barrier: Option<Barrier>,
+    barrier_field: Option<Field>,
     allows_keyless: bool,
     allows_unique: bool,
+    has_tombstone_barriers: bool,
 }
 
 impl KeySettings {
@@ -36,10 +40,15 @@ impl KeySettings {
     ) -> Result<Self, Error> {
         let mode: Option<keylane::Mode> = settings.get("mode")?;
         let ignores_keys = mode.is_some_and(|mode| mode != keylane::Mode::KeySharded);
+        let (barrier_field, by_settings) = read_barrier(settings, registry)?.unzip();
         Ok(Self {
-            barrier: read_barrier(settings, registry)?.or(barrier),
+            barrier: by_settings.or(barrier),
+            barrier_field,
             allows_keyless: ignores_keys || settings.layer("no_key").is_some(),
             allows_unique: settings.take_unclaimed("unique_keys")? == Some(true) || ignores_keys,
+            // The second is the forwarder's: what it filters needs no order.
+            has_tombstone_barriers: settings.take_unclaimed("tombstone_barriers")? != Some(false)
+                && !matches!(settings.get("skip_tombstones"), Ok(Some(true))),
         })
     }
 
@@ -49,13 +58,16 @@ impl KeySettings {
         is_rocketmq: bool,
         is_customized: bool,
     ) -> Keys {
-        let Self { barrier, allows_keyless, allows_unique } = self;
+        let Self { barrier, barrier_field, allows_keyless, allows_unique, has_tombstone_barriers } =
+            self;
         let is_known = routing.key.is_some() || !is_customized;
         Keys {
             routing,
             barrier,
+            barrier_field,
             allows_keyless,
             allows_unique,
+            has_tombstone_barriers,
             is_known,
             is_customized,
             is_rocketmq,
@@ -67,7 +79,7 @@ impl KeySettings {
 fn read_barrier(
     settings: &mut Settings,
     registry: Option<SchemaRegistry>,
-) -> Result<Option<Barrier>, Error> {
+) -> Result<Option<(Field, Barrier)>, Error> {
     #[derive(serde::Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Table {
@@ -86,19 +98,25 @@ fn read_barrier(
         (None, Some(header)) if !values.is_empty() => Field::Header(header),
         _ => return Err(settings.invalid("barrier", "set values, and either field or header")),
     };
-    Ok(Some(Arc::new(move |message| {
-        let found = field.find(message, registry.as_ref()).ok().flatten();
-        found.is_some_and(|found| values.iter().any(|value| *found == *value.as_bytes()))
-    })))
+    Ok(Some((
+        field.clone(),
+        Arc::new(move |message| {
+            let found = field.find(message, registry.as_ref()).ok().flatten();
+            found.is_some_and(|found| values.iter().any(|value| *found == *value.as_bytes()))
+        }),
+    )))
 }
 
 /// How a service finds its keys, and what it expects of them.
 pub(crate) struct Keys {
     pub(crate) routing: Arc<Routing>,
     pub(crate) barrier: Option<Barrier>,
+    barrier_field: Option<Field>,
     /// The setting `no_key` says what happens to messages without a key.
     pub(crate) allows_keyless: bool,
     pub(crate) allows_unique: bool,
+    /// A tombstone whose entity is unknown runs alone.
+    has_tombstone_barriers: bool,
     /// `false` if the program may have set the engine's `route_by`.
     pub(crate) is_known: bool,
     /// The program may have set the engine's `barrier` or `no_key`.
@@ -106,7 +124,39 @@ pub(crate) struct Keys {
     is_rocketmq: bool,
 }
 
+/// Which of the selectors no message of a topic has.
+#[derive(Default)]
+pub(crate) struct Absences {
+    pub(crate) key: Absence,
+    pub(crate) tenant: Absence,
+    pub(crate) barrier: Absence,
+}
+
+impl Absences {
+    pub(crate) fn add(&mut self, keys: &Keys, message: &Message) {
+        let routing = &keys.routing;
+        self.key.add(routing.key.as_ref(), routing, message);
+        self.tenant.add(routing.tenant.as_ref(), routing, message);
+        self.barrier.add(keys.barrier_field.as_ref(), routing, message);
+    }
+
+    /// Describes a barrier's selector that none of at least `min` messages has.
+    pub(crate) fn of_barrier(&self, keys: &Keys, min: usize) -> Option<String> {
+        let count = self.barrier.messages().filter(|count| *count >= min)?;
+        let name = keys.barrier_field.as_ref()?.describe("barrier").replacen('_', ".", 1);
+        Some(format!(
+            "none of {count} messages has the {name}{}, so none is a barrier",
+            self.barrier.hint()
+        ))
+    }
+}
+
 impl Keys {
+    /// Whether this is a tombstone that has to be ordered with an entity which `key_field` names.
+    pub(crate) fn orders_tombstone(&self, message: &Message) -> bool {
+        self.routing.lacks_fields(message) && self.has_tombstone_barriers && message.key().is_some()
+    }
+
     /// A barrier needs neither a key nor a tenant. As in the engine, a panic marks one.
     pub(crate) fn is_barrier(&self, message: &Message) -> bool {
         let Some(barrier) = &self.barrier else { return false };

@@ -6,6 +6,7 @@
 
 use keylane::Message;
 
+pub(crate) use declared::Declared;
 pub(crate) use frame::{Frame, Part, SchemaId};
 #[cfg(not(feature = "schemas"))]
 pub(crate) use missing::SchemaRegistry;
@@ -15,6 +16,7 @@ pub(crate) use setup::Schemas;
 
 #[cfg(feature = "schemas")]
 mod codec;
+pub(crate) mod declared;
 #[cfg_attr(not(feature = "schemas"), allow(dead_code, reason = "only the id is read"))]
 mod frame;
 #[cfg(feature = "schemas")]

@@ -91,9 +91,9 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
 
     /// Orders several routing keys as one, for an entity whose key has several encodings.
     ///
-    /// The function gets a message and its routing key, and returns the key to order it by, or `None` for
-    /// the routing key itself. Rules, reports and dead letters keep the routing key. Like
-    /// [`route_by`](Self::route_by), it must be pure and must not block, and a panic is a failed attempt.
+    /// The function gets a message and its routing key, and returns the key to order it by, or `None`
+    /// for the routing key itself. Rules, reports and dead letters keep the routing key. Like
+    /// [`route_by`](Self::route_by), it must be pure and must not block. A panic is a failed attempt.
     ///
     /// Change `version` whenever a message may get another result: commit metadata that lists keys is
     /// read only under the version that wrote it. A later call of `route_by` removes this function, and

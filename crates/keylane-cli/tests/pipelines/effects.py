@@ -7,6 +7,7 @@ from confluent_kafka import Producer
 from rig import KAFKA, Rig, await_commits, count, until
 
 ACCOUNTS = 10
+START = int(time.time() * 1000)
 
 
 class Group:
@@ -34,11 +35,11 @@ class Group:
         until("progress", lambda: count(self.db, "applied") >= target)
 
 
-def deposit(topic, rounds):
+def deposit(topic, rounds, cents=1, now=None):
     """An account's deposits differ only in their offsets."""
-    producer, now = Producer({"bootstrap.servers": KAFKA}), int(time.time() * 1000)
+    producer, now = Producer({"bootstrap.servers": KAFKA}), now or int(time.time() * 1000)
     for account in list(range(1, ACCOUNTS + 1)) * rounds:
-        value = json.dumps({"account": account, "cents": 1})
+        value = json.dumps({"account": account, "cents": cents})
         producer.produce(topic, value, str(account), partition=account % 2, timestamp=now)
     assert producer.flush(60) == 0
 
@@ -46,7 +47,7 @@ def deposit(topic, rounds):
 with Rig() as rig:
     rig.start_postgres()
     topic = rig.topic("deposits", 2)
-    deposit(topic, 10)
+    deposit(topic, 10, now=START)
     bank, audit = Group(rig, "bank", topic, ACCOUNTS), Group(rig, "audit", topic, ACCOUNTS - 1)
     audit.expect("an unknown account", 10, ACCOUNTS - 1)
     audit.db.execute(f"INSERT INTO accounts VALUES ({ACCOUNTS}, 0)")
@@ -80,11 +81,13 @@ with Rig() as rig:
     bank.member.child.send_signal(signal.SIGCONT)
     bank.expect("a frozen member", 260)
 
-    for member in [bank.member, successor]:
-        member.stop(signal.SIGTERM)
-    rig.kafka.delete_topics([topic])[topic].result(60)
-    until("the deletion", lambda: topic not in rig.kafka.list_topics(timeout=60).topics)
-    deposit(rig.topic("deposits", 2), 10)
-    bank.offsets = rig.offsets(f"{rig.name}-bank", topic, 2)
-    bank.member.start()
-    bank.expect("a recreated topic", 270)
+    # A mirror with lower offsets has other messages at known offsets, and keeps their timestamps.
+    for what, options, balance in [("a recreated topic", {}, 270), ("a mirror", {"cents": 2, "now": START}, 290)]:
+        for member in [bank.member, successor]:
+            member.stop(signal.SIGTERM)
+        rig.kafka.delete_topics([topic])[topic].result(60)
+        until("the deletion", lambda: topic not in rig.kafka.list_topics(timeout=60).topics)
+        deposit(rig.topic("deposits", 2), 10, **options)
+        bank.offsets = rig.offsets(f"{rig.name}-bank", topic, 2)
+        bank.member.start()
+        bank.expect(what, balance)

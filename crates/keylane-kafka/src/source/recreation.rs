@@ -66,8 +66,8 @@ pub(super) struct Recreations {
     cluster_id: Option<String>,
     /// Topic ids of earlier clusters, which mirrored commits may carry.
     foreign_ids: HashSet<String>,
-    /// The partitions that were lost with the previous cluster, and have not been looked up since.
-    moved: HashSet<QueueId>,
+    /// The topics of earlier clusters, each with the partitions that were looked up on this one.
+    moved: HashMap<String, HashSet<u32>>,
 }
 
 impl Recreations {
@@ -78,8 +78,10 @@ impl Recreations {
             return None;
         }
         let previous = self.cluster_id.replace(id.to_owned())?;
-        let Self { cluster_id, mut foreign_ids, seen_ids, moved, .. } = std::mem::take(self);
+        let Self { cluster_id, mut foreign_ids, seen_ids, ids, mut moved, .. } =
+            std::mem::take(self);
         foreign_ids.extend(seen_ids);
+        moved.extend(ids.into_keys().map(|topic| (topic, HashSet::new())));
         *self = Self { cluster_id, foreign_ids, moved, ..Self::default() };
         Some(previous)
     }
@@ -88,9 +90,9 @@ impl Recreations {
         self.seen_ids.contains(topic_id) || !self.foreign_ids.contains(topic_id)
     }
 
-    /// Returns whether the partition was last read on another cluster, once.
+    /// Returns whether the partition's topic was read on another cluster, once.
     pub(super) fn take_moved(&mut self, queue: QueueId) -> bool {
-        self.moved.remove(&queue)
+        self.moved.get_mut(queue.topic()).is_some_and(|seen| seen.insert(queue.index()))
     }
 
     /// Returns the topic if a log line reports its first id or a new one.
@@ -149,7 +151,6 @@ impl KafkaSource {
         if let Some(previous) = self.recreations.on_cluster(log_line) {
             let queues: Vec<_> = self.queues.iter().map(|(queue, _)| queue).collect();
             self.lose(&queues);
-            self.recreations.moved.extend(queues);
             self.replacement.on_failure(format!(
                 "must rejoin the group: its servers now belong to another cluster than {previous:?}"
             ));

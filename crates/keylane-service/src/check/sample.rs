@@ -1,14 +1,16 @@
 //! Judges a sample of one topic: its payloads, keys and tenants, and the speed-up to expect.
 
+use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use keylane::Message;
 use keylane::source::analysis::{KeyStats, Sample, predict};
 use serde_json::json;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Finding, Verify};
-use crate::keys::{Doubts, Keys, REPEAT_SAMPLE_MIN, hardly_repeat};
+use crate::keys::{Absences, Doubts, Keys, REPEAT_SAMPLE_MIN, hardly_repeat};
 
 /// Fewer keys without a repeat are not worth a warning.
 const REPEAT_WARNING_MIN: usize = 20;
@@ -57,6 +59,16 @@ impl Lacking {
     }
 }
 
+/// Why no key repeats within a sample.
+#[derive(Clone, Copy)]
+pub(super) enum Rarity {
+    Unique,
+    Compacted,
+    RepeatsEarlier,
+    /// The earlier messages were not read in time.
+    Unknown,
+}
+
 pub(super) struct Tally<'a> {
     topic: &'a str,
     keys: &'a Keys,
@@ -66,6 +78,11 @@ pub(super) struct Tally<'a> {
     keyless: Lacking,
     tenantless: Lacking,
     doubts: Doubts,
+    absences: Absences,
+    barriers: usize,
+    /// The hashes of the keys.
+    distinct: HashSet<u64>,
+    rarity: Rarity,
 }
 
 impl<'a> Tally<'a> {
@@ -79,11 +96,38 @@ impl<'a> Tally<'a> {
             keyless: Lacking::default(),
             tenantless: Lacking::default(),
             doubts: Doubts::default(),
+            absences: Absences::default(),
+            barriers: 0,
+            distinct: HashSet::new(),
+            rarity: Rarity::Unique,
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.sample.is_empty()
+    }
+
+    fn keyed(&self) -> usize {
+        self.keyless.of - self.keyless.count
+    }
+
+    pub(super) fn seems_unique(&self) -> bool {
+        !self.keys.allows_unique && self.keyed() >= REPEAT_WARNING_MIN && !self.is_proven_by(0)
+    }
+
+    /// Whether keys repeat, given so many other messages with keys of the sample.
+    pub(super) fn is_proven_by(&self, repeats: usize) -> bool {
+        !hardly_repeat(self.keyed() - self.distinct.len() + repeats, self.keyed())
+    }
+
+    pub(super) fn has_key_of(&self, message: &Message) -> bool {
+        let routing = &self.keys.routing;
+        let hash = routing.key(message).map(|key| xxh3_64(&routing.identity(message, &key)));
+        hash.is_some_and(|hash| self.distinct.contains(&hash))
+    }
+
+    pub(super) fn explain_uniqueness(&mut self, rarity: Rarity) {
+        self.rarity = rarity;
     }
 
     pub(super) fn add(&mut self, partition: u16, message: &Message) {
@@ -100,6 +144,9 @@ impl<'a> Tally<'a> {
             Ok(Some(key)) => {
                 self.keyless.add(message, None);
                 self.doubts.add(routing, message, key);
+                if error.is_none() && self.keys.orders_tombstone(message) {
+                    self.doubts.add_tombstone(routing.identity_by_own_key(message).is_some());
+                }
             }
             Ok(None) if !self.keys.is_barrier(message) => self.keyless.add(message, Some("")),
             _ => {}
@@ -109,6 +156,9 @@ impl<'a> Tally<'a> {
         }
         let key = key.ok().flatten();
         let identity = key.as_ref().map(|key| routing.identity(message, key));
+        self.distinct.extend(identity.as_deref().map(xxh3_64));
+        self.absences.add(self.keys, message);
+        self.barriers += usize::from(self.keys.is_barrier(message));
         self.sample.push(partition, identity.as_deref(), message.size());
     }
 
@@ -120,6 +170,7 @@ impl<'a> Tally<'a> {
         }
         let mut findings = vec![self.decoding()];
         findings.extend(self.tenants());
+        findings.extend(self.barriers());
         let mut of_keys = Vec::from_iter(self.key_presence());
         of_keys.extend(self.doubts.list().map(|doubt| {
             Finding::warning(doubt.kind, format!("{topic}: {}", doubt.what), doubt.fix)
@@ -127,7 +178,7 @@ impl<'a> Tally<'a> {
         let concurrency = u32::try_from(concurrency).unwrap_or(u32::MAX).max(1);
         let prediction = predict(&self.sample, &[concurrency], HANDLER_TIME)[0];
         let stats = KeyStats::new(self.sample);
-        of_keys.extend(repeats(topic, keys, &stats));
+        of_keys.extend(repeats(topic, keys, &stats, self.rarity));
         of_keys.extend(partitions(topic, keys, &stats));
         let speed_up = prediction.speed_up;
         let what = format!(
@@ -160,7 +211,10 @@ impl<'a> Tally<'a> {
         if self.keyless.of == 0 {
             return None;
         }
-        let what = self.keyless.describe(self.topic, &format!("have the {}", keys.key_name()));
+        let what = self.keyless.describe(
+            self.topic,
+            &format!("have the {}{}", keys.key_name(), self.absences.key.hint()),
+        );
         // One message without the field, such as a delete, can overtake its entity.
         let is_fault = keys.routing.key.is_some() || self.keyless.is_most();
         let finding = match self.keyless.count {
@@ -172,13 +226,41 @@ impl<'a> Tally<'a> {
         Some(finding.with_facts(self.keyless.facts(self.topic)))
     }
 
+    fn barriers(&self) -> Option<Finding> {
+        self.keys.barrier.as_ref()?;
+        let (topic, count) = (self.topic, self.barriers);
+        let finding =
+            match self.absences.of_barrier(self.keys, 1).map(|it| format!("{topic}: {it}")) {
+                Some(what) if self.absences.barrier.is_misspelled() => {
+                    Finding::fault("barrier", what, "correct the setting")
+                }
+                Some(what) => Finding::warning(
+                    "barrier",
+                    what,
+                    "correct the setting, unless only barriers have it",
+                ),
+                None if count * 2 > self.undecodable.of => {
+                    let what =
+                        format!("{topic}: most messages are barriers, which run one at a time");
+                    Finding::warning("barrier", what, "correct barrier.values")
+                }
+                None => Finding::passed(
+                    "barrier",
+                    format!("{topic}: {count} sampled messages are barriers"),
+                ),
+            };
+        Some(finding.with_facts(json!({ "topic": topic, "barriers": count })))
+    }
+
     fn tenants(&self) -> Option<Finding> {
         let Lacking { of, count, .. } = self.tenantless;
         if of == 0 {
             return None;
         }
-        let what =
-            self.tenantless.describe(self.topic, &format!("have the {}", self.keys.tenant_name()));
+        let what = self.tenantless.describe(
+            self.topic,
+            &format!("have the {}{}", self.keys.tenant_name(), self.absences.tenant.hint()),
+        );
         let finding = match count {
             0 => Finding::passed("tenant", what),
             _ if count == of => Finding::fault("tenant", what, self.keys.fix_for_tenant()),
@@ -188,7 +270,7 @@ impl<'a> Tally<'a> {
     }
 }
 
-fn repeats(topic: &str, keys: &Keys, stats: &KeyStats) -> Option<Finding> {
+fn repeats(topic: &str, keys: &Keys, stats: &KeyStats, rarity: Rarity) -> Option<Finding> {
     let keyed = stats.messages - stats.keyless;
     if keyed == 0 {
         return None;
@@ -196,11 +278,17 @@ fn repeats(topic: &str, keys: &Keys, stats: &KeyStats) -> Option<Finding> {
     let is_unique = !keys.allows_unique && hardly_repeat(keyed - stats.keys, keyed);
     let what = format!("{topic}: {keyed} messages have {} distinct keys", stats.keys);
     let unordered = format!("{what}, so the {} keeps no order", keys.key_name());
-    let finding = match keyed {
-        REPEAT_SAMPLE_MIN.. if is_unique => {
+    let finding = match (keyed, rarity) {
+        (_, Rarity::Compacted) => {
+            Finding::passed("repeats", format!("{what}; the topic is compacted"))
+        }
+        (_, Rarity::RepeatsEarlier) => {
+            Finding::passed("repeats", format!("{what}, which earlier messages repeat"))
+        }
+        (REPEAT_SAMPLE_MIN.., Rarity::Unique) if is_unique => {
             Finding::fault("repeats", unordered, keys.fix_for_unique())
         }
-        REPEAT_WARNING_MIN.. if is_unique => {
+        (REPEAT_WARNING_MIN.., _) if is_unique => {
             Finding::warning("repeats", unordered, keys.fix_for_unique())
         }
         _ => Finding::passed("repeats", what),

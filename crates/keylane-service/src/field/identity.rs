@@ -16,7 +16,7 @@ use crate::schema::{Frame, Part, SchemaId};
 pub(super) const VERSION: u32 = 1;
 
 /// Parsing a longer key would hold up the source thread.
-const RECORD_BYTES_MAX: usize = 64 << 10;
+const RECORD_BYTES_MAX: usize = 16 << 10;
 
 impl Routing {
     /// `key` is the result of [`find_key`](Self::find_key).
@@ -39,6 +39,14 @@ impl Routing {
         message.payload().is_none() && self.places_tombstones()
     }
 
+    /// Whether the message's lane may have another name than its key. It reads no payload.
+    pub(crate) fn may_be_merged(&self, message: &Message) -> bool {
+        match self.key {
+            Some(Field::Json(_)) => self.lacks_fields(message),
+            _ => self.key(message).is_some_and(|key| self.identity(message, &key) != key),
+        }
+    }
+
     pub(crate) fn places_tombstones(&self) -> bool {
         matches!(self.key, Some(Field::Json(_))) && !self.has_exact_keys
     }
@@ -57,11 +65,8 @@ impl Routing {
     /// Returns the fields of a routing key that is JSON or has a schema.
     pub(crate) fn record(&self, message: &Message, key: &[u8]) -> Option<Record> {
         let key = self.undecoded_key(message).map_or(key, |frame| frame.rest);
-        let with_schema = self.registry.as_ref().and_then(|registry| match self.key {
-            Some(Field::Key) => registry.key_record(message),
-            Some(Field::Json(_)) if is_record(key) => registry.field_record(message, key),
-            _ => None,
-        });
+        let registry = self.registry.as_ref().filter(|_| self.key == Some(Field::Key));
+        let with_schema = registry.and_then(|it| it.key_record(message));
         with_schema.or_else(|| is_record(key).then(|| Record::parse(key, &[]))?)
     }
 
@@ -85,7 +90,7 @@ impl Routing {
     /// Returns a field's value, unless a key without that field means the same.
     pub(crate) fn significant<'a>(&self, leaf: &'a Leaf) -> Option<Cow<'a, [u8]>> {
         let value = self.canonical(leaf.value.as_ref()?.as_bytes());
-        let default = leaf.default.as_ref().map(|it| self.canonical(it.as_bytes()));
+        let default = leaf.field.default.as_ref().map(|it| self.canonical(it.as_bytes()));
         (*value != *b"0" && default.as_ref() != Some(&value)).then_some(value)
     }
 
@@ -101,13 +106,13 @@ impl Routing {
     fn canonical<'a>(&self, text: &'a [u8]) -> Cow<'a, [u8]> {
         let as_string = |part| self.registry.as_ref()?.as_string(part);
         let parts = || text.split(|byte| *byte == SEPARATOR);
-        if parts().all(|part| as_integer(part).is_none() && as_string(part).is_none()) {
+        if parts().all(|part| shortened(part).is_none() && as_string(part).is_none()) {
             return text.into();
         }
         // Terminates because decoding shortens the text.
         let convert = |part| match as_string(part) {
             Some(string) => self.canonical(&string).into_owned(),
-            None => as_integer(part).unwrap_or(part).to_vec(),
+            None => shortened(part).unwrap_or(part).to_vec(),
         };
         parts().map(convert).collect::<Vec<_>>().join(&SEPARATOR).into()
     }
@@ -126,11 +131,12 @@ fn is_record(key: &[u8]) -> bool {
     matches!(key, [b'{' | b'"', ..]) && key.len() <= RECORD_BYTES_MAX
 }
 
-/// Returns `7` for `7.0` or `7.00`.
-fn as_integer(text: &[u8]) -> Option<&[u8]> {
-    let last = text.strip_suffix(b"0")?.iter().rposition(|byte| *byte != b'0')?;
-    let whole = text[..=last].strip_suffix(b".")?;
-    whole.iter().all(|byte| byte.is_ascii_digit() || *byte == b'-').then_some(whole)
+/// Returns `7` for `7.0`, and `19.9` for `19.900`.
+fn shortened(text: &[u8]) -> Option<&[u8]> {
+    let number = &text[..=text.strip_suffix(b"0")?.iter().rposition(|byte| *byte != b'0')?];
+    let mut others = number.iter().filter(|byte| !byte.is_ascii_digit() && **byte != b'-');
+    (others.next() == Some(&b'.') && others.next().is_none())
+        .then(|| number.strip_suffix(b".").unwrap_or(number))
 }
 
 /// Finds fields of the payload in a key, which has them less deeply: `/after/id` is its `/id`.

@@ -1,15 +1,18 @@
 //! The evidence that one topic's keys do not identify its entities, for health and the check.
 //! It has no clock, and its memory is bounded.
 
+use std::collections::HashMap;
+
 use keylane::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::topic::Share;
 use crate::field::{Record, Routing};
-use crate::schema::{Frame, Part, SchemaId};
+use crate::schema::{Declared, Frame, Part, SchemaId};
 
 /// Keys with more forms than this are not versions of one schema.
 const FORMS_MAX: usize = 8;
+const REMEMBERED_MAX: usize = 1_024;
 const FIELDS_MAX: usize = 64;
 
 /// A finding, with its remedy.
@@ -33,8 +36,7 @@ pub(crate) struct Doubts {
 }
 
 struct KeyField {
-    name: String,
-    default: Option<String>,
+    field: Declared,
     /// It has been part of an identity.
     is_used: bool,
 }
@@ -43,24 +45,22 @@ struct KeyField {
 #[derive(Default)]
 struct Undecoded {
     ids: Vec<SchemaId>,
-    /// The ids of keys whose payload has a schema too, each with the first such schema.
-    with_payloads: Vec<(SchemaId, SchemaId)>,
+    /// Among random binary keys, such as UUIDs, a few start with a zero by chance.
+    has_other_binary: bool,
+    /// Where a registry is evidently in use: each id with that of its first message's payload.
+    with_payloads: Vec<(SchemaId, Option<SchemaId>)>,
     /// One of those is not as long as a 64-bit integer, whose upper bytes would look like an id.
     has_other_length: bool,
-    /// The id of the previous one, and a hash of its data.
-    previous: Option<(SchemaId, u64)>,
-    /// Those that differ from the previous one only in the id.
+    /// By a hash of the data, the id that it had first.
+    first_ids: HashMap<u64, SchemaId>,
+    /// Those that differ from an earlier one only in the id.
     merged: Share,
 }
 
 impl Doubts {
     /// `key` is the message's routing key.
     pub(crate) fn add(&mut self, routing: &Routing, message: &Message, key: &[u8]) {
-        if routing.has_exact_keys {
-            return;
-        }
-        if routing.lacks_fields(message) {
-            self.add_tombstone(routing.identity_by_own_key(message).is_some());
+        if routing.has_exact_keys || routing.lacks_fields(message) {
             return;
         }
         if self.mismatch.is_none()
@@ -71,13 +71,13 @@ impl Doubts {
         }
         match (routing.record(message, key), routing.undecoded_key(message)) {
             (Some(record), _) => self.add_form(routing, &record),
-            (None, Some(frame)) => self.undecoded.add(frame, message),
-            (None, None) => {}
+            (None, Some(frame)) => self.undecoded.add(frame, message, routing.registry.is_some()),
+            (None, None) => self.undecoded.has_other_binary |= str::from_utf8(key).is_err(),
         }
     }
 
     /// Returns whether the tombstone is in its entity's lane, as far as the topic has shown.
-    pub(super) fn add_tombstone(&mut self, has_identity: bool) -> bool {
+    pub(crate) fn add_tombstone(&mut self, has_identity: bool) -> bool {
         self.has_tombstone = true;
         self.has_opaque_tombstone |= !has_identity;
         has_identity && self.mismatch.is_none()
@@ -88,17 +88,10 @@ impl Doubts {
         if self.forms.len() > FORMS_MAX || leaves.len() > FIELDS_MAX {
             return;
         }
-        let declared = || leaves.iter().map(|leaf| (&leaf.name, &leaf.default));
-        let is_same = |form: &Vec<KeyField>| {
-            form.len() == leaves.len()
-                && form.iter().zip(declared()).all(|(it, other)| (&it.name, &it.default) == other)
-        };
+        let declared = || leaves.iter().map(|leaf| &leaf.field);
+        let is_same = |form: &Vec<KeyField>| form.iter().map(|it| &it.field).eq(declared());
         let index = self.forms.iter().position(is_same).unwrap_or_else(|| {
-            let fields = declared().map(|(name, default)| KeyField {
-                name: name.clone(),
-                default: default.clone(),
-                is_used: false,
-            });
+            let fields = declared().map(|it| KeyField { field: it.clone(), is_used: false });
             self.forms.push(fields.collect());
             self.forms.len() - 1
         });
@@ -115,9 +108,10 @@ impl Doubts {
         let forms = Some(&self.forms).filter(|it| it.len() <= FORMS_MAX)?;
         forms.iter().any(|one| forms.iter().any(|other| conflict(one, other))).then(|| Doubt {
             kind: "key_changed",
-            what: "the key has gained or lost a field, or a default has changed, so an entity's \
-                   messages before and after that may run out of order"
-                .to_owned(),
+            what:
+                "the key has gained or lost a field, or its default or encoding has changed, so an \
+                   entity's messages before and after that may run out of order"
+                    .to_owned(),
             fix: "select the fields that stay with key_field, and seek to before the change; if \
                   these keys are different entities, set exact_keys to true",
             is_problem: true,
@@ -141,7 +135,7 @@ impl Doubts {
                 "{why}, so a tombstone's entity is unknown, and each runs alone in its partition"
             ),
             fix: "remove key_field, or set schema_registry.keys if keys have a schema; if \
-                  tombstones need no order, set exact_keys to true",
+                  tombstones need no order, set tombstone_barriers to false",
             // Tombstones may have passed before the mismatch was sampled.
             is_problem: self.mismatch.is_some(),
         })
@@ -151,33 +145,33 @@ impl Doubts {
 /// Whether these look like versions of one key that give an entity different identities. Fields that
 /// only one of them has are taken for renamed if both use equally many.
 fn conflict(one: &[KeyField], other: &[KeyField]) -> bool {
-    let named = |form: &[KeyField], name: &str| form.iter().position(|it| it.name == name);
+    let named = |form: &[KeyField], name: &str| form.iter().position(|it| it.field.path == name);
     let used_only_by = |form: &[KeyField], not| {
-        form.iter().filter(|it| it.is_used && named(not, &it.name).is_none()).count()
+        form.iter().filter(|it| it.is_used && named(not, &it.field.path).is_none()).count()
     };
-    let common = || one.iter().filter_map(|it| Some((it, &other[named(other, &it.name)?])));
+    let common = || one.iter().filter_map(|it| Some((it, &other[named(other, &it.field.path)?])));
     !std::ptr::eq(one, other)
         && common().next().is_some()
-        && (common().any(|(own, theirs)| own.default != theirs.default)
+        && (common().any(|(own, theirs)| own.field != theirs.field)
             || used_only_by(one, other) != used_only_by(other, one))
 }
 
 impl Undecoded {
-    fn add(&mut self, frame: Frame<'_>, message: &Message) {
+    fn add(&mut self, frame: Frame<'_>, message: &Message, has_registry: bool) {
         if self.ids.len() <= FORMS_MAX && !self.ids.contains(&frame.id) {
             self.ids.push(frame.id);
         }
-        if let Some(payload) =
-            Frame::of(message, Part::Payload).filter(|_| self.ids.len() <= FORMS_MAX)
-        {
+        let payload = Frame::of(message, Part::Payload).map(|it| it.id);
+        if self.ids.len() <= FORMS_MAX && (has_registry || payload.is_some()) {
             self.has_other_length |= frame.rest.len() + 5 != size_of::<u64>();
             if self.with_payloads.iter().all(|(key, _)| *key != frame.id) {
-                self.with_payloads.push((frame.id, payload.id));
+                self.with_payloads.push((frame.id, payload));
             }
         }
-        let data = xxh3_64(frame.rest);
-        let previous = self.previous.replace((frame.id, data));
-        self.merged.add(previous.is_some_and(|it| it.0 != frame.id && it.1 == data));
+        if self.first_ids.len() == REMEMBERED_MAX {
+            self.first_ids.clear();
+        }
+        self.merged.add(*self.first_ids.entry(xxh3_64(frame.rest)).or_insert(frame.id) != frame.id);
     }
 
     fn doubt(&self) -> Option<Doubt> {
@@ -185,12 +179,15 @@ impl Undecoded {
             _ if self.ids.len() > FORMS_MAX => self.merged.majority().map(|_| Doubt {
                 kind: "keys_merged",
                 what: "binary keys differ only in their first five bytes, which are taken for a \
-                       schema id, so they run one at a time"
+                       schema id, so they wait for each other"
                     .to_owned(),
                 fix: "set exact_keys to true",
                 is_problem: true,
             }),
-            [.., (old, before), (new, after)] if self.has_other_length || before != after => {
+            _ if self.has_other_binary => None,
+            [.., (old, before), (new, after)]
+                if self.has_other_length || before.zip(*after).is_some_and(|it| it.0 != it.1) =>
+            {
                 Some(Doubt {
                     kind: "key_changed",
                     what: format!(

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -13,23 +14,28 @@ use keylane::{Bytes, Message};
 use parking_lot::Mutex;
 
 use super::topic::{Repeats, Share};
-use super::{Doubts, Keys};
+use super::{Absences, Doubts, Keys};
 use crate::admin::Problem;
+use crate::check::Verify;
 use crate::field::{Found, key_of};
 
 /// The messages of one topic that are examined per second.
 const EXAMINED_MAX: usize = 1_000;
+const ABSENCE_SAMPLE_MIN: usize = 20;
 const TOPICS_MAX: usize = 32;
 /// A message without the key field, or a new doubt about keys, is a problem for this long.
 const MISSING_LASTS: Duration = Duration::from_secs(15 * 60);
 
 pub(crate) struct KeyWatch {
     keys: Keys,
+    decoder: OnceLock<Verify>,
     hasher: RandomState,
     missing: AtomicU64,
     /// The latest message without the key field: when it was routed, and its place.
     last_missing: Mutex<Option<(Instant, keylane::QueueId, keylane::Offset)>>,
     topics: Mutex<BTreeMap<&'static str, Topic>>,
+    /// Compaction removes the repeats of these topics' keys.
+    compacted: Mutex<BTreeSet<String>>,
 }
 
 struct Topic {
@@ -38,6 +44,7 @@ struct Topic {
     keyless: Share,
     tenantless: Share,
     repeats: Repeats,
+    absences: Absences,
     doubts: Doubts,
     /// When each kind of doubt arose.
     doubted_at: BTreeMap<&'static str, Instant>,
@@ -49,15 +56,25 @@ impl KeyWatch {
     pub(crate) fn new(keys: Keys) -> Self {
         Self {
             keys,
+            decoder: OnceLock::new(),
             hasher: RandomState::new(),
             missing: AtomicU64::new(0),
             last_missing: Mutex::default(),
             topics: Mutex::default(),
+            compacted: Mutex::default(),
         }
     }
 
     pub(crate) fn keys(&self) -> &Keys {
         &self.keys
+    }
+
+    pub(crate) fn set_decoder(&self, verify: Verify) {
+        self.decoder.get_or_init(|| verify);
+    }
+
+    pub(crate) fn set_compacted(&self, topic: String) {
+        self.compacted.lock().insert(topic);
     }
 
     /// Returns the number of routed messages that lack the key field or header.
@@ -77,7 +94,12 @@ impl KeyWatch {
 
     fn is_unplaced_tombstone(&self, message: &Message) -> bool {
         let routing = &self.keys.routing;
-        if !routing.lacks_fields(message) || message.key().is_none() {
+        // One that no handler gets needs no order, and could block its partition indefinitely.
+        let is_malformed = || {
+            self.decoder.get().is_some_and(|verify| verify(message).is_err())
+                || routing.check(message).is_err()
+        };
+        if !self.keys.orders_tombstone(message) || is_malformed() {
             return false;
         }
         let has_identity = routing.identity_by_own_key(message).is_some();
@@ -126,6 +148,7 @@ impl KeyWatch {
     }
 
     fn examine(&self, topic: &mut Topic, message: &Message) {
+        topic.absences.add(&self.keys, message);
         match self.keys.routing.find_key(message) {
             Ok(Some(key)) => {
                 let place = self.hasher.hash_one((message.queue(), message.offset()));
@@ -163,8 +186,10 @@ impl KeyWatch {
         if self.keys.allows_keyless || at.elapsed() >= MISSING_LASTS {
             return None;
         }
+        let hint = self.topics.lock().get(queue.topic()).map(|it| it.absences.key.hint());
+        let hint = hint.unwrap_or_default();
         let what = format!(
-            "messages without {}: {}, the latest at {queue} offset {offset}. They run one at a \
+            "messages without {}{hint}: {}, the latest at {queue} offset {offset}. They run one at a \
              time, in no order with other messages: {}",
             self.keys.key_name(),
             self.missing(),
@@ -191,6 +216,7 @@ impl KeyWatch {
         if keys.is_known
             && !keys.allows_unique
             && let Some(count) = topic.repeats.unique()
+            && !self.compacted.lock().contains(name)
         {
             let what = format!(
                 "{name}: the {} has not repeated in {count} messages, so no order is kept: {}",
@@ -199,10 +225,24 @@ impl KeyWatch {
             );
             problems.push(Problem { kind: "keys_never_repeat", what });
         }
+        // Without a similar name, the field may be one that only barriers have.
+        if topic.absences.barrier.is_misspelled()
+            && let Some(what) = topic.absences.of_barrier(keys, ABSENCE_SAMPLE_MIN)
+        {
+            let what = format!(
+                "{name}: {what}: correct the setting; to replay, run `keylane reset --topic {name} --to \
+                 TIME` while the group is stopped"
+            );
+            problems.push(Problem { kind: "selector", what });
+        }
         // Messages without a tenant are common, so only their complete absence suggests a mistake.
         if topic.tenantless.majority() == Some(100) {
-            let what =
-                format!("{name}: no message has {}: {}", keys.tenant_name(), keys.fix_for_tenant());
+            let what = format!(
+                "{name}: no message has {}{}: {}",
+                keys.tenant_name(),
+                topic.absences.tenant.hint(),
+                keys.fix_for_tenant()
+            );
             problems.push(Problem { kind: "tenant_missing", what });
         }
         problems
@@ -216,6 +256,7 @@ impl Topic {
             keyless: Share::default(),
             tenantless: Share::default(),
             repeats: Repeats::default(),
+            absences: Absences::default(),
             doubts: Doubts::default(),
             doubted_at: BTreeMap::new(),
             logged: BTreeSet::new(),

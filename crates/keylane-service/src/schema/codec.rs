@@ -1,10 +1,11 @@
 //! Converts Avro and Protobuf data to JSON, and finds one field without converting the rest.
 //!
 //! The data is untrusted. Work and output are proportional to its length, whatever it or its schema
-//! claims. The fuzzer compiles this module, which uses nothing of its crate but `frame`.
+//! claims. The fuzzer compiles this module, which uses only `frame` and `declared` of its crate.
 
 use std::borrow::Cow;
 
+use super::declared::Declared;
 use super::frame::Frame;
 
 mod avro;
@@ -99,11 +100,10 @@ impl Codec {
         }
     }
 
-    /// The names of the fields that declare a default, at any depth, each with that value.
-    pub(crate) fn defaults(&self) -> &[(String, serde_json::Value)] {
+    pub(crate) fn declared(&self) -> &[Declared] {
         match self {
-            Self::Avro(schema) => schema.defaults(),
-            Self::Json(schema) => schema.defaults(),
+            Self::Avro(schema) => schema.declared(),
+            Self::Json(schema) => schema.declared(),
             Self::Protobuf(_) => &[],
         }
     }

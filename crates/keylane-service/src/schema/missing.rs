@@ -39,10 +39,6 @@ impl SchemaRegistry {
         match *self {}
     }
 
-    pub(crate) fn field_record(&self, _: &Message, _: &[u8]) -> Option<Record> {
-        match *self {}
-    }
-
     pub(crate) fn as_string(&self, _: &[u8]) -> Option<Vec<u8>> {
         match *self {}
     }

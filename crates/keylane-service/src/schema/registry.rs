@@ -170,15 +170,9 @@ impl SchemaRegistry {
     /// Decodes the message's key for ordering. `None`: it is not decoded, or malformed.
     pub(crate) fn key_record(&self, message: &Message) -> Option<Record> {
         let read = |codec: &Codec, frame| {
-            Ok(Record::parse(&codec.to_json(frame, Style::Key)?, codec.defaults()))
+            Ok(Record::parse(&codec.to_json(frame, Style::Key)?, codec.declared()))
         };
         self.decodes_keys().then(|| self.decode(message, Part::Key, read).ok()??)?
-    }
-
-    /// Parses a field of the payload, with the defaults of the payload's schema.
-    pub(crate) fn field_record(&self, message: &Message, json: &[u8]) -> Option<Record> {
-        let read = |codec: &Codec, _| Ok(Record::parse(json, codec.defaults()));
-        self.decode(message, Part::Payload, read).ok()??
     }
 
     /// Returns the string that this is the Base64 of. A schema can change `string` to `bytes`.

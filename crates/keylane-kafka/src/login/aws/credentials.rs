@@ -6,7 +6,7 @@
 use reqsign_aws_v4::{
     AssumeRoleCredentialProvider, AssumeRoleWithWebIdentityCredentialProvider, Credential,
     DefaultCredentialProvider, ECSCredentialProvider, EnvCredentialProvider,
-    IMDSv2CredentialProvider, RequestSigner, StaticCredentialProvider,
+    IMDSv2CredentialProvider, ProcessCredentialProvider, RequestSigner, StaticCredentialProvider,
 };
 use reqsign_core::time::Timestamp;
 use reqsign_core::{Context, ProvideCredential};
@@ -177,8 +177,12 @@ impl Credentials {
             }
             Source::Profile => {
                 let chain = DefaultCredentialProvider::builder();
-                let chain = chain.no_env().no_web_identity().no_ecs().no_imds();
-                self.provide(&profile.fold(chain, |it, name| it.with_profile(name)).build())
+                let chain = chain.no_env().no_web_identity().no_process().no_ecs().no_imds();
+                let chain = profile.clone().fold(chain, |it, name| it.with_profile(name)).build();
+                // The chain would take a process that fails for one that is not configured.
+                let process = profile
+                    .fold(ProcessCredentialProvider::default(), |it, name| it.with_profile(name));
+                self.provide(&chain)?.map_or_else(|| self.provide(&process), |it| Ok(Some(it)))
             }
             Source::Container => self.provide(&ECSCredentialProvider::default()),
             Source::Instance => self.provide(&IMDSv2CredentialProvider::default()),

@@ -2,8 +2,7 @@
 
 use std::collections::HashMap;
 
-use serde_json::Value;
-
+use super::Declared;
 use super::calendar::{self, DateTime, Fraction, TimeOfDay};
 use super::input::Input;
 use super::output::{self, Output};
@@ -22,7 +21,7 @@ pub(crate) struct Schema {
     types: Vec<Type>,
     root: TypeId,
     full_names: HashMap<TypeId, String>,
-    defaults: Vec<(String, Value)>,
+    declared: Vec<Declared>,
 }
 
 #[derive(Debug)]
@@ -83,8 +82,8 @@ impl Schema {
         self.full_names.get(type_id).map(String::as_str)
     }
 
-    pub(super) fn defaults(&self) -> &[(String, Value)] {
-        &self.defaults
+    pub(super) fn declared(&self) -> &[Declared] {
+        &self.declared
     }
 
     pub(super) fn to_json(&self, data: &[u8], style: Style) -> Result<Vec<u8>, Fault> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use keylane::log::Record;
 use keylane::{Action, Effect, Offset, Rule, Subject};
-use keylane_service::{Call, Outcome, Service};
+use keylane_service::{BatchOutcome, Call, Outcome, Service};
 use keylane_testkit::wait::until;
 
 use super::{consume, with_tombstones};
@@ -69,7 +69,7 @@ fn the_check_warns_of_what_health_reports() {
     fill_log(folder.path(), [row(keys[0]), row(keys[1]), Record::new().with_key(keys[1])]);
     for (field, kind) in [("false", "key_changed"), ("/id", "tombstones_unordered")] {
         let service = on_log(folder.path(), &[("key_field", field)]);
-        let report = service.run((), async |_, _| Outcome::Done).check().to_json();
+        let report = with_tombstones(service).run((), async |_, _| Outcome::Done).check().to_json();
         assert!(report.contains(kind), "{report}");
     }
 }
@@ -79,7 +79,9 @@ fn binary_keys_that_are_taken_for_schema_ids_are_reported_until_they_are_exact()
     for (exact, problems) in [("false", 1), ("true", 0)] {
         let topic = Topic::new();
         for user in 1..=50 {
-            topic.script.produce_with(queue(0), |it| it.with_key(vec![0, 0, 0, user, 0, 0, 0, 1]));
+            topic
+                .script
+                .produce_with(queue(0), |it| it.with_key(vec![0, 0, 0, user, 0, 0, 0, user % 4]));
         }
         let member = consume(&topic, &[("exact_keys", exact)], 50);
         assert_eq!(member.problems("keys_merged").len(), problems);
@@ -133,6 +135,7 @@ fn spilled_messages_keep_their_lane() {
             0 if IS_STUCK.load(Ordering::SeqCst) => {
                 return Outcome::TryLater(Duration::from_millis(20));
             }
+            1_000 if call.attempt() == 1 => return Outcome::Retry,
             2_000 => IS_STUCK.store(false, Ordering::SeqCst),
             offset => call.lock().push(offset),
         }
@@ -171,5 +174,58 @@ fn commit_metadata_by_key_is_read_only_under_the_same_settings() {
         until("the unfinished messages", || {
             seen.lock().iter().filter(|it| *it % 2 == 0).count() == 399
         });
+    }
+}
+
+#[test]
+fn a_tombstone_that_needs_no_order_does_not_block_its_partition() {
+    for is_delivered in [false, true] {
+        let topic = Topic::new();
+        topic.send(r#"{"order": 1}"#, "stuck");
+        topic.script.produce_with(queue(0), |it| it.with_key(r#"{"order": 2}"#));
+        topic.send(r#"{"order": 3}"#, r#"{"customer": 7}"#);
+        let barriers = ("tombstone_barriers", if is_delivered { "false" } else { "true" });
+        let service = topic.without_sink(&[("key_field", "customer"), barriers]);
+        let member = match is_delivered {
+            true => record(service).0,
+            false => Member::start(service.run((), async |_, _| Outcome::Done)),
+        };
+        until("the later message", || member.metrics().succeeded == 1 + u64::from(is_delivered));
+    }
+}
+
+#[test]
+fn a_batch_has_only_one_key_of_an_entity() {
+    let (topic, seen) = (Topic::new(), Seen::<Vec<u64>>::default());
+    (0..30).for_each(|n| topic.send(["7", r#"{"id":7}"#][n / 3 % 2], ""));
+    let service = topic.service(&[FAST, ("batch_distinct_keys", "false")]);
+    let _member = Member::start(service.run_blocking_batches(seen.clone(), |_, batch| {
+        batch.lock().push(batch.calls().iter().map(|it| it.message().offset().get()).collect());
+        BatchOutcome::Done
+    }));
+    topic.await_commit(30);
+    let seen = seen.lock();
+    assert!(seen.iter().all(|batch| batch.iter().all(|it| it / 3 == batch[0] / 3)), "{seen:?}");
+    assert_eq!(seen.concat(), Vec::from_iter(0..30));
+}
+
+#[test]
+fn another_encoding_of_a_key_column_is_reported() {
+    let int = (r#""type":"int32","default":0"#, "7");
+    let millis = (r#""type":"int64","name":"io.debezium.time.Timestamp""#, "7");
+    let decimal = (r#""type":"bytes","parameters":{"scale":"0"}"#, r#""Bw==""#);
+    for (before, after, problems) in [
+        (int, (r#""type":"int64""#, "7"), 0),
+        (int, (r#""type":"int32","default":7"#, "7"), 1),
+        (int, decimal, 1),
+        (decimal, (r#""type":"bytes","parameters":{"scale":"1"}"#, r#""Rg==""#), 1),
+        (millis, (r#""type":"int64","name":"io.debezium.time.MicroTimestamp""#, "7000"), 1),
+    ] {
+        let topic = Topic::new();
+        for (kind, id) in [before, after] {
+            let schema = format!(r#"{{"fields":[{{"field":"id","optional":false,{kind}}}]}}"#);
+            topic.send(&format!(r#"{{"schema":{schema},"payload":{{"id":{id}}}}}"#), "");
+        }
+        assert_eq!(consume(&topic, &[], 2).problems("key_changed").len(), problems, "{after:?}");
     }
 }

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 
 use serde_json::{Map, Value};
 
-use super::super::{decimal, output};
+use super::super::{Declared, decimal, output};
 use super::{Content, Field, Meaning, Schema, Type, TypeId};
 
 type Object = Map<String, Value>;
@@ -14,14 +14,15 @@ type Object = Map<String, Value>;
 impl Schema {
     pub(in super::super) fn compile(texts: &[String]) -> Result<Self, String> {
         let mut compiler = Compiler::default();
-        let mut root = 0;
+        let (mut root, mut declared) = (0, Vec::new());
         for text in texts {
             // Its limit on nesting also bounds the recursion here.
             let json = serde_json::from_str(text).map_err(|it| format!("it is not JSON: {it}"))?;
             root = compiler.any(&json, "")?;
+            declared = Declared::list(&json);
         }
-        let Compiler { types, full_names, defaults, .. } = compiler;
-        Ok(Self { types, root, full_names, defaults })
+        let Compiler { types, full_names, .. } = compiler;
+        Ok(Self { types, root, full_names, declared })
     }
 }
 
@@ -31,7 +32,6 @@ struct Compiler {
     /// By full name.
     named: HashMap<String, TypeId>,
     full_names: HashMap<TypeId, String>,
-    defaults: Vec<(String, Value)>,
 }
 
 impl Compiler {
@@ -114,7 +114,6 @@ impl Compiler {
         let type_id = self.any(member(object, "type")?, namespace)?;
         let aliases = object.get("aliases").and_then(Value::as_array).into_iter().flatten();
         let aliases = aliases.filter_map(Value::as_str).map(str::to_owned).collect();
-        self.defaults.extend(object.get("default").map(|it| (name.to_owned(), it.clone())));
         Ok(Field { name: name.to_owned(), aliases, label: output::label(name), type_id })
     }
 }

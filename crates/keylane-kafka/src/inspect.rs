@@ -1,0 +1,177 @@
+//! Looks at all partitions of a topic at once, with a consumer's settings, for a service's check.
+//! It joins no group and commits nothing.
+//!
+//! **This is not a stable API.**
+
+use std::collections::HashMap;
+use std::fmt;
+use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use keylane_source::{
+    FetchLimits, Message, Position, QueueId, ResetCause, SeekTo, Source, SourceError, SourceEvent,
+};
+
+use crate::KafkaSourceBuilder;
+use crate::config::Topics;
+use crate::native::{Client, Code, Event, Partition, Reply, Tag};
+use crate::producer::groups;
+
+const POLL: Duration = Duration::from_millis(20);
+const LIMITS: FetchLimits = FetchLimits { messages: 4_096, bytes: 4 << 20 };
+
+/// Each method takes a few round trips however many partitions there are, and ends by the deadline.
+pub struct Inspector {
+    member: KafkaSourceBuilder,
+    topics: Topics,
+    client: Client,
+    last_tag: Tag,
+    deadline: Instant,
+}
+
+fn failed(error: impl fmt::Display) -> SourceError {
+    SourceError::retryable(error.to_string())
+}
+
+impl Inspector {
+    pub fn new(member: KafkaSourceBuilder, deadline: Instant) -> Result<Self, SourceError> {
+        let options = member.options().map_err(failed)?;
+        let tokens = options.properties.for_client(&options.servers).map_err(failed)?.tokens();
+        let config = member.outside_group(Vec::new()).client_config();
+        let client = Client::new(&config, Arc::default(), tokens).map_err(failed)?;
+        Ok(Self { member, topics: options.topics, client, last_tag: 0, deadline })
+    }
+
+    /// The partitions of the topic that the group reads.
+    pub fn partitions(&mut self, topic: &str) -> Result<Vec<QueueId>, SourceError> {
+        if let Topics::Assign(all) = &self.topics {
+            let own = all.iter().filter(|(name, _)| name == topic);
+            return Ok(own.map(|(_, index)| QueueId::new(topic, *index)).collect());
+        }
+        let names = vec![topic.to_owned()];
+        let Reply::Topics(topics) =
+            self.request(|it, left, tag| it.ask_topics(names, left, tag))?
+        else {
+            unreachable!("a reply has the kind of its request")
+        };
+        let indexes = topics.and_then(|mut all| all.pop().ok_or(Code::MISSING)?.partitions);
+        Ok(indexes.map_err(failed)?.into_iter().map(|index| QueueId::new(topic, index)).collect())
+    }
+
+    pub fn locate(&mut self, queues: &[QueueId], to: SeekTo) -> Result<Vec<Position>, SourceError> {
+        let wanted = queues.iter().map(|queue| (*queue, to)).collect();
+        let reply = self.request(|it, left, tag| it.look_up_offsets(wanted, left, tag))?;
+        let found = positions(queues, reply)?.into_iter();
+        found.map(|position| position.ok_or_else(|| failed(Code::MISSING))).collect()
+    }
+
+    pub fn committed(&mut self, queues: &[QueueId]) -> Result<Vec<Option<Position>>, SourceError> {
+        positions(
+            queues,
+            self.request(|it, left, tag| it.look_up_committed(queues.into(), left, tag))?,
+        )
+    }
+
+    /// Visits the messages in these ranges, and returns whether it has reached the end of all.
+    pub fn read(
+        &self,
+        ranges: &[(QueueId, Range<Position>)],
+        visit: &mut dyn FnMut(Message) -> ControlFlow<()>,
+    ) -> Result<bool, SourceError> {
+        let mut unread: HashMap<_, _> =
+            ranges.iter().filter(|it| !it.1.is_empty()).cloned().collect();
+        if unread.is_empty() {
+            return Ok(true);
+        }
+        let partitions = unread.keys().map(|it| (it.topic().to_owned(), it.index())).collect();
+        let mut source = self.member.outside_group(partitions).build().map_err(failed)?;
+        let (mut events, mut last_error) = (Vec::new(), None);
+        'reading: while !unread.is_empty() && Instant::now() < self.deadline {
+            last_error = source.poll(LIMITS, POLL, &mut events).err().or(last_error);
+            for event in events.drain(..) {
+                let queue = event.queue();
+                let Some(Range { start, end }) = unread.get(&queue).cloned() else { continue };
+                match event {
+                    SourceEvent::Assigned { .. } => source.seek(queue, SeekTo::Position(start)),
+                    SourceEvent::Reset { cause: ResetCause::OutOfRange { begin, .. }, .. } => {
+                        source.seek(queue, SeekTo::Position(begin));
+                    }
+                    SourceEvent::Fetched(fetch) => {
+                        let mut wanted =
+                            fetch.messages.into_iter().filter(|it| it.offset().next() <= end);
+                        if wanted.try_for_each(&mut *visit).is_break() {
+                            break 'reading;
+                        }
+                        if fetch.position >= end {
+                            unread.remove(&queue);
+                        }
+                    }
+                    SourceEvent::QueueError { error, .. } => last_error = Some(error),
+                    _ => {}
+                }
+            }
+            if last_error.as_ref().is_some_and(SourceError::is_fatal) {
+                break;
+            }
+        }
+        // There is no commit or membership that a failure could affect.
+        _ = source.close(Duration::from_millis(200), &mut events);
+        last_error.filter(|_| !unread.is_empty()).map_or(Ok(unread.is_empty()), Err)
+    }
+
+    fn request(&mut self, send: impl FnOnce(&Client, Duration, Tag)) -> Result<Reply, SourceError> {
+        self.last_tag += 1;
+        send(&self.client, self.deadline.saturating_duration_since(Instant::now()), self.last_tag);
+        while Instant::now() < self.deadline {
+            match (self.client.next_event(), self.client.next_reply()) {
+                (None, None) => std::thread::sleep(POLL / 4),
+                (event, reply) => {
+                    if matches!(event, Some(Event::TokenWanted)) {
+                        self.client.refresh_token();
+                    }
+                    if let Some((_, reply)) = reply.filter(|(tag, _)| *tag == self.last_tag) {
+                        return Ok(reply);
+                    }
+                }
+            }
+        }
+        Err(failed("the broker did not respond in time"))
+    }
+}
+
+fn positions(queues: &[QueueId], reply: Reply) -> Result<Vec<Option<Position>>, SourceError> {
+    let (Reply::Offsets(found) | Reply::Committed(found)) = reply else {
+        unreachable!("a reply has the kind of its request")
+    };
+    let found: HashMap<_, Partition> =
+        found.map_err(failed)?.into_iter().map(|it| (it.queue, it)).collect();
+    let position = |queue| {
+        let one = found.get(queue).ok_or(Code::MISSING)?;
+        one.accepted().map(|()| Position::from_i64(one.offset))
+    };
+    queues.iter().map(|it| position(it).map_err(|code| failed(format!("{it}: {code}")))).collect()
+}
+
+/// Returns the assignor of the group's live members, if it is known and this member lacks it.
+pub fn foreign_assignor(member: &KafkaSourceBuilder, timeout: Duration) -> Option<String> {
+    let options = member.options().ok()?;
+    if options.new_protocol || matches!(options.topics, Topics::Assign(_)) {
+        return None;
+    }
+    let properties = options.properties.for_client(&options.servers).ok()?;
+    let describe = if properties.tokens().is_some() {
+        groups::assignor::<true>
+    } else {
+        groups::assignor::<false>
+    };
+    let theirs = describe(member.client_config(), &properties, &options.group, timeout)?;
+    let own = properties.get("partition.assignment.strategy").unwrap_or("range,roundrobin");
+    own.split(',').all(|name| name.trim() != theirs).then_some(theirs)
+}
+
+impl fmt::Debug for Inspector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Inspector").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,207 @@
+//! The part of the check that needs the broker.
+//!
+//! The broker's clients block for longer than the check may take. So threads talk to the broker and
+//! report each finding at once, and the check returns what it has at the deadline. A topic that has no
+//! verdict by then is inconclusive, which is a fault.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::mpsc::{self, Sender};
+use std::thread::Builder;
+use std::time::{Duration, Instant};
+
+use keylane::StartFrom;
+use parking_lot::Mutex;
+
+use super::reader::Reader;
+use super::rehearsal::Rehearsal;
+use super::{Finding, Verify, start};
+use crate::keys::KeyWatch;
+use crate::launch::EnginePlan;
+use crate::source::{Broker, Subscription};
+use crate::state::plan::StatePlan;
+
+mod topic;
+
+/// The deadlines of the steps, from the start of the check.
+const PROBED: Duration = Duration::from_secs(6);
+const SAMPLED: Duration = Duration::from_secs(8);
+const FINISHED: Duration = Duration::from_secs(9);
+/// So many topics are sampled at a time, each through its own connections.
+const READERS_MAX: usize = 16;
+
+pub(super) struct Inspection {
+    broker: Arc<dyn Broker>,
+    state: Mutex<StatePlan>,
+    subscription: Subscription,
+    start_from: StartFrom,
+    watch: Arc<KeyWatch>,
+    verify: Verify,
+    rehearsal: Option<Arc<dyn Rehearsal>>,
+    /// The forwarder posts payloads as they are, and no setting says that this is intended.
+    is_raw_by_default: bool,
+    concurrency: usize,
+    start: Instant,
+}
+
+/// The steps run in parallel, and are shown in this order. Topics have their index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Step {
+    Login,
+    OwnTopics,
+    #[cfg(feature = "kafka")]
+    Group,
+    Start(usize),
+    Sample(usize),
+}
+
+type Reports = Sender<(Step, Vec<Finding>)>;
+
+impl Inspection {
+    pub(super) fn new(
+        broker: Arc<dyn Broker>,
+        plan: EnginePlan,
+        verify: Verify,
+        rehearsal: Option<Arc<dyn Rehearsal>>,
+        start: Instant,
+    ) -> Self {
+        let EnginePlan { settings, state, subscription, watch, workers, .. } = plan;
+        Self {
+            is_raw_by_default: rehearsal.is_some()
+                && watch.keys().routing.registry.is_none()
+                && settings.layer("payload_format").is_none(),
+            start_from: settings.get("start_from").ok().flatten().unwrap_or_default(),
+            concurrency: settings.get("concurrency_limit").ok().flatten().unwrap_or(workers),
+            state: Mutex::new(state),
+            broker,
+            subscription,
+            watch,
+            verify,
+            rehearsal,
+            start,
+        }
+    }
+
+    pub(super) fn run_until_deadline(self) -> Vec<Finding> {
+        let (name, deadline) = (self.broker.name(), self.start + FINISHED);
+        let topics = self.subscription.topics.clone();
+        let (sender, receiver) = mpsc::channel();
+        if let Err(error) = thread().spawn(move || self.run(&sender)) {
+            return vec![Finding::fault("source", error, "allow the process another thread")];
+        }
+        let next =
+            || receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
+        let mut reports: Vec<_> = std::iter::from_fn(next).collect();
+        reports.sort_by_key(|(step, _)| *step);
+        let finished: BTreeSet<_> = reports.iter().map(|(step, _)| *step).collect();
+        let mut findings: Vec<_> = reports.into_iter().flat_map(|(_, found)| found).collect();
+        let fix = "repeat the check; if this persists, look at the broker and its address";
+        if !finished.contains(&Step::Login) {
+            return vec![Finding::fault("login", format!("{name} did not respond in time"), fix)];
+        }
+        if !finished.contains(&Step::OwnTopics) && !findings.iter().any(Finding::blocks_all) {
+            let what = "the state, output and dead-letter topics were not checked in time";
+            findings.push(Finding::warning("topic", what, fix));
+        }
+        for (index, topic) in topics.iter().enumerate() {
+            if !finished.contains(&Step::Sample(index))
+                && !findings.iter().any(|it| it.blocks(topic))
+            {
+                findings.push(inconclusive(topic, &"the sample was not read in time"));
+            }
+        }
+        findings
+    }
+
+    /// Sending fails once the check has returned at its deadline.
+    fn run(&self, reports: &Reports) {
+        let probed = self.broker.probe(self.start + PROBED);
+        _ = reports.send((Step::Login, probed.clone()));
+        if probed.iter().any(Finding::blocks_all) {
+            return;
+        }
+        let topics = self.subscription.topics.iter().enumerate();
+        let open: Vec<_> =
+            topics.filter(|(_, it)| !probed.iter().any(|found| found.blocks(it))).collect();
+        let readers = open.len().min(READERS_MAX);
+        let open = Mutex::new(open.into_iter());
+        let sample = || {
+            let mut reader = None;
+            for (index, topic) in std::iter::from_fn(|| open.lock().next()) {
+                match reader
+                    .get_or_insert_with(|| Reader::open(&*self.broker, self.start + SAMPLED))
+                {
+                    Ok(reader) => self.inspect(reader, (index, topic), reports),
+                    Err(error) => {
+                        _ = reports.send((Step::Sample(index), vec![inconclusive(topic, error)]))
+                    }
+                }
+            }
+        };
+        let own_topics = || _ = reports.send((Step::OwnTopics, self.probe_own_topics()));
+        // The embedded log can be open only once.
+        if self.broker.name().kind == "log" {
+            own_topics();
+            return sample();
+        }
+        // Without its thread, a step is reported as unfinished.
+        std::thread::scope(|scope| {
+            (0..readers).for_each(|_| _ = thread().spawn_scoped(scope, sample));
+            #[cfg(feature = "kafka")]
+            drop(thread().spawn_scoped(scope, || {
+                reports.send((Step::Group, Vec::from_iter(self.probe_group())))
+            }));
+            own_topics();
+        });
+    }
+
+    /// Whether a producer may write would show only by writing.
+    fn probe_own_topics(&self) -> Vec<Finding> {
+        let mut findings = Vec::from_iter(self.state.lock().probe());
+        if let Some(topic) = self.rehearsal.as_deref().and_then(Rehearsal::output_topic) {
+            findings.push(match self.broker.client().and_then(|mut it| Ok(it.queue_ids(topic)?)) {
+                Ok(_) => Finding::passed("outputs", format!("the output topic {topic} exists")),
+                Err(error) => {
+                    let fix = format!("create {topic}, and allow Write on it");
+                    Finding::fault("outputs", format!("the output {error}"), fix)
+                }
+            });
+        }
+        if let Some(topic) = &self.subscription.dead_letter_topic
+            && let Some(mut client) = self.kafka_client()
+            && client.queue_ids(topic).is_ok()
+        {
+            findings.extend(start::dead_letters(&mut *client, topic));
+        }
+        findings
+    }
+
+    /// Only Kafka's topics can be compacted.
+    fn kafka_client(&self) -> Option<Box<dyn keylane::source::TopicClient>> {
+        (self.broker.name().kind == "kafka").then(|| self.broker.client().ok())?
+    }
+
+    /// The broker names only the assignor in use, and the members may support others.
+    #[cfg(feature = "kafka")]
+    fn probe_group(&self) -> Option<Finding> {
+        let left = (self.start + SAMPLED).saturating_duration_since(Instant::now());
+        let theirs = keylane::kafka::inspect::foreign_assignor(&self.broker.kafka_member()?, left)?;
+        Some(Finding::warning(
+            "group",
+            format!(
+                "the group's members use the assignor {theirs}, so this one may be unable to join"
+            ),
+            format!("stop them first, or set the property partition.assignment.strategy={theirs}"),
+        ))
+    }
+}
+
+fn thread() -> Builder {
+    Builder::new().name("keylane-check".to_owned())
+}
+
+fn inconclusive(topic: &str, why: &dyn std::fmt::Display) -> Finding {
+    let fix =
+        "repeat the check, with fewer topics or with a login that may look up offsets and read";
+    Finding::fault("sample", format!("{topic}: the check is inconclusive: {why}"), fix)
+}

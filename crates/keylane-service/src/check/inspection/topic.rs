@@ -1,0 +1,175 @@
+//! Samples one topic, and passes its messages through the code that a run uses.
+
+use std::collections::HashMap;
+use std::ops::ControlFlow;
+use std::time::Instant;
+
+use keylane::{BoxError, Message};
+
+use super::super::reader::{self, Ranges, Reader};
+use super::super::rehearsal::{Fate, Fates};
+use super::super::sample::{Rarity, Tally};
+use super::super::{Finding, start};
+use super::{Inspection, Reports, SAMPLED, Step, inconclusive};
+use crate::Call;
+use crate::keys::REPEAT_SAMPLE_MIN;
+
+const SAMPLE_MAX: u64 = 10_000;
+/// If no key repeats within the sample, so many earlier messages are searched for its keys.
+const SEARCH_MAX: u64 = 200_000;
+
+/// What has been read of a topic.
+struct Sampled<'a> {
+    tally: Tally<'a>,
+    fates: Fates,
+    /// The partitions that have had a message, numbered.
+    partitions: HashMap<keylane::QueueId, u16>,
+    messages: usize,
+    with_schema: usize,
+    registry_error: Option<BoxError>,
+}
+
+impl Inspection {
+    pub(super) fn inspect(
+        &self,
+        reader: &mut Reader,
+        (index, topic): (usize, &str),
+        reports: &Reports,
+    ) {
+        let ranges = match reader.ranges(topic) {
+            Ok(ranges) => ranges,
+            Err(error) => {
+                _ = reports.send((Step::Sample(index), vec![inconclusive(topic, &error)]));
+                return;
+            }
+        };
+        let group = self.subscription.group.as_deref().unwrap_or_default();
+        let starts = start::positions(reader, (group, self.start_from), (topic, &ranges));
+        let starts = starts.unwrap_or_else(|error| {
+            let what = format!("{topic}: the group's start is unknown: {error}");
+            vec![Finding::warning(
+                "start",
+                what,
+                "see `keylane status --partitions` after the start",
+            )]
+        });
+        _ = reports.send((Step::Start(index), starts));
+        _ = reports.send((Step::Sample(index), self.sample(reader, topic, &ranges)));
+    }
+
+    fn sample(&self, reader: &mut Reader, topic: &str, ranges: &Ranges) -> Vec<Finding> {
+        let mut sampled = Sampled {
+            tally: Tally::new(topic, self.watch.keys(), &self.verify),
+            fates: Fates::default(),
+            partitions: HashMap::new(),
+            messages: 0,
+            with_schema: 0,
+            registry_error: None,
+        };
+        let newest = reader::newest(ranges, SAMPLE_MAX);
+        let pairs = ranges.iter().zip(&newest);
+        let mut older: Ranges =
+            pairs.map(|(all, tail)| (all.0, all.1.start..tail.1.start)).collect();
+        let mut read = reader.read(&newest, &mut |message| self.add(&mut sampled, &message));
+        // The newest offsets may hold no messages, as after aborted transactions or a repair.
+        if sampled.messages == 0 && matches!(read, Ok(true)) {
+            read = reader
+                .read(&std::mem::take(&mut older), &mut |message| self.add(&mut sampled, &message));
+        }
+        let Sampled { mut tally, fates, partitions, messages, with_schema, registry_error } =
+            sampled;
+        if let Some(error) = registry_error {
+            let fix = "correct the settings in schema_registry";
+            return vec![Finding::fault("schema_registry", format!("{topic}: {error}"), fix)];
+        }
+        let filled = newest.iter().filter(|(_, range)| !range.is_empty()).count();
+        // Keys that span partitions show only in more than one.
+        let is_enough = messages >= REPEAT_SAMPLE_MIN && partitions.len() >= filled.min(2);
+        let extent =
+            format!("{messages} messages of {} of {filled} partitions were read", partitions.len());
+        let gap = match read {
+            Ok(true) => None,
+            Ok(false) if is_enough => Some(Finding::passed("sample", format!("{topic}: {extent}"))),
+            Ok(false) => return vec![inconclusive(topic, &format!("only {extent} in time"))],
+            Err(error) => return vec![inconclusive(topic, &error)],
+        };
+        if tally.seems_unique() {
+            tally.explain_uniqueness(self.rarity(reader, topic, &older, &tally));
+        }
+        let mut findings = Vec::from_iter(gap.into_iter().chain(fates.finding(topic)));
+        if self.is_raw_by_default && with_schema * 2 > messages {
+            let what = format!("{topic}: payloads name a schema, and would be posted undecoded");
+            let fix =
+                "set schema_registry.url, or payload_format to raw if the endpoint decodes them";
+            findings.push(Finding::warning("schema_registry", what, fix));
+        }
+        if messages == 0 || !tally.is_empty() {
+            findings.extend(tally.findings(self.concurrency));
+        }
+        if self.broker.has_filter() {
+            let why = "the sample includes messages that the filter excludes";
+            findings = findings.into_iter().map(|finding| finding.in_doubt(why)).collect();
+        }
+        findings
+    }
+
+    fn add(&self, sampled: &mut Sampled<'_>, message: &Message) -> ControlFlow<()> {
+        if let Err(error) = self.fetch_schemas(message) {
+            sampled.registry_error = Some(error);
+            return ControlFlow::Break(());
+        }
+        let next = u16::try_from(sampled.partitions.len()).unwrap_or(u16::MAX);
+        let partition = *sampled.partitions.entry(message.queue()).or_insert(next);
+        sampled.messages += 1;
+        sampled.with_schema += usize::from(crate::schema::is_named_by(message));
+        let fate = self.rehearse(message);
+        if fate != Some(Fate::Filtered) {
+            sampled.tally.add(partition, message);
+        }
+        fate.into_iter().for_each(|fate| sampled.fates.add(fate));
+        self.continue_if((sampled.messages as u64) < SEARCH_MAX)
+    }
+
+    fn rehearse(&self, message: &Message) -> Option<Fate> {
+        let (rehearsal, routing) = (self.rehearsal.as_ref()?, &self.watch.keys().routing);
+        if routing.check(message).is_err() || (self.verify)(message).is_err() {
+            return Some(Fate::Rejected("it is malformed".to_owned()));
+        }
+        Some(rehearsal.fate(&Call::rehearsed(routing, message.clone())))
+    }
+
+    /// Finds out why no key repeats within the sample.
+    fn rarity(
+        &self,
+        reader: &mut Reader,
+        topic: &str,
+        older: &Ranges,
+        tally: &Tally<'_>,
+    ) -> Rarity {
+        if self.kafka_client().is_some_and(|mut it| start::is_compacted(&mut *it, topic)) {
+            return Rarity::Compacted;
+        }
+        let mut repeats = 0;
+        let read = reader.read(&reader::newest(older, SEARCH_MAX), &mut |message| {
+            let is_readable = self.fetch_schemas(&message).is_ok();
+            repeats += usize::from(tally.has_key_of(&message));
+            self.continue_if(is_readable && !tally.is_proven_by(repeats))
+        });
+        match read {
+            _ if tally.is_proven_by(repeats) => Rarity::RepeatsEarlier,
+            Ok(true) => Rarity::Unique,
+            _ => Rarity::Unknown,
+        }
+    }
+
+    fn fetch_schemas(&self, message: &Message) -> Result<(), BoxError> {
+        self.watch.keys().routing.registry.as_ref().map_or(Ok(()), |it| it.fetch(message))
+    }
+
+    fn continue_if(&self, is_wanted: bool) -> ControlFlow<()> {
+        match is_wanted && Instant::now() < self.start + SAMPLED {
+            true => ControlFlow::Continue(()),
+            false => ControlFlow::Break(()),
+        }
+    }
+}

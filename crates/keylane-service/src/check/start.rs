@@ -1,0 +1,156 @@
+//! Where a group starts, and whether its dead letters last. The check reports both, and so does a
+//! service at its start.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use keylane::source::{Committed, EndOffset, SourceError, SourceEvent, TopicClient};
+use keylane::{QueueId, StartFrom};
+use serde_json::json;
+
+use super::Finding;
+use super::reader::{Ranges, Reader};
+use crate::launch::EnginePlan;
+use crate::source::Broker;
+
+/// A line names so many partitions. The facts have all.
+const NAMED_MAX: usize = 8;
+const FIX_FOR_COMPACTION: &str = "set its cleanup.policy to delete";
+
+/// Reading the policy needs a permission that consuming does not, so a failure counts as no.
+pub(super) fn is_compacted(client: &mut dyn TopicClient, topic: &str) -> bool {
+    matches!(client.topic_setting(topic, "cleanup.policy"), Ok(Some(it)) if it.contains("compact"))
+}
+
+fn loses_letters(topic: &str) -> String {
+    format!(
+        "the dead-letter topic {topic} is compacted, so only the last letter of each key survives"
+    )
+}
+
+pub(super) fn dead_letters(client: &mut dyn TopicClient, topic: &str) -> Option<Finding> {
+    match client.topic_setting(topic, "cleanup.policy") {
+        Ok(policy) => policy?
+            .contains("compact")
+            .then(|| Finding::fault("dead_letters", loses_letters(topic), FIX_FOR_COMPACTION)),
+        Err(error) => {
+            Some(Finding::warning("dead_letters", error, "make sure that it is not compacted"))
+        }
+    }
+}
+
+fn list(items: &[String]) -> String {
+    match items.split_at_checked(NAMED_MAX) {
+        Some((named, rest @ [_, ..])) => format!("{} and {} more", named.join(", "), rest.len()),
+        _ => items.join(", "),
+    }
+}
+
+/// Finds where the group would start in each partition of a topic, and its backlog.
+pub(super) fn positions(
+    reader: &mut Reader,
+    (group, start_from): (&str, StartFrom),
+    (topic, ranges): (&str, &Ranges),
+) -> Result<Vec<Finding>, SourceError> {
+    let queues: Vec<_> = ranges.iter().map(|(queue, _)| *queue).collect();
+    let committed = reader.committed(group, &queues)?;
+    // Once a topic has a commit, sources take a partition without one for new, whatever start_from is.
+    let is_new_group = committed.iter().all(Option::is_none);
+    let defaults: Vec<_> = match start_from {
+        StartFrom::Latest if is_new_group => ranges.iter().map(|(_, it)| it.end).collect(),
+        StartFrom::TimestampMs(_) if is_new_group => reader.locate(&queues, start_from.into())?,
+        _ => ranges.iter().map(|(_, it)| it.start).collect(),
+    };
+    let (mut starts, mut uncommitted, mut deleted, mut facts) = (vec![], vec![], vec![], vec![]);
+    let mut total = 0_u64;
+    for (((queue, range), committed), default) in ranges.iter().zip(committed).zip(defaults) {
+        let start = committed.unwrap_or(default);
+        // A live group can have committed past the end that was read before.
+        let backlog = range.end.get().saturating_sub(start.max(range.start).get());
+        total = total.saturating_add(backlog);
+        starts.push(format!("{queue} at {start}"));
+        if start < range.start {
+            deleted.push(format!("{queue} ({} offsets)", start.distance_to(range.start)));
+        } else if committed.is_none() && !is_new_group && backlog > 0 {
+            uncommitted.push(format!("{queue} ({backlog} messages)"));
+        }
+        facts.push(json!({
+            "partition": queue.to_string(), "start": start.get(), "backlog": backlog,
+            "committed": committed.is_some(),
+        }));
+    }
+    let verb = if is_new_group { "is new, and starts" } else { "continues" };
+    let what = format!("{topic}: the group {verb} with a backlog of {total}: {}", list(&starts));
+    let facts = json!({ "topic": topic, "backlog": total, "partitions": facts });
+    let mut findings = vec![Finding::passed("start", what).with_facts(facts)];
+    if !uncommitted.is_empty() {
+        let what = format!("never committed, so read from the start: {}", list(&uncommitted));
+        let fix = "to skip those, stop the group, and run `keylane reset` with --partition and --to latest";
+        findings.push(Finding::warning("start", what, fix));
+    }
+    if !deleted.is_empty() {
+        let what = format!("deleted before the group has read them: {}", list(&deleted));
+        findings.push(Finding::warning("start", what, "out_of_range decides where it continues"));
+    }
+    Ok(findings)
+}
+
+/// Logs what the check would have found, for those who skip it.
+pub(crate) struct StartReport {
+    /// The topics of which this member has seen a commit.
+    committed: HashSet<&'static str>,
+    /// The queues without one, until their first fetch.
+    uncommitted: HashSet<QueueId>,
+}
+
+impl StartReport {
+    /// Looks up the topics' policies on a thread, so that a silent broker does not delay the start.
+    pub(crate) fn new(broker: Option<&Arc<dyn Broker>>, plan: &EnginePlan) -> Self {
+        if let Some(broker) = broker.filter(|it| it.name().kind == "kafka").cloned() {
+            let (subscription, watch) = (plan.subscription.clone(), Arc::clone(&plan.watch));
+            let look_up = move || {
+                let Ok(mut client) = broker.client() else { return };
+                let mut is_compacted = |topic: &String| is_compacted(&mut *client, topic);
+                if let Some(topic) = subscription.dead_letter_topic.filter(&mut is_compacted) {
+                    log::error!("{}: {FIX_FOR_COMPACTION}", loses_letters(&topic));
+                }
+                let named = subscription.topics.into_iter().filter(|it| !it.starts_with('^'));
+                named.filter(is_compacted).for_each(|topic| watch.set_compacted(topic));
+            };
+            if let Err(error) =
+                std::thread::Builder::new().name("keylane-topics".into()).spawn(look_up)
+            {
+                log::warn!("look up the topics' cleanup policies: {error}");
+            }
+        }
+        Self { committed: HashSet::new(), uncommitted: HashSet::new() }
+    }
+
+    pub(crate) fn observe(&mut self, event: &SourceEvent) {
+        match event {
+            SourceEvent::Assigned { queue, committed }
+            | SourceEvent::LookedUp { queue, committed } => match committed {
+                Committed::None => _ = self.uncommitted.insert(*queue),
+                Committed::At { .. } => {
+                    self.uncommitted.remove(queue);
+                    self.committed.insert(queue.topic());
+                }
+                _ => {}
+            },
+            SourceEvent::Fetched(fetch) if self.uncommitted.remove(&fetch.queue) => {
+                let Some(first) = fetch.messages.first().map(|it| it.offset().get()) else {
+                    return;
+                };
+                let end = if let EndOffset::At(end) = fetch.end { end } else { fetch.position };
+                let (queue, backlog) = (fetch.queue, end.get().saturating_sub(first));
+                let is_odd = self.committed.contains(queue.topic());
+                log::log!(
+                    if is_odd { log::Level::Warn } else { log::Level::Info },
+                    "{queue} was never committed, so its {backlog} messages from offset {first} are \
+                     delivered; `keylane seek --partition {queue} --to latest` skips them"
+                );
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Notices a header or field that no message has, and finds the nearest names that exist.
+
+use std::collections::BTreeSet;
+
+use keylane::Message;
+use serde_json::Value;
+
+use crate::field::{Field, Routing, pointer};
+
+/// The names are those of so many messages.
+const EXAMINED_MAX: usize = 20;
+const NAMES_MAX: usize = 500;
+const NAME_BYTES_MAX: usize = 200;
+const PAYLOAD_BYTES_MAX: usize = 256 << 10;
+/// A name of this similarity was probably meant.
+const LIKELY: f64 = 0.65;
+
+/// The evidence about one selector in one topic.
+#[derive(Default)]
+pub(crate) struct Absence {
+    is_found: bool,
+    lacking: usize,
+    /// With their similarity, the best first.
+    nearest: Vec<(f64, String)>,
+}
+
+impl Absence {
+    pub(crate) fn add(&mut self, field: Option<&Field>, routing: &Routing, message: &Message) {
+        let Some(field) = field.filter(|_| !self.is_found && message.payload().is_some()) else {
+            return;
+        };
+        let Ok(found) = routing.find(field, message) else { return };
+        self.is_found = found.is_some();
+        self.lacking += 1;
+        if self.is_found || self.lacking > EXAMINED_MAX {
+            return;
+        }
+        let (wanted, mut names) = match field {
+            Field::Key => return,
+            Field::Header(name) => {
+                let names = message.headers().iter().map(|it| String::from_utf8_lossy(it.0).into());
+                (name.clone(), names.take(NAMES_MAX).collect())
+            }
+            Field::Json(alternatives) => {
+                let names = pointers(routing, message);
+                let missing =
+                    alternatives[0].iter().map(|it| pointer(it)).find(|it| !names.contains(it));
+                (missing.unwrap_or_default(), names)
+            }
+        };
+        names.extend(self.nearest.drain(..).map(|(_, name)| name));
+        let names = names.into_iter().filter(|name| name.len() <= NAME_BYTES_MAX);
+        self.nearest.extend(names.map(|name| (similarity(&wanted, &name), name)));
+        self.nearest.sort_by(|one, other| other.0.total_cmp(&one.0));
+        self.nearest.truncate(3);
+    }
+
+    /// Returns the number of messages, if none has had it.
+    pub(crate) fn messages(&self) -> Option<usize> {
+        Some(self.lacking).filter(|count| !self.is_found && *count > 0)
+    }
+
+    pub(crate) fn is_misspelled(&self) -> bool {
+        !self.is_found && self.nearest.first().is_some_and(|(score, _)| *score >= LIKELY)
+    }
+
+    /// Returns a text such as ` (nearest: /payload/op)`, or an empty one.
+    pub(crate) fn hint(&self) -> String {
+        let names: Vec<_> = self.nearest.iter().map(|it| it.1.escape_debug().to_string()).collect();
+        match self.is_found || names.is_empty() {
+            true => String::new(),
+            false => format!(" (nearest: {})", names.join(", ")),
+        }
+    }
+}
+
+/// The last segment decides, because the usual mistake is a missing envelope. The rest breaks ties.
+fn similarity(wanted: &str, name: &str) -> f64 {
+    let last = |text: &str| text.rsplit(['/', '.']).next().unwrap_or_default().to_lowercase();
+    let compare = strsim::normalized_damerau_levenshtein;
+    compare(&last(wanted), &last(name)) + compare(wanted, name) / 100.0
+}
+
+fn pointers(routing: &Routing, message: &Message) -> BTreeSet<String> {
+    let decoded = routing.registry.as_ref().and_then(|it| it.for_serde(message).ok()?);
+    let json = decoded.as_deref().or(message.payload()).filter(|it| it.len() <= PAYLOAD_BYTES_MAX);
+    let root: Value = json.and_then(|it| serde_json::from_slice(it).ok()).unwrap_or_default();
+    let (mut unvisited, mut found) = (vec![(String::new(), root)], BTreeSet::new());
+    while let Some((path, value)) = unvisited.pop().filter(|_| found.len() < NAMES_MAX) {
+        match value {
+            _ if path.len() > NAME_BYTES_MAX => {}
+            Value::Object(members) => {
+                unvisited.extend(
+                    members.into_iter().map(|(name, it)| (path.clone() + &pointer(&[name]), it)),
+                );
+            }
+            Value::Null => {}
+            _ => found.extend(Some(path).filter(|it| !it.is_empty())),
+        }
+    }
+    found
+}

@@ -1,0 +1,84 @@
+//! What a key's schema says about its fields, in Avro, JSON Schema or Kafka Connect's envelope.
+//!
+//! The fuzzer compiles this file, which therefore uses nothing of its crate.
+
+use serde_json::Value;
+
+/// A key has few fields. Payloads' schemas pass through here too.
+const FIELDS_MAX: usize = 256;
+const PATH_BYTES_MAX: usize = 512;
+
+/// A field, with what decides how its value is compared.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Declared {
+    /// The names from the root on, each after a slash.
+    pub(crate) path: String,
+    pub(crate) default: Option<String>,
+    /// Its logical type. Under another one, the same entity has another value.
+    pub(crate) encoding: String,
+}
+
+/// Returns a string's content or another value's JSON, unless it is zero, empty or null.
+pub(crate) fn text(value: Value) -> Option<String> {
+    let text = match value {
+        Value::Null | Value::Bool(false) => return None,
+        Value::Array(items) if items.is_empty() => return None,
+        Value::String(text) => text,
+        other => other.to_string(),
+    };
+    (!matches!(&*text, "" | "0" | "0.0")).then_some(text)
+}
+
+impl Declared {
+    /// Lists the fields that have a default or an encoding. It follows no references to other types.
+    pub(crate) fn list(schema: &Value) -> Vec<Self> {
+        let mut all = Vec::new();
+        collect(schema, "", &Value::Null, &mut all);
+        all
+    }
+}
+
+/// The parser's limit on nesting bounds the recursion.
+fn collect(schema: &Value, path: &str, default: &Value, all: &mut Vec<Declared>) {
+    if let Some(branches) = schema.as_array() {
+        return branches
+            .iter()
+            .filter(|it| *it != "null")
+            .for_each(|it| collect(it, path, default, all));
+    }
+    let listed =
+        schema["fields"].as_array().into_iter().flatten().filter_map(|it| {
+            match it["field"].as_str() {
+                Some(name) => Some((name, it, it)),
+                None => Some((it["name"].as_str()?, it, &it["type"])),
+            }
+        });
+    let properties = schema["properties"].as_object().into_iter().flatten();
+    let mut fields = listed.chain(properties.map(|(name, it)| (&**name, it, it))).peekable();
+    if fields.peek().is_none() {
+        let (default, encoding) = (text(default.clone()), encoding(schema));
+        if all.len() < FIELDS_MAX && (default.is_some() || !encoding.is_empty()) {
+            all.push(Declared { path: path.to_owned(), default, encoding });
+        }
+    }
+    for (name, field, inner) in fields.filter(|it| path.len() + it.0.len() < PATH_BYTES_MAX) {
+        collect(
+            inner,
+            &format!("{path}/{name}"),
+            default.get(name).unwrap_or(&field["default"]),
+            all,
+        );
+    }
+}
+
+fn encoding(schema: &Value) -> String {
+    // Only Kafka Connect's schemas say `optional`, and their `name` is the logical type.
+    let names = match schema.get("optional") {
+        Some(_) if schema["type"] == "bytes" => {
+            vec![&schema["type"], &schema["parameters"]["scale"]]
+        }
+        Some(_) => vec![&schema["name"]],
+        None => vec![&schema["logicalType"], &schema["connect.name"]],
+    };
+    names.into_iter().filter_map(Value::as_str).collect()
+}
