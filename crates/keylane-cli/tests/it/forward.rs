@@ -23,6 +23,7 @@ mod routes;
 mod schema_crash;
 mod schemas;
 mod server;
+mod setups;
 mod telemetry;
 mod transport;
 
