@@ -105,6 +105,7 @@ impl Inspector {
                         }
                         if fetch.position >= end {
                             unread.remove(&queue);
+                            source.pause(queue);
                         }
                     }
                     SourceEvent::QueueError { error, .. } => last_error = Some(error),

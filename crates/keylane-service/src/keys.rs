@@ -152,6 +152,11 @@ impl Absences {
 }
 
 impl Keys {
+    /// Compaction removes the repeats of a message's own key, and so explains no other unique key.
+    pub(crate) fn is_own_key(&self) -> bool {
+        matches!(self.routing.key, None | Some(Field::Key))
+    }
+
     /// Whether this is a tombstone that has to be ordered with an entity which `key_field` names.
     pub(crate) fn orders_tombstone(&self, message: &Message) -> bool {
         self.routing.lacks_fields(message) && self.has_tombstone_barriers && message.key().is_some()

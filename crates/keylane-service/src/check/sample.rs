@@ -65,7 +65,7 @@ pub(super) enum Rarity {
     Unique,
     Compacted,
     RepeatsEarlier,
-    /// The earlier messages were not read in time.
+    /// The earlier messages were not read in time, or may have been compacted.
     Unknown,
 }
 

@@ -101,6 +101,7 @@ pub(crate) struct StartReport {
     committed: HashSet<&'static str>,
     /// The queues without one, until their first fetch.
     uncommitted: HashSet<QueueId>,
+    expects_no_backlog: bool,
 }
 
 impl StartReport {
@@ -123,7 +124,9 @@ impl StartReport {
                 log::warn!("look up the topics' cleanup policies: {error}");
             }
         }
-        Self { committed: HashSet::new(), uncommitted: HashSet::new() }
+        let expects_no_backlog =
+            matches!(plan.settings.get("start_from"), Ok(Some(StartFrom::Latest)));
+        Self { expects_no_backlog, committed: HashSet::new(), uncommitted: HashSet::new() }
     }
 
     pub(crate) fn observe(&mut self, event: &SourceEvent) {
@@ -137,13 +140,16 @@ impl StartReport {
                 }
                 _ => {}
             },
+            // It only reports where a seek has led.
+            SourceEvent::Fetched(fetch)
+                if fetch.messages.is_empty() && fetch.end != EndOffset::At(fetch.position) => {}
             SourceEvent::Fetched(fetch) if self.uncommitted.remove(&fetch.queue) => {
                 let Some(first) = fetch.messages.first().map(|it| it.offset().get()) else {
                     return;
                 };
                 let end = if let EndOffset::At(end) = fetch.end { end } else { fetch.position };
                 let (queue, backlog) = (fetch.queue, end.get().saturating_sub(first));
-                let is_odd = self.committed.contains(queue.topic());
+                let is_odd = self.expects_no_backlog || self.committed.contains(queue.topic());
                 log::log!(
                     if is_odd { log::Level::Warn } else { log::Level::Info },
                     "{queue} was never committed, so its {backlog} messages from offset {first} are \

@@ -12,14 +12,14 @@ const EXAMINED_MAX: usize = 20;
 const NAMES_MAX: usize = 500;
 const NAME_BYTES_MAX: usize = 200;
 const PAYLOAD_BYTES_MAX: usize = 256 << 10;
-/// A name of this similarity was probably meant.
-const LIKELY: f64 = 0.65;
 
 /// The evidence about one selector in one topic.
 #[derive(Default)]
 pub(crate) struct Absence {
     is_found: bool,
     lacking: usize,
+    /// A name differs only in case or separators, or in an envelope around it.
+    has_variant: bool,
     /// With their similarity, the best first.
     nearest: Vec<(f64, String)>,
 }
@@ -48,6 +48,10 @@ impl Absence {
                 (missing.unwrap_or_default(), names)
             }
         };
+        let plain = |name: &str| {
+            format!("/{}", name.trim_start_matches('/')).to_lowercase().replace('.', "/")
+        };
+        self.has_variant |= names.iter().any(|name| plain(name).ends_with(&plain(&wanted)));
         names.extend(self.nearest.drain(..).map(|(_, name)| name));
         let names = names.into_iter().filter(|name| name.len() <= NAME_BYTES_MAX);
         self.nearest.extend(names.map(|name| (similarity(&wanted, &name), name)));
@@ -61,7 +65,7 @@ impl Absence {
     }
 
     pub(crate) fn is_misspelled(&self) -> bool {
-        !self.is_found && self.nearest.first().is_some_and(|(score, _)| *score >= LIKELY)
+        !self.is_found && self.has_variant
     }
 
     /// Returns a text such as ` (nearest: /payload/op)`, or an empty one.

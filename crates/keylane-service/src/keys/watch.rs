@@ -140,6 +140,12 @@ impl KeyWatch {
         }
         messages[..count].iter().for_each(|message| self.examine(topic, message));
         topic.note_doubts(name, now);
+        if !topic.absences.barrier.is_misspelled()
+            && let Some(what) = topic.absences.of_barrier(&self.keys, ABSENCE_SAMPLE_MIN)
+            && topic.logged.insert("selector")
+        {
+            log::warn!("{name}: {what}: correct the setting, unless only barriers have it");
+        }
         for problem in self.topic_problems(name, topic) {
             if topic.logged.insert(problem.kind) {
                 log::warn!("{}", problem.what);
@@ -216,7 +222,7 @@ impl KeyWatch {
         if keys.is_known
             && !keys.allows_unique
             && let Some(count) = topic.repeats.unique()
-            && !self.compacted.lock().contains(name)
+            && !(keys.is_own_key() && self.compacted.lock().contains(name))
         {
             let what = format!(
                 "{name}: the {} has not repeated in {count} messages, so no order is kept: {}",

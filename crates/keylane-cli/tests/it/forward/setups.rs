@@ -55,7 +55,7 @@ const DECODED: Setup = (Framed, "schema_registry.url='REGISTRY'; key_field='devi
 #[rustfmt::skip]
 const MISTAKES: &[(&str, &str, &str, Setup)] = &[
     ("filter='header:typ=order'", "FAULT", "nearest: type", BY_TYPE),
-    ("filter='header:type=Order'", "FAULT", "passed none", BY_TYPE),
+    ("filter='header:type=Order'", "warning", "passed none", BY_TYPE),
     ("filter='field:status=placed,paid'", "FAULT", "repeat the condition", EITHER),
     ("filter='field:status=placed|paid'", "FAULT", "repeat the condition", EITHER),
     ("filter='field:status=\"paid\"'", "FAULT", "omit quotes", PAID),

@@ -90,6 +90,11 @@ impl Inspection {
         let gap = match read {
             Ok(true) => None,
             Ok(false) if is_enough => Some(Finding::passed("sample", format!("{topic}: {extent}"))),
+            Err(error) if is_enough && !error.is_fatal() => Some(Finding::warning(
+                "sample",
+                format!("{topic}: {extent}: {error}"),
+                "repeat the check",
+            )),
             Ok(false) => return vec![inconclusive(topic, &format!("only {extent} in time"))],
             Err(error) => return vec![inconclusive(topic, &error)],
         };
@@ -97,7 +102,7 @@ impl Inspection {
             tally.explain_uniqueness(self.rarity(reader, topic, &older, &tally));
         }
         let mut findings = Vec::from_iter(gap.into_iter().chain(fates.finding(topic)));
-        if self.is_raw_by_default && with_schema * 2 > messages {
+        if self.is_raw_by_default && with_schema * 20 > messages {
             let what = format!("{topic}: payloads name a schema, and would be posted undecoded");
             let fix =
                 "set schema_registry.url, or payload_format to raw if the endpoint decodes them";
@@ -147,7 +152,11 @@ impl Inspection {
         tally: &Tally<'_>,
     ) -> Rarity {
         if self.kafka_client().is_some_and(|mut it| start::is_compacted(&mut *it, topic)) {
-            return Rarity::Compacted;
+            return if self.watch.keys().is_own_key() {
+                Rarity::Compacted
+            } else {
+                Rarity::Unknown
+            };
         }
         let mut repeats = 0;
         let read = reader.read(&reader::newest(older, SEARCH_MAX), &mut |message| {
