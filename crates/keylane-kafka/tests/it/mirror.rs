@@ -37,8 +37,12 @@ fn after_switch(first: u64, committed: Option<i64>) -> Vec<u64> {
         Ok(Outcome::Done)
     });
     let builder = Consumer::builder(source.build().unwrap());
-    let _consumer = builder.commit_interval(Duration::from_millis(10)).start(listener).unwrap();
+    let consumer = builder.commit_interval(Duration::from_millis(10)).start(listener).unwrap();
     until("the primary's messages", || seen.lock().last() == Some(&199));
+    // The mock would store a pending commit of a member that it does not know; Kafka refuses that.
+    until("the commit", || {
+        consumer.metrics().queues.iter().any(|it| it.committed.is_some_and(|at| at.get() == 200))
+    });
     primary.mock().broker_down(1).unwrap();
     seen.lock().clear();
     mirror.mock().broker_up(1).unwrap();
