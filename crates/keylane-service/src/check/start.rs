@@ -101,7 +101,6 @@ pub(crate) struct StartReport {
     committed: HashSet<&'static str>,
     /// The queues without one, until their first fetch.
     uncommitted: HashSet<QueueId>,
-    expects_no_backlog: bool,
 }
 
 impl StartReport {
@@ -124,15 +123,13 @@ impl StartReport {
                 log::warn!("look up the topics' cleanup policies: {error}");
             }
         }
-        let expects_no_backlog =
-            matches!(plan.settings.get("start_from"), Ok(Some(StartFrom::Latest)));
-        Self { expects_no_backlog, committed: HashSet::new(), uncommitted: HashSet::new() }
+        Self { committed: HashSet::new(), uncommitted: HashSet::new() }
     }
 
     pub(crate) fn observe(&mut self, event: &SourceEvent) {
         match event {
-            SourceEvent::Assigned { queue, committed }
-            | SourceEvent::LookedUp { queue, committed } => match committed {
+            // A later lookup also reports the start that the source has chosen.
+            SourceEvent::Assigned { queue, committed } => match committed {
                 Committed::None => _ = self.uncommitted.insert(*queue),
                 Committed::At { .. } => {
                     self.uncommitted.remove(queue);
@@ -149,7 +146,7 @@ impl StartReport {
                 };
                 let end = if let EndOffset::At(end) = fetch.end { end } else { fetch.position };
                 let (queue, backlog) = (fetch.queue, end.get().saturating_sub(first));
-                let is_odd = self.expects_no_backlog || self.committed.contains(queue.topic());
+                let is_odd = self.committed.contains(queue.topic());
                 log::log!(
                     if is_odd { log::Level::Warn } else { log::Level::Info },
                     "{queue} was never committed, so its {backlog} messages from offset {first} are \
