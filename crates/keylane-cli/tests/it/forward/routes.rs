@@ -172,7 +172,8 @@ fn filtered_messages_and_tombstones_are_skipped() {
         assert_eq!(sent, expected);
         let [(payload, _)] = &shell.reasons()[..] else { panic!("{:?}", shell.reasons()) };
         assert_eq!(payload, "not JSON");
-        assert!(!shell.output().contains("skipped"), "{}", shell.output());
+        // Only the summary has the word: no filtered message is logged.
+        assert_eq!(shell.output().matches("skipped").count(), 1, "{}", shell.output());
     }
 }
 
