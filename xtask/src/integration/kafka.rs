@@ -80,7 +80,7 @@ fn test_at(running: &Running, depth: Depth) -> Ended {
     must_pass_within(cli, if let Depth::Deep = depth { DEEP_LIMIT } else { LIMIT })?;
     if let Depth::Deep = depth {
         let mut group = super::tests("keylane-cli", running)?;
-        group.args(STATE_TOPIC).arg("--test-threads=1");
+        group.args(STATE_TOPIC).arg("--test-threads=1").envs(crate::releases::build_command()?);
         must_pass_within(group, DEEP_LIMIT)?;
     }
     examples::run_against(running)
