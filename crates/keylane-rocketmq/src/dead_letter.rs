@@ -256,6 +256,7 @@ mod tests {
                 pair("keylane-origin-broker", "a"),
                 pair("keylane-origin-partition", "1"),
                 pair("keylane-origin-offset", "0"),
+                pair("keylane-origin-timestamp", "-1"),
                 pair("RETRY_TOPIC", "t"),
                 pair("ORIGIN_MESSAGE_ID", "U"),
                 pair("DLQ_ORIGIN_TOPIC", "t"),

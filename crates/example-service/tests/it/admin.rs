@@ -94,7 +94,7 @@ fn an_invalid_variable_is_named_and_prevents_the_start() {
         ("CONSUMER_SHARD", "4", "CONSUMER_SHARD: unknown field"),
         ("CONSUMER_FAILURE__GIVE_UP_AFTER", "30", "CONSUMER_FAILURE__GIVE_UP_AFTER: invalid value"),
         ("CONSUMER_STOP_AT_END__NOW", "true", "conflicts with another variable"),
-        ("CONSUMER_SHARDS", "0", "option shards is 0; allowed: 1..=4096"),
+        ("CONSUMER_SHARDS", "0", "CONSUMER_SHARDS: shards is 0; allowed: 1..=4096"),
         ("ADMIN_PORT", "none", "ADMIN_PORT: invalid digit"),
     ] {
         let output = run(name, value);

@@ -289,6 +289,7 @@ mod tests {
             others,
             [
                 "route_by",
+                "order_by",
                 "hasher",
                 "barrier",
                 "decodable",
