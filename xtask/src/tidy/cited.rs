@@ -1,0 +1,63 @@
+//! Pages and headings that released code names, in a log line or in its API documentation.
+//!
+//! A release cannot be corrected, so entries are added and never removed.
+
+use std::collections::BTreeMap;
+
+use super::Finding;
+
+/// Each page, with words that one of its headings must contain, in lower case.
+const CITED: &[(&str, Option<&str>)] = &[
+    ("docs/decisions/0003-rocketmq-client.md", None),
+    ("docs/decisions/0004-kafka-read-path.md", None),
+    ("docs/guarantees.md", None),
+    ("docs/kafka-login.md", None),
+    ("docs/operations.md", Some("memory")),
+    ("docs/operations.md", Some("metrics")),
+    ("docs/performance.md", None),
+    ("docs/rocketmq-differences.md", None),
+    ("docs/rocketmq-wire.md", Some("offsets")),
+    ("docs/settings.md", Some("settings")),
+    ("docs/start-kafka.md", Some("add partitions")),
+    ("docs/state-topic.md", Some("the state topic")),
+    ("docs/testing.md", None),
+];
+
+/// Finds the cited pages and headings that are missing from `pages`, which maps paths to texts.
+pub(super) fn check(pages: &BTreeMap<&str, String>) -> Vec<Finding> {
+    let missing = |&(file, heading): &(&str, Option<&str>)| {
+        let what = match (pages.get(file), heading) {
+            (None, _) => "released code names this page: keep it".to_owned(),
+            (Some(text), Some(words)) if !has_heading(text, words) => {
+                format!("released code names the heading {words:?}: keep it")
+            }
+            _ => return None,
+        };
+        Some(Finding { file: file.to_owned(), line: 0, what })
+    };
+    CITED.iter().filter_map(missing).collect()
+}
+
+fn has_heading(text: &str, words: &str) -> bool {
+    text.lines().any(|line| line.starts_with('#') && line.to_lowercase().contains(words))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cited_page_and_its_heading_must_stay() {
+        let page = "docs/start-kafka.md";
+        let found = |text: Option<&str>| -> Vec<String> {
+            let pages = text.map(|text| (page, text.to_owned())).into_iter().collect();
+            check(&pages).into_iter().filter(|it| it.file == page).map(|it| it.what).collect()
+        };
+        assert_eq!(found(Some("# Kafka\n\n## Add partitions")), [""; 0]);
+        assert_eq!(found(None), ["released code names this page: keep it"]);
+        assert_eq!(
+            found(Some("## Growth\n\nAdd partitions.")),
+            ["released code names the heading \"add partitions\": keep it"]
+        );
+    }
+}
