@@ -14,6 +14,7 @@ use keylane::{CircuitBreaker, Consumer, FailurePolicy, Outcome, listen};
 use keylane_kafka::{KafkaDeadLetters, KafkaProducer, KafkaSource, Record};
 
 fn main() -> Result<(), Box<dyn Error>> {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     let servers = std::env::args().nth(1).ok_or("the servers are missing: host:port")?;
     let producer = KafkaProducer::builder(&servers).build()?;
     for n in 0..20 {

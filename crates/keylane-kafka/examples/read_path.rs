@@ -37,6 +37,7 @@ struct Job {
 }
 
 fn main() -> Result<()> {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     let mut args = std::env::args().skip(1);
     let servers = args.next().ok_or("the servers are missing: host:port")?;
     let mut number = |default: u64| args.next().map_or(Ok(default), |text| text.parse());

@@ -15,6 +15,7 @@ const RENEWALS: usize = 200;
 const LIMITS: FetchLimits = FetchLimits { messages: 1, bytes: 1 };
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     let server = std::env::args().nth(1).ok_or("wanted: NAME_SERVER")?;
     let client = Client::new([server.clone()])?;
     println!("{:>7} {:>12} {:>12} {:>18}", "queues", "median", "99 of 100", "median per queue");

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! It serves `/balance` and `/metrics` on `LISTEN` (default 127.0.0.1:8080), and each consumer's status
-//! page and probes under `/admin/NAME` and `/probes/NAME`. `ORDERS_CHECK=true` checks both consumers.
+//! page and probes under `/admin/NAME` and `/probes/NAME`. `ORDERS_CHECK=true` checks both consumers;
+//! beside a running instance, add `LISTEN=127.0.0.1:0`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -52,6 +53,10 @@ pub(crate) async fn main() -> Result<(), BoxError> {
         }
     });
 
+    // First, so that a port in use ends the program before it has taken any message.
+    let address = std::env::var("LISTEN").unwrap_or("127.0.0.1:8080".to_owned());
+    let listener = tokio::net::TcpListener::bind(address).await?;
+
     let balance = Arc::new(AtomicI64::new(0));
     let [orders, refunds] = Launch::start_all([
         consumer("orders", 1, Arc::clone(&balance))?,
@@ -66,8 +71,6 @@ pub(crate) async fn main() -> Result<(), BoxError> {
         app = app.nest(&format!("/probes/{name}"), running.admin().probes());
     }
 
-    let address = std::env::var("LISTEN").unwrap_or("127.0.0.1:8080".to_owned());
-    let listener = tokio::net::TcpListener::bind(address).await?;
     log::info!("listening on http://{}/", listener.local_addr()?);
     let (one, other) = (Arc::clone(orders.consumer()), Arc::clone(refunds.consumer()));
     // A consumer that has stopped with an error ends the application too.

@@ -13,6 +13,7 @@ use keylane::{BatchOutcome, BoxError, Consumer, listen};
 const WAIT: Duration = Duration::from_secs(30);
 
 fn main() -> Result<(), BoxError> {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     let folder = tempfile::tempdir()?;
     let log = Log::open(folder.path())?;
     log.create_topic("changes", 4)?;

@@ -10,6 +10,7 @@ use keylane::{BoxError, Consumer, Outcome, listen};
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     let folder = tempfile::tempdir()?;
     let log = Log::open(folder.path())?;
     log.create_topic("changes", 4)?;

@@ -15,6 +15,7 @@ use keylane::{BoxError, Consumer, Outcome, listen};
 const MESSAGES: u64 = 200_000;
 
 fn main() -> Result<(), BoxError> {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     let folder = tempfile::tempdir()?;
     let log = Log::open(folder.path())?;
     log.create_topic("changes", 4)?;

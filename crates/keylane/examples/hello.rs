@@ -8,6 +8,7 @@ use keylane::log::{Log, Record};
 use keylane::{BoxError, Consumer, Outcome, listen};
 
 fn main() -> Result<(), BoxError> {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     let log = Log::open(std::env::temp_dir().join("keylane-hello"))?; // A folder, and no broker.
     log.ensure_topic("changes", 4)?;
     let producer = log.producer("changes")?;

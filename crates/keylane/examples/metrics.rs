@@ -29,6 +29,7 @@ fn prometheus(metrics: &Metrics) -> String {
 }
 
 fn main() -> Result<(), BoxError> {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     let folder = tempfile::tempdir()?;
     let log = Log::open(folder.path())?;
     log.create_topic("changes", 2)?;

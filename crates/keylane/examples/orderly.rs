@@ -39,6 +39,7 @@ impl OrderlyListener for Transfers {
 }
 
 fn main() -> Result<(), BoxError> {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     let folder = tempfile::tempdir()?;
     let log = Log::open(folder.path())?;
     log.create_topic("transfers", 2)?;

@@ -34,6 +34,7 @@ impl Listener for Tally {
 }
 
 fn main() -> Result<(), BoxError> {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     let folder = tempfile::tempdir()?;
     let log = Log::open(folder.path())?;
     log.create_topic("flights", 3)?;
