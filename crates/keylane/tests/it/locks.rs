@@ -318,6 +318,38 @@ fn a_stop_fails_if_a_silent_broker_has_left_finished_messages_uncommitted() {
 }
 
 #[test]
+fn a_stop_succeeds_if_nothing_had_finished_under_a_lost_lock() {
+    let (rig, start) = (rig(30 * SECOND), watermark(300));
+    rig.script.forget(q(0));
+    rig.script.start_at(q(0), start.into());
+    rig.script.assign(q(0));
+    rig.produce(q(0), "K");
+    rig.script.fail_commits(1_000, &SourceError::retryable("timed out"));
+    let listener = keylane::listen::each(|_, _| Ok(keylane::Outcome::Retry));
+    let consumer = rig.builder().start(listener).unwrap();
+    eventually("a commit", || story(&rig).contains(&"commit"));
+    rig.script.answer_locks(q(0), LockAnswer::Silence);
+    rig.script.lose_lock(q(0));
+    rig.events.wait_for("the loss", |event| matches!(event, Event::LockLost { .. }));
+    assert_eq!(consumer.stop(10 * SECOND).unwrap().queues[0].watermark, Some(start));
+}
+
+#[test]
+fn a_stop_succeeds_if_another_member_had_the_lock_before_the_broker_failed() {
+    let rig = rig(30 * SECOND);
+    rig.script.assign(q(0));
+    rig.produce(q(0), "K");
+    let consumer = rig.builder().commit_interval(3_600 * SECOND).start(rig.done()).unwrap();
+    eventually("it is done", || consumer.metrics().succeeded == 1);
+    rig.script.answer_locks(q(0), LockAnswer::Refuse);
+    rig.script.lose_lock(q(0));
+    rig.events.wait_for("a refusal", |it| matches!(it, Event::LockRefused { error: None, .. }));
+    rig.script.answer_locks(q(0), LockAnswer::Fail(SourceError::retryable("timed out")));
+    rig.events.wait_for("a failure", |it| matches!(it, Event::LockRefused { error: Some(_), .. }));
+    assert_eq!(consumer.stop(10 * SECOND).unwrap().queues[0].watermark, Some(watermark(1)));
+}
+
+#[test]
 fn locks_may_be_left_unused() {
     let rig = rig(30 * SECOND);
     rig.script.answer_locks(q(0), LockAnswer::Refuse);

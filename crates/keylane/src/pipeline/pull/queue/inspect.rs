@@ -166,7 +166,7 @@ impl Queue {
         let Left { watermark, unfinished, finished_above } = self.progress();
         // After a lost lock or lease, finished work is another member's to repeat only if there is one.
         let has_progress = watermark.is_some_and(|watermark| watermark.get() > 0);
-        let is_ours = is_started || (has_progress && !self.is_locked_elsewhere());
+        let is_ours = is_started || (has_progress && !self.is_lock_loss_settled());
         let lags = is_ours && watermark.is_some_and(|watermark| self.committer.lags(watermark));
         let commit_error = lags.then(|| match (self.committer.last_error(), &self.state) {
             (Some(error), _) => error.to_string(),

@@ -14,8 +14,6 @@ use crate::pipeline::shared::epoch::Phase;
 /// A lock that was refused is asked for again after this time.
 const AGAIN: Duration = Duration::from_secs(1);
 
-const TAKEN: &str = "another member holds it";
-
 /// The lock of one queue, and the requests for it.
 #[derive(Debug, Default)]
 pub(super) struct QueueLock {
@@ -24,6 +22,10 @@ pub(super) struct QueueLock {
     /// Requests without an answer, the oldest first. Answers may come in any order, and a lost lock
     /// makes them all worthless.
     requests: VecDeque<(LockTag, Instant)>,
+    /// The broker has refused it since it last granted it. A failed request changes nothing.
+    is_refused: bool,
+    /// It was lost before any message had finished under it.
+    was_unused: bool,
 }
 
 /// A lock that the queue needs: held, or only asked for.
@@ -89,10 +91,15 @@ impl Queue {
         if waits {
             self.lock.wanted = None; // Not held: it is asked for anew, or granted now.
         }
+        let is_refused = match reply {
+            LockReply::Held => false,
+            LockReply::Refused => true,
+            _ => self.lock.is_refused,
+        };
         match reply {
             LockReply::Held => self.lock_held(asked_at, turn),
             LockReply::Refused if waits => {
-                self.retry_lock(SourceError::retryable(TAKEN), turn.now);
+                self.retry_lock(SourceError::retryable("another member holds it"), turn.now);
                 turn.report(Event::LockRefused { queue, error: None });
             }
             LockReply::Failed(error) => {
@@ -104,6 +111,7 @@ impl Queue {
             LockReply::Refused | LockReply::Lost => self.lock_lost(turn),
             other => log::warn!(target: "keylane", "{queue}: unknown lock reply {other:?}"),
         }
+        self.lock.is_refused = is_refused; // Last, because a loss resets the lock.
     }
 
     fn retry_lock(&mut self, error: SourceError, now: Instant) {
@@ -113,10 +121,10 @@ impl Queue {
         }
     }
 
-    /// Whether the broker's last response was that another member has the lock.
-    pub(super) fn is_locked_elsewhere(&self) -> bool {
-        let State::Starting(starting) = &self.state else { return false };
-        starting.last_error.as_ref().is_some_and(|error| error.to_string() == TAKEN)
+    /// Whether a lost lock leaves this member nothing to commit: no message had finished, or another
+    /// member has taken over.
+    pub(super) fn is_lock_loss_settled(&self) -> bool {
+        self.lock.was_unused || self.lock.is_refused
     }
 
     fn waits_for_lock(&self) -> bool {
@@ -152,7 +160,8 @@ impl Queue {
     fn lock_lost(&mut self, turn: &mut Turn<'_>) {
         self.fence(turn);
         self.left = self.progress();
-        self.lock = QueueLock::default();
+        let was_unused = self.reading().map_or(self.lock.was_unused, |it| it.epoch.looked().0 == 0);
+        self.lock = QueueLock { was_unused, ..QueueLock::default() };
         turn.report(Event::LockLost { queue: self.id });
         if let State::Closing(closing) = &mut self.state {
             closing.reading = None; // Its end is under way, and has nothing left to commit.
