@@ -13,7 +13,7 @@ use rehearsal::Rehearsal;
 pub use report::Check;
 pub(crate) use report::{Finding, Format};
 
-mod inert;
+pub(crate) mod inert;
 mod inspection;
 mod reader;
 pub mod rehearsal;
@@ -58,6 +58,8 @@ fn run_with(
             return Check::new(None, findings);
         }
     };
+    let fix = "correct its name; if it is the program's own, Settings::take claims it";
+    findings.extend(engine.settings.ignored().map(|it| Finding::warning("settings", it, fix)));
     if !engine.has_sink {
         let what =
             "there is no dead-letter topic, so a failing or malformed message blocks its key";

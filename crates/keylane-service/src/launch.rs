@@ -93,8 +93,9 @@ impl Launch {
     /// handler, and blocks while it opens the source.
     ///
     /// With the setting `check`, it prints the result of [`check`](Self::check) and **ends the
-    /// process** instead, with status 1 if that has found a fault. For several services, use
-    /// [`start_all`](Self::start_all).
+    /// process** instead, with status 1 if that has found a fault. If the environment also requests the
+    /// check of a service with another prefix, it returns a service that consumes nothing, and the
+    /// last one's start checks all. [`start_all`](Self::start_all) needs only one request.
     ///
     /// # Errors
     ///
@@ -103,7 +104,7 @@ impl Launch {
     pub fn start(mut self) -> Result<Running, Error> {
         if let Some(format) = check::requested(&mut self.parts.settings)?.or_else(checks::pending) {
             checks::defer(self, format);
-            checks::run_and_exit();
+            return Ok(Running::idle(checks::run_or_postpone()));
         }
         let warnings = self.parts.settings.warnings().to_vec();
         warnings.iter().for_each(|warning| log::warn!("{warning}"));
@@ -119,7 +120,7 @@ impl Launch {
     pub fn start_all<const N: usize>(all: [Self; N]) -> Result<[Running; N], Error> {
         if let Some(format) = all.iter().find_map(Self::requested_check) {
             all.into_iter().for_each(|launch| checks::defer(launch, format));
-            checks::run_and_exit();
+            return Ok(std::array::from_fn(|_| Running::idle(checks::run_or_postpone())));
         }
         let running: Vec<_> = all.into_iter().map(Self::start).collect::<Result<_, _>>()?;
         Ok(running.try_into().expect("each has started"))
@@ -145,6 +146,7 @@ impl Launch {
         let name = name::Name::claim(&mut self.parts.settings)?;
         let Plan { origin, listeners, stop_timeout, mut engine } =
             Plan::read(self.parts, self.concurrency)?;
+        engine.settings.ignored().for_each(|warning| log::warn!("{warning}"));
         let listeners = listeners.bind(&engine.settings)?;
         // A process has one recorder. Without a listener for ours, the place is left to the program.
         if engine.settings.layer("probes.address").is_some() {
@@ -203,7 +205,8 @@ impl Launch {
         admin.join_group()?;
         let mut servers = JoinSet::new();
         let (admin_address, probes_address) = listeners.serve(&admin, &mut servers);
-        Ok(Running { admin, admin_address, probes_address, stop_timeout, servers, _name: name })
+        let _claim = Box::new(name);
+        Ok(Running { admin, admin_address, probes_address, stop_timeout, servers, _claim })
     }
 }
 
@@ -214,7 +217,10 @@ impl IntoFuture for Launch {
     fn into_future(self) -> Self::IntoFuture {
         if let Some(format) = self.requested_check() {
             checks::defer(self, format);
-            return Box::pin(async { checks::run_and_exit() });
+            return Box::pin(async {
+                let _checks = checks::run_or_postpone();
+                std::future::pending().await
+            });
         }
         Box::pin(async {
             // First, so that a signal during the start still leads to a graceful stop.
@@ -240,10 +246,27 @@ pub struct Running {
     probes_address: Option<SocketAddr>,
     stop_timeout: Duration,
     servers: JoinSet<()>,
-    _name: name::Name,
+    /// Its name, or its postponed check. Both act when they are dropped.
+    _claim: Box<dyn fmt::Debug + Send + Sync>,
 }
 
 impl Running {
+    /// Stands in for a service whose check waits for the program's other services.
+    fn idle(check: checks::Postponed) -> Self {
+        let listener = keylane::listen::each(|_, _| Ok(keylane::Outcome::Retry));
+        let Ok(consumer) = Consumer::builder(check::inert::Inert).shards(1).start(listener) else {
+            checks::run_and_exit()
+        };
+        Self {
+            admin: Admin::new(Arc::new(consumer)),
+            admin_address: None,
+            probes_address: None,
+            stop_timeout: Duration::ZERO,
+            servers: JoinSet::new(),
+            _claim: Box::new(check),
+        }
+    }
+
     /// Returns the engine's handle.
     pub fn consumer(&self) -> &Arc<Consumer> {
         self.admin.consumer()

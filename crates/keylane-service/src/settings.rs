@@ -42,6 +42,8 @@ pub struct Settings {
     empty: Vec<(String, String)>,
     /// Variables that are probably not what their author meant.
     warnings: Vec<String>,
+    /// The variables with the prefix that have turned out to be no settings.
+    ignored: Vec<String>,
 }
 
 fn path(name: &str) -> Vec<&str> {
@@ -145,7 +147,7 @@ impl Settings {
     /// Reads a value without claiming it.
     pub(crate) fn get<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
         let Some(node) = self.root.get(&path(name)) else { return Ok(None) };
-        read(node.clone(), &path(name), self, |_| true)
+        read(node.clone(), &path(name), self, |_| true, &mut Vec::new())
     }
 
     pub(crate) fn duration(&self, name: &str) -> Result<Option<Duration>, Error> {
@@ -155,12 +157,15 @@ impl Settings {
 
     /// Reads everything that was not taken. `can_be_off` says where `false` is allowed.
     pub(crate) fn rest<T: DeserializeOwned + Default>(
-        &self,
+        &mut self,
         can_be_off: fn(&str) -> bool,
     ) -> Result<T, Error> {
         let mut root = self.root.clone();
         self.taken.iter().for_each(|name| root.prune(&path(name)));
-        read(root, &[], self, can_be_off).map(Option::unwrap_or_default)
+        let mut ignored = Vec::new();
+        let rest = read(root, &[], self, can_be_off, &mut ignored);
+        self.ignored = ignored;
+        rest.map(Option::unwrap_or_default)
     }
 
     pub(crate) fn is_off(&self, name: &str) -> bool {
@@ -180,6 +185,16 @@ impl Settings {
 
     pub(crate) fn warnings(&self) -> &[String] {
         &self.warnings
+    }
+
+    /// Describes each variable that [`rest`](Self::rest) has ignored.
+    pub(crate) fn ignored(&self) -> impl Iterator<Item = String> {
+        self.ignored.iter().map(|variable| format!("ignoring {variable}, which is not a setting"))
+    }
+
+    /// The start of its variables' names, with the underscore.
+    pub(crate) fn prefix(&self) -> Option<&str> {
+        self.prefix.as_deref()
     }
 
     /// Creates an error that names a setting and its origin, for a check of the program's own.
@@ -207,6 +222,7 @@ fn read<T: DeserializeOwned>(
     at: &[&str],
     settings: &Settings,
     can_be_off: fn(&str) -> bool,
+    ignored: &mut Vec<String>,
 ) -> Result<Option<T>, Error> {
     let mut before_respelling: Option<Invalid> = None;
     loop {
@@ -243,7 +259,7 @@ fn read<T: DeserializeOwned>(
             .is_some_and(|it| it.layer == Layer::Environment && it.names().next().is_none());
         let is_unlike_any = error.known.is_some() && hint.is_none() && !name.contains('.');
         if is_shared && is_variable && is_unlike_any && !is_about_consuming(&name) {
-            log::warn!("ignoring {origin}, which is not a setting");
+            ignored.push(origin.to_string());
             node.remove(&error.path);
             continue;
         }

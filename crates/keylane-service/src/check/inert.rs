@@ -1,20 +1,22 @@
-//! A source and a sink for a builder that is validated and never started.
+//! A source and a sink that do nothing, for a service that is only checked.
 
 use std::time::Duration;
 
 use keylane::source::{Commit, FetchLimits, Source, SourceError, SourceEvent, SourceWaker};
 use keylane::{Ack, DeadLetter, DeadLetterSink, QueueId, SeekTo};
 
-pub(super) struct Inert;
+pub(crate) struct Inert;
 
 impl Source for Inert {
     fn poll(
         &mut self,
         _: FetchLimits,
-        _: Duration,
+        wait: Duration,
         _: &mut Vec<SourceEvent>,
     ) -> Result<(), SourceError> {
-        Err(SourceError::fatal("a check does not consume"))
+        // Briefly, because its waker does nothing.
+        std::thread::sleep(wait.min(Duration::from_millis(20)));
+        Ok(())
     }
 
     fn seek(&mut self, _: QueueId, _: SeekTo) {}

@@ -1,7 +1,6 @@
 //! The result of a check, as text and as JSON.
 
 use std::fmt::{self, Display};
-use std::io::Write;
 
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -123,7 +122,7 @@ pub struct Check {
 }
 
 impl Check {
-    pub(super) fn new(source: Option<SourceName>, all: Vec<Finding>) -> Self {
+    pub(crate) fn new(source: Option<SourceName>, all: Vec<Finding>) -> Self {
         let mut findings = Vec::new();
         // Each topic of an unreachable broker gives the same finding.
         for finding in all {
@@ -154,14 +153,11 @@ impl Check {
         self.findings.iter().filter(|finding| finding.level == level).count()
     }
 
-    pub(crate) fn print_and_exit(&self, format: Format) -> ! {
-        let text = match format {
+    pub(crate) fn render(&self, format: Format) -> String {
+        match format {
             Format::Text => self.to_string(),
             Format::Json => self.to_json(),
-        };
-        // The exit status has the result, even if nobody reads the output.
-        _ = writeln!(std::io::stdout(), "{text}");
-        std::process::exit(i32::from(!self.passed()))
+        }
     }
 }
 

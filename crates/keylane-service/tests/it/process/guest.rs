@@ -81,6 +81,32 @@ fn the_check_covers_both_services() {
 }
 
 #[test]
+fn services_that_start_in_turn_are_all_checked() {
+    if is_child() {
+        let _runtime = RUNTIME.enter();
+        let start = |name| {
+            let service = Service::from_env(name).unwrap().json::<serde_json::Value>();
+            service.run((), async |_, _| -> Outcome { std::process::exit(9) }).start().unwrap()
+        };
+        return drop(Vec::from_iter(std::env::var("STARTED").unwrap().split(' ').map(start)));
+    }
+    for (started, refund, status, expected) in [
+        ("ORDERS REFUNDS", "malformed", 1, "0 of 1 messages (0 %) decode"),
+        ("ORDERS REFUNDS", "{}", 0, "warning  ignoring REFUNDS_DATABASE_URL"),
+        ("ORDERS", "{}", 1, "FAULT    REFUNDS_CHECK is set, but"),
+    ] {
+        let folder = tempfile::tempdir().unwrap();
+        let mut command =
+            two_services("services_that_start_in_turn_are_all_checked", folder.path(), refund);
+        command.envs(["ORDERS_CHECK", "REFUNDS_CHECK", "HEALTH_CHECK"].map(|it| (it, "true")));
+        let output = command.env("STARTED", started).stdout(Stdio::piped()).output().unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        assert!(text.contains("check passed") && text.contains(expected), "{text}");
+        assert_eq!(output.status.code(), Some(status), "{text}");
+    }
+}
+
+#[test]
 fn a_recorder_can_follow_two_unnamed_services() {
     if !is_child() {
         let folder = tempfile::tempdir().unwrap();
