@@ -27,6 +27,8 @@ pub struct Inspector {
     topics: Topics,
     client: Client,
     last_tag: Tag,
+    /// Why the latest connection or login has failed.
+    trouble: Option<String>,
     deadline: Instant,
 }
 
@@ -40,7 +42,26 @@ impl Inspector {
         let tokens = options.properties.for_client(&options.servers).map_err(failed)?.tokens();
         let config = member.outside_group(Vec::new()).client_config();
         let client = Client::new(&config, Arc::default(), tokens).map_err(failed)?;
-        Ok(Self { member, topics: options.topics, client, last_tag: 0, deadline })
+        Ok(Self { member, topics: options.topics, client, last_tag: 0, trouble: None, deadline })
+    }
+
+    /// The topics that a pattern matches now, sorted. `None`: only librdkafka or the broker can tell.
+    pub fn matching(&mut self, pattern: &str) -> Result<Option<Vec<String>>, SourceError> {
+        // As in the source's catalog: only with KIP-848 must the whole name match.
+        let end = if self.member.options().map_err(failed)?.new_protocol { "$" } else { "" };
+        let Ok(regex) = regex_lite::Regex::new(&format!("(?:{pattern}){end}")) else {
+            return Ok(None);
+        };
+        let reply = self.request(|it, left, tag| it.list_topics(None, left, tag));
+        let listing = reply.and_then(|reply| match reply {
+            Reply::Listing(listing) => listing.map_err(failed),
+            _ => unreachable!("a reply has the kind of its request"),
+        });
+        let listing = listing.map_err(|error| self.trouble.take().map_or(error, failed))?;
+        let mut names: Vec<_> =
+            listing.into_iter().map(|it| it.0).filter(|it| regex.is_match(it)).collect();
+        names.sort();
+        Ok(Some(names))
     }
 
     /// The partitions of the topic that the group reads.
@@ -128,8 +149,16 @@ impl Inspector {
             match (self.client.next_event(), self.client.next_reply()) {
                 (None, None) => std::thread::sleep(POLL / 4),
                 (event, reply) => {
-                    if matches!(event, Some(Event::TokenWanted)) {
-                        self.client.refresh_token();
+                    match event {
+                        Some(Event::TokenWanted) => self.client.refresh_token(),
+                        // A connection that the broker closes is only logged.
+                        Some(Event::Log { level: ..=6, facility, text }) if facility == "FAIL" => {
+                            self.trouble = Some(text)
+                        }
+                        Some(Event::Trouble { code, text, .. }) if code != Code::ALL_DOWN => {
+                            self.trouble = Some(text)
+                        }
+                        _ => {}
                     }
                     if let Some((_, reply)) = reply.filter(|(tag, _)| *tag == self.last_tag) {
                         return Ok(reply);

@@ -21,6 +21,9 @@ mod watch;
 /// With fewer messages, keys that have not repeated are no evidence.
 pub(crate) const REPEAT_SAMPLE_MIN: usize = 500;
 
+pub(crate) const FIX_FOR_BARRIER: &str =
+    "correct the setting; if only barriers have it, set rare_selectors to true";
+
 pub(crate) type Barrier = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
 
 /// The settings about keys, except those that select them.
@@ -29,6 +32,7 @@ pub(crate) struct KeySettings {
     barrier_field: Option<Field>,
     allows_keyless: bool,
     allows_unique: bool,
+    has_rare_selectors: bool,
     has_tombstone_barriers: bool,
 }
 
@@ -46,6 +50,7 @@ impl KeySettings {
             barrier_field,
             allows_keyless: ignores_keys || settings.layer("no_key").is_some(),
             allows_unique: settings.take_unclaimed("unique_keys")? == Some(true) || ignores_keys,
+            has_rare_selectors: settings.take_unclaimed("rare_selectors")? == Some(true),
             // The second is the forwarder's: what it filters needs no order.
             has_tombstone_barriers: settings.take_unclaimed("tombstone_barriers")? != Some(false)
                 && !matches!(settings.get("skip_tombstones"), Ok(Some(true))),
@@ -58,8 +63,14 @@ impl KeySettings {
         is_rocketmq: bool,
         is_customized: bool,
     ) -> Keys {
-        let Self { barrier, barrier_field, allows_keyless, allows_unique, has_tombstone_barriers } =
-            self;
+        let Self {
+            barrier,
+            barrier_field,
+            allows_keyless,
+            allows_unique,
+            has_rare_selectors,
+            has_tombstone_barriers,
+        } = self;
         let is_known = routing.key.is_some() || !is_customized;
         Keys {
             routing,
@@ -67,6 +78,7 @@ impl KeySettings {
             barrier_field,
             allows_keyless,
             allows_unique,
+            has_rare_selectors,
             has_tombstone_barriers,
             is_known,
             is_customized,
@@ -115,6 +127,8 @@ pub(crate) struct Keys {
     /// The setting `no_key` says what happens to messages without a key.
     pub(crate) allows_keyless: bool,
     pub(crate) allows_unique: bool,
+    /// It is no problem if no message has the barrier's field or header.
+    has_rare_selectors: bool,
     /// A tombstone whose entity is unknown runs alone.
     has_tombstone_barriers: bool,
     /// `false` if the program may have set the engine's `route_by`.
@@ -213,6 +227,14 @@ impl Keys {
     pub(crate) fn fix_for_tenant(&self) -> String {
         "correct the setting, or have the producers add the tenant".to_owned()
     }
+}
+
+/// Says how to consume a topic again after a setting was corrected.
+pub fn replay_advice(topic: &str) -> String {
+    format!(
+        "to replay, stop the group and run `keylane reset --topic {topic} --to TIME` with its broker \
+         and group"
+    )
 }
 
 /// Tolerates one repeat in a thousand messages, such as a producer's duplicate.

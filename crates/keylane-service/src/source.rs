@@ -38,6 +38,7 @@ impl DeadLetterSink for Sink {
     }
 }
 
+pub(crate) type ClientFactory = Box<dyn Fn() -> Box<dyn TopicClient> + Sync>;
 type Opened = (Box<dyn Source>, Option<Sink>);
 
 /// A broker or an embedded log, as the settings describe it. Creating one neither connects nor touches
@@ -48,11 +49,26 @@ pub(crate) trait Broker: Send + Sync {
     /// Opens the group's source, and the sink of `dead_letter_topic`.
     fn open(&self, settings: &Settings) -> Result<Opened, Error>;
 
-    /// Tries the login, the topics and the group's permissions, without joining or committing.
-    fn probe(&self, deadline: Instant) -> Vec<Finding>;
+    /// Replaces the subscription's patterns with the topics that they match now. The findings say
+    /// which those are, or why they are unknown.
+    fn expand(
+        &self,
+        subscription: &Subscription,
+        _deadline: Instant,
+    ) -> (Vec<String>, Vec<Finding>) {
+        (subscription.topics.clone(), Vec::new())
+    }
+
+    /// Tries the login, these topics and the group's permissions, without joining or committing.
+    fn probe(&self, topics: &[String], deadline: Instant) -> Vec<Finding>;
 
     /// Creates a client that reads topics outside the group.
     fn client(&self) -> Result<Box<dyn TopicClient>, BoxError>;
+
+    /// Returns a factory of clients that share their connections, if the system has one.
+    fn client_factory(&self) -> Result<Option<ClientFactory>, BoxError> {
+        Ok(None)
+    }
 
     /// The settings of the group's source, if this is Kafka.
     #[cfg(feature = "kafka")]
@@ -116,10 +132,13 @@ impl Subscription {
         if !self.topics.iter().any(|topic| topic.starts_with('^')) {
             return source;
         }
-        let own =
-            [&self.dead_letter_topic, &self.state_topic, &self.reply_topic].into_iter().flatten();
-        let own = own.filter(|topic| !self.topics.contains(topic));
-        Box::new(excluding::Excluding::new(source, own.cloned().collect()))
+        Box::new(excluding::Excluding::new(source, self.excluded().cloned().collect()))
+    }
+
+    /// The topics that no pattern matches, because the service writes to them.
+    fn excluded(&self) -> impl Iterator<Item = &String> {
+        let own = [&self.dead_letter_topic, &self.state_topic, &self.reply_topic];
+        own.into_iter().flatten().filter(|topic| !self.topics.contains(topic))
     }
 
     fn group(&self, settings: &Settings) -> Result<String, Error> {

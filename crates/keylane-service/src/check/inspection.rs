@@ -5,8 +5,8 @@
 //! verdict by then is inconclusive, which is a fault.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::mpsc::{self, Sender};
+use std::sync::{Arc, OnceLock};
 use std::thread::Builder;
 use std::time::{Duration, Instant};
 
@@ -27,19 +27,23 @@ mod topic;
 const PROBED: Duration = Duration::from_secs(6);
 const SAMPLED: Duration = Duration::from_secs(8);
 const FINISHED: Duration = Duration::from_secs(9);
-/// So many topics are sampled at a time, each through its own connections.
+/// So many readers share the topics, each with its own connections.
 const READERS_MAX: usize = 16;
 
 pub(super) struct Inspection {
     broker: Arc<dyn Broker>,
     state: Mutex<StatePlan>,
     subscription: Subscription,
+    /// Those of the subscription, once its patterns are expanded.
+    topics: Arc<OnceLock<Vec<String>>>,
     start_from: StartFrom,
     watch: Arc<KeyWatch>,
     verify: Verify,
     rehearsal: Option<Arc<dyn Rehearsal>>,
     /// The forwarder posts payloads as they are, and no setting says that this is intended.
     is_raw_by_default: bool,
+    /// No setting selects the key of a RocketMQ message.
+    has_rocketmq_default_key: bool,
     concurrency: usize,
     start: Instant,
 }
@@ -72,6 +76,10 @@ impl Inspection {
                 && settings.layer("payload_format").is_none(),
             start_from: settings.get("start_from").ok().flatten().unwrap_or_default(),
             concurrency: settings.get("concurrency_limit").ok().flatten().unwrap_or(workers),
+            has_rocketmq_default_key: broker.name().kind == "rocketmq"
+                && watch.keys().is_own_key()
+                && settings.layer("rocketmq.key").is_none(),
+            topics: Arc::default(),
             state: Mutex::new(state),
             broker,
             subscription,
@@ -84,7 +92,7 @@ impl Inspection {
 
     pub(super) fn run_until_deadline(self) -> Vec<Finding> {
         let (name, deadline) = (self.broker.name(), self.start + FINISHED);
-        let topics = self.subscription.topics.clone();
+        let topics = Arc::clone(&self.topics);
         let (sender, receiver) = mpsc::channel();
         if let Err(error) = thread().spawn(move || self.run(&sender)) {
             return vec![Finding::fault("source", error, "allow the process another thread")];
@@ -103,7 +111,7 @@ impl Inspection {
             let what = "the state, output and dead-letter topics were not checked in time";
             findings.push(Finding::warning("topic", what, fix));
         }
-        for (index, topic) in topics.iter().enumerate() {
+        for (index, topic) in topics.get().into_iter().flatten().enumerate() {
             if !finished.contains(&Step::Sample(index))
                 && !findings.iter().any(|it| it.blocks(topic))
             {
@@ -115,38 +123,37 @@ impl Inspection {
 
     /// Sending fails once the check has returned at its deadline.
     fn run(&self, reports: &Reports) {
-        let probed = self.broker.probe(self.start + PROBED);
+        let (topics, mut probed) = self.broker.expand(&self.subscription, self.start + PROBED);
+        let topics = self.topics.get_or_init(|| topics);
+        if !probed.iter().any(Finding::blocks_all) {
+            probed.extend(self.broker.probe(topics, self.start + PROBED));
+        }
         _ = reports.send((Step::Login, probed.clone()));
         if probed.iter().any(Finding::blocks_all) {
             return;
         }
-        let topics = self.subscription.topics.iter().enumerate();
+        let topics = topics.iter().enumerate();
         let open: Vec<_> =
             topics.filter(|(_, it)| !probed.iter().any(|found| found.blocks(it))).collect();
-        let readers = open.len().min(READERS_MAX);
-        let open = Mutex::new(open.into_iter());
-        let sample = || {
-            let mut reader = None;
-            for (index, topic) in std::iter::from_fn(|| open.lock().next()) {
-                match reader
-                    .get_or_insert_with(|| Reader::open(&*self.broker, self.start + SAMPLED))
-                {
-                    Ok(reader) => self.inspect(reader, (index, topic), reports),
-                    Err(error) => {
-                        _ = reports.send((Step::Sample(index), vec![inconclusive(topic, error)]))
+        let batches = open.chunks(open.len().div_ceil(READERS_MAX).max(1));
+        let sample =
+            |batch: &[(usize, &String)]| match Reader::open(&*self.broker, self.start + SAMPLED) {
+                Ok(mut reader) => self.inspect(&mut reader, batch, reports),
+                Err(error) => {
+                    for (index, topic) in batch {
+                        _ = reports.send((Step::Sample(*index), vec![inconclusive(topic, &error)]));
                     }
                 }
-            }
-        };
+            };
         let own_topics = || _ = reports.send((Step::OwnTopics, self.probe_own_topics()));
         // The embedded log can be open only once.
         if self.broker.name().kind == "log" {
             own_topics();
-            return sample();
+            return batches.for_each(sample);
         }
         // Without its thread, a step is reported as unfinished.
         std::thread::scope(|scope| {
-            (0..readers).for_each(|_| _ = thread().spawn_scoped(scope, sample));
+            batches.for_each(|batch| _ = thread().spawn_scoped(scope, move || sample(batch)));
             #[cfg(feature = "kafka")]
             drop(thread().spawn_scoped(scope, || {
                 reports.send((Step::Group, Vec::from_iter(self.probe_group())))

@@ -1,4 +1,4 @@
-//! Reads a topic's offsets and messages for the check. On Kafka, it reads all partitions at once.
+//! Reads a topic's offsets and messages for the check. A broker's partitions are read in parallel.
 
 use std::ops::{ControlFlow, Range};
 use std::time::Instant;
@@ -7,11 +7,15 @@ use keylane::source::{SourceError, TopicClient, read_range};
 use keylane::{BoxError, Message, Position, QueueId, SeekTo};
 
 use crate::source::Broker;
+use parallel::Parallel;
+
+mod parallel;
 
 pub(super) type Ranges = Vec<(QueueId, Range<Position>)>;
 
 pub(super) enum Reader {
     Client(Box<dyn TopicClient>),
+    Parallel(Parallel),
     #[cfg(feature = "kafka")]
     Kafka(Box<keylane::kafka::inspect::Inspector>),
 }
@@ -28,20 +32,22 @@ impl Reader {
                 keylane::kafka::inspect::Inspector::new(member, deadline)?.into(),
             ));
         }
-        broker.client().map(Self::Client)
+        match broker.client_factory()? {
+            Some(factory) => Ok(Self::Parallel(Parallel::new(factory))),
+            None => broker.client().map(Self::Client),
+        }
     }
 
     pub(super) fn ranges(&mut self, topic: &str) -> Result<Ranges, SourceError> {
-        match self {
-            Self::Client(client) => client.queues(topic),
+        let queues = match self {
+            Self::Client(client) => return client.queues(topic),
+            Self::Parallel(clients) => clients.queue_ids(topic)?,
             #[cfg(feature = "kafka")]
-            Self::Kafka(kafka) => {
-                let queues = kafka.partitions(topic)?;
-                let begins = kafka.locate(&queues, SeekTo::Earliest)?.into_iter();
-                let ranges = begins.zip(kafka.locate(&queues, SeekTo::Latest)?);
-                Ok(queues.into_iter().zip(ranges.map(|(begin, end)| begin..end)).collect())
-            }
-        }
+            Self::Kafka(kafka) => kafka.partitions(topic)?,
+        };
+        let begins = self.locate(&queues, SeekTo::Earliest)?.into_iter();
+        let ranges = begins.zip(self.locate(&queues, SeekTo::Latest)?);
+        Ok(queues.into_iter().zip(ranges.map(|(begin, end)| begin..end)).collect())
     }
 
     pub(super) fn locate(
@@ -51,6 +57,7 @@ impl Reader {
     ) -> Result<Vec<Position>, SourceError> {
         match self {
             Self::Client(client) => queues.iter().map(|queue| client.locate(*queue, to)).collect(),
+            Self::Parallel(clients) => clients.map(queues, |it, queue| it.locate(queue, to)),
             #[cfg(feature = "kafka")]
             Self::Kafka(kafka) => kafka.locate(queues, to),
         }
@@ -67,6 +74,9 @@ impl Reader {
                 .into_iter()
                 .map(|it| it.map(Into::into))
                 .collect()),
+            Self::Parallel(clients) => clients.map(queues, |client, queue| {
+                Ok(client.committed(group, &[queue])?.pop().flatten().map(Into::into))
+            }),
             #[cfg(feature = "kafka")]
             Self::Kafka(kafka) => kafka.committed(queues),
         }
@@ -89,6 +99,7 @@ impl Reader {
                 }
                 Ok(true)
             }
+            Self::Parallel(clients) => clients.read(ranges, visit),
             #[cfg(feature = "kafka")]
             Self::Kafka(kafka) => kafka.read(ranges, visit),
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 pub use super::report::Finding;
+pub use crate::keys::replay_advice;
 use crate::{Call, Check, Launch};
 
 /// What a handler would do with a message.
@@ -68,11 +69,14 @@ impl Fates {
             "{topic}: {delivered} sampled messages would be delivered, {filtered} filtered and {rejected} rejected"
         );
         let fix = "correct the fields, the filter, the routes or the path";
+        // A few stray messages must not fail a filter for rare ones.
+        let is_fault =
+            rejected > delivered + filtered || (delivered == 0 && rejected * 20 > filtered);
         let finding = match first_reason.map(|reason| format!("{what}, the first because {reason}"))
         {
             None if delivered + filtered == 0 => return None,
             None => Finding::passed("delivery", what),
-            Some(what) if rejected > delivered + filtered => Finding::fault("delivery", what, fix),
+            Some(what) if is_fault => Finding::fault("delivery", what, fix),
             Some(what) => Finding::warning("delivery", what, fix),
         };
         Some(finding.with_facts(serde_json::json!({

@@ -10,7 +10,7 @@ use serde_json::json;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Finding, Verify};
-use crate::keys::{Absences, Doubts, Keys, REPEAT_SAMPLE_MIN, hardly_repeat};
+use crate::keys::{Absences, Doubts, FIX_FOR_BARRIER, Keys, REPEAT_SAMPLE_MIN, hardly_repeat};
 
 /// Fewer keys without a repeat are not worth a warning.
 const REPEAT_WARNING_MIN: usize = 20;
@@ -62,10 +62,11 @@ impl Lacking {
 /// Why no key repeats within a sample.
 #[derive(Clone, Copy)]
 pub(super) enum Rarity {
+    /// There is other evidence that the key names the message instead of its entity.
     Unique,
     Compacted,
     RepeatsEarlier,
-    /// The earlier messages were not read in time, or may have been compacted.
+    /// Each entity may have had only one message so far.
     Unknown,
 }
 
@@ -82,6 +83,10 @@ pub(super) struct Tally<'a> {
     barriers: usize,
     /// The hashes of the keys.
     distinct: HashSet<u64>,
+    /// The hashes of the messages' own keys, and how often one has occurred again.
+    own_keys: (HashSet<u64>, usize),
+    /// The messages whose key is RocketMQ's `KEYS`, for lack of a sharding key.
+    with_lookup_key: usize,
     rarity: Rarity,
 }
 
@@ -99,7 +104,9 @@ impl<'a> Tally<'a> {
             absences: Absences::default(),
             barriers: 0,
             distinct: HashSet::new(),
-            rarity: Rarity::Unique,
+            own_keys: (HashSet::new(), 0),
+            with_lookup_key: 0,
+            rarity: Rarity::Unknown,
         }
     }
 
@@ -118,6 +125,16 @@ impl<'a> Tally<'a> {
     /// Whether keys repeat, given so many other messages with keys of the sample.
     pub(super) fn is_proven_by(&self, repeats: usize) -> bool {
         !hardly_repeat(self.keyed() - self.distinct.len() + repeats, self.keyed())
+    }
+
+    /// Whether the producers order by a key that repeats.
+    pub(super) fn own_keys_repeat(&self) -> bool {
+        !hardly_repeat(self.own_keys.1, self.keyed())
+    }
+
+    /// RocketMQ's `KEYS` exists to look a message up, and says nothing about order.
+    pub(super) fn has_lookup_keys(&self) -> bool {
+        self.with_lookup_key * 2 > self.keyed()
     }
 
     pub(super) fn has_key_of(&self, message: &Message) -> bool {
@@ -143,6 +160,11 @@ impl<'a> Tally<'a> {
         match &key {
             Ok(Some(key)) => {
                 self.keyless.add(message, None);
+                let (seen, repeats) = &mut self.own_keys;
+                *repeats += usize::from(message.key().is_some_and(|it| !seen.insert(xxh3_64(it))));
+                let lacks = |name| message.headers().last(name).is_none();
+                self.with_lookup_key +=
+                    usize::from(lacks("__SHARDINGKEY") && lacks("__LITE_TOPIC"));
                 self.doubts.add(routing, message, key);
                 if error.is_none() && self.keys.orders_tombstone(message) {
                     self.doubts.add_tombstone(routing.identity_by_own_key(message).is_some());
@@ -234,11 +256,7 @@ impl<'a> Tally<'a> {
                 Some(what) if self.absences.barrier.is_misspelled() => {
                     Finding::fault("barrier", what, "correct the setting")
                 }
-                Some(what) => Finding::warning(
-                    "barrier",
-                    what,
-                    "correct the setting, unless only barriers have it",
-                ),
+                Some(what) => Finding::warning("barrier", what, FIX_FOR_BARRIER),
                 None if count * 2 > self.undecodable.of => {
                     let what =
                         format!("{topic}: most messages are barriers, which run one at a time");
@@ -289,7 +307,8 @@ fn repeats(topic: &str, keys: &Keys, stats: &KeyStats, rarity: Rarity) -> Option
             Finding::fault("repeats", unordered, keys.fix_for_unique())
         }
         (REPEAT_WARNING_MIN.., _) if is_unique => {
-            Finding::warning("repeats", unordered, keys.fix_for_unique())
+            let what = format!("{unordered} unless it repeats later");
+            Finding::warning("repeats", what, keys.fix_for_unique())
         }
         _ => Finding::passed("repeats", what),
     };

@@ -3,6 +3,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use keylane::source::{Committed, EndOffset, SourceError, SourceEvent, TopicClient};
 use keylane::{QueueId, StartFrom};
@@ -15,6 +16,7 @@ use crate::source::Broker;
 
 /// A line names so many partitions. The facts have all.
 const NAMED_MAX: usize = 8;
+const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 const FIX_FOR_COMPACTION: &str = "set its cleanup.policy to delete";
 
 /// Reading the policy needs a permission that consuming does not, so a failure counts as no.
@@ -111,11 +113,16 @@ impl StartReport {
             let look_up = move || {
                 let Ok(mut client) = broker.client() else { return };
                 let mut is_compacted = |topic: &String| is_compacted(&mut *client, topic);
-                if let Some(topic) = subscription.dead_letter_topic.filter(&mut is_compacted) {
+                if let Some(topic) =
+                    subscription.dead_letter_topic.clone().filter(&mut is_compacted)
+                {
                     log::error!("{}: {FIX_FOR_COMPACTION}", loses_letters(&topic));
                 }
-                let named = subscription.topics.into_iter().filter(|it| !it.starts_with('^'));
-                named.filter(is_compacted).for_each(|topic| watch.set_compacted(topic));
+                let (topics, _) = broker.expand(&subscription, Instant::now() + LISTING_TIMEOUT);
+                topics
+                    .into_iter()
+                    .filter(is_compacted)
+                    .for_each(|topic| watch.set_compacted(topic));
             };
             if let Err(error) =
                 std::thread::Builder::new().name("keylane-topics".into()).spawn(look_up)

@@ -14,7 +14,7 @@ use keylane::{Bytes, Message};
 use parking_lot::Mutex;
 
 use super::topic::{Repeats, Share};
-use super::{Absences, Doubts, Keys};
+use super::{Absences, Doubts, FIX_FOR_BARRIER, Keys, replay_advice};
 use crate::admin::Problem;
 use crate::check::Verify;
 use crate::field::{Found, key_of};
@@ -140,12 +140,6 @@ impl KeyWatch {
         }
         messages[..count].iter().for_each(|message| self.examine(topic, message));
         topic.note_doubts(name, now);
-        if !topic.absences.barrier.is_misspelled()
-            && let Some(what) = topic.absences.of_barrier(&self.keys, ABSENCE_SAMPLE_MIN)
-            && topic.logged.insert("selector")
-        {
-            log::warn!("{name}: {what}: correct the setting, unless only barriers have it");
-        }
         for problem in self.topic_problems(name, topic) {
             if topic.logged.insert(problem.kind) {
                 log::warn!("{}", problem.what);
@@ -196,10 +190,11 @@ impl KeyWatch {
         let hint = hint.unwrap_or_default();
         let what = format!(
             "messages without {}{hint}: {}, the latest at {queue} offset {offset}. They run one at a \
-             time, in no order with other messages: {}",
+             time, in no order with other messages: {}; {}",
             self.keys.key_name(),
             self.missing(),
             self.keys.fix_for_missing(),
+            replay_advice(queue.topic()),
         );
         Some(Problem { kind: "key_missing", what })
     }
@@ -231,14 +226,12 @@ impl KeyWatch {
             );
             problems.push(Problem { kind: "keys_never_repeat", what });
         }
-        // Without a similar name, the field may be one that only barriers have.
-        if topic.absences.barrier.is_misspelled()
+        let is_misspelled = topic.absences.barrier.is_misspelled();
+        if (is_misspelled || !keys.has_rare_selectors)
             && let Some(what) = topic.absences.of_barrier(keys, ABSENCE_SAMPLE_MIN)
         {
-            let what = format!(
-                "{name}: {what}: correct the setting; to replay, run `keylane reset --topic {name} --to \
-                 TIME` while the group is stopped"
-            );
+            let fix = if is_misspelled { "correct the setting" } else { FIX_FOR_BARRIER };
+            let what = format!("{name}: {what}: {fix}");
             problems.push(Problem { kind: "selector", what });
         }
         // Messages without a tenant are common, so only their complete absence suggests a mistake.
@@ -250,6 +243,9 @@ impl KeyWatch {
                 keys.fix_for_tenant()
             );
             problems.push(Problem { kind: "tenant_missing", what });
+        }
+        for problem in &mut problems {
+            problem.what += &format!("; {}", replay_advice(name));
         }
         problems
     }

@@ -66,7 +66,6 @@ enum Reading {
 pub(super) struct Kafka {
     servers: String,
     group: String,
-    topics: Vec<String>,
     dead_letter_topic: Option<String>,
     reading: Reading,
     /// Without topics and outputs, so that it also makes readers outside the group.
@@ -188,7 +187,6 @@ impl Kafka {
         Ok(Self {
             servers,
             group,
-            topics: subscription.topics.clone(),
             dead_letter_topic: subscription.dead_letter_topic.clone(),
             reading,
             consumer,
@@ -240,8 +238,16 @@ impl Broker for Kafka {
         Ok((Box::new(source.build().map_err(invalid)?), sink))
     }
 
-    fn probe(&self, deadline: Instant) -> Vec<Finding> {
-        reader::probe(self, deadline)
+    fn expand(
+        &self,
+        subscription: &Subscription,
+        deadline: Instant,
+    ) -> (Vec<String>, Vec<Finding>) {
+        reader::expand(self, subscription, deadline)
+    }
+
+    fn probe(&self, topics: &[String], deadline: Instant) -> Vec<Finding> {
+        reader::probe(self, topics, deadline)
     }
 
     fn client(&self) -> Result<Box<dyn TopicClient>, BoxError> {

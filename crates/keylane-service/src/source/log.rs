@@ -129,7 +129,7 @@ impl Broker for Embedded {
         self.open_log().map_err(|error| Error::start(operation(), error))
     }
 
-    fn probe(&self, _deadline: Instant) -> Vec<Finding> {
+    fn probe(&self, _topics: &[String], _deadline: Instant) -> Vec<Finding> {
         let fix = "to read a broker, set kafka.servers or rocketmq.servers; otherwise correct \
                    log.folder and topic, or fill the log with `keylane log append`";
         let created =

@@ -8,7 +8,7 @@ use keylane::rocketmq::{
 use keylane::source::TopicClient;
 use keylane::{BoxError, Position, QueueId};
 
-use super::{Broker, Opened, Sink, SourceName, Subscription};
+use super::{Broker, ClientFactory, Opened, Sink, SourceName, Subscription};
 use crate::check::Finding;
 use crate::{Error, Settings};
 use table::Table;
@@ -18,7 +18,6 @@ mod table;
 pub(super) struct RocketMq {
     servers: Vec<String>,
     group: String,
-    topics: Vec<String>,
     access: Access,
     config: Config,
     key: KeyFrom,
@@ -65,7 +64,6 @@ impl RocketMq {
             has_filter: table.has_filter(),
             servers: table.servers,
             group,
-            topics: subscription.topics.clone(),
             access,
             letters,
         })
@@ -118,7 +116,7 @@ impl Broker for RocketMq {
         Ok((Box::new(RocketMqSource::new(self.config.clone()).map_err(invalid)?), sink))
     }
 
-    fn probe(&self, deadline: Instant) -> Vec<Finding> {
+    fn probe(&self, topics: &[String], deadline: Instant) -> Vec<Finding> {
         // The source validates its configuration, and connects only when it is polled.
         let client = match RocketMqSource::new(self.config.clone()).and_then(|_| self.connect()) {
             Ok(client) => client,
@@ -127,7 +125,7 @@ impl Broker for RocketMq {
                 return vec![Finding::fault("settings", error, fix).blocking_all()];
             }
         };
-        let topics = self.topics.iter().take_while(|_| Instant::now() < deadline);
+        let topics = topics.iter().take_while(|_| Instant::now() < deadline);
         let mut findings: Vec<_> = topics.map(|topic| self.probe_topic(&client, topic)).collect();
         if let Some(Letters::Topic(topic)) = &self.letters
             && Instant::now() < deadline
@@ -142,6 +140,13 @@ impl Broker for RocketMq {
     /// It does not name the service's group, because a broker reports an offset reset to only one pull.
     fn client(&self) -> Result<Box<dyn TopicClient>, BoxError> {
         Ok(Box::new(RocketMqTopics::new(self.connect()?).key_from(self.key.clone())))
+    }
+
+    fn client_factory(&self) -> Result<Option<ClientFactory>, BoxError> {
+        let (client, key) = (self.connect()?, self.key.clone());
+        Ok(Some(Box::new(move || {
+            Box::new(RocketMqTopics::new(client.clone()).key_from(key.clone()))
+        })))
     }
 
     fn has_filter(&self) -> bool {

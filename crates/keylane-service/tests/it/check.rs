@@ -43,7 +43,7 @@ fn a_sample_shows_wrong_keys_fields_and_decoders() {
     let both = ("key_field", "/after/id,/before/id");
     for (all, expected, text) in [
         (&[both, ("tenant_field", "shop")][..], &[][..], "expect 120.0× the throughput"),
-        (&[], &["fault repeats"], "600 messages have 600 distinct keys"),
+        (&[], &["warning repeats"], "600 messages have 600 distinct keys"),
         (&[("unique_keys", "true")], &[], "check passed"),
         (
             &[("key_field", "/after/id")],

@@ -65,6 +65,7 @@ fn a_message_without_the_key_field_is_counted_and_reported() {
         problem.contains("key_field /after/id: 1, the latest at hooks/0 offset 2"),
         "{problem}"
     );
+    assert!(problem.contains("keylane reset --topic hooks"), "{problem}");
     assert_eq!(member.get("/status")["counters"]["keys_missing"], 1);
     assert_eq!(member.probe("/health"), (503, "degraded: key_missing\n".to_owned()));
     assert!(member.probe("/metrics").1.contains("keylane_keys_missing_total 1\n"));
@@ -94,7 +95,11 @@ fn a_topic_of_keyless_messages_is_a_problem_until_no_key_is_set() {
         problem.contains("hooks: 95 % of the messages") && problem.contains("no_key"),
         "{problem}"
     );
-    assert!(member.problems("tenant_missing").join("").contains("tenant_field /custmer"));
+    let problem = member.problems("tenant_missing").join("");
+    assert!(
+        problem.contains("tenant_field /custmer") && problem.contains("keylane reset"),
+        "{problem}"
+    );
     member.stop();
 
     let member = consume(&topic(), &[("no_key", "spread")], 100);

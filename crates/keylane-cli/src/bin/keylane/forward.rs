@@ -286,7 +286,7 @@ fn forward(mut settings: Settings, shows_request: bool, json: bool) -> Result {
     let (started, consumer) = mpsc::channel();
     let launch = launch.on_start(move |consumer| _ = started.send(Arc::clone(consumer)));
     let report = runtime.block_on(launch.into_future());
-    endpoint.filter.problems(1).iter().for_each(|problem| log::warn!("{problem}"));
+    mismatches(&endpoint.filter, &endpoint.routes, 1).for_each(misses::Mismatch::log);
     // A hanging DNS lookup must not delay the exit.
     runtime.shutdown_background();
     let report = report.map_err(failure)?;
@@ -322,13 +322,25 @@ fn launch(
         settings =
             settings.set_default("batch_distinct_keys", true).set("batch_max", size, "batch");
     }
-    let filter = Arc::clone(&endpoint.filter);
+    let (filter, routes) = (Arc::clone(&endpoint.filter), Arc::clone(&endpoint.routes));
     let service = payloads.service(settings).count_filtered(filter.filtered());
-    let service = service.watch_selectors(move || filter.problems(misses::REPORT_AFTER));
+    let service = service.watch_selectors(move || {
+        mismatches(&filter, &routes, misses::REPORT_AFTER)
+            .filter_map(misses::Mismatch::problem)
+            .collect()
+    });
     match batch {
         None => service.run(endpoint, endpoint::deliver),
         Some(_) => service.run_batches(endpoint, batch::deliver),
     }
+}
+
+fn mismatches(
+    filter: &filter::Filter,
+    routes: &routes::Routes,
+    min: u64,
+) -> impl Iterator<Item = misses::Mismatch> {
+    filter.mismatches(min).into_iter().chain(routes.mismatch(min))
 }
 
 /// The service would create a missing log or topic and wait, but nothing else can write to an open log.

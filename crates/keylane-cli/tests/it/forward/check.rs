@@ -52,7 +52,8 @@ fn shop() -> Shell {
 fn expect(shell: &Shell, options: &str, settings: &str, level: &str, text: &str) {
     std::fs::write(shell.path("forward.toml"), settings).unwrap();
     let check = "forward --check --log log --topic t --group g --config forward.toml";
-    let [report, _] = shell.run(&format!("{check} {options}"), i32::from(level == "FAULT"));
+    let [report, log] = shell.run(&format!("{check} {options}"), i32::from(level == "FAULT"));
+    assert!(!log.contains("to replay"), "{log}");
     let is_found = report.lines().any(|line| line.starts_with(level) && line.contains(text));
     assert!(is_found && !report.contains("hunter2"), "{options} {settings}: {report}");
 }
@@ -137,7 +138,8 @@ fn a_run_without_a_check_warns_of_what_matches_nothing() {
     let url = Endpoint::start(|_| status(200)).url;
     let route = format!("routes.a = {{ tenants = 'acne', to = '{url}' }}");
     for (options, settings, expected) in [
-        ("--filter header:typ=order", "", "(nearest: type, shop); correct the filter; to replay"),
+        ("--filter header:typ=order", "", "(nearest: type, shop); correct the filter"),
+        ("--filter header:type=Order", "", "run `keylane reset --topic t --to TIME`"),
         ("--tenant-header shop", &route, "messages (nearest: acme)"),
     ] {
         let shell = shop();

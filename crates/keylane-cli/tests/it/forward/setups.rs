@@ -24,11 +24,13 @@ enum Data {
     Keyless,
     /// The message key names the event.
     Events,
+    /// The same payloads, and the message key names the device.
+    Readings,
     /// Avro.
     Framed,
 }
 
-use Data::{Changes, Events, Framed, Keyless, Orders};
+use Data::{Changes, Events, Framed, Keyless, Orders, Readings};
 
 /// The data, the settings separated by semicolons, and how many messages are delivered.
 type Setup = (Data, &'static str, usize);
@@ -55,7 +57,12 @@ const DECODED: Setup = (Framed, "schema_registry.url='REGISTRY'; key_field='devi
 #[rustfmt::skip]
 const MISTAKES: &[(&str, &str, &str, Setup)] = &[
     ("filter='header:typ=order'", "FAULT", "nearest: type", BY_TYPE),
-    ("filter='header:type=Order'", "warning", "passed none", BY_TYPE),
+    ("filter='header:type=Order'", "FAULT", "another case", BY_TYPE),
+    ("filter=['field:status=placed', 'field:status=Paid']", "FAULT", "another case", EITHER),
+    ("filter='header:type!=BEAT'", "FAULT", "another case",
+        (Orders, "filter='header:type!=beat'", 48)),
+    ("filter='header:type=beat'; path='/{key}'; key_header='none'; no_key='spread'", "FAULT",
+        "12 rejected", (Orders, "filter='header:type=beat'; path='/{key}'", 12)),
     ("filter='field:status=placed,paid'", "FAULT", "repeat the condition", EITHER),
     ("filter='field:status=placed|paid'", "FAULT", "repeat the condition", EITHER),
     ("filter='field:status=\"paid\"'", "FAULT", "omit quotes", PAID),
@@ -79,8 +86,10 @@ const MISTAKES: &[(&str, &str, &str, Setup)] = &[
     ("key_header='shops'", "FAULT", "nearest: shop", BY_HEADER),
     ("key_header='shop'; key_field='status'", "FAULT", "conflicts", PLAIN),
     ("", "FAULT", "0 of 60 messages", (Keyless, "no_key='spread'", 60)),
-    ("", "FAULT", "500 distinct keys", BY_DEVICE),
-    ("key_field='n'", "FAULT", "500 distinct keys", (Events, "key_field='n'; unique_keys=true", 500)),
+    ("", "warning", "500 distinct keys", BY_DEVICE),
+    ("key_field='n'", "FAULT", "500 distinct keys", (Readings, "key_field='device'", 500)),
+    ("key_field='n'", "FAULT", "500 distinct keys",
+        (Readings, "key_field='n'; unique_keys=true", 500)),
     ("tenant_header='Shop'", "FAULT", "nearest: shop", TENANTS),
     ("tenant_field='devise'", "FAULT", "nearest: /device",
         (Keyless, "key_field='device'; tenant_field='device'", 60)),
@@ -112,11 +121,13 @@ fn fill(data: Data) -> Shell {
             (Orders, _) => (key, json!({})),
             (Keyless, _) => (None, json!({"device": id})),
             (Events, _) => (Some(n.to_string()), json!({"device": id, "n": n})),
+            (Readings, _) => (key, json!({"device": id, "n": n})),
             (Framed, _) => return (key, vec![0, 0, 0, 0, 1, u8::try_from(id * 2).unwrap()]),
         };
         (key, payload.to_string().into_bytes())
     };
-    let count = if data == Events { 500 } else { 60 + usize::from(data == Changes) };
+    let count =
+        if matches!(data, Events | Readings) { 500 } else { 60 + usize::from(data == Changes) };
     let messages: Vec<_> = (0..count).map(message).collect();
     let headers =
         ["order", "beat"].map(|it| [(&b"type"[..], Some(it.as_bytes())), (b"shop", Some(b"acme"))]);
@@ -185,9 +196,11 @@ fn each_mistake_is_found_and_its_correction_runs() {
 #[test]
 fn devices_that_report_in_turn_are_no_fault() {
     let (shell, url) = (Shell::new(), Endpoint::start(|_| status(200)).url);
-    shell.fill_numbers(24_000, 12_000);
-    let report = check(&shell, &url, "");
-    assert!(report.contains("check passed") && report.contains("distinct keys"), "{report}");
+    for expected in ["keeps no order unless it repeats later", "distinct keys"] {
+        shell.fill_numbers(12_000, 12_000);
+        let report = check(&shell, &url, "");
+        assert!(report.contains("check passed") && report.contains(expected), "{report}");
+    }
 }
 
 #[test]

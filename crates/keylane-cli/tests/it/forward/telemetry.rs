@@ -78,16 +78,33 @@ fn the_log_can_be_json_lines() {
 }
 
 #[test]
-fn a_filter_that_passes_nothing_is_a_problem() {
-    let (shell, url) = (Shell::new(), Endpoint::start(|_| status(200)).url);
-    shell.fill_numbers(100, 4);
-    let mut command = shell.command(&format!(
-        "forward --log log --topic t --group g --admin false --probes 127.0.0.1:0 --to {url} \
-         --filter header:typ=paid"
-    ));
-    let (_forwarder, get) = start_with_probes(&shell, &mut command);
-    wait_until("the problem", || get("health").contains("selector"));
-    wait_until("the warning", || shell.output().contains("passed none of 100 messages"));
+fn a_selector_that_matches_nothing_is_a_problem_unless_it_is_rare() {
+    let url = Endpoint::start(|_| status(200)).url;
+    for (settings, text) in [
+        ("filter = 'header:typ=paid'", "t: the filter has passed none of 100 messages"),
+        ("filter = 'header:typ!=test'", "t: no message has the header"),
+        ("barrier = {header = 'op', values = 't'}", "`keylane reset --topic t --to TIME`"),
+        (&format!("routes.a = {{topics = 'u', to = '{url}'}}"), "no route selects any of 100"),
+    ] {
+        for is_rare in [false, true] {
+            let shell = Shell::new();
+            shell.fill_numbers(100, 1);
+            let rare = if is_rare { "rare_selectors = true" } else { "" };
+            std::fs::write(shell.path("forward.toml"), format!("{settings}\n{rare}")).unwrap();
+            let options = format!("--log log --topic t --group g --to {url} --config forward.toml");
+            if is_rare {
+                shell.run(&format!("forward --check {options}"), 0);
+                shell.finish(spawn(&mut shell.forwarder(&options)));
+                assert!(!shell.output().contains(text), "{}", shell.output());
+                continue;
+            }
+            let mut command =
+                shell.command(&format!("forward --admin false --probes 127.0.0.1:0 {options}"));
+            let (_forwarder, get) = start_with_probes(&shell, &mut command);
+            wait_until(settings, || get("health").contains("selector"));
+            wait_until(text, || shell.output().contains(text));
+        }
+    }
 }
 
 #[test]

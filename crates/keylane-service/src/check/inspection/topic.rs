@@ -1,9 +1,10 @@
-//! Samples one topic, and passes its messages through the code that a run uses.
+//! Samples topics, and passes their messages through the code that a run uses.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::time::Instant;
 
+use keylane::source::SourceError;
 use keylane::{BoxError, Message};
 
 use super::super::reader::{self, Ranges, Reader};
@@ -14,12 +15,16 @@ use super::{Inspection, Reports, SAMPLED, Step, inconclusive};
 use crate::Call;
 use crate::keys::REPEAT_SAMPLE_MIN;
 
+/// The topics of one reader share this, down to a tenth each.
 const SAMPLE_MAX: u64 = 10_000;
 /// If no key repeats within the sample, so many earlier messages are searched for its keys.
 const SEARCH_MAX: u64 = 200_000;
 
 /// What has been read of a topic.
 struct Sampled<'a> {
+    /// The offsets to sample, and those before them.
+    newest: Ranges,
+    older: Ranges,
     tally: Tally<'a>,
     fates: Fates,
     /// The partitions that have had a message, numbered.
@@ -30,54 +35,92 @@ struct Sampled<'a> {
 }
 
 impl Inspection {
+    /// Reads the topics together, because starting a read takes many round trips.
     pub(super) fn inspect(
         &self,
         reader: &mut Reader,
-        (index, topic): (usize, &str),
+        topics: &[(usize, &String)],
         reports: &Reports,
     ) {
-        let ranges = match reader.ranges(topic) {
-            Ok(ranges) => ranges,
-            Err(error) => {
-                _ = reports.send((Step::Sample(index), vec![inconclusive(topic, &error)]));
-                return;
+        let limit = SAMPLE_MAX / topics.len().clamp(1, 10) as u64;
+        let mut samples = HashMap::new();
+        for &(index, topic) in topics {
+            match reader.ranges(topic) {
+                Ok(ranges) => {
+                    _ = reports.send((Step::Start(index), self.starts(reader, topic, &ranges)));
+                    samples.insert(topic.as_str(), self.plan(topic, &ranges, limit));
+                }
+                Err(error) => {
+                    _ = reports.send((Step::Sample(index), vec![inconclusive(topic, &error)]))
+                }
             }
-        };
-        let group = self.subscription.group.as_deref().unwrap_or_default();
-        let starts = start::positions(reader, (group, self.start_from), (topic, &ranges));
-        let starts = starts.unwrap_or_else(|error| {
-            let what = format!("{topic}: the group's start is unknown: {error}");
-            vec![Finding::warning(
-                "start",
-                what,
-                "see `keylane status --partitions` after the start",
-            )]
+        }
+        let newest = samples.values().flat_map(|it| it.newest.clone()).collect();
+        let read = reader.read(&newest, &mut |message| {
+            let sampled = samples.get_mut(message.queue().topic());
+            self.add(sampled.expect("only these topics are read"), &message)
         });
-        _ = reports.send((Step::Start(index), starts));
-        _ = reports.send((Step::Sample(index), self.sample(reader, topic, &ranges)));
+        for &(index, topic) in topics {
+            let findings = samples
+                .remove(topic.as_str())
+                .map(|it| self.judge(reader, topic, it, read.clone()));
+            _ = reports.send((Step::Sample(index), findings.unwrap_or_default()));
+        }
     }
 
-    fn sample(&self, reader: &mut Reader, topic: &str, ranges: &Ranges) -> Vec<Finding> {
-        let mut sampled = Sampled {
+    fn starts(&self, reader: &mut Reader, topic: &str, ranges: &Ranges) -> Vec<Finding> {
+        let group = self.subscription.group.as_deref().unwrap_or_default();
+        start::positions(reader, (group, self.start_from), (topic, ranges)).unwrap_or_else(
+            |error| {
+                let what = format!("{topic}: the group's start is unknown: {error}");
+                let fix = "see `keylane status --partitions` after the start";
+                vec![Finding::warning("start", what, fix)]
+            },
+        )
+    }
+
+    fn plan<'a>(&'a self, topic: &'a str, ranges: &Ranges, limit: u64) -> Sampled<'a> {
+        let newest = reader::newest(ranges, limit);
+        let pairs = ranges.iter().zip(&newest);
+        Sampled {
+            older: pairs.map(|(all, tail)| (all.0, all.1.start..tail.1.start)).collect(),
+            newest,
             tally: Tally::new(topic, self.watch.keys(), &self.verify),
             fates: Fates::default(),
             partitions: HashMap::new(),
             messages: 0,
             with_schema: 0,
             registry_error: None,
-        };
-        let newest = reader::newest(ranges, SAMPLE_MAX);
-        let pairs = ranges.iter().zip(&newest);
-        let mut older: Ranges =
-            pairs.map(|(all, tail)| (all.0, all.1.start..tail.1.start)).collect();
-        let mut read = reader.read(&newest, &mut |message| self.add(&mut sampled, &message));
+        }
+    }
+
+    /// `read` is the result for all of the reader's topics.
+    fn judge(
+        &self,
+        reader: &mut Reader,
+        topic: &str,
+        mut sampled: Sampled<'_>,
+        mut read: Result<bool, SourceError>,
+    ) -> Vec<Finding> {
+        if sampled.messages as u64 == reader::length(&sampled.newest) {
+            read = Ok(true);
+        }
+        let mut older = std::mem::take(&mut sampled.older);
         // The newest offsets may hold no messages, as after aborted transactions or a repair.
         if sampled.messages == 0 && matches!(read, Ok(true)) {
             read = reader
                 .read(&std::mem::take(&mut older), &mut |message| self.add(&mut sampled, &message));
         }
-        let Sampled { mut tally, fates, partitions, messages, with_schema, registry_error } =
-            sampled;
+        let Sampled {
+            mut tally,
+            fates,
+            partitions,
+            messages,
+            with_schema,
+            registry_error,
+            newest,
+            ..
+        } = sampled;
         if let Some(error) = registry_error {
             let fix = "correct the settings in schema_registry";
             return vec![Finding::fault("schema_registry", format!("{topic}: {error}"), fix)];
@@ -151,12 +194,13 @@ impl Inspection {
         older: &Ranges,
         tally: &Tally<'_>,
     ) -> Rarity {
-        if self.kafka_client().is_some_and(|mut it| start::is_compacted(&mut *it, topic)) {
-            return if self.watch.keys().is_own_key() {
-                Rarity::Compacted
-            } else {
-                Rarity::Unknown
-            };
+        // Without these signs, unique keys look like devices that have each reported once.
+        let is_suspect =
+            tally.own_keys_repeat() || (self.has_rocketmq_default_key && tally.has_lookup_keys());
+        if self.watch.keys().is_own_key()
+            && self.kafka_client().is_some_and(|mut it| start::is_compacted(&mut *it, topic))
+        {
+            return Rarity::Compacted;
         }
         let mut repeats = 0;
         let read = reader.read(&reader::newest(older, SEARCH_MAX), &mut |message| {
@@ -166,7 +210,7 @@ impl Inspection {
         });
         match read {
             _ if tally.is_proven_by(repeats) => Rarity::RepeatsEarlier,
-            Ok(true) => Rarity::Unique,
+            Ok(true) if is_suspect => Rarity::Unique,
             _ => Rarity::Unknown,
         }
     }

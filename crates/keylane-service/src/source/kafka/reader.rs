@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use keylane::kafka::KafkaSource;
+use keylane::kafka::inspect::Inspector;
 use keylane::source::{Committed, FetchLimits, Source, SourceError, SourceEvent, SourceStatus};
 use keylane::{BoxError, Position, QueueId, SeekTo};
 
 use super::Kafka;
 use crate::check::Finding;
-use crate::source::Broker;
+use crate::source::{Broker, Subscription};
 
 const POLL: Duration = Duration::from_millis(50);
 const LIMITS: FetchLimits = FetchLimits { messages: 1, bytes: 1 };
@@ -98,7 +99,42 @@ pub(super) fn locate(
     }
 }
 
-pub(super) fn probe(kafka: &Kafka, deadline: Instant) -> Vec<Finding> {
+pub(super) fn expand(
+    kafka: &Kafka,
+    subscription: &Subscription,
+    deadline: Instant,
+) -> (Vec<String>, Vec<Finding>) {
+    let (patterns, mut topics): (Vec<_>, Vec<_>) =
+        subscription.topics.iter().cloned().partition(|it| it.starts_with('^'));
+    let mut findings = Vec::new();
+    for pattern in patterns {
+        let inspector = Inspector::new(kafka.member(), deadline);
+        let mut matching = match inspector.and_then(|mut it| it.matching(&pattern)) {
+            Ok(Some(matching)) => matching,
+            Ok(None) => {
+                let what = format!("the check is inconclusive: it cannot evaluate {pattern}");
+                let fix = "correct the pattern, or check with a list of its topics instead";
+                findings.push(Finding::fault("sample", what, fix));
+                continue;
+            }
+            Err(error) => return (topics, no_login(kafka, error)),
+        };
+        matching.retain(|topic| subscription.excluded().all(|own| own != topic));
+        findings.push(match matching.is_empty() {
+            true => Finding::warning(
+                "topic",
+                format!("no topic matches {pattern}"),
+                "correct the pattern and allow Read on its topics, unless they are created later",
+            ),
+            false => Finding::passed("topic", format!("{pattern} matches {}", matching.join(", "))),
+        });
+        matching.retain(|topic| !topics.contains(topic));
+        topics.extend(matching);
+    }
+    (topics, findings)
+}
+
+pub(super) fn probe(kafka: &Kafka, topics: &[String], deadline: Instant) -> Vec<Finding> {
     // Neither client is used. A transactional producer is left out: it would fence the running one.
     let has_producer = kafka.dead_letter_topic.is_some() || kafka.transactional_id.is_some();
     let producer = has_producer.then(|| kafka.producer.clone().build()).transpose();
@@ -107,15 +143,8 @@ pub(super) fn probe(kafka: &Kafka, deadline: Instant) -> Vec<Finding> {
             Finding::fault("settings", error, "correct the settings in [kafka]").blocking_all(),
         ];
     }
-    let (patterns, topics): (Vec<_>, Vec<_>) =
-        kafka.topics.iter().partition(|it| it.starts_with('^'));
-    let unlisted = |pattern: &String| {
-        let what = format!("the topics that match {pattern} are not checked");
-        Finding::warning("topic", what, "run the check again with one of them as topic")
-            .blocking(pattern)
-    };
-    let mut findings: Vec<_> = patterns.into_iter().map(unlisted).collect();
-    let queues: Vec<_> = topics.into_iter().map(|topic| QueueId::new(topic, 0)).collect();
+    let mut findings = Vec::new();
+    let queues: Vec<_> = topics.iter().map(|topic| QueueId::new(topic, 0)).collect();
     if !queues.is_empty() {
         findings.extend(probe_topics(kafka, &queues, deadline));
     }
@@ -136,19 +165,19 @@ fn probe_dead_letters(kafka: &Kafka, topic: &str) -> Finding {
     }
 }
 
+fn no_login(kafka: &Kafka, error: impl std::fmt::Display) -> Vec<Finding> {
+    let fix = "correct kafka.servers, and the security settings in kafka.properties or \
+               kafka.properties_file";
+    vec![
+        Finding::fault("login", format!("Kafka at {}: {error}", kafka.servers), fix).blocking_all(),
+    ]
+}
+
 fn probe_topics(kafka: &Kafka, queues: &[QueueId], deadline: Instant) -> Vec<Finding> {
-    let no_login = |error: String| {
-        let fix = "correct kafka.servers, and the security settings in kafka.properties or \
-                   kafka.properties_file";
-        vec![
-            Finding::fault("login", format!("Kafka at {}: {error}", kafka.servers), fix)
-                .blocking_all(),
-        ]
-    };
     let reader = match Reader::read(kafka, queues, SeekTo::Latest, deadline) {
-        Ok(reader) if reader.reached.is_empty() => return no_login(reader.silence()),
+        Ok(reader) if reader.reached.is_empty() => return no_login(kafka, reader.silence()),
         Ok(reader) => reader,
-        Err(error) => return no_login(error.to_string()),
+        Err(error) => return no_login(kafka, error),
     };
     let group = &kafka.group;
     let finding = |queue: &QueueId| {

@@ -67,6 +67,7 @@ pub(super) fn run(
     preview: Option<Preview>,
     is_json: bool,
 ) -> (String, bool) {
+    super::misses::disable_log();
     let dry_run = Arc::new(DryRun { endpoint, is_batched, preview, used: Mutex::default() });
     let probes = start_probes(&dry_run.endpoint);
     let check = rehearsal::check(launch, Arc::<DryRun>::clone(&dry_run), || {
@@ -92,7 +93,7 @@ pub(super) fn run(
 impl DryRun {
     fn selectors(&self) -> Vec<Finding> {
         let Endpoint { filter, routes, .. } = &self.endpoint;
-        let finding = |kind, Mismatch { what, fix, level }| match level == Level::Mistake {
+        let finding = |kind, Mismatch { what, fix, level, .. }| match level == Level::Mistake {
             true => Finding::fault(kind, what, fix),
             false => Finding::warning(kind, what, fix),
         };

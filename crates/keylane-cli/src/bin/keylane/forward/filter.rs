@@ -8,10 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use keylane_service::{Error, Message, Outcome, SchemaRegistry, Settings};
+use parking_lot::RwLock;
 use serde_json::value::RawValue;
 
 use super::meters::FilterMeter;
-use super::misses::{Mismatch, Misses, REPORT_AFTER};
+use super::misses::{Mismatch, REPORT_AFTER};
+use super::routes::peek;
+use advice::Evidence;
 
 const SYNTAX: &str = "expected header:NAME=VALUE or field:POINTER=VALUE, or the same with !=";
 
@@ -22,7 +25,9 @@ pub(super) struct Filter {
     registry: Option<SchemaRegistry>,
     meter: FilterMeter,
     filtered: Arc<AtomicU64>,
-    passed: Misses,
+    /// By topic, because topics differ in their headers and formats.
+    evidence: RwLock<BTreeMap<&'static str, Arc<Evidence>>>,
+    is_rare: bool,
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,8 +42,6 @@ struct Condition {
     /// Empty if any value passes, and also the lack of one.
     one_of: Vec<String>,
     none_of: Vec<String>,
-    /// Whether messages have the subject.
-    present: Misses,
 }
 
 /// A condition names a field, and the payload has none to compare.
@@ -64,7 +67,8 @@ impl Filter {
             registry,
             meter: FilterMeter::default(),
             filtered: Arc::default(),
-            passed: Misses::default(),
+            evidence: RwLock::default(),
+            is_rare: peek(settings, "rare_selectors")? == Some(true),
         })
     }
 
@@ -73,8 +77,13 @@ impl Filter {
         if self.skips_tombstones && message.payload().is_none() {
             return Ok(false);
         }
+        if self.conditions.is_empty() {
+            return Ok(true);
+        }
+        let topic = message.queue().topic();
+        let evidence = self.evidence_of(topic);
         let (mut passes, mut should_report) = (true, false);
-        for (subject, condition) in &self.conditions {
+        for (index, (subject, condition)) in self.conditions.iter().enumerate() {
             let value = match (subject, message.payload()) {
                 (Subject::Header(name), _) => message.headers().last(name).flatten().map(Cow::from),
                 (Subject::Field(segments, pointer), Some(payload)) => match &self.registry {
@@ -87,7 +96,7 @@ impl Filter {
                 (Subject::Field(..), None) => continue,
             };
             should_report |=
-                condition.present.record(value.is_some(), || self.names(subject, message));
+                evidence.record_value(index, value.as_deref(), || self.names(subject, message));
             let is_in =
                 |all: &[String]| all.iter().any(|it| Some(it.as_bytes()) == value.as_deref());
             if is_in(&condition.none_of)
@@ -99,10 +108,10 @@ impl Filter {
         }
         // A tombstone passes every condition on a field, even a wrong one.
         if message.payload().is_some() || !passes {
-            should_report |= self.passed.record(passes, Vec::new);
+            should_report |= evidence.record_result(passes);
         }
         if should_report {
-            self.mismatches(REPORT_AFTER).into_iter().for_each(Mismatch::log);
+            self.mismatches_of(topic, REPORT_AFTER).into_iter().for_each(Mismatch::log);
         }
         Ok(passes)
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use keylane_cli::text::printable;
+use keylane_service::rehearsal::replay_advice;
 use parking_lot::Mutex;
 
 /// A running forwarder reports a selector after this many misses, and collects names until then.
@@ -11,6 +12,13 @@ pub(super) const REPORT_AFTER: u64 = 100;
 const NAMES_MAX: usize = 1_000;
 const NAME_CHARS_MAX: usize = 100;
 const SUGGESTIONS: usize = 3;
+
+static IS_LOGGED: AtomicBool = AtomicBool::new(true);
+
+/// A check has mismatches in its report, and leaves nothing to replay.
+pub(super) fn disable_log() {
+    IS_LOGGED.store(false, Relaxed);
+}
 
 #[derive(Default)]
 pub(super) struct Misses {
@@ -25,15 +33,17 @@ pub(super) struct Mismatch {
     pub(super) what: String,
     pub(super) fix: &'static str,
     pub(super) level: Level,
+    /// The topic whose messages were skipped or misrouted, if any were.
+    pub(super) replay: Option<&'static str>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Level {
-    /// No message is lost.
-    Harmless,
-    /// Every message is skipped, which is right if the wanted ones are rare.
+    /// The setting `rare_selectors` explains it. Only the check warns.
+    Expected,
+    /// The selected messages may be rare. The check warns, and a run has a problem.
     Doubt,
-    /// Every message is skipped, because of a wrong name or syntax.
+    /// A name, a value or the syntax is wrong. The check fails, and a run has a problem.
     Mistake,
 }
 
@@ -62,6 +72,12 @@ impl Misses {
             .filter(|count| *count >= min && !self.has_matched.load(Relaxed))
     }
 
+    /// Whether a name differs from `wanted` only in case, or in an envelope around it.
+    pub(super) fn has_variant(&self, wanted: &str) -> bool {
+        let plain = |name: &str| format!("/{}", name.trim_start_matches('/')).to_lowercase();
+        self.names.lock().iter().any(|name| plain(name).ends_with(&plain(wanted)))
+    }
+
     /// Text to append to a report, with the names that are most like `wanted`.
     pub(super) fn suggest(&self, wanted: &str) -> String {
         let known = self.names.lock();
@@ -76,19 +92,16 @@ impl Misses {
 }
 
 impl Mismatch {
-    /// The text for a forwarder that has consumed the messages.
-    pub(super) fn at_run_time(&self) -> String {
-        let replay = "; to replay the skipped messages, stop the group and run `keylane reset --topic \
-                      TOPIC --to TIME` with its broker and group";
-        format!(
-            "{}; {}{}",
-            self.what,
-            self.fix,
-            if self.level == Level::Harmless { "" } else { replay }
-        )
+    /// The problem of a forwarder that has consumed the messages.
+    pub(super) fn problem(self) -> Option<String> {
+        let Self { what, fix, level, replay } = self;
+        let replay = replay.map(|topic| format!("; {}", replay_advice(topic))).unwrap_or_default();
+        (level != Level::Expected).then(|| format!("{what}; {fix}{replay}"))
     }
 
     pub(super) fn log(self) {
-        log::warn!("{}", self.at_run_time());
+        self.problem()
+            .filter(|_| IS_LOGGED.load(Relaxed))
+            .inspect(|problem| log::warn!("{problem}"));
     }
 }

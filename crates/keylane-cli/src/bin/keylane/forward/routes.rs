@@ -23,7 +23,7 @@ use super::url::{Origin, Url};
 /// The name of the route of the top-level `to`.
 const DEFAULT: &str = "default";
 pub(super) const UNUSED_ROUTE: &str =
-    "correct the topics or tenants in routes, unless they are quiet";
+    "correct the topics or tenants in routes; if they are quiet, set rare_selectors to true";
 
 /// One table of `routes`.
 #[derive(Deserialize)]
@@ -53,6 +53,7 @@ pub(super) struct Routes {
     /// Whether any route besides the default one is in use.
     selected: Misses,
     hides_names: bool,
+    are_rare: bool,
 }
 
 pub(super) struct Route {
@@ -100,6 +101,7 @@ impl Routes {
             by_name: HashMap::new(),
             needs_payload: false,
             selected: Misses::default(),
+            are_rare: peek(settings, "rare_selectors")? == Some(true),
             hides_names: peek(settings, "hide_keys")? == Some(true),
         };
         match &to {
@@ -294,7 +296,8 @@ impl Routes {
         let wanted = String::from_utf8_lossy(self.by_name.keys().min()?);
         let what =
             format!("no route selects any of {count} messages{}", self.selected.suggest(&wanted));
-        Some(Mismatch { what, fix: UNUSED_ROUTE, level: Level::Harmless })
+        let level = if self.are_rare { Level::Expected } else { Level::Doubt };
+        Some(Mismatch { what, fix: UNUSED_ROUTE, level, replay: Some("TOPIC") })
     }
 
     /// Fails if the message has no route, or does not fit into the route's path.

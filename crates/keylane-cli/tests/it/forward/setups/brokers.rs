@@ -1,11 +1,11 @@
 //! The check on librdkafka's mock cluster, and on the broker in `KEYLANE_KAFKA`.
 
-use std::time::Duration;
-
 use keylane_kafka::{KafkaProducer, Record};
 use keylane_source::{QueueId, TopicClient, Watermark};
 use rdkafka::ClientConfig;
-use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
+use rdkafka::admin::{
+    AdminClient, AdminOptions, AlterConfig, NewTopic, ResourceSpecifier, TopicReplication,
+};
 use rdkafka::mocking::MockCluster;
 
 use super::super::{Endpoint, TIMEOUT, spawn, status, wait_until};
@@ -39,19 +39,28 @@ fn expect(shell: &Shell, options: &str, texts: &[&str]) {
 }
 
 #[test]
-fn distant_partitions_are_sampled_together() {
+fn each_topic_of_a_pattern_is_sampled_and_has_its_own_evidence() {
     let (cluster, url) = (MockCluster::new(1).unwrap(), Endpoint::start(|_| status(200)).url);
-    let servers = cluster.bootstrap_servers();
-    for (topic, partitions) in
-        ["a", "b", "c", "d", "e", "f"].into_iter().zip([500_u16, 6, 6, 6, 6, 6])
-    {
-        cluster.create_topic(topic, partitions.into(), 1).unwrap();
-        produce(&servers, topic, 1_000, partitions.into(), 7);
+    let (shell, servers) = (Shell::new(), cluster.bootstrap_servers());
+    let producer = KafkaProducer::builder(&servers).build().unwrap();
+    let (flat, wrapped) = (r#"{"s": "paid"}"#, r#"{"after": {"s": "paid"}}"#);
+    for (topic, json) in [("in-a", flat), ("in-b", wrapped), ("in-dead", "?"), ("out", "?")] {
+        cluster.create_topic(topic, 48, 1).unwrap();
+        let record = |n| Record::to(topic).partition(n).key(b"k").payload(json.as_bytes());
+        (0..48).for_each(|n| producer.send(record(n)).unwrap());
     }
-    cluster.broker_round_trip_time(1, Duration::from_millis(80)).unwrap();
-    let options = format!("--kafka {servers} --topic a,b,c,d,e,f --group g --to {url}");
-    let texts = ["a: 1000 sampled", "f: 1000 sampled", "FAULT    f: 7 of the 7 keys", "faults: 6"];
-    expect(&Shell::new(), &options, &texts);
+    // With these, each reader has two topics.
+    (0..15).for_each(|n| cluster.create_topic(&format!("quiet-{n}"), 1, 1).unwrap());
+    producer.flush(TIMEOUT).unwrap();
+    let options = format!("--kafka {servers} --group g --to {url} --dead-letter-topic in-dead");
+    let texts = [
+        "^in- matches in-a, in-b\n",
+        "warning  no topic matches ^none",
+        "in-a: 48 sampled messages would be delivered",
+        "FAULT    in-a: 1 of the 1 keys that repeat occur in several partitions",
+        "FAULT    in-b: the filter has passed none of 48 messages",
+    ];
+    expect(&shell, &format!("{options} --topic ^in-,^none,^q --filter field:s=paid"), &texts);
 }
 
 #[test]
@@ -77,13 +86,30 @@ fn kafka_may_compact_the_input_but_not_the_dead_letters() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(admin.create_topics(&topics, &AdminOptions::new())).unwrap();
     produce(&servers, &topic, 600, 1, 600);
-    let url = Endpoint::start(|_| status(200)).url;
+    let endpoint = Endpoint::start(|it| status(if it.offset() == 300 { 422 } else { 200 }));
+    let url = &endpoint.url;
     let options = format!("--kafka {servers} --topic {topic} --group {topic} --to {url}");
     expect(&shell, &options, &["600 distinct keys; the topic is compacted", "check passed"]);
     let options = format!("{options} --dead-letter-topic {dead}");
     expect(&shell, &options, &[&format!("FAULT    the dead-letter topic {dead} is compacted")]);
-    let _member = run(&shell, &options);
+    let closed = super::reserve();
+    let unreachable = format!("http://{}", closed.local_addr().unwrap());
+    let member =
+        run(&shell, &options.replace(url, &unreachable).replace("--group ", "--group other-"));
     wait_until("the report", || shell.output().contains("only the last letter of each key"));
+    drop(member);
+
+    let advice = AlterConfig::new(ResourceSpecifier::Topic(&dead)).set("cleanup.policy", "delete");
+    runtime.block_on(admin.alter_configs([&advice], &AdminOptions::new())).unwrap();
+    expect(&shell, &options, &["faults: 0, warnings: 0"]);
+    let shell = Shell::new();
+    shell.finish(spawn(&mut shell.forwarder(&options)));
+    let output = shell.output();
+    assert!(
+        output.contains("599 delivered, 0 filtered, 1 dead-lettered")
+            && !output.contains("compacted"),
+        "{output}"
+    );
 }
 
 fn run(shell: &Shell, options: &str) -> super::super::Process {
@@ -117,4 +143,17 @@ fn kafka_takeovers_name_an_uncommitted_partition_and_another_assignor() {
     assert!(shell.output().contains("/1 was never committed, so its 300"), "{}", shell.output());
     configure("");
     expect(&shell, &options(&taken), &["partition.assignment.strategy=cooperative-sticky"]);
+
+    configure("kafka.properties.partition.assignment.strategy = 'cooperative-sticky'");
+    // The remaining warning is about the missing dead-letter topic.
+    wait_until("the commit", || {
+        client.committed(&taken, &[QueueId::new(&topic, 1)]).is_ok_and(|it| it[0].is_some())
+    });
+    expect(&shell, &options(&taken), &["faults: 0, warnings: 1"]);
+    let second = Endpoint::start(|_| status(200));
+    let _second = run(&shell, &options(&taken).replace(&endpoint.url, &second.url));
+    wait_until("the second member's share", || {
+        produce(&servers, &topic, 2, 2, 2);
+        !second.requests().is_empty()
+    });
 }

@@ -1,45 +1,125 @@
-//! Explains a filter that matches nothing. It names headers and fields, and never their values.
+//! Explains a filter that matches nothing. It never shows a message's values.
+
+use std::sync::Arc;
 
 use keylane_service::Message;
 use serde_json::Value;
 
 use super::{Condition, Filter, Subject};
-use crate::forward::misses::{Level, Mismatch};
+use crate::forward::misses::{Level, Mismatch, Misses};
 
-impl Filter {
-    /// Reports what none of at least `min` messages has matched.
-    pub(in crate::forward) fn mismatches(&self, min: u64) -> Vec<Mismatch> {
-        let fix = "correct the filter, unless such messages are rare";
-        let conditions = self.conditions.iter();
-        let Some(count) = self.passed.at_least(min) else {
-            // Nothing is lost, and a header that marks exceptions may be rare.
-            let absent = conditions.filter_map(|(subject, it)| it.absence(subject, min));
-            return absent.map(|what| Mismatch { what, fix, level: Level::Harmless }).collect();
-        };
-        let mut causes = String::new();
-        for (subject, condition) in conditions.filter(|(_, it)| !it.one_of.is_empty()) {
-            let is_list =
-                condition.one_of.iter().any(|value| value.contains([',', '"', '\'', '|', '*']));
-            if let Some(absence) = condition.absence(subject, 1) {
-                causes += &format!("; {absence}");
-            } else if is_list {
-                causes += "; values are literal, so omit quotes and repeat the condition for each alternative";
-            }
-        }
-        let what = format!("the filter has passed none of {count} messages{causes}");
-        vec![match causes.is_empty() {
-            true => Mismatch { what, fix, level: Level::Doubt },
-            false => Mismatch { what, fix: "correct the filter", level: Level::Mistake },
-        }]
+const FIX: &str = "correct the filter";
+const FIX_UNLESS_RARE: &str =
+    "correct the filter; if such messages are rare, set rare_selectors to true";
+
+/// What the filter has seen of one topic.
+pub(super) struct Evidence {
+    passed: Misses,
+    /// In the order of the filter's conditions.
+    subjects: Vec<Seen>,
+}
+
+struct Seen {
+    present: Misses,
+    /// The condition's values. A miss is a message that has one in another case.
+    spellings: Vec<(String, Misses)>,
+}
+
+impl Evidence {
+    /// Returns whether a report is due.
+    pub(super) fn record_value(
+        &self,
+        index: usize,
+        value: Option<&[u8]>,
+        names: impl FnOnce() -> Vec<Vec<u8>>,
+    ) -> bool {
+        let Seen { present, spellings } = &self.subjects[index];
+        let is_due = present.record(value.is_some(), names);
+        let Some(value) = value.and_then(|it| str::from_utf8(it).ok()) else { return is_due };
+        let exact = spellings.iter().find(|it| it.0 == value);
+        let similar = exact.or_else(|| spellings.iter().find(|it| folded(&it.0).eq(folded(value))));
+        similar.is_some_and(|(_, misses)| misses.record(exact.is_some(), Vec::new))
     }
 
-    /// Reports a filter that has skipped all of at least `min` messages.
-    pub(in crate::forward) fn problems(&self, min: u64) -> Vec<String> {
-        self.mismatches(min)
-            .iter()
-            .filter(|it| it.level != Level::Harmless)
-            .map(Mismatch::at_run_time)
-            .collect()
+    /// Returns whether a report is due.
+    pub(super) fn record_result(&self, has_passed: bool) -> bool {
+        self.passed.record(has_passed, Vec::new)
+    }
+}
+
+fn folded(text: &str) -> impl Iterator<Item = char> {
+    text.trim().chars().flat_map(char::to_lowercase)
+}
+
+impl Filter {
+    pub(super) fn evidence_of(&self, topic: &'static str) -> Arc<Evidence> {
+        if let Some(evidence) = self.evidence.read().get(topic) {
+            return Arc::clone(evidence);
+        }
+        let seen = |condition: &Condition| {
+            let values = condition.one_of.iter().chain(&condition.none_of);
+            let spellings = values.map(|it| (it.clone(), Misses::default())).collect();
+            Seen { present: Misses::default(), spellings }
+        };
+        let subjects = self.conditions.values().map(seen).collect();
+        let evidence = Arc::new(Evidence { passed: Misses::default(), subjects });
+        Arc::clone(self.evidence.write().entry(topic).or_insert(evidence))
+    }
+
+    /// Reports what none of at least `min` messages of a topic has matched.
+    pub(in crate::forward) fn mismatches(&self, min: u64) -> Vec<Mismatch> {
+        let topics: Vec<_> = self.evidence.read().keys().copied().collect();
+        topics.into_iter().flat_map(|topic| self.mismatches_of(topic, min)).collect()
+    }
+
+    pub(super) fn mismatches_of(&self, topic: &'static str, min: u64) -> Vec<Mismatch> {
+        let evidence = self.evidence_of(topic);
+        let skipped = evidence.passed.at_least(min);
+        // Once nothing has passed, each cause is worth naming.
+        let min = if skipped.is_some() { 1 } else { min };
+        let unless_rare =
+            |level| (if self.is_rare { Level::Expected } else { level }, FIX_UNLESS_RARE);
+        let effect = skipped.map(|count| format!("the filter has passed none of {count} messages"));
+        let mismatch = |cause: Option<String>, (level, fix), has_skipped: bool| {
+            let parts = Vec::from_iter(effect.clone().into_iter().chain(cause));
+            let replay = (has_skipped || skipped.is_some()).then_some(topic);
+            Mismatch { what: format!("{topic}: {}", parts.join("; ")), fix, level, replay }
+        };
+        let mut found = Vec::new();
+        for ((subject, condition), seen) in self.conditions.iter().zip(&evidence.subjects) {
+            let (kind, name) = match subject {
+                Subject::Header(name) => ("header", name),
+                Subject::Field(_, pointer) => ("field", pointer),
+            };
+            let is_required = !condition.one_of.is_empty();
+            let is_list = |value: &String| value.contains([',', '"', '\'', '|', '*']);
+            let misspelled = seen.spellings.iter().find(|it| it.1.at_least(min).is_some());
+            let (cause, verdict) = if seen.present.at_least(min).is_some() {
+                let verdict = match (is_required, seen.present.has_variant(name)) {
+                    (true, true) => (Level::Mistake, FIX),
+                    (true, false) => unless_rare(Level::Mistake),
+                    // Nothing is lost, and a header that marks exceptions may be rare.
+                    (false, _) => unless_rare(Level::Doubt),
+                };
+                let nearest = seen.present.suggest(name);
+                (format!("no message has the {kind} {name:?}{nearest}"), verdict)
+            } else if let Some((value, _)) = misspelled {
+                let cause =
+                    format!("the {kind} {name:?} is {value:?} only in another case or spacing");
+                (cause, unless_rare(Level::Mistake))
+            } else if skipped.is_some() && condition.one_of.iter().any(is_list) {
+                let cause = "values are literal, so omit quotes and repeat the condition for each \
+                             alternative";
+                (cause.to_owned(), unless_rare(Level::Mistake))
+            } else {
+                continue;
+            };
+            found.push(mismatch(Some(cause), verdict, is_required));
+        }
+        if found.is_empty() && skipped.is_some() {
+            found.push(mismatch(None, unless_rare(Level::Doubt), true));
+        }
+        found
     }
 
     /// The names of the message's headers, or the pointers of its fields.
@@ -63,16 +143,5 @@ impl Filter {
             }
         }
         pointers
-    }
-}
-
-impl Condition {
-    fn absence(&self, subject: &Subject, min: u64) -> Option<String> {
-        self.present.at_least(min)?;
-        let (kind, name) = match subject {
-            Subject::Header(name) => ("header", name),
-            Subject::Field(_, pointer) => ("field", pointer),
-        };
-        Some(format!("no message has the {kind} {name:?}{}", self.present.suggest(name)))
     }
 }
