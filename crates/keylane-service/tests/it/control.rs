@@ -125,7 +125,7 @@ fn an_active_tenant_with_a_stuck_key_is_no_problem() {
     let member = start(&topic, &[TENANTS, NO_BREAKER, ("stall_after", "200ms")]);
     until("the tenant has waited", || {
         send(&topic, "fine", "acme", "");
-        let tenant = member.get("/status")["tenants"][0].take();
+        let tenant = &member.get("/status")["tenants"][0];
         tenant["state"] == "active" && tenant["age"].as_f64() > Some(0.3)
     });
     assert!(!member.problems("tenant").concat().contains("is active"));
