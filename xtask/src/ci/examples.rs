@@ -37,13 +37,15 @@ fn check_of(name: &str) -> Ended<Check> {
         "orders" => Check::Against(Broker::Kafka, &[], "account-4, change 3"),
         "read_path" => Check::Against(Broker::Kafka, &["2000", "2", "100"], "M messages/s"),
         "locks" => Check::Against(Broker::Rocketmq, &[], "    256 "),
-        "drill" => Check::Compiled("the stage pages runs it"),
+        "drill" | "plain_consumer" => Check::Compiled("the stage pages runs it"),
         "hooks" => Check::Compiled("it runs until a signal, like the tutorial's service"),
         "own_token" => Check::Compiled("it needs a token provider"),
         "application" | "debezium" | "invoices" | "webhooks" => {
             Check::Compiled("the tests of keylane-service run it")
         }
-        "service" => Check::Compiled("it has a fixed broker address and runs until a signal"),
+        "service" | "shards" => {
+            Check::Compiled("it has a fixed broker address and runs until a signal")
+        }
         _ => return Err(Failure::Broken(format!("example {name} has no check in {}", file!()))),
     })
 }
