@@ -8,6 +8,8 @@ mod member;
 mod run;
 mod takeover;
 
+use std::collections::HashSet;
+use std::mem::discriminant;
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
@@ -19,7 +21,7 @@ use crate::consumer::Assignment::{
     Cooperative, Eager, Kip848, StaticCooperative, StaticEager, StaticKip848,
 };
 use crate::consumer::Setup::{self, Outputs, Plain};
-use crate::is_deep;
+use crate::{is_deep, is_full};
 use group::{Group, Timing};
 use run::{Run, Stalls};
 
@@ -110,14 +112,19 @@ fn groups_survive_a_seeded_schedule_of_faults() {
     let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().expect(name));
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
     let seed = number("KEYLANE_CHAOS_SEED").unwrap_or(now);
-    let faults = number("KEYLANE_CHAOS_FAULTS").unwrap_or(100);
-    println!("KEYLANE_CHAOS_SEED={seed} KEYLANE_CHAOS_FAULTS={faults}");
-    let (mut run, mut prng) =
-        (Run::start(&SETUPS, Timing::SHORT, Duration::from_secs(45)), Prng::new(seed));
-    // An outage is too rare to leave to the seed.
-    apply(&mut run, Fault::Outage);
-    (1..faults).for_each(|_| apply(&mut run, draw(&mut prng)));
+    let count = number("KEYLANE_CHAOS_FAULTS").or(is_full().then_some(100));
+    let faults = count.map_or_else(|| one_of_each_kind(seed), |count| schedule(seed, count));
+    let count = count.map(|count| format!(" KEYLANE_CHAOS_FAULTS={count}"));
+    println!("KEYLANE_CHAOS_SEED={seed}{}", count.unwrap_or_default());
+    let mut run = Run::start(&SETUPS, Timing::SHORT, Duration::from_secs(45));
+    faults.into_iter().for_each(|fault| apply(&mut run, fault));
     run.finish();
+}
+
+#[test]
+fn the_schedule_of_the_deep_run_has_all_eleven_kinds_of_fault() {
+    let kinds: HashSet<_> = one_of_each_kind(1).iter().map(discriminant).collect();
+    assert_eq!(kinds.len(), 11);
 }
 
 #[test]
@@ -127,9 +134,13 @@ fn groups_survive_every_membership_fault() {
     }
     let Some(_cluster) = cluster::reserve() else { return };
     let mut run = Run::start(&SETUPS[..6], Timing::SHORT, Duration::from_secs(45));
-    let faults = (1..8).map(Fault::CutOff).chain(GROUP_REQUESTS.map(Fault::DelayResponses));
-    let faults = faults.chain([Fault::FreezeMembers, Fault::KillMembers, Fault::Outage]);
-    faults.for_each(|fault| apply(&mut run, fault));
+    let mut faults = GROUP_REQUESTS.map(Fault::DelayResponses).to_vec();
+    // The seeded schedule has one of each of these.
+    if is_full() {
+        faults.extend((1..8).map(Fault::CutOff));
+        faults.extend([Fault::FreezeMembers, Fault::KillMembers, Fault::Outage]);
+    }
+    faults.into_iter().for_each(|fault| apply(&mut run, fault));
     run.finish();
 }
 
@@ -145,6 +156,20 @@ fn groups_survive_membership_faults_at_the_default_timeouts() {
     let faults = faults.into_iter().chain([Fault::Outage, Fault::KillMembers]);
     faults.for_each(|fault| apply(&mut run, fault));
     run.finish();
+}
+
+fn schedule(seed: u64, count: u64) -> Vec<Fault> {
+    let mut prng = Prng::new(seed);
+    // An outage is too rare to leave to the seed.
+    [Fault::Outage].into_iter().chain((1..count).map(|_| draw(&mut prng))).collect()
+}
+
+fn one_of_each_kind(seed: u64) -> Vec<Fault> {
+    let (mut faults, mut kinds) = (schedule(seed, 1_000), HashSet::new());
+    faults.retain(|fault| kinds.insert(discriminant(fault)));
+    // Last, so that the new group has the longest backlog.
+    faults.push(Fault::Kill(1, 0, Meanwhile::NewGroup));
+    faults
 }
 
 fn draw(prng: &mut Prng) -> Fault {

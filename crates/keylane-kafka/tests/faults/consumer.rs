@@ -112,6 +112,8 @@ pub(crate) struct Options<'a> {
     pub(crate) batch_max: Option<usize>,
     /// `None`: the default.
     pub(crate) commit_interval: Option<Duration>,
+    /// Whether it prints the events that explain a redelivery.
+    pub(crate) logs_handovers: bool,
     /// For the consumer and its producer.
     pub(crate) properties: &'a [(&'a str, &'a str)],
 }
@@ -173,7 +175,12 @@ impl Options<'_> {
         });
         let on_revoke = Arc::<Mutex<Option<Hook>>>::default();
         let hook = Arc::clone(&on_revoke);
+        let (name, started) = (format!("{} member {}", self.group, self.member), Instant::now());
+        let logs_handovers = self.logs_handovers;
         let builder = builder.observer(move |event: &Event| {
+            if logs_handovers && can_cause_redelivery(event) {
+                println!("{name} after {:.1?}: {event}", started.elapsed());
+            }
             if let Some(hook) = hook.lock().take_if(|_| matches!(event, Event::Revoking { .. })) {
                 hook();
             }
@@ -192,6 +199,13 @@ impl Options<'_> {
                 .assign(topics.flat_map(|topic| (0..self.partitions).map(move |it| (topic, it)))),
             _ => source.subscribe(topics),
         }
+    }
+}
+
+fn can_cause_redelivery(event: &Event) -> bool {
+    match event {
+        Event::Revoked { watermark, committed, .. } => watermark != committed,
+        _ => matches!(event, Event::CommitFailed { .. } | Event::Lost { .. }),
     }
 }
 

@@ -30,6 +30,7 @@ struct Shape {
     /// Of classic groups. A rebalance of the mock takes almost as long.
     session: Duration,
     commit_interval: Option<Duration>,
+    logs_handovers: bool,
     properties: &'static [(&'static str, &'static str)],
 }
 
@@ -37,6 +38,7 @@ const NARROW: Shape = Shape {
     partitions: 3,
     session: Duration::from_secs(4),
     commit_interval: None,
+    logs_handovers: false,
     properties: PROPERTIES,
 };
 
@@ -45,6 +47,7 @@ const WIDE: Shape = Shape {
     partitions: 64,
     session: Duration::from_secs(10),
     commit_interval: Some(Duration::from_millis(100)),
+    logs_handovers: true,
     properties: &[("enable.metrics.push", "false")],
 };
 
@@ -172,6 +175,7 @@ impl Fixture for Brokers {
             broker_session: if self.mock.is_some() { mock::SESSION } else { cluster::SESSION },
             batch_max: None,
             commit_interval: self.shape.commit_interval,
+            logs_handovers: self.shape.logs_handovers,
             properties: self.shape.properties,
         };
         let ledger = ledger.clone();

@@ -65,7 +65,7 @@ fn slow_requests_of_each_type_do_not_interrupt_consumption() {
     let mut cases = matrix.discover_slowness(&setups);
     // Whether this request is sent depends on timing.
     cases.retain(|case| case.target != every(OTHER_METADATA));
-    matrix.run(&cases);
+    matrix.run_each_kind(&cases);
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn run_where(matrix: &Matrix<Setup, Brokers>, setups: &[Setup], filter: fn(&Case
     });
     // Sustained faults first: they also check health, and find the most.
     cases.sort_by_key(|case| matches!(case.target, Target::Next(_)));
-    matrix.run(&cases);
+    matrix.run_each_kind(&cases);
 }
 
 fn next(request: &str) -> Target {

@@ -42,6 +42,7 @@ impl Group {
             broker_session: mock::SESSION,
             batch_max: None,
             commit_interval: None,
+            logs_handovers: false,
             properties: &[
                 // The waits in `strand_join` assume this interval.
                 ("heartbeat.interval.ms", "400"),

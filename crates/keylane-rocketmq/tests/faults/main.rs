@@ -1,8 +1,8 @@
 //! The test kit's fault matrix and health property, and sustained slowness, with the engine on top of
 //! in-process brokers.
 //!
-//! `KEYLANE_DEEP=1` runs the whole matrix instead of a sample, and `KEYLANE_FAULT_CASES` narrows it to
-//! names that contain one of its comma-separated patterns.
+//! `KEYLANE_DEEP=1` runs each kind of fault instead of a sample. With it, `KEYLANE_FULL=1` runs the whole
+//! matrix, and `KEYLANE_FAULT_CASES` the names that contain one of its comma-separated patterns.
 
 #![expect(clippy::unwrap_used, reason = "test helpers")]
 
@@ -35,7 +35,7 @@ fn faults_lose_nothing_and_show_in_health() {
             (Idle | ProxiedIdle, _) => matches!(case.phase, Reconnect | Rebalance | Revoke | Stop),
             _ => true,
         });
-        return matrix.run(&cases);
+        return matrix.run_each_kind(&cases);
     }
     let next = |request: &str| Target::Next(request.to_owned());
     let every = |request: &str| Target::Every(request.to_owned());

@@ -205,6 +205,10 @@ fn consumption_continues_while_one_request_type_is_slow() {
     };
     if let Ok(patterns) = std::env::var("KEYLANE_FAULT_CASES") {
         cases.retain(|case| patterns.split(',').any(|it| format!("{case:?}").contains(it)));
+    } else if std::env::var_os("KEYLANE_FULL").is_none_or(|full| full != "1") {
+        // Each request and delay once, on alternating topologies.
+        let kinds = cases.chunks(Topology::ALL.len()).enumerate();
+        cases = kinds.map(|(index, kind)| kind[index % kind.len()]).collect();
     }
     // More at a time would starve each other on two cores.
     for cases in cases.chunks(4) {

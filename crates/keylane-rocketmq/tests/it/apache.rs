@@ -6,14 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use keylane_rocketmq::Client;
-use xtask::brokers::{Broker, RocketmqJars, check_loopback};
+use xtask::brokers::{Broker, RocketmqJars, check_loopback, free_ports};
 
 use crate::real;
 
@@ -95,7 +94,7 @@ impl Apache {
         let client = Client::new([apache.address()]).unwrap();
         let masters = || client.route("DefaultCluster").map_or(0, |route| route.masters().count());
         wait("both brokers are registered", || masters() == 2);
-        apache.proxy = free_ports(2);
+        apache.proxy = free_ports::<2>().unwrap()[0];
         let text = RocketmqJars::PROXY
             .replace("{namesrv}", &apache.port.to_string())
             .replace("{proxy}", &apache.proxy.to_string())
@@ -132,7 +131,7 @@ impl Apache {
         }
         let shaded = RocketmqJars::LOGBACK.replace("ch.qos", "org.apache.rocketmq.logging.ch.qos");
         fs::write(conf.join("errors.xml"), shaded.replace("WARN", "ERROR")).unwrap();
-        let port = free_ports(4);
+        let port = free_ports::<4>().unwrap()[0];
         let (processes, controller) = (BTreeMap::new(), port + 3);
         let mut apache = Self {
             folder,
@@ -149,7 +148,7 @@ impl Apache {
         // A broker that finds no name server tries again only after half a minute.
         apache.boot("namesrv");
         for (name, settings) in brokers {
-            let port = free_ports(4) + 2;
+            let port = free_ports::<4>().unwrap()[2];
             // What was acknowledged should be there after a kill; 5 s are the default.
             let text =
                 format!("{}flushConsumerOffsetInterval=100\n{settings}", RocketmqJars::BROKER);
@@ -289,14 +288,4 @@ fn wait(what: &str, mut is_so: impl FnMut() -> bool) {
         assert!(start.elapsed() < START, "not so after {START:?}: {what}");
         std::thread::sleep(LOOK);
     }
-}
-
-/// The first of this many neighbouring ports that are free on loopback. They lie below the ephemeral
-/// range, so no connection takes them while their server is down.
-fn free_ports(count: u16) -> u16 {
-    let bind = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
-    (0..100)
-        .map(|_| 20_000 + bind(0).unwrap().local_addr().unwrap().port() % 10_000)
-        .find(|first| (*first..first + count).all(|port| bind(port).is_ok()))
-        .unwrap()
 }

@@ -1,7 +1,7 @@
 //! Enumerates the cases, and runs them in parallel.
 #![expect(clippy::print_stdout, reason = "progress of a long test")]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread;
@@ -91,22 +91,38 @@ impl<S: Copy + Debug + Send + Sync, F: Fixture> Matrix<S, F> {
     /// If there is no case, a case fails, or too many miss their request: more than one in
     /// twenty, or all cases of one target and fault.
     pub fn run(&self, cases: &[Case<S>]) {
+        self.run_groups(&cases.iter().map(|case| vec![case]).collect::<Vec<_>>());
+    }
+
+    /// For Keylane's own suites: runs one case of each target and fault, or all cases with
+    /// `KEYLANE_FULL=1` or `KEYLANE_FAULT_CASES`.
+    #[doc(hidden)]
+    pub fn run_each_kind(&self, cases: &[Case<S>]) {
+        let is_full = std::env::var_os("KEYLANE_FULL").is_some_and(|full| full == "1");
+        if is_full || std::env::var_os("KEYLANE_FAULT_CASES").is_some() {
+            return self.run(cases);
+        }
+        self.run_groups(&by_kind(cases));
+    }
+
+    /// Runs the cases of each group until one has met its request.
+    fn run_groups(&self, groups: &[Vec<&Case<S>>]) {
+        let cases = groups.concat();
         assert!(!cases.is_empty(), "no case is selected");
-        println!("running {} cases", cases.len());
-        let results = self.in_parallel(cases, |case| {
-            let started = Instant::now();
-            let result = catch_unwind(AssertUnwindSafe(|| self.run_case(case)));
-            let result = result.unwrap_or_else(|_| Err("panicked".to_owned()));
-            match &result {
-                Ok(true) => println!("ok {case} ({:.0?})", started.elapsed()),
-                Ok(false) => println!("missed {case}: no such request in this phase"),
-                Err(error) => println!("FAILED {case}: {error}"),
+        println!("running {} of {} cases", groups.len(), cases.len());
+        let results = self.in_parallel(groups, |group| {
+            let mut results = Vec::new();
+            for &case in group {
+                results.push((case, self.run_and_print(case)));
+                if !matches!(results.last(), Some((_, Ok(false)))) {
+                    break;
+                }
             }
-            result
+            results
         });
         let mut untested: BTreeSet<_> = cases.iter().map(|it| (&it.target, it.fault)).collect();
         let (mut failed, mut missed) = (Vec::new(), 0);
-        for (case, result) in cases.iter().zip(results) {
+        for (case, result) in results.into_iter().flatten() {
             match result {
                 Ok(true) => _ = untested.remove(&(&case.target, case.fault)),
                 Ok(false) => missed += 1,
@@ -116,6 +132,18 @@ impl<S: Copy + Debug + Send + Sync, F: Fixture> Matrix<S, F> {
         assert!(failed.is_empty(), "{} cases failed: {}", failed.len(), failed.join(","));
         assert!(missed <= cases.len() / 20, "{missed} cases missed their request");
         assert!(untested.is_empty(), "never injected: {untested:?}");
+    }
+
+    fn run_and_print(&self, case: &Case<S>) -> Result<bool, String> {
+        let started = Instant::now();
+        let result = catch_unwind(AssertUnwindSafe(|| self.run_case(case)));
+        let result = result.unwrap_or_else(|_| Err("panicked".to_owned()));
+        match &result {
+            Ok(true) => println!("ok {case} ({:.0?})", started.elapsed()),
+            Ok(false) => println!("missed {case}: no such request in this phase"),
+            Err(error) => println!("FAILED {case}: {error}"),
+        }
+        result
     }
 
     /// Returns whether the fault was injected.
@@ -151,6 +179,26 @@ impl<S: Copy + Debug + Send + Sync, F: Fixture> Matrix<S, F> {
     }
 }
 
+/// Groups cases by target and fault, and outages also by phase. Each group starts with the setup and
+/// phase that the fewest groups before it start with.
+fn by_kind<S: Debug>(cases: &[Case<S>]) -> Vec<Vec<&Case<S>>> {
+    let mut kinds = BTreeMap::<_, Vec<_>>::new();
+    for case in cases {
+        let is_outage = matches!(case.target, Target::Broker | Target::Cluster);
+        let phase = PHASES.iter().position(|phase| is_outage && *phase == case.phase);
+        kinds.entry((&case.target, case.fault, phase)).or_default().push(case);
+    }
+    // Reversed, because outages and sustained faults take longest.
+    let mut groups: Vec<_> = kinds.into_values().rev().collect();
+    let situation = |case: &Case<S>| format!("{:?}/{:?}", case.setup, case.phase);
+    let mut uses = BTreeMap::<_, usize>::new();
+    for group in &mut groups {
+        group.sort_by_cached_key(|case| uses.get(&situation(case)).copied());
+        *uses.entry(situation(group[0])).or_default() += 1;
+    }
+    groups
+}
+
 fn select<S: Debug>(cases: impl Iterator<Item = Case<S>>) -> Vec<Case<S>> {
     let patterns = std::env::var("KEYLANE_FAULT_CASES").unwrap_or_default();
     let is_selected =
@@ -171,4 +219,23 @@ fn cases_of<S: Copy>(setup: S, phase: Phase, request_types: BTreeSet<String>) ->
         add(Target::Every(request), &[Disconnect, Delay, Error]);
     }
     cases
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_case_of_each_kind_covers_every_fault_and_every_setup_in_every_phase() {
+        let requests = || ["Fetch", "Commit"].map(str::to_owned).into();
+        let of_setup = |setup| PHASES.map(|phase| cases_of(setup, phase, requests())).concat();
+        let cases = ['a', 'b', 'c'].map(of_setup).concat();
+        let groups = by_kind(&cases);
+        assert_eq!((groups.len(), groups.concat().len()), (2 * 7 + 4 * 8, cases.len()));
+        let distinct = |name: fn(&Case<char>) -> String| {
+            groups.iter().map(|group| name(group[0])).collect::<BTreeSet<_>>().len()
+        };
+        assert_eq!(distinct(|it| format!("{}/{:?}", it.target, it.fault)), 2 * 7 + 4);
+        assert_eq!(distinct(|it| format!("{}/{:?}", it.setup, it.phase)), 3 * 8);
+    }
 }

@@ -119,6 +119,7 @@ fn process_entry_point() {
         broker_session: session,
         batch_max: Some(1),
         commit_interval: None,
+        logs_handovers: false,
         properties,
     };
     let consumer = options.start(move |epoch, message, began| {

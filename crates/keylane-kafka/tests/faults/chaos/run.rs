@@ -243,7 +243,11 @@ impl Run {
             if let Some(health) = &mut group.health
                 && let Err(violation) = health.observe(elapsed, &backlog, &samples)
             {
-                violations.push(format!("{group}: {violation}: {samples:?}"));
+                // These tell a member that is busy with other partitions from one that is idle.
+                let calls = group.last_calls.iter();
+                let calls = calls.map(|(queue, at)| (queue, at.elapsed().unwrap_or_default()));
+                let calls = format!("time since the last calls: {:.1?}", Vec::from_iter(calls));
+                violations.push(format!("{group}: {violation}: {samples:?}; {calls}"));
                 group.health = None;
             }
         }

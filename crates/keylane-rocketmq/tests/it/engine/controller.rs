@@ -14,7 +14,6 @@ use super::{STOP, Stage, until, until_handled, until_reading};
 use crate::apache::Apache;
 use crate::real;
 
-const FAILOVERS: u32 = 20;
 const LEASE: Duration = Duration::from_secs(9);
 const WORK: Duration = Duration::from_millis(100);
 /// Keeps every queue busy for a lease without a broker, so that a second owner would overlap.
@@ -48,10 +47,12 @@ fn failovers_cause_no_overlap_and_no_loss() {
     let first = join(stage, ledger, Mode::KeySharded);
     std::thread::sleep(LEASE * 2 / 5); // The members' timers are out of phase.
     let members = [first, join(stage, ledger, Mode::QueueLocked)];
+    // Five rounds have each phase of the renewal and of a rebalance, and 20 have each combination.
+    let failovers = if std::env::var("KEYLANE_FULL").as_deref() == Ok("1") { 20 } else { 5 };
     std::thread::scope(|scope| {
         let (_producing, stopped) = mpsc::channel::<()>();
         scope.spawn(move || produce(stage, ledger, &stopped));
-        for round in 0..FAILOVERS {
+        for round in 0..failovers {
             fail_over(&mut apache, stage, ledger, &members, round);
             let overlaps = ledger.lock().unwrap().overlaps;
             assert_eq!(overlaps, 0, "failover {round}");
@@ -65,7 +66,7 @@ fn failovers_cause_no_overlap_and_no_loss() {
     stage.until_committed(&stage.queues.iter().map(end).collect::<Vec<_>>());
     drop(members);
     let Ledger { calls, overlaps, delivered, .. } = &*ledger.lock().unwrap();
-    println!("{FAILOVERS} failovers: {} messages, {calls} calls", delivered.len());
+    println!("{failovers} failovers: {} messages, {calls} calls", delivered.len());
     assert_eq!(*overlaps, 0);
 }
 
