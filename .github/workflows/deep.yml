@@ -63,3 +63,28 @@ jobs:
         with:
           name: record-${{ strategy.job-index }}
           path: target/ci
+
+  # The same suites with all of their repetitions.
+  search:
+    name: search, ${{ matrix.only }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 330
+    strategy:
+      fail-fast: false
+      matrix:
+        only:
+          - load,crash,sim,planted,semver
+          - kafka-shared,kafka-restarts
+          - kafka-mock-faults,kafka-faults,kafka-slow-requests
+          - kafka-chaos
+          - rocketmq
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - uses: ./.github/actions/setup
+        with:
+          cache: search-${{ matrix.only }}
+      - run: cargo xtask search --only "$STAGES"
+        env:
+          STAGES: ${{ matrix.only }}

@@ -6,8 +6,10 @@ mod balancers;
 mod benches;
 mod browser;
 pub(crate) mod built;
+mod changes;
 mod code;
 mod compat;
+pub(crate) mod copy;
 mod crash;
 pub(crate) mod debian;
 mod deny;
@@ -17,6 +19,7 @@ mod features;
 mod fuzz;
 pub(crate) mod go;
 pub(crate) mod harness;
+mod inputs;
 mod install;
 mod instructions;
 mod load;
@@ -44,11 +47,15 @@ pub(crate) mod tools;
 
 use std::time::Instant;
 
-use crate::flags::CiFlags;
+use serde::{Deserialize, Serialize};
+
+use crate::flags::{CiFlags, SearchFlags};
 use crate::outcome::{Ended, Failure, say};
 use record::Record;
 use runner::Runner;
-use stages::{Group, Stage};
+use stages::Stage;
+
+const NO_RECORD: &str = "results are recorded only in a Git repository";
 
 /// How a stage ended, unless it failed.
 pub(crate) enum Done {
@@ -68,10 +75,22 @@ impl Done {
 }
 
 /// How long the checks may take.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub(crate) enum Depth {
     Short,
+    /// Each kind of fault, with few repetitions.
     Deep,
+    /// All repetitions. Only `cargo xtask search` uses it, for the stages that have more.
+    Full,
+}
+
+impl Depth {
+    /// What selects this depth in a test program.
+    pub(crate) fn variables(self) -> [(&'static str, &'static str); 2] {
+        let from = |depth| if self >= depth { "1" } else { "0" };
+        [("KEYLANE_DEEP", from(Self::Deep)), ("KEYLANE_FULL", from(Self::Full))]
+    }
 }
 
 /// The task.
@@ -86,25 +105,31 @@ pub(crate) fn run(flags: &CiFlags) -> Ended {
         }
         return Ok(());
     }
-    run_stages(&stages, flags, !is_gate())
+    run_stages(&stages, flags, flags.depth(), !is_gate())
 }
 
 /// Like [`run`], but a stage that is skipped for lack of a tool has failed.
 pub(crate) fn run_without_skips(flags: &CiFlags) -> Ended {
-    run_stages(&stages::select(flags)?, flags, false)
+    run_stages(&stages::select(flags)?, flags, flags.depth(), false)
 }
 
 /// `cargo xtask search`.
-pub(crate) fn search() -> Ended {
-    let flags = CiFlags { deep: true, ..CiFlags::default() };
-    run_stages(&stages::of_group(Group::Search), &flags, !is_gate())
+pub(crate) fn search(flags: &SearchFlags) -> Ended {
+    let stages = stages::of_search(flags.only.as_deref())?;
+    run_stages(&stages, &CiFlags::default(), Depth::Full, !is_gate())
 }
 
-fn run_stages(stages: &[&Stage], flags: &CiFlags, allows_skips: bool) -> Ended {
-    let depth = flags.depth();
+/// The attempts at each stage of the deep run, and whether it has to run again.
+pub(crate) fn deep_report() -> Ended<String> {
+    let stages = stages::select(&CiFlags { deep: true, ..CiFlags::default() })?;
+    let record = Record::open(Depth::Deep).ok_or_else(|| Failure::Other(NO_RECORD.to_owned()))?;
+    record.report(&stages.iter().map(|stage| stage.name).collect::<Vec<_>>())
+}
+
+fn run_stages(stages: &[&Stage], flags: &CiFlags, depth: Depth, allows_skips: bool) -> Ended {
     let record = Record::open(depth);
     if flags.resume && record.is_none() {
-        return Err(Failure::usage("--resume: results are kept by commit; commit your changes"));
+        return Err(Failure::usage(format!("--resume: {NO_RECORD}")));
     }
     let runner = Runner { depth, record, resumes: flags.resume, fails_fast: flags.fail_fast };
     let start = Instant::now();
@@ -112,7 +137,7 @@ fn run_stages(stages: &[&Stage], flags: &CiFlags, allows_skips: bool) -> Ended {
     say(&runner::summary(stages, &results, start.elapsed()));
     say(&match &runner.record {
         Some(record) => format!("recorded in {}, for --resume", record.folder().display()),
-        None => "not recorded: there are uncommitted changes".to_owned(),
+        None => NO_RECORD.to_owned(),
     });
     runner::outcome(results, allows_skips)
 }

@@ -38,9 +38,7 @@ pub(crate) enum Task {
     #[command(after_help = EXIT_STATUS)]
     Site,
     Ci(CiFlags),
-    /// Searches for new faults with fresh seeds and fuzzing, for about an hour
-    #[command(after_help = EXIT_STATUS)]
-    Search,
+    Search(SearchFlags),
     Sim(SimFlags),
     #[command(alias = "bugs")]
     Faults(FaultsFlags),
@@ -50,9 +48,28 @@ pub(crate) enum Task {
     /// Compares Keylane with Parallel Consumer or RocketMQ's Java client on the same broker
     Peers(Passed),
     Dist(DistFlags),
-    /// Prepares a release: lists what is missing, completes the deep check, and uploads nothing
-    #[command(after_help = EXIT_STATUS)]
-    Release,
+    Release(ReleaseFlags),
+}
+
+/// Searches for new faults: with fresh seeds and fuzzing, and then for several hours with all
+/// repetitions of the deep stages
+#[derive(Debug, Args)]
+#[command(after_help = EXIT_STATUS)]
+pub(crate) struct SearchFlags {
+    /// Runs only the stages whose names contain this, or one of these, separated by commas
+    #[arg(long, value_name = "NAMES")]
+    pub(crate) only: Option<String>,
+}
+
+/// Prepares a release: shows every attempt at the deep stages, lists what is missing, runs the stages
+/// that have not passed since a change that can affect them, and uploads nothing
+#[derive(Debug, Args)]
+#[command(after_help = EXIT_STATUS)]
+pub(crate) struct ReleaseFlags {
+    /// Writes this URL into the manifests of the published crates [default: that of the Git remote
+    /// `origin`, for crates that have none]
+    #[arg(long, value_name = "URL")]
+    pub(crate) repository: Option<String>,
 }
 
 /// What the program of the tasks that run the engine makes of it, `--help` too.
@@ -155,7 +172,7 @@ pub(crate) struct CiFlags {
     /// Starts at this stage
     #[arg(long, value_name = "STAGE")]
     pub(crate) from: Option<String>,
-    /// Leaves out the stages that have passed on this commit
+    /// Leaves out the stages that have passed, unless a later change can affect them
     #[arg(long)]
     pub(crate) resume: bool,
     /// Starts no stage after one has failed

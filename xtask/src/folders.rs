@@ -1,6 +1,9 @@
 //! Where things lie.
 
+use std::fs::{self, File};
 use std::path::PathBuf;
+
+use crate::outcome::{Ended, Failure};
 
 /// The repository's root.
 pub fn root() -> PathBuf {
@@ -12,4 +15,12 @@ pub fn root() -> PathBuf {
 pub fn target_folder() -> PathBuf {
     let set = std::env::var_os("CARGO_TARGET_DIR");
     set.map_or_else(|| root().join("target"), |folder| root().join(folder))
+}
+
+/// Waits for this lock, which users of the target folder share, and holds it while the file is open.
+pub fn lock(name: &str) -> Ended<File> {
+    let folder = target_folder().join("locks");
+    let file = fs::create_dir_all(&folder).and_then(|()| File::create(folder.join(name)));
+    let locked = file.and_then(|file| file.lock().map(|()| file));
+    locked.map_err(|error| Failure::other(format!("lock {}", folder.join(name).display()), error))
 }

@@ -1,9 +1,7 @@
 //! The tests that need a real broker. Each suite is a stage of `cargo xtask ci`, and
 //! `cargo xtask integration` runs the long form of one broker's stages.
 //!
-//! The shared suites use the usual broker, which is started unless it runs. A suite that kills or
-//! reconfigures its broker has one of its own, empty at first: how soon a killed broker is back depends
-//! on how much it holds.
+//! Each stage has brokers of its own, empty at first, so that stages can run at the same time.
 
 pub(crate) mod kafka;
 pub(crate) mod rocketmq;
@@ -16,12 +14,14 @@ use std::time::Duration;
 use clap::Args;
 
 use crate::ci::built::Built;
+use crate::ci::harness::must_pass_within;
 use crate::ci::shell::program;
-use crate::ci::{self, Done, is_gate};
+use crate::ci::{self, Depth, Done};
 use crate::flags::{CiFlags, VersionFlag};
+use crate::folders::target_folder;
 use crate::outcome::{EXIT_STATUS, Ended, say};
 use selection::Suite;
-use xtask::brokers::{Broker, Place, RocketmqVersion, Running};
+use xtask::brokers::{Access, Broker, Place, RocketmqVersion, Running};
 
 /// What a suite may take on a busy machine; what it takes to compile it does not count.
 const LIMIT: Duration = Duration::from_secs(15 * 60);
@@ -67,23 +67,31 @@ pub(crate) fn with_java(suite: impl FnOnce() -> Ended) -> Ended<Done> {
     }
 }
 
-/// Runs a suite on this broker, and stops the broker if it was started for that.
-pub(crate) fn with_shared_broker(
-    place: &Place,
-    suite: impl FnOnce(&Running) -> Ended,
+/// Runs a suite on a new broker of this kind, in a folder with the stage's name, which keeps its logs.
+pub(crate) fn with_broker(
+    stage: &str,
+    kind: Place,
+    suite: impl FnOnce(&Running, &Place) -> Ended,
 ) -> Ended<Done> {
+    let place = Place { folder: target_folder().join("brokers/stages").join(stage), ..kind };
     with_java(|| {
-        let ran_before = place.status()?.is_some();
-        let running = place.up()?;
+        // First, or the broker would run beside a build.
+        Built::program("keylane")?;
+        place.discard()?;
+        // On a busy machine, a proxy exits if its first request to the brokers times out.
+        let running = match place.up() {
+            Err(_) if place.access == Access::Proxy => place.up()?,
+            started => started?,
+        };
         say(&running.to_string());
-        let tested = suite(&running);
-        if ran_before {
-            return tested;
-        }
-        tested.and(place.down())?;
-        // Nothing reads its data again in CI, and it is most of a gigabyte.
-        if is_gate() { place.empty() } else { Ok(()) }
+        suite(&running, &place).and(place.discard())
     })
+}
+
+/// Runs tests in the form that the depth selects.
+fn must_pass_at(mut tests: Command, depth: Depth) -> Ended {
+    tests.envs(depth.variables());
+    must_pass_within(tests, if depth == Depth::Short { LIMIT } else { DEEP_LIMIT })
 }
 
 /// The tests of a package, built, with the broker; arguments of the test program may follow.

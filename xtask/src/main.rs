@@ -35,12 +35,12 @@ fn main() -> ExitCode {
         Task::Tidy => tidy::run(),
         Task::Site => site::run(),
         Task::Ci(flags) => ci::run(&flags),
-        Task::Search => ci::search(),
+        Task::Search(flags) => ci::search(&flags),
         Task::Sim(flags) => sim::run(&flags),
         Task::Faults(flags) => faults::run(&flags),
         Task::Integration(flags) => integration::run(&flags),
         Task::Dist(flags) => dist::run(&flags),
-        Task::Release => release::run(),
+        Task::Release(flags) => release::run(&flags),
     };
     outcome::exit(ended)
 }

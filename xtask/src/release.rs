@@ -1,13 +1,15 @@
 //! `cargo xtask release`: everything that a release needs, up to the upload.
 
+mod repository;
+
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
 use crate::ci;
 use crate::ci::shell::{cargo, output, program};
-use crate::flags::CiFlags;
+use crate::flags::{CiFlags, ReleaseFlags};
 use crate::folders::root;
 use crate::outcome::{Ended, Failure, say};
 
@@ -24,16 +26,43 @@ struct Metadata {
 struct Package {
     name: String,
     version: String,
+    manifest_path: PathBuf,
     repository: Option<String>,
     /// The registries that it may go to; `None`: all.
     publish: Option<Vec<String>>,
 }
 
+impl Package {
+    fn is_published(&self) -> bool {
+        !self.publish.as_ref().is_some_and(Vec::is_empty)
+    }
+
+    fn set_repository(&mut self, url: &str) -> Ended {
+        let path = &self.manifest_path;
+        let failed = |error| Failure::other(path.display(), error);
+        let manifest = repository::set(&fs::read_to_string(path).map_err(failed)?, url);
+        let manifest = manifest.ok_or_else(|| Failure::other(path.display(), "it has no name"))?;
+        fs::write(path, manifest).map_err(failed)?;
+        say(&format!("{}: set `repository` to {url}; review and commit that", self.name));
+        self.repository = Some(url.to_owned());
+        Ok(())
+    }
+}
+
 /// The task.
-pub(crate) fn run() -> Ended {
+pub(crate) fn run(flags: &ReleaseFlags) -> Ended {
+    let url = repository::find(flags.repository.as_deref())?;
+    say(&ci::deep_report()?);
     let metadata = output(cargo(&["metadata", "--no-deps", "--format-version", "1", "--locked"]))?;
-    let metadata: Metadata =
+    let mut metadata: Metadata =
         serde_json::from_str(&metadata).map_err(|error| Failure::other("cargo metadata", error))?;
+    for package in metadata.packages.iter_mut().filter(|package| package.is_published()) {
+        // The remote may be a fork, so only the argument replaces a URL.
+        let may_set = package.repository.is_none() || flags.repository.is_some();
+        if let Some(url) = url.as_ref().filter(|_| may_set && package.repository != url) {
+            package.set_repository(url)?;
+        }
+    }
     let read = |file: &str| {
         fs::read_to_string(root().join(file)).map_err(|error| Failure::other(file, error))
     };
@@ -61,12 +90,10 @@ pub(crate) fn run() -> Ended {
 /// What has to be done before a release, in sentences.
 fn missing(packages: &[Package], documents: &[(&str, String)], changes: &str) -> Vec<String> {
     let mut missing = Vec::new();
-    for Package { name, version, repository, publish } in packages {
-        if publish.as_ref().is_some_and(Vec::is_empty) {
-            continue;
-        }
+    for Package { name, version, repository, .. } in packages.iter().filter(|it| it.is_published())
+    {
         if repository.is_none() {
-            missing.push(format!("{name}: its Cargo.toml does not set `repository`"));
+            missing.push(format!("{name}: it has no `repository`; pass --repository URL"));
         }
         let heading = changes.lines().find(|line| line.starts_with(&format!("## {version}")));
         if heading.is_none_or(|heading| heading.contains("unreleased")) {
@@ -87,14 +114,15 @@ mod tests {
 
     fn package(repository: Option<&str>, publish: Option<Vec<String>>) -> Package {
         let repository = repository.map(str::to_owned);
-        Package { name: "a".to_owned(), version: "0.1.0".to_owned(), repository, publish }
+        let (name, version) = ("a".to_owned(), "0.1.0".to_owned());
+        Package { name, version, manifest_path: PathBuf::new(), repository, publish }
     }
 
     #[test]
     fn a_release_waits_for_what_is_missing() {
         let readme = ("README.md", format!("Version 0.1.0 is {UNRELEASED}."));
         let expected = [
-            "a: its Cargo.toml does not set `repository`",
+            "a: it has no `repository`; pass --repository URL",
             "CHANGELOG.md: version 0.1.0 has no date",
             "README.md: it says \"not on crates.io yet\"",
         ];

@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::ci::copy::WorkspaceCopy;
 use crate::ci::shell::{cargo, must_pass, program};
-use crate::folders::target_folder;
-use crate::outcome::{Ended, Failure, say};
+use crate::outcome::{Ended, say};
 
 const PAGE: &str = include_str!("../../docs/upgrading.md");
 
@@ -40,16 +40,9 @@ pub(crate) fn build_command() -> Ended<Option<(&'static str, PathBuf)>> {
         say(&format!("skipped: a group of two releases; this clone's history lacks {COMMIT}"));
         return Ok(None);
     }
-    let folder = target_folder().join("released-command");
-    std::fs::create_dir_all(&folder).map_err(|error| Failure::other(folder.display(), error))?;
-    let archive = folder.join("release.tar").to_string_lossy().into_owned();
-    must_pass(program(Path::new("git"), &["archive", "--output", &archive, COMMIT]))?;
-    must_pass(program(Path::new("tar"), &["-xf", &archive, "-C", &folder.to_string_lossy()]))?;
-    // Its own target folder: Cargo would confuse the two versions of the workspace's crates.
-    let mut build = cargo(&["build", "--locked", "-p", "keylane-cli", "--target-dir", "target"]);
-    build.current_dir(&folder);
-    must_pass(build)?;
-    Ok(Some(("KEYLANE_RELEASED", folder.join("target/debug/keylane"))))
+    let copy = WorkspaceCopy::of_commit(COMMIT)?;
+    copy.must_pass(cargo(&["build", "--locked", "-p", "keylane-cli"]))?;
+    Ok(Some(("KEYLANE_RELEASED", copy.programs().join("keylane"))))
 }
 
 #[cfg(test)]
@@ -58,7 +51,7 @@ mod tests {
 
     #[test]
     fn every_row_of_the_table_is_a_release_with_its_number() {
-        assert!(compatible().count() >= 2);
+        assert!(compatible().any(|commit| commit == "953a369b"));
         for (number, commit) in (1..).zip(all()) {
             assert!(commit.len() >= 7 && commit.chars().all(|c| c.is_ascii_hexdigit()), "{commit}");
             assert!(PAGE.contains(&format!("\n| {number} | `{commit}` |\n")), "{commit}");

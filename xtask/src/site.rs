@@ -11,6 +11,7 @@ use crate::outcome::{Ended, say};
 const MDBOOK: Tool = Tool {
     name: "mdbook",
     version: "0.5.4",
+    oldest: "0.5.2",
     options: &["--no-default-features", "--features", "search"],
 };
 

@@ -136,7 +136,7 @@ pub(super) fn empty(dir: &Path) -> Result<(), String> {
         }
         _ => {}
     }
-    remove(&folder.data())
+    remove(&folder.data()).and_then(|()| remove(&dir.join("kerberos")))
 }
 
 /// The broker that runs in `dir`, if one does.

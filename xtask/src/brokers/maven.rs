@@ -89,6 +89,8 @@ fn sources(project: &Path) -> std::io::Result<String> {
 /// Runs the goals, and copies the dependencies to `lib` in the folder. Maven logs to `fetch.log` there.
 fn copy_dependencies(pom: &Path, folder: &Path, goals: &[&str], whose: &str) -> Result<(), String> {
     say(&format!("fetching {whose} jars with Maven, once: that takes a minute or two"));
+    // Before version 3.9, Maven does not lock its local repository.
+    let _lock = crate::folders::lock("maven").map_err(|failure| failure.to_string())?;
     let mut failure = String::new();
     for attempt in 1..=ATTEMPTS {
         let mut mvn = Command::new("mvn");

@@ -1,23 +1,33 @@
 //! Chooses the ports that brokers listen on.
 
+use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
-use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::jvm::write;
+use crate::folders::{lock, target_folder};
 
 /// Below the ephemeral range, where an outgoing connection could take a port while its broker is down.
-const PORTS: Range<usize> = 10_000..20_000;
+const PORTS: Range<usize> = 10_000..30_000;
 
 /// Returns consecutive ports that are free on loopback.
+///
+/// A port is also free while its broker starts or is down. So all processes of a checkout take ports in
+/// turn from one counter, which returns to a port only after the whole range.
 pub fn free_ports<const N: usize>() -> Result<[u16; N], String> {
-    // The ports are not reserved, so each call and each process starts somewhere else.
-    static TRIED: AtomicUsize = AtomicUsize::new(0);
-    let start = std::process::id() as usize * 64;
+    let _lock = lock("ports").map_err(|failure| failure.to_string())?;
+    let counter = target_folder().join("next-port");
+    let next = fs::read_to_string(&counter).ok().and_then(|text| text.parse::<u16>().ok());
+    // Each checkout starts somewhere else.
+    let next = next.map_or_else(|| std::process::id() as usize * 7_919, usize::from);
     let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
-    (0..100)
-        .map(|_| PORTS.start + (start + TRIED.fetch_add(N, Ordering::Relaxed)) % (PORTS.len() - N))
+    let ports: [u16; N] = (0..100)
+        .map(|tried| PORTS.start + (next.saturating_sub(PORTS.start) + tried * N) % PORTS.len())
+        .filter(|first| first + N <= PORTS.end)
         .map(|first| std::array::from_fn(|index| u16::try_from(first + index).unwrap_or(u16::MAX)))
         .find(|ports| ports.iter().all(is_free))
-        .ok_or_else(|| format!("no {N} consecutive ports are free on loopback"))
+        .ok_or_else(|| format!("no {N} consecutive ports are free on loopback"))?;
+    write(&counter, &(ports[N - 1] + 1).to_string()).map(|()| ports)
 }
 
 #[cfg(test)]
@@ -26,11 +36,12 @@ mod tests {
 
     #[test]
     fn ports_are_consecutive_distinct_and_below_the_ephemeral_range() {
-        let (first, second) = (free_ports::<4>().unwrap(), free_ports::<4>().unwrap());
-        for ports in [first, second] {
+        let threads = [(); 32].map(|()| std::thread::spawn(free_ports::<4>));
+        let all = threads.map(|thread| thread.join().unwrap().unwrap());
+        for ports in all {
             assert_eq!(ports, [0, 1, 2, 3].map(|index| ports[0] + index));
-            assert!(ports[0] >= 10_000 && ports[3] < 20_000, "{ports:?}");
+            assert!(ports[0] >= 10_000 && ports[3] < 30_000, "{ports:?}");
         }
-        assert!(first[0].abs_diff(second[0]) >= 4, "{first:?}, {second:?}");
+        assert_eq!(std::collections::BTreeSet::from_iter(all.concat()).len(), 32 * 4);
     }
 }

@@ -114,12 +114,19 @@ pub(super) fn kill(dir: &Path) -> Result<(), String> {
     folder.processes().try_for_each(|process| folder.server(process).stop("-KILL"))
 }
 
-/// Throws away what the stopped broker of `dir` stored.
+/// Throws away what the stopped broker of `dir` stored, and its ports, which others may take meanwhile.
 ///
 /// # Errors
 ///
 /// It could not be removed.
 pub(super) fn empty(dir: &Path) -> Result<(), String> {
+    for process in [BROKER, SECOND_BROKER, PROXY] {
+        let file = jars::configuration(dir, process);
+        if file.exists() {
+            fs::remove_file(&file)
+                .map_err(|error| format!("remove {}: {error}", file.display()))?;
+        }
+    }
     remove(&dir.join("store")).and_then(|()| remove(&dir.join("store-b")))
 }
 

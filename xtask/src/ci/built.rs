@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::OnceLock;
 
 use serde::Deserialize;
 
@@ -61,11 +62,11 @@ impl Built {
     pub(crate) fn all(kind: Kind) -> Ended<Vec<Self>> {
         // The default targets include the examples as programs; `--examples` would replace each
         // `main` with a test harness.
-        let which: &[&str] = match kind {
-            Kind::Bench => &["--bench", "*", "--features", "benches/kafka,benches/metrics"],
-            _ => &[],
-        };
-        listed(&build(which)?, kind)
+        if kind == Kind::Bench {
+            let which = ["--bench", "*", "--features", "benches/kafka,benches/metrics"];
+            return listed(&build(&which)?, kind);
+        }
+        listed(default_targets()?, kind)
     }
 
     /// The main integration tests of a package.
@@ -126,7 +127,7 @@ impl Library {
     /// One library for each name. Build scripts and macros get their own copies of some, with fewer
     /// features.
     pub(crate) fn all() -> Ended<Vec<Self>> {
-        let lines = build(&[])?;
+        let lines = default_targets()?;
         let mut lines = lines.lines().map(parse).collect::<Ended<Vec<_>>>()?;
         lines.sort_by_key(|line| line.features.len());
         let is_rlib = |file: &PathBuf| file.extension().is_some_and(|it| it == "rlib");
@@ -134,6 +135,15 @@ impl Library {
             |line: Line| Some((line.target?.name, line.filenames.into_iter().find(is_rlib)?));
         let by_name: BTreeMap<_, _> = lines.into_iter().filter_map(rlib).collect();
         Ok(by_name.into_iter().map(|(name, file)| Self { name, file }).collect())
+    }
+}
+
+/// Builds once per process. Even a build with nothing to do waits for that of another process to end.
+fn default_targets() -> Ended<&'static str> {
+    static MESSAGES: OnceLock<String> = OnceLock::new();
+    match MESSAGES.get() {
+        Some(messages) => Ok(messages),
+        None => build(&[]).map(|messages| MESSAGES.get_or_init(|| messages).as_str()),
     }
 }
 

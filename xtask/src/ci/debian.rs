@@ -31,5 +31,6 @@ pub(crate) fn unpack(packages: &[&str], folder: &Path) -> Ended<Vec<PathBuf>> {
 
 /// Repeats a failed use of apt after an update of its lists, which a new machine may lack.
 pub(super) fn with_lists<T>(apt: impl Fn() -> Ended<T>) -> Ended<T> {
+    let _lock = crate::folders::lock("apt")?;
     apt().or_else(|_| must_pass(program(Path::new("apt-get"), &["update"])).and_then(|()| apt()))
 }

@@ -11,10 +11,12 @@ use crate::outcome::{Ended, Failure};
 const MODES: [&str; 3] = ["key-sharded", "queue-locked", "concurrent"];
 
 pub(super) fn run(depth: Depth) -> Ended<Done> {
-    let extent: &[&str] = if depth == Depth::Deep { &["--full"] } else { &["--quick"] };
     let engine = Built::engine()?;
     for mode in MODES {
-        check(&engine, &[&["load", "--json", "--mode", mode], extent].concat())?;
+        // The other modes are baselines, and can take minutes for all messages.
+        let is_whole = depth == Depth::Full || (depth == Depth::Deep && mode == "key-sharded");
+        let extent = if is_whole { "--full" } else { "--quick" };
+        check(&engine, &["load", "--json", "--mode", mode, extent])?;
     }
     // Retries, panics and batches, which the flights alone do not bring.
     let rough = ["load", "--json", "--quick", "--fail-rate", "0.02", "--panic-rate", "0.01"];

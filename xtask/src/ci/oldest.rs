@@ -1,12 +1,11 @@
 //! The oldest Rust and the oldest dependencies that the manifests allow.
 
-use std::fs;
 use std::path::Path;
 
+use super::copy::WorkspaceCopy;
 use super::shell::{cargo, must_pass, program};
 use super::{Depth, Done};
-use crate::folders::{root, target_folder};
-use crate::outcome::{Ended, Failure};
+use crate::outcome::Ended;
 
 /// As the published crates say it, in `rust-version`.
 const RUST: &str = env!("CARGO_PKG_RUST_VERSION");
@@ -16,33 +15,25 @@ const RDKAFKA_SYS: &str = "4.10.0";
 pub(super) fn run(_: Depth) -> Ended<Done> {
     let install = ["toolchain", "install", RUST, "--profile", "minimal"];
     must_pass(program(Path::new("rustup"), &install))?;
-    let lock = root().join("Cargo.lock");
-    let failed = |error| Failure::other(lock.display(), error);
-    let kept = fs::read(&lock).map_err(failed)?;
-    let compiled = compile();
-    fs::write(&lock, &kept).map_err(failed)?;
-    compiled?;
-    let tested = test_librdkafka();
-    fs::write(&lock, kept).map_err(failed)?;
-    tested.map(|()| Done::Passed)
+    // Both change `Cargo.lock`, so each has a copy of the workspace.
+    compile(&WorkspaceCopy::of_working_tree("oldest")?)?;
+    test_librdkafka(&WorkspaceCopy::of_working_tree("oldest-librdkafka")?).map(|()| Done::Passed)
 }
 
-/// Runs the Kafka adaptor's tests that need no broker. It changes `Cargo.lock`, too.
-fn test_librdkafka() -> Ended {
-    must_pass(cargo(&["update", "rdkafka-sys", "--precise", RDKAFKA_SYS]))?;
-    must_pass(cargo(&["test", "--package", "keylane-kafka", "--lib", "--tests", "--locked"]))
-}
-
-/// With a `Cargo.lock` that has to be put back.
-fn compile() -> Ended {
+fn compile(copy: &WorkspaceCopy) -> Ended {
     let mut update = cargo(&["update", "-Zdirect-minimal-versions"]);
     update.env("RUSTC_BOOTSTRAP", "1");
-    must_pass(update)?;
-    let folder = target_folder().join("oldest");
-    let folder = folder.to_string_lossy();
-    let check = ["run", RUST, "cargo", "check", "--package", "keylane", "--target-dir", &folder];
-    let features = ["--features", "kafka,log,rocketmq,tokio"];
-    must_pass(program(Path::new("rustup"), &[&check[..], &features].concat()))
+    copy.must_pass(update)?;
+    // The service enables the engine's features and adaptors.
+    let mut check = program(Path::new("rustup"), &["run", RUST, "cargo", "check", "--locked"]);
+    check.args(["-p", "keylane-service", "--features", "kafka,opentelemetry,rocketmq,schemas"]);
+    copy.must_pass(check)
+}
+
+/// Runs the Kafka adaptor's tests that need no broker.
+fn test_librdkafka(copy: &WorkspaceCopy) -> Ended {
+    copy.must_pass(cargo(&["update", "rdkafka-sys", "--precise", RDKAFKA_SYS]))?;
+    copy.must_pass(cargo(&["test", "--package", "keylane-kafka", "--lib", "--tests", "--locked"]))
 }
 
 #[cfg(test)]
@@ -51,7 +42,7 @@ mod tests {
 
     #[test]
     fn the_oldest_librdkafka_is_that_of_the_manifest() {
-        let manifest = fs::read_to_string(root().join("Cargo.toml")).unwrap();
+        let manifest = std::fs::read_to_string(crate::folders::root().join("Cargo.toml")).unwrap();
         assert!(manifest.contains(&format!("rdkafka-sys = {{ version = \"{RDKAFKA_SYS}\"")));
     }
 }

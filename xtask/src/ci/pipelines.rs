@@ -11,8 +11,8 @@ use super::built::Built;
 use super::python::Environment;
 use super::shell::{must_pass, output, program};
 use super::{Depth, Done, debian, is_gate};
-use crate::folders::target_folder;
-use crate::integration::with_shared_broker;
+use crate::folders::{lock, target_folder};
+use crate::integration::with_broker;
 use crate::outcome::{Ended, Failure};
 
 const SCRIPTS: &str = "crates/keylane-cli/tests/pipelines";
@@ -24,15 +24,15 @@ const POMS: [(&str, &str); 3] = [
 ];
 
 pub(super) fn cdc(_: Depth) -> Ended<Done> {
-    run("cdc.py", &POMS)
+    run("cdc", &POMS)
 }
 
 pub(super) fn effects(_: Depth) -> Ended<Done> {
-    run("effects.py", &[])
+    run("effects", &[])
 }
 
 pub(super) fn growth(_: Depth) -> Ended<Done> {
-    run("growth.py", &[])
+    run("growth", &[])
 }
 
 fn run(script: &str, poms: &[(&str, &str)]) -> Ended<Done> {
@@ -48,12 +48,12 @@ fn run(script: &str, poms: &[(&str, &str)]) -> Ended<Done> {
         Some(path) => path,
         None => Built::program("keylane")?.command().get_program().to_owned(),
     };
-    with_shared_broker(&Place::usual(Broker::Kafka), |kafka| {
+    with_broker(&format!("pipeline-{script}"), Place::usual(Broker::Kafka), |kafka, _| {
         for (name, pom) in poms {
             jars(&folder.join(name), pom, "the pipeline's").map_err(Failure::Other)?;
         }
         let mut command = python.command("python")?;
-        command.args(["-B", "-u", &format!("{SCRIPTS}/{script}")]);
+        command.args(["-B", "-u", &format!("{SCRIPTS}/{script}.py")]);
         command.env("PIPELINE_KEYLANE", keylane).env("PIPELINE_KAFKA", &kafka.address);
         command.env("PIPELINE_POSTGRES", postgres).env("PIPELINE_JARS", &folder);
         must_pass(command)
@@ -62,6 +62,7 @@ fn run(script: &str, poms: &[(&str, &str)]) -> Ended<Done> {
 
 /// The folder with the distribution's server, and the libraries that the system lacks.
 fn postgres(folder: &Path) -> Ended<PathBuf> {
+    let _lock = lock("postgres")?;
     let folder = folder.join("postgres");
     let marker = folder.join("complete");
     if marker.exists() {

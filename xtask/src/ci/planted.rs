@@ -1,5 +1,5 @@
-//! Each planted fault is found. The long form is `cargo xtask faults`; the short form searches on all
-//! cores, and first tries the seed that is known to find a fault.
+//! Each planted fault is found. The search runs `cargo xtask faults`; CI uses all cores, and first
+//! tries the seed that is known to find a fault.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::{fs, thread};
@@ -34,7 +34,7 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
 ];
 
 pub(super) fn run(depth: Depth) -> Ended<Done> {
-    if depth == Depth::Deep {
+    if depth == Depth::Full {
         return faults::run(&FaultsFlags { only: None, seed: 1, seeds: SEEDS })
             .map(|()| Done::Passed);
     }

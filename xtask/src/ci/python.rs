@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::shell::{must_pass, program};
-use crate::folders::target_folder;
+use crate::folders::{lock, target_folder};
 use crate::outcome::{Ended, Failure};
 
 pub(crate) struct Environment {
@@ -22,6 +22,7 @@ impl Environment {
 
     /// An environment below the target folder with these requirements, which is kept until they change.
     pub(crate) fn with(name: &str, requirements: &[&str]) -> Ended<Self> {
+        let _lock = lock(&format!("python-{name}"))?;
         let folder = target_folder().join("tools").join(name);
         let (marker, listed) = (folder.join("requirements.txt"), requirements.join("\n"));
         if fs::read_to_string(&marker).is_ok_and(|installed| installed == listed) {

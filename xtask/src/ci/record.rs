@@ -1,130 +1,268 @@
-//! The results of stages, kept by commit and depth in `target/ci`, so that a run can be resumed.
+//! Every attempt at a stage, with its commit, result and duration.
+//!
+//! Each attempt has a file of its own in `target/ci/attempts`, which no other attempt changes. Processes
+//! can therefore record at the same time, and the records of two machines merge by copying.
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-use super::shell::program;
+use super::changes::Checkout;
+use super::inputs::affects;
 use super::{Depth, Done};
-use crate::folders::target_folder;
-use crate::outcome::{Ended, say};
+use crate::folders::{root, target_folder};
+use crate::outcome::{Ended, Failure};
 
-/// How a stage ended.
+/// How an attempt ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Verdict {
+enum Verdict {
     Passed,
     Skipped(String),
     Failed(String),
-}
-
-impl From<&Ended<Done>> for Verdict {
-    fn from(outcome: &Ended<Done>) -> Self {
-        match outcome {
-            Ok(Done::Passed) => Self::Passed,
-            Ok(Done::Skipped(why)) => Self::Skipped(why.clone()),
-            Err(failure) => Self::Failed(failure.to_string()),
-        }
-    }
+    /// It is still running, or its process was killed.
+    Unfinished,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Entry {
+struct Attempt {
+    stage: String,
+    depth: Depth,
+    commit: String,
+    /// Whether an input of the stage differed from the commit, so that the result says nothing about it.
+    is_modified: bool,
     result: Verdict,
     seconds: u64,
 }
 
-/// A folder with one file for each stage.
+/// What the record says about a stage for the current working tree.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    Passed(Duration),
+    /// It has to run, for this reason.
+    Due(String),
+}
+
 #[derive(Debug)]
 pub(super) struct Record {
     folder: PathBuf,
+    checkout: Checkout,
+    depth: Depth,
+    /// What this process and its builds are made of: a commit, and the files that differed from it.
     commit: String,
-    /// Returns the commit that the working tree equals, if there is one.
-    clean_commit: fn() -> Option<String>,
+    modified: Vec<String>,
 }
 
 impl Record {
-    /// The record of the commit that is checked out, or `None` if there are uncommitted changes.
+    /// `None` outside a Git repository.
     pub(super) fn open(depth: Depth) -> Option<Self> {
-        Self::open_in(&target_folder().join("ci"), depth, clean_commit)
+        Self::open_in(&target_folder().join("ci/attempts"), Checkout::at(&root()), depth)
     }
 
-    pub(super) fn open_in(
-        folder: &Path,
-        depth: Depth,
-        clean_commit: fn() -> Option<String>,
-    ) -> Option<Self> {
-        let commit = clean_commit()?;
-        let form = if depth == Depth::Deep { "deep" } else { "short" };
-        Some(Self { folder: folder.join(format!("{commit}-{form}")), commit, clean_commit })
+    pub(super) fn open_in(folder: &Path, checkout: Checkout, depth: Depth) -> Option<Self> {
+        let commit = checkout.head()?;
+        let modified = checkout.changes_since(&commit)?;
+        Some(Self { folder: folder.to_owned(), checkout, depth, commit, modified })
     }
 
     pub(super) fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// How long the stage took, if it passed the last time that it ran.
-    pub(super) fn passed(&self, stage: &str) -> Option<Duration> {
-        let text = fs::read_to_string(self.folder.join(format!("{stage}.json"))).ok()?;
-        let entry: Entry = serde_json::from_str(&text).ok()?;
-        (entry.result == Verdict::Passed).then_some(Duration::from_secs(entry.seconds))
+    /// Runs a stage and records the attempt. It is first saved as unfinished, so a hang leaves a trace.
+    pub(super) fn attempt(&self, stage: &str, run: impl FnOnce() -> Ended<Done>) -> Ended<Done> {
+        let now = || UNIX_EPOCH.elapsed().unwrap_or_default();
+        let started = now();
+        let file = self.folder.join(format!("{}-{stage}.json", started.as_nanos()));
+        let is_modified = || self.change_since(&self.commit, stage).is_some();
+        let mut attempt = Attempt {
+            stage: stage.to_owned(),
+            depth: self.depth,
+            commit: self.commit.clone(),
+            is_modified: self.modified.iter().any(|file| affects(file, stage)) || is_modified(),
+            result: Verdict::Unfinished,
+            seconds: 0,
+        };
+        self.save(&file, &attempt)?;
+        let outcome = run();
+        attempt.seconds = now().saturating_sub(started).as_secs();
+        attempt.is_modified |= is_modified();
+        attempt.result = match &outcome {
+            Ok(Done::Passed) => Verdict::Passed,
+            Ok(Done::Skipped(why)) => Verdict::Skipped(why.clone()),
+            Err(failure) => Verdict::Failed(failure.to_string()),
+        };
+        let saved = self.save(&file, &attempt);
+        outcome.and_then(|done| saved.map(|()| done))
     }
 
-    pub(super) fn save(&self, stage: &str, result: Verdict, took: Duration) {
-        // The stage may have seen edits that were made during the run.
-        if (self.clean_commit)().as_ref() != Some(&self.commit) {
-            return say(&format!("{stage} is not recorded: the working tree has changed"));
+    /// The latest attempt on the stage's current inputs decides.
+    pub(super) fn standing(&self, stage: &str) -> Ended<Standing> {
+        let mut newest_change = None;
+        for attempt in self.attempts(stage)?.iter().rev().filter(|it| !it.is_modified) {
+            match (self.change_since(&attempt.commit, stage), &attempt.result) {
+                (_, Verdict::Skipped(_)) => {}
+                (Some(change), _) => _ = newest_change.get_or_insert(change),
+                (None, Verdict::Passed) => {
+                    return Ok(Standing::Passed(Duration::from_secs(attempt.seconds)));
+                }
+                (None, _) => return Ok(Standing::Due("its last attempt did not pass".to_owned())),
+            }
         }
-        let entry = serde_json::json!(Entry { result, seconds: took.as_secs() });
-        let file = self.folder.join(format!("{stage}.json"));
-        let saved =
-            fs::create_dir_all(&self.folder).and_then(|()| fs::write(&file, format!("{entry}\n")));
-        // The only consequence is that a resumed run repeats the stage.
-        if let Err(error) = saved {
-            say(&format!("{stage} is not recorded: {}: {error}", file.display()));
+        Ok(Standing::Due(newest_change.unwrap_or_else(|| "no commit has a result".to_owned())))
+    }
+
+    /// How many attempts on the stage's current inputs failed or did not finish.
+    pub(super) fn failures(&self, stage: &str) -> Ended<usize> {
+        let counts = |attempt: &&Attempt| {
+            matches!(attempt.result, Verdict::Failed(_) | Verdict::Unfinished)
+                && !attempt.is_modified
+                && self.change_since(&attempt.commit, stage).is_none()
+        };
+        Ok(self.attempts(stage)?.iter().filter(counts).count())
+    }
+
+    /// Each stage's standing, and below it all of its attempts, oldest first.
+    pub(super) fn report(&self, stages: &[&str]) -> Ended<String> {
+        let (mut text, mut due) = (String::new(), 0);
+        for stage in stages {
+            text += &match self.standing(stage)? {
+                Standing::Passed(_) => format!("{stage}: passed{}\n", after(self.failures(stage)?)),
+                Standing::Due(why) => {
+                    due += 1;
+                    format!("{stage}: must run, because {why}\n")
+                }
+            };
+            text.extend(self.attempts(stage)?.iter().map(Attempt::line));
         }
+        Ok(format!("{text}{due} of {} stages must run", stages.len()))
+    }
+
+    /// Describes a difference between the commit and the working tree that can affect the stage.
+    fn change_since(&self, commit: &str, stage: &str) -> Option<String> {
+        let Some(files) = self.checkout.changes_since(commit) else {
+            return Some(format!("this clone lacks {commit:.8}"));
+        };
+        let file = files.iter().find(|file| affects(file, stage))?;
+        Some(format!("{file} has changed since {commit:.8}"))
+    }
+
+    /// Oldest first. An unreadable file is an error, because it may hold a failure.
+    fn attempts(&self, stage: &str) -> Ended<Vec<Attempt>> {
+        let failed = |error| Failure::other(self.folder.display(), error);
+        fs::create_dir_all(&self.folder).map_err(failed)?;
+        let files = fs::read_dir(&self.folder).and_then(|it| it.map(|it| Ok(it?.path())).collect());
+        let mut files: Vec<PathBuf> = files.map_err(failed)?;
+        files.retain(|file| file.to_string_lossy().ends_with(&format!("-{stage}.json")));
+        files.sort();
+        let read = |file: &PathBuf| {
+            let attempt = fs::read(file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+            attempt.map_err(|error| Failure::other(file.display(), error))
+        };
+        let mut attempts: Vec<Attempt> = files.iter().map(read).collect::<Ended<_>>()?;
+        attempts.retain(|attempt| attempt.stage == stage && attempt.depth == self.depth);
+        Ok(attempts)
+    }
+
+    fn save(&self, file: &Path, attempt: &Attempt) -> Ended {
+        let partial = file.with_extension("partial");
+        fs::create_dir_all(&self.folder)
+            .and_then(|()| fs::write(&partial, format!("{}\n", serde_json::json!(attempt))))
+            .and_then(|()| fs::rename(&partial, file))
+            .map_err(|error| Failure::other(file.display(), error))
     }
 }
 
-fn clean_commit() -> Option<String> {
-    let git = |arguments| {
-        let output = program(Path::new("git"), arguments).output().ok()?;
-        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
-    };
-    if git(&["status", "--porcelain"])?.is_empty() { git(&["rev-parse", "HEAD"]) } else { None }
+impl Attempt {
+    fn line(&self) -> String {
+        let result = match &self.result {
+            Verdict::Passed => "passed".to_owned(),
+            Verdict::Skipped(why) => format!("skipped: {why}"),
+            Verdict::Failed(why) => format!("FAILED: {why}"),
+            Verdict::Unfinished => "UNFINISHED".to_owned(),
+        };
+        let result = result.lines().next().unwrap_or_default();
+        let modified = if self.is_modified { " (modified)" } else { "" };
+        let took = minutes(Duration::from_secs(self.seconds));
+        format!("  {:.8}{modified} {took:>12}  {result}\n", self.commit)
+    }
+}
+
+/// What follows "passed" for a stage with this many [failures](Record::failures).
+pub(super) fn after(failures: usize) -> String {
+    match failures {
+        0 => String::new(),
+        1 => ", after 1 FAILURE on the same inputs".to_owned(),
+        _ => format!(", after {failures} FAILURES on the same inputs"),
+    }
+}
+
+pub(super) fn minutes(time: Duration) -> String {
+    format!("{} min {:02} s", time.as_secs() / 60, time.as_secs() % 60)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ci::changes::tests::Repository;
 
-    const MINUTE: Duration = Duration::from_secs(60);
+    const KAFKA: &str = "crates/keylane-kafka/src/lib.rs";
 
-    #[test]
-    fn a_pass_counts_only_for_its_commit_and_depth_and_until_a_failure() {
-        let folder = tempfile::tempdir().unwrap();
-        let open = |depth, commit| Record::open_in(folder.path(), depth, commit).unwrap();
-        let record = open(Depth::Deep, || Some("a".to_owned()));
-        record.save("test", Verdict::Passed, MINUTE);
-        record.save("kafka", Verdict::Skipped("no Java".to_owned()), MINUTE);
-        assert_eq!(
-            ["test", "kafka", "sim"].map(|it| record.passed(it)),
-            [Some(MINUTE), None, None]
-        );
-        assert_eq!(open(Depth::Short, || Some("a".to_owned())).passed("test"), None);
-        assert_eq!(open(Depth::Deep, || Some("b".to_owned())).passed("test"), None);
-        record.save("test", Verdict::Failed("no".to_owned()), MINUTE);
-        assert_eq!(record.passed("test"), None);
+    fn pass(record: &Record, stage: &str) {
+        assert!(record.attempt(stage, || Ok(Done::Passed)).is_ok());
+    }
+
+    fn has_passed(record: &Record, stage: &str) -> bool {
+        matches!(record.standing(stage).unwrap(), Standing::Passed(_))
     }
 
     #[test]
-    fn nothing_is_recorded_once_the_working_tree_has_changed() {
-        let folder = tempfile::tempdir().unwrap();
-        let record = Record::open_in(folder.path(), Depth::Deep, || Some("a".to_owned())).unwrap();
-        let record = Record { clean_commit: || None, ..record };
-        record.save("test", Verdict::Passed, MINUTE);
-        assert_eq!(record.passed("test"), None);
+    fn a_later_pass_does_not_hide_a_failure() {
+        let repository = Repository::new();
+        let record = repository.record(Depth::Deep);
+        pass(&record, "sim");
+        assert!(record.attempt("sim", || Err(Failure::Broken("seed 7".to_owned()))).is_err());
+        assert!(!has_passed(&record, "sim"));
+        pass(&record, "sim");
+        let report = record.report(&["sim"]).unwrap();
+        let ends: Vec<_> = report.lines().filter_map(|line| line.rsplit("  ").next()).collect();
+        let first = "sim: passed, after 1 FAILURE on the same inputs";
+        assert_eq!(ends, [first, "passed", "FAILED: seed 7", "passed", "0 of 1 stages must run"]);
+        assert_eq!(report.matches(&record.commit[..8]).count(), 3);
+    }
+
+    #[test]
+    fn a_pass_counts_for_its_depth_until_an_input_changes() {
+        let repository = Repository::new();
+        let before = repository.record(Depth::Deep);
+        pass(&before, "sim");
+        pass(&before, "kafka-faults");
+        repository.commit(KAFKA, "a fix");
+        let record = repository.record(Depth::Deep);
+        assert!(has_passed(&record, "sim"));
+        let why = format!("{KAFKA} has changed since {:.8}", before.commit);
+        assert_eq!(record.standing("kafka-faults").unwrap(), Standing::Due(why));
+        assert!(!has_passed(&repository.record(Depth::Short), "sim"));
+    }
+
+    #[test]
+    fn skipped_unfinished_and_modified_attempts_are_listed_and_do_not_pass() {
+        let repository = Repository::new();
+        repository.commit(KAFKA, "committed");
+        let (record, stage) = (repository.record(Depth::Deep), "kafka-faults");
+        assert!(record.attempt(stage, || Ok(Done::Skipped("no Java".to_owned()))).is_ok());
+        let edit = || {
+            assert!(record.report(&[stage]).unwrap().contains("UNFINISHED"));
+            assert!(!has_passed(&record, stage));
+            repository.write(KAFKA, "edited");
+            Ok(Done::Passed)
+        };
+        assert!(record.attempt(stage, edit).is_ok());
+        repository.write(KAFKA, "committed");
+        assert!(!has_passed(&record, stage));
+        let report = record.report(&[stage]).unwrap();
+        assert!(report.contains("skipped: no Java") && report.contains("(modified)"), "{report}");
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! The short run saves time by running the background stages beside the broker stages, which mostly
 //! wait: in child processes at a low priority, whose output is printed when they end. In a deep run,
-//! some suites measure time, so every stage has the machine to itself.
+//! some suites measure time, so stages run one at a time. Several processes can share a checkout: each
+//! stage has its own brokers and ports, and runs in one process at a time.
 
 use std::fs::{self, File};
 use std::panic::resume_unwind;
@@ -13,25 +14,23 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use super::record::{Record, Verdict};
+use super::record::{Record, Standing, after, minutes};
 use super::shell::{copy_this_program, must_pass, program};
 use super::stages::{Group, Stage};
-use super::{Depth, Done, is_gate};
-use crate::folders::target_folder;
+use super::{Depth, Done};
+use crate::folders::{lock, target_folder};
 use crate::outcome::{Ended, Failure, say};
 
 /// Starts the last line of a child whose stage was skipped.
 const SKIPPED: &str = "stage skipped: ";
-
-/// Build folders with the last stage that needs each. CI removes them to save disk space.
-const OWN_FOLDERS: [(&str, &str); 3] =
-    [("planted faults", "sim"), ("fuzz", "fuzz"), ("oldest", "oldest")];
 
 pub(super) struct StageResult {
     name: &'static str,
     took: Duration,
     /// It passed in an earlier run.
     is_recorded: bool,
+    /// How many attempts on the same inputs have not passed.
+    failures: usize,
     outcome: Ended<Done>,
 }
 
@@ -60,7 +59,7 @@ impl Runner {
             stages.iter().copied().filter(|stage| is_meant(stage.group)).collect()
         };
         let brokers = of(|group| group == Group::Broker);
-        if self.depth == Depth::Deep || brokers.is_empty() {
+        if self.depth >= Depth::Deep || brokers.is_empty() {
             return run_all(stages, run_here);
         }
         let mut results = run_all(&of(|group| group < Group::Broker), run_here);
@@ -76,34 +75,32 @@ impl Runner {
 
     fn run_one(&self, stage: &Stage, run: fn(&Stage, Depth) -> Ended<Done>) -> StageResult {
         let name = stage.name;
-        if self.resumes
-            && let Some(took) = self.record.as_ref().and_then(|record| record.passed(name))
-        {
-            return StageResult { name, took, is_recorded: true, outcome: Ok(Done::Passed) };
-        }
-        let start = Instant::now();
-        let outcome = run(stage, self.depth);
-        let took = start.elapsed();
+        let (mut took, mut is_recorded, mut failures) = (Duration::ZERO, false, 0);
+        let outcome = lock(&format!("stage-{name}")).and_then(|_lock| {
+            if let Some(record) = &self.record {
+                failures = record.failures(name)?;
+                if self.resumes
+                    && let Standing::Passed(earlier) = record.standing(name)?
+                {
+                    (took, is_recorded) = (earlier, true);
+                    return Ok(Done::Passed);
+                }
+            }
+            let (start, run) = (Instant::now(), || run(stage, self.depth));
+            let outcome = self.record.as_ref().map_or_else(run, |record| record.attempt(name, run));
+            took = start.elapsed();
+            outcome
+        });
         if let Err(failure) = &outcome {
             say(&format!("stage {name} FAILED: {failure}"));
         }
-        if let Some(record) = &self.record {
-            record.save(name, Verdict::from(&outcome), took);
-        }
-        StageResult { name, took, is_recorded: false, outcome }
+        StageResult { name, took, is_recorded, failures, outcome }
     }
 }
 
 fn run_here(stage: &Stage, depth: Depth) -> Ended<Done> {
     say(&format!("\n━━ {}: {}", stage.name, stage.what));
-    let done = (stage.run)(depth)?;
-    for (_, folder) in OWN_FOLDERS.iter().filter(|(name, _)| is_gate() && *name == stage.name) {
-        let folder = target_folder().join(folder);
-        if folder.exists() {
-            fs::remove_dir_all(&folder).map_err(|error| Failure::other(folder.display(), error))?;
-        }
-    }
-    Ok(done)
+    (stage.run)(depth)
 }
 
 fn run_in_child(stage: &Stage, depth: Depth) -> Ended<Done> {
@@ -139,9 +136,10 @@ pub(super) fn summary(stages: &[&Stage], results: &[StageResult], total: Duratio
         let Some(result) = results.iter().find(|result| result.name == stage.name) else {
             return format!("\n  {:<20} {:>12}  not run", stage.name, "");
         };
+        let failures = after(result.failures);
         let note = match &result.outcome {
-            Ok(Done::Passed) if result.is_recorded => "passed earlier".to_owned(),
-            Ok(Done::Passed) => "passed".to_owned(),
+            Ok(Done::Passed) if result.is_recorded => format!("passed earlier{failures}"),
+            Ok(Done::Passed) => format!("passed{failures}"),
             Ok(Done::Skipped(why)) => format!("skipped: {why}"),
             Err(_) => "FAILED".to_owned(),
         };
@@ -166,13 +164,10 @@ pub(super) fn outcome(results: Vec<StageResult>, allows_skips: bool) -> Ended {
     Err(first)
 }
 
-fn minutes(time: Duration) -> String {
-    format!("{} min {:02} s", time.as_secs() / 60, time.as_secs() % 60)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ci::changes::tests::Repository;
     use crate::ci::stages::stage;
 
     const FIRST: Stage = stage(Group::Quick, "first", "", |_| Ok(Done::Passed));
@@ -208,12 +203,13 @@ mod tests {
 
     #[test]
     fn a_resumed_run_repeats_only_what_has_not_passed() {
-        let folder = tempfile::tempdir().unwrap();
-        let record = || Record::open_in(folder.path(), Depth::Deep, || Some("a".to_owned()));
+        let repository = Repository::new();
+        let record = || Some(repository.record(Depth::Deep));
         Runner { record: record(), ..RUNNER }.run(&[&FIRST, &SECOND]);
         let stages = [&Stage { run: SECOND.run, ..FIRST }, &Stage { run: FIRST.run, ..SECOND }];
         let resumed = table(&Runner { record: record(), resumes: true, ..RUNNER }, &stages);
-        assert_eq!(resumed[..2], ["first 1 min 01 s passed earlier", "second 1 min 01 s passed"]);
+        assert_eq!(resumed[0], "first 1 min 01 s passed earlier");
+        assert_eq!(resumed[1], "second 1 min 01 s passed, after 1 FAILURE on the same inputs");
         let repeated = table(&Runner { record: record(), ..RUNNER }, &stages);
         assert_eq!(repeated[0], "first 1 min 01 s FAILED");
     }

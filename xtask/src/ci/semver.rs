@@ -1,23 +1,30 @@
-//! Compares the public API of each published crate with each release.
+//! Compares the public API of each published crate with the latest release, which was compared with
+//! those before it. The search compares it with each.
 
 use super::compat::crates_of;
-use super::shell::{must_pass, program};
+use super::shell::{COMPILE_ONLY, must_pass, program};
 use super::tools::Tool;
 use super::{Depth, Done};
+use crate::folders::target_folder;
 use crate::outcome::Ended;
 use crate::releases;
 
-const SEMVER: Tool = Tool { name: "cargo-semver-checks", version: "0.51.0", options: &[] };
+const SEMVER: Tool =
+    Tool { name: "cargo-semver-checks", version: "0.51.0", oldest: "0.51.0", options: &[] };
 
-pub(super) fn run(_: Depth) -> Ended<Done> {
+pub(super) fn run(depth: Depth) -> Ended<Done> {
     let tool = SEMVER.path()?;
-    for commit in releases::compatible() {
+    let earlier = if depth == Depth::Full { 0 } else { releases::compatible().count() - 1 };
+    for commit in releases::compatible().skip(earlier) {
         for (name, features) in crates_of(commit)? {
             let mut check = program(&tool, &["semver-checks", "--package", name]);
             // Additions and deprecations are allowed, and nothing else, whatever the version says.
             check.args(["--baseline-rev", commit, "--release-type", "minor"]);
             check.arg("--only-explicit-features");
             check.args(features.iter().flat_map(|feature| ["--features", feature]));
+            // Otherwise each crate and version compiles all dependencies again, librdkafka included.
+            check.env("CARGO_BUILD_BUILD_DIR", target_folder().join("semver-build"));
+            check.envs(COMPILE_ONLY);
             must_pass(check)?;
         }
     }

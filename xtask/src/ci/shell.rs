@@ -10,6 +10,11 @@ use std::time::{Duration, Instant};
 use crate::folders::root;
 use crate::outcome::{Ended, Failure, say};
 
+/// The variables for a build in a folder of its own, whose programs are never run. librdkafka ignores
+/// the profile, and would be optimized.
+pub(super) const COMPILE_ONLY: [(&str, &str); 3] =
+    [("CARGO_PROFILE_DEV_DEBUG", "false"), ("CFLAGS", "-g0 -O0"), ("CXXFLAGS", "-g0 -O0")];
+
 /// Cargo, the one that runs us, at the repository's root.
 pub(crate) fn cargo(arguments: &[&str]) -> Command {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());

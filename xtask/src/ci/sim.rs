@@ -9,20 +9,22 @@ use crate::sim::{SimFlags, run as simulate};
 const SEEDS: u64 = 1_000;
 /// The same with incidents. The first ones are the fixed scenarios.
 const INCIDENT_SEEDS: u64 = 200;
-/// How many times as many seeds the long form runs.
-const DEEP_FACTOR: u64 = 5;
 
 pub(super) fn run(depth: Depth) -> Ended<Done> {
     simulate(&SimFlags { corpus: true, ..SimFlags::default() })?;
     simulate(&SimFlags { schedule: true, ..SimFlags::default() })?;
-    let seeds = matches!(depth, Depth::Deep).then_some(3);
+    let seeds = (depth >= Depth::Deep).then_some(3);
     simulate(&SimFlags { downstream: true, seeds, ..SimFlags::default() })?;
-    let factor = if depth == Depth::Deep { DEEP_FACTOR } else { 1 };
+    let factor = match depth {
+        Depth::Short => 1,
+        Depth::Deep => 2,
+        Depth::Full => 5,
+    };
     for (incidents, seeds) in [(false, SEEDS), (true, INCIDENT_SEEDS)] {
         let (seed, seeds) = (Some(1), Some(seeds * factor));
         simulate(&SimFlags { seed, seeds, incidents, ..SimFlags::default() })?;
     }
-    let (seeds, losses) = if depth == Depth::Deep { (1_000, 17) } else { (200, 2) };
+    let (seeds, losses) = if depth >= Depth::Deep { (1_000, 17) } else { (200, 2) };
     let (seed, seeds, losses) = (Some(1), Some(seeds), Some(losses));
     // These seeds lose to the loop today. Lower the numbers when that changes; never raise them.
     simulate(&SimFlags { plain_loop: true, seed, seeds, losses, ..SimFlags::default() })?;

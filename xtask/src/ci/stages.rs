@@ -120,8 +120,22 @@ const STAGES: &[Stage] = &[
     stage(Named, "advisories", "known vulnerabilities of dependencies", deny::advisories),
 ];
 
-pub(super) fn of_group(group: Group) -> Vec<&'static Stage> {
-    STAGES.iter().filter(|stage| stage.group == group).collect()
+/// The deep stages that have more repetitions at [`Depth::Full`], by parts of their names.
+const REPEATED: &str = "load,crash,sim,planted,semver,-faults,kafka-shared,kafka-restarts,\
+                        kafka-slow,kafka-chaos,5.3-shared,5.5-shared,proxy";
+
+/// The stages of `cargo xtask search`, or those whose names contain one of these parts.
+pub(super) fn of_search(only: Option<&str>) -> Ended<Vec<&'static Stage>> {
+    let is_in = |list: &str, stage: &Stage| list.split(',').any(|part| stage.name.contains(part));
+    let all = || STAGES.iter().filter(|stage| stage.group == Search || is_in(REPEATED, stage));
+    let only = only.unwrap_or_default();
+    if let Some(part) = only.split(',').find(|part| !all().any(|stage| is_in(part, stage))) {
+        let names = all().map(|stage| stage.name).collect::<Vec<_>>().join(", ");
+        return Err(Failure::usage(format!("unknown search {part:?}; the searches are: {names}")));
+    }
+    let mut stages: Vec<_> = all().filter(|stage| is_in(only, stage)).collect();
+    stages.sort_by_key(|stage| stage.group != Search);
+    Ok(stages)
 }
 
 /// The first stage whose name starts with `name`.
@@ -176,6 +190,14 @@ mod selection {
         let stages = select(&CiFlags { deep: true, ..CiFlags::default() }).unwrap();
         assert_eq!(stages.last().unwrap().name, "oldest");
         assert!(STAGES.is_sorted_by_key(|stage| stage.group));
+    }
+
+    #[test]
+    fn the_search_has_fresh_input_first_and_then_the_full_repetitions() {
+        let stages = of_search(Some("chaos")).unwrap();
+        let names: Vec<_> = stages.iter().map(|stage| stage.name).collect();
+        assert_eq!(names, ["fresh-chaos", "kafka-chaos"]);
+        assert!(of_search(Some(REPEATED)).is_ok() && of_search(Some("tidy")).is_err());
     }
 
     #[test]

@@ -11,17 +11,18 @@ use std::path::Path;
 use std::process::Command;
 
 use super::selection::{Selection, Suite};
-use super::{DEEP_LIMIT, LIMIT, tests, variable};
+use super::{DEEP_LIMIT, LIMIT, must_pass_at, tests, variable};
 use crate::ci::harness::must_pass_within;
 use crate::ci::shell::{cargo, copy_this_program, must_pass};
 use crate::ci::{Depth, examples};
 use crate::outcome::{Ended, Failure};
 use xtask::brokers::{Place, Running};
 
-/// How often members that produce, and their broker, are killed where there is time.
-const DEEP_KILLS: &str = "200";
+/// How often the deep run kills members that produce, and their broker. The search kills each 200 times.
+const MEMBER_KILLS: &str = "16";
+const BROKER_KILLS: &str = "6";
 
-/// The tests that share the usual broker. Those on librdkafka's mock cluster run in plain `cargo test`.
+/// The tests that share one broker. Those on librdkafka's mock cluster run in plain `cargo test`.
 const SHARED: Selection = &[
     "conformance::",
     "real_broker::",
@@ -59,26 +60,26 @@ pub(super) const SUITES: &[Suite] = &[
     },
 ];
 
-/// The suites that share the usual broker.
+/// The suites that share one broker.
 fn test_at(running: &Running, depth: Depth) -> Ended {
     // Most of the time is waiting for sessions to end: more at a time than there are cores.
     let mut tests = tests("keylane-kafka", running)?;
     tests.args(SHARED).arg("--test-threads=4").env("KEYLANE_KAFKA_JARS", Place::kafka_jars());
     for (variable, release, source) in released::MEMBERS {
-        if let Depth::Deep = depth
+        if depth >= Depth::Deep
             && let Some(member) = released::build_member(release, source)?
         {
             tests.env(variable, member);
         }
     }
-    pass_kills(tests, depth)?;
+    pass_kills(tests, depth, MEMBER_KILLS)?;
     let mut cli = super::tests("keylane-cli", running)?;
     cli.args(COMMANDS);
-    if let Depth::Deep = depth {
+    if depth >= Depth::Deep {
         cli.env("KEYLANE_DEEP", "1").args(SCHEMA_CRASH);
     }
-    must_pass_within(cli, if let Depth::Deep = depth { DEEP_LIMIT } else { LIMIT })?;
-    if let Depth::Deep = depth {
+    must_pass_within(cli, if depth >= Depth::Deep { DEEP_LIMIT } else { LIMIT })?;
+    if depth >= Depth::Deep {
         let mut group = super::tests("keylane-cli", running)?;
         group.args(STATE_TOPIC).arg("--test-threads=1").envs(crate::releases::build_command()?);
         must_pass_within(group, DEEP_LIMIT)?;
@@ -108,7 +109,8 @@ fn test_tls(running: &Running) -> Ended {
         }
     }
     tests.args(SECURE);
-    must_pass_within(tests, LIMIT)
+    // Cargo may first wait for the build of another stage.
+    must_pass_within(tests, DEEP_LIMIT)
 }
 
 /// The features for TLS and authentication, which compile librdkafka again.
@@ -131,21 +133,18 @@ fn test_kills(running: &Running, place: &Place, depth: Depth) -> Ended {
     // The restarted brokers inherit it. They are too short-lived for the optimizing compiler to pay off.
     tests.env("JAVA_TOOL_OPTIONS", "-XX:TieredStopAtLevel=1");
     tests.env("KEYLANE_KAFKA_DATA", place.kafka_data());
-    let tested = pass_kills(tests, depth);
+    let tested = pass_kills(tests, depth, BROKER_KILLS);
     let removed = fs::remove_file(&program);
     tested?;
     removed.map_err(|error| Failure::other(program.display(), error))
 }
 
 /// Runs tests that kill something again and again.
-fn pass_kills(mut tests: Command, depth: Depth) -> Ended {
-    match depth {
-        Depth::Short => must_pass_within(tests, LIMIT),
-        Depth::Deep => {
-            tests.env("KEYLANE_KAFKA_KILLS", DEEP_KILLS).env("KEYLANE_DEEP", "1");
-            must_pass_within(tests, DEEP_LIMIT)
-        }
+fn pass_kills(mut tests: Command, depth: Depth, deep_kills: &str) -> Ended {
+    if depth >= Depth::Deep {
+        tests.env("KEYLANE_KAFKA_KILLS", if depth == Depth::Full { "200" } else { deep_kills });
     }
+    must_pass_at(tests, depth)
 }
 
 /// What kills and restarts the broker, for `sh -c`.

@@ -5,11 +5,11 @@ pub(crate) mod stages;
 use std::process::Command;
 
 use super::selection::{Selection, Suite};
-use super::{DEEP_LIMIT, LIMIT, tests};
+use super::{DEEP_LIMIT, LIMIT, must_pass_at, tests};
 use crate::ci::harness::must_pass_within;
 use crate::ci::{Depth, examples};
-use crate::outcome::{Ended, say};
-use xtask::brokers::{Access, Place, Running};
+use crate::outcome::Ended;
+use xtask::brokers::{Place, RocketmqVersion, Running};
 
 /// What runs on the usual broker. Some of these tests start brokers of their own.
 const USUAL: Selection = &[
@@ -78,22 +78,17 @@ pub(super) const SUITES: &[Suite] = &[
     },
 ];
 
-/// The suites that share the usual broker. Tests that kill a broker start their own.
+/// The suites that share one broker. Tests that kill a broker start their own.
 pub(super) fn test_at(running: &Running, place: &Place, depth: Depth) -> Ended {
     let mut tests = rocketmq_tests(running, place)?;
     tests.args(USUAL);
     // Tests with their own broker take turns. The other threads wait for leases and long polls
     // meanwhile.
     tests.arg("--test-threads=7");
-    let (deep, limit) = match depth {
-        Depth::Short => ("0", LIMIT),
-        Depth::Deep => ("1", DEEP_LIMIT),
-    };
-    tests.env("KEYLANE_DEEP", deep);
-    must_pass_within(tests, limit)?;
+    must_pass_at(tests, depth)?;
     let mut cli = super::tests("keylane-cli", running)?;
     cli.args(COMMANDS).env("KEYLANE_ROCKETMQ_VERSION", place.version.name());
-    if let Depth::Deep = depth {
+    if depth >= Depth::Deep {
         cli.args(SCHEMA_CRASH);
     }
     must_pass_within(cli, LIMIT)?;
@@ -108,7 +103,12 @@ fn test_topologies(proxied: &Running, place: &Place, depth: Depth) -> Ended {
             must_pass_within(repeat(running, place, sample)?, LIMIT)?;
             continue;
         }
-        let mut all = repeat(running, place, TOPOLOGY)?;
+        // The deep run divides the longest suites between the versions.
+        let is_proxied = running.proxy.is_some();
+        let is_whole =
+            depth == Depth::Full || is_proxied == (place.version == RocketmqVersion::Latest);
+        let mut all =
+            repeat(running, place, if is_whole || is_proxied { TOPOLOGY } else { sample })?;
         all.env("KEYLANE_DEEP", "1");
         must_pass_within(all, LIMIT)?;
         // Alone and on warm JVMs, so that the time is the handover's own.
@@ -116,6 +116,9 @@ fn test_topologies(proxied: &Running, place: &Place, depth: Depth) -> Ended {
         timed.args([HANDOVER, "--test-threads=1", "--nocapture"]);
         timed.env("KEYLANE_HANDOVER_MS", "2000");
         must_pass_within(timed, LIMIT)?;
+        if !is_whole {
+            continue;
+        }
         let mut group = tests("keylane-cli", running)?;
         group.args(STATE_TOPIC).arg("--test-threads=1").envs(crate::releases::build_command()?);
         group.envs(running.proxy.iter().map(|proxy| ("KEYLANE_ROCKETMQ_PROXY", proxy)));
@@ -128,21 +131,6 @@ fn repeat(running: &Running, place: &Place, which: &[&str]) -> Ended<Command> {
     let mut tests = rocketmq_tests(running, place)?;
     tests.args(which).args(NOT_REPEATED).arg("--test-threads=8");
     Ok(tests)
-}
-
-fn with_own_cluster(
-    place: &Place,
-    access: Access,
-    test: impl FnOnce(&Running, &Place) -> Ended,
-) -> Ended {
-    let place = Place::of_version(place.broker, place.version).reached(access);
-    place.discard()?;
-    // On a busy machine, a proxy exits if its first request to the brokers times out.
-    let running = place.up().or_else(|_| place.up())?;
-    say(&running.to_string());
-    let tested = test(&running, &place);
-    let discarded = place.discard();
-    tested.and(discarded)
 }
 
 fn rocketmq_tests(running: &Running, place: &Place) -> Ended<Command> {

@@ -11,7 +11,7 @@ use xtask::brokers::KafkaCluster;
 /// After a failure, the folder keeps the broker's log.
 pub(super) fn test() -> Ended {
     let mut tests = Built::tests_of("keylane-kafka")?.command();
-    let broker = KafkaCluster::with_authorizer(&target_folder().join("brokers").join("kafka-acls"));
+    let broker = KafkaCluster::with_authorizer(&target_folder().join("brokers/stages/kafka-acls"));
     broker.kill()?;
     broker.delete()?;
     let nodes = broker.up()?;

@@ -4,10 +4,9 @@ use std::process::Command;
 
 use crate::ci::Depth;
 use crate::ci::built::Built;
-use crate::ci::harness::must_pass_within;
 use crate::ci::shell::copy_this_program;
 use crate::folders::target_folder;
-use crate::integration::{DEEP_LIMIT, LIMIT};
+use crate::integration::must_pass_at;
 use crate::outcome::Ended;
 use xtask::brokers::KafkaCluster;
 
@@ -20,7 +19,7 @@ pub(super) fn select(arguments: &[&str]) -> Ended<Command> {
 
 /// After a failure, the cluster's folder keeps the logs of nodes and members.
 pub(super) fn test_on_cluster(stage: &str, mut tests: Command, depth: Depth) -> Ended {
-    let folder = target_folder().join("brokers").join(stage);
+    let folder = target_folder().join("brokers/stages").join(stage);
     let cluster = KafkaCluster::new(3, Some(&folder))?;
     cluster.kill()?;
     cluster.delete()?;
@@ -33,11 +32,7 @@ pub(super) fn test_on_cluster(stage: &str, mut tests: Command, depth: Depth) -> 
 }
 
 pub(super) fn run(mut tests: Command, depth: Depth) -> Ended {
-    let (deep, limit) = match depth {
-        Depth::Short => ("0", LIMIT),
-        Depth::Deep => ("1", DEEP_LIMIT),
-    };
     // Captured output would be lost if librdkafka aborted the process.
-    tests.env("KEYLANE_DEEP", deep).arg("--nocapture");
-    must_pass_within(tests, limit)
+    tests.arg("--nocapture");
+    must_pass_at(tests, depth)
 }

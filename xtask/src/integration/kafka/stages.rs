@@ -1,23 +1,20 @@
 //! Kafka's suites as stages of CI, each with the brokers that it needs.
 
-use std::fs;
-
-use xtask::brokers::{Broker, Place, Running};
+use xtask::brokers::{Broker, Place};
 
 use super::faults::{self, select, test_on_cluster};
 use super::{EXPIRY, test_at, test_kills, test_tls};
 use crate::ci::harness::must_pass_within;
 use crate::ci::{Depth, Done};
-use crate::folders::target_folder;
-use crate::integration::{LIMIT, tests, with_java, with_shared_broker};
-use crate::outcome::{Ended, Failure, say};
+use crate::integration::{LIMIT, tests, with_broker, with_java};
+use crate::outcome::Ended;
 
 pub(crate) fn shared(depth: Depth) -> Ended<Done> {
-    with_shared_broker(&Place::usual(Broker::Kafka), |running| test_at(running, depth))
+    with_broker("kafka-shared", Place::usual(Broker::Kafka), |running, _| test_at(running, depth))
 }
 
 pub(crate) fn tls(_: Depth) -> Ended<Done> {
-    with_own_broker(|running, _| test_tls(running))
+    with_broker("kafka-tls", Place::usual(Broker::Kafka), |running, _| test_tls(running))
 }
 
 pub(crate) fn acls(_: Depth) -> Ended<Done> {
@@ -26,7 +23,7 @@ pub(crate) fn acls(_: Depth) -> Ended<Done> {
 
 /// Waits for more than a minute, until the broker expires a commit.
 pub(crate) fn expiry(_: Depth) -> Ended<Done> {
-    with_own_broker(|running, _| {
+    with_broker("kafka-expiry", with_short_retention(), |running, _| {
         let mut tests = tests("keylane-kafka", running)?;
         tests.env("KEYLANE_KAFKA_EXPIRY", "1").args(EXPIRY);
         must_pass_within(tests, LIMIT)
@@ -34,7 +31,9 @@ pub(crate) fn expiry(_: Depth) -> Ended<Done> {
 }
 
 pub(crate) fn restarts(depth: Depth) -> Ended<Done> {
-    with_own_broker(|running, place| test_kills(running, place, depth))
+    with_broker("kafka-restarts", with_short_retention(), |running, place| {
+        test_kills(running, place, depth)
+    })
 }
 
 pub(crate) fn kfake(_: Depth) -> Ended<Done> {
@@ -50,8 +49,9 @@ pub(crate) fn faults(depth: Depth) -> Ended<Done> {
 }
 
 /// This suite has no short form.
-pub(crate) fn slow_requests(_: Depth) -> Ended<Done> {
-    with_java(|| test_on_cluster("kafka-slow-requests", select(&["slow_requests"])?, Depth::Deep))
+pub(crate) fn slow_requests(depth: Depth) -> Ended<Done> {
+    let depth = depth.max(Depth::Deep);
+    with_java(|| test_on_cluster("kafka-slow-requests", select(&["slow_requests"])?, depth))
 }
 
 pub(crate) fn recovery(depth: Depth) -> Ended<Done> {
@@ -71,23 +71,10 @@ pub(crate) fn chaos(depth: Depth) -> Ended<Done> {
 
 /// The test draws a seed, and prints it.
 pub(crate) fn fresh_chaos(_: Depth) -> Ended<Done> {
-    with_java(|| test_on_cluster("fresh-chaos", select(&["a_seeded_schedule"])?, Depth::Deep))
+    with_java(|| test_on_cluster("fresh-chaos", select(&["a_seeded_schedule"])?, Depth::Full))
 }
 
-/// Runs a suite that kills or reconfigures its broker. After a failure, the folder keeps the log.
-fn with_own_broker(suite: impl FnOnce(&Running, &Place) -> Ended) -> Ended<Done> {
-    let folder = target_folder().join("brokers").join("kafka-apart");
-    // The shortest retention of commits, so that one expires while a test waits.
-    let place = Place { folder, retention: 1, ..Place::usual(Broker::Kafka) };
-    with_java(|| {
-        place.down()?;
-        if place.folder.exists() {
-            let removed = fs::remove_dir_all(&place.folder);
-            removed.map_err(|error| Failure::other(place.folder.display(), error))?;
-        }
-        let running = place.up()?;
-        say(&running.to_string());
-        suite(&running, &place).and(place.down())?;
-        place.empty()
-    })
+/// The shortest retention of commits, so that one expires while a test waits.
+fn with_short_retention() -> Place {
+    Place { retention: 1, ..Place::usual(Broker::Kafka) }
 }

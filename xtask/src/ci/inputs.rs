@@ -1,0 +1,128 @@
+//! Which stages a change of a file can affect.
+//!
+//! A file without a rule affects every stage: the engine, manifests, the lock file, and whatever is new.
+//! Stages are named as for `--only`, by parts of their names.
+
+use Stages::{AllBut, Only};
+
+#[derive(Clone, Copy)]
+enum Stages {
+    Only(&'static str),
+    AllBut(&'static str),
+}
+
+const ALL: Stages = AllBut("");
+const NONE: Stages = Only("");
+
+/// These read the whole repository, whatever the rules say.
+const ALWAYS: &str = "format,tidy,clippy,docs,test,compat";
+const SIMULATOR: Stages = Only("sim,planted,loom,instructions,fresh-seeds");
+/// The simulator is not among the exceptions: it includes the defaults of the service and the forwarder.
+const ABOVE_ADAPTORS: Stages = AllBut(
+    "loom,instructions,memcheck,-faults,-secure,chaos,kafka-tls,kafka-acls,kafka-expiry,\
+     kafka-restarts,kafka-kfake,kafka-slow,kafka-recovery",
+);
+
+/// By the start of the path. The first match applies.
+const RULES: &[(&str, Stages)] = &[
+    (".github/", NONE),
+    ("deny.toml", Only("deny,advisories")),
+    ("docs/decisions/", Only("site")),
+    ("docs/figures.md", Only("site")),
+    ("docs/testing.md", Only("site")),
+    // It has the table of releases.
+    ("docs/upgrading.md", Only("site,semver,kafka-shared")),
+    ("docs/", Only("site,pages,dist,deploy,receivers,prometheus,pipeline")),
+    ("benches/instructions/", Only("instructions,benches")),
+    ("benches/peers/", Only("rocketmq")),
+    ("benches/lib.rs", ALL),
+    ("benches/usage.rs", ALL),
+    ("benches/", Only("benches")),
+    ("crates/example-service/", Only("prometheus")),
+    ("crates/keylane-docs/", NONE),
+    ("crates/keylane-fuzz/", Only("fuzz")),
+    ("crates/keylane-verify/", SIMULATOR),
+    // The adaptors' tests include the engine's crash scenarios.
+    ("crates/keylane/tests/", Only("shared,kfake,oldest")),
+    ("crates/keylane-kafka/tests/faults/chaos", Only("chaos,kafka-recovery")),
+    ("crates/keylane-kafka/tests/", Only("kafka,chaos,oldest")),
+    (
+        "crates/keylane-kafka/",
+        AllBut("rocketmq,sim,planted,loom,instructions,crash,readme,systems"),
+    ),
+    ("crates/keylane-rocketmq/tests/faults/", Only("rocketmq-mock")),
+    ("crates/keylane-rocketmq/tests/", Only("rocketmq,benches")),
+    ("crates/keylane-rocketmq/", AllBut("kafka,pipeline,sim,planted,loom,instructions,memcheck")),
+    ("crates/keylane-service/benches/", Only("benches")),
+    ("crates/keylane-service/tests/", Only("browser")),
+    ("crates/keylane-service/", ABOVE_ADAPTORS),
+    ("crates/keylane-cli/benches/", Only("benches")),
+    ("crates/keylane-cli/tests/pipelines/", Only("pipeline")),
+    ("crates/keylane-cli/tests/", Only("receivers,balancers,schemas,shared,proxy")),
+    ("crates/keylane-cli/", ABOVE_ADAPTORS),
+    ("xtask/engine/", Only("load,readme,crash,fuzz")),
+    ("xtask/src/ci/compat", Only("semver")),
+    ("xtask/src/ci/dist", Only("dist,deploy")),
+    ("xtask/src/ci/inputs.rs", NONE),
+    ("xtask/src/ci/oldest.rs", Only("oldest")),
+    ("xtask/src/ci/pages", Only("pages,dist")),
+    ("xtask/src/ci/pipelines", Only("pipeline")),
+    ("xtask/src/ci/planted.rs", Only("planted")),
+    ("xtask/src/ci/publish.rs", Only("publish")),
+    ("xtask/src/ci/semver.rs", Only("semver")),
+    ("xtask/src/ci/sim.rs", Only("sim,fresh-seeds")),
+    ("xtask/src/ci/systems.rs", Only("systems")),
+    ("xtask/src/dist", Only("dist,deploy")),
+    ("xtask/src/integration/kafka", Only("kafka,chaos")),
+    ("xtask/src/integration/rocketmq", Only("rocketmq")),
+    ("xtask/src/release.rs", NONE),
+    ("xtask/src/release/", NONE),
+    ("xtask/src/tidy", NONE),
+];
+
+pub(super) fn affects(file: &str, stage: &str) -> bool {
+    let is_in = |list: &str| list.split_terminator(',').any(|part| stage.contains(part));
+    let stages = if file.ends_with("Cargo.toml") {
+        // Features are unified across the workspace.
+        ALL
+    } else if file.ends_with(".md") && !file.starts_with("docs/") {
+        Only(if file.starts_with("crates/") { "site,publish" } else { "site,pages" })
+    } else {
+        RULES.iter().find(|(start, _)| file.starts_with(start)).map_or(ALL, |rule| rule.1)
+    };
+    match stages {
+        Only(list) => is_in(ALWAYS) || is_in(list),
+        AllBut(list) => is_in(ALWAYS) || !is_in(list),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ci::stages::select;
+    use crate::flags::CiFlags;
+
+    #[test]
+    fn a_change_affects_the_stages_that_use_the_file() {
+        let stages = ["test", "sim", "kafka-faults", "rocketmq-5.3-proxy", "pipeline-cdc"];
+        for (file, expected) in [
+            ("crates/keylane/src/lib.rs", [1, 1, 1, 1, 1]),
+            ("a/new/file", [1, 1, 1, 1, 1]),
+            ("benches/Cargo.toml", [1, 1, 1, 1, 1]),
+            ("crates/keylane-kafka/src/transactions/activity.rs", [1, 0, 1, 0, 1]),
+            ("crates/keylane-service/src/defaults.rs", [1, 1, 0, 1, 1]),
+            ("docs/cdc.md", [1, 0, 0, 0, 1]),
+            ("CHANGELOG.md", [1, 0, 0, 0, 0]),
+        ] {
+            assert_eq!(stages.map(|stage| u8::from(affects(file, stage))), expected, "{file}");
+        }
+    }
+
+    #[test]
+    fn every_rule_is_reachable_and_names_existing_stages() {
+        for (index, (start, Only(list) | AllBut(list))) in RULES.iter().enumerate() {
+            select(&CiFlags { only: Some((*list).to_owned()), ..CiFlags::default() }).unwrap();
+            assert!(!RULES[..index].iter().any(|rule| start.starts_with(rule.0)), "{start}");
+        }
+    }
+}
