@@ -23,6 +23,7 @@ use keylane_source::{Commit, Output, OutputCheck};
 use parking_lot::Mutex;
 use rdkafka::TopicPartitionList;
 use rdkafka::error::KafkaError;
+use rdkafka::types::RDKafkaRespErr;
 
 use crate::Error;
 use crate::acl;
@@ -78,6 +79,19 @@ pub(crate) struct Failure {
     pub(crate) code: Code,
     pub(crate) text: String,
     pub(crate) kind: Kind,
+}
+
+impl Failure {
+    /// Whether the group refuses the job's member or generation, and so every commit of the job.
+    fn is_by_group(&self) -> bool {
+        let stale = [
+            RDKafkaRespErr::RD_KAFKA_RESP_ERR_ILLEGAL_GENERATION,
+            RDKafkaRespErr::RD_KAFKA_RESP_ERR_STALE_MEMBER_EPOCH,
+            RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_MEMBER_ID,
+        ];
+        stale.map(Code::from).contains(&self.code)
+            || [Code::FENCED_INSTANCE, Code::GROUP_DENIED].contains(&self.code)
+    }
 }
 
 /// What a failed step has ended.
@@ -252,8 +266,16 @@ struct Writer {
 /// Why a transaction was not committed.
 struct Refusal {
     stored: Stored,
-    /// An output was not stored: others are not concerned.
-    by_output: bool,
+    cause: Cause,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    /// An output was not stored. The job's other commits may succeed without it.
+    Output,
+    /// No commit of this job can succeed. The next job has the current generation.
+    Group,
+    Other,
 }
 
 impl Writer {
@@ -292,21 +314,42 @@ impl Writer {
 
     /// Returns one result for each commit. An output that cannot be stored fails only its own commit.
     fn store(&mut self, group: &Arc<Group>, commits: &[Part]) -> Vec<Stored> {
+        let (stored, cause) = self.store_together(group, commits);
+        if cause != Some(Cause::Output) || commits.len() == 1 {
+            return stored;
+        }
+        let mut stored = Vec::new();
+        for part in commits {
+            let (alone, cause) = self.store_together(group, slice::from_ref(part));
+            if cause == Some(Cause::Group) {
+                // Each further attempt would cost an abort and a new producer, while a revoke waits.
+                stored.resize(commits.len(), alone[0].clone());
+                break;
+            }
+            stored.extend(alone);
+        }
+        stored
+    }
+
+    /// Uses one transaction. Also returns why that failed, if it did.
+    fn store_together(
+        &mut self,
+        group: &Arc<Group>,
+        commits: &[Part],
+    ) -> (Vec<Stored>, Option<Cause>) {
         self.activity.set_step("look up the output topics");
         let verified: Vec<_> = commits.iter().map(|part| self.verify(part)).collect();
         let valid = commits.iter().zip(&verified).filter(|(_, verified)| verified.is_ok());
         let valid: Vec<_> = valid.map(|(part, _)| part).collect();
         let result = if valid.is_empty() { Ok(()) } else { self.transact_and_adapt(group, &valid) };
-        if result.as_ref().is_err_and(|refusal| refusal.by_output) {
+        let cause = result.as_ref().err().map(|refusal| refusal.cause);
+        if cause == Some(Cause::Output) {
             self.destinations.forget_verified();
-            if valid.len() > 1 {
-                let alone = commits.iter().map(slice::from_ref);
-                return alone.flat_map(|one| self.store(group, one)).collect();
-            }
         }
         let stored = result.map_or_else(|refusal| refusal.stored, |()| Stored::Yes);
         let rejected = |reason| Stored::No { reason, is_too_long: false };
-        verified.into_iter().map(|one| one.map_or_else(rejected, |()| stored.clone())).collect()
+        let all = verified.into_iter().map(|one| one.map_or_else(rejected, |()| stored.clone()));
+        (all.collect(), cause)
     }
 
     fn verify(&mut self, part: &Part) -> Result<(), String> {
@@ -362,7 +405,7 @@ impl Writer {
         while !self.is_closed.load(Ordering::Relaxed) && self.make_ready().is_err() {
             std::thread::sleep(PAUSE);
         }
-        Err(Refusal { stored: Stored::Unknown, by_output: false })
+        Err(Refusal { stored: Stored::Unknown, cause: Cause::Other })
     }
 
     /// librdkafka itself would commit a transaction with an unconfirmed output.
@@ -434,12 +477,16 @@ impl Writer {
 
     fn refuse(&self, doing: &str, failure: &Failure) -> Refusal {
         let output = self.producer.as_deref().and_then(KafkaProducer::take_failure);
-        let by_output = output.is_some();
-        let reason = output.unwrap_or_else(|| failure.text.clone());
+        let (cause, reason) = match output {
+            // librdkafka then purges the queued outputs, and reports each as not stored.
+            _ if failure.is_by_group() => (Cause::Group, failure.text.clone()),
+            Some(reason) => (Cause::Output, reason),
+            None => (Cause::Other, failure.text.clone()),
+        };
         let reason = self.activity.with_cause(&format!("{doing} as {:?}: {reason}", self.id));
-        let acl = if by_output { acl::to_add_outputs(&reason) } else { String::new() };
+        let acl = if cause == Cause::Output { acl::to_add_outputs(&reason) } else { String::new() };
         let is_too_long = failure.code == Code::METADATA_TOO_LONG;
-        Refusal { stored: Stored::No { reason: reason + &acl, is_too_long }, by_output }
+        Refusal { stored: Stored::No { reason: reason + &acl, is_too_long }, cause }
     }
 
     fn drop_producer(&mut self, failure: &Failure) {

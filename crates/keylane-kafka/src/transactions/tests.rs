@@ -4,7 +4,7 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::mocking::{MockCluster, MockCoordinator};
 use rdkafka::producer::{BaseProducer, DefaultProducerContext, Producer};
 use rdkafka::types::RDKafkaApiKey::{
-    AddOffsetsToTxn, AddPartitionsToTxn, EndTxn, InitProducerId, Produce,
+    AddOffsetsToTxn, AddPartitionsToTxn, EndTxn, InitProducerId, Produce, TxnOffsetCommit,
 };
 use rdkafka::types::RDKafkaRespErr;
 
@@ -155,4 +155,71 @@ fn an_output_after_an_abort_is_not_taken_for_a_duplicate() {
 
     setup.store();
     assert!(setup.appended() >= before + 2, "the committed output was not appended");
+}
+
+fn writer(config: KafkaProducerBuilder) -> Writer {
+    Writer {
+        config,
+        id: "other".to_owned(),
+        activity: Arc::default(),
+        producer: None,
+        is_ready: false,
+        bytes_max: Arc::new(AtomicUsize::new(size::INITIAL)),
+        destinations: Destinations::default(),
+        refusals: Arc::default(),
+        is_closed: Arc::default(),
+    }
+}
+
+/// Whether a purge is reported before the refusal depends on timing, so the output fails beforehand.
+#[test]
+fn a_stale_generation_is_not_blamed_on_an_output() {
+    let setup = Setup::new();
+    let mut writer = writer(KafkaProducer::builder(setup.cluster().bootstrap_servers()));
+    let stale = RDKafkaRespErr::RD_KAFKA_RESP_ERR_ILLEGAL_GENERATION;
+    for (code, expected) in [(Code::UNKNOWN, Cause::Output), (stale.into(), Cause::Group)] {
+        let producer = writer.config.clone().build().unwrap();
+        let too_large = RDKafkaRespErr::RD_KAFKA_RESP_ERR_MSG_SIZE_TOO_LARGE;
+        setup.cluster().request_errors(Produce, &[too_large]);
+        producer.send(Record::to("t")).unwrap();
+        let start = Instant::now();
+        while !producer.has_failure() {
+            assert!(start.elapsed() < TIMEOUT, "the output did not fail");
+            std::thread::sleep(PAUSE);
+        }
+        writer.producer = Some(Arc::new(producer));
+        let failure = Failure { code, text: String::new(), kind: Kind::Transaction };
+        assert_eq!(writer.refuse("add offsets", &failure).cause, expected);
+    }
+}
+
+#[test]
+fn a_stale_generation_ends_the_search_for_a_failed_output() {
+    let setup = Setup::new();
+    let mut writer = writer(KafkaProducer::builder(setup.cluster().bootstrap_servers()));
+    let start = Instant::now();
+    while writer.make_ready().is_err() {
+        assert!(start.elapsed() < TIMEOUT, "the producer is not ready");
+    }
+    let (queue, metadata) = (QueueId::new("t", 0), String::new());
+    let commit = Commit { queue, watermark: Watermark::ZERO, metadata, tag: CommitTag(1) };
+    let part = |has_offset| Part {
+        commit: commit.clone(),
+        leader_epoch: None,
+        has_offset,
+        outputs: vec![Output::to("t")],
+    };
+    // The joint transaction fails for an output, and the first or second retry for its generation.
+    setup
+        .cluster()
+        .request_errors(Produce, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_MSG_SIZE_TOO_LARGE]);
+    let stale = RDKafkaRespErr::RD_KAFKA_RESP_ERR_ILLEGAL_GENERATION;
+    setup.cluster().request_errors(
+        TxnOffsetCommit,
+        &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR, stale, stale],
+    );
+    // The last part has no offset, so it would be stored if it were tried.
+    let parts = [true, true, false].map(part);
+    let stored = writer.store(&Arc::new(setup.consumer.group().unwrap()), &parts);
+    assert!(matches!(stored[..], [_, Stored::No { .. }, Stored::No { .. }]), "{stored:?}");
 }
