@@ -21,9 +21,15 @@ use crate::folders::{root, target_folder};
 use crate::outcome::{Ended, Failure, say};
 use terminal::Terminal;
 
-/// Each page, with the prefix of its service's variables.
-const PAGES: [(&str, &str); 3] =
-    [("docs/tutorial.md", "BILLING"), ("docs/runbook.md", "HOOKS"), FORWARD];
+/// Each page, with the prefix of its service's variables. They share one broker, so their topics and
+/// groups must differ.
+const PAGES: [(&str, &str); 5] = [
+    ("docs/engine.md", "ACCOUNTS"),
+    ("docs/tutorial.md", "BILLING"),
+    FORWARD,
+    ("docs/production.md", "KEYLANE_FORWARD"),
+    ("docs/runbook.md", "HOOKS"),
+];
 pub(super) const FORWARD: (&str, &str) = ("docs/forward.md", "KEYLANE_FORWARD");
 /// The ports that pages use: probes, admin API, a receiver.
 const PORTS: [&str; 3] = ["9464", "9465", "8400"];
@@ -53,8 +59,9 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
 /// Puts the programs that pages use into a folder, and returns the variables that select them.
 fn install(tools: &Path, depth: Depth) -> Ended<BTreeMap<String, String>> {
     let failed = |error: io::Error| Failure::other("install the pages' programs", error);
-    let drill = Built::all(Kind::Example)?.into_iter().filter(|example| example.name == "drill");
-    for built in drill.chain([Built::program("keylane")?]) {
+    let is_used = |example: &Built| ["drill", "plain_consumer"].contains(&example.name.as_str());
+    let examples = Built::all(Kind::Example)?.into_iter().filter(is_used);
+    for built in examples.chain([Built::program("keylane")?]) {
         symlink(built.command().get_program(), tools.join(&built.name)).map_err(failed)?;
     }
     let libraries = tools.join("libraries");

@@ -152,6 +152,8 @@ fn every_option_of_an_adaptor_has_a_setting() {
 #[test]
 fn the_manual_lists_every_setting_and_no_other() {
     let page = std::fs::read_to_string(root().join("docs/settings.md")).unwrap();
+    // The sections from here on list the forwarder's own settings, and options that take code.
+    let (page, _) = page.split_once("\n## The forwarder\n").unwrap();
     let first_cells = page.lines().filter_map(|line| line.strip_prefix("| ")?.split(" |").next());
     let listed: BTreeSet<_> =
         first_cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();

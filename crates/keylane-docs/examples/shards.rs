@@ -1,0 +1,19 @@
+//! The engine example of the README.
+#![expect(clippy::print_stdout, reason = "it stands for a database call")]
+
+use keylane::rocketmq::{Config, RocketMqSource};
+use keylane::{BoxError, Consumer, Outcome, listen};
+
+fn main() -> Result<(), BoxError> {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
+    let config = Config::new(["localhost:9876"], "billing").subscribe("orders", "*");
+    let listener = listen::each(|message, _context| {
+        println!("{message:?}"); // Your blocking work. An error is retried, and its key waits.
+        Ok(Outcome::Done)
+    });
+    let consumer = Consumer::builder(RocketMqSource::new(config)?).shards(64).start(listener)?;
+    let stopper = consumer.stopper();
+    ctrlc::set_handler(move || stopper.stop())?;
+    println!("{}", consumer.wait()?);
+    Ok(())
+}
