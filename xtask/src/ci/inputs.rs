@@ -39,7 +39,7 @@ const RULES: &[(&str, Stages)] = &[
     ("benches/usage.rs", ALL),
     ("benches/", Only("benches")),
     ("crates/example-service/", Only("prometheus")),
-    ("crates/keylane-docs/", NONE),
+    ("crates/keylane-docs/", Only("examples,pages")),
     ("crates/keylane-fuzz/", Only("fuzz")),
     ("crates/keylane-verify/", SIMULATOR),
     // The adaptors' tests include the engine's crash scenarios.
