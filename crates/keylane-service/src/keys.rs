@@ -21,9 +21,6 @@ mod watch;
 /// With fewer messages, keys that have not repeated are no evidence.
 pub(crate) const REPEAT_SAMPLE_MIN: usize = 500;
 
-pub(crate) const FIX_FOR_BARRIER: &str =
-    "correct the setting; if only barriers have it, set rare_selectors to true";
-
 pub(crate) type Barrier = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
 
 /// The settings about keys, except those that select them.
@@ -128,7 +125,7 @@ pub(crate) struct Keys {
     pub(crate) allows_keyless: bool,
     pub(crate) allows_unique: bool,
     /// It is no problem if no message has the barrier's field or header.
-    has_rare_selectors: bool,
+    pub(crate) has_rare_selectors: bool,
     /// A tombstone whose entity is unknown runs alone.
     has_tombstone_barriers: bool,
     /// `false` if the program may have set the engine's `route_by`.
@@ -222,6 +219,13 @@ impl Keys {
         format!(
             "{fix}; if keys are meant to be unique or to repeat rarely, set unique_keys to true"
         )
+    }
+
+    pub(crate) fn fix_for_barrier(&self) -> &'static str {
+        match self.has_rare_selectors {
+            true => "correct the setting, unless only barriers have it",
+            false => "correct the setting; if only barriers have it, set rare_selectors to true",
+        }
     }
 
     pub(crate) fn fix_for_tenant(&self) -> String {

@@ -120,7 +120,8 @@ impl Launch {
     pub fn start_all<const N: usize>(all: [Self; N]) -> Result<[Running; N], Error> {
         if let Some(format) = all.iter().find_map(Self::requested_check) {
             all.into_iter().for_each(|launch| checks::defer(launch, format));
-            return Ok(std::array::from_fn(|_| Running::idle(checks::run_or_postpone())));
+            checks::expect_no_more();
+            checks::run_and_exit();
         }
         let running: Vec<_> = all.into_iter().map(Self::start).collect::<Result<_, _>>()?;
         Ok(running.try_into().expect("each has started"))

@@ -10,7 +10,7 @@ use serde_json::json;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Finding, Verify};
-use crate::keys::{Absences, Doubts, FIX_FOR_BARRIER, Keys, REPEAT_SAMPLE_MIN, hardly_repeat};
+use crate::keys::{Absences, Doubts, Keys, REPEAT_SAMPLE_MIN, hardly_repeat};
 
 /// Fewer keys without a repeat are not worth a warning.
 const REPEAT_WARNING_MIN: usize = 20;
@@ -253,10 +253,12 @@ impl<'a> Tally<'a> {
         let (topic, count) = (self.topic, self.barriers);
         let finding =
             match self.absences.of_barrier(self.keys, 1).map(|it| format!("{topic}: {it}")) {
-                Some(what) if self.absences.barrier.is_misspelled() => {
-                    Finding::fault("barrier", what, "correct the setting")
+                Some(what)
+                    if self.absences.barrier.is_misspelled() && !self.keys.has_rare_selectors =>
+                {
+                    Finding::fault("barrier", what, self.keys.fix_for_barrier())
                 }
-                Some(what) => Finding::warning("barrier", what, FIX_FOR_BARRIER),
+                Some(what) => Finding::warning("barrier", what, self.keys.fix_for_barrier()),
                 None if count * 2 > self.undecodable.of => {
                     let what =
                         format!("{topic}: most messages are barriers, which run one at a time");

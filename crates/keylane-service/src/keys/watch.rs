@@ -14,7 +14,7 @@ use keylane::{Bytes, Message};
 use parking_lot::Mutex;
 
 use super::topic::{Repeats, Share};
-use super::{Absences, Doubts, FIX_FOR_BARRIER, Keys, replay_advice};
+use super::{Absences, Doubts, Keys, replay_advice};
 use crate::admin::Problem;
 use crate::check::Verify;
 use crate::field::{Found, key_of};
@@ -170,7 +170,9 @@ impl KeyWatch {
         let mut problems =
             Vec::from_iter(self.missing_problem().filter(|_| !self.keys.is_customized));
         for (name, topic) in &*self.topics.lock() {
-            problems.extend(self.topic_problems(name, topic));
+            let is_expected = |it: &Problem| it.kind == "selector" && self.keys.has_rare_selectors;
+            problems
+                .extend(self.topic_problems(name, topic).into_iter().filter(|it| !is_expected(it)));
             for doubt in topic.doubts.list().filter(|doubt| doubt.is_problem) {
                 if topic.doubted_at.get(doubt.kind).is_none_or(|at| at.elapsed() < MISSING_LASTS) {
                     let what = format!("{name}: {}: {}", doubt.what, doubt.fix);
@@ -226,12 +228,8 @@ impl KeyWatch {
             );
             problems.push(Problem { kind: "keys_never_repeat", what });
         }
-        let is_misspelled = topic.absences.barrier.is_misspelled();
-        if (is_misspelled || !keys.has_rare_selectors)
-            && let Some(what) = topic.absences.of_barrier(keys, ABSENCE_SAMPLE_MIN)
-        {
-            let fix = if is_misspelled { "correct the setting" } else { FIX_FOR_BARRIER };
-            let what = format!("{name}: {what}: {fix}");
+        if let Some(what) = topic.absences.of_barrier(keys, ABSENCE_SAMPLE_MIN) {
+            let what = format!("{name}: {what}: {}", keys.fix_for_barrier());
             problems.push(Problem { kind: "selector", what });
         }
         // Messages without a tenant are common, so only their complete absence suggests a mistake.

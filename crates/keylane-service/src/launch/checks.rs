@@ -72,6 +72,11 @@ fn with<T>(access: impl FnOnce(&mut Checks) -> T) -> T {
     access(CHECKS.lock().as_mut().expect("a service was deferred"))
 }
 
+/// The program has named all of its services, so other requests are for other programs.
+pub(super) fn expect_no_more() {
+    with(|it| it.expected.clear());
+}
+
 /// Returns only if another service is expected.
 pub(super) fn run_or_postpone() -> Postponed {
     let timer = std::thread::Builder::new().name("keylane-check".to_owned());

@@ -94,15 +94,14 @@ fn a_selector_that_matches_nothing_is_a_problem_unless_it_is_rare() {
             let options = format!("--log log --topic t --group g --to {url} --config forward.toml");
             if is_rare {
                 shell.run(&format!("forward --check {options}"), 0);
-                shell.finish(spawn(&mut shell.forwarder(&options)));
-                assert!(!shell.output().contains(text), "{}", shell.output());
-                continue;
             }
             let mut command =
                 shell.command(&format!("forward --admin false --probes 127.0.0.1:0 {options}"));
             let (_forwarder, get) = start_with_probes(&shell, &mut command);
-            wait_until(settings, || get("health").contains("selector"));
             wait_until(text, || shell.output().contains(text));
+            wait_until(settings, || {
+                get("health").contains(if is_rare { "healthy" } else { "selector" })
+            });
         }
     }
 }

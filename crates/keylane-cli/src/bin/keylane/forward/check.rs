@@ -97,8 +97,11 @@ impl DryRun {
             true => Finding::fault(kind, what, fix),
             false => Finding::warning(kind, what, fix),
         };
-        let mut findings: Vec<_> =
-            filter.mismatches(1).into_iter().map(|it| finding("filter", it)).collect();
+        let mut mismatches = filter.mismatches(1);
+        if mismatches.is_empty() {
+            mismatches = filter.unused_values();
+        }
+        let mut findings: Vec<_> = mismatches.into_iter().map(|it| finding("filter", it)).collect();
         let used = self.used.lock();
         if let Some(mismatch) = routes.mismatch(1) {
             findings.push(finding("routes", mismatch));

@@ -39,7 +39,7 @@ pub(super) struct Mismatch {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Level {
-    /// The setting `rare_selectors` explains it. Only the check warns.
+    /// The setting `rare_selectors` explains it. The check and the log warn.
     Expected,
     /// The selected messages may be rare. The check warns, and a run has a problem.
     Doubt,
@@ -72,10 +72,8 @@ impl Misses {
             .filter(|count| *count >= min && !self.has_matched.load(Relaxed))
     }
 
-    /// Whether a name differs from `wanted` only in case, or in an envelope around it.
-    pub(super) fn has_variant(&self, wanted: &str) -> bool {
-        let plain = |name: &str| format!("/{}", name.trim_start_matches('/')).to_lowercase();
-        self.names.lock().iter().any(|name| plain(name).ends_with(&plain(wanted)))
+    pub(super) fn has_matched(&self) -> bool {
+        self.has_matched.load(Relaxed)
     }
 
     /// Text to append to a report, with the names that are most like `wanted`.
@@ -92,16 +90,19 @@ impl Misses {
 }
 
 impl Mismatch {
-    /// The problem of a forwarder that has consumed the messages.
+    /// The text for a forwarder that has consumed the messages.
+    fn at_run_time(&self) -> String {
+        let replay = self.replay.map(|topic| format!("; {}", replay_advice(topic)));
+        format!("{}; {}{}", self.what, self.fix, replay.unwrap_or_default())
+    }
+
     pub(super) fn problem(self) -> Option<String> {
-        let Self { what, fix, level, replay } = self;
-        let replay = replay.map(|topic| format!("; {}", replay_advice(topic))).unwrap_or_default();
-        (level != Level::Expected).then(|| format!("{what}; {fix}{replay}"))
+        (self.level != Level::Expected).then(|| self.at_run_time())
     }
 
     pub(super) fn log(self) {
-        self.problem()
-            .filter(|_| IS_LOGGED.load(Relaxed))
-            .inspect(|problem| log::warn!("{problem}"));
+        if IS_LOGGED.load(Relaxed) {
+            log::warn!("{}", self.at_run_time());
+        }
     }
 }

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::num::NonZeroUsize;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use keylane_service::{Call, Error, Settings};
 use serde::Deserialize;
@@ -23,6 +23,8 @@ use super::url::{Origin, Url};
 /// The name of the route of the top-level `to`.
 const DEFAULT: &str = "default";
 pub(super) const UNUSED_ROUTE: &str =
+    "correct the topics or tenants in routes, unless they are quiet";
+const FIX_OR_DECLARE: &str =
     "correct the topics or tenants in routes; if they are quiet, set rare_selectors to true";
 
 /// One table of `routes`.
@@ -54,6 +56,8 @@ pub(super) struct Routes {
     selected: Misses,
     hides_names: bool,
     are_rare: bool,
+    /// For the command that replays.
+    first_topic: OnceLock<&'static str>,
 }
 
 pub(super) struct Route {
@@ -101,6 +105,7 @@ impl Routes {
             by_name: HashMap::new(),
             needs_payload: false,
             selected: Misses::default(),
+            first_topic: OnceLock::new(),
             are_rare: peek(settings, "rare_selectors")? == Some(true),
             hides_names: peek(settings, "hide_keys")? == Some(true),
         };
@@ -296,8 +301,11 @@ impl Routes {
         let wanted = String::from_utf8_lossy(self.by_name.keys().min()?);
         let what =
             format!("no route selects any of {count} messages{}", self.selected.suggest(&wanted));
-        let level = if self.are_rare { Level::Expected } else { Level::Doubt };
-        Some(Mismatch { what, fix: UNUSED_ROUTE, level, replay: Some("TOPIC") })
+        let (level, fix) = match self.are_rare {
+            true => (Level::Expected, UNUSED_ROUTE),
+            false => (Level::Doubt, FIX_OR_DECLARE),
+        };
+        Some(Mismatch { what, fix, level, replay: self.first_topic.get().copied() })
     }
 
     /// Fails if the message has no route, or does not fit into the route's path.
@@ -314,6 +322,7 @@ impl Routes {
         };
         let index = name.and_then(|name| self.by_name.get(name).copied());
         if let Some(name) = name {
+            self.first_topic.get_or_init(|| call.message().queue().topic());
             let names =
                 || Vec::from_iter((!self.hides_names && !name.is_empty()).then(|| name.to_vec()));
             if self.selected.record(index.is_some(), names) {

@@ -9,7 +9,10 @@ use super::{Condition, Filter, Subject};
 use crate::forward::misses::{Level, Mismatch, Misses};
 
 const FIX: &str = "correct the filter";
-const FIX_UNLESS_RARE: &str =
+const FIX_UNLESS_RARE: &str = "correct the filter, unless such messages are rare";
+const LITERAL: &str =
+    "values are literal, so omit quotes and repeat the condition for each alternative";
+const FIX_OR_DECLARE: &str =
     "correct the filter; if such messages are rare, set rare_selectors to true";
 
 /// What the filter has seen of one topic.
@@ -51,6 +54,19 @@ fn folded(text: &str) -> impl Iterator<Item = char> {
     text.trim().chars().flat_map(char::to_lowercase)
 }
 
+fn is_list(value: &str) -> bool {
+    value.contains([',', '"', '\'', '|', '*'])
+}
+
+impl Subject {
+    fn describe(&self) -> (&'static str, &str) {
+        match self {
+            Self::Header(name) => ("header", name),
+            Self::Field(_, pointer) => ("field", pointer),
+        }
+    }
+}
+
 impl Filter {
     pub(super) fn evidence_of(&self, topic: &'static str) -> Arc<Evidence> {
         if let Some(evidence) = self.evidence.read().get(topic) {
@@ -77,8 +93,9 @@ impl Filter {
         let skipped = evidence.passed.at_least(min);
         // Once nothing has passed, each cause is worth naming.
         let min = if skipped.is_some() { 1 } else { min };
-        let unless_rare =
-            |level| (if self.is_rare { Level::Expected } else { level }, FIX_UNLESS_RARE);
+        let unless_rare = |level, fix| {
+            if self.is_rare { (Level::Expected, FIX_UNLESS_RARE) } else { (level, fix) }
+        };
         let effect = skipped.map(|count| format!("the filter has passed none of {count} messages"));
         let mismatch = |cause: Option<String>, (level, fix), has_skipped: bool| {
             let parts = Vec::from_iter(effect.clone().into_iter().chain(cause));
@@ -87,37 +104,46 @@ impl Filter {
         };
         let mut found = Vec::new();
         for ((subject, condition), seen) in self.conditions.iter().zip(&evidence.subjects) {
-            let (kind, name) = match subject {
-                Subject::Header(name) => ("header", name),
-                Subject::Field(_, pointer) => ("field", pointer),
-            };
+            let (kind, name) = subject.describe();
             let is_required = !condition.one_of.is_empty();
-            let is_list = |value: &String| value.contains([',', '"', '\'', '|', '*']);
             let misspelled = seen.spellings.iter().find(|it| it.1.at_least(min).is_some());
             let (cause, verdict) = if seen.present.at_least(min).is_some() {
-                let verdict = match (is_required, seen.present.has_variant(name)) {
-                    (true, true) => (Level::Mistake, FIX),
-                    (true, false) => unless_rare(Level::Mistake),
-                    // Nothing is lost, and a header that marks exceptions may be rare.
-                    (false, _) => unless_rare(Level::Doubt),
-                };
+                // With `!=` nothing is lost, and a header that marks exceptions may be rare.
+                let level = if is_required { Level::Mistake } else { Level::Doubt };
+                let verdict = unless_rare(level, FIX_OR_DECLARE);
                 let nearest = seen.present.suggest(name);
                 (format!("no message has the {kind} {name:?}{nearest}"), verdict)
             } else if let Some((value, _)) = misspelled {
                 let cause =
                     format!("the {kind} {name:?} is {value:?} only in another case or spacing");
-                (cause, unless_rare(Level::Mistake))
-            } else if skipped.is_some() && condition.one_of.iter().any(is_list) {
-                let cause = "values are literal, so omit quotes and repeat the condition for each \
-                             alternative";
-                (cause.to_owned(), unless_rare(Level::Mistake))
+                (cause, unless_rare(Level::Mistake, FIX))
+            } else if skipped.is_some() && condition.one_of.iter().any(|it| is_list(it)) {
+                (LITERAL.to_owned(), unless_rare(Level::Mistake, FIX))
             } else {
                 continue;
             };
             found.push(mismatch(Some(cause), verdict, is_required));
         }
         if found.is_empty() && skipped.is_some() {
-            found.push(mismatch(None, unless_rare(Level::Doubt), true));
+            found.push(mismatch(None, unless_rare(Level::Doubt, FIX_OR_DECLARE), true));
+        }
+        found
+    }
+
+    /// Reports the values that no topic has had, which passing messages would hide. For the check.
+    pub(in crate::forward) fn unused_values(&self) -> Vec<Mismatch> {
+        let (evidence, mut found) = (self.evidence.read(), Vec::new());
+        for (index, (subject, condition)) in self.conditions.iter().enumerate() {
+            let (kind, name) = subject.describe();
+            let excluded_lists = condition.none_of.iter().filter(|it| is_list(it));
+            for value in condition.one_of.iter().chain(excluded_lists) {
+                let mut seen = evidence.values().flat_map(|it| &it.subjects[index].spellings);
+                if !evidence.is_empty() && !seen.any(|it| it.0 == *value && it.1.has_matched()) {
+                    let what = format!("no sampled message has {value:?} in the {kind} {name:?}");
+                    let fix = if is_list(value) { LITERAL } else { FIX_UNLESS_RARE };
+                    found.push(Mismatch { what, fix, level: Level::Doubt, replay: None });
+                }
+            }
         }
         found
     }
