@@ -128,6 +128,11 @@ impl Plan {
         self.tenancy.is_down &= !self.routes && self.orderly.is_none() && self.tenancy.tenants > 1;
         if seed % 4 == 1 && self.orderly.is_none() {
             self.make_calls_cheap();
+            if seed % 8 == 5 {
+                // Futures that wait are served in order of arrival only if they are many.
+                (self.open_max, self.ready_futures) = (Some(256), 0.1);
+                self.call.1 = 3 * MS;
+            }
         } else if self.tenancy.is_down {
             self.take_tenant_down(random);
             if Random::new(seed ^ 0xA17E).chance(0.4) && !self.has_transactions {
@@ -137,7 +142,7 @@ impl Plan {
         self
     }
 
-    /// Calls bypass fair queuing, and return to it now and then.
+    /// Calls are direct, and return to fair order now and then.
     fn make_calls_cheap(&mut self) {
         self.per_message = true;
         self.call = (Duration::from_micros(1), Duration::from_micros(5));

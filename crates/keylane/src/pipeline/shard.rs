@@ -41,7 +41,6 @@ mod admit;
 mod arrival_order;
 mod billing;
 mod by_tenant;
-mod bypass;
 mod call;
 mod census;
 mod clearance;

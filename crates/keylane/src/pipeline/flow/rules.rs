@@ -111,6 +111,17 @@ impl Rules {
         self.has_rulings
     }
 
+    pub(super) fn tenants(&self) -> impl Iterator<Item = &Bytes> {
+        self.all.iter().filter_map(|rule| match &rule.subject {
+            Subject::Tenant(name) => Some(name),
+            Subject::Key(_) => None,
+        })
+    }
+
+    pub(super) fn names_tenant(&self, name: &[u8]) -> bool {
+        self.tenants.contains_key(name)
+    }
+
     pub(super) fn limits_keys(&self) -> bool {
         self.limits_keys
     }

@@ -31,7 +31,7 @@ use crate::observer::Event;
 use crate::pipeline::shared::tenant::{Tenant, TenantId, id_hasher};
 
 mod account;
-mod bypass;
+mod direct;
 mod fairness;
 mod holds;
 mod laggard;
@@ -49,7 +49,7 @@ pub(crate) use turn::{Denial, Ended, Grant, Request, Role, Success};
 pub(crate) use workers::WorkerLimits;
 
 use self::account::{Account, Surroundings};
-use self::bypass::{Bypass, Restrictions};
+use self::direct::{DirectCalls, Watchlist};
 use self::laggard::Laggard;
 use self::outage::Peers;
 use self::workers::Workers;
@@ -68,7 +68,8 @@ pub(crate) struct TenantTable {
     exchange: Exchange,
     hasher: ahash::RandomState,
     laggard: Laggard,
-    bypass: Bypass,
+    direct: DirectCalls,
+    watchlist: Arc<Watchlist>,
     /// Counts as the flow's view does, but earlier. Written under the lock.
     rule_changes: AtomicU64,
     waker: SourceWaker,
@@ -108,7 +109,7 @@ struct State {
     give_up_after: Option<Duration>,
     workers: Workers,
     peers: Peers,
-    restrictions: Restrictions,
+    watchlist: Arc<Watchlist>,
     /// The tenants that have had a call since the last sweep, and the time of the next one.
     busy: Vec<TenantId>,
     sweep_at: Option<Instant>,
@@ -131,7 +132,7 @@ impl TenantTable {
         now: Instant,
     ) -> Self {
         let breaker = config.flow.breaker().unwrap_or_default();
-        let mut state = State {
+        let state = State {
             now,
             accounts: HashMap::default(),
             evict_at: EVICT_MIN,
@@ -147,7 +148,7 @@ impl TenantTable {
                 .filter(|_| config.failure.exhausted != crate::Exhausted::Stop),
             workers: Workers::default(),
             peers: Peers::default(),
-            restrictions: Restrictions::default(),
+            watchlist: Arc::default(),
             busy: Vec::new(),
             sweep_at: None,
             crowded: VecDeque::new(),
@@ -157,16 +158,16 @@ impl TenantTable {
             woken: SmallVec::new(),
             events: Vec::new(),
         };
-        state.configure_restrictions();
         let needs_fair_order = AtomicBool::new(state.needs_fair_order());
         let table = Self {
+            watchlist: Arc::clone(&state.watchlist),
             state: Mutex::new(state),
             has_notices: (0..config.shards).map(|_| AtomicBool::new(false)).collect(),
             shards: OnceLock::new(),
             exchange: Exchange::default(),
             hasher: id_hasher(config.seed),
             laggard: Laggard::default(),
-            bypass: Bypass::default(),
+            direct: DirectCalls::default(),
             rule_changes: AtomicU64::new(0),
             waker,
             holds_on_try_later: tenants.holds_on_try_later,
@@ -208,19 +209,27 @@ impl TenantTable {
         &self.laggard
     }
 
-    pub(crate) fn bypass(&self) -> &Bypass {
-        &self.bypass
+    pub(crate) fn direct(&self) -> &DirectCalls {
+        &self.direct
+    }
+
+    pub(crate) fn watchlist(&self) -> &Watchlist {
+        &self.watchlist
+    }
+
+    /// Returns whether a weight, or a limit of all tenants, rules out direct calls.
+    pub(crate) fn needs_fair_order(&self) -> bool {
+        self.needs_fair_order.load(Ordering::SeqCst)
     }
 
     pub(crate) fn mixes_batches(&self) -> bool {
         self.mixes_batches
     }
 
-    /// The numbers of workers and shards, if those may serve short calls in order of arrival.
-    pub(crate) fn workers_in_arrival_order(&self) -> Option<(usize, usize)> {
+    /// The numbers of workers and shards, if there are enough to serve waiting futures directly.
+    pub(crate) fn many_workers(&self) -> Option<(usize, usize)> {
         let workers = self.exchange.total.load(Ordering::Relaxed);
-        let is_fair = self.spills || self.needs_fair_order.load(Ordering::Relaxed);
-        (workers::are_many(workers) && !is_fair).then_some((workers, self.has_notices.len()))
+        (workers::are_many(workers) && !self.spills).then_some((workers, self.has_notices.len()))
     }
 
     pub(crate) fn has_notices(&self, shard: usize) -> bool {
@@ -270,8 +279,8 @@ impl TenantTable {
         });
     }
 
-    /// Records a sample of the successful calls that have taken the bypass.
-    pub(crate) fn record_bypassed(&self, tenant: TenantId, started: Instant, now: Instant) {
+    /// Records a sample of the successful direct calls.
+    pub(crate) fn record_direct(&self, tenant: TenantId, started: Instant, now: Instant) {
         self.change(now, |state| {
             state.workers.note(tenant, state.now);
             state.note_success(started, now);
@@ -353,29 +362,31 @@ impl TenantTable {
     pub(super) fn set_rules(&self, rules: &Arc<Rules>, now: Instant) {
         self.change(now, |state| {
             state.rules = Arc::clone(rules);
-            state.configure_restrictions();
-            self.needs_fair_order.store(state.needs_fair_order(), Ordering::Relaxed);
             self.rule_changes.fetch_add(1, Ordering::Relaxed);
+            rules.tenants().for_each(|name| state.update(&self.named(name), |_, _, _| ()));
             for id in state.sorted_ids() {
                 let account = state.accounts.get_mut(&id).expect("it was listed");
                 account.configure(rules, state.defaults, state.batch_max, state.now);
-                let is_troubled = account.is_troubled();
-                state.restrictions.count(&mut account.is_counted, is_troubled);
+                account.update_watchlist(&state.watchlist);
                 state.settle(id);
             }
+            self.needs_fair_order.store(state.needs_fair_order(), Ordering::SeqCst);
         });
     }
 
     pub(crate) fn set_caps(&self, named: HashMap<Bytes, Rate>, others: Option<Rate>, now: Instant) {
         self.change(now, |state| {
+            let capped: Vec<_> = named.keys().map(|name| self.named(name)).collect();
             state.caps = Caps { named, others };
-            state.configure_restrictions();
+            capped.iter().for_each(|tenant| state.update(tenant, |_, _, _| ()));
             for id in state.sorted_ids() {
                 let account = state.accounts.get_mut(&id).expect("it was listed");
                 if account.set_cap(&state.caps, state.batch_max, state.now) {
+                    account.update_watchlist(&state.watchlist);
                     state.settle(id);
                 }
             }
+            self.needs_fair_order.store(state.needs_fair_order(), Ordering::SeqCst);
         });
     }
 
@@ -431,11 +442,10 @@ impl TenantTable {
             ceiling: self.exchange.ceiling.load(Ordering::Relaxed),
             total: self.exchange.total.load(Ordering::Relaxed),
         };
-        state.workers.set_limits(limits, self.bypass.running());
+        state.workers.set_limits(limits, self.direct.running());
         let result = change(&mut state);
         state.serve_first_straggler();
-        let is_restricted = state.restrictions.apply(state.now);
-        self.bypass.allow(if is_restricted { 0 } else { state.workers.room_for_bypass() });
+        self.direct.allow(state.workers.room_for_direct_calls());
         let due = if state.events.is_empty() { state.next_timer() } else { Some(state.now) };
         let wakes = due.is_some_and(|due| state.due.is_none_or(|planned| due < planned));
         state.due = if wakes { due } else { state.due };
@@ -459,21 +469,13 @@ impl State {
         ids
     }
 
-    fn has_default_limits(&self) -> bool {
-        let Limits { concurrency, rate, .. } = self.defaults;
-        concurrency.flatten().is_some() || rate.flatten().is_some()
-    }
-
     fn needs_fair_order(&self) -> bool {
         let is_weight =
             |rule: &Rule| matches!(rule.effect, Effect::Limit(it) if it.weight.is_some());
-        self.has_default_limits() || self.rules.all().iter().any(is_weight)
-    }
-
-    fn configure_restrictions(&mut self) {
-        let has_limits = self.has_default_limits();
-        let has_caps = !self.caps.named.is_empty() || self.caps.others.is_some();
-        self.restrictions.configure(has_limits || has_caps || !self.rules.all().is_empty());
+        let Limits { concurrency, rate, .. } = self.defaults;
+        concurrency.flatten().is_some()
+            || rate.flatten().or(self.caps.others).is_some()
+            || self.rules.all().iter().any(is_weight)
     }
 
     fn next_timer(&self) -> Option<Instant> {
@@ -504,8 +506,7 @@ impl State {
         let result = change(account, &mut self.workers, self.now);
         let after = account.occupant();
         self.workers.replace(before, after, self.now);
-        let is_troubled = account.is_troubled();
-        self.restrictions.count(&mut account.is_counted, is_troubled);
+        account.update_watchlist(&self.watchlist);
         let needs_settling = account.needs_settling();
         if after.running + after.joined > 0 && !std::mem::replace(&mut account.is_swept, true) {
             self.busy.push(tenant.id());
@@ -538,13 +539,15 @@ impl State {
 
     /// Forgets tenants that have no call and no queued shard, starting with those that lose least.
     fn evict(&mut self) {
-        let idle = self.accounts.iter().filter_map(|(id, it)| Some((it.worth(self.now)?, *id)));
+        // A tenant with a rule or a cap has to stay on the watchlist.
+        let is_named = |name| self.rules.names_tenant(name) || self.caps.named.contains_key(name);
+        let unnamed = self.accounts.iter().filter(|(_, it)| !is_named(it.name()));
+        let idle = unnamed.filter_map(|(id, it)| Some((it.worth(self.now)?, *id)));
         let mut idle: Vec<_> = idle.collect();
         idle.sort_unstable();
         let surplus = idle.len().saturating_sub(IDLE_MAX);
         for (_, id) in &idle[..surplus] {
-            let mut account = self.accounts.remove(id).expect("it was listed");
-            self.restrictions.count(&mut account.is_counted, false);
+            self.accounts.remove(id).expect("it was listed").leave(&self.watchlist);
         }
         self.evict_at = EVICT_MIN.max(2 * self.accounts.len());
         self.accounts.shrink_to(self.evict_at);

@@ -1,117 +1,213 @@
-//! Serves an async listener in order of arrival while its calls are short, and it has many futures.
+//! Serves a shard with tenants in order of arrival.
 //!
-//! Such a consumer finishes tens of thousands of messages per second, so it works off what it could read
-//! ahead within about a second. Reading ahead would cost more CPU time than the calls: every message
-//! would be copied, and would have left the cache by its turn.
+//! That applies while calls take next to no time, or are short and run on many futures. The consumer
+//! then works off what it could read ahead within seconds, and fair order would cost more CPU time than
+//! the calls.
 //!
-//! Messages then stay in `pending` until a call can start. Each still passes through its tenant's
-//! backlog and is admitted by the tenant table, so limits, holds and breakers apply as usual.
+//! Most calls are then *direct*: they are filled as without tenants, and are billed to a tenant only if
+//! they turn out long or unsuccessful. The messages of watched tenants still wait for their turns.
+//!
+//! Invariant: *a pending message joins a direct call only if no backlog has its key.*
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use super::Shard;
 use super::fill::Fill;
+use super::keys::LaneRef;
+use super::{Call, Shard};
+use crate::pipeline::shared::chunk::{Entry, Route, Tag};
+use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
-/// The time per future within which most calls have to end: 20 ms with 1,000 futures, which is
-/// 50,000 messages per second.
-const TIME_PER_WORKER: Duration = Duration::from_micros(20);
-const SHORT_MAX: Duration = Duration::from_millis(50);
-const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(5);
+mod short_calls;
 
-/// Calls have to be long in so many checks in a row. One may be due to a pause of the whole process.
-const LONG_CHECKS: u8 = 4;
+use self::short_calls::ShortCalls;
 
-/// While tenants have other work, one in so many calls takes a pending message in. Backlogs then
-/// shrink, and retries cannot starve new messages.
+/// While tenants wait for turns, one in so many calls takes a pending message in. Backlogs then shrink,
+/// and retries cannot starve new messages.
 const INTAKE_EVERY: u64 = 4;
 
-/// Whether a shard serves in order of arrival. A state machine without clock or I/O.
+/// How often the table learns that direct calls succeed, and that more than one tenant is active.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A shard's serving mode, and its direct calls.
 #[derive(Debug, Default)]
 pub(super) struct ArrivalOrder {
-    check_at: Option<Instant>,
-    /// The most calls that the shard then runs. `None`: it reads ahead, and serves in fair order.
-    calls_max: Option<usize>,
-    long_checks: u8,
+    applies: bool,
+    /// Set while each future gets a call of its own.
+    short_calls: Option<ShortCalls>,
+    /// The numbers of running direct calls that have been billed.
+    billed: BTreeSet<u64>,
+    sampled_until: Option<Instant>,
+    /// The tenant of that sample, until a second one is reported.
+    only_tenant: Option<TenantId>,
 }
 
 impl ArrivalOrder {
-    fn is_due(&self, now: Instant) -> bool {
-        self.check_at.is_none_or(|at| at <= now)
+    pub(super) fn applies(&self) -> bool {
+        self.applies
     }
 
-    /// `older_than` counts the shard's running calls.
-    fn check(
-        &mut self,
-        (workers, shards): (usize, usize),
-        older_than: impl FnOnce(Duration) -> usize,
-        now: Instant,
-    ) {
-        let short = TIME_PER_WORKER.saturating_mul(u32::try_from(workers).unwrap_or(u32::MAX));
-        let short = short.min(SHORT_MAX);
-        // With the rest free, the table denies a worker only to a tenant that has half of them.
-        let calls_max = (workers - workers / 16) / shards;
-        let are_short = older_than(short) <= calls_max / 8;
-        self.long_checks = if are_short { 0 } else { LONG_CHECKS.min(self.long_checks + 1) };
-        self.calls_max = (calls_max >= 8 && self.long_checks < LONG_CHECKS).then_some(calls_max);
-        self.check_at = Some(now + CHECK_INTERVAL_MIN.max(short / 2));
+    /// Returns whether the table does not know whose this running call is.
+    pub(super) fn is_unbilled(&self, call: &Call) -> bool {
+        call.billing.is_direct && !self.billed.contains(&call.number)
+    }
+
+    pub(super) fn start_call(&mut self) {
+        self.short_calls.iter_mut().for_each(ShortCalls::start_call);
+    }
+
+    /// Returns a tenant of this successful call, if the table should hear of it.
+    fn sample(&mut self, tags: &[Tag], now: Instant) -> Option<TenantId> {
+        let mut tenants = tags.iter().filter_map(Tag::tenant).map(Tenant::id);
+        if self.sampled_until.is_none_or(|until| until <= now) {
+            (self.sampled_until, self.only_tenant) = (Some(now + SAMPLE_INTERVAL), tenants.next());
+            return self.only_tenant;
+        }
+        let only = self.only_tenant?;
+        tenants.find(|tenant| *tenant != only).inspect(|_| self.only_tenant = None)
     }
 }
 
 impl Shard {
-    /// Decides anew, if that is due.
-    pub(super) fn check_arrival_order(&mut self, now: Instant) {
-        let Self { flow: Some(flow), tenants: Some(queues), in_flight, .. } = self else { return };
-        let waits = self.settings.per_message && self.scheduler.pace().messages() == 1;
-        let may = self.settings.has_futures && waits && !flow.shared.is_metered();
-        let table = flow.shared.tenants.as_ref().filter(|_| may);
-        match table.and_then(|table| table.workers_in_arrival_order()) {
-            None => queues.arrival_order = ArrivalOrder::default(),
-            Some(layout) if queues.arrival_order.is_due(now) => {
-                let older_than =
-                    |age| in_flight.calls().filter(|(_, since)| now >= *since + age).count();
-                queues.arrival_order.check(layout, older_than, now);
-            }
-            Some(_) => {}
+    /// Chooses the serving mode, and bills the direct calls that have become long.
+    pub(super) fn choose_order(&mut self, now: Instant) {
+        let Self { flow: Some(flow), tenants: Some(queues), .. } = self else { return };
+        let (Some(table), pace) = (&flow.shared.tenants, self.scheduler.pace()) else { return };
+        let may = !flow.shared.is_metered() && !table.needs_fair_order() && !queues.has_spilled();
+        let waits = self.settings.has_futures && self.settings.per_message && pace.messages() == 1;
+        let ArrivalOrder { applies, short_calls, .. } = &mut queues.arrival_order;
+        let mut long_from = None;
+        if !(may && waits) {
+            long_from = short_calls.take().map(|_| Duration::ZERO);
+        } else if short_calls.is_none() {
+            *short_calls = table.many_workers().and_then(|layout| ShortCalls::new(layout, now));
+        }
+        if let Some(calls) = short_calls
+            && let Some(age) = calls.due_check(now)
+        {
+            let long = self.in_flight.calls().filter(|(_, since)| now >= *since + age).count();
+            calls.check(long, now);
+            long_from = (long > 0).then_some(age);
+        }
+        *applies = short_calls.as_ref().map_or(may && pace.is_cheap(), ShortCalls::are_usual);
+        long_from.into_iter().for_each(|age| self.bill_direct_calls(age, now));
+    }
+
+    /// A call of several messages is cut instead, which bills its remainder.
+    fn bill_direct_calls(&mut self, age: Duration, now: Instant) {
+        let Some(order) = self.tenants.as_mut().map(|it| &mut it.arrival_order) else { return };
+        let old = self.in_flight.calls().filter(|(_, since)| now >= *since + age);
+        let direct = old.filter(|(call, _)| call.billing.is_direct && call.len() == 1);
+        let unbilled = direct.filter(|(call, _)| order.billed.insert(call.number));
+        for tenant in unbilled.map(|(call, _)| call.tenant().cloned()).collect::<Vec<_>>() {
+            self.bill(tenant, now);
         }
     }
 
-    pub(super) fn serves_in_arrival_order(&self) -> bool {
-        self.tenants.as_ref().is_some_and(|queues| queues.arrival_order.calls_max.is_some())
+    fn bill(&mut self, tenant: Option<Tenant>, now: Instant) {
+        self.extend_turn(tenant, now);
+        self.by_tenant().1.direct().leave();
     }
 
     /// If the shard waits for one of its calls to end: when it checks whether they are still short.
     pub(super) fn awaits_own_calls(&self) -> Option<Instant> {
-        let order = &self.tenants.as_ref()?.arrival_order;
-        order.check_at.filter(|_| order.calls_max.is_some_and(|most| self.running() >= most))
+        self.tenants.as_ref()?.arrival_order.short_calls.as_ref()?.full_until(self.running())
     }
 
     pub(super) fn fill_in_arrival_order(&mut self, fill: &mut Fill<'_>) {
-        if self.in_flight.calls_started().is_multiple_of(INTAKE_EVERY) {
-            self.sort_some_by_tenant(1, fill.now);
-        }
-        self.fill_by_tenant(fill);
-        while fill.call.is_empty() && self.intake.pending_messages() > 0 {
-            self.sort_some_by_tenant(1, fill.now);
+        if self.by_tenant().0.has_runnable() {
+            if self.in_flight.calls_started().is_multiple_of(INTAKE_EVERY) {
+                self.sort_some_by_tenant(1, fill.now);
+            }
             self.fill_by_tenant(fill);
         }
+        if fill.call.is_empty() {
+            self.fill_directly(fill);
+        }
+        while fill.call.is_empty() {
+            self.fill_by_tenant(fill);
+            if !fill.call.is_empty() || self.intake.pending_messages() == 0 {
+                return;
+            }
+            self.sort_some_by_tenant(1, fill.now);
+        }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::time::Clock;
+    fn fill_directly(&mut self, fill: &mut Fill<'_>) {
+        let (queues, table) = self.by_tenant();
+        let short_calls = queues.arrival_order.short_calls.as_ref();
+        let is_checked = short_calls.is_some();
+        if !short_calls.is_none_or(ShortCalls::has_vacancy) || !table.direct().enter(is_checked) {
+            return;
+        }
+        fill.screens = queues.has_backlogs() || !table.watchlist().is_empty() || self.lacks_rules();
+        self.fill(fill);
+        (fill.screens, fill.tenant) = (false, None);
+        match fill.call.len() {
+            0 => self.by_tenant().1.direct().leave(),
+            // Neither a check nor a cut would notice that it hangs.
+            1 if !is_checked => self.bill(fill.call.tenant().cloned(), fill.now),
+            _ => fill.call.billing.is_direct = true,
+        }
+    }
 
-    #[test]
-    fn it_needs_many_futures_and_few_long_calls() {
-        let calls_max = |layout, long_calls, checks| {
-            let mut order = ArrivalOrder::default();
-            (0..checks).for_each(|_| order.check(layout, |_| long_calls, Clock.now()));
-            order.calls_max
-        };
-        assert_eq!(calls_max((1_000, 2), 58, 9), Some(469));
-        assert_eq!(calls_max((1_000, 2), 59, 3), Some(469));
-        assert_eq!(calls_max((1_000, 2), 59, 4), None);
-        assert_eq!(calls_max((128, 64), 0, 1), None);
+    /// The change that ends a tenant's pause may also skip its messages, and reaches the watchlist first.
+    fn lacks_rules(&mut self) -> bool {
+        let changes = self.by_tenant().1.rule_changes();
+        self.flow.as_ref().is_some_and(|flow| flow.view.rule_changes < changes)
+    }
+
+    fn is_watched(&mut self, tenant: TenantId) -> bool {
+        self.by_tenant().1.watchlist().may_have(tenant) || self.lacks_rules()
+    }
+
+    /// Returns whether a ready lane may join a direct call. Otherwise it now waits for a turn.
+    #[inline(never)]
+    pub(super) fn screen_lane(&mut self, at: LaneRef, fill: &mut Fill<'_>) -> bool {
+        let tenant = self.lanes.first_of(at).and_then(|first| first.tag.tenant()).cloned();
+        let tenant = tenant.expect("a ready lane has a message");
+        let is_watched = self.is_watched(tenant.id());
+        if is_watched {
+            self.by_tenant().0.add_ready(at, &tenant);
+        }
+        fill.tenant = Some(tenant.id()); // Its later messages may be another tenant's.
+        !is_watched
+    }
+
+    /// Returns whether a pending message has to go to a backlog instead of a direct call.
+    #[inline(never)]
+    pub(super) fn needs_turn(&mut self, Entry { message, tag }: &Entry, epoch: &Epoch) -> bool {
+        let is_behind = self.by_tenant().0.has_key(tag.lane_name(message, epoch), epoch.number);
+        tag.route() != Route::Unroutable
+            && (is_behind || tag.tenant().is_some_and(|tenant| self.is_watched(tenant.id())))
+    }
+
+    /// Notes the end of a call. Returns whether it is billed, so that its tenant's turn has to end.
+    pub(super) fn end_in_arrival_order(
+        &mut self,
+        tenant: &Tenant,
+        call: &Call,
+        took: Duration,
+        now: Instant,
+    ) -> bool {
+        let (queues, table) = self.by_tenant();
+        let order = &mut queues.arrival_order;
+        let is_short = order.short_calls.as_mut().is_some_and(|calls| calls.end_call(took));
+        if !call.billing.is_direct || order.billed.remove(&call.number) {
+            return true;
+        }
+        // A failure has put its tenant on the watchlist.
+        if call.len() == 1 && (!is_short || table.watchlist().may_have(tenant.id())) {
+            self.bill(Some(tenant.clone()), now);
+            return true;
+        }
+        table.direct().leave();
+        if let Some(started) = call.billing.unrecorded_success
+            && let Some(tenant) = order.sample(&call.tags, now)
+        {
+            table.record_direct(tenant, started, now);
+        }
+        false
     }
 }

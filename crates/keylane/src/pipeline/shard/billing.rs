@@ -13,8 +13,8 @@ pub(super) struct Billing {
     pub(super) charged: Time,
     /// The further tenants of a mixed batch, in the order of their messages.
     pub(super) joined: Vec<Joined>,
-    /// The call has taken the [bypass](super::bypass).
-    pub(super) is_bypass: bool,
+    /// The call has started [directly](super::arrival_order).
+    pub(super) is_direct: bool,
     /// It probes its tenant's open breaker.
     pub(super) is_probe: bool,
     /// The call's start, if it has succeeded and the table does not know that yet.

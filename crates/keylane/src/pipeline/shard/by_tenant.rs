@@ -27,30 +27,22 @@ impl Shard {
 
     /// Returns whether pending messages should move to the backlogs before a call needs them.
     pub(super) fn reads_ahead(&self) -> bool {
-        !self.serves_in_arrival_order() && !self.prefers_bypass()
+        self.tenants.as_ref().is_some_and(|queues| !queues.arrival_order.applies())
     }
 
     /// Fills the call of a consumer with tenants.
     pub(super) fn fill_with_tenants(&mut self, fill: &mut Fill<'_>) {
-        let prefers_bypass = self.prefers_bypass();
-        if prefers_bypass {
-            self.fill_by_bypass(fill);
-            if fill.call.is_empty() {
-                self.fill_by_tenant(fill);
-            }
-            if !fill.call.is_empty() {
-                return;
-            }
-        }
-        if self.serves_in_arrival_order() && !prefers_bypass {
-            self.fill_in_arrival_order(fill);
-        } else {
+        if self.reads_ahead() {
             self.sort_by_tenant(fill.now);
             self.fill_by_tenant(fill);
+        } else {
+            self.fill_in_arrival_order(fill);
         }
         if fill.call.is_empty() {
             // The shard is about to wait, and rules have not seen what was sorted just now.
             self.take_ruled();
+        } else {
+            self.by_tenant().0.arrival_order.start_call();
         }
     }
 
@@ -94,7 +86,7 @@ impl Shard {
     /// their keys.
     pub(super) fn prepare_tenants(&mut self, now: Instant) {
         self.sort_returned();
-        self.check_arrival_order(now);
+        self.choose_order(now);
         if self.reads_ahead() {
             self.sort_by_tenant(now);
         }
@@ -294,18 +286,12 @@ impl Shard {
         since: Instant,
         now: Instant,
     ) {
+        let took = now.saturating_duration_since(since);
+        let is_billed = self.end_in_arrival_order(first, call, took, now);
         let billing = std::mem::take(&mut call.billing);
-        if billing.is_bypass {
-            let (queues, table) = self.by_tenant();
-            table.bypass().leave();
-            if let Some(started) = billing.unrecorded_success
-                && let Some(tenant) = queues.bypassing.sample(&call.tags, now)
-            {
-                table.record_bypassed(tenant, started, now);
-            }
+        if !is_billed {
             return;
         }
-        let took = now.saturating_duration_since(since);
         let used = |part: &Range<usize>| took.mul_f64(part.len() as f64 / call.len() as f64);
         let ended = |charged, role, part: Range<usize>| {
             let success = billing.unrecorded_success.map(|started| {

@@ -25,6 +25,8 @@ pub(super) struct Fill<'a> {
     pub(super) tenant: Option<TenantId>,
     /// The call is a probe of that tenant's breaker.
     pub(super) is_probe: bool,
+    /// It is a [direct](super::arrival_order) call, and some messages may need a turn instead.
+    pub(super) screens: bool,
     /// The call has a message that has to be alone in it.
     pub(super) is_closed: bool,
 }
@@ -84,7 +86,7 @@ impl Shard {
     pub(super) fn fill_from_lanes(&mut self, oldest_first: bool, fill: &mut Fill<'_>) -> bool {
         while fill.room() > 0 {
             let Some(at) = self.lanes.pop_ready(oldest_first) else { return false };
-            if self.fill_from_lane(at, fill) {
+            if (!fill.screens || self.screen_lane(at, fill)) && self.fill_from_lane(at, fill) {
                 return true;
             }
         }
@@ -149,7 +151,7 @@ impl Shard {
     }
 
     fn fill_from_chunk(&mut self, chunk: &mut Chunk, fill: &mut Fill<'_>) -> bool {
-        let compares_keys = self.settings.one_lane || self.settings.distinct_keys;
+        let compares_keys = self.settings.one_lane || self.settings.distinct_keys || fill.screens;
         while fill.room() > 0 {
             let Some(mut run) = chunk.take_run() else { return false };
             if !run.epoch.admits(fill.now) {
@@ -182,6 +184,11 @@ impl Shard {
             }
             let Some(entry) = chunk.take(1).next() else { return };
             run.len -= 1;
+            if fill.screens && self.needs_turn(&entry, &run.epoch) {
+                let held = self.to_held(entry, run, chunk);
+                self.by_tenant().0.push(held);
+                continue;
+            }
             self.admit(entry, run, chunk, fill);
             self.claim_key(fill.call);
         }
@@ -200,7 +207,7 @@ impl Shard {
         {
             return self.lanes.park(lane, self.to_held(entry, run, chunk));
         }
-        match self.clearance(message, tag, epoch, fill.tenant, fill.now) {
+        match self.clearance(message, tag, epoch, None, fill.now) {
             Clearance::Run => fill.call.push(entry, run),
             clearance => {
                 let mut held = Held::new(&entry.message, entry.tag, run);

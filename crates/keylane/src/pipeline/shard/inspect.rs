@@ -78,10 +78,10 @@ impl Shard {
     /// Adds the tenants that have a call or a waiting message here.
     pub(crate) fn add_tenants(&self, loads: &mut TenantLoads, now: Instant) {
         let Some(queues) = &self.tenants else { return };
+        let new = |it: &Tenant| (it.clone(), TenantStatus::new(self.show(Some(it.name()))));
         let mut add =
             |tenant: &Tenant, (waiting, spilled): (usize, usize), oldest: Option<&Held>| {
-                let new = || (tenant.clone(), TenantStatus::new(self.show(Some(tenant.name()))));
-                let (_, status) = loads.entry(tenant.id()).or_insert_with(new);
+                let (_, status) = loads.entry(tenant.id()).or_insert_with(|| new(tenant));
                 status.waiting += waiting as u64;
                 status.spilled += spilled as u64;
                 let since = oldest.and_then(Held::waiting_since);
@@ -97,6 +97,10 @@ impl Shard {
             let Some(tenant) = lane.first().and_then(|first| first.tag.tenant()) else { continue };
             let (waiting, spilled) = count(&lane.rest);
             add(tenant, (waiting + usize::from(lane.head.is_some()), spilled), lane.first());
+        }
+        let direct = self.in_flight.calls().filter(|it| queues.arrival_order.is_unbilled(it.0));
+        for tenant in direct.filter_map(|(call, _)| call.tenant()) {
+            loads.entry(tenant.id()).or_insert_with(|| new(tenant)).1.running += 1;
         }
     }
 

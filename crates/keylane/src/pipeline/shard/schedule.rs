@@ -130,7 +130,9 @@ impl Shard {
                 if self.tenants.is_some() {
                     self.prepare_tenants(now);
                     self.purge_lanes(now, out);
-                    self.sort_ready_lanes();
+                    if self.reads_ahead() {
+                        self.sort_ready_lanes();
+                    }
                 } else if self.scheduler.has_burst() && self.intake.returned().is_empty() {
                     // A burst would block the other keys in the channel.
                     self.sort_pending(usize::MAX, now);
@@ -160,8 +162,16 @@ impl Shard {
         out: &mut Effects,
     ) -> Next {
         let empty = Arc::get_mut(call).expect("the last call was settled");
-        let mut fill =
-            Fill { call: empty, size, now, out, tenant: None, is_probe: false, is_closed: false };
+        let mut fill = Fill {
+            call: empty,
+            size,
+            now,
+            out,
+            tenant: None,
+            screens: false,
+            is_probe: false,
+            is_closed: false,
+        };
         choose(self, &mut fill);
         while fill.call.is_empty() {
             self.purge_lanes(now, fill.out);

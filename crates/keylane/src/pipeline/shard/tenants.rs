@@ -10,11 +10,11 @@ use ahash::HashMap;
 use slab::Slab;
 
 use super::arrival_order::ArrivalOrder;
-use super::bypass::Bypassing;
 use super::held::Held;
 use super::keys::LaneRef;
 use crate::control::TenantState;
 use crate::pipeline::flow::tenants::{Grant, Time};
+use crate::pipeline::shared::chunk::LaneName;
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
 mod backlog;
@@ -49,7 +49,6 @@ pub(super) struct TenantQueues {
     has_spilled: bool,
     spare_buffers: Vec<VecDeque<Held>>,
     spare_lists: Vec<Vec<Backlog>>,
-    pub(super) bypassing: Bypassing,
     pub(super) arrival_order: ArrivalOrder,
 }
 
@@ -155,11 +154,16 @@ impl TenantQueues {
     }
 
     pub(super) fn has_runnable(&self) -> bool {
-        self.turns.iter().next().is_some()
+        self.turns.len() > 0
     }
 
     pub(super) fn has_backlogs(&self) -> bool {
         self.backlogs > 0
+    }
+
+    /// Returns whether a backlog may have a message of this key.
+    pub(super) fn has_key(&self, name: LaneName<&[u8]>, epoch: u64) -> bool {
+        self.has_backlogs() && self.hosts.has(name, epoch)
     }
 
     pub(super) fn has_spilled(&self) -> bool {

@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use super::direct::Watchlist;
 use super::fairness::{Fairness, Time};
 use super::outage::{Outage, Peers};
 use super::turn::{Denial, Ended, Grant, Request, Role};
@@ -88,8 +89,7 @@ pub(super) struct Account {
     pub(super) due: Option<Instant>,
     pub(super) is_crowded: bool,
     pub(super) is_swept: bool,
-    /// The table counts it as [troubled](Self::is_troubled).
-    pub(super) is_counted: bool,
+    is_listed: bool,
 }
 
 #[derive(Debug)]
@@ -129,7 +129,7 @@ impl Account {
             due: None,
             is_crowded: false,
             is_swept: false,
-            is_counted: false,
+            is_listed: false,
         };
         account.configure(rules, defaults, batch_max, now);
         account
@@ -261,15 +261,23 @@ impl Account {
         self.outage.is_none() && !is_open && self.usage.is_usual()
     }
 
-    /// Returns whether the result of its next call matters, even if that is a quick success.
-    pub(super) fn is_troubled(&self) -> bool {
-        !self.is_healthy()
+    /// It is watched while its next call may have to wait, or even a quick success would be news.
+    pub(super) fn update_watchlist(&mut self, watchlist: &Watchlist) {
+        let is_watched = !self.may_mix()
+            || self.is_paused
+            || self.rate.is_some()
+            || self.limits.concurrency.flatten().is_some()
             || self.agreement.needs_successes()
-            || self.breaker.as_ref().is_some_and(|breaker| breaker.needs_successes())
+            || self.breaker.as_ref().is_some_and(|breaker| breaker.needs_successes());
+        watchlist.set(self.tenant.id(), &mut self.is_listed, is_watched);
     }
 
-    pub(super) fn held_until(&self, now: Instant) -> Option<Instant> {
-        self.hold.until(now)
+    pub(super) fn leave(mut self, watchlist: &Watchlist) {
+        watchlist.set(self.tenant.id(), &mut self.is_listed, false);
+    }
+
+    pub(super) fn name(&self) -> &[u8] {
+        self.tenant.name()
     }
 
     pub(super) fn withdraw(&mut self, shard: usize) {
@@ -570,7 +578,7 @@ impl Account {
             None if is_limited => TenantState::Limited,
             None => TenantState::Active,
         };
-        status.running = self.usage.running() as u64;
+        status.running += self.usage.running() as u64;
         status.weight = self.occupant().weight;
         status.error = self.outage.as_ref().map(|outage| outage.last_error().to_owned());
         status.held_for = self.hold.left(now);

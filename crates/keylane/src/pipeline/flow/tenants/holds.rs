@@ -18,7 +18,6 @@ impl TenantTable {
     /// Holds the call's tenant if enough throttled keys agree.
     pub(in crate::pipeline::flow) fn infer_hold(&self, report: &CallReport<'_>, now: Instant) {
         let Some(tenant) = &report.tenant else { return };
-        // The bypass stays closed, because the tenant is troubled until its next success.
         self.change(now, |state| {
             if let Some(delay) =
                 state.update(tenant, |account, _, now| account.infer_hold(report, now))
@@ -35,7 +34,6 @@ impl TenantTable {
                 let tenant = Some(ShownKey::new(Some(tenant.name()), state.hide_keys));
                 state.events.push(Event::HoldStarted { tenant, delay });
             }
-            state.restrictions.hold(state.accounts[&tenant.id()].held_until(state.now));
         });
     }
 
@@ -57,8 +55,6 @@ impl TenantTable {
                 }
                 state.settle(id);
             }
-            let holds = state.accounts.values().filter_map(|it| it.held_until(state.now));
-            state.restrictions.set_held_until(holds.max());
             released
         })
     }

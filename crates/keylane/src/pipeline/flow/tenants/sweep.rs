@@ -16,8 +16,7 @@ impl State {
             let before = account.occupant();
             account.usage.sweep(threshold, self.now);
             self.workers.replace(before, account.occupant(), self.now);
-            let is_troubled = account.is_troubled();
-            self.restrictions.count(&mut account.is_counted, is_troubled);
+            account.update_watchlist(&self.watchlist);
             account.is_swept = account.usage.running() > 0;
             account.is_swept
         });

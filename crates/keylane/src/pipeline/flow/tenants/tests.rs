@@ -143,30 +143,33 @@ fn a_tenant_of_a_slow_batch_is_mixed_again_after_a_fast_call_of_its_own() {
 }
 
 #[test]
-fn the_bypass_leaves_workers_to_admitted_calls_and_closes_for_any_restriction() {
+fn direct_calls_leave_workers_to_admitted_ones() {
     let (table, now) = table(Limits::default());
     table.admit(&tenant(1), from(0), now).unwrap();
-    assert_eq!((0..16).take_while(|_| table.bypass().enter()).count(), 9);
+    assert_eq!((0..16).take_while(|_| table.direct().enter(false)).count(), 9);
     assert_eq!(fill(&table, 2, now), 4, "two of the sixteen stay free");
+    assert!(!table.needs_fair_order());
+    assert!(self::table(Limits::default().concurrency(8)).0.needs_fair_order());
+}
 
-    let (table, now) = self::table(Limits::default());
+#[test]
+fn only_a_held_slow_or_ruled_tenant_is_watched() {
+    let (table, now) = table(Limits::default());
+    let call = |id, took, end| {
+        table.admit(&tenant(id), from(0), end - took).unwrap();
+        table.end(&tenant(id), Ended::sole(0, took), end);
+    };
     table.hold(&tenant(1), 10 * MS, now);
-    assert!(!table.bypass().is_open());
-    table.tick(now + 10 * MS);
-    assert!(table.bypass().is_open());
-    table.admit(&tenant(2), from(0), now).unwrap();
-    table.end(&tenant(2), Ended::sole(0, 5_000 * MS), now);
-    assert!(!table.bypass().is_open(), "a tenant is slow");
-    table.admit(&tenant(2), from(0), now).unwrap();
-    table.end(&tenant(2), Ended::sole(0, MS), now);
-    assert!(table.bypass().is_open());
-    let pause = Rule::new(Subject::tenant("1"), Effect::Pause);
+    call(2, 5_000 * MS, now + 5_000 * MS);
+    call(3, MS, now + 5_001 * MS);
+    assert_eq!([1, 2, 3].map(|id| table.watchlist().may_have(id)), [true, true, false]);
+    (1..=2).for_each(|id| call(id, MS, now + 6_000 * MS));
+    assert!(table.watchlist().is_empty());
+    let pause = Rule::new(Subject::tenant("new"), Effect::Pause);
     table.set_rules(&Arc::new(Rules::new(vec![pause])), now);
-    assert!(!table.bypass().is_open());
-
-    let (table, now) = self::table(Limits::default().concurrency(8));
-    table.tick(now);
-    assert!(!table.bypass().is_open());
+    assert!(table.watchlist().may_have(table.named(b"new").id()), "it has had no call");
+    table.set_rules(&Arc::default(), now);
+    assert!(table.watchlist().is_empty());
 }
 
 #[test]

@@ -26,7 +26,7 @@ const MULTIPLE_IF_SLOW: u128 = 2;
 /// exact hand-over ends a task on one shard and wakes another.
 const MANY: usize = 128;
 
-/// Tickets without a limit count as `usize::MAX` workers, less those in the bypass.
+/// Tickets without a limit count as `usize::MAX` workers, less those in direct calls.
 pub(super) fn are_many(workers: usize) -> bool {
     (MANY..usize::MAX / 2).contains(&workers)
 }
@@ -52,7 +52,7 @@ pub(super) struct Workers {
     pub(super) fairness: Fairness,
     pub(super) stragglers: Stragglers,
     limits: WorkerLimits,
-    bypassing: usize,
+    direct: usize,
     running: usize,
     /// The part of them that is slow tenants'.
     slow: usize,
@@ -62,10 +62,10 @@ pub(super) struct Workers {
 }
 
 impl Workers {
-    /// `bypassing` workers run calls that were not admitted.
-    pub(super) fn set_limits(&mut self, limits: WorkerLimits, bypassing: usize) {
-        let total = limits.total.saturating_sub(bypassing).max(1);
-        self.bypassing = limits.total.saturating_sub(total);
+    /// `direct` workers run calls that were not admitted.
+    pub(super) fn set_limits(&mut self, limits: WorkerLimits, direct: usize) {
+        let total = limits.total.saturating_sub(direct).max(1);
+        self.direct = limits.total.saturating_sub(total);
         self.limits = WorkerLimits { total, ..limits };
     }
 
@@ -100,11 +100,11 @@ impl Workers {
 
     /// How many calls may hang without harm if nobody knows in advance whose they are: two thirds.
     pub(super) fn unattributed_max(&self) -> usize {
-        Stragglers::allowance(self.limits.total + self.bypassing, 1)
+        Stragglers::allowance(self.limits.total + self.direct, 1)
     }
 
     /// How many calls may run without admission, beside the admitted ones.
-    pub(super) fn room_for_bypass(&self) -> usize {
+    pub(super) fn room_for_direct_calls(&self) -> usize {
         self.unattributed_max().saturating_sub(self.running)
     }
 
@@ -143,7 +143,7 @@ impl Workers {
             return usize::MAX;
         }
         // An adaptive limit makes room for the overdue calls of a tenant whose other keys are healthy.
-        let is_adaptive = self.limits.total + self.bypassing < self.limits.ceiling;
+        let is_adaptive = self.limits.total + self.direct < self.limits.ceiling;
         let exempt = if is_adaptive && !tenant.is_straggler() { tenant.overdue } else { 0 };
         let calls = tenant.running + tenant.joined - exempt;
         let room = |multiple: u128, used: usize| {

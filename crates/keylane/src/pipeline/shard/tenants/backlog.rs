@@ -124,6 +124,10 @@ impl Hosts {
         (!matches!(name, LaneName::Alone(..))).then(|| self.hasher.hash_one(name))
     }
 
+    pub(super) fn has(&self, name: LaneName<&[u8]>, epoch: u64) -> bool {
+        self.epochs.get(&epoch).is_some_and(|keys| keys.contains_key(&self.hasher.hash_one(name)))
+    }
+
     /// Counts a message, and returns its host.
     pub(super) fn add(&mut self, held: &Held, own: impl FnOnce() -> Slot) -> Slot {
         let Some(hash) = self.hash(held) else { return own() };

@@ -1,0 +1,84 @@
+//! Lets short calls start *directly*: without a turn, and without the table's lock.
+//!
+//! The table only counts such calls. A tenant that it has to see every call of is *watched*, and gets
+//! none.
+
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+
+use crate::pipeline::in_memory;
+use crate::pipeline::shared::tenant::TenantId;
+
+const BUCKETS: u64 = 4_096;
+
+/// Counts the calls that the table has not admitted.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+pub(crate) struct DirectCalls {
+    /// Written under the table's lock.
+    allowed: AtomicUsize,
+    running: AtomicUsize,
+}
+
+impl DirectCalls {
+    pub(super) fn allow(&self, calls: usize) {
+        if self.allowed.load(Ordering::Relaxed) != calls {
+            self.allowed.store(calls, Ordering::SeqCst);
+        }
+    }
+
+    pub(super) fn running(&self) -> usize {
+        self.running.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether a call may start. It then has to [`leave`](Self::leave). `has_reserve`: its shard
+    /// keeps workers free by itself.
+    pub(crate) fn enter(&self, has_reserve: bool) -> bool {
+        let allowed = if has_reserve { usize::MAX } else { self.allowed.load(Ordering::SeqCst) };
+        let add = |running: usize| (running < allowed).then_some(running + 1);
+        self.running.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add).is_ok()
+    }
+
+    pub(crate) fn leave(&self) {
+        let before = self.running.fetch_sub(1, Ordering::SeqCst);
+        debug_assert!(before > 0, "a call leaves once");
+    }
+}
+
+/// The watched tenants, counted by hash. A collision only makes another tenant wait for its turns.
+/// Written under the table's lock.
+#[derive(Debug)]
+pub(crate) struct Watchlist {
+    tenants: AtomicU32,
+    buckets: Box<[AtomicU32]>,
+}
+
+impl Default for Watchlist {
+    fn default() -> Self {
+        Self { tenants: 0.into(), buckets: (0..BUCKETS).map(|_| 0.into()).collect() }
+    }
+}
+
+impl Watchlist {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.tenants.load(Ordering::SeqCst) == 0
+    }
+
+    pub(crate) fn may_have(&self, tenant: TenantId) -> bool {
+        !self.is_empty() && self.bucket(tenant).load(Ordering::SeqCst) > 0
+    }
+
+    /// `is_listed` is the tenant's record of its entry.
+    pub(super) fn set(&self, tenant: TenantId, is_listed: &mut bool, is_watched: bool) {
+        if std::mem::replace(is_listed, is_watched) == is_watched {
+            return;
+        }
+        for count in [self.bucket(tenant), &self.tenants] {
+            let before = count.load(Ordering::Relaxed);
+            count.store(if is_watched { before + 1 } else { before - 1 }, Ordering::SeqCst);
+        }
+    }
+
+    fn bucket(&self, tenant: TenantId) -> &AtomicU32 {
+        &self.buckets[in_memory(tenant % BUCKETS)]
+    }
+}

@@ -1,0 +1,100 @@
+//! Decides whether futures that wait are short enough to be served in order of arrival. A state machine
+//! without clock or I/O.
+
+use std::time::{Duration, Instant};
+
+/// The time per future within which most calls have to end: 40 ms with 1,000 futures, which is
+/// 25,000 messages per second.
+const TIME_PER_WORKER: Duration = Duration::from_micros(40);
+const SHORT_MAX: Duration = Duration::from_millis(50);
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Calls have to be long in so many checks in a row. One may be due to a pause of the whole process.
+const LONG_CHECKS: u8 = 3;
+
+/// What a shard knows about its futures that wait.
+#[derive(Debug)]
+pub(super) struct ShortCalls {
+    short: Duration,
+    /// The most calls that the shard runs in order of arrival.
+    calls_max: usize,
+    check_at: Instant,
+    long_checks: u8,
+    /// The short calls that have ended, and that no other call has replaced. Concurrency thus grows only
+    /// by admitted calls, so a burst that hangs on a quiet consumer meets the table's limits.
+    vacancies: usize,
+}
+
+impl ShortCalls {
+    /// `None` if each shard has too few workers.
+    pub(super) fn new((workers, shards): (usize, usize), now: Instant) -> Option<Self> {
+        let short = TIME_PER_WORKER.saturating_mul(u32::try_from(workers).unwrap_or(u32::MAX));
+        let (short, calls_max) = (short.min(SHORT_MAX), (workers - workers / 16) / shards);
+        let new = Self { short, calls_max, check_at: now, long_checks: 0, vacancies: 0 };
+        (calls_max >= 8).then_some(new)
+    }
+
+    /// If a check is due: the age from which a call is long.
+    pub(super) fn due_check(&self, now: Instant) -> Option<Duration> {
+        (self.check_at <= now).then_some(self.short)
+    }
+
+    pub(super) fn check(&mut self, long_calls: usize, now: Instant) {
+        let are_short = long_calls <= self.calls_max / 8;
+        self.long_checks = if are_short { 0 } else { LONG_CHECKS.min(self.long_checks + 1) };
+        self.check_at = now + CHECK_INTERVAL;
+    }
+
+    pub(super) fn are_usual(&self) -> bool {
+        self.long_checks < LONG_CHECKS
+    }
+
+    /// If no further call may start beside these: the time of the next check.
+    pub(super) fn full_until(&self, running: usize) -> Option<Instant> {
+        (self.are_usual() && running >= self.calls_max).then_some(self.check_at)
+    }
+
+    pub(super) fn has_vacancy(&self) -> bool {
+        self.vacancies > 0
+    }
+
+    pub(super) fn start_call(&mut self) {
+        self.vacancies = self.vacancies.saturating_sub(1);
+    }
+
+    /// Returns whether the call was short.
+    pub(super) fn end_call(&mut self, took: Duration) -> bool {
+        let is_short = took < self.short;
+        self.vacancies += usize::from(is_short);
+        is_short
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::time::Clock;
+
+    #[test]
+    fn it_needs_many_futures_and_few_long_calls() {
+        let is_full = |running, long_calls, checks| {
+            let mut calls = ShortCalls::new((1_000, 2), Clock.now()).unwrap();
+            (0..checks).for_each(|_| calls.check(long_calls, Clock.now()));
+            calls.full_until(running).is_some()
+        };
+        assert!(is_full(469, 58, 9) && !is_full(468, 58, 9));
+        assert!(is_full(469, 59, 2) && !is_full(469, 59, 3));
+        assert!(ShortCalls::new((128, 64), Clock.now()).is_none());
+    }
+
+    #[test]
+    fn only_a_short_call_leaves_a_vacancy() {
+        let mut calls = ShortCalls::new((1_000, 2), Clock.now()).unwrap();
+        calls.end_call(SHORT_MAX);
+        assert!(!calls.has_vacancy());
+        calls.end_call(SHORT_MAX / 2);
+        assert!(calls.has_vacancy());
+        calls.start_call();
+        assert!(!calls.has_vacancy());
+    }
+}
