@@ -8,6 +8,7 @@
 //! A shard keeps a bounded number of keys a minute (the Misra-Gries algorithm). If the table is full,
 //! the median weight is subtracted from all keys, and those left without weight are dropped. The bound
 //! grows with the number of concurrent calls, because a key that is never idle has only one of them.
+//! Once the table has been full, only a sample of the new keys enters it, in proportion to their time.
 //! A key is reported with the time charged since it entered the table, so none is blamed for another's.
 
 use std::cmp::Reverse;
@@ -21,6 +22,8 @@ use crate::report::ShownKey;
 
 /// So much listener time is charged at once, at least; and up to twice as much more, as it is drawn.
 const CHARGE: Duration = Duration::from_millis(5);
+/// A table that has been full admits one key for so many times that amount.
+const CHARGES_PER_NEW_KEY: u32 = 32;
 /// The time that is looked back on.
 const WINDOW: Duration = Duration::from_secs(60);
 /// From this much of the last minute on, a key is worth a word in a report.
@@ -81,6 +84,8 @@ struct Window {
     keyless: Duration,
     /// The most calls and tickets that were open at once.
     concurrency: usize,
+    /// The time of unknown keys that passes before the next one enters. `None` until an eviction.
+    ignores: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -122,7 +127,7 @@ impl HotKeys {
             }
             self.since = Some(now);
         }
-        self.current.charge(key(), time);
+        self.current.charge(key(), time, self.enough);
     }
 
     /// The keys of the last minute, each with the time that is certainly its own.
@@ -142,7 +147,7 @@ impl HotKeys {
 }
 
 impl Window {
-    fn charge(&mut self, key: Option<&[u8]>, time: Duration) {
+    fn charge(&mut self, key: Option<&[u8]>, time: Duration, drawn: Duration) {
         let Some(key) = key.map(start) else {
             self.keyless += time;
             return;
@@ -152,8 +157,16 @@ impl Window {
             charged.weight += time;
             return;
         }
+        if let Some(ignores) = &mut self.ignores {
+            let left = ignores.checked_sub(time);
+            *ignores = left.unwrap_or(drawn * CHARGES_PER_NEW_KEY);
+            if left.is_some() {
+                return;
+            }
+        }
         if self.keys.len() >= (KEPT_PER_CALL * self.concurrency).clamp(KEPT, KEPT_MAX) {
             self.evict();
+            self.ignores.get_or_insert_default();
         }
         // A copy: the key is part of a broker's buffer.
         self.keys.insert(Bytes::copy_from_slice(key), Charged { time, weight: time });
@@ -296,6 +309,19 @@ mod tests {
         };
         assert_eq!(find(1), Duration::ZERO, "a small table misses it");
         assert_eq!(find(1_000), 400 * MS);
+    }
+
+    #[test]
+    fn a_key_that_becomes_hot_enters_a_table_that_has_been_full() {
+        let (mut keys, now) = (HotKeys::default(), crate::time::Clock.now());
+        keys.note_concurrency(100);
+        for call in 0..60_000 {
+            let is_hot = call >= 10_000 && call % 100 == 0;
+            let key = if is_hot { key("hot") } else { key(&call.to_string()) };
+            keys.ended(20 * MS, now, || Some(&key));
+        }
+        let time = time_of(Some(&key("hot")), keys.last_minute(now));
+        assert!((9 * SECOND..=10 * SECOND).contains(&time), "{time:?}");
     }
 
     #[test]
