@@ -200,6 +200,7 @@ pub(crate) fn wide() {
     let world = World::new(shape);
     let consumer = world.start(options);
     world.report_outage(name, &consumer);
+    assert_eq!(consumer.metrics().succeeded, shape.others(), "the other tenants have stalled");
     let started = Instant::now();
     world.recover(&consumer, || ());
     println!("{:15} | drained in {:.1} s", "", started.elapsed().as_secs_f64());

@@ -13,7 +13,8 @@
 //! admitted beside it.
 //!
 //! Messages that are [parked](Parked) behind their own key leave the count of messages. Their bytes and
-//! overhead are limited to the shared half.
+//! overhead are limited to the shared half. The index of the spill file may take a further quarter:
+//! it grows with tenants × shards × queues, and no write can free it.
 //!
 //! What does not fit waits in its queue's backlog. A fetch brings no more than its queue's part of the
 //! budget, but for one message, which comes whatever its size. While messages that came so and wait take
@@ -38,6 +39,8 @@ pub(crate) struct Parked {
     pub(crate) spilled: Used,
     /// The memory that the engine needs for both, beyond their bytes.
     pub(crate) overhead: usize,
+    /// The part of that which is for those on disk.
+    pub(crate) index: usize,
 }
 
 impl Parked {
@@ -68,6 +71,8 @@ pub(crate) struct Budget {
     /// Memory of parked messages.
     parked: usize,
     parked_messages: usize,
+    /// The part of `parked` that is the index of the spill file.
+    index: usize,
     /// Bytes finished since the last turnover.
     finished: usize,
     holds_fetches: bool,
@@ -86,6 +91,7 @@ impl Budget {
             outputs: 0,
             parked: 0,
             parked_messages: 0,
+            index: 0,
             finished: 0,
             holds_fetches: false,
         };
@@ -234,6 +240,7 @@ impl Budget {
         self.change(used, Used { messages, bytes });
         self.parked = self.parked - counted.memory() + parked.memory();
         self.parked_messages = self.parked_messages - counted.messages() + parked.messages();
+        self.index = self.index - counted.index + parked.index;
         *counted = parked;
     }
 
@@ -241,9 +248,10 @@ impl Budget {
     /// parked. It always may within its reserve, or while it parks little.
     pub(crate) fn may_park(&self, own: Parked, has: Used) -> bool {
         let margin = self.reserve.bytes / 16;
+        let parked_max = self.max.bytes / 32 * 15 + self.index.min(self.max.bytes / 4);
         own.memory() <= margin
             || (has.messages < self.reserve.messages && has.bytes + margin < self.reserve.bytes)
-            || self.parked - own.memory() + has.bytes < self.max.bytes / 32 * 15
+            || self.parked - own.memory() + has.bytes < parked_max
     }
 
     pub(crate) fn reserve_bytes(&self) -> usize {
@@ -345,6 +353,18 @@ mod tests {
     /// Admits until nothing more fits.
     fn fill(budget: &mut Budget, used: &mut Used, bytes: usize) -> usize {
         (0..).take_while(|_| budget.admit(used, bytes)).count()
+    }
+
+    #[test]
+    fn the_index_of_the_spill_file_has_a_quarter_of_its_own() {
+        let may_park = |overhead, index| {
+            let mut budget = Budget::new(Used { messages: 100, bytes: 3_200 }, 100);
+            let (mut used, parked) =
+                (Used::default(), Parked { overhead, index, ..Parked::default() });
+            budget.count_parked(&mut used, &mut Parked::default(), parked);
+            budget.may_park(parked, used)
+        };
+        assert!(may_park(2_000, 800) && !may_park(2_000, 0) && !may_park(2_400, 2_400));
     }
 
     #[test]

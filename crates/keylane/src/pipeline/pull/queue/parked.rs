@@ -66,6 +66,7 @@ impl Reading {
             resident: Used { messages, bytes: messages * each(resident.bytes) },
             spilled: Used { messages: spilled.messages, bytes: spilled.bytes },
             overhead: messages * each(resident.overhead) + spilled.overhead,
+            index: spilled.overhead,
         };
         budget.count_parked(&mut self.used, &mut self.parked, parked);
     }
