@@ -39,8 +39,9 @@ fn main() -> Result<(), BoxError> {
     let settings = Settings::new().set_default("admin", false).set_default("probes", false);
     // Reading ahead with the default budget would hide what else grows.
     let settings = settings.set_default("in_flight_bytes_max", "256KiB");
+    // A limit keeps every call in fair order, so that each tenant gets an account.
+    let settings = settings.set_default("tenants.concurrency", 100);
     let service = Service::new(settings).source(topic.source()).tenant_field("/tenant");
-    // A handler that returns at once would bypass the tenants' table.
     let handler = |_, _: Call<()>| async {
         tokio::time::sleep(Duration::from_millis(1)).await;
         HANDLED.fetch_add(1, Relaxed);

@@ -2,6 +2,7 @@
 //!
 //! `readme`: the README's service, the engine and a hand-written task per key, with handlers that parse
 //! JSON and sleep 0, 1 or 10 ms. With `--features kafka` and `KEYLANE_KAFKA` they read from that broker.
+//! The last rows run on half a core, and need `taskset`.
 //!
 //! `batches`: the mean batch of `run_batches` behind a pool of eight connections.
 //!
@@ -67,6 +68,9 @@ fn main() {
     let second = Duration::from_millis(size(1_000, 5).into());
     if arguments.first().is_some_and(|it| it == "one") {
         return readme::run_one(&runtime, &arguments[1..]);
+    }
+    if arguments.first().is_some_and(|it| it == "spin") {
+        return readme::spin();
     }
     if runs("readme") {
         readme::compare(size(1_000_000, 1_000).into(), size(3, 1));

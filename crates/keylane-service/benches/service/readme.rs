@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::hint::black_box;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::sleep;
@@ -25,7 +25,37 @@ use crate::settings;
 
 const CONTENDERS: [&str; 5] = ["by-hand", "engine", "service", "key_field", "readme"];
 /// The milliseconds that the handler sleeps, and the thousandths of the messages that it gets.
-const HANDLERS: [(u64, u64); 3] = [(0, 1_000), (1, 600), (10, 200)];
+const HANDLERS: [(u64, u64, Cpu); 5] = [
+    (0, 1_000, Cpu::All),
+    (1, 600, Cpu::All),
+    (10, 200, Cpu::All),
+    (1, 200, Cpu::HalfCore),
+    (10, 200, Cpu::HalfCore),
+];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Cpu {
+    All,
+    /// One core, shared with a busy loop. It stands in for a container's CPU limit.
+    HalfCore,
+}
+
+impl Cpu {
+    fn command(self, program: &Path) -> Command {
+        if self == Self::All {
+            return Command::new(program);
+        }
+        let mut command = Command::new("taskset");
+        command.args(["--cpu-list", "0"]).arg(program);
+        command
+    }
+}
+
+/// Keeps a core busy until standard input is closed.
+pub(crate) fn spin() {
+    let reader = std::thread::spawn(|| std::io::stdin().lines().count());
+    while !reader.is_finished() {}
+}
 
 /// Counts the messages of a run, and times it from the first to the last.
 struct Handler {
@@ -127,12 +157,11 @@ fn task_per_key(source: Box<dyn Source>, handler: &'static Handler) {
 
 /// Returns messages per second, CPU µs per message, the source thread's share of that, and peak MiB.
 fn measure(
-    program: &Path,
+    mut command: Command,
     contender: &str,
     (wait, messages): (u64, u64),
     topic: Option<&str>,
 ) -> Vec<f64> {
-    let mut command = Command::new(program);
     command.args(["one", contender, &wait.to_string(), &messages.to_string()]).args(topic);
     let output = command.output().expect("the benchmark starts itself");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -149,16 +178,26 @@ pub(crate) fn compare(messages: u64, rounds: u32) {
         rows.extend(["engine", "readme"].map(row));
     }
     println!("sleep | contender       |     msg/s  of engine |  CPU µs  source thread | peak MiB");
-    for (wait, per_mille) in HANDLERS {
+    for (wait, per_mille, cpu) in HANDLERS {
+        if cpu == Cpu::HalfCore {
+            let can_pin = cpu.command(Path::new("true")).status().is_ok_and(|it| it.success());
+            println!("half a core{}", if can_pin { "" } else { ": skipped, taskset has failed" });
+            if !can_pin {
+                continue;
+            }
+        }
         let size = (wait, messages * per_mille / 1_000);
         let topic = hooks::kafka::fill(size.1);
         let round = |_| -> Vec<_> {
             let run = |(_, name, program): &(String, &str, PathBuf)| {
-                measure(program, name, size, topic.as_deref())
+                measure(cpu.command(program), name, size, topic.as_deref())
             };
             rows.iter().map(run).collect()
         };
+        let spin = || cpu.command(&own).arg("spin").stdin(Stdio::piped()).spawn();
+        let rival = (cpu == Cpu::HalfCore).then(spin);
         let rounds: Vec<_> = (0..rounds).map(round).collect();
+        rival.map(|rival| rival?.wait()).transpose().expect("the busy loop has run");
         for (row, (label, ..)) in rows.iter().enumerate() {
             let middle = |figure: &dyn Fn(&[Vec<f64>]) -> f64| {
                 median(&mut rounds.iter().map(|round| figure(round)).collect::<Vec<_>>())
