@@ -104,8 +104,13 @@ impl Permits {
     /// Changes the limit and the quota.
     pub(super) fn set_limits(&self, limit: usize, quota: usize) -> Demand {
         let quota = Some(quota).filter(|quota| *quota < usize::MAX);
-        self.update(|state| (state.limit, state.quota) = (limit, quota));
-        let state = self.state.lock();
+        let mut state = self.state.lock();
+        // Each metered call gets here three times, and mostly changes nothing.
+        if (state.limit, state.quota) != (limit, quota) {
+            drop(state);
+            self.update(|state| (state.limit, state.quota) = (limit, quota));
+            state = self.state.lock();
+        }
         Demand { has_waiters: !state.queue.is_empty(), granted: state.granted }
     }
 

@@ -130,7 +130,7 @@ impl Shard {
             if !fill.call.is_empty() || self.intake.pending_messages() == 0 {
                 return;
             }
-            self.sort_some_by_tenant(1, fill.now);
+            self.sort_some_by_tenant(fill.size, fill.now);
         }
     }
 

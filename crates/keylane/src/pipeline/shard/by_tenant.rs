@@ -279,19 +279,12 @@ impl Shard {
 
     /// Charges the tenants of a call that has ended. `first` is that of its first message.
     #[inline(never)]
-    pub(super) fn end_turns(
-        &mut self,
-        first: &Tenant,
-        call: &mut Call,
-        since: Instant,
-        now: Instant,
-    ) {
+    pub(super) fn end_turns(&mut self, first: &Tenant, call: &Call, since: Instant, now: Instant) {
         let took = now.saturating_duration_since(since);
-        let is_billed = self.end_in_arrival_order(first, call, took, now);
-        let billing = std::mem::take(&mut call.billing);
-        if !is_billed {
+        if !self.end_in_arrival_order(first, call, took, now) {
             return;
         }
+        let billing = &call.billing;
         let used = |part: &Range<usize>| took.mul_f64(part.len() as f64 / call.len() as f64);
         let ended = |charged, role, part: Range<usize>| {
             let success = billing.unrecorded_success.map(|started| {

@@ -6,6 +6,7 @@ use std::time::Instant;
 use keylane_source::SourceError;
 
 use super::Shard;
+use super::billing::Billing;
 use super::call::Call;
 use super::disposition::Fate;
 use super::held::Held;
@@ -57,7 +58,8 @@ impl Shard {
         }
         let (since, keys) = self.in_flight.finish(call);
         let call = Arc::get_mut(call).expect("the shard has given its share back");
-        let tenant = call.tenant().cloned();
+        // Only a call that has succeeded keeps its tags.
+        let tenant = call.tenant().filter(|_| !verdicts.all_done()).cloned();
         // Before the verdicts, which may hold a key again.
         keys.free(&mut self.lanes);
         self.measure(call, verdicts, since, now);
@@ -78,8 +80,9 @@ impl Shard {
             self.lanes.settled(lane);
         }
         self.stats.stale += self.in_flight.drop_early(call.number) as u64;
-        if let Some(tenant) = tenant {
-            self.end_turns(&tenant, call, since, now);
+        if let Some(tenant) = tenant.as_ref().or(call.tenant()) {
+            self.end_turns(tenant, call, since, now);
+            call.billing = Billing::default();
         }
         call.clear();
         verdicts.clear();

@@ -64,11 +64,9 @@ impl Barriers {
     }
 
     fn find(&mut self, backlog: &[Message], is_barrier: &IsBarrier) -> Option<Barrier> {
-        for message in backlog {
+        let checked = backlog.partition_point(|message| message.offset().get() < self.checked_to);
+        for message in &backlog[checked..] {
             let offset = message.offset().get();
-            if offset < self.checked_to {
-                continue;
-            }
             self.checked_to = offset + 1;
             // Running a message alone is always safe.
             let verdict =

@@ -9,6 +9,8 @@ const TIME_PER_WORKER: Duration = Duration::from_micros(40);
 const SHORT_MAX: Duration = Duration::from_millis(50);
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
+const VACANCIES_LAST: Duration = Duration::from_secs(1);
+
 /// Calls have to be long in so many checks in a row. One may be due to a pause of the whole process.
 const LONG_CHECKS: u8 = 3;
 
@@ -20,9 +22,10 @@ pub(super) struct ShortCalls {
     calls_max: usize,
     check_at: Instant,
     long_checks: u8,
-    /// The short calls that have ended, and that no other call has replaced. Concurrency thus grows only
-    /// by admitted calls, so a burst that hangs on a quiet consumer meets the table's limits.
+    /// The short calls that have just ended, and that no other call has replaced. Concurrency thus grows
+    /// only by admitted calls, so a burst that hangs on a quiet consumer meets the table's limits.
     vacancies: usize,
+    vacancies_expire: Instant,
 }
 
 impl ShortCalls {
@@ -30,7 +33,14 @@ impl ShortCalls {
     pub(super) fn new((workers, shards): (usize, usize), now: Instant) -> Option<Self> {
         let short = TIME_PER_WORKER.saturating_mul(u32::try_from(workers).unwrap_or(u32::MAX));
         let (short, calls_max) = (short.min(SHORT_MAX), (workers - workers / 16) / shards);
-        let new = Self { short, calls_max, check_at: now, long_checks: 0, vacancies: 0 };
+        let new = Self {
+            short,
+            calls_max,
+            check_at: now,
+            long_checks: 0,
+            vacancies: 0,
+            vacancies_expire: now,
+        };
         (calls_max >= 8).then_some(new)
     }
 
@@ -43,6 +53,9 @@ impl ShortCalls {
         let are_short = long_calls <= self.calls_max / 8;
         self.long_checks = if are_short { 0 } else { LONG_CHECKS.min(self.long_checks + 1) };
         self.check_at = now + CHECK_INTERVAL;
+        if self.vacancies_expire <= now {
+            (self.vacancies, self.vacancies_expire) = (0, now + VACANCIES_LAST);
+        }
     }
 
     pub(super) fn are_usual(&self) -> bool {
@@ -88,13 +101,16 @@ mod tests {
     }
 
     #[test]
-    fn only_a_short_call_leaves_a_vacancy() {
+    fn only_a_short_call_leaves_a_vacancy_and_that_expires() {
         let mut calls = ShortCalls::new((1_000, 2), Clock.now()).unwrap();
         calls.end_call(SHORT_MAX);
         assert!(!calls.has_vacancy());
         calls.end_call(SHORT_MAX / 2);
         assert!(calls.has_vacancy());
         calls.start_call();
+        assert!(!calls.has_vacancy());
+        calls.end_call(SHORT_MAX / 2);
+        calls.check(0, Clock.now() + VACANCIES_LAST);
         assert!(!calls.has_vacancy());
     }
 }
