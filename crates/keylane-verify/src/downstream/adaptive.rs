@@ -56,7 +56,7 @@ pub(super) fn checks() -> Vec<Check> {
     vec![
         check("8 members start together", slow_group(Duration::ZERO), (16, 90.0, 2.0), &[]).slow(),
         // A known weakness: each takes too large a share. The queue must stay within the timeout.
-        check("8 members start in turn", slow_group(30 * SECOND), (16, 90.0, 10.0), &[]).slow(),
+        check("8 members start in turn", slow_group(30 * SECOND), (16, 90.0, 6.0), &[]).slow(),
         check("200 ms", remote, (512, 85.0, 1.1), &[Ramps(0, 15.0), Ramps(90, 15.0)]).slow(),
         check("pool 8", of(pool(8)), (8, 94.0, 1.3), STARTS),
         check("an hour of pool 8", hour, (8, 94.0, 1.3), STARTS).slow(),

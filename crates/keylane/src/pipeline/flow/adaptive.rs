@@ -10,6 +10,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::breaker::PROBE_PATIENCE;
 use super::evidence::{Evidence, RunningCall};
 
 mod baseline;
@@ -22,8 +23,6 @@ use self::wave::Wave;
 
 /// So many calls may run beside overdue ones that fill the limit.
 const PROBES: usize = 4;
-/// Before the first success, calls may just be slow. One is added at this interval.
-const FIRST_PROBE_AFTER: Duration = Duration::from_secs(1);
 
 /// With calls up to this long, the wave finds its answers within seconds.
 const FAST: Duration = Duration::from_millis(150);
@@ -131,9 +130,7 @@ impl AdaptiveLimit {
     /// An outage has ended, and has left a backlog.
     pub(super) fn resume(&mut self, now: Instant) {
         (self.demand, self.is_new) = (Some(now), false);
-        if !self.growth.has_missed_repeatedly() {
-            self.restart(now);
-        }
+        self.restart(now);
     }
 
     fn restart(&mut self, now: Instant) {
@@ -215,7 +212,7 @@ impl AdaptiveLimit {
         // If overdue calls fill the limit, only further ones can show whether the service works.
         let (after, probes) = match self.evidence.worked_at() {
             Some(_) => (self.evidence.overdue_after(), PROBES),
-            None => (FIRST_PROBE_AFTER, 1),
+            None => (PROBE_PATIENCE, 1), // All calls may just be slow.
         };
         let overdue = calls.iter().filter(|call| now >= call.started + after).count();
         self.extra = (calls.len() - load.len())

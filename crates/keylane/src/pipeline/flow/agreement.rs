@@ -8,6 +8,7 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use super::breaker::PROBE_PATIENCE;
 use super::hold::DELAY_MAX;
 
 /// The untried keys in a row that make an agreement: at first, and after a refutation.
@@ -16,7 +17,6 @@ const QUORUM_IF_REFUTED: usize = 20;
 /// So many probes may start, and as many again in each further round, in case they hang. Each round is
 /// longer than all earlier ones, so that slow responses catch up.
 const PROBES: usize = 8;
-const ROUND: Duration = Duration::from_secs(1);
 
 /// What the throttled calls of a tenant, or of a whole consumer, have shown.
 #[derive(Debug, Default)]
@@ -57,7 +57,8 @@ impl Agreement {
     pub(super) fn start_call(&mut self, messages: usize, now: Instant) -> usize {
         let Some(probes) = self.probes_at(now) else { return messages };
         if now >= probes.round_ends {
-            (probes.round_ends, probes.in_round) = (now + ROUND + (now - probes.time.start), 0);
+            (probes.round_ends, probes.in_round) =
+                (now + PROBE_PATIENCE + (now - probes.time.start), 0);
         }
         probes.in_round += 1;
         probes.started += 1;

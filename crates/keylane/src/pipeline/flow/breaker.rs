@@ -23,8 +23,8 @@ use crate::observer::Event;
 
 /// The first delay between probes.
 const PROBE_FIRST: Duration = Duration::from_millis(1);
-/// A probe that hangs delays the next one by this long, or by the probe interval if that is longer.
-const PROBE_PATIENCE: Duration = Duration::from_secs(1);
+/// A probe that hangs delays the next one by at least this long.
+pub(super) const PROBE_PATIENCE: Duration = Duration::from_secs(1);
 /// How long a message without retries waits for evidence, at least, and how often it checks.
 const GRACE: Duration = Duration::from_secs(1);
 const GRACE_STEP: Duration = Duration::from_millis(20);

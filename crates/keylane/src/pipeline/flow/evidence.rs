@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 /// A call is overdue after this multiple of the usual duration, and no earlier than this.
 const OVERDUE_MULTIPLE: u32 = 4;
-const OVERDUE_MIN: Duration = Duration::from_millis(250);
+pub(super) const OVERDUE_MIN: Duration = Duration::from_millis(250);
 
 /// After so many successes, each one moves the usual duration by the same small step.
 const MEMORY: u32 = 64;

@@ -17,9 +17,6 @@ const CALLS_MAX: usize = 16;
 const STEEP: f64 = 3.0;
 /// Halving the limit nearly halves the cost only if the whole queue is this consumer's.
 const OWN_QUEUE: f64 = 1.5;
-const MISSES_MAX: u32 = 3;
-/// After so many steps at the ceiling, the wave checks for a queue that other consumers share.
-const STEPS_AT_CEILING: u32 = 32;
 
 #[derive(Debug)]
 pub(super) struct Growth {
@@ -27,8 +24,8 @@ pub(super) struct Growth {
     step: Step,
     baseline: Option<Baseline>,
     phase: Phase,
-    /// How often the limit had to be lowered since it was last idle.
-    misses: u32,
+    /// The limit had to be lowered since it was last idle.
+    has_missed: bool,
     /// No step has passed since the limit was doubled.
     is_unproven: bool,
 }
@@ -36,9 +33,6 @@ pub(super) struct Growth {
 #[derive(Debug, Clone, Copy)]
 enum Phase {
     Doubling,
-    AtCeiling {
-        steps: u32,
-    },
     /// A rise may be noise, and the first calls of a step meet only part of a queue.
     Repeating,
     /// With the cost at twice the limit.
@@ -61,7 +55,7 @@ impl Growth {
             step: Step::new(now),
             baseline: None,
             phase: Phase::Doubling,
-            misses: 0,
+            has_missed: false,
             is_unproven: false,
         }
     }
@@ -74,15 +68,10 @@ impl Growth {
         matches!(self.phase, Phase::Halved { .. })
     }
 
-    /// Returns whether growth itself seems to have caused the current trouble.
-    pub(super) fn has_missed_repeatedly(&self) -> bool {
-        self.is_lowering() && self.misses > 1
-    }
-
     /// Continues from this limit, and discards the current step.
     pub(super) fn restart(&mut self, limit: usize, now: Instant) {
         debug_assert!(limit > 0);
-        self.is_unproven = self.misses > 0;
+        self.is_unproven = self.has_missed;
         (self.limit, self.step, self.phase) = (limit, Step::new(now), Phase::Doubling);
     }
 
@@ -113,14 +102,14 @@ impl Growth {
         if !self.is_lowering() {
             self.baseline
                 .iter_mut()
-                .for_each(|baseline| baseline.update(cost, is_idle, self.misses > 0));
+                .for_each(|baseline| baseline.update(cost, is_idle, self.has_missed));
         }
         let baseline = *self.baseline.get_or_insert(Baseline::of(cost));
         let (mut finding, before) = (Finding::Open, self.limit);
         match std::mem::replace(&mut self.phase, Phase::Doubling) {
             _ if is_idle => {
                 self.limit -= self.limit.saturating_sub(bounds.initial.max(2 * cost.peak)) / 16;
-                self.misses = 0;
+                self.has_missed = false;
             }
             Phase::Halved { above, is_first } => {
                 finding = self.after_halving(above, is_first, cost, baseline)
@@ -129,21 +118,18 @@ impl Growth {
                 let has_timed_out = cost.latency >= bounds.timeout.unwrap_or(Duration::MAX);
                 let is_repeated = has_demand && matches!(phase, Phase::Repeating);
                 if is_repeated || has_timed_out || baseline.rise(cost) >= STEEP {
-                    self.misses = self.misses.saturating_add(1);
+                    self.has_missed = true;
                     self.halve(cost, true);
                 } else {
                     self.phase = Phase::Repeating;
                 }
             }
             _ if !has_demand => {}
-            Phase::AtCeiling { steps: STEPS_AT_CEILING } => finding = Finding::Saturated,
-            Phase::AtCeiling { steps } => self.phase = Phase::AtCeiling { steps: steps + 1 },
-            _ if self.limit == bounds.max => self.phase = Phase::AtCeiling { steps: 1 },
             // Probes may exceed the limit, and must not take the place of this step's calls.
             _ => self.limit += running.len().clamp(self.limit, 2 * self.limit),
         }
         self.limit = self.limit.min(bounds.max);
-        if matches!(self.phase, Phase::Doubling | Phase::AtCeiling { .. }) {
+        if matches!(self.phase, Phase::Doubling) {
             self.is_unproven = self.limit > before;
         }
         finding
@@ -163,11 +149,7 @@ impl Growth {
         let (gain, rise) = (above.seconds / cost.seconds, baseline.rise(cost));
         // A rise that has followed a doubling may be that of members that double at the same time.
         let is_slower_anyway = !self.is_unproven && gain < CHANGE && rise > CHANGE * CHANGE;
-        if is_first
-            && !above.is_fast()
-            && self.misses < MISSES_MAX
-            && (is_slower_anyway || self.may_be_chance(above, cost, rise))
-        {
+        if is_first && !above.is_fast() && is_slower_anyway {
             (self.baseline, self.limit) = (Some(Baseline::of(cost)), 2 * self.limit);
             return Finding::Open;
         }
@@ -178,28 +160,10 @@ impl Growth {
             return Finding::Open;
         }
         let has_queue = (is_first && cost.is_fast()) || rise > CHANGE.sqrt();
-        self.limit = if gain < OWN_QUEUE && has_queue && (is_first || rise > CHANGE) {
+        if gain < OWN_QUEUE && has_queue && (is_first || rise > CHANGE) {
             // Growth has only taken the share of other clients.
-            (self.limit / 4).max(baseline.concurrency().min(self.limit))
-        } else {
-            // By Little's law, this is the size of a pool that was full before the step.
-            scale(self.limit, (2.0 / gain).clamp(1.0, 2.0))
-        };
+            self.limit = (self.limit / 4).max(baseline.concurrency().min(self.limit));
+        }
         Finding::Saturated
     }
-
-    /// Ending growth by mistake costs minutes with slow calls. So a miss is tried again if it rests
-    /// on few calls, or on failures, which an incident may have caused.
-    fn may_be_chance(&self, above: Cost, cost: Cost, rise: f64) -> bool {
-        let gain = above.latency.div_duration_f64(cost.latency);
-        let is_from_failures =
-            gain < CHANGE && above.seconds > CHANGE * above.latency.as_secs_f64();
-        let is_from_few = self.limit <= 2 * CALLS_MAX && gain < CHANGE * CHANGE && rise < 2.0;
-        is_from_failures || (is_from_few && self.misses == 1)
-    }
-}
-
-#[expect(clippy::cast_possible_truncation, reason = "the factor is at most 2")]
-fn scale(limit: usize, factor: f64) -> usize {
-    (limit as f64 * factor) as usize
 }

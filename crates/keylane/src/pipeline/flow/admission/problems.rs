@@ -1,13 +1,11 @@
 //! Names the parts of flow control that keep messages waiting, or that dead-letter many.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::Flow;
 use crate::config::{Effect, Rule, Subject};
 use crate::health::{Problem, ProblemKind};
-
-/// A shorter wait for the adaptive limit is no problem.
-const LONG_WAIT: Duration = Duration::from_secs(10);
+use crate::observer::LONG_HOLD;
 
 impl Flow {
     pub(crate) fn problems(&self, now: Instant) -> impl Iterator<Item = Problem> {
@@ -56,7 +54,7 @@ impl Flow {
         let what =
             format!("messages wait for the {name}, now {} calls ({remedy})", adaptive.limit());
         let problem = Problem::new(ProblemKind::AdaptiveLimit, None, what);
-        (lasting >= LONG_WAIT || !self.is_adaptive).then(|| problem.lasting(lasting))
+        (lasting >= LONG_HOLD || !self.is_adaptive).then(|| problem.lasting(lasting))
     }
 
     fn rejection_problem(&self, now: Instant) -> Option<Problem> {

@@ -9,13 +9,11 @@ use std::time::{Duration, Instant};
 
 use super::fairness::{Fairness, Time};
 use super::stragglers::Stragglers;
+use crate::pipeline::flow::evidence::OVERDUE_MIN;
 use crate::pipeline::shared::tenant::TenantId;
 
 /// A tenant is alone, and may use every worker, when no other has been active for this long.
 const ALONE_AFTER: Duration = Duration::from_secs(300);
-
-/// Calls of this mean duration are slow, and so are those of a tenant that has finished none.
-const SLOW: Duration = Duration::from_millis(250);
 
 /// The multiples for a tenant of weight 1, of the free workers and of those without a slow call. One
 /// such tenant gets 8/9 of the workers, or 2/3 if it is slow.
@@ -120,21 +118,18 @@ impl Workers {
 
     /// How many more calls a tenant may start within the stragglers' allowance.
     pub(super) fn room_among_stragglers(&self, tenant: Occupant, now: Instant) -> usize {
-        let is_usual = tenant.speed == Speed::Usual && tenant.overdue == 0;
-        if is_usual || self.is_alone(tenant.id, now) {
+        if (!tenant.is_straggler && tenant.overdue == 0) || self.is_alone(tenant.id, now) {
             return usize::MAX;
         }
         let allowance = Stragglers::allowance(self.limits.ceiling, tenant.weight);
-        let room = self.stragglers.room(tenant.id, allowance, now);
-        // If only some of its keys hang, its last call is usually a fast one.
-        let has_many_overdue = tenant.overdue >= (allowance / 2).max(2);
-        match tenant.speed {
-            _ if has_many_overdue => room,
-            Speed::Usual => usize::MAX,
-            // One further call shows whether its other keys are healthy.
-            Speed::Doubtful => room.max(usize::from(tenant.running == tenant.overdue)),
-            Speed::Straggler => room,
+        // The keys that hang must not take all workers either.
+        if !tenant.is_straggler && tenant.overdue < (allowance / 2).max(2) {
+            return usize::MAX;
         }
+        // A second call shows whether its other keys are healthy.
+        let was_fast = tenant.mean.is_none_or(|mean| mean < self.stragglers.threshold());
+        let probes = usize::from(was_fast && tenant.running == 1 && tenant.overdue == 1);
+        self.stragglers.room(tenant.id, allowance, now).max(probes)
     }
 
     /// How many more calls a tenant may start. At least one if it has none, unless it is a straggler.
@@ -144,7 +139,7 @@ impl Workers {
         }
         // An adaptive limit makes room for the overdue calls of a tenant whose other keys are healthy.
         let is_adaptive = self.limits.total + self.direct < self.limits.ceiling;
-        let exempt = if is_adaptive && !tenant.is_straggler() { tenant.overdue } else { 0 };
+        let exempt = if is_adaptive && !tenant.is_straggler { tenant.overdue } else { 0 };
         let calls = tenant.running + tenant.joined - exempt;
         let room = |multiple: u128, used: usize| {
             let multiple = multiple * u128::from(tenant.weight);
@@ -170,16 +165,6 @@ impl Workers {
     }
 }
 
-/// How a tenant's calls compare with the others', since its last fast one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Speed {
-    Usual,
-    /// Calls have become overdue once. That may be due to a single key.
-    Doubtful,
-    /// A slow call has ended, or further calls have become overdue.
-    Straggler,
-}
-
 /// A tenant's use of the workers.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Occupant {
@@ -191,21 +176,18 @@ pub(super) struct Occupant {
     /// The moving average of its calls' durations.
     pub(super) mean: Option<Duration>,
     pub(super) overdue: usize,
-    pub(super) speed: Speed,
+    /// One of its calls was overdue, and none that started later has ended in time.
+    pub(super) is_straggler: bool,
     /// It was held, and no call from after the hold has ended.
     pub(super) is_resuming: bool,
 }
 
 impl Occupant {
-    pub(super) fn is_straggler(self) -> bool {
-        self.speed == Speed::Straggler
-    }
-
     fn slow_calls(self) -> usize {
-        if self.is_straggler() { self.running } else { self.overdue }
+        if self.is_straggler { self.running } else { self.overdue }
     }
 
     fn is_slow(self) -> bool {
-        self.mean.is_none_or(|mean| mean >= SLOW)
+        self.mean.is_none_or(|mean| mean >= OVERDUE_MIN)
     }
 }
