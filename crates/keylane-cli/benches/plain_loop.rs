@@ -5,7 +5,8 @@
 //! minutes. A message's wait is the time from its arrival to its success, less its own call time.
 //!
 //! Needs `KEYLANE_KAFKA=host:port` and `--bench`. Another argument selects the cases whose name contains
-//! it. `KEYLANE_BASELINE=PROGRAM` measures that build of the command instead of this one.
+//! it. `KEYLANE_BASELINE=PROGRAM` measures that build of the command instead of this one. With
+//! `KEYLANE_ROCKETMQ=host:port`, the forwarder reads a copy of the topic on that broker.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
 #[path = "plain_loop/cases.rs"]
@@ -20,6 +21,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime};
 
 use keylane_kafka::{KafkaProducer, Record};
+use keylane_rocketmq::{Client, Outgoing};
 use tokio::runtime::Runtime;
 
 use cases::{Case, SECOND};
@@ -33,6 +35,8 @@ type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error + Send + 
 struct Bench {
     servers: String,
     producer: KafkaProducer,
+    /// With its name server.
+    rocketmq: Option<(Client, String)>,
     runtime: Runtime,
 }
 
@@ -59,7 +63,9 @@ fn main() -> Result {
     };
     let name = arguments.iter().find(|it| *it != "--bench").map_or("", String::as_str);
     let producer = KafkaProducer::builder(&servers).build()?;
-    let bench = &Bench { servers, producer, runtime: Runtime::new()? };
+    let connect = |server: String| Client::new([server.as_str()]).map(|client| (client, server));
+    let rocketmq = std::env::var("KEYLANE_ROCKETMQ").ok().map(connect).transpose()?;
+    let bench = &Bench { servers, producer, rocketmq, runtime: Runtime::new()? };
     let time = SystemTime::UNIX_EPOCH.elapsed()?.as_millis();
     let results: Vec<_> = std::thread::scope(|scope| {
         let cases = cases::ALL.iter().filter(|case| case.name.contains(name)).enumerate();
@@ -84,12 +90,20 @@ impl Bench {
     fn run(&self, case: &'static Case, topic: &str) -> Result<(String, bool)> {
         self.producer.create_topic(topic, 4)?;
         self.producer.create_topic(&format!("{topic}-dead"), 1)?;
+        let copy = match &self.rocketmq {
+            Some((client, _)) => Some((client, client.create_topic(topic, 4)?.writable().to_vec())),
+            None => None,
+        };
         sleep(5 * SECOND); // Until the partitions have leaders.
         let send = |number: u32| -> Result<Instant> {
             let (key, tenant) = (case.key(number).to_string(), case.tenant(number));
             let payload = format!(r#"{{"n":{number},"t":"{tenant}"}}"#);
             self.producer
                 .send(Record::to(topic).key(key.as_bytes()).payload(payload.as_bytes()))?;
+            if let Some((client, queues)) = &copy {
+                let queue = queues[case.key(number) as usize % queues.len()];
+                client.send_batch(queue, &[Outgoing::new(payload).key(&key)])?;
+            }
             Ok(Instant::now())
         };
         let mut sent = (0..case.backlog).map(send).collect::<Result<Vec<_>>>()?;
@@ -122,8 +136,12 @@ impl Bench {
     fn forwarder(&self, case: &Case, topic: &str, url: &str) -> Command {
         let baseline = std::env::var_os("KEYLANE_BASELINE");
         let mut command = Command::new(baseline.unwrap_or(env!("CARGO_BIN_EXE_keylane").into()));
-        command.args(["forward", "--kafka", &self.servers, "--topic", topic, "--group", topic]);
-        command.args(["--to", url, "--dead-letter-topic", &format!("{topic}-dead")]);
+        command.args(["forward", "--topic", topic, "--group", topic, "--to", url]);
+        let (flag, server, dead) = match &self.rocketmq {
+            Some((_, server)) => ("--rocketmq", server, format!("%DLQ%{topic}")),
+            None => ("--kafka", &self.servers, format!("{topic}-dead")),
+        };
+        command.args([flag, server, "--dead-letter-topic", &dead]);
         command.args(["--admin", "127.0.0.1:0", "--probes", "127.0.0.1:0"]).args(case.flags);
         command.env("RUST_LOG", "off").stdout(Stdio::null());
         command
