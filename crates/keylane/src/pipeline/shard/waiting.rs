@@ -34,14 +34,14 @@ pub(crate) struct Size {
 }
 
 impl Size {
+    #[inline]
     pub(super) fn of(held: &Held) -> Self {
+        let mut overhead = OVERHEAD + held.message.headers().len() * PART_OVERHEAD;
         let name = held.tag.tenant().map(|tenant| tenant.name().len());
-        let has_extra = matches!(held.tag.route(), Route::Custom | Route::Merged) || name.is_some();
-        let parts = held.message.headers().len() + usize::from(has_extra);
-        let overhead = OVERHEAD
-            + parts * PART_OVERHEAD
-            + name.unwrap_or(0)
-            + held.tag.merged_lane().map_or(0, <[u8]>::len);
+        if matches!(held.tag.route(), Route::Custom | Route::Merged) || name.is_some() {
+            let lane = held.tag.merged_lane().map_or(0, <[u8]>::len);
+            overhead += PART_OVERHEAD + name.unwrap_or(0) + lane;
+        }
         Self { messages: 1, bytes: held.message.size(), overhead }
     }
 

@@ -105,10 +105,16 @@ impl Keys {
     fn by_routed(&mut self, message: &Message, routed: Routed) -> Target {
         match routed {
             Ok(Some(key)) => {
-                let mut target = self.by_order(message, Some(&key), Route::Custom);
-                match KeySpan::of(&key, message) {
-                    Some(span) => target.span = span,
-                    None => Arc::make_mut(target.extra.get_or_insert_default()).key = Some(key),
+                let mut target = match self.order_by {
+                    Some(_) => self.by_order(message, Some(&key), Route::Custom),
+                    None => self.by_key(message, Some(&key), Route::Custom),
+                };
+                match (KeySpan::of(&key, message), &mut target.extra) {
+                    (Some(span), _) => target.span = span,
+                    (None, Some(extra)) => Arc::make_mut(extra).key = Some(key),
+                    (None, none) => {
+                        *none = Some(Arc::new(Extra { key: Some(key), ..Extra::default() }))
+                    }
                 }
                 target
             }
@@ -117,7 +123,7 @@ impl Keys {
         }
     }
 
-    #[inline]
+    #[inline(never)]
     fn by_order(&mut self, message: &Message, key: Option<&Bytes>, route: Route) -> Target {
         let ordered = self.order_by.as_ref().zip(key.filter(|key| !key.is_empty()));
         match ordered.map(|(order, key)| catch_unwind(AssertUnwindSafe(|| order(message, key)))) {
