@@ -127,7 +127,9 @@ impl InFlight {
         let Some(latest) = self.latest.take() else { return };
         let Running { call, keys, .. } = &mut self.running[latest];
         let lane = call.lanes.first().copied().filter(|_| call.len() == 1);
-        keys.0.extend((0..call.len()).filter_map(|it| lanes.hold_key(call.lane_name(it), lane)));
+        for key in (0..call.len()).filter_map(|it| lanes.hold_key(call.lane_name(it), lane)) {
+            keys.0.push(key);
+        }
     }
 
     /// The call that holds no keys yet, and its start.

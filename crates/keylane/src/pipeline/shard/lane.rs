@@ -450,7 +450,8 @@ impl Lanes {
     pub(super) fn pop_ready(&mut self, oldest_first: bool) -> Option<LaneRef> {
         loop {
             let (first, last) = (*self.ready.front()?, *self.ready.back()?);
-            let latest = !oldest_first && self.length(last) > self.length(first);
+            let has_choice = !oldest_first && self.ready.len() > 1;
+            let latest = has_choice && self.length(last) > self.length(first);
             let at = if latest { self.ready.pop_back() } else { self.ready.pop_front() }?;
             if self.claim(at) {
                 return Some(at);

@@ -102,6 +102,7 @@ impl Keys {
         }
     }
 
+    #[inline(always)]
     fn by_routed(&mut self, message: &Message, routed: Routed) -> Target {
         match routed {
             Ok(Some(key)) => {
