@@ -429,7 +429,8 @@ impl KafkaSource {
         let blocked = self.blocked_since.map(|since| since + BLOCKED_MAX);
         let ask = self.reach.due(Instant::now());
         let replace = self.replacement.is_active().then(|| Instant::now() + clients::CHECK_EVERY);
-        [revoke, self.retry_at, self.commits_again_at, blocked, ask, Some(self.next_tick)]
+        let retry = self.retry_at.or(self.queues.catch_up.due());
+        [revoke, retry, self.commits_again_at, blocked, ask, Some(self.next_tick)]
             .into_iter()
             .chain([replace, self.next_nudge, self.commit_pace.due()])
             .flatten()

@@ -1,5 +1,6 @@
 //! Sends lookups and dispatches their results. A missing or invalid result is a failed request.
 
+use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use keylane_source::{
@@ -287,9 +288,14 @@ impl KafkaSource {
                 }
             }
             Some(Request::Ends(asked)) => {
+                // Idle partitions are probed together, so a search for each would be quadratic.
+                let index: HashMap<_, _> =
+                    result.iter().flatten().map(|it| (it.queue, it)).collect();
                 for (queue, epoch) in asked {
-                    self.on_end(queue, epoch, position_in(result, queue));
+                    let found = result.as_ref().map(|_| index.get(&queue).copied());
+                    self.on_end(queue, epoch, found.map_err(Clone::clone).and_then(position_of));
                 }
+                self.queues.catch_up.on_ends();
             }
             Some(Request::Begins(queues)) => {
                 let found = |queue| Some((queue, position_in(result, queue).ok()?));
@@ -328,7 +334,10 @@ pub(super) fn position_in(
     queue: QueueId,
 ) -> Result<Position, String> {
     let partitions = result.as_ref().map_err(Clone::clone)?;
-    let one = partitions.iter().find(|partition| partition.queue == queue);
+    position_of(partitions.iter().find(|partition| partition.queue == queue))
+}
+
+fn position_of(one: Option<&Partition>) -> Result<Position, String> {
     let one = one.ok_or("the response omits the partition")?;
     one.accepted().map_err(|code| code.to_string())?;
     Position::from_i64(one.offset).ok_or_else(|| format!("{} is not an offset", one.offset))

@@ -45,8 +45,8 @@ impl Progress {
     }
 
     /// Whether its fetches fail, or the last probe found nothing to read, as before an open transaction.
-    pub(super) fn expects_nothing(&self) -> bool {
-        self.fetch_error.is_some() || self.was_at_end
+    pub(super) fn expects_nothing(&self, position: Option<Position>) -> bool {
+        self.fetch_error.is_some() || (self.was_at_end && position == self.position)
     }
 
     /// Records the result of a probe: whether the partition has been read to its end.
@@ -204,6 +204,14 @@ mod tests {
     fn idle_and_paused_partitions_are_healthy() {
         assert!(changes(&mut Progress::default(), true, Some(true)).is_empty());
         assert!(changes(&mut Progress::default(), false, None).is_empty());
+    }
+
+    #[test]
+    fn a_message_outdates_the_last_probe() {
+        let mut progress = Progress::default();
+        progress.on_probe(Ok(true));
+        assert!(progress.expects_nothing(None));
+        assert!(!progress.expects_nothing(Position::new(1)));
     }
 
     #[test]

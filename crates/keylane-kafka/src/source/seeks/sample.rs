@@ -14,7 +14,7 @@ use crate::source::clients::Clients;
 
 /// The first response can begin in the middle of a batch, and then seems less dense than it is.
 const RESPONSES: u32 = 2;
-const TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A running measurement.
 pub(super) struct Sample {
@@ -43,6 +43,10 @@ impl Sample {
         client.assign(&[(queue, from.to_i64())]).map_err(|code| Error::new(code.to_string()))?;
         let responses = Responses::new(fetch_size.1);
         Ok(Self { queue, client, reader, responses, deadline: now + TIMEOUT })
+    }
+
+    pub(super) fn topic(&self) -> &'static str {
+        self.queue.topic()
     }
 
     /// Returns the result once there is one. Never waits.

@@ -4,7 +4,7 @@
 //! and are fixed. The number of lagging partitions in a request is the only limit that can be adjusted,
 //! so they take turns if their next responses together would exceed a budget.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use keylane_source::{Position, QueueId};
@@ -15,6 +15,8 @@ const MESSAGE_OVERHEAD: u64 = 300;
 const MESSAGE_MAX: u64 = 1 << 20;
 /// The length of a turn, from its first message. Its end discards what was prefetched.
 const SLICE: Duration = Duration::from_secs(1);
+/// A turn ends early if the engine has paused the partition, and nothing of it was read for this long.
+pub(super) const UNUSED_MAX: Duration = Duration::from_millis(100);
 /// How long an unresponsive leader can keep a partition waiting, whether its own or another one.
 const PATIENCE: Duration = Duration::from_secs(3);
 /// How long a silent partition keeps further ones of its leader from starting. All that have started
@@ -23,17 +25,17 @@ const LEADER_PATIENCE: Duration = Duration::from_secs(30);
 /// Producers can change their codec.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// What a sample has shown of a topic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// What a sample has shown of a topic. Of two samples, the greater one counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Density {
+    /// The sample has failed.
+    Unknown,
     /// librdkafka's own limits are sufficient.
     Uncompressed,
     Compressed {
         /// The messages of one partition in a full response.
         per_fetch: u64,
     },
-    /// The sample has failed.
-    Unknown,
 }
 
 /// A partition that fetches, or has a seek to carry out.
@@ -42,7 +44,7 @@ pub(super) struct Claim {
     pub(super) queue: QueueId,
     pub(super) leader: Option<i32>,
     pub(super) position: Position,
-    /// `None` until its end is known.
+    /// `None` while its end is unknown.
     pub(super) lag: Option<u64>,
     /// Whether the engine waits for its messages.
     pub(super) is_wanted: bool,
@@ -63,6 +65,8 @@ pub(crate) struct Running {
     position: Position,
     /// Since when messages could have arrived, and have not.
     silent_since: Instant,
+    /// When it was last wanted or read.
+    used_at: Instant,
 }
 
 impl Turn {
@@ -88,6 +92,7 @@ impl Claim {
                 first_read_at: None,
                 position: self.position,
                 silent_since: now,
+                used_at: now,
             }),
             (Turn::Running(_), false) => Turn::Waiting { since: now },
             (turn, _) => turn,
@@ -98,6 +103,9 @@ impl Claim {
     /// leader is down, or a transaction is open.
     fn check_silence(&mut self, is_reading: bool, now: Instant) -> bool {
         let Turn::Running(turn) = &mut self.turn else { return false };
+        if self.is_wanted || turn.position != self.position {
+            turn.used_at = now;
+        }
         if turn.position != self.position {
             (turn.position, turn.silent_since) = (self.position, now);
             turn.first_read_at.get_or_insert(now);
@@ -118,11 +126,26 @@ impl Claim {
         match self.turn {
             Turn::Waiting { since } if self.is_wanted => (Rank::Wanted, since),
             Turn::Waiting { since } => (Rank::Unwanted, since),
-            Turn::Running(Running { since, first_read_at, .. }) => {
-                let is_over = first_read_at.map_or(!self.is_wanted, |at| now >= at + SLICE);
+            Turn::Running(Running { since, first_read_at, used_at, .. }) => {
+                let is_over = first_read_at
+                    .map_or(!self.is_wanted, |at| now >= (at + SLICE).min(used_at + UNUSED_MAX));
                 (if is_over { Rank::Expired } else { Rank::WithinSlice }, since)
             }
         }
+    }
+}
+
+/// Lets one partition of each leader fetch although its end is unknown, because only the lookup may be
+/// failing. More would arrive in one response when the leader recovers.
+fn plan_unknown_ends(mut claims: Vec<&mut Claim>, now: Instant) {
+    claims.retain(|claim| !matches!(claim.turn, Turn::Waiting { since } if now < since + PATIENCE));
+    claims.sort_by_cached_key(|claim| match claim.rank(now) {
+        (Rank::WithinSlice, since) if now >= since + LEADER_PATIENCE => (Rank::Expired, since),
+        rank => rank,
+    });
+    let mut leaders = HashSet::new();
+    for claim in claims {
+        claim.allow(leaders.insert(claim.leader), now);
     }
 }
 
@@ -132,11 +155,23 @@ struct Topic {
     messages: u64,
     bytes: u64,
     sample: Option<(Density, Instant)>,
+    failed_samples: u32,
+    /// When its first sample was requested.
+    awaited_since: Option<Instant>,
 }
 
 impl Topic {
     fn is_compressed(self) -> bool {
         matches!(self.sample, Some((Density::Compressed { .. }, _)))
+    }
+
+    fn needs_sample(self, now: Instant) -> bool {
+        let backoff = SLICE * 2_u32.saturating_pow(self.failed_samples);
+        match self.sample {
+            None => self.messages > 0,
+            Some((Density::Unknown, at)) => now >= at + backoff.min(SAMPLE_AGE_MAX),
+            Some((_, at)) => now >= at + SAMPLE_AGE_MAX,
+        }
     }
 
     fn message_size(self) -> Option<u64> {
@@ -147,15 +182,16 @@ impl Topic {
         messages.saturating_mul(self.message_size().unwrap_or(MESSAGE_MAX))
     }
 
-    /// What a partition's next response takes of the budget, or `None` until the topic is sampled.
-    fn cost(self, lag: u64, budget: u64) -> Option<u64> {
+    /// What a partition's next response takes of the budget, or `None` while it waits for a sample.
+    fn cost(self, lag: u64, budget: u64, now: Instant) -> Option<u64> {
         if self.message_size().is_none() {
             return Some(self.volume(lag).min(budget / 2));
         }
-        let messages = match self.sample?.0 {
-            Density::Uncompressed => 0,
-            Density::Compressed { per_fetch } => lag.min(per_fetch),
-            Density::Unknown => lag,
+        let messages = match self.sample.map(|(density, _)| density) {
+            None if self.awaited_since.is_none_or(|since| now < since + SLICE) => return None,
+            None | Some(Density::Unknown) => lag,
+            Some(Density::Uncompressed) => 0,
+            Some(Density::Compressed { per_fetch }) => lag.min(per_fetch),
         };
         Some(self.volume(messages).min(budget))
     }
@@ -178,28 +214,32 @@ impl Turns {
     }
 
     pub(super) fn on_sample(&mut self, queue: QueueId, density: Density, now: Instant) {
-        let sample = &mut self.topics.entry(queue.topic()).or_default().sample;
-        let kept = sample.filter(|_| density == Density::Unknown);
-        *sample = Some((kept.map_or(density, |(earlier, _)| earlier), now));
+        let topic = self.topics.entry(queue.topic()).or_default();
+        let has_failed = density == Density::Unknown;
+        topic.failed_samples += u32::from(has_failed);
+        // Producers can differ in their codecs, so the densest sample of a catch-up counts. Samples
+        // are taken for as long as it lasts.
+        let kept = topic.sample.filter(|(_, at)| has_failed || now < *at + 2 * SAMPLE_AGE_MAX);
+        topic.sample = Some((kept.map_or(density, |(earlier, _)| earlier.max(density)), now));
     }
 
     pub(super) fn has_compressed(&self) -> bool {
         self.topics.values().any(|topic| topic.is_compressed())
     }
 
-    /// Updates the turn of each claim, and returns a partition to sample.
+    /// Updates the turn of each claim, and returns the partitions to sample, most urgent first.
     ///
     /// The smallest backlogs share `prefetch` bytes, so partitions that keep up never wait. The others
     /// share twice as much, and one of them always fits. `is_reading`: librdkafka is free to fetch.
     pub(super) fn plan(
-        &self,
+        &mut self,
         claims: &mut [Claim],
         prefetch: u64,
         is_reading: bool,
         now: Instant,
-    ) -> Option<Claim> {
+    ) -> Vec<Claim> {
         let (is_alone, mut lagging) = (claims.len() == 1, Vec::new());
-        let (budget, mut suspects) = (2 * prefetch, Vec::new());
+        let (budget, mut suspects, mut unknown) = (2 * prefetch, Vec::new(), Vec::new());
         for claim in claims {
             let is_silent = claim.check_silence(is_reading, now);
             match claim.lag {
@@ -208,10 +248,11 @@ impl Turns {
                     lagging.push((claim, topic, lag));
                 }
                 Some(1..) => suspects.extend(claim.leader.filter(|_| claim.suspects_leader(now))),
-                None if !is_alone && now < claim.rank(now).1 + PATIENCE => {}
+                None if !is_alone => unknown.push(claim),
                 _ => claim.allow(true, now),
             }
         }
+        plan_unknown_ends(unknown, now);
         lagging.retain(|(claim, topic, _)| {
             let is_suspect = claim.leader.is_some_and(|leader| suspects.contains(&leader));
             !(is_suspect && claim.turn.is_waiting() && topic.is_compressed())
@@ -227,24 +268,27 @@ impl Turns {
         });
         if lagging.len() == 1 || total <= budget {
             lagging.iter_mut().for_each(|(claim, ..)| claim.allow(true, now));
-            return None;
+            return Vec::new();
         }
 
         // Topics without a sample come first, each with its largest backlog.
-        let sampled_at = |topic: &Topic| topic.sample.map(|(_, at)| at);
-        let is_due = |topic: &Topic| {
-            topic.messages > 0 && sampled_at(topic).is_none_or(|at| now >= at + SAMPLE_AGE_MAX)
-        };
-        let due = lagging.iter().rev().filter(|(_, topic, _)| is_due(topic));
-        let sample = due.min_by_key(|(_, topic, _)| sampled_at(topic)).map(|(claim, ..)| **claim);
+        let (mut samples, mut seen) = (Vec::new(), HashSet::new());
+        for (claim, topic, _) in lagging.iter().rev() {
+            let name = claim.queue.topic();
+            if topic.needs_sample(now) && seen.insert(name) {
+                self.topics.entry(name).or_default().awaited_since.get_or_insert(now);
+                samples.push(**claim);
+            }
+        }
+        samples.sort_by_key(|claim| self.topics[claim.queue.topic()].sample.map(|(_, at)| at));
 
         lagging.sort_by_cached_key(|(claim, ..)| claim.rank(now));
         let mut used = 0;
         for (claim, topic, lag) in lagging {
-            let may_fetch = match topic.cost(lag, budget) {
-                // Those that were fetching before the lag arose continue. A new one stops, or it would
-                // fill the shared queue ahead of the others, although the topic may need no turns.
-                None => claim.rank(now).0 == Rank::Expired,
+            let may_fetch = match topic.cost(lag, budget, now) {
+                // Its next response could be of any size. If only a few partitions continued, they
+                // would fill the shared queue ahead of the others.
+                None => false,
                 Some(cost) => {
                     used += cost;
                     cost == 0 || used <= budget
@@ -252,7 +296,7 @@ impl Turns {
             };
             claim.allow(may_fetch, now);
         }
-        sample
+        samples
     }
 }
 

@@ -46,7 +46,7 @@ impl Rig {
     fn after(&mut self, seconds: u64) -> Vec<usize> {
         self.now += Duration::from_secs(seconds);
         let sampled = self.turns.plan(&mut self.claims, 16 << 20, self.is_reading, self.now);
-        self.sampled = sampled.map(|claim| claim.queue.index());
+        self.sampled = sampled.first().map(|claim| claim.queue.index());
         (0..self.claims.len()).filter(|index| !self.claims[*index].turn.is_waiting()).collect()
     }
 }
@@ -115,4 +115,77 @@ fn backpressure_is_not_taken_for_an_unresponsive_leader() {
     let mut rig = Rig::sampled(&[FAR; 3], DENSE);
     (rig.is_reading, rig.claims[2].leader) = (false, Some(2));
     (0..10).for_each(|_| assert_eq!(rig.after(1), [0, 1]));
+}
+
+#[test]
+fn the_densest_sample_counts_until_the_catch_up_ends() {
+    let mut rig = Rig::sampled(&[FAR; 3], DENSE);
+    let (sparse, plain) = (Density::Compressed { per_fetch: 1 }, Density::Uncompressed);
+    rig.is_reading = false;
+    for (seconds, density, running) in [(61, plain, 2), (61, sparse, 2), (300, plain, 3)] {
+        (0..seconds).for_each(|_| _ = rig.after(1));
+        rig.turns.on_sample(rig.claims[0].queue, density, rig.now);
+        assert_eq!(rig.after(0).len(), running);
+    }
+}
+
+#[test]
+fn one_partition_of_each_leader_fetches_while_ends_are_unknown() {
+    let mut rig = Rig::new(&[None; 4]);
+    rig.claims[3].leader = Some(2);
+    assert!(rig.after(0).is_empty());
+    assert_eq!(rig.after(3), [0, 3]);
+    assert_eq!(rig.after(29), [0, 3]);
+    assert_eq!(rig.after(1), [1, 3]);
+    rig.claims[1].lag = Some(0);
+    assert_eq!(rig.after(0), [1, 2, 3]);
+    rig.claims[1].lag = None;
+    assert_eq!(rig.after(0), [1, 3]);
+}
+
+#[test]
+fn a_slow_sample_pauses_briefly_and_a_failed_one_is_retried_with_backoff() {
+    let mut rig = Rig::new(&[FAR; 3]);
+    rig.read(&[0]);
+    assert!(rig.after(0).is_empty());
+    assert_eq!(rig.after(1), [0]);
+    for backoff in [2, 4, 8, 16, 32, 60] {
+        rig.turns.on_sample(rig.claims[0].queue, Density::Unknown, rig.now);
+        for second in 1..=backoff {
+            rig.read(&[0, 1, 2]);
+            rig.after(1);
+            assert_eq!(rig.sampled.is_some(), second == backoff);
+        }
+    }
+}
+
+#[test]
+fn topics_are_sampled_together() {
+    let mut rig = Rig::new(&[FAR; 3]);
+    rig.claims[2].queue = QueueId::new("u", 0);
+    rig.read(&[0, 2]);
+    assert_eq!(rig.turns.plan(&mut rig.claims, 16 << 20, true, rig.now).len(), 2);
+}
+
+#[test]
+fn a_paused_partition_yields_once_it_is_no_longer_read() {
+    let mut rig = Rig::sampled(&[FAR; 3], DENSE);
+    assert_eq!(rig.after(0), [0, 1]);
+    rig.claims[0].is_wanted = false;
+    for _ in 0..3 {
+        rig.read(&[0, 1]);
+        assert_eq!(rig.after(0), [0, 1]);
+        rig.now += UNUSED_MAX;
+    }
+    assert_eq!(rig.after(0), [1, 2]);
+}
+
+#[test]
+fn a_sudden_backlog_waits_for_the_first_sample() {
+    let mut rig = Rig::new(&[Some(0); 3]);
+    rig.after(0);
+    rig.read(&[0, 1, 2]);
+    assert_eq!(rig.after(0), [0, 1, 2]);
+    rig.claims.iter_mut().for_each(|claim| claim.lag = FAR);
+    assert!(rig.after(2).is_empty());
 }
