@@ -64,15 +64,19 @@ impl Budgets {
         let mut queued = budget("queued.max.messages.kbytes", 16_384, 6 * 1_024);
         // A partition's part of a response is decompressed whole.
         let mut fetch = budget("max.partition.fetch.bytes", MIB, 50);
+        // Each broker can have a response under way. Unless it is set, it follows `queued`.
+        let mut response = budget("fetch.max.bytes", 0, 3);
         for (name, value) in properties {
             let budget = match name {
                 _ if name == queued.name => &mut queued,
                 _ if name == fetch.name || name == "fetch.message.max.bytes" => &mut fetch,
+                _ if name == response.name => &mut response,
                 _ => continue,
             };
             budget.explicit = Some(value.parse().unwrap_or(budget.default));
         }
         self.all.extend([queued, fetch]);
+        self.all.extend(response.explicit.map(|_| response));
         let lowered = self.lowered().filter(|(name, _)| *name != IN_FLIGHT.name);
         lowered.map(|(name, value)| (name, value.to_string())).collect()
     }
@@ -168,5 +172,17 @@ mod tests {
         assert_eq!(lowered("256MiB", None), both);
         let alias = Some(("fetch.message.max.bytes", "2097152"));
         assert_eq!(lowered("256MiB", alias), "queued.max.messages.kbytes=4096");
+    }
+
+    #[cfg(feature = "kafka")]
+    #[test]
+    fn a_response_size_that_cannot_fit_is_a_warning() {
+        for (bytes, expected) in [("4000000", Level::Info), ("200000000", Level::Warn)] {
+            let mut budgets = Budgets::read(&mut limited("512MiB")).unwrap();
+            budgets.fit_kafka([("fetch.max.bytes", bytes)].into_iter());
+            let (level, text) = budgets.describe().unwrap();
+            assert_eq!(level, expected);
+            assert!(text.contains(&format!("fetch.max.bytes={bytes} (set)")), "{text}");
+        }
     }
 }

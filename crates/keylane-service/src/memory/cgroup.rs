@@ -34,6 +34,10 @@ fn limit_in(root: &Path, mount: &str, groups: &str) -> Option<u64> {
         return None;
     }
     let texts = below.ancestors().filter_map(|it| fs::read_to_string(at.join(it).join(file)).ok());
+    // Version 1 also reports the limit of ancestors that a container cannot see.
+    let stat = fs::read_to_string(at.join(below).join("memory.stat")).unwrap_or_default();
+    let inherited = stat.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
+    let texts = texts.chain(inherited.map(str::to_owned));
     texts.filter_map(|text| text.trim().parse().ok()).filter(|it| *it < UNLIMITED_FROM).min()
 }
 
@@ -67,6 +71,14 @@ mod tests {
         assert_eq!(found("0::/pods/a/b:c", V2, &pod), Some(300));
         let groups = "5:cpu,cpuacct:/\n4:memory:/docker/a\\x2d\n0::/";
         assert_eq!(found(groups, V1, &[("cg/memory.limit_in_bytes", "256")]), Some(256));
+        let task = [
+            ("cg/memory.limit_in_bytes", "9223372036854771712"),
+            (
+                "cg/memory.stat",
+                "rss 1\nhierarchical_memory_limit 128\nhierarchical_memsw_limit 512",
+            ),
+        ];
+        assert_eq!(found(groups, V1, &task), Some(128));
     }
 
     #[test]
