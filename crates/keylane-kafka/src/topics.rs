@@ -227,7 +227,8 @@ impl Reader {
                 self.source.seek(queue, SeekTo::Position(from));
                 self.source.resume(queue);
             }
-            let polled = self.source.poll(LIMITS, Duration::from_millis(100), &mut events);
+            let polled =
+                self.source.poll(LIMITS, wait.saturating_sub(start.elapsed()), &mut events);
             let handled = events.drain(..).map(|event| self.handle(event, &mut fetch));
             for error in handled.chain([polled]).filter_map(Result::err) {
                 if error.is_fatal() {

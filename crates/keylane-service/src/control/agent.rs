@@ -52,8 +52,9 @@ pub(super) fn start(node: &Arc<Node>) -> std::io::Result<()> {
         while let Some(node) = weak.upgrade() {
             agent.step(&node, group::of(&node), Instant::now());
             drop(node);
-            std::thread::sleep(TICK_MIN);
-            link.wait_for_change(TICK - TICK_MIN);
+            let stepped_at = Instant::now();
+            link.wait_for_change(TICK);
+            std::thread::sleep(TICK_MIN.saturating_sub(stepped_at.elapsed()));
         }
     })
 }

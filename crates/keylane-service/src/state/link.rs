@@ -49,6 +49,8 @@ struct Shared {
     outbox: Outbox,
     /// By the id of a record.
     waiting: Mutex<HashMap<String, Sender<Awaited>>>,
+    /// With `waiting`: it has a new entry.
+    awaited: Condvar,
     requests: SyncSender<(String, Request)>,
     is_closed: AtomicBool,
 }
@@ -75,6 +77,7 @@ impl Link {
             condition: Mutex::default(),
             outbox: Outbox::default(),
             waiting: Mutex::default(),
+            awaited: Condvar::new(),
             requests,
             is_closed: AtomicBool::new(false),
         });
@@ -177,6 +180,7 @@ impl Link {
     fn begin(&self, record: &Record, timeout: Duration) -> (String, Receiver<Awaited>) {
         let (id, (sender, receiver)) = (self.next_id(), mpsc::channel());
         self.shared.waiting.lock().insert(id.clone(), sender.clone());
+        self.shared.awaited.notify_one();
         let report_failure = move |result: Result<(), SourceError>| {
             if let Err(error) = result {
                 _ = sender.send(Err(error));
@@ -213,6 +217,7 @@ impl Link {
 impl Drop for Link {
     fn drop(&mut self) {
         self.shared.is_closed.store(true, Ordering::Relaxed);
+        self.shared.outbox.wake();
     }
 }
 
@@ -227,5 +232,26 @@ impl Shared {
 
     fn error(&self, what: &str) -> SourceError {
         SourceError::retryable(format!("the state topic {} {what}", self.location.topic))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_threads_end_with_the_link() {
+        let (held, released) = mpsc::channel::<()>();
+        let clients: Clients = Arc::new(move || {
+            let _held = &held;
+            Err("no broker".into())
+        });
+        let location = Location { topic: "t".into(), group: "g".into(), system: "" };
+        let link = Link::open(clients, location).unwrap();
+        // Lets the writer fall asleep.
+        std::thread::sleep(Duration::from_millis(100));
+        drop(link);
+        let ended = released.recv_timeout(Duration::from_secs(30));
+        assert_eq!(ended, Err(mpsc::RecvTimeoutError::Disconnected));
     }
 }

@@ -14,6 +14,8 @@ use crate::state::record::{Ignored, Record, Snapshot};
 use crate::state::view::{Arrival, View};
 use crate::state::{Clients, Location, now_ms};
 
+/// How long a read waits for a message, and so how long the thread can outlive its link.
+const WAIT: Duration = Duration::from_secs(1);
 /// The interval between reads at the end of the topic, for a client that cannot wait for a message.
 const POLL: Duration = Duration::from_millis(100);
 /// The same while a caller waits for a record.
@@ -204,17 +206,16 @@ impl Reader<'_> {
     fn fetch(&mut self, offset: u64) -> Result<(Vec<Message>, u64), SourceError> {
         let start = Instant::now();
         let from = Position::new(offset).expect("the broker has named this offset");
-        let fetch = self.client.follow(self.queue, from, POLL)?;
+        let fetch = self.client.follow(self.queue, from, WAIT)?;
         let ends_earlier = matches!(fetch.end, keylane::source::EndOffset::At(end) if end < from);
         // A broker's end can lag behind what it has served, but only while it has something to serve.
         if fetch.position < from || (ends_earlier && fetch.messages.is_empty()) {
             return Err(SourceError::retryable("it was recreated or truncated"));
         }
-        while fetch.position == from && start.elapsed() < POLL {
+        if fetch.position == from && start.elapsed() < POLL {
             std::thread::sleep(POLL_AWAITED);
-            if !self.shared.waiting.lock().is_empty() {
-                break;
-            }
+            let mut waiting = self.shared.waiting.lock();
+            self.shared.awaited.wait_while_until(&mut waiting, |it| it.is_empty(), start + POLL);
         }
         Ok((fetch.messages, fetch.position.get()))
     }

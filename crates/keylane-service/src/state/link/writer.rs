@@ -1,7 +1,7 @@
 //! The thread that writes records to the state topic, in the order in which they were sent.
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use keylane::source::{SourceError, TopicClient};
 use keylane::{Message, Offset};
@@ -9,9 +9,6 @@ use parking_lot::{Condvar, Mutex};
 
 use super::Shared;
 use crate::state::Clients;
-
-/// The interval at which an idle writer checks whether its link was dropped.
-const IDLE: Duration = Duration::from_millis(250);
 
 pub(super) type Done = Box<dyn FnOnce(Result<(), SourceError>) + Send>;
 
@@ -42,11 +39,16 @@ impl Outbox {
         expire(expired, shared);
     }
 
-    fn take(&self) -> VecDeque<Outgoing> {
+    /// Lets the writer see that its link was dropped.
+    pub(super) fn wake(&self) {
+        // The lock keeps this from falling between the writer's check and its wait.
+        let _queue = self.queue.lock();
+        self.filled.notify_one();
+    }
+
+    fn take(&self, shared: &Shared) -> VecDeque<Outgoing> {
         let mut queue = self.queue.lock();
-        if queue.is_empty() {
-            self.filled.wait_for(&mut queue, IDLE);
-        }
+        self.filled.wait_while(&mut queue, |it| it.is_empty() && !shared.is_closed());
         std::mem::take(&mut queue)
     }
 }
@@ -58,7 +60,7 @@ fn expire(all: Vec<Outgoing>, shared: &Shared) {
 pub(super) fn run(shared: &Shared, clients: &Clients) {
     let mut client = None;
     while !shared.is_closed() {
-        let taken = shared.outbox.take();
+        let taken = shared.outbox.take(shared);
         let now = Instant::now();
         let (batch, expired): (Vec<_>, _) = taken.into_iter().partition(|it| now <= it.deadline);
         expire(expired, shared);
