@@ -152,7 +152,7 @@ impl Shard {
         }
     }
 
-    /// The change that ends a tenant's pause may also skip its messages, and reaches the watchlist first.
+    /// The change that ends a tenant's pause may skip its messages, and reaches the watchlist first.
     fn lacks_rules(&mut self) -> bool {
         let changes = self.by_tenant().1.rule_changes();
         self.flow.as_ref().is_some_and(|flow| flow.view.rule_changes < changes)
