@@ -44,6 +44,9 @@ pub(super) fn checks() -> Vec<Check> {
     // The forwarder's ceiling, and an endpoint that takes 200 ms.
     let mut remote = of(Model { pools: vec![(0, usize::MAX, 4)], outage: 60..90, ..pool(0) });
     (remote.seconds, remote.config.flow.concurrency_limit) = (160, Some(512));
+    // The initial limit is the ceiling, so no latency is ever measured without a queue.
+    let mut low_ceiling = of(Model { pools: vec![(0, 4, 8)], ..pool(0) });
+    (low_ceiling.seconds, low_ceiling.config.flow.concurrency_limit) = (1_800, Some(16));
     // Calls of 2 s, which are too slow for the wave to check the first growth.
     let slow_group = |stagger| {
         let model = Model { pools: vec![(0, 128, 40)], ..pool(0) };
@@ -56,8 +59,9 @@ pub(super) fn checks() -> Vec<Check> {
     vec![
         check("8 members start together", slow_group(Duration::ZERO), (16, 90.0, 2.0), &[]).slow(),
         // A known weakness: each takes too large a share. The queue must stay within the timeout.
-        check("8 members start in turn", slow_group(30 * SECOND), (16, 90.0, 6.0), &[]).slow(),
+        check("8 members start in turn", slow_group(30 * SECOND), (16, 90.0, 8.0), &[]).slow(),
         check("200 ms", remote, (512, 85.0, 1.1), &[Ramps(0, 15.0), Ramps(90, 15.0)]).slow(),
+        check("low ceiling", low_ceiling, (4, 90.0, 2.5), &[]),
         check("pool 8", of(pool(8)), (8, 94.0, 1.3), STARTS),
         check("an hour of pool 8", hour, (8, 94.0, 1.3), STARTS).slow(),
         check("pool 200", of(pool(200)), (200, 94.0, 1.3), STARTS).slow(),

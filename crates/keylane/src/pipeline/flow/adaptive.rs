@@ -130,7 +130,9 @@ impl AdaptiveLimit {
     /// An outage has ended, and has left a backlog.
     pub(super) fn resume(&mut self, now: Instant) {
         (self.demand, self.is_new) = (Some(now), false);
-        self.restart(now);
+        if !self.growth.has_missed_repeatedly() {
+            self.restart(now);
+        }
     }
 
     fn restart(&mut self, now: Instant) {

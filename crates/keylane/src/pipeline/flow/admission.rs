@@ -73,6 +73,7 @@ struct Published {
     /// The version of the [`View`].
     version: AtomicU64,
     is_metered: AtomicBool,
+    is_limited: AtomicBool,
     wants_successes: AtomicBool,
 }
 
@@ -207,6 +208,11 @@ impl Flow {
     #[inline]
     pub(crate) fn is_metered(&self) -> bool {
         self.published.is_metered.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether calls are metered for another reason than the cooldown of a failure.
+    pub(crate) fn is_limited(&self) -> bool {
+        self.published.is_limited.load(Ordering::SeqCst)
     }
 
     /// Returns whether successful calls have to be [recorded](Self::record).
@@ -418,11 +424,13 @@ impl Flow {
     /// Sets the limit and the quota of the permits. Returns when that has to be repeated.
     fn apply_limits(&self, state: &mut State) -> Option<Instant> {
         let now = state.now;
-        let is_metered = state.is_metered();
+        let is_limited = state.is_limited();
+        let is_metered = is_limited || !state.cooldowns.is_empty();
         let wants_successes = state.breaker.as_ref().is_some_and(Breaker::needs_successes)
             || state.agreement.needs_successes();
         // Before the permits change: a shard that they deny checks the flag again.
         set(&self.published.is_metered, is_metered);
+        set(&self.published.is_limited, is_limited);
         set(&self.published.wants_successes, is_metered || wants_successes);
         let limits = self.limits(state).unwrap_or(WorkerLimits::all(usize::MAX));
         self.tenants.iter().for_each(|tenants| tenants.set_limits(limits));
@@ -482,11 +490,10 @@ fn set(flag: &AtomicBool, value: bool) {
 }
 
 impl State {
-    fn is_metered(&self) -> bool {
+    fn is_limited(&self) -> bool {
         self.concurrency_limit.is_some()
             || self.adaptive.is_some()
             || self.rate.is_some()
-            || !self.cooldowns.is_empty()
             || self.agreement.quota(self.now).is_some()
             || self.hold.until(self.now).is_some()
             || self.breaker.as_ref().is_some_and(Breaker::is_open)

@@ -74,7 +74,7 @@ impl Shard {
     pub(super) fn choose_order(&mut self, now: Instant) {
         let Self { flow: Some(flow), tenants: Some(queues), .. } = self else { return };
         let (Some(table), pace) = (&flow.shared.tenants, self.scheduler.pace()) else { return };
-        let may = !flow.shared.is_metered() && !table.needs_fair_order() && !queues.has_spilled();
+        let may = !flow.shared.is_limited() && !table.needs_fair_order() && !queues.has_spilled();
         let waits = self.settings.has_futures && self.settings.per_message && pace.messages() == 1;
         let ArrivalOrder { applies, short_calls, .. } = &mut queues.arrival_order;
         let mut long_from = None;

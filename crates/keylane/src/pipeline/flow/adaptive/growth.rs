@@ -17,6 +17,8 @@ const CALLS_MAX: usize = 16;
 const STEEP: f64 = 3.0;
 /// Halving the limit nearly halves the cost only if the whole queue is this consumer's.
 const OWN_QUEUE: f64 = 1.5;
+/// After so many steps at the ceiling, the wave checks for a queue that the baseline includes.
+const STEPS_AT_CEILING: u32 = 32;
 
 #[derive(Debug)]
 pub(super) struct Growth {
@@ -24,8 +26,8 @@ pub(super) struct Growth {
     step: Step,
     baseline: Option<Baseline>,
     phase: Phase,
-    /// The limit had to be lowered since it was last idle.
-    has_missed: bool,
+    /// How often the limit had to be lowered since it was last idle.
+    misses: u32,
     /// No step has passed since the limit was doubled.
     is_unproven: bool,
 }
@@ -33,6 +35,9 @@ pub(super) struct Growth {
 #[derive(Debug, Clone, Copy)]
 enum Phase {
     Doubling,
+    AtCeiling {
+        steps: u32,
+    },
     /// A rise may be noise, and the first calls of a step meet only part of a queue.
     Repeating,
     /// With the cost at twice the limit.
@@ -55,7 +60,7 @@ impl Growth {
             step: Step::new(now),
             baseline: None,
             phase: Phase::Doubling,
-            has_missed: false,
+            misses: 0,
             is_unproven: false,
         }
     }
@@ -68,10 +73,15 @@ impl Growth {
         matches!(self.phase, Phase::Halved { .. })
     }
 
+    /// Returns whether growth itself seems to have caused the current trouble.
+    pub(super) fn has_missed_repeatedly(&self) -> bool {
+        self.is_lowering() && self.misses > 1
+    }
+
     /// Continues from this limit, and discards the current step.
     pub(super) fn restart(&mut self, limit: usize, now: Instant) {
         debug_assert!(limit > 0);
-        self.is_unproven = self.has_missed;
+        self.is_unproven = self.misses > 0;
         (self.limit, self.step, self.phase) = (limit, Step::new(now), Phase::Doubling);
     }
 
@@ -102,14 +112,14 @@ impl Growth {
         if !self.is_lowering() {
             self.baseline
                 .iter_mut()
-                .for_each(|baseline| baseline.update(cost, is_idle, self.has_missed));
+                .for_each(|baseline| baseline.update(cost, is_idle, self.misses > 0));
         }
         let baseline = *self.baseline.get_or_insert(Baseline::of(cost));
         let (mut finding, before) = (Finding::Open, self.limit);
         match std::mem::replace(&mut self.phase, Phase::Doubling) {
             _ if is_idle => {
                 self.limit -= self.limit.saturating_sub(bounds.initial.max(2 * cost.peak)) / 16;
-                self.has_missed = false;
+                self.misses = 0;
             }
             Phase::Halved { above, is_first } => {
                 finding = self.after_halving(above, is_first, cost, baseline)
@@ -118,18 +128,21 @@ impl Growth {
                 let has_timed_out = cost.latency >= bounds.timeout.unwrap_or(Duration::MAX);
                 let is_repeated = has_demand && matches!(phase, Phase::Repeating);
                 if is_repeated || has_timed_out || baseline.rise(cost) >= STEEP {
-                    self.has_missed = true;
+                    self.misses = self.misses.saturating_add(1);
                     self.halve(cost, true);
                 } else {
                     self.phase = Phase::Repeating;
                 }
             }
             _ if !has_demand => {}
+            Phase::AtCeiling { steps: STEPS_AT_CEILING } => finding = Finding::Saturated,
+            Phase::AtCeiling { steps } => self.phase = Phase::AtCeiling { steps: steps + 1 },
+            _ if self.limit == bounds.max => self.phase = Phase::AtCeiling { steps: 1 },
             // Probes may exceed the limit, and must not take the place of this step's calls.
             _ => self.limit += running.len().clamp(self.limit, 2 * self.limit),
         }
         self.limit = self.limit.min(bounds.max);
-        if matches!(self.phase, Phase::Doubling) {
+        if matches!(self.phase, Phase::Doubling | Phase::AtCeiling { .. }) {
             self.is_unproven = self.limit > before;
         }
         finding

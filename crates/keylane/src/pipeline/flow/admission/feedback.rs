@@ -18,7 +18,9 @@ use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
 /// The number of calls in the moving average of the latency.
 const LATENCY_CALLS: u32 = 256;
-/// A longer cooldown would delay the first probe.
+/// A shorter cooldown is not worth a timer.
+const COOLDOWN_MIN: Duration = Duration::from_millis(1);
+/// A longer one would delay the first probe.
 const COOLDOWN_MAX: Duration = Duration::from_secs(2);
 /// The assumed call latency before the first success.
 const LATENCY_GUESS: Duration = Duration::from_millis(50);
@@ -298,8 +300,8 @@ impl Flow {
         let cooldown = latency.saturating_sub(took).min(COOLDOWN_MAX);
         if succeeded > 0 {
             state.latency.add(took);
-        } else if is_news && state.adaptive.is_some() && !was_open {
-            // Otherwise no limit on concurrency could slow down calls that a quota rejects at once.
+        } else if is_news && cooldown >= COOLDOWN_MIN && !was_open {
+            // Otherwise a service that rejects calls quickly would get many times its usual load.
             state.cooldowns.push(Reverse(now + cooldown));
         }
         let is_open = state.breaker.as_ref().is_some_and(Breaker::is_open);
