@@ -181,17 +181,18 @@ fn a_rollback_of_the_producer_frees_keys_that_are_all_blocked() {
     let builder = Consumer::builder(topic.script.source()).commit_interval(5 * MS);
     let builder = builder.dead_letters(Letters::default()).decodable(is_decodable);
     let consumer = builder.dead_letter_budget(DeadLetterBudget::default()).start(listener).unwrap();
-    send(0..100, Some("bad"));
+    // Each key has more than a burst, so that none can finish first.
+    send(0..150, Some("bad"));
     eventually("five blocked keys", || consumer.metrics().flow.over_budget == 5);
     // A tombstone succeeds in any format.
-    send(100..101, None);
+    send(150..151, None);
     eventually("the tombstone", || consumer.metrics().succeeded == 1);
     let_waiting_messages_be_checked();
     assert_eq!(consumer.metrics().dead_lettered, BURST);
-    send(101..106, Some("good"));
-    topic.await_commit(106);
+    send(151..156, Some("good"));
+    topic.await_commit(156);
     let metrics = consumer.metrics();
-    assert_eq!((metrics.dead_lettered, metrics.succeeded), (100, 6));
+    assert_eq!((metrics.dead_lettered, metrics.succeeded), (150, 6));
     consumer.stop(PATIENCE).unwrap();
 }
 
