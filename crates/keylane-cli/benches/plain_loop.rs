@@ -101,7 +101,7 @@ impl Bench {
             self.producer
                 .send(Record::to(topic).key(key.as_bytes()).payload(payload.as_bytes()))?;
             if let Some((client, queues)) = &copy {
-                let queue = queues[case.key(number) as usize % queues.len()];
+                let queue = queues[usize::try_from(case.key(number))? % queues.len()];
                 client.send_batch(queue, &[Outgoing::new(payload).key(&key)])?;
             }
             Ok(Instant::now())
