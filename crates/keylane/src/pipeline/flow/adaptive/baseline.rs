@@ -37,11 +37,12 @@ impl Baseline {
         cost.seconds / self.seconds
     }
 
-    /// Returns whether the cost is higher beyond doubt, or has used half of the margin to the timeout.
+    /// Returns whether the cost is higher beyond doubt, or has used much of the margin to the timeout.
     pub(super) fn is_exceeded(self, cost: Cost, timeout: Option<Duration>) -> bool {
+        let share = if 2 * cost.calls >= PRECISE { 0.25 } else { 0.5 };
         let is_near = |timeout: Duration| {
             cost.latency.as_secs_f64() - self.seconds
-                >= (timeout.as_secs_f64() - self.seconds) / 2.0
+                >= share * (timeout.as_secs_f64() - self.seconds)
         };
         let tolerance = if cost.is_fast() { CHANGE } else { self.tolerance(cost) };
         self.rise(cost) > tolerance || timeout.is_some_and(is_near)

@@ -17,7 +17,8 @@ const CALLS_MAX: usize = 16;
 const STEEP: f64 = 3.0;
 /// Halving the limit nearly halves the cost only if the whole queue is this consumer's.
 const OWN_QUEUE: f64 = 1.5;
-/// After so many steps at the ceiling, the wave checks for a queue that the baseline includes.
+const MISSES_MAX: u32 = 3;
+/// After so many steps at the ceiling, the wave checks for a queue that other consumers share.
 const STEPS_AT_CEILING: u32 = 32;
 
 #[derive(Debug)]
@@ -162,7 +163,11 @@ impl Growth {
         let (gain, rise) = (above.seconds / cost.seconds, baseline.rise(cost));
         // A rise that has followed a doubling may be that of members that double at the same time.
         let is_slower_anyway = !self.is_unproven && gain < CHANGE && rise > CHANGE * CHANGE;
-        if is_first && !above.is_fast() && is_slower_anyway {
+        if is_first
+            && !above.is_fast()
+            && self.misses < MISSES_MAX
+            && (is_slower_anyway || self.may_be_chance(above, cost, rise))
+        {
             (self.baseline, self.limit) = (Some(Baseline::of(cost)), 2 * self.limit);
             return Finding::Open;
         }
@@ -173,10 +178,28 @@ impl Growth {
             return Finding::Open;
         }
         let has_queue = (is_first && cost.is_fast()) || rise > CHANGE.sqrt();
-        if gain < OWN_QUEUE && has_queue && (is_first || rise > CHANGE) {
+        self.limit = if gain < OWN_QUEUE && has_queue && (is_first || rise > CHANGE) {
             // Growth has only taken the share of other clients.
-            self.limit = (self.limit / 4).max(baseline.concurrency().min(self.limit));
-        }
+            (self.limit / 4).max(baseline.concurrency().min(self.limit))
+        } else {
+            // By Little's law, this is the size of a pool that was full before the step.
+            scale(self.limit, (2.0 / gain).clamp(1.0, 2.0))
+        };
         Finding::Saturated
     }
+
+    /// Ending growth by mistake costs minutes with slow calls. So a miss is tried again if it rests
+    /// on few calls, or on failures, which an incident may have caused.
+    fn may_be_chance(&self, above: Cost, cost: Cost, rise: f64) -> bool {
+        let gain = above.latency.div_duration_f64(cost.latency);
+        let is_from_failures =
+            gain < CHANGE && above.seconds > CHANGE * above.latency.as_secs_f64();
+        let is_from_few = self.limit <= 2 * CALLS_MAX && gain < CHANGE * CHANGE && rise < 2.0;
+        is_from_failures || (is_from_few && self.misses == 1)
+    }
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "the factor is at most 2")]
+fn scale(limit: usize, factor: f64) -> usize {
+    (limit as f64 * factor) as usize
 }

@@ -53,8 +53,8 @@ impl RunningCalls {
         }
     }
 
-    /// If further calls have become overdue, returns the time by which they had started.
-    pub(super) fn sweep(&mut self, threshold: Duration, now: Instant) -> Option<Instant> {
+    /// Returns whether further calls have become overdue.
+    pub(super) fn sweep(&mut self, threshold: Duration, now: Instant) -> bool {
         let is_late =
             self.older.calls > 0 && self.older.started_by.is_some_and(|by| now >= by + threshold);
         if is_late {
@@ -65,7 +65,7 @@ impl RunningCalls {
             self.older =
                 Generation { calls: std::mem::take(&mut self.recent), started_by: Some(now) };
         }
-        self.overdue.started_by.filter(|_| is_late)
+        is_late
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::running::RunningCalls;
 use super::stragglers::Stragglers;
-use super::workers::Occupant;
+use super::workers::{Occupant, Speed};
 use crate::pipeline::shared::tenant::TenantId;
 
 #[derive(Debug)]
@@ -18,9 +18,10 @@ pub(super) struct Usage {
     /// It was in a mixed batch that was slow, and has had no call of its own since.
     is_suspect: bool,
     mean: Option<Duration>,
-    /// The latest start of a call that has ended in time, and of one that was overdue.
-    worked_at: Option<Instant>,
-    overdue_at: Option<Instant>,
+    speed: Speed,
+    fast_call_ended_at: Option<Instant>,
+    /// A later call has overtaken its overdue ones, so their keys are slow, and not the tenant.
+    has_slow_keys: bool,
     /// The end of its last hold, until a call that started later has ended.
     resumes_at: Option<Instant>,
     in_line: Option<InLine>,
@@ -42,8 +43,9 @@ impl Usage {
             joined: RunningCalls::default(),
             is_suspect: false,
             mean: None,
-            worked_at: None,
-            overdue_at: None,
+            speed: Speed::Usual,
+            fast_call_ended_at: None,
+            has_slow_keys: false,
             resumes_at: None,
             in_line: None,
         }
@@ -57,7 +59,7 @@ impl Usage {
             joined: self.joined.all(),
             mean: self.mean,
             overdue: self.calls.overdue(),
-            is_straggler: self.overdue_at > self.worked_at,
+            speed: self.speed,
             is_resuming: self.resumes_at.is_some(),
         }
     }
@@ -70,7 +72,7 @@ impl Usage {
     /// Returns whether nothing suggests that its calls take longer than the others'.
     pub(super) fn is_usual(&self) -> bool {
         let has_overdue = self.calls.overdue() > 0 || self.joined.overdue() > 0;
-        self.overdue_at <= self.worked_at && !has_overdue && !self.is_suspect
+        self.speed == Speed::Usual && !has_overdue && !self.is_suspect
     }
 
     pub(super) fn join_call(&mut self) {
@@ -121,13 +123,25 @@ impl Usage {
         self.resumes_at.take_if(|at| *at <= started);
         self.is_suspect = false;
         self.mean = Some(self.mean.map_or(took, |mean| (mean * 7 + took) / 8));
-        let latest = if took < threshold { &mut self.worked_at } else { &mut self.overdue_at };
-        *latest = Some(started).max(*latest);
+        if took < threshold {
+            self.speed = Speed::Usual;
+            self.fast_call_ended_at = Some(now);
+            self.has_slow_keys = self.calls.overdue() > 0;
+        } else if self.fast_call_ended_at.is_none_or(|at| at < started + threshold) {
+            // If other calls had gone on as usual meanwhile, it would be the key that is slow.
+            self.speed = Speed::Straggler;
+        }
     }
 
     pub(super) fn sweep(&mut self, threshold: Duration, now: Instant) {
         self.joined.sweep(threshold, now);
-        self.overdue_at = self.overdue_at.max(self.calls.sweep(threshold, now));
+        if self.calls.sweep(threshold, now) {
+            self.speed = match self.speed {
+                Speed::Usual => Speed::Doubtful,
+                Speed::Doubtful if self.has_slow_keys => Speed::Doubtful,
+                Speed::Doubtful | Speed::Straggler => Speed::Straggler,
+            };
+        }
     }
 
     pub(super) fn join_line(&mut self, stragglers: &mut Stragglers, now: Instant) {

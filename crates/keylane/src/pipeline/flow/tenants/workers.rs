@@ -118,18 +118,21 @@ impl Workers {
 
     /// How many more calls a tenant may start within the stragglers' allowance.
     pub(super) fn room_among_stragglers(&self, tenant: Occupant, now: Instant) -> usize {
-        if (!tenant.is_straggler && tenant.overdue == 0) || self.is_alone(tenant.id, now) {
+        let is_usual = tenant.speed == Speed::Usual && tenant.overdue == 0;
+        if is_usual || self.is_alone(tenant.id, now) {
             return usize::MAX;
         }
         let allowance = Stragglers::allowance(self.limits.ceiling, tenant.weight);
-        // The keys that hang must not take all workers either.
-        if !tenant.is_straggler && tenant.overdue < (allowance / 2).max(2) {
-            return usize::MAX;
+        let room = self.stragglers.room(tenant.id, allowance, now);
+        // If only some of its keys hang, its last call is usually a fast one.
+        let has_many_overdue = tenant.overdue >= (allowance / 2).max(2);
+        match tenant.speed {
+            _ if has_many_overdue => room,
+            Speed::Usual => usize::MAX,
+            // One further call shows whether its other keys are healthy.
+            Speed::Doubtful => room.max(usize::from(tenant.running == tenant.overdue)),
+            Speed::Straggler => room,
         }
-        // A second call shows whether its other keys are healthy.
-        let was_fast = tenant.mean.is_none_or(|mean| mean < self.stragglers.threshold());
-        let probes = usize::from(was_fast && tenant.running == 1 && tenant.overdue == 1);
-        self.stragglers.room(tenant.id, allowance, now).max(probes)
     }
 
     /// How many more calls a tenant may start. At least one if it has none, unless it is a straggler.
@@ -139,7 +142,7 @@ impl Workers {
         }
         // An adaptive limit makes room for the overdue calls of a tenant whose other keys are healthy.
         let is_adaptive = self.limits.total + self.direct < self.limits.ceiling;
-        let exempt = if is_adaptive && !tenant.is_straggler { tenant.overdue } else { 0 };
+        let exempt = if is_adaptive && !tenant.is_straggler() { tenant.overdue } else { 0 };
         let calls = tenant.running + tenant.joined - exempt;
         let room = |multiple: u128, used: usize| {
             let multiple = multiple * u128::from(tenant.weight);
@@ -165,6 +168,16 @@ impl Workers {
     }
 }
 
+/// How a tenant's calls compare with the others', since its last fast one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Speed {
+    Usual,
+    /// Calls have become overdue once. That may be due to a single key.
+    Doubtful,
+    /// A slow call has ended, or further calls have become overdue.
+    Straggler,
+}
+
 /// A tenant's use of the workers.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Occupant {
@@ -176,15 +189,18 @@ pub(super) struct Occupant {
     /// The moving average of its calls' durations.
     pub(super) mean: Option<Duration>,
     pub(super) overdue: usize,
-    /// One of its calls was overdue, and none that started later has ended in time.
-    pub(super) is_straggler: bool,
+    pub(super) speed: Speed,
     /// It was held, and no call from after the hold has ended.
     pub(super) is_resuming: bool,
 }
 
 impl Occupant {
+    pub(super) fn is_straggler(self) -> bool {
+        self.speed == Speed::Straggler
+    }
+
     fn slow_calls(self) -> usize {
-        if self.is_straggler { self.running } else { self.overdue }
+        if self.is_straggler() { self.running } else { self.overdue }
     }
 
     fn is_slow(self) -> bool {
