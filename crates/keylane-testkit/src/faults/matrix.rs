@@ -121,6 +121,7 @@ impl<S: Copy + Debug + Send + Sync, F: Fixture> Matrix<S, F> {
             results
         });
         let mut untested: BTreeSet<_> = cases.iter().map(|it| (&it.target, it.fault)).collect();
+        let ran: usize = results.iter().map(Vec::len).sum();
         let (mut failed, mut missed) = (Vec::new(), 0);
         for (case, result) in results.into_iter().flatten() {
             match result {
@@ -130,7 +131,7 @@ impl<S: Copy + Debug + Send + Sync, F: Fixture> Matrix<S, F> {
             }
         }
         assert!(failed.is_empty(), "{} cases failed: {}", failed.len(), failed.join(","));
-        assert!(missed <= cases.len() / 20, "{missed} cases missed their request");
+        assert!(missed <= ran / 20, "{missed} of {ran} cases missed their request");
         assert!(untested.is_empty(), "never injected: {untested:?}");
     }
 
