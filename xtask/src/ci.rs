@@ -131,6 +131,14 @@ fn run_stages(stages: &[&Stage], flags: &CiFlags, depth: Depth, allows_skips: bo
     if flags.resume && record.is_none() {
         return Err(Failure::usage(format!("--resume: {NO_RECORD}")));
     }
+    let modification = |stage: &&Stage| record.as_ref()?.modification(stage.name);
+    let reasons: Vec<_> = stages.iter().filter_map(modification).collect();
+    let warning = reasons.first().map(|why| {
+        format!("warning: {} results do not count for --resume or a release: {why}", reasons.len())
+    });
+    // Before the run, which may take hours, and again below its table.
+    let warn = || warning.iter().for_each(|warning| say(warning));
+    warn();
     let runner = Runner { depth, record, resumes: flags.resume, fails_fast: flags.fail_fast };
     let start = Instant::now();
     let results = runner.run(stages);
@@ -139,6 +147,7 @@ fn run_stages(stages: &[&Stage], flags: &CiFlags, depth: Depth, allows_skips: bo
         Some(record) => format!("recorded in {}, for --resume", record.folder().display()),
         None => NO_RECORD.to_owned(),
     });
+    warn();
     runner::outcome(results, allows_skips)
 }
 

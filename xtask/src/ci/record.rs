@@ -15,6 +15,10 @@ use super::{Depth, Done};
 use crate::folders::{root, target_folder};
 use crate::outcome::{Ended, Failure};
 
+/// Variables that make a stage run fewer cases, or test another program.
+const OVERRIDES: [&str; 4] =
+    ["KEYLANE_CHAOS_FAULTS", "KEYLANE_FAULT_CASES", "KEYLANE_SEED", "PIPELINE_KEYLANE"];
+
 /// How an attempt ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -31,7 +35,8 @@ struct Attempt {
     stage: String,
     depth: Depth,
     commit: String,
-    /// Whether an input of the stage differed from the commit, so that the result says nothing about it.
+    /// Whether an input of the stage differed from the commit, or one of the [`OVERRIDES`] was set. The
+    /// result then says nothing about the commit.
     is_modified: bool,
     result: Verdict,
     seconds: u64,
@@ -53,22 +58,38 @@ pub(super) struct Record {
     /// What this process and its builds are made of: a commit, and the files that differed from it.
     commit: String,
     modified: Vec<String>,
+    /// The [`OVERRIDES`] that are set.
+    overrides: Vec<&'static str>,
 }
 
 impl Record {
     /// `None` outside a Git repository.
     pub(super) fn open(depth: Depth) -> Option<Self> {
-        Self::open_in(&target_folder().join("ci/attempts"), Checkout::at(&root()), depth)
+        let folder = target_folder().join("ci/attempts");
+        let record = Self::open_in(&folder, Checkout::at(&root()), depth)?;
+        let overrides = OVERRIDES.into_iter().filter(|name| std::env::var_os(name).is_some());
+        Some(Self { overrides: overrides.collect(), ..record })
     }
 
     pub(super) fn open_in(folder: &Path, checkout: Checkout, depth: Depth) -> Option<Self> {
         let commit = checkout.head()?;
         let modified = checkout.changes_since(&commit)?;
-        Some(Self { folder: folder.to_owned(), checkout, depth, commit, modified })
+        let (folder, overrides) = (folder.to_owned(), Vec::new());
+        Some(Self { folder, checkout, depth, commit, modified, overrides })
     }
 
     pub(super) fn folder(&self) -> &Path {
         &self.folder
+    }
+
+    /// Why an attempt at the stage would not count, if it started now.
+    pub(super) fn modification(&self, stage: &str) -> Option<String> {
+        if let Some(name) = self.overrides.first() {
+            return Some(format!("{name} is set"));
+        }
+        let file = self.modified.iter().find(|file| affects(file, stage));
+        let uncommitted = file.map(|file| format!("{file} is not committed"));
+        uncommitted.or_else(|| self.change_since(&self.commit, stage))
     }
 
     /// Runs a stage and records the attempt. It is first saved as unfinished, so a hang leaves a trace.
@@ -76,12 +97,12 @@ impl Record {
         let now = || UNIX_EPOCH.elapsed().unwrap_or_default();
         let started = now();
         let file = self.folder.join(format!("{}-{stage}.json", started.as_nanos()));
-        let is_modified = || self.change_since(&self.commit, stage).is_some();
+        let is_modified = || self.modification(stage).is_some();
         let mut attempt = Attempt {
             stage: stage.to_owned(),
             depth: self.depth,
             commit: self.commit.clone(),
-            is_modified: self.modified.iter().any(|file| affects(file, stage)) || is_modified(),
+            is_modified: is_modified(),
             result: Verdict::Unfinished,
             seconds: 0,
         };
@@ -117,7 +138,7 @@ impl Record {
     /// How many attempts on the stage's current inputs failed or did not finish.
     pub(super) fn failures(&self, stage: &str) -> Ended<usize> {
         let counts = |attempt: &&Attempt| {
-            matches!(attempt.result, Verdict::Failed(_) | Verdict::Unfinished)
+            attempt.has_failed()
                 && !attempt.is_modified
                 && self.change_since(&attempt.commit, stage).is_none()
         };
@@ -149,7 +170,8 @@ impl Record {
         Some(format!("{file} has changed since {commit:.8}"))
     }
 
-    /// Oldest first. An unreadable file is an error, because it may hold a failure.
+    /// The attempts at this depth and the failures at any other, oldest first. An unreadable file is an
+    /// error, because it may hold a failure.
     fn attempts(&self, stage: &str) -> Ended<Vec<Attempt>> {
         let failed = |error| Failure::other(self.folder.display(), error);
         fs::create_dir_all(&self.folder).map_err(failed)?;
@@ -162,7 +184,7 @@ impl Record {
             attempt.map_err(|error| Failure::other(file.display(), error))
         };
         let mut attempts: Vec<Attempt> = files.iter().map(read).collect::<Ended<_>>()?;
-        attempts.retain(|attempt| attempt.stage == stage && attempt.depth == self.depth);
+        attempts.retain(|it| it.stage == stage && (it.depth == self.depth || it.has_failed()));
         Ok(attempts)
     }
 
@@ -176,6 +198,10 @@ impl Record {
 }
 
 impl Attempt {
+    fn has_failed(&self) -> bool {
+        matches!(self.result, Verdict::Failed(_) | Verdict::Unfinished)
+    }
+
     fn line(&self) -> String {
         let result = match &self.result {
             Verdict::Passed => "passed".to_owned(),
@@ -186,7 +212,12 @@ impl Attempt {
         let result = result.lines().next().unwrap_or_default();
         let modified = if self.is_modified { " (modified)" } else { "" };
         let took = minutes(Duration::from_secs(self.seconds));
-        format!("  {:.8}{modified} {took:>12}  {result}\n", self.commit)
+        let depth = match self.depth {
+            Depth::Short => "short",
+            Depth::Deep => "deep",
+            Depth::Full => "search",
+        };
+        format!("  {:.8}{modified} {depth:<6} {took:>12}  {result}\n", self.commit)
     }
 }
 
@@ -245,6 +276,32 @@ mod tests {
         let why = format!("{KAFKA} has changed since {:.8}", before.commit);
         assert_eq!(record.standing("kafka-faults").unwrap(), Standing::Due(why));
         assert!(!has_passed(&repository.record(Depth::Short), "sim"));
+    }
+
+    #[test]
+    fn a_failure_at_another_depth_is_listed_and_voids_a_pass() {
+        let repository = Repository::new();
+        let deep = repository.record(Depth::Deep);
+        pass(&deep, "sim");
+        let fail = || Err(Failure::Broken("seed 7".to_owned()));
+        assert!(repository.record(Depth::Full).attempt("sim", fail).is_err());
+        pass(&repository.record(Depth::Short), "sim");
+        assert!(!has_passed(&deep, "sim"));
+        let report = deep.report(&["sim"]).unwrap();
+        assert!(report.contains("search") && report.contains("FAILED: seed 7"), "{report}");
+    }
+
+    #[test]
+    fn a_narrowed_run_or_a_stray_file_is_named_and_does_not_count() {
+        let repository = Repository::new();
+        let overrides = vec!["KEYLANE_FAULT_CASES"];
+        let narrowed = Record { overrides, ..repository.record(Depth::Deep) };
+        assert_eq!(narrowed.modification("kafka-faults").unwrap(), "KEYLANE_FAULT_CASES is set");
+        pass(&narrowed, "kafka-faults");
+        assert!(!has_passed(&repository.record(Depth::Deep), "kafka-faults"));
+        repository.write("deep.log", "");
+        let modification = repository.record(Depth::Deep).modification("sim");
+        assert_eq!(modification.unwrap(), "deep.log is not committed");
     }
 
     #[test]
