@@ -1,9 +1,10 @@
 //! The oldest Rust and the oldest dependencies that the manifests allow.
 
 use std::path::Path;
+use std::process::Command;
 
 use super::copy::WorkspaceCopy;
-use super::shell::{cargo, must_pass, program};
+use super::shell::{cargo, must_pass, output, program};
 use super::{Depth, Done};
 use crate::outcome::Ended;
 
@@ -13,8 +14,6 @@ const RUST: &str = env!("CARGO_PKG_RUST_VERSION");
 const RDKAFKA_SYS: &str = "4.10.0";
 
 pub(super) fn run(_: Depth) -> Ended<Done> {
-    let install = ["toolchain", "install", RUST, "--profile", "minimal"];
-    must_pass(program(Path::new("rustup"), &install))?;
     // Both change `Cargo.lock`, so each has a copy of the workspace.
     compile(&WorkspaceCopy::of_working_tree("oldest")?)?;
     test_librdkafka(&WorkspaceCopy::of_working_tree("oldest-librdkafka")?).map(|()| Done::Passed)
@@ -25,9 +24,20 @@ fn compile(copy: &WorkspaceCopy) -> Ended {
     update.env("RUSTC_BOOTSTRAP", "1");
     copy.must_pass(update)?;
     // The service enables the engine's features and adaptors.
-    let mut check = program(Path::new("rustup"), &["run", RUST, "cargo", "check", "--locked"]);
-    check.args(["-p", "keylane-service", "--features", "kafka,opentelemetry,rocketmq,schemas"]);
+    let mut check = oldest_cargo()?;
+    check.args(["check", "--locked", "-p", "keylane-service"]);
+    check.args(["--features", "kafka,opentelemetry,rocketmq,schemas"]);
     copy.must_pass(check)
+}
+
+/// Installs the oldest Rust, unless the current toolchain has that version.
+fn oldest_cargo() -> Ended<Command> {
+    if output(cargo(&["--version"]))?.starts_with(&format!("cargo {RUST}.")) {
+        return Ok(cargo(&[]));
+    }
+    let install = ["toolchain", "install", RUST, "--profile", "minimal", "--no-self-update"];
+    must_pass(program(Path::new("rustup"), &install))?;
+    Ok(program(Path::new("rustup"), &["run", RUST, "cargo"]))
 }
 
 /// Runs the Kafka adaptor's tests that need no broker.
