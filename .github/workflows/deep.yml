@@ -73,7 +73,7 @@ jobs:
       fail-fast: false
       matrix:
         only:
-          - load,crash,sim,planted,semver
+          - test,load,crash,sim,planted,semver
           - kafka-shared,kafka-restarts
           - kafka-mock-faults,kafka-faults,kafka-slow-requests
           - kafka-chaos

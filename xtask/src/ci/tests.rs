@@ -1,13 +1,18 @@
 //! The README's test command, and the check that a broker stage runs each test that it had to skip.
 
+use std::time::Duration;
+
 use super::built::{Built, Kind};
-use super::harness::Reader;
+use super::harness::{Reader, must_pass_within};
 use super::shell::{cargo, must_pass_line_by_line};
 use super::{Depth, Done};
 use crate::integration;
 use crate::outcome::{Ended, Failure, say};
 
-pub(super) fn run(_: Depth) -> Ended<Done> {
+pub(super) fn run(depth: Depth) -> Ended<Done> {
+    if depth == Depth::Full {
+        return run_long_forms().map(|()| Done::Passed);
+    }
     let programs = Built::all(Kind::Test)?.into_iter().filter(|built| built.name == "it");
     let programs = programs.map(|built| (built.file_name(), built.package())).collect();
     let mut reader = Reader::of_programs(programs);
@@ -27,4 +32,19 @@ pub(super) fn run(_: Depth) -> Ended<Done> {
         "no broker stage runs these tests; select them in xtask/src/integration:\n{}",
         problems.join("\n")
     )))
+}
+
+/// Runs the tests that have a long form and belong to no other stage.
+fn run_long_forms() -> Ended {
+    const LIMIT: Duration = Duration::from_secs(30 * 60);
+    let mut libraries = Built::all(Kind::UnitTest)?.into_iter();
+    let service = libraries.find(|built| built.package() == "keylane-service");
+    let service = service.ok_or_else(|| Failure::Broken("the service has no tests".to_owned()))?;
+    let engine = Built::tests_of("keylane")?;
+    for (built, filter) in [(service, "handover::checker::"), (engine, "crashes::on_log::")] {
+        let mut tests = built.command();
+        tests.arg(filter).envs(Depth::Full.variables());
+        must_pass_within(tests, LIMIT)?;
+    }
+    Ok(())
 }
