@@ -10,7 +10,8 @@
 //! | `KEYLANE_XTASK` | absolute path of the `xtask` binary, which stops and starts the nodes |
 //! | `KEYLANE_CHAOS_SEED`, `KEYLANE_CHAOS_FAULTS` | the schedule; default: a new seed, and one fault of each kind, or 100 with `KEYLANE_FULL=1` |
 //!
-//! `cargo xtask integration kafka` starts a cluster and runs everything.
+//! `cargo xtask integration kafka` starts a cluster and runs each kind of fault; `cargo xtask search`
+//! runs every case.
 
 #![expect(clippy::unwrap_used, reason = "test helpers")]
 #![expect(clippy::print_stdout, reason = "tests report progress and skips")]

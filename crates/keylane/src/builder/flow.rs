@@ -91,8 +91,8 @@ impl<S, M> ConsumerBuilder<S, M> {
     ///
     /// The consumer is fair among the messages that it has read, so it reads past a tenant's
     /// backlog: into memory up to about half of `in_flight_bytes_max`, and further with `spill`.
-    /// Very short calls may be served in order of arrival, unless there is a weight, or a limit for
-    /// every tenant or for the consumer.
+    /// Very short calls may be served in order of arrival, unless a rule gives a tenant a weight,
+    /// or there is a limit for every tenant or for the consumer.
     #[doc(alias = "fairness", alias = "priority", alias = "noisy_neighbor")]
     pub fn tenants(mut self, tenants: Tenants) -> Self {
         self.config.tenants = Some(tenants);

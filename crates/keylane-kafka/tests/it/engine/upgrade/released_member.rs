@@ -1,4 +1,4 @@
-//! A group member for `upgrade.rs`. `cargo xtask integration kafka --deep` compiles it against
+//! A group member for `upgrade.rs`. `cargo xtask integration kafka` compiles it against
 //! release 3. It stops when its standard input closes.
 
 use std::fs::File;
