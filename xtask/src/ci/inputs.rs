@@ -57,6 +57,7 @@ const RULES: &[(&str, Stages)] = &[
     ("crates/keylane-service/tests/", Only("browser")),
     ("crates/keylane-service/", ABOVE_ADAPTORS),
     ("crates/keylane-cli/benches/", Only("benches")),
+    ("crates/keylane-cli/tests/it/group/state", Only("kafka-shared,proxy")),
     ("crates/keylane-cli/tests/pipelines/", Only("pipeline")),
     ("crates/keylane-cli/tests/", Only("receivers,balancers,schemas,shared,proxy")),
     ("crates/keylane-cli/", ABOVE_ADAPTORS),

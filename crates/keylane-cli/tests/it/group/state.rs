@@ -120,6 +120,10 @@ fn controls_and_status(group: &mut Cluster) {
     let missing = format!("{} --state-topic {}-missing", group.broker_flags(), group.topic);
     group.shell.fails(&format!("status {missing}"), 3, "create it with one partition");
     group.start(&["a"], &[]);
+    // A misspelled group is refused only once the topic has a record of the right one.
+    until("the member's first report is stored", || {
+        (group.try_run(&format!("status {}", group.by_broker())).0 == 0).then_some(())
+    });
     let (misspelled, topic) = (group.broker_flags() + "x", &group.topic);
     for command in ["pause --all", "rules add pause --key k"] {
         group.shell.fails(
