@@ -45,6 +45,7 @@ const RULES: &[(&str, Stages)] = &[
     // The adaptors' tests include the engine's crash scenarios.
     ("crates/keylane/tests/", Only("shared,kfake,oldest")),
     ("crates/keylane-kafka/tests/faults/chaos", Only("chaos,kafka-recovery")),
+    ("crates/keylane-kafka/tests/it/log_texts.rs", Only("oldest")),
     ("crates/keylane-kafka/tests/", Only("kafka,chaos,oldest")),
     (
         "crates/keylane-kafka/",

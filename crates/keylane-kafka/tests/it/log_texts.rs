@@ -3,12 +3,26 @@
 //! The tests of each feature provoke these lines too, but some need a real broker or a rare fault.
 
 /// In `texts`, `§` stands for `%`, `_` for a space and `~` for `-`, so that none matches itself.
-fn assert_linked(texts: &[&str]) {
+fn missing(texts: &[&str]) -> Vec<String> {
     let program = std::fs::read(std::env::current_exe().unwrap()).unwrap();
     let program = String::from_utf8_lossy(&program);
     let texts = texts.iter().map(|text| text.replace('§', "%").replace('_', " ").replace('~', "-"));
-    let missing: Vec<_> = texts.filter(|text| !program.contains(text)).collect();
+    texts.filter(|text| !program.contains(text)).collect()
+}
+
+fn assert_linked(texts: &[&str]) {
+    let missing = missing(texts);
     assert!(missing.is_empty(), "{missing:#?}");
+}
+
+/// librdkafka 2.12 omits the topic's id. The crate reads both forms.
+#[test]
+fn librdkafka_has_a_text_about_added_partitions() {
+    let missing = missing(&[
+        "Topic_§s_partition_count_changed_from_§d_to_§d",
+        "Topic_§s_(id_§s)_partition_count_changed_from_§d_to_§d",
+    ]);
+    assert!(missing.len() < 2, "{missing:#?}");
 }
 
 #[test]
@@ -16,7 +30,6 @@ fn librdkafka_has_the_texts_about_recreation_and_truncation() {
     assert_linked(&[
         "Topic_§s_changed_id_from_§s_to_§s",
         "ClusterId:_§.*s,_ControllerId:_§d",
-        "Topic_§s_(id_§s)_partition_count_changed_from_§d_to_§d",
         "log_truncation_detected_at_§s:_broker_end_offset_is_§",
         "offset_§s_(leader_epoch_§d)",
         "Broker:_Offset_out_of_range\0",
