@@ -30,6 +30,8 @@ pub(super) fn checks() -> Vec<Check> {
     let hour = Setup { seconds: 3_600, ..of(pool(8)) };
     let knee = of(Model { knee: Some(48), ..unlimited() });
     let rate = of(Model { rate: Some(1_000), ..unlimited() });
+    // Growth overshoots the quota, and the rejections open the breaker many times per second.
+    let rate_start = Setup { seconds: 12, ..rate.clone() };
     let capacity = of(Model { pools: vec![(0, 64, 1), (100, 32, 1), (200, 128, 1)], ..pool(0) });
     let triple = of(Model { pools: vec![(0, 64, 1), (100, 192, 3)], ..pool(0) });
     let outage = of(Model { outage: 100..160, ..pool(64) });
@@ -67,6 +69,7 @@ pub(super) fn checks() -> Vec<Check> {
         check("pool 200", of(pool(200)), (200, 94.0, 1.3), STARTS).slow(),
         check("knee", knee, (48, 83.0, 1.2), &[]).slow(),
         check("rate", rate, (50, 97.0, 1.1), &[RejectedPercent(15.0)]).slow(),
+        check("first seconds of a rate", rate_start, (50, 85.0, 1.1), &[Rejected(3_500.0)]),
         check("unlimited", of(unlimited()), (1_000, 92.0, 1.1), STARTS).slow(),
         check("tail", of(Model { tail: (0.01, 100), ..pool(64) }), (64, 86.0, 1.2), &[]).slow(),
         check("two durations", two_durations, (32, 85.0, 2.0), &[]).slow(),

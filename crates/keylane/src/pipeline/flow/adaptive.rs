@@ -10,7 +10,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::breaker::PROBE_PATIENCE;
+use super::breaker::{OUTAGE_MIN, PROBE_PATIENCE};
 use super::evidence::{Evidence, RunningCall};
 
 mod baseline;
@@ -28,6 +28,9 @@ const PROBES: usize = 4;
 const FAST: Duration = Duration::from_millis(150);
 /// The longest that the wave may delay the first growth.
 const CHECK: Duration = Duration::from_secs(3);
+/// With fast calls, a quota reopens the breaker after each probe. If such a short opening restarted
+/// growth, no step would end, and the limit would stay above the quota.
+const OPENING_MIN: Duration = OUTAGE_MIN.saturating_mul(2);
 
 /// A call that has ended.
 #[derive(Debug, Clone, Copy)]
@@ -127,10 +130,10 @@ impl AdaptiveLimit {
         }
     }
 
-    /// An outage has ended, and has left a backlog.
-    pub(super) fn resume(&mut self, now: Instant) {
+    /// The breaker has closed, and has left a backlog.
+    pub(super) fn resume(&mut self, opened_at: Instant, now: Instant) {
         (self.demand, self.is_new) = (Some(now), false);
-        if !self.growth.has_missed_repeatedly() {
+        if now >= opened_at + OPENING_MIN && !self.growth.has_missed_repeatedly() {
             self.restart(now);
         }
     }

@@ -313,7 +313,9 @@ impl Flow {
             (Some(adaptive), false, true) if has_timed_out || took > 2 * latency => {
                 adaptive.back_off(now)
             }
-            (Some(adaptive), true, false) => adaptive.resume(now),
+            (Some(adaptive), true, false) => {
+                adaptive.resume(report.ends_outage_from.unwrap_or(now), now)
+            }
             // If all keys resumed at once, the backlog could overload the service.
             (none @ None, ..) if has_recovered || (!was_open && is_open && has_timed_out) => {
                 let max = state.concurrency_limit.unwrap_or(self.ceiling.calls);
