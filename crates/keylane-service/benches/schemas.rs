@@ -16,6 +16,7 @@ use tokio::runtime::Runtime;
 
 const KEYS: u64 = 10_000;
 const ITEMS: u8 = 30;
+const RUN_MAX: Duration = Duration::from_secs(120);
 const AVRO: &str = r#"{"type": "record", "name": "Event", "fields": [
     {"name": "endpoint", "type": "string"}, {"name": "customer", "type": "string"},
     {"name": "items", "type": {"type": "array", "items": {"type": "record", "name": "Item",
@@ -107,6 +108,7 @@ fn run(runtime: &Runtime, registry: &str, encode: Encode, messages: u32) -> (f64
     });
     let running = launch.start().expect("the settings are valid");
     while !topic.is_committed() {
+        assert!(began.elapsed() < RUN_MAX, "stuck: {:?}", running.consumer().health());
         std::thread::sleep(Duration::from_millis(1));
     }
     let rate = f64::from(messages) / began.elapsed().as_secs_f64();
@@ -125,7 +127,7 @@ fn registry() -> String {
         for mut stream in listener.incoming().flatten() {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             let head: String = lines.take_while(|line| !line.is_empty()).collect();
-            let body = match head.contains("/ids/1 ") {
+            let body = match head.contains("/ids/1?") {
                 true => json!({ "schema": AVRO }),
                 false => json!({ "schema": PROTOBUF, "schemaType": "PROTOBUF" }),
             };
