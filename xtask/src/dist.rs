@@ -63,11 +63,11 @@ pub(crate) fn run(flags: &DistFlags) -> Ended {
 
 pub(crate) fn build(built: Option<&Path>) -> Ended<Packages> {
     let platform = Platform::of_host()?;
+    let (commit, licences) = (Commit::current()?, licences::collect(platform)?);
     let binary = match built {
         Some(path) => Binary::open(path, platform)?,
         None => Binary::compile(platform)?,
     };
-    let (commit, licences) = (Commit::current()?, licences::collect(platform)?);
     let folder = target_folder().join("dist");
     let failed = |error| Failure::other(folder.display(), error);
     // A package of another version or commit must not be published with these.

@@ -70,9 +70,10 @@ fn dependencies(triple: &str) -> Ended<Vec<Package>> {
     tree.args(["--features", FEATURES, "--edges", "normal,build", "--prefix", "none"]);
     let tree = output(tree)?;
     let used: BTreeSet<Vec<_>> = tree.lines().map(|it| it.split(' ').take(2).collect()).collect();
-    // This lists the whole workspace's dependencies, with their folders.
+    // This lists the whole workspace's dependencies, with their folders. Here `keylane-cli/…` would
+    // also name features of a dependency that `xtask-engine` has renamed to `keylane-cli`.
     let mut metadata = cargo(&["metadata", "--locked", "--format-version", "1"]);
-    metadata.args(["--features", FEATURES, "--filter-platform", triple]);
+    metadata.args(["--all-features", "--filter-platform", triple]);
     let Metadata { mut packages } = serde_json::from_str(&output(metadata)?)
         .map_err(|error| Failure::other("cargo metadata", error))?;
     packages.retain(|it| used.contains(&vec![&*it.name, &format!("v{}", it.version)]));
