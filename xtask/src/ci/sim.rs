@@ -13,13 +13,12 @@ const INCIDENT_SEEDS: u64 = 200;
 pub(super) fn run(depth: Depth) -> Ended<Done> {
     simulate(&SimFlags { corpus: true, ..SimFlags::default() })?;
     simulate(&SimFlags { schedule: true, ..SimFlags::default() })?;
-    let seeds = (depth >= Depth::Deep).then_some(3);
-    simulate(&SimFlags { downstream: true, seeds, ..SimFlags::default() })?;
-    let factor = match depth {
-        Depth::Short => 1,
-        Depth::Deep => 2,
-        Depth::Full => 5,
+    let (seeds, factor) = match depth {
+        Depth::Short => (None, 1),
+        Depth::Deep => (Some(1), 2),
+        Depth::Full => (Some(3), 5),
     };
+    simulate(&SimFlags { downstream: true, seeds, ..SimFlags::default() })?;
     for (incidents, seeds) in [(false, SEEDS), (true, INCIDENT_SEEDS)] {
         let (seed, seeds) = (Some(1), Some(seeds * factor));
         simulate(&SimFlags { seed, seeds, incidents, ..SimFlags::default() })?;
