@@ -206,13 +206,13 @@ fn watchdog(fault: Option<String>, incidents: bool) -> Arc<AtomicU64> {
     let watched = Arc::clone(&running);
     let longest = if fault.is_some() { SEED_MAX_PLANTED } else { SEED_MAX };
     let watch = move || {
-        let (mut seed, mut since) = (watched.load(Ordering::Relaxed), now());
+        let (mut seed, mut since) = (watched.load(Ordering::Relaxed), unstarved_now());
         loop {
             std::thread::park_timeout(Duration::from_secs(1));
             let current = watched.load(Ordering::Relaxed);
             if current != seed {
-                (seed, since) = (current, now());
-            } else if now() - since > longest {
+                (seed, since) = (current, unstarved_now());
+            } else if unstarved_now() - since > longest {
                 println!("broken: seed {seed} waits for something, and nothing can come");
                 println!("{}", replay_line(seed, fault.as_deref(), incidents));
                 std::process::exit(1);
@@ -221,6 +221,14 @@ fn watchdog(fault: Option<String>, incidents: bool) -> Arc<AtomicU64> {
     };
     std::thread::spawn(watch);
     running
+}
+
+/// A clock that stops while the main thread waits for a core, where Linux reports that. Otherwise a
+/// busy machine would make seeds look hung, and planted faults look found.
+fn unstarved_now() -> Instant {
+    let statistics = std::fs::read_to_string("/proc/self/schedstat").unwrap_or_default();
+    let nanos = statistics.split(' ').nth(1).and_then(|it| it.parse().ok());
+    now() - Duration::from_nanos(nanos.unwrap_or(0))
 }
 
 /// A seed that nobody has chosen.
