@@ -1,9 +1,12 @@
 //! The simulator. CI runs the seeds that have found something and a fixed range of others, so that what
 //! fails was broken by the change; and the schedule, which must stay near the best one.
 
+use std::panic::resume_unwind;
+use std::thread;
+
 use super::{Depth, Done};
 use crate::outcome::Ended;
-use crate::sim::{SimFlags, run as simulate};
+use crate::sim::{SimFlags, finish, program, run as simulate};
 
 /// How many seeds the short form runs: under a minute of a core.
 const SEEDS: u64 = 1_000;
@@ -13,12 +16,12 @@ const INCIDENT_SEEDS: u64 = 200;
 pub(super) fn run(depth: Depth) -> Ended<Done> {
     simulate(&SimFlags { corpus: true, ..SimFlags::default() })?;
     simulate(&SimFlags { schedule: true, ..SimFlags::default() })?;
-    let (seeds, factor) = match depth {
-        Depth::Short => (None, 1),
-        Depth::Deep => (Some(1), 2),
-        Depth::Full => (Some(3), 5),
+    let (downstream, factor) = match depth {
+        Depth::Short => (simulate(&SimFlags { downstream: true, ..SimFlags::default() }), 1),
+        Depth::Deep => (check_downstream_on_two_cores(1), 2),
+        Depth::Full => (check_downstream_on_two_cores(3), 5),
     };
-    simulate(&SimFlags { downstream: true, seeds, ..SimFlags::default() })?;
+    downstream?;
     for (incidents, seeds) in [(false, SEEDS), (true, INCIDENT_SEEDS)] {
         let (seed, seeds) = (Some(1), Some(seeds * factor));
         simulate(&SimFlags { seed, seeds, incidents, ..SimFlags::default() })?;
@@ -28,6 +31,20 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
     // These seeds lose to the loop today. Lower the numbers when that changes; never raise them.
     simulate(&SimFlags { plain_loop: true, seed, seeds, losses, ..SimFlags::default() })?;
     Ok(Done::Passed)
+}
+
+/// The slow checks take most of the stage's time. They run in processes rather than threads, because
+/// the engine has some process-wide state.
+fn check_downstream_on_two_cores(seeds: u64) -> Ended {
+    let check = |half: &str| {
+        let mut command = program("downstream");
+        command.args([half, &seeds.to_string()]);
+        finish(command, "flow control missed a target")
+    };
+    thread::scope(|scope| {
+        let odd = scope.spawn(|| check("--odd"));
+        check("--even").and(odd.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    })
 }
 
 /// Searches from a random seed.
