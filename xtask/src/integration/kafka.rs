@@ -43,7 +43,7 @@ const KILLS: Selection = &["restart::"];
 const COMMANDS: Selection = &["brokers::kafka", "group::kafka"];
 /// Waits up to a minute for the takeover after a kill.
 const SCHEMA_CRASH: Selection = &["schema_crash::kafka"];
-/// Processes with a state topic. They take minutes, and one measures a rate.
+/// Processes with a state topic. They mostly wait, but some measure a rate, so only two run at once.
 const STATE_TOPIC: Selection = &["group::state::kafka"];
 
 const VARIABLE: &str = "KEYLANE_KAFKA";
@@ -76,12 +76,12 @@ fn test_at(running: &Running, depth: Depth) -> Ended {
     let mut cli = super::tests("keylane-cli", running)?;
     cli.args(COMMANDS);
     if depth >= Depth::Deep {
-        cli.env("KEYLANE_DEEP", "1").args(SCHEMA_CRASH);
+        cli.envs(depth.variables()).args(SCHEMA_CRASH);
     }
     must_pass_within(cli, if depth >= Depth::Deep { DEEP_LIMIT } else { LIMIT })?;
     if depth >= Depth::Deep {
         let mut group = super::tests("keylane-cli", running)?;
-        group.args(STATE_TOPIC).arg("--test-threads=1").envs(crate::releases::build_command()?);
+        group.args(STATE_TOPIC).arg("--test-threads=2").envs(crate::releases::build_command()?);
         must_pass_within(group, DEEP_LIMIT)?;
     }
     examples::run_against(running)

@@ -57,11 +57,15 @@ const PROXY_SAMPLE: Selection = &[
 /// The same everywhere: a minute's wait for a lock, and a test with its own broker.
 const NOT_REPEATED: Selection = &["--skip", "its_lock_expires", "--skip", "first_messages_expired"];
 
+/// The slowest tests that start their own brokers. The deep run has them on 5.3, the search on 5.5 too.
+const NOT_ON_5_5: Selection =
+    &["--skip", "engine::controller::", "--skip", "engine::outages::", "--skip", "outsiders::"];
+
 const SECURE: &str = "secure::";
 const COMMANDS: Selection = &["brokers::rocketmq"];
 /// Waits up to a minute for the takeover after a kill.
 const SCHEMA_CRASH: Selection = &["schema_crash::rocketmq"];
-/// Processes with a state topic. They take minutes, and one measures a rate.
+/// Processes with a state topic. They mostly wait, but one measures a rate, so only two run at once.
 const STATE_TOPIC: Selection = &["group::state::rocketmq"];
 
 const VARIABLE: &str = "KEYLANE_ROCKETMQ";
@@ -82,6 +86,9 @@ pub(super) const SUITES: &[Suite] = &[
 pub(super) fn test_at(running: &Running, place: &Place, depth: Depth) -> Ended {
     let mut tests = rocketmq_tests(running, place)?;
     tests.args(USUAL);
+    if depth == Depth::Deep && place.version == RocketmqVersion::V5_5 {
+        tests.args(NOT_ON_5_5);
+    }
     // Tests with their own broker take turns. The other threads wait for leases and long polls
     // meanwhile.
     tests.arg("--test-threads=7");
@@ -120,7 +127,7 @@ fn test_topologies(proxied: &Running, place: &Place, depth: Depth) -> Ended {
             continue;
         }
         let mut group = tests("keylane-cli", running)?;
-        group.args(STATE_TOPIC).arg("--test-threads=1").envs(crate::releases::build_command()?);
+        group.args(STATE_TOPIC).arg("--test-threads=2").envs(crate::releases::build_command()?);
         group.envs(running.proxy.iter().map(|proxy| ("KEYLANE_ROCKETMQ_PROXY", proxy)));
         must_pass_within(group, DEEP_LIMIT)?;
     }

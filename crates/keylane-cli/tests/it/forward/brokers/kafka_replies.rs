@@ -1,4 +1,4 @@
-//! Replies on the broker in `KEYLANE_KAFKA`. `KEYLANE_DEEP` selects the long form of the crash test.
+//! Replies on the broker in `KEYLANE_KAFKA`. `KEYLANE_DEEP` and `KEYLANE_FULL` lengthen the crash test.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -159,8 +159,11 @@ fn kills_rebalances_and_a_stuck_key_leave_each_reply_once_and_in_order() {
     const SETTINGS: &str = "commit_interval = '50ms'\nfailure.backoff.max = '1s'
         kafka.properties = { session.timeout.ms = 6000, heartbeat.interval.ms = 500 }";
 
-    let (messages, kills) = if std::env::var("KEYLANE_DEEP").is_ok_and(|it| it != "0") {
+    let is_set = |name| std::env::var(name).is_ok_and(|it| it != "0");
+    let (messages, kills) = if is_set("KEYLANE_FULL") {
         (100_000, 20)
+    } else if is_set("KEYLANE_DEEP") {
+        (10_000, 5)
     } else {
         (2_000, 1)
     };
