@@ -16,13 +16,16 @@ const SEEDS: u64 = 10_000;
 /// `target/sim/sim --fault NAME --seed 1 --seeds 100000`.
 const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("calls_beside_stale_mark", 3_598),
-    ("drop_sparse_page", 413),
+    ("drop_sparse_page", 841),
     ("finish_unstarted_batch", 152),
     ("forget_discarded_keys", 442),
     ("frontier_passes_unroutable", 220),
+    ("join_past_limit", 155),
     ("list_mixed_key_by_tenant", 1_503),
+    ("nobody_is_watched", 214),
     ("postponed_keys_go_first", 206),
     ("repeat_slow_outputs", 265),
+    ("replay_part_of_a_key", 109),
     ("skip_unknown_tenant", 740),
     ("start_batch_after_stop", 152),
     ("suspect_beside_calls", 99),
@@ -30,6 +33,7 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("ticket_without_permit", 114),
     ("timeout_without_wake", 747),
     ("trust_expired_lock", 351),
+    ("trust_other_tenants", 161),
     ("turnstile_stays_closed", 4_216),
 ];
 
