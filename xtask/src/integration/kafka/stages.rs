@@ -1,8 +1,5 @@
 //! Kafka's suites as stages of CI, each with the brokers that it needs.
 
-use std::panic::resume_unwind;
-use std::thread;
-
 use xtask::brokers::{Broker, Place};
 
 use super::faults::{self, select, test_on_cluster};
@@ -64,19 +61,15 @@ pub(crate) fn recovery(depth: Depth) -> Ended<Done> {
     with_java(|| test_on_cluster("kafka-recovery", select(&suite)?, depth))
 }
 
-/// A schedule needs a cluster to itself and mostly waits, so two clusters share the schedules.
 pub(crate) fn chaos(depth: Depth) -> Ended<Done> {
-    const MEMBERSHIP: &str = "membership_fault";
     with_java(|| {
-        let membership = select(&[MEMBERSHIP])?;
-        let mut others = select(&["chaos::", "coordinator_move"])?;
-        others.args(["--skip", "chaos::takeover::", "--skip", MEMBERSHIP]);
-        others.env("KEYLANE_CHAOS_SEED", "1");
-        thread::scope(|scope| {
-            let membership = scope.spawn(|| test_on_cluster("kafka-membership", membership, depth));
-            let others = test_on_cluster("kafka-chaos", others, depth);
-            others.and(membership.join().unwrap_or_else(|panic| resume_unwind(panic)))
-        })
+        let mut tests = select(&["chaos::", "coordinator_move", "--skip", "chaos::takeover::"])?;
+        if depth == Depth::Deep {
+            // The seeded schedule delays one of these requests, and `slow_requests` each of them.
+            tests.args(["--skip", "every_membership_fault"]);
+        }
+        tests.env("KEYLANE_CHAOS_SEED", "1");
+        test_on_cluster("kafka-chaos", tests, depth)
     })
 }
 
