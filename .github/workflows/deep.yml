@@ -73,7 +73,7 @@ jobs:
       fail-fast: false
       matrix:
         only:
-          - test,load,crash,sim,planted,semver
+          - test,load,crash,sim,planted,instructions,semver
           - kafka-shared,kafka-restarts
           - kafka-mock-faults,kafka-faults,kafka-slow-requests
           - kafka-chaos

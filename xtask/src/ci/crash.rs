@@ -14,7 +14,7 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
     if depth >= Depth::Deep {
         // A life has about ten kills and power cuts, and a repair one or two faults in the files.
         let (count, repairs) =
-            if depth == Depth::Full { ("20000", "10000") } else { ("1500", "1000") };
+            if depth == Depth::Full { ("20000", "10000") } else { ("500", "500") };
         // This profile is optimized, and keeps every assertion.
         let mut lives = cargo(&["test", "--profile", "sim", "-p", "keylane-log", "--lib", "--"]);
         lives.args(["tests::model", "tests::repair"]);

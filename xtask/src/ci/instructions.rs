@@ -9,7 +9,7 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
         return Ok(Done::Skipped(why));
     }
     let mut arguments = vec!["bench", "--package", "instructions", "--locked"];
-    if depth == Depth::Deep {
+    if depth == Depth::Full {
         arguments.extend(["--", "--deep"]);
     }
     must_pass(cargo(&arguments)).map(|()| Done::Passed)

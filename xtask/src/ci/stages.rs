@@ -121,8 +121,8 @@ const STAGES: &[Stage] = &[
 ];
 
 /// The deep stages that have more repetitions at [`Depth::Full`], by parts of their names.
-const REPEATED: &str = "test,load,crash,sim,planted,semver,-faults,kafka-shared,kafka-restarts,\
-                        kafka-slow,kafka-chaos,5.3-shared,5.5-shared,proxy";
+const REPEATED: &str = "test,load,crash,sim,planted,instructions,semver,-faults,kafka-shared,\
+                        kafka-restarts,kafka-slow,kafka-chaos,5.3-shared,5.5-shared,proxy";
 
 /// The stages of `cargo xtask search`, or those whose names contain one of these parts.
 pub(super) fn of_search(only: Option<&str>) -> Ended<Vec<&'static Stage>> {
