@@ -15,9 +15,11 @@ use super::{Depth, Done};
 use crate::folders::{root, target_folder};
 use crate::outcome::{Ended, Failure};
 
-/// Variables that make a stage run fewer cases, or test another program.
-const OVERRIDES: [&str; 4] =
-    ["KEYLANE_CHAOS_FAULTS", "KEYLANE_FAULT_CASES", "KEYLANE_SEED", "PIPELINE_KEYLANE"];
+/// Whether a variable may make a stage run fewer cases, or test another program. Stages set what their
+/// tests need, so this holds for each variable of the project, except the one that locates a browser.
+fn is_override(name: &str) -> bool {
+    (name.starts_with("KEYLANE_") && name != "KEYLANE_CHROMIUM") || name == "PIPELINE_KEYLANE"
+}
 
 /// How an attempt ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,8 +37,8 @@ struct Attempt {
     stage: String,
     depth: Depth,
     commit: String,
-    /// Whether an input of the stage differed from the commit, or one of the [`OVERRIDES`] was set. The
-    /// result then says nothing about the commit.
+    /// Whether an input of the stage differed from the commit, or an [override](is_override) was set.
+    /// The result then says nothing about the commit.
     is_modified: bool,
     result: Verdict,
     seconds: u64,
@@ -58,8 +60,8 @@ pub(super) struct Record {
     /// What this process and its builds are made of: a commit, and the files that differed from it.
     commit: String,
     modified: Vec<String>,
-    /// The [`OVERRIDES`] that are set.
-    overrides: Vec<&'static str>,
+    /// The [overrides](is_override) that are set.
+    overrides: Vec<String>,
 }
 
 impl Record {
@@ -67,8 +69,8 @@ impl Record {
     pub(super) fn open(depth: Depth) -> Option<Self> {
         let folder = target_folder().join("ci/attempts");
         let record = Self::open_in(&folder, Checkout::at(&root()), depth)?;
-        let overrides = OVERRIDES.into_iter().filter(|name| std::env::var_os(name).is_some());
-        Some(Self { overrides: overrides.collect(), ..record })
+        let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+        Some(Self { overrides: names.filter(|name| is_override(name)).collect(), ..record })
     }
 
     pub(super) fn open_in(folder: &Path, checkout: Checkout, depth: Depth) -> Option<Self> {
@@ -292,9 +294,15 @@ mod tests {
     }
 
     #[test]
+    fn any_variable_of_the_tests_is_an_override() {
+        let names = ["KEYLANE_STATE_FAULTS", "PIPELINE_KEYLANE", "KEYLANE_CHROMIUM", "PATH"];
+        assert_eq!(names.map(is_override), [true, true, false, false]);
+    }
+
+    #[test]
     fn a_narrowed_run_or_a_stray_file_is_named_and_does_not_count() {
         let repository = Repository::new();
-        let overrides = vec!["KEYLANE_FAULT_CASES"];
+        let overrides = vec!["KEYLANE_FAULT_CASES".to_owned()];
         let narrowed = Record { overrides, ..repository.record(Depth::Deep) };
         assert_eq!(narrowed.modification("kafka-faults").unwrap(), "KEYLANE_FAULT_CASES is set");
         pass(&narrowed, "kafka-faults");
