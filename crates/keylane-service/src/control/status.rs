@@ -158,7 +158,7 @@ fn partition(queue: &QueueMetrics) -> Partition {
         queue: queue.queue.to_string(),
         committed: queue.committed.map(|it| it.get()),
         watermark: queue.watermark.map(|it| it.get()),
-        finished_above: queue.span.saturating_sub(queue.in_flight),
+        finished_above: finished_above(queue),
         in_flight: queue.in_flight,
         end: queue.end.map(|it| it.get()),
         lag: queue.lag,
@@ -168,6 +168,14 @@ fn partition(queue: &QueueMetrics) -> Partition {
         paused: queue.paused_by_request,
         ..Partition::default()
     }
+}
+
+/// The offsets above the watermark that need no more work, which another client would read again.
+fn finished_above(queue: &QueueMetrics) -> u64 {
+    // The span omits what an earlier owner finished. The lag includes it, but relies on the queue's
+    // end, which can be unknown or stale.
+    let to_end = queue.lag.zip(queue.unfinished).map(|(lag, left)| lag.saturating_sub(left));
+    to_end.unwrap_or(0).max(queue.span.saturating_sub(queue.in_flight))
 }
 
 fn hot_key(keylane::HotKey { key, busy, .. }: &keylane::HotKey) -> HotKey {

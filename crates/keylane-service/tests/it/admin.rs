@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use keylane::log::Record;
 use keylane::{Consumer, listen};
 use keylane_service::{Admin, Outcome};
 use keylane_testkit::wait::until;
 use serde_json::{Value, json};
 
-use crate::fixture::{Member, RUNTIME, Topic, logged, queue, request};
+use crate::fixture::{Member, RUNTIME, Topic, fill_log, logged, on_log, queue, request};
 
 /// Starts a member that fails the payload `bad`, and retries it only on request.
 fn start(topic: &Topic, all: &[(&str, &str)]) -> Member {
@@ -64,6 +65,29 @@ fn the_status_shows_an_incident_and_the_probes_show_no_key_or_error() {
     assert!(!member.probe("/metrics").1.contains("private"));
     assert_eq!(["/", "/status", "/blocked"].map(|path| member.probe(path).0), [404; 3]);
     member.stop();
+}
+
+#[test]
+fn the_status_counts_what_an_earlier_owner_finished_behind_a_stuck_key() {
+    let folder = tempfile::tempdir().unwrap();
+    let keys = ["bad", "a", "b", "bad"];
+    fill_log(folder.path(), keys.map(|key| Record::new().with_key(key).with_payload(key)));
+    for (succeeded, finished_before) in [(2, 0), (0, 2)] {
+        let service = on_log(folder.path(), &[("failure.backoff.first", "10s")]);
+        let member = Member::start(service.run((), async |payload, _| match &payload[..] {
+            b"bad" => Err("stuck"),
+            _ => Ok(()),
+        }));
+        until("the other keys", || {
+            let metrics = member.metrics();
+            (metrics.succeeded, metrics.finished_before) == (succeeded, finished_before)
+        });
+        until("the partition", || {
+            let names = "watermark finished_above unfinished end";
+            pick(&member.get("/status")["partitions"][0], names) == json!([0, 2, 2, 4])
+        });
+        member.stop();
+    }
 }
 
 #[test]
