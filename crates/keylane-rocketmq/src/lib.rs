@@ -49,6 +49,7 @@
 
 mod access;
 mod allocate;
+mod channel;
 mod client;
 mod config;
 mod dead_letter;

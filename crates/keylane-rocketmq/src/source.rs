@@ -42,6 +42,7 @@ use keylane_source::{
     SourceEvent, SourceStatus, SourceWaker,
 };
 
+use crate::channel::receive;
 use crate::client::{Client, now_ms};
 use crate::key::KeySample;
 use crate::trace::{Trace, TraceCounters};
@@ -353,7 +354,7 @@ impl Member {
                 return Ok(());
             }
             let until = self.next_due().map_or(deadline, |due| due.min(deadline));
-            if let Ok(incoming) = self.inbox.recv_deadline(until) {
+            if let Ok(incoming) = receive(&self.inbox, Some(until)) {
                 self.handle(incoming, Instant::now());
             }
         }

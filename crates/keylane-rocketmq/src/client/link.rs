@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 use super::calls::{Call, Calls, ConnectionId, Reply};
 use super::stream::{Security, Stream};
 use crate::Error;
+use crate::channel::receive;
 use crate::wire::frame::{not_supported, success};
 use crate::wire::request::Request;
 use crate::wire::{Frame, code};
@@ -165,11 +166,7 @@ impl Writer {
     fn run(mut self, inbox: &Receiver<Command>) {
         loop {
             let look_at = self.shared.calls.lock().look_at();
-            let command = match look_at {
-                None => inbox.recv().map_err(|_| RecvTimeoutError::Disconnected),
-                Some(at) => inbox.recv_deadline(at),
-            };
-            match command {
+            match receive(inbox, look_at) {
                 Ok(command) => {
                     if !self.take(command) {
                         break;
