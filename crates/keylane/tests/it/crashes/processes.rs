@@ -21,6 +21,12 @@ use keylane::{
 };
 use tempfile::TempDir;
 
+use self::journal::{Journal, Line};
+
+// Without a path, the file's location would depend on how a crate includes this one.
+#[path = "journal.rs"]
+mod journal;
+
 const VARIABLE: &str = "KEYLANE_CRASH_SPEC";
 const PATIENCE: Duration = Duration::from_secs(240);
 const MS: Duration = Duration::from_millis(1);
@@ -28,6 +34,7 @@ const MS: Duration = Duration::from_millis(1);
 /// The processes of one test.
 pub(crate) struct Supervisor {
     folder: TempDir,
+    journal: Journal,
     test: &'static str,
     /// `name=value` pairs for the next processes, separated by `;`. The last one of a name counts.
     pub(crate) spec: String,
@@ -35,15 +42,12 @@ pub(crate) struct Supervisor {
     pub(crate) starts: usize,
 }
 
-/// One line of the file: the start that wrote it, its kind, and its text.
-pub(crate) type Line = (usize, String, String);
-
 impl Supervisor {
     /// Each process runs the test with this name, which has to call [`Spec::run`].
     pub(crate) fn new(test: &'static str, spec: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        File::create(folder.path().join("journal")).unwrap();
-        Self { folder, test, spec: spec.to_owned(), children: Vec::new(), starts: 0 }
+        let journal = Journal::create(&folder.path().join("journal"));
+        Self { folder, journal, test, spec: spec.to_owned(), children: Vec::new(), starts: 0 }
     }
 
     pub(crate) fn folder(&self) -> &Path {
@@ -65,13 +69,16 @@ impl Supervisor {
             drop(child.kill()); // It may have aborted.
             child.wait().unwrap();
         }
+        self.journal.refresh();
     }
 
     /// Stops the processes gracefully.
     pub(crate) fn stop(&mut self) {
         self.children.iter_mut().for_each(|child| drop(child.stdin.take()));
         while let Some(mut child) = self.children.pop() {
-            assert!(child.wait().unwrap().success(), "{}", self.describe());
+            let status = child.wait().unwrap();
+            self.journal.refresh();
+            assert!(status.success(), "{}", self.describe());
         }
     }
 
@@ -84,6 +91,7 @@ impl Supervisor {
             self.children.retain_mut(|child| child.try_wait().unwrap().is_none());
             (self.children.len()..processes).for_each(|_| self.start());
             std::thread::sleep(50 * MS);
+            self.journal.refresh();
         }
     }
 
@@ -101,25 +109,17 @@ impl Supervisor {
         }
     }
 
-    pub(crate) fn lines(&self, kind: &str) -> Vec<Line> {
-        let journal = fs::read_to_string(self.folder().join("journal")).unwrap();
-        let lines = journal.split_inclusive('\n').filter_map(|line| {
-            let (start, rest) = line.strip_suffix('\n')?.split_once(' ')?;
-            let (found, text) =
-                rest.split_once(' ').filter(|it| it.0 == kind || kind.is_empty())?;
-            Some((start.parse().ok()?, found.to_owned(), text.to_owned()))
-        });
-        lines.collect()
+    fn lines(&self, kind: &str) -> Vec<&Line> {
+        self.journal.lines().iter().filter(|line| line.1 == kind || kind.is_empty()).collect()
     }
 
     /// The different texts of a kind.
     pub(crate) fn texts(&self, kind: &str) -> Vec<String> {
-        let texts: BTreeSet<_> = self.lines(kind).into_iter().map(|line| line.2).collect();
-        texts.into_iter().collect()
+        self.journal.texts(kind).iter().cloned().collect()
     }
 
     pub(crate) fn count(&self, kind: &str) -> usize {
-        self.texts(kind).len()
+        self.journal.texts(kind).len()
     }
 
     /// Checks that only the fatal message was named and dead-lettered, after at most so many crashes.
@@ -183,12 +183,15 @@ impl Spec {
         let consumers: Vec<_> = sources.into_iter().map(|source| self.consume(source)).collect();
         let input =
             std::thread::spawn(|| std::io::copy(&mut std::io::stdin(), &mut std::io::sink()));
-        let mut before = String::new();
+        let (mut before, mut isolated) = (String::new(), 0);
         while !input.is_finished() {
             let health = consumers[0].health().problems;
             let problems =
                 health.iter().filter(|it| it.kind == ProblemKind::CrashIsolation).count();
-            let isolated = consumers[0].metrics().crashes.isolated_queues;
+            // In a debug build, a snapshot blocks the source thread for milliseconds.
+            if (problems > 0) != (isolated > 0) {
+                isolated = consumers[0].metrics().crashes.isolated_queues;
+            }
             let state = format!("problem={} metric={}", problems > 0, isolated > 0);
             if state != before {
                 self.write("isolated", &state);
