@@ -27,6 +27,7 @@ mod loom;
 mod memcheck;
 mod oldest;
 mod pages;
+mod panics;
 mod pipelines;
 mod planted;
 mod prometheus;

@@ -6,6 +6,7 @@
 use std::process::Command;
 use std::time::Duration;
 
+use super::panics::Panics;
 use super::shell::must_pass_line_by_line;
 use crate::outcome::{Ended, Failure, say};
 
@@ -21,11 +22,7 @@ pub(crate) fn must_pass_within(mut tests: Command, limit: Duration) -> Ended {
         tests.get_envs().any(|(name, value)| name == "KEYLANE_DEEP" && value == Some("1".as_ref()));
     tests.arg("--show-output");
     let mut reader = Reader::default();
-    must_pass_line_by_line(tests, Some(limit), |line| {
-        if reader.read(line) {
-            say(line);
-        }
-    })?;
+    reader.run(tests, Some(limit))?;
     reader.check(is_deep)
 }
 
@@ -72,8 +69,20 @@ impl Reader {
         &self.skipped
     }
 
+    /// Runs the tests and reads their output. A failure repeats their panic messages.
+    pub(super) fn run(&mut self, tests: Command, limit: Option<Duration>) -> Ended {
+        let mut panics = Panics::default();
+        let ended = must_pass_line_by_line(tests, limit, |line| {
+            if self.read(line) {
+                say(line);
+                panics.read(line);
+            }
+        });
+        ended.map_err(|failure| panics.explain(failure))
+    }
+
     /// Returns whether the line is to be shown: the output of passed tests is not.
-    pub(super) fn read(&mut self, line: &str) -> bool {
+    fn read(&mut self, line: &str) -> bool {
         // With one thread and `--nocapture`, a test's first line follows its name.
         let printed = line.split_once(" ... ").filter(|_| line.starts_with("test "));
         let printed = printed.map_or(line, |(_, printed)| printed);
@@ -144,6 +153,20 @@ mod tests {
             shown[1..5],
             ["failures:", "---- a::d stdout ----", "wrong", "test result: FAILED"]
         );
+    }
+
+    #[test]
+    fn the_error_of_a_stage_ends_with_the_message_of_its_failed_test() {
+        let output = "successes:\n---- a stdout ----\nthread 'a' panicked at a.rs:1:1:\nexpected\n\
+                      failures:\n---- b stdout ----\nthread 'b' (7) panicked at b.rs:2:2:\nwrong\n\
+                      stack backtrace:\n0: b\n";
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, output).unwrap();
+        let mut tests = program(Path::new("sh"), &["-c", "cat; exit 101"]);
+        tests.stdin(file.reopen().unwrap());
+        let error = must_pass_within(tests, Duration::from_secs(120)).unwrap_err().to_string();
+        let added: Vec<_> = error.lines().skip(1).collect();
+        assert_eq!(added, ["  thread 'b' (7) panicked at b.rs:2:2:", "  wrong"]);
     }
 
     fn passes(printed: &str, passed: u32, deep: &str) -> bool {

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use super::built::{Built, Kind};
 use super::harness::{Reader, must_pass_within};
-use super::shell::{cargo, must_pass_line_by_line};
+use super::shell::cargo;
 use super::{Depth, Done};
 use crate::integration;
-use crate::outcome::{Ended, Failure, say};
+use crate::outcome::{Ended, Failure};
 
 pub(super) fn run(depth: Depth) -> Ended<Done> {
     if depth == Depth::Full {
@@ -16,12 +16,7 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
     let programs = Built::all(Kind::Test)?.into_iter().filter(|built| built.name == "it");
     let programs = programs.map(|built| (built.file_name(), built.package())).collect();
     let mut reader = Reader::of_programs(programs);
-    let tests = cargo(&["test", "--workspace", "--", "--show-output"]);
-    must_pass_line_by_line(tests, None, |line| {
-        if reader.read(line) {
-            say(line);
-        }
-    })?;
+    reader.run(cargo(&["test", "--workspace", "--", "--show-output"]), None)?;
     // Tests that were given a broker have not skipped themselves.
     let suites = integration::suites().filter(|suite| std::env::var_os(suite.variable).is_none());
     let problems: Vec<_> = suites.flat_map(|suite| suite.problems(reader.skipped())).collect();
