@@ -7,6 +7,7 @@ use crossbeam_channel::bounded;
 use keylane_source::{Position, QueueId, Watermark};
 
 use super::{Client, Route};
+use crate::channel::receive;
 use crate::wire::reply::{self, Failure};
 use crate::wire::request::{self, Request};
 use crate::wire::{Frame, body::Cluster, code};
@@ -22,7 +23,7 @@ impl Client {
     ) -> Result<T, Error> {
         let (sender, receiver) = bounded(1);
         ask(self, Box::new(move |answer| drop(sender.send(answer))));
-        receiver.recv().unwrap_or_else(|_| Err(Error::closed()))
+        receive(&receiver, None).unwrap_or_else(|_| Err(Error::closed()))
     }
 
     pub(crate) fn invoke<T: Send + 'static>(
