@@ -2,6 +2,7 @@
 //! fails and loses its power, too: the tests of keylane-log have some hundred.
 
 use super::built::Built;
+use super::harness::Reader;
 use super::shell::{cargo, must_pass};
 use super::{Depth, Done};
 use crate::outcome::Ended;
@@ -10,7 +11,7 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
     // No other stage runs the tests that need this feature.
     let mut upgrade = cargo(&["test", "--locked", "-p", "keylane-log", "--features", "upgrade"]);
     upgrade.args(["--lib", "--test", "it", "--", "upgrade::", "formats::", "operator::"]);
-    must_pass(upgrade)?;
+    Reader::default().run(upgrade, None)?;
     if depth >= Depth::Deep {
         // A life has about ten kills and power cuts, and a repair one or two faults in the files.
         let (count, repairs) =
@@ -19,7 +20,7 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
         let mut lives = cargo(&["test", "--profile", "sim", "-p", "keylane-log", "--lib", "--"]);
         lives.args(["tests::model", "tests::repair"]);
         lives.env("KEYLANE_LOG_LIVES", count).env("KEYLANE_LOG_REPAIRS", repairs);
-        must_pass(lives)?;
+        Reader::default().run(lives, None)?;
     }
     let rounds = match depth {
         Depth::Short => "50",

@@ -1,7 +1,5 @@
-//! Keeps the last panic messages of a test program for its stage's error, so that the end of a long log
+//! Keeps the panic messages of a test program for its stage's error, so that the end of a long log
 //! and the record say why a test failed.
-
-use std::collections::VecDeque;
 
 use crate::outcome::Failure;
 
@@ -15,7 +13,7 @@ const ENDS: [&str; 5] = ["stack backtrace:", "note: run with", "---- ", "failure
 #[derive(Debug, Default)]
 pub(super) struct Panics {
     /// The lines of each message, oldest message first.
-    messages: VecDeque<Vec<String>>,
+    messages: Vec<Vec<String>>,
     is_in_message: bool,
 }
 
@@ -23,16 +21,16 @@ impl Panics {
     pub(super) fn read(&mut self, line: &str) {
         if line.starts_with("thread '") && line.contains(" panicked at ") {
             if self.messages.len() == PANICS_MAX {
-                self.messages.pop_front();
+                self.messages.remove(1); // The first one often causes the others.
             }
-            self.messages.push_back(Vec::new());
+            self.messages.push(Vec::new());
             self.is_in_message = true;
         } else if line.starts_with("test result: ok") {
             *self = Self::default(); // Its tests expected their panics.
         } else if ENDS.iter().any(|end| line.starts_with(end)) {
             self.is_in_message = false;
         }
-        let Some(lines) = self.messages.back_mut() else { return };
+        let Some(lines) = self.messages.last_mut() else { return };
         if !self.is_in_message || line.is_empty() {
             return;
         }
@@ -73,9 +71,9 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_panics_of_the_failed_program_are_kept() {
+    fn the_first_and_last_panics_of_the_failed_program_are_kept() {
         let panics = ["a", "b", "c", "d"].map(|name| format!("thread '{name}' panicked at a.rs:"));
-        assert_eq!(explained(&panics.join("\n")), panics[1..]);
+        assert_eq!(explained(&panics.join("\n")), [&panics[..1], &panics[2..]].concat());
         assert_eq!(explained(&panics.join("\ntest result: ok. 1 passed\n")), panics[3..]);
     }
 }
