@@ -193,8 +193,9 @@ pub struct QueueReport {
     pub committed: Option<Watermark>,
     /// Messages that were fetched and never handed to a listener, or not finished by it.
     pub unfinished: u64,
-    /// Messages at or above the watermark that are finished. The last commit lists them, if the
-    /// source has room for that; otherwise, a restart redelivers them.
+    /// Messages at or above the watermark that this consumer has finished. The last commit lists
+    /// them, if the source has room for that; otherwise, a restart redelivers them. Those that an
+    /// earlier owner finished are not counted.
     pub finished_above: u64,
     /// Why the watermark is not committed: the last commit failed or timed out, or the queue had
     /// already failed.
