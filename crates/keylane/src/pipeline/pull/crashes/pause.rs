@@ -82,7 +82,7 @@ impl Pause {
                 Some(TURN_MAX.min(left / waiting.suspects.max(1)))
             }
             // The time that was reserved for the running calls may have passed.
-            Need::Idle => (left >= IDLE_MAX + TRIAL_MIN).then_some(left - TRIAL_MIN),
+            Need::Idle => left.checked_sub(TRIAL_MIN).filter(|&share| share >= IDLE_MAX),
             Need::Trial => (left >= TRIAL_MIN / 2).then(|| left / waiting.accused.max(1)),
         }
     }
@@ -110,5 +110,20 @@ mod tests {
         now += trial;
         assert_eq!(now - start, TOTAL);
         assert_eq!(pause.share(Need::Trial, waiting, now), None);
+    }
+
+    /// Slow commits or a suspension can leave any part of the budget, or none.
+    #[test]
+    fn no_share_exceeds_what_is_left_of_the_budget() {
+        let (mut pause, start) = (Pause::default(), Clock.now());
+        pause.set(true, start);
+        let waiting = Waiting { suspects: 1, accused: 1 };
+        for spent in (0..=150).map(|tenths| tenths * Duration::from_millis(100)) {
+            let left = TOTAL.saturating_sub(spent);
+            let shares = [Need::Call, Need::Idle, Need::Trial]
+                .map(|need| pause.share(need, waiting, start + spent));
+            assert!(shares.iter().all(|&share| share <= Some(left)), "{spent:?}: {shares:?}");
+            assert_eq!(shares[1].is_some(), left >= IDLE_MAX + TRIAL_MIN, "{spent:?}");
+        }
     }
 }
