@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 mod consumer;
 mod counts;
 mod futures;
-mod help;
 mod revoke;
 mod source;
+mod steal;
 
 /// One question.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub struct Model {
 }
 
 /// All of them.
-pub const MODELS: [Model; 18] = [
+pub const MODELS: [Model; 20] = [
     Model {
         name: "tracker",
         what: "the watermark passes no message whose listener's work is not seen",
@@ -132,32 +132,46 @@ pub const MODELS: [Model; 18] = [
         run: futures::permit,
     },
     Model {
-        name: "help",
+        name: "steal",
         what: "what waits behind a call that does not end is handled by a thread with nothing to do",
-        faults: &["never_ask_for_help"],
+        faults: &["never_offer_work"],
         preemptions: Some(2),
-        run: help::help,
+        run: steal::steal,
     },
     Model {
         name: "late",
         what: "so is what is sent while that call begins",
         faults: &["send_blindly", "begin_call_blindly"],
         preemptions: Some(2),
-        run: help::late,
+        run: steal::late,
+    },
+    Model {
+        name: "search",
+        what: "no offer waits while a thread is idle, also when the searcher finds other work",
+        faults: &["search_not_passed_on", "join_without_search", "drop_entry_silently"],
+        preemptions: Some(2),
+        run: crate::pipeline::execute::idle::search::search,
+    },
+    Model {
+        name: "shared",
+        what: "a chunk in the shared channel wakes a thread that is about to park",
+        faults: &["park_blindly"],
+        preemptions: Some(2),
+        run: consumer::shared,
     },
     Model {
         name: "order",
-        what: "a helper takes nothing from the channel of a thread that is about to take it",
-        faults: &["take_from_waiting_thread"],
+        what: "chunks keep their order when a stealer and the owner both take from the channel",
+        faults: &["take_chunk_before_lock"],
         preemptions: Some(2),
-        run: help::order,
+        run: steal::order,
     },
     Model {
         name: "cut",
         what: "each message is handled once though its call is cut meanwhile, and finished after that",
         faults: &["go_on_blindly", "cut_relaxed"],
         preemptions: None,
-        run: help::cut,
+        run: steal::cut,
     },
 ];
 

@@ -8,8 +8,8 @@ use keylane_source::{CommitTag, Offset, Position, QueueId, Source, SourceEvent, 
 
 use crate::config::{CircuitBreaker, Config, FlowConfig, Rate, RouteBy, Tenants};
 use crate::listener::IntoListener;
-use crate::pipeline::execute::shard_thread::ShardThread;
-use crate::pipeline::execute::worker::Look;
+use crate::pipeline::execute::thread::ShardThread;
+use crate::pipeline::execute::worker::Next;
 use crate::pipeline::pull::queue::Committer;
 use crate::pipeline::pull::source_loop::SourceLoop;
 use crate::pipeline::pull::tracker::Tracker;
@@ -137,15 +137,15 @@ impl<S: Source> Inline<S> {
     /// Each shard handles what it has, `calls` calls at most.
     pub fn handle(&mut self, calls: usize) {
         for thread in &mut self.threads {
+            thread.end_park();
             for _ in 0..calls {
-                if thread.look() != Look::Call {
+                if thread.next_call() != Next::Call {
                     break;
                 }
-                self.handled += thread.worker.call.len() as u64;
-                thread.worker.call(&thread.at);
+                self.handled += thread.current().0.call.len() as u64;
+                thread.call();
             }
-            // Its thread would look on, and is not held up in a call meanwhile.
-            thread.begin_wait();
+            thread.suspend();
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::config::Config;
 use crate::listener::Factory;
 use crate::pipeline::ShardCell;
 use crate::pipeline::execute::pool::{self, Submit};
-use crate::pipeline::execute::worker::Look;
+use crate::pipeline::execute::worker::Next;
 use crate::pipeline::pull::source_loop::Step;
 use crate::pipeline::shared::gate::GateState;
 use crate::pipeline::threads::Parts;
@@ -139,28 +139,31 @@ impl<S: Source, C: Calls> Stepped<S, C> {
     fn step_thread(&mut self, index: usize, now: Instant) -> bool {
         let thread = &mut self.parts.shard_threads[index];
         match self.threads[index] {
-            Thread::Waiting(Some(until)) if until <= now => thread.end_wait(0),
+            Thread::Waiting(Some(until)) if until <= now => thread.end_park(),
             Thread::Waiting(_) if thread.is_woken() => {
-                thread.end_wait(0);
+                thread.end_park();
                 if !self.costs.wake.is_zero() {
                     self.threads[index] = Thread::Waking(now + self.costs.wake);
                     return false;
                 }
             }
             Thread::Waking(at) if at <= now => {}
-            Thread::InCall(call) if self.calls.has_ended(call, now) => {
-                thread.worker.call(&thread.at)
-            }
+            Thread::InCall(call) if self.calls.has_ended(call, now) => thread.call(),
             _ => return false,
         }
-        self.threads[index] = match thread.look() {
-            Look::Call if thread.worker.begin_future(&thread.at) => Thread::Waiting(Some(now)),
-            Look::Call => Thread::InCall(self.calls.start(&thread.worker.call.messages, now)),
-            Look::Wait(until) => {
-                thread.begin_wait();
+        self.threads[index] = match thread.next_call() {
+            Next::Call => {
+                let (worker, cell) = thread.current();
+                match worker.begin_future(cell) {
+                    true => Thread::Waiting(Some(now)),
+                    false => Thread::InCall(self.calls.start(&worker.call.messages, now)),
+                }
+            }
+            Next::Wait(until) => {
+                thread.begin_park();
                 Thread::Waiting(until)
             }
-            Look::Over => unreachable!("nothing stops the consumer"),
+            Next::Shutdown => unreachable!("nothing stops the consumer"),
         };
         true
     }

@@ -239,7 +239,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     }
 
     /// Sets how many fetched messages may be unfinished before backpressure pauses queues. Default:
-    /// 10,000; 1 to 100 million.
+    /// 10,000, or 32 per shard if that is more; 1 to 100 million.
     ///
     /// Half of it is reserved for the assigned queues in equal parts, at least one message each.
     /// The other half is shared. So stuck queues cannot starve the others.
@@ -490,6 +490,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
             // Their threads only begin futures.
             self.config.shards = std::thread::available_parallelism().map_or(1, usize::from);
         }
+        self.config.widen_default_window();
         self.config.check(self.sink.is_some(), factory.one_lane)?;
         if let Some(limit) = self.config.flow.concurrency_limit {
             factory.ceiling(&self.config).check(limit)?;

@@ -462,6 +462,16 @@ impl Config {
             .then_some(order | no_key | u64::from(self.route_by.is_some()))
     }
 
+    /// Lets the default window grow with the shards. With a few messages each, most threads would run
+    /// out of work between two chunks, and each message would cost a wake-up.
+    pub(crate) fn widen_default_window(&mut self) {
+        const PER_SHARD: usize = 32;
+        if !self.in_flight_is_explicit {
+            let wanted = self.shards.saturating_mul(PER_SHARD).min(MESSAGES_MAX);
+            self.in_flight_max = self.in_flight_max.max(wanted);
+        }
+    }
+
     /// How many messages of one queue may be in flight.
     pub(crate) fn queue_max(&self) -> usize {
         self.queue_in_flight_max.unwrap_or(self.in_flight_max)

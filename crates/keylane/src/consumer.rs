@@ -176,7 +176,7 @@ impl Consumer {
     pub fn resume(&self) {
         self.threads.shared.gate.pause(false);
         self.threads.shared.signals.wake();
-        self.threads.source_loop.lock().shards().iter().for_each(|cell| cell.nudge());
+        self.threads.source_loop.lock().shards().iter().for_each(|cell| cell.notify());
     }
 
     /// Waits until the consumer has stopped: on request of a [`Stopper`] or a listener, through

@@ -177,6 +177,10 @@ pub enum Event {
     /// Commit metadata was written with another routing and is ignored: its messages are redelivered.
     #[non_exhaustive]
     RoutingChanged { queue: QueueId },
+    /// The source thread has used a whole core for ten seconds, so it limits throughput. `is_routing`:
+    /// it runs `route_by`, which `route_threads` can move to other threads. At most once an hour.
+    #[non_exhaustive]
+    SourceThreadSaturated { is_routing: bool },
     /// The spill file is full or failing.
     #[non_exhaustive]
     SpillFailed { error: String },
@@ -317,6 +321,13 @@ impl fmt::Display for Event {
             ),
             Self::RoutingChanged { queue } => {
                 write!(f, "{queue}: routing has changed; ignoring commit metadata")
+            }
+            Self::SourceThreadSaturated { is_routing } => {
+                let remedy = match is_routing {
+                    true => "set route_threads to extract keys on other threads",
+                    false => "add members to the group",
+                };
+                write!(f, "the source thread uses a whole core and limits throughput; {remedy}")
             }
             Self::SpillFailed { error } => f.write_str(error),
             Self::Unblocked { queue, offset, key, action, messages } => {

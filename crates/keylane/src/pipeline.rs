@@ -16,9 +16,9 @@ mod shared;
 mod standalone;
 mod threads;
 
-pub(crate) use execute::async_task::{AsyncTask, Ended};
 pub(crate) use execute::cell::ShardCell;
 pub(crate) use execute::pool::SLICE;
+pub(crate) use execute::task::{AsyncTask, Ended};
 pub(crate) use flow::admission::Flow;
 pub use flow::cancel::CancelReason;
 pub(crate) use flow::cancel::CancelSignal;

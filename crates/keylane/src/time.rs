@@ -22,4 +22,12 @@ impl Clock {
     pub(crate) fn unix(self) -> Duration {
         SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
     }
+
+    /// The CPU time that the calling thread has used. `None` on systems other than Linux.
+    pub(crate) fn thread_cpu_time(self) -> Option<Duration> {
+        #[cfg(target_os = "linux")]
+        return rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().ok();
+        #[cfg(not(target_os = "linux"))]
+        None
+    }
 }

@@ -25,6 +25,11 @@ impl Clock {
         UNIX.get().map_or(Duration::ZERO, |(at, unix)| unix + (self.now() - at))
     }
 
+    /// Simulated threads use no CPU time.
+    pub(crate) fn thread_cpu_time(self) -> Option<Duration> {
+        None
+    }
+
     /// Sets the wall clock of this thread: it shows `unix` at the instant `at`.
     #[cfg(all(feature = "sim", not(feature = "models")))]
     pub(crate) fn set_unix(self, at: Instant, unix: Duration) {

@@ -93,6 +93,14 @@ pub(super) fn consume() {
     assert!(report.all_committed(), "{report}");
 }
 
+/// The same in concurrent mode, whose threads are woken through the idle list.
+pub(super) fn shared() {
+    let work = Arc::<Work>::default();
+    let config = Config { mode: Mode::Concurrent, ..config() };
+    let report = run(ModelSource::new(2, &work), config, &listener(&work, None), None);
+    assert_eq!((work.done.load(Ordering::Relaxed), report.unfinished), (2, 0));
+}
+
 /// The same in queue-locked mode: one queue, one thread of the pool.
 pub(super) fn pool() {
     let work = Arc::<Work>::default();

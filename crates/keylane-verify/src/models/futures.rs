@@ -75,7 +75,7 @@ pub(super) fn permit() {
     let message = Message::new(queue, Offset::new(0).expect("it is valid"));
     chunk.push(message, Tag::new(Route::NoKeyOfQueue, 0, None), &epoch, &Arc::default());
     cell.shard.lock().offer(chunk.take(now).expect("it has a message"));
-    cell.nudge();
+    cell.notify();
 
     let permit = permits.acquire(1, 1, &cell);
     let other = thread::spawn(move || drop(permit));

@@ -15,8 +15,8 @@ use super::source::{ModelSource, Work};
 use crate::config::Config;
 use crate::listener::{Factory, IntoListener, listen};
 use crate::outcome::{BatchOutcome, Outcome};
-use crate::pipeline::execute::shard_thread::ShardThread;
-use crate::pipeline::execute::worker::Look;
+use crate::pipeline::execute::thread::ShardThread;
+use crate::pipeline::execute::worker::Next;
 use crate::pipeline::pull::source_loop::{SourceLoop, Step};
 use crate::pipeline::shared::Shared;
 use crate::pipeline::shared::gate::GateState;
@@ -85,8 +85,8 @@ pub(super) fn ready(
 /// that the listener has to be told of a queue's end, and nothing else.
 pub(super) fn look_twice(thread: &mut ShardThread) {
     for _ in 0..2 {
-        if thread.look() == Look::Call {
-            return thread.worker.call(&thread.at);
+        if thread.next_call() == Next::Call {
+            return thread.call();
         }
     }
 }

@@ -38,7 +38,7 @@ impl Simulation {
         for process in &mut self.processes {
             process.sink.hurry(soon);
             process.shared.gate.pause(false);
-            process.source_loop.shards().iter().for_each(|cell| cell.nudge());
+            process.source_loop.shards().iter().for_each(|cell| cell.notify());
         }
     }
 

@@ -188,7 +188,7 @@ impl Simulation {
                 drop(guard);
                 process.shared.gate.pause(pauses);
                 if !pauses {
-                    process.source_loop.shards().iter().for_each(|cell| cell.nudge());
+                    process.source_loop.shards().iter().for_each(|cell| cell.notify());
                 }
             }
             () if world.fault(faults.stops) => {

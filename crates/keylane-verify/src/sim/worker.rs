@@ -10,8 +10,8 @@ use keylane_testkit::guarantee::MemberId;
 use super::listener::policy_skips;
 use super::world::{SharedWorld, World};
 use crate::pipeline::execute::cell::ShardCell;
-use crate::pipeline::execute::shard_thread::ShardThread;
-use crate::pipeline::execute::worker::{Look, Worker};
+use crate::pipeline::execute::thread::ShardThread;
+use crate::pipeline::execute::worker::{Next, Worker};
 use crate::time::Clock;
 
 /// See the module's description.
@@ -177,8 +177,7 @@ impl SimWorker {
     fn wake(&mut self) -> State {
         match &mut self.hands {
             Hands::Own(worker) => {
-                let first = self.world.lock().random.index(3);
-                worker.end_wait(first);
+                worker.end_park();
                 State::Look
             }
             Hands::Pool { submitted, task } => {
@@ -204,12 +203,12 @@ impl SimWorker {
 
     fn look(&mut self) -> State {
         match self.hands.look() {
-            Look::Over => {
+            Next::Shutdown => {
                 self.hands.end();
                 let ended = matches!(self.hands, Hands::Own(_));
                 if ended { State::Ended } else { State::Waiting(None) }
             }
-            Look::Call => {
+            Next::Call => {
                 let world = &mut *self.world.lock();
                 self.check_locks(world);
                 self.hands
@@ -220,8 +219,8 @@ impl SimWorker {
                 let pause = if world.fault(slow) { world.latency() } else { Duration::ZERO };
                 State::Announced { next: 0, at: world.now + pause }
             }
-            Look::Wait(until) if self.hands.is_pool() => State::Resting(until),
-            Look::Wait(until) => {
+            Next::Wait(until) if self.hands.is_pool() => State::Resting(until),
+            Next::Wait(until) => {
                 self.hands.begin_wait();
                 State::Waiting(until)
             }
@@ -319,21 +318,21 @@ impl Hands {
     /// The worker, and the shard that it is at.
     fn worker(&self) -> Option<(&Worker, &Arc<ShardCell>)> {
         match self {
-            Self::Own(thread) => Some((&thread.worker, &thread.at)),
+            Self::Own(thread) => Some(thread.current_ref()),
             Self::Pool { task, .. } => task.as_ref().map(|task| (&task.worker, &task.cell)),
         }
     }
 
     fn worker_mut(&mut self) -> Option<(&mut Worker, &Arc<ShardCell>)> {
         match self {
-            Self::Own(thread) => Some((&mut thread.worker, &thread.at)),
+            Self::Own(thread) => Some(thread.current()),
             Self::Pool { task, .. } => task.as_mut().map(|task| (&mut task.worker, &task.cell)),
         }
     }
 
     fn begin_wait(&self) {
         if let Self::Own(worker) = self {
-            worker.begin_wait();
+            worker.begin_park();
         }
     }
 
@@ -345,13 +344,13 @@ impl Hands {
     }
 
     /// What there is to do.
-    fn look(&mut self) -> Look {
+    fn look(&mut self) -> Next {
         match self {
-            Self::Own(thread) => thread.look(),
+            Self::Own(thread) => thread.next_call(),
             Self::Pool { task, .. } => {
-                let Some(task) = task else { return Look::Over };
+                let Some(task) = task else { return Next::Shutdown };
                 let Running { cell, worker, .. } = &mut **task;
-                worker.look(cell, cell, |_, _| ()).0
+                worker.next_call(cell, cell, |_, _| ()).0
             }
         }
     }
@@ -359,7 +358,7 @@ impl Hands {
     /// Nothing is called any more.
     fn end(&mut self) {
         match self {
-            Self::Own(worker) => worker.end(),
+            Self::Own(worker) => worker.exit(),
             Self::Pool { task, .. } => {
                 let Some(running) = task.take() else { return };
                 let Running { cell, worker, .. } = *running;

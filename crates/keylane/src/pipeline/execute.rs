@@ -1,10 +1,25 @@
 //! Runs listener calls on shard threads, a thread pool or an async runtime.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`thread`] | a shard's thread: next call, run, park |
+//! | [`pool`] | queue-locked mode |
+//! | [`task`] | async listeners |
+//! | [`steal`] | when a shard offers work, and when a thread takes it |
+//! | [`worker`] | starts one call, runs it and settles it |
+//! | [`cell`], [`shards`] | a shard with its mutex and its channel; all shards |
+//! | [`owner`] | whether a shard's thread is in a long call |
+//! | [`idle`] | idle and searching threads; the wake-up protocol |
+//! | [`parker`], [`saturation`] | parking one thread; whether a core is idle |
 
-pub(crate) mod async_task;
 pub(crate) mod cell;
-pub(crate) mod help;
+pub(crate) mod idle;
+pub(crate) mod owner;
+pub(crate) mod parker;
 pub(crate) mod pool;
-pub(crate) mod shard_thread;
+mod saturation;
 pub(crate) mod shards;
-pub(crate) mod thread_state;
+pub(crate) mod steal;
+pub(crate) mod task;
+pub(crate) mod thread;
 pub(crate) mod worker;

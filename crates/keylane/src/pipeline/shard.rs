@@ -204,6 +204,11 @@ impl Shard {
         self.scheduler.pace().is_slow()
     }
 
+    /// The expected duration of the next call.
+    pub(crate) fn typical_call(&self) -> Duration {
+        self.scheduler.pace().typical_call()
+    }
+
     /// Drops what an epoch that has ended holds back here, and has the listener told.
     pub(crate) fn end_epoch(&mut self, epoch: u64, queue: QueueId) {
         self.lanes.drop_epoch(epoch);

@@ -12,9 +12,8 @@ use keylane_source::{Ack, DeadLetterSink, Source, SourceWaker};
 use parking_lot::Mutex;
 use rayon::{ThreadPool, ThreadPoolBuilder};
 
-use super::execute::help::Helper;
 use super::execute::pool::{Submit, submit_to};
-use super::execute::shard_thread::ShardThread;
+use super::execute::thread::ShardThread;
 use super::execute::worker::Worker;
 use super::flow::admission::Flow;
 use super::pull::crashes::Isolation;
@@ -103,7 +102,7 @@ impl Threads {
             // Those that were started find the gate closed, and end.
             started.shared.gate.move_to(GateState::Closed);
             started.shared.close_letters();
-            started.source_loop.lock().shards().iter().for_each(|cell| cell.nudge());
+            started.source_loop.lock().shards().iter().for_each(|cell| cell.notify());
             return Err(error);
         }
         Ok(started)
@@ -156,7 +155,7 @@ impl Threads {
             let result = ran.unwrap_or_else(|panic| {
                 shared.gate.move_to(GateState::Closed);
                 shared.close_letters();
-                source_loop.lock().shards().iter().for_each(|cell| cell.nudge());
+                source_loop.lock().shards().iter().for_each(|cell| cell.notify());
                 let what = format!("the source's thread panicked: {}", panic_text(panic));
                 log::error!(target: "keylane", "{what}");
                 Err(Error::internal(what, StopReport::default()))
@@ -254,20 +253,19 @@ impl Parts {
         pool: Option<Submit>,
     ) -> Self {
         let factory = &factory.with_flow_control(config, &waker);
-        let layout = lay_out(config, has_sink, factory);
+        let mut layout = lay_out(config, has_sink, factory);
         let order = Order::new(config, pool, has_sink, factory);
         // As many letters as messages in flight at most.
         let (letters, posted) = has_sink.then(unbounded).unzip();
         let (observer, stop_timeout) = (config.observer.clone(), config.stop_timeout);
         let shared = Arc::new(Shared::new(Clock, waker, letters, observer, stop_timeout));
-        let cells = || layout.threads.iter().map(|(cell, _)| Arc::clone(cell));
         if let Some(tenants) = factory.flow.as_ref().and_then(|flow| flow.tenants.as_ref()) {
-            tenants.connect(cells());
+            tenants.connect(layout.cells.iter().cloned());
         }
-        let helper = layout.asked.clone().map(|asked| Helper { asked, cells: cells().collect() });
-        let shard_threads = layout.threads.iter().filter_map(|(cell, bell)| {
+        let threads = layout.cells.iter().zip(layout.sharing.drain(..));
+        let shard_threads = threads.filter_map(|(cell, sharing)| {
             let worker = Worker::new(Arc::clone(&shared), factory.clone());
-            ShardThread::new(Arc::clone(cell), bell.clone(), helper.clone(), worker)
+            ShardThread::new(Arc::clone(cell), sharing, worker)
         });
         let shard_threads = shard_threads.collect();
         let now = Clock.now();

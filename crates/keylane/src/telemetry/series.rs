@@ -124,6 +124,11 @@ pub(super) const GAUGES: &[Series<Level>] = &[
     ("keylane_paused", "1 while the application has paused the consumer.", |now| {
         f64::from(u8::from(now.metrics.paused))
     }),
+    (
+        "keylane_source_thread_busy_ratio",
+        "The share of a core that the source thread uses; near 1, set route_threads or add members.",
+        |now| now.metrics.source_thread_busy.unwrap_or(0.0),
+    ),
     ("keylane_in_flight_messages", "Messages admitted and not finished.", |now| {
         now.metrics.in_flight as f64
     }),

@@ -53,7 +53,7 @@ macro_rules! atomics {
 
 atomics! {
     AtomicBool(bool): swap;
-    AtomicU8(u8): fetch_max;
+    AtomicU8(u8): fetch_max, fetch_or, swap;
     AtomicU64(u64): fetch_add, fetch_or;
     AtomicUsize(usize): fetch_add, fetch_or, fetch_sub;
 }

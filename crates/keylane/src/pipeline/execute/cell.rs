@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use keylane_source::SourceError;
 use parking_lot::Mutex as Plain;
 
-use super::thread_state::ThreadState;
+use super::owner::Owner;
+use super::parker::Parker;
 use crate::observer::Event;
 use crate::outcome::Handled;
 use crate::outcome::TicketId;
@@ -21,9 +22,9 @@ use crate::pipeline::shared::mailbox::Mailbox;
 use crate::pipeline::shared::signals::Signals;
 use crate::pipeline::shared::user_code::panic_text;
 use crate::pipeline::shared::{ShardHandle, Shared};
-use crate::sync::{AtomicBool, AtomicU64, Mutex, Ordering, Sender};
+use crate::sync::{AtomicBool, AtomicU64, Mutex, Ordering};
 
-/// See the module's description.
+/// A shard, and what other threads need to reach it.
 pub(crate) struct ShardCell {
     pub(crate) index: usize,
     pub(crate) shard: Mutex<Shard>,
@@ -45,9 +46,9 @@ pub(crate) struct Hook {
 pub(crate) enum RunsOn {
     Thread {
         mailbox: Arc<Mailbox>,
-        ring: Sender<()>,
+        parker: Arc<Parker>,
         /// Absent where threads share a channel, or only spawn async tasks.
-        thread: Option<ThreadState>,
+        owner: Option<Owner>,
     },
     Pool(Box<dyn PoolTask>),
 }
@@ -91,23 +92,64 @@ impl ShardCell {
         }
     }
 
-    /// Asks others for help after something was sent to the shard, if its thread is held up.
-    /// Returns whether the shard has to be looked at again: its thread may be in a call that turns
-    /// out to be long.
+    /// Offers work after a send, if the owner is in a long call. Returns whether the shard has to be
+    /// watched, because a message may wait behind a call that turns out to be long.
     pub(crate) fn sent(&self, now: Instant) -> bool {
-        let Some(thread) = self.thread().filter(|thread| thread.may_ask()) else { return false };
-        // The thread that takes a message says first that it does not wait any more.
+        let Some(owner) = self.owner().filter(|owner| owner.is_stealable()) else { return false };
+        // Read first: the owner ends its park before it takes a message.
         let is_alone = self.waiting() <= 1;
-        if thread.is_held_up(now) {
-            thread.ask();
-            return false;
+        if owner.is_in_long_call(now) {
+            owner.offer_work();
         }
-        !is_alone || !thread.is_waiting()
+        !is_alone || !self.is_parked()
     }
 
-    /// Returns whether the shard's thread is in a call that takes long.
-    pub(crate) fn is_held_up(&self, now: Instant) -> bool {
-        self.thread().is_some_and(|thread| thread.is_held_up(now))
+    pub(crate) fn is_in_long_call(&self, now: Instant) -> bool {
+        self.owner().is_some_and(|owner| owner.is_in_long_call(now))
+    }
+
+    fn parker(&self) -> Option<&Parker> {
+        match &self.runs_on {
+            RunsOn::Thread { parker, .. } => Some(parker),
+            RunsOn::Pool(_) => None,
+        }
+    }
+
+    pub(crate) fn is_parked(&self) -> bool {
+        self.parker().is_some_and(Parker::is_parked)
+    }
+
+    /// Unparks the shard's own thread. If that is in a call, no other thread takes over.
+    pub(crate) fn unpark(&self) {
+        if let Some(parker) = self.parker() {
+            parker.unpark();
+        }
+    }
+
+    pub(super) fn is_notified(&self) -> bool {
+        self.parker().is_some_and(Parker::is_woken)
+    }
+
+    pub(super) fn clear_notification(&self) {
+        if let Some(parker) = self.parker() {
+            parker.clear_notification();
+        }
+    }
+
+    pub(super) fn has_chunks(&self) -> bool {
+        matches!(&self.runs_on, RunsOn::Thread { mailbox, .. } if !mailbox.chunks.is_empty())
+    }
+
+    /// Moves one chunk from the channel into the shard, if there is one.
+    pub(super) fn take_chunk(&self, signals: &Signals) {
+        let RunsOn::Thread { mailbox, .. } = &self.runs_on else { return };
+        if self.has_chunks() {
+            // Locked first: a stealer could otherwise put the next chunk in front of this one.
+            let mut shard = self.shard.lock();
+            if let Some(chunk) = mailbox.take(signals) {
+                shard.offer(chunk);
+            }
+        }
     }
 
     /// Takes chunks as long as a call has room for them; returns whether the channel is empty.
@@ -134,25 +176,24 @@ impl ShardCell {
         let may_have_to = shard.may_have_to_cut();
         drop(shard);
         if has_cut {
-            // Its thread may be waiting: a helper's call was cut.
+            // The owner may be parked, if a stolen call was cut.
             shared.carry_out(self, &mut out);
-            self.nudge();
+            self.notify();
         }
         may_have_to
     }
 
     /// Returns whether the shard's thread is in a call.
     pub(crate) fn is_in_call(&self) -> bool {
-        self.thread().is_some_and(ThreadState::is_in_call)
+        self.owner().is_some_and(Owner::is_in_call)
     }
 
-    /// Detaches what waits for a thread that is held up. The messages of a fetch share its buffer, and
-    /// a few that wait would keep all of them in memory.
+    /// Detaches the messages that wait for a long call. The messages of a fetch share its buffer, and a
+    /// few that wait would keep all of them in memory.
     pub(crate) fn detach_waiting(&self, signals: &Signals) {
-        let RunsOn::Thread { mailbox, thread: Some(thread), .. } = &self.runs_on else { return };
+        let RunsOn::Thread { mailbox, owner: Some(owner), .. } = &self.runs_on else { return };
         let mut shard = self.shard.lock();
-        // Under the mutex, as a helper: see `help.rs`.
-        while let Some(chunk) = thread.is_in_call().then(|| mailbox.take(signals)).flatten() {
+        while let Some(chunk) = owner.is_in_call().then(|| mailbox.take(signals)).flatten() {
             shard.offer(chunk);
         }
         shard.detach_pending();
@@ -160,32 +201,32 @@ impl ShardCell {
 
     /// Parks what waits behind a hung call of a pinned shard, so that it blocks no other shard.
     pub(crate) fn park_waiting(&self, signals: &Signals, now: Instant) {
-        if self.thread().is_some_and(|thread| !thread.may_ask()) && self.shard.lock().is_hung(now) {
+        if self.owner().is_some_and(|owner| !owner.is_stealable()) && self.shard.lock().is_hung(now)
+        {
             self.detach_waiting(signals);
             self.shard.lock().park_all(now);
         }
     }
 
-    /// The state of the shard's thread. `None`: threads share a channel, or the shard runs on a
-    /// pool.
-    pub(crate) fn thread(&self) -> Option<&ThreadState> {
+    /// `None` if threads share a channel, if the listener is async, or on a pool.
+    pub(crate) fn owner(&self) -> Option<&Owner> {
         match &self.runs_on {
-            RunsOn::Thread { thread, .. } => thread.as_ref(),
+            RunsOn::Thread { owner, .. } => owner.as_ref(),
             RunsOn::Pool(_) => None,
         }
     }
 
-    /// Has the shard looked at again, by its thread or its task.
-    pub(crate) fn nudge(self: &Arc<Self>) {
+    /// Makes a thread check the shard after a change.
+    pub(crate) fn notify(self: &Arc<Self>) {
         match &self.runs_on {
-            // It looks when its call is over; until then, another one may.
-            RunsOn::Thread { thread: Some(thread), .. }
-                if thread.may_ask() && thread.is_in_call() =>
-            {
-                thread.ask();
+            RunsOn::Thread { parker, owner, .. } => {
+                // In this order: an owner that starts to steal publishes its call, and then checks for a
+                // notification.
+                parker.unpark();
+                if let Some(owner) = owner.as_ref().filter(|owner| owner.is_in_call()) {
+                    owner.offer_work();
+                }
             }
-            // A bell that is ringing already will be heard.
-            RunsOn::Thread { ring, .. } => drop(ring.try_send(())),
             RunsOn::Pool(task) => task.schedule(self),
         }
     }
@@ -225,7 +266,7 @@ impl ShardCell {
         let mut out = Effects::default();
         change(&mut self.shard.lock(), &mut out);
         shared.carry_out(self, &mut out);
-        self.nudge();
+        self.notify();
         shared.signals.settled();
     }
 
@@ -262,7 +303,7 @@ impl ShardHandle for ShardCell {
     }
 
     fn timer_fired(self: Arc<Self>, is_submitted: bool) {
-        if is_submitted { self.submit() } else { self.nudge() }
+        if is_submitted { self.submit() } else { self.notify() }
     }
 
     fn settle_letter(
@@ -277,6 +318,6 @@ impl ShardHandle for ShardCell {
 
 impl Waiter for ShardCell {
     fn permit_granted(self: Arc<Self>) {
-        self.nudge();
+        self.notify();
     }
 }

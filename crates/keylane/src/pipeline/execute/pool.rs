@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use rayon::ThreadPool;
 
 use super::cell::{PoolTask, RunsOn, ShardCell};
-use super::worker::{Look, Worker};
+use super::worker::{Next, Worker};
 use crate::pipeline::flow::permits::Permits;
 use crate::pipeline::shared::Shared;
 use crate::pipeline::shared::gate::GateState;
@@ -83,20 +83,20 @@ impl Task {
         let Some(worker) = slot.as_mut() else { return };
         let end = self.shared.clock.now() + self.slice;
         loop {
-            match worker.look(cell, cell, |_, _| ()).0 {
-                Look::Call => {
+            match worker.next_call(cell, cell, |_, _| ()).0 {
+                Next::Call => {
                     worker.call(cell);
                     let now = self.shared.clock.now();
                     if now >= end && self.shared.wait_until(now, cell, true) {
                         return;
                     }
                 }
-                Look::Wait(until) => {
+                Next::Wait(until) => {
                     if self.rests(cell, until) {
                         return;
                     }
                 }
-                Look::Over => {
+                Next::Shutdown => {
                     worker.tell_stop(cell);
                     let ended = slot.take();
                     cell.exit();

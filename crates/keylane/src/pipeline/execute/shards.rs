@@ -58,7 +58,7 @@ impl Shards {
                 busy.push(cell.index);
             }
             drop(shard);
-            cell.nudge();
+            cell.notify();
         }
         busy
     }
@@ -77,7 +77,7 @@ impl Shards {
     /// hung call over the other shards.
     pub(crate) fn relieve_hung(&self, shared: &Shared, now: Instant) {
         let shares_channel =
-            |cell: &&Arc<ShardCell>| matches!(cell.runs_on, RunsOn::Thread { thread: None, .. });
+            |cell: &&Arc<ShardCell>| matches!(cell.runs_on, RunsOn::Thread { owner: None, .. });
         for hung in self.iter().filter(shares_channel).filter(|it| it.shard.lock().is_hung(now)) {
             let is_other = |it: &&Arc<ShardCell>| it.index != hung.index;
             let others =
@@ -90,7 +90,7 @@ impl Shards {
             let ready = hung.shard.lock().take_ready(now, &mut out);
             for (messages, other) in ready.into_iter().zip(others.iter().cycle()) {
                 other.shard.lock().take_over(messages, now);
-                other.nudge();
+                other.notify();
             }
             shared.carry_out_later(hung, out);
         }
@@ -120,7 +120,7 @@ impl Shards {
     }
 
     /// Wakes every shard.
-    pub(crate) fn nudge(&self) {
-        self.cells.iter().for_each(ShardCell::nudge);
+    pub(crate) fn notify(&self) {
+        self.cells.iter().for_each(ShardCell::notify);
     }
 }

@@ -1,41 +1,41 @@
 //! Calls the listener for a shard: takes messages in, begins the next call, runs it, settles it.
 //!
 //! The one loop of the engine. A shard's thread, a thread of the pool, the simulator, the models and the
-//! benchmarks all go through [`Worker::look`] and [`Worker::call`]; a listener's panic ends here.
+//! benchmarks all go through [`Worker::next_call`] and [`Worker::call`]; a listener's panic ends here.
 //! For an async listener, it only starts the first call of each [`AsyncTask`].
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::async_task::AsyncTask;
 use super::cell::{Hook, ShardCell};
+use super::task::AsyncTask;
 use crate::listener::{Env, Factory, Work};
 use crate::observer::Event;
 use crate::pipeline::flow::permits::{Permit, Permits};
 use crate::pipeline::flow::tenants::TenantTable;
-use crate::pipeline::shard::{Call, Driver, Next, Shard, Verdicts};
+use crate::pipeline::shard::{self, Call, Driver, Shard, Verdicts};
 use crate::pipeline::shared::Shared;
 use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::gate::GateState;
 use crate::pipeline::shared::user_code::{in_listener, panic_text};
 use crate::sync::MutexGuard;
 
-/// What a worker has found at a shard.
+/// What a worker does next at a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Look {
-    /// A call has begun: it has to be [run](Worker::call).
+pub(crate) enum Next {
+    /// A call has started, and has to be [run](Worker::call).
     Call,
-    /// There is nothing to call until then, or until something comes.
+    /// There is nothing to call until this time, or until the shard is notified.
     Wait(Option<Instant>),
-    /// Nothing of the shard will be called any more.
-    Over,
+    /// The shard will have no further calls.
+    Shutdown,
 }
 
 /// The most permits that a shard queues for at once. Its demand is only an estimate.
 const WANTED_MAX: usize = 32;
 
-/// See the module's description.
+/// A listener's instance, and the state of its current call.
 pub(crate) struct Worker {
     pub(crate) shared: Arc<Shared>,
     factory: Factory,
@@ -48,7 +48,7 @@ pub(crate) struct Worker {
     out: Effects,
     /// The permit of the current call, if calls are limited.
     permit: Option<Arc<Permit>>,
-    /// The last look was denied a permit at a shard that [shares its channel](Self::shares_channel).
+    /// The last attempt to start a call was denied a permit at a shard that [shares its channel](Self::shares_channel).
     /// The thread then takes no more messages: no other thread could run them.
     pub(super) leaves_channel: bool,
 }
@@ -68,59 +68,55 @@ impl Worker {
         }
     }
 
-    /// Takes in what has been sent to a shard, and begins its next call. `home` is the shard that
-    /// this worker belongs to. `begun` looks at the shard once a call has begun, before it is
-    /// unlocked.
-    pub(crate) fn look<T>(
+    /// Takes chunks from a shard's channel, and starts its next call. `home` is the shard that this
+    /// worker belongs to. If a call starts, `started` runs before the shard is unlocked.
+    pub(crate) fn next_call<T>(
         &mut self,
         cell: &Arc<ShardCell>,
         home: &Arc<ShardCell>,
-        begun: impl FnOnce(&Shard, Instant) -> T,
-    ) -> (Look, Option<T>) {
-        let is_home = Arc::ptr_eq(cell, home);
-        if is_home {
+        started: impl FnOnce(&Shard, Instant) -> T,
+    ) -> (Next, Option<T>) {
+        if Arc::ptr_eq(cell, home) {
             self.make_listener(home);
         }
         let mut shard = self.lock(cell, home);
-        // Under the mutex: after the gate was closed, a look at the shard shows each call that has
-        // begun. And before the channel: what was sent before the gate moved is seen below.
+        // Under the mutex, so that a thread that closes the gate and then locks the shard sees every call
+        // that has started. And before the channel, so that chunks sent before the gate moved are seen.
         let gate = self.shared.gate.state();
-        let may_take = is_home || cell.is_in_call();
         let now = self.shared.clock.now();
         shard.driver = Driver::default();
         let cuts = shard.cuts();
-        let look = loop {
-            let is_empty = !may_take || cell.take_in(&mut shard, &self.shared.signals);
+        let next = loop {
+            let is_empty = cell.take_in(&mut shard, &self.shared.signals);
             match gate {
-                GateState::Closed => break Look::Over,
-                GateState::Paused => break Look::Wait(None),
+                GateState::Closed => break Next::Shutdown,
+                GateState::Paused => break Next::Wait(None),
                 GateState::Open | GateState::Draining => {}
             }
-            let next = self.begin(cell, &mut shard, now);
-            match next {
-                Next::Call => break Look::Call,
-                Next::Wait(_) if gate == GateState::Draining && is_empty && shard.is_drained() => {
-                    break Look::Over;
-                }
-                // All that was taken in may stand behind something that runs.
-                Next::Wait(until) if is_empty || shard.room() == 0 => break Look::Wait(until),
-                Next::Wait(until) if self.leaves_channel => break Look::Wait(until),
-                Next::Wait(_) => {}
+            let shard::Next::Wait(until) = self.begin(cell, &mut shard, now) else {
+                break Next::Call;
+            };
+            if gate == GateState::Draining && is_empty && shard.is_drained() {
+                break Next::Shutdown;
+            }
+            // Otherwise all that was taken in waits behind running calls, and the channel has more.
+            if is_empty || shard.room() == 0 || self.leaves_channel {
+                break Next::Wait(until);
             }
         };
-        if let Some(permits) = self.factory.permits.as_ref().filter(|_| look != Look::Call) {
-            self.rest(permits, cell, &mut shard, look, now);
+        if let Some(permits) = self.factory.permits.as_ref().filter(|_| next != Next::Call) {
+            self.rest(permits, cell, &mut shard, next, now);
         }
-        let seen = (look == Look::Call).then(|| begun(&shard, now));
+        let seen = (next == Next::Call).then(|| started(&shard, now));
         let has_cut = shard.cuts() > cuts;
         drop(shard);
         self.carry_out(cell);
-        // A revoke may be waiting for that call. Any other wake-up could loop: the source thread asks
-        // for help with a full channel, and the helper finds no permit.
+        // A revocation may be waiting for that call. Any other wake-up could loop: the source thread
+        // offers the work of a full channel, and the stealer finds no permit.
         if has_cut {
             self.shared.signals.settled();
         }
-        (look, seen)
+        (next, seen)
     }
 
     /// Records what the shard waits for, and passes on the permits that it cannot use.
@@ -129,19 +125,19 @@ impl Worker {
         permits: &Permits,
         cell: &ShardCell,
         shard: &mut Shard,
-        look: Look,
+        next: Next,
         now: Instant,
     ) {
         if !shard.driver.needs_permit {
             permits.withdraw(cell.index);
         }
-        if let Look::Wait(until) = look {
+        if let Next::Wait(until) = next {
             shard.driver.wakes_at = until;
         }
         shard.detach_aged(now, self.shared.turnover());
     }
 
-    /// Runs the call that [`look`](Self::look) has begun, and settles it.
+    /// Runs the call that [`next_call`](Self::next_call) has started, and settles it.
     pub(crate) fn call(&mut self, cell: &Arc<ShardCell>) {
         if !self.begin_future(cell) {
             self.call_listener_for(cell, 0..self.call.len());
@@ -151,7 +147,7 @@ impl Worker {
     }
 
     /// Begins the next call of the shard, if there is one.
-    fn begin(&mut self, cell: &Arc<ShardCell>, shard: &mut Shard, now: Instant) -> Next {
+    fn begin(&mut self, cell: &Arc<ShardCell>, shard: &mut Shard, now: Instant) -> shard::Next {
         let Some(permits) = &self.factory.permits else {
             return shard.next_call(now, &mut self.call, &mut self.out);
         };
@@ -164,7 +160,7 @@ impl Worker {
         });
         shard.driver.needs_permit = is_denied;
         self.leaves_channel = is_denied && self.shares_channel(cell);
-        self.permit = permit.filter(|_| next == Next::Call).map(Arc::new);
+        self.permit = permit.filter(|_| next == shard::Next::Call).map(Arc::new);
         next
     }
 
@@ -232,7 +228,7 @@ impl Worker {
 
     /// Returns whether it runs blocking calls under flow control, from a channel that all threads read.
     pub(super) fn shares_channel(&self, cell: &ShardCell) -> bool {
-        self.factory.flow.is_some() && !self.is_async() && cell.thread().is_none()
+        self.factory.flow.is_some() && !self.is_async() && cell.owner().is_none()
     }
 
     pub(super) fn tenants(&self) -> Option<&TenantTable> {

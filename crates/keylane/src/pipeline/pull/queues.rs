@@ -106,7 +106,7 @@ impl Queues {
         if let Some(cell) = turn.order.make_shard(slot, turn.shared) {
             turn.router.add(Recipient::Shard(Arc::clone(&cell)));
             if turn.is_stopping {
-                cell.nudge(); // The others were told that it is over before there was this one.
+                cell.notify(); // The others were told that it is over before there was this one.
             }
             turn.shards.add(cell);
         }

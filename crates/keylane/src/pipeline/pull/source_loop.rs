@@ -24,6 +24,7 @@ use self::parking::Parking;
 use self::slow_calls::SlowCalls;
 use self::source_health::SourceHealth;
 use self::stalls::Stalls;
+use self::utilization::Utilization;
 use super::budget::{Budget, Used};
 use super::numbers::{Counters, Numbers};
 use super::queues::{Isolator, Queues};
@@ -51,6 +52,7 @@ mod slow_calls;
 mod source_health;
 pub(crate) mod stalls;
 mod tenants;
+mod utilization;
 
 use self::shutdown::Stopping;
 
@@ -90,6 +92,7 @@ pub(crate) struct SourceLoop {
     incomplete: Option<String>,
     holds: Holds,
     stalls: Stalls,
+    utilization: Utilization,
     flow: Option<FlowTimer>,
     isolator: Option<Box<Isolator>>,
     health: SourceHealth,
@@ -127,7 +130,7 @@ impl SourceLoop {
             budget: Budget::new(max, config.queue_max()),
             order,
             router: Router::new(layout.recipients, layout.chunk_max),
-            shards: Shards::new(layout.threads.into_iter().map(|(cell, _)| cell)),
+            shards: Shards::new(layout.cells.into_iter()),
             numbers: Numbers::new(config.seed),
             counters: Counters::default(),
             commit_us: latencies(),
@@ -138,6 +141,7 @@ impl SourceLoop {
             incomplete: None,
             holds: Holds::new(config.stall_after),
             stalls: Stalls::new(now + TICK),
+            utilization: Utilization::default(),
             flow: FlowTimer::new(factory),
             isolator: config.isolation.as_ref().map(|it| Isolator::new(it.floor.clone()).into()),
             health: SourceHealth::new(now),
@@ -348,6 +352,10 @@ impl SourceLoop {
         }
         if self.stopping.is_none() {
             self.shards.relieve_hung(shared, now);
+        }
+        if shared.clock.thread_cpu_time().is_some_and(|used| self.utilization.sample(used, now)) {
+            let is_routing = self.config.route_by.is_some() && self.config.route_threads.is_none();
+            shared.reports.later(Event::SourceThreadSaturated { is_routing });
         }
         shared.reports.stale();
         shared.reports.summarise(now);

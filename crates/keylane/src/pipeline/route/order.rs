@@ -15,18 +15,21 @@ use std::sync::Arc;
 use keylane_source::Message;
 use rayon::ThreadPool;
 
-use super::router::Recipient;
+use super::router::{Reader, Recipient};
 use crate::config::{Config, Mode};
 use crate::listener::Factory;
 use crate::pipeline::execute::cell::{RunsOn, ShardCell};
+use crate::pipeline::execute::idle::Idle;
+use crate::pipeline::execute::owner::Owner;
+use crate::pipeline::execute::parker::Parker;
 use crate::pipeline::execute::pool::{Submit, Task};
-use crate::pipeline::execute::thread_state::ThreadState;
+use crate::pipeline::execute::steal::Stealer;
+use crate::pipeline::execute::thread::Sharing;
 use crate::pipeline::execute::worker::Worker;
 use crate::pipeline::shard::{Shard, ShardSettings};
 use crate::pipeline::shared::Shared;
 use crate::pipeline::shared::chunk::{Route, Target};
 use crate::pipeline::shared::mailbox::Mailbox;
-use crate::sync::{Receiver, bounded};
 use crate::time::Clock;
 
 mod keys;
@@ -67,10 +70,10 @@ pub(crate) struct QueueShards {
 
 /// The shards and channels that a consumer starts with.
 pub(crate) struct Layout {
-    /// The shards that have a thread of their own, and the bell that each hears.
-    pub(crate) threads: Vec<(Arc<ShardCell>, Receiver<()>)>,
-    /// The shards that ask other threads for help, where those may.
-    pub(crate) asked: Option<Receiver<usize>>,
+    /// The shards that have a thread of their own.
+    pub(crate) cells: Vec<Arc<ShardCell>>,
+    /// How each of those threads shares work.
+    pub(crate) sharing: Vec<Sharing>,
     pub(crate) recipients: Vec<Recipient>,
     pub(crate) chunk_max: usize,
 }
@@ -195,29 +198,37 @@ pub(crate) fn needs_pool(mode: Mode) -> bool {
 
 /// The shards and channels that are there from the start.
 pub(crate) fn lay_out(config: &Config, has_sink: bool, factory: &Factory) -> Layout {
-    let threaded = |index, settings, mailbox: &Arc<Mailbox>, thread| {
-        let (ring, bell) = bounded(1);
-        let runs_on = RunsOn::Thread { mailbox: Arc::clone(mailbox), ring, thread };
-        (Arc::new(ShardCell::new(index, Shard::new(settings), runs_on)), bell)
+    let now = Clock.now();
+    let threads = if needs_pool(config.mode) { 0 } else { config.shards };
+    let parkers: Vec<_> = (0..threads).map(|_| Arc::new(Parker::new())).collect();
+    let idle = Arc::new(Idle::new(&parkers, now));
+    let threaded = |index: usize, settings, mailbox: &Arc<Mailbox>, owner| {
+        let (mailbox, parker) = (Arc::clone(mailbox), Arc::clone(&parkers[index]));
+        let runs_on = RunsOn::Thread { mailbox, parker, owner };
+        Arc::new(ShardCell::new(index, Shard::new(settings), runs_on))
     };
-    let (threads, recipients) = (Vec::new(), Vec::new());
-    let mut layout = Layout { threads, asked: None, recipients, chunk_max: usize::MAX };
+    let (cells, sharing, recipients) = (Vec::new(), Vec::new(), Vec::new());
+    let mut layout = Layout { cells, sharing, recipients, chunk_max: usize::MAX };
     match config.mode {
         Mode::KeySharded => {
-            let helps = factory.is_shared && !config.pin_shards && config.shards > 1;
-            let (asks, asked) = helps.then(|| bounded(config.shards)).unzip();
-            layout.asked = asked;
-            let now = Clock.now();
+            let steals = factory.is_shared && !config.pin_shards && config.shards > 1;
             for index in 0..config.shards {
                 let mailbox = Mailbox::new(config.channel_capacity);
                 let settings = shard_settings(config, index, has_sink, factory);
-                let settings = ShardSettings { is_helped: helps, ..settings };
-                let thread =
-                    factory.futures.is_none().then(|| ThreadState::new(index, asks.clone(), now));
-                let (cell, bell) = threaded(index, settings, &mailbox, thread);
-                layout.threads.push((Arc::clone(&cell), bell));
-                layout.recipients.push(Recipient::Mailbox(mailbox, Some(cell)));
+                let settings = ShardSettings { is_helped: steals, ..settings };
+                let owner = || Owner::new(index, steals.then(|| Arc::clone(&idle)), now);
+                let cell =
+                    threaded(index, settings, &mailbox, factory.futures.is_none().then(owner));
+                layout.cells.push(Arc::clone(&cell));
+                layout.recipients.push(Recipient::Mailbox(mailbox, Reader::Owner(cell)));
             }
+            let cells: Arc<[_]> = layout.cells.as_slice().into();
+            layout.sharing.extend((0..config.shards).map(|index| match steals {
+                true => {
+                    Sharing::Stealing(Stealer::new(Arc::clone(&idle), Arc::clone(&cells), index))
+                }
+                false => Sharing::None,
+            }));
         }
         Mode::QueueLocked => {}
         Mode::Concurrent => {
@@ -228,9 +239,10 @@ pub(crate) fn lay_out(config: &Config, has_sink: bool, factory: &Factory) -> Lay
             for index in 0..config.shards {
                 let mut settings = shard_settings(config, index, has_sink, factory);
                 settings.batch_max = layout.chunk_max;
-                layout.threads.push(threaded(index, settings, &mailbox, None));
+                layout.cells.push(threaded(index, settings, &mailbox, None));
+                layout.sharing.push(Sharing::Channel(Arc::clone(&idle)));
             }
-            layout.recipients.push(Recipient::Mailbox(mailbox, None));
+            layout.recipients.push(Recipient::Mailbox(mailbox, Reader::Any(idle)));
         }
     }
     layout

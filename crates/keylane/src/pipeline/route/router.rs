@@ -14,6 +14,7 @@ use std::time::Instant;
 use keylane_source::Message;
 
 use crate::pipeline::execute::cell::ShardCell;
+use crate::pipeline::execute::idle::Idle;
 use crate::pipeline::shared::chunk::{Chunk, Collected, Tag, Target};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::mailbox::Mailbox;
@@ -48,10 +49,17 @@ struct Outbox {
 
 /// The other end of an outbox.
 pub(crate) enum Recipient {
-    /// A bounded channel, and the shard that it belongs to, unless several share it.
-    Mailbox(Arc<Mailbox>, Option<Arc<ShardCell>>),
+    /// A bounded channel, and who reads it.
+    Mailbox(Arc<Mailbox>, Reader),
     /// The shard itself; only the budget bounds how much waits in it.
     Shard(Arc<ShardCell>),
+}
+
+/// The threads to wake after a send.
+pub(crate) enum Reader {
+    Owner(Arc<ShardCell>),
+    /// Any one of the threads that share the channel.
+    Any(Arc<Idle>),
 }
 
 impl Router {
@@ -122,7 +130,7 @@ impl Router {
         for (index, outbox) in self.outboxes.iter_mut().enumerate() {
             let Some(mut chunk) = outbox.collected.take(pulled_at) else { continue };
             self.sent.push(index);
-            if outbox.to.is_held_up(pulled_at) {
+            if outbox.to.is_in_long_call(pulled_at) {
                 chunk.detach();
             }
             let fits = chunk.len() <= outbox.to.room().min(self.chunk_max);
@@ -231,17 +239,24 @@ impl Recipient {
     }
 
     /// Returns whether a message that is sent now waits for a call that takes long.
-    fn is_held_up(&self, now: Instant) -> bool {
-        matches!(self, Self::Mailbox(_, Some(cell)) if cell.is_held_up(now))
+    fn is_in_long_call(&self, now: Instant) -> bool {
+        matches!(self, Self::Mailbox(_, Reader::Owner(cell)) if cell.is_in_long_call(now))
     }
 
     /// Returns whether the channel is [crowded](Mailbox::send).
     fn send(&self, chunk: Chunk) -> bool {
         match self {
-            Self::Mailbox(mailbox, _) => mailbox.send(chunk),
+            Self::Mailbox(mailbox, reader) => {
+                let is_crowded = mailbox.send(chunk);
+                match reader {
+                    Reader::Owner(cell) => cell.unpark(),
+                    Reader::Any(idle) => idle.wake_one(),
+                }
+                is_crowded
+            }
             Self::Shard(cell) => {
                 cell.shard.lock().offer(chunk);
-                cell.nudge();
+                cell.notify();
                 false
             }
         }
@@ -265,7 +280,9 @@ mod tests {
     #[test]
     fn a_thread_is_behind_once_more_than_an_eighth_of_its_channel_waits() {
         let mailbox = Mailbox::new(16);
-        let mut router = Router::new([Recipient::Mailbox(Arc::clone(&mailbox), None)], usize::MAX);
+        let reader = Reader::Any(Arc::new(Idle::new(&[], crate::time::Clock.now())));
+        let mut router =
+            Router::new([Recipient::Mailbox(Arc::clone(&mailbox), reader)], usize::MAX);
         let queue = QueueId::new("router", 0);
         let epoch = Arc::new(Epoch::new(queue, 1, 0, None));
         let now = crate::time::Clock.now();

@@ -52,6 +52,11 @@ impl Pace {
         self.mean >= SLOW.as_secs_f64()
     }
 
+    /// Slow messages get a call each, so for those the mean is that of a call.
+    pub(super) fn typical_call(&self) -> Duration {
+        Duration::try_from_secs_f64(self.mean).unwrap_or_default()
+    }
+
     /// Returns whether messages share calls, hardly ever wait or fail, and take next to no time.
     pub(super) fn is_cheap(&self) -> bool {
         self.per_message && self.messages > 1 && self.mean < CHEAP.as_secs_f64()

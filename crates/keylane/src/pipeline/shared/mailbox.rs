@@ -53,7 +53,7 @@ impl Mailbox {
     }
 
     /// A thread has taken a chunk out of the channel.
-    pub(crate) fn taken(&self, messages: usize, signals: &Signals) {
+    fn taken(&self, messages: usize, signals: &Signals) {
         let left = self.waiting.fetch_sub(messages, Ordering::SeqCst) - messages;
         if self.overflows.load(Ordering::SeqCst)
             && left <= self.capacity / 2

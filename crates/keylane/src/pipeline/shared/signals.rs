@@ -9,8 +9,8 @@
 //! | source thread | [`Signals::wait_for_budget`] | enough free budget |
 //! | source thread | [`Mailbox::wait_for_room`](crate::pipeline::shared::mailbox::Mailbox::wait_for_room) | room in a full channel |
 //! | source thread | [`Signals::wait_for_calls`] | the end of calls, while a queue or the consumer ends |
-//! | a shard's | its channel and its bell | messages; the bell says "look again" |
-//! | any shard's | the channel of the shards that [need help](crate::pipeline::execute::help) | a shard whose thread is held up in a call |
+//!
+//! [`idle`](crate::pipeline::execute::idle) does the same for the shards' threads.
 
 use std::sync::OnceLock;
 use std::thread::Thread;

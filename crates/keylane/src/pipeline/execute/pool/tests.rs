@@ -76,7 +76,7 @@ fn one_task_is_submitted_however_often_a_shard_is_scheduled() {
     );
     rig.offer(0, 3);
     for _ in 0..10 {
-        rig.cells[0].nudge();
+        rig.cells[0].notify();
     }
     assert_eq!(calls.recv().unwrap(), 0);
     // One thread is in the call; what else was submitted, the other one has run before this.
@@ -141,8 +141,8 @@ fn a_queue_whose_slice_is_over_gives_its_thread_to_the_next() {
     rig.offer(1, 3);
     rig.threads().install(|| {
         // From inside the pool, so that nothing runs before both are submitted.
-        rig.cells[0].nudge();
-        rig.cells[1].nudge();
+        rig.cells[0].notify();
+        rig.cells[1].notify();
     });
     let mut turns = Vec::new();
     while turns.len() < 6 {
@@ -169,7 +169,7 @@ fn what_waits_when_the_consumer_has_ended_is_looked_at_once_more_and_kept_by_nob
         }),
     );
     rig.offer(0, 2);
-    rig.cells[0].nudge();
+    rig.cells[0].notify();
     assert_eq!(calls.recv().unwrap(), 0);
     while rig.shared.timers.next_due().is_none() {
         std::thread::yield_now(); // Until the slice is over.
@@ -201,7 +201,7 @@ fn a_call_that_returns_after_the_end_is_the_last_though_the_pool_is_nobodys_any_
         }),
     );
     rig.offer(0, 2);
-    rig.cells[0].nudge();
+    rig.cells[0].notify();
     assert_eq!(calls.recv().unwrap(), 0);
     rig.shared.gate.move_to(GateState::Closed);
     rig.shared.timers.close();
@@ -233,7 +233,7 @@ fn a_shard_without_work_passes_its_permit_on() {
     rig.offer(0, 1);
     rig.offer(2, 1);
     for slot in 0..3 {
-        rig.cells[slot].nudge();
+        rig.cells[slot].notify();
         while task(slot).consuming.load(Ordering::SeqCst) {
             std::thread::yield_now();
         }

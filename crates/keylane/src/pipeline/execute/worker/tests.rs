@@ -24,7 +24,7 @@ fn worker(messages: u64, listener: impl IntoListener) -> (Arc<ShardCell>, Worker
     let shared = Shared::new(Clock, SourceWaker::noop(), None, None, Duration::ZERO);
     let config = Config { mode: Mode::KeySharded, shards: 1, ..Config::default() };
     let factory = listener.into_factory().expect("no executor is needed");
-    let (cell, _) = lay_out(&config, false, &factory).threads.swap_remove(0);
+    let cell = lay_out(&config, false, &factory).cells.swap_remove(0);
     let queue = QueueId::new("runner", 0);
     let epoch = Arc::new(Epoch::new(queue, 1, 0, None));
     let (mut tracker, mut chunk) = (Tracker::new(Position::ZERO), Collected::default());
@@ -48,7 +48,7 @@ fn a_call_that_was_announced_is_not_begun_once_the_consumer_has_stopped() {
             Ok(BatchOutcome::Done)
         }),
     );
-    assert_eq!(worker.look(&cell, &cell, |_, _| ()).0, Look::Call);
+    assert_eq!(worker.next_call(&cell, &cell, |_, _| ()).0, Next::Call);
     worker.shared.gate.move_to(GateState::Closed);
     worker.call(&cell);
     assert_eq!(calls.load(Ordering::Relaxed), 0, "it was called after the end");
@@ -61,7 +61,7 @@ fn a_call_is_a_stall_from_the_moment_on_that_the_option_names() {
     let (cell, mut worker) = worker(1, listen::batches(|_| Ok(BatchOutcome::Done)));
     let shards = Shards::new(std::iter::once(Arc::clone(&cell)));
     let before = Clock.now();
-    assert_eq!(worker.look(&cell, &cell, |_, _| ()).0, Look::Call);
+    assert_eq!(worker.next_call(&cell, &cell, |_, _| ()).0, Next::Call);
     let begun_by = Clock.now();
 
     let mut stalls = Stalls::new(before);

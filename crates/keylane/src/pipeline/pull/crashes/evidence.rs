@@ -78,7 +78,7 @@ impl Round<'_> {
     fn wake(&self, offset: u64, shard: usize) {
         if let Some(cell) = self.shards.get(shard) {
             cell.shard.lock().wake_at_turnstile(self.epoch.number, offset);
-            cell.nudge();
+            cell.notify();
         }
     }
 

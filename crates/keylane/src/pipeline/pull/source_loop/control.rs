@@ -19,7 +19,7 @@ pub(crate) struct Applied(Arc<ShardCell>, Effects);
 impl Applied {
     pub(crate) fn publish(mut self, shared: &Shared) {
         shared.carry_out(&self.0, &mut self.1);
-        self.0.nudge();
+        self.0.notify();
         shared.signals.wake();
     }
 }

@@ -59,7 +59,7 @@ impl FlowTimer {
             .for_each(|event| shared.reports.later(event));
         if self.flow.has_changed(&self.view) {
             self.view = self.flow.view();
-            shards.nudge();
+            shards.notify();
         }
         if self.has_futures {
             self.time_out_futures(shards, now);
@@ -98,8 +98,7 @@ impl FlowTimer {
     /// Only messages inside a shard can be probed. Those in a channel that all threads share are dealt
     /// out evenly, so that every thread has work after the recovery. One that is in a call may hang.
     fn deal_shared_channel(&mut self, shards: &Shards, shared: &Shared) {
-        let Some(RunsOn::Thread { mailbox, thread: None, .. }) =
-            shards.get(0).map(|it| &it.runs_on)
+        let Some(RunsOn::Thread { mailbox, owner: None, .. }) = shards.get(0).map(|it| &it.runs_on)
         else {
             return;
         };
@@ -110,7 +109,7 @@ impl FlowTimer {
         while let Some(chunk) = mailbox.take(&shared.signals) {
             self.next_shard = (self.next_shard + 1) % idle.len();
             idle[self.next_shard].shard.lock().offer(chunk);
-            idle[self.next_shard].nudge();
+            idle[self.next_shard].notify();
         }
     }
 }

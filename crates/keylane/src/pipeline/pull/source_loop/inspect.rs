@@ -95,6 +95,7 @@ impl SourceLoop {
             paused: self.shared.gate.state() == GateState::Paused,
             crashes: self.crash_metrics(),
             runnable: 0,
+            source_thread_busy: self.utilization.share(),
             queues,
             shards,
         };

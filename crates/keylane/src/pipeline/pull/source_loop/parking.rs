@@ -11,7 +11,6 @@ use keylane_source::{QueueId, Source};
 
 use super::{SCARCE, SourceLoop};
 use crate::observer::Event;
-use crate::pipeline::execute::thread_state::ThreadState;
 use crate::pipeline::flow::permits::Permits;
 use crate::pipeline::shard::{Backlogs, SpillPlan, Sweep};
 
@@ -109,7 +108,7 @@ impl SourceLoop {
             is_idle &= is_probing || !shard.driver.needs_permit;
             drop(shard);
             if has_loaded {
-                cell.nudge();
+                cell.notify();
             }
         }
         let (queues, mut turn) = self.turn(source, now);
@@ -142,10 +141,9 @@ impl SourceLoop {
     }
 
     fn has_idle_worker(&self) -> bool {
-        let mut threads = self.shards.iter().map(|cell| cell.thread());
         self.shared.gate.admits()
             && self.parking.permits.as_ref().is_none_or(|permits| permits.has_spare())
-            && threads.any(|thread| thread.is_none_or(ThreadState::is_waiting))
+            && self.shards.iter().any(|cell| cell.owner().is_none() || cell.is_parked())
     }
 
     fn spill_plan(&self, now: Instant) -> Option<SpillPlan> {

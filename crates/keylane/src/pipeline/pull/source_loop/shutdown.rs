@@ -89,7 +89,7 @@ impl SourceLoop {
         if asked.drains {
             // What a pause holds back was pulled, too.
             self.shared.gate.pause(false);
-            self.shards.nudge();
+            self.shards.notify();
         }
         let (gate, abandoned) = (GateState::Open, Vec::new());
         let allowed = asked.allowed;
@@ -116,7 +116,7 @@ impl SourceLoop {
         self.shared.gate.move_to(gate);
         for cell in self.shards.iter() {
             cell.shard.lock().drain();
-            cell.nudge();
+            cell.notify();
         }
     }
 

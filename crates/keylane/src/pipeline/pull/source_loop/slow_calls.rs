@@ -1,9 +1,8 @@
-//! Sees calls that take long though they were not expected to, and asks other threads to
-//! [help](crate::pipeline::execute::help) with the messages behind them. Where a call has
-//! several messages, all but the slow one are taken out of it.
+//! Notices calls that turn out to be long, and [offers](crate::pipeline::execute::steal) the messages
+//! behind them to other threads. A call of several messages is cut down to the one that blocks it.
 //!
-//! The source thread looks once a millisecond, and only as long as something waits that it has sent to a
-//! thread which was not waiting for it: where every message finds its thread at rest, it sleeps.
+//! A shard is watched only while a message waits that was sent to a running thread. If every message finds
+//! its thread parked, the source thread sets no timer.
 
 use std::time::{Duration, Instant};
 
@@ -13,8 +12,11 @@ use crate::pipeline::route::router::Router;
 use crate::pipeline::shard::HANGS;
 use crate::pipeline::shared::Shared;
 
-/// The time between two looks.
+/// The time between two scans of the watched shards.
 const EVERY: Duration = Duration::from_millis(1);
+
+/// With more watched shards than this, scans become rarer in proportion, which bounds their CPU share.
+const SHARDS_PER_SCAN: usize = 128;
 
 /// The shards that were sent something that may have to wait.
 #[derive(Debug, Default)]
@@ -33,8 +35,7 @@ impl SlowCalls {
         self.next_at
     }
 
-    /// Asks for help where something was sent to a thread that is held up, or waits behind a call that
-    /// turned out to be long.
+    /// Offers the work of shards whose messages wait behind a long call.
     pub(crate) fn look(
         &mut self,
         router: &mut Router,
@@ -55,38 +56,44 @@ impl SlowCalls {
 
     fn add(&mut self, shard: usize, now: Instant) {
         self.shards.add(shard);
-        let soon = now + EVERY;
+        let soon = now + EVERY * self.scale();
         self.next_at = Some(self.next_at.map_or(soon, |at| at.min(soon)));
+    }
+
+    fn scale(&self) -> u32 {
+        let scale = self.shards.len().div_ceil(SHARDS_PER_SCAN).max(1);
+        u32::try_from(scale).expect("shards are few")
     }
 
     fn look_at_listed(&mut self, shards: &Shards, shared: &Shared, now: Instant) {
         // After a pause, all threads are told to look.
         let admits = shared.gate.admits();
+        let scale = self.scale();
         let cuts = self.cut_at.is_none_or(|at| at <= now);
         if cuts {
-            self.cut_at = Some(now + HANGS);
+            self.cut_at = Some(now + HANGS * scale);
         }
         // Where nothing waits, only a call that hangs is of interest.
         let mut next = HANGS;
         self.shards.retain(|shard| {
             let Some(cell) = shards.get(shard) else { return false };
-            let Some(thread) = cell.thread().filter(|_| admits) else { return false };
+            let Some(owner) = cell.owner().filter(|_| admits) else { return false };
             let may_hang =
-                if cuts { cell.cut_calls(HANGS, now, shared) } else { thread.is_in_call() };
+                if cuts { cell.cut_calls(HANGS, now, shared) } else { owner.is_in_call() };
             let waits = cell.waiting() > 0 || cell.shard.lock().has_work(now, Some(now));
             if waits {
                 next = EVERY;
-                if thread.is_held_up(now) {
-                    thread.ask();
+                if owner.is_in_long_call(now) {
+                    owner.offer_work();
                 }
             }
             waits || may_hang
         });
-        self.next_at = (!self.shards.is_empty()).then(|| now + next);
+        self.next_at = (!self.shards.is_empty()).then(|| now + next * scale);
     }
 
-    /// Gives memory of their own to messages that wait for a thread that is held up: a few of them
-    /// would keep the buffers of their fetches alive. And cuts calls that hang on a helper's thread:
+    /// Gives memory of their own to messages that wait for a long call: a few of them
+    /// would keep the buffers of their fetches alive. And cuts calls that hang on a stealer's thread:
     /// nothing may have been sent to their shard since.
     pub(crate) fn look_at_all(
         &mut self,
@@ -99,7 +106,7 @@ impl SlowCalls {
             cell.cut_calls(HANGS, now, shared);
             cell.shard.lock().detach_aged(now, shared.turnover());
         }
-        for cell in shards.iter().filter(|cell| cell.is_held_up(now)) {
+        for cell in shards.iter().filter(|cell| cell.is_in_long_call(now)) {
             self.add(cell.index, now);
             router.detach_overflow_of(cell.index);
             cell.detach_waiting(&shared.signals);

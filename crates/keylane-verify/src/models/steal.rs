@@ -1,5 +1,5 @@
-//! Two shards with a thread each, all messages in the first: what its thread is held up with, the other
-//! takes over. The models send by themselves, as the source thread does: its other steps would be tried
+//! Two shards with a thread each, all messages in the first: the other thread steals what waits
+//! behind a long call. The models send by themselves, as the source thread does: its other steps would be tried
 //! in every order, too.
 
 use std::sync::{Arc, OnceLock};
@@ -15,8 +15,8 @@ use crate::config::Config;
 use crate::listener::{Factory, IntoListener, listen};
 use crate::outcome::Outcome;
 use crate::pipeline::execute::cell::ShardCell;
-use crate::pipeline::execute::shard_thread::ShardThread;
-use crate::pipeline::execute::worker::Look;
+use crate::pipeline::execute::thread::ShardThread;
+use crate::pipeline::execute::worker::Next;
 use crate::pipeline::pull::tracker::Tracker;
 use crate::pipeline::shared::Shared;
 use crate::pipeline::shared::chunk::{Collected, Route, Tag};
@@ -32,7 +32,7 @@ type Ends = Arc<OnceLock<(Arc<Shared>, Vec<Arc<ShardCell>>)>>;
 fn end(ends: &Ends) {
     let (shared, cells) = ends.get().expect("it was set");
     shared.gate.move_to(GateState::Closed);
-    cells.iter().for_each(|cell| cell.nudge());
+    cells.iter().for_each(|cell| cell.notify());
 }
 
 /// The threads, and a way to the first shard.
@@ -59,16 +59,16 @@ impl Rig {
         (Self { first, threads: Vec::new(), epoch, tracker, now }, workers)
     }
 
-    /// Sends messages of these keys, then starts the threads. If help `is_asked` for the first shard,
+    /// Sends messages of these keys, then starts the threads. If the first shard `is_offered`,
     /// its own thread is found waiting.
-    fn start(factory: &Factory, ends: &Ends, keys: &[u8], is_asked: bool) -> Self {
+    fn start(factory: &Factory, ends: &Ends, keys: &[u8], is_offered: bool) -> Self {
         let (mut rig, workers) = Self::new(factory, ends);
         keys.iter().for_each(|key| rig.send(*key));
-        if is_asked {
-            rig.first.ask_for_help();
+        if is_offered {
+            rig.first.offer_work();
         }
         let spawn = |(index, worker): (usize, ShardThread)| {
-            let waits = is_asked && index == 0;
+            let waits = is_offered && index == 0;
             thread::spawn(move || if waits { worker.wait_and_run() } else { worker.run() })
         };
         rig.threads = workers.into_iter().enumerate().map(spawn).collect();
@@ -106,7 +106,7 @@ fn waits_for_the_next(ends: &Ends) -> Factory {
     listen::each(handle).into_factory().expect("no executor is needed")
 }
 
-pub(super) fn help() {
+pub(super) fn steal() {
     let ends = Ends::default();
     Rig::start(&waits_for_the_next(&ends), &ends, &[0, 1], false).join();
 }
@@ -118,8 +118,8 @@ pub(super) fn late() {
     rig.join();
 }
 
-/// Two messages of one key come one after the other, while a helper was asked for and finds the shard's
-/// thread waiting.
+/// Two messages of one key come one after the other, while a stealer and the shard's parked thread both
+/// go for its channel.
 pub(super) fn order() {
     let ends = Ends::default();
     let (of_listener, next) = (Arc::clone(&ends), AtomicU64::new(0));
@@ -154,9 +154,9 @@ pub(super) fn cut() {
     rig.send(0);
     run(&mut own);
     (1..=2).for_each(|key| rig.send(key));
-    assert_eq!(own.look(), Look::Call);
+    assert_eq!(own.next_call(), Next::Call);
     let running = thread::spawn(move || {
-        own.worker.call(&own.at);
+        own.call();
         own
     });
     // Nothing comes in between that would show what the listener did.
@@ -173,7 +173,7 @@ pub(super) fn cut() {
 
 /// Handles what there is.
 fn run(thread: &mut ShardThread) {
-    while thread.look() == Look::Call {
-        thread.worker.call(&thread.at);
+    while thread.next_call() == Next::Call {
+        thread.call();
     }
 }

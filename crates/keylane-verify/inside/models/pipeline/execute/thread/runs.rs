@@ -5,7 +5,7 @@ use super::ShardThread;
 impl ShardThread {
     /// Runs until the consumer stops, beginning with a wait.
     pub(crate) fn wait_and_run(mut self) {
-        self.wait(None);
+        self.park(None);
         self.run();
     }
 }

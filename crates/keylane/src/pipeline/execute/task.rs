@@ -276,7 +276,7 @@ impl AsyncTask {
             (self.resumed_at, self.handled) = (now, 0);
         }
         self.index = 0;
-        // The gate is read under the mutex, as in `Worker::look`.
+        // The gate is read under the mutex, as in `Worker::next_call`.
         let admits = self.shared.gate.admits();
         let is_uncontested =
             |permit: &Permit| !permit.is_contested(shard.running()) && !permit.is_over_limit();
@@ -310,7 +310,7 @@ impl AsyncTask {
     fn publish(&self, out: &mut Effects, needs_driver: bool) {
         self.shared.carry_out(&self.cell, out);
         if needs_driver {
-            self.cell.nudge();
+            self.cell.notify();
         }
         self.shared.signals.settled();
     }

@@ -1,0 +1,28 @@
+//! For a driver that does the waiting itself.
+
+use std::sync::Arc;
+
+use super::{ShardCell, ShardThread, Sharing, Worker};
+
+impl ShardThread {
+    /// Returns whether a park would end now.
+    pub(crate) fn is_woken(&self) -> bool {
+        self.parker.is_woken()
+    }
+
+    /// Like [`current`](Self::current), read-only.
+    pub(crate) fn current_ref(&self) -> (&Worker, &Arc<ShardCell>) {
+        match &self.sharing {
+            Sharing::Stealing(stealer) => (&self.worker, stealer.victim().unwrap_or(&self.home)),
+            Sharing::None | Sharing::Channel(_) => (&self.worker, &self.home),
+        }
+    }
+
+    /// Parks a thread that may have further calls, so that it does not seem to be in one.
+    pub(crate) fn suspend(&self) {
+        if let Some(owner) = self.home.owner() {
+            owner.leave_call();
+        }
+        self.parker.begin_park();
+    }
+}

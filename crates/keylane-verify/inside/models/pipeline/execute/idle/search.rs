@@ -1,0 +1,41 @@
+//! The idle list alone: two threads park, while two shards offer a call that never ends.
+
+use std::sync::Arc;
+
+use loom::thread;
+
+use super::{Idle, Parker};
+use crate::time::Clock;
+
+/// Each thread has to get one of the offers.
+pub(crate) fn search() {
+    let parkers: Vec<_> = (0..2).map(|_| Arc::new(Parker::new())).collect();
+    let idle = Arc::new(Idle::new(&parkers, Clock.now()));
+    let spawn = |(index, parker): (usize, &Arc<Parker>)| {
+        let (idle, parker) = (Arc::clone(&idle), Arc::clone(parker));
+        thread::spawn(move || steal_one(&idle, &parker, index))
+    };
+    let threads: Vec<_> = parkers.iter().enumerate().map(spawn).collect();
+    idle.offer(0);
+    // A wake-up from its own shard may leave a stale entry on the list.
+    parkers[1].unpark();
+    idle.offer(1);
+    let stolen: Vec<_> = threads.into_iter().map(|it| it.join().expect("it ends")).collect();
+    assert_ne!(stolen[0], stolen[1]);
+}
+
+/// Steals only as a searcher, so that every offer needs a wake-up.
+fn steal_one(idle: &Idle, parker: &Parker, index: usize) -> usize {
+    loop {
+        parker.begin_park();
+        idle.join(index);
+        parker.block(None);
+        if parker.end_park() {
+            let offer = idle.take_offer();
+            idle.end_search(index);
+            if let Some(shard) = offer {
+                return shard;
+            }
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Tells other threads whether a shard's own thread is in a call, and from when that call is long.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::idle::Idle;
+use crate::sync::{AtomicU64, Ordering};
+
+/// A call that was expected to be fast is long after this time.
+const LONG: Duration = Duration::from_millis(1);
+
+/// While the cores are saturated, a slow call is long once it has lasted this many typical calls.
+const TYPICAL_CALLS: u32 = 4;
+
+const NOT_IN_CALL: u64 = u64::MAX;
+
+/// The thread that a shard belongs to, as other threads see it.
+pub(crate) struct Owner {
+    shard: usize,
+    origin: Instant,
+    /// The nanoseconds since `origin` from which the running call is long, or [`NOT_IN_CALL`].
+    long_from: AtomicU64,
+    /// Absent if the shard is pinned to its thread.
+    idle: Option<Arc<Idle>>,
+}
+
+impl Owner {
+    pub(crate) fn new(shard: usize, idle: Option<Arc<Idle>>, now: Instant) -> Self {
+        Self { shard, origin: now, long_from: AtomicU64::new(NOT_IN_CALL), idle }
+    }
+
+    fn nanos(&self, at: Instant) -> u64 {
+        let nanos = at.saturating_duration_since(self.origin).as_nanos();
+        u64::try_from(nanos).unwrap_or(NOT_IN_CALL - 1)
+    }
+
+    /// The thread starts a call that is expected to be fast. Like
+    /// [`enter_slow_call`](Self::enter_slow_call), it runs under the mutex of the call's shard.
+    pub(super) fn enter_fast_call(&self, now: Instant) {
+        self.long_from.store(self.nanos(now + LONG), Ordering::Release);
+    }
+
+    /// The thread starts a call that is expected to take `typical`. Returns whether it is long from its
+    /// start, which it is unless the cores are saturated.
+    pub(super) fn enter_slow_call(&self, typical: Duration, now: Instant) -> bool {
+        let saturated = self.idle.as_ref().map(|idle| idle.saturation().remaining(now));
+        let after = saturated.unwrap_or_default().min((typical * TYPICAL_CALLS).max(LONG));
+        let long_from = if after.is_zero() { 0 } else { self.nanos(now + after) };
+        // `SeqCst` against the router, which sends and then reads this.
+        self.long_from.store(long_from, Ordering::SeqCst);
+        after.is_zero()
+    }
+
+    pub(super) fn leave_call(&self) {
+        self.long_from.store(NOT_IN_CALL, Ordering::Release);
+    }
+
+    pub(crate) fn is_in_call(&self) -> bool {
+        self.long_from.load(Ordering::SeqCst) != NOT_IN_CALL
+    }
+
+    pub(crate) fn is_in_long_call(&self, now: Instant) -> bool {
+        self.long_from.load(Ordering::SeqCst) <= self.nanos(now)
+    }
+
+    /// Returns whether other threads may call the listener for this shard.
+    pub(crate) fn is_stealable(&self) -> bool {
+        self.idle.is_some()
+    }
+
+    /// Lets another thread steal the shard's next call, unless the shard is pinned.
+    pub(crate) fn offer_work(&self) {
+        if let Some(idle) = &self.idle {
+            idle.offer(self.shard);
+        }
+    }
+}

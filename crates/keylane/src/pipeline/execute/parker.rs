@@ -1,0 +1,87 @@
+//! Parks and unparks one shard thread. [`idle`](super::idle) states the wake-up protocol.
+
+use std::sync::OnceLock;
+use std::thread::Thread;
+use std::time::Instant;
+
+use crate::sync::{AtomicU8, Ordering, park_until};
+
+const RUNNING: u8 = 0;
+/// Set and cleared only by the thread itself.
+const PARKED: u8 = 1;
+/// Something has changed since the thread last checked its shard.
+const NOTIFIED: u8 = 2;
+/// The thread was taken from the idle list. Set only while the state is exactly `PARKED`.
+const CLAIMED: u8 = 4;
+
+/// A thread's parking state. Unparking a running thread costs one atomic operation.
+pub(crate) struct Parker {
+    state: AtomicU8,
+    /// Absent until the thread runs, and in the simulator.
+    thread: OnceLock<Thread>,
+}
+
+impl Parker {
+    pub(crate) fn new() -> Self {
+        Self { state: AtomicU8::new(RUNNING), thread: OnceLock::new() }
+    }
+
+    /// Called by the thread before it first parks.
+    pub(super) fn register_thread(&self) {
+        self.thread.get_or_init(std::thread::current);
+    }
+
+    /// Wakes the thread, or makes its next park return at once.
+    pub(crate) fn unpark(&self) {
+        if self.state.fetch_or(NOTIFIED, Ordering::SeqCst) == PARKED {
+            self.wake();
+        }
+    }
+
+    /// Claims the thread if it is parked and not yet woken. The caller must then [`wake`](Self::wake) it.
+    pub(super) fn try_claim(&self) -> bool {
+        let claimed = PARKED | CLAIMED;
+        self.state.compare_exchange(PARKED, claimed, Ordering::SeqCst, Ordering::SeqCst).is_ok()
+    }
+
+    pub(super) fn wake(&self) {
+        if let Some(thread) = self.thread.get() {
+            thread.unpark();
+        }
+    }
+
+    /// Stays true after an unpark, until the thread runs.
+    pub(crate) fn is_parked(&self) -> bool {
+        self.state.load(Ordering::SeqCst) & PARKED != 0
+    }
+
+    /// Returns whether the thread has been notified or claimed.
+    pub(crate) fn is_woken(&self) -> bool {
+        self.state.load(Ordering::SeqCst) & (NOTIFIED | CLAIMED) != 0
+    }
+
+    /// Called by the running thread right before it checks its shard, which serves all earlier
+    /// notifications.
+    pub(super) fn clear_notification(&self) {
+        if self.state.load(Ordering::Relaxed) != RUNNING {
+            let state = self.state.swap(RUNNING, Ordering::SeqCst);
+            debug_assert_eq!(state, NOTIFIED, "only a parked thread can be claimed");
+        }
+    }
+
+    pub(super) fn begin_park(&self) {
+        let state = self.state.fetch_or(PARKED, Ordering::SeqCst);
+        debug_assert_eq!(state & (PARKED | CLAIMED), 0, "the previous park has ended");
+    }
+
+    /// Blocks until the thread is woken, or until the deadline.
+    pub(super) fn block(&self, deadline: Option<Instant>) {
+        // A listener may park and unpark this thread too, so only the state counts.
+        while !self.is_woken() && park_until(deadline) {}
+    }
+
+    /// Returns whether the thread was claimed.
+    pub(super) fn end_park(&self) -> bool {
+        self.state.swap(RUNNING, Ordering::SeqCst) & CLAIMED != 0
+    }
+}

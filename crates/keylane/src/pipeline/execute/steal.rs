@@ -1,0 +1,222 @@
+//! Work stealing: when a shard offers its next call to other threads, and when a thread takes it.
+//!
+//! A call holds its keys and nothing else, and chunks leave a shard's channel only under the shard's
+//! mutex. So any thread may start the next call of any shard without breaking the order.
+//!
+//! A shard offers work while its [owner](super::owner) is in a long call. No work is left behind:
+//!
+//! 1. *A thread that enters a long call publishes that, then checks its channel. The router sends, then
+//!    checks the thread.* The one that comes second makes the offer.
+//! 2. *A call that only turns out to be long* is noticed by the source thread
+//!    (`source_loop/slow_calls.rs`).
+//! 3. *A thread that leaves a shard notifies it if work remains*, and sets a timer for a pending backoff.
+//!
+//! A thread steals when it has nothing to call at home. It also gives every other call to a shard that
+//! is far behind its own, because uneven keys can keep every thread busy while one shard fills the window.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::cell::ShardCell;
+use super::idle::Idle;
+use super::worker::{Next, Worker};
+use crate::pipeline::shard::Shard;
+
+/// A shard is far behind if its channel has this many times more messages than the thread's own.
+const FAR_BEHIND: usize = 4;
+
+/// One thread's part in work stealing.
+pub(crate) struct Stealer {
+    idle: Arc<Idle>,
+    cells: Arc<[Arc<ShardCell>]>,
+    home: usize,
+    /// The other shard whose call this thread runs.
+    victim: Option<usize>,
+    is_searching: bool,
+    /// The last call was a slow one at home, so the next may be for a shard that is far behind.
+    may_balance: bool,
+    /// The shard that is compared with home next. With tenants, it alternates between two choices.
+    sample: usize,
+}
+
+impl Stealer {
+    pub(crate) fn new(idle: Arc<Idle>, cells: Arc<[Arc<ShardCell>]>, home: usize) -> Self {
+        Self {
+            idle,
+            cells,
+            home,
+            victim: None,
+            is_searching: false,
+            may_balance: false,
+            sample: home,
+        }
+    }
+
+    pub(super) fn victim(&self) -> Option<&Arc<ShardCell>> {
+        self.victim.map(|shard| &self.cells[shard])
+    }
+
+    /// The thread has marked itself parked.
+    pub(super) fn become_idle(&self) {
+        debug_assert!(!self.is_searching, "a search ends before the thread parks");
+        self.idle.join(self.home);
+    }
+
+    /// The thread was taken from the idle list.
+    pub(super) fn begin_search(&mut self) {
+        self.is_searching = true;
+    }
+
+    /// Starts the thread's next call, at home or at another shard.
+    pub(super) fn next_call(&mut self, worker: &mut Worker) -> Next {
+        let next = self.find_call(worker);
+        if std::mem::take(&mut self.is_searching) {
+            self.idle.end_search(self.home);
+        }
+        next
+    }
+
+    fn find_call(&mut self, worker: &mut Worker) -> Next {
+        let last_victim = self.victim.take();
+        if std::mem::take(&mut self.may_balance) && self.balance(worker) {
+            return Next::Call;
+        }
+        let home = &self.cells[self.home];
+        let (next, is_slow) = start_call(worker, home, home);
+        self.may_balance = is_slow;
+        match next {
+            Next::Wait(due) if worker.has_listener() => {
+                if self.steal_any(worker, last_victim) {
+                    if let Some(due) = due {
+                        worker.shared.look_again_at(due, &self.cells[self.home]);
+                    }
+                    return Next::Call;
+                }
+            }
+            _ => {
+                if let Some(shard) = last_victim {
+                    notify_if_work_remains(worker, &self.cells[shard]);
+                }
+            }
+        }
+        next
+    }
+
+    /// Steals a call from `first`, or else from the shards that offer work.
+    fn steal_any(&mut self, worker: &mut Worker, mut first: Option<usize>) -> bool {
+        while let Some(shard) = first.take().or_else(|| self.idle.take_offer()) {
+            if self.steal(worker, shard) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Steals a call from a shard that is far behind. It samples one shard, because a scan of all
+    /// costs more than it gains.
+    fn balance(&mut self, worker: &mut Worker) -> bool {
+        let shard = if let Some(tenants) = worker.tenants() {
+            // Backlogs are inside the shards, so channels say nothing about them.
+            self.sample ^= 1;
+            let laggard = tenants.laggard().shard().filter(|_| self.sample & 1 == 0);
+            laggard.or_else(|| self.idle.take_offer()).filter(|shard| *shard != self.home)
+        } else {
+            let (shard, at_home) = (self.sample, self.cells[self.home].waiting());
+            let is_behind = self.cells[shard].waiting() > FAR_BEHIND * (at_home + 1);
+            self.sample = (shard + usize::from(!is_behind)) % self.cells.len();
+            is_behind.then_some(shard)
+        };
+        let Some(shard) = shard else { return false };
+        let has_stolen = self.steal(worker, shard);
+        if has_stolen {
+            notify_if_work_remains(worker, &self.cells[self.home]);
+        } else if let Some(tenants) = worker.tenants() {
+            tenants.laggard().report(shard, 0);
+        }
+        has_stolen
+    }
+
+    /// Returns whether a call of this shard has started.
+    fn steal(&mut self, worker: &mut Worker, shard: usize) -> bool {
+        let cell = &self.cells[shard];
+        let due = match start_call(worker, cell, &self.cells[self.home]).0 {
+            Next::Call => {
+                self.victim = Some(shard).filter(|shard| *shard != self.home);
+                return true;
+            }
+            Next::Wait(due) => due,
+            Next::Shutdown => None,
+        };
+        if cell.is_in_call() {
+            // The owner checks its shard after the call. An offer now would loop until `due`.
+            if let Some(due) = due {
+                worker.shared.look_again_at(due, cell);
+            }
+        } else if due.is_some() || worker.shared.gate.is_stopping() {
+            // The owner may be parked with a later deadline, or be able to exit.
+            cell.notify();
+        }
+        false
+    }
+}
+
+/// What a slow call leaves behind in its shard.
+struct Remaining {
+    /// Other threads should take over at once.
+    is_urgent: bool,
+    has_work: bool,
+    due: Option<Instant>,
+}
+
+/// Starts the next call of `cell` on the thread that owns `home`, and offers the work that it delays.
+/// Also returns whether a slow call has started that other threads can work around.
+pub(super) fn start_call(
+    worker: &mut Worker,
+    cell: &Arc<ShardCell>,
+    home: &Arc<ShardCell>,
+) -> (Next, bool) {
+    let is_home = Arc::ptr_eq(cell, home);
+    if is_home {
+        home.clear_notification();
+    }
+    let (next, remaining) =
+        worker.next_call(cell, home, |shard, now| enter_call(shard, home, is_home, now));
+    let Some(Remaining { is_urgent, has_work, due }) = remaining.flatten() else {
+        return (next, false);
+    };
+    if is_urgent && (has_work || cell.waiting() > 0) {
+        cell.notify();
+    }
+    if let Some(due) = due {
+        worker.shared.look_again_at(due, cell);
+    }
+    // Home was notified after this thread had checked it, and before the call was published.
+    if !is_home && home.is_notified() {
+        home.notify();
+    }
+    (next, true)
+}
+
+fn enter_call(shard: &Shard, home: &ShardCell, is_home: bool, now: Instant) -> Option<Remaining> {
+    let owner = home.owner()?;
+    if is_home && !shard.is_slow() {
+        owner.enter_fast_call(now);
+        return None;
+    }
+    let is_urgent = owner.enter_slow_call(shard.typical_call(), now) || !is_home;
+    let has_work = || is_urgent && shard.has_work(now, Some(now));
+    owner.is_stealable().then(|| Remaining {
+        is_urgent,
+        has_work: has_work(),
+        due: shard.next_due(),
+    })
+}
+
+fn notify_if_work_remains(worker: &Worker, cell: &Arc<ShardCell>) {
+    let shared = &worker.shared;
+    let has_work = cell.waiting() > 0 || cell.shard.lock().has_work(shared.clock.now(), None);
+    let has_grant = || worker.permits().is_some_and(|permits| permits.has_grant(cell.index));
+    if has_work || has_grant() || shared.gate.is_stopping() {
+        cell.notify();
+    }
+}

@@ -1,0 +1,148 @@
+//! A shard's thread. It runs calls until the consumer stops, and parks when there is none.
+//!
+//! To follow a message to a listener, read [`ShardThread::run`], then [`Worker::next_call`] and
+//! [`Worker::call`].
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::cell::{RunsOn, ShardCell};
+use super::idle::Idle;
+use super::parker::Parker;
+use super::steal::{Stealer, start_call};
+use super::worker::{Next, Worker};
+
+/// Under [dense](DENSE) traffic, a thread yields this many times before it blocks. Blocking and being
+/// woken costs as much as dozens of messages.
+const YIELDS: usize = 6;
+
+/// Traffic is dense after this many parks in a row that were shorter than this. Otherwise a yield would
+/// add latency, because a thread that yields to other programs runs again late.
+const DENSE: (u32, Duration) = (3, Duration::from_millis(1));
+
+/// How a thread shares work with the others.
+pub(crate) enum Sharing {
+    /// It runs only its own shard, which is pinned or spawns async tasks.
+    None,
+    Stealing(Stealer),
+    /// All threads read one channel.
+    Channel(Arc<Idle>),
+}
+
+/// The state of one shard's thread.
+pub(crate) struct ShardThread {
+    home: Arc<ShardCell>,
+    parker: Arc<Parker>,
+    sharing: Sharing,
+    worker: Worker,
+    /// The number of short parks in a row.
+    short_parks: u32,
+}
+
+impl ShardThread {
+    /// `None` for a shard that has no thread of its own.
+    pub(crate) fn new(home: Arc<ShardCell>, sharing: Sharing, worker: Worker) -> Option<Self> {
+        let RunsOn::Thread { parker, .. } = &home.runs_on else { return None };
+        Some(Self { parker: Arc::clone(parker), home, sharing, worker, short_parks: 0 })
+    }
+
+    /// The shard that this thread owns.
+    pub(crate) fn home(&self) -> &Arc<ShardCell> {
+        &self.home
+    }
+
+    /// Runs until the consumer stops.
+    pub(crate) fn run(mut self) {
+        self.parker.register_thread();
+        loop {
+            match self.next_call() {
+                Next::Call => self.call(),
+                Next::Wait(deadline) => self.park(deadline),
+                Next::Shutdown => return self.exit(),
+            }
+        }
+    }
+
+    /// Starts the next call, or finds out how long there is none.
+    pub(crate) fn next_call(&mut self) -> Next {
+        if let Some(owner) = self.home.owner() {
+            owner.leave_call();
+        }
+        if let Sharing::Stealing(stealer) = &mut self.sharing {
+            return stealer.next_call(&mut self.worker);
+        }
+        start_call(&mut self.worker, &self.home, &self.home).0
+    }
+
+    /// Runs the call that [`next_call`](Self::next_call) has started.
+    pub(crate) fn call(&mut self) {
+        let (worker, cell) = self.current();
+        worker.call(cell);
+    }
+
+    /// The worker, and the shard of its call.
+    pub(crate) fn current(&mut self) -> (&mut Worker, &Arc<ShardCell>) {
+        let victim = match &self.sharing {
+            Sharing::Stealing(stealer) => stealer.victim(),
+            Sharing::None | Sharing::Channel(_) => None,
+        };
+        (&mut self.worker, victim.unwrap_or(&self.home))
+    }
+
+    pub(crate) fn exit(&mut self) {
+        self.worker.tell_stop(&self.home);
+        self.home.exit();
+        self.worker.shared.signals.wake();
+    }
+
+    fn park(&mut self, deadline: Option<Instant>) {
+        self.begin_park();
+        let clock = self.worker.shared.clock;
+        let began = clock.now();
+        // A yield beside an async runtime's busy workers would cost a whole time slice.
+        let yields = if self.short_parks < DENSE.0 || self.worker.is_async() { 0 } else { YIELDS };
+        for _ in 0..yields {
+            if self.parker.is_woken() {
+                break;
+            }
+            std::thread::yield_now();
+        }
+        self.parker.block(deadline);
+        self.end_park();
+        let is_short = clock.now().saturating_duration_since(began) < DENSE.1;
+        self.short_parks = if is_short { self.short_parks.saturating_add(1) } else { 0 };
+    }
+
+    pub(crate) fn begin_park(&self) {
+        self.parker.begin_park();
+        if self.worker.leaves_channel {
+            return;
+        }
+        match &self.sharing {
+            Sharing::Stealing(stealer) if self.worker.has_listener() => stealer.become_idle(),
+            Sharing::Channel(idle) => idle.join(self.home.index),
+            Sharing::Stealing(_) | Sharing::None => {}
+        }
+        if self.home.has_chunks() {
+            self.parker.unpark();
+        }
+    }
+
+    /// Takes a chunk even if no call can start: only inside the shard can its messages be parked, count
+    /// towards a batch or serve as probes.
+    pub(crate) fn end_park(&mut self) {
+        let is_claimed = self.parker.end_park();
+        match &mut self.sharing {
+            Sharing::Stealing(stealer) if is_claimed => stealer.begin_search(),
+            // It was still listed from an earlier park, and passes the wake-up on.
+            Sharing::Channel(idle) if is_claimed && self.worker.leaves_channel => idle.wake_one(),
+            _ => {}
+        }
+        if !self.worker.leaves_channel {
+            self.home.take_chunk(&self.worker.shared.signals);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,101 @@
+//! Where a thread calls the listener.
+
+use std::time::Duration;
+
+use keylane_source::{Message, Offset, Position, QueueId, SourceWaker};
+
+use super::*;
+use crate::config::{Config, Mode};
+use crate::listener::{IntoListener, listen};
+use crate::outcome::Outcome;
+use crate::pipeline::pull::tracker::Tracker;
+use crate::pipeline::shared::chunk::{Collected, Route, Tag};
+use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::threads::Parts;
+use crate::time::Clock;
+
+/// From this time on calls count as slow.
+const SLOW: Duration = Duration::from_micros(300);
+
+/// Threads with so many messages in their channels, all of different keys.
+fn threads<const N: usize>(messages: [u64; N]) -> Vec<ShardThread> {
+    let config = Arc::new(Config { mode: Mode::KeySharded, shards: N, ..Config::default() });
+    let slow = listen::each(|_, _| {
+        let until = Clock.now() + SLOW;
+        while Clock.now() < until {}
+        Ok(Outcome::Done)
+    });
+    let factory = slow.into_factory().expect("no executor is needed");
+    let parts = Parts::new(&config, SourceWaker::noop(), false, &factory, None);
+    let queue = QueueId::new("threads", 0);
+    let epoch = Arc::new(Epoch::new(queue, 1, 0, None));
+    let (mut tracker, mut chunk) = (Tracker::new(Position::ZERO), Collected::default());
+    let mut offsets = 0..;
+    for (thread, messages) in parts.shard_threads.iter().zip(messages) {
+        for offset in offsets.by_ref().take(usize::try_from(messages).unwrap()) {
+            let offset = Offset::new(offset).unwrap();
+            let tag = Tag::new(Route::Spread, tracker.register(offset, 0, Clock.now()), None);
+            chunk.push(Message::new(queue, offset), tag, &epoch, tracker.page());
+            let RunsOn::Thread { mailbox, .. } = &thread.home.runs_on else { panic!("no thread") };
+            mailbox.send(chunk.take(Clock.now()).unwrap());
+        }
+    }
+    parts.shard_threads
+}
+
+/// Starts the thread's next call, and returns its shard.
+fn start(thread: &mut ShardThread) -> usize {
+    assert_eq!(thread.next_call(), Next::Call);
+    thread.current().1.index
+}
+
+fn park(thread: &mut ShardThread) {
+    assert_eq!(thread.next_call(), Next::Wait(None));
+    thread.begin_park();
+}
+
+fn woken(threads: &[ShardThread]) -> Vec<usize> {
+    threads.iter().filter(|it| it.parker.is_woken()).map(|it| it.home.index).collect()
+}
+
+#[test]
+fn every_other_call_is_for_a_shard_that_is_far_behind() {
+    let mut threads = threads([5, 50]);
+    start(&mut threads[1]);
+    let thread = &mut threads[0];
+    let mut call = || {
+        let shard = start(thread);
+        thread.call();
+        shard
+    };
+    assert_eq!([(); 7].map(|()| call()), [0, 0, 0, 1, 0, 1, 0]);
+}
+
+#[test]
+fn offers_wake_two_searchers_and_each_passes_its_search_on() {
+    let mut threads = threads([9, 9, 9, 9, 0, 0, 0, 0, 0]);
+    let (busy, idle) = threads.split_at_mut(4);
+    idle.iter_mut().for_each(park);
+    for thread in busy {
+        // The first call shows that calls are slow, so the second offers the rest.
+        start(thread);
+        thread.call();
+        start(thread);
+    }
+    assert_eq!(woken(idle), [7, 8]);
+    idle[4].end_park();
+    assert_eq!(start(&mut idle[4]), 0);
+    assert_eq!(woken(idle), [6, 7]);
+}
+
+#[test]
+fn a_thread_that_its_own_shard_has_woken_is_not_claimed() {
+    let mut threads = threads([9, 0, 0]);
+    threads[1..].iter_mut().for_each(park);
+    threads[2].home.unpark();
+    threads[2].end_park();
+    start(&mut threads[0]);
+    threads[0].call();
+    start(&mut threads[0]);
+    assert_eq!(woken(&threads[1..]), [1]);
+}

@@ -1,0 +1,76 @@
+//! Measures how much of one core the source thread uses, and detects that it limits throughput.
+//!
+//! It uses CPU time, because wall time would also count the source's waits and the waits for a core.
+
+use std::time::{Duration, Instant};
+
+/// The thread is saturated if it uses this share of a core for [`LASTING`].
+const SATURATED: f64 = 0.9;
+const LASTING: Duration = Duration::from_secs(10);
+
+/// Saturation is reported at most this often.
+const REPORT_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// A state machine, fed with samples of the thread's CPU time.
+#[derive(Debug, Default)]
+pub(super) struct Utilization {
+    last_sample: Option<(Instant, Duration)>,
+    share: Option<f64>,
+    saturated_since: Option<Instant>,
+    reported_at: Option<Instant>,
+}
+
+impl Utilization {
+    /// The share of a core between the last two samples.
+    pub(super) fn share(&self) -> Option<f64> {
+        self.share
+    }
+
+    /// Records the thread's total CPU time. Returns whether saturation has to be reported.
+    pub(super) fn sample(&mut self, cpu_time: Duration, now: Instant) -> bool {
+        let last = self.last_sample.replace((now, cpu_time));
+        let Some((before, cpu_before)) = last.filter(|(before, _)| *before < now) else {
+            return false;
+        };
+        let share = cpu_time.saturating_sub(cpu_before).div_duration_f64(now - before).min(1.0);
+        self.share = Some(share);
+        self.saturated_since = (share >= SATURATED).then(|| self.saturated_since.unwrap_or(before));
+        let is_due = self.saturated_since.is_some_and(|since| now >= since + LASTING)
+            && self.reported_at.is_none_or(|at| now >= at + REPORT_INTERVAL);
+        if is_due {
+            self.reported_at = Some(now);
+        }
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::time::Clock;
+
+    /// The seconds at which it reports, for a thread that uses these thousandths of each second.
+    fn reports(per_mille: impl IntoIterator<Item = u64>) -> Vec<u64> {
+        let (start, mut cpu_time) = (Clock.now(), Duration::ZERO);
+        let mut utilization = Utilization::default();
+        assert!(!utilization.sample(cpu_time, start) && utilization.share().is_none());
+        let reports = (1..).zip(per_mille).filter(|(second, used)| {
+            cpu_time += Duration::from_millis(*used);
+            let is_due = utilization.sample(cpu_time, start + Duration::from_secs(*second));
+            assert!((utilization.share().unwrap() - *used as f64 / 1e3).abs() < 1e-9);
+            is_due
+        });
+        reports.map(|(second, _)| second).collect()
+    }
+
+    #[test]
+    fn lasting_saturation_is_reported_once_an_hour() {
+        assert_eq!(reports([950; 4_000]), [10, 3_610]);
+    }
+
+    #[test]
+    fn bursts_and_a_busy_thread_with_room_are_not_reported() {
+        assert_eq!(reports([850; 60]), [0; 0]);
+        assert_eq!(reports((1..60).map(|it| if it % 10 == 0 { 100 } else { 1_000 })), [0; 0]);
+    }
+}
