@@ -20,7 +20,10 @@ pub(super) struct ShortCalls {
     short: Duration,
     /// The most calls that the shard runs in order of arrival.
     calls_max: usize,
+    checked_at: Instant,
     check_at: Instant,
+    /// The calls that have ended since the last check.
+    ended: u32,
     long_checks: u8,
     /// The short calls that have just ended, and that no other call has replaced. Concurrency thus grows
     /// only by admitted calls, so a burst that hangs on a quiet consumer meets the table's limits.
@@ -36,7 +39,9 @@ impl ShortCalls {
         let new = Self {
             short,
             calls_max,
+            checked_at: now,
             check_at: now,
+            ended: 0,
             long_checks: 0,
             vacancies: 0,
             vacancies_expire: now,
@@ -50,12 +55,22 @@ impl ShortCalls {
     }
 
     pub(super) fn check(&mut self, long_calls: usize, now: Instant) {
-        let are_short = long_calls <= self.calls_max / 8;
+        let are_short = long_calls <= self.calls_max / 8 || self.is_short_on_average(now);
+        (self.checked_at, self.ended) = (now, 0);
         self.long_checks = if are_short { 0 } else { LONG_CHECKS.min(self.long_checks + 1) };
         self.check_at = now + CHECK_INTERVAL;
         if self.vacancies_expire <= now {
             (self.vacancies, self.vacancies_expire) = (0, now + VACANCIES_LAST);
         }
+    }
+
+    /// Returns whether calls have ended as fast as `calls_max` short ones would (Little's law). A runtime
+    /// that is short of CPU time does not poll its tasks in turn: most of them wait in its queue and look
+    /// long, while a few run at full speed. Fair order would then take even more of that CPU time.
+    fn is_short_on_average(&self, now: Instant) -> bool {
+        let elapsed = now.saturating_duration_since(self.checked_at).max(CHECK_INTERVAL);
+        let calls_max = u32::try_from(self.calls_max).unwrap_or(u32::MAX);
+        self.short.saturating_mul(self.ended) >= elapsed.saturating_mul(calls_max)
     }
 
     pub(super) fn are_usual(&self) -> bool {
@@ -78,6 +93,7 @@ impl ShortCalls {
     /// Returns whether the call was short.
     pub(super) fn end_call(&mut self, took: Duration) -> bool {
         let is_short = took < self.short;
+        self.ended = self.ended.saturating_add(1);
         self.vacancies += usize::from(is_short);
         is_short
     }
@@ -98,6 +114,21 @@ mod tests {
         assert!(is_full(469, 58, 9) && !is_full(468, 58, 9));
         assert!(is_full(469, 59, 2) && !is_full(469, 59, 3));
         assert!(ShortCalls::new((128, 64), Clock.now()).is_none());
+    }
+
+    #[test]
+    fn long_calls_do_not_count_while_calls_end_at_the_rate_of_short_ones() {
+        let are_usual = |ended_per_check| {
+            let start = Clock.now();
+            let mut calls = ShortCalls::new((1_000, 2), start).unwrap();
+            for check in 1..=9 {
+                (0..ended_per_check).for_each(|_| _ = calls.end_call(Duration::ZERO));
+                calls.check(400, start + CHECK_INTERVAL * check);
+            }
+            calls.are_usual()
+        };
+        // 469 calls of 40 ms are 117.25 per check.
+        assert!(are_usual(118) && !are_usual(117));
     }
 
     #[test]
