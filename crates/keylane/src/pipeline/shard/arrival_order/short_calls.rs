@@ -20,6 +20,7 @@ pub(super) struct ShortCalls {
     short: Duration,
     /// The most calls that the shard runs in order of arrival.
     calls_max: usize,
+    shards: u32,
     checked_at: Instant,
     check_at: Instant,
     /// The calls that have ended since the last check.
@@ -39,6 +40,7 @@ impl ShortCalls {
         let new = Self {
             short,
             calls_max,
+            shards: u32::try_from(shards).unwrap_or(u32::MAX),
             checked_at: now,
             check_at: now,
             ended: 0,
@@ -55,7 +57,7 @@ impl ShortCalls {
     }
 
     pub(super) fn check(&mut self, long_calls: usize, now: Instant) {
-        let are_short = long_calls <= self.calls_max / 8 || self.is_short_on_average(now);
+        let are_short = long_calls <= self.calls_max / 8 || self.has_full_rate(now);
         (self.checked_at, self.ended) = (now, 0);
         self.long_checks = if are_short { 0 } else { LONG_CHECKS.min(self.long_checks + 1) };
         self.check_at = now + CHECK_INTERVAL;
@@ -64,13 +66,12 @@ impl ShortCalls {
         }
     }
 
-    /// Returns whether calls have ended as fast as `calls_max` short ones would (Little's law). A runtime
-    /// that is short of CPU time does not poll its tasks in turn: most of them wait in its queue and look
-    /// long, while a few run at full speed. Fair order would then take even more of that CPU time.
-    fn is_short_on_average(&self, now: Instant) -> bool {
+    /// Returns whether calls end at the rate that short ones would, whatever their age. A runtime that is
+    /// short of CPU time does not poll its tasks in turn: most of them wait in its queue and look long,
+    /// while a few run at full speed. Fair order would then take even more of that CPU time.
+    fn has_full_rate(&self, now: Instant) -> bool {
         let elapsed = now.saturating_duration_since(self.checked_at).max(CHECK_INTERVAL);
-        let calls_max = u32::try_from(self.calls_max).unwrap_or(u32::MAX);
-        self.short.saturating_mul(self.ended) >= elapsed.saturating_mul(calls_max)
+        TIME_PER_WORKER.saturating_mul(self.ended).saturating_mul(self.shards) >= elapsed
     }
 
     pub(super) fn are_usual(&self) -> bool {
@@ -127,8 +128,8 @@ mod tests {
             }
             calls.are_usual()
         };
-        // 469 calls of 40 ms are 117.25 per check.
-        assert!(are_usual(118) && !are_usual(117));
+        // Half of 25,000 per second.
+        assert!(are_usual(125) && !are_usual(124));
     }
 
     #[test]
