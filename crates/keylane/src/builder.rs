@@ -239,7 +239,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     }
 
     /// Sets how many fetched messages may be unfinished before backpressure pauses queues. Default:
-    /// 10,000, or 32 per shard if that is more; 1 to 100 million.
+    /// 10,000, or 64 per shard if that is more; 1 to 100 million.
     ///
     /// Half of it is reserved for the assigned queues in equal parts, at least one message each.
     /// The other half is shared. So stuck queues cannot starve the others.

@@ -465,7 +465,7 @@ impl Config {
     /// Lets the default window grow with the shards. With a few messages each, most threads would run
     /// out of work between two chunks, and each message would cost a wake-up.
     pub(crate) fn widen_default_window(&mut self) {
-        const PER_SHARD: usize = 32;
+        const PER_SHARD: usize = 64;
         if !self.in_flight_is_explicit {
             let wanted = self.shards.saturating_mul(PER_SHARD).min(MESSAGES_MAX);
             self.in_flight_max = self.in_flight_max.max(wanted);

@@ -271,3 +271,22 @@ fn offsets_may_stand_anywhere_up_to_the_last_one() {
     assert_eq!(consumer.metrics().queues[0].lag, Some(0));
     rig.stop(&consumer);
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn the_cpu_time_of_the_routing_function_shows_in_the_metrics() {
+    let rig = Rig::with_queues(1);
+    let builder = rig.builder().stall_after(200 * MS).route_by(|message| {
+        std::hint::black_box((0..500_000).map(std::hint::black_box).sum::<u64>());
+        Ok(message.key_bytes().cloned())
+    });
+    let consumer = builder.start(rig.done()).unwrap();
+    let busy = || consumer.metrics().source_thread_busy;
+    eventually("an idle source thread", || busy().is_some_and(|share| share < 0.03));
+    eventually("a busy source thread", || {
+        let offset = rig.produce(q(0), "a");
+        rig.wait_for_commit(q(0), offset + 1);
+        busy().is_some_and(|share| share > 0.03)
+    });
+    rig.stop(&consumer);
+}
