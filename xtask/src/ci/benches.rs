@@ -9,7 +9,7 @@ use super::{Depth, Done};
 use crate::outcome::{Ended, say};
 
 /// They read what a real broker stores.
-const NEED_A_BROKER: [&str; 4] = ["fetch_size", "forward", "kafka", "outputs"];
+const NEED_A_BROKER: [&str; 3] = ["forward", "kafka", "outputs"];
 /// A benchmark that hangs must not keep the later stages from running.
 const RUN_MAX: Duration = Duration::from_secs(600);
 

@@ -63,7 +63,7 @@ impl Built {
         // The default targets include the examples as programs; `--examples` would replace each
         // `main` with a test harness.
         if kind == Kind::Bench {
-            let which = ["--bench", "*", "--features", "benches/kafka,benches/metrics"];
+            let which = ["--bench", "*", "--features", "benches/kafka"];
             return listed(&build(&which)?, kind);
         }
         listed(default_targets()?, kind)
