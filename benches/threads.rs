@@ -1,8 +1,8 @@
 //! **Does throughput scale with threads, also once the cores are busy?**
 //!
 //! A backlog in the embedded log, with 4 queues and 100,000 uniform keys, and calls that sleep. *Bare* is
-//! as many threads making the same calls with no source and no order. Each contender is measured over a
-//! window that starts after its threads are running. The figures are medians of interleaved runs, and
+//! as many threads making the same calls with no source and no order. Each contender is measured over an
+//! interval that starts after its threads are running. The figures are medians of interleaved runs, and
 //! every run of Keylane checks each key's order.
 //!
 //! Arguments: `1x256` selects the row of 1 ms and 256 threads. `sweep` measures call times from 0 to
@@ -26,6 +26,8 @@ use runner::{MS, has_argument, is_selected, measured_or};
 
 const QUEUES: u32 = 4;
 const KEYS: u64 = 100_000;
+/// The default `in_flight_max` with many shards.
+const WINDOW_PER_THREAD: u64 = 64;
 
 /// Milliseconds per call, and threads.
 const ROWS: [(u32, usize); 5] = [(1, 64), (1, 256), (1, 1_024), (10, 1_024), (10, 4_096)];
@@ -48,8 +50,9 @@ enum Contender {
 fn main() {
     let backlog = Backlog::write(measured_or(3_000_000, 20_000));
     let chart_file = std::env::args().skip_while(|argument| argument != "chart").nth(1);
-    match chart_file {
+    match chart_file.filter(|file| !file.starts_with('-')) {
         Some(file) => draw(&backlog, &file),
+        None if has_argument("chart") => panic!("usage: chart FILE"),
         None if has_argument("sweep") => sweep(&backlog),
         None => table(&backlog),
     }
@@ -174,7 +177,7 @@ impl Backlog {
             Ok(Outcome::Done)
         });
         let consumer = builder.shards(threads).start(listener).expect("the options are valid");
-        let figures = window(&calls, call, self.messages * 9 / 10);
+        let figures = interval(&calls, WINDOW_PER_THREAD * threads as u64, self.messages * 9 / 10);
         let failed = consumer.metrics().failed;
         consumer.stop(30_000 * MS).expect("it stops");
         assert_eq!(failed, 0, "a key's messages were out of order");
@@ -201,28 +204,32 @@ fn bare(call: Duration, threads: usize) -> [f64; 2] {
             });
         }
         drop(closed);
-        let figures = window(&calls, call, u64::MAX);
+        let figures = interval(&calls, 0, u64::MAX);
         is_over.store(true, Ordering::Relaxed);
         figures
     })
 }
 
-/// Measures the calls of one window after a warm-up. Both end early before the backlog runs out.
-fn window(calls: &AtomicU64, call: Duration, calls_max: u64) -> [f64; 2] {
+/// Measures the calls of one interval after a warm-up. Within their time limits, the warm-up lasts for
+/// `prefetched` calls and the interval for twice as many, so that the source has to keep up. Both end
+/// before the backlog runs out at `calls_max`.
+fn interval(calls: &AtomicU64, prefetched: u64, calls_max: u64) -> [f64; 2] {
     let count = || calls.load(Ordering::Relaxed);
-    let wait = |time: Duration, calls_max: u64| {
+    let wait = |time: Duration, enough: u64, calls_max: u64| {
         let began = Instant::now();
-        while count() == 0 || (began.elapsed() < time && count() < calls_max) {
+        let goes_on = || began.elapsed() < if count() < enough { 5 * time } else { time };
+        while count() == 0 || (goes_on() && count() < calls_max) {
             thread::sleep(10 * MS);
         }
     };
-    let warm_up = measured_or(500 * MS + 5 * call, MS);
-    wait(warm_up, calls_max / 3);
-    // Reading the CPU time of thousands of threads is slow, so it stays outside of the timed window.
+    let warm_up = measured_or(500 * MS, MS);
+    wait(warm_up, prefetched, calls_max / 3);
+    // Reading the CPU time of thousands of threads is slow, so it stays outside of the timed interval.
     let (cpu_before, calls_before) = (cpu_time().unwrap_or_default(), count());
     let began = Instant::now();
-    wait(2 * warm_up, calls_max);
-    let (calls, took) = ((count() - calls_before).max(1) as f64, began.elapsed());
+    wait(2 * warm_up, calls_before + 2 * prefetched, calls_max);
+    let (calls, took) = ((count() - calls_before) as f64, began.elapsed());
+    assert!(measured_or(took >= 100 * MS, true), "the backlog has run out");
     let cpu = cpu_time().unwrap_or_default() - cpu_before;
     [calls / took.as_secs_f64(), cpu.as_secs_f64() * 1e6 / calls]
 }

@@ -18,8 +18,9 @@ pub(crate) fn draw(
     let counts: Vec<_> = points.iter().map(|point| point.0 as f64).collect();
     let threads = (0.8..counts.iter().copied().fold(1.0, f64::max) * 1.25).log_scale();
     let highest = points.iter().flat_map(|point| point.1).fold(1_000.0, f64::max);
+    let cores = std::thread::available_parallelism()?;
     let mut chart = ChartBuilder::on(&area)
-        .caption("Calls of 1 ms, four queues, two cores", ("sans-serif", 20))
+        .caption(format!("Calls of 1 ms, 4 queues, {cores} cores"), ("sans-serif", 20))
         .margin(14)
         .x_label_area_size(44)
         .y_label_area_size(76)

@@ -5,7 +5,7 @@
 //! a model that holds with one of them would have shown nothing.
 //!
 //! The locks and channels of the engine are stand-ins here (`inside/models/sync.rs`), time stands still,
-//! and a wait ends only when somebody wakes: a wake-up that is lost is a loop without an end, on
+//! and a wait ends only when somebody wakes: a lost wake-up is a deadlock, or an endless loop on
 //! which `loom` gives up.
 
 use std::sync::atomic::{AtomicU64, Ordering};

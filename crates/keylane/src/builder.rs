@@ -191,7 +191,8 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// Use many more than cores for an I/O-bound listener, and about as many for a CPU-bound one.
     #[doc(alias("concurrency", "threads", "workers"))]
     pub fn shards(mut self, shards: usize) -> Self {
-        (self.config.shards, self.has_shards) = (shards, true);
+        self.config.set_shards(shards);
+        self.has_shards = true;
         self
     }
 
@@ -249,6 +250,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     #[doc(alias("backpressure"))]
     pub fn in_flight_max(mut self, messages: usize) -> Self {
         (self.config.in_flight_max, self.config.in_flight_is_explicit) = (messages, true);
+        self.config.has_in_flight_max = true;
         self
     }
 
@@ -490,7 +492,6 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
             // Their threads only begin futures.
             self.config.shards = std::thread::available_parallelism().map_or(1, usize::from);
         }
-        self.config.widen_default_window();
         self.config.check(self.sink.is_some(), factory.one_lane)?;
         if let Some(limit) = self.config.flow.concurrency_limit {
             factory.ceiling(&self.config).check(limit)?;

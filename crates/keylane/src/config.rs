@@ -227,6 +227,9 @@ impl FailurePolicy {
     }
 }
 
+/// The default window, up to 156 shards.
+const IN_FLIGHT: usize = 10_000;
+
 /// The checked options. The builder's methods say what each one is for.
 #[derive(Clone)]
 pub(crate) struct Config {
@@ -239,6 +242,8 @@ pub(crate) struct Config {
     pub(crate) fetch_max: usize,
     pub(crate) fetch_bytes_max: usize,
     pub(crate) in_flight_max: usize,
+    /// That option is set. `in_flight_is_explicit` also covers the limit per queue.
+    pub(crate) has_in_flight_max: bool,
     pub(crate) in_flight_bytes_max: usize,
     pub(crate) queue_in_flight_max: Option<usize>,
     pub(crate) span_max: u64,
@@ -297,7 +302,8 @@ impl Default for Config {
             linger: Duration::ZERO,
             fetch_max: 512,
             fetch_bytes_max: 4 << 20,
-            in_flight_max: 10_000,
+            in_flight_max: IN_FLIGHT,
+            has_in_flight_max: false,
             in_flight_bytes_max: 64 << 20,
             queue_in_flight_max: None,
             span_max: 100_000,
@@ -462,13 +468,13 @@ impl Config {
             .then_some(order | no_key | u64::from(self.route_by.is_some()))
     }
 
-    /// Lets the default window grow with the shards. With a few messages each, most threads would run
-    /// out of work between two chunks, and each message would cost a wake-up.
-    pub(crate) fn widen_default_window(&mut self) {
+    /// Sets the shards, and lets the default window grow with them. With a few messages each, most threads
+    /// would run out of work between two chunks, and each message would cost a wake-up.
+    pub(crate) fn set_shards(&mut self, shards: usize) {
         const PER_SHARD: usize = 64;
-        if !self.in_flight_is_explicit {
-            let wanted = self.shards.saturating_mul(PER_SHARD).min(MESSAGES_MAX);
-            self.in_flight_max = self.in_flight_max.max(wanted);
+        self.shards = shards;
+        if !self.has_in_flight_max {
+            self.in_flight_max = shards.saturating_mul(PER_SHARD).clamp(IN_FLIGHT, MESSAGES_MAX);
         }
     }
 

@@ -324,7 +324,9 @@ impl fmt::Display for Event {
             }
             Self::SourceThreadSaturated { is_routing } => {
                 let remedy = match is_routing {
-                    true => "set route_threads to extract keys on other threads",
+                    true => {
+                        "if the key is costly to extract, set route_threads; otherwise add members"
+                    }
                     false => "add members to the group",
                 };
                 write!(f, "the source thread uses a whole core and limits throughput; {remedy}")

@@ -6,13 +6,33 @@ pub(crate) use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize,
 pub(crate) use crossbeam_channel::{Receiver, Sender, bounded};
 pub(crate) use parking_lot::{Mutex, MutexGuard};
 
-/// Blocks the calling thread until it is unparked, or spuriously. Returns false if the deadline has
-/// passed instead.
-pub(crate) fn park_until(deadline: Option<std::time::Instant>) -> bool {
-    match deadline.map(|at| at.saturating_duration_since(crate::time::Clock.now())) {
-        Some(std::time::Duration::ZERO) => return false,
-        Some(left) => std::thread::park_timeout(left),
-        None => std::thread::park(),
+/// Blocks one thread until another wakes it.
+#[derive(Default)]
+pub(crate) struct Blocker {
+    /// Absent until the thread runs, and in the simulator.
+    thread: std::sync::OnceLock<std::thread::Thread>,
+}
+
+impl Blocker {
+    /// Called by the thread before others can see that it blocks.
+    pub(crate) fn register_thread(&self) {
+        self.thread.get_or_init(std::thread::current);
     }
-    true
+
+    /// Ends the current or the next [`block`](Self::block).
+    pub(crate) fn wake(&self) {
+        if let Some(thread) = self.thread.get() {
+            thread.unpark();
+        }
+    }
+
+    /// May return spuriously. Returns false, without blocking, if the deadline has passed.
+    pub(crate) fn block(&self, deadline: Option<std::time::Instant>) -> bool {
+        match deadline.map(|at| at.saturating_duration_since(crate::time::Clock.now())) {
+            Some(std::time::Duration::ZERO) => return false,
+            Some(left) => std::thread::park_timeout(left),
+            None => std::thread::park(),
+        }
+        true
+    }
 }

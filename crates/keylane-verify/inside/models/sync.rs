@@ -6,11 +6,22 @@ mod locks;
 pub(crate) use atomics::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 pub(crate) use locks::{Mutex, MutexGuard, Receiver, Sender, bounded};
 
-/// A deadline may pass at once. A park that nothing ends is an endless loop, on which `loom` gives up:
-/// that is how a lost wake-up shows.
-pub(crate) fn park_until(deadline: Option<std::time::Instant>) -> bool {
-    if deadline.is_none() {
-        loom::thread::yield_now();
+/// A lost wake-up shows as a deadlock, or as an endless loop of the thread that polls.
+#[derive(Default)]
+pub(crate) struct Blocker(loom::sync::Notify);
+
+impl Blocker {
+    pub(crate) fn register_thread(&self) {}
+
+    pub(crate) fn wake(&self) {
+        self.0.notify();
     }
-    deadline.is_none()
+
+    /// A deadline passes at once.
+    pub(crate) fn block(&self, deadline: Option<std::time::Instant>) -> bool {
+        if deadline.is_none() {
+            self.0.wait();
+        }
+        deadline.is_none()
+    }
 }

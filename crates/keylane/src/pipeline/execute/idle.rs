@@ -56,8 +56,8 @@ struct Slot {
 
 #[derive(Default)]
 struct State {
-    /// A stack, because the thread that parked last has the warmest cache.
-    listed: Vec<usize>,
+    /// In order of joining.
+    listed: VecDeque<usize>,
     offers: VecDeque<usize>,
     /// Each searcher, and when it was woken.
     searchers: Vec<(usize, Instant)>,
@@ -90,14 +90,15 @@ impl Idle {
         }
         let mut state = self.state.lock();
         is_listed.store(true, Ordering::SeqCst);
-        state.listed.push(thread);
+        state.listed.push_back(thread);
         debug_assert!(state.listed.len() <= self.slots.len(), "a thread is listed once");
         self.wake_searcher(state);
     }
 
-    /// Wakes one idle thread, if there is one, for a chunk in the shared channel.
+    /// Wakes one idle thread, if there is one, for a chunk in the shared channel. Threads take turns: a
+    /// message stays with its thread, so during a pause or an outage one would otherwise collect them all.
     pub(crate) fn wake_one(&self) {
-        let claimed = self.claim(&mut self.state.lock());
+        let claimed = self.claim(&mut self.state.lock(), VecDeque::pop_front);
         if let Some(thread) = claimed {
             self.slots[thread].parker.wake();
         }
@@ -127,13 +128,12 @@ impl Idle {
         Some(shard)
     }
 
-    /// Ends a thread's search, and passes it on if offers remain.
-    pub(super) fn end_search(&self, thread: usize) {
-        let now = Clock.now();
+    /// Ends the search that a thread began at `began`, and passes it on if offers remain.
+    pub(super) fn end_search(&self, thread: usize, began: Instant) {
         let mut state = self.state.lock();
         let at = state.searchers.iter().position(|(searcher, _)| *searcher == thread);
         let (_, woken_at) = state.searchers.swap_remove(at.expect("it was woken to search"));
-        self.saturation.record(now.saturating_duration_since(woken_at), now);
+        self.saturation.record(began.saturating_duration_since(woken_at), began);
         self.wake_searcher(state);
     }
 
@@ -143,15 +143,20 @@ impl Idle {
         if state.searchers.len() >= state.offers.len().min(SEARCHERS_MAX) {
             return;
         }
-        let Some(thread) = self.claim(&mut state) else { return };
+        // The thread that joined last has the warmest cache.
+        let Some(thread) = self.claim(&mut state, VecDeque::pop_back) else { return };
         state.searchers.push((thread, Clock.now()));
         // The woken thread may preempt this one, and needs the lock next.
         drop(state);
         self.slots[thread].parker.wake();
     }
 
-    fn claim(&self, state: &mut State) -> Option<usize> {
-        std::iter::from_fn(|| state.listed.pop()).find(|&thread| {
+    fn claim(
+        &self,
+        state: &mut State,
+        pop: fn(&mut VecDeque<usize>) -> Option<usize>,
+    ) -> Option<usize> {
+        std::iter::from_fn(|| pop(&mut state.listed)).find(|&thread| {
             let slot = &self.slots[thread];
             slot.is_listed.store(false, Ordering::SeqCst);
             slot.parker.try_claim()

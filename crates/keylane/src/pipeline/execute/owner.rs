@@ -1,6 +1,7 @@
 //! Tells other threads whether a shard's own thread is in a call, and from when that call is long.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use super::idle::Idle;
@@ -20,13 +21,16 @@ pub(crate) struct Owner {
     origin: Instant,
     /// The nanoseconds since `origin` from which the running call is long, or [`NOT_IN_CALL`].
     long_from: AtomicU64,
+    /// The source thread will notice when the call becomes long. It clears this under the shard's mutex.
+    is_watched: AtomicBool,
     /// Absent if the shard is pinned to its thread.
     idle: Option<Arc<Idle>>,
 }
 
 impl Owner {
     pub(crate) fn new(shard: usize, idle: Option<Arc<Idle>>, now: Instant) -> Self {
-        Self { shard, origin: now, long_from: AtomicU64::new(NOT_IN_CALL), idle }
+        let (long_from, is_watched) = (AtomicU64::new(NOT_IN_CALL), AtomicBool::new(false));
+        Self { shard, origin: now, long_from, is_watched, idle }
     }
 
     fn nanos(&self, at: Instant) -> u64 {
@@ -63,6 +67,16 @@ impl Owner {
         self.long_from.load(Ordering::SeqCst) <= self.nanos(now)
     }
 
+    pub(super) fn is_watched(&self) -> bool {
+        self.is_watched.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_watched(&self, is_watched: bool) {
+        if self.is_watched() != is_watched {
+            self.is_watched.store(is_watched, Ordering::Relaxed);
+        }
+    }
+
     /// Returns whether other threads may call the listener for this shard.
     pub(crate) fn is_stealable(&self) -> bool {
         self.idle.is_some()
@@ -73,5 +87,12 @@ impl Owner {
         if let Some(idle) = &self.idle {
             idle.offer(self.shard);
         }
+    }
+}
+
+#[cfg(test)]
+impl Owner {
+    pub(super) fn saturate(&self, until: Instant) {
+        self.idle.as_ref().expect("it is stealable").saturation().record(Duration::MAX, until);
     }
 }

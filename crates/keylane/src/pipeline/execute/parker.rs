@@ -1,10 +1,8 @@
 //! Parks and unparks one shard thread. [`idle`](super::idle) states the wake-up protocol.
 
-use std::sync::OnceLock;
-use std::thread::Thread;
 use std::time::Instant;
 
-use crate::sync::{AtomicU8, Ordering, park_until};
+use crate::sync::{AtomicU8, Blocker, Ordering};
 
 const RUNNING: u8 = 0;
 /// Set and cleared only by the thread itself.
@@ -17,18 +15,17 @@ const CLAIMED: u8 = 4;
 /// A thread's parking state. Unparking a running thread costs one atomic operation.
 pub(crate) struct Parker {
     state: AtomicU8,
-    /// Absent until the thread runs, and in the simulator.
-    thread: OnceLock<Thread>,
+    blocker: Blocker,
 }
 
 impl Parker {
     pub(crate) fn new() -> Self {
-        Self { state: AtomicU8::new(RUNNING), thread: OnceLock::new() }
+        Self { state: AtomicU8::new(RUNNING), blocker: Blocker::default() }
     }
 
     /// Called by the thread before it first parks.
     pub(super) fn register_thread(&self) {
-        self.thread.get_or_init(std::thread::current);
+        self.blocker.register_thread();
     }
 
     /// Wakes the thread, or makes its next park return at once.
@@ -45,9 +42,7 @@ impl Parker {
     }
 
     pub(super) fn wake(&self) {
-        if let Some(thread) = self.thread.get() {
-            thread.unpark();
-        }
+        self.blocker.wake();
     }
 
     /// Stays true after an unpark, until the thread runs.
@@ -77,7 +72,7 @@ impl Parker {
     /// Blocks until the thread is woken, or until the deadline.
     pub(super) fn block(&self, deadline: Option<Instant>) {
         // A listener may park and unpark this thread too, so only the state counts.
-        while !self.is_woken() && park_until(deadline) {}
+        while !self.is_woken() && self.blocker.block(deadline) {}
     }
 
     /// Returns whether the thread was claimed.

@@ -7,8 +7,8 @@
 //!
 //! 1. *A thread that enters a long call publishes that, then checks its channel. The router sends, then
 //!    checks the thread.* The one that comes second makes the offer.
-//! 2. *A call that only turns out to be long* is noticed by the source thread
-//!    (`source_loop/slow_calls.rs`).
+//! 2. *A call that only turns out to be long* is noticed by the source thread, which watches the shards that
+//!    it has sent to (`source_loop/slow_calls.rs`).
 //! 3. *A thread that leaves a shard notifies it if work remains*, and sets a timer for a pending backoff.
 //!
 //! A thread steals when it has nothing to call at home. It also gives every other call to a shard that
@@ -32,7 +32,7 @@ pub(crate) struct Stealer {
     home: usize,
     /// The other shard whose call this thread runs.
     victim: Option<usize>,
-    is_searching: bool,
+    searching_since: Option<Instant>,
     /// The last call was a slow one at home, so the next may be for a shard that is far behind.
     may_balance: bool,
     /// The shard that is compared with home next. With tenants, it alternates between two choices.
@@ -46,7 +46,7 @@ impl Stealer {
             cells,
             home,
             victim: None,
-            is_searching: false,
+            searching_since: None,
             may_balance: false,
             sample: home,
         }
@@ -58,20 +58,20 @@ impl Stealer {
 
     /// The thread has marked itself parked.
     pub(super) fn become_idle(&self) {
-        debug_assert!(!self.is_searching, "a search ends before the thread parks");
+        debug_assert!(self.searching_since.is_none(), "a search ends before the thread parks");
         self.idle.join(self.home);
     }
 
     /// The thread was taken from the idle list.
-    pub(super) fn begin_search(&mut self) {
-        self.is_searching = true;
+    pub(super) fn begin_search(&mut self, now: Instant) {
+        self.searching_since = Some(now);
     }
 
     /// Starts the thread's next call, at home or at another shard.
     pub(super) fn next_call(&mut self, worker: &mut Worker) -> Next {
         let next = self.find_call(worker);
-        if std::mem::take(&mut self.is_searching) {
-            self.idle.end_search(self.home);
+        if let Some(began) = self.searching_since.take() {
+            self.idle.end_search(self.home, began);
         }
         next
     }
@@ -203,7 +203,9 @@ fn enter_call(shard: &Shard, home: &ShardCell, is_home: bool, now: Instant) -> O
         owner.enter_fast_call(now);
         return None;
     }
-    let is_urgent = owner.enter_slow_call(shard.typical_call(), now) || !is_home;
+    let is_long = owner.enter_slow_call(shard.typical_call(), now);
+    // An offer can be left to the source thread only if that watches the shard.
+    let is_urgent = is_long || !is_home || !owner.is_watched();
     let has_work = || is_urgent && shard.has_work(now, Some(now));
     owner.is_stealable().then(|| Remaining {
         is_urgent,

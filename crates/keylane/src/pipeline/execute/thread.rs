@@ -133,7 +133,9 @@ impl ShardThread {
     pub(crate) fn end_park(&mut self) {
         let is_claimed = self.parker.end_park();
         match &mut self.sharing {
-            Sharing::Stealing(stealer) if is_claimed => stealer.begin_search(),
+            Sharing::Stealing(stealer) if is_claimed => {
+                stealer.begin_search(self.worker.shared.clock.now())
+            }
             // It was still listed from an earlier park, and passes the wake-up on.
             Sharing::Channel(idle) if is_claimed && self.worker.leaves_channel => idle.wake_one(),
             _ => {}

@@ -224,7 +224,7 @@ impl SourceLoop {
             return Step::Poll(Duration::ZERO);
         }
         self.router.flush();
-        self.slow_calls.look(&mut self.router, &self.shards, &self.shared, now);
+        self.slow_calls.after_flush(&mut self.router, &self.shards, &self.shared, now);
         let (queues, mut turn) = self.turn(source, now);
         queues.tick(&mut turn);
         if let Some(flow) = &mut self.flow {
@@ -342,7 +342,7 @@ impl SourceLoop {
             return;
         }
         let (after, shared) = (self.config.stall_after, &self.shared);
-        self.slow_calls.look_at_all(&mut self.router, &self.shards, shared, now);
+        self.slow_calls.scan_all(&mut self.router, &self.shards, shared, now);
         // A call is seen at most a tick after it began, and then again when it has become a stall.
         let tick = TICK.min(after / 2).max(Duration::from_millis(1));
         self.stalls.look(&self.shards, (tick, after), now, |event| shared.reports.later(event));
@@ -353,7 +353,9 @@ impl SourceLoop {
         if self.stopping.is_none() {
             self.shards.relieve_hung(shared, now);
         }
-        if shared.clock.thread_cpu_time().is_some_and(|used| self.utilization.sample(used, now)) {
+        if let Some(used) = shared.clock.thread_cpu_time()
+            && self.utilization.sample(used, self.queues.have_backlogs(), shared.clock.now())
+        {
             let is_routing = self.config.route_by.is_some() && self.config.route_threads.is_none();
             shared.reports.later(Event::SourceThreadSaturated { is_routing });
         }

@@ -1,5 +1,5 @@
 //! Shards that are to be looked at again at a time. The source thread looks after them: a thread of a
-//! pool does not wait, and one that is held up in a call cannot.
+//! pool does not wait, and one that is in a long call cannot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

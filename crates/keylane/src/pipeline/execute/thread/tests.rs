@@ -99,3 +99,36 @@ fn a_thread_that_its_own_shard_has_woken_is_not_claimed() {
     start(&mut threads[0]);
     assert_eq!(woken(&threads[1..]), [1]);
 }
+
+#[test]
+fn threads_that_share_a_channel_take_turns() {
+    let config = Arc::new(Config { mode: Mode::Concurrent, shards: 3, ..Config::default() });
+    let factory = listen::each(|_, _| Ok(Outcome::Done)).into_factory().unwrap();
+    let mut threads = Parts::new(&config, SourceWaker::noop(), false, &factory, None).shard_threads;
+    threads.iter_mut().for_each(park);
+    let Sharing::Channel(idle) = &threads[0].sharing else { panic!("no shared channel") };
+    let idle = Arc::clone(idle);
+    let mut wake = || {
+        idle.wake_one();
+        let [index] = woken(&threads)[..] else { panic!("one thread is woken") };
+        threads[index].end_park();
+        park(&mut threads[index]);
+        index
+    };
+    assert_eq!([(); 4].map(|()| wake()), [0, 1, 2, 0]);
+}
+
+#[test]
+fn under_saturation_only_a_watched_shard_delays_its_offer() {
+    for (is_watched, expected) in [(true, &[][..]), (false, &[1])] {
+        let mut threads = threads([9, 0]);
+        park(&mut threads[1]);
+        let owner = threads[0].home.owner().unwrap();
+        owner.set_watched(is_watched);
+        owner.saturate(Clock.now() + Duration::from_secs(3_600));
+        start(&mut threads[0]);
+        threads[0].call();
+        start(&mut threads[0]);
+        assert_eq!(woken(&threads[1..]), expected);
+    }
+}

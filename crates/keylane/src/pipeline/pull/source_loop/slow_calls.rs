@@ -30,13 +30,13 @@ pub(crate) struct SlowCalls {
 }
 
 impl SlowCalls {
-    /// The time of the next look.
+    /// The time of the next scan.
     pub(crate) fn next_at(&self) -> Option<Instant> {
         self.next_at
     }
 
     /// Offers the work of shards whose messages wait behind a long call.
-    pub(crate) fn look(
+    pub(crate) fn after_flush(
         &mut self,
         router: &mut Router,
         shards: &Shards,
@@ -50,7 +50,7 @@ impl SlowCalls {
             }
         }
         if self.next_at.is_some_and(|at| at <= now) {
-            self.look_at_listed(shards, shared, now);
+            self.scan_watched(shards, shared, now);
         }
     }
 
@@ -65,8 +65,8 @@ impl SlowCalls {
         u32::try_from(scale).expect("shards are few")
     }
 
-    fn look_at_listed(&mut self, shards: &Shards, shared: &Shared, now: Instant) {
-        // After a pause, all threads are told to look.
+    fn scan_watched(&mut self, shards: &Shards, shared: &Shared, now: Instant) {
+        // The end of a pause notifies every shard.
         let admits = shared.gate.admits();
         let scale = self.scale();
         let cuts = self.cut_at.is_none_or(|at| at <= now);
@@ -77,10 +77,19 @@ impl SlowCalls {
         let mut next = HANGS;
         self.shards.retain(|shard| {
             let Some(cell) = shards.get(shard) else { return false };
-            let Some(owner) = cell.owner().filter(|_| admits) else { return false };
-            let may_hang =
-                if cuts { cell.cut_calls(HANGS, now, shared) } else { owner.is_in_call() };
-            let waits = cell.waiting() > 0 || cell.shard.lock().has_work(now, Some(now));
+            let Some(owner) = cell.owner() else { return false };
+            let may_hang = admits
+                && if cuts { cell.cut_calls(HANGS, now, shared) } else { owner.is_in_call() };
+            let waits = if admits && cell.waiting() > 0 {
+                owner.set_watched(true);
+                true
+            } else {
+                // Under the mutex, so that a call that starts later sees that it is not watched.
+                let shard = cell.shard.lock();
+                let waits = admits && shard.has_work(now, Some(now));
+                owner.set_watched(waits);
+                waits
+            };
             if waits {
                 next = EVERY;
                 if owner.is_in_long_call(now) {
@@ -95,7 +104,7 @@ impl SlowCalls {
     /// Gives memory of their own to messages that wait for a long call: a few of them
     /// would keep the buffers of their fetches alive. And cuts calls that hang on a stealer's thread:
     /// nothing may have been sent to their shard since.
-    pub(crate) fn look_at_all(
+    pub(crate) fn scan_all(
         &mut self,
         router: &mut Router,
         shards: &Shards,

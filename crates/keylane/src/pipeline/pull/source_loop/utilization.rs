@@ -8,6 +8,9 @@ use std::time::{Duration, Instant};
 const SATURATED: f64 = 0.9;
 const LASTING: Duration = Duration::from_secs(10);
 
+/// A shorter interval says little about the load.
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+
 /// Saturation is reported at most this often.
 const REPORT_INTERVAL: Duration = Duration::from_secs(3_600);
 
@@ -26,15 +29,23 @@ impl Utilization {
         self.share
     }
 
-    /// Records the thread's total CPU time. Returns whether saturation has to be reported.
-    pub(super) fn sample(&mut self, cpu_time: Duration, now: Instant) -> bool {
-        let last = self.last_sample.replace((now, cpu_time));
-        let Some((before, cpu_before)) = last.filter(|(before, _)| *before < now) else {
+    /// Records the thread's total CPU time. Returns whether saturation has to be reported. Under
+    /// backpressure the listener is the limit, even if its completions keep this thread awake.
+    pub(super) fn sample(
+        &mut self,
+        cpu_time: Duration,
+        has_backpressure: bool,
+        now: Instant,
+    ) -> bool {
+        let (before, cpu_before) = *self.last_sample.get_or_insert((now, cpu_time));
+        if now < before + INTERVAL_MIN {
             return false;
-        };
+        }
+        self.last_sample = Some((now, cpu_time));
         let share = cpu_time.saturating_sub(cpu_before).div_duration_f64(now - before).min(1.0);
         self.share = Some(share);
-        self.saturated_since = (share >= SATURATED).then(|| self.saturated_since.unwrap_or(before));
+        self.saturated_since = (share >= SATURATED && !has_backpressure)
+            .then(|| self.saturated_since.unwrap_or(before));
         let is_due = self.saturated_since.is_some_and(|since| now >= since + LASTING)
             && self.reported_at.is_none_or(|at| now >= at + REPORT_INTERVAL);
         if is_due {
@@ -50,13 +61,17 @@ mod tests {
     use crate::time::Clock;
 
     /// The seconds at which it reports, for a thread that uses these thousandths of each second.
-    fn reports(per_mille: impl IntoIterator<Item = u64>) -> Vec<u64> {
+    fn reports(per_mille: impl IntoIterator<Item = u64>, has_backpressure: bool) -> Vec<u64> {
         let (start, mut cpu_time) = (Clock.now(), Duration::ZERO);
         let mut utilization = Utilization::default();
-        assert!(!utilization.sample(cpu_time, start) && utilization.share().is_none());
+        assert!(!utilization.sample(cpu_time, false, start) && utilization.share().is_none());
         let reports = (1..).zip(per_mille).filter(|(second, used)| {
             cpu_time += Duration::from_millis(*used);
-            let is_due = utilization.sample(cpu_time, start + Duration::from_secs(*second));
+            let is_due = utilization.sample(
+                cpu_time,
+                has_backpressure,
+                start + Duration::from_secs(*second),
+            );
             assert!((utilization.share().unwrap() - *used as f64 / 1e3).abs() < 1e-9);
             is_due
         });
@@ -65,12 +80,16 @@ mod tests {
 
     #[test]
     fn lasting_saturation_is_reported_once_an_hour() {
-        assert_eq!(reports([950; 4_000]), [10, 3_610]);
+        assert_eq!(reports([950; 4_000], false), [10, 3_610]);
     }
 
     #[test]
-    fn bursts_and_a_busy_thread_with_room_are_not_reported() {
-        assert_eq!(reports([850; 60]), [0; 0]);
-        assert_eq!(reports((1..60).map(|it| if it % 10 == 0 { 100 } else { 1_000 })), [0; 0]);
+    fn bursts_spare_time_and_backpressure_are_not_reported() {
+        assert_eq!(reports([850; 60], false), [0; 0]);
+        assert_eq!(reports([1_000; 60], true), [0; 0]);
+        assert_eq!(
+            reports((1..60).map(|it| if it % 10 == 0 { 100 } else { 1_000 }), false),
+            [0; 0]
+        );
     }
 }

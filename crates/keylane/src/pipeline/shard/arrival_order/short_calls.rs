@@ -23,7 +23,7 @@ pub(super) struct ShortCalls {
     shards: u32,
     checked_at: Instant,
     check_at: Instant,
-    /// The calls that have ended since the last check.
+    /// The short calls that have ended since the last check.
     ended: u32,
     long_checks: u8,
     /// The short calls that have just ended, and that no other call has replaced. Concurrency thus grows
@@ -66,7 +66,7 @@ impl ShortCalls {
         }
     }
 
-    /// Returns whether calls end at the rate that short ones would, whatever their age. A runtime that is
+    /// Returns whether short calls alone keep up the rate, however many others are long. A runtime that is
     /// short of CPU time does not poll its tasks in turn: most of them wait in its queue and look long,
     /// while a few run at full speed. Fair order would then take even more of that CPU time.
     fn has_full_rate(&self, now: Instant) -> bool {
@@ -94,7 +94,7 @@ impl ShortCalls {
     /// Returns whether the call was short.
     pub(super) fn end_call(&mut self, took: Duration) -> bool {
         let is_short = took < self.short;
-        self.ended = self.ended.saturating_add(1);
+        self.ended = self.ended.saturating_add(u32::from(is_short));
         self.vacancies += usize::from(is_short);
         is_short
     }

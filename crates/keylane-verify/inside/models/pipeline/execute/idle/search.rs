@@ -32,7 +32,7 @@ fn steal_one(idle: &Idle, parker: &Parker, index: usize) -> usize {
         parker.block(None);
         if parker.end_park() {
             let offer = idle.take_offer();
-            idle.end_search(index);
+            idle.end_search(index, Clock.now());
             if let Some(shard) = offer {
                 return shard;
             }

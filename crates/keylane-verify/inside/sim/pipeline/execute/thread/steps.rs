@@ -17,12 +17,4 @@ impl ShardThread {
             Sharing::None | Sharing::Channel(_) => (&self.worker, &self.home),
         }
     }
-
-    /// Parks a thread that may have further calls, so that it does not seem to be in one.
-    pub(crate) fn suspend(&self) {
-        if let Some(owner) = self.home.owner() {
-            owner.leave_call();
-        }
-        self.parker.begin_park();
-    }
 }
