@@ -11,6 +11,11 @@ use crate::{Offset, QueueId};
 /// "No timestamp" in the field; the getter gives `None`.
 const NO_TIMESTAMP: i64 = i64::MIN;
 
+/// The prefix of a RocketMQ group's retry topic.
+const RETRY_PREFIX: &str = "%RETRY%";
+/// The RocketMQ property that names the topic of a retried or dead-lettered message.
+pub(crate) const RETRY_TOPIC: &str = "RETRY_TOPIC";
+
 /// A message as it was read from its queue.
 ///
 /// Key and payload can each be absent or empty, and the two differ: a Kafka tombstone has a payload
@@ -124,6 +129,31 @@ impl Message {
     /// The queue that the message was read from.
     pub fn queue(&self) -> QueueId {
         self.queue
+    }
+
+    /// The topic that the producer sent the message to.
+    ///
+    /// This is the topic of its [`queue`](Self::queue), except for a message that RocketMQ
+    /// redelivers through a group's retry topic (`%RETRY%group`). Use it to decide how to handle a
+    /// message, and the queue to say where it is stored.
+    ///
+    /// ```
+    /// use keylane_source::{Message, Offset, QueueId};
+    ///
+    /// let queue = QueueId::on_broker("%RETRY%billing", "broker-a", 0);
+    /// let headers = [("RETRY_TOPIC", Some("orders"))].into_iter().collect();
+    /// let message = Message::new(queue, Offset::ZERO).with_headers(headers);
+    /// assert_eq!(message.original_topic(), "orders");
+    /// ```
+    #[doc(alias("topic", "getTopic"))]
+    #[inline]
+    pub fn original_topic(&self) -> &str {
+        let topic = self.queue.topic();
+        if !topic.starts_with(RETRY_PREFIX) {
+            return topic;
+        }
+        let named = self.headers.get(RETRY_TOPIC).flatten().filter(|name| !name.is_empty());
+        named.and_then(|name| str::from_utf8(name).ok()).unwrap_or(topic)
     }
 
     /// The message's offset in its queue.
@@ -329,6 +359,22 @@ mod tests {
         assert_eq!(present.key(), Some(&b"a"[..]));
         assert_eq!(message().with_payload("").payload(), Some(&b""[..]));
         assert_eq!(message().payload(), None);
+    }
+
+    #[test]
+    fn only_a_retry_topic_has_messages_of_another_topic() {
+        let original = |topic, named: Option<&'static [u8]>| {
+            let headers = [(RETRY_TOPIC, named)].into_iter().collect();
+            let message = Message::new(QueueId::on_broker(topic, "a", 0), Offset::ZERO);
+            message.with_headers(headers).original_topic().to_owned()
+        };
+        assert_eq!(original("%RETRY%g", Some(b"orders")), "orders");
+        // Dead letters have the property too, and keep it when an application republishes them.
+        assert_eq!(original("%DLQ%g", Some(b"orders")), "%DLQ%g");
+        assert_eq!(original("payments", Some(b"orders")), "payments");
+        for unusable in [None, Some(&b""[..]), Some(b"\xff")] {
+            assert_eq!(original("%RETRY%g", unusable), "%RETRY%g");
+        }
     }
 
     #[test]

@@ -6,10 +6,9 @@ use std::str::FromStr;
 use bytes::Bytes;
 
 use crate::dead_letter::label;
+use crate::message::RETRY_TOPIC;
 use crate::{DeadLetter, Headers, Message, Offset, QueueId};
 
-// RocketMQ's dead letters use the broker's own properties, so that Java's are understood too.
-const ROCKETMQ_TOPIC: &str = "RETRY_TOPIC";
 const ROCKETMQ_REASON: &str = "keylane.reason";
 
 /// Where the message first failed. A redriven message keeps these, which identify and order it if it
@@ -83,7 +82,8 @@ impl Letter {
 
     /// The topic on which it failed.
     pub fn origin_topic(&self) -> Option<&str> {
-        self.text(ROCKETMQ_TOPIC)
+        // RocketMQ's dead letters use the broker's own property, so that Java's are understood too.
+        self.text(RETRY_TOPIC)
             .filter(|_| self.0.queue().broker().is_some())
             .or_else(|| self.text(DeadLetter::ORIGIN_TOPIC))
     }
