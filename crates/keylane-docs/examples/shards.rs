@@ -13,7 +13,7 @@ fn main() -> Result<(), BoxError> {
     });
     let consumer = Consumer::builder(RocketMqSource::new(config)?).shards(64).start(listener)?;
     let stopper = consumer.stopper();
-    ctrlc::set_handler(move || stopper.stop())?;
+    ctrlc::set_handler(move || stopper.stop_gracefully())?;
     println!("{}", consumer.wait()?);
     Ok(())
 }

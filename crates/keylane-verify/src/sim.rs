@@ -36,6 +36,7 @@ mod crashes;
 mod faults;
 mod flow;
 mod futures;
+mod handover;
 mod isolation;
 mod listener;
 mod operator;
@@ -211,7 +212,8 @@ impl Simulation {
         let plan = Plan::draw(seed, &mut random)
             .with_isolation(seed)
             .with_service(seed)
-            .with_barriers(seed);
+            .with_barriers(seed)
+            .with_handover(seed);
         let plan = Arc::new(plan.with_flow_control(seed).with_tenants(seed).with_crashes(seed));
         let start = origin();
         crate::time::Clock.set_unix(start, Duration::ZERO);
@@ -300,7 +302,10 @@ impl Simulation {
             }
         }
         match turn {
-            Turn::Surroundings => self.step_surroundings(),
+            Turn::Surroundings => {
+                self.settle_ended_tickets();
+                self.step_surroundings();
+            }
             Turn::Process(index, actor) => {
                 self.read_time(index, turn);
                 self.processes[index].step(actor);
@@ -464,7 +469,8 @@ impl Simulation {
         drop(self.processes);
         crate::time::Clock.set_virtual(None);
         let tickets = std::mem::take(&mut self.world.lock().tickets);
-        drop(tickets);
+        let ended = std::mem::take(&mut self.world.lock().ended_tickets);
+        drop((tickets, ended));
         let world = Arc::into_inner(self.world).map(Mutex::into_inner);
         let world = world.expect("nobody has it any more");
         let Some(violation) = world.violation else {

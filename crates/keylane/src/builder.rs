@@ -219,6 +219,8 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// Sets how long a batch that is not full waits for more messages. Default: not at all; at most
     /// 1 h.
     ///
+    /// A batch stops waiting when backpressure lets no further message arrive.
+    ///
     /// This adds latency to every partial batch. Without it, an async batch still waits up to 20 ms
     /// while about 128 others are running, because further small ones would only queue downstream.
     pub fn linger(mut self, linger: Duration) -> Self {
@@ -400,14 +402,18 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
         self
     }
 
-    /// Sets the grace period of running calls when a rebalance revokes their queue. Default: 10 s; 1 ms
-    /// to 1 h.
+    /// Limits how long a rebalance waits for a revoked queue's levelling, running calls and
+    /// [`on_revoked`](crate::Listener::on_revoked) hooks; 1 ms to 1 h.
     ///
-    /// Choose it shorter than the group's own limits (Kafka: `session.timeout.ms` and
-    /// `max.poll.interval.ms`).
+    /// By default it waits as long as the group allows, or about 70 s if the group has no limit. It
+    /// then waits no longer than [`call_timeout`](Self::call_timeout) for running calls, and not at all
+    /// for a call that has already [stalled](Self::stall_after).
+    ///
+    /// It is also the grace period of calls when their queue is paused, repositioned or lost. The
+    /// default for those is 10 s.
     #[doc(alias("rebalance"))]
     pub fn revoke_timeout(mut self, timeout: Duration) -> Self {
-        self.config.revoke_timeout = timeout;
+        (self.config.revoke_timeout, self.config.revoke_is_explicit) = (timeout, true);
         self
     }
 

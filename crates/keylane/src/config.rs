@@ -23,6 +23,7 @@ mod tenants;
 pub use crashes::CrashIsolation;
 pub use flow::{Adaptive, CircuitBreaker, DeadLetterBudget, Rate};
 pub(crate) use flow::{Ceiling, FlowConfig};
+pub(crate) use rules::is_of_topic;
 pub use rules::{Effect, Rule, Subject, Until};
 pub use tenants::{Limits, Tenants};
 
@@ -273,6 +274,7 @@ pub(crate) struct Config {
     /// The rules at the start.
     pub(crate) rules: Option<Vec<Rule>>,
     pub(crate) revoke_timeout: Duration,
+    pub(crate) revoke_is_explicit: bool,
     pub(crate) stop_timeout: Duration,
     pub(crate) stall_after: Duration,
     pub(crate) queue_locks: bool,
@@ -327,6 +329,7 @@ impl Default for Config {
             tenants: None,
             rules: None,
             revoke_timeout: Duration::from_secs(10),
+            revoke_is_explicit: false,
             // A container usually has 30 s between SIGTERM and SIGKILL.
             stop_timeout: Duration::from_secs(25),
             stall_after: Duration::from_secs(60),
@@ -438,6 +441,11 @@ impl Config {
     /// Returns whether calls pass an admission step.
     pub(crate) fn has_flow_control(&self) -> bool {
         self.flow.is_enabled() || self.tenants.is_some() || self.rules.is_some()
+    }
+
+    /// The age from which a handover assumes that a call will not return.
+    pub(crate) fn stalled_after(&self) -> Duration {
+        self.stall_after.max(self.flow.call_timeout.unwrap_or_default())
     }
 
     /// The version of the tenant function, if commit metadata may name tenants.

@@ -62,7 +62,7 @@ impl Consumer {
     ///         Ok(Outcome::Done)
     ///     }))?;
     /// // …
-    /// consumer.stop(Duration::from_secs(10))?;
+    /// consumer.stop_gracefully(Duration::from_secs(10))?;
     /// # Ok::<(), keylane::Error>(())
     /// ```
     pub fn builder<S: Source + 'static>(source: S) -> ConsumerBuilder<S> {
@@ -192,8 +192,29 @@ impl Consumer {
         self.threads.wait()
     }
 
-    /// Shuts down gracefully: starts no further call, waits for running ones, commits, and closes the
-    /// source. Undelivered messages are fetched again after a restart.
+    /// Stops so that a restart repeats no finished message. Use it for a deploy.
+    ///
+    /// Keys progress at different speeds, so finished messages lie above a queue's first unfinished
+    /// one. If the source cannot store their offsets, this first *levels* each queue: it finishes the
+    /// messages below the highest one that has started, and starts none above it. Then it continues as
+    /// [`stop`](Self::stop) does, within the same `deadline`.
+    ///
+    /// Levelling cancels no call. It ends early at a failing, paused, postponed or stalled key, when it
+    /// has to leave time for running calls, or when `stop` is called. [`StopReport::redelivered`]
+    /// counts the finished messages that a restart then repeats.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`stop`](Self::stop).
+    #[doc(alias("graceful_shutdown", "sigterm"))]
+    pub fn stop_gracefully(&self, deadline: Duration) -> Result<StopReport, Error> {
+        self.threads.shared.request_graceful_stop("stop_gracefully was called", deadline);
+        self.wait_for_end(deadline)
+    }
+
+    /// Starts no further call, waits for running ones, commits, and closes the source. Undelivered
+    /// messages are fetched again after a restart. So are finished ones whose offsets the source cannot
+    /// store, which [`stop_gracefully`](Self::stop_gracefully) avoids.
     ///
     /// It also waits for open tickets and pending dead letters. It always returns within `deadline`
     /// plus half a second, so choose one below your platform's grace period (Kubernetes: 30 s by
@@ -312,7 +333,12 @@ impl fmt::Debug for Consumer {
 pub struct Stopper(Arc<Shared>);
 
 impl Stopper {
-    /// Requests a stop within `stop_timeout`. Does not block.
+    /// Requests a [graceful stop](Consumer::stop_gracefully) within `stop_timeout`. Does not block.
+    pub fn stop_gracefully(&self) {
+        self.0.request_graceful_stop("Stopper::stop_gracefully was called", self.0.stop_timeout);
+    }
+
+    /// Requests a [stop](Consumer::stop) within `stop_timeout`. Does not block.
     pub fn stop(&self) {
         self.0.request_stop("Stopper::stop was called");
     }

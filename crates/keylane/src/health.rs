@@ -95,7 +95,7 @@ pub enum ProblemKind {
     Commits,
     /// A listener call or a ticket does not end.
     Stall,
-    /// A shard has no listener: its factory panics.
+    /// A shard has no listener: its factory fails or panics.
     Listener,
     /// The dead-letter sink has rejected a letter permanently, and its message waits.
     DeadLetter,

@@ -54,8 +54,11 @@ pub trait Listener: Send + 'static {
     fn on_message(&mut self, message: &Message, context: &mut Context<'_>) -> Handled;
 
     /// A queue's epoch has ended (revoked, lost or reset), and no message of it will come before its
-    /// next epoch. Called before any such message, on the shard's thread; the rebalance does not wait
-    /// for it. Default: nothing.
+    /// next epoch. Called before any such message, on the shard's thread. Default: nothing.
+    ///
+    /// If this instance has handled a message of the queue, a revocation waits for the hook before it
+    /// releases the queue, within [`revoke_timeout`](crate::ConsumerBuilder::revoke_timeout). A queue
+    /// that was lost may already have another owner.
     fn on_revoked(&mut self, queue: QueueId) {
         let _ = queue;
     }
@@ -143,12 +146,16 @@ impl Context<'_> {
         let cell = Arc::clone(self.env.cell);
         let signal = CancelSignal::new(self.env.shared, &self.call.run(self.index).epoch);
         let id = cell.new_ticket(self.call.number);
-        let permit = self.env.permit.cloned();
+        let has_permit = self.env.permit.is_some();
+        if let Some(permit) = self.env.permit {
+            cell.shard.lock().keep_permit(id, Arc::clone(permit));
+        }
         let settled = self.settled.cloned();
         let trace = self.trace.cloned();
         let settle = move |signal: &CancelSignal, handled| {
             // First, so that a stop that waits for this ticket flushes its trace.
             trace.into_iter().for_each(|trace| trace.settle(&handled));
+            let permit = has_permit.then(|| cell.shard.lock().take_permit(id));
             match settled {
                 None => cell.settle_ticket(signal, id, handled),
                 Some(settled) => drop(settled.send(handled)),
@@ -246,7 +253,7 @@ pub trait IntoListener {
 /// Makes the work of a shard, at its start and after a panic.
 #[derive(Clone)]
 pub struct Factory {
-    pub(crate) make: Arc<dyn Fn(usize) -> Box<dyn Work> + Send + Sync>,
+    pub(crate) make: Arc<dyn Fn(usize) -> Made + Send + Sync>,
     /// It handles one message at a time.
     pub(crate) per_message: bool,
     /// A call gets messages of one lane only, and only neighbours: a message of another lane ends the
@@ -263,6 +270,9 @@ pub struct Factory {
     /// The source's tracer, for async listeners. `make` applies it to the others.
     pub(crate) tracer: Option<Tracer>,
 }
+
+/// A listener's instance, or the text of its factory's error.
+pub(crate) type Made = Result<Box<dyn Work>, String>;
 
 /// An async listener and its executor.
 pub(crate) trait Futures: Send + Sync {
@@ -285,7 +295,7 @@ impl Factory {
     pub(crate) fn with_tracer(self, tracer: Option<Tracer>) -> Self {
         let Some(tracer) = tracer else { return self };
         let (make, shared) = (self.make, Arc::clone(&tracer));
-        let make = Arc::new(move |shard| make(shard).with_tracer(Arc::clone(&shared)));
+        let make = Arc::new(move |shard| Ok(make(shard)?.with_tracer(Arc::clone(&shared))));
         Self { make, tracer: Some(tracer), ..self }
     }
 
@@ -304,7 +314,7 @@ impl Factory {
         }
     }
 
-    fn per_message(make: impl Fn(usize) -> Box<dyn Work> + Send + Sync + 'static) -> Self {
+    fn per_message(make: impl Fn(usize) -> Made + Send + Sync + 'static) -> Self {
         Self {
             make: Arc::new(make),
             per_message: true,
@@ -317,11 +327,11 @@ impl Factory {
         }
     }
 
-    fn per_batch(make: impl Fn(usize) -> Box<dyn Work> + Send + Sync + 'static) -> Self {
+    fn per_batch(make: impl Fn(usize) -> Made + Send + Sync + 'static) -> Self {
         Self { per_message: false, ..Self::per_message(make) }
     }
 
-    fn orderly(make: impl Fn(usize) -> Box<dyn Work> + Send + Sync + 'static) -> Self {
+    fn orderly(make: impl Fn(usize) -> Made + Send + Sync + 'static) -> Self {
         Self { one_lane: true, ..Self::per_batch(make) }
     }
 
@@ -330,7 +340,7 @@ impl Factory {
     }
 
     fn futures(per_message: bool, permits: Arc<Permits>, futures: impl Futures + 'static) -> Self {
-        let make = |_| -> Box<dyn Work> { unreachable!("futures handle the calls") };
+        let make = |_| -> Made { unreachable!("futures handle the calls") };
         Self {
             per_message,
             futures: Some(Arc::new(futures)),

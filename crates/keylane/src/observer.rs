@@ -48,7 +48,7 @@ pub enum Event {
     LockRefused { queue: QueueId, error: Option<SourceError> },
     /// A queue's lock or membership lease is gone: nothing more is delivered from it.
     LockLost { queue: QueueId },
-    /// A rebalance is revoking a queue; running calls are awaited.
+    /// A rebalance is revoking a queue. It is levelled, and its running calls and hooks are awaited.
     Revoking { queue: QueueId },
     /// A queue was revoked. Everything below `watermark` is finished; `committed` is lower if the last
     /// commit timed out. The `unfinished` fetched messages are redelivered to the next owner.
@@ -58,8 +58,8 @@ pub enum Event {
         committed: Option<Watermark>,
         unfinished: u64,
     },
-    /// This call exceeded `revoke_timeout` in a revoke, a queue's pause or a seek. Its result is
-    /// ignored, and it may overlap with the queue's next owner.
+    /// This call outlasted the wait of a revoke, a queue's pause or a seek: see `revoke_timeout`. Its
+    /// result is ignored, and it may overlap with the queue's next owner.
     RevokeTimedOut { queue: QueueId, shard: usize, offset: Offset, key: ShownKey },
     /// A queue was lost without a final commit; see [`Revoked`](Self::Revoked) for `unfinished`.
     Lost { queue: QueueId, unfinished: u64 },
@@ -125,7 +125,8 @@ pub enum Event {
     /// Counts, per queue, the messages that finished after their epoch ended and will be redelivered.
     /// Reported at most once per second.
     StaleCompletions { queues: Vec<(QueueId, u64)> },
-    /// The listener's factory panicked. It is retried after a backoff, while the shard's messages wait.
+    /// The listener's factory failed or panicked. It is retried after a backoff, while the shard's
+    /// messages wait.
     NoListener { shard: usize, error: String, failures: u32, again_in: Duration },
     /// A listener's hook or destructor panicked. An observer's panic is only logged.
     HookPanicked { what: &'static str, error: String },
@@ -212,6 +213,17 @@ pub enum Event {
     /// This message was running alone in two crashes. The failure policy applies, without a call.
     #[non_exhaustive]
     CrashBlamed { queue: QueueId, offset: Offset, key: ShownKey },
+    /// A revoked queue is released although this shard's `on_revoked` has not returned.
+    #[non_exhaustive]
+    HookTimedOut { queue: QueueId, shard: usize },
+    /// A revocation waits only `allowed` for running calls, which is less than `call_timeout`. Raising
+    /// `setting` avoids overlapping calls. Raised once, at the start.
+    #[non_exhaustive]
+    RevokeWaitTooShort { call_timeout: Duration, allowed: Duration, setting: &'static str },
+    /// This message was handled with auto-commit off, and its key has had no `Commit` although other
+    /// keys have. It blocks its queue's offset. Repeated while it lasts.
+    #[non_exhaustive]
+    Uncommitted { queue: QueueId, offset: Offset, key: ShownKey, lasting: Duration },
 }
 
 /// A hold of this length is a warning and a health problem.
@@ -277,6 +289,7 @@ impl Event {
             }
             Self::QueueFailed { .. }
             | Self::RevokeTimedOut { .. }
+            | Self::HookTimedOut { .. }
             | Self::NoListener { .. }
             | Self::CrashSuspected { .. }
             | Self::CrashBlamed { .. }
@@ -365,6 +378,20 @@ impl fmt::Display for Event {
                 "{queue}: revoke_timeout has passed while the call for offset {offset}, key {key}, still runs on \
                  shard {shard}; its result is ignored, and it may overlap with the next owner's"
             ),
+            Self::HookTimedOut { queue, shard } => write!(
+                f,
+                "{queue}: released before on_revoked has returned on shard {shard}; the next owner may miss what it stores"
+            ),
+            Self::RevokeWaitTooShort { call_timeout, allowed, setting } => write!(
+                f,
+                "call_timeout is {call_timeout:?}, but a rebalance waits only {allowed:.1?} for running calls; \
+                 raise {setting}, or a longer call can overlap with the next owner's"
+            ),
+            Self::Uncommitted { queue, offset, key, .. } => write!(
+                f,
+                "{queue}: offset {offset}, key {key}, was handled with auto-commit off and blocks the queue's \
+                 commit; Commit covers only its own key, so commit every key or turn auto-commit on"
+            ),
             Self::Lost { queue, unfinished } => write!(f, "{queue}: lost, {unfinished} unfinished"),
             Self::Reset { queue, cause } => write!(f, "{queue}: reset: {cause:?}"),
             Self::QueueFailed { queue, error } => write!(f, "{queue}: failed: {error}"),
@@ -451,7 +478,7 @@ impl fmt::Display for Event {
             }
             Self::NoListener { shard, error, failures, again_in } => write!(
                 f,
-                "shard {shard}: the listener's factory panicked: {error} (failure {failures}, retrying in {again_in:?}); its messages wait"
+                "shard {shard}: the listener's factory {error} (failure {failures}, retrying in {again_in:?}); its messages wait"
             ),
             Self::Cancelled { queue, offset, key, error, .. } => write!(
                 f,

@@ -133,6 +133,9 @@ pub enum BatchOutcome {
     DoneFirst(usize),
     /// The messages before `index` are finished, the one at `index` failed, and the rest is
     /// redelivered.
+    ///
+    /// Return it only if the effects of the earlier messages are durable, because they are never
+    /// redelivered. If the failure has rolled back the batch's transaction, return `Err` instead.
     FailedAt {
         /// The message that failed.
         index: usize,

@@ -173,6 +173,11 @@ pub struct StopReport {
     /// Messages that were fetched and never handed to a listener, or not finished by it: they are
     /// redelivered after a restart. The sum of what the queues have.
     pub unfinished: u64,
+    /// Finished messages that a restart redelivers. The sum of what the queues have.
+    pub redelivered: u64,
+    /// The unfinished messages that an orderly listener has handled with auto-commit off, and has not
+    /// committed.
+    pub uncommitted: u64,
     /// The keys that took the most listener time in the last minute, the hottest first: at most ten.
     pub hot_keys: Vec<HotKey>,
     /// The error of [`Source::close`](keylane_source::Source::close), if any.
@@ -197,6 +202,10 @@ pub struct QueueReport {
     /// them, if the source has room for that; otherwise, a restart redelivers them. Those that an
     /// earlier owner finished are not counted.
     pub finished_above: u64,
+    /// Messages that this consumer has finished and the stored commit does not cover, so that a restart
+    /// redelivers them. It is an upper bound if the last commit failed, or its metadata was truncated
+    /// or lists tenants.
+    pub redelivered: u64,
     /// Why the watermark is not committed: the last commit failed or timed out, or the queue had
     /// already failed.
     pub commit_error: Option<String>,
@@ -235,6 +244,11 @@ const NAMED: usize = 10;
 impl fmt::Display for StopReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "stopped in {:.1?}, {} unfinished", self.took, self.unfinished)?;
+        write!(f, ", {} finished will be redelivered", self.redelivered)?;
+        if self.uncommitted > 0 {
+            let uncommitted = self.uncommitted;
+            write!(f, "; {uncommitted} were handled with auto-commit off and never committed")?;
+        }
         for abandoned in self.abandoned.iter().take(NAMED) {
             let Abandoned { queue, offset, shard, key, running_for } = abandoned;
             write!(

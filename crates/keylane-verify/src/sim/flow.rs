@@ -60,7 +60,10 @@ impl Plan {
             dead_key_after: (gives_up && random.chance(0.3)).then(|| random.pick(&[1, 3])),
             adaptive: random.chance(0.3).then(|| Adaptive { initial: random.pick(&[1, 16]) }),
             dead_letter_budget: None,
+            expire_tickets: false,
         };
+        self.options.flow.expire_tickets =
+            self.options.flow.call_timeout.is_some() && seed.is_multiple_of(3);
         self.calls_max = None;
         self.service_period = random.chance(0.7).then(|| self.chaos / random.pick(&[1, 3, 20]));
         self.options.flow.dead_letter_budget = random.chance(0.4).then(|| {

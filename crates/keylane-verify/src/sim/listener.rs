@@ -29,7 +29,10 @@ pub(super) fn factory(world: &SharedWorld, member: MemberId, runtime: &Runtime) 
     }
     let permits = world.lock().plan.calls_max.map(Permits::new);
     let world = world.clone();
-    let make = move |shard| SimListener { world: world.clone(), member, shard };
+    let make = move |shard| {
+        let cache = world.lock().desk(member).handover.new_cache(shard);
+        SimListener { world: world.clone(), member, shard, cache }
+    };
     let factory = if orderly {
         listen::per_shard_orderly(make).into_factory()
     } else if per_message {
@@ -47,6 +50,7 @@ pub(super) struct SimListener {
     pub(super) world: SharedWorld,
     pub(super) member: MemberId,
     pub(super) shard: usize,
+    pub(super) cache: super::handover::Cache,
 }
 
 impl SimListener {
@@ -163,6 +167,7 @@ impl Listener for SimListener {
         let id = world.watch.next_call();
         let (epoch, attempt) = (context.epoch(), context.attempt());
         let item = world.deliver(self.member, id, (message, epoch), attempt);
+        self.cache.add(std::slice::from_ref(message));
         let gives_in = context.is_cancelled() && world.random.chance(0.3);
         let answer = if gives_in { Answer::Fail } else { Answer::draw(&mut world, true) };
         let until = returns_at(&mut world);
@@ -189,7 +194,8 @@ impl Listener for SimListener {
         Ok(outcome)
     }
 
-    fn on_revoked(&mut self, _queue: QueueId) {
+    fn on_revoked(&mut self, queue: QueueId) {
+        self.cache.flush(queue);
         panic_sometimes(&self.world);
     }
 
@@ -219,6 +225,7 @@ impl BatchListener for SimListener {
             let (epoch, attempt) = (batch.epoch(index), batch.attempt(index));
             items.push(world.deliver(self.member, id, (message, epoch), attempt));
         }
+        self.cache.add(batch);
         let answer = BatchAnswer::draw(&mut world, batch.len());
         let says = answer.says(&items).into_iter().map(Some).collect();
         let until = returns_at(&mut world);
@@ -233,7 +240,8 @@ impl BatchListener for SimListener {
         self.world.lock().produce_outputs(self.member, &items, answer)
     }
 
-    fn on_revoked(&mut self, _queue: QueueId) {
+    fn on_revoked(&mut self, queue: QueueId) {
+        self.cache.flush(queue);
         panic_sometimes(&self.world);
     }
 

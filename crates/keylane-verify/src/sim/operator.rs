@@ -35,7 +35,11 @@ impl Simulation {
         };
         let target = target.unwrap_or((queue, Offset::new(at).expect("it is small")));
         let Ok(applied) = source_loop.unblock(target, action, now) else { return };
+        let ended = self.world.lock().ended_tickets.len();
         applied.publish(shared);
+        if self.world.lock().ended_tickets.len() > ended {
+            return; // An overdue ticket is listed as running.
+        }
         // A call of an earlier epoch may be listed for the same message.
         let mut listed = blocked.iter().filter(|key| (key.queue, key.offset) == target);
         if listed.all(|key| key.state == HoldingState::Running) {

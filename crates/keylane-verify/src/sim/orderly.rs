@@ -81,6 +81,7 @@ impl OrderlyListener for SimListener {
         if alone || items.iter().any(other) {
             world.wrong(format!("a call of several lanes: {items:?}"));
         }
+        self.cache.add(messages);
         let manual = world.plan.orderly.unwrap_or_default();
         let auto_commit = !world.fault(manual);
         let answer = Answer::draw(&mut world);
@@ -109,7 +110,8 @@ impl OrderlyListener for SimListener {
         }
     }
 
-    fn on_revoked(&mut self, _queue: QueueId) {
+    fn on_revoked(&mut self, queue: QueueId) {
+        self.cache.flush(queue);
         panic_sometimes(&self.world);
     }
 

@@ -87,16 +87,10 @@ impl World {
             }
         }
         let mut ahead = Ahead::decode(&sent.commit.metadata, watermark).unwrap_or_default();
-        let salt = ahead.keys.as_ref().map_or(0, |keys| keys.salt);
         let is_covered = |&(member, epoch, of, offset): &(MemberId, u64, QueueId, Offset),
                           lane: &mut Lane| {
-            let name = match lane {
-                Lane::Key(key) => LaneName::Key(key),
-                Lane::Queue => LaneName::NoKeyOf(of),
-                Lane::Free => LaneName::Alone(of, offset),
-            };
             (member, Some(epoch), of) == (sent.member, sent.engine_epoch, queue)
-                && (offset.get() < watermark.get() || ahead.covers(offset, name.stable_hash(salt)))
+                && (offset.get() < watermark.get() || lists(&mut ahead, of, offset, lane))
         };
         let covered: Vec<_> = self.outputs.produced.extract_if(.., is_covered).collect();
         for ((_, _, _, offset), _) in covered {
@@ -105,4 +99,15 @@ impl World {
             }
         }
     }
+}
+
+/// Returns whether commit metadata lists a message as finished. To be asked in ascending order.
+pub(super) fn lists(ahead: &mut Ahead, queue: QueueId, offset: Offset, lane: &Lane) -> bool {
+    let name = match lane {
+        Lane::Key(key) => LaneName::Key(key),
+        Lane::Queue => LaneName::NoKeyOf(queue),
+        Lane::Free => LaneName::Alone(queue, offset),
+    };
+    let salt = ahead.keys.as_ref().map_or(0, |keys| keys.salt);
+    ahead.covers(offset, name.stable_hash(salt))
 }

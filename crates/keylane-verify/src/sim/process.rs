@@ -339,6 +339,7 @@ impl Process {
         self.source.restarts = self.source_loop.restarts();
         let step = self.source_loop.step(&mut self.source, &mut self.events, polled, now);
         self.shared.reports.flush();
+        self.note_ceilings(&mut self.world.lock());
         if !self.events.is_empty() {
             self.world.lock().wrong("a step did not take what the source had reported");
         }
@@ -355,6 +356,8 @@ impl Process {
         world.trace.line(|| format!("{:?} is to stop within {deadline:?}", self.member));
         let now = world.now;
         let drains = world.random.chance(0.3);
+        // Without a further draw, so that the corpus keeps its meaning.
+        let is_graceful = world.trace.steps().is_multiple_of(2);
         drop(world);
         let until = |(at, within): (Instant, Duration)| at + within;
         let asked = (now, deadline);
@@ -365,6 +368,8 @@ impl Process {
         }
         if drains {
             self.shared.request_drain("the simulation drains it", deadline);
+        } else if is_graceful {
+            self.shared.request_graceful_stop("the simulation stops it gracefully", deadline);
         } else {
             self.shared.request_stop_within("the simulation stops it", deadline);
         }
@@ -383,6 +388,7 @@ impl Process {
         }
         let Ok(report) = result else { return };
         world.check_backfill(member, report);
+        world.check_redelivered(member, report);
         if self.workers.iter().any(SimWorker::is_in_call) || self.runtime.open() > 0 {
             world.wrong(format!("{member:?} stopped well while a call is running"));
         }
@@ -414,6 +420,7 @@ fn observe(world: &mut World, member: MemberId, event: &Event) {
         return;
     }
     world.trace.line(|| format!("{member:?} reports: {event}"));
+    world.observe_handover(member, event);
     match event {
         Event::Started { queue, epoch, .. } => {
             world.started(member, *queue, *epoch);

@@ -55,6 +55,8 @@ pub(super) struct World {
     /// By the number of the process.
     pub(super) desks: Vec<Desk>,
     pub(super) tickets: Vec<OpenTicket>,
+    /// Tickets that the engine has ended in place of their holders.
+    pub(super) ended_tickets: Vec<Ticket>,
     pub(super) outputs: Outputs,
     pub(super) crashes: super::crashes::CrashNotes,
     pub(super) deliveries: super::tenants::Deliveries,
@@ -102,6 +104,7 @@ pub(super) struct Desk {
     pub(super) kept: Kept,
     pub(super) barriers: super::barrier::BarrierNotes,
     pub(super) flow: FlowNotes,
+    pub(super) handover: super::handover::HandoverNotes,
     pub(super) tenants: super::tenants::TenantNotes,
     pub(super) service: super::service::ServiceNotes,
 }
@@ -183,6 +186,7 @@ impl World {
             watch,
             desks: Vec::new(),
             tickets: Vec::new(),
+            ended_tickets: Vec::new(),
             outputs: Outputs::default(),
             crashes: super::crashes::CrashNotes::default(),
             deliveries: HashMap::new(),
@@ -347,6 +351,7 @@ impl World {
             return item;
         };
         self.check_barriers(member, &item);
+        self.check_ceiling(member, &item);
         self.note_key(message);
         self.note_call(&item);
         self.check_tenant(member, call, message);
@@ -387,6 +392,9 @@ impl World {
         let Item { queue, offset, ref lane, epoch } = *item;
         if matches!(outcome, Outcome::Failed | Outcome::Ignored) {
             self.desk(member).failed.insert((queue, offset), item.clone());
+        }
+        if outcome == Outcome::Done {
+            self.desk(member).handover.note_finished(item);
         }
         let Some(assignment) = self.assignment(member, epoch) else { return };
         let epoch = assignment.epoch;

@@ -14,10 +14,20 @@ impl<S, M> ConsumerBuilder<S, M> {
     ///
     /// A future that takes longer is dropped, which is a failed attempt. A blocking call or a ticket
     /// sees [`CancelReason::TimedOut`](crate::CancelReason::TimedOut) and keeps its key until it
-    /// ends; its result counts as usual.
+    /// ends; its result counts as usual. See also [`expire_tickets`](Self::expire_tickets).
     #[doc(alias = "deadline")]
     pub fn call_timeout(mut self, timeout: Duration) -> Self {
         self.config.flow.call_timeout = Some(timeout);
+        self
+    }
+
+    /// Fails a ticket that is still open at [`call_timeout`](Self::call_timeout), and ignores its later
+    /// result. Default: `false`, so the ticket blocks its key until it is settled.
+    ///
+    /// Use it if a client library can lose its callback. The work behind an expired ticket is not
+    /// stopped, so it can overlap with the retry and with later messages of its key.
+    pub fn expire_tickets(mut self, enable: bool) -> Self {
+        self.config.flow.expire_tickets = enable;
         self
     }
 

@@ -96,6 +96,7 @@ overrides! {
         },
         stall_after: Time,
         call_timeout: Time,
+        expire_tickets: bool,
         concurrency_limit: usize,
         rate_limit: Rate,
         key_rate_limit: Rate,

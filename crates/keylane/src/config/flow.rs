@@ -213,6 +213,7 @@ impl DeadLetterBudget {
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct FlowConfig {
     pub(crate) call_timeout: Option<Duration>,
+    pub(crate) expire_tickets: bool,
     pub(crate) concurrency_limit: Option<usize>,
     pub(crate) rate_limit: Option<Rate>,
     pub(crate) key_rate_limit: Option<Rate>,
@@ -239,6 +240,9 @@ impl FlowConfig {
 
     pub(super) fn check(&self, failure: &FailurePolicy) -> Result<(), Error> {
         time_within("call_timeout", self.call_timeout, 24 * HOUR)?;
+        if self.expire_tickets && self.call_timeout.is_none() {
+            return Err(Error::config("expire_tickets", true, "only together with call_timeout"));
+        }
         if self.concurrency_limit == Some(0) {
             return Err(Error::config("concurrency_limit", 0, "1 up to shards or open_max"));
         }

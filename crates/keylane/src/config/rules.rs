@@ -111,7 +111,7 @@ impl Rule {
             Subject::Tenant(name) => tenant == Some(name),
         };
         let queue = message.queue();
-        if !is_subject || self.topic.as_ref().is_some_and(|topic| topic != queue.topic()) {
+        if !is_subject || self.topic.as_ref().is_some_and(|topic| !is_of_topic(message, topic)) {
             return false;
         }
         match &self.effect {
@@ -160,4 +160,9 @@ impl Rule {
         }
         Ok(())
     }
+}
+
+/// A rule for a topic also covers that topic's messages in RocketMQ's retry topic.
+pub(crate) fn is_of_topic(message: &Message, topic: &str) -> bool {
+    topic == message.queue().topic() || topic == message.original_topic()
 }

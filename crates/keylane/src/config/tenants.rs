@@ -46,10 +46,11 @@ impl Tenants {
     }
 
     /// Makes each topic a tenant, so that [weights](Limits::weight) set priorities between topics.
+    /// A message of RocketMQ's retry topic belongs to its [original topic](Message::original_topic).
     pub fn by_topic() -> Self {
-        let topic = |it: &Message| Ok(Some(Bytes::copy_from_slice(it.queue().topic().as_bytes())));
-        // Outside the range of the versions that users choose.
-        Self { version: Some(1 << u32::BITS), ..Self::by(topic) }
+        let topic = |it: &Message| Ok(Some(Bytes::copy_from_slice(it.original_topic().as_bytes())));
+        // Outside the range of the versions that users choose. The previous one named a retry topic.
+        Self { version: Some((1 << u32::BITS) + 1), ..Self::by(topic) }
     }
 
     /// Identifies the function, which lets commit metadata name whole tenants. A queue can then be

@@ -46,6 +46,21 @@ impl Consumer {
     /// As [`stop`](Self::stop).
     pub async fn shut_down(&self, deadline: Duration) -> Result<StopReport, Error> {
         self.threads.shared.request_stop_within("shut_down was called", deadline);
+        self.await_end(deadline).await
+    }
+
+    /// Stops as [`stop_gracefully`](Self::stop_gracefully) does, and blocks no thread of the runtime.
+    /// Dropping the future does not cancel the stop.
+    ///
+    /// # Errors
+    ///
+    /// As [`stop`](Self::stop).
+    pub async fn shut_down_gracefully(&self, deadline: Duration) -> Result<StopReport, Error> {
+        self.threads.shared.request_graceful_stop("shut_down_gracefully was called", deadline);
+        self.await_end(deadline).await
+    }
+
+    async fn await_end(&self, deadline: Duration) -> Result<StopReport, Error> {
         if is_waited_for_by(self.threads.shared.id) {
             return Err(Error::inside_listener());
         }

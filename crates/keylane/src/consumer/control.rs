@@ -27,6 +27,10 @@ impl Consumer {
     /// Retries, skips or dead-letters a message from [`blocked_keys`](Self::blocked_keys), and raises
     /// [`Event::Unblocked`](crate::Event::Unblocked).
     ///
+    /// It also ends a ticket that has been open for longer than `call_timeout` or `stall_after`, and
+    /// ignores its later result. The work behind that ticket is not stopped, so it can overlap with
+    /// the key's next call.
+    ///
     /// # Errors
     ///
     /// If the entry is stale or the message is being processed. To act on a key that is always in a

@@ -7,6 +7,7 @@
 //! | `async_each`, `async_batches` | the same, and returns a future; feature `tokio` |
 //! | [`async_each_on`], [`async_batches_on`] | the same on another runtime |
 //! | [`per_shard`], [`per_shard_batches`] | on an instance of your type for each shard, which can keep state |
+//! | [`try_per_shard`], [`try_per_shard_batches`], [`try_per_shard_orderly`] | on an instance whose factory can fail |
 //! | [`orderly`], [`per_shard_orderly`] | as RocketMQ calls its `MessageListenerOrderly` |
 
 use std::fmt;
@@ -23,7 +24,8 @@ use super::{
     OrderlyListener, OrderlyStatus, PerBatch, PerMessage, PerOrderly,
 };
 use crate::error::Error;
-use crate::outcome::{BatchHandled, Handled};
+use crate::outcome::{BatchHandled, BoxError, Handled};
+use crate::text::error_chain;
 
 /// Calls a closure for each message, on all threads at the same time. Calls for one key come one
 /// after the other. While one is slow, the other keys continue as long as a thread is idle.
@@ -135,13 +137,63 @@ where
     PerShardOrderly { make, rollback_acknowledges: false, listener: PhantomData }
 }
 
+/// Like [`per_shard`], with a factory that can fail, for example to open a connection.
+///
+/// After an error the factory is retried with a backoff. Meanwhile the shard's messages wait and use
+/// no attempt, and [`health`](crate::Consumer::health) reports the error.
+///
+/// ```
+/// use keylane::{listen, Context, Handled, Listener, Message, Outcome};
+/// use std::io::Write;
+///
+/// struct Journal(std::fs::File);
+///
+/// impl Listener for Journal {
+///     fn on_message(&mut self, message: &Message, _context: &mut Context<'_>) -> Handled {
+///         self.0.write_all(message.payload().unwrap_or_default())?;
+///         Ok(Outcome::Done)
+///     }
+/// }
+///
+/// let listener = listen::try_per_shard(|shard| {
+///     let file = std::fs::File::options().append(true).create(true).open(format!("{shard}.log"))?;
+///     Ok(Journal(file))
+/// });
+/// # drop(listener);
+/// ```
+pub fn try_per_shard<L, F>(make: F) -> PerShard<L, Fallible<F>>
+where
+    L: Listener,
+    F: Fn(usize) -> Result<L, BoxError> + Send + Sync + 'static,
+{
+    PerShard(Fallible(make), PhantomData)
+}
+
+/// Like [`per_shard_batches`], with a factory that can fail. See [`try_per_shard`].
+pub fn try_per_shard_batches<L, F>(make: F) -> PerShardBatches<L, Fallible<F>>
+where
+    L: BatchListener,
+    F: Fn(usize) -> Result<L, BoxError> + Send + Sync + 'static,
+{
+    PerShardBatches(Fallible(make), PhantomData)
+}
+
+/// Like [`per_shard_orderly`], with a factory that can fail. See [`try_per_shard`].
+pub fn try_per_shard_orderly<L, F>(make: F) -> PerShardOrderly<L, Fallible<F>>
+where
+    L: OrderlyListener,
+    F: Fn(usize) -> Result<L, BoxError> + Send + Sync + 'static,
+{
+    PerShardOrderly { make: Fallible(make), rollback_acknowledges: false, listener: PhantomData }
+}
+
 /// Awaits a future for each message, on the tokio runtime in which you call this function.
 ///
 /// The next message of a key waits until the future of the one before has ended. Other keys continue,
 /// within `open_max` and the memory and span limits. A future must not block its thread.
 ///
-/// When its queue is revoked, a future has until `revoke_timeout`; at a stop, until the
-/// deadline. Then it is dropped, and its message is redelivered.
+/// When its queue is revoked, a future has until
+/// [`revoke_timeout`](crate::ConsumerBuilder::revoke_timeout); at a stop, until the deadline. Then it is dropped, and its message is redelivered.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -158,7 +210,7 @@ where
 ///     },
 /// ))?;
 /// // …
-/// consumer.shut_down(Duration::from_secs(25)).await?;
+/// consumer.shut_down_gracefully(Duration::from_secs(25)).await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -262,7 +314,7 @@ where
         let rollback = AutoCommitRollback::new(self.rollback_acknowledges);
         Ok(Factory::orderly(move |_| {
             let listener = OrderlyClosure(Arc::clone(&self.consume));
-            Box::new(PerOrderly::new(listener, self.suspend, &rollback))
+            Ok(Box::new(PerOrderly::new(listener, self.suspend, &rollback)))
         })
         .shared())
     }
@@ -274,10 +326,33 @@ where
     F: Fn(usize) -> L + Send + Sync + 'static,
 {
     fn into_factory(self) -> Result<Factory, Error> {
+        let listener = try_per_shard_orderly(move |shard| Ok((self.make)(shard)));
+        listener.rollback_acknowledges(self.rollback_acknowledges).into_factory()
+    }
+}
+
+impl<L, F> IntoListener for PerShardOrderly<L, Fallible<F>>
+where
+    L: OrderlyListener,
+    F: Fn(usize) -> Result<L, BoxError> + Send + Sync + 'static,
+{
+    fn into_factory(self) -> Result<Factory, Error> {
         let rollback = AutoCommitRollback::new(self.rollback_acknowledges);
         Ok(Factory::orderly(move |shard| {
-            Box::new(PerOrderly::new((self.make)(shard), SUSPEND_DEFAULT, &rollback))
+            Ok(Box::new(PerOrderly::new(self.make.call(shard)?, SUSPEND_DEFAULT, &rollback)))
         }))
+    }
+}
+
+/// A factory that can fail. Made by [`try_per_shard`] and its siblings.
+pub struct Fallible<F>(F);
+
+impl<F> Fallible<F> {
+    fn call<L>(&self, shard: usize) -> Result<L, String>
+    where
+        F: Fn(usize) -> Result<L, BoxError>,
+    {
+        (self.0)(shard).map_err(|error| format!("failed: {}", error_chain(&*error)))
     }
 }
 
@@ -316,7 +391,8 @@ where
     F: Fn(&Message, &mut Context<'_>) -> Handled + Send + Sync + 'static,
 {
     fn into_factory(self) -> Result<Factory, Error> {
-        Ok(Factory::per_message(move |_| Box::new(PerMessage(Self(Arc::clone(&self.0))))).shared())
+        Ok(Factory::per_message(move |_| Ok(Box::new(PerMessage(Self(Arc::clone(&self.0))))))
+            .shared())
     }
 }
 
@@ -325,7 +401,7 @@ where
     F: Fn(&Batch<'_>) -> BatchHandled + Send + Sync + 'static,
 {
     fn into_factory(self) -> Result<Factory, Error> {
-        Ok(Factory::per_batch(move |_| Box::new(PerBatch(Self(Arc::clone(&self.0))))).shared())
+        Ok(Factory::per_batch(move |_| Ok(Box::new(PerBatch(Self(Arc::clone(&self.0)))))).shared())
     }
 }
 
@@ -335,7 +411,17 @@ where
     F: Fn(usize) -> L + Send + Sync + 'static,
 {
     fn into_factory(self) -> Result<Factory, Error> {
-        Ok(Factory::per_message(move |shard| Box::new(PerMessage((self.0)(shard)))))
+        try_per_shard(move |shard| Ok((self.0)(shard))).into_factory()
+    }
+}
+
+impl<L, F> IntoListener for PerShard<L, Fallible<F>>
+where
+    L: Listener,
+    F: Fn(usize) -> Result<L, BoxError> + Send + Sync + 'static,
+{
+    fn into_factory(self) -> Result<Factory, Error> {
+        Ok(Factory::per_message(move |shard| Ok(Box::new(PerMessage(self.0.call(shard)?)))))
     }
 }
 
@@ -345,7 +431,17 @@ where
     F: Fn(usize) -> L + Send + Sync + 'static,
 {
     fn into_factory(self) -> Result<Factory, Error> {
-        Ok(Factory::per_batch(move |shard| Box::new(PerBatch((self.0)(shard)))))
+        try_per_shard_batches(move |shard| Ok((self.0)(shard))).into_factory()
+    }
+}
+
+impl<L, F> IntoListener for PerShardBatches<L, Fallible<F>>
+where
+    L: BatchListener,
+    F: Fn(usize) -> Result<L, BoxError> + Send + Sync + 'static,
+{
+    fn into_factory(self) -> Result<Factory, Error> {
+        Ok(Factory::per_batch(move |shard| Ok(Box::new(PerBatch(self.0.call(shard)?)))))
     }
 }
 
@@ -361,4 +457,5 @@ macro_rules! opaque_debug {
 
 opaque_debug!(
     Each<F> Batches<F> PerShard<L, F> PerShardBatches<L, F> Orderly<F> PerShardOrderly<L, F>
+    Fallible<F>
 );

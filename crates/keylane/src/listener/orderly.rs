@@ -22,7 +22,9 @@ use keylane_source::{Message, QueueId};
 
 use super::message_trace::Tracing;
 use super::{Env, Tracer, Work};
+use crate::outcome::BoxError;
 use crate::pipeline::{Call, CancelReason, CancelSignal, Verdict, Verdicts};
+use crate::text::error_chain;
 
 /// The shortest and the longest suspend time, as RocketMQ has them.
 const SUSPEND_MIN: Duration = Duration::from_millis(10);
@@ -37,7 +39,8 @@ pub enum OrderlyStatus {
     /// Handled. With `auto_commit` off they are kept, uncommitted and inside the budget, until a
     /// later `Commit`.
     Success,
-    /// Handled, and all that was kept is committed with them.
+    /// Handled, and all that was kept of their key is committed with them. In queue-locked mode, that
+    /// is all that was kept of their queue.
     Commit,
     /// All that was not committed is redelivered, in order; no attempt is counted.
     ///
@@ -74,6 +77,7 @@ pub struct OrderlyContext {
     queue: QueueId,
     attempt: u32,
     deadline: Option<Instant>,
+    error: Option<String>,
     /// Only reads atomics, so the context stays unwind-safe. `None` in unit tests.
     signal: Option<AssertUnwindSafe<CancelSignal>>,
 }
@@ -86,6 +90,7 @@ impl OrderlyContext {
             queue: call.messages[0].queue(),
             attempt: call.attempt(0),
             deadline: call.deadline(),
+            error: None,
             signal: Some(AssertUnwindSafe(CancelSignal::new(env.shared, &call.runs[0].epoch))),
         }
     }
@@ -95,8 +100,11 @@ impl OrderlyContext {
         self.auto_commit
     }
 
-    /// Sets whether `Success` commits. A consumer that never commits stalls at its in-flight limit, and
-    /// reports [`HeldBy::Uncommitted`](crate::HeldBy).
+    /// Sets whether `Success` commits.
+    ///
+    /// With order per key, every key needs its own `Commit`. A key that lacks one blocks its queue's
+    /// offset, which [`Event::Uncommitted`](crate::Event::Uncommitted) reports. A consumer that never
+    /// commits stalls at its in-flight limit, and reports [`HeldBy::Uncommitted`](crate::HeldBy).
     pub fn set_auto_commit(&mut self, auto_commit: bool) {
         self.auto_commit = auto_commit;
     }
@@ -109,6 +117,12 @@ impl OrderlyContext {
     /// Sets the suspend time of this call, clamped to between 10 ms and 30 s.
     pub fn set_suspend_current_queue_time(&mut self, suspend: Duration) {
         self.suspend = suspend.clamp(SUSPEND_MIN, SUSPEND_MAX);
+    }
+
+    /// Sets the reason for a [`SuspendCurrentQueueAMoment`](OrderlyStatus::SuspendCurrentQueueAMoment)
+    /// from this call. Logs, health and the dead letter show it. Other statuses ignore it.
+    pub fn set_error(&mut self, error: impl Into<BoxError>) {
+        self.error = Some(error_chain(&*error.into()));
     }
 
     /// The queue of the messages.
@@ -245,7 +259,8 @@ pub(crate) fn settle(
             verdicts.all_but_last(call, || Verdict::Keep, Verdict::Rollback(suspend));
         }
         (OrderlyStatus::SuspendCurrentQueueAMoment, _) => {
-            verdicts.suspend(call, "the listener suspended its lane", suspend, false);
+            let error = context.error.as_deref().unwrap_or("the listener suspended its lane");
+            verdicts.suspend(call, error, suspend, false);
         }
     }
 }
@@ -260,6 +275,7 @@ impl OrderlyContext {
             queue,
             attempt: 1,
             deadline: None,
+            error: None,
             signal: None,
         }
     }

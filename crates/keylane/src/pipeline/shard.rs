@@ -31,7 +31,6 @@
 //! Why nothing is forgotten (G3): a message leaves this module by a set bit, or because its epoch
 //! has ended or the shard drains; then its bit stays clear and the watermark below it.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -52,11 +51,13 @@ mod disposition;
 mod fill;
 mod handover;
 mod held;
+mod hooks;
 mod in_flight;
 mod inspect;
 mod intake;
 mod keys;
 mod lane;
+mod level;
 mod matches;
 mod no_listener;
 mod pace;
@@ -70,6 +71,7 @@ mod scheduler;
 mod settle;
 mod stats;
 mod tenants;
+mod tickets;
 mod verdict;
 mod waiting;
 
@@ -77,6 +79,7 @@ pub(crate) use call::Call;
 pub(crate) use census::Census;
 pub(crate) use cut::HANGS;
 pub(crate) use inspect::{Found, Postponed, TenantLoads, Watched};
+pub(crate) use level::{Grace, Survey};
 pub(crate) use parked::{Backlogs, Sweep};
 pub(crate) use schedule::{Driver, Next};
 pub(crate) use stats::{ShardStats, latencies, micros};
@@ -84,6 +87,7 @@ pub(crate) use verdict::{Verdict, Verdicts};
 pub(crate) use waiting::{OVERHEAD, SpillPlan};
 
 use self::admit::ShardFlow;
+use self::hooks::Hooks;
 use self::in_flight::InFlight;
 use self::intake::Intake;
 use self::lane::Lanes;
@@ -92,6 +96,7 @@ use self::pace::Pace;
 use self::retry::Random;
 use self::scheduler::Scheduler;
 use self::tenants::TenantQueues;
+use self::tickets::TicketPermits;
 use super::flow::admission::Flow;
 use super::shared::chunk::Chunk;
 use super::shared::effects::Effects;
@@ -107,6 +112,8 @@ pub(crate) struct ShardSettings {
     pub(crate) per_message: bool,
     /// The listener is async.
     pub(crate) has_futures: bool,
+    /// The listener is an instance that may keep state about the queues that it has seen.
+    pub(crate) has_hooks: bool,
     /// A batch has at most one message of each lane.
     pub(crate) distinct_keys: bool,
     /// Parked messages leave the working window.
@@ -138,8 +145,8 @@ pub(crate) struct Shard {
     flow: Option<Box<ShardFlow>>,
     tenants: Option<Box<TenantQueues>>,
     pub(crate) driver: Driver,
-    /// Queues whose end the listener has not been told of.
-    revoked: VecDeque<QueueId>,
+    hooks: Hooks,
+    ticket_permits: TicketPermits,
     draining: bool,
     /// The listener's factory has failed.
     no_listener: Option<NoListener>,
@@ -162,7 +169,8 @@ impl Shard {
                 .and_then(|it| it.tenants.as_ref())
                 .map(|_| Box::default()),
             driver: Driver::default(),
-            revoked: VecDeque::new(),
+            hooks: Hooks::default(),
+            ticket_permits: TicketPermits::default(),
             draining: false,
             no_listener: None,
             random: Random::new(settings.seed),
@@ -209,12 +217,18 @@ impl Shard {
         self.lanes.drop_epoch(epoch);
         self.intake.drop_epoch(epoch);
         self.tenants.iter_mut().for_each(|tenants| tenants.drop_epoch(epoch));
-        self.revoked.push_back(queue);
+        self.hooks.end_epoch(epoch, queue);
     }
 
-    /// The next queue whose end the listener has to be told of.
+    /// The next queue whose end the listener has to be told of. The hook for the previous one has
+    /// returned.
     pub(crate) fn next_revoked(&mut self) -> Option<QueueId> {
-        self.revoked.pop_front()
+        self.hooks.next()
+    }
+
+    /// Returns whether a listener that has seen this queue has yet to return from `on_revoked`.
+    pub(crate) fn owes_hook(&self, queue: QueueId) -> bool {
+        self.hooks.owes(queue)
     }
 
     /// From now on what fails or waits is dropped, not tried again: the consumer stops.

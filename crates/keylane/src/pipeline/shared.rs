@@ -29,7 +29,7 @@ pub(crate) mod turnstile;
 pub(crate) mod user_code;
 
 use self::effects::{Effects, LetterId};
-use self::ending::Ending;
+use self::ending::{Ending, StopKind};
 use self::gate::{Gate, GateState};
 use self::reports::Reports;
 use self::signals::Signals;
@@ -50,7 +50,7 @@ pub(crate) struct Shared {
     pub(crate) ending: Ending,
     pub(crate) scratch: scratch::Jobs,
     pub(crate) has_sink: bool,
-    stop_timeout: Duration,
+    pub(crate) stop_timeout: Duration,
     /// Queues (by slot) of which messages were finished since the source thread has looked.
     progressed: Mutex<Vec<usize>>,
     letters: Mutex<Option<Sender<Posted>>>,
@@ -218,13 +218,21 @@ impl Shared {
     }
 
     pub(crate) fn request_stop_within(&self, reason: &str, allowed: Duration) {
-        self.ending.ask(reason, allowed, false, self.clock.now());
-        self.signals.wake();
+        self.request(StopKind::Immediate, reason, allowed);
+    }
+
+    /// Requests a stop that levels the queues first.
+    pub(crate) fn request_graceful_stop(&self, reason: &str, allowed: Duration) {
+        self.request(StopKind::Graceful, reason, allowed);
     }
 
     /// Asks for a stop that handles first what was pulled.
     pub(crate) fn request_drain(&self, reason: &str, allowed: Duration) {
-        self.ending.ask(reason, allowed, true, self.clock.now());
+        self.request(StopKind::Drain, reason, allowed);
+    }
+
+    fn request(&self, kind: StopKind, reason: &str, allowed: Duration) {
+        self.ending.ask(reason, allowed, kind, self.clock.now());
         self.signals.wake();
     }
 

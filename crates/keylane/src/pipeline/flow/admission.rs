@@ -52,6 +52,7 @@ pub(crate) struct Flow {
     pub(crate) permits: Arc<Permits>,
     pub(crate) ceiling: Ceiling,
     pub(crate) call_timeout: Option<Duration>,
+    pub(crate) expires_tickets: bool,
     pub(crate) keys: KeyTable,
     pub(crate) tenants: Option<TenantTable>,
     /// The dead-letter budget applies to malformed messages, so successes have to be tracked by offset.
@@ -182,6 +183,7 @@ impl Flow {
             permits: Permits::new(max),
             ceiling,
             call_timeout: options.call_timeout,
+            expires_tickets: options.expire_tickets,
             batch_max,
             keys: KeyTable::new(config, now),
             tenants: config.tenants.as_ref().map(table),

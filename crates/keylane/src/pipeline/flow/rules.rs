@@ -8,7 +8,7 @@ use bytes::Bytes;
 use keylane_source::{Message, Position, QueueId};
 
 use super::rate::RateLimit;
-use crate::config::{Effect, Limits, Rate, Rule, Subject, Until};
+use crate::config::{Effect, Limits, Rate, Rule, Subject, Until, is_of_topic};
 use crate::pipeline::shared::chunk::{LaneName, Tag};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::report::ShownKey;
@@ -61,14 +61,14 @@ impl Effects {
                     && as_of_ms.is_none_or(|time| message.timestamp_ms() <= Some(time))
             }
         };
-        let is_in = |topic: &String| topic == message.queue().topic();
+        let is_in = |topic: &String| is_of_topic(message, topic);
         let discards = self.discards.iter();
         let covering = discards.filter(|(_, end, topic)| covers(end) && topic.iter().all(is_in));
         covering.map(|(ruling, ..)| *ruling).max()
     }
 
     fn pauses(&self, message: &Message) -> bool {
-        self.is_paused || self.paused_in.iter().any(|topic| topic == message.queue().topic())
+        self.is_paused || self.paused_in.iter().any(|topic| is_of_topic(message, topic))
     }
 }
 

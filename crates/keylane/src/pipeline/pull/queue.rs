@@ -6,6 +6,9 @@
 //!                └───────────┘ lock or lease lost, unknown reset, rejected output
 //! ```
 //!
+//! A revoked queue stays in `Reading` while it is [levelled](level). Anything that would end its epoch
+//! meanwhile moves it to `Closing` first.
+//!
 //! A revocation leads from `Starting` to `Closing`, too. A fatal error leads from `Starting` or
 //! `Reading` to `Failed`. A queue that is lost is `Gone`, whatever its state was.
 //!
@@ -29,30 +32,36 @@ mod commits;
 mod committer;
 mod control;
 mod crashes;
+mod deadlines;
 mod drain;
 mod end;
 mod inspect;
 mod lease;
+mod level;
 mod lock;
 mod metadata;
 mod newest;
 pub(super) mod note;
 mod parked;
 mod reading;
+mod redelivery;
 mod reset;
 mod retention;
 mod standstill;
 mod stored;
 #[cfg(test)]
 mod tests;
+mod uncommitted;
 
 pub(crate) use closing::Closing;
 pub(crate) use committer::Committer;
+pub(super) use deadlines::short_wait;
 pub(crate) use reading::Reading;
 
 use self::ahead::Ahead;
 use self::barrier::Barriers;
 use self::control::Restart;
+use self::deadlines::Deadlines;
 use self::drain::Drain;
 use self::end::{Ends, Origin};
 use self::lock::QueueLock;
@@ -71,6 +80,8 @@ pub(crate) struct Queue {
     /// Its number among the queues of this consumer, for the consumer's whole life.
     pub(crate) slot: usize,
     pub(super) state: State,
+    /// Set while it is levelled for a revocation.
+    revocation: Option<Deadlines>,
     /// The progress of its last reading, once that is over.
     left: Left,
     committer: Committer,
@@ -168,6 +179,7 @@ impl Queue {
             id,
             slot,
             state: State::Gone,
+            revocation: None,
             left: Left::default(),
             committer: Committer::new(id, None),
             end: EndOffset::Unknown,
@@ -207,6 +219,7 @@ impl Queue {
     /// Returns whether its timers have to be looked at in each step.
     pub(super) fn has_timers(&self) -> bool {
         matches!(self.state, State::Starting(_) | State::Closing(_))
+            || self.revocation.is_some()
             || self.lock.is_wanted()
             || !self.fenced.is_empty()
             || self.reading().is_some_and(|it| it.restart.is_some() || it.failure.is_some())
@@ -398,7 +411,7 @@ impl Queue {
 
     /// The queue is not this consumer's any more, nor is its trouble.
     pub(super) fn gone(&mut self) {
-        self.state = State::Gone;
+        (self.state, self.revocation) = (State::Gone, None);
         self.lock = QueueLock::default();
     }
 
@@ -418,6 +431,7 @@ impl Queue {
             self.doubt_commit(); // Its broker may have been away.
             return turn.report(Event::QueueTrouble { queue, error });
         }
+        self.begin_closing(turn);
         if let State::Closing(closing) = &mut self.state {
             // It is given back all the same, once its calls have returned: the group waits for that.
             self.left = closing.end_reading(self.left);
@@ -443,6 +457,7 @@ impl Queue {
         self.fenced.retain(|drain| !drain.expire(turn));
         let renews = self.look_after_lock(turn);
         self.check_lease(turn);
+        self.continue_revocation(turn);
         match &mut self.state {
             State::Starting(starting) if starting.again_at.is_some_and(|at| at <= turn.now) => {
                 starting.again_at = None;
@@ -477,7 +492,13 @@ impl Queue {
             },
             State::Gone | State::Failed(_) => None,
         };
-        state.into_iter().chain(self.lock_due()).chain(self.fenced.iter().map(Drain::until)).min()
+        let levelling = self.revocation.and_then(|_| self.reading()?.levelling.next_due());
+        state
+            .into_iter()
+            .chain(levelling)
+            .chain(self.lock_due())
+            .chain(self.fenced.iter().map(Drain::until))
+            .min()
     }
 
     /// The epoch that is read, or being given back.

@@ -268,6 +268,15 @@ impl Queues {
         }
     }
 
+    /// Levels every queue for a stop, and returns whether that is over.
+    pub(super) fn level(&mut self, calls_until: Instant, turn: &Turn<'_>) -> bool {
+        let mut is_over = true;
+        for queue in &mut self.all {
+            is_over &= queue.level(calls_until, turn);
+        }
+        is_over
+    }
+
     /// Commits every queue; returns whether all of it is stored.
     pub(super) fn commit_all(&mut self, turn: &mut Turn<'_>) -> bool {
         self.all.iter_mut().for_each(|queue| queue.release_mark(turn));
@@ -315,6 +324,7 @@ impl Queues {
         for queue in self.all.iter_mut() {
             queue.watch_oldest(turn);
             queue.watch_newest(turn);
+            queue.watch_uncommitted(turn);
         }
     }
 

@@ -26,6 +26,7 @@ use self::source_health::SourceHealth;
 use self::stalls::Stalls;
 use super::budget::{Budget, Used};
 use super::numbers::{Counters, Numbers};
+use super::queue::short_wait;
 use super::queues::{Isolator, Queues};
 use super::turn::Turn;
 use crate::config::Config;
@@ -45,6 +46,7 @@ mod crashes;
 mod flow_timer;
 mod holds;
 mod inspect;
+mod linger;
 mod parking;
 mod shutdown;
 mod slow_calls;
@@ -200,6 +202,11 @@ impl SourceLoop {
         now: Instant,
     ) -> Step {
         self.numbers.step += 1;
+        if self.numbers.step == 1
+            && let Some(warning) = short_wait(source, &self.config)
+        {
+            self.shared.reports.later(warning);
+        }
         let backs_off = self.polled(source, polled, now).filter(|_| events.is_empty());
         let is_full = self.is_full(events);
         let (queues, mut turn) = self.turn(source, now);
@@ -227,6 +234,7 @@ impl SourceLoop {
             let is_idle = self.budget.total().messages == 0 && !self.queues.have_backlogs();
             flow.tick(&self.shards, &self.shared, is_idle);
         }
+        self.end_futile_lingering(now);
         self.commit_due(source, now);
         self.report_pause(now);
         self.watch(source, now);

@@ -164,6 +164,11 @@ impl Tracker {
         self.next - self.first
     }
 
+    /// The part of the span that lies below this offset.
+    pub(crate) fn span_below(&self, offset: u64) -> u64 {
+        self.locate(offset).saturating_sub(self.first)
+    }
+
     /// Returns whether the span, less what is [covered](Self::cover), is below `max`.
     pub(crate) fn has_room(&mut self, max: u64) -> bool {
         self.span() < max || self.finds_room(max)

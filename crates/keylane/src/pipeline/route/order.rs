@@ -170,6 +170,7 @@ fn shard_settings(
         batch_max: if is_single { 1 } else { config.batch_max },
         per_message: factory.per_message,
         has_futures: factory.futures.is_some(),
+        has_hooks: !factory.is_shared && factory.futures.is_none(),
         distinct_keys: config.batch_distinct_keys && !factory.per_message,
         parks: config.parks(),
         is_helped: false,

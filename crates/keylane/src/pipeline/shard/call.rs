@@ -216,6 +216,11 @@ impl Call {
         self.cut_from.is_some() || self.delivered() > 0
     }
 
+    /// Returns whether the listener has received all of its messages.
+    pub(super) fn is_delivered(&self) -> bool {
+        self.cut_from.is_some() || self.delivered() >= self.len() as u64
+    }
+
     pub(super) fn delivered(&self) -> u64 {
         self.delivered.load(Ordering::Relaxed) as u64
     }

@@ -38,7 +38,10 @@ impl Shard {
     /// Returns whether no option can hold back a fresh message of this epoch, from `offset` on.
     #[inline]
     pub(super) fn clears_all_from(&self, offset: Offset, epoch: &Epoch) -> bool {
-        !self.lanes.has_rules() && !self.limits_keys() && epoch.turnstile.is_open(offset)
+        !self.lanes.has_rules()
+            && !self.limits_keys()
+            && epoch.turnstile.is_open(offset)
+            && epoch.ceiling().is_none()
     }
 
     /// `turn` is the tenant whose call is being filled.
@@ -57,6 +60,9 @@ impl Shard {
         let is_out_of_turn = turn.is_some() && tag.tenant().map(Tenant::id) != turn;
         if is_out_of_turn || self.lanes.ruling(message, tag, epoch).is_some() {
             return Clearance::Divert;
+        }
+        if !epoch.is_below_ceiling(message.offset()) {
+            return Clearance::Wait(Wait::Handover);
         }
         if tag.route() == Route::Unroutable || self.is_exhausted(message, tag) {
             return Clearance::Fail;

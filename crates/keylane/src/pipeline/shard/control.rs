@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use ahash::HashMap;
 use keylane_source::{DeadLetterReason, Message, Offset, QueueId};
 
-use super::Shard;
 use super::held::Held;
 use super::in_flight::Active;
 use super::inspect::head_state;
 use super::keys::LaneRef;
 use super::lane::{Lane, LaneState, Letter, Purged, Wait};
+use super::{Shard, Verdict};
 use crate::control::{Action, BlockedKey, ControlError};
 use crate::observer::Event;
 use crate::pipeline::shared::chunk::Tag;
@@ -49,7 +49,7 @@ impl Head<'_> {
 
     fn is_blocked(&self, now: Instant) -> bool {
         self.tag.last_error().is_some()
-            || self.lane.is_some_and(|lane| lane.head.is_some())
+            || self.lane.is_some_and(|it| it.head.is_some() && !it.awaits_handover())
             || self.lane.is_some_and(|it| matches!(it.state, LaneState::Blocked(Wait::Paused)))
             || self.active_since.is_some_and(|since| now >= since + SLOW)
             || self.waiting() >= BACKLOG
@@ -118,7 +118,27 @@ impl Shard {
         heads.into_iter().map(describe).collect()
     }
 
+    /// Applies an action to a blocked key. A ticket that has been open for `overdue` is ended first.
     pub(crate) fn unblock(
+        &mut self,
+        epoch: &Epoch,
+        (offset, action): (Offset, Action),
+        overdue: Duration,
+        now: Instant,
+        out: &mut Effects,
+    ) -> Result<(), ControlError> {
+        let Some(ticket) = self.overdue_ticket(epoch.queue, offset, overdue, now) else {
+            return self.apply(epoch, offset, action, now, out);
+        };
+        if matches!(action, Action::DeadLetter | Action::DeadLetterAll) && !self.settings.has_sink {
+            return Err(ControlError::NoSink);
+        }
+        let error = "an operator has ended its ticket".into();
+        self.end_ticket(ticket, Verdict::Cancelled { error, panicked: false }, now, out);
+        self.apply(epoch, offset, action, now, out)
+    }
+
+    fn apply(
         &mut self,
         epoch: &Epoch,
         offset: Offset,

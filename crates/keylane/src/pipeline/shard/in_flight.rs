@@ -276,6 +276,11 @@ impl InFlight {
         self.running.iter().map(|(_, running)| (&*running.call, running.since))
     }
 
+    /// The open tickets, in no particular order.
+    pub(super) fn tickets(&self) -> impl Iterator<Item = (TicketId, &Outside)> {
+        self.tickets.iter().map(|(ticket, (outside, _))| (*ticket, outside))
+    }
+
     /// The messages of tickets and dead letters, in no particular order.
     pub(super) fn outside(&self) -> impl Iterator<Item = Active<'_>> {
         let tickets = self.tickets.values().map(|(outside, _)| (outside, None));

@@ -243,6 +243,11 @@ impl Shard {
         self.in_flight.messages().map(describe).collect()
     }
 
+    /// The number of messages that wait for an orderly listener's commit.
+    pub(crate) fn uncommitted(&self) -> usize {
+        self.lanes.iter().map(|lane| lane.kept.len()).sum()
+    }
+
     /// The number of lanes that are held back.
     pub(crate) fn lanes_held(&self) -> usize {
         self.lanes.len()
@@ -352,6 +357,7 @@ pub(super) fn head_state(lane: &Lane) -> HoldingState {
             HoldingState::Throttled
         }
         (LaneState::Blocked(Wait::Paused), _) => HoldingState::Throttled,
+        (LaneState::Blocked(Wait::Handover), _) => HoldingState::Waiting,
         (LaneState::Blocked(_), _) => HoldingState::BackingOff,
         _ => HoldingState::Waiting,
     }

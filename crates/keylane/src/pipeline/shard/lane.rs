@@ -75,6 +75,10 @@ impl Lane {
         matches!(self.reason(), Some(Reason::Throttled(_) | Reason::Isolation))
     }
 
+    pub(super) fn awaits_handover(&self) -> bool {
+        matches!(self.state, LaneState::Blocked(Wait::Handover))
+    }
+
     fn is_stopped(&self) -> bool {
         matches!(self.state, LaneState::Blocked(Wait::Stop))
     }
@@ -84,7 +88,9 @@ impl Lane {
             LaneState::Ready | LaneState::Purging | LaneState::Blocked(Wait::Paused) => {
                 self.first().is_some()
             }
-            LaneState::Blocked(Wait::Timer { .. } | Wait::Refused) => self.head.is_some(),
+            LaneState::Blocked(Wait::Timer { .. } | Wait::Refused | Wait::Handover) => {
+                self.head.is_some()
+            }
             LaneState::Outside => self.head.is_none(),
             LaneState::Loading => self.first().is_none() && self.rest.has_tail(),
             LaneState::Idle => self.first().is_none() && !self.kept.is_empty(),

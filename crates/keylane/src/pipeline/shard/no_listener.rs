@@ -16,7 +16,7 @@ pub(super) struct NoListener {
 }
 
 impl Shard {
-    /// The factory was asked for a listener; `error` says how it has panicked.
+    /// The factory was asked for a listener; `error` says how it has failed.
     pub(crate) fn listener_made(
         &mut self,
         error: Option<&String>,
@@ -41,8 +41,6 @@ impl Shard {
     pub(crate) fn listener_trouble(&self) -> Option<String> {
         let NoListener { failures, error, .. } = self.no_listener.as_ref()?;
         let shard = self.settings.index;
-        Some(format!(
-            "shard {shard} has no listener: its factory has panicked {failures} times: {error}"
-        ))
+        Some(format!("shard {shard} has no listener: its factory {error} (failure {failures})"))
     }
 }

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use keylane_source::QueueId;
+
 use super::clearance::is_fresh;
 use super::fill::Fill;
 use super::held::Held;
-use super::lane::Woken;
+use super::lane::{Lane, LaneState, Woken};
 use super::{Call, HANGS, Shard, Verdicts};
 use crate::pipeline::shared::effects::Effects;
 
@@ -181,6 +183,9 @@ impl Shard {
             choose(self, &mut fill); // What was pending went to lanes that had nothing to do.
         }
         self.in_flight.start(call, now);
+        if self.settings.has_hooks {
+            self.hooks.note_call(call);
+        }
         if self.settings.has_futures && self.exclusive_call().is_none() {
             // Now, while the call is in this core's cache.
             self.in_flight.hold_latest(&mut self.lanes);
@@ -224,6 +229,36 @@ impl Shard {
         }
         let until = self.scheduler.linger(now) + self.linger();
         (now < until).then_some(until)
+    }
+
+    /// Starts a lingering batch now, if it has a message of a queue that `is_held_back`. Returns
+    /// whether the shard has to be woken.
+    pub(crate) fn end_linger(
+        &mut self,
+        is_held_back: impl Fn(QueueId) -> bool,
+        now: Instant,
+    ) -> bool {
+        let lingers = self.scheduler.lingering_since().is_some_and(|it| now < it + self.linger());
+        let ready = self.lanes.iter().filter(|lane| matches!(lane.state, LaneState::Ready));
+        let backlogs = self.tenants.iter().flat_map(|tenants| tenants.backlogs());
+        let first = ready.filter_map(Lane::first).chain(backlogs.filter_map(|it| it.1.front()));
+        let ends = lingers
+            && (self.intake.messages().map(|(message, _)| message))
+                .chain(first.map(|held| &held.message))
+                .any(|message| is_held_back(message.queue()));
+        if ends {
+            self.scheduler.end_linger(now.checked_sub(self.linger()).unwrap_or(now));
+        }
+        ends
+    }
+
+    /// Returns whether a call is likely to return budget before a lingering batch starts by itself.
+    /// `has_mail`: its channel is not empty.
+    pub(crate) fn frees_budget_soon(&self, has_mail: bool, now: Instant) -> bool {
+        match self.running() {
+            0 => has_mail || self.has_work(now, Some(now)),
+            _ => self.in_flight.calls().any(|(_, since)| now < since + self.linger()),
+        }
     }
 
     /// How many messages of one lane a call may have.
@@ -292,7 +327,7 @@ impl Shard {
             return sooner(none.until);
         }
         if self.lanes.next_due().is_some_and(sooner)
-            || !self.revoked.is_empty()
+            || self.hooks.has_due()
             || self.lanes.has_purging()
         {
             return true;

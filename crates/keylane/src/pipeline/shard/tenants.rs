@@ -77,6 +77,11 @@ impl TenantQueue {
         !self.ready.is_empty() || self.backlogs.iter().any(|it| it.front().is_some())
     }
 
+    /// An entry may be stale.
+    pub(super) fn ready_lanes(&self) -> impl Iterator<Item = LaneRef> {
+        self.ready.iter().copied()
+    }
+
     /// Counts each ready lane as one message.
     fn waiting(&self) -> usize {
         self.ready.len() + self.backlogs.iter().map(Backlog::len).sum::<usize>()

@@ -50,6 +50,7 @@ impl Rig {
                 index,
                 batch_max,
                 per_message: false,
+                has_hooks: false,
                 distinct_keys: false,
                 parks: false,
                 is_helped: false,

@@ -35,22 +35,33 @@ pub(crate) struct StopAsked {
     pub(crate) deadline: Instant,
     /// The time that was allowed when it was asked for.
     pub(crate) allowed: Duration,
-    /// All that was pulled is handled first, unless one of the requests was for a stop at once.
-    pub(crate) drains: bool,
+    /// The most urgent kind that was requested.
+    pub(crate) kind: StopKind,
+}
+
+/// Which further calls a stop starts, from the least urgent kind to the most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum StopKind {
+    /// Those for everything that was fetched.
+    Drain,
+    /// Those that level the queues.
+    Graceful,
+    /// None.
+    Immediate,
 }
 
 impl Ending {
     /// Asks for a stop. Of several requests, the earliest deadline holds.
-    pub(super) fn ask(&self, reason: &str, allowed: Duration, drains: bool, now: Instant) {
+    pub(super) fn ask(&self, reason: &str, allowed: Duration, kind: StopKind, now: Instant) {
         let allowed = allowed.min(LONGEST);
         let deadline = now + allowed;
         let mut stop = self.stop.lock();
         let mut asked = match stop.asked.take() {
-            None => StopAsked { reason: reason.to_owned(), deadline, allowed, drains },
+            None => StopAsked { reason: reason.to_owned(), deadline, allowed, kind },
             Some(first) if deadline < first.deadline => StopAsked { deadline, allowed, ..first },
             Some(first) => first,
         };
-        asked.drains &= drains;
+        asked.kind = asked.kind.max(kind);
         stop.asked = Some(asked);
     }
 

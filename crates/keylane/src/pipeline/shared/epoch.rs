@@ -10,7 +10,7 @@
 //! | finished messages and bytes | shards, only ever growing | source thread |
 //! | noted | shards set it, the source thread clears it | both |
 //! | outputs | shards add, the source thread takes | both |
-//! | lease | source thread | shards, before a call |
+//! | lease, ceiling | source thread | shards, before a call |
 //!
 //! **A call and the end of an epoch** meet at the shard's mutex: the shard reads `phase` under it
 //! before a call begins and notes the call there; the source thread writes `phase`, then takes the
@@ -20,7 +20,7 @@
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use keylane_source::QueueId;
+use keylane_source::{Offset, QueueId};
 
 use super::outputs::Outputs;
 use super::readable::Readable;
@@ -40,6 +40,9 @@ pub(crate) struct Epoch {
     phase: AtomicU8,
     /// Until when the lock or membership may be trusted. Set before the first message, if at all.
     lease: OnceLock<Lease>,
+    /// No message from this offset on may start; `u64::MAX` until the queue is levelled. The shards'
+    /// mutexes order its accesses, so the models need not know it.
+    ceiling: std::sync::atomic::AtomicU64,
     done: Done,
     pub(crate) outputs: Outputs,
     pub(crate) turnstile: Turnstile,
@@ -104,6 +107,7 @@ impl Epoch {
             salt: 0,
             phase,
             lease,
+            ceiling: u64::MAX.into(),
             done,
             outputs,
             turnstile: Turnstile::default(),
@@ -150,6 +154,22 @@ impl Epoch {
             }
             _ => true,
         }
+    }
+
+    /// The offset from which no message may start, if the queue is being levelled.
+    #[inline]
+    pub(crate) fn ceiling(&self) -> Option<u64> {
+        Some(self.ceiling.load(Ordering::Relaxed)).filter(|ceiling| *ceiling != u64::MAX)
+    }
+
+    #[inline]
+    pub(crate) fn is_below_ceiling(&self, offset: Offset) -> bool {
+        offset.get() < self.ceiling.load(Ordering::Relaxed)
+    }
+
+    /// The ceiling never rises: lanes that have reached it are not woken again.
+    pub(crate) fn lower_ceiling(&self, offset: u64) {
+        self.ceiling.fetch_min(offset, Ordering::Relaxed);
     }
 
     /// Sets or extends the lease.

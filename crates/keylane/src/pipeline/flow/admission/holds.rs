@@ -17,6 +17,11 @@ impl Flow {
         });
     }
 
+    /// Returns whether the breaker or a hold keeps calls from starting.
+    pub(crate) fn is_suspended(&self, now: Instant) -> bool {
+        self.view().is_open || self.state.lock().hold.left(now).is_some()
+    }
+
     /// Holds the call's tenant, or all calls, if enough throttled keys agree.
     pub(super) fn infer_hold(&self, state: &mut State, report: &CallReport<'_>) {
         if !report.succeeded.is_empty() {

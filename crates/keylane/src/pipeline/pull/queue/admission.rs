@@ -30,7 +30,8 @@ impl Queue {
             return; // Fetched before the seek: it does not follow from there.
         }
         reading.has_fetched |= !fetch.messages.is_empty();
-        if turn.is_stopping || reading.restart.is_some() || reading.failure.is_some() {
+        let is_ending = turn.is_stopping || self.revocation.is_some();
+        if is_ending || reading.restart.is_some() || reading.failure.is_some() {
             return; // Not registered, so not lost: it comes again.
         }
         reading.reserve_max = reading.reserve_max.max(turn.budget.reserve_bytes());
@@ -66,14 +67,18 @@ impl Queue {
 
     /// Returns whether it admits nothing, whatever the budget allows.
     fn is_held_back(&self) -> bool {
-        self.paused_at.is_some() || self.committer.stored().is_being_withdrawn()
+        self.paused_at.is_some()
+            || self.committer.stored().is_being_withdrawn()
+            || self.reading().is_some_and(|reading| reading.levelling.has_begun())
     }
 
     /// Pauses the queue at the source if nothing is to be fetched, or lets it go on. One that has a
     /// backlog is paused in any case.
     pub(in crate::pipeline) fn hold_fetches(&self, turn: &mut Turn<'_>) {
         match &self.state {
-            State::Reading(reading) if !reading.paused => turn.pause_or_resume(self.id),
+            State::Reading(reading) if !reading.paused && self.revocation.is_none() => {
+                turn.pause_or_resume(self.id);
+            }
             _ => {}
         }
     }

@@ -1,16 +1,19 @@
-//! The end of a queue that the group takes away: its calls end, the last commit is stored, and the queue
-//! is released. Calls have `revoke_timeout` and the commit a quarter more, unless the source grants
-//! less.
+//! The handover of a revoked queue: it is [levelled](super::level), its calls end, the listener's
+//! `on_revoked` hooks return, the last commit is stored, and the queue is released.
 
 use std::time::{Duration, Instant};
 
-use keylane_source::ResetCause;
+use keylane_source::{QueueId, ResetCause};
 
+use super::deadlines::{Deadlines, grace};
 use super::drain::Drain;
 use super::{Committer, Left, Queue, Reading, State};
 use crate::observer::Event;
 use crate::pipeline::pull::turn::Turn;
 use crate::pipeline::shared::epoch::Phase;
+
+/// The interval at which a revocation checks the hooks that it waits for.
+const HOOK_POLL: Duration = Duration::from_millis(5);
 
 /// A queue on its way back to the group.
 #[derive(Debug)]
@@ -18,16 +21,46 @@ pub(crate) struct Closing {
     /// `None`: nothing of it is to be committed.
     pub(super) reading: Option<Reading>,
     pub(super) drain: Drain,
-    /// The time for the last commit, beyond that of the drain.
-    commit_time: Duration,
-    /// The deadline of the last commit. `None` during the drain.
+    deadlines: Deadlines,
+    /// The shards whose `on_revoked` has not returned.
+    hooks: Vec<usize>,
+    /// When they are checked again. `None` during the drain.
+    hooks_at: Option<Instant>,
+    /// The deadline of the last commit. `None` during the drain and the hooks.
     commit_until: Option<Instant>,
 }
 
 impl Closing {
     pub(super) fn next_due(&self, committer: &Committer) -> Instant {
-        let Some(until) = self.commit_until else { return self.drain.until() };
+        let Some(until) = self.commit_until else {
+            return self.hooks_at.unwrap_or(self.drain.until());
+        };
         committer.next_due().map_or(until, |at| at.min(until))
+    }
+
+    /// Returns whether the wait for hooks is over. The drain must be over.
+    fn poll_hooks(&mut self, queue: QueueId, turn: &Turn<'_>) -> bool {
+        let Self { hooks, drain, deadlines, .. } = self;
+        hooks.retain(|&index| {
+            let Some(cell) = turn.shards.get(index) else { return false };
+            let shard = cell.shard.lock();
+            // A listener that has exited has had `on_stop` instead.
+            if !shard.owes_hook(queue) || cell.has_exited() {
+                return false;
+            }
+            // The hook follows the instance's running call, whichever queue that is for.
+            let is_stuck = (shard.running() > 0 && drain.has_given_up_on(index))
+                || shard.has_stalled_call(turn.config.stalled_after(), turn.now);
+            drop(shard);
+            if is_stuck || turn.now >= deadlines.calls {
+                turn.report(Event::HookTimedOut { queue, shard: index });
+                return false;
+            }
+            cell.nudge(); // The pool task of a paused consumer does not look for due hooks.
+            true
+        });
+        self.hooks_at = Some(turn.now + HOOK_POLL);
+        self.hooks.is_empty()
     }
 
     /// Nothing of it is committed any more. Returns how far its reading came.
@@ -41,20 +74,38 @@ impl Closing {
 impl Queue {
     /// The group takes the queue away.
     pub(super) fn revoke(&mut self, turn: &mut Turn<'_>) {
-        if matches!(self.state, State::Closing(_)) {
+        if matches!(self.state, State::Closing(_)) || self.revocation.is_some() {
             return;
         }
         turn.report(Event::Revoking { queue: self.id });
         turn.source.pause(self.id); // Fetches would be thrown away.
-        let wanted = turn.config.revoke_timeout + turn.config.revoke_timeout / 4;
-        let granted = turn.source.revoke_time(wanted).min(wanted);
-        let commit_time = granted / 5;
-        let drain = self.end_epoch(Phase::Closing, granted - commit_time, turn);
+        self.revocation = Some(Deadlines::request(turn.source, turn.config, turn.now));
+        self.continue_revocation(turn);
+    }
+
+    /// Levels a revoked queue, and begins to close it afterwards.
+    pub(super) fn continue_revocation(&mut self, turn: &mut Turn<'_>) {
+        if let Some(deadlines) = self.revocation
+            && self.level(deadlines.calls, turn)
+        {
+            self.begin_closing(turn);
+        }
+    }
+
+    /// Ends the epoch of a revoked queue, level or not. Does nothing to any other queue.
+    pub(super) fn begin_closing(&mut self, turn: &mut Turn<'_>) {
+        let Some(deadlines) = self.revocation.take() else { return };
+        let time = deadlines.calls.saturating_duration_since(turn.now);
+        let drain = self.end_epoch(Phase::Closing, time, turn).within(grace(turn.config, turn.now));
+        let owing = turn.shards.iter().filter(|cell| cell.shard.lock().owes_hook(self.id));
+        let hooks = owing.map(|cell| cell.index).collect();
         let reading = match std::mem::replace(&mut self.state, State::Gone) {
             State::Reading(reading) => Some(reading),
             _ => None,
         };
-        self.state = State::Closing(Closing { reading, drain, commit_time, commit_until: None });
+        let (hooks_at, commit_until) = (None, None);
+        self.state =
+            State::Closing(Closing { reading, drain, deadlines, hooks, hooks_at, commit_until });
     }
 
     /// The offsets of a queue at its end mean something else by now: what it has finished is not to be
@@ -67,14 +118,13 @@ impl Queue {
         }
     }
 
-    /// Goes on with the end: first the calls, then the last commit, then the release.
+    /// Goes on with the end: first the calls, then the hooks, then the last commit and the release.
     pub(super) fn close(&mut self, turn: &mut Turn<'_>) {
         let State::Closing(closing) = &mut self.state else { return };
-        if !closing.drain.poll(turn) {
+        if !closing.drain.poll(turn) || !closing.poll_hooks(self.id, turn) {
             return;
         }
-        // The last commit also gets the time that a short drain has left.
-        let latest = closing.drain.until().max(turn.now) + closing.commit_time;
+        let latest = closing.deadlines.commit(turn.config, turn.now);
         let (until, timed_out) =
             (*closing.commit_until.get_or_insert(latest), closing.drain.has_timed_out());
         self.release_mark(turn);

@@ -148,7 +148,8 @@ impl Queue {
         if was_withdrawing && self.has_budget() {
             self.admit(turn);
         }
-        let (State::Reading(reading), false) = (&self.state, turn.is_stopping) else { return };
+        let is_ending = turn.is_stopping || self.revocation.is_some();
+        let (State::Reading(reading), false) = (&self.state, is_ending) else { return };
         match answer {
             Answer::Stored | Answer::Recovered if self.is_split => {
                 self.has_news = true;

@@ -59,7 +59,9 @@ impl Queue {
     }
 
     pub(in crate::pipeline) fn check_seek(&self, to: SeekTo) -> Result<(), ControlError> {
-        let State::Reading(reading) = &self.state else { return Err(ControlError::NotAssigned) };
+        let (State::Reading(reading), None) = (&self.state, self.revocation) else {
+            return Err(ControlError::NotAssigned);
+        };
         let read = reading.backlog_end.max(reading.start);
         let end = self.ends.map_or(read, |ends| ends.latest().max(read));
         match to {

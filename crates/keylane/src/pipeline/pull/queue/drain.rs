@@ -7,6 +7,7 @@ use keylane_source::QueueId;
 
 use crate::observer::Event;
 use crate::pipeline::pull::turn::Turn;
+use crate::pipeline::shard::Grace;
 use crate::pipeline::shared::epoch::{Epoch, Phase};
 
 /// The time that calls, tickets and dead letters have to end. Futures are dropped when it is over.
@@ -19,6 +20,8 @@ pub(crate) struct Drain {
     /// `None` if the queue was not read. Calls of an earlier epoch may still run.
     epoch: Option<Arc<Epoch>>,
     until: Instant,
+    /// Ends it earlier, depending on what is in flight.
+    grace: Option<Grace>,
     /// The shards that were busy with the queue at the last poll.
     busy: Vec<usize>,
     is_over: bool,
@@ -31,7 +34,11 @@ impl Drain {
         busy: Vec<usize>,
         until: Instant,
     ) -> Self {
-        Self { queue, epoch, until, busy, is_over: false }
+        Self { queue, epoch, until, grace: None, busy, is_over: false }
+    }
+
+    pub(super) fn within(self, grace: Option<Grace>) -> Self {
+        Self { grace, ..self }
     }
 
     /// The end of the grace period.
@@ -48,6 +55,11 @@ impl Drain {
         self.is_over && self.is_busy()
     }
 
+    /// Returns whether it is over, and this shard was still busy.
+    pub(super) fn has_given_up_on(&self, shard: usize) -> bool {
+        self.is_over && self.busy.contains(&shard)
+    }
+
     /// Fences the epoch once the calls have ended or their time is up, and reports those that still
     /// run. Returns whether the drain is over.
     pub(super) fn poll(&mut self, turn: &Turn<'_>) -> bool {
@@ -56,6 +68,14 @@ impl Drain {
             return true;
         }
         self.busy.retain(|&shard| turn.shards.busy_with(shard, queue).is_some());
+        if let Some(grace) = self.grace.filter(|_| self.is_busy()) {
+            let cells = self.busy.iter().filter_map(|&shard| turn.shards.get(shard));
+            let latest = cells.filter_map(|it| it.shard.lock().awaited_until(queue, grace)).max();
+            self.until = self.until.min(latest.unwrap_or(turn.now));
+            // The last call may have ended since the check above, and must not count as timed out.
+            self.busy
+                .retain(|&shard| latest.is_some() || turn.shards.busy_with(shard, queue).is_some());
+        }
         if self.is_busy() && turn.now < self.until {
             return false;
         }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use keylane_source::EndOffset;
 
 use super::{Left, Queue, State, WaitsFor};
+use crate::config::Config;
 use crate::control::PAUSED;
 use crate::health::{Problem, ProblemKind};
 use crate::metrics::QueueMetrics;
@@ -126,6 +127,7 @@ impl Queue {
             State::Gone => return,
         }
         problems.extend(self.crash_problem().map(|it| problem(ProblemKind::CrashIsolation, it)));
+        problems.extend(self.uncommitted_problem(now));
         let retention = self.reading().and_then(|reading| reading.oldest.problem(id));
         problems.extend(retention.map(|what| problem(ProblemKind::Retention, what)));
         let paused_for = self.paused_at.map(|at| now.saturating_duration_since(at));
@@ -154,7 +156,7 @@ impl Queue {
     }
 
     /// Reports how a queue of this consumer ended. `None`: it is not this consumer's.
-    pub(in crate::pipeline) fn report(&mut self) -> Option<QueueReport> {
+    pub(in crate::pipeline) fn report(&mut self, config: &Config) -> Option<QueueReport> {
         let (not_read, is_started) = match &self.state {
             State::Gone => return None,
             State::Reading(_) | State::Closing(_) => (None, true),
@@ -180,6 +182,7 @@ impl Queue {
             committed: self.committer.acknowledged(),
             unfinished,
             finished_above,
+            redelivered: self.redelivered(config),
             commit_error,
             not_read,
         })

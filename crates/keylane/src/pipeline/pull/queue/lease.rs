@@ -35,6 +35,9 @@ impl Queue {
     pub(super) fn check_lease(&mut self, turn: &mut Turn<'_>) {
         let (Some(until), State::Reading(reading)) = (self.lease, &self.state) else { return };
         if turn.now >= until || reading.epoch.phase() == Phase::Expired {
+            if self.revocation.is_some() {
+                return self.begin_closing(turn);
+            }
             self.fence(turn);
             self.left = self.progress();
             turn.report(Event::LockLost { queue: self.id });

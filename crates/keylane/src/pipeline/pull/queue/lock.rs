@@ -158,6 +158,7 @@ impl Queue {
 
     /// Another member may have the lock: nothing that is finished from now on counts.
     fn lock_lost(&mut self, turn: &mut Turn<'_>) {
+        self.begin_closing(turn);
         self.fence(turn);
         self.left = self.progress();
         let was_unused = self.reading().map_or(self.lock.was_unused, |it| it.epoch.looked().0 == 0);

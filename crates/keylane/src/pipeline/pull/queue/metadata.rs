@@ -74,7 +74,7 @@ impl Queue {
             && ahead.keys.as_ref().is_none_or(matches)
     }
 
-    fn stored(&self, config: &Config) -> Ahead {
+    pub(super) fn stored(&self, config: &Config) -> Ahead {
         Some(self.committer.ahead()).filter(|it| self.trusts(it, config)).unwrap_or_default()
     }
 

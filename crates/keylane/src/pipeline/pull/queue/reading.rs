@@ -10,10 +10,12 @@ use super::Left;
 use super::ahead::Ahead;
 use super::barrier::Barriers;
 use super::control::Restart;
+use super::level::Levelling;
 use super::newest::Newest;
 use super::parked::Blocking;
 use super::retention::Oldest;
 use super::standstill::Standstill;
+use super::uncommitted::Uncommitted;
 use crate::pipeline::pull::budget::{Parked, Used};
 use crate::pipeline::pull::tracker::Tracker;
 use crate::pipeline::route::order::RoutedAhead;
@@ -65,6 +67,8 @@ pub(crate) struct Reading {
     /// The span is not extended before this time.
     pub(super) extend_at: Option<Instant>,
     pub(super) restart: Option<Restart>,
+    pub(super) levelling: Levelling,
+    pub(super) uncommitted: Option<Uncommitted>,
     /// The queue fails with this error once the fetched messages are finished.
     pub(super) failure: Option<SourceError>,
     /// The epoch before a seek and its finished messages, until the seek's position is known.
@@ -105,6 +109,8 @@ impl Reading {
             census: None,
             extend_at: None,
             restart: None,
+            levelling: Levelling::NotBegun,
+            uncommitted: None,
             failure: None,
             sought_from: None,
             reserve_max: 0,

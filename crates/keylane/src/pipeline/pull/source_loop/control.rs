@@ -53,9 +53,13 @@ impl SourceLoop {
         self.check_running()?;
         let reading = self.queues.iter().find(|it| it.id == queue).and_then(|it| it.reading());
         let epoch = &reading.ok_or(ControlError::NotAssigned)?.epoch;
+        let stall_after = self.config.stall_after;
+        let overdue = self.config.flow.call_timeout.map_or(stall_after, |it| it.min(stall_after));
         let mut out = Effects::default();
         for cell in self.shards.iter() {
-            match cell.shard.lock().unblock(epoch, offset, action, now, &mut out) {
+            match cell.shard.lock().unblock(epoch, (offset, action), overdue, now, &mut out) {
+                // A ticket of an earlier epoch was ended, and the message is not blocked in this one.
+                Err(_) if !out.events.is_empty() => return Ok(Applied(Arc::clone(cell), out)),
                 Err(ControlError::NotBlocked) => {}
                 result => return result.map(|()| Applied(Arc::clone(cell), out)),
             }

@@ -1,14 +1,16 @@
-//! The source thread's part of flow control: its timers, its events, and the timeouts of futures.
+//! The source thread's part of flow control: its timers, its events, and the timeouts of futures and
+//! tickets.
 
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use crate::listener::Factory;
-use crate::pipeline::execute::cell::RunsOn;
+use crate::pipeline::execute::cell::{RunsOn, ShardCell};
 use crate::pipeline::execute::shards::Shards;
 use crate::pipeline::flow::admission::{Flow, View};
 use crate::pipeline::shared::Shared;
+use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::gate::GateState;
 
 /// One scan serves all deadlines within this time, or within 1/32 of the timeout if that is shorter.
@@ -24,7 +26,7 @@ pub(crate) struct FlowTimer {
     /// What the shards have been woken for.
     view: View,
     ended_epochs: u64,
-    /// When futures are next checked for their deadline.
+    /// When futures or tickets are next checked for their deadline.
     scan_at: Option<Instant>,
     /// When running calls are next surveyed.
     survey_at: Option<Instant>,
@@ -61,9 +63,10 @@ impl FlowTimer {
             self.view = self.flow.view();
             shards.nudge();
         }
-        if self.has_futures {
-            self.time_out_futures(shards, now);
-        } else if self.view.is_open && shared.gate.state() == GateState::Open {
+        if self.has_futures || self.flow.expires_tickets {
+            self.time_out(shards, shared, now);
+        }
+        if !self.has_futures && self.view.is_open && shared.gate.state() == GateState::Open {
             self.deal_shared_channel(shards, shared);
         }
     }
@@ -83,12 +86,14 @@ impl FlowTimer {
         self.survey_at = (!is_idle).then(|| now + SURVEY_INTERVAL);
     }
 
-    fn time_out_futures(&mut self, shards: &Shards, now: Instant) {
+    fn time_out(&mut self, shards: &Shards, shared: &Shared, now: Instant) {
         let is_due = self.scan_at.is_none_or(|at| at <= now);
         let Some(timeout) = self.flow.call_timeout.filter(|_| is_due) else { return };
         let mut wakers = Vec::new();
-        let deadlines =
-            shards.iter().filter_map(|cell| cell.shard.lock().time_out_futures(now, &mut wakers));
+        let deadlines = shards.iter().filter_map(|cell| match self.has_futures {
+            true => cell.shard.lock().time_out_futures(now, &mut wakers),
+            false => expire_tickets(cell, timeout, shared, now),
+        });
         // A call that starts after this scan has a later deadline, so it need not wake this thread.
         let next = deadlines.fold(now + timeout, Instant::min);
         self.scan_at = Some(next.max(now + TIMEOUT_SLACK.min(timeout / 32)));
@@ -113,4 +118,22 @@ impl FlowTimer {
             idle[self.next_shard].nudge();
         }
     }
+}
+
+/// Fails the shard's late tickets, and returns the next deadline.
+fn expire_tickets(
+    cell: &Arc<ShardCell>,
+    timeout: Duration,
+    shared: &Shared,
+    now: Instant,
+) -> Option<Instant> {
+    let mut out = Effects::default();
+    let next = cell.shard.lock().expire_tickets(timeout, now, &mut out);
+    // Each failure raises an event.
+    if !out.events.is_empty() {
+        shared.carry_out_later(cell, out);
+        cell.nudge();
+        shared.signals.settled();
+    }
+    next
 }

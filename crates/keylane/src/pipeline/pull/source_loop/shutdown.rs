@@ -1,11 +1,12 @@
 //! The end of a consumer, in order (G8). Each step is what the next one relies on:
 //!
 //! 1. **Nothing more is pulled.** Queues are paused at the source; polling goes on, for the group must
-//!    not throw this member out before it has committed. Only a *drain* stays here for a while: until
-//!    the shards have handled what was pulled before.
+//!    not throw this member out before it has committed. A *graceful* stop stays here until the queues
+//!    are levelled, and a *drain* until the shards have handled what was pulled before.
 //! 2. **No call begins.** Messages that have not reached a listener are dropped, wherever they wait:
 //!    they come again after a restart.
-//! 3. **What has begun ends**, and counts: calls, tickets, dead letters on their way.
+//! 3. **What has begun ends**, and counts: calls, tickets, dead letters on their way. Each listener
+//!    gets `on_stop` after its last call.
 //! 4. **Settling**, when all of it has ended, or a reserve before the deadline: finished messages are
 //!    committed until everything is stored or the deadline comes.
 //! 5. **Closing.** All epochs are fenced, and watermarks that are not stored are committed a last time.
@@ -18,7 +19,7 @@ use keylane_source::{Source, SourceError, SourceEvent};
 use super::{SCARCE, SourceLoop, Step};
 use crate::error::Error;
 use crate::observer::Event;
-use crate::pipeline::shared::ending::StopAsked;
+use crate::pipeline::shared::ending::{StopAsked, StopKind};
 use crate::pipeline::shared::gate::GateState;
 use crate::report::{Abandoned, StopReport};
 
@@ -36,6 +37,8 @@ pub(in crate::pipeline) struct Stopping {
     /// The state of the gate that the shards were told last.
     gate: GateState,
     abandoned: Vec<Abandoned>,
+    /// The messages that awaited an orderly listener's commit at the end.
+    uncommitted: usize,
 }
 
 /// The time at which a stop ends its calls: up to a tenth of the time, at most a second, is kept
@@ -55,7 +58,13 @@ impl SourceLoop {
             stopping.allowed = asked.allowed; // A later stop may be more urgent.
         }
         let is_late = now >= settles_at(&asked);
-        self.end_calls(asked.drains && !is_late);
+        if asked.kind == StopKind::Graceful && !is_late {
+            let (queues, turn) = self.turn(source, now);
+            if !queues.level(settles_at(&asked), &turn) {
+                return Some(self.look_again(now));
+            }
+        }
+        self.end_calls(asked.kind == StopKind::Drain && !is_late);
         let ended = self.shards.iter().all(|cell| cell.has_exited());
         let is_idle = ended && !self.shards.iter().any(|cell| cell.shard.lock().is_busy());
         if !is_idle && !is_late {
@@ -86,14 +95,14 @@ impl SourceLoop {
             source.pause(queue.id);
         }
         self.shared.signals.wait_for_calls(true);
-        if asked.drains {
+        if asked.kind == StopKind::Drain {
             // What a pause holds back was pulled, too.
             self.shared.gate.pause(false);
             self.shards.nudge();
         }
         let (gate, abandoned) = (GateState::Open, Vec::new());
         let allowed = asked.allowed;
-        self.stopping = Some(Stopping { began_at: now, allowed, gate, abandoned });
+        self.stopping = Some(Stopping { began_at: now, allowed, gate, abandoned, uncommitted: 0 });
     }
 
     /// Lets no call begin any more. In a drain the shards first get all that was pulled; then they
@@ -124,13 +133,14 @@ impl SourceLoop {
     fn close_all(&mut self, source: &mut dyn Source, now: Instant) {
         let abandoned: Vec<_> =
             self.shards.iter().flat_map(|cell| cell.shard.lock().abandoned(now)).collect();
+        let uncommitted = self.shards.iter().map(|cell| cell.shard.lock().uncommitted()).sum();
         let (queues, mut turn) = self.turn(source, now);
         queues.commit_last(&mut turn);
         // A queue with a call or a commit under way keeps its lock until it expires.
         let is_free = |queue| abandoned.iter().all(|left| left.queue != queue);
         queues.release_locks(is_free, &mut turn);
         if let Some(stopping) = &mut self.stopping {
-            stopping.abandoned = abandoned;
+            (stopping.abandoned, stopping.uncommitted) = (abandoned, uncommitted);
         }
         self.shards.iter().for_each(|cell| cell.abort_futures(|_| true));
         self.shared.close_letters();
@@ -160,10 +170,12 @@ impl SourceLoop {
             return Err(Error::internal("closed without a stop".to_owned(), StopReport::default()));
         };
         let mut queues: Vec<_> =
-            self.queues.iter_mut().filter_map(|queue| queue.report()).collect();
+            self.queues.iter_mut().filter_map(|queue| queue.report(&self.config)).collect();
         queues.sort_by_key(|report| report.queue);
         let report = StopReport {
             unfinished: queues.iter().map(|queue| queue.unfinished).sum(),
+            redelivered: queues.iter().map(|queue| queue.redelivered).sum(),
+            uncommitted: stopping.uncommitted as u64,
             queues,
             abandoned: stopping.abandoned,
             hot_keys: self.hot_keys(now),

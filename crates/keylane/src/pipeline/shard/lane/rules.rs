@@ -42,7 +42,7 @@ impl Lanes {
     pub(super) fn rule_ends(&self, wait: &Wait, head: &Held) -> bool {
         let ruling = self.ruling(&head.message, &head.tag, &head.epoch);
         match wait {
-            Wait::Timer { reason: Reason::Resend(_), .. } | Wait::Stop => false,
+            Wait::Timer { reason: Reason::Resend(_), .. } | Wait::Handover | Wait::Stop => false,
             Wait::Timer { .. } => ruling > Some(Ruling::Pause),
             Wait::Refused => ruling == Some(Ruling::Skip),
             Wait::Paused => true,

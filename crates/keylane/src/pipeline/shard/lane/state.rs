@@ -36,6 +36,8 @@ pub(in crate::pipeline::shard) enum Wait {
     Refused,
     /// The removal of a rule.
     Paused,
+    /// The queue's next owner: it lies above the ceiling of a queue that is being levelled.
+    Handover,
     /// The end of the consumer.
     Stop,
 }

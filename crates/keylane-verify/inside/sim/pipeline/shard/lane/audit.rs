@@ -27,7 +27,7 @@ impl Lanes {
                 LaneState::Loading => !has_first && lane.rest.has_tail(),
                 LaneState::Purging => has_first && self.purging.contains(&id),
                 LaneState::Idle => !has_first && !lane.kept.is_empty(),
-                LaneState::Blocked(Wait::Refused) => lane.head.is_some(),
+                LaneState::Blocked(Wait::Refused | Wait::Handover) => lane.head.is_some(),
                 LaneState::Blocked(Wait::Paused) => has_first && self.has_rules(),
                 LaneState::Blocked(Wait::Stop) => true,
             };

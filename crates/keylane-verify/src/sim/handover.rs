@@ -1,0 +1,162 @@
+//! Checks stops and revocations: the ceiling of a levelled queue, the wait for hooks, and the count of
+//! redeliveries. Also follows the tickets that the engine ends.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+
+use keylane_source::{Message, Offset, QueueId};
+use keylane_testkit::guarantee::{Lane, MemberId, Outcome};
+use parking_lot::Mutex;
+
+use super::Simulation;
+use super::outputs::lists;
+use super::plan::Plan;
+use super::process::Process;
+use super::random::Random;
+use super::world::{Item, World};
+use crate::observer::Event;
+use crate::pipeline::pull::queue::ahead::Ahead;
+use crate::report::StopReport;
+
+type Queues = Mutex<BTreeSet<QueueId>>;
+
+/// The queues of which a listener's instance has state that it stores in `on_revoked`.
+pub(super) struct Cache(Arc<Queues>);
+
+impl Cache {
+    pub(super) fn add(&self, messages: &[Message]) {
+        self.0.lock().extend(messages.iter().map(Message::queue));
+    }
+
+    pub(super) fn flush(&self, queue: QueueId) {
+        self.0.lock().remove(&queue);
+    }
+}
+
+/// What is observed of one process.
+#[derive(Default)]
+pub(super) struct HandoverNotes {
+    /// By shard. An instance that was dropped has lost its cache.
+    caches: BTreeMap<usize, Weak<Queues>>,
+    /// By epoch: the position behind what had started when its levelling began.
+    ceilings: BTreeMap<u64, u64>,
+    /// By epoch: the messages that the listener has finished.
+    finished: BTreeMap<u64, BTreeMap<Offset, Lane>>,
+}
+
+impl HandoverNotes {
+    pub(super) fn new_cache(&mut self, shard: usize) -> Cache {
+        let queues = Arc::default();
+        self.caches.insert(shard, Arc::downgrade(&queues));
+        Cache(queues)
+    }
+
+    pub(super) fn note_finished(&mut self, item: &Item) {
+        self.finished.entry(item.epoch).or_default().insert(item.offset, item.lane.clone());
+    }
+
+    fn caches(&self) -> impl Iterator<Item = (usize, Cache)> {
+        self.caches.iter().filter_map(|(shard, cache)| Some((*shard, Cache(cache.upgrade()?))))
+    }
+}
+
+impl Plan {
+    /// Draws from a stream of its own, so that other runs stay as they are.
+    pub(super) fn with_handover(mut self, seed: u64) -> Self {
+        self.options.revoke_is_explicit = Random::new(seed.rotate_left(11)).chance(0.7);
+        self
+    }
+}
+
+impl Process {
+    /// Notes the ceilings that the last step of the source thread has fixed.
+    pub(super) fn note_ceilings(&self, world: &mut World) {
+        for reading in self.source_loop.queues().iter().filter_map(|queue| queue.reading()) {
+            let (epoch, shards) = (&reading.epoch, self.source_loop.shards());
+            let Some(ceiling) = epoch.ceiling() else { continue };
+            // It may already have fallen below a call that was announced before.
+            let started = shards.iter().map(|cell| cell.shard.lock().started_to(epoch));
+            let ceilings = &mut world.desk(self.member).handover.ceilings;
+            ceilings.entry(epoch.number).or_insert_with(|| started.fold(ceiling, u64::max));
+        }
+    }
+}
+
+impl World {
+    pub(super) fn check_ceiling(&mut self, member: MemberId, item: &Item) {
+        let ceiling = self.desk(member).handover.ceilings.get(&item.epoch).copied();
+        if let Some(ceiling) = ceiling.filter(|ceiling| item.offset.get() >= *ceiling) {
+            self.wrong(format!("{member:?} starts {item:?}, above its ceiling of {ceiling}"));
+        }
+    }
+
+    pub(super) fn observe_handover(&mut self, member: MemberId, event: &Event) {
+        match event {
+            Event::HookTimedOut { queue, shard } => {
+                let caches = self.desk(member).handover.caches();
+                caches.filter(|it| it.0 == *shard).for_each(|it| it.1.flush(*queue));
+            }
+            Event::Revoked { queue, .. } if !self.plan.is_shared => {
+                let desk = self.desk(member);
+                let owing = desk.handover.caches().find(|it| it.1.0.lock().contains(queue));
+                // During a stop, `on_stop` may have taken the hook's place.
+                if let Some((shard, _)) = owing.filter(|_| !desk.is_stopping) {
+                    self.wrong(format!("{queue} is released before the hook of shard {shard}"));
+                }
+            }
+            Event::Cancelled { queue, offset, error, .. }
+            | Event::Failed { queue, offset, error, .. }
+            | Event::Excused { queue, offset, error, .. }
+                if error.starts_with("ticket timed out") || error.ends_with("ended its ticket") =>
+            {
+                self.end_ticket(member, *queue, *offset);
+            }
+            _ => {}
+        }
+    }
+
+    fn end_ticket(&mut self, member: MemberId, queue: QueueId, offset: Offset) {
+        let mut names = self.tickets.iter().map(|it| (it.member, it.item.queue, it.item.offset));
+        let Some(index) = names.position(|name| name == (member, queue, offset)) else {
+            return self
+                .wrong(format!("{member:?} ends a ticket of {queue} {offset} that is not open"));
+        };
+        let open = self.tickets.swap_remove(index);
+        self.settle(member, Some(open.call), &open.item, Outcome::Failed);
+        self.ended_tickets.push(open.ticket);
+    }
+
+    /// A stop report counts at least the finished messages that the stored commit does not cover.
+    pub(super) fn check_redelivered(&mut self, member: MemberId, report: &StopReport) {
+        // The checkers' lanes differ from the engine's for a message that cannot be routed.
+        let has_lanes = !self.plan.routes;
+        for reported in report.queues.iter().filter(|it| has_lanes && it.not_read.is_none()) {
+            let (queue, known) = (reported.queue, self.broker.queue(reported.queue));
+            let is_own = known.writer == Some(member) && known.stored == reported.committed;
+            let Some(watermark) = known.stored.filter(|_| is_own) else { continue };
+            let mut ahead = Ahead::decode(&known.metadata, watermark).unwrap_or_default();
+            let is_by_tenant = known.metadata.starts_with("keylane3:");
+            // What finishes after a timeout does not count.
+            if is_by_tenant || self.current(member, queue).is_none_or(|it| it.timed_out) {
+                continue;
+            }
+            let desk = self.desk(member);
+            let finished = desk.handover.finished.get(&desk.current[&queue]).into_iter().flatten();
+            let uncovered = finished.filter(|(offset, lane)| {
+                offset.get() >= watermark.get() && !lists(&mut ahead, queue, **offset, lane)
+            });
+            let uncovered = uncovered.count() as u64;
+            if reported.redelivered < uncovered && reported.watermark == Some(watermark) {
+                self.wrong(format!("{queue}: {uncovered} will be redelivered, but: {reported:?}"));
+            }
+        }
+    }
+}
+
+impl Simulation {
+    /// The holders of ended tickets report a success after all, which the engine must ignore.
+    pub(super) fn settle_ended_tickets(&self) {
+        let ended = std::mem::take(&mut self.world.lock().ended_tickets);
+        ended.into_iter().for_each(crate::Ticket::done);
+    }
+}

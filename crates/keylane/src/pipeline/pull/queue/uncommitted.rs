@@ -1,0 +1,60 @@
+//! Detects an orderly listener that commits some keys and forgets others.
+//!
+//! With order per queue, `Commit` after every tenth message covers the nine before it. With order per
+//! key it covers only its own key, so the same program leaves the queue's offset where it is.
+
+use std::time::Instant;
+
+use keylane_source::Offset;
+
+use super::{Queue, State};
+use crate::health::{Problem, ProblemKind};
+use crate::observer::{Event, LONG_HOLD};
+use crate::pipeline::pull::condition::Condition;
+use crate::pipeline::pull::turn::Turn;
+use crate::report::HoldingState;
+
+/// A watermark that does not move although later messages are finished.
+#[derive(Debug)]
+pub(super) struct Uncommitted {
+    offset: Offset,
+    condition: Condition,
+    /// Set once its message has turned out to wait for a `Commit`.
+    event: Option<Event>,
+}
+
+impl Queue {
+    pub(in crate::pipeline) fn watch_uncommitted(&mut self, turn: &Turn<'_>) {
+        let State::Reading(reading) = &mut self.state else { return };
+        let is_passed = reading.progress().finished_above > 0;
+        let first = reading.tracker.as_ref().and_then(|tracker| tracker.first_unfinished());
+        let Some(first) = first.filter(|_| is_passed) else {
+            reading.uncommitted = None;
+            return;
+        };
+        let (offset, after) = (first.offset, turn.config.stall_after);
+        reading.uncommitted.take_if(|watched| watched.offset != offset);
+        let condition = Condition::new(turn.now, after.min(LONG_HOLD));
+        let watched =
+            reading.uncommitted.get_or_insert(Uncommitted { offset, condition, event: None });
+        let Some(lasting) = watched.condition.take_report(turn.now, after) else { return };
+        let shard = turn.order.shard_of(self.slot, first.outbox);
+        let found = turn.shards.find(shard, reading.epoch.number, offset).map(|(_, found)| found);
+        watched.event =
+            found.filter(|found| found.state == HoldingState::Uncommitted).map(|found| {
+                Event::Uncommitted { queue: self.id, offset, key: found.routing_key, lasting }
+            });
+        if let Some(event) = &watched.event {
+            turn.report(event.clone());
+        }
+    }
+
+    pub(super) fn uncommitted_problem(&self, now: Instant) -> Option<Problem> {
+        let Uncommitted { condition, event, .. } = self.reading()?.uncommitted.as_ref()?;
+        let what = event.as_ref()?.to_string();
+        Some(
+            Problem::new(ProblemKind::Standstill, Some(self.id), what)
+                .lasting(condition.lasting(now)),
+        )
+    }
+}

@@ -1,0 +1,31 @@
+//! Starts partial batches that backpressure keeps from filling.
+//!
+//! If all of a queue's budget is in lingering batches, they wait for messages that wait for them.
+
+use std::collections::HashSet;
+use std::time::Instant;
+
+use super::SourceLoop;
+
+impl SourceLoop {
+    pub(super) fn end_futile_lingering(&self, now: Instant) {
+        if self.config.linger.is_zero() || !self.queues.have_backlogs() {
+            return;
+        }
+        // Budget that is about to return may still fill the batches, and keeps them large.
+        let mut shards = self.shards.iter();
+        if shards.any(|cell| cell.shard.lock().frees_budget_soon(cell.waiting() > 0, now))
+            || self.shared.has_progress()
+        {
+            return;
+        }
+        let held_back = self.queues.iter().filter(|queue| queue.has_backlog());
+        let held_back: HashSet<_> = held_back.map(|queue| queue.id).collect();
+        for cell in self.shards.iter() {
+            let has_lingered = cell.shard.lock().end_linger(|it| held_back.contains(&it), now);
+            if has_lingered {
+                cell.nudge();
+            }
+        }
+    }
+}

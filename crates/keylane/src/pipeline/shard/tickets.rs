@@ -1,0 +1,80 @@
+//! Ends tickets that their holders do not settle: at the timeout, or for an operator.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ahash::HashMap;
+use keylane_source::{Offset, QueueId};
+
+use super::{Shard, Verdict};
+use crate::outcome::TicketId;
+use crate::pipeline::flow::permits::Permit;
+use crate::pipeline::shared::effects::Effects;
+
+/// The permits of open tickets. The shard keeps them, so that it can free that of a lost ticket.
+#[derive(Default)]
+pub(super) struct TicketPermits(HashMap<TicketId, Arc<Permit>>);
+
+impl fmt::Debug for TicketPermits {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.0.keys()).finish()
+    }
+}
+
+impl Shard {
+    pub(crate) fn keep_permit(&mut self, ticket: TicketId, permit: Arc<Permit>) {
+        self.ticket_permits.0.insert(ticket, permit);
+    }
+
+    pub(crate) fn take_permit(&mut self, ticket: TicketId) -> Option<Arc<Permit>> {
+        self.ticket_permits.0.remove(&ticket)
+    }
+
+    /// The ticket of this message, in any epoch, if it has been open for `overdue`.
+    pub(super) fn overdue_ticket(
+        &self,
+        queue: QueueId,
+        offset: Offset,
+        overdue: Duration,
+        now: Instant,
+    ) -> Option<TicketId> {
+        let tickets = self.in_flight.tickets().filter(|(_, open)| {
+            let message = &open.held.message;
+            (message.queue(), message.offset()) == (queue, offset) && now >= open.since + overdue
+        });
+        tickets.map(|(ticket, _)| ticket).min()
+    }
+
+    /// Settles a ticket in place of its holder, whose result then counts as stale.
+    pub(super) fn end_ticket(
+        &mut self,
+        ticket: TicketId,
+        verdict: Verdict,
+        now: Instant,
+        out: &mut Effects,
+    ) {
+        self.settle_ticket(ticket, verdict, now, out);
+        drop(self.take_permit(ticket));
+    }
+
+    /// Fails the tickets whose calls started `timeout` ago. Returns the next deadline, including those
+    /// of running calls, which may still leave a ticket.
+    pub(crate) fn expire_tickets(
+        &mut self,
+        timeout: Duration,
+        now: Instant,
+        out: &mut Effects,
+    ) -> Option<Instant> {
+        let tickets = self.flow.as_ref()?.tickets.iter();
+        let mut deadlines: Vec<_> = tickets.map(|(id, start)| (*start + timeout, *id)).collect();
+        deadlines.sort_unstable();
+        let (expired, open) = deadlines.split_at(deadlines.partition_point(|it| it.0 <= now));
+        for &(_, ticket) in expired {
+            let error = format!("ticket timed out after {timeout:?}");
+            self.end_ticket(ticket, Verdict::failed(&error, None), now, out);
+        }
+        let calls = self.in_flight.calls().filter_map(|(call, _)| call.deadline());
+        calls.filter(|deadline| *deadline > now).chain(open.first().map(|it| it.0)).min()
+    }
+}

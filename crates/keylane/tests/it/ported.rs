@@ -1,0 +1,99 @@
+//! Programs that were written for RocketMQ's orderly listener or for a plain loop.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use keylane::{
+    BatchOutcome, Consumer, Effect, Event, FailurePolicy, Message, OrderlyContext, OrderlyListener,
+    OrderlyStatus, Outcome, QueueId, Rule, Subject, Tenants, listen,
+};
+
+use crate::support::*;
+
+#[test]
+fn keys_that_never_get_a_commit_are_reported() {
+    let rig = Rig::with_queues(1);
+    rig.produce_all(q(0), (0..20).map(|at| at.to_string()));
+    let listener = rig.orderly(|messages, context| {
+        context.set_auto_commit(false);
+        let is_tenth = messages[0].offset().get() % 10 == 9;
+        if is_tenth { OrderlyStatus::Commit } else { OrderlyStatus::Success }
+    });
+    let consumer = rig.builder().stall_after(50 * MS).start(listener).unwrap();
+    rig.calls.wait_for_len(20);
+    let event = rig.events.wait_for("it", |it| matches!(it, Event::Uncommitted { .. }));
+    let expected = "it/0: offset 0, key \"0\", was handled with auto-commit off";
+    assert!(event.to_string().starts_with(expected), "{event}");
+    assert!(problems(&consumer).contains(&event.to_string()), "{}", consumer.health());
+    let report = consumer.stop_gracefully(PATIENCE).unwrap();
+    assert_eq!((report.uncommitted, report.redelivered), (18, 2));
+    let expected = "; 18 were handled with auto-commit off and never committed";
+    assert!(report.to_string().contains(expected), "{report}");
+}
+
+#[test]
+fn a_batch_does_not_linger_for_messages_that_backpressure_holds_back() {
+    let rig = Rig::with_queues(1);
+    rig.produce_all(q(0), (0..100).map(|at| at.to_string()));
+    let builder = rig.builder().in_flight_max(20).batch_max(1_000).linger(3_600 * SECOND);
+    let consumer = builder.start(rig.batches(|_| Ok(BatchOutcome::Done))).unwrap();
+    // The last ones fit into the budget, so they may linger.
+    rig.calls.wait_for_len(80);
+    rig.drain(&consumer);
+}
+
+#[test]
+fn the_dead_letter_of_an_orderly_listener_shows_its_error() {
+    let (rig, letters) = (Rig::with_queues(1), Letters::planned([]));
+    rig.produce(q(0), "K");
+    let listener = rig.orderly(|_, context| {
+        context.set_error("the account is closed");
+        OrderlyStatus::SuspendCurrentQueueAMoment
+    });
+    let builder = rig.builder().failure(FailurePolicy::default().attempts_max(1));
+    let consumer = builder.dead_letters(letters.clone()).start(listener).unwrap();
+    rig.wait_for_commit(q(0), 1);
+    let (.., reason) = &letters.sent.all()[0];
+    assert!(reason.ends_with("the account is closed"), "{reason}");
+    consumer.stop(PATIENCE).unwrap();
+}
+
+struct Connected;
+
+impl OrderlyListener for Connected {
+    fn consume(&mut self, _: &[Message], context: &mut OrderlyContext) -> OrderlyStatus {
+        assert_eq!(context.attempt(), 1);
+        OrderlyStatus::Success
+    }
+}
+
+#[test]
+fn a_factory_that_returns_an_error_is_retried() {
+    let (rig, calls) = (Rig::with_queues(1), AtomicU32::new(0));
+    rig.produce(q(0), "K");
+    let listener =
+        listen::try_per_shard_orderly(move |_| match calls.fetch_add(1, Ordering::Relaxed) {
+            0 => Err("connection refused".into()),
+            _ => Ok(Connected),
+        });
+    let consumer = rig.builder().shards(1).start(listener).unwrap();
+    rig.wait_for_commit(q(0), 1);
+    let event = rig.events.wait_for("it", |it| matches!(it, Event::NoListener { .. }));
+    let expected = "shard 0: the listener's factory failed: connection refused (failure 1,";
+    assert!(event.to_string().starts_with(expected), "{event}");
+    consumer.stop(PATIENCE).unwrap();
+}
+
+#[test]
+fn tenants_and_rules_use_the_original_topic_of_a_retried_message() {
+    let (rig, queue) = (Rig::new(), QueueId::on_broker("%RETRY%g", "a", 0));
+    let headers = [("RETRY_TOPIC", Some("orders"))].into_iter().collect();
+    rig.script.append(queue, [Message::new(queue, offset(0)).with_key("K").with_headers(headers)]);
+    rig.script.assign(queue);
+    let rule = Rule::new(Subject::key("K"), Effect::Pause).in_topic("orders");
+    let builder = Consumer::builder(rig.script.source()).tenants(Tenants::by_topic()).rules([rule]);
+    let consumer = builder.shards(1).start(listen::each(|_, _| Ok(Outcome::Done))).unwrap();
+    eventually("the pause", || !consumer.blocked_keys(None, 1).is_empty());
+    let tenant = consumer.blocked_keys(None, 1).remove(0).tenant.unwrap();
+    assert_eq!(tenant.bytes(), Some(&b"orders"[..]));
+    consumer.stop(PATIENCE).unwrap();
+}

@@ -1,0 +1,157 @@
+//! What a revocation waits for: hooks, and calls under the default limits.
+
+use std::time::Duration;
+
+use keylane::{
+    Consumer, ConsumerBuilder, Context, Event, Handled, Listener, Message, Mode, Outcome, QueueId,
+    listen,
+};
+use keylane_testkit::script::{Script, ScriptedSource};
+
+use crate::support::*;
+
+/// Waits at one latch in the calls of queue 1, and at another in `on_revoked`.
+struct Cache {
+    call: Latch,
+    hook: Latch,
+}
+
+impl Listener for Cache {
+    fn on_message(&mut self, message: &Message, _: &mut Context<'_>) -> Handled {
+        if message.queue() == q(1) {
+            self.call.pass();
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn on_revoked(&mut self, _: QueueId) {
+        self.hook.pass();
+    }
+}
+
+/// The default options, and queue 0 finished up to 1.
+fn start_caches(rig: &Rig, mode: Mode, timeout: Option<Duration>) -> (Consumer, Latch, Latch) {
+    let (call, hook) = (Latch::new(), Latch::new());
+    let latches = (call.clone(), hook.clone());
+    let listener = listen::per_shard(move |_| Cache { call: call.clone(), hook: hook.clone() });
+    let builder = Consumer::in_mode(mode, rig.script.source()).observer(rig.events.clone());
+    let builder = builder.shards(if mode == Mode::QueueLocked { 2 } else { 1 });
+    let builder = timeout.into_iter().fold(builder, ConsumerBuilder::revoke_timeout);
+    let consumer = builder.commit_interval(5 * MS).start(listener).unwrap();
+    rig.commit_round(q(0), "K");
+    (consumer, latches.0, latches.1)
+}
+
+/// Asserts that queue 0 is still held after some steps of the source thread.
+#[track_caller]
+fn assert_held(script: &Script) {
+    let polls = script.look(|state| state.polls());
+    script.wait_for("some steps", |it| it.polls() > polls + 3 || it.is_released(q(0)));
+    assert!(!script.look(|state| state.is_released(q(0))));
+}
+
+fn wait_for_release(script: &Script) {
+    script.wait_for("the release", |state| state.is_released(q(0)));
+}
+
+#[test]
+fn a_queue_is_released_after_its_hook_has_returned() {
+    for mode in [Mode::KeySharded, Mode::QueueLocked, Mode::Concurrent] {
+        let rig = Rig::with_queues(1);
+        let (consumer, _, hook) = start_caches(&rig, mode, None);
+        rig.script.begin_revoke(q(0));
+        hook.wait_for_arrivals(1);
+        assert_held(&rig.script);
+        hook.open();
+        wait_for_release(&rig.script);
+        consumer.stop(PATIENCE).unwrap();
+        assert_eq!(rig.events.count(|it| matches!(it, Event::HookTimedOut { .. })), 0);
+    }
+}
+
+#[test]
+fn a_call_for_another_queue_delays_the_release_only_if_its_instance_has_seen_this_one() {
+    for (mode, has_seen) in [(Mode::KeySharded, true), (Mode::QueueLocked, false)] {
+        let rig = Rig::with_queues(2);
+        let (consumer, call, hook) = start_caches(&rig, mode, None);
+        hook.open();
+        rig.produce(q(1), "L");
+        call.wait_for_arrivals(1);
+        rig.script.begin_revoke(q(0));
+        if has_seen {
+            rig.events.wait_for("it", |it| matches!(it, Event::Revoking { .. }));
+            assert_held(&rig.script);
+            call.open();
+        }
+        wait_for_release(&rig.script);
+        hook.wait_for_arrivals(1);
+        call.open();
+        consumer.stop(PATIENCE).unwrap();
+    }
+}
+
+#[test]
+fn a_hook_that_outlasts_the_revocation_is_reported() {
+    let rig = Rig::with_queues(1);
+    let (consumer, _, hook) = start_caches(&rig, Mode::KeySharded, Some(50 * MS));
+    rig.script.begin_revoke(q(0));
+    wait_for_release(&rig.script);
+    let event = rig.events.wait_for("it", |it| matches!(it, Event::HookTimedOut { .. }));
+    let expected = "it/0: released before on_revoked has returned on shard 0";
+    assert!(event.to_string().starts_with(expected), "{event}");
+    hook.open();
+    consumer.stop(PATIENCE).unwrap();
+}
+
+type Builder = ConsumerBuilder<ScriptedSource>;
+
+/// Starts a consumer whose only call ignores its cancellation, with the default `revoke_timeout`.
+fn start_call(rig: &Rig, options: impl FnOnce(Builder) -> Builder) -> (Consumer, Latch) {
+    let (latch, builder) = (Latch::new(), Consumer::builder(rig.script.source()).shards(1));
+    rig.produce(q(0), "K");
+    let call = latch.clone();
+    let listener = listen::each(move |_, _| {
+        call.pass();
+        Ok(Outcome::Done)
+    });
+    let consumer = options(builder.observer(rig.events.clone())).start(listener).unwrap();
+    latch.wait_for_arrivals(1);
+    (consumer, latch)
+}
+
+#[test]
+fn by_default_a_revocation_does_not_wait_for_a_stalled_call_or_beyond_the_call_timeout() {
+    for has_stalled in [true, false] {
+        let rig = Rig::with_queues(1);
+        let (consumer, latch) = start_call(&rig, |builder| match has_stalled {
+            true => builder.stall_after(20 * MS),
+            false => builder.call_timeout(100 * MS),
+        });
+        if has_stalled {
+            rig.events.wait_for("the stall", |it| matches!(it, Event::Stalled { .. }));
+        }
+        rig.script.begin_revoke(q(0));
+        let ((), took) = timed(|| wait_for_release(&rig.script));
+        assert!(took < 8 * SECOND, "{took:?}");
+        rig.events.wait_for("it", |it| matches!(it, Event::RevokeTimedOut { .. }));
+        latch.open();
+        consumer.stop(PATIENCE).unwrap();
+    }
+}
+
+#[test]
+fn the_start_warns_if_a_call_may_outlast_a_revocation() {
+    for (revoke_timeout, warnings) in [(None, 0), (Some(90), 0), (Some(10), 1)] {
+        let rig = Rig::with_queues(1);
+        let (consumer, latch) = start_call(&rig, |builder| {
+            let timeout = revoke_timeout.map(Duration::from_secs).into_iter();
+            timeout.fold(builder.call_timeout(90 * SECOND), Builder::revoke_timeout)
+        });
+        latch.open();
+        consumer.stop(PATIENCE).unwrap();
+        let expected = "call_timeout is 90s, but a rebalance waits only 10.0s for running calls; \
+                        raise revoke_timeout,";
+        assert_eq!(rig.events.count(|it| matches!(it, Event::RevokeWaitTooShort { .. })), warnings);
+        assert_eq!(rig.events.count(|it| it.to_string().starts_with(expected)), warnings);
+    }
+}
