@@ -1,6 +1,6 @@
 //! A graceful stop and a revocation fill the gaps below the newest started message.
 
-use keylane::{Consumer, Effect, Event, Mode, Outcome, Rule, Subject};
+use keylane::{BatchOutcome, Consumer, Effect, Event, Mode, Outcome, Rule, Subject};
 use keylane_testkit::script::Script;
 
 use crate::support::*;
@@ -204,15 +204,18 @@ fn levelling_works_with_tenants_a_linger_and_without_order() {
         let (rig, latch) = (Rig::in_mode(mode, Script::new(), 1), Latch::new());
         // With two messages in a batch, the last one of key 0 lingers.
         rig.produce_all(q(0), ["0", "0", "0", "1", "1"]);
-        let builder = rig.mode_builder().stop_timeout(10 * PATIENCE).batch_max(2);
-        let listener = || rig.passing(&latch, |message| message.offset().get() == 0);
-        let consumer = match case {
-            "tenants" => rig.builder().hasher(by_number).tenants(by_prefix()).start(listener()),
-            "linger" => {
-                let builder = rig.builder().hasher(by_number).stop_timeout(10 * PATIENCE);
-                builder.batch_max(2).linger(3_600 * SECOND).start(listener())
+        let keyed = || rig.builder().hasher(by_number).stop_timeout(10 * PATIENCE).batch_max(2);
+        let call = latch.clone();
+        let listener = rig.batches(move |batch| {
+            if batch[0].offset().get() == 0 {
+                call.pass();
             }
-            _ => builder.start(listener()),
+            Ok(BatchOutcome::Done)
+        });
+        let consumer = match case {
+            "tenants" => keyed().tenants(by_prefix()).start(listener),
+            "linger" => keyed().linger(3_600 * SECOND).start(listener),
+            _ => rig.mode_builder().stop_timeout(10 * PATIENCE).batch_max(2).start(listener),
         };
         let consumer = consumer.unwrap();
         latch.wait_for_arrivals(1);
