@@ -113,6 +113,8 @@ pub(crate) struct Options {
     /// How long a revoke waits unless the engine requests more, and how long at most.
     pub(crate) revoke_bound: Duration,
     pub(crate) revoke_max: Duration,
+    /// The setting that raises `revoke_max`.
+    pub(crate) revoke_setting: &'static str,
     /// How long the coordinator keeps a silent member. With KIP-848, it follows the broker's reports.
     pub(crate) session: Duration,
     pub(crate) broker_session_timeout: Option<Duration>,
@@ -264,8 +266,8 @@ impl KafkaSourceBuilder {
     /// is reported as lost. It must be below `max.poll.interval.ms` and, in the classic protocol, below
     /// `session.timeout.ms`.
     ///
-    /// Default: the consumer's `revoke_timeout` plus time for the commit, up to 90 % of the smaller of
-    /// those two properties. librdkafka fetches no partition while it waits.
+    /// Default: as long as the engine requests, up to 90 % of the smaller of those two properties.
+    /// librdkafka fetches no partition while it waits.
     #[must_use]
     pub fn revoke_bound(mut self, bound: Duration) -> Self {
         self.revoke_bound = Some(bound);
@@ -392,7 +394,7 @@ impl KafkaSourceBuilder {
         }
         check_no_nul("the group", &self.group)?;
         self.properties.check(OWNED)?;
-        let (revoke_bound, revoke_max) = self.checked_revoke_bounds()?;
+        let (revoke_bound, revoke_max, revoke_setting) = self.checked_revoke_bounds()?;
         let (session, poll_interval) =
             (self.session()?, self.limit("max.poll.interval.ms", 300_000)?);
         let (topics, new_protocol) = (self.topics()?, self.has("group.protocol", "consumer"));
@@ -415,6 +417,7 @@ impl KafkaSourceBuilder {
             commit_topic_ids: self.commit_topic_ids,
             revoke_bound,
             revoke_max,
+            revoke_setting,
             session,
             broker_session_timeout: self.broker_session_timeout,
             poll_interval,
@@ -475,7 +478,7 @@ impl KafkaSourceBuilder {
         }
     }
 
-    fn checked_revoke_bounds(&self) -> Result<(Duration, Duration), Error> {
+    fn checked_revoke_bounds(&self) -> Result<(Duration, Duration, &'static str), Error> {
         let mut limit = ("max.poll.interval.ms", self.limit("max.poll.interval.ms", 300_000)?);
         if !self.has("group.protocol", "consumer") {
             let session = self.limit("session.timeout.ms", SESSION_MS)?;
@@ -484,8 +487,8 @@ impl KafkaSourceBuilder {
             }
         }
         match self.revoke_bound {
-            None => Ok(((limit.1 / 2).min(Duration::from_secs(10)), limit.1 / 10 * 9)),
-            Some(bound) if bound < limit.1 => Ok((bound, bound)),
+            None => Ok(((limit.1 / 2).min(Duration::from_secs(10)), limit.1 / 10 * 9, limit.0)),
+            Some(bound) if bound < limit.1 => Ok((bound, bound, "revoke_bound")),
             Some(bound) => Err(Error::new(format!(
                 "revoke_bound is {bound:?}: it must be below {}, which is {:?}",
                 limit.0, limit.1

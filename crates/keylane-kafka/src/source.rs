@@ -543,6 +543,12 @@ impl Source for KafkaSource {
         self.grant_revoke_time(wanted)
     }
 
+    fn revoke_time_max(&self) -> Option<(Duration, &'static str)> {
+        let Options { topics, revoke_max, revoke_setting, .. } = &self.options;
+        let granted = *revoke_max - group::REVOKE_MARGIN.min(*revoke_max / 4);
+        matches!(topics, Topics::Subscribe(_)).then_some((granted, *revoke_setting))
+    }
+
     fn release(&mut self, queue: QueueId) {
         self.on_release(queue);
     }

@@ -111,6 +111,13 @@ pub trait Source: Send {
         wanted
     }
 
+    /// The most that [`revoke_time`](Self::revoke_time) grants, and the name of the setting that raises
+    /// it. By default the engine requests this much, and it warns at the start if calls may take longer.
+    /// Default: `None`, the group has no limit.
+    fn revoke_time_max(&self) -> Option<(Duration, &'static str)> {
+        None
+    }
+
     /// Completes a [`SourceEvent::Revoking`]: the queue is drained and its last commit has a
     /// result, so another member may take it. The engine also calls it for a queue that has failed.
     fn release(&mut self, queue: QueueId);
@@ -220,6 +227,9 @@ impl<S: Source + ?Sized> Source for Box<S> {
     }
     fn revoke_time(&mut self, wanted: Duration) -> Duration {
         (**self).revoke_time(wanted)
+    }
+    fn revoke_time_max(&self) -> Option<(Duration, &'static str)> {
+        (**self).revoke_time_max()
     }
     fn release(&mut self, queue: QueueId) {
         (**self).release(queue);

@@ -119,6 +119,10 @@ impl<S: Source> Source for Transactional<S> {
         self.source.revoke_time(wanted)
     }
 
+    fn revoke_time_max(&self) -> Option<(Duration, &'static str)> {
+        self.source.revoke_time_max()
+    }
+
     fn release(&mut self, queue: QueueId) {
         self.source.release(queue);
     }

@@ -242,6 +242,10 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
         self.0.source.revoke_time(wanted)
     }
 
+    fn revoke_time_max(&self) -> Option<(Duration, &'static str)> {
+        self.0.source.revoke_time_max()
+    }
+
     fn release(&mut self, queue: QueueId) {
         self.0.tap.release(&mut self.0.source, queue);
     }

@@ -215,6 +215,10 @@ impl<S: Source> Source for Delayed<S> {
         self.source.revoke_time(wanted)
     }
 
+    fn revoke_time_max(&self) -> Option<(Duration, &'static str)> {
+        self.source.revoke_time_max()
+    }
+
     fn release(&mut self, queue: QueueId) {
         self.queues.remove(&queue);
         self.source.release(queue);

@@ -22,7 +22,7 @@ use crate::config::Options;
 use crate::native::{Code, Partition};
 
 /// Added to the engine's time, so that the engine's own timeout comes first.
-const REVOKE_MARGIN: Duration = Duration::from_secs(1);
+pub(super) const REVOKE_MARGIN: Duration = Duration::from_secs(1);
 
 /// A revoke under way.
 #[derive(Debug)]

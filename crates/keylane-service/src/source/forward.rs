@@ -32,6 +32,10 @@ macro_rules! forward_source {
             self.$source.revoke_time(wanted)
         }
 
+        fn revoke_time_max(&self) -> Option<(std::time::Duration, &'static str)> {
+            self.$source.revoke_time_max()
+        }
+
         fn waker(&self) -> keylane::source::SourceWaker {
             self.$source.waker()
         }

@@ -218,6 +218,10 @@ impl Source for Gated {
         self.source.revoke_time(wanted)
     }
 
+    fn revoke_time_max(&self) -> Option<(Duration, &'static str)> {
+        self.source.revoke_time_max()
+    }
+
     fn waker(&self) -> SourceWaker {
         self.source.waker()
     }
