@@ -312,6 +312,7 @@ fn cancelling_a_call_of_several_messages_loses_none(kind: Kind, mode: Mode) {
     for interruption in [None, Some(Script::begin_revoke as fn(&Script, _)), Some(Script::lose)] {
         let (rig, hanging) = (rig(mode), Latch::new());
         rig.produce_all(q(0), ["K"; 60]);
+        rig.script.keep_metadata(4_096); // Without it, a revocation would level before it cancels.
         let builder = rig.mode_builder().shards(1).failure(skip_at_once()).revoke_timeout(PATIENCE);
         let arrived = hanging.clone();
         let consumer = kind.start(&rig, builder, move |delivery| {

@@ -16,6 +16,7 @@ fn start(kind: Kind, directory: &std::path::Path, cap: u64) -> (Rig, Consumer, L
     rig.produce_all(q(0), (0..STUCK).map(|_| "stuck").chain(["other"]));
     let builder =
         rig.builder().in_flight_max(100).in_flight_bytes_max(MEMORY).spill(directory, cap);
+    let builder = builder.stall_after(100 * MS); // A revocation levels until the call has stalled.
     let release = latch.clone();
     let consumer = kind.start(&rig, builder, move |delivery| match delivery.offset {
         0 if delivery.is_cancelled => Step::Fail,

@@ -203,7 +203,7 @@ impl SourceLoop {
     ) -> Step {
         self.numbers.step += 1;
         if self.numbers.step == 1
-            && let Some(warning) = short_wait(source, &self.config)
+            && let Some(warning) = short_wait(source.revoke_time_max(), &self.config)
         {
             self.shared.reports.later(warning);
         }

@@ -18,6 +18,7 @@
 //! it comes second, and the shard sees the phase. No call begins unseen.
 
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicU64 as PlainU64;
 use std::time::{Duration, Instant};
 
 use keylane_source::{Offset, QueueId};
@@ -42,7 +43,7 @@ pub(crate) struct Epoch {
     lease: OnceLock<Lease>,
     /// No message from this offset on may start; `u64::MAX` until the queue is levelled. The shards'
     /// mutexes order its accesses, so the models need not know it.
-    ceiling: std::sync::atomic::AtomicU64,
+    ceiling: PlainU64,
     done: Done,
     pub(crate) outputs: Outputs,
     pub(crate) turnstile: Turnstile,

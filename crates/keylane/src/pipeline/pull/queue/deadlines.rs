@@ -11,6 +11,9 @@ use crate::pipeline::shard::Grace;
 /// No revocation takes longer by default, whatever the group allows.
 const WAIT_MAX: Duration = Duration::from_secs(3_600);
 
+/// The result of [`Source::revoke_time_max`].
+type GroupLimit = Option<(Duration, &'static str)>;
+
 /// The deadlines of one revocation.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Deadlines {
@@ -23,8 +26,11 @@ pub(super) struct Deadlines {
 impl Deadlines {
     /// Requests the time for a revocation that begins now.
     pub(super) fn request(source: &mut dyn Source, config: &Config, now: Instant) -> Self {
-        let wanted = wanted(source, config);
-        let granted = source.revoke_time(wanted).min(wanted);
+        let wanted = wanted(source.revoke_time_max(), config);
+        Self::within(source.revoke_time(wanted).min(wanted), config, now)
+    }
+
+    fn within(granted: Duration, config: &Config, now: Instant) -> Self {
         let commit_time = commit_time(granted, config);
         Self { calls: now + (granted - commit_time), commit_time }
     }
@@ -47,23 +53,83 @@ pub(super) fn grace(config: &Config, now: Instant) -> Option<Grace> {
 }
 
 /// The warning for options under which a healthy call can outlast a revocation.
-pub(in crate::pipeline) fn short_wait(_source: &dyn Source, config: &Config) -> Option<Event> {
-    let (call_timeout, wanted) = (config.flow.call_timeout?, wanted(_source, config));
-    let (granted, setting) = (wanted, "revoke_timeout");
+pub(in crate::pipeline) fn short_wait(limit: GroupLimit, config: &Config) -> Option<Event> {
+    let (call_timeout, wanted) = (config.flow.call_timeout?, wanted(limit, config));
+    let (granted, setting) = match limit {
+        Some((most, setting)) if most <= wanted => (most, setting),
+        _ => (wanted, "revoke_timeout"),
+    };
     let allowed = granted - commit_time(granted, config);
     (allowed < call_timeout).then_some(Event::RevokeWaitTooShort { call_timeout, allowed, setting })
 }
 
-fn wanted(_source: &dyn Source, config: &Config) -> Duration {
+fn wanted(limit: GroupLimit, config: &Config) -> Duration {
     let with_commit = |calls: Duration| calls + calls / 4;
     if config.revoke_is_explicit {
         return with_commit(config.revoke_timeout);
     }
     // Without a limit of the group, a call that hangs must not keep its queue indefinitely.
     let unlimited = || with_commit(config.stalled_after().max(config.revoke_timeout));
-    unlimited().min(WAIT_MAX)
+    limit.map_or_else(unlimited, |(most, _)| most).min(WAIT_MAX)
 }
 
 fn commit_time(granted: Duration, config: &Config) -> Duration {
     (granted / 5).min(config.revoke_timeout / 4)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn config(call_timeout: Option<u32>, revoke_timeout: Option<u32>) -> Config {
+        let mut config =
+            Config { revoke_is_explicit: revoke_timeout.is_some(), ..Config::default() };
+        config.revoke_timeout = revoke_timeout.map_or(config.revoke_timeout, |it| it * SECOND);
+        config.flow.call_timeout = call_timeout.map(|it| it * SECOND);
+        config
+    }
+
+    fn limit(seconds: u32) -> GroupLimit {
+        Some((seconds * SECOND, "session.timeout.ms"))
+    }
+
+    #[test]
+    fn calls_get_what_the_group_allows_and_a_failing_commit_does_not() {
+        let now = crate::time::Clock.now();
+        // The group's limit, the options, and the milliseconds for calls and for a commit at once.
+        let rows = [
+            (limit(40), config(None, None), (37_500, 12_500)),
+            (limit(270), config(Some(30), None), (267_500, 12_500)),
+            (limit(5), config(None, None), (4_000, 5_000)),
+            (None, config(None, None), (72_500, 12_500)),
+            (None, config(Some(120), None), (147_500, 12_500)),
+            (limit(270), config(None, Some(20)), (20_000, 25_000)),
+        ];
+        for (limit, config, expected) in rows {
+            let deadlines = Deadlines::within(wanted(limit, &config), &config, now);
+            let (calls, commit) = (deadlines.calls - now, deadlines.commit(&config, now) - now);
+            assert_eq!((calls.as_millis(), commit.as_millis()), expected, "{limit:?}");
+        }
+    }
+
+    #[test]
+    fn the_warning_names_the_setting_that_limits_the_wait() {
+        let rows = [
+            (limit(40), config(Some(30), None), None),
+            (limit(40), config(Some(60), None), Some("session.timeout.ms")),
+            (limit(40), config(Some(60), Some(90)), Some("session.timeout.ms")),
+            (limit(81), config(Some(60), None), None),
+            (limit(81), config(Some(60), Some(10)), Some("revoke_timeout")),
+            (None, config(Some(600), None), None),
+        ];
+        for (limit, config, expected) in rows {
+            let setting = short_wait(limit, &config).map(|event| match event {
+                Event::RevokeWaitTooShort { setting, .. } => setting,
+                other => panic!("{other}"),
+            });
+            assert_eq!(setting, expected, "{limit:?}");
+        }
+    }
 }

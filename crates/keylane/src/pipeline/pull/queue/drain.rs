@@ -67,15 +67,12 @@ impl Drain {
         if self.is_over {
             return true;
         }
-        self.busy.retain(|&shard| turn.shards.busy_with(shard, queue).is_some());
-        if let Some(grace) = self.grace.filter(|_| self.is_busy()) {
+        if let Some(grace) = self.grace {
             let cells = self.busy.iter().filter_map(|&shard| turn.shards.get(shard));
             let latest = cells.filter_map(|it| it.shard.lock().awaited_until(queue, grace)).max();
             self.until = self.until.min(latest.unwrap_or(turn.now));
-            // The last call may have ended since the check above, and must not count as timed out.
-            self.busy
-                .retain(|&shard| latest.is_some() || turn.shards.busy_with(shard, queue).is_some());
         }
+        self.busy.retain(|&shard| turn.shards.busy_with(shard, queue).is_some());
         if self.is_busy() && turn.now < self.until {
             return false;
         }
