@@ -179,8 +179,10 @@ impl BrokerQueue {
 
     /// Whether a commit of this sender counts.
     pub(super) fn accepts(&self, sent: &SentCommit) -> bool {
+        // A broker may fence a transaction only by its member, which can get its queue back at once.
+        let has_returned = !sent.outputs.is_empty() && self.generation == sent.generation + 1;
         self.owner == Some(sent.member)
-            && self.generation == sent.generation
+            && (self.generation == sent.generation || has_returned)
             && self.fence == sent.fence
     }
 

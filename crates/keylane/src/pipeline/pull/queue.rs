@@ -16,7 +16,9 @@
 //! It never waits. One test drives one queue, with a source that writes down what it is asked.
 //!
 //! A queue with a lock is looked up only after the lock is held: the lock's last owner could still move
-//! what was committed before.
+//! what was committed before. Likewise, a lookup waits for the result of this consumer's own commit with
+//! outputs. A broker need not fence that commit, and an epoch that began before it was stored would
+//! produce its outputs again.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -73,6 +75,9 @@ use crate::observer::Event;
 use crate::pipeline::shard::retry::OWN;
 use crate::pipeline::shared::epoch::{Epoch, Phase};
 
+/// How often a queue that could restart checks whether its last commit has a result.
+const COMMIT_CHECK: Duration = Duration::from_millis(100);
+
 /// See the module's description.
 #[derive(Debug)]
 pub(crate) struct Queue {
@@ -112,6 +117,8 @@ pub(crate) struct Queue {
     fenced: Vec<Drain>,
     /// Its last epoch may have left a barrier running. This outlasts assignments too.
     ended_at_barrier: bool,
+    /// Its last assignment ended while a commit with outputs was in flight.
+    ended_in_transaction: bool,
     /// With crash isolation, from its first epoch on.
     evidence: Option<Box<Evidence>>,
 }
@@ -197,6 +204,7 @@ impl Queue {
             ends: None,
             fenced: Vec::new(),
             ended_at_barrier: false,
+            ended_in_transaction: false,
             evidence: None,
         }
     }
@@ -247,13 +255,16 @@ impl Queue {
 
     /// The group gives the queue to this consumer.
     pub(super) fn assigned(&mut self, committed: Committed, turn: &mut Turn<'_>) {
-        let Self { paused_at, ended_at_barrier, .. } = *self;
+        let Self { paused_at, ended_at_barrier, ended_in_transaction, .. } = *self;
         let fresh = Self { paused_at, ended_at_barrier, ..Self::new(self.id, self.slot) };
         let Self { mut committer, has_news, fenced, .. } = std::mem::replace(self, fresh);
         committer.begin_epoch(None);
         (self.committer, self.has_news, self.fenced) = (committer, has_news, fenced);
         if turn.config.queue_locks && turn.source.locks().is_some() {
             self.start(WaitsFor::Lock, Some(turn.now), turn.now);
+        } else if ended_in_transaction {
+            // Even if that commit has its result by now, the source may have looked up before it.
+            self.look_up(turn);
         } else {
             self.start(WaitsFor::CommittedOffset, None, turn.now);
             self.looked_up(committed, turn);
@@ -274,11 +285,23 @@ impl Queue {
         });
     }
 
+    /// Requests the committed offset, as soon as no commit with outputs can still change it.
+    fn look_up(&mut self, turn: &mut Turn<'_>) {
+        let again_at = self.committer.is_storing_outputs().then(|| turn.now + COMMIT_CHECK);
+        self.start(WaitsFor::CommittedOffset, again_at, turn.now);
+        if again_at.is_none() {
+            turn.source.look_up_committed(self.id);
+        }
+    }
+
     /// The source answers what the group has committed.
     fn looked_up(&mut self, committed: Committed, turn: &mut Turn<'_>) {
         let State::Starting(starting) = &mut self.state else { return };
         if matches!(starting.waits_for, WaitsFor::Lock | WaitsFor::Lease) {
             return;
+        }
+        if self.committer.is_storing_outputs() {
+            return self.look_up(turn);
         }
         // Only a known position tells that a queue without messages is at its end.
         let needs_position = turn.config.stop_at_end && starting.waits_for != WaitsFor::Start;
@@ -412,6 +435,7 @@ impl Queue {
     /// The queue is not this consumer's any more, nor is its trouble.
     pub(super) fn gone(&mut self) {
         (self.state, self.revocation) = (State::Gone, None);
+        self.ended_in_transaction |= self.committer.is_storing_outputs();
         self.lock = QueueLock::default();
     }
 
@@ -464,6 +488,7 @@ impl Queue {
                 match starting.waits_for {
                     WaitsFor::Lock => return true,
                     WaitsFor::Lease => self.restart_if_leased(turn),
+                    _ if self.committer.is_storing_outputs() => self.look_up(turn),
                     _ => turn.source.look_up_committed(self.id),
                 }
             }

@@ -131,6 +131,11 @@ impl Outputs {
         kept.sent.values().flat_map(|it| &it.outputs).cloned().collect()
     }
 
+    /// Returns whether this holds for each message of the commit in flight, in ascending order.
+    pub(crate) fn all_sent(&self, mut holds: impl FnMut(Offset, u64) -> bool) -> bool {
+        self.kept.lock().sent.iter().all(|(at, produced)| holds(*at, produced.key))
+    }
+
     /// The commit was answered. Outputs that were not stored go with the next one.
     pub(crate) fn answered(&self, stored: bool) {
         let mut kept = self.kept.lock();

@@ -104,6 +104,7 @@ impl Queue {
             let mut ahead = Ahead::decode(&commit.metadata, commit.watermark).unwrap_or_default();
             all.send(|at: Offset, key| at.get() < commit.watermark.get() || ahead.covers(at, key))
         });
+        debug_assert!(self.covers_its_outputs(&commit), "{commit:?} has an uncovered output");
         match turn.source.transactions() {
             Some(transactions) if !outputs.is_empty() => {
                 self.committer.await_answer();
@@ -111,6 +112,17 @@ impl Queue {
             }
             _ => turn.source.commit(commit),
         }
+    }
+
+    /// Returns whether every output in flight is of a finished message that the next owner skips.
+    fn covers_its_outputs(&self, commit: &Commit) -> bool {
+        let Some(reading) = self.reading() else { return true };
+        let mut ahead = Ahead::decode(&commit.metadata, commit.watermark).unwrap_or_default();
+        let has_salt = ahead.keys.as_ref().is_none_or(|keys| keys.salt == reading.epoch.salt);
+        reading.epoch.outputs.all_sent(|at, key| {
+            let is_finished = reading.tracker.as_ref().is_none_or(|it| !it.is_unfinished(at.get()));
+            is_finished && has_salt && (at.get() < commit.watermark.get() || ahead.covers(at, key))
+        })
     }
 
     /// The broker has answered a commit.

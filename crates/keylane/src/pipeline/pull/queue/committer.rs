@@ -186,6 +186,11 @@ impl Committer {
         self.has_outputs = true;
     }
 
+    /// Returns whether a commit with outputs is in flight, of whichever epoch.
+    pub(super) fn is_storing_outputs(&self) -> bool {
+        self.has_outputs
+    }
+
     /// A commit that has been under way for too long: it counts as failed, its answer as late.
     pub(crate) fn unanswered(&self, now: Instant) -> Option<Commit> {
         let (commit, sent_at) = self.under_way.as_ref().filter(|_| !self.has_outputs)?;

@@ -3,15 +3,12 @@
 //! Unlike a [lock](super::lock), the source renews it without a request. When it expires the epoch
 //! ends, and a later renewal restarts the queue from the committed offset.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use super::{Queue, State, WaitsFor};
+use super::{COMMIT_CHECK, Queue, State, WaitsFor};
 use crate::observer::Event;
 use crate::pipeline::pull::turn::Turn;
 use crate::pipeline::shared::epoch::Phase;
-
-/// How often a queue that could restart checks whether its last commit has a result.
-const COMMIT_CHECK: Duration = Duration::from_millis(100);
 
 impl Queue {
     pub(super) fn renew_lease(&mut self, until: Instant, turn: &mut Turn<'_>) {
@@ -56,7 +53,6 @@ impl Queue {
         if self.committer.is_under_way() {
             return self.start(WaitsFor::Lease, Some(turn.now + COMMIT_CHECK), turn.now);
         }
-        self.start(WaitsFor::CommittedOffset, None, turn.now);
-        turn.source.look_up_committed(self.id);
+        self.look_up(turn);
     }
 }

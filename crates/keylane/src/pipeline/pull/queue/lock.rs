@@ -144,8 +144,7 @@ impl Queue {
         }
         if waits {
             self.lock.grant(lease, asked_at);
-            self.start(WaitsFor::CommittedOffset, None, turn.now);
-            return turn.source.look_up_committed(self.id);
+            return self.look_up(turn);
         }
         if !self.lock.is_wanted() {
             return;

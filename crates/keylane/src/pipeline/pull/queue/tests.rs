@@ -348,6 +348,31 @@ fn outputs_go_with_the_commit_that_covers_them_until_one_is_stored() {
 }
 
 #[test]
+fn a_queue_that_comes_back_is_looked_up_after_its_transaction_has_a_result() {
+    for is_answered_first in [false, true] {
+        let mut rig = with_outputs();
+        let queue = rig.queue.id;
+        assert_eq!(rig.step(|queue, turn| queue.commit(turn)), ["commit 9 with 7 8"]);
+        let commit = rig.source.last_commit.take().expect("it was sent");
+        let answer = |rig: &mut Rig| rig.step(|queue, turn| queue.committed(&commit, Ok(()), turn));
+        rig.handle(SourceEvent::Lost { queue });
+        // The source has looked the queue up before the broker stored the commit.
+        let stale = Committed::at(watermark(7));
+        if is_answered_first {
+            answer(&mut rig);
+            assert_eq!(rig.assign(stale), ["look up"]);
+        } else {
+            assert_eq!((rig.assign(stale), rig.tick(SECOND)), (vec![], vec![]));
+            answer(&mut rig);
+            assert_eq!(rig.tick(SECOND), ["look up"]);
+        }
+        let committed = Committed::at(watermark(9));
+        let asked = rig.handle(SourceEvent::LookedUp { queue, committed });
+        assert_eq!(asked, ["seek Position(Position(9))", "resume"]);
+    }
+}
+
+#[test]
 fn outputs_take_their_part_of_the_budget_until_they_are_stored() {
     let mut rig = with_outputs();
     rig.step(|queue, turn| queue.take_finished(turn));
