@@ -56,7 +56,7 @@ impl Closing {
                 turn.report(Event::HookTimedOut { queue, shard: index });
                 return false;
             }
-            cell.nudge(); // The pool task of a paused consumer does not look for due hooks.
+            cell.notify(); // The pool task of a paused consumer does not look for due hooks.
             true
         });
         self.hooks_at = Some(turn.now + HOOK_POLL);

@@ -122,7 +122,7 @@ impl Reading {
                 let has_lingered = shard.end_linger(|queue| queue == epoch.queue, turn.now);
                 drop(shard);
                 if has_lingered {
-                    cell.nudge();
+                    cell.notify();
                 }
             }
             if survey.delivered == remaining {

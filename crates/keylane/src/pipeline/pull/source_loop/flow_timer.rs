@@ -131,7 +131,7 @@ fn expire_tickets(
     // Each failure raises an event.
     if !out.events.is_empty() {
         shared.carry_out_later(cell, out);
-        cell.nudge();
+        cell.notify();
         shared.signals.settled();
     }
     next

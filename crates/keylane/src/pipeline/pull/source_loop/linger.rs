@@ -24,7 +24,7 @@ impl SourceLoop {
         for cell in self.shards.iter() {
             let has_lingered = cell.shard.lock().end_linger(|it| held_back.contains(&it), now);
             if has_lingered {
-                cell.nudge();
+                cell.notify();
             }
         }
     }
