@@ -71,8 +71,8 @@ impl Plan {
 impl Process {
     /// Notes the ceilings that the last step of the source thread has fixed.
     pub(super) fn note_ceilings(&self, world: &mut World) {
-        for reading in self.source_loop.queues().iter().filter_map(|queue| queue.reading()) {
-            let (epoch, shards) = (&reading.epoch, self.source_loop.shards());
+        for epoch in self.source_loop.queues().iter().filter_map(|queue| queue.epoch()) {
+            let shards = self.source_loop.shards();
             let Some(ceiling) = epoch.ceiling() else { continue };
             // It may already have fallen below a call that was announced before.
             let started = shards.iter().map(|cell| cell.shard.lock().started_to(epoch));

@@ -1,5 +1,7 @@
 //! The shard by itself: what is called when, and what is finished, in exact values.
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
 use keylane_source::{DeadLetterReason, Message, Offset, Position, SourceError};
 

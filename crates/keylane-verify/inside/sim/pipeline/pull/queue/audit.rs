@@ -5,7 +5,7 @@ use keylane_source::Watermark;
 use super::{Queue, Reading, State};
 use crate::config::Config;
 use crate::pipeline::audit::{Audited, ensure};
-use crate::pipeline::shared::epoch::Phase;
+use crate::pipeline::shared::epoch::{Epoch, Phase};
 
 impl Queue {
     /// Its backlog, its part of the budget and its span are what they should be.
@@ -31,6 +31,10 @@ impl Queue {
         let (span, most) = (tracker.span(), config.span_max);
         ensure!(span <= most || !config.span_is_explicit, "{id}: a span of {span}, {most} allowed");
         Ok(())
+    }
+
+    pub(crate) fn epoch(&self) -> Option<&Epoch> {
+        Some(&self.reading()?.epoch)
     }
 
     pub(crate) fn spilled_messages(&self) -> usize {
