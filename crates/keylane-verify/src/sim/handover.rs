@@ -38,6 +38,8 @@ impl Cache {
 pub(super) struct HandoverNotes {
     /// By shard. An instance that was dropped has lost its cache.
     caches: BTreeMap<usize, Weak<Queues>>,
+    /// The queues and shards whose hooks the current revocation has reported as late.
+    late_hooks: BTreeSet<(QueueId, usize)>,
     /// By epoch: the position behind what had started when its levelling began.
     ceilings: BTreeMap<u64, u64>,
     /// By epoch: the messages that the listener has finished.
@@ -93,12 +95,18 @@ impl World {
     pub(super) fn observe_handover(&mut self, member: MemberId, event: &Event) {
         match event {
             Event::HookTimedOut { queue, shard } => {
-                let caches = self.desk(member).handover.caches();
-                caches.filter(|it| it.0 == *shard).for_each(|it| it.1.flush(*queue));
+                self.desk(member).handover.late_hooks.insert((*queue, *shard));
+            }
+            // A late hook of an earlier revocation may still be due, and is then reported again.
+            Event::Revoking { queue } => {
+                self.desk(member).handover.late_hooks.retain(|late| late.0 != *queue);
             }
             Event::Revoked { queue, .. } if !self.plan.is_shared => {
                 let desk = self.desk(member);
-                let owing = desk.handover.caches().find(|it| it.1.0.lock().contains(queue));
+                let owing = desk.handover.caches().find(|(shard, cache)| {
+                    let is_reported = desk.handover.late_hooks.contains(&(*queue, *shard));
+                    cache.0.lock().contains(queue) && !is_reported
+                });
                 // During a stop, `on_stop` may have taken the hook's place.
                 if let Some((shard, _)) = owing.filter(|_| !desk.is_stopping) {
                     self.wrong(format!("{queue} is released before the hook of shard {shard}"));
