@@ -144,8 +144,7 @@ impl Queue {
         }
         if waits {
             self.lock.grant(lease, asked_at);
-            self.start(WaitsFor::CommittedOffset, None, turn.now);
-            return turn.source.look_up_committed(self.id);
+            return self.look_up(turn);
         }
         if !self.lock.is_wanted() {
             return;
@@ -158,6 +157,7 @@ impl Queue {
 
     /// Another member may have the lock: nothing that is finished from now on counts.
     fn lock_lost(&mut self, turn: &mut Turn<'_>) {
+        self.begin_closing(turn);
         self.fence(turn);
         self.left = self.progress();
         let was_unused = self.reading().map_or(self.lock.was_unused, |it| it.epoch.looked().0 == 0);
