@@ -1,4 +1,4 @@
-//! The dashboard and the alerts, against a real Prometheus that scrapes the example service.
+//! The dashboard and the alerts, against a real Prometheus that scrapes a forwarder.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,8 +17,8 @@ pub(super) fn run(_: Depth) -> Ended<Done> {
         Err(failure) if is_gate() => return Err(failure),
         Err(failure) => return Ok(Done::Skipped(failure.to_string())),
     };
-    let mut test = Built::tests_of("example-service")?.command();
-    test.args(["--nocapture", "dashboard"]);
+    let mut test = Built::tests_of("keylane-cli")?.command();
+    test.args(["--nocapture", "forward::dashboard::"]);
     test.env("KEYLANE_PROMETHEUS", programs);
     must_pass_within(test, LIMIT).map(|()| Done::Passed)
 }

@@ -7,6 +7,7 @@ mod batches;
 mod brokers;
 mod check;
 mod connections;
+mod dashboard;
 mod endpoint;
 mod hot_keys;
 mod incidents;

@@ -196,3 +196,21 @@ fn the_guides_receiver_applies_a_mirrors_messages_and_ignores_a_redrive() {
     assert_eq!(deliver(&original, &[]), r#"{"A": "paid"}"#);
     assert_eq!(deliver(&mirror, &["shipped"]), r#"{"A": "shipped"}"#);
 }
+
+#[test]
+fn the_manuals_offset_recipe_applies_each_update_once() {
+    let Some(python) = Python::find() else { return };
+    let page = include_str!("../../../../../docs/order.md");
+    let blocks = page.split_once("### With offsets").unwrap().1.split("```sql").skip(1);
+    let statements = blocks.take(2).map(|block| block.split_once("```").unwrap().0);
+    // Account `a` is in two queues, and finishes out of order with `b`. Then everything is redelivered.
+    let script = "import sqlite3, sys
+db = sqlite3.connect(':memory:')
+db.execute(sys.argv[1])
+for row in 2 * [('b', 'q0', 100, 2), ('a', 'q0', 1, 1), ('a', 'q0', 2, 3), ('a', 'q1', 4, 0)]:
+    db.execute(sys.argv[2], dict(zip('1234', row)))
+print(*db.execute('SELECT account, sum(balance) FROM balances GROUP BY account'))";
+    let output =
+        Command::new(python.program).args(["-c", script]).args(statements).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), "('a', 7) ('b', 100)", "{output:?}");
+}

@@ -1,5 +1,5 @@
-//! What is checked in for operators, held against a real Prometheus that scrapes the running service:
-//! each query of the dashboard finds something, and each alert can be evaluated.
+//! The dashboard and the alerts, against a real Prometheus that scrapes a forwarder: each query finds
+//! something, and each alert can be evaluated.
 //!
 //! `KEYLANE_PROMETHEUS` names the folder with the programs `prometheus` and `promtool`;
 //! `cargo xtask ci --only prometheus` fetches them and runs this.
@@ -7,14 +7,12 @@
 use std::io::Write;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
-use std::time::Duration;
+use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::service::{Service, eventually, order};
+use super::{Endpoint, Process, reserve, spawn, status, wait_until};
+use crate::Shell;
 
 /// The files for operators.
 fn manual() -> PathBuf {
@@ -22,7 +20,7 @@ fn manual() -> PathBuf {
 }
 
 struct Prometheus {
-    process: Child,
+    _process: Process,
     address: String,
 }
 
@@ -39,14 +37,13 @@ impl Prometheus {
         );
         let file = folder.join("prometheus.yml");
         std::fs::write(&file, config).unwrap();
-        let process = Command::new(programs.join("prometheus"))
+        let mut command = Command::new(programs.join("prometheus"));
+        command
             .arg(format!("--config.file={}", file.display()))
             .arg(format!("--storage.tsdb.path={}", folder.join("data").display()))
             .arg(format!("--web.listen-address={free}"))
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        Self { process, address: free.to_string() }
+            .stderr(Stdio::null());
+        Self { _process: spawn(&mut command), address: free.to_string() }
     }
 
     fn ask(&self, what: &str, parameters: &[(&str, &str)]) -> Option<Value> {
@@ -61,13 +58,6 @@ impl Prometheus {
         let series = answer["data"]["result"].as_array().cloned().unwrap_or_default();
         let is_number = |series: &Value| series["value"][1].as_str().is_some_and(|it| it != "NaN");
         series.iter().any(is_number)
-    }
-}
-
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        drop(self.process.kill());
-        drop(self.process.wait());
     }
 }
 
@@ -97,52 +87,39 @@ fn check(programs: &Path, arguments: &[&str], input: &str) {
 }
 
 #[test]
+#[expect(clippy::print_stderr, reason = "a skipped test says so")]
 fn each_query_of_the_dashboard_finds_something_and_each_alert_works() {
     let Some(programs) = std::env::var_os("KEYLANE_PROMETHEUS").map(PathBuf::from) else {
-        println!("skipped: the dashboard needs Prometheus, KEYLANE_PROMETHEUS=FOLDER");
-        return;
+        return eprintln!("skipped: the dashboard needs Prometheus, KEYLANE_PROMETHEUS=FOLDER");
     };
-    let folder = tempfile::tempdir().unwrap();
-    let service = Service::start(folder.path());
-    let prometheus = Prometheus::start(&programs, folder.path(), &service.address);
-    let is_over = AtomicBool::new(false);
-    thread::scope(|scope| {
-        scope.spawn(|| {
-            for id in 0.. {
-                if is_over.load(Ordering::Relaxed) {
-                    break;
-                }
-                order(&service.address, id, id % 5, 1);
-                thread::park_timeout(Duration::from_millis(20));
-            }
-        });
-        // Also if something is missing, or the scope would wait for ever.
-        let end = EndsWith(&is_over);
-        let text = std::fs::read_to_string(manual().join("dashboard.json")).unwrap();
-        let mut all = Vec::new();
-        queries(&serde_json::from_str(&text).unwrap(), &mut all);
-        assert!(all.len() > 30, "{}", all.len());
-        for query in &all {
-            eventually(query, || prometheus.finds(query));
-        }
-        check(&programs, &["check", "metrics"], &service.get("/metrics").unwrap());
-        drop(end);
-    });
+    let (shell, endpoint, port) = (Shell::new(), Endpoint::start(|_| status(204)), reserve());
+    // The rate limit keeps messages flowing for longer than the test may take.
+    shell.fill_numbers(20_000, 5);
+    let probes = port.local_addr().unwrap().to_string();
+    let mut command = shell.command(&format!(
+        "forward --log log --topic t --group g --dead-letter-topic dead --admin false \
+         --probes {probes} --to {}",
+        endpoint.url
+    ));
+    let _forwarder =
+        spawn(command.env("KEYLANE_FORWARD_RATE_LIMIT__PER_SECOND", "50").stderr(Stdio::null()));
+    let prometheus = Prometheus::start(&programs, &shell.path(""), &probes);
+    let text = std::fs::read_to_string(manual().join("dashboard.json")).unwrap();
+    let mut all = Vec::new();
+    queries(&serde_json::from_str(&text).unwrap(), &mut all);
+    assert!(all.len() > 30, "{}", all.len());
+    for query in &all {
+        wait_until(query, || prometheus.finds(query));
+    }
+    let mut metrics = ureq::get(format!("http://{probes}/metrics")).call().unwrap();
+    check(&programs, &["check", "metrics"], &metrics.body_mut().read_to_string().unwrap());
     check(&programs, &["test", "rules", "alerts.test.yml"], "");
     let healths = || {
         let groups = prometheus.ask("rules", &[])?["data"]["groups"].as_array()?.clone();
         let rules = groups.iter().flat_map(|group| group["rules"].as_array().cloned());
         Some(rules.flatten().map(|rule| rule["health"].clone()).collect::<Vec<_>>())
     };
-    eventually("all alerts were evaluated", || {
+    wait_until("all alerts were evaluated", || {
         healths().is_some_and(|all| all.len() > 5 && all.iter().all(|health| health == "ok"))
     });
-}
-
-struct EndsWith<'a>(&'a AtomicBool);
-
-impl Drop for EndsWith<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
