@@ -1,4 +1,4 @@
-//! The service of the README.
+//! The webhook service that the benchmarks measure.
 #![expect(clippy::print_stdout, reason = "it stands for a request")]
 
 use keylane_service::{BoxError, Call, Service};

@@ -1,4 +1,4 @@
-//! The engine example of the README.
+//! The README's blocking listener on RocketMQ.
 #![expect(clippy::print_stdout, reason = "it stands for a database call")]
 
 use keylane::rocketmq::{Config, RocketMqSource};

@@ -46,6 +46,7 @@
 //!
 //! Static topics, broadcasting, reading from slaves, and the POP and gRPC protocols of version 5.
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod access;
 mod allocate;

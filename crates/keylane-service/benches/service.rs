@@ -1,6 +1,6 @@
 //! **What does a service cost, beside the engine?**
 //!
-//! `readme`: the README's service, the engine and a hand-written task per key, with handlers that parse
+//! `readme`: the webhook service, the engine and a hand-written task per key, with handlers that parse
 //! JSON and sleep 0, 1 or 10 ms. With `--features kafka` and `KEYLANE_KAFKA` they read from that broker.
 //! The last rows run on half a core, and need `taskset`.
 //!

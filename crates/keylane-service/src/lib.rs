@@ -146,6 +146,7 @@
 //! `group_rate_limit` and `group_tenant_rate_limit` limit it as a whole. A starting member joins its
 //! group only when it has read the topic. The manual's page *The state topic* has the details.
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod admin;
 mod call;

@@ -35,7 +35,7 @@ pub enum Options {
     KeyRate,
     /// Only `route_by`, which returns the message's key.
     RouteBy,
-    /// As the README's service: breaker and timeout, with a key and a tenant from the payload. The
+    /// As the webhook service: breaker and timeout, with a key and a tenant from the payload. The
     /// payload has to start with the key, whose last two bytes are the tenant.
     Tenants,
 }

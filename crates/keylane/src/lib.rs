@@ -34,6 +34,25 @@
 //! }
 //! ```
 //!
+//! With the features `kafka` and `tokio`, futures take the place of threads:
+//!
+//! ```no_run
+//! # #[cfg(all(feature = "kafka", feature = "tokio"))]
+//! async fn consume() -> Result<(), keylane::BoxError> {
+//!     use keylane::kafka::KafkaSource;
+//!     use keylane::{Consumer, Outcome, listen};
+//!
+//!     let source = KafkaSource::builder("localhost:9092", "billing").subscribe(["orders"]);
+//!     let listener = listen::async_each(|message, _context| async move {
+//!         println!("{message:?}"); // Up to 1,000 futures run at a time, one per key.
+//!         Ok(Outcome::Done)
+//!     });
+//!     let consumer = Consumer::builder(source.build()?).start(listener)?;
+//!     println!("{}", consumer.stopped().await?);
+//!     Ok(())
+//! }
+//! ```
+//!
 //! # Where to look
 //!
 //! | you want to | see |
@@ -87,6 +106,7 @@
 //! [`Mode`] can keep order per queue instead, or none. A panic in a listener is a failed attempt;
 //! with `panic = "abort"` in your profile it ends the process.
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod builder;
 mod config;

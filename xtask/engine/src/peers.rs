@@ -73,7 +73,7 @@ pub(crate) enum Compared {
     Kill,
     /// Head-of-line blocking by a burst, sorted runs and poison messages; one round (Kafka only)
     Isolation,
-    /// Speed of the README's service at its defaults, with JSON keys and tenants (Kafka only)
+    /// Speed of the webhook service at its defaults, with JSON keys and tenants (Kafka only)
     Service,
     /// Speed beside the gRPC client's FIFO accelerator, on a temporary cluster (RocketMQ only)
     Fifo,

@@ -27,6 +27,7 @@ enum Check {
 fn check_of(name: &str) -> Ended<Check> {
     Ok(match name {
         "batch" => Check::Prints("calls, the largest of Some("),
+        "accounts" => Check::Prints("-80"),
         "dead_letter" => Check::Prints("[5, -3, 1]"),
         "futures" => Check::Prints("10,000 messages of 50 ms each in"),
         "graceful_stop" => Check::Prints(" committed, "),
@@ -43,7 +44,7 @@ fn check_of(name: &str) -> Ended<Check> {
         "application" | "debezium" | "invoices" | "webhooks" => {
             Check::Compiled("the tests of keylane-service run it")
         }
-        "service" | "shards" => {
+        "async_kafka" | "service" | "shards" => {
             Check::Compiled("it has a fixed broker address and runs until a signal")
         }
         _ => return Err(Failure::Broken(format!("example {name} has no check in {}", file!()))),

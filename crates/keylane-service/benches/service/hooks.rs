@@ -1,4 +1,4 @@
-//! The input of the README's service: webhooks of about 300 bytes, in memory or on Kafka.
+//! The input of the webhook service: webhooks of about 300 bytes, in memory or on Kafka.
 
 use keylane::source::Source;
 use keylane::{Bytes, Message};

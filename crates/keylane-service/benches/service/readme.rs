@@ -1,4 +1,4 @@
-//! The README's service beside the bare engine and a hand-written task per key.
+//! The webhook service beside the bare engine and a hand-written task per key.
 //!
 //! Each run is a process of its own: a service installs a metrics recorder for good, and memory that one
 //! run has allocated would count for the next. `KEYLANE_BASELINE` names this benchmark's program from

@@ -1,4 +1,4 @@
-//! What a state topic costs the README's service, and how long a start takes behind many old records.
+//! What a state topic costs the webhook service, and how long a start takes behind many old records.
 //!
 //! The messages come from memory, so the broker has only the state topic's traffic.
 

@@ -48,7 +48,7 @@ pub(crate) struct MemberFlags {
     /// After so many seconds it ends, finished or not
     #[arg(long)]
     seconds: u64,
-    /// Runs the README's service, which ignores --mode and --threads
+    /// Runs the webhook service, which ignores --mode and --threads
     #[cfg(feature = "service")]
     #[arg(long)]
     service: bool,

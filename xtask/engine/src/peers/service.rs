@@ -1,4 +1,4 @@
-//! The README's service beside Parallel Consumer, on JSON messages of many tenants.
+//! The webhook service beside Parallel Consumer, on JSON messages of many tenants.
 //!
 //! The service finds key and tenant in the payload and decodes it. Parallel Consumer orders by the
 //! message key, which has the same value, and does not read the payload.

@@ -1,4 +1,4 @@
-//! The README's service as a contestant. Only its source and its listeners' ports are set.
+//! The webhook service as a contestant. Only its source and its listeners' ports are set.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,0 +1,20 @@
+//! The README's async listener on Kafka.
+#![expect(clippy::print_stdout, reason = "it stands for a database call")]
+
+use keylane::kafka::KafkaSource;
+use keylane::{BoxError, Consumer, Outcome, listen};
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
+    let source = KafkaSource::builder("localhost:9092", "billing").subscribe(["orders"]).build()?;
+    let listener = listen::async_each(|message, _context| async move {
+        println!("{message:?}"); // Your async work: up to 1,000 futures, one per key.
+        Ok(Outcome::Done)
+    });
+    let consumer = Consumer::builder(source).start(listener)?;
+    let stopper = consumer.stopper();
+    ctrlc::set_handler(move || stopper.stop_gracefully())?;
+    println!("{}", consumer.stopped().await?);
+    Ok(())
+}
