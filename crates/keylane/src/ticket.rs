@@ -10,7 +10,7 @@ use crate::pipeline::{CancelReason, CancelSignal};
 ///
 /// Created by [`Context::defer`](crate::Context::defer). An open ticket counts as a running call: it
 /// blocks its key, and a rebalance or stop waits for it up to their timeouts. Dropping it is a failed
-/// attempt. See [`expire_tickets`](crate::ConsumerBuilder::expire_tickets) for one that is never settled.
+/// attempt. If it may never be settled, see [`expire_tickets`](crate::ConsumerBuilder::expire_tickets).
 ///
 /// A ticket that is settled after its queue was revoked only counts in
 /// [`Metrics::stale_completions`](crate::Metrics::stale_completions).

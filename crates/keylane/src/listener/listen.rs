@@ -193,7 +193,8 @@ where
 /// within `open_max` and the memory and span limits. A future must not block its thread.
 ///
 /// When its queue is revoked, a future has until
-/// [`revoke_timeout`](crate::ConsumerBuilder::revoke_timeout); at a stop, until the deadline. Then it is dropped, and its message is redelivered.
+/// [`revoke_timeout`](crate::ConsumerBuilder::revoke_timeout); at a stop, until the deadline.
+/// Then it is dropped, and its message is redelivered.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]

@@ -31,7 +31,7 @@ fn a_quiet_tenant_passes_a_spilled_flood_whose_calls_hang() {
         let (rig, latch) = (Rig::with_queues(1), Latch::new());
         let builder = rig.builder().in_flight_max(100).in_flight_bytes_max(512 << 10);
         let builder = builder.spill(directory.path(), 1 << 24).concurrency_limit(4);
-        let builder = builder.stall_after(100 * MS); // A revocation levels until a call has stalled.
+        let builder = builder.stall_after(100 * MS); // A revocation levels until a call stalls.
         let release = latch.clone();
         let consumer = kind.start(&rig, builder.tenants(by_prefix()), move |it| match it.offset {
             1..=FLOOD if it.is_cancelled => Step::Fail,
