@@ -21,6 +21,7 @@
 //! | `locks` | when a lock may be given back |
 //! | `first_commits` | which commits have to wait, and which are read back |
 //! | `acknowledged` | whether a broker has forgotten a commit, or an operator has moved the offset |
+//! | `resend` | how an operator's resend reaches the listener |
 //! | `starts` | where a group begins a topic that it has never read |
 //!
 //! Trouble of one broker is reported by its queues, and lasts in [`Source::status`] until the broker
@@ -83,6 +84,7 @@ mod outsiders;
 mod past_end;
 pub(crate) mod pull;
 mod queue;
+mod resend;
 mod starts;
 mod status;
 mod subscriptions;

@@ -20,6 +20,8 @@ const USUAL: Selection = &[
     "trace::mqadmin",
     "trace::a_real",
     "outsiders::real_broker",
+    "growth::real_broker",
+    "resend::real_broker",
     COPIES,
 ];
 

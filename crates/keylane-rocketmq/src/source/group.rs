@@ -24,11 +24,13 @@ use absent::Absent;
 use broker::Broker;
 use masters::Masters;
 use proxy::Proxy;
+use writable::Writable;
 
 mod absent;
 mod broker;
 mod masters;
 mod proxy;
+mod writable;
 
 /// After a failure: this long, then twice as long, and so on up to the longest.
 const RETRY_FIRST: Duration = Duration::from_millis(250);
@@ -75,6 +77,7 @@ struct Topic {
     /// The name servers did not know it before its first route.
     was_unknown: bool,
     masters: Masters,
+    writable: Writable,
     absent: Absent,
     /// Absent brokers whose registration is to be checked.
     to_check: Vec<&'static str>,
@@ -150,6 +153,7 @@ impl Group {
             route: None,
             was_unknown: false,
             masters: Masters::default(),
+            writable: Writable::default(),
             absent: Absent::default(),
             to_check: Vec::new(),
             route_due: Timer::at(now),
@@ -282,6 +286,9 @@ impl Group {
         }
         if !topic.is_retry {
             topic.to_check = topic.absent.update(topic.route.as_deref(), &route);
+            if let Some(warning) = topic.writable.update(name, &route) {
+                log::warn!("{warning}");
+            }
         }
         if !topic.to_check.is_empty() {
             topic.route_due.pull_in(now + RETRY_LONGEST);

@@ -84,6 +84,9 @@ impl Member {
             Incoming::Status { request, responder } => {
                 responder.respond(self.status_response(&request, now).as_bytes());
             }
+            Incoming::Resend { address, resend, responder } => {
+                self.resend(&address, resend, responder);
+            }
             Incoming::Unregistered { .. } => {}
         }
     }

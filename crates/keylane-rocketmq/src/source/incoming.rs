@@ -12,12 +12,13 @@ use super::locking::LockRequest;
 use super::past_end::PastEnd;
 use super::pull::Pulled;
 use super::queue::Turn;
+use super::resend::Resend;
 use super::starts::Asked;
 use super::status::StatusRequest;
 use crate::Error;
 use crate::client::{Listen, Responder, Route};
 use crate::wire::body::{self, Connections, MessageQueue};
-use crate::wire::{Frame, code};
+use crate::wire::{Frame, WireError, code};
 
 pub(crate) enum Incoming {
     Woken,
@@ -134,6 +135,11 @@ pub(crate) enum Incoming {
         request: StatusRequest,
         responder: Responder,
     },
+    Resend {
+        address: String,
+        resend: Result<Resend, WireError>,
+        responder: Responder,
+    },
     Unregistered {
         answer: Result<(), Error>,
     },
@@ -192,6 +198,10 @@ impl Listen for Ears {
                 let topic = frame.field("topic").unwrap_or_default().to_owned();
                 Incoming::Status { request: StatusRequest::Offsets { topic }, responder }
             }
+            code::CONSUME_MESSAGE_DIRECTLY if frame.field("consumerGroup") == Ok(&self.group) => {
+                let address = address.to_owned();
+                Incoming::Resend { address, resend: Resend::read(frame), responder }
+            }
             // Meant for producers, and wants no answer.
             code::CHECK_TRANSACTION_STATE => return true,
             _ => return false,
@@ -209,8 +219,8 @@ impl Listen for Ears {
 
 /// Reads `{"offsetTable":{{"brokerName":..,"queueId":..,"topic":..}:17,..}}`: a map whose keys are
 /// objects, which is what the Java side writes and no JSON parser takes.
-fn offsets_moved(body: &[u8]) -> Result<Vec<(QueueId, Position)>, crate::wire::WireError> {
-    let error = |what: &str| crate::wire::WireError::new(format!("moved offsets: {what}"));
+fn offsets_moved(body: &[u8]) -> Result<Vec<(QueueId, Position)>, WireError> {
+    let error = |what: &str| WireError::new(format!("moved offsets: {what}"));
     let start = br#"{"offsetTable":{"#;
     let mut rest = body.strip_prefix(start).ok_or_else(|| error("no offsetTable"))?;
     let mut offsets = Vec::new();

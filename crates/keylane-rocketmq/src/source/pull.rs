@@ -273,7 +273,7 @@ fn end(frame: &Frame) -> Result<EndOffset, WireError> {
 }
 
 /// The id that a broker gives to a message: its host and its place in the commit log.
-fn message_id(stored: &Stored) -> String {
+pub(super) fn message_id(stored: &Stored) -> String {
     use std::fmt::Write;
     let mut id = String::with_capacity(56);
     for byte in stored.store_host.iter().chain(&stored.commit_log_offset.to_be_bytes()) {

@@ -43,7 +43,7 @@ const PATIENCE: Duration = Duration::from_secs(150);
 const LOOK: Duration = Duration::from_millis(20);
 /// Long after this, a broker has counted what it has stored.
 const COUNTED: Duration = Duration::from_secs(5);
-const STOP: Duration = Duration::from_secs(20);
+pub(crate) const STOP: Duration = Duration::from_secs(20);
 /// So many messages may wait to be handled while more are sent.
 const AHEAD: u64 = 1_000;
 /// Messages that are sent in one request.

@@ -311,7 +311,11 @@ fn listen_to(output: impl BufRead, noted: &Handled) -> bool {
         if line == "left" {
             return true;
         }
-        let (queue, offset) = line.split_once(' ').unwrap_or_else(|| panic!("Java says {line:?}"));
+        let (queue, offset) = match line.split(' ').collect::<Vec<_>>()[..] {
+            ["started" | "called"] => continue,
+            [queue, offset, ..] => (queue, offset),
+            _ => panic!("Java says {line:?}"),
+        };
         let (queue, offset) = (queue.parse().unwrap(), offset.parse().unwrap());
         noted.lock().unwrap().entry(queue).or_default().push(offset);
     }
