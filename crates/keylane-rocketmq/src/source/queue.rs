@@ -212,10 +212,6 @@ impl Queue {
         self.reading()?.rest.as_deref()
     }
 
-    pub(crate) fn has_backlog(&self) -> bool {
-        self.reading().is_some_and(Reading::has_more)
-    }
-
     pub(crate) fn is_revoking(&self) -> bool {
         matches!(self.phase, Phase::Revoking { .. })
     }

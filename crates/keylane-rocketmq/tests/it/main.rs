@@ -13,6 +13,7 @@ mod differential;
 mod engine;
 mod failover;
 mod faults;
+mod fetched_bytes;
 mod filters;
 mod group;
 mod growth;

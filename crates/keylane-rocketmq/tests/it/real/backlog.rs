@@ -27,7 +27,7 @@ fn no_pull_of_a_backlog_times_out() {
     });
 }
 
-/// Each check for an offset reset returns the paused queue's next message.
+/// A check for an offset reset must not return the paused queue's next message.
 #[test]
 fn no_commit_times_out_while_large_messages_are_paused() {
     let test = "no_commit_times_out_while_large_messages_are_paused";
