@@ -34,6 +34,9 @@ pub(crate) enum Task {
     Peers(PeersFlags),
     #[command(hide = true)]
     Peer(MemberFlags),
+    #[cfg(any(feature = "kafka", feature = "rocketmq"))]
+    #[command(hide = true)]
+    GroupMember(crate::peers::GroupMemberFlags),
 }
 
 /// Compares per-key, per-partition and no ordering, and writes a report with charts

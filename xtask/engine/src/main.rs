@@ -42,6 +42,8 @@ fn main() -> ExitCode {
         Task::CrashWorker(flags) => crash::work(&flags),
         Task::Peers(flags) => peers::run(&flags),
         Task::Peer(flags) => peers::run_member(&flags),
+        #[cfg(any(feature = "kafka", feature = "rocketmq"))]
+        Task::GroupMember(flags) => peers::run_group_member(&flags),
     };
     outcome::exit(ended)
 }

@@ -11,6 +11,8 @@
 mod contest;
 #[cfg(feature = "rocketmq")]
 mod fifo;
+#[cfg(any(feature = "kafka", feature = "rocketmq"))]
+mod handover;
 #[cfg(feature = "kafka")]
 mod isolation;
 #[cfg(feature = "kafka")]
@@ -40,6 +42,8 @@ use crate::outcome::{EXIT_STATUS, Ended, Failure, say};
 use measured::Measured;
 use report::Run;
 
+#[cfg(any(feature = "kafka", feature = "rocketmq"))]
+pub(crate) use handover::{GroupMemberFlags, run_member as run_group_member};
 pub(crate) use member::{MemberFlags, run as run_member};
 
 /// Compares Keylane with Parallel Consumer or RocketMQ's Java client on the same broker
@@ -77,6 +81,8 @@ pub(crate) enum Compared {
     Service,
     /// Speed beside the gRPC client's FIFO accelerator, on a temporary cluster (RocketMQ only)
     Fifo,
+    /// Duplicates, overlaps and pauses in deployments, beside the broker's usual client; one round
+    Handover,
 }
 
 /// What all contestants get in a run.
@@ -153,6 +159,7 @@ pub(crate) fn run(flags: &PeersFlags) -> Ended {
         Compared::Fifo => fifo_arena(flags.broker)?,
         Compared::Service => service_arena(flags.broker)?,
         Compared::Latency | Compared::Kill | Compared::Isolation => return run_on_kafka(flags),
+        Compared::Handover => return run_handover(flags),
     };
     let class_path = arena.build_java(flags.broker)?;
     let rounds = flags.rounds();
@@ -199,8 +206,18 @@ fn run_on_kafka(flags: &PeersFlags) -> Ended {
     Err(crate::again::with("kafka"))
 }
 
+fn run_handover(flags: &PeersFlags) -> Ended {
+    if flags.json || flags.quick || flags.rounds.is_some() {
+        return Err(Failure::usage("--what handover takes no --json, --quick or --rounds"));
+    }
+    #[cfg(any(feature = "kafka", feature = "rocketmq"))]
+    return handover::run(flags.broker);
+    #[cfg(not(any(feature = "kafka", feature = "rocketmq")))]
+    Err(crate::again::with(flags.broker.name()))
+}
+
 /// On standard output.
-#[cfg(feature = "kafka")]
+#[cfg(any(feature = "kafka", feature = "rocketmq"))]
 fn write(text: &str) -> Ended {
     let written = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes());
     written.map_err(|error| Failure::other("write the result", error))

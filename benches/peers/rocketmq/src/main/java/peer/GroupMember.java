@@ -1,6 +1,9 @@
 package peer;
 
 import java.io.PrintStream;
+import java.time.Instant;
+import java.time.temporal.ChronoUnit;
+import java.util.concurrent.atomic.AtomicBoolean;
 import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
 import org.apache.rocketmq.client.consumer.listener.ConsumeOrderlyStatus;
 import org.apache.rocketmq.client.consumer.listener.MessageListenerOrderly;
@@ -8,13 +11,16 @@ import org.apache.rocketmq.common.consumer.ConsumeFromWhere;
 import org.apache.rocketmq.common.message.MessageExt;
 
 /**
- * A member of a group, to stand beside Keylane's. Prints a line for each message when it was
- * handled: the queue's number and the offset. It leaves the group, says so with the line "left", and
- * ends when its standard input does.
+ * A member of a group, to stand beside Keylane's. Prints "started" before it starts its client,
+ * "called" when its first call begins, and a line after each call: queue, offset, start and end in
+ * microseconds since 1970, and key. When its standard input ends, it leaves the group and prints
+ * "left".
  *
  * <p>Arguments: NAME_SERVER TOPIC GROUP WORK_MILLIS.
  */
 public final class GroupMember {
+  private static final AtomicBoolean CALLED = new AtomicBoolean();
+
   public static void main(String[] args) throws Exception {
     if (args.length != 4) {
       System.err.println("wanted: NAME_SERVER TOPIC GROUP WORK_MILLIS");
@@ -22,6 +28,7 @@ public final class GroupMember {
     }
     long work = Long.parseLong(args[3]);
     PrintStream out = new PrintStream(System.out, true);
+    out.println("started");
     DefaultMQPushConsumer consumer = start(args, work, out);
     while (System.in.read() >= 0) {}
     consumer.shutdown();
@@ -59,16 +66,25 @@ public final class GroupMember {
         (MessageListenerOrderly)
             (batch, context) -> {
               for (MessageExt message : batch) {
+                if (!CALLED.getAndSet(true)) {
+                  out.println("called");
+                }
+                long start = nowMicros();
                 try {
                   Thread.sleep(work);
                 } catch (InterruptedException interrupted) {
                   Thread.currentThread().interrupt();
                   return ConsumeOrderlyStatus.SUSPEND_CURRENT_QUEUE_A_MOMENT;
                 }
-                out.println(message.getQueueId() + " " + message.getQueueOffset());
+                String place = message.getQueueId() + " " + message.getQueueOffset();
+                out.println(place + " " + start + " " + nowMicros() + " " + message.getKeys());
               }
               return ConsumeOrderlyStatus.SUCCESS;
             });
     return consumer;
+  }
+
+  private static long nowMicros() {
+    return ChronoUnit.MICROS.between(Instant.EPOCH, Instant.now());
   }
 }
