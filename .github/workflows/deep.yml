@@ -31,6 +31,7 @@ jobs:
           - kafka-shared,kafka-kfake,schemas
           - kafka-tls,kafka-acls,kafka-expiry,kafka-restarts
           - pipeline
+          - handover,bank
           - kafka-mock-faults
           - kafka-faults
           - kafka-slow-requests,kafka-recovery

@@ -18,6 +18,7 @@ pub(crate) mod examples;
 mod features;
 mod fuzz;
 pub(crate) mod go;
+mod handover;
 pub(crate) mod harness;
 mod inputs;
 mod install;

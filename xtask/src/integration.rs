@@ -102,6 +102,6 @@ fn tests(package: &str, running: &Running) -> Ended<Command> {
 }
 
 /// The variable that names the broker to its tests.
-fn variable(running: &Running) -> String {
+pub(crate) fn variable(running: &Running) -> String {
     format!("KEYLANE_{}", running.broker.name().to_uppercase())
 }

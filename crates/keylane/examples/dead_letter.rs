@@ -37,7 +37,7 @@ fn main() -> Result<(), BoxError> {
             Ok(Outcome::Done)
         }))?;
     let changes = (0..3).map(|_| all.recv_timeout(WAIT)).collect::<Result<Vec<_>, _>>()?;
-    println!("{changes:?}\n{}", consumer.stop(WAIT)?);
+    println!("{changes:?}\n{}", consumer.stop_gracefully(WAIT)?);
     assert_eq!(changes, [5, -3, 1]);
 
     // The dead letters are messages like any other, and say why they were given up.
@@ -50,7 +50,7 @@ fn main() -> Result<(), BoxError> {
         },
     ))?;
     let reasons = (0..2).map(|_| letters.recv_timeout(WAIT)).collect::<Result<Vec<_>, _>>()?;
-    println!("{reasons:#?}\n{}", consumer.stop(WAIT)?);
+    println!("{reasons:#?}\n{}", consumer.stop_gracefully(WAIT)?);
     assert!(reasons[0].contains("invalid digit") && reasons[1].contains("no need"), "{reasons:?}");
     Ok(())
 }

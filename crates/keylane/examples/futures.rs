@@ -34,6 +34,6 @@ async fn main() -> Result<(), BoxError> {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     println!("10,000 messages of 50 ms each in {:.1?}", began.elapsed());
-    println!("{}", consumer.shut_down(Duration::from_secs(25)).await?);
+    println!("{}", consumer.shut_down_gracefully(Duration::from_secs(25)).await?);
     Ok(())
 }

@@ -1,6 +1,6 @@
-//! Ctrl-C, or the SIGTERM that a container gets: calls that run return, what is finished is committed,
-//! and the program ends within milliseconds, whatever waits behind. The next run would go on from
-//! there. Without a terminal it stops by itself after a while.
+//! Ctrl-C, or the SIGTERM that a container gets: running calls return, and what is finished is
+//! committed, so that the next run would repeat none of it. Without a terminal the program stops by
+//! itself after a while.
 //! `cargo run -p keylane --example graceful_stop`
 #![expect(clippy::print_stdout, reason = "an example shows what it does")]
 
@@ -39,7 +39,7 @@ fn main() -> Result<(), BoxError> {
             Ok(Outcome::Done)
         }))?;
     let stopper = consumer.stopper();
-    ctrlc::set_handler(move || stopper.stop())?;
+    ctrlc::set_handler(move || stopper.stop_gracefully())?;
     println!("{MESSAGES} messages; Ctrl-C or SIGTERM ends it early");
     let report = consumer.wait()?;
 

@@ -28,6 +28,6 @@ fn main() -> Result<(), BoxError> {
     while consumer.metrics().succeeded < 20 {
         std::thread::sleep(Duration::from_millis(10)); // A service would wait for a signal.
     }
-    println!("{}", consumer.stop(Duration::from_secs(10))?);
+    println!("{}", consumer.stop_gracefully(Duration::from_secs(10))?);
     Ok(())
 }

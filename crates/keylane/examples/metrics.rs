@@ -56,7 +56,7 @@ fn main() -> Result<(), BoxError> {
     }
     println!("{}{health}", prometheus(&consumer.metrics()));
     consumer.holding().iter().for_each(|holding| println!("{holding}"));
-    println!("{}", consumer.stop(WAIT)?);
+    println!("{}", consumer.stop_gracefully(WAIT)?);
     assert_eq!((consumer.metrics().succeeded, consumer.metrics().failed), (90, 1));
     assert!(health.live && health.ready && !health.problems.is_empty());
     Ok(())

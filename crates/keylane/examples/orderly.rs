@@ -54,7 +54,7 @@ fn main() -> Result<(), BoxError> {
         .start(listen::per_shard_orderly(move |_| Transfers(HashMap::new(), sender.clone())))?;
     let mut ended = [ends.recv_timeout(WAIT)?, ends.recv_timeout(WAIT)?];
     ended.sort();
-    println!("{ended:?}; {}", consumer.stop(WAIT)?);
+    println!("{ended:?}; {}", consumer.stop_gracefully(WAIT)?);
     assert_eq!(ended, [("a".to_owned(), 8, 0), ("b".to_owned(), 15, 1)]);
     Ok(())
 }

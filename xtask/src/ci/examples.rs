@@ -4,11 +4,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use tempfile::TempDir;
-use xtask::brokers::{Broker, Running};
+use xtask::brokers::{Broker, Place, Running};
 
 use super::built::{Built, Kind};
-use super::shell::output_within;
+use super::shell::{cargo, must_pass, must_pass_within, output_within};
 use super::{Depth, Done};
+use crate::integration::{variable, with_broker};
 use crate::outcome::{Ended, Failure, say};
 
 const LIMIT: Duration = Duration::from_secs(300);
@@ -26,14 +27,12 @@ enum Check {
 /// An example that is missing here fails the stage.
 fn check_of(name: &str) -> Ended<Check> {
     Ok(match name {
-        "batch" => Check::Prints("calls, the largest of Some("),
         "dead_letter" => Check::Prints("[5, -3, 1]"),
         "futures" => Check::Prints("10,000 messages of 50 ms each in"),
         "graceful_stop" => Check::Prints(" committed, "),
         "hello" => Check::Prints("account-4: change 3"),
         "metrics" => Check::Prints(" 90\n"),
         "orderly" => Check::Prints(r#"[("a", 8, 0), ("b", 15, 1)]"#),
-        "stateful" => Check::Prints("minutes behind, by shard: ["),
         "orders" => Check::Against(Broker::Kafka, &[], "account-4, change 3"),
         "read_path" => Check::Against(Broker::Kafka, &["2000", "2", "100"], "M messages/s"),
         "locks" => Check::Against(Broker::Rocketmq, &[], "    256 "),
@@ -79,6 +78,17 @@ pub(crate) fn run_against(running: &Running) -> Ended {
         }
     }
     Ok(())
+}
+
+/// The bank is a package of its own, whose database client no other build has.
+pub(super) fn bank(_: Depth) -> Ended<Done> {
+    let test = ["test", "--locked", "-p", "example-bank", "--features", "postgres"];
+    must_pass(cargo(&[&test[..], &["--no-run"]].concat()))?;
+    with_broker("bank", Place::usual(Broker::Rocketmq), |running, _| {
+        let mut test = cargo(&test);
+        test.env(variable(running), &running.address);
+        must_pass_within(test, LIMIT)
+    })
 }
 
 fn must_print(name: &str, mut command: Command, text: &str) -> Ended {

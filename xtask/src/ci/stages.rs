@@ -4,7 +4,7 @@ use xtask::brokers::RocketmqVersion::{Before5, Latest, V5_5};
 
 use super::{
     Depth, Done, balancers, benches, browser, code, compat, crash, deny, dist, examples, features,
-    fuzz, install, instructions, load, loom, memcheck, oldest, pages, pipelines, planted,
+    fuzz, handover, install, instructions, load, loom, memcheck, oldest, pages, pipelines, planted,
     prometheus, publish, receivers, schemas, semver, sim, site, systems, tests,
 };
 use crate::flags::CiFlags;
@@ -98,6 +98,8 @@ const STAGES: &[Stage] = &[
     stage(Long, "rocketmq-5.5-shared", "one broker", |depth| rocketmq::shared(V5_5, depth)),
     stage(Long, "rocketmq-5.5-secure", "TLS and ACLs", |depth| rocketmq::secure(V5_5, depth)),
     stage(Long, "rocketmq-5.5-proxy", "two brokers", |depth| rocketmq::proxy(V5_5, depth)),
+    stage(Long, "handover", "deployments, beside Java's client and rdkafka", handover::run),
+    stage(Long, "bank", "the example on RocketMQ and PostgreSQL", examples::bank),
     stage(Long, "site", "the documentation site", site::run),
     stage(Long, "install", "a project that depends on the git URL", install::run),
     stage(Long, "dist", "the tarball, the wheel and the image, without Rust", dist::run),

@@ -34,8 +34,8 @@ const MODES: [&str; 3] = [
 ];
 
 /// The crates that are not published. The packages of the others do not contain `docs/`.
-const UNPUBLISHED: [&str; 4] =
-    ["example-service", "keylane-docs", "keylane-fuzz", "keylane-verify"];
+const UNPUBLISHED: [&str; 5] =
+    ["example-bank", "example-service", "keylane-docs", "keylane-fuzz", "keylane-verify"];
 
 /// Everything that is wrong with this file.
 pub(super) fn check(file: &str, text: &str) -> Vec<Finding> {

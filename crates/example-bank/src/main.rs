@@ -1,0 +1,88 @@
+//! A bank: deposits and withdrawals arrive through RocketMQ, and balances are kept in PostgreSQL.
+//! Each account's entries apply in order and once, across deploys, crashes and database restarts.
+//!
+//! ```text
+//! export ROCKETMQ=localhost:9876 DATABASE_URL=postgres://localhost/bank
+//! cargo run -p example-bank --features postgres -- setup
+//! cargo run -p example-bank --features postgres -- send ann:+100 bob:+50 ann:-80 bob:ten
+//! cargo run -p example-bank --features postgres -- run
+//! ```
+//!
+//! The topic and the consumer group are `bank`, or what `TOPIC` says. Invalid entries go to `bank-dead`.
+#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+
+mod database;
+
+use std::env;
+use std::time::Duration;
+
+use example_bank::Bank;
+use keylane::rocketmq::{Access, Client, Config, KeyFrom, Outgoing};
+use keylane::rocketmq::{RocketMqDeadLetters, RocketMqSource};
+use keylane::{BoxError, CircuitBreaker, Consumer, DeadLetterBudget, FailurePolicy, listen};
+
+use database::Database;
+
+/// Threads, and so database connections.
+const SHARDS: usize = 8;
+
+fn main() -> Result<(), BoxError> {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
+    let required = |name| env::var(name).map_err(|error| format!("{name}: {error}"));
+    let name_server = required("ROCKETMQ")?;
+    let topic = env::var("TOPIC").unwrap_or_else(|_| "bank".to_owned());
+    let mut arguments = env::args().skip(1);
+    match arguments.next().as_deref() {
+        Some("setup") => setup(&name_server, &topic, &required("DATABASE_URL")?),
+        Some("send") => send(&name_server, &topic, arguments),
+        Some("run") => run(&name_server, &topic, required("DATABASE_URL")?),
+        _ => Err("expected setup, send ACCOUNT:AMOUNT..., or run".into()),
+    }
+}
+
+fn run(name_server: &str, topic: &str, database_url: String) -> Result<(), BoxError> {
+    let config = Config::new([name_server], topic).subscribe(topic, "*");
+    let source = RocketMqSource::new(config.key(KeyFrom::Property("__SHARDINGKEY".to_owned())))?;
+    let dead =
+        RocketMqDeadLetters::to_topic([name_server], dead_letter_topic(topic), Access::new())?;
+    // If the database is down at the start, the factory is retried and the messages wait.
+    let listener =
+        listen::try_per_shard_batches(move |_| Ok(Bank(Database::connect(&database_url)?)));
+    let consumer = Consumer::builder(source)
+        .shards(SHARDS)
+        .batch_max(100)
+        .failure(FailurePolicy::default().give_up_after(Duration::from_secs(600)))
+        .circuit_breaker(CircuitBreaker::default()) // An outage dead-letters nothing.
+        .dead_letter_budget(DeadLetterBudget::default()) // A new message format dead-letters few.
+        .dead_letters(dead)
+        .start(listener)?;
+    let stopper = consumer.stopper();
+    ctrlc::set_handler(move || stopper.stop_gracefully())?; // Ctrl-C and SIGTERM.
+    println!("{}", consumer.wait()?);
+    Ok(())
+}
+
+fn setup(name_server: &str, topic: &str, database_url: &str) -> Result<(), BoxError> {
+    Database::connect(database_url)?.create_tables()?;
+    let client = Client::new([name_server])?;
+    client.create_topic(topic, 4)?;
+    client.create_topic(&dead_letter_topic(topic), 1)?;
+    Ok(())
+}
+
+fn send(
+    name_server: &str,
+    topic: &str,
+    entries: impl Iterator<Item = String>,
+) -> Result<(), BoxError> {
+    let client = Client::new([name_server])?;
+    for entry in entries {
+        let (account, amount) = entry.split_once(':').ok_or("expected ACCOUNT:AMOUNT")?;
+        client.send_sharded(topic, &Outgoing::new(amount.to_owned()).sharding_key(account))?;
+    }
+    Ok(())
+}
+
+fn dead_letter_topic(topic: &str) -> String {
+    format!("{topic}-dead")
+}

@@ -1,0 +1,132 @@
+//! The program on real RocketMQ and PostgreSQL, through a database restart, a deploy and a replay.
+//! `KEYLANE_ROCKETMQ` names the name server.
+#![expect(clippy::unwrap_used, reason = "a test ends where something is not as it should be")]
+
+#[expect(dead_code, reason = "only the server's readiness check uses it here")]
+#[path = "../../../benches/postgres/client.rs"]
+mod client;
+#[path = "../../../benches/postgres/server.rs"]
+mod server;
+
+use std::io::Read;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use keylane::rocketmq::{Client, Outgoing};
+
+const ACCOUNTS: i64 = 40;
+
+struct Deployment {
+    name_server: String,
+    topic: String,
+    database_url: String,
+}
+
+/// A running program that does not outlive its test.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        _ = self.0.kill();
+        _ = self.0.wait();
+    }
+}
+
+impl Running {
+    /// Sends SIGTERM, and returns the stop report.
+    fn terminate(mut self) -> String {
+        assert!(Command::new("kill").arg(self.0.id().to_string()).status().unwrap().success());
+        let mut report = String::new();
+        self.0.stdout.take().unwrap().read_to_string(&mut report).unwrap();
+        assert!(self.0.wait().unwrap().success(), "{report}");
+        report
+    }
+}
+
+impl Deployment {
+    fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_example-bank"));
+        command.env("ROCKETMQ", &self.name_server).env("DATABASE_URL", &self.database_url);
+        command.env("TOPIC", &self.topic).args(arguments);
+        command
+    }
+
+    fn run(&self) -> Running {
+        Running(self.command(&["run"]).stdout(Stdio::piped()).spawn().unwrap())
+    }
+
+    /// Each round deposits 100 and withdraws 99, which is declined if it overtakes the deposit.
+    fn send(&self, rounds: std::ops::Range<u32>) {
+        let client = Client::new([&self.name_server]).unwrap();
+        let route = client.route(&self.topic).unwrap();
+        for account in (0..ACCOUNTS).map(|number| format!("account-{number}")) {
+            let entry = |round, amount: &'static str| {
+                let id = format!("{account}-{round}{amount}");
+                Outgoing::new(amount).sharding_key(&account).property("UNIQ_KEY", id)
+            };
+            let entries =
+                rounds.clone().flat_map(|round| ["+100", "-99"].map(|it| entry(round, it)));
+            let queue = route.queue_for(&account).unwrap();
+            client.send_batch(queue, &entries.collect::<Vec<_>>()).unwrap();
+        }
+    }
+
+    fn number(&self, query: &str) -> i64 {
+        let mut client = postgres::Client::connect(&self.database_url, postgres::NoTls).unwrap();
+        client.query_one(query, &[]).unwrap().get(0)
+    }
+
+    fn until_entries(&self, count: i64) {
+        until("entries are stored", || self.number("SELECT count(*) FROM entries") >= count);
+    }
+}
+
+fn until(what: &str, is_so: impl Fn() -> bool) {
+    let start = Instant::now();
+    while !is_so() {
+        assert!(start.elapsed() < Duration::from_secs(120), "not so: {what}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+#[test]
+fn each_entry_applies_once_and_in_order() {
+    let mut database = server::Server::start().unwrap();
+    let bank = Deployment {
+        name_server: std::env::var("KEYLANE_ROCKETMQ").expect("KEYLANE_ROCKETMQ is not set"),
+        topic: format!(
+            "bank-{}",
+            SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis()
+        ),
+        database_url: format!(
+            "user=postgres host={}",
+            database.socket().parent().unwrap().display()
+        ),
+    };
+    assert!(bank.command(&["setup"]).status().unwrap().success());
+    // In one batch: a valid entry, an overflow that rolls it back, a malformed one and an overdraft.
+    let ann = ["send", "ann:+5", "ann:+9223372036854775807", "ann:ten", "ann:-6", "ann:-2"];
+    assert!(bank.command(&ann).status().unwrap().success());
+    bank.send(0..10);
+    let first = bank.run();
+    bank.until_entries(3 + 20 * ACCOUNTS);
+
+    database.restart().unwrap();
+    bank.send(10..100);
+    bank.until_entries(40 * ACCOUNTS);
+    let report = first.terminate();
+    assert!(report.contains(" 0 finished will be redelivered"), "{report}");
+
+    // A producer repeats ten rounds, and adds one.
+    bank.send(90..101);
+    let second = bank.run();
+    bank.until_entries(3 + 202 * ACCOUNTS);
+    second.terminate();
+    let right = "SELECT count(*) FROM accounts WHERE balance = 101";
+    assert_eq!(bank.number(right), ACCOUNTS);
+    assert_eq!(bank.number("SELECT balance FROM accounts WHERE name = 'ann'"), 3);
+    assert_eq!(bank.number("SELECT sum(cents)::bigint FROM entries WHERE declined"), -6);
+    let client = Client::new([&bank.name_server]).unwrap();
+    let dead = client.route(&format!("{}-dead", bank.topic)).unwrap().readable()[0];
+    assert_eq!(client.max_offset(dead).unwrap().get(), 2);
+}
