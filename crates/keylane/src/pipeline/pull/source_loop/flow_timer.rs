@@ -61,7 +61,7 @@ impl FlowTimer {
             .for_each(|event| shared.reports.later(event));
         if self.flow.has_changed(&self.view) {
             self.view = self.flow.view();
-            shards.nudge();
+            shards.notify();
         }
         if self.has_futures || self.flow.expires_tickets {
             self.time_out(shards, shared, now);
@@ -103,8 +103,7 @@ impl FlowTimer {
     /// Only messages inside a shard can be probed. Those in a channel that all threads share are dealt
     /// out evenly, so that every thread has work after the recovery. One that is in a call may hang.
     fn deal_shared_channel(&mut self, shards: &Shards, shared: &Shared) {
-        let Some(RunsOn::Thread { mailbox, thread: None, .. }) =
-            shards.get(0).map(|it| &it.runs_on)
+        let Some(RunsOn::Thread { mailbox, owner: None, .. }) = shards.get(0).map(|it| &it.runs_on)
         else {
             return;
         };
@@ -115,7 +114,7 @@ impl FlowTimer {
         while let Some(chunk) = mailbox.take(&shared.signals) {
             self.next_shard = (self.next_shard + 1) % idle.len();
             idle[self.next_shard].shard.lock().offer(chunk);
-            idle[self.next_shard].nudge();
+            idle[self.next_shard].notify();
         }
     }
 }
@@ -132,7 +131,7 @@ fn expire_tickets(
     // Each failure raises an event.
     if !out.events.is_empty() {
         shared.carry_out_later(cell, out);
-        cell.nudge();
+        cell.notify();
         shared.signals.settled();
     }
     next
