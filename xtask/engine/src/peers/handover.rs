@@ -6,6 +6,7 @@
 mod calls;
 mod group;
 mod member;
+mod session;
 mod topic;
 
 use std::process::Command;
@@ -100,7 +101,7 @@ pub(super) fn run(broker: Broker) -> Ended {
 
 /// Behind a backlog: a join, a leave, and a rolling deploy of two members.
 fn deploys(contestant: &Contestant<'_>, topic: &topic::Topic) -> Ended<Measured> {
-    let mut group = Group::new(contestant, topic, "deploys");
+    let mut group = Group::new(contestant, topic, "deploys")?;
     let first = group.start(CALL)?;
     group.until_called(first)?;
     thread::sleep(STEADY);
@@ -122,7 +123,7 @@ fn deploys(contestant: &Contestant<'_>, topic: &topic::Topic) -> Ended<Measured>
 
 /// A member joins while the only other one is in slow calls.
 fn slow_calls(contestant: &Contestant<'_>, topic: &topic::Topic) -> Ended<Measured> {
-    let mut group = Group::new(contestant, topic, "slow");
+    let mut group = Group::new(contestant, topic, "slow")?;
     let slow = group.start(SLOW_CALL)?;
     group.until_called(slow)?;
     group.join(Duration::ZERO)?;

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::calls::{Call, Faults};
-use super::member::{CALLED, STARTED};
+use super::member::{CALLED, Protocol, STARTED};
 use super::topic::Topic;
-use super::{Contestant, Measured};
+use super::{Contestant, Measured, session};
 use crate::outcome::{Ended, Failure};
 use crate::peers::unique_name;
 
@@ -50,11 +50,19 @@ struct Reports {
 }
 
 impl<'a> Group<'a> {
-    pub(super) fn new(contestant: &'a Contestant<'a>, topic: &'a Topic, script: &str) -> Self {
+    pub(super) fn new(
+        contestant: &'a Contestant<'a>,
+        topic: &'a Topic,
+        script: &str,
+    ) -> Ended<Self> {
         let client = contestant.name().replace(|c: char| !c.is_ascii_alphanumeric(), "");
         let name = unique_name(&format!("{script}-{client}"));
+        if contestant.protocol == Some(Protocol::Kip848) {
+            session::use_defaults(contestant.address, &name)
+                .map_err(|error| Failure::other(format!("configure group {name}"), error))?;
+        }
         let (members, joins, stops) = Default::default();
-        Self { contestant, topic, name, members, reports: Arc::default(), joins, stops }
+        Ok(Self { contestant, topic, name, members, reports: Arc::default(), joins, stops })
     }
 
     /// Starts a member whose calls take this long.
