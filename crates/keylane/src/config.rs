@@ -455,8 +455,11 @@ impl Config {
     }
 
     /// The version of the tenant function, if commit metadata may name tenants.
-    pub(crate) fn tenant_version(&self) -> Option<u64> {
-        self.tenants.as_ref()?.version
+    pub(crate) fn tenant_version(&self, queue: keylane_source::QueueId) -> Option<u64> {
+        let version = self.tenants.as_ref()?.version?;
+        // Under the base version, a retry topic was a tenant of its own.
+        let differs = version == tenants::BY_TOPIC && queue.topic().starts_with("%RETRY%");
+        Some(version + u64::from(differs))
     }
 
     /// Returns whether parked messages leave the count of messages in flight.

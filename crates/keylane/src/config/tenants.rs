@@ -10,6 +10,9 @@ use super::{CircuitBreaker, Rate, RouteBy, within};
 use crate::error::Error;
 use crate::outcome::BoxError;
 
+/// The version of [`Tenants::by_topic`], outside the range of those that users choose.
+pub(super) const BY_TOPIC: u64 = 1 << u32::BITS;
+
 /// The settings of [`tenants`](crate::ConsumerBuilder::tenants).
 ///
 /// ```
@@ -49,8 +52,7 @@ impl Tenants {
     /// A message of RocketMQ's retry topic belongs to its [original topic](Message::original_topic).
     pub fn by_topic() -> Self {
         let topic = |it: &Message| Ok(Some(Bytes::copy_from_slice(it.original_topic().as_bytes())));
-        // Outside the range of the versions that users choose. The previous one named a retry topic.
-        Self { version: Some((1 << u32::BITS) + 1), ..Self::by(topic) }
+        Self { version: Some(BY_TOPIC), ..Self::by(topic) }
     }
 
     /// Identifies the function, which lets commit metadata name whole tenants. A queue can then be

@@ -155,3 +155,55 @@ fn the_start_warns_if_a_call_may_outlast_a_revocation() {
         assert_eq!(rig.events.count(|it| it.to_string().starts_with(expected)), warnings);
     }
 }
+
+#[test]
+fn a_stalled_call_can_still_see_its_cancellation() {
+    let rig = Rig::with_queues(1);
+    rig.produce(q(0), "K");
+    let listener = listen::each(|_, context| {
+        eventually("the cancellation", || context.is_cancelled());
+        Ok(Outcome::Done)
+    });
+    let builder = Consumer::builder(rig.script.source()).observer(rig.events.clone());
+    let consumer = builder.shards(1).stall_after(20 * MS).start(listener).unwrap();
+    rig.events.wait_for("the stall", |it| matches!(it, Event::Stalled { .. }));
+    rig.script.begin_revoke(q(0));
+    wait_for_release(&rig.script);
+    assert_eq!(rig.script.committed(q(0)), Some(1));
+    consumer.stop(PATIENCE).unwrap();
+}
+
+#[test]
+fn a_stalled_hook_does_not_hold_its_queue_until_the_deadline() {
+    let (rig, call, hook) = (Rig::with_queues(1), Latch::new(), Latch::new());
+    let latch = hook.clone();
+    let listener = listen::per_shard(move |_| Cache { call: call.clone(), hook: latch.clone() });
+    let builder = rig.builder().shards(1).stall_after(20 * MS).revoke_timeout(10 * PATIENCE);
+    let consumer = builder.start(listener).unwrap();
+    rig.produce(q(0), "K");
+    eventually("the call", || consumer.metrics().succeeded == 1);
+    rig.script.begin_revoke(q(0));
+    wait_for_release(&rig.script);
+    rig.events.wait_for("it", |it| matches!(it, Event::HookTimedOut { .. }));
+    hook.open();
+    consumer.stop(PATIENCE).unwrap();
+}
+
+#[test]
+fn a_busy_pool_lets_a_revoked_queue_run_its_hook() {
+    let rig = Rig::with_queues(2);
+    let listener = listen::each(|_, _| {
+        std::thread::park_timeout(10 * MS);
+        Ok(Outcome::Done)
+    });
+    let builder = Consumer::in_mode(Mode::QueueLocked, rig.script.source()).shards(1);
+    let consumer = builder.start(listener).unwrap();
+    rig.produce(q(0), "K");
+    eventually("the call", || consumer.metrics().succeeded == 1);
+    rig.produce_all(q(1), ["L"; 1_500]);
+    eventually("the backlog", || consumer.metrics().succeeded > 1);
+    rig.script.begin_revoke(q(0));
+    wait_for_release(&rig.script);
+    assert!(consumer.metrics().succeeded < 1_500, "the hook has waited for the whole backlog");
+    consumer.stop(PATIENCE).unwrap();
+}

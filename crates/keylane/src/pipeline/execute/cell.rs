@@ -84,6 +84,10 @@ impl ShardCell {
         *self.hook.lock()
     }
 
+    pub(crate) fn has_stalled_hook(&self, stalled_after: Duration, now: Instant) -> bool {
+        self.hook().is_some_and(|hook| now >= hook.since + stalled_after)
+    }
+
     /// Messages in front of the shard, in its channel.
     pub(crate) fn waiting(&self) -> usize {
         match &self.runs_on {

@@ -7,9 +7,9 @@
 //! 2. the lock around the worker, as a safety net. A task that finds it taken does not wait (a call
 //!    that hangs would hold a second pool thread) but comes back later.
 //!
-//! A task gives its thread away after a [slice](SLICE). It is submitted again by the source thread
-//! and not by itself: a task submitted from inside the pool goes to the front of that thread's own
-//! queue, and would be next.
+//! A task gives its thread away after a [slice](SLICE), or after each call while a queue is being
+//! revoked. It is submitted again by the source thread and not by itself: a task submitted from
+//! inside the pool goes to the front of that thread's own queue, and would be next.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -87,7 +87,11 @@ impl Task {
                 Next::Call => {
                     worker.call(cell);
                     let now = self.shared.clock.now();
-                    if now >= end && self.shared.wait_until(now, cell, true) {
+                    // A revoked queue's task may need this thread for its hook.
+                    let yields = now >= end
+                        || (self.shared.signals.waits_for_calls()
+                            && !self.shared.gate.is_stopping());
+                    if yields && self.shared.wait_until(now, cell, true) {
                         return;
                     }
                 }

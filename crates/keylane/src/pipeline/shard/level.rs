@@ -12,6 +12,9 @@ use crate::control::TenantState;
 use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::epoch::Epoch;
 
+/// The time that a stalled call gets to see its cancellation.
+const NOTICE: Duration = Duration::from_millis(500);
+
 /// One pass over the shards, for an epoch that is being levelled.
 #[derive(Debug)]
 pub(crate) struct Survey {
@@ -31,7 +34,7 @@ pub(crate) struct Survey {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Grace {
     pub(crate) began: Instant,
-    /// What had this age at the beginning is not waited for.
+    /// What had this age at the beginning gets only [`NOTICE`].
     pub(crate) stalled_after: Duration,
     /// For calls and tickets.
     pub(crate) calls: Duration,
@@ -123,10 +126,18 @@ impl Shard {
         self.in_flight.calls().any(|(_, since)| now >= since + stalled_after)
     }
 
+    /// Tickets and dead letters do not count.
+    pub(crate) fn has_call_of(&self, queue: QueueId) -> bool {
+        self.in_flight.calls().any(|(call, _)| call.epochs().any(|epoch| epoch.queue == queue))
+    }
+
     /// Until when something of this queue that is in flight here is worth waiting for.
     pub(crate) fn awaited_until(&self, queue: QueueId, grace: Grace) -> Option<Instant> {
         let own = self.in_flight.messages().filter(|it| it.epoch.queue == queue);
-        let awaited = own.filter(|it| grace.began < it.since + grace.stalled_after);
-        awaited.map(|it| grace.began + it.letter.map_or(grace.calls, |_| grace.letters)).max()
+        let time = |it: Active<'_>| match grace.began < it.since + grace.stalled_after {
+            true => it.letter.map_or(grace.calls, |_| grace.letters),
+            false => NOTICE.min(grace.calls),
+        };
+        own.map(time).max().map(|time| grace.began + time)
     }
 }

@@ -88,6 +88,10 @@ impl Signals {
         self.waits_for_calls.store(waits, Ordering::SeqCst);
     }
 
+    pub(crate) fn waits_for_calls(&self) -> bool {
+        self.waits_for_calls.load(Ordering::Relaxed)
+    }
+
     /// A call has been settled.
     pub(crate) fn settled(&self) {
         if self.waits_for_calls.load(Ordering::SeqCst) {

@@ -49,8 +49,10 @@ impl Closing {
                 return false;
             }
             // The hook follows the instance's running call, whichever queue that is for.
-            let is_stuck = (shard.running() > 0 && drain.has_given_up_on(index))
-                || shard.has_stalled_call(turn.config.stalled_after(), turn.now);
+            let stalled_after = turn.config.stalled_after();
+            let is_stuck = (shard.has_call_of(queue) && drain.has_given_up_on(index))
+                || shard.has_stalled_call(stalled_after, turn.now)
+                || cell.has_stalled_hook(stalled_after, turn.now);
             drop(shard);
             if is_stuck || turn.now >= deadlines.calls {
                 turn.report(Event::HookTimedOut { queue, shard: index });
@@ -85,8 +87,10 @@ impl Queue {
 
     /// Levels a revoked queue, and begins to close it afterwards.
     pub(super) fn continue_revocation(&mut self, turn: &mut Turn<'_>) {
+        // If the broker's locks are not used, the next owner is reading already.
+        let is_taken = !turn.config.queue_locks && turn.source.locks().is_some();
         if let Some(deadlines) = self.revocation
-            && self.level(deadlines.calls, turn)
+            && (is_taken || self.level(deadlines.calls, turn))
         {
             self.begin_closing(turn);
         }

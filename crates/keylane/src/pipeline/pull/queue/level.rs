@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use super::{Queue, Reading, State};
 use crate::pipeline::pull::turn::Turn;
 use crate::pipeline::shard::Survey;
+use crate::pipeline::shared::gate::GateState;
 
 /// The interval of surveys, each of which visits every lane.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(50);
@@ -60,7 +61,8 @@ impl Queue {
     /// epoch starts.
     pub(in crate::pipeline) fn level(&mut self, calls_until: Instant, turn: &Turn<'_>) -> bool {
         let State::Reading(reading) = &self.state else { return true };
-        let may_run = turn.shared.gate.admits()
+        // A drain drops failed messages, so a survey would not see their gaps.
+        let may_run = turn.shared.gate.state() == GateState::Open
             && reading.epoch.is_open()
             && reading.failure.is_none()
             && self.paused_at.is_none();
@@ -121,6 +123,9 @@ impl Reading {
                 shard.survey(epoch, &mut survey);
                 let has_lingered = shard.end_linger(|queue| queue == epoch.queue, turn.now);
                 drop(shard);
+                if cell.has_stalled_hook(turn.config.stalled_after(), turn.now) {
+                    survey.blocked_at = 0; // As for a stalled call of a pinned shard.
+                }
                 if has_lingered {
                     cell.notify();
                 }

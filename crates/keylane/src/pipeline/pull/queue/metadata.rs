@@ -68,7 +68,9 @@ impl Queue {
             is_known
                 && Some(keys.routing) == config.routing()
                 && !self.is_rerouted
-                && keys.tenants.is_none_or(|version| Some(version) == config.tenant_version())
+                && keys
+                    .tenants
+                    .is_none_or(|version| Some(version) == config.tenant_version(self.id))
         };
         ahead.version == config.route_version.unwrap_or(0)
             && ahead.keys.as_ref().is_none_or(matches)
@@ -131,7 +133,7 @@ impl Queue {
         let census = routing.zip(fresh.as_ref().or(reading.census.as_ref()));
         let by_key = census.and_then(|(routing, census)| encoder.by_key(census, routing, carried));
         let tenants =
-            turn.config.tenant_version().filter(|_| !reading.epoch.outputs.are_possible());
+            turn.config.tenant_version(self.id).filter(|_| !reading.epoch.outputs.are_possible());
         let by_tenant = census.zip(tenants).and_then(|((routing, census), version)| {
             encoder.by_tenant(census, routing, version).filter(|it| it.reach() >= frontier)
         });
