@@ -10,6 +10,8 @@
 //! All have the same settings of librdkafka, read the partitions without a group's protocol, and are
 //! timed from their first message to their last. Interleaved, medians, as a ratio. Every run checks
 //! that all messages came, each once; keylane's, that the broker has the commits.
+//! *Fetched per byte* is the size of the fetch responses per byte of key and payload that was delivered,
+//! in the worst run. Kafka's record format accounts for about 1.1.
 //!
 //! `KEYLANE_KAFKA=host:port` names the broker. Arguments: `[messages] [repetitions]`.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
@@ -48,12 +50,14 @@ fn main() -> Result<()> {
     let messages = numbers.next().unwrap_or(2_000_000);
     let repetitions = numbers.next().unwrap_or(7);
     println!("{messages} messages of {BYTES} bytes, medians of {repetitions} interleaved runs");
-    println!("partitions | reader     |   M/s |   CPU ns per msg | of bare (each round)");
+    println!(
+        "partitions | reader     |   M/s |   CPU ns per msg | fetched per byte | of bare (each round)"
+    );
     for partitions in [1, 8] {
         let topic = Topic::filled(&servers, partitions, messages)?;
         let mut sides = ["bare", "keylane", "no headers"].map(|name| (name, Runs::default()));
         for _ in 0..repetitions {
-            sides[0].1.add(messages, || topic.bare())?;
+            sides[0].1.add(messages, || Ok((topic.bare()?, None)))?;
             sides[1].1.add(messages, || topic.keylane(true))?;
             sides[2].1.add(messages, || topic.keylane(false))?;
         }
@@ -64,8 +68,11 @@ fn main() -> Result<()> {
             let each = each.collect::<Vec<_>>().join(" ");
             let (rate, cpu) = (median(&mut runs.rates), median(&mut runs.cpu));
             let share = rate / median(&mut bare.clone()) * 100.0;
+            let per_byte = |bytes: u64| format!("{:.2}", bytes as f64 / topic.bytes() as f64);
+            let fetched = runs.fetched_max.map(per_byte).unwrap_or_default();
             println!(
-                "{partitions:10} | {name:10} | {rate:5.2} | {cpu:16.0} | {share:3.0}% ({each})"
+                "{partitions:10} | {name:10} | {rate:5.2} | {cpu:16.0} | {fetched:>16} | \
+                 {share:3.0}% ({each})"
             );
         }
     }
@@ -77,18 +84,27 @@ fn main() -> Result<()> {
 struct Runs {
     rates: Vec<f64>,
     cpu: Vec<f64>,
+    fetched_max: Option<u64>,
 }
 
+/// A run's duration, and its fetched bytes if the reader counts them.
+type Run = (Duration, Option<u64>);
+
 impl Runs {
-    fn add(&mut self, messages: u64, run: impl FnOnce() -> Result<Duration>) -> Result<()> {
+    fn add(&mut self, messages: u64, run: impl FnOnce() -> Result<Run>) -> Result<()> {
         let before = cpu_time().unwrap_or_default();
-        let took = run()?.as_secs_f64();
+        let (took, fetched) = run()?;
         let cpu = cpu_time().unwrap_or_default().saturating_sub(before).as_secs_f64();
-        let rate = messages as f64 / took / 1e6;
+        let rate = messages as f64 / took.as_secs_f64() / 1e6;
+        self.fetched_max = self.fetched_max.max(fetched);
         self.rates.push(rate);
         self.cpu.push(cpu / messages as f64 * 1e9);
         Ok(())
     }
+}
+
+fn key(n: u64) -> String {
+    format!("key-{}", n.wrapping_mul(7_919) % KEYS)
 }
 
 struct Topic {
@@ -113,13 +129,18 @@ impl Topic {
         let producer = KafkaProducer::builder(servers).set("linger.ms", "50").build()?;
         producer.create_topic(&topic.name, partitions)?; // It may exist and be empty.
         for n in 0..messages {
-            let key = format!("key-{}", n.wrapping_mul(7_919) % KEYS);
+            let key = key(n);
             let record =
                 Record::to(&topic.name).partition(u32::try_from(n % u64::from(partitions))?);
             producer.send(record.key(key.as_bytes()).payload(&[b'x'; BYTES]))?;
         }
         producer.flush(PATIENCE)?;
         Ok(topic)
+    }
+
+    /// Of all keys and payloads.
+    fn bytes(&self) -> usize {
+        (0..self.messages).map(|n| key(n).len() + BYTES).sum()
     }
 
     fn config(&self) -> ClientConfig {
@@ -145,7 +166,7 @@ impl Topic {
         bare::read(&consumer, &self.name, self.partitions, self.messages)
     }
 
-    fn keylane(&self, headers: bool) -> Result<Duration> {
+    fn keylane(&self, headers: bool) -> Result<Run> {
         let group = format!("bench-{}-{:?}", std::process::id(), Instant::now());
         let group: String = group.chars().filter(char::is_ascii_alphanumeric).collect();
         let partitions = (0..self.partitions).map(|index| (&self.name, index));
@@ -182,7 +203,7 @@ impl Topic {
         // Every queue at its end and none delivered again: each message came once.
         assert_eq!((metrics.succeeded, total()), (self.messages, self.messages));
         self.check_commits(&group)?;
-        Ok(took)
+        Ok((took, Some(metrics.fetched_bytes)))
     }
 
     /// The broker's own word.

@@ -48,6 +48,7 @@ mod lookup;
 mod poller;
 pub(crate) mod token;
 mod topics;
+mod traffic;
 mod version;
 
 pub(crate) use batch::{Reader, Run, Tail, Trouble};
@@ -197,6 +198,8 @@ impl Client {
         }
         // SAFETY: the configuration is ours and alive.
         unsafe { sys::rd_kafka_conf_set_throttle_cb(native.ptr(), Some(on_throttle)) }
+        // SAFETY: as above; the handle keeps the signal until the client is destroyed.
+        unsafe { traffic::count_fetches(native.ptr(), Arc::as_ptr(&signal)) }
         let mut text = [0; 512];
         let kind = sys::rd_kafka_type_t::RD_KAFKA_CONSUMER;
         let (conf, at, size) = (native.ptr(), text.as_mut_ptr(), text.len());

@@ -2,6 +2,7 @@
 //!
 //! Neither is ever lost: a flag that is raised while nobody waits ends the next wait at once.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
@@ -10,6 +11,8 @@ use parking_lot::{Condvar, Mutex};
 pub(crate) struct Signal {
     flags: Mutex<Flags>,
     raised: Condvar,
+    /// Of all clients that share this signal.
+    fetched_bytes: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -48,6 +51,14 @@ impl Signal {
 
     pub(crate) fn take_throttle(&self) -> Option<Duration> {
         self.flags.lock().throttle.take()
+    }
+
+    pub(crate) fn on_fetch_response(&self, bytes: usize) {
+        self.fetched_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn fetched_bytes(&self) -> u64 {
+        self.fetched_bytes.load(Ordering::Relaxed)
     }
 
     pub(crate) fn wake(&self) {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{
     Commit, EndOffset, Fetch, FetchLimits, Message, Position, QueueId, SeekTo, Source, SourceError,
-    SourceEvent, SourceStatus, SourceWaker, Transactions,
+    SourceEvent, SourceStatus, SourceWaker, Traffic, Transactions,
 };
 use rdkafka::ClientConfig;
 
@@ -565,6 +565,13 @@ impl Source for KafkaSource {
 
     fn begin_position(&self, queue: QueueId) -> Option<Position> {
         self.begins.get(queue)
+    }
+
+    fn traffic(&self) -> Traffic {
+        let mut traffic = Traffic::default();
+        traffic.fetched_bytes = self.signal.fetched_bytes();
+        traffic.discarded_bytes = self.queues.discarded_bytes();
+        traffic
     }
 
     fn transactions(&mut self) -> Option<&mut dyn Transactions> {

@@ -68,6 +68,8 @@ pub use message::{Headers, HeadersIter, Message, MessageParts};
 pub use output::{Output, OutputCheck, Transactions};
 pub use position::{Offset, Position, Watermark};
 pub use queue::QueueId;
-pub use source::{Commit, CommitTag, FetchLimits, SeekTo, Source, SourceStatus, SourceWaker};
+pub use source::{
+    Commit, CommitTag, FetchLimits, SeekTo, Source, SourceStatus, SourceWaker, Traffic,
+};
 pub use topic_client::{TopicClient, read_range};
 pub use trace::{MessageTrace, MessageTracer};

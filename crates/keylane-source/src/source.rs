@@ -155,6 +155,12 @@ pub trait Source: Send {
         None
     }
 
+    /// The bytes fetched and discarded since the source was created. The engine reads it after each
+    /// [`poll`](Self::poll), and it must not block. Default: zeros, for a source that does not count.
+    fn traffic(&self) -> Traffic {
+        Traffic::default()
+    }
+
     /// The locks on queues, where the broker has them. Default: it has none.
     fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
         None
@@ -251,6 +257,9 @@ impl<S: Source + ?Sized> Source for Box<S> {
     fn begin_position(&self, queue: QueueId) -> Option<Position> {
         (**self).begin_position(queue)
     }
+    fn traffic(&self) -> Traffic {
+        (**self).traffic()
+    }
     fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
         (**self).locks()
     }
@@ -281,6 +290,17 @@ pub enum SourceStatus {
     /// The broker is unreachable, times out or rejects this client; the error says which, with the
     /// address. This lasts until the status changes.
     Trouble(SourceError),
+}
+
+/// What a source has downloaded. Both counters only grow.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Traffic {
+    /// The size of the broker's fetch responses, before decompression.
+    pub fetched_bytes: u64,
+    /// The size of prefetched messages that were dropped before the engine got them, after
+    /// decompression.
+    pub discarded_bytes: u64,
 }
 
 /// The size limits of one fetch from one queue.

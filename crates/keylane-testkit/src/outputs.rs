@@ -143,6 +143,10 @@ impl<S: Source> Source for Transactional<S> {
         self.source.begin_position(queue)
     }
 
+    fn traffic(&self) -> keylane_source::Traffic {
+        self.source.traffic()
+    }
+
     fn end_position(&self, queue: QueueId) -> Option<Position> {
         self.source.end_position(queue)
     }

@@ -258,6 +258,10 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
         self.0.source.begin_position(queue)
     }
 
+    fn traffic(&self) -> keylane_source::Traffic {
+        self.0.source.traffic()
+    }
+
     fn tracer(&self) -> Option<Arc<dyn keylane_source::MessageTracer>> {
         self.0.source.tracer()
     }

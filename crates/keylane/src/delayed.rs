@@ -240,6 +240,10 @@ impl<S: Source> Source for Delayed<S> {
         self.source.begin_position(queue)
     }
 
+    fn traffic(&self) -> keylane_source::Traffic {
+        self.source.traffic()
+    }
+
     fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
         self.source.tracer()
     }

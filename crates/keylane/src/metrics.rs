@@ -21,6 +21,11 @@ pub struct Metrics {
     pub pulled: u64,
     /// Messages fetched twice within one epoch, and dropped.
     pub repeated: u64,
+    /// The size of the broker's fetch responses, before decompression. 0 unless the source counts it,
+    /// as Kafka's does.
+    pub fetched_bytes: u64,
+    /// The size of prefetched messages that the source has dropped, after decompression.
+    pub discarded_bytes: u64,
     /// Messages that an earlier owner of their queue had finished: they are not redelivered.
     pub finished_before: u64,
     /// Messages that entered the budget, were registered and routed.

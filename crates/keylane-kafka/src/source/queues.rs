@@ -120,6 +120,8 @@ pub(crate) struct Queues {
     all: HashMap<QueueId, Queue>,
     ready: VecDeque<QueueId>,
     epochs: Epoch,
+    /// The bytes that were read, less those that were given out.
+    undelivered: u64,
     pub(super) catch_up: CatchUp,
 }
 
@@ -186,13 +188,14 @@ impl Queues {
 
     /// Notes what was read. Dropped where the queue is not (or not any more) being read.
     pub(crate) fn read(&mut self, queue: QueueId, messages: Vec<Message>, end: Option<i64>) {
-        let Some(state) = self.all.get_mut(&queue) else { return };
-        if !state.is_fetching() {
+        let Some(state) = self.all.get_mut(&queue).filter(|state| state.is_fetching()) else {
+            self.undelivered += messages.iter().map(Message::size).sum::<usize>() as u64;
             return;
-        }
+        };
         let (count, before) = (messages.len(), state.backlog_bytes);
         state.push(messages);
         self.catch_up.on_read(queue, count, state.backlog_bytes - before);
+        self.undelivered += (state.backlog_bytes - before) as u64;
         if let Some(end) = end.and_then(Position::from_i64) {
             state.read = state.read.max(Some(end));
             state.news = state.read != state.told;
@@ -207,6 +210,11 @@ impl Queues {
             state.in_ready = true;
             self.ready.push_back(queue);
         }
+    }
+
+    /// The bytes that were read, and are neither given out nor in a backlog.
+    pub(crate) fn discarded_bytes(&self) -> u64 {
+        self.undelivered - self.all.values().map(|state| state.backlog_bytes as u64).sum::<u64>()
     }
 
     pub(crate) fn has_ready(&self) -> bool {
@@ -255,7 +263,9 @@ impl Queues {
             if !state.may_give() {
                 continue;
             }
+            let before = state.backlog_bytes;
             if let Some(portion) = state.take(limits) {
+                self.undelivered -= (before - state.backlog_bytes) as u64;
                 to(queue, portion);
             }
             self.note_ready(queue);

@@ -52,6 +52,10 @@ macro_rules! forward_source {
             self.$source.begin_position(queue)
         }
 
+        fn traffic(&self) -> keylane::source::Traffic {
+            self.$source.traffic()
+        }
+
         fn end_position(&self, queue: keylane::QueueId) -> Option<keylane::Position> {
             self.$source.end_position(queue)
         }

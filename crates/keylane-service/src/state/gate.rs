@@ -234,6 +234,10 @@ impl Source for Gated {
         self.source.begin_position(queue)
     }
 
+    fn traffic(&self) -> keylane::source::Traffic {
+        self.source.traffic()
+    }
+
     fn end_position(&self, queue: QueueId) -> Option<Position> {
         self.source.end_position(queue)
     }

@@ -56,6 +56,14 @@ pub(super) const COUNTERS: &[Series<Count>] = &[
     ("keylane_repeated_messages_total", "Messages fetched twice and dropped.", |now| {
         now.metrics.repeated
     }),
+    ("keylane_fetched_bytes_total", "Bytes of fetch responses, before decompression.", |now| {
+        now.metrics.fetched_bytes
+    }),
+    (
+        "keylane_discarded_bytes_total",
+        "Bytes of prefetched messages that the source has dropped, after decompression.",
+        |now| now.metrics.discarded_bytes,
+    ),
     (
         "keylane_finished_before_messages_total",
         "Messages that an earlier owner of their queue had finished.",

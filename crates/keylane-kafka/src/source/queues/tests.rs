@@ -121,6 +121,18 @@ fn nothing_is_noted_before_the_seek_or_from_revoking_on() {
 }
 
 #[test]
+fn only_bytes_that_are_never_given_out_count_as_discarded() {
+    let mut queues = started();
+    queues.read(queue(), messages(0..5), None);
+    given(&mut queues, FetchLimits { messages: 2, ..ALL });
+    assert_eq!(queues.discarded_bytes(), 0);
+    queues.remove(queue());
+    assert_eq!(queues.discarded_bytes(), 30);
+    queues.read(queue(), messages(5..6), None);
+    assert_eq!(queues.discarded_bytes(), 40);
+}
+
+#[test]
 fn a_new_epoch_starts_empty() {
     let mut queues = started();
     let first = queues.get(queue()).unwrap().epoch;

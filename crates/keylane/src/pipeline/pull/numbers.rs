@@ -1,6 +1,6 @@
 //! Numbers of the source thread: those that name things, and those that count them.
 
-use keylane_source::{CommitTag, LockTag};
+use keylane_source::{CommitTag, LockTag, Traffic};
 
 use crate::pipeline::pull::budget::Used;
 use crate::pipeline::shard::retry::Random;
@@ -40,6 +40,8 @@ impl Numbers {
 /// counts `admitted − finished`.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Counters {
+    /// As of the last poll.
+    pub(crate) traffic: Traffic,
     pub(crate) pulled: u64,
     /// Messages that came again inside one epoch, and were dropped.
     pub(crate) repeated: u64,

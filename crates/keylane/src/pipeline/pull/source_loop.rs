@@ -298,6 +298,7 @@ impl SourceLoop {
         polled: Result<(), SourceError>,
         now: Instant,
     ) -> Option<Duration> {
+        self.counters.traffic = source.traffic();
         let (status, again_in) = match polled {
             Ok(()) => (source.status(), None),
             Err(error) if error.is_retryable() => (SourceStatus::Trouble(error), Some(POLL_AGAIN)),

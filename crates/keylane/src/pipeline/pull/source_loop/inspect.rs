@@ -58,6 +58,8 @@ impl SourceLoop {
         let mut metrics = Metrics {
             pulled: self.counters.pulled,
             repeated: self.counters.repeated,
+            fetched_bytes: self.counters.traffic.fetched_bytes,
+            discarded_bytes: self.counters.traffic.discarded_bytes,
             finished_before: self.counters.finished_before,
             admitted: self.counters.admitted,
             delivered: shards.iter().map(|shard| shard.delivered).sum(),
