@@ -131,6 +131,7 @@ pub(crate) struct Options {
     pub(crate) servers: String,
     /// KIP-848: the broker deals out the partitions.
     pub(crate) new_protocol: bool,
+    pub(crate) has_rack_refresh: bool,
     /// How many bytes of queues that are paused may wait in the source.
     pub(crate) kept_max: usize,
     pub(crate) properties: Properties,
@@ -429,6 +430,7 @@ impl KafkaSourceBuilder {
             read_committed: !self.has("isolation.level", "read_uncommitted"),
             servers: self.servers.clone(),
             new_protocol,
+            has_rack_refresh: self.has_rack_refresh(),
             kept_max: self.kept_max(),
             properties: self.properties.clone(),
         })
@@ -496,6 +498,14 @@ impl KafkaSourceBuilder {
         }
     }
 
+    /// Whether a periodic refresh would start a rebalance while a broker is down.
+    fn has_rack_refresh(&self) -> bool {
+        self.properties.get("client.rack").is_some_and(|rack| !rack.is_empty())
+            && self.properties.get(connections::REFRESH).is_none()
+            && !self.has("group.protocol", "consumer")
+            && matches!(self.topics.first(), Some(Topics::Subscribe(_)))
+    }
+
     /// Whether a property has this value, whose case does not matter to librdkafka.
     fn has(&self, name: &str, value: &str) -> bool {
         self.properties.get(name).is_some_and(|set| set.eq_ignore_ascii_case(value))
@@ -536,7 +546,7 @@ impl KafkaSourceBuilder {
         // A join waits for the other members, for up to the poll interval.
         let join_max = self.limit("max.poll.interval.ms", 300_000).unwrap_or_default();
         connections::limit_idleness(&mut config, join_max);
-        connections::refresh_often(&mut config);
+        connections::refresh_often(&mut config, self.has_rack_refresh());
         // A classic heartbeat is known to be accepted only when the next one is sent.
         let interval = self.limit("heartbeat.interval.ms", 3_000).ok();
         if let Some((interval, session)) = interval.zip(self.session().ok())

@@ -10,7 +10,8 @@ const IDLE_MAX: Duration = Duration::from_secs(180);
 /// librdkafka subtracts up to 2 s of jitter from the limit.
 const MARGIN: Duration = Duration::from_secs(10);
 
-const REFRESH: &str = "topic.metadata.refresh.interval.ms";
+pub(crate) const REFRESH: &str = "topic.metadata.refresh.interval.ms";
+pub(crate) const REFRESH_EVERY: Duration = Duration::from_secs(20);
 
 /// librdkafka also closes a connection whose request is pending, which may take `request_max`.
 pub(crate) fn limit_idleness(config: &mut ClientConfig, request_max: Duration) {
@@ -20,9 +21,11 @@ pub(crate) fn limit_idleness(config: &mut ClientConfig, request_max: Duration) {
 }
 
 /// A classic group assigns new partitions only at a refresh, which librdkafka does every 5 minutes.
-pub(crate) fn refresh_often(config: &mut ClientConfig) {
+/// `is_by_source`: the source decides when to refresh.
+pub(crate) fn refresh_often(config: &mut ClientConfig, is_by_source: bool) {
     if config.get(REFRESH).is_none() {
-        config.set(REFRESH, "20000");
+        let interval = (!is_by_source).then(|| REFRESH_EVERY.as_millis().to_string());
+        config.set(REFRESH, interval.as_deref().unwrap_or("-1"));
         // Otherwise it is three intervals, and a short outage would empty the cache.
         set_default(config, "metadata.max.age.ms", "900000");
     }
@@ -50,6 +53,9 @@ mod tests {
         assert_eq!(values(&producer), ["true", "180000", "-", "-"]);
         let source = KafkaSource::builder("localhost:1", "g");
         assert_eq!(values(&source.client_config()), ["true", "310000", "20000", "900000"]);
+        let racked = source.clone().subscribe(["t"]).set("client.rack", "a");
+        assert_eq!(values(&racked.client_config())[2], "-1");
+        assert_eq!(values(&racked.set("group.protocol", "consumer").client_config())[2], "20000");
         let own = source.set("connections.max.idle.ms", "0").set(REFRESH, "5");
         assert_eq!(values(&own.client_config()), ["true", "0", "5", "-"]);
     }

@@ -44,6 +44,7 @@ mod lease;
 mod membership;
 mod outputs;
 mod queues;
+mod racks;
 mod reach;
 mod rebootstrap;
 mod reconciliation;
@@ -69,6 +70,7 @@ use leaders::Leaders;
 use membership::Membership;
 use outputs::Outgoing;
 use queues::{Epoch, Phase, Queue, Queues, Room};
+use racks::RackRefresh;
 use reach::Reach;
 use recreation::Recreations;
 use replacement::Replacement;
@@ -145,6 +147,7 @@ pub struct KafkaSource {
     catalog: Catalog,
     survey: Survey,
     reach: Reach,
+    rack_refresh: Option<RackRefresh>,
     leaders: Leaders,
     recreations: Recreations,
     deletions: Deletions,
@@ -193,6 +196,7 @@ impl KafkaSource {
             metadata_max: options.metadata_max,
             catalog: Catalog::new(&options.topics, options.new_protocol),
             survey: Survey::default(),
+            rack_refresh: options.has_rack_refresh.then(|| RackRefresh::new(&options.topics, now)),
             membership: Membership::new(options.session, options.poll_interval),
             broker_session: BrokerSession::of(&options),
             commit_pace: CommitPace::new(options.commit_pause),

@@ -49,6 +49,8 @@ pub(super) enum Request {
     Catalog,
     /// The listing of the [survey](super::backfill).
     Survey,
+    /// The listing of a [member with a rack](super::racks).
+    RackRefresh,
 }
 
 impl Request {
@@ -205,6 +207,12 @@ impl KafkaSource {
     fn on_topics(&mut self, tag: Tag, result: Result<Vec<Topic>, String>) {
         self.leaders.update(result.as_deref().unwrap_or_default());
         self.deletions.on_metadata(result.as_deref().unwrap_or_default());
+        if let (Some(refresh), Ok(topics), false) = (&mut self.rack_refresh, &result, self.closed)
+            && refresh.on_metadata(topics, Instant::now())
+        {
+            let tag = self.note(Request::RackRefresh);
+            self.client.list_topics(None, LOOK_UP_TIMEOUT, tag);
+        }
         if self.reach.answered(tag, &result) {
             if result.is_ok() {
                 self.membership.on_metadata(Instant::now());
@@ -230,6 +238,11 @@ impl KafkaSource {
                     self.retry_later();
                 }
                 self.catalog.set_initial(listing);
+            }
+            Some(Request::RackRefresh) => {
+                if let (Some(refresh), None) = (&mut self.rack_refresh, listing) {
+                    refresh.on_listing_failed(Instant::now());
+                }
             }
             Some(Request::Survey) => {
                 self.survey.on_listing(listing.map(|it| self.catalog.select(it)))

@@ -22,6 +22,7 @@ mod consumer;
 mod fixture;
 mod matrix;
 mod mock;
+mod racks;
 mod rebootstrap;
 mod recovery;
 mod rejoin;

@@ -359,6 +359,16 @@ fn partitions_that_are_added_are_assigned_and_disturb_nothing() {
 }
 
 #[test]
+fn a_member_with_a_rack_finds_added_partitions() {
+    let Some(broker) = Broker::with_topic("added-rack", 1, &[]) else { return };
+    let mut member = Member::joined(broker.source().set("client.rack", "a"), 1);
+    let more = NewPartitions::new(&broker.topic, 3);
+    block_on(broker.admin.create_partitions(&[more], &AdminOptions::new())).unwrap();
+    member.until("they are assigned", |m| m.owned.len() == 3);
+    member.close().unwrap();
+}
+
+#[test]
 fn a_pattern_takes_every_topic_that_matches_also_one_that_is_made_later() {
     for settings in [RANGE, COOPERATIVE, ("group.protocol", "consumer")] {
         let Some(broker) = Broker::with_topic("pattern", 2, &[]) else { return };
