@@ -332,6 +332,22 @@ impl Queue {
         self.read.unwrap_or(self.moved_to)
     }
 
+    /// Returns where the engine's last seek has led, once, if nothing has arrived since then.
+    pub(crate) fn take_start_below(&mut self, end: Position) -> Option<Position> {
+        let start = self.position().filter(|it| *it < end && self.read.or(self.told).is_none())?;
+        self.told = Some(start);
+        self.told
+    }
+
+    /// Where it fetches next. `None` while it is halted, or a seek has no offset yet.
+    pub(crate) fn position(&self) -> Option<Position> {
+        match self.seek {
+            Some(SeekTo::Position(to)) if self.is_open() => Some(to),
+            None if self.is_fetching() => Some(self.resume_at()),
+            _ => None,
+        }
+    }
+
     /// Forgets what was read and not given out: before a seek, and when it is not ours any more.
     pub(crate) fn drop_backlog(&mut self) {
         self.backlog = VecDeque::new();

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use keylane_source::{
-    Committed, EndOffset, Position, QueueId, SeekTo, SourceError, SourceEvent, Watermark,
+    Committed, EndOffset, Fetch, Position, QueueId, SeekTo, SourceError, SourceEvent, Watermark,
 };
 
 use super::broker_session::BrokerSession;
@@ -327,10 +327,18 @@ impl KafkaSource {
         let Some(state) = self.queues.current(queue, epoch) else { return };
         let fetched = state.read.and(self.client.end_of(queue)).and_then(Position::from_i64);
         state.high = fetched.or(state.high);
-        if let Ok(end) = found.as_ref().map(|end| state.high.map_or(*end, |high| high.max(*end)))
-            && state.end.replace(end) != Some(end)
-        {
-            self.told.push_back(SourceEvent::End { queue, end: EndOffset::At(end) });
+        if let Ok(end) = found.as_ref().map(|end| state.high.map_or(*end, |high| high.max(*end))) {
+            // The engine has no watermark, and so no lag, before a fetch. The end is left out because
+            // that of a fetch counts as final, and a lookup stops at an open transaction.
+            let start = state.take_start_below(end);
+            if let Some(position) = start {
+                let fetch =
+                    Fetch { queue, messages: Vec::new(), position, end: EndOffset::Unknown };
+                self.told.push_back(SourceEvent::Fetched(fetch));
+            }
+            if state.end.replace(end) != Some(end) || start.is_some() {
+                self.told.push_back(SourceEvent::End { queue, end: EndOffset::At(end) });
+            }
         }
         let is_at_end = found.map(|end| state.is_fetching() && state.resume_at() >= end);
         state.progress.on_probe(is_at_end);

@@ -2,10 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use keylane::{Consumer, Outcome, listen};
 use keylane_kafka::Record;
 use keylane_source::{EndOffset, FetchLimits, Headers, Message, ResetCause, SeekTo, Source};
+use rdkafka::types::{RDKafkaApiKey as Api, RDKafkaRespErr as Code};
 
 use crate::cluster::Cluster;
+use crate::engine::until;
 use crate::member::{Member, position, queue};
 
 #[test]
@@ -286,4 +289,24 @@ fn a_broker_that_is_away_is_an_error_and_a_close_keeps_its_time() {
     let _ = member.source.close(timeout, &mut events);
     assert!(start.elapsed() < timeout + Duration::from_millis(500), "{:?}", start.elapsed());
     assert_eq!(events.len(), 1, "the commit is answered: {events:?}");
+}
+
+#[test]
+fn lag_is_known_before_the_first_message_arrives() {
+    let cluster = Cluster::new(3);
+    (0..3).for_each(|partition| cluster.fill(partition, 0..10));
+    cluster.fail(Api::Fetch, &[Code::RD_KAFKA_RESP_ERR_REQUEST_TIMED_OUT; 5_000]);
+    let listener = listen::each(|_: &Message, _| Ok(Outcome::Done));
+    let consumer = Consumer::builder(cluster.source().build().unwrap()).start(listener).unwrap();
+    until("every partition has a watermark and its lag", || {
+        let queues = consumer.metrics().queues;
+        let seen: Vec<_> = queues.iter().map(|it| (it.watermark.is_some(), it.lag)).collect();
+        if seen == [(true, Some(10)); 3] { Ok(()) } else { Err(format!("{seen:?}")) }
+    });
+    assert_eq!(consumer.metrics().pulled, 0);
+    cluster.mock().clear_request_errors(Api::Fetch);
+    until("all are handled", || match consumer.metrics().succeeded {
+        30 => Ok(()),
+        count => Err(count.to_string()),
+    });
 }
