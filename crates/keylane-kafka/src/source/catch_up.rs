@@ -205,7 +205,10 @@ impl KafkaSource {
     /// Creates, replaces or drops the catch-up client, and starts the planned turns on it.
     fn update_fetcher(&mut self, claims: &[Claim], now: Instant) {
         let silence_max = SILENCE_MAX + self.reach.throttle_delay(now);
-        let is_silent = |it: &Claim| matches!(it.route, Route::Turn { since, .. } if now >= since + silence_max);
+        let is_silent = |claim: &Claim| match claim.route {
+            Route::Turn { since, .. } => now >= since + silence_max,
+            Route::Shared | Route::Waiting { .. } => false,
+        };
         let catch_up = &self.queues.catch_up;
         let fetch_size = catch_up.turns.fetch_size();
         if catch_up.fetcher.as_ref().is_some_and(|it| Some(it.fetch_size) != fetch_size)
