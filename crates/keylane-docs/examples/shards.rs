@@ -1,4 +1,4 @@
-//! The engine example of the README.
+//! The README's blocking listener on RocketMQ.
 #![expect(clippy::print_stdout, reason = "it stands for a database call")]
 
 use keylane::rocketmq::{Config, RocketMqSource};
@@ -13,7 +13,7 @@ fn main() -> Result<(), BoxError> {
     });
     let consumer = Consumer::builder(RocketMqSource::new(config)?).shards(64).start(listener)?;
     let stopper = consumer.stopper();
-    ctrlc::set_handler(move || stopper.stop())?;
+    ctrlc::set_handler(move || stopper.stop_gracefully())?;
     println!("{}", consumer.wait()?);
     Ok(())
 }

@@ -23,6 +23,7 @@ mod tenants;
 pub use crashes::CrashIsolation;
 pub use flow::{Adaptive, CircuitBreaker, DeadLetterBudget, Rate};
 pub(crate) use flow::{Ceiling, FlowConfig};
+pub(crate) use rules::is_of_topic;
 pub use rules::{Effect, Rule, Subject, Until};
 pub use tenants::{Limits, Tenants};
 
@@ -227,6 +228,9 @@ impl FailurePolicy {
     }
 }
 
+/// The default window, up to 156 shards.
+const IN_FLIGHT: usize = 10_000;
+
 /// The checked options. The builder's methods say what each one is for.
 #[derive(Clone)]
 pub(crate) struct Config {
@@ -239,6 +243,8 @@ pub(crate) struct Config {
     pub(crate) fetch_max: usize,
     pub(crate) fetch_bytes_max: usize,
     pub(crate) in_flight_max: usize,
+    /// That option is set. `in_flight_is_explicit` also covers the limit per queue.
+    pub(crate) has_in_flight_max: bool,
     pub(crate) in_flight_bytes_max: usize,
     pub(crate) queue_in_flight_max: Option<usize>,
     pub(crate) span_max: u64,
@@ -273,6 +279,7 @@ pub(crate) struct Config {
     /// The rules at the start.
     pub(crate) rules: Option<Vec<Rule>>,
     pub(crate) revoke_timeout: Duration,
+    pub(crate) revoke_is_explicit: bool,
     pub(crate) stop_timeout: Duration,
     pub(crate) stall_after: Duration,
     pub(crate) queue_locks: bool,
@@ -297,7 +304,8 @@ impl Default for Config {
             linger: Duration::ZERO,
             fetch_max: 512,
             fetch_bytes_max: 4 << 20,
-            in_flight_max: 10_000,
+            in_flight_max: IN_FLIGHT,
+            has_in_flight_max: false,
             in_flight_bytes_max: 64 << 20,
             queue_in_flight_max: None,
             span_max: 100_000,
@@ -327,6 +335,7 @@ impl Default for Config {
             tenants: None,
             rules: None,
             revoke_timeout: Duration::from_secs(10),
+            revoke_is_explicit: false,
             // A container usually has 30 s between SIGTERM and SIGKILL.
             stop_timeout: Duration::from_secs(25),
             stall_after: Duration::from_secs(60),
@@ -440,6 +449,11 @@ impl Config {
         self.flow.is_enabled() || self.tenants.is_some() || self.rules.is_some()
     }
 
+    /// The age from which a handover assumes that a call will not return.
+    pub(crate) fn stalled_after(&self) -> Duration {
+        self.stall_after.max(self.flow.call_timeout.unwrap_or_default())
+    }
+
     /// The version of the tenant function, if commit metadata may name tenants.
     pub(crate) fn tenant_version(&self) -> Option<u64> {
         self.tenants.as_ref()?.version
@@ -460,6 +474,16 @@ impl Config {
         let order = self.order_by.as_ref().map_or(0, |(version, _)| 8 | u64::from(*version) << 4);
         (self.mode == Mode::KeySharded)
             .then_some(order | no_key | u64::from(self.route_by.is_some()))
+    }
+
+    /// Sets the shards, and lets the default window grow with them. With a few messages each, most threads
+    /// would run out of work between two chunks, and each message would cost a wake-up.
+    pub(crate) fn set_shards(&mut self, shards: usize) {
+        const PER_SHARD: usize = 64;
+        self.shards = shards;
+        if !self.has_in_flight_max {
+            self.in_flight_max = shards.saturating_mul(PER_SHARD).clamp(IN_FLIGHT, MESSAGES_MAX);
+        }
     }
 
     /// How many messages of one queue may be in flight.

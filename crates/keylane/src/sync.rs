@@ -6,43 +6,33 @@ pub(crate) use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize,
 pub(crate) use crossbeam_channel::{Receiver, Sender, bounded};
 pub(crate) use parking_lot::{Mutex, MutexGuard};
 
-/// The channels that a shard's thread waits for.
-pub(crate) struct Waits<'a, T> {
-    pub(crate) chunks: &'a Receiver<T>,
-    /// A bell that says "look again".
-    pub(crate) bell: &'a Receiver<()>,
-    /// Shards that need help, by index.
-    pub(crate) asked: Option<&'a Receiver<usize>>,
+/// Blocks one thread until another wakes it.
+#[derive(Default)]
+pub(crate) struct Blocker {
+    /// Absent until the thread runs, and in the simulator.
+    thread: std::sync::OnceLock<std::thread::Thread>,
 }
 
-/// What ended a wait.
-pub(crate) enum Woken<T> {
-    Chunk(T),
-    Asked(usize),
-    /// The bell, or the time.
-    Nothing,
-}
-
-impl<T> Waits<'_, T> {
-    /// Whether a wait would end at once.
-    pub(crate) fn is_over(&self) -> bool {
-        let is_asked = || self.asked.is_some_and(|asked| !asked.is_empty());
-        !self.chunks.is_empty() || !self.bell.is_empty() || is_asked()
+impl Blocker {
+    /// Called by the thread before others can see that it blocks.
+    pub(crate) fn register_thread(&self) {
+        self.thread.get_or_init(std::thread::current);
     }
 
-    /// Waits for any of them, or until this time.
-    pub(crate) fn wait(&self, until: Option<std::time::Instant>) -> Woken<T> {
-        let deadline = match until {
-            None => crossbeam_channel::never(),
-            Some(until) => crossbeam_channel::at(until),
-        };
-        let never = crossbeam_channel::never();
-        let asked = self.asked.unwrap_or(&never);
-        crossbeam_channel::select! {
-            recv(self.chunks) -> chunk => chunk.map_or(Woken::Nothing, Woken::Chunk),
-            recv(self.bell) -> _ => Woken::Nothing,
-            recv(asked) -> shard => shard.map_or(Woken::Nothing, Woken::Asked),
-            recv(deadline) -> _ => Woken::Nothing,
+    /// Ends the current or the next [`block`](Self::block).
+    pub(crate) fn wake(&self) {
+        if let Some(thread) = self.thread.get() {
+            thread.unpark();
         }
+    }
+
+    /// May return spuriously. Returns false, without blocking, if the deadline has passed.
+    pub(crate) fn block(&self, deadline: Option<std::time::Instant>) -> bool {
+        match deadline.map(|at| at.saturating_duration_since(crate::time::Clock.now())) {
+            Some(std::time::Duration::ZERO) => return false,
+            Some(left) => std::thread::park_timeout(left),
+            None => std::thread::park(),
+        }
+        true
     }
 }

@@ -6,43 +6,22 @@ mod locks;
 pub(crate) use atomics::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 pub(crate) use locks::{Mutex, MutexGuard, Receiver, Sender, bounded};
 
-/// What a shard's thread listens to.
-pub(crate) struct Waits<'a, T> {
-    pub(crate) chunks: &'a Receiver<T>,
-    /// A bell that says "look again".
-    pub(crate) bell: &'a Receiver<()>,
-    /// Shards that need help, by index.
-    pub(crate) asked: Option<&'a Receiver<usize>>,
-}
+/// A lost wake-up shows as a deadlock, or as an endless loop of the thread that polls.
+#[derive(Default)]
+pub(crate) struct Blocker(loom::sync::Notify);
 
-/// What ended a wait.
-pub(crate) enum Woken<T> {
-    Chunk(T),
-    Asked(usize),
-    /// The bell, or the time.
-    Nothing,
-}
+impl Blocker {
+    pub(crate) fn register_thread(&self) {}
 
-impl<T> Waits<'_, T> {
-    /// Whether a wait would end at once.
-    pub(crate) fn is_over(&self) -> bool {
-        let is_asked = || self.asked.is_some_and(|asked| !asked.is_empty());
-        !self.chunks.is_empty() || !self.bell.is_empty() || is_asked()
+    pub(crate) fn wake(&self) {
+        self.0.notify();
     }
 
-    /// Waits for any of them; a time that was given may come at once.
-    ///
-    /// A wait that nothing ends is a loop without an end: `loom` gives up on it, which is how a lost
-    /// wake-up shows.
-    pub(crate) fn wait(&self, until: Option<std::time::Instant>) -> Woken<T> {
-        loop {
-            if let Some(heard) = self.hear(0) {
-                return heard;
-            }
-            if until.is_some() {
-                return Woken::Nothing;
-            }
-            loom::thread::yield_now();
+    /// A deadline passes at once.
+    pub(crate) fn block(&self, deadline: Option<std::time::Instant>) -> bool {
+        if deadline.is_none() {
+            self.0.wait();
         }
+        deadline.is_none()
     }
 }

@@ -6,6 +6,9 @@
 //!                └───────────┘ lock or lease lost, unknown reset, rejected output
 //! ```
 //!
+//! A revoked queue stays in `Reading` while it is [levelled](level). Anything that would end its epoch
+//! meanwhile moves it to `Closing` first.
+//!
 //! A revocation leads from `Starting` to `Closing`, too. A fatal error leads from `Starting` or
 //! `Reading` to `Failed`. A queue that is lost is `Gone`, whatever its state was.
 //!
@@ -13,7 +16,9 @@
 //! It never waits. One test drives one queue, with a source that writes down what it is asked.
 //!
 //! A queue with a lock is looked up only after the lock is held: the lock's last owner could still move
-//! what was committed before.
+//! what was committed before. Likewise, a lookup waits for the result of this consumer's own commit with
+//! outputs. A broker need not fence that commit, and an epoch that began before it was stored would
+//! produce its outputs again.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,30 +34,36 @@ mod commits;
 mod committer;
 mod control;
 mod crashes;
+mod deadlines;
 mod drain;
 mod end;
 mod inspect;
 mod lease;
+mod level;
 mod lock;
 mod metadata;
 mod newest;
 pub(super) mod note;
 mod parked;
 mod reading;
+mod redelivery;
 mod reset;
 mod retention;
 mod standstill;
 mod stored;
 #[cfg(test)]
 mod tests;
+mod uncommitted;
 
 pub(crate) use closing::Closing;
 pub(crate) use committer::Committer;
+pub(super) use deadlines::short_wait;
 pub(crate) use reading::Reading;
 
 use self::ahead::Ahead;
 use self::barrier::Barriers;
 use self::control::Restart;
+use self::deadlines::Deadlines;
 use self::drain::Drain;
 use self::end::{Ends, Origin};
 use self::lock::QueueLock;
@@ -64,6 +75,9 @@ use crate::observer::Event;
 use crate::pipeline::shard::retry::OWN;
 use crate::pipeline::shared::epoch::{Epoch, Phase};
 
+/// How often a queue that could restart checks whether its last commit has a result.
+const COMMIT_CHECK: Duration = Duration::from_millis(100);
+
 /// See the module's description.
 #[derive(Debug)]
 pub(crate) struct Queue {
@@ -71,6 +85,8 @@ pub(crate) struct Queue {
     /// Its number among the queues of this consumer, for the consumer's whole life.
     pub(crate) slot: usize,
     pub(super) state: State,
+    /// Set while it is levelled for a revocation.
+    revocation: Option<Deadlines>,
     /// The progress of its last reading, once that is over.
     left: Left,
     committer: Committer,
@@ -101,6 +117,8 @@ pub(crate) struct Queue {
     fenced: Vec<Drain>,
     /// Its last epoch may have left a barrier running. This outlasts assignments too.
     ended_at_barrier: bool,
+    /// Its last assignment ended while a commit with outputs was in flight.
+    ended_in_transaction: bool,
     /// With crash isolation, from its first epoch on.
     evidence: Option<Box<Evidence>>,
 }
@@ -168,6 +186,7 @@ impl Queue {
             id,
             slot,
             state: State::Gone,
+            revocation: None,
             left: Left::default(),
             committer: Committer::new(id, None),
             end: EndOffset::Unknown,
@@ -185,6 +204,7 @@ impl Queue {
             ends: None,
             fenced: Vec::new(),
             ended_at_barrier: false,
+            ended_in_transaction: false,
             evidence: None,
         }
     }
@@ -207,6 +227,7 @@ impl Queue {
     /// Returns whether its timers have to be looked at in each step.
     pub(super) fn has_timers(&self) -> bool {
         matches!(self.state, State::Starting(_) | State::Closing(_))
+            || self.revocation.is_some()
             || self.lock.is_wanted()
             || !self.fenced.is_empty()
             || self.reading().is_some_and(|it| it.restart.is_some() || it.failure.is_some())
@@ -234,13 +255,16 @@ impl Queue {
 
     /// The group gives the queue to this consumer.
     pub(super) fn assigned(&mut self, committed: Committed, turn: &mut Turn<'_>) {
-        let Self { paused_at, ended_at_barrier, .. } = *self;
+        let Self { paused_at, ended_at_barrier, ended_in_transaction, .. } = *self;
         let fresh = Self { paused_at, ended_at_barrier, ..Self::new(self.id, self.slot) };
         let Self { mut committer, has_news, fenced, .. } = std::mem::replace(self, fresh);
         committer.begin_epoch(None);
         (self.committer, self.has_news, self.fenced) = (committer, has_news, fenced);
         if turn.config.queue_locks && turn.source.locks().is_some() {
             self.start(WaitsFor::Lock, Some(turn.now), turn.now);
+        } else if ended_in_transaction {
+            // Even if that commit has its result by now, the source may have looked up before it.
+            self.look_up(turn);
         } else {
             self.start(WaitsFor::CommittedOffset, None, turn.now);
             self.looked_up(committed, turn);
@@ -261,11 +285,23 @@ impl Queue {
         });
     }
 
+    /// Requests the committed offset, as soon as no commit with outputs can still change it.
+    fn look_up(&mut self, turn: &mut Turn<'_>) {
+        let again_at = self.committer.is_storing_outputs().then(|| turn.now + COMMIT_CHECK);
+        self.start(WaitsFor::CommittedOffset, again_at, turn.now);
+        if again_at.is_none() {
+            turn.source.look_up_committed(self.id);
+        }
+    }
+
     /// The source answers what the group has committed.
     fn looked_up(&mut self, committed: Committed, turn: &mut Turn<'_>) {
         let State::Starting(starting) = &mut self.state else { return };
         if matches!(starting.waits_for, WaitsFor::Lock | WaitsFor::Lease) {
             return;
+        }
+        if self.committer.is_storing_outputs() {
+            return self.look_up(turn);
         }
         // Only a known position tells that a queue without messages is at its end.
         let needs_position = turn.config.stop_at_end && starting.waits_for != WaitsFor::Start;
@@ -398,7 +434,8 @@ impl Queue {
 
     /// The queue is not this consumer's any more, nor is its trouble.
     pub(super) fn gone(&mut self) {
-        self.state = State::Gone;
+        (self.state, self.revocation) = (State::Gone, None);
+        self.ended_in_transaction |= self.committer.is_storing_outputs();
         self.lock = QueueLock::default();
     }
 
@@ -418,6 +455,7 @@ impl Queue {
             self.doubt_commit(); // Its broker may have been away.
             return turn.report(Event::QueueTrouble { queue, error });
         }
+        self.begin_closing(turn);
         if let State::Closing(closing) = &mut self.state {
             // It is given back all the same, once its calls have returned: the group waits for that.
             self.left = closing.end_reading(self.left);
@@ -443,12 +481,14 @@ impl Queue {
         self.fenced.retain(|drain| !drain.expire(turn));
         let renews = self.look_after_lock(turn);
         self.check_lease(turn);
+        self.continue_revocation(turn);
         match &mut self.state {
             State::Starting(starting) if starting.again_at.is_some_and(|at| at <= turn.now) => {
                 starting.again_at = None;
                 match starting.waits_for {
                     WaitsFor::Lock => return true,
                     WaitsFor::Lease => self.restart_if_leased(turn),
+                    _ if self.committer.is_storing_outputs() => self.look_up(turn),
                     _ => turn.source.look_up_committed(self.id),
                 }
             }
@@ -477,7 +517,13 @@ impl Queue {
             },
             State::Gone | State::Failed(_) => None,
         };
-        state.into_iter().chain(self.lock_due()).chain(self.fenced.iter().map(Drain::until)).min()
+        let levelling = self.revocation.and_then(|_| self.reading()?.levelling.next_due());
+        state
+            .into_iter()
+            .chain(levelling)
+            .chain(self.lock_due())
+            .chain(self.fenced.iter().map(Drain::until))
+            .min()
     }
 
     /// The epoch that is read, or being given back.

@@ -106,7 +106,7 @@ impl Queues {
         if let Some(cell) = turn.order.make_shard(slot, turn.shared) {
             turn.router.add(Recipient::Shard(Arc::clone(&cell)));
             if turn.is_stopping {
-                cell.nudge(); // The others were told that it is over before there was this one.
+                cell.notify(); // The others were told that it is over before there was this one.
             }
             turn.shards.add(cell);
         }
@@ -268,6 +268,15 @@ impl Queues {
         }
     }
 
+    /// Levels every queue for a stop, and returns whether that is over.
+    pub(super) fn level(&mut self, calls_until: Instant, turn: &Turn<'_>) -> bool {
+        let mut is_over = true;
+        for queue in &mut self.all {
+            is_over &= queue.level(calls_until, turn);
+        }
+        is_over
+    }
+
     /// Commits every queue; returns whether all of it is stored.
     pub(super) fn commit_all(&mut self, turn: &mut Turn<'_>) -> bool {
         self.all.iter_mut().for_each(|queue| queue.release_mark(turn));
@@ -315,6 +324,7 @@ impl Queues {
         for queue in self.all.iter_mut() {
             queue.watch_oldest(turn);
             queue.watch_newest(turn);
+            queue.watch_uncommitted(turn);
         }
     }
 

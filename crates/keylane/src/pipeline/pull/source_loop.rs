@@ -24,8 +24,10 @@ use self::parking::Parking;
 use self::slow_calls::SlowCalls;
 use self::source_health::SourceHealth;
 use self::stalls::Stalls;
+use self::utilization::Utilization;
 use super::budget::{Budget, Used};
 use super::numbers::{Counters, Numbers};
+use super::queue::short_wait;
 use super::queues::{Isolator, Queues};
 use super::turn::Turn;
 use crate::config::Config;
@@ -45,12 +47,14 @@ mod crashes;
 mod flow_timer;
 mod holds;
 mod inspect;
+mod linger;
 mod parking;
 mod shutdown;
 mod slow_calls;
 mod source_health;
 pub(crate) mod stalls;
 mod tenants;
+mod utilization;
 
 use self::shutdown::Stopping;
 
@@ -90,6 +94,7 @@ pub(crate) struct SourceLoop {
     incomplete: Option<String>,
     holds: Holds,
     stalls: Stalls,
+    utilization: Utilization,
     flow: Option<FlowTimer>,
     isolator: Option<Box<Isolator>>,
     health: SourceHealth,
@@ -127,7 +132,7 @@ impl SourceLoop {
             budget: Budget::new(max, config.queue_max()),
             order,
             router: Router::new(layout.recipients, layout.chunk_max),
-            shards: Shards::new(layout.threads.into_iter().map(|(cell, _)| cell)),
+            shards: Shards::new(layout.cells.into_iter()),
             numbers: Numbers::new(config.seed),
             counters: Counters::default(),
             commit_us: latencies(),
@@ -138,6 +143,7 @@ impl SourceLoop {
             incomplete: None,
             holds: Holds::new(config.stall_after),
             stalls: Stalls::new(now + TICK),
+            utilization: Utilization::default(),
             flow: FlowTimer::new(factory),
             isolator: config.isolation.as_ref().map(|it| Isolator::new(it.floor.clone()).into()),
             health: SourceHealth::new(now),
@@ -200,6 +206,11 @@ impl SourceLoop {
         now: Instant,
     ) -> Step {
         self.numbers.step += 1;
+        if self.numbers.step == 1
+            && let Some(warning) = short_wait(source.revoke_time_max(), &self.config)
+        {
+            self.shared.reports.later(warning);
+        }
         let backs_off = self.polled(source, polled, now).filter(|_| events.is_empty());
         let is_full = self.is_full(events);
         let (queues, mut turn) = self.turn(source, now);
@@ -220,13 +231,14 @@ impl SourceLoop {
             return Step::Poll(Duration::ZERO);
         }
         self.router.flush();
-        self.slow_calls.look(&mut self.router, &self.shards, &self.shared, now);
+        self.slow_calls.after_flush(&mut self.router, &self.shards, &self.shared, now);
         let (queues, mut turn) = self.turn(source, now);
         queues.tick(&mut turn);
         if let Some(flow) = &mut self.flow {
             let is_idle = self.budget.total().messages == 0 && !self.queues.have_backlogs();
             flow.tick(&self.shards, &self.shared, is_idle);
         }
+        self.end_futile_lingering(now);
         self.commit_due(source, now);
         self.report_pause(now);
         self.watch(source, now);
@@ -339,7 +351,7 @@ impl SourceLoop {
             return;
         }
         let (after, shared) = (self.config.stall_after, &self.shared);
-        self.slow_calls.look_at_all(&mut self.router, &self.shards, shared, now);
+        self.slow_calls.scan_all(&mut self.router, &self.shards, shared, now);
         // A call is seen at most a tick after it began, and then again when it has become a stall.
         let tick = TICK.min(after / 2).max(Duration::from_millis(1));
         self.stalls.look(&self.shards, (tick, after), now, |event| shared.reports.later(event));
@@ -349,6 +361,12 @@ impl SourceLoop {
         }
         if self.stopping.is_none() {
             self.shards.relieve_hung(shared, now);
+        }
+        if let Some(used) = shared.clock.thread_cpu_time()
+            && self.utilization.sample(used, self.queues.have_backlogs(), shared.clock.now())
+        {
+            let is_routing = self.config.route_by.is_some() && self.config.route_threads.is_none();
+            shared.reports.later(Event::SourceThreadSaturated { is_routing });
         }
         shared.reports.stale();
         shared.reports.summarise(now);

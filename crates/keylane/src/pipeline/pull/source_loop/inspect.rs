@@ -49,11 +49,10 @@ impl SourceLoop {
                 busy: shard.stats().busy,
             });
         }
-        let unix = self.shared.clock.unix();
+        let (unix, tenants) = (self.shared.clock.unix(), self.tenant_loads(now));
         let assigned = self.queues.iter_mut().filter(|queue| queue.is_assigned());
         let mut queues: Vec<_> = assigned.map(|queue| queue.metrics(&sweep, now, unix)).collect();
         queues.sort_by_key(|queue| queue.queue);
-        let tenants = self.tenant_loads(now);
         let is_failing = |(_, it): &&(_, TenantStatus)| it.state == TenantState::Failing;
         let mut metrics = Metrics {
             pulled: self.counters.pulled,
@@ -97,6 +96,7 @@ impl SourceLoop {
             paused: self.shared.gate.state() == GateState::Paused,
             crashes: self.crash_metrics(),
             runnable: 0,
+            source_thread_busy: self.utilization.share(),
             queues,
             shards,
         };
