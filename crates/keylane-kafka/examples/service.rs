@@ -15,7 +15,7 @@ async fn main() -> Result<(), BoxError> {
     });
     let consumer = Consumer::builder(source).start(listener)?;
     let stopper = consumer.stopper();
-    ctrlc::set_handler(move || stopper.stop())?;
+    ctrlc::set_handler(move || stopper.stop_gracefully())?;
     println!("{}", consumer.stopped().await?);
     Ok(())
 }
