@@ -14,6 +14,8 @@ use crate::properties::{Properties, check_no_nul};
 use crate::token::Tokens;
 use crate::{ClientProperties, Error, KafkaSource, TokenResult, connections, event_hubs};
 
+mod prefetch;
+
 /// Properties of a consumer that are not the user's to set, and why.
 pub(crate) const OWNED: &[(&str, &str)] = &[
     ("bootstrap.servers", SERVERS),
@@ -49,8 +51,6 @@ const DEFAULTS: &[(&str, &str)] = &[
     // Of fetched messages, for all partitions together.
     ("queued.max.messages.kbytes", "16384"),
 ];
-/// The number of the last line.
-const QUEUED_KBYTES: usize = 16_384;
 
 /// The settings that always hold.
 pub(crate) const FIXED: &[(&str, &str)] = &[
@@ -131,8 +131,11 @@ pub(crate) struct Options {
     pub(crate) servers: String,
     /// KIP-848: the broker deals out the partitions.
     pub(crate) new_protocol: bool,
-    /// How many bytes of queues that are paused may wait in the source.
-    pub(crate) kept_max: usize,
+    pub(crate) has_rack_refresh: bool,
+    /// The bytes that the source buffers for the paused partitions of the shared queue.
+    pub(crate) prefetch: u64,
+    /// The limit of one partition in a response, with the alias under which it is set.
+    pub(crate) fetch_size: (&'static str, u64),
     pub(crate) properties: Properties,
 }
 
@@ -207,7 +210,7 @@ impl KafkaSourceBuilder {
     ///   consumer. Unless you set it, the source returns to the bootstrap servers itself.
     ///
     /// - `queued.max.messages.kbytes` is 16384. It limits prefetching across all partitions; the
-    ///   source buffers as much again for paused ones.
+    ///   source buffers as much again for paused ones, and twice as much for those that catch up.
     ///
     /// As in librdkafka, `isolation.level` is `read_committed` and `check.crcs` is `false`.
     ///
@@ -429,7 +432,9 @@ impl KafkaSourceBuilder {
             read_committed: !self.has("isolation.level", "read_uncommitted"),
             servers: self.servers.clone(),
             new_protocol,
-            kept_max: self.kept_max(),
+            has_rack_refresh: self.has_rack_refresh(),
+            prefetch: self.prefetch(),
+            fetch_size: self.fetch_size(),
             properties: self.properties.clone(),
         })
     }
@@ -496,6 +501,14 @@ impl KafkaSourceBuilder {
         }
     }
 
+    /// Whether a periodic refresh would start a rebalance while a broker is down.
+    fn has_rack_refresh(&self) -> bool {
+        self.properties.get("client.rack").is_some_and(|rack| !rack.is_empty())
+            && self.properties.get(connections::REFRESH).is_none()
+            && !self.has("group.protocol", "consumer")
+            && matches!(self.topics.first(), Some(Topics::Subscribe(_)))
+    }
+
     /// Whether a property has this value, whose case does not matter to librdkafka.
     fn has(&self, name: &str, value: &str) -> bool {
         self.properties.get(name).is_some_and(|set| set.eq_ignore_ascii_case(value))
@@ -517,11 +530,6 @@ impl KafkaSourceBuilder {
         }
     }
 
-    /// As much as librdkafka keeps; what is no number librdkafka rejects.
-    fn kept_max(&self) -> usize {
-        self.number("queued.max.messages.kbytes").unwrap_or(QUEUED_KBYTES).saturating_mul(1024)
-    }
-
     fn number<T: std::str::FromStr>(&self, name: &str) -> Option<T> {
         self.properties.get(name)?.parse().ok()
     }
@@ -536,7 +544,7 @@ impl KafkaSourceBuilder {
         // A join waits for the other members, for up to the poll interval.
         let join_max = self.limit("max.poll.interval.ms", 300_000).unwrap_or_default();
         connections::limit_idleness(&mut config, join_max);
-        connections::refresh_often(&mut config);
+        connections::refresh_often(&mut config, self.has_rack_refresh());
         // A classic heartbeat is known to be accepted only when the next one is sent.
         let interval = self.limit("heartbeat.interval.ms", 3_000).ok();
         if let Some((interval, session)) = interval.zip(self.session().ok())

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use keylane_source::{
-    Committed, EndOffset, Position, QueueId, SeekTo, SourceError, SourceEvent, Watermark,
+    Committed, EndOffset, Fetch, Position, QueueId, SeekTo, SourceError, SourceEvent, Watermark,
 };
 
 use super::broker_session::BrokerSession;
@@ -49,6 +49,8 @@ pub(super) enum Request {
     Catalog,
     /// The listing of the [survey](super::backfill).
     Survey,
+    /// The listing of a [member with a rack](super::racks).
+    RackRefresh,
 }
 
 impl Request {
@@ -205,6 +207,12 @@ impl KafkaSource {
     fn on_topics(&mut self, tag: Tag, result: Result<Vec<Topic>, String>) {
         self.leaders.update(result.as_deref().unwrap_or_default());
         self.deletions.on_metadata(result.as_deref().unwrap_or_default());
+        if let (Some(refresh), Ok(topics), false) = (&mut self.rack_refresh, &result, self.closed)
+            && refresh.on_metadata(topics, Instant::now())
+        {
+            let tag = self.note(Request::RackRefresh);
+            self.client.list_topics(None, LOOK_UP_TIMEOUT, tag);
+        }
         if self.reach.answered(tag, &result) {
             if result.is_ok() {
                 self.membership.on_metadata(Instant::now());
@@ -230,6 +238,11 @@ impl KafkaSource {
                     self.retry_later();
                 }
                 self.catalog.set_initial(listing);
+            }
+            Some(Request::RackRefresh) => {
+                if let (Some(refresh), None) = (&mut self.rack_refresh, listing) {
+                    refresh.on_listing_failed(Instant::now());
+                }
             }
             Some(Request::Survey) => {
                 self.survey.on_listing(listing.map(|it| self.catalog.select(it)))
@@ -311,13 +324,22 @@ impl KafkaSource {
     }
 
     fn on_end(&mut self, queue: QueueId, epoch: Epoch, found: Result<Position, String>) {
+        let fetched = self.high_watermark(queue);
         let Some(state) = self.queues.current(queue, epoch) else { return };
-        let fetched = state.read.and(self.client.end_of(queue)).and_then(Position::from_i64);
-        state.high = fetched.or(state.high);
-        if let Ok(end) = found.as_ref().map(|end| state.high.map_or(*end, |high| high.max(*end)))
-            && state.end.replace(end) != Some(end)
-        {
-            self.told.push_back(SourceEvent::End { queue, end: EndOffset::At(end) });
+        state.high = state.read.and(fetched).or(state.high);
+        state.stable_end.take_if(|stable| found.as_ref() != Ok(&*stable));
+        if let Ok(end) = found.as_ref().map(|end| state.high.map_or(*end, |high| high.max(*end))) {
+            // The engine has no watermark, and so no lag, before a fetch. The end is left out because
+            // that of a fetch counts as final, and a lookup stops at an open transaction.
+            let start = state.take_start_below(end);
+            if let Some(position) = start {
+                let fetch =
+                    Fetch { queue, messages: Vec::new(), position, end: EndOffset::Unknown };
+                self.told.push_back(SourceEvent::Fetched(fetch));
+            }
+            if state.end.replace(end) != Some(end) || start.is_some() {
+                self.told.push_back(SourceEvent::End { queue, end: EndOffset::At(end) });
+            }
         }
         let is_at_end = found.map(|end| state.is_fetching() && state.resume_at() >= end);
         state.progress.on_probe(is_at_end);

@@ -49,15 +49,16 @@ impl SourceLoop {
                 busy: shard.stats().busy,
             });
         }
-        let unix = self.shared.clock.unix();
+        let (unix, tenants) = (self.shared.clock.unix(), self.tenant_loads(now));
         let assigned = self.queues.iter_mut().filter(|queue| queue.is_assigned());
         let mut queues: Vec<_> = assigned.map(|queue| queue.metrics(&sweep, now, unix)).collect();
         queues.sort_by_key(|queue| queue.queue);
-        let tenants = self.tenant_loads(now);
         let is_failing = |(_, it): &&(_, TenantStatus)| it.state == TenantState::Failing;
         let mut metrics = Metrics {
             pulled: self.counters.pulled,
             repeated: self.counters.repeated,
+            fetched_bytes: self.counters.traffic.fetched_bytes,
+            discarded_bytes: self.counters.traffic.discarded_bytes,
             finished_before: self.counters.finished_before,
             admitted: self.counters.admitted,
             delivered: shards.iter().map(|shard| shard.delivered).sum(),
