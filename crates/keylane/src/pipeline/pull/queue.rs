@@ -142,7 +142,7 @@ pub(crate) enum State {
     /// Its messages come.
     Reading(Reading),
     /// Being given back.
-    Closing(Box<Closing>),
+    Closing(Closing),
     /// Ended by an error. Its commit stays where it is.
     Failed(SourceError),
 }

@@ -104,8 +104,8 @@ impl Queue {
             _ => None,
         };
         let (hooks_at, commit_until) = (None, None);
-        let closing = Closing { reading, drain, deadlines, hooks, hooks_at, commit_until };
-        self.state = State::Closing(Box::new(closing));
+        self.state =
+            State::Closing(Closing { reading, drain, deadlines, hooks, hooks_at, commit_until });
     }
 
     /// The offsets of a queue at its end mean something else by now: what it has finished is not to be

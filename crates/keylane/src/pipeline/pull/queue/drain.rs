@@ -21,7 +21,7 @@ pub(crate) struct Drain {
     epoch: Option<Arc<Epoch>>,
     until: Instant,
     /// Ends it earlier, depending on what is in flight.
-    grace: Option<Grace>,
+    grace: Option<Box<Grace>>,
     /// The shards that were busy with the queue at the last poll.
     busy: Vec<usize>,
     is_over: bool,
@@ -38,7 +38,7 @@ impl Drain {
     }
 
     pub(super) fn within(self, grace: Option<Grace>) -> Self {
-        Self { grace, ..self }
+        Self { grace: grace.map(Box::new), ..self }
     }
 
     /// The end of the grace period.
@@ -67,7 +67,7 @@ impl Drain {
         if self.is_over {
             return true;
         }
-        if let Some(grace) = self.grace {
+        if let Some(&grace) = self.grace.as_deref() {
             let cells = self.busy.iter().filter_map(|&shard| turn.shards.get(shard));
             let latest = cells.filter_map(|it| it.shard.lock().awaited_until(queue, grace)).max();
             self.until = self.until.min(latest.unwrap_or(turn.now));
