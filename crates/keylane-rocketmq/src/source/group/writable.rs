@@ -25,9 +25,9 @@ impl Writable {
         (!previous.0.is_empty()).then(|| {
             format!(
                 "rocketmq: the writable queues of topic {topic} have changed from {previous} to \
-                 {self}. Producers now send many keys to another queue, so a key's new messages can \
-                 overtake its unfinished ones; see \"Add queues\" in the RocketMQ guide to keep \
-                 their order"
+                 {self}. Producers now send many keys to another queue, so a key's new messages \
+                 can overtake its unfinished ones; see \"Add queues\" in the RocketMQ guide to \
+                 keep their order"
             )
         })
     }
