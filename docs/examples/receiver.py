@@ -28,15 +28,18 @@ def serve(apply):
             body = self.rfile.read(length)
             if len(body) < length:
                 return  # The forwarder was killed.
+            reason = b""
             try:
                 with pool.connection() as db:  # Commits at the end, unless there is an exception.
                     if db.execute(CLAIM, [self.headers["keylane-origin-id"]]).fetchone():
                         apply(db, self.headers, body)
                 self.send_response(200)
-            except Rejected:
+            except Rejected as error:
+                reason = str(error).encode()
                 self.send_response(422)
-            self.send_header("content-length", 0)
+            self.send_header("content-length", len(reason))
             self.end_headers()
+            self.wfile.write(reason)
 
     ThreadingHTTPServer.request_queue_size = 512
     ThreadingHTTPServer(("127.0.0.1", int(os.environ.get("PORT", 8400))), Handler).serve_forever()

@@ -91,6 +91,12 @@ impl Rows {
         let mut text = decode::text(bytes).map_err(unreadable)?;
         let mut prefix = Vec::new();
         text.by_ref().take(PREFIX).read_to_end(&mut prefix).map_err(unreadable)?;
+        if is_json_lines(&prefix) {
+            return Err(Failure::Usage(format!(
+                "{file} is JSON Lines, not CSV; write the columns as CSV with a header row, for \
+                 example with jq's @csv"
+            )));
+        }
         let header = Header::find(&prefix, key, queue)
             .map_err(|why| Failure::Usage(format!("{file} {why}")))?;
         let text: Box<dyn BufRead> = Box::new(BufReader::new(Cursor::new(prefix).chain(text)));
@@ -143,6 +149,11 @@ impl Rows {
         let queue = self.header.queue.map_or(self.hashed_queue.as_bytes(), field);
         Ok(Some(Row { key, queue, record: &self.record }))
     }
+}
+
+fn is_json_lines(prefix: &[u8]) -> bool {
+    let first = prefix.trim_ascii_start().split(|byte| *byte == b'\n').next().unwrap_or_default();
+    first.starts_with(b"{") && serde_json::from_slice::<serde::de::IgnoredAny>(first).is_ok()
 }
 
 impl Row<'_> {

@@ -88,7 +88,7 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     end.await;
     // The consumers stop meanwhile, so that a long request cannot delay their last commit.
     drop(drain);
-    let (orders, refunds) = tokio::join!(orders.stop(), refunds.stop());
+    let (orders, refunds) = tokio::join!(orders.stop_gracefully(), refunds.stop_gracefully());
     server.await??;
     let (orders, refunds) = (orders?, refunds?);
     log::info!("orders: {orders}; refunds: {refunds}");

@@ -48,12 +48,12 @@ export function withEnd(name, hex) {
 export const changed = (it) => (it.changed_ms ? `${duration(Math.max(1, (group.time_ms - it.changed_ms) / 1000))} ago` : NONE);
 export const expiry = (it) => it.expires_ms && `Until ${utc(it.expires_ms)}`;
 
-function memberState({ health, paused, held_for, breaker, problems_total }) {
+function memberState({ health, paused, held_for, breaker, problems_total, notices_total }) {
   if (!health.live) return [health.source === "closed" ? "Stopped" : "Not live", "bad"];
   if (!health.ready) return [health.source === "joining" ? "Joining" : "Not ready", "bad"];
   if (breaker.state !== "closed") return [`Breaker ${breaker.state}`, "bad"];
   if (paused || held_for != null) return [paused ? "Paused" : "Held", "warn"];
-  return problems_total ? ["Degraded", "warn"] : [words(health.source === "idle" ? "idle" : "healthy"), ""];
+  return problems_total > (notices_total ?? 0) ? ["Degraded", "warn"] : [words(health.source === "idle" ? "idle" : "healthy"), ""];
 }
 
 const memberTable = new Table($("#members"), (it) => it.member.id, [

@@ -211,7 +211,7 @@ function renderHeader() {
   else if (!health.ready) showState(health.source === "joining" ? "Joining" : "Not ready", "bad");
   else if (paused) showState("Paused", "warn");
   else if (status.held_for != null) showState(`Held for ${duration(status.held_for)}`, "warn");
-  else if (health.problems.length) showState("Degraded", "warn");
+  else if (health.problems.some((it) => it.severity !== "notice")) showState("Degraded", "warn");
   else showState(health.source === "idle" ? "Idle" : "Healthy", "good");
 }
 

@@ -11,7 +11,7 @@ use keylane::{AsyncContext, CancelReason, Consumer, Handled, Message, Offset, Ou
 use crate::field::Routing;
 use crate::schema::{Frame, Part};
 
-mod origin;
+pub(crate) mod origin;
 
 /// The engine derives cancellation from its state and has no notification, so waiters poll.
 const CANCEL_POLL: Duration = Duration::from_millis(50);
@@ -128,10 +128,21 @@ impl<S> Call<S> {
     /// transaction that applies it.
     ///
     /// It is a hash of the message's key and payload, and of the topic, partition, offset and timestamp
-    /// that it had first. So a recreated topic has new ids, as does a mirror with other offsets.
+    /// that it had first. So a recreated topic has new ids, as does a mirror with other offsets, and a
+    /// producer's resend. With the setting `origin_id_from`, it is a hash of the topic and of an id that
+    /// the message carries, which such copies share.
     #[doc(alias("idempotency_key", "message_id"))]
     pub fn origin_id(&self) -> String {
-        origin::id(&self.message)
+        origin::id(&self.message, &self.shared.routing)
+    }
+
+    /// Returns the key for an output: the routing key, which for a tombstone is the value of `key_field`
+    /// in its message key. For the `keylane` command.
+    #[doc(hidden)]
+    pub fn output_key(&self) -> Option<Cow<'_, [u8]>> {
+        let is_tombstone = self.message.payload().is_none();
+        let field = is_tombstone.then(|| self.shared.routing.field_in_own_key(&self.message));
+        field.flatten().map(Cow::from).or_else(|| self.key().map(Cow::from))
     }
 
     /// Returns the full name of the payload's Avro or Protobuf type, or the title of its JSON Schema.

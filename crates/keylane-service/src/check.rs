@@ -15,11 +15,13 @@ pub(crate) use report::{Finding, Format};
 
 pub(crate) mod inert;
 mod inspection;
+mod origins;
 mod reader;
 pub mod rehearsal;
 mod report;
 mod sample;
 pub(crate) mod start;
+mod threads;
 
 /// Decodes a message, and drops the value.
 pub(crate) type Verify = Box<dyn Fn(&Message) -> Result<(), BoxError> + Send + Sync>;
@@ -65,6 +67,9 @@ fn run_with(
             "there is no dead-letter topic, so a failing or malformed message blocks its key";
         findings.push(Finding::warning("dead_letters", what, "set dead_letter_topic"));
     }
+    findings.extend(
+        origin.doubt(&engine.settings).map(|(what, fix)| Finding::warning("source", what, fix)),
+    );
     let Origin::Settings(broker) = origin else {
         let what = "the program provides its own source, so only the settings were checked";
         findings.push(Finding::warning("source", what, "select the source in the settings"));

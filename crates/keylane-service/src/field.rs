@@ -96,6 +96,15 @@ impl Field {
         }
     }
 
+    /// Parses `header:NAME` or `field:POINTER`.
+    pub(crate) fn prefixed(text: &str) -> Option<Self> {
+        match text.split_once(':').filter(|(_, name)| !name.is_empty())? {
+            ("header", name) => Some(Self::Header(name.to_owned())),
+            ("field", pointer) => Some(Self::json(pointer)),
+            _ => None,
+        }
+    }
+
     /// Returns a string's content, or the text of any other value except `null`.
     pub(crate) fn find<'a>(
         &self,
@@ -167,13 +176,16 @@ pub(crate) struct Routing {
     pub(crate) source_key: Option<String>,
     /// Keys are ordered by their bytes.
     pub(crate) has_exact_keys: bool,
+    /// Where a message carries the id of its origin.
+    pub(crate) origin: Option<Field>,
 }
 
 impl Routing {
     /// The engine's `route_version`: where keys come from. After a change, all is redelivered.
     pub(crate) fn version(&self) -> Option<u32> {
         match (&self.key, &self.source_key) {
-            (None | Some(Field::Key), Some(_)) => Some(self.fingerprint()),
+            // A list of finished offsets is valid under every identity.
+            (None | Some(Field::Key), Some(_)) => Some(self.hash(1)),
             (key, _) => key.as_ref().map(Field::version),
         }
     }
@@ -181,12 +193,24 @@ impl Routing {
     /// Covers everything that decides a message's lane. Commit metadata that lists keys or tenants is
     /// read only under the same fingerprint, whatever `route_version` is.
     pub(crate) fn fingerprint(&self) -> u32 {
+        // Exact keys have had the same lanes since the first version.
+        self.hash(if self.has_exact_keys { 1 } else { identity::VERSION })
+    }
+
+    fn hash(&self, identity_version: u32) -> u32 {
         // Exhaustive, so that a new setting cannot be forgotten. The engine stores the tenants' source.
-        let Self { key, registry, source_key, has_exact_keys, tenant: _, topics_are_tenants: _ } =
-            self;
+        let Self {
+            key,
+            registry,
+            source_key,
+            has_exact_keys,
+            tenant: _,
+            topics_are_tenants: _,
+            origin: _,
+        } = self;
         stored_hash(&format!(
             "{}\0{}\0{}\0{}\0{has_exact_keys}",
-            identity::VERSION,
+            identity_version,
             key.as_ref().map_or(0, Field::version),
             registry.as_ref().map(SchemaRegistry::decoding).unwrap_or_default(),
             source_key.as_deref().unwrap_or_default(),
@@ -214,7 +238,7 @@ impl Routing {
     pub(crate) fn tenant<'a>(&self, message: &'a Message) -> Option<Cow<'a, [u8]>> {
         match &self.tenant {
             Some(field) => self.find(field, message).ok()?,
-            None => self.topics_are_tenants.then(|| message.queue().topic().as_bytes().into()),
+            None => self.topics_are_tenants.then(|| message.original_topic().as_bytes().into()),
         }
     }
 

@@ -21,6 +21,9 @@ mod watch;
 /// With fewer messages, keys that have not repeated are no evidence.
 pub(crate) const REPEAT_SAMPLE_MIN: usize = 500;
 
+pub(crate) const FIX_FOR_ORIGIN: &str =
+    "correct origin_id_from; if only some messages have an id, set rare_selectors to true";
+
 pub(crate) type Barrier = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
 
 /// The settings about keys, except those that select them.
@@ -141,6 +144,7 @@ pub(crate) struct Absences {
     pub(crate) key: Absence,
     pub(crate) tenant: Absence,
     pub(crate) barrier: Absence,
+    pub(crate) origin: Absence,
 }
 
 impl Absences {
@@ -149,6 +153,17 @@ impl Absences {
         self.key.add(routing.key.as_ref(), routing, message);
         self.tenant.add(routing.tenant.as_ref(), routing, message);
         self.barrier.add(keys.barrier_field.as_ref(), routing, message);
+        self.origin.add(routing.origin.as_ref(), routing, message);
+    }
+
+    /// Describes a source of origin ids that none of at least `min` messages has.
+    pub(crate) fn of_origin(&self, min: usize) -> Option<String> {
+        let count = self.origin.messages().filter(|count| *count >= min)?;
+        Some(format!(
+            "none of {count} messages has the id that origin_id_from selects{}, so a copy gets \
+             another origin id",
+            self.origin.hint()
+        ))
     }
 
     /// Describes a barrier's selector that none of at least `min` messages has.
@@ -237,7 +252,8 @@ impl Keys {
 pub fn replay_advice(topic: &str) -> String {
     format!(
         "to replay, stop the group and run `keylane reset --topic {topic} --to TIME` with its broker \
-         and group"
+         and group; a handler ignores the messages whose origin ids it has stored, so delete those \
+         first if they must be applied again"
     )
 }
 

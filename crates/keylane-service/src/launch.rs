@@ -26,10 +26,12 @@ use crate::source::{Observed, Sink};
 use crate::state::gate::Gate;
 use crate::{Error, Settings};
 pub(crate) use plan::{EnginePlan, Origin, Plan};
+use signals::Signals;
 
 mod checks;
 mod name;
 mod plan;
+mod signals;
 
 pub(crate) type Builder = ConsumerBuilder<Box<dyn Source>>;
 pub(crate) type Customize = Box<dyn FnOnce(Builder) -> Builder + Send>;
@@ -145,9 +147,12 @@ impl Launch {
         tokio::runtime::Handle::try_current()
             .map_err(|error| Error::start("start the service", error))?;
         let name = name::Name::claim(&mut self.parts.settings)?;
-        let Plan { origin, listeners, stop_timeout, mut engine } =
+        let Plan { origin, listeners, stop_timeout, levels, mut engine } =
             Plan::read(self.parts, self.concurrency)?;
         engine.settings.ignored().for_each(|warning| log::warn!("{warning}"));
+        if let Some((what, fix)) = origin.doubt(&engine.settings) {
+            log::warn!("{what}; {fix}");
+        }
         let listeners = listeners.bind(&engine.settings)?;
         // A process has one recorder. Without a listener for ours, the place is left to the program.
         if engine.settings.layer("probes.address").is_some() {
@@ -207,7 +212,7 @@ impl Launch {
         let mut servers = JoinSet::new();
         let (admin_address, probes_address) = listeners.serve(&admin, &mut servers);
         let _claim = Box::new(name);
-        Ok(Running { admin, admin_address, probes_address, stop_timeout, servers, _claim })
+        Ok(Running { admin, admin_address, probes_address, stop_timeout, levels, servers, _claim })
     }
 }
 
@@ -225,8 +230,8 @@ impl IntoFuture for Launch {
         }
         Box::pin(async {
             // First, so that a signal during the start still leads to a graceful stop.
-            let signal = termination()?;
-            self.start()?.run_until(signal).await
+            let signals = Signals::install()?;
+            self.start()?.run_until(signals).await
         })
     }
 }
@@ -246,6 +251,8 @@ pub struct Running {
     admin_address: Option<SocketAddr>,
     probes_address: Option<SocketAddr>,
     stop_timeout: Duration,
+    /// The setting `level_on_stop`.
+    levels: bool,
     servers: JoinSet<()>,
     /// Its name, or its postponed check. Both act when they are dropped.
     _claim: Box<dyn fmt::Debug + Send + Sync>,
@@ -263,6 +270,7 @@ impl Running {
             admin_address: None,
             probes_address: None,
             stop_timeout: Duration::ZERO,
+            levels: false,
             servers: JoinSet::new(),
             _claim: Box::new(check),
         }
@@ -288,24 +296,45 @@ impl Running {
         self.probes_address
     }
 
-    /// Runs until SIGTERM or SIGINT and then [stops](Self::stop), or until the consumer stops by
-    /// itself. The signal handlers are installed before this returns its future.
+    /// Runs until SIGTERM or SIGINT and then [stops gracefully](Self::stop_gracefully), or until the
+    /// consumer stops by itself. A second signal ends the levelling. The signal handlers are installed
+    /// before this returns its future.
     ///
     /// # Errors
     ///
     /// Those of [`stop`](Self::stop).
     pub fn wait(self) -> impl Future<Output = Result<StopReport, Error>> + Send {
-        let signal = termination();
-        async { self.run_until(signal?).await }
+        let signals = Signals::install();
+        async { self.run_until(signals?).await }
     }
 
-    async fn run_until(self, signal: impl Future<Output = ()>) -> Result<StopReport, Error> {
+    async fn run_until(self, mut signals: Signals) -> Result<StopReport, Error> {
         tokio::select! {
             // `stop` returns the same result.
             _ = self.consumer().stopped() => {}
-            () = signal => log::info!("stopping on a signal, within {:?}", self.stop_timeout),
+            () = signals.next() => log::info!("stopping on a signal, within {:?}", self.stop_timeout),
         }
-        self.stop().await
+        let stopper = self.consumer().stopper();
+        let mut stopped = std::pin::pin!(self.stop_gracefully());
+        tokio::select! {
+            result = &mut stopped => return result,
+            () = signals.next() => stopper.stop(),
+        }
+        stopped.await
+    }
+
+    /// Stops as SIGTERM does, so that a restart repeats no finished message.
+    ///
+    /// If the source cannot store finished offsets, as on RocketMQ without a state topic, it first
+    /// [levels](Consumer::stop_gracefully) each partition, unless the setting `level_on_stop` is off.
+    /// Then it continues as [`stop`](Self::stop) does, within the same `stop_timeout`.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`stop`](Self::stop).
+    pub async fn stop_gracefully(self) -> Result<StopReport, Error> {
+        let levels = self.levels;
+        self.shut_down(levels).await
     }
 
     /// Cancels running calls, waits for them up to `stop_timeout`, commits, and leaves the group. The
@@ -315,32 +344,17 @@ impl Running {
     ///
     /// Calls were still running at the timeout, the last commit failed, or the consumer had stopped with
     /// an error. Unfinished messages are redelivered in every case.
-    pub async fn stop(mut self) -> Result<StopReport, Error> {
-        let stopped = self.admin.leave_group(self.consumer().shut_down(self.stop_timeout)).await;
+    pub async fn stop(self) -> Result<StopReport, Error> {
+        self.shut_down(false).await
+    }
+
+    async fn shut_down(mut self, levels: bool) -> Result<StopReport, Error> {
+        let (consumer, timeout) = (self.consumer(), self.stop_timeout);
+        let stopped = match levels {
+            true => self.admin.leave_group(consumer.shut_down_gracefully(timeout)).await,
+            false => self.admin.leave_group(consumer.shut_down(timeout)).await,
+        };
         self.servers.shutdown().await;
         stopped.map_err(Error::engine)
     }
-}
-
-/// Installs the signal handlers, and returns a future that completes on the first signal.
-#[cfg(unix)]
-fn termination() -> Result<impl Future<Output = ()> + Send, Error> {
-    use tokio::signal::unix::{SignalKind, signal};
-
-    let install = |kind| signal(kind).map_err(|error| Error::start("handle signals", error));
-    let mut terminate = install(SignalKind::terminate())?;
-    let mut interrupt = install(SignalKind::interrupt())?;
-    Ok(async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-    })
-}
-
-#[cfg(not(unix))]
-fn termination() -> Result<impl Future<Output = ()> + Send, Error> {
-    let signal = tokio::signal::windows::ctrl_c();
-    let mut signal = signal.map_err(|error| Error::start("handle signals", error))?;
-    Ok(async move { signal.recv().await.unwrap_or_default() })
 }

@@ -51,6 +51,7 @@ impl EngineOptions {
             registry,
             source_key: source_key(settings)?,
             has_exact_keys: settings.take_unclaimed("exact_keys")? == Some(true),
+            origin: origin(settings)?,
         });
         let tenants = table.tenants(&routing, settings)?;
         let with_sink = if has_sink { defaults::WITH_SINK } else { &[] };
@@ -114,6 +115,12 @@ impl TenantsTable {
     }
 }
 
+fn origin(settings: &mut Settings) -> Result<Option<Field>, Error> {
+    let Some(text) = settings.take_unclaimed::<String>("origin_id_from")? else { return Ok(None) };
+    let invalid = || settings.invalid("origin_id_from", "expected header:NAME or field:POINTER");
+    Field::prefixed(&text).map(Some).ok_or_else(invalid)
+}
+
 /// Only RocketMQ has a choice of keys. Its table was validated before.
 fn source_key(settings: &Settings) -> Result<Option<String>, Error> {
     let [rocketmq, kafka, log] = ["rocketmq", "kafka", "log"].map(|it| settings.layer(it));
@@ -162,5 +169,17 @@ mod tests {
             // Earlier releases stored no version, whatever the key was.
             assert!(one.0.is_some());
         }
+    }
+
+    /// The numbers are those that identity 1 has stored.
+    #[test]
+    fn a_new_identity_voids_only_the_lists_of_keys_whose_lanes_may_differ() {
+        let (version, fingerprint) = stored(("shards", "2"));
+        assert_eq!(version, Some(841_260_721));
+        assert_ne!(fingerprint, 841_260_721);
+        assert_ne!(Routing::default().fingerprint(), 232_162_187);
+        let exact = Routing { has_exact_keys: true, ..Routing::default() };
+        assert_eq!(exact.fingerprint(), 366_896_248);
+        assert_eq!(stored(("origin_id_from", "header:id")), (version, fingerprint));
     }
 }

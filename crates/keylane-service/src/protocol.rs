@@ -43,6 +43,7 @@ pub use refusal::Refusal;
 pub use reply::{Checked, Done, Reply, SeekPlan};
 pub use rule::{Action, Rule, Subject, is_stand_in};
 pub(crate) use rule::{from_hex, limits as tenant_limits, to_hex};
+pub(crate) use status::NOTICE;
 pub use status::{
     Breaker, Counters, Gauges, Health, HotKey, Identity, Latencies, Letters, MemberStatus,
     Partition, Problem, Recent, SourceName, Tenant, Unowned, split_queue,

@@ -98,7 +98,7 @@ impl<T: 'static> Service<T> {
 
     /// Passes a message without a payload to the handler as `None`. Otherwise it is malformed.
     ///
-    /// A tombstone has no JSON fields, so under [`key_field`](Self::key_field) it is routed by its own
+    /// A tombstone has no JSON fields, so [`key_field`](Self::key_field) is looked up in its message
     /// key, and it has no [`tenant_field`](Self::tenant_field).
     pub fn tombstones(self) -> Service<Option<T>> {
         self.map(|decode| {
@@ -195,6 +195,16 @@ impl<T: 'static> Service<T> {
         problems: impl Fn() -> Vec<String> + Send + Sync + 'static,
     ) -> Self {
         self.parts.reports.selectors = Some(Box::new(problems));
+        self
+    }
+
+    /// Reports each returned text as a notice of the kind `unused_filter`. For the `keylane` command.
+    #[doc(hidden)]
+    pub fn watch_unused_filters(
+        mut self,
+        notices: impl Fn() -> Vec<String> + Send + Sync + 'static,
+    ) -> Self {
+        self.parts.reports.unused_filters = Some(Box::new(notices));
         self
     }
 

@@ -12,6 +12,7 @@ use node::Node;
 use read::{Invalid, Reader};
 
 mod node;
+mod paths;
 mod read;
 mod variables;
 
@@ -73,14 +74,22 @@ impl Settings {
 
     /// Adds a TOML file. It overrides earlier files, but not the environment.
     ///
+    /// A relative path in one of the service's settings is looked up in the working directory, and then
+    /// beside the file.
+    ///
     /// # Errors
     ///
     /// The file is unreadable or not TOML.
-    pub fn file(self, path: impl AsRef<Path>) -> Result<Self, Error> {
+    pub fn file(mut self, path: impl AsRef<Path>) -> Result<Self, Error> {
         let name = path.as_ref().display().to_string();
-        let text = std::fs::read_to_string(path)
+        let text = std::fs::read_to_string(&path)
             .map_err(|error| Error::settings(format!("read the settings file {name}: {error}")))?;
-        self.toml(&text, &name)
+        let mut root = Node::parse(&text, &name).map_err(Error::settings)?;
+        if let Some(folder) = path.as_ref().parent() {
+            paths::resolve(&mut root, &[], folder);
+        }
+        self.root.merge(root);
+        Ok(self)
     }
 
     pub(crate) fn toml(mut self, text: &str, file: &str) -> Result<Self, Error> {
@@ -175,6 +184,21 @@ impl Settings {
     /// Returns the layer of a setting that is present and not off.
     pub(crate) fn layer(&self, name: &str) -> Option<Layer> {
         self.root.get(&path(name)).filter(|node| !node.is_false()).map(|node| node.layer)
+    }
+
+    /// Returns the full name and the origin of every value.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn origins(&self) -> Vec<(String, &str)> {
+        let (mut unvisited, mut all) = (vec![(String::new(), &self.root)], Vec::new());
+        while let Some((name, node)) = unvisited.pop() {
+            match &node.content {
+                node::Content::Table(table) => {
+                    unvisited.extend(table.iter().map(|(key, it)| (format!("{name}.{key}"), it)));
+                }
+                _ => all.push((name.trim_start_matches('.').to_owned(), &*node.origin)),
+            }
+        }
+        all
     }
 
     /// Returns a variable in this table that is set to nothing.

@@ -24,7 +24,7 @@ mod rocketmq;
 #[cfg(test)]
 mod tests;
 
-const SYSTEMS: [&str; 3] = ["log", "kafka", "rocketmq"];
+pub(crate) const SYSTEMS: [&str; 3] = ["log", "kafka", "rocketmq"];
 
 pub(crate) struct Sink(pub(crate) Box<dyn DeadLetterSink>);
 

@@ -69,3 +69,10 @@ fn invalid_options_and_files_are_errors() {
     shell.fails("analyze --input a.csv --key id", 2, "its columns are: Key, Partition");
     shell.fails("analyze --topic orders", 2, "select a source");
 }
+
+#[test]
+fn json_lines_are_not_taken_for_csv() {
+    let shell = Shell::new();
+    fs::write(shell.path("a.jsonl"), "\n{\"key\": 1, \"n\": 2}\n".repeat(3)).unwrap();
+    shell.fails("analyze --input a.jsonl --key key", 2, "a.jsonl is JSON Lines, not CSV");
+}

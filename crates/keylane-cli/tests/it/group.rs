@@ -106,6 +106,23 @@ fn blocked_keys_are_listed_in_pages_and_unblocked_on_their_owner() {
 }
 
 #[test]
+fn a_key_that_waits_for_another_names_it_and_cannot_unblock_it() {
+    if member::is_this_process() {
+        return member::serve();
+    }
+    let (shell, keys) = (&Shell::new(), ["broken-7", r#"{"customer":"broken-7"}"#]);
+    let member = log_member(shell, "a", "g", &keys.map(String::from));
+    let group = flags(&[&member.address]);
+    let blocked = |key| shell.json(&format!("blocked {group} --key {key}"));
+    until("the failure", || blocked(keys[0]).pop().filter(|it| it["attempts"] == 1));
+    let [table, notes] = shell.run(&format!("blocked {group} --key {}", keys[1]), 0);
+    assert!(table.contains("broken-7 ") && notes.contains("ordered together"), "{table}{notes}");
+    assert_eq!(blocked(keys[1]), [Value::Null; 0]);
+    shell.fails(&format!(r#"blocked {group} --key {{"customer":"broken-8"}}"#), 0, "keys: 0");
+    shell.fails(&format!("unblock skip {group} --key {}", keys[1]), 1, "not blocked");
+}
+
+#[test]
 fn changes_reach_the_members_that_respond_and_name_the_others() {
     if member::is_this_process() {
         return member::serve();

@@ -11,8 +11,26 @@ from rig import DOCS, KAFKA, Rig, await_commits, count, free_port, listens, unti
 
 JARS = Path(os.environ["PIPELINE_JARS"])
 JAVA = ["java", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
-TABLE = "CREATE TABLE items (id serial PRIMARY KEY, stock int, note text, mark text)"
-FILL = "INSERT INTO items (id, stock) SELECT n, 0 FROM generate_series(0, 44) n ON CONFLICT DO NOTHING"
+TABLE = """CREATE TABLE items (
+    id serial PRIMARY KEY, stock int, note text, mark text, story text, state text DEFAULT 'new', tags jsonb,
+    photo bytea, seen timestamp, sold timestamptz, price numeric(12, 2), weight numeric, due date)"""
+# PostgreSQL stores a long value apart from its row, and does not log it when another column changes.
+LONG = "(SELECT string_agg(md5(n || '-' || part), '') FROM generate_series(1, 200) part)"
+# A row has a value in one of these columns, so that no column hides the fault of another.
+VALUES = {
+    "story": LONG,
+    "state": "'old'",
+    "tags": """'{"sizes": [1, 0.12345678901234567890], "name": "é"}'::jsonb""",
+    "photo": f"decode({LONG}, 'hex')",
+    "seen": "timestamp '1969-02-03 04:05:06.789012'",
+    "sold": "timestamptz '2024-02-03 04:05:06.789012+02'",
+    "price": "-1234567890.10",
+    "weight": "12345678901234567890.000001",
+    "due": "date '2024-02-29'",
+}
+CELLS = ", ".join(f"CASE WHEN n % {len(VALUES)} = {at} THEN {it} END" for at, it in enumerate(VALUES.values()))
+FILL = f"""INSERT INTO items (id, stock, {", ".join(VALUES)})
+    SELECT n, 0, {CELLS} FROM generate_series(0, 44) n ON CONFLICT DO NOTHING"""
 UPDATE = "UPDATE items SET stock = stock + 1"
 # Each step ends soon after its change, because later updates would repair a row.
 STEPS = {
@@ -68,12 +86,16 @@ class Replica:
 
 
 def rows(db):
-    return set(db.execute("SELECT * FROM items"))
+    return set(db.execute("SELECT id, items::text FROM items"))
 
 
 def run(rig, is_avro):
     rig.start_postgres()
-    source = rig.database(rig.name, TABLE, FILL)
+    preparation = re.findall("```sql\n(.*?)```", (DOCS / "cdc.md").read_text(), re.S)
+    if is_avro:
+        # The page requires it for this converter.
+        preparation.append("ALTER TABLE items ALTER state DROP DEFAULT")
+    source = rig.database(rig.name, TABLE, *preparation, FILL)
     addresses = {"shop": rig.name, "5432": rig.postgres_port, "8081": free_port(), "127.0.0.1:9092": KAFKA}
     if is_avro:
         start_registry(rig, addresses["8081"])

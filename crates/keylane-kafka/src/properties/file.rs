@@ -95,7 +95,7 @@ impl ClientProperties {
     }
 
     /// The start position that `auto.offset.reset` selects.
-    pub(crate) fn start(&self) -> Option<SeekTo> {
+    pub fn start(&self) -> Option<SeekTo> {
         self.start
     }
 

@@ -19,7 +19,7 @@ pub(super) fn router() -> Router<Arc<Node>> {
         get(move |State(node)| blocking(node, move |node| probe(node, passes)))
     };
     Router::new()
-        .route("/health", probe(|it| it.live && it.ready && it.problems.is_empty()))
+        .route("/health", probe(|it| it.live && it.ready && !it.has_errors()))
         .route("/health/live", probe(|health| health.live))
         .route("/health/ready", probe(|health| health.ready))
         .route("/metrics", get(|State(node)| blocking(node, metrics)))

@@ -11,11 +11,12 @@ use std::thread::Builder;
 use std::time::{Duration, Instant};
 
 use keylane::StartFrom;
+use keylane::source::TopicClient;
 use parking_lot::Mutex;
 
 use super::reader::Reader;
 use super::rehearsal::Rehearsal;
-use super::{Finding, Verify, start};
+use super::{Finding, Verify, start, threads};
 use crate::keys::KeyWatch;
 use crate::launch::EnginePlan;
 use crate::source::{Broker, Subscription};
@@ -27,6 +28,7 @@ mod topic;
 const PROBED: Duration = Duration::from_secs(6);
 const SAMPLED: Duration = Duration::from_secs(8);
 const FINISHED: Duration = Duration::from_secs(9);
+const CLOSED: Duration = Duration::from_millis(9_500);
 /// So many readers share the topics, each with its own connections.
 const READERS_MAX: usize = 16;
 
@@ -92,14 +94,18 @@ impl Inspection {
 
     pub(super) fn run_until_deadline(self) -> Vec<Finding> {
         let (name, deadline) = (self.broker.name(), self.start + FINISHED);
-        let topics = Arc::clone(&self.topics);
+        let (topics, closed) = (Arc::clone(&self.topics), self.start + CLOSED);
         let (sender, receiver) = mpsc::channel();
-        if let Err(error) = thread().spawn(move || self.run(&sender)) {
-            return vec![Finding::fault("source", error, "allow the process another thread")];
-        }
+        let inspector = match thread().spawn(move || self.run(&sender)) {
+            Ok(inspector) => inspector,
+            Err(error) => {
+                return vec![Finding::fault("source", error, "allow the process another thread")];
+            }
+        };
         let next =
             || receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
         let mut reports: Vec<_> = std::iter::from_fn(next).collect();
+        threads::join(inspector, closed);
         reports.sort_by_key(|(step, _)| *step);
         let finished: BTreeSet<_> = reports.iter().map(|(step, _)| *step).collect();
         let mut findings: Vec<_> = reports.into_iter().flat_map(|(_, found)| found).collect();
@@ -165,9 +171,13 @@ impl Inspection {
     /// Whether a producer may write would show only by writing.
     fn probe_own_topics(&self) -> Vec<Finding> {
         let mut findings = Vec::from_iter(self.state.lock().probe());
-        if let Some(topic) = self.rehearsal.as_deref().and_then(Rehearsal::output_topic) {
-            findings.push(match self.broker.client().and_then(|mut it| Ok(it.queue_ids(topic)?)) {
-                Ok(_) => Finding::passed("outputs", format!("the output topic {topic} exists")),
+        if let Some(rehearsal) = &self.rehearsal
+            && let Some(topic) = rehearsal.output_topic()
+        {
+            let client =
+                self.broker.client().and_then(|mut it| Ok(it.queue_ids(topic).map(|_| it)?));
+            findings.push(match client {
+                Ok(mut client) => output_size(&mut *client, topic, rehearsal.output_bytes_max()),
                 Err(error) => {
                     let fix = format!("create {topic}, and allow Write on it");
                     Finding::fault("outputs", format!("the output {error}"), fix)
@@ -184,7 +194,7 @@ impl Inspection {
     }
 
     /// Only Kafka's topics can be compacted.
-    fn kafka_client(&self) -> Option<Box<dyn keylane::source::TopicClient>> {
+    fn kafka_client(&self) -> Option<Box<dyn TopicClient>> {
         (self.broker.name().kind == "kafka").then(|| self.broker.client().ok())?
     }
 
@@ -200,6 +210,26 @@ impl Inspection {
             ),
             format!("stop them first, or set the property partition.assignment.strategy={theirs}"),
         ))
+    }
+}
+
+/// An output that its topic refuses fails every commit of its input partition.
+fn output_size(client: &mut dyn TopicClient, topic: &str, bytes_max: Option<usize>) -> Finding {
+    let limit = match client.topic_setting(topic, "max.message.bytes") {
+        Ok(limit) => limit.and_then(|it| it.parse::<usize>().ok()),
+        Err(error) => {
+            return Finding::warning("outputs", error, "make sure that it exceeds reply_bytes_max");
+        }
+    };
+    match limit.zip(bytes_max) {
+        Some((limit, bytes_max)) if limit < bytes_max => Finding::fault(
+            "outputs",
+            format!(
+                "the output topic {topic} takes {limit} bytes, and a reply may have {bytes_max}"
+            ),
+            "raise its max.message.bytes, or lower reply_bytes_max",
+        ),
+        _ => Finding::passed("outputs", format!("the output topic {topic} exists")),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 pub use super::report::Finding;
+pub use super::threads::await_clients;
 pub use crate::keys::replay_advice;
 use crate::{Call, Check, Launch};
 
@@ -24,6 +25,11 @@ pub trait Rehearsal: Send + Sync {
 
     /// A topic that the handler writes to.
     fn output_topic(&self) -> Option<&str>;
+
+    /// The size of the largest payload that it writes there.
+    fn output_bytes_max(&self) -> Option<usize> {
+        None
+    }
 }
 
 /// Like [`Launch::check`]. `more` is called after the sample was read.

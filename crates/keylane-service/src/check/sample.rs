@@ -9,8 +9,9 @@ use keylane::source::analysis::{KeyStats, Sample, predict};
 use serde_json::json;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::origins::Origins;
 use super::{Finding, Verify};
-use crate::keys::{Absences, Doubts, Keys, REPEAT_SAMPLE_MIN, hardly_repeat};
+use crate::keys::{Absences, Doubts, FIX_FOR_ORIGIN, Keys, REPEAT_SAMPLE_MIN, hardly_repeat};
 
 /// Fewer keys without a repeat are not worth a warning.
 const REPEAT_WARNING_MIN: usize = 20;
@@ -80,6 +81,7 @@ pub(super) struct Tally<'a> {
     tenantless: Lacking,
     doubts: Doubts,
     absences: Absences,
+    origins: Origins<'a>,
     barriers: usize,
     /// The hashes of the keys.
     distinct: HashSet<u64>,
@@ -102,6 +104,7 @@ impl<'a> Tally<'a> {
             tenantless: Lacking::default(),
             doubts: Doubts::default(),
             absences: Absences::default(),
+            origins: Origins::new(&keys.routing),
             barriers: 0,
             distinct: HashSet::new(),
             own_keys: (HashSet::new(), 0),
@@ -180,6 +183,7 @@ impl<'a> Tally<'a> {
         let identity = key.as_ref().map(|key| routing.identity(message, key));
         self.distinct.extend(identity.as_deref().map(xxh3_64));
         self.absences.add(self.keys, message);
+        self.origins.add(message);
         self.barriers += usize::from(self.keys.is_barrier(message));
         self.sample.push(partition, identity.as_deref(), message.size());
     }
@@ -193,6 +197,7 @@ impl<'a> Tally<'a> {
         let mut findings = vec![self.decoding()];
         findings.extend(self.tenants());
         findings.extend(self.barriers());
+        findings.extend(self.origin_ids());
         let mut of_keys = Vec::from_iter(self.key_presence());
         of_keys.extend(self.doubts.list().map(|doubt| {
             Finding::warning(doubt.kind, format!("{topic}: {}", doubt.what), doubt.fix)
@@ -270,6 +275,19 @@ impl<'a> Tally<'a> {
                 ),
             };
         Some(finding.with_facts(json!({ "topic": topic, "barriers": count })))
+    }
+
+    fn origin_ids(&self) -> Option<Finding> {
+        let Some(what) = self.absences.of_origin(1) else {
+            return self.origins.finding(self.topic);
+        };
+        let what = format!("{}: {what}", self.topic);
+        Some(match self.keys.has_rare_selectors {
+            true => {
+                Finding::warning("origin_id", what, "correct origin_id_from, unless ids are rare")
+            }
+            false => Finding::fault("origin_id", what, FIX_FOR_ORIGIN),
+        })
     }
 
     fn tenants(&self) -> Option<Finding> {

@@ -3,20 +3,23 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use keylane::source::{Committed, EndOffset, SourceError, SourceEvent, TopicClient};
 use keylane::{QueueId, StartFrom};
 use serde_json::json;
 
-use super::Finding;
 use super::reader::{Ranges, Reader};
+use super::{Finding, threads};
 use crate::launch::EnginePlan;
 use crate::source::Broker;
 
 /// A line names so many partitions. The facts have all.
 const NAMED_MAX: usize = 8;
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a stop waits for the lookup of the topics' policies to close its client.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const FIX_FOR_COMPACTION: &str = "set its cleanup.policy to delete";
 
 /// Reading the policy needs a permission that consuming does not, so a failure counts as no.
@@ -103,11 +106,21 @@ pub(crate) struct StartReport {
     committed: HashSet<&'static str>,
     /// The queues without one, until their first fetch.
     uncommitted: HashSet<QueueId>,
+    lookup: Option<JoinHandle<()>>,
+}
+
+impl Drop for StartReport {
+    fn drop(&mut self) {
+        if let Some(lookup) = self.lookup.take() {
+            threads::join(lookup, Instant::now() + CLOSE_TIMEOUT);
+        }
+    }
 }
 
 impl StartReport {
     /// Looks up the topics' policies on a thread, so that a silent broker does not delay the start.
     pub(crate) fn new(broker: Option<&Arc<dyn Broker>>, plan: &EnginePlan) -> Self {
+        let mut lookup = None;
         if let Some(broker) = broker.filter(|it| it.name().kind == "kafka").cloned() {
             let (subscription, watch) = (plan.subscription.clone(), Arc::clone(&plan.watch));
             let look_up = move || {
@@ -124,13 +137,12 @@ impl StartReport {
                     .filter(is_compacted)
                     .for_each(|topic| watch.set_compacted(topic));
             };
-            if let Err(error) =
-                std::thread::Builder::new().name("keylane-topics".into()).spawn(look_up)
-            {
-                log::warn!("look up the topics' cleanup policies: {error}");
+            match std::thread::Builder::new().name("keylane-topics".into()).spawn(look_up) {
+                Ok(thread) => lookup = Some(thread),
+                Err(error) => log::warn!("look up the topics' cleanup policies: {error}"),
             }
         }
-        Self { committed: HashSet::new(), uncommitted: HashSet::new() }
+        Self { committed: HashSet::new(), uncommitted: HashSet::new(), lookup }
     }
 
     pub(crate) fn observe(&mut self, event: &SourceEvent) {

@@ -45,6 +45,8 @@ pub(super) fn list(node: &Node, search: &Search) -> Result<Vec<BlockedKey>, Refu
         _ => return Err(Refusal::invalid("after_queue and after_offset go together")),
     };
     search.key_hex.as_deref().map(from_hex).transpose().map_err(Refusal::invalid)?;
+    let waiting =
+        search.blocks_hex.as_deref().map(from_hex).transpose().map_err(Refusal::invalid)?;
     let limit = search.page_size();
     let keys =
         node.consumer.blocked_keys(after, if search.is_filtered() { usize::MAX } else { limit });
@@ -66,7 +68,16 @@ pub(super) fn list(node: &Node, search: &Search) -> Result<Vec<BlockedKey>, Refu
         ..BlockedKey::default()
     };
     let named = keys.iter().filter(|it| search.selects_key(it.key.bytes(), || text(&it.key)));
+    let named = named.filter(|it| waiting.as_ref().is_none_or(|key| blocks(node, it, key)));
     Ok(named.map(describe).filter(|it| search.selects_rest(it)).take(limit).collect())
+}
+
+/// Whether messages with this key would wait behind the blocked one.
+fn blocks(node: &Node, blocked: &keylane::BlockedKey, key: &[u8]) -> bool {
+    let Some(own) = blocked.key.bytes() else { return false };
+    let Some(watch) = &node.member.watch else { return own == key };
+    let identity = |key| watch.keys().routing.identity_of_shown(blocked.queue, key);
+    identity(own) == identity(key)
 }
 
 pub(super) fn causes(node: &Node, tenants: &[TenantStatus]) -> Vec<Cause> {

@@ -33,8 +33,11 @@ pub(crate) struct Member {
 #[derive(Default)]
 pub(crate) struct Reports {
     pub(crate) filtered: Arc<AtomicU64>,
-    pub(crate) selectors: Option<Box<dyn Fn() -> Vec<String> + Send + Sync>>,
+    pub(crate) selectors: Option<Texts>,
+    pub(crate) unused_filters: Option<Texts>,
 }
+
+type Texts = Box<dyn Fn() -> Vec<String> + Send + Sync>;
 
 impl Member {
     pub(crate) fn new(

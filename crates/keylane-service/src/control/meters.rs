@@ -58,7 +58,8 @@ pub(super) fn export(node: &Node) {
 
 /// Adds the service's problems to the engine's gauge. Returns whether the rules file is one of them.
 fn export_problems(node: &Node) -> bool {
-    let all = problems::of_service(node);
+    let health = (node.abilities.has_tenants == Some(true)).then(|| node.consumer.health());
+    let all = problems::of_service(node, &health.map(|it| it.problems).unwrap_or_default());
     for kind in problems::KINDS {
         set_problems(node, kind, all.iter().filter(|it| it.kind == kind).count());
     }

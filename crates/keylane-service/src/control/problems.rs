@@ -9,7 +9,7 @@ use crate::protocol::{self, Health};
 
 /// The kinds that the service adds to the engine's. A test requires a remedy in the manual for each,
 /// and an alert or a reason for none.
-pub(super) const KINDS: [&str; 10] = [
+pub(super) const KINDS: [&str; 12] = [
     "rules_file",
     "state_topic",
     "state_lost",
@@ -20,7 +20,12 @@ pub(super) const KINDS: [&str; 10] = [
     "tombstones_unordered",
     "keys_merged",
     "selector",
+    "unused_filter",
+    "tenant_failing",
 ];
+
+/// The kinds that also occur in a valid setup, and need no person. Every other kind is an error.
+const NOTICES: [&str; 4] = ["adaptive_limit", "rule", "tenant", "unused_filter"];
 
 /// The rules file may be on a file system that hangs.
 const FILE_PATIENCE: Duration = Duration::from_millis(200);
@@ -33,7 +38,7 @@ pub(crate) struct Problem {
     pub(crate) what: String,
 }
 
-pub(super) fn of_service(node: &Node) -> Vec<Problem> {
+pub(super) fn of_service(node: &Node, of_engine: &[keylane::Problem]) -> Vec<Problem> {
     let file_error = node.controls.try_lock_for(FILE_PATIENCE).and_then(|it| it.file_error());
     let mut all = Vec::from_iter(file_error.map(|error| Problem {
         kind: "rules_file",
@@ -43,6 +48,13 @@ pub(super) fn of_service(node: &Node) -> Vec<Problem> {
     all.extend(node.member.watch.iter().flat_map(|watch| watch.problems()));
     let selectors = node.member.reports.selectors.iter().flat_map(|problems| problems());
     all.extend(selectors.map(|what| Problem { kind: "selector", what }));
+    let filters = node.member.reports.unused_filters.iter().flat_map(|problems| problems());
+    all.extend(filters.map(|what| Problem { kind: "unused_filter", what }));
+    // The kind `tenant` also covers limits at work. Only that of a failing tenant has a cause.
+    if of_engine.iter().any(|it| it.kind == ProblemKind::Tenant && it.cause.is_some()) {
+        let what = "a tenant's calls keep failing; the problem `tenant` has its error".to_owned();
+        all.push(Problem { kind: "tenant_failing", what });
+    }
     debug_assert!(all.iter().all(|it| KINDS.contains(&it.kind)), "an unlisted kind: {all:?}");
     all
 }
@@ -53,10 +65,8 @@ pub(crate) fn health(node: &Node) -> (Health, String) {
     if node.spent.lock().covers_all_temporary(&node.consumer.rules()) {
         engine.problems.retain(|problem| problem.kind != ProblemKind::Rule);
     }
-    let own = of_service(node).into_iter().map(|Problem { kind, what }| protocol::Problem {
-        kind: kind.to_owned(),
-        what,
-        ..Default::default()
+    let own = of_service(node, &engine.problems).into_iter().map(|Problem { kind, what }| {
+        protocol::Problem { kind: kind.to_owned(), what, ..Default::default() }
     });
     let of_engine = engine.problems.drain(..).map(|it| protocol::Problem {
         kind: text(it.kind).unwrap_or_default(),
@@ -66,14 +76,18 @@ pub(crate) fn health(node: &Node) -> (Health, String) {
         cause: it.cause,
         ..Default::default()
     });
+    let with_severity = |it: protocol::Problem| {
+        let severity = if NOTICES.contains(&&*it.kind) { protocol::NOTICE } else { "error" };
+        protocol::Problem { severity: Some(severity.to_owned()), ..it }
+    };
     let health = Health {
-        problems: own.chain(of_engine).collect(),
+        problems: own.chain(of_engine).map(with_severity).collect(),
         live: engine.live,
         ready: engine.ready,
         source: text(engine.source).unwrap_or_default(),
         source_for: engine.source_for.as_secs_f64(),
         ..Health::default()
     };
-    let is_degraded = engine.is_well() && !health.problems.is_empty();
+    let is_degraded = engine.is_well() && health.has_errors();
     (health, if is_degraded { "degraded".to_owned() } else { engine.to_string() })
 }

@@ -72,6 +72,7 @@ pub(crate) fn snapshot(node: &Node) -> MemberStatus {
     let recent = node.window.lock().recent(&metrics.call_buckets, Instant::now());
     let mut health = problems::health(node).0;
     let problems_total = health.problems.len() as u64;
+    let notices_total = Some(health.notices() as u64);
     let mut incidents = Incident::group(health.problems.clone());
     incidents.truncate(PROBLEMS_MAX);
     health.problems.truncate(PROBLEMS_MAX);
@@ -83,6 +84,7 @@ pub(crate) fn snapshot(node: &Node) -> MemberStatus {
         time_ms,
         health,
         problems_total,
+        notices_total,
         incidents,
         paused: metrics.paused,
         held_for: seconds(flow.held_for),

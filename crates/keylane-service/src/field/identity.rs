@@ -1,19 +1,23 @@
 //! Reduces a key to its identity: the bytes that all messages of an entity share, and are ordered by.
 //!
 //! A compatible schema change can rename, reorder and widen fields, and add some with defaults. So the
-//! identity is the sorted list of the values that differ from their defaults. Two entities can share
-//! one, which costs only parallelism. It is a pure function of the message, as commit metadata needs.
+//! identity is the list of the values that differ from their defaults, in the order of their names.
+//! Two entities that share one also block each other, so nothing else is merged. It is a pure function
+//! of the message, as commit metadata needs. Nothing that drops a message may compare identities.
 
 use std::borrow::Cow;
 
-use keylane::Message;
+use keylane::{Bytes, Message, Offset, QueueId};
 
 use super::record::{Leaf, without_envelope};
 use super::{Field, Path, Record, Routing, SEPARATOR, scanner};
 use crate::schema::{Frame, Part, SchemaId};
 
 /// Part of the stored fingerprint. Raise it whenever a message can get another identity.
-pub(super) const VERSION: u32 = 1;
+pub(super) const VERSION: u32 = 2;
+
+/// Values are UTF-8, which never contains this byte.
+const BETWEEN_VALUES: u8 = 0xff;
 
 /// Parsing a longer key would hold up the source thread.
 const RECORD_BYTES_MAX: usize = 16 << 10;
@@ -32,6 +36,18 @@ impl Routing {
             (None, Some(frame)) => frame.rest.into(),
             (None, None) => self.canonical(key),
         }
+    }
+
+    /// Returns the identity of a key as operators see it, without its message. The defaults of a decoded
+    /// key's schema are unknown then.
+    pub(crate) fn identity_of_shown(&self, queue: QueueId, key: &[u8]) -> Vec<u8> {
+        let bytes = Bytes::copy_from_slice(key);
+        let header = match &self.key {
+            Some(Field::Header(name)) => Some((name.clone(), Some(bytes.clone()))),
+            _ => None,
+        };
+        let message = Message::new(queue, Offset::ZERO).with_key(bytes).with_payload("");
+        self.identity(&message.with_headers(header.into_iter().collect()), key).into_owned()
     }
 
     /// Whether this is a tombstone, and the key is a field of the payload.
@@ -73,18 +89,23 @@ impl Routing {
     /// Returns the identity that a tombstone with this message's key has under `key_field`, or `None` if
     /// the key does not reveal it.
     pub(crate) fn identity_by_own_key(&self, message: &Message) -> Option<Vec<u8>> {
+        let value = self.field_in_own_key(message)?;
+        let record = is_record(&value).then(|| Record::parse(&value, &[])).flatten();
+        Some(record.map_or_else(|| self.canonical(&value).into_owned(), |it| self.reduce(&it)))
+    }
+
+    /// Looks up `key_field` in the message's own key.
+    pub(crate) fn field_in_own_key(&self, message: &Message) -> Option<Vec<u8>> {
         let Some(Field::Json(alternatives)) = &self.key else { return None };
         let key = match key_frame(message).filter(|_| !self.decodes_keys()) {
             Some(frame) => Some(frame.rest).filter(|it| it.starts_with(b"{"))?.into(),
             None => self.find(&Field::Key, message).ok()??,
         };
-        let value = match without_envelope(&key) {
-            json @ [b'{', ..] => alternatives.iter().find_map(|it| composite(json, it))?.into(),
-            json @ [b'"', ..] => scanner::find(json, &[]).ok()??,
-            text => str::from_utf8(text).ok().filter(|it| !it.contains('\0'))?.as_bytes().into(),
-        };
-        let record = is_record(&value).then(|| Record::parse(&value, &[])).flatten();
-        Some(record.map_or_else(|| self.canonical(&value).into_owned(), |it| self.reduce(&it)))
+        match without_envelope(&key) {
+            json @ [b'{', ..] => alternatives.iter().find_map(|it| composite(json, it)),
+            json @ [b'"', ..] => scanner::find(json, &[]).ok()?.map(Cow::into_owned),
+            text => str::from_utf8(text).ok().filter(|it| !it.contains('\0')).map(Vec::from),
+        }
     }
 
     /// Returns a field's value, unless a key without that field means the same.
@@ -97,9 +118,8 @@ impl Routing {
     /// A record with one value has the identity of that value alone.
     fn reduce(&self, record: &Record) -> Vec<u8> {
         let leaves = record.leaves().iter();
-        let mut values: Vec<_> = leaves.filter_map(|leaf| self.significant(leaf)).collect();
-        values.sort_unstable();
-        if values.is_empty() { b"0".to_vec() } else { values.join(&0) }
+        let values: Vec<_> = leaves.filter_map(|leaf| self.significant(leaf)).collect();
+        if values.is_empty() { b"0".to_vec() } else { values.join(&BETWEEN_VALUES) }
     }
 
     /// Undoes the promotions that change a value's text, in each part of a composite.
@@ -134,8 +154,9 @@ fn is_record(key: &[u8]) -> bool {
 /// Returns `7` for `7.0`, and `19.9` for `19.900`.
 fn shortened(text: &[u8]) -> Option<&[u8]> {
     let number = &text[..=text.strip_suffix(b"0")?.iter().rposition(|byte| *byte != b'0')?];
-    let mut others = number.iter().filter(|byte| !byte.is_ascii_digit() && **byte != b'-');
-    (others.next() == Some(&b'.') && others.next().is_none())
+    let unsigned = number.strip_prefix(b"-").unwrap_or(number);
+    let mut others = unsigned.iter().filter(|byte| !byte.is_ascii_digit());
+    (unsigned.first()?.is_ascii_digit() && others.next() == Some(&b'.') && others.next().is_none())
         .then(|| number.strip_suffix(b".").unwrap_or(number))
 }
 

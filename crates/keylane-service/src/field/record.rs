@@ -1,6 +1,7 @@
 //! A key that has fields, as a flat list of their values.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -8,7 +9,16 @@ use serde_json::value::RawValue;
 
 use crate::schema::declared::{Declared, text};
 
-/// The innermost fields of a key. A key that is a single value has one with an empty path.
+/// Each level is parsed again, so this bounds the work as well as the recursion.
+const DEPTH_MAX: usize = 32;
+/// Covers every `double`.
+const EXPONENT_MAX: usize = 400;
+const EMPTY: [&str; 3] = ["null", "false", "[]"];
+
+/// Sorted by name, whichever features of serde_json a program enables.
+type Members<'a> = BTreeMap<String, &'a RawValue>;
+
+/// The innermost fields of a key, by name. A key that is a single value has one with an empty path.
 #[derive(Debug, Default)]
 pub(crate) struct Record(Vec<Leaf>);
 
@@ -61,23 +71,79 @@ impl Record {
 
     fn flat(json: &[u8], declared: &[Declared]) -> Option<Self> {
         let mut record = Self::default();
-        record.add(String::new(), serde_json::from_slice(json).ok()?, declared);
+        record.add(String::new(), serde_json::from_slice(json).ok()?, declared, 0)?;
         Some(record)
     }
 
-    /// The parser's limit on nesting bounds the recursion.
-    fn add(&mut self, path: String, value: Value, declared: &[Declared]) {
-        let Value::Object(members) = value else {
-            let field = declared.iter().find(|it| it.path == path).cloned();
-            let field = field.unwrap_or(Declared { path, ..Declared::default() });
-            return self.0.push(Leaf { field, value: text(value) });
-        };
-        for (name, value) in members {
-            self.add([&path, "/", &name].concat(), value, declared);
+    fn add(
+        &mut self,
+        path: String,
+        json: &RawValue,
+        declared: &[Declared],
+        depth: usize,
+    ) -> Option<()> {
+        if json.get().starts_with('{') {
+            return children::<Members<'_>>(json, depth)?.into_iter().try_for_each(|(name, it)| {
+                self.add([&path, "/", &name].concat(), it, declared, depth + 1)
+            });
         }
+        let field = declared.iter().find(|it| it.path == path).cloned();
+        let field = field.unwrap_or(Declared { path, ..Declared::default() });
+        let default = || compact(serde_json::from_str(field.default.as_deref()?).ok()?, depth);
+        let value = match json.get().starts_with('"') {
+            true => Some(serde_json::from_str(json.get()).ok()?),
+            false => Some(compact(json, depth)?)
+                .filter(|it| !EMPTY.contains(&it.as_str()) && default().as_ref() != Some(it)),
+        };
+        self.0.push(Leaf { field, value: value.and_then(|it| text(Value::String(it))) });
+        Some(())
     }
 
     pub(crate) fn leaves(&self) -> &[Leaf] {
         &self.0
     }
+}
+
+fn children<'a, T: Deserialize<'a>>(json: &'a RawValue, depth: usize) -> Option<T> {
+    (depth < DEPTH_MAX).then(|| serde_json::from_str(json.get()).ok())?
+}
+
+/// Writes equal JSON values alike. A [`Value`] would round numbers to 64 bits.
+fn compact(json: &RawValue, depth: usize) -> Option<String> {
+    let text = json.get();
+    let child = |json| compact(json, depth + 1);
+    Some(match text.as_bytes().first()? {
+        b'{' => {
+            let members = children::<Members<'_>>(json, depth)?.into_iter();
+            let members =
+                members.map(|(name, it)| Some(format!("{}:{}", Value::String(name), child(it)?)));
+            format!("{{{}}}", members.collect::<Option<Vec<_>>>()?.join(","))
+        }
+        b'[' => {
+            let items = children::<Vec<&RawValue>>(json, depth)?.into_iter().map(child);
+            format!("[{}]", items.collect::<Option<Vec<_>>>()?.join(","))
+        }
+        b'"' => Value::String(serde_json::from_str(text).ok()?).to_string(),
+        b'-' | b'0'..=b'9' => decimal(text).unwrap_or_else(|| text.to_owned()),
+        _ => text.to_owned(),
+    })
+}
+
+/// Writes a JSON number without an exponent and without needless zeros, because Java writes the `double`
+/// 12500000 as `1.25E7`.
+fn decimal(number: &str) -> Option<String> {
+    let (sign, unsigned) = number.split_at(usize::from(number.starts_with('-')));
+    let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
+    let exponent = exponent.parse::<isize>().ok().filter(|it| it.unsigned_abs() <= EXPONENT_MAX)?;
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let zeros = "0".repeat(exponent.unsigned_abs());
+    let digits = [&zeros, whole, fraction, &zeros].concat();
+    let (whole, fraction) =
+        digits.split_at((zeros.len() + whole.len()).checked_add_signed(exponent)?);
+    Some(match (whole.trim_start_matches('0'), fraction.trim_end_matches('0')) {
+        ("", "") => "0".to_owned(),
+        ("", fraction) => format!("{sign}0.{fraction}"),
+        (whole, "") => [sign, whole].concat(),
+        (whole, fraction) => format!("{sign}{whole}.{fraction}"),
+    })
 }

@@ -109,11 +109,12 @@ impl Doubts {
         forms.iter().any(|one| forms.iter().any(|other| conflict(one, other))).then(|| Doubt {
             kind: "key_changed",
             what:
-                "the key has gained or lost a field, or its default or encoding has changed, so an \
-                   entity's messages before and after that may run out of order"
+                "the key has gained or lost a field, or a field's default, encoding or alphabetical \
+                 place has changed, so an entity's messages before and after that may run out of order"
                     .to_owned(),
-            fix: "select the fields that stay with key_field, and seek to before the change; if \
-                  these keys are different entities, set exact_keys to true",
+            fix: "select the fields that stay with key_field, delete the origin ids that your handler \
+                  has stored since the change, and seek to before it; if these keys are different \
+                  entities, set exact_keys to true",
             is_problem: true,
         })
     }
@@ -143,17 +144,28 @@ impl Doubts {
 }
 
 /// Whether these look like versions of one key that give an entity different identities. Fields that
-/// only one of them has are taken for renamed if both use equally many.
+/// only one of them has are taken for renamed if they have the same places among the values.
 fn conflict(one: &[KeyField], other: &[KeyField]) -> bool {
-    let named = |form: &[KeyField], name: &str| form.iter().position(|it| it.field.path == name);
-    let used_only_by = |form: &[KeyField], not| {
-        form.iter().filter(|it| it.is_used && named(not, &it.field.path).is_none()).count()
-    };
-    let common = || one.iter().filter_map(|it| Some((it, &other[named(other, &it.field.path)?])));
+    let common = || one.iter().filter_map(|it| Some((it, namesake(it, other)?)));
     !std::ptr::eq(one, other)
         && common().next().is_some()
         && (common().any(|(own, theirs)| own.field != theirs.field)
-            || used_only_by(one, other) != used_only_by(other, one))
+            || places(one, other).ne(places(other, one)))
+}
+
+fn namesake<'a>(field: &KeyField, form: &'a [KeyField]) -> Option<&'a KeyField> {
+    form.iter().find(|it| it.field.path == field.field.path)
+}
+
+/// The names of an identity's values, in order. `None`: the other form lacks that field.
+fn places<'a>(
+    form: &'a [KeyField],
+    other: &'a [KeyField],
+) -> impl Iterator<Item = Option<&'a str>> {
+    form.iter().filter_map(move |own| match namesake(own, other) {
+        Some(theirs) => (own.is_used || theirs.is_used).then_some(Some(&*own.field.path)),
+        None => own.is_used.then_some(None),
+    })
 }
 
 impl Undecoded {

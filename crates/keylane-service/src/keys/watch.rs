@@ -14,7 +14,7 @@ use keylane::{Bytes, Message};
 use parking_lot::Mutex;
 
 use super::topic::{Repeats, Share};
-use super::{Absences, Doubts, Keys, replay_advice};
+use super::{Absences, Doubts, FIX_FOR_ORIGIN, Keys, replay_advice};
 use crate::admin::Problem;
 use crate::check::Verify;
 use crate::field::{Found, key_of};
@@ -244,6 +244,10 @@ impl KeyWatch {
         }
         for problem in &mut problems {
             problem.what += &format!("; {}", replay_advice(name));
+        }
+        if let Some(what) = topic.absences.of_origin(ABSENCE_SAMPLE_MIN) {
+            let what = format!("{name}: {what}: {FIX_FOR_ORIGIN}");
+            problems.push(Problem { kind: "selector", what });
         }
         problems
     }

@@ -115,5 +115,6 @@ pub(super) fn run_and_exit() -> ! {
         let fix = "start the services with Launch::start_all, or unset the variable";
         report(Check::new(None, vec![Finding::fault("settings", what, fix)]), format);
     }
+    check::rehearsal::await_clients();
     std::process::exit(i32::from(has_fault))
 }

@@ -14,7 +14,7 @@ use crate::listeners::Listeners;
 use crate::memory::Budgets;
 use crate::options::EngineOptions;
 use crate::rules::{Controls, Limits};
-use crate::source::{Broker, Sink, Subscription};
+use crate::source::{Broker, SYSTEMS, Sink, Subscription};
 use crate::state::plan::{StatePlan, StateSettings};
 use crate::{Error, Settings};
 
@@ -29,11 +29,26 @@ pub(crate) enum Origin {
     Settings(Arc<dyn Broker>),
 }
 
+impl Origin {
+    /// Returns a warning and its fix, if the program can read a broker and the settings name no source.
+    pub(crate) fn doubt(&self, settings: &Settings) -> Option<(String, &'static str)> {
+        let Self::Settings(broker) = self else { return None };
+        let is_named = |system| settings.layer(system).is_some() || settings.is_off(system);
+        let has_client = cfg!(any(feature = "kafka", feature = "rocketmq"));
+        (has_client && !SYSTEMS.into_iter().any(is_named)).then(|| {
+            let name = broker.name();
+            let what = format!("no broker is set, so this service reads the embedded {name}");
+            (what, "set kafka.servers or rocketmq.servers; if the log is intended, set log.folder")
+        })
+    }
+}
+
 /// A service whose settings were read. Nothing is opened, bound or connected yet.
 pub(crate) struct Plan {
     pub(crate) origin: Origin,
     pub(crate) listeners: Listeners<Vec<std::net::SocketAddr>>,
     pub(crate) stop_timeout: Duration,
+    pub(crate) levels: bool,
     pub(crate) engine: EnginePlan,
 }
 
@@ -75,6 +90,7 @@ impl Plan {
         let state = StatePlan::new(state, (&settings, &subscription), broker, clients)?;
         let listeners = Listeners::read(&mut settings)?;
         let rules_file: Option<PathBuf> = settings.take("rules_file")?;
+        let levels = settings.take_unclaimed("level_on_stop")? != Some(false);
         let registry = schemas.open(&mut settings)?;
         let keys = KeySettings::read(&mut settings, barrier, registry.clone())?;
         let options = EngineOptions::read(&mut settings, has_sink, registry)?;
@@ -99,7 +115,7 @@ impl Plan {
             sink,
             customize,
         };
-        Ok(Self { origin, listeners, stop_timeout, engine })
+        Ok(Self { origin, listeners, stop_timeout, levels, engine })
     }
 }
 

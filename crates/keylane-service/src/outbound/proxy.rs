@@ -77,7 +77,11 @@ impl Proxies {
 
     /// Returns `None` for a direct connection.
     pub fn select(&self, url: &Uri) -> Option<Proxy> {
-        self.matcher.as_ref()?.intercept(url).map(Proxy)
+        // A fully qualified name ends with a dot, which the matcher would compare.
+        let host = url.host().and_then(|host| host.strip_suffix('.'));
+        let bare = url.scheme_str().zip(host).map(|(scheme, host)| format!("{scheme}://{host}"));
+        let bare = bare.and_then(|it| it.parse().ok());
+        self.matcher.as_ref()?.intercept(bare.as_ref().unwrap_or(url)).map(Proxy)
     }
 
     /// Text to append to a connection error. It is empty if `proxy` is set.
@@ -102,7 +106,7 @@ fn is_valid(url: &str) -> bool {
 fn exclusions(lists: &[String]) -> String {
     let entries = lists.iter().flat_map(|list| list.split([',', ' '])).map(|entry| match entry {
         "*" => "*,0.0.0.0/0,::/0",
-        _ => entry.trim_start_matches('*').trim_matches(['[', ']']),
+        _ => entry.trim_start_matches('*').trim_end_matches('.').trim_matches(['[', ']']),
     });
     entries.collect::<Vec<_>>().join(",")
 }
@@ -160,6 +164,9 @@ mod tests {
             ("proxy=p:3 no_proxy=*.x,10.0.0.0/8", "http://yx", "proxy p:3"),
             ("proxy=p:3 no_proxy=*.x,10.0.0.0/8", "http://10.1.2.3:8", "direct"),
             ("proxy=p:3 no_proxy=*", "http://[::1]", "direct"),
+            ("proxy=p:3 no_proxy=.x", "http://y.x.:8/a", "direct"),
+            ("proxy=p:3 no_proxy=y.x.", "http://y.x", "direct"),
+            ("proxy=p:3 no_proxy=y.x.", "https://z.x.", "proxy p:3"),
         ] {
             assert_eq!(select(settings, all, url).unwrap(), expected, "{settings} {url}");
         }

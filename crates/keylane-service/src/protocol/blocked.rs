@@ -65,6 +65,9 @@ pub struct Search {
     pub key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_hex: Option<String>,
+    /// In hexadecimal, a key that is ordered together with the blocked one, and so waits for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub blocks_hex: Option<String>,
     /// A part of the key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub contains: Option<String>,
@@ -112,15 +115,17 @@ impl Search {
     }
 
     pub fn is_filtered(&self) -> bool {
-        [&self.key, &self.key_hex, &self.contains, &self.queue, &self.cause]
+        [&self.key, &self.key_hex, &self.blocks_hex, &self.contains, &self.queue, &self.cause]
             .iter()
             .any(|it| it.is_some())
     }
 
-    /// Applies the filters, but not the paging.
+    /// Applies the filters, but not the paging. Only a key's owner can apply `blocks_hex`.
     pub fn selects(&self, entry: &BlockedKey) -> bool {
         let bytes = entry.key_hex.as_deref().and_then(|hex| from_hex(hex).ok());
-        self.selects_key(bytes.as_deref(), || entry.key.clone()) && self.selects_rest(entry)
+        self.blocks_hex.is_none()
+            && self.selects_key(bytes.as_deref(), || entry.key.clone())
+            && self.selects_rest(entry)
     }
 
     pub(crate) fn selects_key(

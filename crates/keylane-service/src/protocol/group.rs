@@ -53,6 +53,7 @@ struct Summary {
     /// Without its problems.
     health: Health,
     problems_total: u64,
+    notices_total: Option<u64>,
     paused: bool,
     held_for: Option<f64>,
     breaker: Breaker,
@@ -105,6 +106,8 @@ impl GroupStatus {
             .iter()
             .map(|it| it.problems_total)
             .fold(problems.len() as u64, u64::saturating_add);
+        let notices = members.iter().filter_map(|it| it.notices_total);
+        total.notices_total = Some(notices.fold(0, u64::saturating_add));
         problems.extend(
             rows(members, |it| &it.health.problems).map(|(member, it)| Problem { member, ..it }),
         );
@@ -146,6 +149,7 @@ fn summary(status: &MemberStatus) -> Summary {
         member: status.member.clone(),
         health: Health { problems: Vec::new(), ..status.health.clone() },
         problems_total: status.problems_total,
+        notices_total: status.notices_total,
         paused: status.paused,
         held_for: status.held_for,
         breaker: status.breaker.clone(),

@@ -28,6 +28,9 @@ object! {
         time_ms: i64,
         health: Health,
         problems_total: u64,
+        /// The part of `problems_total` that needs no person.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        notices_total: Option<u64>,
         /// The problems by cause. A report leaves them out.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         incidents: Vec<Incident>,
@@ -102,6 +105,9 @@ object! {
 object! {
     struct Problem {
         kind: String,
+        /// `error` or `notice`. An older member has only errors, and leaves this out.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        severity: Option<String>,
         queue: Option<String>,
         what: String,
         lasting: Option<f64>,
@@ -109,6 +115,19 @@ object! {
         cause: Option<String>,
         #[serde(skip_serializing_if = "Option::is_none")]
         member: Option<String>,
+    }
+}
+
+/// The severity of a problem that needs no person.
+pub(crate) const NOTICE: &str = "notice";
+
+impl Health {
+    pub(crate) fn notices(&self) -> usize {
+        self.problems.iter().filter(|it| it.severity.as_deref() == Some(NOTICE)).count()
+    }
+
+    pub(crate) fn has_errors(&self) -> bool {
+        self.problems.len() > self.notices()
     }
 }
 

@@ -8,7 +8,7 @@ use keylane::kafka::{
     KafkaSourceBuilder, KafkaTopics,
 };
 use keylane::source::TopicClient;
-use keylane::{BoxError, Position, QueueId};
+use keylane::{BoxError, Position, QueueId, SeekTo};
 
 use super::{Broker, Opened, Properties, Sink, SourceName, Subscription};
 use crate::check::Finding;
@@ -87,6 +87,26 @@ fn dotted(properties: Properties) -> impl Iterator<Item = (String, String)> {
     })
 }
 
+fn reads_origin_header(settings: &Settings) -> bool {
+    matches!(settings.get::<String>("origin_id_from"), Ok(Some(it)) if it.starts_with("header:"))
+}
+
+/// Names the origin of the property that a client's error is about. The table's own origin is only that
+/// of its last value.
+fn explain(error: &keylane::kafka::Error, settings: &Settings) -> Error {
+    let text = error.to_string();
+    let named = settings.origins().into_iter().filter_map(|(name, origin)| {
+        let tables = ["kafka.properties.", "kafka.producer_properties."];
+        let property = tables.into_iter().find_map(|table| name.strip_prefix(table))?;
+        let at = text.find(property).or_else(|| text.find(&property.replace('_', ".")))?;
+        Some((at, name, origin))
+    });
+    Error::settings(match named.min() {
+        Some((_, name, origin)) => format!("setting {name}, from {origin}: {text}"),
+        None => format!("settings in [kafka]: {text}"),
+    })
+}
+
 impl Table {
     /// Also adds the pattern or the assigned topics to the subscription.
     fn reading(
@@ -145,8 +165,9 @@ impl Kafka {
         let reading = table.reading(subscription, settings)?;
         let needs_headers = ["key_header", "tenant_header", "barrier.header"]
             .into_iter()
-            .find(|name| table.headers == Some(false) && settings.layer(name).is_some());
-        if let Some(name) = needs_headers {
+            .find(|name| settings.layer(name).is_some())
+            .or(reads_origin_header(settings).then_some("origin_id_from"));
+        if let Some(name) = needs_headers.filter(|_| table.headers == Some(false)) {
             return Err(settings.invalid("kafka.headers", format!("{name} needs the headers")));
         }
         let file = table.properties_file.as_ref().map(ClientProperties::read).transpose();
@@ -156,6 +177,10 @@ impl Kafka {
             subscription.group = file.group().map(str::to_owned);
         }
         let group = subscription.group(settings)?;
+        // The source would apply this by itself, but the check reads only the settings.
+        if file.start() == Some(SeekTo::Latest) {
+            settings.built_in("start_from", "latest");
+        }
         let mut servers = table.servers.join(",");
         if servers.is_empty() {
             servers.extend(file.servers());
@@ -228,7 +253,7 @@ impl Broker for Kafka {
     }
 
     fn open(&self, settings: &Settings) -> Result<Opened, Error> {
-        let invalid = |error| settings.invalid("kafka", error);
+        let invalid = |error| explain(&error, settings);
         let sink = self.dead_letter_topic.as_deref().map(|topic| self.sink(topic));
         let sink = sink.transpose().map_err(invalid)?;
         let mut source = self.member();

@@ -108,3 +108,64 @@ fn a_broker_that_never_responds_is_a_fault() {
         }
     });
 }
+
+#[test]
+fn it_suggests_the_id_that_copies_carry_and_refuses_that_of_an_entity() {
+    let folder = tempfile::tempdir().unwrap();
+    let texts: Vec<_> = (0..40).map(|n| [n % 20, n % 4].map(|it: u8| it.to_string())).collect();
+    let headers: Vec<_> = texts.iter().map(|it| [(&b"id"[..], Some(it[0].as_bytes()))]).collect();
+    let payloads: Vec<_> =
+        texts.iter().map(|[id, user]| format!(r#"{{"id": {id}, "user": {user}}}"#)).collect();
+    let record = |n: usize| {
+        Record::new().with_key(&texts[n][1]).with_payload(&payloads[n]).with_headers(&headers[n])
+    };
+    fill_log(folder.path(), (0..40).map(record));
+    for (from, expected, text) in [
+        ("false", &["warning origin_id"][..], "set origin_id_from to header:id"),
+        ("header:id", &[], "40 of 40 messages"),
+        ("field:id", &[], "40 of 40 messages"),
+        ("header:Id", &["fault origin_id"], "nearest: id"),
+        ("field:user", &["fault origin_id"], "taken for duplicates"),
+    ] {
+        let (found, report) = check(service(folder.path(), &[("origin_id_from", from)]));
+        assert!(found == expected && report.contains(text), "{from}: {report}");
+    }
+}
+
+/// A process that exits while librdkafka closes a client can corrupt its heap.
+#[test]
+fn its_threads_have_ended_when_it_returns() {
+    use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+
+    static HAS_ENDED: AtomicBool = AtomicBool::new(false);
+    struct Slow;
+    impl Drop for Slow {
+        fn drop(&mut self) {
+            std::thread::sleep(std::time::Duration::from_millis(200));
+            HAS_ENDED.store(true, SeqCst);
+        }
+    }
+    thread_local!(static SLOW: Slow = const { Slow });
+
+    let folder = tempfile::tempdir().unwrap();
+    fill_log(folder.path(), [Record::new().with_key("k").with_payload("")]);
+    check(service(folder.path(), &[]).decode(|_| SLOW.with(|_| Ok::<_, String>(()))));
+    assert!(HAS_ENDED.load(SeqCst));
+}
+
+#[cfg(feature = "kafka")]
+#[test]
+fn a_forgotten_broker_is_a_warning_in_the_check_and_at_the_start() {
+    const TEXT: &str = "no broker is set, so this service reads the embedded log";
+    // The default folder is relative, so the start must fail before it creates that.
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = taken.local_addr().unwrap().to_string();
+    let all = [("topic", "t"), ("group", "g"), ("admin.address", &address)];
+    let forgotten = || Service::new(crate::fixture::settings(&all));
+    assert!(check(forgotten()).1.contains(TEXT));
+    let folder = tempfile::tempdir().unwrap();
+    assert!(!check(service(folder.path(), &[])).1.contains(TEXT));
+    crate::fixture::logged();
+    crate::fixture::try_start(forgotten().run((), async |_, _| Outcome::Done)).unwrap_err();
+    assert!(crate::fixture::logged().contains(TEXT));
+}

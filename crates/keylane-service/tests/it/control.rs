@@ -182,6 +182,8 @@ fn every_kind_of_problem_has_a_remedy_and_an_alert_or_a_reason_for_none() {
             .unwrap()
     };
     let (page, alerts) = (read("problems.md"), read("prometheus/alerts.yml"));
+    let code = include_str!("../../src/control/problems.rs");
+    let notices = code.split_once("const NOTICES").unwrap().1.split_once("];").unwrap().0;
     let member = start(&Topic::new(), &[("thread_name", "kinds")]);
     let prefix = r#"keylane_problems{consumer="kinds",kind=""#;
     // The engine exports this series after its problems.
@@ -191,7 +193,9 @@ fn every_kind_of_problem_has_a_remedy_and_an_alert_or_a_reason_for_none() {
     let mut kinds: BTreeSet<_> = exported.chain(["stopped", "no_owner"]).collect();
     for row in page.lines().filter(|line| line.starts_with("| `")) {
         let cells: Vec<_> = row.split('|').map(|cell| cell.trim_matches([' ', '`'])).collect();
-        let ["", kind, _, remedy, alert, ""] = cells[..] else { panic!("{row}") };
+        let ["", kind, severity, _, remedy, alert, ""] = cells[..] else { panic!("{row}") };
+        let is_notice = notices.contains(&format!("\"{kind}\""));
+        assert_eq!(severity, if is_notice { "notice" } else { "error" }, "{kind}");
         assert!(kinds.remove(kind) && !remedy.is_empty(), "no such kind, or no remedy: {row}");
         if !alert.starts_with("none: ") {
             let rule = alerts.split("- alert: ").find(|it| it.starts_with(alert)).expect(row);

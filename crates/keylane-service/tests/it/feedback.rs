@@ -111,9 +111,10 @@ fn a_spent_rule_is_no_problem() {
     };
     topic.await_commit(1);
     until("the first rule", || spent() == [true, false]);
-    assert_eq!(member.probe("/health"), (503, "degraded: rule\n".to_owned()));
+    assert_eq!(member.probe("/health"), (200, "healthy: rule\n".to_owned()));
+    assert_eq!(member.get("/health")["problems"][0]["severity"], "notice");
     send();
-    until("both rules", || member.probe("/health").0 == 200);
+    until("both rules", || member.probe("/health").1 == "healthy\n");
     assert_eq!((spent(), member.metrics().skipped), ([true; 2], 2));
     member.stop();
 }

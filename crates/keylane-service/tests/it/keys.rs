@@ -1,5 +1,6 @@
 //! Keys from several fields, and the problems of keys that are missing or never repeat.
 
+mod distinct;
 mod identity;
 mod origin;
 
@@ -133,4 +134,32 @@ fn keys_that_never_repeat_are_a_problem_until_they_do_or_are_meant_to() {
     until("all messages", || member.metrics().succeeded == 600);
     assert_eq!(member.problems("keys_never_repeat"), [""; 0]);
     member.stop();
+}
+
+#[test]
+fn a_message_of_a_retry_topic_has_its_original_topic_as_tenant() {
+    let (topic, retries) = (Topic::new(), keylane::QueueId::on_broker("%RETRY%g", "a", 0));
+    topic.script.assign(retries);
+    let headers = [("RETRY_TOPIC", Some("orders"))].into_iter().collect();
+    topic.script.produce_with(retries, |it| it.with_payload("").with_headers(headers));
+    let (service, seen) = (topic.service(&[("tenants.by_topic", "true")]), Seen::default());
+    let _member = Member::start(service.run(Arc::clone(&seen), async |_, call| {
+        call.lock().push(call.tenant().map(<[u8]>::to_vec));
+        Outcome::Done
+    }));
+    until("the message", || !seen.lock().is_empty());
+    assert_eq!(*seen.lock(), [Some(b"orders".to_vec())]);
+}
+
+#[test]
+fn a_failing_tenant_is_an_error() {
+    let topic = Topic::new();
+    (0..100).for_each(|n| topic.send(&n.to_string(), ["{\"of\": 1}", "{\"of\": 2}"][n % 2]));
+    let service = topic.service(&[("tenant_field", "of")]);
+    let member = Member::start(service.run((), async |_, call| match call.tenant() {
+        Some(b"1") => Err("it is down"),
+        _ => Ok(()),
+    }));
+    until("the problem", || member.probe("/health").1.contains("tenant_failing"));
+    assert_eq!(member.probe("/health").0, 503);
 }

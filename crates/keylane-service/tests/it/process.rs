@@ -20,6 +20,7 @@ use crate::fixture::{Member, RUNTIME, Seen, request, settings};
 #[path = "../../examples/application.rs"]
 mod application;
 mod guest;
+mod levelling;
 #[path = "../../examples/webhooks.rs"]
 mod webhooks;
 

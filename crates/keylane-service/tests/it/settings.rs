@@ -142,9 +142,21 @@ fn kafka_properties_reach_the_consumer_and_the_producer_of_dead_letters() {
     assert!(requests.iter().all(|it| it.contains("from-a-variable")), "{requests:?}");
     let error = on_broker("kafka", &[("kafka.properties.no_such", "1")], 0).unwrap_err();
     assert!(
-        error.starts_with("setting kafka, from the test") && error.contains("no.such"),
+        error.starts_with("setting kafka.properties.no_such, from the test")
+            && error.contains("no.such"),
         "{error}"
     );
+}
+
+#[cfg(feature = "kafka")]
+#[test]
+fn an_error_about_a_kafka_property_names_its_own_origin() {
+    let all = settings(&[("topic", "t"), ("group", "g")])
+        .set("kafka.properties.auto_offset_reset", "latest", "RESET")
+        .set("kafka.properties.client_id", "a", "CLIENT")
+        .set("kafka.servers", "127.0.0.1:1", "SERVERS");
+    let error = try_start(Service::new(all).run((), async |_, _| Outcome::Done)).unwrap_err();
+    assert!(error.to_string().contains("from RESET: auto.offset.reset cannot be set"), "{error}");
 }
 
 #[cfg(feature = "kafka")]

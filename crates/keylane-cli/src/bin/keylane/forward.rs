@@ -128,6 +128,10 @@ struct SourceFlags {
     /// Shares capacity fairly between the values of this message header
     #[arg(long, value_name = "NAME")]
     tenant_header: Option<String>,
+    /// Derives keylane-origin-id from an id that copies of a message share: header:NAME or
+    /// field:POINTER [default: the message's first position]
+    #[arg(long, value_name = "SOURCE")]
+    origin_id_from: Option<String>,
     /// Exits at the end of the topic
     #[arg(long)]
     stop_at_end: bool,
@@ -280,6 +284,7 @@ fn forward(mut settings: Settings, shows_request: bool, json: bool) -> Result {
         let (report, has_passed) = check::run(launch, endpoint, batch.is_some(), preview, is_json);
         // The exit status has the result, even if nobody reads the output.
         _ = print([report]);
+        rehearsal::await_clients();
         std::process::exit(i32::from(!has_passed));
     }
     drop(context);
@@ -307,6 +312,7 @@ fn summary(report: &StopReport, metrics: &Metrics, filtered: u64, json: bool) ->
     json!({
         "unfinished": report.unfinished, "summary": report.to_string(), "delivered": delivered,
         "filtered": filtered, "dead_lettered": dead_lettered, "skipped": skipped,
+        "redelivered": report.redelivered,
     })
     .to_string()
 }
@@ -324,6 +330,11 @@ fn launch(
     }
     let (filter, routes) = (Arc::clone(&endpoint.filter), Arc::clone(&endpoint.routes));
     let service = payloads.service(settings).count_filtered(filter.filtered());
+    let unused = Arc::clone(&filter);
+    let service = service.watch_unused_filters(move || {
+        let all = unused.mismatches(misses::REPORT_AFTER);
+        all.into_iter().filter_map(misses::Mismatch::notice).collect()
+    });
     let service = service.watch_selectors(move || {
         mismatches(&filter, &routes, misses::REPORT_AFTER)
             .filter_map(misses::Mismatch::problem)
@@ -426,6 +437,7 @@ impl Flags {
             ("key_header", &source.key_header, "--key-header"),
             ("tenant_field", &source.tenant_field, "--tenant-field"),
             ("tenant_header", &source.tenant_header, "--tenant-header"),
+            ("origin_id_from", &source.origin_id_from, "--origin-id-from"),
             ("stop_at_end", &switch(source.stop_at_end), "--stop-at-end"),
             ("to", &endpoint.to, "--to"),
             ("path", &endpoint.path, "--path"),

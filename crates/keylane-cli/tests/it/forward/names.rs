@@ -87,3 +87,30 @@ fn connections_are_spread_over_the_addresses_that_accept_them() {
         assert!(counts.iter().all(|count| (7..=13).contains(count)), "{counts:?}");
     });
 }
+
+#[test]
+fn a_withdrawn_name_is_an_outage_and_a_failed_lookup_is_not() {
+    let start_with = |hosts: Option<&str>| {
+        let (shell, options) = (Shell::new(), Options::default());
+        let server = Server::start(options, |_| async {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            200
+        });
+        shell.fill_numbers(2_000, 1);
+        let forwarder = start(&shell, "0 127.0.0.1", server.address.port(), NO_REUSE);
+        wait_until("a request", || server.count() > 0);
+        match hosts {
+            Some(text) => std::fs::write(shell.path("hosts"), text).unwrap(),
+            None => std::fs::remove_file(shell.path("hosts")).unwrap(),
+        }
+        (forwarder, shell, server)
+    };
+    let [(_withdrawn, first, old), (_failing, second, kept)] = [Some("0"), None].map(start_with);
+    wait_until("the outage", || first.output().contains("cannot connect"));
+    let before = [old.count(), kept.count()];
+    wait_until("the warning", || second.output().contains("its earlier addresses stay in use"));
+    wait_until("further requests", || kept.count() > before[1] + 5);
+    assert_eq!(old.count(), before[0]);
+    std::fs::write(first.path("hosts"), "0 127.0.0.1").unwrap();
+    wait_until("the recovery", || old.count() > before[0]);
+}

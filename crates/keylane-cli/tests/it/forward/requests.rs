@@ -297,3 +297,22 @@ fn an_invalid_content_type_is_replaced() {
     let types: Vec<_> = requests.iter().map(|request| request.header("content-type")).collect();
     assert_eq!(types, ["application/json", "application/json", "text/plain; charset=\"utf-8\""]);
 }
+
+#[test]
+fn copies_and_their_redrives_keep_an_id_that_they_carry() {
+    // The header of an upstream forwarder's reply, of Debezium's outbox router, and of RocketMQ.
+    for name in ["keylane-origin-id", "id", "UNIQ_KEY"] {
+        let (shell, refusing) = (Shell::new(), Endpoint::start(|_| status(422)));
+        let headers = [b"a", b"b", b"a"].map(|id| [(name.as_bytes(), Some(&id[..]))]);
+        let record = |headers| Record::new().with_key("k").with_payload("5").with_headers(headers);
+        shell.fill(1, &headers.each_ref().map(|it| record(&it[..])));
+        let options = format!("--origin-id-from header:{name}");
+        shell.forward(&refusing.url, &options, "");
+        shell.run("dead-letters redrive --log log --topic dead", 0);
+        shell.forward(&refusing.url, &options, "");
+        let requests = refusing.requests();
+        let ids = Vec::from_iter(requests.iter().map(|it| it.header("keylane-origin-id")));
+        assert_ne!(ids[0], ids[1], "{name}");
+        assert_eq!(ids, [0, 1, 0, 0, 1, 0].map(|first| ids[first]), "{name}");
+    }
+}

@@ -5,6 +5,7 @@
 
 #[cfg(all(feature = "kafka", feature = "rocketmq"))]
 mod brokers;
+mod health;
 
 use std::collections::BTreeSet;
 
@@ -154,12 +155,17 @@ fn check(shell: &Shell, url: &str, settings: &str) -> String {
     report
 }
 
-#[test]
-fn each_mistake_is_found_and_its_correction_runs() {
+/// It has the schema of [`Framed`].
+fn registry() -> Endpoint {
     let schema =
         json!({"type": "record", "name": "R", "fields": [{"name": "device", "type": "int"}]});
     let schema = json!({"schema": schema.to_string()}).to_string();
-    let (registry, closed) = (Endpoint::start(move |_| response(200, "", &schema)), reserve());
+    Endpoint::start(move |_| response(200, "", &schema))
+}
+
+#[test]
+fn each_mistake_is_found_and_its_correction_runs() {
+    let (registry, closed) = (registry(), reserve());
     let (endpoint, mut wrong) = (Endpoint::start(|_| status(200)), Vec::new());
     let expand = |text: &str| {
         let text = text
@@ -218,4 +224,21 @@ fn a_run_warns_of_a_barrier_that_cannot_match_and_a_later_check_shows_its_commit
     shell.fill_numbers(5, 1);
     let report = check(&shell, &url, "");
     assert!(report.contains("continues with a backlog of 5: t/0 at 61"), "{report}");
+}
+
+#[test]
+fn a_relative_path_is_also_found_beside_the_settings_file() {
+    let (shell, endpoint) = (fill(Orders), Endpoint::start(|_| status(200)));
+    std::fs::create_dir(shell.path("etc")).unwrap();
+    std::fs::rename(shell.path("log"), shell.path("etc/log")).unwrap();
+    let settings = format!("log.folder = 'log'\ntoken_file = 'token'\nto = '{}'", endpoint.url);
+    std::fs::write(shell.path("etc/forward.toml"), settings).unwrap();
+    // The working directory comes first.
+    for (group, file) in [("beside", "etc/token"), ("here", "token")] {
+        std::fs::write(shell.path(file), group).unwrap();
+        let options = format!("--config etc/forward.toml --topic t --group {group}");
+        shell.finish(super::spawn(&mut shell.forwarder(&options)));
+        let last = endpoint.requests().pop().unwrap();
+        assert_eq!(last.header("authorization"), format!("Bearer {group}"));
+    }
 }

@@ -7,10 +7,10 @@ use super::{Endpoint, Process, spawn, status, wait_until};
 use crate::Shell;
 
 /// Also returns a function that gets a path from the probes.
-fn start_with_probes(
+pub(super) fn start_with_probes(
     shell: &Shell,
     command: &mut std::process::Command,
-) -> (Process, impl Fn(&str) -> String) {
+) -> (Process, impl Fn(&str) -> String + use<>) {
     let output = std::fs::File::create(shell.path("output")).unwrap();
     let forwarder = spawn(command.env_remove("RUST_LOG").stderr(output));
     let port = || {
@@ -100,7 +100,12 @@ fn a_selector_that_matches_nothing_is_a_problem_unless_it_is_rare() {
             let (_forwarder, get) = start_with_probes(&shell, &mut command);
             wait_until(text, || shell.output().contains(text));
             wait_until(settings, || {
-                get("health").contains(if is_rare { "healthy" } else { "selector" })
+                get("health")
+                    == match (is_rare, settings.contains("!=")) {
+                        (true, _) => "healthy\n",
+                        (false, true) => "healthy: unused_filter\n",
+                        (false, false) => "degraded: selector\n",
+                    }
             });
         }
     }

@@ -89,7 +89,7 @@ fn binary_keys_that_are_taken_for_schema_ids_are_reported_until_they_are_exact()
 }
 
 /// Two entities with one identity.
-const TWINS: [&str; 2] = [r#"{"from":1,"to":2}"#, r#"{"from":2,"to":1}"#];
+const TWINS: [&str; 2] = [r#"{"order_id":7}"#, r#"{"customer_id":7}"#];
 
 #[test]
 fn a_rule_names_the_key_that_users_see() {

@@ -30,6 +30,8 @@ enum Change {
     ToBytes,
     Nullable,
     Rename,
+    /// The new name sorts after the other field.
+    RenameAcross,
     Reorder,
     AddNull,
     AddDefault,
@@ -91,7 +93,10 @@ fn columns(change: Change, entity: u8) -> Vec<Column> {
             (id.avro["type"], id.proto.0) = (json!(["null", "int"]), "optional int32");
             id.avro_data.insert(0, 2);
         }
-        Change::Rename => (id.avro["name"], id.avro["aliases"]) = ("uid".into(), json!(["id"])),
+        Change::Rename | Change::RenameAcross => {
+            let name = if change == Change::Rename { "item" } else { "uid" };
+            (id.avro["name"], id.avro["aliases"]) = (name.into(), json!(["id"]));
+        }
         Change::Reorder => return vec![shop, id],
         Change::AddNull => return vec![added(json!(["null", "int"]), Value::Null, &[0]), id, shop],
         Change::AddDefault => {
@@ -189,18 +194,17 @@ fn run(source: Source, format: Format, change: Change, registry: &Registry) -> (
 
 /// The cases in which neither the messages nor the schemas that are read relate the two versions.
 fn is_unknowable(source: Source, format: Format, change: Change) -> bool {
+    let is_rename = matches!(change, Change::Rename | Change::RenameAcross);
     match (source, format) {
-        (Source::Field | Source::FieldAndDecodedKey, _) => {
-            change == Change::Rename && format != Format::Avro
-        }
+        (Source::Field | Source::FieldAndDecodedKey, _) => is_rename && format != Format::Avro,
         (_, Format::Json) | (Source::Key | Source::Header, Format::JsonSchema) => {
-            change == Change::AddDefault
+            matches!(change, Change::AddDefault | Change::RenameAcross)
         }
         (Source::Key | Source::Header, Format::Protobuf) => change == Change::Reorder,
         (Source::Key | Source::Header, Format::Avro) => {
-            !matches!(change, Change::ToLong | Change::ToBytes | Change::Rename)
+            !is_rename && !matches!(change, Change::ToLong | Change::ToBytes)
         }
-        _ => false,
+        _ => change == Change::RenameAcross,
     }
 }
 
@@ -210,7 +214,9 @@ fn assert_ordered(source: Source) {
 
     let (registry, mut wrong) = (Registry::start(), Vec::new());
     for format in [Json, Connect, JsonSchema, Avro, Protobuf] {
-        for change in [ToLong, ToDouble, ToBytes, Nullable, Rename, Reorder, AddNull, AddDefault] {
+        let of_types = [ToLong, ToDouble, ToBytes, Nullable];
+        let of_fields = [Rename, Change::RenameAcross, Reorder, AddNull, AddDefault];
+        for change in of_types.into_iter().chain(of_fields) {
             let (is_ordered, has_doubts) = run(source, format, change, &registry);
             let is_unknowable = is_unknowable(source, format, change);
             let is_opaque =

@@ -57,6 +57,10 @@ impl Rehearsal for DryRun {
     fn output_topic(&self) -> Option<&str> {
         self.endpoint.replies.as_ref().map(|replies| replies.topic())
     }
+
+    fn output_bytes_max(&self) -> Option<usize> {
+        self.endpoint.replies.as_ref().map(|replies| replies.bytes_max())
+    }
 }
 
 /// Returns the report, and whether the check has passed. It blocks, in the context of a runtime.

@@ -12,7 +12,7 @@ use parking_lot::RwLock;
 use serde_json::value::RawValue;
 
 use super::meters::FilterMeter;
-use super::misses::{Mismatch, REPORT_AFTER};
+use super::misses::{Mismatch, REPORT_AFTER, topic_of};
 use super::routes::peek;
 use advice::Evidence;
 
@@ -80,7 +80,7 @@ impl Filter {
         if self.conditions.is_empty() {
             return Ok(true);
         }
-        let topic = message.queue().topic();
+        let topic = topic_of(message);
         let evidence = self.evidence_of(topic);
         let (mut passes, mut should_report) = (true, false);
         for (index, (subject, condition)) in self.conditions.iter().enumerate() {

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use keylane_cli::text::printable;
 use keylane_service::rehearsal::replay_advice;
+use keylane_source::{Message, QueueId};
 use parking_lot::Mutex;
 
 /// A running forwarder reports a selector after this many misses, and collects names until then.
@@ -18,6 +19,14 @@ static IS_LOGGED: AtomicBool = AtomicBool::new(true);
 /// A check has mismatches in its report, and leaves nothing to replay.
 pub(super) fn disable_log() {
     IS_LOGGED.store(false, Relaxed);
+}
+
+/// The topic that a message is evidence about: for one of RocketMQ's retry topic, its original one.
+pub(super) fn topic_of(message: &Message) -> &'static str {
+    match message.original_topic() {
+        topic if topic == message.queue().topic() => message.queue().topic(),
+        topic => QueueId::new(topic, 0).topic(),
+    }
 }
 
 #[derive(Default)]
@@ -41,6 +50,8 @@ pub(super) struct Mismatch {
 pub(super) enum Level {
     /// The setting `rare_selectors` explains it. The check and the log warn.
     Expected,
+    /// A `!=` condition has excluded nothing, so nothing is lost. The check warns, and a run has a notice.
+    Unused,
     /// The selected messages may be rare. The check warns, and a run has a problem.
     Doubt,
     /// A name, a value or the syntax is wrong. The check fails, and a run has a problem.
@@ -97,7 +108,11 @@ impl Mismatch {
     }
 
     pub(super) fn problem(self) -> Option<String> {
-        (self.level != Level::Expected).then(|| self.at_run_time())
+        matches!(self.level, Level::Doubt | Level::Mistake).then(|| self.at_run_time())
+    }
+
+    pub(super) fn notice(self) -> Option<String> {
+        (self.level == Level::Unused).then(|| self.at_run_time())
     }
 
     pub(super) fn log(self) {

@@ -26,7 +26,8 @@ impl Payloads {
     pub(super) fn new(settings: &mut Settings) -> Result<Self, Error> {
         let format = settings.take::<Format>("payload_format")?;
         let filters = peek::<Vec<String>>(settings, "filter")?.unwrap_or_default();
-        let mut is_needed = filters.iter().any(|filter| filter.starts_with("field:"));
+        let origin = peek::<String>(settings, "origin_id_from")?;
+        let mut is_needed = filters.iter().chain(&origin).any(|it| it.starts_with("field:"));
         for name in ["key_field", "tenant_field", "barrier.field"] {
             is_needed |= peek::<IgnoredAny>(settings, name)?.is_some();
         }

@@ -19,14 +19,8 @@ const TOPIC_BYTES_MAX: usize = 249;
 pub(super) struct Replies {
     topic: std::sync::Arc<str>,
     bytes_max: usize,
-    key: KeySource,
-}
-
-/// What messages are ordered by. Only that key keeps an entity's replies in one partition.
-enum KeySource {
-    Message,
-    Header,
-    Field,
+    /// `key_field` or `key_header` is set. Only that key keeps an entity's replies in one partition.
+    has_selected_key: bool,
 }
 
 impl Replies {
@@ -47,19 +41,17 @@ impl Replies {
         Ok(Some(Self {
             topic: topic.into(),
             bytes_max: bytes_max.map_or(BYTES_MAX_DEFAULT, NonZeroUsize::get),
-            key: match (
-                peek::<Vec<String>>(settings, "key_field")?,
-                peek::<String>(settings, "key_header")?,
-            ) {
-                (Some(_), _) => KeySource::Field,
-                (None, Some(_)) => KeySource::Header,
-                (None, None) => KeySource::Message,
-            },
+            has_selected_key: peek::<Vec<String>>(settings, "key_field")?.is_some()
+                || peek::<String>(settings, "key_header")?.is_some(),
         }))
     }
 
     pub(super) fn topic(&self) -> &str {
         &self.topic
+    }
+
+    pub(super) fn bytes_max(&self) -> usize {
+        self.bytes_max
     }
 
     pub(super) fn needed(&self) -> Needed {
@@ -99,13 +91,9 @@ impl Replies {
         // Copies, so that a reply that waits for its commit retains no larger buffer.
         let copy = Bytes::copy_from_slice;
         let headers = headers.into_iter().filter_map(|(name, it)| Some((name, Some(copy(it?)))));
-        let key = match self.key {
-            KeySource::Message => call.message().key().map(copy),
-            // A tombstone is ordered by the field's value in its message key.
-            KeySource::Field if call.message().payload().is_none() => {
-                call.ordering_key().map(|key| Bytes::copy_from_slice(&key))
-            }
-            KeySource::Field | KeySource::Header => call.key().map(copy),
+        let key = match self.has_selected_key {
+            true => call.output_key().map(|key| Bytes::copy_from_slice(&key)),
+            false => call.message().key().map(copy),
         };
         let output = Output::to(self.topic.clone()).with_headers(headers.collect());
         let output = key.into_iter().fold(output, Output::with_key);

@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use super::credentials::{self, Credentials};
 use super::meters::RouteMeters;
-use super::misses::{Level, Mismatch, Misses, REPORT_AFTER};
+use super::misses::{Level, Mismatch, Misses, REPORT_AFTER, topic_of};
 use super::network::Network;
 use super::oauth;
 use super::path::{Template, Variable};
@@ -316,13 +316,13 @@ impl Routes {
             return Err(problem.to_owned());
         }
         let name = match self.selector {
-            Some(Variable::Topic) => Some(call.message().queue().topic().as_bytes()),
+            Some(Variable::Topic) => Some(call.message().original_topic().as_bytes()),
             Some(_) => Some(call.tenant().unwrap_or_default()),
             None => None,
         };
         let index = name.and_then(|name| self.by_name.get(name).copied());
         if let Some(name) = name {
-            self.first_topic.get_or_init(|| call.message().queue().topic());
+            self.first_topic.get_or_init(|| topic_of(call.message()));
             let names =
                 || Vec::from_iter((!self.hides_names && !name.is_empty()).then(|| name.to_vec()));
             if self.selected.record(index.is_some(), names) {
@@ -355,4 +355,30 @@ pub(super) fn peek<T: serde::de::DeserializeOwned>(
     name: &str,
 ) -> Result<Option<T>, Error> {
     settings.clone().take(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use keylane_source::{Message, Offset, QueueId};
+
+    use super::super::event::Encoder;
+    use super::*;
+
+    #[test]
+    fn a_message_of_a_retry_topic_is_sent_as_one_of_its_original_topic() {
+        let route = r#"{"topics": ["orders"], "to": "http://127.0.0.1:1/a", "path": "/{topic}"}"#;
+        let mut settings = Settings::new().set("routes.a", route, "test");
+        let network = Network::new(&mut settings).unwrap();
+        let routes = Routes::new(&mut settings, &network).unwrap();
+        let message = Message::new(QueueId::on_broker("%RETRY%g", "a", 0), Offset::ZERO);
+        let headers = [("RETRY_TOPIC", Some("orders"))].into_iter().collect();
+        let call = Call::new(()).with_message(message.with_headers(headers));
+        assert_eq!(routes.target(&call).unwrap().url.target(), "/a/orders");
+        let request = Encoder::new(&mut settings).unwrap().single(&call, None).unwrap();
+        let headers = request.fields.to_map();
+        assert_eq!(headers["keylane-original-topic"], "orders");
+        assert_eq!(headers["ce-source"], "/topics/orders");
+        // Partition and offset are those of this topic.
+        assert_eq!(headers["keylane-topic"], "%25RETRY%25g");
+    }
 }

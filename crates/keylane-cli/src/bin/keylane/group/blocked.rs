@@ -13,7 +13,7 @@ use super::members::{Group, GroupFlags, Member, in_parallel};
 use super::name::{self, KeyFlags, TenantFlags};
 use super::status::separate;
 use crate::output::note;
-use crate::table::{print_json, print_table};
+use crate::table::{hex, print_json, print_table};
 use crate::value;
 
 /// The most keys of one cause in a table that has several causes, unless keys are selected.
@@ -82,7 +82,16 @@ pub(super) fn list(flags: &ListFlags, json: bool) -> Result {
     let search = Search { cause: flags.cause.clone(), ..search(&flags.key, &flags.partition) };
     let selection =
         Selection { search, tenant_hex: flags.tenant.hex(), enough: limit.saturating_add(1) };
-    let (found, is_complete) = selection.run(&group)?;
+    let (mut found, is_complete) = selection.run(&group)?;
+    // A script could take another key's entry for that of its own, and unblock it.
+    if found.is_empty() && is_complete && !json {
+        found = selection.in_the_way(&group);
+        if !found.is_empty() {
+            note(
+                "that key is ordered together with the listed one, and would wait for it in its partition",
+            );
+        }
+    }
     let mut found: Vec<_> =
         found.into_iter().map(|(member, key)| (Some(&member.address), key)).collect();
     found.extend(selection.orphaned(&group).map(|key| (None, key)));
@@ -235,7 +244,8 @@ pub(super) fn unblock(flags: &UnblockFlags, json: bool) -> Result {
         (false, _) => Err(Failure::Check(format!("a member did not respond; {elsewhere}"))),
         (true, true) => {
             group.require_owners(&group.unowned(), elsewhere)?;
-            Err(Failure::Check("that key is not blocked".to_owned()))
+            let hint = "`keylane blocked --key` shows whether it waits for another key";
+            Err(Failure::Check(format!("that key is not blocked; {hint}")))
         }
         (true, false) => Ok(()),
     }
@@ -264,6 +274,30 @@ impl Selection {
         let all = group.shared.iter().flat_map(|shared| &shared.orphaned_keys);
         let selected = all.filter(|key| self.search.selects(key) && self.has_tenant(key));
         selected.map(|key| BlockedKey { state: "no_owner".to_owned(), ..key.clone() })
+    }
+
+    /// The blocked keys that share the selected key's lane. They are only shown: `unblock` must never
+    /// drop the message of another key than the one that it was given.
+    fn in_the_way<'a>(&self, group: &'a Group) -> Vec<(&'a Member, BlockedKey)> {
+        let Search { key, key_hex, .. } = &self.search;
+        let Some(key) = key_hex.clone().or_else(|| key.as_ref().map(|it| hex(it.as_bytes())))
+        else {
+            return Vec::new();
+        };
+        let owner = self.search.queue.as_ref().and_then(|name| group.owner(name).ok());
+        let search = Search {
+            blocks_hex: Some(key),
+            queue: owner.map(|(_, partition)| partition.queue.clone()),
+            cause: self.search.cause.clone(),
+            ..Search::default()
+        };
+        let members: Vec<_> = group.members.iter().collect();
+        let results = in_parallel(&members, |member| self.pages(group, member, search.clone()));
+        // An older member refuses this search.
+        let lists = members
+            .into_iter()
+            .zip(results.into_iter().map(std::result::Result::unwrap_or_default));
+        lists.flat_map(|(member, keys)| keys.into_iter().map(move |key| (member, key))).collect()
     }
 
     fn run<'a>(&self, group: &'a Group) -> Result<Found<'a>> {

@@ -140,7 +140,7 @@ fn state(status: &MemberStatus) -> &'static str {
         _ if !health.ready => "not ready",
         _ if status.paused => "paused",
         _ if status.held_for.is_some() => "held",
-        _ if !health.problems.is_empty() => "degraded",
+        _ if status.problems_total > status.notices_total.unwrap_or(0) => "degraded",
         "idle" => "idle",
         _ => "healthy",
     }

@@ -239,3 +239,21 @@ fn a_tombstones_reply_has_the_key_of_its_entity() {
     pipeline.read(2);
     assert_eq!(Vec::from_iter(pipeline.replies.iter().map(|it| text(it.key()))), ["7", "7"]);
 }
+
+#[test]
+fn a_tombstones_reply_has_the_fields_own_text() {
+    let endpoint = Endpoint::start(|_| response(200, "", "reply"));
+    // No message names a schema, so the registry gets no request.
+    let settings = format!("schema_registry.url = '{}'", endpoint.url);
+    let Some(mut pipeline) = Pipeline::new(&endpoint.url, &settings) else { return };
+    let queue = pipeline.client.queues(&pipeline.topic).unwrap()[0].0;
+    // The identities of these differ from their text: one is Base64, and one has a trailing zero.
+    let ids = ["YWJj", "1.10"];
+    let tombstone = |id| Message::new(queue, Offset::ZERO).with_key(format!(r#"{{"id":"{id}"}}"#));
+    pipeline.client.publish(&pipeline.topic, &ids.map(tombstone)).unwrap();
+    pipeline.shell.finish(pipeline.member(0, "--stop-at-end --key-field /after/id"));
+    pipeline.read(2);
+    let mut keys = Vec::from_iter(pipeline.replies.iter().map(|it| text(it.key())));
+    keys.sort();
+    assert_eq!(keys, ["1.10", "YWJj"]);
+}

@@ -75,6 +75,34 @@ fn a_topic_that_cannot_be_sampled_is_inconclusive() {
 }
 
 #[test]
+fn the_check_starts_where_a_run_does() {
+    let (cluster, url) = (MockCluster::new(1).unwrap(), Endpoint::start(|_| status(200)).url);
+    let (shell, servers) = (Shell::new(), cluster.bootstrap_servers());
+    cluster.create_topic("t", 1, 1).unwrap();
+    produce(&servers, "t", 10, 1, 2);
+    std::fs::write(shell.path("client.properties"), "auto.offset.reset=latest").unwrap();
+    std::fs::write(shell.path("forward.toml"), "start_from = 'earliest'").unwrap();
+    let options =
+        format!("--kafka {servers} --topic t --group g --to {url} --properties client.properties");
+    expect(&shell, &options, &["starts with a backlog of 0"]);
+    expect(&shell, &format!("{options} --config forward.toml"), &["starts with a backlog of 10"]);
+}
+
+#[test]
+fn kafka_must_accept_the_largest_reply() {
+    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let (shell, url) = (Shell::new(), Endpoint::start(|_| status(200)).url);
+    let _clients = ["", "-replies"].map(|it| kafka_topic(&servers, &format!("{topic}{it}")));
+    let options = format!(
+        "--kafka {servers} --topic {topic} --group {topic} --to {url} \
+         --reply-topic {topic}-replies --transactional-id {topic}"
+    );
+    expect(&shell, &options, &["check passed"]);
+    let texts = ["FAULT    the output topic", "raise its max.message.bytes"];
+    expect(&shell, &format!("{options} --reply-bytes-max 2MB"), &texts);
+}
+
+#[test]
 fn kafka_may_compact_the_input_but_not_the_dead_letters() {
     let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
     let (shell, dead) = (Shell::new(), format!("{topic}-dead"));

@@ -40,10 +40,12 @@ impl Flow {
 
     fn limit_problem(&self, now: Instant) -> Option<Problem> {
         let state = self.state.lock();
-        let adaptive = state
-            .adaptive
-            .as_ref()
-            .filter(|it| it.is_below_ceiling() && (it.has_demand() || state.lacks_permits))?;
+        let adaptive = state.adaptive.as_ref().filter(|it| it.is_below_ceiling())?;
+        // Demand is assumed at the start, and no survey corrects that while the consumer is idle.
+        let has_demand = adaptive.has_demand() && self.permits.in_use() > 0;
+        if !has_demand && !state.lacks_permits {
+            return None;
+        }
         let lasting = now.saturating_duration_since(state.waiting_since?);
         let (name, remedy) = match self.is_adaptive {
             true => {

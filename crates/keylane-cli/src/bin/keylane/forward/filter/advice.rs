@@ -109,7 +109,11 @@ impl Filter {
             let misspelled = seen.spellings.iter().find(|it| it.1.at_least(min).is_some());
             let (cause, verdict) = if seen.present.at_least(min).is_some() {
                 // With `!=` nothing is lost, and a header that marks exceptions may be rare.
-                let level = if is_required { Level::Mistake } else { Level::Doubt };
+                let level = match (is_required, skipped) {
+                    (true, _) => Level::Mistake,
+                    (false, Some(_)) => Level::Doubt,
+                    (false, None) => Level::Unused,
+                };
                 let verdict = unless_rare(level, FIX_OR_DECLARE);
                 let nearest = seen.present.suggest(name);
                 (format!("no message has the {kind} {name:?}{nearest}"), verdict)

@@ -1,5 +1,6 @@
 //! The addresses of one name, and the order in which connections try them.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -66,13 +67,9 @@ impl Resolver {
             state.lookup = Some((Instant::now(), ended));
             let (name, shared) = (self.name.clone(), Arc::clone(&self.state));
             tokio::spawn(async move {
-                let found = tokio::net::lookup_host(name).await;
+                let found = tokio::net::lookup_host(name.clone()).await;
                 let mut state = shared.lock();
-                match found {
-                    Ok(found) => state.addresses.replace(found.collect()),
-                    // The earlier addresses stay in use.
-                    Err(error) => state.error = Some(error.to_string()),
-                }
+                state.record(&name.0, found.map(Iterator::collect));
                 state.resolved_at = (!state.addresses.all.is_empty()).then(Instant::now);
                 state.lookup = None;
                 drop(running);
@@ -80,6 +77,41 @@ impl Resolver {
         }
         state.lookup.clone()
     }
+}
+
+impl State {
+    /// Earlier addresses outlast a failure of the resolver. They do not outlast the name, because
+    /// another service can get them.
+    fn record(&mut self, host: &str, found: io::Result<Vec<SocketAddr>>) {
+        let had_failed = self.error.take().is_some();
+        let error = match found {
+            Ok(found) => return self.addresses.replace(found),
+            Err(error) => error,
+        };
+        if is_unknown_name(&error) {
+            self.addresses.replace(Vec::new());
+        } else if !had_failed && !self.addresses.all.is_empty() {
+            log::warn!("look up {host}: {error}; its earlier addresses stay in use");
+        }
+        self.error = Some(error.to_string());
+    }
+}
+
+/// Whether the resolver has responded that the name has no address.
+fn is_unknown_name(error: &io::Error) -> bool {
+    // On Unix, the standard library keeps only the text of `getaddrinfo`'s error. These are the texts of
+    // `EAI_NONAME` and `EAI_NODATA` in glibc, musl and macOS.
+    const TEXTS: [&str; 5] = [
+        "Name or service not known",
+        "No address associated with",
+        "Name does not resolve",
+        "Name has no usable address",
+        "nodename nor servname provided",
+    ];
+    // Windows has `WSAHOST_NOT_FOUND` and `WSANO_DATA`.
+    let text = error.to_string();
+    matches!(error.raw_os_error(), Some(11_001 | 11_004))
+        || TEXTS.iter().any(|it| text.contains(it))
 }
 
 /// The addresses of a name, each with the end of its penalty.

@@ -1,0 +1,110 @@
+//! Judges the ids that a sample's messages carry: the one that `origin_id_from` selects, or else those
+//! that it could select.
+
+use std::collections::HashMap;
+
+use keylane::{DeadLetter, Message};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::Finding;
+use crate::call::origin::carried;
+use crate::field::{Field, Routing};
+
+const KIND: &str = "origin_id";
+/// The headers of a forwarder's replies, of Debezium's outbox router, and of RocketMQ's producers.
+const KNOWN: [&str; 3] = ["keylane-origin-id", "id", "UNIQ_KEY"];
+
+pub(super) struct Origins<'a> {
+    routing: &'a Routing,
+    messages: usize,
+    candidates: Vec<Candidate>,
+}
+
+struct Candidate {
+    field: Field,
+    present: usize,
+    /// By the hash of each id, that of its latest message's key and payload.
+    contents: HashMap<u64, u64>,
+    /// The messages that repeat an id with the same content, and with another.
+    copies: usize,
+    conflicts: usize,
+}
+
+impl<'a> Origins<'a> {
+    pub(super) fn new(routing: &'a Routing) -> Self {
+        let fields = match &routing.origin {
+            Some(field) => vec![field.clone()],
+            None => KNOWN.map(|name| Field::Header(name.to_owned())).into(),
+        };
+        let candidate = |field| Candidate {
+            field,
+            present: 0,
+            contents: HashMap::new(),
+            copies: 0,
+            conflicts: 0,
+        };
+        Self { routing, messages: 0, candidates: fields.into_iter().map(candidate).collect() }
+    }
+
+    pub(super) fn add(&mut self, message: &Message) {
+        // A redriven message keeps its origin id under every setting.
+        if message.headers().get(DeadLetter::ORIGIN_OFFSET).is_some() {
+            return;
+        }
+        self.messages += 1;
+        for candidate in &mut self.candidates {
+            let Some(id) = carried(message, &candidate.field, self.routing) else { continue };
+            let [key, payload] = [message.key(), message.payload()].map(Option::unwrap_or_default);
+            let content = xxh3_64_with_seed(payload, xxh3_64(key));
+            candidate.present += 1;
+            match candidate.contents.insert(xxh3_64(&id), content) {
+                Some(earlier) if earlier == content => candidate.copies += 1,
+                Some(_) => candidate.conflicts += 1,
+                None => {}
+            }
+        }
+    }
+
+    pub(super) fn finding(&self, topic: &str) -> Option<Finding> {
+        match self.routing.origin {
+            Some(_) => self.verdict(topic, &self.candidates[0]),
+            None => self.candidates.iter().find_map(|it| self.suggestion(topic, it)),
+        }
+    }
+
+    fn verdict(&self, topic: &str, candidate: &Candidate) -> Option<Finding> {
+        let Candidate { present, conflicts, .. } = *candidate;
+        let what = format!(
+            "{topic}: {present} of {} messages have the id that origin_id_from selects",
+            self.messages
+        );
+        let shared = format!(
+            "{what}, and {conflicts} share it with a different message, so they would be taken for \
+             duplicates"
+        );
+        let fix = "select an id that names the event instead of its entity";
+        match conflicts {
+            0 => (present > 0).then(|| Finding::passed(KIND, what)),
+            _ if conflicts * 10 > present => Some(Finding::fault(KIND, shared, fix)),
+            _ => Some(Finding::warning(KIND, shared, fix)),
+        }
+    }
+
+    fn suggestion(&self, topic: &str, candidate: &Candidate) -> Option<Finding> {
+        let Candidate { field: Field::Header(name), present, copies, conflicts: 0, .. } = candidate
+        else {
+            return None;
+        };
+        let fix = format!("if that header names the event, set origin_id_from to header:{name}");
+        let what =
+            format!("{topic}: {present} of {} messages have the header {name}", self.messages);
+        (present * 2 > self.messages).then(|| match copies {
+            0 => Finding::passed(KIND, format!("{what}; a resend gets a new origin id, so {fix}")),
+            _ => Finding::warning(
+                KIND,
+                format!("{what}, and {copies} are copies with a new origin id"),
+                fix,
+            ),
+        })
+    }
+}

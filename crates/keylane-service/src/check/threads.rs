@@ -1,0 +1,38 @@
+//! Waits for the threads that own a broker's clients.
+//!
+//! An exit runs the C libraries' cleanup, which frees memory that a client may be using or freeing at
+//! that moment. So such a thread is joined, unless it is stuck at the broker.
+
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// Exceeds the timeout of any one request.
+const EXIT_DELAY_MAX: Duration = Duration::from_secs(20);
+const POLL: Duration = Duration::from_millis(5);
+
+/// The threads that have outlasted their deadline.
+static OVERDUE: Mutex<Vec<JoinHandle<()>>> = Mutex::new(Vec::new());
+
+/// Leaves the thread to [`await_clients`] if it has not ended at the deadline.
+pub(super) fn join(thread: JoinHandle<()>, deadline: Instant) {
+    while !thread.is_finished() && Instant::now() < deadline {
+        std::thread::sleep(POLL);
+    }
+    if thread.is_finished() {
+        // Its panic was printed, and its missing findings are a fault.
+        _ = thread.join();
+    } else {
+        let mut overdue = OVERDUE.lock();
+        overdue.retain(|it| !it.is_finished());
+        overdue.push(thread);
+    }
+}
+
+/// Waits until the checks of this process have closed their clients. Call it before an exit.
+pub fn await_clients() {
+    let (threads, deadline) =
+        (std::mem::take(&mut *OVERDUE.lock()), Instant::now() + EXIT_DELAY_MAX);
+    threads.into_iter().for_each(|thread| join(thread, deadline));
+}
