@@ -70,7 +70,8 @@ const DEEP: [Case; 5] = [
     Case { name: "snappy, small batches", codec: "snappy", batch: 128_000, ..ZSTD },
     Case { name: "one partition", partitions: 1, messages: 32_000, ..PLAIN },
     Case { name: "two keys per partition", keys_per_partition: 2, ..ZSTD },
-    Case { name: "500 partitions", partitions: 500, ..ZSTD },
+    // Their batches exceed the budget, so they are served by discarding.
+    Case { name: "500 partitions", partitions: 500, ratio_max: 3.0, ..ZSTD },
 ];
 
 #[test]
