@@ -81,6 +81,8 @@ mod transactions;
 pub use config::KafkaSourceBuilder;
 pub use dead_letter::KafkaDeadLetters;
 pub use error::Error;
+#[doc(hidden)]
+pub use native::await_destroyed;
 pub use producer::{KafkaProducer, KafkaProducerBuilder, Record};
 pub use properties::ClientProperties;
 pub use source::KafkaSource;

@@ -23,10 +23,11 @@ use std::io;
 use std::mem::ManuallyDrop;
 use std::ptr::{self, NonNull};
 use std::sync::Arc;
-use std::thread::Builder;
-use std::time::Duration;
+use std::thread::{Builder, JoinHandle, sleep};
+use std::time::{Duration, Instant};
 
 use keylane_source::QueueId;
+use parking_lot::Mutex;
 use rdkafka::types::RDKafkaRespErr;
 use rdkafka::{ClientConfig, TopicPartitionList};
 use rdkafka_sys as sys;
@@ -102,9 +103,29 @@ impl Drop for Handle {
         }
         let doomed = Doomed(self.raw, Arc::clone(&self.signal));
         let thread = Builder::new().name("kafka-destroy".to_owned());
-        if let Err(error) = thread.spawn(move || doomed.destroy()) {
-            log::warn!("kafka client leaked, cannot start a thread to destroy it: {error}");
+        let mut running = DESTROYING.lock();
+        running.retain(|thread| !thread.is_finished());
+        match thread.spawn(move || doomed.destroy()) {
+            Ok(thread) => running.push(thread),
+            Err(error) => {
+                log::warn!("kafka client leaked, cannot start a thread to destroy it: {error}");
+            }
         }
+    }
+}
+
+/// The threads that destroy consumers.
+static DESTROYING: Mutex<Vec<JoinHandle<()>>> = Mutex::new(Vec::new());
+
+/// Waits until the consumers that were dropped are destroyed, and returns `false` at the deadline.
+/// An exit of the process would free the libraries' global state while they still use it.
+pub fn await_destroyed(deadline: Instant) -> bool {
+    loop {
+        let is_done = DESTROYING.lock().iter().all(JoinHandle::is_finished);
+        if is_done || Instant::now() >= deadline {
+            return is_done;
+        }
+        sleep(Duration::from_millis(2));
     }
 }
 

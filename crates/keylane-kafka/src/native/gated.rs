@@ -156,5 +156,9 @@ mod tests {
             assert_eq!(signal.fetched_bytes() / 100_000, offset + 1);
             assert!(gated.is_intact());
         }
+        drop(gated);
+        // The client keeps the signal until it is destroyed.
+        crate::await_destroyed(Instant::now() + Duration::from_secs(60));
+        assert_eq!(Arc::strong_count(&signal), 1);
     }
 }
