@@ -14,8 +14,6 @@ use crate::properties::{Properties, check_no_nul};
 use crate::token::Tokens;
 use crate::{ClientProperties, Error, KafkaSource, TokenResult, connections, event_hubs};
 
-mod prefetch;
-
 /// Properties of a consumer that are not the user's to set, and why.
 pub(crate) const OWNED: &[(&str, &str)] = &[
     ("bootstrap.servers", SERVERS),
@@ -51,6 +49,8 @@ const DEFAULTS: &[(&str, &str)] = &[
     // Of fetched messages, for all partitions together.
     ("queued.max.messages.kbytes", "16384"),
 ];
+/// The number of the last line.
+const QUEUED_KBYTES: usize = 16_384;
 
 /// The settings that always hold.
 pub(crate) const FIXED: &[(&str, &str)] = &[
@@ -132,10 +132,8 @@ pub(crate) struct Options {
     /// KIP-848: the broker deals out the partitions.
     pub(crate) new_protocol: bool,
     pub(crate) has_rack_refresh: bool,
-    /// The bytes that the source buffers for the paused partitions of the shared queue.
-    pub(crate) prefetch: u64,
-    /// The limit of one partition in a response, with the alias under which it is set.
-    pub(crate) fetch_size: (&'static str, u64),
+    /// How many bytes of queues that are paused may wait in the source.
+    pub(crate) kept_max: usize,
     pub(crate) properties: Properties,
 }
 
@@ -210,7 +208,7 @@ impl KafkaSourceBuilder {
     ///   consumer. Unless you set it, the source returns to the bootstrap servers itself.
     ///
     /// - `queued.max.messages.kbytes` is 16384. It limits prefetching across all partitions; the
-    ///   source buffers as much again for paused ones, and twice as much for those that catch up.
+    ///   source buffers as much again for paused ones.
     ///
     /// As in librdkafka, `isolation.level` is `read_committed` and `check.crcs` is `false`.
     ///
@@ -433,8 +431,7 @@ impl KafkaSourceBuilder {
             servers: self.servers.clone(),
             new_protocol,
             has_rack_refresh: self.has_rack_refresh(),
-            prefetch: self.prefetch(),
-            fetch_size: self.fetch_size(),
+            kept_max: self.kept_max(),
             properties: self.properties.clone(),
         })
     }
@@ -528,6 +525,11 @@ impl KafkaSourceBuilder {
                 "{name} is {value:?}: expected 1 to 2147483647 milliseconds"
             ))),
         }
+    }
+
+    /// As much as librdkafka keeps; what is no number librdkafka rejects.
+    fn kept_max(&self) -> usize {
+        self.number("queued.max.messages.kbytes").unwrap_or(QUEUED_KBYTES).saturating_mul(1024)
     }
 
     fn number<T: std::str::FromStr>(&self, name: &str) -> Option<T> {

@@ -39,7 +39,7 @@
 //! Messages are copied out of librdkafka's buffers, so a message never retains a fetch response.
 //! Beside the engine's budget, expect up to 64 MiB of prefetched messages
 //! (`queued.max.messages.kbytes`), 1 MiB per partition, and the decompressed responses of the
-//! partitions that catch up: 48 MiB, or 1 MiB times the compression ratio if that is more.
+//! partitions whose turn it is: 48 MiB, or 1 MiB times the compression ratio if that is more.
 //!
 //! # Features
 //!

@@ -41,7 +41,6 @@ pub(crate) mod batch;
 mod create;
 mod destroyer;
 pub(crate) mod event;
-mod gated;
 mod group;
 mod group_config;
 mod heap;
@@ -56,7 +55,6 @@ mod version;
 pub(crate) use batch::{Reader, Run, Tail, Trouble};
 pub(crate) use create::create_topic;
 pub(crate) use event::{Code, Event, Partition};
-pub(crate) use gated::Gated;
 pub(crate) use group::{Group, commit_transaction, flush};
 pub(crate) use group_config::topic_setting;
 pub(crate) use heap::trim_heaps;
@@ -170,19 +168,6 @@ impl Queue {
         // SAFETY: queue and signal are alive until Drop has taken the callback away.
         unsafe { sys::rd_kafka_queue_cb_event_enable(queue, callback, signal) }
         self
-    }
-
-    /// The entries of this queue, or of the one that it is forwarded to.
-    fn len(&self) -> usize {
-        // SAFETY: the queue is alive.
-        unsafe { sys::rd_kafka_queue_length(self.raw.as_ptr()) }
-    }
-
-    /// Moves its entries, and later ones, to another queue. `None` ends that.
-    fn forward_to(&self, other: Option<&Self>) {
-        let to = other.map_or(ptr::null_mut(), |other| other.raw.as_ptr());
-        // SAFETY: both queues are alive; NULL ends the forwarding.
-        unsafe { sys::rd_kafka_queue_forward(self.raw.as_ptr(), to) }
     }
 }
 
@@ -305,23 +290,16 @@ impl Client {
     /// Sends the partition's messages into the queue that is read, or (`false`) keeps them, and
     /// what is fetched from now on, in the partition's own queue. Nothing is lost or reordered.
     pub(crate) fn forward(&self, queue: QueueId, on: bool) {
-        if let Some(own) = self.partition_queue(queue) {
-            own.forward_to(on.then_some(&*self.messages));
-        }
-    }
-
-    fn partition_queue(&self, queue: QueueId) -> Option<Queue> {
-        let topic = CString::new(queue.topic()).ok()?;
+        let Ok(topic) = CString::new(queue.topic()) else { return };
         // SAFETY: gives a reference to the partition's queue, or NULL.
         let raw = unsafe {
             sys::rd_kafka_queue_get_partition(self.rk(), topic.as_ptr(), partition_of(queue))
         };
-        Some(Queue { raw: NonNull::new(raw)?, client: Arc::clone(&self.handle) })
-    }
-
-    /// How many messages wait for the reader, including outdated ones.
-    pub(crate) fn queued(&self) -> usize {
-        self.messages.len()
+        let Some(raw) = NonNull::new(raw) else { return };
+        let partition = Queue { raw, client: Arc::clone(&self.handle) };
+        let to = if on { self.messages.raw.as_ptr() } else { ptr::null_mut() };
+        // SAFETY: both queues are alive; NULL ends the forwarding.
+        unsafe { sys::rd_kafka_queue_forward(partition.raw.as_ptr(), to) }
     }
 
     /// Takes these partitions over, at these offsets.

@@ -13,14 +13,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keylane_source::{
-    Commit, FetchLimits, Message, Position, QueueId, SeekTo, Source, SourceError, SourceEvent,
-    SourceStatus, SourceWaker, Traffic, Transactions,
+    Commit, EndOffset, Fetch, FetchLimits, Message, Position, QueueId, SeekTo, Source, SourceError,
+    SourceEvent, SourceStatus, SourceWaker, Traffic, Transactions,
 };
 use rdkafka::ClientConfig;
 
 use crate::Error;
 use crate::config::{KafkaSourceBuilder, Options, Topics};
-use crate::native::{Client, Code, Event, Reader, Run, Tag};
+use crate::native::{Client, Code, Event, Reader, Run, Tag, Tail};
 use crate::producer::KafkaProducerBuilder;
 use crate::signal::Signal;
 use crate::token::Tokens;
@@ -30,7 +30,6 @@ mod backfill;
 mod begins;
 mod broker_session;
 mod catalog;
-mod catch_up;
 mod clients;
 mod close;
 mod commit_pace;
@@ -47,7 +46,6 @@ mod outputs;
 mod queues;
 mod racks;
 mod reach;
-mod reading;
 mod rebootstrap;
 mod reconciliation;
 mod recreation;
@@ -71,7 +69,7 @@ use group::Revoke;
 use leaders::Leaders;
 use membership::Membership;
 use outputs::Outgoing;
-use queues::{Epoch, Phase, Queues};
+use queues::{Epoch, Phase, Queue, Queues, Room};
 use racks::RackRefresh;
 use reach::Reach;
 use recreation::Recreations;
@@ -85,6 +83,9 @@ const EVENTS_PER_ROUND: usize = 1_000;
 
 /// For how long trouble that goes on is not told again: while it lasts, and a little longer.
 const TROUBLE_AGAIN: Duration = Duration::from_secs(2);
+
+/// For how long a queue waits for messages that stand behind those of paused queues.
+const BLOCKED_MAX: Duration = Duration::from_millis(250);
 
 /// A [`Source`] for a Kafka consumer group, or for a fixed set of partitions.
 ///
@@ -152,6 +153,8 @@ pub struct KafkaSource {
     deletions: Deletions,
     /// When progress is checked next.
     next_tick: Instant,
+    /// Since when queues wait for messages that stand behind those of paused ones.
+    blocked_since: Option<Instant>,
     /// What happened between rounds, in order.
     told: VecDeque<SourceEvent>,
     trouble: VecDeque<SourceError>,
@@ -232,6 +235,7 @@ impl KafkaSource {
             recreations: Recreations::default(),
             deletions: Deletions::default(),
             next_tick: now,
+            blocked_since: None,
             told: VecDeque::new(),
             trouble: VecDeque::new(),
             last_trouble: None,
@@ -257,10 +261,9 @@ impl KafkaSource {
         self.send_requests(now);
         self.report_leases(now);
         // What waits is given out first, and nothing more is read before it is.
-        if !self.queues.has_ready_shared() {
+        if !self.queues.has_ready() {
             self.read_if_wanted(limits, now);
         }
-        self.read_turns(now);
         // The messages may belong to a recreated topic, which only the events reveal.
         if self.queues.has_ready() && self.serve_events(now) {
             events.extend(self.told.drain(..));
@@ -354,13 +357,84 @@ impl KafkaSource {
         }
     }
 
+    fn give_out(&mut self, limits: FetchLimits, events: &mut Vec<SourceEvent>) {
+        let client = &self.client;
+        let mut given = Vec::new();
+        self.queues.give(limits, |queue, portion| {
+            // Prefetched messages can be older than the last lookup. A failed fetch erases the end.
+            let high = client.end_of(queue).and_then(Position::from_i64);
+            let end = high.max(portion.end);
+            let end = end.map_or(EndOffset::Unknown, EndOffset::At);
+            let (messages, position) = (portion.messages, portion.position);
+            events.push(SourceEvent::Fetched(Fetch { queue, messages, position, end }));
+            given.push((queue, high));
+        });
+        for (queue, high) in given {
+            self.queues.get_mut(queue).into_iter().for_each(|it| it.high = high.or(it.high));
+            self.report_gap_if_drained(queue);
+            self.fetch_again(queue);
+        }
+    }
+
+    fn read_if_wanted(&mut self, limits: FetchLimits, now: Instant) {
+        match self.queues.may_read(self.options.kept_max) {
+            Room::NotWanted => self.blocked_since = None,
+            Room::Free => {
+                self.blocked_since = None;
+                self.read(limits);
+            }
+            Room::Full => {
+                let since = *self.blocked_since.get_or_insert(now);
+                if now >= since + BLOCKED_MAX {
+                    let parked = self.queues.make_room();
+                    self.client.pause(&parked, true);
+                    self.read(limits);
+                }
+            }
+        }
+    }
+
+    fn read(&mut self, limits: FetchLimits) {
+        let mut runs = std::mem::take(&mut self.runs);
+        self.reader.read(limits.messages, &mut runs);
+        if !runs.is_empty() {
+            // There may be more, of which no flag will be raised: not to be slept on, also where
+            // nothing of this is given out.
+            self.signal.activity();
+        }
+        for run in runs.drain(..) {
+            let (end, trouble) = match run.tail {
+                None => (None, None),
+                Some(Tail::End(end)) => (Some(end), None),
+                Some(Tail::Trouble(trouble)) => (None, Some(trouble)),
+            };
+            let fetching = self.queues.get_mut(run.queue).filter(|state| state.is_fetching());
+            if let (Some(state), Some(last)) = (fetching, run.messages.last()) {
+                state.leader_epochs.record(last.offset().next(), run.leader_epoch);
+            }
+            self.queues.read(run.queue, run.messages, end);
+            if let Some(trouble) = trouble {
+                self.on_queue_trouble(run.queue, &trouble);
+            }
+        }
+        self.runs = runs;
+    }
+
+    /// Lets librdkafka fetch a parked queue again, once its backlog is empty.
+    fn fetch_again(&mut self, queue: QueueId) {
+        if self.queues.get(queue).is_some_and(Queue::is_hungry) {
+            self.refetch(queue);
+        }
+    }
+
     /// The next moment at which time alone makes something due.
     fn next_timer(&self) -> Option<Instant> {
         let revoke = self.revoke.as_ref().map(|revoke| revoke.deadline);
+        let blocked = self.blocked_since.map(|since| since + BLOCKED_MAX);
         let ask = self.reach.due(Instant::now());
         let replace = self.replacement.is_active().then(|| Instant::now() + clients::CHECK_EVERY);
         let retry = self.retry_at.or(self.queues.catch_up.due());
-        [revoke, retry, self.commits_again_at, ask, Some(self.next_tick)]
+        [revoke, retry, self.commits_again_at, blocked, ask, Some(self.next_tick)]
             .into_iter()
             .chain([replace, self.next_nudge, self.commit_pace.due()])
             .flatten()
@@ -420,6 +494,7 @@ impl Source for KafkaSource {
     fn resume(&mut self, queue: QueueId) {
         if let Some(state) = self.queues.get_mut(queue) {
             state.paused = false;
+            self.fetch_again(queue);
             self.queues.note_ready(queue);
         }
     }
@@ -499,7 +574,7 @@ impl Source for KafkaSource {
     fn traffic(&self) -> Traffic {
         let mut traffic = Traffic::default();
         traffic.fetched_bytes = self.signal.fetched_bytes();
-        traffic.discarded_bytes = self.queues.discarded_bytes() + self.queues.catch_up.purged_bytes;
+        traffic.discarded_bytes = self.queues.discarded_bytes();
         traffic
     }
 

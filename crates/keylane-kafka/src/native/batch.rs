@@ -54,13 +54,6 @@ pub(crate) struct Run {
     pub(crate) tail: Option<Tail>,
 }
 
-impl Run {
-    /// Whether librdkafka has rejected the position, and fetches no more.
-    pub(crate) fn has_stopped_fetcher(&self) -> bool {
-        matches!(&self.tail, Some(Tail::Trouble(trouble)) if trouble.code == Code::OFFSET_RESET)
-    }
-}
-
 /// What a run ends with, where it does not end with a message.
 #[derive(Debug)]
 pub(crate) enum Tail {

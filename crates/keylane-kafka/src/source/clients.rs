@@ -56,24 +56,15 @@ impl Clients {
         Client::new(&config, Arc::clone(&self.signal), self.tokens.clone())
     }
 
-    /// Creates a client that fetches messages, and has the `metadata` debug log beside `contexts`.
-    pub(super) fn create_logging<'a>(
-        &self,
-        contexts: Option<&str>,
-        properties: impl IntoIterator<Item = (&'a str, &'a str)>,
-    ) -> Result<Client, Error> {
-        // Ours come last, because a later `-metadata` would remove what `recreation` reads.
-        let users = self.config.get("debug").filter(|debug| !debug.trim().is_empty());
-        let contexts =
-            Vec::from_iter(users.into_iter().chain(["metadata"]).chain(contexts)).join(",");
-        let mut properties = Vec::from_iter(properties);
-        properties.extend(self.rebootstrap.property());
-        self.create_with(properties.iter().copied().chain([("debug", contexts.as_str())]))
-    }
-
     pub(super) fn create(&self, options: &Options) -> Result<(Client, Reader), Error> {
         let is_member = matches!(options.topics, Topics::Subscribe(_));
-        let client = self.create_logging(is_member.then_some(membership::DEBUG_CONTEXTS), [])?;
+        // Ours come last, because a later `-metadata` would remove what `recreation` reads.
+        let contexts = self.config.get("debug").filter(|debug| !debug.trim().is_empty());
+        let contexts = contexts.into_iter().chain(["metadata"]);
+        let contexts = contexts.chain(is_member.then_some(membership::DEBUG_CONTEXTS));
+        let contexts = contexts.collect::<Vec<_>>().join(",");
+        let properties = [Some(("debug", contexts.as_str())), self.rebootstrap.property()];
+        let client = self.create_with(properties.into_iter().flatten())?;
         let reader = client
             .reader(options.headers)
             .map_err(|error| Error::new(format!("start a thread beside librdkafka's: {error}")))?;

@@ -224,9 +224,9 @@ impl KafkaSource {
 
     /// Moves every queue that stays to where it was read to: see above.
     fn hold_positions(&mut self) {
-        let fetching = self.queues.iter().filter(|(_, it)| it.is_fetching() && !it.takes_turns());
+        let fetching = self.queues.iter().filter(|(_, state)| state.is_fetching());
         let moves: Vec<_> = fetching.map(|(queue, state)| (queue, state.resume_at())).collect();
-        for ((queue, _), result) in moves.iter().zip(self.seek_on(&self.client, &moves)) {
+        for ((queue, _), result) in moves.iter().zip(self.seek_now(&moves)) {
             if result.is_err() {
                 self.refetch(*queue);
             }

@@ -8,18 +8,21 @@
 //!
 //! # Memory
 //!
-//! Partitions that keep up share one queue of librdkafka's, which stops fetching once that queue is
-//! full. The reader continues only for a partition that is not paused
-//! ([`may_read`](Queues::may_read)), and buffers the messages of paused ones up to a limit. Partitions
-//! that exceed it [take turns](super::catch_up) instead, within a budget of their own.
+//! All partitions share one queue of librdkafka's, which stops fetching once that queue is full. So
+//! what is fetched ahead is bounded for all of them together, as long as the reader leaves messages
+//! there that nobody wants: it reads on only for a queue that is not paused
+//! ([`may_read`](Queues::may_read)), and keeps what it meets of paused ones, up to a bound. Where
+//! paused queues have used the bound up and others wait behind them, [`make_room`](Queues::make_room)
+//! throws the later half away. Such a queue is *parked*: librdkafka fetches it again, from there on,
+//! when its backlog is empty.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 
 use keylane_source::{FetchLimits, Message, Position, QueueId, ResetCause, SeekTo, Watermark};
 
-use super::catch_up::{CatchUp, Route, weight};
 use super::leader_epochs::LeaderEpochs;
+use super::seeks::{CatchUp, Turn};
 use super::stalls::Progress;
 
 /// Tells one assignment of a queue from the next, for answers that come late.
@@ -84,10 +87,10 @@ pub(crate) struct Queue {
     /// The end that a lookup reported last.
     pub(crate) end: Option<Position>,
     pub(crate) paused: bool,
+    /// librdkafka fetches nothing until the backlog is empty and the queue is not paused.
+    pub(crate) parked: bool,
     /// `None` unless it fetches or is about to.
-    pub(crate) route: Option<Route>,
-    /// Where its last turn found no readable message, until a lookup finds more.
-    pub(crate) stable_end: Option<Position>,
+    pub(crate) turn: Option<Turn>,
     /// Where the last seek went.
     pub(crate) moved_to: Position,
     /// Behind the last message read from librdkafka, or the end that it reported.
@@ -163,8 +166,8 @@ impl Queues {
             high: None,
             end: None,
             paused: false,
-            route: None,
-            stable_end: None,
+            parked: false,
+            turn: None,
             moved_to: Position::ZERO,
             read: None,
             told: None,
@@ -218,25 +221,36 @@ impl Queues {
         !self.ready.is_empty()
     }
 
-    /// Whether a partition of the shared queue has something to give out.
-    pub(crate) fn has_ready_shared(&self) -> bool {
-        self.ready.iter().any(|queue| self.get(*queue).is_some_and(|state| !state.takes_turns()))
-    }
-
-    /// Whether to read the shared queue: for a partition that takes messages, and while there is room
-    /// for those of the others.
-    pub(crate) fn may_read(&self, kept_max: u64) -> Room {
-        let (mut wanted, mut kept) = (None, 0);
-        for state in self.all.values().filter(|state| !state.takes_turns()) {
-            wanted = wanted.max(Some(!state.paused));
+    /// Whether to read on: for a queue that takes messages, and while there is room for those of
+    /// the others.
+    pub(crate) fn may_read(&self, kept_max: usize) -> Room {
+        let (mut wanted, mut kept) = (false, 0);
+        for state in self.all.values() {
+            wanted |= !state.paused;
             kept += state.weight();
         }
         match wanted {
-            Some(false) => Room::NotWanted,
-            // Without partitions, a read only frees outdated messages.
-            Some(true) | None if kept < kept_max => Room::Free,
-            Some(true) | None => Room::Full,
+            false => Room::NotWanted,
+            true if kept >= kept_max => Room::Full,
+            true => Room::Free,
         }
+    }
+
+    /// Halves what paused queues keep, and parks them. Says which.
+    pub(crate) fn make_room(&mut self) -> Vec<QueueId> {
+        let mut parked = Vec::new();
+        for (queue, state) in &mut self.all {
+            // Messages before a gap cannot be fetched again.
+            let is_last_copy = matches!(state.halt, Some(Halt::Checking(_) | Halt::Draining(_)));
+            if state.paused && state.has_backlog() && !is_last_copy {
+                state.keep_half();
+                (state.parked, state.turn) = (true, None);
+                // A pending seek would skip what was just dropped.
+                state.seek = None;
+                parked.push(*queue);
+            }
+        }
+        parked
     }
 
     /// One portion of each queue that is in line; those with more stay in line.
@@ -251,9 +265,7 @@ impl Queues {
             }
             let before = state.backlog_bytes;
             if let Some(portion) = state.take(limits) {
-                let bytes = before - state.backlog_bytes;
-                self.undelivered -= bytes as u64;
-                self.catch_up.on_delivered(weight(portion.messages.len(), bytes));
+                self.undelivered -= (before - state.backlog_bytes) as u64;
                 to(queue, portion);
             }
             self.note_ready(queue);
@@ -278,7 +290,7 @@ impl Queue {
 
     /// Whether what librdkafka delivers continues what was read.
     pub(crate) fn is_fetching(&self) -> bool {
-        self.is_open() && self.started && self.seek.is_none() && self.halt.is_none()
+        self.is_open() && self.started && !self.parked && self.seek.is_none() && self.halt.is_none()
     }
 
     /// Whether the engine waits for messages that have to come from the broker.
@@ -298,37 +310,21 @@ impl Queue {
     }
 
     /// The memory that the backlog takes.
-    pub(crate) fn weight(&self) -> u64 {
-        weight(self.backlog.len(), self.backlog_bytes)
+    fn weight(&self) -> usize {
+        self.backlog_bytes + self.backlog.len() * size_of::<Message>()
     }
 
-    /// Whether it is outside the shared queue.
-    pub(crate) fn takes_turns(&self) -> bool {
-        matches!(self.route, Some(Route::Waiting { .. } | Route::Turn { .. }))
+    /// Whether a parked queue has to be fetched again.
+    pub(crate) fn is_hungry(&self) -> bool {
+        self.parked && !self.paused && self.backlog.is_empty()
     }
 
-    /// Whether the catch-up client is to fetch a response for it.
-    pub(crate) fn has_turn(&self) -> bool {
-        matches!(self.route, Some(Route::Turn { .. })) && self.is_fetching()
-    }
-
-    pub(crate) fn is_at_open_transaction(&self) -> bool {
-        self.takes_turns() && self.stable_end.is_some_and(|end| Some(end) == self.position())
-    }
-
-    /// Cuts the backlog down to this weight, and seeks to the first message that is dropped.
-    pub(crate) fn keep(&mut self, weight_max: u64) {
-        let mut total = 0;
-        let exceeds = |message: &Message| {
-            total += weight(1, message.size());
-            total > weight_max
-        };
-        let Some(count) = self.backlog.iter().position(exceeds) else { return };
-        let position = self.backlog[count].offset().into();
-        // What stays must not pin a shared block.
-        self.backlog = self.backlog.iter().take(count).map(Message::detach).collect();
+    /// Drops the later half of the backlog; what stays pins no shared block.
+    fn keep_half(&mut self) {
+        let half = self.backlog.len().div_ceil(2);
+        self.backlog = self.backlog.iter().take(half).map(Message::detach).collect();
         self.backlog_bytes = self.backlog.iter().map(Message::size).sum();
-        (self.read, self.seek) = (Some(position), Some(SeekTo::Position(position)));
+        self.read = self.backlog.back().map(|last| last.offset().next());
     }
 
     /// Where librdkafka has to go on, were it to start anew.

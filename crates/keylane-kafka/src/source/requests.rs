@@ -324,10 +324,9 @@ impl KafkaSource {
     }
 
     fn on_end(&mut self, queue: QueueId, epoch: Epoch, found: Result<Position, String>) {
-        let fetched = self.high_watermark(queue);
         let Some(state) = self.queues.current(queue, epoch) else { return };
-        state.high = state.read.and(fetched).or(state.high);
-        state.stable_end.take_if(|stable| found.as_ref() != Ok(&*stable));
+        let fetched = state.read.and(self.client.end_of(queue)).and_then(Position::from_i64);
+        state.high = fetched.or(state.high);
         if let Ok(end) = found.as_ref().map(|end| state.high.map_or(*end, |high| high.max(*end))) {
             // The engine has no watermark, and so no lag, before a fetch. The end is left out because
             // that of a fetch counts as final, and a lookup stops at an open transaction.

@@ -1,5 +1,5 @@
 //! Carries out seeks: resolves them to offsets, restarts stopped fetchers, and retries refusals.
-//! The [catch-up client](super::catch_up) carries out those of its own partitions.
+//! During a catch-up, a seek also waits for the partition's [turn](turns).
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,13 @@ use keylane_source::{Position, QueueId, SeekTo, SourceError, SourceEvent};
 use super::KafkaSource;
 use super::queues::Epoch;
 use super::requests::{LOOK_UP_TIMEOUT, RETRY_AFTER, Request};
-use crate::native::{Client, Code};
+use crate::native::Code;
+pub(super) use catch_up::CatchUp;
+pub(super) use turns::Turn;
+
+mod catch_up;
+mod sample;
+mod turns;
 
 /// How long librdkafka's main thread may take for a seek. After a timeout it still carries it out.
 const SEEK_TIMEOUT: Duration = Duration::from_millis(100);
@@ -28,8 +34,8 @@ impl KafkaSource {
             };
             match state.seek {
                 None => {}
-                Some(SeekTo::Position(_)) if state.takes_turns() => {}
                 Some(SeekTo::Position(_)) if state.broken => _ = self.seeks.insert(queue),
+                Some(SeekTo::Position(_)) if state.turn.is_some_and(Turn::is_waiting) => {}
                 Some(SeekTo::Position(to)) => moves.push((queue, to)),
                 Some(to) => places.push((queue, state.epoch, to)),
             }
@@ -66,7 +72,7 @@ impl KafkaSource {
                 Ok(()) => (state.broken, state.refused_seeks) = (false, 0),
                 Err(code) => state.progress.on_fetch_error(&format!("restart the fetcher: {code}")),
             }
-            if !state.takes_turns() {
+            if !state.parked {
                 self.refetch(queue);
             }
         }
@@ -74,7 +80,7 @@ impl KafkaSource {
 
     fn move_queues(&mut self, moves: &[(QueueId, Position)]) {
         let mut moved = Vec::new();
-        for (&(queue, to), result) in moves.iter().zip(self.seek_on(&self.client, moves)) {
+        for (&(queue, to), result) in moves.iter().zip(self.seek_now(moves)) {
             let Some(state) = self.queues.get_mut(queue) else { continue };
             if let Err(code) = result {
                 // Its fetcher has not started yet, or has stopped.
@@ -84,7 +90,7 @@ impl KafkaSource {
                 continue;
             }
             (state.seek, state.started, state.moved_to) = (None, true, to);
-            state.refused_seeks = 0;
+            (state.parked, state.refused_seeks) = (false, 0);
             self.client.forward(queue, true);
             moved.push(queue);
         }
@@ -95,17 +101,13 @@ impl KafkaSource {
     }
 
     /// Seeks with leader epochs. Returns one result for each partition.
-    pub(super) fn seek_on(
-        &self,
-        client: &Client,
-        moves: &[(QueueId, Position)],
-    ) -> Vec<Result<(), Code>> {
+    pub(super) fn seek_now(&self, moves: &[(QueueId, Position)]) -> Vec<Result<(), Code>> {
         if moves.is_empty() {
             return Vec::new();
         }
         let offsets: Vec<_> = moves.iter().map(|(queue, to)| (*queue, to.to_i64())).collect();
         let epochs = moves.iter().map(|(queue, to)| self.queues.get(*queue)?.leader_epochs.at(*to));
-        let results = client.seek(&offsets, epochs, SEEK_TIMEOUT);
+        let results = self.client.seek(&offsets, epochs, SEEK_TIMEOUT);
         results.unwrap_or_else(|code| vec![Err(code); moves.len()])
     }
 

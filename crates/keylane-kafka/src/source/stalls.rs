@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use keylane_source::{Position, QueueId, SourceError, SourceEvent};
 
 use super::KafkaSource;
-use super::catch_up::Route;
 use super::queues::Phase;
+use super::seeks::Turn;
 use crate::native::Code;
 
 const TICK: Duration = Duration::from_secs(1);
@@ -30,6 +30,7 @@ pub(crate) struct Progress {
     /// The value of `quiet` at the last probe.
     probed_at: u64,
     is_probing: bool,
+    was_at_end: bool,
     /// The root cause if there is one; otherwise `probe_error` is reported.
     fetch_error: Option<String>,
     probe_error: Option<String>,
@@ -43,15 +44,20 @@ impl Progress {
         self.fetch_error = Some(text.to_owned());
     }
 
-    pub(super) fn has_fetch_error(&self) -> bool {
-        self.fetch_error.is_some()
+    /// Whether its fetches fail, or the last probe found nothing to read, as before an open transaction.
+    pub(super) fn expects_nothing(&self, position: Option<Position>) -> bool {
+        self.fetch_error.is_some() || (self.was_at_end && position == self.position)
     }
 
     /// Records the result of a probe: whether the partition has been read to its end.
     pub(super) fn on_probe(&mut self, is_at_end: Result<bool, String>) {
-        self.is_probing = false;
+        (self.is_probing, self.was_at_end) = (false, false);
         self.probe_error = Some(match is_at_end {
-            Ok(true) => return self.set_healthy(self.position),
+            Ok(true) => {
+                self.set_healthy(self.position);
+                self.was_at_end = true;
+                return;
+            }
             Ok(false) => "timed out waiting for messages that the broker has".to_owned(),
             Err(error) => error,
         });
@@ -124,12 +130,9 @@ impl KafkaSource {
         for (queue, state) in self.queues.iter_mut() {
             // librdkafka fetches nothing during a revoke.
             let is_held = self.revoke.is_some()
-                || (state.end.is_some() && matches!(state.route, Some(Route::Waiting { .. })));
+                || (state.end.is_some() && state.turn.is_some_and(Turn::is_waiting));
             let wants_messages = state.wants_messages() && !is_held;
-            // Only a lookup shows a partition without a turn that the transaction has ended.
-            let is_blocked = state.is_at_open_transaction() && !state.progress.is_probing;
-            if (state.progress.tick(wants_messages, state.read) || is_blocked) && state.is_open() {
-                state.progress.is_probing = true;
+            if state.progress.tick(wants_messages, state.read) && state.is_open() {
                 probes.push(queue);
             }
             let has_changed = state.problem.as_ref() != problems.get(&queue);
@@ -201,6 +204,14 @@ mod tests {
     fn idle_and_paused_partitions_are_healthy() {
         assert!(changes(&mut Progress::default(), true, Some(true)).is_empty());
         assert!(changes(&mut Progress::default(), false, None).is_empty());
+    }
+
+    #[test]
+    fn a_message_outdates_the_last_probe() {
+        let mut progress = Progress::default();
+        progress.on_probe(Ok(true));
+        assert!(progress.expects_nothing(None));
+        assert!(!progress.expects_nothing(Position::new(1)));
     }
 
     #[test]

@@ -74,7 +74,7 @@ fn a_paused_queue_gives_nothing_and_loses_nothing() {
 #[test]
 fn messages_are_read_while_a_queue_wants_them_and_the_others_keep_few() {
     let (mut queues, other) = (started(), QueueId::new("t", 1));
-    let kept_max = weight(10, 100);
+    let kept_max = 10 * (size_of::<Message>() + 10);
     assert_eq!(queues.may_read(kept_max), Room::Free);
     queues.get_mut(queue()).unwrap().paused = true;
     assert_eq!(queues.may_read(kept_max), Room::NotWanted);
@@ -86,20 +86,19 @@ fn messages_are_read_while_a_queue_wants_them_and_the_others_keep_few() {
 }
 
 #[test]
-fn a_queue_that_is_cut_continues_behind_what_it_keeps() {
-    for kept in [0, 3] {
-        let mut queues = started();
-        queues.read(queue(), messages(0..5), None);
-        let state = queues.get_mut(queue()).unwrap();
-        // This seek would skip the dropped messages.
-        state.seek = Some(SeekTo::Position(state.resume_at()));
-        state.keep(kept * weight(1, 10));
-        assert_eq!(state.position(), Position::new(kept));
-        // What librdkafka had in front of the seek.
-        queues.read(queue(), messages(5..7), None);
-        let expected = Vec::from_iter((kept > 0).then(|| (Vec::from_iter(0..kept), kept)));
-        assert_eq!(given(&mut queues, ALL), expected);
-    }
+fn a_parked_queue_is_read_again_behind_what_it_keeps() {
+    let mut queues = started();
+    queues.read(queue(), messages(0..5), None);
+    queues.get_mut(queue()).unwrap().paused = true;
+    assert_eq!(queues.make_room(), [queue()]);
+    // What librdkafka had in front of the pause.
+    queues.read(queue(), messages(5..7), None);
+    let state = queues.get_mut(queue()).unwrap();
+    assert_eq!((state.resume_at().get(), state.is_hungry()), (3, false));
+    state.paused = false;
+    queues.note_ready(queue());
+    assert_eq!(given(&mut queues, ALL), [(vec![0, 1, 2], 3)]);
+    assert!(queues.get(queue()).unwrap().is_hungry());
 }
 
 #[test]
@@ -142,4 +141,15 @@ fn a_new_epoch_starts_empty() {
     assert_ne!(first, second);
     assert!(!queues.has_ready());
     assert_eq!(queues.get(queue()).unwrap().read, None);
+}
+
+#[test]
+fn parking_withdraws_a_seek_past_the_dropped_messages() {
+    let mut queues = started();
+    queues.read(queue(), messages(0..6), None);
+    let state = queues.get_mut(queue()).unwrap();
+    (state.paused, state.seek) = (true, Some(SeekTo::Position(state.resume_at())));
+    queues.make_room();
+    let state = queues.get(queue()).unwrap();
+    assert_eq!((state.seek, state.resume_at().get()), (None, 3));
 }
