@@ -35,4 +35,6 @@ pub fn await_clients() {
     let (threads, deadline) =
         (std::mem::take(&mut *OVERDUE.lock()), Instant::now() + EXIT_DELAY_MAX);
     threads.into_iter().for_each(|thread| join(thread, deadline));
+    #[cfg(feature = "kafka")]
+    keylane::kafka::await_destroyed(deadline);
 }

@@ -63,7 +63,11 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let Err(failure) = run() else { return ExitCode::SUCCESS };
+    let result = run();
+    // An exit frees librdkafka's global state. The wait is short, because a broker may be down.
+    #[cfg(feature = "kafka")]
+    keylane_kafka::await_destroyed(std::time::Instant::now() + std::time::Duration::from_secs(2));
+    let Err(failure) = result else { return ExitCode::SUCCESS };
     output::note(&format!("error: {failure}"));
     ExitCode::from(failure.status())
 }
