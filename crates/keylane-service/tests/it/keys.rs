@@ -152,6 +152,36 @@ fn a_message_of_a_retry_topic_has_its_original_topic_as_tenant() {
 }
 
 #[test]
+fn outputs_that_wait_for_stuck_keys_are_a_problem_until_they_are_stored() {
+    use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+    static IS_STUCK: AtomicBool = AtomicBool::new(true);
+    let (topic, outputs) = (Topic::new(), keylane_testkit::outputs::MemoryOutputs::new());
+    topic.script.keep_metadata(64);
+    // Too many gaps for either form of commit metadata.
+    (0..400).for_each(|n| topic.send(&n.to_string(), if n % 2 == 0 { "stuck" } else { "" }));
+    let all = [("commit_interval", "5ms"), ("stall_after", "300ms"), ("metadata_by_key", "true")];
+    let service = Service::new(crate::fixture::settings(&all));
+    let service = service.source(outputs.on(topic.script.source()));
+    let member = Member::start(service.run((), async |payload, _| {
+        match payload.is_empty() || !IS_STUCK.load(Relaxed) {
+            true => Outcome::DoneWith(vec![keylane_service::Output::to("replies")]),
+            false => Outcome::TryLater(std::time::Duration::from_millis(200)),
+        }
+    }));
+    until("the other keys", || member.metrics().succeeded == 200);
+    until("the problem", || {
+        let waiting = format!("the outputs of {} finished messages", 200 - outputs.outputs().len());
+        let problem = member.problems("standstill").join("");
+        problem.contains(&waiting) && problem.contains("unblock")
+    });
+    IS_STUCK.store(false, Relaxed);
+    topic.await_commit(400);
+    until("the outputs", || outputs.outputs().len() == 400);
+    assert_eq!(member.problems("standstill"), [""; 0]);
+}
+
+#[test]
 fn a_failing_tenant_is_an_error() {
     let topic = Topic::new();
     (0..100).for_each(|n| topic.send(&n.to_string(), ["{\"of\": 1}", "{\"of\": 2}"][n % 2]));

@@ -119,7 +119,7 @@ pub(crate) struct ShardSettings {
     /// Parked messages leave the working window.
     pub(crate) parks: bool,
     /// Other threads steal its work during long calls.
-    pub(crate) is_helped: bool,
+    pub(crate) is_stealable: bool,
     pub(crate) linger: Duration,
     /// With this many running calls, a partial batch lingers even if `linger` is zero.
     pub(crate) crowded_from: usize,

@@ -196,8 +196,8 @@ impl Shared {
         wakes.is_some()
     }
 
-    /// Has a shard whose thread is in a call looked at again at this time.
-    pub(super) fn look_again_at(&self, at: Instant, cell: &Arc<impl ShardHandle>) {
+    /// Notifies a shard at this time, because its thread is in a call and cannot set a deadline itself.
+    pub(super) fn notify_at(&self, at: Instant, cell: &Arc<impl ShardHandle>) {
         // When the consumer has ended, nothing is due any more.
         let _ = self.wait_until(at, cell, false);
     }

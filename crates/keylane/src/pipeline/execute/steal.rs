@@ -88,7 +88,7 @@ impl Stealer {
             Next::Wait(due) if worker.has_listener() => {
                 if self.steal_any(worker, last_victim) {
                     if let Some(due) = due {
-                        worker.shared.look_again_at(due, &self.cells[self.home]);
+                        worker.shared.notify_at(due, &self.cells[self.home]);
                     }
                     return Next::Call;
                 }
@@ -150,7 +150,7 @@ impl Stealer {
         if cell.is_in_call() {
             // The owner checks its shard after the call. An offer now would loop until `due`.
             if let Some(due) = due {
-                worker.shared.look_again_at(due, cell);
+                worker.shared.notify_at(due, cell);
             }
         } else if due.is_some() || worker.shared.gate.is_stopping() {
             // The owner may be parked with a later deadline, or be able to exit.
@@ -188,7 +188,7 @@ pub(super) fn start_call(
         cell.notify();
     }
     if let Some(due) = due {
-        worker.shared.look_again_at(due, cell);
+        worker.shared.notify_at(due, cell);
     }
     // Home was notified after this thread had checked it, and before the call was published.
     if !is_home && home.is_notified() {

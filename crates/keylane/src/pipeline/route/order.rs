@@ -176,7 +176,7 @@ fn shard_settings(
         has_hooks: !factory.is_shared && factory.futures.is_none(),
         distinct_keys: config.batch_distinct_keys && !factory.per_message,
         parks: config.parks(),
-        is_helped: false,
+        is_stealable: false,
         linger: config.linger,
         crowded_from: match factory.futures.is_some() && !factory.per_message {
             true => OPEN_BATCHES.div_ceil(config.shards).max(OPEN_BATCHES_PER_SHARD),
@@ -216,7 +216,7 @@ pub(crate) fn lay_out(config: &Config, has_sink: bool, factory: &Factory) -> Lay
             for index in 0..config.shards {
                 let mailbox = Mailbox::new(config.channel_capacity);
                 let settings = shard_settings(config, index, has_sink, factory);
-                let settings = ShardSettings { is_helped: steals, ..settings };
+                let settings = ShardSettings { is_stealable: steals, ..settings };
                 let owner = || Owner::new(index, steals.then(|| Arc::clone(&idle)), now);
                 let cell =
                     threaded(index, settings, &mailbox, factory.futures.is_none().then(owner));

@@ -81,7 +81,8 @@ impl Shard {
     }
 
     pub(crate) fn survey(&self, epoch: &Epoch, survey: &mut Survey) {
-        let (now, is_pinned) = (survey.now, !self.settings.is_helped && !self.settings.has_futures);
+        let (now, is_pinned) =
+            (survey.now, !self.settings.is_stealable && !self.settings.has_futures);
         if self.no_listener.is_some()
             || self.flow.as_ref().is_some_and(|flow| flow.shared.is_suspended(now))
             || (is_pinned && self.has_stalled_call(survey.stalled_after, now))

@@ -98,7 +98,7 @@ impl Scheduler {
         took: Duration,
         settings: &ShardSettings,
     ) {
-        let ShardSettings { per_message, has_futures, parks, is_helped, .. } = *settings;
+        let ShardSettings { per_message, has_futures, parks, is_stealable, .. } = *settings;
         let is_interrupted = per_message && (verdicts.has_waited || !verdicts.all_done());
         if !(is_interrupted && has_futures) {
             self.pace.note(call.len(), took);
@@ -109,7 +109,7 @@ impl Scheduler {
         debug_assert!((1..=settings.batch_max).contains(&self.pace.messages()), "{self:?}");
         // Threads that steal work park a burst anyway. They choose a shard by the length of its channel,
         // so one that emptied it into lanes would get no help and fall behind.
-        let is_stolen_from = is_helped && self.pace.is_slow();
+        let is_stolen_from = is_stealable && self.pace.is_slow();
         if is_stolen_from || !self.pace.can_afford_parking() || !parks || has_futures {
             self.streak.1 = 0;
             return;

@@ -55,7 +55,7 @@ impl Rig {
                 has_hooks: false,
                 distinct_keys: false,
                 parks: false,
-                is_helped: false,
+                is_stealable: false,
                 has_futures: false,
                 linger,
                 crowded_from: usize::MAX,

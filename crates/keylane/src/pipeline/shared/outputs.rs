@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use keylane_source::{Offset, Output, OutputCheck};
 
@@ -29,6 +30,8 @@ struct Kept {
     sent: BTreeMap<Offset, Produced>,
     /// The memory that all of them take.
     bytes: usize,
+    /// The first of `waiting` that commit metadata had no room for, and since when.
+    withheld: Option<(Offset, Instant)>,
 }
 
 impl Outputs {
@@ -119,7 +122,7 @@ impl Outputs {
             sent.remove(&offset);
         }
         let bytes = waiting.values().chain(sent.values()).map(Produced::memory).sum();
-        *self.kept.lock() = Kept { waiting, sent, bytes };
+        *self.kept.lock() = Kept { waiting, sent, bytes, withheld: None };
     }
 
     /// The outputs of a commit that covers these offsets, which are asked for in ascending order.
@@ -134,6 +137,24 @@ impl Outputs {
     /// Returns whether this holds for each message of the commit in flight, in ascending order.
     pub(crate) fn all_sent(&self, mut holds: impl FnMut(Offset, u64) -> bool) -> bool {
         self.kept.lock().sent.iter().all(|(at, produced)| holds(*at, produced.key))
+    }
+
+    /// Records the offset from which the next commit's metadata is incomplete, if it is.
+    pub(crate) fn note_truncation(&self, at: Option<u64>, now: Instant) {
+        if !self.are_possible() {
+            return;
+        }
+        let kept = &mut *self.kept.lock();
+        let first = at.and_then(Offset::new).and_then(|at| kept.waiting.range(at..).next());
+        // During a catch-up the first one moves on, and none waits for long.
+        let same = kept.withheld.filter(|it| first.is_some_and(|first| *first.0 == it.0));
+        kept.withheld = same.or(first.map(|(offset, _)| (*offset, now)));
+    }
+
+    /// Returns the number of messages whose outputs no commit can cover, and since when the first waits.
+    pub(crate) fn withheld(&self) -> Option<(usize, Instant)> {
+        let kept = self.kept.lock();
+        kept.withheld.map(|(first, since)| (kept.waiting.range(first..).count(), since))
     }
 
     /// The commit was answered. Outputs that were not stored go with the next one.

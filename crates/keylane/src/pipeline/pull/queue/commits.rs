@@ -1,10 +1,13 @@
 //! Commits a queue's watermark.
 
+use std::time::{Duration, Instant};
+
 use keylane_source::{Commit, Offset, Position, SourceError};
 
 use super::ahead::Ahead;
 use super::committer::Answer;
 use super::{Queue, State};
+use crate::health::{Problem, ProblemKind};
 use crate::observer::Event;
 use crate::pipeline::in_memory;
 use crate::pipeline::pull::turn::Turn;
@@ -80,6 +83,9 @@ impl Queue {
                 None => return,
             }
         };
+        if let Some(reading) = self.reading() {
+            reading.epoch.outputs.note_truncation(metadata.truncated_at, turn.now);
+        }
         let (tag, text) = (turn.numbers.next_commit(), self.with_mark(metadata.text, turn));
         if let Some(commit) = self.committer.next(watermark, text, tag, turn.now) {
             (self.finished, self.is_split) = (0, split.is_some());
@@ -87,6 +93,19 @@ impl Queue {
             metadata.truncated_at.into_iter().for_each(|at| self.report_truncation(at, turn));
             self.send(commit, turn);
         }
+    }
+
+    /// Reports outputs that have waited for `after`, because no commit can cover their messages.
+    pub(super) fn output_problem(&self, now: Instant, after: Duration) -> Option<Problem> {
+        let (messages, since) = self.reading()?.epoch.outputs.withheld()?;
+        let lasting = Some(now.saturating_duration_since(since)).filter(|it| *it >= after)?;
+        let what = format!(
+            "{}: the outputs of {messages} finished messages wait, because the commit metadata has no \
+             room for all unfinished keys before them (unblock or dead-letter those, turn on \
+             `metadata_by_key`, or raise `metadata_max` and the broker's `offset.metadata.max.bytes`)",
+            self.id
+        );
+        Some(Problem::new(ProblemKind::Standstill, Some(self.id), what).lasting(lasting))
     }
 
     /// Where a commit has to end so that its outputs fit into one transaction.
