@@ -1,9 +1,9 @@
 //! **Does throughput scale with threads, also once the cores are busy?**
 //!
-//! A backlog in the embedded log, with 4 queues and 100,000 uniform keys, and calls that sleep. *Bare* is
-//! as many threads making the same calls with no source and no order. Each contender is measured over an
-//! interval that starts after its threads are running. The figures are medians of interleaved runs, and
-//! every run of Keylane checks each key's order.
+//! A backlog in the embedded log, with 4 queues and 100,000 uniform keys, and calls that sleep.
+//! *Bare* is as many threads making the same calls with no source and no order. Each contender is
+//! measured over an interval that starts after its threads are running. The figures are medians of
+//! interleaved runs, and every run of Keylane checks each key's order.
 //!
 //! Arguments: `1x256` selects the row of 1 ms and 256 threads. `sweep` measures call times from 0 to
 //! 100 ms at every thread count, and marks each cliff. `chart FILE` draws the README's picture.
@@ -198,7 +198,8 @@ fn bare(call: Duration, threads: usize) -> [f64; 2] {
                     thread::sleep(call);
                     calls.fetch_add(1, Ordering::Relaxed);
                     if call.is_zero() {
-                        thread::yield_now(); // Or the measuring thread would wait for every time slice.
+                        // Otherwise the measuring thread would wait for every time slice.
+                        thread::yield_now();
                     }
                 }
             });

@@ -479,8 +479,8 @@ impl Config {
             .then_some(order | no_key | u64::from(self.route_by.is_some()))
     }
 
-    /// Sets the shards, and lets the default window grow with them. With a few messages each, most threads
-    /// would run out of work between two chunks, and each message would cost a wake-up.
+    /// Sets the shards, and lets the default window grow with them. With a few messages each, most
+    /// threads would run out of work between two chunks, and each message would cost a wake-up.
     pub(crate) fn set_shards(&mut self, shards: usize) {
         const PER_SHARD: usize = 64;
         self.shards = shards;

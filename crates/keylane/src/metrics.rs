@@ -98,9 +98,9 @@ pub struct Metrics {
     /// An estimate of the messages that more workers could serve now: scale on this one. It leaves out
     /// those that wait for their own key, a retry, a pause, a hold, a rate limit or a circuit breaker.
     pub runnable: u64,
-    /// The share of one core that the source thread used in the last second or so. Near 1 it limits throughput:
-    /// see [`route_threads`](crate::ConsumerBuilder::route_threads). `None` at the start, and on systems
-    /// other than Linux.
+    /// The share of one core that the source thread used in the last second or so. Near 1 it limits
+    /// throughput: see [`route_threads`](crate::ConsumerBuilder::route_threads). `None` at the start,
+    /// and on systems other than Linux.
     pub source_thread_busy: Option<f64>,
 }
 

@@ -1,6 +1,6 @@
 //! Two shards with a thread each, all messages in the first: the other thread steals what waits
-//! behind a long call. The models send by themselves, as the source thread does: its other steps would be tried
-//! in every order, too.
+//! behind a long call. The models send by themselves, as the source thread does: its other steps
+//! would be tried in every order, too.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};

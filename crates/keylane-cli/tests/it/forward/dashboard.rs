@@ -87,7 +87,6 @@ fn check(programs: &Path, arguments: &[&str], input: &str) {
 }
 
 #[test]
-#[expect(clippy::print_stderr, reason = "a skipped test says so")]
 fn each_query_of_the_dashboard_finds_something_and_each_alert_works() {
     let Some(programs) = std::env::var_os("KEYLANE_PROMETHEUS").map(PathBuf::from) else {
         return eprintln!("skipped: the dashboard needs Prometheus, KEYLANE_PROMETHEUS=FOLDER");

@@ -96,7 +96,8 @@ impl Idle {
     }
 
     /// Wakes one idle thread, if there is one, for a chunk in the shared channel. Threads take turns: a
-    /// message stays with its thread, so during a pause or an outage one would otherwise collect them all.
+    /// message stays with its thread, so during a pause or an outage one would otherwise collect them
+    /// all.
     pub(crate) fn wake_one(&self) {
         let claimed = self.claim(&mut self.state.lock(), VecDeque::pop_front);
         if let Some(thread) = claimed {

@@ -35,7 +35,8 @@ impl Parker {
         }
     }
 
-    /// Claims the thread if it is parked and not yet woken. The caller must then [`wake`](Self::wake) it.
+    /// Claims the thread if it is parked and not yet woken. The caller must then [`wake`](Self::wake)
+    /// it.
     pub(super) fn try_claim(&self) -> bool {
         let claimed = PARKED | CLAIMED;
         self.state.compare_exchange(PARKED, claimed, Ordering::SeqCst, Ordering::SeqCst).is_ok()

@@ -7,12 +7,14 @@
 //!
 //! 1. *A thread that enters a long call publishes that, then checks its channel. The router sends, then
 //!    checks the thread.* The one that comes second makes the offer.
-//! 2. *A call that only turns out to be long* is noticed by the source thread, which watches the shards that
-//!    it has sent to (`source_loop/slow_calls.rs`).
-//! 3. *A thread that leaves a shard notifies it if work remains*, and sets a timer for a pending backoff.
+//! 2. *A call that only turns out to be long* is noticed by the source thread, which watches the
+//!    shards that it has sent to (`source_loop/slow_calls.rs`).
+//! 3. *A thread that leaves a shard notifies it if work remains*, and sets a timer for a pending
+//!    backoff.
 //!
 //! A thread steals when it has nothing to call at home. It also gives every other call to a shard that
-//! is far behind its own, because uneven keys can keep every thread busy while one shard fills the window.
+//! is far behind its own, because uneven keys can keep every thread busy while one shard fills the
+//! window.
 
 use std::sync::Arc;
 use std::time::Instant;

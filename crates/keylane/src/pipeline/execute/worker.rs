@@ -48,8 +48,9 @@ pub(crate) struct Worker {
     out: Effects,
     /// The permit of the current call, if calls are limited.
     permit: Option<Arc<Permit>>,
-    /// The last attempt to start a call was denied a permit at a shard that [shares its channel](Self::shares_channel).
-    /// The thread then takes no more messages: no other thread could run them.
+    /// The last attempt to start a call was denied a permit at a shard that [shares its
+    /// channel](Self::shares_channel). The thread then takes no more messages: no other thread could
+    /// run them.
     pub(super) leaves_channel: bool,
 }
 
@@ -80,8 +81,9 @@ impl Worker {
             self.make_listener(home);
         }
         let mut shard = self.lock(cell, home);
-        // Under the mutex, so that a thread that closes the gate and then locks the shard sees every call
-        // that has started. And before the channel, so that chunks sent before the gate moved are seen.
+        // Under the mutex, so that a thread that closes the gate and then locks the shard sees every
+        // call that has started. And before the channel, so that chunks sent before the gate moved
+        // are seen.
         let gate = self.shared.gate.state();
         let now = self.shared.clock.now();
         shard.driver = Driver::default();

@@ -50,7 +50,8 @@ pub(super) struct Mismatch {
 pub(super) enum Level {
     /// The setting `rare_selectors` explains it. The check and the log warn.
     Expected,
-    /// A `!=` condition has excluded nothing, so nothing is lost. The check warns, and a run has a notice.
+    /// A `!=` condition has excluded nothing, so nothing is lost. The check warns, and a run has a
+    /// notice.
     Unused,
     /// The selected messages may be rare. The check warns, and a run has a problem.
     Doubt,

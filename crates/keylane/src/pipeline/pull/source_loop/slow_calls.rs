@@ -1,8 +1,8 @@
 //! Notices calls that turn out to be long, and [offers](crate::pipeline::execute::steal) the messages
 //! behind them to other threads. A call of several messages is cut down to the one that blocks it.
 //!
-//! A shard is watched only while a message waits that was sent to a running thread. If every message finds
-//! its thread parked, the source thread sets no timer.
+//! A shard is watched only while a message waits that was sent to a running thread. If every message
+//! finds its thread parked, the source thread sets no timer.
 
 use std::time::{Duration, Instant};
 

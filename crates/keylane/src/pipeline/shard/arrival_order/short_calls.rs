@@ -66,9 +66,10 @@ impl ShortCalls {
         }
     }
 
-    /// Returns whether short calls alone keep up the rate, however many others are long. A runtime that is
-    /// short of CPU time does not poll its tasks in turn: most of them wait in its queue and look long,
-    /// while a few run at full speed. Fair order would then take even more of that CPU time.
+    /// Returns whether short calls alone keep up the rate, however many others are long. A runtime
+    /// that is short of CPU time does not poll its tasks in turn: most of them wait in its queue and
+    /// look long, while a few run at full speed. Fair order would then take even more of that CPU
+    /// time.
     fn has_full_rate(&self, now: Instant) -> bool {
         let elapsed = now.saturating_duration_since(self.checked_at).max(CHECK_INTERVAL);
         TIME_PER_WORKER.saturating_mul(self.ended).saturating_mul(self.shards) >= elapsed
