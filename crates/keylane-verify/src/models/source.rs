@@ -82,6 +82,11 @@ impl ModelSource {
 }
 
 impl Source for ModelSource {
+    /// With metadata a revocation does not level, which needs timers that the models lack.
+    fn metadata_max(&self) -> usize {
+        4_096
+    }
+
     fn poll(
         &mut self,
         limits: FetchLimits,
