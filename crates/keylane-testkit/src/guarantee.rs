@@ -16,6 +16,7 @@
 //! | [`progress`] | G4: the commit reaches the end |
 //! | [`bounded`] | G5: what is in flight has a limit |
 //! | [`shutdown`] | G8: no call starts after a stop or release |
+//! | [`newest`] | `newest_per_key`: only outdated states are dropped, and a key ends on its last |
 //! | [`duplicates`] | every redelivery has a cause |
 //!
 //! Events cannot show G6 and G7, which concern timing, or G9 and G10, which concern diagnostics.
@@ -54,6 +55,7 @@ pub mod exclusion;
 #[cfg(test)]
 mod history;
 mod lane;
+pub mod newest;
 pub mod order;
 mod per_queue;
 pub mod progress;

@@ -48,6 +48,7 @@ use keylane_source::{Message, Offset, Position, QueueId};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::guarantee::bounded::Gauge;
+use crate::guarantee::newest::Newest;
 use crate::guarantee::{
     CallId, Delivered, Epoch, Event, KeyCheckers, Lane, MemberId, Moment, Outcome, QueueCheckers,
     Scope, Settled, Verdict, VerdictBuilder,
@@ -122,6 +123,24 @@ impl Recorder {
     /// fetch per queue.
     pub fn with_in_flight_limit(scope: Scope, messages: u64) -> Self {
         Self::build(scope, Some(messages), None)
+    }
+
+    /// Checks a consumer with `newest_per_key`, which may drop [outdated](crate::guarantee::newest)
+    /// states. Call it before anything is recorded, and wrap the source in [`Recorded`].
+    ///
+    /// `identify` returns what a state is about, such as its tenant and key, and `None` for a message
+    /// that is not a state.
+    #[must_use]
+    pub fn newest_per_key(
+        self,
+        identify: impl Fn(&Message) -> Option<Vec<u8>> + Send + Sync + 'static,
+    ) -> Self {
+        let identify = Arc::new(identify);
+        for part in &self.shared.queues {
+            let identify = Arc::clone(&identify);
+            part.lock().checkers.set_newest(Newest::new(move |_, message| identify(message)));
+        }
+        self
     }
 
     fn build(

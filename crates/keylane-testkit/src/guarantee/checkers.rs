@@ -1,5 +1,6 @@
 //! All guarantees together, for one thread; and the two halves of which a recorder has many.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use super::at_least_once::AtLeastOnce;
@@ -8,6 +9,7 @@ use super::commits::Commits;
 use super::duplicates::Duplicates;
 use super::event::Event;
 use super::exclusion::Exclusion;
+use super::newest::Newest;
 use super::order::Order;
 use super::progress::Progress;
 use super::shutdown::Shutdown;
@@ -91,6 +93,8 @@ pub(crate) struct QueueCheckers {
     pub(super) bounded: Bounded,
     pub(super) shutdown: Shutdown,
     pub(super) duplicates: Duplicates,
+    /// Its function must not change the auto traits of [`Checkers`].
+    newest: Option<AssertUnwindSafe<Newest>>,
 }
 
 impl QueueCheckers {
@@ -106,6 +110,22 @@ impl QueueCheckers {
         self.bounded.observe(event);
         self.shutdown.observe(event);
         self.duplicates.observe(event);
+        if let Some(newest) = &mut self.newest {
+            newest.observe(event);
+            for outdated in newest.outdated() {
+                self.at_least_once.observe(outdated);
+                self.watermark.observe(outdated);
+                self.bounded.observe(outdated);
+            }
+        }
+    }
+
+    pub(crate) fn set_newest(&mut self, newest: Newest) {
+        self.newest = Some(AssertUnwindSafe(newest));
+    }
+
+    pub(super) fn newest(&self) -> Option<&Newest> {
+        self.newest.as_deref()
     }
 
     pub(super) fn all(&self) -> [&dyn Guarantee; 7] {

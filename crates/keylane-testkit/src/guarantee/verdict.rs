@@ -114,6 +114,9 @@ impl VerdictBuilder {
 
     pub(crate) fn queues(&mut self, checkers: &QueueCheckers) {
         checkers.all().into_iter().for_each(|guarantee| self.add(guarantee));
+        if let Some(newest) = checkers.newest() {
+            self.add(newest);
+        }
         self.duplicates += checkers.duplicates.count();
         self.lost += checkers.lost(self.moment);
         for (queue, progress) in checkers.progress.queues() {
