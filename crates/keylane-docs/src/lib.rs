@@ -20,6 +20,7 @@ documents! {
     engine "docs/engine.md"
     kafka_login "docs/kafka-login.md"
     listeners "docs/listeners.md"
+    newest_per_key "docs/newest-per-key.md"
     outputs "docs/outputs.md"
     service "docs/service.md"
     start_kafka "docs/start-kafka.md"

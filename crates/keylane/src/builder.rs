@@ -155,6 +155,28 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
         self
     }
 
+    /// Replaces a waiting message by the next one of its key, so that a backlog of states costs one
+    /// call per key. No message is delayed for this. Default: off.
+    ///
+    /// `is_state` returns whether a message is a complete state that the listener will apply. Return
+    /// `false` for partial updates, and for messages that the listener ignores or cannot decode. It
+    /// runs on the thread that polls the source, so it must not block or use the [`Consumer`]. A panic
+    /// counts as `false`. Tombstones, redriven messages and those without a key are never states.
+    ///
+    /// A message is replaced only before its first call, and only if both messages are states with the
+    /// same queue, key, routing key and tenant. It then counts as finished and as
+    /// [`superseded`](crate::Metrics::superseded), even if the newer one is dead-lettered later.
+    ///
+    /// It cannot be combined with [`spill`](Self::spill) or an orderly listener.
+    #[doc(alias("conflate", "coalesce", "compaction", "debounce", "latest"))]
+    pub fn newest_per_key(
+        mut self,
+        is_state: impl Fn(&Message) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.config.newest_per_key = Some(Arc::new(is_state));
+        self
+    }
+
     /// Sets the hash that decides the shard of a routing key: its result modulo the number of shards.
     /// Default: `ahash` with a random seed for each process, so that an outsider cannot choose keys
     /// that all meet in one shard.

@@ -28,6 +28,7 @@ pub use rules::{Effect, Rule, Subject, Until};
 pub use tenants::{Limits, Tenants};
 
 pub(crate) type IsBarrier = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
+pub(crate) type IsState = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
 pub(crate) type IsDecodable = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
 
 /// Derives a message's routing key, or its tenant.
@@ -268,6 +269,7 @@ pub(crate) struct Config {
     pub(crate) order_by: Option<(u32, OrderBy)>,
     pub(crate) route_threads: Option<usize>,
     pub(crate) barrier: Option<IsBarrier>,
+    pub(crate) newest_per_key: Option<IsState>,
     pub(crate) decodable: Option<IsDecodable>,
     pub(crate) isolate_crashes: Option<CrashIsolation>,
     /// Set at the start, if that option is on and there is a place for the marks.
@@ -326,6 +328,7 @@ impl Default for Config {
             order_by: None,
             route_threads: None,
             barrier: None,
+            newest_per_key: None,
             decodable: None,
             isolate_crashes: None,
             isolation: None,
@@ -421,6 +424,7 @@ impl Config {
             return Err(Error::config("mode", value, "KeySharded, QueueLocked"));
         }
         self.check_key_options()?;
+        self.check_newest_per_key(one_lane)?;
         self.tenants.iter().try_for_each(|tenants| tenants.limits.check())?;
         Rule::check_all(self.rules.as_deref().unwrap_or_default(), self, has_sink)?;
         self.flow.check(&self.failure)?;
@@ -434,6 +438,7 @@ impl Config {
             ("no_key", self.no_key != NoKey::default()),
             ("spill", self.spill.is_some()),
             ("batch_distinct_keys", self.batch_distinct_keys),
+            ("newest_per_key", self.newest_per_key.is_some()),
         ];
         if self.mode != Mode::KeySharded
             && let Some((option, _)) = key_options.into_iter().find(|(_, is_set)| *is_set)
@@ -442,6 +447,20 @@ impl Config {
             return Err(Error::config(option, value, "mode KeySharded"));
         }
         Ok(())
+    }
+
+    fn check_newest_per_key(&self, is_orderly: bool) -> Result<(), Error> {
+        let (value, allowed) = match self.newest_per_key {
+            Some(_) if self.spill.is_some() => {
+                ("set with spill", "one of the two, because a message on disk cannot be replaced")
+            }
+            Some(_) if is_orderly => (
+                "set with an orderly listener",
+                "any other listener, because a rollback cannot restore replaced messages",
+            ),
+            _ => return Ok(()),
+        };
+        Err(Error::config("newest_per_key", value, allowed))
     }
 
     /// Returns whether calls pass an admission step.

@@ -42,6 +42,8 @@ pub struct Metrics {
     pub skipped: u64,
     /// Messages that the dead-letter sink has acknowledged.
     pub dead_lettered: u64,
+    /// Messages that [a newer state](crate::ConsumerBuilder::newest_per_key) has replaced.
+    pub superseded: u64,
     /// Messages finished after their epoch had ended: not counted, and redelivered elsewhere.
     pub stale_completions: u64,
     /// Commits sent.
@@ -305,7 +307,7 @@ impl fmt::Display for Latency {
 
 impl fmt::Display for Metrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
+        write!(
             f,
             "pulled {} · admitted {} · delivered {} · succeeded {} · failed {} · skipped {} · \
              dead letters {} · commits {}",
@@ -318,6 +320,10 @@ impl fmt::Display for Metrics {
             self.dead_lettered,
             self.commits
         )?;
+        if self.superseded > 0 {
+            write!(f, " · superseded {}", self.superseded)?;
+        }
+        writeln!(f)?;
         writeln!(
             f,
             "in flight {} ({} bytes) · backlog {} · overflow {} · lanes held {}",

@@ -59,6 +59,7 @@ mod keys;
 mod lane;
 mod level;
 mod matches;
+mod newest;
 mod no_listener;
 mod pace;
 mod parked;
@@ -118,6 +119,8 @@ pub(crate) struct ShardSettings {
     pub(crate) distinct_keys: bool,
     /// Parked messages leave the working window.
     pub(crate) parks: bool,
+    /// A waiting state is replaced by the next one of its key.
+    pub(crate) newest_per_key: bool,
     /// Other threads steal its work during long calls.
     pub(crate) is_stealable: bool,
     pub(crate) linger: Duration,
@@ -161,7 +164,10 @@ impl Shard {
             intake: Intake::default(),
             lanes: Lanes::default(),
             in_flight: InFlight::default(),
-            scheduler: Scheduler::new(Pace::new(settings.per_message, settings.batch_max)),
+            scheduler: Scheduler::new(
+                Pace::new(settings.per_message, settings.batch_max),
+                settings.newest_per_key,
+            ),
             flow: settings.flow.as_ref().map(|flow| ShardFlow::new(flow, settings.index)),
             tenants: settings
                 .flow

@@ -83,6 +83,9 @@ pub(super) const COUNTERS: &[Series<Count>] = &[
     }),
     ("keylane_panics_total", "Panics of listeners.", |now| now.metrics.panicked),
     ("keylane_skipped_messages_total", "Skipped messages.", |now| now.metrics.skipped),
+    ("keylane_superseded_messages_total", "Messages replaced by a newer state.", |now| {
+        now.metrics.superseded
+    }),
     ("keylane_dead_letters_total", "Dead letters that the sink has stored.", |now| {
         now.metrics.dead_lettered
     }),

@@ -32,6 +32,7 @@ mod listeners;
 mod locks;
 mod lost_tickets;
 mod modes;
+mod newest;
 mod observe;
 mod order;
 mod orderly;

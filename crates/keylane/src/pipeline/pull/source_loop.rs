@@ -20,6 +20,7 @@ use keylane_source::{FetchLimits, Source, SourceError, SourceEvent, SourceStatus
 use self::at_end::{AtEnd, END_CHECK};
 use self::flow_timer::FlowTimer;
 use self::holds::Holds;
+use self::newest::NewestSweep;
 use self::parking::Parking;
 use self::slow_calls::SlowCalls;
 use self::source_health::SourceHealth;
@@ -48,6 +49,7 @@ mod flow_timer;
 mod holds;
 mod inspect;
 mod linger;
+mod newest;
 mod parking;
 mod shutdown;
 mod slow_calls;
@@ -89,6 +91,7 @@ pub(crate) struct SourceLoop {
     commit_at: Instant,
     slow_calls: SlowCalls,
     parking: Parking,
+    newest: Option<NewestSweep>,
     at_end: AtEnd,
     /// Why `stop_at_end` has given up.
     incomplete: Option<String>,
@@ -139,6 +142,7 @@ impl SourceLoop {
             commit_at: now + config.commit_interval,
             slow_calls: SlowCalls::default(),
             parking: Parking::new(factory.permits.clone(), now),
+            newest: config.newest_per_key.as_ref().map(|_| NewestSweep::new(now)),
             at_end: AtEnd::default(),
             incomplete: None,
             holds: Holds::new(config.stall_after),
@@ -232,6 +236,11 @@ impl SourceLoop {
         }
         self.router.flush();
         self.slow_calls.after_flush(&mut self.router, &self.shards, &self.shared, now);
+        if let Some(sweep) = &mut self.newest
+            && (self.queues.have_backlogs() || self.router.has_overflow())
+        {
+            sweep.run(&self.shards, &self.shared, now);
+        }
         let (queues, mut turn) = self.turn(source, now);
         queues.tick(&mut turn);
         if let Some(flow) = &mut self.flow {

@@ -34,9 +34,11 @@ use crate::time::Clock;
 
 mod keys;
 mod parallel;
+mod states;
 mod tenants;
 
 pub(crate) use parallel::RoutedAhead;
+pub(crate) use states::States;
 
 use self::keys::Keys;
 
@@ -109,9 +111,13 @@ impl Order {
         slot: usize,
         admission: &mut impl Admit,
         ahead: &mut RoutedAhead,
+        states: Option<&States<'_>>,
     ) {
         if let Self::KeySharded(keys) = self {
             keys.route_ahead(admission.waiting(), ahead);
+            if let Some(states) = states {
+                return admission.run(|it| states.mark(it, keys.target_from(ahead, it)));
+            }
         }
         match self {
             Self::KeySharded(keys) if !ahead.is_empty() || keys.has_tenants() => {
@@ -176,6 +182,7 @@ fn shard_settings(
         has_hooks: !factory.is_shared && factory.futures.is_none(),
         distinct_keys: config.batch_distinct_keys && !factory.per_message,
         parks: config.parks(),
+        newest_per_key: config.newest_per_key.is_some(),
         is_stealable: false,
         linger: config.linger,
         crowded_from: match factory.futures.is_some() && !factory.per_message {

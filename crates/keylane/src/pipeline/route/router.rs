@@ -182,6 +182,10 @@ impl Router {
         self.outboxes.iter().flat_map(|outbox| &outbox.overflow).map(Chunk::len).sum()
     }
 
+    pub(crate) fn has_overflow(&self) -> bool {
+        self.overflowing > 0
+    }
+
     /// Messages that wait in front of one full channel.
     pub(crate) fn overflow_of(&self, outbox: usize) -> usize {
         self.outboxes.get(outbox).map_or(0, |outbox| outbox.overflow.iter().map(Chunk::len).sum())

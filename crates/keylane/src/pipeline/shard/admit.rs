@@ -31,7 +31,7 @@ pub(super) struct ShardFlow {
     pub(super) has_tickets: bool,
     /// Of the successes that were not reported.
     pub(super) latency: Latency,
-    /// Tenants have got new messages since the last request for a permit.
+    /// New messages have reached tenants or new lanes since the last request for a permit.
     pub(super) has_arrivals: bool,
     next_probe: Probe,
     rules: Arc<Rules>,

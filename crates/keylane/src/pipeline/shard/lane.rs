@@ -18,6 +18,7 @@ use crate::pipeline::shared::tenant::Tenancy;
 
 mod crashes;
 mod flow;
+mod newest;
 mod purge;
 mod rules;
 mod state;

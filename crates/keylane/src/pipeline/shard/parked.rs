@@ -74,7 +74,7 @@ pub(crate) struct Backlogs {
     pub(crate) spilled: Size,
     /// The first messages of keys that wait for a retry and, with tenants, letters in the sink.
     pub(crate) heads: Size,
-    /// The memory of tenants' backlogs beyond that of their messages.
+    /// The memory of tenants' backlogs, or of states' lanes, beyond that of their messages.
     pub(crate) index: usize,
     pub(crate) longest: Option<Longest>,
 }
@@ -115,6 +115,9 @@ impl Shard {
                 continue;
             }
             let found = sweep.add(lane.epoch, (resident, spilled), &lane.rest);
+            if self.settings.newest_per_key && lane.head.is_none() {
+                found.index += LANE_OVERHEAD; // Most lanes then have a single message.
+            }
             parked += messages;
             if found.longest.as_ref().is_none_or(|longest| longest.messages < messages)
                 && let Some(first) = lane.first()

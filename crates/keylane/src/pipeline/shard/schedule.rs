@@ -129,20 +129,30 @@ impl Shard {
                     self.cut_call(place, now, out);
                 }
                 self.in_flight.hold_latest(&mut self.lanes);
+                if self.scheduler.has_burst() {
+                    self.sort_burst(now, out);
+                }
                 if self.tenants.is_some() {
                     self.prepare_tenants(now);
                     self.purge_lanes(now, out);
                     if self.reads_ahead() {
                         self.sort_ready_lanes();
                     }
-                } else if self.scheduler.has_burst() && self.intake.returned().is_empty() {
-                    // A burst would block the other keys in the channel.
-                    self.sort_pending(usize::MAX, now);
                 }
                 self.awaits_own_calls().or_else(|| self.lingers(now))?
             }
         };
         Some(Next::Wait(Some(self.lanes.next_due().map_or(until, |due| due.min(until)))))
+    }
+
+    /// A burst would block the other keys in the channel.
+    fn sort_burst(&mut self, now: Instant, out: &mut Effects) {
+        if self.settings.newest_per_key {
+            self.sort_newest(now, out);
+            self.purge_lanes(now, out);
+        } else if self.tenants.is_none() && self.intake.returned().is_empty() {
+            self.sort_pending(usize::MAX, now);
+        }
     }
 
     fn start_call(&mut self, now: Instant, call: &mut Arc<Call>, out: &mut Effects) -> Next {

@@ -28,6 +28,8 @@ pub(super) struct Scheduler {
     busy_calls: u64,
     /// The hash of the key that dominates the recent calls, and its lead.
     streak: (u64, usize),
+    /// The lead from which all messages pass through lanes.
+    burst_from: usize,
 }
 
 /// Whom the next call prefers.
@@ -37,8 +39,16 @@ pub(super) struct Turn {
 }
 
 impl Scheduler {
-    pub(super) fn new(pace: Pace) -> Self {
-        Self { pace, lingering_since: None, pending_first: false, busy_calls: 0, streak: (0, 0) }
+    pub(super) fn new(pace: Pace, always_sorts: bool) -> Self {
+        let burst_from = if always_sorts { 0 } else { STREAK };
+        Self {
+            pace,
+            lingering_since: None,
+            pending_first: false,
+            busy_calls: 0,
+            streak: (0, 0),
+            burst_from,
+        }
     }
 
     pub(super) fn pace(&self) -> &Pace {
@@ -46,8 +56,9 @@ impl Scheduler {
     }
 
     /// Returns whether a burst of one key has arrived, so that all messages pass through lanes.
+    /// With `newest_per_key`, they always do.
     pub(super) fn has_burst(&self) -> bool {
-        self.streak.1 >= STREAK
+        self.streak.1 >= self.burst_from
     }
 
     /// The number of pending messages to have before the next call.

@@ -19,6 +19,7 @@ pub(crate) struct ShardStats {
     pub(crate) panicked: u64,
     pub(crate) skipped: u64,
     pub(crate) dead_lettered: u64,
+    pub(crate) superseded: u64,
     pub(crate) stale: u64,
     pub(crate) postponed: u64,
     /// The completed waits for the rate limit per key.
@@ -40,6 +41,7 @@ impl Default for ShardStats {
             panicked: 0,
             skipped: 0,
             dead_lettered: 0,
+            superseded: 0,
             stale: 0,
             postponed: 0,
             throttled: Duration::ZERO,
@@ -59,6 +61,7 @@ impl ShardStats {
         self.panicked += other.panicked;
         self.skipped += other.skipped;
         self.dead_lettered += other.dead_lettered;
+        self.superseded += other.superseded;
         self.stale += other.stale;
         self.postponed += other.postponed;
         self.throttled += other.throttled;

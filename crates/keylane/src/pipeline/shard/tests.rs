@@ -48,6 +48,7 @@ impl Rig {
         let (has_sink, hide_keys, one_lane) = (true, false, false);
         Self {
             shard: Shard::new(ShardSettings {
+                newest_per_key: false,
                 flow: None,
                 index,
                 batch_max,
@@ -564,7 +565,7 @@ fn an_unroutable_message_fails_without_a_call_and_blocks_no_other() {
 #[test]
 fn a_call_of_single_messages_gets_more_as_long_as_they_are_fast() {
     let mut rig = Rig::new(32);
-    rig.shard.scheduler = Scheduler::new(Pace::new(true, 32));
+    rig.shard.scheduler = Scheduler::new(Pace::new(true, 32), false);
     let messages = [1, 2, 4, 8, 16, 32, 32].map(|expected| {
         rig.offer(0, &["a"; 40]);
         let messages = rig.next_offsets().len();

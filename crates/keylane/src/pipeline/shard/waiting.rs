@@ -180,6 +180,15 @@ impl Waiting {
         self.front.pop_front()
     }
 
+    pub(super) fn back(&self) -> Option<&Held> {
+        self.front.messages.back()
+    }
+
+    pub(super) fn pop_back(&mut self) -> Option<Held> {
+        debug_assert!(self.tail.is_none(), "the last message is behind spilled ones");
+        self.front.messages.pop_back().inspect(|held| self.front.size -= Size::of(held))
+    }
+
     /// [Ages](Held::age) the messages that still share a fetch buffer.
     pub(super) fn age(&mut self) {
         self.front.age();

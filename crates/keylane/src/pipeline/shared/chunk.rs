@@ -64,33 +64,51 @@ pub(crate) struct Entry {
 pub(crate) struct Tag {
     /// Only for those that need it. A tenant's messages share one, until something is written to it.
     pub(crate) extra: Option<Arc<Extra>>,
-    /// Failed attempts, [`KeySpan`], route, place in the page: 32, 20, 3 and 9 bits.
+    /// Failed attempts, [`STATE`], [`KeySpan`], route, place in the page: 31, 1, 20, 3 and 9 bits.
     packed: u64,
 }
 
 const ROUTE_SHIFT: u32 = 9;
 const SPAN_SHIFT: u32 = ROUTE_SHIFT + 3;
+/// The flag of a message that `newest_per_key` treats as a complete state.
+const STATE: u64 = 1 << u32::BITS;
+/// One failed attempt.
+const ATTEMPT: u64 = STATE << 1;
 const _: () = assert!(PAGE_MESSAGES <= 1 << ROUTE_SHIFT);
 const _: () = assert!(SPAN_SHIFT + KeySpan::BITS == u32::BITS);
 
 /// The destination of a message.
+#[derive(Clone)]
 pub(crate) struct Target {
     /// The router's outbox; in key-sharded mode also the shard.
     pub(crate) outbox: usize,
     pub(crate) route: Route,
-    pub(crate) span: KeySpan,
+    /// The [`KeySpan`] and [`STATE`], in their places in the tag.
+    packed: u64,
     pub(crate) extra: Option<Arc<Extra>>,
 }
 
 impl Target {
     pub(crate) fn new(outbox: usize, route: Route) -> Self {
-        Self { outbox, route, span: KeySpan::NONE, extra: None }
+        Self { outbox, route, packed: 0, extra: None }
+    }
+
+    pub(crate) fn with_extra(self, extra: Extra) -> Self {
+        Self { extra: Some(Arc::new(extra)), ..self }
+    }
+
+    pub(crate) fn set_span(&mut self, span: KeySpan) {
+        self.packed |= span.bits() << SPAN_SHIFT;
+    }
+
+    pub(crate) fn mark_as_state(&mut self) {
+        self.packed |= STATE;
     }
 
     #[inline]
     pub(crate) fn into_tag(self, bit: u16) -> Tag {
         let Tag { extra, packed } = Tag::new(self.route, bit, self.extra);
-        Tag { extra, packed: packed | self.span.bits() << SPAN_SHIFT }
+        Tag { extra, packed: packed | self.packed }
     }
 }
 
@@ -341,15 +359,18 @@ impl Tag {
         Route::ALL[usize::from((self.packed >> ROUTE_SHIFT & 0b111) as u8)]
     }
 
+    pub(crate) fn is_state(&self) -> bool {
+        self.packed & STATE != 0
+    }
+
     /// Failed attempts in this epoch.
     pub(crate) fn tried(&self) -> u32 {
-        (self.packed >> 32) as u32
+        (self.packed / ATTEMPT) as u32
     }
 
     /// Counts a failed attempt, as long as there are numbers.
     pub(crate) fn count_attempt(&mut self) {
-        let tried = self.tried().saturating_add(1);
-        self.packed = u64::from(tried) << 32 | self.packed & u64::from(u32::MAX);
+        self.packed = self.packed.checked_add(ATTEMPT).unwrap_or(self.packed);
     }
 
     pub(crate) fn blame(&self) -> Blame {
@@ -365,7 +386,7 @@ impl Tag {
         if self.blame().is_suspect {
             return;
         }
-        self.packed &= u64::from(u32::MAX);
+        self.packed %= ATTEMPT;
         let has_failed =
             |extra: &&mut Arc<Extra>| extra.failed_at.is_some() || extra.blame.is_some();
         if let Some(extra) = self.extra.as_mut().filter(has_failed).map(Arc::make_mut) {
@@ -375,7 +396,7 @@ impl Tag {
     }
 
     pub(crate) fn uncount_attempt(&mut self) {
-        self.packed = self.packed.checked_sub(1 << 32).unwrap_or(self.packed);
+        self.packed = self.packed.checked_sub(ATTEMPT).unwrap_or(self.packed);
     }
 
     pub(crate) fn note_error(&mut self, error: Arc<str>) {
@@ -540,7 +561,9 @@ mod tests {
         assert_eq!((tag.tried(), tag.route(), tag.bit()), (3, Route::Unroutable, 511));
         tag.packed |= u64::from(u32::MAX) << 32;
         tag.count_attempt();
-        assert_eq!((tag.tried(), tag.route(), tag.bit()), (u32::MAX, Route::Unroutable, 511));
+        assert_eq!((tag.tried(), tag.route(), tag.bit()), (u32::MAX / 2, Route::Unroutable, 511));
+        tag.refund();
+        assert_eq!((tag.tried(), tag.is_state()), (0, true));
         for (number, route) in (0..).zip(Route::ALL) {
             assert_eq!((route as u8, Tag::new(route, 0, None).route()), (number, route));
         }

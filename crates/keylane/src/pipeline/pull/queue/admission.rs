@@ -7,13 +7,14 @@ use std::vec::IntoIter;
 use keylane_source::{Fetch, Message, Position, QueueId};
 
 use super::ahead::Ahead;
+use super::end::Ends;
 use super::{Origin, Queue, Reading, State};
 use crate::observer::Event;
 use crate::pipeline::pull::budget::{Budget, Used};
 use crate::pipeline::pull::numbers::Counters;
 use crate::pipeline::pull::tracker::Tracker;
 use crate::pipeline::pull::turn::Turn;
-use crate::pipeline::route::order::Admit;
+use crate::pipeline::route::order::{Admit, States};
 use crate::pipeline::route::router::Router;
 use crate::pipeline::shard::OVERHEAD;
 use crate::pipeline::shared::chunk::{Route, Target};
@@ -98,6 +99,8 @@ impl Queue {
     fn admit_within_span(&mut self, turn: &mut Turn<'_>) {
         let (id, slot, is_paused) = (self.id, self.slot, self.is_held_back());
         let marked_to = self.marked_to();
+        let end = || self.ends.filter(|_| turn.config.stop_at_end).map(Ends::target);
+        let states = turn.config.newest_per_key.as_ref().map(|it| States::new(it, id, end()));
         let Some(reading) = self.reading_mut() else { return };
         let bytes = reading.used.bytes - reading.output_bytes + reading.used.messages * OVERHEAD;
         let messages = reading.used.messages + reading.parked.resident.messages;
@@ -130,7 +133,7 @@ impl Queue {
             skipped_bytes: 0,
         };
         if may_admit {
-            turn.order.admit(slot, &mut admission, &mut reading.routed);
+            turn.order.admit(slot, &mut admission, &mut reading.routed, states.as_ref());
         }
         let Admission { is_rerouted, is_amended, skipped_bytes, .. } = admission;
         if admission.emptied.capacity() > 0 {

@@ -2,6 +2,7 @@
 //!
 //! A key's finished messages are a prefix of its messages. So one statement describes a queue: every
 //! message below the frontier is finished, except those of each listed key from its offset on.
+//! Superseded states can lie behind that prefix. They are then read again, as are their successors.
 //!
 //! An unlisted key counts as finished. A list is therefore shortened only by lowering the frontier.
 //!

@@ -23,6 +23,10 @@ pub(super) struct Ends {
 }
 
 impl Ends {
+    pub(super) fn target(self) -> Position {
+        self.target
+    }
+
     pub(super) fn latest(self) -> Position {
         self.latest
     }

@@ -25,6 +25,10 @@ const OVERDUE: Duration = Duration::from_secs(10);
 /// The same for a dead letter. In a rebalance, two owners in a row wait for it.
 const LETTER_OVERDUE: Duration = Duration::from_secs(5);
 
+fn is_failing(tenant: &TenantStatus) -> bool {
+    tenant.state == TenantState::Failing
+}
+
 impl SourceLoop {
     pub(crate) fn metrics(&mut self, now: Instant) -> Metrics {
         self.metrics_and_stats(now).0
@@ -53,7 +57,6 @@ impl SourceLoop {
         let assigned = self.queues.iter_mut().filter(|queue| queue.is_assigned());
         let mut queues: Vec<_> = assigned.map(|queue| queue.metrics(&sweep, now, unix)).collect();
         queues.sort_by_key(|queue| queue.queue);
-        let is_failing = |(_, it): &&(_, TenantStatus)| it.state == TenantState::Failing;
         let mut metrics = Metrics {
             pulled: self.counters.pulled,
             repeated: self.counters.repeated,
@@ -67,6 +70,7 @@ impl SourceLoop {
             panicked: all.panicked,
             skipped: all.skipped,
             dead_lettered: all.dead_lettered,
+            superseded: all.superseded,
             stale_completions: all.stale,
             commits: self.counters.commits,
             commit_failures: self.counters.commit_failures,
@@ -90,7 +94,7 @@ impl SourceLoop {
             flow: FlowMetrics {
                 postponed: all.postponed,
                 key_throttled: all.throttled,
-                tenants_failing: tenants.values().filter(is_failing).count() as u64,
+                tenants_failing: tenants.values().filter(|it| is_failing(&it.1)).count() as u64,
                 ..self.flow().map(|flow| flow.metrics(now)).unwrap_or_default()
             },
             paused: self.shared.gate.state() == GateState::Paused,

@@ -20,7 +20,7 @@ const SOON: Duration = Duration::from_millis(1);
 const RARELY: Duration = Duration::from_millis(200);
 
 /// Each shard and lane delays the next sweep by this much, which bounds the CPU share of sweeps.
-const PER_ITEM: Duration = Duration::from_micros(1);
+pub(super) const PER_ITEM: Duration = Duration::from_micros(1);
 
 /// How long nothing is spilled after a failed write, and after a failed read.
 const WRITE_BACKOFF: Duration = Duration::from_secs(1);
@@ -97,12 +97,15 @@ impl SourceLoop {
         // An open breaker needs other keys to probe with.
         let is_probing = self.flow().is_some_and(|flow| flow.view().is_open);
         let (mut sweep, mut plan) = (Sweep::default(), self.spill_plan(now));
+        let keeps_newest = self.config.newest_per_key.is_some();
         for cell in self.shards.iter() {
-            if self.config.parks() {
+            if self.config.parks() && !keeps_newest {
                 cell.park_waiting(&self.shared.signals, now);
             }
             let mut shard = cell.shard.lock();
-            shard.park_by_tenant(now);
+            if !keeps_newest {
+                shard.park_by_tenant(now);
+            }
             let has_loaded = plan.as_mut().is_some_and(|plan| shard.spill(plan));
             shard.sweep(&mut sweep);
             is_idle &= is_probing || !shard.driver.needs_permit;

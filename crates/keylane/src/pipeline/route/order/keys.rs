@@ -76,6 +76,7 @@ impl Keys {
     }
 
     /// Like [`target`](Self::target), with the tenant, for a message that may be routed already.
+    #[inline(always)]
     pub(super) fn target_from(&mut self, ahead: &mut RoutedAhead, message: &Message) -> Target {
         let (mut target, name) = match ahead.take(message.offset()) {
             Some((routed, name)) => (self.by_routed(message, routed), Some(name)),
@@ -111,7 +112,7 @@ impl Keys {
                     None => self.by_key(message, Some(&key), Route::Custom),
                 };
                 match (KeySpan::of(&key, message), &mut target.extra) {
-                    (Some(span), _) => target.span = span,
+                    (Some(span), _) => target.set_span(span),
                     (None, Some(extra)) => Arc::make_mut(extra).key = Some(key),
                     (None, none) => {
                         *none = Some(Arc::new(Extra { key: Some(key), ..Extra::default() }))
@@ -132,8 +133,7 @@ impl Keys {
             Some(Ok(Some(lane))) => {
                 let lane: Box<[u8]> = if lane.is_empty() { NO_KEY.into() } else { lane.into() };
                 let target = Target::new(self.shard(&lane), Route::Merged);
-                let extra = Extra { lane: Some(lane), ..Extra::default() };
-                Target { extra: Some(Arc::new(extra)), ..target }
+                target.with_extra(Extra { lane: Some(lane), ..Extra::default() })
             }
             Some(Err(panic)) => {
                 self.unroutable(&format!("order_by panicked: {}", panic_text(panic)))
@@ -159,10 +159,10 @@ impl Keys {
     }
 
     fn unroutable(&mut self, error: &str) -> Target {
-        let extra = Some(Arc::new(Extra { error: Some(error.into()), ..Extra::default() }));
+        let extra = Extra { error: Some(error.into()), ..Extra::default() };
         self.next_spread += 1;
         let outbox = self.nth_shard(self.next_spread);
-        Target { extra, ..Target::new(outbox, Route::Unroutable) }
+        Target::new(outbox, Route::Unroutable).with_extra(extra)
     }
 
     /// Any hash value gives a shard, and the same one each time.

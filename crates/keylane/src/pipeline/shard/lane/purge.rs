@@ -37,6 +37,10 @@ impl Lane {
         let Some(purge) = &self.purge else { return false };
         self.first().is_some_and(|held| held.message.offset().get() < purge.end)
     }
+
+    pub(super) fn purge_reaches(&self, held: &Held) -> bool {
+        self.purge.as_ref().is_some_and(|purge| held.message.offset().get() < purge.end)
+    }
 }
 
 impl Lanes {

@@ -1,0 +1,40 @@
+//! Replaces states for shards whose threads are in long calls, with the option `newest_per_key`.
+//!
+//! A thread sorts its messages only between calls. Outdated states would fill its channel and the
+//! budget meanwhile, and each call would advance through a backlog by one channel's capacity at most.
+
+use std::time::Instant;
+
+use super::parking::PER_ITEM;
+use crate::pipeline::execute::shards::Shards;
+use crate::pipeline::shared::Shared;
+use crate::pipeline::shared::effects::Effects;
+
+/// A sweep that the source thread runs under backpressure.
+pub(super) struct NewestSweep {
+    next_at: Instant,
+}
+
+impl NewestSweep {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { next_at: now }
+    }
+
+    pub(super) fn run(&mut self, shards: &Shards, shared: &Shared, now: Instant) {
+        if now < self.next_at || !shared.gate.admits() {
+            return;
+        }
+        self.next_at = now + PER_ITEM * u32::try_from(shards.len()).expect("shards are few");
+        for cell in shards.iter().filter(|cell| cell.is_in_long_call(now)) {
+            let (mut shard, mut out) = (cell.shard.lock(), Effects::default());
+            cell.take_in(&mut shard, &shared.signals);
+            let has_sorted = shard.sort_newest(now, &mut out);
+            drop(shard);
+            if has_sorted {
+                shared.carry_out_later(cell, out);
+                // The call may have ended, and its thread would find the channel empty.
+                cell.notify();
+            }
+        }
+    }
+}

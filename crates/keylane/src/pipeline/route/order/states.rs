@@ -1,0 +1,52 @@
+//! Marks the messages that are complete states, for the option `newest_per_key`.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use keylane_source::{DeadLetter, Message, Position, QueueId};
+
+use crate::config::IsState;
+use crate::pipeline::shared::chunk::{Route, Tag, Target};
+use crate::pipeline::shared::user_code::panic_text;
+
+/// Decides which messages of one queue may replace another, or be replaced.
+pub(crate) struct States<'a> {
+    is_state: &'a IsState,
+    /// The key that RocketMQ's `ShardingKeyOrQueue` gives to messages without one.
+    fallback_key: Option<String>,
+    /// The target of `stop_at_end`. The consumer may stop before it calls a message beyond it, so such
+    /// a message must not replace one of the backfill.
+    end: Option<Position>,
+}
+
+impl<'a> States<'a> {
+    pub(crate) fn new(is_state: &'a IsState, queue: QueueId, end: Option<Position>) -> Self {
+        Self { is_state, fallback_key: queue.broker().map(|_| queue.to_string()), end }
+    }
+
+    pub(super) fn mark(&self, message: &Message, mut target: Target) -> Target {
+        let is_state = || catch_unwind(AssertUnwindSafe(|| (self.is_state)(message)));
+        if message.payload().is_some()
+            && !is_republished(message)
+            && self.end.is_none_or(|end| Position::from(message.offset()) < end)
+            && self.is_identified(message, &target.clone().into_tag(0))
+            && is_state().map_err(panic_text).unwrap_or(false)
+        {
+            target.mark_as_state();
+        }
+        target
+    }
+
+    /// Returns whether the message has a key of its own and, with tenants, a known tenant.
+    fn is_identified(&self, message: &Message, tag: &Tag) -> bool {
+        matches!(tag.route(), Route::Key | Route::Custom | Route::Merged)
+            && tag.routing_key(message) != self.fallback_key.as_deref().map(str::as_bytes)
+            && tag.tenant().is_none_or(|tenant| tenant.known_name().is_some())
+    }
+}
+
+/// A redrive or a broker's retry appends an old state behind newer ones.
+fn is_republished(message: &Message) -> bool {
+    // The dead letters of RocketMQ's Java client have only the second.
+    const MARKS: [&str; 2] = [DeadLetter::ORIGIN_OFFSET, "ORIGIN_MESSAGE_ID"];
+    message.attempts() > 0 || MARKS.iter().any(|name| message.headers().get(name).is_some())
+}

@@ -1,0 +1,56 @@
+//! Replaces the last waiting message of a lane by a newer state of the same key.
+//!
+//! The lane's state does not change, so a key keeps its place in line however often it is updated.
+
+use super::{Held, Lane, Lanes, Reason};
+use crate::pipeline::flow::rules::Ruling;
+use crate::pipeline::shared::tenant::Tenant;
+
+impl Lanes {
+    /// Parks a new message, and returns the one that it has replaced, which the caller must finish.
+    /// Running calls must hold their keys.
+    pub(in crate::pipeline::shard) fn park_newest(&mut self, new: Held) -> Option<Held> {
+        let Some(at) = self.blocking(new.lane_name(), new.epoch.number) else {
+            self.park_ready(new);
+            return None;
+        };
+        if !self.may_replace(&self.lanes[at.slot], &new) {
+            self.park(at, new);
+            return None;
+        }
+        let lane = &mut self.lanes[at.slot];
+        let Some(old) = lane.rest.pop_back() else {
+            let head = lane.head.as_deref_mut().expect("the lane has a waiting message");
+            return Some(std::mem::replace(head, new));
+        };
+        lane.rest.push_back(new);
+        Some(old)
+    }
+
+    fn may_replace(&self, lane: &Lane, new: &Held) -> bool {
+        // A head's other waits belong to that message. A token belongs to its key.
+        let is_throttled = matches!(lane.reason(), Some(Reason::Throttled(_)));
+        let Some(old) = lane.rest.back().or(lane.head.as_deref().filter(|_| is_throttled)) else {
+            return false;
+        };
+        debug_assert!(old.message.offset() < new.message.offset(), "{new:?} is not newer");
+        let was_called = old.pulled_at.is_none();
+        // An operator who skips or dead-letters messages gets exactly those.
+        let is_purged = |held: &Held| {
+            lane.purge_reaches(held)
+                || self.ruling(&held.message, &held.tag, &held.epoch) > Some(Ruling::Pause)
+        };
+        old.tag.is_state()
+            && new.tag.is_state()
+            && !was_called
+            && identity(old) == identity(new)
+            && old.epoch.is_below_ceiling(old.message.offset())
+            && !is_purged(old)
+            && !is_purged(new)
+    }
+}
+
+/// What a state is about. A lane can have several of these, through `route_by`, `order_by` or tenants.
+fn identity(Held { message, tag, .. }: &Held) -> [Option<&[u8]>; 3] {
+    [message.key(), tag.routing_key(message), tag.tenant().and_then(Tenant::known_name)]
+}

@@ -1,0 +1,44 @@
+//! Sorts pending messages into lanes for the option `newest_per_key`, and finishes the states that
+//! they replace there.
+//!
+//! With that option, this is the only way out of `pending`, and tenants have no backlogs.
+//!
+//! A replaced message is finished before its successor can be. So a commit that covers a state also
+//! covers those that it has replaced, and no redelivery leaves a key on an older one.
+
+use std::time::Instant;
+
+use super::Shard;
+use super::held::Held;
+use crate::pipeline::shared::effects::Effects;
+
+impl Shard {
+    /// Returns whether any message was pending.
+    pub(crate) fn sort_newest(&mut self, now: Instant, out: &mut Effects) -> bool {
+        debug_assert!(self.settings.newest_per_key, "tenants' backlogs would be overtaken");
+        if self.intake.pending_messages() == 0 {
+            return false;
+        }
+        self.in_flight.hold_latest(&mut self.lanes);
+        self.sort_returned();
+        let ready = self.lanes.ready_lanes();
+        while let Some(mut chunk) = self.intake.pop_chunk() {
+            // The few states that remain of a fetch must not keep its buffer alive.
+            chunk.detach();
+            while let Some(run) = chunk.take_run() {
+                let (is_open, pulled_at) = (run.epoch.admits(now), chunk.pulled_at);
+                for entry in chunk.take(run.len).filter(|_| is_open) {
+                    let held = Held::restored(entry, &run, pulled_at);
+                    if let Some(replaced) = self.lanes.park_newest(held) {
+                        self.stats.superseded += 1;
+                        self.finish_one(&replaced, out);
+                    }
+                }
+            }
+        }
+        if let Some(flow) = &mut self.flow {
+            flow.has_arrivals |= self.lanes.ready_lanes() > ready;
+        }
+        true
+    }
+}
