@@ -39,6 +39,7 @@ mod futures;
 mod handover;
 mod isolation;
 mod listener;
+mod newest;
 mod operator;
 mod orderly;
 mod outputs;
@@ -58,6 +59,7 @@ mod world;
 
 pub use self::crashes::has_crash_isolation;
 pub use self::flow::has_flow_control;
+pub use self::newest::has_newest_per_key;
 use self::plan::{MS, Plan, SECOND};
 use self::process::{Actor, Process};
 use self::random::Random;
@@ -214,7 +216,8 @@ impl Simulation {
             .with_service(seed)
             .with_barriers(seed)
             .with_handover(seed);
-        let plan = Arc::new(plan.with_flow_control(seed).with_tenants(seed).with_crashes(seed));
+        let plan = plan.with_flow_control(seed).with_tenants(seed).with_crashes(seed);
+        let plan = Arc::new(plan.with_newest_per_key(seed));
         let start = origin();
         crate::time::Clock.set_unix(start, Duration::ZERO);
         let mut world = World::new(Arc::clone(&plan), random, start, in_words);
@@ -459,6 +462,7 @@ impl Simulation {
             Phase::Stopping if self.processes.is_empty() => {
                 self.world.lock().verify(Moment::Drained);
                 self.world.lock().check_last_deliveries();
+                self.world.lock().check_last_states();
                 self.phase = Phase::Over;
             }
             Phase::Stopping | Phase::Over => {}

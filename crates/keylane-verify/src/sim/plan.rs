@@ -73,6 +73,8 @@ pub(super) struct Plan {
     pub(super) outages: f64,
     /// The downstream service has an outage in each such period.
     pub(super) service_period: Option<Duration>,
+    /// No fault or operator removes a key's last state during its redelivery.
+    pub(super) completes_replays: bool,
 }
 
 /// How the broker's locks work.
@@ -146,6 +148,7 @@ impl Plan {
             // By the seed itself, so that the other runs draw what they have always drawn.
             outages: if seed.is_multiple_of(5) { 0.1 } else { 0.0 },
             service_period: None,
+            completes_replays: false,
             options,
         }
     }
@@ -160,9 +163,10 @@ impl Plan {
         let Config { span_max, commit_interval, commit_count, start_from, .. } = options;
         let Config { out_of_range, no_key, failure, revoke_timeout, stop_timeout, .. } = options;
         let (isolation, spill, parks) = (self.isolation, &options.spill, options.parks());
+        let newest = options.newest_per_key.is_some();
         format!(
             "{mode:?}, {processes} processes, {queues} queues, {messages} messages, \
-             faults for {chaos:?}, {isolation:?}, parks {parks}, spill {spill:?}, \
+             faults for {chaos:?}, {isolation:?}, parks {parks}, spill {spill:?}, newest {newest}, \
              per message {per_message}, shared {is_shared}, orderly {orderly:?}, \
              sink {has_sink}, routes {routes}, locks {locks:?}, calls \
              {call:?}, latency {latency:?}, patience {patience:?}\n\

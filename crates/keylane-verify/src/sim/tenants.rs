@@ -38,7 +38,7 @@ pub(super) struct Tenancy {
     limits: Limits,
     holds: bool,
     mixes_batches: bool,
-    rules: f64,
+    pub(super) rules: f64,
 }
 
 /// What is observed of one process.
@@ -60,14 +60,14 @@ impl Tenancy {
     }
 
     /// The version of a process's function.
-    fn version(self, member: MemberId) -> Option<u32> {
+    pub(super) fn version(self, member: MemberId) -> Option<u32> {
         let variants = if self.alternates { 2 } else { 3 };
         let version = if self.changes { member.0 % variants } else { 0 };
         (self.tenants > 0 && version < 2).then_some(version)
     }
 
     /// `None`: the function fails.
-    fn of(self, member: MemberId, message: &Message) -> Option<u64> {
+    pub(super) fn of(self, member: MemberId, message: &Message) -> Option<u64> {
         let offset = message.offset().get();
         if self.fails && member.0 % 2 == 1 && offset % 29 == 9 {
             return None;

@@ -10,15 +10,23 @@ use std::collections::BTreeMap;
 use keylane_source::{QueueId, Watermark};
 use keylane_testkit::guarantee::{
     CallId, CommitStep, Epoch, Event, Findings, Found, Guarantee, Lane, Moment, Scope,
-    at_least_once::AtLeastOnce, bounded::Bounded, commits::Commits, duplicates::Duplicates,
-    exclusion::Exclusion, order::Order, progress::Progress, shutdown::Shutdown,
-    watermark::WatermarkRule,
+    at_least_once::{self, AtLeastOnce},
+    bounded::{self, Bounded},
+    commits::Commits,
+    duplicates::Duplicates,
+    exclusion::Exclusion,
+    newest::Newest,
+    order::Order,
+    progress::Progress,
+    shutdown::Shutdown,
+    watermark::{self, WatermarkRule},
 };
 
 /// See the module's description.
 pub(super) struct Watch {
     scope: Scope,
     exclusion: Exclusion,
+    newest: Option<Newest>,
     /// Those whose findings cost nothing to ask for.
     quick: Vec<Box<dyn Guarantee + Send>>,
     /// Those that have to add up.
@@ -28,10 +36,11 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    pub(super) fn new(scope: Scope, in_flight_limit: u64) -> Self {
+    pub(super) fn new(scope: Scope, in_flight_limit: u64, newest: Option<Newest>) -> Self {
         Self {
             scope,
             exclusion: Exclusion::default(),
+            newest,
             quick: vec![
                 Box::new(Order::default()),
                 Box::new(WatermarkRule::default()),
@@ -69,6 +78,19 @@ impl Watch {
     pub(super) fn observe(&mut self, event: &Event<'_>) {
         self.exclusion.observe(event);
         self.quick.iter_mut().chain(&mut self.slow).for_each(|all| all.observe(event));
+        let Some(newest) = &mut self.newest else { return };
+        newest.observe(event);
+        for checker in self.quick.iter_mut().chain(&mut self.slow) {
+            if [at_least_once::NAME, watermark::NAME, bounded::NAME].contains(&checker.name()) {
+                newest.outdated().iter().for_each(|outdated| checker.observe(outdated));
+            }
+        }
+    }
+
+    /// The keys that have not ended on their last state, with `newest_per_key`.
+    pub(super) fn stale_keys(&self) -> Option<String> {
+        let found = self.newest.as_ref()?.verify(Moment::Drained);
+        (found.count > 0).then(|| in_words(found))
     }
 
     /// An epoch begins where the look-up said; `since`: what was stored after it. The watchers are

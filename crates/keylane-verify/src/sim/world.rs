@@ -171,7 +171,8 @@ impl World {
         // it is thrown away: roughly. What the engine has in flight is checked to the message.
         let fetch = 4 * super::source::HUGE * options.fetch_max + 5;
         let limit = 2 * options.in_flight_max + MOST_QUEUES * (fetch + 1) + plan.parked_max();
-        let watch = Watch::new(plan.scope(), (limit * plan.processes) as u64);
+        let watch =
+            Watch::new(plan.scope(), (limit * plan.processes) as u64, plan.newest_checker());
         let broker = Broker::new(plan.queues);
         Self {
             plan,

@@ -49,6 +49,7 @@ fn find(name: &str, seed: u64, seeds: u64) -> Result<String, String> {
         .args(["--fault", name, "--seed", &seed, "--seeds", &seeds])
         .args(needs("flow control").then_some("--flow"))
         .args(needs("tenants").then_some("--tenants"))
+        .args(needs("newest per key").then_some("--newest"))
         .args(needs("crash isolation").then_some("--crashes"))
         .args(incidents)
         .output()

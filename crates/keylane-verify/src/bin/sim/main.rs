@@ -1,7 +1,7 @@
 //! Runs seeds of the simulator: `cargo xtask sim` and `cargo xtask faults` build and call it.
 //!
 //! ```text
-//! sim [--seed S] [--seeds N | --seconds T] [--corpus] [--flow | --crashes | --tenants]
+//! sim [--seed S] [--seeds N | --seconds T] [--corpus] [--flow | --crashes | --tenants | --newest]
 //!     [--incidents] [--keep-going] [--fault NAME]
 //! sim --find-faults [--fault NAME] [--seed S] [--seeds N]
 //! ```
@@ -45,6 +45,8 @@ struct Options {
     crashes: bool,
     /// Skips the seeds without tenants or rules.
     tenants: bool,
+    /// Skips the seeds without `newest_per_key`.
+    newest: bool,
     /// Runs the seeds as incidents, and judges them by their healthy messages.
     incidents: bool,
     /// Lists every seed that fails, without its trace.
@@ -87,6 +89,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
             "--keep-going" => options.keep_going = true,
             "--flow" => options.flow = true,
             "--tenants" => options.tenants = true,
+            "--newest" => options.newest = true,
             "--crashes" => options.crashes = true,
             "--fault" => options.fault = Some(value()?),
             "--find-faults" => options.find_faults = true,
@@ -114,6 +117,7 @@ fn run(options: &Options) -> bool {
     let mut broken = 0;
     let seeds = seeds.filter(|seed| !options.crashes || sim::has_crash_isolation(*seed));
     let seeds = seeds.filter(|seed| !options.tenants || sim::has_tenants(*seed));
+    let seeds = seeds.filter(|seed| !options.newest || sim::has_newest_per_key(*seed));
     for seed in seeds.filter(|seed| !options.flow || sim::has_flow_control(*seed)) {
         if now() >= tell_at {
             println!("{}", sum.in_words());

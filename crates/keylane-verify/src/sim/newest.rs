@@ -1,0 +1,76 @@
+//! Draws `newest_per_key`, and tells the checkers which messages are states of the same thing.
+
+use std::sync::Arc;
+
+use keylane_source::Message;
+use keylane_testkit::guarantee::newest::Newest;
+
+use super::plan::{Plan, route};
+use super::random::Random;
+use super::world::World;
+use crate::config::Mode;
+
+/// The seeds of the corpus keep their meaning: only those marked `newest:` were found with the option.
+fn stream(seed: u64) -> Option<Random> {
+    let is_marked = || include_str!("../../seeds.txt").contains(&format!("\n{seed} # newest:"));
+    let mut random = Random::new(seed.rotate_left(19) ^ 0x4E57);
+    (random.chance(0.15) && (!super::corpus().contains(&seed) || is_marked())).then_some(random)
+}
+
+/// Returns whether this seed draws `newest_per_key`.
+pub fn has_newest_per_key(seed: u64) -> bool {
+    stream(seed).is_some() && {
+        let plan = Plan::draw(seed, &mut Random::new(seed));
+        plan.options.mode == Mode::KeySharded && plan.orderly.is_none()
+    }
+}
+
+/// It leaves out the offsets for which [`route`] fails in some processes.
+fn is_state(message: &Message) -> bool {
+    !matches!(message.offset().get() % 37, 5 | 13 | 24)
+}
+
+impl Plan {
+    /// Draws from a stream of its own, so that other runs stay as they are.
+    pub(super) fn with_newest_per_key(mut self, seed: u64) -> Self {
+        let Some(mut random) = stream(seed).filter(|_| has_newest_per_key(seed)) else {
+            return self;
+        };
+        self.options.newest_per_key = Some(Arc::new(is_state));
+        self.options.spill = None;
+        self.no_key = self.no_key.min(0.1);
+        self.completes_replays = random.chance(0.5) && self.crashes.is_none();
+        if self.completes_replays {
+            let faults = &mut self.faults;
+            (self.isolation.compacts, self.isolation.operates) = (0.0, 0.0);
+            (self.tenancy.rules, self.options.flow.dead_key_after) = (0.0, None);
+            (faults.truncates, faults.offset_moved, faults.recreated) = (0.0, 0.0, 0.0);
+            (faults.loses, faults.expels, faults.lock_lost) = (0.0, 0.0, 0.0);
+            faults.moves = faults.moves.max(0.3);
+        }
+        self
+    }
+
+    pub(super) fn newest_checker(&self) -> Option<Newest> {
+        self.options.newest_per_key.as_ref()?;
+        let (routes, tenancy) = (self.routes, self.tenancy);
+        Some(Newest::new(move |member, message| {
+            let key = message.key().filter(|key| !key.is_empty() && is_state(message))?;
+            if routes {
+                route(message).ok()??;
+            }
+            let tenant =
+                tenancy.version(member).map_or(Some(0), |_| tenancy.of(member, message))?;
+            Some([&tenant.to_le_bytes(), key].concat())
+        }))
+    }
+}
+
+impl World {
+    /// After all redeliveries, each key has ended on its last state.
+    pub(super) fn check_last_states(&mut self) {
+        if let Some(stale) = self.watch.stale_keys().filter(|_| self.plan.completes_replays) {
+            self.wrong(stale);
+        }
+    }
+}
