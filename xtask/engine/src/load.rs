@@ -10,6 +10,7 @@ mod plan;
 // The messages.
 mod balances;
 mod input;
+mod states;
 mod workload;
 
 // Where they are.

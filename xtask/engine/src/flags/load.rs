@@ -92,6 +92,14 @@ pub(crate) struct LoadFlags {
     ])]
     pub(crate) noisy_tenant: bool,
 
+    /// Treats messages as states, of which only each key's newest has to be delivered, and checks each
+    /// key's last state. The baseline delivers every message. In both runs, keyless messages have no
+    /// order
+    #[arg(long, conflicts_with_all = [
+        "mode", "shape", "outage", "noisy_tenant", "dir", "break_on_purpose",
+    ])]
+    pub(crate) newest_per_key: bool,
+
     /// The size of synthetic payloads, 0 to 16 MiB [default: 100]
     #[arg(long, value_name = "BYTES")]
     #[arg(value_parser = clap::value_parser!(u32).range(0..=16 << 20))]

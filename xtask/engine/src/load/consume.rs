@@ -6,17 +6,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use keylane::{Consumer, ConsumerBuilder, Event, Exhausted, FailurePolicy, Metrics};
+use keylane::{Consumer, ConsumerBuilder, Event, Exhausted, FailurePolicy, Metrics, NoKey};
 use keylane_source::Source;
 use keylane_testkit::recorder::Recorded;
 use keylane_testkit::tap::Tap;
 
 use super::listener::{self, Shared};
 use super::pace::Pace;
-use super::plan::{Plan, RunPlan, engine_mode, name};
+use super::plan::{Plan, RunPlan, engine_mode, label};
 use super::progress::{Phase, Shown};
-use super::result::Sample;
+use super::result::{Counted, Sample};
 use super::stage::{Producing, Stage, Stored, paced};
+use super::states::LastStates;
 use super::tap::Pulls;
 use super::watch::Watch;
 use super::workload::Workload;
@@ -94,6 +95,17 @@ impl Consuming<'_> {
         })
     }
 
+    /// Checks each key's last state after a run with `--newest-per-key`.
+    pub(super) fn last_states(
+        &self,
+        queues: &[Stored],
+        counted: &mut Counted,
+    ) -> Ended<Option<LastStates>> {
+        let Some(states) = &self.shared.states else { return Ok(None) };
+        let latency = counted.end_to_end.as_mut();
+        states.compare(self.workload, queues, &self.shared.produced, latency).map(Some)
+    }
+
     fn producing(&self, pace: Option<Pace>) -> Producing<'_> {
         let (recorder, produced) = (&self.shared.recorder, &*self.shared.produced);
         Producing { workload: self.workload, recorder, produced, pace, written: &|_| {} }
@@ -110,6 +122,13 @@ impl Consuming<'_> {
         let source = pulls.on(recorded);
         match &plan.spill {
             Some(folder) => self.configure(Consumer::builder(source).spill(folder, SPILL_BYTES)),
+            None if plan.spreads_keyless => {
+                let builder = Consumer::builder(source).no_key(NoKey::Spread);
+                self.configure(match self.run.newest_per_key {
+                    true => builder.newest_per_key(|_| true),
+                    false => builder,
+                })
+            }
             None => self.configure(Consumer::in_mode(engine_mode(self.run.mode), source)),
         }
     }
@@ -156,7 +175,7 @@ impl Consuming<'_> {
         let finished: u64 =
             before.iter().filter_map(|stored| stored.committed).map(|m| m.get()).sum();
         let owed = self.workload.messages.saturating_sub(finished);
-        let what = format!("consuming {}", name(self.run.mode));
+        let what = format!("consuming {}", label(self.run.mode, self.run.newest_per_key));
         let watched = self.shared.watched.as_ref();
         let mut watch = watched.map(|watched| Watch::begin(watched, what.clone(), owed));
         let shown = if watch.is_some() { Shown::Hidden } else { self.plan.shown };
@@ -167,7 +186,7 @@ impl Consuming<'_> {
         loop {
             let ends_are_final = is_written.load(Ordering::Acquire);
             let metrics = consumer.metrics();
-            let done = metrics.succeeded;
+            let done = metrics.succeeded + metrics.superseded;
             let flow = self.shared.service.as_ref().zip(metrics.flow.concurrency_limit);
             let flow = flow.map(|(service, limit)| [limit as f64, service.capacity() as f64]);
             samples.add(Sample { at: start.elapsed(), done, flow });
@@ -198,7 +217,8 @@ impl Consuming<'_> {
         }
         drop(watch); // It may have the screen.
         trouble.iter().for_each(|what| phase.note(what));
-        phase.end(consumer.metrics().succeeded, start.elapsed());
+        let metrics = consumer.metrics();
+        phase.end(metrics.succeeded + metrics.superseded, start.elapsed());
         Ok((samples.points, trouble))
     }
 

@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::plan::name;
 use super::result::{Flights, OtherKeys, RunResult};
+use super::states::LastStates;
 use crate::outcome::{Ended, Failure};
 
 /// The contract: names and meanings stay. New fields may be added at the end.
@@ -57,6 +58,8 @@ struct Object<'a> {
     flights: Option<Balances>,
     share_of_best_schedule: Option<f64>,
     other_keys: Option<OtherKeys>,
+    superseded: u64,
+    last_states: Option<LastStates>,
 }
 
 /// Of a latency, in microseconds.
@@ -142,6 +145,8 @@ fn object(result: &RunResult) -> Object<'_> {
         flights: result.flights.as_ref().map(Balances::of),
         share_of_best_schedule: result.share_of_bound(),
         other_keys: result.others,
+        superseded: result.metrics.superseded,
+        last_states: result.last_states,
     }
 }
 

@@ -16,6 +16,7 @@ use keylane_testkit::workload::{Fault, Faults, Work};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::balances::Balances;
+use super::states::States;
 use super::timeline::Timeline;
 use super::watch::Watched;
 use crate::flags::Break;
@@ -34,6 +35,8 @@ pub(super) struct Shared {
     pub(super) pulled: Arc<Timeline>,
     /// Where the balances start; nothing where the messages are no flights.
     pub(super) base: Option<Balances>,
+    /// With `--newest-per-key`.
+    pub(super) states: Option<States>,
     /// With `--watch`.
     pub(super) watched: Option<Arc<Watched>>,
     pub(super) break_on_purpose: Option<Break>,
@@ -197,6 +200,9 @@ impl Tally {
     fn done(&mut self, message: &Message, shared: &Shared) {
         let (queue, offset, now) = (message.queue(), message.offset(), Instant::now());
         self.last_done = Some(now);
+        if let Some(states) = &shared.states {
+            states.apply(message, now);
+        }
         if let Some(pulled) = shared.pulled.at(queue, offset) {
             let took = micros(pulled, now);
             self.in_engine.saturating_record(took);
@@ -251,7 +257,7 @@ impl Tally {
     }
 }
 
-fn micros(from: Instant, to: Instant) -> u64 {
+pub(super) fn micros(from: Instant, to: Instant) -> u64 {
     u64::try_from(to.saturating_duration_since(from).as_micros()).unwrap_or(u64::MAX).max(1)
 }
 

@@ -35,6 +35,7 @@ pub(super) struct Plan {
     /// `None`: the engine's default limits.
     pub(super) in_flight: Option<u32>,
     pub(super) spill: Option<PathBuf>,
+    pub(super) spreads_keyless: bool,
     /// The length of each phase of the simulated service.
     pub(super) outage: Option<Duration>,
     pub(super) work: Work,
@@ -57,6 +58,7 @@ pub(super) struct RunPlan {
     pub(super) messages: Option<u64>,
     /// Whether that number was asked for by name, so that fewer are a mistake.
     pub(super) exact: bool,
+    pub(super) newest_per_key: bool,
 }
 
 /// Where messages come from before they are written.
@@ -109,6 +111,7 @@ impl Plan {
             shape,
             in_flight: flags.in_flight.or(shape.is_none().then_some(IN_FLIGHT)),
             spill: flags.spill.clone(),
+            spreads_keyless: flags.newest_per_key,
             outage: flags.outage.map(Duration::from_secs),
             work: flags.outage.map_or(flags.work, |_| Work::None),
             rate: flags.rate,
@@ -206,6 +209,11 @@ pub(super) fn engine_mode(mode: Mode) -> keylane::Mode {
     }
 }
 
+/// The name of a run in tables and plots.
+pub(super) fn label(mode: Mode, newest_per_key: bool) -> String {
+    if newest_per_key { "newest-per-key".to_owned() } else { name(mode) }
+}
+
 /// What stands in tables and JSON.
 pub(super) fn name(value: impl clap::ValueEnum) -> String {
     value.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
@@ -223,8 +231,13 @@ fn runs(flags: &LoadFlags, input: &Input) -> Vec<RunPlan> {
     };
     let run = |mode| {
         let (messages, exact) = messages(flags, input, mode);
-        RunPlan { mode, messages, exact }
+        RunPlan { mode, messages, exact, newest_per_key: false }
     };
+    if flags.newest_per_key {
+        let baseline = run(Mode::KeySharded);
+        let newest = RunPlan { newest_per_key: true, ..baseline };
+        return if flags.json { vec![newest] } else { vec![newest, baseline] };
+    }
     modes.into_iter().map(run).collect()
 }
 

@@ -4,12 +4,11 @@ use std::path::Path;
 
 use indicatif::{HumanBytes, HumanCount};
 
-use super::plan::name;
 use super::result::{RunResult, Sample};
 use crate::cli::failure;
 use crate::outcome::Ended;
 use crate::page::{self, escaped, times};
-use crate::plot::{Axis, Chart, Colour, Line, by_nines, milliseconds, rounded};
+use crate::plot::{Axis, Chart, Line, by_nines, milliseconds, rounded};
 
 /// Writes the report, over an older one.
 pub(super) fn write(path: &Path, results: &[RunResult]) -> Ended {
@@ -22,8 +21,7 @@ pub(super) fn write(path: &Path, results: &[RunResult]) -> Ended {
             body.push_str(&format!("<p>Other keys: {others}.</p>"));
         }
     }
-    let rate =
-        |result: &RunResult| (name(result.mode), Colour::from(result.mode), result.per_second());
+    let rate = |result: &RunResult| (result.label(), result.colour(), result.per_second());
     let rates: Vec<_> = results.iter().map(rate).collect();
     let rates: Vec<_> =
         rates.iter().map(|(name, colour, rate)| (&**name, *colour, *rate)).collect();
@@ -40,7 +38,7 @@ fn answer(results: &[RunResult], broken: bool) -> String {
     match results {
         [first, other, ..] => {
             let factor = first.per_second() / other.per_second().max(f64::MIN_POSITIVE);
-            format!("{} the throughput of {}, {kept}", times(factor), name(other.mode))
+            format!("{} the throughput of {}, {kept}", times(factor), other.label())
         }
         _ => {
             let rate = results.first().map_or(0.0, RunResult::per_second);
@@ -62,8 +60,8 @@ fn input(result: &RunResult) -> String {
 /// Messages per second, over time.
 fn speed(results: &[RunResult]) -> Chart {
     let line = |result: &RunResult| Line {
-        name: name(result.mode),
-        colour: Colour::from(result.mode),
+        name: result.label(),
+        colour: result.colour(),
         points: rates(&result.samples),
     };
     Chart {
@@ -116,8 +114,8 @@ fn rates(samples: &[Sample]) -> Vec<(f64, f64)> {
 fn latency(results: &[RunResult]) -> Chart {
     let paced = results.iter().any(|result| result.tally.end_to_end.is_some());
     let line = |result: &RunResult| Line {
-        name: name(result.mode),
-        colour: Colour::from(result.mode),
+        name: result.label(),
+        colour: result.colour(),
         points: by_nines(result.tally.end_to_end.as_ref().unwrap_or(&result.tally.hand_off)),
     };
     Chart {
@@ -131,7 +129,7 @@ fn latency(results: &[RunResult]) -> Chart {
 }
 
 fn section(result: &RunResult) -> String {
-    let mut html = format!("<h2>{}</h2><ul class=\"checks\">", name(result.mode));
+    let mut html = format!("<h2>{}</h2><ul class=\"checks\">", result.label());
     let mut check = |held: bool, what: &str, detail: &str| {
         let mark = if held { "✓" } else { "<span class=\"no\">✗</span>" };
         html.push_str(&format!("<li>{mark} <b>{what}</b>: {}", escaped(detail)));

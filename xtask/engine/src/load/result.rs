@@ -10,8 +10,10 @@ use serde::Serialize;
 
 use super::Percentiles;
 use super::balances::{LARGEST, Totals, WHOLE_FILE};
+use super::plan::label;
+use super::states::LastStates;
 use crate::flags::Mode;
-use crate::plot::rounded;
+use crate::plot::{Colour, rounded};
 
 /// Everything that table, JSON and report show.
 pub(super) struct RunResult {
@@ -44,6 +46,8 @@ pub(super) struct RunResult {
     /// Messages per second of bare threads that do the same work.
     pub(super) ceiling: Option<f64>,
     pub(super) flights: Option<Flights>,
+    /// Set in a run with `newest_per_key`.
+    pub(super) last_states: Option<LastStates>,
     pub(super) samples: Vec<Sample>,
     /// Why the consumer did not end well, or did not get on.
     pub(super) trouble: Vec<String>,
@@ -115,8 +119,22 @@ impl RunResult {
         self.verdict.delivered
     }
 
+    /// Those, and the messages that a newer state has replaced.
+    pub(super) fn finished(&self) -> u64 {
+        self.delivered() + self.metrics.superseded
+    }
+
+    pub(super) fn label(&self) -> String {
+        label(self.mode, self.last_states.is_some())
+    }
+
+    /// A run with `newest_per_key` has the mode of its baseline, so it borrows another's colour.
+    pub(super) fn colour(&self) -> Colour {
+        self.last_states.map_or(self.mode, |_| Mode::Concurrent).into()
+    }
+
     pub(super) fn per_second(&self) -> f64 {
-        per_second(self.delivered(), self.elapsed)
+        per_second(self.finished(), self.elapsed)
     }
 
     /// Whether every queue is committed at its end, and has everything that was to be produced.
@@ -139,7 +157,9 @@ impl RunResult {
 
     /// Messages a second in the best schedule that this order allows, with as many threads.
     pub(super) fn bound(&self) -> Option<f64> {
-        self.ceiling.map(|ceiling| ceiling / self.imbalance())
+        self.ceiling
+            .filter(|_| self.last_states.is_none())
+            .map(|ceiling| ceiling / self.imbalance())
     }
 
     /// Throughput relative to [`bound`](Self::bound).
@@ -161,7 +181,7 @@ impl RunResult {
             Mode::Concurrent => "(this mode promises none)",
         };
         let committed = self.committed();
-        let accounted = self.delivered() + self.finished_before == self.messages;
+        let accounted = self.finished() + self.finished_before == self.messages;
         let mut lines = vec![
             count("G1 order", verdict.order_violations, &format!("messages {unit} in order")),
             count(
@@ -203,7 +223,21 @@ impl RunResult {
                 format!("peak of {} in flight, limit {}", HumanCount(peak), HumanCount(limit));
             lines.insert(lines.len() - 1, Line { what: "G5 bounded", held: peak <= limit, detail });
         }
+        lines.extend(self.last_states_line());
         lines
+    }
+
+    fn last_states_line(&self) -> Option<Line> {
+        let LastStates { keys, wrong } = self.last_states?;
+        let superseded = self.metrics.superseded;
+        let detail = format!(
+            "{} of {} as in the input · {} superseded, {:.1} % of the calls saved",
+            HumanCount(keys - wrong),
+            HumanCount(keys),
+            HumanCount(superseded),
+            superseded as f64 * 100.0 / self.messages.max(1) as f64
+        );
+        Some(Line { what: "last states", held: wrong == 0, detail })
     }
 
     /// What is not as it should be, in words; nothing where all is well.

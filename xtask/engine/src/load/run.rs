@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use benches::Usage;
 use hdrhistogram::Histogram;
 use keylane_source::Watermark;
-use keylane_testkit::guarantee::{Scope, Verdict};
+use keylane_testkit::guarantee::{NoKey, Scope, Verdict};
 use keylane_testkit::recorder::Recorder;
 use keylane_testkit::workload::Work;
 
@@ -17,6 +17,7 @@ use super::plan::{Plan, RunPlan, name};
 use super::progress::Phase;
 use super::result::{Counted, Flights, OtherKeys, QueueResult, RunResult, per_second};
 use super::stage::{Producing, Stage, Stored};
+use super::states::States;
 use super::timeline::Timeline;
 use super::watch::Watched;
 use super::workload::Workload;
@@ -37,11 +38,10 @@ pub(super) fn run(plan: &Plan, run: RunPlan) -> Ended<RunResult> {
     let written_in = written.transpose()?;
     let before = stage.stored()?;
     // Without order the balances are whatever they are.
-    let right = match run.mode {
-        Mode::Concurrent => None,
-        Mode::KeySharded | Mode::QueueLocked => Right::new(&workload, &before)?,
-    };
+    let is_ordered = run.mode != Mode::Concurrent && !plan.spreads_keyless;
+    let right = if is_ordered { Right::new(&workload, &before)? } else { None };
     let shared = Arc::new(Shared {
+        states: run.newest_per_key.then(States::default),
         work: plan.work,
         service: plan.outage.map(super::service::Service::new),
         faults: plan.faults,
@@ -66,12 +66,11 @@ pub(super) fn run(plan: &Plan, run: RunPlan) -> Ended<RunResult> {
     let tallies = shared.take_tallies();
     let last_done = tallies.iter().filter_map(|tally| tally.last_done).max();
     let others = other_keys(plan, &workload, &tallies, consumed.start);
-    let (tally, balances) = count(plan, tallies, &mut consumed.trouble);
+    let (mut tally, balances) = count(plan, tallies, &mut consumed.trouble);
+    let last_states = consuming.last_states(&before, &mut tally)?;
     let verdict = recorder.verdict();
     // The machine may have had something else to do: the better of the two is nearer to the truth.
-    let ceiling = ceiling::measure(threads, plan.work)
-        .zip(ceiling_before)
-        .map(|(after, before)| after.max(before));
+    let ceilings = ceiling::measure(threads, plan.work).zip(ceiling_before);
     Ok(RunResult {
         mode: run.mode,
         source: name(plan.source),
@@ -93,7 +92,8 @@ pub(super) fn run(plan: &Plan, run: RunPlan) -> Ended<RunResult> {
         others,
         cpu_seconds: cpu_before.zip(cpu_after).map(|(before, after)| after - before),
         peak_bytes,
-        ceiling,
+        ceiling: ceilings.map(|(after, before)| after.max(before)),
+        last_states,
         threads,
         flights: right.map(|right| right.compare(&workload, balances)),
         samples: consumed.samples,
@@ -106,10 +106,17 @@ fn cpu_seconds() -> Option<f64> {
 }
 
 fn recorder(plan: &Plan, run: RunPlan, stage: &Stage, queues: usize) -> Recorder {
-    let Some(limit) = plan.in_flight else { return Recorder::new(scope(run.mode)) };
+    let scope = if plan.spreads_keyless { Scope::Key(NoKey::Spread) } else { scope(run.mode) };
     // What a poll brought beyond the budget waits in the backlog of its queue.
     let backlog_max = consume::FETCH * stage.fetches_of_a_queue() * queues;
-    Recorder::with_in_flight_limit(scope(run.mode), u64::from(limit) + backlog_max as u64)
+    let recorder = match plan.in_flight {
+        Some(limit) => Recorder::with_in_flight_limit(scope, u64::from(limit) + backlog_max as u64),
+        None => Recorder::new(scope),
+    };
+    match run.newest_per_key {
+        true => recorder.newest_per_key(|message| message.key().map(Vec::from)),
+        false => recorder,
+    }
 }
 
 fn other_keys(

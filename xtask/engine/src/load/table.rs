@@ -7,7 +7,6 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use indicatif::{HumanBytes, HumanCount};
 
-use super::plan::name;
 use super::result::{Flights, RunResult, per_second};
 use crate::outcome::{Ended, Failure};
 
@@ -18,7 +17,7 @@ pub(super) fn print(results: &[RunResult], report: &Path) -> Ended {
     if let [first, others @ ..] = results {
         for other in others {
             let factor = first.per_second() / other.per_second().max(f64::MIN_POSITIVE);
-            let (first, other) = (name(first.mode), name(other.mode));
+            let (first, other) = (first.label(), other.label());
             text.push_str(&format!("{first} has {factor:.1}× the throughput of {other}\n\n"));
         }
     }
@@ -32,7 +31,7 @@ pub(super) fn print(results: &[RunResult], report: &Path) -> Ended {
 fn shown(result: &RunResult) -> String {
     let mut rows = Rows::default();
     let threads = format!("{} shards, work {}", result.shards, result.work);
-    rows.title(&format!("{} · {} · {threads}", name(result.mode), result.source));
+    rows.title(&format!("{} · {} · {threads}", result.label(), result.source));
     speed(&mut rows, result);
     latencies(&mut rows, result);
     if let Some(others) = result.others {
@@ -41,7 +40,7 @@ fn shown(result: &RunResult) -> String {
     rows.row(
         "CPU",
         &result.cpu_seconds.map_or("unknown".to_owned(), |cpu| {
-            let per_message = cpu * 1e6 / (result.delivered().max(1) as f64);
+            let per_message = cpu * 1e6 / (result.finished().max(1) as f64);
             format!("{cpu:.2} s, {per_message:.1} µs per message, checkers included")
         }),
     );
@@ -88,7 +87,7 @@ fn speed(rows: &mut Rows, result: &RunResult) {
         rows.row("produced", &format!("{} msg/s, in {took:.2?}", whole(rate)));
     }
     let rate = result.per_second();
-    let took = format!("{} in {:.2?}", count(result.delivered()), result.elapsed);
+    let took = format!("{} in {:.2?}", count(result.finished()), result.elapsed);
     rows.row("throughput", &format!("{} msg/s ({took})", whole(rate)));
     if let Some(bound) = result.bound() {
         let reached = rate * 100.0 / bound;

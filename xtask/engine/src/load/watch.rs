@@ -106,7 +106,7 @@ impl Watch {
     pub(super) fn at(&mut self, metrics: &Metrics) {
         let now = Instant::now();
         self.view.elapsed = now - self.start;
-        self.view.done = metrics.succeeded;
+        self.view.done = metrics.succeeded + metrics.superseded;
         self.view.metrics = metrics.clone();
         if now >= self.next_second {
             self.next_second += SECOND;

@@ -136,3 +136,14 @@ fn a_run_that_is_watched_without_a_terminal_prints_lines() {
     assert!(line.trim_start().starts_with("1 s  ") && line.contains(" of 4 shards busy"), "{line}");
     assert!(errors.contains("starts reading"), "the events: {errors}");
 }
+
+#[test]
+fn newest_per_key_saves_calls_and_ends_on_each_last_state() {
+    let run =
+        Run::new("load --json --newest-per-key --keys 20 --queues 1 --messages 2000 --shards 2");
+    assert_eq!(run.status(), 0, "{}", run.errors());
+    let run = run.object();
+    let [delivered, superseded] = ["delivered", "superseded"].map(|it| run[it].as_u64().unwrap());
+    assert!(delivered < 500 && delivered + superseded == 2_000, "{run}");
+    assert_eq!(run["last_states"], serde_json::json!({ "keys": 20, "wrong": 0 }));
+}
