@@ -1,8 +1,9 @@
 //! **What does a service cost, beside the engine?**
 //!
 //! `readme`: the webhook service, the engine and a hand-written task per key, with handlers that parse
-//! JSON and sleep 0, 1 or 10 ms. With `--features kafka` and `KEYLANE_KAFKA` they read from that broker.
-//! The last rows run on half a core, and need `taskset`.
+//! JSON and then yield once or sleep 0, 1 or 10 ms; `readme yield` or `readme 10` selects one. With
+//! `--features kafka` and `KEYLANE_KAFKA` they read from that broker. The last rows run on half a core,
+//! and need `taskset`.
 //!
 //! `batches`: the mean batch of `run_batches` behind a pool of eight connections.
 //!

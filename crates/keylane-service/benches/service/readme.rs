@@ -18,20 +18,43 @@ use keylane::source::Source;
 use keylane::{Consumer, Message, Outcome, listen};
 use keylane_service::Service;
 use tokio::runtime::Runtime;
+use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use crate::hooks::{self, Hook};
 use crate::settings;
 
-const CONTENDERS: [&str; 5] = ["by-hand", "engine", "service", "key_field", "readme"];
-/// The milliseconds that the handler sleeps, and the thousandths of the messages that it gets.
-const HANDLERS: [(u64, u64, Cpu); 5] = [
-    (0, 1_000, Cpu::All),
-    (1, 600, Cpu::All),
-    (10, 200, Cpu::All),
-    (1, 200, Cpu::HalfCore),
-    (10, 200, Cpu::HalfCore),
+const CONTENDERS: [&str; 6] = ["by-hand", "engine", "service", "key_field", "readme", "limited"];
+/// The handler's [`Wait`], and the thousandths of the messages that it gets.
+const HANDLERS: [(&str, u64, Cpu); 6] = [
+    ("0", 1_000, Cpu::All),
+    ("yield", 600, Cpu::All),
+    ("1", 600, Cpu::All),
+    ("10", 200, Cpu::All),
+    ("1", 200, Cpu::HalfCore),
+    ("10", 200, Cpu::HalfCore),
 ];
+
+/// The contender `limited` is a task per key with as many concurrent calls as the engine's default.
+static CALLS: Semaphore = Semaphore::const_new(1_000);
+
+/// What the handler awaits after it has parsed a message.
+#[derive(Clone, Copy)]
+enum Wait {
+    Nothing,
+    Yield,
+    Sleep(Duration),
+}
+
+impl Wait {
+    fn parse(argument: &str) -> Self {
+        match argument {
+            "0" => Self::Nothing,
+            "yield" => Self::Yield,
+            millis => Self::Sleep(Duration::from_millis(millis.parse().expect("milliseconds"))),
+        }
+    }
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Cpu {
@@ -59,7 +82,7 @@ pub(crate) fn spin() {
 
 /// Counts the messages of a run, and times it from the first to the last.
 struct Handler {
-    wait: Duration,
+    wait: Wait,
     messages: u64,
     finished: AtomicU64,
     first_at: OnceLock<Instant>,
@@ -69,8 +92,10 @@ struct Handler {
 impl Handler {
     async fn handle(&self, hook: Hook) -> Outcome {
         self.first_at.get_or_init(Instant::now);
-        if !self.wait.is_zero() {
-            tokio::time::sleep(self.wait).await;
+        match self.wait {
+            Wait::Nothing => {}
+            Wait::Yield => tokio::task::yield_now().await,
+            Wait::Sleep(time) => tokio::time::sleep(time).await,
         }
         black_box(hook);
         if self.finished.fetch_add(1, Ordering::Relaxed) + 1 == self.messages {
@@ -101,11 +126,10 @@ impl Handler {
 
 /// Runs one contender in this process. The arguments are those that [`measure`] passes.
 pub(crate) fn run_one(runtime: &Runtime, arguments: &[String]) {
-    let number = |at: usize| arguments[at].parse::<u64>().expect("a number");
-    let (contender, messages) = (arguments[0].as_str(), number(2));
+    let (contender, messages) = (arguments[0].as_str(), arguments[2].parse().expect("a number"));
     // Leaked, so that no contender pays for a reference count.
     let handler: &'static Handler = Box::leak(Box::new(Handler {
-        wait: Duration::from_millis(number(1)),
+        wait: Wait::parse(&arguments[1]),
         messages,
         finished: AtomicU64::new(0),
         first_at: OnceLock::new(),
@@ -113,8 +137,8 @@ pub(crate) fn run_one(runtime: &Runtime, arguments: &[String]) {
     }));
     let source = hooks::source(arguments.get(3).map(String::as_str), messages);
     let cpu_before = cpu_time().unwrap_or_default();
-    if contender == "by-hand" {
-        task_per_key(source, handler);
+    if matches!(contender, "by-hand" | "limited") {
+        task_per_key(source, handler, contender == "limited");
         return handler.report(cpu_before);
     }
     if contender == "engine" {
@@ -137,7 +161,7 @@ pub(crate) fn run_one(runtime: &Runtime, arguments: &[String]) {
 }
 
 /// A task per key behind an unbounded channel, without backpressure, retries or commits.
-fn task_per_key(source: Box<dyn Source>, handler: &'static Handler) {
+fn task_per_key(source: Box<dyn Source>, handler: &'static Handler, is_limited: bool) {
     let mut keys = HashMap::<Vec<u8>, UnboundedSender<Message>>::new();
     let mut route = |message: Message| {
         let key = message.key().unwrap_or_default();
@@ -146,6 +170,7 @@ fn task_per_key(source: Box<dyn Source>, handler: &'static Handler) {
             keys.insert(key.to_vec(), sender);
             tokio::spawn(async move {
                 while let Some(message) = receiver.recv().await {
+                    let _permit = if is_limited { CALLS.acquire().await.ok() } else { None };
                     _ = handler.parse(&message).await;
                 }
             });
@@ -159,10 +184,10 @@ fn task_per_key(source: Box<dyn Source>, handler: &'static Handler) {
 fn measure(
     mut command: Command,
     contender: &str,
-    (wait, messages): (u64, u64),
+    (wait, messages): (&str, u64),
     topic: Option<&str>,
 ) -> Vec<f64> {
-    command.args(["one", contender, &wait.to_string(), &messages.to_string()]).args(topic);
+    command.args(["one", contender, wait, &messages.to_string()]).args(topic);
     let output = command.output().expect("the benchmark starts itself");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let figures = String::from_utf8_lossy(&output.stdout);
@@ -177,8 +202,10 @@ pub(crate) fn compare(messages: u64, rounds: u32) {
         let row = |name| (format!("baseline {name}"), name, baseline.clone());
         rows.extend(["engine", "readme"].map(row));
     }
-    println!("sleep | contender       |     msg/s  of engine |  CPU µs  source thread | peak MiB");
-    for (wait, per_mille, cpu) in HANDLERS {
+    println!("   ms | contender       |     msg/s  of engine |  CPU µs  source thread | peak MiB");
+    let is_named = |wait: &str| std::env::args().any(|argument| argument == wait);
+    let runs_all = !HANDLERS.iter().any(|(wait, ..)| is_named(wait));
+    for (wait, per_mille, cpu) in HANDLERS.into_iter().filter(|it| runs_all || is_named(it.0)) {
         if cpu == Cpu::HalfCore {
             let can_pin = cpu.command(Path::new("true")).status().is_ok_and(|it| it.success());
             println!("half a core{}", if can_pin { "" } else { ": skipped, taskset has failed" });
@@ -204,7 +231,7 @@ pub(crate) fn compare(messages: u64, rounds: u32) {
             };
             let [rate, cpu, source, peak] = [0, 1, 2, 3].map(|at| middle(&|round| round[row][at]));
             let share = middle(&|round| round[row][0] / round[1][0]);
-            print!("{wait:2} ms | {label:15} | {rate:9.0} {share:10.2} | ");
+            print!("{wait:>5} | {label:15} | {rate:9.0} {share:10.2} | ");
             println!("{cpu:7.2} {:12.0} % | {peak:8.0}", 100.0 * source);
         }
     }
