@@ -6,10 +6,9 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 mod adaptive;
-pub(crate) mod driver;
-pub(crate) mod runtime;
 mod scenarios;
 mod service;
+mod setup;
 mod tenants;
 
 const MS: Duration = Duration::from_millis(1);
@@ -31,7 +30,9 @@ pub struct Figure(&'static str, f64, RangeInclusive<f64>);
 
 /// All checks.
 pub fn checks() -> impl Iterator<Item = Check> {
-    scenarios::checks().into_iter().chain(adaptive::checks()).chain(tenants::checks())
+    [scenarios::checks(), adaptive::checks(), adaptive::saturation_checks(), tenants::checks()]
+        .into_iter()
+        .flatten()
 }
 
 impl Check {

@@ -4,7 +4,8 @@
 //! | --- | --- |
 //! | `sim` | the simulator: every thread of several consumers in steps, in an order drawn from a seed |
 //! | `schedule` | the engine's threads in simulated time, to compare its schedule with the best one |
-//! | `downstream` | the engine in simulated time against models of a service, to check flow control |
+//! | `rig` | a group of consumers and an endpoint in simulated time, which the next two share |
+//! | `downstream` | flow control under an endless backlog, judged by goodput and latency |
 //! | `incidents` | a service and the forwarder in simulated time, judged by their healthy messages |
 //! | `models` | what threads share, in every order, under `loom` |
 //! | `fault` | known faults, to see that the two find them |
@@ -23,6 +24,8 @@ pub mod incidents;
 #[cfg(feature = "models")]
 pub mod models;
 pub mod parts;
+#[cfg(all(feature = "sim", not(feature = "models")))]
+mod rig;
 #[cfg(all(feature = "sim", not(feature = "models")))]
 pub mod schedule;
 #[cfg(all(feature = "sim", not(feature = "models")))]

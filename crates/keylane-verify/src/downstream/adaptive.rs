@@ -1,11 +1,15 @@
 //! Adaptive concurrency, compared with the best fixed limit on the same engine and service.
 
+use std::ops::Range;
 use std::time::Duration;
 
-use super::driver::{Ran, Setup};
 use super::service::Model;
-use super::{Check, Figure, SECOND};
+use super::setup::{Ran, Setup};
+use super::{Check, Figure, MS, SECOND};
 use crate::config::Adaptive;
+use crate::rig::Capacity::{self, Collapsing, Pool, Rate, Resized};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A further target.
 #[derive(Clone, Copy)]
@@ -18,6 +22,8 @@ enum Also {
     Rejected(f64),
     /// In the second half, each consumer gets at least 0.8 of an equal share.
     Fair,
+    /// In the second half, at most 1 % of the calls time out.
+    InTime,
 }
 
 /// The best fixed limit, the least goodput in % of its, and the most latency as a multiple of its.
@@ -28,12 +34,12 @@ pub(super) fn checks() -> Vec<Check> {
     const STARTS: &[Also] = &[Reaches(0, 10.0)];
     let (of, pool, unlimited) = (Setup::new, Model::pool, Model::unlimited);
     let hour = Setup { seconds: 3_600, ..of(pool(8)) };
-    let knee = of(Model { knee: Some(48), ..unlimited() });
-    let rate = of(Model { rate: Some(1_000), ..unlimited() });
+    let knee = of(Model::of(Collapsing(48)));
+    let rate = of(Model::of(Rate(1_000)));
     // Growth overshoots the quota, and the rejections open the breaker many times per second.
     let rate_start = Setup { seconds: 12, ..rate.clone() };
-    let capacity = of(Model { pools: vec![(0, 64, 1), (100, 32, 1), (200, 128, 1)], ..pool(0) });
-    let triple = of(Model { pools: vec![(0, 64, 1), (100, 192, 3)], ..pool(0) });
+    let capacity = of(Model::of(Resized(&[(0, 64), (100, 32), (200, 128)])));
+    let triple = of(Model { factors: &[(100, 3)], ..Model::of(Resized(&[(0, 64), (100, 192)])) });
     let outage = of(Model { outage: 100..160, ..pool(64) });
     let failing = |failures| of(Model { failures, ..pool(64) });
     let shared = |consumers| Setup { consumers, ..of(pool(128)) };
@@ -44,18 +50,18 @@ pub(super) fn checks() -> Vec<Check> {
         ..of(Model { poison: 100_000..102_000, ..pool(64) })
     };
     // The forwarder's ceiling, and an endpoint that takes 200 ms.
-    let mut remote = of(Model { pools: vec![(0, usize::MAX, 4)], outage: 60..90, ..pool(0) });
+    let mut remote = of(Model { factors: &[(0, 4)], outage: 60..90, ..unlimited() });
     (remote.seconds, remote.config.flow.concurrency_limit) = (160, Some(512));
     // The initial limit is the ceiling, so no latency is ever measured without a queue.
-    let mut low_ceiling = of(Model { pools: vec![(0, 4, 8)], ..pool(0) });
+    let mut low_ceiling = of(Model { factors: &[(0, 8)], ..pool(4) });
     (low_ceiling.seconds, low_ceiling.config.flow.concurrency_limit) = (1_800, Some(16));
     // Calls of 2 s, which are too slow for the wave to check the first growth.
     let slow_group = |stagger| {
-        let model = Model { pools: vec![(0, 128, 40)], ..pool(0) };
+        let model = Model { factors: &[(0, 40)], ..pool(128) };
         let mut setup = Setup { consumers: 8, stagger, seconds: 900, ..of(model) };
         (setup.key, setup.config.in_flight_max) = (|offset| offset, 1_200);
         setup.config.flow.concurrency_limit = Some(512);
-        setup.config.flow.call_timeout = Some(30 * SECOND);
+        setup.config.flow.call_timeout = Some(TIMEOUT);
         setup
     };
     vec![
@@ -85,6 +91,31 @@ pub(super) fn checks() -> Vec<Check> {
     ]
 }
 
+/// Each kind of limited endpoint, with one member and with sixteen, at the forwarder's ceiling and timeout.
+pub(super) fn saturation_checks() -> Vec<Check> {
+    const ALSO: &[Also] = &[Also::InTime, Also::RejectedPercent(25.0)];
+    let mut checks = Vec::new();
+    for (factors, seconds) in [(&[(0, 4)], 240), (&[(0, 20)], 1_200)] {
+        let millis = 50 * factors[0].1;
+        let endpoints: [Capacity; 3] = [Pool(96), Collapsing(96), Rate(96_000 / millis)];
+        for capacity in endpoints {
+            for (consumers, stagger) in [(1, 0), (16, 0), (16, 10 * millis)] {
+                let (model, stagger) = (Model { factors, ..Model::of(capacity) }, stagger * MS);
+                let mut setup = Setup { consumers, stagger, seconds, ..Setup::new(model) };
+                (setup.key, setup.config.in_flight_max) = (|offset| offset, 1_200);
+                setup.config.flow.concurrency_limit = Some(512);
+                setup.config.flow.call_timeout = Some(TIMEOUT);
+                let name =
+                    format!("{capacity:?} × {millis} ms, {consumers} members {stagger:?} apart");
+                let latency_max = if consumers == 1 { 3.0 } else { 8.0 };
+                let targets = (96 / consumers as usize, 80.0, latency_max);
+                checks.push(check(&name, setup, targets, ALSO).slow());
+            }
+        }
+    }
+    checks
+}
+
 fn check(name: &str, setup: Setup, targets: Targets, also: &'static [Also]) -> Check {
     let (limit, goodput_min, latency_max) = targets;
     Check::new(format!("adaptive, {name}"), move |seed| {
@@ -108,6 +139,13 @@ fn check(name: &str, setup: Setup, targets: Targets, also: &'static [Also]) -> C
                 Figure::at_most("% rejected", 100.0 * rejected / ran.tally.calls as f64, most)
             }
             Also::Rejected(most) => Figure::at_most("rejected", rejected, most),
+            Also::InTime => {
+                let is_timeout = |call: &&Range<Duration>| {
+                    call.end >= call.start + TIMEOUT && call.end > SECOND * setup.seconds / 2
+                };
+                let timeouts = ran.tally.abandoned.iter().filter(is_timeout).count() as f64;
+                Figure::at_most("% timeouts", 200.0 * timeouts / ran.tally.calls as f64, 1.0)
+            }
             Also::Fair => {
                 let each = ran.tally.messages.iter().map(|it| it[end / 2..].iter().sum::<u64>());
                 let equal = each.clone().sum::<u64>() as f64 / f64::from(setup.consumers);

@@ -1,9 +1,10 @@
 //! The circuit breaker, timeouts and rate limits.
 
-use super::driver::{Kind, Setup};
 use super::service::Model;
+use super::setup::Setup;
 use super::{Check, Figure, SECOND};
 use crate::config::{CircuitBreaker, DeadLetterBudget, FailurePolicy, Mode, Rate};
+use crate::rig::Kind;
 
 type Scenario = fn(Setup, u64) -> Vec<Figure>;
 
@@ -125,8 +126,7 @@ fn hanging_calls(seed: u64) -> Vec<Figure> {
 
 /// A pool of 40 slows from 20 to 200 ms for 30 s, in which it can serve 6,000 calls.
 fn overload(seed: u64) -> Vec<Figure> {
-    let model =
-        Model { pools: vec![(0, 40, 2), (3, 40, 20), (33, 40, 2)], speedup: 5, ..Model::pool(0) };
+    let model = Model { factors: &[(0, 2), (3, 20), (33, 2)], speedup: 5, ..Model::pool(40) };
     let mut setup = Setup { seconds: 40, ..Setup::new(model) };
     setup.config.flow.call_timeout = Some(SECOND);
     let ran = with_breaker(setup, FailurePolicy::default()).run(seed);

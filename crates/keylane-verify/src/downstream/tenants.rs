@@ -2,10 +2,11 @@
 
 use keylane_source::Message;
 
-use super::driver::{Kind, Setup};
 use super::service::Model;
+use super::setup::Setup;
 use super::{Check, Figure};
 use crate::config::{CircuitBreaker, Effect, FailurePolicy, Limits, Rate, Rule, Subject, Tenants};
+use crate::rig::Kind;
 
 type Scenario = fn(Setup, u64) -> Vec<Figure>;
 

@@ -65,12 +65,13 @@ impl Connection {
         scenario: &Arc<Scenario>,
         world: &SharedWorld,
         storage: &Arc<Storage>,
+        is_assigned: impl Fn(u32) -> bool,
     ) -> Self {
         let cursor = |index| Cursor {
             queue: QueueId::new("incidents", index),
             next: None,
             is_paused: false,
-            is_assigned: true,
+            is_assigned: is_assigned(index),
             not_before: Duration::ZERO,
         };
         let mut connection = Self {

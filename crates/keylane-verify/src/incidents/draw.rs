@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use super::scenario::{Incident, MS, NEVER, Product, RECOVERY, SECOND, Scenario, What, Who};
-use crate::downstream::driver::Kind;
+use super::scenario::{
+    Incident, MS, NEVER, Product, RECOVERY, SECOND, Scenario, Traffic, What, Who,
+};
+use crate::rig::Kind;
 use crate::sim::random::Random;
 
 /// A consumer with threads, and the forwarder at its start, have 16 workers.
@@ -38,6 +40,7 @@ impl Scenario {
             is_skewed: random.chance(0.7),
             mixes_batches: variant.chance(0.5),
             keys: random.pick(&[50, 200, 4_000]),
+            traffic: Traffic::Uniform,
             rate,
             backlog: whole(rate * random.pick(&[0.0, 0.0, 10.0])),
             latency,

@@ -10,13 +10,12 @@ use super::broker::{Connection, Storage};
 use super::options::Options;
 use super::receiver::Receiver;
 use super::sample::Sample;
-use super::scenario::{Incident, MS, SECOND, Scenario, What, Who};
+use super::scenario::{Incident, SECOND, Scenario, What, Who};
 use super::world::{EPOCH, SharedWorld, World};
 use crate::config::{Effect, Rule, Subject};
-use crate::downstream::runtime::Runtime;
 use crate::pipeline::pull::crashes::{Isolation, MarkStore};
+use crate::rig::{Abandoned, Capacity, Endpoint, Group, MemberSetup};
 use crate::sim::random::Random;
-use crate::stepped::{Costs, Stepped};
 use crate::time::Clock;
 
 /// The time between the end of a process and the start of the next.
@@ -24,8 +23,8 @@ const RESTART: Duration = SECOND;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 struct Process {
-    consumer: Stepped<Connection, Receiver>,
-    runtime: Runtime,
+    /// It has one member.
+    group: Group<Connection, Receiver>,
     is_paused: bool,
     is_leaving: bool,
 }
@@ -45,7 +44,6 @@ struct Driver {
 
 pub(super) fn run(scenario: &Scenario, seed: u64) -> World {
     let start = Clock.now();
-    Clock.set_unix(start, EPOCH);
     let mut changes: Vec<_> =
         scenario.incidents.iter().flat_map(|it| [it.time.start, it.time.end]).collect();
     changes.sort_unstable_by(|one, other| other.cmp(one));
@@ -66,7 +64,8 @@ pub(super) fn run(scenario: &Scenario, seed: u64) -> World {
         driver.step(now);
         now = driver.next_due().max(now);
     }
-    let marks = driver.process.iter().flat_map(|it| it.consumer.parts.source_loop.crash_marks());
+    let marks =
+        driver.process.iter_mut().flat_map(|it| it.group.member(0).parts.source_loop.crash_marks());
     let counts_crashes =
         |mark: &String| mark.split(',').nth(2).is_some_and(|crashes| crashes != "0");
     driver.world.0.lock().crashes_at_end = marks.map(|(.., mark)| mark).find(counts_crashes);
@@ -102,29 +101,22 @@ impl Driver {
     }
 
     fn run_process(&mut self, now: Duration) {
-        let Some(Process { consumer, runtime, is_leaving, .. }) = &mut self.process else { return };
-        consumer.calls.wake(now);
+        let Some(Process { group, is_leaving, .. }) = &mut self.process else { return };
+        group.advance(now);
         let is_aborting = || self.world.0.lock().is_aborting;
-        while !is_aborting() && (runtime.step() || consumer.step(self.start + now)) {}
+        group.run(is_aborting, |source| source.next_due(&self.world.0.lock()));
         if is_aborting() {
             let world = &mut *self.world.0.lock();
             world.first_abort.get_or_insert(world.starts.len());
             world.note("a fatal message aborts the process".to_owned());
-        } else if !*is_leaving || consumer.source.queues().next().is_some() {
-            let due = consumer.source.next_due(&self.world.0.lock());
-            return due.into_iter().for_each(|due| consumer.wake_source(self.start + due));
+        } else if !*is_leaving || group.source(0).queues().next().is_some() {
+            return;
         }
         self.end_process(now);
     }
 
     fn next_due(&self) -> Duration {
-        let process = match &self.process {
-            None => self.restart_at,
-            Some(Process { consumer, .. }) => {
-                let engine = consumer.next_due().saturating_duration_since(self.start);
-                consumer.calls.next_due().map_or(engine, |call| call.min(engine))
-            }
-        };
+        let process = self.process.as_ref().map_or(self.restart_at, |it| it.group.next_due());
         self.changes.last().into_iter().fold(process.min(self.sample_at), |due, at| due.min(*at))
     }
 
@@ -151,22 +143,20 @@ impl Driver {
         world.slow_call_ends.clear();
         drop(world);
         let receiver = Receiver::new(&self.scenario, &self.world, seed);
-        let runtime = Runtime::default();
-        let factory = receiver.listener(runtime.clone(), open_max);
-        let source = Connection::new(&self.scenario, &self.world, &self.storage);
-        let costs = Costs { timer: MS / 20, ..Costs::default() };
-        let consumer = Stepped::new(config, &factory, source, receiver, costs);
-        self.process = Some(Process { consumer, runtime, is_paused: false, is_leaving: false });
+        let endpoint = Endpoint::new(Capacity::Unlimited, Abandoned::Cancelled);
+        let mut group = Group::new(self.start, endpoint, receiver);
+        let kind = self.scenario.kind;
+        let setup = MemberSetup { config, kind, open_max, has_sink: true, unix: EPOCH };
+        group.join(setup, Connection::new(&self.scenario, &self.world, &self.storage, |_| true));
+        self.process = Some(Process { group, is_paused: false, is_leaving: false });
         self.operate(now);
     }
 
     fn end_process(&mut self, now: Duration) {
-        let Some(Process { mut consumer, runtime, .. }) = self.process.take() else { return };
+        let Some(Process { mut group, .. }) = self.process.take() else { return };
         self.restart_at = now + RESTART;
-        consumer.source.disconnect();
-        consumer.abort();
-        while runtime.step() {}
-        consumer.calls.forget_sleepers();
+        group.member(0).source.disconnect();
+        group.finish(|_| ());
     }
 
     /// Carries out the incidents that are events at this time.
@@ -181,12 +171,17 @@ impl Driver {
                 What::Kill => self.end_process(now),
                 What::Handover if !process.is_leaving => {
                     process.is_leaving = true;
-                    process.consumer.source.revoke();
-                    process.consumer.wake_source(self.start + now);
+                    process.group.member(0).source.revoke();
+                    process.group.member(0).wake_source(self.start + now);
                 }
                 What::Release => {
-                    let flow =
-                        process.consumer.parts.source_loop.flow().expect("flow control is on");
+                    let flow = process
+                        .group
+                        .member(0)
+                        .parts
+                        .source_loop
+                        .flow()
+                        .expect("flow control is on");
                     flow.release_holds(None, self.start + now);
                 }
                 _ => {}
@@ -196,7 +191,8 @@ impl Driver {
 
     /// Applies the rules and pauses that are in force.
     fn operate(&mut self, now: Duration) {
-        let Some(Process { consumer, is_paused, .. }) = &mut self.process else { return };
+        let Some(Process { group, is_paused, .. }) = &mut self.process else { return };
+        let consumer = group.member(0);
         let active =
             || self.scenario.incidents.iter().filter(|incident| incident.time.contains(&now));
         let ruled = active().flat_map(|incident| match (incident.what, &incident.who) {
@@ -222,8 +218,8 @@ impl Driver {
     }
 
     fn sample(&mut self, now: Duration) {
-        let Some(Process { consumer, .. }) = &self.process else { return };
-        let sample = Sample::take(&consumer.parts.source_loop, self.start, now);
+        let Some(Process { group, .. }) = &mut self.process else { return };
+        let sample = Sample::take(&group.member(0).parts.source_loop, self.start, now);
         self.world.0.lock().samples.push(sample);
     }
 }

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use super::scenario::{Incident, MS, NEVER, Product, SECOND, Scenario, What, Who};
+use super::scenario::{Incident, MS, NEVER, Product, SECOND, Scenario, Traffic, What, Who};
 use crate::config::{Config, Rate};
-use crate::downstream::driver::Kind;
+use crate::rig::Kind;
 
 const FOREVER: u64 = NEVER.as_secs();
 
@@ -49,6 +49,7 @@ pub(super) fn service(incidents: impl IntoIterator<Item = Incident>) -> Scenario
         is_skewed: false,
         mixes_batches: false,
         keys: 200,
+        traffic: Traffic::Uniform,
         rate: 30.0,
         backlog: 0,
         latency: 50 * MS,

@@ -1,10 +1,11 @@
 //! Judges the defaults against the loop that a user would write.
 //!
 //! A seed draws a [case](case). The [engine](engine) and a [plain loop](plain) then deliver the same
-//! messages to the same [endpoint](endpoint), and the [judge](judge) compares them.
+//! messages to the same [application](application), and the [judge](judge) compares them.
 
+mod application;
 mod case;
-mod endpoint;
+mod draw;
 mod engine;
 mod examples;
 mod judge;
@@ -13,8 +14,8 @@ mod tally;
 
 pub use tally::Tally;
 
+use self::application::HttpApplication;
 use self::case::Case;
-use self::endpoint::Endpoint;
 use self::judge::Judgement;
 use super::world::World;
 use crate::time::Clock;
@@ -27,6 +28,8 @@ pub const EXAMPLES: u64 = examples::ALL.len() as u64;
 pub struct Comparison {
     seed: u64,
     case: Case,
+    /// Decided by the loop's run, so it does not depend on the engine.
+    has_spare_capacity: bool,
     judgement: Judgement,
     /// What the consumer has reported over time.
     pub trace: Vec<String>,
@@ -36,12 +39,14 @@ pub struct Comparison {
 pub fn run(seed: u64) -> Comparison {
     let case = examples::of_seed(seed).unwrap_or_else(|| Case::draw(seed));
     let world = World::new(&case.workload, seed, Clock.now());
-    let endpoint = Endpoint::new(&case, &world.records, seed);
-    let plain = plain::run(&case.loop_settings(seed), &world.records, endpoint.clone());
-    let (world, engine) = engine::run(&case, world, endpoint, seed);
+    let application = HttpApplication::new(&case, &world.records, seed);
+    let (mut plain, mut endpoint) = (application.clone(), case.endpoint());
+    plain::run(&case.loop_settings(seed), &world.records, &mut endpoint, &mut plain);
+    let has_spare_capacity = endpoint.had_spare_capacity();
+    let (world, engine) = engine::run(&case, world, application, seed);
     let world = &*world.0.lock();
     let judgement = judge::compare(&case, world, &engine, &plain);
-    Comparison { seed, case, judgement, trace: world.trace() }
+    Comparison { seed, case, has_spare_capacity, judgement, trace: world.trace() }
 }
 
 impl Comparison {
@@ -53,6 +58,7 @@ impl Comparison {
 
 impl std::fmt::Display for Comparison {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "seed {}: {}: {}", self.seed, self.case, self.judgement)
+        let capacity = if self.has_spare_capacity { "spare" } else { "saturated" };
+        write!(f, "seed {} ({capacity}): {}: {}", self.seed, self.case, self.judgement)
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::world::Record;
 use crate::config::Config;
-use crate::downstream::driver::Kind;
+use crate::rig::Kind;
 
 pub(super) const MS: Duration = Duration::from_millis(1);
 pub(super) const SECOND: Duration = Duration::from_secs(1);
@@ -30,6 +30,7 @@ pub(super) struct Scenario {
     pub(super) mixes_batches: bool,
     /// For each tenant.
     pub(super) keys: u32,
+    pub(super) traffic: Traffic,
     /// Messages per second.
     pub(super) rate: f64,
     /// The messages that wait at the start.
@@ -43,6 +44,18 @@ pub(super) struct Scenario {
     /// Further options, for the fixed scenarios.
     pub(super) options: Option<fn(&mut Config)>,
     pub(super) incidents: Vec<Incident>,
+}
+
+/// How the messages are spread over keys and time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Traffic {
+    Uniform,
+    /// Zipf's law from this rank on, so that one call at a time suffices for the busiest key.
+    Zipf(u32),
+    /// The backlog has this many keys of its own.
+    HotBacklog(u32),
+    /// Only one message in 27 arrives before this time.
+    Surge(Duration),
 }
 
 /// Whose defaults the consumer has.

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::draw::whole;
 use super::sample::Sample;
-use super::scenario::{SECOND, Scenario, What, Who};
+use super::scenario::{SECOND, Scenario, Traffic, What, Who};
 use crate::observer::{Event, Observer};
 use crate::sim::random::Random;
 
@@ -243,9 +243,22 @@ fn workload(scenario: &Scenario, seed: u64) -> Vec<Record> {
             SECOND.mul_f64((f64::from(nth) + random.below(100) as f64 / 100.0) / scenario.rate)
         });
         let key = u32::try_from(random.below(scenario.keys.into())).expect("it is below");
+        let key = match scenario.traffic {
+            Traffic::Zipf(first) => {
+                let (first, keys) = (f64::from(first), f64::from(scenario.keys));
+                whole(first * ((1.0 + keys / first).powf(f64::from(key) / keys) - 1.0))
+            }
+            Traffic::HotBacklog(hot) if number < scenario.backlog => scenario.keys + key % hot,
+            _ => key,
+        };
         Record { number, tenant: whole(tenant), key, arrival, ..Record::default() }
     };
-    (0..scenario.backlog + arrivals).map(record).collect()
+    let arrives = |record: &Record| match scenario.traffic {
+        Traffic::Surge(from) => record.arrival >= from || record.number.is_multiple_of(27),
+        _ => true,
+    };
+    let records = (0..scenario.backlog + arrivals).map(record).filter(arrives);
+    records.zip(0..).map(|(record, number)| Record { number, ..record }).collect()
 }
 
 fn add_incidents(records: &mut Vec<Record>, scenario: &Scenario) {

@@ -143,9 +143,7 @@ fn run(options: &Options) -> bool {
         println!("{}; {broken} more are broken", sum.in_words());
         return false;
     }
-    let digest =
-        if sum.seeds == 1 { format!(", digest {:016x}", sum.digest) } else { String::new() };
-    println!("{}{digest}; nothing is broken", sum.in_words());
+    println!("{}, digest {:016x}; nothing is broken", sum.in_words(), sum.digest);
     true
 }
 
@@ -171,7 +169,7 @@ impl Sum {
         self.seeds += 1;
         self.delivered += summary.delivered;
         self.steps += summary.steps;
-        self.digest = summary.digest;
+        self.digest = self.digest.rotate_left(1) ^ summary.digest;
         self.virtual_time += summary.virtual_time;
     }
 

@@ -1,19 +1,14 @@
-//! A workload, an endpoint and one incident. A seed draws each dimension independently.
+//! A workload, an endpoint and one incident.
 
 use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
 use super::plain::Settings;
-use crate::incidents::draw::whole;
-use crate::incidents::examples::service;
 use crate::incidents::options::Options;
-use crate::incidents::scenario::{MS, Product, SECOND, Scenario};
-use crate::incidents::world::TAIL;
-use crate::sim::random::Random;
+use crate::incidents::scenario::{SECOND, Scenario, Traffic};
+use crate::rig::{Abandoned, Capacity, Endpoint};
 
-/// Keeps a seed cheap. Fast calls therefore reach a high load only behind a backlog.
-const RATE_MAX: f64 = 100.0;
 /// The default of `open_max`.
 const SERVICE_CEILING: usize = 1_000;
 
@@ -23,7 +18,17 @@ pub(super) struct Case {
     pub(super) workload: Scenario,
     pub(super) has_sink: bool,
     pub(super) spread: Spread,
+    /// The share of the calls that take a hundredth of the time, such as cache hits.
+    pub(super) fast_share: f64,
+    /// Messages that arrive outside of this time are faster by this factor.
+    pub(super) slow_phase: Option<(Range<Duration>, u32)>,
+    pub(super) members: usize,
     pub(super) capacity: Capacity,
+    /// A quota's 429 has a `Retry-After`.
+    pub(super) names_delay: bool,
+    pub(super) abandoned: Abandoned,
+    /// The endpoint makes no progress in this time.
+    pub(super) pause: Range<Duration>,
     pub(super) what: What,
     pub(super) whom: Whom,
     /// Of the keys, the messages or the calls, where `whom` is a part of them.
@@ -35,7 +40,7 @@ pub(super) struct Case {
     pub(super) outlier: Option<Duration>,
     /// The engine's process stalls for up to this long at a time, as on an overloaded machine.
     pub(super) stalls: Option<Duration>,
-    /// The engine may have at most this share of the loop's failed calls.
+    /// The engine has to serve every message, with at most this share of the loop's failed calls.
     pub(super) advantage: Option<f64>,
 }
 
@@ -47,17 +52,6 @@ pub(super) enum Spread {
     Uniform,
     /// With σ = 0.5.
     LogNormal,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Capacity {
-    Unlimited,
-    /// So many servers behind one queue.
-    Pool(u32),
-    /// With n calls above this number k, all run at the speed (k/n)².
-    Collapsing(u32),
-    /// So many calls in each window. Others get a 429, with the window's end as `Retry-After`.
-    Quota(u32, Duration),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,51 +76,16 @@ pub(super) enum Whom {
 }
 
 impl Case {
-    pub(super) fn draw(seed: u64) -> Self {
-        use Whom::{EventType, Everyone, Instance, Key, Messages, Nobody, ScatteredKeys, Tenant};
-        let random = &mut Random::new(seed ^ 0x100F);
-        let whom = [Nobody, Messages(1), Key, ScatteredKeys, EventType, Tenant, Instance, Everyone];
-        let whom = random.pick(&whom);
-        let workload = draw_workload(whom, random);
-        let (latency, arrivals) = (workload.latency, workload.length - TAIL);
-        let delay = random.pick(&[None, Some(SECOND), Some(5 * SECOND), Some(30 * SECOND)]);
-        let slow = (random.pick(&[2, 20]) * SECOND).max(5 * latency).min(28 * SECOND);
-        let what = random.pick(&[
-            What::Slow(slow),
-            What::Hangs,
-            What::Status(400, None),
-            What::Status(429, delay),
-            What::Status(500, None),
-            What::Status(503, delay),
-        ]);
-        // The steady load fits. A backlog, or the end of an outage, exceeds the capacity.
-        let rate = workload.rate * random.pick(&[1.5, 2.0, 4.0]);
-        let calls_in = |time: Duration| whole((rate * time.as_secs_f64()).ceil()).max(4);
-        let window = random.pick(&[1, 10]) * SECOND;
-        let capacity = random.pick(&[
-            Capacity::Unlimited,
-            Capacity::Pool(calls_in(latency)),
-            Capacity::Collapsing(calls_in(latency)),
-            Capacity::Quota(calls_in(window), window),
-        ]);
-        let start = arrivals.mul_f64(random.pick(&[0.0, 0.1, 0.3]));
-        Self {
-            workload,
-            has_sink: random.chance(0.5),
-            spread: random.pick(&[Spread::Constant, Spread::Uniform, Spread::LogNormal]),
-            capacity,
-            what,
-            whom,
-            share: random.pick(&[0.001, 0.01, 0.05, 0.1, 0.3, 0.5]),
-            time: start..start + arrivals.mul_f64(random.pick(&[0.2, 0.7])),
-            has_slow_errors: random.chance(0.3),
-            outlier: None,
-            stalls: None,
-            advantage: None,
-        }
+    pub(super) fn endpoint(&self) -> Endpoint {
+        Endpoint::new(self.capacity, self.abandoned).with_pause(self.pause.clone())
     }
 
-    /// The mean number of concurrent calls that the arrivals need.
+    /// The member that reads a queue.
+    pub(super) fn owner(&self, queue: u32) -> usize {
+        queue as usize % self.members
+    }
+
+    /// The mean number of concurrent calls that the arrivals need, if no call is a fast one.
     pub(super) fn load(&self) -> f64 {
         self.workload.rate * self.workload.latency.as_secs_f64()
     }
@@ -139,7 +98,8 @@ impl Case {
     pub(super) fn loop_settings(&self, seed: u64) -> Settings {
         let Options { config, open_max } = Options::of(&self.workload, seed);
         Settings {
-            ceiling: open_max.unwrap_or(SERVICE_CEILING),
+            ceiling: self.members
+                * config.flow.concurrency_limit.or(open_max).unwrap_or(SERVICE_CEILING),
             timeout: config.flow.call_timeout.expect("a service has one"),
             backoff: config.failure.backoff_first..config.failure.backoff_max,
             jitter: config.failure.jitter,
@@ -150,35 +110,26 @@ impl Case {
     }
 }
 
-fn draw_workload(whom: Whom, random: &mut Random) -> Scenario {
-    let latency = random.pick(&[1, 10, 50, 200, 1_000, 2_000, 5_000, 20_000]) * MS;
-    let load: f64 = random.pick(&[1.0, 3.0, 10.0, 30.0, 100.0, 200.0]);
-    let rate = (load / latency.as_secs_f64()).min(RATE_MAX).min(10.0 * load);
-    let tenants = match whom {
-        Whom::Tenant => random.pick(&[3, 10, 100]),
-        _ => random.pick(&[0, 0, 0, 10]),
-    };
-    let keys = random.pick(&[100, 500, 4_000]).max(whole(5.0 * load));
-    Scenario {
-        product: random.pick(&[Product::Forwarder, Product::Forwarder, Product::Service]),
-        tenants,
-        is_skewed: false,
-        keys: keys.div_ceil(tenants.max(1)),
-        rate,
-        backlog: whole(load * random.pick(&[0.0, 0.0, 10.0])),
-        latency,
-        length: (20 * latency).max(45 * SECOND) + TAIL,
-        ..service([])
-    }
-}
-
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { spread, capacity, what, whom, share, time, .. } = self;
         let Scenario { product, tenants, keys, rate, backlog, latency, .. } = &self.workload;
         write!(f, "{product:?}, {rate}/s × {latency:?} {spread:?}, backlog {backlog}, ")?;
         write!(f, "{tenants} tenants, {keys} keys, {capacity:?}")?;
-        f.write_str(if self.has_sink { ", sink" } else { "" })?;
+        let is_quota = matches!(capacity, Capacity::Quota(..));
+        let details = [
+            (is_quota && !self.names_delay, "no Retry-After".to_owned()),
+            (self.abandoned == Abandoned::Finished, "finishes abandoned".to_owned()),
+            (!self.pause.is_empty(), format!("pauses {:.0?}", self.pause)),
+            (self.fast_share > 0.0, format!("{} fast", self.fast_share)),
+            (self.slow_phase.is_some(), format!("slow phase {:.0?}", self.slow_phase)),
+            (self.workload.traffic != Traffic::Uniform, format!("{:?}", self.workload.traffic)),
+            (self.members > 1, format!("{} members", self.members)),
+            (self.has_sink, "sink".to_owned()),
+        ];
+        for (_, detail) in details.iter().filter(|(applies, _)| *applies) {
+            write!(f, ", {detail}")?;
+        }
         if *whom == Whom::Nobody {
             return Ok(());
         }

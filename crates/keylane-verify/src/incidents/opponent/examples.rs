@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::case::{Capacity, Case, Spread, What, Whom};
-use crate::downstream::driver::Kind;
+use super::case::{Case, Spread, What, Whom};
 use crate::incidents::examples::service;
-use crate::incidents::scenario::{MS, Product, SECOND, Scenario};
+use crate::incidents::scenario::{MS, Product, SECOND, Scenario, Traffic};
+use crate::rig::{Abandoned, Capacity, Kind};
 
 pub(super) const ALL: &[fn() -> Case] = &[
     || healthy(10.0, 5 * SECOND),
@@ -25,6 +25,13 @@ pub(super) const ALL: &[fn() -> Case] = &[
     || errors_on_a_busy_machine(300 * MS),
     || errors_on_a_busy_machine(600 * MS),
     || errors_on_a_busy_machine(1_000 * MS),
+    || Case { fast_share: 0.2, ..steady(80.0, 500 * MS) },
+    || Case { slow_phase: Some((20 * SECOND..35 * SECOND, 40)), ..steady(100.0, 2 * SECOND) },
+    short_outage_with_fast_calls,
+    surge_at_an_autoscaler,
+    || Case { what: What::Status(500, None), whom: Whom::Messages(300), ..steady(80.0, 500 * MS) },
+    one_worker_that_finishes_abandoned_calls,
+    live_keys_beside_a_hot_backlog,
 ];
 
 /// Seed 1 is the first one.
@@ -38,7 +45,13 @@ fn healthy(rate: f64, latency: Duration) -> Case {
         workload: Scenario { product, rate, latency, keys: 4_000, ..service([]) },
         has_sink: true,
         spread: Spread::Uniform,
+        fast_share: 0.0,
+        slow_phase: None,
+        members: 1,
         capacity: Capacity::Unlimited,
+        names_delay: true,
+        abandoned: Abandoned::Cancelled,
+        pause: Duration::ZERO..Duration::ZERO,
         what: What::Hangs,
         whom: Whom::Nobody,
         share: 0.0,
@@ -95,4 +108,35 @@ fn wins(advantage: f64, capacity: Capacity, latency: Duration) -> Case {
 
 fn outage(what: What) -> Case {
     Case { advantage: Some(0.1), ..incident(what, Whom::Everyone, 0.0) }
+}
+
+fn steady(rate: f64, latency: Duration) -> Case {
+    Case { spread: Spread::Constant, ..healthy(rate, latency) }
+}
+
+fn short_outage_with_fast_calls() -> Case {
+    let (what, time) = (What::Status(503, None), 10 * SECOND..15 * SECOND);
+    let mut case = Case { what, whom: Whom::Everyone, time, ..steady(80.0, 500 * MS) };
+    (case.fast_share, case.workload.product) = (0.1, Product::Service);
+    case
+}
+
+fn surge_at_an_autoscaler() -> Case {
+    let mut case = Case { capacity: Capacity::Autoscaled(4 * SECOND), ..steady(80.0, 500 * MS) };
+    case.workload.traffic = Traffic::Surge(30 * SECOND);
+    case
+}
+
+fn one_worker_that_finishes_abandoned_calls() -> Case {
+    let (capacity, abandoned) = (Capacity::Pool(1), Abandoned::Finished);
+    with_backlog(60, Case { capacity, abandoned, advantage: Some(0.2), ..steady(0.0, 2_500 * MS) })
+}
+
+fn live_keys_beside_a_hot_backlog() -> Case {
+    let mut case = with_backlog(4_000, steady(10.0, 100 * MS));
+    case.workload.traffic = Traffic::HotBacklog(20);
+    case.workload.options = Some(|config| {
+        (config.flow.concurrency_limit, config.flow.adaptive) = (Some(8), None);
+    });
+    case
 }

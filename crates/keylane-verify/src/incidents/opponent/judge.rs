@@ -2,14 +2,14 @@
 //!
 //! A message's *wait* is the time from its arrival to its success, less its own call time. So time in
 //! the endpoint's queue counts too. If the incident affects everyone, no message is at fault, and all
-//! are judged.
+//! are judged. Live messages and the initial backlog are judged separately.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use super::application::{History, HttpApplication};
 use super::case::{Case, What, Whom};
-use super::endpoint::{Endpoint, History};
 use crate::incidents::judge::{BURST, LONG_WAIT};
 use crate::incidents::scenario::{NEVER, SECOND};
 use crate::incidents::world::{Record, World};
@@ -38,13 +38,16 @@ pub(super) struct Judgement {
     pub(super) violation: Option<(Property, String)>,
     /// By message number.
     pub(super) exemptions: Vec<Option<Exemption>>,
+    /// By how much the engine misses *no worse*.
+    pub(super) excess: Duration,
     engine: Figures,
     plain: Figures,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Figures {
-    p99_wait: Duration,
+    /// Of the live messages, and of the backlog.
+    p99_waits: [Duration; 2],
     unserved: usize,
     failed_calls: u64,
 }
@@ -61,8 +64,8 @@ struct Judge<'a> {
 pub(super) fn compare(
     case: &Case,
     world: &World,
-    engine: &Endpoint,
-    plain: &Endpoint,
+    engine: &HttpApplication,
+    plain: &HttpApplication,
 ) -> Judgement {
     let mut last = BTreeMap::new();
     let previous = world.records.iter().map(|it| last.insert((it.tenant, it.key), it)).collect();
@@ -71,19 +74,25 @@ pub(super) fn compare(
     let exemptions = judge.exemptions();
     let healthy: Vec<_> = (0..exemptions.len()).filter(|it| exemptions[*it].is_none()).collect();
     let (engine, plain) = (judge.figures(engine, &healthy), judge.figures(plain, &healthy));
-    let lacks_advantage = case
-        .advantage
-        .filter(|share| engine.failed_calls as f64 > share * plain.failed_calls as f64);
+    let lacks_advantage = case.advantage.filter(|share| {
+        engine.unserved > 0 || engine.failed_calls as f64 > share * plain.failed_calls as f64
+    });
+    let excess = judge.excess(engine, plain);
+    let worse =
+        (!excess.is_zero()).then(|| format!("{:.1?} over the bound", excess.min(case.end())));
     let violations = [
         (Property::LossAndOrder, world.violation.clone().or_else(|| judge.overtaken())),
         (Property::Kept, judge.not_kept()),
-        (Property::NoWorse, judge.worse(engine, plain)),
-        (Property::Advantage, lacks_advantage.map(|it| format!("over {it} of the failed calls"))),
+        (Property::NoWorse, worse),
+        (
+            Property::Advantage,
+            lacks_advantage.map(|it| format!("unfinished, or over {it} of the failures")),
+        ),
         (Property::Explained, judge.unexplained(&healthy)),
         (Property::Recovered, judge.unfinished(plain)),
     ];
     let violation = violations.into_iter().find_map(|(property, what)| Some((property, what?)));
-    Judgement { violation, exemptions, engine, plain }
+    Judgement { violation, exemptions, excess, engine, plain }
 }
 
 impl Judge<'_> {
@@ -114,17 +123,22 @@ impl Judge<'_> {
         all
     }
 
-    fn figures(&self, endpoint: &Endpoint, healthy: &[usize]) -> Figures {
+    fn figures(&self, endpoint: &HttpApplication, healthy: &[usize]) -> Figures {
         let wait = |number: &usize| {
             let History { succeeded_at, work, .. } = endpoint.histories()[*number];
             let ideal = self.world.records[*number].arrival + work;
             succeeded_at.map_or(NEVER, |at| at.saturating_sub(ideal))
         };
-        let mut waits: Vec<_> = healthy.iter().map(wait).collect();
-        waits.sort_unstable();
+        let p99_wait = |numbers: &[usize]| {
+            let mut waits: Vec<_> = numbers.iter().map(wait).collect();
+            waits.sort_unstable();
+            waits.iter().rev().nth(waits.len() / 100).copied().unwrap_or_default()
+        };
+        let backlog = healthy.partition_point(|it| self.world.records[*it].arrival.is_zero());
+        let (backlog, live) = healthy.split_at(backlog.min(self.case.workload.backlog as usize));
         Figures {
-            p99_wait: waits.iter().rev().nth(waits.len() / 100).copied().unwrap_or_default(),
-            unserved: waits.iter().filter(|wait| **wait == NEVER).count(),
+            p99_waits: [live, backlog].map(p99_wait),
+            unserved: healthy.iter().filter(|number| wait(number) == NEVER).count(),
             failed_calls: endpoint.failed_calls(),
         }
     }
@@ -150,7 +164,7 @@ impl Judge<'_> {
         Some(format!("message {number} overtakes its key"))
     }
 
-    /// Only rejected messages are dead-lettered, and at most one burst between two successes.
+    /// Only rejected messages are dead-lettered, and at most one burst per member between two successes.
     fn not_kept(&self) -> Option<String> {
         let mut successes: Vec<_> = self.engine.iter().filter_map(|it| it.succeeded_at).collect();
         successes.sort_unstable();
@@ -164,21 +178,23 @@ impl Judge<'_> {
             let Err(gap) = successes.binary_search(&at) else { continue };
             bursts[gap] += 1;
         }
-        let most = bursts.into_iter().max().filter(|letters| *letters > BURST)?;
+        let most =
+            bursts.into_iter().max().filter(|letters| *letters > BURST * self.case.members)?;
         Some(format!("{most} messages are dead-lettered while nothing succeeds"))
     }
 
-    fn worse(&self, engine: Figures, plain: Figures) -> Option<String> {
+    fn excess(&self, engine: Figures, plain: Figures) -> Duration {
         let durations = if self.case.workload.backlog > 0 { 8 } else { 4 };
         let typical = match (self.case.what, self.case.whom) {
             (What::Slow(time), Whom::Everyone) => time,
             _ => self.case.workload.latency,
         };
-        let most = plain.p99_wait + 2 * SECOND + durations * typical;
         if engine.unserved > plain.unserved {
-            return Some("messages are left unserved".to_owned());
+            return NEVER;
         }
-        (engine.p99_wait > most).then(|| format!("the bound is {most:.1?}"))
+        let [live, backlog] =
+            [0, 1].map(|it| engine.p99_waits[it].saturating_sub(plain.p99_waits[it]));
+        live.max(backlog).saturating_sub(2 * SECOND + durations * typical)
     }
 
     /// Finds a healthy message that waits long for its first call, for a reason that health omits.
@@ -186,8 +202,10 @@ impl Judge<'_> {
         healthy.iter().find_map(|&number| {
             let called_at = self.engine[number].calls.first().map_or(NEVER, |call| call.start);
             let late = self.callable_from(number) + LONG_WAIT..called_at;
-            let tenant = self.world.records[number].tenant;
-            let mut samples = self.world.samples.iter().filter(|it| late.contains(&it.time));
+            let Record { tenant, queue, .. } = self.world.records[number];
+            let of_owner = self.world.samples.iter().skip(self.case.owner(queue));
+            let mut samples =
+                of_owner.step_by(self.case.members).filter(|it| late.contains(&it.time));
             let sample = samples.find(|it| !it.is_at_capacity() && !it.explains(tenant, false))?;
             Some(format!("message {number} waits at {:?}", sample.time))
         })
@@ -205,7 +223,7 @@ impl Judge<'_> {
 impl fmt::Display for Figures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.unserved {
-            0 => write!(f, "p99 {:.1} s", self.p99_wait.as_secs_f64())?,
+            0 => write!(f, "p99 {:.1?} s", self.p99_waits.map(|it| it.as_secs_f64()))?,
             unserved => write!(f, "{unserved} unserved")?,
         }
         write!(f, ", {} failed", self.failed_calls)

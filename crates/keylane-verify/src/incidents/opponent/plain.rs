@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-use super::endpoint::{CallId, Endpoint, Response};
+use super::application::{HttpApplication, Request};
 use crate::incidents::world::Record;
+use crate::rig::{CallId, Endpoint, Reply};
 use crate::sim::random::Random;
 
 type Key = (u32, u32);
@@ -36,11 +37,17 @@ struct Loop<'a> {
     awaiting_permit: VecDeque<Key>,
     sleeping: BTreeSet<(Duration, Key)>,
     /// With their deadlines, which are in the same order.
-    calling: BTreeMap<CallId, (Key, Duration)>,
+    calling: BTreeMap<CallId, (Key, Duration, Request)>,
+    application: &'a mut HttpApplication,
 }
 
-/// Delivers the records, and returns the endpoint with its histories.
-pub(super) fn run(settings: &Settings, records: &[Record], mut endpoint: Endpoint) -> Endpoint {
+/// Delivers the records.
+pub(super) fn run(
+    settings: &Settings,
+    records: &[Record],
+    endpoint: &mut Endpoint,
+    application: &mut HttpApplication,
+) {
     let mut state = Loop {
         settings,
         random: Random::new(settings.seed),
@@ -48,6 +55,7 @@ pub(super) fn run(settings: &Settings, records: &[Record], mut endpoint: Endpoin
         awaiting_permit: VecDeque::new(),
         sleeping: BTreeSet::new(),
         calling: BTreeMap::new(),
+        application,
     };
     let mut arrivals = records.iter().peekable();
     let mut now = Duration::ZERO;
@@ -55,16 +63,15 @@ pub(super) fn run(settings: &Settings, records: &[Record], mut endpoint: Endpoin
         while let Some(record) = arrivals.next_if(|record| record.arrival <= now) {
             state.receive(record);
         }
-        state.step(&mut endpoint, now);
+        state.step(endpoint, now);
         let due = [
             arrivals.peek().map(|record| record.arrival),
             endpoint.next_due(),
             state.sleeping.first().map(|(until, _)| *until),
-            state.calling.values().next().map(|(_, deadline)| *deadline),
+            state.calling.values().next().map(|(_, deadline, _)| *deadline),
         ];
         now = due.into_iter().flatten().fold(settings.end, Duration::min);
     }
-    endpoint
 }
 
 impl Loop<'_> {
@@ -78,11 +85,11 @@ impl Loop<'_> {
     }
 
     fn step(&mut self, endpoint: &mut Endpoint, now: Duration) {
-        while let Some((id, response)) = endpoint.respond(now) {
-            self.end_call(id, Some(response), now);
+        while let Some((id, reply)) = endpoint.respond(now) {
+            self.end_call(id, Some(reply), now);
         }
         while let Some((&id, _)) = self.calling.first_key_value().filter(|(_, it)| it.1 <= now) {
-            endpoint.cancel(id);
+            endpoint.abandon(id);
             self.end_call(id, None, now);
         }
         while self.sleeping.first().is_some_and(|(until, _)| *until <= now) {
@@ -91,14 +98,16 @@ impl Loop<'_> {
         while self.calling.len() < self.settings.ceiling
             && let Some(key) = self.awaiting_permit.pop_front()
         {
-            let id = endpoint.call(vec![self.tasks[&key].messages[0]]);
-            self.calling.insert(id, (key, now + self.settings.timeout));
+            let (request, cost) = self.application.begin(vec![self.tasks[&key].messages[0]], now);
+            self.calling.insert(endpoint.call(cost), (key, now + self.settings.timeout, request));
         }
     }
 
-    /// Without a response, the call has timed out.
-    fn end_call(&mut self, id: CallId, response: Option<Response>, now: Duration) {
-        let (key, _) = self.calling.remove(&id).expect("a call ends once");
+    /// Without a reply, the call has timed out.
+    fn end_call(&mut self, id: CallId, reply: Option<Reply>, now: Duration) {
+        let (key, _, request) = self.calling.remove(&id).expect("a call ends once");
+        self.application.close(&request, now);
+        let response = reply.map(|reply| self.application.respond(&request, reply, now));
         let task = self.tasks.get_mut(&key).expect("a call has a task");
         let Settings { backoff, jitter, has_sink, .. } = self.settings;
         if response.is_some_and(|it| it.status == 200 || (it.status == 400 && *has_sink)) {

@@ -3,9 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use super::case::{Capacity, What};
+use super::case::What;
 use super::judge::{Exemption, Property};
 use super::{Comparison, EXAMPLES};
+use crate::config::Adaptive;
+use crate::incidents::scenario::{Product, SECOND};
+use crate::rig::Capacity;
 
 /// How many cells of *what*, *whom* and endpoint are shown.
 const WORST: usize = 5;
@@ -14,6 +17,9 @@ const WORST: usize = 5;
 #[derive(Debug, Default)]
 pub struct Tally {
     all: Count,
+    /// *No worse* in the cases with spare capacity, and how many of them miss it by 30 s.
+    spare: Count,
+    far_misses: u32,
     /// By dimension, then by rank and value.
     dimensions: BTreeMap<&'static str, BTreeMap<(u128, String), Count>>,
     cells: BTreeMap<String, Count>,
@@ -50,11 +56,19 @@ impl Tally {
         };
         let endpoint = match case.capacity {
             Capacity::Unlimited => "unlimited",
-            Capacity::Pool(_) => "pool",
+            Capacity::Autoscaled(_) => "autoscaled",
+            Capacity::Pool(_) | Capacity::Resized(_) => "pool",
             Capacity::Collapsing(_) => "collapsing",
-            Capacity::Quota(..) => "quota",
+            Capacity::Quota(..) | Capacity::Rate(_) => "quota",
         };
         self.all.add(passes);
+        if comparison.has_spare_capacity {
+            self.spare.add(judgement.excess.is_zero());
+            self.far_misses += u32::from(judgement.excess >= 30 * SECOND);
+        }
+        let needed = case.load() * (1.0 - case.fast_share) / case.members as f64;
+        let must_grow = case.workload.product == Product::Forwarder
+            && needed > Adaptive::default().initial as f64;
         self.cells.entry(format!("{what}, {:?}, {endpoint}", case.whom)).or_default().add(passes);
         let load =
             [1, 10, 50].into_iter().find(|it| case.load() <= f64::from(*it)).unwrap_or(200_u8);
@@ -65,6 +79,7 @@ impl Tally {
             ("share", 0, case.share.to_string()),
             ("call time", latency.as_millis(), format!("{latency:?}")),
             ("load", load.into(), format!("≤{load}")),
+            ("above the initial limit", 0, must_grow.to_string()),
             ("endpoint", 0, endpoint.to_owned()),
             ("product", 0, format!("{:?}", case.workload.product)),
         ] {
@@ -116,6 +131,9 @@ impl fmt::Display for Tally {
             let label = exemption.map_or("judged".to_owned(), |it| format!("exempt, {it:?}"));
             writeln!(f, "{label}: {:.1} % of the messages", 100.0 * *messages as f64 / all as f64)?;
         }
+        let (percent, cases) = (self.spare.passing_percent(), self.spare.cases);
+        write!(f, "{percent:.2} % of {cases} cases with spare capacity are no worse; ")?;
+        writeln!(f, "{} miss that by 30 s", self.far_misses)?;
         let (percent, cases) = (self.all.passing_percent(), self.all.cases);
         write!(f, "{percent:.2} % of {cases} cases pass; violations: {:?}", self.violations)
     }

@@ -35,6 +35,10 @@ impl Executor for Runtime {
 }
 
 impl Runtime {
+    pub(crate) fn is_idle(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+
     /// Polls the next woken task. Returns whether there was one.
     pub(crate) fn step(&self) -> bool {
         let Some(task) = self.0.lock().pop_front() else { return false };
