@@ -10,6 +10,7 @@ pub(crate) mod evidence;
 mod hold;
 mod keys;
 mod letter_budget;
+mod limiter;
 pub(crate) mod permits;
 mod rate;
 pub(crate) mod rules;

@@ -22,14 +22,13 @@ use keylane_source::SourceWaker;
 use parking_lot::Mutex;
 
 use super::adaptive::{AdaptiveLimit, Bounds};
-use super::agreement::Agreement;
 use super::breaker::Breaker;
 use super::evidence::RunningCall;
-use super::hold::{Hold, Releases};
+use super::hold::Releases;
 use super::keys::KeyTable;
 use super::letter_budget::LetterBudget;
+use super::limiter::{Limiter, Taken};
 use super::permits::Permits;
-use super::rate::RateLimit;
 use super::rules::Rules;
 use super::tenants::{TenantTable, WorkerLimits};
 use crate::config::{Ceiling, Config, Exhausted, Rate, Rule};
@@ -109,17 +108,14 @@ struct State {
     has_tickets: bool,
     /// Without the option, it exists only while the service recovers from an outage.
     adaptive: Option<AdaptiveLimit>,
-    rate: Option<RateLimit>,
+    limiter: Limiter,
     limits_keys: bool,
     key_rate_changes: u64,
     rules: Arc<Rules>,
     rule_changes: u64,
-    hold: Hold,
-    agreement: Agreement,
     releases: Releases,
     /// Changes of the rules and the hold that have not been reported yet.
     events: Vec<Event>,
-    breaker: Option<Breaker>,
     letter_budget: Option<LetterBudget>,
     /// Until when failed calls still count against the limit.
     cooldowns: BinaryHeap<Reverse<Instant>>,
@@ -147,6 +143,9 @@ impl Flow {
         let options = &config.flow;
         let max = options.concurrency_limit.unwrap_or(ceiling.calls);
         let budget = options.dead_letter_budget;
+        let mut limiter = Limiter::default();
+        limiter.set_rate(options.rate_limit, batch_max, now);
+        limiter.set_breaker(options.breaker());
         let state = State {
             now,
             wall_clock: (now, unix),
@@ -158,16 +157,13 @@ impl Flow {
                     now,
                 )
             }),
-            rate: options.rate_limit.map(|rate| RateLimit::new(rate, batch_max, now)),
+            limiter,
             limits_keys: options.key_rate_limit.is_some(),
             key_rate_changes: 0,
             rules: Arc::default(),
             rule_changes: 0,
-            hold: Hold::default(),
-            agreement: Agreement::default(),
             releases: Releases::default(),
             events: Vec::new(),
-            breaker: options.breaker().map(Breaker::new),
             letter_budget: budget.map(|budget| LetterBudget::new(budget, now)),
             cooldowns: BinaryHeap::new(),
             latency: Latency::default(),
@@ -247,18 +243,8 @@ impl Flow {
             if !acquire(messages) {
                 return None;
             }
-            let messages = state.agreement.start_call(messages, state.now);
-            let mut admission = Admission { messages, is_probe: false, is_metered: true };
-            if let Some(breaker) = state.breaker.as_mut().filter(|breaker| breaker.is_open()) {
-                breaker.start_probe(state.now);
-                // In a batch, one poison message would hide the recovery.
-                (admission.messages, admission.is_probe) = (1, true);
-            }
-            if let Some(rate) = &mut state.rate {
-                admission.messages = admission.messages.min(rate.call_size());
-                rate.take(admission.messages, state.now);
-            }
-            Some(admission)
+            let Taken { messages, is_probe } = state.limiter.take(messages, state.now);
+            Some(Admission { messages, is_probe, is_metered: true })
         })
     }
 
@@ -267,17 +253,8 @@ impl Flow {
         if used >= admission.messages || !admission.is_metered {
             return;
         }
-        self.update(now, |state| {
-            if let Some(rate) = &mut state.rate {
-                rate.refund(admission.messages - used);
-            }
-            if used == 0 {
-                state.agreement.cancel_call(state.now);
-            }
-            if let Some(breaker) = state.breaker.as_mut().filter(|_| admission.is_probe) {
-                breaker.cancel_probe(state.now);
-            }
-        });
+        let taken = Taken { messages: admission.messages, is_probe: admission.is_probe };
+        self.update(now, |state| state.limiter.refund(taken, used, state.now));
     }
 
     pub(crate) fn set_concurrency_limit(&self, limit: Option<usize>, now: Instant) {
@@ -291,12 +268,7 @@ impl Flow {
     }
 
     pub(crate) fn set_rate_limit(&self, rate: Option<Rate>, now: Instant) {
-        self.update(now, |state| {
-            state.rate = rate.map(|rate| match state.rate.take() {
-                Some(limit) => limit.with_rate(rate, state.now),
-                None => RateLimit::new(rate, self.batch_max, state.now),
-            });
-        });
+        self.update(now, |state| state.limiter.set_rate(rate, self.batch_max, state.now));
     }
 
     pub(crate) fn set_key_rate_limit(&self, rate: Option<Rate>, now: Instant) {
@@ -341,14 +313,16 @@ impl Flow {
         if state.unix().abs_diff(unix) > CLOCK_STEP {
             state.wall_clock = (now, unix);
         }
-        if let Some(breaker) = state.breaker.as_mut().filter(|_| is_idle) {
+        if let Some(breaker) = state.limiter.breaker_mut().filter(|_| is_idle) {
             breaker.reset(state.now);
         }
         state.due = self.apply_limits(state);
         let of_tenants = self.tenants.as_ref().map(|tenants| tenants.tick(now));
         self.publish(state);
         let mut events = std::mem::take(&mut state.events);
-        events.extend(state.breaker.iter_mut().flat_map(|breaker| breaker.events.drain(..)));
+        events.extend(
+            state.limiter.breaker_mut().into_iter().flat_map(|breaker| breaker.events.drain(..)),
+        );
         events.extend(of_tenants.into_iter().flatten());
         events
     }
@@ -387,10 +361,10 @@ impl Flow {
     pub(crate) fn metrics(&self, now: Instant) -> FlowMetrics {
         self.update(now, |state| FlowMetrics {
             concurrency_limit: self.limits(state).map(|limits| limits.total),
-            breaker: state.breaker.as_ref().map(Breaker::state).unwrap_or_default(),
+            breaker: state.limiter.breaker().map(Breaker::state).unwrap_or_default(),
             breaker_openings: state.view.openings,
             rules: state.rules.all().len() as u64,
-            held_for: state.hold.left(state.now),
+            held_for: state.limiter.held_for(state.now),
             ..state.metrics
         })
     }
@@ -428,8 +402,7 @@ impl Flow {
         let now = state.now;
         let is_limited = state.is_limited();
         let is_metered = is_limited || !state.cooldowns.is_empty();
-        let wants_successes = state.breaker.as_ref().is_some_and(Breaker::needs_successes)
-            || state.agreement.needs_successes();
+        let wants_successes = state.limiter.needs_successes();
         // Before the permits change: a shard that they deny checks the flag again.
         set(&self.published.is_metered, is_metered);
         set(&self.published.is_limited, is_limited);
@@ -440,36 +413,31 @@ impl Flow {
         let is_enforced = is_metered || self.ceiling.option != "shards";
         let limit = if is_enforced { limits.total } else { usize::MAX };
         let limit = limit.saturating_sub(state.cooldowns.len());
-        let tokens = state.rate.as_ref().map_or(usize::MAX, |rate| rate.calls(now));
-        let probe_at = state.breaker.as_ref().and_then(Breaker::probe_at);
-        let probes = probe_at.map_or(usize::MAX, |at| usize::from(at <= now));
-        let (agreed, agreed_until) = state.agreement.quota(now).unzip();
-        let probes = probes.min(agreed.unwrap_or(usize::MAX));
-        let held_until = state.hold.until(now);
-        let quota = if held_until.is_some() { 0 } else { tokens.min(probes) };
+        let tokens = state.limiter.tokens(now).unwrap_or(usize::MAX);
+        let (probe_at, quota) = (state.limiter.probe_at(), state.limiter.room(now));
         let queue = self.permits.set_limits(limit, quota);
         state.is_throttled = queue.has_waiters && tokens <= queue.granted;
         state.lacks_permits = queue.has_waiters && quota > queue.granted;
         let is_waiting = queue.has_waiters
-            || probe_at.or(held_until).is_some()
+            || probe_at.or(state.limiter.held_until(now)).is_some()
             || state.adaptive.as_ref().is_some_and(AdaptiveLimit::has_demand);
         state.waiting_since = is_waiting.then(|| state.waiting_since.unwrap_or(now));
         let awaited = [
-            state.rate.as_ref().filter(|_| state.is_throttled).and_then(|rate| rate.next_due(now)),
+            state.limiter.rate().filter(|_| state.is_throttled).and_then(|rate| rate.next_due(now)),
             probe_at.filter(|at| *at > now),
-            agreed_until,
+            state.limiter.probing_until(now),
             state.cooldowns.peek().map(|until| until.0),
         ];
         let awaited = awaited.into_iter().flatten().filter(|_| queue.has_waiters);
-        awaited.chain(state.breaker.as_ref().and_then(Breaker::expires_at)).chain(held_until).min()
+        awaited.chain(state.limiter.next_expiry(now)).min()
     }
 
     /// Updates the view. Returns whether it has changed.
     fn publish(&self, state: &mut State) -> bool {
         let view = View {
             version: state.view.version,
-            is_open: state.breaker.as_ref().is_some_and(Breaker::is_open),
-            openings: state.breaker.as_ref().map_or(0, |breaker| breaker.openings),
+            is_open: state.limiter.is_open(),
+            openings: state.limiter.breaker().map_or(0, |breaker| breaker.openings),
             limits_keys: state.limits_keys || state.rules.limits_keys(),
             key_rate_changes: state.key_rate_changes,
             rule_changes: state.rule_changes,
@@ -495,10 +463,7 @@ impl State {
     fn is_limited(&self) -> bool {
         self.concurrency_limit.is_some()
             || self.adaptive.is_some()
-            || self.rate.is_some()
-            || self.agreement.quota(self.now).is_some()
-            || self.hold.until(self.now).is_some()
-            || self.breaker.as_ref().is_some_and(Breaker::is_open)
+            || self.limiter.is_limited(self.now)
     }
 
     fn advance(&mut self, now: Instant) {
@@ -509,9 +474,7 @@ impl State {
         while self.cooldowns.peek().is_some_and(|until| until.0 <= self.now) {
             self.cooldowns.pop();
         }
-        if let Some(breaker) = &mut self.breaker {
-            breaker.expire(self.now);
-        }
+        self.limiter.expire(self.now);
     }
 
     fn unix(&self) -> Duration {

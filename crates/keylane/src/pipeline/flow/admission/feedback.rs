@@ -10,7 +10,6 @@ use super::{Flow, State};
 use crate::config::Adaptive;
 use crate::pipeline::flow::KeyHash;
 use crate::pipeline::flow::adaptive::{AdaptiveLimit, Bounds, Sample};
-use crate::pipeline::flow::agreement::Agreement;
 use crate::pipeline::flow::breaker::{Breaker, OUTAGE_MIN, Others};
 use crate::pipeline::flow::tenants::Standing;
 use crate::pipeline::shared::chunk::Blame;
@@ -191,19 +190,6 @@ impl CallReport<'_> {
         breaker.excuses(started)
     }
 
-    /// Records a call without a success. Returns the length of the hold that it confirms.
-    pub(in crate::pipeline::flow) fn record_in_agreement(
-        &self,
-        agreement: &mut Agreement,
-        now: Instant,
-    ) -> Option<Duration> {
-        match self.throttled_for {
-            Some(delay) => return agreement.record_throttled(delay, self.started, now),
-            None => agreement.cancel_call(self.started),
-        }
-        None
-    }
-
     /// Notes for each failed message whether the service has worked since its previous failure.
     fn find_witnesses(&mut self, breaker: &mut Breaker, now: Instant) {
         for (_, blame) in &mut self.failed {
@@ -225,7 +211,7 @@ impl Flow {
             state.latency.merge(report.unreported);
             report.patience = state.latency.of_healthy_call().saturating_sub(report.took);
             self.infer_hold(state, &report);
-            let is_outage = state.breaker.as_ref().is_some_and(|it| it.excuses(report.started));
+            let is_outage = state.limiter.breaker().is_some_and(|it| it.excuses(report.started));
             let tenant =
                 self.tenants.as_ref().and_then(|it| it.record(&mut report, is_outage, now));
             let is_excused = self.record_for_consumer(state, &mut report, tenant);
@@ -240,7 +226,7 @@ impl Flow {
         report: &mut CallReport<'_>,
         tenant: Option<Standing>,
     ) -> bool {
-        let Some(breaker) = &mut state.breaker else { return false };
+        let Some(breaker) = state.limiter.breaker_mut() else { return false };
         report.find_witnesses(breaker, state.now);
         if report.is_part {
             return report.record_in(breaker, Attribution::Nobody, 0, state.now);
@@ -304,7 +290,7 @@ impl Flow {
             // Otherwise a service that rejects calls quickly would get many times its usual load.
             state.cooldowns.push(Reverse(now + cooldown));
         }
-        let is_open = state.breaker.as_ref().is_some_and(Breaker::is_open);
+        let is_open = state.limiter.is_open();
         let has_recovered =
             report.ends_outage_from.is_some_and(|since| started >= since + LONG_OUTAGE);
         match (&mut state.adaptive, was_open, is_open) {

@@ -20,7 +20,7 @@ impl Flow {
 
     /// Returns whether a call that started after this time has succeeded. Only a breaker knows that.
     pub(crate) fn has_worked_since(&self, failure: Instant) -> bool {
-        self.state.lock().breaker.as_ref().is_some_and(|breaker| breaker.worked_since(failure))
+        self.state.lock().limiter.breaker().is_some_and(|breaker| breaker.worked_since(failure))
     }
 
     /// Decides about a message that has exhausted its retries, in a shard that has applied `seen`.
@@ -49,7 +49,7 @@ impl Flow {
     fn ask_breakers(&self, state: &mut State, tag: &Tag, seen: &View) -> Exhaustion {
         let blame = tag.blame();
         let first_failure = blame.first_failure.filter(|_| !blame.is_suspect);
-        let exhaustion = match &mut state.breaker {
+        let exhaustion = match state.limiter.breaker_mut() {
             Some(breaker) if breaker.openings != seen.openings => Exhaustion::Excused,
             Some(breaker) => breaker.judge(first_failure, state.latency.mean(), state.now),
             None => Exhaustion::Confirmed,

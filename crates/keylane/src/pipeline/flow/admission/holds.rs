@@ -6,12 +6,12 @@ use super::{CallReport, Flow, State};
 use crate::control::RELEASE;
 use crate::health::{Problem, ProblemKind};
 use crate::observer::{Event, LONG_HOLD};
-use crate::pipeline::flow::agreement::Agreement;
+use crate::pipeline::flow::limiter::InferredHold;
 
 impl Flow {
     pub(crate) fn hold_all(&self, delay: Duration, now: Instant) {
         self.update(now, |state| {
-            if let Some(delay) = state.hold.extend(delay, state.now) {
+            if let Some(delay) = state.limiter.hold(delay, state.now) {
                 state.events.push(Event::HoldStarted { tenant: None, delay });
             }
         });
@@ -19,20 +19,20 @@ impl Flow {
 
     /// Returns whether the breaker or a hold keeps calls from starting.
     pub(crate) fn is_suspended(&self, now: Instant) -> bool {
-        self.view().is_open || self.state.lock().hold.left(now).is_some()
+        self.view().is_open || self.state.lock().limiter.held_for(now).is_some()
     }
 
     /// Holds the call's tenant, or all calls, if enough throttled keys agree.
     pub(super) fn infer_hold(&self, state: &mut State, report: &CallReport<'_>) {
         if !report.succeeded.is_empty() {
-            let is_refuted = state.agreement.record_success(report.started, state.now);
-            if is_refuted && state.hold.refute(state.now) && state.hold.until(state.now).is_none() {
+            let is_refuted = state.limiter.refute_hold(report.started, state.now);
+            if is_refuted && state.limiter.held_until(state.now).is_none() {
                 state.events.push(Event::HoldReleased { tenant: None });
             }
         } else if let Some(table) = &self.tenants {
             table.infer_hold(report, state.now);
-        } else if let Some(delay) = report.record_in_agreement(&mut state.agreement, state.now)
-            && state.hold.infer(delay, state.now)
+        } else if let Some(InferredHold::Begins(delay)) =
+            state.limiter.infer_hold(report.throttled_for, report.started, state.now)
         {
             state.events.push(Event::HoldStarted { tenant: None, delay });
         }
@@ -42,14 +42,11 @@ impl Flow {
     pub(crate) fn release_holds(&self, tenant: Option<&[u8]>, now: Instant) -> usize {
         self.update(now, |state| {
             match (tenant, &self.tenants) {
-                (None, _) => {
-                    state.releases.add(None);
-                    state.agreement = Agreement::default();
-                }
+                (None, _) => state.releases.add(None),
                 (Some(name), Some(table)) => state.releases.add(Some(table.named(name).id())),
                 (Some(_), None) => {}
             }
-            let was_held = tenant.is_none() && state.hold.release(state.now);
+            let was_held = tenant.is_none() && state.limiter.release(state.now);
             if was_held {
                 state.events.push(Event::HoldReleased { tenant: None });
             }
@@ -60,8 +57,8 @@ impl Flow {
 
     pub(super) fn hold_problem(&self, now: Instant) -> Option<Problem> {
         let state = self.state.lock();
-        let probing_until = state.waiting_since.and(state.agreement.quota(now));
-        let left = state.hold.left(now).or(probing_until.map(|(_, until)| until - now))?;
+        let probing_until = state.waiting_since.and(state.limiter.probing_until(now));
+        let left = state.limiter.held_for(now).or(probing_until.map(|until| until - now))?;
         let waited = state.waiting_since.map(|since| now.saturating_duration_since(since));
         let lasting = waited.unwrap_or_default();
         if lasting + left < LONG_HOLD {

@@ -20,7 +20,7 @@ impl Flow {
     }
 
     pub(crate) fn breaker_problem(&self, now: Instant) -> Option<Problem> {
-        let (what, since) = self.state.lock().breaker.as_ref()?.problem()?;
+        let (what, since) = self.state.lock().limiter.breaker()?.problem()?;
         let problem = Problem::new(ProblemKind::CircuitBreaker, None, what);
         Some(problem.lasting(now.saturating_duration_since(since)))
     }

@@ -14,10 +14,8 @@ use crate::config::{Limits, Rate};
 use crate::control::{TenantState, TenantStatus, TenantUsage};
 use crate::observer::Event;
 use crate::pipeline::flow::admission::{Attribution, CallReport};
-use crate::pipeline::flow::agreement::Agreement;
 use crate::pipeline::flow::breaker::{Breaker, Exhaustion};
-use crate::pipeline::flow::hold::Hold;
-use crate::pipeline::flow::rate::RateLimit;
+use crate::pipeline::flow::limiter::{Limiter, Taken};
 use crate::pipeline::flow::rules::Rules;
 use crate::pipeline::shared::tenant::Tenant;
 use crate::report::ShownKey;
@@ -69,16 +67,13 @@ pub(super) struct Account {
     /// Its last call was charged the [`PROBE_PRICE`], which a success refunds.
     has_probed: bool,
     started_at: Instant,
-    hold: Hold,
-    agreement: Agreement,
+    /// Its breaker is created by the first failure.
+    limiter: Limiter,
     outage: Option<Outage>,
-    rate: Option<Box<RateLimit>>,
     /// Applies if it is below the rate in `limits`.
     cap: Option<Rate>,
     /// The messages that were admitted since the usage was last taken.
     admitted: u64,
-    /// Created by the first failure.
-    breaker: Option<Box<Breaker>>,
     opened_at: Option<Instant>,
     /// The shards that were denied, oldest first. They take turns, so that none starves.
     queue: VecDeque<Queued>,
@@ -115,13 +110,10 @@ impl Account {
             time: 0,
             has_probed: false,
             started_at: now,
-            hold: Hold::default(),
-            agreement: Agreement::default(),
+            limiter: Limiter::default(),
             outage: None,
-            rate: None,
             cap: None,
             admitted: 0,
-            breaker: None,
             opened_at: None,
             queue: VecDeque::new(),
             notifies_all: false,
@@ -147,20 +139,15 @@ impl Account {
         (self.limits, self.is_paused) = (own.or(defaults), is_paused);
         self.usage.set_weight(self.limits.weight.unwrap_or(1));
         self.configure_rate(batch_max, now);
-        match (self.limits.circuit_breaker.flatten(), &mut self.breaker) {
-            (Some(options), Some(breaker)) => breaker.set_options(options),
-            (_, breaker) => *breaker = None,
+        if self.limiter.breaker().is_some() {
+            self.limiter.set_breaker(self.limits.circuit_breaker.flatten());
         }
     }
 
     fn configure_rate(&mut self, batch_max: usize, now: Instant) {
         let rates = self.limits.rate.flatten().into_iter().chain(self.cap);
-        self.rate = rates.min_by(|a, b| a.per_second.total_cmp(&b.per_second)).map(|rate| {
-            Box::new(match self.rate.take() {
-                Some(bucket) => bucket.with_rate(rate, now),
-                None => RateLimit::new(rate, batch_max, now),
-            })
-        });
+        let rate = rates.min_by(|a, b| a.per_second.total_cmp(&b.per_second));
+        self.limiter.set_rate(rate, batch_max, now);
     }
 
     /// Returns whether the cap has changed.
@@ -177,7 +164,7 @@ impl Account {
     pub(super) fn take_usage(&mut self, now: Instant) -> Option<TenantUsage> {
         let admitted = std::mem::take(&mut self.admitted);
         let is_waiting = !self.queue.is_empty() && self.obstacle(now).is_none();
-        let held_for = self.hold.left(now);
+        let held_for = self.limiter.held_for(now);
         let usage =
             || TenantUsage { name: self.tenant.name().clone(), admitted, is_waiting, held_for };
         (admitted > 0 || is_waiting || held_for.is_some()).then(usage)
@@ -227,25 +214,18 @@ impl Account {
         };
         self.time += if is_outage { PROBE_PRICE } else { 0 };
         self.has_probed = is_outage;
-        let mut grant = Grant {
-            messages: self.agreement.start_call(messages, now),
-            is_probe: false,
+        let Taken { messages, is_probe } = self.limiter.take(messages, now);
+        let grant = Grant {
+            messages,
+            is_probe,
             charged,
             time: self.time,
             floor: workers.fairness.floor(),
             is_behind: workers.fairness.is_behind(self.time),
             may_mix: self.may_mix(),
             joins,
-            has_tokens: self.rate.is_some(),
+            has_tokens: self.limiter.rate().is_some(),
         };
-        if let Some(breaker) = self.breaker.as_mut().filter(|breaker| breaker.is_open()) {
-            breaker.start_probe(now);
-            (grant.messages, grant.is_probe) = (1, true);
-        }
-        if let Some(rate) = &mut self.rate {
-            grant.messages = grant.messages.min(rate.call_size());
-            rate.take(grant.messages, now);
-        }
         self.admitted += grant.messages as u64;
         self.started_at = now;
         Ok(grant)
@@ -257,7 +237,7 @@ impl Account {
     }
 
     fn is_healthy(&self) -> bool {
-        let is_open = self.breaker.as_ref().is_some_and(|breaker| breaker.is_open());
+        let is_open = self.limiter.is_open();
         self.outage.is_none() && !is_open && self.usage.is_usual()
     }
 
@@ -265,10 +245,9 @@ impl Account {
     pub(super) fn update_watchlist(&mut self, watchlist: &Watchlist) {
         let is_watched = !self.may_mix()
             || self.is_paused
-            || self.rate.is_some()
+            || self.limiter.rate().is_some()
             || self.limits.concurrency.flatten().is_some()
-            || self.agreement.needs_successes()
-            || self.breaker.as_ref().is_some_and(|breaker| breaker.needs_successes());
+            || self.limiter.needs_successes();
         watchlist.set(self.tenant.id(), &mut self.is_listed, is_watched);
     }
 
@@ -289,16 +268,18 @@ impl Account {
     }
 
     pub(super) fn refund(&mut self, grant: Grant, used: usize, now: Instant) {
-        self.rate.iter_mut().for_each(|rate| rate.refund(grant.messages - used));
+        self.limiter.refund(
+            Taken { messages: grant.messages, is_probe: grant.is_probe },
+            used,
+            now,
+        );
         self.admitted = self.admitted.saturating_sub((grant.messages - used) as u64);
         if used == 0 {
-            self.agreement.cancel_call(now);
             self.time = self.time.saturating_sub(grant.charged);
             match grant.joins {
                 true => self.usage.leave_call(Duration::ZERO, false, now),
                 false => self.usage.cancel_call(now),
             }
-            self.breaker.iter_mut().filter(|_| grant.is_probe).for_each(|it| it.cancel_probe(now));
         }
     }
 
@@ -335,18 +316,18 @@ impl Account {
 
     fn expire(&mut self, now: Instant) {
         self.queue.retain(|queued| queued.turn_ends.is_none_or(|at| now < at));
-        self.breaker.iter_mut().for_each(|breaker| breaker.expire(now));
+        self.limiter.expire(now);
     }
 
     fn probe_at(&self) -> Option<Instant> {
-        let at = self.breaker.as_ref()?.probe_at()?;
+        let at = self.limiter.probe_at()?;
         let is_hung = self.usage.running() >= HUNG_PROBES.0;
         Some(if is_hung { at.max(self.started_at + HUNG_PROBES.1) } else { at })
     }
 
     /// What stops the tenant as a whole, apart from probes.
     fn obstacle(&self, now: Instant) -> Option<TenantState> {
-        let is_held = self.hold.until(now).is_some();
+        let is_held = self.limiter.held_until(now).is_some();
         match () {
             () if self.is_paused => Some(TenantState::Paused),
             () if self.probe_at().is_some() => Some(TenantState::Failing),
@@ -361,20 +342,16 @@ impl Account {
 
     /// The same by its own limits.
     fn own_room(&self, now: Instant) -> usize {
-        if self.is_paused || self.hold.until(now).is_some() {
+        if self.is_paused || self.probe_at().is_some_and(|at| now < at) {
             return 0;
         }
-        let limits = [
-            self.limits.concurrency.flatten().map(|it| it.saturating_sub(self.usage.running())),
-            self.rate.as_ref().map(|rate| rate.calls(now)),
-            self.agreement.quota(now).map(|(calls, _)| calls),
-            self.probe_at().map(|at| usize::from(at <= now)),
-        ];
-        limits.into_iter().flatten().fold(usize::MAX, usize::min)
+        let free =
+            self.limits.concurrency.flatten().map(|it| it.saturating_sub(self.usage.running()));
+        self.limiter.room(now).min(free.unwrap_or(usize::MAX))
     }
 
     pub(super) fn needs_settling(&self) -> bool {
-        !self.queue.is_empty() || self.breaker.as_ref().is_some_and(|it| !it.events.is_empty())
+        !self.queue.is_empty() || self.limiter.breaker().is_some_and(|it| !it.events.is_empty())
     }
 
     /// Notifies the queued shards whose turn it is. Returns when that has to be repeated.
@@ -401,11 +378,10 @@ impl Account {
             notify(queued.shard);
         }
         let awaited = [
-            self.hold.until(now),
             self.probe_at(),
-            self.agreement.quota(now).map(|(_, until)| until),
-            self.breaker.as_ref().and_then(|breaker| breaker.expires_at()),
-            self.rate.as_ref().and_then(|rate| rate.next_due(now)),
+            self.limiter.probing_until(now),
+            self.limiter.next_expiry(now),
+            self.limiter.rate().and_then(|rate| rate.next_due(now)),
         ];
         let awaited =
             awaited.into_iter().flatten().filter(|at| room < self.queue.len() && *at > now);
@@ -428,7 +404,9 @@ impl Account {
     pub(super) fn record_success(&mut self, is_retry: bool, started: Instant, now: Instant) {
         self.end_outage();
         self.refute_hold(started, now);
-        self.breaker.iter_mut().for_each(|it| it.record_success(is_retry, started, now));
+        if let Some(breaker) = self.limiter.breaker_mut() {
+            breaker.record_success(is_retry, started, now);
+        }
     }
 
     /// Without the refund, the tenant that closes the consumer's breaker would wait for all others.
@@ -440,8 +418,8 @@ impl Account {
     }
 
     fn breaker(&mut self) -> Option<&mut Breaker> {
-        let options = self.limits.circuit_breaker.flatten()?;
-        Some(self.breaker.get_or_insert_with(|| Box::new(Breaker::new(options))))
+        self.limiter.set_breaker(self.limits.circuit_breaker.flatten());
+        self.limiter.breaker_mut()
     }
 
     /// Records a call. `None`: the tenant has no breaker.
@@ -487,7 +465,7 @@ impl Account {
         is_outage: bool,
         now: Instant,
     ) -> Option<bool> {
-        if self.breaker.is_none() && report.error.is_none() {
+        if self.limiter.breaker().is_none() && report.error.is_none() {
             return self.limits.circuit_breaker.flatten().map(|_| false);
         }
         let running = self.usage.running();
@@ -534,7 +512,9 @@ impl Account {
     }
 
     pub(super) fn probe_at_once(&mut self, now: Instant) {
-        self.breaker.iter_mut().for_each(|breaker| breaker.cancel_probe(now));
+        if let Some(breaker) = self.limiter.breaker_mut() {
+            breaker.cancel_probe(now);
+        }
     }
 
     pub(super) fn judge(&mut self, first_failure: Option<Instant>, now: Instant) -> Exhaustion {
@@ -548,7 +528,8 @@ impl Account {
 
     pub(super) fn take_events(&mut self, hide_keys: bool, now: Instant) -> Vec<Event> {
         let tenant = || ShownKey::new(Some(self.tenant.name()), hide_keys);
-        let events = self.breaker.iter_mut().flat_map(|breaker| breaker.events.drain(..));
+        let events =
+            self.limiter.breaker_mut().into_iter().flat_map(|breaker| breaker.events.drain(..));
         let convert = |event| match event {
             Event::BreakerOpened { error } => {
                 (self.opened_at, self.notifies_all) = (Some(now), true);
@@ -565,7 +546,7 @@ impl Account {
     /// Ranks it for eviction. `None`: it is in use.
     pub(super) fn worth(&self, now: Instant) -> Option<(bool, Instant)> {
         let is_restricted =
-            self.obstacle(now).is_some() || self.rate.as_ref().is_some_and(|it| !it.is_full(now));
+            self.obstacle(now).is_some() || self.limiter.rate().is_some_and(|it| !it.is_full(now));
         (self.usage.is_idle() && !self.is_swept && self.queue.is_empty())
             .then_some((is_restricted, self.started_at))
     }
@@ -581,7 +562,7 @@ impl Account {
         status.running += self.usage.running() as u64;
         status.weight = self.occupant().weight;
         status.error = self.outage.as_ref().map(|outage| outage.last_error().to_owned());
-        status.held_for = self.hold.left(now);
+        status.held_for = self.limiter.held_for(now);
         status.is_at_own_limit = self.own_room(now) == 0;
     }
 }

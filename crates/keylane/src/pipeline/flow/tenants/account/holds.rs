@@ -4,14 +4,14 @@ use std::time::{Duration, Instant};
 
 use super::Account;
 use crate::pipeline::flow::admission::CallReport;
-use crate::pipeline::flow::agreement::Agreement;
+use crate::pipeline::flow::limiter::InferredHold;
 
 impl Account {
     /// Returns the delay if it should be reported.
     pub(in super::super) fn hold(&mut self, delay: Duration, now: Instant) -> Option<Duration> {
-        self.notifies_all |= self.hold.until(now).is_none();
-        let reported = self.hold.extend(delay, now);
-        if let Some(end) = self.hold.until(now) {
+        self.notifies_all |= self.limiter.held_until(now).is_none();
+        let reported = self.limiter.hold(delay, now);
+        if let Some(end) = self.limiter.held_until(now) {
             self.usage.resume_at(end);
         }
         reported
@@ -19,8 +19,7 @@ impl Account {
 
     /// Returns whether it was held.
     pub(in super::super) fn release(&mut self, now: Instant) -> bool {
-        self.agreement = Agreement::default();
-        let was_held = self.hold.release(now);
+        let was_held = self.limiter.release(now);
         self.notifies_all |= was_held;
         if was_held {
             self.usage.resume_at(now);
@@ -34,18 +33,18 @@ impl Account {
         report: &CallReport<'_>,
         now: Instant,
     ) -> Option<Duration> {
-        let delay = report.record_in_agreement(&mut self.agreement, now)?;
-        let begins = self.hold.infer(delay, now);
-        self.notifies_all |= begins;
-        self.usage.resume_at(self.hold.until(now)?);
-        begins.then_some(delay)
+        let inferred = self.limiter.infer_hold(report.throttled_for, report.started, now)?;
+        let begins = if let InferredHold::Begins(delay) = inferred { Some(delay) } else { None };
+        self.notifies_all |= begins.is_some();
+        self.usage.resume_at(self.limiter.held_until(now)?);
+        begins
     }
 
     /// A call has succeeded, which may refute an inferred hold.
     pub(super) fn refute_hold(&mut self, started: Instant, now: Instant) {
-        if self.agreement.record_success(started, now) && self.hold.refute(now) {
+        if self.limiter.refute_hold(started, now) {
             self.notifies_all = true;
-            self.usage.resume_at(self.hold.until(now).unwrap_or(now));
+            self.usage.resume_at(self.limiter.held_until(now).unwrap_or(now));
         }
     }
 }

@@ -1,0 +1,188 @@
+//! The limits of one scope, which is a consumer or a tenant: its rate, hold, agreement and breaker.
+//! A state machine without clock or I/O.
+//!
+//! Each part allows some number of further calls, and the smallest number is the scope's *room*. The
+//! owner counts the running calls, so it applies the concurrency limit.
+
+use std::time::{Duration, Instant};
+
+use super::agreement::Agreement;
+use super::breaker::Breaker;
+use super::hold::Hold;
+use super::rate::RateLimit;
+use crate::config::{CircuitBreaker, Rate};
+
+/// The parts are boxed, because most tenants have none.
+#[derive(Debug, Default)]
+pub(super) struct Limiter {
+    rate: Option<Box<RateLimit>>,
+    hold: Hold,
+    agreement: Agreement,
+    breaker: Option<Box<Breaker>>,
+}
+
+/// What one call has taken from a limiter.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Taken {
+    pub(super) messages: usize,
+    pub(super) is_probe: bool,
+}
+
+/// A hold that throttled keys have agreed on.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum InferredHold {
+    Begins(Duration),
+    Continues,
+}
+
+impl Limiter {
+    /// How many calls may start.
+    pub(super) fn room(&self, now: Instant) -> usize {
+        let quotas = [
+            self.held_until(now).map(|_| 0),
+            self.tokens(now),
+            self.agreement.quota(now).map(|(calls, _)| calls),
+            self.probe_at().map(|at| usize::from(at <= now)),
+        ];
+        quotas.into_iter().flatten().fold(usize::MAX, usize::min)
+    }
+
+    pub(super) fn is_limited(&self, now: Instant) -> bool {
+        self.rate.is_some() || self.room(now) < usize::MAX
+    }
+
+    /// Starts a call of up to `messages`.
+    pub(super) fn take(&mut self, messages: usize, now: Instant) -> Taken {
+        let mut taken =
+            Taken { messages: self.agreement.start_call(messages, now), is_probe: false };
+        if let Some(breaker) = self.breaker_mut().filter(|breaker| breaker.is_open()) {
+            breaker.start_probe(now);
+            // In a batch, one poison message would hide the recovery.
+            taken = Taken { messages: 1, is_probe: true };
+        }
+        if let Some(rate) = &mut self.rate {
+            taken.messages = taken.messages.min(rate.call_size());
+            rate.take(taken.messages, now);
+        }
+        taken
+    }
+
+    /// Takes back what a call of `used` messages has left. An empty call did not start.
+    pub(super) fn refund(&mut self, taken: Taken, used: usize, now: Instant) {
+        debug_assert!(used <= taken.messages, "{used} messages exceed {taken:?}");
+        if let Some(rate) = &mut self.rate {
+            rate.refund(taken.messages - used);
+        }
+        if used == 0 {
+            self.agreement.cancel_call(now);
+            if let Some(breaker) = self.breaker_mut().filter(|_| taken.is_probe) {
+                breaker.cancel_probe(now);
+            }
+        }
+    }
+
+    /// Returns whether a success could change the room.
+    pub(super) fn needs_successes(&self) -> bool {
+        self.agreement.needs_successes() || self.breaker().is_some_and(Breaker::needs_successes)
+    }
+
+    /// When the hold ends or the breaker expires.
+    pub(super) fn next_expiry(&self, now: Instant) -> Option<Instant> {
+        self.breaker().and_then(Breaker::expires_at).into_iter().chain(self.held_until(now)).min()
+    }
+
+    pub(super) fn expire(&mut self, now: Instant) {
+        if let Some(breaker) = &mut self.breaker {
+            breaker.expire(now);
+        }
+    }
+
+    /// A new rate keeps the bucket's deficit.
+    pub(super) fn set_rate(&mut self, rate: Option<Rate>, batch_max: usize, now: Instant) {
+        self.rate = rate.map(|rate| {
+            Box::new(match self.rate.take() {
+                Some(bucket) => bucket.with_rate(rate, now),
+                None => RateLimit::new(rate, batch_max, now),
+            })
+        });
+    }
+
+    pub(super) fn rate(&self) -> Option<&RateLimit> {
+        self.rate.as_deref()
+    }
+
+    /// How many calls the rate allows.
+    pub(super) fn tokens(&self, now: Instant) -> Option<usize> {
+        self.rate().map(|rate| rate.calls(now))
+    }
+
+    /// Creates the breaker, or changes its options.
+    pub(super) fn set_breaker(&mut self, options: Option<CircuitBreaker>) {
+        match (options, &mut self.breaker) {
+            (Some(options), Some(breaker)) => breaker.set_options(options),
+            (options, breaker) => *breaker = options.map(|it| Box::new(Breaker::new(it))),
+        }
+    }
+
+    pub(super) fn breaker(&self) -> Option<&Breaker> {
+        self.breaker.as_deref()
+    }
+
+    pub(super) fn breaker_mut(&mut self) -> Option<&mut Breaker> {
+        self.breaker.as_deref_mut()
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.breaker().is_some_and(Breaker::is_open)
+    }
+
+    /// When the next probe may start, if the breaker is open.
+    pub(super) fn probe_at(&self) -> Option<Instant> {
+        self.breaker()?.probe_at()
+    }
+
+    /// The end of the current round, while probes check an agreement.
+    pub(super) fn probing_until(&self, now: Instant) -> Option<Instant> {
+        self.agreement.quota(now).map(|(_, until)| until)
+    }
+
+    pub(super) fn held_until(&self, now: Instant) -> Option<Instant> {
+        self.hold.until(now)
+    }
+
+    pub(super) fn held_for(&self, now: Instant) -> Option<Duration> {
+        self.hold.left(now)
+    }
+
+    /// Returns the delay if it should be reported.
+    pub(super) fn hold(&mut self, delay: Duration, now: Instant) -> Option<Duration> {
+        self.hold.extend(delay, now)
+    }
+
+    /// Returns whether a hold was in force.
+    pub(super) fn release(&mut self, now: Instant) -> bool {
+        self.agreement = Agreement::default();
+        self.hold.release(now)
+    }
+
+    /// Records a call without a success, and the delay that the service has named for an untried message.
+    pub(super) fn infer_hold(
+        &mut self,
+        throttled_for: Option<Duration>,
+        started: Instant,
+        now: Instant,
+    ) -> Option<InferredHold> {
+        let Some(delay) = throttled_for else {
+            self.agreement.cancel_call(started);
+            return None;
+        };
+        let delay = self.agreement.record_throttled(delay, started, now)?;
+        let begins = self.hold.infer(delay, now);
+        Some(if begins { InferredHold::Begins(delay) } else { InferredHold::Continues })
+    }
+
+    /// Records a success. Returns whether it has ended an inferred hold.
+    pub(super) fn refute_hold(&mut self, started: Instant, now: Instant) -> bool {
+        self.agreement.record_success(started, now) && self.hold.refute(now)
+    }
+}
