@@ -1,7 +1,7 @@
 //! **Do the forwarder's protections cost anything at ordinary loads?**
 //!
 //! In each case, `keylane forward` at its defaults and a plain task-per-key loop read the same Kafka
-//! topic, each in its own process and with its own endpoint. The cases run at the same time, for three
+//! topic, each in its own process and with its own endpoint. The cases run at the same time, for six
 //! minutes. A message's wait is the time from its arrival to its success, less its own call time.
 //!
 //! Needs `KEYLANE_KAFKA=host:port` and `--bench`. Another argument selects the cases whose name contains
@@ -28,7 +28,7 @@ use cases::{Case, SECOND};
 use endpoint::Endpoint;
 
 /// Messages that have not succeeded this long after the start are unserved.
-const RUN_MAX: Duration = Duration::from_secs(170);
+const RUN_MAX: Duration = Duration::from_secs(330);
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -51,10 +51,10 @@ impl Drop for Contenders {
 
 fn main() -> Result {
     let arguments: Vec<_> = std::env::args().skip(1).collect();
-    if let ["loop", servers, topic, url] =
+    if let ["loop", servers, topic, url, ceiling] =
         arguments.iter().map(String::as_str).collect::<Vec<_>>()[..]
     {
-        return client::run(servers, topic, url);
+        return client::run(servers, topic, url, ceiling.parse()?);
     }
     let is_measured = arguments.iter().any(|argument| argument == "--bench");
     let Some(servers) = std::env::var("KEYLANE_KAFKA").ok().filter(|_| is_measured) else {
@@ -110,7 +110,7 @@ impl Bench {
         let endpoints =
             [Endpoint::start(&self.runtime, case)?, Endpoint::start(&self.runtime, case)?];
         let mut plain = Command::new(std::env::current_exe()?);
-        plain.args(["loop", &self.servers, topic, &endpoints[1].url]);
+        plain.args(["loop", &self.servers, topic, &endpoints[1].url, &case.ceiling.to_string()]);
         let _running =
             Contenders([self.forwarder(case, topic, &endpoints[0].url).spawn()?, plain.spawn()?]);
         let wait_for = |is_reached: &dyn Fn(&Endpoint) -> bool, start: Instant| {
@@ -121,7 +121,7 @@ impl Bench {
         wait_for(&Endpoint::was_called, Instant::now());
         let start = Instant::now();
         for number in case.backlog..case.messages() {
-            sleep((SECOND * (number - case.backlog) / case.rate).saturating_sub(start.elapsed()));
+            sleep(case.arrival(number).saturating_sub(start.elapsed()));
             sent.push(send(number)?);
         }
         let healthy = case.healthy();
@@ -143,6 +143,9 @@ impl Bench {
         };
         command.args([flag, server, "--dead-letter-topic", &dead]);
         command.args(["--admin", "127.0.0.1:0", "--probes", "127.0.0.1:0"]).args(case.flags);
+        command.envs(
+            case.settings.iter().map(|(name, value)| (format!("KEYLANE_FORWARD_{name}"), value)),
+        );
         command.env("RUST_LOG", "off").stdout(Stdio::null());
         command
     }

@@ -8,6 +8,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 /// Messages arrive for so many seconds.
 const ARRIVALS: u32 = 90;
+const QUIET_RATE: u32 = 3;
 const HANGS: Trouble = Trouble::Takes(3_600);
 
 pub(crate) struct Case {
@@ -17,8 +18,18 @@ pub(crate) struct Case {
     pub(crate) rate: u32,
     pub(crate) typical: Duration,
     pub(crate) flags: &'static [&'static str],
+    /// Environment variables of the forwarder, without their prefix.
+    pub(crate) settings: &'static [(&'static str, &'static str)],
+    /// Of the loop's concurrency.
+    pub(crate) ceiling: usize,
     pub(crate) capacity: Capacity,
+    /// Only 3 msg/s arrive in this many seconds at the start.
+    quiet: u32,
     keys: u64,
+    /// The backlog has this many keys of its own, and only the other messages are judged.
+    hot_keys: Option<u32>,
+    /// By how much a message's call is faster than a typical one.
+    speedup: fn(u32) -> u32,
     /// Of the logarithm of the call time.
     deviation: f64,
     trouble: fn(&Self, u32) -> Option<Trouble>,
@@ -39,6 +50,10 @@ pub(crate) enum Capacity {
     Collapsing(u32),
     /// So many requests in each 10 s.
     Quota(u32),
+    /// Starts a server for each request that finds none free, which takes 4 s.
+    Autoscaled,
+    /// Serves one request at a time, and finishes those that their client has abandoned.
+    OneWorker,
     /// Responds with 503 between these seconds.
     Down(u64, u64),
 }
@@ -49,12 +64,18 @@ const USUAL: Case = Case {
     rate: 50,
     typical: Duration::from_millis(100),
     flags: &[],
+    settings: &[],
+    ceiling: 512,
     capacity: Capacity::Unlimited,
+    quiet: 0,
     keys: 500,
+    hot_keys: None,
+    speedup: |_| 1,
     deviation: 0.0,
     trouble: |_, _| None,
 };
 const SLOW: Case = Case { typical: Duration::from_secs(5), keys: 1_000_000, ..USUAL };
+const BUSY: Case = Case { rate: 80, typical: Duration::from_millis(500), ..SLOW };
 const BACKLOG: Case = Case { backlog: 1_000, rate: 0, keys: 1_000_000, ..USUAL };
 
 pub(crate) const ALL: &[Case] = &[
@@ -123,15 +144,71 @@ pub(crate) const ALL: &[Case] = &[
     },
     Case { name: "the endpoint has a quota", capacity: Capacity::Quota(200), ..BACKLOG },
     Case { name: "the endpoint is down for 60 s", capacity: Capacity::Down(10, 70), ..USUAL },
+    Case {
+        name: "limit: 20 % of the calls are fast",
+        speedup: |n| if fraction(n, 1) < 0.2 { 100 } else { 1 },
+        ..BUSY
+    },
+    Case {
+        name: "limit: a job of 1,500 slow calls",
+        typical: Duration::from_secs(2),
+        speedup: |n| if (1_000..2_500).contains(&n) { 1 } else { 40 },
+        ..BUSY
+    },
+    Case {
+        name: "limit: off, with fast calls and 5 s of 503",
+        settings: &[("ADAPTIVE_CONCURRENCY", "false")],
+        speedup: |n| if fraction(n, 1) < 0.1 { 100 } else { 1 },
+        capacity: Capacity::Down(10, 15),
+        ..BUSY
+    },
+    Case {
+        name: "limit: a surge at an autoscaler",
+        quiet: 20,
+        capacity: Capacity::Autoscaled,
+        ..BUSY
+    },
+    Case {
+        name: "limit: 300 keys in a row fail",
+        quiet: 20,
+        trouble: |_, n| (60..360).contains(&n).then_some(Trouble::Status(500, None)),
+        ..BUSY
+    },
+    Case {
+        name: "limit: one worker",
+        backlog: 60,
+        typical: Duration::from_millis(2_500),
+        capacity: Capacity::OneWorker,
+        ..BACKLOG
+    },
+    Case {
+        name: "limit: 8, beside 20 hot keys",
+        settings: &[("CONCURRENCY_LIMIT", "8")],
+        ceiling: 8,
+        backlog: 4_000,
+        hot_keys: Some(20),
+        rate: 10,
+        ..USUAL
+    },
 ];
 
 impl Case {
     pub(crate) fn messages(&self) -> u32 {
-        self.backlog + self.rate * ARRIVALS
+        self.backlog + QUIET_RATE * self.quiet + self.rate * (ARRIVALS - self.quiet)
+    }
+
+    /// When a message behind the backlog is sent.
+    pub(crate) fn arrival(&self, number: u32) -> Duration {
+        let live = number - self.backlog;
+        let quiet = live.min(QUIET_RATE * self.quiet);
+        SECOND * quiet / QUIET_RATE + SECOND * (live - quiet) / self.rate
     }
 
     pub(crate) fn key(&self, number: u32) -> u64 {
-        xxh3_64_with_seed(&number.to_le_bytes(), 0) % self.keys
+        match self.hot_keys {
+            Some(hot) if number < self.backlog => self.keys + u64::from(number % hot),
+            _ => xxh3_64_with_seed(&number.to_le_bytes(), 0) % self.keys,
+        }
     }
 
     pub(crate) fn tenant(&self, number: u32) -> u64 {
@@ -145,6 +222,7 @@ impl Case {
     pub(crate) fn call_time(&self, number: u32) -> Duration {
         let normal = (2..14).map(|seed| fraction(number, seed)).sum::<f64>() - 6.0;
         self.typical.mul_f64((self.deviation * normal).exp()).min(25 * SECOND)
+            / (self.speedup)(number)
     }
 
     /// The messages without trouble of their own or earlier in their key. A rejection frees its key.
@@ -155,7 +233,7 @@ impl Case {
             blocked.extend(trouble.filter(|it| *it != Trouble::Status(400, None)).map(|_| key));
             trouble.is_none() && !blocked.contains(&key)
         };
-        (0..self.messages()).filter(is_healthy).collect()
+        (self.hot_keys.map_or(0, |_| self.backlog)..self.messages()).filter(is_healthy).collect()
     }
 }
 

@@ -17,7 +17,6 @@ use tokio::sync::{Semaphore, mpsc};
 
 use crate::Result;
 
-const CEILING: usize = 512;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const BACKOFF_FIRST: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
@@ -29,7 +28,7 @@ struct Poster {
 }
 
 /// Runs until it is killed.
-pub(crate) fn run(servers: &str, topic: &str, url: &str) -> Result {
+pub(crate) fn run(servers: &str, topic: &str, url: &str, ceiling: usize) -> Result {
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", servers).set("group.id", format!("{topic}-loop"));
     config.set("enable.auto.commit", "false").set("auto.offset.reset", "earliest");
@@ -37,7 +36,7 @@ pub(crate) fn run(servers: &str, topic: &str, url: &str) -> Result {
     consumer.subscribe(&[topic])?;
     let runtime = tokio::runtime::Runtime::new()?;
     let client = Client::builder(TokioExecutor::new()).build_http();
-    let poster = Arc::new(Poster { client, url: url.parse()?, permits: Semaphore::new(CEILING) });
+    let poster = Arc::new(Poster { client, url: url.parse()?, permits: Semaphore::new(ceiling) });
     let mut keys = HashMap::new();
     for message in consumer.iter().flatten() {
         let task = keys.entry(message.key().unwrap_or_default().to_vec()).or_insert_with(|| {

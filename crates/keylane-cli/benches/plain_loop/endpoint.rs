@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::net::TcpSocket;
 use tokio::runtime::Runtime;
+use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 use crate::cases::{Capacity, Case, SECOND, Trouble};
@@ -30,6 +31,8 @@ struct Server {
     first_call: OnceLock<Instant>,
     /// Each running request has a clone, so that a cancelled one stops counting.
     running: Arc<()>,
+    /// The free servers of an endpoint that has a queue.
+    servers: Arc<Semaphore>,
     log: Mutex<Log>,
 }
 
@@ -38,6 +41,7 @@ struct Log {
     successes: HashMap<u32, Instant>,
     /// The requests that have not succeeded, or not yet.
     failed: u32,
+    added_servers: usize,
     requests_by_window: HashMap<u64, u32>,
 }
 
@@ -56,7 +60,8 @@ impl Endpoint {
         socket.set_nodelay(true)?;
         let listener = socket.listen(1_024)?;
         let (first_call, running, log) = Default::default();
-        let server = Arc::new(Server { case, first_call, running, log });
+        let servers = Arc::new(Semaphore::new(1));
+        let server = Arc::new(Server { case, first_call, running, servers, log });
         let endpoint = Self {
             url: format!("http://{}/", listener.local_addr()?),
             server: Arc::clone(&server),
@@ -114,7 +119,7 @@ impl Server {
                 return Ok(response.body(Empty::new())?);
             }
             Some(Trouble::Takes(seconds)) => sleep(SECOND * seconds).await,
-            None => self.work(self.case.call_time(numbers[0])).await,
+            None => self.work(self.case.call_time(numbers[0])).await?,
         }
         let mut log = self.log.lock();
         log.failed -= 1;
@@ -140,8 +145,40 @@ impl Server {
         }
     }
 
-    async fn work(&self, mut left: Duration) {
-        let Capacity::Collapsing(knee) = self.case.capacity else { return sleep(left).await };
+    async fn work(&self, time: Duration) -> Result {
+        match self.case.capacity {
+            Capacity::Collapsing(knee) => self.work_under_overload(time, knee).await,
+            Capacity::Autoscaled | Capacity::OneWorker => self.work_in_turn(time).await?,
+            _ => sleep(time).await,
+        }
+        Ok(())
+    }
+
+    async fn work_in_turn(&self, time: Duration) -> Result {
+        let (running, servers) = (Arc::clone(&self.running), Arc::clone(&self.servers));
+        if matches!(self.case.capacity, Capacity::Autoscaled) {
+            self.scale_to(Arc::strong_count(&running) - 1);
+        }
+        // A task of its own outlives the request.
+        let task = tokio::spawn(async move {
+            let _held = (running, servers.acquire_owned().await);
+            sleep(time).await;
+        });
+        Ok(task.await?)
+    }
+
+    fn scale_to(&self, requests: usize) {
+        let (mut log, servers) = (self.log.lock(), Arc::clone(&self.servers));
+        if requests > 1 + log.added_servers {
+            log.added_servers += 1;
+            tokio::spawn(async move {
+                sleep(4 * SECOND).await;
+                servers.add_permits(1);
+            });
+        }
+    }
+
+    async fn work_under_overload(&self, mut left: Duration, knee: u32) {
         let running = Arc::clone(&self.running);
         while !left.is_zero() {
             let start = Instant::now();

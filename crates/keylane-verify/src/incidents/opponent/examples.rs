@@ -18,8 +18,8 @@ pub(super) const ALL: &[fn() -> Case] = &[
     rejections_on_few_keys,
     || with_tenants(incident(What::Hangs, Whom::ScatteredKeys, 0.1)),
     mixed_batches_beside_a_hanging_tenant,
-    || wins(0.05, Capacity::Collapsing(30), SECOND),
-    || wins(0.3, Capacity::Quota(200, 10 * SECOND), 100 * MS),
+    || wins(0.05, Capacity::Collapsing(30), healthy(5.0, SECOND)),
+    || wins(0.3, Capacity::Quota(200, 10 * SECOND), healthy(0.0, 100 * MS)),
     || outage(What::Status(503, None)),
     || outage(What::Status(429, Some(20 * SECOND))),
     || errors_on_a_busy_machine(300 * MS),
@@ -102,8 +102,8 @@ fn mixed_batches_beside_a_hanging_tenant() -> Case {
 }
 
 /// A backlog meets an endpoint of limited capacity.
-fn wins(advantage: f64, capacity: Capacity, latency: Duration) -> Case {
-    with_backlog(1_000, Case { capacity, advantage: Some(advantage), ..healthy(5.0, latency) })
+fn wins(advantage: f64, capacity: Capacity, case: Case) -> Case {
+    with_backlog(1_000, Case { capacity, advantage: Some(advantage), ..case })
 }
 
 fn outage(what: What) -> Case {

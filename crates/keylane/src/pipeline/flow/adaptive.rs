@@ -1,35 +1,26 @@
 //! Adaptive concurrency: estimates how many calls a service takes. A state machine without clock or I/O.
 //!
-//! ```text
-//! growth ── latency rises with the limit ──► wave
-//!    ▲                                         │
-//!    └──── no message waits, or an outage ─────┘
-//! ```
-//!
-//! Calls that are [overtaken](super::evidence) come on top of the estimate.
+//! Calls that are [overtaken](super::evidence) come on top of the [`Estimate`].
 
 use std::time::{Duration, Instant};
 
 use super::breaker::{OUTAGE_MIN, PROBE_PATIENCE};
-use super::evidence::{Evidence, RunningCall};
+use super::evidence::{Evidence, OVERDUE_MULTIPLE, RunningCall};
 
-mod baseline;
-mod growth;
-mod step;
+mod cohort;
+mod estimate;
+mod history;
+mod trial;
 mod wave;
 
-use self::growth::{Finding, Growth};
-use self::wave::Wave;
+use self::cohort::Running;
+use self::estimate::{Estimate, Survey};
 
 /// So many calls may run beside overdue ones that fill the limit.
 const PROBES: usize = 4;
 
-/// With calls up to this long, the wave finds its answers within seconds.
-const FAST: Duration = Duration::from_millis(150);
-/// The longest that the wave may delay the first growth.
-const CHECK: Duration = Duration::from_secs(3);
-/// With fast calls, a quota reopens the breaker after each probe. If such a short opening restarted
-/// growth, no step would end, and the limit would stay above the quota.
+/// With fast calls, a quota reopens the breaker after each probe. Such short openings are no outage, and
+/// keep further refusals from showing in a step.
 const OPENING_MIN: Duration = OUTAGE_MIN.saturating_mul(2);
 
 /// A call that has ended.
@@ -38,11 +29,19 @@ pub(super) struct Sample {
     pub(super) started: Instant,
     pub(super) took: Duration,
     pub(super) has_timed_out: bool,
-    pub(super) is_retry: bool,
     /// The messages that succeeded.
     pub(super) succeeded: usize,
     /// The permits in use, including the call's own.
     pub(super) concurrency: usize,
+}
+
+/// Whether messages wait for a permit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Demand {
+    None,
+    Waiting,
+    /// They wait for the breaker first.
+    Unknown,
 }
 
 /// The options that bound a limit.
@@ -51,55 +50,31 @@ pub(super) struct Bounds {
     /// An unused limit decays to this one.
     pub(super) initial: usize,
     pub(super) max: usize,
-    pub(super) timeout: Option<Duration>,
 }
 
 #[derive(Debug)]
 pub(super) struct AdaptiveLimit {
-    growth: Growth,
-    /// Takes over once growth has found the service saturated.
-    wave: Option<Wave>,
+    estimate: Estimate,
     bounds: Bounds,
-    evidence: Evidence,
+    created_at: Instant,
     /// The calls that come on top of the estimate.
     extra: usize,
     /// The latest survey that has found messages waiting, unless that is long ago.
     demand: Option<Instant>,
-    /// The consumer has just started, and no call has succeeded.
-    is_new: bool,
-    check_ends: Option<Instant>,
 }
 
 impl AdaptiveLimit {
     pub(super) fn new(bounds: Bounds, now: Instant) -> Self {
-        let growth = Growth::new(bounds.initial.min(bounds.max), now);
-        Self {
-            growth,
-            wave: None,
-            bounds,
-            evidence: Evidence::default(),
-            extra: 0,
-            demand: Some(now),
-            is_new: true,
-            check_ends: None,
-        }
-    }
-
-    /// A limit for the time after an outage, when a whole group resumes together.
-    pub(super) fn for_recovery(bounds: Bounds, now: Instant) -> Self {
-        Self { is_new: false, ..Self::new(bounds, now) }
+        let estimate = Estimate::new(bounds.initial.min(bounds.max), now);
+        Self { estimate, bounds, created_at: now, extra: 0, demand: Some(now) }
     }
 
     pub(super) fn limit(&self) -> usize {
-        self.bounds.max.min(self.estimate() + self.extra)
-    }
-
-    fn estimate(&self) -> usize {
-        self.wave.as_ref().map_or(self.growth.limit(), Wave::limit)
+        self.bounds.max.min(self.estimate.limit() + self.extra)
     }
 
     pub(super) fn is_saturated(&self) -> bool {
-        self.wave.is_some()
+        self.estimate.is_saturated()
     }
 
     /// Returns whether messages have recently waited for a permit.
@@ -112,9 +87,9 @@ impl AdaptiveLimit {
     }
 
     /// Returns whether the service has taken all that there was to send, or all that may be sent.
-    pub(super) fn has_caught_up(&self) -> bool {
-        self.estimate() == self.bounds.max
-            || (self.demand.is_none() && self.evidence.worked_at().is_some())
+    pub(super) fn has_caught_up(&self, evidence: &Evidence) -> bool {
+        self.estimate.limit() == self.bounds.max
+            || (self.demand.is_none() && evidence.has_worked_since(self.created_at))
     }
 
     pub(super) fn set_max(&mut self, max: usize, now: Instant) {
@@ -123,104 +98,78 @@ impl AdaptiveLimit {
         }
     }
 
-    /// Slow failures have opened the breaker: the service may be overloaded.
-    pub(super) fn back_off(&mut self, now: Instant) {
-        if !self.growth.is_lowering() {
-            self.grow_from(self.estimate() / 2, now);
-        }
-    }
-
     /// The breaker has closed, and has left a backlog.
     pub(super) fn resume(&mut self, opened_at: Instant, now: Instant) {
-        (self.demand, self.is_new) = (Some(now), false);
-        if now >= opened_at + OPENING_MIN && !self.growth.has_missed_repeatedly() {
-            self.restart(now);
+        self.demand = Some(now);
+        if now < opened_at + OPENING_MIN {
+            self.estimate.confirm_overload(now);
+        } else {
+            self.estimate.resume(now);
         }
     }
 
     fn restart(&mut self, now: Instant) {
-        self.grow_from(self.estimate(), now);
+        self.estimate.restart(self.estimate.limit().min(self.bounds.max), now);
     }
 
-    fn grow_from(&mut self, limit: usize, now: Instant) {
-        self.growth.restart(limit.clamp(1, self.bounds.max), now);
-        (self.wave, self.check_ends) = (None, None);
-    }
-
-    pub(super) fn note_stall(&mut self, stall: Duration) {
-        self.growth.note_stall(stall);
-    }
-
-    pub(super) fn record(&mut self, mut sample: Sample, unix: Duration) {
+    pub(super) fn record(&mut self, mut sample: Sample, evidence: &Evidence, unix: Duration) {
         sample.concurrency = sample.concurrency.saturating_sub(self.extra).max(1);
-        let is_overtaken = sample.took >= self.evidence.overdue_after()
-            && self.evidence.has_worked_since(sample.started);
-        if sample.succeeded > 0 {
-            self.evidence.record_success(sample.started, sample.took);
-        }
-        match &mut self.wave {
-            Some(wave) => wave.record(sample, unix),
-            None if is_overtaken => {}
-            None => self.growth.record(sample),
+        let call = RunningCall { started: sample.started, failed_at: None };
+        let has_hung =
+            sample.has_timed_out && evidence.is_overtaken(call, sample.started + sample.took);
+        if !has_hung {
+            self.estimate.record(sample, unix);
         }
     }
 
-    fn steer(
-        &mut self,
-        load: &[Instant],
-        has_demand: bool,
-        latency: Duration,
-        (now, unix): (Instant, Duration),
-    ) {
-        if let Some(wave) = &mut self.wave {
-            if has_demand {
-                wave.note_demand();
-            }
-            let is_check_over =
-                self.check_ends.take_if(|at| *at <= now || latency > FAST).is_some();
-            if !wave.may_be_saturated(is_check_over) {
-                self.restart(now);
-            }
-            return;
-        }
-        // Latency hardly shows one new member's load on a service that its group saturates. The group's
-        // wave does, and with fast calls that takes only a moment.
-        let is_start = self.evidence.worked_at().is_some() && std::mem::take(&mut self.is_new);
-        if is_start && has_demand && latency <= FAST {
-            self.check_ends = Some(now + CHECK);
-        } else if self.growth.advance(load, has_demand, self.bounds, now) == Finding::Open {
-            return;
-        }
-        self.wave = Some(Wave::new(self.growth.limit(), self.bounds, latency, unix));
-    }
-
-    /// Looks at the running calls. `has_demand`: messages wait for a permit. `latency` is the
-    /// recent mean.
+    /// Looks at the running calls. `latency` is the recent mean.
     pub(super) fn survey(
         &mut self,
         calls: &[RunningCall],
-        has_demand: bool,
+        evidence: &Evidence,
+        demand: Demand,
         latency: Duration,
         (now, unix): (Instant, Duration),
     ) {
+        let has_demand = demand == Demand::Waiting;
         let is_over =
-            |last: &mut Instant| calls.is_empty() || now > *last + self.evidence.overdue_after();
-        if !has_demand && self.demand.take_if(is_over).is_some() && self.is_saturated() {
+            |last: &mut Instant| calls.is_empty() || now > *last + evidence.overdue_after();
+        if !has_demand
+            && self.demand.take_if(is_over).is_some()
+            && demand == Demand::None
+            && self.is_saturated()
+        {
             self.restart(now);
         }
         if has_demand {
             self.demand = Some(now);
         }
-        let load = calls.iter().filter(|call| !self.evidence.is_overtaken(**call, now));
-        let load: Vec<_> = load.map(|call| call.started).collect();
-        self.steer(&load, has_demand, latency, (now, unix));
+        // At a saturated service, the slower mode of its call times is load too.
+        let usual_max =
+            if self.is_saturated() { OVERDUE_MULTIPLE * latency } else { Duration::ZERO };
+        let is_overtaken = |call: &&RunningCall| {
+            now >= call.started + usual_max && evidence.is_overtaken(**call, now)
+        };
+        // A key that hangs would be sampled again with each retry.
+        let sampled = calls.iter().filter(|call| call.failed_at.is_none() || !is_overtaken(call));
+        let starts: Vec<_> = sampled.map(|call| call.started).collect();
+        self.estimate.advance(&Survey {
+            running: Running { starts: &starts, now },
+            has_demand,
+            bounds: self.bounds,
+            unix,
+        });
         // If overdue calls fill the limit, only further ones can show whether the service works.
-        let (after, probes) = match self.evidence.worked_at() {
-            Some(_) => (self.evidence.overdue_after(), PROBES),
+        let (after, probes) = match evidence.worked_at() {
+            Some(_) => (evidence.overdue_after().max(usual_max), PROBES),
             None => (PROBE_PATIENCE, 1), // All calls may just be slow.
         };
         let overdue = calls.iter().filter(|call| now >= call.started + after).count();
-        self.extra = (calls.len() - load.len())
-            .max((overdue + probes.min(self.estimate())).saturating_sub(self.estimate()));
+        self.extra = calls.iter().filter(is_overtaken).count().max(
+            (overdue + probes.min(self.estimate.limit())).saturating_sub(self.estimate.limit()),
+        );
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use keylane_source::SourceWaker;
 use parking_lot::Mutex;
 
-use super::adaptive::{AdaptiveLimit, Bounds};
+use super::adaptive::{AdaptiveLimit, Bounds, Demand};
 use super::breaker::Breaker;
 use super::evidence::RunningCall;
 use super::hold::Releases;
@@ -151,12 +151,9 @@ impl Flow {
             wall_clock: (now, unix),
             concurrency_limit: options.concurrency_limit,
             has_tickets: false,
-            adaptive: options.adaptive.map(|it| {
-                AdaptiveLimit::new(
-                    Bounds { initial: it.initial, max, timeout: options.call_timeout },
-                    now,
-                )
-            }),
+            adaptive: options
+                .adaptive
+                .map(|it| AdaptiveLimit::new(Bounds { initial: it.initial, max }, now)),
             limiter,
             limits_keys: options.key_rate_limit.is_some(),
             key_rate_changes: 0,
@@ -332,23 +329,24 @@ impl Flow {
         self.is_metered() && self.state.lock().adaptive.is_some()
     }
 
-    /// This process has not run for up to this long, which makes its calls look slower.
-    pub(crate) fn note_stall(&self, stall: Duration) {
-        self.state.lock().adaptive.iter_mut().for_each(|adaptive| adaptive.note_stall(stall));
-    }
-
     /// Shows the running calls to the adaptive limit.
     pub(crate) fn survey(&self, calls: &[RunningCall], now: Instant) {
         self.update(now, |state| {
             self.apply_limits(state);
             let is_crowded = || self.tenants.as_ref().is_some_and(TenantTable::is_crowded);
-            let has_demand = state.lacks_permits || is_crowded();
+            let demand = if state.lacks_permits || is_crowded() {
+                Demand::Waiting
+            } else if state.limiter.is_open() {
+                Demand::Unknown
+            } else {
+                Demand::None
+            };
             let clocks = (state.now, state.unix());
-            state
-                .adaptive
-                .iter_mut()
-                .for_each(|it| it.survey(calls, has_demand, state.latency.mean(), clocks));
-            state.adaptive.take_if(|it| !self.is_adaptive && it.has_caught_up());
+            let evidence = &state.limiter.evidence();
+            if let Some(adaptive) = &mut state.adaptive {
+                adaptive.survey(calls, evidence, demand, state.latency.mean(), clocks);
+            }
+            state.adaptive.take_if(|it| !self.is_adaptive && it.has_caught_up(evidence));
         });
     }
 

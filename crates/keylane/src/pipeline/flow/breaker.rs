@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::KeyHash;
+use super::evidence::Evidence;
 use crate::config::CircuitBreaker;
 use crate::metrics::BreakerState;
 use crate::observer::Event;
@@ -74,8 +75,7 @@ pub(super) struct Others {
 pub(super) struct Breaker {
     options: CircuitBreaker,
     state: State,
-    /// The latest start of a call that succeeded.
-    worked_at: Option<Instant>,
+    evidence: Evidence,
     /// The latest failure that awaits evidence.
     failed_at: Option<Instant>,
     closed_at: Option<Instant>,
@@ -92,7 +92,7 @@ impl Breaker {
         Self {
             options,
             state: State::Closed(None),
-            worked_at: None,
+            evidence: Evidence::default(),
             failed_at: None,
             closed_at: None,
             short_outage: None,
@@ -108,6 +108,11 @@ impl Breaker {
             State::Open { .. } => BreakerState::Open,
             State::Expired { .. } => BreakerState::Expired,
         }
+    }
+
+    /// The successes of its scope.
+    pub(super) fn evidence(&self) -> &Evidence {
+        &self.evidence
     }
 
     pub(super) fn set_options(&mut self, options: CircuitBreaker) {
@@ -141,9 +146,12 @@ impl Breaker {
         Some(probe_at)
     }
 
+    /// Until it is answered, the next one waits for long enough that a single worker could serve both. A
+    /// worker that finishes abandoned calls would otherwise never catch up with the probes.
     pub(super) fn start_probe(&mut self, now: Instant) {
         if let State::Open { probe_at, .. } = &mut self.state {
-            *probe_at = now + self.options.probe_interval.max(PROBE_PATIENCE);
+            let patience = PROBE_PATIENCE.max(2 * self.evidence.usual());
+            *probe_at = now + self.options.probe_interval.max(patience);
         }
     }
 
@@ -185,7 +193,7 @@ impl Breaker {
     pub(super) fn record_success(&mut self, is_retry: bool, started: Instant, now: Instant) {
         // A probe that succeeds with a message that had failed proves an outage, which may resume.
         if !(is_retry && self.is_open()) {
-            self.worked_at = self.worked_at.max(Some(started));
+            self.evidence.record_success(started, now.saturating_duration_since(started));
         }
         if let State::Open { since, .. } | State::Expired { since } = self.state {
             if started <= since {
@@ -257,12 +265,12 @@ impl Breaker {
 
     /// Returns whether a success could change anything that the breaker decides.
     pub(super) fn needs_successes(&self) -> bool {
-        !matches!(self.state, State::Closed(None)) || self.worked_at <= self.failed_at
+        !matches!(self.state, State::Closed(None)) || self.evidence.worked_at() <= self.failed_at
     }
 
     /// Returns whether the service has worked since a message first failed.
     pub(super) fn worked_since(&self, first_failure: Instant) -> bool {
-        self.worked_at.is_some_and(|at| at > first_failure)
+        self.evidence.has_worked_since(first_failure)
     }
 
     /// Decides about a message without retries. `first_failure` is `None` for a suspect.

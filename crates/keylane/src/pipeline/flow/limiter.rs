@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::agreement::Agreement;
 use super::breaker::Breaker;
+use super::evidence::Evidence;
 use super::hold::Hold;
 use super::rate::RateLimit;
 use crate::config::{CircuitBreaker, Rate};
@@ -130,6 +131,11 @@ impl Limiter {
 
     pub(super) fn breaker_mut(&mut self) -> Option<&mut Breaker> {
         self.breaker.as_deref_mut()
+    }
+
+    /// Only a scope with a breaker records its successes.
+    pub(super) fn evidence(&self) -> Evidence {
+        self.breaker().map(|breaker| *breaker.evidence()).unwrap_or_default()
     }
 
     pub(super) fn is_open(&self) -> bool {

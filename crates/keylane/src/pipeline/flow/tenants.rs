@@ -108,7 +108,8 @@ struct State {
     hide_keys: bool,
     give_up_after: Option<Duration>,
     workers: Workers,
-    peers: Peers,
+    /// See [`Peers`].
+    are_working: bool,
     watchlist: Arc<Watchlist>,
     /// The tenants that have had a call since the last sweep, and the time of the next one.
     busy: Vec<TenantId>,
@@ -147,7 +148,7 @@ impl TenantTable {
                 .give_up_after
                 .filter(|_| config.failure.exhausted != crate::Exhausted::Stop),
             workers: Workers::default(),
-            peers: Peers::default(),
+            are_working: false,
             watchlist: Arc::default(),
             busy: Vec::new(),
             sweep_at: None,
@@ -334,12 +335,15 @@ impl TenantTable {
             if !report.succeeded.is_empty() {
                 state.note_success(report.started, now);
             }
-            let mut peers = std::mem::take(&mut state.peers);
-            let give_up_after = state.give_up_after;
-            let surroundings = Surroundings { peers: &mut peers, is_outage, give_up_after };
-            let standing =
-                state.update(&tenant, |account, _, now| account.record(report, surroundings, now));
-            state.peers = peers;
+            let (mut are_working, give_up_after) = (state.are_working, state.give_up_after);
+            let standing = state.update(&tenant, |account, workers, now| {
+                let peers = Peers {
+                    evidence: workers.stragglers.evidence(),
+                    are_working: &mut are_working,
+                };
+                account.record(report, Surroundings { peers, is_outage, give_up_after }, now)
+            });
+            state.are_working = are_working;
             standing
         })
     }
@@ -483,7 +487,7 @@ impl State {
     }
 
     fn note_success(&mut self, started: Instant, ended: Instant) {
-        self.peers.record_success(started);
+        self.are_working = true;
         self.workers.stragglers.record_success(started, ended);
     }
 

@@ -9,7 +9,7 @@ use keylane_source::Message;
 
 use super::fill::Fill;
 use super::lane::Probe;
-use super::{Call, HANGS, Next, Shard};
+use super::{Call, HANGS, Next, Shard, ShardSettings};
 use crate::outcome::TicketId;
 use crate::pipeline::flow::KeyHash;
 use crate::pipeline::flow::admission::{Flow, Latency, View};
@@ -130,6 +130,9 @@ impl Shard {
             flow.next_probe = Probe::Newest;
         }
         let Some(admission) = flow.shared.admit(usual, now, acquire) else {
+            let ShardSettings { has_futures, per_message, parks, .. } = self.settings;
+            let has_lanes = has_futures && per_message && parks && self.tenants.is_none();
+            self.scheduler.set_rationed(has_lanes && flow.shared.is_limited());
             if has_new_keys {
                 flow.shared.permits.promote(self.settings.index);
             }

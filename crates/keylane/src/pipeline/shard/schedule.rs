@@ -65,6 +65,9 @@ impl Shard {
         }
         let tenants = self.tenants.as_ref().map_or(0, |it| it.callable_messages(DEMAND_MAX));
         let demand = returned + self.lanes.ready_lanes() + self.intake.pending_messages() + tenants;
+        if self.lanes.len() == 0 && demand == 0 {
+            self.scheduler.set_rationed(false);
+        }
         if demand > 0 && self.flow.is_some() {
             return self.start_admitted(now, call, out, |size| admit(demand.div_ceil(size)));
         }

@@ -30,6 +30,9 @@ pub(super) struct Scheduler {
     streak: (u64, usize),
     /// The lead from which all messages pass through lanes.
     burst_from: usize,
+    /// Messages wait for a limit, so keys take turns. In order of arrival, a backlog of a few keys
+    /// would delay all others.
+    is_rationed: bool,
 }
 
 /// Whom the next call prefers.
@@ -48,6 +51,7 @@ impl Scheduler {
             busy_calls: 0,
             streak: (0, 0),
             burst_from,
+            is_rationed: false,
         }
     }
 
@@ -61,16 +65,31 @@ impl Scheduler {
         self.streak.1 >= self.burst_from
     }
 
+    pub(super) fn is_rationed(&self) -> bool {
+        self.is_rationed
+    }
+
+    pub(super) fn set_rationed(&mut self, is_rationed: bool) {
+        self.is_rationed = is_rationed;
+    }
+
     /// The number of pending messages to have before the next call.
     pub(super) fn intake(&self) -> usize {
-        self.pace.messages().max(if self.has_burst() { BURST_INTAKE } else { 0 })
+        self.pace.messages().max(if self.has_burst() || self.is_rationed {
+            BURST_INTAKE
+        } else {
+            0
+        })
     }
 
     /// `calls` have started so far.
     pub(super) fn next_turn(&mut self, calls: u64, has_futures: bool, lanes: &Lanes) -> Turn {
         let is_busy = (has_futures || self.has_burst()) && lanes.has_busy();
         self.busy_calls = if is_busy { self.busy_calls + 1 } else { 0 };
-        let (is_reserved, oldest_first) = if is_busy && self.busy_calls.is_multiple_of(BUSY_ROUND) {
+        let (is_reserved, oldest_first) = if self.is_rationed {
+            // A key with a backlog gets only every second call.
+            (calls % BUSY_ROUND == 1, calls.is_multiple_of(2))
+        } else if is_busy && self.busy_calls.is_multiple_of(BUSY_ROUND) {
             (self.busy_calls.is_multiple_of(2 * BUSY_ROUND) || lanes.ready_lanes() == 1, true)
         } else {
             (calls.is_multiple_of(ROUND), calls % ROUND == ROUND / 2)

@@ -10,15 +10,15 @@
 
 use std::time::Duration;
 
-use super::{Bounds, Sample};
+use super::Sample;
 
 /// The factor by which the limit lies above or below the level.
 const AMPLITUDE: f64 = 1.15;
 /// The level settles where the elasticity has this value.
 const TARGET: f64 = 0.25;
-/// Above this elasticity in its first pairs of windows, the wave returns control to growth.
+/// This elasticity in this many pairs in a row shows spare capacity. The level has doubled by then.
 const SPARE: f64 = 0.7;
-const EARLY_PAIRS: u8 = 2;
+const SPARE_PAIRS: u8 = 4;
 const WINDOW_MIN: Duration = Duration::from_millis(500);
 /// The longest window, in seconds, that a minority of long calls can cause.
 const LONG_CALLS_WINDOW_MAX: f64 = 2.0;
@@ -55,11 +55,8 @@ pub(super) struct Wave {
     first: Option<Window>,
     /// All calls since `length` was chosen.
     recent: Totals,
-    /// The calls under the lower and the higher limit.
-    early: [Totals; 2],
-    adjustments: u8,
-    /// The level falls quickly towards this one, until goodput first depends on it.
-    provisional_above: Option<f64>,
+    /// The consecutive pairs in which goodput has followed the limit.
+    elastic_pairs: u8,
 }
 
 /// The Thue-Morse sequence: each pair has both limits, in an order that no periodic load shares.
@@ -68,11 +65,6 @@ fn is_high(window: u128) -> bool {
 }
 
 impl Totals {
-    /// The squared relative error of the [cost](Self::cost).
-    fn variance(&self) -> f64 {
-        (self.squares / self.seconds.powi(2) - 1.0 / self.calls).max(0.0)
-    }
-
     fn add(&mut self, sample: Sample) {
         self.calls += 1.0;
         self.peak = self.peak.max(sample.concurrency);
@@ -91,12 +83,7 @@ impl Totals {
 }
 
 impl Wave {
-    pub(super) fn new(
-        level: usize,
-        Bounds { initial, max, .. }: Bounds,
-        latency: Duration,
-        unix: Duration,
-    ) -> Self {
+    pub(super) fn new(level: usize, max: usize, latency: Duration, unix: Duration) -> Self {
         let mut limit = Self {
             level: level.min(max) as f64,
             max,
@@ -104,9 +91,7 @@ impl Wave {
             current: Window::default(),
             first: None,
             recent: Totals::default(),
-            early: Default::default(),
-            adjustments: 0,
-            provisional_above: Some(initial as f64),
+            elastic_pairs: 0,
         };
         limit.set_length(8.0 * latency.as_secs_f64());
         limit.start_window(unix);
@@ -122,28 +107,15 @@ impl Wave {
         self.current.totals.has_demand = true;
     }
 
-    /// Returns false if the first windows show spare capacity. They must do so beyond their error,
-    /// unless the answer `is_due`.
-    pub(super) fn may_be_saturated(&self, is_due: bool) -> bool {
-        let [low, high] = &self.early;
-        if self.adjustments >= EARLY_PAIRS {
-            return true;
-        }
-        // A window that is only a few calls old has seen neither its long calls nor its queue.
-        if low.successes.min(high.successes) < 5.0 * self.level {
-            return !is_due;
-        }
-        let scale = 2.0 * AMPLITUDE.ln();
-        let elasticity = 1.0 - (high.cost() / low.cost()).ln() / scale;
-        let error = (low.variance() + high.variance()).sqrt() / scale;
-        elasticity < SPARE + if is_due { 0.0 } else { error }
+    /// Returns whether the service has spare capacity, which doubling fills faster.
+    pub(super) fn has_found_capacity(&self) -> bool {
+        self.elastic_pairs >= SPARE_PAIRS
     }
 
     pub(super) fn record(&mut self, sample: Sample, unix: Duration) {
         self.recent.add(sample);
         if unix >= self.current.since + sample.took {
             self.current.totals.add(sample);
-            self.early[usize::from(is_high(self.current.number))].add(sample);
         }
         let (number, ended) = (self.number(unix), self.current);
         if number == ended.number {
@@ -151,8 +123,6 @@ impl Wave {
         }
         if let Some(first) = self.first.take() {
             self.adjust(&first, &ended);
-            self.adjustments =
-                self.adjustments.saturating_add(u8::from(ended.totals.successes > 0.0));
         }
         if ended.number.is_multiple_of(2) && number == ended.number + 1 {
             self.first = Some(ended);
@@ -190,12 +160,8 @@ impl Wave {
         if !elasticity.is_finite() {
             return;
         }
-        // Growth cannot see a queue that other consumers share, so its result is provisional.
-        self.provisional_above.take_if(|floor| elasticity >= TARGET || self.level <= *floor);
-        if self.provisional_above.is_some() {
-            let pairs = 1 + i32::from(self.adjustments.min(EARLY_PAIRS));
-            return self.set_level(self.level / AMPLITUDE.powi(2 * pairs));
-        }
+        self.elastic_pairs =
+            if elasticity >= SPARE { self.elastic_pairs.saturating_add(1) } else { 0 };
         let level = self.level * (0.3 * (elasticity - TARGET).clamp(-1.5, 1.5)).exp() + 0.25;
         if level < self.level || (is_full(first) && is_full(second)) {
             self.set_level(level);

@@ -21,6 +21,8 @@ const LATENCY_CALLS: u32 = 256;
 const COOLDOWN_MIN: Duration = Duration::from_millis(1);
 /// A longer one would delay the first probe.
 const COOLDOWN_MAX: Duration = Duration::from_secs(2);
+/// Until failures are known to follow the load, a run of them must not occupy a small adaptive limit.
+const COOLDOWN_WHILE_GROWING: Duration = Duration::from_millis(50);
 /// The assumed call latency before the first success.
 const LATENCY_GUESS: Duration = Duration::from_millis(50);
 
@@ -267,14 +269,7 @@ impl Flow {
         let &CallReport { started, took, has_timed_out, .. } = report;
         let succeeded = report.succeeded.len() + report.other_successes;
         let concurrency = running + state.cooldowns.len();
-        let sample = Sample {
-            started,
-            took,
-            has_timed_out,
-            succeeded,
-            concurrency,
-            is_retry: !report.has_untried,
-        };
+        let sample = Sample { started, took, has_timed_out, succeeded, concurrency };
         // A message that fails again says nothing new about the service, and its backoff paces it. At
         // saturation its first retry still counts, or retries would crowd out the evidence of a quota.
         // A delay that the service names concerns the rate of calls, not their concurrency.
@@ -283,7 +278,10 @@ impl Flow {
             || (!report.is_throttled
                 && (report.has_untried || (is_saturated && !report.was_suspect)));
         let (now, unix, latency) = (state.now, state.unix(), state.latency.mean);
-        let cooldown = latency.saturating_sub(took).min(COOLDOWN_MAX);
+        let is_growing =
+            !is_saturated && state.adaptive.as_ref().is_some_and(AdaptiveLimit::is_below_ceiling);
+        let longest = if is_growing { COOLDOWN_WHILE_GROWING } else { COOLDOWN_MAX };
+        let cooldown = latency.saturating_sub(took).min(longest);
         if succeeded > 0 {
             state.latency.add(took);
         } else if is_news && cooldown >= COOLDOWN_MIN && !was_open {
@@ -293,11 +291,13 @@ impl Flow {
         let is_open = state.limiter.is_open();
         let has_recovered =
             report.ends_outage_from.is_some_and(|since| started >= since + LONG_OUTAGE);
+        // The probes of an outage can time out long after its end.
+        let is_from_outage =
+            !is_open && state.limiter.breaker().is_some_and(|it| it.excuses(started));
+        let is_sampled = if has_timed_out { !is_from_outage } else { is_news };
         match (&mut state.adaptive, was_open, is_open) {
-            (Some(adaptive), false, false) if is_news => adaptive.record(sample, unix),
-            // Poison messages fail within the usual time.
-            (Some(adaptive), false, true) if has_timed_out || took > 2 * latency => {
-                adaptive.back_off(now)
+            (Some(adaptive), false, _) if is_sampled => {
+                adaptive.record(sample, &state.limiter.evidence(), unix)
             }
             (Some(adaptive), true, false) => {
                 adaptive.resume(report.ends_outage_from.unwrap_or(now), now)
@@ -308,8 +308,8 @@ impl Flow {
                 let usual = Adaptive::default().initial;
                 let initial =
                     if is_open { usual.min(max.div_ceil(2)) } else { usual.max(2 * running) };
-                let bounds = Bounds { initial, max, timeout: self.call_timeout };
-                *none = Some(AdaptiveLimit::for_recovery(bounds, now));
+                let bounds = Bounds { initial, max };
+                *none = Some(AdaptiveLimit::new(bounds, now));
             }
             _ => {}
         }

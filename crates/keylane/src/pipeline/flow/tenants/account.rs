@@ -50,7 +50,7 @@ pub(in crate::pipeline::flow) enum Standing {
 
 /// What an account has to know about its consumer to record a call.
 pub(super) struct Surroundings<'a> {
-    pub(super) peers: &'a mut Peers,
+    pub(super) peers: Peers<'a>,
     /// The consumer's breaker was open during the call.
     pub(super) is_outage: bool,
     pub(super) give_up_after: Option<Duration>,
@@ -429,12 +429,12 @@ impl Account {
         surroundings: Surroundings<'_>,
         now: Instant,
     ) -> Option<Standing> {
-        let Surroundings { peers, is_outage, give_up_after } = surroundings;
+        let Surroundings { mut peers, is_outage, give_up_after } = surroundings;
         let failure = report.error.clone().filter(|_| report.succeeded.is_empty());
         let is_first_failure = failure.is_some() && self.outage.is_none();
         if let Some(error) = &failure {
             let outage = self.outage.get_or_insert_with(|| Outage::new(now));
-            outage.record_failure(error, is_outage, peers, now);
+            outage.record_failure(error, is_outage, &mut peers, now);
         } else if !report.succeeded.is_empty() {
             self.end_outage();
             self.refute_hold(report.started, now);
@@ -445,7 +445,7 @@ impl Account {
             report.ends_outage_from = self.opened_at;
         }
         let limit = give_up_after.filter(|_| is_excused && !is_outage);
-        let is_abandoned = self.abandon(report, limit, peers, now);
+        let is_abandoned = self.abandon(report, limit, &peers, now);
         Some(if is_excused && !is_abandoned {
             Standing::Excused
         } else if failure.is_some() && self.is_down() {
@@ -484,7 +484,7 @@ impl Account {
         &self,
         report: &mut CallReport<'_>,
         limit: Option<Duration>,
-        peers: &Peers,
+        peers: &Peers<'_>,
         now: Instant,
     ) -> bool {
         let is_due = self.outage.as_ref().zip(limit).is_some_and(|(outage, limit)| {

@@ -7,25 +7,20 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::pipeline::flow::evidence::Evidence;
 use crate::pipeline::shared::chunk::Blame;
 
 /// What the calls of all tenants say about the service.
-#[derive(Debug, Default)]
-pub(super) struct Peers {
-    /// The latest start of a call that has succeeded.
-    worked_at: Option<Instant>,
+#[derive(Debug)]
+pub(super) struct Peers<'a> {
+    pub(super) evidence: &'a Evidence,
     /// The last result was a success, apart from those of tenants that are down.
-    are_working: bool,
+    pub(super) are_working: &'a mut bool,
 }
 
-impl Peers {
-    pub(super) fn record_success(&mut self, started: Instant) {
-        self.worked_at = self.worked_at.max(Some(started));
-        self.are_working = true;
-    }
-
+impl Peers<'_> {
     fn have_worked_since(&self, since: Instant) -> bool {
-        self.are_working && self.worked_at.is_some_and(|at| at >= since)
+        *self.are_working && self.evidence.worked_at().is_some_and(|at| at >= since)
     }
 }
 
@@ -48,15 +43,15 @@ impl Outage {
         &mut self,
         error: &Arc<str>,
         is_general: bool,
-        peers: &mut Peers,
+        peers: &mut Peers<'_>,
         now: Instant,
     ) {
         self.last_error = Arc::clone(error);
-        if !is_general && peers.worked_at.is_some_and(|at| at > self.first_failure) {
+        if !is_general && peers.evidence.has_worked_since(self.first_failure) {
             self.down_since.get_or_insert(now);
         }
         if !self.is_down() {
-            peers.are_working = false;
+            *peers.are_working = false;
         }
     }
 
@@ -77,7 +72,7 @@ impl Outage {
         &self,
         blame: &Blame,
         limit: Duration,
-        peers: &Peers,
+        peers: &Peers<'_>,
         now: Instant,
     ) -> bool {
         let waiting_since = blame.fetched_at.or(blame.first_failure).unwrap_or(now);
@@ -98,12 +93,14 @@ mod tests {
     fn an_old_success_of_another_tenant_is_no_evidence_against_a_message() {
         let (start, limit) = (Clock.now(), Duration::from_secs(3_600));
         let at = |seconds| start + Duration::from_secs(seconds);
-        let (mut outage, mut peers) = (Outage::new(start), Peers::default());
-        peers.record_success(at(1));
+        let (mut outage, mut evidence) = (Outage::new(start), Evidence::default());
+        evidence.record_success(at(1), Duration::ZERO);
+        let mut peers = Peers { evidence: &evidence, are_working: &mut true };
         outage.record_failure(&Arc::from("refused"), false, &mut peers, at(2));
         let blame = Blame { first_failure: Some(start), ..Blame::default() };
         assert!(outage.is_down() && !outage.has_outlasted(&blame, limit, &peers, at(4_000)));
-        peers.record_success(at(3_000));
+        evidence.record_success(at(3_000), Duration::ZERO);
+        let peers = Peers { evidence: &evidence, are_working: &mut true };
         assert!(!outage.has_outlasted(&blame, limit, &peers, at(3_001)));
         assert!(outage.has_outlasted(&blame, limit, &peers, at(4_000)));
     }

@@ -33,6 +33,11 @@ pub(super) struct Stragglers {
 }
 
 impl Stragglers {
+    /// The successes of all tenants.
+    pub(super) fn evidence(&self) -> &Evidence {
+        &self.evidence
+    }
+
     /// The duration from which a call is slow.
     pub(super) fn threshold(&self) -> Duration {
         self.evidence.overdue_after()
@@ -40,10 +45,11 @@ impl Stragglers {
 
     pub(super) fn record_success(&mut self, started: Instant, ended: Instant) {
         let took = ended.saturating_duration_since(started);
-        if self.evidence.worked_at().is_none_or(|at| started >= at + MEMORY) {
-            self.evidence = Evidence::default();
+        if self.evidence.timely_at().is_none_or(|at| started >= at + MEMORY) {
+            self.evidence.forget_durations();
         } else if took >= self.threshold() {
-            return; // Stragglers may have most of the calls.
+            // Stragglers may have most of the calls.
+            return self.evidence.record_outlier(started);
         }
         self.evidence.record_success(started, took);
     }
@@ -65,7 +71,7 @@ impl Stragglers {
 
     /// How many calls a straggler may start, after those ahead of it in the line.
     pub(super) fn room(&self, tenant: TenantId, allowance: usize, now: Instant) -> usize {
-        if self.evidence.worked_at().is_none() {
+        if self.evidence.timely_at().is_none() {
             return usize::MAX; // No tenant is known to be faster.
         }
         let free = self.free(allowance, now);

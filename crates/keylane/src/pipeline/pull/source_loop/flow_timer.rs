@@ -72,13 +72,9 @@ impl FlowTimer {
     }
 
     fn survey(&mut self, shards: &Shards, is_idle: bool, now: Instant) {
-        let late_by = self.survey_at.take().map(|at| now.saturating_duration_since(at));
-        if (is_idle && late_by.is_none()) || !self.flow.needs_surveys() {
+        let was_planned = self.survey_at.take().is_some();
+        if (is_idle && !was_planned) || !self.flow.needs_surveys() {
             return;
-        }
-        if let Some(late_by) = late_by.filter(|late_by| *late_by >= SURVEY_INTERVAL / 4) {
-            // The stall may have begun right after the last survey.
-            self.flow.note_stall(late_by + SURVEY_INTERVAL);
         }
         let mut calls = Vec::new();
         shards.iter().for_each(|cell| calls.extend(cell.shard.lock().running_calls()));

@@ -1,0 +1,74 @@
+//! Lowers the limit to find out whether calls queue. A lower limit has to prove itself by lowering
+//! latency: otherwise goodput has fallen with it, and the limit is restored.
+
+use super::Sample;
+use super::cohort::{Cohort, NOISE, Running};
+
+#[derive(Debug)]
+pub(super) struct Trial {
+    /// The previous step, which had a higher limit.
+    above: Cohort,
+    /// The estimate from the last step that has lowered latency.
+    capacity: Option<usize>,
+    has_risen_twice: bool,
+    /// Calls time out, or latency has risen a third time in spite of the trial. That is evidence of a
+    /// queue even if other members keep it from shrinking.
+    is_evident: bool,
+}
+
+#[derive(Debug)]
+pub(super) enum Verdict {
+    /// The trial [continues](Trial::halve).
+    Open,
+    /// With the estimated capacity.
+    Saturated(usize),
+    /// With the limit to restore.
+    Spare(usize),
+}
+
+impl Trial {
+    /// Returns the first limit too, which takes back the two doublings that have raised latency.
+    pub(super) fn start(above: Cohort, has_risen_twice: bool) -> (Self, usize) {
+        let (limit, is_evident) = (above.limit().div_ceil(4), above.is_timing_out());
+        (Self { above, capacity: None, has_risen_twice, is_evident }, limit)
+    }
+
+    pub(super) fn record(&mut self, sample: Sample) {
+        self.above.record(sample);
+    }
+
+    /// `has_no_queue`: a lower limit has had the same latency as this step.
+    pub(super) fn judge(
+        &mut self,
+        step: &Cohort,
+        has_no_queue: bool,
+        initial: usize,
+        running: Running<'_>,
+    ) -> Verdict {
+        let (limit, gain) = (step.limit(), self.above.slowdown(step, running));
+        debug_assert!(limit <= self.above.limit(), "a trial only lowers the limit");
+        self.is_evident |= step.is_timing_out()
+            || (self.has_risen_twice && step.slowdown(&self.above, running) >= NOISE);
+        if gain >= NOISE || self.is_evident {
+            self.capacity = Some(pool_size(self.above.limit(), gain).max(limit));
+        }
+        let may_queue = gain >= NOISE || (self.is_evident && limit > initial);
+        let is_failing = step.is_timing_out() || step.has_only_timeouts();
+        if limit > 1 && (is_failing || (may_queue && !has_no_queue)) {
+            return Verdict::Open;
+        }
+        self.capacity.map_or(Verdict::Spare(self.above.limit()), Verdict::Saturated)
+    }
+
+    /// Returns the limit that follows this step.
+    pub(super) fn halve(&mut self, step: Cohort) -> usize {
+        self.above = step;
+        self.above.limit().div_ceil(2)
+    }
+}
+
+/// By Little's law, the size of a pool at which this limit has multiplied latency by `slowdown`.
+#[expect(clippy::cast_possible_truncation, reason = "the result is at most the limit")]
+fn pool_size(limit: usize, slowdown: f64) -> usize {
+    (limit as f64 / slowdown.max(1.0)) as usize
+}
