@@ -64,8 +64,9 @@ pub(super) struct AdaptiveLimit {
 }
 
 impl AdaptiveLimit {
-    pub(super) fn new(bounds: Bounds, now: Instant) -> Self {
-        let estimate = Estimate::new(bounds.initial.min(bounds.max), now);
+    /// `is_new`: the consumer has just started. After an outage, a whole group resumes together.
+    pub(super) fn new(bounds: Bounds, is_new: bool, now: Instant) -> Self {
+        let estimate = Estimate::new(bounds.initial.min(bounds.max), is_new, now);
         Self { estimate, bounds, created_at: now, extra: 0, demand: Some(now) }
     }
 
@@ -134,11 +135,8 @@ impl AdaptiveLimit {
         let has_demand = demand == Demand::Waiting;
         let is_over =
             |last: &mut Instant| calls.is_empty() || now > *last + evidence.overdue_after();
-        if !has_demand
-            && self.demand.take_if(is_over).is_some()
-            && demand == Demand::None
-            && self.is_saturated()
-        {
+        let has_ended = !has_demand && (self.demand.take_if(is_over).is_some() || calls.is_empty());
+        if has_ended && demand == Demand::None && self.is_saturated() {
             self.restart(now);
         }
         if has_demand {

@@ -153,7 +153,7 @@ impl Flow {
             has_tickets: false,
             adaptive: options
                 .adaptive
-                .map(|it| AdaptiveLimit::new(Bounds { initial: it.initial, max }, now)),
+                .map(|it| AdaptiveLimit::new(Bounds { initial: it.initial, max }, true, now)),
             limiter,
             limits_keys: options.key_rate_limit.is_some(),
             key_rate_changes: 0,

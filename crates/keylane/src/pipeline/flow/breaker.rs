@@ -26,6 +26,8 @@ use crate::observer::Event;
 const PROBE_FIRST: Duration = Duration::from_millis(1);
 /// A probe that hangs delays the next one by at least this long.
 pub(super) const PROBE_PATIENCE: Duration = Duration::from_secs(1);
+/// And by at most this long, because the usual duration may be that of a cold start long ago.
+const PROBE_PATIENCE_MAX: Duration = Duration::from_secs(15);
 /// How long a message without retries waits for evidence, at least, and how often it checks.
 const GRACE: Duration = Duration::from_secs(1);
 const GRACE_STEP: Duration = Duration::from_millis(20);
@@ -150,7 +152,7 @@ impl Breaker {
     /// worker that finishes abandoned calls would otherwise never catch up with the probes.
     pub(super) fn start_probe(&mut self, now: Instant) {
         if let State::Open { probe_at, .. } = &mut self.state {
-            let patience = PROBE_PATIENCE.max(2 * self.evidence.usual());
+            let patience = (2 * self.evidence.usual()).clamp(PROBE_PATIENCE, PROBE_PATIENCE_MAX);
             *probe_at = now + self.options.probe_interval.max(patience);
         }
     }

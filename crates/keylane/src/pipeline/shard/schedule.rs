@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use keylane_source::QueueId;
 
+use super::admit::ShardFlow;
 use super::clearance::is_fresh;
 use super::fill::Fill;
 use super::held::Held;
@@ -14,6 +15,9 @@ use crate::pipeline::shared::effects::Effects;
 
 /// Tenants' messages are counted up to this, to estimate how many permits a shard could use.
 const DEMAND_MAX: usize = 32;
+
+/// Under a limit, a shard reads ahead until this many keys take turns. A retry waits behind them.
+const ROTATION: usize = 32;
 
 /// The linger of a shard with [many running batches](super::ShardSettings::crowded_from).
 const CROWDED_LINGER: Duration = Duration::from_millis(20);
@@ -65,7 +69,9 @@ impl Shard {
         }
         let tenants = self.tenants.as_ref().map_or(0, |it| it.callable_messages(DEMAND_MAX));
         let demand = returned + self.lanes.ready_lanes() + self.intake.pending_messages() + tenants;
-        if self.lanes.len() == 0 && demand == 0 {
+        let is_over =
+            |flow: &ShardFlow| (demand == 0 && self.lanes.len() == 0) || !flow.shared.is_limited();
+        if self.flow.as_deref().is_some_and(is_over) {
             self.scheduler.set_rationed(false);
         }
         if demand > 0 && self.flow.is_some() {
@@ -140,6 +146,11 @@ impl Shard {
                     self.purge_lanes(now, out);
                     if self.reads_ahead() {
                         self.sort_ready_lanes();
+                    }
+                } else if self.scheduler.is_rationed() && self.intake.returned().is_empty() {
+                    while self.lanes.ready_lanes() < ROTATION && self.intake.pending_messages() > 0
+                    {
+                        self.sort_pending(ROTATION, now);
                     }
                 }
                 self.awaits_own_calls().or_else(|| self.lingers(now))?

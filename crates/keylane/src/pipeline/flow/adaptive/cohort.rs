@@ -50,7 +50,7 @@ struct Results {
 impl Results {
     fn add(&mut self, sample: Sample) {
         self.all += 1;
-        if sample.has_timed_out {
+        if sample.has_timed_out && sample.succeeded == 0 {
             (self.timeouts, self.timeout) = (self.timeouts + 1, sample.took);
         } else if sample.succeeded > 0 {
             self.slowest_success = self.slowest_success.max(sample.took);
@@ -92,7 +92,7 @@ impl Cohort {
     }
 
     pub(super) fn has_only_timeouts(&self) -> bool {
-        self.ended.iter().all(|call| call.has_timed_out)
+        self.ended.iter().all(|call| call.succeeded == 0)
     }
 
     /// Returns whether many calls time out, and others nearly do. Calls that hang have no such neighbours.

@@ -2,6 +2,7 @@
 //!
 //! | phase | the limit | ends |
 //! | --- | --- | --- |
+//! | joining | follows the wave for about a second, if calls are fast | in tracking, if the group has saturated the service |
 //! | doubling | doubles while messages wait | when latency has [risen twice](super::history), or at the ceiling |
 //! | holding | stays | when latency returns, as after a pause or a cold start; otherwise in a trial |
 //! | at the ceiling | stays | in a trial, because a queue may have been there from the first step on |
@@ -18,11 +19,15 @@ use super::{Bounds, Sample};
 
 /// The most results that a step waits for.
 const CALLS_MAX: usize = 64;
+/// With calls up to this long, the wave has a result within a second.
+const FAST: Duration = Duration::from_millis(150);
 /// Pauses and cold starts that are shorter than this cause no trial.
 const HOLD: Duration = Duration::from_secs(4);
+/// A hold ends sooner after this many call durations. With fast calls, the wave soon corrects an error.
+const HOLD_CALLS: u32 = 4;
 /// With this many calls per success, a hold would only cause further refusals.
 const REFUSING: f64 = 3.0;
-/// At the ceiling, a trial costs about one call duration. The first one comes after about this many, and
+/// At the ceiling, a trial costs a step. The first one comes after about this many call durations, and
 /// each one that fails doubles the interval, up to three times.
 const TRIAL_INTERVAL: u32 = 8;
 const BACKOFFS_MAX: u32 = 3;
@@ -38,6 +43,10 @@ pub(super) struct Estimate {
     history: History,
     /// The trials in a row that have restored the limit.
     failed_trials: u32,
+    /// The last trial has found a queue at the ceiling, which has to appear again.
+    awaits_repeat: bool,
+    /// The consumer has just started, and no step has ended.
+    is_new: bool,
 }
 
 #[derive(Debug)]
@@ -53,6 +62,9 @@ enum Phase {
         until_unix: Duration,
     },
     Trial(Trial),
+    /// Latency hardly shows one new member's load on a service that its group saturates. The group's
+    /// wave does, and with fast calls that takes only a moment.
+    Joining(Box<Wave>),
     Tracking(Box<Wave>),
 }
 
@@ -71,18 +83,22 @@ pub(super) struct Survey<'a> {
 type Next = (Phase, usize);
 
 impl Estimate {
-    pub(super) fn new(limit: usize, now: Instant) -> Self {
+    pub(super) fn new(limit: usize, is_new: bool, now: Instant) -> Self {
         let (step, history) = (Cohort::new(limit, now), History::default());
-        Self { phase: DOUBLING, step, history, failed_trials: 0 }
+        Self { phase: DOUBLING, step, history, failed_trials: 0, awaits_repeat: false, is_new }
     }
 
     pub(super) fn limit(&self) -> usize {
-        if let Phase::Tracking(wave) = &self.phase { wave.limit() } else { self.step.limit() }
+        if let Phase::Tracking(wave) | Phase::Joining(wave) = &self.phase {
+            wave.limit()
+        } else {
+            self.step.limit()
+        }
     }
 
     /// Returns whether there is evidence of a queue or a quota, or a trial looks for it.
     pub(super) fn is_saturated(&self) -> bool {
-        !matches!(self.phase, Phase::Doubling { .. } | Phase::AtCeiling { .. })
+        !matches!(self.phase, Phase::Doubling { .. } | Phase::Joining(_) | Phase::AtCeiling { .. })
     }
 
     fn is_lowering(&self) -> bool {
@@ -117,7 +133,7 @@ impl Estimate {
         self.history.record(sample);
         match &mut self.phase {
             Phase::Trial(trial) => trial.record(sample),
-            Phase::Tracking(wave) => wave.record(sample, unix),
+            Phase::Tracking(wave) | Phase::Joining(wave) => wave.record(sample, unix),
             _ => {}
         }
     }
@@ -139,17 +155,35 @@ impl Estimate {
         let now = survey.running.now;
         let mut step = std::mem::replace(&mut self.step, Cohort::new(1, now));
         step.close(now);
+        let is_fast =
+            step.mean() <= FAST && survey.running.starts.iter().all(|at| now <= *at + 2 * FAST);
+        if std::mem::take(&mut self.is_new) {
+            self.phase = Phase::Joining(Box::new(Wave::new(
+                step.limit(),
+                survey.bounds.max,
+                Duration::ZERO,
+                survey.unix,
+            )));
+        }
         let (phase, limit) = match std::mem::replace(&mut self.phase, DOUBLING) {
             Phase::Trial(trial) => self.continue_trial(trial, step, survey),
             _ if is_urgent => start_trial(step, Trend::Overloaded),
             // Probably an outage, whose end would prove any trial right.
-            _ if step.has_only_timeouts() => (DOUBLING, step.limit().div_ceil(2)),
+            _ if step.has_only_timeouts() && step.peak() >= step.limit() => {
+                (DOUBLING, step.limit().div_ceil(2))
+            }
             Phase::Tracking(wave) => {
                 // Below the initial limit, a member's windows can be longer than its group's.
                 let limit = wave.limit();
-                let grows = wave.has_found_capacity() && limit >= survey.bounds.initial;
+                let grows = wave.has_found_capacity()
+                    && limit >= survey.bounds.initial.min(survey.bounds.max);
                 (if grows { DOUBLING } else { Phase::Tracking(wave) }, limit)
             }
+            Phase::Joining(wave) if is_fast && survey.has_demand => match wave.finds_queue() {
+                None => (Phase::Joining(wave), step.limit()),
+                Some(true) => (Phase::Tracking(wave), step.limit()),
+                Some(false) => self.grow(DOUBLING, step, survey),
+            },
             Phase::Doubling { idle } if !survey.has_demand => self.rest(idle, &step, survey.bounds),
             phase => self.grow(phase, step, survey),
         };
@@ -158,16 +192,21 @@ impl Estimate {
 
     fn grow(&mut self, phase: Phase, step: Cohort, survey: &Survey<'_>) -> Next {
         let (limit, running) = (step.limit(), survey.running);
+        self.history.adopt_jump(running);
         let (trend, is_at_ceiling) =
             (self.history.trend(&step, running), limit == survey.bounds.max);
         // At the ceiling, no doubling can confirm the first rise.
         let is_overloaded = trend == Trend::Overloaded || (trend == Trend::Slower && is_at_ceiling);
+        // Until a trial has cleared the ceiling, that rise is as suspect as a second one.
+        let trend =
+            if is_overloaded && self.failed_trials == 0 { Trend::Overloaded } else { trend };
         let next = match phase {
             Phase::Holding { until } if is_overloaded && running.now < until => (phase, limit),
             Phase::Holding { .. } if is_overloaded => return start_trial(step, trend),
             _ if !survey.has_demand => (DOUBLING, limit),
             // The overload has already lasted for as long as the step's calls.
-            _ if is_overloaded => match HOLD.checked_sub(step.mean()) {
+            _ if is_overloaded => match HOLD.min(HOLD_CALLS * step.mean()).checked_sub(step.mean())
+            {
                 Some(left) if step.attempts(running) < REFUSING => {
                     (Phase::Holding { until: running.now + left }, limit)
                 }
@@ -196,7 +235,7 @@ impl Estimate {
     /// No message waits, so an unused limit decays.
     fn rest(&mut self, idle: u32, step: &Cohort, bounds: Bounds) -> Next {
         if idle >= IDLE_STEPS {
-            self.history = History::default();
+            (self.history, self.awaits_repeat) = (History::default(), false);
         }
         let unused = step.limit().saturating_sub(bounds.initial.max(2 * step.peak()));
         (Phase::Doubling { idle: idle.saturating_add(1) }, step.limit() - unused / 16)
@@ -204,17 +243,25 @@ impl Estimate {
 
     fn continue_trial(&mut self, mut trial: Trial, step: Cohort, survey: &Survey<'_>) -> Next {
         let Survey { running, bounds, unix, .. } = *survey;
-        let has_no_queue = self.history.is_at_baseline(&step, running);
+        let has_no_queue = self.history.is_at_baseline(&step, bounds.initial, running);
         let next = match trial.judge(&step, has_no_queue, bounds.initial, running) {
             Verdict::Open => {
                 let limit = trial.halve(step);
                 return (Phase::Trial(trial), limit);
             }
+            // The end of a long pause looks the same, and no second doubling has confirmed the rise.
+            Verdict::Saturated(_)
+                if has_no_queue && trial.above() == bounds.max && !self.awaits_repeat =>
+            {
+                self.awaits_repeat = true;
+                (DOUBLING, bounds.max)
+            }
             Verdict::Saturated(limit) => {
-                self.failed_trials = 0;
+                (self.failed_trials, self.awaits_repeat) = (0, false);
                 (Phase::Tracking(Box::new(Wave::new(limit, bounds.max, step.mean(), unix))), limit)
             }
             Verdict::Spare(limit) => {
+                self.awaits_repeat = false;
                 self.failed_trials = BACKOFFS_MAX.min(self.failed_trials + 1);
                 (DOUBLING, limit)
             }

@@ -10,6 +10,8 @@ use super::cohort::{Cohort, NOISE, Running};
 const RISE: f64 = 1.4;
 /// Smaller, so that a member that has joined behind a queue soon learns a better baseline.
 const FALL: f64 = 1.25;
+/// Above [`RISE`] times 4, which a doubling costs if latency grows with the square of an overload.
+const JUMP: u32 = 8;
 
 /// The steps that later ones are compared with.
 #[derive(Debug, Default)]
@@ -46,6 +48,18 @@ impl History {
         }
     }
 
+    /// Makes the first rise the baseline if no doubling can have caused it. Its size is known only once
+    /// most of its calls have ended.
+    pub(super) fn adopt_jump(&mut self, running: Running<'_>) {
+        let Some(baseline) = &self.baseline else { return };
+        if let Some(risen) = self.risen.take_if(|risen| {
+            risen.mean() > JUMP * baseline.mean()
+                && risen.slowdown(baseline, running) > f64::from(JUMP)
+        }) {
+            *self = Self::starting_at(risen);
+        }
+    }
+
     pub(super) fn trend(&self, step: &Cohort, running: Running<'_>) -> Trend {
         let Some(baseline) = &self.baseline else { return Trend::Faster };
         let exceeds = |one: &Cohort, other| one.slowdown(other, running) >= RISE;
@@ -66,11 +80,16 @@ impl History {
         }
     }
 
-    /// Returns whether a lower limit has had the same latency, so that this step has no queue.
-    pub(super) fn is_at_baseline(&self, step: &Cohort, running: Running<'_>) -> bool {
+    /// Returns whether latency is back at the baseline. The initial limit may have had a queue too.
+    pub(super) fn is_at_baseline(
+        &self,
+        step: &Cohort,
+        initial: usize,
+        running: Running<'_>,
+    ) -> bool {
         self.baseline.as_ref().is_some_and(|baseline| {
             let difference = step.slowdown(baseline, running).max(baseline.slowdown(step, running));
-            baseline.limit() < step.limit() && difference < NOISE
+            baseline.limit() <= step.limit() && initial < step.limit() && difference < NOISE
         })
     }
 }

@@ -9,7 +9,7 @@ const SECOND: Duration = Duration::from_secs(1);
 fn limits(rounds: usize, call_time: impl Fn(usize, usize, usize) -> Duration) -> Vec<usize> {
     let (start, evidence) = (Clock.now(), &Evidence::default());
     let (mut adaptive, mut now) =
-        (AdaptiveLimit::new(Bounds { initial: 16, max: 512 }, start), start);
+        (AdaptiveLimit::new(Bounds { initial: 16, max: 512 }, false, start), start);
     let round = |round| {
         let (concurrency, started) = (adaptive.limit(), now);
         let mut times: Vec<_> =

@@ -33,11 +33,16 @@ impl Trial {
         (Self { above, capacity: None, has_risen_twice, is_evident }, limit)
     }
 
+    /// The limit of the previous step.
+    pub(super) fn above(&self) -> usize {
+        self.above.limit()
+    }
+
     pub(super) fn record(&mut self, sample: Sample) {
         self.above.record(sample);
     }
 
-    /// `has_no_queue`: a lower limit has had the same latency as this step.
+    /// `has_no_queue`: latency is back at the baseline.
     pub(super) fn judge(
         &mut self,
         step: &Cohort,
@@ -50,7 +55,11 @@ impl Trial {
         self.is_evident |= step.is_timing_out()
             || (self.has_risen_twice && step.slowdown(&self.above, running) >= NOISE);
         if gain >= NOISE || self.is_evident {
-            self.capacity = Some(pool_size(self.above.limit(), gain).max(limit));
+            // A small further gain is the rest of a queue that drains, unless others share that queue.
+            let earlier = self
+                .capacity
+                .filter(|_| !self.is_evident && (has_no_queue || !self.has_risen_twice));
+            self.capacity = Some(pool_size(earlier.unwrap_or(self.above.limit()), gain).max(limit));
         }
         let may_queue = gain >= NOISE || (self.is_evident && limit > initial);
         let is_failing = step.is_timing_out() || step.has_only_timeouts();

@@ -57,6 +57,8 @@ pub(super) struct Wave {
     recent: Totals,
     /// The consecutive pairs in which goodput has followed the limit.
     elastic_pairs: u8,
+    /// All calls under the lower and the higher limit.
+    by_limit: [Totals; 2],
 }
 
 /// The Thue-Morse sequence: each pair has both limits, in an order that no periodic load shares.
@@ -65,6 +67,11 @@ fn is_high(window: u128) -> bool {
 }
 
 impl Totals {
+    /// The squared relative error of the [cost](Self::cost).
+    fn variance(&self) -> f64 {
+        (self.squares / self.seconds.powi(2) - 1.0 / self.calls).max(0.0)
+    }
+
     fn add(&mut self, sample: Sample) {
         self.calls += 1.0;
         self.peak = self.peak.max(sample.concurrency);
@@ -92,6 +99,7 @@ impl Wave {
             first: None,
             recent: Totals::default(),
             elastic_pairs: 0,
+            by_limit: Default::default(),
         };
         limit.set_length(8.0 * latency.as_secs_f64());
         limit.start_window(unix);
@@ -112,10 +120,21 @@ impl Wave {
         self.elastic_pairs >= SPARE_PAIRS
     }
 
+    /// Whether the first windows show a queue beyond their error. `None`: they have too few calls, and so
+    /// have seen neither the long ones nor a queue.
+    pub(super) fn finds_queue(&self) -> Option<bool> {
+        let [low, high] = &self.by_limit;
+        let scale = 2.0 * AMPLITUDE.ln();
+        let elasticity = 1.0 - (high.cost() / low.cost()).ln() / scale;
+        let error = (low.variance() + high.variance()).sqrt() / scale;
+        (low.calls.min(high.calls) >= 5.0 * self.level).then_some(elasticity + error < SPARE)
+    }
+
     pub(super) fn record(&mut self, sample: Sample, unix: Duration) {
         self.recent.add(sample);
         if unix >= self.current.since + sample.took {
             self.current.totals.add(sample);
+            self.by_limit[usize::from(is_high(self.current.number))].add(sample);
         }
         let (number, ended) = (self.number(unix), self.current);
         if number == ended.number {

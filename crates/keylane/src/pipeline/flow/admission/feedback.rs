@@ -309,7 +309,7 @@ impl Flow {
                 let initial =
                     if is_open { usual.min(max.div_ceil(2)) } else { usual.max(2 * running) };
                 let bounds = Bounds { initial, max };
-                *none = Some(AdaptiveLimit::new(bounds, now));
+                *none = Some(AdaptiveLimit::new(bounds, false, now));
             }
             _ => {}
         }
