@@ -99,6 +99,11 @@ impl AdaptiveLimit {
         }
     }
 
+    /// The timeout of a call with this start has opened the breaker.
+    pub(super) fn back_off(&mut self, started: Instant, now: Instant) {
+        self.estimate.back_off(started, now);
+    }
+
     /// The breaker has closed, and has left a backlog.
     pub(super) fn resume(&mut self, opened_at: Instant, now: Instant) {
         self.demand = Some(now);

@@ -105,7 +105,7 @@ impl Cohort {
         self.ended.iter().map(|call| call.took).sum::<Duration>().div_f64(self.ended.len() as f64)
     }
 
-    fn contains(&self, started: Instant) -> bool {
+    pub(super) fn contains(&self, started: Instant) -> bool {
         self.since <= started && self.until.is_none_or(|until| started <= until)
     }
 

@@ -118,6 +118,17 @@ impl Estimate {
         }
     }
 
+    /// A timeout has opened the breaker, so the step may never get a result. If the same calls resumed
+    /// together, a service that collapses under them would never recover.
+    pub(super) fn back_off(&mut self, started: Instant, now: Instant) {
+        let starts_trial = self.step.is_timing_out() && !self.is_lowering();
+        if self.step.contains(started) && !starts_trial {
+            let limit = self.limit().div_ceil(2);
+            self.resume(now);
+            self.step = Cohort::new(limit, now);
+        }
+    }
+
     /// Stands for the second rise, if there has been a first one.
     pub(super) fn confirm_overload(&mut self, now: Instant) {
         if !matches!(self.phase, Phase::Trial(_) | Phase::Tracking(_))

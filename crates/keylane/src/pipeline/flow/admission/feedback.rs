@@ -297,7 +297,10 @@ impl Flow {
         let is_sampled = if has_timed_out { !is_from_outage } else { is_news };
         match (&mut state.adaptive, was_open, is_open) {
             (Some(adaptive), false, _) if is_sampled => {
-                adaptive.record(sample, &state.limiter.evidence(), unix)
+                adaptive.record(sample, &state.limiter.evidence(), unix);
+                if is_open && has_timed_out {
+                    adaptive.back_off(started, now);
+                }
             }
             (Some(adaptive), true, false) => {
                 adaptive.resume(report.ends_outage_from.unwrap_or(now), now)
