@@ -12,6 +12,7 @@
 //! | [`tap`] | middleware for a source | observe or change its calls |
 //! | [`journal`] | an event file that processes share | check a whole group |
 //! | [`members`] | group members as child processes | kill some of them |
+//! | [`process`] | a child process that ends with its test | stop, signal or kill a program |
 //! | [`workload`] | seeded keys, sizes, work and faults | generate load |
 //! | [`memory`] | a fast in-memory source | measure throughput |
 //! | [`arrivals`] | a source with scheduled arrivals | measure latency |
@@ -104,6 +105,7 @@ pub mod journal;
 pub mod members;
 pub mod memory;
 pub mod outputs;
+pub mod process;
 pub mod recorder;
 pub mod script;
 pub mod tap;

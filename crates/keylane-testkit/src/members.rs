@@ -39,10 +39,10 @@
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 
 use crate::guarantee::{MemberId, Scope};
 use crate::journal::Journal;
+use crate::process::{Process, test_command, wait_for_stop_request};
 use crate::recorder::Recorder;
 
 #[cfg(test)]
@@ -59,19 +59,7 @@ pub struct Members {
     path: PathBuf,
     journal: Journal,
     /// By number; `None` once it has ended.
-    running: Vec<Option<Running>>,
-}
-
-/// A process that does not outlive its test.
-#[derive(Debug)]
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        _ = self.0.kill();
-        _ = self.0.wait();
-    }
+    running: Vec<Option<Process>>,
 }
 
 impl Members {
@@ -94,13 +82,11 @@ impl Members {
     /// The process cannot be started.
     pub fn join(&mut self) -> io::Result<MemberId> {
         let number = u32::try_from(self.running.len()).map_err(io::Error::other)?;
-        let mut program = Command::new(std::env::current_exe()?);
-        program.args(["--exact", &self.test, "--nocapture"]);
+        let mut program = test_command(&self.test)?;
         let values: [OsString; 3] =
             [number.to_string().into(), self.path.clone().into(), self.spec.clone().into()];
         program.envs(VARIABLES.into_iter().zip(values));
-        let child = program.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
-        self.running.push(Some(Running(child)));
+        self.running.push(Some(Process::spawn(&mut program)?));
         Ok(MemberId(number))
     }
 
@@ -121,9 +107,7 @@ impl Members {
     ///
     /// The member is not running, or its test failed.
     pub fn leave(&mut self, member: MemberId) -> io::Result<()> {
-        let mut running = self.take(member)?;
-        drop(running.0.stdin.take());
-        let status = running.0.wait()?;
+        let status = self.take(member)?.wait()?;
         let failed = || io::Error::other(format!("member {} has failed: {status}", member.0));
         if status.success() { Ok(()) } else { Err(failed()) }
     }
@@ -134,7 +118,7 @@ impl Members {
         running.map(|(number, _)| MemberId(number)).collect()
     }
 
-    fn take(&mut self, member: MemberId) -> io::Result<Running> {
+    fn take(&mut self, member: MemberId) -> io::Result<Process> {
         let running = self.running.get_mut(member.0 as usize).and_then(Option::take);
         running.ok_or_else(|| io::Error::other(format!("member {} does not run", member.0)))
     }
@@ -173,7 +157,6 @@ impl Member {
 
     /// Blocks until the parent requests a stop or exits.
     pub fn wait(&self) {
-        // Nobody writes anything: it ends. What cannot be read has ended, too.
-        _ = io::copy(&mut io::stdin(), &mut io::sink());
+        wait_for_stop_request();
     }
 }

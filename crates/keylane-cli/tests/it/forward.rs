@@ -29,11 +29,12 @@ mod telemetry;
 mod transport;
 
 use std::fs::File;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use keylane_log::{Log, Record};
 use keylane_source::Message;
+use keylane_testkit::process::Process;
 use tokio::net::TcpSocket;
 
 use crate::Shell;
@@ -66,16 +67,6 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     while !condition() {
         assert!(start.elapsed() < TIMEOUT, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
-/// Killed when it is dropped.
-pub(crate) struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        _ = self.0.kill();
-        _ = self.0.wait();
     }
 }
 
@@ -130,9 +121,9 @@ impl Shell {
         let start = Instant::now();
         wait_until("the exit", || {
             assert!(start.elapsed() < TIMEOUT / 2, "it does not exit: {}", self.output());
-            process.0.try_wait().unwrap().is_some()
+            process.try_wait().unwrap().is_some()
         });
-        assert!(process.0.wait().unwrap().success(), "{}", self.output());
+        assert!(process.wait().unwrap().success(), "{}", self.output());
     }
 
     #[track_caller]
@@ -162,5 +153,5 @@ impl Shell {
 }
 
 pub(crate) fn spawn(command: &mut Command) -> Process {
-    Process(command.spawn().unwrap())
+    Process::spawn(command).unwrap()
 }

@@ -10,10 +10,10 @@ mod takeover;
 
 use std::collections::HashSet;
 use std::mem::discriminant;
-use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use keylane_testkit::faults::{self, Target};
+use keylane_testkit::process::signal;
 use keylane_testkit::workload::Prng;
 
 use crate::cluster::{self, CLUSTER, NODES, OFFSETS_TOPIC, TRANSACTIONS_TOPIC, pid_of};
@@ -201,7 +201,7 @@ fn apply(run: &mut Run, fault: Fault) {
     match fault {
         Fault::Restart(node, seconds, meanwhile) | Fault::Kill(node, seconds, meanwhile) => {
             if let Fault::Kill(..) = fault {
-                assert!(signal("-KILL", pid_of(node)), "node {node} was not running");
+                signal(pid_of(node), "KILL").unwrap();
             }
             run.wait_for_exit(cluster::control("down", node));
             act(run, meanwhile);
@@ -289,17 +289,13 @@ struct Frozen(u32);
 
 impl Frozen {
     fn new(pid: u32) -> Self {
-        assert!(signal("-STOP", pid), "process {pid} was not running");
+        signal(pid, "STOP").unwrap();
         Self(pid)
     }
 }
 
 impl Drop for Frozen {
     fn drop(&mut self) {
-        signal("-CONT", self.0);
+        _ = signal(self.0, "CONT");
     }
-}
-
-fn signal(which: &str, pid: u32) -> bool {
-    Command::new("kill").args([which, &pid.to_string()]).status().is_ok_and(|it| it.success())
 }

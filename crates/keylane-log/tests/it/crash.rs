@@ -9,13 +9,14 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{ChildStdout, Stdio};
 use std::time::Duration;
 
 use keylane_log::{Fsync, Log, Options, Record, Retention};
 use keylane_source::{
     Commit, CommitTag, Committed, QueueId, SeekTo, Source, SourceEvent, Watermark,
 };
+use keylane_testkit::process::{Process, test_command};
 use keylane_testkit::workload::Prng;
 
 use crate::support::{LIMITS, assigned};
@@ -119,24 +120,18 @@ fn write_until_killed(folder: &Path, seed: u64) -> Result<(), keylane_log::Error
 }
 
 pub(crate) struct Running {
-    child: Child,
+    child: Process,
     lines: std::io::Lines<BufReader<ChildStdout>>,
 }
 
 pub(crate) fn child(folder: &Path, seed: u64, retention: Retention) -> Running {
-    let mut command = Command::new(std::env::current_exe().unwrap());
+    let mut command = test_command("crash::the_child").unwrap();
     if retention == Retention::Consumed {
         command.env(RETENTION, "consumed");
     }
-    let mut child = command
-        .args(["crash::the_child", "--exact", "--nocapture", "--test-threads=1"])
-        .env(FOLDER, folder)
-        .env(SEED, seed.to_string())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
-    let lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    command.env(FOLDER, folder).env(SEED, seed.to_string());
+    let mut child = Process::spawn(command.stdout(Stdio::piped()).stderr(Stdio::null())).unwrap();
+    let lines = BufReader::new(child.take_stdout().unwrap()).lines();
     Running { child, lines }
 }
 
@@ -149,7 +144,7 @@ impl Running {
 
     /// Kills it; what it had said before was acknowledged too.
     fn kill(&mut self, acknowledged: &mut Acknowledged) {
-        self.child.kill().unwrap();
+        self.child.kill();
         self.wait_with_output_lines().iter().for_each(|line| acknowledged.hear(line));
     }
 

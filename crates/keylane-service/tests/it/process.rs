@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use axum::extract::{Path as Route, State};
 use axum::{Json, Router, routing::post};
 use keylane::log::{Log, Record};
 use keylane_service::{Outcome, Service};
+use keylane_testkit::process::{self, test_command};
 use keylane_testkit::wait::until;
 use serde_json::json;
 
@@ -30,12 +31,11 @@ fn is_child() -> bool {
 }
 
 fn command(test: &str, folder: &Path) -> Command {
-    let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "--nocapture", &format!("process::{test}")]);
+    let mut command = test_command(&format!("process::{test}")).unwrap();
     command.env_clear().env("RUST_LOG", "info").env("HOOKS_LOG__FOLDER", folder);
     command.envs([("HOOKS_TOPIC", "hooks"), ("HOOKS_GROUP", "g"), ("HOOKS_SHARDS", "4")]);
     command.envs(["HOOKS_ADMIN__ADDRESS", "HOOKS_PROBES__ADDRESS"].map(|it| (it, "127.0.0.1:0")));
-    command.current_dir(folder.parent().unwrap()).stdout(Stdio::null()).stderr(Stdio::piped());
+    command.current_dir(folder.parent().unwrap()).stderr(Stdio::piped());
     command
 }
 
@@ -49,7 +49,7 @@ fn fill(folder: &Path, messages: impl Iterator<Item = (String, String)>) {
 }
 
 struct Process {
-    child: Child,
+    child: process::Process,
     admin: SocketAddr,
 }
 
@@ -60,8 +60,8 @@ impl Process {
 
     /// Waits until it logs an address after this text.
     fn spawn(command: &mut Command, before: &str) -> Self {
-        let mut child = command.spawn().unwrap();
-        let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
+        let mut child = process::Process::spawn(command).unwrap();
+        let mut lines = BufReader::new(child.take_stderr().unwrap()).lines().map_while(Result::ok);
         let admin = lines.find_map(|line| {
             eprintln!("{line}");
             line.split_once(before)?.1.trim_end_matches('/').parse().ok()
@@ -80,16 +80,8 @@ impl Process {
     }
 
     fn signal(mut self, name: &str) -> ExitStatus {
-        let kill = format!("kill -{name} {}", self.child.id());
-        assert!(Command::new("sh").args(["-c", &kill]).status().unwrap().success());
+        process::signal(self.child.id(), name).unwrap();
         self.child.wait().unwrap()
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        drop(self.child.kill());
-        drop(self.child.wait());
     }
 }
 

@@ -26,8 +26,7 @@ struct Balancer {
 
 impl Balancer {
     fn signal(&self, name: &str) {
-        let kill = format!("kill -s {name} {}", self.process.0.id());
-        _ = Command::new("sh").args(["-c", &kill]).status();
+        _ = keylane_testkit::process::signal(self.process.id(), name);
     }
 }
 
@@ -35,7 +34,7 @@ impl Drop for Balancer {
     /// A killed nginx would leave its worker running.
     fn drop(&mut self) {
         self.signal("TERM");
-        _ = self.process.0.wait();
+        _ = self.process.wait();
     }
 }
 
@@ -244,7 +243,7 @@ fn a_full_front_end_does_not_use_up_the_descriptors() {
     let balancer = programs.haproxy(&shell, &[instance.address.port()], Some(10));
     shell.fill_numbers(4_000, 1_000);
     let forwarder = shell.start(&balancer.url, "--ca-file ca.pem", FIXED);
-    let folder = format!("/proc/{}/fd", forwarder.0.id());
+    let folder = format!("/proc/{}/fd", forwarder.id());
     wait_for(4_000, || {
         let descriptors = std::fs::read_dir(&folder).map_or(0, Iterator::count);
         assert!(descriptors < 200, "{descriptors} descriptors");

@@ -123,7 +123,7 @@ fn kills_of_forwarder_and_receiver_lose_nothing() {
         allow(kill * PER_KILL);
         let count = kill * PER_KILL - kill * 7 % (PER_KILL / 2);
         wait_until("progress", || {
-            assert!(forwarder.0.try_wait().unwrap().is_none(), "{}", shell.output());
+            assert!(forwarder.try_wait().unwrap().is_none(), "{}", shell.output());
             lines(&shell, "applied").len() >= count
         });
         if kill % 2 == 0 {

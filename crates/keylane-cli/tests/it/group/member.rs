@@ -1,12 +1,12 @@
 //! A webhook dispatcher as a process: this test program, started again for the current test.
 
 use std::fs::{self, File};
-use std::io::{Read, Write};
+use std::io::Write;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use keylane_service::{Call, Service};
+use keylane_testkit::process::{Process, test_command, wait_for_stop_request};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -20,7 +20,7 @@ pub(super) const FIXED: &str = "fixed";
 pub(super) const BY_MESSAGE_KEY: &str = "plain";
 
 pub(super) struct Member {
-    process: Child,
+    process: Process,
     /// Of its admin API.
     pub(super) address: String,
     calls: PathBuf,
@@ -58,10 +58,9 @@ impl Member {
         File::options().append(true).create(true).open(shell.path(&rules)).unwrap();
         let own = [("ADMIN__ADDRESS", "127.0.0.1:0"), ("PROBES", "false"), ("RULES_FILE", &rules)];
         let variables = own.iter().chain(settings).map(|(name, it)| (format!("HOOKS_{name}"), it));
-        let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", std::thread::current().name().unwrap(), "--nocapture"]);
+        let mut command = test_command(std::thread::current().name().unwrap()).unwrap();
         command.env(NAME, name).envs(variables).current_dir(shell.path(""));
-        let process = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+        let process = Process::spawn(&mut command).unwrap();
         let calls = shell.path(&format!("{name}.calls"));
         let mut member = Self { process, address: String::new(), calls };
         member.address = until("the member listens", || {
@@ -100,15 +99,7 @@ impl Member {
         expect(dead_code, reason = "for Kafka")
     )]
     pub(super) fn stop(&mut self) {
-        drop(self.process.stdin.take());
         assert!(self.process.wait().unwrap().success());
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        _ = self.process.kill();
-        _ = self.process.wait();
     }
 }
 
@@ -131,7 +122,7 @@ pub(super) fn serve() {
     let running = service.run(calls, deliver).start().unwrap();
     let address = running.admin_address().unwrap();
     fs::write(format!("{name}.address"), format!("{address}\n")).unwrap();
-    std::io::stdin().read_to_end(&mut Vec::new()).unwrap();
+    wait_for_stop_request();
     runtime.block_on(running.stop()).unwrap();
 }
 

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Read;
 use std::path::PathBuf;
-use std::process::Child;
 use std::time::{Duration, SystemTime};
 
 use keylane_source::QueueId;
 use keylane_testkit::faults::{HealthCheck, HealthSample, Ledger, Proxy};
+use keylane_testkit::process::Process;
 
 use super::Frozen;
 use super::member::{self, Identity, REPORTS_FILE, Report};
@@ -49,17 +49,18 @@ pub(super) struct Group {
     /// The start of a report that is still being written.
     unparsed: Vec<u8>,
     /// Oldest first.
-    members: Vec<Process>,
+    members: Vec<Member>,
     members_started: u32,
     /// Partitions of members that left or were killed, until they are reassigned. The coordinator may
     /// have to wait for a session timeout, and no running member can know of the stall.
     pub(super) orphaned: Vec<QueueId>,
 }
 
-struct Process {
+struct Member {
     id: u32,
     instance: u32,
-    child: Child,
+    process: Process,
+    is_leaving: bool,
     proxy: Proxy,
     health: HealthSample,
     freeze: FreezeAllowance,
@@ -99,16 +100,10 @@ impl FreezeAllowance {
     }
 }
 
-impl Process {
-    fn is_leaving(&self) -> bool {
-        self.child.stdin.is_none()
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        _ = self.child.kill();
-        _ = self.child.wait();
+impl Member {
+    fn leave(&mut self) {
+        self.process.request_stop();
+        self.is_leaving = true;
     }
 }
 
@@ -164,16 +159,24 @@ impl Group {
         let proxy = Proxy::start(&brokers, Kafka::new(brokers[0], &self.name)).unwrap();
         let (identity, settings) =
             (Identity { id, instance, servers: servers_of(&proxy) }, (self.setup, self.timing));
-        let child = member::spawn(&self.folder, settings, &self.name, &self.topics, &identity);
+        let process = member::spawn(&self.folder, settings, &self.name, &self.topics, &identity);
         let (health, freeze) = (HealthSample::default(), FreezeAllowance::default());
-        self.members.push(Process { id, instance, child, proxy, health, freeze });
+        self.members.push(Member {
+            id,
+            instance,
+            process,
+            is_leaving: false,
+            proxy,
+            health,
+            freeze,
+        });
     }
 
     /// Alternates between one member and two.
     pub(super) fn join_or_leave(&mut self) {
         match &mut self.members[..] {
             [oldest, _] => {
-                oldest.child.stdin = None;
+                oldest.leave();
                 self.orphaned.extend(&oldest.health.assigned);
             }
             _ => self.join(),
@@ -208,7 +211,7 @@ impl Group {
 
     pub(super) fn freeze_oldest(&mut self) -> Frozen {
         self.ensure_two();
-        let (id, frozen) = (self.members[0].id, Frozen::new(self.members[0].child.id()));
+        let (id, frozen) = (self.members[0].id, Frozen::new(self.members[0].process.id()));
         let at = SystemTime::now();
         self.poll();
         if let Some(member) = self.members.iter_mut().find(|member| member.id == id) {
@@ -244,9 +247,9 @@ impl Group {
         for sample in self.samples() {
             self.orphaned.retain(|queue| !sample.assigned.contains(queue));
         }
-        self.members.retain_mut(|member| match member.child.try_wait().unwrap() {
+        self.members.retain_mut(|member| match member.process.try_wait().unwrap() {
             None => true,
-            Some(status) if status.success() && member.is_leaving() => false,
+            Some(status) if status.success() && member.is_leaving => false,
             Some(status) => {
                 let path = self.folder.join(format!("{}.log", member.id));
                 let log = fs::read_to_string(&path).unwrap_or_default();
@@ -258,14 +261,14 @@ impl Group {
 
     /// The health of the members that are not leaving.
     pub(super) fn samples(&self) -> Vec<HealthSample> {
-        let staying = self.members.iter().filter(|member| !member.is_leaving());
+        let staying = self.members.iter().filter(|member| !member.is_leaving);
         staying.map(|member| member.health.clone()).collect()
     }
 
     /// Whether rebalancing is over.
     pub(super) fn is_balanced(&self, partitions: usize) -> bool {
-        let assigned = |member: &Process| member.health.assigned.len();
-        let works = |it: &Process| !it.is_leaving() && assigned(it) > 0;
+        let assigned = |member: &Member| member.health.assigned.len();
+        let works = |it: &Member| !it.is_leaving && assigned(it) > 0;
         self.members.iter().all(works)
             && partitions == self.members.iter().map(assigned).sum::<usize>()
     }
@@ -280,7 +283,7 @@ impl Group {
 
     /// Stops the members and checks their outputs.
     pub(super) fn finish(mut self, queues: &[QueueId]) {
-        self.members.iter_mut().for_each(|member| member.child.stdin = None);
+        self.members.iter_mut().for_each(Member::leave);
         retry("stop the members", || {
             self.poll();
             self.members.is_empty().then_some(()).ok_or("timed out")

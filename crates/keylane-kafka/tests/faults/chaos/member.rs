@@ -6,13 +6,13 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
 use keylane::StartFrom;
 use keylane_source::QueueId;
 use keylane_testkit::faults::{HealthSample, Member};
+use keylane_testkit::process::{Process, test_command, wait_for_stop_request};
 
 use super::group::Timing;
 use crate::consumer::{Assignment, Options, Setup};
@@ -40,20 +40,14 @@ pub(super) fn spawn(
     group: &str,
     topics: &[String],
     Identity { id, instance, servers }: &Identity,
-) -> Child {
+) -> Process {
     let (session_ms, call_ms, topics) =
         (timing.session.as_millis(), timing.call_ms, topics.join(" "));
     let arguments =
         format!("{id} {instance} {setup:?} {session_ms} {call_ms} {servers} {group} {topics}");
-    Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "chaos::member::process_entry_point", "--nocapture"])
-        .env(ARGUMENTS, arguments)
-        .current_dir(folder)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(File::create(folder.join(format!("{id}.log"))).unwrap())
-        .spawn()
-        .unwrap()
+    let mut command = test_command("chaos::member::process_entry_point").unwrap();
+    let log = File::create(folder.join(format!("{id}.log"))).unwrap();
+    Process::spawn(command.env(ARGUMENTS, arguments).current_dir(folder).stderr(log)).unwrap()
 }
 
 /// Returns the member and its report.
@@ -131,7 +125,7 @@ fn process_entry_point() {
         ));
         thread::sleep(call);
     });
-    let input = thread::spawn(|| io::copy(&mut io::stdin(), &mut io::sink()));
+    let input = thread::spawn(wait_for_stop_request);
     while !input.is_finished() {
         if !consumer.consumer.health().live {
             consumer.consumer.wait().unwrap();

@@ -10,7 +10,6 @@ use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,6 +18,7 @@ use keylane::{
     Ack, BatchOutcome, CircuitBreaker, Consumer, CrashIsolation, DeadLetter, DeadLetterSink, Event,
     FailurePolicy, Handled, Message, Outcome, ProblemKind, listen,
 };
+use keylane_testkit::process::{Process, test_command, wait_for_stop_request};
 use tempfile::TempDir;
 
 use self::journal::{Journal, Line};
@@ -33,12 +33,13 @@ const MS: Duration = Duration::from_millis(1);
 
 /// The processes of one test.
 pub(crate) struct Supervisor {
+    /// First, so that they are killed before their folder is removed.
+    children: Vec<Process>,
     folder: TempDir,
     journal: Journal,
     test: &'static str,
     /// `name=value` pairs for the next processes, separated by `;`. The last one of a name counts.
     pub(crate) spec: String,
-    children: Vec<Child>,
     pub(crate) starts: usize,
 }
 
@@ -56,25 +57,22 @@ impl Supervisor {
 
     pub(crate) fn start(&mut self) {
         self.starts += 1;
-        let mut child = Command::new(std::env::current_exe().unwrap());
-        child.args(["--exact", self.test, "--nocapture"]).current_dir(self.folder());
+        let mut child = test_command(self.test).unwrap();
         child.env(VARIABLE, format!("start={};{}", self.starts, self.spec));
         let errors = File::options().create(true).append(true).open(self.folder().join("errors"));
-        child.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(errors.unwrap());
-        self.children.push(child.spawn().unwrap());
+        child.current_dir(self.folder()).stderr(errors.unwrap());
+        self.children.push(Process::spawn(&mut child).unwrap());
     }
 
+    #[allow(dead_code, reason = "not every crate that includes this file kills a process")]
     pub(crate) fn kill(&mut self) {
-        for mut child in self.children.drain(..) {
-            drop(child.kill()); // It may have aborted.
-            child.wait().unwrap();
-        }
+        self.children.clear();
         self.journal.refresh();
     }
 
     /// Stops the processes gracefully.
     pub(crate) fn stop(&mut self) {
-        self.children.iter_mut().for_each(|child| drop(child.stdin.take()));
+        self.children.iter_mut().for_each(Process::request_stop);
         while let Some(mut child) = self.children.pop() {
             let status = child.wait().unwrap();
             self.journal.refresh();
@@ -146,12 +144,6 @@ impl Supervisor {
     }
 }
 
-impl Drop for Supervisor {
-    fn drop(&mut self) {
-        self.kill();
-    }
-}
-
 /// What a child process is to do.
 #[derive(Clone)]
 pub(crate) struct Spec {
@@ -181,8 +173,7 @@ impl Spec {
     /// Consumes from each source until the standard input closes.
     pub(crate) fn run(&self, sources: Vec<impl Source + 'static>) {
         let consumers: Vec<_> = sources.into_iter().map(|source| self.consume(source)).collect();
-        let input =
-            std::thread::spawn(|| std::io::copy(&mut std::io::stdin(), &mut std::io::sink()));
+        let input = std::thread::spawn(wait_for_stop_request);
         let (mut before, mut isolated) = (String::new(), 0);
         while !input.is_finished() {
             let health = consumers[0].health().problems;

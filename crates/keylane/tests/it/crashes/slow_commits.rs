@@ -1,7 +1,8 @@
 //! Commits are so slow that the pause ends before each suspect has had its turn.
 
-use std::process::Command;
+use std::process::Stdio;
 
+use keylane_testkit::process::test_command;
 use keylane_testkit::script::Call;
 
 use super::*;
@@ -26,8 +27,13 @@ fn accused_by_a_crash(mark: &str) -> Vec<u64> {
 fn a_crash_after_the_pause_still_narrows_down_the_suspects() {
     // The pause covers the whole process, so it would use up that of the other tests.
     if std::env::var_os(IS_CHILD).is_none() {
-        let mut child = Command::new(std::env::current_exe().unwrap());
-        let output = child.arg("crashes::slow_commits::").env(IS_CHILD, "1").output().unwrap();
+        let mut child = test_command(std::thread::current().name().unwrap()).unwrap();
+        let output = child
+            .stdout(Stdio::piped())
+            .stderr(Stdio::inherit())
+            .env(IS_CHILD, "1")
+            .output()
+            .unwrap();
         let printed = String::from_utf8_lossy(&output.stdout);
         return assert!(printed.contains("ok. 1 passed"), "{printed}");
     }
