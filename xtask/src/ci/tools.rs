@@ -1,7 +1,8 @@
-//! Tools that are written in Rust: taken from `PATH`, or else compiled below the target folder.
+//! Tools that are written in Rust. One that is not on `PATH` is installed below the target folder:
+//! conda-forge's build if there is `micromamba`, or else from source.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::shell::{cargo, must_pass, program};
 use crate::folders::target_folder;
@@ -11,7 +12,7 @@ use crate::outcome::{Ended, Failure, say};
 pub(crate) struct Tool {
     pub(crate) name: &'static str,
     pub(crate) version: &'static str,
-    /// The oldest version that is accepted on `PATH`.
+    /// The oldest version that is accepted on `PATH` or from conda-forge.
     pub(crate) oldest: &'static str,
     /// More arguments of `cargo install`.
     pub(crate) options: &'static [&'static str],
@@ -21,15 +22,16 @@ impl Tool {
     /// Where the program is. Installs it first, unless a suitable version is there.
     pub(crate) fn path(&self) -> Ended<PathBuf> {
         let Self { name, version, options, .. } = self;
-        if let Ok(found) = program(name.as_ref(), &["--version"]).output()
-            && self.accepts(&String::from_utf8_lossy(&found.stdout))
-        {
+        if self.is_at(name.as_ref()) {
             return Ok(PathBuf::from(name));
         }
         let folder = target_folder().join("tools");
         let program = folder.join("bin").join(name).with_extension(std::env::consts::EXE_EXTENSION);
         let installed = fs::read_to_string(folder.join(".crates.toml")).unwrap_or_default();
         if program.exists() && installed.contains(&format!("\"{name} {version} ")) {
+            return Ok(program);
+        }
+        if let Some(program) = self.prebuilt(&folder.join("conda").join(name)) {
             return Ok(program);
         }
         say(&format!("installing {name} {version}; this takes a few minutes"));
@@ -46,6 +48,26 @@ impl Tool {
             return Ok(program);
         }
         Err(Failure::Other(format!("cargo install left no {}", program.display())))
+    }
+
+    /// Provides conda-forge's build in this environment, if `micromamba` finds a suitable one.
+    fn prebuilt(&self, environment: &Path) -> Option<PathBuf> {
+        let Self { name, version, oldest, .. } = self;
+        let path = environment.join("bin").join(name);
+        if !self.is_at(&path) {
+            let create = ["create", "--yes", "--quiet", "--override-channels", "-c", "conda-forge"];
+            let mut create = program(Path::new("micromamba"), &create);
+            create.arg("--prefix").arg(environment).arg(format!("{name}>={oldest},<={version}"));
+            if let Err(failure) = must_pass(create) {
+                say(&format!("no prebuilt {name}: {failure}"));
+            }
+        }
+        self.is_at(&path).then_some(path)
+    }
+
+    fn is_at(&self, path: &Path) -> bool {
+        let found = program(path, &["--version"]).output();
+        found.is_ok_and(|found| self.accepts(&String::from_utf8_lossy(&found.stdout)))
     }
 
     /// Judges the output of `--version`. A version after the pinned one may have other rules.
