@@ -1,9 +1,10 @@
-//! Every benchmark is compiled, and in the long form run once: without the argument `--bench` they only
-//! show that they work. The short form runs only the one that checks the bound on memory.
+//! The short form builds and runs only the benchmark that checks the bound on memory; the stage
+//! `clippy` compiles the others without linking them. The long form runs each once: without the
+//! argument `--bench`, a benchmark is a smoke test.
 
 use std::time::Duration;
 
-use super::built::{Built, Kind};
+use super::built::Built;
 use super::shell::must_pass_within;
 use super::{Depth, Done};
 use crate::outcome::{Ended, say};
@@ -14,7 +15,7 @@ const NEED_A_BROKER: [&str; 3] = ["forward", "kafka", "outputs"];
 const RUN_MAX: Duration = Duration::from_secs(600);
 
 pub(super) fn run(depth: Depth) -> Ended<Done> {
-    for bench in Built::all(Kind::Bench)? {
+    for bench in Built::benches(if depth == Depth::Short { "memory" } else { "*" })? {
         if NEED_A_BROKER.contains(&bench.name.as_str()) {
             say(&format!("skipped: {} needs a broker", bench.name));
             continue;
@@ -22,8 +23,6 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
         let mut command = bench.command();
         if bench.name == "memory" {
             command.arg("--check"); // What is promised of memory has to hold.
-        } else if depth == Depth::Short {
-            continue;
         }
         must_pass_within(command, RUN_MAX)?;
     }

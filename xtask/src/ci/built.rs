@@ -58,15 +58,17 @@ struct Target {
 }
 
 impl Built {
-    /// All programs of a kind, in the order of their packages.
+    /// All default targets of a kind, in the order of their packages.
     pub(crate) fn all(kind: Kind) -> Ended<Vec<Self>> {
+        assert_ne!(kind, Kind::Bench, "benchmarks are not default targets");
         // The default targets include the examples as programs; `--examples` would replace each
         // `main` with a test harness.
-        if kind == Kind::Bench {
-            let which = ["--bench", "*", "--features", "benches/kafka"];
-            return listed(&build(&which)?, kind);
-        }
         listed(default_targets()?, kind)
+    }
+
+    /// The benchmarks whose names match this glob. They are not among the default targets.
+    pub(crate) fn benches(names: &str) -> Ended<Vec<Self>> {
+        listed(&build(&["--bench", names, "--features", "benches/kafka"])?, Kind::Bench)
     }
 
     /// The main integration tests of a package.

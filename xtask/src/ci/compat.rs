@@ -1,5 +1,6 @@
 //! The cheap compatibility check: the releases' examples and tests compile unchanged against
-//! today's crates, and the names in `compat/names.txt` still exist.
+//! today's crates, and the names in `compat/names.txt` still exist. The short form compiles only
+//! the latest release's programs.
 
 use std::fs;
 use std::panic::resume_unwind;
@@ -41,9 +42,11 @@ pub(super) fn crates_of(commit: &str) -> Ended<Vec<(&'static str, Vec<&'static s
     CRATES.into_iter().filter(is_released).map(with_features).collect()
 }
 
-pub(super) fn run(_: Depth) -> Ended<Done> {
+pub(super) fn run(depth: Depth) -> Ended<Done> {
     check_names()?;
-    if let Some(commit) = releases::compatible().find(|commit| !releases::is_in_history(commit)) {
+    let earlier = if depth == Depth::Short { releases::compatible().count() - 1 } else { 0 };
+    let commits = || releases::compatible().skip(earlier);
+    if let Some(commit) = commits().find(|commit| !releases::is_in_history(commit)) {
         let why = format!("this clone's history lacks {commit}");
         return if is_gate() { Err(Failure::Other(why)) } else { Ok(Done::Skipped(why)) };
     }
@@ -54,7 +57,7 @@ pub(super) fn run(_: Depth) -> Ended<Done> {
     let libraries = &libraries;
     thread::scope(|scope| {
         let compile = |commit| scope.spawn(move || compile_programs(commit, libraries));
-        let compiling: Vec<_> = releases::compatible().map(compile).collect();
+        let compiling: Vec<_> = commits().map(compile).collect();
         compiling.into_iter().try_for_each(|it| it.join().unwrap_or_else(|it| resume_unwind(it)))
     })?;
     Ok(Done::Passed)
