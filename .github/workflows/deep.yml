@@ -25,7 +25,7 @@ jobs:
         stages:
           - format,tidy,clippy,features,docs,instructions,semver,oldest
           - site,deny,advisories,systems,install,publish
-          - test,compat,examples,load,benches,readme,crash,memcheck
+          - test,scenarios,compat,examples,load,benches,readme,crash,memcheck
           - receivers,balancers,browser,pages,prometheus
           - loom,sim,planted
           - kafka-shared,kafka-kfake,schemas

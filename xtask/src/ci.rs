@@ -1,6 +1,6 @@
 //! `cargo xtask ci`: every check that a change must pass.
 //!
-//! A stage is a function in a file below `ci/`. `stages.rs` lists them, and `runner.rs` schedules them.
+//! A stage is a function in a file below `ci/`. `stages.rs` lists them, and `plan.rs` schedules them.
 
 mod balancers;
 mod benches;
@@ -30,6 +30,7 @@ mod oldest;
 mod pages;
 mod panics;
 mod pipelines;
+mod plan;
 mod planted;
 mod prometheus;
 mod publish;
@@ -37,6 +38,7 @@ pub(crate) mod python;
 mod receivers;
 mod record;
 mod runner;
+mod scenarios;
 mod schemas;
 mod semver;
 pub(crate) mod shell;

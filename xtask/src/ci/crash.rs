@@ -18,7 +18,7 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
             if depth == Depth::Full { ("20000", "10000") } else { ("500", "500") };
         // This profile is optimized, and keeps every assertion.
         let mut lives = cargo(&["test", "--profile", "sim", "-p", "keylane-log", "--lib", "--"]);
-        lives.args(["tests::model", "tests::repair"]);
+        lives.args(["--include-ignored", "tests::model", "tests::repair"]);
         lives.env("KEYLANE_LOG_LIVES", count).env("KEYLANE_LOG_REPAIRS", repairs);
         Reader::default().run(lives, None)?;
     }

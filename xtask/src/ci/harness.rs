@@ -15,12 +15,16 @@ const DEEP_ONLY: [&str; 3] = ["KEYLANE_DEEP", "--deep", "KEYLANE_KAFKA_KILLS"];
 /// What a test mentions if it runs in the stage of another broker version.
 const OTHER_VERSION: &str = " with version ";
 
-/// Runs a test program. It fails if a test fails, if one is skipped for lack of a variable, or if the
-/// filters select none.
+/// Runs a test program, with the long scenarios that its filters select.
 pub(crate) fn must_pass_within(mut tests: Command, limit: Duration) -> Ended {
+    tests.args(["--show-output", "--include-ignored"]);
+    must_pass_without_skips(tests, limit)
+}
+
+/// Fails if a test fails, if one is skipped for lack of a variable, or if none runs.
+pub(super) fn must_pass_without_skips(tests: Command, limit: Duration) -> Ended {
     let is_deep =
         tests.get_envs().any(|(name, value)| name == "KEYLANE_DEEP" && value == Some("1".as_ref()));
-    tests.arg("--show-output");
     let mut reader = Reader::default();
     reader.run(tests, Some(limit))?;
     reader.check(is_deep)

@@ -15,7 +15,7 @@ const ALL: Stages = AllBut("");
 const NONE: Stages = Only("");
 
 /// These read the whole repository, whatever the rules say.
-const ALWAYS: &str = "format,tidy,clippy,docs,test,compat";
+const ALWAYS: &str = "format,tidy,clippy,docs,test,compat,scenarios";
 const SIMULATOR: Stages = Only("sim,planted,loom,instructions,fresh-seeds");
 /// The simulator is not among the exceptions: it includes the defaults of the service and the forwarder.
 const ABOVE_ADAPTORS: Stages = AllBut(

@@ -43,7 +43,9 @@ fn oldest_cargo() -> Ended<Command> {
 /// Runs the Kafka adaptor's tests that need no broker.
 fn test_librdkafka(copy: &WorkspaceCopy) -> Ended {
     copy.must_pass(cargo(&["update", "rdkafka-sys", "--precise", RDKAFKA_SYS]))?;
-    copy.must_pass(cargo(&["test", "--package", "keylane-kafka", "--lib", "--tests", "--locked"]))
+    let mut tests = cargo(&["test", "--package", "keylane-kafka", "--lib", "--tests", "--locked"]);
+    tests.args(["--", "--include-ignored"]);
+    copy.must_pass(tests)
 }
 
 #[cfg(test)]

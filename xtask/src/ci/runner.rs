@@ -1,9 +1,8 @@
 //! Runs stages and reports their results and times.
 //!
-//! The short run saves time by running the background stages beside the broker stages, which mostly
-//! wait: in child processes at a low priority, whose output is printed when they end. In a deep run,
-//! some suites measure time, so stages run one at a time. Several processes can share a checkout: each
-//! stage has its own brokers and ports, and runs in one process at a time.
+//! Background stages run in child processes at the lowest priority, whose output is printed when they
+//! end; [`Plan`] says when. Several processes can share a checkout: each stage has its own brokers and
+//! ports, and runs in one process at a time.
 
 use std::fs::{self, File};
 use std::panic::resume_unwind;
@@ -14,9 +13,10 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
+use super::plan::Plan;
 use super::record::{Record, Standing, after, minutes};
 use super::shell::{copy_this_program, must_pass, program};
-use super::stages::{Group, Stage};
+use super::stages::Stage;
 use super::{Depth, Done};
 use crate::folders::{lock, target_folder};
 use crate::outcome::{Ended, Failure, say};
@@ -55,21 +55,14 @@ impl Runner {
             };
             results.inspect(stop).collect()
         };
-        let of = |is_meant: fn(Group) -> bool| -> Vec<&Stage> {
-            stages.iter().copied().filter(|stage| is_meant(stage.group)).collect()
-        };
-        let brokers = of(|group| group == Group::Broker);
-        if self.depth >= Depth::Deep || brokers.is_empty() {
-            return run_all(stages, run_here);
-        }
-        let mut results = run_all(&of(|group| group < Group::Broker), run_here);
+        let plan = Plan::new(stages, self.depth, self.fails_fast);
+        let mut results = run_all(&plan.first, run_here);
         thread::scope(|scope| {
-            let background = of(|group| group == Group::Background);
-            let background = scope.spawn(move || run_all(&background, run_in_child));
-            results.extend(run_all(&brokers, run_here));
+            let background = scope.spawn(|| run_all(&plan.background, run_in_child));
+            results.extend(run_all(&plan.foreground, run_here));
             results.extend(background.join().unwrap_or_else(|panic| resume_unwind(panic)));
         });
-        results.extend(run_all(&of(|group| group > Group::Background), run_here));
+        results.extend(run_all(&plan.last, run_here));
         results
     }
 
@@ -109,7 +102,7 @@ fn run_in_child(stage: &Stage, depth: Depth) -> Ended<Done> {
     let (xtask, log) = (folder.path().join("xtask"), folder.path().join("log"));
     copy_this_program(&xtask)?;
     let file = File::create(&log).map_err(failed)?;
-    let mut child = program(Path::new("nice"), &["-n", "10"]);
+    let mut child = program(Path::new("nice"), &["-n", "19"]);
     child.arg(xtask).args(["ci", "--child", stage.name]);
     child.args((depth == Depth::Deep).then_some("--deep"));
     child.stdout(file.try_clone().map_err(failed)?).stderr(file);
@@ -168,11 +161,11 @@ pub(super) fn outcome(results: Vec<StageResult>, allows_skips: bool) -> Ended {
 mod tests {
     use super::*;
     use crate::ci::changes::tests::Repository;
-    use crate::ci::stages::stage;
+    use crate::ci::stages::{Group, stage};
 
     const FIRST: Stage = stage(Group::Quick, "first", "", |_| Ok(Done::Passed));
     const SECOND: Stage =
-        stage(Group::Broker, "second", "", |_| Err(Failure::Broken("no".to_owned())));
+        stage(Group::Short, "second", "", |_| Err(Failure::Broken("no".to_owned())));
     const THIRD: Stage = stage(Group::Long, "third", "", |_| Ok(Done::Skipped("why".to_owned())));
     const RUNNER: Runner =
         Runner { depth: Depth::Deep, record: None, resumes: false, fails_fast: false };

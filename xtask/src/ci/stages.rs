@@ -5,12 +5,12 @@ use xtask::brokers::RocketmqVersion::{Before5, Latest, V5_5};
 use super::{
     Depth, Done, balancers, benches, browser, code, compat, crash, deny, dist, examples, features,
     fuzz, handover, install, instructions, load, loom, memcheck, oldest, pages, pipelines, planted,
-    prometheus, publish, receivers, schemas, semver, sim, site, systems, tests,
+    prometheus, publish, receivers, scenarios, schemas, semver, sim, site, systems, tests,
 };
 use crate::flags::CiFlags;
 use crate::integration::{kafka::stages as kafka, rocketmq::stages as rocketmq};
 use crate::outcome::{Ended, Failure};
-use Group::{Background, Broker, Long, Named, Quick, Search, Serial};
+use Group::{Long, Named, Quick, Search, Short};
 
 type Run = fn(Depth) -> Ended<Done>;
 
@@ -20,20 +20,18 @@ pub(super) struct Stage {
     pub(super) name: &'static str,
     pub(super) what: &'static str,
     pub(super) run: Run,
+    /// It only computes, and does not depend on timing, so it can use the time that others wait.
+    pub(super) is_background: bool,
 }
 
-/// When a stage runs. The short run has those before `Long`, and must take less than 35 minutes from a
+/// When a stage runs. The short run has those before `Long`, and its budget is 30 minutes from a
 /// cold build on two cores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Group {
     /// First, and with `--quick`.
     Quick,
-    /// Next, with the machine to itself.
-    Serial,
-    /// Mostly waits for a server.
-    Broker,
-    /// Mostly compiles, and does not depend on timing: the short run has it beside the broker stages.
-    Background,
+    /// The rest of the short run.
+    Short,
     /// Only with `--deep` or by name.
     Long,
     /// Draws new input each time, so a failure may be older than the change: `cargo xtask search`.
@@ -46,7 +44,7 @@ impl Group {
     pub(super) fn label(self) -> &'static str {
         match self {
             Quick => "quick",
-            Serial | Broker | Background => "short",
+            Short => "short",
             Long => "deep",
             Search => "search",
             Named => "by name",
@@ -55,27 +53,32 @@ impl Group {
 }
 
 pub(super) const fn stage(group: Group, name: &'static str, what: &'static str, run: Run) -> Stage {
-    Stage { group, name, what, run }
+    Stage { group, name, what, run, is_background: false }
+}
+
+const fn background(group: Group, name: &'static str, what: &'static str, run: Run) -> Stage {
+    Stage { is_background: true, ..stage(group, name, what, run) }
 }
 
 const STAGES: &[Stage] = &[
     stage(Quick, "format", "cargo fmt --check", code::format),
     stage(Quick, "tidy", "rules that no other tool checks", code::tidy),
-    stage(Quick, "clippy", "lints, warnings denied", code::clippy),
-    stage(Quick, "docs", "documentation, warnings denied", code::docs),
+    background(Quick, "clippy", "lints, warnings denied", code::clippy),
+    background(Quick, "docs", "documentation, warnings denied", code::docs),
     stage(Quick, "test", "the README's test command", tests::run),
     stage(Quick, "compat", "programs and names of the releases", compat::run),
-    stage(Serial, "examples", "each example, its output checked", examples::run),
-    stage(Serial, "load", "the load generator, its JSON checked", load::run),
-    stage(Serial, "benches", "benchmarks compile, and memory is bounded", benches::run),
-    stage(Serial, "crash", "kill -9 and restart", crash::run),
-    stage(Serial, "receivers", "keylane forward against Python", receivers::run),
-    stage(Broker, "kafka-shared", "adaptor, engine and command on one broker", kafka::shared),
-    stage(Broker, "rocketmq-5.3-shared", "the same", |depth| rocketmq::shared(Latest, depth)),
-    stage(Broker, "pages", "the commands of the tutorial and the guides", pages::run),
-    stage(Broker, "prometheus", "dashboard and alerts", prometheus::run),
-    stage(Background, "sim", "the simulator: the corpus, and fixed seeds", sim::run),
-    stage(Background, "publish", "the crates as they would be published", publish::run),
+    stage(Quick, "scenarios", "the long tests, which cargo test ignores", scenarios::run),
+    stage(Short, "examples", "each example, its output checked", examples::run),
+    stage(Short, "load", "the load generator, its JSON checked", load::run),
+    stage(Short, "benches", "memory is bounded; with --deep, every benchmark", benches::run),
+    stage(Short, "crash", "kill -9 and restart", crash::run),
+    stage(Short, "receivers", "keylane forward against Python", receivers::run),
+    stage(Short, "kafka-shared", "adaptor, engine and command on one broker", kafka::shared),
+    stage(Short, "rocketmq-5.3-shared", "the same", |depth| rocketmq::shared(Latest, depth)),
+    stage(Short, "pages", "the commands of the tutorial and the guides", pages::run),
+    stage(Short, "prometheus", "dashboard and alerts", prometheus::run),
+    background(Short, "sim", "the simulator: the corpus, and fixed seeds", sim::run),
+    background(Short, "publish", "the crates as they would be published", publish::run),
     stage(Long, "planted faults", "each is found", planted::run),
     stage(Long, "readme", "the README's first command", load::readme),
     stage(Long, "instructions", "counts against the baseline", instructions::run),

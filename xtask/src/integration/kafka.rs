@@ -22,7 +22,7 @@ use xtask::brokers::{Place, Running};
 const MEMBER_KILLS: &str = "16";
 const BROKER_KILLS: &str = "6";
 
-/// The tests that share one broker. Those on librdkafka's mock cluster run in plain `cargo test`.
+/// The tests that share one broker. Those on librdkafka's mock cluster need no broker stage.
 const SHARED: Selection = &[
     "conformance::",
     "real_broker::",

@@ -18,6 +18,9 @@ const UNFINISHED: [(&str, &str); 6] = [
     ("#[ign", "ore"),
 ];
 
+/// The only reason to ignore a test. That stage runs every ignored test.
+const SCENARIO: &str = r#" = "long: cargo xtask ci --only scenarios"]"#;
+
 /// Where one machine keeps its files, again in two parts.
 const MACHINE: [(&str, &str); 4] =
     [("/wo", "rk/"), ("/ho", "me/"), ("/ro", "ot/"), ("/tmp/", "target")];
@@ -81,7 +84,7 @@ fn each_line(file: &str, line: &str, found: &mut dyn FnMut(String)) {
         return;
     }
     for (first, second) in UNFINISHED {
-        if has_word(line, &format!("{first}{second}")) {
+        if has_word(line, &format!("{first}{second}")) && !line.ends_with(SCENARIO) {
             found(format!("unfinished: {first}{second}"));
         }
     }
@@ -237,6 +240,8 @@ mod tests {
             let word = format!("{first}{second}");
             assert!(objects_to("xtask/src/a.rs", &format!("    {word} later")), "{word}");
         }
+        let ignored = |reason| objects_to("xtask/src/a.rs", &["#[ign", "ore", reason].concat());
+        assert_eq!(["]", r#" = "flaky"]"#, SCENARIO].map(ignored), [true, true, false]);
         assert!(!objects_to("xtask/src/a.rs", "let XXXL = 1;"));
         assert!(!objects_to("xtask/src/a.rs", "a_todo!()"));
     }

@@ -20,6 +20,7 @@ use crate::wire::OTHER_METADATA;
 use crate::{cluster, is_deep};
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn faults_on_the_mock_cluster_lose_nothing_and_show_in_health() {
     let matrix = Matrix::new(Brokers::mock, 24);
     if is_deep() {
@@ -49,6 +50,7 @@ fn faults_on_the_mock_cluster_lose_nothing_and_show_in_health() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn slow_commits_on_the_mock_cluster_do_not_interrupt_consumption() {
     let case = Case::new(Plain(Cooperative), Steady, every("OffsetCommit"), Slow);
     Matrix::new(Brokers::wide_mock, 1).run(&[case]);

@@ -56,6 +56,7 @@ fn await_partitions(consumer: &Consumer, count: usize) {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_broker_that_is_down_causes_no_rebalance() {
     let mocks = [cluster(), cluster()];
     let by_name = join(&mocks[0], |source| source.subscribe(["orders"]));

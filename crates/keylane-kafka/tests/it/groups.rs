@@ -57,6 +57,7 @@ fn tails(member: &Member) -> usize {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn eager_members_split_the_queues_and_take_over_what_is_left() {
     let (mut a, mut b, _cluster) = a_split(RANGE, &[]);
     // Eager: everything is given back first. (A slow machine may need a second round.)
@@ -69,6 +70,7 @@ fn eager_members_split_the_queues_and_take_over_what_is_left() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn cooperative_members_keep_what_stays() {
     let (mut a, mut b, _cluster) = a_split(COOPERATIVE, &[]);
     let kept = a.owned.keys().filter(|queue| a.revoking.contains(queue)).count();
@@ -83,6 +85,7 @@ fn cooperative_members_keep_what_stays() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_static_member_comes_back_to_its_queues() {
     let cluster = Cluster::new(2);
     let source = |id: &str| cluster.source().set(RANGE.0, RANGE.1).set("group.instance.id", id);
@@ -101,6 +104,7 @@ fn a_static_member_comes_back_to_its_queues() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn the_new_group_protocol_assigns_reads_and_commits() {
     let cluster = Cluster::new(2);
     cluster.fill(0, 0..5);
@@ -127,6 +131,7 @@ fn the_new_group_protocol_assigns_reads_and_commits() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_revoke_waits_for_the_release() {
     for settings in [RANGE, COOPERATIVE] {
         let cluster = Cluster::new(2);
@@ -153,6 +158,7 @@ fn a_revoke_waits_for_the_release() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_revoke_that_is_never_answered_ends_at_its_bound_as_lost() {
     for settings in [RANGE, COOPERATIVE] {
         let cluster = Cluster::new(2);
@@ -176,6 +182,7 @@ fn a_revoke_that_is_never_answered_ends_at_its_bound_as_lost() {
 /// LeaveGroup request, so their group ends soonest. The race is rare: run this repeatedly after
 /// a change to the close.
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_close_during_a_revoke_returns() {
     const THREADS: usize = 8;
     const CLOSES: usize = 25;
@@ -204,6 +211,7 @@ fn a_close_during_a_revoke_returns() {
 
 /// With no partition left, the close raises no further event and waits for this one's answer.
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_close_answers_a_pending_revoke_of_the_whole_assignment() {
     let cluster = Cluster::new(3);
     let source = || {
@@ -281,6 +289,7 @@ fn a_queue_that_the_engine_gives_up_brings_nothing_more() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_session_that_ran_out_is_a_loss_without_a_revoke() {
     for settings in [RANGE, COOPERATIVE] {
         let cluster = Cluster::new(1);

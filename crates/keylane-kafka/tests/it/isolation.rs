@@ -11,6 +11,7 @@ use crate::member::Member;
 use crate::observed::{events, wait_for, wait_for_problem};
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn an_unreachable_broker_is_a_problem_of_its_partition_until_it_returns() {
     let cluster = Cluster::with_brokers(3);
     (0..3).for_each(|partition| cluster.fill(partition, 0..10));

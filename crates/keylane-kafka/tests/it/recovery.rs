@@ -21,6 +21,7 @@ fn trouble(member: &Member) -> String {
 
 /// Also checks the log lines that the lease depends on against the linked librdkafka.
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn only_accepted_heartbeats_extend_the_lease() {
     let session = Duration::from_secs(20);
     for is_classic in [true, false] {
@@ -64,6 +65,7 @@ fn a_fixed_assignment_has_no_lease() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_static_member_rejoins_after_a_commit_that_outlived_its_session() {
     for strategy in ["range", COOPERATIVE.1] {
         let cluster = Cluster::new(1);
@@ -120,6 +122,7 @@ fn a_static_member_that_is_fenced_while_it_joins_rejoins_three_times() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_subscription_that_matches_no_topic_is_not_taken_for_a_stuck_join() {
     let cluster = Cluster::new(1);
     let source = KafkaSource::builder(cluster.servers(), "g").subscribe_pattern("^none.*");

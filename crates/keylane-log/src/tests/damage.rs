@@ -111,6 +111,7 @@ fn compare(disk: &Memory, whole: &Content, what: &str) -> Result<usize, Error> {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_flipped_bit_costs_its_block_at_most() {
     let disk = build();
     let whole = content(&open_on(&disk.killed(), BOOT, &options(RARELY)).unwrap());

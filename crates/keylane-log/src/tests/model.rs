@@ -372,6 +372,7 @@ impl Life {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn whatever_the_disk_does_promises_are_kept() {
     let number = |name| std::env::var(name).ok().and_then(|value| value.parse::<u64>().ok());
     let seeds = match number("KEYLANE_SEED") {

@@ -204,6 +204,7 @@ impl Case {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn open_and_repair_keep_intact_records_and_report_losses() {
     let number = |name| std::env::var(name).ok().and_then(|value| value.parse::<u64>().ok());
     let all = 0..number("KEYLANE_LOG_REPAIRS").unwrap_or(SEEDS);

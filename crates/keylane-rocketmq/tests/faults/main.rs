@@ -22,6 +22,7 @@ use fixture::Brokers;
 use fixture::Setup::{DeadLetters, Idle, Locks, NoLocks, Proxied, ProxiedIdle};
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn faults_lose_nothing_and_show_in_health() {
     let matrix = Matrix::new(Brokers::new, 24);
     if std::env::var_os("KEYLANE_DEEP").is_some_and(|deep| deep == "1") {

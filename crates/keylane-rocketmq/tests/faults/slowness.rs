@@ -196,6 +196,7 @@ fn all_cases() -> Vec<Case> {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn consumption_continues_while_one_request_type_is_slow() {
     let mut cases = if std::env::var_os("KEYLANE_DEEP").is_some_and(|deep| deep == "1") {
         all_cases()

@@ -177,6 +177,7 @@ fn a_missing_trace_topic_is_counted_and_logged_once() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_trace_topic_that_hangs_drops_records_and_delays_no_message() {
     let cluster = cluster(1);
     cluster.topic("a", "trace", 1);

@@ -11,6 +11,7 @@ fn assert_nothing_broken(seeds: impl Iterator<Item = u64>) {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn the_corpus_breaks_nothing() {
     assert_nothing_broken(corpus().into_iter());
 }

@@ -238,6 +238,7 @@ fn ready_futures_yield_to_the_tasks_of_the_application() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn health_reports_each_of_fifty_thousand_stalled_futures() {
     let (rig, runtime) = (Rig::with_queues(1), runtime(1));
     rig.produce_all(q(0), (0..50_000).map(|key| key.to_string()));

@@ -24,6 +24,7 @@ fn state_of(consumer: &Consumer, name: &str) -> Option<TenantState> {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_quiet_tenant_passes_a_spilled_flood_whose_calls_hang() {
     const FLOOD: u64 = 2_000;
     let directory = tempfile::tempdir().unwrap();

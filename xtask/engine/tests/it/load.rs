@@ -21,6 +21,7 @@ fn clean() -> Value {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn the_whole_file_of_flights_comes_out_right() {
     let run = Run::new("load --source memory --work none --shards 8 --json");
     let object = run.object();
@@ -71,6 +72,7 @@ fn every_mode_keeps_its_guarantees_through_failures_and_panics() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_broken_guarantee_is_status_1() {
     let broken = |what: &str| {
         let run = Run::new(&format!(
@@ -87,6 +89,7 @@ fn a_broken_guarantee_is_status_1() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_loss_among_the_flights_shows_in_the_balances_too() {
     let run = Run::new("load --json --break loss --source memory --work none --messages 30000");
     assert_eq!(run.status(), 1, "{}", run.errors());
@@ -126,6 +129,7 @@ fn people_get_a_table_and_a_report_that_needs_nothing_beside_it() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_run_that_is_watched_without_a_terminal_prints_lines() {
     let options = "--source memory --messages 30000 --queues 2 --keys 50 --shards 4";
     let run = Run::new(&format!("load --watch --mode key-sharded --work sleep:200us {options}"));

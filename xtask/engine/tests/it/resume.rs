@@ -26,6 +26,7 @@ fn kill_at(folder: &TempDir, moment: impl Fn(&str) -> bool) {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_killed_run_goes_on_and_every_message_is_accounted_for() {
     let folder = TempDir::new().unwrap();
     kill_at(&folder, |line| line.starts_with("producing to log"));

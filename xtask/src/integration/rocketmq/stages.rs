@@ -13,7 +13,7 @@ pub(crate) fn shared(version: RocketmqVersion, depth: Depth) -> Ended<Done> {
     with_cluster(version, "shared", Access::Plain, |running, place| test_at(running, place, depth))
 }
 
-/// This suite has no short form: its sample is part of `cargo test`.
+/// This suite has no short form: its sample is part of the stage `scenarios`.
 pub(crate) fn mock_faults(depth: Depth) -> Ended<Done> {
     let mut faults = Built::test("keylane-rocketmq", "faults")?.command();
     faults.args(["--nocapture", "--test-threads=1"]);

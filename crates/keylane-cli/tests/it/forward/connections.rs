@@ -70,6 +70,7 @@ fn old_connections_are_replaced_without_a_failure() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn handshakes_that_hang_are_bounded_and_delay_no_request() {
     const PATIENT: &str = "connection_lifetime = '1h'\nconnect_timeout = '1h'";
 

@@ -89,6 +89,7 @@ fn without_timeout() -> Shell {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn hung_requests_at_three_kills_do_not_stop_healthy_keys() {
     let (shell, is_hung) = (without_timeout(), |it: &Request| it.offset() < 4);
     let endpoint = Endpoint::start(move |it| if is_hung(it) { hang() } else { status(200) });
@@ -107,6 +108,7 @@ fn hung_requests_at_three_kills_do_not_stop_healthy_keys() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn tenants_whose_requests_hang_do_not_block_the_others() {
     let is_hung = |it: &Request| it.header("keylane-tenant").starts_with("hung");
     for hanging in [1, 30] {
@@ -210,6 +212,7 @@ fn an_endpoint_that_rejects_everything_dead_letters_one_burst() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn keys_that_get_404_back_off_and_are_a_problem_that_names_the_status() {
     let shell = Shell::new();
     let endpoint = Endpoint::start(|it| status(if it.offset() % 2 == 0 { 404 } else { 200 }));

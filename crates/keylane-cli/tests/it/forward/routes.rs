@@ -72,6 +72,7 @@ fn batches_follow_routes_and_a_tombstone_does_not_take_the_default_one() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_route_with_many_tenants_that_is_down_does_not_stop_another() {
     let [down, healthy] = [503, 200].map(|code| Endpoint::start(move |_| status(code)));
     let names: Vec<_> =
@@ -121,6 +122,7 @@ fn a_key_is_encoded_and_cannot_leave_the_path() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn one_routes_outage_does_not_affect_another() {
     for failure in [status(404), status(503), response(503, "retry-after: 3600\r\n", "")] {
         let is_held = failure.contains("retry-after");

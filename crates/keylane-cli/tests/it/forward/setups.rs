@@ -164,6 +164,7 @@ fn registry() -> Endpoint {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn each_mistake_is_found_and_its_correction_runs() {
     let (registry, closed) = (registry(), reserve());
     let (endpoint, mut wrong) = (Endpoint::start(|_| status(200)), Vec::new());

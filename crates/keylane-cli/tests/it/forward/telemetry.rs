@@ -78,6 +78,7 @@ fn the_log_can_be_json_lines() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_selector_that_matches_nothing_is_a_problem_unless_it_is_rare() {
     let url = Endpoint::start(|_| status(200)).url;
     for (settings, text) in [

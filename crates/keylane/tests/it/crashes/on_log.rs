@@ -41,6 +41,7 @@ fn fill(it: &Supervisor, topic: &str, (messages, keys): (u32, u32), special: &[(
 
 /// The scenarios mostly wait, so they share one of the test runner's threads.
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn fatal_messages_are_found_and_healthy_ones_are_not_blamed() {
     let scenarios: [(&str, fn()); 5] = [
         (

@@ -24,6 +24,7 @@ fn accused_by_a_crash(mark: &str) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_crash_after_the_pause_still_narrows_down_the_suspects() {
     // The pause covers the whole process, so it would use up that of the other tests.
     if std::env::var_os(IS_CHILD).is_none() {

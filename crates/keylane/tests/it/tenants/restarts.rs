@@ -65,6 +65,7 @@ fn repeats(script: &Script, options: impl FnOnce(Builder) -> Builder) -> u64 {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn restarts_repeat_no_message_of_the_other_tenants() {
     // Without a breaker, all of the tenant's messages end up in the lanes of their keys.
     for limits in [Limits::default(), Limits::default().circuit_breaker(None)] {
@@ -99,6 +100,7 @@ fn a_pause_before_the_new_owner_has_caught_up_repeats_no_message_of_the_other_te
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn another_function_or_none_voids_the_metadata() {
     let renamed = || Tenants::by(|_| Ok(Some("all".into())));
     let options: [&dyn Fn(Builder) -> Builder; 4] = [

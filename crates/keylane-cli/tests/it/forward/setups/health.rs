@@ -39,6 +39,7 @@ const VALID: [(Setup, &str); 20] = [
 ];
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn health_passes_for_each_valid_setup() {
     let registry = registry();
     let running = VALID.map(|(setup @ (data, settings, _), _)| {
