@@ -10,6 +10,10 @@ tests:
       - {series: 'keylane_live{consumer="c",instance="i"}', values: 1x60}
       - {series: 'keylane_polls_total{consumer="c",instance="i"}', values: 0+60x60}
       - {series: 'keylane_runnable_messages{consumer="c",instance="i"}', values: 50000-500x60}
+      - {series: 'keylane_unfinished_messages{consumer="on-time",instance="i",topic="t"}', values: 2050+900x60}
+      - {series: 'keylane_delayed_messages{consumer="on-time",instance="i",topic="t"}', values: 2000+900x60}
+      - {series: 'keylane_unfinished_messages{consumer="catches-up",instance="i",topic="t"}', values: 90000+800x60}
+      - {series: 'keylane_delayed_messages{consumer="catches-up",instance="i",topic="t"}', values: 2000+900x60}
       - {series: 'keylane_oldest_unfinished_seconds{consumer="c",instance="i",topic="t"}', values: 30x60}
       - {series: 'keylane_problems{consumer="c",instance="i",kind="standstill"}', values: 0x20 1x2 0x38}
       - {series: 'keylane_problems{consumer="c",instance="i",kind="commits"}', values: 0x60}
@@ -27,6 +31,8 @@ tests:
       - {series: 'keylane_runnable_messages{consumer="slow",instance="i"}', values: 2000+100x30}
       - {series: 'keylane_unfinished_messages{consumer="slow",instance="i",topic="t"}', values: 2000+100x30}
       - {series: 'keylane_unfinished_messages{consumer="hot",instance="i",topic="t"}', values: 2000+100x30}
+      - {series: 'keylane_unfinished_messages{consumer="overdue",instance="i",topic="t"}', values: 9000+100x30}
+      - {series: 'keylane_delayed_messages{consumer="overdue",instance="i",topic="t"}', values: 7000x30}
       - {series: 'keylane_problems{consumer="c",instance="i",kind="dead_letter"}', values: 1x30}
       - {series: 'keylane_problems{consumer="c",instance="i",kind="key_missing"}', values: 1x30}
       - {series: 'keylane_problems{consumer="c",instance="i",kind="rules_file"}', values: 1x30}
@@ -55,6 +61,7 @@ tests:
           - {labels: '{alertname="KeylaneRetentionApproaches",consumer="old"}', value: 1}
           - {labels: '{alertname="KeylaneOverBudget",consumer="format"}', value: 1}
           - {labels: '{alertname="KeylaneBacklogGrows",consumer="hot"}', value: 1}
+          - {labels: '{alertname="KeylaneBacklogGrows",consumer="overdue"}', value: 1}
           - {labels: '{alertname="KeylaneDegraded",consumer="c"}', value: 1}
           - {labels: '{alertname="KeylaneMisconfigured",consumer="c"}', value: 1}
           - {labels: '{alertname="KeylaneControlsFail",consumer="c"}', value: 1}

@@ -222,7 +222,7 @@ function renderSummary() {
     throughput: [perSecond(now.succeeded), `${compact(counters.succeeded)} delivered${counters.filtered ? `, ${compact(counters.filtered)} filtered` : ""}`],
     failed: [perSecond(now.failed), `${compact(counters.failed)} in total`],
     latency: [duration(now.p99), `median ${duration(now.p50)}`],
-    unfinished: [compact(gauges.unfinished), `${compact(gauges.runnable)} runnable, lag ${compact(gauges.lag)}`],
+    unfinished: [compact(gauges.unfinished), `${compact(gauges.runnable)} runnable, ${gauges.delayed ? `${compact(gauges.delayed)} delayed` : `lag ${compact(gauges.lag)}`}`],
     keys: [compact(gauges.keys_waiting), `${compact(gauges.parked + gauges.spilled)} messages parked`],
     dead: [hasSink() ? compact(counters.dead_lettered) : "Off", `${compact(counters.skipped - counters.filtered)} skipped`],
   };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keylane::source::{Source, SourceEvent};
-use keylane::{Consumer, ConsumerBuilder, StopReport};
+use keylane::{Consumer, ConsumerBuilder, Delayed, StopReport};
 use tokio::task::JoinSet;
 
 use crate::admin::Admin;
@@ -147,7 +147,7 @@ impl Launch {
         tokio::runtime::Handle::try_current()
             .map_err(|error| Error::start("start the service", error))?;
         let name = name::Name::claim(&mut self.parts.settings)?;
-        let Plan { origin, listeners, stop_timeout, levels, mut engine } =
+        let Plan { origin, listeners, stop_timeout, levels, delay, mut engine } =
             Plan::read(self.parts, self.concurrency)?;
         engine.settings.ignored().for_each(|warning| log::warn!("{warning}"));
         if let Some((what, fix)) = origin.doubt(&engine.settings) {
@@ -168,7 +168,7 @@ impl Launch {
             }
         };
         let replies = Replies { stores_outputs: source.transactions().is_some() };
-        let source = engine.subscription.without_own_topics(source);
+        let source = with_delay(engine.subscription.without_own_topics(source), delay);
         let gate = Arc::new(Gate::new(source.waker()));
         let (mut source, membership) = engine.state.start(source, Arc::clone(&gate))?;
         if let Some(registry) = &engine.watch.keys().routing.registry {
@@ -214,6 +214,12 @@ impl Launch {
         let _claim = Box::new(name);
         Ok(Running { admin, admin_address, probes_address, stop_timeout, levels, servers, _claim })
     }
+}
+
+fn with_delay(source: Box<dyn Source>, delay: Option<Duration>) -> Box<dyn Source> {
+    let Some(delay) = delay else { return source };
+    log::info!("delay: each message waits until it is {} old", humantime::format_duration(delay));
+    Box::new(Delayed::new(source, delay))
 }
 
 impl IntoFuture for Launch {

@@ -155,6 +155,12 @@ pub trait Source: Send {
         None
     }
 
+    /// For a source that delays messages: an estimate of the first offset that is not due yet. It only
+    /// affects metrics, and must not block. Default: `None`, every message is due.
+    fn due_position(&self, _queue: QueueId) -> Option<Position> {
+        None
+    }
+
     /// The bytes fetched and discarded since the source was created. The engine reads it after each
     /// [`poll`](Self::poll), and it must not block. Default: zeros, for a source that does not count.
     fn traffic(&self) -> Traffic {
@@ -252,6 +258,10 @@ impl<S: Source + ?Sized> Source for Box<S> {
 
     fn end_position(&self, queue: QueueId) -> Option<Position> {
         (**self).end_position(queue)
+    }
+
+    fn due_position(&self, queue: QueueId) -> Option<Position> {
+        (**self).due_position(queue)
     }
 
     fn begin_position(&self, queue: QueueId) -> Option<Position> {

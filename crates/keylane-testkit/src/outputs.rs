@@ -139,6 +139,10 @@ impl<S: Source> Source for Transactional<S> {
         self.source.metadata_max()
     }
 
+    fn due_position(&self, queue: QueueId) -> Option<Position> {
+        self.source.due_position(queue)
+    }
+
     fn begin_position(&self, queue: QueueId) -> Option<Position> {
         self.source.begin_position(queue)
     }

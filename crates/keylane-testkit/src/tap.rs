@@ -254,6 +254,10 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
         self.0.source.end_position(queue)
     }
 
+    fn due_position(&self, queue: QueueId) -> Option<keylane_source::Position> {
+        self.0.source.due_position(queue)
+    }
+
     fn begin_position(&self, queue: QueueId) -> Option<keylane_source::Position> {
         self.0.source.begin_position(queue)
     }

@@ -11,6 +11,9 @@ use keylane_source::{
 };
 
 use crate::time::Clock;
+use schedule::Schedule;
+
+mod schedule;
 
 /// A source that delays each message until it reaches an age, by this machine's clock. Age counts from
 /// when it was dead-lettered, or else from its timestamp. A message without either is delivered at
@@ -35,6 +38,7 @@ use crate::time::Clock;
 ///
 /// Messages of one queue keep their order, so a young message delays those behind it. While a queue's
 /// next message is too young, one fetch of the queue waits in memory.
+/// [`QueueMetrics::delayed`](crate::QueueMetrics::delayed) estimates how many are not due yet.
 #[derive(Debug)]
 #[doc(alias("retry_topic"))]
 pub struct Delayed<S> {
@@ -49,6 +53,7 @@ struct Held {
     messages: HoldBack<Duration>,
     /// The engine has paused the queue.
     is_paused: bool,
+    schedule: Schedule,
 }
 
 /// The Unix time at which a message that was fetched at `now` reaches `age`.
@@ -80,10 +85,14 @@ impl<S: Source> Delayed<S> {
     /// Keeps those messages of a fetch that are too young, and all behind them.
     fn hold_young(&mut self, fetch: &mut Fetch, now: Duration) {
         let due_at = |message: &Message| due_time(message, self.age, now);
-        let held = &mut self.queues.entry(fetch.queue).or_default().messages;
+        let Held { messages: held, schedule, .. } = self.queues.entry(fetch.queue).or_default();
         let due =
             fetch.messages.iter().take_while(|it| held.is_empty() && due_at(it) <= now).count();
         held.hold(fetch, due, due_at);
+        schedule.record_end(fetch.end, now, self.age);
+        if let Some(last) = fetch.messages.last() {
+            schedule.record_release(last.offset(), due_at(last));
+        }
         if !held.is_empty() {
             self.source.pause(fetch.queue);
         }
@@ -100,6 +109,7 @@ impl<S: Source> Delayed<S> {
                 && (messages.is_empty() || bytes + next.size() <= limits.bytes)
             {
                 bytes += next.size();
+                held.schedule.record_release(next.offset(), *due);
                 messages.extend(held.messages.pop());
             }
             let Some(fetch) = held.messages.fetch(*queue, messages) else { continue };
@@ -119,7 +129,9 @@ impl<S: Source> Delayed<S> {
                 _ = self.queues.remove(&queue)
             }
             SourceEvent::End { end, .. } => {
-                self.queues.entry(queue).or_default().messages.set_end(*end)
+                let held = self.queues.entry(queue).or_default();
+                held.messages.set_end(*end);
+                held.schedule.record_end(*end, now, self.age);
             }
             SourceEvent::Reset { cause, .. } => {
                 let first = self.queues.get(&queue).and_then(|it| it.messages.first_position());
@@ -143,6 +155,7 @@ impl<S: Source> Delayed<S> {
             self.source.resume(queue);
         }
         held.messages.clear();
+        held.schedule = Schedule::default();
     }
 }
 
@@ -234,6 +247,15 @@ impl<S: Source> Source for Delayed<S> {
 
     fn end_position(&self, queue: QueueId) -> Option<Position> {
         self.source.end_position(queue)
+    }
+
+    fn due_position(&self, queue: QueueId) -> Option<Position> {
+        let now = Clock.unix();
+        let own = self.queues.get(&queue).and_then(|held| match held.messages.first() {
+            Some((due, next)) if *due > now => Some(next.offset().into()),
+            _ => Position::new(held.schedule.first_not_due(now)?),
+        });
+        own.into_iter().chain(self.source.due_position(queue)).min()
     }
 
     fn begin_position(&self, queue: QueueId) -> Option<Position> {

@@ -98,7 +98,8 @@ pub struct Metrics {
     /// The search for messages that crash the process.
     pub crashes: CrashMetrics,
     /// An estimate of the messages that more workers could serve now: scale on this one. It leaves out
-    /// those that wait for their own key, a retry, a pause, a hold, a rate limit or a circuit breaker.
+    /// those that wait for their own key, a retry, a delay, a pause, a hold, a rate limit or a circuit
+    /// breaker.
     pub runnable: u64,
     /// The share of one core that the source thread used in the last second or so. Near 1 it limits
     /// throughput: see [`route_threads`](crate::ConsumerBuilder::route_threads). `None` at the start,
@@ -221,6 +222,9 @@ pub struct QueueMetrics {
     /// [`lag`](Self::lag), it leaves out what is finished behind a stuck key.
     /// `None` while the end or the position is unknown.
     pub unfinished: Option<u64>,
+    /// The part of [`unfinished`](Self::unfinished) that is not due yet under
+    /// [`Delayed`](crate::Delayed). It is an estimate while due messages remain unfetched.
+    pub delayed: u64,
     /// Every message below it is admitted or finished.
     #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub admitted_to: Option<Position>,

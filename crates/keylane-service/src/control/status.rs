@@ -151,6 +151,7 @@ fn gauges(metrics: &Metrics) -> Gauges {
         keys_waiting: metrics.lanes_held,
         lag: metrics.queues.iter().filter_map(|queue| queue.lag).sum(),
         unfinished: metrics.queues.iter().filter_map(|queue| queue.unfinished).sum(),
+        delayed: metrics.queues.iter().map(|queue| queue.delayed).sum(),
         ..Gauges::default()
     }
 }

@@ -14,6 +14,7 @@ use crate::listeners::Listeners;
 use crate::memory::Budgets;
 use crate::options::EngineOptions;
 use crate::rules::{Controls, Limits};
+use crate::settings::Time;
 use crate::source::{Broker, SYSTEMS, Sink, Subscription};
 use crate::state::plan::{StatePlan, StateSettings};
 use crate::{Error, Settings};
@@ -49,6 +50,7 @@ pub(crate) struct Plan {
     pub(crate) listeners: Listeners<Vec<std::net::SocketAddr>>,
     pub(crate) stop_timeout: Duration,
     pub(crate) levels: bool,
+    pub(crate) delay: Option<Duration>,
     pub(crate) engine: EnginePlan,
 }
 
@@ -91,6 +93,7 @@ impl Plan {
         let listeners = Listeners::read(&mut settings)?;
         let rules_file: Option<PathBuf> = settings.take("rules_file")?;
         let levels = settings.take_unclaimed("level_on_stop")? != Some(false);
+        let delay = read_delay(&mut settings)?;
         let registry = schemas.open(&mut settings)?;
         let keys = KeySettings::read(&mut settings, barrier, registry.clone())?;
         let options = EngineOptions::read(&mut settings, has_sink, registry)?;
@@ -115,8 +118,17 @@ impl Plan {
             sink,
             customize,
         };
-        Ok(Self { origin, listeners, stop_timeout, levels, engine })
+        Ok(Self { origin, listeners, stop_timeout, levels, delay, engine })
     }
+}
+
+fn read_delay(settings: &mut Settings) -> Result<Option<Duration>, Error> {
+    // Claiming the name would make a program's own variable, such as `HOOKS_RELAY`, a misspelling.
+    if settings.layer("delay").is_none() && !settings.is_off("delay") {
+        return Ok(None);
+    }
+    let delay = settings.take_unclaimed("delay")?;
+    Ok(delay.map(|Time(delay)| delay).filter(|delay| !delay.is_zero()))
 }
 
 impl EnginePlan {

@@ -161,6 +161,8 @@ sums! {
         keys_waiting,
         lag,
         unfinished,
+        /// A part of `unfinished`.
+        delayed,
     }
 }
 

@@ -48,6 +48,10 @@ macro_rules! forward_source {
             self.$source.metadata_max()
         }
 
+        fn due_position(&self, queue: keylane::QueueId) -> Option<keylane::Position> {
+            self.$source.due_position(queue)
+        }
+
         fn begin_position(&self, queue: keylane::QueueId) -> Option<keylane::Position> {
             self.$source.begin_position(queue)
         }

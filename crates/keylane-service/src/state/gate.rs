@@ -230,6 +230,10 @@ impl Source for Gated {
         self.source.recycle(emptied);
     }
 
+    fn due_position(&self, queue: QueueId) -> Option<Position> {
+        self.source.due_position(queue)
+    }
+
     fn begin_position(&self, queue: QueueId) -> Option<Position> {
         self.source.begin_position(queue)
     }

@@ -6,6 +6,7 @@
 mod admin;
 mod check;
 mod control;
+mod delay;
 mod feedback;
 mod fixture;
 mod handlers;

@@ -249,6 +249,9 @@ pub(super) const TOPIC_GAUGES: &[Series<LevelOfTopic>] = &[
     ("keylane_unfinished_messages", "Messages not yet fetched, in flight or parked.", |queues| {
         queues.iter().filter_map(|queue| queue.unfinished).sum::<u64>() as f64
     }),
+    ("keylane_delayed_messages", "Unfinished messages that are not due yet.", |queues| {
+        queues.iter().map(|queue| queue.delayed).sum::<u64>() as f64
+    }),
     ("keylane_longest_lag_messages", "The largest lag of any queue.", |queues| {
         queues.iter().filter_map(|queue| queue.lag).max().unwrap_or(0) as f64
     }),

@@ -132,6 +132,10 @@ struct SourceFlags {
     /// field:POINTER [default: the message's first position]
     #[arg(long, value_name = "SOURCE")]
     origin_id_from: Option<String>,
+    /// Sends each message only when it is this old, such as 5m; a dead letter's age counts from when it
+    /// was dead-lettered
+    #[arg(long, value_name = "TIME")]
+    delay: Option<String>,
     /// Exits at the end of the topic
     #[arg(long)]
     stop_at_end: bool,
@@ -438,6 +442,7 @@ impl Flags {
             ("tenant_field", &source.tenant_field, "--tenant-field"),
             ("tenant_header", &source.tenant_header, "--tenant-header"),
             ("origin_id_from", &source.origin_id_from, "--origin-id-from"),
+            ("delay", &source.delay, "--delay"),
             ("stop_at_end", &switch(source.stop_at_end), "--stop-at-end"),
             ("to", &endpoint.to, "--to"),
             ("path", &endpoint.path, "--path"),

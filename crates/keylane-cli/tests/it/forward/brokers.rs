@@ -2,6 +2,9 @@
 
 mod kafka_replies;
 
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
 use keylane_rocketmq::{Client, RocketMqTopics};
 use keylane_source::{Message, Offset, TopicClient};
 
@@ -100,4 +103,45 @@ fn rocketmq_dead_letters_can_go_to_an_ordinary_topic() {
     let source = format!("--rocketmq {servers}");
     let first = forward(&mut RocketMqTopics::new(client), &source, &topic, &dead);
     assert_eq!(first.body, b"0");
+}
+
+/// Publishes three waves to a running forwarder, each after the previous one has arrived.
+fn forward_with_delay(client: &mut dyn TopicClient, source: &str, topic: &str) {
+    let (sender, arrivals) = mpsc::channel();
+    let endpoint = Endpoint::start(move |request| {
+        _ = sender.send((request.offset(), Instant::now()));
+        status(200)
+    });
+    let (shell, queue) = (Shell::new(), client.queues(topic).unwrap()[0].0);
+    let options = format!("{source} --topic {topic} --group {topic} --to {}", endpoint.url);
+    let command = format!("forward --admin false --probes false --delay 800ms {options}");
+    let _forwarder = spawn(shell.command(&command).env("KEYLANE_FORWARD_START_FROM", "earliest"));
+    let messages = vec![Message::new(queue, Offset::ZERO).with_payload("x"); 5];
+    for wave in [0..5, 5..10, 10..15] {
+        let published = Instant::now();
+        client.publish(topic, &messages).unwrap();
+        for expected in wave {
+            let (offset, arrived) = arrivals.recv_timeout(super::TIMEOUT).unwrap();
+            let age = arrived - published;
+            // Timestamps are truncated to milliseconds.
+            assert!(
+                offset == expected && age > Duration::from_millis(790),
+                "{offset} after {age:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn kafka_is_forwarded_with_a_delay() {
+    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    forward_with_delay(&mut kafka_topic(&servers, &topic), &format!("--kafka {servers}"), &topic);
+}
+
+#[test]
+fn rocketmq_is_forwarded_with_a_delay() {
+    let Some((servers, topic)) = broker("KEYLANE_ROCKETMQ") else { return };
+    let client = Client::new([&servers]).unwrap();
+    client.create_topic(&topic, 2).unwrap();
+    forward_with_delay(&mut RocketMqTopics::new(client), &format!("--rocketmq {servers}"), &topic);
 }

@@ -129,3 +129,18 @@ fn the_summary_counts_each_result() {
         serde_json::json!({"delivered": 3, "filtered": 2, "dead_lettered": 1, "skipped": 0});
     crate::assert_fields(&shell.json(&format!("{command} --group b"))[0], expected);
 }
+
+#[test]
+fn a_delay_holds_back_young_messages_and_counts_them() {
+    let (shell, endpoint) = (Shell::new(), Endpoint::start(|_| status(204)));
+    let young = Record::new().with_key("k").with_payload("");
+    shell.fill(1, &[young.with_timestamp_ms(1), young, young]);
+    let options = format!("--log log --topic t --group g --delay 1h --to {}", endpoint.url);
+    let mut command =
+        shell.command(&format!("forward --admin false --probes 127.0.0.1:0 {options}"));
+    let (_forwarder, get) = start_with_probes(&shell, &mut command);
+    for (name, value) in [("keylane_succeeded_", " 1"), ("keylane_delayed_", " 2")] {
+        let is_it = |line: &str| line.starts_with(name) && line.ends_with(value);
+        wait_until(name, || get("metrics").lines().any(is_it));
+    }
+}

@@ -323,6 +323,7 @@ impl Queues {
         }
         for queue in self.all.iter_mut() {
             queue.watch_oldest(turn);
+            queue.watch_due(turn);
             queue.watch_newest(turn);
             queue.watch_uncommitted(turn);
         }

@@ -69,6 +69,7 @@ fn print_members(group: &Group) -> Result {
             state(status).to_owned(),
             text(status.partitions.len()),
             text(gauges.unfinished),
+            unless_zero(gauges.delayed),
             text(gauges.running),
             text(counters.succeeded),
             unless_zero(counters.filtered),
@@ -80,7 +81,7 @@ fn print_members(group: &Group) -> Result {
         ]
     };
     let missing = group.missing.iter().map(|(address, _)| {
-        let mut row = ["-"; 14].map(String::from);
+        let mut row = ["-"; 15].map(String::from);
         (row[0], row[3]) = (text(address), "no response".to_owned());
         row
     });
@@ -91,6 +92,7 @@ fn print_members(group: &Group) -> Result {
         "STATE",
         "PARTITIONS",
         "UNFINISHED",
+        "DELAYED",
         "RUNNING",
         "DELIVERED",
         "FILTERED",
@@ -102,7 +104,7 @@ fn print_members(group: &Group) -> Result {
     ];
     print_table(
         header,
-        &["HOST", "GROUP", "FILTERED", "SKIPPED", "SOURCE"],
+        &["HOST", "GROUP", "DELAYED", "FILTERED", "SKIPPED", "SOURCE"],
         group.members.iter().map(cells).chain(missing),
     )
 }

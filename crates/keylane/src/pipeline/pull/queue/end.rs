@@ -19,6 +19,8 @@ pub(super) struct Ends {
     /// The lowest one, since a queue can be truncated. Lookups before the first fetch do not count.
     target: Position,
     latest: Position,
+    /// The first offset that is not due yet, if the source delays messages.
+    due: Option<Position>,
     has_fetched: bool,
 }
 
@@ -41,8 +43,24 @@ impl Queue {
         self.ends = Some(Ends {
             target: before.map_or(latest, |ends| ends.target.min(latest)),
             latest,
+            due: turn.source.due_position(self.id),
             has_fetched: before.map_or(origin == Origin::Fetch, |ends| ends.has_fetched),
         });
+    }
+
+    /// Messages also become due while a queue under backpressure gets no event.
+    pub(in crate::pipeline) fn watch_due(&mut self, turn: &Turn<'_>) {
+        if let Some(ends) = self.ends.as_mut().filter(|ends| ends.due.is_some()) {
+            ends.due = turn.source.due_position(self.id);
+        }
+    }
+
+    /// The unfinished offsets that the source still delays. `None` if it delays none.
+    pub(super) fn delayed(&self) -> Option<u64> {
+        let not_due = self.end.lag(self.ends?.due?)?;
+        let reading = self.reading()?;
+        let fetched = reading.tracker.as_ref()?.unfinished() + reading.backlog.len() as u64;
+        Some(not_due.min(self.unfinished_to_end()?.saturating_sub(fetched)))
     }
 
     /// Returns whether everything is finished that the queue had when it was assigned.

@@ -51,6 +51,7 @@ impl Queue {
             },
             lag: watermark.and_then(|watermark| self.end.lag(watermark.into())),
             unfinished: self.unfinished_to_end(),
+            delayed: self.delayed().unwrap_or(0),
             admitted_to: tracker.map(|tracker| tracker.position()),
             in_flight: tracker.map_or(0, |tracker| tracker.unfinished()),
             backlog: reading.map_or(0, |reading| reading.backlog.len() as u64),

@@ -26,7 +26,8 @@ impl SourceLoop {
         });
         let admitted = of_shards.sum::<u64>().min(metrics.in_flight);
         let read = metrics.queues.iter().filter(|queue| !queue.paused_by_request);
-        let ahead: u64 = read.filter_map(|it| it.unfinished?.checked_sub(it.in_flight)).sum();
+        let ahead: u64 =
+            read.filter_map(|it| it.unfinished?.checked_sub(it.in_flight + it.delayed)).sum();
         // The keys of the messages that are not admitted yet are unknown: assume the same mix.
         admitted + ahead.saturating_mul(admitted) / metrics.in_flight.max(1)
     }
