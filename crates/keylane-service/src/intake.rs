@@ -24,6 +24,8 @@ pub(crate) struct Intake<T, S> {
     pub(crate) decode: Decode<T>,
     /// The decoder rejects invalid JSON, so the routing fields need no check of their own.
     pub(crate) parses_json: bool,
+    /// Each call runs in an OpenTelemetry span.
+    pub(crate) is_traced: bool,
     pub(crate) shared: Arc<Shared<S>>,
 }
 
@@ -31,6 +33,21 @@ pub(crate) struct Intake<T, S> {
 pub(crate) struct Withheld(Vec<Option<Outcome>>);
 
 impl<T, S> Intake<T, S> {
+    /// Creates the `tracing` span of a call.
+    pub(crate) fn span(&self, first: &Message, context: &AsyncContext, messages: usize) -> Span {
+        // Otherwise tracing's `log` feature would log every span of a program without a subscriber.
+        if !tracing::span_enabled!(Level::INFO) {
+            return Span::none();
+        }
+        let (queue, offset, attempt) = (first.queue(), first.offset().get(), context.attempt());
+        if self.is_traced {
+            // tracing-opentelemetry nests this under the current OpenTelemetry span.
+            tracing::info_span!("call", %queue, offset, attempt, messages)
+        } else {
+            tracing::info_span!(parent: None, "call", %queue, offset, attempt, messages)
+        }
+    }
+
     /// Returns a handler's arguments, or the outcome of a message that it must not get.
     pub(crate) fn message(
         &self,
@@ -118,16 +135,6 @@ fn per_message(outcome: BatchOutcome, messages: usize) -> Result<Vec<Handled>, B
         }
         _ => return Err(format!("the handler's result does not fit {messages} messages").into()),
     })
-}
-
-/// Creates the span of a call. Without the check, tracing's `log` feature would log every span of a
-/// program that has no subscriber.
-pub(crate) fn span(first: &Message, context: &AsyncContext, messages: usize) -> Span {
-    if !tracing::span_enabled!(Level::INFO) {
-        return Span::none();
-    }
-    let (offset, attempt) = (first.offset().get(), context.attempt());
-    tracing::info_span!(parent: None, "call", queue = %first.queue(), offset, attempt, messages)
 }
 
 /// Describes a JSON error without the part of the payload that serde quotes.

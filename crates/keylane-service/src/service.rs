@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use tracing::Instrument;
 
 use crate::call::Shared;
-use crate::intake::{Decode, Intake, span};
+use crate::intake::{Decode, Intake};
 use crate::launch::{Builder, Concurrency, Launch, Parts};
 use crate::source::Sink;
 use crate::{BatchCall, Call, Error, Reply, Settings};
@@ -236,7 +236,11 @@ impl<T: 'static> Service<T> {
         self
     }
 
-    /// Adds an OpenTelemetry span to each call, which continues the trace in the message's headers.
+    /// Adds an OpenTelemetry span to each call, linked to the trace in the message's headers. With
+    /// [`producer_as_parent`](keylane::Traces::producer_as_parent), it continues that trace.
+    ///
+    /// The handler's spans are nested under it. That includes `tracing` spans, if the subscriber has the
+    /// layer of `tracing-opentelemetry`.
     #[cfg(feature = "opentelemetry")]
     pub fn traced(self, traces: keylane::Traces) -> Self {
         Self { traces: Some(traces), ..self }
@@ -246,6 +250,10 @@ impl<T: 'static> Service<T> {
 /// Creates the `Launch` of a service, from an expression that makes a listener of its intake.
 macro_rules! launch {
     ($service:ident, $state:ident, $on:ident, |$intake:ident, $replies:ident| $listener:expr) => {{
+        #[cfg(feature = "opentelemetry")]
+        let is_traced = $service.traces.is_some();
+        #[cfg(not(feature = "opentelemetry"))]
+        let is_traced = false;
         // The check decodes its sample without a listener.
         let decode = Arc::new($service.decode);
         let for_check = Arc::clone(&decode);
@@ -255,10 +263,10 @@ macro_rules! launch {
             $service.parts,
             handler,
             move |builder: Builder, routing, consumer, $replies| {
-                let shared = Shared { state: $state, routing, consumer };
+                let shared = Arc::new(Shared { state: $state, routing, consumer });
                 let decode: Decode<_> = Box::new(move |message| decode(message));
                 let parses_json = $service.parses_json;
-                let $intake = Arc::new(Intake { decode, parses_json, shared: Arc::new(shared) });
+                let $intake = Arc::new(Intake { decode, parses_json, is_traced, shared });
                 let ahead = Arc::clone(&$intake);
                 let builder = builder.decodable(move |message| ahead.value(message).is_ok());
                 let listener = $listener;
@@ -283,7 +291,7 @@ impl<T: Send + 'static> Service<T> {
     {
         launch!(self, state, Futures, |intake, replies| listen::async_each(
             move |message, context| {
-                let span = span(&message, &context, 1);
+                let span = intake.span(&message, &context, 1);
                 let arguments = span.in_scope(|| intake.message(message, context));
                 let future = span.in_scope(|| arguments.map(|(value, call)| handler(value, call)));
                 let handle = async move {
@@ -307,7 +315,7 @@ impl<T: Send + 'static> Service<T> {
     {
         launch!(self, state, Threads, |intake, replies| listen::each(move |message, context| {
             let context = AsyncContext::from(&*context);
-            let _span = span(message, &context, 1).entered();
+            let _span = intake.span(message, &context, 1).entered();
             match intake.message(message.clone(), context) {
                 Ok((value, call)) => replies.message(handler(value, call)),
                 Err(outcome) => Ok(outcome),
@@ -324,7 +332,7 @@ impl<T: Send + 'static> Service<T> {
         F: Future<Output: Reply<BatchOutcome>> + Send + 'static,
     {
         launch!(self, state, Futures, |intake, replies| listen::async_batches(move |batch| {
-            let span = span(&batch[0], batch.context(0), batch.len());
+            let span = intake.span(&batch[0], batch.context(0), batch.len());
             let (arguments, withheld) = span.in_scope(|| intake.batch(&batch));
             let size = arguments.as_ref().map_or(0, |(values, _)| values.len());
             let future = span.in_scope(|| arguments.map(|(values, call)| handler(values, call)));
@@ -348,7 +356,7 @@ impl<T: Send + 'static> Service<T> {
     {
         launch!(self, state, Threads, |intake, replies| listen::batches(move |batch| {
             let batch = AsyncBatch::from(batch);
-            let _span = span(&batch[0], batch.context(0), batch.len()).entered();
+            let _span = intake.span(&batch[0], batch.context(0), batch.len()).entered();
             let (arguments, withheld) = intake.batch(&batch);
             let handled = arguments.map(|(values, call)| {
                 let size = values.len();

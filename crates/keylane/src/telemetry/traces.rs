@@ -25,7 +25,8 @@ use crate::outcome::{BatchHandled, BatchOutcome, Handled, Outcome};
 
 /// Gives each handled message a span: `listen::each(…).traced(Traces::new("kafka", "billing"))`.
 ///
-/// A span is of the kind `CONSUMER`. It has a trace of its own, is linked to the context in the
+/// A span is of the kind `CONSUMER`. It starts a new trace, unless you choose
+/// [`producer_as_parent`](Self::producer_as_parent). It is linked to the context in the
 /// message's header `traceparent`, and has the attributes of OpenTelemetry's conventions for messaging.
 /// It is the current span while the listener runs, in a future too: spans that the listener starts are
 /// its children, also those of `tracing` with the layer of `tracing-opentelemetry`. A batch has one
@@ -49,6 +50,7 @@ pub struct Traces {
     system: &'static str,
     group: Arc<str>,
     shows_keys: bool,
+    is_producer_parent: bool,
 }
 
 impl Traces {
@@ -56,13 +58,24 @@ impl Traces {
     /// conventions: `kafka`, `rocketmq`.
     pub fn new(system: &'static str, group: &str) -> Self {
         let tracer = Arc::new(global::tracer("keylane"));
-        Self { tracer, system, group: group.into(), shows_keys: false }
+        Self { tracer, system, group: group.into(), shows_keys: false, is_producer_parent: false }
     }
 
     /// Records message keys in spans. Off by default, because keys are often personal data.
     #[must_use]
     pub fn show_keys(mut self) -> Self {
         self.shows_keys = true;
+        self
+    }
+
+    /// Continues the producer's trace: a message's span becomes a child of the span in its header
+    /// `traceparent`, and keeps its link. A message without a valid header starts a new trace.
+    ///
+    /// Every attempt then joins that trace, and the default sampler follows the producer's decision.
+    /// Batch listeners, including orderly ones, only have links, because a span has one parent.
+    #[must_use]
+    pub fn producer_as_parent(mut self) -> Self {
+        self.is_producer_parent = true;
         self
     }
 
@@ -82,7 +95,14 @@ impl Traces {
         if let (true, Some(key)) = (self.shows_keys, message.key()) {
             attributes.push(KeyValue::new(of_key, String::from_utf8_lossy(key).into_owned()));
         }
-        self.begin(message.queue(), attributes, std::slice::from_ref(message))
+        let producer = producer(message);
+        let parent = match &producer {
+            Some(producer) if self.is_producer_parent => {
+                Surroundings::new().with_remote_span_context(producer.clone())
+            }
+            _ => Surroundings::new(),
+        };
+        self.begin(message.queue(), attributes, &parent, producer)
     }
 
     /// Begins the span of a batch.
@@ -91,7 +111,7 @@ impl Traces {
         let mut attributes = self.common(queue);
         let count = i64::try_from(messages.len()).unwrap_or(i64::MAX);
         attributes.push(KeyValue::new("messaging.batch.message_count", count));
-        self.begin(queue, attributes, messages)
+        self.begin(queue, attributes, &Surroundings::new(), messages.iter().filter_map(producer))
     }
 
     fn common(&self, queue: QueueId) -> Vec<KeyValue> {
@@ -104,14 +124,18 @@ impl Traces {
         ]
     }
 
-    fn begin(&self, queue: QueueId, attributes: Vec<KeyValue>, linked: &[Message]) -> Handling {
-        let links = linked.iter().filter_map(producer).map(Link::with_context).collect();
+    fn begin(
+        &self,
+        queue: QueueId,
+        attributes: Vec<KeyValue>,
+        parent: &Surroundings,
+        linked: impl IntoIterator<Item = SpanContext>,
+    ) -> Handling {
+        let links = linked.into_iter().map(Link::with_context).collect();
         let span = self.tracer.span_builder(format!("process {}", queue.topic()));
         let span = span.with_kind(SpanKind::Consumer).with_attributes(attributes);
-        // Its own trace: one trace of all that a message has caused would never end.
-        let nothing = Surroundings::new();
-        let span = self.tracer.build_with_context(span.with_links(links), &nothing);
-        Handling { span: nothing.with_span(span), is_over: false }
+        let span = self.tracer.build_with_context(span.with_links(links), parent);
+        Handling { span: parent.with_span(span), is_over: false }
     }
 }
 

@@ -162,3 +162,24 @@ fn a_future_runs_inside_its_span() {
     assert_eq!(seen.all(), [spans[0].span_context.span_id()]);
     assert_eq!(attribute(&spans[0], "keylane.outcome").as_deref(), Some("done"));
 }
+
+#[test]
+fn the_producer_can_be_the_parent_of_a_message_but_not_of_a_batch() {
+    exporter();
+    for (group, expected) in
+        [("parent-each", SpanId::from(0xb7ad_6b71_6920_3331)), ("parent-batches", SpanId::INVALID)]
+    {
+        let rig = Rig::with_queues(1);
+        produce(&rig, 2);
+        let traces = Traces::new("kafka", group).producer_as_parent();
+        let builder = rig.builder().batch_max(1);
+        let consumer = match group {
+            "parent-each" => builder.start(listen::each(|_, _| Ok(Outcome::Done)).traced(traces)),
+            _ => builder.start(listen::batches(|_| Ok(keylane::BatchOutcome::Done)).traced(traces)),
+        };
+        rig.wait_for_commit(q(0), 2);
+        consumer.unwrap().stop(crate::support::SECOND).unwrap();
+        let found = spans(group).into_iter().map(|span| (span.parent_span_id, span.links.len()));
+        assert_eq!(Vec::from_iter(found), [(expected, 1), (SpanId::INVALID, 0)], "{group}");
+    }
+}
