@@ -99,7 +99,9 @@ impl<T: 'static> Service<T> {
     /// Passes a message without a payload to the handler as `None`. Otherwise it is malformed.
     ///
     /// A tombstone has no JSON fields, so [`key_field`](Self::key_field) is looked up in its message
-    /// key, and it has no [`tenant_field`](Self::tenant_field).
+    /// key. If that lacks the field or is binary, or if other messages show that key and field differ,
+    /// the tombstone is a [barrier](Self::barrier), unless the setting `tombstone_barriers` is off.
+    /// It has no [`tenant_field`](Self::tenant_field).
     pub fn tombstones(self) -> Service<Option<T>> {
         self.map(|decode| {
             Box::new(move |message| message.payload().map(|_| decode(message)).transpose())

@@ -16,8 +16,8 @@ mod paths;
 mod read;
 mod variables;
 
-/// The settings of a [`Service`](crate::Service); the [crate documentation](crate#settings) lists
-/// them.
+/// The settings of a [`Service`](crate::Service); the [crate documentation](crate#settings) has an
+/// example.
 ///
 /// In rising precedence: the built-in defaults, [`set_default`](Self::set_default), the file, the
 /// environment, and [`set`](Self::set). `Debug` shows no values.
