@@ -15,6 +15,11 @@ let names = new Map();
 /** The host, or with the start of its id if several members have that host. */
 export const memberName = (id) => (id == null ? "No owner" : names.get(id) ?? id);
 
+const version = ({ member }) => `${member.version || "unknown"}${member.commit ? ` (${member.commit})` : ""}`;
+
+/** The distinct versions in the status of a member or a group. */
+export const versions = (status) => [...new Set((status.members ?? [status]).map(version))].sort();
+
 /** Completes the response, so that the page can treat it as one member's status. */
 export function adopt(next) {
   group = next;
@@ -59,6 +64,7 @@ function memberState({ health, paused, held_for, breaker, problems_total, notice
 const memberTable = new Table($("#members"), (it) => it.member.id, [
   { label: "Member", kind: "name", text: (it) => memberName(it.member.id) },
   { label: "State", text: (it) => memberState(it)[0], tone: (it) => memberState(it)[1] },
+  { label: "Version", text: version, shown: () => versions(group).length > 1 },
   number("Partitions", (it) => it.partitions),
   number("Unfinished", (it) => it.gauges.unfinished),
   number("Running", (it) => it.gauges.running),

@@ -3,7 +3,7 @@
 import {
   HISTORY_MS, NONE, PAGE_ROWS, Table, compact, count, drawChart, duration, element, perSecond, setText, utc, words,
 } from "./widgets.js";
-import { adopt, changed, expiry, history, memberName, renderGroup, withEnd } from "./group.js";
+import { adopt, changed, expiry, history, memberName, renderGroup, versions, withEnd } from "./group.js";
 
 const POLL_MS = 2000;
 const TIMEOUT_MS = 15000;
@@ -203,6 +203,8 @@ function renderHeader() {
   const { member, health, paused } = status;
   const uptime = `up ${duration(Math.max(1, (status.time_ms - member.started_ms) / 1000))}`;
   const identity = isGroup() ? [`all members, as ${memberName(member.id)} sees them`] : [member.host, `pid ${member.pid}`, uptime];
+  const builds = versions(status);
+  identity.push(`${builds.length > 1 ? "mixed versions:" : "Keylane"} ${builds.join(", ")}`);
   setText($("#group"), member.group ?? "Keylane");
   setText($("#member"), [member.topics.join(", "), member.source && `${member.source.kind} ${member.source.address}`, ...identity].filter(Boolean).join(" · "));
   setText($("#pause-member"), `${paused ? "Resume" : "Pause"} ${isGroup() ? "group" : "member"}`);

@@ -108,6 +108,7 @@ impl Launch {
             checks::defer(self, format);
             return Ok(Running::idle(checks::run_or_postpone()));
         }
+        log::info!("starting keylane {}", crate::version::BUILD);
         let warnings = self.parts.settings.warnings().to_vec();
         warnings.iter().for_each(|warning| log::warn!("{warning}"));
         self.consume().map_err(|error| error.with_warnings(&warnings))

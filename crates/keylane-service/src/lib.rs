@@ -110,6 +110,7 @@ mod service;
 mod settings;
 mod source;
 mod state;
+mod version;
 
 pub use admin::Admin;
 pub use call::{BatchCall, Call};

@@ -14,6 +14,7 @@ use crate::state::link::Link;
 use crate::state::roster::SILENT_MS;
 use crate::state::survey::Survey;
 use crate::state::{Clients, Location, handover, now_ms};
+pub use crate::version::BUILD;
 pub use deployment::Deployment;
 
 mod deployment;

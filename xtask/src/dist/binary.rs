@@ -64,7 +64,7 @@ impl Binary {
         } else {
             mach_o_problems(&output(program(Path::new("otool"), &["-L", &path.to_string_lossy()]))?)
         };
-        if version.trim() != format!("keylane {VERSION}") {
+        if !version.starts_with(&format!("keylane {VERSION} (")) {
             problems.push(format!("it is {:?}, not keylane {VERSION}", version.trim()));
         }
         if !problems.is_empty() {

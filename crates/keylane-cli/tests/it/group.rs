@@ -266,15 +266,40 @@ fn rules_limits_and_seeks_say_what_they_do() {
     assert!(shell.run(&seek, 0)[0].contains(effect));
 }
 
+#[test]
+fn the_status_shows_versions_and_says_when_they_differ() {
+    let shell = &Shell::new();
+    let own = format!("keylane {}\n", keylane_service::operator::BUILD);
+    assert_eq!(shell.run("--version", 0)[0], own);
+
+    let member = |id: &str, version: &str, commit: Option<&str>| {
+        let member = json!({"id": id, "group": "g", "version": version, "commit": commit});
+        respond_with(json!({"member": member, "partitions": [], "unowned": []}).to_string())
+    };
+    let new = ["a", "b"].map(|id| member(id, "0.1.7", Some("0123abcd"))).join(",");
+    let [same, _] = shell.run(&format!("status --admin {new}"), 0);
+    assert_eq!(same.matches("0.1.7 (0123abcd)").count(), 2, "{same}");
+    let [mixed, _] = shell.run(&format!("status --admin {new},{}", member("c", "0.1.0", None)), 0);
+    assert!(mixed.contains("different versions: 1 on 0.1.0, 2 on 0.1.7 (0123abcd)."), "{mixed}");
+}
+
 /// A server that is not a member, and responds to every request with a page.
 fn stranger() -> String {
+    respond_with("<p>".to_owned())
+}
+
+fn respond_with(body: String) -> String {
+    let head = "HTTP/1.1 200 OK\r\nConnection: close";
+    let response = format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             lines.take_while(|line| !line.is_empty()).for_each(drop);
-            _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n<p>");
+            _ = stream.write_all(response.as_bytes());
+            // Closing with an unread request body would reset the connection.
+            _ = std::io::copy(&mut stream, &mut std::io::sink());
         }
     });
     address

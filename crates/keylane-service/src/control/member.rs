@@ -11,6 +11,7 @@ use crate::source::{Broker, Subscription};
 use crate::state::gate::Gate;
 use crate::state::survey::Survey;
 use crate::state::{host, now_ms, random};
+use crate::version::{COMMIT, VERSION};
 
 /// The optional parts are unknown for a plain consumer.
 #[derive(Default)]
@@ -58,7 +59,8 @@ impl Member {
             source,
             group: subscription.group.clone(),
             topics: subscription.topics.clone(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: VERSION.to_owned(),
+            commit: Some(COMMIT.to_owned()),
             started_ms: now_ms(),
             ..Identity::default()
         };

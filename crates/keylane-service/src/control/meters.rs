@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 
 use super::{Node, problems};
 use crate::state::record::Ignored;
+use crate::version::{COMMIT, VERSION};
 
 /// Without upkeep, samples would pile up while nobody scrapes.
 const UPKEEP: Duration = Duration::from_secs(10);
@@ -95,6 +96,10 @@ fn record(node: &Node, is_file_invalid: bool, labels: Vec<Label>) {
         "Problems with keys or tenants that are missing or never repeat.",
         node.member.watch.as_ref().map_or(0, |watch| watch.problems().len()),
     );
+    let info = "keylane_build_info";
+    describe_gauge!(info, "Always 1; the labels have Keylane's version and commit.");
+    let build = [Label::new("version", VERSION), Label::new("commit", COMMIT)];
+    gauge!(info, [&labels[..], &build].concat()).set(1.0);
     let missing = "keylane_keys_missing_total";
     describe_counter!(missing, "Messages without the key field or header.");
     counter!(missing, labels.clone()).absolute(node.member.keys_missing());

@@ -81,6 +81,9 @@ object! {
         group: Option<String>,
         topics: Vec<String>,
         version: String,
+        /// Members before 0.1.7 leave this out.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        commit: Option<String>,
         started_ms: i64,
     }
 }

@@ -23,3 +23,4 @@ mod spans;
 mod spelling;
 mod state;
 mod streams;
+mod version;

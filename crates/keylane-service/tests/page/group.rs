@@ -18,7 +18,7 @@ fn records(first: u32) -> [Value; 2] {
         (format!("{first:016x}"), SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis());
     let partition = |index| json!({"queue": format!("hooks/{index}"), "committed": 900, "end": 903, "unfinished": 3, "in_flight": 3});
     let status = json!({
-        "member": {"id": id, "host": format!("hooks-{}", first / 20), "started_ms": time_ms - 7_200_000},
+        "member": {"id": id, "host": format!("hooks-{}", first / 20), "version": "0.1.0", "started_ms": time_ms - 7_200_000},
         "time_ms": time_ms,
         "health": {"live": true, "ready": true, "source": "working"},
         "breaker": {"state": "closed"},
@@ -60,6 +60,8 @@ fn one_member_shows_and_resolves_an_incident_of_another_among_fifty() {
     sign_in(browser, &viewer);
     browser.until("text('#members .count') == '50' && text('#partitions .count') == '1,004'");
     browser.until_text("#problems", "partitions without an owner: 3");
+    browser.until_text("#member", "mixed versions: 0.1.0, ");
+    browser.until_text("#members", "0.1.0");
     browser.until("text('#partitions td.bad') == 'No owner'");
     for text in ["globex/shop-2", "503 Service Unavailable", "/orders/4711"] {
         browser.until_text("#blocked", text);

@@ -29,7 +29,7 @@ Exit status:
 
 /// Operates consumer groups, analyzes topics, redrives dead letters and repairs the embedded log
 #[derive(Debug, Parser)]
-#[command(name = "keylane", version, after_help = EXIT_STATUS)]
+#[command(name = "keylane", version = keylane_service::operator::BUILD, after_help = EXIT_STATUS)]
 struct Flags {
     #[command(subcommand)]
     command: Command,

@@ -1,8 +1,10 @@
 //! `keylane status`.
 
+use std::collections::BTreeMap;
+
 use clap::Args;
 use keylane_cli::Result;
-use keylane_service::operator::{Incident, MemberStatus, Partition, Problem};
+use keylane_service::operator::{Identity, Incident, MemberStatus, Partition, Problem};
 use serde_json::json;
 
 use super::cell::{self, cut, duration, joined, optional, text, words};
@@ -36,6 +38,7 @@ pub(super) fn run(flags: &Flags, json: bool) -> Result {
         print_json(found.chain(missing).chain(without_owner))?;
     } else {
         print_members(&group)?;
+        print_mixed_versions(&group)?;
         print_problems(&group)?;
         blocked::print_causes(&group)?;
         print_tenants(&group)?;
@@ -77,11 +80,12 @@ fn print_members(group: &Group) -> Result {
             text(counters.failed),
             text(counters.dead_lettered),
             words(&status.breaker.state),
+            version(member),
             cut(member.source.as_ref().map(|it| format!("{} {}", it.kind, it.address)), 70),
         ]
     };
     let missing = group.missing.iter().map(|(address, _)| {
-        let mut row = ["-"; 15].map(String::from);
+        let mut row = ["-"; 16].map(String::from);
         (row[0], row[3]) = (text(address), "no response".to_owned());
         row
     });
@@ -100,6 +104,7 @@ fn print_members(group: &Group) -> Result {
         "FAILED",
         "DEAD-LETTERED",
         "BREAKER",
+        "VERSION",
         "SOURCE",
     ];
     print_table(
@@ -107,6 +112,23 @@ fn print_members(group: &Group) -> Result {
         &["HOST", "GROUP", "DELAYED", "FILTERED", "SKIPPED", "SOURCE"],
         group.members.iter().map(cells).chain(missing),
     )
+}
+
+fn version(member: &Identity) -> String {
+    let commit = member.commit.as_ref().map(|commit| format!(" ({commit})")).unwrap_or_default();
+    cut(Some(format!("{}{commit}", member.version)), 40)
+}
+
+fn print_mixed_versions(group: &Group) -> Result {
+    let mut counts = BTreeMap::<_, usize>::new();
+    for Member { status, .. } in &group.members {
+        *counts.entry(version(&status.member)).or_default() += 1;
+    }
+    if counts.len() < 2 {
+        return Ok(());
+    }
+    let all = Vec::from_iter(counts.iter().map(|(version, count)| format!("{count} on {version}")));
+    print([String::new(), format!("The members run different versions: {}.", all.join(", "))])
 }
 
 /// Lists the limits that override the settings, and are easy to forget.
