@@ -15,6 +15,9 @@ use schedule::Schedule;
 
 mod schedule;
 
+/// Every queue usually holds a fetch, outside the engine's budget, so their fetches share this size.
+const HELD_BYTES_MAX: usize = 16 << 20;
+
 /// A source that delays each message until it reaches an age, by this machine's clock. Age counts from
 /// when it was dead-lettered, or else from its timestamp. A message without either is delivered at
 /// once, and a time in the future counts as the time of the fetch.
@@ -125,9 +128,8 @@ impl<S: Source> Delayed<S> {
         let queue = event.queue();
         match event {
             SourceEvent::Fetched(fetch) => self.hold_young(fetch, now),
-            SourceEvent::Assigned { .. } | SourceEvent::Lost { .. } => {
-                _ = self.queues.remove(&queue)
-            }
+            SourceEvent::Assigned { .. } => _ = self.queues.insert(queue, Held::default()),
+            SourceEvent::Lost { .. } => _ = self.queues.remove(&queue),
             SourceEvent::End { end, .. } => {
                 let held = self.queues.entry(queue).or_default();
                 held.messages.set_end(*end);
@@ -173,7 +175,8 @@ impl<S: Source> Source for Delayed<S> {
         let wait = if is_over { Duration::ZERO } else { wait };
         let wait = self.next_wait(Clock.unix()).map_or(wait, |next| next.min(wait));
         let from = events.len();
-        let polled = self.source.poll(limits, wait, events);
+        let bytes = limits.bytes.min(HELD_BYTES_MAX / self.queues.len().max(1));
+        let polled = self.source.poll(FetchLimits { bytes, ..limits }, wait, events);
         let now = Clock.unix();
         events.extract_if(from.., |event| !self.intercept(event, now)).for_each(drop);
         if events.len() == before && polled.is_ok() {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use keylane::source::{Message, Offset, QueueId, Watermark};
+use keylane::source::{FetchLimits, Message, Offset, QueueId, Source, SourceEvent, Watermark};
 use keylane::{DeadLetter, Delayed, Outcome, listen};
 use keylane_testkit::conformance::{Capabilities, Fixture, Record};
 use keylane_testkit::script::{Script, ScriptedSource};
@@ -102,4 +102,25 @@ fn a_timestamp_in_the_future_does_not_block_the_queue() {
     let consumer = keylane::Consumer::builder(source).start(listener).unwrap();
     eventually("all are handled", || consumer.metrics().succeeded == 101);
     consumer.stop(10 * SECOND).unwrap();
+}
+
+#[test]
+fn the_fetches_of_many_queues_share_one_size_limit() {
+    let (script, payload) = (Script::new(), keylane::Bytes::from(vec![0; 100_000]));
+    let mut source = Delayed::new(script.source(), SECOND);
+    let (limits, mut events) = (FetchLimits { messages: 512, bytes: 4 << 20 }, Vec::new());
+    for index in 0..64 {
+        script.assign(q(index));
+    }
+    source.poll(limits, Duration::ZERO, &mut events).unwrap();
+    for _ in 0..10 {
+        script.produce_with(q(0), |message| message.with_payload(payload.clone()));
+    }
+    source.seek(q(0), keylane::SeekTo::Earliest);
+    source.poll(limits, Duration::ZERO, &mut events).unwrap();
+    let first = events.iter().find_map(|event| match event {
+        SourceEvent::Fetched(fetch) => Some(fetch.messages.len()),
+        _ => None,
+    });
+    assert_eq!(first, Some(2), "a 64th of 16 MiB");
 }
