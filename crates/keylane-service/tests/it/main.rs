@@ -23,4 +23,6 @@ mod spans;
 mod spelling;
 mod state;
 mod streams;
+#[cfg(feature = "opentelemetry")]
+mod traces;
 mod version;
