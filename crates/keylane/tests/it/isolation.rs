@@ -61,21 +61,26 @@ fn an_explicit_limit_counts_parked_messages_and_the_blocking_is_visible() {
     let script = Script::new();
     script.append(q(0), (0..9_000).map(|at| Message::new(q(0), offset(at)).with_key("row")));
     script.assign(q(0));
-    let events = Events::default();
-    let listener = listen::each(|_, _| {
+    let (events, stuck) = (Events::default(), Latch::new());
+    let is_stuck = stuck.clone();
+    let listener = listen::each(move |_, _| {
         std::thread::park_timeout(5 * MS);
-        Ok(Outcome::Done)
+        Ok(if is_stuck.is_open() { Outcome::TryLater(100 * MS) } else { Outcome::Done })
     });
     let builder = Consumer::builder(script.source()).in_flight_max(1_000).observer(events.clone());
     let consumer = builder.route_by(|_| Ok(Some("café".into()))).start(listener).unwrap();
     let event = events.wait_for("it", |it| matches!(it, Event::Held { by: HeldBy::Key, .. }));
     assert!(event.to_string().contains("key \"café\""), "{event}");
-    eventually("health", || problems(&consumer).iter().any(|it| it.contains("\"café\"")));
     eventually("the true wait", || consumer.metrics().hand_off.max >= SECOND);
     let metrics = consumer.metrics();
     assert_eq!(metrics.in_flight_max, 1_000);
     assert!(metrics.shards.iter().any(|shard| shard.waiting > 500));
     assert_eq!(metrics.hot_keys[0].key.bytes(), Some("café".as_bytes()));
+    assert_eq!(problems(&consumer), [""; 0], "a key that advances is no standstill");
+    stuck.open();
+    eventually("health", || {
+        problems(&consumer).iter().any(|it| it.contains("behind key \"café\""))
+    });
     consumer.stop(PATIENCE).unwrap();
 }
 

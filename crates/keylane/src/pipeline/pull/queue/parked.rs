@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use keylane_source::Offset;
+
 use super::{Queue, Reading};
 use crate::observer::{Event, HeldBy};
 use crate::pipeline::pull::budget::{Budget, Parked, Used};
@@ -20,8 +22,34 @@ const REPORT_AGAIN: Duration = Duration::from_secs(60);
 pub(super) struct Blocking {
     condition: Condition,
     seen_at: Instant,
-    /// `None` if no key dominates: an ordinary backlog of few keys looks the same, and is no problem.
+    front: Front,
+    /// `None` unless one key dominates and is stuck: a catch-up on few keys fills the limits too.
     description: Option<String>,
+}
+
+/// The progress of the longest backlog's first message.
+#[derive(Debug, Clone, Copy)]
+struct Front {
+    offset: Offset,
+    since: Instant,
+    /// The longest that an earlier message has stayed first.
+    slowest: Duration,
+}
+
+impl Front {
+    fn new(offset: Offset, now: Instant) -> Self {
+        Self { offset, since: now, slowest: Duration::ZERO }
+    }
+
+    fn advanced_to(self, offset: Offset, now: Instant) -> Self {
+        let slowest = self.slowest.max(now.saturating_duration_since(self.since));
+        if offset == self.offset { self } else { Self { offset, since: now, slowest } }
+    }
+
+    /// Slow calls are not stuck, so the wait is measured against the earlier ones.
+    fn is_stuck(self, now: Instant) -> bool {
+        now >= self.since + NOTICED.max(4 * self.slowest)
+    }
 }
 
 impl Blocking {
@@ -116,6 +144,8 @@ impl Queue {
         }
         let lag = reading.watermark().and_then(|watermark| end.lag(watermark.into()));
         let before = reading.blocking.take().filter(|it| now < it.seen_at + NOTICED);
+        let front = before.as_ref().map_or(Front::new(longest.offset, now), |it| it.front);
+        let front = front.advanced_to(longest.offset, now);
         let mut condition = before.map_or(Condition::new(now, NOTICED), |it| it.condition);
         let (key, messages) = (&longest.key, longest.messages);
         if !reading.is_stalled()
@@ -124,9 +154,9 @@ impl Queue {
             let (offset, key) = (longest.offset, Some(key.clone()));
             turn.report(Event::Held { queue, by: HeldBy::Key, offset, key, lag, lasting });
         }
-        let description = is_dominant.then(|| {
+        let description = (is_dominant && front.is_stuck(now)).then(|| {
             format!("{queue}: head-of-line blocking: {messages} messages wait behind key {key}")
         });
-        reading.blocking = Some(Blocking { condition, seen_at: now, description });
+        reading.blocking = Some(Blocking { condition, seen_at: now, front, description });
     }
 }
