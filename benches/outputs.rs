@@ -30,20 +30,23 @@ fn main() -> Result<()> {
     let mut numbers = std::env::args().skip(1).filter_map(|argument| argument.parse().ok());
     let (messages, rounds) = (numbers.next().unwrap_or(200_000), numbers.next().unwrap_or(5));
     let topics = Topics::make(&servers, messages)?;
-    let mut runs = [const { (Vec::new(), Vec::new()) }; 2];
+    let mut runs = [const { (Vec::new(), Vec::new(), Vec::new()) }; 2];
     for round in 0..rounds {
-        for (exactly_once, (rates, cpu)) in [false, true].into_iter().zip(&mut runs) {
+        for (exactly_once, (rates, cpu, fetched)) in [false, true].into_iter().zip(&mut runs) {
             let before = cpu_time().unwrap_or_default();
-            let took = topics.pass_on(round, exactly_once)?;
+            let (took, bytes) = topics.pass_on(round, exactly_once)?;
             let used = cpu_time().unwrap_or_default().saturating_sub(before);
+            // Each message has a key of 8 bytes and a payload of 100.
+            fetched.push(bytes as f64 / (108 * messages) as f64);
             rates.push(messages as f64 / took.as_secs_f64());
             cpu.push(used.as_secs_f64() * 1e6 / messages as f64);
         }
     }
     println!("{messages} messages, medians of {rounds} interleaved runs");
-    println!("outputs       |      msg/s |   CPU µs per msg");
-    for (name, (rates, cpu)) in ["at least once", "exactly once"].iter().zip(&mut runs) {
-        println!("{name:13} | {:10.0} | {:16.1}", median(rates), median(cpu));
+    println!("outputs       |      msg/s |   CPU µs per msg | fetched per byte");
+    for (name, (rates, cpu, fetched)) in ["at least once", "exactly once"].iter().zip(&mut runs) {
+        let (rate, cpu, fetched) = (median(rates), median(cpu), median(fetched));
+        println!("{name:13} | {rate:10.0} | {cpu:16.1} | {fetched:16.2}");
     }
     Ok(())
 }
@@ -73,8 +76,8 @@ impl Topics {
         Ok(Self { servers: servers.to_owned(), input, output, messages })
     }
 
-    /// Passes every message on, in a group of its own.
-    fn pass_on(&self, round: u64, exactly_once: bool) -> Result<Duration> {
+    /// Passes every message on, in a group of its own. Returns the time and the fetched bytes.
+    fn pass_on(&self, round: u64, exactly_once: bool) -> Result<(Duration, u64)> {
         let group = format!("{}-{round}-{exactly_once}", self.input);
         let partitions = (0..PARTITIONS).map(|partition| (&self.input, partition));
         let mut source = KafkaSource::builder(&self.servers, &group).assign(partitions);
@@ -113,6 +116,6 @@ impl Topics {
         let took = started.elapsed();
         let report = consumer.stop(PATIENCE)?;
         assert_eq!((report.unfinished, report.all_committed()), (0, true), "{report}");
-        Ok(took)
+        Ok((took, consumer.metrics().fetched_bytes))
     }
 }
