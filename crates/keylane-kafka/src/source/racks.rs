@@ -15,10 +15,12 @@ use crate::native::Topic;
 
 /// librdkafka's default. It finds moved replicas; a broker that is missing for this long has left.
 const SLOW_REFRESH: Duration = Duration::from_secs(300);
+/// The probes cover so many topics in 24 s.
+const PROBED_TOPICS_MAX: usize = 64;
 
 #[derive(Debug)]
 pub(super) struct RackRefresh {
-    /// Only a listing finds the new topics of a pattern.
+    /// Only a listing finds the new topics of a pattern, or a change among many topics soon enough.
     interval: Duration,
     /// The partitions of each topic; 0 if it does not exist.
     partitions: HashMap<String, usize>,
@@ -31,10 +33,10 @@ pub(super) struct RackRefresh {
 
 impl RackRefresh {
     pub(super) fn new(topics: &Topics, now: Instant) -> Self {
-        let has_pattern =
-            matches!(topics, Topics::Subscribe(all) if all.iter().any(|it| it.starts_with('^')));
+        let needs_listing = matches!(topics, Topics::Subscribe(all)
+            if all.len() > PROBED_TOPICS_MAX || all.iter().any(|it| it.starts_with('^')));
         Self {
-            interval: if has_pattern { REFRESH_EVERY } else { SLOW_REFRESH },
+            interval: if needs_listing { REFRESH_EVERY } else { SLOW_REFRESH },
             partitions: HashMap::new(),
             brokers: (0, now),
             due_at: now + REFRESH_EVERY,
@@ -85,7 +87,8 @@ mod tests {
     /// Probes every 10 s, with the partitions and brokers of each second. Returns those with a listing.
     fn listings(subscribed: &str, cluster: impl Fn(u64) -> (u32, i32)) -> Vec<u64> {
         let start = Instant::now();
-        let mut refresh = RackRefresh::new(&Topics::Subscribe(vec![subscribed.to_owned()]), start);
+        let topics = Topics::Subscribe(subscribed.split(',').map(str::to_owned).collect());
+        let mut refresh = RackRefresh::new(&topics, start);
         let probe = |second: &u64| {
             let (partitions, brokers) = cluster(*second);
             let partitions = Vec::from_iter(0..partitions);
@@ -107,6 +110,12 @@ mod tests {
             |second| (1, if (10..350).contains(&second) && second != 100 { 2 } else { 3 });
         assert_eq!(listings("^t", restart), [100, 350, 370, 390]);
         assert_eq!(listings("t", |second| (1, if second < 10 { 3 } else { 2 })), [300]);
+    }
+
+    #[test]
+    fn many_topics_are_listed_as_often_as_a_pattern() {
+        let names = Vec::from_iter((0..100).map(|n| format!("t{n}"))).join(",");
+        assert_eq!(listings(&names, |_| (1, 3))[..3], [20, 40, 60]);
     }
 
     #[test]

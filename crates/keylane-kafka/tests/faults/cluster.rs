@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
-use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
+use rdkafka::admin::{AdminClient, AdminOptions, NewPartitions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::types::RDKafkaErrorCode;
 
@@ -108,6 +108,12 @@ impl Cluster {
         // A client refreshes every topic that it has looked up, also a deleted one. After the matrix's
         // thousands of topics, the shared client would do nothing else.
         leader(&client_config(&self.servers).create().unwrap(), name, 0);
+    }
+
+    pub(crate) fn grow_topic(&self, name: &str, partitions: usize) {
+        let more = NewPartitions::new(name, partitions);
+        let results = block_on(self.admin.create_partitions([&more], &AdminOptions::new()));
+        results.unwrap().remove(0).unwrap();
     }
 
     pub(crate) fn delete_topics(&self, names: &[&str]) {

@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use keylane::{Consumer, Event, Message, Outcome, listen};
 use keylane_kafka::{KafkaSource, KafkaSourceBuilder};
+use keylane_source::{Offset, QueueId};
 use rdkafka::mocking::MockCoordinator;
 
-use crate::cluster::NODES;
+use crate::cluster::{self, CLUSTER, NODES};
 use crate::mock::Mock;
-use crate::topics::retry;
+use crate::topics::{Writer, retry, unique_name};
 
 /// Longer than the interval at which members look for new partitions and topics.
 const OUTAGE: Duration = Duration::from_secs(25);
@@ -35,16 +36,20 @@ fn join(
     let source = KafkaSource::builder(mock.api().bootstrap_servers(), "g")
         .set("client.rack", "rack-1")
         .set("session.timeout.ms", "10000");
+    start(subscribe(source), 1)
+}
+
+fn start(source: KafkaSourceBuilder, partitions: usize) -> (Consumer, Arc<AtomicU32>) {
     let revocations = Arc::new(AtomicU32::new(0));
     let counter = Arc::clone(&revocations);
-    let builder = Consumer::builder(subscribe(source).build().unwrap());
+    let builder = Consumer::builder(source.build().unwrap());
     let builder = builder.observer(move |event: &Event| {
         if matches!(event, Event::Revoking { .. } | Event::Lost { .. }) {
             counter.fetch_add(1, SeqCst);
         }
     });
     let consumer = builder.start(listen::each(|_: &Message, _| Ok(Outcome::Done))).unwrap();
-    await_partitions(&consumer, 1);
+    await_partitions(&consumer, partitions);
     (consumer, revocations)
 }
 
@@ -64,6 +69,53 @@ fn a_broker_that_is_down_causes_no_rebalance() {
     mocks.iter().for_each(|mock| mock.api().broker_down(3).unwrap());
     std::thread::sleep(OUTAGE);
     assert_eq!([by_name.1.load(SeqCst), by_pattern.1.load(SeqCst)], [0, 0]);
+}
+
+/// The eager member would report any rebalance as a revocation.
+#[test]
+fn a_rolling_restart_of_a_real_cluster_causes_no_rebalance_and_no_stall() {
+    if !crate::is_deep() {
+        return println!("skipped: KEYLANE_DEEP is not 1");
+    }
+    let Some(_cluster) = cluster::reserve() else { return };
+    let topic = unique_name("racks");
+    CLUSTER.create_topic(&topic, 3, 3, &[]);
+    let members = ["range", "cooperative-sticky"].map(|assignor| {
+        let source = KafkaSource::builder(&CLUSTER.servers, unique_name(assignor));
+        let source = source.set("client.rack", "rack-1").subscribe([&topic]);
+        start(source.set("partition.assignment.strategy", assignor), 3)
+    });
+    let mut sent = 0;
+    let mut deliver = |partitions: u32| {
+        let writer = Writer::new(&CLUSTER.servers);
+        for index in 0..partitions {
+            writer.send(&Message::new(QueueId::new(&topic, index), Offset::ZERO));
+            sent += 1;
+        }
+        retry("await the messages", || {
+            let handled = members.each_ref().map(|member| member.0.metrics().succeeded);
+            if handled == [sent; 2] { Ok(()) } else { Err(handled) }
+        });
+    };
+    for node in NODES {
+        assert!(cluster::control("down", node).wait().unwrap().success());
+        let down_at = Instant::now();
+        deliver(3);
+        println!("without node {node}: delivered after {:.1?}", down_at.elapsed());
+        std::thread::sleep(OUTAGE.saturating_sub(down_at.elapsed()));
+        assert!(cluster::control("up", node).wait().unwrap().success());
+        retry("await the replicas", || CLUSTER.is_in_sync().then_some(()).ok_or("out of sync"));
+    }
+    deliver(3);
+    assert_eq!(members.each_ref().map(|member| member.1.load(SeqCst)), [0, 0]);
+
+    CLUSTER.grow_topic(&topic, 4);
+    let grown_at = Instant::now();
+    members.iter().for_each(|member| await_partitions(&member.0, 4));
+    deliver(4);
+    println!("the added partition was read after {:.1?}", grown_at.elapsed());
+    drop(members);
+    CLUSTER.delete_topics(&[&topic]);
 }
 
 #[test]
