@@ -76,6 +76,7 @@ fn print_members(group: &Group) -> Result {
             text(gauges.running),
             text(counters.succeeded),
             unless_zero(counters.filtered),
+            unless_zero(counters.superseded),
             unless_zero(counters.skipped.saturating_sub(counters.filtered)),
             text(counters.failed),
             text(counters.dead_lettered),
@@ -85,7 +86,7 @@ fn print_members(group: &Group) -> Result {
         ]
     };
     let missing = group.missing.iter().map(|(address, _)| {
-        let mut row = ["-"; 16].map(String::from);
+        let mut row = ["-"; 17].map(String::from);
         (row[0], row[3]) = (text(address), "no response".to_owned());
         row
     });
@@ -100,6 +101,7 @@ fn print_members(group: &Group) -> Result {
         "RUNNING",
         "DELIVERED",
         "FILTERED",
+        "SUPERSEDED",
         "SKIPPED",
         "FAILED",
         "DEAD-LETTERED",
@@ -109,7 +111,7 @@ fn print_members(group: &Group) -> Result {
     ];
     print_table(
         header,
-        &["HOST", "GROUP", "DELAYED", "FILTERED", "SKIPPED", "SOURCE"],
+        &["HOST", "GROUP", "DELAYED", "FILTERED", "SUPERSEDED", "SKIPPED", "SOURCE"],
         group.members.iter().map(cells).chain(missing),
     )
 }
