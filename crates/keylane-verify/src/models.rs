@@ -32,7 +32,7 @@ pub struct Model {
 }
 
 /// All of them.
-pub const MODELS: [Model; 20] = [
+pub const MODELS: [Model; 21] = [
     Model {
         name: "tracker",
         what: "the watermark passes no message whose listener's work is not seen",
@@ -85,9 +85,16 @@ pub const MODELS: [Model; 20] = [
     Model {
         name: "stop",
         what: "a drain at any moment ends, and what was pulled before it is handled",
+        faults: &["no_bell_when_gate_moves"],
+        preemptions: Some(2),
+        run: consumer::stop,
+    },
+    Model {
+        name: "drain",
+        what: "a shard does not exit before it has handled the chunk that was sent with the drain",
         faults: &["no_bell_when_gate_moves", "read_gate_after_channel"],
         preemptions: Some(3),
-        run: consumer::stop,
+        run: consumer::drain,
     },
     Model {
         name: "revoke",

@@ -47,13 +47,6 @@ impl SourceThread {
     /// wait.
     pub(super) fn revoke(&mut self, work: &Work) -> u64 {
         self.source.revoke();
-        self.step(Duration::ZERO);
-        // These models' shard threads do not run on, so this stands in for their `on_revoked`. The
-        // source thread polls for hooks on a timer, for which the next step stands.
-        for cell in self.source_loop.shards().iter() {
-            let mut shard = cell.shard.lock();
-            while shard.next_revoked().is_some() {}
-        }
         let mut wait = Duration::ZERO;
         while !work.is_released.load(Ordering::SeqCst) {
             wait = self.step(wait);

@@ -33,6 +33,8 @@ pub(super) struct ModelSource {
     pub(super) produced: u64,
     /// Asks for a stop once everything is committed.
     pub(super) stops: bool,
+    /// Requests a drain with its first fetch.
+    pub(super) drains: bool,
     pub(super) work: Arc<Work>,
     pub(super) shared: Arc<OnceLock<Arc<Shared>>>,
     next: Option<u64>,
@@ -47,6 +49,7 @@ impl ModelSource {
         Self {
             produced,
             stops: true,
+            drains: false,
             work: Arc::clone(work),
             shared: Arc::default(),
             next: None,
@@ -66,6 +69,10 @@ impl ModelSource {
         let fetch = Fetch { queue: queue(), messages, position, end: EndOffset::At(position) };
         events.push(SourceEvent::Fetched(fetch));
         self.next = Some(end);
+        if std::mem::take(&mut self.drains) {
+            let shared = self.shared.get().expect("the consumer is running");
+            shared.request_drain("requested by the model", Duration::from_secs(30));
+        }
         true
     }
 
