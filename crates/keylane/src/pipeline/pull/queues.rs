@@ -216,8 +216,6 @@ impl Queues {
         if self.timed.is_empty() {
             return;
         }
-        // Before the shards are looked at: a call that ends after that look wakes this thread.
-        turn.shared.signals.wait_for_calls(self.wait_for_calls(turn));
         let mut locks = Vec::new();
         for slot in self.timed.take() {
             self.change(slot, turn, |queue, turn| {

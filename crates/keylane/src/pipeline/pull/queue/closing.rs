@@ -125,6 +125,8 @@ impl Queue {
     /// Goes on with the end: first the calls, then the hooks, then the last commit and the release.
     pub(super) fn close(&mut self, turn: &mut Turn<'_>) {
         let State::Closing(closing) = &mut self.state else { return };
+        // Before the shards are checked, so that a call that ends after the check wakes this thread.
+        turn.shared.signals.wait_for_calls(true);
         if !closing.drain.poll(turn) || !closing.poll_hooks(self.id, turn) {
             return;
         }
