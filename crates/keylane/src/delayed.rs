@@ -20,7 +20,7 @@ const HELD_BYTES_MAX: usize = 16 << 20;
 
 /// A source that delays each message until it reaches an age, by this machine's clock. Age counts from
 /// when it was dead-lettered, or else from its timestamp. A message without either is delivered at
-/// once, and a time in the future counts as the time of the fetch.
+/// once, and a time in the future counts from when the queue's end was first seen behind the message.
 ///
 /// Use it for a retry topic, which gives up ordering:
 ///
@@ -59,15 +59,20 @@ struct Held {
     schedule: Schedule,
 }
 
-/// The Unix time at which a message that was fetched at `now` reaches `age`.
-fn due_time(message: &Message, age: Duration, now: Duration) -> Duration {
+/// The Unix time at which a message that was fetched at `now` reaches `age`. If a time in the future
+/// counted from the fetch, a queue with wrong timestamps would advance by one fetch per delay.
+fn due_time(message: &Message, age: Duration, schedule: &Schedule, now: Duration) -> Duration {
     let letters = message.headers().iter();
     let letters = letters.filter(|(name, _)| *name == DeadLetter::GIVEN_UP_AT.as_bytes());
     // One that was given up several times has several.
     let given_up = letters.last().and_then(|(_, at)| str::from_utf8(at?).ok()?.parse().ok());
     let written = || message.timestamp_ms().and_then(|at| u64::try_from(at).ok());
     let written = given_up.or_else(written);
-    written.map_or(Duration::ZERO, |at| Duration::from_millis(at).min(now).saturating_add(age))
+    match written.map(Duration::from_millis) {
+        None => Duration::ZERO,
+        Some(at) if at <= now => at.saturating_add(age),
+        Some(_) => schedule.due_by(message.offset(), now).unwrap_or(now.saturating_add(age)),
+    }
 }
 
 impl<S: Source> Delayed<S> {
@@ -87,14 +92,15 @@ impl<S: Source> Delayed<S> {
 
     /// Keeps those messages of a fetch that are too young, and all behind them.
     fn hold_young(&mut self, fetch: &mut Fetch, now: Duration) {
-        let due_at = |message: &Message| due_time(message, self.age, now);
         let Held { messages: held, schedule, .. } = self.queues.entry(fetch.queue).or_default();
+        schedule.record_end(fetch.end, now, self.age);
+        let due_at = |message: &Message| due_time(message, self.age, schedule, now);
         let due =
             fetch.messages.iter().take_while(|it| held.is_empty() && due_at(it) <= now).count();
         held.hold(fetch, due, due_at);
-        schedule.record_end(fetch.end, now, self.age);
         if let Some(last) = fetch.messages.last() {
-            schedule.record_release(last.offset(), due_at(last));
+            let due = due_at(last);
+            schedule.record_release(last.offset(), due);
         }
         if !held.is_empty() {
             self.source.pause(fetch.queue);

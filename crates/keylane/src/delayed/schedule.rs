@@ -51,6 +51,13 @@ impl Schedule {
         self.buckets.push_back(Bucket { offsets: start..end, first_due, last_due: due });
     }
 
+    /// The time by which an offset is due, whatever its timestamp. `None`: no end has passed it.
+    pub(super) fn due_by(&self, offset: Offset, now: Duration) -> Option<Duration> {
+        let bucket = self.buckets.iter().find(|it| offset.get() < it.offsets.end)?;
+        // Earlier buckets were dropped because they were due.
+        Some(if bucket.offsets.contains(&offset.get()) { bucket.last_due } else { now })
+    }
+
     /// Returns `None` if everything up to the end is due.
     pub(super) fn first_not_due(&self, now: Duration) -> Option<u64> {
         let (position, released_due) = self.released;
@@ -79,6 +86,16 @@ mod tests {
 
     fn grow(schedule: &mut Schedule, end: u64, seconds: u64) {
         schedule.record_end(EndOffset::At(Position::new(end).unwrap()), at(seconds), DELAY);
+    }
+
+    #[test]
+    fn an_offset_is_due_one_delay_after_the_end_has_passed_it() {
+        let mut schedule = Schedule::default();
+        for (end, second) in [(10, 0), (20, 200), (30, 400)] {
+            grow(&mut schedule, end, second);
+        }
+        let due = [9, 10, 29, 30].map(|it| schedule.due_by(Offset::new(it).unwrap(), at(410)));
+        assert_eq!(due, [Some(at(410)), Some(at(520)), Some(at(720)), None]);
     }
 
     #[test]
