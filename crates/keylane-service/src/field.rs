@@ -121,6 +121,21 @@ impl Field {
             (Self::Json(_), None) => Ok(None),
         }
     }
+
+    /// Returns whether another entity could have the same value: it comes from a later alternative, or
+    /// the separator occurs in a part that another one follows.
+    fn is_ambiguous(&self, message: &Message, registry: Option<&SchemaRegistry>) -> bool {
+        let Self::Json(alternatives) = self else { return false };
+        let parts = match &alternatives[..] {
+            [first, others @ ..] if first.len() > 1 || !others.is_empty() => first,
+            _ => return false,
+        };
+        let Some(payload) = Payload::of(message, registry) else { return false };
+        parts.iter().enumerate().any(|(index, part)| match payload.find(part) {
+            Ok(Some(value)) => index + 1 < parts.len() && value.contains(&SEPARATOR),
+            _ => true,
+        })
+    }
 }
 
 fn stored_hash(text: &str) -> u32 {
@@ -181,6 +196,15 @@ pub(crate) struct Routing {
 }
 
 impl Routing {
+    /// Returns whether the key or the tenant may also be another entity's, so that it is unsafe to drop a
+    /// message for an equal one.
+    pub(crate) fn is_ambiguous(&self, message: &Message) -> bool {
+        self.key
+            .iter()
+            .chain(&self.tenant)
+            .any(|it| it.is_ambiguous(message, self.registry.as_ref()))
+    }
+
     /// The engine's `route_version`: where keys come from. After a change, all is redelivered.
     pub(crate) fn version(&self) -> Option<u32> {
         match (&self.key, &self.source_key) {

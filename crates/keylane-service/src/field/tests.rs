@@ -112,3 +112,16 @@ fn separators_count_only_between_pointers() {
     let versions = ["/a/b", "/a,/b", "/b,/a", "/a + /b"].map(|it| Field::json(it).version());
     assert_eq!(std::collections::BTreeSet::from(versions).len(), 4);
 }
+
+#[test]
+fn a_later_alternative_and_a_separator_inside_a_composite_are_ambiguous() {
+    use keylane::source::{Offset, QueueId};
+    let is_ambiguous = |field: &str, json: &'static str| {
+        let message = Message::new(QueueId::new("t", 0), Offset::new(0).unwrap());
+        Field::json(field).is_ambiguous(&message.with_payload(json), None)
+    };
+    assert!(is_ambiguous("/a + /b", r#"{"a":"x:y","b":"z"}"#));
+    assert!(!is_ambiguous("/a + /b", r#"{"a":"x","b":"y:z"}"#));
+    assert!(is_ambiguous("/a, /b", r#"{"b":5}"#));
+    assert!(!is_ambiguous("/a, /b", r#"{"a":"x:y"}"#));
+}

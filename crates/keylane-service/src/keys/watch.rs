@@ -93,9 +93,14 @@ impl KeyWatch {
     }
 
     /// Returns whether the intake would keep the message from the handler.
-    pub(crate) fn is_malformed(&self, message: &Message) -> bool {
+    fn is_malformed(&self, message: &Message) -> bool {
         self.decoder.get().is_some_and(|verify| verify(message).is_err())
             || self.keys.routing.check(message).is_err()
+    }
+
+    /// Returns whether the message will be applied, and to one known entity.
+    pub(crate) fn may_be_state(&self, message: &Message) -> bool {
+        !self.is_malformed(message) && !self.keys.routing.is_ambiguous(message)
     }
 
     fn is_unplaced_tombstone(&self, message: &Message) -> bool {

@@ -146,7 +146,7 @@ impl EnginePlan {
         let mut builder = self.options.apply(Consumer::builder(source), &self.watch);
         if let Some(is_state) = self.is_state.take() {
             let watch = Arc::clone(&self.watch);
-            builder = builder.newest_per_key(move |it| is_state(it) && !watch.is_malformed(it));
+            builder = builder.newest_per_key(move |it| is_state(it) && watch.may_be_state(it));
         }
         if let Some(sink) = self.sink.take().or(sink) {
             builder = builder.dead_letters(self.state.watch_sink(sink));
