@@ -196,7 +196,7 @@ pub(crate) struct Routing {
 }
 
 impl Routing {
-    /// Returns whether the key or the tenant may also be another entity's, so that it is unsafe to drop a
+    /// Returns whether the key or the tenant may also be another entity's, so it is unsafe to drop a
     /// message for an equal one.
     pub(crate) fn is_ambiguous(&self, message: &Message) -> bool {
         self.key

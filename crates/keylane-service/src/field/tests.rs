@@ -115,7 +115,6 @@ fn separators_count_only_between_pointers() {
 
 #[test]
 fn a_later_alternative_and_a_separator_inside_a_composite_are_ambiguous() {
-    use keylane::source::{Offset, QueueId};
     let is_ambiguous = |field: &str, json: &'static str| {
         let message = Message::new(QueueId::new("t", 0), Offset::new(0).unwrap());
         Field::json(field).is_ambiguous(&message.with_payload(json), None)

@@ -90,7 +90,7 @@ pub(super) fn checks() -> Vec<Check> {
     ]
 }
 
-/// Each kind of limited endpoint, with one member and with sixteen, at the forwarder's ceiling and timeout.
+/// Each kind of limited endpoint, with 1 and 16 members, at the forwarder's ceiling and timeout.
 pub(super) fn saturation_checks() -> Vec<Check> {
     const ALSO: &[Also] = &[Also::InTime, Also::RejectedPercent(25.0)];
     let mut checks = Vec::new();

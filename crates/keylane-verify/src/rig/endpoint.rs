@@ -108,7 +108,7 @@ impl Endpoint {
         self.now
     }
 
-    /// Returns whether it scales with its load, or 99 % of the calls have met no queue, overload or quota.
+    /// Returns whether it scales with its load, or 99 % of the calls met no queue, overload or quota.
     pub(crate) fn had_spare_capacity(&self) -> bool {
         matches!(self.capacity, Capacity::Autoscaled(_)) || 100 * self.contended <= self.started
     }

@@ -129,7 +129,7 @@ impl Default for Adaptive {
 impl Adaptive {
     /// Sets the limit to start from; the ceiling still applies. Default: 16; 1 to 1,000,000.
     ///
-    /// It doubles once per call duration while messages wait and latency does not rise.
+    /// It doubles once per call duration while messages wait, until latency rises with it.
     #[must_use]
     pub fn initial(mut self, calls: usize) -> Self {
         self.initial = calls;

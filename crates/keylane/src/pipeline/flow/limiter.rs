@@ -171,7 +171,7 @@ impl Limiter {
         self.hold.release(now)
     }
 
-    /// Records a call without a success, and the delay that the service has named for an untried message.
+    /// Records a call without a success, and the delay that the service named for an untried message.
     pub(super) fn infer_hold(
         &mut self,
         throttled_for: Option<Duration>,

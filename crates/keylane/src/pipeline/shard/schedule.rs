@@ -69,8 +69,9 @@ impl Shard {
         }
         let tenants = self.tenants.as_ref().map_or(0, |it| it.callable_messages(DEMAND_MAX));
         let demand = returned + self.lanes.ready_lanes() + self.intake.pending_messages() + tenants;
-        let is_over =
-            |flow: &ShardFlow| (demand == 0 && self.lanes.len() == 0) || !flow.shared.is_limited();
+        let is_over = |flow: &ShardFlow| {
+            (demand == 0 && self.lanes.iter().next().is_none()) || !flow.shared.is_limited()
+        };
         if self.flow.as_deref().is_some_and(is_over) {
             self.scheduler.set_rationed(false);
         }

@@ -95,7 +95,7 @@ impl Cohort {
         self.ended.iter().all(|call| call.succeeded == 0)
     }
 
-    /// Returns whether many calls time out, and others nearly do. Calls that hang have no such neighbours.
+    /// Returns whether many calls time out, and others nearly do. In a hang, none nearly does.
     pub(super) fn is_timing_out(&self) -> bool {
         let Results { all, timeouts, timeout, slowest_success } = self.meanwhile;
         timeouts >= CALLS_MIN.max(all / 4) && slowest_success >= timeout.mul_f64(NEAR_TIMEOUT)

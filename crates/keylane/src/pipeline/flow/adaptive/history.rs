@@ -1,6 +1,6 @@
 //! Tells an overload from calls that have become slower by themselves.
 //!
-//! A slow job or another mix of messages raises latency once, by any factor. A queue raises it again with
+//! A slow job or a new mix of messages raises latency once, by any factor. A queue raises it again with
 //! each doubling of the limit. So only a second rise is evidence of an overload.
 
 use super::Sample;

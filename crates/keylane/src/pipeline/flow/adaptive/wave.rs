@@ -120,7 +120,7 @@ impl Wave {
         self.elastic_pairs >= SPARE_PAIRS
     }
 
-    /// Whether the first windows show a queue beyond their error. `None`: they have too few calls, and so
+    /// Whether the first windows show a queue beyond their error. `None`: they are too short, and so
     /// have seen neither the long ones nor a queue.
     pub(super) fn finds_queue(&self) -> Option<bool> {
         let [low, high] = &self.by_limit;
