@@ -21,6 +21,8 @@ use super::{Bounds, Sample};
 const CALLS_MAX: usize = 64;
 /// With calls up to this long, the wave has a result within a second.
 const FAST: Duration = Duration::from_millis(150);
+/// From this call duration on, the wave needs over a minute to double its level.
+const SLOW: Duration = Duration::from_millis(750);
 /// Pauses and cold starts that are shorter than this cause no trial.
 const HOLD: Duration = Duration::from_secs(4);
 /// A hold ends sooner after this many call durations. With fast calls, the wave soon corrects an error.
@@ -43,7 +45,7 @@ pub(super) struct Estimate {
     history: History,
     /// The trials in a row that have restored the limit.
     failed_trials: u32,
-    /// The last trial has found a queue at the ceiling, which has to appear again.
+    /// The last trial has found a queue, which has to appear again.
     awaits_repeat: bool,
     /// The consumer has just started, and no step has ended.
     is_new: bool,
@@ -260,12 +262,15 @@ impl Estimate {
                 let limit = trial.halve(step);
                 return (Phase::Trial(trial), limit);
             }
-            // The end of a long pause looks the same, and no second doubling has confirmed the rise.
-            Verdict::Saturated(_)
-                if has_no_queue && trial.above() == bounds.max && !self.awaits_repeat =>
+            // The end of a pause or an incident looks the same. That is likely at the ceiling, where no
+            // doubling has confirmed the rise, and takes the wave minutes to correct if calls are slow.
+            Verdict::Saturated(limit)
+                if !self.awaits_repeat
+                    && !trial.is_evident()
+                    && (step.mean() >= SLOW || (has_no_queue && trial.above() == bounds.max)) =>
             {
                 self.awaits_repeat = true;
-                (DOUBLING, bounds.max)
+                (DOUBLING, trial.above().max(2 * limit))
             }
             Verdict::Saturated(limit) => {
                 (self.failed_trials, self.awaits_repeat) = (0, false);

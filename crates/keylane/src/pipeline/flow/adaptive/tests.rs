@@ -46,7 +46,7 @@ fn a_limit_that_does_not_lower_latency_is_restored_after_one_step() {
 
 #[test]
 fn it_settles_near_the_size_of_a_pool_and_doubles_again_when_the_pool_grows() {
-    let all = limits(300, |round, limit, _| at_pool(if round < 200 { 40 } else { 1_000 }, limit));
+    let all = limits(330, |round, limit, _| at_pool(if round < 200 { 40 } else { 1_000 }, limit));
     assert!(all[20..200].iter().all(|limit| (30..60).contains(limit)), "{all:?}");
     assert!(all[200..].contains(&512), "{all:?}");
 }

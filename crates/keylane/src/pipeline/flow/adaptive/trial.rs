@@ -38,6 +38,10 @@ impl Trial {
         self.above.limit()
     }
 
+    pub(super) fn is_evident(&self) -> bool {
+        self.is_evident
+    }
+
     pub(super) fn record(&mut self, sample: Sample) {
         self.above.record(sample);
     }
