@@ -218,8 +218,9 @@ function renderHeader() {
 function renderSummary() {
   const { counters, gauges } = status;
   const now = samples.at(-1) ?? {};
+  const ifAny = (name) => (counters[name] ? `, ${compact(counters[name])} ${name}` : "");
   const tiles = {
-    throughput: [perSecond(now.succeeded), `${compact(counters.succeeded)} delivered${counters.filtered ? `, ${compact(counters.filtered)} filtered` : ""}`],
+    throughput: [perSecond(now.succeeded), `${compact(counters.succeeded)} delivered${ifAny("filtered")}${ifAny("superseded")}`],
     failed: [perSecond(now.failed), `${compact(counters.failed)} in total`],
     latency: [duration(now.p99), `median ${duration(now.p50)}`],
     unfinished: [compact(gauges.unfinished), `${compact(gauges.runnable)} runnable, lag ${compact(gauges.lag)}`],

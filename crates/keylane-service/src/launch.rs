@@ -35,6 +35,7 @@ mod signals;
 
 pub(crate) type Builder = ConsumerBuilder<Box<dyn Source>>;
 pub(crate) type Customize = Box<dyn FnOnce(Builder) -> Builder + Send>;
+type IsState = Box<dyn Fn(&keylane::Message) -> bool + Send + Sync>;
 type OnStart = Box<dyn FnOnce(&Arc<Consumer>) + Send>;
 type Started = Result<Consumer, keylane::Error>;
 type Start = Box<dyn FnOnce(Builder, Arc<Routing>, ConsumerSlot, Replies) -> Started + Send>;
@@ -47,6 +48,7 @@ pub(crate) struct Parts {
     pub(crate) sink: Option<Sink>,
     pub(crate) engine: Option<Customize>,
     pub(crate) barrier: Option<Barrier>,
+    pub(crate) is_state: Option<IsState>,
     pub(crate) schemas: Schemas,
     pub(crate) clients: Option<crate::state::Clients>,
     pub(crate) reports: Reports,

@@ -155,6 +155,19 @@ impl<T: 'static> Service<T> {
         self
     }
 
+    /// Replaces a waiting message by [the next one of its key](ConsumerBuilder::newest_per_key), if
+    /// `is_state` accepts both and neither is malformed. Return `false` for partial updates, and for
+    /// messages that the handler ignores. The setting `newest_per_key = false` turns it off.
+    ///
+    /// The function and the decoder run on the thread that polls the source, so they must not block.
+    pub fn newest_per_key(
+        mut self,
+        is_state: impl Fn(&Message) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.parts.is_state = Some(Box::new(is_state));
+        self.set_default("newest_per_key", "true")
+    }
+
     /// Reads this source instead of one from the settings, for example a log that the program also
     /// writes. Dead letters then need [`dead_letters`](Self::dead_letters).
     pub fn source(mut self, source: impl Source + 'static) -> Self {

@@ -131,6 +131,7 @@ fn counters(metrics: &Metrics, member: &Member) -> Counters {
         skipped: metrics.skipped,
         filtered: member.filtered().min(metrics.skipped),
         dead_lettered: metrics.dead_lettered,
+        superseded: metrics.superseded,
         postponed: metrics.flow.postponed,
         timed_out: metrics.flow.timed_out,
         keys_missing: member.keys_missing(),

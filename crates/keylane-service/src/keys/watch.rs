@@ -92,14 +92,16 @@ impl KeyWatch {
         self.keys.is_barrier(message) || self.is_unplaced_tombstone(message)
     }
 
+    /// Returns whether the intake would keep the message from the handler.
+    pub(crate) fn is_malformed(&self, message: &Message) -> bool {
+        self.decoder.get().is_some_and(|verify| verify(message).is_err())
+            || self.keys.routing.check(message).is_err()
+    }
+
     fn is_unplaced_tombstone(&self, message: &Message) -> bool {
         let routing = &self.keys.routing;
         // One that no handler gets needs no order, and could block its partition indefinitely.
-        let is_malformed = || {
-            self.decoder.get().is_some_and(|verify| verify(message).is_err())
-                || routing.check(message).is_err()
-        };
-        if !self.keys.orders_tombstone(message) || is_malformed() {
+        if !self.keys.orders_tombstone(message) || self.is_malformed(message) {
             return false;
         }
         let has_identity = routing.identity_by_own_key(message).is_some();

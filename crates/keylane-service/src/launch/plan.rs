@@ -7,7 +7,7 @@ use std::time::Duration;
 use keylane::Consumer;
 use keylane::source::Source;
 
-use super::{Builder, Concurrency, Customize, Parts};
+use super::{Builder, Concurrency, Customize, IsState, Parts};
 use crate::error::explain;
 use crate::keys::{KeySettings, KeyWatch};
 use crate::listeners::Listeners;
@@ -63,6 +63,8 @@ pub(crate) struct EnginePlan {
     /// `open_max` or `shards`, unless the program changes it in the builder.
     pub(crate) workers: usize,
     options: EngineOptions,
+    /// Present if `newest_per_key` is on.
+    is_state: Option<IsState>,
     sink: Option<Sink>,
     customize: Option<Customize>,
 }
@@ -91,6 +93,8 @@ impl Plan {
         let listeners = Listeners::read(&mut settings)?;
         let rules_file: Option<PathBuf> = settings.take("rules_file")?;
         let levels = settings.take_unclaimed("level_on_stop")? != Some(false);
+        let keeps_newest = settings.take_unclaimed("newest_per_key")? == Some(true);
+        let is_state = keeps_newest.then(|| parts.is_state.unwrap_or_else(|| Box::new(|_| true)));
         let registry = schemas.open(&mut settings)?;
         let keys = KeySettings::read(&mut settings, barrier, registry.clone())?;
         let options = EngineOptions::read(&mut settings, has_sink, registry)?;
@@ -112,6 +116,7 @@ impl Plan {
             state,
             workers,
             options,
+            is_state,
             sink,
             customize,
         };
@@ -127,6 +132,10 @@ impl EnginePlan {
         sink: Option<Sink>,
     ) -> Result<Builder, Error> {
         let mut builder = self.options.apply(Consumer::builder(source), &self.watch);
+        if let Some(is_state) = self.is_state.take() {
+            let watch = Arc::clone(&self.watch);
+            builder = builder.newest_per_key(move |it| is_state(it) && !watch.is_malformed(it));
+        }
         if let Some(sink) = self.sink.take().or(sink) {
             builder = builder.dead_letters(self.state.watch_sink(sink));
         }

@@ -142,6 +142,7 @@ sums! {
         /// A part of `skipped`.
         filtered,
         dead_lettered,
+        superseded,
         postponed,
         timed_out,
         keys_missing,

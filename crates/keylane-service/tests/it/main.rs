@@ -10,6 +10,7 @@ mod feedback;
 mod fixture;
 mod handlers;
 mod keys;
+mod newest;
 mod process;
 mod reference;
 mod released;

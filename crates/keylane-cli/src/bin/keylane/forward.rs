@@ -195,6 +195,9 @@ struct MessageFlags {
     /// Skips messages without a payload
     #[arg(long)]
     skip_tombstones: bool,
+    /// Replaces a waiting message by the next one of its key; for messages that are complete states
+    #[arg(long)]
+    newest_per_key: bool,
     /// Lists only these message headers in keylane-headers; separated by commas, * ends a prefix
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     keep_headers: Vec<String>,
@@ -302,17 +305,19 @@ fn forward(mut settings: Settings, shows_request: bool, json: bool) -> Result {
 fn summary(report: &StopReport, metrics: &Metrics, filtered: u64, json: bool) -> String {
     // The engine counts filtered messages as skipped.
     let skipped = metrics.skipped.saturating_sub(filtered);
-    let Metrics { succeeded: delivered, dead_lettered, .. } = metrics;
+    let Metrics { succeeded: delivered, dead_lettered, superseded, .. } = metrics;
     if !json {
+        let replaced =
+            if *superseded > 0 { format!(", {superseded} superseded") } else { String::new() };
         return format!(
             "{report}\n{delivered} delivered, {filtered} filtered, {dead_lettered} dead-lettered, \
-             {skipped} skipped"
+             {skipped} skipped{replaced}"
         );
     }
     json!({
         "unfinished": report.unfinished, "summary": report.to_string(), "delivered": delivered,
         "filtered": filtered, "dead_lettered": dead_lettered, "skipped": skipped,
-        "redelivered": report.redelivered,
+        "redelivered": report.redelivered, "superseded": superseded,
     })
     .to_string()
 }
@@ -329,7 +334,13 @@ fn launch(
             settings.set_default("batch_distinct_keys", true).set("batch_max", size, "batch");
     }
     let (filter, routes) = (Arc::clone(&endpoint.filter), Arc::clone(&endpoint.routes));
-    let service = payloads.service(settings).count_filtered(filter.filtered());
+    // The service reports an invalid value.
+    let keeps_newest = matches!(routes::peek(&settings, "newest_per_key"), Ok(Some(true)));
+    let mut service = payloads.service(settings).count_filtered(filter.filtered());
+    if keeps_newest {
+        let filter = Arc::clone(&filter);
+        service = service.newest_per_key(move |message| filter.would_pass(message));
+    }
     let unused = Arc::clone(&filter);
     let service = service.watch_unused_filters(move || {
         let all = unused.mismatches(misses::REPORT_AFTER);
@@ -452,6 +463,7 @@ impl Flags {
             ("schema_registry.keys", &switch(messages.schema_keys), "--schema-keys"),
             ("payload_format", &messages.payload_format, "--payload-format"),
             ("skip_tombstones", &switch(messages.skip_tombstones), "--skip-tombstones"),
+            ("newest_per_key", &switch(messages.newest_per_key), "--newest-per-key"),
             ("keep_headers", &list(&messages.keep_headers), "--keep-headers"),
             ("drop_headers", &list(&messages.drop_headers), "--drop-headers"),
             ("proxy", &connections.proxy, "--proxy"),

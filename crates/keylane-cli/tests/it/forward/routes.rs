@@ -188,3 +188,32 @@ fn filtered_messages_do_not_refill_the_dead_letter_budget() {
     drop(forwarder);
     assert!(shell.letters().len() <= 2, "{:?}", shell.reasons());
 }
+
+#[test]
+fn only_a_message_that_is_sent_supersedes_another() {
+    for batch in ["", "--batch 4"] {
+        let (shell, endpoint) = (Shell::new(), Endpoint::start(|_| status(204)));
+        for (key, last) in [("a", Some(r#"{"test": true}"#)), ("b", Some("{")), ("c", None)] {
+            let record = Record::new().with_key(key);
+            let state = record.with_payload("{}");
+            shell.fill(1, &[state, state, last.map_or(record, |it| record.with_payload(it))]);
+        }
+        let command = format!(
+            "forward --log log --topic t --dead-letter-topic dead --admin false --probes false \
+             --stop-at-end --newest-per-key --skip-tombstones --filter field:test!=true \
+             --to {} {batch} --group g",
+            endpoint.url
+        );
+        let mut sent: Vec<_> = if batch.is_empty() {
+            let [text, _] = shell.run(&command, 0);
+            let counts = "3 delivered, 2 filtered, 1 dead-lettered, 0 skipped, 3 superseded\n";
+            assert!(text.ends_with(counts), "{text}");
+            endpoint.requests().iter().map(|it| it.offset()).collect()
+        } else {
+            assert_eq!(shell.json(&command)[0]["superseded"], 3);
+            endpoint.requests().iter().flat_map(offsets).collect()
+        };
+        sent.sort_unstable();
+        assert_eq!(sent, [1, 4, 7]);
+    }
+}

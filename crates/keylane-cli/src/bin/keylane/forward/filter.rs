@@ -44,6 +44,13 @@ struct Condition {
     none_of: Vec<String>,
 }
 
+impl Condition {
+    fn accepts(&self, value: Option<&[u8]>) -> bool {
+        let is_in = |all: &[String]| all.iter().any(|it| Some(it.as_bytes()) == value);
+        !is_in(&self.none_of) && (self.one_of.is_empty() || is_in(&self.one_of))
+    }
+}
+
 /// A condition names a field, and the payload has none to compare.
 struct NotJson;
 
@@ -84,24 +91,14 @@ impl Filter {
         let evidence = self.evidence_of(topic);
         let (mut passes, mut should_report) = (true, false);
         for (index, (subject, condition)) in self.conditions.iter().enumerate() {
-            let value = match (subject, message.payload()) {
-                (Subject::Header(name), _) => message.headers().last(name).flatten().map(Cow::from),
-                (Subject::Field(segments, pointer), Some(payload)) => match &self.registry {
-                    Some(registry) => {
-                        registry.field(message, pointer).map_err(|it| it.to_string())?
-                    }
-                    None => field(payload, segments).map_err(|NotJson| why_not_json(payload))?,
-                },
-                // A deletion has no fields, and must reach a receiver that has the entity.
-                (Subject::Field(..), None) => continue,
-            };
+            // A deletion has no fields, and must reach a receiver that has the entity.
+            if matches!(subject, Subject::Field(..)) && message.payload().is_none() {
+                continue;
+            }
+            let value = self.value(subject, message)?;
             should_report |=
                 evidence.record_value(index, value.as_deref(), || self.names(subject, message));
-            let is_in =
-                |all: &[String]| all.iter().any(|it| Some(it.as_bytes()) == value.as_deref());
-            if is_in(&condition.none_of)
-                || !(condition.one_of.is_empty() || is_in(&condition.one_of))
-            {
+            if !condition.accepts(value.as_deref()) {
                 passes = false;
                 break;
             }
@@ -114,6 +111,30 @@ impl Filter {
             self.mismatches_of(topic, REPORT_AFTER).into_iter().for_each(Mismatch::log);
         }
         Ok(passes)
+    }
+
+    /// Returns whether a message with a payload [passes](Self::passes), without counting it.
+    pub(super) fn would_pass(&self, message: &Message) -> bool {
+        self.conditions.iter().all(|(subject, condition)| {
+            self.value(subject, message).is_ok_and(|value| condition.accepts(value.as_deref()))
+        })
+    }
+
+    fn value<'a>(
+        &self,
+        subject: &Subject,
+        message: &'a Message,
+    ) -> Result<Option<Cow<'a, [u8]>>, String> {
+        let payload = message.payload().unwrap_or_default();
+        match (subject, &self.registry) {
+            (Subject::Header(name), _) => Ok(message.headers().last(name).flatten().map(Cow::from)),
+            (Subject::Field(_, pointer), Some(registry)) => {
+                registry.field(message, pointer).map_err(|it| it.to_string())
+            }
+            (Subject::Field(segments, _), None) => {
+                field(payload, segments).map_err(|NotJson| why_not_json(payload).to_owned())
+            }
+        }
     }
 
     /// The number of messages that it has skipped.

@@ -72,6 +72,7 @@ fn print_members(group: &Group) -> Result {
             text(gauges.running),
             text(counters.succeeded),
             unless_zero(counters.filtered),
+            unless_zero(counters.superseded),
             unless_zero(counters.skipped.saturating_sub(counters.filtered)),
             text(counters.failed),
             text(counters.dead_lettered),
@@ -80,7 +81,7 @@ fn print_members(group: &Group) -> Result {
         ]
     };
     let missing = group.missing.iter().map(|(address, _)| {
-        let mut row = ["-"; 14].map(String::from);
+        let mut row = ["-"; 15].map(String::from);
         (row[0], row[3]) = (text(address), "no response".to_owned());
         row
     });
@@ -94,6 +95,7 @@ fn print_members(group: &Group) -> Result {
         "RUNNING",
         "DELIVERED",
         "FILTERED",
+        "SUPERSEDED",
         "SKIPPED",
         "FAILED",
         "DEAD-LETTERED",
@@ -102,7 +104,7 @@ fn print_members(group: &Group) -> Result {
     ];
     print_table(
         header,
-        &["HOST", "GROUP", "FILTERED", "SKIPPED", "SOURCE"],
+        &["HOST", "GROUP", "FILTERED", "SUPERSEDED", "SKIPPED", "SOURCE"],
         group.members.iter().map(cells).chain(missing),
     )
 }
