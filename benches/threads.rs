@@ -232,5 +232,6 @@ fn interval(calls: &AtomicU64, prefetched: u64, calls_max: u64) -> [f64; 2] {
     let (calls, took) = ((count() - calls_before) as f64, began.elapsed());
     assert!(measured_or(took >= 100 * MS, true), "the backlog has run out");
     let cpu = cpu_time().unwrap_or_default() - cpu_before;
-    [calls / took.as_secs_f64(), cpu.as_secs_f64() * 1e6 / calls]
+    // Calls have continued during that read, and their CPU time is included.
+    [calls / took.as_secs_f64(), cpu.as_secs_f64() * 1e6 / (count() - calls_before) as f64]
 }
