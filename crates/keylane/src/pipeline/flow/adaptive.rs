@@ -78,6 +78,11 @@ impl AdaptiveLimit {
         self.estimate.is_saturated()
     }
 
+    /// Returns whether it is below its ceiling, and has not found the capacity.
+    pub(super) fn is_growing(&self) -> bool {
+        self.is_below_ceiling() && !self.estimate.is_tracking()
+    }
+
     /// Returns whether messages have recently waited for a permit.
     pub(super) fn has_demand(&self) -> bool {
         self.demand.is_some()

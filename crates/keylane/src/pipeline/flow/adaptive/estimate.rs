@@ -21,14 +21,10 @@ use super::{Bounds, Sample};
 const CALLS_MAX: usize = 64;
 /// With calls up to this long, the wave has a result within a second.
 const FAST: Duration = Duration::from_millis(150);
-/// From this call duration on, the wave needs over a minute to double its level.
-const SLOW: Duration = Duration::from_millis(750);
 /// Pauses and cold starts that are shorter than this cause no trial.
 const HOLD: Duration = Duration::from_secs(4);
 /// A hold ends sooner after this many call durations. With fast calls, the wave soon corrects an error.
 const HOLD_CALLS: u32 = 4;
-/// With this many calls per success, a hold would only cause further refusals.
-const REFUSING: f64 = 3.0;
 /// At the ceiling, a trial costs a step. The first one comes after about this many call durations, and
 /// each one that fails doubles the interval, up to three times.
 const TRIAL_INTERVAL: u32 = 8;
@@ -101,6 +97,11 @@ impl Estimate {
     /// Returns whether there is evidence of a queue or a quota, or a trial looks for it.
     pub(super) fn is_saturated(&self) -> bool {
         !matches!(self.phase, Phase::Doubling { .. } | Phase::Joining(_) | Phase::AtCeiling { .. })
+    }
+
+    /// Returns whether a trial has proven that.
+    pub(super) fn is_tracking(&self) -> bool {
+        matches!(self.phase, Phase::Tracking(_))
     }
 
     fn is_lowering(&self) -> bool {
@@ -220,10 +221,8 @@ impl Estimate {
             // The overload has already lasted for as long as the step's calls.
             _ if is_overloaded => match HOLD.min(HOLD_CALLS * step.mean()).checked_sub(step.mean())
             {
-                Some(left) if step.attempts(running) < REFUSING => {
-                    (Phase::Holding { until: running.now + left }, limit)
-                }
-                _ => return start_trial(step, trend),
+                Some(left) => (Phase::Holding { until: running.now + left }, limit),
+                None => return start_trial(step, trend),
             },
             Phase::AtCeiling { until_unix } if survey.unix < until_unix => (phase, limit),
             Phase::AtCeiling { .. } => return start_trial(step, trend),
@@ -267,10 +266,10 @@ impl Estimate {
             Verdict::Saturated(limit)
                 if !self.awaits_repeat
                     && !trial.is_evident()
-                    && (step.mean() >= SLOW || (has_no_queue && trial.above() == bounds.max)) =>
+                    && (step.mean() > FAST || trial.first_limit() == bounds.max) =>
             {
                 self.awaits_repeat = true;
-                (DOUBLING, trial.above().max(2 * limit))
+                (DOUBLING, trial.first_limit().div_ceil(2).max(2 * limit))
             }
             Verdict::Saturated(limit) => {
                 (self.failed_trials, self.awaits_repeat) = (0, false);

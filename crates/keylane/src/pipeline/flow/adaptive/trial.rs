@@ -10,6 +10,8 @@ pub(super) struct Trial {
     above: Cohort,
     /// The estimate from the last step that has lowered latency.
     capacity: Option<usize>,
+    /// The limit before the trial.
+    first_limit: usize,
     has_risen_twice: bool,
     /// Calls time out, or latency has risen a third time in spite of the trial. That is evidence of a
     /// queue even if other members keep it from shrinking.
@@ -30,12 +32,14 @@ impl Trial {
     /// Returns the first limit too, which takes back the two doublings that have raised latency.
     pub(super) fn start(above: Cohort, has_risen_twice: bool) -> (Self, usize) {
         let (limit, is_evident) = (above.limit().div_ceil(4), above.is_timing_out());
-        (Self { above, capacity: None, has_risen_twice, is_evident }, limit)
+        (
+            Self { first_limit: above.limit(), above, capacity: None, has_risen_twice, is_evident },
+            limit,
+        )
     }
 
-    /// The limit of the previous step.
-    pub(super) fn above(&self) -> usize {
-        self.above.limit()
+    pub(super) fn first_limit(&self) -> usize {
+        self.first_limit
     }
 
     pub(super) fn is_evident(&self) -> bool {
@@ -56,8 +60,11 @@ impl Trial {
     ) -> Verdict {
         let (limit, gain) = (step.limit(), self.above.slowdown(step, running));
         debug_assert!(limit <= self.above.limit(), "a trial only lowers the limit");
-        self.is_evident |= step.is_timing_out()
-            || (self.has_risen_twice && step.slowdown(&self.above, running) >= NOISE);
+        // A run of failing keys raises the cost in any step, and a small limit cannot fill a queue.
+        let may_be_shared =
+            self.has_risen_twice && self.first_limit > initial && step.attempts(running) < NOISE;
+        self.is_evident |=
+            step.is_timing_out() || (may_be_shared && step.slowdown(&self.above, running) >= NOISE);
         if gain >= NOISE || self.is_evident {
             // A small further gain is the rest of a queue that drains, unless others share that queue.
             let earlier = self

@@ -278,8 +278,7 @@ impl Flow {
             || (!report.is_throttled
                 && (report.has_untried || (is_saturated && !report.was_suspect)));
         let (now, unix, latency) = (state.now, state.unix(), state.latency.mean);
-        let is_growing =
-            !is_saturated && state.adaptive.as_ref().is_some_and(AdaptiveLimit::is_below_ceiling);
+        let is_growing = state.adaptive.as_ref().is_some_and(AdaptiveLimit::is_growing);
         let longest = if is_growing { COOLDOWN_WHILE_GROWING } else { COOLDOWN_MAX };
         let cooldown = latency.saturating_sub(took).min(longest);
         if succeeded > 0 {
