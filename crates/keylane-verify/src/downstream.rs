@@ -21,8 +21,6 @@ pub struct Check {
     pub name: String,
     /// Only the long form of CI runs it.
     pub is_slow: bool,
-    /// The engine is known to miss its targets, so it runs only when it is named.
-    pub is_missed: bool,
     run: Box<dyn Fn(u64) -> Vec<Figure>>,
 }
 
@@ -39,7 +37,7 @@ pub fn checks() -> impl Iterator<Item = Check> {
 
 impl Check {
     fn new(name: impl Into<String>, run: impl Fn(u64) -> Vec<Figure> + 'static) -> Self {
-        Self { name: name.into(), is_slow: false, is_missed: false, run: Box::new(run) }
+        Self { name: name.into(), is_slow: false, run: Box::new(run) }
     }
 
     fn slow(self) -> Self {

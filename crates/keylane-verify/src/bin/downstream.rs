@@ -30,10 +30,6 @@ fn main() -> ExitCode {
         if !check.name.contains(&name) || (check.is_slow && seeds.is_none()) {
             continue;
         }
-        if check.is_missed && name.is_empty() {
-            println!("{}: a known miss; name it to see its figures", check.name);
-            continue;
-        }
         for seed in 1..=seeds.unwrap_or(1) {
             let figures = check.run(seed);
             let shown: Vec<_> = figures.iter().map(ToString::to_string).collect();

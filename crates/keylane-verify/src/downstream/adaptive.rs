@@ -108,11 +108,7 @@ pub(super) fn saturation_checks() -> Vec<Check> {
                     format!("{capacity:?} × {millis} ms, {consumers} members {stagger:?} apart");
                 let latency_max = if consumers == 1 { 3.0 } else { 8.0 };
                 let targets = (96 / consumers as usize, 80.0, latency_max);
-                let is_missed = match consumers {
-                    1 => (capacity, millis) == (Collapsing(96), 200),
-                    _ => capacity != Pool(96) || !stagger.is_zero(),
-                };
-                checks.push(Check { is_missed, ..check(&name, setup, targets, ALSO).slow() });
+                checks.push(check(&name, setup, targets, ALSO).slow());
             }
         }
     }
