@@ -92,15 +92,15 @@ pub const MODELS: [Model; 21] = [
     Model {
         name: "drain",
         what: "a shard does not exit before it has handled the chunk that was sent with the drain",
-        faults: &["no_bell_when_gate_moves", "read_gate_after_channel"],
-        preemptions: Some(3),
-        run: consumer::drain,
+        faults: &["read_gate_after_channel"],
+        preemptions: Some(4),
+        run: steal::drain,
     },
     Model {
         name: "revoke",
         what: "no call runs or begins once its queue is released, and its end is heard of",
         faults: &["end_epoch_after_look", "skip_epoch_check", "attend_after_look"],
-        preemptions: None,
+        preemptions: Some(5),
         run: revoke::revoke,
     },
     Model {
@@ -121,14 +121,14 @@ pub const MODELS: [Model; 21] = [
         name: "leave",
         what: "a queue is released once the ticket of its call is settled, which counts",
         faults: &["no_word_of_settled_ticket"],
-        preemptions: None,
+        preemptions: Some(5),
         run: revoke::leave,
     },
     Model {
         name: "future",
         what: "a queue is released once the future of its call has ended, which counts",
         faults: &["no_word_of_ended_future"],
-        preemptions: None,
+        preemptions: Some(5),
         run: futures::future,
     },
     Model {

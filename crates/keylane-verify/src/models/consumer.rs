@@ -140,13 +140,3 @@ pub(super) fn stop() {
     let committed = report.queues.first().and_then(|queue| queue.committed);
     assert_eq!(committed.map_or(0, |watermark| watermark.get()), done, "{report}");
 }
-
-/// The source thread sends a message and starts a drain in the same step. Without the third thread of
-/// [`stop`], loom can explore more preemptions.
-pub(super) fn drain() {
-    let work = Arc::<Work>::default();
-    let mut source = ModelSource::new(1, &work);
-    (source.stops, source.drains) = (false, true);
-    let report = run(source, config(), &listener(&work, None), None);
-    assert_eq!((work.committed.load(Ordering::Relaxed), report.unfinished), (1, 0), "{report}");
-}

@@ -33,8 +33,6 @@ pub(super) struct ModelSource {
     pub(super) produced: u64,
     /// Asks for a stop once everything is committed.
     pub(super) stops: bool,
-    /// Requests a drain with its first fetch.
-    pub(super) drains: bool,
     pub(super) work: Arc<Work>,
     pub(super) shared: Arc<OnceLock<Arc<Shared>>>,
     next: Option<u64>,
@@ -49,7 +47,6 @@ impl ModelSource {
         Self {
             produced,
             stops: true,
-            drains: false,
             work: Arc::clone(work),
             shared: Arc::default(),
             next: None,
@@ -69,10 +66,6 @@ impl ModelSource {
         let fetch = Fetch { queue: queue(), messages, position, end: EndOffset::At(position) };
         events.push(SourceEvent::Fetched(fetch));
         self.next = Some(end);
-        if std::mem::take(&mut self.drains) {
-            let shared = self.shared.get().expect("the consumer is running");
-            shared.request_drain("requested by the model", Duration::from_secs(30));
-        }
         true
     }
 

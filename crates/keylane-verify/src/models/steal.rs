@@ -177,3 +177,21 @@ fn run(thread: &mut ShardThread) {
         thread.call();
     }
 }
+
+/// A message is sent, and a drain begins, while the shard's thread checks its channel.
+pub(super) fn drain() {
+    let factory = listen::each(|_, _| Ok(Outcome::Done)).into_factory().expect("it is valid");
+    let ends = Ends::default();
+    let (mut rig, mut threads) = Rig::new(&factory, &ends);
+    let epoch = Arc::clone(&rig.epoch);
+    // The shard has the main thread, so loom starts from the order in which it finds no message.
+    let source = thread::spawn(move || {
+        rig.send(0);
+        ends.get().expect("it was set").0.gate.move_to(GateState::Draining);
+        rig.first.shard.lock().drain();
+        rig.first.notify();
+    });
+    threads.remove(0).run();
+    source.join().expect("it ends");
+    assert_eq!(epoch.looked().0, 1, "the message is handled");
+}

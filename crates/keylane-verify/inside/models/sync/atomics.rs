@@ -54,7 +54,7 @@ macro_rules! atomics {
 atomics! {
     AtomicBool(bool): swap;
     AtomicU8(u8): fetch_max, fetch_or, swap;
-    AtomicU64(u64): fetch_add, fetch_or;
+    AtomicU64(u64): fetch_add, fetch_min, fetch_or;
     AtomicUsize(usize): fetch_add, fetch_or, fetch_sub;
 }
 

@@ -18,7 +18,6 @@
 //! it comes second, and the shard sees the phase. No call begins unseen.
 
 use std::sync::OnceLock;
-use std::sync::atomic::AtomicU64 as PlainU64;
 use std::time::{Duration, Instant};
 
 use keylane_source::{Offset, QueueId};
@@ -42,8 +41,8 @@ pub(crate) struct Epoch {
     /// Until when the lock or membership may be trusted. Set before the first message, if at all.
     lease: OnceLock<Lease>,
     /// No message from this offset on may start; `u64::MAX` until the queue is levelled. The shards'
-    /// mutexes order its accesses, so the models need not know it.
-    ceiling: PlainU64,
+    /// mutexes order its accesses.
+    ceiling: AtomicU64,
     done: Done,
     pub(crate) outputs: Outputs,
     pub(crate) turnstile: Turnstile,
@@ -108,7 +107,7 @@ impl Epoch {
             salt: 0,
             phase,
             lease,
-            ceiling: u64::MAX.into(),
+            ceiling: AtomicU64::new(u64::MAX),
             done,
             outputs,
             turnstile: Turnstile::default(),
