@@ -7,7 +7,7 @@
 //! - *keylane*: source, router, 16 shards, tracker, commits, with a listener that does nothing;
 //! - *no headers*: the same, with a source that leaves headers unread, as the bare loop does.
 //!
-//! All have the same settings of librdkafka, read the partitions without a group's protocol, and are
+//! All have the same fetch sizes, read the partitions without a group's protocol, and are
 //! timed from their first message to their last. Interleaved, medians, as a ratio. Every run checks
 //! that all messages came, each once; keylane's, that the broker has the commits.
 //! *Fetched per byte* is the size of the fetch responses per byte of key and payload that was delivered,
@@ -33,7 +33,7 @@ const BYTES: usize = 100;
 const ANSWER: Duration = Duration::from_secs(30);
 /// Nothing takes longer: a run that does is broken.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// The settings of librdkafka that the source changes: both sides get them.
+/// They spare the bare loop the waits that the source avoids.
 const SETTINGS: [(&str, &str); 3] = [
     ("fetch.queue.backoff.ms", "10"),
     ("fetch.wait.max.ms", "100"),
@@ -170,11 +170,7 @@ impl Topic {
         let group = format!("bench-{}-{:?}", std::process::id(), Instant::now());
         let group: String = group.chars().filter(char::is_ascii_alphanumeric).collect();
         let partitions = (0..self.partitions).map(|index| (&self.name, index));
-        let source = SETTINGS
-            .iter()
-            .fold(KafkaSource::builder(&self.servers, &group), |builder, (name, value)| {
-                builder.set(*name, *value)
-            })
+        let source = KafkaSource::builder(&self.servers, &group)
             .assign(partitions)
             .headers(headers)
             .build()?;

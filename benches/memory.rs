@@ -67,7 +67,7 @@ struct Kind {
 const KINDS: &[Kind] = &[
     Kind { name: "log", own: 8 * MIB, messages: 0, queue: 0, fill: log::fill },
     #[cfg(feature = "kafka")]
-    Kind { name: "kafka", own: 64 * MIB, messages: 0, queue: MIB, fill: kafka::fill },
+    Kind { name: "kafka", own: 112 * MIB, messages: 0, queue: 0, fill: kafka::fill },
     Kind { name: "rocketmq", own: 8 * MIB, messages: 16, queue: 96 * KIB, fill: rocketmq::fill },
 ];
 const SHARD: u64 = 512 * KIB;

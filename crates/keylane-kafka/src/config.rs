@@ -13,6 +13,9 @@ use crate::producer::KafkaProducerBuilder;
 use crate::properties::{Properties, check_no_nul};
 use crate::token::Tokens;
 use crate::{ClientProperties, Error, KafkaSource, TokenResult, connections, event_hubs};
+use prefetch::Prefetch;
+
+mod prefetch;
 
 /// Properties of a consumer that are not the user's to set, and why.
 pub(crate) const OWNED: &[(&str, &str)] = &[
@@ -39,8 +42,6 @@ const COMMITS: &str = "the engine commits finished messages itself";
 /// Properties that differ from librdkafka's defaults, unless the user sets them.
 const DEFAULTS: &[(&str, &str)] = &[
     ("client.id", "keylane"),
-    // At librdkafka's 1 s a consumer that keeps up with its queue loses half of its rate and more.
-    ("fetch.queue.backoff.ms", "10"),
     // librdkafka has one fetch under way per broker. One that waits at the end of a partition holds
     // up those whose back-off ends meanwhile, for as long as this.
     ("fetch.wait.max.ms", "100"),
@@ -49,8 +50,6 @@ const DEFAULTS: &[(&str, &str)] = &[
     // Of fetched messages, for all partitions together.
     ("queued.max.messages.kbytes", "16384"),
 ];
-/// The number of the last line.
-const QUEUED_KBYTES: usize = 16_384;
 
 /// The settings that always hold.
 pub(crate) const FIXED: &[(&str, &str)] = &[
@@ -132,8 +131,7 @@ pub(crate) struct Options {
     /// KIP-848: the broker deals out the partitions.
     pub(crate) new_protocol: bool,
     pub(crate) has_rack_refresh: bool,
-    /// How many bytes of queues that are paused may wait in the source.
-    pub(crate) kept_max: usize,
+    pub(crate) prefetch: Prefetch,
     pub(crate) properties: Properties,
 }
 
@@ -194,8 +192,8 @@ impl KafkaSourceBuilder {
     /// These defaults differ from librdkafka's:
     ///
     /// - `client.id` is `keylane`.
-    /// - `fetch.queue.backoff.ms` is 10, because 1000 cuts throughput once the fetch queue has been
-    ///   full.
+    /// - `fetch.queue.backoff.ms` is 1 and at most 10, and `queued.min.messages` is at most 256. The
+    ///   source buffers messages itself, and decides after each large response what to fetch next.
     ///
     /// - `fetch.wait.max.ms` is 100, because a fetch that waits at the end of one partition blocks
     ///   the broker's other partitions.
@@ -208,7 +206,7 @@ impl KafkaSourceBuilder {
     ///   consumer. Unless you set it, the source returns to the bootstrap servers itself.
     ///
     /// - `queued.max.messages.kbytes` is 16384. It limits prefetching across all partitions; the
-    ///   source buffers as much again for paused ones.
+    ///   source buffers three to five times as much during a catch-up.
     ///
     /// As in librdkafka, `isolation.level` is `read_committed` and `check.crcs` is `false`.
     ///
@@ -431,7 +429,7 @@ impl KafkaSourceBuilder {
             servers: self.servers.clone(),
             new_protocol,
             has_rack_refresh: self.has_rack_refresh(),
-            kept_max: self.kept_max(),
+            prefetch: Prefetch::of(&self.properties),
             properties: self.properties.clone(),
         })
     }
@@ -525,11 +523,6 @@ impl KafkaSourceBuilder {
                 "{name} is {value:?}: expected 1 to 2147483647 milliseconds"
             ))),
         }
-    }
-
-    /// As much as librdkafka keeps; what is no number librdkafka rejects.
-    fn kept_max(&self) -> usize {
-        self.number("queued.max.messages.kbytes").unwrap_or(QUEUED_KBYTES).saturating_mul(1024)
     }
 
     fn number<T: std::str::FromStr>(&self, name: &str) -> Option<T> {

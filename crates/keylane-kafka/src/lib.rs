@@ -37,9 +37,8 @@
 //! # Memory
 //!
 //! Messages are copied out of librdkafka's buffers, so a message never retains a fetch response.
-//! Beside the engine's budget, expect up to 64 MiB of prefetched messages
-//! (`queued.max.messages.kbytes`), 1 MiB per partition, and the decompressed responses of the
-//! partitions whose turn it is: 48 MiB, or 1 MiB times the compression ratio if that is more.
+//! Beside the engine's budget, expect up to 112 MiB of prefetched messages, which is seven times
+//! `queued.max.messages.kbytes`. If a topic compresses more than 16 times, add 2 MiB times that ratio.
 //!
 //! # Features
 //!

@@ -1,7 +1,7 @@
 //! The only module that calls librdkafka's C interface directly; its own interface is safe.
 //!
 //! What the safe wrappers of `rdkafka` do not offer, and this module does: partition queues
-//! forwarded into one application queue, the batched read ([`batch`]), lookups ([`lookup`]), commits
+//! with adjustable [`routes`], the batched read ([`batch`]), lookups ([`lookup`]), commits
 //! whose results arrive on a queue ([`event`]), and a client that outlives its source.
 //!
 //! # Invariants
@@ -47,6 +47,7 @@ mod heap;
 mod list;
 mod lookup;
 mod poller;
+mod routes;
 pub(crate) mod token;
 mod topics;
 mod traffic;
@@ -63,6 +64,7 @@ use list::{list_of, partition_of, set_leader_epochs};
 use lookup::Lookups;
 pub(crate) use lookup::{Reply, locate, watermarks};
 pub(crate) use poller::PolledProducer;
+pub(crate) use routes::Routes;
 pub(crate) use topics::Topic;
 pub(crate) use version::{is_tested_version, version_name};
 
@@ -287,19 +289,9 @@ impl Client {
         accepted(unsafe { sys::rd_kafka_subscribe(self.rk(), list.ptr()) })
     }
 
-    /// Sends the partition's messages into the queue that is read, or (`false`) keeps them, and
-    /// what is fetched from now on, in the partition's own queue. Nothing is lost or reordered.
-    pub(crate) fn forward(&self, queue: QueueId, on: bool) {
-        let Ok(topic) = CString::new(queue.topic()) else { return };
-        // SAFETY: gives a reference to the partition's queue, or NULL.
-        let raw = unsafe {
-            sys::rd_kafka_queue_get_partition(self.rk(), topic.as_ptr(), partition_of(queue))
-        };
-        let Some(raw) = NonNull::new(raw) else { return };
-        let partition = Queue { raw, client: Arc::clone(&self.handle) };
-        let to = if on { self.messages.raw.as_ptr() } else { ptr::null_mut() };
-        // SAFETY: both queues are alive; NULL ends the forwarding.
-        unsafe { sys::rd_kafka_queue_forward(partition.raw.as_ptr(), to) }
+    /// The routes from partitions to the reader, for a client with this `queued.min.messages`.
+    pub(crate) fn routes(&self, queued_messages: usize) -> Routes {
+        Routes::new(Arc::clone(&self.messages), queued_messages)
     }
 
     /// Takes these partitions over, at these offsets.

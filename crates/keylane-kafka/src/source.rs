@@ -29,12 +29,14 @@ use crate::transactions;
 mod backfill;
 mod begins;
 mod broker_session;
+mod buffer;
 mod catalog;
 mod clients;
 mod close;
 mod commit_pace;
 mod commits;
 mod deletions;
+mod fetching;
 mod first_lookups;
 mod group;
 mod growth;
@@ -65,6 +67,7 @@ use clients::Clients;
 use commit_pace::CommitPace;
 use commits::Pending;
 use deletions::Deletions;
+use fetching::Fetching;
 use first_lookups::FirstLookups;
 use group::Revoke;
 use leaders::Leaders;
@@ -84,9 +87,6 @@ const EVENTS_PER_ROUND: usize = 1_000;
 
 /// For how long trouble that goes on is not told again: while it lasts, and a little longer.
 const TROUBLE_AGAIN: Duration = Duration::from_secs(2);
-
-/// For how long a queue waits for messages that stand behind those of paused queues.
-const BLOCKED_MAX: Duration = Duration::from_millis(250);
 
 /// A [`Source`] for a Kafka consumer group, or for a fixed set of partitions.
 ///
@@ -110,6 +110,7 @@ pub struct KafkaSource {
     /// waits for open transactions only with `read_committed`.
     stable: Option<Client>,
     reader: Reader,
+    fetching: Fetching,
     signal: Arc<Signal>,
     queues: Queues,
     /// A revoke that waits for the engine.
@@ -154,8 +155,6 @@ pub struct KafkaSource {
     deletions: Deletions,
     /// When progress is checked next.
     next_tick: Instant,
-    /// Since when queues wait for messages that stand behind those of paused ones.
-    blocked_since: Option<Instant>,
     /// What happened between rounds, in order.
     told: VecDeque<SourceEvent>,
     trouble: VecDeque<SourceError>,
@@ -202,6 +201,7 @@ impl KafkaSource {
             broker_session: BrokerSession::of(&options),
             commit_pace: CommitPace::new(options.commit_pause),
             next_nudge: options.nudge_every.map(|_| now),
+            fetching: Fetching::new(&client, &options),
             options,
             client,
             clients,
@@ -236,7 +236,6 @@ impl KafkaSource {
             recreations: Recreations::default(),
             deletions: Deletions::default(),
             next_tick: now,
-            blocked_since: None,
             told: VecDeque::new(),
             trouble: VecDeque::new(),
             last_trouble: None,
@@ -261,9 +260,9 @@ impl KafkaSource {
         self.check_progress(now);
         self.send_requests(now);
         self.report_leases(now);
-        // What waits is given out first, and nothing more is read before it is.
-        if !self.queues.has_ready() {
-            self.read_if_wanted(limits, now);
+        self.plan_fetches(now);
+        if self.fetching.is_time_to_read(&self.queues) {
+            self.read(limits, now);
         }
         // The messages may belong to a recreated topic, which only the events reveal.
         if self.queues.has_ready() && self.serve_events(now) {
@@ -361,15 +360,20 @@ impl KafkaSource {
     /// The next moment at which time alone makes something due.
     fn next_timer(&self) -> Option<Instant> {
         let revoke = self.revoke.as_ref().map(|revoke| revoke.deadline);
-        let blocked = self.blocked_since.map(|since| since + BLOCKED_MAX);
         let ask = self.reach.due(Instant::now());
         let replace = self.replacement.is_active().then(|| Instant::now() + clients::CHECK_EVERY);
-        let retry = self.retry_at.or(self.queues.catch_up.due());
-        [revoke, retry, self.commits_again_at, blocked, ask, Some(self.next_tick)]
-            .into_iter()
-            .chain([replace, self.next_nudge, self.commit_pace.due()])
-            .flatten()
-            .min()
+        [
+            revoke,
+            self.retry_at,
+            self.commits_again_at,
+            self.fetching.due(),
+            ask,
+            Some(self.next_tick),
+        ]
+        .into_iter()
+        .chain([replace, self.next_nudge, self.commit_pace.due()])
+        .flatten()
+        .min()
     }
 }
 
@@ -425,7 +429,6 @@ impl Source for KafkaSource {
     fn resume(&mut self, queue: QueueId) {
         if let Some(state) = self.queues.get_mut(queue) {
             state.paused = false;
-            self.fetch_again(queue);
             self.queues.note_ready(queue);
         }
     }

@@ -38,7 +38,6 @@ pub(crate) struct Reader {
     headers: bool,
     /// The mean size of the payloads that were read last.
     payload_size: usize,
-    was_drained: bool,
     /// Given back, to be filled again.
     pub(crate) emptied: Emptied,
     destroyer: Destroyer,
@@ -76,16 +75,7 @@ impl Reader {
         let destroyer = Destroyer::new()?;
         let (batch, block, emptied) =
             (Vec::with_capacity(READ_MAX), BytesMut::new(), Emptied::default());
-        Ok(Self {
-            queue,
-            batch,
-            block,
-            headers,
-            payload_size: 0,
-            was_drained: false,
-            emptied,
-            destroyer,
-        })
+        Ok(Self { queue, batch, block, headers, payload_size: 0, emptied, destroyer })
     }
 
     /// Takes up to `max` messages (and at most [`READ_MAX`]) that are there already. Never waits.
@@ -102,7 +92,6 @@ impl Reader {
         // SAFETY: so many were written, and are ours to destroy. Behind them there may be others: those
         // that were outdated before the call had ended, which librdkafka has destroyed itself.
         unsafe { self.batch.set_len(read) };
-        self.was_drained |= read < max;
         let messages = self.batch.iter().flatten().filter(|raw| raw.code().accepted().is_ok());
         let (count, bytes) =
             messages.fold((0, 0), |sum, raw| (sum.0 + 1, sum.1 + raw.fields().len));
@@ -121,11 +110,6 @@ impl Reader {
             runs.extend(self.run(first, end));
         }
         self.destroyer.destroy(&mut self.batch, &self.queue.client);
-    }
-
-    /// Whether a read has emptied the queue since the last call.
-    pub(crate) fn take_drained(&mut self) -> bool {
-        std::mem::take(&mut self.was_drained)
     }
 
     /// Topic handle and partition of a raw message. All messages of a batch, and with them their

@@ -84,11 +84,10 @@ fn a_file_that_cannot_be_used_is_named_and_no_other_setting() {
 
 #[test]
 fn the_users_value_wins_over_our_default() {
-    let value = |b: KafkaSourceBuilder| {
-        b.client_config().get("fetch.queue.backoff.ms").map(ToOwned::to_owned)
-    };
-    assert_eq!(value(builder()).as_deref(), Some("10"));
-    assert_eq!(value(builder().set("fetch.queue.backoff.ms", "7")).as_deref(), Some("7"));
+    let value =
+        |b: KafkaSourceBuilder| b.client_config().get("fetch.wait.max.ms").map(ToOwned::to_owned);
+    assert_eq!(value(builder()).as_deref(), Some("100"));
+    assert_eq!(value(builder().set("fetch.wait.max.ms", "7")).as_deref(), Some("7"));
 }
 
 #[test]

@@ -10,7 +10,7 @@ use super::membership::{self, Membership};
 use super::queues::Phase;
 use super::rebootstrap::{Rebootstrap, Recovery};
 use super::replacement::{Action, Cause};
-use super::{KafkaSource, Topics};
+use super::{Fetching, KafkaSource, Topics};
 use crate::Error;
 use crate::config::Options;
 use crate::native::{Client, Code, Event, Reader};
@@ -64,7 +64,9 @@ impl Clients {
         let contexts = contexts.chain(is_member.then_some(membership::DEBUG_CONTEXTS));
         let contexts = contexts.collect::<Vec<_>>().join(",");
         let properties = [Some(("debug", contexts.as_str())), self.rebootstrap.property()];
-        let client = self.create_with(properties.into_iter().flatten())?;
+        let prefetch = options.prefetch.properties();
+        let prefetch = prefetch.iter().map(|(name, value)| (*name, value.as_str()));
+        let client = self.create_with(properties.into_iter().flatten().chain(prefetch))?;
         let reader = client
             .reader(options.headers)
             .map_err(|error| Error::new(format!("start a thread beside librdkafka's: {error}")))?;
@@ -231,7 +233,9 @@ impl KafkaSource {
         if self.membership.is_assignment_stale() {
             self.count_rejoin();
         }
-        self.reader = reader;
+        // Without its routes, nothing holds the old client's partitions back.
+        self.client.pause(&queues, true);
+        (self.reader, self.fetching) = (reader, Fetching::new(&client, &self.options));
         let old = std::mem::replace(&mut self.client, client);
         self.clients.retire(old, self.revoke.take().is_some(), now);
         self.membership = Membership::new(self.options.session, self.options.poll_interval);

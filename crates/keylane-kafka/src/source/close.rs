@@ -23,6 +23,7 @@ impl KafkaSource {
         }
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         self.next_nudge = None;
+        self.fetching.suspend();
         // Nothing follows these commits, and there may be no time to wait for a request in flight.
         if self.refused.is_empty() {
             self.flush_commits(Instant::now());

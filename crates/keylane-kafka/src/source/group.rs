@@ -83,13 +83,14 @@ impl KafkaSource {
         for queue in &queues {
             // Before the assignment: librdkafka forwards what is not forwarded yet to the queue of
             // its events, where the batched read must not look.
-            self.client.forward(*queue, true);
+            self.fetching.hold(*queue);
         }
         self.client.pause(&queues, true);
         self.expelled = false;
         self.hold_positions();
         let at: Vec<_> = queues.iter().map(|queue| (*queue, 0)).collect();
         if let Err(code) = self.client.assign(&at) {
+            queues.iter().for_each(|queue| self.fetching.detach(*queue));
             let text = format!("assign {}: {code}", shown(&queues));
             self.trouble.push_back(SourceError::retryable(text));
             return;
@@ -120,6 +121,8 @@ impl KafkaSource {
             match state.phase {
                 Phase::Open => {
                     state.phase = Phase::Revoking;
+                    // Before the replacement of a client, librdkafka does not pause it.
+                    self.fetching.hold(*queue);
                     state.drop_backlog();
                     waiting.push(*queue);
                     self.told.push_back(SourceEvent::Revoking { queue: *queue });
@@ -207,6 +210,7 @@ impl KafkaSource {
         } else if !self.options.new_protocol {
             self.reach.on_handover(self.client.generation());
         }
+        queues.iter().for_each(|queue| self.fetching.detach(*queue));
         if let Err(code) = self.client.unassign(queues) {
             let text = format!("unassign {}: {code}", shown(queues));
             self.trouble.push_back(SourceError::retryable(text));

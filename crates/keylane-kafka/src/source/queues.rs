@@ -5,25 +5,20 @@
 //! 1. What was read and not yet given out waits in `backlog`, in order; nothing overtakes it.
 //! 2. A message is given out once it was asked for with a seek, below `Revoking`, and never twice.
 //! 3. A queue is in `ready` exactly once while it has something to give out and may.
-//!
-//! # Memory
-//!
-//! All partitions share one queue of librdkafka's, which stops fetching once that queue is full. So
-//! what is fetched ahead is bounded for all of them together, as long as the reader leaves messages
-//! there that nobody wants: it reads on only for a queue that is not paused
-//! ([`may_read`](Queues::may_read)), and keeps what it meets of paused ones, up to a bound. Where
-//! paused queues have used the bound up and others wait behind them, [`make_room`](Queues::make_room)
-//! throws the later half away. Such a queue is *parked*: librdkafka fetches it again, from there on,
-//! when its backlog is empty.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 
 use keylane_source::{FetchLimits, Message, Position, QueueId, ResetCause, SeekTo, Watermark};
 
+use super::buffer::Buffer;
+use super::fetching::Slot;
 use super::leader_epochs::LeaderEpochs;
-use super::seeks::{CatchUp, Turn};
 use super::stalls::Progress;
+
+/// The limits of a compressed block's original size. Smaller ones compress badly.
+const BLOCK_MIN: usize = 8 << 10;
+const BLOCK_MAX: usize = 256 << 10;
 
 /// Tells one assignment of a queue from the next, for answers that come late.
 pub(crate) type Epoch = u64;
@@ -87,10 +82,7 @@ pub(crate) struct Queue {
     /// The end that a lookup reported last.
     pub(crate) end: Option<Position>,
     pub(crate) paused: bool,
-    /// librdkafka fetches nothing until the backlog is empty and the queue is not paused.
-    pub(crate) parked: bool,
-    /// `None` unless it fetches or is about to.
-    pub(crate) turn: Option<Turn>,
+    pub(crate) slot: Slot,
     /// Where the last seek went.
     pub(crate) moved_to: Position,
     /// Behind the last message read from librdkafka, or the end that it reported.
@@ -99,8 +91,7 @@ pub(crate) struct Queue {
     told: Option<Position>,
     /// What the group has stored for certain, of this epoch's commits.
     pub(crate) stored: Option<Watermark>,
-    backlog: VecDeque<Message>,
-    backlog_bytes: usize,
+    backlog: Buffer,
     /// A position is to be told, though there is no message.
     news: bool,
     in_ready: bool,
@@ -120,9 +111,10 @@ pub(crate) struct Queues {
     all: HashMap<QueueId, Queue>,
     ready: VecDeque<QueueId>,
     epochs: Epoch,
-    /// The bytes that were read, less those that were given out.
-    undelivered: u64,
-    pub(super) catch_up: CatchUp,
+    /// Totals of what was read from librdkafka, and of what was given out.
+    read_bytes: u64,
+    given_bytes: u64,
+    given_messages: u64,
 }
 
 impl Queues {
@@ -166,14 +158,12 @@ impl Queues {
             high: None,
             end: None,
             paused: false,
-            parked: false,
-            turn: None,
+            slot: Slot::default(),
             moved_to: Position::ZERO,
             read: None,
             told: None,
             stored: None,
-            backlog: VecDeque::new(),
-            backlog_bytes: 0,
+            backlog: Buffer::default(),
             news: false,
             in_ready: false,
         };
@@ -189,13 +179,13 @@ impl Queues {
     /// Notes what was read. Dropped where the queue is not (or not any more) being read.
     pub(crate) fn read(&mut self, queue: QueueId, messages: Vec<Message>, end: Option<i64>) {
         let Some(state) = self.all.get_mut(&queue).filter(|state| state.is_fetching()) else {
-            self.undelivered += messages.iter().map(Message::size).sum::<usize>() as u64;
+            self.read_bytes += messages.iter().map(Message::size).sum::<usize>() as u64;
             return;
         };
-        let (count, before) = (messages.len(), state.backlog_bytes);
-        state.push(messages);
-        self.catch_up.on_read(queue, count, state.backlog_bytes - before);
-        self.undelivered += (state.backlog_bytes - before) as u64;
+        let (count, before) = (messages.len(), state.backlog.bytes());
+        let bytes = state.push(messages) + state.backlog.bytes() - before;
+        state.slot.on_read(count, bytes, end.is_some());
+        self.read_bytes += bytes as u64;
         if let Some(end) = end.and_then(Position::from_i64) {
             state.read = state.read.max(Some(end));
             state.news = state.read != state.told;
@@ -214,43 +204,50 @@ impl Queues {
 
     /// The bytes that were read, and are neither given out nor in a backlog.
     pub(crate) fn discarded_bytes(&self) -> u64 {
-        self.undelivered - self.all.values().map(|state| state.backlog_bytes as u64).sum::<u64>()
+        let buffered: usize = self.all.values().map(|state| state.backlog.bytes()).sum();
+        self.read_bytes - self.given_bytes - buffered as u64
+    }
+
+    pub(crate) fn read_bytes(&self) -> u64 {
+        self.read_bytes
+    }
+
+    /// The memory of all messages that were given out.
+    pub(crate) fn given_memory(&self) -> u64 {
+        self.given_bytes + self.given_messages * size_of::<Message>() as u64
+    }
+
+    /// The memory of all backlogs.
+    pub(crate) fn memory(&self) -> usize {
+        self.all.values().map(|state| state.backlog.memory()).sum()
     }
 
     pub(crate) fn has_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 
-    /// Whether to read on: for a queue that takes messages, and while there is room for those of
-    /// the others.
-    pub(crate) fn may_read(&self, kept_max: usize) -> Room {
-        let (mut wanted, mut kept) = (false, 0);
-        for state in self.all.values() {
-            wanted |= !state.paused;
-            kept += state.weight();
-        }
-        match wanted {
-            false => Room::NotWanted,
-            true if kept >= kept_max => Room::Full,
-            true => Room::Free,
-        }
+    pub(crate) fn has_unpaused(&self) -> bool {
+        self.all.values().any(|state| !state.paused)
     }
 
-    /// Halves what paused queues keep, and parks them. Says which.
-    pub(crate) fn make_room(&mut self) -> Vec<QueueId> {
-        let mut parked = Vec::new();
-        for (queue, state) in &mut self.all {
-            // Messages before a gap cannot be fetched again.
-            let is_last_copy = matches!(state.halt, Some(Halt::Checking(_) | Halt::Draining(_)));
-            if state.paused && state.has_backlog() && !is_last_copy {
-                state.keep_half();
-                (state.parked, state.turn) = (true, None);
-                // A pending seek would skip what was just dropped.
-                state.seek = None;
-                parked.push(*queue);
-            }
+    /// Compresses the largest backlogs, until all take at most `memory_max` or none is left.
+    pub(crate) fn compress_to(&mut self, memory_max: usize) {
+        let mut memory = self.memory();
+        if memory <= memory_max {
+            return;
         }
-        parked
+        // Each backlog keeps one block uncompressed, which takes at most twice its nominal size.
+        let block = (memory_max / 8 / self.all.len()).clamp(BLOCK_MIN, BLOCK_MAX);
+        let backlogs = self.all.values_mut().map(|state| &mut state.backlog);
+        let mut large = Vec::from_iter(backlogs.filter(|it| it.compressible_memory() > 2 * block));
+        large.sort_unstable_by_key(|backlog| backlog.compressible_memory());
+        while memory > memory_max
+            && let Some(backlog) = large.pop()
+        {
+            memory -= backlog.memory();
+            backlog.compress(block);
+            memory += backlog.memory();
+        }
     }
 
     /// One portion of each queue that is in line; those with more stay in line.
@@ -263,24 +260,16 @@ impl Queues {
             if !state.may_give() {
                 continue;
             }
-            let before = state.backlog_bytes;
+            let before = state.backlog.bytes();
             if let Some(portion) = state.take(limits) {
-                self.undelivered -= (before - state.backlog_bytes) as u64;
+                self.given_bytes += (before - state.backlog.bytes()) as u64;
+                self.given_messages += portion.messages.len() as u64;
+                state.slot.on_taken();
                 to(queue, portion);
             }
             self.note_ready(queue);
         }
     }
-}
-
-/// Whether more messages may be read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Room {
-    Free,
-    /// Paused queues keep too much already.
-    Full,
-    /// Every queue is paused.
-    NotWanted,
 }
 
 impl Queue {
@@ -290,7 +279,7 @@ impl Queue {
 
     /// Whether what librdkafka delivers continues what was read.
     pub(crate) fn is_fetching(&self) -> bool {
-        self.is_open() && self.started && !self.parked && self.seek.is_none() && self.halt.is_none()
+        self.is_open() && self.started && self.seek.is_none() && self.halt.is_none()
     }
 
     /// Whether the engine waits for messages that have to come from the broker.
@@ -309,22 +298,18 @@ impl Queue {
         something && !self.paused && self.phase == Phase::Open
     }
 
-    /// The memory that the backlog takes.
-    fn weight(&self) -> usize {
-        self.backlog_bytes + self.backlog.len() * size_of::<Message>()
+    pub(super) fn backlog(&self) -> &Buffer {
+        &self.backlog
     }
 
-    /// Whether a parked queue has to be fetched again.
-    pub(crate) fn is_hungry(&self) -> bool {
-        self.parked && !self.paused && self.backlog.is_empty()
-    }
-
-    /// Drops the later half of the backlog; what stays pins no shared block.
-    fn keep_half(&mut self) {
-        let half = self.backlog.len().div_ceil(2);
-        self.backlog = self.backlog.iter().take(half).map(Message::detach).collect();
-        self.backlog_bytes = self.backlog.iter().map(Message::size).sum();
-        self.read = self.backlog.back().map(|last| last.offset().next());
+    /// Drops the newest messages above `memory_max`, but not the next one that the engine waits for.
+    /// Returns whether it has dropped any; the partition must then seek before it is read again.
+    pub(crate) fn truncate_backlog(&mut self, memory_max: usize) -> bool {
+        // A pending seek would skip them, and messages before a gap cannot be fetched again.
+        assert!(self.is_fetching(), "only a fetching partition is truncated");
+        let dropped = self.backlog.truncate(memory_max, !self.paused);
+        self.read = dropped.map(Position::from).or(self.read);
+        dropped.is_some()
     }
 
     /// Where librdkafka has to go on, were it to start anew.
@@ -350,36 +335,24 @@ impl Queue {
 
     /// Forgets what was read and not given out: before a seek, and when it is not ours any more.
     pub(crate) fn drop_backlog(&mut self) {
-        self.backlog = VecDeque::new();
-        self.backlog_bytes = 0;
+        self.backlog = Buffer::default();
         self.news = false;
         (self.read, self.told) = (None, None);
     }
 
-    fn push(&mut self, messages: Vec<Message>) {
-        let Some(last) = messages.last() else { return };
-        self.read = Some(last.offset().next());
-        self.backlog_bytes += messages.iter().map(Message::size).sum::<usize>();
-        if self.backlog.is_empty() {
-            // The usual case: the vector that was read is the vector that is given out.
-            self.backlog = VecDeque::from(messages);
-        } else {
-            self.backlog.extend(messages);
-        }
+    /// Returns the bytes of messages that had been read already. librdkafka repeats a batch if it
+    /// pauses the partition for a rebalance while that batch is being read.
+    fn push(&mut self, mut messages: Vec<Message>) -> usize {
+        let is_repeated = |message: &&Message| Some(message.offset().next()) <= self.read;
+        let repeated = messages.iter().take_while(is_repeated).count();
+        let bytes = messages.drain(..repeated).map(|message| message.size()).sum();
+        self.read = messages.last().map(|last| last.offset().next()).or(self.read);
+        self.backlog.push(messages);
+        bytes
     }
 
     fn take(&mut self, limits: FetchLimits) -> Option<Portion> {
-        let all = self.backlog.len() <= limits.messages && self.backlog_bytes <= limits.bytes;
-        let messages: Vec<Message> = if all {
-            self.backlog_bytes = 0;
-            Vec::from(std::mem::take(&mut self.backlog))
-        } else {
-            let count = self.fitting(limits);
-            self.backlog.drain(..count).collect()
-        };
-        if !all {
-            self.backlog_bytes -= messages.iter().map(Message::size).sum::<usize>();
-        }
+        let messages = self.backlog.take(limits);
         let position = if self.backlog.is_empty() {
             self.news = false;
             self.read
@@ -388,16 +361,6 @@ impl Queue {
         };
         self.told = position;
         Some(Portion { messages, position: position?, end: self.end })
-    }
-
-    /// How many messages fit: at least one, whatever its size.
-    fn fitting(&self, limits: FetchLimits) -> usize {
-        let mut bytes = 0;
-        let fits = |message: &&Message| {
-            bytes += message.size();
-            bytes <= limits.bytes
-        };
-        self.backlog.iter().take(limits.messages).take_while(fits).count().max(1)
     }
 }
 

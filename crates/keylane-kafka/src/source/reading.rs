@@ -2,10 +2,9 @@
 
 use std::time::Instant;
 
-use keylane_source::{EndOffset, Fetch, FetchLimits, Position, QueueId, SourceEvent};
+use keylane_source::{EndOffset, Fetch, FetchLimits, Position, SourceEvent};
 
-use super::queues::{Queue, Room};
-use super::{BLOCKED_MAX, KafkaSource};
+use super::KafkaSource;
 use crate::native::Tail;
 
 impl KafkaSource {
@@ -24,36 +23,31 @@ impl KafkaSource {
         for (queue, high) in given {
             self.queues.get_mut(queue).into_iter().for_each(|it| it.high = high.or(it.high));
             self.report_gap_if_drained(queue);
-            self.fetch_again(queue);
         }
     }
 
-    pub(super) fn read_if_wanted(&mut self, limits: FetchLimits, now: Instant) {
-        match self.queues.may_read(self.options.kept_max) {
-            Room::NotWanted => self.blocked_since = None,
-            Room::Free => {
-                self.blocked_since = None;
-                self.read(limits);
-            }
-            Room::Full => {
-                let since = *self.blocked_since.get_or_insert(now);
-                if now >= since + BLOCKED_MAX {
-                    let parked = self.queues.make_room();
-                    self.client.pause(&parked, true);
-                    self.read(limits);
-                }
+    /// Once all is read: decides what to fetch, and collects what has arrived since.
+    pub(super) fn plan_fetches(&mut self, now: Instant) {
+        if self.fetching.has_unread() {
+            return;
+        }
+        // librdkafka fetches nothing during a revoke, so every turn would time out.
+        if self.revoke.is_some() || self.closed {
+            self.fetching.suspend();
+        } else {
+            for queue in self.fetching.plan(&mut self.queues, &self.client, &self.leaders, now) {
+                self.refetch(queue);
+                self.signal.activity();
             }
         }
+        self.fetching.collect();
     }
 
-    fn read(&mut self, limits: FetchLimits) {
+    pub(super) fn read(&mut self, limits: FetchLimits, now: Instant) {
         let mut runs = std::mem::take(&mut self.runs);
         self.reader.read(limits.messages, &mut runs);
-        if !runs.is_empty() {
-            // There may be more, of which no flag will be raised: not to be slept on, also where
-            // nothing of this is given out.
-            self.signal.activity();
-        }
+        // There may be more to read or to collect, for which no flag will be raised.
+        self.signal.activity();
         for run in runs.drain(..) {
             let (end, trouble) = match run.tail {
                 None => (None, None),
@@ -70,12 +64,6 @@ impl KafkaSource {
             }
         }
         self.runs = runs;
-    }
-
-    /// Lets librdkafka fetch a parked queue again, once its backlog is empty.
-    pub(super) fn fetch_again(&mut self, queue: QueueId) {
-        if self.queues.get(queue).is_some_and(Queue::is_hungry) {
-            self.refetch(queue);
-        }
+        self.fetching.compress(&mut self.queues, now);
     }
 }

@@ -308,7 +308,7 @@ impl KafkaSource {
                     let found = result.as_ref().map(|_| index.get(&queue).copied());
                     self.on_end(queue, epoch, found.map_err(Clone::clone).and_then(position_of));
                 }
-                self.queues.catch_up.on_ends();
+                self.fetching.plan_soon();
             }
             Some(Request::Begins(queues)) => {
                 let found = |queue| Some((queue, position_in(result, queue).ok()?));
@@ -341,6 +341,9 @@ impl KafkaSource {
             }
         }
         let is_at_end = found.map(|end| state.is_fetching() && state.resume_at() >= end);
+        if is_at_end == Ok(false) {
+            state.slot.on_readable();
+        }
         state.progress.on_probe(is_at_end);
     }
 

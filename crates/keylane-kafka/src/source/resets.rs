@@ -114,7 +114,7 @@ impl KafkaSource {
         let Some(state) = self.queues.get_mut(queue) else { return };
         state.drop_backlog();
         state.leader_epochs.clear();
-        (state.halt, state.seek) = (Some(Halt::Reported), None);
+        (state.halt, state.seek, state.high) = (Some(Halt::Reported), None, None);
         if !matches!(cause, ResetCause::OutOfRange { asked, begin, .. } if asked < begin) {
             state.stored = None; // The next commit may be lower.
         }

@@ -1,5 +1,4 @@
 //! Carries out seeks: resolves them to offsets, restarts stopped fetchers, and retries refusals.
-//! During a catch-up, a seek also waits for the partition's [turn](turns).
 
 use std::time::{Duration, Instant};
 
@@ -9,12 +8,6 @@ use super::KafkaSource;
 use super::queues::Epoch;
 use super::requests::{LOOK_UP_TIMEOUT, RETRY_AFTER, Request};
 use crate::native::Code;
-pub(super) use catch_up::CatchUp;
-pub(super) use turns::Turn;
-
-mod catch_up;
-mod sample;
-mod turns;
 
 /// How long librdkafka's main thread may take for a seek. After a timeout it still carries it out.
 const SEEK_TIMEOUT: Duration = Duration::from_millis(100);
@@ -26,7 +19,6 @@ impl KafkaSource {
     /// each behind a waiting fetch.
     pub(super) fn send_seeks(&mut self, now: Instant) {
         self.restart_stopped_fetchers();
-        self.serve_turns(now);
         let (mut moves, mut places) = (Vec::new(), Vec::new());
         for queue in std::mem::take(&mut self.seeks) {
             let Some(state) = self.queues.get(queue).filter(|state| state.is_open()) else {
@@ -35,7 +27,6 @@ impl KafkaSource {
             match state.seek {
                 None => {}
                 Some(SeekTo::Position(_)) if state.broken => _ = self.seeks.insert(queue),
-                Some(SeekTo::Position(_)) if state.turn.is_some_and(Turn::is_waiting) => {}
                 Some(SeekTo::Position(to)) => moves.push((queue, to)),
                 Some(to) => places.push((queue, state.epoch, to)),
             }
@@ -72,9 +63,7 @@ impl KafkaSource {
                 Ok(()) => (state.broken, state.refused_seeks) = (false, 0),
                 Err(code) => state.progress.on_fetch_error(&format!("restart the fetcher: {code}")),
             }
-            if !state.parked {
-                self.refetch(queue);
-            }
+            self.refetch(queue);
         }
     }
 
@@ -90,8 +79,9 @@ impl KafkaSource {
                 continue;
             }
             (state.seek, state.started, state.moved_to) = (None, true, to);
-            (state.parked, state.refused_seeks) = (false, 0);
-            self.client.forward(queue, true);
+            state.refused_seeks = 0;
+            state.slot.on_held();
+            self.fetching.hold(queue);
             moved.push(queue);
         }
         if !moved.is_empty() {

@@ -12,7 +12,6 @@ use keylane_source::{Position, QueueId, SourceError, SourceEvent};
 
 use super::KafkaSource;
 use super::queues::Phase;
-use super::seeks::Turn;
 use crate::native::Code;
 
 const TICK: Duration = Duration::from_secs(1);
@@ -30,7 +29,6 @@ pub(crate) struct Progress {
     /// The value of `quiet` at the last probe.
     probed_at: u64,
     is_probing: bool,
-    was_at_end: bool,
     /// The root cause if there is one; otherwise `probe_error` is reported.
     fetch_error: Option<String>,
     probe_error: Option<String>,
@@ -44,20 +42,11 @@ impl Progress {
         self.fetch_error = Some(text.to_owned());
     }
 
-    /// Whether its fetches fail, or the last probe found nothing to read, as before an open transaction.
-    pub(super) fn expects_nothing(&self, position: Option<Position>) -> bool {
-        self.fetch_error.is_some() || (self.was_at_end && position == self.position)
-    }
-
     /// Records the result of a probe: whether the partition has been read to its end.
     pub(super) fn on_probe(&mut self, is_at_end: Result<bool, String>) {
-        (self.is_probing, self.was_at_end) = (false, false);
+        self.is_probing = false;
         self.probe_error = Some(match is_at_end {
-            Ok(true) => {
-                self.set_healthy(self.position);
-                self.was_at_end = true;
-                return;
-            }
+            Ok(true) => return self.set_healthy(self.position),
             Ok(false) => "timed out waiting for messages that the broker has".to_owned(),
             Err(error) => error,
         });
@@ -129,8 +118,7 @@ impl KafkaSource {
         }
         for (queue, state) in self.queues.iter_mut() {
             // librdkafka fetches nothing during a revoke.
-            let is_held = self.revoke.is_some()
-                || (state.end.is_some() && state.turn.is_some_and(Turn::is_waiting));
+            let is_held = self.revoke.is_some() || (state.is_fetching() && state.slot.is_in_line());
             let wants_messages = state.wants_messages() && !is_held;
             if state.progress.tick(wants_messages, state.read) && state.is_open() {
                 probes.push(queue);
@@ -204,14 +192,6 @@ mod tests {
     fn idle_and_paused_partitions_are_healthy() {
         assert!(changes(&mut Progress::default(), true, Some(true)).is_empty());
         assert!(changes(&mut Progress::default(), false, None).is_empty());
-    }
-
-    #[test]
-    fn a_message_outdates_the_last_probe() {
-        let mut progress = Progress::default();
-        progress.on_probe(Ok(true));
-        assert!(progress.expects_nothing(None));
-        assert!(!progress.expects_nothing(Position::new(1)));
     }
 
     #[test]

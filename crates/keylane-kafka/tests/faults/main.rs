@@ -7,6 +7,7 @@
 //! | `KEYLANE_FAULT_CASES` | narrows the whole matrix to names that contain one of these, comma-separated |
 //! | `KEYLANE_FAULT_CONCURRENCY` | how many cases run at a time |
 //! | `KEYLANE_KAFKA_CLUSTER` | absolute folder of a cluster from `cargo xtask brokers up kafka --nodes 3`; without it, only the mock cluster is tested |
+//! | `KEYLANE_KAFKA` | with `KEYLANE_DEEP=1` and no cluster, a broker on which to count fetched bytes |
 //! | `KEYLANE_XTASK` | absolute path of the `xtask` binary, which stops and starts the nodes |
 //! | `KEYLANE_CHAOS_SEED`, `KEYLANE_CHAOS_FAULTS` | the schedule; default: a new seed, and one fault of each kind, or 100 with `KEYLANE_FULL=1` |
 //!
@@ -27,6 +28,7 @@ mod rebootstrap;
 mod recovery;
 mod rejoin;
 mod topics;
+mod traffic;
 mod wire;
 
 fn is_full() -> bool {

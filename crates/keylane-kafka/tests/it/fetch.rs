@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use keylane::{Consumer, Outcome, listen};
-use keylane_kafka::Record;
+use keylane_kafka::{KafkaProducer, Record};
 use keylane_source::{EndOffset, FetchLimits, Headers, Message, ResetCause, SeekTo, Source};
 use rdkafka::types::{RDKafkaApiKey as Api, RDKafkaRespErr as Code};
 
@@ -309,4 +309,47 @@ fn lag_is_known_before_the_first_message_arrives() {
         30 => Ok(()),
         count => Err(count.to_string()),
     });
+}
+
+/// The backlog exceeds the prefetch limit, so the partitions take turns.
+#[test]
+fn a_catch_up_loses_and_repeats_nothing_across_leader_changes_seeks_and_errors() {
+    const COUNT: u64 = 1_500;
+    let cluster = Cluster::with_brokers(3);
+    let producer = KafkaProducer::builder(cluster.servers()).set("batch.size", "100000");
+    let producer = producer.set("compression.type", "lz4").build().unwrap();
+    for partition in (0..3).flat_map(|partition| [partition; 1_500]) {
+        producer.send(Record::to("t").partition(partition).payload(&[7; 10_000])).unwrap();
+    }
+    producer.flush(Duration::from_secs(60)).unwrap();
+    let mut member = Member::new(cluster.assigned(3).set("queued.max.messages.kbytes", "2048"));
+    member.limits = FetchLimits { messages: 5, ..member.limits };
+    let read_to = |member: &mut Member, count: usize| {
+        member.until("more is read", |m| {
+            (0..3).all(|index| m.messages.get(&queue(index)).is_some_and(|it| it.len() >= count))
+        });
+    };
+    read_to(&mut member, 50);
+    member.source.pause(queue(0));
+    member.until("the others pass it", |m| m.offsets(queue(1)).len() >= 800);
+    member.source.resume(queue(0));
+    for partition in 0..3 {
+        cluster.mock().partition_leader("t", partition, Some((partition + 1) % 3 + 1)).unwrap();
+    }
+    read_to(&mut member, 300);
+    cluster.mock().broker_down(2).unwrap();
+    cluster.mock().broker_up(2).unwrap();
+    cluster.fail(Api::Fetch, &[Code::RD_KAFKA_RESP_ERR_INVALID_MSG; 2]);
+    read_to(&mut member, 500);
+
+    member.source.seek(queue(0), SeekTo::Position(position(COUNT + 1)));
+    member.until("the reset is reported", |m| !m.resets.is_empty());
+    member.messages.remove(&queue(0));
+    member.source.seek(queue(0), SeekTo::Earliest);
+    read_to(&mut member, 1_500);
+    for index in 0..3 {
+        assert_eq!(member.offsets(queue(index)), Vec::from_iter(0..COUNT));
+    }
+    assert_eq!(member.resets.len(), 1);
+    member.close().unwrap();
 }

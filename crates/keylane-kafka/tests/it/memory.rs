@@ -2,7 +2,8 @@
 //! process of its own, on a real broker.
 
 use std::collections::HashSet;
-use std::process::Command;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 use std::sync::Once;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
@@ -10,12 +11,20 @@ use std::time::Duration;
 use keylane::{Consumer, Message, Outcome, listen};
 use keylane_kafka::{KafkaProducer, KafkaSource, Record};
 use keylane_source::Source;
+use rdkafka::ClientConfig;
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 
+use crate::engine::until;
 use crate::member::Member;
 use crate::real_broker::Broker;
 
 const CHILD: &str = "KEYLANE_KAFKA_MEMORY";
 const FETCHER: &str = "KEYLANE_KAFKA_FETCHER";
+const WAITER: &str = "KEYLANE_KAFKA_WAITER";
+const READY: &str = "waiting for the commit";
+const LONG: Duration = Duration::from_secs(60);
+/// The messages of the large transaction.
+const BURST: u64 = 64_000;
 const PARTITIONS: u32 = 48;
 const MESSAGES: u32 = 40_000;
 /// The messages in each partition of the compressed topic.
@@ -89,10 +98,10 @@ fn a_compressed_backlog_is_read_whole_in_bounded_memory() {
         .output()
         .unwrap();
     assert!(child.status.success(), "{}", String::from_utf8_lossy(&child.stderr));
+    println!("{}", String::from_utf8_lossy(&child.stdout));
 }
 
-/// Not a test of its own. Its listener blocks at first, so prefetching reaches its limit, and
-/// partitions lose their turns with messages unread.
+/// Not a test of its own. Its listener blocks at first, so prefetching reaches its limit.
 #[test]
 fn a_consumer_that_starts_late() {
     let (Ok(topic), Ok(servers)) = (std::env::var(FETCHER), std::env::var("KEYLANE_KAFKA")) else {
@@ -112,7 +121,75 @@ fn a_consumer_that_starts_late() {
     builder.start(listener).unwrap().wait().unwrap();
     assert_eq!(NEXT.each_ref().map(|next| next.load(SeqCst)), [u64::from(COMPRESSED); 16]);
     let peak = benches::Usage::own().peak().unwrap_or(0) >> 20;
+    println!("peak: {peak} MiB");
     assert!(peak < 256, "{peak} MiB");
+}
+
+/// The commit makes 384 MB readable at once, which fit one response.
+#[test]
+fn a_large_transaction_is_read_in_bounded_memory() {
+    let Some(broker) = Broker::with_topic("burst", 64, &[]) else { return };
+    let producer: BaseProducer = ClientConfig::new()
+        .set("bootstrap.servers", &broker.servers)
+        .set("transactional.id", &broker.topic)
+        .set("transaction.timeout.ms", "300000")
+        .set("compression.type", "zstd")
+        .set("linger.ms", "200")
+        .create()
+        .unwrap();
+    producer.init_transactions(LONG).unwrap();
+    producer.begin_transaction().unwrap();
+    for n in 0..BURST {
+        let record = BaseRecord::<(), _>::to(&broker.topic).payload(&[7_u8; 6_000][..]);
+        producer.send(record.partition(i32::try_from(n / 1_000).unwrap())).unwrap();
+    }
+    producer.flush(LONG).unwrap();
+    let mut child = Command::new(std::env::current_exe().unwrap())
+        .args(["memory::a_consumer_that_waits_for_a_commit", "--exact", "--nocapture"])
+        .env(WAITER, &broker.topic)
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.ends_with(READY)));
+    producer.commit_transaction(LONG).unwrap();
+    lines.for_each(|line| println!("{line}"));
+    assert!(child.wait().unwrap().success());
+}
+
+/// Not a test of its own. It has the budgets that a service derives from a memory limit of 256 MiB,
+/// for which it promises 187 MiB.
+#[test]
+fn a_consumer_that_waits_for_a_commit() {
+    let (Ok(topic), Ok(servers)) = (std::env::var(WAITER), std::env::var("KEYLANE_KAFKA")) else {
+        return;
+    };
+    let source = KafkaSource::builder(servers, &topic)
+        .assign((0..64).map(|partition| (&topic, partition)))
+        .set("queued.max.messages.kbytes", "9216")
+        .set("max.partition.fetch.bytes", "589824");
+    // Blocks at first, so that every buffer fills.
+    static START: Once = Once::new();
+    let listener = listen::each(|_: &Message, _| {
+        START.call_once(|| std::thread::sleep(Duration::from_secs(4)));
+        Ok(Outcome::Done)
+    });
+    let builder = Consumer::builder(source.build().unwrap()).in_flight_bytes_max(36 << 20);
+    let consumer = builder.start(listener).unwrap();
+    until("the partitions are assigned", || match consumer.metrics().queues.len() {
+        64 => Ok(()),
+        count => Err(count.to_string()),
+    });
+    // Long enough for a probe to find each partition at the open transaction.
+    std::thread::sleep(Duration::from_secs(6));
+    println!("{READY}");
+    until("all messages are handled", || match consumer.metrics().succeeded {
+        BURST => Ok(()),
+        count => Err(count.to_string()),
+    });
+    let peak = benches::Usage::own().peak().unwrap_or(0) >> 20;
+    println!("peak: {peak} MiB");
+    assert!(peak < 187, "{peak} MiB");
 }
 
 fn resident_mib() -> u64 {

@@ -359,6 +359,38 @@ fn partitions_that_are_added_are_assigned_and_disturb_nothing() {
 }
 
 #[test]
+fn records_that_are_deleted_during_a_catch_up_are_reported_once() {
+    let Some(broker) = Broker::with_topic("trimmed", 3, &[]) else { return };
+    let producer = KafkaProducer::builder(&broker.servers).set("compression.type", "lz4");
+    let producer = producer.build().unwrap();
+    for partition in (0..3).flat_map(|partition| [partition; 2_000]) {
+        producer
+            .send(Record::to(&broker.topic).partition(partition).payload(&[7; 10_000]))
+            .unwrap();
+    }
+    producer.flush(LONG).unwrap();
+    let source = broker.source().set("queued.max.messages.kbytes", "2048");
+    let mut member = Member::new(source.set("max.partition.fetch.bytes", "8000"));
+    member.limits.messages = 1;
+    let last = broker.queue(2);
+    member.until("the last is read", |m| !m.offsets(last).is_empty());
+    member.source.pause(last);
+    broker.delete_before(2, 1_500);
+    member.source.resume(last);
+    member.limits.messages = 1_000;
+    member.until("the gap is reported", |m| !m.resets.is_empty());
+    let read = member.offsets(last);
+    assert_eq!(read, Vec::from_iter(0..read.len() as u64));
+    let [(_, ResetCause::OutOfRange { asked, begin, .. })] = &member.resets[..] else {
+        panic!("{:?}", member.resets)
+    };
+    assert_eq!((asked.get(), begin.get()), (read.len() as u64, 1_500));
+    member.source.seek(last, SeekTo::Earliest);
+    member.until("the rest is read", |m| m.count() == 4_500 + read.len());
+    member.close().unwrap();
+}
+
+#[test]
 fn a_member_with_a_rack_finds_added_partitions() {
     let Some(broker) = Broker::with_topic("added-rack", 1, &[]) else { return };
     let mut member = Member::joined(broker.source().set("client.rack", "a"), 1);

@@ -80,7 +80,7 @@ fn messages_that_librdkafka_has_destroyed_itself_are_not_destroyed_again() {
 
     let client = client_that_seeks_while_reading(&servers);
     let queue = QueueId::new("t", 0);
-    client.forward(queue, true);
+    Queue::of_partition(&client.handle, queue).unwrap().forward_to(Some(&client.messages));
     client.assign(&[(queue, 0)]).unwrap();
     let mut reader = client.reader(false).unwrap();
     let (start, fetched) = (Instant::now(), reader.queue.raw.as_ptr());
@@ -114,7 +114,7 @@ fn messages_outlive_the_client_that_read_them() {
     let client = client_that_seeks_while_reading(&servers);
     crate::native::topics::ask(&client.handle, &["t".to_owned()], TIMEOUT).unwrap();
     let queue = QueueId::new("t", 0);
-    client.forward(queue, true);
+    Queue::of_partition(&client.handle, queue).unwrap().forward_to(Some(&client.messages));
     client.assign(&[(queue, 0)]).unwrap();
     let (mut reader, mut runs, start) = (client.reader(true).unwrap(), Vec::new(), Instant::now());
     while runs.iter().map(|run: &Run| run.messages.len()).sum::<usize>() < payloads.len() {

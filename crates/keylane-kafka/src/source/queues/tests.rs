@@ -72,33 +72,23 @@ fn a_paused_queue_gives_nothing_and_loses_nothing() {
 }
 
 #[test]
-fn messages_are_read_while_a_queue_wants_them_and_the_others_keep_few() {
-    let (mut queues, other) = (started(), QueueId::new("t", 1));
-    let kept_max = 10 * (size_of::<Message>() + 10);
-    assert_eq!(queues.may_read(kept_max), Room::Free);
-    queues.get_mut(queue()).unwrap().paused = true;
-    assert_eq!(queues.may_read(kept_max), Room::NotWanted);
-    queues.insert(other);
-    queues.read(queue(), messages(0..9), None);
-    assert_eq!(queues.may_read(kept_max), Room::Free);
-    queues.read(queue(), messages(9..12), None);
-    assert_eq!(queues.may_read(kept_max), Room::Full);
+fn a_truncated_queue_continues_behind_what_it_keeps() {
+    let mut queues = started();
+    queues.read(queue(), messages(0..5), Some(9));
+    let state = queues.get_mut(queue()).unwrap();
+    assert!(state.truncate_backlog(3 * (size_of::<Message>() + 10)));
+    assert_eq!(state.resume_at().get(), 3);
+    assert_eq!(given(&mut queues, ALL), [(vec![0, 1, 2], 3)]);
 }
 
 #[test]
-fn a_parked_queue_is_read_again_behind_what_it_keeps() {
+fn repeated_messages_are_discarded() {
     let mut queues = started();
-    queues.read(queue(), messages(0..5), None);
-    queues.get_mut(queue()).unwrap().paused = true;
-    assert_eq!(queues.make_room(), [queue()]);
-    // What librdkafka had in front of the pause.
-    queues.read(queue(), messages(5..7), None);
-    let state = queues.get_mut(queue()).unwrap();
-    assert_eq!((state.resume_at().get(), state.is_hungry()), (3, false));
-    state.paused = false;
-    queues.note_ready(queue());
-    assert_eq!(given(&mut queues, ALL), [(vec![0, 1, 2], 3)]);
-    assert!(queues.get(queue()).unwrap().is_hungry());
+    for offsets in [0..3, 0..1, 1..4] {
+        queues.read(queue(), messages(offsets), None);
+    }
+    assert_eq!(given(&mut queues, ALL), [(vec![0, 1, 2, 3], 4)]);
+    assert_eq!(queues.discarded_bytes(), 30);
 }
 
 #[test]
@@ -141,15 +131,4 @@ fn a_new_epoch_starts_empty() {
     assert_ne!(first, second);
     assert!(!queues.has_ready());
     assert_eq!(queues.get(queue()).unwrap().read, None);
-}
-
-#[test]
-fn parking_withdraws_a_seek_past_the_dropped_messages() {
-    let mut queues = started();
-    queues.read(queue(), messages(0..6), None);
-    let state = queues.get_mut(queue()).unwrap();
-    (state.paused, state.seek) = (true, Some(SeekTo::Position(state.resume_at())));
-    queues.make_room();
-    let state = queues.get(queue()).unwrap();
-    assert_eq!((state.seek, state.resume_at().get()), (None, 3));
 }

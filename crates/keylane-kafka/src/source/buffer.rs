@@ -1,0 +1,155 @@
+//! The fetched messages of one partition that the engine has not taken yet.
+//!
+//! librdkafka decompresses a whole response, which can be minutes of work. The part that is not needed
+//! soon can be compressed again, so that it takes about as much memory as it took on the network.
+
+use std::collections::VecDeque;
+
+use keylane_source::{FetchLimits, Message, Offset};
+
+use block::Block;
+
+mod block;
+
+/// In order: `head`, `blocks`, `tail`. The head is empty only if the whole buffer is.
+#[derive(Debug, Default)]
+pub(super) struct Buffer {
+    head: Plain,
+    blocks: VecDeque<Block>,
+    /// The sums of [`Block::bytes`] and of [`Block::memory`].
+    block_bytes: usize,
+    block_memory: usize,
+    /// Empty unless there are blocks.
+    tail: Plain,
+}
+
+impl Buffer {
+    pub(super) fn is_empty(&self) -> bool {
+        self.head.messages.is_empty()
+    }
+
+    /// The sum of its messages' sizes.
+    pub(super) fn bytes(&self) -> usize {
+        self.head.bytes + self.block_bytes + self.tail.bytes
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        self.head.memory() + self.block_memory + self.tail.memory()
+    }
+
+    /// The first message is never compressed.
+    pub(super) fn compressible_memory(&self) -> usize {
+        self.memory() - self.block_memory - self.head.messages.front().map_or(0, Message::size)
+    }
+
+    pub(super) fn push(&mut self, messages: Vec<Message>) {
+        if self.blocks.is_empty() { &mut self.head } else { &mut self.tail }.push(messages);
+    }
+
+    /// Takes the first messages: at least one, whatever its size.
+    pub(super) fn take(&mut self, limits: FetchLimits) -> Vec<Message> {
+        let messages = self.head.take(limits);
+        if self.is_empty()
+            && let Some(block) = self.blocks.pop_front()
+        {
+            self.forget(&block);
+            self.head.push(block.decompress());
+            if self.blocks.is_empty() {
+                self.head.push(std::mem::take(&mut self.tail).messages.into());
+            }
+        }
+        messages
+    }
+
+    /// Compresses all but the first messages, in blocks that take about `size` when decompressed.
+    pub(super) fn compress(&mut self, size: usize) {
+        let limits = FetchLimits { messages: size / size_of::<Message>(), bytes: size };
+        let mut rest = std::mem::take(&mut self.head);
+        // Detached, because small messages share their allocations with those that are dropped here.
+        self.head.push(rest.take(limits).iter().map(Message::detach).collect());
+        let mut blocks_of = |mut plain: Plain| {
+            let blocks =
+                VecDeque::from_iter(std::iter::from_fn(|| Block::compress(&plain.take(limits))));
+            self.block_bytes += blocks.iter().map(Block::bytes).sum::<usize>();
+            self.block_memory += blocks.iter().map(Block::memory).sum::<usize>();
+            blocks
+        };
+        blocks_of(rest).into_iter().rev().for_each(|block| self.blocks.push_front(block));
+        self.blocks.extend(blocks_of(std::mem::take(&mut self.tail)));
+    }
+
+    /// Drops the newest messages until at most `memory_max` is left, or the first message with
+    /// `keeps_first`. Returns the lowest dropped offset.
+    pub(super) fn truncate(&mut self, memory_max: usize, keeps_first: bool) -> Option<Offset> {
+        let mut dropped = None;
+        while self.memory() > memory_max {
+            dropped = if let Some(offset) = self.tail.pop() {
+                Some(offset)
+            } else if let Some(block) = self.blocks.pop_back() {
+                self.forget(&block);
+                Some(block.first())
+            } else if self.head.messages.len() > usize::from(keeps_first) {
+                self.head.pop()
+            } else {
+                break;
+            };
+        }
+        if dropped.is_some() {
+            self.head.messages.shrink_to_fit();
+            self.tail.messages.shrink_to_fit();
+        }
+        dropped
+    }
+
+    fn forget(&mut self, block: &Block) {
+        self.block_bytes -= block.bytes();
+        self.block_memory -= block.memory();
+    }
+}
+
+/// Uncompressed messages, and the sum of their sizes.
+#[derive(Debug, Default)]
+struct Plain {
+    messages: VecDeque<Message>,
+    bytes: usize,
+}
+
+impl Plain {
+    fn memory(&self) -> usize {
+        self.bytes + self.messages.len() * size_of::<Message>()
+    }
+
+    fn push(&mut self, messages: Vec<Message>) {
+        self.bytes += messages.iter().map(Message::size).sum::<usize>();
+        if self.messages.is_empty() && !messages.is_empty() {
+            // The usual case: the vector that was read is the vector that is taken.
+            self.messages = VecDeque::from(messages);
+        } else {
+            self.messages.extend(messages);
+        }
+    }
+
+    fn pop(&mut self) -> Option<Offset> {
+        let last = self.messages.pop_back()?;
+        self.bytes -= last.size();
+        Some(last.offset())
+    }
+
+    fn take(&mut self, limits: FetchLimits) -> Vec<Message> {
+        if self.messages.len() <= limits.messages && self.bytes <= limits.bytes {
+            return std::mem::take(self).messages.into();
+        }
+        let (mut count, mut bytes) = (0, 0);
+        for size in self.messages.iter().map(Message::size) {
+            if count > 0 && (count >= limits.messages || bytes + size > limits.bytes) {
+                break;
+            }
+            (count, bytes) = (count + 1, bytes + size);
+        }
+        self.bytes -= bytes;
+        self.messages.drain(..count).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,211 @@
+//! Bounds what is fetched ahead: applies the [turns] to librdkafka, and compresses large buffers.
+
+use std::time::{Duration, Instant};
+
+use keylane_source::{Position, QueueId};
+
+use super::leaders::Leaders;
+use super::queues::{Queue, Queues};
+use crate::config::Options;
+use crate::native::{Client, Routes, trim_heaps};
+use slot::Claim;
+pub(super) use slot::Slot;
+use turns::{FULL, PLAN_EVERY, Turns};
+
+mod slot;
+mod turns;
+mod weights;
+
+/// A plan visits every partition, so the least time between two plans grows with their number.
+const PLAN_GAP_PER_PARTITION: Duration = Duration::from_micros(50);
+/// Also the gap while all partitions are live.
+const PLAN_GAP_MAX: Duration = Duration::from_millis(50);
+/// An engine that takes the prefetch limit in this time frees memory sooner than compression would.
+const FAST: Duration = Duration::from_millis(500);
+const TRIM_GAP: Duration = Duration::from_millis(250);
+
+/// The fetches of one client.
+pub(super) struct Fetching {
+    routes: Routes,
+    turns: Turns,
+    prefetch: usize,
+    /// The earliest time of the next plan, unless this many bytes have been read by then.
+    next_plan: Option<(Instant, u64)>,
+    /// When to plan even if nothing happens.
+    due: Option<Instant>,
+    /// When the engine had last taken another prefetch limit, and its total then.
+    turnover: (Option<Instant>, u64),
+    /// Whether the next response is fetched while one is read, which doubles each turn.
+    is_pipelined: bool,
+    trim_at: Option<Instant>,
+    has_truncated: bool,
+    /// In the last round.
+    has_read: bool,
+}
+
+impl Fetching {
+    pub(super) fn new(client: &Client, options: &Options) -> Self {
+        Self {
+            routes: client.routes(options.prefetch.queued_messages),
+            turns: Turns::new(options.prefetch.bytes, options.fetch_wait),
+            prefetch: options.prefetch.bytes,
+            next_plan: None,
+            due: None,
+            turnover: (None, 0),
+            is_pipelined: true,
+            trim_at: None,
+            has_truncated: false,
+            has_read: false,
+        }
+    }
+
+    /// Holds a partition that was assigned or has moved, until a plan lets it fetch.
+    pub(super) fn hold(&mut self, queue: QueueId) {
+        self.routes.hold(queue);
+        self.plan_soon();
+    }
+
+    /// Must precede the removal of a partition from the assignment.
+    pub(super) fn detach(&self, queue: QueueId) {
+        self.routes.detach(queue);
+    }
+
+    pub(super) fn plan_soon(&mut self) {
+        self.next_plan = None;
+    }
+
+    /// When to [plan](Self::plan) next.
+    pub(super) fn due(&self) -> Option<Instant> {
+        self.due.filter(|_| !self.has_unread())
+    }
+
+    pub(super) fn has_unread(&self) -> bool {
+        self.routes.has_unread()
+    }
+
+    /// Called once per round. While buffers drain, which can take seconds, every second round reads:
+    /// they still shrink, and live partitions do not wait for them.
+    pub(super) fn is_time_to_read(&mut self, queues: &Queues) -> bool {
+        self.has_read =
+            !(self.has_read && queues.has_ready()) && self.has_unread() && queues.has_unpaused();
+        self.has_read
+    }
+
+    /// Passes what has arrived to the reader.
+    pub(super) fn collect(&mut self) {
+        self.routes.collect(self.is_pipelined);
+    }
+
+    /// Decides which partitions fetch, if that is due. Returns those that have lost messages.
+    pub(super) fn plan(
+        &mut self,
+        queues: &mut Queues,
+        client: &Client,
+        leaders: &Leaders,
+        now: Instant,
+    ) -> Vec<QueueId> {
+        if let Some((at, bytes)) = self.next_plan
+            && now < at
+            && queues.read_bytes() < bytes
+            && !self.routes.is_stopped()
+        {
+            self.due = Some(at);
+            return Vec::new();
+        }
+        self.compress(queues, now);
+        // What these fetched would be discarded, and each seeks before it is read again.
+        for (queue, state) in
+            queues.iter_mut().filter(|(_, it)| !it.is_fetching() && it.slot.is_open())
+        {
+            state.slot.on_held();
+            self.routes.hold(queue);
+        }
+        let claim = |(queue, state)| claim(queue, state, client, leaders);
+        let mut claims: Vec<_> = queues.iter_mut().filter_map(claim).collect();
+        self.turns.plan(&mut claims, now);
+        let truncated = self.apply(&claims, queues);
+        if !truncated.is_empty() && !std::mem::replace(&mut self.has_truncated, true) {
+            let buffered = claims.iter().filter(|claim| claim.memory > 0).count();
+            log::info!(
+                "kafka: the responses of {buffered} lagging partitions exceed the buffers, so some \
+                 messages are fetched again; raise queued.max.messages.kbytes or lower \
+                 max.partition.fetch.bytes"
+            );
+        }
+        self.is_pipelined = queues.memory() < self.prefetch;
+
+        let has_turns = claims.iter().any(|claim| claim.slot.has_turn());
+        let is_busy = has_turns || claims.iter().any(|claim| !claim.slot.is_open());
+        let gap = match u32::try_from(claims.len()) {
+            Ok(count) if is_busy => (PLAN_GAP_PER_PARTITION * count).min(PLAN_GAP_MAX),
+            _ => PLAN_GAP_MAX,
+        };
+        self.next_plan = Some((now + gap, queues.read_bytes() + self.prefetch as u64 / 32));
+        self.due = Some(now + PLAN_EVERY);
+        if has_turns && !self.is_pipelined {
+            self.trim_if_due(now);
+        }
+        truncated
+    }
+
+    /// Sets no timer until the next plan.
+    pub(super) fn suspend(&mut self) {
+        (self.due, self.next_plan) = (None, None);
+    }
+
+    fn apply(&mut self, claims: &[Claim], queues: &mut Queues) -> Vec<QueueId> {
+        let mut truncated = Vec::new();
+        for claim in claims {
+            let state = queues.get_mut(claim.queue).expect("the claim was made from it");
+            match (std::mem::replace(&mut state.slot, claim.slot).is_open(), claim.slot.is_open()) {
+                (false, true) => self.routes.open(claim.queue),
+                (true, false) => self.routes.hold(claim.queue),
+                _ => {}
+            }
+            if state.truncate_backlog(claim.memory) {
+                truncated.push(claim.queue);
+            }
+        }
+        truncated
+    }
+
+    /// Compresses buffers before they are full. For a fast engine, only well after that.
+    pub(super) fn compress(&mut self, queues: &mut Queues, now: Instant) {
+        if queues.given_memory() >= self.turnover.1 + self.prefetch as u64 {
+            self.turnover = (Some(now), queues.given_memory());
+        }
+        let is_fast = self.turnover.0.is_some_and(|at| now < at + FAST);
+        queues.compress_to(self.prefetch * if is_fast { FULL + 1 } else { FULL - 1 });
+    }
+
+    /// Each broker's thread has a heap of its own, which keeps what the responses have taken.
+    fn trim_if_due(&mut self, now: Instant) {
+        if self.trim_at.is_none_or(|at| now >= at) {
+            let start = Instant::now();
+            trim_heaps();
+            // It visits the application's heap too, which may be large.
+            self.trim_at = Some(now + TRIM_GAP.max(start.elapsed() * 100));
+        }
+    }
+}
+
+fn claim(queue: QueueId, state: &mut Queue, client: &Client, leaders: &Leaders) -> Option<Claim> {
+    if !state.is_fetching() {
+        return None;
+    }
+    // Each response has the high watermark, which includes open transactions.
+    if state.slot.is_open() && state.read.is_some() {
+        state.high = client.end_of(queue).and_then(Position::from_i64).or(state.high);
+    }
+    let lag = |end: Position| end.get().saturating_sub(state.resume_at().get());
+    let memory = state.backlog().memory();
+    Some(Claim {
+        queue,
+        leader: leaders.of(queue),
+        lag: state.high.max(state.end).map(|end| lag(end).try_into().unwrap_or(usize::MAX)),
+        is_paused: state.paused,
+        buffered: state.backlog().bytes().max(memory),
+        memory,
+        slot: state.slot,
+    })
+}
