@@ -21,16 +21,16 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
         Depth::Deep => (check_downstream_on_two_cores(1), 2),
         Depth::Full => (check_downstream_on_two_cores(3), 5),
     };
-    downstream?;
     for (incidents, seeds) in [(false, SEEDS), (true, INCIDENT_SEEDS)] {
         let (seed, seeds) = (Some(1), Some(seeds * factor));
         simulate(&SimFlags { seed, seeds, incidents, ..SimFlags::default() })?;
     }
-    let (seeds, losses) = if depth >= Depth::Deep { (1_000, 28) } else { (200, 4) };
+    let (seeds, losses) = if depth >= Depth::Deep { (1_000, 27) } else { (200, 4) };
     let (seed, seeds, losses) = (Some(1), Some(seeds), Some(losses));
     // These seeds lose to the loop today. Lower the numbers when that changes; never raise them.
     simulate(&SimFlags { plain_loop: true, seed, seeds, losses, ..SimFlags::default() })?;
-    Ok(Done::Passed)
+    // Last, so that a missed target does not hide the other results.
+    downstream.map(|()| Done::Passed)
 }
 
 /// The slow checks take most of the stage's time. They run in processes rather than threads, because

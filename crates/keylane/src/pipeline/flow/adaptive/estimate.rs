@@ -209,8 +209,9 @@ impl Estimate {
         self.history.adopt_jump(running);
         let (trend, is_at_ceiling) =
             (self.history.trend(&step, running), limit == survey.bounds.max);
-        // At the ceiling, no doubling can confirm the first rise.
-        let is_overloaded = trend == Trend::Overloaded || (trend == Trend::Slower && is_at_ceiling);
+        // At the ceiling, no doubling can confirm the first rise. A repetition needs none.
+        let is_overloaded = trend == Trend::Overloaded
+            || (trend == Trend::Slower && (is_at_ceiling || self.awaits_repeat));
         // Until a trial has cleared the ceiling, that rise is as suspect as a second one.
         let trend =
             if is_overloaded && self.failed_trials == 0 { Trend::Overloaded } else { trend };
@@ -265,7 +266,7 @@ impl Estimate {
             // doubling has confirmed the rise, and takes the wave minutes to correct if calls are slow.
             Verdict::Saturated(limit)
                 if !self.awaits_repeat
-                    && !trial.is_evident()
+                    && !trial.is_conclusive()
                     && (step.mean() > FAST || trial.first_limit() == bounds.max) =>
             {
                 self.awaits_repeat = true;

@@ -7,7 +7,7 @@ use super::Sample;
 use super::cohort::{Cohort, NOISE, Running};
 
 /// Half way, in proportion, to the factor of 2 by which a doubling slows a full pool.
-const RISE: f64 = 1.4;
+pub(super) const RISE: f64 = 1.4;
 /// Smaller, so that a member that has joined behind a queue soon learns a better baseline.
 const FALL: f64 = 1.25;
 /// Above [`RISE`] times 4, which a doubling costs if latency grows with the square of an overload.

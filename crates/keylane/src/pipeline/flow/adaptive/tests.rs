@@ -50,3 +50,14 @@ fn it_settles_near_the_size_of_a_pool_and_doubles_again_when_the_pool_grows() {
     assert!(all[20..200].iter().all(|limit| (30..60).contains(limit)), "{all:?}");
     assert!(all[200..].contains(&512), "{all:?}");
 }
+
+#[test]
+fn an_overload_is_repeated_only_after_a_single_fall_and_then_not_in_full() {
+    let peaks = |pool| {
+        let all = limits(30, |_, limit, _| at_pool(pool, limit));
+        let peaks = all.windows(3).filter(|it| it[1] >= 3 * it[2] && it[1] > pool);
+        Vec::from_iter(peaks.map(|it| it[1]))
+    };
+    assert_eq!(peaks(4), [64]);
+    assert_eq!(peaks(32), [128, 64]);
+}

@@ -3,6 +3,7 @@
 
 use super::Sample;
 use super::cohort::{Cohort, NOISE, Running};
+use super::history::RISE;
 
 #[derive(Debug)]
 pub(super) struct Trial {
@@ -16,6 +17,8 @@ pub(super) struct Trial {
     /// Calls time out, or latency has risen a third time in spite of the trial. That is evidence of a
     /// queue even if other members keep it from shrinking.
     is_evident: bool,
+    /// The steps that have lowered latency about as much as a full pool would.
+    falls: u8,
 }
 
 #[derive(Debug)]
@@ -33,7 +36,14 @@ impl Trial {
     pub(super) fn start(above: Cohort, has_risen_twice: bool) -> (Self, usize) {
         let (limit, is_evident) = (above.limit().div_ceil(4), above.is_timing_out());
         (
-            Self { first_limit: above.limit(), above, capacity: None, has_risen_twice, is_evident },
+            Self {
+                first_limit: above.limit(),
+                above,
+                capacity: None,
+                has_risen_twice,
+                is_evident,
+                falls: 0,
+            },
             limit,
         )
     }
@@ -42,8 +52,9 @@ impl Trial {
         self.first_limit
     }
 
-    pub(super) fn is_evident(&self) -> bool {
-        self.is_evident
+    /// Returns whether its result needs no repetition. The end of a pause lowers latency only once.
+    pub(super) fn is_conclusive(&self) -> bool {
+        self.is_evident || self.falls >= 2
     }
 
     pub(super) fn record(&mut self, sample: Sample) {
@@ -65,6 +76,7 @@ impl Trial {
             self.has_risen_twice && self.first_limit > initial && step.attempts(running) < NOISE;
         self.is_evident |=
             step.is_timing_out() || (may_be_shared && step.slowdown(&self.above, running) >= NOISE);
+        self.falls += u8::from(gain >= RISE);
         if gain >= NOISE || self.is_evident {
             // A small further gain is the rest of a queue that drains, unless others share that queue.
             let earlier = self
