@@ -1,4 +1,4 @@
-//! What always runs: the corpus, and some seeds that are the same each time.
+//! A few fixed seeds. The CI stage `sim` runs the corpus.
 
 use super::*;
 
@@ -8,12 +8,6 @@ fn assert_nothing_broken(seeds: impl Iterator<Item = u64>) {
         let seeds: Vec<_> = broken.iter().map(|failure| failure.seed).collect();
         panic!("seeds {seeds:?} break something; the first:\n{failure}");
     }
-}
-
-#[test]
-#[ignore = "long: cargo xtask ci --only scenarios"]
-fn the_corpus_breaks_nothing() {
-    assert_nothing_broken(corpus().into_iter());
 }
 
 /// The CI stage `sim` runs thousands, in an optimized build.
