@@ -1,6 +1,7 @@
 //! What the benchmarks share: messages, a bare reader, interleaved runs, CPU time.
 #![forbid(unsafe_code)]
 
+mod traffic;
 mod usage;
 
 use std::time::{Duration, Instant};
@@ -11,6 +12,7 @@ use keylane_source::{
 };
 use keylane_testkit::memory::MemoryTopic;
 
+pub use traffic::TrafficTap;
 pub use usage::{Usage, load_average};
 
 /// How many keys there are, where a benchmark does not say otherwise.

@@ -7,11 +7,16 @@
 //!
 //! Arguments: `1x256` selects the row of 1 ms and 256 threads. `sweep` measures call times from 0 to
 //! 100 ms at every thread count, and marks each cliff. `chart FILE` draws the README's picture.
+//! `async` and `batches` (of four) change the listener. `tenants` (100 of them), `flow` (the breaker and
+//! a timeout) and `limit` (a concurrency limit that is never reached) add options. `once` sweeps with
+//! single runs.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
 #[path = "threads/chart.rs"]
 mod chart;
 mod runner;
+#[path = "threads/variant.rs"]
+mod variant;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,7 +24,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use benches::{cpu_time, interleave};
-use keylane::{Consumer, ConsumerBuilder, Message, Mode, Outcome, listen};
+use keylane::{Consumer, ConsumerBuilder, Mode};
 use keylane_log::{Log, LogSource, Record};
 use keylane_testkit::workload::mix;
 use runner::{MS, has_argument, is_selected, measured_or};
@@ -48,6 +53,8 @@ enum Contender {
 }
 
 fn main() {
+    let runtime = tokio::runtime::Runtime::new().expect("threads for the runtime");
+    let _context = runtime.enter();
     let backlog = Backlog::write(measured_or(3_000_000, 20_000));
     let chart_file = std::env::args().skip_while(|argument| argument != "chart").nth(1);
     match chart_file.filter(|file| !file.starts_with('-')) {
@@ -84,7 +91,8 @@ fn sweep(backlog: &Backlog) {
     {
         let (mut best_bare, mut best) = (0.0_f64, 0.0_f64);
         for threads in SWEEP_THREADS {
-            let [bare, ours] = interleave(measured_or(3, 1), || {
+            let runs = if has_argument("once") { 1 } else { measured_or(3, 1) };
+            let [bare, ours] = interleave(runs, || {
                 [Contender::Bare, Contender::Defaults]
                     .map(|contender| backlog.run(contender, millis * MS, threads)[0])
             });
@@ -146,12 +154,11 @@ impl Backlog {
             let group = format!("run-{}", self.groups.fetch_add(1, Ordering::Relaxed));
             self.log.source("bench", &group).expect("the topic exists")
         };
+        let builder = || variant::with_options(Consumer::builder(source()));
         match contender {
             Contender::Bare => bare(call, threads),
-            Contender::Defaults => self.consume(Consumer::builder(source()), call, threads),
-            Contender::Pinned => {
-                self.consume(Consumer::builder(source()).pin_shards(true), call, threads)
-            }
+            Contender::Defaults => self.consume(builder(), call, threads),
+            Contender::Pinned => self.consume(builder().pin_shards(true), call, threads),
             Contender::QueueLocked => {
                 self.consume(Consumer::in_mode(Mode::QueueLocked, source()), call, threads)
             }
@@ -164,20 +171,10 @@ impl Backlog {
         call: Duration,
         threads: usize,
     ) -> [f64; 2] {
-        let calls = Arc::new(AtomicU64::new(0));
-        let counted = Arc::clone(&calls);
-        let next_offsets: Vec<_> = (0..KEYS).map(|_| AtomicU64::new(0)).collect();
-        let listener = listen::each(move |message: &Message, _| {
-            thread::sleep(call);
-            let key = message.payload().and_then(<[u8]>::first_chunk).ok_or("no key number")?;
-            let next = &next_offsets[usize::try_from(u64::from_le_bytes(*key))?];
-            let expected = next.swap(message.offset().get() + 1, Ordering::Relaxed);
-            assert!(expected <= message.offset().get(), "{message:?} is out of order");
-            counted.fetch_add(1, Ordering::Relaxed);
-            Ok(Outcome::Done)
-        });
-        let consumer = builder.shards(threads).start(listener).expect("the options are valid");
-        let figures = interval(&calls, WINDOW_PER_THREAD * threads as u64, self.messages * 9 / 10);
+        let checker = variant::Checker::new();
+        let consumer = variant::start(builder, call, threads, Arc::clone(&checker));
+        let figures =
+            interval(&checker.calls, WINDOW_PER_THREAD * threads as u64, self.messages * 9 / 10);
         let failed = consumer.metrics().failed;
         consumer.stop(30_000 * MS).expect("it stops");
         assert_eq!(failed, 0, "a key's messages were out of order");
@@ -189,22 +186,23 @@ fn bare(call: Duration, threads: usize) -> [f64; 2] {
     let (calls, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
     // Closed until all threads exist, because running ones would slow down the start of the others.
     let gate = std::sync::RwLock::new(());
-    thread::scope(|scope| {
-        let closed = gate.write();
-        for _ in 0..threads {
-            scope.spawn(|| {
-                drop(gate.read());
-                while !is_over.load(Ordering::Relaxed) {
-                    thread::sleep(call);
-                    calls.fetch_add(1, Ordering::Relaxed);
-                    if call.is_zero() {
-                        // Otherwise the measuring thread would wait for every time slice.
-                        thread::yield_now();
-                    }
-                }
-            });
+    let work = || {
+        drop(gate.read());
+        while !is_over.load(Ordering::Relaxed) {
+            thread::sleep(call);
+            calls.fetch_add(1, Ordering::Relaxed);
+            if call.is_zero() {
+                // Otherwise the measuring thread would wait for every time slice.
+                thread::yield_now();
+            }
         }
-        drop(closed);
+    };
+    thread::scope(|scope| {
+        // Not on the measuring thread: after waking thousands, it would get no core for minutes.
+        scope.spawn(|| {
+            let _closed = gate.write();
+            (0..threads).for_each(|_| drop(scope.spawn(work)));
+        });
         let figures = interval(&calls, 0, u64::MAX);
         is_over.store(true, Ordering::Relaxed);
         figures
@@ -217,9 +215,12 @@ fn bare(call: Duration, threads: usize) -> [f64; 2] {
 fn interval(calls: &AtomicU64, prefetched: u64, calls_max: u64) -> [f64; 2] {
     let count = || calls.load(Ordering::Relaxed);
     let wait = |time: Duration, enough: u64, calls_max: u64| {
+        while count() == 0 {
+            thread::sleep(10 * MS);
+        }
         let began = Instant::now();
         let goes_on = || began.elapsed() < if count() < enough { 5 * time } else { time };
-        while count() == 0 || (goes_on() && count() < calls_max) {
+        while goes_on() && count() < calls_max {
             thread::sleep(10 * MS);
         }
     };

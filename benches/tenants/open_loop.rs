@@ -138,7 +138,7 @@ impl Scenario {
     fn compare(&self, contenders: &[Contender]) {
         println!(
             "source | options         | quiet p50 ms |    p99 ms |    max ms | dead letters | \
-             breaker openings | took s"
+             breaker openings | took s | fetched per byte"
         );
         let start = |contender: &Contender| {
             let source = Arrivals::new(QUEUES, self.arrivals.clone());
@@ -233,6 +233,11 @@ impl Scenario {
         let latencies = std::mem::take(&mut run.seen.lock().expect("no panic").quiet_latencies);
         let max = latencies.iter().max().map_or(0.0, |max| *max as f64 / 1e6);
         let [p50, p99] = percentiles(latencies, [500, 990], 1e6);
-        format!("{p50:12.1} | {p99:9.1} | {max:9.1} | {letters:12} | {openings:16} | {took:6.0}")
+        let bytes: usize = self.arrivals.iter().map(|it| it.key.len() + size_of::<u64>()).sum();
+        let fetched = metrics.fetched_bytes as f64 / bytes as f64;
+        format!(
+            "{p50:12.1} | {p99:9.1} | {max:9.1} | {letters:12} | {openings:16} | {took:6.0} | \
+             {fetched:16.2}"
+        )
     }
 }

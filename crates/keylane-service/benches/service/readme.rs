@@ -13,10 +13,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use benches::{Usage, cpu_time, median, thread_cpu_time};
+use benches::{TrafficTap, Usage, cpu_time, median, thread_cpu_time};
 use keylane::source::Source;
 use keylane::{Consumer, Message, Outcome, listen};
 use keylane_service::Service;
+use keylane_testkit::tap::Tap;
 use tokio::runtime::Runtime;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -83,6 +84,7 @@ pub(crate) fn spin() {
 /// Counts the messages of a run, and times it from the first to the last.
 struct Handler {
     wait: Wait,
+    traffic: TrafficTap,
     messages: u64,
     finished: AtomicU64,
     first_at: OnceLock<Instant>,
@@ -120,7 +122,8 @@ impl Handler {
         let messages = self.messages as f64;
         let peak = Usage::own().peak().unwrap_or_default() >> 20;
         let (rate, share) = (messages / took.as_secs_f64(), source / cpu.max(0.01));
-        println!("{rate:.0} {:.2} {share:.3} {peak}", cpu * 1e6 / messages);
+        let fetched = self.traffic.fetched_per_byte();
+        println!("{rate:.0} {:.2} {share:.3} {peak} {fetched:.2}", cpu * 1e6 / messages);
     }
 }
 
@@ -130,12 +133,14 @@ pub(crate) fn run_one(runtime: &Runtime, arguments: &[String]) {
     // Leaked, so that no contender pays for a reference count.
     let handler: &'static Handler = Box::leak(Box::new(Handler {
         wait: Wait::parse(&arguments[1]),
+        traffic: TrafficTap::default(),
         messages,
         finished: AtomicU64::new(0),
         first_at: OnceLock::new(),
         last_at: OnceLock::new(),
     }));
     let source = hooks::source(arguments.get(3).map(String::as_str), messages);
+    let source: Box<dyn Source> = Box::new(handler.traffic.clone().on(source));
     let cpu_before = cpu_time().unwrap_or_default();
     if matches!(contender, "by-hand" | "limited") {
         task_per_key(source, handler, contender == "limited");
@@ -180,7 +185,8 @@ fn task_per_key(source: Box<dyn Source>, handler: &'static Handler, is_limited: 
     benches::pull(source, handler.messages, 512, |all| all.into_iter().for_each(&mut route));
 }
 
-/// Returns messages per second, CPU µs per message, the source thread's share of that, and peak MiB.
+/// Returns messages per second, CPU µs per message, the source thread's share of that, peak MiB, and
+/// bytes fetched per byte delivered.
 fn measure(
     mut command: Command,
     contender: &str,
@@ -202,7 +208,8 @@ pub(crate) fn compare(messages: u64, rounds: u32) {
         let row = |name| (format!("baseline {name}"), name, baseline.clone());
         rows.extend(["engine", "readme"].map(row));
     }
-    println!("   ms | contender       |     msg/s  of engine |  CPU µs  source thread | peak MiB");
+    print!("   ms | contender       |     msg/s  of engine |  CPU µs  source thread | ");
+    println!("peak MiB | fetched per byte");
     let is_named = |wait: &str| std::env::args().any(|argument| argument == wait);
     let runs_all = !HANDLERS.iter().any(|(wait, ..)| is_named(wait));
     for (wait, per_mille, cpu) in HANDLERS.into_iter().filter(|it| runs_all || is_named(it.0)) {
@@ -230,9 +237,11 @@ pub(crate) fn compare(messages: u64, rounds: u32) {
                 median(&mut rounds.iter().map(|round| figure(round)).collect::<Vec<_>>())
             };
             let [rate, cpu, source, peak] = [0, 1, 2, 3].map(|at| middle(&|round| round[row][at]));
+            // A baseline may not report it.
+            let fetched = middle(&|round| round[row].get(4).copied().unwrap_or(0.0));
             let share = middle(&|round| round[row][0] / round[1][0]);
             print!("{wait:>5} | {label:15} | {rate:9.0} {share:10.2} | ");
-            println!("{cpu:7.2} {:12.0} % | {peak:8.0}", 100.0 * source);
+            println!("{cpu:7.2} {:12.0} % | {peak:8.0} | {fetched:16.2}", 100.0 * source);
         }
     }
 }
