@@ -142,7 +142,12 @@ pub(crate) fn no_valgrind() -> Ended<Option<String>> {
 /// This very program, under a name that it keeps: a build meanwhile replaces the one that runs, which
 /// is still to be had under the first of these names.
 pub(crate) fn copy_this_program(to: &Path) -> Ended {
-    let copied = fs::copy("/proc/self/exe", to);
-    let copied = copied.or_else(|_| fs::copy(std::env::current_exe()?, to));
+    // In another process: a child that is forked here meanwhile would inherit the open file, and Linux
+    // does not run a file that is open for writing.
+    let running = format!("/proc/{}/exe", std::process::id());
+    if Command::new("cp").arg(running).arg(to).output().is_ok_and(|it| it.status.success()) {
+        return Ok(());
+    }
+    let copied = std::env::current_exe().and_then(|program| fs::copy(program, to));
     copied.map(drop).map_err(|error| Failure::other(format!("copy it to {}", to.display()), error))
 }
