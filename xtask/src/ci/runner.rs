@@ -1,8 +1,8 @@
 //! Runs stages and reports their results and times.
 //!
-//! Background stages run in child processes at the lowest priority, whose output is printed when they
-//! end; [`Plan`] says when. Several processes can share a checkout: each stage has its own brokers and
-//! ports, and runs in one process at a time.
+//! Stages that run beside the foreground are child processes, whose output is printed when they end;
+//! [`Plan`] says when. Several processes can share a checkout: each stage has its own brokers and ports,
+//! and runs in one process at a time.
 
 use std::fs::{self, File};
 use std::panic::resume_unwind;
@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use super::plan::Plan;
 use super::record::{Record, Standing, after, minutes};
 use super::shell::{copy_this_program, must_pass, program};
-use super::stages::Stage;
+use super::stages::{Lane, Stage};
 use super::{Depth, Done};
 use crate::folders::{lock, target_folder};
 use crate::outcome::{Ended, Failure, say};
@@ -59,8 +59,12 @@ impl Runner {
         let mut results = run_all(&plan.first, run_here);
         thread::scope(|scope| {
             let background = scope.spawn(|| run_all(&plan.background, run_in_child));
+            results.extend(run_all(&plan.tests, run_here));
+            let second = scope.spawn(|| run_all(&plan.second, run_in_child));
             results.extend(run_all(&plan.foreground, run_here));
-            results.extend(background.join().unwrap_or_else(|panic| resume_unwind(panic)));
+            for lane in [second, background] {
+                results.extend(lane.join().unwrap_or_else(|panic| resume_unwind(panic)));
+            }
         });
         results.extend(run_all(&plan.last, run_here));
         results
@@ -102,7 +106,8 @@ fn run_in_child(stage: &Stage, depth: Depth) -> Ended<Done> {
     let (xtask, log) = (folder.path().join("xtask"), folder.path().join("log"));
     copy_this_program(&xtask)?;
     let file = File::create(&log).map_err(failed)?;
-    let mut child = program(Path::new("nice"), &["-n", "19"]);
+    let niceness = if stage.lane == Lane::Background { "19" } else { "0" };
+    let mut child = program(Path::new("nice"), &["-n", niceness]);
     child.arg(xtask).args(["ci", "--child", stage.name]);
     child.args((depth == Depth::Deep).then_some("--deep"));
     child.stdout(file.try_clone().map_err(failed)?).stderr(file);

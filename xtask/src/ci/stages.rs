@@ -20,8 +20,17 @@ pub(super) struct Stage {
     pub(super) name: &'static str,
     pub(super) what: &'static str,
     pub(super) run: Run,
+    pub(super) lane: Lane,
+}
+
+/// What a stage of the short run may run beside.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Lane {
+    Foreground,
+    /// It mostly waits for its own broker, so it runs beside the later foreground stages.
+    Second,
     /// It only computes, and does not depend on timing, so it can use the time that others wait.
-    pub(super) is_background: bool,
+    Background,
 }
 
 /// When a stage runs. The short run has those before `Long`, and its budget is 30 minutes from a
@@ -53,11 +62,15 @@ impl Group {
 }
 
 pub(super) const fn stage(group: Group, name: &'static str, what: &'static str, run: Run) -> Stage {
-    Stage { group, name, what, run, is_background: false }
+    Stage { group, name, what, run, lane: Lane::Foreground }
 }
 
 const fn background(group: Group, name: &'static str, what: &'static str, run: Run) -> Stage {
-    Stage { is_background: true, ..stage(group, name, what, run) }
+    Stage { lane: Lane::Background, ..stage(group, name, what, run) }
+}
+
+const fn second(name: &'static str, what: &'static str, run: Run) -> Stage {
+    Stage { lane: Lane::Second, ..stage(Short, name, what, run) }
 }
 
 const STAGES: &[Stage] = &[
@@ -74,7 +87,7 @@ const STAGES: &[Stage] = &[
     stage(Short, "crash", "kill -9 and restart", crash::run),
     stage(Short, "receivers", "keylane forward against Python", receivers::run),
     stage(Short, "kafka-shared", "adaptor, engine and command on one broker", kafka::shared),
-    stage(Short, "rocketmq-5.3-shared", "the same", |depth| rocketmq::shared(Latest, depth)),
+    second("rocketmq-5.3-shared", "the same", |depth| rocketmq::shared(Latest, depth)),
     stage(Short, "pages", "the commands of the tutorial and the guides", pages::run),
     stage(Short, "prometheus", "dashboard and alerts", prometheus::run),
     background(Short, "sim", "the simulator: the corpus, and fixed seeds", sim::run),
