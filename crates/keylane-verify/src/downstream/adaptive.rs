@@ -24,6 +24,8 @@ enum Also {
     Fair,
     /// In the second half, at most 1 % of the calls time out.
     InTime,
+    /// The second half meets the target for goodput too.
+    Settles,
 }
 
 /// The best fixed limit, the least goodput in % of its, and the most latency as a multiple of its.
@@ -42,6 +44,8 @@ pub(super) fn checks() -> Vec<Check> {
     let triple = of(Model { factors: &[(100, 3)], ..Model::of(Resized(&[(0, 64), (100, 192)])) });
     let outage = of(Model { outage: 100..160, ..pool(64) });
     let failing = |failures| of(Model { failures, ..pool(64) });
+    // At first, these failures look like a quota.
+    let bad_deploy = Model { failures: 0.85, failing: 20..50, factors: &[(0, 10)], ..pool(128) };
     let shared = |consumers| Setup { consumers, ..of(pool(128)) };
     let two_durations = of(Model { tail: (0.1, 500), speedup: 50, ..pool(32) });
     let few_keys = Setup { key: |offset| offset % 5, ..of(pool(64)) };
@@ -86,13 +90,14 @@ pub(super) fn checks() -> Vec<Check> {
         check("16 consumers", shared(16), (8, 80.0, 8.0), &[Fair]).slow(),
         check("5 keys", few_keys, (5, 99.0, 1.05), &[]),
         check("50 % fail", failing(0.5), (64, 80.0, 3.0), &[]).slow(),
+        check("85 % fail for 30 s", of(bad_deploy), (128, 80.0, 3.0), &[Reaches(50, 15.0)]),
         check("2,000 poison messages", poison_run, (64, 80.0, 3.0), &[]).slow(),
     ]
 }
 
 /// Each kind of limited endpoint, with 1 and 16 members, at the forwarder's ceiling and timeout.
 pub(super) fn saturation_checks() -> Vec<Check> {
-    const ALSO: &[Also] = &[Also::InTime, Also::RejectedPercent(25.0)];
+    const ALSO: &[Also] = &[Also::Settles, Also::InTime, Also::RejectedPercent(25.0)];
     let mut checks = Vec::new();
     for (factors, seconds) in [(&[(0, 4)], 240), (&[(0, 20)], 1_200)] {
         let millis = 50 * factors[0].1;
@@ -144,6 +149,10 @@ fn check(name: &str, setup: Setup, targets: Targets, also: &'static [Also]) -> C
                 };
                 let timeouts = ran.tally.abandoned.iter().filter(is_timeout).count() as f64;
                 Figure::at_most("% timeouts", 200.0 * timeouts / ran.tally.calls as f64, 1.0)
+            }
+            Also::Settles => {
+                let share = ran.goodput(end / 2..end) / fixed.goodput(end / 2..end);
+                Figure::at_least("% in the second half", 100.0 * share, goodput_min)
             }
             Also::Fair => {
                 let each = ran.tally.messages.iter().map(|it| it[end / 2..].iter().sum::<u64>());

@@ -23,8 +23,9 @@ pub(super) struct Model {
     pub(super) tail: (f64, u32),
     /// The usual time of a call is divided by this.
     pub(super) speedup: u32,
-    /// The share of calls that fail.
+    /// The share of calls that fail, and when.
     pub(super) failures: f64,
+    pub(super) failing: Range<u64>,
     /// The offsets of messages that always fail.
     pub(super) poison: Range<u64>,
     pub(super) outage: Range<u64>,
@@ -44,6 +45,7 @@ impl Model {
             tail: (0.0, 1),
             speedup: 1,
             failures: 0.0,
+            failing: 0..u64::MAX,
             poison: 0..0,
             outage: 0..0,
             tenths: 10,
@@ -120,7 +122,9 @@ impl Application for Service {
         let is_affected = call.iter().any(|it| it.offset().get() % 10 < self.model.tenths);
         let is_down = is_affected && self.model.outage.contains(&now.as_secs());
         let is_poison = call.iter().any(|it| self.model.poison.contains(&it.offset().get()));
-        let succeeds = !is_down && !is_poison && !self.random.chance(self.model.failures);
+        let is_failing = self.model.failing.contains(&now.as_secs());
+        let succeeds =
+            !(is_down || is_poison || (is_failing && self.random.chance(self.model.failures)));
         let is_first_queue = call[0].queue().index() == 0;
         self.tally.calls += 1;
         self.tally.rejected += u64::from(is_down);

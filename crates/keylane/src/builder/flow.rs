@@ -84,8 +84,9 @@ impl<S, M> ConsumerBuilder<S, M> {
     /// [`concurrency_limit`](Self::concurrency_limit) or its ceiling. Also enables the default
     /// [circuit breaker](CircuitBreaker), unless one is set.
     ///
-    /// The limit alternates between a higher and a lower value, and moves up while throughput
-    /// follows it. Consumers that share a service need clocks that agree within about 100 ms.
+    /// The limit doubles while messages wait, and stays lower only if that lowers latency or refusals.
+    /// Behind a backlog, it checks this by dropping briefly, at most every 16 s. Consumers that share
+    /// a service need clocks that agree within about 100 ms.
     pub fn adaptive_concurrency(mut self, adaptive: Adaptive) -> Self {
         self.config.flow.adaptive = Some(adaptive);
         self

@@ -10,11 +10,14 @@ use super::evidence::{Evidence, OVERDUE_MULTIPLE, RunningCall};
 mod cohort;
 mod estimate;
 mod history;
+mod refusals;
+mod schedule;
 mod trial;
 mod wave;
 
 use self::cohort::Running;
 use self::estimate::{Estimate, Survey};
+use self::refusals::Refusals;
 
 /// So many calls may run beside overdue ones that fill the limit.
 const PROBES: usize = 4;
@@ -50,11 +53,13 @@ pub(super) struct Bounds {
     /// An unused limit decays to this one.
     pub(super) initial: usize,
     pub(super) max: usize,
+    pub(super) call_timeout: Option<Duration>,
 }
 
 #[derive(Debug)]
 pub(super) struct AdaptiveLimit {
     estimate: Estimate,
+    refusals: Refusals,
     bounds: Bounds,
     created_at: Instant,
     /// The calls that come on top of the estimate.
@@ -67,7 +72,8 @@ impl AdaptiveLimit {
     /// `is_new`: the consumer has just started. After an outage, a whole group resumes together.
     pub(super) fn new(bounds: Bounds, is_new: bool, now: Instant) -> Self {
         let estimate = Estimate::new(bounds.initial.min(bounds.max), is_new, now);
-        Self { estimate, bounds, created_at: now, extra: 0, demand: Some(now) }
+        let refusals = Refusals::default();
+        Self { estimate, refusals, bounds, created_at: now, extra: 0, demand: Some(now) }
     }
 
     pub(super) fn limit(&self) -> usize {
@@ -115,12 +121,18 @@ impl AdaptiveLimit {
         if now < opened_at + OPENING_MIN {
             self.estimate.confirm_overload(now);
         } else {
+            self.refusals = Refusals::default();
             self.estimate.resume(now);
         }
     }
 
     fn restart(&mut self, now: Instant) {
         self.estimate.restart(self.estimate.limit().min(self.bounds.max), now);
+    }
+
+    /// They take every call, including those that are no [`Sample`].
+    pub(super) fn refusals(&mut self) -> &mut Refusals {
+        &mut self.refusals
     }
 
     pub(super) fn record(&mut self, mut sample: Sample, evidence: &Evidence, unix: Duration) {
@@ -164,12 +176,18 @@ impl AdaptiveLimit {
         self.estimate.advance(&Survey {
             running: Running { starts: &starts, now },
             has_demand,
+            has_refusals: self.refusals.are_indiscriminate(),
             bounds: self.bounds,
             unix,
         });
         // If overdue calls fill the limit, only further ones can show whether the service works.
         let (after, probes) = match evidence.worked_at() {
             Some(_) => (evidence.overdue_after().max(usual_max), PROBES),
+            // Timeouts have lowered the limit, and a group's probes could sustain them.
+            None if self.estimate.limit() < self.bounds.initial => {
+                let longest = self.bounds.call_timeout.unwrap_or(Duration::MAX) / 2;
+                (longest.min(OVERDUE_MULTIPLE * PROBE_PATIENCE), 1)
+            }
             None => (PROBE_PATIENCE, 1), // All calls may just be slow.
         };
         let overdue = calls.iter().filter(|call| now >= call.started + after).count();

@@ -143,6 +143,7 @@ impl Flow {
         let options = &config.flow;
         let max = options.concurrency_limit.unwrap_or(ceiling.calls);
         let budget = options.dead_letter_budget;
+        let bounds = |initial| Bounds { initial, max, call_timeout: options.call_timeout };
         let mut limiter = Limiter::default();
         limiter.set_rate(options.rate_limit, batch_max, now);
         limiter.set_breaker(options.breaker());
@@ -151,9 +152,7 @@ impl Flow {
             wall_clock: (now, unix),
             concurrency_limit: options.concurrency_limit,
             has_tickets: false,
-            adaptive: options
-                .adaptive
-                .map(|it| AdaptiveLimit::new(Bounds { initial: it.initial, max }, true, now)),
+            adaptive: options.adaptive.map(|it| AdaptiveLimit::new(bounds(it.initial), true, now)),
             limiter,
             limits_keys: options.key_rate_limit.is_some(),
             key_rate_changes: 0,

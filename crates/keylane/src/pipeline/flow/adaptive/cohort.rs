@@ -23,7 +23,7 @@ const NEAR_TIMEOUT: f64 = 0.9;
 /// Successes that are added to the count, so that a few failures among a few calls weigh little.
 const PRIOR_SUCCESSES: usize = 8;
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Cohort {
     limit: usize,
     since: Instant,
@@ -31,7 +31,7 @@ pub(super) struct Cohort {
     until: Option<Instant>,
     /// The calls that have succeeded or timed out.
     ended: Vec<Sample>,
-    /// The first attempts that have ended in any other way.
+    /// The calls that have ended in any other way.
     failures: usize,
     meanwhile: Results,
     /// The highest concurrency.
@@ -89,6 +89,10 @@ impl Cohort {
 
     pub(super) fn ended(&self) -> usize {
         self.ended.len()
+    }
+
+    pub(super) fn failures(&self) -> usize {
+        self.failures
     }
 
     pub(super) fn has_only_timeouts(&self) -> bool {

@@ -3,17 +3,21 @@
 //! | phase | the limit | ends |
 //! | --- | --- | --- |
 //! | joining | follows the wave for about a second, if calls are fast | in tracking, if the group has saturated the service |
-//! | doubling | doubles while messages wait | when latency has [risen twice](super::history), or at the ceiling |
+//! | doubling | doubles while messages wait | when latency has [risen twice](super::history) or nears the timeout, or at the ceiling |
 //! | holding | stays | when latency returns, as after a pause or a cold start; otherwise in a trial |
-//! | at the ceiling | stays | in a trial, because a queue may have been there from the first step on |
+//! | at the ceiling | stays | in a [scheduled](super::schedule) trial, because a queue may have been there from the first step on |
 //! | [trial](super::trial) | falls while that lowers latency | in tracking; if it never does, the limit is restored |
-//! | tracking | follows the [wave](super::wave) | when goodput follows the limit, or calls time out |
+//! | tracking | follows the [wave](super::wave) | when goodput follows the limit, or calls time out; scheduled trials interrupt it |
+//!
+//! Each phase also ends in tracking if the service [refuses](super::refusals) most calls.
 
 use std::time::{Duration, Instant};
 
 use super::cohort::{CALLS_MIN, Cohort, Running};
 use super::history::{History, Trend};
-use super::trial::{Trial, Verdict};
+use super::refusals::Probation;
+use super::schedule::Schedule;
+use super::trial::{Trial, Verdict, pool_size};
 use super::wave::Wave;
 use super::{Bounds, Sample};
 
@@ -24,11 +28,15 @@ const FAST: Duration = Duration::from_millis(150);
 /// Pauses and cold starts that are shorter than this cause no trial.
 const HOLD: Duration = Duration::from_secs(4);
 /// A hold ends sooner after this many call durations. With fast calls, the wave soon corrects an error.
-const HOLD_CALLS: u32 = 4;
-/// At the ceiling, a trial costs a step. The first one comes after about this many call durations, and
-/// each one that fails doubles the interval, up to three times.
-const TRIAL_INTERVAL: u32 = 8;
-const BACKOFFS_MAX: u32 = 3;
+const HOLD_CALLS: u32 = 8;
+/// The ceiling gets no trial for this many call durations, in which a short backlog ends.
+const CEILING_CALLS: u32 = 6;
+/// A smaller limit has too few calls in a step for a trial to overrule the wave.
+const SCHEDULED_LIMIT_MIN: usize = 8;
+/// The wave itself raises latency by less than this factor.
+const LONG_QUEUE: f64 = 2.0;
+/// So many calls per success are more than a failing instance or two explain.
+const REFUSED_ATTEMPTS: f64 = 4.0;
 /// The history outlasts this many steps without demand, because a doubling can move all waiting
 /// messages to the service's queue.
 const IDLE_STEPS: u32 = 16;
@@ -39,10 +47,13 @@ pub(super) struct Estimate {
     /// The current step, with its limit.
     step: Cohort,
     history: History,
-    /// The trials in a row that have restored the limit.
-    failed_trials: u32,
-    /// The last trial has found a queue, which has to appear again.
-    awaits_repeat: bool,
+    schedule: Schedule,
+    /// Refusals have set the tracked limit.
+    probation: Option<Probation>,
+    /// The last trial has left this limit in doubt. Until latency is steady there, one rise counts as two.
+    doubtful_limit: Option<usize>,
+    /// Some step has ended without demand.
+    has_rested: bool,
     /// The consumer has just started, and no step has ended.
     is_new: bool,
 }
@@ -56,10 +67,9 @@ enum Phase {
     Holding {
         until: Instant,
     },
-    AtCeiling {
-        until_unix: Duration,
-    },
-    Trial(Trial),
+    AtCeiling,
+    /// With the wave that it has interrupted.
+    Trial(Trial, Option<Box<Wave>>),
     /// Latency hardly shows one new member's load on a service that its group saturates. The group's
     /// wave does, and with fast calls that takes only a moment.
     Joining(Box<Wave>),
@@ -73,6 +83,8 @@ pub(super) struct Survey<'a> {
     pub(super) running: Running<'a>,
     /// Messages wait for a permit.
     pub(super) has_demand: bool,
+    /// Failures are independent of their messages.
+    pub(super) has_refusals: bool,
     pub(super) bounds: Bounds,
     pub(super) unix: Duration,
 }
@@ -82,8 +94,16 @@ type Next = (Phase, usize);
 
 impl Estimate {
     pub(super) fn new(limit: usize, is_new: bool, now: Instant) -> Self {
-        let (step, history) = (Cohort::new(limit, now), History::default());
-        Self { phase: DOUBLING, step, history, failed_trials: 0, awaits_repeat: false, is_new }
+        Self {
+            phase: DOUBLING,
+            step: Cohort::new(limit, now),
+            history: History::default(),
+            schedule: Schedule::default(),
+            probation: None,
+            doubtful_limit: None,
+            has_rested: false,
+            is_new,
+        }
     }
 
     pub(super) fn limit(&self) -> usize {
@@ -96,27 +116,29 @@ impl Estimate {
 
     /// Returns whether there is evidence of a queue or a quota, or a trial looks for it.
     pub(super) fn is_saturated(&self) -> bool {
-        !matches!(self.phase, Phase::Doubling { .. } | Phase::Joining(_) | Phase::AtCeiling { .. })
+        !matches!(self.phase, Phase::Doubling { .. } | Phase::Joining(_) | Phase::AtCeiling)
     }
 
-    /// Returns whether a trial has proven that.
+    /// Returns whether a trial or refusals have shown that.
     pub(super) fn is_tracking(&self) -> bool {
-        matches!(self.phase, Phase::Tracking(_))
+        matches!(self.phase, Phase::Tracking(_) | Phase::Trial(_, Some(_)))
     }
 
     fn is_lowering(&self) -> bool {
-        matches!(self.phase, Phase::Trial(_))
+        matches!(self.phase, Phase::Trial(..))
     }
 
     /// Grows from this limit, and discards the current step.
     pub(super) fn restart(&mut self, limit: usize, now: Instant) {
         (self.phase, self.step) = (DOUBLING, Cohort::new(limit, now));
+        self.schedule.cancel();
     }
 
     /// The breaker has closed after an outage, unless the overload that a trial examines had opened it.
     pub(super) fn resume(&mut self, now: Instant) {
         self.step = Cohort::new(self.limit(), now);
-        if !self.is_lowering() {
+        self.schedule.cancel();
+        if !matches!(self.phase, Phase::Trial(_, None)) {
             self.phase = DOUBLING;
         }
     }
@@ -134,7 +156,7 @@ impl Estimate {
 
     /// Stands for the second rise, if there has been a first one.
     pub(super) fn confirm_overload(&mut self, now: Instant) {
-        if !matches!(self.phase, Phase::Trial(_) | Phase::Tracking(_))
+        if !matches!(self.phase, Phase::Trial(..) | Phase::Tracking(_))
             && let Some(risen) = self.history.take_risen()
         {
             let (phase, limit) = start_trial(risen, Trend::Slower);
@@ -145,8 +167,9 @@ impl Estimate {
     pub(super) fn record(&mut self, sample: Sample, unix: Duration) {
         self.step.record(sample);
         self.history.record(sample);
+        self.schedule.record(sample);
         match &mut self.phase {
-            Phase::Trial(trial) => trial.record(sample),
+            Phase::Trial(trial, _) => trial.record(sample),
             Phase::Tracking(wave) | Phase::Joining(wave) => wave.record(sample, unix),
             _ => {}
         }
@@ -159,6 +182,9 @@ impl Estimate {
         {
             wave.note_demand();
         }
+        if let Some(above) = self.schedule.take_due(survey.unix).filter(|_| survey.has_demand) {
+            self.start_scheduled_trial(above, survey.running.now);
+        }
         // A doubling starts half of the limit at once, and a quarter of those calls suffice.
         let needed = self.limit() / if self.is_lowering() { 2 } else { 8 };
         // Timeouts open the breaker, after which no further results arrive.
@@ -169,8 +195,6 @@ impl Estimate {
         let now = survey.running.now;
         let mut step = std::mem::replace(&mut self.step, Cohort::new(1, now));
         step.close(now);
-        let is_fast =
-            step.mean() <= FAST && survey.running.starts.iter().all(|at| now <= *at + 2 * FAST);
         if std::mem::take(&mut self.is_new) {
             self.phase = Phase::Joining(Box::new(Wave::new(
                 step.limit(),
@@ -179,14 +203,53 @@ impl Estimate {
                 survey.unix,
             )));
         }
-        let (phase, limit) = match std::mem::replace(&mut self.phase, DOUBLING) {
-            Phase::Trial(trial) => self.continue_trial(trial, step, survey),
-            _ if is_urgent => start_trial(step, Trend::Overloaded),
+        if !self.is_tracking() {
+            self.probation = None;
+        }
+        self.has_rested |= !survey.has_demand;
+        let (phase, limit) = self.follow(step, survey);
+        if !matches!(phase, Phase::AtCeiling | Phase::Tracking(_)) {
+            self.schedule.cancel();
+        }
+        (self.phase, self.step) = (phase, Cohort::new(limit.clamp(1, survey.bounds.max), now));
+    }
+
+    /// It does not wait for the current step, whose end differs among members.
+    fn start_scheduled_trial(&mut self, above: Cohort, now: Instant) {
+        let wave = match std::mem::replace(&mut self.phase, DOUBLING) {
+            Phase::AtCeiling => None,
+            Phase::Tracking(wave) if above.limit() >= SCHEDULED_LIMIT_MIN => Some(wave),
+            other => {
+                self.phase = other;
+                return;
+            }
+        };
+        let (trial, limit) = Trial::start(above, false);
+        (self.phase, self.step) = (Phase::Trial(trial, wave), Cohort::new(limit, now));
+    }
+
+    /// Decides what follows a step that has ended.
+    fn follow(&mut self, step: Cohort, survey: &Survey<'_>) -> Next {
+        let Running { starts, now } = survey.running;
+        let is_fast = step.mean() <= FAST && starts.iter().all(|at| now <= *at + 2 * FAST);
+        if let Some(limit) = accepted_calls(&step, survey) {
+            self.schedule.cancel();
+            self.probation = Some(Probation::default());
+            return start_tracking(limit, &step, survey);
+        }
+        match std::mem::replace(&mut self.phase, DOUBLING) {
+            Phase::Trial(trial, wave) => self.continue_trial(trial, wave, step, survey),
+            _ if step.is_timing_out() => start_trial(step, Trend::Overloaded),
             // Probably an outage, whose end would prove any trial right.
             _ if step.has_only_timeouts() && step.peak() >= step.limit() => {
                 (DOUBLING, step.limit().div_ceil(2))
             }
+            Phase::Tracking(_) if self.fails_probation(&step) => (DOUBLING, step.limit()),
             Phase::Tracking(wave) => {
+                if self.history.rise(&step, survey.running) >= Some(LONG_QUEUE) {
+                    self.schedule.reset_backoff();
+                }
+                self.schedule.plan(step, survey.unix);
                 // Below the initial limit, a member's windows can be longer than its group's.
                 let limit = wave.limit();
                 let grows = wave.has_found_capacity()
@@ -200,8 +263,14 @@ impl Estimate {
             },
             Phase::Doubling { idle } if !survey.has_demand => self.rest(idle, &step, survey.bounds),
             phase => self.grow(phase, step, survey),
-        };
-        (self.phase, self.step) = (phase, Cohort::new(limit.clamp(1, survey.bounds.max), now));
+        }
+    }
+
+    fn fails_probation(&mut self, step: &Cohort) -> bool {
+        let verdict =
+            self.probation.as_mut().and_then(|it| it.judge(step.ended(), step.failures()));
+        self.probation.take_if(|_| verdict.is_some());
+        verdict == Some(false)
     }
 
     fn grow(&mut self, phase: Phase, step: Cohort, survey: &Survey<'_>) -> Next {
@@ -209,12 +278,21 @@ impl Estimate {
         self.history.adopt_jump(running);
         let (trend, is_at_ceiling) =
             (self.history.trend(&step, running), limit == survey.bounds.max);
+        self.doubtful_limit.take_if(|doubtful| {
+            limit >= survey.bounds.max.min(*doubtful) && trend <= Trend::Steady
+        });
         // At the ceiling, no doubling can confirm the first rise. A repetition needs none.
         let is_overloaded = trend == Trend::Overloaded
-            || (trend == Trend::Slower && (is_at_ceiling || self.awaits_repeat));
+            || (trend == Trend::Slower
+                && (is_at_ceiling
+                    || self.doubtful_limit.is_some()
+                    || self.risks_timeouts(&step, survey)));
         // Until a trial has cleared the ceiling, that rise is as suspect as a second one.
-        let trend =
-            if is_overloaded && self.failed_trials == 0 { Trend::Overloaded } else { trend };
+        let trend = if is_overloaded && !self.schedule.has_backed_off() {
+            Trend::Overloaded
+        } else {
+            trend
+        };
         let next = match phase {
             Phase::Holding { until } if is_overloaded && running.now < until => (phase, limit),
             Phase::Holding { .. } if is_overloaded => return start_trial(step, trend),
@@ -225,10 +303,9 @@ impl Estimate {
                 Some(left) => (Phase::Holding { until: running.now + left }, limit),
                 None => return start_trial(step, trend),
             },
-            Phase::AtCeiling { until_unix } if survey.unix < until_unix => (phase, limit),
-            Phase::AtCeiling { .. } => return start_trial(step, trend),
             _ if is_at_ceiling => {
-                (Phase::AtCeiling { until_unix: self.next_trial(&step, survey.unix) }, limit)
+                self.schedule.plan(step.clone(), survey.unix + CEILING_CALLS * step.mean());
+                (Phase::AtCeiling, limit)
             }
             // Probes may exceed the limit, and must not take the place of the next step's calls.
             _ => (DOUBLING, limit + running.starts.len().clamp(limit, 2 * limit)),
@@ -237,48 +314,69 @@ impl Estimate {
         next
     }
 
-    /// A multiple of a power of two seconds, so that the members of a group choose the same time. One
-    /// member's trial would hardly change their queue.
-    fn next_trial(&self, step: &Cohort, unix: Duration) -> Duration {
-        let first = HOLD.max(step.mean() * TRIAL_INTERVAL).as_secs().next_power_of_two();
-        let period = first << self.failed_trials;
-        Duration::from_secs((unix.as_secs() + period / 2).next_multiple_of(period))
+    /// Returns whether a doubling has raised latency so far that calls would time out after another. A
+    /// service that finishes abandoned calls can take many minutes to recover from that.
+    ///
+    /// This applies to the first backlog. A later one is often the result of calls that became slower.
+    fn risks_timeouts(&self, step: &Cohort, survey: &Survey<'_>) -> bool {
+        let timeout = survey.bounds.call_timeout.filter(|_| !self.has_rested);
+        // The calls that have ended are the faster ones of their step.
+        timeout.is_some_and(|it| self.history.extrapolate(step, survey.running) >= Some(it / 3 * 2))
     }
 
     /// No message waits, so an unused limit decays.
     fn rest(&mut self, idle: u32, step: &Cohort, bounds: Bounds) -> Next {
         if idle >= IDLE_STEPS {
-            (self.history, self.awaits_repeat) = (History::default(), false);
+            (self.history, self.doubtful_limit) = (History::default(), None);
         }
         let unused = step.limit().saturating_sub(bounds.initial.max(2 * step.peak()));
         (Phase::Doubling { idle: idle.saturating_add(1) }, step.limit() - unused / 16)
     }
 
-    fn continue_trial(&mut self, mut trial: Trial, step: Cohort, survey: &Survey<'_>) -> Next {
-        let Survey { running, bounds, unix, .. } = *survey;
+    fn continue_trial(
+        &mut self,
+        mut trial: Trial,
+        wave: Option<Box<Wave>>,
+        step: Cohort,
+        survey: &Survey<'_>,
+    ) -> Next {
+        let Survey { running, bounds, .. } = *survey;
         let has_no_queue = self.history.is_at_baseline(&step, bounds.initial, running);
-        let next = match trial.judge(&step, has_no_queue, bounds.initial, running) {
-            Verdict::Open => {
+        let next = match (trial.judge(&step, has_no_queue, bounds.initial, running), wave) {
+            (_, Some(wave))
+                if !trial.has_fallen() && !step.is_timing_out() && !step.has_only_timeouts() =>
+            {
+                self.schedule.back_off();
+                let limit = wave.limit();
+                (Phase::Tracking(wave), limit)
+            }
+            (Verdict::Open, wave) => {
                 let limit = trial.halve(step);
-                return (Phase::Trial(trial), limit);
+                return (Phase::Trial(trial, wave), limit);
             }
             // The end of a pause or an incident looks the same. That is likely at the ceiling, where no
             // doubling has confirmed the rise, and takes the wave minutes to correct if calls are slow.
-            Verdict::Saturated(limit)
-                if !self.awaits_repeat
+            (Verdict::Saturated(limit), None)
+                if self.doubtful_limit.is_none()
                     && !trial.is_conclusive()
                     && (step.mean() > FAST || trial.first_limit() == bounds.max) =>
             {
-                self.awaits_repeat = true;
+                self.doubtful_limit = Some(trial.first_limit());
                 (DOUBLING, trial.first_limit().div_ceil(2).max(2 * limit))
             }
-            Verdict::Saturated(limit) => {
-                (self.failed_trials, self.awaits_repeat) = (0, false);
-                (Phase::Tracking(Box::new(Wave::new(limit, bounds.max, step.mean(), unix))), limit)
+            (Verdict::Saturated(limit), _) => {
+                self.doubtful_limit = None;
+                self.schedule.reset_backoff();
+                start_tracking(limit, &step, survey)
             }
-            Verdict::Spare(limit) => {
-                self.awaits_repeat = false;
-                self.failed_trials = BACKOFFS_MAX.min(self.failed_trials + 1);
+            // Other members may have filled the room that the trial made.
+            (Verdict::Spare(limit), _) if trial.has_risen_twice() => {
+                self.doubtful_limit = Some(2 * limit);
+                (DOUBLING, limit)
+            }
+            (Verdict::Spare(limit), _) => {
+                self.doubtful_limit = None;
+                self.schedule.back_off();
                 (DOUBLING, limit)
             }
         };
@@ -287,7 +385,20 @@ impl Estimate {
     }
 }
 
+/// The number of calls that the service takes, if it refuses most, and their cooldowns fill the limit.
+fn accepted_calls(step: &Cohort, survey: &Survey<'_>) -> Option<usize> {
+    let (attempts, running) = (step.attempts(survey.running), survey.running.starts.len());
+    let is_cooling = survey.has_demand && step.limit() >= 3 * running;
+    (survey.has_refusals && is_cooling && attempts >= REFUSED_ATTEMPTS)
+        .then(|| pool_size(step.limit(), attempts).max(running).max(1))
+}
+
 fn start_trial(above: Cohort, trend: Trend) -> Next {
     let (trial, limit) = Trial::start(above, trend == Trend::Overloaded);
-    (Phase::Trial(trial), limit)
+    (Phase::Trial(trial, None), limit)
+}
+
+fn start_tracking(limit: usize, step: &Cohort, survey: &Survey<'_>) -> Next {
+    let wave = Wave::new(limit, survey.bounds.max, step.mean(), survey.unix);
+    (Phase::Tracking(Box::new(wave)), limit)
 }

@@ -3,6 +3,8 @@
 //! A slow job or a new mix of messages raises latency once, by any factor. A queue raises it again with
 //! each doubling of the limit. So only a second rise is evidence of an overload.
 
+use std::time::Duration;
+
 use super::Sample;
 use super::cohort::{Cohort, NOISE, Running};
 
@@ -70,6 +72,18 @@ impl History {
         } else {
             Trend::Overloaded
         }
+    }
+
+    /// The factor by which the step is slower than the baseline.
+    pub(super) fn rise(&self, step: &Cohort, running: Running<'_>) -> Option<f64> {
+        Some(step.slowdown(self.baseline.as_ref()?, running))
+    }
+
+    /// The step's latency after a further rise of the same size, if a doubling can have caused its own.
+    pub(super) fn extrapolate(&self, step: &Cohort, running: Running<'_>) -> Option<Duration> {
+        let rise = self.rise(step, running)?;
+        (rise < f64::from(JUMP) && step.attempts(running) < NOISE)
+            .then(|| step.mean().mul_f64(rise))
     }
 
     pub(super) fn add(&mut self, step: Cohort, trend: Trend) {

@@ -14,6 +14,7 @@ pub(super) struct Trial {
     /// The limit before the trial.
     first_limit: usize,
     has_risen_twice: bool,
+    follows_timeouts: bool,
     /// Calls time out, or latency has risen a third time in spite of the trial. That is evidence of a
     /// queue even if other members keep it from shrinking.
     is_evident: bool,
@@ -41,6 +42,7 @@ impl Trial {
                 above,
                 capacity: None,
                 has_risen_twice,
+                follows_timeouts: is_evident,
                 is_evident,
                 falls: 0,
             },
@@ -52,9 +54,19 @@ impl Trial {
         self.first_limit
     }
 
-    /// Returns whether its result needs no repetition. The end of a pause lowers latency only once.
+    pub(super) fn has_risen_twice(&self) -> bool {
+        self.has_risen_twice
+    }
+
+    /// Returns whether latency has fallen by more than the wave's own amplitude explains.
+    pub(super) fn has_fallen(&self) -> bool {
+        self.falls > 0
+    }
+
+    /// Returns whether its result needs no repetition. The end of a pause lowers latency only once, and
+    /// calls that nearly time out without load have timeouts that no fall of latency follows.
     pub(super) fn is_conclusive(&self) -> bool {
-        self.is_evident || self.falls >= 2
+        self.falls >= 2 || (self.is_evident && (self.has_fallen() || !self.follows_timeouts))
     }
 
     pub(super) fn record(&mut self, sample: Sample) {
@@ -77,14 +89,16 @@ impl Trial {
         self.is_evident |=
             step.is_timing_out() || (may_be_shared && step.slowdown(&self.above, running) >= NOISE);
         self.falls += u8::from(gain >= RISE);
-        if gain >= NOISE || self.is_evident {
+        if self.is_evident && !has_no_queue {
+            self.capacity = Some(limit); // The gain may be the work of other members.
+        } else if gain >= NOISE || self.is_evident {
             // A small further gain is the rest of a queue that drains, unless others share that queue.
             let earlier = self
                 .capacity
                 .filter(|_| !self.is_evident && (has_no_queue || !self.has_risen_twice));
             self.capacity = Some(pool_size(earlier.unwrap_or(self.above.limit()), gain).max(limit));
         }
-        let may_queue = gain >= NOISE || (self.is_evident && limit > initial);
+        let may_queue = gain >= NOISE || (self.is_evident && limit > initial / 2);
         let is_failing = step.is_timing_out() || step.has_only_timeouts();
         if limit > 1 && (is_failing || (may_queue && !has_no_queue)) {
             return Verdict::Open;
@@ -101,6 +115,6 @@ impl Trial {
 
 /// By Little's law, the size of a pool at which this limit has multiplied latency by `slowdown`.
 #[expect(clippy::cast_possible_truncation, reason = "the result is at most the limit")]
-fn pool_size(limit: usize, slowdown: f64) -> usize {
+pub(super) fn pool_size(limit: usize, slowdown: f64) -> usize {
     (limit as f64 / slowdown.max(1.0)) as usize
 }

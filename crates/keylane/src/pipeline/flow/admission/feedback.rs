@@ -192,6 +192,19 @@ impl CallReport<'_> {
         breaker.excuses(started)
     }
 
+    /// Records the call, and returns whether failures are independent of their messages.
+    fn shows_refusals(&self, adaptive: &mut AdaptiveLimit) -> bool {
+        let refusals = adaptive.refusals();
+        if self.succeeded.len() + self.other_successes > 0 {
+            refusals.record_success(self.is_retry && !self.has_untried);
+        } else if self.error.is_none() {
+            return false; // A postponement.
+        } else if !self.is_throttled && !self.has_timed_out {
+            refusals.record_failure(!self.has_untried);
+        }
+        refusals.are_indiscriminate()
+    }
+
     /// Notes for each failed message whether the service has worked since its previous failure.
     fn find_witnesses(&mut self, breaker: &mut Breaker, now: Instant) {
         for (_, blame) in &mut self.failed {
@@ -272,14 +285,17 @@ impl Flow {
         let sample = Sample { started, took, has_timed_out, succeeded, concurrency };
         // A message that fails again says nothing new about the service, and its backoff paces it. At
         // saturation its first retry still counts, or retries would crowd out the evidence of a quota.
+        // All retries count while the service refuses calls whatever their messages.
         // A delay that the service names concerns the rate of calls, not their concurrency.
         let is_saturated = state.adaptive.as_ref().is_some_and(AdaptiveLimit::is_saturated);
+        let has_refusals = state.adaptive.as_mut().is_some_and(|it| report.shows_refusals(it));
         let is_news = succeeded > 0
             || (!report.is_throttled
-                && (report.has_untried || (is_saturated && !report.was_suspect)));
+                && (report.has_untried || has_refusals || (is_saturated && !report.was_suspect)));
         let (now, unix, latency) = (state.now, state.unix(), state.latency.mean);
         let is_growing = state.adaptive.as_ref().is_some_and(AdaptiveLimit::is_growing);
-        let longest = if is_growing { COOLDOWN_WHILE_GROWING } else { COOLDOWN_MAX };
+        let longest =
+            if is_growing && !has_refusals { COOLDOWN_WHILE_GROWING } else { COOLDOWN_MAX };
         let cooldown = latency.saturating_sub(took).min(longest);
         if succeeded > 0 {
             state.latency.add(took);
@@ -310,7 +326,7 @@ impl Flow {
                 let usual = Adaptive::default().initial;
                 let initial =
                     if is_open { usual.min(max.div_ceil(2)) } else { usual.max(2 * running) };
-                let bounds = Bounds { initial, max };
+                let bounds = Bounds { initial, max, call_timeout: self.call_timeout };
                 *none = Some(AdaptiveLimit::new(bounds, false, now));
             }
             _ => {}
