@@ -44,7 +44,7 @@ pub(super) fn checks() -> Vec<Check> {
     let triple = of(Model { factors: &[(100, 3)], ..Model::of(Resized(&[(0, 64), (100, 192)])) });
     let outage = of(Model { outage: 100..160, ..pool(64) });
     let failing = |failures| of(Model { failures, ..pool(64) });
-    // At first, these failures look like a quota.
+    // Their end during a trial looks like its proof.
     let bad_deploy = Model { failures: 0.85, failing: 20..50, factors: &[(0, 10)], ..pool(128) };
     let shared = |consumers| Setup { consumers, ..of(pool(128)) };
     let two_durations = of(Model { tail: (0.1, 500), speedup: 50, ..pool(32) });

@@ -48,7 +48,7 @@ pub(super) struct Estimate {
     step: Cohort,
     history: History,
     schedule: Schedule,
-    /// Refusals have set the tracked limit.
+    /// Failures have set the tracked limit.
     probation: Option<Probation>,
     /// The last trial has left this limit in doubt. Until latency is steady there, one rise counts as two.
     doubtful_limit: Option<usize>,
@@ -367,6 +367,7 @@ impl Estimate {
             (Verdict::Saturated(limit), _) => {
                 self.doubtful_limit = None;
                 self.schedule.reset_backoff();
+                self.probation = trial.has_failures().then(Probation::default);
                 start_tracking(limit, &step, survey)
             }
             // Other members may have filled the room that the trial made.

@@ -33,7 +33,7 @@ impl Refusals {
     }
 }
 
-/// Checks a limit that refusals have lowered. At a quota, some calls are still refused. In a partial
+/// Checks a limit that failures have lowered. At a quota, some calls are still refused. In a partial
 /// outage, most fail whatever the limit, and after it none do.
 #[derive(Debug, Default)]
 pub(super) struct Probation {

@@ -20,6 +20,8 @@ pub(super) struct Trial {
     is_evident: bool,
     /// The steps that have lowered latency about as much as a full pool would.
     falls: u8,
+    /// Many calls have failed in spite of a lower limit.
+    has_failures: bool,
 }
 
 #[derive(Debug)]
@@ -45,6 +47,7 @@ impl Trial {
                 follows_timeouts: is_evident,
                 is_evident,
                 falls: 0,
+                has_failures: false,
             },
             limit,
         )
@@ -61,6 +64,11 @@ impl Trial {
     /// Returns whether latency has fallen by more than the wave's own amplitude explains.
     pub(super) fn has_fallen(&self) -> bool {
         self.falls > 0
+    }
+
+    /// Returns whether the end of an incident may have caused its result.
+    pub(super) fn has_failures(&self) -> bool {
+        self.has_failures
     }
 
     /// Returns whether its result needs no repetition. The end of a pause lowers latency only once, and
@@ -88,6 +96,7 @@ impl Trial {
             self.has_risen_twice && self.first_limit > initial && step.attempts(running) < NOISE;
         self.is_evident |=
             step.is_timing_out() || (may_be_shared && step.slowdown(&self.above, running) >= NOISE);
+        self.has_failures |= step.attempts(running) >= RISE;
         self.falls += u8::from(gain >= RISE);
         if self.is_evident && !has_no_queue {
             self.capacity = Some(limit); // The gain may be the work of other members.
