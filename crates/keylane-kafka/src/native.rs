@@ -289,6 +289,12 @@ impl Client {
         accepted(unsafe { sys::rd_kafka_subscribe(self.rk(), list.ptr()) })
     }
 
+    /// Revokes all partitions and leaves the group. A later subscription waits for that.
+    pub(crate) fn unsubscribe(&self) -> Result<(), Code> {
+        // SAFETY: the client is alive for the call.
+        accepted(unsafe { sys::rd_kafka_unsubscribe(self.rk()) })
+    }
+
     /// The routes from partitions to the reader, for a client with this `queued.min.messages`.
     pub(crate) fn routes(&self, queued_messages: usize) -> Routes {
         Routes::new(Arc::clone(&self.messages), queued_messages)

@@ -35,6 +35,7 @@ mod clients;
 mod close;
 mod commit_pace;
 mod commits;
+mod coverage;
 mod deletions;
 mod fetching;
 mod first_lookups;
@@ -66,6 +67,7 @@ use catalog::Catalog;
 use clients::Clients;
 use commit_pace::CommitPace;
 use commits::Pending;
+use coverage::Coverage;
 use deletions::Deletions;
 use fetching::Fetching;
 use first_lookups::FirstLookups;
@@ -152,6 +154,7 @@ pub struct KafkaSource {
     rack_refresh: Option<RackRefresh>,
     leaders: Leaders,
     recreations: Recreations,
+    coverage: Coverage,
     deletions: Deletions,
     /// When progress is checked next.
     next_tick: Instant,
@@ -234,6 +237,7 @@ impl KafkaSource {
             reach,
             leaders: Leaders::default(),
             recreations: Recreations::default(),
+            coverage: Coverage::default(),
             deletions: Deletions::default(),
             next_tick: now,
             told: VecDeque::new(),
@@ -297,6 +301,7 @@ impl KafkaSource {
                 Event::Log { level, facility, text } => {
                     self.detect_recreation(&text);
                     growth::warn(&facility, &text);
+                    self.coverage.on_log(&facility, &text);
                     if self.options.new_protocol {
                         self.membership.expire_heartbeat(self.options.socket_timeout, now);
                     }

@@ -10,7 +10,7 @@ use super::membership::{self, Membership};
 use super::queues::Phase;
 use super::rebootstrap::{Rebootstrap, Recovery};
 use super::replacement::{Action, Cause};
-use super::{Fetching, KafkaSource, Topics};
+use super::{Coverage, Fetching, KafkaSource, Topics};
 use crate::Error;
 use crate::config::Options;
 use crate::native::{Client, Code, Event, Reader};
@@ -106,6 +106,19 @@ impl KafkaSource {
         let Topics::Subscribe(topics) = &self.options.topics else { return Ok(()) };
         let failed = |code| Error::new(format!("subscribe to {}: {code}", topics.join(", ")));
         self.client.subscribe(topics).map_err(failed)
+    }
+
+    /// Subscribes again, because a static member's new client would get the same assignment.
+    pub(super) fn repeat_incomplete_assignment(&mut self) {
+        let is_leaving = self.closed || self.replacement.is_active();
+        let Some(topic) = self.coverage.take_gap().filter(|_| !is_leaving) else { return };
+        let text =
+            format!("must rejoin the group: partitions of {topic} were assigned to no member");
+        log::warn!("kafka group {}: {text}", self.options.group);
+        if self.client.unsubscribe().is_err() || self.subscribe().is_err() {
+            self.replacement.on_failure(text);
+        }
+        self.reach.joining();
     }
 
     /// Handles a fatal error of the client. Returns its text if a new client would not help.
@@ -242,6 +255,7 @@ impl KafkaSource {
         (self.expelled, self.reported_lease) = (false, None);
         self.abandon_requests();
         self.recreations.on_client_replaced();
+        self.coverage = Coverage::default();
         self.reach.on_replaced(is_broken.then_some(text));
         self.replacement.on_replaced(None, now);
     }

@@ -216,6 +216,7 @@ impl KafkaSource {
         if self.reach.answered(tag, &result) {
             if result.is_ok() {
                 self.membership.on_metadata(Instant::now());
+                self.repeat_incomplete_assignment();
             }
             self.reach.check_handover(|| self.client.generation());
             // The new protocol says nothing to a member that gets no queue, or is fenced without one.

@@ -329,12 +329,16 @@ fn a_static_member_waits_for_the_session_of_its_killed_process() {
         let configure = |source| StaticKip848.configure(source, session, session, "instance-7");
         stage.start_with(StaticKip848, configure)
     };
-    let killed = start();
+    let first = start();
     produce(&stage.queues, 1, "before");
     stage.await_commits(1);
+    // After a late heartbeat, a member replaces its client and frees the id, so either may wait.
+    let mut members = [first, start()];
+    let waits = |it: &Member| it.has_problem("group.instance.id \"instance-7\"");
+    let waiting = retry("one reports the wait", || members.iter().position(waits).ok_or("neither"));
+    members.swap(0, waiting);
+    let [restarted, killed] = members;
     killed.proxy.inject(Target::Cluster, Fault::Drop);
-    let restarted = start();
-    restarted.wait("it reports the wait", |it| it.has_problem("group.instance.id \"instance-7\""));
     produce(&stage.queues, 1, "after");
     restarted.wait("it takes over", |it| it.count("after") == 3);
     restarted.consumer.stop(STOP).unwrap();

@@ -1,4 +1,4 @@
-//! Faults that need expired metadata, which the matrix meets only by chance.
+//! Faults that need expired or outdated metadata, which the matrix meets only by chance.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -24,6 +24,10 @@ struct Group {
 
 impl Group {
     fn start(setup: Setup, session_ms: u64) -> Self {
+        Self::start_with(setup, session_ms, ("metadata.max.age.ms", "500"))
+    }
+
+    fn start_with(setup: Setup, session_ms: u64, property: (&str, &str)) -> Self {
         let mock = Mock::start(1);
         mock.api().create_topic(NAME, 3, 1).unwrap();
         mock.api().create_topic(&output_topic(NAME), 1, 1).unwrap();
@@ -46,7 +50,7 @@ impl Group {
             properties: &[
                 // The waits in `strand_join` assume this interval.
                 ("heartbeat.interval.ms", "400"),
-                ("metadata.max.age.ms", "500"),
+                property,
                 ("reconnect.backoff.max.ms", "100"),
             ],
         };
@@ -59,6 +63,16 @@ impl Group {
         retry("await the assignment", || {
             let health = self.member.health();
             if health.assigned.len() == count { Ok(()) } else { Err(health) }
+        });
+    }
+
+    /// Waits until `cause` has led to a request of this type, which the fault affects.
+    fn intercept(&self, request: &str, fault: Fault, cause: impl FnOnce()) {
+        let before = self.proxy.injected();
+        self.proxy.inject(Target::Every(request.to_owned()), fault);
+        cause();
+        retry(request, || {
+            if self.proxy.injected() > before { Ok(()) } else { Err(self.member.health()) }
         });
     }
 
@@ -101,4 +115,28 @@ fn so_does_the_join_of_a_member_that_keeps_its_partitions() {
         if group.proxy.injected() > before { Ok(()) } else { Err(group.member.health()) }
     });
     group.member.stop(Duration::from_secs(4));
+}
+
+#[test]
+fn a_leader_assigns_again_if_its_coordinator_did_not_know_the_topic() {
+    let run = |assignment| {
+        let refresh = ("topic.metadata.refresh.interval.ms", "300000");
+        let group = Group::start_with(Setup::Plain(assignment), 6_000, refresh);
+        let set_error = |error| group.mock.api().topic_error(NAME, error).unwrap();
+        let rebalance = RDKafkaRespErr::RD_KAFKA_RESP_ERR_REBALANCE_IN_PROGRESS;
+        group.intercept("JoinGroup", Fault::Slow, || {
+            group.mock.fail_next(RDKafkaApiKey::Heartbeat as i16, rebalance)
+        });
+        group.await_partitions(0);
+        set_error(RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_TOPIC_OR_PART);
+        group.intercept("SyncGroup", Fault::Hold, || ());
+        set_error(RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR);
+        group.proxy.heal();
+        group.await_partitions(3);
+        group.member.stop(Duration::from_secs(4));
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| run(Assignment::Eager));
+        run(Assignment::StaticEager);
+    });
 }

@@ -1,0 +1,96 @@
+//! Finds partitions that this member, as the leader of a classic group, has assigned to nobody.
+//!
+//! librdkafka assigns from a metadata response of the coordinator, which may not know a new topic or
+//! partition yet. It rejoins only if later metadata differs from its list of subscribed topics, and that
+//! list can be up to date already. Its log shows both the list and the assignor's result.
+
+use std::collections::BTreeMap;
+
+/// The number of partitions of each topic.
+type Counts = BTreeMap<String, u32>;
+
+#[derive(Debug, Default)]
+pub(super) struct Coverage {
+    subscribed: Counts,
+    /// Those that the assignor's result has not listed. It includes cooperative handovers.
+    unassigned: Counts,
+    /// The rebalance has ended, so that result has been read in full.
+    is_steady: bool,
+}
+
+impl Coverage {
+    pub(super) fn on_log(&mut self, facility: &str, text: &str) {
+        match facility {
+            "SUBSCRIPTION" if text.contains("effective subscription list changed") => {
+                self.subscribed.clear();
+            }
+            "SUBSCRIPTION" => self.subscribed.extend(subscribed_topic(text)),
+            "ASSIGN" if text.contains(" member(s) finished in ") => {
+                self.unassigned.clone_from(&self.subscribed);
+            }
+            "ASSIGN" => {
+                if let Some(left) = assigned_topic(text).and_then(|it| self.unassigned.get_mut(it))
+                {
+                    *left = left.saturating_sub(1);
+                }
+            }
+            "CGRPJOINSTATE" if text.contains("-> wait-join ") => {
+                (self.unassigned, self.is_steady) = (Counts::new(), false);
+            }
+            "CGRPJOINSTATE" => self.is_steady = text.contains("-> steady "),
+            _ => {}
+        }
+    }
+
+    /// Returns a topic that the latest rebalance has not assigned in full, once.
+    pub(super) fn take_gap(&mut self) -> Option<String> {
+        let unassigned = self.is_steady.then(|| std::mem::take(&mut self.unassigned))?;
+        unassigned.into_iter().find_map(|(topic, left)| (left > 0).then_some(topic))
+    }
+}
+
+fn subscribed_topic(text: &str) -> Option<(String, u32)> {
+    let (topic, count) = text.split_once(" Topic ")?.1.split_once(" with ")?;
+    Some((topic.to_owned(), count.strip_suffix(" partition(s)")?.parse().ok()?))
+}
+
+fn assigned_topic(text: &str) -> Option<&str> {
+    text.strip_suffix(']')?.rsplit_once(" [")?.0.rsplit(' ').next()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `assigned` is the number of partitions in the result, if this member is the leader.
+    fn rebalance(coverage: &mut Coverage, assigned: Option<u32>) {
+        coverage.on_log("CGRPJOINSTATE", "changed join state init -> wait-join (state up)");
+        if let Some(assigned) = assigned {
+            coverage.on_log("ASSIGN", "[thrd:main]:   t [-1]");
+            coverage.on_log("ASSIGN", "range assignment for 2 member(s) finished in 0.1ms:");
+            assert_eq!(coverage.take_gap(), None);
+            (0..assigned)
+                .for_each(|it| coverage.on_log("ASSIGN", &format!("[thrd:main]:   t [{it}]")));
+        }
+        coverage.on_log("CGRPJOINSTATE", "changed join state wait-sync -> steady (state up)");
+    }
+
+    #[test]
+    fn only_the_latest_assignment_of_a_leader_has_a_gap() {
+        let coverage = &mut Coverage::default();
+        for topic in ["deleted", "t"] {
+            coverage.on_log("SUBSCRIPTION", "effective subscription list changed from 1 to 1");
+            coverage.on_log(
+                "SUBSCRIPTION",
+                &format!("[thrd:main]:  Topic {topic} with 3 partition(s)"),
+            );
+        }
+        for (assigned, gap) in [(0, Some("t")), (2, Some("t")), (3, None), (4, None)] {
+            rebalance(coverage, Some(assigned));
+            assert_eq!((coverage.take_gap().as_deref(), coverage.take_gap()), (gap, None));
+        }
+        rebalance(coverage, Some(0));
+        rebalance(coverage, None);
+        assert_eq!(coverage.take_gap(), None);
+    }
+}
