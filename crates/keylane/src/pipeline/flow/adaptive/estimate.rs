@@ -50,7 +50,7 @@ pub(super) struct Estimate {
     schedule: Schedule,
     /// Failures have set the tracked limit.
     probation: Option<Probation>,
-    /// The last trial has left this limit in doubt. Until latency is steady there, one rise counts as two.
+    /// A trial has left this limit in doubt. Until latency is steady there, one rise counts as two.
     doubtful_limit: Option<usize>,
     /// Some step has ended without demand.
     has_rested: bool,
