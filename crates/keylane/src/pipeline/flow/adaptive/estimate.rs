@@ -218,7 +218,12 @@ impl Estimate {
     fn start_scheduled_trial(&mut self, above: Cohort, now: Instant) {
         let wave = match std::mem::replace(&mut self.phase, DOUBLING) {
             Phase::AtCeiling => None,
-            Phase::Tracking(wave) if above.limit() >= SCHEDULED_LIMIT_MIN => Some(wave),
+            // With fast calls, the wave soon drains a queue by itself.
+            Phase::Tracking(wave)
+                if above.limit() >= SCHEDULED_LIMIT_MIN && above.mean() > FAST =>
+            {
+                Some(wave)
+            }
             other => {
                 self.phase = other;
                 return;
