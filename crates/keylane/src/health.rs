@@ -129,6 +129,9 @@ pub enum ProblemKind {
     AdaptiveLimit,
     /// More than 1 % of the messages are rejected and dead-lettered.
     Rejections,
+    /// A revoked queue has waited for ten seconds for its levelling, calls or hooks, so its next owner
+    /// cannot start. This is normal with slow calls.
+    Handover,
 }
 
 impl Health {

@@ -25,7 +25,7 @@ pub(super) const KINDS: [&str; 12] = [
 ];
 
 /// The kinds that also occur in a valid setup, and need no person. Every other kind is an error.
-const NOTICES: [&str; 4] = ["adaptive_limit", "rule", "tenant", "unused_filter"];
+const NOTICES: [&str; 5] = ["adaptive_limit", "handover", "rule", "tenant", "unused_filter"];
 
 /// The rules file may be on a file system that hangs.
 const FILE_PATIENCE: Duration = Duration::from_millis(200);

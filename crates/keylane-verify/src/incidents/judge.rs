@@ -107,7 +107,8 @@ fn names(sample: &Sample, incident: &Incident) -> bool {
     let kinds: &[ProblemKind] = match incident.what {
         What::Pause => &[ProblemKind::Paused],
         What::Kill | What::Fatal { .. } => &[ProblemKind::CrashIsolation],
-        What::CutOff | What::Handover => &[ProblemKind::Queue],
+        What::CutOff => &[ProblemKind::Queue],
+        What::Handover => &[ProblemKind::Queue, ProblemKind::Handover],
         What::Undecodable => &[ProblemKind::DeadLetterBudget],
         _ => &[],
     };

@@ -233,6 +233,7 @@ pub(super) const PROBLEMS: Labelled<(ProblemKind, &str)> = (
         (ProblemKind::Retention, "retention"),
         (ProblemKind::AdaptiveLimit, "adaptive_limit"),
         (ProblemKind::Rejections, "rejections"),
+        (ProblemKind::Handover, "handover"),
     ],
 );
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use keylane::{
-    Consumer, ConsumerBuilder, Context, Event, Handled, Listener, Message, Mode, Outcome, QueueId,
-    listen,
+    Consumer, ConsumerBuilder, Context, Event, Handled, Listener, Message, Mode, Outcome,
+    ProblemKind, QueueId, listen,
 };
 use keylane_testkit::script::{Script, ScriptedSource};
 
@@ -137,6 +137,28 @@ fn by_default_a_revocation_does_not_wait_for_a_stalled_call_or_beyond_the_call_t
         latch.open();
         consumer.stop(PATIENCE).unwrap();
     }
+}
+
+#[test]
+fn health_reports_a_long_handover_until_the_queue_is_released() {
+    let rig = Rig::with_queues(1);
+    let (consumer, latch) =
+        start_call(&rig, |builder| builder.stall_after(100 * MS).revoke_timeout(10 * PATIENCE));
+    let handover =
+        || consumer.health().problems.into_iter().find(|it| it.kind == ProblemKind::Handover);
+    rig.events.wait_for("the stall", |it| matches!(it, Event::Stalled { .. }));
+    assert!(handover().is_none());
+    rig.script.begin_revoke(q(0));
+    eventually("the problem", || {
+        handover().is_some_and(|it| {
+            assert!(it.lasting >= Some(100 * MS) && it.queue == Some(q(0)), "{it:?}");
+            it.what.contains("running calls") && it.what.contains("`revoke_timeout`")
+        })
+    });
+    latch.open();
+    wait_for_release(&rig.script);
+    assert!(handover().is_none());
+    consumer.stop(PATIENCE).unwrap();
 }
 
 #[test]

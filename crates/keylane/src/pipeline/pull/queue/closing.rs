@@ -8,6 +8,7 @@ use keylane_source::{QueueId, ResetCause};
 use super::deadlines::{Deadlines, grace};
 use super::drain::Drain;
 use super::{Committer, Left, Queue, Reading, State};
+use crate::health::{Problem, ProblemKind};
 use crate::observer::Event;
 use crate::pipeline::pull::turn::Turn;
 use crate::pipeline::shared::epoch::Phase;
@@ -120,6 +121,20 @@ impl Queue {
             self.left = Left { watermark: None, ..closing.end_reading(self.left) };
             turn.report(Event::Reset { queue: self.id, cause });
         }
+    }
+
+    /// Describes a handover that has lasted for `after`. A slow last commit is another problem.
+    pub(super) fn handover_problem(&self, now: Instant, after: Duration) -> Option<Problem> {
+        let (deadlines, waits_for) = match &self.state {
+            State::Closing(Closing { commit_until: Some(_), .. }) => return None,
+            State::Closing(it) if it.hooks_at.is_some() => (it.deadlines, "`on_revoked`"),
+            State::Closing(it) => (it.deadlines, "running calls or dead letters"),
+            _ => (self.revocation?, "levelling"),
+        };
+        let (id, lasting) = (self.id, now.saturating_duration_since(deadlines.began));
+        let what = format!("{id}: its handover waits for {waits_for} (limit: `revoke_timeout`)");
+        (lasting >= after)
+            .then(|| Problem::new(ProblemKind::Handover, Some(id), what).lasting(lasting))
     }
 
     /// Goes on with the end: first the calls, then the hooks, then the last commit and the release.

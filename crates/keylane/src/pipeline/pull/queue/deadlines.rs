@@ -17,6 +17,7 @@ type GroupLimit = Option<(Duration, &'static str)>;
 /// The deadlines of one revocation.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Deadlines {
+    pub(super) began: Instant,
     /// The end of levelling, calls and hooks.
     pub(super) calls: Instant,
     /// The time that is kept for the last commit.
@@ -32,7 +33,7 @@ impl Deadlines {
 
     fn within(granted: Duration, config: &Config, now: Instant) -> Self {
         let commit_time = commit_time(granted, config);
-        Self { calls: now + (granted - commit_time), commit_time }
+        Self { began: now, calls: now + (granted - commit_time), commit_time }
     }
 
     /// The deadline of a last commit that begins now. It also gets time that the calls have left, but
