@@ -9,24 +9,17 @@ mod selection;
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use clap::Args;
 
 use crate::ci::built::Built;
-use crate::ci::harness::must_pass_within;
 use crate::ci::shell::program;
-use crate::ci::{self, Depth, Done};
+use crate::ci::{self, Depth, Done, nextest};
 use crate::flags::{CiFlags, VersionFlag};
 use crate::folders::target_folder;
 use crate::outcome::{EXIT_STATUS, Ended, say};
 use selection::Suite;
 use xtask::brokers::{Access, Broker, Place, RocketmqVersion, Running};
-
-/// What a suite may take on a busy machine; what it takes to compile it does not count.
-const LIMIT: Duration = Duration::from_secs(15 * 60);
-/// The time limit of a suite in its long form.
-const DEEP_LIMIT: Duration = Duration::from_secs(2 * 60 * 60);
 
 /// Runs the tests that need real brokers: starts them, tests, stops them
 #[derive(Debug, Args)]
@@ -77,6 +70,7 @@ pub(crate) fn with_broker(
     with_java(|| {
         // First, or the broker would run beside a build.
         Built::program("keylane")?;
+        nextest::build()?;
         place.discard()?;
         // On a busy machine, a proxy exits if its first request to the brokers times out.
         let running = match place.up() {
@@ -91,12 +85,12 @@ pub(crate) fn with_broker(
 /// Runs tests in the form that the depth selects.
 fn must_pass_at(mut tests: Command, depth: Depth) -> Ended {
     tests.envs(depth.variables());
-    must_pass_within(tests, if depth == Depth::Short { LIMIT } else { DEEP_LIMIT })
+    nextest::run(tests)
 }
 
-/// The tests of a package, built, with the broker; arguments of the test program may follow.
+/// The tests of a package, built, with the broker; filters may follow.
 fn tests(package: &str, running: &Running) -> Ended<Command> {
-    let mut tests = Built::tests_of(package)?.command();
+    let mut tests = nextest::binary(&format!("{package}::it"))?;
     tests.env(variable(running), &running.address);
     Ok(tests)
 }

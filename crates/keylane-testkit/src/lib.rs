@@ -108,6 +108,8 @@ pub mod outputs;
 pub mod process;
 pub mod recorder;
 pub mod script;
+#[doc(hidden)]
+pub mod skip;
 pub mod tap;
 pub mod wait;
 pub mod workload;

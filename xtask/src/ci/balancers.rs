@@ -1,17 +1,13 @@
 //! `keylane forward` behind real nginx and HAProxy, with instances that fail, hang and restart.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use super::built::Built;
-use super::harness::must_pass_within;
 use super::shell::{output, program};
-use super::{Depth, Done, debian, is_gate};
+use super::{Depth, Done, debian, is_gate, nextest};
 use crate::folders::target_folder;
 use crate::outcome::{Ended, Failure};
 
 const PROGRAMS: [&str; 2] = ["nginx", "haproxy"];
-const LIMIT: Duration = Duration::from_secs(900);
 
 pub(super) fn run(_: Depth) -> Ended<Done> {
     let folder = match programs() {
@@ -19,10 +15,10 @@ pub(super) fn run(_: Depth) -> Ended<Done> {
         Err(failure) if is_gate() => return Err(failure),
         Err(failure) => return Ok(Done::Skipped(failure.to_string())),
     };
-    let mut tests = Built::tests_of("keylane-cli")?.command();
-    // The tests hold the sockets of their instances, and two at once can exceed 1,024 open files.
-    tests.args(["forward::balancers::", "--test-threads", "1"]).env("KEYLANE_BALANCERS", folder);
-    must_pass_within(tests, LIMIT).map(|()| Done::Passed)
+    let mut tests = nextest::binary("keylane-cli::it")?;
+    // Each test runs a balancer and its instances.
+    tests.arg("forward::balancers::").env(nextest::THREADS, "1").env("KEYLANE_BALANCERS", folder);
+    nextest::run(tests).map(|()| Done::Passed)
 }
 
 /// The folder with Debian's packages of both programs, and of the libraries that the system lacks.

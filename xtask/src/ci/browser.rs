@@ -1,16 +1,12 @@
 //! The service's status page, in headless Chromium.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use super::built::Built;
-use super::harness::must_pass_within;
 use super::shell::{must_pass, program};
-use super::{Depth, Done, is_gate};
+use super::{Depth, Done, is_gate, nextest};
 use crate::outcome::{Ended, Failure};
 
 const NAMES: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
-const LIMIT: Duration = Duration::from_secs(900);
 
 pub(super) fn run(_: Depth) -> Ended<Done> {
     // Chromium needs many system libraries, so only CI installs it.
@@ -23,10 +19,10 @@ pub(super) fn run(_: Depth) -> Ended<Done> {
         let why = "there is no chromium on PATH; install it, or set KEYLANE_CHROMIUM".to_owned();
         return if is_gate() { Err(Failure::Other(why)) } else { Ok(Done::Skipped(why)) };
     };
-    let mut test = Built::test("keylane-service", "page")?.command();
+    let mut test = nextest::binary("keylane-service::page")?;
     // One test keeps every core busy, and another draws latencies.
-    test.arg("--test-threads=1").env("KEYLANE_CHROMIUM", browser);
-    must_pass_within(test, LIMIT).map(|()| Done::Passed)
+    test.env(nextest::THREADS, "1").env("KEYLANE_CHROMIUM", browser);
+    nextest::run(test).map(|()| Done::Passed)
 }
 
 fn find() -> Option<PathBuf> {

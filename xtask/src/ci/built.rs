@@ -2,7 +2,7 @@
 //! of what packages share, and compile all of it again.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::OnceLock;
 
@@ -14,9 +14,6 @@ use crate::outcome::{Ended, Failure};
 /// What a program is for cargo.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    Test,
-    /// The unit tests of a library.
-    UnitTest,
     Example,
     Bench,
     /// What users run.
@@ -71,18 +68,6 @@ impl Built {
         listed(&build(&["--bench", names, "--features", "benches/kafka"])?, Kind::Bench)
     }
 
-    /// The main integration tests of a package.
-    pub(crate) fn tests_of(package: &str) -> Ended<Self> {
-        Self::test(package, "it")
-    }
-
-    /// The integration test program of a package with this name.
-    pub(crate) fn test(package: &str, name: &str) -> Ended<Self> {
-        let mut all = Self::all(Kind::Test)?.into_iter();
-        let found = all.find(|built| built.folder.ends_with(package) && built.name == name);
-        found.ok_or_else(|| Failure::Broken(format!("{package} has no test program {name}")))
-    }
-
     /// The program of the tasks that run the engine.
     pub(crate) fn engine() -> Ended<Self> {
         Self::program("xtask-engine")
@@ -94,26 +79,10 @@ impl Built {
         found.ok_or_else(|| Failure::Broken(format!("there is no program {name}")))
     }
 
-    /// The name of its package, which is that of the package's folder.
-    pub(crate) fn package(&self) -> String {
-        self.folder.file_name().unwrap_or_default().to_string_lossy().into_owned()
-    }
-
-    pub(crate) fn file_name(&self) -> String {
-        self.program.file_name().unwrap_or_default().to_string_lossy().into_owned()
-    }
-
     /// Runs it where cargo would.
     pub(crate) fn command(&self) -> Command {
         let mut command = program(&self.program, &[]);
         command.current_dir(&self.folder);
-        command
-    }
-
-    /// The same, run by another program.
-    pub(crate) fn command_under(&self, other: &str, options: &[&str]) -> Command {
-        let mut command = program(Path::new(other), options);
-        command.arg(&self.program).current_dir(&self.folder);
         command
     }
 }
@@ -163,8 +132,6 @@ fn parse(line: &str) -> Ended<Line> {
 fn listed(lines: &str, kind: Kind) -> Ended<Vec<Built>> {
     let needs_main = matches!(kind, Kind::Example | Kind::Program);
     let kind = match kind {
-        Kind::Test => "test",
-        Kind::UnitTest => "lib",
         Kind::Example => "example",
         Kind::Bench => "bench",
         Kind::Program => "bin",
@@ -213,8 +180,7 @@ mod tests {
             name: name.to_owned(),
             program: program.into(),
         };
-        assert_eq!(listed(lines, Kind::Test).unwrap(), [built("/a", "it", "/t/it-2")]);
         assert_eq!(listed(lines, Kind::Example).unwrap(), [built("/b", "x", "/t/x-1")]);
-        assert!(listed("no JSON", Kind::Test).is_err());
+        assert!(listed("no JSON", Kind::Example).is_err());
     }
 }

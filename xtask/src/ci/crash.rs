@@ -2,8 +2,7 @@
 //! fails and loses its power, too: the tests of keylane-log have some hundred.
 
 use super::built::Built;
-use super::harness::Reader;
-use super::shell::{cargo, must_pass};
+use super::shell::{cargo, must_pass, must_pass_or_quote};
 use super::{Depth, Done};
 use crate::outcome::Ended;
 
@@ -11,7 +10,7 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
     // No other stage runs the tests that need this feature.
     let mut upgrade = cargo(&["test", "--locked", "-p", "keylane-log", "--features", "upgrade"]);
     upgrade.args(["--lib", "--test", "it", "--", "upgrade::", "formats::", "operator::"]);
-    Reader::default().run(upgrade, None)?;
+    must_pass_or_quote(upgrade)?;
     if depth >= Depth::Deep {
         // A life has about ten kills and power cuts, and a repair one or two faults in the files.
         let (count, repairs) =
@@ -20,7 +19,7 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
         let mut lives = cargo(&["test", "--profile", "sim", "-p", "keylane-log", "--lib", "--"]);
         lives.args(["--include-ignored", "tests::model", "tests::repair"]);
         lives.env("KEYLANE_LOG_LIVES", count).env("KEYLANE_LOG_REPAIRS", repairs);
-        Reader::default().run(lives, None)?;
+        must_pass_or_quote(lives)?;
     }
     let rounds = match depth {
         Depth::Short => "50",

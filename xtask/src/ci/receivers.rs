@@ -2,18 +2,14 @@
 //! CloudEvents SDK and the Standard Webhooks library.
 
 use std::path::Path;
-use std::time::Duration;
 
-use super::built::Built;
-use super::harness::must_pass_within;
 use super::shell::{must_pass, program};
-use super::{Depth, Done, is_gate};
+use super::{Depth, Done, is_gate, nextest};
 use crate::folders::target_folder;
 use crate::outcome::Ended;
 
 const PYTHON: &str = "python3";
 const REQUIREMENTS: &str = "crates/keylane-cli/tests/receivers/requirements.txt";
-const LIMIT: Duration = Duration::from_secs(600);
 
 pub(super) fn run(depth: Depth) -> Ended<Done> {
     match must_pass(program(Path::new(PYTHON), &["--version"])) {
@@ -21,7 +17,7 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
         Err(failure) if is_gate() => return Err(failure),
         Err(failure) => return Ok(Done::Skipped(failure.to_string())),
     }
-    let mut tests = Built::tests_of("keylane-cli")?.command();
+    let mut tests = nextest::binary("keylane-cli::it")?;
     tests.arg("forward::receivers::").env("KEYLANE_PYTHON", PYTHON);
     if depth == Depth::Deep {
         let packages = target_folder().join("python");
@@ -34,5 +30,5 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
         // Crash isolation idles for seconds after repeated kills.
         tests.args(["--skip", "libraries"]).env("KEYLANE_FORWARD_ISOLATE_CRASHES", "false");
     }
-    must_pass_within(tests, LIMIT).map(|()| Done::Passed)
+    nextest::run(tests).map(|()| Done::Passed)
 }

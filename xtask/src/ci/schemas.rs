@@ -1,18 +1,14 @@
 //! The command against franz-go's `srfake`, with fresh messages from Confluent's Python serializers.
 
 use std::path::Path;
-use std::time::Duration;
 
-use super::built::Built;
 use super::go::with_go_server;
-use super::harness::must_pass_within;
 use super::shell::{must_pass, program};
-use super::{Depth, Done};
+use super::{Depth, Done, nextest};
 use crate::folders::target_folder;
 use crate::outcome::Ended;
 
 const FOLDER: &str = "crates/keylane-cli/tests/schemas";
-const LIMIT: Duration = Duration::from_secs(600);
 
 pub(super) fn run(_: Depth) -> Ended<Done> {
     with_go_server("xtask/src/ci/srfake", |url| {
@@ -27,11 +23,11 @@ pub(super) fn run(_: Depth) -> Ended<Done> {
         let mut write = python(&["-B", &format!("{FOLDER}/write.py"), url]);
         write.arg(&samples).env("PYTHONPATH", &packages);
         must_pass(write)?;
-        let mut tests = Built::tests_of("keylane-cli")?.command();
+        let mut tests = nextest::binary("keylane-cli::it")?;
         tests
             .arg("forward::schemas::")
             .env("KEYLANE_SRFAKE", url)
             .env("KEYLANE_SCHEMA_SAMPLES", samples);
-        must_pass_within(tests, LIMIT)
+        nextest::run(tests)
     })
 }

@@ -1,5 +1,6 @@
 //! Running other programs, with their names in what goes wrong.
 
+use std::collections::VecDeque;
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Seek};
 use std::path::Path;
@@ -67,12 +68,9 @@ pub(crate) fn output_within(mut command: Command, limit: Duration) -> Ended<Stri
     Ok(printed)
 }
 
-/// Like [`must_pass`], and passes each line of its output and its errors to `each` as it appears.
-pub(crate) fn must_pass_line_by_line(
-    mut command: Command,
-    limit: Option<Duration>,
-    mut each: impl FnMut(&str),
-) -> Ended {
+/// Like [`must_pass`]. A failure quotes the last lines, so that the end of a long log says why.
+pub(super) fn must_pass_or_quote(mut command: Command) -> Ended {
+    const LINES: usize = 80;
     let shown = shown(&command);
     say(&format!("$ {shown}"));
     let failed = |error| Failure::other(&shown, error);
@@ -81,25 +79,26 @@ pub(crate) fn must_pass_line_by_line(
     let writer = || file.as_file().try_clone().map_err(failed);
     let mut child = command.stdout(writer()?).stderr(writer()?).spawn().map_err(failed)?;
     let (mut reader, mut line) = (BufReader::new(file.reopen().map_err(failed)?), Vec::new());
-    let start = Instant::now();
+    let mut last = VecDeque::new();
     loop {
-        let mut status = child.try_wait().map_err(failed)?;
-        let exceeded = limit.filter(|limit| status.is_none() && start.elapsed() >= *limit);
-        if exceeded.is_some() {
-            drop(child.kill());
-            status = Some(child.wait().map_err(failed)?);
-        }
+        let status = child.try_wait().map_err(failed)?;
         while reader.read_until(b'\n', &mut line).map_err(failed)? > 0 {
             if line.ends_with(b"\n") || status.is_some() {
-                each(String::from_utf8_lossy(&std::mem::take(&mut line)).trim_end());
+                let text = String::from_utf8_lossy(&line);
+                say(text.trim_end());
+                last.push_back(format!("\n  {:.300}", text.trim_end()));
+                last.drain(..last.len().saturating_sub(LINES));
+                line.clear();
             }
-        }
-        if let Some(limit) = exceeded {
-            return Err(Failure::Broken(format!("{shown}: still running after {limit:?}")));
         }
         match status {
             Some(status) if status.success() => return Ok(()),
-            Some(status) => return Err(Failure::Broken(format!("{shown}: {status}"))),
+            Some(status) => {
+                return Err(Failure::Broken(format!(
+                    "{shown}: {status}{}",
+                    String::from_iter(last)
+                )));
+            }
             None => thread::sleep(Duration::from_millis(50)),
         }
     }

@@ -1,11 +1,8 @@
 //! The README's test command, and the check that a broker stage runs each test that it had to skip.
 
-use std::time::Duration;
-
-use super::built::{Built, Kind};
-use super::harness::{Reader, must_pass_within};
+use super::built::Built;
 use super::shell::cargo;
-use super::{Depth, Done};
+use super::{Depth, Done, nextest, skips};
 use crate::integration;
 use crate::outcome::{Ended, Failure};
 
@@ -13,13 +10,13 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
     if depth == Depth::Full {
         return run_long_forms().map(|()| Done::Passed);
     }
-    let programs = Built::all(Kind::Test)?.into_iter().filter(|built| built.name == "it");
-    let programs = programs.map(|built| (built.file_name(), built.package())).collect();
-    let mut reader = Reader::of_programs(programs);
-    reader.run(cargo(&["test", "--workspace", "--", "--show-output"]), None)?;
+    // Before another stage can take cargo's lock.
+    Built::program("keylane")?;
+    nextest::build()?;
+    let skipped = skips::collect(cargo(&["test", "--workspace"]))?;
     // Tests that were given a broker have not skipped themselves.
     let suites = integration::suites().filter(|suite| std::env::var_os(suite.variable).is_none());
-    let problems: Vec<_> = suites.flat_map(|suite| suite.problems(reader.skipped())).collect();
+    let problems: Vec<_> = suites.flat_map(|suite| suite.problems(&skipped)).collect();
     if problems.is_empty() {
         return Ok(Done::Passed);
     }
@@ -31,15 +28,12 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
 
 /// Runs the tests that have a long form and belong to no other stage.
 fn run_long_forms() -> Ended {
-    const LIMIT: Duration = Duration::from_secs(30 * 60);
-    let mut libraries = Built::all(Kind::UnitTest)?.into_iter();
-    let service = libraries.find(|built| built.package() == "keylane-service");
-    let service = service.ok_or_else(|| Failure::Broken("the service has no tests".to_owned()))?;
-    let engine = Built::tests_of("keylane")?;
-    for (built, filter) in [(service, "handover::checker::"), (engine, "crashes::on_log::")] {
-        let mut tests = built.command();
+    for (binary, filter) in
+        [("keylane-service", "handover::checker::"), ("keylane::it", "crashes::on_log::")]
+    {
+        let mut tests = nextest::binary(binary)?;
         tests.arg(filter).envs(Depth::Full.variables());
-        must_pass_within(tests, LIMIT)?;
+        nextest::run(tests)?;
     }
     Ok(())
 }

@@ -11,10 +11,9 @@ use std::path::Path;
 use std::process::Command;
 
 use super::selection::{Selection, Suite};
-use super::{DEEP_LIMIT, LIMIT, must_pass_at, tests, variable};
-use crate::ci::harness::must_pass_within;
-use crate::ci::shell::{cargo, copy_this_program, must_pass};
-use crate::ci::{Depth, examples};
+use super::{must_pass_at, tests, variable};
+use crate::ci::shell::copy_this_program;
+use crate::ci::{Depth, examples, nextest};
 use crate::outcome::{Ended, Failure};
 use xtask::brokers::{Place, Running};
 
@@ -64,7 +63,7 @@ pub(super) const SUITES: &[Suite] = &[
 fn test_at(running: &Running, depth: Depth) -> Ended {
     // Most of the time is waiting for sessions to end: more at a time than there are cores.
     let mut tests = tests("keylane-kafka", running)?;
-    tests.args(SHARED).arg("--test-threads=4").env("KEYLANE_KAFKA_JARS", Place::kafka_jars());
+    tests.args(SHARED).env(nextest::THREADS, "4").env("KEYLANE_KAFKA_JARS", Place::kafka_jars());
     for (variable, release, source) in released::MEMBERS {
         if depth >= Depth::Deep
             && let Some(member) = released::build_member(release, source)?
@@ -78,11 +77,11 @@ fn test_at(running: &Running, depth: Depth) -> Ended {
     if depth >= Depth::Deep {
         cli.envs(depth.variables()).args(SCHEMA_CRASH);
     }
-    must_pass_within(cli, if depth >= Depth::Deep { DEEP_LIMIT } else { LIMIT })?;
+    nextest::run(cli)?;
     if depth >= Depth::Deep {
         let mut group = super::tests("keylane-cli", running)?;
-        group.args(STATE_TOPIC).arg("--test-threads=2").envs(crate::releases::build_command()?);
-        must_pass_within(group, DEEP_LIMIT)?;
+        group.args(STATE_TOPIC).env(nextest::THREADS, "2").envs(crate::releases::build_command()?);
+        nextest::run(group)?;
     }
     examples::run_against(running)
 }
@@ -90,9 +89,8 @@ fn test_at(running: &Running, depth: Depth) -> Ended {
 fn test_tls(running: &Running) -> Ended {
     let at = running.tls.as_ref().ok_or_else(|| Failure::Other("it has no TLS port".to_owned()))?;
     let features = tls_features();
-    let of_package = ["test", "-p", "keylane-kafka", "--test", "it", "--features", features];
-    must_pass(cargo(&[&of_package[..], &["--locked", "--no-run"]].concat()))?;
-    let mut tests = cargo(&[&of_package[..], &["--locked", "--"]].concat());
+    let mut tests = nextest::command(&["run", "--locked", "-p", "keylane-kafka", "--test", "it"])?;
+    tests.args(["--features", features, "--run-ignored=all", "--"]);
     tests.env(variable(running), &running.address);
     tests.env("KEYLANE_KAFKA_TLS", &at.servers).env("KEYLANE_KAFKA_CA", &at.certificate);
     tests.env("KEYLANE_KAFKA_LOGIN", &at.login).env("KEYLANE_KAFKA_MUTUAL", &at.mutual);
@@ -109,8 +107,7 @@ fn test_tls(running: &Running) -> Ended {
         }
     }
     tests.args(SECURE);
-    // Cargo may first wait for the build of another stage.
-    must_pass_within(tests, DEEP_LIMIT)
+    nextest::run(tests)
 }
 
 /// The features for TLS and authentication, which compile librdkafka again.
@@ -126,7 +123,7 @@ fn tls_features() -> &'static str {
 /// One at a time: each kills the broker.
 fn test_kills(running: &Running, place: &Place, depth: Depth) -> Ended {
     let mut tests = tests("keylane-kafka", running)?;
-    tests.args(KILLS).arg("--test-threads=1");
+    tests.args(KILLS).env(nextest::THREADS, "1");
     let program = place.folder.join("xtask");
     copy_this_program(&program)?;
     tests.env("KEYLANE_KAFKA_RESTART", restart_command(&program, place));

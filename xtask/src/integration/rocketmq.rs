@@ -5,9 +5,8 @@ pub(crate) mod stages;
 use std::process::Command;
 
 use super::selection::{Selection, Suite};
-use super::{DEEP_LIMIT, LIMIT, must_pass_at, tests};
-use crate::ci::harness::must_pass_within;
-use crate::ci::{Depth, examples};
+use super::{must_pass_at, tests};
+use crate::ci::{Depth, examples, nextest};
 use crate::outcome::Ended;
 use xtask::brokers::{Place, RocketmqVersion, Running};
 
@@ -93,14 +92,14 @@ pub(super) fn test_at(running: &Running, place: &Place, depth: Depth) -> Ended {
     }
     // Tests with their own broker take turns. The other threads wait for leases and long polls
     // meanwhile.
-    tests.arg("--test-threads=7");
+    tests.env(nextest::THREADS, "7");
     must_pass_at(tests, depth)?;
     let mut cli = super::tests("keylane-cli", running)?;
     cli.args(COMMANDS).env("KEYLANE_ROCKETMQ_VERSION", place.version.name());
     if depth >= Depth::Deep {
         cli.args(SCHEMA_CRASH);
     }
-    must_pass_within(cli, LIMIT)?;
+    nextest::run(cli)?;
     examples::run_against(running)
 }
 
@@ -109,7 +108,7 @@ fn test_topologies(proxied: &Running, place: &Place, depth: Depth) -> Ended {
     let direct = Running { proxy: None, ..proxied.clone() };
     for (running, sample) in [(proxied, PROXY_SAMPLE), (&direct, DIRECT_SAMPLE)] {
         if matches!(depth, Depth::Short) {
-            must_pass_within(repeat(running, place, sample)?, LIMIT)?;
+            nextest::run(repeat(running, place, sample)?)?;
             continue;
         }
         // The deep run divides the longest suites between the versions.
@@ -119,26 +118,26 @@ fn test_topologies(proxied: &Running, place: &Place, depth: Depth) -> Ended {
         let mut all =
             repeat(running, place, if is_whole || is_proxied { TOPOLOGY } else { sample })?;
         all.env("KEYLANE_DEEP", "1");
-        must_pass_within(all, LIMIT)?;
+        nextest::run(all)?;
         // Alone and on warm JVMs, so that the time is the handover's own.
         let mut timed = rocketmq_tests(running, place)?;
-        timed.args([HANDOVER, "--test-threads=1", "--nocapture"]);
+        timed.arg(HANDOVER).env(nextest::THREADS, "1").envs(nextest::SHOW_OUTPUT);
         timed.env("KEYLANE_HANDOVER_MS", "2000");
-        must_pass_within(timed, LIMIT)?;
+        nextest::run(timed)?;
         if !is_whole {
             continue;
         }
         let mut group = tests("keylane-cli", running)?;
-        group.args(STATE_TOPIC).arg("--test-threads=2").envs(crate::releases::build_command()?);
+        group.args(STATE_TOPIC).env(nextest::THREADS, "2").envs(crate::releases::build_command()?);
         group.envs(running.proxy.iter().map(|proxy| ("KEYLANE_ROCKETMQ_PROXY", proxy)));
-        must_pass_within(group, DEEP_LIMIT)?;
+        nextest::run(group)?;
     }
     Ok(())
 }
 
 fn repeat(running: &Running, place: &Place, which: &[&str]) -> Ended<Command> {
     let mut tests = rocketmq_tests(running, place)?;
-    tests.args(which).args(NOT_REPEATED).arg("--test-threads=8");
+    tests.args(which).args(NOT_REPEATED).env(nextest::THREADS, "8");
     Ok(tests)
 }
 

@@ -1,11 +1,11 @@
 //! Which tests the broker stages run, and the check that they omit none.
 //!
-//! Without its broker, a test prints a line that starts with `skipped` and names the broker's variable,
-//! and passes. The stage `test` collects those tests, and each must match a [`Selection`].
+//! Without its broker, a test [skips itself](crate::ci::skips). The stage `test` collects those tests,
+//! and each must match a [`Selection`].
 
 use std::collections::BTreeSet;
 
-use crate::ci::harness::Skipped;
+use crate::ci::skips::Skipped;
 
 /// The arguments with which a stage selects tests of a package's program `it`: name filters, and
 /// `--skip` with a filter.
@@ -25,7 +25,8 @@ impl Suite {
     /// Describes each test that needs the broker and that no selection has.
     pub(crate) fn problems(&self, skipped: &[Skipped]) -> Vec<String> {
         let Self { package, variable, selections } = self;
-        let ours = skipped.iter().filter(|it| it.package == *package && it.line.contains(variable));
+        let binary = format!("{package}::it");
+        let ours = skipped.iter().filter(|it| it.binary == binary && it.reason.contains(variable));
         let tests: BTreeSet<_> = ours.map(|it| it.test.as_str()).collect();
         if tests.is_empty() {
             // This check could not fail otherwise.
@@ -36,7 +37,7 @@ impl Suite {
     }
 }
 
-/// Applies the arguments as the test harness does.
+/// Applies the arguments as nextest does.
 fn selects(selection: Selection, test: &str) -> bool {
     let (mut arguments, mut is_selected) = (selection.iter(), false);
     while let Some(argument) = arguments.next() {
@@ -66,9 +67,9 @@ mod tests {
             ("b", "other::reads", "BROKER"),
         ];
         let skipped = skipped.map(|(package, test, needs)| Skipped {
-            package: package.into(),
+            binary: format!("{package}::it"),
             test: test.into(),
-            line: format!("skipped: needs {needs}"),
+            reason: format!("needs {needs}"),
         });
         let expected =
             ["a: engine::restart::kills needs BROKER", "a: memory::is_bounded needs BROKER"];

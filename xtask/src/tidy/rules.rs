@@ -88,6 +88,9 @@ fn each_line(file: &str, line: &str, found: &mut dyn FnMut(String)) {
             found(format!("unfinished: {first}{second}"));
         }
     }
+    if file.contains("/tests/") && line.contains("println!(\"skipped:") {
+        found("CI would not notice this skip: use `keylane_testkit::skipped!`".to_owned());
+    }
     let columns = line.chars().count();
     let most = if line.trim_start().starts_with("//") { COMMENT_MAX } else { COLUMNS_MAX };
     if columns > most && !may_be_long(line) {

@@ -15,10 +15,9 @@ use crate::scenario::{Scenario, dead_letter, read_all};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The broker's address, and a new name.
-#[expect(clippy::print_stderr, reason = "a skipped test says so")]
 pub(crate) fn broker(variable: &str) -> Option<(String, String)> {
     let address =
-        std::env::var(variable).inspect_err(|_| eprintln!("skipped: {variable} is not set"));
+        std::env::var(variable).inspect_err(|_| keylane_testkit::skipped!("{variable} is not set"));
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     Some((address.ok()?, format!("cli-{}", now.as_nanos())))
 }

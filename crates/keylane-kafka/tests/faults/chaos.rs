@@ -106,7 +106,7 @@ fn groups_survive_a_rolling_restart_and_a_coordinator_move() {
 #[test]
 fn groups_survive_a_seeded_schedule_of_faults() {
     if !is_deep() {
-        return println!("skipped: KEYLANE_DEEP is not 1");
+        return keylane_testkit::skipped!("KEYLANE_DEEP is not 1");
     }
     let Some(_cluster) = cluster::reserve() else { return };
     let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().expect(name));
@@ -130,7 +130,7 @@ fn the_schedule_of_the_deep_run_has_all_eleven_kinds_of_fault() {
 #[test]
 fn groups_survive_every_membership_fault() {
     if !is_deep() {
-        return println!("skipped: KEYLANE_DEEP is not 1");
+        return keylane_testkit::skipped!("KEYLANE_DEEP is not 1");
     }
     let Some(_cluster) = cluster::reserve() else { return };
     let mut run = Run::start(&SETUPS[..6], Timing::SHORT, Duration::from_secs(45));
@@ -148,7 +148,7 @@ fn groups_survive_every_membership_fault() {
 #[test]
 fn groups_survive_membership_faults_at_the_default_timeouts() {
     if !is_deep() {
-        return println!("skipped: KEYLANE_DEEP is not 1");
+        return keylane_testkit::skipped!("KEYLANE_DEEP is not 1");
     }
     let Some(_cluster) = cluster::reserve() else { return };
     let mut run = Run::start(&SETUPS[..6], Timing::DEFAULT, Duration::from_secs(120));

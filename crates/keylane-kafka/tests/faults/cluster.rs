@@ -1,12 +1,12 @@
 //! Controls the real three-node cluster that `KEYLANE_KAFKA_CLUSTER` names.
 
+use std::fs::File;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rdkafka::admin::{AdminClient, AdminOptions, NewPartitions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::types::RDKafkaErrorCode;
@@ -24,6 +24,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Use it only while holding the guard of [`reserve`] or [`share`].
 pub(crate) static CLUSTER: LazyLock<Cluster> = LazyLock::new(|| {
+    let _starting = lock_file("starting").inspect(|file| file.lock().unwrap());
     let output = xtask("up").stderr(Stdio::inherit()).output().unwrap();
     assert!(output.status.success(), "the cluster did not start");
     let servers = String::from_utf8(output.stdout).unwrap().trim().to_owned();
@@ -36,23 +37,24 @@ pub(crate) struct Cluster {
     admin: AdminClient<DefaultClientContext>,
 }
 
-static IN_USE: RwLock<()> = RwLock::new(());
-
 /// Gives one test the cluster to itself. `None` if there is no cluster.
-pub(crate) fn reserve() -> Option<RwLockWriteGuard<'static, ()>> {
-    exists().then(|| IN_USE.write())
+pub(crate) fn reserve() -> Option<File> {
+    lock_file("in-use").inspect(|file| file.lock().unwrap())
 }
 
 /// For tests that disturb no node and no coordinator, and can run together.
-pub(crate) fn share() -> Option<RwLockReadGuard<'static, ()>> {
-    exists().then(|| IN_USE.read())
+pub(crate) fn share() -> Option<File> {
+    lock_file("in-use").inspect(|file| file.lock_shared().unwrap())
 }
 
-fn exists() -> bool {
-    if folder().is_none() {
-        println!("skipped: KEYLANE_KAFKA_CLUSTER is not set");
-    }
-    folder().is_some()
+/// Locks are files because nextest runs each test in its own process.
+fn lock_file(name: &str) -> Option<File> {
+    let Some(folder) = folder() else {
+        keylane_testkit::skipped!("KEYLANE_KAFKA_CLUSTER is not set");
+        return None;
+    };
+    std::fs::create_dir_all(&folder).unwrap();
+    Some(File::create(folder.join(name).with_extension("lock")).unwrap())
 }
 
 pub(crate) fn folder() -> Option<PathBuf> {

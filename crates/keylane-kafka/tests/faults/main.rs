@@ -15,7 +15,7 @@
 //! runs every case.
 
 #![expect(clippy::unwrap_used, reason = "test helpers")]
-#![expect(clippy::print_stdout, reason = "tests report progress and skips")]
+#![expect(clippy::print_stdout, reason = "tests report progress")]
 
 mod chaos;
 mod cluster;

@@ -59,7 +59,7 @@ fn slow_commits_on_the_mock_cluster_do_not_interrupt_consumption() {
 #[test]
 fn slow_requests_of_each_type_do_not_interrupt_consumption() {
     if !is_deep() {
-        return println!("skipped: KEYLANE_DEEP is not 1");
+        return keylane_testkit::skipped!("KEYLANE_DEEP is not 1");
     }
     let Some(_cluster) = cluster::reserve() else { return };
     let matrix = Matrix::new(Brokers::wide_real, 4);

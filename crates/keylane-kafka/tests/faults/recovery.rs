@@ -150,7 +150,7 @@ fn partitions_whose_grant_timed_out_are_read() {
 #[test]
 fn partitions_whose_grant_timed_out_are_read_after_a_silent_repeat() {
     if !crate::is_deep() {
-        return println!("skipped: KEYLANE_DEEP is not 1");
+        return keylane_testkit::skipped!("KEYLANE_DEEP is not 1");
     }
     delay_a_grant("400");
 }

@@ -22,7 +22,7 @@ const WRONG: &str = "a-secret-that-nobody-sees";
 fn variable(name: &str) -> Option<String> {
     let value = std::env::var(name).ok();
     if value.is_none() {
-        println!("skipped: needs {name}; see cargo xtask integration kafka");
+        keylane_testkit::skipped!("needs {name}; see cargo xtask integration kafka");
     }
     value
 }

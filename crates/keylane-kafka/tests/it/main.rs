@@ -6,7 +6,7 @@
 //! kafka` starts one and runs everything.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
-#![expect(clippy::print_stdout, reason = "a test that is skipped says so")]
+#![expect(clippy::print_stdout, reason = "tests and their child processes report progress")]
 
 mod acls;
 mod broker_restart;

@@ -34,7 +34,9 @@ pub(crate) const LOOKS_SOON: (&str, &str) = ("reconnect.backoff.max.ms", "500");
 /// broker would notice: such tests run one at a time.
 pub(crate) fn restart() -> Option<impl Fn() + Send + 'static> {
     let Ok(restart) = std::env::var("KEYLANE_KAFKA_RESTART") else {
-        println!("skipped: needs KEYLANE_KAFKA_RESTART, a command that kills and restarts it");
+        keylane_testkit::skipped!(
+            "needs KEYLANE_KAFKA_RESTART, a command that kills and restarts it"
+        );
         return None;
     };
     Some(move || {
@@ -59,12 +61,12 @@ impl Broker {
         settings: &[(&str, &str)],
     ) -> Option<Self> {
         let Ok(servers) = std::env::var("KEYLANE_KAFKA") else {
-            println!("skipped: {test} needs a broker, KEYLANE_KAFKA=host:port");
+            keylane_testkit::skipped!("{test} needs a broker, KEYLANE_KAFKA=host:port");
             return None;
         };
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros();
         let nth = TOPICS.fetch_add(1, Ordering::Relaxed);
-        let topic = format!("{test}-{now}-{nth}");
+        let topic = format!("{test}-{now}-{}-{nth}", std::process::id());
         let admin = ClientConfig::new().set("bootstrap.servers", &servers).create().unwrap();
         let broker = Self { servers, topic, admin };
         broker.create(&broker.topic, partitions, settings);

@@ -25,7 +25,9 @@ impl Secured {
         let named = |name: &str| std::env::var(name).ok();
         let (servers, certificate) = (named("KEYLANE_KAFKA_TLS"), named("KEYLANE_KAFKA_CA"));
         let (Some(servers), Some(certificate)) = (servers, certificate) else {
-            println!("skipped: {test} needs KEYLANE_KAFKA_TLS=host:port and KEYLANE_KAFKA_CA=file");
+            keylane_testkit::skipped!(
+                "{test} needs KEYLANE_KAFKA_TLS=host:port and KEYLANE_KAFKA_CA=file"
+            );
             return None;
         };
         Some(Self { broker, servers, certificate })

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use keylane_rocketmq::Client;
@@ -29,7 +28,7 @@ const LOG_ERRORS_ONLY: &str = "-Drmq.logback.configurationFile=conf/errors.xml";
 /// Says that a test is skipped, for this reason; a failure where nothing may be skipped.
 pub(crate) fn skip(test: &str, why: &str) {
     assert!(std::env::var("CI").as_deref() != Ok("true"), "{test}: {why}");
-    println!("skipped: {test}: {why}");
+    keylane_testkit::skipped!("{test}: {why}");
 }
 
 /// A folder for what tests keep from run to run.
@@ -67,7 +66,7 @@ pub(crate) struct Apache {
     controller: u16,
     proxy: u16,
     /// One at a time: two slow cores have enough to do with one.
-    _alone: MutexGuard<'static, ()>,
+    _alone: fs::File,
 }
 
 impl Apache {
@@ -112,7 +111,6 @@ impl Apache {
         name_server: &str,
         brokers: &[(&'static str, &str)],
     ) -> Option<Self> {
-        static ALONE: Mutex<()> = Mutex::new(());
         if !real::is_there(test) {
             return None;
         }
@@ -121,8 +119,9 @@ impl Apache {
             kept(&format!("apache-{}{}", real::version(), if has_proxy { "-proxy" } else { "" }));
         let jars = RocketmqJars::fetch(&jars, &real::version(), has_proxy);
         let jars = jars.map_err(|why| skip(test, &why)).ok()?;
-        // Poisoned by a test that has failed: the next one can go on.
-        let alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+        // A file, because nextest runs each test in its own process.
+        let alone = fs::File::create(kept("alone").join(real::version())).unwrap();
+        alone.lock().unwrap();
         let folder = kept(&format!("broker-{}", std::process::id())).join(test);
         let conf = folder.join("conf");
         fs::create_dir_all(&conf).unwrap();

@@ -164,7 +164,9 @@ fn real_broker_stores_and_redrives_letters_whatever_the_message_type() {
 fn real_broker_with_lite_topics_serves_them_through_their_parent() {
     let test = "real_broker_with_lite_topics_serves_them_through_their_parent";
     if !real::version().starts_with("5.5.") || real::is_behind_a_proxy() {
-        return println!("skipped: {test} needs KEYLANE_ROCKETMQ with version 5.5, and no proxy");
+        return keylane_testkit::skipped!(
+            "{test} needs KEYLANE_ROCKETMQ with version 5.5, and no proxy"
+        );
     }
     let settings = "enableLmq=true\nenableMultiDispatch=true\n";
     let Some(apache) = Apache::with_settings(test, settings) else { return };

@@ -1,7 +1,7 @@
 //! The adaptor against brokers: one in this process, and a real one where there is one.
 
 #![expect(clippy::unwrap_used, reason = "a test ends where something is not as it should be")]
-#![expect(clippy::print_stdout, reason = "a test that is skipped says so")]
+#![expect(clippy::print_stdout, reason = "tests and their child processes report progress")]
 
 mod admin;
 mod apache;

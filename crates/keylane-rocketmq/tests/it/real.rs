@@ -58,7 +58,7 @@ pub(crate) struct Real {
 pub(crate) fn is_there(test: &str) -> bool {
     let there = std::env::var_os("KEYLANE_ROCKETMQ").is_some();
     if !there {
-        println!("skipped: {test} needs a name server, KEYLANE_ROCKETMQ=host:port");
+        keylane_testkit::skipped!("{test} needs a name server, KEYLANE_ROCKETMQ=host:port");
     }
     there
 }
@@ -84,7 +84,7 @@ pub(crate) fn is_deep(test: &str) -> bool {
     let deep = std::env::var("KEYLANE_DEEP").as_deref() == Ok("1");
     if !deep {
         // It names the broker too, so that CI checks that a stage selects the test.
-        println!("skipped: {test} needs KEYLANE_DEEP=1 and KEYLANE_ROCKETMQ");
+        keylane_testkit::skipped!("{test} needs KEYLANE_DEEP=1 and KEYLANE_ROCKETMQ");
     }
     deep
 }
@@ -93,7 +93,7 @@ pub(crate) fn is_deep(test: &str) -> bool {
 pub(crate) fn real_at(server: String, queues: u32) -> Real {
     static TOPICS: AtomicU32 = AtomicU32::new(0);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
-    let number = TOPICS.fetch_add(1, Ordering::Relaxed);
+    let number = format!("{}-{}", std::process::id(), TOPICS.fetch_add(1, Ordering::Relaxed));
     let (topic, group) = (format!("t-{now}-{number}"), format!("g-{now}-{number}"));
     let client = Client::with_access([server.clone()], access()).unwrap();
     let route = create_topic(&client, &topic, queues);

@@ -52,7 +52,10 @@ fn secure(test: &str, queues: u32) -> Option<Real> {
     if std::env::var_os(real::KEYS).is_some() {
         return real::real(test, queues);
     }
-    println!("skipped: {test} needs a broker that asks for keys, {}=access:secret", real::KEYS);
+    keylane_testkit::skipped!(
+        "{test} needs a broker that asks for keys, {}=access:secret",
+        real::KEYS
+    );
     None
 }
 

@@ -39,10 +39,9 @@ pub(crate) struct Browser {
 
 impl Browser {
     /// `None` unless `KEYLANE_CHROMIUM` names the program.
-    #[expect(clippy::print_stdout, reason = "a skipped test says so")]
     pub(crate) fn start() -> Option<Self> {
         let Some(program) = std::env::var_os("KEYLANE_CHROMIUM") else {
-            println!("skipped: the status page needs a browser, KEYLANE_CHROMIUM=PROGRAM");
+            keylane_testkit::skipped!("the status page needs a browser, KEYLANE_CHROMIUM=PROGRAM");
             return None;
         };
         let profile = TempDir::new().unwrap();

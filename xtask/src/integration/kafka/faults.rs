@@ -2,9 +2,8 @@
 
 use std::process::Command;
 
-use crate::ci::Depth;
-use crate::ci::built::Built;
 use crate::ci::shell::copy_this_program;
+use crate::ci::{Depth, nextest};
 use crate::folders::target_folder;
 use crate::integration::must_pass_at;
 use crate::outcome::Ended;
@@ -12,7 +11,7 @@ use xtask::brokers::KafkaCluster;
 
 /// The command that runs these tests of the fault suite.
 pub(super) fn select(arguments: &[&str]) -> Ended<Command> {
-    let mut tests = Built::test("keylane-kafka", "faults")?.command();
+    let mut tests = nextest::binary("keylane-kafka::faults")?;
     tests.args(arguments);
     Ok(tests)
 }
@@ -32,7 +31,6 @@ pub(super) fn test_on_cluster(stage: &str, mut tests: Command, depth: Depth) -> 
 }
 
 pub(super) fn run(mut tests: Command, depth: Depth) -> Ended {
-    // Captured output would be lost if librdkafka aborted the process.
-    tests.arg("--nocapture");
+    tests.envs(nextest::SHOW_OUTPUT);
     must_pass_at(tests, depth)
 }

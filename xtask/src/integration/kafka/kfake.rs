@@ -4,10 +4,8 @@
 
 use super::VARIABLE;
 use crate::ci::Done;
-use crate::ci::built::Built;
 use crate::ci::go::with_go_server;
-use crate::ci::harness::must_pass_within;
-use crate::integration::LIMIT;
+use crate::ci::nextest;
 use crate::integration::selection::Selection;
 use crate::outcome::Ended;
 
@@ -33,8 +31,8 @@ const TESTS: Selection = &[
 
 pub(super) fn test() -> Ended<Done> {
     with_go_server("xtask/src/integration/kafka/kfake", |address| {
-        let mut tests = Built::tests_of("keylane-kafka")?.command();
-        tests.env(VARIABLE, address).args(TESTS).arg("--test-threads=4");
-        must_pass_within(tests, LIMIT)
+        let mut tests = nextest::binary("keylane-kafka::it")?;
+        tests.env(VARIABLE, address).args(TESTS).env(nextest::THREADS, "4");
+        nextest::run(tests)
     })
 }

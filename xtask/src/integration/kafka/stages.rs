@@ -4,9 +4,8 @@ use xtask::brokers::{Broker, Place};
 
 use super::faults::{self, select, test_on_cluster};
 use super::{EXPIRY, test_at, test_kills, test_tls};
-use crate::ci::harness::must_pass_within;
-use crate::ci::{Depth, Done};
-use crate::integration::{LIMIT, tests, with_broker, with_java};
+use crate::ci::{Depth, Done, nextest};
+use crate::integration::{tests, with_broker, with_java};
 use crate::outcome::Ended;
 
 pub(crate) fn shared(depth: Depth) -> Ended<Done> {
@@ -26,7 +25,7 @@ pub(crate) fn expiry(_: Depth) -> Ended<Done> {
     with_broker("kafka-expiry", with_short_retention(), |running, _| {
         let mut tests = tests("keylane-kafka", running)?;
         tests.env("KEYLANE_KAFKA_EXPIRY", "1").args(EXPIRY);
-        must_pass_within(tests, LIMIT)
+        nextest::run(tests)
     })
 }
 
@@ -55,10 +54,12 @@ pub(crate) fn slow_requests(depth: Depth) -> Ended<Done> {
 }
 
 pub(crate) fn recovery(depth: Depth) -> Ended<Done> {
-    // These mostly wait for sessions to expire, so all run at once.
-    let suite =
-        ["recovery::", "chaos::takeover::", "--skip", "coordinator_move", "--test-threads=16"];
-    with_java(|| test_on_cluster("kafka-recovery", select(&suite)?, depth))
+    with_java(|| {
+        let mut tests = select(&["recovery::", "chaos::takeover::", "--skip", "coordinator_move"])?;
+        // These mostly wait for sessions to expire, so all run at once.
+        tests.env(nextest::THREADS, "16");
+        test_on_cluster("kafka-recovery", tests, depth)
+    })
 }
 
 pub(crate) fn chaos(depth: Depth) -> Ended<Done> {

@@ -3,10 +3,8 @@
 use xtask::brokers::{Access, Broker, Place, RocketmqVersion, Running};
 
 use super::{SECURE, repeat, test_at, test_topologies};
-use crate::ci::built::Built;
-use crate::ci::harness::must_pass_within;
-use crate::ci::{Depth, Done};
-use crate::integration::{LIMIT, must_pass_at, with_broker};
+use crate::ci::{Depth, Done, nextest};
+use crate::integration::{must_pass_at, with_broker};
 use crate::outcome::Ended;
 
 pub(crate) fn shared(version: RocketmqVersion, depth: Depth) -> Ended<Done> {
@@ -15,8 +13,8 @@ pub(crate) fn shared(version: RocketmqVersion, depth: Depth) -> Ended<Done> {
 
 /// This suite has no short form: its sample is part of the stage `scenarios`.
 pub(crate) fn mock_faults(depth: Depth) -> Ended<Done> {
-    let mut faults = Built::test("keylane-rocketmq", "faults")?.command();
-    faults.args(["--nocapture", "--test-threads=1"]);
+    let mut faults = nextest::binary("keylane-rocketmq::faults")?;
+    faults.env(nextest::THREADS, "1").envs(nextest::SHOW_OUTPUT);
     must_pass_at(faults, depth.max(Depth::Deep)).map(|()| Done::Passed)
 }
 
@@ -27,7 +25,7 @@ pub(crate) fn secure(version: RocketmqVersion, depth: Depth) -> Ended<Done> {
         Depth::Deep | Depth::Full => "real::",
     };
     with_cluster(version, "secure", Access::Secure, |running, place| {
-        must_pass_within(repeat(running, place, &[repeated, SECURE])?, LIMIT)
+        nextest::run(repeat(running, place, &[repeated, SECURE])?)
     })
 }
 

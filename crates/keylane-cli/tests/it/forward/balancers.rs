@@ -39,11 +39,10 @@ impl Drop for Balancer {
 }
 
 impl Programs {
-    #[expect(clippy::print_stderr, reason = "a skipped test says so")]
     fn find() -> Option<Self> {
         let folder = std::env::var_os("KEYLANE_BALANCERS");
         if folder.is_none() {
-            eprintln!("skipped: KEYLANE_BALANCERS is not set");
+            keylane_testkit::skipped!("KEYLANE_BALANCERS is not set");
         }
         folder.map(|folder| Self(folder.into()))
     }

@@ -89,7 +89,9 @@ fn check(programs: &Path, arguments: &[&str], input: &str) {
 #[test]
 fn each_query_of_the_dashboard_finds_something_and_each_alert_works() {
     let Some(programs) = std::env::var_os("KEYLANE_PROMETHEUS").map(PathBuf::from) else {
-        return eprintln!("skipped: the dashboard needs Prometheus, KEYLANE_PROMETHEUS=FOLDER");
+        return keylane_testkit::skipped!(
+            "the dashboard needs Prometheus, KEYLANE_PROMETHEUS=FOLDER"
+        );
     };
     let (shell, endpoint, port) = (Shell::new(), Endpoint::start(|_| status(204)), reserve());
     // The rate limit keeps messages flowing for longer than the test may take.

@@ -19,11 +19,10 @@ struct Python {
 }
 
 impl Python {
-    #[expect(clippy::print_stderr, reason = "a skipped test says so")]
     fn find() -> Option<Self> {
         let program = std::env::var("KEYLANE_PYTHON");
         let program =
-            program.inspect_err(|_| eprintln!("skipped: KEYLANE_PYTHON is not set")).ok()?;
+            program.inspect_err(|_| keylane_testkit::skipped!("KEYLANE_PYTHON is not set")).ok()?;
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         Some(Self { program, url: format!("http://{}/", listener.local_addr().unwrap()), listener })
     }

@@ -1,7 +1,8 @@
 //! A user of the broker with an authorizer, who has only the ACLs that a test grants.
 
+use std::fs::{self, File};
 use std::net::TcpStream;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::path::Path;
 
 use keylane_kafka::{
     ClientProperties, KafkaProducer, KafkaProducerBuilder, KafkaSource, KafkaSourceBuilder,
@@ -45,15 +46,25 @@ pub(super) struct User {
     principal: String,
 }
 
+/// A user name that no other test of this run has, in any process.
+fn claim_name() -> String {
+    let run = std::env::var("NEXTEST_RUN_ID").unwrap_or_else(|_| std::process::id().to_string());
+    let claimed = Path::new(env!("CARGO_TARGET_TMPDIR")).join("acl-users").join(run);
+    fs::create_dir_all(&claimed).unwrap();
+    let mut names = (0..1_000).map(|number| format!("user{number}"));
+    names.find(|name| File::create_new(claimed.join(name)).is_ok()).unwrap()
+}
+
 impl User {
     pub(super) fn new() -> Option<Self> {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
         let Ok(servers) = std::env::var("KEYLANE_KAFKA_RESTRICTED") else {
-            println!("skipped: needs KEYLANE_KAFKA_RESTRICTED, where users with ACLs log in");
+            keylane_testkit::skipped!(
+                "needs KEYLANE_KAFKA_RESTRICTED, where users with ACLs log in"
+            );
             return None;
         };
         let broker = Broker::with_topic("acls", 2, &[])?;
-        let name = format!("user{}", NEXT.fetch_add(1, Ordering::Relaxed));
+        let name = claim_name();
         let properties = format!(
             "bootstrap.servers={servers}\nsecurity.protocol=sasl_plaintext\nsasl.mechanism=PLAIN\n\
              sasl.username={name}\nsasl.password=keylane"

@@ -62,7 +62,7 @@ fn outputs_are_stored_under_a_producer_quota() {
     let Some(stage) = Stage::new("quota", 1, &[]) else { return };
     let Some(outputs) = Broker::with_topic("quota-outputs", 1, &[]) else { return };
     let Some(jars) = std::env::var_os("KEYLANE_KAFKA_JARS") else {
-        println!("skipped: needs Kafka's own client, KEYLANE_KAFKA_JARS=folder/*");
+        keylane_testkit::skipped!("needs Kafka's own client, KEYLANE_KAFKA_JARS=folder/*");
         return;
     };
     let (broker, topic) = (&stage.broker, outputs.topic.clone());

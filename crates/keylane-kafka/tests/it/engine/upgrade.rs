@@ -42,7 +42,7 @@ struct Group {
 impl Group {
     fn new(name: &str) -> Option<Self> {
         let Some(program) = std::env::var_os("KEYLANE_KAFKA_RELEASE_3_MEMBER") else {
-            println!("skipped: needs KEYLANE_KAFKA_RELEASE_3_MEMBER, which --deep builds");
+            keylane_testkit::skipped!("needs KEYLANE_KAFKA_RELEASE_3_MEMBER, which --deep builds");
             return None;
         };
         let stage = Stage::new(name, PARTITIONS.cast_signed(), &[])?;

@@ -138,7 +138,7 @@ struct JavaGroup {
 
 static GROUPS: LazyLock<Mutex<HashMap<String, JavaGroup>>> = LazyLock::new(Mutex::default);
 
-/// One JVM for all tests. It exits when this process closes its input.
+/// One JVM for all tests of this process. It exits when the process closes its input.
 static JVM: LazyLock<Mutex<ChildStdin>> = LazyLock::new(|| {
     let mut java = apache::java(&apache::peers().unwrap(), "peer.Scripted");
     let mut child = java.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

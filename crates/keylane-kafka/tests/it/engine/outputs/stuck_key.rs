@@ -79,7 +79,9 @@ fn a_failing_key_delays_no_other_output_and_a_restart_repeats_nothing() {
 #[test]
 fn a_rolling_upgrade_and_a_rollback_store_each_output_once() {
     let Some(program) = std::env::var_os("KEYLANE_KAFKA_RELEASED_MEMBER") else {
-        return println!("skipped: needs KEYLANE_KAFKA_RELEASED_MEMBER, which --deep builds");
+        return keylane_testkit::skipped!(
+            "needs KEYLANE_KAFKA_RELEASED_MEMBER, which --deep builds"
+        );
     };
     let Some(flow) = Flow::new("upgrade") else { return };
     let released = |id: &str, state: &str| {
