@@ -77,7 +77,7 @@
 //! # The state topic
 //!
 //! With `state_topic`, the members of a group on Kafka or RocketMQ share their rules, limits, pauses and
-//! status. The manual's page *The state topic* describes it, and the rules file.
+//! status. The manual's page *Rules, limits and the state topic* describes it, and the rules file.
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 

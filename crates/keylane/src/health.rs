@@ -129,8 +129,8 @@ pub enum ProblemKind {
     AdaptiveLimit,
     /// More than 1 % of the messages are rejected and dead-lettered.
     Rejections,
-    /// A revoked queue has waited for ten seconds for its levelling, calls or hooks, so its next owner
-    /// cannot start. This is normal with slow calls.
+    /// A revoked queue has waited for its levelling, calls or hooks for ten seconds, or `stall_after`
+    /// if that is shorter, so its next owner cannot start. This is normal with slow calls.
     Handover,
 }
 

@@ -216,7 +216,9 @@ pub(crate) struct Running {
 
 impl Member for Running {
     fn health(&self) -> HealthSample {
-        let health = self.consumer.health();
+        let mut health = self.consumer.health();
+        // A slow handover is an effect of the fault, and health must name the cause.
+        health.problems.retain(|problem| problem.kind != keylane::ProblemKind::Handover);
         HealthSample::new(
             health.live && health.ready,
             self.consumer.metrics().queues.iter().map(|queue| queue.queue),

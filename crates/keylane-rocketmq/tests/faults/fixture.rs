@@ -185,7 +185,9 @@ pub(crate) struct Running {
 
 impl Member for Running {
     fn health(&self) -> HealthSample {
-        let health = self.consumer.health();
+        let mut health = self.consumer.health();
+        // A slow handover is an effect of the fault, and health must name the cause.
+        health.problems.retain(|problem| problem.kind != keylane::ProblemKind::Handover);
         let queues = self.consumer.metrics().queues;
         // The matrix knows only the busy queues. A problem of an idle one must clear all the same.
         let is_busy = |queue: &QueueId| queue.topic() == TOPIC;

@@ -124,7 +124,11 @@ impl Queue {
     }
 
     /// Describes a handover that has lasted for `after`. A slow last commit is another problem.
-    pub(super) fn handover_problem(&self, now: Instant, after: Duration) -> Option<Problem> {
+    pub(in crate::pipeline) fn handover_problem(
+        &self,
+        now: Instant,
+        after: Duration,
+    ) -> Option<Problem> {
         let (deadlines, waits_for) = match &self.state {
             State::Closing(Closing { commit_until: Some(_), .. }) => return None,
             State::Closing(it) if it.hooks_at.is_some() => (it.deadlines, "`on_revoked`"),

@@ -130,7 +130,6 @@ impl Queue {
         problems.extend(self.crash_problem().map(|it| problem(ProblemKind::CrashIsolation, it)));
         problems.extend(self.uncommitted_problem(now));
         problems.extend(self.output_problem(now, after.min(LONG_HOLD)));
-        problems.extend(self.handover_problem(now, after.min(LONG_HOLD)));
         let retention = self.reading().and_then(|reading| reading.oldest.problem(id));
         problems.extend(retention.map(|what| problem(ProblemKind::Retention, what)));
         let paused_for = self.paused_at.map(|at| now.saturating_duration_since(at));

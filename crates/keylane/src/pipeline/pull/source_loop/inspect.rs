@@ -20,7 +20,7 @@ use crate::telemetry::{HotKey, hottest};
 mod causes;
 mod runnable;
 
-/// A group join that takes this long is a problem, unless `stall_after` is shorter.
+/// A group join or a handover that takes this long is a problem, unless `stall_after` is shorter.
 const OVERDUE: Duration = Duration::from_secs(10);
 /// The same for a dead letter. In a rebalance, two owners in a row wait for it.
 const LETTER_OVERDUE: Duration = Duration::from_secs(5);
@@ -224,6 +224,9 @@ impl SourceLoop {
             problems.push(Problem::new(ProblemKind::DeadLetterBudget, None, what));
         }
         self.add_retry_problems(&mut problems);
+        // Last, so that their cause stays in a list that is truncated.
+        problems
+            .extend(self.queues.iter().filter_map(|queue| queue.handover_problem(now, overdue)));
         let ready = self.why_not_ready().is_none();
         Health { live: true, ready, source, source_for, problems }
     }
