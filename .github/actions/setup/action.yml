@@ -30,5 +30,5 @@ runs:
           ~/.m2/repository
           target/tools/bin
           target/tools/.crates.toml
-        key: ${{ runner.os }}-${{ runner.arch }}-${{ steps.key.outputs.name }}-${{ hashFiles('Cargo.lock') }}
+        key: ${{ runner.os }}-${{ runner.arch }}-${{ steps.key.outputs.name }}-${{ hashFiles('Cargo.lock', 'xtask/src/ci/nextest.rs') }}
         restore-keys: ${{ runner.os }}-${{ runner.arch }}-${{ steps.key.outputs.name }}-

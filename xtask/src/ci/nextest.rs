@@ -69,5 +69,7 @@ fn save(name: &str, command: Command) -> Ended<PathBuf> {
 pub(crate) fn run(mut tests: Command) -> Ended {
     let is_deep = tests.get_envs().any(|it| it == ("KEYLANE_DEEP".as_ref(), Some("1".as_ref())));
     tests.env("NEXTEST_PROFILE", if is_deep { "deep" } else { "default" });
+    // A developer's own settings must not turn a failure into a recorded pass.
+    tests.env("NEXTEST_RETRIES", "0").env("NEXTEST_NO_TESTS", "fail");
     skips::check(&skips::collect(tests)?, is_deep)
 }

@@ -122,7 +122,7 @@ impl Apache {
         // A file, because nextest runs each test in its own process.
         let alone = fs::File::create(kept("alone").join(real::version())).unwrap();
         alone.lock().unwrap();
-        let folder = kept(&format!("broker-{}", std::process::id())).join(test);
+        let folder = kept("brokers").join(format!("{test}-{}", std::process::id()));
         let conf = folder.join("conf");
         fs::create_dir_all(&conf).unwrap();
         for name in ["namesrv", "broker", "tools"] {
