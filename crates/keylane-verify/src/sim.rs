@@ -212,6 +212,7 @@ impl Simulation {
     fn new(seed: u64, in_words: bool) -> Self {
         let mut random = Random::new(seed);
         let plan = Plan::draw(seed, &mut random)
+            .with_backlog(seed)
             .with_isolation(seed)
             .with_service(seed)
             .with_barriers(seed)

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::Simulation;
 use super::outputs::lists;
-use super::plan::Plan;
+use super::plan::{MS, Plan, SECOND};
 use super::process::Process;
 use super::random::Random;
 use super::world::{Item, World};
@@ -63,6 +63,27 @@ impl HandoverNotes {
 }
 
 impl Plan {
+    /// Makes a tenth of the runs hand queues over behind a backlog and without commit metadata. Other
+    /// runs rarely have gaps to level. Of the corpus, only seeds marked `backlog:` draw this.
+    pub(super) fn with_backlog(mut self, seed: u64) -> Self {
+        let is_marked = include_str!("../../seeds.txt").contains(&format!("\n{seed} # backlog:"));
+        let is_older = super::corpus().contains(&seed) && !is_marked;
+        if is_older || !Random::new(seed.rotate_left(23) ^ 0x1E7E).chance(0.1) {
+            return self;
+        }
+        self.keys = (0..300).map(|n| format!("key-{n}").into()).collect();
+        (self.messages, self.chaos, self.call) = (600, SECOND, (10 * MS, 50 * MS));
+        (self.metadata_max, self.hot_key, self.no_key) = (0, 0.0, 0.0);
+        self.faults.moves = self.faults.moves.max(0.3);
+        let options = &mut self.options;
+        (options.in_flight_max, options.queue_in_flight_max) = (200, None);
+        (options.in_flight_bytes_max, options.fetch_bytes_max) = (1 << 20, 1 << 20);
+        (options.shards, options.fetch_max, options.span_max) = (options.shards.max(2), 64, 600);
+        options.revoke_timeout = 5 * SECOND;
+        self.patience = (5 * SECOND, 16 * SECOND);
+        self
+    }
+
     /// Draws from a stream of its own, so that other runs stay as they are.
     pub(super) fn with_handover(mut self, seed: u64) -> Self {
         self.options.revoke_is_explicit = Random::new(seed.rotate_left(11)).chance(0.7);

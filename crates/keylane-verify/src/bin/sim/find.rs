@@ -60,12 +60,23 @@ fn find(name: &str, seed: u64, seeds: u64) -> Result<String, String> {
         Some(1) => {
             let replay = last();
             let seed = replay.rsplit(' ').next().unwrap_or_default();
-            let control = Command::new(&program).args(["--seed", seed]).args(incidents).output();
-            if !control.map_err(|error| error.to_string())?.status.success() {
+            let passes = |fault: &[&str]| {
+                let run = Command::new(&program)
+                    .args(fault)
+                    .args(["--seed", seed])
+                    .args(incidents)
+                    .output();
+                run.map(|run| run.status.success()).map_err(|error| error.to_string())
+            };
+            if !passes(&[])? {
                 return Err(format!("seed {seed} fails without the fault too"));
             }
+            // The watchdog also ends a process that was only suspended.
+            if passes(&["--fault", name])? {
+                return Err(format!("seed {seed} has failed, but its replay passes; search again"));
+            }
             let found = printed.lines().rev().find(|line| line.starts_with("broken"));
-            Ok(found.map_or_else(last, str::to_owned))
+            Ok(format!("seed {seed}: {}", found.unwrap_or(&replay)))
         }
         Some(PANICKED) => {
             let said = String::from_utf8_lossy(&output.stderr);
