@@ -10,30 +10,35 @@ use crate::folders::root;
 use crate::outcome::{Ended, Failure, say};
 
 const FAULTS: &str = "crates/keylane-verify/faults.txt";
-const SEEDS: u64 = 10_000;
+/// The rarest fault, `trust_other_tenants`, shows in about one seed of 14,000.
+const SEEDS: u64 = 50_000;
 
-/// Seeds for the faults whose search is long. An outdated one only costs that search. To get a new one:
-/// `target/sim/sim --fault NAME --seed 1 --seeds 100000`.
+/// Seeds for the faults whose search is long. An outdated one only costs that search.
+/// It prints the new one.
 const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("calls_beside_stale_mark", 3_598),
-    ("drop_sparse_page", 841),
-    ("finish_unstarted_batch", 152),
+    ("direct_call_passes_backlog", 2_817),
+    ("drop_sparse_page", 887),
+    ("finish_unstarted_batch", 54),
     ("forget_discarded_keys", 442),
     ("frontier_passes_unroutable", 220),
+    ("hide_redeliveries", 954),
     ("join_past_limit", 155),
     ("list_mixed_key_by_tenant", 1_503),
     ("nobody_is_watched", 214),
     ("postponed_keys_go_first", 206),
     ("repeat_slow_outputs", 265),
     ("replay_part_of_a_key", 109),
+    ("rollback_leaves_kept", 367),
     ("skip_unknown_tenant", 740),
-    ("start_batch_after_stop", 152),
+    ("start_batch_after_stop", 54),
     ("suspect_beside_calls", 99),
     ("take_fetch_from_before_seek", 512),
     ("ticket_without_permit", 114),
+    ("time_before_call", 536),
     ("timeout_without_wake", 747),
-    ("trust_expired_lock", 351),
-    ("trust_other_tenants", 161),
+    ("trust_expired_lock", 275),
+    ("trust_other_tenants", 19_128),
     ("turnstile_stays_closed", 4_216),
 ];
 
