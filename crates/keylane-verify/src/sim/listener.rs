@@ -204,12 +204,12 @@ impl Listener for SimListener {
     }
 }
 
-/// Hooks may panic as well.
+/// Hooks may panic as well, except those of a shared listener: that is a closure, which has none.
 pub(super) fn panic_sometimes(world: &SharedWorld) {
     let panics = {
         let mut world = world.lock();
         let probability = world.plan.faults.panic;
-        world.fault(probability)
+        world.fault(probability) && !world.plan.is_shared
     };
     if panics {
         panic_quietly();
