@@ -22,7 +22,7 @@ pub(crate) struct FaultsFlags {
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
     /// How many seeds to try for each fault
-    #[arg(long, value_name = "N", default_value_t = 50_000)]
+    #[arg(long, value_name = "N", default_value_t = 10_000)]
     pub(crate) seeds: u64,
 }
 

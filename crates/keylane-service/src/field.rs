@@ -6,6 +6,7 @@ use keylane::Message;
 
 use crate::schema::{self, SchemaRegistry};
 use crate::{Error, Settings};
+pub(crate) use identity::IdentityVersion;
 pub(crate) use labels::{key_of, tenant_of};
 pub(crate) use payload::Payload;
 pub(crate) use record::Record;
@@ -180,7 +181,7 @@ pub(crate) fn without_byte_order_mark(json: &[u8]) -> &[u8] {
 }
 
 /// How a service derives routing keys and tenants.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Routing {
     /// `None`: the message's own key.
     pub(crate) key: Option<Field>,
@@ -191,6 +192,7 @@ pub(crate) struct Routing {
     pub(crate) source_key: Option<String>,
     /// Keys are ordered by their bytes.
     pub(crate) has_exact_keys: bool,
+    pub(crate) identity_version: IdentityVersion,
     /// Where a message carries the id of its origin.
     pub(crate) origin: Option<Field>,
 }
@@ -209,7 +211,7 @@ impl Routing {
     pub(crate) fn version(&self) -> Option<u32> {
         match (&self.key, &self.source_key) {
             // A list of finished offsets is valid under every identity.
-            (None | Some(Field::Key), Some(_)) => Some(self.hash(1)),
+            (None | Some(Field::Key), Some(_)) => Some(self.hash(IdentityVersion::V1)),
             (key, _) => key.as_ref().map(Field::version),
         }
     }
@@ -218,10 +220,10 @@ impl Routing {
     /// read only under the same fingerprint, whatever `route_version` is.
     pub(crate) fn fingerprint(&self) -> u32 {
         // Exact keys have had the same lanes since the first version.
-        self.hash(if self.has_exact_keys { 1 } else { identity::VERSION })
+        self.hash(if self.has_exact_keys { IdentityVersion::V1 } else { self.identity_version })
     }
 
-    fn hash(&self, identity_version: u32) -> u32 {
+    fn hash(&self, identity_version: IdentityVersion) -> u32 {
         // Exhaustive, so that a new setting cannot be forgotten. The engine stores the tenants' source.
         let Self {
             key,
@@ -231,10 +233,11 @@ impl Routing {
             tenant: _,
             topics_are_tenants: _,
             origin: _,
+            identity_version: _,
         } = self;
         stored_hash(&format!(
             "{}\0{}\0{}\0{}\0{has_exact_keys}",
-            identity_version,
+            identity_version as u32,
             key.as_ref().map_or(0, Field::version),
             registry.as_ref().map(SchemaRegistry::decoding).unwrap_or_default(),
             source_key.as_deref().unwrap_or_default(),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use keylane::{Options, Tenants};
 
-use crate::field::{Field, Routing, take_json, tenant_of};
+use crate::field::{Field, IdentityVersion, Routing, take_json, tenant_of};
 use crate::keys::KeyWatch;
 use crate::launch::Builder;
 use crate::rules::{RateSpec, tenant_limits};
@@ -51,6 +51,7 @@ impl EngineOptions {
             registry,
             source_key: source_key(settings)?,
             has_exact_keys: settings.take_unclaimed("exact_keys")? == Some(true),
+            identity_version: IdentityVersion::default(),
             origin: origin(settings)?,
         });
         let tenants = table.tenants(&routing, settings)?;
@@ -81,6 +82,10 @@ impl EngineOptions {
         builder = builder.order_by(routing.fingerprint(), move |message, key| {
             let identity = routing.identity(message, key);
             (*identity != *key).then(|| identity.into_owned())
+        });
+        let former = Routing { identity_version: IdentityVersion::V1, ..(*self.routing).clone() };
+        builder = builder.former_order_by(former.fingerprint(), move |message, key| {
+            Some(former.identity(message, key).into_owned())
         });
         if watch.keys().barrier.is_some() || self.routing.places_tombstones() {
             let watch = Arc::clone(watch);
@@ -173,7 +178,7 @@ mod tests {
 
     /// The numbers are those that identity 1 has stored.
     #[test]
-    fn a_new_identity_voids_only_the_lists_of_keys_whose_lanes_may_differ() {
+    fn a_new_identity_changes_only_the_fingerprint_of_keys_whose_lanes_may_differ() {
         let (version, fingerprint) = stored(("shards", "2"));
         assert_eq!(version, Some(841_260_721));
         assert_ne!(fingerprint, 841_260_721);

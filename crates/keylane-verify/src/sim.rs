@@ -42,6 +42,7 @@ mod listener;
 mod newest;
 mod operator;
 mod orderly;
+mod orders;
 mod outputs;
 mod plan;
 mod process;
@@ -136,6 +137,12 @@ pub fn corpus() -> Vec<u64> {
     seeds.map(|seed| seed.parse().expect("a number, then a comment")).collect()
 }
 
+/// A seed of the corpus keeps its meaning: it draws a later feature only if its comment starts with it.
+fn may_draw(seed: u64, feature: &str) -> bool {
+    let is_marked = include_str!("../seeds.txt").contains(&format!("\n{seed} # {feature}:"));
+    is_marked || !corpus().contains(&seed)
+}
+
 fn run_once(seed: u64, in_words: bool) -> Result<Summary, Box<Failure>> {
     let mut simulation = Simulation::new(seed, in_words);
     simulation.run();
@@ -218,7 +225,7 @@ impl Simulation {
             .with_barriers(seed)
             .with_handover(seed);
         let plan = plan.with_flow_control(seed).with_tenants(seed).with_crashes(seed);
-        let plan = Arc::new(plan.with_newest_per_key(seed));
+        let plan = Arc::new(plan.with_newest_per_key(seed).with_two_orders(seed));
         let start = origin();
         crate::time::Clock.set_unix(start, Duration::ZERO);
         let mut world = World::new(Arc::clone(&plan), random, start, in_words);

@@ -85,7 +85,7 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
         route: impl Fn(&Message) -> Result<Option<Bytes>, BoxError> + Send + Sync + 'static,
     ) -> Self {
         self.config.route_by = Some(Arc::new(route));
-        self.config.order_by = None;
+        (self.config.order_by, self.config.former_order_by) = (None, None);
         self
     }
 
@@ -104,6 +104,19 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
         order: impl Fn(&Message, &[u8]) -> Option<Vec<u8>> + Send + Sync + 'static,
     ) -> Self {
         self.config.order_by = Some((version, Arc::new(order)));
+        self.config.former_order_by = None;
+        self
+    }
+
+    /// Keeps the commit metadata of an earlier [`order_by`](Self::order_by) readable. Call it after that
+    /// method. For `keylane-service`; not a stable API.
+    #[doc(hidden)]
+    pub fn former_order_by(
+        mut self,
+        version: u32,
+        order: impl Fn(&Message, &[u8]) -> Option<Vec<u8>> + Send + Sync + 'static,
+    ) -> Self {
+        self.config.former_order_by = Some((version, Arc::new(order)));
         self
     }
 
@@ -430,8 +443,8 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// [`on_revoked`](crate::Listener::on_revoked) hooks; 1 ms to 1 h.
     ///
     /// By default it waits as long as the group allows, or about 70 s if the group has no limit. It
-    /// then waits no longer than [`call_timeout`](Self::call_timeout) for running calls, and not at all
-    /// for a call that has already [stalled](Self::stall_after).
+    /// then waits no longer than [`call_timeout`](Self::call_timeout) for running calls, and half a
+    /// second for a call that has already [stalled](Self::stall_after).
     ///
     /// It is also the grace period of calls when their queue is paused, repositioned or lost. The
     /// default for those is 10 s.

@@ -267,6 +267,8 @@ pub(crate) struct Config {
     pub(crate) route_by: Option<RouteBy>,
     /// With its version.
     pub(crate) order_by: Option<(u32, OrderBy)>,
+    /// Only for reading commit metadata.
+    pub(crate) former_order_by: Option<(u32, OrderBy)>,
     pub(crate) route_threads: Option<usize>,
     pub(crate) barrier: Option<IsBarrier>,
     pub(crate) newest_per_key: Option<IsState>,
@@ -326,6 +328,7 @@ impl Default for Config {
             no_key: NoKey::default(),
             route_by: None,
             order_by: None,
+            former_order_by: None,
             route_threads: None,
             barrier: None,
             newest_per_key: None,
@@ -488,12 +491,24 @@ impl Config {
 
     /// How keys are derived, as commit metadata stores it. `None`: the mode has no routing keys.
     pub(crate) fn routing(&self) -> Option<u64> {
+        self.routing_under(self.order_by.as_ref().map(|(version, _)| *version))
+    }
+
+    /// Returns the former `order_by`, if metadata with this routing has its keys.
+    pub(crate) fn former_order(&self, routing: u64) -> Option<&OrderBy> {
+        let (version, order) = self.former_order_by.as_ref()?;
+        let routing = Some(routing);
+        (routing != self.routing() && routing == self.routing_under(Some(*version)))
+            .then_some(order)
+    }
+
+    fn routing_under(&self, order_version: Option<u32>) -> Option<u64> {
         let no_key = match self.no_key {
             NoKey::OneLane => 0,
             NoKey::ByQueue => 2,
             NoKey::Spread => 4,
         };
-        let order = self.order_by.as_ref().map_or(0, |(version, _)| 8 | u64::from(*version) << 4);
+        let order = order_version.map_or(0, |version| 8 | u64::from(version) << 4);
         (self.mode == Mode::KeySharded)
             .then_some(order | no_key | u64::from(self.route_by.is_some()))
     }

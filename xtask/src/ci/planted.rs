@@ -10,8 +10,7 @@ use crate::folders::root;
 use crate::outcome::{Ended, Failure, say};
 
 const FAULTS: &str = "crates/keylane-verify/faults.txt";
-/// The rarest fault, `trust_other_tenants`, shows in about one seed of 14,000.
-const SEEDS: u64 = 50_000;
+const SEEDS: u64 = 10_000;
 
 /// Seeds for the faults whose search is long. An outdated one only costs that search.
 /// It prints the new one.
@@ -23,10 +22,12 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("exhaust_while_open", 163),
     ("finish_unstarted_batch", 54),
     ("forget_discarded_keys", 442),
+    ("former_keys_cover_outputs", 100),
     ("frontier_passes_unroutable", 220),
     ("hide_redeliveries", 954),
     ("join_past_limit", 1_038),
     ("list_mixed_key_by_tenant", 740),
+    ("merge_two_orders", 100),
     ("nobody_is_watched", 141),
     ("postponed_keys_go_first", 206),
     ("renew_without_quota", 371),
@@ -42,7 +43,7 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("time_before_call", 536),
     ("timeout_without_wake", 747),
     ("trust_expired_lock", 275),
-    ("trust_other_tenants", 19_128),
+    ("trust_other_tenants", 1_223),
     ("turnstile_stays_closed", 4_216),
 ];
 

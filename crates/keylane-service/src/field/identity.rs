@@ -13,8 +13,14 @@ use super::record::{Leaf, without_envelope};
 use super::{Field, Path, Record, Routing, SEPARATOR, scanner};
 use crate::schema::{Frame, Part, SchemaId};
 
-/// Part of the stored fingerprint. Raise it whenever a message can get another identity.
-pub(super) const VERSION: u32 = 2;
+/// Part of the stored fingerprint. Add one whenever a message can get another identity.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum IdentityVersion {
+    /// Sorts a key's values, and rounds numbers to 64 bits. Only for reading commit metadata.
+    V1 = 1,
+    #[default]
+    V2 = 2,
+}
 
 /// Values are UTF-8, which never contains this byte.
 const BETWEEN_VALUES: u8 = 0xff;
@@ -82,15 +88,17 @@ impl Routing {
     pub(crate) fn record(&self, message: &Message, key: &[u8]) -> Option<Record> {
         let key = self.undecoded_key(message).map_or(key, |frame| frame.rest);
         let registry = self.registry.as_ref().filter(|_| self.key == Some(Field::Key));
-        let with_schema = registry.and_then(|it| it.key_record(message));
-        with_schema.or_else(|| is_record(key).then(|| Record::parse(key, &[]))?)
+        let with_schema = registry.and_then(|it| it.key_record(message, self.identity_version));
+        with_schema
+            .or_else(|| is_record(key).then(|| Record::parse(key, &[], self.identity_version))?)
     }
 
     /// Returns the identity that a tombstone with this message's key has under `key_field`, or `None` if
     /// the key does not reveal it.
     pub(crate) fn identity_by_own_key(&self, message: &Message) -> Option<Vec<u8>> {
         let value = self.field_in_own_key(message)?;
-        let record = is_record(&value).then(|| Record::parse(&value, &[])).flatten();
+        let record =
+            is_record(&value).then(|| Record::parse(&value, &[], self.identity_version)).flatten();
         Some(record.map_or_else(|| self.canonical(&value).into_owned(), |it| self.reduce(&it)))
     }
 
@@ -118,13 +126,21 @@ impl Routing {
     /// A record with one value has the identity of that value alone.
     fn reduce(&self, record: &Record) -> Vec<u8> {
         let leaves = record.leaves().iter();
-        let values: Vec<_> = leaves.filter_map(|leaf| self.significant(leaf)).collect();
-        if values.is_empty() { b"0".to_vec() } else { values.join(&BETWEEN_VALUES) }
+        let mut values: Vec<_> = leaves.filter_map(|leaf| self.significant(leaf)).collect();
+        match self.identity_version {
+            _ if values.is_empty() => b"0".to_vec(),
+            IdentityVersion::V1 => {
+                values.sort_unstable();
+                values.join(&0)
+            }
+            IdentityVersion::V2 => values.join(&BETWEEN_VALUES),
+        }
     }
 
     /// Undoes the promotions that change a value's text, in each part of a composite.
     fn canonical<'a>(&self, text: &'a [u8]) -> Cow<'a, [u8]> {
         let as_string = |part| self.registry.as_ref()?.as_string(part);
+        let shortened = |part| shortened(part, self.identity_version);
         let parts = || text.split(|byte| *byte == SEPARATOR);
         if parts().all(|part| shortened(part).is_none() && as_string(part).is_none()) {
             return text.into();
@@ -152,12 +168,15 @@ fn is_record(key: &[u8]) -> bool {
 }
 
 /// Returns `7` for `7.0`, and `19.9` for `19.900`.
-fn shortened(text: &[u8]) -> Option<&[u8]> {
+fn shortened(text: &[u8], version: IdentityVersion) -> Option<&[u8]> {
     let number = &text[..=text.strip_suffix(b"0")?.iter().rposition(|byte| *byte != b'0')?];
     let unsigned = number.strip_prefix(b"-").unwrap_or(number);
-    let mut others = unsigned.iter().filter(|byte| !byte.is_ascii_digit());
-    (unsigned.first()?.is_ascii_digit() && others.next() == Some(&b'.') && others.next().is_none())
-        .then(|| number.strip_suffix(b".").unwrap_or(number))
+    let others = unsigned.iter().filter(|byte| !byte.is_ascii_digit());
+    let is_decimal = match version {
+        IdentityVersion::V1 => others.filter(|byte| **byte != b'-').eq(b"."),
+        IdentityVersion::V2 => unsigned.first()?.is_ascii_digit() && others.eq(b"."),
+    };
+    is_decimal.then(|| number.strip_suffix(b".").unwrap_or(number))
 }
 
 /// Finds fields of the payload in a key, which has them less deeply: `/after/id` is its `/id`.

@@ -7,6 +7,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use super::IdentityVersion;
 use crate::schema::declared::{Declared, text};
 
 /// Each level is parsed again, so this bounds the work as well as the recursion.
@@ -56,23 +57,45 @@ pub(super) fn without_envelope(json: &[u8]) -> &[u8] {
 
 impl Record {
     /// `declared` applies unless the key carries its own schema.
-    pub(crate) fn parse(json: &[u8], declared: &[Declared]) -> Option<Self> {
+    pub(crate) fn parse(
+        json: &[u8],
+        declared: &[Declared],
+        version: IdentityVersion,
+    ) -> Option<Self> {
         let Some(Envelope { schema, payload }) = envelope(json) else {
-            return Self::flat(json, declared);
+            return Self::flat(json, declared, version);
         };
         SCHEMA.with_borrow_mut(|(known, declared)| {
             if known != schema.get() {
                 *declared = Declared::list(&serde_json::from_str(schema.get()).ok()?);
                 schema.get().clone_into(known);
             }
-            Self::flat(payload.get().as_bytes(), declared)
+            Self::flat(payload.get().as_bytes(), declared, version)
         })
     }
 
-    fn flat(json: &[u8], declared: &[Declared]) -> Option<Self> {
+    fn flat(json: &[u8], declared: &[Declared], version: IdentityVersion) -> Option<Self> {
         let mut record = Self::default();
-        record.add(String::new(), serde_json::from_slice(json).ok()?, declared, 0)?;
+        let path = String::new();
+        match version {
+            IdentityVersion::V1 => {
+                record.add_v1(path, serde_json::from_slice(json).ok()?, declared)
+            }
+            IdentityVersion::V2 => {
+                record.add(path, serde_json::from_slice(json).ok()?, declared, 0)?
+            }
+        }
         Some(record)
+    }
+
+    /// The parser's limit on nesting bounds the recursion.
+    fn add_v1(&mut self, path: String, value: Value, declared: &[Declared]) {
+        let Value::Object(members) = value else {
+            return self.0.push(Leaf { field: declaration(path, declared), value: text(value) });
+        };
+        for (name, value) in members {
+            self.add_v1([&path, "/", &name].concat(), value, declared);
+        }
     }
 
     fn add(
@@ -87,8 +110,7 @@ impl Record {
                 self.add([&path, "/", &name].concat(), it, declared, depth + 1)
             });
         }
-        let field = declared.iter().find(|it| it.path == path).cloned();
-        let field = field.unwrap_or(Declared { path, ..Declared::default() });
+        let field = declaration(path, declared);
         let default = || compact(serde_json::from_str(field.default.as_deref()?).ok()?, depth);
         let value = match json.get().starts_with('"') {
             true => Some(serde_json::from_str(json.get()).ok()?),
@@ -102,6 +124,11 @@ impl Record {
     pub(crate) fn leaves(&self) -> &[Leaf] {
         &self.0
     }
+}
+
+fn declaration(path: String, declared: &[Declared]) -> Declared {
+    let field = declared.iter().find(|it| it.path == path).cloned();
+    field.unwrap_or(Declared { path, ..Declared::default() })
 }
 
 fn children<'a, T: Deserialize<'a>>(json: &'a RawValue, depth: usize) -> Option<T> {

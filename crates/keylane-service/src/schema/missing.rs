@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use keylane::source::Source;
 use keylane::{BoxError, Message};
 
-use crate::field::{Found, Record};
+use crate::field::{Found, IdentityVersion, Record};
 use crate::{Error, Settings};
 
 /// There is no value of this type.
@@ -35,7 +35,7 @@ impl SchemaRegistry {
         match *self {}
     }
 
-    pub(crate) fn key_record(&self, _: &Message) -> Option<Record> {
+    pub(crate) fn key_record(&self, _: &Message, _: IdentityVersion) -> Option<Record> {
         match *self {}
     }
 

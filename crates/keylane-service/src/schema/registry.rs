@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use super::codec::{Codec, Located, Style};
 use super::frame::{Frame, Part, SchemaId};
 use super::gate::Gate;
-use crate::field::{self, Found, NotJson, Payload, Record};
+use crate::field::{self, Found, IdentityVersion, NotJson, Payload, Record};
 use crate::{Error, Settings};
 pub(super) use cache::Cache;
 pub(super) use client::{Client, Compiled, Failure};
@@ -168,9 +168,9 @@ impl SchemaRegistry {
     }
 
     /// Decodes the message's key for ordering. `None`: it is not decoded, or malformed.
-    pub(crate) fn key_record(&self, message: &Message) -> Option<Record> {
+    pub(crate) fn key_record(&self, message: &Message, version: IdentityVersion) -> Option<Record> {
         let read = |codec: &Codec, frame| {
-            Ok(Record::parse(&codec.to_json(frame, Style::Key)?, codec.declared()))
+            Ok(Record::parse(&codec.to_json(frame, Style::Key)?, codec.declared(), version))
         };
         self.decodes_keys().then(|| self.decode(message, Part::Key, read).ok()??)?
     }

@@ -3,6 +3,7 @@
 mod distinct;
 mod identity;
 mod origin;
+mod released;
 
 use std::sync::Arc;
 

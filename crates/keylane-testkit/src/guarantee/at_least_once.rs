@@ -38,8 +38,9 @@ struct State {
     /// Waived, and fetched again since the last commit. A rebalance cancels a seek that is not stored,
     /// and they are then waived as before.
     revived: RoaringTreemap,
-    /// The epoch that fetched last. A late commit of an earlier one says nothing about `revived`.
     fetched_in: Epoch,
+    /// The latest epoch with a stored commit. One before `fetched_in` says nothing about `revived`.
+    stored_in: Epoch,
     /// Whether messages are known before they are delivered.
     is_announced: bool,
     has_begun: bool,
@@ -84,7 +85,8 @@ impl Guarantee for AtLeastOnce {
             Event::Committed { queue, epoch, watermark, step: CommitStep::Stored } => {
                 let state = &mut self.queues.entry(*queue).or_default().state;
                 state.stored = watermark.get();
-                if *epoch >= state.fetched_in {
+                state.stored_in = state.stored_in.max(*epoch);
+                if state.stored_in >= state.fetched_in {
                     state.revived.clear();
                 }
             }
@@ -267,6 +269,8 @@ mod tests {
         assert_eq!(lost(&format!("{seek} l7 E7 d8 s8"), Moment::Drained), (1, vec![7]));
         let passed = lost(&format!("{seek} a7 c7 E7 d8 s8"), Moment::Drained);
         assert_eq!(passed.0, 8, "the epoch that fetched them must not pass them");
+        let overwritten = "N8 q8-9 d8 s8 a9 Z N2 a2 c2 q2-4 l9 E9";
+        assert_eq!(lost(overwritten, Moment::Drained), (2, vec![2, 3]));
     }
 
     #[test]

@@ -103,11 +103,11 @@ impl World {
 
 /// Returns whether commit metadata lists a message as finished. To be asked in ascending order.
 pub(super) fn lists(ahead: &mut Ahead, queue: QueueId, offset: Offset, lane: &Lane) -> bool {
+    let (routing, salt) = ahead.keys.as_ref().map_or((0, 0), |keys| (keys.routing, keys.salt));
     let name = match lane {
-        Lane::Key(key) => LaneName::Key(key),
+        Lane::Key(key) => LaneName::Key(super::orders::stored_lane(routing, key)),
         Lane::Queue => LaneName::NoKeyOf(queue),
         Lane::Free => LaneName::Alone(queue, offset),
     };
-    let salt = ahead.keys.as_ref().map_or(0, |keys| keys.salt);
     ahead.covers(offset, name.stable_hash(salt))
 }

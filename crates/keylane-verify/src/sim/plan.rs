@@ -41,6 +41,8 @@ pub(super) struct Plan {
     pub(super) per_message: bool,
     /// All threads call the same listener, and may help each other.
     pub(super) is_shared: bool,
+    /// Consecutive processes have different versions of `order_by`.
+    pub(super) has_two_orders: bool,
     /// The listener has RocketMQ's shape; how often a call of it is not to commit by itself.
     pub(super) orderly: Option<f64>,
     pub(super) has_sink: bool,
@@ -123,6 +125,7 @@ impl Plan {
             hole: random.pick(&[0.0, 0.0, 0.1, 0.6]),
             per_message,
             // Of a stream of its own: what else a seed draws stays as it was.
+            has_two_orders: false,
             is_shared: Random::new(!seed).chance(0.7),
             orderly,
             has_sink,

@@ -95,6 +95,7 @@ impl Process {
         let mut config = plan.config(u64::from(member.0), Arc::new(observer));
         world.lock().release(member, &mut config);
         world.lock().isolate_crashes(&mut config);
+        plan.give_orders(member, &mut config);
         plan.give_tenants(member, &mut config);
         let config = Arc::new(config);
         check(&config, plan.has_sink);

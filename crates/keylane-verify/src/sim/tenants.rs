@@ -137,6 +137,9 @@ impl Plan {
             self.take_tenant_down(random);
             if Random::new(seed ^ 0xA17E).chance(0.4) && !self.has_transactions {
                 (self.tenancy.changes, self.tenancy.alternates) = (true, true);
+                // Another routing would void the metadata anyway, and a small tenant's keys are listed.
+                self.service.changes_routing = false;
+                (self.tenancy.tenants, self.queues) = (self.tenancy.tenants.min(3), 1);
             }
         }
         self
@@ -252,7 +255,7 @@ impl World {
     pub(super) fn check_rules(&mut self, member: MemberId, call: &Call) {
         let tenancy = self.plan.tenancy;
         for (index, message) in call.messages.iter().enumerate() {
-            let lane = call.tags[index].lane_name(message, &call.run(index).epoch);
+            let lane = call.tags[index].own_name(message, &call.run(index).epoch);
             let covers = |Rule { subject, effect, .. }: &&Rule| {
                 let is_named = match subject {
                     Subject::Key(key) => lane == LaneName::Key(key),

@@ -291,6 +291,7 @@ mod tests {
             [
                 "route_by",
                 "order_by",
+                "former_order_by",
                 "newest_per_key",
                 "hasher",
                 "barrier",

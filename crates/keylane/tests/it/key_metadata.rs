@@ -86,6 +86,19 @@ fn inherited_keys_are_carried_forward_even_where_the_form_is_disabled() {
 }
 
 #[test]
+fn keys_of_a_former_order_are_read_and_then_replaced() {
+    // Pairs of keys with the same parity share a lane.
+    let former = |it: &Message, _: &[u8]| Some((it.offset().get() % 100).to_string().into_bytes());
+    let current = |it: Builder| it.order_by(2, |_, _| None);
+    let script = topic(8_000);
+    fail_even(&script, |it| it.order_by(1, former)).0.stop(PATIENCE).unwrap();
+    let (upgraded, _) = fail_even(&script, |it| current(it).former_order_by(1, former));
+    assert_eq!(upgraded.metrics().succeeded, 0);
+    upgraded.stop(PATIENCE).unwrap();
+    assert_eq!(finish(&script, current), (0, false));
+}
+
+#[test]
 fn with_route_by_the_form_is_opt_in_and_truncation_is_reported() {
     let script = topic(8_000);
     let (consumer, events) = fail_even(&script, by_own_key);

@@ -1,5 +1,6 @@
 //! Admits fetched messages: into the budget, the tracker and the router.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Instant;
 use std::vec::IntoIter;
@@ -9,6 +10,7 @@ use keylane_source::{Fetch, Message, Position, QueueId};
 use super::ahead::Ahead;
 use super::end::Ends;
 use super::{Origin, Queue, Reading, State};
+use crate::config::{Config, OrderBy};
 use crate::observer::Event;
 use crate::pipeline::pull::budget::{Budget, Used};
 use crate::pipeline::pull::numbers::Counters;
@@ -17,7 +19,7 @@ use crate::pipeline::pull::turn::Turn;
 use crate::pipeline::route::order::{Admit, States};
 use crate::pipeline::route::router::Router;
 use crate::pipeline::shard::OVERHEAD;
-use crate::pipeline::shared::chunk::{Route, Target};
+use crate::pipeline::shared::chunk::{LaneName, NO_KEY, Route, Target};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::tenant::{Tenant, stable_hash};
 
@@ -117,6 +119,7 @@ impl Queue {
         let limit = barrier.map_or(u64::MAX, |it| reading.barriers.limit(backlog, it, is_idle));
         let mut admission = Admission {
             limit: limit.min(marked_to),
+            config: turn.config,
             epoch: &reading.epoch,
             finished_before: &mut reading.finished_before,
             backlog: &mut reading.backlog,
@@ -176,6 +179,7 @@ impl Reading {
 
 /// The parts that admit the messages of one queue.
 struct Admission<'a> {
+    config: &'a Config,
     epoch: &'a Arc<Epoch>,
     finished_before: &'a mut Ahead,
     backlog: &'a mut IntoIter<Message>,
@@ -279,8 +283,14 @@ impl Admission<'_> {
         if target.route == Route::Unroutable {
             return false; // Its key is unknown, so the metadata says nothing about it.
         }
+        let has_key = matches!(target.route, Route::Key | Route::Custom | Route::Merged);
         let tag = target.into_tag(0);
-        let hash = tag.lane_name(message, self.epoch).stable_hash(keys.salt);
+        let key = tag.routing_key(message).filter(|_| has_key);
+        let hash = match self.config.former_order(keys.routing).zip(key) {
+            Some((order, key)) => hash_under(order, message, key, keys.salt),
+            None => Some(tag.lane_name(message, self.epoch).stable_hash(keys.salt)),
+        };
+        let Some(hash) = hash else { return false };
         let tenant = tag.tenant().and_then(Tenant::known_name).map(|it| stable_hash(it, keys.salt));
         if keys.contradicts(message.offset().get(), hash, tenant) {
             (*self.finished_before, self.is_rerouted) = (Ahead::default(), true);
@@ -289,6 +299,13 @@ impl Admission<'_> {
         self.is_amended = tenant.is_none() && keys.exclude(message.offset().get(), hash);
         keys.skips(message.offset().get(), hash, tenant)
     }
+}
+
+/// The hash of the lane that this function gives a message. `None`: it panics.
+fn hash_under(order: &OrderBy, message: &Message, key: &[u8], salt: u64) -> Option<u64> {
+    let ordered = catch_unwind(AssertUnwindSafe(|| order(message, key))).ok()?;
+    let lane = ordered.as_deref().unwrap_or(key);
+    Some(LaneName::Key(if lane.is_empty() { NO_KEY } else { lane }).stable_hash(salt))
 }
 
 /// Returns whether the message was registered before, or lies where the queue is not read any more.

@@ -23,7 +23,7 @@ const AMENDED_MAX: usize = 512;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ByKey {
     /// How keys were derived from messages.
-    pub(super) routing: u64,
+    pub(crate) routing: u64,
     pub(crate) salt: u64,
     pub(super) frontier: u64,
     /// For each key's hash, the offset from which it may be unfinished.
@@ -122,9 +122,15 @@ impl ByKey {
     }
 
     /// Everything that is finished by either statement. Both have the same salt.
+    ///
+    /// Hashes of two routings cannot be merged. `self` must then be the later statement, which replaces
+    /// the other one if it reaches as far.
     pub(super) fn union(self, other: Self) -> Self {
         debug_assert!(self.tenants.or(other.tenants).is_none(), "tenants are never merged");
         let far = if self.frontier >= other.frontier { &self } else { &other };
+        if self.routing != other.routing {
+            return far.clone();
+        }
         let keys = far.unfinished.keys().map(|&hash| self.bound(hash).max(other.bound(hash)));
         far.with(far.frontier, keys)
     }

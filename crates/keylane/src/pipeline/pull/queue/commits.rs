@@ -7,6 +7,7 @@ use keylane_source::{Commit, Offset, Position, SourceError};
 use super::ahead::Ahead;
 use super::committer::Answer;
 use super::{Queue, State};
+use crate::config::Config;
 use crate::health::{Problem, ProblemKind};
 use crate::observer::Event;
 use crate::pipeline::in_memory;
@@ -71,7 +72,7 @@ impl Queue {
         let Some(watermark) = self.watermark() else { return };
         let mut bytes_max = turn.source.transactions().map(|it| it.commit_bytes_max());
         let (watermark, split, metadata) = loop {
-            let split = bytes_max.and_then(|bytes_max| self.split_point(bytes_max));
+            let split = bytes_max.and_then(|bytes_max| self.split_point(bytes_max, turn.config));
             let watermark = split.map_or(watermark, |at| watermark.min(at.into()));
             match self.metadata(watermark, split, turn) {
                 Some(metadata) => break (watermark, split, metadata),
@@ -109,21 +110,29 @@ impl Queue {
     }
 
     /// Where a commit has to end so that its outputs fit into one transaction.
-    fn split_point(&self, bytes_max: usize) -> Option<Position> {
+    fn split_point(&self, bytes_max: usize, config: &Config) -> Option<Position> {
         let reading = self.reading()?;
         // Inherited outputs lie below the start, among messages whose outputs are stored already.
-        Some(reading.start.max(reading.epoch.outputs.first_beyond(bytes_max)?.into()))
+        let split = reading.start.max(reading.epoch.outputs.first_beyond(bytes_max)?.into());
+        // The keys of a former `order_by` can be replaced only as a whole.
+        let former =
+            self.stored(config).keys.filter(|it| config.former_order(it.routing).is_some());
+        let position = reading.tracker.as_ref().map(|tracker| tracker.position());
+        let frontier = former.and_then(|keys| Position::new(keys.frontier));
+        Some(split).max(frontier.filter(|_| frontier <= position))
     }
 
     /// Sends a commit, with the outputs of the messages that it covers.
     fn send(&mut self, commit: Commit, turn: &mut Turn<'_>) {
         let outputs = self.reading().map(|reading| &reading.epoch.outputs);
         let outputs = outputs.filter(|outputs| outputs.bytes() > 0).map_or_else(Vec::new, |all| {
-            // As the queue's next owner will read it: a long text has lost its far end.
-            let mut ahead = Ahead::decode(&commit.metadata, commit.watermark).unwrap_or_default();
+            let mut ahead = covered_by(&commit, turn.config);
             all.send(|at: Offset, key| at.get() < commit.watermark.get() || ahead.covers(at, key))
         });
-        debug_assert!(self.covers_its_outputs(&commit), "{commit:?} has an uncovered output");
+        debug_assert!(
+            self.covers_its_outputs(&commit, turn.config),
+            "{commit:?} has an uncovered output"
+        );
         match turn.source.transactions() {
             Some(transactions) if !outputs.is_empty() => {
                 self.committer.await_answer();
@@ -134,9 +143,9 @@ impl Queue {
     }
 
     /// Returns whether every output in flight is of a finished message that the next owner skips.
-    fn covers_its_outputs(&self, commit: &Commit) -> bool {
+    fn covers_its_outputs(&self, commit: &Commit, config: &Config) -> bool {
         let Some(reading) = self.reading() else { return true };
-        let mut ahead = Ahead::decode(&commit.metadata, commit.watermark).unwrap_or_default();
+        let mut ahead = covered_by(commit, config);
         let has_salt = ahead.keys.as_ref().is_none_or(|keys| keys.salt == reading.epoch.salt);
         reading.epoch.outputs.all_sent(|at, key| {
             let is_finished = reading.tracker.as_ref().is_none_or(|it| !it.is_unfinished(at.get()));
@@ -245,4 +254,12 @@ impl Queue {
             self.commit(turn);
         }
     }
+}
+
+/// What a commit covers of this consumer's messages, as the next owner will read it: a long text has
+/// lost its far end, and the keys of a former `order_by` cover only what their writer finished.
+fn covered_by(commit: &Commit, config: &Config) -> Ahead {
+    let mut ahead = Ahead::decode(&commit.metadata, commit.watermark).unwrap_or_default();
+    ahead.keys.take_if(|keys| config.former_order(keys.routing).is_some());
+    ahead
 }

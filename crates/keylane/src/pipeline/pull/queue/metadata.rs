@@ -3,6 +3,9 @@
 //!
 //! With outputs, new metadata covers everything that the stored metadata covers: a message that became
 //! uncovered would store its outputs twice.
+//!
+//! A list of a former `order_by` is carried unchanged, with runs for what finishes meanwhile, until the
+//! epoch's own list reaches as far.
 
 use std::time::Duration;
 
@@ -66,7 +69,8 @@ impl Queue {
         let is_known = config.route_by.is_none() || config.route_version.is_some();
         let matches = |keys: &ByKey| {
             is_known
-                && Some(keys.routing) == config.routing()
+                && (Some(keys.routing) == config.routing()
+                    || config.former_order(keys.routing).is_some())
                 && !self.is_rerouted
                 && keys
                     .tenants
@@ -89,7 +93,7 @@ impl Queue {
         let own =
             own.flat_map(|(it, at)| it.finished_runs(at.get(), usize::MAX, before.frontier()));
         let mut ahead = Ahead::of(before.runs().chain(own));
-        ahead.keys = union(before.by_key().cloned(), self.stored(config).by_key().cloned());
+        ahead.keys = union(self.stored(config).by_key().cloned(), before.by_key().cloned());
         ahead
     }
 
@@ -172,10 +176,14 @@ impl Queue {
             return false;
         }
         let metadata = self.watermark().and_then(|at| self.metadata(at, None, turn));
+        // Such a list is replaced only once the epoch has read to its frontier.
+        let former = self.reading().and_then(|it| it.finished_before.by_key());
+        let former = former.filter(|keys| turn.config.former_order(keys.routing).is_some());
+        let reach = metadata.map_or(0, |it| it.reach()).max(former.map_or(0, |keys| keys.frontier));
         let Some(Reading { tracker: Some(tracker), extend_at, .. }) = self.reading_mut() else {
             return false;
         };
-        tracker.cover(metadata.as_ref().map_or(0, Metadata::reach));
+        tracker.cover(reach);
         *extend_at = (!tracker.has_room(span_max / 2 + 1)).then(|| turn.now + EXTEND_AGAIN);
         tracker.has_room(span_max)
     }
@@ -248,6 +256,9 @@ impl Encoder<'_> {
         let first_left_out = self.listed(census).get(Ahead::keys_within(self.most)).copied();
         let frontier = first_left_out.map_or(frontier, |key| key.offset.min(frontier));
         let frontier = frontier.max(self.watermark.get());
+        if carried.as_ref().is_some_and(|it| it.routing != routing && it.frontier > frontier) {
+            return None;
+        }
         // The runs first: the keys then cover the predecessors of every message in a run.
         let runs = self.runs(frontier);
         let listed = self.listed(census);

@@ -21,7 +21,8 @@ impl Queue {
             return finished_above + committed.map_or(0, below);
         };
         let stored = self.stored(config);
-        let is_current = !self.has_open_commit() && !self.committer.lags(watermark);
+        let is_own = stored.keys.as_ref().map(|keys| keys.routing) == config.routing();
+        let is_current = is_own && !self.has_open_commit() && !self.committer.lags(watermark);
         let from = covered_by_key(&stored, is_current).max(watermark.get());
         let runs = tracker.finished_runs(from, usize::MAX, 0);
         let above: u64 = runs.iter().map(|run| unlisted(run, &stored)).sum();

@@ -9,7 +9,7 @@ use keylane_source::{
 };
 
 use super::*;
-use crate::config::Config;
+use crate::config::{Config, OrderBy};
 use crate::listener::{IntoListener, listen};
 use crate::outcome::Outcome;
 use crate::pipeline::execute::shards::Shards;
@@ -30,6 +30,7 @@ struct Asked {
     has_locks: bool,
     has_transactions: bool,
     commit_bytes_max: Option<usize>,
+    metadata_max: usize,
     last_commit: Option<Commit>,
     last_lock: Option<LockTag>,
 }
@@ -83,6 +84,10 @@ impl Source for Asked {
 
     fn waker(&self) -> SourceWaker {
         SourceWaker::noop()
+    }
+
+    fn metadata_max(&self) -> usize {
+        self.metadata_max
     }
 
     fn close(&mut self, _: Duration, _: &mut Vec<SourceEvent>) -> Result<(), SourceError> {
@@ -393,6 +398,25 @@ fn a_commit_with_too_many_output_bytes_is_split_and_continues_at_once() {
     assert_eq!(rig.step(|queue, turn| queue.commit(turn)), ["commit 8 with 7"]);
     let commit = rig.source.last_commit.take().expect("it was sent");
     assert_eq!(rig.step(|queue, turn| queue.committed(&commit, Ok(()), turn)), ["commit 9 with 8"]);
+}
+
+#[test]
+fn a_commit_is_not_split_below_a_former_list_that_it_could_replace() {
+    let order = |version| Some((version, Arc::new(|_: &Message, _: &[u8]| None) as OrderBy));
+    let routing = Config { order_by: order(1), ..Config::default() }.routing().expect("by key");
+    let mut former = Ahead::default();
+    former.keys = Some(by_key::ByKey::new(routing, 0).with(10, []));
+    let (text, _) = former.encode(watermark(7), 100, &Ahead::default()).expect("it fits");
+    for (read_to, expected) in [(9, "commit 8 with 7"), (11, "commit 10 with 7 8 9")] {
+        let config = Config { order_by: order(2), former_order_by: order(1), ..Config::default() };
+        let mut rig = Rig::new(config, false);
+        (rig.source.has_transactions, rig.source.metadata_max) = (true, 100);
+        rig.source.commit_bytes_max = Some(5);
+        rig.assign(Committed::At { watermark: watermark(7), metadata: text.clone() });
+        rig.fetch(read_to);
+        (7..read_to).for_each(|offset| rig.produce(offset, 10));
+        assert_eq!(rig.step(|queue, turn| queue.commit(turn)), [expected]);
+    }
 }
 
 #[test]

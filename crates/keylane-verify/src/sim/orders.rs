@@ -1,0 +1,44 @@
+//! Processes with two versions of `order_by`, each of which reads the other's commit metadata. The
+//! versions differ only in the names of the lanes, so every guarantee holds as without them.
+
+use std::sync::Arc;
+
+use keylane_testkit::guarantee::MemberId;
+
+use super::plan::Plan;
+use super::random::Random;
+use crate::config::{Config, OrderBy};
+use crate::pipeline::shared::chunk::NO_KEY;
+
+impl Plan {
+    /// Draws from a stream of its own. Of the corpus, only seeds marked `orders:` draw this.
+    pub(super) fn with_two_orders(mut self, seed: u64) -> Self {
+        self.has_two_orders = self.options.metadata_by_key == Some(true)
+            && super::may_draw(seed, "orders")
+            && Random::new(seed.rotate_left(5) ^ 0x08DE).chance(0.3);
+        if self.has_two_orders {
+            self.faults.moves = self.faults.moves.max(0.3);
+            self.processes = self.processes.max(2);
+        }
+        self
+    }
+
+    pub(super) fn give_orders(&self, member: MemberId, config: &mut Config) {
+        let order = |version| -> (u32, OrderBy) {
+            (version, Arc::new(move |_, key| Some(lane(version, key)).filter(|lane| lane != key)))
+        };
+        if self.has_two_orders {
+            config.order_by = Some(order(member.0 % 2));
+            config.former_order_by = Some(order((member.0 + 1) % 2));
+        }
+    }
+}
+
+/// The name of a key's lane in commit metadata with this routing.
+pub(super) fn stored_lane(routing: u64, key: &[u8]) -> Vec<u8> {
+    lane(u32::try_from(routing >> 4).expect("these bits are the version"), key)
+}
+
+fn lane(version: u32, key: &[u8]) -> Vec<u8> {
+    if version == 0 || key == NO_KEY { key.to_vec() } else { [key, b"'"].concat() }
+}
