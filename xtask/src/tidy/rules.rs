@@ -208,6 +208,13 @@ mod tests {
     }
 
     #[test]
+    fn a_test_does_not_only_print_that_it_is_skipped() {
+        let line = r#"eprintln!("skipped: no broker");"#;
+        assert!(objects_to("crates/keylane/tests/it/a.rs", line));
+        assert!(!objects_to("benches/a.rs", line));
+    }
+
+    #[test]
     fn a_module_begins_with_a_document() {
         assert_eq!(check("xtask/src/a.rs", "#![forbid(unsafe_code)]\n//! A.\n"), []);
         assert_eq!(check("xtask/src/a.rs", "// A.\n").len(), 1);

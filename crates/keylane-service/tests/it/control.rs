@@ -184,6 +184,12 @@ fn every_kind_of_problem_has_a_remedy_and_an_alert_or_a_reason_for_none() {
     let (page, alerts) = (read("problems.md"), read("prometheus/alerts.yml"));
     let code = include_str!("../../src/control/problems.rs");
     let notices = code.split_once("const NOTICES").unwrap().1.split_once("];").unwrap().0;
+    let excluded = notices.split('"').skip(1).step_by(2).collect::<Vec<_>>().join("|");
+    let selector = format!(r#"kind!~\"{excluded}\""#);
+    assert!(
+        read("prometheus/dashboard.json").contains(&selector),
+        "the dashboard lacks {selector}"
+    );
     let member = start(&Topic::new(), &[("thread_name", "kinds")]);
     let prefix = r#"keylane_problems{consumer="kinds",kind=""#;
     // The engine exports this series after its problems.

@@ -23,6 +23,9 @@ fn it_never_changes_and_follows_the_first_origin() {
     let headers = origins.map(|(name, value)| (format!("keylane-origin-{name}"), Some(value)));
     let letter = at("dead", 0, 9).with_timestamp_ms(3_000).with_headers(headers.collect());
     assert_eq!([at("t", 1, 7), letter].map(id), ["29d175c4d2d48149fd609f7ac6dea6eb"; 2]);
+    let bare = |queue| id(Message::new(queue, Offset::new(7).unwrap()));
+    assert_eq!(bare(QueueId::new("t", 1)), "1d948a61f6e9f2f3e4b3ce7906433319");
+    assert_eq!(bare(QueueId::on_broker("t", "b", 1)), "2d49654652eebc63f10923b4706c54dc");
 }
 
 /// A recreated topic has another timestamp at an offset, and a shifted mirror another message.

@@ -1,4 +1,4 @@
-//! Responses and records that the release 953a369b has written. Never change the samples.
+//! Responses and records that releases have written. Never change the samples.
 
 use std::mem::discriminant;
 
@@ -8,6 +8,7 @@ use super::*;
 
 const RESPONSES: &str = include_str!("../../samples/953a369b-responses.jsonl");
 const RECORDS: &str = include_str!("../../samples/953a369b-state-topic.jsonl");
+const RECORDS_6: &str = include_str!("../../samples/e3d01e76-state-topic.jsonl");
 
 fn parsed(lines: &str) -> impl Iterator<Item = Value> {
     lines.lines().map(|line| line.parse().unwrap())
@@ -52,6 +53,29 @@ fn released_records_are_read_and_released_fields_are_still_written() {
         let kind = record["kind"].as_str().unwrap();
         assert_eq!(missing(&record["body"], Some(&latest(kind)), kind), [""; 0]);
     }
+}
+
+#[test]
+fn the_loss_notice_time_limit_and_status_fields_of_release_6_are_kept() {
+    let broker = &Broker::default();
+    broker.lock().consumed_partitions = 1;
+    RECORDS_6.lines().for_each(|line| broker.append(line));
+    assert_eq!(commands::operator(broker, "g").members().orphaned_keys.len(), 2);
+
+    let pod = Pod::start(broker, 0, &["poison-2"], &whole::STUCK);
+    for time in [4_999, 5_001] {
+        let payload = r#"{"t": "globex"}"#;
+        pod.script.produce_with(queue(0), |it| it.with_payload(payload).with_timestamp_ms(time));
+    }
+    until("the rule", || (pod.member.metrics().skipped, pod.calls("globex")) == (1, 1));
+    assert_eq!(pod.member.problems("state_lost").len(), 1);
+
+    let latest = || network::written(broker, "report").pop().unwrap().1;
+    until("a report", || latest()["status"]["blocked"][0]["key"] == "poison-2");
+    let mut report = parsed(RECORDS_6).find(|it| it["kind"] == "report").unwrap()["body"].take();
+    // Only some kinds have a cause, and the two members have different problems.
+    report["status"]["health"]["problems"].as_array_mut().unwrap().truncate(1);
+    assert_eq!(missing(&report, Some(&latest()), ""), [""; 0]);
 }
 
 #[test]
