@@ -14,13 +14,14 @@ mod worker;
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::thread;
 use std::time::Duration;
 
 use clap::Args;
 use keylane_testkit::guarantee::MemberId;
 use keylane_testkit::journal::{Journal, Reader};
+use keylane_testkit::process::Process;
 use keylane_testkit::workload::{Prng, mix};
 use tempfile::TempDir;
 
@@ -192,11 +193,13 @@ impl Moment {
     }
 
     /// Waits for the moment and kills.
-    fn kill(self, mut child: Child) -> Ended {
+    fn kill(self, mut child: Process) -> Ended {
         let failed = |error: std::io::Error| Failure::other("kill the consumer", error);
+        // Open until the kill, so that the consumer cannot fail on a write first.
+        let mut stdout = child.take_stdout();
         if self.after.is_some() {
             let mut said = String::new();
-            let pipe = child.stdout.as_mut();
+            let pipe = stdout.as_mut();
             let read = pipe.map_or(Ok(0), |pipe| BufReader::new(pipe).read_line(&mut said));
             if read.map_err(failed)? == 0 {
                 let status = child.wait().map_err(failed)?;
@@ -205,8 +208,8 @@ impl Moment {
         }
         // Not to wait for something, but to hit another instruction each time.
         thread::sleep(self.delay);
-        child.kill().map_err(failed)?;
-        child.wait().map(drop).map_err(failed)
+        child.kill();
+        Ok(())
     }
 }
 
@@ -229,7 +232,7 @@ fn start(
     seed: u64,
     round: u64,
     (announced, nth): (Announced, u64),
-) -> Ended<Child> {
+) -> Ended<Process> {
     let program = std::env::current_exe();
     let program = program.map_err(|error| Failure::other("find this program", error))?;
     let mut command = Command::new(program);
@@ -248,9 +251,9 @@ fn start(
     }
     // Failed attempts are part of the plan and no news.
     command.env("RUST_LOG", "off").stdin(Stdio::null()).stdout(Stdio::piped());
-    command.spawn().map_err(|error| Failure::other("start the consumer", error))
+    Process::spawn(&mut command).map_err(|error| Failure::other("start the consumer", error))
 }
 
-fn wait(mut child: Child) -> Ended<ExitStatus> {
+fn wait(mut child: Process) -> Ended<ExitStatus> {
     child.wait().map_err(|error| Failure::other("wait for the last consumer", error))
 }

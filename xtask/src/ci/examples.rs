@@ -7,8 +7,8 @@ use tempfile::TempDir;
 use xtask::brokers::{Broker, Place, Running};
 
 use super::built::{Built, Kind};
-use super::shell::{cargo, must_pass, must_pass_within, output_within};
-use super::{Depth, Done};
+use super::shell::{must_pass, output_within};
+use super::{Depth, Done, nextest};
 use crate::integration::{variable, with_broker};
 use crate::outcome::{Ended, Failure, say};
 
@@ -83,12 +83,12 @@ pub(crate) fn run_against(running: &Running) -> Ended {
 
 /// The bank is a package of its own, whose database client no other build has.
 pub(super) fn bank(_: Depth) -> Ended<Done> {
-    let test = ["test", "--locked", "-p", "example-bank", "--features", "postgres"];
-    must_pass(cargo(&[&test[..], &["--no-run"]].concat()))?;
+    let test = ["run", "--locked", "-p", "example-bank", "--features", "postgres"];
+    must_pass(nextest::command(&[&test[..], &["--no-run"]].concat())?)?;
     with_broker("bank", Place::usual(Broker::Rocketmq), |running, _| {
-        let mut test = cargo(&test);
+        let mut test = nextest::command(&test)?;
         test.env(variable(running), &running.address);
-        must_pass_within(test, LIMIT)
+        nextest::run(test)
     })
 }
 

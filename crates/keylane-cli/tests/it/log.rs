@@ -6,6 +6,7 @@ use std::path::Path;
 
 use keylane_log::{Log, LogDeadLetters, Record};
 use keylane_source::{Message, Offset, QueueId};
+use keylane_testkit::process::Process;
 use serde_json::json;
 
 use crate::scenario::{Scenario, dead_letter, read_all};
@@ -46,7 +47,7 @@ fn a_killed_redrive_resumes_without_loss() {
     };
     let messages: Vec<_> = (0..5_000).map(message).collect();
     dead_letter(&mut sink(&shell), &messages, "outage");
-    let mut child = shell.command(REDRIVE).spawn().unwrap();
+    let mut child = Process::spawn(&mut shell.command(REDRIVE)).unwrap();
     let journal = shell.path("keylane-redrive.journal");
     while fs::metadata(&journal).map_or(0, |file| file.len()) < 1_000 {
         if child.try_wait().unwrap().is_some() {
@@ -54,8 +55,7 @@ fn a_killed_redrive_resumes_without_loss() {
         }
         std::thread::sleep(std::time::Duration::from_millis(1));
     }
-    child.kill().unwrap();
-    child.wait().unwrap();
+    child.kill();
     // Tear the last line too.
     let lines = fs::read(&journal).unwrap();
     fs::write(&journal, &lines[..lines.len() - 3]).unwrap();
