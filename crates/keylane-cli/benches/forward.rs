@@ -12,6 +12,7 @@
 //! line is the forwarder's peak memory while the endpoint refuses connections (Linux only).
 //!
 //! Needs `KEYLANE_KAFKA=host:port`. The argument `instant` selects the endpoint without a delay.
+//! `footprint` measures memory in catch-ups and idle CPU time instead.
 //! Without `--bench` it is a smoke test.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
@@ -19,6 +20,8 @@
 mod client;
 #[path = "forward/endpoint.rs"]
 mod endpoint;
+#[path = "forward/footprint.rs"]
+mod footprint;
 
 use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
@@ -28,7 +31,7 @@ use keylane_kafka::{KafkaProducer, Record};
 use tokio::runtime::Runtime;
 use xxhash_rust::xxh3::xxh3_64;
 
-use endpoint::Endpoint;
+use endpoint::{Endpoint, Refusing};
 
 const PARTITIONS: u32 = 4;
 const KEYS: usize = 10_000;
@@ -87,6 +90,9 @@ fn main() -> Result {
     let (messages, unit) = if is_measured { (1_000_000, SECOND) } else { (20_000, SECOND / 10) };
     let topic = format!("forward-{}", SystemTime::UNIX_EPOCH.elapsed()?.as_millis());
     let bench = Bench { servers, topic, messages, unit, runtime: Runtime::new()? };
+    if arguments.iter().any(|argument| argument == "footprint") {
+        return footprint::measure(&bench);
+    }
     bench.fill()?;
     let rounds = if is_measured { ROUNDS } else { 1 };
     println!("at most {CONCURRENCY} concurrent requests, payloads of {PAYLOAD_BYTES} bytes");
@@ -211,11 +217,8 @@ impl Bench {
     }
 
     fn memory(&self) -> Result {
-        // Bound, but not listening.
-        let socket = tokio::net::TcpSocket::new_v4()?;
-        socket.bind("127.0.0.1:0".parse()?)?;
-        let url = format!("http://{}/", socket.local_addr()?);
-        let mut command = self.command("forward, adaptive", &url)?;
+        let down = Refusing::bind()?;
+        let mut command = self.command("forward, adaptive", &down.url)?;
         command.envs(MEMORY_OPTIONS).env("RUST_LOG", "warn").stderr(Stdio::piped());
         let mut process = Process(command.spawn()?);
         let log = std::io::BufReader::new(process.0.stderr.take().ok_or("no standard error")?);

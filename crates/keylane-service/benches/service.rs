@@ -74,7 +74,7 @@ fn main() {
         return readme::spin();
     }
     if runs("readme") {
-        readme::compare(size(1_000_000, 1_000).into(), size(3, 1));
+        readme::compare(size(1_000_000, 1_000).into(), size(5, 1));
     }
     if runs("batches") {
         batches::compare(&runtime, second);

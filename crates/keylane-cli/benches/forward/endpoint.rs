@@ -56,13 +56,28 @@ impl Endpoint {
     }
 }
 
+/// An address that is bound but not listening.
+pub(crate) struct Refusing {
+    pub(crate) url: String,
+    _socket: tokio::net::TcpSocket,
+}
+
+impl Refusing {
+    pub(crate) fn bind() -> Result<Self> {
+        let socket = tokio::net::TcpSocket::new_v4()?;
+        socket.bind("127.0.0.1:0".parse()?)?;
+        Ok(Self { url: format!("http://{}/", socket.local_addr()?), _socket: socket })
+    }
+}
+
 async fn respond(
     request: Request<Incoming>,
     delay: Duration,
     counts: Arc<Counts>,
 ) -> Result<Response<Empty<Bytes>>> {
     let body = request.into_body().collect().await?.to_bytes();
-    let (key, index): (usize, u64) = serde_json::from_slice(&body)?;
+    let first = serde_json::Deserializer::from_slice(&body).into_iter().next();
+    let (key, index): (usize, u64) = first.ok_or("the body is empty")??;
     if counts.finished_by_key[key].load(Relaxed) < index {
         counts.out_of_order.fetch_add(1, Relaxed);
     }

@@ -25,7 +25,8 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use crate::hooks::{self, Hook};
 use crate::settings;
 
-const CONTENDERS: [&str; 6] = ["by-hand", "engine", "service", "key_field", "readme", "limited"];
+const CONTENDERS: [&str; 7] =
+    ["by-hand", "engine", "service", "key_field", "readme", "fair", "limited"];
 /// The handler's [`Wait`], and the thousandths of the messages that it gets.
 const HANDLERS: [(&str, u64, Cpu); 6] = [
     ("0", 1_000, Cpu::All),
@@ -153,7 +154,12 @@ pub(crate) fn run_one(runtime: &Runtime, arguments: &[String]) {
         handler.report(cpu_before);
         return drop(consumer.stop(Duration::from_secs(10)).expect("it stops"));
     }
-    let service = Service::new(settings()).source(source).json::<Hook>();
+    let settings = match contender {
+        // Any limit per tenant keeps short calls in fair order.
+        "fair" => settings().set_default("tenants.concurrency", 1_000),
+        _ => settings(),
+    };
+    let service = Service::new(settings).source(source).json::<Hook>();
     let service = match contender {
         "service" => service,
         "key_field" => service.key_field("/endpoint"),
