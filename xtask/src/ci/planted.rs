@@ -18,7 +18,7 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("calls_beside_stale_mark", 16_619),
     ("direct_call_passes_backlog", 2_817),
     ("drop_later_letters", 232),
-    ("drop_sparse_page", 887),
+    ("drop_sparse_page", 1_437),
     ("exhaust_while_open", 163),
     ("finish_unstarted_batch", 54),
     ("forget_discarded_keys", 442),
