@@ -6,13 +6,15 @@ use std::time::{Duration, Instant};
 
 use benches::Usage;
 use keylane_kafka::{KafkaProducer, Record};
+use rdkafka::ClientConfig;
+use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::endpoint::{Endpoint, Refusing};
 use crate::{Bench, Process, Result, SECOND};
 
 const RUN: Duration = Duration::from_secs(30);
-/// Long enough to join the group.
+/// Long enough for the broker to open a new topic, or for a member to join its group.
 const START: Duration = Duration::from_secs(8);
 const CALL: Duration = Duration::from_millis(50);
 
@@ -67,7 +69,8 @@ fn cores(bench: &Bench, partitions: u32, rate: u32) -> Result<f64> {
     let topic = Topic::create(bench, &format!("{partitions}-{rate}"), "none", partitions)?;
     let (endpoint, state) =
         (Endpoint::start(&bench.runtime, CALL)?, format!("{}-state", topic.name));
-    topic.producer.create_topic(&state, 1)?;
+    create_compacted(bench, &state)?;
+    sleep(START);
     let mut member =
         Process(topic.forwarder(&endpoint.url).args(["--state-topic", &state]).spawn()?);
     sleep(START);
@@ -82,6 +85,16 @@ fn cores(bench: &Bench, partitions: u32, rate: u32) -> Result<f64> {
         sleep((SECOND * (n + 1) / rate.max(1)).saturating_sub(start.elapsed()));
     }
     Ok((cpu_time()? - before).div_duration_f64(start.elapsed()))
+}
+
+fn create_compacted(bench: &Bench, name: &str) -> Result {
+    let admin: AdminClient<_> =
+        ClientConfig::new().set("bootstrap.servers", &bench.servers).create()?;
+    let topic = NewTopic::new(name, 1, TopicReplication::Fixed(1)).set("cleanup.policy", "compact");
+    for created in bench.runtime.block_on(admin.create_topics([&topic], &AdminOptions::new()))? {
+        created.map_err(|(_, code)| code)?;
+    }
+    Ok(())
 }
 
 fn usage(member: &mut Process) -> Result<Usage> {
