@@ -13,7 +13,7 @@
 use keylane_source::{Message, Position, QueueId, ResetCause};
 use roaring::RoaringTreemap;
 
-use super::event::{CommitStep, Delivered, Epoch, Event, Found, Settled};
+use super::event::{CommitStep, Delivered, Event, Found, Settled};
 use super::per_queue::{PerQueue, follow, in_order};
 use super::violation::{Findings, KEPT_IN_WORDS, Violation};
 use super::{Guarantee, Moment};
@@ -38,9 +38,6 @@ struct State {
     /// Waived, and fetched again since the last commit. A rebalance cancels a seek that is not stored,
     /// and they are then waived as before.
     revived: RoaringTreemap,
-    fetched_in: Epoch,
-    /// The latest epoch with a stored commit. One before `fetched_in` says nothing about `revived`.
-    stored_in: Epoch,
     /// Whether messages are known before they are delivered.
     is_announced: bool,
     has_begun: bool,
@@ -76,19 +73,15 @@ impl Guarantee for AtLeastOnce {
             Event::Fetched { queue, epoch, messages, position } => {
                 let queue = self.queues.entry(*queue).or_default();
                 if queue.is_current(*epoch) {
-                    queue.state.fetched_in = *epoch;
                     queue.state.fetched(messages, *position);
                 }
             }
             Event::Delivered(delivered) => self.deliver(delivered),
             Event::Settled(settled) => self.settle(settled),
-            Event::Committed { queue, epoch, watermark, step: CommitStep::Stored } => {
+            Event::Committed { queue, watermark, step: CommitStep::Stored, .. } => {
                 let state = &mut self.queues.entry(*queue).or_default().state;
                 state.stored = watermark.get();
-                state.stored_in = state.stored_in.max(*epoch);
-                if state.stored_in >= state.fetched_in {
-                    state.revived.clear();
-                }
+                state.revived.clear();
             }
             Event::Reset { queue, cause, .. } => {
                 let state = &mut self.queues.entry(*queue).or_default().state;
@@ -261,16 +254,6 @@ mod tests {
         let replay = "N8 q8-9 d8 s8 a9 c9 Z N2 q2-4";
         assert_eq!(lost(&format!("{replay} E9"), Moment::Drained), (0, vec![]));
         assert_eq!(lost(&format!("{replay} a9 c9 E9"), Moment::Drained), (2, vec![2, 3]));
-    }
-
-    #[test]
-    fn a_seek_that_is_stored_late_excuses_only_what_it_skips() {
-        let seek = "p0-9 E0 Z U7 a7 L E0 q0-9";
-        assert_eq!(lost(&format!("{seek} l7 E7 d8 s8"), Moment::Drained), (1, vec![7]));
-        let passed = lost(&format!("{seek} a7 c7 E7 d8 s8"), Moment::Drained);
-        assert_eq!(passed.0, 8, "the epoch that fetched them must not pass them");
-        let overwritten = "N8 q8-9 d8 s8 a9 Z N2 a2 c2 q2-4 l9 E9";
-        assert_eq!(lost(overwritten, Moment::Drained), (2, vec![2, 3]));
     }
 
     #[test]

@@ -5,9 +5,8 @@
 //! policy says; `G1:3` begins at 3 though 1 is committed; `U5` at 5 after a failed look-up; `q0-3`
 //! a fetch of 0..3 with position 3, `q0-3:9` with position 9; `d1,2` a call with two messages
 //! begins; `s f i h` it succeeded, failed, was ignored, is held; `x` is dead-lettered after its
-//! call; `R1,2` are given back; `a5` a commit is asked, `c5` stored, `e5` failed, `l5` stored late, from
-//! the previous epoch; `V` released, `L` lost, `Z` reset out of range, `T` recreated, `X` crashed,
-//! `S` stopped.
+//! call; `R1,2` are given back; `a5` a commit is asked, `c5` stored, `e5` failed; `V` released, `L`
+//! lost, `Z` reset out of range, `T` recreated, `X` crashed, `S` stopped.
 
 use keylane_source::{Message, Offset, Position, QueueId, ResetCause, Watermark};
 
@@ -110,10 +109,6 @@ impl History {
             }
             "a" => self.push(What::Committed(mark(number()), CommitStep::Asked)),
             "c" => self.push(What::Committed(mark(number()), CommitStep::Stored)),
-            "l" => {
-                self.push(What::Committed(mark(number()), CommitStep::Stored));
-                self.steps.last_mut().unwrap().epoch.0 -= 1;
-            }
             "e" => self.push(What::Committed(mark(number()), CommitStep::Failed)),
             "V" => self.push(What::Revoked),
             "L" => self.push(What::Lost),
