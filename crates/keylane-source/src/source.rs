@@ -141,6 +141,12 @@ pub trait Source: Send {
         0
     }
 
+    /// The name of the option that would let this source store metadata, if it is not set. The
+    /// warning about redelivered messages names it. Default: `None`.
+    fn metadata_option(&self) -> Option<&'static str> {
+        None
+    }
+
     /// The offset that the queue's next message will get, for a source whose
     /// [`EndOffset`](crate::EndOffset) leaves gaps out so that lag counts messages. It must not
     /// block. Default: `None`, both are the same.
@@ -254,6 +260,10 @@ impl<S: Source + ?Sized> Source for Box<S> {
     }
     fn metadata_max(&self) -> usize {
         (**self).metadata_max()
+    }
+
+    fn metadata_option(&self) -> Option<&'static str> {
+        (**self).metadata_option()
     }
 
     fn end_position(&self, queue: QueueId) -> Option<Position> {

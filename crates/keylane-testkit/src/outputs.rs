@@ -139,6 +139,10 @@ impl<S: Source> Source for Transactional<S> {
         self.source.metadata_max()
     }
 
+    fn metadata_option(&self) -> Option<&'static str> {
+        self.source.metadata_option()
+    }
+
     fn due_position(&self, queue: QueueId) -> Option<Position> {
         self.source.due_position(queue)
     }

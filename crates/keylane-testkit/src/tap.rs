@@ -274,6 +274,10 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
         self.0.tap.metadata_max(&self.0.source)
     }
 
+    fn metadata_option(&self) -> Option<&'static str> {
+        self.0.source.metadata_option()
+    }
+
     fn waker(&self) -> SourceWaker {
         self.0.source.waker()
     }

@@ -276,8 +276,10 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
         self
     }
 
-    /// Sets how many fetched messages may be unfinished before backpressure pauses queues. Default:
-    /// 10,000, or 64 per shard if that is more; 1 to 100 million.
+    /// Sets how many fetched messages may be unfinished before backpressure pauses queues; 1 to 100
+    /// million. The default follows the throughput: about two seconds of work, and more if workers would
+    /// be idle, up to 10,000 or 64 per shard. Tenants, `newest_per_key` and the other modes always use
+    /// that maximum.
     ///
     /// Half of it is reserved for the assigned queues in equal parts, at least one message each.
     /// The other half is shared. So stuck queues cannot starve the others.

@@ -229,7 +229,7 @@ impl FailurePolicy {
     }
 }
 
-/// The default window, up to 156 shards.
+/// The largest default window, up to 156 shards.
 const IN_FLIGHT: usize = 10_000;
 
 /// The checked options. The builder's methods say what each one is for.
@@ -487,6 +487,13 @@ impl Config {
     /// Returns whether parked messages leave the count of messages in flight.
     pub(crate) fn parks(&self) -> bool {
         self.mode == Mode::KeySharded && (!self.in_flight_is_explicit || self.spill.is_some())
+    }
+
+    /// Returns whether the window follows the throughput. Tenants and `newest_per_key` gain from
+    /// reading ahead, so they keep the largest one.
+    pub(crate) fn has_timed_window(&self) -> bool {
+        let reads_ahead = self.tenants.is_some() || self.newest_per_key.is_some();
+        self.mode == Mode::KeySharded && !self.in_flight_is_explicit && !reads_ahead
     }
 
     /// How keys are derived, as commit metadata stores it. `None`: the mode has no routing keys.

@@ -199,8 +199,8 @@ impl Consumer {
     /// messages below the highest one that has started, and starts none above it. Then it continues as
     /// [`stop`](Self::stop) does, within the same `deadline`.
     ///
-    /// Levelling cancels no call. It ends early at a failing, paused, postponed or stalled key, when it
-    /// has to leave time for running calls, or when `stop` is called. [`StopReport::redelivered`]
+    /// Levelling cancels no call. It ends early at a failing, paused, postponed or stalled key, once it
+    /// cannot finish within the deadline, or when `stop` is called. [`StopReport::redelivered`]
     /// counts the finished messages that a restart then repeats.
     ///
     /// # Errors

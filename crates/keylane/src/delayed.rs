@@ -283,6 +283,10 @@ impl<S: Source> Source for Delayed<S> {
         self.source.metadata_max()
     }
 
+    fn metadata_option(&self) -> Option<&'static str> {
+        self.source.metadata_option()
+    }
+
     fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
         self.source.locks()
     }

@@ -228,6 +228,10 @@ pub enum Event {
     /// keys have. It blocks its queue's offset. Repeated while it lasts.
     #[non_exhaustive]
     Uncommitted { queue: QueueId, offset: Offset, key: ShownKey, lasting: Duration },
+    /// The last commit of a revoked queue, or of a stop, does not cover this many finished messages.
+    /// `option` is the source's option that would have stored their offsets.
+    #[non_exhaustive]
+    WillRedeliver { queue: Option<QueueId>, messages: u64, option: Option<&'static str> },
 }
 
 /// A hold of this length is a warning and a health problem.
@@ -405,6 +409,11 @@ impl fmt::Display for Event {
                 "{queue}: offset {offset}, key {key}, was handled with auto-commit off and blocks the queue's \
                  commit; Commit covers only its own key, so commit every key or turn auto-commit on"
             ),
+            Self::WillRedeliver { queue, messages, option } => {
+                queue.map_or(Ok(()), |queue| write!(f, "{queue}: "))?;
+                write!(f, "{} will be redelivered", counted(*messages, "finished message"))?;
+                option.map_or(Ok(()), |option| write!(f, "; set {option} to avoid that"))
+            }
             Self::Lost { queue, unfinished } => write!(f, "{queue}: lost, {unfinished} unfinished"),
             Self::Reset { queue, cause } => write!(f, "{queue}: reset: {cause:?}"),
             Self::QueueFailed { queue, error } => write!(f, "{queue}: failed: {error}"),

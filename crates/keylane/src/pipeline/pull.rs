@@ -10,3 +10,4 @@ pub(crate) mod queues;
 pub(crate) mod source_loop;
 pub(crate) mod tracker;
 pub(crate) mod turn;
+mod window;

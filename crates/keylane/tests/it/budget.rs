@@ -411,21 +411,3 @@ fn one_key_that_fails_all_the_time_does_not_starve_its_shard() {
     eventually("the others", || consumer.metrics().succeeded == 99);
     rig.stop_early(&consumer);
 }
-
-#[test]
-fn the_default_window_grows_with_the_shards_and_an_explicit_one_does_not() {
-    for (explicit, window) in [(None, 200 * 64), (Some(10_000), 10_000)] {
-        let rig = Rig::with_queues(1);
-        rig.produce_all(q(0), (0..14_000).map(|n| n.to_string()));
-        let latch = Latch::new();
-        let mut builder = rig.builder().shards(200);
-        if let Some(messages) = explicit {
-            builder = builder.in_flight_max(messages);
-        }
-        let consumer = builder.start(rig.passing(&latch, |_| true)).unwrap();
-        eventually("backpressure", || consumer.metrics().backlog > 0);
-        assert_eq!(consumer.metrics().admitted, window);
-        latch.open();
-        rig.stop_early(&consumer);
-    }
-}

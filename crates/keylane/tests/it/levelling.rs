@@ -122,9 +122,9 @@ fn a_source_that_stores_finished_offsets_is_not_levelled() {
 }
 
 #[test]
-fn levelling_passes_a_single_failure_and_ends_at_a_key_that_keeps_failing() {
+fn levelling_passes_a_few_failures_and_ends_at_a_key_that_keeps_failing() {
     for handover in BOTH {
-        for (failures, committed) in [(1, 20), (u32::MAX, 6)] {
+        for (failures, committed) in [(1, 20), (4, 20), (u32::MAX, 6)] {
             let rig = Rig::with_queues(1);
             let (consumer, latch) = run_ahead(&rig, Kind::Each, move |it| {
                 if it.offset == 6 && it.attempt <= failures { Step::Fail } else { Step::Done }
@@ -154,6 +154,84 @@ fn levelling_ends_at_a_key_that_is_paused_postponed_or_stalled() {
         eventually("key 1", || consumer.metrics().succeeded == 10);
         handover.begin(&rig, &consumer);
         assert_eq!(handover.finish(&rig, &consumer), Some(0), "{handover:?}, cause {cause}");
+    }
+}
+
+#[test]
+fn levelling_waits_for_a_retry_that_is_due_in_time() {
+    for handover in BOTH {
+        let rig = Rig::with_queues(1);
+        rig.produce_all(q(0), ["0", "1"]);
+        let (latch, attempts) = (Latch::new(), std::sync::atomic::AtomicU32::new(0));
+        let third = latch.clone();
+        let listener = rig.each(move |message, _| {
+            if message.offset().get() == 1 {
+                return Ok(Outcome::Done);
+            }
+            match attempts.fetch_add(1, std::sync::atomic::Ordering::Relaxed) {
+                0 | 1 => {}
+                2 => third.pass(),
+                _ => return Ok(Outcome::Done),
+            }
+            Err("transient".into())
+        });
+        let consumer = rig.builder().hasher(by_number).start(listener).unwrap();
+        latch.wait_for_arrivals(1);
+        eventually("key 1", || consumer.metrics().succeeded == 1);
+        handover.begin(&rig, &consumer);
+        latch.open();
+        assert_eq!(handover.finish(&rig, &consumer), Some(2), "{handover:?}");
+    }
+}
+
+#[test]
+fn levelling_does_not_start_behind_a_key_whose_backlog_takes_too_long() {
+    for (handover, is_pinned) in BOTH.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let rig = Rig::with_queues(1);
+        rig.produce_all(q(0), (0..=900).map(|at| if at < 900 { "0" } else { "1" }));
+        let listener = rig.each(|_, _| {
+            std::thread::sleep(50 * MS);
+            Ok(Outcome::Done)
+        });
+        let builder = rig.builder().hasher(by_number).pin_shards(is_pinned);
+        let consumer = builder.stop_timeout(10 * SECOND).start(listener).unwrap();
+        rig.calls.wait_for("key 1", |seen| seen.offset == 900);
+        let seen = rig.calls.len();
+        rig.calls.wait_for_len(seen + 5);
+        handover.begin(&rig, &consumer);
+        let before = rig.calls.len();
+        handover.finish(&rig, &consumer);
+        assert!(rig.calls.len() <= before + 1, "{handover:?}, pinned: {is_pinned}");
+    }
+}
+
+#[test]
+fn levelling_ends_once_the_metadata_covers_what_is_finished() {
+    for handover in BOTH {
+        let rig = Rig::with_queues(1);
+        rig.script.keep_metadata(30);
+        let (consumer, latch) = run_ahead(&rig, Kind::Each, |it| match it.offset {
+            0..18 => Step::Done,
+            _ => Step::Wait,
+        });
+        handover.begin(&rig, &consumer);
+        latch.open();
+        rig.script.wait_for("the handover", |it| it.is_released(q(0)) || it.is_closed());
+        assert_eq!(rig.stop_early(&consumer).redelivered, 0, "{handover:?}");
+    }
+}
+
+#[test]
+fn a_handover_that_causes_redeliveries_warns_with_their_number() {
+    for handover in BOTH {
+        let rig = Rig::with_queues(1);
+        let (consumer, latch) = run_ahead(&rig, Kind::Each, |_| Step::Fail);
+        handover.begin(&rig, &consumer);
+        latch.open();
+        handover.finish(&rig, &consumer);
+        let is_warning =
+            |it: &Event| it.to_string().ends_with("10 finished messages will be redelivered");
+        assert_eq!(rig.events.count(is_warning), 1, "{handover:?}");
     }
 }
 

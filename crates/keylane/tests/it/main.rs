@@ -61,3 +61,4 @@ mod tickets;
 #[cfg(feature = "opentelemetry")]
 mod traces;
 mod waiting;
+mod window;

@@ -7,6 +7,9 @@
 //! more. Queues that come later find their reserves in use: until those are given back they have one
 //! message each, beyond `max`.
 //!
+//! While the [window](super::window) is smaller than `max`, it is divided instead. Its reserves are
+//! available even if other queues still hold messages from a larger one.
+//!
 //! Bytes are divided the same way. A message that is larger than what its queue may have is admitted
 //! when nothing else of its queue is in flight and it fits beside what the others have; one that is
 //! larger than the whole budget is admitted alone, when nothing at all is in flight, and nothing is
@@ -57,7 +60,11 @@ impl Parked {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Budget {
     max: Used,
+    /// The messages that are divided among the queues; at most those of `max`.
+    window: usize,
     queue_messages_max: usize,
+    /// A queue's reserve of messages under the largest window.
+    reserve_messages_max: usize,
     /// The part that each queue may use whatever the others do.
     reserve: Used,
     /// The part that all queues together may use beyond their reserves, and how much of it they do.
@@ -82,7 +89,9 @@ impl Budget {
     pub(crate) fn new(max: Used, queue_messages_max: usize) -> Self {
         let mut budget = Self {
             max,
+            window: max.messages,
             queue_messages_max,
+            reserve_messages_max: 0,
             reserve: Used::default(),
             shared_max: Used::default(),
             shared: Used::default(),
@@ -102,12 +111,11 @@ impl Budget {
     /// Divides the reserve anew, among the queues that use this.
     pub(crate) fn divide(&mut self, queues: impl Iterator<Item = Used> + Clone) {
         let count = queues.clone().count().max(1);
-        self.reserve = Used {
-            messages: (self.max.messages / 2 / count).max(1),
-            bytes: self.max.bytes / 2 / count,
-        };
+        self.reserve_messages_max = (self.max.messages / 2 / count).max(1);
+        self.reserve =
+            Used { messages: (self.window / 2 / count).max(1), bytes: self.max.bytes / 2 / count };
         self.shared_max = Used {
-            messages: self.max.messages.saturating_sub(self.reserve.messages * count),
+            messages: self.window.saturating_sub(self.reserve.messages * count),
             bytes: self.max.bytes - self.reserve.bytes * count,
         };
         self.shared = Used::default();
@@ -115,6 +123,29 @@ impl Budget {
             self.shared.messages += used.messages.saturating_sub(self.reserve.messages);
             self.shared.bytes += used.bytes.saturating_sub(self.reserve.bytes);
         }
+    }
+
+    pub(crate) fn window(&self) -> usize {
+        self.window
+    }
+
+    /// Changes the window, and divides it among the queues that use this.
+    pub(crate) fn resize(&mut self, window: usize, queues: impl Iterator<Item = Used> + Clone) {
+        debug_assert!((1..=self.max.messages).contains(&window), "{window} for {self:?}");
+        self.window = window;
+        self.divide(queues);
+    }
+
+    /// Returns whether the window can still grow.
+    pub(crate) fn is_narrowed(&self) -> bool {
+        self.window < self.max.messages
+    }
+
+    /// Returns whether a queue that uses this has filled its part of a window that can still grow.
+    pub(crate) fn awaits_growth(&self, used: Used) -> bool {
+        self.is_narrowed()
+            && used.messages >= self.reserve.messages
+            && self.shared.messages >= self.shared_max.messages
     }
 
     /// The bytes that a fetch should bring, `most` at most. Each queue keeps one fetch without
@@ -250,7 +281,7 @@ impl Budget {
         let margin = self.reserve.bytes / 16;
         let parked_max = self.max.bytes / 32 * 15 + self.index.min(self.max.bytes / 4);
         own.memory() <= margin
-            || (has.messages < self.reserve.messages && has.bytes + margin < self.reserve.bytes)
+            || (has.messages < self.reserve_messages_max && has.bytes + margin < self.reserve.bytes)
             || self.parked - own.memory() + has.bytes < parked_max
     }
 

@@ -48,6 +48,7 @@ pub(crate) struct Counters {
     /// Messages that an earlier owner of their queue had finished.
     pub(crate) finished_before: u64,
     pub(crate) admitted: u64,
+    pub(crate) finished: u64,
     /// Messages that got the failure policy for crashing the process.
     pub(crate) blamed: u64,
     pub(crate) commits: u64,

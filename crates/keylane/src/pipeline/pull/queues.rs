@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{QueueId, SourceEvent};
 
+use super::budget::{Budget, Used};
 use super::listed::Listed;
 use super::queue::{Queue, State};
 use super::turn::Turn;
@@ -158,11 +159,20 @@ impl Queues {
 
     /// Divides the budget anew, if queues have come or gone.
     pub(super) fn divide_budget(&mut self, turn: &mut Turn<'_>) {
-        if !std::mem::take(&mut self.is_undivided) {
-            return;
+        if std::mem::take(&mut self.is_undivided) {
+            turn.budget.divide(self.used());
         }
-        let used = |queue: &Queue| queue.reading().map_or_else(Default::default, |it| it.used);
-        turn.budget.divide(self.all.iter().filter(|queue| queue.is_assigned()).map(used));
+    }
+
+    /// The part of the budget that each assigned queue uses.
+    pub(super) fn used(&self) -> impl Iterator<Item = Used> + Clone {
+        let used = |queue: &Queue| queue.reading().map_or_else(Used::default, |it| it.used);
+        self.all.iter().filter(|queue| queue.is_assigned()).map(used)
+    }
+
+    /// Returns whether fetched messages wait that a larger window would admit.
+    pub(super) fn await_growth(&self, budget: &Budget) -> bool {
+        self.backlogged.iter().any(|slot| self.all[slot].awaits_growth(budget))
     }
 
     /// Takes back what the shards have finished since the last look, queue by queue.

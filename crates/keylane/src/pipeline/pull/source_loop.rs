@@ -22,6 +22,7 @@ use self::flow_timer::FlowTimer;
 use self::holds::Holds;
 use self::newest::NewestSweep;
 use self::parking::Parking;
+use self::sizing::Sizing;
 use self::slow_calls::SlowCalls;
 use self::source_health::SourceHealth;
 use self::stalls::Stalls;
@@ -52,6 +53,7 @@ mod linger;
 mod newest;
 mod parking;
 mod shutdown;
+mod sizing;
 mod slow_calls;
 mod source_health;
 pub(crate) mod stalls;
@@ -91,6 +93,7 @@ pub(crate) struct SourceLoop {
     commit_at: Instant,
     slow_calls: SlowCalls,
     parking: Parking,
+    sizing: Option<Sizing>,
     newest: Option<NewestSweep>,
     at_end: AtEnd,
     /// Why `stop_at_end` has given up.
@@ -142,6 +145,7 @@ impl SourceLoop {
             commit_at: now + config.commit_interval,
             slow_calls: SlowCalls::default(),
             parking: Parking::new(factory.permits.clone(), now),
+            sizing: Sizing::new(&config, factory, now),
             newest: config.newest_per_key.as_ref().map(|_| NewestSweep::new(now)),
             at_end: AtEnd::default(),
             incomplete: None,
@@ -217,6 +221,7 @@ impl SourceLoop {
         }
         let backs_off = self.polled(source, polled, now).filter(|_| events.is_empty());
         let is_full = self.is_full(events);
+        self.resize_window();
         let (queues, mut turn) = self.turn(source, now);
         queues.note_losses(events);
         for event in events.drain(..) {
@@ -231,6 +236,9 @@ impl SourceLoop {
         let (queues, mut turn) = self.turn(source, now);
         queues.admit_backlogs(&mut turn);
         queues.hold_fetches(&mut turn);
+        if let Some(sizing) = &mut self.sizing {
+            sizing.admitted(&self.budget, &self.queues, self.counters.finished, now);
+        }
         if is_full && self.collects_on() {
             return Step::Poll(Duration::ZERO);
         }
@@ -259,6 +267,12 @@ impl SourceLoop {
             // It would answer at once, and fail again.
             (Step::Poll(wait), Some(delay)) => Step::BackOff(wait.min(delay)),
             (step, _) => step,
+        }
+    }
+
+    fn resize_window(&mut self) {
+        if let Some(sizing) = &mut self.sizing {
+            sizing.resize(&mut self.budget, &self.queues);
         }
     }
 
@@ -425,7 +439,7 @@ impl SourceLoop {
     /// After how many finished messages there is something to do: budget is short, or the option
     /// `commit_count` asks for a commit.
     fn enough(&self) -> Option<u64> {
-        let budget = || (self.config.in_flight_max / 8).clamp(1, self.config.fetch_max) as u64;
+        let budget = || (self.budget.window() / 8).clamp(1, self.config.fetch_max) as u64;
         let budget = self.queues.have_backlogs().then(budget);
         budget.into_iter().chain(self.config.commit_count).min()
     }

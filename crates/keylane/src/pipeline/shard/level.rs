@@ -15,6 +15,13 @@ use crate::pipeline::shared::epoch::Epoch;
 /// The time that a stalled call gets to see its cancellation.
 const NOTICE: Duration = Duration::from_millis(500);
 
+/// Thousands of gaps often include a message that fails twice by chance. Five failures in a row have a
+/// chance of 1 in 100,000 even if a tenth of the calls fail.
+const FAILURES_MAX: u32 = 5;
+
+/// The same for postponements, which are not counted: the time of those failures at the default backoff.
+const POSTPONED_MAX: Duration = Duration::from_millis(1_500);
+
 /// One pass over the shards, for an epoch that is being levelled.
 #[derive(Debug)]
 pub(crate) struct Survey {
@@ -28,6 +35,17 @@ pub(crate) struct Survey {
     pub(crate) delivered: u64,
     /// The age of the oldest call or ticket that has not stalled.
     pub(crate) oldest: Duration,
+    /// The longest mean call of a shard.
+    pub(crate) typical_call: Duration,
+    /// The most gaps that wait in one lane.
+    pub(crate) longest_lane: usize,
+    /// The longest time that gaps need which cannot run in parallel: a key's, or a pinned shard's.
+    pub(crate) serial_time: Duration,
+    /// The listener time that all gaps need.
+    pub(crate) total_time: Duration,
+    /// The running calls of all queues.
+    pub(crate) running: usize,
+    pub(crate) has_hooks: bool,
 }
 
 /// How long a revocation waits for what is in flight, unless `revoke_timeout` is set.
@@ -43,8 +61,20 @@ pub(crate) struct Grace {
 
 impl Survey {
     pub(crate) fn new(now: Instant, until: Instant, stalled_after: Duration) -> Self {
-        let (blocked_at, delivered, oldest) = (u64::MAX, 0, Duration::ZERO);
-        Self { now, until, stalled_after, blocked_at, delivered, oldest }
+        Self {
+            now,
+            until,
+            stalled_after,
+            blocked_at: u64::MAX,
+            delivered: 0,
+            oldest: Duration::ZERO,
+            typical_call: Duration::ZERO,
+            longest_lane: 0,
+            serial_time: Duration::ZERO,
+            total_time: Duration::ZERO,
+            running: 0,
+            has_hooks: false,
+        }
     }
 
     fn block(&mut self, offset: Offset) {
@@ -52,13 +82,17 @@ impl Survey {
     }
 }
 
-/// A single failure is often transient, and giving up at it would repeat everything behind it.
-fn keeps_failing(tag: &Tag) -> bool {
-    tag.postponed_at().is_some() || (tag.last_error().is_some() && tag.tried() != 1)
+/// Returns whether the message's next attempt is expected to fail too.
+fn keeps_failing(tag: &Tag, now: Instant) -> bool {
+    match tag.postponed_at() {
+        Some(since) => now >= since + POSTPONED_MAX,
+        // A failure that has used no attempt belongs to an outage.
+        None => tag.last_error().is_some() && !(1..FAILURES_MAX).contains(&tag.tried()),
+    }
 }
 
 /// The lane's first message, if it will not finish before `until`.
-fn blocked_offset(lane: &Lane, until: Instant) -> Option<Offset> {
+fn blocked_offset(lane: &Lane, now: Instant, until: Instant) -> Option<Offset> {
     // The `Commit` for a kept message may lie above the ceiling.
     let kept = lane.kept.first().map(|held| held.message.offset());
     let discarded = lane.rest.discarded().map(|(first, _)| first);
@@ -69,7 +103,7 @@ fn blocked_offset(lane: &Lane, until: Instant) -> Option<Offset> {
         LaneState::Blocked(_) => true,
         _ => false,
     };
-    let first = lane.first().filter(|first| waits || keeps_failing(&first.tag));
+    let first = lane.first().filter(|first| waits || keeps_failing(&first.tag, now));
     kept.into_iter().chain(first.map(|first| first.message.offset())).chain(discarded).min()
 }
 
@@ -80,9 +114,38 @@ impl Shard {
         own.map(|it| it.message.offset().next().get()).max().unwrap_or(0)
     }
 
+    fn is_pinned(&self) -> bool {
+        !self.settings.is_stealable && !self.settings.has_futures
+    }
+
+    /// Adds the time that this shard needs for its `gaps` below the epoch's ceiling.
+    pub(crate) fn estimate(&self, epoch: &Epoch, gaps: usize, survey: &mut Survey) {
+        let call = match self.settings.has_futures {
+            // The pace leaves out the futures that wait.
+            true => self.stats.busy.div_f64(self.stats.call_us.len().max(1) as f64),
+            false => self.typical_call(),
+        };
+        let per_call = if self.settings.per_message { 1 } else { self.settings.batch_max };
+        let time = |messages: usize, per_call| call.mul_f64(messages.div_ceil(per_call) as f64);
+        let ceiling = epoch.ceiling().expect("the levelling has fixed a ceiling");
+        let lanes = self.lanes.iter().filter(|lane| lane.epoch == epoch.number);
+        let longest = lanes.map(|lane| lane.rest.count_below(ceiling)).max().unwrap_or(0);
+        let of_key = time(longest, per_call.min(self.per_lane()));
+        // The running call may be nearly over.
+        let of_shard = time(gaps, per_call).saturating_sub(call);
+        let serial = if self.is_pinned() { of_key.max(of_shard) } else { of_key };
+
+        survey.typical_call = survey.typical_call.max(call);
+        survey.longest_lane = survey.longest_lane.max(longest);
+        survey.serial_time = survey.serial_time.max(serial);
+        survey.total_time += of_shard;
+        survey.running += self.in_flight.calls().len();
+        survey.has_hooks |= self.settings.has_hooks;
+    }
+
+    /// Adds the messages that are running, and those that cannot finish.
     pub(crate) fn survey(&self, epoch: &Epoch, survey: &mut Survey) {
-        let (now, is_pinned) =
-            (survey.now, !self.settings.is_stealable && !self.settings.has_futures);
+        let (now, is_pinned) = (survey.now, self.is_pinned());
         if self.no_listener.is_some()
             || self.flow.as_ref().is_some_and(|flow| flow.shared.is_suspended(now))
             || (is_pinned && self.has_stalled_call(survey.stalled_after, now))
@@ -95,7 +158,7 @@ impl Shard {
             self.in_flight.messages().filter(|it| is_own(it.epoch))
         {
             let age = now.saturating_duration_since(since);
-            if age >= survey.stalled_after || keeps_failing(tag) {
+            if age >= survey.stalled_after || keeps_failing(tag, now) {
                 survey.block(message.offset());
             } else {
                 survey.oldest = survey.oldest.max(age);
@@ -109,7 +172,7 @@ impl Shard {
         survey.delivered += gaps.count() as u64;
 
         for lane in self.lanes.iter().filter(|lane| lane.epoch == epoch.number) {
-            if let Some(offset) = blocked_offset(lane, survey.until) {
+            if let Some(offset) = blocked_offset(lane, now, survey.until) {
                 survey.block(offset);
             }
         }

@@ -287,7 +287,7 @@ impl Shard {
     }
 
     /// How many messages of one lane a call may have.
-    fn per_lane(&self) -> usize {
+    pub(super) fn per_lane(&self) -> usize {
         if self.settings.distinct_keys { 1 } else { usize::MAX }
     }
 
@@ -309,6 +309,13 @@ impl Shard {
     /// Returns whether the listener takes batches that span lanes.
     fn batches_lanes(&self) -> bool {
         !self.settings.per_message && !self.settings.one_lane
+    }
+
+    /// Returns whether its next batch would not be full, even with the messages `in_channel`.
+    pub(crate) fn lacks_batch(&self, in_channel: usize) -> bool {
+        let size = self.scheduler.pace().messages();
+        let in_lanes = || self.lanes.callable_messages(size, self.per_lane());
+        self.batches_lanes() && in_lanes() + self.intake.pending_messages() + in_channel < size
     }
 
     fn has_partial_batch(&self) -> bool {

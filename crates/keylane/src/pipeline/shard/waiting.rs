@@ -216,6 +216,16 @@ impl Waiting {
         resident.messages + spilled.messages
     }
 
+    /// The number of its messages below this offset. If the offset lies among the spilled ones, all of
+    /// those count.
+    pub(super) fn count_below(&self, offset: u64) -> usize {
+        let spilled = self.tail.as_ref().and_then(|tail| tail.first());
+        if spilled.is_some_and(|first| first.get() < offset) {
+            return self.total();
+        }
+        self.front.messages.partition_point(|held| held.message.offset().get() < offset)
+    }
+
     /// Its first offsets, up to that of the first spilled message.
     pub(super) fn offsets(&self) -> impl Iterator<Item = Offset> {
         let spilled = self.tail.iter().filter_map(|tail| tail.first());

@@ -64,6 +64,11 @@ impl Queue {
         !self.is_held_back() && self.reading().is_some_and(|reading| reading.backlog.len() > 0)
     }
 
+    /// Returns whether fetched messages wait that a larger window would admit.
+    pub(in crate::pipeline) fn awaits_growth(&self, budget: &Budget) -> bool {
+        self.has_backlog() && self.reading().is_some_and(|it| budget.awaits_growth(it.used))
+    }
+
     pub(in crate::pipeline) fn is_at_barrier(&self) -> bool {
         self.reading().is_some_and(Reading::is_at_barrier)
     }

@@ -161,6 +161,10 @@ impl Queue {
         let is_free = !timed_out && !self.committer.is_under_way();
         let Left { watermark, unfinished, .. } = self.progress();
         let (queue, committed) = (self.id, self.committer.acknowledged());
+        let (messages, option) = (self.redelivered(turn.config), turn.source.metadata_option());
+        if messages > 0 {
+            turn.report(Event::WillRedeliver { queue: Some(queue), messages, option });
+        }
         self.release_lock(is_free, turn);
         self.gone();
         turn.source.release(queue);

@@ -30,6 +30,7 @@ impl Queue {
         }
         reading.seen = (messages, bytes);
         self.finished += finished;
+        turn.counters.finished += finished;
         self.has_news = true;
         self.count_outputs(turn);
         if turn.config.commit_count.is_some_and(|count| self.finished >= count) {

@@ -6,14 +6,18 @@
 //! unfinished messages are a suffix of its messages, so order holds.
 //!
 //! The watermark cannot pass a message that does not finish, and whatever finished above that one
-//! would be repeated. So the ceiling falls to the first such message.
+//! would be repeated. So the ceiling falls to the first such message. For the same reason, a levelling
+//! that ends halfway only adds duplicates, so each survey [decides](decide) whether it will finish.
 
 use std::time::{Duration, Instant};
 
+use self::decision::{Decision, Gaps, Outlook, Schedule, decide};
 use super::{Queue, Reading, State};
 use crate::pipeline::pull::turn::Turn;
 use crate::pipeline::shard::Survey;
 use crate::pipeline::shared::gate::GateState;
+
+mod decision;
 
 /// The interval of surveys, each of which visits every lane.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(50);
@@ -28,11 +32,9 @@ pub(super) enum Levelling {
 
 #[derive(Debug)]
 pub(super) struct Running {
-    began: Instant,
-    /// When the last call has to have returned.
-    calls_until: Instant,
-    /// The longest call that a survey has seen.
-    longest_call: Duration,
+    schedule: Schedule,
+    /// The most gaps that a survey has found below the current ceiling, and the time of the first one.
+    most: Option<(Gaps, Instant)>,
     survey_at: Instant,
 }
 
@@ -43,16 +45,7 @@ impl Levelling {
 
     pub(super) fn next_due(&self) -> Option<Instant> {
         let Self::Running(running) = self else { return None };
-        Some(running.survey_at.min(running.until()))
-    }
-}
-
-impl Running {
-    /// The time from which no call starts. It leaves a quarter of the time for calls and hooks, or
-    /// more if calls are slow: one that outlasts the handover is worse than the duplicates it saves.
-    fn until(&self) -> Instant {
-        let time = self.calls_until.saturating_duration_since(self.began);
-        self.began + time.saturating_sub((time / 4).max(2 * self.longest_call))
+        Some(running.survey_at.min(running.schedule.until()))
     }
 }
 
@@ -66,20 +59,37 @@ impl Queue {
             && reading.epoch.is_open()
             && reading.failure.is_none()
             && self.paused_at.is_none();
-        let begins = may_run && !reading.levelling.has_begun() && !self.can_store_finished(turn);
-        let State::Reading(reading) = &mut self.state else { return true };
-        if begins {
-            reading.fix_ceiling(turn);
-            let (began, longest_call) = (turn.now, Duration::ZERO);
-            let running = Running { began, calls_until, longest_call, survey_at: began };
-            reading.levelling = Levelling::Running(running);
-        }
-        if may_run && reading.continue_levelling(calls_until, turn) {
+        if may_run && self.continue_levelling(calls_until, turn) == Decision::Continue {
             return false;
         }
+        let State::Reading(reading) = &mut self.state else { return true };
         reading.levelling = Levelling::Over;
         reading.epoch.lower_ceiling(0);
         true
+    }
+
+    fn continue_levelling(&mut self, calls_until: Instant, turn: &Turn<'_>) -> Decision {
+        let (slot, is_revoked) = (self.slot, self.revocation.is_some());
+        let Some(reading) = self.reading_mut() else { return Decision::End };
+        let Some(watermark) = reading.watermark() else { return Decision::End };
+        if !reading.levelling.has_begun() {
+            reading.fix_ceiling(turn);
+            let schedule = Schedule::new(turn.now, calls_until, is_revoked);
+            reading.levelling =
+                Levelling::Running(Running { schedule, most: None, survey_at: turn.now });
+        }
+        let Levelling::Running(running) = &mut reading.levelling else { return Decision::End };
+        running.schedule.shorten(calls_until);
+        if reading.epoch.ceiling().is_none_or(|ceiling| watermark.get() >= ceiling) {
+            return Decision::End;
+        }
+        if turn.now < running.survey_at.min(running.schedule.until()) {
+            return Decision::Continue;
+        }
+        running.survey_at = turn.now + SURVEY_INTERVAL;
+        let is_covered = self.can_store_finished(turn);
+        let outlook = self.reading_mut().and_then(|it| it.survey(slot, is_covered, turn));
+        outlook.as_ref().map_or(Decision::End, decide)
     }
 
     /// Returns whether a commit would cover every finished message.
@@ -103,39 +113,58 @@ impl Reading {
         self.epoch.lower_ceiling(started.chain(finished).fold(watermark, u64::max));
     }
 
-    /// Returns whether further calls can still prevent a redelivery.
-    fn continue_levelling(&mut self, calls_until: Instant, turn: &Turn<'_>) -> bool {
+    /// Lowers the ceiling to the first message that cannot finish, and describes the gaps below it.
+    fn survey(&mut self, slot: usize, is_covered: bool, turn: &Turn<'_>) -> Option<Outlook> {
         let Self { levelling: Levelling::Running(running), tracker: Some(tracker), epoch, .. } =
             self
         else {
-            return false;
+            return None;
         };
-        running.calls_until = running.calls_until.min(calls_until);
-        let watermark = tracker.watermark().get();
-        let ceiling = || epoch.ceiling().expect("the levelling has fixed a ceiling");
-        if watermark < ceiling() && turn.now >= running.survey_at {
-            running.survey_at = turn.now + SURVEY_INTERVAL;
-            // Read before the survey: the watermark may rise during it.
-            let remaining = tracker.span_below(ceiling());
-            let mut survey = Survey::new(turn.now, running.until(), turn.config.stalled_after());
-            for cell in turn.shards.iter() {
-                let mut shard = cell.shard.lock();
-                shard.survey(epoch, &mut survey);
-                let has_lingered = shard.end_linger(|queue| queue == epoch.queue, turn.now);
-                drop(shard);
-                if cell.has_stalled_hook(turn.config.stalled_after(), turn.now) {
-                    survey.blocked_at = 0; // As for a stalled call of a pinned shard.
-                }
-                if has_lingered {
-                    cell.notify();
-                }
+        // Read before the survey: the watermark may rise during it.
+        let remaining = tracker.span_below(epoch.ceiling()?);
+        let stalled_after = turn.config.stalled_after();
+        let mut survey = Survey::new(turn.now, running.schedule.until(), stalled_after);
+        for cell in turn.shards.iter() {
+            let mut shard = cell.shard.lock();
+            shard.survey(epoch, &mut survey);
+            let has_lingered =
+                !is_covered && shard.end_linger(|queue| queue == epoch.queue, turn.now);
+            drop(shard);
+            if cell.has_stalled_hook(stalled_after, turn.now) {
+                survey.blocked_at = 0; // As for a stalled call of a pinned shard.
             }
-            if survey.delivered == remaining {
-                return false; // Only running calls are left, and the next step waits for those.
+            if has_lingered {
+                cell.notify();
             }
-            running.longest_call = running.longest_call.max(survey.oldest);
-            epoch.lower_ceiling(survey.blocked_at);
         }
-        watermark < ceiling() && turn.now < running.until()
+        if survey.blocked_at < epoch.ceiling()? {
+            epoch.lower_ceiling(survey.blocked_at);
+            running.most = None; // The gaps above it have not been closed.
+        }
+
+        let (mut all, mut by_shard) = (0, vec![0; turn.shards.len()]);
+        tracker.visit_gaps(epoch.ceiling()?, |outbox| {
+            all += 1;
+            if let Some(shard) = turn.order.shard_of(slot, outbox) {
+                by_shard[shard] += 1;
+            }
+        });
+        for (cell, gaps) in turn.shards.iter().zip(by_shard) {
+            cell.shard.lock().estimate(epoch, gaps, &mut survey);
+        }
+        running.schedule.note_calls(survey.typical_call, survey.oldest, survey.has_hooks);
+        let gaps = Gaps { all, of_one_key: survey.longest_lane };
+        let (most, since) = running.most.get_or_insert((gaps, turn.now));
+        // A key's messages are seen only once they have left the channel.
+        most.of_one_key = most.of_one_key.max(gaps.of_one_key);
+        let workers = survey.running.max(turn.config.shards);
+        Some(Outlook {
+            is_covered,
+            is_all_running: survey.delivered == remaining,
+            time_left: running.schedule.until().saturating_duration_since(turn.now),
+            listener_time: survey.serial_time.max(survey.total_time.div_f64(workers as f64)),
+            gaps,
+            earlier: (*most, turn.now.saturating_duration_since(*since)),
+        })
     }
 }

@@ -101,17 +101,23 @@ impl Reading {
 }
 
 impl Queue {
-    /// Takes what a sweep of the shards has found of this queue.
+    /// Takes what a sweep of the shards has found of this queue. `is_growing`: the window is full,
+    /// and grows if workers stay idle.
     pub(in crate::pipeline) fn swept(
         &mut self,
         found: &Backlogs,
         is_idle: bool,
+        is_growing: bool,
         turn: &mut Turn<'_>,
     ) {
-        let (has_budget, is_blocked) = (self.has_budget(), is_idle && self.has_backlog());
+        let has_budget = self.has_budget();
+        let is_blocked = is_idle && !is_growing && self.has_backlog();
         let Some(reading) = self.reading_mut().filter(|_| has_budget) else { return };
         if turn.config.parks() {
-            reading.park(found, is_idle || turn.config.tenants.is_some(), turn.budget);
+            // A narrowed window counts only runnable messages, as far as the largest one has room.
+            let has_room = turn.budget.is_narrowed()
+                && turn.budget.in_flight().messages < turn.config.in_flight_max;
+            reading.park(found, is_idle || has_room || turn.config.tenants.is_some(), turn.budget);
         }
         if is_blocked {
             self.note_blocking(found, turn);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{QueueId, Source};
 
-use super::{SCARCE, SourceLoop};
+use super::{SCARCE, Sizing, SourceLoop};
 use crate::observer::Event;
 use crate::pipeline::flow::permits::Permits;
 use crate::pipeline::shard::{Backlogs, SpillPlan, Sweep};
@@ -91,13 +91,15 @@ impl SourceLoop {
         let mut is_idle = is_scarce && self.has_idle_worker();
         // A quiet tenant's message may be anywhere behind a busy tenant's backlog.
         let reads_ahead = is_scarce && self.config.tenants.is_some() && self.shared.gate.admits();
-        if !is_idle && !is_active && !reads_ahead {
+        let is_growing = self.sizing.as_ref().is_some_and(Sizing::is_full);
+        if !is_idle && !is_active && !reads_ahead && !is_growing {
             return;
         }
         // An open breaker needs other keys to probe with.
         let is_probing = self.flow().is_some_and(|flow| flow.view().is_open);
         let (mut sweep, mut plan) = (Sweep::default(), self.spill_plan(now));
         let keeps_newest = self.config.newest_per_key.is_some();
+        let mut lacks_batch = false;
         for cell in self.shards.iter() {
             if self.config.parks() && !keeps_newest {
                 cell.park_waiting(&self.shared.signals, now);
@@ -109,6 +111,7 @@ impl SourceLoop {
             let has_loaded = plan.as_mut().is_some_and(|plan| shard.spill(plan));
             shard.sweep(&mut sweep);
             is_idle &= is_probing || !shard.driver.needs_permit;
+            lacks_batch |= is_growing && shard.lacks_batch(cell.waiting());
             drop(shard);
             if has_loaded {
                 cell.notify();
@@ -120,12 +123,16 @@ impl SourceLoop {
         let has_parked = is_active || !sweep.epochs.is_empty();
         for queue in queues.iter_mut().take_while(|_| has_parked) {
             let found = queue.reading().and_then(|it| sweep.epochs.get(&it.epoch.number));
-            queue.swept(found.unwrap_or(&nothing), is_idle, &mut turn);
+            queue.swept(found.unwrap_or(&nothing), is_idle, is_growing, &mut turn);
             if found.is_some_and(|found| queue.occupies_reserves(found, &turn)) {
                 evicted = Some(queue.id);
             }
         }
         evicted.into_iter().for_each(|queue| self.refetch(queue, now));
+        if let Some(sizing) = self.sizing.as_mut().filter(|_| is_growing) {
+            sizing.swept(is_idle || lacks_batch);
+            self.resize_window();
+        }
         if self.budget.parked_bytes() == before {
             self.parking.next_at = self.parking.next_at.max(now + SCARCE - SOON);
         }

@@ -39,6 +39,7 @@ pub(in crate::pipeline) struct Stopping {
     abandoned: Vec<Abandoned>,
     /// The messages that awaited an orderly listener's commit at the end.
     uncommitted: usize,
+    metadata_option: Option<&'static str>,
 }
 
 /// The time at which a stop ends its calls: up to a tenth of the time, at most a second, is kept
@@ -100,9 +101,14 @@ impl SourceLoop {
             self.shared.gate.pause(false);
             self.shards.notify();
         }
-        let (gate, abandoned) = (GateState::Open, Vec::new());
-        let allowed = asked.allowed;
-        self.stopping = Some(Stopping { began_at: now, allowed, gate, abandoned, uncommitted: 0 });
+        self.stopping = Some(Stopping {
+            began_at: now,
+            allowed: asked.allowed,
+            gate: GateState::Open,
+            abandoned: Vec::new(),
+            uncommitted: 0,
+            metadata_option: source.metadata_option(),
+        });
     }
 
     /// Lets no call begin any more. In a drain the shards first get all that was pulled; then they
@@ -182,6 +188,10 @@ impl SourceLoop {
             close_error: closed.err().map(|error| error.to_string()),
             took: now.saturating_duration_since(stopping.began_at),
         };
+        if report.redelivered > 0 {
+            let (messages, option) = (report.redelivered, stopping.metadata_option);
+            self.shared.reports.later(Event::WillRedeliver { queue: None, messages, option });
+        }
         self.shared.reports.end(report.to_string());
         if let Some(what) = self.shared.ending.internal() {
             return Err(Error::internal(what, report));

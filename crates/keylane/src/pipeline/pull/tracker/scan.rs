@@ -72,6 +72,17 @@ impl Tracker {
         })
     }
 
+    /// Passes the outbox of each unfinished message below this offset to `visit`.
+    pub(crate) fn visit_gaps(&self, offset: u64, mut visit: impl FnMut(u16)) {
+        let end = self.locate(offset);
+        for view in self.views(0).take_while(|view| view.seq < end) {
+            let bits = view.unfinished();
+            for bit in bits.iter().take_while(|bit| view.seq + (*bit as u64) < end) {
+                visit(view.outbox(bit));
+            }
+        }
+    }
+
     /// The first `most` runs of finished offsets from `from` on. Below `gaps_below`, offsets that were
     /// never registered make a run too: an earlier owner may have finished their messages.
     ///

@@ -1,0 +1,156 @@
+//! Decides how long a levelling may take, and whether it continues. No clock, lock or I/O.
+
+use std::time::{Duration, Instant};
+
+/// A revoked queue's healthy keys wait for its levelling, so that gets this long, or this many calls.
+const REVOCATION_TIME: Duration = Duration::from_secs(5);
+const REVOCATION_CALLS: u32 = 3;
+
+/// Progress is extrapolated once it has been observed for this long, over this many messages.
+const SAMPLE_TIME: Duration = Duration::from_secs(1);
+const SAMPLE_MESSAGES: usize = 4;
+
+/// The time that a levelling has.
+#[derive(Debug)]
+pub(super) struct Schedule {
+    began: Instant,
+    /// When the last call has to have returned.
+    calls_until: Instant,
+    is_revocation: bool,
+    typical_call: Duration,
+    longest_call: Duration,
+    has_hooks: bool,
+}
+
+impl Schedule {
+    pub(super) fn new(began: Instant, calls_until: Instant, is_revocation: bool) -> Self {
+        let (typical_call, longest_call) = (Duration::ZERO, Duration::ZERO);
+        Self { began, calls_until, is_revocation, typical_call, longest_call, has_hooks: false }
+    }
+
+    pub(super) fn shorten(&mut self, calls_until: Instant) {
+        self.calls_until = self.calls_until.min(calls_until);
+    }
+
+    pub(super) fn note_calls(&mut self, typical: Duration, oldest: Duration, has_hooks: bool) {
+        self.longest_call = self.longest_call.max(oldest).max(typical);
+        (self.typical_call, self.has_hooks) = (typical, has_hooks);
+    }
+
+    /// The time from which no call starts. It leaves room for the last calls and the hooks: one that
+    /// outlasts the handover is worse than the duplicates that it saves.
+    pub(super) fn until(&self) -> Instant {
+        let all = self.calls_until.saturating_duration_since(self.began);
+        let for_hooks = if self.has_hooks { all / 4 } else { Duration::ZERO };
+        let time = all.saturating_sub(for_hooks.max(2 * self.longest_call));
+        let brief = REVOCATION_TIME.max(REVOCATION_CALLS * self.typical_call);
+        self.began + if self.is_revocation { time.min(brief) } else { time }
+    }
+}
+
+/// The unfinished messages below the ceiling.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Gaps {
+    pub(super) all: usize,
+    /// Those that wait behind the key with the longest backlog.
+    pub(super) of_one_key: usize,
+}
+
+/// The result of a survey.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Outlook {
+    /// A commit would cover every finished message.
+    pub(super) is_covered: bool,
+    /// Every message between the watermark and the ceiling is running. The handover's next step waits
+    /// for those.
+    pub(super) is_all_running: bool,
+    pub(super) time_left: Duration,
+    /// The time that the gaps need at the listener's mean speed.
+    pub(super) listener_time: Duration,
+    pub(super) gaps: Gaps,
+    /// The gaps of an earlier survey, and its age.
+    pub(super) earlier: (Gaps, Duration),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Decision {
+    Continue,
+    End,
+}
+
+/// A levelling continues while it prevents redeliveries and is expected to finish in time.
+pub(super) fn decide(outlook: &Outlook) -> Decision {
+    let Outlook { gaps, earlier: (earlier, age), .. } = *outlook;
+    if outlook.is_covered || outlook.is_all_running || gaps.all == 0 {
+        return Decision::End;
+    }
+    // The listener's speed says nothing about rate limits, tickets or the load of other queues.
+    let needed = (outlook.listener_time)
+        .max(extrapolate(earlier.all, gaps.all, age))
+        .max(extrapolate(earlier.of_one_key, gaps.of_one_key, age));
+    if needed < outlook.time_left { Decision::Continue } else { Decision::End }
+}
+
+/// The time until a count reaches zero at its rate so far. Zero if the sample is too small.
+fn extrapolate(before: usize, now: usize, elapsed: Duration) -> Duration {
+    let closed = before.saturating_sub(now);
+    if closed < SAMPLE_MESSAGES || elapsed < SAMPLE_TIME {
+        return Duration::ZERO;
+    }
+    elapsed.mul_f64(now as f64 / closed as f64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Decision::{Continue, End};
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn a_levelling_continues_only_if_it_is_useful_and_will_finish() {
+        let gaps = |all, of_one_key| Gaps { all, of_one_key };
+        let base = Outlook {
+            is_covered: false,
+            is_all_running: false,
+            time_left: 5 * SECOND,
+            listener_time: 2 * SECOND,
+            gaps: gaps(600, 50),
+            earlier: (gaps(600, 50), Duration::ZERO),
+        };
+        let rows = [
+            (base, Continue),
+            (Outlook { is_covered: true, ..base }, End),
+            (Outlook { is_all_running: true, ..base }, End),
+            (Outlook { gaps: gaps(0, 0), ..base }, End),
+            (Outlook { listener_time: 6 * SECOND, ..base }, End),
+            (Outlook { time_left: Duration::ZERO, listener_time: Duration::ZERO, ..base }, End),
+            (Outlook { earlier: (gaps(900, 70), SECOND), ..base }, Continue),
+            (Outlook { earlier: (gaps(700, 70), SECOND), ..base }, End),
+            (Outlook { earlier: (gaps(900, 55), SECOND), ..base }, End),
+            (Outlook { earlier: (gaps(610, 55), SECOND / 2), ..base }, Continue),
+            (Outlook { earlier: (gaps(601, 51), 2 * SECOND), ..base }, Continue),
+        ];
+        for (outlook, expected) in rows {
+            assert_eq!(decide(&outlook), expected, "{outlook:?}");
+        }
+    }
+
+    #[test]
+    fn a_revocation_gets_a_few_seconds_or_calls_and_a_stop_its_deadline() {
+        let now = crate::time::Clock.now();
+        // Whether it is a revocation, the call, whether there are hooks, and the time out of 24 s.
+        let rows = [
+            (true, SECOND / 5, false, 5_000),
+            (true, 2 * SECOND, false, 6_000),
+            (true, 10 * SECOND, false, 4_000),
+            (false, SECOND / 5, false, 23_600),
+            (false, SECOND / 5, true, 18_000),
+        ];
+        for (is_revocation, call, has_hooks, expected) in rows {
+            let mut schedule = Schedule::new(now, now + 24 * SECOND, is_revocation);
+            schedule.note_calls(call, call / 2, has_hooks);
+            assert_eq!((schedule.until() - now).as_millis(), expected, "{schedule:?}");
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Sizes the default window: the number of runnable messages that may be in flight. A state machine of
+//! the source thread; the [budget](super::budget) enforces the result.
+//!
+//! A message waits for about `window / throughput` (Little's law), and shards drift apart by as much.
+//! So the window is [`PERIOD`] of measured throughput, within these bounds:
+//!
+//! - It has a few calls for each worker, which is also its size at the start.
+//! - It never limits throughput: it doubles while it is full and a worker lacks messages.
+//! - It never exceeds `in_flight_max`.
+
+use std::time::{Duration, Instant};
+
+/// The work that the window holds, and the period over which throughput is measured.
+const PERIOD: Duration = Duration::from_secs(2);
+
+/// One queue may get only half of the window. That leaves each worker a running call and the next one.
+const CALLS_PER_WORKER: usize = 4;
+
+/// With fewer messages, each one would wake the source thread, and each small fetch pause its queue.
+const MIN: usize = 32;
+
+/// The size of the default window.
+#[derive(Debug)]
+pub(super) struct Window {
+    max: usize,
+    /// The messages that all workers can have in calls at once.
+    capacity: usize,
+    /// The size that starving workers have demanded. It halves with each period.
+    demanded: usize,
+    was_starving: bool,
+    period_began: Instant,
+    /// The count of finished messages when this period began, and now.
+    finished_before: u64,
+    finished: u64,
+    /// The throughput of the last period, in messages per [`PERIOD`].
+    last_period: u64,
+}
+
+impl Window {
+    pub(super) fn new(max: usize, capacity: usize, now: Instant) -> Self {
+        Self {
+            max,
+            capacity,
+            demanded: 0,
+            was_starving: false,
+            period_began: now,
+            finished_before: 0,
+            finished: 0,
+            last_period: 0,
+        }
+    }
+
+    pub(super) fn size(&self) -> usize {
+        // The running period counts at once, so a fast listener doubles the window with each round.
+        let measured = self.last_period.max(self.finished - self.finished_before);
+        let measured = usize::try_from(measured).unwrap_or(usize::MAX);
+        let least = self.capacity.saturating_mul(CALLS_PER_WORKER).max(MIN);
+        measured.max(least).max(self.demanded).min(self.max)
+    }
+
+    /// Takes the number of messages that have finished since the start.
+    pub(super) fn measure(&mut self, finished: u64, now: Instant) {
+        debug_assert!(finished >= self.finished, "the count never falls");
+        self.finished = finished;
+        let elapsed = now.saturating_duration_since(self.period_began);
+        if elapsed < PERIOD {
+            return;
+        }
+        let scaled = u128::from(finished - self.finished_before) * PERIOD.as_micros();
+        self.last_period = u64::try_from(scaled / elapsed.as_micros()).unwrap_or(u64::MAX);
+        (self.period_began, self.finished_before) = (now, finished);
+        self.demanded /= 2;
+    }
+
+    /// Takes a sample of the workers. They starve if the window is full while one of them is idle or
+    /// cannot fill a batch.
+    ///
+    /// A single such sample changes nothing, because parking or work stealing may be about to cure it.
+    pub(super) fn sample(&mut self, capacity: usize, is_starving: bool) {
+        self.capacity = capacity;
+        if is_starving && self.was_starving {
+            self.demanded = self.size().saturating_mul(2).min(self.max);
+        }
+        self.was_starving = is_starving;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Finishes `rate` messages in each second, and returns the sizes after each one.
+    fn run(window: &mut Window, now: &mut Instant, rate: u64, seconds: usize) -> Vec<usize> {
+        let second = |_| {
+            *now += Duration::from_secs(1);
+            window.measure(window.finished + rate, *now);
+            window.size()
+        };
+        (0..seconds).map(second).collect()
+    }
+
+    #[test]
+    fn the_size_follows_two_seconds_of_throughput_within_its_bounds() {
+        let mut now = crate::time::Clock.now();
+        let mut window = Window::new(10_000, 64, now);
+        assert_eq!(window.size(), 256);
+        assert_eq!(run(&mut window, &mut now, 320, 4), [320, 640, 640, 640]);
+        assert_eq!(run(&mut window, &mut now, 50_000, 2), [10_000, 10_000]);
+        assert_eq!(run(&mut window, &mut now, 32, 2), [10_000, 256]);
+    }
+
+    #[test]
+    fn lasting_starvation_doubles_the_size_until_it_ends() {
+        let mut now = crate::time::Clock.now();
+        let mut window = Window::new(1_500, 64, now);
+        let sizes = [true, false, true, true, true, true, false].map(|is_starving| {
+            window.sample(64, is_starving);
+            window.size()
+        });
+        assert_eq!(sizes, [256, 256, 256, 512, 1_024, 1_500, 1_500]);
+        assert_eq!(run(&mut window, &mut now, 0, 6), [1_500, 750, 750, 375, 375, 256]);
+    }
+}
