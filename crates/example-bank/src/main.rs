@@ -9,6 +9,7 @@
 //! ```
 //!
 //! The topic and the consumer group are `bank`, or what `TOPIC` says. Invalid entries go to `bank-dead`.
+//! The consumer creates `bank-state`, where it stores which entries are finished.
 #![expect(clippy::print_stdout, reason = "an example shows what it does")]
 
 mod database;
@@ -41,7 +42,9 @@ fn main() -> Result<(), BoxError> {
 }
 
 fn run(name_server: &str, topic: &str, database_url: String) -> Result<(), BoxError> {
-    let config = Config::new([name_server], topic).subscribe(topic, "*");
+    let config = Config::new([name_server], topic)
+        .subscribe(topic, "*")
+        .state_topic(format!("{topic}-state"));
     let source = RocketMqSource::new(config.key(KeyFrom::Property("__SHARDINGKEY".to_owned())))?;
     let dead =
         RocketMqDeadLetters::to_topic([name_server], dead_letter_topic(topic), Access::new())?;

@@ -106,7 +106,7 @@ struct Inner {
 }
 
 /// Nobody is interested.
-struct Deaf;
+pub(crate) struct Deaf;
 
 impl Listen for Deaf {
     fn request(&self, _: &str, _: &Frame, _: Responder) -> bool {

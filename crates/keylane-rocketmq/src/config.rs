@@ -1,8 +1,9 @@
 //! What a consumer group needs to be told, and what is refused before anything is started.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use crate::client::{Client, parse_name_servers};
+use crate::client::{Client, Deaf, parse_name_servers};
 use crate::filter::Filter;
 use crate::wire::properties::is_plain;
 use crate::{Access, Allocation, Error, KeyFrom, Unreadable};
@@ -50,6 +51,15 @@ pub struct Config {
     pub(crate) lock_lease: Duration,
     pub(crate) traces: bool,
     pub(crate) trace_topic: String,
+    pub(crate) state_topic: Option<StateTopic>,
+    pub(crate) handover_max_age: Duration,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct StateTopic {
+    pub(crate) name: String,
+    /// See [`crate::service::share_state_topic`].
+    pub(crate) is_of_service: bool,
 }
 
 impl Config {
@@ -83,6 +93,9 @@ impl Config {
             lock_lease: Duration::from_secs(30),
             traces: false,
             trace_topic: Self::TRACE_TOPIC.to_owned(),
+            state_topic: None,
+            // Long enough for a deployment, and for Kubernetes' longest restart backoff.
+            handover_max_age: Duration::from_secs(600),
         }
     }
 
@@ -170,6 +183,29 @@ impl Config {
     #[must_use]
     pub fn client_id(mut self, client_id: impl Into<String>) -> Self {
         self.client_id = Some(client_id.into());
+        self
+    }
+
+    /// Stores in this topic which messages are finished above the committed offsets, so that a stop or
+    /// rebalance does not redeliver them. Default: none.
+    ///
+    /// Give each group its own topic, and all its members the same. A missing topic is created if the
+    /// broker allows that; otherwise the log shows the `mqadmin` command. While the topic is
+    /// unavailable, or a member without it is in the group, the source works as if this were not set.
+    ///
+    /// The member appends `@state-` and a hash to its [client id](Self::client_id).
+    #[must_use]
+    pub fn state_topic(mut self, topic: impl Into<String>) -> Self {
+        self.state_topic = Some(StateTopic { name: topic.into(), is_of_service: false });
+        self
+    }
+
+    /// How long a record in the [state topic](Self::state_topic) is trusted. Default 10 min. A group
+    /// that was stopped for longer resumes at its committed offsets, because another client may have
+    /// replayed messages meanwhile.
+    #[must_use]
+    pub fn handover_max_age(mut self, age: Duration) -> Self {
+        self.handover_max_age = age;
         self
     }
 
@@ -346,6 +382,14 @@ impl Config {
         if self.traces {
             check_name("message_trace: topic", &self.trace_topic, TOPIC_MAX)?;
         }
+        if let Some(StateTopic { name, .. }) = &self.state_topic {
+            check_name("state_topic", name, TOPIC_MAX)?;
+            if *name == self.retry_topic() || self.subscriptions.iter().any(|it| it.0 == *name) {
+                return Err(Error::configuration(format!(
+                    "state_topic {name:?}: it must not be a consumed topic"
+                )));
+            }
+        }
         if self.client_id.as_deref().is_some_and(|id| id.is_empty() || !is_plain(id)) {
             return Err(Error::configuration("client_id: empty, or with control characters"));
         }
@@ -359,6 +403,16 @@ impl Config {
         within("rebalance_every", self.rebalance_every, ms(50), seconds(600))?;
         within("route_every", self.route_every, ms(50), seconds(600))?;
         within("lock_lease", self.lock_lease, ms(100), seconds(600))
+    }
+
+    /// A client with its own connections, which is no member.
+    pub(crate) fn client(&self) -> Result<Client, Error> {
+        Client::open(
+            self.name_servers.clone(),
+            self.access.clone(),
+            self.call_timeout,
+            Arc::new(Deaf),
+        )
     }
 
     pub(crate) fn retry_topic(&self) -> String {
@@ -428,6 +482,14 @@ mod tests {
         assert_eq!(
             rejected(config().subscribe("u", " || ")),
             "subscribe: \" || \" for topic \"u\" is neither \"*\" nor tags as in \"a || b\""
+        );
+        assert_eq!(
+            rejected(config().state_topic("")),
+            format!("state_topic \"\": 1 to 127 {allowed}")
+        );
+        assert_eq!(
+            rejected(config().state_topic("t")),
+            "state_topic \"t\": it must not be a consumed topic"
         );
         assert_eq!(
             rejected(config().client_id("")),

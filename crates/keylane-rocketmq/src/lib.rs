@@ -39,8 +39,8 @@
 //! The source locks its queues at the broker as Java's orderly consumer does, so both can share a
 //! group if they have the same subscriptions and allocation strategy. A killed member keeps its
 //! queues until its locks expire, by default after 60 s, or until it restarts with the same
-//! [`Config::client_id`]. RocketMQ stores no commit metadata, so a restart redelivers everything from
-//! the committed offset on.
+//! [`Config::client_id`]. Brokers store one offset per queue, so a restart redelivers everything from
+//! there on, unless all members have a [`Config::state_topic`].
 //!
 //! # Not supported
 //!
@@ -60,6 +60,8 @@ mod filter;
 pub mod fuzz;
 mod key;
 mod outgoing;
+#[doc(hidden)]
+pub mod service;
 mod source;
 #[cfg(feature = "tls")]
 mod tls;

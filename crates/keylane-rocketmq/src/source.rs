@@ -23,6 +23,7 @@
 //! | `acknowledged` | whether a broker has forgotten a commit, or an operator has moved the offset |
 //! | `resend` | how an operator's resend reaches the listener |
 //! | `starts` | where a group begins a topic that it has never read |
+//! | `handover` | which commit metadata a new owner gets from the state topic |
 //!
 //! Trouble of one broker is reported by its queues, and lasts in [`Source::status`] until the broker
 //! has answered. [`Source::poll`] itself fails only when there is nothing to read at all, so that the
@@ -39,8 +40,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use keylane_source::{
-    Commit, FetchLimits, MessageTracer, Position, QueueId, QueueLocks, SeekTo, Source, SourceError,
-    SourceEvent, SourceStatus, SourceWaker,
+    FetchLimits, Position, QueueId, SeekTo, SourceError, SourceEvent, SourceStatus,
 };
 
 use crate::channel::receive;
@@ -53,6 +53,8 @@ use acknowledged::Acknowledged;
 use fetches::Fetches;
 use first_commits::FirstCommits;
 use group::Group;
+use handover::Handover;
+pub use handover::withdraw;
 use incoming::{Bell, Ears, Incoming, LookUp};
 use lock_names::LockNames;
 use locking::LockRequest;
@@ -76,7 +78,9 @@ mod fetches;
 mod first_commits;
 mod group;
 mod handle;
+mod handover;
 mod incoming;
+mod interface;
 mod lock_names;
 mod locking;
 mod locks;
@@ -101,12 +105,19 @@ mod subscriptions;
 /// it is not zero, is in `keylane.flag`.
 ///
 /// Only masters are read. While a broker has none, its queues stall and report a problem.
-#[derive(Debug)]
-pub struct RocketMqSource(Box<Member>);
+pub struct RocketMqSource {
+    member: Box<Member>,
+    /// With a state topic, from the first poll on.
+    handover: Option<Box<Handover>>,
+}
 
 pub(crate) struct Member {
     config: Config,
     client_id: String,
+    /// Ends the client ids of all members with this state topic. Empty without one.
+    mark: String,
+    /// A broker has listed a member without the mark, and the handover does not know yet.
+    has_listed_outsider: bool,
     client: Client,
     inbox: Receiver<Incoming>,
     outbox: Sender<Incoming>,
@@ -174,35 +185,31 @@ impl RocketMqSource {
         let name_servers = config.name_servers.clone();
         let (access, timeout) = (config.access.clone(), config.call_timeout);
         let client = Client::open(name_servers, access, timeout, Arc::new(ears))?;
-        let unique_id = unique_client_id();
-        let client_id = config.client_id.clone().unwrap_or_else(|| unique_id.clone());
-        let reading = |data: &SubscriptionData| {
-            let reading = Reading {
-                key: config.key.clone().unwrap_or_default(),
-                tags: data.tags_set.iter().cloned().map(Into::into).collect(),
-                has_sql: data.is_sql(),
-                unreadable: config.unreadable,
-            };
-            (data.topic.clone(), Arc::new(reading))
-        };
+        let mark = config.state_topic.as_ref().map(|it| handover::member_mark(&it.name));
+        let mark = mark.unwrap_or_default();
+        let unique_id = unique_client_id() + &mark;
+        let own_id = config.client_id.clone().map(|id| id + &mark);
+        let client_id = own_id.clone().unwrap_or_else(|| unique_id.clone());
         let started_ms = now_ms();
         let subscriptions = Subscriptions::new(&config, started_ms);
         let sampled = config.subscriptions.iter().filter(|_| config.key.is_none());
         let member = Member {
             group: Group::new(&config, client_id.clone(), Instant::now()),
-            readings: subscriptions.iter().map(reading).collect(),
+            readings: subscriptions.iter().map(|data| reading(&config, data)).collect(),
             key_samples: sampled.map(|(topic, _)| (topic.clone(), KeySample::default())).collect(),
             trace: config.traces.then(|| Trace::start(&config, random())).transpose()?,
             subscriptions,
             started_ms,
             lock_calls: LockCalls::new(config.lock_lease),
-            lock_names: LockNames::new(config.client_id.clone(), unique_id),
+            lock_names: LockNames::new(own_id, unique_id),
             unnamed_locks: Vec::new(),
             outsiders: Outsiders::new(&config.group, config.check_every, Instant::now()),
             bell: Bell { rung: Arc::new(AtomicBool::new(false)), outbox: outbox.clone() },
             limits: FetchLimits { messages: config.pull_messages, bytes: config.pull_bytes },
             config,
             client_id,
+            mark,
+            has_listed_outsider: false,
             client,
             inbox,
             outbox,
@@ -232,91 +239,18 @@ impl RocketMqSource {
             errors: VecDeque::new(),
             closing: false,
         };
-        Ok(Self(Box::new(member)))
+        Ok(Self { member: Box::new(member), handover: None })
     }
 
     /// The name of this member in the group.
     pub fn client_id(&self) -> &str {
-        &self.0.client_id
+        &self.member.client_id
     }
 
     /// The counters of [`Config::message_trace`]. They stay valid after a consumer has taken the
     /// source, and are zero if tracing is off.
     pub fn trace_counters(&self) -> TraceCounters {
-        self.0.trace.as_ref().map(Trace::counters).unwrap_or_default()
-    }
-}
-
-impl Source for RocketMqSource {
-    fn poll(
-        &mut self,
-        limits: FetchLimits,
-        wait: Duration,
-        events: &mut Vec<SourceEvent>,
-    ) -> Result<(), SourceError> {
-        self.0.poll(limits, wait, events)
-    }
-
-    fn seek(&mut self, queue: QueueId, to: SeekTo) {
-        self.0.seek(queue, to);
-    }
-
-    fn pause(&mut self, queue: QueueId) {
-        if let Some(queue) = self.0.queues.get_mut(&queue) {
-            queue.pause();
-        }
-    }
-
-    fn resume(&mut self, queue: QueueId) {
-        if let Some(known) = self.0.queues.get_mut(&queue) {
-            known.resume();
-            self.0.look_at(queue);
-        }
-    }
-
-    fn commit(&mut self, commit: Commit) {
-        self.0.commit(commit);
-    }
-
-    fn look_up_committed(&mut self, queue: QueueId) {
-        self.0.look_up_committed(queue);
-    }
-
-    fn settle_start(&mut self, queue: QueueId, start: SeekTo) {
-        self.0.settle_start(queue, start);
-    }
-
-    fn status(&self) -> SourceStatus {
-        self.0.status()
-    }
-
-    fn release(&mut self, queue: QueueId) {
-        self.0.release(queue);
-    }
-
-    fn waker(&self) -> SourceWaker {
-        let bell = self.0.bell.clone();
-        SourceWaker::new(move || bell.ring())
-    }
-
-    fn begin_position(&self, queue: QueueId) -> Option<Position> {
-        self.0.begins.get(queue)
-    }
-
-    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
-        Some(&mut self.0.lock_calls)
-    }
-
-    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
-        self.0.trace.as_ref().map(Trace::tracer)
-    }
-
-    fn close(
-        &mut self,
-        timeout: Duration,
-        events: &mut Vec<SourceEvent>,
-    ) -> Result<(), SourceError> {
-        self.0.close(timeout, events)
+        self.member.trace.as_ref().map(Trace::counters).unwrap_or_default()
     }
 }
 
@@ -501,6 +435,12 @@ impl Member {
     }
 }
 
+impl std::fmt::Debug for RocketMqSource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("RocketMqSource").field(&self.member).finish()
+    }
+}
+
 impl std::fmt::Debug for Member {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Member")
@@ -509,6 +449,17 @@ impl std::fmt::Debug for Member {
             .field("queues", &self.queues.len())
             .finish_non_exhaustive()
     }
+}
+
+/// A subscription's topic, and how its messages are read.
+fn reading(config: &Config, data: &SubscriptionData) -> (String, Arc<Reading>) {
+    let reading = Reading {
+        key: config.key.clone().unwrap_or_default(),
+        tags: data.tags_set.iter().cloned().map(Into::into).collect(),
+        has_sql: data.is_sql(),
+        unreadable: config.unreadable,
+    };
+    (data.topic.clone(), Arc::new(reading))
 }
 
 fn heartbeat(client_id: &str, group: &str, subscriptions: &Subscriptions) -> HeartbeatData {

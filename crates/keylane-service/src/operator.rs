@@ -13,7 +13,7 @@ use crate::state::directory::{self, Directory};
 use crate::state::link::Link;
 use crate::state::roster::SILENT_MS;
 use crate::state::survey::Survey;
-use crate::state::{Clients, Location, handover, now_ms};
+use crate::state::{Clients, Location, now_ms};
 pub use crate::version::BUILD;
 pub use deployment::Deployment;
 
@@ -138,10 +138,12 @@ pub fn withdraw(
     group: &str,
     queues: &[QueueId],
 ) -> Result<(), SourceError> {
-    for queue in queues.iter().filter(|queue| queue.broker().is_some()) {
-        if handover::read_slot(client, group, *queue)? != handover::Token::NONE {
-            handover::write_slot(client, group, *queue, handover::Token::NONE)?;
-        }
-    }
-    Ok(())
+    let mut queues = queues.iter().filter(|queue| queue.broker().is_some());
+    #[cfg(feature = "rocketmq")]
+    let withdraw = keylane::rocketmq::service::withdraw;
+    #[cfg(not(feature = "rocketmq"))]
+    let withdraw = |_: &mut dyn TopicClient, _, _| {
+        Err(SourceError::fatal("this program was built without the feature rocketmq"))
+    };
+    queues.try_for_each(|queue| withdraw(client, group, *queue))
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use keylane::source::{Source, TopicClient};
 use keylane::{Ack, BoxError, DeadLetter, DeadLetterSink, Position, QueueId};
@@ -110,9 +110,16 @@ pub(crate) struct Subscription {
     pub(crate) budgets: Budgets,
     /// The forwarder's, which it reads from the same settings.
     reply_topic: Option<String>,
-    /// Ends the client id of a RocketMQ member that stores commit metadata in a state topic.
-    #[cfg_attr(not(feature = "rocketmq"), allow(dead_code, reason = "only RocketMQ reads it"))]
-    pub(crate) member_mark: Option<String>,
+    pub(crate) handover: Handover,
+}
+
+/// How a RocketMQ member stores commit metadata, if it has a state topic.
+#[derive(Debug, Clone, Default)]
+#[cfg_attr(not(feature = "rocketmq"), allow(dead_code, reason = "only RocketMQ reads it"))]
+pub(crate) struct Handover {
+    /// The setting that turns it off.
+    pub(crate) off: Option<&'static str>,
+    pub(crate) max_age: Option<Duration>,
 }
 
 impl Subscription {

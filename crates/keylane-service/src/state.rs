@@ -9,7 +9,6 @@
 //! | [`controls`] | which entry a request writes, and what the entries put in force |
 //! | [`pacer`], [`holds`] | a member's [`shares`] of the group's rate limits, and tenants' holds |
 //! | [`gate`] | keeps the source closed until the state is applied, and pauses partitions |
-//! | [`handover`] | commit metadata for RocketMQ |
 //! | [`directory`], [`survey`] | the members' reports, and the partitions that nobody owns |
 //! | [`cadence`] | how often and how much a member of a large group writes |
 //! | [`letters`] | counts dead letters for the reports |
@@ -28,7 +27,6 @@ pub(crate) mod controls;
 pub(crate) mod directory;
 pub(crate) mod entries;
 pub(crate) mod gate;
-pub(crate) mod handover;
 pub(crate) mod history;
 pub(crate) mod holds;
 pub(crate) mod letters;

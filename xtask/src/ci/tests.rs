@@ -29,7 +29,7 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
 /// Runs the tests that have a long form and belong to no other stage.
 fn run_long_forms() -> Ended {
     for (binary, filter) in
-        [("keylane-service", "handover::checker::"), ("keylane::it", "crashes::on_log::")]
+        [("keylane-rocketmq", "handover::checker::"), ("keylane::it", "crashes::on_log::")]
     {
         let mut tests = nextest::binary(binary)?;
         tests.arg(filter).envs(Depth::Full.variables());

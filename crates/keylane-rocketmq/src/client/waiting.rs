@@ -129,11 +129,20 @@ impl Client {
         let cluster = self.cluster()?;
         let brokers = cluster.broker_addr_table.values();
         let masters: Vec<&String> = brokers.filter_map(|b| b.broker_addrs.get("0")).collect();
+        self.create_topic_at(&masters, topic, queues)
+    }
+
+    pub(crate) fn create_topic_at(
+        &self,
+        masters: &[&String],
+        topic: &str,
+        queues: u32,
+    ) -> Result<Arc<Route>, Error> {
         if masters.is_empty() {
             let error = Error::unreachable("there is no broker");
             return Err(error.doing(format_args!("create topic {topic}")));
         }
-        for master in &masters {
+        for master in masters {
             self.invoke(master, request::create_topic(topic, queues), reply::done)
                 .map_err(|e| e.doing(format_args!("create topic {topic} at {master}")))?;
         }

@@ -43,6 +43,8 @@ impl Member {
             Incoming::End { queue, answer } => self.end_came(queue, answer, now),
             Incoming::Members { topic, address, answer } => {
                 let listed = answer.iter().flatten().filter(|id| **id == self.client_id).count();
+                self.has_listed_outsider |=
+                    answer.iter().flatten().any(|id| !id.ends_with(&self.mark));
                 // A proxy learns of another proxy's members only after a delay.
                 if listed == 1 && !self.group.is_proxy(&address) {
                     self.lock_names.listed_alone(&address);

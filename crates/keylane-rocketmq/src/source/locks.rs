@@ -17,6 +17,7 @@ use keylane_source::{LockReply, LockTag, QueueId, QueueLocks, SourceError};
 pub(crate) struct LockCalls {
     lease: Duration,
     calls: Vec<LockCall>,
+    was_used: bool,
 }
 
 #[derive(Debug)]
@@ -27,7 +28,12 @@ pub(crate) enum LockCall {
 
 impl LockCalls {
     pub(crate) fn new(lease: Duration) -> Self {
-        Self { lease, calls: Vec::new() }
+        Self { lease, calls: Vec::new(), was_used: false }
+    }
+
+    /// Whether the engine has ever requested a lock.
+    pub(crate) fn was_used(&self) -> bool {
+        self.was_used
     }
 
     pub(crate) fn take(&mut self) -> Vec<LockCall> {
@@ -41,6 +47,7 @@ impl QueueLocks for LockCalls {
     }
 
     fn acquire(&mut self, queues: &[QueueId], tag: LockTag) {
+        self.was_used = true;
         self.calls.push(LockCall::Acquire(queues.to_vec(), tag));
     }
 

@@ -29,6 +29,7 @@ mod resets;
 mod rollback;
 mod secure;
 mod starts;
+mod state_topic;
 mod topology;
 mod trace;
 mod trouble;

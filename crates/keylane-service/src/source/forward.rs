@@ -48,6 +48,10 @@ macro_rules! forward_source {
             self.$source.metadata_max()
         }
 
+        fn metadata_option(&self) -> Option<&'static str> {
+            self.$source.metadata_option()
+        }
+
         fn due_position(&self, queue: keylane::QueueId) -> Option<keylane::Position> {
             self.$source.due_position(queue)
         }

@@ -52,12 +52,14 @@ impl RocketMq {
             }
             Some(topic) => Some(Letters::Topic(topic.clone())),
         };
-        if let Some(mark) = &subscription.member_mark {
-            table.mark_client_id(mark);
-        }
         let access = table.access(settings)?;
         let config = Config::new(&table.servers, &group).access(access.clone());
-        let config = table.subscribe(config, &subscription.topics, settings)?;
+        let mut config = table.subscribe(config, &subscription.topics, settings)?;
+        if let (Some(topic), None) = (&subscription.state_topic, subscription.handover.off) {
+            config = keylane::rocketmq::service::share_state_topic(config, topic);
+        }
+        let config =
+            subscription.handover.max_age.into_iter().fold(config, Config::handover_max_age);
         Ok(Self {
             config: table.tune(config, settings)?,
             key: table.key().unwrap_or_default(),

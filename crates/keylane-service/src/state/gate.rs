@@ -15,8 +15,6 @@ use keylane::source::{
 use keylane::{Consumer, Message, Position, QueueId, SeekTo};
 use parking_lot::Mutex;
 
-use super::handover::{Handover, METADATA_MAX};
-
 /// A closed source cannot be woken, so it waits in steps of this length.
 const CLOSED_POLL: Duration = Duration::from_millis(20);
 
@@ -103,16 +101,17 @@ pub(crate) struct Gated {
     source: Box<dyn Source>,
     gate: Arc<Gate>,
     pauses: Pauses,
-    handover: Option<Handover>,
+    /// The setting that stands for the source's metadata option, unless the program has made the source.
+    metadata_setting: Option<&'static str>,
 }
 
 impl Gated {
     pub(crate) fn new(
         source: Box<dyn Source>,
         gate: Arc<Gate>,
-        handover: Option<Handover>,
+        metadata_setting: Option<&'static str>,
     ) -> Self {
-        Self { source, gate, pauses: Pauses::default(), handover }
+        Self { source, gate, pauses: Pauses::default(), metadata_setting }
     }
 }
 
@@ -141,34 +140,25 @@ impl Source for Gated {
             return Ok(());
         }
         let before = events.len();
-        let polled = match &mut self.handover {
-            Some(handover) => handover.poll(&mut *self.source, limits, wait, events),
-            None => self.source.poll(limits, wait, events),
-        };
+        let polled = self.source.poll(limits, wait, events);
         events[before..].iter().for_each(|event| self.pauses.observe(event));
         polled
     }
 
     fn commit(&mut self, commit: Commit) {
-        match &mut self.handover {
-            Some(handover) => handover.commit(commit),
-            None => self.source.commit(commit),
-        }
+        self.source.commit(commit);
     }
 
     fn look_up_committed(&mut self, queue: QueueId) {
-        self.handover.iter_mut().for_each(|handover| handover.expect_lookup(queue));
         self.source.look_up_committed(queue);
     }
 
     fn settle_start(&mut self, queue: QueueId, start: SeekTo) {
-        self.handover.iter_mut().for_each(|handover| handover.expect_lookup(queue));
         self.source.settle_start(queue, start);
     }
 
     fn release(&mut self, queue: QueueId) {
         self.pauses.assigned.remove(&queue);
-        self.handover.iter_mut().for_each(|handover| handover.release(queue));
         self.source.release(queue);
     }
 
@@ -184,7 +174,11 @@ impl Source for Gated {
     }
 
     fn metadata_max(&self) -> usize {
-        if self.handover.is_some() { METADATA_MAX } else { self.source.metadata_max() }
+        self.source.metadata_max()
+    }
+
+    fn metadata_option(&self) -> Option<&'static str> {
+        self.source.metadata_option().map(|option| self.metadata_setting.unwrap_or(option))
     }
 
     fn close(
@@ -192,10 +186,7 @@ impl Source for Gated {
         timeout: Duration,
         events: &mut Vec<SourceEvent>,
     ) -> Result<(), SourceError> {
-        match self.handover.as_mut().filter(|_| self.gate.is_open()) {
-            Some(handover) => handover.close(&mut *self.source, timeout, events),
-            None => self.source.close(timeout, events),
-        }
+        self.source.close(timeout, events)
     }
 
     fn seek(&mut self, queue: QueueId, to: SeekTo) {

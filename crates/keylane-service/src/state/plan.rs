@@ -7,7 +7,6 @@ use keylane::source::Source;
 
 use super::controls::GroupLimits;
 use super::gate::{Gate, Gated};
-use super::handover::{self, Handover};
 use super::letters::Tally;
 use super::link::{self, Link};
 use super::survey::Survey;
@@ -15,11 +14,8 @@ use super::{Clients, Location};
 use crate::check::Finding;
 use crate::protocol::{GroupLimit, RateSpec};
 use crate::settings::Time;
-use crate::source::{Broker, Sink, Subscription};
+use crate::source::{Broker, Handover, Sink, Subscription};
 use crate::{Error, Settings};
-
-/// Long enough for a deployment, and for Kubernetes' longest restart backoff.
-const HANDOVER_MAX_AGE: Duration = Duration::from_secs(600);
 
 /// The settings of a service that has a state topic.
 #[derive(Debug, Clone)]
@@ -27,13 +23,11 @@ pub(crate) struct StateSettings {
     topic: String,
     /// How long a starting member waits for the topic. `None`: indefinitely.
     pub(crate) wait_max: Option<Duration>,
-    /// `None` turns the handover off.
-    handover_max_age: Option<Duration>,
     pub(crate) limits: GroupLimits,
 }
 
 impl StateSettings {
-    /// Also gives the subscription its [mark](Subscription::member_mark), so it precedes the broker.
+    /// Also gives the subscription its [handover](Subscription::handover), so it precedes the broker.
     pub(crate) fn read(
         settings: &mut Settings,
         subscription: &mut Subscription,
@@ -52,11 +46,10 @@ impl StateSettings {
         let Some(topic) = topic else { return Ok(None) };
         subscription.state_topic = Some(topic.clone());
         // Without locks, two members can read a queue at once, and neither's list would be true.
-        let is_off = settings.is_off("handover_max_age") || settings.is_off("queue_locks");
-        let handover_max_age = (!is_off).then(|| max_age.map_or(HANDOVER_MAX_AGE, |time| time.0));
-        subscription.member_mark = handover_max_age.map(|_| handover::member_mark(&topic));
+        let off = ["handover_max_age", "queue_locks"].into_iter().find(|it| settings.is_off(it));
+        subscription.handover = Handover { off, max_age: max_age.map(|time| time.0) };
         let (wait_max, limits) = (wait_max.map(|time| time.0), GroupLimits { total, tenant });
-        Ok(Some(Self { topic, wait_max, handover_max_age, limits }))
+        Ok(Some(Self { topic, wait_max, limits }))
     }
 }
 
@@ -65,6 +58,7 @@ impl StateSettings {
 pub(crate) struct StatePlan {
     survey: Option<Survey>,
     topic: Option<TopicPlan>,
+    metadata_setting: Option<&'static str>,
 }
 
 #[derive(Clone)]
@@ -72,7 +66,6 @@ struct TopicPlan {
     settings: StateSettings,
     clients: Clients,
     location: Location,
-    consumed: Vec<String>,
     letters: Arc<Tally>,
 }
 
@@ -106,7 +99,9 @@ impl StatePlan {
             }
             _ => None,
         };
-        let Some(state) = state else { return Ok(Self { survey, topic: None }) };
+        let metadata_setting =
+            (system == "rocketmq").then(|| subscription.handover.off.unwrap_or("state_topic"));
+        let Some(state) = state else { return Ok(Self { survey, topic: None, metadata_setting }) };
         let invalid = |problem| settings.invalid("state_topic", problem);
         if consumed.iter().chain(&subscription.dead_letter_topic).any(|it| *it == state.topic) {
             return Err(invalid("must be neither a consumed topic nor the dead-letter topic"));
@@ -117,9 +112,8 @@ impl StatePlan {
         })?;
         let group = group.ok_or_else(|| settings.invalid("group", "state_topic needs a value"))?;
         let location = Location { topic: state.topic.clone(), group, system };
-        let topic =
-            TopicPlan { settings: state, clients, location, consumed, letters: Arc::default() };
-        Ok(Self { survey, topic: Some(topic) })
+        let topic = TopicPlan { settings: state, clients, location, letters: Arc::default() };
+        Ok(Self { survey, topic: Some(topic), metadata_setting })
     }
 
     pub(crate) fn survey(&self) -> Option<Survey> {
@@ -140,18 +134,12 @@ impl StatePlan {
         source: Box<dyn Source>,
         gate: Arc<Gate>,
     ) -> Result<(Box<dyn Source>, Option<Membership>), Error> {
-        let Some(TopicPlan { settings, clients, location, consumed, letters }) = self.topic.clone()
-        else {
-            return Ok((Box::new(Gated::new(source, gate, None)), None));
+        let Some(TopicPlan { settings, clients, location, letters }) = self.topic.clone() else {
+            return Ok((Box::new(Gated::new(source, gate, self.metadata_setting)), None));
         };
         let failed = |error| Error::start("read the state topic", error);
-        let max_age = settings.handover_max_age.filter(|_| location.system == "rocketmq");
-        let link = Arc::new(Link::open(Arc::clone(&clients), location).map_err(failed)?);
-        let waker = source.waker();
-        let start = |age| Handover::start(Arc::clone(&link), clients, &consumed, age, waker);
-        let handover = max_age.map(start).transpose().map_err(failed)?;
-
-        let source = Gated::new(source, gate, handover);
+        let link = Arc::new(Link::open(clients, location).map_err(failed)?);
+        let source = Gated::new(source, gate, self.metadata_setting);
         Ok((Box::new(source), Some(Membership { settings, link, letters })))
     }
 
@@ -166,5 +154,35 @@ impl StatePlan {
             }
             Err(error) => Finding::fault("state_topic", error, "correct that, or state_topic"),
         })
+    }
+}
+
+#[cfg(all(test, feature = "rocketmq"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_source_stores_metadata_or_names_the_setting_that_it_lacks() {
+        let topic = ("state_topic", "state");
+        for (more, expected) in [
+            (&[][..], Some("state_topic")),
+            (&[topic], None),
+            (&[topic, ("handover_max_age", "false")], Some("handover_max_age")),
+            (&[topic, ("queue_locks", "false")], Some("queue_locks")),
+        ] {
+            let base = [("rocketmq.servers", "127.0.0.1:1"), ("topic", "t"), ("group", "g")];
+            let set = |all: Settings, (name, value): &(&str, &str)| all.set_default(name, *value);
+            let settings = &mut base.iter().chain(more).fold(Settings::new(), set);
+            let mut subscription = Subscription::read(settings).unwrap();
+            let state = StateSettings::read(settings, &mut subscription).unwrap();
+            let broker = subscription.broker(settings).unwrap();
+            let plan =
+                StatePlan::new(state, (settings, &subscription), Some(&broker), None).unwrap();
+            let (source, _) = broker.open(settings).unwrap();
+            let gate = Arc::new(Gate::new(source.waker()));
+            let (source, _) = plan.start(source, gate).unwrap();
+            assert_eq!(source.metadata_option(), expected);
+            assert_eq!(source.metadata_max() > 0, expected.is_none());
+        }
     }
 }

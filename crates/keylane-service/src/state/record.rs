@@ -12,7 +12,6 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::entries::Entry;
-use super::handover::QueueRecord;
 use super::history::Sample;
 use super::shares::Demand;
 
@@ -34,6 +33,14 @@ pub(crate) enum Record {
     Outsider {},
     /// Has no effect. A writer that has read it back has read everything that was stored before.
     Marker {},
+}
+
+/// The commit metadata of a queue. The RocketMQ source writes and interprets it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct QueueRecord {
+    pub(crate) queue: String,
+    #[serde(flatten)]
+    rest: BTreeMap<String, Value>,
 }
 
 /// Lets a reader start near the end of the topic, and outlasts the retention of earlier records.

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::entries::Entries;
-use super::handover::Ledger;
 use super::history::History;
 use super::record::{Ignored, Record, Snapshot};
 use super::roster::{Roster, SILENT_MS};
@@ -43,7 +42,8 @@ pub(crate) struct View {
     pub(crate) entries: Entries,
     pub(crate) roster: Roster,
     pub(crate) history: History,
-    pub(crate) ledger: Ledger,
+    /// Each queue's latest record. Up to 0.1.7, a member finds it only if the snapshot reaches back to it.
+    queues: BTreeMap<String, Place>,
     pub(crate) ignored: BTreeMap<Ignored, u64>,
     /// Some of the other groups whose members have written to the topic.
     pub(crate) other_groups: BTreeSet<String>,
@@ -96,7 +96,7 @@ impl View {
                     .for_each(|it| self.entries.merge(it.received(now_ms, false)));
                 self.entries.prune(now_ms);
                 self.roster.prune(now_ms);
-                self.ledger.prune(self.end);
+                self.queues.retain(|_, place| self.end.reaches(*place));
             }
             Ok(Record::Pulse(pulse)) => {
                 if offset >= self.history_through {
@@ -106,8 +106,8 @@ impl View {
                 self.roster.pulse(pulse, seen_ms);
             }
             Ok(Record::Report(report)) => self.roster.report(report, place),
-            Ok(Record::Queue(record)) => self.ledger.add(record, place),
-            Ok(Record::Outsider {}) => self.ledger.clear(),
+            Ok(Record::Queue(record)) => _ = self.queues.insert(record.queue, place),
+            Ok(Record::Outsider {}) => self.queues.clear(),
             Ok(Record::Request(_) | Record::Reply(_) | Record::Marker {}) => {}
         }
     }
@@ -133,7 +133,8 @@ impl View {
             }
         }
         let reports = live().filter_map(|(_, member)| Some(member.report.as_ref()?.1));
-        let needed = reports.chain(self.ledger.places()).filter(|it| self.end.reaches(*it));
+        let needed =
+            reports.chain(self.queues.values().copied()).filter(|it| self.end.reaches(*it));
         Some(Snapshot {
             time_ms: now_ms,
             from: needed.map(|place| place.offset).fold(self.end.offset, u64::min),
@@ -141,5 +142,22 @@ impl View {
             entries: self.entries.to_snapshot(now_ms),
             history: self.history.samples(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_reaches_back_to_the_sources_records() {
+        let sample = include_str!("../../tests/samples/state-topic-1.jsonl");
+        let mut view = View::default();
+        // A queue's record, and a marker.
+        for (offset, line) in (7..).zip(sample.lines().skip(11)) {
+            let record = Record::decode(line.as_bytes(), "hooks").map(|it| it.0);
+            view.apply(record, Arrival { offset, size: line.len(), now_ms: 0, is_fresh: true });
+        }
+        assert_eq!(view.due_snapshot("a", 0).unwrap().from, 7);
     }
 }

@@ -55,6 +55,8 @@ const RENAMED: &[(&str, Option<&str>)] = &[
     ("Config::subscribe", Some("rocketmq.filter")),
     ("Config::subscribe_tags", Some("rocketmq.tags")),
     ("Config::subscribe_sql", Some("rocketmq.sql")),
+    ("Config::state_topic", Some("state_topic")),
+    ("Config::handover_max_age", Some("handover_max_age")),
     ("Config::set", Some("rocketmq.properties")),
     ("Access::keys", Some("rocketmq.secret_key")),
     ("Tls::authority", Some("rocketmq.tls_authority")),

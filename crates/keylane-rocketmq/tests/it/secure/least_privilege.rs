@@ -12,6 +12,7 @@ use keylane_source::{Offset, Position, QueueId, SourceError, TopicClient, Waterm
 use super::{secure, user};
 use crate::engine::until;
 use crate::real::{self, Real};
+use crate::state_topic;
 
 fn topic(name: &str, actions: &'static str) -> (String, &'static str) {
     (format!("Topic:{name}"), actions)
@@ -181,4 +182,17 @@ fn a_member_can_use_its_state_topic() {
     topics.commit(&real.group, &[(slot, token)]).unwrap();
     assert_eq!(topics.committed(&real.group, &[slot]).unwrap(), [Some(token)]);
     stop_healthy(&real, member);
+}
+
+#[test]
+fn a_restart_with_a_state_topic_repeats_nothing() {
+    let Some(real) = secure("a_restart_with_a_state_topic_repeats_nothing", 2) else { return };
+    let (group, config, state) = state_topic::on_real_broker(&real);
+    let tools = ("Group:TOOLS_CONSUMER".to_owned(), "SUB");
+    let access = account(&real, "SUB", &[topic(&state, "PUB|SUB|GET"), tools]);
+    let config = config.access(access).state_topic(&state);
+    assert_eq!(group.run(&config), 1);
+    state_topic::until_command_is_logged(&state);
+    real::create_topic(&real.client, &state, 1);
+    assert_eq!([group.run(&config), group.run(&config)], [2, 2]);
 }

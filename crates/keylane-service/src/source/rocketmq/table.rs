@@ -156,12 +156,6 @@ impl Table {
         Err(settings.invalid("rocketmq.tls", "this program was built without the feature tls"))
     }
 
-    /// Appends a mark that the other members can see in the broker's list of the group.
-    pub(super) fn mark_client_id(&mut self, mark: &str) {
-        let unique = || format!("keylane@{}#{:016x}", std::process::id(), crate::state::random());
-        self.client_id = Some(self.client_id.take().unwrap_or_else(unique) + mark);
-    }
-
     pub(super) fn key(&self) -> Option<KeyFrom> {
         self.key.as_ref().map(|key| match key {
             KeyName::ShardingKeyOrKeys => KeyFrom::ShardingKeyOrKeys,

@@ -5,25 +5,25 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use keylane::source::{SourceError, TopicClient};
-use keylane::{Position, QueueId};
+use keylane_source::{Position, QueueId, SourceError, TopicClient};
 use parking_lot::Mutex;
 
 use super::keeper::Lookup;
 use super::ledger::{self, Evidence, QueueRecord, Records, Token, Witness};
-use super::{Shared, member_mark, read_slot, write_slot};
-
-use crate::state::record::Record;
-use crate::state::{Clients, millis, now_ms};
+use super::reader::{READ_TIMEOUT, Tail};
+use super::record::Record;
+use super::{Clients, Shared, member_mark, millis, read_slot, write_slot};
+use crate::Config;
+use crate::client::now_ms;
+use crate::config::StateTopic;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The same after a failure, which may have kept this thread from commits for a timeout.
 const CHECK_AFTER_FAILURE: Duration = Duration::from_secs(10);
-/// How long a new owner waits for the topic before it repeats the queue's messages.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) enum Job {
     /// With the time at which the member had the lock.
@@ -49,10 +49,12 @@ impl Job {
 pub(super) struct Context {
     shared: Arc<Shared>,
     clients: Clients,
+    group: String,
+    topic: StateTopic,
     max_age: Duration,
     outsiders: Mutex<Outsiders>,
-    /// When the latest attempt to read the topic to its end began, and whether it succeeded.
-    synced: Mutex<Option<(Instant, bool)>>,
+    /// When the latest attempt to read the topic began, and what it has read unless it failed.
+    tail: Mutex<Option<(Instant, Option<Tail>)>>,
 }
 
 #[derive(Default)]
@@ -65,8 +67,40 @@ struct Outsiders {
 }
 
 impl Context {
-    pub(super) fn new(shared: Arc<Shared>, clients: Clients, max_age: Duration) -> Self {
-        Self { shared, clients, max_age, outsiders: Mutex::default(), synced: Mutex::default() }
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        clients: Clients,
+        config: &Config,
+        topic: &StateTopic,
+    ) -> Self {
+        let (group, topic, max_age) =
+            (config.group.clone(), topic.clone(), config.handover_max_age);
+        Self {
+            shared,
+            clients,
+            group,
+            topic,
+            max_age,
+            outsiders: Mutex::default(),
+            tail: Mutex::default(),
+        }
+    }
+
+    fn advise(&self, error: &SourceError) -> SourceError {
+        let fix = match self.topic.is_of_service {
+            true => "set handover_max_age = false",
+            false => "remove Config::state_topic",
+        };
+        SourceError::retryable(format!(
+            "the handover's token: {error}; if the broker is up and refuses this, {fix}"
+        ))
+    }
+
+    /// Frees the records that were read for a rebalance.
+    fn drop_old_tail(&self) {
+        if let Some(mut tail) = self.tail.try_lock() {
+            tail.take_if(|(at, read)| read.is_some() && at.elapsed() > READ_TIMEOUT);
+        }
     }
 }
 
@@ -100,6 +134,7 @@ impl Worker {
                 has_failed = watched_topic.as_ref().is_some_and(|it| self.watch(it).is_err());
                 let pause = if has_failed { CHECK_AFTER_FAILURE } else { CHECK_EVERY };
                 check_at = Instant::now() + pause;
+                self.context.drop_old_tail();
             }
         }
     }
@@ -109,7 +144,7 @@ impl Worker {
         call: impl FnOnce(&mut dyn TopicClient, &str) -> Result<T, SourceError>,
     ) -> Result<T, SourceError> {
         let client = self.client.as_mut().map_err(|error| error.clone())?;
-        call(&mut **client, &self.context.shared.link.location().group)
+        call(&mut **client, &self.context.group)
     }
 
     fn inspect(&mut self, lookup: Lookup, locked_at: Instant) {
@@ -118,17 +153,15 @@ impl Worker {
         if let Ok(Err(Some(why))) = result.as_ref().map(|it| it.record.as_ref()) {
             log::info!("{}: repeating all messages from the committed offset: {why}", lookup.queue);
         }
-        self.context
-            .shared
-            .update(|keeper| keeper.inspected(lookup, result.map_err(advise), now_ms()));
+        let result = result.map_err(|error| self.context.advise(&error));
+        self.context.shared.update(|keeper| keeper.inspected(lookup, result, now_ms()));
     }
 
     fn seal(&mut self, queue: QueueId, token: Token) {
         if self.context.shared.keeper.lock().wants_seal(queue, token) {
             let result = self.with_client(|client, group| write_slot(client, group, queue, token));
-            self.context
-                .shared
-                .update(|keeper| keeper.sealed(queue, token, result.map_err(advise)));
+            let result = result.map_err(|error| self.context.advise(&error));
+            self.context.shared.update(|keeper| keeper.sealed(queue, token, result));
         }
     }
 
@@ -175,32 +208,28 @@ impl Worker {
         }
         let started_at = Instant::now();
         let members = self.with_client(|client, group| client.members(group, queue))?;
-        let mark = member_mark(&self.context.shared.link.location().topic);
+        let mark = member_mark(&self.context.topic.name);
         let outsider = members.iter().find(|id| !id.ends_with(&mark));
         if let (Some(id), false) = (outsider, outsiders.is_present) {
             log::warn!(
                 "the member {id:?} does not use this state topic; while it is in the group, a \
-                 restart or rebalance repeats all messages from the committed offset, and no \
-                 crash is counted"
+                 restart or rebalance resumes at the committed offset, and no crash is counted"
             );
         }
-        outsiders.is_present = outsider.is_some();
+        outsiders.is_present =
+            outsider.is_some() || context.shared.is_unlocked.load(Ordering::Relaxed);
         self.context.shared.keeper.lock().set_outsider(outsiders.is_present);
         if outsiders.is_present {
             outsiders.owes_sighting = true;
-            self.context.shared.link.send(&Record::Outsider {});
-        } else if outsiders.owes_sighting && self.context.shared.link.problem().is_none() {
-            outsiders.owes_sighting =
-                self.context.shared.link.store(&Record::Outsider {}, CHECK_EVERY).is_err();
+            context.shared.writer.send(&Record::Outsider {}, drop);
+        } else if outsiders.owes_sighting {
+            let stored =
+                context.shared.writer.store(&Record::Outsider {}, Instant::now() + CHECK_EVERY);
+            outsiders.owes_sighting = stored.is_err();
         }
         outsiders.checked_at.insert(queue.broker(), started_at);
         Ok(!outsiders.owes_sighting)
     }
-}
-
-fn advise(error: SourceError) -> SourceError {
-    let advice = "if the broker is up and refuses this, set handover_max_age = false";
-    SourceError::retryable(format!("the handover's token: {error}; {advice}"))
 }
 
 struct Inspection<'a> {
@@ -219,19 +248,29 @@ impl Evidence for Inspection<'_> {
         self.worker.check_members(self.queue, self.locked_at).unwrap_or(false)
     }
 
-    fn records(&mut self) -> (Option<Records>, bool) {
-        let (link, mut synced) =
-            (&self.worker.context.shared.link, self.worker.context.synced.lock());
-        let latest = *synced;
-        // One marker serves all queues that were locked before it was written.
-        let (_, is_complete) = *synced.insert(match latest {
-            Some(earlier) if earlier.0 >= self.locked_at => earlier,
-            _ => {
-                let stored = || link.store(&Record::Marker {}, SYNC_TIMEOUT).is_ok();
-                (Instant::now(), link.problem().is_none() && stored())
+    fn records(&mut self, slot: Token) -> (Option<Records>, bool) {
+        let (context, queue) = (Arc::clone(&self.worker.context), self.queue.to_string());
+        let (writer, mut latest) = (&context.shared.writer, context.tail.lock());
+        let deadline = Instant::now() + READ_TIMEOUT;
+        let warn = |error: &SourceError| {
+            if writer.problem().is_none() {
+                log::warn!("read the state topic {}: {error}", context.topic.name);
             }
+        };
+        // One attempt serves all queues that were locked before it began.
+        latest.take_if(|(at, _)| *at < self.locked_at);
+        let (_, tail) = latest.get_or_insert_with(|| {
+            let started_at = Instant::now();
+            let opened = self
+                .worker
+                .with_client(|client, group| Tail::open(client, writer, group, deadline));
+            (started_at, opened.inspect_err(warn).ok())
         });
-        (link.view().ledger.get(&self.queue.to_string()), is_complete)
+        let Some(mut read) = tail.take() else { return (None, false) };
+        let found = self.worker.with_client(|client, _| read.find(client, &queue, slot, deadline));
+        let Ok(records) = found.inspect_err(warn) else { return (None, false) };
+        *tail = Some(read);
+        (records, true)
     }
 
     fn is_recent(&mut self, time_ms: i64) -> bool {

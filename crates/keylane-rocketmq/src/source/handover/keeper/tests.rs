@@ -1,7 +1,6 @@
 //! Sequences that the checker's model lacks: filters, and resets that the broker reports.
 
-use keylane::source::{CommitTag, EndOffset, Fetch};
-use keylane::{Message, Offset, Position};
+use keylane_source::{CommitTag, EndOffset, Fetch, Message, Offset, Position};
 
 use super::*;
 
@@ -15,7 +14,7 @@ fn at(offset: u64) -> Watermark {
 
 /// Returns a keeper whose source has just reported the committed offset 10.
 fn keeper() -> Keeper {
-    let mut keeper = Keeper::new(1);
+    let mut keeper = Keeper::new(1, true);
     let committed = Committed::At { watermark: at(10), metadata: String::new() };
     keeper.observe(SourceEvent::LookedUp { queue: queue(), committed });
     keeper
@@ -83,4 +82,56 @@ fn a_list_gets_a_new_witness_once_a_filter_has_read_past_the_last_message() {
         );
         assert_eq!(settle(&mut keeper).1, expected, "{position}");
     }
+}
+
+/// Reads a range and commits. Returns what goes to the broker.
+fn stored(keeper: &mut Keeper, read: Range<u64>, watermark: u64, metadata: &str) -> Commit {
+    let position = Position::new(read.end).unwrap();
+    let messages = read.map(|offset| Message::new(queue(), Offset::new(offset).unwrap())).collect();
+    keeper.observe(SourceEvent::Fetched(Fetch {
+        queue: queue(),
+        messages,
+        position,
+        end: EndOffset::Unknown,
+    }));
+    settle(keeper);
+    let (metadata, tag) = (metadata.to_owned(), CommitTag(position.get()));
+    keeper.commit(Commit { queue: queue(), watermark: at(watermark), metadata, tag }, 0);
+    let Some(Action::Publish(record)) = keeper.next_action() else { panic!("no record") };
+    keeper.published(&record.queue, record.token);
+    let Some(Action::Commit(commit)) = keeper.next_action() else { panic!("no commit") };
+    commit
+}
+
+#[test]
+fn only_a_list_holds_an_offset_back_and_never_onto_a_skipped_message() {
+    let mut keeper = keeper();
+    settle(&mut keeper);
+    for (seek, read, watermark, metadata, expected) in [
+        (true, 10..20, 10, "list", 10),
+        (false, 20..30, 12, "list", 11),
+        (true, 12..31, 12, "list", 11),
+        (false, 31..40, 35, "", 35),
+        (false, 40..50, 50, "mark", 50),
+        (true, 60..70, 60, "list", 60),
+    ] {
+        if seek {
+            keeper.seek(queue(), SeekTo::Position(at(read.start).into()));
+        }
+        assert_eq!(stored(&mut keeper, read, watermark, metadata).watermark, at(expected));
+    }
+}
+
+#[test]
+fn a_result_after_the_close_names_the_engines_watermark() {
+    let mut keeper = keeper();
+    settle(&mut keeper);
+    let commit = stored(&mut keeper, 10..20, 12, "list");
+    keeper.close();
+    keeper.observe(SourceEvent::CommitResult { commit, result: Ok(()) });
+    let Some(Action::Emit(SourceEvent::CommitResult { commit, result })) = keeper.next_action()
+    else {
+        panic!("no result")
+    };
+    assert_eq!((commit.watermark, result.is_ok()), (at(12), true));
 }

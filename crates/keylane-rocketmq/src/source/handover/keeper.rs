@@ -7,15 +7,18 @@
 //!   this member does not trust, and so repeats, is void by then.
 //! - The engine gets a successful result only after the slot has the commit's token.
 //! - An offset is not sent once its queue was reset or has left this member.
+//! - An offset is held back only onto a message that was read, never one that a seek or reset has skipped.
 
 use std::collections::{HashMap, VecDeque};
+use std::ops::Range;
 use std::time::Duration;
 
-use keylane::source::{Commit, Committed, ResetCause, SourceError, SourceEvent};
-use keylane::{QueueId, Watermark};
+use keylane_source::{
+    Commit, Committed, Fetch, QueueId, ResetCause, SeekTo, SourceError, SourceEvent, Watermark,
+};
 
 use super::ledger::{Inheritance, QueueRecord, Token, Witness};
-use crate::state::millis;
+use super::millis;
 
 /// A commit continues without its record after this time.
 pub(super) const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -63,9 +66,31 @@ struct Tenure {
     witness: Option<Witness>,
     /// How far the queue was read. A filter can take this past the last message.
     position: u64,
+    /// The watermark of the last record.
+    watermark: u64,
+    /// The offsets that were read without a jump.
+    read: Option<Range<u64>>,
 }
 
 impl Tenure {
+    /// Whether the message before this watermark was read, and the one at it too. Otherwise nothing is
+    /// finished above it, and the broker should show no lag.
+    fn can_hold_back(&self, watermark: u64) -> bool {
+        self.read.as_ref().is_some_and(|read| read.start < watermark && watermark < read.end)
+    }
+
+    fn fetched(&mut self, fetch: &Fetch) {
+        self.position = self.position.max(fetch.position.get());
+        let first = fetch.messages.first().map(|it| it.offset().get());
+        let start = self.read.take().map(|read| read.start).or(first);
+        self.read = start.map(|start| start..fetch.position.get());
+        if let Some(last) = fetch.messages.last()
+            && self.witness.is_none_or(|known| known.offset < last.offset().get())
+        {
+            self.witness = Some(Witness::of(last));
+        }
+    }
+
     /// Whether a list from this offset can name messages that the witness does not vouch for.
     fn is_beyond_witness(&self, offset: u64) -> bool {
         self.position > self.witness.map_or(offset, |it| offset.max(it.offset + 1))
@@ -89,6 +114,8 @@ enum Stage {
 struct Pending {
     queue: QueueId,
     token: Token,
+    /// The offset for the broker.
+    stored: Watermark,
     purpose: Purpose,
     stage: Stage,
 }
@@ -102,13 +129,15 @@ pub(super) struct Keeper {
     actions: VecDeque<Action>,
     /// While an outsider is in the group, records list nothing.
     has_outsider: bool,
+    holds_back: bool,
+    is_closed: bool,
     /// Counts from a random start.
     numbers: u64,
 }
 
 impl Keeper {
-    pub(super) fn new(seed: u64) -> Self {
-        Self { numbers: seed, ..Self::default() }
+    pub(super) fn new(seed: u64, holds_back: bool) -> Self {
+        Self { numbers: seed, holds_back, ..Self::default() }
     }
 
     pub(super) fn next_action(&mut self) -> Option<Action> {
@@ -117,6 +146,18 @@ impl Keeper {
 
     pub(super) fn set_outsider(&mut self, is_present: bool) {
         self.has_outsider = is_present;
+    }
+
+    pub(super) fn has_outsider(&self) -> bool {
+        self.has_outsider
+    }
+
+    pub(super) fn seek(&mut self, queue: QueueId, to: SeekTo) {
+        if let Some(tenure) = self.tenures.get_mut(&queue)
+            && !matches!(to, SeekTo::Position(to) if to.get() == tenure.watermark)
+        {
+            tenure.read = None;
+        }
     }
 
     pub(super) fn has_commits(&self) -> bool {
@@ -141,12 +182,7 @@ impl Keeper {
             }
             SourceEvent::Fetched(fetch) => {
                 if let Some(tenure) = self.tenures.get_mut(&queue) {
-                    tenure.position = tenure.position.max(fetch.position.get());
-                    if let Some(last) = fetch.messages.last()
-                        && tenure.witness.is_none_or(|known| known.offset < last.offset().get())
-                    {
-                        tenure.witness = Some(Witness::of(last));
-                    }
+                    tenure.fetched(fetch);
                 }
             }
             // The engine ignores a reset until it has the offset, and would then commit over it.
@@ -170,8 +206,8 @@ impl Keeper {
                 };
                 if let Some(index) = self.pending.iter().position(is_it) {
                     return match result.clone() {
-                        Ok(()) => self.seal(index),
-                        failed => self.finish(index, failed),
+                        Ok(()) if !self.is_closed => self.seal(index),
+                        result => self.finish(index, result),
                     };
                 }
                 // It has been reported as failed already.
@@ -213,13 +249,19 @@ impl Keeper {
             Ok(inheritance) => inheritance,
             Err(error) => return self.emit_lookup(queue, Committed::Failed(error)),
         };
+        let record = record.ok();
+        let committed =
+            record.as_ref().and_then(|it| Watermark::new(it.offset)).or(lookup.committed);
+        let watermark = committed.map_or(0, Watermark::get);
+        let read = (committed != lookup.committed).then(|| watermark - 1..watermark + 1);
         let (metadata, witness) = record.map(|it| (it.metadata, it.witness)).unwrap_or_default();
         let first = highest.successor(xxhash_rust::xxh3::xxh3_64(&lookup.number.to_le_bytes()));
-        self.tenures
-            .insert(queue, Tenure { slot, published: first, sealed: first, witness, position: 0 });
+        let tenure =
+            Tenure { slot, published: first, sealed: first, witness, position: 0, watermark, read };
+        self.tenures.insert(queue, tenure);
         let at = |watermark| Committed::At { watermark, metadata: metadata.clone() };
-        let start = Purpose::Start(lookup.committed.map_or(Committed::None, at));
-        self.publish(queue, (lookup.committed.map_or(0, |it| it.get()), metadata), start, now_ms);
+        let start = Purpose::Start(committed.map_or(Committed::None, at));
+        self.publish(queue, (watermark, metadata), start, now_ms);
     }
 
     /// Takes a commit of the engine.
@@ -238,22 +280,32 @@ impl Keeper {
         let tenure = self.tenures.get_mut(&queue).expect("the caller has checked");
         tenure.published = tenure.published.next();
         let (token, (offset, metadata)) = (tenure.published, stored);
+        let metadata = if self.has_outsider { String::new() } else { metadata };
+        tenure.watermark = offset;
+        let held_back = tenure.can_hold_back(offset)
+            && match purpose {
+                // A start stores no offset, so its record describes the one that it has found.
+                Purpose::Start(_) => true,
+                Purpose::Commit(_) => self.holds_back && !metadata.is_empty(),
+            };
         let record = QueueRecord {
             queue: queue.to_string(),
             time_ms: now_ms,
             token,
             follows: tenure.slot,
             offset,
-            metadata: if self.has_outsider { String::new() } else { metadata },
+            held_back,
+            metadata,
             witness: tenure.witness,
         };
+        let stored = Watermark::new(record.stored_offset()).expect("it is at most a watermark");
         let needs_witness = !record.metadata.is_empty() && tenure.is_beyond_witness(offset);
         self.actions.push_back(match needs_witness {
             true => Action::PublishWithWitness(queue, record, tenure.position - 1),
             false => Action::Publish(record),
         });
         let stage = Stage::Publishing { until_ms: now_ms + millis(PUBLISH_TIMEOUT) };
-        self.pending.push(Pending { queue, token, purpose, stage });
+        self.pending.push(Pending { queue, token, stored, purpose, stage });
     }
 
     /// Keeps the witness of this commit for the next ones.
@@ -289,7 +341,8 @@ impl Keeper {
             let pending = &mut self.pending[index];
             match &pending.purpose {
                 Purpose::Commit(commit) => {
-                    self.actions.push_back(Action::Commit(commit.clone()));
+                    let commit = Commit { watermark: pending.stored, ..commit.clone() };
+                    self.actions.push_back(Action::Commit(commit));
                     pending.stage = Stage::Committing;
                 }
                 // An unused slot has nothing to void. Behind a proxy it cannot be written either,
@@ -373,20 +426,14 @@ impl Keeper {
         self.tenures.remove(&queue);
     }
 
-    /// Sends the offsets that still wait for their records. The source reports their results itself;
+    /// Sends the offsets that still wait for their records. Commits now succeed without their token:
     /// nothing is repeated after them, so they need not void anything.
     pub(super) fn close(&mut self) {
-        for pending in std::mem::take(&mut self.pending) {
-            match (pending.purpose, pending.stage) {
-                (Purpose::Commit(commit), Stage::Publishing { .. }) => {
-                    self.actions.push_back(Action::Commit(commit));
-                }
-                (Purpose::Commit(commit), Stage::Sealing) => {
-                    let event = SourceEvent::CommitResult { commit, result: Ok(()) };
-                    self.actions.push_back(Action::Emit(event));
-                }
-                _ => {}
-            }
+        self.is_closed = true;
+        self.pending.retain(|pending| matches!(pending.purpose, Purpose::Commit(_)));
+        self.continue_where(|_, _| true);
+        while let Some(index) = self.pending.iter().position(|it| it.stage == Stage::Sealing) {
+            self.finish(index, Ok(()));
         }
         self.lookups.clear();
     }

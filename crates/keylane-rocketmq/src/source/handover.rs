@@ -10,42 +10,65 @@
 //!
 //! So a list can be withdrawn while the topic is unavailable. [`ledger::inherit`] has the conditions
 //! under which the next owner trusts a record, and [`Keeper`] the order of the steps.
+//!
+//! Other clients know nothing of the token. So a commit with a list *holds back* its offset by one
+//! message: a client that replays the queue then moves the offset, which voids the list.
 
 use std::collections::HashSet;
 use std::sync::Arc;
-
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use keylane::source::{
-    Commit, FetchLimits, Source, SourceError, SourceEvent, SourceWaker, TopicClient,
+use keylane_source::{
+    Commit, FetchLimits, QueueId, SeekTo, SourceError, SourceEvent, SourceWaker, TopicClient,
+    Watermark,
 };
-use keylane::{QueueId, Watermark};
 use parking_lot::Mutex;
 
-use super::link::Link;
-use super::record::Record;
-use super::{Clients, now_ms, random};
-use keeper::{Action, Keeper, PUBLISH_TIMEOUT};
-pub(crate) use ledger::{Ledger, QueueRecord, Token};
+use super::{Member, random};
+use crate::client::now_ms;
+use crate::config::StateTopic;
+use crate::{Config, RocketMqTopics};
+use keeper::{Action, Keeper};
+use ledger::{QueueRecord, Token};
+use locator::Locator;
 use pool::Pool;
+use record::Record;
 use worker::{Context, Job};
+use writer::Writer;
 
 #[cfg(test)]
 mod checker;
 mod keeper;
 mod ledger;
+mod locator;
 mod pool;
+mod reader;
+mod record;
 #[cfg(test)]
 mod tests;
 mod worker;
+mod writer;
 
 /// As much as Kafka stores by default.
-pub(crate) const METADATA_MAX: usize = 4_096;
+pub(super) const METADATA_MAX: usize = 4_096;
 /// Added to a queue's index, it names the queue's slot. No topic has that many queues.
 const SLOTS: u32 = 1 << 20;
 
+/// Creates clients. Each thread has its own connections.
+type Clients = Arc<dyn Fn() -> Result<Box<dyn TopicClient>, SourceError> + Send + Sync>;
+
+fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<(), SourceError> {
+    let spawned = std::thread::Builder::new().name(name.to_owned()).spawn(run);
+    spawned.map(drop).map_err(|error| SourceError::fatal(format!("start {name}: {error}")))
+}
+
+fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
+}
+
 /// Members with another state topic have another mark.
-pub(crate) fn member_mark(topic: &str) -> String {
+pub(super) fn member_mark(topic: &str) -> String {
     format!("@state-{:08x}", xxhash_rust::xxh3::xxh3_64(topic.as_bytes()) >> 32)
 }
 
@@ -53,7 +76,7 @@ fn slot(queue: QueueId) -> QueueId {
     QueueId::on_broker(queue.topic(), queue.broker().unwrap_or_default(), SLOTS + queue.index())
 }
 
-pub(crate) fn read_slot(
+fn read_slot(
     client: &mut dyn TopicClient,
     group: &str,
     queue: QueueId,
@@ -62,7 +85,7 @@ pub(crate) fn read_slot(
     Ok(stored.map_or(Token::NONE, |it| Token::from(it.get())))
 }
 
-pub(crate) fn write_slot(
+fn write_slot(
     client: &mut dyn TopicClient,
     group: &str,
     queue: QueueId,
@@ -72,12 +95,30 @@ pub(crate) fn write_slot(
     client.commit(group, &[(slot(queue), token)])
 }
 
+/// Voids what the state topic lists as finished in a queue.
+///
+/// # Errors
+///
+/// The broker is unavailable or denies access.
+pub fn withdraw(
+    client: &mut dyn TopicClient,
+    group: &str,
+    queue: QueueId,
+) -> Result<(), SourceError> {
+    if read_slot(client, group, queue)? != Token::NONE {
+        write_slot(client, group, queue, Token::NONE)?;
+    }
+    Ok(())
+}
+
 /// What the source thread, the worker and the topic's writer share.
 struct Shared {
     keeper: Mutex<Keeper>,
     /// The keeper's actions are carried out by the source thread.
     waker: SourceWaker,
-    link: Arc<Link>,
+    writer: Writer,
+    /// The engine takes no locks. Two members can then read a queue at once, so this one is an outsider.
+    is_unlocked: AtomicBool,
 }
 
 impl Shared {
@@ -87,24 +128,18 @@ impl Shared {
     }
 
     fn publish(self: &Arc<Self>, record: QueueRecord) {
-        // The link keeps the callback, so a strong reference would keep the link open.
+        // The writer keeps the callback, so a strong reference would keep its thread running.
         let (shared, queue, token) = (Arc::downgrade(self), record.queue.clone(), record.token);
-        let done = move || {
-            shared
-                .upgrade()
-                .iter()
-                .for_each(|it| it.update(|keeper| keeper.published(&queue, token)))
-        };
-        // An outage of the topic must not delay commits.
-        match self.link.problem() {
-            Some(_) => done(),
-            None => self.link.send_then(&Record::Queue(record), PUBLISH_TIMEOUT, move |_| done()),
-        }
+        self.writer.send(&Record::Queue(record), move |_| {
+            if let Some(shared) = shared.upgrade() {
+                shared.update(|keeper| keeper.published(&queue, token));
+            }
+        });
     }
 }
 
 /// Connects a [`Keeper`] to the source, the topic and the worker.
-pub(crate) struct Handover {
+pub(super) struct Handover {
     shared: Arc<Shared>,
     workers: Pool,
     polled: Vec<SourceEvent>,
@@ -115,23 +150,44 @@ pub(crate) struct Handover {
 }
 
 impl Handover {
-    pub(crate) fn start(
-        link: Arc<Link>,
-        clients: Clients,
-        topics: &[String],
-        max_age: Duration,
+    pub(super) fn start(
+        config: &Config,
+        topic: &StateTopic,
         waker: SourceWaker,
-    ) -> std::io::Result<Self> {
-        let shared = Arc::new(Shared { keeper: Mutex::new(Keeper::new(random())), waker, link });
-        let topic = topics.first().cloned().unwrap_or_default();
-        let workers = Pool::start(Context::new(Arc::clone(&shared), clients, max_age), topic)?;
+    ) -> Result<Self, SourceError> {
+        let mut locator = Locator::new(config, topic)?;
+        let for_clients = config.clone();
+        let clients: Clients =
+            Arc::new(move || Ok(Box::new(RocketMqTopics::new(for_clients.client()?))));
+        let writer = Writer::start(config, Arc::clone(&clients), move || locator.locate())?;
+        Self::with_writer(config, topic, waker, clients, writer)
+    }
+
+    fn with_writer(
+        config: &Config,
+        topic: &StateTopic,
+        waker: SourceWaker,
+        clients: Clients,
+        writer: Writer,
+    ) -> Result<Self, SourceError> {
+        // A service's group may have members of 0.1.7, which distrust an offset that is held back.
+        let keeper = Mutex::new(Keeper::new(random(), !topic.is_of_service));
+        let shared =
+            Arc::new(Shared { keeper, waker, writer, is_unlocked: AtomicBool::new(false) });
+        let context = Context::new(Arc::clone(&shared), clients, config, topic);
+        let workers = Pool::start(context, config.subscriptions[0].0.clone())?;
         let (polled, deferred, awaited) = Default::default();
         Ok(Self { shared, workers, polled, deferred, awaited })
     }
 
-    pub(crate) fn poll(
+    /// Whether the metadata of a commit would be stored now.
+    pub(super) fn is_storing(&self) -> bool {
+        self.shared.writer.problem().is_none() && !self.shared.keeper.lock().has_outsider()
+    }
+
+    pub(super) fn poll(
         &mut self,
-        source: &mut dyn Source,
+        source: &mut Member,
         limits: FetchLimits,
         wait: Duration,
         events: &mut Vec<SourceEvent>,
@@ -141,6 +197,10 @@ impl Handover {
         let wait = if events.len() > before { Duration::ZERO } else { wait };
         let result = source.poll(limits, wait, &mut self.polled);
         let mut keeper = self.shared.keeper.lock();
+        // The engine decides at once whether to level a revoked queue, so it cannot wait for a worker.
+        if std::mem::take(&mut source.has_listed_outsider) {
+            keeper.set_outsider(true);
+        }
         for event in self.polled.drain(..) {
             match event {
                 // The engine would ignore a late response, and read on without a tenure.
@@ -154,24 +214,32 @@ impl Handover {
         result
     }
 
-    pub(crate) fn commit(&mut self, commit: Commit) {
+    pub(super) fn commit(&mut self, commit: Commit) {
         self.shared.keeper.lock().commit(commit, now_ms());
         self.dispatch();
     }
 
-    pub(crate) fn expect_lookup(&mut self, queue: QueueId) {
+    pub(super) fn seek(&mut self, queue: QueueId, to: SeekTo) {
+        self.shared.keeper.lock().seek(queue, to);
+    }
+
+    pub(super) fn expect_lookup(&mut self, queue: QueueId, uses_locks: bool) {
+        if !uses_locks && !self.shared.is_unlocked.swap(true, Ordering::Relaxed) {
+            log::warn!("the state topic stores no commit metadata, because queue_locks is off");
+            self.shared.keeper.lock().set_outsider(true);
+        }
         self.awaited.insert(queue);
     }
 
-    pub(crate) fn release(&mut self, queue: QueueId) {
+    pub(super) fn release(&mut self, queue: QueueId) {
         self.shared.keeper.lock().end_tenure(queue);
         self.deferred.retain(|action| !action.starts(queue));
     }
 
     /// Gives the last commits half of the time for their three steps, and then stores only offsets.
-    pub(crate) fn close(
+    pub(super) fn close(
         &mut self,
-        source: &mut dyn Source,
+        source: &mut Member,
         timeout: Duration,
         events: &mut Vec<SourceEvent>,
     ) -> Result<(), SourceError> {
@@ -184,7 +252,12 @@ impl Handover {
         }
         self.shared.keeper.lock().close();
         self.act(source, events);
-        source.close(timeout.saturating_sub(start.elapsed()), events)
+        let result = source.close(timeout.saturating_sub(start.elapsed()), &mut self.polled);
+        for event in self.polled.drain(..) {
+            self.shared.keeper.lock().observe(event);
+        }
+        self.act(source, events);
+        result
     }
 
     /// Starts the actions of other threads, and defers the rest.
@@ -211,7 +284,7 @@ impl Handover {
         }
     }
 
-    fn act(&mut self, source: &mut dyn Source, events: &mut Vec<SourceEvent>) {
+    fn act(&mut self, source: &mut Member, events: &mut Vec<SourceEvent>) {
         self.dispatch();
         for action in self.deferred.drain(..) {
             match action {

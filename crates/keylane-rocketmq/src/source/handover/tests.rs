@@ -3,13 +3,10 @@
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use keylane::source::Fetch;
-use keylane::{Message, Position};
-use keylane_testkit::script::Script;
+use keylane_source::{Fetch, Message, Position};
 use keylane_testkit::wait::until;
 
 use super::*;
-use crate::state::Location;
 
 /// Counts the reads of slots, and responds to none while it is locked.
 #[derive(Clone, Default)]
@@ -41,19 +38,20 @@ impl TopicClient for Distant {
 
 #[test]
 fn many_queues_do_not_wait_for_each_others_round_trips() {
-    let (broker, script) = (Distant::default(), Script::new());
-    let (_silence, client, mut source) = (broker.0.1.lock(), broker.clone(), script.source());
+    let broker = Distant::default();
+    let (silence, client) = (broker.0.1.lock(), broker.clone());
     let clients: Clients = Arc::new(move || Ok(Box::new(client.clone())));
-    let location = Location { topic: "state".into(), group: "g".into(), system: "rocketmq" };
-    let link = Arc::new(Link::open(Arc::clone(&clients), location).unwrap());
-    let mut handover = Handover::start(link, clients, &[], Duration::MAX, source.waker()).unwrap();
+    let config = Config::new(["127.0.0.1:1"], "g").subscribe("t", "*").state_topic("state");
+    let waker = SourceWaker::noop();
+    let writer = Writer::start(&config, Arc::clone(&clients), down).unwrap();
+    let topic = config.state_topic.as_ref().unwrap();
+    let mut handover = Handover::with_writer(&config, topic, waker, clients, writer).unwrap();
     for queue in (0..256).map(|index| QueueId::on_broker("t", "a", index)) {
-        handover.expect_lookup(queue);
-        script.inject(SourceEvent::LookedUp { queue, committed: keylane::source::Committed::None });
+        let event = SourceEvent::LookedUp { queue, committed: keylane_source::Committed::None };
+        handover.shared.keeper.lock().observe(event);
     }
-    until("16 requests are in flight", || {
-        let limits = FetchLimits { messages: 1, bytes: 1 };
-        handover.poll(&mut source, limits, Duration::ZERO, &mut Vec::new()).unwrap();
-        broker.0.0.load(Ordering::Relaxed) == 16
-    });
+    handover.dispatch();
+    until("16 requests are in flight", || broker.0.0.load(Ordering::Relaxed) == 16);
+    drop((silence, handover));
+    until("the threads have ended", || Arc::strong_count(&broker.0) == 1);
 }

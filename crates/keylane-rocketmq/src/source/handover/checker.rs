@@ -6,14 +6,17 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use keylane::source::{Commit, CommitTag, Committed, EndOffset, Fetch, SourceError, SourceEvent};
-use keylane::{Message, Offset, Position, QueueId, Watermark};
+use keylane_source::{
+    Commit, CommitTag, Committed, EndOffset, Fetch, Message, Offset, Position, QueueId,
+    SourceError, SourceEvent, Watermark,
+};
 
 use super::keeper::{Action, Keeper};
 use super::ledger::{Evidence, Ledger, QueueRecord, Records, Token, Witness, inherit};
-use crate::state::view::Place;
 
 const MESSAGES: u64 = 8;
+/// The message that holds the watermark.
+const SLOW: u64 = 1;
 const MAX_AGE_MS: i64 = 600_000;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -26,6 +29,7 @@ enum Planted {
     WitnessIsNotChecked,
     OffsetIsNotCompared,
     ResetKeepsTheSlot,
+    OffsetIsNotHeldBack,
 }
 
 /// What the engine guarantees: it repeats nothing that stored metadata may list.
@@ -55,7 +59,12 @@ struct World {
     incarnation: u8,
     offset: u64,
     slot: u64,
-    ledger: Ledger,
+    /// The topic's records since the last outsider.
+    topic: Vec<QueueRecord>,
+    /// Whether the members hold offsets back. A service's do not.
+    holds_back: bool,
+    /// Where the last engine began to read.
+    started_at: u64,
     /// Records that are on their way, though their writers have given up or died.
     late: Vec<QueueRecord>,
     is_topic_down: bool,
@@ -78,7 +87,7 @@ fn failure() -> SourceError {
 
 impl Evidence for World {
     fn slot(&mut self) -> Result<Token, SourceError> {
-        let latest = self.ledger.get(&queue().to_string()).map(|it| it.latest.token);
+        let latest = self.read_topic().map(|it| it.latest.token);
         match latest {
             _ if self.fails() => Err(failure()),
             Some(token) if self.planted == Some(Planted::SlotIsNotRead) => Ok(token),
@@ -90,10 +99,10 @@ impl Evidence for World {
         !self.has_outsider || self.planted == Some(Planted::PresentOutsiderIsMissed)
     }
 
-    fn records(&mut self) -> (Option<Records>, bool) {
-        let mut records = self.ledger.get(&queue().to_string());
+    fn records(&mut self, _: Token) -> (Option<Records>, bool) {
+        let mut records = self.read_topic();
         if let (Some(records), Some(Planted::OffsetIsNotCompared)) = (&mut records, self.planted) {
-            records.latest.offset = self.offset;
+            (records.latest.offset, records.latest.held_back) = (self.offset, false);
         }
         (records, !self.is_topic_down)
     }
@@ -114,6 +123,15 @@ impl World {
         xxhash_rust::xxh3::xxh3_64(&self.random.to_le_bytes()) % below
     }
 
+    fn read_topic(&self) -> Option<Records> {
+        let (mut ledger, queue, slot) = (Ledger::default(), queue().to_string(), self.slot.into());
+        let mut unread = self.topic.iter().rev();
+        while let Some(record) = unread.next().filter(|_| !ledger.has_enough(&queue, slot)) {
+            ledger.add_earlier(record.clone());
+        }
+        ledger.get(&queue, slot)
+    }
+
     fn fails(&mut self) -> bool {
         self.is_rough && self.draw(10) == 0
     }
@@ -128,7 +146,8 @@ impl World {
     }
 
     fn start_owner(&mut self) {
-        let mut keeper = Keeper::new(self.draw(u64::MAX));
+        let holds_back = self.holds_back && self.planted != Some(Planted::OffsetIsNotHeldBack);
+        let mut keeper = Keeper::new(self.draw(u64::MAX), holds_back);
         keeper.set_outsider(self.has_outsider);
         self.look_up(&mut keeper);
         self.owner = Some(Owner { keeper, engine: None, lanes: Default::default() });
@@ -156,7 +175,7 @@ impl World {
                 match self.is_topic_down || self.fails() {
                     true if self.draw(2) == 0 => self.late.push(record),
                     true => {}
-                    false => self.ledger.add(record, Place::default()),
+                    false => self.topic.push(record),
                 }
             }
             Some(Action::Commit(commit)) => {
@@ -212,19 +231,25 @@ impl World {
         if !finished.is_subset(&self.done) {
             return Err(format!("it skips {finished:?}, but only {:?} are done", self.done));
         }
+        if let Some(passed) = (self.offset..at.get()).find(|it| !self.done.contains(it)) {
+            return Err(format!("it starts after {passed}, which is not done"));
+        }
+        self.started_at = at.get();
         self.skipped += finished.len();
         owner.engine = Some(Engine { watermark: at.get(), finished, ..Engine::default() });
-        let (messages, position) =
-            (vec![self.message(MESSAGES - 1)], Position::new(MESSAGES).unwrap());
+        let (messages, position) = (
+            (at.get()..MESSAGES).map(|it| self.message(it)).collect(),
+            Position::new(MESSAGES).unwrap(),
+        );
         let fetch = Fetch { queue: queue(), messages, position, end: EndOffset::Unknown };
         owner.keeper.observe(SourceEvent::Fetched(fetch));
         Ok(())
     }
 
-    /// A key's later messages must follow one that is delivered, again if they were done. The first
-    /// message of the queue has a key of its own, and the others share one.
+    /// A key's later messages must follow one that is delivered, again if they were done. Each
+    /// message up to the slow one has a key of its own, and the others share one.
     fn handle(&mut self, offset: u64) {
-        if offset > 0 {
+        if offset > SLOW {
             self.done.retain(|other| *other < offset);
         }
         self.done.insert(offset);
@@ -235,8 +260,8 @@ impl World {
         match self.draw(12) {
             0..=5 if engine.withdrawal.is_none() => {
                 let is_open = |offset: &u64| !engine.finished.contains(offset);
-                let next = (engine.watermark.max(1)..MESSAGES).find(is_open);
-                let stuck = Some(0).filter(|it| engine.watermark == 0 && is_open(it));
+                let next = (engine.watermark..MESSAGES).filter(|it| *it != SLOW).find(is_open);
+                let stuck = Some(SLOW).filter(|it| engine.watermark == SLOW && is_open(it));
                 if let Some(offset) = stuck.filter(|_| self.draw(12) == 0).or(next) {
                     self.handle(offset);
                     engine.finished.insert(offset);
@@ -270,7 +295,7 @@ impl World {
         match self.draw(8) {
             // A Java member or an older release repeats a part, and moves no offset.
             kind @ 0..=2 => {
-                self.handle(self.offset.clamp(1, MESSAGES - 1));
+                self.handle(self.offset.clamp(SLOW + 1, MESSAGES - 1));
                 match kind {
                     0 => self.has_outsider = true,
                     // It has left, and a member has seen it. Its record follows those of earlier owners.
@@ -297,19 +322,30 @@ impl World {
             }
             // The topic is recreated, and the broker keeps the group's offsets.
             6 => (self.incarnation, self.done) = (self.incarnation + 1, BTreeSet::new()),
+            // A short rollback that nobody sees. The other client commits up to the slow message.
+            7 if self.holds_back
+                && self.started_at < SLOW
+                && self.late.is_empty()
+                && self.is_settled()
+                && self.offset <= SLOW =>
+            {
+                self.handle(0);
+                self.handle(SLOW + 1);
+                self.offset = SLOW;
+            }
             _ => {}
         }
     }
 
     /// Whether the latest record is that of the committed offset, and complete.
     fn is_settled(&self) -> bool {
-        let latest = self.ledger.get(&queue().to_string()).map(|it| it.latest);
-        latest.is_some_and(|it| it.token == self.slot.into() && it.offset == self.offset)
+        let latest = self.read_topic().map(|it| it.latest);
+        latest.is_some_and(|it| it.token == self.slot.into() && it.stored_offset() == self.offset)
     }
 
     fn record_outsider(&mut self) {
         self.late.clear();
-        self.ledger.clear();
+        self.topic.clear();
     }
 
     fn step(&mut self) -> Result<(), String> {
@@ -323,7 +359,7 @@ impl World {
             self.record_outsider();
         }
         if !self.late.is_empty() && !self.is_topic_down && self.draw(6) == 0 {
-            self.ledger.add(self.late.swap_remove(0), Place::default());
+            self.topic.push(self.late.swap_remove(0));
         }
         let Some(mut owner) = self.owner.take() else {
             if self.is_rough && self.draw(3) == 0 {
@@ -358,6 +394,7 @@ fn check(planted: Option<Planted>, seeds: u64) -> Result<usize, String> {
     let mut skipped = 0;
     for seed in 0..seeds {
         let mut world = World { planted, random: seed << 32, is_rough: true, ..World::default() };
+        world.holds_back = seed % 2 == 0;
         (0..600).try_for_each(|_| world.step()).map_err(|why| format!("seed {seed}: {why}"))?;
         skipped += world.skipped;
     }
@@ -382,6 +419,7 @@ fn each_planted_fault_is_caught() {
         Planted::WitnessIsNotChecked,
         Planted::OffsetIsNotCompared,
         Planted::ResetKeepsTheSlot,
+        Planted::OffsetIsNotHeldBack,
     ];
     let missed: Vec<_> = all.into_iter().filter(|it| check(Some(*it), 2_000).is_ok()).collect();
     assert_eq!(missed, []);
@@ -390,7 +428,7 @@ fn each_planted_fault_is_caught() {
 #[test]
 fn a_clean_handover_repeats_nothing_despite_a_former_owners_late_record() {
     for seed in 0..50 {
-        let mut world = World { random: seed << 32, ..World::default() };
+        let mut world = World { random: seed << 32, holds_back: seed % 2 == 0, ..World::default() };
         let mut of_former_owner = None;
         for _ in 0..3 {
             (0..40).try_for_each(|_| world.step()).unwrap();
@@ -398,9 +436,9 @@ fn a_clean_handover_repeats_nothing_despite_a_former_owners_late_record() {
             world.settle(&mut owner);
             World::commit(&mut owner, world.now_ms + 1);
             world.settle(&mut owner);
-            let latest = world.ledger.get(&queue().to_string()).unwrap().latest;
+            let latest = world.read_topic().unwrap().latest;
             if let Some(late) = of_former_owner.replace(latest) {
-                world.ledger.add(late, Place::default());
+                world.topic.push(late);
             }
             world.start_owner();
             let mut next = world.owner.take().unwrap();
@@ -441,7 +479,7 @@ fn an_offset_that_waits_for_its_record_does_not_undo_a_reset() {
     world.settle(&mut owner);
     owner.engine.as_mut().unwrap().watermark = 5;
     World::commit(&mut owner, 1);
-    let cause = keylane::source::ResetCause::Moved { to: Position::ZERO };
+    let cause = keylane_source::ResetCause::Moved { to: Position::ZERO };
     owner.keeper.observe(SourceEvent::Reset { queue: queue(), cause });
     world.settle(&mut owner);
     assert_eq!((world.offset, owner.engine.unwrap().in_flight), (0, None));

@@ -2,22 +2,19 @@
 
 use std::collections::HashMap;
 
-use keylane::Message;
-use keylane::source::SourceError;
+use keylane_source::{Message, SourceError};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
-
-use crate::state::view::Place;
 
 /// Names one commit. The upper bits count the queue's owners, and the lower ones count an owner's
 /// commits from a random start, so no two records have the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct Token(u64);
+pub(super) struct Token(u64);
 
 impl Token {
     /// What an unused slot holds.
-    pub(crate) const NONE: Self = Self(0);
+    pub(super) const NONE: Self = Self(0);
     const COUNTER_BITS: u32 = 40;
     const TENURES: u64 = 1 << 22;
 
@@ -51,7 +48,7 @@ impl From<Token> for u64 {
 /// The last message that a list can cover. If the queue still has it, it has the earlier ones too: it
 /// was neither recreated nor truncated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Witness {
+pub(super) struct Witness {
     pub(super) offset: u64,
     pub(super) fingerprint: u64,
 }
@@ -70,16 +67,32 @@ impl Witness {
 
 /// The metadata of one commit.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct QueueRecord {
+pub(super) struct QueueRecord {
     pub(super) queue: String,
     pub(super) time_ms: i64,
     pub(super) token: Token,
     /// What the slot holds until this commit is complete.
     pub(super) follows: Token,
+    /// The engine's watermark.
     pub(super) offset: u64,
+    /// The broker has the offset before it. Version 0.1.7 takes that for a reset, and trusts nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) held_back: bool,
     pub(super) metadata: String,
     /// `None` if no message was fetched.
     pub(super) witness: Option<Witness>,
+}
+
+impl QueueRecord {
+    /// The offset that its commit stores at the broker.
+    pub(super) fn stored_offset(&self) -> u64 {
+        self.offset.saturating_sub(self.held_back.into())
+    }
+
+    /// Whether no earlier record can matter to an owner that has found this token in the slot.
+    fn ends_search(&self, slot: Token) -> bool {
+        slot == Token::NONE || self.token == slot
+    }
 }
 
 /// A queue's latest record, and the one that it follows.
@@ -87,39 +100,29 @@ pub(crate) struct QueueRecord {
 pub(super) struct Records {
     pub(super) latest: QueueRecord,
     pub(super) previous: Option<QueueRecord>,
-    place: Place,
 }
 
+/// The last records of the topic, by queue and newest first.
 #[derive(Debug, Default)]
-pub(crate) struct Ledger(HashMap<String, Records>);
+pub(super) struct Ledger(HashMap<String, Vec<QueueRecord>>);
 
 impl Ledger {
-    pub(crate) fn add(&mut self, record: QueueRecord, place: Place) {
-        let known = self.0.get(&record.queue);
-        if known.is_some_and(|it| it.latest.token.tenure() > record.token.tenure()) {
-            return; // A former owner's record has arrived late.
-        }
-        let earlier = self.0.remove(&record.queue).map(|it| [Some(it.latest), it.previous]);
-        let previous =
-            earlier.into_iter().flatten().flatten().find(|it| it.token == record.follows);
-        self.0.insert(record.queue.clone(), Records { latest: record, previous, place });
+    /// Adds the record that precedes all others in the topic.
+    pub(super) fn add_earlier(&mut self, record: QueueRecord) {
+        self.0.entry(record.queue.clone()).or_default().push(record);
     }
 
-    pub(crate) fn clear(&mut self) {
-        self.0.clear();
+    /// Whether earlier records would not change the result of [`get`](Self::get).
+    pub(super) fn has_enough(&self, queue: &str, slot: Token) -> bool {
+        self.0.get(queue).is_some_and(|all| all.iter().any(|it| it.ends_search(slot)))
     }
 
-    /// Forgets the records that a starting member would no longer read.
-    pub(crate) fn prune(&mut self, end: Place) {
-        self.0.retain(|_, records| end.reaches(records.place));
-    }
-
-    pub(crate) fn places(&self) -> impl Iterator<Item = Place> {
-        self.0.values().map(|records| records.place)
-    }
-
-    pub(super) fn get(&self, queue: &str) -> Option<Records> {
-        self.0.get(queue).cloned()
+    pub(super) fn get(&self, queue: &str, slot: Token) -> Option<Records> {
+        let recent = self.0.get(queue)?.split_inclusive(|it| it.ends_search(slot)).next()?;
+        // The last record of the last owner: a former owner's can arrive late.
+        let latest = recent.iter().rev().max_by_key(|it| it.token.tenure())?.clone();
+        let previous = recent.iter().find(|it| it.token == latest.follows).cloned();
+        Some(Records { latest, previous })
     }
 }
 
@@ -132,7 +135,7 @@ pub(super) trait Evidence {
     fn has_only_insiders(&mut self) -> bool;
 
     /// The queue's records, and whether the topic was read to its end just now.
-    fn records(&mut self) -> (Option<Records>, bool);
+    fn records(&mut self, slot: Token) -> (Option<Records>, bool);
 
     fn is_recent(&mut self, time_ms: i64) -> bool;
 
@@ -158,7 +161,7 @@ pub(super) fn inherit(
     let slot = evidence.slot()?;
     // Before the topic is read: an outsider that has left by now is recorded there.
     let has_only_insiders = evidence.has_only_insiders();
-    let (records, is_complete) = evidence.records();
+    let (records, is_complete) = evidence.records(slot);
     let highest = records.as_ref().map_or(slot, |it| it.latest.token.max(slot));
     let record = match (records, committed) {
         _ if slot == Token::NONE || committed.is_none() => Err(None),
@@ -173,7 +176,7 @@ pub(super) fn inherit(
 }
 
 fn choose(
-    Records { latest, previous, .. }: Records,
+    Records { latest, previous }: Records,
     slot: Token,
     committed: u64,
     evidence: &mut impl Evidence,
@@ -184,7 +187,8 @@ fn choose(
         return Err("its last commit has no record");
     }
     let candidates = [Some(latest), previous.filter(|_| is_interrupted)];
-    let record = candidates.into_iter().flatten().find(|record| record.offset == committed);
+    let record =
+        candidates.into_iter().flatten().find(|record| record.stored_offset() == committed);
     let record = record.ok_or("its offset was moved")?;
     if !evidence.is_recent(record.time_ms) {
         return Err("its record is older than handover_max_age");

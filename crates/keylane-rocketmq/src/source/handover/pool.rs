@@ -6,10 +6,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Sender};
 
-use keylane::QueueId;
+use keylane_source::{QueueId, SourceError};
 
+use super::spawn;
 use super::worker::{Context, Job, Worker};
-use crate::state::spawn;
 
 const QUEUES_PER_WORKER: usize = 8;
 const WORKERS_MAX: usize = 16;
@@ -22,13 +22,13 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    pub(super) fn start(context: Context, watched_topic: String) -> std::io::Result<Self> {
+    pub(super) fn start(context: Context, watched_topic: String) -> Result<Self, SourceError> {
         let mut pool =
             Self { context: Arc::new(context), workers: Vec::new(), by_queue: HashMap::new() };
         pool.add_worker(Some(watched_topic)).map(|()| pool)
     }
 
-    fn add_worker(&mut self, watched_topic: Option<String>) -> std::io::Result<()> {
+    fn add_worker(&mut self, watched_topic: Option<String>) -> Result<(), SourceError> {
         let (context, (sender, jobs)) = (Arc::clone(&self.context), mpsc::channel());
         spawn("keylane-handover", move || Worker::new(context).run(&jobs, watched_topic))?;
         self.workers.push(sender);

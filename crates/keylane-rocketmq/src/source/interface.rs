@@ -1,0 +1,122 @@
+//! Passes the engine's calls to the member, through the handover if there is a state topic.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use keylane_source::{
+    Commit, FetchLimits, MessageTracer, Position, QueueId, QueueLocks, SeekTo, Source, SourceError,
+    SourceEvent, SourceStatus, SourceWaker,
+};
+
+use super::RocketMqSource;
+use super::handover::{Handover, METADATA_MAX};
+use crate::trace::Trace;
+
+impl Source for RocketMqSource {
+    fn poll(
+        &mut self,
+        limits: FetchLimits,
+        wait: Duration,
+        events: &mut Vec<SourceEvent>,
+    ) -> Result<(), SourceError> {
+        if let (None, Some(topic)) = (&self.handover, &self.member.config.state_topic) {
+            self.handover =
+                Some(Box::new(Handover::start(&self.member.config, topic, self.waker())?));
+        }
+        match &mut self.handover {
+            Some(handover) => handover.poll(&mut self.member, limits, wait, events),
+            None => self.member.poll(limits, wait, events),
+        }
+    }
+
+    fn seek(&mut self, queue: QueueId, to: SeekTo) {
+        if let Some(handover) = &mut self.handover {
+            handover.seek(queue, to);
+        }
+        self.member.seek(queue, to);
+    }
+
+    fn pause(&mut self, queue: QueueId) {
+        if let Some(queue) = self.member.queues.get_mut(&queue) {
+            queue.pause();
+        }
+    }
+
+    fn resume(&mut self, queue: QueueId) {
+        if let Some(known) = self.member.queues.get_mut(&queue) {
+            known.resume();
+            self.member.look_at(queue);
+        }
+    }
+
+    fn commit(&mut self, commit: Commit) {
+        match &mut self.handover {
+            Some(handover) => handover.commit(commit),
+            None => self.member.commit(commit),
+        }
+    }
+
+    fn look_up_committed(&mut self, queue: QueueId) {
+        if let Some(handover) = &mut self.handover {
+            handover.expect_lookup(queue, self.member.lock_calls.was_used());
+        }
+        self.member.look_up_committed(queue);
+    }
+
+    fn settle_start(&mut self, queue: QueueId, start: SeekTo) {
+        if let Some(handover) = &mut self.handover {
+            handover.expect_lookup(queue, self.member.lock_calls.was_used());
+        }
+        self.member.settle_start(queue, start);
+    }
+
+    fn status(&self) -> SourceStatus {
+        self.member.status()
+    }
+
+    /// It is 0 while nothing is stored, so that the engine levels queues and reports repeats.
+    fn metadata_max(&self) -> usize {
+        let is_storing = self.member.config.state_topic.is_some()
+            && self.handover.as_deref().is_none_or(Handover::is_storing);
+        if is_storing { METADATA_MAX } else { 0 }
+    }
+
+    fn metadata_option(&self) -> Option<&'static str> {
+        self.member.config.state_topic.is_none().then_some("Config::state_topic")
+    }
+
+    fn release(&mut self, queue: QueueId) {
+        if let Some(handover) = &mut self.handover {
+            handover.release(queue);
+        }
+        self.member.release(queue);
+    }
+
+    fn waker(&self) -> SourceWaker {
+        let bell = self.member.bell.clone();
+        SourceWaker::new(move || bell.ring())
+    }
+
+    fn begin_position(&self, queue: QueueId) -> Option<Position> {
+        self.member.begins.get(queue)
+    }
+
+    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
+        Some(&mut self.member.lock_calls)
+    }
+
+    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
+        self.member.trace.as_ref().map(Trace::tracer)
+    }
+
+    fn close(
+        &mut self,
+        timeout: Duration,
+        events: &mut Vec<SourceEvent>,
+    ) -> Result<(), SourceError> {
+        match &mut self.handover {
+            Some(handover) => handover.close(&mut self.member, timeout, events),
+            None => self.member.close(timeout, events),
+        }
+    }
+}
