@@ -64,6 +64,10 @@ pub(crate) struct PeersFlags {
     /// Prints one JSON object per run
     #[arg(long)]
     pub(crate) json: bool,
+    /// With --what handover, runs only the cases whose names have all words of one of these, such as
+    /// stop-zipf,join-2s-state; an unknown one lists the names
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    pub(crate) cases: Vec<String>,
 }
 
 /// What is compared.
@@ -81,7 +85,7 @@ pub(crate) enum Compared {
     Service,
     /// Speed beside the gRPC client's FIFO accelerator, on a temporary cluster (RocketMQ only)
     Fifo,
-    /// Duplicates, overlaps and pauses in deployments, beside the broker's usual client; one round
+    /// Repeats and pauses at stops, joins and kills, beside the broker's usual client; one round
     Handover,
 }
 
@@ -154,6 +158,9 @@ struct Printed {
 
 /// The task.
 pub(crate) fn run(flags: &PeersFlags) -> Ended {
+    if !flags.cases.is_empty() && flags.what != Compared::Handover {
+        return Err(Failure::usage("--cases needs --what handover"));
+    }
     let mut arena = match flags.what {
         Compared::Speed => arena(flags.broker)?,
         Compared::Fifo => fifo_arena(flags.broker)?,
@@ -211,7 +218,7 @@ fn run_handover(flags: &PeersFlags) -> Ended {
         return Err(Failure::usage("--what handover takes no --json, --quick or --rounds"));
     }
     #[cfg(any(feature = "kafka", feature = "rocketmq"))]
-    return handover::run(flags.broker);
+    return handover::run(flags.broker, &flags.cases);
     #[cfg(not(any(feature = "kafka", feature = "rocketmq")))]
     Err(crate::again::with(flags.broker.name()))
 }

@@ -1,34 +1,38 @@
 //! The processes of one consumer group, and what they report.
 
-use std::collections::HashSet;
-use std::io::{BufRead, BufReader};
-use std::process::{Child, Stdio};
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Child, Command};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
-use super::calls::{Call, Faults};
+use super::calls::Call;
+use super::case::Case;
+use super::launcher::{Launcher, Pace, Seat};
 use super::member::{CALLED, Protocol, STARTED};
+use super::session;
 use super::topic::Topic;
-use super::{Contestant, Measured, session};
 use crate::outcome::{Ended, Failure};
+use crate::peers::timed::now_us;
 use crate::peers::unique_name;
 
 /// Covers a slow call and then the expiry of a RocketMQ lock.
 const PATIENCE: Duration = Duration::from_secs(180);
-const LOOK: Duration = Duration::from_millis(20);
+const LOOK: Duration = Duration::from_millis(50);
+/// How far the group must read past each queue's highest finished offset. Every shard gets some of
+/// these messages, and so has made its repeats by then.
+const MARGIN: u64 = 500;
 
 /// Dropping it kills the members that still run.
 pub(super) struct Group<'a> {
-    contestant: &'a Contestant<'a>,
+    launcher: &'a Launcher,
+    case: &'a Case,
     topic: &'a Topic,
     name: String,
     members: Vec<Process>,
-    reports: Arc<Mutex<Reports>>,
-    joins: Vec<Duration>,
-    stops: Vec<Duration>,
 }
 
 /// A member's index in its group.
@@ -37,100 +41,128 @@ pub(super) struct MemberId(usize);
 
 struct Process {
     child: Child,
-    /// Reads the process's output. `None` once the member has stopped.
+    /// Reads the process's output. `None` once the member was told to end.
     reader: Option<JoinHandle<()>>,
-    /// From the start of its client to its first call.
-    first_call: Arc<Mutex<Option<Duration>>>,
+    report: Arc<Mutex<Report>>,
 }
 
+/// What one member has printed.
 #[derive(Default)]
-struct Reports {
-    calls: Vec<Call>,
-    handled: HashSet<(u32, u64)>,
+pub(super) struct Report {
+    /// When it started its client, which leaves out the start of a JVM.
+    pub(super) started_us: u64,
+    pub(super) has_called: bool,
+    pub(super) calls: Vec<Call>,
+    /// The start of its first and its last call in each queue.
+    pub(super) queues: BTreeMap<u32, (u64, u64)>,
 }
 
 impl<'a> Group<'a> {
-    pub(super) fn new(
-        contestant: &'a Contestant<'a>,
-        topic: &'a Topic,
-        script: &str,
-    ) -> Ended<Self> {
-        let client = contestant.name().replace(|c: char| !c.is_ascii_alphanumeric(), "");
-        let name = unique_name(&format!("{script}-{client}"));
-        if contestant.protocol == Some(Protocol::Kip848) {
-            session::use_defaults(contestant.address, &name)
+    pub(super) fn new(launcher: &'a Launcher, case: &'a Case, topic: &'a Topic) -> Ended<Self> {
+        let name = unique_name(&case.to_string());
+        if case.protocol == Some(Protocol::Kip848) {
+            session::use_defaults(launcher.address(), &name)
                 .map_err(|error| Failure::other(format!("configure group {name}"), error))?;
         }
-        let (members, joins, stops) = Default::default();
-        Ok(Self { contestant, topic, name, members, reports: Arc::default(), joins, stops })
+        Ok(Self { launcher, case, topic, name, members: Vec::new() })
     }
 
-    /// Starts a member whose calls take this long.
-    pub(super) fn start(&mut self, call: Duration) -> Ended<MemberId> {
-        let mut command = self.contestant.member(&self.topic.name, &self.name, call);
-        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let mut child = child.map_err(|error| self.failed("start a member", error))?;
-        let output = child.stdout.take().map(BufReader::new);
-        let first_call = Arc::<Mutex<_>>::default();
-        let (reports, first) = (Arc::clone(&self.reports), Arc::clone(&first_call));
-        let reader = output.map(|output| thread::spawn(move || read(output, &reports, &first)));
-        self.members.push(Process { child, reader, first_call });
-        Ok(MemberId(self.members.len() - 1))
-    }
-
-    /// Waits for a member's first call, and returns how long after its start that began.
-    pub(super) fn until_called(&mut self, member: MemberId) -> Ended<Duration> {
-        self.until("a new member's first call", |group| *group.members[member.0].first_call.lock())
-    }
-
-    /// Starts a member, and measures how long it waits for its first call.
-    pub(super) fn join(&mut self, call: Duration) -> Ended<MemberId> {
-        let member = self.start(call)?;
-        let took = self.until_called(member)?;
-        self.joins.push(took);
+    /// Starts a member, and waits until its first call begins.
+    pub(super) fn join(&mut self, pace: Pace) -> Ended<MemberId> {
+        let member = self.start(pace)?;
+        self.until("a new member's first call", |group| group.report(member).has_called)?;
         Ok(member)
     }
 
-    /// Stops a member cleanly, and measures how long that takes.
-    pub(super) fn stop(&mut self, member: MemberId) -> Ended {
-        let took = self.end(member)?;
-        self.stops.push(took);
-        Ok(())
+    pub(super) fn start(&mut self, pace: Pace) -> Ended<MemberId> {
+        let index = self.members.len();
+        let seat = Seat { topic: self.topic.name(), group: &self.name, index, pace };
+        let child = self.launcher.spawn(self.case, &seat);
+        let mut child = child.map_err(|error| Failure::other("start a member", error))?;
+        let output = child.stdout.take().map(BufReader::new);
+        let report = Arc::<Mutex<Report>>::default();
+        let shared = Arc::clone(&report);
+        let reader = output.map(|output| thread::spawn(move || read(output, &shared)));
+        self.members.push(Process { child, reader, report });
+        Ok(MemberId(index))
     }
 
-    /// Waits until every message has had a call, and stops the remaining members.
-    pub(super) fn finish(mut self) -> Ended<Measured> {
-        let messages = self.topic.messages;
-        let is_all = |group: &mut Self| group.reports.lock().handled.len() >= messages;
-        self.until("a call for every message", |group| is_all(group).then_some(()))?;
-        for index in 0..self.members.len() {
-            if self.members[index].reader.is_some() {
-                self.end(MemberId(index))?;
+    pub(super) fn report(&self, member: MemberId) -> MutexGuard<'_, Report> {
+        self.members[member.0].report.lock()
+    }
+
+    pub(super) fn reports(&self) -> impl Iterator<Item = MutexGuard<'_, Report>> {
+        self.members.iter().map(|member| member.report.lock())
+    }
+
+    /// Stops a member cleanly, and returns the time until its exit.
+    pub(super) fn stop(&mut self, member: MemberId) -> Ended<Duration> {
+        let process = &mut self.members[member.0];
+        if self.case.client.is_keylane() {
+            let terminate = format!("kill -TERM {}", process.child.id());
+            let sent = Command::new("sh").args(["-c", &terminate]).status();
+            sent.map_err(|error| Failure::other(terminate, error))?;
+        } else {
+            drop(process.child.stdin.take());
+        }
+        let (start, reader) = (Instant::now(), process.reader.take());
+        self.until("a member's exit", |_| reader.as_ref().is_none_or(JoinHandle::is_finished))?;
+        match self.members[member.0].child.wait() {
+            Ok(status) if status.success() => Ok(start.elapsed()),
+            Ok(status) => Err(Failure::Broken(format!("a stop ended with {status}"))),
+            Err(error) => Err(Failure::other("stop a member", error)),
+        }
+    }
+
+    /// Sends SIGKILL, and reads the rest of the member's output.
+    pub(super) fn kill(&mut self, member: MemberId) {
+        self.members[member.0].kill();
+    }
+
+    /// The offset in each queue below which the group has to finish every message.
+    pub(super) fn targets(&self) -> Vec<u64> {
+        let mut targets = vec![MARGIN; self.topic.queues() as usize];
+        for report in self.reports() {
+            for call in &report.calls {
+                let target = &mut targets[call.queue as usize];
+                *target = (call.offset + 1 + MARGIN).max(*target);
             }
         }
-        let faults = Faults::among(std::mem::take(&mut self.reports.lock().calls));
-        Ok(Measured { faults, joins: self.joins, stops: self.stops })
+        (0..).zip(targets).map(|(queue, target)| target.min(self.topic.end(queue))).collect()
     }
 
-    fn end(&mut self, member: MemberId) -> Ended<Duration> {
-        let (start, process) = (Instant::now(), &mut self.members[member.0]);
-        drop(process.child.stdin.take());
-        let reader = process.reader.take();
-        let exit = |group: &mut Self| group.members[member.0].child.try_wait().ok().flatten();
-        let status = self.until("a member's exit", exit)?;
-        let took = start.elapsed();
-        if reader.is_some_and(|reader| reader.join().is_err()) || !status.success() {
-            return Err(self.failed("stop a member", status));
+    /// Lets all further calls succeed at once, and returns each member's calls when no message below
+    /// the targets is missing.
+    pub(super) fn finish(mut self, targets: &[u64]) -> Ended<Vec<Vec<Call>>> {
+        for input in self.members.iter_mut().filter_map(|member| member.child.stdin.as_mut()) {
+            // This fails for members that have ended; `until` reports those that should not have.
+            _ = input.write_all(b"\n");
         }
-        Ok(took)
+        let mut is_missing: Vec<Vec<bool>> =
+            targets.iter().map(|target| (0..*target).map(|_| true).collect()).collect();
+        let mut missing: u64 = targets.iter().sum();
+        let mut seen = vec![0; self.members.len()];
+        let finished = self.until("the remaining messages", |group| {
+            for (report, seen) in group.reports().zip(&mut seen) {
+                for call in report.calls[*seen..].iter().filter(|call| !call.has_failed) {
+                    let offset = usize::try_from(call.offset).unwrap_or(usize::MAX);
+                    let flag = is_missing[call.queue as usize].get_mut(offset);
+                    missing -= u64::from(flag.is_some_and(std::mem::take));
+                }
+                *seen = report.calls.len();
+            }
+            missing == 0
+        });
+        finished
+            .map_err(|why| Failure::Broken(format!("{missing} messages are missing: {why}")))?;
+        self.members.iter_mut().for_each(Process::kill);
+        Ok(self.reports().map(|mut report| std::mem::take(&mut report.calls)).collect())
     }
 
-    fn until<T>(&mut self, what: &str, look: impl Fn(&mut Self) -> Option<T>) -> Ended<T> {
+    /// Waits for a condition. Fails if a member ends by itself.
+    pub(super) fn until(&mut self, what: &str, mut holds: impl FnMut(&Self) -> bool) -> Ended {
         let start = Instant::now();
-        loop {
-            if let Some(found) = look(self) {
-                return Ok(found);
-            }
+        while !holds(self) {
             let mut running = self.members.iter_mut().filter(|member| member.reader.is_some());
             let why = match running.find_map(|member| member.child.try_wait().ok().flatten()) {
                 Some(status) => format!("a member has ended with {status}"),
@@ -140,37 +172,41 @@ impl<'a> Group<'a> {
                     continue;
                 }
             };
-            let (handled, all) = (self.reports.lock().handled.len(), self.topic.messages);
-            let why = format!("{why}; {handled} of {all} messages are handled");
-            return Err(self.failed(&format!("wait for {what}"), why));
+            return Err(Failure::Broken(format!("wait for {what}: {why}")));
         }
-    }
-
-    fn failed(&self, doing: &str, error: impl std::fmt::Display) -> Failure {
-        Failure::Broken(format!("{}: {doing}: {error}", self.name))
+        Ok(())
     }
 }
 
 /// Ignores other lines, which a client library may print.
-fn read(output: impl BufRead, reports: &Mutex<Reports>, first_call: &Mutex<Option<Duration>>) {
-    let mut started = Instant::now();
+fn read(output: impl BufRead, report: &Mutex<Report>) {
     for line in output.lines().map_while(Result::ok) {
-        if line == STARTED {
-            started = Instant::now();
+        let mut report = report.lock();
+        if let Some(call) = Call::parse(&line) {
+            let (first, last) = report.queues.entry(call.queue).or_insert((u64::MAX, 0));
+            (*first, *last) = (call.start_us.min(*first), call.start_us.max(*last));
+            report.calls.push(call);
+        } else if line == STARTED {
+            report.started_us = now_us();
         } else if line == CALLED {
-            *first_call.lock() = Some(started.elapsed());
-        } else if let Some(call) = Call::parse(&line) {
-            let mut reports = reports.lock();
-            reports.handled.insert((call.queue, call.offset));
-            reports.calls.push(call);
+            report.has_called = true;
+        }
+    }
+}
+
+impl Process {
+    fn kill(&mut self) {
+        // It may have exited already.
+        _ = self.child.kill();
+        _ = self.child.wait();
+        if let Some(reader) = self.reader.take() {
+            _ = reader.join();
         }
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It has usually exited already.
-        _ = self.child.kill();
-        _ = self.child.wait();
+        self.kill();
     }
 }

@@ -1,27 +1,32 @@
-//! A group member as a process: Keylane, or a plain loop on rdkafka. `GroupMember.java` does the same.
+//! A group member as a process: the README's program, or a plain loop on rdkafka. `GroupMember.java`
+//! does the same.
 //!
 //! It prints [`STARTED`] before it starts its client, [`CALLED`] when its first call begins, and a
-//! [`Call`] after each call. It stops cleanly when its standard input ends.
+//! [`Call`] after each call. After a line on its standard input, calls succeed at once. It stops when
+//! that input ends, so that it does not outlive the run.
 
 use std::io::{self, Write};
 use std::sync::Once;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use keylane::{Consumer, Outcome, listen};
+use keylane::{BoxError, Consumer, Outcome, Tenants, listen};
 use keylane_source::Source;
+use keylane_testkit::workload::Prng;
 
 use super::calls::Call;
 use crate::brokers::Broker;
-use crate::outcome::{Ended, Failure};
+use crate::outcome::{Ended, Failure, say};
 use crate::peers::timed::now_us;
 
 pub(super) const STARTED: &str = "started";
 pub(super) const CALLED: &str = "called";
+/// As in the README.
+pub(super) const SHARDS: usize = 64;
+const TENANTS: u64 = 100;
 
-/// As in Java's client.
-const THREADS: usize = 20;
-const STOP_WITHIN: Duration = Duration::from_secs(60);
+static IS_INSTANT: AtomicBool = AtomicBool::new(false);
 
 /// One member of a group, as `peers --what handover` runs it
 #[derive(Debug, Args)]
@@ -32,12 +37,43 @@ pub(crate) struct GroupMemberFlags {
     group: String,
     /// How long each call sleeps
     call_ms: u64,
+    #[command(flatten)]
+    failures: Failures,
     /// Kafka's rebalance protocol
-    #[arg(long, value_enum, default_value_t = Protocol::Eager)]
-    protocol: Protocol,
+    #[arg(long, value_enum)]
+    protocol: Option<Protocol>,
     /// Runs a plain loop on rdkafka instead of Keylane
     #[arg(long)]
     plain: bool,
+    /// Calls `stop` at SIGTERM, instead of `stop_gracefully`
+    #[arg(long)]
+    plain_stop: bool,
+    /// Divides the keys among tenants
+    #[arg(long)]
+    tenants: bool,
+    /// RocketMQ's state topic
+    #[arg(long)]
+    state_topic: Option<String>,
+    /// The client id
+    #[arg(long)]
+    client_id: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub(super) struct Failures {
+    /// The keys below this number always fail
+    #[arg(default_value_t = 0)]
+    pub(super) failing_keys: u64,
+    /// The share of other calls that fail
+    #[arg(default_value_t = 0)]
+    pub(super) failing_percent: u64,
+}
+
+/// What a call does.
+#[derive(Debug, Clone, Copy)]
+struct Work {
+    sleep: Duration,
+    failures: Failures,
 }
 
 /// Kafka's rebalance protocols.
@@ -70,60 +106,103 @@ impl Protocol {
 pub(crate) fn run(flags: &GroupMemberFlags) -> Ended {
     let failed = |error| Failure::other("write to standard output", error);
     writeln!(io::stdout(), "{STARTED}").map_err(failed)?;
-    let call = Duration::from_millis(flags.call_ms);
+    let work = Work { sleep: Duration::from_millis(flags.call_ms), failures: flags.failures };
     #[cfg(feature = "kafka")]
     if flags.plain {
-        return plain_loop(flags, call).map_err(|error| Failure::other("the plain loop", error));
+        return plain_loop(flags, work).map_err(|error| Failure::other("the plain loop", error));
     }
-    let listener = listen::each(move |message, _| {
-        handle(message.queue().index(), message.offset().get(), message.key(), call)?;
-        Ok(Outcome::Done)
-    });
-    let consumer = Consumer::builder(source(flags)?).shards(THREADS).start(listener);
-    let consumer = consumer.map_err(|error| Failure::other("start the consumer", error))?;
-    until_input_ends();
-    consumer.stop_gracefully(STOP_WITHIN).map(drop).map_err(|error| Failure::other("stop", error))
+    consume(flags, work).map_err(|error| Failure::other("the consumer", error))
 }
 
-fn handle(queue: u32, offset: u64, key: Option<&[u8]>, call: Duration) -> io::Result<()> {
-    static FIRST: Once = Once::new();
-    // The call's own line reports a closed output.
-    FIRST.call_once(|| _ = writeln!(io::stdout(), "{CALLED}"));
-    let start_us = now_us();
-    std::thread::sleep(call);
-    let key = String::from_utf8_lossy(key.unwrap_or_default()).into_owned();
-    writeln!(io::stdout(), "{}", Call { queue, offset, start_us, end_us: now_us(), key })
+/// Sets no timeout and no limit: the defaults are the subject.
+fn consume(flags: &GroupMemberFlags, work: Work) -> Result<(), BoxError> {
+    let listener = listen::each(move |message, _| {
+        work.call(message.queue().index(), message.offset().get(), message.key())?;
+        Ok(Outcome::Done)
+    });
+    let mut builder = Consumer::builder(source(flags)?).shards(SHARDS);
+    if flags.tenants {
+        let tenants = Tenants::by(|it| Ok(Some((number(it.key())? % TENANTS).to_string().into())));
+        builder = builder.tenants(tenants);
+    }
+    let consumer = builder.start(listener)?;
+    let (stopper, is_plain) = (consumer.stopper(), flags.plain_stop);
+    ctrlc::set_handler(move || if is_plain { stopper.stop() } else { stopper.stop_gracefully() })?;
+    let stopper = consumer.stopper();
+    std::thread::spawn(move || {
+        until_input_ends();
+        stopper.stop_gracefully();
+    });
+    say(&consumer.wait()?.to_string());
+    Ok(())
+}
+
+impl Work {
+    fn call(self, queue: u32, offset: u64, key: Option<&[u8]>) -> Result<(), BoxError> {
+        static FIRST: Once = Once::new();
+        // The call's own line reports a closed output.
+        FIRST.call_once(|| _ = writeln!(io::stdout(), "{CALLED}"));
+        let (key, start_us, mut has_failed) = (number(key)?, now_us(), false);
+        if !IS_INSTANT.load(Ordering::Relaxed) {
+            std::thread::sleep(self.sleep);
+            let Failures { failing_keys, failing_percent } = self.failures;
+            has_failed = key < failing_keys || Prng::new(start_us).below(100) < failing_percent;
+        }
+        let call = Call { queue, offset, start_us, end_us: now_us(), key, has_failed };
+        // One write, so that a kill cannot leave half a line.
+        io::stdout().write_all(format!("{call}\n").as_bytes())?;
+        if has_failed { Err("the case makes this call fail".into()) } else { Ok(()) }
+    }
+}
+
+fn number(key: Option<&[u8]>) -> Result<u64, BoxError> {
+    Ok(str::from_utf8(key.unwrap_or_default())?.parse()?)
 }
 
 fn until_input_ends() {
-    _ = io::copy(&mut io::stdin(), &mut io::sink());
+    for _ in io::stdin().lines().map_while(Result::ok) {
+        IS_INSTANT.store(true, Ordering::Relaxed);
+    }
 }
 
-fn source(flags: &GroupMemberFlags) -> Ended<Box<dyn Source>> {
-    let GroupMemberFlags { address, topic, group, .. } = flags;
+fn source(flags: &GroupMemberFlags) -> Result<Box<dyn Source>, BoxError> {
+    let GroupMemberFlags { address, topic, group, client_id, .. } = flags;
     match flags.broker {
         #[cfg(feature = "rocketmq")]
-        Broker::Rocketmq => crate::peers::rocketmq::source(address, topic, group),
+        Broker::Rocketmq => {
+            let mut config = keylane_rocketmq::Config::new([address], group).subscribe(topic, "*");
+            if let Some(id) = client_id {
+                config = config.client_id(id);
+            }
+            if let Some(name) = &flags.state_topic {
+                config = config.state_topic(name);
+            }
+            Ok(Box::new(keylane_rocketmq::RocketMqSource::new(config)?))
+        }
         #[cfg(feature = "kafka")]
         Broker::Kafka => {
-            let (name, value) = flags.protocol.property();
-            let source = keylane_kafka::KafkaSource::builder(address, group).subscribe([topic]);
-            let source = source.set(name, value).build();
-            Ok(Box::new(source.map_err(|error| Failure::other("join the group", error))?))
+            let mut source = keylane_kafka::KafkaSource::builder(address, group).subscribe([topic]);
+            if let Some(id) = client_id {
+                source = source.set("client.id", id);
+            }
+            if let Some((name, value)) = flags.protocol.map(Protocol::property) {
+                source = source.set(name, value);
+            }
+            Ok(Box::new(source.build()?))
         }
         #[cfg(not(all(feature = "kafka", feature = "rocketmq")))]
-        missing => Err(crate::again::with(missing.name())),
+        missing => Err(crate::again::with(missing.name()).into()),
     }
 }
 
 /// librdkafka's at-least-once pattern: an offset is stored after its call, and committed periodically,
 /// before a revocation and at the close.
 #[cfg(feature = "kafka")]
-fn plain_loop(flags: &GroupMemberFlags, call: Duration) -> Result<(), keylane::BoxError> {
+fn plain_loop(flags: &GroupMemberFlags, work: Work) -> Result<(), BoxError> {
     use rdkafka::Message;
     use rdkafka::consumer::{BaseConsumer, Consumer};
 
-    let (name, value) = flags.protocol.property();
+    let (name, value) = flags.protocol.unwrap_or(Protocol::Eager).property();
     let consumer: BaseConsumer = rdkafka::ClientConfig::new()
         .set("bootstrap.servers", &flags.address)
         .set("group.id", &flags.group)
@@ -137,7 +216,7 @@ fn plain_loop(flags: &GroupMemberFlags, call: Duration) -> Result<(), keylane::B
         let Some(message) = consumer.poll(Duration::from_millis(100)).transpose()? else {
             continue;
         };
-        handle(message.partition().try_into()?, message.offset().try_into()?, message.key(), call)?;
+        work.call(message.partition().try_into()?, message.offset().try_into()?, message.key())?;
         consumer.store_offset_from_message(&message)?;
     }
     Ok(())

@@ -3,6 +3,7 @@ package peer;
 import java.io.PrintStream;
 import java.time.Instant;
 import java.time.temporal.ChronoUnit;
+import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.atomic.AtomicBoolean;
 import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
 import org.apache.rocketmq.client.consumer.listener.ConsumeOrderlyStatus;
@@ -13,24 +14,28 @@ import org.apache.rocketmq.common.message.MessageExt;
 /**
  * A member of a group, to stand beside Keylane's. Prints "started" before it starts its client,
  * "called" when its first call begins, and a line after each call: queue, offset, start and end in
- * microseconds since 1970, and key. When its standard input ends, it leaves the group and prints
- * "left".
+ * microseconds since 1970, key, and "failed" if it has. After a line on its standard input, calls
+ * succeed at once. When that input ends, it leaves the group and prints "left".
  *
- * <p>Arguments: NAME_SERVER TOPIC GROUP WORK_MILLIS.
+ * <p>Arguments: NAME_SERVER TOPIC GROUP WORK_MILLIS [FAILING_KEYS FAILING_PERCENT]. With the last
+ * two, keys are numbers: those below FAILING_KEYS always fail, and so does that share of other calls.
  */
 public final class GroupMember {
   private static final AtomicBoolean CALLED = new AtomicBoolean();
+  private static volatile boolean instant;
 
   public static void main(String[] args) throws Exception {
-    if (args.length != 4) {
-      System.err.println("wanted: NAME_SERVER TOPIC GROUP WORK_MILLIS");
+    if (args.length != 4 && args.length != 6) {
+      System.err.println("wanted: NAME_SERVER TOPIC GROUP WORK_MILLIS [FAILING_KEYS FAILING_PERCENT]");
       System.exit(2);
     }
     long work = Long.parseLong(args[3]);
     PrintStream out = new PrintStream(System.out, true);
     out.println("started");
     DefaultMQPushConsumer consumer = start(args, work, out);
-    while (System.in.read() >= 0) {}
+    while (System.in.read() >= 0) {
+      instant = true;
+    }
     consumer.shutdown();
     out.println("left");
     System.exit(0);
@@ -71,17 +76,30 @@ public final class GroupMember {
                 }
                 long start = nowMicros();
                 try {
-                  Thread.sleep(work);
+                  Thread.sleep(instant ? 0 : work);
                 } catch (InterruptedException interrupted) {
                   Thread.currentThread().interrupt();
                   return ConsumeOrderlyStatus.SUSPEND_CURRENT_QUEUE_A_MOMENT;
                 }
                 String place = message.getQueueId() + " " + message.getQueueOffset();
-                out.println(place + " " + start + " " + nowMicros() + " " + message.getKeys());
+                String call = place + " " + start + " " + nowMicros() + " " + message.getKeys();
+                if (fails(args, message)) {
+                  out.println(call + " failed");
+                  return ConsumeOrderlyStatus.SUSPEND_CURRENT_QUEUE_A_MOMENT;
+                }
+                out.println(call);
               }
               return ConsumeOrderlyStatus.SUCCESS;
             });
     return consumer;
+  }
+
+  private static boolean fails(String[] args, MessageExt message) {
+    if (instant || args.length == 4) {
+      return false;
+    }
+    return Long.parseLong(message.getKeys()) < Long.parseLong(args[4])
+        || ThreadLocalRandom.current().nextInt(100) < Integer.parseInt(args[5]);
   }
 
   private static long nowMicros() {

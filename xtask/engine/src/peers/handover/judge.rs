@@ -1,0 +1,140 @@
+//! The bounds that Keylane has to keep. The other clients only have to complete their cases.
+
+use std::time::Duration;
+
+use super::Run;
+use super::case::{Case, Client, Event, Traffic};
+use super::member::{Protocol, SHARDS};
+use super::script::Measured;
+
+/// With commit metadata, a stop or join takes at most one call and this.
+const HANDOVER: Duration = Duration::from_secs(2);
+/// With commit metadata, a kill repeats at most the work of this time. The calls that it interrupts
+/// are never reported, so they count neither as work nor as repeats.
+pub(super) const KILL_REPEATS: Duration = Duration::from_secs(2);
+/// How long a join that levels may pause healthy keys.
+pub(super) const LEVELLING_PAUSE: Duration = Duration::from_secs(10);
+/// How long one queue's backlog may delay the live messages of others.
+const BESIDE_BACKLOG: Duration = Duration::from_secs(2);
+/// How long a queue that moves in a rolling deploy may wait for its first call.
+const MOVED_QUEUE: Duration = Duration::from_secs(15);
+
+/// The bounds that a run has missed. `all` includes its control.
+pub(super) fn misses(run: &Run, all: &[Run]) -> Vec<String> {
+    let (case, measured) = match &run.measured {
+        Err(failure) => return vec![failure.to_string()],
+        Ok(_) if !run.case.client.is_keylane() => return Vec::new(),
+        Ok(measured) => (&run.case, measured),
+    };
+    let control = all.iter().find(|other| Some(other.case) == case.control());
+    let control = control.and_then(|control| control.measured.as_ref().ok());
+    let mut misses = Vec::new();
+    for (what, count, bound) in [
+        ("overlaps", measured.faults.overlaps, Some(0)),
+        ("calls out of order", measured.faults.reordered, Some(0)),
+        ("repeats", measured.faults.repeats, repeats_max(case, measured, control)),
+    ] {
+        if let Some(bound) = bound.filter(|bound| count > *bound) {
+            misses.push(format!("{count} {what}, but the bound is {bound}"));
+        }
+    }
+    let pause = pause_max(case);
+    for (what, time, bound) in [
+        ("took", measured.took, pause.map(|pause| pause + notice(case))),
+        ("live messages waited", measured.wait, pause),
+    ] {
+        if let Some((time, bound)) = time.zip(bound).filter(|(time, bound)| time > bound) {
+            misses.push(format!("{what} {time:.2?}, but the bound is {bound:?}"));
+        }
+    }
+    misses
+}
+
+/// Whether commits list the finished offsets. Tenants can scatter more of them than Kafka has room for.
+fn has_metadata(case: &Case) -> bool {
+    matches!(case.client, Client::State | Client::Kafka) && case.traffic != Traffic::Tenants
+}
+
+fn repeats_max(case: &Case, measured: &Measured, control: Option<&Measured>) -> Option<usize> {
+    match (case.event, case.traffic) {
+        (Event::Kill, _) => measured.recent.filter(|_| has_metadata(case)),
+        _ if has_metadata(case) => Some(0),
+        _ if case.client == Client::Control => None,
+        (Event::Deploy | Event::Steady, _) | (_, Traffic::Sparse | Traffic::Flaky) => Some(0),
+        (Event::Stop, Traffic::Even) if case.call <= Duration::from_millis(200) => Some(0),
+        // Each process hashes keys with its own seed, so two runs differ: allow a fifth, and one round
+        // of calls.
+        (Event::Stop, _) => control.map(|it| it.faults.repeats + it.faults.repeats / 5 + SHARDS),
+        (Event::Join, _) => None,
+    }
+}
+
+fn pause_max(case: &Case) -> Option<Duration> {
+    match case.event {
+        Event::Stop | Event::Join if has_metadata(case) => Some(case.call + HANDOVER),
+        // Every join waits for the running calls.
+        Event::Join => Some(LEVELLING_PAUSE.max(case.call + HANDOVER)),
+        Event::Deploy => Some(MOVED_QUEUE),
+        Event::Steady => Some(BESIDE_BACKLOG),
+        Event::Stop | Event::Kill => None,
+    }
+}
+
+/// How much of a join any Kafka client spends waiting for heartbeats, at their default interval.
+fn notice(case: &Case) -> Duration {
+    Duration::from_secs(match case.protocol {
+        _ if (case.event, case.client) != (Event::Join, Client::Kafka) => 0,
+        None | Some(Protocol::Eager) => 3,
+        // One heartbeat brings the revocation, and another one the assignment.
+        Some(Protocol::Cooperative) => 2 * 3,
+        Some(Protocol::Kip848) => 2 * 5,
+    })
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::super::calls::Faults;
+    use super::super::case::named;
+    use super::*;
+
+    pub(in super::super) fn run(name: &str, repeats: usize, millis: u64) -> Run {
+        let faults = Faults { repeats, ..Faults::default() };
+        let took = Some(Duration::from_millis(millis));
+        let measured = Measured { faults, took, wait: None, recent: Some(640) };
+        Run { case: named(name), measured: Ok(measured) }
+    }
+
+    #[test]
+    fn each_bound_is_exact() {
+        let controls =
+            [run("stop-zipf-200ms-control", 1_000, 0), run("stop-even-200ms-control", 9, 0)];
+        for (name, repeats, millis, bounds) in [
+            ("stop-zipf-200ms-state", 0, 2_200, 2),
+            ("join-failing-2s-state", 0, 4_000, 2),
+            ("join-even-20ms-kafka", 0, 5_020, 2),
+            ("kill-zipf-200ms-state", 640, 0, 1),
+            ("stop-even-200ms-level", 0, 20_000, 1),
+            ("stop-flaky-50ms-level", 0, 20_000, 1),
+            ("stop-zipf-200ms-level", 1_264, 20_000, 1),
+            ("join-zipf-2s-level", 5_000, 10_000, 1),
+            ("deploy-even-1s-kafka-cooperative", 0, 15_000, 2),
+            ("stop-even-200ms-java", 5_000, 60_000, 0),
+        ] {
+            assert_eq!(misses(&run(name, repeats, millis), &controls), [""; 0], "{name}");
+            assert_eq!(
+                misses(&run(name, repeats + 1, millis + 1), &controls).len(),
+                bounds,
+                "{name}"
+            );
+        }
+    }
+
+    #[test]
+    fn order_and_exclusion_hold_where_repeats_are_allowed() {
+        let faults = Faults { repeats: 9_000, overlaps: 1, reordered: 2 };
+        let measured = Ok(Measured { faults, ..Measured::default() });
+        let expected =
+            ["1 overlaps, but the bound is 0", "2 calls out of order, but the bound is 0"];
+        assert_eq!(misses(&Run { case: named("kill-zipf-2s-level"), measured }, &[]), expected);
+    }
+}

@@ -1,0 +1,214 @@
+//! Runs one case: a warm-up, the event, and then instant calls until every repeat has been seen.
+
+use std::collections::HashMap;
+use std::panic::resume_unwind;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+use std::{fmt, thread};
+
+use super::calls::{Call, Faults};
+use super::case::{Case, Client, Event, Traffic};
+use super::group::{Group, MemberId};
+use super::judge::{KILL_REPEATS, LEVELLING_PAUSE};
+use super::launcher::{Launcher, Pace};
+use super::member::SHARDS;
+use super::topic::{HOT_KEY, Topic};
+use crate::outcome::{Ended, Failure};
+use crate::peers::timed::now_us;
+
+/// How long the group runs undisturbed after each step of a deploy.
+const SETTLE: Duration = Duration::from_secs(5);
+
+/// What a case measured.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Measured {
+    pub(super) faults: Faults,
+    /// A stop: from the signal to the exit. A join: from the member's start until each of its queues
+    /// has had a call. A deploy: the longest time between two owners' calls in a queue.
+    pub(super) took: Option<Duration>,
+    /// The longest time from sending a healthy key's live message to its first call.
+    pub(super) wait: Option<Duration>,
+    /// The calls that succeeded within [`KILL_REPEATS`] before a kill.
+    pub(super) recent: Option<usize>,
+}
+
+fn warm_up_time(case: &Case) -> Duration {
+    Duration::from_secs(match case.traffic {
+        Traffic::Sparse | Traffic::Mixed => 0,
+        Traffic::Lagging => 60,
+        Traffic::Stuck => 90,
+        // Java's client commits for the first time after 10 s.
+        _ if !case.client.is_keylane() => 18,
+        // The shards drift apart with each call, so short calls need less time.
+        _ => return (case.call * 200).min(Duration::from_secs(30)),
+    })
+}
+
+/// An estimate, for the order in which the cases start.
+pub(super) fn expected_duration(case: &Case) -> Duration {
+    let event = match (case.event, case.traffic) {
+        (Event::Kill | Event::Deploy, _) => 70,
+        (Event::Steady, _) | (Event::Join, Traffic::Sparse | Traffic::Lagging) => 30,
+        // A failing key's backoff is about as long as it has failed.
+        (Event::Join, Traffic::Failing) => warm_up_time(case).as_secs(),
+        _ => 0,
+    };
+    warm_up_time(case) + Duration::from_secs(event)
+}
+
+pub(super) fn run(launcher: &Launcher, case: &Case, topic: &Topic) -> Ended<Measured> {
+    let mut group = Group::new(launcher, case, topic)?;
+    let first = group.join(Pace::OfCase)?;
+    let (event_us, mut measured) = with_live_messages(case, topic, || {
+        warm_up(&mut group, case, first)?;
+        Ok((now_us(), run_event(&mut group, case, first)?))
+    })?;
+    let targets = group.targets();
+    if matches!(case.event, Event::Stop | Event::Kill) {
+        group.start(Pace::Instant)?;
+    }
+    let calls = group.finish(&targets)?.concat();
+    if matches!(case.traffic, Traffic::Lagging | Traffic::Mixed) {
+        measured.wait = Some(longest_wait(&calls, topic, event_us)?);
+    }
+    Ok(Measured { faults: Faults::among(calls), ..measured })
+}
+
+fn with_live_messages<T>(case: &Case, topic: &Topic, run: impl FnOnce() -> Ended<T>) -> Ended<T> {
+    let Some(live) = case.live() else { return run() };
+    thread::scope(|scope| {
+        let (running, stop) = mpsc::channel();
+        let feeder = scope.spawn(move || topic.feed(live, &stop));
+        let result = run();
+        // The next owner has to reach these messages, which lie behind all that it repeats.
+        thread::sleep(SETTLE);
+        drop(running);
+        feeder.join().unwrap_or_else(|panic| resume_unwind(panic)).and(result)
+    })
+}
+
+/// In a backlog it counts calls, so that a case and its control get equally far on a busy machine.
+fn warm_up(group: &mut Group<'_>, case: &Case, member: MemberId) -> Ended {
+    let (start, time) = (Instant::now(), warm_up_time(case));
+    if case.live().is_some() || !case.client.is_keylane() {
+        return group.until("the warm-up", |_| start.elapsed() >= time);
+    }
+    let calls = time.as_millis() / case.call.as_millis() * SHARDS as u128;
+    group.until("the warm-up", |group| group.report(member).calls.len() as u128 >= calls)
+}
+
+fn run_event(group: &mut Group<'_>, case: &Case, first: MemberId) -> Ended<Measured> {
+    let mut measured = Measured::default();
+    match case.event {
+        Event::Stop => measured.took = Some(group.stop(first)?),
+        Event::Join => measured.took = Some(join(group, case)?),
+        Event::Deploy => measured.took = deploy(group, case, first)?,
+        Event::Steady => thread::sleep(Duration::from_secs(25)),
+        Event::Kill => {
+            let killed_us = now_us();
+            group.kill(first);
+            let is_recent = |call: &&Call| between(call.end_us, killed_us) <= KILL_REPEATS;
+            let calls = &group.report(first).calls;
+            measured.recent =
+                Some(calls.iter().filter(is_recent).filter(|it| !it.has_failed).count());
+        }
+    }
+    Ok(measured)
+}
+
+fn join(group: &mut Group<'_>, case: &Case) -> Ended<Duration> {
+    let pace = if case.traffic == Traffic::Sparse { Pace::Instant } else { Pace::OfCase };
+    let (member, moved) = (group.start(pace)?, case.backlog().queues as usize / 2);
+    group
+        .until("a call in each moved queue", |group| group.report(member).queues.len() >= moved)?;
+    if case.live().is_some() {
+        // Long enough for a wait behind repeated messages to exceed its bound.
+        thread::sleep(LEVELLING_PAUSE);
+    }
+    let report = group.report(member);
+    let waits = report.queues.values().map(|(first_us, _)| between(report.started_us, *first_us));
+    Ok(waits.max().unwrap_or_default())
+}
+
+fn deploy(group: &mut Group<'_>, case: &Case, first: MemberId) -> Ended<Option<Duration>> {
+    // The loop works through one partition's whole fetch before it turns to the next.
+    let is_timed = case.client != Client::Loop;
+    let settle = |group: &mut Group<'_>| {
+        thread::sleep(SETTLE);
+        let since_us = now_us();
+        let is_served = |group: &Group<'_>, queue| {
+            group
+                .reports()
+                .any(|it| it.queues.get(&queue).is_some_and(|(_, last)| *last > since_us))
+        };
+        group.until("a call in each queue", |group| {
+            !is_timed || (0..case.backlog().queues).all(|queue| is_served(group, queue))
+        })
+    };
+    let second = group.join(Pace::OfCase)?;
+    settle(group)?;
+    for old in [first, second] {
+        group.join(Pace::OfCase)?;
+        thread::sleep(SETTLE);
+        group.stop(old)?;
+        settle(group)?;
+    }
+    let calls: Vec<_> = group.reports().map(|report| report.calls.clone()).collect();
+    Ok(is_timed.then(|| longest_move(&calls)))
+}
+
+/// The longest time from the end of one member's last call in a queue to the next member's first.
+fn longest_move(by_member: &[Vec<Call>]) -> Duration {
+    let mut calls = Vec::new();
+    for (member, own) in by_member.iter().enumerate() {
+        calls.extend(own.iter().map(|call| (member, call)));
+    }
+    calls.sort_by_key(|(_, call)| (call.queue, call.start_us));
+    let moves = calls.windows(2).filter_map(|pair| match pair {
+        [(old, last), (new, first)] if old != new && last.queue == first.queue => {
+            Some(between(last.end_us, first.start_us))
+        }
+        _ => None,
+    });
+    moves.max().unwrap_or_default()
+}
+
+fn longest_wait(calls: &[Call], topic: &Topic, since_us: u64) -> Ended<Duration> {
+    let mut waits = HashMap::new();
+    for call in calls.iter().filter(|call| call.key != HOT_KEY) {
+        if let Some(sent_us) = topic.sent_us(call.queue, call.offset).filter(|it| *it >= since_us) {
+            let wait = waits.entry((call.queue, call.offset)).or_insert(Duration::MAX);
+            *wait = between(sent_us, call.start_us).min(*wait);
+        }
+    }
+    waits.into_values().max().ok_or_else(|| Failure::Broken("no live message arrived".to_owned()))
+}
+
+fn between(earlier_us: u64, later_us: u64) -> Duration {
+    Duration::from_micros(later_us.saturating_sub(earlier_us))
+}
+
+impl fmt::Display for Measured {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Faults { repeats, overlaps, reordered } = self.faults;
+        write!(f, "{repeats} repeats, {overlaps} overlaps, {reordered} out of order")?;
+        for (what, time) in [("took", self.took), ("live messages waited", self.wait)] {
+            if let Some(time) = time {
+                write!(f, "; {what} {:.1} s", time.as_secs_f64())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_change_of_owner_within_a_queue_is_a_move() {
+        let calls = |lines: &[&str]| lines.iter().map(|it| Call::parse(it).unwrap()).collect();
+        let old = calls(&["0 0 0 10 7", "0 1 500 510 7", "1 0 900 910 8"]);
+        assert_eq!(longest_move(&[old, calls(&["0 2 540 550 7"])]), Duration::from_micros(30));
+    }
+}
