@@ -82,7 +82,8 @@ impl Acknowledged {
         };
         match found {
             Some(found) if found == wanted => Found::Same,
-            Some(found) if found < wanted && is_own(found) => Found::Forgotten,
+            // The handover can follow an exact offset with the one before it.
+            Some(found) if found.get() <= wanted.get() + 1 && is_own(found) => Found::Forgotten,
             Some(found) if found > wanted || !doubted => Found::Moved(found),
             // Nothing, or an older offset of the group.
             _ => Found::Forgotten,
@@ -125,6 +126,15 @@ mod tests {
         assert_eq!(compare(1, start), Found::Forgotten);
         assert_eq!(compare(2, start), Found::Moved(at(2)));
         assert_eq!(compare(1, start + FAILED_LASTS), Found::Moved(at(1)));
+    }
+
+    #[test]
+    fn a_failed_exact_commit_before_one_that_is_held_back_is_no_reset() {
+        let (mut acknowledged, now) = (Acknowledged::default(), Instant::now());
+        acknowledged.stored(&commit(5));
+        assert_eq!(acknowledged.compare(&commit(5), Some(at(6)), now), Found::Moved(at(6)));
+        acknowledged.failed(&commit(6), now);
+        assert_eq!(acknowledged.compare(&commit(5), Some(at(6)), now), Found::Forgotten);
     }
 
     #[test]

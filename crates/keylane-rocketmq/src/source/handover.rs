@@ -130,9 +130,9 @@ impl Shared {
     fn publish(self: &Arc<Self>, record: QueueRecord) {
         // The writer keeps the callback, so a strong reference would keep its thread running.
         let (shared, queue, token) = (Arc::downgrade(self), record.queue.clone(), record.token);
-        self.writer.send(&Record::Queue(record), move |_| {
+        self.writer.send(&Record::Queue(record), move |outcome| {
             if let Some(shared) = shared.upgrade() {
-                shared.update(|keeper| keeper.published(&queue, token));
+                shared.update(|keeper| keeper.published(&queue, token, outcome.is_ok()));
             }
         });
     }

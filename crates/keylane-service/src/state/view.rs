@@ -42,7 +42,7 @@ pub(crate) struct View {
     pub(crate) entries: Entries,
     pub(crate) roster: Roster,
     pub(crate) history: History,
-    /// Each queue's latest record. Up to 0.1.7, a member finds it only if the snapshot reaches back to it.
+    /// Each queue's latest record. Up to 0.1.7, members find it only if the snapshot reaches it.
     queues: BTreeMap<String, Place>,
     pub(crate) ignored: BTreeMap<Ignored, u64>,
     /// Some of the other groups whose members have written to the topic.

@@ -171,8 +171,9 @@ impl World {
                 keeper.inspected(lookup, result, self.now_ms);
             }
             Some(Action::Publish(record)) => {
-                keeper.published(&record.queue, record.token);
-                match self.is_topic_down || self.fails() {
+                let fails = self.is_topic_down || self.fails();
+                keeper.published(&record.queue, record.token, !fails);
+                match fails {
                     true if self.draw(2) == 0 => self.late.push(record),
                     true => {}
                     false => self.topic.push(record),

@@ -7,7 +7,7 @@
 //!   this member does not trust, and so repeats, is void by then.
 //! - The engine gets a successful result only after the slot has the commit's token.
 //! - An offset is not sent once its queue was reset or has left this member.
-//! - An offset is held back only onto a message that was read, never one that a seek or reset has skipped.
+//! - An offset is held back only onto a message that was read, never onto a skipped one.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
@@ -70,6 +70,8 @@ struct Tenure {
     watermark: u64,
     /// The offsets that were read without a jump.
     read: Option<Range<u64>>,
+    /// The metadata of the last commit did not reach the topic.
+    has_lost_metadata: bool,
 }
 
 impl Tenure {
@@ -116,6 +118,8 @@ struct Pending {
     token: Token,
     /// The offset for the broker.
     stored: Watermark,
+    /// It is a commit with metadata, and the topic has not confirmed its record.
+    lacks_record: bool,
     purpose: Purpose,
     stage: Stage,
 }
@@ -256,8 +260,16 @@ impl Keeper {
         let read = (committed != lookup.committed).then(|| watermark - 1..watermark + 1);
         let (metadata, witness) = record.map(|it| (it.metadata, it.witness)).unwrap_or_default();
         let first = highest.successor(xxhash_rust::xxh3::xxh3_64(&lookup.number.to_le_bytes()));
-        let tenure =
-            Tenure { slot, published: first, sealed: first, witness, position: 0, watermark, read };
+        let tenure = Tenure {
+            slot,
+            published: first,
+            sealed: first,
+            witness,
+            position: 0,
+            watermark,
+            read,
+            has_lost_metadata: false,
+        };
         self.tenures.insert(queue, tenure);
         let at = |watermark| Committed::At { watermark, metadata: metadata.clone() };
         let start = Purpose::Start(committed.map_or(Committed::None, at));
@@ -299,13 +311,14 @@ impl Keeper {
             witness: tenure.witness,
         };
         let stored = Watermark::new(record.stored_offset()).expect("it is at most a watermark");
+        let lacks_record = matches!(purpose, Purpose::Commit(_)) && !record.metadata.is_empty();
         let needs_witness = !record.metadata.is_empty() && tenure.is_beyond_witness(offset);
         self.actions.push_back(match needs_witness {
             true => Action::PublishWithWitness(queue, record, tenure.position - 1),
             false => Action::Publish(record),
         });
         let stage = Stage::Publishing { until_ms: now_ms + millis(PUBLISH_TIMEOUT) };
-        self.pending.push(Pending { queue, token, stored, purpose, stage });
+        self.pending.push(Pending { queue, token, stored, lacks_record, purpose, stage });
     }
 
     /// Keeps the witness of this commit for the next ones.
@@ -319,9 +332,11 @@ impl Keeper {
     }
 
     /// Also continues the queue's earlier commits, so that its offsets are sent in order.
-    pub(super) fn published(&mut self, queue: &str, token: Token) {
-        let is_it = |it: &&Pending| it.token == token && it.queue.to_string() == queue;
-        let Some(queue) = self.pending.iter().find(is_it).map(|it| it.queue) else { return };
+    pub(super) fn published(&mut self, queue: &str, token: Token, is_stored: bool) {
+        let is_it = |it: &&mut Pending| it.token == token && it.queue.to_string() == queue;
+        let Some(pending) = self.pending.iter_mut().find(is_it) else { return };
+        pending.lacks_record &= !is_stored;
+        let queue = pending.queue;
         self.continue_where(|it, _| it.queue == queue && it.token <= token);
     }
 
@@ -377,6 +392,13 @@ impl Keeper {
         let Some(index) = self.pending.iter().position(is_it) else { return };
         if let (Ok(()), Some(tenure)) = (&result, self.tenures.get_mut(&queue)) {
             tenure.slot = token;
+            // The engine then commits again, or counts the repeats. Only once in a row, because a seek
+            // waits for a successful commit, and must not wait for the topic.
+            let is_lost = self.pending[index].lacks_record;
+            if !std::mem::replace(&mut tenure.has_lost_metadata, is_lost) && is_lost {
+                let error = SourceError::retryable("the state topic did not store its metadata");
+                return self.finish(index, Err(error));
+            }
         }
         self.finish(index, result);
     }

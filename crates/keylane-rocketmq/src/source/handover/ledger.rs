@@ -91,7 +91,7 @@ impl QueueRecord {
 
     /// Whether no earlier record can matter to an owner that has found this token in the slot.
     fn ends_search(&self, slot: Token) -> bool {
-        slot == Token::NONE || self.token == slot
+        slot == Token::NONE || (self.token.tenure() == slot.tenure() && self.token <= slot)
     }
 }
 

@@ -1,7 +1,8 @@
 //! Finds the state topic's queue, and creates a missing topic.
 //!
 //! A topic whose broker is down looks missing, so a starting member may create it on a second broker.
-//! That is harmless: all members use the first broker that has it, and tokens void outdated records.
+//! All members use the first broker that has it, and tokens void outdated records. An outsider that is
+//! recorded only in the other copy is missed, unless it has moved the offset.
 
 use std::time::{Duration, Instant};
 

@@ -16,6 +16,8 @@ use super::writer::Writer;
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// A search for a record that was never written ends after this many messages or bytes.
 const REACH: (u64, usize) = (20_000, 32 << 20);
+/// The same for a queue without a token. Its record is not trusted, and only numbers the next owner.
+const REACH_WITHOUT_TOKEN: u64 = 1_024;
 /// As many messages as a broker returns for one pull, by default.
 const STEP: u64 = 32;
 /// A broker makes a message readable shortly after it has stored it.
@@ -28,7 +30,10 @@ pub(super) struct Tail {
     ledger: Ledger,
     /// The earlier offsets that may have valid records.
     unread: Range<u64>,
+    end: u64,
     bytes: usize,
+    /// One for all queues, so that they do not each wait for a slow broker.
+    deadline: Instant,
 }
 
 pub(super) fn bounds(
@@ -44,8 +49,8 @@ impl Tail {
         client: &mut dyn TopicClient,
         writer: &Writer,
         group: &str,
-        deadline: Instant,
     ) -> Result<Self, SourceError> {
+        let deadline = Instant::now() + READ_TIMEOUT;
         let queue = writer.queue(deadline)?;
         let stored = bounds(client, queue)?;
         let marker = writer.store(&Record::Marker {}, deadline)?;
@@ -54,11 +59,13 @@ impl Tail {
             group: group.to_owned(),
             ledger: Ledger::default(),
             unread: 0..0,
+            end: stored.end.get(),
             bytes: 0,
+            deadline,
         };
         let mut rest = stored.end.get()..u64::MAX;
-        while !tail.read(client, &mut rest, deadline)?.iter().any(|(_, id)| *id == marker) {}
-        tail.unread = stored.start.get().max(rest.start.saturating_sub(REACH.0))..rest.start;
+        while !tail.read(client, &mut rest)?.iter().any(|(_, id)| *id == marker) {}
+        tail.unread = stored.start.get()..rest.start;
         Ok(tail)
     }
 
@@ -68,16 +75,17 @@ impl Tail {
         client: &mut dyn TopicClient,
         queue: &str,
         slot: Token,
-        deadline: Instant,
     ) -> Result<Option<Records>, SourceError> {
+        let reach = if slot == Token::NONE { REACH_WITHOUT_TOKEN } else { REACH.0 };
         while !self.unread.is_empty()
+            && self.end.saturating_sub(self.unread.end) < reach
             && self.bytes < REACH.1
             && !self.ledger.has_enough(queue, slot)
         {
             let start = self.unread.end.saturating_sub(STEP).max(self.unread.start);
             let (mut rest, mut records) = (start..self.unread.end, Vec::new());
             while !rest.is_empty() {
-                records.extend(self.read(client, &mut rest, deadline)?);
+                records.extend(self.read(client, &mut rest)?);
             }
             self.unread.end = start;
             for (record, _) in records.into_iter().rev() {
@@ -99,10 +107,9 @@ impl Tail {
         &mut self,
         client: &mut dyn TopicClient,
         rest: &mut Range<u64>,
-        deadline: Instant,
     ) -> Result<Vec<(Record, String)>, SourceError> {
         let from = Position::new(rest.start).expect("it is at most an offset of the broker");
-        if Instant::now() >= deadline {
+        if Instant::now() >= self.deadline {
             return Err(SourceError::retryable(format!("timed out at offset {from}")));
         }
         let fetch = client.follow(self.queue, from, Duration::ZERO)?;

@@ -62,6 +62,8 @@ struct Outsiders {
     is_present: bool,
     /// One was seen, and the topic has no record of that from after it has left.
     owes_sighting: bool,
+    /// When that record was last written.
+    recorded_at: Option<Instant>,
     /// By broker: when the latest successful check began.
     checked_at: HashMap<Option<&'static str>, Instant>,
 }
@@ -226,6 +228,7 @@ impl Worker {
             let stored =
                 context.shared.writer.store(&Record::Outsider {}, Instant::now() + CHECK_EVERY);
             outsiders.owes_sighting = stored.is_err();
+            outsiders.recorded_at = stored.ok().map(|_| Instant::now());
         }
         outsiders.checked_at.insert(queue.broker(), started_at);
         Ok(!outsiders.owes_sighting)
@@ -250,26 +253,23 @@ impl Evidence for Inspection<'_> {
 
     fn records(&mut self, slot: Token) -> (Option<Records>, bool) {
         let (context, queue) = (Arc::clone(&self.worker.context), self.queue.to_string());
+        let since = context.outsiders.lock().recorded_at.max(Some(self.locked_at));
         let (writer, mut latest) = (&context.shared.writer, context.tail.lock());
-        let deadline = Instant::now() + READ_TIMEOUT;
         let warn = |error: &SourceError| {
             if writer.problem().is_none() {
                 log::warn!("read the state topic {}: {error}", context.topic.name);
             }
         };
-        // One attempt serves all queues that were locked before it began.
-        latest.take_if(|(at, _)| *at < self.locked_at);
+        // One attempt serves all queues that were locked before it began, unless it lacks a sighting.
+        latest.take_if(|(at, _)| Some(*at) < since);
         let (_, tail) = latest.get_or_insert_with(|| {
             let started_at = Instant::now();
-            let opened = self
-                .worker
-                .with_client(|client, group| Tail::open(client, writer, group, deadline));
+            let opened = self.worker.with_client(|client, group| Tail::open(client, writer, group));
             (started_at, opened.inspect_err(warn).ok())
         });
-        let Some(mut read) = tail.take() else { return (None, false) };
-        let found = self.worker.with_client(|client, _| read.find(client, &queue, slot, deadline));
+        let Some(read) = tail else { return (None, false) };
+        let found = self.worker.with_client(|client, _| read.find(client, &queue, slot));
         let Ok(records) = found.inspect_err(warn) else { return (None, false) };
-        *tail = Some(read);
         (records, true)
     }
 
@@ -281,3 +281,6 @@ impl Evidence for Inspection<'_> {
         self.worker.read_witness(self.queue, witness.offset) == Some(witness)
     }
 }
+
+#[cfg(test)]
+mod tests;

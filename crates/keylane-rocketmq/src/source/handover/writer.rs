@@ -1,6 +1,6 @@
 //! The thread that writes records to the state topic in order, and knows whether it is available.
 //!
-//! In an outage, records fail at once, so that commits are not delayed. The thread then probes the topic.
+//! In an outage, records fail at once, so that no commit waits, and the thread probes the topic.
 //! An outage is only logged: as trouble of the source, it would make a working consumer unready.
 
 use std::sync::Arc;

@@ -36,11 +36,11 @@ fn settle(keeper: &mut Keeper) -> (Vec<u64>, String) {
             Action::PublishWithWitness(queue, record, offset) => {
                 lists += &format!("{} after reading {offset}", record.metadata);
                 keeper.witnessed(queue, record.token, Witness { offset, fingerprint: 0 });
-                keeper.published(&record.queue, record.token);
+                keeper.published(&record.queue, record.token, true);
             }
             Action::Publish(record) => {
                 lists += &record.metadata;
-                keeper.published(&record.queue, record.token);
+                keeper.published(&record.queue, record.token, true);
             }
             Action::Emit(SourceEvent::LookedUp {
                 committed: Committed::At { watermark, .. },
@@ -98,7 +98,7 @@ fn stored(keeper: &mut Keeper, read: Range<u64>, watermark: u64, metadata: &str)
     let (metadata, tag) = (metadata.to_owned(), CommitTag(position.get()));
     keeper.commit(Commit { queue: queue(), watermark: at(watermark), metadata, tag }, 0);
     let Some(Action::Publish(record)) = keeper.next_action() else { panic!("no record") };
-    keeper.published(&record.queue, record.token);
+    keeper.published(&record.queue, record.token, true);
     let Some(Action::Commit(commit)) = keeper.next_action() else { panic!("no commit") };
     commit
 }
@@ -134,4 +134,29 @@ fn a_result_after_the_close_names_the_engines_watermark() {
         panic!("no result")
     };
     assert_eq!((commit.watermark, result.is_ok()), (at(12), true));
+}
+
+#[test]
+fn a_commit_whose_metadata_is_lost_fails_once_in_a_row() {
+    let mut keeper = keeper();
+    settle(&mut keeper);
+    let mut results = Vec::new();
+    for is_stored in [true, false, false, true, false] {
+        let (metadata, tag) = ("list".to_owned(), CommitTag(1));
+        keeper.commit(Commit { queue: queue(), watermark: at(10), metadata, tag }, 0);
+        while let Some(action) = keeper.next_action() {
+            match action {
+                Action::Publish(record) => keeper.published(&record.queue, record.token, is_stored),
+                Action::Commit(commit) => {
+                    keeper.observe(SourceEvent::CommitResult { commit, result: Ok(()) })
+                }
+                Action::Seal(queue, token) => keeper.sealed(queue, token, Ok(())),
+                Action::Emit(SourceEvent::CommitResult { result, .. }) => {
+                    results.push(result.is_ok())
+                }
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+    assert_eq!(results, [true, false, true, true, false]);
 }
