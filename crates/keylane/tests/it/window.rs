@@ -69,3 +69,19 @@ fn idle_workers_grow_the_window_to_a_maximum_that_follows_the_shards_unless_it_i
         consumer.wait().unwrap();
     }
 }
+
+#[test]
+fn lingering_batches_fill_although_few_may_run_at_once() {
+    let (rig, sizes) = (Rig::with_queues(1), Log::default());
+    rig.produce_all(q(0), distinct_keys(16 * 50));
+    let seen = sizes.clone();
+    let listener = rig.batches(move |batch| {
+        seen.push(batch.len());
+        Ok(keylane::BatchOutcome::Done)
+    });
+    let builder = rig.builder().shards(16).hasher(by_number).concurrency_limit(1);
+    let consumer = builder.batch_max(50).linger(3_600 * SECOND).start(listener).unwrap();
+    rig.wait_for_commit(q(0), 16 * 50);
+    assert_eq!(sizes.all(), [50; 16]);
+    rig.stop(&consumer);
+}

@@ -114,8 +114,11 @@ impl Budget {
         self.reserve_messages_max = (self.max.messages / 2 / count).max(1);
         self.reserve =
             Used { messages: (self.window / 2 / count).max(1), bytes: self.max.bytes / 2 / count };
+        // The reserves of many idle queues must not use up a small window.
+        let unreserved = |all: usize| all.saturating_sub(self.reserve.messages * count);
         self.shared_max = Used {
-            messages: self.window.saturating_sub(self.reserve.messages * count),
+            messages: unreserved(self.window)
+                .max(unreserved(self.max.messages).min(self.window / 2)),
             bytes: self.max.bytes - self.reserve.bytes * count,
         };
         self.shared = Used::default();
@@ -409,6 +412,14 @@ mod tests {
         assert_eq!(budget.total().messages, 100);
         budget.release(&mut used[0], 5, 5);
         assert_eq!(fill(&mut budget, &mut used[3], 1), 5);
+    }
+
+    #[test]
+    fn a_queue_gets_half_of_a_small_window_however_many_others_there_are() {
+        let (mut budget, mut used) = budget(10_000, 1 << 20, 200);
+        budget.resize(256, used.iter().copied());
+        assert_eq!(fill(&mut budget, &mut used[0], 1), 1 + 128);
+        assert!(budget.awaits_growth(used[0]) && !budget.awaits_growth(used[1]));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use super::Shard;
 use super::in_flight::Active;
 use super::lane::{Lane, LaneState, Reason, Wait};
 use crate::control::TenantState;
+use crate::pipeline::in_memory;
 use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::epoch::Epoch;
 
@@ -45,6 +46,8 @@ pub(crate) struct Survey {
     pub(crate) total_time: Duration,
     /// The running calls of all queues.
     pub(crate) running: usize,
+    /// The concurrency limit.
+    pub(crate) permits: usize,
     pub(crate) has_hooks: bool,
 }
 
@@ -73,6 +76,7 @@ impl Survey {
             serial_time: Duration::ZERO,
             total_time: Duration::ZERO,
             running: 0,
+            permits: usize::MAX,
             has_hooks: false,
         }
     }
@@ -131,8 +135,11 @@ impl Shard {
         let lanes = self.lanes.iter().filter(|lane| lane.epoch == epoch.number);
         let longest = lanes.map(|lane| lane.rest.count_below(ceiling)).max().unwrap_or(0);
         let of_key = time(longest, per_call.min(self.per_lane()));
+        // An orderly listener's call has one key, so the keys decide how full it is.
+        let mean_size = in_memory(self.stats.delivered.div_ceil(self.stats.call_us.len().max(1)));
+        let size = if self.settings.one_lane { mean_size.clamp(1, per_call) } else { per_call };
         // The running call may be nearly over.
-        let of_shard = time(gaps, per_call).saturating_sub(call);
+        let of_shard = time(gaps, size).saturating_sub(call);
         let serial = if self.is_pinned() { of_key.max(of_shard) } else { of_key };
 
         survey.typical_call = survey.typical_call.max(call);
@@ -141,6 +148,9 @@ impl Shard {
         survey.total_time += of_shard;
         survey.running += self.in_flight.calls().len();
         survey.has_hooks |= self.settings.has_hooks;
+        if let Some(flow) = &self.flow {
+            survey.permits = flow.shared.permits.limit();
+        }
     }
 
     /// Adds the messages that are running, and those that cannot finish.

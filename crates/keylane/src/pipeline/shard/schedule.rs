@@ -311,11 +311,12 @@ impl Shard {
         !self.settings.per_message && !self.settings.one_lane
     }
 
-    /// Returns whether its next batch would not be full, even with the messages `in_channel`.
+    /// Returns whether its next batch would be a partial one, even with the messages `in_channel`.
     pub(crate) fn lacks_batch(&self, in_channel: usize) -> bool {
         let size = self.scheduler.pace().messages();
         let in_lanes = || self.lanes.callable_messages(size, self.per_lane());
-        self.batches_lanes() && in_lanes() + self.intake.pending_messages() + in_channel < size
+        self.batches_lanes()
+            && (1..size).contains(&(in_lanes() + self.intake.pending_messages() + in_channel))
     }
 
     fn has_partial_batch(&self) -> bool {

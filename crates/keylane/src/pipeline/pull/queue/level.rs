@@ -157,12 +157,13 @@ impl Reading {
         let (most, since) = running.most.get_or_insert((gaps, turn.now));
         // A key's messages are seen only once they have left the channel.
         most.of_one_key = most.of_one_key.max(gaps.of_one_key);
-        let workers = survey.running.max(turn.config.shards);
+        let workers = survey.running.max(turn.config.shards.min(survey.permits)).max(1);
         Some(Outlook {
             is_covered,
             is_all_running: survey.delivered == remaining,
             time_left: running.schedule.until().saturating_duration_since(turn.now),
             listener_time: survey.serial_time.max(survey.total_time.div_f64(workers as f64)),
+            typical_call: survey.typical_call,
             gaps,
             earlier: (*most, turn.now.saturating_duration_since(*since)),
         })

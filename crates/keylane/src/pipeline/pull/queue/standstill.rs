@@ -99,6 +99,9 @@ impl Queue {
             }
             Some(first) => {
                 let (by, key) = cause(first, is_full, reading.epoch.number, slot, turn);
+                // A window that can still grow is full of runnable messages, whatever the first one does.
+                let is_busy = !is_full && turn.budget.awaits_growth(reading.used);
+                let by = if is_busy { HeldBy::Budget } else { by };
                 let is_cause = is_at_barrier && by != HeldBy::Uncommitted;
                 (if is_cause { HeldBy::Barrier } else { by }, first.offset, key)
             }

@@ -5,11 +5,12 @@
 use std::collections::HashSet;
 use std::time::Instant;
 
-use super::SourceLoop;
+use super::{Sizing, SourceLoop};
 
 impl SourceLoop {
     pub(super) fn end_futile_lingering(&self, now: Instant) {
-        if self.config.linger.is_zero() || !self.queues.have_backlogs() {
+        let can_grow = self.sizing.as_ref().is_some_and(Sizing::is_full);
+        if self.config.linger.is_zero() || !self.queues.have_backlogs() || can_grow {
             return;
         }
         // Budget that is about to return may still fill the batches, and keeps them large.

@@ -130,7 +130,7 @@ impl SourceLoop {
         }
         evicted.into_iter().for_each(|queue| self.refetch(queue, now));
         if let Some(sizing) = self.sizing.as_mut().filter(|_| is_growing) {
-            sizing.swept(is_idle || lacks_batch);
+            sizing.swept(is_idle || (lacks_batch && self.shared.gate.admits()));
             self.resize_window();
         }
         if self.budget.parked_bytes() == before {

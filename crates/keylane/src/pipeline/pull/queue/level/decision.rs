@@ -6,8 +6,10 @@ use std::time::{Duration, Instant};
 const REVOCATION_TIME: Duration = Duration::from_secs(5);
 const REVOCATION_CALLS: u32 = 3;
 
-/// Progress is extrapolated once it has been observed for this long, over this many messages.
-const SAMPLE_TIME: Duration = Duration::from_secs(1);
+/// Progress is extrapolated once it has been observed for this long, for this many calls, and over
+/// this many messages. Calls finish in waves, and gaps may wait behind a window of other messages.
+const SAMPLE_TIME: Duration = Duration::from_secs(2);
+const SAMPLE_CALLS: u32 = 2;
 const SAMPLE_MESSAGES: usize = 4;
 
 /// The time that a levelling has.
@@ -67,6 +69,7 @@ pub(super) struct Outlook {
     pub(super) time_left: Duration,
     /// The time that the gaps need at the listener's mean speed.
     pub(super) listener_time: Duration,
+    pub(super) typical_call: Duration,
     pub(super) gaps: Gaps,
     /// The gaps of an earlier survey, and its age.
     pub(super) earlier: (Gaps, Duration),
@@ -85,16 +88,23 @@ pub(super) fn decide(outlook: &Outlook) -> Decision {
         return Decision::End;
     }
     // The listener's speed says nothing about rate limits, tickets or the load of other queues.
-    let needed = (outlook.listener_time)
-        .max(extrapolate(earlier.all, gaps.all, age))
-        .max(extrapolate(earlier.of_one_key, gaps.of_one_key, age));
+    let mut needed = outlook.listener_time;
+    if age >= SAMPLE_TIME.max(SAMPLE_CALLS * outlook.typical_call) {
+        let observed = extrapolate(earlier.all, gaps.all, age).max(extrapolate(
+            earlier.of_one_key,
+            gaps.of_one_key,
+            age,
+        ));
+        // The end is final, so it takes a clear miss.
+        needed = needed.max(observed / 2);
+    }
     if needed < outlook.time_left { Decision::Continue } else { Decision::End }
 }
 
 /// The time until a count reaches zero at its rate so far. Zero if the sample is too small.
 fn extrapolate(before: usize, now: usize, elapsed: Duration) -> Duration {
     let closed = before.saturating_sub(now);
-    if closed < SAMPLE_MESSAGES || elapsed < SAMPLE_TIME {
+    if closed < SAMPLE_MESSAGES {
         return Duration::ZERO;
     }
     elapsed.mul_f64(now as f64 / closed as f64)
@@ -115,6 +125,7 @@ mod tests {
             is_all_running: false,
             time_left: 5 * SECOND,
             listener_time: 2 * SECOND,
+            typical_call: SECOND,
             gaps: gaps(600, 50),
             earlier: (gaps(600, 50), Duration::ZERO),
         };
@@ -125,10 +136,14 @@ mod tests {
             (Outlook { gaps: gaps(0, 0), ..base }, End),
             (Outlook { listener_time: 6 * SECOND, ..base }, End),
             (Outlook { time_left: Duration::ZERO, listener_time: Duration::ZERO, ..base }, End),
-            (Outlook { earlier: (gaps(900, 70), SECOND), ..base }, Continue),
-            (Outlook { earlier: (gaps(700, 70), SECOND), ..base }, End),
-            (Outlook { earlier: (gaps(900, 55), SECOND), ..base }, End),
-            (Outlook { earlier: (gaps(610, 55), SECOND / 2), ..base }, Continue),
+            (Outlook { earlier: (gaps(900, 70), 2 * SECOND), ..base }, Continue),
+            (Outlook { earlier: (gaps(700, 70), 2 * SECOND), ..base }, End),
+            (Outlook { earlier: (gaps(900, 55), 2 * SECOND), ..base }, End),
+            (Outlook { earlier: (gaps(610, 55), SECOND), ..base }, Continue),
+            (
+                Outlook { earlier: (gaps(610, 55), 3 * SECOND), typical_call: 2 * SECOND, ..base },
+                Continue,
+            ),
             (Outlook { earlier: (gaps(601, 51), 2 * SECOND), ..base }, Continue),
         ];
         for (outlook, expected) in rows {
