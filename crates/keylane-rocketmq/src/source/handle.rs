@@ -42,21 +42,7 @@ impl Member {
             }
             Incoming::End { queue, answer } => self.end_came(queue, answer, now),
             Incoming::Members { topic, address, answer } => {
-                let listed = answer.iter().flatten().filter(|id| **id == self.client_id).count();
-                self.has_listed_outsider |=
-                    answer.iter().flatten().any(|id| !id.ends_with(&self.mark));
-                // A proxy learns of another proxy's members only after a delay.
-                if listed == 1 && !self.group.is_proxy(&address) {
-                    self.lock_names.listed_alone(&address);
-                }
-                match self.group.members_came(&topic, &address, answer, now) {
-                    Verdict::Allocated { queues, twin } => {
-                        self.look_at_twin(&address, twin);
-                        self.allocated(&topic, queues);
-                    }
-                    Verdict::Expelled => self.expelled(&topic, &address),
-                    Verdict::Unclear => {}
-                }
+                self.members_came(&topic, &address, answer, now);
             }
             Incoming::Subscriptions { address, answer } => {
                 self.subscriptions_came(&address, answer, now)
@@ -90,6 +76,29 @@ impl Member {
                 self.resend(&address, resend, responder);
             }
             Incoming::Unregistered { .. } => {}
+        }
+    }
+
+    fn members_came(
+        &mut self,
+        topic: &str,
+        address: &str,
+        answer: Result<Vec<String>, Error>,
+        now: Instant,
+    ) {
+        let listed = answer.iter().flatten().filter(|id| **id == self.client_id).count();
+        self.has_listed_outsider |= answer.iter().flatten().any(|id| !id.ends_with(&self.mark));
+        // A proxy learns of another proxy's members only after a delay.
+        if listed == 1 && !self.group.is_proxy(address) {
+            self.lock_names.listed_alone(address);
+        }
+        match self.group.members_came(topic, address, answer, now) {
+            Verdict::Allocated { queues, twin } => {
+                self.look_at_twin(address, twin);
+                self.allocated(topic, queues);
+            }
+            Verdict::Expelled => self.expelled(topic, address),
+            Verdict::Unclear => {}
         }
     }
 
