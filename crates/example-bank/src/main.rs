@@ -60,7 +60,7 @@ fn run(name_server: &str, topic: &str, database_url: String) -> Result<(), BoxEr
         .dead_letters(dead)
         .start(listener)?;
     let stopper = consumer.stopper();
-    ctrlc::set_handler(move || stopper.stop_gracefully())?; // Ctrl-C and SIGTERM.
+    ctrlc::set_handler(move || stopper.interrupt())?; // Ctrl-C and SIGTERM.
     println!("{}", consumer.wait()?);
     Ok(())
 }

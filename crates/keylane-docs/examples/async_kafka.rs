@@ -2,19 +2,23 @@
 #![expect(clippy::print_stdout, reason = "it stands for a database call")]
 
 use keylane::kafka::KafkaSource;
-use keylane::{BoxError, Consumer, Outcome, listen};
+use keylane::{Consumer, Message, listen};
+
+#[derive(Clone)]
+struct Pool; // Your connection pool or client.
+
+async fn bill(order: Message, _pool: Pool) -> anyhow::Result<()> {
+    println!("{order:?}"); // Your async work: up to 1,000 futures, one per key.
+    Ok(())
+}
 
 #[tokio::main]
-async fn main() -> Result<(), BoxError> {
+async fn main() -> anyhow::Result<()> {
     env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     let source = KafkaSource::builder("localhost:9092", "billing").subscribe(["orders"]).build()?;
-    let listener = listen::async_each(|message, _context| async move {
-        println!("{message:?}"); // Your async work: up to 1,000 futures, one per key.
-        Ok(Outcome::Done)
-    });
-    let consumer = Consumer::builder(source).start(listener)?;
+    let consumer = Consumer::builder(source).start(listen::async_handler(Pool, bill))?;
     let stopper = consumer.stopper();
-    ctrlc::set_handler(move || stopper.stop_gracefully())?;
+    ctrlc::set_handler(move || stopper.interrupt())?;
     println!("{}", consumer.stopped().await?);
     Ok(())
 }

@@ -1,21 +1,26 @@
 //! The README's blocking listener on RocketMQ.
 #![expect(clippy::print_stdout, reason = "it stands for a database call")]
 
-use keylane::rocketmq::{Config, RocketMqSource};
-use keylane::{BoxError, Consumer, Outcome, listen};
+use keylane::rocketmq::{Config, KeyFrom, RocketMqSource};
+use keylane::{Consumer, Message, listen};
 
-fn main() -> Result<(), BoxError> {
+fn bill(order: &Message) -> anyhow::Result<()> {
+    println!("{order:?}"); // Your blocking work.
+    Ok(())
+}
+
+fn main() -> anyhow::Result<()> {
     env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     let config = Config::new(["localhost:9876"], "billing")
         .subscribe("orders", "*")
+        // Without a sharding key, a queue runs one call at a time, as in Java. If KEYS holds the
+        // entity's id, such as an order number, `KeyFrom::Keys` runs its keys in parallel.
+        .key(KeyFrom::ShardingKeyOrQueue)
         .state_topic("billing-state"); // Stores what is finished, so a deploy repeats nothing.
-    let listener = listen::each(|message, _context| {
-        println!("{message:?}"); // Your blocking work. An error is retried, and its key waits.
-        Ok(Outcome::Done)
-    });
-    let consumer = Consumer::builder(RocketMqSource::new(config)?).shards(64).start(listener)?;
+    let source = RocketMqSource::new(config)?;
+    let consumer = Consumer::builder(source).shards(64).start(listen::handler(bill))?;
     let stopper = consumer.stopper();
-    ctrlc::set_handler(move || stopper.stop_gracefully())?;
+    ctrlc::set_handler(move || stopper.interrupt())?;
     println!("{}", consumer.wait()?);
     Ok(())
 }

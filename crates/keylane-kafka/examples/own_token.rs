@@ -29,7 +29,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         Ok(Outcome::Done)
     }))?;
     let stopper = consumer.stopper();
-    ctrlc::set_handler(move || stopper.stop_gracefully())?;
+    ctrlc::set_handler(move || stopper.interrupt())?;
     println!("{}", consumer.wait()?);
     Ok(())
 }

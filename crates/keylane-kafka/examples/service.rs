@@ -15,7 +15,7 @@ async fn main() -> Result<(), BoxError> {
     });
     let consumer = Consumer::builder(source).start(listener)?;
     let stopper = consumer.stopper();
-    ctrlc::set_handler(move || stopper.stop_gracefully())?;
+    ctrlc::set_handler(move || stopper.interrupt())?;
     println!("{}", consumer.stopped().await?);
     Ok(())
 }

@@ -306,7 +306,7 @@ impl Running {
     }
 
     /// Runs until SIGTERM or SIGINT and then [stops gracefully](Self::stop_gracefully), or until the
-    /// consumer stops by itself. A second signal ends the levelling. The signal handlers are installed
+    /// consumer stops by itself. A second signal ends the stop. The signal handlers are installed
     /// before this returns its future.
     ///
     /// # Errors
@@ -324,10 +324,11 @@ impl Running {
             () = signals.next() => log::info!("stopping on a signal, within {:?}", self.stop_timeout),
         }
         let stopper = self.consumer().stopper();
+        stopper.interrupt();
         let mut stopped = std::pin::pin!(self.stop_gracefully());
         tokio::select! {
             result = &mut stopped => return result,
-            () = signals.next() => stopper.stop(),
+            () = signals.next() => stopper.interrupt(),
         }
         stopped.await
     }

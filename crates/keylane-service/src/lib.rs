@@ -118,9 +118,9 @@ pub use check::Check;
 #[doc(hidden)]
 pub use check::rehearsal;
 pub use error::Error;
+pub use keylane::Reply;
 pub use launch::{Launch, Running};
 pub use rejected::Rejected;
-pub use reply::Reply;
 #[cfg(feature = "schemas")]
 pub use schema::SchemaRegistry;
 pub use service::Service;

@@ -1,50 +1,9 @@
-//! What handlers may return.
+//! Applies a service's rejections and outputs to the results of its handlers.
 
-use keylane::{BatchHandled, BatchOutcome, BoxError, Handled, Outcome};
+use keylane::{BatchHandled, BatchOutcome, Handled, Outcome, Reply};
 
 use crate::intake::NOT_CALLED;
 use crate::rejected;
-
-/// The result of a handler: `Result<(), E>`, `Result<O, E>` or `O`, where `O` is an [`Outcome`] for a
-/// message and a [`BatchOutcome`] for a batch.
-///
-/// `E` is any error, including `anyhow::Error` and `String`. An error is a failed attempt, unless it
-/// is [`Rejected`](crate::Rejected) or was caused by that.
-#[diagnostic::on_unimplemented(
-    note = "a handler returns `Result<(), E>`, `Result<{O}, E>` or `{O}`, where `E` is an error"
-)]
-pub trait Reply<O> {
-    /// Converts it to what the engine expects.
-    ///
-    /// # Errors
-    ///
-    /// The attempt has failed.
-    fn into_outcome(self) -> Result<O, BoxError>;
-}
-
-macro_rules! replies {
-    ($($outcome:ident)*) => {$(
-        impl Reply<Self> for $outcome {
-            fn into_outcome(self) -> Result<Self, BoxError> {
-                Ok(self)
-            }
-        }
-
-        impl<E: Into<BoxError>> Reply<$outcome> for Result<$outcome, E> {
-            fn into_outcome(self) -> Result<$outcome, BoxError> {
-                self.map_err(Into::into)
-            }
-        }
-
-        impl<E: Into<BoxError>> Reply<$outcome> for Result<(), E> {
-            fn into_outcome(self) -> Result<$outcome, BoxError> {
-                self.map(|()| $outcome::Done).map_err(Into::into)
-            }
-        }
-    )*};
-}
-
-replies!(Outcome BatchOutcome);
 
 const NO_OUTPUTS: &str = "the handler has returned outputs, but the source cannot store them; that \
     needs Kafka and the setting kafka.transactional_id";

@@ -39,7 +39,7 @@ fn main() -> Result<(), BoxError> {
             Ok(Outcome::Done)
         }))?;
     let stopper = consumer.stopper();
-    ctrlc::set_handler(move || stopper.stop_gracefully())?;
+    ctrlc::set_handler(move || stopper.interrupt())?;
     println!("{MESSAGES} messages; Ctrl-C or SIGTERM ends it early");
     let report = consumer.wait()?;
 

@@ -434,6 +434,15 @@ impl Config {
         self.failure.check(has_sink)
     }
 
+    /// Rejects a listener that needs a thread of its own, if shards have none.
+    pub(crate) fn check_own_threads(&self) -> Result<(), Error> {
+        if self.mode == Mode::QueueLocked {
+            let allowed = "KeySharded, Concurrent, or QueueLocked with listen::per_shard";
+            return Err(Error::config("mode", "QueueLocked with listen::stateful", allowed));
+        }
+        Ok(())
+    }
+
     fn check_key_options(&self) -> Result<(), Error> {
         let key_options = [
             ("tenants", self.tenants.is_some()),

@@ -25,18 +25,31 @@ mod limits;
 /// What a stop may take beyond its deadline before its caller gives up on the source.
 const GRACE: Duration = Duration::from_millis(500);
 
+/// How long a drop waits for the stop.
+const DROP_WAIT: Duration = Duration::from_secs(3);
+
+/// The time that a second signal leaves for the last commit.
+const INTERRUPT_WAIT: Duration = Duration::from_secs(1);
+
 /// How long the source thread may keep who asks for its health.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// A running consumer: threads that pull messages, call a listener and commit.
 ///
-/// All methods may be called from any thread. Dropping it requests a stop within `stop_timeout` and
-/// does not wait; [`stop`](Self::stop) and [`wait`](Self::wait) return the result.
+/// All methods may be called from any thread.
+///
+/// # Dropping
+///
+/// Dropping it [stops](Self::stop) it, and waits up to about 3 s for running calls, the last commit and
+/// the departure from the group. Futures that take longer are dropped. A blocking call or a ticket cannot
+/// be ended, so the stop then continues in the background until `stop_timeout`. Inside its own listener,
+/// observer or sink, the drop does not wait.
 #[must_use = "a consumer that is dropped stops"]
 pub struct Consumer {
     threads: Arc<Threads>,
     /// The option of this name.
     stall_after: Duration,
+    is_async: bool,
     /// The listener, if it is async. Weak, so that it is dropped when the consumer stops.
     #[cfg(feature = "tokio")]
     futures: Option<std::sync::Weak<dyn crate::listener::Futures>>,
@@ -44,6 +57,7 @@ pub struct Consumer {
     ended: Mutex<Option<awaited::Ended>>,
 }
 
+/// # Starting
 impl Consumer {
     /// Returns a builder for a consumer with per-key ordering.
     ///
@@ -57,9 +71,9 @@ impl Consumer {
     /// # let source = script.source();
     /// let consumer = Consumer::builder(source)
     ///     .shards(8)
-    ///     .start(listen::each(|message, _context| {
+    ///     .start(listen::handler(|message| {
     ///         println!("{message:?}");
-    ///         Ok(Outcome::Done)
+    ///         Outcome::Done
     ///     }))?;
     /// // …
     /// consumer.stop_gracefully(Duration::from_secs(10))?;
@@ -102,85 +116,29 @@ impl Consumer {
         Ok(Self {
             threads,
             stall_after,
+            is_async: factory.futures.is_some(),
             #[cfg(feature = "tokio")]
             futures: factory.futures.as_ref().map(Arc::downgrade),
             #[cfg(feature = "tokio")]
             ended: Mutex::default(),
         })
     }
+}
 
-    /// Returns a snapshot of the metrics.
-    ///
-    /// It may wait for a step of the source thread. That takes microseconds, unless a function for
-    /// [`route_by`](ConsumerBuilder::route_by) waits: you may call it on a thread of an async runtime.
-    pub fn metrics(&self) -> Metrics {
-        self.threads.source_loop.lock().metrics(self.threads.shared.clock.now())
-    }
-
-    /// Returns each queue's first unfinished message, which blocks its commit. Like
-    /// [`metrics`](Self::metrics), it never waits for a listener.
-    pub fn holding(&self) -> Vec<Holding> {
-        let now = self.threads.shared.clock.now();
-        self.threads.source_loop.lock().holding(now)
-    }
-
-    /// Returns liveness, readiness and current problems. Blocks for up to a second if the consumer
-    /// hangs, so use `spawn_blocking` on an async runtime.
-    #[doc(alias("liveness", "readiness"))]
-    pub fn health(&self) -> Health {
-        let shared = &self.threads.shared;
-        if shared.ending.has_ended() {
-            // There is a result, so this does not wait.
-            let result = shared.ending.wait(None, shared.clock);
-            return Health::stopped(result.and_then(Result::err).as_ref());
-        }
-        let overdue = self.threads.shared.overdue();
-        if overdue >= self.stall_after {
-            return Health::hanging(overdue, false);
-        }
-        match self.threads.source_loop.try_lock_for(PATIENCE) {
-            Some(source_loop) => source_loop.health(self.threads.shared.clock.now()),
-            None => Health::hanging(self.threads.shared.overdue(), true),
-        }
-    }
-
-    /// Delivers no further messages until [`resume`](Self::resume). Running calls, polling, group
-    /// membership and commits continue. Idempotent; does not block. A pause that outlasts
-    /// `stall_after` is a problem in [`health`](Self::health).
-    ///
-    /// A call that is already scheduled may still enter the listener after this returns. Once
-    /// [`ShardMetrics::running`](crate::ShardMetrics::running) is zero for all shards and no ticket is
-    /// open, the listener is idle:
-    ///
-    /// ```
-    /// # use keylane::{listen, Consumer, Outcome};
-    /// # use keylane_testkit::script::Script;
-    /// # use std::time::Duration;
-    /// # let listener = listen::each(|_message, _context| Ok(Outcome::Done));
-    /// # let consumer = Consumer::builder(Script::new().source()).shards(2).start(listener)?;
-    /// consumer.pause();
-    /// while consumer.metrics().shards.iter().any(|shard| shard.running > 0) {
-    ///     std::thread::sleep(Duration::from_millis(1));
-    /// }
-    /// // No call runs, and none begins.
-    /// consumer.resume();
-    /// # consumer.stop(Duration::from_secs(10))?;
-    /// # Ok::<(), keylane::Error>(())
-    /// ```
-    pub fn pause(&self) {
-        self.threads.shared.gate.pause(true);
-        self.threads.shared.signals.wake();
-    }
-
-    /// Ends [`pause`](Self::pause).
-    pub fn resume(&self) {
-        self.threads.shared.gate.pause(false);
-        self.threads.shared.signals.wake();
-        self.threads.source_loop.lock().shards().iter().for_each(|cell| cell.notify());
-    }
-
+/// # Waiting and stopping
+impl Consumer {
     /// Waits until the consumer has stopped: on request of a [`Stopper`] or a listener, through
     /// `stop_at_end`, or after a fatal source error.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let source = keylane_testkit::script::Script::new().source();
+    /// # let consumer = Consumer::builder(source).start(listen::handler(|_| Outcome::Done))?;
+    /// let stopper = consumer.stopper();
+    /// std::thread::spawn(move || stopper.stop_gracefully());
+    /// println!("{}", consumer.wait()?);
+    /// # Ok::<(), Error>(())
+    /// ```
     ///
     /// # Errors
     ///
@@ -190,6 +148,11 @@ impl Consumer {
     pub fn wait(&self) -> Result<StopReport, Error> {
         self.may_block()?;
         self.threads.wait()
+    }
+
+    /// Returns a handle that can request a stop, from a signal handler's thread for example.
+    pub fn stopper(&self) -> Stopper {
+        Stopper(Arc::clone(&self.threads.shared))
     }
 
     /// Stops so that a restart repeats no finished message. Use it for a deploy.
@@ -202,6 +165,16 @@ impl Consumer {
     /// Levelling cancels no call. It ends early at a failing, paused, postponed or stalled key, once it
     /// cannot finish within the deadline, or when `stop` is called. [`StopReport::redelivered`]
     /// counts the finished messages that a restart then repeats.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let source = keylane_testkit::script::Script::new().source();
+    /// # let consumer = Consumer::builder(source).start(listen::handler(|_| Outcome::Done))?;
+    /// # use std::time::Duration;
+    /// let report = consumer.stop_gracefully(Duration::from_secs(25))?;
+    /// assert_eq!(report.redelivered, 0);
+    /// # Ok::<(), Error>(())
+    /// ```
     ///
     /// # Errors
     ///
@@ -231,7 +204,7 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// [`Error::is_deadline`] when listener calls were still running at the deadline; their messages
+    /// [`Error::is_deadline`] when calls or `on_stop` were still running at the deadline; they
     /// are in the [report](Error::report), and their threads are abandoned. Also when the final commit
     /// failed, or when the consumer had stopped before with an error.
     #[doc(alias("shutdown"))]
@@ -269,10 +242,99 @@ impl Consumer {
         self.may_block_runtime()?;
         Ok(())
     }
+}
 
-    /// Returns a handle that can request a stop, from a signal handler's thread for example.
-    pub fn stopper(&self) -> Stopper {
-        Stopper(Arc::clone(&self.threads.shared))
+/// # Health and metrics
+impl Consumer {
+    /// Returns liveness, readiness and current problems. Blocks for up to a second if the consumer
+    /// hangs, so use `spawn_blocking` on an async runtime.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let source = keylane_testkit::script::Script::new().source();
+    /// # let consumer = Consumer::builder(source).start(listen::handler(|_| Outcome::Done))?;
+    /// let health = consumer.health();
+    /// let status = if health.live { 200 } else { 503 };
+    /// println!("{status}: {health}");
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[doc(alias("liveness", "readiness"))]
+    pub fn health(&self) -> Health {
+        let shared = &self.threads.shared;
+        if shared.ending.has_ended() {
+            // There is a result, so this does not wait.
+            let result = shared.ending.wait(None, shared.clock);
+            return Health::stopped(result.and_then(Result::err).as_ref());
+        }
+        let overdue = self.threads.shared.overdue();
+        if overdue >= self.stall_after {
+            return Health::hanging(overdue, false);
+        }
+        match self.threads.source_loop.try_lock_for(PATIENCE) {
+            Some(source_loop) => source_loop.health(self.threads.shared.clock.now()),
+            None => Health::hanging(self.threads.shared.overdue(), true),
+        }
+    }
+
+    /// Returns a snapshot of the metrics.
+    ///
+    /// It may wait for a step of the source thread. That takes microseconds, unless a function for
+    /// [`route_by`](ConsumerBuilder::route_by) waits: you may call it on a thread of an async runtime.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let source = keylane_testkit::script::Script::new().source();
+    /// # let consumer = Consumer::builder(source).start(listen::handler(|_| Outcome::Done))?;
+    /// let lag: u64 = consumer.metrics().queues.iter().filter_map(|queue| queue.lag).sum();
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn metrics(&self) -> Metrics {
+        self.threads.source_loop.lock().metrics(self.threads.shared.clock.now())
+    }
+
+    /// Returns each queue's first unfinished message, which blocks its commit. Like
+    /// [`metrics`](Self::metrics), it never waits for a listener.
+    pub fn holding(&self) -> Vec<Holding> {
+        let now = self.threads.shared.clock.now();
+        self.threads.source_loop.lock().holding(now)
+    }
+}
+
+/// # Pausing
+impl Consumer {
+    /// Delivers no further messages until [`resume`](Self::resume). Running calls, polling, group
+    /// membership and commits continue. Idempotent; does not block. A pause that outlasts
+    /// `stall_after` is a problem in [`health`](Self::health).
+    ///
+    /// A call that is already scheduled may still enter the listener after this returns. Once
+    /// [`ShardMetrics::running`](crate::ShardMetrics::running) is zero for all shards and no ticket is
+    /// open, the listener is idle:
+    ///
+    /// ```
+    /// # use keylane::{listen, Consumer, Outcome};
+    /// # use keylane_testkit::script::Script;
+    /// # use std::time::Duration;
+    /// # let listener = listen::each(|_message, _context| Ok(Outcome::Done));
+    /// # let consumer = Consumer::builder(Script::new().source()).shards(2).start(listener)?;
+    /// consumer.pause();
+    /// while consumer.metrics().shards.iter().any(|shard| shard.running > 0) {
+    ///     std::thread::sleep(Duration::from_millis(1));
+    /// }
+    /// // No call runs, and none begins.
+    /// consumer.resume();
+    /// # consumer.stop(Duration::from_secs(10))?;
+    /// # Ok::<(), keylane::Error>(())
+    /// ```
+    pub fn pause(&self) {
+        self.threads.shared.gate.pause(true);
+        self.threads.shared.signals.wake();
+    }
+
+    /// Ends [`pause`](Self::pause).
+    pub fn resume(&self) {
+        self.threads.shared.gate.pause(false);
+        self.threads.shared.signals.wake();
+        self.threads.source_loop.lock().shards().iter().for_each(|cell| cell.notify());
     }
 }
 
@@ -313,11 +375,29 @@ impl Threads {
 
 impl Drop for Consumer {
     fn drop(&mut self) {
-        if !self.threads.shared.ending.has_ended() {
-            if self.threads.shared.ending.asked().is_none() {
-                log::warn!(target: "keylane", "a running consumer was dropped and stops; keep its handle, and call wait or stop");
+        const REASON: &str = "the consumer was dropped";
+        let shared = &self.threads.shared;
+        if shared.ending.has_ended() {
+            return;
+        }
+        if shared.ending.asked().is_none() {
+            log::warn!(target: "keylane", "a running consumer was dropped and stops; keep its handle, and call wait or stop");
+        }
+        shared.request_stop(REASON);
+        if is_waited_for_by(shared.id) {
+            return;
+        }
+        // This thread may be the only one that polls the futures, so the stop must not depend on them.
+        // A blocking call keeps its time: after the stop, it would overlap with the next owner's.
+        if self.is_async {
+            shared.request_stop_within(REASON, DROP_WAIT);
+        }
+        match shared.ending.wait(Some(DROP_WAIT + GRACE), shared.clock) {
+            Some(Ok(_)) => {}
+            Some(Err(error)) => log::warn!(target: "keylane", "{REASON}: {error}"),
+            None => {
+                log::warn!(target: "keylane", "{REASON}, and continues to stop in the background")
             }
-            self.threads.shared.request_stop("the consumer was dropped");
         }
     }
 }
@@ -333,6 +413,28 @@ impl fmt::Debug for Consumer {
 pub struct Stopper(Arc<Shared>);
 
 impl Stopper {
+    /// Handles a signal such as Ctrl-C or SIGTERM. Does not block.
+    ///
+    /// The first call requests a [graceful stop](Self::stop_gracefully). A second one, on any clone,
+    /// ends it within a second: finished messages are committed, and running calls are abandoned.
+    ///
+    /// ```no_run
+    /// # fn run(consumer: keylane::Consumer) -> Result<(), keylane::BoxError> {
+    /// let stopper = consumer.stopper();
+    /// ctrlc::set_handler(move || stopper.interrupt())?;
+    /// println!("{}", consumer.wait()?);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[doc(alias("signal", "sigterm", "ctrl_c"))]
+    pub fn interrupt(&self) {
+        if self.0.ending.interrupt() {
+            self.0.request_stop_within("a second signal", INTERRUPT_WAIT);
+        } else {
+            self.0.request_graceful_stop("a signal", self.0.stop_timeout);
+        }
+    }
+
     /// Requests a [graceful stop](Consumer::stop_gracefully) within `stop_timeout`. Does not block.
     pub fn stop_gracefully(&self) {
         self.0.request_graceful_stop("Stopper::stop_gracefully was called", self.0.stop_timeout);

@@ -128,7 +128,7 @@ impl Error {
         matches!(*self.0, Kind::Stopped { .. })
     }
 
-    /// Listener calls were still running at the stop's deadline.
+    /// Listener calls or hooks were still running at the stop's deadline.
     pub fn is_deadline(&self) -> bool {
         matches!(*self.0, Kind::Deadline { .. } | Kind::NoAnswer { .. })
     }

@@ -4,32 +4,24 @@
 //! An offset is committed only when every message below it is finished, so a crash loses nothing.
 //!
 //! ```
-//! use std::time::Duration;
-//!
 //! use keylane::log::{Log, Record};
-//! use keylane::{BoxError, Consumer, Outcome, listen};
+//! use keylane::{Consumer, Message, listen};
 //!
-//! fn main() -> Result<(), BoxError> {
-//!     let log = Log::open(std::env::temp_dir().join("keylane-hello"))?; // A folder, and no broker.
-//!     log.ensure_topic("changes", 4)?;
-//!     let producer = log.producer("changes")?;
-//!     for n in 0..20 {
-//!         let (account, change) = (format!("account-{}", n % 5), format!("change {}", n / 5));
-//!         producer.send(&Record::new().with_key(&account).with_payload(&change))?;
+//! // Runs on 64 threads. Ann's changes stay in order, and Bob does not wait for them.
+//! fn apply(change: &Message) -> anyhow::Result<()> {
+//!     println!("{}", str::from_utf8(change.payload().unwrap_or_default())?);
+//!     Ok(()) // An error is logged and retried, and only its key waits.
+//! }
+//!
+//! fn main() -> anyhow::Result<()> {
+//!     env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
+//!     let log = Log::open(std::env::temp_dir().join("keylane-hello"))?;
+//!     log.ensure_topic("changes", 1)?;
+//!     for (account, amount) in [("ann", "+100"), ("bob", "+50"), ("ann", "-80")] {
+//!         log.producer("changes")?.send(&Record::new().with_key(account).with_payload(amount))?;
 //!     }
-//!
 //!     let source = log.source("changes", "billing")?;
-//!     let consumer =
-//!         Consumer::builder(source).shards(64).start(listen::each(|message, _context| {
-//!             let account = str::from_utf8(message.key().unwrap_or_default())?;
-//!             let change = str::from_utf8(message.payload().unwrap_or_default())?;
-//!             println!("{account}: {change}");
-//!             Ok(Outcome::Done)
-//!         }))?;
-//!     while consumer.metrics().succeeded < 20 {
-//!         std::thread::sleep(Duration::from_millis(10)); // A service would wait for a signal.
-//!     }
-//!     println!("{}", consumer.stop_gracefully(Duration::from_secs(10))?);
+//!     Consumer::builder(source).shards(64).stop_at_end(true).start(listen::handler(apply))?.wait()?;
 //!     Ok(())
 //! }
 //! ```
@@ -38,19 +30,30 @@
 //!
 //! ```no_run
 //! # #[cfg(all(feature = "kafka", feature = "tokio"))]
-//! async fn consume() -> Result<(), keylane::BoxError> {
-//!     use keylane::kafka::KafkaSource;
-//!     use keylane::{Consumer, Outcome, listen};
+//! # mod program {
+//! use keylane::kafka::KafkaSource;
+//! use keylane::{Consumer, Message, listen};
 //!
-//!     let source = KafkaSource::builder("localhost:9092", "billing").subscribe(["orders"]);
-//!     let listener = listen::async_each(|message, _context| async move {
-//!         println!("{message:?}"); // Up to 1,000 futures run at a time, one per key.
-//!         Ok(Outcome::Done)
-//!     });
-//!     let consumer = Consumer::builder(source.build()?).start(listener)?;
+//! #[derive(Clone)]
+//! struct Pool; // Your connection pool or client.
+//!
+//! async fn bill(order: Message, _pool: Pool) -> anyhow::Result<()> {
+//!     println!("{order:?}"); // Your async work: up to 1,000 futures, one per key.
+//!     Ok(())
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> anyhow::Result<()> {
+//!     env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
+//!     let source = KafkaSource::builder("localhost:9092", "billing").subscribe(["orders"]).build()?;
+//!     let consumer = Consumer::builder(source).start(listen::async_handler(Pool, bill))?;
+//!     let stopper = consumer.stopper();
+//!     ctrlc::set_handler(move || stopper.interrupt())?;
 //!     println!("{}", consumer.stopped().await?);
 //!     Ok(())
 //! }
+//! # }
+//! # fn main() {}
 //! ```
 //!
 //! # Where to look
@@ -120,6 +123,7 @@ mod metrics;
 mod observer;
 mod outcome;
 mod pipeline;
+mod reply;
 mod report;
 #[cfg(feature = "serde")]
 mod serialize;
@@ -151,6 +155,7 @@ pub use metrics::{
 pub use observer::{Event, HeldBy, Observer};
 pub use outcome::{BatchHandled, BatchOutcome, BoxError, Deferred, Handled, Outcome, Unavailable};
 pub use pipeline::CancelReason;
+pub use reply::Reply;
 pub use report::{Abandoned, Holding, HoldingState, QueueReport, ShownKey, StopReport};
 #[cfg(feature = "metrics")]
 pub use telemetry::BUCKETS;

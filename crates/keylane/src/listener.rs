@@ -21,6 +21,7 @@ use crate::ticket::Ticket;
 use crate::time::Clock;
 
 mod future;
+mod handler;
 pub mod listen;
 mod message_trace;
 mod orderly;
@@ -245,6 +246,11 @@ impl fmt::Debug for Batch<'_> {
 
 /// A listener that [`start`](crate::ConsumerBuilder::start) accepts, as created by
 /// [`listen`](crate::listen).
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a listener",
+    note = "wrap a blocking function in `listen::handler(function)`, an async one in \
+            `listen::async_handler(state, function)`, or a `Listener` in `listen::per_shard(|_| …)`"
+)]
 pub trait IntoListener {
     #[doc(hidden)]
     fn into_factory(self) -> Result<Factory, Error>;
@@ -261,6 +267,8 @@ pub struct Factory {
     pub(crate) one_lane: bool,
     /// All threads call the same closure: any of them may handle any message.
     pub(crate) is_shared: bool,
+    /// An instance works only on the thread that has made it.
+    pub(crate) is_thread_bound: bool,
     /// Futures handle the calls, and no instance is made.
     pub(crate) futures: Option<Arc<dyn Futures>>,
     /// Limits concurrent calls and open tickets. Async listeners always have a limit.
@@ -320,6 +328,7 @@ impl Factory {
             per_message: true,
             one_lane: false,
             is_shared: false,
+            is_thread_bound: false,
             futures: None,
             permits: None,
             flow: None,

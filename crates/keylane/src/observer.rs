@@ -58,7 +58,7 @@ pub enum Event {
         committed: Option<Watermark>,
         unfinished: u64,
     },
-    /// This call outlasted the wait of a revoke, a queue's pause or a seek: see `revoke_timeout`. Its
+    /// This call outlasted the wait of a revoke, a queue's pause or a seek. Its
     /// result is ignored, and it may overlap with the queue's next owner.
     RevokeTimedOut { queue: QueueId, shard: usize, offset: Offset, key: ShownKey },
     /// A queue was lost without a final commit; see [`Revoked`](Self::Revoked) for `unfinished`.
@@ -232,6 +232,16 @@ pub enum Event {
     /// `option` is the source's option that would have stored their offsets.
     #[non_exhaustive]
     WillRedeliver { queue: Option<QueueId>, messages: u64, option: Option<&'static str> },
+    /// A stop has taken several seconds, and has at most `remaining` left. Repeated while it lasts.
+    #[non_exhaustive]
+    StopWaiting { waits_for: String, remaining: Duration },
+    /// The stop's deadline has passed before this shard's `on_stop` has returned.
+    #[non_exhaustive]
+    StopHookTimedOut { shard: usize },
+    /// The wait for a queue's running calls has reached the limit that `setting` puts on it.
+    /// [`RevokeTimedOut`](Self::RevokeTimedOut) follows for each shard that still has one.
+    #[non_exhaustive]
+    RevokeWaitEnded { queue: QueueId, setting: &'static str },
 }
 
 /// A hold of this length is a warning and a health problem.
@@ -297,7 +307,9 @@ impl Event {
             }
             Self::QueueFailed { .. }
             | Self::RevokeTimedOut { .. }
+            | Self::RevokeWaitEnded { .. }
             | Self::HookTimedOut { .. }
+            | Self::StopHookTimedOut { .. }
             | Self::NoListener { .. }
             | Self::CrashSuspected { .. }
             | Self::CrashBlamed { .. }
@@ -392,8 +404,21 @@ impl fmt::Display for Event {
             }
             Self::RevokeTimedOut { queue, shard, offset, key } => write!(
                 f,
-                "{queue}: revoke_timeout has passed while the call for offset {offset}, key {key}, still runs on \
+                "{queue}: the call for offset {offset}, key {key}, still runs on \
                  shard {shard}; its result is ignored, and it may overlap with the next owner's"
+            ),
+            Self::RevokeWaitEnded { queue, setting } => {
+                write!(
+                    f,
+                    "{queue}: the wait for running calls has reached its limit; raise {setting}"
+                )
+            }
+            Self::StopWaiting { waits_for, remaining } => {
+                write!(f, "the stop waits for {waits_for}; at most {remaining:.0?} are left")
+            }
+            Self::StopHookTimedOut { shard } => write!(
+                f,
+                "shard {shard}: stopped before on_stop has returned; its state may be unsaved"
             ),
             Self::HookTimedOut { queue, shard } => write!(
                 f,

@@ -170,6 +170,8 @@ pub struct StopReport {
     pub queues: Vec<QueueReport>,
     /// The messages whose listener calls were still running when the deadline came.
     pub abandoned: Vec<Abandoned>,
+    /// The listener instances whose `on_stop` had not returned when the deadline came.
+    pub abandoned_hooks: u64,
     /// Messages that were fetched and never handed to a listener, or not finished by it: they are
     /// redelivered after a restart. The sum of what the queues have.
     pub unfinished: u64,
@@ -259,6 +261,9 @@ impl fmt::Display for StopReport {
         }
         if self.abandoned.len() > NAMED {
             write!(f, "; {} more were abandoned", self.abandoned.len() - NAMED)?;
+        }
+        if self.abandoned_hooks > 0 {
+            write!(f, "; on_stop has not returned on {} of the shards", self.abandoned_hooks)?;
         }
         for hot in self.hot_keys.iter().filter(|hot| hot.busy >= HOT) {
             write!(f, "; {hot}")?;

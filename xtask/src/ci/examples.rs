@@ -39,6 +39,7 @@ fn check_of(name: &str) -> Ended<Check> {
         "locks" => Check::Against(Broker::Rocketmq, &[], "    256 "),
         "drill" | "plain_consumer" => Check::Compiled("the stage pages runs it"),
         "hooks" => Check::Compiled("it runs until a signal, like the tutorial's service"),
+        "production" => Check::Compiled("it needs PostgreSQL, and has a unit test"),
         "own_token" => Check::Compiled("it needs a token provider"),
         "application" | "debezium" | "invoices" | "webhooks" => {
             Check::Compiled("the tests of keylane-service run it")

@@ -69,10 +69,8 @@ impl KafkaSource {
             return;
         }
         self.has_logged_eager_cost = true;
-        let Options { group, session, properties, .. } = &self.options;
-        let is_chosen = properties.get("partition.assignment.strategy").is_some();
-        log::log!(
-            if is_chosen { log::Level::Info } else { log::Level::Warn },
+        let Options { group, session, .. } = &self.options;
+        log::info!(
             "kafka group {group}: rebalances are eager, so each one pauses all partitions, for up to \
              {session:?} after a member is killed; to pause only those that move, stop all members \
              and set partition.assignment.strategy=cooperative-sticky"

@@ -6,7 +6,7 @@ use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
 use crate::cluster::Cluster;
 use crate::fetch::COOPERATIVE;
-use crate::member::{Member, both_until};
+use crate::member::Member;
 use crate::observed::warnings;
 
 const CONSUMER_GROUP_HEARTBEAT: i16 = 68;
@@ -16,22 +16,11 @@ fn has_trouble(member: &Member, text: &str) -> bool {
 }
 
 #[test]
-fn a_member_that_is_eager_by_default_warns_once() {
+fn a_member_with_the_default_protocol_joins_without_a_warning() {
     warnings("");
     let cluster = Cluster::new(2);
-    let source = |group| {
-        let source = KafkaSource::builder(cluster.servers(), group).subscribe(["t"]);
-        source.set("session.timeout.ms", "4000").set("heartbeat.interval.ms", "100")
-    };
-    Member::joined(source("is-cooperative").set(COOPERATIVE.0, COOPERATIVE.1), 2);
-    Member::joined(source("is-range").set(COOPERATIVE.0, "range"), 2);
-    let mut first = Member::joined(source("is-default"), 2);
-    let mut second = Member::new(source("is-default").set(COOPERATIVE.0, "range"));
-    both_until(&mut first, &mut second, "it rebalances", |a, b| {
-        (a.owned.len(), b.owned.len()) == (1, 1)
-    });
-    let count = |group| warnings(&format!("{group}: rebalances are eager")).len();
-    assert_eq!(["is-cooperative", "is-range", "is-default"].map(count), [0, 0, 1]);
+    Member::joined(KafkaSource::builder(cluster.servers(), "is-default").subscribe(["t"]), 2);
+    assert_eq!(warnings("is-default"), [""; 0]);
 }
 
 #[test]

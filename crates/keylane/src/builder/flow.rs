@@ -5,7 +5,9 @@ use std::time::Duration;
 use super::ConsumerBuilder;
 use crate::config::{Adaptive, CircuitBreaker, DeadLetterBudget, Rate, Rule, Tenants};
 
-/// Flow control, for every mode and listener kind. All of it is off by default.
+/// # Flow control
+///
+/// For every mode and listener kind. All of it is off by default.
 ///
 /// With any of these options, the limits can be changed on the running [`Consumer`](crate::Consumer).
 /// Under a limit for the whole consumer, each call passes one lock that all shards share.
@@ -15,6 +17,13 @@ impl<S, M> ConsumerBuilder<S, M> {
     /// A future that takes longer is dropped, which is a failed attempt. A blocking call or a ticket
     /// sees [`CancelReason::TimedOut`](crate::CancelReason::TimedOut) and keeps its key until it
     /// ends; its result counts as usual. See also [`expire_tickets`](Self::expire_tickets).
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let builder = Consumer::builder(keylane_testkit::script::Script::new().source());
+    /// # use std::time::Duration;
+    /// let builder = builder.call_timeout(Duration::from_secs(30));
+    /// ```
     #[doc(alias = "deadline")]
     pub fn call_timeout(mut self, timeout: Duration) -> Self {
         self.config.flow.call_timeout = Some(timeout);
@@ -33,6 +42,12 @@ impl<S, M> ConsumerBuilder<S, M> {
 
     /// Limits concurrent calls, including open tickets; 1 up to [`shards`](Self::shards), or up to
     /// [`open_max`](crate::AsyncListener::open_max) for an async listener.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let builder = Consumer::builder(keylane_testkit::script::Script::new().source());
+    /// let builder = builder.shards(64).concurrency_limit(8); // It can rise to 64 at run time.
+    /// ```
     #[doc(alias = "max_concurrency", alias = "bulkhead")]
     pub fn concurrency_limit(mut self, calls: usize) -> Self {
         self.config.flow.concurrency_limit = Some(calls);
@@ -41,6 +56,12 @@ impl<S, M> ConsumerBuilder<S, M> {
 
     /// Limits the rate at which this consumer delivers messages. A batch has at most half of the
     /// burst size, rounded up.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let builder = Consumer::builder(keylane_testkit::script::Script::new().source());
+    /// let builder = builder.rate_limit(Rate::per_second(100.0));
+    /// ```
     #[doc(alias = "throttle")]
     pub fn rate_limit(mut self, rate: Rate) -> Self {
         self.config.flow.rate_limit = Some(rate);
@@ -56,6 +77,12 @@ impl<S, M> ConsumerBuilder<S, M> {
 
     /// Enables the [circuit breaker](CircuitBreaker), which suspends the failure policy during a
     /// downstream outage.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let builder = Consumer::builder(keylane_testkit::script::Script::new().source());
+    /// let builder = builder.circuit_breaker(CircuitBreaker::default());
+    /// ```
     pub fn circuit_breaker(mut self, breaker: CircuitBreaker) -> Self {
         self.config.flow.circuit_breaker = Some(breaker);
         self

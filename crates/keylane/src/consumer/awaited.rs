@@ -20,6 +20,7 @@ const PROBE: Duration = Duration::from_millis(250);
 /// How the consumer ended, once it has.
 pub(super) type Ended = watch::Receiver<Option<Result<StopReport, Error>>>;
 
+/// # Waiting and stopping in async code
 impl Consumer {
     /// Waits until the consumer has stopped by itself, as [`wait`](Self::wait) does, and blocks no
     /// thread of the runtime. Cancel-safe: it may be one branch of a `select!` in a loop.

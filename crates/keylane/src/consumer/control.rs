@@ -5,7 +5,9 @@ use keylane_source::{Offset, QueueId, SeekTo};
 use super::Consumer;
 use crate::control::{Action, BlockedKey, ControlError, TenantStatus};
 
-/// Live control. These methods wait for one step of the source thread, and never for a listener.
+/// # Live control
+///
+/// These methods wait for one step of the source thread, and never for a listener.
 impl Consumer {
     /// Lists up to `limit` blocked keys, by queue and offset. For the next page, pass the queue and
     /// offset of the last entry as `after`.

@@ -10,7 +10,9 @@ use crate::control::TenantUsage;
 use crate::error::Error;
 use crate::pipeline::Flow;
 
-/// Limits that can be changed at run time, if the consumer was started with any flow-control option.
+/// # Limits and rules
+///
+/// These can be changed at run time, if the consumer was started with any flow-control option.
 /// These methods do not block.
 impl Consumer {
     /// Sets or removes the [concurrency limit](crate::ConsumerBuilder::concurrency_limit). A lower

@@ -1,14 +1,24 @@
-//! Makes a listener from a closure or a type.
+//! Makes a listener from a function, a closure or a type.
+//!
+//! Most programs need one of these, which accept any error type:
+//!
+//! | function | your code |
+//! | --- | --- |
+//! | [`handler`] | blocks or computes |
+//! | `async_handler` | is async, and shares a pool or a client; feature `tokio` |
+//! | [`stateful`] | blocks, with a connection or a cache for each thread |
+//!
+//! The others add the call's context, batches or hooks:
 //!
 //! | function | your code is called |
 //! | --- | --- |
-//! | [`each`] | for each message |
+//! | [`each`] | for each message, with its attempt, cancellation and tickets |
 //! | [`batches`] | for many messages |
 //! | `async_each`, `async_batches` | the same, and returns a future; feature `tokio` |
 //! | [`async_each_on`], [`async_batches_on`] | the same on another runtime |
 //! | [`per_shard`], [`per_shard_batches`] | on an instance of your type for each shard, which can keep state |
 //! | [`try_per_shard`], [`try_per_shard_batches`], [`try_per_shard_orderly`] | on an instance whose factory can fail |
-//! | [`orderly`], [`per_shard_orderly`] | as RocketMQ calls its `MessageListenerOrderly` |
+//! | [`orderly`], [`try_orderly`], [`per_shard_orderly`] | as RocketMQ calls its `MessageListenerOrderly` |
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -18,6 +28,9 @@ use std::time::Duration;
 use keylane_source::Message;
 
 use super::future::{AsyncBatch, AsyncContext, AsyncListener, EachBatch, EachMessage, Executor};
+#[cfg(feature = "tokio")]
+pub use super::handler::async_handler;
+pub use super::handler::{Stateful, handler, stateful};
 use super::orderly::{AutoCommitRollback, SUSPEND_DEFAULT};
 use super::{
     Batch, BatchListener, Context, Factory, IntoListener, Listener, OrderlyContext,
@@ -125,6 +138,37 @@ where
     F: Fn(&[Message], &mut OrderlyContext) -> OrderlyStatus + Send + Sync + 'static,
 {
     Orderly { consume: Arc::new(consume), suspend: SUSPEND_DEFAULT, rollback_acknowledges: false }
+}
+
+/// Like [`orderly`], with `?`. An error is
+/// [`SuspendCurrentQueueAMoment`](OrderlyStatus::SuspendCurrentQueueAMoment), as an exception is in Java.
+///
+/// ```
+/// use keylane::{listen, OrderlyStatus};
+///
+/// let listener = listen::try_orderly(|messages, _context| {
+///     for message in messages {
+///         println!("{}", str::from_utf8(message.payload().unwrap_or_default())?);
+///     }
+///     Ok(OrderlyStatus::Success)
+/// });
+/// # drop(listener);
+/// ```
+pub fn try_orderly<F>(
+    consume: F,
+) -> Orderly<impl Fn(&[Message], &mut OrderlyContext) -> OrderlyStatus + Send + Sync + 'static>
+where
+    F: Fn(&[Message], &mut OrderlyContext) -> Result<OrderlyStatus, BoxError>
+        + Send
+        + Sync
+        + 'static,
+{
+    orderly(move |messages, context| {
+        consume(messages, context).unwrap_or_else(|error| {
+            context.set_error(error);
+            OrderlyStatus::SuspendCurrentQueueAMoment
+        })
+    })
 }
 
 /// Makes one [`OrderlyListener`] for each shard, or for each queue in queue-locked mode. See
@@ -282,8 +326,8 @@ impl<F> Orderly<F> {
 
 /// Made by [`per_shard_orderly`].
 pub struct PerShardOrderly<L, F> {
-    make: F,
-    rollback_acknowledges: bool,
+    pub(crate) make: F,
+    pub(crate) rollback_acknowledges: bool,
     listener: PhantomData<fn() -> L>,
 }
 
@@ -346,7 +390,7 @@ where
 }
 
 /// A factory that can fail. Made by [`try_per_shard`] and its siblings.
-pub struct Fallible<F>(F);
+pub struct Fallible<F>(pub(crate) F);
 
 impl<F> Fallible<F> {
     fn call<L>(&self, shard: usize) -> Result<L, String>

@@ -242,6 +242,11 @@ impl Shard {
         self.hooks.owes(queue)
     }
 
+    /// Returns whether its listener is an instance with hooks, whose factory has not failed.
+    pub(crate) fn has_instance(&self) -> bool {
+        self.settings.has_hooks && self.no_listener.is_none()
+    }
+
     /// From now on what fails or waits is dropped, not tried again: the consumer stops.
     pub(crate) fn drain(&mut self) {
         self.draining = true;

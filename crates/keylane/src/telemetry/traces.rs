@@ -4,24 +4,22 @@
 //! nothing of it, and a listener without spans pays nothing.
 
 use std::fmt;
-use std::pin::Pin;
 use std::sync::Arc;
 
 use keylane_source::{Message, QueueId};
 use opentelemetry::global::{self, BoxedTracer};
 use opentelemetry::trace::{
-    FutureExt, Link, SpanContext, SpanId, SpanKind, Status, TraceContextExt, TraceFlags, TraceId,
-    TraceState, Tracer,
+    Link, SpanContext, SpanId, SpanKind, Status, TraceContextExt, TraceFlags, TraceId, TraceState,
+    Tracer,
 };
 use opentelemetry::{Context as Surroundings, KeyValue};
 
-use crate::listener::listen::{Batches, Each, Orderly, PerShard, PerShardBatches};
-use crate::listener::listen::{batches, each, orderly, per_shard, per_shard_batches};
-use crate::listener::{
-    AsyncBatch, AsyncContext, AsyncListener, Batch, BatchListener, Context, EachBatch, EachMessage,
-    Listener, OrderlyContext, OrderlyStatus,
-};
+use crate::listener::OrderlyStatus;
 use crate::outcome::{BatchHandled, BatchOutcome, Handled, Outcome};
+
+mod listeners;
+
+pub use listeners::Traced;
 
 /// Gives each handled message a span: `listen::each(…).traced(Traces::new("kafka", "billing"))`.
 ///
@@ -173,8 +171,6 @@ fn producer(message: &Message) -> Option<SpanContext> {
     context.is_valid().then_some(context)
 }
 
-type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
-
 /// A span that has begun.
 struct Handling {
     span: Surroundings,
@@ -214,6 +210,16 @@ impl Handling {
         handled
     }
 
+    fn end_orderly(self, status: OrderlyStatus) -> OrderlyStatus {
+        self.end(match status {
+            OrderlyStatus::Success => Ok("success".to_owned()),
+            OrderlyStatus::Commit => Ok("commit".to_owned()),
+            OrderlyStatus::Rollback => Err("rolled back".to_owned()),
+            OrderlyStatus::SuspendCurrentQueueAMoment => Err("suspended".to_owned()),
+        });
+        status
+    }
+
     fn end_batch(self, handled: BatchHandled) -> BatchHandled {
         self.end(match &handled {
             Ok(BatchOutcome::Done) => Ok("done".to_owned()),
@@ -241,198 +247,5 @@ impl Drop for Handling {
             span.set_status(Status::error("the call panicked or was cancelled"));
             span.end();
         }
-    }
-}
-
-/// A listener with state, inside spans.
-pub struct Traced<L> {
-    listener: L,
-    traces: Traces,
-}
-
-impl<L> fmt::Debug for Traced<L> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Traced")
-    }
-}
-
-impl<L: Listener> Listener for Traced<L> {
-    fn on_message(&mut self, message: &Message, context: &mut Context<'_>) -> Handled {
-        let handling = self.traces.message(message, context.attempt());
-        let handled = handling.run(|| self.listener.on_message(message, context));
-        handling.end_message(handled)
-    }
-
-    fn on_revoked(&mut self, queue: QueueId) {
-        self.listener.on_revoked(queue);
-    }
-
-    fn on_stop(&mut self) {
-        self.listener.on_stop();
-    }
-}
-
-impl<L: BatchListener> BatchListener for Traced<L> {
-    fn on_batch(&mut self, batch: &Batch<'_>) -> BatchHandled {
-        let handling = self.traces.batch(batch);
-        let handled = handling.run(|| self.listener.on_batch(batch));
-        handling.end_batch(handled)
-    }
-
-    fn on_revoked(&mut self, queue: QueueId) {
-        self.listener.on_revoked(queue);
-    }
-
-    fn on_stop(&mut self) {
-        self.listener.on_stop();
-    }
-}
-
-impl<F> Each<F>
-where
-    F: Fn(&Message, &mut Context<'_>) -> Handled + Send + Sync + 'static,
-{
-    /// Gives each message a span.
-    pub fn traced(
-        self,
-        traces: Traces,
-    ) -> Each<impl Fn(&Message, &mut Context<'_>) -> Handled + Send + Sync + 'static> {
-        let handle = self.0;
-        each(move |message: &Message, context: &mut Context<'_>| {
-            let handling = traces.message(message, context.attempt());
-            let handled = handling.run(|| handle(message, context));
-            handling.end_message(handled)
-        })
-    }
-}
-
-impl<F> Batches<F>
-where
-    F: Fn(&Batch<'_>) -> BatchHandled + Send + Sync + 'static,
-{
-    /// Gives each batch a span, with a link for each message.
-    pub fn traced(
-        self,
-        traces: Traces,
-    ) -> Batches<impl Fn(&Batch<'_>) -> BatchHandled + Send + Sync + 'static> {
-        let handle = self.0;
-        batches(move |batch: &Batch<'_>| {
-            let handling = traces.batch(batch);
-            let handled = handling.run(|| handle(batch));
-            handling.end_batch(handled)
-        })
-    }
-}
-
-impl<F> Orderly<F>
-where
-    F: Fn(&[Message], &mut OrderlyContext) -> OrderlyStatus + Send + Sync + 'static,
-{
-    /// Gives each call a span, with a link for each message.
-    pub fn traced(
-        self,
-        traces: Traces,
-    ) -> Orderly<impl Fn(&[Message], &mut OrderlyContext) -> OrderlyStatus + Send + Sync + 'static>
-    {
-        let consume = Arc::clone(&self.consume);
-        let listener = orderly(move |messages: &[Message], context: &mut OrderlyContext| {
-            let handling = traces.batch(messages);
-            let status = handling.run(|| consume(messages, context));
-            handling.end(match status {
-                OrderlyStatus::Success => Ok("success".to_owned()),
-                OrderlyStatus::Commit => Ok("commit".to_owned()),
-                OrderlyStatus::Rollback => Err("rolled back".to_owned()),
-                OrderlyStatus::SuspendCurrentQueueAMoment => Err("suspended".to_owned()),
-            });
-            status
-        });
-        listener
-            .suspend_current_queue_time(self.suspend)
-            .rollback_acknowledges(self.rollback_acknowledges)
-    }
-}
-
-impl<L, F> PerShard<L, F>
-where
-    L: Listener,
-    F: Fn(usize) -> L + Send + Sync + 'static,
-{
-    /// Gives each message a span.
-    pub fn traced(
-        self,
-        traces: Traces,
-    ) -> PerShard<Traced<L>, impl Fn(usize) -> Traced<L> + Send + Sync + 'static> {
-        let make = self.0;
-        per_shard(move |shard| Traced { listener: make(shard), traces: traces.clone() })
-    }
-}
-
-impl<L, F> PerShardBatches<L, F>
-where
-    L: BatchListener,
-    F: Fn(usize) -> L + Send + Sync + 'static,
-{
-    /// Gives each batch a span, with a link for each message.
-    pub fn traced(
-        self,
-        traces: Traces,
-    ) -> PerShardBatches<Traced<L>, impl Fn(usize) -> Traced<L> + Send + Sync + 'static> {
-        let make = self.0;
-        per_shard_batches(move |shard| Traced { listener: make(shard), traces: traces.clone() })
-    }
-}
-
-impl<E, F> AsyncListener<E, F, EachMessage> {
-    /// Gives each message a span. It is the current one whenever the future runs.
-    pub fn traced<Fut>(
-        self,
-        traces: Traces,
-    ) -> AsyncListener<
-        E,
-        impl Fn(Message, AsyncContext) -> Boxed<Handled> + Send + Sync + 'static,
-        EachMessage,
-    >
-    where
-        F: Fn(Message, AsyncContext) -> Fut + Send + Sync + 'static,
-        Fut: Future<Output = Handled> + Send + 'static,
-    {
-        self.map(|handle| {
-            move |message: Message, context: AsyncContext| {
-                let handling = traces.message(&message, context.attempt());
-                let future = handling.run(|| handle(message, context));
-                Box::pin(async move {
-                    let handled = future.with_context(handling.span.clone()).await;
-                    handling.end_message(handled)
-                }) as Boxed<Handled>
-            }
-        })
-    }
-}
-
-impl<E, F> AsyncListener<E, F, EachBatch> {
-    /// Gives each batch a span, with a link for each message. It is the current one whenever the future
-    /// runs.
-    pub fn traced<Fut>(
-        self,
-        traces: Traces,
-    ) -> AsyncListener<
-        E,
-        impl Fn(AsyncBatch) -> Boxed<BatchHandled> + Send + Sync + 'static,
-        EachBatch,
-    >
-    where
-        F: Fn(AsyncBatch) -> Fut + Send + Sync + 'static,
-        Fut: Future<Output = BatchHandled> + Send + 'static,
-    {
-        self.map(|handle| {
-            move |batch: AsyncBatch| {
-                let handling = traces.batch(&batch);
-                let future = handling.run(|| handle(batch));
-                Box::pin(async move {
-                    let handled = future.with_context(handling.span.clone()).await;
-                    handling.end_batch(handled)
-                }) as Boxed<BatchHandled>
-            }
-        })
     }
 }

@@ -229,8 +229,7 @@ fn a_lock_is_left_to_expire_when_a_call_overruns_the_revoke() {
     rig.script.wait_for("the release", |state| state.is_released(q(0)));
     let event =
         rig.events.wait_for("the overrun", |event| matches!(event, Event::RevokeTimedOut { .. }));
-    let expected =
-        "it/0: revoke_timeout has passed while the call for offset 0, key \"K\", still runs";
+    let expected = "it/0: the call for offset 0, key \"K\", still runs";
     assert!(event.to_string().starts_with(expected), "{event}");
     let requests = acquired(&rig);
     assert!(requests >= 2, "renewed as long as the call was waited for");

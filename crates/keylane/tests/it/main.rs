@@ -21,9 +21,11 @@ mod crashes;
 mod dead_letters;
 mod delayed;
 mod deprecated;
+mod ending;
 mod flow;
 #[cfg(feature = "tokio")]
 mod futures;
+mod handlers;
 mod handover;
 mod isolation;
 mod key_metadata;

@@ -134,6 +134,9 @@ fn by_default_a_revocation_does_not_wait_for_a_stalled_call_or_beyond_the_call_t
         let ((), took) = timed(|| wait_for_release(&rig.script));
         assert!(took < 8 * SECOND, "{took:?}");
         rig.events.wait_for("it", |it| matches!(it, Event::RevokeTimedOut { .. }));
+        let names = |setting| rig.events.count(|it| it.to_string().contains(setting));
+        let setting = if has_stalled { "stall_after" } else { "call_timeout" };
+        assert_eq!((names(setting), names("revoke_timeout")), (1, 0));
         latch.open();
         consumer.stop(PATIENCE).unwrap();
     }

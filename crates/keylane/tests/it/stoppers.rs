@@ -8,7 +8,7 @@ use keylane::{
     DeadLetterSink, Event, Handled, IntoListener, Listener, Message, Outcome, listen,
 };
 
-use crate::support::{Latch, Log, MS, Rig, SECOND, eventually, q, spawn, threads_named, timed};
+use crate::support::{Latch, Log, MS, Rig, SECOND, eventually, q, spawn, timed};
 
 const SLACK: Duration = SECOND;
 
@@ -302,34 +302,10 @@ fn a_stop_with_all_the_time_in_the_world_ends_when_all_is_done() {
 }
 
 #[test]
-fn a_consumer_that_is_dropped_stops_by_itself_and_nobody_waits() {
-    let rig = Rig::with_queues(1);
-    let consumer = rig.builder().thread_name("dropped").start(rig.done()).unwrap();
-    rig.produce(q(0), "K");
-    eventually("it is done", || consumer.metrics().succeeded == 1);
-    let ((), took) = timed(|| drop(consumer));
-    assert!(took < SLACK, "{took:?}");
-    rig.script.wait_for("the close", |state| state.is_closed());
-    assert_eq!(rig.script.committed(q(0)), Some(1));
-    eventually("all threads end", || threads_named("dropped") == 0);
-    rig.recorder.verdict().assert_clean();
-}
-
-#[test]
 #[expect(unused_must_use, reason = "without this warning, such a line looks as if it worked")]
 fn a_consumer_that_is_not_kept_stops_at_once_and_the_compiler_says_so() {
     let rig = Rig::with_queues(1);
     rig.builder().start(rig.done()).unwrap();
-    rig.script.wait_for("the close", |state| state.is_closed());
-}
-
-#[test]
-fn a_drop_does_not_wait_for_a_call_that_hangs() {
-    let rig = Rig::with_queues(1);
-    let (latch, consumer) = hanging(&rig);
-    let ((), took) = timed(|| drop(consumer));
-    assert!(took < SLACK, "{took:?}");
-    latch.open();
     rig.script.wait_for("the close", |state| state.is_closed());
 }
 

@@ -183,3 +183,48 @@ fn the_producer_can_be_the_parent_of_a_message_but_not_of_a_batch() {
         assert_eq!(Vec::from_iter(found), [(expected, 1), (SpanId::INVALID, 0)], "{group}");
     }
 }
+
+struct Instance;
+
+impl keylane::Listener for Instance {
+    fn on_message(&mut self, _: &Message, _: &mut keylane::Context<'_>) -> keylane::Handled {
+        Ok(Outcome::Done)
+    }
+}
+
+impl keylane::BatchListener for Instance {
+    fn on_batch(&mut self, _: &keylane::Batch<'_>) -> keylane::BatchHandled {
+        Ok(keylane::BatchOutcome::Done)
+    }
+}
+
+impl keylane::OrderlyListener for Instance {
+    fn consume(&mut self, _: &[Message], _: &mut keylane::OrderlyContext) -> OrderlyStatus {
+        OrderlyStatus::Success
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn handlers_and_instances_of_every_kind_have_spans() {
+    exporter();
+    macro_rules! has_span {
+        ($($listener:expr,)*) => {$(
+            let (rig, group) = (Rig::with_queues(1), stringify!($listener));
+            produce(&rig, 1);
+            let consumer = rig.builder().start($listener.traced(Traces::new("kafka", group)));
+            rig.wait_for_commit(q(0), 1);
+            drop(consumer.unwrap());
+            assert_eq!(spans(group).len(), 1, "{group}");
+        )*};
+    }
+    has_span!(
+        listen::handler(|_| Outcome::Done),
+        listen::async_handler((), async |_, ()| Outcome::Done),
+        listen::stateful(|_| Ok(()), |_, ()| Outcome::Done),
+        listen::try_orderly(|_, _| Ok(OrderlyStatus::Success)),
+        listen::per_shard_orderly(|_| Instance),
+        listen::try_per_shard(|_| Ok(Instance)),
+        listen::try_per_shard_batches(|_| Ok(Instance)),
+        listen::try_per_shard_orderly(|_| Ok(Instance)),
+    );
+}

@@ -55,6 +55,8 @@ fn a_call_that_outlasts_the_revoke_bound_is_reported() {
     let source = stage.broker.source().revoke_bound(Duration::from_secs(4));
     let events = rebalance_during_call(&stage, source, Duration::from_secs(7));
     assert!(events.iter().any(|event| matches!(event, Event::RevokeTimedOut { .. })), "{events:?}");
+    let names = |setting| events.iter().any(|event| event.to_string().contains(setting));
+    assert!(names("revoke_bound") && !names("revoke_timeout"), "{events:?}");
 }
 
 #[test]

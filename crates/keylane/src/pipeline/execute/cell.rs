@@ -42,6 +42,10 @@ pub(crate) struct Hook {
     pub(crate) since: Instant,
 }
 
+impl Hook {
+    pub(super) const FACTORY: &str = "the factory";
+}
+
 /// The thread or the task that runs a shard.
 pub(crate) enum RunsOn {
     Thread {
@@ -82,6 +86,12 @@ impl ShardCell {
     /// The hook that runs.
     pub(crate) fn hook(&self) -> Option<Hook> {
         *self.hook.lock()
+    }
+
+    /// Returns whether a listener instance with hooks has yet to return from `on_stop`.
+    pub(crate) fn owes_stop_hook(&self) -> bool {
+        let is_in_factory = self.hook().is_some_and(|hook| hook.what == Hook::FACTORY);
+        !self.has_exited() && !is_in_factory && self.shard.lock().has_instance()
     }
 
     pub(crate) fn has_stalled_hook(&self, stalled_after: Duration, now: Instant) -> bool {

@@ -23,6 +23,8 @@ pub(crate) struct Owner {
     long_from: AtomicU64,
     /// The source thread will notice when the call becomes long. It clears this under the shard's mutex.
     is_watched: AtomicBool,
+    /// The nanoseconds of the last timer for a fast call. Only the thread itself uses this.
+    timer_at: AtomicU64,
     /// Absent if the shard is pinned to its thread.
     idle: Option<Arc<Idle>>,
 }
@@ -30,7 +32,7 @@ pub(crate) struct Owner {
 impl Owner {
     pub(crate) fn new(shard: usize, idle: Option<Arc<Idle>>, now: Instant) -> Self {
         let (long_from, is_watched) = (AtomicU64::new(NOT_IN_CALL), AtomicBool::new(false));
-        Self { shard, origin: now, long_from, is_watched, idle }
+        Self { shard, origin: now, long_from, is_watched, timer_at: AtomicU64::new(0), idle }
     }
 
     fn nanos(&self, at: Instant) -> u64 {
@@ -53,6 +55,16 @@ impl Owner {
         // `SeqCst` against the router, which sends and then reads this.
         self.long_from.store(long_from, Ordering::SeqCst);
         after.is_zero()
+    }
+
+    /// Returns whether a fast call has to set a timer for `due`. Consecutive calls share one.
+    pub(super) fn needs_timer(&self, due: Instant, now: Instant) -> bool {
+        let (pending, due) = (self.timer_at.load(Ordering::Relaxed), self.nanos(due));
+        let is_needed = self.is_stealable() && (pending <= self.nanos(now) || due < pending);
+        if is_needed {
+            self.timer_at.store(due, Ordering::Relaxed);
+        }
+        is_needed
     }
 
     pub(super) fn leave_call(&self) {

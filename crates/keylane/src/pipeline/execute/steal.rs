@@ -11,6 +11,8 @@
 //!    shards that it has sent to (`source_loop/slow_calls.rs`).
 //! 3. *A thread that leaves a shard notifies it if work remains*, and sets a timer for a pending
 //!    backoff.
+//! 4. *A thread that enters a fast call sets a timer if lanes may wait behind it*, because nothing may
+//!    have been sent. The source thread watches the shard from then on.
 //!
 //! A thread steals when it has nothing to call at home. It also gives every other call to a shard that
 //! is far behind its own, because uneven keys can keep every thread busy while one shard fills the
@@ -162,8 +164,9 @@ impl Stealer {
     }
 }
 
-/// What a slow call leaves behind in its shard.
+/// What a call leaves behind in its shard.
 struct Remaining {
+    is_slow: bool,
     /// Other threads should take over at once.
     is_urgent: bool,
     has_work: bool,
@@ -183,7 +186,7 @@ pub(super) fn start_call(
     }
     let (next, remaining) =
         worker.next_call(cell, home, |shard, now| enter_call(shard, home, is_home, now));
-    let Some(Remaining { is_urgent, has_work, due }) = remaining.flatten() else {
+    let Some(Remaining { is_slow, is_urgent, has_work, due }) = remaining.flatten() else {
         return (next, false);
     };
     if is_urgent && (has_work || cell.waiting() > 0) {
@@ -196,20 +199,27 @@ pub(super) fn start_call(
     if !is_home && home.is_notified() {
         home.notify();
     }
-    (next, true)
+    (next, is_slow)
 }
 
 fn enter_call(shard: &Shard, home: &ShardCell, is_home: bool, now: Instant) -> Option<Remaining> {
     let owner = home.owner()?;
     if is_home && !shard.is_slow() {
         owner.enter_fast_call(now);
-        return None;
+        let due = shard.lanes_delayed_from(now).filter(|due| owner.needs_timer(*due, now))?;
+        return Some(Remaining {
+            is_slow: false,
+            is_urgent: false,
+            has_work: false,
+            due: Some(due),
+        });
     }
     let is_long = owner.enter_slow_call(shard.typical_call(), now);
     // An offer can be left to the source thread only if that watches the shard.
     let is_urgent = is_long || !is_home || !owner.is_watched();
     let has_work = || is_urgent && shard.has_work(now, Some(now));
     owner.is_stealable().then(|| Remaining {
+        is_slow: true,
         is_urgent,
         has_work: has_work(),
         due: shard.next_due(),

@@ -258,7 +258,7 @@ impl Worker {
         if waits || self.shared.gate.state() == GateState::Closed {
             return;
         }
-        let made = self.run_hook(home, "the factory", || (self.factory.make)(home.index));
+        let made = self.run_hook(home, Hook::FACTORY, || (self.factory.make)(home.index));
         let made = made.map_err(|panic| format!("panicked: {}", panic_text(panic))).flatten();
         if made.is_err() || self.lacks_listener {
             home.shard.lock().listener_made(made.as_ref().err(), now, &mut self.out);

@@ -228,9 +228,10 @@ impl SourceLoop {
             queues.handle(event, &mut turn);
         }
         queues.divide_budget(&mut turn);
-        turn.shared.timers.fire(now);
+        let fired = turn.shared.timers.fire(now);
         queues.take_finished(&mut turn);
         turn.router.flush_overflow();
+        self.slow_calls.after_timers(&fired, &self.shards, now);
         self.sweep(source, now);
         self.isolate(source, now);
         let (queues, mut turn) = self.turn(source, now);

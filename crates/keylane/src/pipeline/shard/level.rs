@@ -205,13 +205,19 @@ impl Shard {
         self.in_flight.calls().any(|(call, _)| call.epochs().any(|epoch| epoch.queue == queue))
     }
 
-    /// Until when something of this queue that is in flight here is worth waiting for.
-    pub(crate) fn awaited_until(&self, queue: QueueId, grace: Grace) -> Option<Instant> {
+    /// Until when something of this queue that is in flight here is worth waiting for, and the setting
+    /// that decides that.
+    pub(crate) fn awaited_until(
+        &self,
+        queue: QueueId,
+        grace: Grace,
+    ) -> Option<(Instant, &'static str)> {
         let own = self.in_flight.messages().filter(|it| it.epoch.queue == queue);
         let time = |it: Active<'_>| match grace.began < it.since + grace.stalled_after {
-            true => it.letter.map_or(grace.calls, |_| grace.letters),
-            false => NOTICE.min(grace.calls),
+            true if it.letter.is_some() => (grace.letters, "revoke_timeout"),
+            true => (grace.calls, "call_timeout"),
+            false => (NOTICE.min(grace.calls), "stall_after"),
         };
-        own.map(time).max().map(|time| grace.began + time)
+        own.map(time).max().map(|(time, setting)| (grace.began + time, setting))
     }
 }

@@ -352,6 +352,17 @@ impl Shard {
         self.delayed_until().into_iter().chain(self.lanes.next_due()).min()
     }
 
+    /// The time from which the call that has just started would delay a lane.
+    #[inline]
+    pub(crate) fn lanes_delayed_from(&self, now: Instant) -> Option<Instant> {
+        if self.lanes.is_empty() {
+            return None;
+        }
+        let is_shared = |(call, _): (&Call, _)| call.len() > 1 && !call.lanes.is_empty();
+        let is_ready = self.has_callable() || self.in_flight.latest().is_some_and(is_shared);
+        self.lanes.next_due().into_iter().chain(is_ready.then(|| now + HANGS)).min()
+    }
+
     /// Returns whether the shard has to be looked at now: it has something to call, or to tell its
     /// listener. `until` is the time until which the last look found nothing to do.
     pub(crate) fn has_work(&self, now: Instant, until: Option<Instant>) -> bool {

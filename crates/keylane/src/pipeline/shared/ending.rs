@@ -20,6 +20,7 @@ pub(crate) struct Ending {
 #[derive(Debug, Default)]
 struct StopRequest {
     asked: Option<StopAsked>,
+    is_interrupted: bool,
     /// A listener's, or the failure policy's: `wait` returns it as an error.
     by_listener: Option<String>,
     /// Our own fault.
@@ -63,6 +64,11 @@ impl Ending {
         };
         asked.kind = asked.kind.max(kind);
         stop.asked = Some(asked);
+    }
+
+    /// Notes a signal, and returns whether there was an earlier one.
+    pub(crate) fn interrupt(&self) -> bool {
+        std::mem::replace(&mut self.stop.lock().is_interrupted, true)
     }
 
     pub(crate) fn asked(&self) -> Option<StopAsked> {

@@ -45,16 +45,18 @@ impl Timers {
         self.0.lock().by_time.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// Has the shards looked at whose time has come.
-    pub(crate) fn fire(&self, now: Instant) {
+    /// Has the shards looked at whose time has come, and returns them.
+    pub(crate) fn fire(&self, now: Instant) -> Vec<usize> {
+        let mut fired = Vec::new();
         loop {
             let mut waiting = self.0.lock();
             let Some(first) = waiting.by_time.first_entry().filter(|first| first.key().0 <= now)
             else {
-                return;
+                return fired;
             };
             let (cell, submitted) = first.remove();
             drop(waiting);
+            fired.push(cell.index());
             cell.timer_fired(submitted);
         }
     }

@@ -19,13 +19,17 @@ const SLOW: Duration = Duration::from_micros(300);
 
 /// Threads with so many messages in their channels, all of different keys.
 fn threads<const N: usize>(messages: [u64; N]) -> Vec<ShardThread> {
-    let config = Arc::new(Config { mode: Mode::KeySharded, shards: N, ..Config::default() });
     let slow = listen::each(|_, _| {
         let until = Clock.now() + SLOW;
         while Clock.now() < until {}
         Ok(Outcome::Done)
     });
-    let factory = slow.into_factory().expect("no executor is needed");
+    threads_of(slow, messages)
+}
+
+fn threads_of<const N: usize>(listener: impl IntoListener, messages: [u64; N]) -> Vec<ShardThread> {
+    let config = Arc::new(Config { shards: N, batch_max: 1, ..Config::default() });
+    let factory = listener.into_factory().expect("no executor is needed");
     let parts = Parts::new(&config, SourceWaker::noop(), false, &factory, None);
     let queue = QueueId::new("threads", 0);
     let epoch = Arc::new(Epoch::new(queue, 1, 0, None));
@@ -131,4 +135,22 @@ fn under_saturation_only_a_watched_shard_delays_its_offer() {
         start(&mut threads[0]);
         assert_eq!(woken(&threads[1..]), expected);
     }
+}
+
+#[test]
+fn a_retry_goes_to_an_idle_thread_if_a_call_that_should_be_fast_blocks_its_shard() {
+    let hour = Duration::from_secs(3_600);
+    let fast = listen::each(move |message, _| match message.offset().get() {
+        500 => Ok(Outcome::RetryAfter(hour)),
+        _ => Ok(Outcome::Done),
+    });
+    let mut threads = threads_of(fast, [502, 0]);
+    for _ in 0..=500 {
+        start(&mut threads[0]);
+        threads[0].call();
+    }
+    start(&mut threads[0]);
+    park(&mut threads[1]);
+    threads[0].worker.shared.timers.fire(Clock.now() + 2 * hour);
+    assert_eq!(woken(&threads[1..]), [1]);
 }

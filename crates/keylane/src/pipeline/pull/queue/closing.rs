@@ -101,7 +101,9 @@ impl Queue {
     pub(super) fn begin_closing(&mut self, turn: &mut Turn<'_>) {
         let Some(deadlines) = self.revocation.take() else { return };
         let time = deadlines.calls.saturating_duration_since(turn.now);
-        let drain = self.end_epoch(Phase::Closing, time, turn).within(grace(turn.config, turn.now));
+        let drain = self
+            .end_epoch(Phase::Closing, time, turn)
+            .within(deadlines.setting, grace(turn.config, turn.now));
         let owing = turn.shards.iter().filter(|cell| cell.shard.lock().owes_hook(self.id));
         let hooks = owing.map(|cell| cell.index).collect();
         let reading = match std::mem::replace(&mut self.state, State::Gone) {
@@ -136,7 +138,8 @@ impl Queue {
             _ => (self.revocation?, "levelling"),
         };
         let (id, lasting) = (self.id, now.saturating_duration_since(deadlines.began));
-        let what = format!("{id}: its handover waits for {waits_for} (limit: `revoke_timeout`)");
+        let what =
+            format!("{id}: its handover waits for {waits_for} (limit: `{}`)", deadlines.setting);
         (lasting >= after)
             .then(|| Problem::new(ProblemKind::Handover, Some(id), what).lasting(lasting))
     }

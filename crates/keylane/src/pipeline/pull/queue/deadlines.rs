@@ -11,6 +11,8 @@ use crate::pipeline::shard::Grace;
 /// No revocation takes longer by default, whatever the group allows.
 const WAIT_MAX: Duration = Duration::from_secs(3_600);
 
+pub(super) const OWN_SETTING: &str = "revoke_timeout";
+
 /// The result of [`Source::revoke_time_max`].
 type GroupLimit = Option<(Duration, &'static str)>;
 
@@ -20,6 +22,8 @@ pub(super) struct Deadlines {
     pub(super) began: Instant,
     /// The end of levelling, calls and hooks.
     pub(super) calls: Instant,
+    /// The setting that limits `calls`.
+    pub(super) setting: &'static str,
     /// The time that is kept for the last commit.
     commit_time: Duration,
 }
@@ -28,12 +32,13 @@ impl Deadlines {
     /// Requests the time for a revocation that begins now.
     pub(super) fn request(source: &mut dyn Source, config: &Config, now: Instant) -> Self {
         let wanted = wanted(source.revoke_time_max(), config);
-        Self::within(source.revoke_time(wanted).min(wanted), config, now)
+        let (_, setting) = binding(source.revoke_time_max(), config);
+        Self { setting, ..Self::within(source.revoke_time(wanted).min(wanted), config, now) }
     }
 
     fn within(granted: Duration, config: &Config, now: Instant) -> Self {
         let commit_time = commit_time(granted, config);
-        Self { began: now, calls: now + (granted - commit_time), commit_time }
+        Self { began: now, calls: now + (granted - commit_time), setting: OWN_SETTING, commit_time }
     }
 
     /// The deadline of a last commit that begins now. It also gets time that the calls have left, but
@@ -55,13 +60,15 @@ pub(super) fn grace(config: &Config, now: Instant) -> Option<Grace> {
 
 /// The warning for options under which a healthy call can outlast a revocation.
 pub(in crate::pipeline) fn short_wait(limit: GroupLimit, config: &Config) -> Option<Event> {
-    let (call_timeout, wanted) = (config.flow.call_timeout?, wanted(limit, config));
-    let (granted, setting) = match limit {
-        Some((most, setting)) if most <= wanted => (most, setting),
-        _ => (wanted, "revoke_timeout"),
-    };
+    let (call_timeout, (granted, setting)) = (config.flow.call_timeout?, binding(limit, config));
     let allowed = granted - commit_time(granted, config);
     (allowed < call_timeout).then_some(Event::RevokeWaitTooShort { call_timeout, allowed, setting })
+}
+
+/// The time of a revocation, and the setting that limits it.
+fn binding(limit: GroupLimit, config: &Config) -> (Duration, &'static str) {
+    let wanted = wanted(limit, config);
+    limit.filter(|(most, _)| *most <= wanted).unwrap_or((wanted, OWN_SETTING))
 }
 
 fn wanted(limit: GroupLimit, config: &Config) -> Duration {

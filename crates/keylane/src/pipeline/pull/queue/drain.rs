@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use keylane_source::QueueId;
 
+use super::deadlines::OWN_SETTING;
 use crate::observer::Event;
 use crate::pipeline::pull::turn::Turn;
 use crate::pipeline::shard::Grace;
@@ -20,6 +21,8 @@ pub(crate) struct Drain {
     /// `None` if the queue was not read. Calls of an earlier epoch may still run.
     epoch: Option<Arc<Epoch>>,
     until: Instant,
+    /// The setting that `until` comes from.
+    setting: &'static str,
     /// Ends it earlier, depending on what is in flight.
     grace: Option<Box<Grace>>,
     /// The shards that were busy with the queue at the last poll.
@@ -34,11 +37,11 @@ impl Drain {
         busy: Vec<usize>,
         until: Instant,
     ) -> Self {
-        Self { queue, epoch, until, grace: None, busy, is_over: false }
+        Self { queue, epoch, until, setting: OWN_SETTING, grace: None, busy, is_over: false }
     }
 
-    pub(super) fn within(self, grace: Option<Grace>) -> Self {
-        Self { grace: grace.map(Box::new), ..self }
+    pub(super) fn within(self, setting: &'static str, grace: Option<Grace>) -> Self {
+        Self { setting, grace: grace.map(Box::new), ..self }
     }
 
     /// The end of the grace period.
@@ -70,13 +73,19 @@ impl Drain {
         if let Some(&grace) = self.grace.as_deref() {
             let cells = self.busy.iter().filter_map(|&shard| turn.shards.get(shard));
             let latest = cells.filter_map(|it| it.shard.lock().awaited_until(queue, grace)).max();
-            self.until = self.until.min(latest.unwrap_or(turn.now));
+            let (until, setting) = latest.unwrap_or((turn.now, self.setting));
+            if until < self.until {
+                (self.until, self.setting) = (until, setting);
+            }
         }
         self.busy.retain(|&shard| turn.shards.busy_with(shard, queue).is_some());
         if self.is_busy() && turn.now < self.until {
             return false;
         }
         self.epoch.iter().for_each(|epoch| epoch.move_to(Phase::Fenced));
+        if self.is_busy() {
+            turn.report(Event::RevokeWaitEnded { queue, setting: self.setting });
+        }
         // This takes the mutex of each busy shard, so no bit is set afterwards.
         for &shard in &self.busy {
             if let Some((offset, key)) = turn.shards.busy_with(shard, queue) {

@@ -99,7 +99,7 @@ impl Queue {
             }
             Some(first) => {
                 let (by, key) = cause(first, is_full, reading.epoch.number, slot, turn);
-                // A window that can still grow is full of runnable messages, whatever the first one does.
+                // A window that can still grow is full of runnable messages.
                 let is_busy = !is_full && turn.budget.awaits_growth(reading.used);
                 let by = if is_busy { HeldBy::Budget } else { by };
                 let is_cause = is_at_barrier && by != HeldBy::Uncommitted;

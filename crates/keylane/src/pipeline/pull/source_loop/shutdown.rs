@@ -19,6 +19,7 @@ use keylane_source::{Source, SourceError, SourceEvent};
 use super::{SCARCE, SourceLoop, Step};
 use crate::error::Error;
 use crate::observer::Event;
+use crate::pipeline::pull::condition::Condition;
 use crate::pipeline::shared::ending::{StopAsked, StopKind};
 use crate::pipeline::shared::gate::GateState;
 use crate::report::{Abandoned, StopReport};
@@ -27,6 +28,8 @@ use crate::report::{Abandoned, StopReport};
 const LOOK: Duration = Duration::from_millis(20);
 /// The time that closing the source may take beyond the deadline.
 const CLOSE_GRACE: Duration = Duration::from_millis(250);
+/// A stop says what it waits for after this long, and then at the second interval.
+const NOTICES: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(5));
 
 /// A stop under way.
 #[derive(Debug)]
@@ -36,7 +39,9 @@ pub(in crate::pipeline) struct Stopping {
     allowed: Duration,
     /// The state of the gate that the shards were told last.
     gate: GateState,
+    notice: Condition,
     abandoned: Vec<Abandoned>,
+    abandoned_hooks: u64,
     /// The messages that awaited an orderly listener's commit at the end.
     uncommitted: usize,
     metadata_option: Option<&'static str>,
@@ -57,6 +62,11 @@ impl SourceLoop {
         }
         if let Some(stopping) = &mut self.stopping {
             stopping.allowed = asked.allowed; // A later stop may be more urgent.
+            let remaining = asked.deadline.saturating_duration_since(now);
+            if stopping.notice.take_report(now, NOTICES.1).is_some() && !remaining.is_zero() {
+                let waits_for = self.stop_waits_for(asked.kind, now);
+                self.shared.reports.later(Event::StopWaiting { waits_for, remaining });
+            }
         }
         let is_late = now >= settles_at(&asked);
         if asked.kind == StopKind::Graceful && !is_late {
@@ -82,6 +92,24 @@ impl SourceLoop {
         Some(self.look_again(now))
     }
 
+    fn stop_waits_for(&self, kind: StopKind, now: Instant) -> String {
+        let running = self.shards.iter().flat_map(|cell| cell.shard.lock().abandoned(now));
+        let oldest = running.max_by_key(|call| call.running_for).map(|call| {
+            let Abandoned { queue, offset, key, running_for, .. } = call;
+            format!(
+                "the call for {queue} offset {offset}, key {key}, which is {running_for:.1?} old"
+            )
+        });
+        let hook = self.shards.iter().find_map(|cell| Some((cell.hook()?.what, cell.index)));
+        let work = oldest.or(hook.map(|(what, shard)| format!("{what} on shard {shard}")));
+        let has_ended = self.shards.iter().all(|cell| cell.has_exited());
+        if has_ended || self.shared.gate.state() == GateState::Closed {
+            return work.unwrap_or_else(|| "the last commit".to_owned());
+        }
+        let phase = if kind == StopKind::Drain { "the fetched messages" } else { "levelling" };
+        work.map_or_else(|| phase.to_owned(), |work| format!("{phase}, and {work}"))
+    }
+
     /// A drain may still have shards whose time comes, and messages that wait for budget.
     fn look_again(&self, now: Instant) -> Step {
         let most = if self.queues.have_backlogs() { SCARCE } else { LOOK };
@@ -105,7 +133,9 @@ impl SourceLoop {
             began_at: now,
             allowed: asked.allowed,
             gate: GateState::Open,
+            notice: Condition::new(now, NOTICES.0),
             abandoned: Vec::new(),
+            abandoned_hooks: 0,
             uncommitted: 0,
             metadata_option: source.metadata_option(),
         });
@@ -147,6 +177,10 @@ impl SourceLoop {
         queues.release_locks(is_free, &mut turn);
         if let Some(stopping) = &mut self.stopping {
             (stopping.abandoned, stopping.uncommitted) = (abandoned, uncommitted);
+            for cell in self.shards.iter().filter(|cell| cell.owes_stop_hook()) {
+                stopping.abandoned_hooks += 1;
+                self.shared.reports.later(Event::StopHookTimedOut { shard: cell.index });
+            }
         }
         self.shards.iter().for_each(|cell| cell.abort_futures(|_| true));
         self.shared.close_letters();
@@ -184,6 +218,7 @@ impl SourceLoop {
             uncommitted: stopping.uncommitted as u64,
             queues,
             abandoned: stopping.abandoned,
+            abandoned_hooks: stopping.abandoned_hooks,
             hot_keys: self.hot_keys(now),
             close_error: closed.err().map(|error| error.to_string()),
             took: now.saturating_duration_since(stopping.began_at),
@@ -205,7 +240,7 @@ impl SourceLoop {
         if let Some(reason) = self.incomplete.take() {
             return Err(Error::incomplete(reason, report));
         }
-        if !report.abandoned.is_empty() {
+        if !report.abandoned.is_empty() || report.abandoned_hooks > 0 {
             return Err(Error::deadline(stopping.allowed, report));
         }
         if !report.all_committed() {

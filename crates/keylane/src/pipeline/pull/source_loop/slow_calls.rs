@@ -54,6 +54,14 @@ impl SlowCalls {
         }
     }
 
+    /// Watches the shards whose timer has found their thread in a call, which may have to be cut.
+    pub(crate) fn after_timers(&mut self, fired: &[usize], shards: &Shards, now: Instant) {
+        let cells = fired.iter().filter_map(|shard| shards.get(*shard));
+        for cell in cells.filter(|cell| cell.is_in_call()) {
+            self.add(cell.index, now);
+        }
+    }
+
     fn add(&mut self, shard: usize, now: Instant) {
         self.shards.add(shard);
         let soon = now + EVERY * self.scale();

@@ -1,0 +1,59 @@
+//! The crate alone in production: orders from Kafka to PostgreSQL.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::{Context, Result};
+use axum::{Router, http::StatusCode, routing::get};
+use deadpool_postgres::{Manager, Pool, tokio_postgres::NoTls};
+use keylane::kafka::{KafkaDeadLetters, KafkaProducer, KafkaSource};
+use keylane::{CircuitBreaker, Consumer, DeadLetterBudget, FailurePolicy, Message, listen};
+
+fn row(message: &Message) -> Result<(&str, &str)> {
+    let (id, state) = message.key().zip(message.payload()).context("no key or no payload")?;
+    Ok((str::from_utf8(id)?, str::from_utf8(state)?))
+}
+
+async fn store(message: Message, pool: Pool) -> Result<()> {
+    let (id, state) = row(&message)?;
+    let upsert = "INSERT INTO orders VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET state = $2";
+    pool.get().await?.execute(upsert, &[&id, &state]).await?;
+    Ok(())
+}
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
+    let metrics = metrics_exporter_prometheus::PrometheusBuilder::new().install_recorder()?;
+    let env = |name: &'static str| std::env::var(name).context(name);
+    let pool = Pool::builder(Manager::new(env("DATABASE")?.parse()?, NoTls)).max_size(32);
+    let source = KafkaSource::builder(env("KAFKA")?, "billing").subscribe(["orders"]).build()?;
+    let producer = KafkaProducer::builder(env("KAFKA")?).build()?;
+    let consumer = Consumer::builder(source)
+        .call_timeout(Duration::from_secs(20))
+        .circuit_breaker(CircuitBreaker::default()) // Probes an outage, and resumes right after it.
+        .failure(FailurePolicy::default().give_up_after(Duration::from_secs(600)))
+        .dead_letters(KafkaDeadLetters::new(producer, "orders-dead"))
+        .dead_letter_budget(DeadLetterBudget::default()) // A bad release cannot empty the topic.
+        .start(listen::async_handler(pool.build()?, store).open_max(64))?;
+    let (stopper, consumer) = (consumer.stopper(), Arc::new(consumer));
+    ctrlc::set_handler(move || stopper.interrupt())?;
+
+    let probed = Arc::clone(&consumer);
+    let live = async move || match tokio::task::spawn_blocking(move || probed.health()).await {
+        Ok(health) if health.live => StatusCode::OK,
+        _ => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    let scrape = move || std::future::ready(metrics.render());
+    let routes = Router::new().route("/live", get(live)).route("/metrics", get(scrape));
+    let socket = tokio::net::TcpListener::bind(env("LISTEN")?).await?;
+    tokio::spawn(axum::serve(socket, routes).into_future());
+    consumer.stopped().await?;
+    Ok(())
+}
+
+#[test]
+fn an_order_needs_a_key() {
+    let message = Message::new(keylane::QueueId::new("orders", 0), keylane::Offset::ZERO);
+    assert!(row(&message.clone().with_payload("paid")).is_err());
+    assert_eq!(row(&message.with_key("7").with_payload("paid")).unwrap(), ("7", "paid"));
+}

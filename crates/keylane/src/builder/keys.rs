@@ -1,0 +1,188 @@
+//! The builder's options that only order per key has.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use keylane_source::{Message, Source};
+
+use super::ConsumerBuilder;
+#[cfg(doc)]
+use crate::Consumer;
+use crate::config::NoKey;
+use crate::outcome::BoxError;
+
+/// # Keys
+///
+/// Only order per key has these options.
+impl<S: Source + 'static> ConsumerBuilder<S> {
+    /// Derives the routing key from a message, in place of its own key. `None` means that the
+    /// message has no key.
+    ///
+    /// The function must return the same for the same message. The thread that polls the source
+    /// runs it or [waits for it](Self::route_threads), so it must not block or use the [`Consumer`].
+    ///
+    /// An error or a panic is a failed attempt of the message, and so are its next attempts, until its
+    /// retries are exhausted. No other message waits for it.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let builder = Consumer::builder(keylane_testkit::script::Script::new().source());
+    /// let builder = builder.route_version(1).route_by(|message| {
+    ///     Ok(message.headers().get("account").flatten().map(Bytes::copy_from_slice))
+    /// });
+    /// ```
+    #[doc(alias("ordering_key"))]
+    pub fn route_by(
+        mut self,
+        route: impl Fn(&Message) -> Result<Option<Bytes>, BoxError> + Send + Sync + 'static,
+    ) -> Self {
+        self.config.route_by = Some(Arc::new(route));
+        (self.config.order_by, self.config.former_order_by) = (None, None);
+        self
+    }
+
+    /// Declares the version of [`route_by`](Self::route_by), which is stored with each commit. Change it
+    /// whenever a message may get another routing key. Default: none, which is stored as 0.
+    ///
+    /// After a change, everything from the committed offset on is redelivered,
+    /// so that the new keys see their messages in order.
+    pub fn route_version(mut self, version: u32) -> Self {
+        self.config.route_version = Some(version);
+        self
+    }
+
+    /// Sets the order of messages without a key. Default: [`NoKey::OneLane`].
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let builder = Consumer::builder(keylane_testkit::script::Script::new().source());
+    /// let builder = builder.no_key(NoKey::ByQueue);
+    /// ```
+    pub fn no_key(mut self, policy: NoKey) -> Self {
+        self.config.no_key = policy;
+        self
+    }
+
+    /// Replaces a waiting message by the next one of its key, so that a backlog of states costs one
+    /// call per key. No message is delayed for this. Default: off.
+    ///
+    /// `is_state` returns whether a message is a complete state that the listener will apply. Return
+    /// `false` for partial updates, and for messages that the listener ignores or cannot decode. It
+    /// runs on the thread that polls the source, so it must not block or use the [`Consumer`]. A panic
+    /// counts as `false`. Tombstones, redriven messages and those without a key are never states.
+    ///
+    /// A message is replaced only before its first call, and only if both messages are states with the
+    /// same queue, key, routing key and tenant. It then counts as finished and as
+    /// [`superseded`](crate::Metrics::superseded), even if the newer one is dead-lettered later.
+    ///
+    /// It cannot be combined with [`spill`](Self::spill) or an orderly listener.
+    #[doc(alias("conflate", "coalesce", "compaction", "debounce", "latest"))]
+    pub fn newest_per_key(
+        mut self,
+        is_state: impl Fn(&Message) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.config.newest_per_key = Some(Arc::new(is_state));
+        self
+    }
+
+    /// Puts at most one message of each routing key into a batch, so that its messages can be applied in
+    /// any order and fail independently. Default: `false`.
+    pub fn batch_distinct_keys(mut self, enable: bool) -> Self {
+        self.config.batch_distinct_keys = enable;
+        self
+    }
+
+    /// Moves parked messages to a file in `directory` when memory runs short, up to `bytes_max`.
+    /// Default: off; 1 byte to 1 PiB.
+    ///
+    /// The file is private, unencrypted, and gone when the process ends. A full or failing disk causes
+    /// backpressure or a refetch, and a health problem. It never loses a message.
+    pub fn spill(mut self, directory: impl Into<std::path::PathBuf>, bytes_max: u64) -> Self {
+        self.config.spill = Some((directory.into(), bytes_max));
+        self
+    }
+
+    /// Disables work stealing. Default: `false`, so idle threads run a shard's other keys during a slow
+    /// call.
+    ///
+    /// Pinned, all keys of a shard wait for a slow call, and
+    /// [`Context::shard`](crate::Context::shard) is the number of a thread. Listeners with an
+    /// instance for each shard are always pinned.
+    #[doc(alias("work_stealing"))]
+    pub fn pin_shards(mut self, pin: bool) -> Self {
+        self.config.pin_shards = pin;
+        self
+    }
+
+    /// Runs [`route_by`](Self::route_by) on a pool of this many threads, for the messages of a fetch in
+    /// parallel. Order is unchanged. Default: none, the source thread runs it; 1 to 4,096.
+    ///
+    /// Use it if the function parses the payload, which otherwise limits throughput to what one core
+    /// can parse. The function is then called concurrently and in any order.
+    pub fn route_threads(mut self, threads: usize) -> Self {
+        self.config.route_threads = Some(threads);
+        self
+    }
+
+    /// Orders several routing keys as one, for an entity whose key has several encodings.
+    ///
+    /// The function gets a message and its routing key, and returns the key to order it by, or `None`
+    /// for the routing key itself. Rules, reports and dead letters keep the routing key. Like
+    /// [`route_by`](Self::route_by), it must be pure and must not block. A panic is a failed attempt.
+    ///
+    /// Change `version` whenever a message may get another result: commit metadata that lists keys is
+    /// read only under the version that wrote it. A later call of `route_by` removes this function, and
+    /// modes without routing keys ignore it.
+    pub fn order_by(
+        mut self,
+        version: u32,
+        order: impl Fn(&Message, &[u8]) -> Option<Vec<u8>> + Send + Sync + 'static,
+    ) -> Self {
+        self.config.order_by = Some((version, Arc::new(order)));
+        self.config.former_order_by = None;
+        self
+    }
+
+    /// Keeps the commit metadata of an earlier [`order_by`](Self::order_by) readable. Call it after that
+    /// method. For `keylane-service`; not a stable API.
+    #[doc(hidden)]
+    pub fn former_order_by(
+        mut self,
+        version: u32,
+        order: impl Fn(&Message, &[u8]) -> Option<Vec<u8>> + Send + Sync + 'static,
+    ) -> Self {
+        self.config.former_order_by = Some((version, Arc::new(order)));
+        self
+    }
+
+    /// Lets commit metadata list unfinished keys when finished offsets do not fit. Default: `true`,
+    /// except with `route_by` or a source that stores outputs.
+    ///
+    /// With `route_by` it needs [`route_version`](Self::route_version), and an undeclared change of
+    /// routing can lose messages. With outputs, every member of the group must be able to read this
+    /// form, or outputs are duplicated.
+    pub fn metadata_by_key(mut self, enable: bool) -> Self {
+        self.config.metadata_by_key = Some(enable);
+        self
+    }
+
+    /// Sets the hash that decides the shard of a routing key: its result modulo the number of shards.
+    /// Default: `ahash` with a random seed for each process, so that an outsider cannot choose keys
+    /// that all meet in one shard.
+    ///
+    /// A test sets it to decide which keys share a shard:
+    ///
+    /// ```
+    /// # use keylane::{Consumer, Outcome, listen};
+    /// # use keylane_testkit::script::Script;
+    /// // Keys that begin with the same byte share a shard.
+    /// let builder = Consumer::builder(Script::new().source())
+    ///     .shards(2)
+    ///     .hasher(|key| u64::from(key[0]));
+    /// # drop(builder);
+    /// ```
+    pub fn hasher(mut self, hash: impl Fn(&[u8]) -> u64 + Send + Sync + 'static) -> Self {
+        self.config.hasher = Some(Arc::new(hash));
+        self
+    }
+}

@@ -1,0 +1,177 @@
+//! The builder's options whose defaults suit most programs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use keylane_source::{Message, Source};
+
+use super::ConsumerBuilder;
+#[cfg(doc)]
+use crate::Consumer;
+use crate::config::{Mode, OutOfRange};
+
+/// # Commits and rebalances
+impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
+    /// Sets how often Keylane commits what has changed. Default: 1 s; 1 ms to 1 h.
+    pub fn commit_interval(mut self, interval: Duration) -> Self {
+        self.config.commit_interval = interval;
+        self
+    }
+
+    /// Commits a queue as soon as this many of its messages have been finished since the last
+    /// commit. Default: off; at least 1.
+    pub fn commit_count(mut self, messages: u64) -> Self {
+        self.config.commit_count = Some(messages);
+        self
+    }
+
+    /// Limits how long a rebalance waits for a revoked queue's levelling, running calls and
+    /// [`on_revoked`](crate::Listener::on_revoked) hooks; 1 ms to 1 h.
+    ///
+    /// By default it waits as long as the group allows, or about 70 s if the group has no limit. It
+    /// then waits no longer than [`call_timeout`](Self::call_timeout) for running calls, and half a
+    /// second for a call that has already [stalled](Self::stall_after).
+    ///
+    /// It is also the grace period of calls when their queue is paused, repositioned or lost. The
+    /// default for those is 10 s.
+    #[doc(alias("rebalance"))]
+    pub fn revoke_timeout(mut self, timeout: Duration) -> Self {
+        (self.config.revoke_timeout, self.config.revoke_is_explicit) = (timeout, true);
+        self
+    }
+
+    /// Uses the source's locks on queues, where it has them (RocketMQ). Default: `true`.
+    ///
+    /// Without them, two members may both deliver a queue while it changes its owner.
+    pub fn queue_locks(mut self, use_them: bool) -> Self {
+        self.config.queue_locks = use_them;
+        self
+    }
+
+    /// Sets where to continue if the broker no longer has the next message. Default:
+    /// [`OutOfRange::Earliest`]. Unless this is set, RocketMQ may resume at the end after an offset
+    /// past it.
+    pub fn out_of_range(mut self, policy: OutOfRange) -> Self {
+        self.config.out_of_range = policy;
+        self.config.out_of_range_is_explicit = true;
+        self
+    }
+
+    /// Marks the messages that concern every key of their queue, such as a `TRUNCATE` in a change
+    /// stream. A barrier starts after everything before it in its queue is finished, and nothing after
+    /// it starts until it is finished. Other queues continue. Default: none.
+    ///
+    /// The function runs on the thread that polls the source, so it must not block or use the
+    /// [`Consumer`]. If it panics, the message counts as a barrier.
+    ///
+    /// Do not use it with an orderly listener without auto-commit: a barrier waits indefinitely for
+    /// messages that are not committed.
+    pub fn barrier(
+        mut self,
+        is_barrier: impl Fn(&Message) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.config.barrier = Some(Arc::new(is_barrier));
+        self
+    }
+}
+
+/// # Memory and backpressure
+impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
+    /// Sets how many bytes of key, payload and headers may be in flight in all queues together.
+    /// Default: 64 MiB; 1 byte to 1 TiB. Choose it larger than any message.
+    ///
+    /// It is divided as [`in_flight_max`](Self::in_flight_max) is. A message larger than its
+    /// queue's part is admitted once nothing else of that queue is in flight. One that is larger
+    /// than the whole budget is admitted alone, and the traffic of other queues can keep it
+    /// waiting. The event [`Held`](crate::Event::Held) names it.
+    pub fn in_flight_bytes_max(mut self, bytes: usize) -> Self {
+        self.config.in_flight_bytes_max = bytes;
+        self
+    }
+
+    /// Sets how many fetched messages may be unfinished before backpressure pauses queues; 1 to 100
+    /// million. The default follows the throughput: about two seconds of work, and more if workers would
+    /// be idle, up to 10,000 or 64 per shard. Tenants, `newest_per_key` and the other modes always use
+    /// that maximum.
+    ///
+    /// Half of it is reserved for the assigned queues in equal parts, at least one message each.
+    /// The other half is shared. So stuck queues cannot starve the others.
+    ///
+    /// The default does not count messages that are parked behind their own key. An explicit limit, here
+    /// or per queue, counts them unless [`spill`](ConsumerBuilder::spill) is set: one key can fill it.
+    #[doc(alias("backpressure"))]
+    pub fn in_flight_max(mut self, messages: usize) -> Self {
+        (self.config.in_flight_max, self.config.in_flight_is_explicit) = (messages, true);
+        self.config.has_in_flight_max = true;
+        self
+    }
+
+    /// Sets how many messages of one queue may be in flight. Default: no limit of its own; 1 to
+    /// [`in_flight_max`](Self::in_flight_max).
+    pub fn queue_in_flight_max(mut self, messages: usize) -> Self {
+        self.config.queue_in_flight_max = Some(messages);
+        self.config.in_flight_is_explicit = true;
+        self
+    }
+
+    /// Sets how many messages of a queue may be fetched behind its first unfinished one, whether they
+    /// are finished or not. Default: 100,000; 1 to 2^32.
+    ///
+    /// A restart redelivers at most this many finished messages of a queue. The default does not count
+    /// those that commit metadata covers, up to 10 million.
+    pub fn span_max(mut self, messages: u64) -> Self {
+        (self.config.span_max, self.config.span_is_explicit) = (messages, true);
+        self
+    }
+
+    /// Sets the most messages per fetch of a queue. Default: 512; 1 to 1,048,576.
+    pub fn fetch_max(mut self, messages: usize) -> Self {
+        self.config.fetch_max = messages;
+        self
+    }
+
+    /// Sets the most bytes per fetch of a queue. Default: 4 MiB; 1 byte to 1 TiB.
+    pub fn fetch_bytes_max(mut self, bytes: usize) -> Self {
+        self.config.fetch_bytes_max = bytes;
+        self
+    }
+
+    /// Sets how many messages may wait in the channel of one shard. Default: 1,024; 1 to 1,048,576,
+    /// and at most 16,777,216 for all shards together.
+    ///
+    /// Messages that do not fit wait in front of the channel, so this does not bound memory. The
+    /// channel's own memory, about 120 bytes per message, is taken at the start. No effect in
+    /// queue-locked mode, which has no channels.
+    pub fn channel_capacity(mut self, messages: usize) -> Self {
+        self.config.channel_capacity = messages;
+        self
+    }
+}
+
+/// # Threads
+impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
+    /// Sets the first part of the threads' names. Default: `"keylane"`, as in `keylane-source` and
+    /// `keylane-shard-3`.
+    pub fn thread_name(mut self, name: impl Into<String>) -> Self {
+        self.config.thread_name = name.into();
+        self
+    }
+
+    /// Sets the stack of each thread that calls the listener, in bytes. Default: 2 MiB; 16 KiB to 1
+    /// GiB.
+    pub fn stack_size(mut self, bytes: usize) -> Self {
+        self.config.stack_size = bytes;
+        self
+    }
+}
+
+/// # Deprecated
+impl<S: Source + 'static> ConsumerBuilder<S> {
+    /// Sets the ordering mode. [`start`](Self::start) rejects `route_by` and `no_key` in a mode
+    /// without routing keys.
+    #[deprecated(note = "use `Consumer::in_mode(mode, source)`")]
+    pub fn mode(mut self, mode: Mode) -> Self {
+        self.config.mode = mode;
+        self
+    }
+}

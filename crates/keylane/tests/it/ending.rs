@@ -1,0 +1,143 @@
+//! How a program ends: by dropping its consumer, by signals, or behind a slow hook.
+
+use std::sync::Arc;
+
+use keylane::{Consumer, Context, Handled, Listener, Message, Outcome, listen};
+use parking_lot::Mutex;
+
+use crate::support::*;
+
+/// Starts a consumer that has finished offset 0, and whose call for offset 1 does `step`. Only a stop
+/// commits.
+fn start_busy(
+    rig: &Rig,
+    kind: Kind,
+    step: impl Fn(&Delivery) -> Step + Send + Sync + 'static,
+) -> Consumer {
+    rig.produce_all(q(0), ["K", "K"]);
+    let builder = rig.builder().batch_max(1).commit_interval(3_600 * SECOND);
+    let builder = builder.stop_timeout(10 * PATIENCE);
+    let consumer =
+        kind.start(rig, builder, move |it| if it.offset == 0 { Step::Done } else { step(it) });
+    rig.calls.wait_for_len(2);
+    consumer
+}
+
+/// The same with a call that ignores its cancellation until the latch opens.
+fn start_hung(rig: &Rig, kind: Kind) -> (Consumer, Latch) {
+    let latch = Latch::new();
+    let open = latch.clone();
+    (start_busy(rig, kind, move |_| if open.is_open() { Step::Done } else { Step::Wait }), latch)
+}
+
+fn closed_at(rig: &Rig) -> Option<u64> {
+    rig.script.look(|state| state.is_closed()).then(|| rig.script.committed(q(0)))?
+}
+
+#[test]
+fn a_drop_returns_after_the_last_commit_and_the_close() {
+    for kind in Kind::ALL.into_iter().chain([Kind::PerShard]) {
+        let rig = Rig::with_queues(1);
+        drop(start_busy(&rig, kind, |it| if it.is_cancelled { Step::Done } else { Step::Wait }));
+        assert_eq!(closed_at(&rig), Some(2), "{kind:?}");
+        rig.recorder.verdict().assert_clean();
+    }
+}
+
+#[test]
+fn a_drop_ends_all_threads() {
+    let rig = Rig::with_queues(1);
+    let consumer = rig.builder().thread_name("dropped").start(rig.done()).unwrap();
+    rig.commit_round(q(0), "K");
+    drop(consumer);
+    eventually("all threads end", || threads_named("dropped") == 0);
+}
+
+#[test]
+fn a_drop_returns_beside_a_hung_thread_and_keeps_its_queue_from_other_members() {
+    let rig = Rig::with_queues(1);
+    let (consumer, latch) = start_hung(&rig, Kind::Each);
+    drop(consumer);
+    assert_eq!(closed_at(&rig), None);
+    latch.open();
+    eventually("the close", || closed_at(&rig) == Some(2));
+}
+
+#[tokio::test]
+async fn a_drop_on_the_only_thread_of_the_runtime_commits_and_closes() {
+    let rig = Rig::with_queues(1);
+    rig.produce_all(q(0), ["K", "K"]);
+    let (sender, mut started) = tokio::sync::mpsc::unbounded_channel();
+    let listener = listen::async_each(move |message, _| {
+        sender.send(message.offset().get()).unwrap();
+        async move {
+            tokio::time::sleep(if message.offset().get() == 0 { MS } else { PATIENCE }).await;
+            Ok(Outcome::Done)
+        }
+    });
+    let builder = rig.builder().commit_interval(3_600 * SECOND).stop_timeout(10 * PATIENCE);
+    let consumer = builder.start(listener).unwrap();
+    while started.recv().await != Some(1) {}
+    drop(consumer);
+    eventually("the close", || closed_at(&rig) == Some(1));
+}
+
+#[test]
+fn a_listener_can_drop_its_own_consumer() {
+    let (rig, handle) = (Rig::with_queues(1), Arc::new(Mutex::new(None::<Consumer>)));
+    let (own, waits) = (Arc::clone(&handle), Log::default());
+    let log = waits.clone();
+    let listener = rig.each(move |_, _| {
+        log.push(timed(|| drop(own.lock().take())).1);
+        Ok(Outcome::Done)
+    });
+    *handle.lock() = Some(rig.builder().start(listener).unwrap());
+    rig.produce(q(0), "K");
+    eventually("the close", || closed_at(&rig) == Some(1));
+    assert!(waits.all()[0] < 2 * SECOND, "it waited for its own call: {:?}", waits.all());
+}
+
+#[test]
+fn a_long_stop_says_what_it_waits_for_and_a_second_signal_ends_it() {
+    let rig = Rig::with_queues(1);
+    let (consumer, latch) = start_hung(&rig, Kind::Each);
+    consumer.stopper().stop_gracefully();
+    consumer.stopper().interrupt();
+    consumer.stopper().stop_gracefully();
+    let expected = "the stop waits for the call for it/0 offset 1, key \"K\"";
+    rig.events.wait_for("the warning", |it| it.to_string().starts_with(expected));
+    assert_eq!(closed_at(&rig), None);
+    consumer.stopper().interrupt();
+    eventually("the close", || closed_at(&rig) == Some(1));
+    assert!(consumer.wait().unwrap_err().is_deadline());
+    latch.open();
+}
+
+struct SlowToSave(Latch);
+
+impl Listener for SlowToSave {
+    fn on_message(&mut self, _: &Message, _: &mut Context<'_>) -> Handled {
+        Ok(Outcome::Done)
+    }
+
+    fn on_stop(&mut self) {
+        self.0.pass();
+    }
+}
+
+#[test]
+fn an_on_stop_that_outlasts_the_deadline_is_an_error_and_an_event() {
+    let (rig, latch) = (Rig::with_queues(1), Latch::new());
+    let hook = latch.clone();
+    let listener = listen::per_shard(move |_| SlowToSave(hook.clone()));
+    let consumer = rig.builder().shards(1).start(listener).unwrap();
+    rig.commit_round(q(0), "K");
+    consumer.stopper().stop();
+    latch.wait_for_arrivals(1);
+    drop(consumer.stop(100 * MS));
+    let error = consumer.wait().unwrap_err();
+    assert!(error.is_deadline() && error.to_string().contains("on_stop"), "{error}");
+    let expected = "shard 0: stopped before on_stop has returned";
+    assert_eq!(rig.events.count(|it| it.to_string().starts_with(expected)), 1);
+    latch.open();
+}
