@@ -51,11 +51,15 @@ mod event;
 pub mod hold_back;
 mod lock;
 mod message;
+#[doc(hidden)]
+pub mod origin;
 mod output;
 mod position;
 mod queue;
 pub mod redrive;
 mod source;
+#[doc(hidden)]
+pub mod states;
 mod topic_client;
 mod trace;
 

@@ -12,7 +12,7 @@ use crate::{Offset, QueueId};
 const NO_TIMESTAMP: i64 = i64::MIN;
 
 /// The prefix of a RocketMQ group's retry topic.
-const RETRY_PREFIX: &str = "%RETRY%";
+pub(crate) const RETRY_PREFIX: &str = "%RETRY%";
 /// The RocketMQ property that names the topic of a retried or dead-lettered message.
 pub(crate) const RETRY_TOPIC: &str = "RETRY_TOPIC";
 
@@ -143,17 +143,23 @@ impl Message {
     /// let queue = QueueId::on_broker("%RETRY%billing", "broker-a", 0);
     /// let headers = [("RETRY_TOPIC", Some("orders"))].into_iter().collect();
     /// let message = Message::new(queue, Offset::ZERO).with_headers(headers);
-    /// assert_eq!(message.original_topic(), "orders");
+    /// assert_eq!(message.topic(), "orders");
     /// ```
-    #[doc(alias("topic", "getTopic"))]
+    #[doc(alias("getTopic"))]
     #[inline]
-    pub fn original_topic(&self) -> &str {
+    pub fn topic(&self) -> &str {
         let topic = self.queue.topic();
         if !topic.starts_with(RETRY_PREFIX) {
             return topic;
         }
         let named = self.headers.get(RETRY_TOPIC).flatten().filter(|name| !name.is_empty());
         named.and_then(|name| str::from_utf8(name).ok()).unwrap_or(topic)
+    }
+
+    /// The same as [`topic`](Self::topic).
+    #[inline]
+    pub fn original_topic(&self) -> &str {
+        self.topic()
     }
 
     /// The message's offset in its queue.

@@ -1,0 +1,147 @@
+//! Origin ids. Users store them, so their computation must never change.
+
+use std::borrow::Cow;
+
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
+
+use crate::message::RETRY_PREFIX;
+use crate::{DeadLetter, Message};
+
+/// The header with a [`first_place`] that the origin headers cannot hold. RocketMQ stores one value per
+/// name, and a redrive needs those headers for the topic that it returns the message to.
+pub const FIRST_PLACE: &str = "keylane.first_place";
+/// The property with the id that a RocketMQ producer assigns.
+pub const UNIQ_KEY: &str = "UNIQ_KEY";
+/// The header with the broker's id of a RocketMQ message that was produced without a `UNIQ_KEY`.
+pub const BROKER_ID: &str = "keylane.message_id";
+
+impl Message {
+    /// An id that stays the same across retries, restarts, seeks, dead-lettering and redrives: 32
+    /// hexadecimal digits, which fit a `uuid` column. To apply each message once, store the id in the
+    /// transaction that applies it, and skip a message whose id is stored.
+    ///
+    /// It is a hash of the message's content, and of the queue, offset and timestamp that it had first.
+    /// So equal messages have different ids, also within a producer's batch. To recognize a message
+    /// that a producer has sent twice, use [`origin_id_from`](Self::origin_id_from).
+    ///
+    /// With `newest_per_key`, compare versions instead: skipping stored ids can leave an old state.
+    ///
+    /// ```
+    /// use keylane_source::{Message, Offset, QueueId};
+    ///
+    /// let queue = QueueId::new("deposits", 0);
+    /// let deposit = |at| Message::new(queue, Offset::new(at).unwrap()).with_payload("+5");
+    /// assert_eq!(deposit(7).origin_id(), deposit(7).with_attempts(3).origin_id());
+    /// assert_ne!(deposit(7).origin_id(), deposit(8).origin_id());
+    /// ```
+    #[doc(alias("idempotency_key", "message_id"))]
+    pub fn origin_id(&self) -> String {
+        // The place alone can repeat: a mirror shifts offsets among messages of one millisecond, and a
+        // handler may copy origin headers to its output. On RocketMQ, a setting selects the key.
+        let key = self.key().filter(|_| self.queue().broker().is_none());
+        let content = [key, self.payload()].map(Option::unwrap_or_default);
+        hash(place(self).iter().map(|part| &**part).chain(content))
+    }
+
+    /// An [origin id](Self::origin_id) that a producer's resend keeps too: a hash of the message's first
+    /// topic and of the event id in this header. If the header is missing, empty or 0, it is the usual
+    /// origin id.
+    ///
+    /// The header must differ for each event, or the second one is taken for a duplicate. For RocketMQ's
+    /// `UNIQ_KEY`, the payload is hashed too. Java's producers give each message its own, but the
+    /// messages of a batch from Go can share one.
+    ///
+    /// ```
+    /// use keylane_source::{Message, Offset, QueueId};
+    ///
+    /// let copy = |at| {
+    ///     Message::new(QueueId::new("deposits", 0), Offset::new(at).unwrap())
+    ///         .with_headers([("id", Some("event-41"))].into_iter().collect())
+    /// };
+    /// assert_eq!(copy(7).origin_id_from("id"), copy(8).origin_id_from("id"));
+    /// ```
+    pub fn origin_id_from(&self, header: &str) -> String {
+        from_event_id(self, event_id(self, header).as_deref())
+    }
+}
+
+/// The origin id of a message that carries this event id, or none.
+pub fn from_event_id(message: &Message, id: Option<&[u8]>) -> String {
+    // Topics can number their events independently, and a collision would lose a message.
+    id.map_or_else(|| message.origin_id(), |id| hash([first_topic(message), id]))
+}
+
+/// The event id in this header.
+pub fn event_id<'a>(message: &'a Message, name: &str) -> Option<Cow<'a, [u8]>> {
+    if name != UNIQ_KEY {
+        return message.headers().last(name)?.filter(|id| is_set(id)).map(Cow::from);
+    }
+    let is_producers = |id: &&[u8]| !id.is_empty() && header(message, BROKER_ID) != Some(id);
+    let id = header(message, UNIQ_KEY).filter(is_producers)?;
+    // A copy that the broker makes has the id of its batch, whose messages the payload tells apart.
+    let payload = xxh3_128(message.payload().unwrap_or_default());
+    Some([id, &payload.to_le_bytes()].concat().into())
+}
+
+/// Protobuf reads a field that is not set as empty or 0, and all such messages would be duplicates.
+pub fn is_set(id: &[u8]) -> bool {
+    id.split(|byte| *byte == b':').any(|part| !matches!(part, b"" | b"0"))
+}
+
+/// The value of [`FIRST_PLACE`] that gives a copy this message's id.
+pub fn first_place(message: &Message) -> String {
+    // The broker is last, because only its name can contain the separator.
+    let [topic, broker, index, offset, timestamp] = place(message);
+    String::from_utf8_lossy(&[topic, index, offset, timestamp, broker].join(&b' ')).into_owned()
+}
+
+fn stored_first_place(message: &Message) -> Option<[&[u8]; 5]> {
+    let mut parts = header(message, FIRST_PLACE)?.splitn(5, |byte| *byte == b' ');
+    let [topic, index, offset, timestamp, broker] = std::array::from_fn(|_| parts.next());
+    Some([topic?, broker?, index?, offset?, timestamp?])
+}
+
+/// The topic, broker, partition, offset and timestamp that the message had first.
+fn place(message: &Message) -> [Cow<'_, [u8]>; 5] {
+    let number = |number: &dyn ToString| Cow::from(number.to_string().into_bytes());
+    let timestamp = || number(&message.timestamp_ms().unwrap_or(-1));
+    // Each dead-lettering appends its headers, and a redrive keeps the first of each.
+    let of_letter = || {
+        let header = |name| header(message, name).map(Cow::from);
+        Some([
+            header(DeadLetter::ORIGIN_TOPIC)?,
+            header(DeadLetter::ORIGIN_BROKER).unwrap_or_default(),
+            header(DeadLetter::ORIGIN_PARTITION)?,
+            header(DeadLetter::ORIGIN_OFFSET)?,
+            header(DeadLetter::ORIGIN_TIMESTAMP).unwrap_or_else(timestamp),
+        ])
+    };
+    let own = || {
+        let queue = message.queue();
+        let names = [queue.topic(), queue.broker().unwrap_or_default()];
+        let [topic, broker] = names.map(|name| Cow::from(name.as_bytes()));
+        [topic, broker, number(&queue.index()), number(&message.offset()), timestamp()]
+    };
+    stored_first_place(message).map(|it| it.map(Cow::from)).or_else(of_letter).unwrap_or_else(own)
+}
+
+fn first_topic(message: &Message) -> &[u8] {
+    stored_first_place(message)
+        .map(|[topic, ..]| topic)
+        .filter(|topic| !topic.starts_with(RETRY_PREFIX.as_bytes()))
+        .or_else(|| header(message, DeadLetter::ORIGIN_TOPIC))
+        .unwrap_or(message.topic().as_bytes())
+}
+
+fn header<'a>(message: &'a Message, name: &str) -> Option<&'a [u8]> {
+    message.headers().get(name).flatten()
+}
+
+fn hash<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {
+    let mut hash = Xxh3Default::new();
+    for part in parts {
+        hash.update(&(part.len() as u64).to_le_bytes());
+        hash.update(part);
+    }
+    format!("{:032x}", hash.digest128())
+}
