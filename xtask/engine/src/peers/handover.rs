@@ -83,7 +83,7 @@ fn run_overlapped(launcher: &Launcher, cases: &[Case]) -> Ended<Vec<Run>> {
                 Run { case, measured }
             };
             running.push((index, scope.spawn(run)));
-            machine::wait_for_room();
+            machine::wait_for_room(|| running.iter().filter(|(_, it)| !it.is_finished()).count());
         }
         running.sort_by_key(|(index, _)| *index);
         let runs = running.into_iter().map(|(_, thread)| thread.join());

@@ -67,20 +67,19 @@ impl Launcher {
             Pace::OfCase => (case.call.as_millis(), case.failures()),
             Pace::Instant => Default::default(),
         };
-        // The successor after a stop or kill is not timed, and must not delay the members that are.
-        let is_timed = seat.pace == Pace::OfCase || case.event == Event::Join;
-        let mut command = Command::new("nice");
-        command.args(["-n", if is_timed { "0" } else { "15" }]);
+        let mut command;
         // Both brokers assign in the order of client ids, so the new member gets the hot key.
         let id = (case.event == Event::Join).then(|| format!("{}-{}", seat.group, seat.index));
         if case.client == Client::Java {
-            command.args(["java", "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]);
+            command = Command::new("java");
+            command.args(["-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]);
             // Its logs would go into the user's own folder.
             command.arg(format!("-Duser.home={}", self.copy.path().display()));
             command.args(id.map(|id| format!("-Drocketmq.client.name={id}")));
             command.args(["-cp", &self.class_path, "peer.GroupMember"]);
         } else {
-            command.arg(self.copy.path().join("member")).arg("group-member");
+            command = Command::new(self.copy.path().join("member"));
+            command.arg("group-member");
             command.args(match case.client {
                 Client::State => Some(format!("--state-topic={}-state", seat.group)),
                 Client::Control => Some("--plain-stop".to_owned()),

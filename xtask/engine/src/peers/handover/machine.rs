@@ -7,30 +7,31 @@ use std::{fs, thread};
 /// Leaves room for the members that running cases have yet to start.
 const BUSY_PERCENT_MAX: u64 = 65;
 const SAMPLE: Duration = Duration::from_secs(1);
-/// Other programs may keep the machine busy indefinitely.
-const SAMPLES_MAX: u32 = 6;
+/// This many cases run in any event: other programs may keep the machine busy indefinitely, and only
+/// Linux reports its load here.
+const CASES_MIN: usize = 8;
 
-/// Waits until the cores have room for another case. Only Linux can end the wait early.
-pub(super) fn wait_for_room() {
-    for _ in 0..SAMPLES_MAX {
+/// Waits until the cores have room for another case. `running` counts those that have not ended.
+pub(super) fn wait_for_room(running: impl Fn() -> usize) {
+    loop {
         let before = ticks();
         thread::sleep(SAMPLE);
-        if let Some(((busy_before, all_before), (busy, all))) = before.zip(ticks())
-            && 100 * busy.saturating_sub(busy_before)
-                <= BUSY_PERCENT_MAX * all.saturating_sub(all_before)
-        {
+        let has_room = before.zip(ticks()).is_some_and(|((busy_before, before), (busy, all))| {
+            100 * busy.saturating_sub(busy_before) <= BUSY_PERCENT_MAX * all.saturating_sub(before)
+        });
+        if has_room || running() < CASES_MIN {
             return;
         }
     }
 }
 
-/// The cores' busy and total time. Time at low priority does not count as busy.
+/// The cores' busy and total time.
 fn ticks() -> Option<(u64, u64)> {
     let text = fs::read_to_string("/proc/stat").ok()?;
     let ticks: Vec<u64> = text.split_whitespace().skip(1).take(8).flat_map(str::parse).collect();
-    let [_, nice, _, idle, io_wait, ..] = ticks[..] else { return None };
+    let [_, _, _, idle, io_wait, ..] = ticks[..] else { return None };
     let all: u64 = ticks.iter().sum();
-    Some((all - nice - idle - io_wait, all))
+    Some((all - idle - io_wait, all))
 }
 
 /// Also returns how late a sleeping thread woke up at worst, which shows an overloaded machine.
