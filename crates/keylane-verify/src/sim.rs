@@ -129,18 +129,11 @@ pub fn run(seed: u64) -> Result<Summary, Box<Failure>> {
     run_once(seed, false).or_else(|_| run_once(seed, true))
 }
 
-/// The seeds that have found something, and those that are watched for another reason.
+/// The regression seeds, each of which finds a planted fault.
 pub fn corpus() -> Vec<u64> {
-    let lines = include_str!("../seeds.txt").lines();
-    let seeds = lines.map(|line| line.split('#').next().unwrap_or_default().trim());
-    let seeds = seeds.filter(|seed| !seed.is_empty());
-    seeds.map(|seed| seed.parse().expect("a number, then a comment")).collect()
-}
-
-/// A seed of the corpus keeps its meaning: it draws a later feature only if its comment starts with it.
-fn may_draw(seed: u64, feature: &str) -> bool {
-    let is_marked = include_str!("../seeds.txt").contains(&format!("\n{seed} # {feature}:"));
-    is_marked || !corpus().contains(&seed)
+    let lines = include_str!("../seeds.txt").lines().filter(|line| !line.starts_with('#'));
+    let seeds = lines.filter_map(|line| line.split_whitespace().next());
+    seeds.map(|seed| seed.parse().expect("a number, then a fault")).collect()
 }
 
 fn run_once(seed: u64, in_words: bool) -> Result<Summary, Box<Failure>> {

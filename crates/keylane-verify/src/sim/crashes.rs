@@ -57,11 +57,9 @@ impl MarkStore for Directory {
     }
 }
 
-/// The seeds of the corpus keep their meaning: only those marked `crashes:` were found with isolation.
 fn stream(seed: u64) -> Option<Random> {
-    let is_marked = || include_str!("../../seeds.txt").contains(&format!("\n{seed} # crashes:"));
     let mut random = Random::new(seed.rotate_left(11));
-    (random.chance(0.04) && (!super::corpus().contains(&seed) || is_marked())).then_some(random)
+    random.chance(0.04).then_some(random)
 }
 
 /// Returns whether this seed draws crash isolation.

@@ -64,11 +64,9 @@ impl HandoverNotes {
 
 impl Plan {
     /// Makes a tenth of the runs hand queues over behind a backlog and without commit metadata. Other
-    /// runs rarely have gaps to level. Of the corpus, only seeds marked `backlog:` draw this.
+    /// runs rarely have gaps to level.
     pub(super) fn with_backlog(mut self, seed: u64) -> Self {
-        if !super::may_draw(seed, "backlog")
-            || !Random::new(seed.rotate_left(23) ^ 0x1E7E).chance(0.1)
-        {
+        if !Random::new(seed.rotate_left(23) ^ 0x1E7E).chance(0.1) {
             return self;
         }
         self.keys = (0..300).map(|n| format!("key-{n}").into()).collect();

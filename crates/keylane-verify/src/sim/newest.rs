@@ -10,11 +10,9 @@ use super::random::Random;
 use super::world::World;
 use crate::config::Mode;
 
-/// The seeds of the corpus keep their meaning: only those marked `newest:` were found with the option.
 fn stream(seed: u64) -> Option<Random> {
-    let is_marked = || include_str!("../../seeds.txt").contains(&format!("\n{seed} # newest:"));
     let mut random = Random::new(seed.rotate_left(19) ^ 0x4E57);
-    (random.chance(0.15) && (!super::corpus().contains(&seed) || is_marked())).then_some(random)
+    random.chance(0.15).then_some(random)
 }
 
 /// Returns whether this seed draws `newest_per_key`.

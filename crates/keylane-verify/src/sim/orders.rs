@@ -11,10 +11,9 @@ use crate::config::{Config, OrderBy};
 use crate::pipeline::shared::chunk::NO_KEY;
 
 impl Plan {
-    /// Draws from a stream of its own. Of the corpus, only seeds marked `orders:` draw this.
+    /// Draws from a stream of its own.
     pub(super) fn with_two_orders(mut self, seed: u64) -> Self {
         self.has_two_orders = self.options.metadata_by_key == Some(true)
-            && super::may_draw(seed, "orders")
             && Random::new(seed.rotate_left(5) ^ 0x08DE).chance(0.3);
         if self.has_two_orders {
             self.faults.moves = self.faults.moves.max(0.3);

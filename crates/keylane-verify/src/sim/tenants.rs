@@ -85,14 +85,9 @@ fn name(tenant: u64) -> Bytes {
     format!("tenant-{tenant}").into()
 }
 
-/// A seed of the corpus keeps its meaning, unless its comment says that it has tenants.
 fn stream(seed: u64) -> Option<Random> {
     let mut random = Random::new(seed.rotate_left(11) ^ 0x7E4A);
-    let is_older = |line: &str| {
-        line.split_whitespace().next() == Some(&seed.to_string()) && !line.contains("tenant")
-    };
-    (random.chance(0.25) && !include_str!("../../seeds.txt").lines().any(is_older))
-        .then_some(random)
+    random.chance(0.25).then_some(random)
 }
 
 /// Returns whether this seed draws tenants or rules.
