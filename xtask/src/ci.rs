@@ -56,8 +56,8 @@ use serde::{Deserialize, Serialize};
 use crate::flags::{CiFlags, SearchFlags};
 use crate::outcome::{Ended, Failure, say};
 use record::Record;
-use runner::Runner;
-use stages::Stage;
+use runner::{Runner, StageResult};
+use stages::{Group, Stage};
 
 const NO_RECORD: &str = "results are recorded only in a Git repository";
 
@@ -102,35 +102,69 @@ pub(crate) fn run(flags: &CiFlags) -> Ended {
     if let Some(name) = &flags.child {
         return runner::run_as_child(stages::named(name)?, flags.depth());
     }
-    let stages = stages::select(flags)?;
     if flags.list {
-        for Stage { name, group, what, .. } in stages {
+        for Stage { name, group, what, .. } in stages::select(flags)? {
             say(&format!("{name:<20} {:<7} {what}", group.label()));
         }
         return Ok(());
     }
-    run_stages(&stages, flags, flags.depth(), !is_gate())
+    run_passes(flags, !is_gate())
 }
 
 /// Like [`run`], but a stage that is skipped for lack of a tool has failed.
 pub(crate) fn run_without_skips(flags: &CiFlags) -> Ended {
-    run_stages(&stages::select(flags)?, flags, flags.depth(), false)
+    run_passes(flags, false)
 }
 
 /// `cargo xtask search`.
 pub(crate) fn search(flags: &SearchFlags) -> Ended {
     let stages = stages::of_search(flags.only.as_deref())?;
-    run_stages(&stages, &CiFlags::default(), Depth::Full, !is_gate())
+    runner::outcome(run_stages(&stages, &CiFlags::default(), Depth::Full)?, !is_gate())
 }
 
-/// The attempts at each stage of the deep run, and whether it has to run again.
-pub(crate) fn deep_report() -> Ended<String> {
-    let stages = stages::select(&CiFlags { deep: true, ..CiFlags::default() })?;
-    let record = Record::open(Depth::Deep).ok_or_else(|| Failure::Other(NO_RECORD.to_owned()))?;
-    record.report(&stages.iter().map(|stage| stage.name).collect::<Vec<_>>())
+/// The attempts at each stage of the release check, and whether it has to run again.
+pub(crate) fn release_report() -> Ended<String> {
+    let mut reports = Vec::new();
+    for (depth, stages) in stages::passes(&CiFlags { deep: true, ..CiFlags::default() })? {
+        let names: Vec<_> = stages.iter().map(|stage| stage.name).collect();
+        reports.push(required_record(depth)?.report(&names)?);
+    }
+    Ok(reports.join("\n"))
 }
 
-fn run_stages(stages: &[&Stage], flags: &CiFlags, depth: Depth, allows_skips: bool) -> Ended {
+/// The last result of everything that the release check leaves to the search.
+pub(crate) fn search_report() -> Ended<String> {
+    let record = required_record(Depth::Full)?;
+    let mut text =
+        "The last results of `cargo xtask search`, which this check does not run:\n".to_owned();
+    for Stage { name, group, .. } in stages::of_search(None)? {
+        // An attempt in the release check's own form says nothing about the rest.
+        let least = match group {
+            Group::Quick | Group::Short => Depth::Deep,
+            Group::Release => Depth::Full,
+            _ => Depth::Short,
+        };
+        text += &format!("  {name:<20}{}", record.last_result(name, least)?);
+    }
+    Ok(text)
+}
+
+fn required_record(depth: Depth) -> Ended<Record> {
+    Record::open(depth).ok_or_else(|| Failure::Other(NO_RECORD.to_owned()))
+}
+
+fn run_passes(flags: &CiFlags, allows_skips: bool) -> Ended {
+    let mut results = Vec::new();
+    for (depth, stages) in stages::passes(flags)? {
+        if flags.fail_fast && results.iter().any(StageResult::has_failed) {
+            break;
+        }
+        results.extend(run_stages(&stages, flags, depth)?);
+    }
+    runner::outcome(results, allows_skips)
+}
+
+fn run_stages(stages: &[&Stage], flags: &CiFlags, depth: Depth) -> Ended<Vec<StageResult>> {
     let record = Record::open(depth);
     if flags.resume && record.is_none() {
         return Err(Failure::usage(format!("--resume: {NO_RECORD}")));
@@ -152,7 +186,7 @@ fn run_stages(stages: &[&Stage], flags: &CiFlags, depth: Depth, allows_skips: bo
         None => NO_RECORD.to_owned(),
     });
     warn();
-    runner::outcome(results, allows_skips)
+    Ok(results)
 }
 
 /// Whether this is the gate, where nothing may be skipped for want of a tool.

@@ -51,8 +51,8 @@ pub(crate) enum Task {
     Release(ReleaseFlags),
 }
 
-/// Searches for new faults: with fresh seeds and fuzzing, and then for several hours with all
-/// repetitions of the deep stages
+/// Searches for new faults: with fresh seeds and fuzzing, and then for several hours with the stages
+/// and repetitions that the release check leaves out
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_STATUS)]
 pub(crate) struct SearchFlags {
@@ -61,8 +61,8 @@ pub(crate) struct SearchFlags {
     pub(crate) only: Option<String>,
 }
 
-/// Prepares a release: shows every attempt at the deep stages, lists what is missing, runs the stages
-/// that have not passed since a change that can affect them, and uploads nothing
+/// Prepares a release: lists what is missing, runs those stages of the release check that have not
+/// passed since a change that can affect them, and uploads nothing
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_STATUS)]
 pub(crate) struct ReleaseFlags {
@@ -70,6 +70,9 @@ pub(crate) struct ReleaseFlags {
     /// `origin`, for crates that have none]
     #[arg(long, value_name = "URL")]
     pub(crate) repository: Option<String>,
+    /// Runs the stages, and only lists what is missing for publishing. Changes no manifest
+    #[arg(long, conflicts_with = "repository")]
+    pub(crate) check: bool,
 }
 
 /// What the program of the tasks that run the engine makes of it, `--help` too.
@@ -160,7 +163,7 @@ pub(crate) enum BrokersAction {
 #[derive(Debug, Default, Args)]
 #[command(after_help = EXIT_STATUS)]
 pub(crate) struct CiFlags {
-    /// Runs every stage that a release needs, one at a time and in its long form
+    /// Runs every stage that a release needs; with --only, the named stages in their long form
     #[arg(long)]
     pub(crate) deep: bool,
     /// Runs only the stages whose names contain this, or one of these, separated by commas

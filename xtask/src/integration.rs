@@ -66,20 +66,29 @@ pub(crate) fn with_broker(
     kind: Place,
     suite: impl FnOnce(&Running, &Place) -> Ended,
 ) -> Ended<Done> {
-    let place = Place { folder: target_folder().join("brokers/stages").join(stage), ..kind };
     with_java(|| {
         // First, or the broker would run beside a build.
         Built::program("keylane")?;
         nextest::build()?;
-        place.discard()?;
-        // On a busy machine, a proxy exits if its first request to the brokers times out.
-        let running = match place.up() {
-            Err(_) if place.access == Access::Proxy => place.up()?,
-            started => started?,
-        };
-        say(&running.to_string());
-        suite(&running, &place).and(place.discard())
+        on_new_broker(stage, kind, suite)
     })
+}
+
+/// Like [`with_broker`], for a suite that does not need the workspace's tests.
+pub(crate) fn on_new_broker(
+    stage: &str,
+    kind: Place,
+    suite: impl FnOnce(&Running, &Place) -> Ended,
+) -> Ended {
+    let place = Place { folder: target_folder().join("brokers/stages").join(stage), ..kind };
+    place.discard()?;
+    // On a busy machine, a proxy exits if its first request to the brokers times out.
+    let running = match place.up() {
+        Err(_) if place.access == Access::Proxy => place.up()?,
+        started => started?,
+    };
+    say(&running.to_string());
+    suite(&running, &place).and(place.discard())
 }
 
 /// Runs tests in the form that the depth selects.

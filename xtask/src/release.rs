@@ -51,8 +51,8 @@ impl Package {
 
 /// The task.
 pub(crate) fn run(flags: &ReleaseFlags) -> Ended {
-    let url = repository::find(flags.repository.as_deref())?;
-    say(&ci::deep_report()?);
+    let url = if flags.check { None } else { repository::find(flags.repository.as_deref())? };
+    say(&ci::release_report()?);
     let metadata = output(cargo(&["metadata", "--no-deps", "--format-version", "1", "--locked"]))?;
     let mut metadata: Metadata =
         serde_json::from_str(&metadata).map_err(|error| Failure::other("cargo metadata", error))?;
@@ -63,21 +63,26 @@ pub(crate) fn run(flags: &ReleaseFlags) -> Ended {
             package.set_repository(url)?;
         }
     }
-    let read = |file: &str| {
-        fs::read_to_string(root().join(file)).map_err(|error| Failure::other(file, error))
-    };
-    let files = output(program(Path::new("git"), &["ls-files", "*.md"]))?;
-    let documents: Vec<(&str, String)> =
-        files.lines().map(|file| Ok((file, read(file)?))).collect::<Ended<_>>()?;
-    let mut missing = missing(&metadata.packages, &documents, &read("CHANGELOG.md")?);
-    if !output(program(Path::new("git"), &["status", "--porcelain"]))?.is_empty() {
-        missing.push("there are changes that are not committed".to_owned());
+    let blockers = blockers(&metadata.packages)?;
+    let list = format!("Before publishing:\n- {}", blockers.join("\n- "));
+    if !blockers.is_empty() && !flags.check {
+        say(&list);
+        let count = blockers.len();
+        return Err(Failure::Broken(format!(
+            "{count} release blockers; --check runs the stages anyway"
+        )));
     }
-    if !missing.is_empty() {
-        missing.iter().for_each(|what| say(&format!("- {what}")));
-        return Err(Failure::Broken(format!("{} release blockers", missing.len())));
+    let checked =
+        ci::run_without_skips(&CiFlags { deep: true, resume: true, ..CiFlags::default() });
+    say(&ci::search_report()?);
+    if !blockers.is_empty() {
+        say(&list);
     }
-    ci::run_without_skips(&CiFlags { deep: true, resume: true, ..CiFlags::default() })?;
+    checked?;
+    if flags.check {
+        say("The release check has passed.");
+        return Ok(());
+    }
     let version = metadata.packages.first().map_or("", |package| package.version.as_str());
     say(&format!(
         "Ready to release. Run:\n\n  git tag v{version}\n  git push --tags\n  \
@@ -85,6 +90,21 @@ pub(crate) fn run(flags: &ReleaseFlags) -> Ended {
          with the packages of each platform."
     ));
     Ok(())
+}
+
+/// What keeps the working tree from being published.
+fn blockers(packages: &[Package]) -> Ended<Vec<String>> {
+    let read = |file: &str| {
+        fs::read_to_string(root().join(file)).map_err(|error| Failure::other(file, error))
+    };
+    let files = output(program(Path::new("git"), &["ls-files", "*.md"]))?;
+    let documents: Vec<(&str, String)> =
+        files.lines().map(|file| Ok((file, read(file)?))).collect::<Ended<_>>()?;
+    let mut blockers = missing(packages, &documents, &read("CHANGELOG.md")?);
+    if !output(program(Path::new("git"), &["status", "--porcelain"]))?.is_empty() {
+        blockers.push("there are changes that are not committed".to_owned());
+    }
+    Ok(blockers)
 }
 
 /// What has to be done before a release, in sentences.

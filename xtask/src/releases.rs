@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::ci::Depth;
 use crate::ci::copy::WorkspaceCopy;
 use crate::ci::shell::{cargo, must_pass, program};
 use crate::outcome::{Ended, say};
@@ -10,6 +11,7 @@ const PAGE: &str = include_str!("../../docs/upgrading.md");
 
 /// The first release whose API has no conflict with a later one.
 const FIRST_COMPATIBLE: usize = 2;
+const FIRST_WITH_STATE_TOPIC: usize = 5;
 
 /// The commit of each release, oldest first.
 fn all() -> impl Iterator<Item = &'static str> {
@@ -32,15 +34,15 @@ pub(crate) fn is_in_history(commit: &str) -> bool {
     must_pass(program(Path::new("git"), &["cat-file", "-e", commit])).is_ok()
 }
 
-/// Builds the command of the first release with a state topic, for a group of two releases. Returns the
-/// variable that names it to the tests, or `None` in a shallow clone.
-pub(crate) fn build_command() -> Ended<Option<(&'static str, PathBuf)>> {
-    const COMMIT: &str = "953a369b";
-    if !is_in_history(COMMIT) {
-        say(&format!("skipped: a group of two releases; this clone's history lacks {COMMIT}"));
+/// Builds a released command, for a group of two releases: the latest, or in the search the first with
+/// a state topic. Returns the variable that names it to the tests, or `None` in a shallow clone.
+pub(crate) fn build_command(depth: Depth) -> Ended<Option<(&'static str, PathBuf)>> {
+    let commit = commit(if depth == Depth::Full { FIRST_WITH_STATE_TOPIC } else { all().count() });
+    if !is_in_history(commit) {
+        say(&format!("skipped: a group of two releases; this clone's history lacks {commit}"));
         return Ok(None);
     }
-    let copy = WorkspaceCopy::of_commit(COMMIT)?;
+    let copy = WorkspaceCopy::of_commit(commit)?;
     copy.must_pass(cargo(&["build", "--locked", "-p", "keylane-cli"]))?;
     Ok(Some(("KEYLANE_RELEASED", copy.programs().join("keylane"))))
 }

@@ -1,6 +1,8 @@
 //! `cargo xtask sim`: runs the simulator, in a profile of its own: optimised, with every assertion.
 
+use std::panic::resume_unwind;
 use std::process::Command;
+use std::thread;
 
 use clap::Args;
 
@@ -9,6 +11,16 @@ use crate::outcome::{EXIT_STATUS, Ended, Failure};
 
 /// What status 1 of the simulator means.
 const FOUND: &str = "the simulator found a violation; its last line replays it";
+
+/// How many of the plain loop's seeds the baseline covers.
+pub(crate) const PLAIN_LOOP_SEEDS: u64 = 1_000;
+
+/// What a check does with the baseline of missed goals.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Baseline {
+    Compare,
+    Save,
+}
 
 /// Simulates the engine with every kind of fault, in an order that a seed decides. A failure prints
 /// the line that repeats it
@@ -24,7 +36,7 @@ pub(crate) struct SimFlags {
     /// Runs this many seeds
     #[arg(long, value_name = "N", conflicts_with = "minutes")]
     pub(crate) seeds: Option<u64>,
-    /// Runs the regression seeds, which have found bugs
+    /// Runs the regression seeds, each of which finds a planted fault
     #[arg(long, conflicts_with_all = ["seed", "seeds", "minutes"])]
     pub(crate) corpus: bool,
     /// Injects no faults, and compares the engine's schedule with the best one
@@ -42,10 +54,23 @@ pub(crate) struct SimFlags {
     /// How many seeds may lose to the loop [default: 0.5 % of them]
     #[arg(long, value_name = "N", requires = "plain_loop")]
     pub(crate) losses: Option<u64>,
+    /// Compares the adaptive limit and the plain loop's fixed seeds with the baseline of missed goals;
+    /// --seeds applies to the adaptive limit [default: 1]
+    #[arg(long, conflicts_with_all = ["seed", "minutes", "corpus", "schedule"])]
+    #[arg(conflicts_with_all = ["downstream", "incidents", "plain_loop"])]
+    pub(crate) goals: bool,
+    /// Rewrites that baseline, crates/keylane-verify/goals.tsv, for the cases that run
+    #[arg(long, requires = "goals")]
+    pub(crate) save: bool,
 }
 
 /// The task.
 pub(crate) fn run(flags: &SimFlags) -> Ended {
+    if flags.goals {
+        let baseline = if flags.save { Baseline::Save } else { Baseline::Compare };
+        let plain_loop = check_plain_loop(PLAIN_LOOP_SEEDS, baseline);
+        return plain_loop.and(check_downstream(flags.seeds.unwrap_or(1), "adaptive, ", baseline));
+    }
     if flags.schedule {
         return finish(program("schedule"), "the schedule missed its target");
     }
@@ -79,6 +104,29 @@ pub(crate) fn run(flags: &SimFlags) -> Ended {
         command.args(["--seeds", &seeds.to_string()]);
     }
     finish(command, FOUND)
+}
+
+/// Runs the plain loop's first seeds.
+pub(crate) fn check_plain_loop(seeds: u64, baseline: Baseline) -> Ended {
+    let mut command = program("opponent");
+    let mode = if baseline == Baseline::Save { "--save" } else { "--goals" };
+    command.args([mode, "1", &seeds.to_string()]);
+    finish(command, "the defaults lose to the plain loop; --plain-loop --seed replays a case")
+}
+
+/// Runs the checks of flow control whose names contain `name`, slow ones too. It uses two processes
+/// rather than threads, because the engine has some process-wide state.
+pub(crate) fn check_downstream(seeds: u64, name: &str, baseline: Baseline) -> Ended {
+    let check = |half: &str| {
+        let mut command = program("downstream");
+        command.args((baseline == Baseline::Save).then_some("--save"));
+        command.args([half, &seeds.to_string(), name]);
+        finish(command, "flow control missed a target")
+    };
+    thread::scope(|scope| {
+        let odd = scope.spawn(|| check("--odd"));
+        check("--even").and(odd.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    })
 }
 
 /// A program of the simulator's, by way of cargo: what follows are its own options.

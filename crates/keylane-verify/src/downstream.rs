@@ -5,6 +5,8 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use crate::goals::Miss;
+
 mod adaptive;
 mod scenarios;
 mod service;
@@ -21,6 +23,8 @@ pub struct Check {
     pub name: String,
     /// Only the long form of CI runs it.
     pub is_slow: bool,
+    /// Whether its targets are [goals](crate::goals), so that the baseline can list a miss.
+    pub has_goals: bool,
     run: Box<dyn Fn(u64) -> Vec<Figure>>,
 }
 
@@ -37,7 +41,11 @@ pub fn checks() -> impl Iterator<Item = Check> {
 
 impl Check {
     fn new(name: impl Into<String>, run: impl Fn(u64) -> Vec<Figure> + 'static) -> Self {
-        Self { name: name.into(), is_slow: false, run: Box::new(run) }
+        Self { name: name.into(), is_slow: false, has_goals: false, run: Box::new(run) }
+    }
+
+    fn of_goals(name: String, run: impl Fn(u64) -> Vec<Figure> + 'static) -> Self {
+        Self { has_goals: true, ..Self::new(name, run) }
     }
 
     fn slow(self) -> Self {
@@ -66,6 +74,12 @@ impl Figure {
     /// Returns whether the value meets its target.
     pub fn is_met(&self) -> bool {
         self.2.contains(&self.1)
+    }
+
+    /// Describes a value that misses its target, unless the measure cannot be a goal.
+    pub fn as_miss(&self) -> Option<Miss> {
+        let Self(name, value, target) = self;
+        Miss::new(name, value.clamp(*target.start(), *target.end()), *value)
     }
 }
 

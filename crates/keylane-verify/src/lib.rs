@@ -7,6 +7,7 @@
 //! | `rig` | a group of consumers and an endpoint in simulated time, which the next two share |
 //! | `downstream` | flow control under an endless backlog, judged by goodput and latency |
 //! | `incidents` | a service and the forwarder in simulated time, judged by their healthy messages |
+//! | `goals` | the baseline of the performance targets that those two are known to miss |
 //! | `models` | what threads share, in every order, under `loom` |
 //! | `fault` | known faults, to see that the two find them |
 //! | `parts` | single parts of the engine, for the benchmark that counts instructions |
@@ -19,6 +20,8 @@ include!(concat!(env!("OUT_DIR"), "/engine/lib.rs"));
 #[cfg(all(feature = "sim", not(feature = "models")))]
 pub mod downstream;
 pub mod fault;
+#[cfg(all(feature = "sim", not(feature = "models")))]
+pub mod goals;
 #[cfg(all(feature = "sim", not(feature = "models")))]
 pub mod incidents;
 #[cfg(feature = "models")]

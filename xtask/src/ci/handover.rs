@@ -1,30 +1,47 @@
-//! Deployments of Keylane beside each broker's usual client: no duplicates and no overlapping calls.
+//! Stops, joins and kills of the README's program, beside each broker's usual client.
 
+use std::panic::resume_unwind;
+use std::thread;
 use std::time::Duration;
 
+use tempfile::TempDir;
 use xtask::brokers::{Broker, Place};
 
-use super::shell::{cargo, must_pass, must_pass_within};
+use super::shell::{cargo, must_pass, must_pass_within, program};
 use super::{Depth, Done};
-use crate::integration::{variable, with_broker};
-use crate::outcome::Ended;
+use crate::folders::target_folder;
+use crate::integration::{on_new_broker, variable, with_java};
+use crate::outcome::{Ended, Failure};
 
-const LIMIT: Duration = Duration::from_secs(15 * 60);
+const LIMIT: Duration = Duration::from_secs(20 * 60);
 
 pub(super) fn run(_: Depth) -> Ended<Done> {
-    // Calls sleep, so an unoptimized build is enough.
-    let engine =
-        |verb| cargo(&[verb, "--locked", "-p", "xtask-engine", "--features", "kafka,rocketmq"]);
-    must_pass(engine("build"))?;
-    let compare = |broker: Broker| {
-        with_broker(&format!("handover-{}", broker.name()), Place::usual(broker), |running, _| {
-            let mut peers = engine("run");
-            peers.args(["--", "peers", broker.name(), "--what", "handover"]);
-            peers.env(variable(running), &running.address);
-            must_pass_within(peers, LIMIT)
+    with_java(|| {
+        let folder = build()?;
+        let compare = |broker: Broker| {
+            let stage = format!("handover-{}", broker.name());
+            on_new_broker(&stage, Place::usual(broker), |running, _| {
+                let arguments = ["peers", broker.name(), "--what", "handover"];
+                let mut peers = program(&folder.path().join("debug/xtask-engine"), &arguments);
+                peers.env(variable(running), &running.address);
+                must_pass_within(peers, LIMIT)
+            })
+        };
+        thread::scope(|scope| {
+            let kafka = scope.spawn(|| compare(Broker::Kafka));
+            compare(Broker::Rocketmq).and(kafka.join().unwrap_or_else(|panic| resume_unwind(panic)))
         })
-    };
-    // Both run, so that one failure does not hide the other table.
-    let (rocketmq, kafka) = (compare(Broker::Rocketmq), compare(Broker::Kafka));
-    rocketmq.and(kafka)
+    })
+}
+
+/// Builds into a folder of its own, where no other build replaces the program. Calls sleep, so an
+/// unoptimized build is enough.
+fn build() -> Ended<TempDir> {
+    let folder = TempDir::new_in(target_folder());
+    let folder = folder.map_err(|error| Failure::other("create a folder", error))?;
+    // With an example, Cargo chooses the features of `cargo test --workspace` and reuses its libraries.
+    let mut build = cargo(&["build", "--locked", "--workspace", "--example", "hello"]);
+    build.args(["--bin", "xtask-engine", "--features", "xtask-engine/kafka,xtask-engine/rocketmq"]);
+    build.env("CARGO_TARGET_DIR", folder.path()).env("CARGO_BUILD_BUILD_DIR", target_folder());
+    must_pass(build).map(|()| folder)
 }

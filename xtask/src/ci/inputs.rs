@@ -16,7 +16,7 @@ const NONE: Stages = Only("");
 
 /// These read the whole repository, whatever the rules say.
 const ALWAYS: &str = "format,tidy,clippy,docs,test,compat,scenarios";
-const SIMULATOR: Stages = Only("sim,planted,loom,instructions,fresh-seeds");
+const SIMULATOR: Stages = Only("sim,saturation,planted,loom,instructions,fresh-seeds");
 /// The simulator is not among the exceptions: it includes the defaults of the service and the forwarder.
 const ABOVE_ADAPTORS: Stages = AllBut(
     "loom,instructions,memcheck,-faults,-secure,chaos,kafka-tls,kafka-acls,kafka-expiry,\
@@ -31,7 +31,7 @@ const RULES: &[(&str, Stages)] = &[
     ("docs/figures.md", Only("site")),
     ("docs/testing.md", Only("site")),
     // It has the table of releases.
-    ("docs/upgrading.md", Only("site,semver,kafka-shared")),
+    ("docs/upgrading.md", Only("site,semver,kafka-shared,kafka-state,proxy")),
     ("docs/", Only("site,pages,dist,deploy,receivers,prometheus,pipeline")),
     ("benches/instructions/", Only("instructions,benches")),
     ("benches/peers/", Only("rocketmq,handover")),
@@ -42,6 +42,7 @@ const RULES: &[(&str, Stages)] = &[
     ("crates/example-bank/", Only("bank")),
     ("crates/keylane-docs/", Only("examples,pages")),
     ("crates/keylane-fuzz/", Only("fuzz")),
+    ("crates/keylane-verify/goals.tsv", Only("sim,saturation")),
     ("crates/keylane-verify/", SIMULATOR),
     // The adaptors' tests include the engine's crash scenarios.
     ("crates/keylane/tests/", Only("shared,kfake,oldest")),
@@ -50,18 +51,24 @@ const RULES: &[(&str, Stages)] = &[
     ("crates/keylane-kafka/tests/", Only("kafka,chaos,oldest")),
     (
         "crates/keylane-kafka/",
-        AllBut("rocketmq,sim,planted,loom,instructions,crash,readme,systems"),
+        AllBut("rocketmq,sim,saturation,planted,loom,instructions,crash,readme,systems"),
     ),
     ("crates/keylane-rocketmq/tests/faults/", Only("rocketmq-mock")),
     ("crates/keylane-rocketmq/tests/", Only("rocketmq,benches")),
-    ("crates/keylane-rocketmq/", AllBut("kafka,pipeline,sim,planted,loom,instructions,memcheck")),
+    (
+        "crates/keylane-rocketmq/",
+        AllBut("kafka,pipeline,sim,saturation,planted,loom,instructions,memcheck"),
+    ),
     ("crates/keylane-service/benches/", Only("benches")),
     ("crates/keylane-service/tests/", Only("browser")),
     ("crates/keylane-service/", ABOVE_ADAPTORS),
     ("crates/keylane-cli/benches/", Only("benches")),
-    ("crates/keylane-cli/tests/it/group/state", Only("kafka-shared,proxy")),
+    ("crates/keylane-cli/tests/it/group/state", Only("kafka-state,proxy")),
     ("crates/keylane-cli/tests/pipelines/", Only("pipeline")),
-    ("crates/keylane-cli/tests/", Only("receivers,prometheus,balancers,schemas,shared,proxy")),
+    (
+        "crates/keylane-cli/tests/",
+        Only("receivers,prometheus,balancers,schemas,shared,state,proxy"),
+    ),
     ("crates/keylane-cli/", ABOVE_ADAPTORS),
     ("xtask/engine/data/", Only("load,readme,benches,examples,rocketmq")),
     ("xtask/engine/", Only("load,readme,crash,fuzz,handover")),
@@ -73,10 +80,10 @@ const RULES: &[(&str, Stages)] = &[
     ("xtask/src/ci/pages", Only("pages,dist")),
     ("xtask/src/ci/pipelines", Only("pipeline")),
     ("xtask/src/ci/planted.rs", Only("planted")),
-    ("xtask/src/ci/publish.rs", Only("publish")),
+    ("xtask/src/ci/publish.rs", Only("publish,packaged")),
     ("xtask/src/ci/record.rs", NONE),
     ("xtask/src/ci/semver.rs", Only("semver")),
-    ("xtask/src/ci/sim.rs", Only("sim,fresh-seeds")),
+    ("xtask/src/ci/sim.rs", Only("sim,saturation,fresh-seeds")),
     ("xtask/src/ci/systems.rs", Only("systems")),
     ("xtask/src/ci/tests.rs", NONE),
     ("xtask/src/dist", Only("dist,deploy")),
@@ -93,7 +100,7 @@ pub(super) fn affects(file: &str, stage: &str) -> bool {
         // Features are unified across the workspace.
         ALL
     } else if file.ends_with(".md") && !file.starts_with("docs/") {
-        Only(if file.starts_with("crates/") { "site,publish" } else { "site,pages" })
+        Only(if file.starts_with("crates/") { "site,publish,packaged" } else { "site,pages" })
     } else {
         RULES.iter().find(|(start, _)| file.starts_with(start)).map_or(ALL, |rule| rule.1)
     };

@@ -45,7 +45,7 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
         Err(failure) if is_gate() => return Err(failure),
         Err(failure) => return Ok(Done::Skipped(failure.to_string())),
     };
-    let limit = Duration::from_secs(if depth == Depth::Deep { 1_800 } else { 180 });
+    let limit = Duration::from_secs(if depth >= Depth::Deep { 1_800 } else { 180 });
     let failures: Vec<String> = thread::scope(|scope| {
         let (variables, kafka) = (&variables, &kafka);
         let start = |page| scope.spawn(move || follow(page, variables.clone(), kafka, limit));

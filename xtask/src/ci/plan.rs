@@ -1,7 +1,7 @@
 //! Which stages run at the same time.
 //!
-//! Tests and broker stages leave much of the CPU time unused, which the short run gives to others. Some
-//! long forms measure time, so they run alone.
+//! Tests and broker stages leave much of the CPU time unused, which goes to stages that only compute.
+//! Stages that judge time run alone, and so do all long forms outside the release check.
 //!
 //! ```text
 //! first ─┬─ tests ─┬─ foreground ─┬─ last
@@ -31,6 +31,9 @@ impl<'a> Plan<'a> {
         let mut plan = Self::default();
         for stage in stages {
             let list = match (stage.group, stage.lane) {
+                (Group::Release, Lane::Background) => &mut plan.background,
+                (Group::Release, Lane::Foreground) => &mut plan.foreground,
+                _ if depth >= Depth::Deep => &mut plan.last,
                 (Group::Quick, _) if fails_fast => &mut plan.first,
                 (Group::Quick | Group::Short, Lane::Background) => &mut plan.background,
                 (Group::Quick, _) => &mut plan.tests,
@@ -40,7 +43,7 @@ impl<'a> Plan<'a> {
             };
             list.push(stage);
         }
-        if depth >= Depth::Deep || plan.foreground.is_empty() {
+        if depth == Depth::Full || plan.foreground.is_empty() {
             return Self { first: stages.to_vec(), ..Self::default() };
         }
         // Lints last: they lock the debug build's folder, in which the first foreground stages build.
@@ -64,12 +67,19 @@ mod tests {
     }
 
     #[test]
-    fn only_the_short_form_has_stages_beside_others() {
-        let all = "clippy,test,rocketmq-5.3-shared,pages,sim,loom";
+    fn the_short_runs_stages_overlap_only_in_their_short_form() {
+        let all = "clippy,test,rocketmq-5.3-shared,pages,sim,oldest";
         let short = |fails_fast| planned(all, Depth::Short, fails_fast);
-        assert_eq!(short(false), "|test|pages|rocketmq-5.3-shared|sim,clippy|loom");
-        assert_eq!(short(true), "clippy,test||pages|rocketmq-5.3-shared|sim|loom");
+        assert_eq!(short(false), "|test|pages|rocketmq-5.3-shared|sim,clippy|oldest");
+        assert_eq!(short(true), "clippy,test||pages|rocketmq-5.3-shared|sim|oldest");
         assert_eq!(planned(all, Depth::Deep, false), format!("{all}|||||"));
         assert_eq!(planned("clippy,test", Depth::Short, false), "clippy,test|||||");
+    }
+
+    #[test]
+    fn the_release_check_computes_beside_stages_that_do_not_judge_time() {
+        let all = "loom,kafka-restarts,handover";
+        assert_eq!(planned(all, Depth::Deep, false), "||kafka-restarts||loom|handover");
+        assert_eq!(planned(all, Depth::Full, false), format!("{all}|||||"));
     }
 }

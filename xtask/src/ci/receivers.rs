@@ -19,7 +19,7 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
     }
     let mut tests = nextest::binary("keylane-cli::it")?;
     tests.arg("forward::receivers::").env("KEYLANE_PYTHON", PYTHON);
-    if depth == Depth::Deep {
+    if depth >= Depth::Deep {
         let packages = target_folder().join("python");
         let install = ["-m", "pip", "install", "--quiet", "--upgrade", "--no-deps", "-r"];
         let mut install = program(Path::new(PYTHON), &install);

@@ -163,6 +163,12 @@ impl Record {
         Ok(format!("{text}{due} of {} stages must run", stages.len()))
     }
 
+    /// A line with the commit and result of the stage's last attempt of at least this depth.
+    pub(super) fn last_result(&self, stage: &str, least: Depth) -> Ended<String> {
+        let last = self.read(stage)?.into_iter().rfind(|attempt| attempt.depth >= least);
+        Ok(last.map_or_else(|| "  no result in this checkout\n".to_owned(), |it| it.line()))
+    }
+
     /// Describes a difference between the commit and the working tree that can affect the stage.
     fn change_since(&self, commit: &str, stage: &str) -> Option<String> {
         let Some(files) = self.checkout.changes_since(commit) else {
@@ -172,9 +178,15 @@ impl Record {
         Some(format!("{file} has changed since {commit:.8}"))
     }
 
-    /// The attempts at this depth and the failures at any other, oldest first. An unreadable file is an
-    /// error, because it may hold a failure.
+    /// The attempts at this depth and the failures at any other, oldest first.
     fn attempts(&self, stage: &str) -> Ended<Vec<Attempt>> {
+        let mut attempts = self.read(stage)?;
+        attempts.retain(|it| it.depth == self.depth || it.has_failed());
+        Ok(attempts)
+    }
+
+    /// All attempts, oldest first. An unreadable file is an error, because it may hold a failure.
+    fn read(&self, stage: &str) -> Ended<Vec<Attempt>> {
         let failed = |error| Failure::other(self.folder.display(), error);
         fs::create_dir_all(&self.folder).map_err(failed)?;
         let files = fs::read_dir(&self.folder).and_then(|it| it.map(|it| Ok(it?.path())).collect());
@@ -186,7 +198,7 @@ impl Record {
             attempt.map_err(|error| Failure::other(file.display(), error))
         };
         let mut attempts: Vec<Attempt> = files.iter().map(read).collect::<Ended<_>>()?;
-        attempts.retain(|it| it.stage == stage && (it.depth == self.depth || it.has_failed()));
+        attempts.retain(|it| it.stage == stage);
         Ok(attempts)
     }
 
@@ -291,6 +303,23 @@ mod tests {
         assert!(!has_passed(&deep, "sim"));
         let report = deep.report(&["sim"]).unwrap();
         assert!(report.contains("search") && report.contains("FAILED: seed 7"), "{report}");
+    }
+
+    #[test]
+    fn the_last_result_of_a_search_keeps_its_commit_and_ignores_shorter_runs() {
+        let repository = Repository::new();
+        let search = repository.record(Depth::Full);
+        assert_eq!(
+            search.last_result("sim", Depth::Deep).unwrap(),
+            "  no result in this checkout\n"
+        );
+        pass(&search, "sim");
+        assert!(search.attempt("sim", || Err(Failure::Broken("seed 7".to_owned()))).is_err());
+        repository.commit(KAFKA, "a fix");
+        let short = repository.record(Depth::Short);
+        pass(&short, "sim");
+        let last = short.last_result("sim", Depth::Deep).unwrap();
+        assert!(last.contains(&search.commit[..8]) && last.ends_with("FAILED: seed 7\n"), "{last}");
     }
 
     #[test]

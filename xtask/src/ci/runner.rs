@@ -34,6 +34,12 @@ pub(super) struct StageResult {
     outcome: Ended<Done>,
 }
 
+impl StageResult {
+    pub(super) fn has_failed(&self) -> bool {
+        self.outcome.is_err()
+    }
+}
+
 /// How stages are run.
 pub(super) struct Runner {
     pub(super) depth: Depth,
@@ -51,7 +57,7 @@ impl Runner {
             let stages = stages.iter().take_while(|_| !stopped.load(Ordering::Relaxed));
             let results = stages.map(|stage| self.run_one(stage, run));
             let stop = |it: &StageResult| {
-                stopped.fetch_or(self.fails_fast && it.outcome.is_err(), Ordering::Relaxed);
+                stopped.fetch_or(self.fails_fast && it.has_failed(), Ordering::Relaxed);
             };
             results.inspect(stop).collect()
         };

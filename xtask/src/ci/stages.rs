@@ -10,7 +10,7 @@ use super::{
 use crate::flags::CiFlags;
 use crate::integration::{kafka::stages as kafka, rocketmq::stages as rocketmq};
 use crate::outcome::{Ended, Failure};
-use Group::{Long, Named, Quick, Search, Short};
+use Group::{Long, Named, Quick, Release, Search, Short};
 
 type Run = fn(Depth) -> Ended<Done>;
 
@@ -23,7 +23,7 @@ pub(super) struct Stage {
     pub(super) lane: Lane,
 }
 
-/// What a stage of the short run may run beside.
+/// What a stage may run beside.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lane {
     Foreground,
@@ -31,9 +31,11 @@ pub(super) enum Lane {
     Second,
     /// It only computes, and does not depend on timing, so it can use the time that others wait.
     Background,
+    /// It judges times, so nothing runs beside it.
+    Alone,
 }
 
-/// When a stage runs. The short run has those before `Long`, and its budget is 30 minutes from a
+/// When a stage runs. The short run has those before `Release`, and its budget is 30 minutes from a
 /// cold build on two cores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Group {
@@ -41,7 +43,9 @@ pub(super) enum Group {
     Quick,
     /// The rest of the short run.
     Short,
-    /// Only with `--deep` or by name.
+    /// The rest of the release check, whose budget is two hours with the short run.
+    Release,
+    /// Too long for the release check: `cargo xtask search`.
     Long,
     /// Draws new input each time, so a failure may be older than the change: `cargo xtask search`.
     Search,
@@ -54,8 +58,8 @@ impl Group {
         match self {
             Quick => "quick",
             Short => "short",
-            Long => "deep",
-            Search => "search",
+            Release => "deep",
+            Long | Search => "search",
             Named => "by name",
         }
     }
@@ -73,6 +77,10 @@ const fn second(name: &'static str, what: &'static str, run: Run) -> Stage {
     Stage { lane: Lane::Second, ..stage(Short, name, what, run) }
 }
 
+const fn alone(name: &'static str, what: &'static str, run: Run) -> Stage {
+    Stage { lane: Lane::Alone, ..stage(Release, name, what, run) }
+}
+
 const STAGES: &[Stage] = &[
     stage(Quick, "format", "cargo fmt --check", code::format),
     stage(Quick, "tidy", "rules that no other tool checks", code::tidy),
@@ -83,7 +91,7 @@ const STAGES: &[Stage] = &[
     stage(Quick, "scenarios", "the long tests, which cargo test ignores", scenarios::run),
     stage(Short, "examples", "each example, its output checked", examples::run),
     stage(Short, "load", "the load generator, its JSON checked", load::run),
-    stage(Short, "benches", "memory is bounded; with --deep, every benchmark", benches::run),
+    stage(Short, "benches", "memory is bounded; in the long form, every benchmark", benches::run),
     stage(Short, "crash", "kill -9 and restart", crash::run),
     stage(Short, "receivers", "keylane forward against Python", receivers::run),
     stage(Short, "kafka-shared", "adaptor, engine and command on one broker", kafka::shared),
@@ -92,43 +100,48 @@ const STAGES: &[Stage] = &[
     stage(Short, "prometheus", "dashboard and alerts", prometheus::run),
     background(Short, "sim", "the simulator: the corpus, and fixed seeds", sim::run),
     background(Short, "publish", "the crates as they would be published", publish::run),
-    stage(Long, "planted faults", "each is found", planted::run),
-    stage(Long, "readme", "the README's first command", load::readme),
-    stage(Long, "instructions", "counts against the baseline", instructions::run),
-    stage(Long, "loom", "models of what threads share", loom::run),
+    background(Release, "deny", "licences, bans, sources", deny::run),
+    background(Release, "site", "the documentation site", site::run),
+    background(Release, "semver", "the public API against the releases", semver::run),
+    background(Release, "packaged", "each crate, compiled from its package", |_| {
+        publish::run(Depth::Deep)
+    }),
+    background(Release, "planted faults", "each is found", planted::run),
+    background(Release, "loom", "models of what threads share", loom::run),
+    background(Release, "instructions", "counts against the baseline", instructions::run),
+    background(Release, "saturation", "the adaptive limit against its goals", sim::saturation),
+    stage(Release, "kafka-restarts", "the broker is killed", kafka::restarts),
+    stage(Release, "pipeline-effects", "each message once in PostgreSQL", pipelines::effects),
+    stage(Release, "dist", "the tarball, the wheel and the image, without Rust", dist::run),
+    stage(Release, "readme", "the README's first command", load::readme),
+    alone("handover", "stops, joins and kills, beside the usual clients", handover::run),
+    alone("rocketmq-5.3-proxy", "two brokers", |depth| rocketmq::proxy(Latest, depth)),
+    alone("kafka-state", "a state topic, also beside an earlier release", kafka::state),
+    alone("kafka-faults", "the fault matrix on three nodes", kafka::faults),
+    alone("kafka-recovery", "takeovers, twins, recreated topics", kafka::recovery),
+    alone("kafka-chaos", "a fixed schedule of faults", kafka::chaos),
     stage(Long, "kafka-tls", "TLS, SASL, OIDC, IAM and Kerberos", kafka::tls),
     stage(Long, "kafka-acls", "least privilege", kafka::acls),
     stage(Long, "kafka-expiry", "commits of quiet partitions", kafka::expiry),
-    stage(Long, "kafka-restarts", "the broker is killed", kafka::restarts),
     stage(Long, "kafka-kfake", "a second implementation of the broker", kafka::kfake),
     stage(Long, "kafka-mock-faults", "the fault matrix on the mock cluster", kafka::mock_faults),
-    stage(Long, "kafka-faults", "the fault matrix on three nodes", kafka::faults),
     stage(Long, "kafka-slow-requests", "each request type stays slow", kafka::slow_requests),
-    stage(Long, "kafka-recovery", "takeovers, twins, recreated topics", kafka::recovery),
-    stage(Long, "kafka-chaos", "a fixed schedule of faults", kafka::chaos),
     stage(Long, "rocketmq-mock-faults", "the fault matrix on mock brokers", rocketmq::mock_faults),
     stage(Long, "rocketmq-5.3-secure", "TLS and ACLs", |depth| rocketmq::secure(Latest, depth)),
-    stage(Long, "rocketmq-5.3-proxy", "two brokers", |depth| rocketmq::proxy(Latest, depth)),
     stage(Long, "rocketmq-4.9-shared", "one broker", |depth| rocketmq::shared(Before5, depth)),
     stage(Long, "rocketmq-4.9-secure", "TLS and ACLs", |depth| rocketmq::secure(Before5, depth)),
     stage(Long, "rocketmq-5.5-shared", "one broker", |depth| rocketmq::shared(V5_5, depth)),
     stage(Long, "rocketmq-5.5-secure", "TLS and ACLs", |depth| rocketmq::secure(V5_5, depth)),
     stage(Long, "rocketmq-5.5-proxy", "two brokers", |depth| rocketmq::proxy(V5_5, depth)),
-    stage(Long, "handover", "deployments, beside Java's client and rdkafka", handover::run),
     stage(Long, "bank", "the example on RocketMQ and PostgreSQL", examples::bank),
-    stage(Long, "site", "the documentation site", site::run),
     stage(Long, "install", "a project that depends on the git URL", install::run),
-    stage(Long, "dist", "the tarball, the wheel and the image, without Rust", dist::run),
     stage(Long, "deploy", "the example deployments against Kubernetes' schemas", dist::deploy),
     stage(Long, "browser", "the status page in headless Chromium", browser::run),
     stage(Long, "balancers", "keylane forward behind nginx and HAProxy", balancers::run),
     stage(Long, "schemas", "Confluent's serializers, and a fake registry", schemas::run),
     stage(Long, "pipeline-cdc", "Debezium to a replica, as JSON and Avro", pipelines::cdc),
-    stage(Long, "pipeline-effects", "each message once in PostgreSQL", pipelines::effects),
     stage(Long, "pipeline-growth", "partitions are added behind a backlog", pipelines::growth),
-    stage(Long, "semver", "the public API against the releases", semver::run),
     stage(Long, "memcheck", "memory shared with C code", memcheck::run),
-    stage(Long, "deny", "licences, bans, sources", deny::run),
     stage(Long, "features", "each Cargo feature alone", features::run),
     stage(Long, "systems", "compiled for Windows and macOS", systems::run),
     stage(Long, "oldest", "the oldest Rust and dependencies", oldest::run),
@@ -138,14 +151,16 @@ const STAGES: &[Stage] = &[
     stage(Named, "advisories", "known vulnerabilities of dependencies", deny::advisories),
 ];
 
-/// The deep stages that have more repetitions at [`Depth::Full`], by parts of their names.
-const REPEATED: &str = "test,load,crash,sim,planted,instructions,semver,-faults,kafka-shared,\
-                        kafka-restarts,kafka-slow,kafka-chaos,5.3-shared,5.5-shared,proxy";
+/// The stages of the release check that do more at [`Depth::Full`], by parts of their names.
+const REPEATED: &str = "test,compat,load,benches,crash,receivers,shared,pages,sim,semver,planted,\
+                        instructions,kafka-restarts,proxy,kafka-state,kafka-faults,kafka-chaos";
 
 /// The stages of `cargo xtask search`, or those whose names contain one of these parts.
 pub(super) fn of_search(only: Option<&str>) -> Ended<Vec<&'static Stage>> {
     let is_in = |list: &str, stage: &Stage| list.split(',').any(|part| stage.name.contains(part));
-    let all = || STAGES.iter().filter(|stage| stage.group == Search || is_in(REPEATED, stage));
+    let all = || {
+        STAGES.iter().filter(|stage| matches!(stage.group, Long | Search) || is_in(REPEATED, stage))
+    };
     let only = only.unwrap_or_default();
     if let Some(part) = only.split(',').find(|part| !all().any(|stage| is_in(part, stage))) {
         let names = all().map(|stage| stage.name).collect::<Vec<_>>().join(", ");
@@ -168,10 +183,12 @@ pub(super) fn select(flags: &CiFlags) -> Ended<Vec<&'static Stage>> {
         return Err(unknown(part));
     }
     let first = named(flags.from.as_deref().unwrap_or_default())?;
+    // A deep run that starts after the release check continues with the long stages.
+    let last = if first.group == Long { Long } else { Release };
     let is_selected = |stage: &&Stage| match stage.group {
         _ if !only.is_empty() => only.iter().any(|part| stage.name.contains(part)),
         group if flags.quick => group == Quick,
-        group => group < Long || (group == Long && flags.deep) || flags.list,
+        group => group < Release || (group <= last && flags.deep) || flags.list,
     };
     let rest = STAGES.iter().skip_while(|stage| stage.name != first.name);
     let selected: Vec<_> = rest.filter(is_selected).collect();
@@ -179,6 +196,15 @@ pub(super) fn select(flags: &CiFlags) -> Ended<Vec<&'static Stage>> {
         return Err(Failure::usage(format!("--from {}: no selected stage is left", first.name)));
     }
     Ok(selected)
+}
+
+/// Divides the selected stages by the form in which they run. The release check is the short run and
+/// then its own stages; only by name does a stage of the short run get its long form.
+pub(super) fn passes(flags: &CiFlags) -> Ended<Vec<(Depth, Vec<&'static Stage>)>> {
+    let is_short = |stage: &&Stage| !flags.deep || (flags.only.is_none() && stage.group < Release);
+    let (short, deep): (Vec<_>, _) = select(flags)?.into_iter().partition(is_short);
+    let passes = [(Depth::Short, short), (Depth::Deep, deep)];
+    Ok(passes.into_iter().filter(|(_, stages)| !stages.is_empty()).collect())
 }
 
 fn unknown(name: &str) -> Failure {
@@ -204,9 +230,15 @@ mod selection {
     }
 
     #[test]
-    fn a_deep_run_draws_no_fresh_seeds() {
-        let stages = select(&CiFlags { deep: true, ..CiFlags::default() }).unwrap();
-        assert_eq!(stages.last().unwrap().name, "oldest");
+    fn the_release_check_is_the_short_run_and_then_its_own_stages() {
+        let ends = |only: Option<&str>| {
+            let flags = CiFlags { deep: true, only: only.map(str::to_owned), ..CiFlags::default() };
+            let passes = passes(&flags).unwrap().into_iter();
+            passes.map(|(depth, it)| (depth, it[0].name, it[it.len() - 1].name)).collect::<Vec<_>>()
+        };
+        let expected = [(Depth::Short, "format", "publish"), (Depth::Deep, "deny", "kafka-chaos")];
+        assert_eq!(ends(None), expected);
+        assert_eq!(ends(Some("sim,oldest")), [(Depth::Deep, "sim", "oldest")]);
         assert!(STAGES.is_sorted_by_key(|stage| stage.group));
     }
 
@@ -222,10 +254,15 @@ mod selection {
     fn the_workflow_runs_every_stage() {
         let workflow = crate::folders::root().join(".github/workflows/deep.yml");
         let workflow = std::fs::read_to_string(workflow).unwrap();
-        let jobs = workflow.split_once("stages:\n").unwrap().1.lines();
+        assert!(workflow.contains("cargo xtask release --check"));
+        let jobs = workflow.split_once("only:\n").unwrap().1.lines();
         let jobs: Vec<_> = jobs.map_while(|line| line.trim().strip_prefix("- ")).collect();
-        let selected = names(false, None, Some(&jobs.join(","))).unwrap();
-        assert_eq!(selected, STAGES.iter().map(|stage| stage.name).collect::<Vec<_>>());
+        let searched = of_search(Some(&jobs.join(","))).unwrap();
+        assert_eq!(searched.len(), of_search(None).unwrap().len());
+        for Stage { name, .. } in STAGES.iter().filter(|stage| stage.group > Release) {
+            let is_searched = searched.iter().any(|stage| stage.name == *name);
+            assert!(is_searched || workflow.contains(&format!("--only {name}")), "{name}");
+        }
     }
 
     #[test]

@@ -45,15 +45,27 @@ const SCHEMA_CRASH: Selection = &["schema_crash::kafka"];
 /// Processes with a state topic. They mostly wait, but some measure a rate, so only two run at once.
 const STATE_TOPIC: Selection = &["group::state::kafka"];
 
+const MOCK_FAULTS: Selection = &["mock_cluster"];
+const FAULTS: Selection = &["real_cluster"];
+const SLOW_REQUESTS: Selection = &["slow_requests"];
+const RECOVERY: Selection = &["recovery::", "chaos::takeover::", "--skip", "coordinator_move"];
+const CHAOS: Selection = &["chaos::", "coordinator_move", "--skip", "chaos::takeover::"];
+
 const VARIABLE: &str = "KEYLANE_KAFKA";
 pub(super) const SUITES: &[Suite] = &[
     Suite {
-        package: "keylane-kafka",
+        binary: "keylane-kafka::it",
         variable: VARIABLE,
         selections: &[SHARED, SECURE, ACLS, EXPIRY, KILLS],
     },
     Suite {
-        package: "keylane-cli",
+        binary: "keylane-kafka::faults",
+        // Some of these tests first skip themselves for lack of `KEYLANE_DEEP`.
+        variable: "KEYLANE_",
+        selections: &[MOCK_FAULTS, FAULTS, SLOW_REQUESTS, RECOVERY, CHAOS],
+    },
+    Suite {
+        binary: "keylane-cli::it",
         variable: VARIABLE,
         selections: &[COMMANDS, SCHEMA_CRASH, STATE_TOPIC],
     },
@@ -78,12 +90,13 @@ fn test_at(running: &Running, depth: Depth) -> Ended {
         cli.envs(depth.variables()).args(SCHEMA_CRASH);
     }
     nextest::run(cli)?;
-    if depth >= Depth::Deep {
-        let mut group = super::tests("keylane-cli", running)?;
-        group.args(STATE_TOPIC).env(nextest::THREADS, "2").envs(crate::releases::build_command()?);
-        nextest::run(group)?;
-    }
     examples::run_against(running)
+}
+
+fn test_state_topic(running: &Running, depth: Depth) -> Ended {
+    let mut group = tests("keylane-cli", running)?;
+    group.args(STATE_TOPIC).env(nextest::THREADS, "2").envs(crate::releases::build_command(depth)?);
+    nextest::run(group)
 }
 
 fn test_tls(running: &Running) -> Ended {

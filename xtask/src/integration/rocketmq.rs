@@ -22,6 +22,7 @@ const USUAL: Selection = &[
     "growth::real_broker",
     "resend::real_broker",
     COPIES,
+    METADATA,
 ];
 
 /// What the deep run repeats on two brokers, directly and through their proxy.
@@ -33,14 +34,16 @@ const TOPOLOGY: Selection = &[
     "engine::restarts::",
     HANDOVER,
     COPIES,
+    METADATA,
 ];
 /// Dead letters and redrives, for topics of every message type.
 const COPIES: &str = "copies::real_broker";
+const METADATA: &str = "state_topic::real_broker";
 const HANDOVER: &str = "engine::handover::";
 
 /// Locks, a rebalance and a comparison with Java.
 const DIRECT_SAMPLE: Selection =
-    &["engine::handover::busy", "real_broker::a_lock", "differential::a_sql_filter"];
+    &["engine::handover::busy", "real_broker::a_lock", "differential::a_sql_filter", METADATA];
 
 /// Also pulls with and without a filter, commits and idle queues.
 const PROXY_SAMPLE: Selection = &[
@@ -53,6 +56,7 @@ const PROXY_SAMPLE: Selection = &[
     "differential::a_sql_filter",
     HANDOVER,
     COPIES,
+    METADATA,
 ];
 
 /// The same everywhere: a minute's wait for a lock, and a test with its own broker.
@@ -72,12 +76,12 @@ const STATE_TOPIC: Selection = &["group::state::rocketmq"];
 const VARIABLE: &str = "KEYLANE_ROCKETMQ";
 pub(super) const SUITES: &[Suite] = &[
     Suite {
-        package: "keylane-rocketmq",
+        binary: "keylane-rocketmq::it",
         variable: VARIABLE,
         selections: &[USUAL, TOPOLOGY, &[SECURE]],
     },
     Suite {
-        package: "keylane-cli",
+        binary: "keylane-cli::it",
         variable: VARIABLE,
         selections: &[COMMANDS, SCHEMA_CRASH, STATE_TOPIC],
     },
@@ -128,7 +132,10 @@ fn test_topologies(proxied: &Running, place: &Place, depth: Depth) -> Ended {
             continue;
         }
         let mut group = tests("keylane-cli", running)?;
-        group.args(STATE_TOPIC).env(nextest::THREADS, "2").envs(crate::releases::build_command()?);
+        group
+            .args(STATE_TOPIC)
+            .env(nextest::THREADS, "2")
+            .envs(crate::releases::build_command(depth)?);
         group.envs(running.proxy.iter().map(|proxy| ("KEYLANE_ROCKETMQ_PROXY", proxy)));
         nextest::run(group)?;
     }

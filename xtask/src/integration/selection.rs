@@ -7,14 +7,15 @@ use std::collections::BTreeSet;
 
 use crate::ci::skips::Skipped;
 
-/// The arguments with which a stage selects tests of a package's program `it`: name filters, and
+/// The arguments with which a stage selects tests of a program: name filters, and
 /// `--skip` with a filter.
 pub(crate) type Selection = &'static [&'static str];
 
-/// The tests of one package that need one broker.
+/// The tests of one program that need one broker.
 #[derive(Debug)]
 pub(crate) struct Suite {
-    pub(crate) package: &'static str,
+    /// `PACKAGE::NAME`, as nextest calls it.
+    pub(crate) binary: &'static str,
     /// The variable that names the broker, which is also the prefix of related variables.
     pub(crate) variable: &'static str,
     /// All selections of the broker's stage, including those that only `--deep` runs.
@@ -24,16 +25,15 @@ pub(crate) struct Suite {
 impl Suite {
     /// Describes each test that needs the broker and that no selection has.
     pub(crate) fn problems(&self, skipped: &[Skipped]) -> Vec<String> {
-        let Self { package, variable, selections } = self;
-        let binary = format!("{package}::it");
-        let ours = skipped.iter().filter(|it| it.binary == binary && it.reason.contains(variable));
+        let Self { binary, variable, selections } = self;
+        let ours = skipped.iter().filter(|it| it.binary == *binary && it.reason.contains(variable));
         let tests: BTreeSet<_> = ours.map(|it| it.test.as_str()).collect();
         if tests.is_empty() {
             // This check could not fail otherwise.
-            return vec![format!("{package}: no test reported that it needs {variable}")];
+            return vec![format!("{binary}: no test reported that it needs {variable}")];
         }
         let omitted = tests.iter().filter(|test| !selections.iter().any(|it| selects(it, test)));
-        omitted.map(|test| format!("{package}: {test} needs {variable}")).collect()
+        omitted.map(|test| format!("{binary}: {test} needs {variable}")).collect()
     }
 }
 
@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn a_broker_test_needs_a_selection_that_does_not_skip_it() {
         let selections: &[Selection] = &[&["engine::", "--skip", "restart::"], &["tls::"]];
-        let suite = Suite { package: "a", variable: "BROKER", selections };
+        let suite = Suite { binary: "a::it", variable: "BROKER", selections };
         let skipped = [
             ("a", "engine::reads", "BROKER"),
             ("a", "engine::restart::kills", "BROKER_RESTART"),
@@ -71,9 +71,11 @@ mod tests {
             test: test.into(),
             reason: format!("needs {needs}"),
         });
-        let expected =
-            ["a: engine::restart::kills needs BROKER", "a: memory::is_bounded needs BROKER"];
+        let expected = [
+            "a::it: engine::restart::kills needs BROKER",
+            "a::it: memory::is_bounded needs BROKER",
+        ];
         assert_eq!(suite.problems(&skipped), expected);
-        assert_eq!(suite.problems(&[]), ["a: no test reported that it needs BROKER"]);
+        assert_eq!(suite.problems(&[]), ["a::it: no test reported that it needs BROKER"]);
     }
 }

@@ -2,29 +2,35 @@
 //!
 //! ```text
 //! opponent SEED [SEEDS [FAILURES]]
+//! opponent (--goals | --save) SEED SEEDS
 //! ```
 //!
 //! One seed prints its trace. Exit status 1 if a fixed case fails, if any case breaks loss, order or
 //! *kept*, or if more than `FAILURES` cases miss another property: by default, 0.5 % of them.
+//! With `--goals`, only the misses in `goals.tsv` are allowed; `--save` writes them there.
 #![forbid(unsafe_code)]
 #![expect(clippy::print_stdout, reason = "it is a program that prints")]
 
 use std::process::ExitCode;
 
+use keylane_verify::goals::Goals;
 use keylane_verify::incidents::opponent::{self, EXAMPLES, Tally};
 
 fn main() -> ExitCode {
-    let numbers: Result<Vec<u64>, _> = std::env::args().skip(1).map(|it| it.parse()).collect();
+    let mut arguments = std::env::args().skip(1).peekable();
+    let saves = arguments.next_if_eq("--save").is_some();
+    let has_baseline = saves || arguments.next_if_eq("--goals").is_some();
+    let numbers: Result<Vec<u64>, _> = arguments.map(|it| it.parse()).collect();
     let (first, seeds, failures_max) = match numbers.as_deref() {
         Ok(&[first]) => (first, 1, 0),
         Ok(&[first, seeds]) => (first, seeds, seeds / 200),
         Ok(&[first, seeds, failures]) => (first, seeds, failures),
         _ => {
-            println!("usage: opponent SEED [SEEDS [FAILURES]]");
+            println!("usage: opponent [--goals | --save] SEED [SEEDS [FAILURES]]");
             return ExitCode::from(2);
         }
     };
-    let mut tally = Tally::default();
+    let (mut tally, mut goals, mut passes) = (Tally::default(), Goals::default(), true);
     for seed in (0..seeds).map(|nth| first.wrapping_add(nth)) {
         let comparison = opponent::run(seed);
         if seeds == 1 {
@@ -34,9 +40,24 @@ fn main() -> ExitCode {
             println!("{comparison}");
         }
         tally.add(&comparison);
+        let miss = comparison.missed_goal();
+        passes &= comparison.passes() || miss.is_some();
+        goals.add(format!("plain loop, seed {seed}"), miss);
     }
     if seeds > 1 {
         println!("{tally}");
     }
-    ExitCode::from(u8::from(tally.is_broken() || tally.failed() > failures_max))
+    if !has_baseline {
+        return ExitCode::from(u8::from(tally.is_broken() || tally.failed() > failures_max));
+    }
+    match goals.judge(saves) {
+        Ok(verdict) => {
+            println!("{verdict}");
+            ExitCode::from(u8::from(!(passes && (saves || verdict.passes()))))
+        }
+        Err(error) => {
+            println!("goals.tsv: {error}");
+            ExitCode::from(2)
+        }
+    }
 }

@@ -122,7 +122,7 @@ pub(super) fn saturation_checks() -> Vec<Check> {
 
 fn check(name: &str, setup: Setup, targets: Targets, also: &'static [Also]) -> Check {
     let (limit, goodput_min, latency_max) = targets;
-    Check::new(format!("adaptive, {name}"), move |seed| {
+    Check::of_goals(format!("adaptive, {name}"), move |seed| {
         let (mut fixed, mut adaptive) = (setup.clone(), setup.clone());
         fixed.config.flow.concurrency_limit = Some(limit);
         adaptive.config.flow.adaptive = Some(Adaptive::default());

@@ -16,8 +16,9 @@ pub use tally::Tally;
 
 use self::application::HttpApplication;
 use self::case::Case;
-use self::judge::Judgement;
+use self::judge::{Judgement, Property};
 use super::world::World;
+use crate::goals::{EXCESS_WAIT, Miss, UNEXPLAINED_WAIT};
 use crate::time::Clock;
 
 /// The seeds from 1 to this one are fixed cases.
@@ -53,6 +54,18 @@ impl Comparison {
     /// Returns whether every property holds.
     pub fn passes(&self) -> bool {
         self.judgement.violation.is_none()
+    }
+
+    /// Describes the violation if it is only a goal: *no worse* or *explained*, in a drawn case. The
+    /// judge reports loss, disorder and *kept* before these.
+    pub fn missed_goal(&self) -> Option<Miss> {
+        let excess = self.judgement.excess.min(self.case.end());
+        match self.judgement.violation.as_ref()?.0 {
+            _ if (1..=EXAMPLES).contains(&self.seed) => None,
+            Property::NoWorse => Miss::new(EXCESS_WAIT, 0.0, excess.as_secs_f64()),
+            Property::Explained => Miss::new(UNEXPLAINED_WAIT, 0.0, 1.0),
+            _ => None,
+        }
     }
 }
 

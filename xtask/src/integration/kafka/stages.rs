@@ -3,13 +3,22 @@
 use xtask::brokers::{Broker, Place};
 
 use super::faults::{self, select, test_on_cluster};
-use super::{EXPIRY, test_at, test_kills, test_tls};
+use super::{
+    CHAOS, EXPIRY, FAULTS, MOCK_FAULTS, RECOVERY, SLOW_REQUESTS, test_at, test_kills,
+    test_state_topic, test_tls,
+};
 use crate::ci::{Depth, Done, nextest};
 use crate::integration::{tests, with_broker, with_java};
 use crate::outcome::Ended;
 
 pub(crate) fn shared(depth: Depth) -> Ended<Done> {
     with_broker("kafka-shared", Place::usual(Broker::Kafka), |running, _| test_at(running, depth))
+}
+
+pub(crate) fn state(depth: Depth) -> Ended<Done> {
+    with_broker("kafka-state", Place::usual(Broker::Kafka), |running, _| {
+        test_state_topic(running, depth)
+    })
 }
 
 pub(crate) fn tls(_: Depth) -> Ended<Done> {
@@ -40,22 +49,22 @@ pub(crate) fn kfake(_: Depth) -> Ended<Done> {
 }
 
 pub(crate) fn mock_faults(depth: Depth) -> Ended<Done> {
-    faults::run(select(&["mock_cluster"])?, depth).map(|()| Done::Passed)
+    faults::run(select(MOCK_FAULTS)?, depth).map(|()| Done::Passed)
 }
 
 pub(crate) fn faults(depth: Depth) -> Ended<Done> {
-    with_java(|| test_on_cluster("kafka-faults", select(&["real_cluster"])?, depth))
+    with_java(|| test_on_cluster("kafka-faults", select(FAULTS)?, depth))
 }
 
 /// This suite has no short form.
 pub(crate) fn slow_requests(depth: Depth) -> Ended<Done> {
     let depth = depth.max(Depth::Deep);
-    with_java(|| test_on_cluster("kafka-slow-requests", select(&["slow_requests"])?, depth))
+    with_java(|| test_on_cluster("kafka-slow-requests", select(SLOW_REQUESTS)?, depth))
 }
 
 pub(crate) fn recovery(depth: Depth) -> Ended<Done> {
     with_java(|| {
-        let mut tests = select(&["recovery::", "chaos::takeover::", "--skip", "coordinator_move"])?;
+        let mut tests = select(RECOVERY)?;
         // These mostly wait for sessions to expire, so all run at once.
         tests.env(nextest::THREADS, "16");
         test_on_cluster("kafka-recovery", tests, depth)
@@ -64,7 +73,7 @@ pub(crate) fn recovery(depth: Depth) -> Ended<Done> {
 
 pub(crate) fn chaos(depth: Depth) -> Ended<Done> {
     with_java(|| {
-        let mut tests = select(&["chaos::", "coordinator_move", "--skip", "chaos::takeover::"])?;
+        let mut tests = select(CHAOS)?;
         if depth == Depth::Deep {
             // The seeded schedule delays one of these requests, and `slow_requests` each of them.
             tests.args(["--skip", "every_membership_fault"]);
