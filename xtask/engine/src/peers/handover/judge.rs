@@ -39,8 +39,12 @@ pub(super) fn misses(run: &Run, all: &[Run]) -> Vec<String> {
         }
     }
     let pause = pause_max(case);
+    // The first queue can occupy all threads for one call. The bound of levelling includes that.
+    let further = if has_metadata(case) { case.call } else { Duration::ZERO };
+    let last_queue = pause.map(|pause| pause + notice(case) + further);
     for (what, time, bound) in [
         ("took", measured.took, pause.map(|pause| pause + notice(case))),
+        ("the last queue took", measured.all_queues, last_queue),
         ("live messages waited", measured.wait, pause),
     ] {
         if let Some((time, bound)) = time.zip(bound).filter(|(time, bound)| time > bound) {
@@ -100,7 +104,7 @@ pub(super) mod tests {
     pub(in super::super) fn run(name: &str, repeats: usize, millis: u64) -> Run {
         let faults = Faults { repeats, ..Faults::default() };
         let took = Some(Duration::from_millis(millis));
-        let measured = Measured { faults, took, wait: None, recent: Some(640) };
+        let measured = Measured { faults, took, recent: Some(640), ..Measured::default() };
         Run { case: named(name), measured: Ok(measured) }
     }
 
@@ -126,6 +130,18 @@ pub(super) mod tests {
                 bounds,
                 "{name}"
             );
+        }
+    }
+
+    #[test]
+    fn the_last_moved_queue_has_a_bound_of_its_own() {
+        for (name, bound) in [("join-even-2s-state", 6_000), ("join-even-2s-level", 10_000)] {
+            let count = |millis| {
+                let all_queues = Some(Duration::from_millis(millis));
+                let measured = Ok(Measured { all_queues, ..Measured::default() });
+                misses(&Run { case: named(name), measured }, &[]).len()
+            };
+            assert_eq!((count(bound), count(bound + 1)), (0, 1), "{name}");
         }
     }
 

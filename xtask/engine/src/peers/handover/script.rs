@@ -23,9 +23,11 @@ const SETTLE: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Measured {
     pub(super) faults: Faults,
-    /// A stop: from the signal to the exit. A join: from the member's start until each of its queues
-    /// has had a call. A deploy: the longest time between two owners' calls in a queue.
+    /// A stop: from the signal to the exit. A join: from the member's start to its first call.
+    /// A deploy: the longest time between two owners' calls in a queue.
     pub(super) took: Option<Duration>,
+    /// From a joining member's start until each of its queues has had a call.
+    pub(super) all_queues: Option<Duration>,
     /// The longest time from sending a healthy key's live message to its first call.
     pub(super) wait: Option<Duration>,
     /// The calls that succeeded within [`KILL_REPEATS`] before a kill.
@@ -101,7 +103,7 @@ fn run_event(group: &mut Group<'_>, case: &Case, first: MemberId) -> Ended<Measu
     let mut measured = Measured::default();
     match case.event {
         Event::Stop => measured.took = Some(group.stop(first)?),
-        Event::Join => measured.took = Some(join(group, case)?),
+        Event::Join => return join(group, case),
         Event::Deploy => measured.took = deploy(group, case, first)?,
         Event::Steady => thread::sleep(Duration::from_secs(25)),
         Event::Kill => {
@@ -116,7 +118,7 @@ fn run_event(group: &mut Group<'_>, case: &Case, first: MemberId) -> Ended<Measu
     Ok(measured)
 }
 
-fn join(group: &mut Group<'_>, case: &Case) -> Ended<Duration> {
+fn join(group: &mut Group<'_>, case: &Case) -> Ended<Measured> {
     let pace = if case.traffic == Traffic::Sparse { Pace::Instant } else { Pace::OfCase };
     let (member, moved) = (group.start(pace)?, case.backlog().queues as usize / 2);
     group
@@ -127,7 +129,7 @@ fn join(group: &mut Group<'_>, case: &Case) -> Ended<Duration> {
     }
     let report = group.report(member);
     let waits = report.queues.values().map(|(first_us, _)| between(report.started_us, *first_us));
-    Ok(waits.max().unwrap_or_default())
+    Ok(Measured { took: waits.clone().min(), all_queues: waits.max(), ..Measured::default() })
 }
 
 fn deploy(group: &mut Group<'_>, case: &Case, first: MemberId) -> Ended<Option<Duration>> {
@@ -192,7 +194,11 @@ impl fmt::Display for Measured {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Faults { repeats, overlaps, reordered } = self.faults;
         write!(f, "{repeats} repeats, {overlaps} overlaps, {reordered} out of order")?;
-        for (what, time) in [("took", self.took), ("live messages waited", self.wait)] {
+        for (what, time) in [
+            ("took", self.took),
+            ("the last queue took", self.all_queues),
+            ("live messages waited", self.wait),
+        ] {
             if let Some(time) = time {
                 write!(f, "; {what} {:.1} s", time.as_secs_f64())?;
             }
