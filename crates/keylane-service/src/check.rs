@@ -21,6 +21,7 @@ pub mod rehearsal;
 mod report;
 mod sample;
 pub(crate) mod start;
+mod states;
 mod threads;
 
 /// Decodes a message, and drops the value.

@@ -35,7 +35,7 @@ mod signals;
 
 pub(crate) type Builder = ConsumerBuilder<Box<dyn Source>>;
 pub(crate) type Customize = Box<dyn FnOnce(Builder) -> Builder + Send>;
-type IsState = Box<dyn Fn(&keylane::Message) -> bool + Send + Sync>;
+pub(crate) type IsState = Box<dyn Fn(&keylane::Message) -> bool + Send + Sync>;
 type OnStart = Box<dyn FnOnce(&Arc<Consumer>) + Send>;
 type Started = Result<Consumer, keylane::Error>;
 type Start = Box<dyn FnOnce(Builder, Arc<Routing>, ConsumerSlot, Replies) -> Started + Send>;

@@ -24,18 +24,18 @@ const POMS: [(&str, &str); 3] = [
 ];
 
 pub(super) fn cdc(_: Depth) -> Ended<Done> {
-    run("cdc", &POMS)
+    run(&["cdc"], &POMS)
 }
 
 pub(super) fn effects(_: Depth) -> Ended<Done> {
-    run("effects", &[])
+    run(&["effects", "recipes"], &[])
 }
 
 pub(super) fn growth(_: Depth) -> Ended<Done> {
-    run("growth", &[])
+    run(&["growth"], &[])
 }
 
-fn run(script: &str, poms: &[(&str, &str)]) -> Ended<Done> {
+fn run(scripts: &[&str], poms: &[(&str, &str)]) -> Ended<Done> {
     let folder = target_folder().join("pipelines");
     let tools =
         postgres(&folder).and_then(|it| Ok((it, Environment::with("pipelines", &PACKAGES)?)));
@@ -48,15 +48,18 @@ fn run(script: &str, poms: &[(&str, &str)]) -> Ended<Done> {
         Some(path) => path,
         None => Built::program("keylane")?.command().get_program().to_owned(),
     };
-    with_broker(&format!("pipeline-{script}"), Place::usual(Broker::Kafka), |kafka, _| {
+    with_broker(&format!("pipeline-{}", scripts[0]), Place::usual(Broker::Kafka), |kafka, _| {
         for (name, pom) in poms {
             jars(&folder.join(name), pom, "the pipeline's").map_err(Failure::Other)?;
         }
-        let mut command = python.command("python")?;
-        command.args(["-B", "-u", &format!("{SCRIPTS}/{script}.py")]);
-        command.env("PIPELINE_KEYLANE", keylane).env("PIPELINE_KAFKA", &kafka.address);
-        command.env("PIPELINE_POSTGRES", postgres).env("PIPELINE_JARS", &folder);
-        must_pass(command)
+        for script in scripts {
+            let mut command = python.command("python")?;
+            command.args(["-B", "-u", &format!("{SCRIPTS}/{script}.py")]);
+            command.env("PIPELINE_KEYLANE", &keylane).env("PIPELINE_KAFKA", &kafka.address);
+            command.env("PIPELINE_POSTGRES", &postgres).env("PIPELINE_JARS", &folder);
+            must_pass(command)?;
+        }
+        Ok(())
     })
 }
 

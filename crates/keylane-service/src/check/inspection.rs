@@ -41,6 +41,8 @@ pub(super) struct Inspection {
     start_from: StartFrom,
     watch: Arc<KeyWatch>,
     verify: Verify,
+    /// Present if `newest_per_key` is on.
+    is_state: Option<crate::launch::IsState>,
     rehearsal: Option<Arc<dyn Rehearsal>>,
     /// The forwarder posts payloads as they are, and no setting says that this is intended.
     is_raw_by_default: bool,
@@ -71,7 +73,7 @@ impl Inspection {
         rehearsal: Option<Arc<dyn Rehearsal>>,
         start: Instant,
     ) -> Self {
-        let EnginePlan { settings, state, subscription, watch, workers, .. } = plan;
+        let EnginePlan { settings, state, subscription, watch, workers, is_state, .. } = plan;
         Self {
             is_raw_by_default: rehearsal.is_some()
                 && watch.keys().routing.registry.is_none()
@@ -87,6 +89,7 @@ impl Inspection {
             subscription,
             watch,
             verify,
+            is_state,
             rehearsal,
             start,
         }

@@ -66,7 +66,7 @@ pub(crate) struct EnginePlan {
     pub(crate) workers: usize,
     options: EngineOptions,
     /// Present if `newest_per_key` is on.
-    is_state: Option<IsState>,
+    pub(crate) is_state: Option<IsState>,
     sink: Option<Sink>,
     customize: Option<Customize>,
 }

@@ -132,6 +132,20 @@ fn it_suggests_the_id_that_copies_carry_and_refuses_that_of_an_entity() {
     }
 }
 
+#[test]
+fn it_counts_the_states_that_would_be_replaced() {
+    let folder = tempfile::tempdir().unwrap();
+    // Runs of five states of an order, of which the third is malformed.
+    let keys: Vec<_> = (0..40).map(|n| (n / 5 % 4).to_string()).collect();
+    let payload = |n| if n % 5 == 2 { "{" } else { r#"{"shop": 1}"# };
+    let record = |n: usize| Record::new().with_key(&keys[n]).with_payload(payload(n));
+    fill_log(folder.path(), (0..40).map(record));
+    let report = |all: &[(&str, &str)]| check(service(folder.path(), all).json::<Value>()).1;
+    let on = report(&[("newest_per_key", "true")]);
+    assert!(on.contains("replace 20 of 40") && on.contains("stored origin ids"), "{on}");
+    assert!(!report(&[]).contains("newest_per_key"));
+}
+
 /// A process that exits while librdkafka closes a client can corrupt its heap.
 #[test]
 fn its_threads_have_ended_when_it_returns() {

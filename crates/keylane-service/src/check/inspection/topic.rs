@@ -10,6 +10,7 @@ use keylane::{BoxError, Message};
 use super::super::reader::{self, Ranges, Reader};
 use super::super::rehearsal::{Fate, Fates};
 use super::super::sample::{Rarity, Tally};
+use super::super::states::States;
 use super::super::{Finding, start};
 use super::{Inspection, Reports, SAMPLED, Step, inconclusive};
 use crate::Call;
@@ -27,6 +28,7 @@ struct Sampled<'a> {
     older: Ranges,
     tally: Tally<'a>,
     fates: Fates,
+    states: States,
     /// The partitions that have had a message, numbered.
     partitions: HashMap<keylane::QueueId, u16>,
     messages: usize,
@@ -87,6 +89,7 @@ impl Inspection {
             newest,
             tally: Tally::new(topic, self.watch.keys(), &self.verify),
             fates: Fates::default(),
+            states: States::default(),
             partitions: HashMap::new(),
             messages: 0,
             with_schema: 0,
@@ -114,6 +117,7 @@ impl Inspection {
         let Sampled {
             mut tally,
             fates,
+            states,
             partitions,
             messages,
             with_schema,
@@ -145,6 +149,7 @@ impl Inspection {
             tally.explain_uniqueness(self.rarity(reader, topic, &older, &tally));
         }
         let mut findings = Vec::from_iter(gap.into_iter().chain(fates.finding(topic)));
+        findings.extend(self.is_state.as_ref().map(|_| states.finding(topic, messages)));
         if self.is_raw_by_default && with_schema * 20 > messages {
             let what = format!("{topic}: payloads name a schema, and would be posted undecoded");
             let fix =
@@ -170,6 +175,13 @@ impl Inspection {
         let partition = *sampled.partitions.entry(message.queue()).or_insert(next);
         sampled.messages += 1;
         sampled.with_schema += usize::from(crate::schema::is_named_by(message));
+        if let Some(is_state) = &self.is_state {
+            sampled.states.add(self.watch.keys(), message, || {
+                is_state(message)
+                    && (self.verify)(message).is_ok()
+                    && self.watch.may_be_state(message)
+            });
+        }
         let fate = self.rehearse(message);
         if fate != Some(Fate::Filtered) {
             sampled.tally.add(partition, message);

@@ -2,7 +2,8 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use keylane_source::{DeadLetter, Message, Position, QueueId};
+use keylane_source::states::is_republished;
+use keylane_source::{Message, Position, QueueId};
 
 use crate::config::IsState;
 use crate::pipeline::shared::chunk::{Route, Tag, Target};
@@ -42,11 +43,4 @@ impl<'a> States<'a> {
             && tag.routing_key(message) != self.fallback_key.as_deref().map(str::as_bytes)
             && tag.tenant().is_none_or(|tenant| tenant.known_name().is_some())
     }
-}
-
-/// A redrive or a broker's retry appends an old state behind newer ones.
-fn is_republished(message: &Message) -> bool {
-    // The dead letters of RocketMQ's Java client have only the second.
-    const MARKS: [&str; 2] = [DeadLetter::ORIGIN_OFFSET, "ORIGIN_MESSAGE_ID"];
-    message.attempts() > 0 || MARKS.iter().any(|name| message.headers().get(name).is_some())
 }

@@ -2,6 +2,8 @@
 //!
 //! The lane's state does not change, so a key keeps its place in line however often it is updated.
 
+use keylane_source::states::lookup_keys;
+
 use super::{Held, Lane, Lanes, Reason};
 use crate::pipeline::flow::rules::Ruling;
 use crate::pipeline::shared::tenant::Tenant;
@@ -50,7 +52,9 @@ impl Lanes {
     }
 }
 
-/// What a state is about. A lane can have several of these, through `route_by`, `order_by` or tenants.
-fn identity(Held { message, tag, .. }: &Held) -> [Option<&[u8]>; 3] {
-    [message.key(), tag.routing_key(message), tag.tenant().and_then(Tenant::known_name)]
+/// What a state is about. A lane can have several of these, through `route_by`, `order_by`, tenants or
+/// RocketMQ's sharding key.
+fn identity(Held { message, tag, .. }: &Held) -> [Option<&[u8]>; 4] {
+    let tenant = tag.tenant().and_then(Tenant::known_name);
+    [message.key(), lookup_keys(message), tag.routing_key(message), tenant]
 }
