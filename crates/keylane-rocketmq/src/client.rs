@@ -207,6 +207,11 @@ impl Client {
         link.call(self.0.access.sign(request), timeout, reply);
     }
 
+    /// How many requests to this address have a connection to themselves.
+    pub(crate) fn exclusive_requests(&self, address: &str) -> usize {
+        self.0.pool.lock().reserved(address)
+    }
+
     pub(crate) fn downgrade(&self) -> WeakClient {
         WeakClient(Arc::downgrade(&self.0))
     }

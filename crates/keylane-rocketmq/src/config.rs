@@ -159,7 +159,7 @@ impl Config {
 
     /// Where the key of a message comes from. Default: [`KeyFrom::ShardingKeyOrKeys`].
     ///
-    /// Unless this is set, the source logs one warning if `KEYS` almost never repeats.
+    /// Unless this is set, the consumer reports it if `KEYS` almost never repeats.
     #[must_use]
     pub fn key(mut self, key: KeyFrom) -> Self {
         self.key = Some(key);
@@ -239,8 +239,8 @@ impl Config {
 
     /// How often an idle or paused queue checks whether an operator has reset the group's offset,
     /// 50 ms to 10 min. Default 900 ms, so that a reset is noticed within a second. Each check
-    /// costs one small request per queue. One queue's stored offset is looked up as often, to notice
-    /// a consumer that takes no locks.
+    /// costs one or two small requests per queue. One queue's stored offset is looked up as often, to
+    /// notice a consumer that takes no locks.
     #[must_use]
     pub fn check_every(mut self, interval: Duration) -> Self {
         self.check_every = interval;

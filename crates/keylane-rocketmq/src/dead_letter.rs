@@ -4,6 +4,7 @@ use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
 use crossbeam_channel::Sender;
+use keylane_source::origin::{FIRST_PLACE, first_place};
 use keylane_source::{Ack, DeadLetter, DeadLetterSink, Message};
 
 use crate::client::Client;
@@ -172,9 +173,13 @@ fn outgoing(letter: &DeadLetter) -> Outgoing {
 fn with_origin(dead: Outgoing, message: &Message) -> Outgoing {
     let queue = message.queue();
     let is_retry = dead.get(RETRY_TOPIC).is_some();
-    if is_retry || dead.get(DeadLetter::ORIGIN_TOPIC) == Some(queue.topic()) {
-        return dead;
-    }
+    let dead = match dead.get(DeadLetter::ORIGIN_TOPIC) {
+        Some(topic) if is_retry || topic == queue.topic() => return dead,
+        // In these two cases the origin headers would give the copy another origin id.
+        None if is_retry => return dead.property(FIRST_PLACE, first_place(message)),
+        Some(_) => dead.property(FIRST_PLACE, first_place(message)),
+        None => dead,
+    };
     dead.property(DeadLetter::ORIGIN_TOPIC, queue.topic())
         .property(DeadLetter::ORIGIN_BROKER, queue.broker().unwrap_or_default())
         .property(DeadLetter::ORIGIN_PARTITION, queue.index().to_string())
@@ -186,6 +191,13 @@ fn with_origin(dead: Outgoing, message: &Message) -> Outgoing {
 pub(crate) fn revived(message: &Message) -> Outgoing {
     let body = message.payload_bytes().filter(|_| message.headers().get(EMPTY_BODY).is_none());
     let mut outgoing = copy(message, body.cloned().unwrap_or_default());
+    // A letter of 0.1.7 or earlier can have the id of its batch in place of its own.
+    if let (Some(stored), Some(own)) = (outgoing.get(UNIQUE_ID), outgoing.get(DLQ_ORIGIN_ID))
+        && producer(stored).is_some_and(|it| producer(own) == Some(it))
+    {
+        let own = own.to_owned();
+        outgoing = outgoing.property(UNIQUE_ID, own);
+    }
     let marks = [
         EMPTY_BODY,
         TRANSFER,
@@ -201,11 +213,16 @@ pub(crate) fn revived(message: &Message) -> Outgoing {
     outgoing
 }
 
+/// Java's ids name the producer's address, process and class loader, and end with a time and a counter.
+fn producer(id: &str) -> Option<&str> {
+    matches!(id.len(), 32 | 56).then(|| id.get(..id.len() - 12))?
+}
+
 /// The message's properties and flag, with this body.
 fn copy(message: &Message, body: Bytes) -> Outgoing {
     let mut copy = Outgoing::new(body);
     // What would delay the copy, or be taken for the broker's own bookkeeping, stays behind.
-    let dropped = [DELAY, TRANSACTION_PREPARED, RECONSUME_TIME, MAX_RECONSUME_TIMES, MESSAGE_ID];
+    let dropped = [DELAY, TRANSACTION_PREPARED, RECONSUME_TIME, MAX_RECONSUME_TIMES];
     for (name, value) in message.headers().iter() {
         let (name, value) = (text(name), text(value.unwrap_or_default()));
         if name == FLAG {
@@ -214,7 +231,11 @@ fn copy(message: &Message, body: Bytes) -> Outgoing {
             copy.properties.push((name, value));
         }
     }
-    copy
+    // Otherwise the broker would give each copy a new id.
+    match copy.get(MESSAGE_ID).filter(|_| copy.get(UNIQUE_ID).is_none()).map(str::to_owned) {
+        Some(id) => copy.property(UNIQUE_ID, id),
+        None => copy,
+    }
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -277,7 +298,7 @@ mod tests {
         assert_eq!(dead.get("ORIGIN_MESSAGE_ID"), Some("O"));
         let unnamed = outgoing(&letter(&[("keylane.message_id", "M")], ""));
         assert_eq!(unnamed.get("ORIGIN_MESSAGE_ID"), Some("M"));
-        assert_eq!(unnamed.get("keylane.message_id"), None);
+        assert_eq!(["UNIQ_KEY", "keylane.message_id"].map(|it| unnamed.get(it)), [Some("M"); 2]);
     }
 
     #[test]

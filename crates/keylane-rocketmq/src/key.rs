@@ -1,12 +1,9 @@
 //! Which of a message's properties is its key.
 
-use std::collections::HashSet;
-use std::hash::{BuildHasher, RandomState};
-
 use bytes::Bytes;
-use keylane_source::{Message, QueueId};
+use keylane_source::QueueId;
 
-use crate::wire::properties::{KEYS, LITE_TOPIC, SHARDING_KEY};
+use crate::wire::properties::{GO_SHARDING_KEY, KEYS, LITE_TOPIC, SHARDING_KEY};
 
 /// Where a message's key comes from.
 ///
@@ -15,8 +12,8 @@ use crate::wire::properties::{KEYS, LITE_TOPIC, SHARDING_KEY};
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum KeyFrom {
-    /// `__SHARDINGKEY` (version 5's message group) if present, else the message's lite topic
-    /// (`__LITE_TOPIC`), else the whole of `KEYS`.
+    /// The sharding key if present: `__SHARDINGKEY` (version 5's message group), or the Go client's
+    /// `SHARDING_KEY`. Else the message's lite topic (`__LITE_TOPIC`), else the whole of `KEYS`.
     ///
     /// Java's `MessageQueueSelector` sets no sharding key. If `KEYS` is unique per message, no order
     /// is kept: use [`ShardingKeyOrQueue`](Self::ShardingKeyOrQueue).
@@ -28,7 +25,7 @@ pub enum KeyFrom {
     FirstKey,
     /// The property of this name.
     Property(String),
-    /// `__SHARDINGKEY` if present, else the queue's name, so that messages without a sharding key
+    /// The sharding key if present, else the queue's name, so that messages without a sharding key
     /// keep their queue's order, as with Java's orderly listener. `KEYS` is ignored.
     ///
     /// A message with a sharding key is not ordered relative to one without.
@@ -41,44 +38,21 @@ impl KeyFrom {
         let get = |name: &str| {
             properties.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone())
         };
+        let sharding_key = || get(SHARDING_KEY).or_else(|| get(GO_SHARDING_KEY));
         match self {
             Self::ShardingKeyOrKeys => {
-                get(SHARDING_KEY).or_else(|| get(LITE_TOPIC)).or_else(|| get(KEYS))
+                sharding_key().or_else(|| get(LITE_TOPIC)).or_else(|| get(KEYS))
             }
             Self::Keys => get(KEYS),
             Self::FirstKey => get(KEYS).and_then(|keys| first_word(&keys)),
             Self::Property(name) => get(name),
-            Self::ShardingKeyOrQueue => get(SHARDING_KEY),
+            Self::ShardingKeyOrQueue => sharding_key(),
         }
     }
 
     /// The key of the queue's messages that lack the property.
     pub(crate) fn fallback(&self, queue: QueueId) -> Option<Bytes> {
         (*self == Self::ShardingKeyOrQueue).then(|| queue.to_string().into())
-    }
-}
-
-/// Samples a topic's first messages to see whether `KEYS` repeats.
-#[derive(Debug, Default)]
-pub(crate) struct KeySample {
-    hasher: RandomState,
-    distinct: HashSet<u64>,
-    messages: usize,
-}
-
-impl KeySample {
-    pub(crate) const SIZE: usize = 512;
-
-    /// Once the sample is complete, returns whether almost every message had its own `KEYS`.
-    pub(crate) fn add(&mut self, messages: &[Message]) -> Option<bool> {
-        for message in messages.iter().take(Self::SIZE - self.messages) {
-            self.messages += 1;
-            let has = |name| message.headers().get(name).is_some();
-            if !has(SHARDING_KEY) && !has(LITE_TOPIC) {
-                self.distinct.extend(message.key().map(|keys| self.hasher.hash_one(keys)));
-            }
-        }
-        (self.messages == Self::SIZE).then(|| self.distinct.len() * 100 >= Self::SIZE * 99)
     }
 }
 

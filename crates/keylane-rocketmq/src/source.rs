@@ -45,7 +45,6 @@ use keylane_source::{
 
 use crate::channel::receive;
 use crate::client::{Client, now_ms};
-use crate::key::KeySample;
 use crate::trace::{Trace, TraceCounters};
 use crate::wire::body::{ConsumerData, HeartbeatData, SubscriptionData};
 use crate::{Config, Error};
@@ -67,9 +66,11 @@ use starts::Starts;
 use subscriptions::Subscriptions;
 
 mod acknowledged;
+mod advice;
 mod ask;
 mod begins;
 mod bounds;
+mod checks;
 mod close;
 mod commits;
 mod ends;
@@ -126,8 +127,6 @@ pub(crate) struct Member {
     /// By topic.
     readings: HashMap<String, Arc<Reading>>,
     subscriptions: Subscriptions,
-    /// By topic, until its keys are judged. Empty if the user chose the key.
-    key_samples: HashMap<String, KeySample>,
     started_ms: i64,
     /// Another member subscribes to something else.
     mismatch: Option<SourceError>,
@@ -192,11 +191,9 @@ impl RocketMqSource {
         let client_id = own_id.clone().unwrap_or_else(|| unique_id.clone());
         let started_ms = now_ms();
         let subscriptions = Subscriptions::new(&config, started_ms);
-        let sampled = config.subscriptions.iter().filter(|_| config.key.is_none());
         let member = Member {
             group: Group::new(&config, client_id.clone(), Instant::now()),
             readings: subscriptions.iter().map(|data| reading(&config, data)).collect(),
-            key_samples: sampled.map(|(topic, _)| (topic.clone(), KeySample::default())).collect(),
             trace: config.traces.then(|| Trace::start(&config, random())).transpose()?,
             subscriptions,
             started_ms,
@@ -372,7 +369,7 @@ impl Member {
         let (plan, again_at) = queue.plan_check(self.config.check_every, now);
         self.alarms.extend(again_at.map(|at| Reverse((at, id))));
         if let Some(plan) = plan {
-            self.ask_pull(id, plan, now);
+            self.start_check(id, plan, now);
         }
     }
 

@@ -1,4 +1,4 @@
-//! Samples a topic's keys and predicts its speed-up, for `keylane analyze` and a service's check.
+//! Samples a topic's keys and predicts its speed-up, for health, `keylane analyze` and a service's check.
 //!
 //! **This is not a stable API.**
 
@@ -6,10 +6,12 @@ use std::ops::{ControlFlow, Range};
 
 use crate::{Message, Position, QueueId, SourceError, TopicClient, read_range};
 
+mod evidence;
 mod sample;
 mod schedule;
 mod stats;
 
+pub use evidence::{REPEAT_SAMPLE_MIN, REPEAT_WARNING_MIN, Repeats, Share, hardly_repeat};
 pub use sample::Sample;
 pub use schedule::{Prediction, THROUGHPUT_MAX, predict};
 pub use stats::{HotKey, KeyStats};

@@ -42,6 +42,8 @@
 #![forbid(unsafe_code)]
 
 #[doc(hidden)]
+pub mod advice;
+#[doc(hidden)]
 pub mod analysis;
 mod dead_letter;
 mod emptied;

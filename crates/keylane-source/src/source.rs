@@ -141,6 +141,12 @@ pub trait Source: Send {
         0
     }
 
+    /// The fix that the engine's warning names. Not a stable API. Default: `None`.
+    #[doc(hidden)]
+    fn advice(&self, _symptom: crate::advice::Symptom<'_>) -> Option<&'static str> {
+        None
+    }
+
     /// The name of the option that would let this source store metadata, if it is not set. The
     /// warning about redelivered messages names it. Default: `None`.
     fn metadata_option(&self) -> Option<&'static str> {
@@ -260,6 +266,10 @@ impl<S: Source + ?Sized> Source for Box<S> {
     }
     fn metadata_max(&self) -> usize {
         (**self).metadata_max()
+    }
+
+    fn advice(&self, symptom: crate::advice::Symptom<'_>) -> Option<&'static str> {
+        (**self).advice(symptom)
     }
 
     fn metadata_option(&self) -> Option<&'static str> {

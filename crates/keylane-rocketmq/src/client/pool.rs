@@ -44,6 +44,11 @@ impl<L> Pool<L> {
         Self { slots: HashMap::new() }
     }
 
+    /// How many links to this address are reserved.
+    pub(super) fn reserved(&self, address: &str) -> usize {
+        self.slots.get(address).into_iter().flatten().filter(|slot| !slot.is_free()).count()
+    }
+
     /// Reserves a free link to this address, or a new one from `open`.
     pub(super) fn reserve(
         &mut self,
@@ -84,5 +89,6 @@ mod tests {
         assert_eq!(*reserve(IDLE_MAX / 2, 3).0, 2);
         assert_eq!(*reserve(IDLE_MAX, 4).0, 2);
         assert_eq!(*reserve(IDLE_MAX * 2, 5).0, 5);
+        assert_eq!((pool.reserved("a"), pool.reserved("b")), (1, 0));
     }
 }

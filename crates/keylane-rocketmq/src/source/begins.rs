@@ -1,6 +1,6 @@
 //! The first offset of each queue, which the engine compares with a blocked message.
 //!
-//! Every response to a pull has it, including the reset checks of a paused queue.
+//! Every response to a pull has it, and the checks of a paused queue send one periodically.
 
 use std::collections::HashMap;
 use std::sync::Arc;

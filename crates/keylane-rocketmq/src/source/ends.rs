@@ -22,12 +22,16 @@ impl Member {
         self.ends_due = now + POLL_EVERY;
         let is_stale = |heard: Option<Instant>| heard.is_none_or(|at| now >= at + POLL_EVERY);
         for known in self.queues.values().filter(|q| q.is_held() && is_stale(q.heard_at())) {
-            let (queue, outbox) = (known.id, self.outbox.clone());
-            let Some(address) = self.group.master_of(queue) else { continue };
-            self.client.ask(address, request::max_offset(queue), reply::offset, move |answer| {
-                let _ = outbox.send(Incoming::End { queue, answer });
-            });
+            self.request_end(known.id);
         }
+    }
+
+    pub(super) fn request_end(&self, queue: QueueId) {
+        let Some(address) = self.group.master_of(queue) else { return };
+        let outbox = self.outbox.clone();
+        self.client.ask(address, request::max_offset(queue), reply::offset, move |answer| {
+            let _ = outbox.send(Incoming::End { queue, answer });
+        });
     }
 
     pub(super) fn end_came(&mut self, queue: QueueId, end: Result<Position, Error>, now: Instant) {

@@ -7,7 +7,8 @@
 //! - Without a filter, the pull is registered. If it skips an offset, it is repeated inline.
 //! - With a filter, the pull is inline. Before its messages are delivered, a registered pull at the
 //!   end of the queue verifies access.
-//! - A check for an offset reset has an inline filter that matches nothing, so it fetches no message.
+//! - A check for an offset reset is inline. Brokers keep an inline filter for the group's lag metrics,
+//!   so it is always the user's.
 //! - Brokers ignore an inline SQL filter that does not compile, so it is checked first.
 //!
 //! A proxy discards responses behind a large one. There, a pull of a backlog has a connection to
@@ -26,7 +27,6 @@ use super::pull::{Found, Gaps, Pulled, Reading, reset_to};
 use super::queue::PullPlan;
 use crate::Error;
 use crate::client::{Connection, Reply, WeakClient};
-use crate::filter::Filter;
 use crate::wire::Frame;
 use crate::wire::body::SubscriptionData;
 use crate::wire::code::answer;
@@ -37,8 +37,8 @@ use crate::wire::request::{self, Request};
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 /// What a long poll requests from a proxy. It gets at least one message, and the rest is a backlog.
 const PROXY_POLL_BYTES: usize = 2_048;
-/// A tag that no producer uses.
-const NO_TAG: &str = "keylane.matches-no-message";
+/// While this many connections to a proxy are reserved, checks use the shared one.
+const PROXY_CHECKS_MAX: usize = 64;
 /// The remark of a broker without `enablePropertyFilter`.
 const SQL_DISABLED: &str = "does not support consumer to filter";
 
@@ -55,8 +55,14 @@ impl Member {
         let is_proxy = self.group.is_proxy(&address);
         // A proxy makes every pull inline, so a registered one would verify nothing.
         let plan = PullPlan { verifies_access: plan.verifies_access && !is_proxy, ..plan };
+        // Such a check returns a whole message.
+        let checks_backlog = || {
+            plan.is_check
+                && self.queues.get(&queue).is_some_and(|known| known.has_backlog())
+                && self.client.exclusive_requests(&address) < PROXY_CHECKS_MAX
+        };
         let (connection, bytes_requested) = match is_proxy {
-            true if plan.fetches => (Connection::Exclusive, bytes_max),
+            true if plan.fetches || checks_backlog() => (Connection::Exclusive, bytes_max),
             true => (Connection::Shared, bytes_max.min(PROXY_POLL_BYTES)),
             false => (Connection::Shared, bytes_max),
         };
@@ -80,7 +86,7 @@ impl Member {
         });
         let reading = &exchange.reading;
         if plan.is_check {
-            exchange.check_reset();
+            exchange.pull_inline();
         } else if let Some(rest) = self.queues.get(&queue).and_then(|known| known.rest()) {
             let reply = exchange.reply(|this, frame| this.finish(this.read(&frame)));
             self.client.replay(&exchange.address, rest.clone(), reply);
@@ -119,16 +125,6 @@ struct Exchange {
 }
 
 impl Exchange {
-    /// The response has the queue's bounds and any reset. The broker scans a bounded part of the
-    /// queue's index for the tag, by default 800 entries.
-    fn check_reset(self: &Arc<Self>) {
-        let nothing = Filter::Expression(NO_TAG.into())
-            .subscription(self.queue.topic(), self.subscription.sub_version);
-        let reply = self.reply(|this, frame| this.finish(this.read(&frame)));
-        let pull = request::Pull { inline: Some(&nothing), ..self.pull() };
-        self.call(request::pull(pull), Duration::ZERO, reply);
-    }
-
     fn check_filter(self: &Arc<Self>) {
         let reply = self.reply(|this, frame| {
             let SubscriptionData { topic, sub_string: sql, .. } = &*this.subscription;

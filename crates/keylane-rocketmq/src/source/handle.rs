@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::time::Instant;
 
-use keylane_source::{Committed, Message, Position, QueueId, SourceError, SourceEvent, Watermark};
+use keylane_source::{Committed, Position, QueueId, SourceError, SourceEvent, Watermark};
 
 use super::Member;
 use super::group::Verdict;
@@ -12,7 +12,6 @@ use super::incoming::{Incoming, LookUp};
 use super::pull::{Found, Pulled};
 use super::queue::{Next, Queue, Turn};
 use super::subscriptions::{Comparison, describe};
-use crate::key::KeySample;
 use crate::wire::body::Connections;
 use crate::wire::code::answer;
 use crate::{Error, Route};
@@ -62,6 +61,7 @@ impl Member {
             Incoming::Checked { queue, turn, asked, answer } => {
                 self.checked(queue, turn, asked, answer, now);
             }
+            Incoming::CheckLookup(lookup) => self.continue_check(lookup, now),
             Incoming::Committed { commit, answer } => self.committed(commit, answer, now),
             Incoming::ReadBack { commit, answer } => self.read_back(commit, answer),
             Incoming::Claimants { address, answer } => self.claimants_came(&address, answer, now),
@@ -329,7 +329,6 @@ impl Member {
         self.note_reachability(id, answer.as_ref().err(), now);
         match &answer {
             Ok(Pulled::Reset { to }) => return self.follow_reset(id, *to),
-            Ok(Pulled::Found(found)) => self.sample_keys(id.topic(), &found.messages),
             Err(error) if error.is_configuration() => {
                 return self.errors.push_back(error.clone().into());
             }
@@ -374,23 +373,6 @@ impl Member {
                 self.alarms.push(Reverse((at, id)));
             }
             Next::Stale => {}
-        }
-    }
-
-    fn sample_keys(&mut self, topic: &str, messages: &[Message]) {
-        match self.key_samples.get_mut(topic).and_then(|sample| sample.add(messages)) {
-            None => {}
-            Some(false) => drop(self.key_samples.remove(topic)),
-            Some(true) => {
-                self.key_samples.clear();
-                log::warn!(
-                    "topic {topic}: KEYS almost never repeats in {} messages. If it does not \
-                     identify the ordered entity, order is lost: set rocketmq.key to \
-                     sharding_key_or_queue, or in code Config::key to \
-                     KeyFrom::ShardingKeyOrQueue. Any explicit key disables this warning",
-                    KeySample::SIZE
-                );
-            }
         }
     }
 }

@@ -30,6 +30,7 @@ use crate::client::now_ms;
 use crate::config::StateTopic;
 use crate::{Config, RocketMqTopics};
 use keeper::{Action, Keeper};
+use key_rule::KeyRule;
 use ledger::{QueueRecord, Token};
 use locator::Locator;
 use pool::Pool;
@@ -40,6 +41,7 @@ use writer::Writer;
 #[cfg(test)]
 mod checker;
 mod keeper;
+mod key_rule;
 mod ledger;
 mod locator;
 mod pool;
@@ -117,6 +119,7 @@ struct Shared {
     /// The keeper's actions are carried out by the source thread.
     waker: SourceWaker,
     writer: Writer,
+    key_rule: KeyRule,
     /// The engine takes no locks. Two members can then read a queue at once, so this one is an outsider.
     is_unlocked: AtomicBool,
 }
@@ -127,7 +130,8 @@ impl Shared {
         self.waker.wake();
     }
 
-    fn publish(self: &Arc<Self>, record: QueueRecord) {
+    fn publish(self: &Arc<Self>, mut record: QueueRecord) {
+        self.key_rule.bind(&mut record);
         // The writer keeps the callback, so a strong reference would keep its thread running.
         let (shared, queue, token) = (Arc::downgrade(self), record.queue.clone(), record.token);
         self.writer.send(&Record::Queue(record), move |outcome| {
@@ -172,8 +176,9 @@ impl Handover {
     ) -> Result<Self, SourceError> {
         // A service's group may have members of 0.1.7, which distrust an offset that is held back.
         let keeper = Mutex::new(Keeper::new(random(), !topic.is_of_service));
-        let shared =
-            Arc::new(Shared { keeper, waker, writer, is_unlocked: AtomicBool::new(false) });
+        let key_rule = KeyRule::new(config.key.clone().unwrap_or_default(), topic.is_of_service);
+        let is_unlocked = AtomicBool::new(false);
+        let shared = Arc::new(Shared { keeper, waker, writer, key_rule, is_unlocked });
         let context = Context::new(Arc::clone(&shared), clients, config, topic);
         let workers = Pool::start(context, config.subscriptions[0].0.clone())?;
         let (polled, deferred, awaited) = Default::default();

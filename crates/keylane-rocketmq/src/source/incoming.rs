@@ -100,6 +100,7 @@ pub(crate) enum Incoming {
         asked: Position,
         answer: Result<Pulled, Error>,
     },
+    CheckLookup(super::checks::Lookup),
     Committed {
         commit: Commit,
         answer: Result<(), Error>,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use keylane_source::advice::Symptom;
 use keylane_source::{
     Commit, FetchLimits, MessageTracer, Position, QueueId, QueueLocks, SeekTo, Source, SourceError,
     SourceEvent, SourceStatus, SourceWaker,
@@ -79,6 +80,10 @@ impl Source for RocketMqSource {
         let is_storing = self.member.config.state_topic.is_some()
             && self.handover.as_deref().is_none_or(Handover::is_storing);
         if is_storing { METADATA_MAX } else { 0 }
+    }
+
+    fn advice(&self, symptom: Symptom<'_>) -> Option<&'static str> {
+        super::advice::advice(&self.member.config, symptom)
     }
 
     fn metadata_option(&self) -> Option<&'static str> {

@@ -1,6 +1,7 @@
 //! What the answer to a pull says. No I/O, no clock; runs on the thread that read the answer.
 
 use std::collections::HashSet;
+use std::mem;
 
 use bytes::Bytes;
 use keylane_source::{EndOffset, Headers, Message, Offset, Position, QueueId};
@@ -12,7 +13,7 @@ use crate::wire::{Frame, WireError, properties};
 use crate::{Error, KeyFrom, Unreadable};
 
 /// The header under which the id of a message is given out that has no `UNIQ_KEY`.
-pub(crate) const MESSAGE_ID: &str = "keylane.message_id";
+pub(crate) const MESSAGE_ID: &str = keylane_source::origin::BROKER_ID;
 /// The header under which a producer's own flag is given out, where it is not zero.
 pub(crate) const FLAG: &str = "keylane.flag";
 
@@ -217,7 +218,11 @@ impl Reading {
         offset: Offset,
         fallback_key: Option<&Bytes>,
     ) -> Option<Message> {
-        let mut list: Vec<(Bytes, Bytes)> = properties::decode(&stored.properties).collect();
+        // A broker appends a batch's id to each message's own, and keeps only the last in a copy.
+        let mut has_id = false;
+        let mut list: Vec<(Bytes, Bytes)> = properties::decode(&stored.properties)
+            .filter(|(name, _)| name != properties::UNIQUE_ID || !mem::replace(&mut has_id, true))
+            .collect();
         let get = |name: &str| list.iter().find(|(known, _)| known == name);
         if !self.tags.is_empty() {
             let tag = get(properties::TAGS).map(|(_, tag)| tag);
@@ -230,7 +235,7 @@ impl Reading {
             return None;
         }
         let key = self.key.select(&list).or_else(|| fallback_key.cloned());
-        if get(properties::UNIQUE_ID).is_none() {
+        if !has_id {
             list.push((Bytes::from_static(MESSAGE_ID.as_bytes()), message_id(&stored).into()));
         }
         if let Some(fault) = &stored.fault {

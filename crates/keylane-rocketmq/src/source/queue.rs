@@ -212,6 +212,10 @@ impl Queue {
         self.reading()?.rest.as_deref()
     }
 
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.reading().is_some_and(Reading::has_more)
+    }
+
     pub(crate) fn is_revoking(&self) -> bool {
         matches!(self.phase, Phase::Revoking { .. })
     }
@@ -412,6 +416,12 @@ impl Queue {
         let again_at = if now < due { due } else { now + every };
         check.at = Some(again_at);
         (plan, Some(again_at))
+    }
+
+    /// Ends a check that has sent no pull. `None`: it is stale.
+    pub(crate) fn end_check(&mut self, turn: Turn) -> Option<()> {
+        let Phase::Reading(reading) = &mut self.phase else { return None };
+        (self.turn == turn).then(|| reading.check.under_way = false)
     }
 
     /// A check was answered. Messages are left to the pulls, and so is trouble.

@@ -8,6 +8,8 @@ const AFTER_VALUE: u8 = 2;
 /// The names that mean something to brokers and clients.
 pub(crate) const KEYS: &str = "KEYS";
 pub(crate) const SHARDING_KEY: &str = "__SHARDINGKEY";
+/// What the Go client writes instead.
+pub(crate) const GO_SHARDING_KEY: &str = "SHARDING_KEY";
 pub(crate) const LITE_TOPIC: &str = "__LITE_TOPIC";
 pub(crate) const TAGS: &str = "TAGS";
 pub(crate) const UNIQUE_ID: &str = "UNIQ_KEY";

@@ -1,5 +1,6 @@
 //! Copies of stored messages: dead letters in an ordinary topic, and redrives.
 
+use std::collections::HashSet;
 use std::sync::mpsc;
 
 use keylane_rocketmq::{Access, Client, Outgoing, RocketMqDeadLetters, RocketMqTopics};
@@ -12,6 +13,7 @@ use keylane_source::{
 use crate::apache::Apache;
 use crate::broker::frame::Frame;
 use crate::broker::{Cluster, What};
+use crate::differential::clients::java;
 use crate::engine::until;
 use crate::member::{Member, cluster, queue};
 use crate::real::{self, Real, real};
@@ -196,4 +198,70 @@ fn real_broker_with_lite_topics_serves_them_through_their_parent() {
         message.headers().get("INNER_MULTI_QUEUE_OFFSET").flatten().unwrap().to_vec()
     };
     assert_eq!(all.iter().map(number).collect::<Vec<_>>(), [b"0", b"0", b"1", b"2", b"1", b"3"]);
+}
+
+fn ids(messages: &[Message]) -> Vec<[String; 2]> {
+    messages.iter().map(|it| [it.origin_id(), it.origin_id_from("UNIQ_KEY")]).collect()
+}
+
+/// Dead-letters the messages one by one, redrives them to this queue, and returns the copies.
+fn round_trip(real: &Real, name: &str, messages: &[Message], to: QueueId) -> Vec<Message> {
+    let (dead, mut topics) = (typed_topic(real, name, "NORMAL"), topics(real));
+    let mut sink =
+        RocketMqDeadLetters::to_topic([&real.server], dead.topic(), real::access()).unwrap();
+    messages.chunks(1).for_each(|one| store(&mut sink, one).unwrap());
+    let (end, count) = (real.client.max_offset(to).unwrap().get(), messages.len() as u64);
+    let redrive = Redrive::plan(&mut topics, letters(real, dead, count), Some(to.topic())).unwrap();
+    redrive.send(&mut topics, |_| Ok(())).unwrap();
+    read_all(real, to, end + count).split_off(usize::try_from(end).unwrap())
+}
+
+#[test]
+fn real_broker_keeps_the_ids_of_a_java_batch_in_a_redrive() {
+    let Some(real) = real("real_broker_keeps_the_ids_of_a_java_batch_in_a_redrive", 2) else {
+        return;
+    };
+    let queue = typed_topic(&real, "bank", "NORMAL");
+    java(&real.group, &["batch", &real.server, queue.topic(), "10"]).unwrap();
+    let sent = read_all(&real, queue, 10);
+    assert_eq!(ids(&sent).concat().into_iter().collect::<HashSet<_>>().len(), 20);
+    assert_eq!(ids(&round_trip(&real, "dead", &sent[5..], queue)), ids(&sent[5..]));
+}
+
+#[test]
+fn real_broker_keeps_the_ids_of_unnamed_messages_across_topics() {
+    let test = "real_broker_keeps_the_ids_of_unnamed_messages_across_topics";
+    let Some(real) = real(test, 2) else { return };
+    let [queue, other] = ["bank", "other"].map(|name| typed_topic(&real, name, "NORMAL"));
+    real.client.send_batch(queue, &["+100"; 3].map(Outgoing::new)).unwrap();
+    let sent = read_all(&real, queue, 3);
+    let moved = round_trip(&real, "dead", &sent, other);
+    let returned = round_trip(&real, "dead-again", &moved, queue);
+    assert_eq!([ids(&moved), ids(&returned)], [ids(&sent), ids(&sent)]);
+}
+
+#[test]
+fn real_broker_keeps_the_ids_of_a_retry_topics_message() {
+    let Some(real) = real("real_broker_keeps_the_ids_of_a_retry_topics_message", 2) else { return };
+    let queue = typed_topic(&real, "bank", "NORMAL");
+    let headers = [("RETRY_TOPIC", Some(queue.topic())), ("UNIQ_KEY", Some("U"))];
+    let retry = QueueId::on_broker("%RETRY%g", queue.broker().unwrap(), 0);
+    let retried = Message::new(retry, Offset::ZERO).with_payload("+100");
+    let sent = [retried.with_headers(headers.into_iter().collect())];
+    assert_eq!(ids(&round_trip(&real, "dead", &sent, queue)), ids(&sent));
+}
+
+#[test]
+fn a_letter_that_has_its_batchs_id_gets_its_own_back() {
+    let [own, batch] = ["7F00000152D018B4AAC2037A1C5D0003", "7F00000152D018B4AAC2037A1C5E000A"];
+    let of_broker = "7F00000100002A9F00000000000004D2";
+    for (origin, expected) in [(own, own), (of_broker, batch)] {
+        let cluster = cluster(1);
+        let headers = [("UNIQ_KEY", Some(batch)), ("DLQ_ORIGIN_MESSAGE_ID", Some(origin))];
+        let letter = Message::new(queue("a", 0), Offset::ZERO).with_payload("+100");
+        let mut topics = RocketMqTopics::new(Client::new([&cluster.name_server]).unwrap());
+        topics.publish("t", &[letter.with_headers(headers.into_iter().collect())]).unwrap();
+        let copy = topics.read(queue("a", 0), Offset::ZERO.into()).unwrap().messages.remove(0);
+        assert_eq!(copy.headers().get("UNIQ_KEY"), Some(Some(expected.as_bytes())));
+    }
 }

@@ -18,7 +18,7 @@ use crate::real::{create_topic, is_before_5, is_behind_a_proxy, is_deep};
 use clients::{ALL, Kind, Options, Running, java};
 use run::{Observed, Pair, Run, equal, expect};
 
-mod clients;
+pub(crate) mod clients;
 mod run;
 
 const LATEST: Options = Options { start: StartFrom::Latest, ..ALL };
@@ -287,6 +287,22 @@ fn a_disabled_group_receives_nothing() {
     blocked_until_allowed(&pair, "*", "consumeEnable=false", |run, allowed| {
         run.configure_group(json!({"consumeEnable": allowed}));
     });
+}
+
+#[test]
+fn the_attempt_limit_applies_although_no_message_succeeds() {
+    let Some(pair) = Pair::with_queues(1) else { return };
+    let observed = pair.same(|run| {
+        if matches!(run.kind, Kind::Java) && is_behind_a_proxy() {
+            create_topic(&run.real.client, &format!("%RETRY%{}", run.real.group), 1);
+        }
+        let poison = |order: u8| Outgoing::new("poison").sharding_key(order.to_string());
+        run.send(&Vec::from_iter((0..10).map(poison)));
+        let mut observed = run.finish(run.start(ALL));
+        observed.calls.values_mut().for_each(|calls| calls.sort());
+        observed
+    });
+    assert_eq!(observed.calls.values().flatten().count(), 40);
 }
 
 #[test]

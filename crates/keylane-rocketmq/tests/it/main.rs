@@ -4,6 +4,7 @@
 #![expect(clippy::print_stdout, reason = "tests and their child processes report progress")]
 
 mod admin;
+mod advice;
 mod apache;
 mod broker;
 mod client;
@@ -22,6 +23,7 @@ mod locks;
 mod logs;
 mod member;
 mod outsiders;
+mod producers;
 mod reading;
 mod real;
 mod resend;

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::broker::{Cluster, Put, What};
 use crate::engine::until;
-use crate::member::{Member, at, cluster, commit, config, on_broker, queue};
+use crate::member::{Member, at, cluster, commit, config, on_broker, queue, unsubscribed};
 
 const V4: &str = "V4_9_7";
 const V5: &str = "V5_5_1";
@@ -219,4 +219,30 @@ fn a_failed_commit_that_is_applied_after_a_newer_one_is_repaired() {
     member.source.commit(commit(queue("a", 0), 5, 3));
     member.commit_result().1.unwrap();
     assert_eq!(cluster.committed("a", "g", "t", 0), Some(5));
+}
+
+/// A broker computes the group's lag metrics from the filter and the offset of its last pull.
+#[test]
+fn checks_of_a_paused_backlog_send_only_the_users_filter_and_position() {
+    // Only a pull reveals the second reset, which is to the committed offset.
+    for (filter, to) in [("*", 40), ("paid", 0)] {
+        let cluster = cluster(1);
+        (0..50).for_each(|_| _ = cluster.put("a", "t", 0, Put::new("x").with("TAGS", "paid")));
+        on_broker(&cluster, |a| a.offsets.insert(key(), 0));
+        let config = unsubscribed(&cluster).subscribe("t", filter).pull_messages(1);
+        let config = config.check_every(Duration::from_millis(50));
+        let mut member = Member::reading(config, &[queue("a", 0)]);
+        member.fetch();
+        member.source.pause(queue("a", 0));
+        let requests = || cluster.count("a", 11) + cluster.count("a", 14);
+        let before = requests();
+        member.until_so("it has checked", |_| requests() > before + 6);
+        on_broker(&cluster, |a| a.resets.insert(key(), to));
+        assert!(matches!(member.reset(), ResetCause::Moved { to: found } if found.to_i64() == to));
+        let seen = cluster.state().seen.clone();
+        for (_, _, pull) in seen.iter().filter(|it| it.2.contains_key("subscription")) {
+            assert_eq!(pull["subscription"], filter);
+            assert!(pull["queueOffset"].parse::<u64>().unwrap() < 10, "{pull:?}");
+        }
+    }
 }

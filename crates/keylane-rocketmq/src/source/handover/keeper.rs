@@ -308,6 +308,7 @@ impl Keeper {
             offset,
             held_back,
             metadata,
+            by_key: None,
             witness: tenure.witness,
         };
         let stored = Watermark::new(record.stored_offset()).expect("it is at most a watermark");

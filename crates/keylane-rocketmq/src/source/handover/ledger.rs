@@ -6,6 +6,8 @@ use keylane_source::{Message, SourceError};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
+use super::key_rule::ByKey;
+
 /// Names one commit. The upper bits count the queue's owners, and the lower ones count an owner's
 /// commits from a random start, so no two records have the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -79,6 +81,9 @@ pub(super) struct QueueRecord {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) held_back: bool,
     pub(super) metadata: String,
+    /// In the topic, it takes the place of `metadata` that lists keys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) by_key: Option<ByKey>,
     /// `None` if no message was fetched.
     pub(super) witness: Option<Witness>,
 }

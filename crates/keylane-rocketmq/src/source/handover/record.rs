@@ -53,9 +53,10 @@ mod tests {
     use super::*;
 
     /// Never change these files: later releases must read them.
-    const SAMPLES: [&str; 2] = [
+    const SAMPLES: [&str; 3] = [
         include_str!("../../../tests/samples/handover-0.1.7.jsonl"),
         include_str!("../../../tests/samples/handover-0.1.8.jsonl"),
+        include_str!("../../../tests/samples/handover-by-key-0.1.8.jsonl"),
     ];
 
     fn decode(text: &str) -> Option<(Record, String)> {

@@ -151,7 +151,15 @@ impl Worker {
 
     fn inspect(&mut self, lookup: Lookup, locked_at: Instant) {
         let mut inspection = Inspection { worker: self, queue: lookup.queue, locked_at };
-        let result = ledger::inherit(lookup.committed.map(|it| it.get()), &mut inspection);
+        let mut result = ledger::inherit(lookup.committed.map(|it| it.get()), &mut inspection);
+        if let Ok(Ok(record)) = result.as_mut().map(|it| it.record.as_mut())
+            && !self.context.shared.key_rule.unbind(record)
+        {
+            log::info!(
+                "{}: repeating finished messages: their keys may have changed",
+                lookup.queue
+            );
+        }
         if let Ok(Err(Some(why))) = result.as_ref().map(|it| it.record.as_ref()) {
             log::info!("{}: repeating all messages from the committed offset: {why}", lookup.queue);
         }

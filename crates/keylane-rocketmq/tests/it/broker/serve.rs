@@ -195,7 +195,8 @@ impl Broker {
     }
 
     fn query_offset(&self, request: &Frame) -> Frame {
-        match self.offsets.get(&key(request)) {
+        // A real broker also responds with a reset that no pull has received yet.
+        match self.resets.get(&key(request)).or(self.offsets.get(&key(request))) {
             Some(offset) => Frame::answer(0).with("offset", offset),
             None => Frame::answer(22),
         }

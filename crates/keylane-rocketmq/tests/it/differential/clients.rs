@@ -115,7 +115,18 @@ fn keylane(
             false => OrderlyStatus::Success,
         }
     });
-    Consumer::builder(RocketMqSource::new(config).unwrap())
+    // These hold dead letters back, so the comparison must have them if the guide names them.
+    let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/from-orderly-listener.md");
+    let guide = std::fs::read_to_string(guide).unwrap();
+    let recipe = guide.lines().find(|line| line.starts_with("| `maxReconsumeTimes`")).unwrap();
+    let mut builder = Consumer::builder(RocketMqSource::new(config).unwrap());
+    if recipe.contains("circuit_breaker") {
+        builder = builder.circuit_breaker(keylane::CircuitBreaker::default());
+    }
+    if recipe.contains("dead_letter_budget") {
+        builder = builder.dead_letter_budget(keylane::DeadLetterBudget::default());
+    }
+    builder
         .shards(20)
         .batch_max(1)
         .start_from(options.start)
@@ -162,7 +173,7 @@ static JVM: LazyLock<Mutex<ChildStdin>> = LazyLock::new(|| {
 });
 
 /// Runs a command of `peer.Scripted`.
-pub(super) fn java(group: &str, command: &[&str]) -> Result<(), String> {
+pub(crate) fn java(group: &str, command: &[&str]) -> Result<(), String> {
     writeln!(JVM.lock().unwrap(), "{group}\t{}", command.join("\t")).unwrap();
     let mut result = None;
     until("Java responds", || {

@@ -8,6 +8,7 @@ import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executors;
 import java.util.concurrent.TimeUnit;
+import java.util.stream.Stream;
 import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
 import org.apache.rocketmq.client.consumer.MessageSelector;
 import org.apache.rocketmq.client.consumer.listener.ConsumeOrderlyStatus;
@@ -28,6 +29,7 @@ import org.apache.rocketmq.common.message.MessageExt;
  * GROUP start NAME_SERVER TOPIC tags|sql FILTER first|last|MILLIS MAX_RECONSUME_TIMES BY_CIRCLE
  * GROUP stop
  * GROUP produce NAME_SERVER TOPIC ORDERS STEPS
+ * GROUP batch NAME_SERVER TOPIC MESSAGES
  * </pre>
  *
  * Prints "GROUP done" or "GROUP failed REASON" for each command, and "GROUP call QUEUE ATTEMPT BODY"
@@ -60,6 +62,7 @@ public final class Scripted {
         case "start" -> start(command);
         case "stop" -> CONSUMERS.remove(command[0]).shutdown();
         case "produce" -> produce(command);
+        case "batch" -> batch(command);
         default -> throw new IllegalArgumentException(command[1]);
       }
       System.out.println(command[0] + " done");
@@ -122,13 +125,26 @@ public final class Scripted {
         : ConsumeOrderlyStatus.SUCCESS;
   }
 
-  /** Selects the queue by order id, and gives each message its own KEYS. */
-  private static void produce(String[] command) throws Exception {
+  private static DefaultMQProducer producer(String[] command) throws Exception {
     DefaultMQProducer producer = new DefaultMQProducer(command[0]);
     producer.setNamesrvAddr(command[2]);
     producer.setMqClientApiTimeout(TIMEOUT_MILLIS);
     producer.setSendMsgTimeout(TIMEOUT_MILLIS);
     producer.start();
+    return producer;
+  }
+
+  /** Sends equal messages in one batch. */
+  private static void batch(String[] command) throws Exception {
+    DefaultMQProducer producer = producer(command);
+    Stream<Message> deposits = Stream.generate(() -> new Message(command[3], "+100".getBytes(UTF_8)));
+    producer.send(deposits.limit(Integer.parseInt(command[4])).toList());
+    producer.shutdown();
+  }
+
+  /** Selects the queue by order id, and gives each message its own KEYS. */
+  private static void produce(String[] command) throws Exception {
+    DefaultMQProducer producer = producer(command);
     for (int order = 0; order < Integer.parseInt(command[4]); order++) {
       for (int step = 0; step < Integer.parseInt(command[5]); step++) {
         String body = "order-" + order + "/" + step;

@@ -1,0 +1,75 @@
+//! The engine's warnings and problems name RocketMQ's fixes.
+
+use std::time::{Duration, Instant};
+
+use keylane::{Consumer, Outcome, StartFrom, listen};
+use keylane_rocketmq::{Config, KeyFrom, RocketMqSource};
+use keylane_testkit::wait::until;
+
+use crate::broker::Put;
+use crate::logs;
+use crate::member::{cluster, on_broker, unsubscribed};
+
+const STOP: Duration = Duration::from_secs(20);
+
+fn start(config: Config) -> Consumer {
+    let builder = Consumer::builder(RocketMqSource::new(config).unwrap()).shards(2);
+    builder.start_from(StartFrom::Earliest).start(listen::each(|_, _| Ok(Outcome::Done))).unwrap()
+}
+
+#[test]
+fn unique_and_missing_keys_are_reported_once_unless_they_were_chosen() {
+    logs::capture();
+    let by_queue = || Some(KeyFrom::ShardingKeyOrQueue);
+    // With the messages and their keys, and the expected warnings and problems.
+    let cases = [
+        ("keys-unique", "KEYS", (600, 600), None, (1, 1)),
+        ("keys-repeated", "KEYS", (600, 200), None, (0, 0)),
+        ("keys-sharded", "__SHARDINGKEY", (600, 600), None, (0, 0)),
+        ("keys-go", "SHARDING_KEY", (600, 600), None, (0, 0)),
+        ("keys-lite", "__LITE_TOPIC", (600, 600), None, (0, 0)),
+        ("keys-chosen", "KEYS", (600, 600), Some(KeyFrom::ShardingKeyOrKeys), (0, 0)),
+        ("keys-absent", "other", (40, 40), None, (1, 1)),
+        ("keys-readme-spring", "other", (40, 40), by_queue(), (0, 0)),
+        ("keys-readme-java", "KEYS", (600, 600), by_queue(), (0, 0)),
+        ("keys-small", "KEYS", (40, 40), None, (1, 0)),
+    ];
+    let running = cases.map(|(topic, property, (messages, keys), choice, expected)| {
+        let cluster = cluster(1);
+        cluster.topic("a", topic, 1);
+        for n in 0..messages {
+            cluster.put("a", topic, 0, Put::new("x").with(property, &(n % keys).to_string()));
+        }
+        let config = unsubscribed(&cluster).subscribe(topic, "*");
+        let consumer = start(choice.into_iter().fold(config, Config::key));
+        until(topic, || consumer.metrics().succeeded == messages);
+        (topic, consumer, expected, cluster)
+    });
+    // It has started last, so the others have had their time too.
+    until("the small topic's warning", || logs::count(&["keys-small", "in 40 messages"]) > 0);
+    for (topic, consumer, expected, _cluster) in running {
+        let problems = consumer.health().problems;
+        let problems = problems.iter().filter(|it| it.what.contains("ShardingKeyOrQueue")).count();
+        assert_eq!((logs::count(&[topic, "ShardingKeyOrQueue"]), problems), expected, "{topic}");
+        consumer.stop(STOP).unwrap();
+    }
+}
+
+#[test]
+fn the_locks_of_a_killed_member_get_one_warning_with_the_remedy() {
+    logs::capture();
+    let (cluster, topic) = (cluster(1), "locked-out");
+    cluster.topic("a", topic, 13);
+    let lock = |queue| (("g".into(), topic.into(), queue), ("killed".into(), Instant::now()));
+    on_broker(&cluster, |broker| broker.locks.extend((0..13).map(lock)));
+    let consumer = start(unsubscribed(&cluster).subscribe(topic, "*"));
+    let summaries = || logs::count(&["13 queues, locked by another member", "60 s", "client_id"]);
+    until("a warning", || summaries() + logs::count(&[topic]) > 0);
+    until("the problems", || consumer.health().problems.len() == 13);
+    let health = consumer.health();
+    on_broker(&cluster, |broker| broker.locks.clear());
+    until("the locks", || consumer.health().is_well());
+    assert_eq!((summaries(), logs::count(&[topic])), (1, 0));
+    assert!(health.to_string().contains("client_id"), "{health}");
+    consumer.stop(STOP).unwrap();
+}
