@@ -3,23 +3,29 @@
 //! A file is read twice, once to learn its queues and once to write them, so that memory does not
 //! grow with it, and so that a bad row is found before anything was written.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 
 use keylane_cli::csv::{QueueBy, Rows};
 
+use super::plan::RunPlan;
 use crate::cli::failure;
 use crate::outcome::{Ended, Failure};
 
 /// As many as a topic of the embedded log can have.
 const QUEUES_MAX: usize = 65_536;
 
+/// The number of rows, by the name of their queue.
+pub(super) type RowCounts = BTreeMap<Vec<u8>, u64>;
+
 /// What one pass over a file tells.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Survey {
-    /// The queues' names, sorted: a queue's index is its place here.
-    pub(super) queues: Vec<Vec<u8>>,
+    /// A queue's index is its place here.
+    pub(super) queues: RowCounts,
+    /// These are not simply the first rows.
+    pub(super) is_slice: bool,
     pub(super) rows: u64,
     /// Distinct keys, and rows without one.
     pub(super) keys: u64,
@@ -28,22 +34,53 @@ pub(super) struct Survey {
     pub(super) busiest_key: u64,
 }
 
-/// Reads the first rows (all, without a number) to learn what is in them.
-pub(super) fn survey(path: &Path, key: &str, queue: &QueueBy, limit: Option<u64>) -> Ended<Survey> {
+/// Describes the rows that a run takes. If it takes fewer than the input has, they are the same share
+/// of each queue, because the first rows of a sorted file have only some of the queues.
+pub(super) fn survey(path: &Path, key: &str, queue: &QueueBy, run: RunPlan) -> Ended<Survey> {
+    let whole = read(path, key, queue, run.rows_max, |_| true)?;
+    let Some(wanted) = run.messages.filter(|wanted| *wanted < whole.rows) else { return Ok(whole) };
+    // Rounding the running total makes the shares add up exactly.
+    let (mut rows, mut taken, mut left) = (0, 0, whole.queues);
+    for count in left.values_mut() {
+        rows += *count;
+        *count = rows * wanted / whole.rows - taken;
+        taken += *count;
+    }
+    let slice = read(path, key, queue, Some(wanted), |name| take_row(&mut left, name))?;
+    Ok(Survey { is_slice: true, ..slice })
+}
+
+/// Counts a row against what is left of its queue's share. Returns whether it is within the share.
+pub(super) fn take_row(left: &mut RowCounts, queue: &[u8]) -> bool {
+    left.get_mut(queue).filter(|left| **left > 0).map(|left| *left -= 1).is_some()
+}
+
+/// Reads up to `limit` rows whose queue `takes` accepts.
+fn read(
+    path: &Path,
+    key: &str,
+    queue: &QueueBy,
+    limit: Option<u64>,
+    mut takes: impl FnMut(&[u8]) -> bool,
+) -> Ended<Survey> {
     let mut rows = Rows::open(path, key, queue).map_err(failure)?;
-    let mut queues = BTreeSet::new();
+    let mut queues = RowCounts::new();
     let mut keys: HashMap<u64, u64> = HashMap::new();
     let hasher = RandomState::new();
     let (mut count, mut keyless) = (0, 0);
     while limit.is_none_or(|limit| count < limit) {
         let Some(row) = rows.next_row().map_err(failure)? else { break };
+        if !takes(row.queue) {
+            continue;
+        }
         count += 1;
         match row.key {
             None => keyless += 1,
             Some(key) => *keys.entry(hasher.hash_one(key)).or_default() += 1,
         }
-        if !queues.contains(row.queue) {
-            queues.insert(row.queue.to_vec());
+        match queues.get_mut(row.queue) {
+            Some(rows) => *rows += 1,
+            None => _ = queues.insert(row.queue.to_vec(), 1),
         }
         if queues.len() > QUEUES_MAX {
             return Err(Failure::usage(format!(
@@ -56,7 +93,13 @@ pub(super) fn survey(path: &Path, key: &str, queue: &QueueBy, limit: Option<u64>
     if count == 0 {
         return Err(Failure::usage(format!("{} has no rows", path.display())));
     }
-    let queues = queues.into_iter().collect();
     let busiest_key = keys.values().copied().max().unwrap_or(0).max(keyless);
-    Ok(Survey { queues, rows: count, keys: keys.len() as u64, keyless, busiest_key })
+    Ok(Survey {
+        queues,
+        is_slice: false,
+        rows: count,
+        keys: keys.len() as u64,
+        keyless,
+        busiest_key,
+    })
 }

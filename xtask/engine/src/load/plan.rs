@@ -23,7 +23,7 @@ const MESSAGE_OVERHEAD: u64 = 50;
 /// What `--quick` aims at for each mode; the rest of its 20 s is for everything else.
 const QUICK: Duration = Duration::from_secs(4);
 
-/// What is to be run: one run per mode over the same messages, or the first of them.
+/// What is to be run: one run per mode over the same messages, or a slice of them.
 #[derive(Debug, Clone)]
 pub(super) struct Plan {
     pub(super) runs: Vec<RunPlan>,
@@ -54,8 +54,10 @@ pub(super) struct Plan {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RunPlan {
     pub(super) mode: Mode,
-    /// The first so many messages; all of them where there is no number.
+    /// So many messages, with the same share of each queue; all of them where there is no number.
     pub(super) messages: Option<u64>,
+    /// The input ends after so many rows of a file.
+    pub(super) rows_max: Option<u64>,
     /// Whether that number was asked for by name, so that fewer are a mistake.
     pub(super) exact: bool,
     pub(super) newest_per_key: bool,
@@ -231,7 +233,7 @@ fn runs(flags: &LoadFlags, input: &Input) -> Vec<RunPlan> {
     };
     let run = |mode| {
         let (messages, exact) = messages(flags, input, mode);
-        RunPlan { mode, messages, exact, newest_per_key: false }
+        RunPlan { mode, messages, rows_max: flags.messages, exact, newest_per_key: false }
     };
     if flags.newest_per_key {
         let baseline = run(Mode::KeySharded);

@@ -21,6 +21,8 @@ use crate::shape::{self, Shape};
 pub(super) struct Workload {
     input: Input,
     seed: u64,
+    /// How many rows of each queue it takes, if it takes only a share of a file.
+    slice: Option<input::RowCounts>,
     pub(super) shape: Option<Shape>,
     /// Messages that belong to neither a burst nor a failing key.
     pub(super) others: u64,
@@ -48,7 +50,7 @@ impl Workload {
         let (input, seed, shape) = (plan.input.clone(), plan.seed, plan.shape);
         match &plan.input {
             Input::File { path, key, queue, .. } => {
-                let survey = input::survey(path, key, queue, run.messages)?;
+                let survey = input::survey(path, key, queue, run)?;
                 if run.exact && run.messages.is_some_and(|wanted| wanted > survey.rows) {
                     return Err(Failure::usage(format!(
                         "--messages {} is more than {} has: {} rows",
@@ -57,13 +59,14 @@ impl Workload {
                         survey.rows
                     )));
                 }
-                let input::Survey { queues, rows, keys, keyless, busiest_key } = survey;
+                let input::Survey { queues, is_slice, rows, keys, keyless, busiest_key } = survey;
                 Ok(Self {
                     input,
                     seed,
                     shape,
                     others: rows,
-                    queues,
+                    queues: queues.keys().cloned().collect(),
+                    slice: is_slice.then_some(queues),
                     messages: rows,
                     keys,
                     keyless,
@@ -79,6 +82,7 @@ impl Workload {
                     seed,
                     shape,
                     others: 0,
+                    slice: None,
                     queues,
                     messages,
                     keys,
@@ -128,8 +132,9 @@ impl Workload {
         let Self { input, seed, messages, .. } = self;
         match input {
             Input::File { path, key, queue, .. } => format!(
-                "{messages} rows of {}, key {key}, queue {queue}",
-                path.file_name().unwrap_or_default().to_string_lossy()
+                "{messages} rows of {}, key {key}, queue {queue}{}",
+                path.file_name().unwrap_or_default().to_string_lossy(),
+                if self.slice.is_some() { ", a share of each queue" } else { "" }
             ),
             Input::Synthetic(synthetic) => {
                 format!("{messages} synthetic messages, seed {seed}, {synthetic:?}")
@@ -144,7 +149,8 @@ impl Workload {
             Input::File { path, key, queue, .. } => {
                 let mut rows = Rows::open(path, key, queue).map_err(failure)?;
                 let mut text = Vec::new();
-                for _ in 0..self.messages {
+                let (mut taken, mut left) = (0, self.slice.clone());
+                while taken < self.messages {
                     let Some(row) = rows.next_row().map_err(failure)? else {
                         return Err(Failure::Other(format!(
                             "{} has become shorter while it was read",
@@ -152,6 +158,10 @@ impl Workload {
                         )));
                     };
                     let name = row.queue;
+                    if left.as_mut().is_some_and(|left| !input::take_row(left, name)) {
+                        continue;
+                    }
+                    taken += 1;
                     let queue = self.queues.binary_search_by(|known| known[..].cmp(name));
                     let Some(queue) = queue.ok().and_then(|index| u32::try_from(index).ok()) else {
                         return Err(Failure::Other(format!(

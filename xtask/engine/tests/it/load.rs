@@ -151,3 +151,19 @@ fn newest_per_key_saves_calls_and_ends_on_each_last_state() {
     assert!(delivered < 500 && delivered + superseded == 2_000, "{run}");
     assert_eq!(run["last_states"], serde_json::json!({ "keys": 20, "wrong": 0 }));
 }
+
+#[test]
+fn a_slice_of_a_file_that_is_grouped_by_queue_has_the_same_share_of_each() {
+    let folder = TempDir::new().unwrap();
+    let rows = [("a", 12_000), ("b", 2_000), ("c", 2_000)]
+        .map(|(it, rows)| format!("{it},{it}\n").repeat(rows));
+    std::fs::write(folder.path().join("rows.csv"), format!("q,k\n{}", rows.concat())).unwrap();
+    let arguments =
+        "load --source memory --work none --shards 4 --input rows.csv --key k --queue q";
+    let run = Run { output: command(arguments, &folder).output().unwrap() };
+    assert_eq!(run.status(), 0, "{}", run.errors());
+    let table = String::from_utf8(run.output.stdout).unwrap();
+    let queues = table.lines().filter(|line| line.contains("· committed"));
+    let ends: Vec<_> = queues.filter_map(|line| line.split(' ').next_back()).collect();
+    assert_eq!(ends, ["12,000", "2,000", "2,000", "9,000", "1,500", "1,500"], "{table}");
+}
