@@ -90,3 +90,35 @@ fn a_request_has_one_spelling_of_each_key() {
     let batches: Vec<_> = endpoint.requests().iter().map(offsets).collect();
     assert_eq!(batches, [vec![0, 1], vec![2], vec![3]]);
 }
+
+#[test]
+fn a_message_that_the_receiver_has_not_tried_is_sent_again() {
+    let spread = "no_key = 'spread'";
+    for (keys, settings, failure, action, letters) in [
+        (0, spread, 422, "dead-letter", 1),
+        (0, spread, 424, "dead-letter", 1),
+        (1, "", 409, "done", 0),
+        (30, "", 422, "dead-letter", 1),
+    ] {
+        let endpoint = Endpoint::start(move |request| {
+            let offsets = offsets(request);
+            let mut statuses = vec![200; offsets.iter().take_while(|it| **it != 10).count()];
+            statuses.push(failure);
+            statuses.resize(offsets.len(), 424);
+            response(207, "", &format!("{statuses:?}"))
+        });
+        let shell = Shell::new();
+        match keys {
+            0 => shell.fill(1, &[(); 30].map(|()| Record::new().with_payload("{}"))),
+            _ => shell.fill_numbers(30, keys),
+        }
+        let settings = format!("{REPEATED}shards = 1\nlinger = '200ms'\n{settings}");
+        shell.forward(&endpoint.url, &format!("--batch 30 --on 4xx={action}"), &settings);
+        let tried = |request| offsets(request).into_iter().take_while(|it| *it != 10);
+        let requests = endpoint.requests();
+        let mut applied: Vec<_> = requests.iter().flat_map(tried).collect();
+        applied.sort_unstable();
+        assert_eq!(applied, Vec::from_iter((0..30).filter(|it| *it != 10)), "{keys} {failure}");
+        assert_eq!(shell.reasons().len(), letters, "{keys} {failure}");
+    }
+}

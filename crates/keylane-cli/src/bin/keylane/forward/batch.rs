@@ -19,7 +19,9 @@ use super::transport::NoResponse;
 
 /// The status of a response with a result per message.
 const MULTI_STATUS: u16 = 207;
-/// The outcome of a message that was left out, which uses no attempt.
+/// The result of a message that the receiver has not tried, because an earlier one has failed.
+const FAILED_DEPENDENCY: u16 = 424;
+/// The outcome of a message that was left out or not tried, which uses no attempt.
 const NOT_SENT: Outcome = Outcome::TryLater(Duration::from_millis(1));
 
 /// An error for the whole batch makes the engine send its messages one by one.
@@ -160,8 +162,7 @@ fn results(
     if reply.status == MULTI_STATUS {
         let results = request.results.as_ref().filter(|results| results.len() == calls.len());
         let results = results.ok_or("HTTP 207 without a JSON array of one status per event")?;
-        let outcomes = calls.iter().zip(results).map(|(call, it)| outcome(call, request, it));
-        return Ok(outcomes.collect());
+        return Ok(outcomes(calls, request, results));
     }
     let may_concern_one_message = match reply.action {
         Action::DeadLetter | Action::Retry => true,
@@ -178,4 +179,24 @@ fn results(
         return Err(request.describe(calls[0], reply).into());
     }
     Ok(calls.iter().map(|call| outcome(call, request, reply)).collect())
+}
+
+/// The outcomes of a response with a result per message.
+///
+/// The engine ignores the results behind a failure only in that lane. A receiver holds back more: it
+/// sees neither `no_key` nor partitions, nor that its failure is mapped to `done`. The first failure is
+/// always judged, so each request makes progress.
+fn outcomes(calls: &[&Call<Endpoint>], request: &Request<'_>, results: &[Reply]) -> Vec<Handled> {
+    // A 424 that follows no failure is the receiver's own error, and explains only its key's.
+    let (mut has_failure, mut held) = (false, HeldKeys::default());
+    let judge = |(call, reply): (&&Call<Endpoint>, &Reply)| {
+        match reply.status {
+            200..300 => {}
+            FAILED_DEPENDENCY if has_failure || held.contains(call) => return Ok(NOT_SENT),
+            FAILED_DEPENDENCY => held.insert(call),
+            _ => has_failure = true,
+        }
+        outcome(call, request, reply)
+    };
+    calls.iter().zip(results).map(judge).collect()
 }
