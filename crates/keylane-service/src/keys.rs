@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use keylane::Message;
+pub(crate) use keylane::source::analysis::{REPEAT_SAMPLE_MIN, hardly_repeat};
 
 use crate::field::{Field, Routing, take_json};
 use crate::schema::SchemaRegistry;
@@ -15,11 +16,7 @@ pub(crate) use watch::KeyWatch;
 
 mod absence;
 mod doubts;
-mod topic;
 mod watch;
-
-/// With fewer messages, keys that have not repeated are no evidence.
-pub(crate) const REPEAT_SAMPLE_MIN: usize = 500;
 
 pub(crate) const FIX_FOR_ORIGIN: &str =
     "correct origin_id_from; if only some messages have an id, set rare_selectors to true";
@@ -218,6 +215,10 @@ impl Keys {
                 "correct key_field, or list alternatives as in \"/after/id, /before/id\""
             }
             Some(Field::Header(_)) => "correct key_header",
+            None if self.is_rocketmq => {
+                "set rocketmq.key to sharding_key_or_queue, which keeps each queue's order, or \
+                 select a key with key_field or key_header"
+            }
             Some(Field::Key) | None => "select a key with key_field or key_header",
         };
         format!("{fix}; if such messages are expected, set no_key to one_lane, by_queue or spread")
@@ -255,9 +256,4 @@ pub fn replay_advice(topic: &str) -> String {
          and group; a handler ignores the messages whose origin ids it has stored, so delete those \
          first if they must be applied again"
     )
-}
-
-/// Tolerates one repeat in a thousand messages, such as a producer's duplicate.
-pub(crate) fn hardly_repeat(repeats: usize, messages: usize) -> bool {
-    repeats * 1_000 < messages
 }

@@ -78,6 +78,7 @@ impl EngineOptions {
             let watch = Arc::clone(watch);
             builder = builder.route_by(move |message| Ok(watch.route(message)));
         }
+        builder = builder.key_advice(Arc::<KeyWatch>::clone(watch));
         let routing = Arc::clone(&self.routing);
         builder = builder.order_by(routing.fingerprint(), move |message, key| {
             let identity = routing.identity(message, key);

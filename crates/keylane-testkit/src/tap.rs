@@ -274,6 +274,10 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
         self.0.tap.metadata_max(&self.0.source)
     }
 
+    fn advice(&self, symptom: keylane_source::advice::Symptom<'_>) -> Option<&'static str> {
+        self.0.source.advice(symptom)
+    }
+
     fn metadata_option(&self) -> Option<&'static str> {
         self.0.source.metadata_option()
     }

@@ -264,6 +264,8 @@ pub(crate) struct Config {
     pub(crate) out_of_range: OutOfRange,
     pub(crate) out_of_range_is_explicit: bool,
     pub(crate) no_key: NoKey,
+    pub(crate) no_key_is_explicit: bool,
+    pub(crate) key_advice: Option<Arc<dyn keylane_source::advice::KeyAdvice>>,
     pub(crate) route_by: Option<RouteBy>,
     /// With its version.
     pub(crate) order_by: Option<(u32, OrderBy)>,
@@ -326,6 +328,8 @@ impl Default for Config {
             out_of_range: OutOfRange::default(),
             out_of_range_is_explicit: false,
             no_key: NoKey::default(),
+            no_key_is_explicit: false,
+            key_advice: None,
             route_by: None,
             order_by: None,
             former_order_by: None,

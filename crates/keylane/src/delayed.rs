@@ -283,6 +283,10 @@ impl<S: Source> Source for Delayed<S> {
         self.source.metadata_max()
     }
 
+    fn advice(&self, symptom: keylane_source::advice::Symptom<'_>) -> Option<&'static str> {
+        self.source.advice(symptom)
+    }
+
     fn metadata_option(&self) -> Option<&'static str> {
         self.source.metadata_option()
     }

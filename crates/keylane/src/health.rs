@@ -39,7 +39,7 @@ pub struct Health {
     /// How long the source has been in that state.
     #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
     pub source_for: Duration,
-    /// Current failures and stalls.
+    /// Current [errors and notices](ProblemKind::is_error).
     pub problems: Vec<Problem>,
 }
 
@@ -99,7 +99,8 @@ pub enum ProblemKind {
     Listener,
     /// The dead-letter sink has rejected a letter permanently, and its message waits.
     DeadLetter,
-    /// Messages have failed, and wait for another attempt or for the dead-letter sink.
+    /// Messages have failed, and wait for another attempt or for the dead-letter sink. If that lasts,
+    /// [`KeyFailing`](Self::KeyFailing) is listed too.
     Retry,
     /// The consumer has stopped with an error, caused by a listener or the source.
     Stopped,
@@ -132,12 +133,34 @@ pub enum ProblemKind {
     /// A revoked queue has waited for its levelling, calls or hooks for ten seconds, or `stall_after`
     /// if that is shorter, so its next owner cannot start. This is normal with slow calls.
     Handover,
+    /// A message has been failing for ten seconds, or `stall_after` if that is shorter; or the
+    /// dead-letter sink fails to store it.
+    KeyFailing,
+    /// A tenant's calls keep failing. The problem [`Tenant`](Self::Tenant) names it and its error.
+    TenantFailing,
+    /// Most messages of a topic have no key and run one at a time, and
+    /// [`no_key`](crate::ConsumerBuilder::no_key) is not set.
+    KeyMissing,
+    /// Every message of a topic has a new key, so no order is kept. Outside a service, this is checked
+    /// only for RocketMQ's `KEYS` while the source's key is not set.
+    KeysNeverRepeat,
+}
+
+impl ProblemKind {
+    /// Whether it needs a person. The other kinds are notices, which also occur in a valid setup:
+    /// `AdaptiveLimit`, `Handover`, `Retry`, `Rule` and `Tenant`.
+    pub fn is_error(self) -> bool {
+        !matches!(
+            self,
+            Self::AdaptiveLimit | Self::Handover | Self::Retry | Self::Rule | Self::Tenant
+        )
+    }
 }
 
 impl Health {
-    /// Whether it is live and ready, and nothing is wrong.
+    /// Whether it is live and ready, and no problem [is an error](ProblemKind::is_error).
     pub fn is_well(&self) -> bool {
-        self.live && self.ready && self.problems.is_empty()
+        self.live && self.ready && !self.problems.iter().any(|it| it.kind.is_error())
     }
 
     /// The consumer has stopped, with this error if it was not asked to from outside.
@@ -186,7 +209,7 @@ impl fmt::Display for Health {
             Self { ready: false, source: SourceState::Joining, .. } => "joining its group",
             Self { ready: false, .. } => "not ready",
             Self { source: SourceState::Idle, .. } => "idle: other members have all queues",
-            Self { problems, .. } if problems.is_empty() => "healthy",
+            _ if self.is_well() => "healthy",
             _ => "degraded",
         })?;
         for (index, problem) in self.problems.iter().enumerate() {

@@ -9,6 +9,7 @@ mod check;
 mod connections;
 mod dashboard;
 mod endpoint;
+mod health;
 mod hot_keys;
 mod incidents;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]

@@ -80,10 +80,10 @@ fn blocked_keys_are_listed_in_pages_and_unblocked_on_their_owner() {
     });
     let status = until("the status has the problem", || {
         let [status, _] = shell.run(&format!("status {group} --partitions"), 0);
-        status.contains("returned 500").then_some(status)
+        (status.contains("returned 500") && status.contains("degraded")).then_some(status)
     });
     let [lines, _] = shell.run(&format!("blocked {group} --partition b/0 --json"), 0);
-    assert!(status.contains("degraded") && status.contains("b/0"), "{status}");
+    assert!(status.contains("b/0"), "{status}");
     for text in [table, status, lines] {
         assert!(!text.contains(['\u{1b}', '\u{9b}']), "{text}");
     }

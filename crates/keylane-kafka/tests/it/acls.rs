@@ -104,7 +104,7 @@ fn a_new_group_reads_from_each_start_position() {
         user.broker.fill(0, 2..3);
         wait_for("the last message is handled", || payloads.lock().contains(&"2".to_owned()));
         assert_eq!(*payloads.lock(), ["0", "1", "2"][first..], "{protocol:?} {from:?}");
-        wait_for("it has no problem", || consumer.health().is_well());
+        wait_for("it has no problem", || crate::observed::is_clean(&consumer));
         assert!(consumer.stop(STOP).unwrap().all_committed());
     });
 }

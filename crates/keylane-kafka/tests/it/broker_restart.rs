@@ -148,6 +148,8 @@ fn a_corrupt_batch_stalls_its_partition_visibly_until_it_is_repaired() {
     wait_for_problem(&consumer, &[&broker.queue(0).to_string(), &broker.servers, "CRC32C"]);
     assert!(consumer.metrics().succeeded < 200);
     write(b'9');
-    wait_for("it recovers", || consumer.metrics().succeeded >= 300 && consumer.health().is_well());
+    wait_for("it recovers", || {
+        consumer.metrics().succeeded >= 300 && crate::observed::is_clean(&consumer)
+    });
     assert_eq!(consumer.metrics().succeeded, 300);
 }

@@ -24,7 +24,7 @@ fn an_unreachable_broker_is_a_problem_of_its_partition_until_it_returns() {
     cluster.fill(0, 10..20);
     wait_for("other partitions continue", || consumer.metrics().succeeded == 40);
     cluster.mock().broker_up(3).unwrap();
-    wait_for("the problem clears", || consumer.health().is_well());
+    wait_for("the problem clears", || crate::observed::is_clean(&consumer));
 }
 
 #[test]
@@ -64,5 +64,5 @@ fn an_output_to_a_missing_topic_blocks_only_its_key_until_the_topic_exists() {
     Member::new(reader("out")).until("the other outputs are stored", |m| m.count() == 3);
     set_error(RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR);
     Member::new(reader("missing")).until("the last output is stored", |m| m.count() == 1);
-    wait_for("the problem clears", || consumer.health().is_well());
+    wait_for("the problem clears", || crate::observed::is_clean(&consumer));
 }

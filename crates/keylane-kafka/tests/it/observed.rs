@@ -54,3 +54,9 @@ pub(crate) fn warnings(word: &str) -> Vec<String> {
     log::set_max_level(log::LevelFilter::Warn);
     WARNINGS.0.lock().iter().filter(|line| line.contains(word)).cloned().collect()
 }
+
+/// Whether a consumer is well, and has no notice either.
+pub(crate) fn is_clean(consumer: &Consumer) -> bool {
+    let health = consumer.health();
+    health.is_well() && health.problems.is_empty()
+}

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use keylane::Message;
-use keylane::source::analysis::{KeyStats, Sample, predict};
+use keylane::source::analysis::{KeyStats, REPEAT_WARNING_MIN, Sample, predict};
 use serde_json::json;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -13,8 +13,6 @@ use super::origins::Origins;
 use super::{Finding, Verify};
 use crate::keys::{Absences, Doubts, FIX_FOR_ORIGIN, Keys, REPEAT_SAMPLE_MIN, hardly_repeat};
 
-/// Fewer keys without a repeat are not worth a warning.
-const REPEAT_WARNING_MIN: usize = 20;
 /// The prediction assumes this for each call. It matters only where throughput reaches its cap.
 const HANDLER_TIME: Duration = Duration::from_millis(10);
 const ERROR_CHARS_MAX: usize = 300;
@@ -166,8 +164,9 @@ impl<'a> Tally<'a> {
                 let (seen, repeats) = &mut self.own_keys;
                 *repeats += usize::from(message.key().is_some_and(|it| !seen.insert(xxh3_64(it))));
                 let lacks = |name| message.headers().last(name).is_none();
-                self.with_lookup_key +=
-                    usize::from(lacks("__SHARDINGKEY") && lacks("__LITE_TOPIC"));
+                self.with_lookup_key += usize::from(
+                    lacks("__SHARDINGKEY") && lacks("SHARDING_KEY") && lacks("__LITE_TOPIC"),
+                );
                 self.doubts.add(routing, message, key);
                 if error.is_none() && self.keys.orders_tombstone(message) {
                     self.doubts.add_tombstone(routing.identity_by_own_key(message).is_some());

@@ -3,6 +3,7 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use keylane::ProblemKind;
 use metrics::{Label, counter, describe_counter, describe_gauge, gauge};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use parking_lot::Mutex;
@@ -59,8 +60,7 @@ pub(super) fn export(node: &Node) {
 
 /// Adds the service's problems to the engine's gauge. Returns whether the rules file is one of them.
 fn export_problems(node: &Node) -> bool {
-    let health = (node.abilities.has_tenants == Some(true)).then(|| node.consumer.health());
-    let all = problems::of_service(node, &health.map(|it| it.problems).unwrap_or_default());
+    let all = problems::of_service(node);
     for kind in problems::KINDS {
         set_problems(node, kind, all.iter().filter(|it| it.kind == kind).count());
     }
@@ -81,6 +81,14 @@ pub(crate) fn render(node: &Node) -> Option<String> {
     Some(of_process.render() + &of_member.handle().render())
 }
 
+fn key_problems(node: &Node) -> usize {
+    let Some(watch) = &node.member.watch else { return 0 };
+    let kinds = node.consumer.health().problems.into_iter().map(|problem| problem.kind);
+    let of_engine =
+        kinds.filter(|it| matches!(it, ProblemKind::KeyMissing | ProblemKind::KeysNeverRepeat));
+    watch.problems().len() + of_engine.count()
+}
+
 fn record(node: &Node, is_file_invalid: bool, labels: Vec<Label>) {
     let set = |name: &'static str, help: &'static str, value: usize| {
         describe_gauge!(name, help);
@@ -94,7 +102,7 @@ fn record(node: &Node, is_file_invalid: bool, labels: Vec<Label>) {
     set(
         "keylane_key_problems",
         "Problems with keys or tenants that are missing or never repeat.",
-        node.member.watch.as_ref().map_or(0, |watch| watch.problems().len()),
+        key_problems(node),
     );
     let info = "keylane_build_info";
     describe_gauge!(info, "Always 1; the labels have Keylane's version and commit.");

@@ -9,23 +9,17 @@ use crate::protocol::{self, Health};
 
 /// The kinds that the service adds to the engine's. A test requires a remedy in the manual for each,
 /// and an alert or a reason for none.
-pub(super) const KINDS: [&str; 12] = [
+pub(super) const KINDS: [&str; 9] = [
     "rules_file",
     "state_topic",
     "state_lost",
-    "key_missing",
-    "keys_never_repeat",
     "tenant_missing",
     "key_changed",
     "tombstones_unordered",
     "keys_merged",
     "selector",
     "unused_filter",
-    "tenant_failing",
 ];
-
-/// The kinds that also occur in a valid setup, and need no person. Every other kind is an error.
-const NOTICES: [&str; 5] = ["adaptive_limit", "handover", "rule", "tenant", "unused_filter"];
 
 /// The rules file may be on a file system that hangs.
 const FILE_PATIENCE: Duration = Duration::from_millis(200);
@@ -38,7 +32,7 @@ pub(crate) struct Problem {
     pub(crate) what: String,
 }
 
-pub(super) fn of_service(node: &Node, of_engine: &[keylane::Problem]) -> Vec<Problem> {
+pub(super) fn of_service(node: &Node) -> Vec<Problem> {
     let file_error = node.controls.try_lock_for(FILE_PATIENCE).and_then(|it| it.file_error());
     let mut all = Vec::from_iter(file_error.map(|error| Problem {
         kind: "rules_file",
@@ -50,11 +44,6 @@ pub(super) fn of_service(node: &Node, of_engine: &[keylane::Problem]) -> Vec<Pro
     all.extend(selectors.map(|what| Problem { kind: "selector", what }));
     let filters = node.member.reports.unused_filters.iter().flat_map(|problems| problems());
     all.extend(filters.map(|what| Problem { kind: "unused_filter", what }));
-    // The kind `tenant` also covers limits at work. Only that of a failing tenant has a cause.
-    if of_engine.iter().any(|it| it.kind == ProblemKind::Tenant && it.cause.is_some()) {
-        let what = "a tenant's calls keep failing; the problem `tenant` has its error".to_owned();
-        all.push(Problem { kind: "tenant_failing", what });
-    }
     debug_assert!(all.iter().all(|it| KINDS.contains(&it.kind)), "an unlisted kind: {all:?}");
     all
 }
@@ -65,23 +54,24 @@ pub(crate) fn health(node: &Node) -> (Health, String) {
     if node.spent.lock().covers_all_temporary(&node.consumer.rules()) {
         engine.problems.retain(|problem| problem.kind != ProblemKind::Rule);
     }
-    let own = of_service(node, &engine.problems).into_iter().map(|Problem { kind, what }| {
-        protocol::Problem { kind: kind.to_owned(), what, ..Default::default() }
+    let severity = |is_error| Some(if is_error { "error" } else { protocol::NOTICE }.to_owned());
+    let own = of_service(node).into_iter().map(|Problem { kind, what }| protocol::Problem {
+        kind: kind.to_owned(),
+        what,
+        severity: severity(kind != "unused_filter"),
+        ..Default::default()
     });
     let of_engine = engine.problems.drain(..).map(|it| protocol::Problem {
         kind: text(it.kind).unwrap_or_default(),
         queue: it.queue.map(|queue| queue.to_string()),
+        severity: severity(it.kind.is_error()),
         what: it.what,
         lasting: it.lasting.map(|lasting| lasting.as_secs_f64()),
         cause: it.cause,
         ..Default::default()
     });
-    let with_severity = |it: protocol::Problem| {
-        let severity = if NOTICES.contains(&&*it.kind) { protocol::NOTICE } else { "error" };
-        protocol::Problem { severity: Some(severity.to_owned()), ..it }
-    };
     let health = Health {
-        problems: own.chain(of_engine).map(with_severity).collect(),
+        problems: own.chain(of_engine).collect(),
         live: engine.live,
         ready: engine.ready,
         source: text(engine.source).unwrap_or_default(),

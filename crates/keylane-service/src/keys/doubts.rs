@@ -4,9 +4,9 @@
 use std::collections::HashMap;
 
 use keylane::Message;
+use keylane::source::analysis::Share;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::topic::Share;
 use crate::field::{Record, Routing};
 use crate::schema::{Declared, Frame, Part, SchemaId};
 

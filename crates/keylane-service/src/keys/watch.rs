@@ -1,19 +1,20 @@
-//! Notices in a running service that its keys cannot keep order, or leave nothing to run in parallel.
+//! Notices in a running service that its selectors and identities do not fit the messages, and words
+//! the engine's findings about keys in terms of settings.
 //!
 //! Messages without the key field are counted exactly. Everything else comes from a sample of the
 //! fetches, so that the source thread pays for a bounded number of messages per second.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{BuildHasher, RandomState};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use keylane::source::advice::KeyAdvice;
+use keylane::source::analysis::Share;
 use keylane::{Bytes, Message};
 use parking_lot::Mutex;
 
-use super::topic::{Repeats, Share};
 use super::{Absences, Doubts, FIX_FOR_ORIGIN, Keys, replay_advice};
 use crate::admin::Problem;
 use crate::check::Verify;
@@ -29,7 +30,6 @@ const MISSING_LASTS: Duration = Duration::from_secs(15 * 60);
 pub(crate) struct KeyWatch {
     keys: Keys,
     decoder: OnceLock<Verify>,
-    hasher: RandomState,
     missing: AtomicU64,
     /// The latest message without the key field: when it was routed, and its place.
     last_missing: Mutex<Option<(Instant, keylane::QueueId, keylane::Offset)>>,
@@ -41,9 +41,7 @@ pub(crate) struct KeyWatch {
 struct Topic {
     /// The start of the current second, and the messages that were examined in it.
     examined: (Instant, usize),
-    keyless: Share,
     tenantless: Share,
-    repeats: Repeats,
     absences: Absences,
     doubts: Doubts,
     /// When each kind of doubt arose.
@@ -57,7 +55,6 @@ impl KeyWatch {
         Self {
             keys,
             decoder: OnceLock::new(),
-            hasher: RandomState::new(),
             missing: AtomicU64::new(0),
             last_missing: Mutex::default(),
             topics: Mutex::default(),
@@ -126,7 +123,7 @@ impl KeyWatch {
             let latest = (Instant::now(), message.queue(), message.offset());
             let previous = self.last_missing.lock().replace(latest);
             if previous.is_none_or(|(at, ..)| latest.0 - at >= MISSING_LASTS) {
-                self.missing_problem().inspect(|problem| log::warn!("{}", problem.what));
+                self.missing_problem().inspect(|what| log::warn!("{what}"));
             }
         }
         key
@@ -156,17 +153,10 @@ impl KeyWatch {
 
     fn examine(&self, topic: &mut Topic, message: &Message) {
         topic.absences.add(&self.keys, message);
-        match self.keys.routing.find_key(message) {
-            Ok(Some(key)) => {
-                let place = self.hasher.hash_one((message.queue(), message.offset()));
-                topic.repeats.add(self.hasher.hash_one(&*key), place);
-                if self.keys.is_known {
-                    topic.doubts.add(&self.keys.routing, message, &key);
-                }
-                topic.keyless.add(false);
-            }
-            Ok(None) if !self.keys.is_barrier(message) => topic.keyless.add(true),
-            _ => {}
+        if self.keys.is_known
+            && let Ok(Some(key)) = self.keys.routing.find_key(message)
+        {
+            topic.doubts.add(&self.keys.routing, message, &key);
         }
         if let Some(is_lacking) = self.keys.lacks_tenant(message) {
             topic.tenantless.add(is_lacking);
@@ -174,8 +164,7 @@ impl KeyWatch {
     }
 
     pub(crate) fn problems(&self) -> Vec<Problem> {
-        let mut problems =
-            Vec::from_iter(self.missing_problem().filter(|_| !self.keys.is_customized));
+        let mut problems = Vec::new();
         for (name, topic) in &*self.topics.lock() {
             let is_expected = |it: &Problem| it.kind == "selector" && self.keys.has_rare_selectors;
             problems
@@ -190,7 +179,7 @@ impl KeyWatch {
         problems
     }
 
-    fn missing_problem(&self) -> Option<Problem> {
+    fn missing_problem(&self) -> Option<String> {
         let (at, queue, offset) = (*self.last_missing.lock())?;
         if self.keys.allows_keyless || at.elapsed() >= MISSING_LASTS {
             return None;
@@ -205,36 +194,12 @@ impl KeyWatch {
             self.keys.fix_for_missing(),
             replay_advice(queue.topic()),
         );
-        Some(Problem { kind: "key_missing", what })
+        Some(what)
     }
 
     fn topic_problems(&self, name: &str, topic: &Topic) -> Vec<Problem> {
         let keys = &self.keys;
         let mut problems = Vec::new();
-        // A missing field or header has its own, exact problem.
-        if keys.is_known
-            && keys.routing.key.is_none()
-            && !keys.allows_keyless
-            && let Some(percent) = topic.keyless.majority()
-        {
-            let fix = keys.fix_for_missing();
-            let what = format!(
-                "{name}: {percent} % of the messages have no key, and run one at a time: {fix}"
-            );
-            problems.push(Problem { kind: "key_missing", what });
-        }
-        if keys.is_known
-            && !keys.allows_unique
-            && let Some(count) = topic.repeats.unique()
-            && !(keys.is_own_key() && self.compacted.lock().contains(name))
-        {
-            let what = format!(
-                "{name}: the {} has not repeated in {count} messages, so no order is kept: {}",
-                keys.key_name(),
-                keys.fix_for_unique(),
-            );
-            problems.push(Problem { kind: "keys_never_repeat", what });
-        }
         if let Some(what) = topic.absences.of_barrier(keys, ABSENCE_SAMPLE_MIN) {
             let what = format!("{name}: {what}: {}", keys.fix_for_barrier());
             problems.push(Problem { kind: "selector", what });
@@ -260,13 +225,33 @@ impl KeyWatch {
     }
 }
 
+impl KeyAdvice for KeyWatch {
+    fn key_name(&self) -> String {
+        self.keys.key_name()
+    }
+
+    fn for_no_keys(&self, topic: &str) -> Option<String> {
+        // A missing field or header is counted exactly, and apart from malformed messages.
+        let applies = self.keys.routing.key.is_none();
+        applies.then(|| format!("{}; {}", self.keys.fix_for_missing(), replay_advice(topic)))
+    }
+
+    fn for_unique_keys(&self, topic: &str) -> Option<String> {
+        let is_expected = self.keys.allows_unique
+            || (self.keys.is_own_key() && self.compacted.lock().contains(topic));
+        (!is_expected).then(|| format!("{}; {}", self.keys.fix_for_unique(), replay_advice(topic)))
+    }
+
+    fn missing_field(&self) -> Option<String> {
+        self.missing_problem().filter(|_| !self.keys.is_customized)
+    }
+}
+
 impl Topic {
     fn new(now: Instant) -> Self {
         Self {
             examined: (now, 0),
-            keyless: Share::default(),
             tenantless: Share::default(),
-            repeats: Repeats::default(),
             absences: Absences::default(),
             doubts: Doubts::default(),
             doubted_at: BTreeMap::new(),

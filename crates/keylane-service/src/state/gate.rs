@@ -177,6 +177,10 @@ impl Source for Gated {
         self.source.metadata_max()
     }
 
+    fn advice(&self, symptom: keylane::source::advice::Symptom<'_>) -> Option<&'static str> {
+        self.source.advice(symptom)
+    }
+
     fn metadata_option(&self) -> Option<&'static str> {
         self.source.metadata_option().map(|option| self.metadata_setting.unwrap_or(option))
     }

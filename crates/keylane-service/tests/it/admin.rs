@@ -33,7 +33,7 @@ fn the_status_shows_an_incident_and_the_probes_show_no_key_or_error() {
     let topic = Topic::new();
     let all = [("a", "ok"), ("private", "bad"), ("private", "ok"), ("a", "ok"), ("b", "bad")];
     all.into_iter().for_each(|(key, payload)| topic.send(key, payload));
-    let member = start(&topic, &[("group", "g")]);
+    let member = start(&topic, &[("group", "g"), ("stall_after", "2s")]);
     let names = "queue committed watermark finished_above in_flight end";
     until("the partition", || {
         pick(&member.get("/status")["partitions"][0], names) == json!(["hooks/0", 1, 1, 1, 3, 5])
@@ -59,7 +59,9 @@ fn the_status_shows_an_incident_and_the_probes_show_no_key_or_error() {
     );
     assert!(member.get("/health").to_string().contains("a private error"));
 
-    assert_eq!(member.probe("/health"), (503, "degraded: retry\n".to_owned()));
+    until("the retries have lasted", || {
+        member.probe("/health") == (503, "degraded: key_failing, retry\n".to_owned())
+    });
     assert_eq!(["/health/live", "/health/ready"].map(|path| member.probe(path).0), [200; 2]);
     until("metrics", || member.probe("/metrics").1.contains("keylane_lag_messages"));
     assert!(!member.probe("/metrics").1.contains("private"));

@@ -40,8 +40,9 @@ fn a_wrong_key_field_counts_in_the_gauge_of_problems() {
     let member = start(&topic, &[("key_field", "wrong"), ("thread_name", "wrong-key")]);
     send(&topic, "k", "acme", "");
     until("the problem", || !member.problems("key_missing").is_empty());
-    let (_, metrics) = member.probe("/metrics");
-    assert!(metrics.contains(r#"keylane_problems{consumer="wrong-key",kind="key_missing"} 1"#));
+    let series = r#"keylane_problems{consumer="wrong-key",kind="key_missing"} 1"#;
+    until("the engine's export", || member.probe("/metrics").1.contains(series));
+    assert!(member.probe("/metrics").1.contains("keylane_key_problems 1\n"));
 }
 
 #[test]
@@ -182,9 +183,16 @@ fn every_kind_of_problem_has_a_remedy_and_an_alert_or_a_reason_for_none() {
             .unwrap()
     };
     let (page, alerts) = (read("problems.md"), read("prometheus/alerts.yml"));
-    let code = include_str!("../../src/control/problems.rs");
-    let notices = code.split_once("const NOTICES").unwrap().1.split_once("];").unwrap().0;
-    let excluded = notices.split('"').skip(1).step_by(2).collect::<Vec<_>>().join("|");
+    let code = read("../crates/keylane/src/health.rs");
+    let of_engine = code.split_once("fn is_error").unwrap().1.split_once('}').unwrap().0;
+    let is_notice = |kind: &str| {
+        let mut variants = of_engine.split(|it: char| !it.is_alphabetic());
+        kind == "unused_filter"
+            || variants.any(|it| it.eq_ignore_ascii_case(&kind.replace('_', "")))
+    };
+    let listed = page.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
+    let notices: BTreeSet<_> = listed.filter(|kind| is_notice(kind)).collect();
+    let excluded = Vec::from_iter(notices).join("|");
     let selector = format!(r#"kind!~\"{excluded}\""#);
     assert!(
         read("prometheus/dashboard.json").contains(&selector),
@@ -200,8 +208,7 @@ fn every_kind_of_problem_has_a_remedy_and_an_alert_or_a_reason_for_none() {
     for row in page.lines().filter(|line| line.starts_with("| `")) {
         let cells: Vec<_> = row.split('|').map(|cell| cell.trim_matches([' ', '`'])).collect();
         let ["", kind, severity, _, remedy, alert, ""] = cells[..] else { panic!("{row}") };
-        let is_notice = notices.contains(&format!("\"{kind}\""));
-        assert_eq!(severity, if is_notice { "notice" } else { "error" }, "{kind}");
+        assert_eq!(severity, if is_notice(kind) { "notice" } else { "error" }, "{kind}");
         assert!(kinds.remove(kind) && !remedy.is_empty(), "no such kind, or no remedy: {row}");
         if !alert.starts_with("none: ") {
             let rule = alerts.split("- alert: ").find(|it| it.starts_with(alert)).expect(row);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use keylane_source::advice::KeyAdvice;
 use keylane_source::{Message, Source};
 
 use super::ConsumerBuilder;
@@ -38,6 +39,7 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
     ) -> Self {
         self.config.route_by = Some(Arc::new(route));
         (self.config.order_by, self.config.former_order_by) = (None, None);
+        self.config.key_advice = None;
         self
     }
 
@@ -53,6 +55,9 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
 
     /// Sets the order of messages without a key. Default: [`NoKey::OneLane`].
     ///
+    /// Unless this is set, a topic whose messages mostly have no key is the problem
+    /// [`KeyMissing`](crate::ProblemKind::KeyMissing).
+    ///
     /// ```
     /// # use keylane::*;
     /// # let builder = Consumer::builder(keylane_testkit::script::Script::new().source());
@@ -60,6 +65,7 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
     /// ```
     pub fn no_key(mut self, policy: NoKey) -> Self {
         self.config.no_key = policy;
+        self.config.no_key_is_explicit = true;
         self
     }
 
@@ -152,6 +158,14 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
         order: impl Fn(&Message, &[u8]) -> Option<Vec<u8>> + Send + Sync + 'static,
     ) -> Self {
         self.config.former_order_by = Some((version, Arc::new(order)));
+        self
+    }
+
+    /// Words the warnings about keys. A later call of `route_by` removes it. For `keylane-service`; not a
+    /// stable API.
+    #[doc(hidden)]
+    pub fn key_advice(mut self, advice: Arc<dyn KeyAdvice>) -> Self {
+        self.config.key_advice = Some(advice);
         self
     }
 

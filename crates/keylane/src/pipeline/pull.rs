@@ -3,6 +3,7 @@
 pub(crate) mod budget;
 pub(crate) mod condition;
 pub(crate) mod crashes;
+mod key_watch;
 pub(crate) mod listed;
 pub(crate) mod numbers;
 pub(crate) mod queue;

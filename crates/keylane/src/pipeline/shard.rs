@@ -79,7 +79,7 @@ mod waiting;
 pub(crate) use call::Call;
 pub(crate) use census::Census;
 pub(crate) use cut::HANGS;
-pub(crate) use inspect::{Found, Postponed, TenantLoads, Watched};
+pub(crate) use inspect::{Found, Postponed, Retries, TenantLoads, Watched};
 pub(crate) use level::{Grace, Survey};
 pub(crate) use parked::{Backlogs, Sweep};
 pub(crate) use schedule::{Driver, Next};

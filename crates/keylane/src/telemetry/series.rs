@@ -234,6 +234,10 @@ pub(super) const PROBLEMS: Labelled<(ProblemKind, &str)> = (
         (ProblemKind::AdaptiveLimit, "adaptive_limit"),
         (ProblemKind::Rejections, "rejections"),
         (ProblemKind::Handover, "handover"),
+        (ProblemKind::KeyFailing, "key_failing"),
+        (ProblemKind::TenantFailing, "tenant_failing"),
+        (ProblemKind::KeyMissing, "key_missing"),
+        (ProblemKind::KeysNeverRepeat, "keys_never_repeat"),
     ],
 );
 

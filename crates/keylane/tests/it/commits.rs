@@ -9,7 +9,8 @@ use keylane_testkit::recorder::Recorded;
 use keylane_testkit::script::{Call, CommitAnswer};
 
 use crate::support::{
-    Latch, MS, Rig, SECOND, by_number, eventually, offset, position, problems, q, watermark,
+    Latch, MS, Rig, SECOND, by_number, eventually, is_clean, offset, position, problems, q,
+    watermark,
 };
 
 /// A rig whose message at each of these offsets (the key says so too) waits for a latch of its own.
@@ -223,7 +224,7 @@ fn a_failed_commit_is_repeated_without_new_messages_and_degrades_health() {
     let event =
         rig.events.wait_for("the recovery", |event| matches!(event, Event::CommitRecovered { .. }));
     assert_eq!(event.to_string(), "it/0: commits recovered, 1 is stored");
-    assert!(consumer.health().is_well(), "{}", consumer.health());
+    assert!(is_clean(&consumer), "{}", consumer.health());
     assert_eq!(rig.script.commits(q(0)), [1, 1, 1, 1]);
     rig.stop(&consumer);
 }

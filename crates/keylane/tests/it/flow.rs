@@ -13,7 +13,7 @@ use keylane_testkit::script::Script;
 use parking_lot::Mutex;
 
 use crate::behaviour::suite;
-use crate::support::{Kind, Latch, Log, MS, Rig, SECOND, Step, by_number, eventually, q};
+use crate::support::{Kind, Latch, Log, MS, Rig, SECOND, Step, by_number, eventually, is_clean, q};
 
 mod breaker;
 mod letter_budget;
@@ -115,7 +115,7 @@ fn a_throttled_key_holds_no_permit(kind: Kind, mode: Mode) {
     eventually("it is throttled", is_throttled);
     rig.commit_round(q(1), "other");
     assert_eq!(rig.offsets(q(0)).len(), 2);
-    assert!(consumer.health().is_well());
+    assert!(is_clean(&consumer));
     consumer.set_key_rate_limit(Some(Rate::per_second(200).burst(1))).unwrap();
     assert_eq!(rig.drain(&consumer).unfinished, 0);
 }

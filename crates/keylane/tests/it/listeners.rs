@@ -5,7 +5,7 @@ use keylane::{
     Outcome, QueueId, listen,
 };
 
-use crate::support::{Latch, Log, MS, Rig, SECOND, by_number, eventually, problems, q};
+use crate::support::{Latch, Log, MS, Rig, SECOND, by_number, eventually, is_clean, problems, q};
 
 /// What an instance has lived through: its shard, its number among all, and what happened.
 type Lives = Log<(usize, usize, String)>;
@@ -246,7 +246,7 @@ fn a_factory_or_a_hook_that_does_not_return_is_an_event_and_a_state_of_health() 
         let expected = [format!("{place} of shard 0 does not return")];
         eventually("health reports it", || problems(&consumer) == expected);
         latch.open();
-        eventually("it is well again", || consumer.health().is_well());
+        eventually("it is well again", || is_clean(&consumer));
         consumer.stop(10 * SECOND).unwrap();
         assert_eq!(rig.events.count(is_it), 1, "once a call");
     }

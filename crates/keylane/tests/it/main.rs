@@ -27,6 +27,7 @@ mod flow;
 mod futures;
 mod handlers;
 mod handover;
+mod health;
 mod isolation;
 mod key_metadata;
 mod levelling;

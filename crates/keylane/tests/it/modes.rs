@@ -11,8 +11,8 @@ use keylane::{
 use keylane_testkit::script::Script;
 
 use crate::support::{
-    Latch, Letters, Log, MS, Rig, SECOND, eventually, offset, panics, problems, q, threads_named,
-    timed,
+    Latch, Letters, Log, MS, Rig, SECOND, eventually, is_clean, offset, panics, problems, q,
+    threads_named, timed,
 };
 
 /// What a deadline of `stop` may be overrun by, on a busy machine.
@@ -169,7 +169,7 @@ in_both_modes! {
         rig.wait_for_commit(q(0), 2);
         let metrics = consumer.metrics();
         assert_eq!((metrics.succeeded, metrics.failed, metrics.skipped), (2, 0, 0));
-        eventually("all is well", || consumer.health().is_well());
+        eventually("all is well", || is_clean(&consumer));
         consumer.stop(SECOND).unwrap();
     }
 

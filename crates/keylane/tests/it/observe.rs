@@ -4,7 +4,8 @@ use keylane::source::EndOffset;
 use keylane::{Event, HoldingState, Outcome, ShownKey};
 
 use crate::support::{
-    Latch, MS, Rig, SECOND, by_number, eventually, offset, position, problems, q, watermark,
+    Latch, MS, Rig, SECOND, by_number, eventually, is_clean, offset, position, problems, q,
+    watermark,
 };
 
 /// A listener whose messages with the key "stuck" wait for the latch.
@@ -85,7 +86,7 @@ fn a_call_that_does_not_return_is_an_event_and_a_state_of_health() {
     let reason = "the call for it/0 offset 0, key \"stuck\", on shard 0 does not return".to_owned();
     assert_eq!(problems(&consumer), [reason]);
     latch.open();
-    eventually("it is well again", || consumer.health().is_well());
+    eventually("it is well again", || is_clean(&consumer));
     let stalls = rig.events.count(|event| matches!(event, Event::Stalled { .. }));
     assert_eq!(stalls, 1, "once a call");
     rig.stop(&consumer);

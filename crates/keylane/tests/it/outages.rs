@@ -4,7 +4,7 @@ use keylane::source::{SourceError, SourceStatus};
 use keylane::{Event, FailurePolicy, HeldBy, Outcome, ProblemKind, SourceState};
 use keylane_testkit::script::Script;
 
-use crate::support::{MS, Rig, SECOND, eventually, problems, q};
+use crate::support::{MS, Rig, SECOND, eventually, is_clean, problems, q};
 
 const HOUR: std::time::Duration = std::time::Duration::from_secs(3_600);
 
@@ -31,7 +31,7 @@ fn an_outage_that_is_reported_once_lasts_until_it_is_over() {
     let rig = Rig::with_queues(1);
     let consumer = rig.builder().stall_after(SECOND).start(rig.done()).unwrap();
     rig.commit_round(q(0), "K");
-    assert!(consumer.health().is_well(), "{}", consumer.health());
+    assert!(is_clean(&consumer), "{}", consumer.health());
     rig.script.go_away(&away());
     rig.events.wait_for("the outage", is_trouble);
     polled_on(&rig.script);
@@ -42,7 +42,7 @@ fn an_outage_that_is_reported_once_lasts_until_it_is_over() {
     rig.script.come_back();
     rig.events.wait_for("its end", is_over);
     rig.commit_round(q(0), "K");
-    assert!(consumer.health().is_well(), "{}", consumer.health());
+    assert!(is_clean(&consumer), "{}", consumer.health());
     assert_eq!((rig.events.count(is_trouble), rig.events.count(is_over)), (1, 1));
     rig.stop(&consumer);
 }
@@ -147,10 +147,15 @@ fn a_queue_that_stands_still_behind_a_failure_is_a_warning_and_a_problem() {
     let held = rig.events.wait_for("that", is_held).to_string();
     let expected = "it/0: blocked by a failing message, behind offset 0, key \"bad\", lag 30";
     assert_eq!(held, expected);
+    eventually("the retry has lasted", || consumer.health().problems.len() == 3);
     let health = consumer.health();
     assert!(health.live && health.ready, "a restart would not help: {health}");
     let kinds: Vec<_> = health.problems.iter().map(|problem| problem.kind).collect();
-    assert_eq!(kinds, [ProblemKind::Standstill, ProblemKind::Retry], "{health}");
+    assert_eq!(
+        kinds,
+        [ProblemKind::Standstill, ProblemKind::Retry, ProblemKind::KeyFailing],
+        "{health}"
+    );
     assert_eq!(health.problems[0].what, format!("{expected}; backpressure from span_max"));
     eventually("the rest is done", || consumer.metrics().succeeded == 9);
     rig.stop_early(&consumer);

@@ -4,7 +4,9 @@ use keylane::source::{ResetCause, SeekTo, SourceEvent};
 use keylane::{Event, OutOfRange, Outcome};
 use keylane_testkit::script::Call;
 
-use crate::support::{Latch, MS, Rig, eventually, offset, position, problems, q, watermark};
+use crate::support::{
+    Latch, MS, Rig, eventually, is_clean, offset, position, problems, q, watermark,
+};
 
 fn seeks(rig: &Rig, index: u32) -> Vec<SeekTo> {
     let seek = |call: &Call| match call {
@@ -70,7 +72,7 @@ fn a_queue_that_has_failed_may_be_taken_away_and_come_back() {
     rig.events.wait_for("the end", |event| matches!(event, Event::QueueFailed { .. }));
     rig.script.begin_revoke(q(2));
     rig.script.wait_for("the release", |state| state.is_released(q(2)));
-    eventually("it is nobody's trouble any more", || consumer.health().is_well());
+    eventually("it is nobody's trouble any more", || is_clean(&consumer));
     rig.script.store(q(2), watermark(680));
     rig.script.assign(q(2));
     rig.wait_for_commit(q(2), 684);
@@ -87,7 +89,7 @@ fn a_failed_queue_that_is_lost_is_nobodys_trouble_either() {
     let consumer = builder.start(rig.done()).unwrap();
     rig.events.wait_for("the end", |event| matches!(event, Event::QueueFailed { .. }));
     rig.script.lose(q(2));
-    eventually("it is nobody's trouble any more", || consumer.health().is_well());
+    eventually("it is nobody's trouble any more", || is_clean(&consumer));
     consumer.stop(crate::support::SECOND).unwrap();
 }
 
@@ -210,7 +212,7 @@ fn scenario_30_a_look_up_that_fails_is_not_the_answer_none() {
     assert_eq!(seeks(&rig, 0), [SeekTo::Position(position(15_619))]);
     assert_eq!(rig.offsets(q(0)), [15_619, 15_620]);
     assert!(rig.script.commits(q(0)).iter().all(|&mark| mark > 15_619));
-    assert!(consumer.health().is_well(), "{}", consumer.health());
+    assert!(is_clean(&consumer), "{}", consumer.health());
     rig.stop(&consumer);
 }
 
@@ -228,7 +230,7 @@ fn a_reset_while_messages_wait_to_retry_drops_them() {
     rig.wait_for_commit(q(0), 3);
     let metrics = consumer.metrics();
     assert_eq!((metrics.lanes_held, metrics.in_flight), (0, 0));
-    assert!(consumer.health().is_well(), "{}", consumer.health());
+    assert!(is_clean(&consumer), "{}", consumer.health());
     consumer.stop(100 * MS).unwrap();
 }
 

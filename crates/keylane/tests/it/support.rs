@@ -107,3 +107,9 @@ pub(crate) fn by_prefix() -> keylane::Tenants {
     let prefix = |key: &keylane::Bytes| Some(key.slice(..key.iter().position(|it| *it == b'/')?));
     keylane::Tenants::by(move |message| Ok(message.key_bytes().and_then(prefix))).version(1)
 }
+
+/// Whether a consumer is well, and has no notice either.
+pub(crate) fn is_clean(consumer: &keylane::Consumer) -> bool {
+    let health = consumer.health();
+    health.is_well() && health.problems.is_empty()
+}

@@ -94,7 +94,7 @@ fn a_listener_slower_than_the_poll_limit_does_not_cost_the_membership() {
     stage.until_committed(1);
     assert_eq!(taken.load(Ordering::Relaxed), 0, "the queue was taken away");
     until("it is healthy", || match consumer.health() {
-        health if health.is_well() => Ok(()),
+        health if health.is_well() && health.problems.is_empty() => Ok(()),
         other => Err(other.to_string()),
     });
     stage.verdict(vec![consumer], 20);

@@ -15,11 +15,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
+use keylane_source::advice::Symptom;
 use keylane_source::{FetchLimits, Source, SourceError, SourceEvent, SourceStatus};
 
 use self::at_end::{AtEnd, END_CHECK};
 use self::flow_timer::FlowTimer;
 use self::holds::Holds;
+use self::lock_wait::LockWait;
 use self::newest::NewestSweep;
 use self::parking::Parking;
 use self::sizing::Sizing;
@@ -28,6 +30,7 @@ use self::source_health::SourceHealth;
 use self::stalls::Stalls;
 use self::utilization::Utilization;
 use super::budget::{Budget, Used};
+use super::key_watch::KeyWatch;
 use super::numbers::{Counters, Numbers};
 use super::queue::short_wait;
 use super::queues::{Isolator, Queues};
@@ -50,6 +53,7 @@ mod flow_timer;
 mod holds;
 mod inspect;
 mod linger;
+mod lock_wait;
 mod newest;
 mod parking;
 mod shutdown;
@@ -99,6 +103,8 @@ pub(crate) struct SourceLoop {
     /// Why `stop_at_end` has given up.
     incomplete: Option<String>,
     holds: Holds,
+    keys: KeyWatch,
+    lock_wait: LockWait,
     stalls: Stalls,
     utilization: Utilization,
     flow: Option<FlowTimer>,
@@ -150,6 +156,8 @@ impl SourceLoop {
             at_end: AtEnd::default(),
             incomplete: None,
             holds: Holds::new(config.stall_after),
+            keys: KeyWatch::new(&config),
+            lock_wait: LockWait::default(),
             stalls: Stalls::new(now + TICK),
             utilization: Utilization::default(),
             flow: FlowTimer::new(factory),
@@ -195,6 +203,7 @@ impl SourceLoop {
             shared: &self.shared,
             budget: &mut self.budget,
             order: &mut self.order,
+            keys: &mut self.keys,
             router: &mut self.router,
             shards: &mut self.shards,
             numbers: &mut self.numbers,
@@ -391,6 +400,13 @@ impl SourceLoop {
         {
             let is_routing = self.config.route_by.is_some() && self.config.route_threads.is_none();
             shared.reports.later(Event::SourceThreadSaturated { is_routing });
+        }
+        self.keys.tick(now, |event| shared.reports.later(event));
+        let locked_out = self.queues.iter().filter(|queue| queue.is_locked_out()).count();
+        if let Some(event) =
+            self.lock_wait.update(locked_out, source.advice(Symptom::RefusedLock), now)
+        {
+            shared.reports.later(event);
         }
         shared.reports.stale();
         shared.reports.summarise(now);

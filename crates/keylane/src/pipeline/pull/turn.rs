@@ -6,6 +6,7 @@ use std::time::Instant;
 use hdrhistogram::Histogram;
 use keylane_source::{QueueId, Source};
 
+use super::key_watch::KeyWatch;
 use super::numbers::{Counters, Numbers};
 use crate::config::Config;
 use crate::observer::Event;
@@ -23,6 +24,7 @@ pub(crate) struct Turn<'a> {
     pub(crate) shared: &'a Arc<Shared>,
     pub(crate) budget: &'a mut Budget,
     pub(crate) order: &'a mut Order,
+    pub(crate) keys: &'a mut KeyWatch,
     pub(crate) router: &'a mut Router,
     pub(crate) shards: &'a mut Shards,
     pub(crate) numbers: &'a mut Numbers,

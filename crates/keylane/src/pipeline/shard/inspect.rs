@@ -19,6 +19,7 @@ use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
 use crate::report::{Abandoned, HoldingState, ShownKey};
 
+mod failing;
 mod runnable;
 
 /// How many different errors of a shard are examined for their cause, under its lock.

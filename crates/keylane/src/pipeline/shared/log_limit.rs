@@ -56,7 +56,7 @@ impl LogLimit {
     }
 }
 
-/// Names the events that can occur once per message or call.
+/// Names the events that can occur once per message, call or queue.
 fn kind(event: &Event) -> Option<&'static str> {
     Some(match event {
         Event::Failed { panicked: true, .. }
@@ -74,6 +74,8 @@ fn kind(event: &Event) -> Option<&'static str> {
         Event::BreakerClosed { .. } => "circuit breaker recoveries",
         Event::TenantFailing { .. } => "failing tenants",
         Event::TenantRecovered { .. } => "recovered tenants",
+        Event::LockRefused { error: Some(_), .. } => "failed lock requests",
+        Event::NotRead { .. } => "queues that are not consumed",
         Event::HoldStarted { .. } => "holds",
         _ => return None,
     })

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use keylane::{Action, DeadLetterBudget, Event, Exhausted, Mode, Outcome, ProblemKind};
 
 use super::{filled, skip_after};
-use crate::support::{Kind, Letters, MS, Rig, SECOND, Step, eventually, q};
+use crate::support::{Kind, Letters, MS, Rig, SECOND, Step, eventually, is_clean, q};
 
 /// No token accrues with time during a test.
 fn only(burst: u32, share: f64) -> DeadLetterBudget {
@@ -34,7 +34,7 @@ fn messages_over_the_budget_retry_across_a_rebalance_until_the_service_recovers(
         is_up.store(true, Ordering::Relaxed);
         rig.wait_for_commit(q(0), 30);
         assert_eq!(consumer.metrics().skipped, 3, "{kind:?}");
-        assert!(consumer.health().is_well(), "{kind:?}");
+        assert!(is_clean(&consumer), "{kind:?}");
         consumer.stop(30 * SECOND).unwrap();
     }
 }

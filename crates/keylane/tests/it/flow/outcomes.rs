@@ -10,7 +10,9 @@ use keylane::{
 };
 use keylane_testkit::script::{Script, ScriptedSource};
 
-use crate::support::{Letters, Log, MS, PATIENCE, SECOND, by_prefix, eventually, offset, q};
+use crate::support::{
+    Letters, Log, MS, PATIENCE, SECOND, by_prefix, eventually, is_clean, offset, q,
+};
 
 type Builder = ConsumerBuilder<ScriptedSource>;
 
@@ -316,7 +318,7 @@ fn a_hold_of_all_calls_is_reported_survives_a_rebalance_and_can_be_released() {
         assert_eq!(consumer.metrics().delivered, 1, "{via:?}");
         assert_eq!((consumer.release_holds(None), consumer.release_holds(None)), (1, 0));
         topic.await_commit(11);
-        assert!(consumer.health().is_well(), "{}", consumer.health());
+        assert!(is_clean(&consumer), "{}", consumer.health());
         consumer.stop(PATIENCE).unwrap();
     }
 }

@@ -140,7 +140,14 @@ impl Queue {
             is_amended: false,
             skipped_bytes: 0,
         };
-        if may_admit {
+        // A barrier needs no key.
+        if may_admit
+            && !reading.barriers.may_run()
+            && let Some(mut sampled) = turn.keys.sample(&mut admission, turn.source, turn.now)
+        {
+            turn.order.admit(slot, &mut sampled, &mut reading.routed, states.as_ref());
+            turn.keys.warn(id.topic(), turn.now, |event| turn.shared.reports.later(event));
+        } else if may_admit {
             turn.order.admit(slot, &mut admission, &mut reading.routed, states.as_ref());
         }
         let Admission { is_rerouted, is_amended, skipped_bytes, .. } = admission;

@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use keylane_source::advice::Symptom;
 use keylane_source::{LockReply, LockTag, SourceError};
 
 use super::{Queue, State, WaitsFor};
@@ -99,7 +100,9 @@ impl Queue {
         match reply {
             LockReply::Held => self.lock_held(asked_at, turn),
             LockReply::Refused if waits => {
-                self.retry_lock(SourceError::retryable("another member holds it"), turn.now);
+                let mut why = "another member holds it".to_owned();
+                why.extend(turn.source.advice(Symptom::RefusedLock).map(|it| format!(" ({it})")));
+                self.retry_lock(SourceError::retryable(why), turn.now);
                 turn.report(Event::LockRefused { queue, error: None });
             }
             LockReply::Failed(error) => {
@@ -125,6 +128,11 @@ impl Queue {
     /// member has taken over.
     pub(super) fn is_lock_loss_settled(&self) -> bool {
         self.lock.was_unused || self.lock.is_refused
+    }
+
+    /// Whether it waits for a lock that another member holds.
+    pub(in crate::pipeline) fn is_locked_out(&self) -> bool {
+        self.waits_for_lock() && self.lock.is_refused
     }
 
     fn waits_for_lock(&self) -> bool {

@@ -174,6 +174,7 @@ impl Rig {
             shared: &self.shared,
             budget: &mut self.budget,
             order: &mut self.order,
+            keys: &mut crate::pipeline::pull::key_watch::KeyWatch::new(&self.config),
             router: &mut self.router,
             shards: &mut self.shards,
             numbers: &mut self.numbers,

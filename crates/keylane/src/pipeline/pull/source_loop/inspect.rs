@@ -20,7 +20,7 @@ use crate::telemetry::{HotKey, hottest};
 mod causes;
 mod runnable;
 
-/// A group join or a handover that takes this long is a problem, unless `stall_after` is shorter.
+/// A group join, a handover or a retry that takes this long is a problem, unless `stall_after` is shorter.
 const OVERDUE: Duration = Duration::from_secs(10);
 /// The same for a dead letter. In a rebalance, two owners in a row wait for it.
 const LETTER_OVERDUE: Duration = Duration::from_secs(5);
@@ -199,6 +199,7 @@ impl SourceLoop {
             _ => SourceState::Working,
         };
         problems.extend(self.flow().into_iter().flat_map(|flow| flow.problems(now)));
+        problems.extend(self.keys.problems());
         problems.extend(self.tenant_problems(now));
         problems.extend(self.holds.problems(now));
         let after = self.config.stall_after;
@@ -224,6 +225,7 @@ impl SourceLoop {
             problems.push(Problem::new(ProblemKind::DeadLetterBudget, None, what));
         }
         self.add_retry_problems(&mut problems);
+        problems.extend(self.failing_keys_problem(now, overdue));
         // Last, so that their cause stays in a list that is truncated.
         problems
             .extend(self.queues.iter().filter_map(|queue| queue.handover_problem(now, overdue)));

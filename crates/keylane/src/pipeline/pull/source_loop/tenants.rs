@@ -61,7 +61,14 @@ impl SourceLoop {
             problem
         });
         let more = (more > 0).then(|| format!("{more} more tenants are failing or backlogged"));
-        named.chain(more.map(|what| Problem::new(ProblemKind::Tenant, None, what))).collect()
+        let failing = tenants.iter().any(|it| it.state == TenantState::Failing).then(|| {
+            let what = "a tenant's calls keep failing; the problem `tenant` has its error";
+            Problem::new(ProblemKind::TenantFailing, None, what.to_owned())
+        });
+        named
+            .chain(more.map(|what| Problem::new(ProblemKind::Tenant, None, what)))
+            .chain(failing)
+            .collect()
     }
 }
 

@@ -1,16 +1,30 @@
-//! Reports retries once for each cause, however many shards and keys it affects.
+//! Reports retries once for each cause, however many shards and keys it affects, and as an error once
+//! they have lasted.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::time::{Duration, Instant};
 
-use super::SourceLoop;
+use super::{LETTER_OVERDUE, SourceLoop};
 use crate::health::{Problem, ProblemKind};
+use crate::pipeline::shard::Retries;
 
 /// Further causes share one problem.
 const NAMED: usize = 5;
 
 impl SourceLoop {
+    /// One problem for all keys that have been failing for `after`, with the oldest failure.
+    pub(super) fn failing_keys_problem(&self, now: Instant, after: Duration) -> Option<Problem> {
+        let mut keys = 0;
+        let (lasting, Retries { cause, example, .. }) = (self.shards.iter())
+            .filter_map(|cell| cell.shard.lock().failing(now, after, after.min(LETTER_OVERDUE)))
+            .inspect(|(_, retries)| keys += retries.keys)
+            .max_by_key(|(lasting, _)| *lasting)?;
+        let what = format!("keys that keep failing: {keys}, such as {example}");
+        Some(Problem { cause, lasting, ..Problem::new(ProblemKind::KeyFailing, None, what) })
+    }
+
     /// Also gives the other problems their cause, if they quote one of the errors.
     pub(super) fn add_retry_problems(&self, problems: &mut Vec<Problem>) {
         let mut by_cause = BTreeMap::new();

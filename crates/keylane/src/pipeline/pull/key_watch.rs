@@ -1,0 +1,228 @@
+//! Notices that a topic's keys leave nothing to run in parallel, or keep no order. No clock, no I/O.
+//!
+//! It sees the results of routing, so it runs no routing function again. Once a topic has used its
+//! sample for this tick, admission runs without it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ahash::RandomState;
+use keylane_source::advice::{KeyAdvice, Symptom};
+use keylane_source::analysis::{REPEAT_SAMPLE_MIN, REPEAT_WARNING_MIN, Repeats, Share};
+use keylane_source::{Message, Source};
+
+use crate::config::Config;
+use crate::health::{Problem, ProblemKind};
+use crate::observer::Event;
+use crate::pipeline::route::order::Admit;
+use crate::pipeline::shared::chunk::{Route, Target};
+
+/// The messages of one topic that are examined per tick.
+const SAMPLE_MAX: usize = 1_000;
+const TOPICS_MAX: usize = 32;
+/// A small topic's keys get this long to repeat before the warning.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+const FIX_FOR_NO_KEYS: &str = "set no_key to NoKey::ByQueue, which keeps each partition's order, or select a key with route_by";
+
+/// The evidence about each topic's routing keys.
+pub(crate) struct KeyWatch {
+    topics: BTreeMap<&'static str, Topic>,
+    expected: Expected,
+    hasher: RandomState,
+}
+
+/// What the options say about keys.
+struct Expected {
+    is_ordered_by_key: bool,
+    /// There is no `route_by`, so the source's advice applies.
+    uses_own_keys: bool,
+    allows_keyless: bool,
+    layer: Option<Arc<dyn KeyAdvice>>,
+}
+
+#[derive(Default)]
+struct Topic {
+    /// In this tick.
+    sampled: usize,
+    keyless: Share,
+    repeats: Repeats,
+    fix_for_no_keys: Option<&'static str>,
+    /// Since when the source has guessed keys, and its fix if they are unique.
+    guess: Option<(Instant, &'static str)>,
+    warned: Vec<ProblemKind>,
+}
+
+/// An admission whose targets are examined.
+pub(super) struct Sampled<'a, A> {
+    admission: &'a mut A,
+    topic: &'a mut Topic,
+    /// `None` if it does not matter whether keys repeat.
+    hasher: Option<&'a RandomState>,
+}
+
+impl KeyWatch {
+    pub(super) fn new(config: &Config) -> Self {
+        let expected = Expected {
+            is_ordered_by_key: config.routing().is_some(),
+            uses_own_keys: config.route_by.is_none(),
+            allows_keyless: config.no_key_is_explicit,
+            layer: config.key_advice.clone(),
+        };
+        Self {
+            topics: BTreeMap::new(),
+            expected,
+            hasher: RandomState::with_seeds(config.seed, 1, 2, 3),
+        }
+    }
+
+    /// Wraps an admission, if its messages are to be examined.
+    pub(super) fn sample<'a, A: Admit>(
+        &'a mut self,
+        admission: &'a mut A,
+        source: &dyn Source,
+        now: Instant,
+    ) -> Option<Sampled<'a, A>> {
+        let first = admission.waiting().first().filter(|_| self.expected.is_ordered_by_key)?;
+        let name = first.queue().topic();
+        if self.topics.len() == TOPICS_MAX && !self.topics.contains_key(name) {
+            return None;
+        }
+        let topic = self.topics.entry(name).or_default();
+        if topic.sampled == SAMPLE_MAX {
+            return None;
+        }
+        if topic.sampled == 0 && self.expected.uses_own_keys {
+            topic.fix_for_no_keys = source.advice(Symptom::NoKeys);
+            topic.guess =
+                topic.guess.or_else(|| Some((now, source.advice(Symptom::UniqueKeys(first))?)));
+        }
+        let counts_repeats = (topic.guess.is_some() || self.expected.layer.is_some())
+            && !matches!(topic.repeats, Repeats::Proven);
+        Some(Sampled { admission, topic, hasher: counts_repeats.then_some(&self.hasher) })
+    }
+
+    /// Reports what a sample has shown, at once, because a short run may end before the next tick.
+    pub(super) fn warn(&mut self, name: &'static str, now: Instant, report: impl FnMut(Event)) {
+        if let Some(topic) = self.topics.get_mut(name) {
+            topic.warn(name, &self.expected, now, report);
+        }
+    }
+
+    /// Starts the next sample of each topic, and reports what has become due.
+    pub(super) fn tick(&mut self, now: Instant, mut report: impl FnMut(Event)) {
+        for (name, topic) in &mut self.topics {
+            topic.sampled = 0;
+            topic.warn(name, &self.expected, now, &mut report);
+        }
+    }
+
+    pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
+        let missing = self.expected.layer.as_ref().and_then(|layer| layer.missing_field());
+        let of_topics = self.topics.iter().flat_map(|(name, topic)| {
+            let found = topic.findings(name, &self.expected, REPEAT_SAMPLE_MIN, &[]);
+            found.map(move |(kind, what)| Problem::new(kind, None, format!("{name}: {what}")))
+        });
+        missing
+            .map(|what| Problem::new(ProblemKind::KeyMissing, None, what))
+            .into_iter()
+            .chain(of_topics)
+    }
+}
+
+impl Topic {
+    fn add(&mut self, message: &Message, target: &Target, hasher: Option<&RandomState>) {
+        self.sampled += 1;
+        match (target.route, hasher) {
+            (Route::Unroutable, _) => {}
+            // An empty key shares that lane, but `no_key` does not apply to it.
+            (Route::NoKey, _) => {
+                self.keyless.add(target.clone().into_tag(0).routing_key(message).is_none())
+            }
+            (Route::Key | Route::Custom | Route::Merged, Some(hasher)) => {
+                self.keyless.add(false);
+                let key = hasher.hash_one(target.clone().into_tag(0).routing_key(message));
+                self.repeats.add(key, hasher.hash_one((message.queue(), message.offset())));
+            }
+            _ => self.keyless.add(false),
+        }
+    }
+
+    fn warn(
+        &mut self,
+        name: &'static str,
+        expected: &Expected,
+        now: Instant,
+        mut report: impl FnMut(Event),
+    ) {
+        // A wrong guess loses order, so it gets a warning on less evidence than a problem needs.
+        let is_due = self.guess.is_some_and(|(since, _)| now >= since + PATIENCE);
+        let keys_min = if is_due { REPEAT_WARNING_MIN } else { REPEAT_SAMPLE_MIN };
+        for (kind, what) in self.findings(name, expected, keys_min, &self.warned) {
+            self.warned.push(kind);
+            report(Event::UnsuitableKeys { topic: name, what });
+        }
+    }
+
+    fn findings(
+        &self,
+        name: &str,
+        expected: &Expected,
+        keys_min: usize,
+        except: &[ProblemKind],
+    ) -> impl Iterator<Item = (ProblemKind, String)> + use<> {
+        let find = |kind, describe: &dyn Fn() -> Option<String>| {
+            if except.contains(&kind) { None } else { Some((kind, describe()?)) }
+        };
+        let keyless = find(ProblemKind::KeyMissing, &|| self.describe_keyless(name, expected));
+        let unique =
+            find(ProblemKind::KeysNeverRepeat, &|| self.describe_unique(name, expected, keys_min));
+        keyless.into_iter().chain(unique)
+    }
+
+    fn describe_keyless(&self, name: &str, expected: &Expected) -> Option<String> {
+        let percent = self.keyless.majority().filter(|_| !expected.allows_keyless)?;
+        let fix = match &expected.layer {
+            Some(layer) => layer.for_no_keys(name)?,
+            None => {
+                let fix = self.fix_for_no_keys.unwrap_or(FIX_FOR_NO_KEYS);
+                format!("{fix}; if this is intended, set no_key to NoKey::OneLane")
+            }
+        };
+        Some(format!("{percent} % of the messages have no key, and run one at a time: {fix}"))
+    }
+
+    fn describe_unique(&self, name: &str, expected: &Expected, min: usize) -> Option<String> {
+        let count = self.repeats.unique(min)?;
+        let (fix, key) = match &expected.layer {
+            Some(layer) => (layer.for_unique_keys(name)?, layer.key_name()),
+            None => (self.guess?.1.to_owned(), "message key".to_owned()),
+        };
+        Some(format!("the {key} has not repeated in {count} messages, so no order is kept: {fix}"))
+    }
+}
+
+impl<A: Admit> Sampled<'_, A> {
+    /// Takes a trait object, so that admission is compiled only once more for all kinds of routing.
+    #[inline(never)]
+    fn run_sampling(&mut self, route: &mut dyn FnMut(&Message) -> Target) {
+        self.admission.run(|message| {
+            let target = route(message);
+            if self.topic.sampled < SAMPLE_MAX {
+                self.topic.add(message, &target, self.hasher);
+            }
+            target
+        });
+    }
+}
+
+impl<A: Admit> Admit for Sampled<'_, A> {
+    fn waiting(&self) -> &[Message] {
+        self.admission.waiting()
+    }
+
+    fn run(&mut self, mut target: impl FnMut(&Message) -> Target) {
+        self.run_sampling(&mut target);
+    }
+}

@@ -1,0 +1,57 @@
+//! Tells the retries that have lasted from those that any run has.
+
+use std::time::{Duration, Instant};
+
+use super::{LaneState, Reason, Retries, Shard, Tag, Watch, cause_of};
+
+impl Shard {
+    /// The keys whose message has been failing for `after`, or whose dead letter has failed or has waited
+    /// for `letter_after`. Returns the duration and the description of the oldest failure.
+    pub(crate) fn failing(
+        &self,
+        now: Instant,
+        after: Duration,
+        letter_after: Duration,
+    ) -> Option<(Option<Duration>, Retries)> {
+        let age = |tag: &Tag| {
+            let since = tag.failed_at().or(tag.blame().first_failure)?;
+            Some(now.saturating_duration_since(since))
+        };
+        let has_lasted = |tag: &Tag| age(tag).is_some_and(|age| age >= after);
+        // The error must not disappear during each attempt. But after one failure, a slow call or the
+        // wait for a worker says nothing about the message.
+        let fails_again =
+            |tag: &Tag| tag.tried() > 1 && tag.postponed_at().is_none() && has_lasted(tag);
+        let waiting = self.lanes.iter().filter_map(|lane| {
+            let head = lane.head.as_deref()?;
+            let (is_failing, letter) = match lane.reason() {
+                Some(Reason::Backoff | Reason::Watching(Watch::RetryAfter { .. })) => {
+                    (has_lasted(&head.tag), None)
+                }
+                Some(Reason::Resend(letter)) => (true, Some(&**letter)),
+                _ => (matches!(lane.state, LaneState::Ready) && fails_again(&head.tag), None),
+            };
+            is_failing.then_some((&head.message, &head.tag, letter))
+        });
+        let running = self.in_flight.messages().filter(|it| match it.letter {
+            Some(letter) => letter.failures > 0 || now >= it.since + letter_after,
+            None => fails_again(it.tag),
+        });
+        let mut keys = 0;
+        let (message, tag, letter) = waiting
+            .chain(running.map(|it| (it.message, it.tag, it.letter)))
+            .inspect(|_| keys += 1)
+            .max_by_key(|(message, tag, _)| (age(tag), message.offset()))?;
+        let (origin, error) = match letter {
+            Some(letter) => {
+                ("dead-letter sink: ", letter.error.as_deref().unwrap_or("no response"))
+            }
+            None => ("", tag.last_error().map_or("", |error| &error[..])),
+        };
+        let example = format!("{}: {origin}{error}", self.place(message, tag));
+        Some((
+            age(tag),
+            Retries { cause: Some(cause_of(error)), keys, example, error: error.to_owned() },
+        ))
+    }
+}
