@@ -1,6 +1,7 @@
 //! What the benchmarks share: messages, a bare reader, interleaved runs, CPU time.
 #![forbid(unsafe_code)]
 
+mod by_hand;
 mod traffic;
 mod usage;
 
@@ -12,6 +13,7 @@ use keylane_source::{
 };
 use keylane_testkit::memory::MemoryTopic;
 
+pub use by_hand::by_hand;
 pub use traffic::TrafficTap;
 pub use usage::{Usage, load_average};
 

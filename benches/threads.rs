@@ -7,9 +7,9 @@
 //!
 //! Arguments: `1x256` selects the row of 1 ms and 256 threads. `sweep` measures call times from 0 to
 //! 100 ms at every thread count, and marks each cliff. `chart FILE` draws the README's picture.
-//! `async` and `batches` (of four) change the listener. `tenants` (100 of them), `flow` (the breaker and
-//! a timeout) and `limit` (a concurrency limit that is never reached) add options. `once` sweeps with
-//! single runs.
+//! `hand` compares with keys hashed into bounded channels by hand, without a source or commits.
+//! `async` and `batches` (of four) change the listener. `flow`, `limit`, `rate`, `tenants` and `half` add
+//! [options](Extra), and `options` compares each of them with the defaults. `once` makes single runs.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
 #[path = "threads/chart.rs"]
@@ -17,6 +17,8 @@ mod chart;
 mod runner;
 #[path = "threads/variant.rs"]
 mod variant;
+#[path = "threads/workload.rs"]
+mod workload;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,8 +28,9 @@ use std::time::{Duration, Instant};
 use benches::{cpu_time, interleave};
 use keylane::{Consumer, ConsumerBuilder, Mode};
 use keylane_log::{Log, LogSource, Record};
-use keylane_testkit::workload::mix;
 use runner::{MS, has_argument, is_selected, measured_or};
+use variant::Extra;
+use workload::Workload;
 
 const QUEUES: u32 = 4;
 const KEYS: u64 = 100_000;
@@ -36,6 +39,9 @@ const WINDOW_PER_THREAD: u64 = 64;
 
 /// Milliseconds per call, and threads.
 const ROWS: [(u32, usize); 5] = [(1, 64), (1, 256), (1, 1_024), (10, 1_024), (10, 4_096)];
+const OPTION_ROWS: [(u32, usize); 2] = [(1, 256), (1, 1_024)];
+const SKEWED_ROW: (u32, usize) = (5, 256);
+const HAND_ROWS: [(u32, usize); 4] = [SKEWED_ROW, (1, 256), (10, 1_024), (10, 4_096)];
 const SWEEP_MILLIS: [u32; 4] = [0, 1, 10, 100];
 const SWEEP_THREADS: [usize; 5] = [16, 64, 256, 1_024, 4_096];
 const CHART_THREADS: [usize; 6] = [1, 4, 16, 64, 256, 1_024];
@@ -47,7 +53,10 @@ const CLIFF: f64 = 0.8;
 #[derive(Clone, Copy)]
 enum Contender {
     Bare,
+    ByHand,
     Defaults,
+    /// With this option, whatever the arguments say.
+    Only(Option<Extra>),
     Pinned,
     QueueLocked,
 }
@@ -55,22 +64,73 @@ enum Contender {
 fn main() {
     let runtime = tokio::runtime::Runtime::new().expect("threads for the runtime");
     let _context = runtime.enter();
-    let backlog = Backlog::write(measured_or(3_000_000, 20_000));
+    let backlog = |workload| Backlog::write(workload, measured_or(3_000_000, 20_000));
+    let even = backlog(Workload::Even);
     let chart_file = std::env::args().skip_while(|argument| argument != "chart").nth(1);
     match chart_file.filter(|file| !file.starts_with('-')) {
-        Some(file) => draw(&backlog, &file),
+        Some(file) => draw(&even, &file),
         None if has_argument("chart") => panic!("usage: chart FILE"),
-        None if has_argument("sweep") => sweep(&backlog),
-        None => table(&backlog),
+        None if has_argument("sweep") => sweep(&even),
+        None if has_argument("options") => options(&even),
+        None if has_argument("hand") => against_hand(&even, || backlog(Workload::Skewed)),
+        None => table(&even),
+    }
+}
+
+fn runs() -> usize {
+    if has_argument("once") { 1 } else { measured_or(3, 1) }
+}
+
+/// The rows that the arguments select.
+fn selected<const N: usize>(rows: [(u32, usize); N]) -> impl Iterator<Item = (u32, usize)> {
+    let name = |(millis, threads): (u32, usize)| format!("{millis}x{threads}");
+    let selected = rows.into_iter().filter(move |row| is_selected(name(*row), rows.map(name)));
+    selected.take(measured_or(N, 1))
+}
+
+/// Prints both throughputs, their ratio, and both CPU times.
+fn print_pair(row: &str, run: impl Fn() -> [[f64; 2]; 2]) {
+    let [base, ours, share, base_cpu, cpu] = interleave(runs(), || {
+        let [[base, base_cpu], [ours, cpu]] = run();
+        [base, ours, ours / base, base_cpu, cpu]
+    });
+    println!("{row:22} | {base:15.0} {ours:8.0} | {share:5.2} | {base_cpu:16.1} {cpu:8.1}");
+}
+
+fn options(backlog: &Backlog) {
+    println!(
+        "call, threads, option  | msg/s: defaults   option | share | CPU µs: defaults   option"
+    );
+    let names = Extra::ALL.map(|(_, name)| name);
+    for (millis, threads) in selected(OPTION_ROWS) {
+        for (extra, name) in Extra::ALL.into_iter().filter(|(_, name)| is_selected(*name, names)) {
+            let allowed = if extra == Extra::Half { threads / 2 } else { threads };
+            print_pair(&format!("{millis:3} ms, {threads:5}, {name}"), || {
+                [(None, allowed), (Some(extra), threads)]
+                    .map(|(it, threads)| backlog.run(Contender::Only(it), millis * MS, threads))
+            });
+        }
+    }
+}
+
+fn against_hand(even: &Backlog, write_skewed: impl Fn() -> Backlog) {
+    println!(
+        "call, threads, keys    |  msg/s: by hand  Keylane | ratio |  CPU µs: by hand  Keylane"
+    );
+    for row @ (millis, threads) in selected(HAND_ROWS) {
+        let skewed = (row == SKEWED_ROW).then(&write_skewed);
+        let (backlog, name) = skewed.as_ref().map_or((even, "even"), |it| (it, "skewed"));
+        print_pair(&format!("{millis:3} ms, {threads:5}, {name}"), || {
+            [Contender::ByHand, Contender::Defaults]
+                .map(|contender| backlog.run(contender, millis * MS, threads))
+        });
     }
 }
 
 fn table(backlog: &Backlog) {
     println!("call, threads | msg/s: bare  defaults  pin_shards | share | CPU µs: bare  defaults");
-    let name = |(millis, threads): (u32, usize)| format!("{millis}x{threads}");
-    let rows = ROWS.into_iter().filter(|row| is_selected(name(*row), ROWS.map(name)));
-    for (millis, threads) in rows.take(measured_or(ROWS.len(), 1)) {
-        let [bare, ours, pinned, share, bare_cpu, cpu] = interleave(measured_or(3, 1), || {
+    for (millis, threads) in selected(ROWS) {
+        let [bare, ours, pinned, share, bare_cpu, cpu] = interleave(runs(), || {
             let [[bare, bare_cpu], [ours, cpu], [pinned, _]] =
                 [Contender::Bare, Contender::Defaults, Contender::Pinned]
                     .map(|contender| backlog.run(contender, millis * MS, threads));
@@ -91,8 +151,7 @@ fn sweep(backlog: &Backlog) {
     {
         let (mut best_bare, mut best) = (0.0_f64, 0.0_f64);
         for threads in SWEEP_THREADS {
-            let runs = if has_argument("once") { 1 } else { measured_or(3, 1) };
-            let [bare, ours] = interleave(runs, || {
+            let [bare, ours] = interleave(runs(), || {
                 [Contender::Bare, Contender::Defaults]
                     .map(|contender| backlog.run(contender, millis * MS, threads)[0])
             });
@@ -122,6 +181,7 @@ fn draw(backlog: &Backlog, file: &str) {
 /// A topic that every run reads from its start, as a new group.
 struct Backlog {
     log: Log,
+    workload: Workload,
     messages: u64,
     groups: AtomicU64,
     _folder: tempfile::TempDir,
@@ -129,14 +189,13 @@ struct Backlog {
 
 impl Backlog {
     /// A payload starts with the number of its key.
-    fn write(messages: u64) -> Self {
+    fn write(workload: Workload, messages: u64) -> Self {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let log = Log::open(folder.path()).expect("the folder is empty");
         log.create_topic("bench", QUEUES).expect("the topic is new");
         let producer = log.producer("bench").expect("the topic exists");
         let (mut batch, mut payload) = (producer.batch(), [0; 100]);
-        for nth in 1..=messages {
-            let key = mix(&[nth]) % KEYS;
+        for (nth, key) in (1..=messages).zip(workload.keys()) {
             payload[..8].copy_from_slice(&key.to_le_bytes());
             let name = format!("key-{key:08}");
             batch.push(&Record::new().with_key(&name).with_payload(&payload)).expect("it is small");
@@ -145,7 +204,7 @@ impl Backlog {
             }
         }
         log.sync().expect("the disk has room");
-        Self { log, messages, groups: AtomicU64::new(0), _folder: folder }
+        Self { log, workload, messages, groups: AtomicU64::new(0), _folder: folder }
     }
 
     /// Returns the throughput, and the CPU time per message in microseconds.
@@ -154,9 +213,14 @@ impl Backlog {
             let group = format!("run-{}", self.groups.fetch_add(1, Ordering::Relaxed));
             self.log.source("bench", &group).expect("the topic exists")
         };
-        let builder = || variant::with_options(Consumer::builder(source()));
+        let builder = || variant::with_options(Consumer::builder(source()), threads);
         match contender {
             Contender::Bare => bare(call, threads),
+            Contender::ByHand => by_hand(self.workload, call, threads),
+            Contender::Only(None) => self.consume(Consumer::builder(source()), call, threads),
+            Contender::Only(Some(extra)) => {
+                self.consume(extra.add_to(Consumer::builder(source()), threads), call, threads)
+            }
             Contender::Defaults => self.consume(builder(), call, threads),
             Contender::Pinned => self.consume(builder().pin_shards(true), call, threads),
             Contender::QueueLocked => {
@@ -172,7 +236,8 @@ impl Backlog {
         threads: usize,
     ) -> [f64; 2] {
         let checker = variant::Checker::new();
-        let consumer = variant::start(builder, call, threads, Arc::clone(&checker));
+        let consumer =
+            variant::start(builder, (self.workload, call), threads, Arc::clone(&checker));
         let figures =
             interval(&checker.calls, WINDOW_PER_THREAD * threads as u64, self.messages * 9 / 10);
         let failed = consumer.metrics().failed;
@@ -180,6 +245,24 @@ impl Backlog {
         assert_eq!(failed, 0, "a key's messages were out of order");
         figures
     }
+}
+
+fn by_hand(workload: Workload, call: Duration, threads: usize) -> [f64; 2] {
+    let (checker, is_over) = (variant::Checker::new(), AtomicBool::new(false));
+    let goes_on = || !is_over.load(Ordering::Relaxed);
+    let messages = workload.keys().zip(0..).map(|(key, offset)| (key, [key, offset]));
+    let handle = |message @ [key, offset]: [u64; 2]| {
+        if goes_on() {
+            thread::sleep(workload.duration(call, message));
+            checker.check_offset(key, offset);
+        }
+    };
+    thread::scope(|scope| {
+        scope.spawn(|| benches::by_hand(threads, messages.take_while(|_| goes_on()), handle));
+        let figures = interval(&checker.calls, WINDOW_PER_THREAD * threads as u64, u64::MAX);
+        is_over.store(true, Ordering::Relaxed);
+        figures
+    })
 }
 
 fn bare(call: Duration, threads: usize) -> [f64; 2] {

@@ -6,12 +6,16 @@ use std::thread;
 use std::time::Duration;
 
 use keylane::{
-    BatchOutcome, CircuitBreaker, Consumer, ConsumerBuilder, Message, Outcome, Tenants, listen,
+    BatchOutcome, CircuitBreaker, Consumer, ConsumerBuilder, Message, Outcome, Rate, Tenants,
+    listen,
 };
 use keylane_log::LogSource;
 
 use crate::KEYS;
 use crate::runner::has_argument;
+use crate::workload::Workload;
+
+type Builder = ConsumerBuilder<LogSource>;
 
 /// Counts calls, and checks each key's order.
 pub(crate) struct Checker {
@@ -27,41 +31,77 @@ impl Checker {
 
     fn check(&self, message: &Message) {
         let key = message.payload().and_then(<[u8]>::first_chunk).expect("it has a key's number");
-        let key = usize::try_from(u64::from_le_bytes(*key)).expect("keys are few");
-        let expected = self.next_offsets[key].swap(message.offset().get() + 1, Ordering::Relaxed);
-        assert!(expected <= message.offset().get(), "{message:?} is out of order");
+        self.check_offset(u64::from_le_bytes(*key), message.offset().get());
+    }
+
+    pub(crate) fn check_offset(&self, key: u64, offset: u64) {
+        let key = usize::try_from(key).expect("keys are few");
+        let expected = self.next_offsets[key].swap(offset + 1, Ordering::Relaxed);
+        assert!(expected <= offset, "offset {offset} of key {key} is out of order");
         self.calls.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-pub(crate) fn with_options(mut builder: ConsumerBuilder<LogSource>) -> ConsumerBuilder<LogSource> {
-    if has_argument("tenants") {
+/// An option whose cost is measured.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Extra {
+    /// The breaker and a timeout.
+    Flow,
+    /// A concurrency limit that never binds.
+    Limit,
+    /// A rate limit that never binds.
+    Rate,
+    /// 100 tenants.
+    Tenants,
+    /// A concurrency limit of half the workers.
+    Half,
+}
+
+impl Extra {
+    pub(crate) const ALL: [(Self, &str); 5] = [
+        (Self::Flow, "flow"),
+        (Self::Limit, "limit"),
+        (Self::Rate, "rate"),
+        (Self::Tenants, "tenants"),
+        (Self::Half, "half"),
+    ];
+
+    pub(crate) fn add_to(self, builder: Builder, workers: usize) -> Builder {
         let last_digits = |it: &Message| Ok(it.key_bytes().map(|key| key.slice(key.len() - 2..)));
-        builder = builder.tenants(Tenants::by(last_digits));
+        match self {
+            Self::Flow => builder
+                .circuit_breaker(CircuitBreaker::default())
+                .call_timeout(Duration::from_secs(30)),
+            Self::Limit => builder.concurrency_limit(workers),
+            Self::Rate => builder.rate_limit(Rate::per_second(1_000_000)),
+            Self::Tenants => builder.tenants(Tenants::by(last_digits)),
+            Self::Half => builder.concurrency_limit(workers.div_ceil(2)),
+        }
     }
-    if has_argument("flow") {
-        builder = builder.circuit_breaker(CircuitBreaker::default());
-        builder = builder.call_timeout(Duration::from_secs(30));
-    }
-    builder
+}
+
+/// Adds the options that the arguments name.
+pub(crate) fn with_options(builder: Builder, workers: usize) -> Builder {
+    let named = Extra::ALL.into_iter().filter(|(_, name)| has_argument(name));
+    named.fold(builder, |builder, (extra, _)| extra.add_to(builder, workers))
 }
 
 /// Starts a consumer whose calls take this long.
 pub(crate) fn start<M>(
-    mut builder: ConsumerBuilder<LogSource, M>,
-    call: Duration,
+    builder: ConsumerBuilder<LogSource, M>,
+    (workload, call): (Workload, Duration),
     workers: usize,
     checker: Arc<Checker>,
 ) -> Consumer {
-    if has_argument("limit") {
-        builder = builder.concurrency_limit(workers);
-    }
+    let duration = move |message: &Message| {
+        workload.duration(call, [message.queue().index().into(), message.offset().get()])
+    };
     let started = if has_argument("async") {
         let listener = listen::async_each(move |message, _| {
             let checker = Arc::clone(&checker);
             async move {
                 if !call.is_zero() {
-                    tokio::time::sleep(call).await;
+                    tokio::time::sleep(duration(&message)).await;
                 }
                 checker.check(&message);
                 Ok(Outcome::Done)
@@ -70,13 +110,13 @@ pub(crate) fn start<M>(
         builder.start(listener.open_max(workers))
     } else if has_argument("batches") {
         builder.shards(workers).batch_max(4).start(listen::batches(move |batch| {
-            thread::sleep(call);
+            thread::sleep(duration(&batch[0]));
             batch.iter().for_each(|message| checker.check(message));
             Ok(BatchOutcome::Done)
         }))
     } else {
         builder.shards(workers).start(listen::each(move |message: &Message, _| {
-            thread::sleep(call);
+            thread::sleep(duration(message));
             checker.check(message);
             Ok(Outcome::Done)
         }))
