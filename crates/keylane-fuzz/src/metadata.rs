@@ -1,13 +1,13 @@
 //! Commit metadata, which any client of a consumer group can write.
 
 // A private module of the engine.
-#[path = "../../keylane/src/pipeline/pull/queue/ahead.rs"]
+#[path = "../../keylane/src/pipeline/pull/commit/format/ahead.rs"]
 #[expect(dead_code, reason = "the engine needs more than the codec")]
 mod ahead;
-#[path = "../../keylane/src/pipeline/pull/queue/by_key.rs"]
+#[path = "../../keylane/src/pipeline/pull/commit/format/by_key.rs"]
 #[expect(dead_code, reason = "the engine needs more than the codec")]
 mod by_key;
-#[path = "../../keylane/src/pipeline/pull/queue/note.rs"]
+#[path = "../../keylane/src/pipeline/pull/commit/format/note.rs"]
 pub(crate) mod note;
 
 use ahead::Ahead;

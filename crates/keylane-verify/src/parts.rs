@@ -10,7 +10,7 @@ use crate::config::{CircuitBreaker, Config, FlowConfig, Rate, RouteBy, Tenants};
 use crate::listener::IntoListener;
 use crate::pipeline::execute::thread::ShardThread;
 use crate::pipeline::execute::worker::Next;
-use crate::pipeline::pull::queue::Committer;
+use crate::pipeline::pull::commit::Committer;
 use crate::pipeline::pull::source_loop::SourceLoop;
 use crate::pipeline::pull::tracker::Tracker;
 use crate::pipeline::shard::retry::Random;

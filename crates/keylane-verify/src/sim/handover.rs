@@ -15,7 +15,7 @@ use super::process::Process;
 use super::random::Random;
 use super::world::{Item, World};
 use crate::observer::Event;
-use crate::pipeline::pull::queue::ahead::Ahead;
+use crate::pipeline::pull::commit::Ahead;
 use crate::report::StopReport;
 
 type Queues = Mutex<BTreeSet<QueueId>>;

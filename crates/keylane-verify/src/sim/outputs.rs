@@ -10,7 +10,7 @@ use super::broker::SentCommit;
 use super::listener::BatchAnswer;
 use super::world::{Item, World};
 use crate::outcome::{BatchHandled, BatchOutcome, Handled, Outcome};
-use crate::pipeline::pull::queue::ahead::Ahead;
+use crate::pipeline::pull::commit::Ahead;
 use crate::pipeline::shared::chunk::LaneName;
 
 /// The size of the largest output that the broker stores.

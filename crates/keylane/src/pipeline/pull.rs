@@ -1,6 +1,7 @@
 //! The source thread: polls the source, admits messages within the budget, and commits offsets.
 
 pub(crate) mod budget;
+pub(crate) mod commit;
 pub(crate) mod condition;
 pub(crate) mod crashes;
 mod key_watch;

@@ -26,12 +26,9 @@ use std::time::{Duration, Instant};
 use keylane_source::{Committed, EndOffset, QueueId, SeekTo, SourceError, SourceEvent, Watermark};
 
 mod admission;
-mod ahead;
 mod barrier;
-mod by_key;
 mod closing;
 mod commits;
-mod committer;
 mod control;
 mod crashes;
 mod deadlines;
@@ -41,26 +38,21 @@ mod inspect;
 mod lease;
 mod level;
 mod lock;
-mod metadata;
 mod newest;
-pub(super) mod note;
 mod parked;
 mod reading;
-mod redelivery;
 mod reset;
 mod retention;
+mod snapshot;
 mod standstill;
-mod stored;
 #[cfg(test)]
 mod tests;
 mod uncommitted;
 
 pub(crate) use closing::Closing;
-pub(crate) use committer::Committer;
 pub(super) use deadlines::short_wait;
 pub(crate) use reading::Reading;
 
-use self::ahead::Ahead;
 use self::barrier::Barriers;
 use self::control::Restart;
 use self::deadlines::Deadlines;
@@ -68,6 +60,7 @@ use self::drain::Drain;
 use self::end::{Ends, Origin};
 use self::lock::QueueLock;
 use super::budget::Parked;
+use super::commit::{Ahead, Commits};
 use super::condition::Condition;
 use super::crashes::evidence::Evidence;
 use super::turn::Turn;
@@ -89,25 +82,15 @@ pub(crate) struct Queue {
     revocation: Option<Deadlines>,
     /// The progress of its last reading, once that is over.
     left: Left,
-    committer: Committer,
+    commits: Commits,
     end: EndOffset,
     lock: QueueLock,
     /// The end of its membership lease, if the source reports one.
     lease: Option<Instant>,
     /// It may have something to commit.
     has_news: bool,
-    /// Messages finished since its last commit.
-    finished: u64,
-    /// Its last commit left outputs for the next one.
-    is_split: bool,
     /// Why the source cannot fetch it, and since when.
     stalled: Option<(SourceError, Instant)>,
-    /// The salt of inherited metadata by key.
-    salt: Option<u64>,
-    /// Inherited metadata by key has turned out to be of another routing.
-    is_rerouted: bool,
-    /// Its commit metadata has been truncated.
-    truncation: Option<Condition>,
     /// Since when the application has paused it. This outlasts assignments.
     paused_at: Option<Instant>,
     /// The target of the application's last seek in this assignment.
@@ -188,17 +171,12 @@ impl Queue {
             state: State::Gone,
             revocation: None,
             left: Left::default(),
-            committer: Committer::new(id, None),
+            commits: Commits::new(id),
             end: EndOffset::Unknown,
             lock: QueueLock::default(),
             lease: None,
             has_news: false,
-            finished: 0,
-            is_split: false,
             stalled: None,
-            salt: None,
-            is_rerouted: false,
-            truncation: None,
             paused_at: None,
             sought: None,
             ends: None,
@@ -231,7 +209,7 @@ impl Queue {
             || self.lock.is_wanted()
             || !self.fenced.is_empty()
             || self.reading().is_some_and(|it| it.restart.is_some() || it.failure.is_some())
-            || (self.has_epoch() && self.committer.stored().is_being_withdrawn())
+            || (self.has_epoch() && self.commits.is_withdrawing())
     }
 
     /// Takes what the source reports of the queue while it is assigned.
@@ -257,9 +235,8 @@ impl Queue {
     pub(super) fn assigned(&mut self, committed: Committed, turn: &mut Turn<'_>) {
         let Self { paused_at, ended_at_barrier, ended_in_transaction, .. } = *self;
         let fresh = Self { paused_at, ended_at_barrier, ..Self::new(self.id, self.slot) };
-        let Self { mut committer, has_news, fenced, .. } = std::mem::replace(self, fresh);
-        committer.begin_epoch(None);
-        (self.committer, self.has_news, self.fenced) = (committer, has_news, fenced);
+        let Self { commits, has_news, fenced, .. } = std::mem::replace(self, fresh);
+        (self.commits, self.has_news, self.fenced) = (commits.reassigned(), has_news, fenced);
         if turn.config.queue_locks && turn.source.locks().is_some() {
             self.start(WaitsFor::Lock, Some(turn.now), turn.now);
         } else if ended_in_transaction {
@@ -287,7 +264,8 @@ impl Queue {
 
     /// Requests the committed offset, as soon as no commit with outputs can still change it.
     fn look_up(&mut self, turn: &mut Turn<'_>) {
-        let again_at = self.committer.is_storing_outputs().then(|| turn.now + COMMIT_CHECK);
+        let again_at =
+            self.commits.committer().is_storing_outputs().then(|| turn.now + COMMIT_CHECK);
         self.start(WaitsFor::CommittedOffset, again_at, turn.now);
         if again_at.is_none() {
             turn.source.look_up_committed(self.id);
@@ -300,7 +278,7 @@ impl Queue {
         if matches!(starting.waits_for, WaitsFor::Lock | WaitsFor::Lease) {
             return;
         }
-        if self.committer.is_storing_outputs() {
+        if self.commits.committer().is_storing_outputs() {
             return self.look_up(turn);
         }
         // Only a known position tells that a queue without messages is at its end.
@@ -309,12 +287,16 @@ impl Queue {
         let start = start.unwrap_or_else(|| turn.source.default_start());
         match committed {
             Committed::At { watermark, metadata } => {
-                let ahead = self.inherit(&metadata, watermark, turn);
-                self.committer.begin_from(Some(watermark), metadata);
+                let list = self.inherit_mark(&metadata, turn);
+                let ahead = self.commits.read(&list, watermark, turn.config).unwrap_or_else(|| {
+                    turn.report(Event::RoutingChanged { queue: self.id });
+                    Ahead::default()
+                });
+                self.commits.begin_from(Some(watermark), metadata);
                 self.open_epoch(SeekTo::Position(watermark.into()), ahead, turn);
             }
             Committed::None if start == SeekTo::Earliest && !needs_position => {
-                self.committer.begin_from(None, String::new());
+                self.commits.begin_from(None, String::new());
                 self.open_epoch(SeekTo::Earliest, Ahead::default(), turn);
             }
             Committed::None if starting.waits_for == WaitsFor::Start => {
@@ -358,19 +340,17 @@ impl Queue {
         finished_before: Ahead,
         turn: &mut Turn<'_>,
     ) {
-        self.committer.begin_epoch(acknowledged);
+        self.commits.begin_epoch(acknowledged);
         self.open_epoch(from, finished_before, turn);
     }
 
     fn open_epoch(&mut self, from: SeekTo, finished_before: Ahead, turn: &mut Turn<'_>) {
-        self.committer.prepare_epoch(&finished_before);
         let number = turn.numbers.next_epoch();
         let output_max = turn.source.transactions().map(|transactions| transactions.output_max());
         let until = self.lock.held_until().or(self.lease);
         let mut epoch = Epoch::new(self.id, number, self.slot, until).with_outputs(output_max);
         epoch.outputs.set_check(turn.source.transactions().and_then(|it| it.output_check()));
-        self.salt = finished_before.keys.as_ref().map(|keys| keys.salt).or(self.salt);
-        epoch.salt = self.salt.unwrap_or(turn.config.seed);
+        epoch.salt = self.commits.open_epoch(&finished_before, turn.config);
         let mut reading = Reading::new(epoch, from, finished_before, turn.numbers.step);
         reading.barriers = Barriers::new(self.ended_at_barrier);
         self.state = State::Reading(reading);
@@ -435,7 +415,7 @@ impl Queue {
     /// The queue is not this consumer's any more, nor is its trouble.
     pub(super) fn gone(&mut self) {
         (self.state, self.revocation) = (State::Gone, None);
-        self.ended_in_transaction |= self.committer.is_storing_outputs();
+        self.ended_in_transaction |= self.commits.committer().is_storing_outputs();
         self.lock = QueueLock::default();
     }
 
@@ -470,7 +450,7 @@ impl Queue {
         self.left = self.progress();
         self.state = State::Failed(error.clone());
         // Another member may do better. Where something is still under way, the lock expires.
-        let is_free = !is_busy && !self.committer.is_under_way();
+        let is_free = !is_busy && !self.commits.committer().is_under_way();
         self.release_lock(is_free, turn);
         turn.source.pause(self.id);
         turn.report(Event::QueueFailed { queue: self.id, error });
@@ -488,7 +468,7 @@ impl Queue {
                 match starting.waits_for {
                     WaitsFor::Lock => return true,
                     WaitsFor::Lease => self.restart_if_leased(turn),
-                    _ if self.committer.is_storing_outputs() => self.look_up(turn),
+                    _ if self.commits.committer().is_storing_outputs() => self.look_up(turn),
                     _ => turn.source.look_up_committed(self.id),
                 }
             }
@@ -497,7 +477,7 @@ impl Queue {
             State::Reading(_) => self.fail_when_finished(turn),
             _ => {}
         }
-        if self.committer.stored().is_being_withdrawn() && self.has_budget() {
+        if self.commits.is_withdrawing() && self.has_budget() {
             self.commit(turn);
         }
         renews && self.is_assigned() // It may have been released just now.
@@ -507,13 +487,12 @@ impl Queue {
     pub(super) fn next_due(&self) -> Option<Instant> {
         let state = match &self.state {
             State::Starting(starting) => starting.again_at,
-            State::Closing(closing) => Some(closing.next_due(&self.committer)),
+            State::Closing(closing) => Some(closing.next_due(self.commits.committer())),
             State::Reading(reading) => match &reading.restart {
                 Some(restart) => Some(restart.next_due()),
-                None => self
-                    .committer
-                    .next_due()
-                    .filter(|_| self.committer.stored().is_being_withdrawn()),
+                None => {
+                    self.commits.committer().next_due().filter(|_| self.commits.is_withdrawing())
+                }
             },
             State::Gone | State::Failed(_) => None,
         };
@@ -528,11 +507,7 @@ impl Queue {
 
     /// The epoch that is read, or being given back.
     pub(super) fn reading(&self) -> Option<&Reading> {
-        match &self.state {
-            State::Reading(reading) => Some(reading),
-            State::Closing(closing) => closing.reading.as_ref(),
-            State::Gone | State::Starting(_) | State::Failed(_) => None,
-        }
+        self.state.reading()
     }
 
     pub(super) fn reading_mut(&mut self) -> Option<&mut Reading> {
@@ -552,6 +527,16 @@ impl Queue {
     pub(super) fn progress(&mut self) -> Left {
         let left = self.left;
         self.reading_mut().map_or(left, Reading::progress)
+    }
+}
+
+impl State {
+    fn reading(&self) -> Option<&Reading> {
+        match self {
+            Self::Reading(reading) => Some(reading),
+            Self::Closing(closing) => closing.reading.as_ref(),
+            Self::Gone | Self::Starting(_) | Self::Failed(_) => None,
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use std::fmt::Write as _;
 use keylane_source::Message;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::pipeline::pull::queue::note;
+use crate::pipeline::pull::commit::format::note;
 
 const PREFIX: &str = ";crash=";
 

@@ -1,27 +1,25 @@
 //! Admits fetched messages: into the budget, the tracker and the router.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Instant;
 use std::vec::IntoIter;
 
 use keylane_source::{Fetch, Message, Position, QueueId};
 
-use super::ahead::Ahead;
 use super::end::Ends;
 use super::{Origin, Queue, Reading, State};
-use crate::config::{Config, OrderBy};
+use crate::config::Config;
 use crate::observer::Event;
 use crate::pipeline::pull::budget::{Budget, Used};
+use crate::pipeline::pull::commit::{Inherited, Lookup, Withdrawn};
 use crate::pipeline::pull::numbers::Counters;
 use crate::pipeline::pull::tracker::Tracker;
 use crate::pipeline::pull::turn::Turn;
 use crate::pipeline::route::order::{Admit, States};
 use crate::pipeline::route::router::Router;
 use crate::pipeline::shard::OVERHEAD;
-use crate::pipeline::shared::chunk::{LaneName, NO_KEY, Route, Target};
+use crate::pipeline::shared::chunk::Target;
 use crate::pipeline::shared::epoch::Epoch;
-use crate::pipeline::shared::tenant::{Tenant, stable_hash};
 
 impl Queue {
     /// Takes a fetch. Nothing is refused: messages without budget wait in the backlog, and the queue is
@@ -76,7 +74,7 @@ impl Queue {
     /// Returns whether it admits nothing, whatever the budget allows.
     fn is_held_back(&self) -> bool {
         self.paused_at.is_some()
-            || self.committer.stored().is_being_withdrawn()
+            || self.commits.is_withdrawing()
             || self.reading().is_some_and(|reading| reading.levelling.has_begun())
     }
 
@@ -126,7 +124,7 @@ impl Queue {
             limit: limit.min(marked_to),
             config: turn.config,
             epoch: &reading.epoch,
-            finished_before: &mut reading.finished_before,
+            inherited: &mut reading.inherited,
             backlog: &mut reading.backlog,
             used: &mut reading.used,
             tracker,
@@ -136,8 +134,7 @@ impl Queue {
             span_max: turn.config.span_max,
             now: turn.now,
             emptied: Vec::new(),
-            is_rerouted: false,
-            is_amended: false,
+            withdrawn: None,
             skipped_bytes: 0,
         };
         // A barrier needs no key.
@@ -150,7 +147,7 @@ impl Queue {
         } else if may_admit {
             turn.order.admit(slot, &mut admission, &mut reading.routed, states.as_ref());
         }
-        let Admission { is_rerouted, is_amended, skipped_bytes, .. } = admission;
+        let Admission { withdrawn, skipped_bytes, .. } = admission;
         if admission.emptied.capacity() > 0 {
             turn.source.recycle(admission.emptied);
         }
@@ -159,11 +156,10 @@ impl Queue {
         }
         turn.counters.in_flight(turn.budget.in_flight());
         turn.count_finished(skipped_bytes);
-        if is_rerouted || is_amended {
-            self.committer.withdraw();
+        if let Some(cause) = withdrawn {
+            self.commits.withdraw(cause);
         }
-        if is_rerouted {
-            self.is_rerouted = true;
+        if withdrawn == Some(Withdrawn::Rerouted) {
             turn.report(Event::RoutingChanged { queue: self.id });
         }
     }
@@ -193,7 +189,7 @@ impl Reading {
 struct Admission<'a> {
     config: &'a Config,
     epoch: &'a Arc<Epoch>,
-    finished_before: &'a mut Ahead,
+    inherited: &'a mut Inherited,
     backlog: &'a mut IntoIter<Message>,
     used: &'a mut Used,
     tracker: &'a mut Tracker,
@@ -206,10 +202,7 @@ struct Admission<'a> {
     now: Instant,
     /// The backlog's vector, once all its messages are admitted.
     emptied: Vec<Message>,
-    /// A message has another key than the inherited metadata says.
-    is_rerouted: bool,
-    /// The inherited metadata covers less than the stored one.
-    is_amended: bool,
+    withdrawn: Option<Withdrawn>,
     /// Of messages that were finished or admitted before.
     skipped_bytes: usize,
 }
@@ -248,24 +241,26 @@ impl Admission<'_> {
         while let Some(message) = self.backlog.as_slice().first() {
             if is_behind(self.tracker, message) {
                 self.counters.repeated += 1;
-            } else if self.finished_before.has(message.offset()) {
+            } else if self.inherited.has_run_with(message.offset()) {
                 self.counters.finished_before += 1;
-            } else if message.offset().get() < self.finished_before.frontier() {
-                let (offset, target) = (message.offset().get(), target(message));
-                if !self.is_finished_by_key(target) {
-                    if self.is_rerouted || self.is_amended {
+            } else if message.offset().get() < self.inherited.list().frontier() {
+                match self.inherited.look_up(message, target(message), self.epoch, self.config) {
+                    Lookup::Finished => self.counters.finished_before += 1,
+                    Lookup::Unfinished => {
+                        finished_from = message.offset().get() + 1;
+                        break;
+                    }
+                    Lookup::Withdrawn(cause) => {
+                        self.withdrawn = Some(cause);
                         return 0;
                     }
-                    finished_from = offset + 1;
-                    break;
                 }
-                self.counters.finished_before += 1;
             } else {
                 break;
             }
             self.skipped_bytes += self.backlog.next().map_or(0, |message| message.size());
         }
-        let finished_from = finished_from.min(self.finished_before.next()).min(self.limit);
+        let finished_from = finished_from.min(self.inherited.list().next()).min(self.limit);
         let mut granting = self.budget.granting(self.used);
         let mut placed = 0;
         for message in self.backlog.as_slice().iter().take(self.tracker.left_in_page()) {
@@ -283,41 +278,6 @@ impl Admission<'_> {
         }
         placed
     }
-
-    /// Checks the first message of the backlog against inherited metadata by key.
-    #[cold]
-    fn is_finished_by_key(&mut self, target: Target) -> bool {
-        let (Some(keys), Some(message)) =
-            (&mut self.finished_before.keys, self.backlog.as_slice().first())
-        else {
-            return false;
-        };
-        if target.route == Route::Unroutable {
-            return false; // Its key is unknown, so the metadata says nothing about it.
-        }
-        let has_key = matches!(target.route, Route::Key | Route::Custom | Route::Merged);
-        let tag = target.into_tag(0);
-        let key = tag.routing_key(message).filter(|_| has_key);
-        let hash = match self.config.former_order(keys.routing).zip(key) {
-            Some((order, key)) => hash_under(order, message, key, keys.salt),
-            None => Some(tag.lane_name(message, self.epoch).stable_hash(keys.salt)),
-        };
-        let Some(hash) = hash else { return false };
-        let tenant = tag.tenant().and_then(Tenant::known_name).map(|it| stable_hash(it, keys.salt));
-        if keys.contradicts(message.offset().get(), hash, tenant) {
-            (*self.finished_before, self.is_rerouted) = (Ahead::default(), true);
-            return false;
-        }
-        self.is_amended = tenant.is_none() && keys.exclude(message.offset().get(), hash);
-        keys.skips(message.offset().get(), hash, tenant)
-    }
-}
-
-/// The hash of the lane that this function gives a message. `None`: it panics.
-fn hash_under(order: &OrderBy, message: &Message, key: &[u8], salt: u64) -> Option<u64> {
-    let ordered = catch_unwind(AssertUnwindSafe(|| order(message, key))).ok()?;
-    let lane = ordered.as_deref().unwrap_or(key);
-    Some(LaneName::Key(if lane.is_empty() { NO_KEY } else { lane }).stable_hash(salt))
 }
 
 /// Returns whether the message was registered before, or lies where the queue is not read any more.

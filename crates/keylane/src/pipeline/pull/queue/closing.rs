@@ -7,9 +7,10 @@ use keylane_source::{QueueId, ResetCause};
 
 use super::deadlines::{Deadlines, grace};
 use super::drain::Drain;
-use super::{Committer, Left, Queue, Reading, State};
+use super::{Left, Queue, Reading, State};
 use crate::health::{Problem, ProblemKind};
 use crate::observer::Event;
+use crate::pipeline::pull::commit::Committer;
 use crate::pipeline::pull::turn::Turn;
 use crate::pipeline::shared::epoch::Phase;
 
@@ -161,9 +162,9 @@ impl Queue {
             return;
         }
         // A call or a commit under way could still reach into the next owner's time.
-        let is_free = !timed_out && !self.committer.is_under_way();
+        let is_free = !timed_out && !self.commits.committer().is_under_way();
         let Left { watermark, unfinished, .. } = self.progress();
-        let (queue, committed) = (self.id, self.committer.acknowledged());
+        let (queue, committed) = (self.id, self.commits.committer().acknowledged());
         let (messages, option) = (self.redelivered(turn.config), turn.source.metadata_option());
         if messages > 0 {
             turn.report(Event::WillRedeliver { queue: Some(queue), messages, option });

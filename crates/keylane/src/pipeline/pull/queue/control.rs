@@ -8,13 +8,13 @@ use std::time::Instant;
 
 use keylane_source::SeekTo;
 
-use super::ahead::Ahead;
 use super::drain::Drain;
 use super::{Queue, Reading, State};
 use crate::config::Config;
 use crate::control::ControlError;
 use crate::observer::Event;
 use crate::pipeline::execute::shards::Shards;
+use crate::pipeline::pull::commit::{Ahead, Withdrawn};
 use crate::pipeline::pull::turn::Turn;
 use crate::pipeline::shared::epoch::Phase;
 
@@ -98,7 +98,7 @@ impl Queue {
         }
         self.commit(turn);
         self.has_news = true;
-        if turn.is_stopping || self.committer.is_under_way() || !self.is_stored(turn) {
+        if turn.is_stopping || self.commits.committer().is_under_way() || !self.is_stored(turn) {
             return;
         }
         let watermark = self.watermark();
@@ -109,7 +109,7 @@ impl Queue {
             let sought_from = reading.sought_from.take().or(Some((ended, ahead)));
             turn.report(Event::Sought { queue: self.id, to });
             self.sought = Some(to);
-            self.committer.withdraw();
+            self.commits.withdraw(Withdrawn::Sought);
             self.begin(to, None, turn);
             let Some(reading) = self.reading_mut() else { return };
             reading.sought_from = sought_from;
@@ -125,6 +125,10 @@ impl Queue {
             let Some(reading) = self.reading() else { return };
             reading.epoch.outputs.inherit(&ended.outputs, |at| ahead.has(at));
         }
+    }
+
+    fn unread_statement(&self, config: &Config) -> Option<Ahead> {
+        self.commits.unread_statement(self.reading()?.tracker.as_ref()?, config)
     }
 
     /// Ends the epoch if a restart is requested. Returns whether it is fenced.

@@ -72,7 +72,8 @@ impl Queue {
 
     /// The stored mark allows the messages below this offset to be admitted.
     pub(super) fn marked_to(&self) -> u64 {
-        let evidence = self.evidence.as_ref().filter(|_| self.committer.failures() < FAILURES_MAX);
+        let evidence =
+            self.evidence.as_ref().filter(|_| self.commits.committer().failures() < FAILURES_MAX);
         evidence.map_or(u64::MAX, |evidence| evidence.limit())
     }
 
@@ -90,7 +91,7 @@ impl Queue {
         }
         // With outputs, what an owner without marks has stored must stay covered.
         let has_outputs = self.reading().is_some_and(|it| it.epoch.outputs.are_possible());
-        let stored = if has_outputs { self.committer.stored().list().len() } else { 0 };
+        let stored = if has_outputs { self.commits.committer().stored().list().len() } else { 0 };
         (most - RESERVED.min(most / 2)).max(stored).min(most)
     }
 
@@ -110,10 +111,10 @@ impl Queue {
     /// Notes whether the broker has the present mark.
     pub(super) fn confirm_mark(&mut self) {
         let Some(evidence) = self.evidence.as_mut().filter(|it| it.is_dirty()) else { return };
-        if self.committer.failures() > 0 {
-            self.committer.doubt(); // The failed commit may have replaced it.
-        } else if !self.committer.is_under_way()
-            && self.committer.stored().mark() == evidence.text()
+        if self.commits.committer().failures() > 0 {
+            self.commits.doubt(); // The failed commit may have replaced it.
+        } else if !self.commits.committer().is_under_way()
+            && self.commits.committer().stored().mark() == evidence.text()
         {
             evidence.stored();
         }
@@ -191,7 +192,7 @@ impl Queue {
             turn.counters.blamed += reading.epoch.turnstile.take_applied();
             reading.epoch.turnstile.wake_on_request(|| turn.source.waker());
         }
-        let committed = self.committer.acknowledged().map_or(0, |it| it.get());
+        let committed = self.commits.committer().acknowledged().map_or(0, |it| it.get());
         if !self.is_assigned() {
             self.release_mark(turn);
             self.evidence = None;

@@ -92,7 +92,7 @@ impl Queue {
         let reading = self.reading()?;
         let tracker = reading.tracker.as_ref()?;
         let ahead = self.end.lag(tracker.position())?;
-        let finished = reading.finished_before.runs_from(tracker.position().get());
+        let finished = reading.inherited.list().runs_from(tracker.position().get());
         let finished: u64 = finished.map(|run| run.end - run.start).sum();
         Some(tracker.unfinished() + ahead.saturating_sub(finished))
     }

@@ -44,7 +44,7 @@ impl Queue {
             queue: self.id,
             epoch: reading.map(|reading| reading.epoch.number),
             watermark,
-            committed: self.committer.acknowledged(),
+            committed: self.commits.committer().acknowledged(),
             end: match self.end {
                 EndOffset::At(end) => Some(end),
                 EndOffset::Unknown => None,
@@ -137,7 +137,8 @@ impl Queue {
             let what = format!("{id}: {PAUSED}");
             problems.push(problem(ProblemKind::Paused, what).lasting(lasting));
         }
-        let pending = self.committer.pending_since().map(|at| now.saturating_duration_since(at));
+        let pending =
+            self.commits.committer().pending_since().map(|at| now.saturating_duration_since(at));
         if let Some(waited) = pending.filter(|waited| *waited >= SLOW_COMMIT) {
             let what = format!("{id}: no response to its commit");
             problems.push(problem(ProblemKind::Commits, what).lasting(waited));
@@ -150,7 +151,7 @@ impl Queue {
             problems.push(problem(ProblemKind::Standstill, what.to_owned()).lasting(lasting));
         }
         if let (failures @ 1.., Some(error)) =
-            (self.committer.failures(), self.committer.last_error())
+            (self.commits.committer().failures(), self.commits.committer().last_error())
         {
             let what = format!("{id}: commits have failed {failures} times: {error}");
             problems.push(problem(ProblemKind::Commits, what));
@@ -171,17 +172,19 @@ impl Queue {
         // After a lost lock or lease, finished work is another member's to repeat only if there is one.
         let has_progress = watermark.is_some_and(|watermark| watermark.get() > 0);
         let is_ours = is_started || (has_progress && !self.is_lock_loss_settled());
-        let lags = is_ours && watermark.is_some_and(|watermark| self.committer.lags(watermark));
-        let commit_error = lags.then(|| match (self.committer.last_error(), &self.state) {
-            (Some(error), _) => error.to_string(),
-            (None, State::Failed(_)) => "the queue had already failed".to_owned(),
-            (None, State::Starting(_)) => "its lock or lease had expired".to_owned(),
-            (None, _) => "no response before the source was closed".to_owned(),
-        });
+        let lags =
+            is_ours && watermark.is_some_and(|watermark| self.commits.committer().lags(watermark));
+        let commit_error =
+            lags.then(|| match (self.commits.committer().last_error(), &self.state) {
+                (Some(error), _) => error.to_string(),
+                (None, State::Failed(_)) => "the queue had already failed".to_owned(),
+                (None, State::Starting(_)) => "its lock or lease had expired".to_owned(),
+                (None, _) => "no response before the source was closed".to_owned(),
+            });
         Some(QueueReport {
             queue: self.id,
             watermark,
-            committed: self.committer.acknowledged(),
+            committed: self.commits.committer().acknowledged(),
             unfinished,
             finished_above,
             redelivered: self.redelivered(config),

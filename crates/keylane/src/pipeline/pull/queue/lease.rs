@@ -50,7 +50,7 @@ impl Queue {
         }
         // The broker does not fence this member's own commit. Stored after the lookup, its outputs
         // would be produced a second time.
-        if self.committer.is_under_way() {
+        if self.commits.committer().is_under_way() {
             return self.start(WaitsFor::Lease, Some(turn.now + COMMIT_CHECK), turn.now);
         }
         self.look_up(turn);

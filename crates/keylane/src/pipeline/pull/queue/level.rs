@@ -94,9 +94,8 @@ impl Queue {
 
     /// Returns whether a commit would cover every finished message.
     fn can_store_finished(&mut self, turn: &Turn<'_>) -> bool {
-        let Some(watermark) = self.watermark() else { return true };
         self.metadata_room(turn) > 0
-            && self.metadata(watermark, None, turn).is_some_and(|it| it.truncated_at.is_none())
+            && self.choose(turn).is_some_and(|it| it.truncated_at.is_none())
     }
 }
 

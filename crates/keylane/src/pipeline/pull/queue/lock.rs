@@ -206,7 +206,7 @@ impl Queue {
     /// Returns whether it has a lock, or has asked for one, and may give it back: no commit is
     /// under way.
     pub(in crate::pipeline) fn has_free_lock(&self) -> bool {
-        self.lock.is_wanted() && !self.committer.is_under_way()
+        self.lock.is_wanted() && !self.commits.committer().is_under_way()
     }
 
     /// Gives the lock up: back to the broker, if nothing of the queue is under way.

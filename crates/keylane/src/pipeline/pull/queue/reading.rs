@@ -7,7 +7,6 @@ use std::vec::IntoIter;
 use keylane_source::{Message, Position, SeekTo, SourceError, Watermark};
 
 use super::Left;
-use super::ahead::Ahead;
 use super::barrier::Barriers;
 use super::control::Restart;
 use super::level::Levelling;
@@ -17,6 +16,7 @@ use super::retention::Oldest;
 use super::standstill::Standstill;
 use super::uncommitted::Uncommitted;
 use crate::pipeline::pull::budget::{Parked, Used};
+use crate::pipeline::pull::commit::{Ahead, Inherited};
 use crate::pipeline::pull::tracker::Tracker;
 use crate::pipeline::route::order::RoutedAhead;
 use crate::pipeline::shard::Census;
@@ -33,8 +33,7 @@ pub(crate) struct Reading {
     pub(super) start: Position,
     /// The source has delivered a message in this epoch.
     pub(super) has_fetched: bool,
-    /// Offsets that an earlier owner has finished: their messages are not called again.
-    pub(super) finished_before: Ahead,
+    pub(super) inherited: Inherited,
     /// `None` until the first fetch, where the start was not a number.
     pub(crate) tracker: Option<Tracker>,
     /// Its part of the budget.
@@ -90,7 +89,7 @@ impl Reading {
             begun_in: step,
             start: tracker.as_ref().map_or(Position::ZERO, Tracker::position),
             has_fetched: false,
-            finished_before,
+            inherited: Inherited::new(finished_before),
             tracker,
             used: Used::default(),
             seen: (0, 0),

@@ -14,6 +14,7 @@ use crate::listener::{IntoListener, listen};
 use crate::outcome::Outcome;
 use crate::pipeline::execute::shards::Shards;
 use crate::pipeline::pull::budget::Budget;
+use crate::pipeline::pull::commit::format::by_key::ByKey;
 use crate::pipeline::pull::numbers::{Counters, Numbers};
 use crate::pipeline::route::order::Order;
 use crate::pipeline::route::router::Router;
@@ -406,7 +407,7 @@ fn a_commit_is_not_split_below_a_former_list_that_it_could_replace() {
     let order = |version| Some((version, Arc::new(|_: &Message, _: &[u8]| None) as OrderBy));
     let routing = Config { order_by: order(1), ..Config::default() }.routing().expect("by key");
     let mut former = Ahead::default();
-    former.keys = Some(by_key::ByKey::new(routing, 0).with(10, []));
+    former.keys = Some(ByKey::new(routing, 0).with(10, []));
     let (text, _) = former.encode(watermark(7), 100, &Ahead::default()).expect("it fits");
     for (read_to, expected) in [(9, "commit 8 with 7"), (11, "commit 10 with 7 8 9")] {
         let config = Config { order_by: order(2), former_order_by: order(1), ..Config::default() };

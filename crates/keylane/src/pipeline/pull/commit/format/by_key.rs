@@ -25,33 +25,33 @@ pub(crate) struct ByKey {
     /// How keys were derived from messages.
     pub(crate) routing: u64,
     pub(crate) salt: u64,
-    pub(super) frontier: u64,
+    pub(crate) frontier: u64,
     /// For each key's hash, the offset from which it may be unfinished.
     unfinished: BTreeMap<u64, u64>,
     /// Offsets whose message is known to have this hash. They reveal a change of routing.
     witnesses: BTreeMap<u64, u64>,
     /// The version of the tenant function, if some of the hashes are tenants'.
-    pub(super) tenants: Option<u64>,
+    pub(crate) tenants: Option<u64>,
     /// The keys of which a reader has redelivered a message for its tenant.
     replayed: BTreeSet<u64>,
 }
 
 /// A listed key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Listed {
-    pub(super) offset: u64,
-    pub(super) hash: u64,
+pub(crate) struct Listed {
+    pub(crate) offset: u64,
+    pub(crate) hash: u64,
     /// The message at `offset` has this key.
-    pub(super) is_exact: bool,
+    pub(crate) is_exact: bool,
 }
 
 impl ByKey {
-    pub(super) fn new(routing: u64, salt: u64) -> Self {
+    pub(crate) fn new(routing: u64, salt: u64) -> Self {
         Self { routing, salt, ..Self::default() }
     }
 
     /// A statement with the same routing and salt.
-    pub(super) fn with(&self, frontier: u64, keys: impl IntoIterator<Item = Listed>) -> Self {
+    pub(crate) fn with(&self, frontier: u64, keys: impl IntoIterator<Item = Listed>) -> Self {
         let mut new =
             Self { frontier, tenants: self.tenants, ..Self::new(self.routing, self.salt) };
         let mut keys: Vec<_> = keys.into_iter().filter(|key| key.offset < frontier).collect();
@@ -65,7 +65,7 @@ impl ByKey {
     }
 
     /// The listed keys, by offset.
-    pub(super) fn listed(&self) -> Vec<Listed> {
+    pub(crate) fn listed(&self) -> Vec<Listed> {
         let mut keys: Vec<_> = self.unfinished.keys().map(|&hash| self.bound(hash)).collect();
         keys.sort_unstable();
         keys
@@ -82,7 +82,7 @@ impl ByKey {
 
     /// Like [`is_finished`](Self::is_finished), with the hash of the message's tenant if that is
     /// known. To be called for every message, in order.
-    pub(super) fn skips(&mut self, offset: u64, key: u64, tenant: Option<u64>) -> bool {
+    pub(crate) fn skips(&mut self, offset: u64, key: u64, tenant: Option<u64>) -> bool {
         if self.tenants.is_none() || !self.is_finished(offset, key) {
             return self.is_finished(offset, key);
         }
@@ -98,7 +98,7 @@ impl ByKey {
     /// Stops covering the key of a message whose tenant is unknown, because it is redelivered. Returns
     /// whether the statement has changed. It must then be stored before that call: the next reader may
     /// know the tenant, and would leave the key on an old message.
-    pub(super) fn exclude(&mut self, offset: u64, key: u64) -> bool {
+    pub(crate) fn exclude(&mut self, offset: u64, key: u64) -> bool {
         if self.tenants.is_none() || !self.is_finished(offset, key) || self.replayed.contains(&key)
         {
             return false;
@@ -112,12 +112,12 @@ impl ByKey {
     }
 
     /// Returns whether the message at `offset` had another key or tenant when this was written.
-    pub(super) fn contradicts(&self, offset: u64, key: u64, tenant: Option<u64>) -> bool {
+    pub(crate) fn contradicts(&self, offset: u64, key: u64, tenant: Option<u64>) -> bool {
         let may_be_tenants = |known| self.tenants.is_some() && tenant.is_none_or(|it| it == known);
         self.witnesses.get(&offset).is_some_and(|&known| known != key && !may_be_tenants(known))
     }
 
-    pub(super) fn below(&self, end: u64) -> Self {
+    pub(crate) fn below(&self, end: u64) -> Self {
         self.with(self.frontier.min(end), self.listed())
     }
 
@@ -125,7 +125,7 @@ impl ByKey {
     ///
     /// Hashes of two routings cannot be merged. `self` must then be the later statement, which replaces
     /// the other one if it reaches as far.
-    pub(super) fn union(self, other: Self) -> Self {
+    pub(crate) fn union(self, other: Self) -> Self {
         debug_assert!(self.tenants.or(other.tenants).is_none(), "tenants are never merged");
         let far = if self.frontier >= other.frontier { &self } else { &other };
         if self.routing != other.routing {

@@ -41,12 +41,12 @@ pub(crate) struct Ahead {
     /// Further finished messages.
     pub(crate) keys: Option<ByKey>,
     /// The option `route_version`.
-    pub(super) version: u32,
+    pub(crate) version: u32,
 }
 
 impl Ahead {
     /// Merges runs, which may overlap and come in any order.
-    pub(super) fn of(runs: impl IntoIterator<Item = Range<u64>>) -> Self {
+    pub(crate) fn of(runs: impl IntoIterator<Item = Range<u64>>) -> Self {
         let mut all: Vec<_> = runs.into_iter().collect();
         all.sort_unstable_by_key(|run| run.start);
         let mut merged: Vec<Range<u64>> = Vec::new();
@@ -60,29 +60,29 @@ impl Ahead {
     }
 
     /// Those below this position.
-    pub(super) fn below(&self, end: Position) -> Self {
+    pub(crate) fn below(&self, end: Position) -> Self {
         let keys = self.keys.as_ref().map(|keys| keys.below(end.get()));
         Self { keys, ..self.with_runs(self.runs().map(|run| run.start..run.end.min(end.get()))) }
     }
 
     /// The same keys and version with other runs.
-    pub(super) fn with_runs(&self, runs: impl IntoIterator<Item = Range<u64>>) -> Self {
+    pub(crate) fn with_runs(&self, runs: impl IntoIterator<Item = Range<u64>>) -> Self {
         Self { keys: self.keys.clone(), version: self.version, ..Self::of(runs) }
     }
 
     /// The runs, clipped at `from`.
-    pub(super) fn runs_from(&self, from: u64) -> impl Iterator<Item = Range<u64>> {
+    pub(crate) fn runs_from(&self, from: u64) -> impl Iterator<Item = Range<u64>> {
         let first = self.runs.partition_point(|run| run.end <= from);
         self.runs[first..].iter().map(move |run| run.start.max(from)..run.end)
     }
 
     /// Messages below this offset may be finished by key.
-    pub(super) fn frontier(&self) -> u64 {
+    pub(crate) fn frontier(&self) -> u64 {
         self.keys.as_ref().map_or(0, |keys| keys.frontier)
     }
 
     /// It says nothing about offsets from here on.
-    pub(super) fn end(&self) -> u64 {
+    pub(crate) fn end(&self) -> u64 {
         self.runs.last().map_or(0, |run| run.end).max(self.frontier())
     }
 
@@ -92,17 +92,17 @@ impl Ahead {
     }
 
     /// Its statement by key, unless that lists tenants.
-    pub(super) fn by_key(&self) -> Option<&ByKey> {
+    pub(crate) fn by_key(&self) -> Option<&ByKey> {
         self.keys.as_ref().filter(|keys| keys.tenants.is_none())
     }
 
     /// The number of keys for which `most` characters usually have room.
-    pub(super) fn keys_within(most: usize) -> usize {
+    pub(crate) fn keys_within(most: usize) -> usize {
         (most.saturating_sub(PREFIX_BY_KEY.len()) / 4 * 3).saturating_sub(36) / 12
     }
 
     /// Returns whether it is certain to list every message that `other` lists.
-    pub(super) fn includes(&self, other: &Self) -> bool {
+    pub(crate) fn includes(&self, other: &Self) -> bool {
         let has_run = |run: Range<u64>| {
             self.runs_from(run.start)
                 .next()
@@ -111,7 +111,7 @@ impl Ahead {
         other.runs().all(has_run) && (other.keys.is_none() || other.keys == self.keys)
     }
 
-    pub(super) fn runs(&self) -> impl Iterator<Item = Range<u64>> {
+    pub(crate) fn runs(&self) -> impl Iterator<Item = Range<u64>> {
         self.runs.iter().cloned()
     }
 
@@ -125,14 +125,14 @@ impl Ahead {
     }
 
     /// The next finished offset, from the last one that was asked for.
-    pub(super) fn next(&self) -> u64 {
+    pub(crate) fn next(&self) -> u64 {
         self.runs.get(self.next).map_or(u64::MAX, |run| run.start)
     }
 
     /// In at most `most` characters. If they are too few, runs at the far end are left out, except for
     /// those of `kept`. `None`: not even these fit.
     /// Also returns the start of the first run that was left out.
-    pub(super) fn encode(
+    pub(crate) fn encode(
         &self,
         watermark: Watermark,
         most: usize,

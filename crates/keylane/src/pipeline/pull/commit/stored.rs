@@ -8,7 +8,7 @@
 
 use keylane_source::Watermark;
 
-use super::ahead::Ahead;
+use super::format::ahead::Ahead;
 use crate::pipeline::pull::crashes::mark::split;
 
 #[derive(Debug, Default)]
@@ -58,7 +58,7 @@ impl Stored {
         self.withdrawal = Some(Withdrawal::Unsent);
     }
 
-    pub(super) fn is_being_withdrawn(&self) -> bool {
+    pub(crate) fn is_being_withdrawn(&self) -> bool {
         self.withdrawal.is_some()
     }
 
@@ -84,11 +84,11 @@ impl Stored {
     }
 
     /// The text without the crash mark.
-    pub(super) fn list(&self) -> String {
+    pub(crate) fn list(&self) -> String {
         split(&self.text).0
     }
 
-    pub(super) fn mark(&self) -> String {
+    pub(crate) fn mark(&self) -> String {
         split(&self.text).1
     }
 }

@@ -1,5 +1,7 @@
-//! Decides when a queue's watermark is committed. Each assigned queue has a [`Committer`], on the
-//! source thread.
+//! Commits a queue's low watermark: the offset below which every message is finished.
+//!
+//! [`Committer::next`] turns a watermark that has risen into a commit, and [`Committer::answer`] takes
+//! the broker's response. A state machine without clock or I/O.
 //!
 //! Invariants: *one commit under way at most*, that of an earlier epoch included; *inside an epoch
 //! committed watermarks only rise*; a commit that failed, was refused or was never answered is repeated
@@ -15,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{Commit, CommitTag, QueueId, SourceError, Watermark};
 
-use super::ahead::Ahead;
+use super::format::ahead::Ahead;
 use super::stored::Stored;
 use crate::pipeline::shard::retry::{OWN, Random};
 
@@ -26,7 +28,7 @@ const REPEAT_AFTER: Duration = Duration::from_secs(30);
 /// The same at the end of a queue: brokers write offsets to their disk every few seconds.
 const REPEAT_AT_END: Duration = Duration::from_secs(5);
 
-/// See the module's description.
+/// The acknowledged watermark of one queue, and its commit in flight.
 #[derive(Debug)]
 pub(crate) struct Committer {
     queue: QueueId,
@@ -99,7 +101,7 @@ impl Committer {
         self.stored.inherit(metadata);
     }
 
-    pub(super) fn stored(&self) -> &Stored {
+    pub(crate) fn stored(&self) -> &Stored {
         &self.stored
     }
 
@@ -187,7 +189,7 @@ impl Committer {
     }
 
     /// Returns whether a commit with outputs is in flight, of whichever epoch.
-    pub(super) fn is_storing_outputs(&self) -> bool {
+    pub(crate) fn is_storing_outputs(&self) -> bool {
         self.has_outputs
     }
 
@@ -204,7 +206,7 @@ impl Committer {
     }
 
     /// The time at which the commit in flight was sent.
-    pub(super) fn pending_since(&self) -> Option<Instant> {
+    pub(crate) fn pending_since(&self) -> Option<Instant> {
         self.under_way.as_ref().map(|(_, sent_at)| *sent_at)
     }
 

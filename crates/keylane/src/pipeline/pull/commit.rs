@@ -1,0 +1,309 @@
+//! Everything that a queue commits: its low watermark, and the list of finished messages above it.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`committer`] | commits the watermark: one commit in flight, retries, repetitions |
+//! | [`mod@choose`] | what a commit says, as a pure function |
+//! | [`stored`] | the list that the broker has, and its withdrawal before a replay |
+//! | [`inherited`] | the list that an epoch starts from: trust, salt, skipped messages |
+//! | [`redelivery`] | the finished messages that a commit does not cover |
+//! | [`transaction`] | with outputs: the split point, and the outputs in flight |
+//! | [`mod@format`] | the text of a list |
+//!
+//! The queue passes in a [`Snapshot`]. Nothing here locks a shard.
+
+use std::time::{Duration, Instant};
+
+use keylane_source::{Commit, Position, QueueId, SourceError, Watermark};
+
+mod choose;
+mod committer;
+pub(crate) mod format;
+mod inherited;
+mod redelivery;
+mod stored;
+mod transaction;
+
+pub(crate) use choose::Choice;
+pub(crate) use committer::{Answer, Committer};
+pub(crate) use format::ahead::Ahead;
+pub(crate) use inherited::{Inherited, Lookup, Withdrawn};
+
+use self::choose::{Room, choose, union};
+use self::inherited::Trust;
+use super::condition::Condition;
+use super::tracker::Tracker;
+use super::turn::Turn;
+use crate::config::Config;
+use crate::observer::Event;
+use crate::pipeline::shard::Census;
+use crate::pipeline::shard::retry::Random;
+use crate::pipeline::shared::epoch::Epoch;
+
+/// The shortest time between two events about truncated metadata.
+const REPORT_AGAIN: Duration = Duration::from_secs(300);
+
+/// The commits of one queue.
+#[derive(Debug)]
+pub(crate) struct Commits {
+    queue: QueueId,
+    committer: Committer,
+    trust: Trust,
+    /// Messages finished since the last commit.
+    finished: u64,
+    /// The last commit left outputs for the next one.
+    is_split: bool,
+    /// Set once a list has been truncated.
+    truncation: Option<Condition>,
+}
+
+/// An epoch's progress. Shards may finish further messages while it is read.
+#[derive(Clone, Copy)]
+pub(crate) struct Snapshot<'a> {
+    pub(crate) watermark: Watermark,
+    /// Where the epoch started; zero if that was not a number.
+    pub(crate) start: Position,
+    pub(crate) tracker: &'a Tracker,
+    pub(crate) epoch: &'a Epoch,
+    pub(crate) inherited: &'a Inherited,
+    /// The keys of the unfinished messages, if they are known. It returns the same each time.
+    pub(crate) census: &'a dyn Fn() -> Option<&'a Census>,
+}
+
+/// The commit to send next.
+pub(crate) struct Next {
+    pub(crate) choice: Choice,
+    is_split: bool,
+}
+
+/// Choosing and sending.
+impl Commits {
+    pub(crate) fn new(queue: QueueId) -> Self {
+        let (committer, trust) = (Committer::new(queue, None), Trust::default());
+        Self { queue, committer, trust, finished: 0, is_split: false, truncation: None }
+    }
+
+    /// The state of the exchange with the broker.
+    pub(crate) fn committer(&self) -> &Committer {
+        &self.committer
+    }
+
+    /// Counts finished messages, and returns their number since the last commit.
+    pub(crate) fn count_finished(&mut self, messages: u64) -> u64 {
+        self.finished += messages;
+        self.finished
+    }
+
+    /// The commit for everything that is finished, with a list of at most `characters`.
+    pub(crate) fn choose(
+        &self,
+        snapshot: &Snapshot<'_>,
+        characters: usize,
+        config: &Config,
+    ) -> Option<Choice> {
+        self.choose_next(snapshot, characters, None, config).map(|next| next.choice)
+    }
+
+    /// The same, as far as its outputs fit into a transaction of `bytes_max`.
+    pub(crate) fn choose_next(
+        &self,
+        snapshot: &Snapshot<'_>,
+        characters: usize,
+        mut bytes_max: Option<usize>,
+        config: &Config,
+    ) -> Option<Next> {
+        let stored = self.stored(config);
+        let room = Room {
+            characters,
+            split: None,
+            version: config.route_version.unwrap_or(0),
+            routing: self.trust.routing(snapshot.epoch, config),
+            tenants: config.tenant_version(self.queue),
+        };
+        loop {
+            let split =
+                bytes_max.and_then(|it| transaction::split_point(it, &stored, snapshot, config));
+            match choose(&stored, snapshot, Room { split, ..room }) {
+                Some(choice) => return Some(Next { choice, is_split: split.is_some() }),
+                // A list that does not fit here may fit after a larger step, and nothing else would
+                // move the split.
+                None if split.is_some() => {
+                    bytes_max = bytes_max.and_then(|it| it.max(1).checked_mul(2));
+                }
+                None => return None,
+            }
+        }
+    }
+
+    /// Sends a commit with the outputs that it covers, unless it says nothing new or has to wait.
+    pub(crate) fn send(
+        &mut self,
+        next: Next,
+        epoch: &Epoch,
+        tracker: &Tracker,
+        turn: &mut Turn<'_>,
+    ) {
+        let Choice { watermark, text, truncated_at } = next.choice;
+        epoch.outputs.note_truncation(truncated_at, turn.now);
+        let tag = turn.numbers.next_commit();
+        let Some(commit) = self.committer.next(watermark, text, tag, turn.now) else { return };
+        (self.finished, self.is_split) = (0, next.is_split);
+        turn.counters.commits += 1;
+        if let Some(at) = truncated_at {
+            self.report_truncation(at, turn);
+        }
+        let outputs = transaction::take_outputs(&commit, epoch, turn.config);
+        debug_assert!(
+            transaction::covers_its_outputs(&commit, epoch, tracker, turn.config),
+            "{commit:?} has an uncovered output"
+        );
+        match turn.source.transactions() {
+            Some(transactions) if !outputs.is_empty() => {
+                self.committer.await_answer();
+                transactions.commit(commit, outputs);
+            }
+            _ => turn.source.commit(commit),
+        }
+    }
+
+    fn report_truncation(&mut self, at: u64, turn: &Turn<'_>) {
+        let (queue, limit) = (self.queue, turn.source.metadata_max());
+        let truncation = self.truncation.get_or_insert(Condition::new(turn.now, Duration::ZERO));
+        if let Some(from) = Position::new(at).filter(|_| limit > 0)
+            && truncation.take_report(turn.now, REPORT_AGAIN).is_some()
+        {
+            turn.report(Event::MetadataTruncated { queue, from, limit });
+        }
+    }
+
+    /// Returns whether the broker has acknowledged this watermark with this text.
+    pub(crate) fn has_stored(&self, watermark: Watermark, text: &str) -> bool {
+        !self.committer.lags(watermark) && self.committer.stored().is(text)
+    }
+
+    /// Returns whether the last commit has left outputs for one that follows at once.
+    pub(crate) fn is_split(&self) -> bool {
+        self.is_split
+    }
+
+    pub(crate) fn abandon_split(&mut self) {
+        self.is_split = false;
+    }
+
+    /// Returns whether its commits may list keys, and so need a census.
+    pub(crate) fn lists_keys(&self, epoch: &Epoch, config: &Config) -> bool {
+        self.trust.routing(epoch, config).is_some()
+    }
+
+    /// The finished offsets from the watermark on that the stored list does not cover.
+    pub(crate) fn uncovered(
+        &self,
+        is_current: bool,
+        tracker: &Tracker,
+        watermark: Watermark,
+        config: &Config,
+    ) -> u64 {
+        let stored = self.stored(config);
+        let is_own = stored.keys.as_ref().map(|keys| keys.routing) == config.routing();
+        redelivery::uncovered(&stored, is_own && is_current, tracker, watermark.get())
+    }
+
+    /// The stored list, if it is trusted.
+    fn stored(&self, config: &Config) -> Ahead {
+        let list = self.committer.ahead();
+        if self.trust.accepts(&list, self.queue, config) { list } else { Ahead::default() }
+    }
+}
+
+/// Assignments and epochs.
+impl Commits {
+    /// Forgets everything but the commit in flight, which may still be stored.
+    pub(crate) fn reassigned(mut self) -> Self {
+        self.committer.begin_epoch(None);
+        Self { committer: self.committer, ..Self::new(self.queue) }
+    }
+
+    /// Reads the list that an epoch starts from. `None`: it is of another routing.
+    pub(crate) fn read(&self, text: &str, watermark: Watermark, config: &Config) -> Option<Ahead> {
+        let Some(list) = Ahead::decode(text, watermark) else { return Some(Ahead::default()) };
+        self.trust.accepts(&list, self.queue, config).then_some(list)
+    }
+
+    /// An epoch starts that skips only what this list has. Returns the salt of its key hashes.
+    pub(crate) fn open_epoch(&mut self, skipped: &Ahead, config: &Config) -> u64 {
+        self.committer.prepare_epoch(skipped);
+        self.trust.adopt_salt(skipped, config)
+    }
+
+    /// Nothing is admitted until a commit has replaced the stored list.
+    pub(crate) fn withdraw(&mut self, cause: Withdrawn) {
+        self.committer.withdraw();
+        if cause == Withdrawn::Rerouted {
+            self.trust.reject_keys();
+        }
+    }
+
+    pub(crate) fn is_withdrawing(&self) -> bool {
+        self.committer.stored().is_being_withdrawn()
+    }
+
+    /// Everything that is known to be finished above the watermark, for this consumer's next epoch.
+    pub(crate) fn finished_ahead(
+        &self,
+        inherited: &Inherited,
+        progress: Option<(&Tracker, Watermark)>,
+        config: &Config,
+    ) -> Ahead {
+        let before = inherited.list();
+        let own =
+            progress.map(|(it, at)| it.finished_runs(at.get(), usize::MAX, before.frontier()));
+        let mut ahead = Ahead::of(before.runs().chain(own.unwrap_or_default()));
+        ahead.keys = union(self.stored(config).by_key().cloned(), before.by_key().cloned());
+        ahead
+    }
+
+    /// The stored list of tenants, while it says more than this epoch has seen. It cannot be merged
+    /// with anything, so an epoch that starts at the same watermark takes it as a new owner would.
+    pub(crate) fn unread_statement(&self, tracker: &Tracker, config: &Config) -> Option<Ahead> {
+        let stored = self.stored(config);
+        let is_by_tenant = stored.keys.is_some() && stored.by_key().is_none();
+        (is_by_tenant && tracker.position().get() < stored.frontier()).then_some(stored)
+    }
+}
+
+/// The [`Committer`]'s transitions of the same names.
+impl Commits {
+    pub(crate) fn begin_from(&mut self, watermark: Option<Watermark>, metadata: String) {
+        self.committer.begin_from(watermark, metadata);
+    }
+
+    pub(crate) fn begin_epoch(&mut self, acknowledged: Option<Watermark>) {
+        self.committer.begin_epoch(acknowledged);
+    }
+
+    pub(crate) fn answer(
+        &mut self,
+        commit: &Commit,
+        result: Result<(), SourceError>,
+        now: Instant,
+        random: &mut Random,
+    ) -> Answer {
+        self.committer.answer(commit, result, now, random)
+    }
+
+    pub(crate) fn doubt(&mut self) {
+        self.committer.doubt();
+    }
+
+    pub(crate) fn repeats(&mut self, now: Instant) -> bool {
+        self.committer.repeats(now)
+    }
+
+    pub(crate) fn insist(&mut self, now: Instant) {
+        self.committer.insist(now);
+    }
+
+    pub(crate) fn hurry(&mut self, watermark: Watermark) {
+        self.committer.hurry(watermark);
+    }
+}

@@ -1,0 +1,173 @@
+//! Chooses a commit: its watermark, and the list of finished messages above it. The list has runs of
+//! offsets if they fit, otherwise [keys](ByKey), or keys and tenants.
+//!
+//! With outputs, a new list covers everything that the stored one covers: a message that became
+//! uncovered would store its outputs twice.
+//!
+//! A list of a former `order_by` is carried unchanged, with runs for what finishes meanwhile, until the
+//! epoch's own list reaches as far.
+
+use keylane_source::{Position, Watermark};
+
+use super::format::ahead::Ahead;
+use super::format::by_key::{ByKey, Listed};
+use super::{Inherited, Snapshot};
+use crate::pipeline::pull::tracker::Tracker;
+use crate::pipeline::shard::Census;
+
+mod by_tenant;
+
+/// What a commit says.
+#[derive(Debug)]
+pub(crate) struct Choice {
+    pub(crate) watermark: Watermark,
+    pub(crate) text: String,
+    /// Finished messages from this offset on may be missing.
+    pub(crate) truncated_at: Option<u64>,
+}
+
+/// The lists that a commit may have.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Room {
+    pub(super) characters: usize,
+    /// Nothing new is covered from here on.
+    pub(super) split: Option<Position>,
+    /// The option `route_version`.
+    pub(super) version: u32,
+    /// The routing of a list of keys. `None`: that form is not written.
+    pub(super) routing: Option<u64>,
+    /// The version of the tenant function. `None`: tenants are not listed.
+    pub(super) tenants: Option<u64>,
+}
+
+/// The inputs of each form.
+struct Encoder<'a> {
+    inherited: &'a Inherited,
+    tracker: &'a Tracker,
+    stored: &'a Ahead,
+    watermark: Watermark,
+    /// Nothing new is covered from here on.
+    end: u64,
+    most: usize,
+    version: u32,
+    salt: u64,
+}
+
+/// Returns the commit that follows the `stored` list. `None`: none is safe now.
+pub(super) fn choose(stored: &Ahead, snapshot: &Snapshot<'_>, room: Room) -> Option<Choice> {
+    let Snapshot { tracker, inherited, epoch, .. } = *snapshot;
+    let watermark = room.split.map_or(snapshot.watermark, |at| snapshot.watermark.min(at.into()));
+    let (end, most) = (room.split.map_or(u64::MAX, Position::get), room.characters);
+    let (version, salt, has_outputs) = (room.version, epoch.salt, epoch.outputs.are_possible());
+    let carried = union(stored.by_key().cloned(), inherited.list().by_key().cloned());
+    let frontier = carried.as_ref().map_or(0, |keys| keys.frontier);
+    let encoder = Encoder { inherited, tracker, stored, watermark, end, most, version, salt };
+
+    if !has_outputs && let Some(inherited) = encoder.inherited_by_tenant(snapshot.start) {
+        return Some(inherited);
+    }
+    let runs = encoder.runs(watermark.get());
+    let replaces_keys = tracker.position().get().min(end) >= frontier;
+    let plain = replaces_keys.then(|| encoder.encode(None, &runs, watermark.get())).flatten();
+    let plain = plain.filter(|it| it.reach() >= frontier);
+    if plain.as_ref().is_some_and(|it| it.truncated_at.is_none()) {
+        return plain;
+    }
+    let plain = plain.or_else(|| encoder.encode(carried.clone(), &runs, watermark.get()));
+    let routing = room.routing.filter(|_| most > 0);
+    let census = routing.and_then(|routing| Some((routing, (snapshot.census)()?)));
+    let by_key = census.and_then(|(routing, census)| encoder.by_key(census, routing, carried));
+    let tenants = room.tenants.filter(|_| !has_outputs);
+    let by_tenant = census.zip(tenants).and_then(|((routing, census), version)| {
+        encoder.by_tenant(census, routing, version).filter(|it| it.reach() >= frontier)
+    });
+    // Of those that reach equally far, the last one redelivers least.
+    by_tenant.into_iter().chain(plain).chain(by_key).max_by_key(Choice::reach).or_else(|| {
+        // Without outputs, uncovering a message only redelivers it.
+        let truncated_at = Some(watermark.get());
+        (!has_outputs).then(|| Choice { watermark, text: String::new(), truncated_at })
+    })
+}
+
+impl Choice {
+    /// The offset up to which its list describes the queue.
+    pub(crate) fn reach(&self) -> u64 {
+        self.truncated_at.unwrap_or(u64::MAX)
+    }
+}
+
+impl Encoder<'_> {
+    /// More runs than fit, if there are that many: each takes over two characters.
+    fn runs(&self, from: u64) -> Ahead {
+        let (before, most) = (self.inherited.list(), self.most / 2);
+        if most == 0 {
+            return Ahead::default();
+        }
+        let own = self.tracker.finished_runs(from, most, before.end());
+        let own = own.into_iter().map(|run| run.start..run.end.min(self.end));
+        Ahead::of(before.runs_from(from).take(most).chain(own))
+    }
+
+    /// `keys` must cover the stored runs below `from`.
+    fn encode(&self, keys: Option<ByKey>, runs: &Ahead, from: u64) -> Option<Choice> {
+        let kept = Ahead::of(self.stored.runs_from(from));
+        let mut all = Ahead::of(runs.runs().chain(kept.runs()));
+        (all.keys, all.version) = (keys, self.version);
+        let (text, truncated_at) = all.encode(self.watermark, self.most, &kept)?;
+        Some(Choice { watermark: self.watermark, text, truncated_at })
+    }
+
+    /// The offset below which the census has every unfinished message, and its key or tenant is known.
+    fn frontier(&self, census: &Census) -> Option<u64> {
+        let (in_transit, unfinished) = self.tracker.first_in_transit(&census.received);
+        debug_assert!(unfinished <= census.messages, "the census has missed a message");
+        if unfinished > census.messages {
+            return None;
+        }
+        let frontier = census.mixed_from.map_or(in_transit, |offset| offset.min(in_transit));
+        // The next owner may find a key for such a message, and an unlisted key counts as finished.
+        let mut unroutable = census.unroutable.iter().copied();
+        let unroutable = unroutable.find(|&offset| self.tracker.is_unfinished(offset));
+        let frontier = unroutable.map_or(frontier, |offset| offset.min(frontier));
+        Some(frontier.min(self.end))
+    }
+
+    fn by_key(&self, census: &Census, routing: u64, carried: Option<ByKey>) -> Option<Choice> {
+        let frontier =
+            census.tenants.values().map(|it| it.0).fold(self.frontier(census)?, u64::min);
+        let first_left_out = self.listed(census).get(Ahead::keys_within(self.most)).copied();
+        let frontier = first_left_out.map_or(frontier, |key| key.offset.min(frontier));
+        let frontier = frontier.max(self.watermark.get());
+        if carried.as_ref().is_some_and(|it| it.routing != routing && it.frontier > frontier) {
+            return None;
+        }
+        // The runs first: the keys then cover the predecessors of every message in a run.
+        let runs = self.runs(frontier);
+        let listed = self.listed(census);
+        let lags = listed.iter().any(|key| !key.is_exact && key.offset < frontier);
+        let own = ByKey::new(routing, self.salt).with(frontier, listed);
+        let keys = union(Some(own), carried);
+        if lags {
+            let metadata = self.encode(keys, &Ahead::default(), frontier)?;
+            return Some(Choice { truncated_at: Some(frontier), ..metadata });
+        }
+        self.encode(keys, &runs, frontier)
+    }
+
+    /// The keys of the census that are still unfinished, by offset.
+    fn listed(&self, census: &Census) -> Vec<Listed> {
+        let listed = census.keys.iter().filter_map(|(&hash, key)| {
+            let first = key.offsets.iter().find(|&&offset| self.tracker.is_unfinished(offset));
+            let exact = first.map(|&offset| Listed { offset, hash, is_exact: true });
+            let more = key.more_from.map(|offset| Listed { offset, hash, is_exact: false });
+            exact.into_iter().chain(more).min()
+        });
+        let mut listed: Vec<_> = listed.collect();
+        listed.sort_unstable();
+        listed
+    }
+}
+
+pub(super) fn union(one: Option<ByKey>, other: Option<ByKey>) -> Option<ByKey> {
+    one.into_iter().chain(other).reduce(ByKey::union)
+}

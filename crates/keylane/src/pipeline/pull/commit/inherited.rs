@@ -1,0 +1,140 @@
+//! The list that an epoch starts from: whether it is trusted, and which messages it skips.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use keylane_source::{Message, Offset, QueueId};
+
+use super::format::ahead::Ahead;
+use super::format::by_key::ByKey;
+use crate::config::{Config, OrderBy};
+use crate::pipeline::shared::chunk::{LaneName, NO_KEY, Route, Target};
+use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::tenant::{Tenant, stable_hash};
+
+/// What an assignment knows about the keys in its queue's lists.
+#[derive(Debug, Default)]
+pub(super) struct Trust {
+    /// The salt of the last inherited list of keys.
+    salt: Option<u64>,
+    /// Such a list has turned out to be of another routing.
+    is_rerouted: bool,
+}
+
+impl Trust {
+    pub(super) fn accepts(&self, list: &Ahead, queue: QueueId, config: &Config) -> bool {
+        // Without a version, `route_by` may have changed unnoticed.
+        let is_known = config.route_by.is_none() || config.route_version.is_some();
+        let matches = |keys: &ByKey| {
+            is_known
+                && (Some(keys.routing) == config.routing()
+                    || config.former_order(keys.routing).is_some())
+                && !self.is_rerouted
+                && keys.tenants.is_none_or(|version| Some(version) == config.tenant_version(queue))
+        };
+        list.version == config.route_version.unwrap_or(0) && list.keys.as_ref().is_none_or(matches)
+    }
+
+    /// The routing of new lists of keys. `None`: that form is not written.
+    pub(super) fn routing(&self, epoch: &Epoch, config: &Config) -> Option<u64> {
+        let is_safe = config.route_by.is_none() && !epoch.outputs.are_possible();
+        config.routing().filter(|_| config.metadata_by_key.unwrap_or(is_safe) && !self.is_rerouted)
+    }
+
+    /// The salt of an epoch that starts from this list. Lists can be merged only under the same one.
+    pub(super) fn adopt_salt(&mut self, list: &Ahead, config: &Config) -> u64 {
+        self.salt = list.keys.as_ref().map(|keys| keys.salt).or(self.salt);
+        self.salt.unwrap_or(config.seed)
+    }
+
+    pub(super) fn reject_keys(&mut self) {
+        self.is_rerouted = true;
+    }
+}
+
+/// The messages that were finished before an epoch began. They are not called again.
+#[derive(Debug)]
+pub(crate) struct Inherited {
+    list: Ahead,
+}
+
+/// What a list of keys says about a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Lookup {
+    Finished,
+    Unfinished,
+    /// It is redelivered although the stored list covers it, so a commit has to replace that first.
+    Withdrawn(Withdrawn),
+}
+
+/// Why messages that the stored list covers are about to be repeated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Withdrawn {
+    /// A message has another key than the list says.
+    Rerouted,
+    /// The tenant function has failed for a message.
+    UnknownTenant,
+    Sought,
+}
+
+impl Inherited {
+    pub(crate) fn new(list: Ahead) -> Self {
+        Self { list }
+    }
+
+    pub(crate) fn list(&self) -> &Ahead {
+        &self.list
+    }
+
+    /// Returns whether a run has this offset. To be called in ascending order.
+    #[inline]
+    pub(crate) fn has_run_with(&mut self, offset: Offset) -> bool {
+        self.list.has(offset)
+    }
+
+    /// Looks up a message below the frontier. To be called for each one, in order.
+    #[cold]
+    pub(crate) fn look_up(
+        &mut self,
+        message: &Message,
+        target: Target,
+        epoch: &Epoch,
+        config: &Config,
+    ) -> Lookup {
+        // The list says nothing about a message whose key is unknown.
+        let Some(keys) = self.list.keys.as_mut().filter(|_| target.route != Route::Unroutable)
+        else {
+            return Lookup::Unfinished;
+        };
+        let has_key = matches!(target.route, Route::Key | Route::Custom | Route::Merged);
+        let (tag, offset) = (target.into_tag(0), message.offset().get());
+        let key = tag.routing_key(message).filter(|_| has_key);
+        let hash = match config.former_order(keys.routing).zip(key) {
+            Some((order, key)) => hash_under(order, message, key, keys.salt),
+            None => Some(tag.lane_name(message, epoch).stable_hash(keys.salt)),
+        };
+        let Some(hash) = hash else { return Lookup::Unfinished };
+        let tenant = tag.tenant().and_then(Tenant::known_name).map(|it| stable_hash(it, keys.salt));
+        if keys.contradicts(offset, hash, tenant) {
+            self.list = Ahead::default();
+            return Lookup::Withdrawn(Withdrawn::Rerouted);
+        }
+        if tenant.is_none() && keys.exclude(offset, hash) {
+            return Lookup::Withdrawn(Withdrawn::UnknownTenant);
+        }
+        if keys.skips(offset, hash, tenant) { Lookup::Finished } else { Lookup::Unfinished }
+    }
+
+    /// The frontier of a list of a former `order_by`, which is replaced only once the epoch has read
+    /// that far.
+    pub(crate) fn former_frontier(&self, config: &Config) -> Option<u64> {
+        let keys = self.list.by_key()?;
+        config.former_order(keys.routing).map(|_| keys.frontier)
+    }
+}
+
+/// The hash of the lane that this function gives a message. `None`: it panics.
+fn hash_under(order: &OrderBy, message: &Message, key: &[u8], salt: u64) -> Option<u64> {
+    let ordered = catch_unwind(AssertUnwindSafe(|| order(message, key))).ok()?;
+    let lane = ordered.as_deref().unwrap_or(key);
+    Some(LaneName::Key(if lane.is_empty() { NO_KEY } else { lane }).stable_hash(salt))
+}

@@ -1,0 +1,57 @@
+//! Commits with outputs: where one has to end, and which outputs it stores.
+
+use keylane_source::{Commit, Offset, Output, Position};
+
+use super::Snapshot;
+use super::format::ahead::Ahead;
+use crate::config::Config;
+use crate::pipeline::pull::tracker::Tracker;
+use crate::pipeline::shared::epoch::Epoch;
+
+/// Where a commit has to end so that its outputs fit into one transaction.
+pub(super) fn split_point(
+    bytes_max: usize,
+    stored: &Ahead,
+    snapshot: &Snapshot<'_>,
+    config: &Config,
+) -> Option<Position> {
+    // Inherited outputs lie below the start, among messages whose outputs are stored already.
+    let split = snapshot.start.max(snapshot.epoch.outputs.first_beyond(bytes_max)?.into());
+    // The keys of a former `order_by` can be replaced only as a whole.
+    let former = stored.keys.as_ref().filter(|it| config.former_order(it.routing).is_some());
+    let frontier = former.and_then(|keys| Position::new(keys.frontier));
+    Some(split).max(frontier.filter(|frontier| *frontier <= snapshot.tracker.position()))
+}
+
+/// Puts the outputs of the messages that a commit covers in flight, and returns them.
+pub(super) fn take_outputs(commit: &Commit, epoch: &Epoch, config: &Config) -> Vec<Output> {
+    let all = &epoch.outputs;
+    if all.bytes() == 0 {
+        return Vec::new();
+    }
+    let mut ahead = covered_by(commit, config);
+    all.send(|at: Offset, key| at.get() < commit.watermark.get() || ahead.covers(at, key))
+}
+
+/// Returns whether every output in flight is of a finished message that the next owner skips.
+pub(super) fn covers_its_outputs(
+    commit: &Commit,
+    epoch: &Epoch,
+    tracker: &Tracker,
+    config: &Config,
+) -> bool {
+    let mut ahead = covered_by(commit, config);
+    let has_salt = ahead.keys.as_ref().is_none_or(|keys| keys.salt == epoch.salt);
+    epoch.outputs.all_sent(|at, key| {
+        let is_finished = !tracker.is_unfinished(at.get());
+        is_finished && has_salt && (at.get() < commit.watermark.get() || ahead.covers(at, key))
+    })
+}
+
+/// What a commit covers of this consumer's messages, as the next owner will read it: a long text has
+/// lost its far end, and the keys of a former `order_by` cover only what their writer finished.
+fn covered_by(commit: &Commit, config: &Config) -> Ahead {
+    let mut ahead = Ahead::decode(&commit.metadata, commit.watermark).unwrap_or_default();
+    ahead.keys.take_if(|keys| config.former_order(keys.routing).is_some());
+    ahead
+}
