@@ -229,9 +229,15 @@ pub enum Event {
     #[non_exhaustive]
     Uncommitted { queue: QueueId, offset: Offset, key: ShownKey, lasting: Duration },
     /// The last commit of a revoked queue, or of a stop, does not cover this many finished messages.
+    /// With `is_bound`, they may be fewer.
     /// `option` is the source's option that would have stored their offsets.
     #[non_exhaustive]
-    WillRedeliver { queue: Option<QueueId>, messages: u64, option: Option<&'static str> },
+    WillRedeliver {
+        queue: Option<QueueId>,
+        messages: u64,
+        is_bound: bool,
+        option: Option<&'static str>,
+    },
     /// A stop has taken several seconds, and has at most `remaining` left. Repeated while it lasts.
     #[non_exhaustive]
     StopWaiting { waits_for: String, remaining: Duration },

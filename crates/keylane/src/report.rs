@@ -177,6 +177,8 @@ pub struct StopReport {
     pub unfinished: u64,
     /// Finished messages that a restart redelivers. The sum of what the queues have.
     pub redelivered: u64,
+    /// That number is only an upper bound.
+    pub redelivered_is_bound: bool,
     /// The unfinished messages that an orderly listener has handled with auto-commit off, and has not
     /// committed.
     pub uncommitted: u64,
@@ -204,10 +206,11 @@ pub struct QueueReport {
     /// them, if the source has room for that; otherwise, a restart redelivers them. Those that an
     /// earlier owner finished are not counted.
     pub finished_above: u64,
-    /// Messages that this consumer has finished and the stored commit does not cover, so that a restart
-    /// redelivers them. It is an upper bound if the last commit failed, or its metadata was truncated
-    /// or lists tenants.
+    /// Finished messages that the stored commit does not cover, so that a restart redelivers them: this
+    /// consumer's, and those that the commit it started from did cover.
     pub redelivered: u64,
+    /// That number is only an upper bound.
+    pub redelivered_is_bound: bool,
     /// Why the watermark is not committed: the last commit failed or timed out, or the queue had
     /// already failed.
     pub commit_error: Option<String>,
@@ -246,7 +249,8 @@ const NAMED: usize = 10;
 impl fmt::Display for StopReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "stopped in {:.1?}, {} unfinished", self.took, self.unfinished)?;
-        write!(f, ", {} finished will be redelivered", self.redelivered)?;
+        let at_most = if self.redelivered_is_bound { "at most " } else { "" };
+        write!(f, ", {at_most}{} finished will be redelivered", self.redelivered)?;
         if self.uncommitted > 0 {
             let uncommitted = self.uncommitted;
             write!(f, "; {uncommitted} were handled with auto-commit off and never committed")?;

@@ -9,13 +9,15 @@ use keylane_testkit::guarantee::{Lane, MemberId, Outcome};
 use parking_lot::Mutex;
 
 use super::Simulation;
-use super::outputs::lists;
+use super::outputs::{listed_hash, lists};
 use super::plan::{MS, Plan, SECOND};
 use super::process::Process;
 use super::random::Random;
 use super::world::{Item, World};
 use crate::observer::Event;
 use crate::pipeline::pull::commit::Ahead;
+use crate::pipeline::pull::queues::Queues as EngineQueues;
+use crate::pipeline::shared::tenant::stable_hash;
 use crate::report::StopReport;
 
 type Queues = Mutex<BTreeSet<QueueId>>;
@@ -153,28 +155,71 @@ impl World {
         self.ended_tickets.push(open.ticket);
     }
 
-    /// A stop report counts at least the finished messages that the stored commit does not cover.
-    pub(super) fn check_redelivered(&mut self, member: MemberId, report: &StopReport) {
+    /// The messages from `start` on that an owner skips under this list, and those that it delivers.
+    fn replay(
+        &mut self,
+        member: MemberId,
+        queue: QueueId,
+        start: u64,
+        list: &Ahead,
+    ) -> (BTreeSet<Offset>, BTreeSet<Offset>) {
+        let known = self.broker.queue(queue);
+        let mut list = list.below(super::broker::position(list.end()));
+        let (mut skipped, mut delivered) = (BTreeSet::new(), BTreeSet::new());
+        for record in &known.log[known.seek(start)..] {
+            let message = known.message(*record, &self.plan);
+            let (offset, tenant) = (message.offset(), self.plan.tenancy.name_of(member, &message));
+            let key = listed_hash(&list, queue, offset, &self.watch.lane(&message));
+            let skips = list.has(offset)
+                || list.keys.as_mut().is_some_and(|keys| {
+                    keys.skips(offset.get(), key, tenant.map(|name| stable_hash(&name, keys.salt)))
+                });
+            if skips { &mut skipped } else { &mut delivered }.insert(offset);
+        }
+        (skipped, delivered)
+    }
+
+    /// A stop report counts the finished messages that the next owner is given again, or says that its
+    /// number is an upper bound.
+    pub(super) fn check_redelivered(
+        &mut self,
+        member: MemberId,
+        report: &StopReport,
+        queues: &EngineQueues,
+    ) {
         // The checkers' lanes differ from the engine's for a message that cannot be routed.
         let has_lanes = !self.plan.routes;
         for reported in report.queues.iter().filter(|it| has_lanes && it.not_read.is_none()) {
             let (queue, known) = (reported.queue, self.broker.queue(reported.queue));
             let is_own = known.writer == Some(member) && known.stored == reported.committed;
-            let Some(watermark) = known.stored.filter(|_| is_own) else { continue };
-            let mut ahead = Ahead::decode(&known.metadata, watermark).unwrap_or_default();
-            let is_by_tenant = known.metadata.starts_with("keylane3:");
+            let Some(committed) = known.stored.filter(|_| is_own) else { continue };
+            let mut stored = Ahead::decode(&known.metadata, committed).unwrap_or_default();
+            let begin = known.begin;
+            let inherited = queues.iter().find(|it| it.id == queue).and_then(|it| it.inherited());
             // What finishes after a timeout does not count.
-            if is_by_tenant || self.current(member, queue).is_none_or(|it| it.timed_out) {
-                continue;
-            }
+            let counts = self.current(member, queue).is_some_and(|it| !it.timed_out);
+            let Some((start, inherited)) = inherited.filter(|_| counts) else { continue };
+
+            let (skipped, _) = self.replay(member, queue, start, inherited);
+            let (_, delivered) = self.replay(member, queue, committed.get(), &stored);
             let desk = self.desk(member);
-            let finished = desk.handover.finished.get(&desk.current[&queue]).into_iter().flatten();
-            let uncovered = finished.filter(|(offset, lane)| {
-                offset.get() >= watermark.get() && !lists(&mut ahead, queue, **offset, lane)
-            });
-            let uncovered = uncovered.count() as u64;
-            if reported.redelivered < uncovered && reported.watermark == Some(watermark) {
-                self.wrong(format!("{queue}: {uncovered} will be redelivered, but: {reported:?}"));
+            let own =
+                desk.handover.finished.get(&desk.current[&queue]).cloned().unwrap_or_default();
+            let own: Vec<_> = own.iter().filter(|(at, _)| at.get() >= committed.get()).collect();
+            let is_repeated = |(at, lane): &&(&Offset, &Lane)| match stored.by_tenant() {
+                Some(_) => delivered.contains(at),
+                None => !lists(&mut stored, queue, **at, lane),
+            };
+            let is_whole = begin <= start || inherited.by_tenant().is_none();
+            let lost = if is_whole { skipped.intersection(&delivered).count() } else { 0 };
+            let repeated = (own.iter().filter(is_repeated).count() + lost) as u64;
+            // The notes lack what was finished without a successful call.
+            let knows_all = reported.watermark == Some(committed)
+                && own.len() as u64 == reported.finished_above
+                && begin <= committed.get();
+            let is_exact = knows_all && !reported.redelivered_is_bound;
+            if reported.redelivered < repeated || (is_exact && reported.redelivered > repeated) {
+                self.wrong(format!("{queue}: {repeated} will be redelivered, but: {reported:?}"));
             }
         }
     }

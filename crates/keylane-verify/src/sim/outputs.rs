@@ -103,11 +103,16 @@ impl World {
 
 /// Returns whether commit metadata lists a message as finished. To be asked in ascending order.
 pub(super) fn lists(ahead: &mut Ahead, queue: QueueId, offset: Offset, lane: &Lane) -> bool {
+    ahead.covers(offset, listed_hash(ahead, queue, offset, lane))
+}
+
+/// The hash under which this metadata would list a message's lane.
+pub(super) fn listed_hash(ahead: &Ahead, queue: QueueId, offset: Offset, lane: &Lane) -> u64 {
     let (routing, salt) = ahead.keys.as_ref().map_or((0, 0), |keys| (keys.routing, keys.salt));
     let name = match lane {
         Lane::Key(key) => LaneName::Key(super::orders::stored_lane(routing, key)),
         Lane::Queue => LaneName::NoKeyOf(queue),
         Lane::Free => LaneName::Alone(queue, offset),
     };
-    ahead.covers(offset, name.stable_hash(salt))
+    name.stable_hash(salt)
 }

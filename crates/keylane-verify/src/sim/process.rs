@@ -389,7 +389,7 @@ impl Process {
         }
         let Ok(report) = result else { return };
         world.check_backfill(member, report);
-        world.check_redelivered(member, report);
+        world.check_redelivered(member, report, self.source_loop.queues());
         if self.workers.iter().any(SimWorker::is_in_call) || self.runtime.open() > 0 {
             world.wrong(format!("{member:?} stopped well while a call is running"));
         }

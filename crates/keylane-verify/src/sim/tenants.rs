@@ -66,6 +66,11 @@ impl Tenancy {
         (self.tenants > 0 && version < 2).then_some(version)
     }
 
+    /// The name that the process's function gives where it does not fail.
+    pub(super) fn name_of(self, member: MemberId, message: &Message) -> Option<Bytes> {
+        Self { fails: false, ..self }.of(member, message).map(name)
+    }
+
     /// `None`: the function fails.
     pub(super) fn of(self, member: MemberId, message: &Message) -> Option<u64> {
         let offset = message.offset().get();

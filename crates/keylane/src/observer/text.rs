@@ -125,8 +125,9 @@ impl fmt::Display for Event {
                 "{queue}: offset {offset}, key {key}, was handled with auto-commit off and blocks the queue's \
                  commit; Commit covers only its own key, so commit every key or turn auto-commit on"
             ),
-            Self::WillRedeliver { queue, messages, option } => {
+            Self::WillRedeliver { queue, messages, is_bound, option } => {
                 queue.map_or(Ok(()), |queue| write!(f, "{queue}: "))?;
+                f.write_str(if *is_bound { "at most " } else { "" })?;
                 write!(f, "{} will be redelivered", counted(*messages, "finished message"))?;
                 option.map_or(Ok(()), |option| write!(f, "; set {option} to avoid that"))
             }

@@ -24,6 +24,7 @@ pub(crate) mod reports;
 pub(crate) mod scratch;
 pub(crate) mod signals;
 pub(crate) mod tenant;
+mod tenant_progress;
 pub(crate) mod timers;
 pub(crate) mod turnstile;
 pub(crate) mod user_code;

@@ -92,10 +92,8 @@ fn keys_of_a_former_order_are_read_and_then_replaced() {
     let current = |it: Builder| it.order_by(2, |_, _| None);
     let script = topic(8_000);
     fail_even(&script, |it| it.order_by(1, former)).0.stop(PATIENCE).unwrap();
-    // With one shard, the success of a new message shows that all earlier ones have reached it.
-    script.append(q(0), (8_000..8_002).map(message));
-    let (upgraded, _) = fail_even(&script, |it| current(it).shards(1).former_order_by(1, former));
-    assert_eq!(upgraded.metrics().succeeded, 1);
+    let (upgraded, _) = fail_even(&script, |it| current(it).former_order_by(1, former));
+    assert_eq!(upgraded.metrics().succeeded, 0);
     upgraded.stop(PATIENCE).unwrap();
     assert_eq!(finish(&script, current), (0, false));
 }

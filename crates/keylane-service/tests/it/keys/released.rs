@@ -53,14 +53,8 @@ fn run(all: Settings, size: usize, metadata: String, is_stuck: bool) -> (Vec<u64
             });
         }
     }
-    // A commit covers only what has reached a shard. With one shard, this message's call shows that.
-    let has_marker = !metadata.is_empty();
-    if has_marker {
-        script.produce_with(queue(0), |it| it.with_payload(r#"{"stuck": false}"#));
-    }
     script.assign_with(queue(0), Committed::At { watermark: Watermark::ZERO, metadata });
-    let settings = settings(&[all, &[("shards", "1")]].concat());
-    let service = Service::new(settings).source(script.source()).json::<Value>();
+    let service = Service::new(settings(all)).source(script.source()).json::<Value>();
     let member = Member::start(service.run((seen.clone(), is_stuck), async |json, call| {
         let (seen, is_stuck) = &*call;
         if *is_stuck && json["stuck"] == true {
@@ -71,12 +65,10 @@ fn run(all: Settings, size: usize, metadata: String, is_stuck: bool) -> (Vec<u64
     }));
     until("all messages that can finish", || {
         let metrics = member.metrics();
-        metrics.succeeded + metrics.finished_before
-            >= (MESSAGES >> u8::from(is_stuck)) + u64::from(has_marker)
+        metrics.succeeded + metrics.finished_before >= MESSAGES >> u8::from(is_stuck)
     });
     member.stop();
     let mut finished = seen.lock().clone();
-    finished.retain(|offset| *offset < MESSAGES);
     finished.sort_unstable();
     let stored = script.look(|state| state.stored(queue(0)));
     (finished, stored.map(|it| it.metadata).unwrap_or_default())

@@ -222,6 +222,17 @@ impl ShardCell {
         }
     }
 
+    /// Moves what an exited thread has left in its channel to lanes and backlogs, where a census finds it.
+    pub(crate) fn park_leftovers(&self, signals: &Signals, now: Instant) {
+        let RunsOn::Thread { mailbox, .. } = &self.runs_on else { return };
+        let mut shard = self.shard.lock();
+        debug_assert!(self.has_exited() && !shard.is_busy(), "a call could return older messages");
+        while let Some(chunk) = mailbox.take(signals) {
+            shard.offer(chunk);
+        }
+        shard.park_all(now);
+    }
+
     /// `None` if threads share a channel, if the listener is async, or on a pool.
     pub(crate) fn owner(&self) -> Option<&Owner> {
         match &self.runs_on {

@@ -28,6 +28,7 @@ pub(crate) use choose::Choice;
 pub(crate) use committer::{Answer, Committer};
 pub(crate) use format::ahead::Ahead;
 pub(crate) use inherited::{Inherited, Lookup, Withdrawn};
+pub(crate) use redelivery::Redelivered;
 
 use self::choose::{Room, choose, union};
 use self::inherited::Trust;
@@ -53,6 +54,8 @@ pub(crate) struct Commits {
     finished: u64,
     /// The last commit left outputs for the next one.
     is_split: bool,
+    /// The epoch started from a list of tenants, and no commit has replaced it.
+    keeps_inherited: bool,
     /// Set once a list has been truncated.
     truncation: Option<Condition>,
 }
@@ -63,6 +66,8 @@ pub(crate) struct Snapshot<'a> {
     pub(crate) watermark: Watermark,
     /// Where the epoch started; zero if that was not a number.
     pub(crate) start: Position,
+    /// No further message is admitted, so this may be the last commit.
+    pub(crate) is_ending: bool,
     pub(crate) tracker: &'a Tracker,
     pub(crate) epoch: &'a Epoch,
     pub(crate) inherited: &'a Inherited,
@@ -80,7 +85,15 @@ pub(crate) struct Next {
 impl Commits {
     pub(crate) fn new(queue: QueueId) -> Self {
         let (committer, trust) = (Committer::new(queue, None), Trust::default());
-        Self { queue, committer, trust, finished: 0, is_split: false, truncation: None }
+        Self {
+            queue,
+            committer,
+            trust,
+            finished: 0,
+            is_split: false,
+            keeps_inherited: false,
+            truncation: None,
+        }
     }
 
     /// The state of the exchange with the broker.
@@ -119,6 +132,8 @@ impl Commits {
             version: config.route_version.unwrap_or(0),
             routing: self.trust.routing(snapshot.epoch, config),
             tenants: config.tenant_version(self.queue),
+            uncommitted_max: self.keeps_inherited.then_some(config.span_max),
+            is_withdrawing: self.is_withdrawing(),
         };
         loop {
             let split =
@@ -143,7 +158,8 @@ impl Commits {
         tracker: &Tracker,
         turn: &mut Turn<'_>,
     ) {
-        let Choice { watermark, text, truncated_at } = next.choice;
+        let Choice { watermark, text, truncated_at, is_inherited } = next.choice;
+        self.keeps_inherited &= is_inherited;
         epoch.outputs.note_truncation(truncated_at, turn.now);
         let tag = turn.numbers.next_commit();
         let Some(commit) = self.committer.next(watermark, text, tag, turn.now) else { return };
@@ -195,17 +211,26 @@ impl Commits {
         self.trust.routing(epoch, config).is_some()
     }
 
-    /// The finished offsets from the watermark on that the stored list does not cover.
-    pub(crate) fn uncovered(
-        &self,
-        is_current: bool,
-        tracker: &Tracker,
-        watermark: Watermark,
-        config: &Config,
-    ) -> u64 {
-        let stored = self.stored(config);
-        let is_own = stored.keys.as_ref().map(|keys| keys.routing) == config.routing();
-        redelivery::uncovered(&stored, is_own && is_current, tracker, watermark.get())
+    /// The finished messages that the stored commit does not cover.
+    pub(crate) fn redelivered(&self, snapshot: &Snapshot<'_>, config: &Config) -> Redelivered {
+        if self.keeps_inherited {
+            return Redelivered::exactly(snapshot.tracker.finished());
+        }
+        let committed = self.committer.acknowledged().unwrap_or(snapshot.start.into());
+        let counted =
+            redelivery::count(committed, &self.stored(config), snapshot, config.routing());
+        // The broker may have a later commit than it has acknowledged.
+        let is_certain = !self.committer.is_under_way() && self.committer.failures() == 0;
+        if is_certain { counted } else { Redelivered::at_most(counted.messages) }
+    }
+
+    /// Returns whether its commit is still the inherited one, although the watermark may have risen.
+    pub(crate) fn keeps_inherited(&self) -> bool {
+        self.keeps_inherited
+    }
+
+    pub(crate) fn has_former_keys(&self, config: &Config) -> bool {
+        self.stored(config).keys.is_some_and(|keys| config.former_order(keys.routing).is_some())
     }
 
     /// The stored list, if it is trusted.
@@ -232,6 +257,7 @@ impl Commits {
     /// An epoch starts that skips only what this list has. Returns the salt of its key hashes.
     pub(crate) fn open_epoch(&mut self, skipped: &Ahead, config: &Config) -> u64 {
         self.committer.prepare_epoch(skipped);
+        self.keeps_inherited = skipped.by_tenant().is_some();
         self.trust.adopt_salt(skipped, config)
     }
 
@@ -263,11 +289,15 @@ impl Commits {
     }
 
     /// The stored list of tenants, while it says more than this epoch has seen. It cannot be merged
-    /// with anything, so an epoch that starts at the same watermark takes it as a new owner would.
-    pub(crate) fn unread_statement(&self, tracker: &Tracker, config: &Config) -> Option<Ahead> {
+    /// with anything, so the next epoch starts from that commit as a new owner would.
+    pub(crate) fn unread_statement(
+        &self,
+        tracker: &Tracker,
+        config: &Config,
+    ) -> Option<(Watermark, Ahead)> {
         let stored = self.stored(config);
-        let is_by_tenant = stored.keys.is_some() && stored.by_key().is_none();
-        (is_by_tenant && tracker.position().get() < stored.frontier()).then_some(stored)
+        let is_unread = tracker.position().get() < stored.by_tenant()?.frontier;
+        (is_unread || self.keeps_inherited).then_some((self.committer.acknowledged()?, stored))
     }
 }
 

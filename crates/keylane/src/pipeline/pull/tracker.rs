@@ -226,6 +226,11 @@ impl Tracker {
         self.next - self.pages_start - finished + self.sparse.unfinished()
     }
 
+    /// The number of registered messages that are finished.
+    pub(crate) fn finished(&self) -> u64 {
+        self.next - self.unfinished()
+    }
+
     /// Finds `low` anew and lets go of what lies below it.
     fn advance(&mut self) {
         let low = self.low;

@@ -10,7 +10,7 @@ use keylane_source::Offset;
 use super::Shard;
 use crate::pipeline::shared::chunk::LaneName;
 use crate::pipeline::shared::epoch::Epoch;
-use crate::pipeline::shared::tenant::{Tenancy, stable_hash};
+use crate::pipeline::shared::tenant::{Tenancy, TenantId, stable_hash};
 
 /// The unfinished messages of one epoch that have left their channels.
 #[derive(Debug, Default)]
@@ -25,6 +25,8 @@ pub(crate) struct Census {
     /// By stable hash: from where backlogs have a tenant's messages, and whether the one at that offset
     /// is known to be its own. Their keys are not in `keys`.
     pub(crate) tenants: BTreeMap<u64, (u64, bool)>,
+    /// The same tenants, for [`tenant_ids`](Self::tenant_ids).
+    pub(crate) ids: BTreeMap<u64, TenantId>,
     /// The first offset of the backlogs whose tenants are not all known.
     pub(crate) mixed_from: Option<u64>,
 }
@@ -39,6 +41,13 @@ pub(crate) struct OpenKey {
 }
 
 impl Census {
+    /// The tenants of its backlogs and keys, by stable hash.
+    pub(crate) fn tenant_ids(&self, salt: u64) -> BTreeMap<u64, TenantId> {
+        let of_keys = self.keys.values().filter_map(|key| key.tenancy.one());
+        let of_keys = of_keys.map(|tenant| (stable_hash(tenant.name(), salt), tenant.id()));
+        of_keys.chain(self.ids.clone()).collect()
+    }
+
     fn add(&mut self, hash: u64, offset: Offset) {
         let offsets = &mut self.keys.entry(hash).or_default().offsets;
         offsets.insert(offsets.partition_point(|&other| other < offset.get()), offset.get());
@@ -107,7 +116,9 @@ impl Shard {
             };
             let from = (first, guests.len() == 0);
             for tenant in guests.chain([&queue.tenant]) {
-                let listed = census.tenants.entry(stable_hash(tenant.name(), epoch.salt));
+                let hash = stable_hash(tenant.name(), epoch.salt);
+                census.ids.insert(hash, tenant.id());
+                let listed = census.tenants.entry(hash);
                 listed.and_modify(|it| *it = from.min(*it)).or_insert(from);
             }
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use keylane_source::SourceError;
+use keylane_source::{Message, SourceError};
 
 use super::Shard;
 use super::billing::Billing;
@@ -16,6 +16,7 @@ use super::verdict::{Verdict, Verdicts};
 use crate::observer::Event;
 use crate::outcome::TicketId;
 use crate::pipeline::flow::tenants::Ended;
+use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::effects::{Effects, LetterId};
 use crate::pipeline::shared::epoch::{Epoch, Phase};
 use crate::pipeline::shared::page::{Finished, Page};
@@ -41,6 +42,12 @@ impl<'a> Tally<'a> {
         self.bits.iter_mut().for_each(|bits| bits.add(self.page, bit));
         self.messages += 1;
         self.bytes += size as u64;
+    }
+}
+
+fn note_tenant(message: &Message, tag: &Tag, epoch: &Epoch) {
+    if let Some(tenant) = tag.tenant() {
+        epoch.tenants.finish(tenant, message.offset());
     }
 }
 
@@ -106,6 +113,12 @@ impl Shard {
     }
 
     pub(super) fn finish_all(&mut self, call: &Call, out: &mut Effects) {
+        if self.tenants.is_some() {
+            // The newest first: the others of its tenant then need no write.
+            for index in (0..call.len()).rev() {
+                note_tenant(&call.messages[index], &call.tags[index], &call.run(index).epoch);
+            }
+        }
         let mut all = call.messages.iter().zip(&call.tags);
         for run in &call.runs {
             let mut tally = Tally::new(&run.epoch, &run.page);
@@ -118,6 +131,7 @@ impl Shard {
     }
 
     pub(super) fn finish_one(&mut self, held: &Held, out: &mut Effects) {
+        note_tenant(&held.message, &held.tag, &held.epoch);
         let mut tally = Tally::new(&held.epoch, &held.page);
         tally.add(held.tag.bit(), held.message.size());
         self.publish(tally, out);
@@ -163,6 +177,7 @@ impl Shard {
                         continue;
                     }
                 }
+                note_tenant(message, tag, &run.epoch);
                 tally.add(tag.bit(), message.size());
             }
             self.publish(tally, out);

@@ -24,6 +24,7 @@ use keylane_source::{Offset, QueueId};
 
 use super::outputs::Outputs;
 use super::readable::Readable;
+use super::tenant_progress::TenantProgress;
 use super::turnstile::Turnstile;
 use crate::sync::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
@@ -47,6 +48,7 @@ pub(crate) struct Epoch {
     pub(crate) outputs: Outputs,
     pub(crate) turnstile: Turnstile,
     pub(crate) readable: Readable,
+    pub(crate) tenants: TenantProgress,
 }
 
 /// A deadline that only grows, and that shards read without contention.
@@ -112,6 +114,7 @@ impl Epoch {
             outputs,
             turnstile: Turnstile::default(),
             readable: Readable::default(),
+            tenants: TenantProgress::default(),
         }
     }
 

@@ -23,7 +23,12 @@ fn topic() -> Script {
 }
 
 /// Runs until `finished` messages are, while those fail that `is_down`.
-fn run_with_outage(script: &Script, tenants: Tenants, is_down: fn(u64) -> bool, finished: u64) {
+fn run_with_outage(
+    script: &Script,
+    tenants: Tenants,
+    is_down: fn(u64) -> bool,
+    finished: u64,
+) -> keylane::StopReport {
     let builder = Consumer::builder(script.restart()).failure(no_retry()).tenants(tenants);
     script.assign(q(0));
     let listener = listen::each(move |message, _| {
@@ -34,14 +39,10 @@ fn run_with_outage(script: &Script, tenants: Tenants, is_down: fn(u64) -> bool, 
         let metrics = consumer.metrics();
         metrics.succeeded + metrics.finished_before == finished
     });
-    // The metadata ends at the first message that its shard has not received yet.
-    eventually("the failing messages", || {
-        let waiting = consumer.tenants(usize::MAX).into_iter().map(|it| it.waiting);
-        waiting.sum::<u64>() == MESSAGES - finished
-    });
-    consumer.stop(PATIENCE).unwrap();
+    let report = consumer.stop(PATIENCE).unwrap();
     let metadata = script.look(|state| state.stored(q(0))).unwrap().metadata;
     assert!(metadata.starts_with("keylane3:"), "{metadata}");
+    report
 }
 
 /// Finishes the topic, and returns the deliveries.
@@ -74,6 +75,48 @@ fn restarts_repeat_no_message_of_the_other_tenants() {
             run_with_outage(&script, by_prefix().limits(limits), |at| at % 2 == 0, MESSAGES / 2);
         }
         assert_eq!(repeats(&script, |it| it.tenants(by_prefix())), 0);
+    }
+}
+
+#[test]
+fn a_stop_with_a_tenant_down_announces_no_redelivery() {
+    let script = topic();
+    let report = run_with_outage(&script, by_prefix(), |at| at % 2 == 0, MESSAGES / 2);
+    assert_eq!((report.redelivered, repeats(&script, |it| it.tenants(by_prefix()))), (0, 0));
+}
+
+#[test]
+fn a_handover_before_the_backlog_is_reread_repeats_no_message_of_the_other_tenants() {
+    for ending in ["stop", "graceful stop", "revocation"] {
+        let script = topic();
+        run_with_outage(&script, by_prefix(), |at| at % 2 == 0, MESSAGES / 2);
+        // The tenant has recovered. This owner finishes 1,000 of its messages, and reads 100 more.
+        let builder = Consumer::builder(script.restart()).in_flight_max(100).tenants(by_prefix());
+        script.assign(q(0));
+        let listener = listen::handler(|message| match message.offset().get() {
+            0..2_000 => Outcome::Done,
+            _ => Outcome::TryLater(PATIENCE),
+        });
+        let events = Events::default();
+        let builder = builder.commit_interval(5 * MS).observer(events.clone());
+        let consumer = builder.start(listener).unwrap();
+        eventually("its progress", || consumer.metrics().succeeded == 1_000);
+        match ending {
+            "revocation" => script.begin_revoke(q(0)),
+            "stop" => consumer.stopper().stop(),
+            _ => consumer.stopper().stop_gracefully(),
+        }
+        script.wait_for("the handover", |it| it.is_closed() || it.is_released(q(0)));
+        consumer.stop(PATIENCE).unwrap();
+
+        let calls = finish(&script, |it| it.tenants(by_prefix()));
+        assert_eq!(calls.count(|it| it.0 % 2 == 1), 0, "{ending}");
+        assert_eq!(calls.count(|it| it.0 >= 2_000), 3_000, "a message was lost");
+        let announced = events.all().into_iter().map(|event| match event {
+            Event::WillRedeliver { messages, .. } => messages,
+            _ => 0,
+        });
+        assert_eq!(announced.sum::<u64>(), calls.count(|it| it.0 < 2_000) as u64, "{ending}");
     }
 }
 

@@ -1,14 +1,16 @@
 //! Chooses a commit: its watermark, and the list of finished messages above it. The list has runs of
 //! offsets if they fit, otherwise [keys](ByKey), or keys and tenants.
 //!
-//! With outputs, a new list covers everything that the stored one covers: a message that became
-//! uncovered would store its outputs twice.
+//! A commit never covers an unfinished message. It covers everything that its trusted predecessor did,
+//! except the messages of a tenant that it lists, and what no longer fits or is not worth
+//! [keeping](keep). With outputs there is no exception: an uncovered message would store them twice.
 //!
 //! A list of a former `order_by` is carried unchanged, with runs for what finishes meanwhile, until the
 //! epoch's own list reaches as far.
 
 use keylane_source::{Position, Watermark};
 
+use self::keep::Kept;
 use super::format::ahead::Ahead;
 use super::format::by_key::{ByKey, Listed};
 use super::{Inherited, Snapshot};
@@ -16,6 +18,9 @@ use crate::pipeline::pull::tracker::Tracker;
 use crate::pipeline::shard::Census;
 
 mod by_tenant;
+mod keep;
+#[cfg(test)]
+mod tests;
 
 /// What a commit says.
 #[derive(Debug)]
@@ -24,6 +29,8 @@ pub(crate) struct Choice {
     pub(crate) text: String,
     /// Finished messages from this offset on may be missing.
     pub(crate) truncated_at: Option<u64>,
+    /// It [keeps](keep) the inherited commit, and covers nothing that this epoch has finished.
+    pub(crate) is_inherited: bool,
 }
 
 /// The lists that a commit may have.
@@ -38,6 +45,10 @@ pub(super) struct Room {
     pub(super) routing: Option<u64>,
     /// The version of the tenant function. `None`: tenants are not listed.
     pub(super) tenants: Option<u64>,
+    /// How many finished messages may wait for an inherited list of tenants. `None` once it is replaced.
+    pub(super) uncommitted_max: Option<u64>,
+    /// The epoch did not start from the stored list.
+    pub(super) is_withdrawing: bool,
 }
 
 /// The inputs of each form.
@@ -58,14 +69,22 @@ pub(super) fn choose(stored: &Ahead, snapshot: &Snapshot<'_>, room: Room) -> Opt
     let Snapshot { tracker, inherited, epoch, .. } = *snapshot;
     let watermark = room.split.map_or(snapshot.watermark, |at| snapshot.watermark.min(at.into()));
     let (end, most) = (room.split.map_or(u64::MAX, Position::get), room.characters);
-    let (version, salt, has_outputs) = (room.version, epoch.salt, epoch.outputs.are_possible());
-    let carried = union(stored.by_key().cloned(), inherited.list().by_key().cloned());
-    let frontier = carried.as_ref().map_or(0, |keys| keys.frontier);
+    let (version, salt) = (room.version, epoch.salt);
     let encoder = Encoder { inherited, tracker, stored, watermark, end, most, version, salt };
 
-    if !has_outputs && let Some(inherited) = encoder.inherited_by_tenant(snapshot.start) {
-        return Some(inherited);
-    }
+    let own = || choose_own(&encoder, snapshot, room);
+    let Some(kept) = Kept::new(snapshot, room) else { return own() };
+    let replacement = (!kept.is_unread()).then(own).flatten();
+    let replacement = replacement.filter(|own| !kept.is_better_than(own, room));
+    replacement.or_else(|| kept.encode(&encoder)).or_else(own)
+}
+
+/// The list that reaches furthest above the epoch's own watermark.
+fn choose_own(encoder: &Encoder<'_>, snapshot: &Snapshot<'_>, room: Room) -> Option<Choice> {
+    let Encoder { inherited, tracker, stored, watermark, end, most, .. } = *encoder;
+    let has_outputs = snapshot.epoch.outputs.are_possible();
+    let carried = union(stored.by_key().cloned(), inherited.list().by_key().cloned());
+    let frontier = carried.as_ref().map_or(0, |keys| keys.frontier);
     let runs = encoder.runs(watermark.get());
     let replaces_keys = tracker.position().get().min(end) >= frontier;
     let plain = replaces_keys.then(|| encoder.encode(None, &runs, watermark.get())).flatten();
@@ -76,20 +95,41 @@ pub(super) fn choose(stored: &Ahead, snapshot: &Snapshot<'_>, room: Room) -> Opt
     let plain = plain.or_else(|| encoder.encode(carried.clone(), &runs, watermark.get()));
     let routing = room.routing.filter(|_| most > 0);
     let census = routing.and_then(|routing| Some((routing, (snapshot.census)()?)));
-    let by_key = census.and_then(|(routing, census)| encoder.by_key(census, routing, carried));
+    let by_key =
+        census.and_then(|(routing, census)| encoder.by_key(census, routing, carried.clone()));
     let tenants = room.tenants.filter(|_| !has_outputs);
+    let runs_end = stored.runs().last().map_or(0, |run| run.end);
     let by_tenant = census.zip(tenants).and_then(|((routing, census), version)| {
-        encoder.by_tenant(census, routing, version).filter(|it| it.reach() >= frontier)
+        encoder
+            .by_tenant(census, routing, version)
+            .filter(|it| it.reach() >= frontier.max(runs_end))
     });
+    // An earlier list of this consumer's tenants stays true, unless its messages are being replayed.
+    let is_replayed = room.is_withdrawing && inherited.list().runs().next().is_none();
+    let is_own = stored.frontier() > inherited.list().frontier() && !is_replayed && !has_outputs;
+    let earlier =
+        stored.by_tenant().filter(|_| is_own).and_then(|it| encoder.encode_alone(it.clone()));
     // Of those that reach equally far, the last one redelivers least.
-    by_tenant.into_iter().chain(plain).chain(by_key).max_by_key(Choice::reach).or_else(|| {
+    let choices = [earlier, by_tenant, plain, by_key].into_iter().flatten();
+    choices.max_by_key(Choice::reach).or_else(|| {
         // Without outputs, uncovering a message only redelivers it.
-        let truncated_at = Some(watermark.get());
-        (!has_outputs).then(|| Choice { watermark, text: String::new(), truncated_at })
+        let shorter = Encoder { stored: &Ahead::default(), ..*encoder };
+        let empty = Choice {
+            watermark,
+            text: String::new(),
+            truncated_at: Some(watermark.get()),
+            is_inherited: false,
+        };
+        (!has_outputs).then(|| shorter.encode(carried, &runs, watermark.get()).unwrap_or(empty))
     })
 }
 
 impl Choice {
+    /// Its list, as the next owner reads it.
+    pub(super) fn list(&self) -> Ahead {
+        Ahead::decode(&self.text, self.watermark).unwrap_or_default()
+    }
+
     /// The offset up to which its list describes the queue.
     pub(crate) fn reach(&self) -> u64 {
         self.truncated_at.unwrap_or(u64::MAX)
@@ -114,7 +154,7 @@ impl Encoder<'_> {
         let mut all = Ahead::of(runs.runs().chain(kept.runs()));
         (all.keys, all.version) = (keys, self.version);
         let (text, truncated_at) = all.encode(self.watermark, self.most, &kept)?;
-        Some(Choice { watermark: self.watermark, text, truncated_at })
+        Some(Choice { watermark: self.watermark, text, truncated_at, is_inherited: false })
     }
 
     /// The offset below which the census has every unfinished message, and its key or tenant is known.

@@ -55,6 +55,7 @@ impl Trust {
 #[derive(Debug)]
 pub(crate) struct Inherited {
     list: Ahead,
+    skipped: u64,
 }
 
 /// What a list of keys says about a message.
@@ -78,7 +79,7 @@ pub(crate) enum Withdrawn {
 
 impl Inherited {
     pub(crate) fn new(list: Ahead) -> Self {
-        Self { list }
+        Self { list, skipped: 0 }
     }
 
     pub(crate) fn list(&self) -> &Ahead {
@@ -88,7 +89,14 @@ impl Inherited {
     /// Returns whether a run has this offset. To be called in ascending order.
     #[inline]
     pub(crate) fn has_run_with(&mut self, offset: Offset) -> bool {
-        self.list.has(offset)
+        let has = self.list.has(offset);
+        self.skipped += u64::from(has);
+        has
+    }
+
+    /// The number of messages that it has spared so far.
+    pub(super) fn skipped(&self) -> u64 {
+        self.skipped
     }
 
     /// Looks up a message below the frontier. To be called for each one, in order.
@@ -101,19 +109,33 @@ impl Inherited {
         config: &Config,
     ) -> Lookup {
         // The list says nothing about a message whose key is unknown.
-        let Some(keys) = self.list.keys.as_mut().filter(|_| target.route != Route::Unroutable)
+        let Some(keys) = self.list.keys.as_ref().filter(|_| target.route != Route::Unroutable)
         else {
             return Lookup::Unfinished;
         };
         let has_key = matches!(target.route, Route::Key | Route::Custom | Route::Merged);
-        let (tag, offset) = (target.into_tag(0), message.offset().get());
+        let tag = target.into_tag(0);
         let key = tag.routing_key(message).filter(|_| has_key);
         let hash = match config.former_order(keys.routing).zip(key) {
             Some((order, key)) => hash_under(order, message, key, keys.salt),
             None => Some(tag.lane_name(message, epoch).stable_hash(keys.salt)),
         };
-        let Some(hash) = hash else { return Lookup::Unfinished };
-        let tenant = tag.tenant().and_then(Tenant::known_name).map(|it| stable_hash(it, keys.salt));
+        hash.map_or(Lookup::Unfinished, |hash| {
+            self.look_up_hash(message.offset(), hash, tag.tenant(), epoch)
+        })
+    }
+
+    pub(super) fn look_up_hash(
+        &mut self,
+        at: Offset,
+        hash: u64,
+        owner: Option<&Tenant>,
+        epoch: &Epoch,
+    ) -> Lookup {
+        let (Some(keys), offset) = (&mut self.list.keys, at.get()) else {
+            return Lookup::Unfinished;
+        };
+        let tenant = owner.and_then(Tenant::known_name).map(|it| stable_hash(it, keys.salt));
         if keys.contradicts(offset, hash, tenant) {
             self.list = Ahead::default();
             return Lookup::Withdrawn(Withdrawn::Rerouted);
@@ -121,7 +143,14 @@ impl Inherited {
         if tenant.is_none() && keys.exclude(offset, hash) {
             return Lookup::Withdrawn(Withdrawn::UnknownTenant);
         }
-        if keys.skips(offset, hash, tenant) { Lookup::Finished } else { Lookup::Unfinished }
+        if !keys.skips(offset, hash, tenant) {
+            return Lookup::Unfinished;
+        }
+        if let Some(owner) = owner {
+            epoch.tenants.finish(owner, at);
+        }
+        self.skipped += 1;
+        Lookup::Finished
     }
 
     /// The frontier of a list of a former `order_by`, which is replaced only once the epoch has read

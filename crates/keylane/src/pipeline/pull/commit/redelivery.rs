@@ -2,28 +2,104 @@
 
 use std::ops::Range;
 
-use super::format::ahead::Ahead;
-use crate::pipeline::pull::tracker::Tracker;
+use keylane_source::Watermark;
 
-/// The finished offsets from the watermark on that the stored list does not cover.
-pub(super) fn uncovered(
-    stored: &Ahead,
-    is_current: bool,
-    tracker: &Tracker,
-    watermark: u64,
-) -> u64 {
-    let from = covered_by_key(stored, is_current).max(watermark);
-    let runs = tracker.finished_runs(from, usize::MAX, 0);
-    runs.iter().map(|run| unlisted(run, stored)).sum()
+use super::format::ahead::Ahead;
+use super::format::by_key::{ByKey, Listed};
+use super::{Choice, Snapshot};
+use crate::config::Config;
+
+/// A number of finished messages that the next owner repeats.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Redelivered {
+    pub(crate) messages: u64,
+    /// They may be fewer.
+    pub(crate) is_bound: bool,
 }
 
-/// The offset below which a statement by key covers every finished message. A listed key or tenant has
-/// none behind its offset only if the statement is current and names that key's first unfinished one.
-fn covered_by_key(stored: &Ahead, is_current: bool) -> u64 {
-    let Some(keys) = &stored.keys else { return 0 };
-    let is_exact = is_current && keys.tenants.is_none();
-    let first_inexact = keys.listed().into_iter().find(|key| !(is_exact && key.is_exact));
-    first_inexact.map_or(keys.frontier, |key| key.offset)
+impl Redelivered {
+    pub(super) fn exactly(messages: u64) -> Self {
+        Self { messages, is_bound: false }
+    }
+
+    pub(crate) fn at_most(messages: u64) -> Self {
+        Self { messages, is_bound: messages > 0 }
+    }
+}
+
+impl Choice {
+    pub(crate) fn redelivered(&self, snapshot: &Snapshot<'_>, config: &Config) -> Redelivered {
+        if self.is_inherited {
+            return Redelivered::exactly(snapshot.tracker.finished());
+        }
+        count(self.watermark, &self.list(), snapshot, config.routing())
+    }
+}
+
+/// Counts what a commit leaves out of the messages that this epoch has finished or inherited. It counts
+/// offsets, so the result is a bound wherever one may hold no message, or one of another key.
+pub(super) fn count(
+    committed: Watermark,
+    list: &Ahead,
+    snapshot: &Snapshot<'_>,
+    routing: Option<u64>,
+) -> Redelivered {
+    let Snapshot { tracker, inherited, .. } = *snapshot;
+    let (watermark, position) = (snapshot.watermark.get(), tracker.position().get());
+    let before = inherited.list();
+    let below = watermark.saturating_sub(committed.get());
+    let own_above = tracker.span() - tracker.unfinished();
+    if list.end() == 0 && below == 0 && before.end() <= watermark {
+        return Redelivered::exactly(own_above);
+    }
+
+    let loose = list.keys.as_ref().and_then(|keys| loose_entries(keys, snapshot, routing).next());
+    let from = loose.map_or(list.frontier(), |entry| entry.offset).max(watermark);
+    let runs = tracker.finished_runs(from, usize::MAX, before.end());
+    let above: u64 = runs.iter().map(|run| unlisted(run, list)).sum();
+    // A list of keys is the union of the inherited one and this epoch's.
+    let keeps_keys = before.by_key().is_some() && list.by_key().is_some();
+    let keeps_skipped = before.end() <= watermark
+        || (keeps_keys && before.runs_from(list.frontier()).all(|run| unlisted(&run, list) == 0));
+    let above = above.min(own_above + if keeps_skipped { 0 } else { inherited.skipped() });
+
+    let unread_from = if list.by_tenant().is_some() { from } else { list.frontier() }.max(position);
+    let unread_runs = before.runs_from(unread_from.max(before.frontier()));
+    let unread = before.frontier().saturating_sub(unread_from)
+        + unread_runs.map(|run| unlisted(&run, list)).sum::<u64>();
+
+    let messages = (above + below).min(tracker.finished() + inherited.skipped()) + unread;
+    let has_holes = position - watermark != tracker.span();
+    if loose.is_some() || has_holes || below + unread > 0 {
+        return Redelivered::at_most(messages);
+    }
+    Redelivered::exactly(messages)
+}
+
+/// The listed keys and tenants that may have a finished message behind their offset, lowest first.
+pub(super) fn loose_entries(
+    keys: &ByKey,
+    snapshot: &Snapshot<'_>,
+    routing: Option<u64>,
+) -> impl Iterator<Item = Listed> {
+    let Snapshot { tracker, inherited, epoch, .. } = *snapshot;
+    let census = keys.tenants.and_then(|_| (snapshot.census)());
+    let tenants = census.map(|census| census.tenant_ids(keys.salt)).unwrap_or_default();
+    // The tenants of the messages in inherited runs are unknown.
+    let runs_end = inherited.list().runs().last().map_or(0, |run| run.end);
+    let is_tight = move |entry: &Listed| {
+        if let Some(tenant) = tenants.get(&entry.hash) {
+            return epoch.tenants.end(*tenant).max(runs_end) <= entry.offset;
+        }
+        let is_key =
+            keys.tenants.is_none() || census.is_some_and(|it| it.keys.contains_key(&entry.hash));
+        // A key's finished messages are a prefix of its messages.
+        is_key
+            && Some(keys.routing) == routing
+            && entry.is_exact
+            && tracker.is_unfinished(entry.offset)
+    };
+    keys.listed().into_iter().filter(move |entry| !is_tight(entry))
 }
 
 /// The number of offsets in `run` that no stored run has.

@@ -10,7 +10,7 @@ use super::drain::Drain;
 use super::{Left, Queue, Reading, State};
 use crate::health::{Problem, ProblemKind};
 use crate::observer::Event;
-use crate::pipeline::pull::commit::Committer;
+use crate::pipeline::pull::commit::{Committer, Redelivered};
 use crate::pipeline::pull::turn::Turn;
 use crate::pipeline::shared::epoch::Phase;
 
@@ -165,9 +165,10 @@ impl Queue {
         let is_free = !timed_out && !self.commits.committer().is_under_way();
         let Left { watermark, unfinished, .. } = self.progress();
         let (queue, committed) = (self.id, self.commits.committer().acknowledged());
-        let (messages, option) = (self.redelivered(turn.config), turn.source.metadata_option());
+        let Redelivered { messages, is_bound } = self.redelivered(turn.shards, turn.config);
+        let option = turn.source.metadata_option();
         if messages > 0 {
-            turn.report(Event::WillRedeliver { queue: Some(queue), messages, option });
+            turn.report(Event::WillRedeliver { queue: Some(queue), messages, is_bound, option });
         }
         self.release_lock(is_free, turn);
         self.gone();

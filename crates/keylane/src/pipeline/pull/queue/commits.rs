@@ -70,7 +70,7 @@ impl Queue {
         }
         let (room, config) = (self.metadata_room(turn), turn.config);
         let bytes_max = turn.source.transactions().map(|it| it.commit_bytes_max());
-        let next = self.with_snapshot(turn.shards, |commits, snapshot| {
+        let next = self.with_snapshot(turn.shards, turn.is_stopping, |commits, snapshot| {
             commits.choose_next(snapshot, room, bytes_max, config)
         });
         let Some(mut next) = next else { return };

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use keylane_source::SeekTo;
+use keylane_source::{SeekTo, Watermark};
 
 use super::drain::Drain;
 use super::{Queue, Reading, State};
@@ -114,12 +114,12 @@ impl Queue {
             let Some(reading) = self.reading_mut() else { return };
             reading.sought_from = sought_from;
             reading.inherit_outputs();
-        } else if let Some(watermark) = watermark {
+        } else if let Some(mut watermark) = watermark {
             if turn.source.metadata_max() == 0 {
                 // As in a rebalance: a rewound source would not notice that the log was truncated.
                 ahead = Ahead::default();
             } else if let Some(statement) = self.unread_statement(turn.config) {
-                ahead = statement;
+                (watermark, ahead) = statement;
             }
             self.open_epoch(SeekTo::Position(watermark.into()), ahead.clone(), turn);
             let Some(reading) = self.reading() else { return };
@@ -127,7 +127,7 @@ impl Queue {
         }
     }
 
-    fn unread_statement(&self, config: &Config) -> Option<Ahead> {
+    fn unread_statement(&self, config: &Config) -> Option<(Watermark, Ahead)> {
         self.commits.unread_statement(self.reading()?.tracker.as_ref()?, config)
     }
 

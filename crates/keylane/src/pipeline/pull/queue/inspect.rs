@@ -10,6 +10,7 @@ use crate::control::PAUSED;
 use crate::health::{Problem, ProblemKind};
 use crate::metrics::QueueMetrics;
 use crate::observer::LONG_HOLD;
+use crate::pipeline::execute::shards::Shards;
 use crate::pipeline::pull::tracker::Unfinished;
 use crate::pipeline::shard::Sweep;
 use crate::report::QueueReport;
@@ -159,7 +160,11 @@ impl Queue {
     }
 
     /// Reports how a queue of this consumer ended. `None`: it is not this consumer's.
-    pub(in crate::pipeline) fn report(&mut self, config: &Config) -> Option<QueueReport> {
+    pub(in crate::pipeline) fn report(
+        &mut self,
+        shards: &Shards,
+        config: &Config,
+    ) -> Option<QueueReport> {
         let (not_read, is_started) = match &self.state {
             State::Gone => return None,
             State::Reading(_) | State::Closing(_) => (None, true),
@@ -172,8 +177,9 @@ impl Queue {
         // After a lost lock or lease, finished work is another member's to repeat only if there is one.
         let has_progress = watermark.is_some_and(|watermark| watermark.get() > 0);
         let is_ours = is_started || (has_progress && !self.is_lock_loss_settled());
-        let lags =
-            is_ours && watermark.is_some_and(|watermark| self.commits.committer().lags(watermark));
+        let lags = is_ours
+            && !self.commits.keeps_inherited()
+            && watermark.is_some_and(|watermark| self.commits.committer().lags(watermark));
         let commit_error =
             lags.then(|| match (self.commits.committer().last_error(), &self.state) {
                 (Some(error), _) => error.to_string(),
@@ -181,13 +187,15 @@ impl Queue {
                 (None, State::Starting(_)) => "its lock or lease had expired".to_owned(),
                 (None, _) => "no response before the source was closed".to_owned(),
             });
+        let redelivered = self.redelivered(shards, config);
         Some(QueueReport {
             queue: self.id,
             watermark,
             committed: self.commits.committer().acknowledged(),
             unfinished,
             finished_above,
-            redelivered: self.redelivered(config),
+            redelivered: redelivered.messages,
+            redelivered_is_bound: redelivered.is_bound,
             commit_error,
             not_read,
         })

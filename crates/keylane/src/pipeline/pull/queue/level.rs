@@ -87,15 +87,9 @@ impl Queue {
             return Decision::Continue;
         }
         running.survey_at = turn.now + SURVEY_INTERVAL;
-        let is_covered = self.can_store_finished(turn);
+        let is_covered = self.is_covered(turn);
         let outlook = self.reading_mut().and_then(|it| it.survey(slot, is_covered, turn));
         outlook.as_ref().map_or(Decision::End, decide)
-    }
-
-    /// Returns whether a commit would cover every finished message.
-    fn can_store_finished(&mut self, turn: &Turn<'_>) -> bool {
-        self.metadata_room(turn) > 0
-            && self.choose(turn).is_some_and(|it| it.truncated_at.is_none())
     }
 }
 

@@ -8,7 +8,7 @@ use keylane_source::Watermark;
 use super::{Left, Queue, Reading};
 use crate::config::Config;
 use crate::pipeline::execute::shards::Shards;
-use crate::pipeline::pull::commit::{Ahead, Choice, Commits, Snapshot};
+use crate::pipeline::pull::commit::{Ahead, Choice, Commits, Redelivered, Snapshot};
 use crate::pipeline::pull::turn::Turn;
 use crate::pipeline::shard::Census;
 use crate::pipeline::shared::epoch::Phase;
@@ -24,6 +24,7 @@ impl Queue {
     pub(super) fn with_snapshot<T>(
         &mut self,
         shards: &Shards,
+        is_stopping: bool,
         read: impl FnOnce(&Commits, &Snapshot<'_>) -> Option<T>,
     ) -> Option<T> {
         let watermark = self.watermark()?;
@@ -33,6 +34,7 @@ impl Queue {
         let snapshot = Snapshot {
             watermark,
             start: reading.start,
+            is_ending: is_stopping || !reading.epoch.is_open(),
             tracker: reading.tracker.as_ref()?,
             epoch: &reading.epoch,
             inherited: &reading.inherited,
@@ -44,7 +46,9 @@ impl Queue {
     /// The commit for everything that is finished. `None`: none is safe now.
     pub(super) fn choose(&mut self, turn: &Turn<'_>) -> Option<Choice> {
         let room = self.metadata_room(turn);
-        self.with_snapshot(turn.shards, |commits, it| commits.choose(it, room, turn.config))
+        self.with_snapshot(turn.shards, turn.is_stopping, |commits, it| {
+            commits.choose(it, room, turn.config)
+        })
     }
 
     /// Everything that is known to be finished above the watermark, for this consumer's next epoch.
@@ -84,23 +88,41 @@ impl Queue {
         tracker.has_room(span_max)
     }
 
-    /// The finished messages that the stored commit does not cover. Where it counts offsets instead of
-    /// messages, holes make it an upper bound.
-    pub(super) fn redelivered(&mut self, config: &Config) -> u64 {
-        let Left { watermark: Some(watermark), finished_above, .. } = self.progress() else {
-            return 0;
+    /// Returns whether messages in transit would shorten its last list. A list of tenants has no runs
+    /// behind its frontier, and one of a former `order_by` is replaced only as a whole.
+    pub(in crate::pipeline) fn needs_whole_census(&self, config: &Config) -> bool {
+        self.has_epoch()
+            && (config.tenant_version(self.id).is_some() || self.commits.has_former_keys(config))
+    }
+
+    /// Returns whether finishing further messages would spare the next owner no redelivery.
+    pub(super) fn is_covered(&mut self, turn: &Turn<'_>) -> bool {
+        let room = self.metadata_room(turn);
+        let is_covered = |commits: &Commits, snapshot: &Snapshot<'_>| {
+            let choice = commits.choose(snapshot, room, turn.config)?;
+            // Running calls may yet finish anywhere below the ceiling.
+            let covers_calls = snapshot.epoch.ceiling().is_some_and(|it| it <= choice.reach());
+            let left_out = || choice.redelivered(snapshot, turn.config).messages;
+            Some(
+                choice.is_inherited
+                    || choice.truncated_at.is_none()
+                    || (covers_calls && left_out() == 0),
+            )
         };
-        let committed = self.commits.committer().acknowledged().map(|it| it.get());
-        let below = |committed: u64| watermark.get().saturating_sub(committed);
-        let Some((reading, tracker)) =
-            self.reading().and_then(|it| Some((it, it.tracker.as_ref()?)))
-        else {
-            return finished_above + committed.map_or(0, below);
-        };
-        let is_current = !self.has_open_commit() && !self.commits.committer().lags(watermark);
-        let above = self.commits.uncovered(is_current, tracker, watermark, config);
-        let below = below(committed.unwrap_or(reading.start.get()));
-        (above.min(finished_above) + below).min(reading.epoch.looked().0)
+        room > 0 && self.with_snapshot(turn.shards, true, is_covered).unwrap_or(false)
+    }
+
+    /// The finished messages that the stored commit does not cover.
+    pub(super) fn redelivered(&mut self, shards: &Shards, config: &Config) -> Redelivered {
+        let counted =
+            self.with_snapshot(shards, true, |it, snapshot| Some(it.redelivered(snapshot, config)));
+        counted.unwrap_or_else(|| {
+            // Its epoch has ended earlier, and only these numbers are left.
+            let Left { watermark, finished_above, .. } = self.progress();
+            let committed = self.commits.committer().acknowledged().map_or(u64::MAX, |it| it.get());
+            let messages = watermark.map(|it| finished_above + it.get().saturating_sub(committed));
+            Redelivered::at_most(messages.unwrap_or(0))
+        })
     }
 }
 

@@ -81,6 +81,9 @@ impl SourceLoop {
         if !is_idle && !is_late {
             return Some(self.look_again(now));
         }
+        if is_idle && self.queues.iter().any(|queue| queue.needs_whole_census(&self.config)) {
+            self.shards.iter().for_each(|cell| cell.park_leftovers(&self.shared.signals, now));
+        }
         let (queues, mut turn) = self.turn(source, now);
         let is_stored = queues.commit_all(&mut turn);
         // A source that has failed for good answers commits while it is closed, if at all.
@@ -209,12 +212,16 @@ impl SourceLoop {
         let Some(stopping) = self.stopping.take() else {
             return Err(Error::internal("closed without a stop".to_owned(), StopReport::default()));
         };
-        let mut queues: Vec<_> =
-            self.queues.iter_mut().filter_map(|queue| queue.report(&self.config)).collect();
+        let mut queues: Vec<_> = self
+            .queues
+            .iter_mut()
+            .filter_map(|queue| queue.report(&self.shards, &self.config))
+            .collect();
         queues.sort_by_key(|report| report.queue);
         let report = StopReport {
             unfinished: queues.iter().map(|queue| queue.unfinished).sum(),
             redelivered: queues.iter().map(|queue| queue.redelivered).sum(),
+            redelivered_is_bound: queues.iter().any(|queue| queue.redelivered_is_bound),
             uncommitted: stopping.uncommitted as u64,
             queues,
             abandoned: stopping.abandoned,
@@ -225,7 +232,12 @@ impl SourceLoop {
         };
         if report.redelivered > 0 {
             let (messages, option) = (report.redelivered, stopping.metadata_option);
-            self.shared.reports.later(Event::WillRedeliver { queue: None, messages, option });
+            self.shared.reports.later(Event::WillRedeliver {
+                queue: None,
+                messages,
+                is_bound: report.redelivered_is_bound,
+                option,
+            });
         }
         self.shared.reports.end(report.to_string());
         if let Some(what) = self.shared.ending.internal() {

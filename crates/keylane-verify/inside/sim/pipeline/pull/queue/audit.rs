@@ -37,6 +37,11 @@ impl Queue {
         Some(&self.reading()?.epoch)
     }
 
+    /// Where its epoch started, and the list that it skips.
+    pub(crate) fn inherited(&self) -> Option<(u64, &crate::pipeline::pull::commit::Ahead)> {
+        self.reading().map(|reading| (reading.start.get(), reading.inherited.list()))
+    }
+
     pub(crate) fn spilled_messages(&self) -> usize {
         self.reading().map_or(0, |reading| reading.parked.spilled.messages)
     }

@@ -2,21 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use keylane_source::Position;
-
 use super::{Ahead, ByKey, Census, Choice, Encoder, Listed};
 use crate::pipeline::shared::tenant::stable_hash;
 
 impl Encoder<'_> {
-    /// The inherited statement, while it says more than this epoch knows and the watermark is the one
-    /// that it was written for.
-    pub(super) fn inherited_by_tenant(&self, start: Position) -> Option<Choice> {
-        let keys = self.inherited.list().keys.as_ref().filter(|it| it.tenants.is_some())?;
-        let is_valid =
-            self.watermark.get() == start.get() && self.tracker.position().get() < keys.frontier;
-        self.encode_alone(is_valid.then(|| keys.below(keys.frontier))?)
-    }
-
     pub(super) fn by_tenant(&self, census: &Census, routing: u64, version: u64) -> Option<Choice> {
         // The version takes the room of one key at most.
         let (room, salt) = (Ahead::keys_within(self.most).checked_sub(1)?, self.salt);
@@ -53,11 +42,11 @@ impl Encoder<'_> {
     }
 
     /// Without runs: one could skip a message behind a redelivered one of its key.
-    fn encode_alone(&self, keys: ByKey) -> Option<Choice> {
+    pub(super) fn encode_alone(&self, keys: ByKey) -> Option<Choice> {
         let truncated_at = Some(keys.frontier.max(self.watermark.get()));
         let mut all = Ahead::default();
         (all.keys, all.version) = (Some(keys), self.version);
         let (text, _) = all.encode(self.watermark, self.most, &Ahead::default())?;
-        Some(Choice { watermark: self.watermark, text, truncated_at })
+        Some(Choice { watermark: self.watermark, text, truncated_at, is_inherited: false })
     }
 }

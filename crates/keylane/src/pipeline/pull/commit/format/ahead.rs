@@ -96,6 +96,11 @@ impl Ahead {
         self.keys.as_ref().filter(|keys| keys.tenants.is_none())
     }
 
+    /// Its statement by key, if that lists tenants.
+    pub(crate) fn by_tenant(&self) -> Option<&ByKey> {
+        self.keys.as_ref().filter(|keys| keys.tenants.is_some())
+    }
+
     /// The number of keys for which `most` characters usually have room.
     pub(crate) fn keys_within(most: usize) -> usize {
         (most.saturating_sub(PREFIX_BY_KEY.len()) / 4 * 3).saturating_sub(36) / 12
