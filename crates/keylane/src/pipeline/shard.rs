@@ -223,6 +223,16 @@ impl Shard {
         self.scheduler.pace().typical_call()
     }
 
+    /// Since when its oldest new message has been waiting, at most.
+    pub(crate) fn waiting_since(&self, in_channel: usize) -> Option<Instant> {
+        self.intake.waiting_since(in_channel)
+    }
+
+    /// Returns whether a key with a backlog, or a retry, is ready for its next call.
+    pub(crate) fn has_ready_lane(&self) -> bool {
+        self.lanes.has_ready()
+    }
+
     /// Drops what an epoch that has ended holds back here, and has the listener told.
     pub(crate) fn end_epoch(&mut self, epoch: u64, queue: QueueId) {
         self.lanes.drop_epoch(epoch);

@@ -25,6 +25,8 @@ pub(crate) struct Owner {
     is_watched: AtomicBool,
     /// The nanoseconds of the last timer for a fast call. Only the thread itself uses this.
     timer_at: AtomicU64,
+    /// A hint: the nanoseconds since which a new message waits in the shard, or `u64::MAX`.
+    waiting_since: AtomicU64,
     /// Absent if the shard is pinned to its thread.
     idle: Option<Arc<Idle>>,
 }
@@ -32,7 +34,15 @@ pub(crate) struct Owner {
 impl Owner {
     pub(crate) fn new(shard: usize, idle: Option<Arc<Idle>>, now: Instant) -> Self {
         let (long_from, is_watched) = (AtomicU64::new(NOT_IN_CALL), AtomicBool::new(false));
-        Self { shard, origin: now, long_from, is_watched, timer_at: AtomicU64::new(0), idle }
+        Self {
+            shard,
+            origin: now,
+            long_from,
+            is_watched,
+            timer_at: AtomicU64::new(0),
+            waiting_since: AtomicU64::new(u64::MAX),
+            idle,
+        }
     }
 
     fn nanos(&self, at: Instant) -> u64 {
@@ -65,6 +75,15 @@ impl Owner {
             self.timer_at.store(due, Ordering::Relaxed);
         }
         is_needed
+    }
+
+    pub(super) fn set_waiting_since(&self, since: Option<Instant>) {
+        self.waiting_since.store(since.map_or(u64::MAX, |it| self.nanos(it)), Ordering::Relaxed);
+    }
+
+    pub(super) fn waiting_since(&self) -> Option<Instant> {
+        let nanos = self.waiting_since.load(Ordering::Relaxed);
+        (nanos < u64::MAX).then(|| self.origin + Duration::from_nanos(nanos))
     }
 
     pub(super) fn leave_call(&self) {

@@ -16,18 +16,22 @@
 //!
 //! A thread steals when it has nothing to call at home. It also gives every other call to a shard that
 //! is far behind its own, because uneven keys can keep every thread busy while one shard fills the
-//! window.
+//! window. If calls take tens of milliseconds, a few messages are already a noticeable wait, so it
+//! compares how long the shards' messages have waited instead of how many there are.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::cell::ShardCell;
 use super::idle::Idle;
 use super::worker::{Next, Worker};
-use crate::pipeline::shard::Shard;
+use crate::pipeline::shard::{HANGS, Shard};
 
 /// A shard is far behind if its channel has this many times more messages than the thread's own.
 const FAR_BEHIND: usize = 4;
+
+/// The shards whose waits a thread compares after a call of at least [`HANGS`].
+const SAMPLES: usize = 16;
 
 /// One thread's part in work stealing.
 pub(crate) struct Stealer {
@@ -37,8 +41,9 @@ pub(crate) struct Stealer {
     /// The other shard whose call this thread runs.
     victim: Option<usize>,
     searching_since: Option<Instant>,
-    /// The last call was a slow one at home, so the next may be for a shard that is far behind.
-    may_balance: bool,
+    /// The typical time of the last call, if that was a slow one at home. The next one may then be for
+    /// a shard that is far behind.
+    slow_call: Option<Duration>,
     /// The shard that is compared with home next. With tenants, it alternates between two choices.
     sample: usize,
 }
@@ -51,7 +56,7 @@ impl Stealer {
             home,
             victim: None,
             searching_since: None,
-            may_balance: false,
+            slow_call: None,
             sample: home,
         }
     }
@@ -82,12 +87,12 @@ impl Stealer {
 
     fn find_call(&mut self, worker: &mut Worker) -> Next {
         let last_victim = self.victim.take();
-        if std::mem::take(&mut self.may_balance) && self.balance(worker) {
+        if self.slow_call.take().is_some_and(|call| self.balance(worker, call)) {
             return Next::Call;
         }
         let home = &self.cells[self.home];
-        let (next, is_slow) = start_call(worker, home, home);
-        self.may_balance = is_slow;
+        let (next, slow_call) = start_call(worker, home, home);
+        self.slow_call = slow_call;
         match next {
             Next::Wait(due) if worker.has_listener() => {
                 if self.steal_any(worker, last_victim) {
@@ -116,14 +121,16 @@ impl Stealer {
         false
     }
 
-    /// Steals a call from a shard that is far behind. It samples one shard, because a scan of all
-    /// costs more than it gains.
-    fn balance(&mut self, worker: &mut Worker) -> bool {
+    /// Steals a call from a shard that is far behind. It takes a sample, because a scan of all costs
+    /// more than it gains.
+    fn balance(&mut self, worker: &mut Worker, call: Duration) -> bool {
         let shard = if let Some(tenants) = worker.tenants() {
             // Backlogs are inside the shards, so channels say nothing about them.
             self.sample ^= 1;
             let laggard = tenants.laggard().shard().filter(|_| self.sample & 1 == 0);
             laggard.or_else(|| self.idle.take_offer()).filter(|shard| *shard != self.home)
+        } else if call >= HANGS {
+            self.longest_waiting(call, worker.shared.clock.now())
         } else {
             let (shard, at_home) = (self.sample, self.cells[self.home].waiting());
             let is_behind = self.cells[shard].waiting() > FAR_BEHIND * (at_home + 1);
@@ -136,8 +143,22 @@ impl Stealer {
             notify_if_work_remains(worker, &self.cells[self.home]);
         } else if let Some(tenants) = worker.tenants() {
             tenants.laggard().report(shard, 0);
+        } else if let Some(owner) = self.cells[shard].owner() {
+            owner.set_waiting_since(None);
         }
         has_stolen
+    }
+
+    /// The sampled shard whose messages have waited longest, if that is a `call` longer than at home.
+    fn longest_waiting(&mut self, call: Duration, now: Instant) -> Option<usize> {
+        let (cells, first) = (&self.cells, self.sample);
+        self.sample = (first + SAMPLES) % cells.len();
+        let since = |shard: usize| cells[shard].owner()?.waiting_since();
+        let sampled = (first..first + SAMPLES.min(cells.len())).map(|it| it % cells.len());
+        let (oldest, shard) = sampled.filter_map(|shard| Some((since(shard)?, shard))).min()?;
+        let is_behind = oldest + call < since(self.home).unwrap_or(now);
+        // A key with a backlog cannot make up for a call that it has missed.
+        (is_behind && !cells[self.home].shard.lock().has_ready_lane()).then_some(shard)
     }
 
     /// Returns whether a call of this shard has started.
@@ -166,7 +187,8 @@ impl Stealer {
 
 /// What a call leaves behind in its shard.
 struct Remaining {
-    is_slow: bool,
+    /// The typical time of the call, if it is slow.
+    slow_call: Option<Duration>,
     /// Other threads should take over at once.
     is_urgent: bool,
     has_work: bool,
@@ -174,20 +196,20 @@ struct Remaining {
 }
 
 /// Starts the next call of `cell` on the thread that owns `home`, and offers the work that it delays.
-/// Also returns whether a slow call has started that other threads can work around.
+/// Also returns the typical time of that call, if it is slow and other threads can work around it.
 pub(super) fn start_call(
     worker: &mut Worker,
     cell: &Arc<ShardCell>,
     home: &Arc<ShardCell>,
-) -> (Next, bool) {
+) -> (Next, Option<Duration>) {
     let is_home = Arc::ptr_eq(cell, home);
     if is_home {
         home.clear_notification();
     }
     let (next, remaining) =
-        worker.next_call(cell, home, |shard, now| enter_call(shard, home, is_home, now));
-    let Some(Remaining { is_slow, is_urgent, has_work, due }) = remaining.flatten() else {
-        return (next, false);
+        worker.next_call(cell, home, |shard, now| enter_call(shard, cell, home, is_home, now));
+    let Some(Remaining { slow_call, is_urgent, has_work, due }) = remaining.flatten() else {
+        return (next, None);
     };
     if is_urgent && (has_work || cell.waiting() > 0) {
         cell.notify();
@@ -199,27 +221,37 @@ pub(super) fn start_call(
     if !is_home && home.is_notified() {
         home.notify();
     }
-    (next, is_slow)
+    (next, slow_call)
 }
 
-fn enter_call(shard: &Shard, home: &ShardCell, is_home: bool, now: Instant) -> Option<Remaining> {
+fn enter_call(
+    shard: &Shard,
+    cell: &ShardCell,
+    home: &ShardCell,
+    is_home: bool,
+    now: Instant,
+) -> Option<Remaining> {
     let owner = home.owner()?;
     if is_home && !shard.is_slow() {
         owner.enter_fast_call(now);
         let due = shard.lanes_delayed_from(now).filter(|due| owner.needs_timer(*due, now))?;
         return Some(Remaining {
-            is_slow: false,
+            slow_call: None,
             is_urgent: false,
             has_work: false,
             due: Some(due),
         });
     }
-    let is_long = owner.enter_slow_call(shard.typical_call(), now);
+    let call = shard.typical_call();
+    if let Some(victim) = cell.owner().filter(|_| call >= HANGS || !is_home) {
+        victim.set_waiting_since(shard.waiting_since(cell.waiting()));
+    }
+    let is_long = owner.enter_slow_call(call, now);
     // An offer can be left to the source thread only if that watches the shard.
     let is_urgent = is_long || !is_home || !owner.is_watched();
     let has_work = || is_urgent && shard.has_work(now, Some(now));
     owner.is_stealable().then(|| Remaining {
-        is_slow: true,
+        slow_call: Some(call),
         is_urgent,
         has_work: has_work(),
         due: shard.next_due(),

@@ -19,6 +19,8 @@ pub(super) struct Intake {
     pending: VecDeque<Chunk>,
     pending_messages: usize,
     returned: VecDeque<Held>,
+    /// When the chunk that was popped last was admitted.
+    reached: Option<Instant>,
     /// The time of the last sweep, and the turnover at that time.
     aged: Option<(Instant, u64)>,
 }
@@ -31,7 +33,16 @@ impl Intake {
 
     pub(super) fn pop_chunk(&mut self) -> Option<Chunk> {
         debug_assert!(self.returned.is_empty(), "returned messages are older");
-        self.pending.pop_front().inspect(|chunk| self.pending_messages -= chunk.len())
+        let chunk = self.pending.pop_front()?;
+        self.pending_messages -= chunk.len();
+        self.reached = Some(chunk.pulled_at);
+        Some(chunk)
+    }
+
+    /// No message that is pending, or still in the channel, was admitted before this time.
+    pub(super) fn waiting_since(&self, in_channel: usize) -> Option<Instant> {
+        let first = self.pending.front().map(|chunk| chunk.pulled_at);
+        first.or(self.reached.filter(|_| in_channel > 0))
     }
 
     /// Puts back what is left of the chunk that was popped last.

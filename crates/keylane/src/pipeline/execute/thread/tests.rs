@@ -154,3 +154,22 @@ fn a_retry_goes_to_an_idle_thread_if_a_call_that_should_be_fast_blocks_its_shard
     threads[0].worker.shared.timers.fire(Clock.now() + 2 * hour);
     assert_eq!(woken(&threads[1..]), [1]);
 }
+
+#[test]
+fn after_a_long_call_a_thread_helps_the_shard_whose_messages_have_waited_longest() {
+    let long = listen::each(|_, _| {
+        let until = Clock.now() + crate::pipeline::shard::HANGS;
+        while Clock.now() < until {}
+        Ok(Outcome::Done)
+    });
+    let mut threads = threads_of(long, [5, 5, 5]);
+    for _ in 0..2 {
+        assert_eq!(start(&mut threads[0]), 0);
+        threads[0].call();
+    }
+    for (thread, hours) in threads.iter().zip([3, 2, 1]) {
+        let since = Clock.now() + Duration::from_secs(hours * 3_600);
+        thread.home.owner().unwrap().set_waiting_since(Some(since));
+    }
+    assert_eq!(start(&mut threads[0]), 2);
+}

@@ -99,7 +99,7 @@ impl SourceLoop {
         let is_probing = self.flow().is_some_and(|flow| flow.view().is_open);
         let (mut sweep, mut plan) = (Sweep::default(), self.spill_plan(now));
         let keeps_newest = self.config.newest_per_key.is_some();
-        let mut lacks_batch = false;
+        let (mut lacks_batch, mut has_offer) = (false, false);
         for cell in self.shards.iter() {
             if self.config.parks() && !keeps_newest {
                 cell.park_waiting(&self.shared.signals, now);
@@ -112,6 +112,7 @@ impl SourceLoop {
             shard.sweep(&mut sweep);
             is_idle &= is_probing || !shard.driver.needs_permit;
             lacks_batch |= is_growing && shard.lacks_batch(cell.waiting());
+            has_offer |= is_growing && shard.has_work_to_steal(cell.waiting(), now);
             drop(shard);
             if has_loaded {
                 cell.notify();
@@ -130,7 +131,7 @@ impl SourceLoop {
         }
         evicted.into_iter().for_each(|queue| self.refetch(queue, now));
         if let Some(sizing) = self.sizing.as_mut().filter(|_| is_growing) {
-            sizing.swept(is_idle || (lacks_batch && self.shared.gate.admits()));
+            sizing.swept((is_idle && !has_offer) || (lacks_batch && self.shared.gate.admits()));
             self.resize_window();
         }
         if self.budget.parked_bytes() == before {
