@@ -1,4 +1,20 @@
 //! The source thread: polls the source, admits messages within the budget, and commits offsets.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`source_loop`] | one step of the thread: events, admission, routing, commits, the stop |
+//! | [`queue`], [`queues`] | one queue from assignment to release; all of them |
+//! | [`budget`], [`window`] | backpressure; its default size |
+//! | [`tracker`] | which messages are finished, and the low watermark |
+//! | [`commit`] | what is committed, and when |
+//! | [`turn`], [`numbers`], [`listed`], [`condition`] | a step's context, counters, work lists, repeated reports |
+//!
+//! Optional features and diagnostics:
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`crashes`] | isolates a message that kills the process |
+//! | [`key_watch`] | reports keys that are missing or never repeat |
 
 pub(crate) mod budget;
 pub(crate) mod commit;

@@ -13,6 +13,27 @@
 //! [`Intake`], [`Lanes`], [`InFlight`] and [`Scheduler`] own the state, and
 //! [`disposition::decide`] says what follows a result. The shard moves messages between them.
 //!
+//! | module | job |
+//! | --- | --- |
+//! | [`intake`] | messages from the channel, and those that a call has returned |
+//! | [`schedule`], [`scheduler`], [`pace`] | whether a call starts; whose turn it is; its size |
+//! | [`fill`], [`clearance`], [`call`] | chooses a call's messages; whether one may run; the call |
+//! | [`in_flight`], [`cut`] | running calls, tickets and dead letters; frees the rest of a call that hangs |
+//! | [`verdict`], [`settle`] | the listener's results; sets the bits of finished messages |
+//! | [`disposition`], [`dispose`], [`retry`] | what follows a failure; carries that out; backoff |
+//! | [`lane`], [`keys`], [`waiting`], [`held`] | the messages that wait behind their key |
+//!
+//! Optional features and reports:
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`parked`], [`census`], [`level`] | unfinished messages, for the budget, commits and levelling |
+//! | [`admit`], [`review`], [`refusals`], [`tickets`] | flow control before and after a call |
+//! | [`tenants`], [`by_tenant`], [`arrival_order`], [`billing`] | tenants |
+//! | [`newest`], [`crashes`], [`handover`] | newest per key; crash isolation; concurrent mode's hung threads |
+//! | [`hooks`], [`no_listener`] | listener instances |
+//! | [`control`], [`mod@matches`], [`inspect`], [`progress`], [`stats`] | operators, health and metrics |
+//!
 //! Why order holds (G1): the messages of a lane stand, from oldest to newest, in *a call, ticket or
 //! letter*, then in *returned*, then in *the lane*, then in *one tenant's backlog*, then in *pending*;
 //! each step takes the oldest of the earlier place first:

@@ -185,6 +185,7 @@ fn levelling_waits_for_a_retry_that_is_due_in_time() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the duration of the calls is the subject")]
 fn levelling_does_not_start_behind_a_key_whose_backlog_takes_too_long() {
     for (handover, is_pinned) in BOTH.into_iter().flat_map(|it| [(it, false), (it, true)]) {
         let rig = Rig::with_queues(1);

@@ -23,7 +23,7 @@ pub(crate) struct Closing {
     /// `None`: nothing of it is to be committed.
     pub(super) reading: Option<Reading>,
     pub(super) drain: Drain,
-    deadlines: Deadlines,
+    deadlines: Box<Deadlines>,
     /// The shards whose `on_revoked` has not returned.
     hooks: Vec<usize>,
     /// When they are checked again. `None` during the drain.
@@ -111,7 +111,7 @@ impl Queue {
             State::Reading(reading) => Some(reading),
             _ => None,
         };
-        let (hooks_at, commit_until) = (None, None);
+        let (deadlines, hooks_at, commit_until) = (Box::new(deadlines), None, None);
         self.state =
             State::Closing(Closing { reading, drain, deadlines, hooks, hooks_at, commit_until });
     }
@@ -134,8 +134,8 @@ impl Queue {
     ) -> Option<Problem> {
         let (deadlines, waits_for) = match &self.state {
             State::Closing(Closing { commit_until: Some(_), .. }) => return None,
-            State::Closing(it) if it.hooks_at.is_some() => (it.deadlines, "`on_revoked`"),
-            State::Closing(it) => (it.deadlines, "running calls or dead letters"),
+            State::Closing(it) if it.hooks_at.is_some() => (*it.deadlines, "`on_revoked`"),
+            State::Closing(it) => (*it.deadlines, "running calls or dead letters"),
             _ => (self.revocation?, "levelling"),
         };
         let (id, lasting) = (self.id, now.saturating_duration_since(deadlines.began));

@@ -484,3 +484,13 @@ fn a_renewal_does_not_revive_an_epoch_that_a_shard_found_expired() {
     assert_eq!(rig.handle(SourceEvent::lease(queue, rig.now + 5 * SECOND)), ["pause"]);
     assert_eq!(rig.tick(Duration::ZERO), ["look up"]);
 }
+
+#[test]
+fn a_split_commit_does_not_continue_once_the_loss_of_its_queue_is_known() {
+    let mut rig = with_outputs();
+    rig.source.commit_bytes_max = Some(5);
+    assert_eq!(rig.step(|queue, turn| queue.commit(turn)), ["commit 8 with 7"]);
+    let commit = rig.source.last_commit.take().expect("it was sent");
+    rig.queue.abandon_split();
+    assert_eq!(rig.step(|queue, turn| queue.committed(&commit, Ok(()), turn)), [""; 0]);
+}
