@@ -1,4 +1,4 @@
-//! Samples a topic's keys and predicts its speed-up, for health, `keylane analyze` and a service's check.
+//! Samples a topic's keys and predicts its speed-up, for health, `keylane analyze` and the check.
 //!
 //! **This is not a stable API.**
 

@@ -41,7 +41,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// # Dropping
 ///
 /// Dropping it [stops](Self::stop) it, and waits up to about 3 s for running calls, the last commit and
-/// the departure from the group. Futures that take longer are dropped. A blocking call or a ticket cannot
+/// the departure from the group. Futures that take longer are dropped. A blocking call or ticket cannot
 /// be ended, so the stop then continues in the background until `stop_timeout`. Inside its own listener,
 /// observer or sink, the drop does not wait.
 #[must_use = "a consumer that is dropped stops"]

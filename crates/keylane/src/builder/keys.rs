@@ -161,7 +161,7 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
         self
     }
 
-    /// Words the warnings about keys. A later call of `route_by` removes it. For `keylane-service`; not a
+    /// Words the warnings about keys. A later `route_by` removes it. For `keylane-service`; not a
     /// stable API.
     #[doc(hidden)]
     pub fn key_advice(mut self, advice: Arc<dyn KeyAdvice>) -> Self {

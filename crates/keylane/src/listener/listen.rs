@@ -141,7 +141,7 @@ where
 }
 
 /// Like [`orderly`], with `?`. An error is
-/// [`SuspendCurrentQueueAMoment`](OrderlyStatus::SuspendCurrentQueueAMoment), as an exception is in Java.
+/// [`SuspendCurrentQueueAMoment`](OrderlyStatus::SuspendCurrentQueueAMoment), like a Java exception.
 ///
 /// ```
 /// use keylane::{listen, OrderlyStatus};

@@ -222,7 +222,7 @@ impl ShardCell {
         }
     }
 
-    /// Moves what an exited thread has left in its channel to lanes and backlogs, where a census finds it.
+    /// Moves what an exited thread has left in its channel to lanes and backlogs, for a census.
     pub(crate) fn park_leftovers(&self, signals: &Signals, now: Instant) {
         let RunsOn::Thread { mailbox, .. } = &self.runs_on else { return };
         let mut shard = self.shard.lock();

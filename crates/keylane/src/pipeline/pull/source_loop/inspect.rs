@@ -20,7 +20,7 @@ use crate::telemetry::{HotKey, hottest};
 mod causes;
 mod runnable;
 
-/// A group join, a handover or a retry that takes this long is a problem, unless `stall_after` is shorter.
+/// A group join, handover or retry that takes this long is a problem, unless `stall_after` is shorter.
 const OVERDUE: Duration = Duration::from_secs(10);
 /// The same for a dead letter. In a rebalance, two owners in a row wait for it.
 const LETTER_OVERDUE: Duration = Duration::from_secs(5);

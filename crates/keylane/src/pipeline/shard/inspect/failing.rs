@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::{LaneState, Reason, Retries, Shard, Tag, Watch, cause_of};
 
 impl Shard {
-    /// The keys whose message has been failing for `after`, or whose dead letter has failed or has waited
+    /// The keys whose message has been failing for `after`, or whose dead letter has failed or waited
     /// for `letter_after`. Returns the duration and the description of the oldest failure.
     pub(crate) fn failing(
         &self,

@@ -55,7 +55,8 @@ impl Queue {
 
     /// The watermark that the broker has acknowledged, while the queue is read and there is no doubt.
     pub(crate) fn acknowledged(&self) -> Option<Watermark> {
-        let is_sure = matches!(self.state, State::Reading(_)) && !self.commits.committer().is_in_doubt();
+        let is_sure =
+            matches!(self.state, State::Reading(_)) && !self.commits.committer().is_in_doubt();
         is_sure.then(|| self.commits.committer().acknowledged())?
     }
 

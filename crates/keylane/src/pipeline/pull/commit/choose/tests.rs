@@ -165,18 +165,25 @@ fn check(topic: &Topic, stored: &Choice, commit: &Choice, finished: &Offsets, co
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 500, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        rng_seed: RngSeed::Fixed(1),
+        ..ProptestConfig::with_cases(500)
+    })]
 
     #[test]
     fn a_commit_covers_only_finished_messages_keeps_its_predecessors_and_counts_the_rest(
-        messages in prop::collection::vec((0..24_u64, any::<bool>(), prop::bool::weighted(0.01)), MESSAGES),
+        messages in prop::collection::vec(
+            (0..24_u64, any::<bool>(), prop::bool::weighted(0.01)),
+            MESSAGES,
+        ),
         characters in prop_oneof![Just(0), 20..140_usize, 73..105_usize],
         (lists_keys, lists_tenants) in (prop::bool::weighted(0.9), prop::bool::weighted(0.7)),
         steps in prop::collection::vec(step(), 60),
     ) {
         let message = |(at, (key, is_regular, is_guest)): (u64, (u64, bool, bool))| {
             // Tenant 0 alternates with the others, so that runs take much room.
-            let key = if is_regular || at % 8 > 0 { key / 4 * 4 + at % 2 * (1 + key % 3) } else { key };
+            let alternating = key / 4 * 4 + at % 2 * (1 + key % 3);
+            let key = if is_regular || at % 8 > 0 { alternating } else { key };
             let tenant = (key + u64::from(is_guest)) % 4;
             (at, (key, Tenant::new(Some(&tenant.to_le_bytes()), tenant * 0x1_0001)))
         };
