@@ -28,7 +28,10 @@ impl SourceLoop {
         let read = metrics.queues.iter().filter(|queue| !queue.paused_by_request);
         let ahead: u64 =
             read.filter_map(|it| it.unfinished?.checked_sub(it.in_flight + it.delayed)).sum();
-        // The keys of the messages that are not admitted yet are unknown: assume the same mix.
-        admitted + ahead.saturating_mul(admitted) / metrics.in_flight.max(1)
+        // The keys of the messages that are not admitted yet are unknown: assume the mix of those that
+        // wait. The running ones are a large part of a small window.
+        let running = metrics.shards.iter().map(|shard| shard.running).sum();
+        let waiting = metrics.in_flight.saturating_sub(running).max(admitted);
+        admitted + ahead.saturating_mul(admitted) / waiting.max(1)
     }
 }
