@@ -42,7 +42,7 @@ pub(super) struct Inspection {
     watch: Arc<KeyWatch>,
     verify: Verify,
     /// Present if `newest_per_key` is on.
-    is_state: Option<crate::launch::IsState>,
+    is_state: Option<Arc<crate::launch::IsState>>,
     rehearsal: Option<Arc<dyn Rehearsal>>,
     /// The forwarder posts payloads as they are, and no setting says that this is intended.
     is_raw_by_default: bool,

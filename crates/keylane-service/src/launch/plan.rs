@@ -66,7 +66,7 @@ pub(crate) struct EnginePlan {
     pub(crate) workers: usize,
     options: EngineOptions,
     /// Present if `newest_per_key` is on.
-    pub(crate) is_state: Option<IsState>,
+    pub(crate) is_state: Option<Arc<IsState>>,
     sink: Option<Sink>,
     customize: Option<Customize>,
 }
@@ -119,7 +119,7 @@ impl Plan {
             state,
             workers,
             options,
-            is_state,
+            is_state: is_state.map(Arc::new),
             sink,
             customize,
         };
@@ -144,7 +144,7 @@ impl EnginePlan {
         sink: Option<Sink>,
     ) -> Result<Builder, Error> {
         let mut builder = self.options.apply(Consumer::builder(source), &self.watch);
-        if let Some(is_state) = self.is_state.take() {
+        if let Some(is_state) = self.is_state.clone() {
             let watch = Arc::clone(&self.watch);
             builder = builder.newest_per_key(move |it| is_state(it) && watch.may_be_state(it));
         }
