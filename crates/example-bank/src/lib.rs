@@ -5,10 +5,10 @@
 use keylane::{Batch, BatchHandled, BatchListener, BatchOutcome, BoxError, Message, Outcome};
 
 /// A deposit or a withdrawal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry<'a> {
-    /// Stays the same when the message is redelivered, resent or sent twice by its producer.
-    pub id: &'a str,
+    /// Stays the same when the message is redelivered, redriven or sent twice by its producer.
+    pub id: String,
     /// The message's key.
     pub account: &'a str,
     /// The message's body, such as `+100` or `-80`.
@@ -17,12 +17,10 @@ pub struct Entry<'a> {
 
 impl<'a> Entry<'a> {
     fn of(message: &'a Message) -> Result<Self, BoxError> {
-        // Java's producers set UNIQ_KEY. A message without it has the broker's id instead.
-        let header = |name| message.headers().get(name).flatten();
-        let id = header("UNIQ_KEY").or_else(|| header("keylane.message_id"));
         let amount = str::from_utf8(message.payload().unwrap_or_default())?;
         Ok(Self {
-            id: str::from_utf8(id.ok_or("the message has no id")?)?,
+            // Java's producers give each message its own UNIQ_KEY, and keep it if they send again.
+            id: message.origin_id_from("UNIQ_KEY"),
             account: str::from_utf8(message.key().ok_or("the message names no account")?)?,
             cents: amount.parse().map_err(|error| format!("the amount is invalid: {error}"))?,
         })

@@ -1,5 +1,5 @@
-//! The program on real RocketMQ and PostgreSQL, through a database restart, a deploy and a replay.
-//! `KEYLANE_ROCKETMQ` names the name server.
+//! The program on real RocketMQ and PostgreSQL, through a database restart, a deploy, a replay and a
+//! redrive. `KEYLANE_ROCKETMQ` names the name server.
 #![expect(clippy::unwrap_used, reason = "a test ends where something is not as it should be")]
 
 #[expect(dead_code, reason = "only the server's readiness check uses it here")]
@@ -12,7 +12,8 @@ use std::io::Read;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use keylane::rocketmq::{Client, Outgoing};
+use keylane::redrive::{Query, Redrive};
+use keylane::rocketmq::{Client, Outgoing, RocketMqTopics};
 
 const ACCOUNTS: i64 = 40;
 
@@ -129,4 +130,26 @@ fn each_entry_applies_once_and_in_order() {
     let client = Client::new([&bank.name_server]).unwrap();
     let dead = client.route(&format!("{}-dead", bank.topic)).unwrap().readable()[0];
     assert_eq!(client.max_offset(dead).unwrap().get(), 2);
+    redrive_a_batch(&bank, &client, dead);
+}
+
+/// Five equal deposits of one batch overflow, and are redriven twice once they fit.
+fn redrive_a_batch(bank: &Deployment, client: &Client, dead: keylane::QueueId) {
+    let send = |entry: &str| assert!(bank.command(&["send", entry]).status().unwrap().success());
+    let running = bank.run();
+    send(&format!("eve:{}", i64::MAX - 500));
+    let queue = client.route(&bank.topic).unwrap().queue_for("eve").unwrap();
+    client.send_batch(queue, &vec![Outgoing::new("+100").sharding_key("eve"); 10]).unwrap();
+    until("five are rejected", || client.max_offset(dead).unwrap().get() == 7);
+    send(&format!("eve:{}", 500 - i64::MAX));
+    let mut topics = RocketMqTopics::new(Client::new([&bank.name_server]).unwrap());
+    let letters = Query::new(dead.topic()).list(&mut topics).unwrap();
+    for _ in 0..2 {
+        let redrive = Redrive::plan(&mut topics, letters.clone(), None).unwrap();
+        redrive.send(&mut topics, |_| Ok(())).unwrap();
+    }
+    send("eve:+1");
+    until("all are applied", || bank.number("SELECT count(*) FROM entries WHERE cents = 1") == 1);
+    running.terminate();
+    assert_eq!(bank.number("SELECT balance FROM accounts WHERE name = 'eve'"), 1_001);
 }
