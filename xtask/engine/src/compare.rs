@@ -1,5 +1,6 @@
 //! `cargo xtask compare`: the same messages in every mode, over threads, work and skew. Each run
 //! has the load generator's checkers on; what comes out is a table, a report and pictures.
+//! Hand-written channels run beside per-key ordering, without a source, commits or checkers.
 //!
 //! Two kinds of runs: as fast as it goes, which says how many messages a second; and at a rate that
 //! every mode can keep up with, which says how long a message takes. At full speed a latency only
@@ -23,6 +24,8 @@ const MODES: [(Mode, &str); 3] = [
     (Mode::Concurrent, "concurrent"),
 ];
 const QUEUES: u32 = 4;
+const BY_HAND: &str = "By hand: keys hashed into bounded channels, without a source, retries, \
+                       commits or the checkers that run with each mode.";
 
 /// What is varied beside mode and threads.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -30,6 +33,15 @@ struct Setting {
     work: &'static str,
     /// The exponent of the keys' Zipf distribution.
     skew: f64,
+    file: Option<File>,
+}
+
+/// What limits the parallelism of the user's messages.
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct File {
+    queues: u32,
+    /// Its rows, divided by those of the busiest key.
+    threads_max: u32,
 }
 
 /// One run that is to be made.
@@ -52,24 +64,42 @@ struct Cell {
     queues: u32,
     /// The messages per second that were offered; `None`: as many as it takes.
     rate: Option<u64>,
+    /// Of hand-written channels; only beside per-key ordering at full speed.
+    by_hand_per_s: Option<f64>,
     #[serde(flatten)]
     figures: Figures,
 }
 
 impl Setting {
+    fn queues(self) -> u32 {
+        self.file.map_or(QUEUES, |file| file.queues)
+    }
+
+    /// How many of these threads the keys can keep busy.
+    fn usable(self, threads: u32) -> u32 {
+        self.file.map_or(threads, |file| file.threads_max.min(threads))
+    }
+
     fn title(self) -> String {
-        let keys = if self.skew == 0.0 {
+        let keys = if self.file.is_some() {
+            "the file's keys".into()
+        } else if self.skew == 0.0 {
             "uniform keys".into()
         } else {
             format!("Zipf({}) keys", self.skew)
         };
-        format!("work {}, {keys}, {QUEUES} queues", self.work)
+        format!("work {}, {keys}, {} queues", self.work, self.queues())
     }
 }
 
 /// The task.
 pub(crate) fn run(flags: &CompareFlags) -> Ended {
-    let (settings, threads) = plan(flags.quick);
+    let (mut settings, threads) = plan(flags.quick);
+    if flags.input.is_some() {
+        let [queues, threads_max] = load::parallelism(&load_flags(flags, "key-sharded", "none")?)?;
+        settings.retain(|setting| setting.skew == 0.0);
+        settings.iter_mut().for_each(|setting| setting.file = Some(File { queues, threads_max }));
+    }
     let runs = runs(flags.quick, &settings, &threads);
     let bar = ProgressBar::new(runs.len() as u64);
     let style =
@@ -102,6 +132,7 @@ pub(crate) fn run(flags: &CompareFlags) -> Ended {
         for setting in &settings {
             print_table(*setting, &threads, &cells);
         }
+        out(&format!("\n{BY_HAND}"));
         out(&format!("report: {}", report.display()));
     }
     let broken: Vec<_> = cells.iter().filter(|cell| !cell.figures.broken.is_empty()).collect();
@@ -120,7 +151,7 @@ pub(crate) fn run(flags: &CompareFlags) -> Ended {
 }
 
 fn plan(quick: bool) -> (Vec<Setting>, Vec<u32>) {
-    let setting = |work, skew| Setting { work, skew };
+    let setting = |work, skew| Setting { work, skew, file: None };
     if quick {
         let settings = vec![setting("sleep:1ms", 0.0), setting("none", 0.0)];
         return (settings, vec![1, 4, 16, 64]);
@@ -144,7 +175,8 @@ fn runs(quick: bool, settings: &[Setting], threads: &[u32]) -> Vec<Run> {
             (true, "none") => &[],
             (true, _) => &[4, 64],
         };
-        let rate = Some(rate(setting.work));
+        let parallel = setting.usable(setting.queues().min(QUEUES));
+        let rate = Some(rate(setting.work) * u64::from(parallel) / u64::from(QUEUES));
         panels.iter().for_each(|&threads| in_each_mode(setting, threads, rate));
     }
     runs
@@ -166,37 +198,32 @@ fn default_folder() -> PathBuf {
 /// Runs the load generator once, over messages in memory.
 fn measure(flags: &CompareFlags, run: Run) -> Ended<Cell> {
     let Run { setting, threads, mode, rate } = run;
-    let messages = messages(flags.quick, run).to_string();
-    let (threads_text, queues, skew) =
-        (threads.to_string(), QUEUES.to_string(), setting.skew.to_string());
-    let (seed, rate_text) = (flags.seed.to_string(), rate.map(|rate| rate.to_string()));
-    let options = [
-        "load",
-        "--source",
-        "memory",
-        "--mode",
-        mode,
-        "--queues",
-        &queues,
-        "--keys",
-        "10000",
-        "--skew",
-        &skew,
-        "--messages",
-        &messages,
-        "--shards",
-        &threads_text,
-        "--work",
-        setting.work,
-        "--seed",
-        &seed,
-    ];
-    let paced = rate_text.iter().flat_map(|rate| ["--rate", rate]);
-    let options = Options::try_parse_from(options.into_iter().chain(paced))
+    let Setting { work, skew, .. } = setting;
+    let load = LoadFlags {
+        messages: Some(messages(flags.quick, run)),
+        shards: threads,
+        skew: Some(skew),
+        rate: rate.map(|rate| rate as f64),
+        ..load_flags(flags, mode, work)?
+    };
+    let figures = load::figures(&load)?;
+    let has_rival = mode == "key-sharded" && rate.is_none();
+    let by_hand_per_s = has_rival.then(|| load::by_hand(&load)).transpose()?;
+    Ok(Cell { mode, threads, work, skew, queues: setting.queues(), rate, by_hand_per_s, figures })
+}
+
+fn load_flags(flags: &CompareFlags, mode: &str, work: &str) -> Ended<LoadFlags> {
+    let options = ["load", "--source", "memory", "--keys", "10000", "--mode", mode, "--work", work];
+    let options = Options::try_parse_from(options)
         .map_err(|error| Failure::other("read the load generator's options", error))?;
-    let figures = load::figures(&options.load)?;
-    let Setting { work, skew } = setting;
-    Ok(Cell { mode, threads, work, skew, queues: QUEUES, rate, figures })
+    Ok(LoadFlags {
+        input: flags.input.clone(),
+        key: flags.key.clone(),
+        queue: flags.queue.clone(),
+        queues: flags.queue.is_none().then_some(QUEUES),
+        seed: flags.seed,
+        ..options.load
+    })
 }
 
 #[derive(Parser)]
@@ -212,11 +239,11 @@ fn messages(quick: bool, run: Run) -> u64 {
     if let Some(rate) = rate {
         return rate * if quick { 1 } else { 2 };
     }
-    let parallel = if mode == "queue-locked" { threads.min(QUEUES) } else { threads };
+    let parallel = if mode == "queue-locked" { threads.min(setting.queues()) } else { threads };
     let a_second = match setting.work {
         "none" => 400_000,
         "spin:10us" => 30_000,
-        _ => u64::from(parallel) * 800,
+        _ => u64::from(setting.usable(parallel)) * 800,
     };
     (a_second / if quick { 4 } else { 1 }).max(400)
 }
@@ -224,10 +251,11 @@ fn messages(quick: bool, run: Run) -> u64 {
 fn print_table(setting: Setting, threads: &[u32], cells: &[Cell]) {
     out(&format!("\n{}", setting.title()));
     out(&format!(
-        "  {:>7}  {:>14} {:>14} {:>14}  {:>16}  {:>30}",
+        "  {:>7}  {:>14} {:>14} {:>11} {:>14}  {:>16}  {:>30}",
         "threads",
         "queue-locked/s",
         "key-sharded/s",
+        "by hand/s",
         "concurrent/s",
         "sharded/locked",
         "key-sharded, of bare threads"
@@ -241,9 +269,10 @@ fn print_table(setting: Setting, threads: &[u32], cells: &[Cell]) {
             .and_then(|figures| Some(figures.messages_per_s / figures.ceiling_per_s?))
             .map_or("-".to_owned(), |share| format!("{:.0} %", share * 100.0));
         out(&format!(
-            "  {threads:>7}  {:>14} {:>14} {:>14}  {:>15.1}x  {of_ceiling:>30}",
+            "  {threads:>7}  {:>14} {:>14} {:>11} {:>14}  {:>15.1}x  {of_ceiling:>30}",
             whole(locked),
             whole(sharded),
+            whole(by_hand(cells, setting, threads).unwrap_or(0.0)),
             whole(free),
             sharded / locked.max(1.0)
         ));
@@ -253,6 +282,10 @@ fn print_table(setting: Setting, threads: &[u32], cells: &[Cell]) {
 /// The run at full speed.
 fn find<'a>(cells: &'a [Cell], setting: Setting, threads: u32, mode: &str) -> Option<&'a Cell> {
     cells.iter().find(|cell| cell.rate.is_none() && cell.is_of(setting, threads, mode))
+}
+
+fn by_hand(cells: &[Cell], setting: Setting, threads: u32) -> Option<f64> {
+    find(cells, setting, threads, "key-sharded")?.by_hand_per_s
 }
 
 /// The run at a rate.

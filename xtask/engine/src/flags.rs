@@ -39,13 +39,23 @@ pub(crate) enum Task {
     GroupMember(crate::peers::GroupMemberFlags),
 }
 
-/// Compares per-key, per-partition and no ordering, and writes a report with charts
+/// Compares per-key, per-partition and no ordering with hand-written channels, and writes a report with charts
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_STATUS)]
 pub(crate) struct CompareFlags {
     /// Compares fewer settings: under a minute
     #[arg(long)]
     pub(crate) quick: bool,
+    /// A CSV file with a header, plain or gzip; each run takes a sample of its rows [default: synthetic
+    /// messages]
+    #[arg(long, value_name = "FILE", requires = "key")]
+    pub(crate) input: Option<PathBuf>,
+    /// The key column of --input; an empty field means no key
+    #[arg(long, value_name = "COLUMN", requires = "input")]
+    pub(crate) key: Option<String>,
+    /// The queue (partition) column of --input [default: by key hash among 4 queues]
+    #[arg(long, value_name = "COLUMN", requires = "input")]
+    pub(crate) queue: Option<String>,
     /// Prints one JSON object per run
     #[arg(long)]
     pub(crate) json: bool,

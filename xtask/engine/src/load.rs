@@ -20,6 +20,7 @@ mod tap;
 mod timeline;
 
 // The run.
+mod by_hand;
 pub(crate) mod ceiling;
 mod consume;
 mod listener;
@@ -41,7 +42,8 @@ use serde::Serialize;
 use crate::flags::LoadFlags;
 use crate::outcome::{Ended, Failure, say};
 pub(crate) use json::Percentiles;
-use plan::Plan;
+use plan::{Plan, RunPlan};
+use workload::Workload;
 
 /// What a comparison needs of a run.
 #[derive(Debug, Serialize)]
@@ -64,13 +66,33 @@ pub(crate) struct Figures {
     pub(crate) broken: Vec<String>,
 }
 
-/// Runs what the options say in their first mode, and shows nothing.
-pub(crate) fn figures(flags: &LoadFlags) -> Ended<Figures> {
+/// The plan of the options' first mode. Of a file, it takes at most `--messages` rows, from all queues.
+fn sample(flags: &LoadFlags) -> Ended<(Plan, RunPlan)> {
     let plan = Plan { shown: progress::Shown::Hidden, ..Plan::new(flags)? };
-    let Some(first) = plan.runs.first() else {
+    let Some(&first) = plan.runs.first() else {
         return Err(Failure::usage("the options name no run"));
     };
-    let result = run::run(&plan, *first)?;
+    Ok((plan, RunPlan { exact: false, rows_max: None, ..first }))
+}
+
+/// The input's number of queues, and the number of threads that its busiest key lets it use.
+pub(crate) fn parallelism(flags: &LoadFlags) -> Ended<[u32; 2]> {
+    let (plan, run) = sample(flags)?;
+    let Workload { queues, messages, busiest_key, .. } = Workload::new(&plan, run)?;
+    let counts = [queues.len() as u64, messages / busiest_key.max(1)];
+    Ok(counts.map(|count| u32::try_from(count).unwrap_or(u32::MAX)))
+}
+
+/// The messages per second of hand-written channels, for the same options as [`figures`].
+pub(crate) fn by_hand(flags: &LoadFlags) -> Ended<f64> {
+    let (plan, run) = sample(flags)?;
+    by_hand::measure(&Workload::new(&plan, run)?, plan.shards, plan.work)
+}
+
+/// Runs what the options say in their first mode, and shows nothing.
+pub(crate) fn figures(flags: &LoadFlags) -> Ended<Figures> {
+    let (plan, first) = sample(flags)?;
+    let result = run::run(&plan, first)?;
     let delivered = result.delivered().max(1) as f64;
     Ok(Figures {
         messages: result.delivered(),

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use super::{Cell, MODES, QUEUES, Setting, find, find_paced};
+use super::{BY_HAND, Cell, MODES, QUEUES, Setting, by_hand, find, find_paced};
 use crate::cli::failure;
 use crate::outcome::{Ended, Failure};
 use crate::page::{self, times};
@@ -35,6 +35,7 @@ pub(super) fn write_pictures(
     for setting in settings {
         let work: String = setting.work.chars().filter(char::is_ascii_alphanumeric).collect();
         let skew = if setting.skew == 0.0 { "uniform" } else { "zipf" };
+        let skew = if setting.file.is_some() { "file" } else { skew };
         let svg = throughput(*setting, threads, cells).picture(plot::LARGE);
         let svg = svg.map_err(|error| Failure::other("draw the chart", error))?;
         page::save(&folder.join(format!("compare-{work}-{skew}.svg")), &svg).map_err(failure)?;
@@ -52,9 +53,8 @@ fn answer(settings: &[Setting], threads: &[u32], cells: &[Cell]) -> String {
     };
     let class = if broken > 0 { " class=\"no\"" } else { "" };
     let most = threads.iter().max().copied().unwrap_or(1);
-    let rates: Vec<_> = settings
-        .iter()
-        .find(waits)
+    let setting = settings.iter().find(waits);
+    let mut rates: Vec<_> = setting
         .into_iter()
         .flat_map(|setting| MODES.map(|(mode, name)| (mode, find(cells, *setting, most, name))))
         .filter_map(|(mode, cell)| {
@@ -64,10 +64,13 @@ fn answer(settings: &[Setting], threads: &[u32], cells: &[Cell]) -> String {
     let [(_, _, locked), (_, _, sharded), ..] = rates[..] else {
         return format!("<h1{class}>{} runs, {kept}</h1>", cells.len());
     };
+    let queues = setting.map_or(QUEUES, |setting| setting.queues());
+    let by_hand = setting.and_then(|setting| by_hand(cells, *setting, most));
+    rates.extend(by_hand.map(|rate| ("by hand", Colour::Bare, rate)));
     format!(
         "<h1{class}>Per-key ordering has {} the throughput of per-partition ordering, {kept}</h1>\
-         <p>With {most} threads, {QUEUES} queues, and a listener that waits a millisecond for each \
-         message.</p>{}",
+         <p>With {most} threads, {queues} queues, and a listener that waits a millisecond for each \
+         message. {BY_HAND}</p>{}",
         times(sharded / locked.max(f64::MIN_POSITIVE)),
         page::bars(&rates)
     )
@@ -94,7 +97,7 @@ fn throughput(setting: Setting, threads: &[u32], cells: &[Cell]) -> Chart {
         .collect();
     lines.push(line("bare threads", Colour::Bare, "concurrent", |cell| cell.figures.ceiling_per_s));
     Chart {
-        title: format!("{}, {QUEUES} queues", title(setting)),
+        title: format!("{}, {} queues", title(setting), setting.queues()),
         x: (Axis::Twofold, "threads"),
         y: (Axis::Linear, "throughput (msg/s)"),
         y_label: rounded,
@@ -150,6 +153,12 @@ fn table(setting: Setting, threads: &[u32], cells: &[Cell]) -> String {
                  <td class=\"n\">{:.2}×<td class=\"n\">{cpu}<td>{held}",
                 rounded(figures.messages_per_s),
                 figures.imbalance,
+            ));
+        }
+        if let Some(rate) = by_hand(cells, setting, threads).map(rounded) {
+            html.push_str(&format!(
+                "<tr><td class=\"n\">{threads}<td>by hand<td class=\"n\">{rate}\
+                 <td colspan=\"3\"><td>not checked"
             ));
         }
     }
