@@ -1,7 +1,7 @@
 //! Which of a message's properties is its key.
 
 use bytes::Bytes;
-use keylane_source::QueueId;
+use keylane_source::{Message, QueueId};
 
 use crate::wire::properties::{GO_SHARDING_KEY, KEYS, LITE_TOPIC, SHARDING_KEY};
 
@@ -47,6 +47,19 @@ impl KeyFrom {
             Self::FirstKey => get(KEYS).and_then(|keys| first_word(&keys)),
             Self::Property(name) => get(name),
             Self::ShardingKeyOrQueue => sharding_key(),
+        }
+    }
+
+    /// Whether 0.1.7, which ignores the Go client's sharding key, gives this message another key.
+    pub(crate) fn differs_in_0_1_7(&self, message: &Message) -> bool {
+        let get = |name| message.headers().get(name).flatten();
+        let is_from_go = || get(GO_SHARDING_KEY).is_some() && get(SHARDING_KEY).is_none();
+        match self {
+            Self::ShardingKeyOrKeys => {
+                is_from_go() && message.key() != get(LITE_TOPIC).or_else(|| get(KEYS))
+            }
+            Self::ShardingKeyOrQueue => is_from_go(),
+            Self::Keys | Self::FirstKey | Self::Property(_) => false,
         }
     }
 

@@ -198,18 +198,28 @@ impl Member {
         let mut gone: Vec<QueueId> = self.queues_of(topic, |q| !q.is_revoking());
         gone.retain(|id| !allocated.contains(id));
         for id in gone {
-            let turn = self.next_turn();
-            let Some(queue) = self.queues.get_mut(&id) else { continue };
-            self.seeks.remove(&id);
-            self.trouble.remove(&id);
-            if queue.is_known() {
-                self.events.push_back(queue.revoke(turn));
-            } else {
-                self.queues.remove(&id);
-            }
+            self.revoke(id);
         }
         self.allocated.insert(topic.to_owned(), allocated);
         self.take_allocated(topic);
+    }
+
+    fn revoke(&mut self, id: QueueId) {
+        let turn = self.next_turn();
+        let Some(queue) = self.queues.get_mut(&id).filter(|it| !it.is_revoking()) else { return };
+        self.seeks.remove(&id);
+        self.trouble.remove(&id);
+        if queue.is_known() {
+            self.events.push_back(queue.revoke(turn));
+        } else {
+            self.queues.remove(&id);
+        }
+    }
+
+    /// Revokes a queue that stays allocated, so it is assigned again once the engine has released it.
+    pub(super) fn reassign(&mut self, id: QueueId) {
+        self.revoke(id);
+        self.take_allocated(id.topic());
     }
 
     /// Begins with the queues that are allocated and not there yet. One that is still being given

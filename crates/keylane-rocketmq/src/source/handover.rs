@@ -119,7 +119,6 @@ struct Shared {
     /// The keeper's actions are carried out by the source thread.
     waker: SourceWaker,
     writer: Writer,
-    key_rule: KeyRule,
     /// The engine takes no locks. Two members can then read a queue at once, so this one is an outsider.
     is_unlocked: AtomicBool,
 }
@@ -130,8 +129,7 @@ impl Shared {
         self.waker.wake();
     }
 
-    fn publish(self: &Arc<Self>, mut record: QueueRecord) {
-        self.key_rule.bind(&mut record);
+    fn publish(self: &Arc<Self>, record: QueueRecord) {
         // The writer keeps the callback, so a strong reference would keep its thread running.
         let (shared, queue, token) = (Arc::downgrade(self), record.queue.clone(), record.token);
         self.writer.send(&Record::Queue(record), move |outcome| {
@@ -174,11 +172,12 @@ impl Handover {
         clients: Clients,
         writer: Writer,
     ) -> Result<Self, SourceError> {
-        // A service's group may have members of 0.1.7, which distrust an offset that is held back.
-        let keeper = Mutex::new(Keeper::new(random(), !topic.is_of_service));
         let key_rule = KeyRule::new(config.key.clone().unwrap_or_default(), topic.is_of_service);
+        // A service's group may have members of 0.1.7, which distrust an offset that is held back.
+        let keeper =
+            Mutex::new(Keeper::new(random(), !topic.is_of_service).with_key_rule(key_rule));
         let is_unlocked = AtomicBool::new(false);
-        let shared = Arc::new(Shared { keeper, waker, writer, key_rule, is_unlocked });
+        let shared = Arc::new(Shared { keeper, waker, writer, is_unlocked });
         let context = Context::new(Arc::clone(&shared), clients, config, topic);
         let workers = Pool::start(context, config.subscriptions[0].0.clone())?;
         let (polled, deferred, awaited) = Default::default();
@@ -277,7 +276,7 @@ impl Handover {
                 Action::PublishWithWitness(queue, record, offset) => {
                     Job::Witness(queue, record, offset)
                 }
-                Action::Commit(_) | Action::Emit(_) => {
+                Action::Commit(_) | Action::Reassign(_) | Action::Emit(_) => {
                     self.deferred.push(action);
                     continue;
                 }
@@ -294,6 +293,7 @@ impl Handover {
         for action in self.deferred.drain(..) {
             match action {
                 Action::Commit(commit) => source.commit(commit),
+                Action::Reassign(queue) => source.reassign(queue),
                 Action::Emit(event) => {
                     if let SourceEvent::LookedUp { queue, .. } = &event {
                         self.awaited.remove(queue);

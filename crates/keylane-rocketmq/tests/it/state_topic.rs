@@ -1,12 +1,14 @@
 //! `Config::state_topic` with the engine. Each queue has a stuck key, and finished messages behind it.
 
+mod key_rule;
+
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use keylane::{Consumer, ConsumerBuilder, Outcome, listen};
 use keylane_rocketmq::service::share_state_topic;
-use keylane_rocketmq::{Client, Config, KeyFrom, Outgoing, RocketMqSource};
+use keylane_rocketmq::{Client, Config, Outgoing, RocketMqSource};
 use keylane_source::{
     Commit, CommitTag, Committed, FetchLimits, LockTag, Message, QueueId, SeekTo, Source,
     SourceEvent, Watermark,
@@ -370,50 +372,4 @@ fn real_broker_is_consumed_while_the_state_topic_is_closed() {
     let master = route.masters().next().unwrap().1;
     assert_eq!(real.client.operate(master, 17, fields, Vec::new()).unwrap().0, 0);
     assert_eq!([group.finish(member), group.run(&config)], [1, 2]);
-}
-
-/// The stuck message has the same key under both rules, so the engine cannot notice the change.
-#[test]
-fn a_list_by_key_skips_nothing_after_the_key_has_changed() {
-    const PAIRS: u64 = 2_500;
-    for is_of_0_1_7 in [true, false] {
-        let cluster = member::cluster(1);
-        cluster.put("a", "t", 0, Put::new("m").with("KEYS", "stuck"));
-        for _ in 0..PAIRS {
-            cluster.put(
-                "a",
-                "t",
-                0,
-                Put::new("m").with("KEYS", "stuck").with("SHARDING_KEY", "go"),
-            );
-            cluster.put("a", "t", 0, Put::new("m").with("KEYS", "fine"));
-        }
-        // Returns the number of successful calls, without the last one.
-        let run = |key: KeyFrom, is_stuck: bool| {
-            let last = cluster.put("a", "t", 0, Put::new("m").with("KEYS", "fine")).unsigned_abs();
-            let (sender, ended) = std::sync::mpsc::channel();
-            let listener = listen::each(move |message, _| match message.offset().get() {
-                0 if is_stuck => Ok(Outcome::RetryAfter(Duration::from_secs(3_600))),
-                offset if offset == last => Ok(sender.send(()).map(|()| Outcome::Done)?),
-                _ => Ok(Outcome::Done),
-            });
-            let config = member::config(&cluster).state_topic("state").key(key);
-            let member = builder(&config).shards(1).in_flight_max(10_000).start(listener).unwrap();
-            until_so("the last message is handled", || ended.try_recv().is_ok());
-            assert!(member.stop(STOP).unwrap().all_committed());
-            member.metrics().succeeded - 1
-        };
-        // For these messages, the default of 0.1.7 is `KEYS`.
-        assert_eq!([run(KeyFrom::Keys, true), run(KeyFrom::Keys, true)], [PAIRS, 0]);
-        let mut queues = records(&cluster, "a", "state").into_iter();
-        let mut record = queues.rfind(|it| it["kind"] == "queue").unwrap();
-        let after_rollback = record["body"]["metadata"].clone();
-        if is_of_0_1_7 && let Some(list) = record["body"].as_object_mut().unwrap().remove("by_key")
-        {
-            record["body"]["metadata"] = list["metadata"].clone();
-            cluster.put("a", "state", 0, Put::new(record.to_string()));
-        }
-        assert_eq!(run(KeyFrom::default(), false), 2 * PAIRS + 3);
-        assert_eq!(after_rollback, "");
-    }
 }

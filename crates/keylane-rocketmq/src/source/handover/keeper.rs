@@ -17,6 +17,7 @@ use keylane_source::{
     Commit, Committed, Fetch, QueueId, ResetCause, SeekTo, SourceError, SourceEvent, Watermark,
 };
 
+use super::key_rule::KeyRule;
 use super::ledger::{Inheritance, QueueRecord, Token, Witness};
 use super::millis;
 
@@ -37,6 +38,8 @@ pub(super) enum Action {
     Seal(QueueId, Token),
     /// Looks for outsiders, one of which may be why a queue is revoked.
     CheckMembers,
+    /// Revokes the queue and assigns it again, so that the engine forgets its inherited metadata.
+    Reassign(QueueId),
     Emit(SourceEvent),
 }
 
@@ -134,6 +137,7 @@ pub(super) struct Keeper {
     /// While an outsider is in the group, records list nothing.
     has_outsider: bool,
     holds_back: bool,
+    key_rule: KeyRule,
     is_closed: bool,
     /// Counts from a random start.
     numbers: u64,
@@ -142,6 +146,10 @@ pub(super) struct Keeper {
 impl Keeper {
     pub(super) fn new(seed: u64, holds_back: bool) -> Self {
         Self { numbers: seed, holds_back, ..Self::default() }
+    }
+
+    pub(super) fn with_key_rule(self, key_rule: KeyRule) -> Self {
+        Self { key_rule, ..self }
     }
 
     pub(super) fn next_action(&mut self) -> Option<Action> {
@@ -186,6 +194,9 @@ impl Keeper {
             }
             SourceEvent::Fetched(fetch) => {
                 if let Some(tenure) = self.tenures.get_mut(&queue) {
+                    if !self.key_rule.admits(fetch) {
+                        return self.actions.push_back(Action::Reassign(queue));
+                    }
                     tenure.fetched(fetch);
                 }
             }
@@ -258,7 +269,8 @@ impl Keeper {
             record.as_ref().and_then(|it| Watermark::new(it.offset)).or(lookup.committed);
         let watermark = committed.map_or(0, Watermark::get);
         let read = (committed != lookup.committed).then(|| watermark - 1..watermark + 1);
-        let (metadata, witness) = record.map(|it| (it.metadata, it.witness)).unwrap_or_default();
+        let witness = record.as_ref().and_then(|it| it.witness);
+        let metadata = self.key_rule.inherit(queue, record);
         let first = highest.successor(xxhash_rust::xxh3::xxh3_64(&lookup.number.to_le_bytes()));
         let tenure = Tenure {
             slot,
@@ -300,7 +312,7 @@ impl Keeper {
                 Purpose::Start(_) => true,
                 Purpose::Commit(_) => self.holds_back && !metadata.is_empty(),
             };
-        let record = QueueRecord {
+        let mut record = QueueRecord {
             queue: queue.to_string(),
             time_ms: now_ms,
             token,
@@ -314,6 +326,7 @@ impl Keeper {
         let stored = Watermark::new(record.stored_offset()).expect("it is at most a watermark");
         let lacks_record = matches!(purpose, Purpose::Commit(_)) && !record.metadata.is_empty();
         let needs_witness = !record.metadata.is_empty() && tenure.is_beyond_witness(offset);
+        self.key_rule.bind(queue, &mut record);
         self.actions.push_back(match needs_witness {
             true => Action::PublishWithWitness(queue, record, tenure.position - 1),
             false => Action::Publish(record),

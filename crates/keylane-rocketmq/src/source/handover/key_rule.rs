@@ -1,8 +1,21 @@
-//! Ties commit metadata that lists keys to the rule that has selected those keys.
+//! Ties commit metadata that lists keys to the rule that has selected those keys. A state machine
+//! without clock or I/O.
 //!
 //! An unlisted key counts as finished, so under another rule such a list would skip unfinished messages.
-//! It is stored in a field that 0.1.7 ignores, because that version has other sharding keys.
+//! A list is therefore stored with the name of its rule, in a field that 0.1.7 ignores.
+//!
+//! Services must exchange lists with 0.1.7, and their metadata has a fingerprint of the key setting. So
+//! they store a *plain* list, without a name, until they read a message that has another key in 0.1.7.
+//!
+//! Invariants:
+//!
+//! - A plain list is valid under the keys of 0.1.7.
+//! - The engine never gets a message with a changed key that its inherited plain list may cover.
 
+use std::collections::HashMap;
+use std::ops::Range;
+
+use keylane_source::{Fetch, QueueId};
 use serde::{Deserialize, Serialize};
 
 use super::ledger::QueueRecord;
@@ -15,43 +28,80 @@ pub(super) struct ByKey {
     metadata: String,
 }
 
-/// A stored name, which must change whenever a message can get another key. `None`: a rule of 0.1.7 in a
-/// service, whose metadata has a fingerprint of that setting.
+/// How a queue's lists are stored during a tenure.
+#[derive(Debug, PartialEq)]
+enum Form {
+    Named,
+    /// No key has changed so far. The inherited list can cover these offsets.
+    Plain(Range<u64>),
+    /// One of those has a changed key. Nothing more is read, and the next tenure discards the list.
+    Refuted,
+}
+
 #[derive(Debug, Default)]
-pub(super) struct KeyRule(Option<String>);
+pub(super) struct KeyRule {
+    key: KeyFrom,
+    is_of_service: bool,
+    forms: HashMap<QueueId, Form>,
+}
 
 impl KeyRule {
     pub(super) fn new(key: KeyFrom, is_of_service: bool) -> Self {
-        Self(match key {
-            KeyFrom::ShardingKeyOrKeys => Some("sharding_key_or_keys".to_owned()),
-            KeyFrom::ShardingKeyOrQueue => Some("sharding_key_or_queue".to_owned()),
-            _ if is_of_service => None,
-            KeyFrom::Keys => Some("keys".to_owned()),
-            KeyFrom::FirstKey => Some("first_key".to_owned()),
-            KeyFrom::Property(name) => Some(format!("property {name}")),
-        })
+        Self { key, is_of_service, forms: HashMap::new() }
+    }
+
+    /// It is stored, and must change whenever a message can get another key.
+    fn name(&self) -> String {
+        match &self.key {
+            KeyFrom::ShardingKeyOrKeys => "sharding_key_or_keys".to_owned(),
+            KeyFrom::ShardingKeyOrQueue => "sharding_key_or_queue".to_owned(),
+            KeyFrom::Keys => "keys".to_owned(),
+            KeyFrom::FirstKey => "first_key".to_owned(),
+            KeyFrom::Property(name) => format!("property {name}"),
+        }
+    }
+
+    /// Starts a tenure, and returns the metadata that the engine may trust.
+    pub(super) fn inherit(&mut self, queue: QueueId, record: Option<QueueRecord>) -> String {
+        let allows_plain = self.is_of_service && self.forms.get(&queue) != Some(&Form::Refuted);
+        let fresh = if allows_plain { Form::Plain(0..0) } else { Form::Named };
+        let (form, metadata) = match record {
+            None => (fresh, Some(String::new())),
+            Some(QueueRecord { by_key: Some(ByKey { rule, metadata }), .. }) => {
+                if rule == self.name() { (Form::Named, Some(metadata)) } else { (fresh, None) }
+            }
+            Some(record) if !may_list_keys(&record.metadata) => (fresh, Some(record.metadata)),
+            Some(QueueRecord { offset, witness: Some(last), metadata, .. }) if allows_plain => {
+                (Form::Plain(offset..last.offset.saturating_add(1)), Some(metadata))
+            }
+            Some(_) => (fresh, None),
+        };
+        self.forms.insert(queue, form);
+        if metadata.is_none() {
+            log::info!("{queue}: repeating finished messages: their keys may have changed");
+        }
+        metadata.unwrap_or_default()
+    }
+
+    /// Returns whether the engine may have this fetch. If not, the queue needs a new tenure.
+    pub(super) fn admits(&mut self, fetch: &Fetch) -> bool {
+        let Some(form) = self.forms.get_mut(&fetch.queue) else { return true };
+        if let Form::Plain(inherited) = form
+            && let Some(first) = fetch.messages.iter().find(|it| self.key.differs_in_0_1_7(it))
+        {
+            // Only a seek or reset leads below the inherited offsets, and it withdraws the list.
+            let is_covered = inherited.contains(&first.offset().get());
+            *form = if is_covered { Form::Refuted } else { Form::Named };
+        }
+        *form != Form::Refuted
     }
 
     /// Prepares a record for the topic.
-    pub(super) fn bind(&self, record: &mut QueueRecord) {
-        if let Some(rule) = self.0.clone().filter(|_| may_list_keys(&record.metadata)) {
-            record.by_key = Some(ByKey { rule, metadata: std::mem::take(&mut record.metadata) });
+    pub(super) fn bind(&self, queue: QueueId, record: &mut QueueRecord) {
+        if self.forms[&queue] == Form::Named && may_list_keys(&record.metadata) {
+            let metadata = std::mem::take(&mut record.metadata);
+            record.by_key = Some(ByKey { rule: self.name(), metadata });
         }
-    }
-
-    /// Reverses [`bind`](Self::bind). Returns `false` if it has discarded a list of another rule.
-    pub(super) fn unbind(&self, record: &mut QueueRecord) -> bool {
-        let is_valid = match record.by_key.take() {
-            Some(ByKey { rule, metadata }) => {
-                record.metadata = metadata;
-                self.0 == Some(rule)
-            }
-            None => self.0.is_none() || !may_list_keys(&record.metadata),
-        };
-        if !is_valid {
-            record.metadata.clear();
-        }
-        is_valid
     }
 }
 

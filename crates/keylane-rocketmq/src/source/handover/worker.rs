@@ -151,15 +151,7 @@ impl Worker {
 
     fn inspect(&mut self, lookup: Lookup, locked_at: Instant) {
         let mut inspection = Inspection { worker: self, queue: lookup.queue, locked_at };
-        let mut result = ledger::inherit(lookup.committed.map(|it| it.get()), &mut inspection);
-        if let Ok(Ok(record)) = result.as_mut().map(|it| it.record.as_mut())
-            && !self.context.shared.key_rule.unbind(record)
-        {
-            log::info!(
-                "{}: repeating finished messages: their keys may have changed",
-                lookup.queue
-            );
-        }
+        let result = ledger::inherit(lookup.committed.map(|it| it.get()), &mut inspection);
         if let Ok(Err(Some(why))) = result.as_ref().map(|it| it.record.as_ref()) {
             log::info!("{}: repeating all messages from the committed offset: {why}", lookup.queue);
         }
@@ -192,7 +184,7 @@ impl Worker {
             self.context.shared.keeper.lock().witnessed(queue, record.token, witness);
         } else {
             log::warn!("{queue}: committing without metadata: offset {offset} is unverified");
-            record.metadata.clear();
+            (record.metadata, record.by_key) = (String::new(), None);
         }
         self.context.shared.publish(record);
     }

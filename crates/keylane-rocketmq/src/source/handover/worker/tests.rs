@@ -68,9 +68,8 @@ fn start() -> (Broker, Worker) {
     let clients: Clients = Arc::new(move || Ok(Box::new(client.clone())));
     let config = Config::new(["127.0.0.1:1"], "hooks").state_topic("state");
     let writer = Writer::start(&config, Arc::clone(&clients), move || Ok(log)).unwrap();
-    let (keeper, key_rule, is_unlocked) = Default::default();
-    let shared =
-        Arc::new(Shared { keeper, waker: SourceWaker::noop(), writer, key_rule, is_unlocked });
+    let (keeper, is_unlocked) = Default::default();
+    let shared = Arc::new(Shared { keeper, waker: SourceWaker::noop(), writer, is_unlocked });
     let context = Context::new(shared, clients, &config, config.state_topic.as_ref().unwrap());
     (broker, Worker::new(Arc::new(context)))
 }

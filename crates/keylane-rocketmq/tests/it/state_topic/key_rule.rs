@@ -1,0 +1,90 @@
+//! Lists of keys, when the rule that selects the keys changes. For these messages, `KeyFrom::Keys`
+//! selects what the default of 0.1.7 does.
+
+use keylane_rocketmq::KeyFrom;
+
+use super::*;
+
+const PAIRS: u64 = 2_500;
+
+/// A queue with too many gaps for a list of offsets.
+struct Backlog(Cluster);
+
+impl Backlog {
+    /// The stuck message has the same key under every rule, so the engine cannot notice a change. From
+    /// the pair `first` on, the messages behind it have this sharding key of Go's.
+    fn new(first: u64, sharding_key: &str) -> Self {
+        let cluster = member::cluster(1);
+        cluster.topic("a", "state", 1);
+        let stuck = || Put::new("m").with("KEYS", "stuck");
+        cluster.put("a", "t", 0, stuck());
+        for pair in 0..PAIRS {
+            let put =
+                if pair < first { stuck() } else { stuck().with("SHARDING_KEY", sharding_key) };
+            cluster.put("a", "t", 0, put);
+            cluster.put("a", "t", 0, Put::new("m").with("KEYS", "fine"));
+        }
+        Self(cluster)
+    }
+
+    fn of_crate(&self, key: KeyFrom) -> Config {
+        member::config(&self.0).state_topic("state").key(key)
+    }
+
+    fn of_service(&self, key: KeyFrom) -> Config {
+        share_state_topic(member::config(&self.0).key(key), "state")
+    }
+
+    /// Adds a message and consumes up to it. Returns the number of successful calls before that one.
+    fn run(&self, config: &Config, is_stuck: bool) -> u64 {
+        let last = self.0.put("a", "t", 0, Put::new("m").with("KEYS", "fine")).unsigned_abs();
+        let (sender, ended) = std::sync::mpsc::channel();
+        let listener = listen::each(move |message, _| match message.offset().get() {
+            0 if is_stuck => Ok(Outcome::RetryAfter(Duration::from_secs(3_600))),
+            offset if offset == last => Ok(sender.send(()).map(|()| Outcome::Done)?),
+            _ => Ok(Outcome::Done),
+        });
+        let member = builder(config).shards(1).in_flight_max(10_000).start(listener).unwrap();
+        until_so("the last message is handled", || ended.try_recv().is_ok());
+        assert!(member.stop(STOP).unwrap().all_committed());
+        member.metrics().succeeded - 1
+    }
+
+    fn is_listed_for_0_1_7(&self) -> bool {
+        let mut all = records(&self.0, "a", "state").into_iter();
+        let last = all.rfind(|it| it["kind"] == "queue").unwrap();
+        last["body"]["metadata"].as_str().unwrap().starts_with("keylane2:")
+    }
+}
+
+#[test]
+fn a_list_by_key_skips_nothing_after_the_key_has_changed() {
+    let (of_crate, of_service) = (Backlog::of_crate, Backlog::of_service);
+    for (was_service, is_service) in [(false, false), (false, true), (true, false), (true, true)] {
+        let backlog = Backlog::new(0, "go");
+        let before = if was_service { of_service } else { of_crate }(&backlog, KeyFrom::Keys);
+        assert_eq!([backlog.run(&before, true), backlog.run(&before, true)], [PAIRS, 0]);
+        assert_eq!(backlog.is_listed_for_0_1_7(), was_service);
+        let after = if is_service { of_service } else { of_crate }(&backlog, KeyFrom::default());
+        assert_eq!(backlog.run(&after, false), 2 * PAIRS + 3);
+    }
+}
+
+#[test]
+fn a_service_discards_a_list_of_0_1_7_once_if_it_covers_a_changed_key() {
+    let backlog = Backlog::new(PAIRS - 1, "go");
+    let [old, new] = [KeyFrom::Keys, KeyFrom::default()].map(|key| backlog.of_service(key));
+    assert_eq!([&old, &new, &new].map(|it| backlog.run(it, true)), [PAIRS, PAIRS + 2, 0]);
+    assert!(!backlog.is_listed_for_0_1_7());
+}
+
+#[test]
+fn a_service_exchanges_lists_with_0_1_7_until_a_key_changes() {
+    let backlog = Backlog::new(PAIRS / 2, "stuck");
+    let [old, new] = [KeyFrom::Keys, KeyFrom::default()].map(|key| backlog.of_service(key));
+    assert_eq!([&old, &new].map(|it| backlog.run(it, true)), [PAIRS, 0]);
+    assert!(backlog.is_listed_for_0_1_7());
+    backlog.0.put("a", "t", 0, Put::new("m").with("KEYS", "event").with("SHARDING_KEY", "fine"));
+    assert_eq!([&new, &new].map(|it| backlog.run(it, true)), [1, 0]);
+    assert!(!backlog.is_listed_for_0_1_7());
+}
