@@ -18,7 +18,7 @@ use crate::ci::{self, Depth, Done, nextest};
 use crate::flags::{CiFlags, VersionFlag};
 use crate::folders::target_folder;
 use crate::outcome::{EXIT_STATUS, Ended, say};
-use selection::Suite;
+use selection::{Selection, Suite};
 use xtask::brokers::{Access, Broker, Place, RocketmqVersion, Running};
 
 /// Runs the tests that need real brokers: starts them, tests, stops them
@@ -89,6 +89,18 @@ pub(crate) fn on_new_broker(
     };
     say(&running.to_string());
     suite(&running, &place).and(place.discard())
+}
+
+/// A rolling upgrade from the latest release and its rollback, on a new broker.
+fn upgrade(stage: &str, broker: Broker, selection: Selection) -> Ended<Done> {
+    let Some((variable, released)) = crate::releases::build_command(Depth::Deep)? else {
+        return Ok(Done::Skipped("this clone's history lacks the latest release".to_owned()));
+    };
+    with_broker(stage, Place::usual(broker), |running, _| {
+        let mut group = tests("keylane-cli", running)?;
+        group.args(selection).env(variable, released);
+        nextest::run(group)
+    })
 }
 
 /// Runs tests in the form that the depth selects.

@@ -43,7 +43,16 @@ pub(crate) fn build_command(depth: Depth) -> Ended<Option<(&'static str, PathBuf
         return Ok(None);
     }
     let copy = WorkspaceCopy::of_commit(commit)?;
-    copy.must_pass(cargo(&["build", "--locked", "-p", "keylane-cli"]))?;
+    // With an example, Cargo chooses the features of `cargo test --workspace` and reuses its libraries.
+    copy.must_pass(cargo(&[
+        "build",
+        "--locked",
+        "--workspace",
+        "--example",
+        "hello",
+        "--bin",
+        "keylane",
+    ]))?;
     Ok(Some(("KEYLANE_RELEASED", copy.programs().join("keylane"))))
 }
 

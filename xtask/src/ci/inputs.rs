@@ -31,7 +31,7 @@ const RULES: &[(&str, Stages)] = &[
     ("docs/figures.md", Only("site")),
     ("docs/testing.md", Only("site")),
     // It has the table of releases.
-    ("docs/upgrading.md", Only("site,semver,kafka-shared,kafka-state,proxy")),
+    ("docs/upgrading.md", Only("site,semver,kafka-shared,kafka-state,proxy,upgrade")),
     ("docs/", Only("site,pages,dist,deploy,receivers,prometheus,pipeline")),
     ("benches/instructions/", Only("instructions,benches")),
     ("benches/peers/", Only("rocketmq,handover")),
@@ -63,11 +63,12 @@ const RULES: &[(&str, Stages)] = &[
     ("crates/keylane-service/tests/", Only("browser")),
     ("crates/keylane-service/", ABOVE_ADAPTORS),
     ("crates/keylane-cli/benches/", Only("benches")),
-    ("crates/keylane-cli/tests/it/group/state", Only("kafka-state,proxy")),
+    ("crates/keylane-cli/tests/it/group/state/upgrade", Only("upgrade")),
+    ("crates/keylane-cli/tests/it/group/state", Only("kafka-state,proxy,upgrade")),
     ("crates/keylane-cli/tests/pipelines/", Only("pipeline")),
     (
         "crates/keylane-cli/tests/",
-        Only("receivers,prometheus,balancers,schemas,shared,state,proxy"),
+        Only("receivers,prometheus,balancers,schemas,shared,state,proxy,upgrade"),
     ),
     ("crates/keylane-cli/", ABOVE_ADAPTORS),
     ("xtask/engine/data/", Only("load,readme,benches,examples,rocketmq")),

@@ -111,6 +111,8 @@ const STAGES: &[Stage] = &[
     background(Release, "instructions", "counts against the baseline", instructions::run),
     background(Release, "saturation", "the adaptive limit against its goals", sim::saturation),
     stage(Release, "kafka-restarts", "the broker is killed", kafka::restarts),
+    stage(Release, "kafka-upgrade", "from the latest release, and back", kafka::upgrade),
+    stage(Release, "rocketmq-5.3-upgrade", "the same, with a state topic", rocketmq::upgrade),
     stage(Release, "pipeline-effects", "each message once in PostgreSQL", pipelines::effects),
     stage(Release, "dist", "the tarball, the wheel and the image, without Rust", dist::run),
     stage(Release, "readme", "the README's first command", load::readme),

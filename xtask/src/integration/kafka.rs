@@ -44,6 +44,7 @@ const COMMANDS: Selection = &["brokers::kafka", "group::kafka"];
 const SCHEMA_CRASH: Selection = &["schema_crash::kafka"];
 /// Processes with a state topic. They mostly wait, but some measure a rate, so only two run at once.
 const STATE_TOPIC: Selection = &["group::state::kafka"];
+const UPGRADE: Selection = &["group::state::upgrade::kafka"];
 
 const MOCK_FAULTS: Selection = &["mock_cluster"];
 const FAULTS: Selection = &["real_cluster"];
@@ -67,7 +68,7 @@ pub(super) const SUITES: &[Suite] = &[
     Suite {
         binary: "keylane-cli::it",
         variable: VARIABLE,
-        selections: &[COMMANDS, SCHEMA_CRASH, STATE_TOPIC],
+        selections: &[COMMANDS, SCHEMA_CRASH, STATE_TOPIC, UPGRADE],
     },
 ];
 

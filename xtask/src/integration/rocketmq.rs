@@ -72,6 +72,7 @@ const COMMANDS: Selection = &["brokers::rocketmq"];
 const SCHEMA_CRASH: Selection = &["schema_crash::rocketmq"];
 /// Processes with a state topic. They mostly wait, but one measures a rate, so only two run at once.
 const STATE_TOPIC: Selection = &["group::state::rocketmq"];
+const UPGRADE: Selection = &["group::state::upgrade::rocketmq"];
 
 const VARIABLE: &str = "KEYLANE_ROCKETMQ";
 pub(super) const SUITES: &[Suite] = &[
@@ -83,7 +84,7 @@ pub(super) const SUITES: &[Suite] = &[
     Suite {
         binary: "keylane-cli::it",
         variable: VARIABLE,
-        selections: &[COMMANDS, SCHEMA_CRASH, STATE_TOPIC],
+        selections: &[COMMANDS, SCHEMA_CRASH, STATE_TOPIC, UPGRADE],
     },
 ];
 

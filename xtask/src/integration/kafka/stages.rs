@@ -4,7 +4,7 @@ use xtask::brokers::{Broker, Place};
 
 use super::faults::{self, select, test_on_cluster};
 use super::{
-    CHAOS, EXPIRY, FAULTS, MOCK_FAULTS, RECOVERY, SLOW_REQUESTS, test_at, test_kills,
+    CHAOS, EXPIRY, FAULTS, MOCK_FAULTS, RECOVERY, SLOW_REQUESTS, UPGRADE, test_at, test_kills,
     test_state_topic, test_tls,
 };
 use crate::ci::{Depth, Done, nextest};
@@ -19,6 +19,10 @@ pub(crate) fn state(depth: Depth) -> Ended<Done> {
     with_broker("kafka-state", Place::usual(Broker::Kafka), |running, _| {
         test_state_topic(running, depth)
     })
+}
+
+pub(crate) fn upgrade(_: Depth) -> Ended<Done> {
+    crate::integration::upgrade("kafka-upgrade", Broker::Kafka, UPGRADE)
 }
 
 pub(crate) fn tls(_: Depth) -> Ended<Done> {

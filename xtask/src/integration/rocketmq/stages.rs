@@ -2,7 +2,7 @@
 
 use xtask::brokers::{Access, Broker, Place, RocketmqVersion, Running};
 
-use super::{SECURE, repeat, test_at, test_topologies};
+use super::{SECURE, UPGRADE, repeat, test_at, test_topologies};
 use crate::ci::{Depth, Done, nextest};
 use crate::integration::{must_pass_at, with_broker};
 use crate::outcome::Ended;
@@ -34,6 +34,10 @@ pub(crate) fn proxy(version: RocketmqVersion, depth: Depth) -> Ended<Done> {
     with_cluster(version, "proxy", Access::Proxy, |running, place| {
         test_topologies(running, place, depth)
     })
+}
+
+pub(crate) fn upgrade(_: Depth) -> Ended<Done> {
+    crate::integration::upgrade("rocketmq-5.3-upgrade", Broker::Rocketmq, UPGRADE)
 }
 
 fn with_cluster(

@@ -6,6 +6,8 @@ mod chaos;
 mod cluster;
 #[cfg(feature = "forward")]
 mod mixed;
+#[cfg(feature = "forward")]
+mod upgrade;
 
 use std::time::{Duration, Instant};
 

@@ -30,7 +30,7 @@ pub(super) struct Cluster {
     /// Also the name of the group.
     pub(super) topic: String,
     pub(super) queues: Vec<QueueId>,
-    servers: String,
+    pub(super) servers: String,
     producer: Producer,
 }
 
@@ -98,19 +98,33 @@ impl Cluster {
 
     /// Sends one message for each endpoint and number.
     pub(super) fn produce(&mut self, queue: usize, hooks: impl Iterator<Item = (String, usize)>) {
-        let (queue, payloads) = (self.queues[queue], hooks.map(|(endpoint, n)| hook(&endpoint, n)));
-        for chunk in payloads.collect::<Vec<_>>().chunks(1_000) {
-            let payloads = chunk.iter().cloned();
+        self.send(queue, hooks.map(|(endpoint, n)| (None, hook(&endpoint, n))));
+    }
+
+    /// Sends one message for each key and payload.
+    pub(super) fn send(
+        &mut self,
+        queue: usize,
+        messages: impl Iterator<Item = (Option<String>, String)>,
+    ) {
+        let queue = self.queues[queue];
+        for chunk in messages.collect::<Vec<_>>().chunks(1_000) {
+            let messages = chunk.iter().cloned();
             match &mut self.producer {
                 Producer::Kafka(client) => {
-                    let message = |it| Message::new(queue, Offset::ZERO).with_payload(it);
+                    let message = |(key, payload): (Option<String>, String)| {
+                        let message = Message::new(queue, Offset::ZERO).with_payload(payload);
+                        key.into_iter().fold(message, Message::with_key)
+                    };
                     client
-                        .publish(&self.topic, &payloads.map(message).collect::<Vec<_>>())
+                        .publish(&self.topic, &messages.map(message).collect::<Vec<_>>())
                         .unwrap();
                 }
                 Producer::RocketMq(client) => {
-                    let mut batch: Vec<_> =
-                        payloads.map(|it| Outgoing::new(it).tag("hook")).collect();
+                    let message = |(key, payload): (Option<String>, String)| {
+                        key.into_iter().fold(Outgoing::new(payload).tag("hook"), Outgoing::key)
+                    };
+                    let mut batch: Vec<_> = messages.map(message).collect();
                     batch.extend(self.has_filter.then(|| Outgoing::new("?").tag("other")));
                     until("the batch is stored", || client.send_batch(queue, &batch).ok());
                 }
