@@ -12,7 +12,7 @@
 //! line is the forwarder's peak memory while the endpoint refuses connections (Linux only).
 //!
 //! Needs `KEYLANE_KAFKA=host:port`. The argument `instant` selects the endpoint without a delay.
-//! `footprint` measures memory in catch-ups and idle CPU time instead.
+//! `footprint` measures memory in catch-ups and idle CPU time instead. Message counts select catch-ups.
 //! Without `--bench` it is a smoke test.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
@@ -91,7 +91,7 @@ fn main() -> Result {
     let topic = format!("forward-{}", SystemTime::UNIX_EPOCH.elapsed()?.as_millis());
     let bench = Bench { servers, topic, messages, unit, runtime: Runtime::new()? };
     if arguments.iter().any(|argument| argument == "footprint") {
-        return footprint::measure(&bench);
+        return footprint::measure(&bench, &arguments);
     }
     bench.fill()?;
     let rounds = if is_measured { ROUNDS } else { 1 };

@@ -38,7 +38,8 @@
 //!
 //! Messages are copied out of librdkafka's buffers, so a message never retains a fetch response.
 //! Beside the engine's budget, expect up to 112 MiB of prefetched messages, which is seven times
-//! `queued.max.messages.kbytes`. If a topic compresses more than 16 times, add 2 MiB times that ratio.
+//! `queued.max.messages.kbytes`. If a topic compresses more than 16 times, add 2 MiB times that ratio;
+//! after an outage or a large transaction, for each broker.
 //!
 //! # Features
 //!

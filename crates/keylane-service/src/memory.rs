@@ -62,7 +62,7 @@ impl Budgets {
     ) -> Vec<(&'static str, String)> {
         let budget = |name, default, weight| Budget { name, default, weight, explicit: None };
         let mut queued = budget("queued.max.messages.kbytes", 16_384, 6 * 1_024);
-        // A partition's part of a response is decompressed whole.
+        // A response is decompressed whole, and has room for a partition's part.
         let mut fetch = budget("max.partition.fetch.bytes", MIB, 50);
         // Each broker can have a response under way. Unless it is set, it follows `queued`.
         let mut response = budget("fetch.max.bytes", 0, 3);
@@ -75,7 +75,13 @@ impl Budgets {
             };
             budget.explicit = Some(value.parse().unwrap_or(budget.default));
         }
-        self.all.extend([queued, fetch]);
+        // Unless a larger part is set, the source limits a response to a sixteenth of `queued`.
+        let large_part = (fetch.explicit >= Some(MIB)).then_some(fetch);
+        if large_part.is_none() {
+            queued.weight += fetch.weight * 1_024 / 16;
+        }
+        self.all.push(queued);
+        self.all.extend(large_part);
         self.all.extend(response.explicit.map(|_| response));
         let lowered = self.lowered().filter(|(name, _)| *name != IN_FLIGHT.name);
         lowered.map(|(name, value)| (name, value.to_string())).collect()
@@ -168,8 +174,7 @@ mod tests {
             Vec::from_iter(all.iter().map(|(name, value)| format!("{name}={value}"))).join(" ")
         };
         assert_eq!(lowered("512MiB", None), "");
-        let both = "queued.max.messages.kbytes=9216 max.partition.fetch.bytes=589824";
-        assert_eq!(lowered("256MiB", None), both);
+        assert_eq!(lowered("256MiB", None), "queued.max.messages.kbytes=9216");
         let alias = Some(("fetch.message.max.bytes", "2097152"));
         assert_eq!(lowered("256MiB", alias), "queued.max.messages.kbytes=4096");
     }

@@ -23,33 +23,50 @@ enum Case {
     Backlog,
     SecondMemberJoins,
     ProducedWhileDown,
+    /// With a memory limit of 256 MiB. As in a network outage, it does not see the backlog grow.
+    ProducedWhileFrozen,
 }
 
 /// The compression, the number of messages, their size, and the partitions.
-const CATCH_UPS: [(&str, u32, usize, u32, Case); 6] = [
+const CATCH_UPS: [(&str, u32, usize, u32, Case); 7] = [
     ("zstd", 600_000, 6_000, 64, Case::Backlog),
     ("zstd", 300_000, 6_000, 1_000, Case::Backlog),
     ("zstd", 2_000, 900_000, 64, Case::Backlog),
     ("gzip", 128_000, 6_000, 16, Case::SecondMemberJoins),
     ("snappy", 96_000, 6_000, 32, Case::SecondMemberJoins),
     ("zstd", 96_000, 6_000, 32, Case::ProducedWhileDown),
+    ("zstd", 160_000, 6_000, 64, Case::ProducedWhileFrozen),
 ];
 
-pub(crate) fn measure(bench: &Bench) -> Result {
-    println!("partitions | msg/s | % of a core, with a state topic");
-    for (partitions, rate) in [(4, 0), (4, 17), (500, 0)] {
-        println!("{partitions:10} | {rate:5} | {:.1}", 100.0 * cores(bench, partitions, rate)?);
+pub(crate) fn measure(bench: &Bench, arguments: &[String]) -> Result {
+    let selected: Vec<u32> = arguments.iter().filter_map(|it| it.parse().ok()).collect();
+    if selected.is_empty() {
+        println!("partitions | msg/s | % of a core, with a state topic");
+        for (partitions, rate) in [(4, 0), (4, 17), (500, 0)] {
+            println!("{partitions:10} | {rate:5} | {:.1}", 100.0 * cores(bench, partitions, rate)?);
+        }
     }
     println!("compression | messages |   size | partitions | peak MiB | requests | case");
     for (codec, messages, size, partitions, case) in CATCH_UPS {
+        if !selected.is_empty() && !selected.contains(&messages) {
+            continue;
+        }
         let topic = Topic::create(bench, &messages.to_string(), codec, partitions)?;
         let (endpoint, down) = (Endpoint::start(&bench.runtime, CALL)?, Refusing::bind()?);
         let mut members = Vec::new();
         if case == Case::ProducedWhileDown {
             members.push(Process(topic.forwarder(&down.url).spawn()?));
             sleep(START);
+        } else if case == Case::ProducedWhileFrozen {
+            let mut forwarder = topic.forwarder(&endpoint.url);
+            members.push(Process(forwarder.env("KEYLANE_FORWARD_MEMORY_LIMIT", "256MiB").spawn()?));
+            sleep(START);
+            signal(&members[0], "-STOP")?;
         }
         topic.fill(messages, size)?;
+        if case == Case::ProducedWhileFrozen {
+            signal(&members[0], "-CONT")?;
+        }
         if members.is_empty() {
             members.push(Process(topic.forwarder(&endpoint.url).spawn()?));
         }
@@ -95,6 +112,11 @@ fn create_compacted(bench: &Bench, name: &str) -> Result {
         created.map_err(|(_, code)| code)?;
     }
     Ok(())
+}
+
+fn signal(member: &Process, signal: &str) -> Result {
+    let status = Command::new("kill").args([signal, &member.0.id().to_string()]).status()?;
+    if status.success() { Ok(()) } else { Err(format!("kill {signal}: {status}").into()) }
 }
 
 fn usage(member: &mut Process) -> Result<Usage> {

@@ -1,5 +1,6 @@
 //! The properties that decide how much is fetched ahead.
 
+use super::Topics;
 use crate::properties::Properties;
 
 /// The most `queued.min.messages`. librdkafka stops fetching after a response with so many messages,
@@ -12,34 +13,72 @@ const BACKOFF_MS: usize = 1;
 const KBYTES: usize = 16_384;
 /// Room for two batches of the largest usual size.
 const KBYTES_MIN: usize = 2_048;
+/// A response that compresses so many times decompresses to the prefetch limit.
+const COMPRESSION: usize = 16;
+/// librdkafka's defaults of `fetch.max.bytes` and `max.partition.fetch.bytes`.
+const RESPONSE_MAX: usize = 50 << 20;
+const PART_MAX: usize = 1 << 20;
+/// Four batches of a Java producer. A part ends with an incomplete batch, which is fetched again.
+const PART_MIN: usize = 64 << 10;
 
-#[derive(Debug, Clone, Copy)]
+const RESPONSE: &str = "fetch.max.bytes";
+const PART: &str = "max.partition.fetch.bytes";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Prefetch {
     /// The prefetch limit: the unit of the source's buffers.
     pub(crate) bytes: usize,
     pub(crate) queued_messages: usize,
     backoff_ms: usize,
+    /// The limit of a response, before decompression.
+    pub(crate) response: usize,
+    is_response_derived: bool,
+    /// The limit of one partition's part of it, unless the user has set that.
+    part: Option<usize>,
+    /// `fetch.min.bytes`. With a smaller limit, the broker would delay every response.
+    least: usize,
 }
 
 impl Prefetch {
-    pub(super) fn of(properties: &Properties) -> Self {
-        let number = |name, default: usize| {
-            properties.get(name).and_then(|value| value.parse().ok()).unwrap_or(default)
+    pub(super) fn of(properties: &Properties, topics: &Topics) -> Self {
+        let number = |name: &str, default: usize| {
+            properties.find(name).and_then(|(_, value)| value.parse().ok()).unwrap_or(default)
         };
-        Self {
-            // Its multiples must fit a `usize` of 32 bits too.
-            bytes: number("queued.max.messages.kbytes", KBYTES).clamp(KBYTES_MIN, usize::MAX >> 13)
-                << 10,
+        // Its multiples must fit a `usize` of 32 bits too.
+        let bytes =
+            number("queued.max.messages.kbytes", KBYTES).clamp(KBYTES_MIN, usize::MAX >> 13) << 10;
+        let least = number("fetch.min.bytes", 1);
+        let response = number(PART, 0).max(least).clamp(bytes / COMPRESSION, bytes);
+        let prefetch = Self {
+            bytes,
             queued_messages: number("queued.min.messages", usize::MAX).min(QUEUED_MESSAGES_MAX),
             backoff_ms: number("fetch.queue.backoff.ms", BACKOFF_MS).clamp(1, BACKOFF_MS_MAX),
-        }
+            response: number(RESPONSE, response.min(RESPONSE_MAX)),
+            is_response_derived: properties.find(RESPONSE).is_none(),
+            part: properties.find(PART).is_none().then_some(PART_MAX),
+            least,
+        };
+        prefetch.for_partitions(if let Topics::Assign(all) = topics { all.len() } else { 1 })
     }
 
-    /// The values that the fetching client needs in place of the user's.
-    pub(crate) fn properties(self) -> [(&'static str, String); 2] {
-        [
-            ("queued.min.messages", self.queued_messages.to_string()),
-            ("fetch.queue.backoff.ms", self.backoff_ms.to_string()),
-        ]
+    /// The buffers hold three prefetch limits: one for the shares below which partitions fetch, and two
+    /// for a part of each.
+    pub(crate) fn for_partitions(self, count: usize) -> Self {
+        let part = (2 * self.bytes / count.max(1)).min(self.response).max(self.least);
+        Self { part: self.part.and(Some(part.clamp(PART_MIN, PART_MAX))), ..self }
+    }
+
+    /// The values that the fetching client needs in addition to the user's, or in their place.
+    pub(crate) fn properties(self) -> Vec<(&'static str, String)> {
+        let mut all = vec![
+            ("queued.min.messages", self.queued_messages),
+            ("fetch.queue.backoff.ms", self.backoff_ms),
+        ];
+        if self.is_response_derived {
+            // librdkafka rejects a larger `message.max.bytes`, although it limits only producers.
+            all.extend([(RESPONSE, self.response), ("message.max.bytes", self.response)]);
+        }
+        all.extend(self.part.map(|part| (PART, part)));
+        all.into_iter().map(|(name, value)| (name, value.to_string())).collect()
     }
 }

@@ -94,3 +94,31 @@ fn a_session_has_at_least_four_heartbeats() {
     };
     assert_eq!([interval("6000"), interval("12000")], [Some("1500".to_owned()), None]);
 }
+
+#[test]
+fn fetch_sizes_follow_the_budget_and_the_partitions_unless_they_are_set() {
+    let kib = |partitions: u32, (name, value): (&str, &str)| {
+        let builder = KafkaSource::builder("127.0.0.1:1", "g").set(name, value);
+        let builder = builder.assign((0..partitions).map(|index| ("t", index)));
+        let derived = builder.options().unwrap().prefetch.properties();
+        builder.build().expect("librdkafka accepts the combination");
+        ["fetch.max.bytes", "max.partition.fetch.bytes"].map(|name| {
+            derived.iter().find(|it| it.0 == name).map(|it| it.1.parse::<usize>().unwrap() >> 10)
+        })
+    };
+    for (partitions, part) in [(1, 1_024), (32, 1_024), (64, 512), (200, 163), (5_000, 64)] {
+        assert_eq!(kib(partitions, ("message.max.bytes", "20000000")), [Some(1_024), Some(part)]);
+    }
+    assert_eq!(kib(1, ("queued.max.messages.kbytes", "1")), [Some(128), Some(128)]);
+    assert_eq!(kib(64, ("fetch.max.bytes", "8388608")), [None, Some(512)]);
+    assert_eq!(kib(64, ("fetch.message.max.bytes", "4194304")), [Some(4_096), None]);
+    assert_eq!(kib(500, ("fetch.min.bytes", "2097152")), [Some(2_048), Some(1_024)]);
+}
+
+#[test]
+fn an_invalid_subscription_fails_the_build() {
+    for builder in [builder().subscribe(["t"]), builder().subscribe_pattern("^(")] {
+        let text = builder.build().unwrap_err().to_string();
+        assert!(text.starts_with("subscribe to t, "), "{text}");
+    }
+}

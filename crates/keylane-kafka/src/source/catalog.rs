@@ -77,17 +77,24 @@ impl Catalog {
         }
     }
 
+    fn covers(&self, topic: &str) -> bool {
+        let matches = |(_, regex): &(_, Option<Regex>)| {
+            regex.as_ref().is_none_or(|regex| regex.is_match(topic))
+        };
+        self.names.iter().any(|name| name == topic) || self.patterns.iter().any(matches)
+    }
+
+    pub(super) fn count_partitions(&self, listing: &Listing) -> usize {
+        let covered = listing.iter().filter(|(topic, _)| self.covers(topic));
+        covered.map(|(_, count)| *count as usize).sum()
+    }
+
     /// The subscribed topics of a listing, or what the subscription lacks.
     pub(super) fn select(&self, mut listing: Listing) -> Result<Listing, String> {
         if let Some(name) = self.names.iter().find(|name| listing.iter().all(|it| it.0 != **name)) {
             return Err(format!("the topic {name:?} does not exist, or access to it is denied"));
         }
-        listing.retain(|(topic, _)| {
-            let matches = |(_, regex): &(_, Option<Regex>)| {
-                regex.as_ref().is_none_or(|regex| regex.is_match(topic))
-            };
-            self.names.contains(topic) || self.patterns.iter().any(matches)
-        });
+        listing.retain(|(topic, _)| self.covers(topic));
         if listing.is_empty() {
             let patterns: Vec<_> = self.patterns.iter().map(|it| format!("{:?}", it.0)).collect();
             return Err(format!("no topic matches the pattern {}", patterns.join(" or ")));

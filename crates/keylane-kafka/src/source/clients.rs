@@ -101,11 +101,15 @@ impl Clients {
     }
 }
 
+pub(super) fn subscribe(client: &Client, topics: &[String]) -> Result<(), Error> {
+    let failed = |code| Error::new(format!("subscribe to {}: {code}", topics.join(", ")));
+    client.subscribe(topics).map_err(failed)
+}
+
 impl KafkaSource {
     pub(super) fn subscribe(&self) -> Result<(), Error> {
         let Topics::Subscribe(topics) = &self.options.topics else { return Ok(()) };
-        let failed = |code| Error::new(format!("subscribe to {}: {code}", topics.join(", ")));
-        self.client.subscribe(topics).map_err(failed)
+        subscribe(&self.client, topics)
     }
 
     /// Subscribes again, because a static member's new client would get the same assignment.

@@ -12,9 +12,9 @@ use slot::Claim;
 pub(super) use slot::Slot;
 use turns::{FULL, PLAN_EVERY, Turns};
 
+mod precedence;
 mod slot;
 mod turns;
-mod weights;
 
 /// A plan visits every partition, so the least time between two plans grows with their number.
 const PLAN_GAP_PER_PARTITION: Duration = Duration::from_micros(50);
@@ -23,6 +23,15 @@ const PLAN_GAP_MAX: Duration = Duration::from_millis(50);
 /// An engine that takes the prefetch limit in this time frees memory sooner than compression would.
 const FAST: Duration = Duration::from_millis(500);
 const TRIM_GAP: Duration = Duration::from_millis(250);
+
+/// What the source has to do after a plan.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    /// These have lost messages, and must seek.
+    pub(super) truncated: Vec<QueueId>,
+    /// The ends of these are needed.
+    pub(super) lookups: Vec<QueueId>,
+}
 
 /// The fetches of one client.
 pub(super) struct Fetching {
@@ -47,7 +56,11 @@ impl Fetching {
     pub(super) fn new(client: &Client, options: &Options) -> Self {
         Self {
             routes: client.routes(options.prefetch.queued_messages),
-            turns: Turns::new(options.prefetch.bytes, options.fetch_wait),
+            turns: Turns::new(
+                options.prefetch.bytes,
+                options.prefetch.response,
+                options.fetch_wait,
+            ),
             prefetch: options.prefetch.bytes,
             next_plan: None,
             due: None,
@@ -96,21 +109,21 @@ impl Fetching {
         self.routes.collect(self.is_pipelined);
     }
 
-    /// Decides which partitions fetch, if that is due. Returns those that have lost messages.
+    /// Decides which partitions fetch, if that is due.
     pub(super) fn plan(
         &mut self,
         queues: &mut Queues,
         client: &Client,
         leaders: &Leaders,
         now: Instant,
-    ) -> Vec<QueueId> {
+    ) -> Plan {
         if let Some((at, bytes)) = self.next_plan
             && now < at
             && queues.read_bytes() < bytes
             && !self.routes.is_stopped()
         {
             self.due = Some(at);
-            return Vec::new();
+            return Plan::default();
         }
         self.compress(queues, now);
         // What these fetched would be discarded, and each seeks before it is read again.
@@ -122,17 +135,16 @@ impl Fetching {
         }
         let claim = |(queue, state)| claim(queue, state, client, leaders);
         let mut claims: Vec<_> = queues.iter_mut().filter_map(claim).collect();
-        self.turns.plan(&mut claims, now);
+        let lookups = self.turns.plan(&mut claims, now);
         let truncated = self.apply(&claims, queues);
         if !truncated.is_empty() && !std::mem::replace(&mut self.has_truncated, true) {
             let buffered = claims.iter().filter(|claim| claim.memory > 0).count();
             log::info!(
                 "kafka: the responses of {buffered} lagging partitions exceed the buffers, so some \
-                 messages are fetched again; raise queued.max.messages.kbytes or lower \
-                 max.partition.fetch.bytes"
+                 messages are fetched again; raise queued.max.messages.kbytes"
             );
         }
-        self.is_pipelined = queues.memory() < self.prefetch;
+        self.is_pipelined = queues.memory() < self.prefetch && !self.turns.is_heavy(&claims);
 
         let has_turns = claims.iter().any(|claim| claim.slot.has_turn());
         let is_busy = has_turns || claims.iter().any(|claim| !claim.slot.is_open());
@@ -145,7 +157,7 @@ impl Fetching {
         if has_turns && !self.is_pipelined {
             self.trim_if_due(now);
         }
-        truncated
+        Plan { truncated, lookups }
     }
 
     /// Sets no timer until the next plan.

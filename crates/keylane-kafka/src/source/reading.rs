@@ -35,7 +35,11 @@ impl KafkaSource {
         if self.revoke.is_some() || self.closed {
             self.fetching.suspend();
         } else {
-            for queue in self.fetching.plan(&mut self.queues, &self.client, &self.leaders, now) {
+            let plan = self.fetching.plan(&mut self.queues, &self.client, &self.leaders, now);
+            if !plan.lookups.is_empty() {
+                self.ask_ends(plan.lookups);
+            }
+            for queue in plan.truncated {
                 self.refetch(queue);
                 self.signal.activity();
             }

@@ -47,6 +47,8 @@ pub(super) enum Request {
     Ranges(Vec<Range>),
     /// The topics that exist at the start.
     Catalog,
+    /// The listing that [sizes the fetches](super::sizing).
+    PartitionCount,
     /// The listing of the [survey](super::backfill).
     Survey,
     /// The listing of a [member with a rack](super::racks).
@@ -240,6 +242,7 @@ impl KafkaSource {
                 }
                 self.catalog.set_initial(listing);
             }
+            Some(Request::PartitionCount) => self.on_partition_count(listing),
             Some(Request::RackRefresh) => {
                 if let (Some(refresh), None) = (&mut self.rack_refresh, listing) {
                     refresh.on_listing_failed(Instant::now());
@@ -342,8 +345,10 @@ impl KafkaSource {
             }
         }
         let is_at_end = found.map(|end| state.is_fetching() && state.resume_at() >= end);
-        if is_at_end == Ok(false) {
-            state.slot.on_readable();
+        match is_at_end {
+            Ok(false) => state.slot.on_readable(),
+            Ok(true) => state.slot.on_nothing_readable(),
+            Err(_) => {}
         }
         state.progress.on_probe(is_at_end);
     }

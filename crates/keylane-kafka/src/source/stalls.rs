@@ -117,10 +117,12 @@ impl KafkaSource {
             }
         }
         for (queue, state) in self.queues.iter_mut() {
-            // librdkafka fetches nothing during a revoke.
-            let is_held = self.revoke.is_some() || (state.is_fetching() && state.slot.is_in_line());
+            // librdkafka fetches nothing during a revoke. Only a partition in the requests can stall.
+            let is_held = self.revoke.is_some() || (state.is_fetching() && !state.slot.is_open());
             let wants_messages = state.wants_messages() && !is_held;
-            if state.progress.tick(wants_messages, state.read) && state.is_open() {
+            // On a slow connection or machine, a round can take longer than a stall.
+            let is_left_out = wants_messages && state.is_fetching() && state.slot.is_left_out();
+            if !is_left_out && state.progress.tick(wants_messages, state.read) && state.is_open() {
                 probes.push(queue);
             }
             let has_changed = state.problem.as_ref() != problems.get(&queue);

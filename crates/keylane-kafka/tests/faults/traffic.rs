@@ -22,6 +22,8 @@ use crate::cluster::{self, CLUSTER};
 use crate::topics::{TIMEOUT, client_config, retry, unique_name};
 use crate::{is_deep, is_full};
 
+mod bursts;
+
 const THREADS: usize = 64;
 const SLOW_FOR: Duration = Duration::from_secs(20);
 
@@ -29,8 +31,9 @@ const SLOW_FOR: Duration = Duration::from_secs(20);
 struct Case {
     name: &'static str,
     codec: &'static str,
-    /// Of 1 kB each.
     messages: usize,
+    /// Whether they are 4 kB of random bytes, instead of 1 kB that compresses about ten times.
+    is_random: bool,
     /// Those with a backlog. The topic has one more, which gets live messages.
     partitions: usize,
     /// Whether the first partition has half of the backlog.
@@ -49,6 +52,7 @@ const PLAIN: Case = Case {
     name: "uncompressed",
     codec: "none",
     messages: 150_000,
+    is_random: false,
     partitions: 32,
     is_skewed: false,
     keys_per_partition: 100,
@@ -56,17 +60,22 @@ const PLAIN: Case = Case {
     stuck: 0,
     has_rebalance: false,
     call: Duration::from_millis(50),
-    ratio_max: 1.3,
+    ratio_max: 1.15,
 };
-const ZSTD: Case =
-    Case { name: "zstd backlog", codec: "zstd", messages: 450_000, ratio_max: 2.0, ..PLAIN };
+const ZSTD: Case = Case { name: "zstd backlog", codec: "zstd", messages: 450_000, ..PLAIN };
 const SMALL: Case = Case { messages: 150_000, ..ZSTD };
-const DEEP: [Case; 12] = [
+/// At 1 MiB each, the responses of its partitions would not fit the buffers.
+const WIDE: Case = Case { is_random: true, batch: 16_384, ratio_max: 1.3, ..PLAIN };
+const DEEP: [Case; 15] = [
+    Case { name: "200 deep partitions", partitions: 200, messages: 75_000, ..WIDE },
+    Case { name: "500 deep partitions", partitions: 500, messages: 150_000, ..WIDE },
+    Case { name: "calls of 2 s", call: Duration::from_secs(2), ..PLAIN },
     Case { name: "100 partitions", partitions: 100, messages: 300_000, ..PLAIN },
     Case { name: "5,000 msg/s", call: Duration::from_millis(12), ..ZSTD },
     Case { name: "fast listener", call: Duration::ZERO, ..ZSTD },
     Case { name: "stuck partitions", stuck: 8, ..PLAIN },
-    Case { name: "lz4, rebalance", codec: "lz4", has_rebalance: true, ..SMALL },
+    // The next owner fetches what the first one has buffered.
+    Case { name: "lz4, rebalance", codec: "lz4", has_rebalance: true, ratio_max: 1.6, ..SMALL },
     Case { name: "gzip, skewed", codec: "gzip", is_skewed: true, ..SMALL },
     Case { name: "snappy, small batches", codec: "snappy", batch: 16_384, ..SMALL },
     Case { name: "odd batches", batch: 20_000, ..PLAIN },
@@ -79,14 +88,7 @@ const DEEP: [Case; 12] = [
 #[test]
 fn a_backlog_on_a_real_cluster_is_fetched_about_once() {
     let cluster = cluster::reserve();
-    let Some(servers) =
-        cluster
-            .as_ref()
-            .map(|_| CLUSTER.servers.clone())
-            .or(std::env::var("KEYLANE_KAFKA").ok().filter(|_| is_deep()))
-    else {
-        return;
-    };
+    let Some(servers) = real_servers(cluster.is_some()) else { return };
     _ = env_logger::try_init();
     let wanted = std::env::var("KEYLANE_FAULT_CASES").unwrap_or_default();
     let mut cases = vec![PLAIN, ZSTD];
@@ -111,6 +113,33 @@ fn a_backlog_on_a_real_cluster_is_fetched_about_once() {
     assert_eq!(failed, []);
 }
 
+fn real_servers(has_cluster: bool) -> Option<String> {
+    let single = std::env::var("KEYLANE_KAFKA").ok().filter(|_| is_deep());
+    has_cluster.then(|| CLUSTER.servers.clone()).or(single)
+}
+
+struct Topic {
+    name: String,
+}
+
+impl Topic {
+    fn create(servers: &str, partitions: usize) -> Self {
+        let name = unique_name("traffic");
+        if cluster::folder().is_some() {
+            CLUSTER.create_topic(&name, partitions, 1, &[]);
+        } else {
+            live_producer(servers).create_topic(&name, partitions.try_into().unwrap()).unwrap();
+        }
+        Self { name }
+    }
+
+    fn delete(&self) {
+        if cluster::folder().is_some() {
+            CLUSTER.delete_topics(&[&self.name]);
+        }
+    }
+}
+
 /// What the listeners of a group have handled.
 struct Progress {
     started: Instant,
@@ -120,6 +149,7 @@ struct Progress {
     is_stuck: AtomicBool,
     first_arrivals: Mutex<Vec<Option<Duration>>>,
     live_latencies: Mutex<Vec<Duration>>,
+    stalls: Mutex<Vec<String>>,
 }
 
 /// Without idempotence, whose start takes a second.
@@ -148,6 +178,9 @@ impl Tap for Arrivals {
         source.poll(limits, wait, events)?;
         let now = self.0.started.elapsed();
         for event in events {
+            if let SourceEvent::QueueStatus { problem: Some(problem), .. } = event {
+                self.0.stalls.lock().push(problem.to_string());
+            }
             let SourceEvent::Fetched(fetch) = event else { continue };
             match self.0.first_arrivals.lock().get_mut(fetch.queue.index() as usize) {
                 Some(first) => *first = first.or(fetch.messages.first().map(|_| now)),
@@ -172,19 +205,13 @@ impl Case {
 
     /// Returns the bytes fetched per byte that a plain consumer fetches.
     fn run(self, servers: &str) -> f64 {
-        let (topic, is_cluster) = (unique_name("traffic"), cluster::folder().is_some());
-        if is_cluster {
-            CLUSTER.create_topic(&topic, self.partitions + 1, 1, &[]);
-        } else {
-            let partitions = u32::try_from(self.partitions + 1).unwrap();
-            live_producer(servers).create_topic(&topic, partitions).unwrap();
-        }
+        let topic = Topic::create(servers, self.partitions + 1);
         let producer = KafkaProducer::builder(servers)
             .set("compression.type", self.codec)
             .set("batch.size", self.batch.to_string())
             .set("linger.ms", "1000");
-        let plain = Plain::new(&self, servers, &topic);
-        self.fill(&producer.build().unwrap(), &topic);
+        let plain = Plain::new(&self, servers, &topic.name);
+        self.fill(&producer.build().unwrap(), &topic.name);
         let reference = plain.read(self.messages);
 
         let progress = Arc::new(Progress {
@@ -194,15 +221,15 @@ impl Case {
             is_stuck: AtomicBool::new(true),
             first_arrivals: Mutex::new(vec![None; self.partitions]),
             live_latencies: Mutex::default(),
+            stalls: Mutex::default(),
         });
-        let members = self.consume(servers, &topic, &progress);
+        let members = self.consume(servers, &topic.name, &progress);
         let metrics: Vec<_> = members.iter().map(Consumer::metrics).collect();
         let ratio = metrics.iter().map(|it| it.fetched_bytes).sum::<u64>() as f64 / reference;
         let took = progress.started.elapsed();
         drop(members);
-        if is_cluster {
-            CLUSTER.delete_topics(&[&topic]);
-        }
+        topic.delete();
+        assert_eq!(*progress.stalls.lock(), [""; 0], "{}", self.name);
         let mut latencies = progress.live_latencies.lock();
         latencies.sort();
         println!(
@@ -217,19 +244,26 @@ impl Case {
         ratio
     }
 
-    /// The payloads compress about ten times.
     fn fill(&self, producer: &KafkaProducer, topic: &str) {
         let (mut hasher, padding) = (DefaultHasher::new(), "x".repeat(830));
-        for n in 0..self.messages {
-            let mut payload = format!("{n} {padding}");
-            for _ in 0..10 {
-                n.hash(&mut hasher);
-                payload += &format!("{:016x}", hasher.finish());
+        let mut draw = |n: usize| {
+            n.hash(&mut hasher);
+            hasher.finish()
+        };
+        // Repeats too rarely for a batch or a buffer to compress.
+        let noise = Vec::from_iter((0..500_000).flat_map(|n| draw(n).to_le_bytes()));
+        for (n, noise) in (0..self.messages).zip(noise.chunks(4_000).cycle()) {
+            let mut payload = format!("{n} ").into_bytes();
+            if self.is_random {
+                payload.extend(noise);
+            } else {
+                payload.extend(padding.as_bytes());
+                (0..10).for_each(|_| payload.extend(format!("{:016x}", draw(n)).as_bytes()));
             }
             let partition = self.partition_of(n);
             let key = format!("{partition}-{}", n % self.keys_per_partition);
             let record = Record::to(topic).partition(u32::try_from(partition).unwrap());
-            producer.send(record.key(key.as_bytes()).payload(payload.as_bytes())).unwrap();
+            producer.send(record.key(key.as_bytes()).payload(&payload)).unwrap();
         }
         producer.flush(TIMEOUT).unwrap();
     }
@@ -261,7 +295,7 @@ impl Case {
 
     fn start(self, servers: &str, topic: &str, progress: &Arc<Progress>) -> Consumer {
         let source = KafkaSource::builder(servers, topic);
-        let source = match self.has_rebalance {
+        let source = match self.has_rebalance || self.is_random {
             true => source.subscribe([topic]).set("group.protocol", "consumer"),
             false => source.assign((0..).take(self.partitions + 1).map(|index| (topic, index))),
         };

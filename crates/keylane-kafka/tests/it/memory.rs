@@ -166,8 +166,7 @@ fn a_consumer_that_waits_for_a_commit() {
     };
     let source = KafkaSource::builder(servers, &topic)
         .assign((0..64).map(|partition| (&topic, partition)))
-        .set("queued.max.messages.kbytes", "9216")
-        .set("max.partition.fetch.bytes", "589824");
+        .set("queued.max.messages.kbytes", "9216");
     // Blocks at first, so that every buffer fills.
     static START: Once = Once::new();
     let listener = listen::each(|_: &Message, _| {
@@ -180,7 +179,7 @@ fn a_consumer_that_waits_for_a_commit() {
         64 => Ok(()),
         count => Err(count.to_string()),
     });
-    // Long enough for a probe to find each partition at the open transaction.
+    // Long enough to find each partition at the open transaction.
     std::thread::sleep(Duration::from_secs(6));
     println!("{READY}");
     until("all messages are handled", || match consumer.metrics().succeeded {

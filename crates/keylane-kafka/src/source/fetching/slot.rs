@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 use keylane_source::QueueId;
 
+use super::precedence::Wait;
+
 /// What librdkafka allocates for a message, beside its bytes.
 pub(super) const MESSAGE_OVERHEAD: usize = 300;
 
@@ -12,14 +14,14 @@ pub(super) enum State {
     /// It is left out of requests.
     #[default]
     Held,
-    /// It has little lag, and is in every request.
+    /// It is in every request, because it has little lag or may bring nothing.
     Live,
     /// It is in requests until one brings its messages.
     Turn { waited: Duration },
 }
 
-/// What its fetches have brought last. Probes go to partitions in this order.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+/// What its fetches have brought last.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Fetched {
     #[default]
     Messages,
@@ -34,15 +36,12 @@ pub(super) enum Fetched {
 pub(crate) struct Slot {
     pub(super) state: State,
     pub(super) fetched: Fetched,
-    /// A turn may bring nothing, so it only gets probes.
-    pub(super) is_doubtful: bool,
+    pub(super) wait: Wait,
     pub(super) starving_since: Option<Instant>,
     pub(super) paused_since: Option<Instant>,
     /// The weight that was read since the last plan, if anything has arrived.
     pub(super) read: Option<usize>,
     pub(super) message_weight: Option<usize>,
-    /// The weight of its last turn, if that has left some lag.
-    pub(super) turn_weight: Option<usize>,
 }
 
 impl Slot {
@@ -66,6 +65,11 @@ impl Slot {
         }
     }
 
+    /// A lookup has found none, so it was not left out of responses.
+    pub(crate) fn on_nothing_readable(&mut self) {
+        self.wait = Wait::default();
+    }
+
     /// The engine has taken messages.
     pub(crate) fn on_taken(&mut self) {
         self.paused_since = None;
@@ -73,16 +77,16 @@ impl Slot {
 
     /// The partition is held, for a seek or until one.
     pub(crate) fn on_held(&mut self) {
-        (self.state, self.read) = (State::Held, None);
+        (self.state, self.read, self.wait) = (State::Held, None, Wait::default());
         self.on_readable();
     }
 
-    /// Whether it fetches nothing only because it is not its turn.
-    pub(crate) fn is_in_line(&self) -> bool {
-        !self.is_open() && !self.is_doubtful
+    /// Whether other partitions fill its leader's responses, and a round is under way that serves it.
+    pub(crate) fn is_left_out(&self) -> bool {
+        self.wait.is_awaited()
     }
 
-    pub(super) fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.state != State::Held
     }
 

@@ -32,9 +32,9 @@ fn rebalance_during_call(stage: &Stage, source: KafkaSourceBuilder, call: Durati
         }))
         .unwrap();
     wait_for("the call starts", || !calls.lock().is_empty());
-    let _second = Member::new(source);
+    let mut second = Member::new(source);
     let ended = |event: &Event| matches!(event, Event::Revoked { .. } | Event::Lost { .. });
-    wait_for("the handover", || events.lock().iter().any(ended));
+    second.until("the handover", |_| events.lock().iter().any(ended));
     events.lock().clone()
 }
 

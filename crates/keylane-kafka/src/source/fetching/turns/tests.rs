@@ -1,16 +1,17 @@
 //! Runs the turns against a model of three brokers and an engine.
 
-use keylane_source::QueueId;
-
-use super::super::slot::{MESSAGE_OVERHEAD, Slot};
+use super::super::slot::Slot;
 use super::*;
 
 const PREFETCH: usize = 16 << 20;
+const RESPONSE: usize = 1 << 20;
 const MESSAGE: usize = 1 << 10;
 /// What the engine takes of a partition before it pauses it.
 const PORTION: usize = 64 * MESSAGE;
 const STEP: Duration = Duration::from_millis(50);
 const STEPS: usize = 400;
+/// The responses of each broker in a step.
+const ROUND_TRIPS: u32 = 5;
 
 #[derive(Debug, Clone, Copy)]
 struct Scenario {
@@ -70,14 +71,16 @@ impl Model {
             claim.slot.on_read(0, 0, true);
         }
         let (admitted, waited) = (vec![0; claims.len()], vec![Duration::ZERO; claims.len()]);
-        let (turns, mut now) = (Turns::new(PREFETCH, Duration::ZERO), Instant::now());
+        let (turns, mut now) = (Turns::new(PREFETCH, RESPONSE, Duration::ZERO), Instant::now());
         let [step, cursor, handled, discarded] = [0; 4];
         let mut model =
             Self { scenario, step, turns, claims, admitted, waited, cursor, handled, discarded };
         while model.step < STEPS {
-            model.plan(now);
             *model.claims.last_mut().unwrap().lag.as_mut().unwrap() += 1;
-            model.fetch();
+            for trip in 0..ROUND_TRIPS {
+                model.plan(now + STEP / ROUND_TRIPS * trip);
+                model.fetch();
+            }
             model.consume();
             (model.step, now) = (model.step + 1, now + STEP);
         }
@@ -93,7 +96,9 @@ impl Model {
         self.claims.iter_mut().for_each(|it| it.memory = it.buffered / scenario.compression);
         let before = memory(&self.claims);
         assert!(before <= OVERFLOW * PREFETCH, "{before} buffered: {scenario:?}");
-        self.turns.plan(&mut self.claims, now);
+        for queue in self.turns.plan(&mut self.claims, now) {
+            self.claims[queue.index() as usize].slot.on_readable();
+        }
         let starves = self.claims.iter().any(|it| it.is_starving() && it.lag > Some(0));
         for claim in
             self.claims.iter_mut().filter(|it| it.memory < it.buffered / scenario.compression)
@@ -104,22 +109,25 @@ impl Model {
         }
     }
 
+    /// The order of a request never changes, and the live partition is last.
     fn fetch(&mut self) {
-        let (scenario, silent, mut total) = (self.scenario, self.silent_leader(), 0);
+        let (scenario, silent) = (self.scenario, self.silent_leader());
+        let mut room = [RESPONSE / MESSAGE * scenario.compression; 3];
         for claim in self.claims.iter_mut().filter(|it| it.leader != silent) {
             let lag = claim.lag.as_mut().unwrap();
-            if claim.slot.is_open() {
-                let messages = scenario.response.min(*lag);
-                (*lag, total) = (*lag - messages, total + messages);
+            let room = &mut room[usize::try_from(claim.leader.unwrap()).unwrap()];
+            let messages = scenario.response.min(*lag).min(*room);
+            if claim.slot.is_open() && messages > 0 {
+                (*lag, *room) = (*lag - messages, *room - messages);
                 claim.buffered += messages * MESSAGE;
                 claim.slot.on_read(messages, messages * MESSAGE, *lag == 0);
-            } else if self.step.is_multiple_of(60) {
+            } else if self.step.is_multiple_of(60) && *lag > 0 {
                 claim.slot.on_readable();
             }
         }
-        // The turns, a probe and the live message.
-        let turns = scenario.response.max(PREFETCH / (MESSAGE + MESSAGE_OVERHEAD));
-        assert!(total <= turns + scenario.response + 1, "{total} at once: {scenario:?}");
+        let turns = self.claims.iter().filter(|it| it.slot.has_turn()).count();
+        let expected = turns * scenario.response * MESSAGE;
+        assert!(turns == 1 || expected <= PREFETCH, "{turns} at once: {scenario:?}");
     }
 
     fn consume(&mut self) {
@@ -127,7 +135,7 @@ impl Model {
         for (index, claim) in self.claims.iter_mut().enumerate() {
             let waits = claim.is_starving() && claim.leader != silent;
             self.waited[index] = if waits { self.waited[index] + STEP } else { Duration::ZERO };
-            let limit = Duration::from_secs(if index == live { 0 } else { 12 });
+            let limit = Duration::from_secs(if index == live { 1 } else { 12 });
             assert!(self.waited[index] <= limit, "{claim:?} starves: {scenario:?}");
             admit(claim, &mut self.admitted[index]);
         }
@@ -167,7 +175,7 @@ fn memory_and_waits_are_bounded_and_the_engine_is_busy_in_any_scenario() {
     };
     for _ in 0..40 {
         let partitions = draw(&[1, 4, 8, 32, 64, 100, 500]);
-        // A step has one round of turns, so 500 large responses would take 25 s.
+        // Such turns run one at a time, so 500 would take much of the run.
         let compression = if partitions < 500 { draw(&[1, 8, 100]) as usize } else { 1 };
         let scenario = Scenario {
             partitions,
@@ -204,5 +212,106 @@ fn nothing_is_discarded_while_responses_fit_or_the_line_moves() {
 #[test]
 fn stuck_partitions_are_fetched_once() {
     let model = Model::run(Scenario { partitions: 100, stuck: 100, ..SLOW });
-    assert_eq!(model.discarded + memory(&model.claims), 100 * (SLOW.response * MESSAGE - PORTION));
+    assert_eq!(
+        model.discarded + memory(&model.claims[..100]),
+        100 * (SLOW.response * MESSAGE - PORTION)
+    );
+}
+
+/// One leader, and an engine that takes everything at once.
+struct Leader {
+    turns: Turns,
+    claims: Vec<Claim>,
+    now: Instant,
+}
+
+impl Leader {
+    fn with_lags(lags: &[usize]) -> Self {
+        let claim = |(index, lag): (u32, &usize)| Claim {
+            queue: QueueId::new("t", index),
+            leader: Some(1),
+            lag: Some(*lag),
+            is_paused: false,
+            buffered: 0,
+            memory: 0,
+            slot: Slot::default(),
+        };
+        let turns = Turns::new(PREFETCH, RESPONSE, Duration::ZERO);
+        Self { turns, claims: (0..).zip(lags).map(claim).collect(), now: Instant::now() }
+    }
+
+    fn plan(&mut self) {
+        self.now += STEP;
+        for queue in self.turns.plan(&mut self.claims, self.now) {
+            self.claims[queue.index() as usize].slot.on_nothing_readable();
+        }
+    }
+
+    /// Each response takes so many steps, and is filled by the first partition of its request, of the
+    /// first `readable`. Returns how many of 200 responses each of those gets.
+    fn serve(&mut self, readable: usize, steps: usize) -> Vec<usize> {
+        let mut served = vec![0; readable];
+        self.plan();
+        for _ in 0..200 {
+            // The request leaves before the plan that sees the previous response.
+            let first = self.claims[..readable].iter().position(|it| it.slot.is_open());
+            (0..steps).for_each(|_| self.plan());
+            if let Some(index) = first {
+                self.claims[index].slot.on_read(1_024, RESPONSE, false);
+                served[index] += 1;
+            }
+        }
+        served
+    }
+}
+
+#[test]
+fn partitions_that_full_responses_leave_out_are_served_even_on_a_slow_connection() {
+    for lags in [[1 << 20; 4], [1 << 20, 1 << 20, 1 << 20, 1], [1, 1, 1, 1 << 20], [1; 4]] {
+        for steps in [1, 40] {
+            let served = Leader::with_lags(&lags).serve(4, steps);
+            assert!(served.iter().all(|count| *count >= 10), "{served:?}: {lags:?}, {steps}");
+        }
+    }
+}
+
+#[test]
+fn open_transactions_that_fit_stay_in_the_requests_and_delay_no_other_partition() {
+    let mut leader = Leader::with_lags(&[1 << 20, 10_000, 10_000, 10_000]);
+    leader.claims[1..].iter_mut().for_each(|it| it.slot.on_read(0, 0, true));
+    assert_eq!(leader.serve(1, 1), [200]);
+    let open = Vec::from_iter(leader.claims.iter().map(|it| it.slot.is_open()));
+    assert_eq!(open, [true, true, true, false]);
+}
+
+#[test]
+fn a_partition_that_fails_silently_holds_the_others_ever_more_rarely() {
+    let mut leader = Leader::with_lags(&[1 << 20; 2]);
+    let served = [(); 4].map(|()| leader.serve(1, 1)[0]);
+    assert!(served[0] >= 140 && served[3] == 200, "{served:?}");
+}
+
+/// Those that count as stalled must be in the requests, or a slow broker could not disprove it.
+#[test]
+fn all_partitions_of_a_silent_leader_are_requested_until_it_responds() {
+    let mut leader = Leader::with_lags(&[1 << 20; 40]);
+    let open = |leader: &Leader| leader.claims.iter().filter(|it| it.slot.is_open()).count();
+    leader.serve(0, 1);
+    assert_eq!(open(&leader), 40);
+    leader.claims[0].slot.on_read(1_024, PREFETCH, false);
+    leader.plan();
+    assert_eq!(open(&leader), 1);
+}
+
+#[test]
+fn waiting_behind_full_responses_is_no_stall_until_they_stop() {
+    let mut leader = Leader::with_lags(&[1; 16]);
+    leader.plan();
+    for index in 0..12 {
+        leader.claims[index].slot.on_read(1_024, RESPONSE / 2, false);
+        (0..20).for_each(|_| leader.plan());
+        assert!(index == 0 || leader.claims[15].slot.is_left_out(), "after {index} s");
+    }
+    leader.serve(0, 1);
+    assert!(leader.claims.iter().all(|it| it.slot.is_open() && !it.slot.is_left_out()));
 }

@@ -1,0 +1,168 @@
+//! Serves partitions that full responses leave out. A state machine without clock or I/O.
+//!
+//! A broker fills a response in the order of the request, and exceeds a size limit only for the first
+//! partition that has data. librdkafka rotates that order, but starts over whenever its queue has been
+//! full, so the same partitions can be left out indefinitely.
+//!
+//! Once one has waited too long, its leader starts a *round*: no turn starts there, and each partition
+//! is held after its next response, until all that were left out have been served.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use keylane_source::QueueId;
+
+use super::slot::{Claim, Fetched, State};
+
+/// The least wait before a round. With a longer `fetch.wait.max.ms` it is twice that, because a round
+/// can end with a request that finds nothing.
+const PATIENCE_MIN: Duration = Duration::from_millis(200);
+/// Each round that fails to serve a partition makes its next wait eight times as long, up to this often.
+const FAILURES_MAX: u32 = 3;
+/// A longer time between two responses is an outage or a lack of traffic, not a slow connection.
+const GAP_MAX: Duration = Duration::from_secs(5);
+
+/// How a partition with lag has fared in requests since it was last served.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Wait {
+    time: Duration,
+    /// The weight that its leader has returned for other partitions.
+    passed: usize,
+    failures: u32,
+    is_looked_up: bool,
+    role: Option<Role>,
+}
+
+impl Wait {
+    pub(super) fn is_awaited(self) -> bool {
+        self.role == Some(Role::Awaited)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Awaited,
+    Served,
+}
+
+#[derive(Debug, Default)]
+struct Leader {
+    /// The weight that was read since the last plan.
+    read: usize,
+    /// The time since its last response with messages, and between the last two.
+    silence: Duration,
+    gap: Duration,
+    /// During a round, the time since a response was full or has served an awaited partition.
+    round: Option<Duration>,
+}
+
+#[derive(Debug)]
+pub(super) struct Precedence {
+    response: usize,
+    patience: Duration,
+    timeout: Duration,
+    leaders: HashMap<Option<i32>, Leader>,
+}
+
+impl Precedence {
+    pub(super) fn new(response: usize, fetch_wait: Duration, timeout: Duration) -> Self {
+        let patience = PATIENCE_MIN.max(2 * fetch_wait);
+        Self { response, patience, timeout, leaders: HashMap::new() }
+    }
+
+    /// Records what was read since the last plan.
+    pub(super) fn observe(&mut self, claims: &mut [Claim], elapsed: Duration) {
+        self.leaders.values_mut().for_each(|leader| leader.read = 0);
+        for claim in claims.iter() {
+            self.leaders.entry(claim.leader).or_default().read += claim.slot.read.unwrap_or(0);
+        }
+        for leader in self.leaders.values_mut() {
+            leader.round = leader.round.map(|time| time + elapsed);
+            leader.silence += elapsed;
+            if leader.read > 0 {
+                leader.gap = std::mem::take(&mut leader.silence).min(GAP_MAX);
+            }
+            // This ends, because the partitions that fill responses are held one after another.
+            if leader.read >= self.response / 2 {
+                leader.round = leader.round.and(Some(Duration::ZERO));
+            }
+        }
+        for Claim { leader, lag, slot, .. } in claims {
+            let leader = self.leaders.entry(*leader).or_default();
+            if slot.read.is_some() {
+                if slot.wait.is_awaited() {
+                    leader.round = leader.round.and(Some(Duration::ZERO));
+                }
+                slot.wait = Wait { role: leader.round.and(Some(Role::Served)), ..Wait::default() };
+            } else if slot.is_open() && *lag > Some(0) {
+                slot.wait.time += elapsed;
+                slot.wait.passed = slot.wait.passed.saturating_add(leader.read);
+            }
+        }
+    }
+
+    /// Whether full responses explain why the partition has got nothing.
+    pub(super) fn excuses(&self, wait: Wait) -> bool {
+        wait.passed >= self.response && wait.failures == 0
+    }
+
+    pub(super) fn has_round(&self, leader: Option<i32>) -> bool {
+        self.leaders.get(&leader).is_some_and(|leader| leader.round.is_some())
+    }
+
+    /// Returns the overdue partitions whose lag may be an open transaction. Only a lookup shows that.
+    pub(super) fn take_lookups(&self, claims: &mut [Claim]) -> Vec<QueueId> {
+        let mut queues = Vec::new();
+        for claim in claims.iter_mut().filter(|it| it.slot.fetched == Fetched::End) {
+            if self.is_overdue(claim) && !std::mem::replace(&mut claim.slot.wait.is_looked_up, true)
+            {
+                queues.push(claim.queue);
+            }
+        }
+        queues
+    }
+
+    /// Starts and ends rounds, and holds the partitions that they have served. No round starts in the
+    /// plan that ends another, so those partitions return to the requests in between.
+    pub(super) fn enforce(&mut self, claims: &mut [Claim]) {
+        let is_readable = |it: &Claim| it.slot.is_open() && it.slot.fetched != Fetched::End;
+        let mut needed = Vec::new();
+        for claim in claims.iter().filter(|it| it.slot.wait.passed > 0 && is_readable(it)) {
+            let needs_round = match claim.slot.wait.role {
+                Some(role) => role == Role::Awaited,
+                None => self.is_overdue(claim),
+            };
+            if needs_round && !needed.contains(&claim.leader) {
+                needed.push(claim.leader);
+            }
+        }
+        for (id, leader) in &mut self.leaders {
+            leader.round = match leader.round {
+                _ if !needed.contains(id) => None,
+                Some(time) => (time < self.timeout + 2 * leader.gap).then_some(time),
+                None => Some(Duration::ZERO),
+            };
+        }
+        for claim in claims {
+            let wait = claim.slot.wait;
+            let is_left_out = (wait.passed > 0 && wait.failures == 0) || self.is_overdue(claim);
+            match (wait.role, self.has_round(claim.leader)) {
+                (None, true) if is_left_out && is_readable(claim) => {
+                    claim.slot.wait.role = Some(Role::Awaited);
+                }
+                (Some(Role::Served), true) => claim.slot.state = State::Held,
+                (Some(Role::Awaited), false) if claim.slot.is_open() => {
+                    let failures = (wait.failures + 1).min(FAILURES_MAX);
+                    claim.slot.wait = Wait { failures, ..Wait::default() };
+                }
+                (_, false) => claim.slot.wait.role = None,
+                (_, true) => {}
+            }
+        }
+    }
+
+    fn is_overdue(&self, claim: &Claim) -> bool {
+        let Wait { time, passed, failures, .. } = claim.slot.wait;
+        passed >= self.response && time >= self.patience * 8_u32.pow(failures)
+    }
+}
