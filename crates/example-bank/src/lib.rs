@@ -20,6 +20,7 @@ impl<'a> Entry<'a> {
         let amount = str::from_utf8(message.payload().unwrap_or_default())?;
         Ok(Self {
             // Java's producers give each message its own UNIQ_KEY, and keep it if they send again.
+            // Go's batches share one: use `origin_id` for those.
             id: message.origin_id_from("UNIQ_KEY"),
             account: str::from_utf8(message.key().ok_or("the message names no account")?)?,
             cents: amount.parse().map_err(|error| format!("the amount is invalid: {error}"))?,

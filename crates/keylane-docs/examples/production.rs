@@ -7,23 +7,25 @@ use axum::{Router, http::StatusCode, routing::get};
 use deadpool_postgres::{Manager, Pool, tokio_postgres::NoTls};
 use keylane::kafka::{KafkaDeadLetters, KafkaProducer, KafkaSource};
 use keylane::{CircuitBreaker, Consumer, DeadLetterBudget, FailurePolicy, Message, listen};
+use metrics_exporter_prometheus::PrometheusBuilder;
 
-fn row(message: &Message) -> Result<(&str, &str)> {
-    let (id, state) = message.key().zip(message.payload()).context("no key or no payload")?;
-    Ok((str::from_utf8(id)?, str::from_utf8(state)?))
+/// The payload is `[id, state, version]` in JSON.
+fn row(message: &Message) -> Result<(String, String, i64)> {
+    Ok(serde_json::from_slice(message.payload().context("a tombstone")?)?)
 }
 
 async fn store(message: Message, pool: Pool) -> Result<()> {
-    let (id, state) = row(&message)?;
-    let upsert = "INSERT INTO orders VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET state = $2";
-    pool.get().await?.execute(upsert, &[&id, &state]).await?;
+    let (id, state, version) = row(&message)?;
+    let upsert = "INSERT INTO orders VALUES ($1, $2, $3) ON CONFLICT (id)
+        DO UPDATE SET state = $2, version = $3 WHERE orders.version < $3";
+    pool.get().await?.execute(upsert, &[&id, &state, &version]).await?;
     Ok(())
 }
 
 #[tokio::main]
 async fn main() -> Result<()> {
     env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
-    let metrics = metrics_exporter_prometheus::PrometheusBuilder::new().install_recorder()?;
+    let metrics = PrometheusBuilder::new().set_buckets(keylane::BUCKETS)?.install_recorder()?;
     let env = |name: &'static str| std::env::var(name).context(name);
     let pool = Pool::builder(Manager::new(env("DATABASE")?.parse()?, NoTls)).max_size(32);
     let source = KafkaSource::builder(env("KAFKA")?, "billing").subscribe(["orders"]).build()?;
@@ -52,8 +54,8 @@ async fn main() -> Result<()> {
 }
 
 #[test]
-fn an_order_needs_a_key() {
-    let message = Message::new(keylane::QueueId::new("orders", 0), keylane::Offset::ZERO);
-    assert!(row(&message.clone().with_payload("paid")).is_err());
-    assert_eq!(row(&message.with_key("7").with_payload("paid")).unwrap(), ("7", "paid"));
+fn an_order_needs_a_version() {
+    let order = Message::new(keylane::QueueId::new("orders", 0), keylane::Offset::ZERO);
+    let version = |json| row(&order.clone().with_payload(json)).map(|row| row.2).ok();
+    assert_eq!([r#"["7", "paid", 2]"#, r#"["7", "paid"]"#].map(version), [Some(2), None]);
 }

@@ -8,8 +8,8 @@
 mod mark;
 
 mod pull {
-    pub(crate) mod queue {
-        pub(crate) use crate::metadata::note;
+    pub(crate) mod commit {
+        pub(crate) use crate::metadata as format;
     }
 }
 

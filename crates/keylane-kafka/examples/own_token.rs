@@ -24,9 +24,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         .set("security.protocol", "sasl_ssl")
         .oauth_token(move || token_of(&command))
         .build()?;
-    let consumer = Consumer::builder(source).start(listen::each(|message: &Message, _| {
+    let consumer = Consumer::builder(source).start(listen::handler(|message: &Message| {
         println!("{message:?}");
-        Ok(Outcome::Done)
+        Outcome::Done
     }))?;
     let stopper = consumer.stopper();
     ctrlc::set_handler(move || stopper.interrupt())?;

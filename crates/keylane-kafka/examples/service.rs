@@ -9,9 +9,9 @@ use keylane::{BoxError, Consumer, Outcome, listen};
 async fn main() -> Result<(), BoxError> {
     env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     let source = KafkaSource::builder("localhost:9092", "billing").subscribe(["orders"]).build()?;
-    let listener = listen::async_each(|message, _context| async move {
+    let listener = listen::async_handler((), async |message, ()| {
         println!("{message:?}"); // Await your database here.
-        Ok(Outcome::Done)
+        Outcome::Done
     });
     let consumer = Consumer::builder(source).start(listener)?;
     let stopper = consumer.stopper();

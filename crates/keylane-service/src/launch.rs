@@ -324,6 +324,9 @@ impl Running {
             () = signals.next() => log::info!("stopping on a signal, within {:?}", self.stop_timeout),
         }
         let stopper = self.consumer().stopper();
+        if !self.levels {
+            stopper.stop();
+        }
         stopper.interrupt();
         let mut stopped = std::pin::pin!(self.stop_gracefully());
         tokio::select! {

@@ -21,12 +21,12 @@ async fn main() -> Result<(), BoxError> {
     }
 
     let began = tokio::time::Instant::now();
-    let listener = listen::async_each(|message, _context| async move {
+    let listener = listen::async_handler((), async |message, ()| {
         tokio::time::sleep(Duration::from_millis(50)).await; // A database, or another service.
         if message.payload() == Some(b"9999") {
             println!("{} is the last change", message.offset());
         }
-        Ok(Outcome::Done)
+        Outcome::Done
     });
     let consumer =
         Consumer::builder(log.source("changes", "billing")?).start(listener.open_max(2_500))?;

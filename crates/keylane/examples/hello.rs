@@ -5,7 +5,14 @@
 use std::time::Duration;
 
 use keylane::log::{Log, Record};
-use keylane::{BoxError, Consumer, Outcome, listen};
+use keylane::{BoxError, Consumer, Message, listen};
+
+fn print(message: &Message) -> Result<(), BoxError> {
+    let account = str::from_utf8(message.key().unwrap_or_default())?;
+    let change = str::from_utf8(message.payload().unwrap_or_default())?;
+    println!("{account}: {change}");
+    Ok(())
+}
 
 fn main() -> Result<(), BoxError> {
     env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
@@ -18,13 +25,7 @@ fn main() -> Result<(), BoxError> {
     }
 
     let source = log.source("changes", "billing")?;
-    let consumer =
-        Consumer::builder(source).shards(64).start(listen::each(|message, _context| {
-            let account = str::from_utf8(message.key().unwrap_or_default())?;
-            let change = str::from_utf8(message.payload().unwrap_or_default())?;
-            println!("{account}: {change}");
-            Ok(Outcome::Done)
-        }))?;
+    let consumer = Consumer::builder(source).shards(64).start(listen::handler(print))?;
     while consumer.metrics().succeeded < 20 {
         std::thread::sleep(Duration::from_millis(10)); // A service would wait for a signal.
     }

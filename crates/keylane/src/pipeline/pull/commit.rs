@@ -35,7 +35,7 @@ use self::inherited::Trust;
 use super::condition::Condition;
 use super::tracker::Tracker;
 use super::turn::Turn;
-use crate::config::Config;
+use crate::config::{Config, OutOfRange};
 use crate::observer::Event;
 use crate::pipeline::shard::Census;
 use crate::pipeline::shard::retry::Random;
@@ -56,6 +56,8 @@ pub(crate) struct Commits {
     is_split: bool,
     /// The epoch started from a list of tenants, and no commit has replaced it.
     keeps_inherited: bool,
+    /// The finished messages that epochs of this assignment have left uncommitted, and their end.
+    rewound: Option<(u64, Position)>,
     /// Set once a list has been truncated.
     truncation: Option<Condition>,
 }
@@ -92,6 +94,7 @@ impl Commits {
             finished: 0,
             is_split: false,
             keeps_inherited: false,
+            rewound: None,
             truncation: None,
         }
     }
@@ -126,13 +129,16 @@ impl Commits {
         config: &Config,
     ) -> Option<Next> {
         let stored = self.stored(config);
+        // Retention may delete an offset that is held back, which only this policy survives.
+        let may_lag = config.out_of_range == OutOfRange::Earliest;
+        let uncommitted_max = if may_lag { config.span_max } else { 0 };
         let room = Room {
             characters,
             split: None,
             version: config.route_version.unwrap_or(0),
             routing: self.trust.routing(snapshot.epoch, config),
             tenants: config.tenant_version(self.queue),
-            uncommitted_max: self.keeps_inherited.then_some(config.span_max),
+            uncommitted_max: self.keeps_inherited.then_some(uncommitted_max),
             is_withdrawing: self.is_withdrawing(),
         };
         loop {
@@ -213,6 +219,26 @@ impl Commits {
 
     /// The finished messages that the stored commit does not cover.
     pub(crate) fn redelivered(&self, snapshot: &Snapshot<'_>, config: &Config) -> Redelivered {
+        let own = self.redelivered_of_epoch(snapshot, config);
+        let committed = self.committer.acknowledged().map(Position::from);
+        match self.rewound.filter(|(_, end)| committed < Some(*end)) {
+            Some((earlier, _)) => Redelivered::at_most(own.messages + earlier),
+            None => own,
+        }
+    }
+
+    /// The next epoch starts from the stored commit. Returns how many finished messages it repeats
+    /// because that is still the inherited one.
+    pub(crate) fn rewind(&mut self, tracker: &Tracker) -> u64 {
+        let messages = if self.keeps_inherited { tracker.finished() } else { 0 };
+        if messages > 0 {
+            let (earlier, end) = self.rewound.unwrap_or((0, Position::ZERO));
+            self.rewound = Some((earlier + messages, end.max(tracker.position())));
+        }
+        messages
+    }
+
+    fn redelivered_of_epoch(&self, snapshot: &Snapshot<'_>, config: &Config) -> Redelivered {
         if self.keeps_inherited {
             return Redelivered::exactly(snapshot.tracker.finished());
         }

@@ -85,22 +85,49 @@ fn a_stop_with_a_tenant_down_announces_no_redelivery() {
     assert_eq!((report.redelivered, repeats(&script, |it| it.tenants(by_prefix()))), (0, 0));
 }
 
+/// The tenant has recovered. This owner finishes 1,000 of its messages, and reads 100 more.
+fn recover_partly(script: &Script, options: fn(Builder) -> Builder) -> (Consumer, Events) {
+    let builder = Consumer::builder(script.restart()).in_flight_max(100).tenants(by_prefix());
+    script.assign(q(0));
+    let listener = listen::handler(|message| match message.offset().get() {
+        0..2_000 => Outcome::Done,
+        _ => Outcome::TryLater(PATIENCE),
+    });
+    let events = Events::default();
+    let builder = builder.commit_interval(5 * MS).observer(events.clone());
+    let consumer = options(builder).start(listener).unwrap();
+    eventually("its progress", || consumer.metrics().succeeded == 1_000);
+    (consumer, events)
+}
+
+#[test]
+fn a_stop_counts_what_a_pause_has_left_uncommitted() {
+    let script = topic();
+    run_with_outage(&script, by_prefix(), |at| at % 2 == 0, MESSAGES / 2);
+    let (consumer, events) = recover_partly(&script, |it| it);
+    consumer.pause_queue(q(0)).unwrap();
+    events.wait_for("the warning", |it| matches!(it, Event::WillRedeliver { messages: 1_000, .. }));
+    assert_eq!(consumer.stop(PATIENCE).unwrap().redelivered, 1_000);
+    assert_eq!(repeats(&script, |it| it.tenants(by_prefix())), 0);
+}
+
+#[test]
+fn no_offset_is_held_back_if_its_deletion_would_skip_the_backlog() {
+    let script = topic();
+    run_with_outage(&script, by_prefix(), |at| at % 2 == 0, MESSAGES / 2);
+    let (consumer, _) = recover_partly(&script, |it| it.out_of_range(keylane::OutOfRange::Latest));
+    let report = consumer.stop(PATIENCE).unwrap();
+    assert_eq!(script.committed(q(0)), Some(2_000));
+    let repeated = finish(&script, |it| it.tenants(by_prefix())).count(|it| it.0 % 2 == 1) as u64;
+    assert!(report.redelivered_is_bound && report.redelivered >= repeated, "{repeated}: {report}");
+}
+
 #[test]
 fn a_handover_before_the_backlog_is_reread_repeats_no_message_of_the_other_tenants() {
     for ending in ["stop", "graceful stop", "revocation"] {
         let script = topic();
         run_with_outage(&script, by_prefix(), |at| at % 2 == 0, MESSAGES / 2);
-        // The tenant has recovered. This owner finishes 1,000 of its messages, and reads 100 more.
-        let builder = Consumer::builder(script.restart()).in_flight_max(100).tenants(by_prefix());
-        script.assign(q(0));
-        let listener = listen::handler(|message| match message.offset().get() {
-            0..2_000 => Outcome::Done,
-            _ => Outcome::TryLater(PATIENCE),
-        });
-        let events = Events::default();
-        let builder = builder.commit_interval(5 * MS).observer(events.clone());
-        let consumer = builder.start(listener).unwrap();
-        eventually("its progress", || consumer.metrics().succeeded == 1_000);
+        let (consumer, events) = recover_partly(&script, |it| it);
         match ending {
             "revocation" => script.begin_revoke(q(0)),
             "stop" => consumer.stopper().stop(),

@@ -120,6 +120,11 @@ impl Queue {
                 ahead = Ahead::default();
             } else if let Some(statement) = self.unread_statement(turn.config) {
                 (watermark, ahead) = statement;
+                let tracker = self.state.reading().and_then(|it| it.tracker.as_ref());
+                if let Some(messages @ 1..) = tracker.map(|it| self.commits.rewind(it)) {
+                    let (queue, is_bound, option) = (Some(self.id), false, None);
+                    turn.report(Event::WillRedeliver { queue, messages, is_bound, option });
+                }
             }
             self.open_epoch(SeekTo::Position(watermark.into()), ahead.clone(), turn);
             let Some(reading) = self.reading() else { return };
