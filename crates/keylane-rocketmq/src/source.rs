@@ -98,7 +98,7 @@ mod subscriptions;
 ///
 /// Queues are allocated among the members as in Java's client ([`Config::allocation`]), so that a
 /// group may have members of both kinds. A rebalance does not wait for members: only the broker's
-/// locks ([`Source::locks`]) keep a successor from reading while this member's calls still run.
+/// locks keep a successor from reading while this member's calls still run.
 ///
 /// Messages: the key is chosen by [`Config::key`], all properties are headers, the timestamp is the
 /// store time, attempts start at the message's reconsume times. A message that has no `UNIQ_KEY`
