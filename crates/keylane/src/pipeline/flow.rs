@@ -13,6 +13,7 @@ mod letter_budget;
 mod limiter;
 pub(crate) mod permits;
 mod rate;
+pub(crate) mod report;
 pub(crate) mod rules;
 pub(crate) mod tenants;
 

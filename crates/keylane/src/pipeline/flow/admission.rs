@@ -29,6 +29,7 @@ use super::keys::KeyTable;
 use super::letter_budget::LetterBudget;
 use super::limiter::{Limiter, Taken};
 use super::permits::Permits;
+use super::report::Latency;
 use super::rules::Rules;
 use super::tenants::{TenantTable, WorkerLimits};
 use crate::config::{Ceiling, Config, Exhausted, Rate, Rule};
@@ -40,8 +41,7 @@ mod give_up;
 mod holds;
 mod problems;
 
-pub(super) use feedback::Attribution;
-pub(crate) use feedback::{CallReport, Latency, RETRY_AFTER_MAX};
+pub(crate) use feedback::RETRY_AFTER_MAX;
 
 /// A smaller difference between the two clocks is measurement noise.
 const CLOCK_STEP: Duration = Duration::from_millis(5);

@@ -21,9 +21,9 @@ use keylane_source::SourceWaker;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use super::admission::CallReport;
 use super::breaker::Exhaustion;
 use super::permits::Waiter;
+use super::report::CallReport;
 use super::rules::Rules;
 use crate::config::{Config, Effect, Limits, Rate, Rule, Tenants};
 use crate::control::{TenantStatus, TenantUsage};

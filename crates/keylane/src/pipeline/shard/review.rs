@@ -13,8 +13,9 @@ use super::verdict::{Cause, Scope};
 use super::{Call, Shard, Verdict, Verdicts};
 use crate::outcome::TicketId;
 use crate::pipeline::flow::KeyHash;
-use crate::pipeline::flow::admission::{CallReport, Flow};
+use crate::pipeline::flow::admission::Flow;
 use crate::pipeline::flow::breaker::Exhaustion;
+use crate::pipeline::flow::report::CallReport;
 use crate::pipeline::shared::chunk::{Blame, Route, Tag};
 
 /// When a call started and ended, how long each message took, and whether it has timed out.

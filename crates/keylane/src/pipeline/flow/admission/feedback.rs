@@ -1,30 +1,20 @@
 //! Feeds the results of calls to the breaker, the adaptive limit and the table of dead keys.
 
 use std::cmp::Reverse;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-use smallvec::SmallVec;
 
 use super::{Flow, State};
 use crate::config::Adaptive;
-use crate::pipeline::flow::KeyHash;
 use crate::pipeline::flow::adaptive::{AdaptiveLimit, Bounds, Sample};
-use crate::pipeline::flow::breaker::{Breaker, OUTAGE_MIN, Others};
+use crate::pipeline::flow::report::{Attribution, CallReport};
 use crate::pipeline::flow::tenants::Standing;
-use crate::pipeline::shared::chunk::Blame;
-use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
-/// The number of calls in the moving average of the latency.
-const LATENCY_CALLS: u32 = 256;
 /// A shorter cooldown is not worth a timer.
 const COOLDOWN_MIN: Duration = Duration::from_millis(1);
 /// A longer one would delay the first probe.
 const COOLDOWN_MAX: Duration = Duration::from_secs(2);
 /// Until failures are known to follow the load, a run of them must not occupy a small adaptive limit.
 const COOLDOWN_WHILE_GROWING: Duration = Duration::from_millis(50);
-/// The assumed call latency before the first success.
-const LATENCY_GUESS: Duration = Duration::from_millis(50);
 
 /// After an outage of this length, concurrency rises gradually.
 const LONG_OUTAGE: Duration = Duration::from_secs(2);
@@ -35,187 +25,6 @@ const TENANT_PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A service that has named a later time is tried again after this one, in case it is back early.
 pub(crate) const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
-
-/// Whom the consumer's breaker holds responsible for a failed call.
-#[derive(Debug, Clone, Copy)]
-pub(in crate::pipeline::flow) enum Attribution {
-    /// Its keys, unless their messages are suspects.
-    Keys,
-    /// A tenant with its own breaker. It counts as one key, and only its own successes make its
-    /// messages suspects.
-    Tenant(TenantId),
-    /// Its tenant is known to be down, or the call is counted with another tenant's part.
-    Nobody,
-}
-
-/// The moving average of the latency of successful calls.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Latency {
-    mean: Duration,
-    calls: u32,
-}
-
-impl Default for Latency {
-    fn default() -> Self {
-        Self { mean: LATENCY_GUESS, calls: 0 }
-    }
-}
-
-impl Latency {
-    pub(super) fn mean(&self) -> Duration {
-        self.mean
-    }
-
-    /// The time within which calls usually succeed. Zero if a probe would show that about as soon.
-    fn of_healthy_call(&self) -> Duration {
-        if self.mean < OUTAGE_MIN { Duration::ZERO } else { self.mean * 3 / 2 }
-    }
-
-    pub(crate) fn add(&mut self, took: Duration) {
-        self.merge(Self { mean: took, calls: 1 });
-    }
-
-    fn merge(&mut self, newer: Self) {
-        let calls = LATENCY_CALLS.min(self.calls + newer.calls);
-        let sum = self.mean * (calls - newer.calls) + newer.mean * newer.calls;
-        *self = Self { mean: sum.checked_div(calls).unwrap_or(self.mean), calls };
-    }
-}
-
-/// The result of a call or a ticket.
-#[derive(Debug)]
-pub(crate) struct CallReport<'a> {
-    pub(in crate::pipeline::flow) started: Instant,
-    took: Duration,
-    has_timed_out: bool,
-    /// How much longer a healthy call may take.
-    patience: Duration,
-    /// Of the shard's successes since its last report.
-    unreported: Latency,
-    pub(crate) succeeded: SmallVec<[KeyHash; 1]>,
-    pub(crate) failed: SmallVec<[(KeyHash, &'a mut Blame); 1]>,
-    pub(crate) dead_letters: SmallVec<[KeyHash; 1]>,
-    /// Also set if a batch failed as a whole, which says nothing about its keys.
-    pub(crate) error: Option<Arc<str>>,
-    pub(crate) is_postponed: bool,
-    /// The listener has reported that the service is unavailable.
-    pub(crate) is_unavailable: bool,
-    pub(crate) is_throttled: bool,
-    /// The delay that the service has named for an untried message.
-    pub(crate) throttled_for: Option<Duration>,
-    /// It was the first call of one of its messages.
-    pub(crate) has_untried: bool,
-    /// One of its messages had already failed while the service worked.
-    pub(crate) was_suspect: bool,
-    /// It has closed a breaker, which had opened at this time.
-    pub(in crate::pipeline::flow) ends_outage_from: Option<Instant>,
-    /// A message that succeeded had failed before.
-    pub(crate) is_retry: bool,
-    pub(crate) tenant: Option<Tenant>,
-    /// It is one tenant's part of a mixed batch, and another part stands for the call.
-    pub(crate) is_part: bool,
-    /// The successes in the other parts of a mixed batch.
-    pub(crate) other_successes: usize,
-}
-
-impl CallReport<'_> {
-    pub(crate) fn new(
-        started: Instant,
-        took: Duration,
-        has_timed_out: bool,
-        unreported: &mut Latency,
-    ) -> Self {
-        Self {
-            started,
-            took,
-            has_timed_out,
-            patience: Duration::ZERO,
-            unreported: std::mem::take(unreported),
-            succeeded: SmallVec::new(),
-            failed: SmallVec::new(),
-            dead_letters: SmallVec::new(),
-            error: None,
-            is_postponed: false,
-            is_unavailable: false,
-            is_throttled: false,
-            throttled_for: None,
-            has_untried: false,
-            was_suspect: false,
-            ends_outage_from: None,
-            is_retry: false,
-            tenant: None,
-            is_part: false,
-            other_successes: 0,
-        }
-    }
-
-    /// Returns whether the call was skipped or cancelled, which says nothing about the service.
-    pub(in crate::pipeline::flow) fn says_nothing(&self) -> bool {
-        self.succeeded.is_empty() && self.error.is_none() && !self.is_postponed
-    }
-
-    /// Records the call, and returns whether the breaker excuses it.
-    pub(in crate::pipeline::flow) fn record_in(
-        &mut self,
-        breaker: &mut Breaker,
-        attribution: Attribution,
-        running: usize,
-        now: Instant,
-    ) -> bool {
-        let started = self.started;
-        if !self.succeeded.is_empty() {
-            breaker.record_success(self.is_retry, started, now);
-        }
-        let mut keys = SmallVec::<[KeyHash; 1]>::new();
-        for (key, blame) in &mut self.failed {
-            let first_failure = *blame.first_failure.get_or_insert(now);
-            breaker.await_evidence(first_failure);
-            match attribution {
-                Attribution::Keys => {
-                    blame.is_suspect |=
-                        !breaker.excuses(started) && breaker.worked_since(first_failure);
-                    keys.extend((!blame.is_suspect).then_some(*key));
-                }
-                Attribution::Tenant(tenant) => keys.extend((!blame.is_suspect).then_some(tenant)),
-                Attribution::Nobody => {}
-            }
-        }
-        if self.succeeded.is_empty() {
-            breaker.record_failure(
-                &keys,
-                self.error.as_ref(),
-                started,
-                Others { running, patience: self.patience },
-                now,
-            );
-        }
-        breaker.excuses(started)
-    }
-
-    /// Records the call, and returns whether failures are independent of their messages.
-    fn shows_refusals(&self, adaptive: &mut AdaptiveLimit) -> bool {
-        let refusals = adaptive.refusals();
-        if self.succeeded.len() + self.other_successes > 0 {
-            refusals.record_success(self.is_retry && !self.has_untried);
-        } else if self.error.is_none() {
-            return false; // A postponement.
-        } else if !self.is_throttled && !self.has_timed_out {
-            refusals.record_failure(!self.has_untried);
-        }
-        refusals.are_indiscriminate()
-    }
-
-    /// Notes for each failed message whether the service has worked since its previous failure.
-    fn find_witnesses(&mut self, breaker: &mut Breaker, now: Instant) {
-        for (_, blame) in &mut self.failed {
-            let previous = blame.last_failure.replace(now);
-            blame.is_witnessed = previous.is_some_and(|at| breaker.worked_since(at));
-        }
-        if self.is_unavailable {
-            breaker.await_evidence(now);
-        }
-    }
-}
 
 impl Flow {
     /// Records a call, and updates the blame of its failed messages. Returns whether they are excused.
@@ -292,7 +101,7 @@ impl Flow {
         let is_news = succeeded > 0
             || (!report.is_throttled
                 && (report.has_untried || has_refusals || (is_saturated && !report.was_suspect)));
-        let (now, unix, latency) = (state.now, state.unix(), state.latency.mean);
+        let (now, unix, latency) = (state.now, state.unix(), state.latency.mean());
         let is_growing = state.adaptive.as_ref().is_some_and(AdaptiveLimit::is_growing);
         let longest =
             if is_growing && !has_refusals { COOLDOWN_WHILE_GROWING } else { COOLDOWN_MAX };

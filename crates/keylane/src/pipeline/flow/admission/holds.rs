@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use super::{CallReport, Flow, State};
+use super::{Flow, State};
 use crate::control::RELEASE;
 use crate::health::{Problem, ProblemKind};
 use crate::observer::{Event, LONG_HOLD};
 use crate::pipeline::flow::limiter::InferredHold;
+use crate::pipeline::flow::report::CallReport;
 
 impl Flow {
     pub(crate) fn hold_all(&self, delay: Duration, now: Instant) {

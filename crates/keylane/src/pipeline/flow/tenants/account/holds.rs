@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use super::Account;
-use crate::pipeline::flow::admission::CallReport;
 use crate::pipeline::flow::limiter::InferredHold;
+use crate::pipeline::flow::report::CallReport;
 
 impl Account {
     /// Returns the delay if it should be reported.
