@@ -8,8 +8,9 @@
 //! Arguments: `1x256` selects the row of 1 ms and 256 threads. `sweep` measures call times from 0 to
 //! 100 ms at every thread count, and marks each cliff. `chart FILE` draws the README's picture.
 //! `hand` compares with keys hashed into bounded channels by hand, without a source or commits.
-//! `async` and `batches` (of four) change the listener. `flow`, `limit`, `rate`, `tenants` and `half` add
-//! [options](Extra), and `options` compares each of them with the defaults. `once` makes single runs.
+//! `async` and `batches` (of four) change the listener. `flow`, `limit`, `rate`, `tenants` and `half`
+//! add [options](Extra), and `options` compares each of them with the defaults. `once` makes single
+//! runs.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
 #[path = "threads/chart.rs"]

@@ -32,7 +32,7 @@ pub struct Model {
 }
 
 /// All of them.
-pub const MODELS: [Model; 21] = [
+pub const MODELS: [Model; 24] = [
     Model {
         name: "tracker",
         what: "the watermark passes no message whose listener's work is not seen",
@@ -137,6 +137,27 @@ pub const MODELS: [Model; 21] = [
         faults: &["skip_second_look_for_grant"],
         preemptions: None,
         run: futures::permit,
+    },
+    Model {
+        name: "bypass",
+        what: "a limit holds, and no waiter is forgotten, while the bypass closes and opens",
+        faults: &["leave_bypass_silently", "reopen_whole_limit"],
+        preemptions: Some(4),
+        run: crate::pipeline::flow::transitions::bypass,
+    },
+    Model {
+        name: "lower",
+        what: "a lower limit counts a permit that is taken from the bypass meanwhile",
+        faults: &["count_before_closing"],
+        preemptions: None,
+        run: crate::pipeline::flow::transitions::lower,
+    },
+    Model {
+        name: "lease",
+        what: "each token is charged once, although its lease is renewed meanwhile",
+        faults: &["return_to_next_lease"],
+        preemptions: None,
+        run: crate::pipeline::flow::transitions::lease,
     },
     Model {
         name: "steal",

@@ -39,7 +39,8 @@ pub(crate) enum Task {
     GroupMember(crate::peers::GroupMemberFlags),
 }
 
-/// Compares per-key, per-partition and no ordering with hand-written channels, and writes a report with charts
+/// Compares per-key, per-partition and no ordering with hand-written channels, and writes a report with
+/// charts
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_STATUS)]
 pub(crate) struct CompareFlags {

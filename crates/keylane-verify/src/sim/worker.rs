@@ -350,7 +350,7 @@ impl Hands {
             Self::Pool { task, .. } => {
                 let Some(task) = task else { return Next::Shutdown };
                 let Running { cell, worker, .. } = &mut **task;
-                worker.next_call(cell, cell, |_, _| ()).0
+                worker.next_call(cell, cell, |_, _, _| ()).0
             }
         }
     }

@@ -9,6 +9,7 @@ mod dead_keys;
 pub(crate) mod evidence;
 mod hold;
 mod keys;
+mod lease;
 mod letter_budget;
 mod limiter;
 pub(crate) mod permits;

@@ -17,6 +17,7 @@ use crate::support::{Kind, Latch, Log, MS, Rig, SECOND, Step, by_number, eventua
 
 mod breaker;
 mod letter_budget;
+mod many_threads;
 mod outcomes;
 mod shared_calls;
 

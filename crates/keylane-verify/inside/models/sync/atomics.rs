@@ -54,8 +54,19 @@ macro_rules! atomics {
 atomics! {
     AtomicBool(bool): swap;
     AtomicU8(u8): fetch_max, fetch_or, swap;
-    AtomicU64(u64): fetch_add, fetch_min, fetch_or;
+    AtomicU64(u64): fetch_add, fetch_min, fetch_or, fetch_sub, swap;
     AtomicUsize(usize): fetch_add, fetch_or, fetch_sub;
+}
+
+impl AtomicU64 {
+    pub(crate) fn fetch_update(
+        &self,
+        set: Ordering,
+        fetch: Ordering,
+        change: impl FnMut(u64) -> Option<u64>,
+    ) -> Result<u64, u64> {
+        ordered(set, || self.0.fetch_update(set, fetch, change))
+    }
 }
 
 macro_rules! compare_exchange {

@@ -133,10 +133,10 @@ impl ShardCell {
         self.parker().is_some_and(Parker::is_parked)
     }
 
-    /// Unparks the shard's own thread. If that is in a call, no other thread takes over.
+    /// Unparks the shard's own thread after a send. If that is in a call, no other thread takes over.
     pub(crate) fn unpark(&self) {
         if let Some(parker) = self.parker() {
-            parker.unpark();
+            parker.unpark_for_chunk();
         }
     }
 

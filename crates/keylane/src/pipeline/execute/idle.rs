@@ -8,7 +8,8 @@
 //! | a shard [offers work](super::steal) | queues the offer, then claims a listed thread | marks itself parked, then joins the list |
 //! | a chunk in concurrent mode's shared channel | sends, then claims a listed thread | marks itself parked, joins the list, then checks the channel |
 //!
-//! In each row, the side that comes second sees the other, so no wake-up is lost.
+//! In each row, the side that comes second sees the other, so no wake-up is lost. A thread that waits
+//! for a permit may [ignore chunks](Parker::nap) for a short time.
 //!
 //! A thread that is woken for an offer is a *searcher* until it starts a call or runs out of offers.
 //! The number of searchers is bounded. When CPU time is short, a searcher waits long for a core, and

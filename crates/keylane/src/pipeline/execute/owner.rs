@@ -57,10 +57,12 @@ impl Owner {
     }
 
     /// The thread starts a call that is expected to take `typical`. Returns whether it is long from its
-    /// start, which it is unless the cores are saturated.
-    pub(super) fn enter_slow_call(&self, typical: Duration, now: Instant) -> bool {
+    /// start, which it is unless the cores are saturated or its permit has a `turn` left: a stealer
+    /// would then find no core or no permit.
+    pub(super) fn enter_slow_call(&self, typical: Duration, turn: Duration, now: Instant) -> bool {
         let saturated = self.idle.as_ref().map(|idle| idle.saturation().remaining(now));
-        let after = saturated.unwrap_or_default().min((typical * TYPICAL_CALLS).max(LONG));
+        let after =
+            saturated.unwrap_or_default().max(turn).min((typical * TYPICAL_CALLS).max(LONG));
         let long_from = if after.is_zero() { 0 } else { self.nanos(now + after) };
         // `SeqCst` against the router, which sends and then reads this.
         self.long_from.store(long_from, Ordering::SeqCst);

@@ -1,5 +1,6 @@
 //! Parks and unparks one shard thread. [`idle`](super::idle) states the wake-up protocol.
 
+use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use crate::sync::{AtomicU8, Blocker, Ordering};
@@ -15,12 +16,17 @@ const CLAIMED: u8 = 4;
 /// A thread's parking state. Unparking a running thread costs one atomic operation.
 pub(crate) struct Parker {
     state: AtomicU8,
+    is_napping: AtomicBool,
     blocker: Blocker,
 }
 
 impl Parker {
     pub(crate) fn new() -> Self {
-        Self { state: AtomicU8::new(RUNNING), blocker: Blocker::default() }
+        Self {
+            state: AtomicU8::new(RUNNING),
+            is_napping: false.into(),
+            blocker: Blocker::default(),
+        }
     }
 
     /// Called by the thread before it first parks.
@@ -32,6 +38,13 @@ impl Parker {
     pub(crate) fn unpark(&self) {
         if self.state.fetch_or(NOTIFIED, Ordering::SeqCst) == PARKED {
             self.wake();
+        }
+    }
+
+    /// Like [`unpark`](Self::unpark), after a send. It does not end a [nap](Self::nap).
+    pub(super) fn unpark_for_chunk(&self) {
+        if !self.is_napping.load(Ordering::SeqCst) {
+            self.unpark();
         }
     }
 
@@ -74,6 +87,14 @@ impl Parker {
     pub(super) fn block(&self, deadline: Option<Instant>) {
         // A listener may park and unpark this thread too, so only the state counts.
         while !self.is_woken() && self.blocker.block(deadline) {}
+    }
+
+    /// Blocks, and ignores chunks. The thread checks its channel afterwards, so a sender that has seen
+    /// the flag loses no wake-up.
+    pub(super) fn nap(&self, deadline: Instant) {
+        self.is_napping.store(true, Ordering::SeqCst);
+        self.block(Some(deadline));
+        self.is_napping.store(false, Ordering::SeqCst);
     }
 
     /// Returns whether the thread was claimed.

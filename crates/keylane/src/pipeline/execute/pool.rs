@@ -83,7 +83,7 @@ impl Task {
         let Some(worker) = slot.as_mut() else { return };
         let end = self.shared.clock.now() + self.slice;
         loop {
-            match worker.next_call(cell, cell, |_, _| ()).0 {
+            match worker.next_call(cell, cell, |_, _, _| ()).0 {
                 Next::Call => {
                     worker.call(cell);
                     let now = self.shared.clock.now();

@@ -87,7 +87,9 @@ impl Stealer {
 
     fn find_call(&mut self, worker: &mut Worker) -> Next {
         let last_victim = self.victim.take();
-        if self.slow_call.take().is_some_and(|call| self.balance(worker, call)) {
+        // Another shard would have to wait for a permit, and this one would lose its turn.
+        let slow_call = self.slow_call.take().filter(|call| worker.turn() <= *call);
+        if slow_call.is_some_and(|call| self.balance(worker, call)) {
             return Next::Call;
         }
         let home = &self.cells[self.home];
@@ -206,8 +208,9 @@ pub(super) fn start_call(
     if is_home {
         home.clear_notification();
     }
-    let (next, remaining) =
-        worker.next_call(cell, home, |shard, now| enter_call(shard, cell, home, is_home, now));
+    let (next, remaining) = worker.next_call(cell, home, |shard, now, turn| {
+        enter_call(shard, cell, home, is_home, turn, now)
+    });
     let Some(Remaining { slow_call, is_urgent, has_work, due }) = remaining.flatten() else {
         return (next, None);
     };
@@ -229,6 +232,7 @@ fn enter_call(
     cell: &ShardCell,
     home: &ShardCell,
     is_home: bool,
+    turn: Duration,
     now: Instant,
 ) -> Option<Remaining> {
     let owner = home.owner()?;
@@ -246,7 +250,7 @@ fn enter_call(
     if let Some(victim) = cell.owner().filter(|_| call >= HANGS || !is_home) {
         victim.set_waiting_since(shard.waiting_since(cell.waiting()));
     }
-    let is_long = owner.enter_slow_call(call, now);
+    let is_long = owner.enter_slow_call(call, turn, now);
     // An offer can be left to the source thread only if that watches the shard.
     let is_urgent = is_long || !is_home || !owner.is_watched();
     let has_work = || is_urgent && shard.has_work(now, Some(now));

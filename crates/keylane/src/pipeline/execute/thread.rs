@@ -20,6 +20,10 @@ const YIELDS: usize = 6;
 /// add latency, because a thread that yields to other programs runs again late.
 const DENSE: (u32, Duration) = (3, Duration::from_millis(1));
 
+/// A thread that waits for a permit ignores new chunks for this many turns, if a turn is at least this
+/// long. It could not run them, and each would wake it.
+const NAP: (u32, Duration) = (4, Duration::from_millis(5));
+
 /// How a thread shares work with the others.
 pub(crate) enum Sharing {
     /// It runs only its own shard, which is pinned or spawns async tasks.
@@ -37,13 +41,23 @@ pub(crate) struct ShardThread {
     worker: Worker,
     /// The number of short parks in a row.
     short_parks: u32,
+    /// Set by the first nap after a call. Calls may hang, and only messages inside the shard can be
+    /// parked.
+    naps_until: Option<Instant>,
 }
 
 impl ShardThread {
     /// `None` for a shard that has no thread of its own.
     pub(crate) fn new(home: Arc<ShardCell>, sharing: Sharing, worker: Worker) -> Option<Self> {
         let RunsOn::Thread { parker, .. } = &home.runs_on else { return None };
-        Some(Self { parker: Arc::clone(parker), home, sharing, worker, short_parks: 0 })
+        Some(Self {
+            parker: Arc::clone(parker),
+            home,
+            sharing,
+            worker,
+            short_parks: 0,
+            naps_until: None,
+        })
     }
 
     /// The shard that this thread owns.
@@ -76,6 +90,7 @@ impl ShardThread {
 
     /// Runs the call that [`next_call`](Self::next_call) has started.
     pub(crate) fn call(&mut self) {
+        self.naps_until = None;
         let (worker, cell) = self.current();
         worker.call(cell);
     }
@@ -96,9 +111,14 @@ impl ShardThread {
     }
 
     fn park(&mut self, deadline: Option<Instant>) {
-        self.begin_park();
         let clock = self.worker.shared.clock;
         let began = clock.now();
+        if let Some(end) = self.end_of_nap(began) {
+            self.become_idle();
+            self.parker.nap(deadline.map_or(end, |deadline| deadline.min(end)));
+            return self.end_park();
+        }
+        self.begin_park();
         // A yield beside an async runtime's busy workers would cost a whole time slice.
         let yields = if self.short_parks < DENSE.0 || self.worker.is_async() { 0 } else { YIELDS };
         for _ in 0..yields {
@@ -113,18 +133,35 @@ impl ShardThread {
         self.short_parks = if is_short { self.short_parks.saturating_add(1) } else { 0 };
     }
 
+    /// `None` unless the shard is queued for a permit that should come soon.
+    fn end_of_nap(&mut self, now: Instant) -> Option<Instant> {
+        let turn = self.worker.permits()?.turn();
+        if turn < NAP.1
+            || self.home.owner().is_none()
+            || !self.home.shard.lock().driver.needs_permit
+        {
+            return None;
+        }
+        Some(*self.naps_until.get_or_insert(now + turn * NAP.0)).filter(|end| now < *end)
+    }
+
     pub(crate) fn begin_park(&self) {
-        self.parker.begin_park();
+        self.become_idle();
         if self.worker.leaves_channel {
             return;
         }
+        if self.home.has_chunks() {
+            self.parker.unpark();
+        }
+    }
+
+    fn become_idle(&self) {
+        self.parker.begin_park();
         match &self.sharing {
+            _ if self.worker.leaves_channel => {}
             Sharing::Stealing(stealer) if self.worker.has_listener() => stealer.become_idle(),
             Sharing::Channel(idle) => idle.join(self.home.index),
             Sharing::Stealing(_) | Sharing::None => {}
-        }
-        if self.home.has_chunks() {
-            self.parker.unpark();
         }
     }
 

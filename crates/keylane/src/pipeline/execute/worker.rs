@@ -6,13 +6,14 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use super::cell::{Hook, ShardCell};
+use super::cell::{Hook, RunsOn, ShardCell};
+use super::held_permit::HeldPermit;
 use super::task::AsyncTask;
 use crate::listener::{Env, Factory, Work};
 use crate::observer::Event;
-use crate::pipeline::flow::permits::{Permit, Permits};
+use crate::pipeline::flow::permits::Permits;
 use crate::pipeline::flow::tenants::TenantTable;
 use crate::pipeline::shard::{self, Call, Driver, Shard, Verdicts};
 use crate::pipeline::shared::Shared;
@@ -47,7 +48,7 @@ pub(crate) struct Worker {
     verdicts: Verdicts,
     out: Effects,
     /// The permit of the current call, if calls are limited.
-    permit: Option<Arc<Permit>>,
+    permit: Option<HeldPermit>,
     /// The last attempt to start a call was denied a permit at a shard that [shares its
     /// channel](Self::shares_channel). The thread then takes no more messages: no other thread could
     /// run them.
@@ -70,12 +71,13 @@ impl Worker {
     }
 
     /// Takes chunks from a shard's channel, and starts its next call. `home` is the shard that this
-    /// worker belongs to. If a call starts, `started` runs before the shard is unlocked.
+    /// worker belongs to. If a call starts, `started` runs before the shard is unlocked, with the
+    /// time and the rest of the permit's [turn](HeldPermit::turn_left).
     pub(crate) fn next_call<T>(
         &mut self,
         cell: &Arc<ShardCell>,
         home: &Arc<ShardCell>,
-        started: impl FnOnce(&Shard, Instant) -> T,
+        started: impl FnOnce(&Shard, Instant, Duration) -> T,
     ) -> (Next, Option<T>) {
         if Arc::ptr_eq(cell, home) {
             self.make_listener(home);
@@ -86,6 +88,13 @@ impl Worker {
         // are seen.
         let gate = self.shared.gate.state();
         let now = self.shared.clock.now();
+        self.permit.take_if(|permit| !permit.may_start(cell.index, now));
+        if self.permit.is_some()
+            && shard.driver.needs_permit
+            && let Some(permits) = &self.factory.permits
+        {
+            permits.withdraw(cell.index); // A stealer has queued it, and a grant would stay unused.
+        }
         shard.driver = Driver::default();
         let cuts = shard.cuts();
         let next = loop {
@@ -107,9 +116,11 @@ impl Worker {
             }
         };
         if let Some(permits) = self.factory.permits.as_ref().filter(|_| next != Next::Call) {
+            self.permit = None;
             self.rest(permits, cell, &mut shard, next, now);
         }
-        let seen = (next == Next::Call).then(|| started(&shard, now));
+        let turn = self.permit.as_ref().map_or(Duration::ZERO, |permit| permit.turn_left(now));
+        let seen = (next == Next::Call).then(|| started(&shard, now, turn));
         let has_cut = shard.cuts() > cuts;
         drop(shard);
         self.carry_out(cell);
@@ -156,20 +167,23 @@ impl Worker {
         let wanted_max = if self.factory.futures.is_some() { WANTED_MAX } else { 1 };
         let (mut permit, mut is_denied) = (None, false);
         let next = shard.next_call_if(now, &mut self.call, &mut self.out, |demand| {
-            permit = permits.acquire(cell.index, demand.min(wanted_max), cell);
+            let kept = self.permit.take().filter(|permit| permit.shared().renew());
+            permit =
+                kept.or_else(|| HeldPermit::acquire(permits, cell, demand.min(wanted_max), now));
             is_denied = permit.is_none();
             !is_denied
         });
         shard.driver.needs_permit = is_denied;
         self.leaves_channel = is_denied && self.shares_channel(cell);
-        self.permit = permit.filter(|_| next == shard::Next::Call).map(Arc::new);
+        self.permit = permit.filter(|_| next == shard::Next::Call);
         next
     }
 
     /// Hands the call to the async runtime, where futures handle them; returns whether they do.
     pub(crate) fn begin_future(&mut self, cell: &Arc<ShardCell>) -> bool {
         let Some(futures) = &self.factory.futures else { return false };
-        let permit = self.permit.take().and_then(Arc::into_inner).expect("the call has a permit");
+        let permit =
+            self.permit.take().and_then(HeldPermit::into_permit).expect("the call has a permit");
         let call = std::mem::take(&mut self.call);
         futures.spawn(AsyncTask::new(cell, &self.shared, call, permit, &self.factory));
         true
@@ -188,7 +202,8 @@ impl Worker {
                 // counts.
                 return self.verdicts.return_from(&self.call, from);
             };
-            let (permit, flow) = (self.permit.as_ref(), self.factory.flow.as_deref());
+            let (permit, flow) =
+                (self.permit.as_ref().map(HeldPermit::shared), self.factory.flow.as_deref());
             let env = Env { cell, shared: &self.shared, permit, flow };
             let (call, verdicts) = (&self.call, &mut self.verdicts);
             let run = || listener.run(call, from..end, env, verdicts);
@@ -215,13 +230,20 @@ impl Worker {
     /// Does what follows from a call's end.
     pub(crate) fn follow_up(&mut self, cell: &Arc<ShardCell>) {
         self.carry_out(cell);
-        self.permit = None;
+        // A pool's task may yield its thread next, and a listener's factory may take long.
+        let continues = matches!(cell.runs_on, RunsOn::Thread { .. }) && self.listener.is_some();
+        self.permit.take_if(|permit| !continues || permit.turn().is_zero());
         self.shared.signals.settled();
     }
 
     /// Does what a step of the shard asks for. Not to be called under the shard's mutex.
     fn carry_out(&mut self, cell: &Arc<ShardCell>) {
         self.shared.carry_out(cell, &mut self.out);
+    }
+
+    /// Between two calls: the length of a turn, if it has kept its permit.
+    pub(super) fn turn(&self) -> Duration {
+        self.permit.as_ref().map_or(Duration::ZERO, HeldPermit::turn)
     }
 
     pub(super) fn permits(&self) -> Option<&Arc<Permits>> {
@@ -283,6 +305,7 @@ impl Worker {
             let mut shard = cell.shard.lock();
             let Some(queue) = shard.next_revoked() else { return shard };
             drop(shard);
+            self.permit = None;
             self.hook(home, "on_revoked", |listener| listener.on_revoked(queue));
         }
     }

@@ -8,8 +8,7 @@
 //! So a shard waits for all of them in one fair queue. Time is an argument; the source thread calls
 //! [`Flow::tick`] when something is due. Lock order: shard → flow → permits.
 //!
-//! While none of these inputs applies, calls are *unmetered*: admission and the report of a success
-//! only read a flag.
+//! A successful call under limits that do not bind [takes neither lock](calls).
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -19,16 +18,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use keylane_source::SourceWaker;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::adaptive::{AdaptiveLimit, Bounds, Demand};
 use super::breaker::Breaker;
 use super::evidence::RunningCall;
 use super::hold::Releases;
 use super::keys::KeyTable;
+use super::lease::{Lent, Spare, TokenLease};
 use super::letter_budget::LetterBudget;
-use super::limiter::{Limiter, Taken};
-use super::permits::Permits;
+use super::limiter::Limiter;
+use super::permits::{Permits, Shares};
 use super::report::Latency;
 use super::rules::Rules;
 use super::tenants::{TenantTable, WorkerLimits};
@@ -36,6 +36,7 @@ use crate::config::{Ceiling, Config, Exhausted, Rate, Rule};
 use crate::metrics::FlowMetrics;
 use crate::observer::Event;
 
+mod calls;
 mod feedback;
 mod give_up;
 mod holds;
@@ -63,6 +64,7 @@ pub(crate) struct Flow {
     batch_max: usize,
     waker: SourceWaker,
     published: Published,
+    lease: TokenLease,
     state: Mutex<State>,
 }
 
@@ -90,14 +92,6 @@ pub(crate) struct View {
     pub(crate) releases: Releases,
 }
 
-/// The right to start one call.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Admission {
-    pub(crate) messages: usize,
-    pub(crate) is_probe: bool,
-    is_metered: bool,
-}
-
 struct State {
     /// The latest time that any thread has passed in.
     now: Instant,
@@ -109,6 +103,9 @@ struct State {
     /// Without the option, it exists only while the service recovers from an outage.
     adaptive: Option<AdaptiveLimit>,
     limiter: Limiter,
+    /// What the next lease gets, and the current one.
+    spare: Spare,
+    lent: Option<Lent>,
     limits_keys: bool,
     key_rate_changes: u64,
     rules: Arc<Rules>,
@@ -154,6 +151,8 @@ impl Flow {
             has_tickets: false,
             adaptive: options.adaptive.map(|it| AdaptiveLimit::new(bounds(it.initial), true, now)),
             limiter,
+            spare: Spare::None,
+            lent: None,
             limits_keys: options.key_rate_limit.is_some(),
             key_rate_changes: 0,
             rules: Arc::default(),
@@ -185,6 +184,7 @@ impl Flow {
             hide_keys: config.hide_keys,
             waker,
             published: Published::default(),
+            lease: TokenLease::new(now),
             state: Mutex::new(state),
         };
         flow.set_rules(config.rules.clone().unwrap_or_default(), now);
@@ -212,45 +212,6 @@ impl Flow {
     /// Returns whether successful calls have to be [recorded](Self::record).
     pub(crate) fn wants_successes(&self) -> bool {
         self.published.wants_successes.load(Ordering::SeqCst)
-    }
-
-    /// Admits a call of up to `messages` if `acquire` gets or renews a permit for calls of the size
-    /// that it is given.
-    pub(crate) fn admit(
-        &self,
-        messages: usize,
-        now: Instant,
-        acquire: impl FnOnce(usize) -> bool,
-    ) -> Option<Admission> {
-        if !self.is_metered() {
-            let is_acquired = acquire(messages);
-            if !is_acquired && self.is_metered() {
-                self.update(now, |_| ()); // The shard may be waiting for a token or a probe.
-            }
-            return is_acquired.then_some(Admission {
-                messages,
-                is_probe: false,
-                is_metered: false,
-            });
-        }
-        self.update(now, |state| {
-            self.apply_limits(state);
-            let messages = messages.min(self.batch_max);
-            if !acquire(messages) {
-                return None;
-            }
-            let Taken { messages, is_probe } = state.limiter.take(messages, state.now);
-            Some(Admission { messages, is_probe, is_metered: true })
-        })
-    }
-
-    /// Takes back what a call of `used` messages left of its admission.
-    pub(crate) fn refund(&self, admission: Admission, used: usize, now: Instant) {
-        if used >= admission.messages || !admission.is_metered {
-            return;
-        }
-        let taken = Taken { messages: admission.messages, is_probe: admission.is_probe };
-        self.update(now, |state| state.limiter.refund(taken, used, state.now));
     }
 
     pub(crate) fn set_concurrency_limit(&self, limit: Option<usize>, now: Instant) {
@@ -305,7 +266,7 @@ impl Flow {
     /// Does what is due. `is_idle`: no message is in flight. Returns the events to report.
     pub(crate) fn tick(&self, now: Instant, unix: Duration, is_idle: bool) -> Vec<Event> {
         let state = &mut *self.state.lock();
-        state.advance(now);
+        state.advance(&self.lease, now);
         if state.unix().abs_diff(unix) > CLOCK_STEP {
             state.wall_clock = (now, unix);
         }
@@ -313,6 +274,7 @@ impl Flow {
             breaker.reset(state.now);
         }
         state.due = self.apply_limits(state);
+        state.lent = self.lease.begin(state.spare, state.now);
         let of_tenants = self.tenants.as_ref().map(|tenants| tenants.tick(now));
         self.publish(state);
         let mut events = std::mem::take(&mut state.events);
@@ -373,10 +335,19 @@ impl Flow {
 
     /// Applies a change and its consequences.
     fn update<T>(&self, now: Instant, change: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.state.lock();
-        state.advance(now);
+        self.update_locked(self.state.lock(), now, change)
+    }
+
+    fn update_locked<T>(
+        &self,
+        mut state: MutexGuard<'_, State>,
+        now: Instant,
+        change: impl FnOnce(&mut State) -> T,
+    ) -> T {
+        state.advance(&self.lease, now);
         let result = change(&mut state);
         let due = self.apply_limits(&mut state);
+        state.lent = self.lease.begin(state.spare, state.now);
         let has_news = self.publish(&mut state) || !state.events.is_empty();
         let due = if has_news { Some(state.now) } else { due };
         if due.is_some_and(|due| state.due.is_none_or(|planned| due < planned)) {
@@ -399,20 +370,28 @@ impl Flow {
         let now = state.now;
         let is_limited = state.is_limited();
         let is_metered = is_limited || !state.cooldowns.is_empty();
-        let wants_successes = state.limiter.needs_successes();
+        let is_steady =
+            state.adaptive.is_none() && state.cooldowns.is_empty() && !state.is_throttled;
+        state.spare = if is_steady { state.limiter.spare(now) } else { Spare::None };
+        let is_scarce = state.spare == Spare::None;
+        let wants_successes = is_scarce || state.limiter.needs_successes();
         // Before the permits change: a shard that they deny checks the flag again.
         set(&self.published.is_metered, is_metered);
         set(&self.published.is_limited, is_limited);
-        set(&self.published.wants_successes, is_metered || wants_successes);
+        set(&self.published.wants_successes, wants_successes);
         let limits = self.limits(state).unwrap_or(WorkerLimits::all(usize::MAX));
         self.tenants.iter().for_each(|tenants| tenants.set_limits(limits));
         // Threads cannot exceed their own number.
-        let is_enforced = is_metered || self.ceiling.option != "shards";
+        let has_threads = self.ceiling.option == "shards";
+        let is_enforced = is_metered || !has_threads;
         let limit = if is_enforced { limits.total } else { usize::MAX };
         let limit = limit.saturating_sub(state.cooldowns.len());
-        let tokens = state.limiter.tokens(now).unwrap_or(usize::MAX);
-        let (probe_at, quota) = (state.limiter.probe_at(), state.limiter.room(now));
-        let queue = self.permits.set_limits(limit, quota);
+        let tokens = state.limiter.tokens(now).filter(|_| is_scarce).unwrap_or(usize::MAX);
+        let probe_at = state.limiter.probe_at();
+        let quota = if is_scarce { state.limiter.room(now) } else { usize::MAX };
+        // An async task needs no bypass: it renews its permit without a lock.
+        let shares = if has_threads && !is_scarce { Shares::Loose } else { Shares::Strict };
+        let queue = self.permits.set_limits(limit, quota, shares);
         state.is_throttled = queue.has_waiters && tokens <= queue.granted;
         state.lacks_permits = queue.has_waiters && quota > queue.granted;
         let is_waiting = queue.has_waiters
@@ -463,11 +442,16 @@ impl State {
             || self.limiter.is_limited(self.now)
     }
 
-    fn advance(&mut self, now: Instant) {
+    /// Moves to this time, and charges the bucket for the lease.
+    fn advance(&mut self, lease: &TokenLease, now: Instant) {
         if self.is_throttled {
             self.metrics.throttled += now.saturating_duration_since(self.now);
         }
         self.now = self.now.max(now);
+        if let Some(lent) = self.lent.take() {
+            let (used, by) = lease.end(lent, self.now);
+            self.limiter.take_tokens(used, by);
+        }
         while self.cooldowns.peek().is_some_and(|until| until.0 <= self.now) {
             self.cooldowns.pop();
         }

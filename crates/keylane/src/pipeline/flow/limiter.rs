@@ -10,6 +10,7 @@ use super::agreement::Agreement;
 use super::breaker::Breaker;
 use super::evidence::Evidence;
 use super::hold::Hold;
+use super::lease::Spare;
 use super::rate::RateLimit;
 use crate::config::{CircuitBreaker, Rate};
 
@@ -39,9 +40,13 @@ pub(super) enum InferredHold {
 impl Limiter {
     /// How many calls may start.
     pub(super) fn room(&self, now: Instant) -> usize {
+        self.quota(now).min(self.tokens(now).unwrap_or(usize::MAX))
+    }
+
+    /// The same, apart from the rate.
+    fn quota(&self, now: Instant) -> usize {
         let quotas = [
             self.held_until(now).map(|_| 0),
-            self.tokens(now),
             self.agreement.quota(now).map(|(calls, _)| calls),
             self.probe_at().map(|at| usize::from(at <= now)),
         ];
@@ -50,6 +55,27 @@ impl Limiter {
 
     pub(super) fn is_limited(&self, now: Instant) -> bool {
         self.rate.is_some() || self.room(now) < usize::MAX
+    }
+
+    /// The messages that may start without being [taken](Self::take) one call at a time.
+    pub(super) fn spare(&self, now: Instant) -> Spare {
+        match self.rate() {
+            _ if self.quota(now) < usize::MAX => Spare::None,
+            Some(rate) => rate.spare(now).map_or(Spare::None, Spare::Tokens),
+            None => Spare::Unlimited,
+        }
+    }
+
+    pub(super) fn take_tokens(&mut self, messages: usize, at: Instant) {
+        if let Some(rate) = &mut self.rate {
+            rate.take(messages, at);
+        }
+    }
+
+    pub(super) fn refund_tokens(&mut self, messages: usize) {
+        if let Some(rate) = &mut self.rate {
+            rate.refund(messages);
+        }
     }
 
     /// Starts a call of up to `messages`.
@@ -71,9 +97,7 @@ impl Limiter {
     /// Takes back what a call of `used` messages has left. An empty call did not start.
     pub(super) fn refund(&mut self, taken: Taken, used: usize, now: Instant) {
         debug_assert!(used <= taken.messages, "{used} messages exceed {taken:?}");
-        if let Some(rate) = &mut self.rate {
-            rate.refund(taken.messages - used);
-        }
+        self.refund_tokens(taken.messages - used);
         if used == 0 {
             self.agreement.cancel_call(now);
             if let Some(breaker) = self.breaker_mut().filter(|_| taken.is_probe) {

@@ -1,23 +1,45 @@
 //! Limits the number of concurrent calls across all shards.
 //!
-//! A thread holds a permit for one call, a ticket until it is settled, and an async task for as many
-//! calls as it runs in a row. Shards that want more than there is converge on equal shares.
+//! A thread holds a permit for one call or turn, a ticket until it is settled, and an async task for as
+//! many calls as it runs in a row. Shards that want more than there is converge on equal shares.
 //!
 //! Invariants:
 //!
 //! 1. *No permit is free while a shard waits*, unless the quota is used up. A released permit is granted
 //!    to the waiting shard that holds the fewest, and that shard is woken.
 //! 2. *A woken shard acquires its grants or withdraws*, which passes them on.
-//! 3. *The bypass is open only while there is no limit, no quota, no waiter and no grant.* A permit is
-//!    then counted in one atomic, without the lock.
+//! 3. *The [bypass] is open only while there is no quota, no waiter and no grant.* Its allowance is the
+//!    limit less the permits that were taken under the lock, and each change under the lock closes it
+//!    first. So a release either precedes the closing and is counted, or sees it and takes the lock.
+//!
+//! The models `permit`, `bypass` and `lower` in `keylane-verify` check this with loom.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use smallvec::SmallVec;
 
-use crate::sync::Mutex;
+use self::bypass::Bypass;
+use crate::sync::{Mutex, MutexGuard};
+
+mod bypass;
+
+/// A turn lasts this long for each permit. All permits together then change hands at most 10,000 times
+/// per second, and a shard waits this much longer for each one ahead of it.
+const TURN_PER_PERMIT: Duration = Duration::from_micros(100);
+const TURN_MAX: Duration = Duration::from_millis(50);
+
+/// How strictly permits are divided among the shards. The limit is exact in both cases.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Shares {
+    /// Each permit is counted for its shard.
+    #[default]
+    Strict,
+    /// Free permits come from the bypass, and contested ones are kept for a [turn](Permit::turn).
+    Loose,
+}
 
 /// A shard that can wait for permits.
 pub(crate) trait Waiter: Send + Sync + 'static {
@@ -32,11 +54,10 @@ pub(crate) struct Permits {
     fair_share: AtomicUsize,
     is_over_limit: AtomicBool,
     has_quota: AtomicBool,
-    /// The number of permits that were taken without the lock, and the flag [`CLOSED`].
-    bypass: AtomicUsize,
+    /// The limit while threads take [turns](Permit::turn), otherwise zero.
+    taking_turns: AtomicUsize,
+    bypass: Bypass,
 }
-
-const CLOSED: usize = 1 << (usize::BITS - 1);
 
 #[derive(Default)]
 struct State {
@@ -49,6 +70,7 @@ struct State {
     granted: usize,
     /// How many more calls may start, the granted ones included. `None`: any number.
     quota: Option<usize>,
+    shares: Shares,
     accounts: Vec<Account>,
     /// Waiting shards by [rank](Account::rank).
     queue: BTreeMap<(usize, i64), Request>,
@@ -86,8 +108,9 @@ pub(crate) struct Permit {
 
 impl Permits {
     pub(crate) fn new(limit: usize) -> Arc<Self> {
-        let (state, fair_share, is_over_limit, has_quota) = Default::default();
-        let permits = Self { state, fair_share, is_over_limit, has_quota, bypass: CLOSED.into() };
+        let (state, fair_share, is_over_limit, has_quota, taking_turns) = Default::default();
+        let bypass = Bypass::closed();
+        let permits = Self { state, fair_share, is_over_limit, has_quota, taking_turns, bypass };
         permits.set_limit(limit);
         Arc::new(permits)
     }
@@ -101,14 +124,13 @@ impl Permits {
         self.state.lock().limit
     }
 
-    /// Changes the limit and the quota.
-    pub(super) fn set_limits(&self, limit: usize, quota: usize) -> Demand {
-        let quota = Some(quota).filter(|quota| *quota < usize::MAX);
+    /// Changes the limit, the quota and how permits are shared.
+    pub(super) fn set_limits(&self, limit: usize, quota: usize, shares: Shares) -> Demand {
+        let new = (limit, Some(quota).filter(|quota| *quota < usize::MAX), shares);
         let mut state = self.state.lock();
-        // Each metered call gets here three times, and mostly changes nothing.
-        if (state.limit, state.quota) != (limit, quota) {
-            drop(state);
-            self.update(|state| (state.limit, state.quota) = (limit, quota));
+        // Each update of flow control gets here, and mostly changes nothing.
+        if (state.limit, state.quota, state.shares) != new {
+            self.update_locked(state, |state| (state.limit, state.quota, state.shares) = new);
             state = self.state.lock();
         }
         Demand { has_waiters: !state.queue.is_empty(), granted: state.granted }
@@ -116,7 +138,7 @@ impl Permits {
 
     pub(super) fn in_use(&self) -> usize {
         let state = self.state.lock();
-        state.taken - state.granted + (self.bypass.load(Ordering::SeqCst) & !CLOSED)
+        state.taken - state.granted + self.bypass.in_use()
     }
 
     /// Moves a waiting shard to the front of the queue for the quota.
@@ -137,11 +159,17 @@ impl Permits {
         wanted: usize,
         waiter: &Arc<impl Waiter>,
     ) -> Option<Permit> {
-        let enter = |permits| (permits & CLOSED == 0).then(|| permits + 1);
-        if self.bypass.fetch_update(Ordering::SeqCst, Ordering::SeqCst, enter).is_ok() {
-            return Some(Permit { permits: Arc::clone(self), shard: None });
+        let bypass =
+            || self.bypass.enter().then(|| Permit { permits: Arc::clone(self), shard: None });
+        if let Some(permit) = bypass() {
+            return Some(permit);
         }
-        let is_acquired = self.update(|state| {
+        let state = self.state.lock();
+        // It may have been closed for just one change. Closing it again would send more threads here.
+        if let Some(permit) = bypass() {
+            return Some(permit);
+        }
+        let is_acquired = self.update_locked(state, |state| {
             let is_acquired = state.take(shard);
             if !is_acquired {
                 let waiter = Arc::downgrade(waiter);
@@ -167,30 +195,46 @@ impl Permits {
     /// Returns whether at least an eighth of the permits are free.
     pub(crate) fn has_spare(&self) -> bool {
         let state = self.state.lock();
-        state.used() + (state.limit / 8).max(1) <= state.limit
+        state.taken + self.bypass.in_use() + (state.limit / 8).max(1) <= state.limit
     }
 
     pub(crate) fn has_grant(&self, shard: usize) -> bool {
         !self.is_bypassed() && self.state.lock().account(shard).granted > 0
     }
 
+    /// See [`Permit::turn`]. Zero unless threads wait for a fixed limit.
+    pub(crate) fn turn(&self) -> Duration {
+        let permits = self.taking_turns.load(Ordering::Relaxed);
+        TURN_MAX.min(TURN_PER_PERMIT * u32::try_from(permits).unwrap_or(u32::MAX))
+    }
+
     fn is_bypassed(&self) -> bool {
-        self.bypass.load(Ordering::SeqCst) & CLOSED == 0
+        self.bypass.is_open()
     }
 
     /// Applies a change, then grants the permits that are free.
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.state.lock();
-        state.bypassed = self.bypass.load(Ordering::SeqCst) & !CLOSED;
+        self.update_locked(self.state.lock(), change)
+    }
+
+    fn update_locked<T>(
+        &self,
+        mut state: MutexGuard<'_, State>,
+        change: impl FnOnce(&mut State) -> T,
+    ) -> T {
+        state.bypassed = self.bypass.close();
+        // A thread may have left the bypass and not have reached the lock yet. A queued shard that took
+        // its permit without a grant would stay queued, and get a second one.
+        let mut woken: SmallVec<[_; 2]> = std::iter::from_fn(|| state.grant()).collect();
         let result = change(&mut state);
-        let is_unlimited = state.limit == usize::MAX && state.quota.is_none();
-        if !is_unlimited && self.is_bypassed() {
-            state.bypassed = self.bypass.fetch_or(CLOSED, Ordering::SeqCst);
+        woken.extend(std::iter::from_fn(|| state.grant()));
+        let is_loose = state.shares == Shares::Loose && state.quota.is_none();
+        let has_waiters = !state.queue.is_empty();
+        if is_loose && !has_waiters && state.granted == 0 && state.used() <= state.limit {
+            self.bypass.open(state.limit - state.taken);
         }
-        let woken: SmallVec<[_; 2]> = std::iter::from_fn(|| state.grant()).collect();
-        if is_unlimited && state.granted == 0 && !self.is_bypassed() {
-            self.bypass.fetch_and(!CLOSED, Ordering::SeqCst);
-        }
+        let taking_turns = if is_loose && has_waiters { state.limit } else { 0 };
+        self.taking_turns.store(taking_turns, Ordering::Relaxed);
         self.has_quota.store(state.quota.is_some(), Ordering::Relaxed);
         self.fair_share.store(state.fair_share(), Ordering::Relaxed);
         self.is_over_limit.store(state.used() > state.limit, Ordering::Relaxed);
@@ -320,6 +364,11 @@ impl Permit {
         is_renewed
     }
 
+    /// How long a thread may keep it for further calls although other shards wait.
+    pub(crate) fn turn(&self) -> Duration {
+        self.permits.turn()
+    }
+
     /// Returns whether another shard has a better claim, given that this one holds `held` permits.
     pub(crate) fn is_contested(&self, held: usize) -> bool {
         held > self.permits.fair_share.load(Ordering::Relaxed)
@@ -335,8 +384,13 @@ impl Drop for Permit {
     fn drop(&mut self) {
         match self.shard {
             Some(shard) => self.permits.update(|state| state.release(shard, 1)),
-            None if self.permits.bypass.fetch_sub(1, Ordering::SeqCst) & CLOSED == 0 => {}
-            None => self.permits.update(|_| ()),
+            None if self.permits.bypass.leave() => {}
+            None => {
+                let state = self.permits.state.lock();
+                if !self.permits.is_bypassed() {
+                    self.permits.update_locked(state, |_| ());
+                }
+            }
         }
     }
 }
@@ -369,7 +423,8 @@ mod tests {
 
     #[test]
     fn permits_from_the_bypass_count_against_a_later_limit() {
-        let (permits, wakes) = (Permits::new(usize::MAX), Arc::new(AtomicUsize::new(0)));
+        let (permits, wakes) = (Permits::new(3), Arc::new(AtomicUsize::new(0)));
+        permits.set_limits(3, usize::MAX, Shares::Loose);
         let locked = permits.state.lock();
         let [first, second, third] = [0, 1, 2].map(|shard| permits.acquire(shard, 1, &wakes));
         drop(third);

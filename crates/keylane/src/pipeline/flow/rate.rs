@@ -19,6 +19,9 @@ const TOKEN: Tokens = 1_000_000_000_000_000_000;
 const KEYS_MAX: usize = 200_000;
 const KEYS_MIN: usize = 1_024;
 
+/// With tokens for fewer calls, shards queue for them. A bucket of this size never shortens a batch.
+const PLENTY: usize = 16;
+
 /// The counter of accrued tokens.
 #[derive(Debug)]
 struct Meter {
@@ -87,6 +90,12 @@ impl RateLimit {
     pub(super) fn calls(&self, now: Instant) -> usize {
         let deficit = self.full_at.saturating_sub(self.meter.read(now));
         saturate(self.meter.burst.saturating_sub(deficit) / self.call_cost())
+    }
+
+    /// Half of the tokens, if there are plenty. The bucket then is not empty when they are charged.
+    pub(super) fn spare(&self, now: Instant) -> Option<usize> {
+        let calls = self.calls(now);
+        (calls >= PLENTY).then(|| calls / 2 * self.call_size())
     }
 
     /// When more calls may start, unless the bucket is full. High rates use one timer per millisecond.

@@ -227,7 +227,7 @@ impl TenantTable {
         self.mixes_batches
     }
 
-    /// The numbers of workers and shards, if there are enough to serve waiting futures directly.
+    /// The numbers of workers and shards, if there are enough to serve short calls in order of arrival.
     pub(crate) fn many_workers(&self) -> Option<(usize, usize)> {
         let workers = self.exchange.total.load(Ordering::Relaxed);
         (workers::are_many(workers) && !self.spills).then_some((workers, self.has_notices.len()))

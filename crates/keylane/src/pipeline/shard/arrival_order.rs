@@ -1,6 +1,6 @@
 //! Serves a shard with tenants in order of arrival.
 //!
-//! That applies while calls take next to no time, or are short and run on many futures. The consumer
+//! That applies while calls take next to no time, or are short and run on many workers. The consumer
 //! then works off what it could read ahead within seconds, and fair order would cost more CPU time than
 //! the calls.
 //!
@@ -21,7 +21,7 @@ use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
 mod short_calls;
 
-use self::short_calls::ShortCalls;
+use self::short_calls::{ShortCalls, short_for};
 
 /// While tenants wait for turns, one in so many calls takes a pending message in. Backlogs then shrink,
 /// and retries cannot starve new messages.
@@ -90,7 +90,10 @@ impl Shard {
             calls.check(long, now);
             long_from = (long > 0).then_some(age);
         }
-        *applies = short_calls.as_ref().map_or(may && pace.is_cheap(), ShortCalls::are_usual);
+        let is_short = |(workers, _)| pace.is_shorter_than(short_for(workers));
+        let blocks = !self.settings.has_futures && self.settings.per_message;
+        let is_quick = || pace.is_cheap() || (blocks && table.many_workers().is_some_and(is_short));
+        *applies = short_calls.as_ref().map_or_else(|| may && is_quick(), ShortCalls::are_usual);
         long_from.into_iter().for_each(|age| self.bill_direct_calls(age, now));
     }
 

@@ -62,6 +62,11 @@ impl Pace {
         self.per_message && self.messages > 1 && self.mean < CHEAP.as_secs_f64()
     }
 
+    /// False before the first call.
+    pub(super) fn is_shorter_than(&self, duration: Duration) -> bool {
+        self.seen > 0.0 && self.mean < duration.as_secs_f64()
+    }
+
     /// Returns whether parking a message costs little compared to handling it.
     pub(super) fn can_afford_parking(&self) -> bool {
         self.mean >= SLOW.as_secs_f64() / if self.per_message { 25.0 } else { 1.0 }

@@ -48,7 +48,7 @@ fn a_call_that_was_announced_is_not_begun_once_the_consumer_has_stopped() {
             Ok(BatchOutcome::Done)
         }),
     );
-    assert_eq!(worker.next_call(&cell, &cell, |_, _| ()).0, Next::Call);
+    assert_eq!(worker.next_call(&cell, &cell, |_, _, _| ()).0, Next::Call);
     worker.shared.gate.move_to(GateState::Closed);
     worker.call(&cell);
     assert_eq!(calls.load(Ordering::Relaxed), 0, "it was called after the end");
@@ -61,7 +61,7 @@ fn a_call_is_a_stall_from_the_moment_on_that_the_option_names() {
     let (cell, mut worker) = worker(1, listen::batches(|_| Ok(BatchOutcome::Done)));
     let shards = Shards::new(std::iter::once(Arc::clone(&cell)));
     let before = Clock.now();
-    assert_eq!(worker.next_call(&cell, &cell, |_, _| ()).0, Next::Call);
+    assert_eq!(worker.next_call(&cell, &cell, |_, _, _| ()).0, Next::Call);
     let begun_by = Clock.now();
 
     let mut stalls = Stalls::new(before);

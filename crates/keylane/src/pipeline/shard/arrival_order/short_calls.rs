@@ -14,6 +14,11 @@ const VACANCIES_LAST: Duration = Duration::from_secs(1);
 /// Calls have to be long in so many checks in a row. One may be due to a pause of the whole process.
 const LONG_CHECKS: u8 = 3;
 
+/// The duration below which a call is short.
+pub(super) fn short_for(workers: usize) -> Duration {
+    TIME_PER_WORKER.saturating_mul(u32::try_from(workers).unwrap_or(u32::MAX)).min(SHORT_MAX)
+}
+
 /// What a shard knows about its futures that wait.
 #[derive(Debug)]
 pub(super) struct ShortCalls {
@@ -35,8 +40,7 @@ pub(super) struct ShortCalls {
 impl ShortCalls {
     /// `None` if each shard has too few workers.
     pub(super) fn new((workers, shards): (usize, usize), now: Instant) -> Option<Self> {
-        let short = TIME_PER_WORKER.saturating_mul(u32::try_from(workers).unwrap_or(u32::MAX));
-        let (short, calls_max) = (short.min(SHORT_MAX), (workers - workers / 16) / shards);
+        let (short, calls_max) = (short_for(workers), (workers - workers / 16) / shards);
         let new = Self {
             short,
             calls_max,

@@ -1,0 +1,85 @@
+//! The permit of a worker's call, which a thread keeps for a short turn while other shards wait.
+//!
+//! Handing a permit over parks one thread and wakes another, which can cost more than a short call.
+//!
+//! Invariant: *a permit outlives its call only until the thread next checks a shard or runs a hook.*
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::cell::ShardCell;
+use crate::pipeline::flow::permits::{Permit, Permits};
+
+/// A permit, and the shard and the time of its first call.
+pub(super) struct HeldPermit {
+    /// The call's tickets share it.
+    permit: Arc<Permit>,
+    shard: usize,
+    since: Instant,
+}
+
+impl HeldPermit {
+    pub(super) fn acquire(
+        permits: &Arc<Permits>,
+        cell: &Arc<ShardCell>,
+        wanted: usize,
+        now: Instant,
+    ) -> Option<Self> {
+        let permit = Arc::new(permits.acquire(cell.index, wanted, cell)?);
+        Some(Self { permit, shard: cell.index, since: now })
+    }
+
+    pub(super) fn shared(&self) -> &Arc<Permit> {
+        &self.permit
+    }
+
+    pub(super) fn into_permit(self) -> Option<Permit> {
+        Arc::into_inner(self.permit)
+    }
+
+    /// For how long it may start calls. Zero if a ticket has it, or if releasing it is cheap.
+    pub(super) fn turn(&self) -> Duration {
+        if Arc::strong_count(&self.permit) > 1 { Duration::ZERO } else { self.permit.turn() }
+    }
+
+    pub(super) fn turn_left(&self, now: Instant) -> Duration {
+        self.turn().saturating_sub(now.saturating_duration_since(self.since))
+    }
+
+    /// Returns whether it may be used for another call of this shard.
+    pub(super) fn may_start(&self, shard: usize, now: Instant) -> bool {
+        shard == self.shard && !self.turn_left(now).is_zero() && !self.permit.is_over_limit()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use keylane_source::SourceWaker;
+
+    use super::*;
+    use crate::config::Config;
+    use crate::listener::{IntoListener, listen};
+    use crate::outcome::Outcome;
+    use crate::pipeline::route::order::lay_out;
+    use crate::time::Clock;
+
+    #[test]
+    fn a_turn_needs_a_waiter_and_ends_with_its_time_a_ticket_or_a_lower_limit() {
+        let (mut config, now) = (Config { shards: 3, ..Config::default() }, Clock.now());
+        config.flow.concurrency_limit = Some(2);
+        let factory = listen::each(|_, _| Ok(Outcome::Done)).into_factory().unwrap();
+        let factory = factory.with_flow_control(&config, &SourceWaker::noop());
+        let (cells, flow) = (lay_out(&config, false, &factory).cells, factory.flow.unwrap());
+        let acquire = |shard: usize| HeldPermit::acquire(&flow.permits, &cells[shard], 1, now);
+        let (held, _other) = (acquire(0).unwrap(), acquire(1).unwrap());
+        assert!(held.turn().is_zero());
+        assert!(acquire(2).is_none());
+        let renews = |shard, micros| held.may_start(shard, now + Duration::from_micros(micros));
+        assert_eq!([renews(0, 199), renews(0, 200), renews(1, 0)], [true, false, false]);
+        let ticket = Arc::clone(held.shared());
+        assert!(!renews(0, 0));
+        drop(ticket);
+        flow.set_concurrency_limit(Some(1), now);
+        assert!(!renews(0, 0));
+    }
+}

@@ -1,0 +1,61 @@
+//! Counts the permits that are taken without the lock.
+//!
+//! The count and its allowance share one word, so a thread that has read an old allowance cannot enter
+//! with it. Only the holder of the lock closes and opens the bypass.
+
+use crate::pipeline::in_memory;
+use crate::sync::{AtomicU64, Ordering};
+
+const CLOSED: u64 = 1 << 63;
+/// The count is in the lower half of the word, and the allowance in the upper.
+const COUNT: u64 = (1 << 31) - 1;
+const ALLOWANCE_SHIFT: u32 = 32;
+
+/// Every call writes it, so it has a cache line of its own.
+#[repr(align(128))]
+pub(super) struct Bypass(AtomicU64);
+
+impl Bypass {
+    pub(super) fn closed() -> Self {
+        Self(AtomicU64::new(CLOSED))
+    }
+
+    /// Takes a permit, if the bypass is open and has one left.
+    pub(super) fn enter(&self) -> bool {
+        let has_room = |word| word & CLOSED == 0 && word & COUNT < word >> ALLOWANCE_SHIFT;
+        self.update(|word| has_room(word).then(|| word + 1))
+    }
+
+    /// Releases a permit. Returns whether the bypass is open; otherwise a shard may be waiting for it.
+    pub(super) fn leave(&self) -> bool {
+        let before = self.0.fetch_sub(1, Ordering::SeqCst);
+        debug_assert!(before & COUNT > 0, "a permit is released once");
+        before & CLOSED == 0
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.0.load(Ordering::SeqCst) & CLOSED == 0
+    }
+
+    pub(super) fn in_use(&self) -> usize {
+        in_memory(self.0.load(Ordering::SeqCst) & COUNT)
+    }
+
+    /// Returns the number of permits in use, which can only fall from now on.
+    pub(super) fn close(&self) -> usize {
+        if self.is_open() {
+            self.0.fetch_or(CLOSED, Ordering::SeqCst);
+        }
+        self.in_use()
+    }
+
+    /// `allowance` includes the permits in use.
+    pub(super) fn open(&self, allowance: usize) {
+        let allowance = COUNT.min(allowance as u64) << ALLOWANCE_SHIFT;
+        self.update(|word| Some(allowance | word & COUNT));
+    }
+
+    fn update(&self, change: impl FnMut(u64) -> Option<u64>) -> bool {
+        self.0.fetch_update(Ordering::SeqCst, Ordering::SeqCst, change).is_ok()
+    }
+}
