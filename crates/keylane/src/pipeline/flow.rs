@@ -4,6 +4,7 @@ mod adaptive;
 pub(crate) mod admission;
 mod agreement;
 pub(crate) mod breaker;
+mod canary;
 pub(crate) mod cancel;
 mod dead_keys;
 pub(crate) mod evidence;

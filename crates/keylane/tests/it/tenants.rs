@@ -12,6 +12,7 @@ use keylane_testkit::script::Script;
 use crate::support::*;
 
 mod batches;
+mod departed;
 mod restarts;
 
 fn keys(tenant: &'static str, count: u64) -> impl Iterator<Item = String> {

@@ -22,6 +22,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::adaptive::{AdaptiveLimit, Bounds, Demand};
 use super::breaker::Breaker;
+use super::canary::Canaries;
 use super::evidence::RunningCall;
 use super::hold::Releases;
 use super::keys::KeyTable;
@@ -114,6 +115,7 @@ struct State {
     /// Changes of the rules and the hold that have not been reported yet.
     events: Vec<Event>,
     letter_budget: Option<LetterBudget>,
+    canaries: Option<Canaries>,
     /// Until when failed calls still count against the limit.
     cooldowns: BinaryHeap<Reverse<Instant>>,
     latency: Latency,
@@ -160,6 +162,7 @@ impl Flow {
             releases: Releases::default(),
             events: Vec::new(),
             letter_budget: budget.map(|budget| LetterBudget::new(budget, now)),
+            canaries: config.failure.give_up_after.map(|limit| Canaries::new(limit, now)),
             cooldowns: BinaryHeap::new(),
             latency: Latency::default(),
             is_throttled: false,

@@ -191,15 +191,16 @@ impl Queues {
     }
 
     /// Gives each queue with a backlog its turn, not always in the same order.
-    pub(super) fn admit_backlogs(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn admit_backlogs(&mut self, has_canary: bool, turn: &mut Turn<'_>) {
         if self.backlogged.is_empty() {
             return;
         }
         self.divide_budget(turn);
+        let admit = if has_canary { Queue::admit_with_canary } else { Queue::admit };
         self.rotation = (self.rotation + 1) % self.backlogged.len();
         for slot in self.backlogged.take_rotated(self.rotation) {
             if self.all[slot].has_backlog() {
-                self.change(slot, turn, Queue::admit);
+                self.change(slot, turn, admit);
             }
         }
     }

@@ -243,8 +243,10 @@ impl SourceLoop {
         self.slow_calls.after_timers(&fired, &self.shards, now);
         self.sweep(source, now);
         self.isolate(source, now);
+        let has_canary =
+            self.queues.have_backlogs() && self.flow().is_some_and(|it| it.take_canary(now));
         let (queues, mut turn) = self.turn(source, now);
-        queues.admit_backlogs(&mut turn);
+        queues.admit_backlogs(has_canary, &mut turn);
         queues.hold_fetches(&mut turn);
         if let Some(sizing) = &mut self.sizing {
             sizing.admitted(&self.budget, &self.queues, self.counters.finished, now);

@@ -38,8 +38,14 @@ impl Flow {
             let is_outage = state.limiter.breaker().is_some_and(|it| it.excuses(report.started));
             let tenant =
                 self.tenants.as_ref().and_then(|it| it.record(&mut report, is_outage, now));
-            let is_excused = self.record_for_consumer(state, &mut report, tenant);
-            is_excused || tenant == Some(Standing::Excused)
+            let is_excused = self.record_for_consumer(state, &mut report, tenant)
+                || tenant == Some(Standing::Excused);
+            let awaits_evidence =
+                report.is_unavailable || (is_excused && !report.failed.is_empty());
+            if awaits_evidence && let Some(canaries) = &mut state.canaries {
+                canaries.request();
+            }
+            is_excused
         })
     }
 

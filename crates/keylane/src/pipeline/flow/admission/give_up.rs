@@ -23,6 +23,11 @@ impl Flow {
         self.state.lock().limiter.breaker().is_some_and(|breaker| breaker.worked_since(failure))
     }
 
+    /// Returns whether each queue with a full span may admit a [canary](crate::pipeline::flow::canary).
+    pub(crate) fn take_canary(&self, now: Instant) -> bool {
+        self.state.lock().canaries.as_mut().is_some_and(|canaries| canaries.take(now))
+    }
+
     /// Decides about a message that has exhausted its retries, in a shard that has applied `seen`.
     pub(crate) fn judge(&self, key: KeyHash, tag: &Tag, seen: &View, now: Instant) -> Exhaustion {
         self.update(now, |state| {

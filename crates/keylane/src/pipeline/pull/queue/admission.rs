@@ -21,6 +21,13 @@ use crate::pipeline::shard::OVERHEAD;
 use crate::pipeline::shared::chunk::Target;
 use crate::pipeline::shared::epoch::Epoch;
 
+/// How `span_max` applies to an admission.
+#[derive(Clone, Copy)]
+enum Span {
+    Bounded,
+    OneBeyond,
+}
+
 impl Queue {
     /// Takes a fetch. Nothing is refused: messages without budget wait in the backlog, and the queue is
     /// paused at the source until they have gone.
@@ -92,16 +99,28 @@ impl Queue {
     /// Admits messages from the front of the backlog as long as they fit, then pauses or resumes the
     /// queue at the source. An emptied vector goes back to the source.
     pub(in crate::pipeline) fn admit(&mut self, turn: &mut Turn<'_>) {
-        self.admit_within_span(turn);
+        self.admit_within_span(Span::Bounded, turn);
         // A barrier that has reached the front of the backlog may be due at once.
         if self.has_backlog() && (self.is_at_barrier() || self.extend_span(turn)) {
-            self.admit_within_span(turn);
+            self.admit_within_span(Span::Bounded, turn);
         }
         let (id, is_paused) = (self.id, self.is_held_back());
         self.reading_mut().into_iter().for_each(|it| it.pause_or_resume(id, is_paused, turn));
     }
 
-    fn admit_within_span(&mut self, turn: &mut Turn<'_>) {
+    /// The same, with one message beyond a full default span, whose call shows whether the service
+    /// works.
+    pub(in crate::pipeline) fn admit_with_canary(&mut self, turn: &mut Turn<'_>) {
+        if !turn.config.span_is_explicit
+            && let Some(tracker) = self.reading_mut().and_then(|it| it.tracker.as_mut())
+            && !tracker.has_room(turn.config.span_max)
+        {
+            self.admit_within_span(Span::OneBeyond, turn);
+        }
+        self.admit(turn);
+    }
+
+    fn admit_within_span(&mut self, span: Span, turn: &mut Turn<'_>) {
         let (id, slot, is_paused) = (self.id, self.slot, self.is_held_back());
         let marked_to = self.marked_to();
         let end = || self.ends.filter(|_| turn.config.stop_at_end).map(Ends::target);
@@ -120,6 +139,10 @@ impl Queue {
         let barrier = turn.config.barrier.as_ref();
         let backlog = reading.backlog.as_slice();
         let limit = barrier.map_or(u64::MAX, |it| reading.barriers.limit(backlog, it, is_idle));
+        let (limit, span_max) = match (span, backlog.first()) {
+            (Span::OneBeyond, Some(first)) => (limit.min(first.offset().next().get()), u64::MAX),
+            _ => (limit, turn.config.span_max),
+        };
         let mut admission = Admission {
             limit: limit.min(marked_to),
             config: turn.config,
@@ -131,7 +154,7 @@ impl Queue {
             budget: turn.budget,
             router: turn.router,
             counters: turn.counters,
-            span_max: turn.config.span_max,
+            span_max,
             now: turn.now,
             emptied: Vec::new(),
             withdrawn: None,

@@ -1,0 +1,58 @@
+//! Paces *canaries*: single messages that are admitted beyond a full span. A state machine without clock
+//! or I/O.
+//!
+//! A message whose failures use no attempt reaches `give_up_after` only if other calls succeed
+//! meanwhile. Once it has filled the span there are no other calls, so each would wait for the other
+//! indefinitely. A canary is such a call. In an outage it fails too, and nothing is given up.
+
+use std::time::{Duration, Instant};
+
+/// The most canaries of a queue within `give_up_after`. Each adds to what a restart redelivers, and most
+/// may belong to the tenants that are down.
+const PER_TIME_LIMIT: u32 = 1_000;
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+#[derive(Debug)]
+pub(super) struct Canaries {
+    interval: Duration,
+    next_at: Instant,
+    is_wanted: bool,
+}
+
+impl Canaries {
+    pub(super) fn new(give_up_after: Duration, now: Instant) -> Self {
+        let interval = INTERVAL_MIN.max(give_up_after / PER_TIME_LIMIT).min(crate::time::LONGEST);
+        Self { interval, next_at: now, is_wanted: false }
+    }
+
+    /// A call has failed without using an attempt.
+    pub(super) fn request(&mut self) {
+        self.is_wanted = true;
+    }
+
+    /// Returns whether each queue with a full span may admit one now.
+    pub(super) fn take(&mut self, now: Instant) -> bool {
+        let is_due = self.is_wanted && self.next_at <= now;
+        if is_due {
+            (self.is_wanted, self.next_at) = (false, now + self.interval);
+        }
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::time::Clock;
+
+    #[test]
+    fn each_canary_needs_a_failure_and_a_thousandth_of_the_time_limit() {
+        let start = Clock.now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut canaries = Canaries::new(Duration::from_secs(2_000), start);
+        canaries.request();
+        assert!(canaries.take(at(0)));
+        canaries.request();
+        assert_eq!([1, 2, 9].map(|seconds| canaries.take(at(seconds))), [false, true, false]);
+    }
+}
