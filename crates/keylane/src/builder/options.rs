@@ -283,25 +283,31 @@ mod tests {
     #[test]
     fn every_builder_method_that_takes_data_is_an_option() {
         let known = error(json!({ "unknown": 1 }));
-        let code = concat!(include_str!("../builder.rs"), include_str!("flow.rs"));
+        let code = concat!(
+            include_str!("common.rs"),
+            include_str!("flow.rs"),
+            include_str!("keys.rs"),
+            include_str!("tuning.rs")
+        );
         let methods = code.split("pub fn ").skip(1).filter_map(|rest| rest.split('(').next());
         let others: Vec<_> = methods.filter(|name| !known.contains(&format!("`{name}`"))).collect();
         assert_eq!(
             others,
             [
+                "start",
+                "check",
+                "dead_letters",
+                "decodable",
+                "observer",
+                "tenants",
+                "rules",
                 "route_by",
+                "newest_per_key",
                 "order_by",
                 "former_order_by",
-                "newest_per_key",
+                "key_advice",
                 "hasher",
-                "barrier",
-                "decodable",
-                "dead_letters",
-                "observer",
-                "check",
-                "start",
-                "tenants",
-                "rules"
+                "barrier"
             ]
         );
     }

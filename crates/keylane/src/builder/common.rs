@@ -1,0 +1,295 @@
+//! The builder's options that most programs set, and the start.
+
+use std::hash::{BuildHasher, RandomState};
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
+
+use keylane_source::{DeadLetterSink, Message, Source};
+
+use super::ConsumerBuilder;
+use crate::config::{Config, FailurePolicy, Mode, Refused, StartFrom};
+use crate::consumer::Consumer;
+use crate::error::Error;
+use crate::listener::IntoListener;
+use crate::observer::Observer;
+
+/// # Starting and stopping
+impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
+    pub(crate) fn new(source: S, mode: Mode) -> Self {
+        // Instances that fail together are not to come back together.
+        let seed = RandomState::new().hash_one("jitter");
+        let config = Config { mode, seed, ..Config::default() };
+        Self { source, config, has_shards: false, open_max: None, sink: None, mode: PhantomData }
+    }
+
+    /// Sets the number of shards. Each has a thread, so this is the concurrency of a blocking listener.
+    /// Default: 16, or the number of cores for async listeners; 1 to 4,096.
+    ///
+    /// Use many more than cores for an I/O-bound listener, and about as many for a CPU-bound one.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let builder = Consumer::builder(keylane_testkit::script::Script::new().source());
+    /// let builder = builder.shards(64); // As many as the database has connections.
+    /// ```
+    #[doc(alias("concurrency", "threads", "workers"))]
+    pub fn shards(mut self, shards: usize) -> Self {
+        self.config.set_shards(shards);
+        self.has_shards = true;
+        self
+    }
+
+    /// Validates the options and starts consuming.
+    ///
+    /// The functions of [`listen`](crate::listen) make a listener from your closure or type.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let builder = Consumer::builder(keylane_testkit::script::Script::new().source());
+    /// fn print(message: &Message) -> anyhow::Result<()> {
+    ///     println!("{message:?}");
+    ///     Ok(())
+    /// }
+    ///
+    /// let consumer = builder.start(listen::handler(print))?;
+    /// # Ok::<(), Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::is_config`] if the options cannot work: nothing was started. Otherwise, a thread
+    /// could not be created, and those already started were shut down.
+    pub fn start(mut self, listener: impl IntoListener) -> Result<Consumer, Error> {
+        let factory = listener.into_factory()?;
+        if let Some(open_max) = self.open_max {
+            let value = format!("{open_max} with a blocking listener");
+            let error = || Error::config("open_max", value, "an async listener");
+            factory.permits.as_ref().ok_or_else(error)?.set_limit(open_max.get());
+        }
+        if factory.futures.is_some() && !self.has_shards {
+            // Their threads only begin futures.
+            self.config.shards = std::thread::available_parallelism().map_or(1, usize::from);
+        }
+        self.config.check(self.sink.is_some(), factory.one_lane)?;
+        if factory.is_thread_bound {
+            self.config.check_own_threads()?;
+        }
+        if let Some(limit) = self.config.flow.concurrency_limit {
+            factory.ceiling(&self.config).check(limit)?;
+        }
+        if cfg!(panic = "abort") {
+            log::warn!(
+                "the profile says panic = \"abort\": a panicking listener ends the process, and is \
+                 not a failed attempt"
+            );
+        }
+        let factory = factory.with_tracer(self.source.tracer());
+        Consumer::start(Box::new(self.source), self.config, self.sink, factory)
+    }
+
+    /// Sets the start position in a topic that the group has never read. Default:
+    /// [`StartFrom::Earliest`], or `auto.offset.reset` of a Kafka properties file.
+    ///
+    /// Queues that are added later are read from their first message.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let builder = Consumer::builder(keylane_testkit::script::Script::new().source());
+    /// let builder = builder.start_from(StartFrom::Latest);
+    /// ```
+    #[doc(alias("auto_offset_reset"))]
+    pub fn start_from(mut self, start: StartFrom) -> Self {
+        self.config.start_from = Some(start);
+        self
+    }
+
+    /// Stops once every assigned queue is finished up to the end that it had at its assignment; use
+    /// [`Consumer::wait`] for the result. Default: `false`.
+    ///
+    /// `Ok` means that every message acknowledged before the start is finished, in the queues that
+    /// are this member's to read; later messages may be handled too. A member without queues waits
+    /// 30 s for some, and longer while a killed member's session may still hold them.
+    ///
+    /// The result is an error if a queue has failed, if no topic matches the subscription, or if only
+    /// failing messages have kept the circuit breaker open for `stall_after`. An orderly listener
+    /// without auto-commit has to commit its last messages, or the consumer keeps waiting:
+    /// [`Consumer::holding`] lists them.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let builder = Consumer::builder(keylane_testkit::script::Script::new().source());
+    /// # fn backfill(builder: ConsumerBuilder<impl source::Source + 'static>) -> Result<(), Error> {
+    /// let report = builder.stop_at_end(true).start(listen::handler(|_| Outcome::Done))?.wait()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[doc(alias("backfill", "eof"))]
+    pub fn stop_at_end(mut self, enable: bool) -> Self {
+        self.config.stop_at_end = enable;
+        self
+    }
+
+    /// Sets the timeout of a shutdown caused by a listener, a [`Stopper`], a fatal source error or a
+    /// drop. Default: 25 s, within a container's usual 30 s grace period; 1 ms to 1 h.
+    ///
+    /// [`Stopper`]: crate::Stopper
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let builder = Consumer::builder(keylane_testkit::script::Script::new().source());
+    /// # use std::time::Duration;
+    /// let builder = builder.stop_timeout(Duration::from_secs(55)); // For a grace period of 60 s.
+    /// ```
+    pub fn stop_timeout(mut self, timeout: Duration) -> Self {
+        self.config.stop_timeout = timeout;
+        self
+    }
+
+    /// Checks the options, as [`start`](Self::start) does, and starts nothing.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::is_config`]; it names the option, its value and what is allowed.
+    pub fn check(&self) -> Result<(), Error> {
+        self.config.check(self.sink.is_some(), false)
+    }
+}
+
+/// # Failures
+impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
+    /// Sets the retry policy. Default: retry indefinitely.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let builder = Consumer::builder(keylane_testkit::script::Script::new().source());
+    /// let builder = builder.failure(FailurePolicy::default().attempts_max(5).then(Exhausted::Skip));
+    /// ```
+    pub fn failure(mut self, policy: FailurePolicy) -> Self {
+        self.config.failure = policy;
+        self
+    }
+
+    /// Sets the dead-letter sink, which gets its own thread. Default: none.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let builder = Consumer::builder(keylane_testkit::script::Script::new().source());
+    /// # use std::time::Duration;
+    /// # let sink = keylane_testkit::dead_letters::MemoryDeadLetters::new();
+    /// let builder = builder
+    ///     .dead_letters(sink)
+    ///     .failure(FailurePolicy::default().give_up_after(Duration::from_secs(600)))
+    ///     .circuit_breaker(CircuitBreaker::default()); // An outage must not dead-letter everything.
+    /// # builder.check().unwrap();
+    /// ```
+    #[doc(alias("dlq"))]
+    pub fn dead_letters(mut self, sink: impl DeadLetterSink + 'static) -> Self {
+        self.sink = Some(Box::new(sink));
+        self
+    }
+
+    /// Sets what happens if the sink permanently rejects a dead letter, for its size for example.
+    /// Default: [`Refused::Hold`].
+    ///
+    /// Transient sink errors are always retried.
+    pub fn refused_letters(mut self, policy: Refused) -> Self {
+        self.config.refused = policy;
+        self
+    }
+
+    /// Survives a message that kills the process, by an abort, a stack overflow or exhausting memory.
+    /// Default: off.
+    ///
+    /// After two crashes in a row, calls are recorded before they start, and then run one at a time.
+    /// The fifth start names the message. The sixth dead-letters or skips it, or stops, as
+    /// [`FailurePolicy::then`] says; without a sink, its key is held. Until a crash, this costs one
+    /// commit before a queue's first call.
+    #[doc(alias("poison", "crash_loop"))]
+    pub fn isolate_crashes(mut self, settings: crate::CrashIsolation) -> Self {
+        self.config.isolate_crashes = Some(settings);
+        self
+    }
+
+    /// Sets a function that tells whether the listener could decode a message. Default: none.
+    ///
+    /// After a change of format, [malformed](crate::Outcome::Malformed) messages wait for a later one
+    /// that succeeds. If they block every key, none can. With this function, a later message that it
+    /// accepts is enough, so the consumer recovers by itself when the producer is rolled back.
+    ///
+    /// It is called only while such messages wait, about once a second for a queue's newest message. It
+    /// runs on the thread that polls the source, so it must not block or use the [`Consumer`]. A panic
+    /// counts as `false`.
+    pub fn decodable(
+        mut self,
+        is_decodable: impl Fn(&Message) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.config.decodable = Some(Arc::new(is_decodable));
+        self
+    }
+}
+
+/// # Batches
+impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
+    /// Sets how many messages one listener call gets at most. Default: 32; 1 to 65,536.
+    ///
+    /// A call gets what is there and does not wait for more; see [`linger`](Self::linger). For
+    /// listeners of single messages it says how many a thread takes at a time.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let builder = Consumer::builder(keylane_testkit::script::Script::new().source());
+    /// # use std::time::Duration;
+    /// let builder = builder.batch_max(500).linger(Duration::from_millis(20));
+    /// ```
+    #[doc(alias("batch_size"))]
+    pub fn batch_max(mut self, messages: usize) -> Self {
+        self.config.batch_max = messages;
+        self
+    }
+
+    /// Sets how long a batch that is not full waits for more messages. Default: not at all; at most
+    /// 1 h.
+    ///
+    /// A batch stops waiting when backpressure lets no further message arrive.
+    ///
+    /// This adds latency to every partial batch. Without it, an async batch still waits up to 20 ms
+    /// while about 128 others are running, because further small ones would only queue downstream.
+    pub fn linger(mut self, linger: Duration) -> Self {
+        self.config.linger = linger;
+        self
+    }
+}
+
+/// # Observability
+impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
+    /// Sets an observer, which receives every event.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let builder = Consumer::builder(keylane_testkit::script::Script::new().source());
+    /// let builder = builder.observer(|event: &Event| {
+    ///     if let Event::DeadLettered { key, reason, .. } = event {
+    ///         eprintln!("{key}: {reason:?}");
+    ///     }
+    /// });
+    /// ```
+    pub fn observer(mut self, observer: impl Observer + 'static) -> Self {
+        self.config.observer = Some(Arc::new(observer));
+        self
+    }
+
+    /// Leaves keys out of logs, events, reports and health. Default: `false`. Payloads never appear
+    /// there.
+    pub fn hide_keys(mut self, hide: bool) -> Self {
+        self.config.hide_keys = hide;
+        self
+    }
+
+    /// Sets when Keylane reports a listener call or a ticket as stalled, and a queue that waits for
+    /// its lock or its committed offset. Default: 60 s; 1 ms to 24 h. Nothing is interrupted.
+    pub fn stall_after(mut self, after: Duration) -> Self {
+        self.config.stall_after = after;
+        self
+    }
+}

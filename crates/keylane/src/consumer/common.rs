@@ -1,0 +1,302 @@
+//! The handle's methods that most programs call.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use keylane_source::{DeadLetterSink, Source};
+#[cfg(feature = "tokio")]
+use parking_lot::Mutex;
+
+use super::{Consumer, Stopper};
+use crate::builder::ConsumerBuilder;
+use crate::config::{Config, Mode};
+use crate::error::Error;
+use crate::health::Health;
+use crate::listener::Factory;
+use crate::metrics::Metrics;
+use crate::pipeline::{Threads, is_waited_for_by};
+use crate::report::{Holding, StopReport};
+
+/// How long the source thread may keep who asks for its health.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// # Starting
+impl Consumer {
+    /// Returns a builder for a consumer with per-key ordering.
+    ///
+    /// ```
+    /// use keylane::{listen, Consumer, Outcome};
+    /// use keylane_testkit::script::Script;
+    /// # use keylane_source::{Committed, QueueId};
+    /// # use std::time::Duration;
+    ///
+    /// # let script = Script::new();
+    /// # let source = script.source();
+    /// let consumer = Consumer::builder(source)
+    ///     .shards(8)
+    ///     .start(listen::handler(|message| {
+    ///         println!("{message:?}");
+    ///         Outcome::Done
+    ///     }))?;
+    /// // …
+    /// consumer.stop_gracefully(Duration::from_secs(10))?;
+    /// # Ok::<(), keylane::Error>(())
+    /// ```
+    pub fn builder<S: Source + 'static>(source: S) -> ConsumerBuilder<S> {
+        ConsumerBuilder::new(source, Mode::default())
+    }
+
+    /// Returns a builder for any ordering mode:
+    ///
+    /// ```
+    /// # use keylane::{Consumer, Mode};
+    /// # use keylane_testkit::script::Script;
+    /// # let source = Script::new().source();
+    /// let builder = Consumer::in_mode(Mode::QueueLocked, source).shards(4);
+    /// # drop(builder);
+    /// ```
+    ///
+    /// Options that are about keys do not exist there:
+    ///
+    /// ```compile_fail
+    /// # use keylane::{Consumer, Mode, NoKey};
+    /// # use keylane_testkit::script::Script;
+    /// # let source = Script::new().source();
+    /// let builder = Consumer::in_mode(Mode::QueueLocked, source).no_key(NoKey::Spread);
+    /// ```
+    pub fn in_mode<S: Source + 'static>(mode: Mode, source: S) -> ConsumerBuilder<S, Mode> {
+        ConsumerBuilder::new(source, mode)
+    }
+
+    pub(crate) fn start(
+        source: Box<dyn Source>,
+        config: Config,
+        sink: Option<Box<dyn DeadLetterSink>>,
+        factory: Factory,
+    ) -> Result<Self, Error> {
+        let stall_after = config.stall_after;
+        let threads = Arc::new(Threads::start(source, config, sink, &factory)?);
+        Ok(Self {
+            threads,
+            stall_after,
+            is_async: factory.futures.is_some(),
+            #[cfg(feature = "tokio")]
+            futures: factory.futures.as_ref().map(Arc::downgrade),
+            #[cfg(feature = "tokio")]
+            ended: Mutex::default(),
+        })
+    }
+}
+
+/// # Waiting and stopping
+impl Consumer {
+    /// Waits until the consumer has stopped: on request of a [`Stopper`] or a listener, through
+    /// `stop_at_end`, or after a fatal source error.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let source = keylane_testkit::script::Script::new().source();
+    /// # let consumer = Consumer::builder(source).start(listen::handler(|_| Outcome::Done))?;
+    /// let stopper = consumer.stopper();
+    /// std::thread::spawn(move || stopper.stop_gracefully());
+    /// println!("{}", consumer.wait()?);
+    /// # Ok::<(), Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// As [`stop`](Self::stop), and [`Error::is_source`] when the source failed,
+    /// [`Error::is_stopped_by_listener`] when a listener returned
+    /// [`Outcome::Stop`](crate::Outcome::Stop).
+    pub fn wait(&self) -> Result<StopReport, Error> {
+        self.may_block()?;
+        self.threads.wait()
+    }
+
+    /// Returns a handle that can request a stop, from a signal handler's thread for example.
+    pub fn stopper(&self) -> Stopper {
+        Stopper(Arc::clone(&self.threads.shared))
+    }
+
+    /// Stops so that a restart repeats no finished message. Use it for a deploy.
+    ///
+    /// Keys progress at different speeds, so finished messages lie above a queue's first unfinished
+    /// one. If the source cannot store their offsets, this first *levels* each queue: it finishes the
+    /// messages below the highest one that has started, and starts none above it. Then it continues as
+    /// [`stop`](Self::stop) does, within the same `deadline`.
+    ///
+    /// Levelling cancels no call. It ends early at a failing, paused, postponed or stalled key, once it
+    /// cannot finish within the deadline, or when `stop` is called. [`StopReport::redelivered`]
+    /// counts the finished messages that a restart then repeats.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let source = keylane_testkit::script::Script::new().source();
+    /// # let consumer = Consumer::builder(source).start(listen::handler(|_| Outcome::Done))?;
+    /// # use std::time::Duration;
+    /// let report = consumer.stop_gracefully(Duration::from_secs(25))?;
+    /// assert_eq!(report.redelivered, 0);
+    /// # Ok::<(), Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Those of [`stop`](Self::stop).
+    #[doc(alias("graceful_shutdown", "sigterm"))]
+    pub fn stop_gracefully(&self, deadline: Duration) -> Result<StopReport, Error> {
+        self.threads.shared.request_graceful_stop("stop_gracefully was called", deadline);
+        self.wait_for_end(deadline)
+    }
+
+    /// Starts no further call, waits for running ones, commits, and closes the source. Undelivered
+    /// messages are fetched again after a restart. So are finished ones whose offsets the source cannot
+    /// store, which [`stop_gracefully`](Self::stop_gracefully) avoids.
+    ///
+    /// It also waits for open tickets and pending dead letters. It always returns within `deadline`
+    /// plus half a second, so choose one below your platform's grace period (Kubernetes: 30 s by
+    /// default).
+    ///
+    /// All threads have exited by then, except one that is stuck in a listener, the source or the sink.
+    /// In queue-locked mode, a stuck call keeps the whole pool alive. The Kafka client's threads can
+    /// outlive the stop while a broker is unavailable.
+    ///
+    /// It may be called repeatedly or concurrently: the earliest deadline applies, and all calls
+    /// get the same result. Inside a listener of this consumer, it only requests the stop and
+    /// returns [`Error::is_inside_listener`]. The same applies to an async listener's
+    /// single-threaded tokio runtime: await `shut_down` there.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::is_deadline`] when calls or `on_stop` were still running at the deadline; they
+    /// are in the [report](Error::report), and their threads are abandoned. Also when the final commit
+    /// failed, or when the consumer had stopped before with an error.
+    #[doc(alias("shutdown"))]
+    pub fn stop(&self, deadline: Duration) -> Result<StopReport, Error> {
+        self.threads.shared.request_stop_within("stop was called", deadline);
+        self.wait_for_end(deadline)
+    }
+
+    /// Stops as [`stop`](Self::stop) does, but first handles everything that was fetched: up to
+    /// `in_flight_max` messages, plus the backlog. Use it to avoid redeliveries; any messages left
+    /// over are counted in [`StopReport::unfinished`].
+    ///
+    /// What is not handled shortly before the deadline is redelivered after a restart, as are
+    /// messages that fail. A [`stop`](Self::stop) meanwhile ends the drain.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`stop`](Self::stop).
+    pub fn drain(&self, deadline: Duration) -> Result<StopReport, Error> {
+        self.threads.shared.request_drain("drain was called", deadline);
+        self.wait_for_end(deadline)
+    }
+
+    fn wait_for_end(&self, deadline: Duration) -> Result<StopReport, Error> {
+        self.may_block()?;
+        self.threads.stop(deadline)
+    }
+
+    /// Refuses to wait on a thread that the consumer waits for.
+    fn may_block(&self) -> Result<(), Error> {
+        if is_waited_for_by(self.threads.shared.id) {
+            return Err(Error::inside_listener());
+        }
+        #[cfg(feature = "tokio")]
+        self.may_block_runtime()?;
+        Ok(())
+    }
+}
+
+/// # Health and metrics
+impl Consumer {
+    /// Returns liveness, readiness and current problems. Blocks for up to a second if the consumer
+    /// hangs, so use `spawn_blocking` on an async runtime.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let source = keylane_testkit::script::Script::new().source();
+    /// # let consumer = Consumer::builder(source).start(listen::handler(|_| Outcome::Done))?;
+    /// let health = consumer.health();
+    /// let status = if health.live { 200 } else { 503 };
+    /// println!("{status}: {health}");
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[doc(alias("liveness", "readiness"))]
+    pub fn health(&self) -> Health {
+        let shared = &self.threads.shared;
+        if shared.ending.has_ended() {
+            // There is a result, so this does not wait.
+            let result = shared.ending.wait(None, shared.clock);
+            return Health::stopped(result.and_then(Result::err).as_ref());
+        }
+        let overdue = self.threads.shared.overdue();
+        if overdue >= self.stall_after {
+            return Health::hanging(overdue, false);
+        }
+        match self.threads.source_loop.try_lock_for(PATIENCE) {
+            Some(source_loop) => source_loop.health(self.threads.shared.clock.now()),
+            None => Health::hanging(self.threads.shared.overdue(), true),
+        }
+    }
+
+    /// Returns a snapshot of the metrics.
+    ///
+    /// It may wait for a step of the source thread. That takes microseconds, unless a function for
+    /// [`route_by`](ConsumerBuilder::route_by) waits: you may call it on a thread of an async runtime.
+    ///
+    /// ```
+    /// # use keylane::*;
+    /// # let source = keylane_testkit::script::Script::new().source();
+    /// # let consumer = Consumer::builder(source).start(listen::handler(|_| Outcome::Done))?;
+    /// let lag: u64 = consumer.metrics().queues.iter().filter_map(|queue| queue.lag).sum();
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn metrics(&self) -> Metrics {
+        self.threads.source_loop.lock().metrics(self.threads.shared.clock.now())
+    }
+
+    /// Returns each queue's first unfinished message, which blocks its commit. Like
+    /// [`metrics`](Self::metrics), it never waits for a listener.
+    pub fn holding(&self) -> Vec<Holding> {
+        let now = self.threads.shared.clock.now();
+        self.threads.source_loop.lock().holding(now)
+    }
+}
+
+/// # Pausing
+impl Consumer {
+    /// Delivers no further messages until [`resume`](Self::resume). Running calls, polling, group
+    /// membership and commits continue. Idempotent; does not block. A pause that outlasts
+    /// `stall_after` is a problem in [`health`](Self::health).
+    ///
+    /// A call that is already scheduled may still enter the listener after this returns. Once
+    /// [`ShardMetrics::running`](crate::ShardMetrics::running) is zero for all shards and no ticket is
+    /// open, the listener is idle:
+    ///
+    /// ```
+    /// # use keylane::{listen, Consumer, Outcome};
+    /// # use keylane_testkit::script::Script;
+    /// # use std::time::Duration;
+    /// # let listener = listen::each(|_message, _context| Ok(Outcome::Done));
+    /// # let consumer = Consumer::builder(Script::new().source()).shards(2).start(listener)?;
+    /// consumer.pause();
+    /// while consumer.metrics().shards.iter().any(|shard| shard.running > 0) {
+    ///     std::thread::sleep(Duration::from_millis(1));
+    /// }
+    /// // No call runs, and none begins.
+    /// consumer.resume();
+    /// # consumer.stop(Duration::from_secs(10))?;
+    /// # Ok::<(), keylane::Error>(())
+    /// ```
+    pub fn pause(&self) {
+        self.threads.shared.gate.pause(true);
+        self.threads.shared.signals.wake();
+    }
+
+    /// Ends [`pause`](Self::pause).
+    pub fn resume(&self) {
+        self.threads.shared.gate.pause(false);
+        self.threads.shared.signals.wake();
+        self.threads.source_loop.lock().shards().iter().for_each(|cell| cell.notify());
+    }
+}
