@@ -20,7 +20,11 @@ const RESPONSE_MAX: usize = 50 << 20;
 const PART_MAX: usize = 1 << 20;
 /// Four batches of a Java producer. A part ends with an incomplete batch, which is fetched again.
 const PART_MIN: usize = 64 << 10;
+/// Its default of `receive.message.max.bytes`, and the room that it leaves for a response's header.
+const RECEIVE_DEFAULT: usize = 100_000_000;
+const HEADER: usize = 512;
 
+const RECEIVE: &str = "receive.message.max.bytes";
 const RESPONSE: &str = "fetch.max.bytes";
 const PART: &str = "max.partition.fetch.bytes";
 
@@ -37,6 +41,8 @@ pub(crate) struct Prefetch {
     part: Option<usize>,
     /// `fetch.min.bytes`. With a smaller limit, the broker would delay every response.
     least: usize,
+    /// The receive limit that librdkafka would derive from the user's `message.max.bytes`.
+    receive: Option<usize>,
 }
 
 impl Prefetch {
@@ -57,6 +63,8 @@ impl Prefetch {
             is_response_derived: properties.find(RESPONSE).is_none(),
             part: properties.find(PART).is_none().then_some(PART_MAX),
             least,
+            receive: Some(number("message.max.bytes", 0).saturating_add(HEADER))
+                .filter(|bytes| *bytes > RECEIVE_DEFAULT && properties.find(RECEIVE).is_none()),
         };
         prefetch.for_partitions(if let Topics::Assign(all) = topics { all.len() } else { 1 })
     }
@@ -75,8 +83,9 @@ impl Prefetch {
             ("fetch.queue.backoff.ms", self.backoff_ms),
         ];
         if self.is_response_derived {
-            // librdkafka rejects a larger `message.max.bytes`, although it limits only producers.
+            // librdkafka rejects a larger `message.max.bytes`. A larger batch still arrives.
             all.extend([(RESPONSE, self.response), ("message.max.bytes", self.response)]);
+            all.extend(self.receive.map(|bytes| (RECEIVE, bytes)));
         }
         all.extend(self.part.map(|part| (PART, part)));
         all.into_iter().map(|(name, value)| (name, value.to_string())).collect()

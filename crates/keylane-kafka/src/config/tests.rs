@@ -122,3 +122,13 @@ fn an_invalid_subscription_fails_the_build() {
         assert!(text.starts_with("subscribe to t, "), "{text}");
     }
 }
+
+#[test]
+fn a_large_message_limit_still_raises_the_receive_limit() {
+    for (message, receive) in [("20000000", None), ("200000000", Some("200000512"))] {
+        let builder = builder().set("message.max.bytes", message);
+        let all = Prefetch::of(&builder.properties, &Topics::Assign(Vec::new())).properties();
+        let found = all.iter().find(|(name, _)| *name == "receive.message.max.bytes");
+        assert_eq!(found.map(|(_, bytes)| bytes.as_str()), receive);
+    }
+}

@@ -67,6 +67,13 @@ impl Catalog {
         self.initial = listing.map(names).map_or(Initial::Unknown, Initial::Known);
     }
 
+    /// Takes another listing from the start in its place, unless the first one is known or requested.
+    pub(super) fn offer_initial(&mut self, listing: Option<Listing>) {
+        if self.take_first_request() {
+            self.set_initial(listing);
+        }
+    }
+
     /// Returns whether a pattern has matched this topic because it was created after the start.
     /// `None`: that is not known yet.
     pub(super) fn is_new(&self, topic: &str) -> Option<bool> {

@@ -39,10 +39,18 @@ impl KafkaSource {
         if self.closed {
             return;
         }
-        let count = self.catalog.count_partitions(&listing.unwrap_or_default());
+        if listing.is_none() {
+            let group = &self.options.group;
+            log::info!(
+                "kafka group {group}: cannot count the partitions; fetch sizes do not follow them"
+            );
+        }
+        let count = listing.as_ref().map_or(0, |listing| self.catalog.count_partitions(listing));
         if let Err(error) = self.resize_client(count).and_then(|()| self.subscribe()) {
             self.replacement.on_failure(error.to_string());
         }
+        // A replaced client may not have delivered the first listing.
+        self.catalog.offer_initial(listing);
         self.signal.activity();
     }
 
