@@ -4,9 +4,6 @@ use std::hash::Hash;
 use std::sync::mpsc::sync_channel;
 use std::thread;
 
-/// As many messages per thread as Keylane's default window has with many shards.
-const CAPACITY: usize = 64;
-
 /// Handles the messages on `threads` threads, in order per key. It has no retries and no commits.
 ///
 /// # Panics
@@ -14,13 +11,14 @@ const CAPACITY: usize = 64;
 /// If `handle` panics.
 pub fn by_hand<K: Hash, M: Send>(
     threads: usize,
+    capacity: usize,
     messages: impl Iterator<Item = (K, M)>,
     handle: impl Fn(M) + Sync,
 ) {
     let hasher = ahash::RandomState::new();
     thread::scope(|scope| {
         let spawn = |_| {
-            let (sender, receiver) = sync_channel(CAPACITY);
+            let (sender, receiver) = sync_channel(capacity);
             scope.spawn(|| receiver.into_iter().for_each(&handle));
             sender
         };

@@ -250,6 +250,8 @@ impl Backlog {
 
 fn by_hand(workload: Workload, call: Duration, threads: usize) -> [f64; 2] {
     let (checker, is_over) = (variant::Checker::new(), AtomicBool::new(false));
+    // By default, the channels hold as many messages as Keylane's window.
+    let capacity = if has_argument("deep") { 1_024 } else { 64 };
     let goes_on = || !is_over.load(Ordering::Relaxed);
     let messages = workload.keys().zip(0..).map(|(key, offset)| (key, [key, offset]));
     let handle = |message @ [key, offset]: [u64; 2]| {
@@ -259,7 +261,9 @@ fn by_hand(workload: Workload, call: Duration, threads: usize) -> [f64; 2] {
         }
     };
     thread::scope(|scope| {
-        scope.spawn(|| benches::by_hand(threads, messages.take_while(|_| goes_on()), handle));
+        scope.spawn(|| {
+            benches::by_hand(threads, capacity, messages.take_while(|_| goes_on()), handle)
+        });
         let figures = interval(&checker.calls, WINDOW_PER_THREAD * threads as u64, u64::MAX);
         is_over.store(true, Ordering::Relaxed);
         figures

@@ -8,6 +8,9 @@ use super::result::per_second;
 use super::workload::Workload;
 use crate::outcome::Ended;
 
+/// With small channels, the sender waits for the fullest one while other threads run dry.
+const CAPACITY: usize = 1_024;
+
 /// Returns the messages per second, from the first send on.
 pub(super) fn measure(workload: &Workload, threads: u32, work: Work) -> Ended<f64> {
     let mut messages = Vec::new();
@@ -17,6 +20,6 @@ pub(super) fn measure(workload: &Workload, threads: u32, work: Work) -> Ended<f6
     })?;
     let mut began = None;
     let messages = messages.into_iter().inspect(|_| _ = began.get_or_insert_with(Instant::now));
-    benches::by_hand(threads as usize, messages, |_| work.run());
+    benches::by_hand(threads as usize, CAPACITY, messages, |_| work.run());
     Ok(per_second(workload.messages, began.map(|at| at.elapsed()).unwrap_or_default()))
 }
