@@ -83,6 +83,8 @@ fn compile_programs(commit: &str, libraries: &str) -> Ended {
             rustc.args(features.iter().map(|feature| format!("--cfg=feature=\"{feature}\"")));
             rustc.arg(format!("@{}", arguments.display())).arg("--out-dir").arg(folder.path());
             rustc.env("CARGO_MANIFEST_DIR", &package).env("CARGO_TARGET_TMPDIR", folder.path());
+            rustc.env("CARGO_PKG_NAME", name).env("CARGO_CRATE_NAME", "it");
+            rustc.env("CARGO_PKG_VERSION", "0.1.0").env("KEYLANE_BUILD_COMMIT", commit);
             rustc.arg(source);
             must_pass(rustc)?;
         }
