@@ -86,6 +86,7 @@ impl<S: Source> Inline<S> {
             shards,
             flow,
             in_flight_max: in_flight,
+            has_in_flight_max: true,
             in_flight_bytes_max: usize::MAX >> 1,
             span_max: u64::MAX,
             channel_capacity: (2 * in_flight / shards).max(1_024),

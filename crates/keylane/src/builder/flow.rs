@@ -10,7 +10,7 @@ use crate::config::{Adaptive, CircuitBreaker, DeadLetterBudget, Rate, Rule, Tena
 /// For every mode and listener kind. All of it is off by default.
 ///
 /// With any of these options, the limits can be changed on the running [`Consumer`](crate::Consumer).
-/// Under a limit for the whole consumer, each call passes one lock that all shards share.
+/// While a limit for the whole consumer is reached, each call passes one lock that all shards share.
 impl<S, M> ConsumerBuilder<S, M> {
     /// Sets how long a call, including its ticket, may take; 1 ms to 24 h.
     ///
