@@ -115,9 +115,14 @@ impl Shard {
     pub(super) fn finish_all(&mut self, call: &Call, out: &mut Effects) {
         if self.tenants.is_some() {
             // The newest first: the others of its tenant then need no write.
-            for index in (0..call.len()).rev() {
-                note_tenant(&call.messages[index], &call.tags[index], &call.run(index).epoch);
+            let mut end = call.len();
+            for run in call.runs.iter().rev() {
+                let start = end - run.len;
+                let of_run = call.messages[start..end].iter().zip(&call.tags[start..end]);
+                of_run.rev().for_each(|(message, tag)| note_tenant(message, tag, &run.epoch));
+                end = start;
             }
+            debug_assert_eq!(end, 0, "the runs cover all messages");
         }
         let mut all = call.messages.iter().zip(&call.tags);
         for run in &call.runs {
