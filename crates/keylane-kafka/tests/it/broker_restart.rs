@@ -144,6 +144,8 @@ fn a_corrupt_batch_stalls_its_partition_visibly_until_it_is_repaired() {
     write(b'x');
     let source = KafkaSource::builder(&broker.servers, &broker.topic).set("check.crcs", "true");
     let builder = Consumer::builder(source.assign([(&broker.topic, 0)]).build().unwrap());
+    // Otherwise its health has a problem about the missing keys.
+    let builder = builder.no_key(keylane::NoKey::OneLane);
     let consumer = builder.start(listen::each(|_, _| Ok(Outcome::Done))).unwrap();
     wait_for_problem(&consumer, &[&broker.queue(0).to_string(), &broker.servers, "CRC32C"]);
     assert!(consumer.metrics().succeeded < 200);
