@@ -29,6 +29,7 @@ pub(super) const PROBE_PATIENCE: Duration = Duration::from_secs(1);
 /// And by at most this long, because the usual duration may be that of a cold start long ago.
 const PROBE_PATIENCE_MAX: Duration = Duration::from_secs(15);
 /// How long a message without retries waits for evidence, at least, and how often it checks.
+/// On a quiet topic, or with `attempts_max(1)`, retries run out before an outage opens the breaker.
 const GRACE: Duration = Duration::from_secs(1);
 const GRACE_STEP: Duration = Duration::from_millis(20);
 /// Failures of several keys, and no success for this long, are an outage even without an opening.

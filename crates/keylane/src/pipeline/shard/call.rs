@@ -21,6 +21,7 @@ use crate::pipeline::shared::tenant::Tenant;
 use crate::time::Clock;
 
 /// How long after its start a call with a timeout may start further messages.
+/// Fast messages share one deadline, so a timeout can be late by this much.
 const DEADLINE_SLACK: Duration = Duration::from_millis(1);
 
 /// Messages that are handed to a listener together, in order.
