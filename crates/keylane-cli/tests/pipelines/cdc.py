@@ -1,4 +1,4 @@
-"""PostgreSQL, Debezium, the forwarder and a replica, with the settings of `docs/cdc.md`."""
+"""PostgreSQL, Debezium, the forwarder and a replica, with the settings of `docs/forwarder.md`."""
 import itertools
 import os
 import re
@@ -9,6 +9,7 @@ from pathlib import Path
 from confluent_kafka import Consumer, TopicPartition
 from rig import DOCS, KAFKA, Rig, await_commits, count, free_port, listens, until
 
+RECIPE = (DOCS / "forwarder.md").read_text().split("\n## Change data capture\n")[1].split("\n## ")[0]
 JARS = Path(os.environ["PIPELINE_JARS"])
 JAVA = ["java", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
 TABLE = """CREATE TABLE items (
@@ -49,8 +50,8 @@ STEPS = {
 
 
 def settings(language, is_avro, replacements):
-    """The page's first block in this language, and for Avro also its second."""
-    blocks = re.findall(f"```{language}\n(.*?)```", (DOCS / "cdc.md").read_text(), re.S)
+    """The recipe's first block in this language, and for Avro also its second."""
+    blocks = re.findall(f"```{language}\n(.*?)```", RECIPE, re.S)
     assert len(blocks) == 2
     pattern = "|".join(map(re.escape, replacements))
     return re.sub(pattern, lambda it: str(replacements[it[0]]), "".join(blocks[: 1 + is_avro]))
@@ -91,7 +92,7 @@ def rows(db):
 
 def run(rig, is_avro):
     rig.start_postgres()
-    preparation = re.findall("```sql\n(.*?)```", (DOCS / "cdc.md").read_text(), re.S)
+    preparation = re.findall("```sql\n(.*?)```", RECIPE, re.S)
     if is_avro:
         # The page requires it for this converter.
         preparation.append("ALTER TABLE items ALTER state DROP DEFAULT")

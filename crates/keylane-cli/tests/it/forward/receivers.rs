@@ -35,7 +35,7 @@ impl Python {
     }
 
     fn start_guide(&self, shell: &Shell) -> Process {
-        let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/forward.md");
+        let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/forwarder.md");
         let guide = std::fs::read_to_string(guide).unwrap();
         let (script, _) = guide.split_once("```python\n").unwrap().1.split_once("```").unwrap();
         // The server takes over the listener instead of binding the guide's port.
