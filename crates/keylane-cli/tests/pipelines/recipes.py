@@ -16,7 +16,7 @@ from confluent_kafka import Producer
 from rig import DOCS, KAFKA, Rig, await_commits, until
 
 KEYS, ROUND = 20, 10
-MANUAL = "".join((DOCS / page).read_text() for page in ["order.md", "newest-per-key.md"])
+MANUAL = (DOCS / "order.md").read_text()
 
 
 def statement(start):
