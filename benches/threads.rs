@@ -166,16 +166,16 @@ fn sweep(backlog: &Backlog) {
 }
 
 fn draw(backlog: &Backlog, file: &str) {
-    println!("threads | msg/s: bare  defaults  queue-locked");
+    println!("threads | msg/s: bare  key-sharded  queue-locked");
     let points = CHART_THREADS.map(|threads| {
         let rates @ [bare, ours, locked] = interleave(3, || {
             [Contender::Bare, Contender::Defaults, Contender::QueueLocked]
                 .map(|contender| backlog.run(contender, MS, threads)[0])
         });
-        println!("{threads:7} | {bare:11.0} {ours:9.0} {locked:13.0}");
+        println!("{threads:7} | {bare:11.0} {ours:12.0} {locked:13.0}");
         (threads, rates)
     });
-    chart::draw(file, ["bare threads, no order", "Keylane", "queue-locked"], &points)
+    chart::draw(file, ["bare threads, no order", "key-sharded", "queue-locked"], &points)
         .unwrap_or_else(|error| panic!("cannot draw {file}: {error}"));
 }
 

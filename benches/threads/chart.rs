@@ -28,8 +28,8 @@ pub(crate) fn draw(
     let whole = |value: &f64| format!("{value:.0}");
     chart
         .configure_mesh()
-        .x_desc("threads")
-        .y_desc("messages per second")
+        .x_desc("threads (logarithmic)")
+        .y_desc("messages per second (logarithmic)")
         .x_label_formatter(&whole)
         .y_label_formatter(&whole)
         .label_style(("sans-serif", 15))

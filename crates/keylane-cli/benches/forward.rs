@@ -13,7 +13,7 @@
 //!
 //! Needs `KEYLANE_KAFKA=host:port`. The argument `instant` selects the endpoint without a delay.
 //! `footprint` measures memory in catch-ups and idle CPU time instead. Message counts select catch-ups.
-//! Without `--bench` it is a smoke test.
+//! `once` makes single runs. Without `--bench` it is a smoke test.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
 #[path = "forward/client.rs"]
@@ -94,7 +94,8 @@ fn main() -> Result {
         return footprint::measure(&bench, &arguments);
     }
     bench.fill()?;
-    let rounds = if is_measured { ROUNDS } else { 1 };
+    let is_single = arguments.iter().any(|argument| argument == "once");
+    let rounds = if is_measured && !is_single { ROUNDS } else { 1 };
     println!("at most {CONCURRENCY} concurrent requests, payloads of {PAYLOAD_BYTES} bytes");
     println!("medians of {rounds}; load average {}", benches::load_average());
     println!(

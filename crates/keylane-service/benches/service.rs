@@ -3,7 +3,7 @@
 //! `readme`: the webhook service, the engine and a hand-written task per key, with handlers that parse
 //! JSON and then yield once or sleep 0, 1 or 10 ms; `readme yield` or `readme 10` selects one. With
 //! `--features kafka` and `KEYLANE_KAFKA` they read from that broker. The last rows run on half a core,
-//! and need `taskset`.
+//! and need `taskset`. `readme once` makes single runs.
 //!
 //! `batches`: the mean batch of `run_batches` behind a pool of eight connections.
 //!
@@ -74,7 +74,8 @@ fn main() {
         return readme::spin();
     }
     if runs("readme") {
-        readme::compare(size(1_000_000, 1_000).into(), size(5, 1));
+        let rounds = if arguments.iter().any(|it| it == "once") { 1 } else { size(5, 1) };
+        readme::compare(size(1_000_000, 1_000).into(), rounds);
     }
     if runs("batches") {
         batches::compare(&runtime, second);

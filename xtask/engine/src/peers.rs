@@ -64,8 +64,8 @@ pub(crate) struct PeersFlags {
     /// Prints one JSON object per run
     #[arg(long)]
     pub(crate) json: bool,
-    /// With --what handover, runs only the cases whose names have all words of one of these, such as
-    /// stop-zipf,join-2s-state; an unknown one lists the names
+    /// With --what speed or handover, runs only the cases whose names have all words of one of these,
+    /// such as stop-zipf,join-2s-state; an unknown one lists the names
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub(crate) cases: Vec<String>,
 }
@@ -158,8 +158,8 @@ struct Printed {
 
 /// The task.
 pub(crate) fn run(flags: &PeersFlags) -> Ended {
-    if !flags.cases.is_empty() && flags.what != Compared::Handover {
-        return Err(Failure::usage("--cases needs --what handover"));
+    if !flags.cases.is_empty() && !matches!(flags.what, Compared::Speed | Compared::Handover) {
+        return Err(Failure::usage("--cases needs --what speed or handover"));
     }
     let mut arena = match flags.what {
         Compared::Speed => arena(flags.broker)?,
@@ -171,7 +171,7 @@ pub(crate) fn run(flags: &PeersFlags) -> Ended {
     let class_path = arena.build_java(flags.broker)?;
     let rounds = flags.rounds();
     let mut runs = Vec::new();
-    for setting in arena.settings(flags.quick) {
+    for setting in select(arena.settings(flags.quick), &flags.cases)? {
         say(&format!("writing {} messages: {}", setting.messages, setting.title()));
         let topic = arena.topic(&setting)?;
         for round in 1..=rounds {
@@ -192,6 +192,20 @@ pub(crate) fn run(flags: &PeersFlags) -> Ended {
     }
     report::print(&runs, flags.json)?;
     judge(&runs)
+}
+
+/// The settings that match one of the patterns, or all if there is none.
+fn select(mut settings: Vec<Setting>, patterns: &[String]) -> Ended<Vec<Setting>> {
+    let matches = |setting: &Setting, pattern: &str| {
+        pattern.split('-').all(|word| setting.name().split('-').any(|it| it == word))
+    };
+    let is_unknown = |pattern: &&String| !settings.iter().any(|it| matches(it, pattern));
+    if let Some(pattern) = patterns.iter().find(is_unknown) {
+        let names = settings.iter().map(Setting::name).collect::<Vec<_>>().join(", ");
+        return Err(Failure::usage(format!("unknown case {pattern:?}; the cases are: {names}")));
+    }
+    settings.retain(|it| patterns.is_empty() || patterns.iter().any(|one| matches(it, one)));
+    Ok(settings)
 }
 
 /// The comparisons that only Kafka has.
@@ -302,6 +316,12 @@ fn judge(runs: &[Run]) -> Ended {
 }
 
 impl Setting {
+    /// For `--cases`.
+    fn name(&self) -> String {
+        let keys = if self.skew > 0.0 { "zipf" } else { "even" };
+        format!("{}queues-{keys}-{}threads-{}ms", self.queues, self.threads, self.work.as_millis())
+    }
+
     fn title(&self) -> String {
         let skew = match self.skew {
             0.0 => String::new(),
@@ -326,6 +346,16 @@ fn class_path(broker: Broker) -> Ended<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cases_select_settings_by_whole_words() {
+        let work = Duration::from_millis(1);
+        let few = Setting { queues: 4, keys: 1, skew: 0.0, threads: 8, work, messages: 1 };
+        let all = vec![few, Setting { queues: 64, ..few }];
+        assert_eq!(select(all.clone(), &[]).unwrap(), all);
+        assert_eq!(select(all.clone(), &["1ms-4queues".to_owned()]).unwrap(), [few]);
+        assert!(select(all, &["zipf".to_owned()]).is_err());
+    }
 
     #[test]
     fn the_last_line_is_what_counts() {
