@@ -18,7 +18,7 @@ pub(crate) mod examples;
 mod features;
 mod fuzz;
 pub(crate) mod go;
-mod handover;
+pub(crate) mod handover;
 mod inputs;
 mod install;
 mod instructions;

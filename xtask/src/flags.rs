@@ -10,6 +10,7 @@ use xtask::outcome::{EXIT_STATUS, Ended, Failure};
 use crate::ci::Depth;
 use crate::dist::DistFlags;
 use crate::faults::FaultsFlags;
+use crate::figures::FiguresFlags;
 use crate::integration::IntegrationFlags;
 use crate::sim::SimFlags;
 
@@ -47,6 +48,7 @@ pub(crate) enum Task {
     Integration(IntegrationFlags),
     /// Compares Keylane with Parallel Consumer or RocketMQ's Java client on the same broker
     Peers(Passed),
+    Figures(FiguresFlags),
     Dist(DistFlags),
     Release(ReleaseFlags),
 }

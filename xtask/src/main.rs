@@ -7,6 +7,7 @@
 // What everybody runs.
 mod broker_task;
 mod dist;
+mod figures;
 mod flags;
 mod site;
 mod tidy;
@@ -17,6 +18,7 @@ mod faults;
 mod integration;
 mod release;
 mod releases;
+mod report;
 mod sim;
 
 use std::process::ExitCode;
@@ -32,6 +34,7 @@ fn main() -> ExitCode {
             Err(engine::take_over(""))
         }
         Task::Brokers(flags) => broker_task::run(&flags),
+        Task::Figures(flags) => figures::run(&flags),
         Task::Tidy => tidy::run(),
         Task::Site => site::run(),
         Task::Ci(flags) => ci::run(&flags),

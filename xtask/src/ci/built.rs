@@ -129,7 +129,8 @@ fn parse(line: &str) -> Ended<Line> {
     serde_json::from_str(line).map_err(|error| Failure::other("what cargo has built", error))
 }
 
-fn listed(lines: &str, kind: Kind) -> Ended<Vec<Built>> {
+/// The programs of a kind in cargo's JSON messages.
+pub(crate) fn listed(lines: &str, kind: Kind) -> Ended<Vec<Built>> {
     let needs_main = matches!(kind, Kind::Example | Kind::Program);
     let kind = match kind {
         Kind::Example => "example",

@@ -1,17 +1,19 @@
 //! Stops, joins and kills of the README's program, beside each broker's usual client.
 
 use std::panic::resume_unwind;
+use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
 use tempfile::TempDir;
 use xtask::brokers::{Broker, Place};
 
-use super::shell::{cargo, must_pass, must_pass_within, program};
+use super::shell::{cargo, must_pass, program};
 use super::{Depth, Done};
 use crate::folders::target_folder;
 use crate::integration::{on_new_broker, variable, with_java};
 use crate::outcome::{Ended, Failure};
+use crate::report::Report;
 
 const LIMIT: Duration = Duration::from_secs(20 * 60);
 
@@ -24,7 +26,8 @@ pub(super) fn run(_: Depth) -> Ended<Done> {
                 let arguments = ["peers", broker.name(), "--what", "handover"];
                 let mut peers = program(&folder.path().join("debug/xtask-engine"), &arguments);
                 peers.env(variable(running), &running.address);
-                must_pass_within(peers, LIMIT)
+                let shown = "cargo xtask ci --only handover".to_owned();
+                Report::capture(peers, shown, LIMIT)?.save(&report_file(broker))
             })
         };
         thread::scope(|scope| {
@@ -32,6 +35,11 @@ pub(super) fn run(_: Depth) -> Ended<Done> {
             compare(Broker::Rocketmq).and(kafka.join().unwrap_or_else(|panic| resume_unwind(panic)))
         })
     })
+}
+
+/// Where the last passing run has left its table, for `cargo xtask figures`.
+pub(crate) fn report_file(broker: Broker) -> PathBuf {
+    target_folder().join(format!("ci/handover-{}.txt", broker.name()))
 }
 
 /// Builds into a folder of its own, where no other build replaces the program. Calls sleep, so an

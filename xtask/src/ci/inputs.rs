@@ -29,6 +29,7 @@ const RULES: &[(&str, Stages)] = &[
     ("deny.toml", Only("deny,advisories")),
     ("docs/decisions/", Only("site")),
     ("docs/figures.md", Only("site")),
+    ("docs/pictures/threads.svg", Only("site")),
     ("docs/testing.md", Only("site")),
     // It has the table of releases.
     ("docs/upgrading.md", Only("site,semver,kafka-shared,kafka-state,proxy,upgrade")),
@@ -36,6 +37,7 @@ const RULES: &[(&str, Stages)] = &[
     ("benches/instructions/", Only("instructions,benches")),
     ("benches/peers/", Only("rocketmq,handover")),
     ("benches/postgres/", Only("benches,bank")),
+    ("benches/results/", NONE),
     ("benches/lib.rs", ALL),
     ("benches/usage.rs", ALL),
     ("benches/", Only("benches")),
@@ -88,10 +90,12 @@ const RULES: &[(&str, Stages)] = &[
     ("xtask/src/ci/systems.rs", Only("systems")),
     ("xtask/src/ci/tests.rs", NONE),
     ("xtask/src/dist", Only("dist,deploy")),
+    ("xtask/src/figures", NONE),
     ("xtask/src/integration/kafka", Only("kafka,chaos")),
     ("xtask/src/integration/rocketmq", Only("rocketmq")),
     ("xtask/src/release.rs", NONE),
     ("xtask/src/release/", NONE),
+    ("xtask/src/report.rs", Only("handover")),
     ("xtask/src/tidy", NONE),
 ];
 
@@ -128,6 +132,7 @@ mod tests {
             ("crates/keylane-service/src/defaults.rs", [1, 1, 0, 1, 1]),
             ("xtask/engine/data/flights-2013.csv.gz", [1, 0, 0, 1, 0]),
             ("docs/cdc.md", [1, 0, 0, 0, 1]),
+            ("xtask/src/figures/page.md.in", [1, 0, 0, 0, 0]),
             ("CHANGELOG.md", [1, 0, 0, 0, 0]),
         ] {
             assert_eq!(stages.map(|stage| u8::from(affects(file, stage))), expected, "{file}");

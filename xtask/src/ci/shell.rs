@@ -38,7 +38,7 @@ pub(crate) fn must_pass(mut command: Command) -> Ended {
 }
 
 /// Runs it for at most so long, then ends it, which is a failed check too.
-pub(super) fn must_pass_within(mut command: Command, limit: Duration) -> Ended {
+pub(crate) fn must_pass_within(mut command: Command, limit: Duration) -> Ended {
     let shown = shown(&command);
     say(&format!("$ {shown}"));
     let mut child = command.spawn().map_err(|error| Failure::other(&shown, error))?;

@@ -1,0 +1,92 @@
+//! The measurements. Without the handovers, they have to fit into 14 minutes on two cores.
+//!
+//! The template describes their rows and rounds, and `tables` rounds accordingly.
+
+use std::path::PathBuf;
+
+use xtask::brokers::Broker::{self, Kafka, Rocketmq};
+
+use crate::folders::root;
+
+pub(super) struct Measurement {
+    pub(super) name: &'static str,
+    pub(super) method: Method,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Method {
+    /// A program and its arguments, on a new broker if it needs one.
+    Run(Program, &'static str, Option<Broker>),
+    /// The report of the release check's stage.
+    Handover(Broker),
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Program {
+    Bench { package: &'static str, name: &'static str },
+    Xtask,
+}
+
+const THREADS: Program = Program::Bench { package: "benches", name: "threads" };
+const TASKS: Program = Program::Bench { package: "benches", name: "task_per_key" };
+const TENANTS: Program = Program::Bench { package: "benches", name: "tenants" };
+const SERVICE: Program = Program::Bench { package: "keylane-service", name: "service" };
+const FORWARD: Program = Program::Bench { package: "keylane-cli", name: "forward" };
+const XTASK: Program = Program::Xtask;
+
+pub(super) const MEASUREMENTS: &[Measurement] = &[
+    local("threads", THREADS, "chart ../docs/pictures/threads.svg"),
+    local("channels", THREADS, "hand 5x256 1x256 10x4096"),
+    local("deep-channels", THREADS, "hand deep 5x256 1x256 10x4096"),
+    local("options", THREADS, "options"),
+    local("flights", XTASK, "load --json"),
+    local("flights-locked", XTASK, "load --json --mode queue-locked --quick"),
+    local("async", TASKS, "sleep yield ready many"),
+    local("tenants", TENANTS, "flood"),
+    on(
+        Kafka,
+        "parallel-consumer",
+        XTASK,
+        "peers kafka --rounds 1 --cases even-1ms,zipf-16threads-1ms",
+    ),
+    on(Rocketmq, "java-client", XTASK, "peers rocketmq --rounds 1 --cases 4queues"),
+    on(Kafka, "service", SERVICE, "readme 1 once"),
+    on(Kafka, "forwarder", FORWARD, "once"),
+    on(Kafka, "memory", FORWARD, "footprint 600000 160000"),
+    Measurement { name: "handover-rocketmq", method: Method::Handover(Rocketmq) },
+    Measurement { name: "handover-kafka", method: Method::Handover(Kafka) },
+];
+
+const fn local(name: &'static str, program: Program, arguments: &'static str) -> Measurement {
+    Measurement { name, method: Method::Run(program, arguments, None) }
+}
+
+const fn on(
+    broker: Broker,
+    name: &'static str,
+    program: Program,
+    arguments: &'static str,
+) -> Measurement {
+    Measurement { name, method: Method::Run(program, arguments, Some(broker)) }
+}
+
+impl Measurement {
+    pub(super) fn file(&self) -> PathBuf {
+        root().join(format!("benches/results/{}.txt", self.name))
+    }
+}
+
+impl Program {
+    /// The command that repeats a measurement by hand.
+    pub(super) fn shown(self, arguments: &str, broker: Option<Broker>) -> String {
+        let Self::Bench { package, name } = self else { return format!("cargo xtask {arguments}") };
+        let bench = format!("cargo bench --profile release -p {package} --bench {name}");
+        match broker.map(Broker::name) {
+            Some(broker) => {
+                let variable = format!("KEYLANE_{}=host:port", broker.to_uppercase());
+                format!("{variable} {bench} --features {broker} -- {arguments}")
+            }
+            None => format!("{bench} -- {arguments}"),
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Builds and runs measurements, and stores each one's output as soon as it has ended.
+
+use std::cell::LazyCell;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use xtask::brokers::{Broker, Place};
+
+use super::list::{Measurement, Method, Program};
+use crate::ci::built::{Built, Kind, listed};
+use crate::ci::handover::report_file;
+use crate::ci::shell::{cargo, output};
+use crate::flags::CiFlags;
+use crate::integration::{on_new_broker, variable};
+use crate::outcome::{Ended, Failure, say};
+use crate::report::Report;
+
+const LIMIT: Duration = Duration::from_secs(10 * 60);
+
+/// One build for every selection: separate ones would compile the engine once per set of features.
+const BUILD: &str = "build --release --locked --message-format json-render-diagnostics \
+    -p benches -p keylane-service -p keylane-cli -p xtask-engine --bin xtask-engine \
+    --bench threads --bench task_per_key --bench tenants --bench service --bench forward \
+    --features keylane-service/kafka,xtask-engine/kafka,xtask-engine/rocketmq";
+
+pub(super) fn all(selected: &[&Measurement]) -> Ended {
+    let needs_build = selected.iter().any(|it| matches!(it.method, Method::Run(..)));
+    let built = if needs_build { build()? } else { Vec::new() };
+    let stage = LazyCell::new(pass_handover_stage);
+    each(selected, |measurement| match measurement.method {
+        Method::Run(program, arguments, broker) => {
+            let mut command = command(program, arguments, &built)?;
+            let shown = program.shown(arguments, broker);
+            let store = |command| Report::capture(command, shown, LIMIT)?.save(&measurement.file());
+            let Some(broker) = broker else { return store(command) };
+            let folder = format!("figures-{}", broker.name());
+            on_new_broker(&folder, Place::usual(broker), |running, _| {
+                command.env(variable(running), &running.address);
+                store(command)
+            })
+        }
+        Method::Handover(broker) => match &*stage {
+            Ok(()) => Report::load(&report_file(broker))?.save(&measurement.file()),
+            Err(failure) => Err(Failure::other("the stage handover", failure)),
+        },
+    })
+}
+
+/// Continues after a failure.
+fn each(selected: &[&Measurement], measure: impl Fn(&Measurement) -> Ended) -> Ended {
+    let mut failed = Vec::new();
+    for measurement in selected {
+        let (name, start) = (measurement.name, Instant::now());
+        match measure(measurement) {
+            Ok(()) => say(&format!("{name}: stored after {} s", start.elapsed().as_secs())),
+            Err(failure) => {
+                say(&format!("{name}: FAILED: {failure}"));
+                failed.push(name);
+            }
+        }
+    }
+    if failed.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::Broken(format!("repeat the failed measurements with --only {}", failed.join(","))))
+}
+
+fn build() -> Ended<Vec<Built>> {
+    let messages = output(cargo(&BUILD.split(' ').collect::<Vec<_>>()))?;
+    let mut built = listed(&messages, Kind::Bench)?;
+    built.extend(listed(&messages, Kind::Program)?);
+    Ok(built)
+}
+
+fn command(program: Program, arguments: &str, built: &[Built]) -> Ended<Command> {
+    let (name, flag) = match program {
+        Program::Bench { name, .. } => (name, Some("--bench")),
+        Program::Xtask => ("xtask-engine", None),
+    };
+    let found = built.iter().find(|it| it.name == name);
+    let mut command = found.ok_or_else(|| Failure::other(name, "it was not built"))?.command();
+    command.args(arguments.split(' ')).args(flag);
+    // These would select other brokers, contenders or settings.
+    for (name, _) in std::env::vars_os().filter(|it| it.0.to_string_lossy().starts_with("KEYLANE_"))
+    {
+        command.env_remove(name);
+    }
+    Ok(command)
+}
+
+/// Runs the stage, unless its reports exist and its recorded pass still stands.
+fn pass_handover_stage() -> Ended {
+    let resume = [Broker::Kafka, Broker::Rocketmq].into_iter().all(|it| report_file(it).exists());
+    let only = Some("handover".to_owned());
+    crate::ci::run_without_skips(&CiFlags { deep: true, only, resume, ..CiFlags::default() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::list::MEASUREMENTS;
+    use super::*;
+
+    #[test]
+    fn a_failure_does_not_stop_later_measurements() {
+        let ended = each(&Vec::from_iter(MEASUREMENTS), |it| match it.name {
+            "threads" | "memory" => Err(Failure::other("run", "no")),
+            _ => Ok(()),
+        });
+        assert!(ended.unwrap_err().to_string().ends_with("--only threads,memory"));
+    }
+}

@@ -1,0 +1,101 @@
+//! Fills the template's `{{NAME}}` placeholders from the stored results.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use super::list::MEASUREMENTS;
+use super::{handovers, tables};
+use crate::folders::root;
+use crate::outcome::{Ended, Failure, say};
+use crate::report::Report;
+
+/// Not named `.md`, because its links start from `docs/`.
+const TEMPLATE: &str = "xtask/src/figures/page.md.in";
+const GOALS: &str = "crates/keylane-verify/goals.tsv";
+const PAGE: &str = "docs/figures.md";
+
+type Reports = BTreeMap<&'static str, Report>;
+
+pub(super) fn write() -> Ended {
+    let missing = MEASUREMENTS.iter().filter(|it| !it.file().exists());
+    let missing = missing.map(|it| it.name).collect::<Vec<_>>().join(",");
+    if !missing.is_empty() {
+        return Err(Failure::Other(format!("the page also needs the results of --only {missing}")));
+    }
+    let reports = MEASUREMENTS.iter().map(|it| Ok((it.name, Report::load(&it.file())?)));
+    let page = render(&read(TEMPLATE)?, &reports.collect::<Ended<_>>()?)?;
+    fs::write(root().join(PAGE), page).map_err(|error| Failure::other(PAGE, error))?;
+    say(&format!("wrote {PAGE}"));
+    Ok(())
+}
+
+fn read(file: &str) -> Ended<String> {
+    fs::read_to_string(root().join(file)).map_err(|error| Failure::other(file, error))
+}
+
+fn render(template: &str, reports: &Reports) -> Ended<String> {
+    let mut parts = template.split("{{");
+    let mut page = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (name, prose) = part.split_once("}}").unwrap_or((part, ""));
+        page += value(name, reports).map_err(|failure| Failure::other(name, failure))?.trim_end();
+        page += prose;
+    }
+    Ok(page)
+}
+
+fn value(name: &str, reports: &Reports) -> Ended<String> {
+    let output = |name: &str| reports[name].output.as_str();
+    match name {
+        "version" => common(reports, |it| &it.version),
+        "machine" => common(reports, |it| &it.machine),
+        "threads" => tables::threads(output(name)),
+        "channels" => tables::channels(output(name), "64"),
+        "deep-channels" => tables::channels(output(name), "1,024"),
+        "options" => tables::options(output(name)),
+        "flights" | "flights-locked" => tables::flights(output(name)),
+        "async" => tables::task_per_key(output(name)),
+        "tenants" => tables::tenants(output(name)),
+        "parallel-consumer" | "java-client" => tables::peers(output(name)),
+        "service" => tables::service(output(name)),
+        "forwarder" => tables::forwarder(output(name)),
+        "memory" => tables::memory(output(name)),
+        "handovers" => handovers::summary(output("handover-rocketmq"), output("handover-kafka")),
+        "adaptive" => tables::adaptive(&read(GOALS)?),
+        _ => Err(Failure::other(TEMPLATE, "unknown placeholder")),
+    }
+}
+
+/// The value of a field, which must be the same in all reports.
+fn common(reports: &Reports, field: fn(&Report) -> &str) -> Ended<String> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for (name, report) in reports {
+        groups.entry(field(report)).or_default().push(*name);
+    }
+    if groups.len() == 1 {
+        return Ok(groups.into_keys().collect());
+    }
+    let groups = groups.iter().map(|(value, names)| format!("\n  {value}: {}", names.join(",")));
+    let groups: String = groups.collect();
+    Err(Failure::Broken(format!("the results differ; repeat some with --only{groups}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn results_must_share_their_version_and_machine() {
+        let report = |version: &str, machine: &str| {
+            let (version, machine) = (version.to_owned(), machine.to_owned());
+            Report { version, machine, ..Report::default() }
+        };
+        let beside = |other| {
+            let reports = [("a", report("1", "x")), ("b", other)].into();
+            render("{{version}} on {{machine}}.", &reports).map_err(|it| it.to_string())
+        };
+        assert_eq!(beside(report("1", "x")).unwrap(), "1 on x.");
+        assert!(beside(report("2", "x")).unwrap_err().ends_with("1: a\n  2: b"));
+        assert!(beside(report("1", "y")).unwrap_err().ends_with("x: a\n  y: b"));
+    }
+}

@@ -1,0 +1,180 @@
+//! Turns each measurement's output into the rows of its Markdown table. The template has the headers.
+
+use serde::Deserialize;
+
+use super::figure::{Figure, whole};
+use super::rows::{self, Row};
+use crate::outcome::{Ended, Failure};
+
+fn table(output: &str, header: &str, cells: impl Fn(Row<'_>) -> Ended<String>) -> Ended<String> {
+    rows::read(output, header)?
+        .into_iter()
+        .map(|row| Ok(format!("| {} |\n", cells(row)?)))
+        .collect()
+}
+
+/// The cells of two medians and their ratio.
+fn compared(rates: [f64; 2]) -> String {
+    let [baseline, ours] = rates.map(Figure::median);
+    format!("{baseline} | {ours} | {}", ours.over(baseline))
+}
+
+pub(super) fn threads(output: &str) -> Ended<String> {
+    table(output, "threads | msg/s: bare key-sharded queue-locked", |row| {
+        let threads = whole(row.number(0)?);
+        let [bare, sharded, locked] = row.numbers(1)?.map(Figure::median);
+        Ok(format!("{threads} | {bare} | {sharded} | {locked} | {}", sharded.over(bare)))
+    })
+}
+
+pub(super) fn channels(output: &str, depth: &str) -> Ended<String> {
+    table(output, "call, threads, keys | msg/s: by hand Keylane", |row| {
+        let workload = row.label(0, &[("even", "even"), ("skewed", "skewed")])?;
+        let [call, threads] = row.numbers(0)?.map(whole);
+        Ok(format!("{depth} | {workload} | {call} ms | {threads} | {}", compared(row.numbers(1)?)))
+    })
+}
+
+pub(super) fn options(output: &str) -> Ended<String> {
+    let labels = [
+        ("flow", "a timeout and the circuit breaker"),
+        ("limit", "a `concurrency_limit` that is never reached"),
+        ("rate", "a `rate_limit` that is never reached"),
+        ("tenants", "100 tenants"),
+        ("half", "a limit of half the threads"),
+    ];
+    table(output, "call, threads, option | msg/s: defaults option", |row| {
+        let [_call, threads] = row.numbers(0)?.map(whole);
+        Ok(format!("{} | {threads} | {}", row.label(0, &labels)?, compared(row.numbers(1)?)))
+    })
+}
+
+pub(super) fn flights(output: &str) -> Ended<String> {
+    #[derive(Deserialize)]
+    struct Run {
+        mode: String,
+        delivered: f64,
+        messages_per_s: f64,
+    }
+    let Run { mode, delivered, messages_per_s } =
+        serde_json::from_str(output).map_err(|error| Failure::other("read the JSON", error))?;
+    Ok(format!("| {mode} | {} | {} |\n", whole(delivered), Figure::single(messages_per_s)))
+}
+
+pub(super) fn task_per_key(output: &str) -> Ended<String> {
+    let labels = [
+        ("sleep", "sleeps 1 ms"),
+        ("yield", "yields once"),
+        ("ready", "returns at once"),
+        ("many", "sleeps 1 ms"),
+    ];
+    table(output, "| msg/s: baseline keylane ratio", |row| {
+        let (handler, keys) = (row.label(0, &labels)?, whole(row.number(0)?));
+        let [baseline, ours, _ratio] = row.numbers(1)?;
+        Ok(format!("{handler} | {keys} | {}", compared([baseline, ours])))
+    })
+}
+
+pub(super) fn tenants(output: &str) -> Ended<String> {
+    table(output, "source | options | quiet p50 ms | p99 ms", |row| {
+        let latency = |cell| row.number(cell).map(|it| Figure::single(it).with_decimals_max(1));
+        Ok(format!("{} | {} | {}", row.text(1), latency(2)?, latency(3)?))
+    })
+}
+
+pub(super) fn peers(output: &str) -> Ended<String> {
+    table(output, "| setting | | msg/s | CPU s per million | peak MB", |row| {
+        let [rate, cpu, peak] = [2, 3, 4].map(|cell| row.number(cell).map(Figure::single));
+        Ok(format!("{} | {} | {} | {} | {}", row.text(0), row.text(1), rate?, cpu?, peak?))
+    })
+}
+
+pub(super) fn service(output: &str) -> Ended<String> {
+    let labels = [
+        ("by-hand", "a task per key"),
+        ("limited", "a task per key, at most 1,000 calls"),
+        ("engine", "the crate"),
+        ("service", "a service"),
+        ("key_field", "with `key_field`"),
+        ("readme", "with `tenant_field` too"),
+        ("fair", "the same in fair order"),
+    ];
+    let header = "ms | contender | msg/s of engine | CPU µs source thread | peak MiB";
+    let rows = rows::read(output, header)?;
+    let line = |(name, label)| {
+        let [all, half] = rows.iter().filter(|row| row.text(1) == name).collect::<Vec<_>>()[..]
+        else {
+            return Err(Failure::other(name, "expected a run on all cores and one on half a core"));
+        };
+        let ([rate, _], [cpu, _], [slow, _]) = (all.numbers(2)?, all.numbers(3)?, half.numbers(2)?);
+        let [rate, cpu, peak, slow] = [rate, cpu, all.number(4)?, slow].map(Figure::single);
+        Ok(format!("| {label} | {rate} | {cpu} | {peak} | {slow} |\n"))
+    };
+    labels.into_iter().map(line).collect()
+}
+
+pub(super) fn forwarder(output: &str) -> Ended<String> {
+    let labels = [
+        ("unordered", "unordered"),
+        ("partition", "one request per partition"),
+        ("fixed", "the forwarder, fixed concurrency"),
+        ("adaptive", "the forwarder, adaptive concurrency"),
+    ];
+    let header = "endpoint | contender | msg/s | of unordered | × per partition | CPU µs/msg | out";
+    table(output, header, |row| {
+        let (client, [late, all]) = (row.label(1, &labels)?, row.numbers(6)?);
+        let [rate, late] = [row.number(2)?, 100.0 * late / all].map(Figure::single);
+        Ok(format!("{} | {client} | {rate} | {late} %", row.text(0)))
+    })
+}
+
+pub(super) fn memory(output: &str) -> Ended<String> {
+    let labels = [
+        ("Backlog", "a backlog, with the default settings"),
+        (
+            "ProducedWhileFrozen",
+            "produced while the process is frozen; a `memory_limit` of 256 MiB",
+        ),
+    ];
+    table(output, "compression | messages | size | partitions | peak MiB", |row| {
+        let [messages, partitions] = [row.number(1)?, row.number(3)?].map(whole);
+        let (case, peak) = (row.label(6, &labels)?, Figure::single(row.number(4)?));
+        Ok(format!("{case} | {messages} | {partitions} | {peak}"))
+    })
+}
+
+/// The adaptive limit's rows of the baseline of missed goals.
+pub(super) fn adaptive(goals: &str) -> Ended<String> {
+    let line = |line: &str| {
+        let [case, measure, goal, value] = line.split('\t').collect::<Vec<_>>()[..] else {
+            return Err(Failure::other(line, "expected four fields"));
+        };
+        let case = case.split(", seed").next().unwrap_or(case).replace(" 0ns apart", " together");
+        let measure = measure.replace("% in the", "% goodput in the");
+        let value = Figure::single(value.parse().map_err(|error| Failure::other(line, error))?);
+        Ok(format!("| {case} | {measure} | {goal} | {value} |\n"))
+    };
+    goals.lines().filter_map(|line| line.strip_prefix("adaptive, ")).map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ratio_comes_from_the_columns_and_not_from_the_benchmark() {
+        let output = "call, threads, option  | msg/s: defaults   option | share\n\
+            1 ms,  1024, tenants |          200400   100400 |  0.54\n";
+        assert_eq!(
+            options(output).unwrap(),
+            "| 100 tenants | 1,024 | 200,000 | 100,000 | 0.50 |\n"
+        );
+    }
+
+    #[test]
+    fn an_empty_cell_keeps_its_column() {
+        let output = "| setting | | msg/s | CPU s per million | peak MB |\n| --- | --- |\n\
+            |  | Keylane | 3,049 | 104.0 | 12 |\n";
+        assert_eq!(peers(output).unwrap(), "|  | Keylane | 3,000 | 100 | 12 |\n");
+    }
+}
