@@ -34,7 +34,7 @@ async fn main() -> Result<()> {
         .call_timeout(Duration::from_secs(20))
         .circuit_breaker(CircuitBreaker::default()) // Probes an outage, and resumes right after it.
         .failure(FailurePolicy::default().give_up_after(Duration::from_secs(600)))
-        .dead_letters(KafkaDeadLetters::new(producer, "orders-dead"))
+        .dead_letters(KafkaDeadLetters::new(producer, "orders-dead").fresh_timestamp(true))
         .dead_letter_budget(DeadLetterBudget::default()) // A bad release cannot empty the topic.
         .start(listen::async_handler(pool.build()?, store).open_max(64))?;
     let (stopper, consumer) = (consumer.stopper(), Arc::new(consumer));
@@ -49,7 +49,7 @@ async fn main() -> Result<()> {
     let routes = Router::new().route("/live", get(live)).route("/metrics", get(scrape));
     let socket = tokio::net::TcpListener::bind(env("LISTEN")?).await?;
     tokio::spawn(axum::serve(socket, routes).into_future());
-    consumer.stopped().await?;
+    println!("{}", consumer.stopped().await?);
     Ok(())
 }
 
