@@ -21,7 +21,7 @@ pub(crate) struct Connection {
     /// authenticate, and KEYLANE_ROCKETMQ_CA=FILE for TLS
     #[arg(long, value_name = "HOST:PORT", conflicts_with = "log")]
     rocketmq: Option<String>,
-    /// The RocketMQ property that is the key [default: __SHARDINGKEY, else KEYS]
+    /// The RocketMQ property that is the key [default: the sharding key, else KEYS]
     #[arg(long, value_name = "NAME", conflicts_with_all = ["kafka", "properties", "log"])]
     key_property: Option<String>,
     /// The group to name for access control; it is not joined, and nothing is committed

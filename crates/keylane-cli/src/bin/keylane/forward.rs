@@ -169,7 +169,7 @@ struct EndpointFlags {
     /// Lets a batch have messages of several tenants
     #[arg(long)]
     mix_batches: bool,
-    /// Maps a status (409) or class (4xx) to done, dead-letter, retry, later or outage; repeatable
+    /// Maps a status (409) or class (4xx) to done, dead-letter, retry, later, hold or outage; repeatable
     #[arg(long, value_name = "STATUS=ACTION", value_parser = mapping)]
     on: Vec<(String, String)>,
     /// A file with a bearer token; changes apply within a second
