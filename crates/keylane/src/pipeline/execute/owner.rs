@@ -1,7 +1,7 @@
 //! Tells other threads whether a shard's own thread is in a call, and from when that call is long.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::{Duration, Instant};
 
 use super::idle::Idle;
@@ -27,6 +27,8 @@ pub(crate) struct Owner {
     timer_at: AtomicU64,
     /// A hint: the nanoseconds since which a new message waits in the shard, or `u64::MAX`.
     waiting_since: AtomicU64,
+    /// A hint: the messages inside a shard that serves tenants in order of arrival, or `usize::MAX`.
+    arrivals: AtomicUsize,
     /// Absent if the shard is pinned to its thread.
     idle: Option<Arc<Idle>>,
 }
@@ -41,6 +43,7 @@ impl Owner {
             is_watched,
             timer_at: AtomicU64::new(0),
             waiting_since: AtomicU64::new(u64::MAX),
+            arrivals: AtomicUsize::new(usize::MAX),
             idle,
         }
     }
@@ -86,6 +89,16 @@ impl Owner {
     pub(super) fn waiting_since(&self) -> Option<Instant> {
         let nanos = self.waiting_since.load(Ordering::Relaxed);
         (nanos < u64::MAX).then(|| self.origin + Duration::from_nanos(nanos))
+    }
+
+    pub(super) fn set_arrivals(&self, messages: Option<usize>) {
+        if self.arrivals() != messages {
+            self.arrivals.store(messages.unwrap_or(usize::MAX), Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn arrivals(&self) -> Option<usize> {
+        Some(self.arrivals.load(Ordering::Relaxed)).filter(|messages| *messages < usize::MAX)
     }
 
     pub(super) fn leave_call(&self) {

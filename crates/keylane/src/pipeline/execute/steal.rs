@@ -44,7 +44,7 @@ pub(crate) struct Stealer {
     /// The typical time of the last call, if that was a slow one at home. The next one may then be for
     /// a shard that is far behind.
     slow_call: Option<Duration>,
-    /// The shard that is compared with home next. With tenants, it alternates between two choices.
+    /// The shard that is compared with home next. In fair order, it alternates between two choices.
     sample: usize,
 }
 
@@ -126,7 +126,9 @@ impl Stealer {
     /// Steals a call from a shard that is far behind. It takes a sample, because a scan of all costs
     /// more than it gains.
     fn balance(&mut self, worker: &mut Worker, call: Duration) -> bool {
-        let shard = if let Some(tenants) = worker.tenants() {
+        let shard = if let Some(at_home) = self.arrivals(self.home) {
+            self.sample_arrivals(at_home)
+        } else if let Some(tenants) = worker.tenants() {
             // Backlogs are inside the shards, so channels say nothing about them.
             self.sample ^= 1;
             let laggard = tenants.laggard().shard().filter(|_| self.sample & 1 == 0);
@@ -145,10 +147,28 @@ impl Stealer {
             notify_if_work_remains(worker, &self.cells[self.home]);
         } else if let Some(tenants) = worker.tenants() {
             tenants.laggard().report(shard, 0);
+            if let Some(owner) = self.cells[shard].owner() {
+                owner.set_arrivals(None);
+            }
         } else if let Some(owner) = self.cells[shard].owner() {
             owner.set_waiting_since(None);
         }
         has_stolen
+    }
+
+    /// The messages that wait for a shard, if it serves tenants in order of arrival.
+    fn arrivals(&self, shard: usize) -> Option<usize> {
+        let cell = &self.cells[shard];
+        Some(cell.owner()?.arrivals()? + cell.waiting())
+    }
+
+    /// The sampled shard, if it is far behind. The backlog of a busy shard in fair order is unknown, so
+    /// that shard gets one call.
+    fn sample_arrivals(&mut self, at_home: usize) -> Option<usize> {
+        let shard = self.sample % self.cells.len();
+        let is_behind = self.arrivals(shard).map(|waiting| waiting > FAR_BEHIND * (at_home + 1));
+        self.sample = shard + usize::from(is_behind != Some(true));
+        is_behind.unwrap_or_else(|| self.cells[shard].is_in_call()).then_some(shard)
     }
 
     /// The sampled shard whose messages have waited longest, if that is a `call` longer than at home.
@@ -249,6 +269,9 @@ fn enter_call(
     let call = shard.typical_call();
     if let Some(victim) = cell.owner().filter(|_| call >= HANGS || !is_home) {
         victim.set_waiting_since(shard.waiting_since(cell.waiting()));
+    }
+    if let Some(victim) = cell.owner() {
+        victim.set_arrivals(shard.arrivals());
     }
     let is_long = owner.enter_slow_call(call, turn, now);
     // An offer can be left to the source thread only if that watches the shard.

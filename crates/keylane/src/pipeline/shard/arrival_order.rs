@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use super::fill::Fill;
 use super::keys::LaneRef;
 use super::{Call, Shard};
+use crate::pipeline::flow::tenants::Request;
 use crate::pipeline::shared::chunk::{Entry, Route, Tag};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
@@ -113,6 +114,14 @@ impl Shard {
         self.by_tenant().1.direct().leave();
     }
 
+    /// The number of pending messages, if they are served in order of arrival and no tenant waits for a
+    /// turn.
+    pub(crate) fn arrivals(&self) -> Option<usize> {
+        let queues = self.tenants.as_ref()?;
+        let is_in_order = queues.arrival_order.applies && !queues.has_runnable();
+        is_in_order.then(|| self.intake.pending_messages())
+    }
+
     /// If the shard waits for one of its calls to end: when it checks whether they are still short.
     pub(super) fn awaits_own_calls(&self) -> Option<Instant> {
         self.tenants.as_ref()?.arrival_order.short_calls.as_ref()?.full_until(self.running())
@@ -133,8 +142,39 @@ impl Shard {
             if !fill.call.is_empty() || self.intake.pending_messages() == 0 {
                 return;
             }
-            self.sort_some_by_tenant(fill.size, fill.now);
+            if !self.admit_oldest(fill) {
+                self.sort_some_by_tenant(fill.size, fill.now);
+            }
         }
+    }
+
+    /// Has the table admit a single pending message, which saves copying it into a backlog and out
+    /// again. Returns whether the message was taken.
+    #[inline(never)]
+    fn admit_oldest(&mut self, fill: &mut Fill<'_>) -> bool {
+        if fill.size > 1 || self.by_tenant().0.has_backlogs() || self.is_outage() {
+            return false;
+        }
+        let oldest = self.intake.oldest_pending().filter(|tag| tag.route() != Route::Unroutable);
+        let oldest = oldest.and_then(Tag::tenant).cloned();
+        let Some(tenant) = oldest.filter(|it| !self.is_watched(it.id())) else { return false };
+        let (shard, now) = (self.settings.index, fill.now);
+        let request = Request { shard, messages: 1, rival: None, is_outage: false, joins: false };
+        // After a denial, the request is repeated for the backlog, which then waits for its notice.
+        let Ok(grant) = self.by_tenant().1.admit(&tenant, request, now) else { return false };
+        // A rule or a failure may have arrived since the first check.
+        let may_run = !self.is_watched(tenant.id());
+        if may_run {
+            self.fill_with_oldest(fill);
+        }
+        let (queues, table) = self.by_tenant();
+        table.refund(&tenant, grant, fill.call.len(), now);
+        if !fill.call.is_empty() {
+            queues.extend(&tenant);
+            fill.call.billing.charged = grant.charged;
+            fill.call.billing.is_probe = grant.is_probe;
+        }
+        may_run
     }
 
     fn fill_directly(&mut self, fill: &mut Fill<'_>) {

@@ -209,7 +209,7 @@ impl Shard {
         Some((slot, tenant, admitted))
     }
 
-    fn is_outage(&self) -> bool {
+    pub(super) fn is_outage(&self) -> bool {
         self.flow.as_ref().is_some_and(|flow| flow.view.is_open)
     }
 

@@ -175,6 +175,24 @@ impl Shard {
         true
     }
 
+    /// Takes the oldest pending message and no other, even if it cannot join the call.
+    pub(super) fn fill_with_oldest(&mut self, fill: &mut Fill<'_>) {
+        let Some(mut chunk) = self.intake.pop_chunk() else { return };
+        let mut run = chunk.take_run().expect("a pending chunk has a message");
+        let (entry, room) = (chunk.take(1).next(), fill.room());
+        if let Some(entry) = entry.filter(|_| run.epoch.admits(fill.now)) {
+            self.admit(entry, &run, &chunk, fill);
+            self.claim_key(fill.call);
+        }
+        let waited = fill.now.saturating_duration_since(chunk.pulled_at);
+        self.stats.handed_off(waited, room - fill.room());
+        run.len -= 1;
+        if run.len > 0 {
+            chunk.return_run(run);
+        }
+        self.intake.put_back(chunk);
+    }
+
     /// Takes entries of a run as long as they may join the call.
     fn fill_one_by_one(&mut self, chunk: &mut Chunk, run: &mut Run, fill: &mut Fill<'_>) {
         while run.len > 0 && fill.room() > 0 {

@@ -39,6 +39,10 @@ impl Intake {
         Some(chunk)
     }
 
+    pub(super) fn oldest_pending(&self) -> Option<&Tag> {
+        Some(&self.pending.front()?.first()?.tag)
+    }
+
     /// No message that is pending, or still in the channel, was admitted before this time.
     pub(super) fn waiting_since(&self, in_channel: usize) -> Option<Instant> {
         let first = self.pending.front().map(|chunk| chunk.pulled_at);

@@ -76,6 +76,23 @@ fn every_other_call_is_for_a_shard_that_is_far_behind() {
 }
 
 #[test]
+fn in_order_of_arrival_a_thread_helps_a_shard_that_is_far_behind_or_in_fair_order() {
+    for (arrivals, helped) in [(Some(10), 0), (Some(1_000), 3), (None, 2)] {
+        let mut threads = threads([12, 12]);
+        start(&mut threads[1]);
+        let mut call = || {
+            for (thread, arrivals) in threads.iter().zip([Some(10), arrivals]) {
+                thread.home.owner().unwrap().set_arrivals(arrivals);
+            }
+            let shard = start(&mut threads[0]);
+            threads[0].call();
+            shard
+        };
+        assert_eq!((0..8).filter(|_| call() == 1).count(), helped, "{arrivals:?}");
+    }
+}
+
+#[test]
 fn offers_wake_two_searchers_and_each_passes_its_search_on() {
     let mut threads = threads([9, 9, 9, 9, 0, 0, 0, 0, 0]);
     let (busy, idle) = threads.split_at_mut(4);
