@@ -26,7 +26,8 @@ const TOOLS: [&str; 3] =
     ["confluent-kafka==2.16.2", "kubernetes-validate==1.37.0", "PyYAML==6.0.5"];
 /// The oldest version that the sidecar example works on, and the newest that the tool knows.
 const KUBERNETES: [&str; 2] = ["1.33", "1.37"];
-const EXAMPLES: [&str; 2] = ["docs/deploy/sidecar.yaml", "docs/deploy/forwarder.yaml"];
+const EXAMPLES: [&str; 3] =
+    ["docs/deploy/sidecar.yaml", "docs/deploy/forwarder.yaml", "docs/deploy/service.yaml"];
 /// The `PATH` of a machine without Rust.
 const SYSTEM_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 const LIMIT: Duration = Duration::from_secs(600);

@@ -131,7 +131,7 @@ mod tests {
             ("crates/keylane-kafka/src/transactions/activity.rs", [1, 0, 1, 0, 1]),
             ("crates/keylane-service/src/defaults.rs", [1, 1, 0, 1, 1]),
             ("xtask/engine/data/flights-2013.csv.gz", [1, 0, 0, 1, 0]),
-            ("docs/cdc.md", [1, 0, 0, 0, 1]),
+            ("docs/forwarder.md", [1, 0, 0, 0, 1]),
             ("xtask/src/figures/page.md.in", [1, 0, 0, 0, 0]),
             ("CHANGELOG.md", [1, 0, 0, 0, 0]),
         ] {

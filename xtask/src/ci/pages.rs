@@ -24,13 +24,13 @@ use terminal::Terminal;
 /// Each page, with the prefix of its service's variables. They share one broker, so their topics and
 /// groups must differ.
 const PAGES: [(&str, &str); 5] = [
-    ("docs/engine.md", "ACCOUNTS"),
-    ("docs/tutorial.md", "BILLING"),
+    ("docs/start.md", "ACCOUNTS"),
+    ("docs/service.md", "BILLING"),
     FORWARD,
     ("docs/production.md", "KEYLANE_FORWARD"),
     ("docs/runbook.md", "HOOKS"),
 ];
-pub(super) const FORWARD: (&str, &str) = ("docs/forward.md", "KEYLANE_FORWARD");
+pub(super) const FORWARD: (&str, &str) = ("docs/forwarder.md", "KEYLANE_FORWARD");
 /// The ports that pages use: probes, admin API, a receiver.
 const PORTS: [&str; 3] = ["9464", "9465", "8400"];
 

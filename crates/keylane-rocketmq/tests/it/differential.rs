@@ -1,5 +1,5 @@
 //! The same scenarios through Java's orderly consumer and Keylane, on a real broker. Deliveries,
-//! their order and committed offsets must match, except as `docs/rocketmq-differences.md` lists.
+//! their order and committed offsets must match, except as `docs/from-orderly-listener.md` lists.
 //!
 //! Scenarios on `Pair::deep` run only with `KEYLANE_DEEP=1`.
 

@@ -1,4 +1,4 @@
-//! Different entities get different identities, except in the cases that `docs/order.md` lists.
+//! Different entities get different identities, except in the cases that `docs/schemas.md` lists.
 
 use std::collections::HashMap;
 use std::time::Duration;
