@@ -235,9 +235,6 @@ impl<T: 'static> Service<T> {
     ///
     /// Do not combine the builder's `route_by` with `key_field` or `key_header`; [`Call::key`] does not
     /// see it. Rules come from the rules file and the admin API, which replace those of the builder.
-    ///
-    /// The service cannot tell whether this has set `route_by`, so its health reports unsuitable keys
-    /// only if they come from `key_field` or `key_header`.
     pub fn engine(
         mut self,
         change: impl FnOnce(ConsumerBuilder<Box<dyn Source>>) -> ConsumerBuilder<Box<dyn Source>>

@@ -1,4 +1,4 @@
-//! A running eager group changes its protocol, in the two ways that `docs/upgrading.md` describes.
+//! A running eager group changes its protocol, in the two ways that `docs/start-kafka.md` describes.
 
 use std::collections::BTreeSet;
 

@@ -30,7 +30,8 @@ use crate::pipeline::shard::{HANGS, Shard};
 /// A shard is far behind if its channel has this many times more messages than the thread's own.
 const FAR_BEHIND: usize = 4;
 
-/// The shards whose waits a thread compares after a call of at least [`HANGS`].
+/// The shards whose waits a thread compares after a call of at least [`HANGS`]. With tenants in order
+/// of arrival, it takes an offer once in so many samples.
 const SAMPLES: usize = 16;
 
 /// One thread's part in work stealing.
@@ -168,7 +169,12 @@ impl Stealer {
         let shard = self.sample % self.cells.len();
         let is_behind = self.arrivals(shard).map(|waiting| waiting > FAR_BEHIND * (at_home + 1));
         self.sample = shard + usize::from(is_behind != Some(true));
-        is_behind.unwrap_or_else(|| self.cells[shard].is_in_call()).then_some(shard)
+        if is_behind.unwrap_or_else(|| self.cells[shard].is_in_call()) {
+            return Some(shard);
+        }
+        // Only an offer shows that a retry waits behind a call that hangs.
+        let offered = shard.is_multiple_of(SAMPLES).then(|| self.idle.take_offer())?;
+        offered.filter(|shard| *shard != self.home)
     }
 
     /// The sampled shard whose messages have waited longest, if that is a `call` longer than at home.

@@ -158,6 +158,9 @@ impl Shard {
         let oldest = self.intake.oldest_pending().filter(|tag| tag.route() != Route::Unroutable);
         let oldest = oldest.and_then(Tag::tenant).cloned();
         let Some(tenant) = oldest.filter(|it| !self.is_watched(it.id())) else { return false };
+        if self.by_tenant().0.is_denied(tenant.id()) {
+            return false; // A grant would take this shard out of the queue, and lose its notice.
+        }
         let (shard, now) = (self.settings.index, fill.now);
         let request = Request { shard, messages: 1, rival: None, is_outage: false, joins: false };
         // After a denial, the request is repeated for the backlog, which then waits for its notice.
@@ -254,3 +257,6 @@ impl Shard {
         false
     }
 }
+
+#[cfg(test)]
+mod tests;

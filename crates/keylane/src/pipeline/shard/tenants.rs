@@ -284,6 +284,10 @@ impl TenantQueues {
         self.refresh(slot);
     }
 
+    pub(super) fn is_denied(&self, tenant: TenantId) -> bool {
+        self.slots.get(&tenant).is_some_and(|&slot| self.queues[slot].denied.is_some())
+    }
+
     /// The tenant has a notice.
     pub(super) fn allow(&mut self, tenant: TenantId) {
         let Some(&slot) = self.slots.get(&tenant) else { return };

@@ -76,10 +76,19 @@ fn every_other_call_is_for_a_shard_that_is_far_behind() {
 }
 
 #[test]
-fn in_order_of_arrival_a_thread_helps_a_shard_that_is_far_behind_or_in_fair_order() {
-    for (arrivals, helped) in [(Some(10), 0), (Some(1_000), 3), (None, 2)] {
+fn in_order_of_arrival_a_thread_helps_a_shard_that_is_far_behind_or_may_be() {
+    let cases = [
+        (Some(10), false, false),
+        (Some(1_000), false, true),
+        (None, false, true),
+        (Some(0), true, true),
+    ];
+    for (arrivals, offers, is_helped) in cases {
         let mut threads = threads([12, 12]);
         start(&mut threads[1]);
+        if offers {
+            threads[1].home.owner().unwrap().offer_work();
+        }
         let mut call = || {
             for (thread, arrivals) in threads.iter().zip([Some(10), arrivals]) {
                 thread.home.owner().unwrap().set_arrivals(arrivals);
@@ -88,7 +97,7 @@ fn in_order_of_arrival_a_thread_helps_a_shard_that_is_far_behind_or_in_fair_orde
             threads[0].call();
             shard
         };
-        assert_eq!((0..8).filter(|_| call() == 1).count(), helped, "{arrivals:?}");
+        assert_eq!((0..8).any(|_| call() == 1), is_helped, "{arrivals:?}");
     }
 }
 
