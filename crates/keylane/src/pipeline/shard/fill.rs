@@ -218,6 +218,7 @@ impl Shard {
     }
 
     /// Into the call, unless its lane is held back. The usual case touches no map.
+    #[inline(always)]
     fn admit(&mut self, entry: Entry, run: &Run, chunk: &Chunk, fill: &mut Fill<'_>) {
         let (Entry { message, tag }, epoch) = (&entry, &run.epoch);
         if !self.lanes.is_empty()
