@@ -1,4 +1,5 @@
 //! The crate alone in production: orders from Kafka to PostgreSQL.
+#![allow(clippy::print_stdout, reason = "it prints its stop report")]
 
 use std::{sync::Arc, time::Duration};
 
