@@ -230,6 +230,11 @@ impl Transactions {
         self.activity.with_cause(&format!("transaction of {id:?}: {step}: no response"))
     }
 
+    /// Appends the producer's last error, if there is one, to the description of a failure.
+    pub(crate) fn with_cause(&self, failure: &str) -> String {
+        self.activity.with_cause(failure)
+    }
+
     /// Aborts a transaction that has not begun to commit, and starts no other.
     pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);

@@ -66,10 +66,12 @@ impl Leaders {
         if code.is_from_broker() {
             return code.to_string();
         }
-        format!(
-            "{code} (waiting for coordinator){}",
-            if_recent(self.coordinator_error.as_ref(), now)
-        )
+        format!("{code} (waiting for coordinator){}", self.recent_coordinator_error(now))
+    }
+
+    /// The coordinator's recent connection error as a suffix for a description, or an empty string.
+    pub(super) fn recent_coordinator_error(&self, now: Instant) -> String {
+        if_recent(self.coordinator_error.as_ref(), now)
     }
 
     /// Lists the leaders of a failed lookup: those with a recent connection error, or else all.

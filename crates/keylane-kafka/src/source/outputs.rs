@@ -3,14 +3,18 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use keylane_source::{Commit, Output, OutputCheck, QueueId, Watermark};
+use keylane_source::{Commit, Committed, Output, OutputCheck, QueueId, Watermark};
 
 use super::KafkaSource;
 use super::commits::{AGAIN_AFTER, Pending, longest_metadata};
-use super::requests::Request;
+use super::requests::{Request, committed_of};
 use super::stalls::STALLED_AFTER;
 use crate::native::Partition;
 use crate::transactions::{Job, Part, Stored, Transactions};
+
+mod in_doubt;
+
+use in_doubt::InDoubt;
 
 /// What the source keeps of its transactions.
 #[derive(Debug)]
@@ -23,6 +27,7 @@ pub(super) struct Outgoing {
     running: Vec<Pending>,
     /// Whether they are stored is asked again soon.
     unknown: Vec<Pending>,
+    in_doubt: InDoubt,
     /// How long the running transaction has lasted, in ticks of the stall check.
     age: u64,
     /// Why it is overdue.
@@ -62,7 +67,16 @@ impl Outcome {
 impl Outgoing {
     pub(super) fn new(thread: Transactions, output_max: usize) -> Self {
         let [running, unknown] = [const { Vec::new() }; 2];
-        Self { thread, output_max, waiting: Vec::new(), running, unknown, age: 0, stall: None }
+        Self {
+            thread,
+            output_max,
+            waiting: Vec::new(),
+            running,
+            unknown,
+            in_doubt: InDoubt::default(),
+            age: 0,
+            stall: None,
+        }
     }
 
     pub(super) fn has_waiting(&self, queues: &[QueueId]) -> bool {
@@ -101,6 +115,18 @@ impl Outgoing {
         let all = self.running.iter().chain(self.waiting.iter().map(|(pending, _)| pending));
         let queues = all.map(|pending| pending.commit.queue);
         Some((self.stall.clone()?, queues.collect()))
+    }
+
+    /// Counts a tick, and describes the commits whose outcome is overdue. `requested`: the partitions
+    /// with a lookup in flight.
+    pub(super) fn tick_in_doubt(
+        &mut self,
+        requested: impl Iterator<Item = QueueId>,
+    ) -> Vec<(QueueId, String)> {
+        let queues: Vec<_> =
+            self.unknown.iter().map(|it| it.commit.queue).chain(requested).collect();
+        let overdue = self.in_doubt.tick(&queues).into_iter();
+        overdue.map(|(queue, text)| (queue, self.thread.with_cause(&text))).collect()
     }
 
     /// Everything that is not answered.
@@ -227,6 +253,12 @@ impl KafkaSource {
             let queue = pending.commit.queue;
             let found = result.iter().flatten().find(|one| one.queue == queue);
             let Some(found) = found.filter(|one| one.accepted().is_ok()) else {
+                if let Some(outgoing) = &mut self.outgoing
+                    && let Committed::Failed(error) =
+                        committed_of(queue, &self.options.group, result)
+                {
+                    outgoing.in_doubt.on_failed_lookup(queue, error.to_string());
+                }
                 again.push(pending);
                 continue;
             };
@@ -235,6 +267,8 @@ impl KafkaSource {
                 (Outcome::Committed, _) => self.answer(pending.commit, Ok(())),
                 (Outcome::Older, Some(outgoing)) if pending.refused < OLDER_MAX => {
                     pending.refused += 1;
+                    let cause = "the coordinator returns an offset from before the last commit";
+                    outgoing.in_doubt.on_failed_lookup(queue, cause.to_owned());
                     outgoing.unknown.push(pending);
                     self.commits_again_at.get_or_insert(now + AGAIN_AFTER);
                 }

@@ -56,6 +56,12 @@ pub(super) enum Request {
 }
 
 impl Request {
+    /// The partitions whose commit this request looks up, after a transaction without a result.
+    pub(super) fn in_doubt(&self) -> impl Iterator<Item = QueueId> {
+        let commits = if let Self::Outcome(commits) = self { &commits[..] } else { &[] };
+        commits.iter().map(|pending| pending.commit.queue)
+    }
+
     /// The partitions that wait for this request, if it is a commit.
     pub(super) fn committing(&self) -> Vec<QueueId> {
         match self {
@@ -373,7 +379,11 @@ fn position_of(one: Option<&Partition>) -> Result<Position, String> {
     Position::from_i64(one.offset).ok_or_else(|| format!("{} is not an offset", one.offset))
 }
 
-fn committed_of(queue: QueueId, group: &str, result: &Result<Vec<Partition>, String>) -> Committed {
+pub(super) fn committed_of(
+    queue: QueueId,
+    group: &str,
+    result: &Result<Vec<Partition>, String>,
+) -> Committed {
     let failed = |text: &dyn std::fmt::Display| {
         let text = format!("look up group {group}'s committed offset of {queue}: {text}");
         Committed::Failed(SourceError::retryable(text))

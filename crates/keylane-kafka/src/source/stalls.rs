@@ -12,6 +12,7 @@ use keylane_source::{Position, QueueId, SourceError, SourceEvent};
 
 use super::KafkaSource;
 use super::queues::Phase;
+use super::requests::Request;
 use crate::native::Code;
 
 const TICK: Duration = Duration::from_secs(1);
@@ -168,7 +169,13 @@ impl KafkaSource {
                 overdue.insert(queue, format!("commit: {cause}"));
             }
         }
-        if let Some((text, queues)) = self.outgoing.as_mut().and_then(|it| it.tick()) {
+        let Some(outgoing) = &mut self.outgoing else { return overdue };
+        for (queue, text) in
+            outgoing.tick_in_doubt(self.requests.values().flat_map(Request::in_doubt))
+        {
+            overdue.insert(queue, text + &self.leaders.recent_coordinator_error(now));
+        }
+        if let Some((text, queues)) = outgoing.tick() {
             overdue.extend(queues.into_iter().map(|queue| (queue, text.clone())));
         }
         overdue

@@ -203,6 +203,26 @@ fn the_lookup_of_an_unknown_outcome_backs_off_at_either_isolation_level() {
 }
 
 #[test]
+fn a_commit_whose_outcome_cannot_be_looked_up_is_reported_with_the_cause() {
+    let cluster = Cluster::new(2);
+    let outputs = KafkaProducer::builder(cluster.servers());
+    let mut member = Member::joined(cluster.assigned(2).outputs(outputs, "id"), 2);
+    member.commit(commit(queue(0), 3, "m")).unwrap();
+    cluster.fail(RDKafkaApiKey::EndTxn, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN]);
+    let refused = RDKafkaRespErr::RD_KAFKA_RESP_ERR_GROUP_AUTHORIZATION_FAILED;
+    cluster.fail(RDKafkaApiKey::OffsetFetch, &[refused; 2_000]);
+    member.source.transactions().unwrap().commit(commit(queue(0), 3, "m"), vec![Output::to("t")]);
+
+    let has_cause = |it: &String| it.contains("may have committed") && it.contains("authorization");
+    member.until("the cause is reported", |m| m.problems.get(&queue(0)).is_some_and(has_cause));
+    assert_eq!(member.problems.get(&queue(1)), None);
+
+    cluster.mock().clear_request_errors(RDKafkaApiKey::OffsetFetch);
+    member.until("it has recovered", |m| m.problems.is_empty() && !m.results.is_empty());
+    assert!(matches!(member.results[..], [(_, Ok(()))]), "{:?}", member.results);
+}
+
+#[test]
 fn a_transaction_does_not_overtake_an_older_commit_of_its_partition() {
     let cluster = Cluster::new(1);
     let outputs = KafkaProducer::builder(cluster.servers());

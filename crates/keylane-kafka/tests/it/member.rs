@@ -28,6 +28,8 @@ pub(crate) struct Member {
     pub(crate) lost: Vec<QueueId>,
     pub(crate) resets: Vec<(QueueId, ResetCause)>,
     pub(crate) queue_errors: Vec<(QueueId, SourceError)>,
+    /// The current problem of each queue that has one.
+    pub(crate) problems: BTreeMap<QueueId, String>,
     pub(crate) errors: Vec<SourceError>,
     /// Whether assigned queues are started at their commit, or at their begin without one.
     pub(crate) starts: bool,
@@ -64,6 +66,7 @@ impl Member {
             lost: Vec::new(),
             resets: Vec::new(),
             queue_errors: Vec::new(),
+            problems: BTreeMap::new(),
             errors: Vec::new(),
             starts: true,
             releases: true,
@@ -133,6 +136,10 @@ impl Member {
             SourceEvent::CommitResult { commit, result } => self.results.push((commit, result)),
             SourceEvent::QueueError { queue, error } => self.queue_errors.push((queue, error)),
             SourceEvent::QueueStatus { queue, problem, .. } => {
+                match &problem {
+                    Some(error) => self.problems.insert(queue, error.to_string()),
+                    None => self.problems.remove(&queue),
+                };
                 self.queue_errors.extend(problem.map(|error| (queue, error)));
             }
             SourceEvent::End { queue, end } => {
