@@ -26,10 +26,14 @@ const MEASURES: &[&str] = &[
     "seconds to 80 %",
     "seconds to 90 %",
     EXCESS_WAIT,
+    STILL_WAITING,
     UNEXPLAINED_WAIT,
 ];
 /// By how much healthy messages wait longer than *no worse* allows.
 pub(crate) const EXCESS_WAIT: &str = "seconds over the bound";
+/// How many more healthy messages than in the plain loop still wait when the run ends. They are
+/// uncommitted, not lost.
+pub(crate) const STILL_WAITING: &str = "messages still waiting";
 /// 1 if a healthy message waits long for a reason that health omits.
 pub(crate) const UNEXPLAINED_WAIT: &str = "has an unexplained wait";
 

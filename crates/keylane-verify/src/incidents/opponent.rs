@@ -18,7 +18,7 @@ use self::application::HttpApplication;
 use self::case::Case;
 use self::judge::{Judgement, Property};
 use super::world::World;
-use crate::goals::{EXCESS_WAIT, Miss, UNEXPLAINED_WAIT};
+use crate::goals::{EXCESS_WAIT, Miss, STILL_WAITING, UNEXPLAINED_WAIT};
 use crate::time::Clock;
 
 /// The seeds from 1 to this one are fixed cases.
@@ -59,9 +59,13 @@ impl Comparison {
     /// Describes the violation if it is only a goal: *no worse* or *explained*, in a drawn case. The
     /// judge reports loss, disorder and *kept* before these.
     pub fn missed_goal(&self) -> Option<Miss> {
-        let excess = self.judgement.excess.min(self.case.end());
+        let (excess, waiting) = (self.judgement.excess, self.judgement.still_waiting());
+        let excess = excess.min(self.case.end());
         match self.judgement.violation.as_ref()?.0 {
             _ if (1..=EXAMPLES).contains(&self.seed) => None,
+            // Their wait has no end, so only their number can get worse.
+            Property::NoWorse if waiting > 0 => Miss::new(STILL_WAITING, 0.0, waiting as f64),
+            _ if !self.judgement.has_recovered => None,
             Property::NoWorse => Miss::new(EXCESS_WAIT, 0.0, excess.as_secs_f64()),
             Property::Explained => Miss::new(UNEXPLAINED_WAIT, 0.0, 1.0),
             _ => None,

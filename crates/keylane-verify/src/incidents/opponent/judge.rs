@@ -40,8 +40,17 @@ pub(super) struct Judgement {
     pub(super) exemptions: Vec<Option<Exemption>>,
     /// By how much the engine misses *no worse*.
     pub(super) excess: Duration,
+    /// Whether *recovered* holds. `violation` is only the first one.
+    pub(super) has_recovered: bool,
     engine: Figures,
     plain: Figures,
+}
+
+impl Judgement {
+    /// How many more healthy messages than the loop the engine has not served by the end.
+    pub(super) fn still_waiting(&self) -> usize {
+        self.engine.unserved.saturating_sub(self.plain.unserved)
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -80,6 +89,8 @@ pub(super) fn compare(
     let excess = judge.excess(engine, plain);
     let worse =
         (!excess.is_zero()).then(|| format!("{:.1?} over the bound", excess.min(case.end())));
+    let unfinished = judge.unfinished(plain);
+    let has_recovered = unfinished.is_none();
     let violations = [
         (Property::LossAndOrder, world.violation.clone().or_else(|| judge.overtaken())),
         (Property::Kept, judge.not_kept()),
@@ -89,10 +100,10 @@ pub(super) fn compare(
             lacks_advantage.map(|it| format!("unfinished, or over {it} of the failures")),
         ),
         (Property::Explained, judge.unexplained(&healthy)),
-        (Property::Recovered, judge.unfinished(plain)),
+        (Property::Recovered, unfinished),
     ];
     let violation = violations.into_iter().find_map(|(property, what)| Some((property, what?)));
-    Judgement { violation, exemptions, excess, engine, plain }
+    Judgement { violation, exemptions, excess, has_recovered, engine, plain }
 }
 
 impl Judge<'_> {
