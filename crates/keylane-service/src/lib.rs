@@ -67,7 +67,7 @@
 //!
 //! `admin.address`, by default `127.0.0.1:9465`, serves the status page and the JSON API that the
 //! `keylane` command uses. Any address other than loopback requires `admin.token`. [`Admin`] mounts both
-//! listeners in your own server, and the manual's page *Admin API* lists the routes.
+//! listeners in your own server, and the manual's page *Control* lists the routes.
 //!
 //! # Rules
 //!
@@ -77,7 +77,7 @@
 //! # The state topic
 //!
 //! With `state_topic`, the members of a group on Kafka or RocketMQ share their rules, limits, pauses and
-//! status. The manual's page *Rules, limits and the state topic* describes it, and the rules file.
+//! status. The manual's page *Control* describes it, and the rules file.
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 

@@ -3,7 +3,7 @@
 //!
 //! A message whose failures use no attempt reaches `give_up_after` only if other calls succeed
 //! meanwhile. Once it has filled the span there are no other calls, so each would wait for the other
-//! indefinitely. A canary is such a call. In an outage it fails too, and nothing is given up.
+//! indefinitely. A canary is such a call. In an outage it fails too, and every message is kept.
 
 use std::time::{Duration, Instant};
 
