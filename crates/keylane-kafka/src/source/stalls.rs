@@ -126,10 +126,12 @@ impl KafkaSource {
             if !is_left_out && state.progress.tick(wants_messages, state.read) && state.is_open() {
                 probes.push(queue);
             }
+            if !matches!(state.phase, Phase::Open | Phase::Revoking) {
+                continue; // The engine gets the problem once it has the partition.
+            }
             let has_changed = state.problem.as_ref() != problems.get(&queue);
             state.problem = problems.get(&queue).cloned();
-            let is_assigned = matches!(state.phase, Phase::Open | Phase::Revoking);
-            if is_assigned && (state.progress.update_report(stalled_after) || has_changed) {
+            if state.progress.update_report(stalled_after) || has_changed {
                 let cause = state.progress.reported.as_deref();
                 if cause.is_some() {
                     self.recreations.on_stall(queue);
@@ -173,7 +175,9 @@ impl KafkaSource {
         for (queue, text) in
             outgoing.tick_in_doubt(self.requests.values().flat_map(Request::in_doubt))
         {
-            overdue.insert(queue, text + &self.leaders.recent_coordinator_error(now));
+            // A lookup that has timed out already names it.
+            let error = self.leaders.recent_coordinator_error(now);
+            overdue.insert(queue, if text.contains(&error) { text } else { text + &error });
         }
         if let Some((text, queues)) = outgoing.tick() {
             overdue.extend(queues.into_iter().map(|queue| (queue, text.clone())));

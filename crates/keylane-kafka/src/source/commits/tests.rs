@@ -1,4 +1,4 @@
-//! A source on the mock cluster, with the pause that Event Hubs gets.
+//! The commits of a source on the mock cluster.
 
 use keylane_source::{CommitTag, FetchLimits, Source, Watermark};
 use rdkafka::mocking::MockCluster;
@@ -37,4 +37,34 @@ fn back_to_back_commits_keep_to_the_rate_of_event_hubs() {
     }
     // Five pauses lie between the first request and the last.
     assert!(stored_at[5] >= Duration::from_millis(1_250), "{stored_at:?}");
+}
+
+#[test]
+fn a_commit_that_becomes_overdue_during_a_reassignment_is_reported_after_it() {
+    let cluster = MockCluster::new(1).unwrap();
+    cluster.create_topic("t", 1, 1).unwrap();
+    let builder = KafkaSource::builder(cluster.bootstrap_servers(), "g").assign([("t", 0)]);
+    let (mut source, queue) = (builder.build().unwrap(), QueueId::new("t", 0));
+    let (start, limits) = (Instant::now(), FetchLimits { messages: 1, bytes: 1 });
+    while source.queues.get(queue).is_none() {
+        assert!(start.elapsed() < Duration::from_secs(60), "it is not assigned");
+        _ = source.poll(limits, Duration::from_secs(1), &mut Vec::new());
+    }
+    let commit =
+        Commit { queue, watermark: Watermark::ZERO, metadata: String::new(), tag: CommitTag(1) };
+    let unanswered = Request::Commits(vec![source.pending(commit)]);
+    source.note(unanswered);
+
+    let mut now = Instant::now();
+    let mut reports_in = |phase| {
+        source.queues.get_mut(queue).unwrap().phase = phase;
+        now += Duration::from_secs(1);
+        source.check_progress(now);
+        source
+            .told
+            .drain(..)
+            .any(|it| matches!(it, SourceEvent::QueueStatus { problem: Some(_), .. }))
+    };
+    assert!(!(0..20).any(|_| reports_in(Phase::LookingUp)), "the engine does not have it yet");
+    assert!(reports_in(Phase::Open));
 }

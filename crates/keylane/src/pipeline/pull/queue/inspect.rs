@@ -121,12 +121,15 @@ impl Queue {
                     let what = format!("{error}; it fails when its fetched messages are finished");
                     problems.push(problem(ProblemKind::Queue, what));
                 }
-                if let Some((error, since)) = &self.stalled {
-                    let stalled = problem(ProblemKind::Queue, format!("{id}: {error}"));
-                    problems.push(stalled.lasting(now.saturating_duration_since(*since)));
-                }
             }
             State::Gone => return,
+        }
+        // Also at a start, which may wait for a transaction of the previous assignment.
+        if let Some((error, since)) = &self.stalled
+            && !matches!(self.state, State::Failed(_))
+        {
+            let stalled = problem(ProblemKind::Queue, format!("{id}: {error}"));
+            problems.push(stalled.lasting(now.saturating_duration_since(*since)));
         }
         problems.extend(self.crash_problem().map(|it| problem(ProblemKind::CrashIsolation, it)));
         problems.extend(self.uncommitted_problem(now));

@@ -380,6 +380,23 @@ fn a_queue_that_comes_back_is_looked_up_after_its_transaction_has_a_result() {
 }
 
 #[test]
+fn a_queue_that_comes_back_shows_why_its_transaction_has_no_result() {
+    let mut rig = with_outputs();
+    let queue = rig.queue.id;
+    rig.step(|queue, turn| queue.commit(turn));
+    rig.handle(SourceEvent::Lost { queue });
+    assert!(rig.assign(Committed::at(watermark(7))).is_empty(), "it waits for the transaction");
+    let mut shown = |problem| {
+        rig.handle(SourceEvent::queue_status(queue, problem));
+        let mut problems = Vec::new();
+        rig.queue.problems(rig.now, 60 * SECOND, &mut problems);
+        format!("{problems:?}")
+    };
+    assert!(shown(Some(SourceError::retryable("broker 3 is down"))).contains("broker 3 is down"));
+    assert_eq!(shown(None), "[]");
+}
+
+#[test]
 fn outputs_take_their_part_of_the_budget_until_they_are_stored() {
     let mut rig = with_outputs();
     rig.step(|queue, turn| queue.take_finished(turn));
