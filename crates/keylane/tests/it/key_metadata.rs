@@ -221,3 +221,9 @@ fn ignored_metadata_is_replaced_before_the_first_call() {
         consumer.stop(PATIENCE).unwrap();
     }
 }
+
+#[test]
+fn newest_per_key_reports_no_redelivery_if_nothing_was_superseded() {
+    let (consumer, _) = fail_even(&topic(8_000), |it| it.newest_per_key(|_| false));
+    assert_eq!(consumer.stop(PATIENCE).unwrap().redelivered, 0);
+}

@@ -171,6 +171,28 @@ fn a_throttled_key_keeps_only_its_newest_state_which_a_restart_delivers() {
 }
 
 #[test]
+fn a_stop_counts_the_superseded_states_that_a_list_of_keys_leaves_out() {
+    for kind in KINDS {
+        let rig = rig_of(&[q(0)]);
+        // Too little for runs, so the commit lists the failing key.
+        rig.script.keep_metadata(100);
+        for payload in ["delta", "old", "new"].repeat(100) {
+            rig.script.produce_with(q(0), |message| message.with_key("a").with_payload(payload));
+        }
+        let consumer = kind.start(&rig, newest(&rig).failure(no_retry()), |_| Step::Fail);
+        eventually("the replacements", || consumer.metrics().superseded == 100);
+        let report = rig.stop_early(&consumer);
+
+        let next = rig.again();
+        next.script.assign(q(0));
+        let consumer = newest(&next).start(next.done()).unwrap();
+        next.wait_for_commit(q(0), 300);
+        next.stop(&consumer);
+        assert_eq!((report.redelivered, consumer.metrics().finished_before), (100, 0), "{kind:?}");
+    }
+}
+
+#[test]
 fn a_backfill_delivers_the_state_that_each_key_had_at_its_end() {
     let (rig, latch) = (rig_of(&[q(0)]), Latch::new());
     rig.produce_all(q(0), ["slow", "a", "a"]);

@@ -243,8 +243,9 @@ impl Commits {
             return Redelivered::exactly(snapshot.tracker.finished());
         }
         let committed = self.committer.acknowledged().unwrap_or(snapshot.start.into());
-        let counted =
-            redelivery::count(committed, &self.stored(config), snapshot, config.routing());
+        let stored = self.stored(config);
+        let counted = redelivery::count(committed, &stored, snapshot, config.routing())
+            .with_superseded(&stored, snapshot, config);
         // The broker may have a later commit than it has acknowledged.
         let is_certain = !self.committer.is_under_way() && self.committer.failures() == 0;
         if is_certain { counted } else { Redelivered::at_most(counted.messages) }

@@ -31,6 +31,7 @@ impl Shard {
                     let held = Held::restored(entry, &run, pulled_at);
                     if let Some(replaced) = self.lanes.park_newest(held) {
                         self.stats.superseded += 1;
+                        replaced.epoch.supersede();
                         self.finish_one(&replaced, out);
                     }
                 }

@@ -80,6 +80,7 @@ impl Lease {
 struct Done {
     messages: AtomicU64,
     bytes: AtomicU64,
+    superseded: AtomicU64,
     noted: AtomicBool,
 }
 
@@ -188,6 +189,15 @@ impl Epoch {
         // AcqRel: pairs with `looked`. If the flag was still set, the source thread has yet to take
         // it, and sees the two additions above when it does.
         !self.done.noted.swap(true, Ordering::AcqRel)
+    }
+
+    /// Counts a replaced state. To be called before its bit is set, which publishes the count.
+    pub(crate) fn supersede(&self) {
+        self.done.superseded.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn superseded(&self) -> u64 {
+        self.done.superseded.load(Ordering::Relaxed)
     }
 
     /// Clears the note and returns the messages and bytes finished so far.

@@ -25,6 +25,32 @@ impl Redelivered {
     pub(crate) fn at_most(messages: u64) -> Self {
         Self { messages, is_bound: messages > 0 }
     }
+
+    /// Adds the states that may have been superseded behind a listed key's offset, where only a run
+    /// would cover them. Levelling ignores these, because reading them again repeats no call.
+    pub(super) fn with_superseded(
+        self,
+        list: &Ahead,
+        snapshot: &Snapshot<'_>,
+        config: &Config,
+    ) -> Self {
+        let Snapshot { tracker, inherited, epoch, watermark, .. } = *snapshot;
+        let keys = list.keys.as_ref().filter(|_| config.newest_per_key.is_some());
+        let Some(first) = keys.and_then(|keys| keys.listed().first().copied()) else { return self };
+        let (from, frontier) = (first.offset.max(watermark.get()), list.frontier());
+        let left_out =
+            |run: Range<u64>| unlisted(&(run.start.min(frontier)..run.end.min(frontier)), list);
+        let own: u64 = tracker.finished_runs(from, usize::MAX, 0).into_iter().map(left_out).sum();
+        // An inherited run does not say how its messages were finished.
+        let earlier: u64 = inherited.list().runs_from(from).map(left_out).sum();
+        let states = own.min(epoch.superseded()) + earlier;
+        if states == 0 {
+            return self;
+        }
+        let unread = inherited.list().end().saturating_sub(tracker.position().get());
+        let all = tracker.finished() + inherited.skipped() + unread;
+        Self::at_most((self.messages + states).min(all))
+    }
 }
 
 impl Choice {
@@ -93,7 +119,7 @@ pub(super) fn loose_entries(
         }
         let is_key =
             keys.tenants.is_none() || census.is_some_and(|it| it.keys.contains_key(&entry.hash));
-        // A key's finished messages are a prefix of its messages.
+        // A key's finished messages are a prefix of its messages, apart from superseded states.
         is_key
             && Some(keys.routing) == routing
             && entry.is_exact

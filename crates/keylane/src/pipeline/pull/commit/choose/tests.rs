@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use keylane_source::{Offset, QueueId};
+use keylane_source::{Message, Offset, QueueId};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::*;
-use crate::config::Config;
+use crate::config::{Config, IsState};
 use crate::pipeline::pull::commit::{Lookup, Redelivered};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::page::{Finished, Page};
@@ -29,6 +29,8 @@ enum Step {
     Receive,
     /// Finishes the first message of each key whose bit is set.
     Finish(u64),
+    /// With `newest_per_key`: finishes each key's second message if a third one waits.
+    Supersede,
     Commit,
     /// Commits, and lets a new owner start.
     HandOver,
@@ -41,6 +43,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => Just(Step::Receive),
         5 => Just(Step::Finish(ALL_BUT_TENANT_0)),
         1 => any::<u64>().prop_map(Step::Finish),
+        1 => Just(Step::Supersede),
         2 => Just(Step::Commit),
         2 => Just(Step::HandOver),
     ]
@@ -90,12 +93,30 @@ impl<'a> Owner<'a> {
     }
 
     fn finish(&mut self, mut keys: u64) -> Offsets {
-        let is_next = |at: &u64, _: &mut _| {
-            let bit = 1 << self.topic[at].0;
-            let is_next = keys & bit != 0;
-            keys &= !bit;
+        self.finish_if(|key| {
+            let is_next = keys & 1 << key != 0;
+            keys &= !(1 << key);
             is_next
-        };
+        })
+    }
+
+    fn supersede(&mut self) -> Offsets {
+        let (mut waiting, mut seen) = (BTreeMap::new(), BTreeMap::new());
+        for (at, _) in self.unfinished.range(..self.received) {
+            *waiting.entry(self.topic[at].0).or_insert(0) += 1;
+        }
+        let states = self.finish_if(|key| {
+            let seen = seen.entry(key).or_insert(0);
+            *seen += 1;
+            *seen == 2 && waiting[&key] > 2
+        });
+        states.iter().for_each(|_| self.epoch.supersede());
+        states
+    }
+
+    /// `is_chosen` gets the key of each received message, in order.
+    fn finish_if(&mut self, mut is_chosen: impl FnMut(u64) -> bool) -> Offsets {
+        let is_next = |at: &u64, _: &mut _| is_chosen(self.topic[at].0);
         let finish = |(at, (page, bit)): (u64, (Arc<Page>, u16))| {
             self.epoch.tenants.finish(&self.topic[&at].1, Offset::new(at).unwrap());
             let mut bits = Finished::default();
@@ -107,7 +128,7 @@ impl<'a> Owner<'a> {
     }
 
     /// Every commit may be the epoch's last one.
-    fn commit(&mut self, stored: &Choice, room: Room) -> (Choice, Redelivered) {
+    fn commit(&mut self, stored: &Choice, room: Room, config: &Config) -> (Choice, Redelivered) {
         let mut census = Census { received: vec![self.received], ..Census::default() };
         for (at, _) in self.unfinished.range(..self.received) {
             let (key, tenant) = &self.topic[at];
@@ -128,7 +149,10 @@ impl<'a> Owner<'a> {
         let room = Room { uncommitted_max: self.keeps_inherited.then_some(u64::MAX), ..room };
         let choice = choose(&stored.list(), &snapshot, room).expect("there are no outputs");
         self.keeps_inherited &= choice.is_inherited;
-        let count = choice.redelivered(&snapshot, &Config::default());
+        let mut count = choice.redelivered(&snapshot, config);
+        if !choice.is_inherited {
+            count = count.with_superseded(&choice.list(), &snapshot, config);
+        }
         (choice, count)
     }
 }
@@ -140,8 +164,16 @@ fn covered(topic: &Topic, commit: &Choice) -> Offsets {
     topic.keys().filter(|at| !next.unfinished.contains_key(at)).copied().collect()
 }
 
-/// `finished` has what this owner has finished or inherited.
-fn check(topic: &Topic, stored: &Choice, commit: &Choice, finished: &Offsets, count: Redelivered) {
+/// `finished` has what this owner has finished or inherited. A list may leave out the states that were
+/// `superseded`, but the count may not.
+fn check(
+    topic: &Topic,
+    stored: &Choice,
+    commit: &Choice,
+    finished: &Offsets,
+    superseded: &Offsets,
+    count: Redelivered,
+) {
     let (before, after, list) = (covered(topic, stored), covered(topic, commit), commit.list());
     assert!(commit.watermark >= stored.watermark, "{stored:?}, then {commit:?}");
     assert!(after.is_subset(finished), "{list:?} covers an unfinished message");
@@ -150,6 +182,9 @@ fn check(topic: &Topic, stored: &Choice, commit: &Choice, finished: &Offsets, co
         let tenant = stable_hash(tenant.name(), 0);
         if list.by_tenant().is_some_and(|it| *at < it.frontier && !it.is_finished(*at, tenant)) {
             by_tenant.insert(*key);
+        }
+        if superseded.contains(at) {
+            continue;
         }
         if after.contains(at) {
             assert!(!repeated.contains(key), "{list:?} leaves key {key} on an old message");
@@ -167,7 +202,7 @@ fn check(topic: &Topic, stored: &Choice, commit: &Choice, finished: &Offsets, co
 proptest! {
     #![proptest_config(ProptestConfig {
         rng_seed: RngSeed::Fixed(1),
-        ..ProptestConfig::with_cases(500)
+        ..ProptestConfig::with_cases(700)
     })]
 
     #[test]
@@ -178,12 +213,15 @@ proptest! {
         ),
         characters in prop_oneof![Just(0), 20..140_usize, 73..105_usize],
         (lists_keys, lists_tenants) in (prop::bool::weighted(0.9), prop::bool::weighted(0.7)),
+        supersedes in prop::bool::weighted(0.3),
         steps in prop::collection::vec(step(), 60),
     ) {
         let message = |(at, (key, is_regular, is_guest)): (u64, (u64, bool, bool))| {
             // Tenant 0 alternates with the others, so that runs take much room.
             let alternating = key / 4 * 4 + at % 2 * (1 + key % 3);
             let key = if is_regular || at % 8 > 0 { alternating } else { key };
+            // Few keys have long lanes, and are cheaper to list than runs.
+            let key = if supersedes { key % 8 } else { key };
             let tenant = (key + u64::from(is_guest)) % 4;
             (at, (key, Tenant::new(Some(&tenant.to_le_bytes()), tenant * 0x1_0001)))
         };
@@ -200,15 +238,24 @@ proptest! {
         let (watermark, text) = (Watermark::ZERO, String::new());
         let mut stored = Choice { watermark, text, truncated_at: None, is_inherited: false };
         let (mut owner, mut finished) = (Owner::new(&topic, &stored), Offsets::new());
+        let newest_per_key = supersedes.then(|| Arc::new(|_: &Message| true) as IsState);
+        let config = Config { newest_per_key, ..Config::default() };
+        let mut superseded = Offsets::new();
         for step in steps {
             match step {
                 Step::Read(messages) => owner.read(messages),
                 Step::Receive => owner.received = owner.tracker.position().get(),
                 Step::Finish(keys) => finished.extend(owner.finish(keys)),
+                Step::Supersede if supersedes => {
+                    let states = owner.supersede();
+                    finished.extend(&states);
+                    superseded.extend(states);
+                }
+                Step::Supersede => {}
                 Step::Commit | Step::HandOver => {
-                    let (commit, count) = owner.commit(&stored, room);
+                    let (commit, count) = owner.commit(&stored, room, &config);
                     prop_assert!(commit.text.len() <= characters);
-                    check(&topic, &stored, &commit, &finished, count);
+                    check(&topic, &stored, &commit, &finished, &superseded, count);
                     stored = commit;
                 }
             }
