@@ -7,19 +7,23 @@ use std::{fs, thread};
 /// Leaves room for the members that running cases have yet to start.
 const BUSY_PERCENT_MAX: u64 = 65;
 const SAMPLE: Duration = Duration::from_secs(1);
-/// This many cases run in any event: other programs may keep the machine busy indefinitely, and only
-/// Linux reports its load here.
+/// Up to this many cases start after [`PATIENCE`] even without room: other programs may keep the machine
+/// busy indefinitely. Only Linux reports its load here; elsewhere they start without that wait.
 const CASES_MIN: usize = 8;
+/// Outlasts most cases with 20 ms calls, three of which fill two cores.
+const PATIENCE: Duration = Duration::from_secs(8);
 
 /// Waits until the cores have room for another case. `running` counts those that have not ended.
 pub(super) fn wait_for_room(running: impl Fn() -> usize) {
+    let start = Instant::now();
     loop {
         let before = ticks();
         thread::sleep(SAMPLE);
         let has_room = before.zip(ticks()).is_some_and(|((busy_before, before), (busy, all))| {
             100 * busy.saturating_sub(busy_before) <= BUSY_PERCENT_MAX * all.saturating_sub(before)
         });
-        if has_room || running() < CASES_MIN {
+        let has_waited = before.is_none() || start.elapsed() >= PATIENCE;
+        if has_room || (has_waited && running() < CASES_MIN) {
             return;
         }
     }
