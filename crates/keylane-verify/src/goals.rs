@@ -10,7 +10,7 @@ use std::io::{self, Read, Seek, Write};
 
 const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/goals.tsv");
 const HEADER: &str = "\
-# Goals that are known to be missed. `cargo xtask sim --goals --save` rewrites this file.
+# Goals that are known to be missed. `cargo xtask sim --goals --seeds 3 --save` rewrites this file.
 # case\tmeasure\ttarget\tvalue
 ";
 
@@ -175,7 +175,7 @@ impl fmt::Display for Verdict {
         if *improved > 0 {
             write!(
                 f,
-                "; {improved} have improved, which `cargo xtask sim --goals --save` records"
+                "; {improved} have improved, which `cargo xtask sim --goals --seeds 3 --save` records"
             )?;
         }
         Ok(())

@@ -1,5 +1,7 @@
 //! Turns each measurement's output into the rows of its Markdown table. The template has the headers.
 
+use std::collections::BTreeMap;
+
 use serde::Deserialize;
 
 use super::figure::{Figure, whole};
@@ -143,18 +145,27 @@ pub(super) fn memory(output: &str) -> Ended<String> {
     })
 }
 
-/// The adaptive limit's rows of the baseline of missed goals.
+/// The adaptive limit's rows of the baseline of missed goals, each with its worst seed.
 pub(super) fn adaptive(goals: &str) -> Ended<String> {
-    let line = |line: &str| {
+    let mut worst = BTreeMap::new();
+    for line in goals.lines().filter_map(|line| line.strip_prefix("adaptive, ")) {
         let [case, measure, goal, value] = line.split('\t').collect::<Vec<_>>()[..] else {
             return Err(Failure::other(line, "expected four fields"));
         };
-        let case = case.split(", seed").next().unwrap_or(case).replace(" 0ns apart", " together");
+        let number = |text: &str| text.parse::<f64>().map_err(|error| Failure::other(line, error));
+        let (target, value) = (number(goal)?, number(value)?);
+        let case = case.split(", seed").next().unwrap_or(case);
+        let kept = worst.entry((case, measure, goal)).or_insert(value);
+        if (value - target).abs() > (*kept - target).abs() {
+            *kept = value;
+        }
+    }
+    let rows = worst.into_iter().map(|((case, measure, goal), value)| {
+        let case = case.replace(" 0ns apart", " together");
         let measure = measure.replace("% in the", "% goodput in the");
-        let value = Figure::single(value.parse().map_err(|error| Failure::other(line, error))?);
-        Ok(format!("| {case} | {measure} | {goal} | {value} |\n"))
-    };
-    goals.lines().filter_map(|line| line.strip_prefix("adaptive, ")).map(line).collect()
+        format!("| {case} | {measure} | {goal} | {} |\n", Figure::single(value))
+    });
+    Ok(rows.collect())
 }
 
 #[cfg(test)]
@@ -168,6 +179,16 @@ mod tests {
         assert_eq!(
             options(output).unwrap(),
             "| 100 tenants | 1,024 | 200,000 | 100,000 | 0.50 |\n"
+        );
+    }
+
+    #[test]
+    fn a_missed_goal_shows_its_worst_seed() {
+        let goals = "adaptive, a, seed 1\t% goodput\t80\t72\nadaptive, a, seed 1\tlatency\t8\t23\n\
+            adaptive, a, seed 2\t% goodput\t80\t53\nadaptive, a, seed 2\tlatency\t8\t12\n";
+        assert_eq!(
+            adaptive(goals).unwrap(),
+            "| a | % goodput | 80 | 53 |\n| a | latency | 8 | 23 |\n"
         );
     }
 
