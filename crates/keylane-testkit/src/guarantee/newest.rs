@@ -91,9 +91,13 @@ impl Newest {
         }
     }
 
-    fn delivered(&mut self, &Delivered { queue, offset, lane, .. }: &Delivered<'_>) {
-        let state = &mut self.queues.entry(queue).or_default().state;
-        state.reading.delivered.insert(offset.get());
+    fn delivered(&mut self, &Delivered { queue, epoch, offset, lane, .. }: &Delivered<'_>) {
+        let known = self.queues.entry(queue).or_default();
+        // An earlier epoch's call may start late. This epoch can still replace its own copy.
+        if known.is_current(epoch) {
+            known.state.reading.delivered.insert(offset.get());
+        }
+        let state = &mut known.state;
         if let Some(id) = lane.in_queue(queue) {
             let highest = state.lanes.get(&id).map_or(offset, |it| it.highest.max(offset));
             state.lanes.insert(id, Reached { last: offset, highest });
@@ -153,7 +157,7 @@ mod tests {
     use keylane_source::Position;
 
     use super::*;
-    use crate::guarantee::{Found, Scope, at_least_once, order, progress};
+    use crate::guarantee::{CallId, Found, Scope, at_least_once, order, progress};
     use crate::recorder::Recorder;
 
     /// Each epoch fetches a message per letter, and delivers these offsets. All messages share a lane,
@@ -185,6 +189,30 @@ mod tests {
         assert_eq!(violations("aaab", &[&[0, 1, 2, 3]]), []);
         assert_eq!(violations("aaab", &[&[1, 3]]), [(at_least_once::NAME, 2)]);
         assert_eq!(violations("AA", &[&[1]]), [(at_least_once::NAME, 0)]);
+    }
+
+    #[test]
+    fn only_a_call_of_its_own_epoch_keeps_a_state_from_being_outdated() {
+        let (queue, member, epoch) = (QueueId::new("states", 0), MemberId(0), Epoch(2));
+        let messages = &[0, 1].map(|at| Message::new(queue, Offset::new(at).unwrap()));
+        let (found, start) = (Found::Nothing, Some(Position::ZERO));
+        for (called_in, outdated) in [(Epoch(1), 1), (epoch, 0)] {
+            let mut checker = Newest::new(|_, _| Some(Vec::new()));
+            checker.observe(&Event::Assigned { member, queue, epoch, found, start });
+            checker.observe(&Event::Delivered(Delivered {
+                member,
+                call: CallId(1),
+                queue,
+                epoch: called_in,
+                offset: messages[0].offset(),
+                lane: &Lane::Queue,
+                shard: 0,
+                attempt: 1,
+            }));
+            let position = Position::new(2).unwrap();
+            checker.observe(&Event::Fetched { queue, epoch, messages, position });
+            assert_eq!(checker.outdated().len(), outdated, "{called_in:?}");
+        }
     }
 
     #[test]
