@@ -452,7 +452,8 @@ impl World {
     /// The broker has stored a commit, or has not: the watchers hear the truth at once.
     pub(super) fn stores(&mut self, commit: &Commit, epoch: Option<Epoch>, is_stored: bool) {
         let (queue, watermark) = (commit.queue, commit.watermark);
-        let Some(epoch) = epoch else { return };
+        // An outsider has no epoch, but its transaction is stored if it has regained the queue.
+        let Some(epoch) = epoch.or(is_stored.then_some(Epoch(0))) else { return };
         let step = if is_stored { CommitStep::Stored } else { CommitStep::Failed };
         self.watch.observe(&Event::Committed { queue, epoch, watermark, step });
     }
