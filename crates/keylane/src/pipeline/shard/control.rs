@@ -170,6 +170,13 @@ impl Shard {
     /// Skips or dead-letters what an operator or a rule has chosen, as far as the lanes allow it.
     #[inline]
     pub(super) fn purge_lanes(&mut self, now: Instant, out: &mut Effects) {
+        if self.lanes.has_purging() {
+            self.purge_chosen(now, out);
+        }
+    }
+
+    #[cold]
+    fn purge_chosen(&mut self, now: Instant, out: &mut Effects) {
         while let Some((lane, held, purged)) = self.lanes.pop_purged() {
             let is_open = held.epoch.admits(now);
             if is_open && purged.dead_letters {

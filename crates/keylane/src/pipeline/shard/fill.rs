@@ -95,11 +95,18 @@ impl Shard {
         true
     }
 
+    #[inline]
     pub(super) fn fill_from_lanes(&mut self, oldest_first: bool, fill: &mut Fill<'_>) -> bool {
+        fill.room() == 0
+            || (self.lanes.has_ready() && self.fill_from_ready_lanes(oldest_first, fill))
+            || !fill.accepts(Batching::Normal)
+    }
+
+    fn fill_from_ready_lanes(&mut self, oldest_first: bool, fill: &mut Fill<'_>) -> bool {
         // A lane that the last call has passed over starts this one.
         let oldest_first = oldest_first
             || (!self.settings.per_message && self.lanes.next_batching() != Batching::Normal);
-        let (mut passed, mut complete) = (Vec::new(), fill.room() == 0);
+        let (mut passed, mut complete) = (Vec::new(), false);
         while !complete
             && passed.len() < self.settings.batch_max
             && let Some(at) = self.lanes.pop_ready(oldest_first || !fill.accepts(Batching::Normal))
@@ -114,7 +121,7 @@ impl Shard {
             self.scheduler.set_pending_first(false);
         }
         self.lanes.restore_ready(passed);
-        complete || !fill.accepts(Batching::Normal)
+        complete
     }
 
     pub(super) fn fill_from_lane(&mut self, at: LaneRef, fill: &mut Fill<'_>) -> bool {

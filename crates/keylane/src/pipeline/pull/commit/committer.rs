@@ -168,8 +168,7 @@ impl Committer {
                 let failed_before = std::mem::take(&mut self.failures) > 0;
                 (self.last_error, self.since, self.in_doubt) = (None, Some(now), false);
                 self.acknowledged = self.acknowledged.max(Some(commit.watermark));
-                self.stored.acknowledged(&commit.metadata);
-                self.stored.compare_with_sent(sent.metadata);
+                self.stored.acknowledged(sent.metadata, &commit.metadata);
                 if failed_before { Answer::Recovered } else { Answer::Stored }
             }
             Err(error) => {

@@ -67,20 +67,17 @@ impl Stored {
     }
 
     pub(super) fn sent(&mut self, text: &str) {
-        self.may_have_other_list |= text != self.text && !split(text).0.is_empty();
+        self.may_have_other_list |=
+            !text.is_empty() && text != self.text && !split(text).0.is_empty();
         self.withdrawal = self.withdrawal.map(|_| Withdrawal::Sent);
     }
 
-    /// The broker has stored the commit that was sent last.
-    pub(super) fn acknowledged(&mut self, text: &str) {
-        text.clone_into(&mut self.text);
+    /// The broker has acknowledged the last commit, which was `sent` with a text and `stored` with one.
+    pub(super) fn acknowledged(&mut self, sent: String, stored: &str) {
+        (self.text, self.declined) =
+            if sent == stored { (sent, None) } else { (stored.to_owned(), Some(sent)) };
         self.may_have_other_list = false;
         self.withdrawal.take_if(|withdrawal| *withdrawal == Withdrawal::Sent);
-    }
-
-    /// The acknowledged commit was sent with this text.
-    pub(super) fn compare_with_sent(&mut self, sent: String) {
-        self.declined = Some(sent).filter(|sent| *sent != self.text);
     }
 
     fn settled(&self) -> &str {
@@ -146,10 +143,10 @@ mod tests {
         let mut stored = Stored::default();
         stored.sent(&text(20..30));
         assert!(withdraws(&mut stored, 0..0));
-        stored.acknowledged(&text(20..30));
+        stored.acknowledged(text(20..30), &text(20..30));
         assert!(stored.is_being_withdrawn(), "that commit was sent before the withdrawal");
         stored.sent("");
-        stored.acknowledged("");
+        stored.acknowledged(String::new(), "");
         assert!(!withdraws(&mut stored, 0..0));
     }
 }
