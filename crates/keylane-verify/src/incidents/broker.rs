@@ -209,6 +209,7 @@ impl Source for Connection {
         let world = &mut *world.0.lock();
         if self.rebalance_at.is_some_and(|at| at <= world.now) {
             self.rebalance_at = self.scenario.rebalance_every.map(|every| world.now + every);
+            world.rebalances.push(world.now);
             self.revoke();
         }
         events.append(&mut self.events);

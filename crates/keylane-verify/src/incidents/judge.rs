@@ -392,6 +392,8 @@ impl Judge<'_> {
             |it: &&Sample| it.time <= sample.time && sample.time < it.time + LONG_WAIT / 2;
         self.run.samples.iter().filter(is_recent).all(|it| 2 * it.running < it.limit)
             && !is_unclear
+            // At that instant the consumer has no message whose wait it could explain.
+            && !self.run.rebalances.contains(&sample.time)
             && !self.run.starts.iter().copied().any(is_new)
     }
 

@@ -84,6 +84,8 @@ pub(super) struct World {
     /// By tenant and key.
     successes: BTreeMap<(u32, u32), KeySuccesses>,
     pub(super) starts: Vec<Duration>,
+    /// When a periodic rebalance has revoked every queue.
+    pub(super) rebalances: Vec<Duration>,
     /// The start at which each of these happened, counted from 1.
     pub(super) crashes_detected: Vec<usize>,
     /// A mark that still counts crashes at the end.
@@ -133,6 +135,7 @@ impl World {
             queues,
             successes: BTreeMap::new(),
             starts: Vec::new(),
+            rebalances: Vec::new(),
             crashes_detected: Vec::new(),
             crashes_at_end: None,
             first_abort: None,
