@@ -16,11 +16,14 @@ mod session;
 mod table;
 mod topic;
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::panic::resume_unwind;
 use std::thread;
 use std::time::Instant;
+
+use parking_lot::Mutex;
 
 use super::{contest, write};
 use crate::brokers::Broker;
@@ -69,12 +72,16 @@ fn run_overlapped(launcher: &Launcher, cases: &[Case]) -> Ended<Vec<Run>> {
         }
     }
     let mut order: Vec<_> = cases.iter().copied().enumerate().collect();
-    order.sort_by_key(|(_, case)| std::cmp::Reverse(script::expected_duration(case)));
+    // An unoptimized member with tenants uses over half a core. So those cases run one after another,
+    // from the start, and the others see a steady load.
+    order.sort_by_key(|(_, case)| Reverse((case.has_tenants(), script::expected_duration(case))));
+    let tenants = &Mutex::new(());
     thread::scope(|scope| {
         let mut running = Vec::new();
         for (index, case) in order {
             let topic = &topics[&topic_of(index)];
             let run = move || {
+                let _turn = case.has_tenants().then(|| tenants.lock());
                 let measured = script::run(launcher, &case, topic);
                 match &measured {
                     Ok(measured) => say(&format!("{case}: {measured}")),

@@ -169,6 +169,10 @@ impl Case {
         Backlog { queues, spread, messages }
     }
 
+    pub(super) fn has_tenants(&self) -> bool {
+        matches!(self.traffic, Traffic::Tenants | Traffic::EvenTenants)
+    }
+
     pub(super) fn live(&self) -> Option<Live> {
         match self.traffic {
             Traffic::Lagging => Some(Live { spread: Spread::Hot, per_second: 200 }),

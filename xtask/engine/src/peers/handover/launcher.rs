@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 
 use tempfile::TempDir;
 
-use super::case::{Case, Client, Event, Traffic};
+use super::case::{Case, Client, Event};
 use super::member::Failures;
 use crate::brokers::Broker;
 use crate::folders::target_folder;
@@ -88,8 +88,7 @@ impl Launcher {
             });
             command.args(id.map(|id| format!("--client-id={id}")));
             command.args(case.protocol.map(|protocol| format!("--protocol={}", protocol.name())));
-            let has_tenants = matches!(case.traffic, Traffic::Tenants | Traffic::EvenTenants);
-            command.args(has_tenants.then_some("--tenants"));
+            command.args(case.has_tenants().then_some("--tenants"));
             command.arg(case.client.broker().name());
             command.env("RUST_LOG", std::env::var_os("RUST_LOG").unwrap_or_else(|| "warn".into()));
         }
