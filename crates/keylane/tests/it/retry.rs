@@ -67,7 +67,7 @@ fn a_key_that_waits_to_retry_is_seen_in_health_and_in_what_holds() {
     assert!(failed.to_string().starts_with(expected), "{failed}");
     eventually("the other key", || consumer.metrics().succeeded == 1);
     let reason = "shard 0: 1 key waits for a retry: it/0 offset 0, key \"0\", failed 1 times: \
-                  the account is locked (`keylane unblock` ends the wait)";
+                  the account is locked (`Consumer::unblock` or `keylane unblock` ends the wait)";
     assert_eq!(problems(&consumer), [reason.to_owned()]);
     let [holding] = &consumer.holding()[..] else { panic!("{:?}", consumer.holding()) };
     assert_eq!((holding.queue, holding.offset, holding.shard), (q(0), offset(0), Some(0)));

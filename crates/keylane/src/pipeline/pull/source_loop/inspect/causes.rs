@@ -56,7 +56,8 @@ impl SourceLoop {
             let (keys, example) = (retries.keys, retries.example);
             let wait = if keys == 1 { "key waits" } else { "keys wait" };
             let what = format!(
-                "{shard}{keys} {wait} for a retry: {example} (`keylane unblock` ends the wait)"
+                "{shard}{keys} {wait} for a retry: {example} \
+                 (`Consumer::unblock` or `keylane unblock` ends the wait)"
             );
             problems.push(Problem {
                 cause: retries.cause,
