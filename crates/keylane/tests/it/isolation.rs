@@ -61,11 +61,15 @@ fn an_explicit_limit_counts_parked_messages_and_the_blocking_is_visible() {
     let script = Script::new();
     script.append(q(0), (0..9_000).map(|at| Message::new(q(0), offset(at)).with_key("row")));
     script.assign(q(0));
-    let (events, stuck) = (Events::default(), Latch::new());
-    let is_stuck = stuck.clone();
+    let (events, stuck, freed) = (Events::default(), Latch::new(), Latch::new());
+    let (is_stuck, is_freed) = (stuck.clone(), freed.clone());
     let listener = listen::each(move |_, _| {
         std::thread::park_timeout(5 * MS);
-        Ok(if is_stuck.is_open() { Outcome::TryLater(100 * MS) } else { Outcome::Done })
+        // A failure would be reported as a standstill, which replaces the blocking within a second.
+        if is_stuck.is_open() {
+            is_freed.pass();
+        }
+        Ok(Outcome::Done)
     });
     let builder = Consumer::builder(script.source()).in_flight_max(1_000).observer(events.clone());
     let consumer = builder.route_by(|_| Ok(Some("café".into()))).start(listener).unwrap();
@@ -81,6 +85,7 @@ fn an_explicit_limit_counts_parked_messages_and_the_blocking_is_visible() {
     eventually("health", || {
         problems(&consumer).iter().any(|it| it.contains("behind key \"café\""))
     });
+    freed.open();
     consumer.stop(PATIENCE).unwrap();
 }
 
