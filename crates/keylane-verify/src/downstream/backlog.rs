@@ -22,6 +22,7 @@ pub(super) fn checks() -> Vec<Check> {
         Check::new("backlog, orderly, cost per call", orderly_per_call),
         Check::new("backlog, orderly, cost per message", orderly_per_message),
         Check::new("backlog, rate limit", rate_limit),
+        Check::new("backlog, low rate limit", low_rate_limit),
         Check::new("backlog, hot key", hot_key).slow(),
         Check::new("backlog, even tenants", even_tenants),
         Check::new("backlog, Zipf tenants", zipf_tenants).slow(),
@@ -99,6 +100,19 @@ fn rate_limit(seed: u64) -> Vec<Figure> {
         .into_iter()
         .flat_map(figures)
         .collect()
+}
+
+/// The window holds only four messages. One live message arrives every five seconds.
+fn low_rate_limit(seed: u64) -> Vec<Figure> {
+    let mut case = backlog(Kind::AsyncEach, &Keys::uniform(10_000), 1_000, 20 * MS);
+    (case.config.shards, case.config.flow.rate_limit) = (1, Some(Rate::per_second(2)));
+    let mut case = beside_live_queues(case);
+    case.records.retain(|record| record.at.as_millis().is_multiple_of(5_000));
+    let ran = case.run(seed);
+    vec![
+        Figure::at_least("msg/s", ran.per_second(), 1.96),
+        Figure::at_most("live wait", ran.live_wait.as_secs_f64(), 3.0),
+    ]
 }
 
 /// One key has 5 % of the messages, which is less than one of the 16 threads can handle.

@@ -9,7 +9,7 @@ use keylane_source::QueueId;
 
 use super::account::Account;
 use super::budget::{Budget, Parked, Used};
-use super::policy::{PARKING_INTERVAL, Policy};
+use super::policy::Policy;
 use crate::pipeline::shard::{Backlogs, Sweep};
 
 /// The longest wait for the source while messages wait for budget: slow calls release it one by one.
@@ -97,11 +97,7 @@ pub(super) fn plan<'a>(
         }
     }
 
-    let mut interval = policy.sweep_interval.unwrap_or_default();
-    if after.parked_bytes() == budget.parked_bytes() {
-        // Just below the source thread's wait, so that its next step sweeps again.
-        interval = interval.max(SCARCE - PARKING_INTERVAL);
-    }
+    let interval = policy.sweep_interval.unwrap_or_default();
     let items = seen.sweep.visited + policy.shards + seen.queues;
     Plan {
         parking,

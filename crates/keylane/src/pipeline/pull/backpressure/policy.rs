@@ -7,8 +7,9 @@ use keylane_source::FetchLimits;
 use super::span::SpanLimit;
 use crate::config::Config;
 
-/// The interval of sweeps that park messages. Idle workers wait for those.
-pub(super) const PARKING_INTERVAL: Duration = Duration::from_millis(1);
+/// The interval of sweeps that park messages. It is just below the source thread's
+/// [wait](super::SCARCE), so that the step after each wait sweeps.
+const PARKING_INTERVAL: Duration = Duration::from_millis(4);
 
 /// The interval of sweeps that only report head-of-line blocking.
 const REPORTING_INTERVAL: Duration = Duration::from_millis(200);

@@ -23,9 +23,6 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// One queue may get only half of the window. That leaves each worker a running call and the next one.
 const CALLS_PER_WORKER: usize = 4;
 
-/// With fewer messages, each one would wake the source thread, and each small fetch pause its queue.
-const MIN: usize = 32;
-
 /// What limits the messages in calls.
 pub(super) struct Workers {
     /// `None` with an async listener.
@@ -100,7 +97,7 @@ impl Window {
         // The running period counts at once, so a fast listener doubles the window with each round.
         let measured = self.last_period.max(self.finished - self.finished_before);
         let measured = usize::try_from(measured).unwrap_or(usize::MAX);
-        measured.max(self.min).max(MIN).max(self.demanded).min(self.max)
+        measured.max(self.min).max(self.demanded).clamp(1, self.max)
     }
 
     /// Takes the number of messages that have finished since the start.
