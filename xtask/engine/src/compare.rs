@@ -40,7 +40,7 @@ struct Cell {
     queues: usize,
     /// The messages per second that were offered; `None`: as many as it takes.
     rate: Option<u64>,
-    /// Of hand-written channels; only beside per-key ordering at full speed.
+    /// Of hand-written channels; only beside per-key ordering at full speed, without failures.
     by_hand_per_s: Option<f64>,
     #[serde(flatten)]
     figures: Figures,
@@ -48,8 +48,9 @@ struct Cell {
 
 /// The task.
 pub(crate) fn run(flags: &CompareFlags) -> Ended {
+    load::prepare(flags.source)?;
     let (settings, threads) = (plan::settings(flags)?, plan::threads(flags));
-    let runs = plan::runs(flags.quick, &settings, &threads);
+    let runs = plan::runs(flags, &settings, &threads);
     let bar = ProgressBar::new(runs.len() as u64);
     let style =
         ProgressStyle::with_template("{bar:30} {pos}/{len} {msg} [{elapsed} so far, {eta} left]");
@@ -103,12 +104,12 @@ fn default_folder() -> PathBuf {
     crate::folders::target_folder().join("keylane")
 }
 
-/// Runs the load generator once, over messages in memory.
+/// Runs the load generator once.
 fn measure(flags: &CompareFlags, run: Run) -> Ended<Cell> {
     let Run { setting, threads, mode: (_, mode), rate } = run;
     let load = run.load_flags(flags);
     let figures = load::figures(&load)?;
-    let has_rival = mode == "key-sharded" && rate.is_none();
+    let has_rival = mode == "key-sharded" && rate.is_none() && setting.failing == 0.0;
     let by_hand_per_s = has_rival.then(|| load::by_hand(&load)).transpose()?;
     let (work, skew, queues) =
         (setting.work_name(), setting.keys.skew(), setting.parallelism.queues);
@@ -139,7 +140,7 @@ fn print_table(setting: Setting, threads: &[u32], cells: &[Cell]) {
             "  {threads:>7}  {:>14} {:>14} {:>11} {:>14}  {:>15.1}x  {of_ceiling:>30}",
             whole(locked),
             whole(sharded),
-            whole(by_hand(cells, setting, threads).unwrap_or(0.0)),
+            by_hand(cells, setting, threads).map_or("-".to_owned(), whole),
             whole(free),
             sharded / locked.max(1.0)
         ));

@@ -36,14 +36,20 @@ mod report;
 mod result;
 mod table;
 
+use std::time::Duration;
+
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::flags::{LoadFlags, Mode};
+use crate::flags::{LoadFlags, Mode, SourceKind};
 use crate::outcome::{Ended, Failure, say};
 pub(crate) use json::Percentiles;
 use plan::{Plan, RunPlan};
 use workload::Workload;
+
+/// The first and the longest delay of a retry.
+pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(5);
+pub(crate) const BACKOFF_MAX: Duration = Duration::from_millis(100);
 
 /// What a comparison needs of a run.
 #[derive(Debug, Serialize)]
@@ -125,6 +131,16 @@ pub(crate) fn figures(flags: &LoadFlags) -> Ended<Figures> {
     })
 }
 
+/// Readies this process for runs, or replaces it with one that has the source's client. Call it before
+/// reading the input, because a pipe cannot be read again.
+pub(crate) fn prepare(source: SourceKind) -> Ended {
+    if let Some(feature) = stage::missing_feature(source) {
+        return Err(crate::again::with(feature));
+    }
+    listener::silence_planned_panics();
+    Ok(())
+}
+
 /// The task.
 pub(crate) fn run(flags: &LoadFlags) -> Ended {
     let plan = Plan::new(flags)?;
@@ -135,12 +151,7 @@ pub(crate) fn run(flags: &LoadFlags) -> Ended {
     if plan.watch && watch::has_screen() {
         return Err(crate::again::with("watch"));
     }
-    // Before the input is read: the program that takes over could not read a pipe again.
-    #[cfg(not(all(feature = "kafka-tls", feature = "rocketmq")))]
-    if let Some(feature) = stage::missing_feature(plan.source) {
-        return Err(crate::again::with(feature));
-    }
-    listener::silence_planned_panics();
+    prepare(plan.source)?;
     let mut results: Vec<result::RunResult> = Vec::new();
     for &run in &plan.runs {
         let run = match results.first() {

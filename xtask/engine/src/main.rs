@@ -12,13 +12,6 @@ mod crash;
 mod peers;
 
 // What they share.
-#[cfg(not(all(
-    feature = "kafka-tls",
-    feature = "rocketmq",
-    feature = "service",
-    feature = "upgrade",
-    feature = "watch"
-)))]
 mod again;
 mod cli;
 mod flags;

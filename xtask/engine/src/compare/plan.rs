@@ -14,6 +14,8 @@ const WORKS: [Work; 3] =
     [Work::Sleep(Duration::from_millis(1)), Work::None, Work::Spin(Duration::from_micros(10))];
 /// The most messages of a run at full speed: about a second's worth without work.
 const MESSAGES_MAX: f64 = 400_000.0;
+/// Large payloads shorten a run to this many bytes.
+const BYTES_MAX: u64 = 256 << 20;
 /// With fewer calls per thread, a run mostly measures its start and its end.
 const CALLS_MIN: f64 = 80.0;
 /// Slow calls get fewer than that, so that a run takes at most about this many seconds.
@@ -28,6 +30,8 @@ pub(super) struct Setting {
     pub(super) work: Work,
     pub(super) keys: Keys,
     pub(super) parallelism: Parallelism,
+    /// The share of attempts that fail or panic.
+    pub(super) failing: f64,
 }
 
 /// How messages are distributed over keys.
@@ -74,14 +78,26 @@ impl Setting {
         format!("work {work}, {keys}, {} queues", self.parallelism.queues)
     }
 
-    /// How many of these threads the mode can keep busy.
-    fn usable(self, mode: Mode, threads: u32) -> f64 {
-        let limit = match mode {
+    /// How many messages the mode's order allows at a time.
+    fn lanes(self, mode: Mode) -> f64 {
+        match mode {
             Mode::KeySharded => self.parallelism.by_key,
             Mode::QueueLocked => self.parallelism.by_queue,
             Mode::Concurrent => f64::INFINITY,
-        };
-        limit.min(busy_threads(self.work, threads).into())
+        }
+    }
+
+    /// How many of these threads the mode can keep busy with successful calls.
+    fn usable(self, mode: Mode, threads: u32) -> f64 {
+        self.lanes(mode).min(busy_threads(self.work, threads).into()) * (1.0 - self.failing)
+    }
+
+    /// The rate at which all lanes would only wait for retries; infinite without failures.
+    fn retry_limit(self, mode: Mode) -> f64 {
+        // Retry n has the probability failing^n, and its delay doubles.
+        let [first, longest] = [load::BACKOFF_MIN, load::BACKOFF_MAX].map(|it| it.as_secs_f64());
+        let delay = |n| self.failing.powi(n) * (first * 2_f64.powi(n - 1)).min(longest);
+        self.lanes(mode) / (1..100).map(delay).sum::<f64>()
     }
 
     /// A rate that every mode sustains on this many threads; `None` below one message per second.
@@ -91,16 +107,21 @@ impl Setting {
         // Short calls cost more than their work: a wake-up each, and a sleep that overshoots.
         let call = work_duration(self.work).max(Duration::from_micros(160)).as_secs_f64();
         let rate = if self.work == Work::None { RATE_MAX } else { UTILIZATION * usable / call };
+        let retries = self.retry_limit(Mode::KeySharded).min(self.retry_limit(Mode::QueueLocked));
+        let rate = rate.min(UTILIZATION * retries);
         (rate >= 1.0).then(|| count(rate))
     }
 }
 
 impl Run {
     pub(super) fn load_flags(self, flags: &CompareFlags) -> LoadFlags {
+        let fitting = BYTES_MAX / u64::from(flags.payload.unwrap_or(0).max(1));
         LoadFlags {
+            source: flags.source,
+            payload: flags.payload,
             mode: Some(self.mode.0),
             work: self.setting.work,
-            messages: flags.messages.or(Some(self.messages(flags.quick))),
+            messages: flags.messages.or(Some(self.messages(flags.quick).clamp(1, fitting))),
             shards: self.threads,
             rate: self.rate.map(|rate| rate as f64),
             ..workload(flags, self.setting.keys)
@@ -109,13 +130,16 @@ impl Run {
 
     /// Enough for about a second, or longer with slow calls; `--quick` takes a quarter of that.
     fn messages(self, quick: bool) -> u64 {
-        if let Some(rate) = self.rate {
-            return rate * if quick { 1 } else { 2 };
-        }
         let per_second = work_duration(self.setting.work).as_secs_f64().recip();
         let share = if quick { 0.25 } else { 1.0 };
         let calls = (CALLS_MIN.clamp(per_second, per_second * SECONDS_MAX) * share).ceil();
-        count((calls * self.setting.usable(self.mode.0, self.threads)).min(MESSAGES_MAX * share))
+        let most = MESSAGES_MAX.min(self.setting.retry_limit(self.mode.0) * SECONDS_MAX) * share;
+        let at_full_speed = (calls * self.setting.usable(self.mode.0, self.threads)).min(most);
+        match self.rate {
+            // `--rate` can be far more than the mode sustains.
+            Some(rate) => (rate * if quick { 1 } else { 2 }).min(count(at_full_speed * 4.0)),
+            None => count(at_full_speed),
+        }
     }
 }
 
@@ -139,8 +163,10 @@ pub(super) fn settings(flags: &CompareFlags) -> Ended<Vec<Setting>> {
         None if flags.quick => &WORKS[..2],
         None => &WORKS,
     };
-    let of_work =
-        |work| keys.iter().map(move |&(keys, parallelism)| Setting { work, keys, parallelism });
+    let failing = flags.fail_rate + flags.panic_rate;
+    let of_work = |work| {
+        keys.iter().map(move |&(keys, parallelism)| Setting { work, keys, parallelism, failing })
+    };
     Ok(works.iter().copied().flat_map(of_work).collect())
 }
 
@@ -153,19 +179,20 @@ pub(super) fn threads(flags: &CompareFlags) -> Vec<u32> {
 }
 
 /// Every run in order, with the modes of one setting side by side.
-pub(super) fn runs(quick: bool, settings: &[Setting], threads: &[u32]) -> Vec<Run> {
+pub(super) fn runs(flags: &CompareFlags, settings: &[Setting], threads: &[u32]) -> Vec<Run> {
     let mut runs = Vec::new();
     let mut in_each_mode = |setting, threads, rate| {
         runs.extend(MODES.map(|mode| Run { setting, threads, mode, rate }));
     };
     let most = threads.last().copied().unwrap_or(1);
-    let mut paced = if quick { vec![4, 64] } else { vec![4, 16, 64] };
+    let mut paced = if flags.quick { vec![4, 64] } else { vec![4, 16, 64] };
     paced.iter_mut().for_each(|threads| *threads = most.min(*threads));
     paced.dedup();
     for &setting in settings {
         threads.iter().for_each(|&threads| in_each_mode(setting, threads, None));
-        let rate = setting.rate(paced[0]);
-        if rate.is_some() && !(quick && setting.work == Work::None) {
+        let is_skipped = flags.quick && setting.work == Work::None;
+        let rate = flags.rate.or(setting.rate(paced[0]).filter(|_| !is_skipped));
+        if rate.is_some() {
             paced.iter().for_each(|&threads| in_each_mode(setting, threads, rate));
         }
     }
@@ -190,6 +217,8 @@ fn workload(flags: &CompareFlags, keys: Keys) -> LoadFlags {
         hot_key: flags.hot_key,
         batch: flags.batch,
         in_flight: flags.in_flight,
+        fail_rate: flags.fail_rate,
+        panic_rate: flags.panic_rate,
         seed: flags.seed,
         ..Options::<LoadFlags>::parse_from(["load", "--source", "memory"]).flags
     }
@@ -201,7 +230,7 @@ mod tests {
 
     fn planned(options: &str) -> Vec<Run> {
         let flags = Options::<CompareFlags>::parse_from(options.split(' ')).flags;
-        runs(flags.quick, &settings(&flags).unwrap(), &threads(&flags))
+        runs(&flags, &settings(&flags).unwrap(), &threads(&flags))
     }
 
     #[test]
@@ -210,6 +239,23 @@ mod tests {
         let at_full_speed = runs.iter().filter(|run| run.rate.is_none()).count();
         assert_eq!((at_full_speed, runs.len() - at_full_speed), (6 * 8 * 3, 6 * 3 * 3));
         assert!(runs.iter().all(|run| (400..=400_000).contains(&run.messages(false))));
+    }
+
+    #[test]
+    fn payloads_failures_and_high_rates_reach_the_runs_and_shorten_them() {
+        let locked = |options: &str, is_paced| {
+            let options = format!("compare --quick --shards 1 {options}");
+            let run = planned(&options).into_iter().find(|run| run.rate.is_some() == is_paced);
+            run.unwrap().load_flags(&Options::parse_from(options.split(' ')).flags)
+        };
+        let large = locked("--work none --payload 1048576 --source log", false);
+        assert_eq!((large.payload, large.messages), (Some(1 << 20), Some(256)));
+        assert_eq!(large.source, crate::flags::SourceKind::Log);
+        let failing = locked("--work none --fail-rate 0.3 --panic-rate 0.2", false);
+        assert_eq!((failing.fail_rate, failing.panic_rate), (0.3, 0.2));
+        assert!(failing.messages < Some(1_000));
+        let fast = locked("--rate 1000000", true);
+        assert_eq!((fast.rate, fast.messages), (Some(1e6), Some(1_000)));
     }
 
     #[test]

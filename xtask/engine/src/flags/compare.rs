@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use keylane_testkit::workload::Work;
 
-use super::value;
+use super::{SourceKind, value};
 use crate::input_file::InputFile;
 use crate::outcome::EXIT_STATUS;
 
@@ -17,10 +17,13 @@ pub(crate) struct CompareFlags {
     /// Compares fewer settings: under a minute
     #[arg(long)]
     pub(crate) quick: bool,
+    /// The source to produce to and consume from; on a broker, each run creates a topic
+    #[arg(long, value_name = "SOURCE", default_value = "memory")]
+    pub(crate) source: SourceKind,
     /// A CSV file with a header, plain or gzip; - is standard input. Each run takes a sample of its rows
     /// [default: synthetic messages]
     #[arg(long, value_name = "FILE", requires = "key")]
-    #[arg(conflicts_with_all = ["keys", "skew", "hot_key"])]
+    #[arg(conflicts_with_all = ["keys", "skew", "hot_key", "payload"])]
     pub(crate) input: Option<InputFile>,
     /// The key column of --input; an empty field means no key
     #[arg(long, value_name = "COLUMN", requires = "input")]
@@ -41,6 +44,10 @@ pub(crate) struct CompareFlags {
     /// The share of synthetic messages that one key has, 0 to 1
     #[arg(long, value_name = "P", value_parser = value::key_share, conflicts_with = "skew")]
     pub(crate) hot_key: Option<f64>,
+    /// The size of synthetic payloads, 0 to 16 MiB [default: 100]
+    #[arg(long, value_name = "BYTES")]
+    #[arg(value_parser = clap::value_parser!(u32).range(0..=16 << 20))]
+    pub(crate) payload: Option<u32>,
     /// The listener's work per message: none, sleep:DURATION or spin:DURATION [default: sleep:1ms, none,
     /// and without --quick also spin:10us]
     #[arg(long, value_name = "WORK", value_parser = value::work)]
@@ -58,6 +65,15 @@ pub(crate) struct CompareFlags {
     #[arg(long, value_name = "M")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
     pub(crate) in_flight: Option<u32>,
+    /// The rate (whole msg/s) of the runs that measure latency [default: one that every mode sustains]
+    #[arg(long, value_name = "R", value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
+    pub(crate) rate: Option<u64>,
+    /// The share of attempts that fail, 0 to 0.9. Hand-written channels cannot retry, and are left out
+    #[arg(long, value_name = "P", default_value_t = 0.0, value_parser = value::share)]
+    pub(crate) fail_rate: f64,
+    /// The share of attempts that panic, 0 to 0.9; together with --fail-rate at most 0.9
+    #[arg(long, value_name = "P", default_value_t = 0.0, value_parser = value::share)]
+    pub(crate) panic_rate: f64,
     /// Prints one JSON object per run
     #[arg(long)]
     pub(crate) json: bool,
@@ -67,7 +83,7 @@ pub(crate) struct CompareFlags {
     /// Also writes the throughput charts to this folder
     #[arg(long, value_name = "FOLDER")]
     pub(crate) svg: Option<PathBuf>,
-    /// The random seed for the messages
+    /// The random seed for the messages and failures
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub(crate) seed: u64,
 }

@@ -136,7 +136,7 @@ impl Consuming<'_> {
     fn configure<S: Source + 'static, M>(&self, builder: ConsumerBuilder<S, M>) -> Ended<Consumer> {
         let plan = self.plan;
         let failure = FailurePolicy::default()
-            .backoff(Duration::from_millis(5), Duration::from_millis(100))
+            .backoff(super::BACKOFF_MIN, super::BACKOFF_MAX)
             .then(Exhausted::Stop);
         let builder = builder.shards(plan.shards as usize).fetch_max(FETCH).failure(failure);
         let builder = match plan.in_flight {

@@ -67,7 +67,6 @@ pub(super) struct Stored {
 const PROPERTIES: &str = "KEYLANE_KAFKA_PROPERTIES";
 
 /// The feature that this source needs, if the program was built without it.
-#[cfg(not(all(feature = "kafka-tls", feature = "rocketmq")))]
 pub(super) fn missing_feature(source: SourceKind) -> Option<&'static str> {
     let (feature, is_built) = match source {
         SourceKind::Log | SourceKind::Memory => return None,

@@ -43,3 +43,15 @@ fn work_queues_and_threads_can_be_chosen_for_piped_rows() {
     let chart = report.split_once("<svg").unwrap().1.split_once("<details>").unwrap().0;
     assert!(cells.iter().all(|it| chart.contains(it["mode"].as_str().unwrap())), "{chart}");
 }
+
+#[test]
+fn source_payload_rate_and_failures_can_be_chosen() {
+    let arguments = "compare --quick --json --report r.html --work none --shards 1 --messages 40 \
+                     --source log --payload 2000 --rate 500 --fail-rate 0.1 --panic-rate 0.1";
+    let run = Run::piped(arguments, &TempDir::new().unwrap(), "");
+    assert!(run.status() == 0 && !run.errors().contains("panicked"), "{}", run.errors());
+    let cells = serde_json::Deserializer::from_slice(&run.output.stdout).into_iter();
+    let cells: Vec<Value> = cells.map(Result::unwrap).collect();
+    assert_eq!((cells.len(), cells.iter().filter(|it| it["rate"] == 500).count()), (6, 3));
+    assert!(cells.iter().all(|it| it["messages"] == 40 && it["by_hand_per_s"].is_null()));
+}
